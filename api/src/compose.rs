@@ -30,6 +30,30 @@ pub const IMAGE_VOLUMES_ANNOTATION_PREFIX: &str = "volumes.compose.copepod.io/";
 /// The annotation of a Service: further names in its namespace that no Service could have, with commas.
 pub const NAMES_ANNOTATION: &str = "compose.copepod.io/names";
 
+/// The annotation of a Service whose cluster IP leads to its pods on all ports and protocols. Servers set it.
+pub const ALL_PORTS_ANNOTATION: &str = "compose.copepod.io/all-ports";
+
+/// The annotation of a Service that stays headless, with the value `dnsrr`.
+pub const ENDPOINT_MODE_ANNOTATION: &str = "compose.copepod.io/endpoint-mode";
+
+/// The annotation of a workload whose container's `command` is the service's command, as it has an empty entrypoint.
+pub const NO_ENTRYPOINT_ANNOTATION: &str = "compose.copepod.io/no-entrypoint";
+
+/// The label of the Job, the pod and the NetworkPolicies of `copepod run`, with the name of the service.
+pub const ONE_OFF_LABEL: &str = "compose.copepod.io/one-off";
+
+/// The annotation of a pod with the name of a container whose program starts only when a client attaches.
+pub const AWAIT_ATTACH_ANNOTATION: &str = "copepod.io/await-attach";
+
+/// After a project's name: the ConfigMap that records, by `SERVICE.PATH`, which node has a path with data.
+pub const HOST_PATHS_SUFFIX: &str = ".host-paths";
+
+/// The pod template of a workload, also of a CronJob.
+pub fn pod_template(workload: &Value) -> &Value {
+    let spec = &workload["spec"];
+    spec.get("template").unwrap_or(&spec["jobTemplate"]["spec"]["template"])
+}
+
 /// Paths that every node has for itself, and that hold no data of a service.
 const SYSTEM_PATHS: &str =
     "/dev /etc/localtime /etc/machine-id /etc/timezone /lib/modules /proc /run /sys /var/log /var/run";

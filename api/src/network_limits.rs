@@ -82,7 +82,10 @@ pub fn service_cost(service: &Service, n_endpoints: usize) -> u64 {
     let n_balanced = balancer.map_or(0, |balancer| count(&balancer.ingress));
     let has_node_ports = ports.iter().any(|port| port.node_port.is_some());
     let n_addresses = 1 + u64::from(has_node_ports) + count(&spec.external_ips) + n_balanced;
-    let entries = (n_addresses * ports.len() as u64).saturating_mul((n_endpoints as u64).max(ENDPOINTS_MIN));
+    let mut annotations = service.metadata.annotations.iter().flatten();
+    let has_all_ports = annotations.any(|(key, _)| key == crate::compose::ALL_PORTS_ANNOTATION);
+    let n_frontends = n_addresses * ports.len() as u64 + u64::from(has_all_ports);
+    let entries = n_frontends.saturating_mul((n_endpoints as u64).max(ENDPOINTS_MIN));
     entries.saturating_add(count(&spec.load_balancer_source_ranges) * n_balanced.max(1))
 }
 

@@ -9,6 +9,7 @@
 mod announcer;
 mod data_path;
 mod dns;
+mod docker_resolver;
 mod error;
 pub mod firewall;
 mod netfilter;
@@ -27,14 +28,20 @@ pub use copepod_interfaces::{
     network::layout::{CLUSTER_DOMAIN, DNS_ADDRESS, POD_RANGES, SERVICE_RANGE},
 };
 pub use data_path::DataPathChanges;
-pub use dns::DnsSearchPath;
 pub use dns::resolv_conf::{DnsConfig, DnsPolicy, RESOLV_CONF, host_resolv_conf, resolv_conf};
+pub use dns::{DnsPlacement, DnsSearchPath, daemon::main as dns_main};
+pub use docker_resolver::add_docker_resolver;
 pub use error::NetworkError;
 pub use netfilter::policies::{AllowedTraffic, PeerSetName, PodIsolation, PolicyPeers, PolicyPorts, PolicyRules};
 pub use node_network::{NodeNetwork, NodeNetworkConfig, PodLink, UplinkPolicy, reachability::is_ipv6_only};
+pub use node_network::{
+    path_kind::PodPathKind,
+    path_probes::{PathMeasurement, PathProbeResult, PathProbeTarget},
+};
 pub use pod_state::settings::PodNetworkSettings;
 pub use refusals::DataPathPart;
 pub use routing::ipv6::kernel_has_ipv6;
+pub use routing::probe::{DEFAULT_MTU, standby_range};
 pub use routing::vxlan::PORT as TUNNEL_PORT;
 pub use services::{
     ExternalIp, HostPortForward, Protocol, Service, ServiceEndpoint, ServiceHost, ServicePort, Withheld,

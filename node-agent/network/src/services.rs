@@ -18,6 +18,8 @@ pub struct Service {
     /// In the other IP family.
     pub second_address: Option<IpAddr>,
     pub ports: Vec<ServicePort>,
+    /// Where `address` leads on every other port, and with every protocol. Their ports are 0.
+    pub all_ports: Vec<ServiceEndpoint>,
     /// The hosts that the name of a headless service resolves to; with or without ports.
     pub hosts: Vec<ServiceHost>,
     /// Further names in its namespace, which may have dots and underscores.

@@ -1,14 +1,35 @@
 //! What containers from Compose files expect of Docker, and takes the files of their image: users and groups by name, and volumes
-//! that begin with the image's content.
+//! that begin with the image's content. And that the service's name is an address of the container.
 
 use std::path::Path;
 
-use copepod_api::compose::{GROUPS_ANNOTATION_PREFIX, POPULATE_ANNOTATION, USER_ANNOTATION_PREFIX};
+use copepod_api::compose::{
+    ALL_PORTS_ANNOTATION, GROUPS_ANNOTATION_PREFIX, NAMES_ANNOTATION, POPULATE_ANNOTATION, USER_ANNOTATION_PREFIX,
+};
+use copepod_assignments::NodeView;
 use copepod_base::task;
 use copepod_host::NodeInfo;
 use copepod_interfaces::ContainerImageConfig;
 use copepod_volumes::{PopulateOptions, PreparedVolumes};
 use k8s_openapi::api::core::v1::{Container, Pod};
+
+/// The names of a pod's Compose service. In the pod itself they resolve to its own address: programs listen on their
+/// service's name, and nobody can listen on a cluster IP.
+pub fn own_names(pod: &Pod, view: &NodeView) -> Vec<String> {
+    let has_label = |(key, value)| pod.metadata.labels.as_ref().is_some_and(|labels| labels.get(key) == Some(value));
+    let services = view.services_for(pod.metadata.namespace.as_deref().unwrap_or_default());
+    let mut names = Vec::new();
+    for service in services.iter().filter(|service| service.metadata.namespace == pod.metadata.namespace) {
+        let annotation = |key: &str| service.metadata.annotations.as_ref()?.get(key);
+        let selector = service.spec.as_ref().and_then(|spec| spec.selector.as_ref());
+        if annotation(ALL_PORTS_ANNOTATION).is_some() && selector.is_some_and(|all| all.iter().all(has_label)) {
+            names.extend(service.metadata.name.clone());
+            let written = annotation(NAMES_ANNOTATION).into_iter().flat_map(|names| names.split(','));
+            names.extend(written.filter(|name| name.bytes().all(|byte| byte.is_ascii_graphic())).map(str::to_owned));
+        }
+    }
+    names
+}
 
 /// `rootfs` is empty with a runtime that mounts images itself. `first_id` is the machine's id for the container's root.
 pub async fn prepare(

@@ -18,6 +18,9 @@ const HOSTNAME_MAX: usize = 63;
 /// The size limit of a termination message, as in Kubernetes.
 const MESSAGE_MAX_BYTES: u64 = 4096;
 
+/// Containers can write to their `/etc/hosts`, and make it of any size.
+const HOSTS_READ_MAX_BYTES: u64 = 1 << 20;
+
 /// The hostname of a pod. `zone` is the cluster's domain.
 pub fn hostname(pod: &Pod, node: &str, zone: &str) -> String {
     let spec = pod.spec.as_ref();
@@ -61,6 +64,18 @@ pub fn write(node: &NodeInfo, pod: &Pod, ips: &[String], resolv_conf: &str) -> i
     make(&dir.join("hosts"), &hosts(pod, ips, &hostname, &node.domain), 0o644)?;
     make(&dir.join("resolv.conf"), resolv_conf, 0o644)?;
     make(&dir.join("hostname"), &format!("{hostname}\n"), 0o644)
+}
+
+/// Adds further names of the pod's addresses to its `/etc/hosts`, unless that has them.
+pub fn add_own_names(node: &NodeInfo, pod: &Pod, ips: &[String], names: &[String]) -> io::Result<()> {
+    if names.is_empty() || spec::is_host_network(pod) {
+        return Ok(());
+    }
+    let lines: String = ips.iter().map(|ip| format!("\n{ip}\t{}\n", names.join("\t"))).collect();
+    let mut file = fs::File::options().read(true).append(true).open(etc_dir(node, &pod_ref(pod)).join("hosts"))?;
+    let mut present = Vec::new();
+    (&file).take(HOSTS_READ_MAX_BYTES).read_to_end(&mut present)?;
+    if String::from_utf8_lossy(&present).contains(&lines) { Ok(()) } else { file.write_all(lines.as_bytes()) }
 }
 
 /// Writes a file with this mode, independent of the umask.

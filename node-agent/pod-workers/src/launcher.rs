@@ -81,6 +81,9 @@ impl ContainerLauncher {
             container::env(&self.node, &sources, wanted, &image, &devices, ips)
         };
         let env = env.map_err(ContainerLaunchError::Config)?;
+        // At each start, since a Service may get its address after the pod.
+        etc_files::add_own_names(&self.node, pod, ips, &compose::own_names(pod, &self.view.current()))
+            .map_err(|error| ContainerLaunchError::Runtime(StartError::Create(format!("/etc/hosts: {error}"))))?;
         let seccomp = security_context::seccomp(pod, wanted)
             .map_err(|why| ContainerLaunchError::Runtime(StartError::Create(why)))?;
         // With a CRI runtime, the image has no manifest here, and the runtime may be NVIDIA's.

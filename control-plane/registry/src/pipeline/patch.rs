@@ -3,7 +3,11 @@
 
 use std::sync::Arc;
 
-use copepod_api::{Object, Patch, Request, Status, StatusResult, WriteResponse, patch as patches, schema::Schema};
+use copepod_api::{
+    Object, Patch, Request, Status, StatusResult, WriteResponse,
+    patch::{self as patches, PatchError, PatchErrorKind},
+    schema::Schema,
+};
 use serde_json::Value;
 
 use super::{
@@ -16,6 +20,7 @@ use crate::{
     admission::image_pins,
     deferred_work::{self, CostlyStep},
     json::{self, find_text},
+    kinds::core::stable_address,
     request_object,
     stored_objects::LiveObject,
     write_txn::WriteTxn,
@@ -86,14 +91,33 @@ pub fn apply_patch(
             let step = CostlyStep { name: "patch", target: &request.target, inputs: [document, operations] };
             let patched = step.run(txn, |txn| {
                 let may_run = txn.allowance.spend(deferred_work::patch_cost(patch));
-                Ok(may_run.then(|| patches::json(document, operations)).transpose()?)
+                Ok(may_run.then(|| json_patch(request, schema, document, operations)).transpose()?)
             })?;
             Ok(patched.unwrap_or_default())
         }
         Patch::Merge(patch) => Ok(patches::merge(document.clone(), patch)),
-        Patch::Strategic(patch) => Ok(patches::strategic(schema, document, patch)?),
+        Patch::Strategic(Value::Null) => Ok(document.clone()),
+        Patch::Strategic(patch) => {
+            let mut patched = patches::strategic(schema, document, patch)?;
+            // Kubernetes ignores these in such a patch, and Ansible names the workload's kind when it patches a Scale.
+            json::copy_field(&mut patched, "apiVersion", document);
+            json::copy_field(&mut patched, "kind", document);
+            Ok(patched)
+        }
         Patch::Apply(_) => Err(Status::unsupported_media_type("an apply patch is not supported for this request")),
     }
+}
+
+/// Operations name paths of the form that their client sees. Earlier releases showed the stored form to all clients.
+fn json_patch(request: &Request, schema: &Schema, stored: &Value, operations: &Value) -> Result<Value, PatchError> {
+    if !request_object::is_of_kubernetes_client(request) {
+        return patches::json(stored, operations);
+    }
+    let shown = schema.go_form(stored);
+    patches::json(&shown, operations).or_else(|error| match error.fault {
+        PatchErrorKind::Unfit if shown != *stored => patches::json(stored, operations).map_err(|_| error),
+        _ => Err(error),
+    })
 }
 
 /// Server-side apply: merges what a manager applied into the object, or creates the object from it.
@@ -113,8 +137,11 @@ pub fn server_side_apply(
     let force = request.options.force;
     let before = live.map(|live| live.value());
     let unpinned = image_pins::before_apply(entry, request, before);
-    let base = unpinned.as_ref().or(before);
-    let (mut merged, taken) = own_managers::apply(entry.schema(), base, &stated, &manager, force, txn.now)?;
+    let headless = stable_address::before_apply(before, &stated);
+    let base = unpinned.as_ref().or(headless.as_ref()).or(before);
+    let shown = base.and_then(|base| as_client_sees_it(entry, request, base));
+    let base = shown.as_ref().or(base);
+    let (mut merged, taken) = own_managers::apply(entry, base, &stated, &manager, force, txn.now)?;
     if !taken.is_empty() {
         let (kind, name, fields) = (&entry.kind.singular, &request.target.name, taken.join(", "));
         txn.warn(format!("{kind}/{name}: the manifest overwrites {fields}, set by a copepod command or the console"));
@@ -140,6 +167,15 @@ pub fn server_side_apply(
             create_decoded(txn, entry, request, merged, FieldTracking::Done)
         }
     }
+}
+
+/// The Go form without its nulls. Against the stored form, two managers that apply the same empty structure would conflict.
+fn as_client_sees_it(entry: &KindEntry, request: &Request, stored: &Value) -> Option<Value> {
+    (!entry.is_custom() && request_object::is_of_kubernetes_client(request)).then(|| {
+        let mut shown = entry.schema().go_form(stored);
+        entry.schema().normalize(&mut shown);
+        shown
+    })
 }
 
 /// Drops the fields that this subresource cannot set, so that no manager comes to own them.

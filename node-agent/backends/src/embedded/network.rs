@@ -8,16 +8,22 @@ use std::{
     time::{Duration, Instant},
 };
 
-use copepod_api::{cidr::AddedRanges, node::ports::NodePortReport, service_cidrs};
+use copepod_api::{
+    cidr::AddedRanges,
+    compose,
+    json::set_field,
+    node::{mesh::NodeMeshInfo, ports::NodePortReport},
+    service_cidrs,
+};
 use copepod_base::addresses::outbound_ipv6;
 use copepod_interfaces::{
     AgentConnectionState, AgentError, BackendError, ClusterNetworkState, HostPort, InvolvedObjectRef, NetworkBackend,
-    ObjectWarning, PodCidrRoutes, PodNetworkRequest, PodRef, PolicyPod,
+    ObjectWarning, PeerRegistry, PodCidrRoutes, PodNetworkRequest, PodRef, PolicyPod,
 };
 use copepod_network::{
-    AddressAnnouncer, DataPathChanges, DnsConfig, DnsPolicy, DnsSearchPath, HostPortForward, NetworkCondition,
-    NetworkError, NetworkLayout, NodeNetwork as Node, NodeNetworkConfig, PodLink, PodNetworkSettings, RESOLV_CONF,
-    host_resolv_conf, is_ipv6_only, kernel_has_ipv6, resolv_conf,
+    AddressAnnouncer, DEFAULT_MTU, DataPathChanges, DnsConfig, DnsPlacement, DnsPolicy, DnsSearchPath, HostPortForward,
+    NetworkCondition, NetworkError, NetworkLayout, NodeNetwork as Node, NodeNetworkConfig, PodLink, PodNetworkSettings,
+    RESOLV_CONF, host_resolv_conf, is_ipv6_only, kernel_has_ipv6, resolv_conf,
 };
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Value, json};
@@ -29,7 +35,8 @@ use super::{
     frontends::RESERVED,
     gateway::GatewayManager,
     machine_ports::{self, requests},
-    mesh::MeshManager,
+    mesh::{MeshManager, describe_silence},
+    path_survey::PathSurvey,
     proxy_health::ProxyHealthServer,
     published_ports::PublishedPorts,
     services::protocol,
@@ -62,6 +69,9 @@ pub struct EmbeddedNetworkBackend {
     health: ProxyHealthServer,
     gateway: GatewayManager,
     mesh: MeshManager,
+    survey: PathSurvey,
+    /// The MTU of the uplink; `None` if this node takes no part in probes and fallbacks.
+    probe_mtu: Option<u32>,
     announcer: AddressAnnouncer,
     connection_state: watch::Receiver<AgentConnectionState>,
     uplinks: UplinkSettings,
@@ -99,14 +109,21 @@ impl EmbeddedNetworkBackend {
         layout.added.ipv6_pods.take_if(|_| !kernel_has_ipv6());
         let opened = Node::open(NodeNetworkConfig {
             state_dir: config.data_dir.join("network"),
-            resolv_conf: RESOLV_CONF.into(),
+            dns: DnsPlacement::Daemon {
+                socket: config.run_dir.join("dns.sock"),
+                cgroup: format!("copepod/{}/dns", config.cgroup),
+            },
             layout: layout.clone(),
             tunnel: config.settings.tunnel,
             connects_pods: config.connects_pods(),
         });
         let node = opened.await.map_err(|error| AgentError::Room { room: "network", reason: error.to_string() })?;
+        // The addresses that probes use belong to the bridge of a CNI plugin.
+        let probe_mtu = config.connects_pods().then_some(node.mtu().await.unwrap_or(DEFAULT_MTU));
         Ok(EmbeddedNetworkBackend {
             node,
+            survey: PathSurvey::default(),
+            probe_mtu,
             connects_pods: config.connects_pods(),
             layout: layout.clone(),
             added: config.layout.added.clone(),
@@ -235,7 +252,9 @@ impl EmbeddedNetworkBackend {
     async fn set_nodes(&self, peers: &PodCidrRoutes) -> Result<(), NetworkError> {
         let (policy, hosts) = self.uplinks.policy(peers, &self.layout);
         let guarded = self.node.set_uplink_policy(policy).await;
-        self.connect_nodes(peers, &hosts).await.and(guarded)
+        let connected = self.connect_nodes(peers, &hosts).await;
+        self.survey.set_nodes(peers);
+        connected.and(guarded)
     }
 
     /// The new way to a node is opened before the old one is closed. Plain routes go even if WireGuard does not work.
@@ -296,6 +315,9 @@ impl NetworkBackend for EmbeddedNetworkBackend {
         self.check_host_ports(pod).await?;
         let address = self.node.attach(&link, netns).await.map_err(failure)?;
         self.isolate_pod(pod, address).await?;
+        if is_of_compose(&pod.object) {
+            copepod_network::add_docker_resolver(netns, self.layout.dns).await.map_err(failure)?;
+        }
         Ok(self.layout.pod_addresses(address))
     }
 
@@ -368,7 +390,12 @@ impl NetworkBackend for EmbeddedNetworkBackend {
 
     async fn warnings(&self) -> Vec<ObjectWarning> {
         let (rejected, known) = (self.node.rejected().await, self.known.lock().await);
-        let others = known.pod_warnings.values().cloned().chain(self.mesh.warning());
+        let silence = || self.mesh.silence(|peer| self.survey.is_down(peer));
+        let unreachable = self.mesh.fault().or_else(|| self.survey.problem()).or_else(silence).map(|message| {
+            let object = InvolvedObjectRef::of_node(&self.name);
+            ObjectWarning { object, reason: NetworkCondition::PEERS_UNREACHABLE, message }
+        });
+        let others = known.pod_warnings.values().cloned().chain(unreachable);
         let without_ipv6 = (self.layout.added != self.added).then(|| ObjectWarning {
             object: InvolvedObjectRef::of_node(&self.name),
             reason: "IPv6Unavailable",
@@ -410,7 +437,7 @@ impl NetworkBackend for EmbeddedNetworkBackend {
         resolv_conf(policy, namespace, &of_node, &config, &self.layout)
     }
 
-    async fn keep(&self) {
+    async fn keep(&self, leader: Arc<dyn PeerRegistry>) {
         let follow = async {
             let mut connection_state = self.connection_state.clone();
             loop {
@@ -421,7 +448,12 @@ impl NetworkBackend for EmbeddedNetworkBackend {
                 }
             }
         };
-        tokio::join!(self.node.keep(), self.announcer.run(), self.watch_ports(), follow);
+        let survey = async {
+            if self.probe_mtu.is_some() {
+                self.survey.keep(&self.node, leader, || self.mesh.fault()).await;
+            }
+        };
+        tokio::join!(self.node.keep(), self.announcer.run(), self.watch_ports(), follow, survey);
     }
 
     async fn gateway_demand(&self) -> Option<String> {
@@ -433,11 +465,13 @@ impl NetworkBackend for EmbeddedNetworkBackend {
     }
 
     fn mesh_annotation(&self, address: IpAddr) -> Option<String> {
-        Some(self.mesh.info(address).to_annotation())
+        let probes_ipv6 = self.probe_mtu.is_some() && self.layout.is_dual_stack();
+        Some(NodeMeshInfo { probe_mtu: self.probe_mtu, probes_ipv6, ..self.mesh.info(address) }.to_annotation())
     }
 
     async fn peers(&self) -> Value {
-        let (mut peers, problem) = self.mesh.probe().await;
+        let (mut peers, mesh) = self.mesh.probe().await;
+        let survey = self.survey.report(&self.node).await;
         let nodes = self.known.lock().await.routes.clone().unwrap_or_default();
         for (range, is_tunnel, mtu) in self.node.plain_routes().await {
             let Some(address) = nodes.others.get(&range) else { continue };
@@ -445,7 +479,13 @@ impl NetworkBackend for EmbeddedNetworkBackend {
             let path = format!("{} to {address}", if is_tunnel { "VXLAN" } else { "routed" });
             peers.push(json!({"node": node, "path": path, "encryption": "none", "mtu": mtu}));
         }
-        json!({"peers": peers, "problem": problem})
+        for peer in &mut peers {
+            let result = peer["node"].as_str().and_then(|name| survey.results.get(name));
+            set_field(peer, ["probe"], json!(result));
+        }
+        let silence = || describe_silence(&mesh, |peer| survey.down.contains(peer));
+        let problem = self.mesh.fault().or_else(silence).into_iter().chain(survey.problem.clone());
+        json!({"peers": peers, "problem": problem.reduce(|one, other| format!("{one}; {other}"))})
     }
 
     fn ports(&self) -> Option<watch::Receiver<NodePortReport>> {
@@ -467,9 +507,14 @@ fn link(pod: &PodNetworkRequest, host_ports: &[&HostPort], has_ipv6: bool) -> Po
         let protocol = protocol(&port.protocol);
         Some(HostPortForward { protocol, host_ip, host_port: port.host_port, container_port: port.container_port })
     });
-    let settings =
-        PodNetworkSettings { host_ports: host_ports.collect(), search: DnsSearchPath::of(&pod.resolv_conf), has_ipv6 };
+    let search = DnsSearchPath::of(&pod.resolv_conf).with_bare_names(is_of_compose(&pod.object));
+    let settings = PodNetworkSettings { host_ports: host_ports.collect(), search, has_ipv6 };
     PodLink { uid: pod.pod.uid.clone(), settings }
+}
+
+fn is_of_compose(pod: &Pod) -> bool {
+    let mut labels = pod.metadata.labels.iter().flatten();
+    labels.any(|(key, _)| key == compose::SERVICE_LABEL || key == compose::ONE_OFF_LABEL)
 }
 
 fn failure(error: NetworkError) -> BackendError {

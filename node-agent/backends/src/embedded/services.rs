@@ -7,7 +7,7 @@ use std::{
 };
 
 use copepod_api::cidr::{self, IpNet};
-use copepod_api::compose::NAMES_ANNOTATION;
+use copepod_api::compose::{ALL_PORTS_ANNOTATION, NAMES_ANNOTATION};
 use copepod_interfaces::EndpointSliceData;
 use copepod_network::{
     ExternalIp, NetworkLayout, Protocol, Service, ServiceEndpoint, ServiceHost, ServicePort, TUNNEL_PORT,
@@ -67,12 +67,16 @@ pub fn convert_service(service: &v1::Service, slices: &[&EndpointSliceData], zon
                 .collect(),
         }
     });
+    let mut annotations = service.metadata.annotations.iter().flatten();
+    let has_all_ports = !is_headless && annotations.any(|(key, value)| key == ALL_PORTS_ANNOTATION && value == "true");
+    let all_ports = slices.iter().filter(|_| has_all_ports).flat_map(|slice| endpoints(slice, 0));
     Some(Service {
         namespace: namespace.to_owned(),
         name: name.to_owned(),
         address,
         second_address,
         ports: ports.collect(),
+        all_ports: all_ports.filter(|it| has_family(it.address)).collect(),
         hosts: slices.iter().filter(|_| is_headless).flat_map(|slice| hosts(slice)).collect(),
         aliases: aliases(service),
         external_name: spec.external_name.clone().filter(|_| spec.type_.as_deref() == Some("ExternalName")),

@@ -3,9 +3,11 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
-    net::{IpAddr, Ipv4Addr},
-    path::PathBuf,
-    sync::{Arc, PoisonError, RwLock, RwLockWriteGuard},
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+    sync::{
+        Arc, PoisonError, RwLock, RwLockWriteGuard,
+        atomic::{AtomicU64, Ordering},
+    },
     time::Duration,
 };
 
@@ -13,34 +15,38 @@ use copepod_base::{
     DiskFreeThread,
     task::{self, EssentialTask},
 };
+use copepod_daemons::succession;
 use hickory_proto::{
     op::{Edns, Message, MessageType, OpCode, Query, ResponseCode},
     rr::{DNSClass, Name, RData, Record, RecordType, rdata::CNAME},
 };
+use socket2::Type;
 use tokio::{
     net::{TcpListener, UdpSocket},
-    sync::{Semaphore, watch},
+    sync::watch,
 };
 
 use super::{
-    ClusterZone, DnsSearchPath, Reply, TTL_SECONDS,
-    cluster_zone::ZoneLookup,
+    Reply, TTL_SECONDS,
+    cluster_zone::{ClusterZone, ZoneLookup},
+    control::DnsUpdate,
     fqdn,
     nameservers::{HostNameservers, RELOAD_INTERVAL},
+    search_path::{self, DnsSearchPath, SearchResult},
+    shares::{ClientShares, ShareLimits},
     upstream::{Upstream, framed, send},
 };
-use crate::{NetworkLayout, PodIsolation, error::NetworkError};
-
-/// The port of the server, if it is free. DNS servers of the machine may occupy port 53 at all of its addresses, and
-/// the address of this server is one of them. So rules redirect port 53 to this one.
-const PORT: u16 = 10053;
+use crate::NetworkLayout;
 
 /// How often another port is tried that is free for both UDP and TCP.
 const TRIES: usize = 8;
 
-/// The number of TCP connections, and how long one may be idle.
-const CONNECTIONS_MAX: usize = 128;
+/// The TCP connections, and how long one may be idle. One beyond a client's share is closed at once.
+const CONNECTIONS: ShareLimits = ShareLimits { assured: 8, per_client: 128, common: 256 };
 const IDLE_MAX: Duration = Duration::from_secs(10);
+
+/// The connections that wait to be accepted.
+const BACKLOG: i32 = 1024;
 
 /// The pause after an error of a socket: what it lacks (descriptors, memory) does not come back by trying faster.
 const ERROR_PAUSE: Duration = Duration::from_millis(100);
@@ -61,15 +67,15 @@ const SEARCH_MAX: Duration = Duration::from_secs(2);
 
 /// The DNS server of one node.
 pub struct DnsServer {
-    /// The cluster's domain.
-    domain: String,
+    pub layout: NetworkLayout,
     names: RwLock<ClusterZone>,
     /// The search paths of this node's pods, by the pods' addresses.
     searches: RwLock<BTreeMap<Ipv4Addr, DnsSearchPath>>,
     /// The pods that get only the names of the cluster; `None` until the NetworkPolicies are known.
     confined: watch::Sender<Option<BTreeSet<IpAddr>>>,
     upstream: Upstream,
-    connections: Arc<Semaphore>,
+    connections: ClientShares,
+    n_datagrams: AtomicU64,
 }
 
 /// Who asks.
@@ -81,30 +87,26 @@ struct Asker {
 
 /// The server answers until this is dropped.
 pub struct RunningDnsServer {
-    pub server: Arc<DnsServer>,
     pub port: u16,
     _tasks: [EssentialTask; 3],
     _thread: DiskFreeThread,
 }
 
 impl DnsServer {
-    /// `resolv_conf` names the machine's own name servers.
-    pub async fn start(layout: &NetworkLayout, resolv_conf: PathBuf) -> Result<RunningDnsServer, NetworkError> {
-        let failed = |error| NetworkError::io(format!("starting the DNS server at {}", layout.dns), error);
-        let (datagrams, listener) = listen(layout.dns).await.map_err(failed)?;
-        let port = listener.local_addr().map_err(failed)?.port();
-        let server = Arc::new(DnsServer::new(layout, HostNameservers::new(resolv_conf, layout.dns)));
-        server.upstream.reload_servers();
-        let reloads = task::essential("resolv.conf reloads", server.clone().reload_servers());
+    /// Begins to answer, at `port` if that is possible. From then on a predecessor at that port gets no new query.
+    pub fn listen(self: &Arc<Self>, port: u16) -> io::Result<RunningDnsServer> {
+        self.upstream.reload_servers();
+        let thread = DiskFreeThread::start("dns")?;
+        let (datagrams, listener) = open_sockets(self.layout.dns, port)?;
+        let port = listener.local_addr()?.port();
+        let reloads = task::essential("resolv.conf reloads", self.clone().reload_servers());
 
-        let thread = DiskFreeThread::start("dns").map_err(failed)?;
         let entered = thread.runtime().enter();
-        let datagrams = datagrams.into_std().and_then(UdpSocket::from_std).map_err(failed)?;
-        let listener = listener.into_std().and_then(TcpListener::from_std).map_err(failed)?;
-        let datagrams = task::essential("DNS over UDP", server.clone().datagrams(Arc::new(datagrams)));
-        let connections = task::essential("DNS over TCP", server.clone().connections(listener));
+        let datagrams = Arc::new(UdpSocket::from_std(datagrams)?);
+        let datagrams = task::essential("DNS over UDP", self.clone().datagrams(datagrams));
+        let connections = task::essential("DNS over TCP", self.clone().connections(TcpListener::from_std(listener)?));
         drop(entered);
-        Ok(RunningDnsServer { server, port, _tasks: [reloads, datagrams, connections], _thread: thread })
+        Ok(RunningDnsServer { port, _tasks: [reloads, datagrams, connections], _thread: thread })
     }
 
     async fn reload_servers(self: Arc<Self>) {
@@ -114,44 +116,55 @@ impl DnsServer {
         }
     }
 
-    fn new(layout: &NetworkLayout, machine: HostNameservers) -> DnsServer {
+    pub fn new(layout: &NetworkLayout, machine: HostNameservers) -> DnsServer {
         DnsServer {
-            domain: layout.domain.clone(),
+            layout: layout.clone(),
             names: RwLock::new(ClusterZone::new(layout)),
             searches: RwLock::default(),
             confined: watch::Sender::default(),
             upstream: Upstream::new(machine),
-            connections: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
+            connections: ClientShares::new(CONNECTIONS),
+            n_datagrams: AtomicU64::new(0),
         }
     }
 
-    pub fn zone(&self) -> RwLockWriteGuard<'_, ClusterZone> {
+    /// How many datagrams have come.
+    pub fn n_datagrams(&self) -> u64 {
+        self.n_datagrams.load(Ordering::Relaxed)
+    }
+
+    fn zone(&self) -> RwLockWriteGuard<'_, ClusterZone> {
         self.names.write().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Sets the search path of the pod with this address; `None` when the pod is gone.
-    pub fn set_search(&self, pod: Ipv4Addr, search: Option<DnsSearchPath>) {
+    pub fn update(&self, update: DnsUpdate) {
+        if update.is_whole {
+            // Queries go on while the new zone is built, and while the old one is freed.
+            let mut zone = ClusterZone::new(&self.layout);
+            zone.apply(update.names);
+            std::mem::swap(&mut *self.zone(), &mut zone);
+        } else {
+            self.zone().apply(update.names);
+        }
         let mut searches = self.searches.write().unwrap_or_else(PoisonError::into_inner);
-        match search {
-            Some(search) => searches.insert(pod, search),
-            None => searches.remove(&pod),
-        };
-    }
-
-    /// Follows the changes of isolated pods. The first call brings all of them.
-    pub fn follow_policies(&self, changes: &BTreeMap<IpAddr, Option<PodIsolation>>) {
+        searches.retain(|pod, _| !update.is_whole && !update.searches.contains_key(pod));
+        searches.extend(update.searches.into_iter().filter_map(|(pod, search)| Some((pod, search?))));
+        drop(searches);
         self.confined.send_modify(|confined| {
-            let confined = confined.get_or_insert_default();
-            for (pod, isolation) in changes {
-                match isolation.as_ref().is_none_or(PodIsolation::resolves_outside_names) {
-                    true => confined.remove(pod),
-                    false => confined.insert(*pod),
+            if update.is_whole {
+                *confined = Some(BTreeSet::new());
+            }
+            let Some(confined) = confined else { return };
+            for (pod, is_confined) in update.confined {
+                match is_confined {
+                    true => confined.insert(pod),
+                    false => confined.remove(&pod),
                 };
             }
         });
     }
 
-    /// After a restart, this waits for the policies. `None` if they do not come; the client then asks again.
+    /// At the start, this waits for the names and policies. `None` if they do not come; the client then asks again.
     async fn asker(&self, address: IpAddr) -> Option<Asker> {
         let mut confined = self.confined.subscribe();
         let known = tokio::time::timeout(SEARCH_MAX, confined.wait_for(Option::is_some)).await.ok()?.ok()?;
@@ -162,6 +175,7 @@ impl DnsServer {
         let mut buffer = vec![0; usize::from(u16::MAX)];
         loop {
             let Some((length, from)) = got(socket.recv_from(&mut buffer).await).await else { continue };
+            self.n_datagrams.fetch_add(1, Ordering::Relaxed);
             let question = buffer[..length].to_vec();
             let (server, socket) = (self.clone(), socket.clone());
             task::isolated("DNS query", async move {
@@ -174,8 +188,8 @@ impl DnsServer {
 
     async fn connections(self: Arc<Self>, listener: TcpListener) {
         loop {
-            let Ok(place) = self.connections.clone().acquire_owned().await else { return };
             let Some((mut stream, from)) = got(listener.accept().await).await else { continue };
+            let Some(place) = self.connections.take(from.ip()) else { continue };
             let server = self.clone();
             task::isolated("DNS connection", async move {
                 let _place = place;
@@ -214,7 +228,7 @@ impl DnsServer {
                     && !from.is_confined
                     && matches!(self.found(query.name(), query.query_type()), ZoneLookup::Elsewhere)
                 {
-                    if let Some(answer) = self.upstream.pass_on(bytes, datagram).await {
+                    if let Some(answer) = self.upstream.pass_on(bytes, datagram, from.address).await {
                         return Some(answer);
                     }
                     ResponseCode::ServFail
@@ -233,7 +247,11 @@ impl DnsServer {
     }
 
     async fn fill(&self, answer: &mut Message, query: &Query, from: Asker) -> ResponseCode {
-        let mut reply = self.resolve(query.name(), query.query_type(), from).await;
+        let name = self.in_own_namespace(query.name(), from).unwrap_or_else(|| query.name().clone());
+        let mut reply = self.resolve(&name, query.query_type(), from).await;
+        for record in reply.answers.iter_mut().filter(|record| record.name == name) {
+            record.name = query.name().clone();
+        }
         if reply.code == ResponseCode::NXDomain
             && reply.authoritative
             && let Some(found) = self.follow_search_path(query, from).await
@@ -260,6 +278,16 @@ impl DnsServer {
         reply.code
     }
 
+    /// The full name of the Service that a pod of a Compose project means by a name outside the cluster's domain.
+    fn in_own_namespace(&self, name: &Name, from: Asker) -> Option<Name> {
+        let IpAddr::V4(pod) = from.address else { return None };
+        let searches = self.searches.read().unwrap_or_else(PoisonError::into_inner);
+        let completed = fqdn(&searches.get(&pod)?.completed(name.to_ascii().trim_end_matches('.'))?)?;
+        drop(searches);
+        let exists = matches!(self.found(&completed, RecordType::A), ZoneLookup::Records(_) | ZoneLookup::Alias(_));
+        (exists && matches!(self.found(name, RecordType::A), ZoneLookup::Elsewhere)).then_some(completed)
+    }
+
     fn found(&self, name: &Name, kind: RecordType) -> ZoneLookup {
         let name = name.to_ascii().trim_end_matches('.').to_lowercase();
         self.names.read().unwrap_or_else(PoisonError::into_inner).find(&name, kind)
@@ -274,8 +302,8 @@ impl DnsServer {
             let mut reply = match self.found(&owner, kind) {
                 // After any other answer, resolvers stop before the rest of their search path, or wait for a timeout.
                 ZoneLookup::Elsewhere if from.is_confined => Reply::of(ResponseCode::NXDomain),
-                ZoneLookup::Elsewhere => self.upstream.ask(&owner, kind).await,
-                ZoneLookup::Missing => Reply::without_records(ResponseCode::NXDomain, &self.domain),
+                ZoneLookup::Elsewhere => self.upstream.ask(&owner, kind, from.address).await,
+                ZoneLookup::Missing => Reply::without_records(ResponseCode::NXDomain, &self.layout.domain),
                 ZoneLookup::Alias(target) if kind == RecordType::CNAME || aliases.len() >= ALIASES_MAX => Reply {
                     answers: vec![Record::from_rdata(owner, TTL_SECONDS, RData::CNAME(CNAME(target)))],
                     ..Reply::of(ResponseCode::NoError)
@@ -286,7 +314,7 @@ impl DnsServer {
                     continue;
                 }
                 ZoneLookup::Records(records) if records.is_empty() => {
-                    Reply::without_records(ResponseCode::NoError, &self.domain)
+                    Reply::without_records(ResponseCode::NoError, &self.layout.domain)
                 }
                 ZoneLookup::Records(records) => {
                     let additionals = records.iter().flat_map(|data| self.additional_records(data)).collect();
@@ -307,8 +335,8 @@ impl DnsServer {
         addresses.into_iter().map(|data| Record::from_rdata(service.target.clone(), TTL_SECONDS, data)).collect()
     }
 
-    /// For a name that does not exist: follows the search path of the pod, and returns the first result as an alias of
-    /// the name.
+    /// For a name that does not exist: follows the search path of the pod, and returns what the pod would come
+    /// to. `None` leaves the search to the pod.
     async fn follow_search_path(&self, query: &Query, from: Asker) -> Option<Reply> {
         let (IpAddr::V4(pod), RecordType::A | RecordType::AAAA) = (from.address, query.query_type()) else {
             return None;
@@ -318,50 +346,41 @@ impl DnsServer {
             let searches = self.searches.read().unwrap_or_else(PoisonError::into_inner);
             searches.get(&pod)?.after(&name)
         };
-        let follow_search_path = async {
-            for candidate in following {
-                let Some(candidate) = fqdn(&candidate) else { continue };
-                // A name is found if it has an A record, also for AAAA queries: both must have the same result.
-                let exists = match self.found(&candidate, RecordType::A) {
-                    ZoneLookup::Missing => false,
-                    ZoneLookup::Records(addresses) => !addresses.is_empty(),
-                    ZoneLookup::Alias(_) | ZoneLookup::Elsewhere => true,
-                };
-                if !exists {
-                    continue;
-                }
-                let reply = self.resolve(&candidate, query.query_type(), from).await;
-                match reply.code {
-                    ResponseCode::NoError => return Some((candidate, reply)),
-                    ResponseCode::NXDomain => {}
-                    // It is unknown whether this name exists, so the names after it must not be used.
-                    _ => return None,
-                }
+        // A host of a headless Service is asked for by its full name, also before it exists.
+        if self.found(&query.name().base_name(), RecordType::A) != ZoneLookup::Missing {
+            return None;
+        }
+        let following: Vec<Name> = following.iter().map(|name| fqdn(name)).collect::<Option<_>>()?;
+        let resolve = |name: Name, kind| async move { self.resolve(&name, kind, from).await };
+        let search = search_path::follow(following, query.query_type(), resolve);
+        match tokio::time::timeout(SEARCH_MAX, search).await.ok()?? {
+            SearchResult::Alias(found, mut reply) => {
+                let alias = Record::from_rdata(query.name().clone(), TTL_SECONDS, RData::CNAME(CNAME(found)));
+                reply.answers.insert(0, alias);
+                Some(Reply { authoritative: true, ..reply })
             }
-            None
-        };
-        let (found, mut reply) = tokio::time::timeout(SEARCH_MAX, follow_search_path).await.ok()??;
-        let alias = Record::from_rdata(query.name().clone(), TTL_SECONDS, RData::CNAME(CNAME(found)));
-        reply.answers.insert(0, alias);
-        Some(Reply { authoritative: true, ..reply })
+            SearchResult::NoRecords => Some(Reply::without_records(ResponseCode::NoError, &self.layout.domain)),
+        }
     }
 }
 
 /// Opens a UDP and a TCP socket at the same port.
-async fn listen(address: Ipv4Addr) -> io::Result<(UdpSocket, TcpListener)> {
-    let mut failed = io::Error::from(io::ErrorKind::AddrInUse);
+fn open_sockets(address: Ipv4Addr, port: u16) -> io::Result<(std::net::UdpSocket, std::net::TcpListener)> {
+    let open = |port: u16| {
+        let address = SocketAddr::from((address, port));
+        let listener = succession::shared_socket(address, Type::STREAM)?;
+        // Not for UDP, where it would let any user bind the same address and take the queries.
+        listener.set_reuse_address(true)?;
+        listener.bind(&address.into())?;
+        let datagrams = succession::shared_socket(address, Type::DGRAM)?;
+        datagrams.bind(&listener.local_addr()?)?;
+        listener.listen(BACKLOG)?;
+        succession::prefer_successor(&datagrams);
+        succession::prefer_successor(&listener);
+        Ok((datagrams.into(), listener.into()))
+    };
     // With port zero, the kernel chooses a free one.
-    for wanted in std::iter::once(PORT).chain([0; TRIES]) {
-        let both = async {
-            let listener = TcpListener::bind((address, wanted)).await?;
-            Ok::<_, io::Error>((UdpSocket::bind(listener.local_addr()?).await?, listener))
-        };
-        match both.await {
-            Ok(both) => return Ok(both),
-            Err(error) => failed = error,
-        }
-    }
-    Err(failed)
+    (0..TRIES).fold(open(port), |opened: io::Result<_>, _| opened.or_else(|_| open(0)))
 }
 
 /// Limits a response to the records that fit into a datagram. The truncation flag tells clients that there are more,

@@ -15,7 +15,7 @@ use crate::{
             NftRule, NftVerdict,
             PacketField::{self, Destination, OriginalDestination, OriginalPort, Random, Source},
         },
-        maps::{NODE_KEY, SERVICE_KEY},
+        maps::{ALL_PORTS, ALL_PORTS_ENDPOINTS, NODE_KEY, SERVICE_KEY},
         overlay_guard,
         uapi::*,
     },
@@ -124,7 +124,12 @@ pub fn chains(params: &BaseChainParams) -> Vec<NftChain> {
     let rule = || NftRule::new(layout.family);
     let to_balance = || {
         let jump = |chain: &str| Protocol::ALL.map(|protocol| rule().protocol(protocol).verdict(&jump(chain)));
-        [jump("balance"), jump("missed")].concat()
+        // The second rule is for the same moments as the chain `missed`.
+        let all_ports = [
+            rule().vmap(&[Destination], ALL_PORTS),
+            rule().in_map(&[Destination, Random(1)], ALL_PORTS_ENDPOINTS).drop(),
+        ];
+        [&jump("balance")[..], &jump("missed"), &all_ports].concat()
     };
     let mut chains = vec![
         inner("local_ports", local_ports(layout)),

@@ -16,7 +16,7 @@ use crate::{
     netfilter::{
         elements::{ChainRules, DynamicRuleset, ElementKey, ElementValue, KeyPart},
         intervals::IntervalSet,
-        maps::{MAPS, MapData},
+        maps::{ALL_PORTS_ENDPOINTS, MAPS, MapData},
     },
     services::Protocol,
 };
@@ -222,7 +222,14 @@ impl ComposedRuleset {
         self.front_leads(&[KeyPart::Address(to.ip()), KeyPart::Protocol(protocol), KeyPart::Port(to.port())], endpoint)
     }
 
-    /// The same for a port at any address of the node.
+    /// Whether a cluster IP leads to `endpoint` on all ports.
+    pub fn leads_on_all_ports(&self, to: IpAddr, endpoint: IpAddr) -> bool {
+        let key = |place| (ALL_PORTS_ENDPOINTS, vec![KeyPart::Address(to), KeyPart::Index(place)]);
+        let mut backends = self.elements.range(key(0)..=key(u32::MAX)).filter_map(|(_, claims)| winner(claims));
+        backends.any(|backend| matches!(backend, ElementValue::DnatTo(backend) if backend.ip() == endpoint))
+    }
+
+    /// As `leads`, for a port at any address of the node.
     pub fn node_port_leads(&self, port: u16, protocol: Protocol, endpoint: SocketAddr) -> Option<bool> {
         self.front_leads(&[KeyPart::Protocol(protocol), KeyPart::Port(port)], endpoint)
     }

@@ -87,7 +87,7 @@ fn is_stale(flow: &Flow, rules: &ComposedRuleset, layout: &FamilyLayout) -> bool
         return !leads;
     }
     if layout.has_service(to.ip()) {
-        return is_led;
+        return is_led && !rules.leads_on_all_ports(to.ip(), end.ip());
     }
     // Other destinations are addresses of this machine, or have nothing to do with the cluster.
     match rules.node_port_leads(to.port(), Protocol::Udp, end) {

@@ -15,6 +15,7 @@ use crate::{
     netfilter::{
         expressions::{NftCompare, NftRule, NftVerdict, PacketField, octets},
         intervals::{IntervalSet, interval},
+        maps::{ALL_PORTS, ALL_PORTS_ENDPOINTS},
         service_chains::{FrontendKind, ServiceChain, slots_for},
     },
     services::{ExternalIp, HostPortForward, Protocol, Service, ServiceEndpoint, ServicePort, Withheld},
@@ -154,6 +155,7 @@ pub fn service_rules(layout: &FamilyLayout, service: &Service) -> DynamicRuleset
     for port in &service.ports {
         writer.port(service, port, &outer);
     }
+    writer.all_ports(service);
     writer.ruleset
 }
 
@@ -270,6 +272,26 @@ impl RulesetBuilder<'_> {
             if let Some(record) = record {
                 self.put("sticky_ports", key, record);
             }
+        }
+    }
+
+    /// The ports that a service does not list. Its traffic policies and affinity do not apply to them.
+    fn all_ports(&mut self, service: &Service) {
+        let family = self.layout.family;
+        let address = service.addresses().find(|it| family.has(*it) && Some(*it) != self.layout.dns);
+        let Some(address) = address.filter(|_| !service.all_ports.is_empty()).map(KeyPart::Address) else { return };
+        let port = ServicePort { endpoints: service.all_ports.clone(), ..ServicePort::default() };
+        for endpoint in reached(&port, family, |endpoint| endpoint.is_local) {
+            self.hairpin(endpoint.ip());
+        }
+        let endpoints = reached(&port, family, |_| true);
+        if endpoints.is_empty() {
+            return;
+        }
+        let pick = self.goes(ServiceChain::PickForAllPorts { slots: slots_for(endpoints.len()) });
+        self.put(ALL_PORTS, vec![address], pick);
+        for (place, endpoint) in (0..).zip(endpoints) {
+            self.put(ALL_PORTS_ENDPOINTS, vec![address, KeyPart::Index(place)], ElementValue::DnatTo(endpoint));
         }
     }
 

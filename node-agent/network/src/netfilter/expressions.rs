@@ -410,6 +410,26 @@ impl NftRule {
         found.add("nat", &numbers, &[])
     }
 
+    /// As `dnat`, without a change of the port.
+    pub fn dnat_address(self, fields: &[PacketField], map: &str) -> NftRule {
+        self.key(fields).look_up(map, Some(FIRST)).translate_address(NFT_NAT_DNAT)
+    }
+
+    /// Replaces the destination by this address.
+    pub fn dnat_to(self, address: IpAddr) -> NftRule {
+        self.load_address(address).translate_address(NFT_NAT_DNAT)
+    }
+
+    fn load_address(self, address: IpAddr) -> NftRule {
+        self.add("immediate", &[(NFTA_IMMEDIATE_DREG, FIRST)], &[(NFTA_IMMEDIATE_DATA, &value(&octets(address)))])
+    }
+
+    /// NAT to the address in the first register.
+    fn translate_address(self, kind: u32) -> NftRule {
+        let family = u32::from(nfproto(self.family));
+        self.add("nat", &[(NFTA_NAT_TYPE, kind), (NFTA_NAT_FAMILY, family), (NFTA_NAT_REG_ADDR_MIN, FIRST)], &[])
+    }
+
     fn look_up(mut self, set: &str, into: Option<u32>) -> NftRule {
         let mut data = Vec::new();
         attribute(&mut data, NFTA_LOOKUP_SET, &text(set));
@@ -513,11 +533,7 @@ impl NftRule {
 
     /// Replaces the source by this address.
     pub fn snat(self, address: IpAddr) -> NftRule {
-        let family = u32::from(nfproto(self.family));
-        let address = value(&octets(address));
-        let loaded = self.add("immediate", &[(NFTA_IMMEDIATE_DREG, FIRST)], &[(NFTA_IMMEDIATE_DATA, &address)]);
-        let numbers = [(NFTA_NAT_TYPE, NFT_NAT_SNAT), (NFTA_NAT_FAMILY, family), (NFTA_NAT_REG_ADDR_MIN, FIRST)];
-        loaded.add("nat", &numbers, &[])
+        self.load_address(address).translate_address(NFT_NAT_SNAT)
     }
 
     /// Rejects the packet: with a reset for TCP, else with "port unreachable".

@@ -31,7 +31,13 @@ const NODE_ENDPOINT_KEY: &[PacketField] = &[PacketField::Protocol, Port, Random(
 pub const SERVICE_KEY: &[PacketField] = &[Destination, PacketField::Protocol, Port];
 const SERVICE_ENDPOINT_KEY: &[PacketField] = &[Destination, PacketField::Protocol, Port, Random(0)];
 
-pub const MAPS: [NftMap<'static>; 23] = [
+/// Cluster IPs that lead to their pods on all ports, and their endpoints, whose ports are unused.
+pub const ALL_PORTS: &str = "all_ports";
+pub const ALL_PORTS_ENDPOINTS: &str = "all_ports_endpoints";
+
+pub const MAPS: [NftMap<'static>; 25] = [
+    map(ALL_PORTS, &[Destination], MapData::Verdict),
+    map(ALL_PORTS_ENDPOINTS, &[Destination, Random(0)], MapData::AddressAndPort),
     map("services", SERVICE_KEY, MapData::Verdict),
     map("endpoints", SERVICE_ENDPOINT_KEY, MapData::AddressAndPort),
     map("node_ports", NODE_KEY, MapData::Verdict),

@@ -10,7 +10,7 @@ use crate::netfilter::{
         NftRule,
         PacketField::{self, Destination, OriginalDestination, OriginalPort, OriginalSource, Port, Random, Source},
     },
-    maps::{AFFINITY, NODE_KEY},
+    maps::{AFFINITY, ALL_PORTS_ENDPOINTS, NODE_KEY},
 };
 
 /// Services share a chain if their numbers of endpoints round up to the same multiple of this. When an element gets another
@@ -30,6 +30,8 @@ pub enum ServiceChain {
     /// endpoints always hits, so all are equally likely. If `sticky`, a client that is in the affinity map keeps its
     /// endpoint.
     Pick { family: FrontendKind, slots: u32, sticky: bool },
+    /// Draws in the same way for a cluster IP with all ports, and keeps the packet's port.
+    PickForAllPorts { slots: u32 },
     /// Records the endpoint of a client in the affinity map, with this timeout.
     Record(Duration),
 }
@@ -84,6 +86,7 @@ impl ServiceChain {
                 };
                 format!("{family}-{slots}{}", if sticky { "-sticky" } else { "" })
             }
+            ServiceChain::PickForAllPorts { slots } => format!("all-ports-{slots}"),
             ServiceChain::Record(time) => format!("record-{}", time.as_secs()),
         }
     }
@@ -93,6 +96,11 @@ impl ServiceChain {
             ServiceChain::Record(time) => {
                 let fields = [OriginalSource, OriginalDestination, PacketField::Protocol, OriginalPort];
                 vec![NftRule::new(ip_family).update_map(&fields, AFFINITY, time)]
+            }
+            ServiceChain::PickForAllPorts { slots } => {
+                let draw =
+                    |below| NftRule::new(ip_family).dnat_address(&[Destination, Random(below)], ALL_PORTS_ENDPOINTS);
+                (0..SLOTS_STEP).map(|fewer| draw(slots - fewer)).collect()
             }
             ServiceChain::Pick { family, slots, sticky } => {
                 let address: &[PacketField] = match family {

@@ -26,7 +26,7 @@ use crate::{
         elements::{ChainRules, DynamicRuleset, ElementKey, ElementValue, KeyPart, MapElements},
         expressions::{NftRule, PacketField, read_address, text, value},
         intervals::IntervalSet,
-        maps::{AFFINITY, MAPS, MapData, NftMap},
+        maps::{AFFINITY, ALL_PORTS_ENDPOINTS, MAPS, MapData, NftMap},
         nfnetlink::{self, NFTABLES, NetfilterSocket, NftBatch, attribute, attributes, find, nested, nfproto},
         uapi::*,
         uplink_guard,
@@ -179,7 +179,8 @@ fn concerns_affinity(changed: &RulesetChange, wanted: &ComposedRuleset) -> bool 
 
 fn concerns_datagrams(changed: &RulesetChange) -> bool {
     let udp = KeyPart::Protocol(Protocol::Udp);
-    changed.elements().any(|(_, key, value)| matches!(value, ElementValue::DnatTo(_)) && key.contains(&udp))
+    changed.held.elements.contains_key(ALL_PORTS_ENDPOINTS)
+        || changed.elements().any(|(_, key, value)| matches!(value, ElementValue::DnatTo(_)) && key.contains(&udp))
 }
 
 /// The generation of nftables after this many transactions, if no other program makes any. It is never zero.
@@ -204,6 +205,17 @@ fn named(name: &str) -> Vec<u8> {
 fn drop_table(batch: &mut NftBatch) {
     batch.create(NFT_MSG_NEWTABLE, &named(""));
     batch.delete(NFT_MSG_DELTABLE, &named(""));
+}
+
+/// Makes a table of these chains alone, in the network namespace of this thread.
+pub fn write_table(family: IpFamily, chains: &[NftChain]) -> io::Result<()> {
+    let mut batch = NftBatch::new(family);
+    batch.create(NFT_MSG_NEWTABLE, &named(""));
+    for chain in chains {
+        make(&mut batch, &chain.name, chain.hook.as_ref());
+        fill(&mut batch, &chain.name, &chain.rules);
+    }
+    batch.commit()
 }
 
 /// The chains that do not depend on Services and pods.

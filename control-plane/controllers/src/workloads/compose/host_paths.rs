@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use copepod_api::{
     Key, NodeReadiness, Object, Plan, Request, RequestAction, Timestamp, User,
-    compose::{self, PROJECT_LABEL, SERVICE_LABEL},
+    compose::{self, HOST_PATHS_SUFFIX, PROJECT_LABEL, SERVICE_LABEL},
     json::set_field,
     k8s_openapi::api::{apps::v1::Deployment, core::v1::ConfigMap},
     resource::{CONFIG_MAPS, NODES, PODS},
@@ -23,7 +23,6 @@ pub const CONTROLLER: Controller =
     Controller { name: "host-path-controller", wakes, all, reconcile, refused: crate::NO_REFUSAL_REPORT };
 
 const HOSTNAME: &str = "kubernetes.io/hostname";
-const RECORD_SUFFIX: &str = ".host-paths";
 
 /// The label of pods with data in paths of their node.
 const LABEL: &str = "compose.copepod.io/host-paths";
@@ -63,7 +62,7 @@ fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {
         vec![key.clone()]
     } else if key.resource == CONFIG_MAPS
         && event.kind == WatchEventKind::Deleted
-        && key.name().ends_with(RECORD_SUFFIX)
+        && key.name().ends_with(HOST_PATHS_SUFFIX)
     {
         placed(view, Some(key.namespace()))
     } else {
@@ -86,7 +85,7 @@ fn entries(view: &View, pod: &Object) -> Option<(Key, Vec<(String, String)>)> {
     let deployment = former_writer::workload(view, pod).filter(|(kind, _)| *kind == "Deployment");
     let replicas =
         deployment.and_then(|(_, name)| view.get::<Deployment>(pod.key.namespace(), name)?.spec.as_ref()?.replicas);
-    let record = Key::new(CONFIG_MAPS, pod.key.namespace(), format!("{project}{RECORD_SUFFIX}").to_lowercase());
+    let record = Key::new(CONFIG_MAPS, pod.key.namespace(), format!("{project}{HOST_PATHS_SUFFIX}").to_lowercase());
     (replicas <= Some(1)).then_some((record, entries))
 }
 

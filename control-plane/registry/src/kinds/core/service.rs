@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
     Kind, Object, Status, StatusResult, Subresource, Timestamp, cidr,
+    compose::ALL_PORTS_ANNOTATION,
     validation::{
         endpoint_ip::validate_endpoint_ip,
         field::{FieldErrors, FieldPath},
@@ -16,7 +17,7 @@ use k8s_openapi::{
 };
 use serde_json::{Value, json};
 
-use super::{allocate, service_addresses};
+use super::{allocate, service_addresses, stable_address};
 use crate::{
     KindEntry,
     entry::{self, AGE, NAME, STATUS, Strategy, TableColumn, column, field_text, kind, wide_column},
@@ -216,6 +217,7 @@ fn keep_allocations(object: &mut Value, old: &Value) {
 
 /// Allocates the addresses and ports that the service needs and does not have.
 fn allocate(txn: &mut WriteTxn<'_>, object: &mut Value, old: Option<&Value>) -> StatusResult<()> {
+    stable_address::admit(txn.view.level(), object, old);
     let name = text_at(object, "metadata.name").to_owned();
     let mut errors = FieldErrors::default();
     let needs_ports = has_node_ports(object);
@@ -293,7 +295,9 @@ fn validate(service: &Service, errors: &mut FieldErrors) {
     if !TYPES.contains(&kind) {
         errors.not_supported(root.at("type"), kind, TYPES);
     }
-    if ports.is_empty() && !headless && kind != "ExternalName" {
+    let mut annotations = service.metadata.annotations.iter().flatten();
+    let has_all_ports = kind == "ClusterIP" && annotations.any(|(key, it)| key == ALL_PORTS_ANNOTATION && it == "true");
+    if ports.is_empty() && !headless && !has_all_ports && kind != "ExternalName" {
         errors.required(root.at("ports"), "");
     }
     if headless && ["NodePort", "LoadBalancer"].contains(&kind) {
@@ -533,7 +537,7 @@ fn validate_update(new: &Value, old: &Value, errors: &mut FieldErrors) {
         );
     }
     let address = |object: &Value| find_text(object, "spec.clusterIP").map(str::to_owned);
-    if address(old).is_some() && address(new) != address(old) {
+    if address(old).is_some() && address(new) != address(old) && !stable_address::is_switched(new, old) {
         let path = FieldPath::root("spec");
         errors.invalid(path.at("clusterIPs").index(0), json!([address(new)]), "may not change once set");
     }
