@@ -8,7 +8,10 @@ pub const ABOUT: &str = "A container orchestrator in a single binary, compatible
 
 /// The headings of the help and of the command reference, each with its commands.
 pub const GROUPS: [(&str, &[&str]); 9] = [
-    ("Deploy applications", &["apply", "plan", "create", "delete", "scale", "rollout", "image", "convert"]),
+    (
+        "Deploy applications",
+        &["apply", "plan", "releases", "rollback", "env", "create", "delete", "scale", "rollout", "image", "convert"],
+    ),
     (
         "Inspect and troubleshoot",
         &["get", "describe", "why", "alerts", "logs", "events", "top", "console", "report", "log-level"],

@@ -4,6 +4,7 @@ mod binds;
 mod build;
 mod claims;
 mod container;
+mod cron;
 mod dependencies;
 mod environment;
 mod files;
@@ -25,7 +26,7 @@ use std::{
 };
 
 use copepod_api::{
-    compose::{NAMES_ANNOTATION, PROJECT_LABEL, SERVICE_LABEL},
+    compose::{NAMES_ANNOTATION, PROJECT_LABEL, SERVICE_LABEL, pod_template},
     json::list,
 };
 use serde_json::{Value, json};
@@ -53,6 +54,7 @@ const KINDS: &[(&str, &str)] = &[
     ("Service", "v1"),
     ("Ingress", "networking.k8s.io/v1"),
     ("Job", "batch/v1"),
+    ("CronJob", "batch/v1"),
     ("DaemonSet", "apps/v1"),
     ("Deployment", "apps/v1"),
 ];
@@ -145,6 +147,7 @@ fn convert_once(
     claims::complete_seeds(&mut project);
     leftovers::find(&mut project);
     image_volumes::warn_of_unmounted_claims(&mut project);
+    image_volumes::warn_of_renamed_services(&mut project);
     // What no service uses has no effect with Compose either.
     let definitions = SECTIONS.iter().filter_map(|section| model.root.get(section)).flat_map(YamlNode::children);
     definitions.filter(|it| !it.is_read.get()).for_each(YamlNode::dismiss);
@@ -225,8 +228,12 @@ impl<'a> Project<'a> {
     /// The workloads that the cluster has of this project.
     fn live_workloads(&self) -> impl Iterator<Item = &'a Value> + use<'a> {
         let (own, live) = (dns_label(&self.model.name), self.options.live);
-        live.iter()
-            .filter(move |it| it["spec"]["template"].is_object() && it["metadata"]["labels"][PROJECT_LABEL] == own)
+        // The Jobs of a CronJob are not the project's to change.
+        let is_workload = |it: &&Value| {
+            pod_template(it).is_object()
+                && list(&it["metadata"]["ownerReferences"]).iter().all(|owner| owner["kind"] != "CronJob")
+        };
+        live.iter().filter(is_workload).filter(move |it| it["metadata"]["labels"][PROJECT_LABEL] == own)
     }
 
     /// The service that a setting names.
@@ -339,7 +346,7 @@ fn push(list: &mut Value, item: Value) {
 }
 
 /// The nearest name that the API takes.
-fn dns_label(name: &str) -> String {
+pub fn dns_label(name: &str) -> String {
     let plain = name.to_ascii_lowercase().replace(|letter: char| !letter.is_ascii_alphanumeric(), "-");
     let plain = plain.trim_matches('-');
     let hash = short_hash(name.as_bytes());

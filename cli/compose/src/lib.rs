@@ -10,6 +10,7 @@ mod load;
 mod tests;
 mod tree;
 mod unread_keys;
+mod windows_paths;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,7 +20,11 @@ use std::{
 
 use serde_json::Value;
 
-pub use load::{is_compose, listed_files};
+pub use load::{
+    is_compose, listed_files, project_name,
+    variables::{env_file_entries, read_env_file},
+};
+pub use windows_paths::with_slashes;
 
 /// How much of a project's directory one mount may bring into the cluster, where servers hold it in memory.
 pub const MOUNT_BYTES_MAX: usize = 8 << 20;
@@ -34,6 +39,32 @@ pub trait ComposeHost {
     fn is_file(&self, path: &Path) -> bool;
     /// A file, or all files below a directory, in order. An error beyond `MOUNT_BYTES_MAX` or `MOUNT_FILES_MAX`.
     fn files(&self, path: &Path) -> Result<Option<Vec<ProjectFile>>, String>;
+
+    /// The text of a file with variables.
+    fn env_file(&self, path: &Path, _: EnvFileUse) -> Result<Option<String>, String> {
+        self.text(path)
+    }
+
+    /// Variables that every service with `env_file` gets besides those of its files, and instead of them.
+    fn stored_variables(&self) -> BTreeMap<String, String> {
+        BTreeMap::new()
+    }
+
+    /// Called for a directory whose place a PVC takes. Once that exists, no conversion needs its files.
+    fn note_data(&self, _directory: &Path) {}
+
+    /// Called for a variable that has neither a value nor a default. The error says why it must not be empty.
+    fn allow_unset(&self, _name: &str) -> Result<(), String> {
+        Ok(())
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum EnvFileUse {
+    /// `.env`, or a file in its place.
+    Interpolation,
+    /// The `env_file` of a service.
+    Service,
 }
 
 pub struct ProjectFile {
@@ -68,7 +99,7 @@ pub struct ComposeProject<'a> {
 pub type DeclaredVolumePaths = BTreeMap<String, Result<Vec<String>, String>>;
 
 /// The kinds that a conversion wants to know of: API version, kind, plural, and whether those of projects are enough.
-pub const LIVE_KINDS: [(&str, &str, &str, bool); 10] = [
+pub const LIVE_KINDS: [(&str, &str, &str, bool); 11] = [
     ("v1", "ConfigMap", "configmaps", true),
     ("v1", "Secret", "secrets", true),
     ("v1", "PersistentVolumeClaim", "persistentvolumeclaims", false),
@@ -76,6 +107,7 @@ pub const LIVE_KINDS: [(&str, &str, &str, bool); 10] = [
     ("v1", "Service", "services", true),
     ("networking.k8s.io/v1", "Ingress", "ingresses", true),
     ("batch/v1", "Job", "jobs", true),
+    ("batch/v1", "CronJob", "cronjobs", true),
     ("apps/v1", "DaemonSet", "daemonsets", true),
     ("apps/v1", "Deployment", "deployments", true),
     ("copepod.io/v1", "PushedImage", "pushedimages", false),
@@ -147,6 +179,11 @@ impl fmt::Display for ComposeMessage {
 }
 
 type Checked<T = ()> = Result<T, ComposeMessage>;
+
+/// The name of a project as its objects have it in their labels.
+pub fn project_label(name: &str) -> String {
+    convert::dns_label(&load::normalized_name(name))
+}
 
 pub fn convert(project: &ComposeProject, host: &dyn ComposeHost) -> Result<ConvertedProject, Vec<ComposeMessage>> {
     let model = load::load(project, host).map_err(|error| vec![error])?;

@@ -12,7 +12,7 @@ use std::{
 
 use self::variables::DotEnv;
 use crate::{
-    Checked, ComposeHost, ComposeMessage, ComposeProject,
+    Checked, ComposeHost, ComposeMessage, ComposeProject, EnvFileUse,
     tree::{ComposeFile, YamlNode, YamlValue},
 };
 
@@ -60,42 +60,44 @@ pub fn listed_files(
     let variables = loader.variables(&YamlNode::default(), directory, env_files).unwrap_or_default();
     let is_project = has_main_file || variables.contains_key("COMPOSE_FILE");
     let file = ComposeFile { variables, ..ComposeFile::default() };
-    let separator = file.variable("COMPOSE_PATH_SEPARATOR", host).filter(|it| !it.is_empty()).unwrap_or(":".to_owned());
+    let usual = if cfg!(windows) { ";" } else { ":" };
+    let separator =
+        file.variable("COMPOSE_PATH_SEPARATOR", host).filter(|it| !it.is_empty()).unwrap_or(usual.to_owned());
     let listed = file.variable("COMPOSE_FILE", host).filter(|_| is_project).unwrap_or_default();
     listed.split(&separator).filter(|name| !name.is_empty()).map(|name| directory.join(name)).collect()
 }
 
+/// `None` if the files have a mistake that keeps it from being known.
+pub fn project_name(project: &ComposeProject, host: &dyn ComposeHost) -> Option<String> {
+    let mut loader = Loader { host, top: &project.directory, warnings: Vec::new(), n_reads: 0 };
+    let variables = loader.variables(&YamlNode::default(), &project.directory, &project.env_files).ok()?;
+    loader.name(project, &variables).ok().filter(|name| !name.is_empty())
+}
+
+pub fn normalized_name(name: &str) -> String {
+    let name: String =
+        name.to_lowercase().chars().filter(|it| it.is_ascii_alphanumeric() || "-_".contains(*it)).collect();
+    name.trim_start_matches(['-', '_']).to_owned()
+}
+
+fn file_of(project: &ComposeProject, name: &str, variables: &BTreeMap<String, String>) -> Rc<ComposeFile> {
+    Rc::new(ComposeFile { name: name.to_owned(), directory: project.directory.clone(), variables: variables.clone() })
+}
+
 pub fn load(project: &ComposeProject, host: &dyn ComposeHost) -> Checked<ComposeModel> {
     let mut loader = Loader { host, top: &project.directory, warnings: Vec::new(), n_reads: 0 };
-    let file = |name: &str, variables: &BTreeMap<String, String>| {
-        Rc::new(ComposeFile {
-            name: name.to_owned(),
-            directory: project.directory.clone(),
-            variables: variables.clone(),
-        })
-    };
     let first = project.files.first().map_or("", |(name, _)| name);
-    let mut root = YamlNode { file: file(first, &BTreeMap::new()), line: 1, ..YamlNode::default() };
+    let mut root = YamlNode { file: file_of(project, first, &BTreeMap::new()), line: 1, ..YamlNode::default() };
     let mut variables = loader.variables(&root, &project.directory, &project.env_files)?;
-    let variable = |name| file(first, &variables).variable(name, host).filter(|value| !value.is_empty());
     let profiles = match project.profiles {
-        [] => variable("COMPOSE_PROFILES").unwrap_or_default().split(',').map(|it| it.trim().to_owned()).collect(),
+        [] => {
+            let listed = file_of(project, first, &variables).variable("COMPOSE_PROFILES", host).unwrap_or_default();
+            listed.split(',').map(|it| it.trim().to_owned()).collect()
+        }
         named => named.to_vec(),
     };
     // The name is a variable for all other values, so it is found first.
-    let mut name = project.directory.file_name().unwrap_or_default().to_string_lossy().into_owned();
-    for (file_name, text) in &project.files {
-        for mut named in yaml::parse(text, &file(file_name, &variables))?.iter_mut().filter_map(|it| it.take("name")) {
-            loader.interpolate(&mut named)?;
-            name = named.text()?.to_owned();
-            if !name.is_ascii() {
-                return Err(named.expected("the letters a to z, digits, - and _"));
-            }
-        }
-    }
-    let name = project.name.map(str::to_owned).or(variable(PROJECT_NAME)).unwrap_or(name).to_lowercase();
-    let name: String = name.chars().filter(|it| it.is_ascii_alphanumeric() || "-_".contains(*it)).collect();
-    let name = name.trim_start_matches(['-', '_']).to_owned();
+    let name = loader.name(project, &variables)?;
     if name.is_empty() {
         return Err(root.message(
             "the project name must contain a letter from a to z or a digit; add `name: NAME`, or use --project-name",
@@ -103,15 +105,21 @@ pub fn load(project: &ComposeProject, host: &dyn ComposeHost) -> Checked<Compose
     }
     variables.insert(PROJECT_NAME.to_owned(), name.clone());
     for (name, text) in &project.files {
-        merge::merge(&mut root, loader.resolved(text, &file(name, &variables), 0)?);
+        merge::merge(&mut root, loader.resolved(text, &file_of(project, name, &variables), 0)?);
     }
     merge::remove_reset(&mut root);
     Ok(ComposeModel { name, directory: project.directory.clone(), root, profiles, warnings: loader.warnings })
 }
 
-/// The text of a file that a setting names.
-pub fn read_named(at: &YamlNode, path: &Path, is_required: bool, host: &dyn ComposeHost) -> Checked<String> {
-    match host.text(path).map_err(|why| at.message(why))? {
+/// The text of a file that a setting names. `usage` is `None` unless it has variables.
+pub fn read_named(
+    at: &YamlNode,
+    path: &Path,
+    is_required: bool,
+    usage: Option<EnvFileUse>,
+    host: &dyn ComposeHost,
+) -> Checked<String> {
+    match usage.map_or_else(|| host.text(path), |usage| host.env_file(path, usage)).map_err(|why| at.message(why))? {
         None if is_required => Err(at.message(format!("file {} not found", path.display()))),
         text => Ok(text.unwrap_or_default()),
     }
@@ -129,12 +137,28 @@ impl Loader<'_> {
         path.strip_prefix(self.top).unwrap_or(path).display().to_string()
     }
 
+    fn name(&mut self, project: &ComposeProject, variables: &BTreeMap<String, String>) -> Checked<String> {
+        let mut name = project.directory.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        for (file_name, text) in &project.files {
+            let mut documents = yaml::parse(text, &file_of(project, file_name, variables))?;
+            for mut named in documents.iter_mut().filter_map(|it| it.take("name")) {
+                self.interpolate(&mut named)?;
+                name = named.text()?.to_owned();
+                if !name.is_ascii() {
+                    return Err(named.expected("the letters a to z, digits, - and _"));
+                }
+            }
+        }
+        let variable = file_of(project, "", variables).variable(PROJECT_NAME, self.host).filter(|it| !it.is_empty());
+        Ok(normalized_name(&project.name.map(str::to_owned).or(variable).unwrap_or(name)))
+    }
+
     /// The variables of some files, or else of a directory's `.env`. Those that hold at `at` go first.
     fn variables(&mut self, at: &YamlNode, directory: &Path, files: &[PathBuf]) -> Checked<BTreeMap<String, String>> {
         let mut all = BTreeMap::new();
         let usual = [directory.join(".env")];
         for path in if files.is_empty() { &usual[..] } else { files } {
-            let text = read_named(at, path, !files.is_empty(), self.host)?;
+            let text = read_named(at, path, !files.is_empty(), Some(EnvFileUse::Interpolation), self.host)?;
             let file = DotEnv { name: &self.shown(path), text: &text, is_raw: false };
             self.warnings.extend(file.read_into(&mut all, &|name| at.file.variable(name, self.host))?);
         }
@@ -148,6 +172,7 @@ impl Loader<'_> {
         {
             let result = variables::interpolate(text, &|name| setting.file.variable(name, self.host));
             let result = result.map_err(|why| setting.message(why))?;
+            result.unset.iter().try_for_each(|name| self.host.allow_unset(name)).map_err(|why| setting.message(why))?;
             self.warnings.extend(result.unset.iter().map(|name| setting.message(variables::unset_warning(name))));
             (setting.value, setting.is_interpolated) = (YamlValue::Text(result.text.into()), result.has_values);
         }
@@ -193,7 +218,7 @@ impl Loader<'_> {
         if self.n_reads > READS_MAX {
             return Err(at.message(format!("a project may use include and extends at most {READS_MAX} times")));
         }
-        read_named(at, path, true, self.host)
+        read_named(at, path, true, None, self.host)
     }
 
     fn extend(&mut self, service: &mut YamlNode, root: &YamlNode, depth: usize) -> Checked {

@@ -8,6 +8,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use copepod_api::compose::AWAIT_ATTACH_ANNOTATION;
 use copepod_api::quantity::Quantity;
 use copepod_devices::DeviceRunOptions;
 use copepod_host::{NodeInfo, cgroup_parent, container_logs::directories, machine, pod_ref};
@@ -152,6 +153,8 @@ pub fn spec(context: &ContainerContext, wanted: &Container, mut env: ContainerEn
         stop_signal: stop_signal(wanted).or_else(|| image.stop_signal.clone()),
         stdin: wanted.stdin == Some(true),
         stdin_once: wanted.stdin_once == Some(true),
+        awaits_attach: pod.metadata.annotations.as_ref().and_then(|all| all.get(AWAIT_ATTACH_ANNOTATION))
+            == Some(&wanted.name),
         tty: wanted.tty == Some(true),
         target: context.target.clone(),
         env: env.into_variables(),

@@ -346,7 +346,12 @@ impl RuntimeBackend for EmbeddedRuntime {
             stop_signal: spec.stop_signal.clone(),
             state: State::Running { pid: 0, since: Timestamp::now() },
         };
-        let streams = ContainerStdio { stdin: spec.stdin, stdin_once: spec.stdin_once, tty: spec.tty };
+        let streams = ContainerStdio {
+            stdin: spec.stdin,
+            stdin_once: spec.stdin_once,
+            awaits_attach: spec.awaits_attach,
+            tty: spec.tty,
+        };
         let log_path = spec.log_path.clone();
         let request = ShimRequest::Start { state: Box::new(state), bundle, log_path, streams, rest };
         lock(&self.sandbox_by_container).insert(spec.id.clone(), spec.sandbox_id.clone());

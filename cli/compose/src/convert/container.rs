@@ -17,8 +17,7 @@ pub(super) fn begin(project: &mut Project, pod: &mut Pod, service: &YamlNode) ->
     let mut container = image(project, service)?;
     container["name"] = json!(dns_label(&service.key));
     let (mut entrypoint, mut command) = (words(project, service, "entrypoint")?, words(project, service, "command")?);
-    // An empty entrypoint removes that of the image.
-    if service.get("entrypoint").is_some() && entrypoint.iter().all(String::is_empty) {
+    if has_empty_entrypoint(service)? {
         entrypoint = std::mem::take(&mut command);
     }
     for (field, words) in [("command", entrypoint), ("args", command)].into_iter().filter(|(_, it)| !it.is_empty()) {
@@ -55,6 +54,11 @@ pub(super) fn begin(project: &mut Project, pod: &mut Pod, service: &YamlNode) ->
     Ok(())
 }
 
+/// An empty entrypoint removes that of the image.
+pub(super) fn has_empty_entrypoint(service: &YamlNode) -> Checked<bool> {
+    Ok(service.get("entrypoint").is_some() && service.texts("entrypoint")?.iter().all(|word| word.trim().is_empty()))
+}
+
 fn image(project: &mut Project, service: &YamlNode) -> Checked<Value> {
     let policy = match service.text_at("pull_policy")? {
         None | Some("missing" | "if_not_present") => "IfNotPresent",
@@ -79,7 +83,8 @@ fn image(project: &mut Project, service: &YamlNode) -> Checked<Value> {
 /// After how many seconds Docker calls a container unhealthy that never passes its check.
 pub(super) fn unhealthy_after(service: &YamlNode) -> Checked<Option<u64>> {
     // The port of a host name is probed instead.
-    let of_port = service.peek("x-copepod").map(|_| CHECK_SECONDS * u64::from(CHECK_RETRIES));
+    let of_port =
+        service.peek("x-copepod").and_then(|it| it.peek("host")).map(|_| CHECK_SECONDS * u64::from(CHECK_RETRIES));
     let Some(probe) = probe(service)? else { return Ok(of_port) };
     let [period, retries] = ["periodSeconds", "failureThreshold"].map(|field| probe[field].as_u64().unwrap_or(0));
     Ok(Some(

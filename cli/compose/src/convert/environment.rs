@@ -12,13 +12,16 @@ use sha2::Digest;
 
 use super::{Pod, Project, list, push};
 use crate::{
-    Checked,
+    Checked, EnvFileUse,
     load::{read_named, variables::DotEnv},
     tree::YamlNode,
 };
 
 pub(super) fn add(project: &mut Project, pod: &mut Pod, service: &YamlNode) -> Checked {
     let mut hidden = from_files(project, service, "env_file")?;
+    if !service.items("env_file")?.is_empty() {
+        hidden.extend(project.host.stored_variables());
+    }
     let mut plain = BTreeMap::new();
     for variable in service.entries("environment")? {
         let name = variable.key.to_string();
@@ -68,7 +71,7 @@ fn value_of(project: &mut Project, pod: &Pod, variable: &YamlNode) -> Checked<St
     };
     let as_written = json!({"name": *variable.key, "value": written});
     let own = project.live_workloads().filter(|it| it["metadata"]["labels"][SERVICE_LABEL] == pod.name);
-    let mut containers = own.flat_map(|it| list(&it["spec"]["template"]["spec"]["containers"]));
+    let mut containers = own.flat_map(|it| list(&super::pod_template(it)["spec"]["containers"]));
     if containers.any(|container| list(&container["env"]).contains(&as_written)) {
         return Ok(written.to_owned());
     }
@@ -110,7 +113,8 @@ fn from_files(project: &mut Project, service: &YamlNode, key: &str) -> Checked<B
     let (mut all, host) = (BTreeMap::new(), project.host);
     for item in service.items(key)? {
         let name = item.short_or("path")?.text()?;
-        let text = read_named(item, &item.resolve(name, host)?, item.flag("required", true)?, host)?;
+        let usage = (key == "env_file").then_some(EnvFileUse::Service);
+        let text = read_named(item, &item.resolve(name, host)?, item.flag("required", true)?, usage, host)?;
         let file = DotEnv { name, text: &text, is_raw: item.choice("format", &["raw"])?.is_some() };
         let own = |name: &str| {
             Some(service.peek("environment")?.peek(name).filter(|it| !it.is_null())?.text().ok()?.to_owned())

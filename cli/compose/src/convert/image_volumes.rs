@@ -87,6 +87,49 @@ pub(super) fn warn_of_unmounted_claims(project: &mut Project) {
     }
 }
 
+/// After all workloads are made. Such a PVC is named after its service, so a renamed service gets a new one.
+pub(super) fn warn_of_renamed_services(project: &mut Project) {
+    let is_claim = |it: &&Value| it["kind"] == "PersistentVolumeClaim" && it["metadata"]["deletionTimestamp"].is_null();
+    let live = project.options.live.iter().filter(is_claim).filter_map(|claim| claim["metadata"]["name"].as_str());
+    let written = project.model.root.peek("services").map(YamlNode::children).unwrap_or_default();
+    let mounted = project.objects.values().flat_map(|made| containers(&made.object));
+    let mounted: Vec<&Value> = mounted.flat_map(|it| list(&it["volumeMounts"])).map(|it| &it["name"]).collect();
+    let unused: Vec<&str> = live.filter(|claim| mounted.iter().all(|name| name != claim)).collect();
+    let mut warnings = Vec::new();
+    for service in &project.services {
+        let container = dns_label(&service.key);
+        for mount in project.objects.values().flat_map(|made| mounts_of(&made.object, &container)) {
+            let path = mount["mountPath"].as_str().unwrap_or_default();
+            let claim = mounts::anonymous_claim(project, service, path);
+            if mount["name"] != claim || claims::exists(project, &claim) {
+                continue;
+            }
+            let has_left = |old: &&&str| {
+                is_claim_for(project, old, path)
+                    && written.iter().all(|other| mounts::anonymous_claim(project, other, path) != **old)
+            };
+            warnings.extend(unused.iter().filter(has_left).map(|old| {
+                service.message(format!(
+                    "the service starts with an empty PVC in {path}, while a service that has left the file has its \
+                     data for that path in the PVC {old}; if it was renamed, list `{old}:{path}` in its `volumes`, \
+                     and add `{old}: {{external: true}}` to the top-level `volumes`"
+                ))
+            }));
+        }
+    }
+    project.warnings.extend(warnings);
+}
+
+/// Whether a PVC is that of some service for this path: by a workload that mounts it, or else by its name.
+fn is_claim_for(project: &Project, claim: &str, path: &str) -> bool {
+    let mut mounts = project.live_workloads().flat_map(containers).flat_map(|it| list(&it["volumeMounts"]));
+    let Some((stem, hash)) = claim.rsplit_once('-') else { return false };
+    let is_generated = [4, 8].contains(&hash.len()) && hash.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let service = stem.strip_prefix(&format!("{}-", dns_label(&project.model.name)));
+    let has_name = service.is_some_and(|service| service.ends_with(&format!("-{}", dns_label(path))));
+    is_generated && (has_name || mounts.any(|mount| mount["name"] == claim && mount["mountPath"] == path))
+}
+
 fn mounts_of<'a>(workload: &'a Value, container: &str) -> &'a [Value] {
     let found = containers(workload).iter().find(|it| it["name"] == container);
     found.map(|it| list(&it["volumeMounts"])).unwrap_or_default()

@@ -12,7 +12,7 @@ use crate::Checked;
 /// Adds the port that the gateway connects to to those that are `open`.
 pub(super) fn add<'a>(project: &mut Project<'a>, pod: &mut Pod<'a>, open: &mut Value) -> Checked {
     for service in project.members(pod.service) {
-        let Some(extension) = service.get("x-copepod") else { continue };
+        let Some(extension) = service.get("x-copepod").filter(|it| it.peek("schedule").is_none()) else { continue };
         let mut hosts = Vec::new();
         for host in extension.items("host")? {
             let name = host.text()?.to_ascii_lowercase();
@@ -21,7 +21,7 @@ pub(super) fn add<'a>(project: &mut Project<'a>, pod: &mut Pod<'a>, open: &mut V
             hosts.push(name);
         }
         if hosts.is_empty() {
-            return Err(extension.message("host is missing"));
+            return Err(extension.message("host or schedule is missing"));
         }
         if networks::is_isolated(project, pod.service)? {
             return Err(extension.message("a service that is only in internal networks cannot have a host name"));
@@ -46,7 +46,12 @@ pub(super) fn add<'a>(project: &mut Project<'a>, pod: &mut Pod<'a>, open: &mut V
         let paths = json!([{"path": "/", "pathType": "Prefix", "backend": backend}]);
         let rules: Value = hosts.iter().map(|host| json!({"host": host, "http": {"paths": paths}})).collect();
         let spec = json!({"tls": [{"hosts": hosts}], "rules": rules});
-        project.add(extension, "Ingress", &super::dns_label(&service.key), json!({"spec": spec}))?;
+        let mut ingress = json!({"spec": spec});
+        if extension.get("request_buffering").is_some() {
+            let word = if extension.flag("request_buffering", true)? { "on" } else { "off" };
+            ingress = json!({"metadata": {"annotations": {"copepod.io/request-buffering": word}}, "spec": spec});
+        }
+        project.add(extension, "Ingress", &super::dns_label(&service.key), ingress)?;
     }
     Ok(())
 }

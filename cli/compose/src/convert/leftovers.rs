@@ -11,7 +11,7 @@ use copepod_api::{
 };
 use serde_json::Value;
 
-use super::{KINDS, Project, dns_label, list};
+use super::{KINDS, Project, dns_label, list, pod_template};
 
 fn service_of(object: &Value) -> String {
     object["metadata"]["labels"][SERVICE_LABEL].as_str().unwrap_or_default().to_owned()
@@ -29,9 +29,9 @@ fn conflicts(project: &Project, orphans: &[Value]) -> Vec<String> {
     let is_new = |made: &&Value| project.live_workloads().all(|live| service_of(live) != service_of(made));
     let mut conflicts = Vec::new();
     for made in project.objects.values().map(|made| &made.object).filter(is_new) {
-        let written = WrittenVolume::of(&made["spec"]["template"]);
+        let written = WrittenVolume::of(pod_template(made));
         for orphan in orphans.iter().filter(|it| it["kind"] != "Job" && it["spec"]["replicas"] != 0) {
-            let shared = WrittenVolume::of(&orphan["spec"]["template"]).into_iter().find(|it| written.contains(it));
+            let shared = WrittenVolume::of(pod_template(orphan)).into_iter().find(|it| written.contains(it));
             let (new, old) = (service_of(made), service_of(orphan));
             conflicts.extend(shared.map(|it| {
                 format!("{new} would write to {it} beside {old}, which has left the Compose file and still runs")
@@ -57,11 +57,11 @@ pub(super) fn find(project: &mut Project) {
     let stays = |workload: &&Value| written.contains(&service_of(workload)) || !is_pruned(project, workload);
     let idle: Vec<&Value> =
         project.live_workloads().filter(|it| !enabled.contains(&service_of(it))).filter(stays).collect();
-    let specs: Vec<String> = idle.iter().map(|workload| workload["spec"]["template"]["spec"].to_string()).collect();
+    let specs: Vec<String> = idle.iter().map(|workload| pod_template(workload)["spec"].to_string()).collect();
     let selects_idle = |selector: &Value| {
         let selects =
             |labels: &Value| selector.as_object().is_some_and(|all| all.iter().all(|(key, it)| labels[key] == *it));
-        idle.iter().any(|workload| selects(&workload["spec"]["template"]["metadata"]["labels"]))
+        idle.iter().any(|workload| selects(&pod_template(workload)["metadata"]["labels"]))
     };
     let is_obsolete = |object: &&Value| {
         let (kind, metadata, spec) =

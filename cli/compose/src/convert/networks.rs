@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
-use copepod_api::validation::names;
+use copepod_api::{compose::ENDPOINT_MODE_ANNOTATION, validation::names};
 use serde_json::{Value, json};
 
 use super::{NAME_MAX, Pod, Project, dns_label, is_external, push};
@@ -24,8 +24,8 @@ struct Network {
     is_external: bool,
 }
 
-/// Each name is a headless Service: it resolves to the pods themselves, so all their ports are reached without being
-/// listed, and before they are healthy.
+/// Each name is a headless Service, so all ports of its pods are reached without being listed, and before they are
+/// healthy. Copepod's servers give it a cluster IP that does the same, except with `endpoint_mode: dnsrr`.
 pub(super) fn add_names(project: &mut Project, pod: &mut Pod, service: &YamlNode) -> Checked {
     let mut names = vec![(service, &*service.key)];
     let mut aliases: Vec<&YamlNode> =
@@ -60,7 +60,11 @@ pub(super) fn add_names(project: &mut Project, pod: &mut Pod, service: &YamlNode
             pod.metadata["labels"][&label] = json!("true");
         }
         let spec = json!({"clusterIP": "None", "publishNotReadyAddresses": true, "selector": selector});
-        project.add(at, "Service", &name, json!({"spec": spec}))?;
+        let mut object = json!({"spec": spec});
+        if service.choice("deploy.endpoint_mode", &["vip", "dnsrr"])? == Some("dnsrr") {
+            object["metadata"] = json!({"annotations": {ENDPOINT_MODE_ANNOTATION: "dnsrr"}});
+        }
+        project.add(at, "Service", &name, object)?;
     }
     Ok(())
 }

@@ -27,7 +27,7 @@ pub(super) fn replaced_deployments(objects: &[ComposeObject], live: &[Value]) ->
 }
 
 pub(super) fn containers(workload: &Value) -> &[Value] {
-    list(&workload["spec"]["template"]["spec"]["containers"])
+    list(&super::pod_template(workload)["spec"]["containers"])
 }
 
 /// Whether the cluster has all that `made` says. It omits empty values, and has its own way to write a quantity.

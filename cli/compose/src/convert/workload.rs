@@ -1,13 +1,14 @@
-//! What keeps a pod running: a Deployment, a DaemonSet, or a Job.
+//! What keeps a pod running: a Deployment, a DaemonSet, a Job or a CronJob.
 
 use copepod_api::{
+    compose::{NO_ENTRYPOINT_ANNOTATION, SERVICE_LABEL},
     pushed_images,
     rollouts::{AUTO_ROLLBACK, MAX_UNREADY, WATCH_SECONDS},
 };
 use serde_json::{Value, json};
 use sha2::Digest;
 
-use super::{Pod, Project, container, dependencies, dns_label, environment, list, short_hash};
+use super::{Pod, Project, container, cron, dependencies, dns_label, environment, list, short_hash};
 use crate::{Checked, tree::YamlNode};
 
 /// Changes with the files and variables of a pod, so that it is replaced when they do.
@@ -28,7 +29,27 @@ pub(super) fn add<'a>(project: &mut Project<'a>, mut pod: Pod<'a>) -> Checked {
     let mode = service.choice("deploy.mode", &["replicated", "global", "replicated-job"])?;
     let restart = restart(service)?;
     let may_end = restart.filter(|(restart, _)| *restart != Restart::Always);
+    if container::has_empty_entrypoint(service)? {
+        metadata["annotations"][NO_ENTRYPOINT_ANNOTATION] = json!("true");
+    }
+    if let Some(at) = project.members(service).into_iter().skip(1).find_map(cron::schedule) {
+        return Err(at.message("a service that shares another service's network cannot have a schedule"));
+    }
+    if let Some(schedule) = cron::schedule(service) {
+        let name = pod.name.clone();
+        cron::check(project, service, &name)?;
+        let spec =
+            cron::spec(project, service, schedule, job(pod, may_end.map_or(Restart::Never, |(restart, _)| restart))?)?;
+        return project.add(schedule, "CronJob", &name, json!({"metadata": metadata, "spec": spec}));
+    }
     if is_job(project, service)? {
+        if let Some((_, at)) = may_end.filter(|_| !is_declared_job(project, service)) {
+            project.warn(
+                at,
+                "this service runs as a Job, which ends; confirm that with `deploy.mode: replicated-job`, or set \
+                 `restart: always` if it keeps running",
+            );
+        }
         let name = pod.name.clone();
         let spec = job(pod, restart.map_or(Restart::Never, |(restart, _)| restart))?;
         // A Job cannot be changed. The cluster deletes it when there is a newer one of its service.
@@ -58,17 +79,28 @@ pub(super) fn add<'a>(project: &mut Project<'a>, mut pod: Pod<'a>) -> Checked {
     project.add(service, kind, &pod.name, json!({"metadata": metadata, "spec": spec}))
 }
 
+fn is_declared_job(project: &Project, service: &YamlNode) -> bool {
+    service.text_at("deploy.mode") == Ok(Some("replicated-job")) || dependencies::is_awaited(project, service)
+}
+
+/// Only a Job can keep a program from running again, as `restart: "no"` asks. `on-failure` says nothing: workers and
+/// databases have it too. But a service that has become a Job for that reason stays one.
 fn is_job<'a>(project: &Project<'a>, service: &'a YamlNode) -> Checked<bool> {
-    let mode = service.text_at("deploy.mode")?;
-    let may_end = restart(service)?.is_some_and(|(restart, _)| restart != Restart::Always);
-    let serves = ["ports", "expose", "healthcheck"].iter().any(|key| service.peek(key).is_some());
-    let is_task = may_end && !serves && mode.is_none() && project.members(service).len() == 1;
-    Ok(is_task || mode == Some("replicated-job") || dependencies::is_awaited(project, service))
+    let is_own = |it: &Value| it["kind"] == "Job" && it["metadata"]["labels"][SERVICE_LABEL] == dns_label(&service.key);
+    let ends = match restart(service)? {
+        Some((Restart::Never, _)) => true,
+        Some((Restart::OnFailure { .. }, _)) => project.live_workloads().any(is_own),
+        Some((Restart::Always, _)) | None => false,
+    };
+    let serves = ["ports", "expose", "healthcheck", "x-copepod"].iter().any(|key| service.peek(key).is_some());
+    let is_task = ends && !serves && service.text_at("deploy.mode")?.is_none() && project.members(service).len() == 1;
+    Ok(is_task || is_declared_job(project, service))
 }
 
 /// Whether a service becomes a Deployment with one pod, which may end before its successor starts.
 pub(super) fn has_one_writer<'a>(project: &Project<'a>, service: &'a YamlNode) -> Checked<bool> {
     Ok(!is_job(project, service)?
+        && cron::schedule(service).is_none()
         && service.text_at("deploy.mode")? != Some("global")
         && service.text_at("deploy.update_config.order")? != Some("start-first")
         && replicas(service)?.is_none_or(|n| n <= 1))

@@ -111,13 +111,7 @@ impl DotEnv<'_> {
         let mut lines = text.lines().zip(1..);
         while let Some((text, line)) = lines.next() {
             let message = |text: String| ComposeMessage { file: self.name.to_owned(), line, text };
-            let text = text.trim_start();
-            if text.is_empty() || text.starts_with('#') {
-                continue;
-            }
-            let text = text.strip_prefix("export").filter(|rest| rest.starts_with([' ', '\t'])).unwrap_or(text);
-            let (name, value) = text.split_once(['=', ':']).map_or((text, None), |(name, value)| (name, Some(value)));
-            let name = name.trim();
+            let Some((name, value)) = split_entry(text) else { continue };
             if name.is_empty() || !name.chars().all(|it| it.is_ascii_alphanumeric() || "_.-[]".contains(it)) {
                 return Err(message("expected NAME=value".to_owned()));
             }
@@ -137,6 +131,44 @@ impl DotEnv<'_> {
         }
         Ok(warnings)
     }
+}
+
+/// The name in a line, and the beginning of its value; `None` for a line without a variable.
+fn split_entry(line: &str) -> Option<(&str, Option<&str>)> {
+    let text = Some(line.trim_start()).filter(|text| !text.is_empty() && !text.starts_with('#'))?;
+    let text = text.strip_prefix("export").filter(|rest| rest.starts_with([' ', '\t'])).unwrap_or(text);
+    Some(text.split_once(['=', ':']).map_or((text.trim(), None), |(name, value)| (name.trim(), Some(value))))
+}
+
+/// The variables of an env file, and a message for each reference to a variable that is not set.
+pub fn read_env_file(
+    name: &str,
+    text: &str,
+    lookup: Lookup,
+) -> Result<(BTreeMap<String, String>, Vec<ComposeMessage>), ComposeMessage> {
+    let mut all = BTreeMap::new();
+    let unset = DotEnv { name, text, is_raw: false }.read_into(&mut all, lookup)?;
+    Ok((all, unset))
+}
+
+/// The name of each variable in an env file, with its lines as they are written.
+pub fn env_file_entries(text: &str) -> Vec<(String, String)> {
+    let text = text.replace("\r\n", "\n").replace('\r', "\n");
+    let mut lines = text.lines();
+    let mut entries = Vec::new();
+    while let Some(line) = lines.next() {
+        let Some((name, value)) = split_entry(line) else { continue };
+        let mut written = format!("{line}\n");
+        // In the format `raw`, a quote need not be closed.
+        let mut ahead = lines.clone();
+        let mut further = Vec::new();
+        if unquote(value.unwrap_or_default(), &mut ahead.by_ref().inspect(|line| further.push(*line))).is_ok() {
+            written.extend(further.iter().flat_map(|line| [line, "\n"]));
+            lines = ahead;
+        }
+        entries.push((name.to_owned(), written));
+    }
+    entries
 }
 
 /// A value without quotes and comment, and with `$$` for dollar signs that are text. Quotes may span further lines.

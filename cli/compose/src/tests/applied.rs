@@ -280,3 +280,53 @@ fn a_service_that_leaves_that_claim_is_told_how_to_keep_it() {
     }
     assert_eq!(next("2", "", "named: {}")["warnings"], json!([]));
 }
+
+#[test]
+fn a_service_is_a_job_only_if_it_must_not_run_again_or_is_one_already() {
+    let is_job = |all: &Value| named(all, "Job/").len() == 1 && all["Deployment/web"].is_null();
+    let worker = web("restart: on-failure", "");
+    assert!(!is_job(&worker) && !is_job(&web_in(&worker, "restart: 'on-failure:3'", "")));
+    let task = web("restart: 'no'", "");
+    assert!(is_job(&task) && task["warnings"][0].as_str().unwrap().contains("runs as a Job"), "{task}");
+    assert!(is_job(&web_in(&task, "restart: on-failure", "")) && !is_job(&web_in(&task, "restart: always", "")));
+    let declared = web("restart: on-failure, deploy: {mode: replicated-job}", "");
+    assert!(is_job(&declared) && declared["warnings"] == json!([]), "{declared}");
+}
+
+#[test]
+fn a_schedule_makes_a_cron_job_that_follows_its_service() {
+    let keys = "restart: always, env_file: vars, x-copepod: {schedule: '0 3 * * *', timezone: Europe/Berlin}";
+    let cron = web(keys, "== vars\nA=1");
+    let spec = &cron["CronJob/web"]["spec"];
+    assert_eq!(
+        json!([spec["timeZone"], spec["concurrencyPolicy"], cron["warnings"]]),
+        json!(["Europe/Berlin", "Forbid", []])
+    );
+    assert_eq!(spec["jobTemplate"]["spec"]["template"]["spec"]["restartPolicy"], "Never");
+    assert_eq!(web_in(&cron, "", "")["obsolete"], json!(["CronJob/web", "Secret/shop-web-env"]));
+    let left = converted_in(&applied(&cron), "services: {db: {image: db}}");
+    assert_eq!(json!([left["obsolete"], left["orphans"]]), json!([[], ["CronJob/web"]]));
+    for (keys, rest, error) in [
+        ("x-copepod: {schedule: nightly}", "", "expected five fields"),
+        ("x-copepod: {schedule: '@daily', host: a.test}", "", "host: web has a schedule"),
+        ("x-copepod: {schedule: '@daily'}, ports: [80]", "", "ports: web has a schedule"),
+        ("x-copepod: {schedule: '@daily'}", "  b: {image: b, depends_on: [web]}", "no service can depend on it"),
+    ] {
+        assert!(web(keys, rest)["errors"][0].as_str().is_some_and(|told| told.contains(error)), "{keys}");
+    }
+}
+
+#[test]
+fn a_renamed_service_is_told_where_its_data_is() {
+    for keys in ["image: 'db:2'", "image: a, volumes: [/data]"] {
+        let before = converted(&format!("services: {{db: {{{keys}}}}}"));
+        let claim = named(&before, "PersistentVolumeClaim/")[0].clone();
+        let cure = format!("`{}:/data`", claim["metadata"]["name"].as_str().unwrap());
+        let warns = |live: &[Value], services: &str| {
+            converted_in(live, &format!("services: {{{services}}}"))["warnings"].to_string().contains(&cure)
+        };
+        let renamed = format!("pg: {{{keys}}}");
+        assert!(warns(&applied(&before), &renamed) && warns(std::slice::from_ref(&claim), &renamed), "{keys}");
+        assert!(!warns(&applied(&before), &format!("{renamed}, db: {{{keys}}}")), "{keys}");
+    }
+}

@@ -131,6 +131,9 @@ pub struct ContainerSpec {
     pub stdin: bool,
     #[serde(default)]
     pub stdin_once: bool,
+    /// The program starts when the first client attaches, which so gets all output. A CRI runtime cannot do that.
+    #[serde(default)]
+    pub awaits_attach: bool,
     #[serde(default)]
     pub tty: bool,
     /// Set if the agent cannot read the image's files: the runtime then looks up what is missing here.

@@ -48,6 +48,8 @@ pub struct AttachedClient {
     leaves_with_input: bool,
     /// When such a client is told that it is done.
     pub detach_at: Option<Instant>,
+    /// The container runs for this client, and waits for it however slowly it reads.
+    pub may_stall: bool,
     pub outputs: Vec<ClientOutput>,
     /// The container's exit code. It is sent after all output.
     pub code: Option<i32>,
@@ -77,6 +79,7 @@ impl AttachedClient {
                     is_input_closed: false,
                     leaves_with_input: stdin && !child.stdin_once,
                     detach_at: None,
+                    may_stall: false,
                     outputs,
                     code: None,
                 };
@@ -110,7 +113,8 @@ impl AttachedClient {
 
     /// When the client has blocked the container for too long.
     pub fn deadline(&self) -> Option<Instant> {
-        self.outputs.iter().filter(|output| output.has_backlog()).map(|output| output.since + STALL_TIMEOUT).min()
+        let blocked = self.outputs.iter().filter(|output| output.has_backlog() && !self.may_stall);
+        blocked.map(|output| output.since + STALL_TIMEOUT).min()
     }
 
     /// Records whether the client's input has ended.

@@ -13,7 +13,10 @@ use std::{
 
 use copepod_api::{Timestamp, error_chain};
 use copepod_base::{Durability, replace_file};
-use libcontainer::{container::builder::ContainerBuilder, syscall::syscall::SyscallType};
+use libcontainer::{
+    container::{Container, builder::ContainerBuilder},
+    syscall::syscall::SyscallType,
+};
 use nix::{
     fcntl::{FcntlArg, OFlag, fcntl},
     unistd::pipe2,
@@ -23,7 +26,7 @@ use super::{
     attach, dev_mount,
     exec::{ConsoleSocket, ExecTarget, OciProcess},
     logs::{ContainerLog, LogLineBuffer},
-    staged_mounts, stdio,
+    program, staged_mounts, stdio,
 };
 use crate::{
     ContainerState, Exit, StartError, State, cgroup, devices,
@@ -47,6 +50,8 @@ pub struct ShimContainer {
     pub stdin_once: bool,
     /// The master of its terminal.
     pub terminal: Option<OwnedFd>,
+    /// Its process waits to execute the program until a client attaches.
+    held: Option<Container>,
 }
 
 pub struct OutputPipe {
@@ -108,10 +113,13 @@ impl ShimContainer {
         rest: &PostCreateSetup,
     ) -> Result<ShimContainer, StartError> {
         let create = |error: &dyn std::fmt::Display| StartError::Create(error.to_string());
-        let log = ContainerLog::open(log_path).map_err(|error| create(&format!("{}: {error}", log_path.display())))?;
+        let mut log =
+            ContainerLog::open(log_path).map_err(|error| create(&format!("{}: {error}", log_path.display())))?;
         let io = PendingStdio::new(directory, streams).map_err(|error| create(&error))?;
         let told = ShimLogMark::begin(directory);
+        let (executor, report) = program::reporting_executor().map_err(|error| create(&error))?;
         let builder = ContainerBuilder::new(state.id.clone(), SyscallType::default())
+            .with_executor(executor)
             .with_root_path(libcontainer_root(directory))
             .map_err(|error| create(&error))?;
         let (builder, io) = io.pass_to(builder);
@@ -139,15 +147,31 @@ impl ShimContainer {
         };
         let oom_kills_before = cgroup::oom_kills(&state.cgroup);
         state.state = State::Running { pid, since: Timestamp::now() };
-        if let Err(error) = container.start() {
+        if !streams.awaits_attach
+            && let Err(error) = container.start()
+        {
             let _ = container.delete(true);
             remove_files(directory, &state.id);
             return Err(start_error(&error, &told));
         }
+        if let Some(failure) = report.failure() {
+            let _ = LogLineBuffer::new("stderr").take(format!("{failure}\n").as_bytes(), Timestamp::now(), &mut log);
+            let _ = container.delete(true);
+            remove_files(directory, &state.id);
+            return Err(StartError::Run(failure));
+        }
         save(directory, &state).map_err(|error| create(&error))?;
         let ShimStdio { pipes, stdin, terminal } = kept;
         let stdin_once = streams.stdin_once;
-        Ok(ShimContainer { state, pipes, log, oom_kills_before, waiting: Vec::new(), stdin, stdin_once, terminal })
+        let held = streams.awaits_attach.then_some(container);
+        let waiting = Vec::new();
+        Ok(ShimContainer { state, pipes, log, oom_kills_before, waiting, stdin, stdin_once, terminal, held })
+    }
+
+    /// Starts the program if it has waited for a client, and returns whether it has.
+    pub fn release(&mut self) -> Result<bool, String> {
+        let Some(mut container) = self.held.take() else { return Ok(false) };
+        container.start().map(|()| true).map_err(|error| format!("starting the program: {}", error_chain(&error)))
     }
 
     pub fn pid(&self) -> Option<i32> {

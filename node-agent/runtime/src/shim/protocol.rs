@@ -94,6 +94,9 @@ pub struct ContainerStdio {
     pub stdin: bool,
     /// Input ends when the first client with input disconnects.
     pub stdin_once: bool,
+    /// The program starts when the first client attaches.
+    #[serde(default)]
+    pub awaits_attach: bool,
     pub tty: bool,
 }
 

@@ -396,13 +396,17 @@ impl Shim<'_> {
     }
 
     fn attach(&mut self, id: &str, stdin: bool, stream: UnixStream) {
-        match self.children.get(id).filter(|child| child.pid().is_some()) {
+        match self.children.get_mut(id).filter(|child| child.pid().is_some()) {
             None => respond(stream, &not_running(id)),
             Some(_) if self.attached.len() >= ATTACHED_MAX => {
                 respond(stream, &ShimResponse::Failed(format!("{ATTACHED_MAX} clients are already attached")));
             }
             Some(child) => match AttachedClient::new(child, stream, stdin) {
-                Ok((attached, ends)) => {
+                Ok((mut attached, ends)) => {
+                    match child.release() {
+                        Ok(was_held) => attached.may_stall = was_held,
+                        Err(error) => return respond(attached.client, &ShimResponse::Failed(error)),
+                    }
                     send_descriptors(&attached.client, ends);
                     let _ = attached.client.set_nonblocking(true);
                     self.attached.push(attached);

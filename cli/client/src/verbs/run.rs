@@ -1,0 +1,234 @@
+//! `copepod run`: a one-off command with the image and the variables of a service, or a run of a cron job.
+//!
+//! The command runs in a Job whose deadline this process keeps extending. So the cluster stops and deletes it when the
+//! client is gone.
+
+mod cron_job;
+mod one_off;
+mod progress;
+
+use std::{
+    io::IsTerminal,
+    time::{Duration, Instant},
+};
+
+use clap::Args;
+use copepod_api::compose::{SERVICE_LABEL, pod_template};
+use k8s_openapi::api::{
+    apps::v1::{DaemonSet, Deployment},
+    batch::v1::{CronJob, Job},
+    core::v1::{ConfigMap, Pod, Service},
+    networking::v1::NetworkPolicy,
+};
+use kube_core::params::DeleteParams;
+use serde_json::{Value, json};
+
+use self::{
+    one_off::{OneOff, OneOffOptions, Surroundings},
+    progress::JobProgress,
+};
+use super::exec::{self, StreamArgs};
+use crate::{
+    client::Client,
+    error::{CliError, CliResult, ErrorContext},
+    flags::duration,
+    os::stop_on_signal,
+    output::{list, text},
+};
+
+/// How long the command outlives its client. The servers may be unreachable for nearly as long.
+const LEASE: Duration = Duration::from_secs(120);
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(15);
+
+/// The exit status after Ctrl-C, as in a shell.
+const INTERRUPTED: i32 = 130;
+
+#[derive(Args)]
+#[command(after_help = "Examples:
+  copepod run web -- python manage.py createsuperuser
+  copepod run db -- pg_dump -h db -U shop shop > shop.sql
+  copepod run cleanup    # a cron job, now")]
+pub struct RunArgs {
+    /// Compose service, or the name of a Deployment, DaemonSet, CronJob or Job
+    service: String,
+    /// Run this program instead of the entrypoint
+    #[arg(long, value_name = "PROGRAM")]
+    entrypoint: Option<String>,
+    /// Also write to volumes of which the running service is the only writer
+    #[arg(long)]
+    write_volumes: bool,
+    /// Allocate no terminal, even if standard input and output are one
+    #[arg(long, short = 'T')]
+    no_tty: bool,
+    /// Maximum time to wait for the start
+    #[arg(long, value_name = "TIME", value_parser = duration, default_value = "5m")]
+    timeout: Duration,
+    /// Command to run, after `--` [default: that of the service]
+    #[arg(last = true)]
+    command: Vec<String>,
+}
+
+pub async fn run(args: RunArgs, client: &Client, namespace: &str) -> CliResult {
+    let workloads = workloads(client, namespace).await?;
+    let workload = find(&workloads, &args.service, namespace)?;
+    let code = match workload["kind"] == "CronJob" && args.command.is_empty() && args.entrypoint.is_none() {
+        true => cron_job::run_now(client, namespace, workload, args.timeout).await?,
+        false => run_one_off(&args, client, namespace, workload, &workloads).await?,
+    };
+    if code != 0 {
+        std::process::exit(code);
+    }
+    Ok(())
+}
+
+/// Those that keep running come first, and newer Jobs before older ones.
+async fn workloads(client: &Client, namespace: &str) -> CliResult<Vec<Value>> {
+    let mut all = Vec::new();
+    for (kind, api) in [
+        ("Deployment", client.api::<Deployment>(namespace)),
+        ("DaemonSet", client.api::<DaemonSet>(namespace)),
+        ("CronJob", client.api::<CronJob>(namespace)),
+        ("Job", client.api::<Job>(namespace)),
+    ] {
+        let mut listed = api.all().await?;
+        listed.sort_by_key(|it| std::cmp::Reverse(text(&it["metadata"]["creationTimestamp"]).to_owned()));
+        listed.iter_mut().for_each(|object| copepod_api::json::set(object, "kind", kind));
+        all.extend(listed.into_iter().filter(|it| it["metadata"]["deletionTimestamp"].is_null()));
+    }
+    Ok(all)
+}
+
+fn service_of(workload: &Value) -> &str {
+    workload["metadata"]["labels"][SERVICE_LABEL].as_str().unwrap_or(text(&workload["metadata"]["name"]))
+}
+
+fn find<'a>(workloads: &'a [Value], written: &str, namespace: &str) -> CliResult<&'a Value> {
+    let name = written.to_ascii_lowercase().replace(|letter: char| !letter.is_ascii_alphanumeric(), "-");
+    if let Some(found) = workloads.iter().find(|it| [written, &name].contains(&service_of(it))) {
+        return Ok(found);
+    }
+    let has_guest = |it: &&Value| list(&pod_template(it)["spec"]["containers"]).iter().any(|it| it["name"] == name);
+    if let Some(host) = workloads.iter().find(has_guest) {
+        let label = format!("{}/{}", text(&host["kind"]).to_lowercase(), text(&host["metadata"]["name"]));
+        return Err(CliError::new(format!("{written} is a container of {label}, and has no pod of its own"))
+            .hint(format!("use `copepod exec -it {label} -c {name} -n {namespace} -- sh`")));
+    }
+    let own = workloads.iter().filter(|it| list(&it["metadata"]["ownerReferences"]).is_empty());
+    let known = Vec::from_iter(own.map(service_of).collect::<std::collections::BTreeSet<_>>()).join(", ");
+    let hint = if known.is_empty() { "choose the namespace with -n".to_owned() } else { format!("it has {known}") };
+    Err(CliError::new(format!("the namespace {namespace} has no service {written}")).hint(hint))
+}
+
+/// A name for a new Job, which leaves room for the suffix of its pods.
+fn job_name(service: &str) -> String {
+    let stem: String = service.chars().take(46).collect();
+    format!("{}-run-{}", stem.trim_end_matches(['-', '.']), &copepod_identity::random_uuid()[..6])
+}
+
+async fn run_one_off(
+    args: &RunArgs,
+    client: &Client,
+    namespace: &str,
+    workload: &Value,
+    workloads: &[Value],
+) -> CliResult<i32> {
+    let host_paths = match one_off::host_paths_record(workload) {
+        None => Value::Null,
+        Some(name) => match client.api::<ConfigMap>(namespace).get(&name).await? {
+            Err(status) if status.code() == 404 => Value::Null,
+            record => record?,
+        },
+    };
+    let services = client.api::<Service>(namespace).all().await?;
+    let policies = client.api::<NetworkPolicy>(namespace).all().await?;
+    let options = OneOffOptions {
+        name: job_name(service_of(workload)),
+        command: &args.command,
+        entrypoint: args.entrypoint.as_deref(),
+        has_tty: !args.no_tty && std::io::stdin().is_terminal() && std::io::stdout().is_terminal(),
+        writes_volumes: args.write_volumes,
+        deadline: LEASE,
+    };
+    let surroundings = Surroundings { workloads, services: &services, policies: &policies, host_paths: &host_paths };
+    let one_off = OneOff::of(workload, &options, &surroundings)?;
+    for path in &one_off.read_only_paths {
+        eprintln!("{path} is read-only, as {} is its only writer; --write-volumes changes that", service_of(workload));
+    }
+    let work = async {
+        create(client, namespace, &one_off).await?;
+        keep_alive(client.clone(), namespace.to_owned(), options.name.clone())?;
+        attach(client, namespace, &one_off, &options, args.timeout).await
+    };
+    let outcome = stop_on_signal().run_until_cancelled(work).await.unwrap_or(Ok(INTERRUPTED));
+    if let Err(error) = remove(client, namespace, &one_off).await {
+        eprintln!("warning: cannot delete job/{}, which the cluster will do: {}", options.name, error.message);
+    }
+    outcome
+}
+
+/// The policies come first, so the pod never runs without them. Then they become the Job's, and go with it.
+async fn create(client: &Client, namespace: &str, one_off: &OneOff) -> CliResult {
+    let policies = client.api::<NetworkPolicy>(namespace);
+    for policy in &one_off.policies {
+        policies.create(policy, false).await??;
+    }
+    let job = client.api::<Job>(namespace).create(&one_off.job, false).await??;
+    let owner = json!({"apiVersion": "batch/v1", "kind": "Job", "name": job["metadata"]["name"], "uid": job["metadata"]["uid"]});
+    for policy in &one_off.policies {
+        policies.merge(text(&policy["metadata"]["name"]), &json!({"metadata": {"ownerReferences": [owner]}})).await??;
+    }
+    Ok(())
+}
+
+/// Policies go with their Job, or here if that was never created.
+async fn remove(client: &Client, namespace: &str, one_off: &OneOff) -> CliResult {
+    let name = |object: &Value| text(&object["metadata"]["name"]).to_owned();
+    match client.api::<Job>(namespace).delete(&name(&one_off.job), &DeleteParams::foreground()).await? {
+        Err(status) if status.code() == 404 => (),
+        deleted => return Ok(deleted.map(drop)?),
+    }
+    for policy in &one_off.policies {
+        match client.api::<NetworkPolicy>(namespace).delete(&name(policy), &DeleteParams::default()).await? {
+            Err(status) if status.code() != 404 => return Err(status.into()),
+            _ => (),
+        }
+    }
+    Ok(())
+}
+
+/// Extends the deadline of a Job until this process ends. That has a thread of its own, since a slow reader of the
+/// command's output blocks the main one.
+fn keep_alive(client: Client, namespace: String, job: String) -> CliResult {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("starting a thread")?;
+    let began = Instant::now();
+    let renew = async move {
+        loop {
+            tokio::time::sleep(RENEWAL_INTERVAL).await;
+            let patch = json!({"spec": {"activeDeadlineSeconds": (began.elapsed() + LEASE).as_secs()}});
+            // A failure is tried again, and the Job says when that was too late.
+            let _ = tokio::time::timeout(RENEWAL_INTERVAL, client.api::<Job>(&*namespace).merge(&job, &patch)).await;
+        }
+    };
+    std::thread::Builder::new().spawn(move || runtime.block_on(renew)).map(drop).context("starting a thread")
+}
+
+/// Returns the exit status of the command.
+async fn attach(
+    client: &Client,
+    namespace: &str,
+    one_off: &OneOff,
+    options: &OneOffOptions<'_>,
+    timeout: Duration,
+) -> CliResult<i32> {
+    let progress = JobProgress { client, namespace, job: &options.name, container: &one_off.container };
+    let started = progress.until_started(timeout).await?;
+    if !started.is_running {
+        // Only a node that does not wait for its client gets here.
+        progress.print_log(&started.pod).await?;
+        return progress.exit_code(&started.pod).await;
+    }
+    let path = client.api::<Pod>(namespace).path(&started.pod) + "/attach";
+    let streams = StreamArgs::interactive(&one_off.container, options.has_tty);
+    exec::connect(client, &path, &streams, "").await?;
+    progress.exit_code(&started.pod).await
+}
