@@ -10,7 +10,7 @@ const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 const LEFT_OUT: [&str; 4] = ["./manifests/demo", "alias ", "copepod console", "copepod down"];
 
 /// The lines of a page's `sh` blocks, without the indentation of the list that a block is in.
-fn commands(page: &str) -> Vec<&str> {
+pub(crate) fn commands(page: &str) -> Vec<&str> {
     let mut indentation = None;
     let mut lines = Vec::new();
     for line in page.lines() {
