@@ -7,6 +7,7 @@ import secrets
 from qualification.part import Context, Result
 
 SEEDS = 200
+STORIES = 100
 
 
 def run_tests(context: Context, selection: str) -> Result:
@@ -29,6 +30,14 @@ def seeds(context: Context) -> Result:
     simulator = context.built("copepod-simulation", "copepod-sim")
     passed, _ = context.run([simulator, "--from", str(first), "--seeds", str(SEEDS)])
     return Result(passed, f"{SEEDS} seeds from {first}.")
+
+
+def stories(context: Context) -> Result:
+    released = context.suite("released", "copepod") / "copepod"
+    first = secrets.randbelow(1 << 32)
+    flags = ["--from", str(first), "--seeds", str(STORIES), "--jobs", "4", "--logs", str(context.work)]
+    passed, output = context.run(["./tests/stories", context.copepod, "--released", released, *flags])
+    return Result(passed, f"{STORIES} stories from seed {first}: {'; '.join(output.splitlines()[-2:])}.")
 
 
 def machines(context: Context) -> Result:

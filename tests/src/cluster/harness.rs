@@ -32,17 +32,6 @@ pub struct LabCluster {
     pub copepod: PathBuf,
 }
 
-/// A copy of the binary at another path, as when a package installs a newer one.
-pub struct CopiedProgram {
-    pub path: PathBuf,
-}
-
-impl CopiedProgram {
-    pub fn output(&self, arguments: &[&str]) -> Output {
-        command_of(&self.path, arguments).stdin(Stdio::null()).output().expect("the binary runs")
-    }
-}
-
 fn command_of(program: &Path, arguments: &[&str]) -> Command {
     let mut command = Command::new(program);
     command.args(arguments).env("COPEPOD_LAB", LAB).env_remove("KUBECONFIG").env("NO_COLOR", "1");
@@ -104,16 +93,6 @@ impl LabCluster {
 
     pub fn command(&self, arguments: &[&str]) -> Command {
         command_of(&self.copepod, arguments)
-    }
-
-    /// Copies the binary to a directory.
-    pub fn copied_to(&self, directory: &Path) -> CopiedProgram {
-        fs::create_dir_all(directory).expect("made");
-        let path = directory.join("copepod");
-        if !path.exists() {
-            fs::copy(&self.copepod, &path).expect("the program is copied");
-        }
-        CopiedProgram { path }
     }
 
     /// Runs a command in the network namespace of a member.

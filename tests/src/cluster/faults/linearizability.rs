@@ -15,7 +15,7 @@ use std::{
 use nix::sys::signal::Signal;
 
 use self::{clients::RecordingClients, history::WriteOutcome};
-use super::chaos::{all_vote, killed, leader, signal};
+use super::members::{all_vote, killed, leader, signal};
 use crate::cluster::{harness::LabCluster, tenants::generator::Dice};
 
 const SERVERS: [&str; 3] = ["s1", "s2", "s3"];

@@ -1,0 +1,6 @@
+"""Stories: a seed draws what an operator does and what goes wrong, and rules judge the cluster from outside.
+
+`plot` draws a story, and `telling` runs it on the `machines` of a local cluster. Its steps are in `team_steps`,
+`data_steps`, `cluster_steps` and `world_steps`. The `witnesses` use the `application` meanwhile. At the end the
+operator follows Copepod's `advice`, and `rules` judges what the witnesses saw.
+"""

@@ -1,0 +1,162 @@
+"""The operator after the faults, who runs only the commands that Copepod names."""
+
+import json
+import re
+import shlex
+import time
+from collections import Counter
+from dataclasses import dataclass
+from typing import Any
+
+from qualification.stories.application import CLAIM
+from qualification.stories.machines import Machine
+from qualification.stories.scene import Scene
+
+ASKED = [
+    ("shop", "deployment/web"),
+    ("shop", "statefulset/db"),
+    ("shop", f"pvc/{CLAIM}"),
+    ("shop", "cronjob/report"),
+    ("blog", "deployment/posts"),
+    ("blog", "deployment/front"),
+    ("default", "backupschedule/minutely"),
+]
+
+# Commands whose output may name further ones.
+READING = ("why", "server list", "volume list", "upgrade status", "ca status")
+
+# The commands that the operator will run, those that lose least first. The others give up data or only show something.
+CURES = (
+    "uncordon",
+    "backup resume",
+    "volume adopt",
+    "volume promote",
+    "restore",
+    "delete node",
+    "server remove",
+    "delete pod",
+    "delete job",
+    "rollout restart",
+    "rollout undo",
+    "rollback",
+    "undo",
+    "encryption rotate",
+    "upgrade",
+    "volume delete",
+)
+
+# Cures that are for machines that are gone for good. Only the operator knows which are.
+GIVING_UP = re.compile(r"(?:--lost-node|promote.*--node|delete node|server remove)[ /]([sn]\d+)")
+
+PLACEHOLDER = re.compile(r"\b[A-Z]{2,}\b")
+
+# A command that has not helped is not tried for ever.
+TRIES_MAX = 3
+
+
+@dataclass(frozen=True)
+class Statement:
+    """What Copepod says of the cluster."""
+
+    alerts: list[dict[str, Any]]
+    diagnoses: list[str]
+    has_answered: bool
+
+    @property
+    def is_all_clear(self) -> bool:
+        return self.has_answered and not self.alerts and all("no known problem" in it for it in self.diagnoses)
+
+    @property
+    def text(self) -> str:
+        alerts = [f"{it['name']}: {it['message']}; {it['cure']}" for it in self.alerts]
+        return "\n".join(alerts + [it.strip() for it in self.diagnoses if "no known problem" not in it])
+
+
+def commands_in(text: str) -> list[str]:
+    return [" ".join(found.split()) for found in re.findall(r"`copepod ([^`]+)`", text)]
+
+
+class Operator:
+    def __init__(self, scene: Scene) -> None:
+        self.scene = scene
+        self.tries: Counter[str] = Counter()
+        self.mended: dict[str, float] = {}
+
+    def alerts(self) -> list[dict[str, Any]] | None:
+        outcome = self.scene.look("alerts", "-o", "json")
+        return [it for it in json.loads(outcome.output)["alerts"] if "ended" not in it] if outcome.ok else None
+
+    def inquire(self) -> Statement:
+        alerts = self.alerts()
+        if alerts is None:
+            return Statement([], [self.scene.look("server", "list").text], has_answered=False)
+        nodes = [("default", f"node/{it['metadata']['name']}") for it in self.scene.get("nodes").get("items", [])]
+        diagnoses = [self.scene.look("why", name, "-n", namespace).text for namespace, name in ASKED + nodes]
+        return Statement(alerts, diagnoses, has_answered=True)
+
+    def follow(self, statement: Statement, has_all_data: bool) -> None:
+        """Runs one cure, if there is one."""
+        scene = self.scene
+        if any(self.mend(machine) for machine in scene.machines.all if machine.is_on):
+            return
+        named = commands_in("\n".join([statement.text, scene.look("server", "list").text, *scene.errors]))
+        scene.errors.clear()
+        for reading in {it for it in named if it.startswith(READING) and not PLACEHOLDER.search(it)}:
+            named += commands_in(scene.look(*shlex.split(reading)).text)
+        for cure in CURES:
+            for command in named:
+                if command.startswith(cure) and self.is_wanted(command, has_all_data):
+                    scene.shell.note(f"Copepod says:\n{statement.text}")
+                    self.run(command)
+                    return
+
+    def is_wanted(self, command: str, has_all_data: bool) -> bool:
+        members = {machine.name for machine in self.scene.machines.all if machine.is_member}
+        return (
+            self.tries[command] < TRIES_MAX
+            and not PLACEHOLDER.search(command)
+            and not members.intersection(GIVING_UP.findall(command))
+            and not command.startswith(("volume adopt", "restore") if has_all_data else "volume delete")
+            and "--claim" not in command
+        )
+
+    def run(self, command: str) -> None:
+        self.tries[command] += 1
+        words = shlex.split(command)
+        # Without a terminal, a command names the flag that answers its question.
+        if "--yes" in self.scene.admin(*words, seconds=45).errors:
+            self.scene.admin(*words, "--yes", seconds=45)
+
+    def rescue(self) -> None:
+        """Restores what is missing without advice, so that the other rules can still be judged."""
+        scene = self.scene
+        nodes = {it["metadata"]["name"] for it in scene.get("nodes").get("items", [])}
+        for lost in sorted(nodes - {machine.name for machine in scene.machines.nodes()}):
+            scene.admin("restore", scene.repository, "--lost-node", lost, "--yes", seconds=45)
+        scene.admin("restore", scene.repository, "--volumes", "all", seconds=45)
+
+    def mend(self, machine: Machine) -> bool:
+        """Does what a server or agent that cannot work says in its log. The operator knows where the backups are."""
+        scene, machines = self.scene, self.scene.machines
+        named = commands_in(machines.last_words(machine, lines=3))
+        if not named or time.time() < self.mended.get(machine.name, 0) + 20:
+            return False
+        is_alone = machine.is_server and machine.is_member and len(machines.servers()) < 3
+        recoveries = [it for it in named if it.startswith("server recover")]
+        if is_alone and recoveries:
+            machine.is_on = False
+            machines.kill(machine)
+            machines.run_on(machine, *shlex.split(recoveries[0]))
+            scene.go_on_alone(machine, -1 if "--accept-data-loss" in recoveries[0] else time.time() - 6)
+        elif is_alone and "restore" in named:
+            machines.wipe(machine)
+            machines.run_on(machine, "restore", scene.repository)
+            scene.go_on_alone(machine, scene.backed_up)
+        elif any(it.startswith("token create") for it in named) and (machine.is_member or not machine.is_server):
+            if machine.is_server:
+                machines.wipe(machine)
+            scene.insist(f"join {machine.name}", lambda: scene.join(machine))
+        else:
+            return False
+        self.mended[machine.name] = time.time()
+        return True

@@ -1,0 +1,222 @@
+"""The users of the cluster during a story. They only record what they see."""
+
+import http.server
+import itertools
+import json
+import math
+import socket
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from qualification.stories import clients
+from qualification.stories.application import BLOG_PORTS, DATABASE_PORT, HOST
+from qualification.stories.machines import Machine, Machines
+
+MAPS = "/api/v1/namespaces/robot/configmaps"
+
+
+@dataclass(frozen=True)
+class Write:
+    """An acknowledged row or object."""
+
+    number: int
+    machine: str
+    began: float
+    ended: float
+    # Which run of PostgreSQL acknowledged it.
+    run: str = ""
+    # Whether the database had begun anew, on an empty volume.
+    is_in_new_database: bool = False
+
+
+@dataclass
+class BlogProcess:
+    name: str
+    node: str
+    data: str
+    first_seen: float
+    last_seen: float
+
+
+@dataclass
+class Revoked:
+    user: str
+    token: str
+    at: float
+    refused_by: set[str] = field(default_factory=set)
+
+
+@dataclass
+class Record:
+    rows: list[Write] = field(default_factory=list)
+    objects: list[Write] = field(default_factory=list)
+    # When which version of the page was served.
+    visits: list[tuple[float, str]] = field(default_factory=list)
+    cron_runs: list[float] = field(default_factory=list)
+    # When which alert arrived.
+    alerts: list[tuple[float, str]] = field(default_factory=list)
+    blog: dict[str, BlogProcess] = field(default_factory=dict)
+    # The newest object that the controller has seen.
+    watched: int = -1
+    # Servers that kept a watch open and missed changes, each with the time at which it fell behind.
+    stale_watches: list[tuple[str, float]] = field(default_factory=list)
+    revoked: list[Revoked] = field(default_factory=list)
+    # Who was let in again by which server, and when.
+    readmitted: list[tuple[Revoked, str, float]] = field(default_factory=list)
+
+
+class Witnesses:
+    def __init__(self, machines: Machines) -> None:
+        self.machines = machines
+        self.record = Record()
+        self.stopped = threading.Event()
+        self.numbers = itertools.count(1)
+        self.threads: list[threading.Thread] = []
+        self.crashes: list[Exception] = []
+        self.token = ""
+        self.inbox = http.server.ThreadingHTTPServer((machines.host_address, 0), inbox_of(self.record))
+        self.url = f"http://{machines.host_address}:{self.inbox.server_port}"
+        threading.Thread(target=self.inbox.serve_forever, daemon=True).start()
+
+    def begin(self, token: str) -> None:
+        self.token = token
+        for turn in (self.visit, self.write_object, self.watch, self.try_revoked):
+            self.repeat(turn, 1)
+        self.repeat(self.machines.restart_what_has_exited, 0.5)
+        for machine in self.machines.nodes():
+            self.attend(machine)
+
+    def attend(self, node: Machine) -> None:
+        self.repeat(lambda: self.write_rows(node), 0.5)
+        self.repeat(lambda: self.read_blog(node), 1)
+
+    def repeat(self, turn: Callable[[], None], pause: float) -> None:
+        def loop() -> None:
+            while not self.stopped.wait(pause):
+                try:
+                    turn()
+                except clients.UNANSWERED:
+                    continue
+                except Exception as error:
+                    self.crashes.append(error)
+                    raise
+
+        self.threads.append(threading.Thread(target=loop, daemon=True))
+        self.threads[-1].start()
+
+    def end(self) -> None:
+        self.stopped.set()
+        self.inbox.shutdown()
+        self.inbox.server_close()
+
+    def write_rows(self, node: Machine) -> None:
+        with socket.create_connection((node.address, DATABASE_PORT), timeout=3) as connection:
+            database = clients.Database(connection)
+            run = node.name + database.query("select pg_postmaster_start_time()")[0]
+            database.query("create table if not exists rows (n bigint primary key)")
+            first = self.record.rows[0].number if self.record.rows else None
+            is_new = first is not None and not database.query(f"select n from rows where n = {first}")
+            while not self.stopped.wait(0.2):
+                number, began = next(self.numbers), time.time()
+                database.query(f"insert into rows values ({number})")
+                self.record.rows.append(Write(number, node.name, began, time.time(), run, is_new))
+
+    def stored_rows(self) -> set[int]:
+        node = next(it for it in self.machines.all if it.name == self.record.rows[-1].machine)
+        with socket.create_connection((node.address, DATABASE_PORT), timeout=20) as connection:
+            return set(map(int, clients.Database(connection).query("select n from rows")))
+
+    def visit(self) -> None:
+        """Like a browser that has the addresses of all nodes."""
+        nodes = [node for node in self.machines.nodes() if node.is_on]
+        for node in rotated(nodes, len(self.record.visits)):
+            if version := clients.page(node.address, 443, HOST):
+                self.record.visits.append((time.time(), version))
+                return
+
+    def read_blog(self, node: Machine) -> None:
+        for name, port in BLOG_PORTS.items():
+            if marks := clients.page(node.address, port):
+                data, process = marks.split()
+                seen = BlogProcess(name, node.name, data, time.time(), time.time())
+                self.record.blog.setdefault(process, seen).last_seen = time.time()
+
+    def write_object(self) -> None:
+        for server in rotated([it for it in self.machines.servers() if it.is_on], len(self.record.objects)):
+            number, began = next(self.numbers), time.time()
+            if clients.api_status(server.address, self.token, MAPS, {"metadata": {"name": str(number)}}) == 201:
+                self.record.objects.append(Write(number, server.name, began, time.time()))
+                return
+
+    def stored_objects(self) -> set[int]:
+        with clients.api(self.machines.servers()[0].address, self.token, MAPS) as response:
+            if response.status != 200:
+                raise ConnectionError(f"the list has status {response.status}")
+            return {number_of(item) for item in json.load(response)["items"]}
+
+    def watch(self) -> None:
+        """One watch, from the present state until it ends."""
+        servers = [server for server in self.machines.servers() if server.is_on]
+        if not servers:
+            return
+        server = rotated(servers, next(self.numbers))[0]
+        began = time.time()
+        newest = -1
+        with clients.api(server.address, self.token, f"{MAPS}?watch=1&allowWatchBookmarks=true") as response:
+            while (
+                response.status == 200 and not self.stopped.is_set() and (line := response.readline()).endswith(b"\n")
+            ):
+                event = json.loads(line)
+                if event["type"] == "ADDED":
+                    newest = max(newest, number_of(event["object"]))
+                    self.record.watched = max(self.record.watched, newest)
+                # A bookmark says that the watch has missed nothing.
+                missed = (it.ended for it in self.record.objects if it.number > newest and it.ended > began)
+                if event["type"] == "BOOKMARK" and (since := min(missed, default=math.inf)) < time.time() - 30:
+                    self.record.stale_watches.append((server.name, since))
+                    return
+
+    def try_revoked(self) -> None:
+        for revoked, server in itertools.product(list(self.record.revoked), self.machines.servers()):
+            status = clients.api_status(server.address, revoked.token, "/api/v1/namespaces/shop/services")
+            if status == 401:
+                revoked.refused_by.add(server.name)
+            # A server that is cut off learns nothing, and refuses all users after 30 s.
+            elif status == 200 and (server.name in revoked.refused_by or time.time() > revoked.at + 35):
+                self.record.readmitted.append((revoked, server.name, time.time()))
+
+
+def number_of(item: dict[str, dict[str, str]]) -> int:
+    name = item["metadata"]["name"]
+    return int(name) if name.isdigit() else -1
+
+
+def rotated(machines: list[Machine], turns: int) -> list[Machine]:
+    first = turns % max(len(machines), 1)
+    return machines[first:] + machines[:first]
+
+
+def inbox_of(record: Record) -> type[http.server.BaseHTTPRequestHandler]:
+    """Takes the CronJob's requests and the cluster's alerts."""
+
+    class Inbox(http.server.BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            record.cron_runs.append(time.time())
+            self.accept()
+
+        def do_POST(self) -> None:
+            alerts = json.loads(self.rfile.read(int(self.headers["Content-Length"])))["alerts"]
+            record.alerts += [(time.time(), it["labels"]["alertname"]) for it in alerts if it["status"] == "firing"]
+            self.accept()
+
+        def accept(self) -> None:
+            self.send_response(200)
+            self.send_header("Content-Length", "0")
+            self.end_headers()
+
+        def log_message(self, format: str, *args: object) -> None:
+            pass
+
+    return Inbox

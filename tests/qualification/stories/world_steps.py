@@ -1,0 +1,281 @@
+"""What goes wrong by itself."""
+
+import os
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+from qualification.stories.cluster_steps import names, require_all_servers, says_ready
+from qualification.stories.data_steps import require_backup, require_spare_node
+from qualification.stories.machines import Machine
+from qualification.stories.scene import NotPossible, Period, Scene, StepKind, Turn, within
+
+# The manual takes a server out of service within 10 s.
+UNREADY_SECONDS = 12
+
+
+@contextmanager
+def silenced(scene: Scene, *machines: Machine) -> Iterator[None]:
+    """A fault that leaves containers running."""
+    with scene.claim(*names(list(machines))), scene.explaining(scene.excuses.silences, *machines):
+        yield
+
+
+@contextmanager
+def disturbed(scene: Scene, *machines: Machine) -> Iterator[None]:
+    """A fault that may end containers."""
+    with scene.claim(*names(list(machines))), scene.explaining(scene.excuses.ended_pods, *machines):
+        yield
+
+
+def process_of(scene: Scene, machine: Machine) -> int:
+    if pid := scene.machines.process(machine):
+        return pid
+    raise NotPossible(f"nothing runs on {machine.name}")
+
+
+def expect_unready(scene: Scene, turn: Turn, server: Machine, cause: str) -> None:
+    if server.is_server and turn.step.seconds >= UNREADY_SECONDS and not within(10, lambda: not says_ready(server)):
+        scene.violate(3, f"a server that {cause} is ready", f"/readyz of {server.name} is ok")
+
+
+def kill(scene: Scene, turn: Turn) -> None:
+    machine = turn.pick_machine()
+    with silenced(scene, machine):
+        machine.is_on = False
+        scene.machines.kill(machine)
+        turn.hold()
+        scene.machines.start(machine)
+
+
+def pause(scene: Scene, turn: Turn) -> None:
+    machine = turn.pick_machine()
+    with silenced(scene, machine):
+        pid = process_of(scene, machine)
+        scene.shell.run(["kill", "-STOP", str(pid)])
+        turn.hold()
+        scene.shell.run(["kill", "-CONT", str(pid)])
+
+
+def partition(scene: Scene, turn: Turn) -> None:
+    """Machines lose the other machines, both ways or one way. Users still reach them."""
+    machines = scene.machines.nodes() if turn.dice.random() < 0.2 else [turn.pick_machine()]
+    network = scene.machines.host_address.rpartition(".")[0]
+    others = f"{network}.2-{network}.254"
+    directions = turn.dice.choice((["input", "output"], ["input", "output"], ["input"], ["output"]))
+    matches = {"input": f'iifname "eth0" ip saddr {others}', "output": f'oifname "eth0" ip daddr {others}'}
+    chains = [f"chain {it} {{ type filter hook {it} priority -5; {matches[it]} drop; }};" for it in directions]
+    with silenced(scene, *machines), ExitStack() as cuts:
+        for machine in machines:
+            scene.machines.in_network_of(machine, "nft", f"table inet story {{ {' '.join(chains)} }}")
+            cuts.callback(scene.machines.in_network_of, machine, "nft", "delete table inet story")
+            # They come back one after the other, as when a switch restarts.
+            cuts.callback(time.sleep, turn.step.head_start)
+        turn.hold()
+        if len(scene.machines.servers()) > 1:
+            expect_unready(scene, turn, machines[0], "is cut off")
+
+
+def power_cut(scene: Scene, turn: Turn) -> None:
+    everything = [machine for machine in scene.machines.all if machine.is_on]
+    machines = everything if turn.dice.random() < 0.25 else [turn.pick_machine()]
+    with disturbed(scene, *machines):
+        scene.machines.power_off(*machines)
+        turn.hold()
+        for machine in turn.dice.sample(machines, len(machines)):
+            scene.machines.start(machine)
+            time.sleep(turn.step.head_start)
+
+
+def lose_machine(scene: Scene, turn: Turn) -> None:
+    """It is gone for good, with its disk."""
+    machine = turn.pick_machine()
+    if not machine.is_server:
+        require_backup(scene)
+        require_spare_node(scene)
+    elif len(scene.machines.servers()) < 3:
+        raise NotPossible("losing the quorum is another step")
+    else:
+        require_all_servers(scene)
+    with disturbed(scene, machine), scene.claim("membership" if machine.is_server else "database"):
+        scene.machines.wipe(machine)
+        machine.is_member = False
+        if not machine.is_server:
+            scene.destroyed(machine, scene.backed_up)
+
+
+def return_late(scene: Scene, turn: Turn) -> None:
+    """Machines that were given up start again, with the disks that they had."""
+    away = [it for it in scene.machines.all if not it.is_member and not it.is_on and any(it.directory.iterdir())]
+    if not away:
+        raise NotPossible("no machine was given up")
+    with scene.claim(*names(away)):
+        for machine in away:
+            machine.ticket = {}
+            scene.machines.start(machine)
+    turn.hold()
+
+
+def older_copy(scene: Scene, turn: Turn) -> None:
+    """A virtual machine is put back to a snapshot from the story's beginning."""
+    require_backup(scene)
+    machine = turn.pick_machine()
+    if not machine.older_disk.exists():
+        raise NotPossible(f"there is no older copy of {machine.name}")
+    servers = scene.machines.servers()
+    if machine.is_server:
+        require_all_servers(scene)
+        if (
+            len(servers) == 2
+            or len(servers) == 1
+            and any(it.is_server for it in scene.machines.all if it not in servers)
+        ):
+            raise NotPossible("the copy is of another membership, which needs a recovery")
+    # The manual: not while another server is down.
+    guarded = [it.name for it in servers if it is not machine] + ["membership"] if machine.is_server else ["database"]
+    with disturbed(scene, machine), scene.claim(*guarded):
+        scene.machines.put_older_disk_back(machine)
+        if not machine.is_server:
+            scene.destroyed(machine, scene.copied)
+        elif len(servers) == 1:
+            scene.state_went_back(scene.copied)
+        scene.machines.start(machine)
+        time.sleep(5)
+
+
+def damage_file(scene: Scene, turn: Turn) -> None:
+    machine = turn.pick_machine()
+    if machine.is_server:
+        require_backup(scene)
+        require_all_servers(scene)
+    patterns = ("raft", "raft/*.log", "raft/*.snapshot", "keys/network.json") if machine.is_server else ("journal",)
+    with disturbed(scene, machine), scene.claim(*["membership"] * machine.is_server):
+        machine.is_on = False
+        scene.machines.kill(machine)
+        for file in sorted(machine.directory.glob(turn.dice.choice(patterns)))[-1:]:
+            if file.is_dir() or turn.dice.random() < 0.3:
+                scene.shell.must("rm", "-r", file)
+            else:
+                flip_a_bit(scene, file, turn.dice.random())
+        scene.machines.start(machine)
+        turn.hold()
+
+
+def flip_a_bit(scene: Scene, file: Path, fraction: float) -> None:
+    content = bytearray(file.read_bytes())
+    if content:
+        at = int(len(content) * fraction)
+        scene.shell.note(f"flip the lowest bit of byte {at} of {file}")
+        content[at] ^= 1
+        file.write_bytes(content)
+
+
+def full_disk(scene: Scene, turn: Turn) -> None:
+    machine = turn.pick_machine()
+    filler = machine.directory / "filler"
+    with disturbed(scene, machine):
+        # It takes all that there is, and then fails.
+        scene.shell.run(["fallocate", "--length", "100G", filler])
+        turn.hold()
+        scene.shell.must("rm", "-f", filler)
+
+
+def slow_disk(scene: Scene, turn: Turn) -> None:
+    """Writes take up to a second, or hang."""
+    machines = scene.machines.servers() if turn.dice.random() < 0.25 else [turn.pick_machine()]
+    hangs = turn.dice.random() < 0.4 and len(machines) == 1
+    is_over = threading.Event()
+
+    def stall(machine: Machine) -> None:
+        while not is_over.wait(0.1):
+            scene.shell.ask(["fsfreeze", "--freeze", machine.directory])
+            is_over.wait(None if hangs else 1)
+            scene.shell.ask(["fsfreeze", "--unfreeze", machine.directory])
+
+    with silenced(scene, *machines):
+        directories = " ".join(str(machine.directory) for machine in machines)
+        scene.shell.note(f"fsfreeze {directories}" + ("" if hangs else " for a second, again and again"))
+        threads = [threading.Thread(target=stall, args=[machine]) for machine in machines]
+        for thread in threads:
+            thread.start()
+        try:
+            turn.hold()
+            if hangs:
+                expect_unready(scene, turn, machines[0], "cannot write to its disk")
+        finally:
+            is_over.set()
+            for thread in threads:
+                thread.join()
+            scene.shell.note(f"{directories} work again")
+
+
+def failing_disk(scene: Scene, turn: Turn) -> None:
+    """Every access fails until the machine is restarted."""
+    machine = turn.pick_machine()
+    with disturbed(scene, machine):
+        scene.shell.must("xfs_io", "-x", "-c", "shutdown", machine.directory)
+        turn.hold()
+        scene.machines.power_off(machine)
+        scene.machines.start(machine)
+
+
+def wrong_clock(scene: Scene, turn: Turn) -> None:
+    machine = turn.pick_machine()
+    # Back by less than the hour by which certificates are backdated.
+    ahead = turn.dice.choice((-45 * 60, 20 * 60, 30 * 24 * 3600))
+    with silenced(scene, machine):
+        scene.wrong_clocks.append(Period(time.time()))
+        set_clock(scene, machine, ahead)
+        turn.hold()
+        set_clock(scene, machine, 0)
+
+
+def set_clock(scene: Scene, machine: Machine, ahead: int) -> None:
+    beside = machine.clock.with_suffix(".next")
+    scene.shell.must("sh", "-c", f"echo {ahead} > {beside} && mv {beside} {machine.clock}")
+
+
+def starve(scene: Scene, turn: Turn) -> None:
+    """A server or agent gets no more file descriptors, or no more memory."""
+    machine = turn.pick_machine()
+    with silenced(scene, machine):
+        pid = process_of(scene, machine)
+        scene.shell.run(["prlimit", f"--pid={pid}", turn.dice.choice(("--nofile=8:", "--as=1:"))])
+        turn.hold()
+        scene.shell.run(["prlimit", f"--pid={pid}", "--nofile=1024:", "--as=unlimited:"])
+
+
+def kill_shim(scene: Scene, turn: Turn) -> None:
+    node = turn.pick_node()
+    with disturbed(scene, node):
+        files = sorted(Path("/run/copepod", scene.machines.lab.name, node.name).glob("sandboxes/*/shim.pid"))
+        if not files:
+            raise NotPossible(f"{node.name} has no pod")
+        file = turn.dice.choice(files)
+        try:
+            pid = file.read_text().split()[0]
+            is_shim = os.fsencode(file.parent.name) in Path(f"/proc/{pid}/cmdline").read_bytes()
+        except OSError as error:
+            raise NotPossible("the pod has ended") from error
+        if is_shim:
+            scene.shell.run(["kill", "-KILL", pid])
+
+
+STEPS = {
+    "kill": StepKind(3, kill),
+    "pause": StepKind(3, pause),
+    "partition": StepKind(4, partition),
+    "power-cut": StepKind(4, power_cut),
+    "lose-machine": StepKind(2, lose_machine),
+    "return-late": StepKind(4, return_late),
+    "older-copy": StepKind(3, older_copy),
+    "damage-file": StepKind(3, damage_file),
+    "full-disk": StepKind(2, full_disk),
+    "slow-disk": StepKind(2, slow_disk),
+    "failing-disk": StepKind(1, failing_disk),
+    "wrong-clock": StepKind(2, wrong_clock),
+    "starve": StepKind(1, starve),
+    "kill-shim": StepKind(1, kill_shim),
+}
