@@ -161,6 +161,8 @@ pub enum TxnPurpose {
     Apply(Arc<str>),
     /// To undo the transaction of this revision. The requests bring the managed fields that the objects had before it.
     Undo(Revision),
+    /// To return to an earlier release: `shop to release 6`.
+    Rollback(Arc<str>),
 }
 
 /// How to treat unknown and duplicate fields.

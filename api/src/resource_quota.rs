@@ -12,6 +12,7 @@ pub use crate::pod::resource_requests::{ResourceList, add};
 use crate::{
     Object, Quantity, Resource, json,
     pod::resource_requests::{PodResourceSum, at_least},
+    releases,
     resource::{self, RESOURCE_CLAIMS},
 };
 
@@ -31,6 +32,10 @@ const CLAIM_DEVICES_MAX: i64 = 32;
 
 /// Everything that an object uses.
 pub fn usage(resource: &Resource, object: &Value) -> ResourceList {
+    // Servers write these by themselves, a bounded number for each project.
+    if *resource == resource::SECRETS && object["type"] == releases::content::SECRET_TYPE {
+        return ResourceList::new();
+    }
     let one = Quantity::from_value(1);
     let dot = if resource.group.is_empty() { "" } else { "." };
     let mut used = ResourceList::from([(format!("count/{}{dot}{}", resource.plural, resource.group), one)]);
@@ -258,7 +263,7 @@ pub fn count<'a>(spec: &Value, objects: impl Iterator<Item = &'a Object>) -> Res
     let hard = resource_list_from_json(&spec["hard"]);
     let mut used: ResourceList = hard.into_keys().map(|name| (name, Quantity::default())).collect();
     let is_for_pods = list(&spec["scopes"]).chain(list(&spec["scopeSelector"]["matchExpressions"])).next().is_some();
-    for object in objects {
+    for object in objects.filter(|it| it.key.resource != resource::SECRETS || !releases::is_record(&it.key)) {
         let resource = &object.key.resource;
         // Objects of most kinds are only counted, so they are not decoded.
         let is_measured = [resource::PODS, resource::SERVICES, resource::PERSISTENT_VOLUME_CLAIMS, RESOURCE_CLAIMS]

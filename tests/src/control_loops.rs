@@ -4,6 +4,7 @@
 //! test. Nodes are simulated: pods bound to them run, and terminating pods go.
 
 mod configuration;
+mod releases;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -71,7 +72,7 @@ impl Cluster {
         User::system("admin")
     }
 
-    fn create<T: copepod_api::TypedResource>(&mut self, namespace: &str, object: Value) {
+    fn create<T: copepod_api::k8s_openapi::Resource>(&mut self, namespace: &str, object: Value) {
         let name = object["metadata"]["name"].as_str().unwrap_or_default().to_owned();
         self.submit(&[Request::of::<T>(&Self::admin(), namespace, &name, "", RequestAction::Create { object })]);
     }
@@ -165,7 +166,7 @@ impl Cluster {
                 continue;
             }
             let mut object = pod.object().value().clone();
-            if object["status"]["phase"] == "Running" {
+            if object["status"]["phase"] == "Running" || pod.object().facts().has_ended() {
                 continue;
             }
             object["status"]["phase"] = json!("Running");

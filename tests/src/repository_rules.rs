@@ -361,7 +361,7 @@ const CRATES: &[CrateRule] = &[
             "client",
         ],
     ),
-    impure("tests", &["api", "binaries", "store", "registry", "scheduler", "controllers", "csi"]),
+    impure("tests", &["api", "binaries", "store", "registry", "releases", "scheduler", "controllers", "csi"]),
     impure(
         "fuzzing",
         &[

@@ -78,8 +78,17 @@ pub struct Client {
     access: Arc<RestConfig>,
     tls: TlsConnector,
     /// Connections that no request uses at the moment, if they are kept.
-    idle: Option<Arc<Mutex<Vec<RequestSender>>>>,
+    idle: Option<Arc<Mutex<Vec<IdleConnection>>>>,
 }
+
+struct IdleConnection {
+    sender: RequestSender,
+    since: std::time::Instant,
+}
+
+/// Servers close a connection after 15 s without a request. One that is used just then fails, and nobody knows whether
+/// its request was carried out.
+const IDLE_MAX: Duration = Duration::from_secs(5);
 
 /// A response of the API: an object, or the `Status` of a refusal.
 pub type ObjectResult = Result<Value, Status>;
@@ -202,7 +211,8 @@ impl Client {
 
     async fn execute(&self, request: Request<Bytes>) -> CliResult<ObjectResult> {
         let idle = || self.idle.as_ref().map(|idle| idle.lock().unwrap_or_else(PoisonError::into_inner));
-        let mut kept = idle().and_then(|mut idle| idle.pop());
+        let kept = idle().and_then(|mut idle| idle.pop());
+        let mut kept = kept.filter(|kept| kept.since.elapsed() < IDLE_MAX).map(|kept| kept.sender);
         if let Some(sender) = &mut kept
             && sender.ready().await.is_err()
         {
@@ -214,7 +224,7 @@ impl Client {
         };
         let answer = self.answer(connection.request(request).await?).await?;
         if let Some(mut idle) = idle() {
-            idle.push(connection.sender);
+            idle.push(IdleConnection { sender: connection.sender, since: std::time::Instant::now() });
         }
         Ok(answer)
     }

@@ -21,6 +21,8 @@ pub enum FailureCause {
     Forbidden,
     /// A container lacks the program that was to run in it.
     ProgramNotFound,
+    /// Another release is under way, or has come in between.
+    ReleaseConflict,
 }
 
 pub type CliResult<T = ()> = Result<T, CliError>;

@@ -3,8 +3,13 @@
 mod compose;
 pub mod download;
 mod image_volumes;
+mod input;
 mod printed;
+pub mod project_input;
+pub mod recording;
+mod release_order;
 pub mod sources;
+pub mod stored_project;
 
 use std::{path::Path, rc::Rc};
 
@@ -12,11 +17,13 @@ use copepod_api::{
     Kind, Status,
     decode::{self, DecodeError, DecodeLimits},
     json::{self, set_field},
+    releases::{ReleaseOrder, VARIABLES_PREFIX},
     resource::NAMESPACES,
 };
-use copepod_compose::{ComposeBuild, ComposeObject, ComposeSteps, ConvertedProject, is_compose};
+use copepod_compose::ComposeSteps;
 use serde_json::Value;
 
+pub use self::input::{ManifestInput, ResolvedInput};
 use self::sources::{ManifestSources, ManifestText};
 use crate::{
     client::{Api, Client, rest_mapper::RestMapper},
@@ -77,146 +84,28 @@ pub async fn read(
     client: &Client,
     namespace: Option<&str>,
 ) -> CliResult<Vec<ObjectManifest>> {
-    Ok(ManifestInput::read(sources).await?.resolve(client, namespace).await?.0)
+    let resolved = ManifestInput::read(sources).await?.for_names_only().resolve(client, namespace).await?;
+    resolved.warn();
+    Ok(resolved.manifests)
 }
 
-/// The texts of all sources. Standard input can be read only once, and a Compose project is converted again after a build.
-pub struct ManifestInput<'a> {
-    sources: &'a ManifestSources,
-    projects: Vec<ManifestText>,
-    texts: Vec<ManifestText>,
-    /// Whether the images of Compose projects are built.
-    pub builds: bool,
-    /// The apply set, if it is pruned.
-    pub pruned_set: Option<String>,
-    image_volumes: copepod_compose::DeclaredVolumePaths,
-}
-
-impl<'a> ManifestInput<'a> {
-    pub async fn read(sources: &'a ManifestSources) -> CliResult<ManifestInput<'a>> {
-        if sources.is_empty() {
-            return Err(CliError::new("specify manifests with -f FILE or -k DIRECTORY"));
-        }
-        let (projects, texts) = sources.read().await?.into_iter().partition(|it| is_compose(&it.text));
-        Ok(ManifestInput {
-            sources,
-            projects,
-            texts,
-            builds: false,
-            pruned_set: None,
-            image_volumes: Default::default(),
-        })
-    }
-
-    /// The images that the Compose files say how to build.
-    pub async fn images(&self, client: &Client, namespace: &str) -> CliResult<Vec<ComposeBuild>> {
-        if self.projects.is_empty() {
-            return Err(CliError::new("--build requires a Compose file").hint(
-                "put a compose.yaml beside the Dockerfile, such as `services: {web: {build: ., ports: [8080:8080]}}`",
-            ));
-        }
-        let mut parsed = Parsed::default();
-        self.convert(&mut parsed, &compose::live_objects(client, namespace).await?.0);
-        combine_errors(parsed.failures, 0).map(|()| parsed.steps.builds)
-    }
-
-    /// As `read`, with what else it takes to apply Compose projects.
-    pub async fn resolve(
-        self,
-        client: &Client,
-        namespace: Option<&str>,
-    ) -> CliResult<(Vec<ObjectManifest>, ComposeSteps)> {
-        self.resolve_with(client, namespace, Parsed::warn).await
-    }
-
-    async fn resolve_with(
-        mut self,
-        client: &Client,
-        namespace: Option<&str>,
-        warn: fn(&Parsed),
-    ) -> CliResult<(Vec<ObjectManifest>, ComposeSteps)> {
-        let (live, hidden) = match self.projects.is_empty() {
-            true => Default::default(),
-            false => compose::live_objects(client, namespace.unwrap_or(client.namespace())).await?,
-        };
-        let mut first = Parsed::default();
-        self.convert(&mut first, &live);
-        let namespace_name = namespace.unwrap_or(client.namespace());
-        self.image_volumes = image_volumes::look_up(client, namespace_name, first.steps.unknown_images).await;
-        let mut parsed = self.parse(&live);
-        // Without all workloads, nobody knows what the others still use.
-        if hidden.iter().any(|plural| ["deployments", "daemonsets", "jobs"].contains(plural)) {
-            parsed.steps.obsolete.clear();
-        }
-        if !hidden.is_empty() {
-            let kinds = hidden.join(", ");
-            parsed.warnings.push(format!("you may not list {kinds}, so objects that left the Compose file may stay"));
-        }
-        warn(&parsed);
-        let mut steps = std::mem::take(&mut parsed.steps);
-        steps.orphans.iter().for_each(|it| advise_deletion(it, "is of a service that has left the Compose file"));
-        let manifests = resolve(parsed, client, namespace).await?;
-        steps.obsolete.retain(|old| {
-            !manifests.iter().any(|it| old["kind"] == *it.kind.name && old["metadata"]["name"] == it.name)
-        });
-        Ok((manifests, steps))
-    }
-
-    fn parse(mut self, live: &[Value]) -> Parsed {
-        let mut parsed = Parsed::default();
-        for text in std::mem::take(&mut self.texts) {
-            match documents(text) {
-                Ok(more) => parsed.objects.extend(more),
-                Err(more) => parsed.failures.extend(more),
-            }
-        }
-        self.convert(&mut parsed, live);
-        parsed
-    }
-
-    fn convert(&self, parsed: &mut Parsed, live: &[Value]) {
-        for project in compose::projects(&self.projects) {
-            match self.sources.compose.convert(
-                project,
-                self.builds,
-                self.pruned_set.as_deref(),
-                live,
-                &self.image_volumes,
-            ) {
-                Ok(ConvertedProject { objects, warnings, steps }) => {
-                    let placed =
-                        |it: ComposeObject| (it.object.to_string(), ManifestPosition::in_compose(it.file, it.line));
-                    parsed.objects.extend(objects.into_iter().map(placed));
-                    parsed.warnings.extend(warnings.iter().map(ToString::to_string));
-                    parsed.steps.builds.extend(steps.builds);
-                    parsed.steps.seeds.extend(steps.seeds);
-                    parsed.steps.unknown_images.extend(steps.unknown_images);
-                    parsed.steps.obsolete.extend(steps.obsolete);
-                    parsed.steps.orphans.extend(steps.orphans);
-                    parsed.steps.conflicts.extend(steps.conflicts);
-                }
-                Err(more) => parsed.failures.extend(more),
-            }
-        }
-    }
-}
-
-pub fn advise_deletion(object: &Value, why: &str) {
+/// What to do about a live object that an apply leaves behind.
+pub fn deletion_advice(object: &Value, why: &str) -> String {
     let label = format!("{}/{}", text(&object["kind"]).to_lowercase(), text(&object["metadata"]["name"]));
-    eprintln!(
-        "warning: {label} {why}; `copepod delete {label} -n {}` deletes it",
-        text(&object["metadata"]["namespace"])
-    );
+    format!("{label} {why}; `copepod delete {label} -n {}` deletes it", text(&object["metadata"]["namespace"]))
 }
 
-/// As `read`, without the volumes of Compose projects, which `docker compose down` keeps too, and with the
-/// objects that their services no longer stand for.
+/// As `read`, without the volumes and the variables of Compose projects, which `docker compose down` keeps too, and with
+/// the objects that their services no longer stand for. Also returns the project whose releases these are.
 pub async fn read_to_delete(
     sources: &ManifestSources,
     client: &Client,
     namespace: Option<&str>,
-) -> CliResult<Vec<ObjectManifest>> {
-    let (mut manifests, steps) = ManifestInput::read(sources).await?.resolve_with(client, namespace, |_| ()).await?;
+) -> CliResult<(Vec<ObjectManifest>, Option<ReleaseOrder>)> {
+    let mut input = ManifestInput::read(sources).await?.for_names_only();
+    input.set = sources.apply_set(None, false, namespace.unwrap_or(client.namespace()));
+    let ResolvedInput { mut manifests, steps, release, .. } = input.resolve(client, namespace).await?;
+    steps.orphans.iter().for_each(|it| eprintln!("warning: {}", deletion_advice(it, input::IS_ORPHAN)));
     for object in steps.obsolete {
         let (source, kinds) = (ManifestPosition::in_compose(String::new(), 0), RestMapper::new(client));
         manifests.push(manifest(&object.to_string(), source, &kinds, namespace, client.namespace()).await?);
@@ -224,13 +113,16 @@ pub async fn read_to_delete(
     for kept in manifests.extract_if(.., |it| it.source.is_compose() && it.kind.name == "PersistentVolumeClaim") {
         eprintln!("{0} is kept; `copepod delete {0} -n {1}` deletes its data", kept.label(), kept.namespace);
     }
-    Ok(manifests)
+    for kept in manifests.extract_if(.., |it| it.source.is_compose() && it.name.starts_with(VARIABLES_PREFIX)) {
+        eprintln!("the variables are kept; `copepod delete {} -n {}` deletes them", kept.label(), kept.namespace);
+    }
+    Ok((manifests, release))
 }
 
 /// The objects of all sources, without asking a cluster about them.
 pub async fn read_objects(sources: &ManifestSources) -> CliResult<Vec<Value>> {
     let mut parsed = ManifestInput::read(sources).await?.parse(&[]);
-    parsed.warn();
+    parsed.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
     let objects: Vec<_> = parsed.objects.into_iter().map(|(json, source)| (value(&json), source)).collect();
     let strays = objects.iter().filter(|(object, _)| !object["kind"].is_string());
     let what = "this is neither a Compose file with `services` nor a manifest with `kind`";
@@ -253,12 +145,8 @@ struct Parsed {
     warnings: Vec<String>,
     failures: Vec<CliError>,
     steps: ComposeSteps,
-}
-
-impl Parsed {
-    fn warn(&self) {
-        self.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
-    }
+    /// What the conversion of each Compose project has read.
+    recordings: Vec<recording::ProjectRecording>,
 }
 
 /// Finds the kind and namespace of each object.

@@ -4,36 +4,36 @@ pub mod forecast;
 pub mod one_by_one;
 pub mod volumes;
 
-use std::{collections::BTreeSet, ops::Range};
+use std::{cell::RefCell, collections::BTreeSet, ops::Range};
 
 use clap::Args;
 use copepod_api::{
     Kind, Status,
     json::{self, set_field},
+    releases::{NOT_RECORDED, RELEASE_CONFLICT, ReleaseOrder},
     request::refusals::{TXN_TOO_LARGE, split_refusals},
 };
 use http::Method;
-use serde::Deserialize;
 use serde_json::{Value, json};
 
 use self::{one_by_one::needs, volumes::DeletedVolumes};
+pub use crate::server_limits::APPLY_PATH;
 use crate::{
     client::{
         Client, ObjectResult,
         rest_mapper::{self, RestMapper},
     },
-    error::{CliError, CliResult, ErrorContext, refused},
-    manifests::{ObjectManifest, combine_errors, sources::ManifestSources},
-    output::with_progress,
+    error::{CliError, CliResult, FailureCause, refused},
+    manifests::{ManifestInput, ObjectManifest, combine_errors, sources::ManifestSources},
+    output::{field_lines, list, text, with_progress},
+    server_limits::ServerLimits,
     targets::{self, label_of},
 };
 
 /// The field manager of everything that Copepod applies.
 pub const MANAGER: &str = copepod_api::request::managers::CLI_MANAGER;
 
-pub const APPLY_PATH: &str = "/copepod/v1/apply";
-
-#[derive(Args)]
+#[derive(Args, Default)]
 pub struct ApplyOptions {
     /// Take ownership of fields that other managers own
     #[arg(long, alias = "force-conflicts")]
@@ -47,8 +47,11 @@ pub struct ApplyOptions {
 }
 
 impl ApplyOptions {
-    pub fn pruned_set(&self, sources: &ManifestSources, namespace: &str) -> Option<String> {
-        sources.apply_set(self.set.as_deref(), true, namespace).filter(|_| self.prune)
+    pub async fn read(&self, sources: &ManifestSources, namespace: &str) -> CliResult<ManifestInput> {
+        let mut input = ManifestInput::read(sources).await?;
+        input.set = sources.apply_set(self.set.as_deref(), self.prune, namespace);
+        input.prunes = self.prune;
+        Ok(input)
     }
 
     pub fn check_without_transactions(&self) -> CliResult {
@@ -64,24 +67,26 @@ impl ApplyOptions {
     }
 }
 
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Limits {
-    bytes_max: usize,
-    objects_max: usize,
-    #[serde(default)]
-    guards_releases: bool,
-}
-
 pub struct Transactions<'a> {
     client: &'a Client,
     manifests: &'a [ObjectManifest],
     options: &'a ApplyOptions,
-    limits: Limits,
+    limits: ServerLimits,
     source: String,
     set: Option<String>,
     /// Deletions that go with the last manifests.
     deletions: Vec<Value>,
+    /// Given up if the server cannot record it.
+    release: RefCell<Option<ReleaseOrder>>,
+}
+
+/// What an apply has begun.
+#[derive(Default)]
+pub struct AppliedManifests {
+    /// The server's answer without its results, if it was one transaction.
+    pub answer: Value,
+    /// For the objects that come after a migration: each with what will become of it.
+    pub deferred: Vec<(String, String)>,
 }
 
 /// What a dry run has found.
@@ -107,13 +112,18 @@ impl<'a> Transactions<'a> {
             )
             .hint("pass --set NAME, with the same name each time"));
         }
-        let limits = match client.get(APPLY_PATH).await? {
-            Ok(limits) => serde_json::from_value(limits).context("the server's limits")?,
-            Err(status) if (400..=405).contains(&status.code()) => return Ok(None),
-            Err(status) => return Err(status.into()),
-        };
+        let Some(limits) = ServerLimits::of(client).await? else { return Ok(None) };
         let source = options.set.clone().unwrap_or_else(|| sources.name());
-        Ok(Some(Transactions { client, manifests, options, limits, source, set, deletions: Vec::new() }))
+        Ok(Some(Transactions {
+            client,
+            manifests,
+            options,
+            limits,
+            source,
+            set,
+            deletions: Vec::new(),
+            release: RefCell::default(),
+        }))
     }
 
     /// Whether the leader pins pushed images and knows automatic rollback.
@@ -133,37 +143,57 @@ impl<'a> Transactions<'a> {
         Transactions { deletions: objects.iter().filter_map(deletion).collect(), ..self }
     }
 
-    /// Returns false, with nothing changed, if some kind takes no part in transactions.
-    pub async fn apply(&self) -> CliResult<bool> {
+    pub fn releasing(self, release: Option<ReleaseOrder>) -> Transactions<'a> {
+        let note = release.as_ref().map(|order| &order.note).filter(|note| !note.is_empty());
+        let source = note.map_or(self.source.clone(), |note| format!("(env {note})"));
+        Transactions { release: release.into(), source, ..self }
+    }
+
+    /// Sends all manifests as one transaction, and returns the answer.
+    pub async fn send_whole(&self, dry_run: bool) -> CliResult<Value> {
+        let all: Vec<&ObjectManifest> = self.manifests.iter().collect();
+        match self.send(&all, &(0..all.len()), dry_run).await? {
+            Ok(answer) => Ok(answer),
+            Err(status) => combine_errors(mistakes(&status, &all), 0).map(|()| Value::Null),
+        }
+    }
+
+    /// Returns `None`, with nothing changed, if some kind takes no part in transactions.
+    pub async fn apply(&self) -> CliResult<Option<AppliedManifests>> {
         self.deleted_volumes().await.warn();
         let whole = 0..self.manifests.len();
         let all: Vec<&ObjectManifest> = self.manifests.iter().collect();
         match self.send(&all, &whole, false).await? {
-            Ok(answer) => {
-                self.print(results(answer), |change| change).await;
-                return Ok(true);
+            Ok(mut answer) => {
+                let all = results(json!({"results": json::take(&mut answer, "results")}));
+                let deferred = self.print(all, false, |change| change).await;
+                return Ok(Some(AppliedManifests { answer, deferred }));
             }
             Err(status) if [TXN_TOO_LARGE, "NotTransactional"].contains(&status.reason()) => (),
-            Err(status) => return combine_errors(mistakes(&status, &all), 0).map(|()| true),
+            Err(status) => return combine_errors(mistakes(&status, &all), 0).map(|()| None),
         }
-        let Some(CheckedParts { parts, .. }) = self.check().await? else { return Ok(false) };
+        let Some(CheckedParts { parts, .. }) = self.check().await? else { return Ok(None) };
         eprintln!(
             "warning: the manifests exceed one transaction; they were validated, and are applied in {} parts",
             parts.len()
         );
         for part in parts {
             match self.send(&all[part.clone()], &part, false).await? {
-                Ok(answer) => self.print(results(answer), |change| change).await,
+                Ok(answer) => drop(self.print(results(answer), false, |change| change).await),
                 Err(status) => combine_errors(mistakes(&status, &all[part.clone()]), part.start)?,
             }
         }
-        Ok(true)
+        Ok(Some(AppliedManifests::default()))
     }
 
     pub async fn dry_run(&self) -> CliResult<bool> {
         let Some(checked) = self.check().await? else { return Ok(false) };
-        self.print(checked.results, |change| if change == "deleted" { "would be deleted" } else { "can be applied" })
-            .await;
+        self.print(
+            checked.results,
+            true,
+            |change| if change == "deleted" { "would be deleted" } else { "can be applied" },
+        )
+        .await;
         self.deleted_volumes().await.print();
         Ok(true)
     }
@@ -224,7 +254,28 @@ impl<'a> Transactions<'a> {
         self.manifests[..part.start].iter().take_while(|it| it.is_referred_to()).filter(is_needed).collect()
     }
 
+    /// What is too large with its release, or refused for its record, is sent with less of that.
     async fn send(&self, sent: &[&ObjectManifest], part: &Range<usize>, dry_run: bool) -> CliResult<ObjectResult> {
+        loop {
+            let answer = self.send_once(sent, part, dry_run).await?;
+            let mut release = self.release.borrow_mut();
+            match (&answer, &mut *release) {
+                (Err(status), Some(order)) if status.reason() == TXN_TOO_LARGE && !order.source.is_null() => {
+                    order.source = Value::Null;
+                }
+                (Err(status), Some(_)) if [TXN_TOO_LARGE, NOT_RECORDED].contains(&status.reason()) => {
+                    eprintln!(
+                        "warning: this is applied without a release, so it cannot be rolled back: {}",
+                        status.message()
+                    );
+                    *release = None;
+                }
+                _ => return Ok(answer),
+            }
+        }
+    }
+
+    async fn send_once(&self, sent: &[&ObjectManifest], part: &Range<usize>, dry_run: bool) -> CliResult<ObjectResult> {
         let too_large =
             || Ok(Err(Status::new(413, TXN_TOO_LARGE, "the manifests exceed the size limit of a transaction")));
         if sent.len() > self.limits.objects_max
@@ -250,6 +301,9 @@ impl<'a> Transactions<'a> {
             let keep: Vec<Value> = self.manifests[..part.start].iter().map(ObjectManifest::place).collect();
             fields["prune"] = json!({"keep": keep, "all": self.options.set.is_some()});
         }
+        if let Some(release) = self.release.borrow().as_ref().filter(|_| part.len() == self.manifests.len()) {
+            fields["release"] = json!(release);
+        }
         let is_last = !part.is_empty() && part.end == self.manifests.len();
         body_with(sent, if is_last { &self.deletions } else { &[] }, &fields)
     }
@@ -272,12 +326,38 @@ impl<'a> Transactions<'a> {
         kinds
     }
 
-    async fn print(&self, results: Vec<Value>, told: fn(&str) -> &str) {
+    /// Returns what comes after a migration, instead of printing it.
+    async fn print(&self, results: Vec<Value>, dry_run: bool, told: fn(&str) -> &str) -> Vec<(String, String)> {
         let kinds = self.kinds().await;
         print_warnings(&results, &kinds);
+        let mut deferred = Vec::new();
         for result in results.iter().filter(|result| result["change"] != "kept") {
-            println!("{} {}", label_of(result, &kinds), told(result["change"].as_str().unwrap_or_default()));
+            let change = text(&result["change"]);
+            match result["deferred"] == true && change != "unchanged" && !dry_run {
+                true => deferred.push((label_of(result, &kinds), change.to_owned())),
+                false => println!("{} {}", label_of(result, &kinds), told(change)),
+            }
         }
+        deferred
+    }
+}
+
+/// What a dry run would change, for people.
+pub fn result_lines(answer: &Value, kinds: &[&'static Kind]) -> Vec<String> {
+    let changes = list(&answer["results"]).iter().filter(|it| it["change"] != "unchanged" && it["change"] != "kept");
+    let lines = |result: &Value| {
+        let change = if result["change"] == "configured" { "changed" } else { text(&result["change"]) };
+        [format!("{} would be {change}", label_of(result, kinds))].into_iter().chain(field_lines(&result["fields"]))
+    };
+    let lines: Vec<String> = changes.flat_map(lines).collect();
+    if lines.is_empty() { vec!["no object would change".to_owned()] } else { lines }
+}
+
+/// The error for a refusal that is not about a manifest of the client.
+pub fn refused_release(status: &Status) -> CliError {
+    match status.reason() == RELEASE_CONFLICT {
+        true => CliError::new(status.message()).hint("nothing was changed").caused_by(FailureCause::ReleaseConflict),
+        false => refused(status),
     }
 }
 
@@ -330,6 +410,9 @@ pub fn print_warnings(results: &[Value], kinds: &[&'static Kind]) {
 /// The errors that a refusal stands for, without those that follow from others. There is at least one.
 fn mistakes(status: &Status, sent: &[&ObjectManifest]) -> Vec<CliError> {
     let refusals = split_refusals(status);
+    if status.reason() == RELEASE_CONFLICT {
+        return vec![refused_release(status)];
+    }
     if refusals.is_empty() {
         let is_all = status.reason() == "NoMemberLeft";
         let hint = is_all

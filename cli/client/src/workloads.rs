@@ -76,6 +76,11 @@ pub async fn log_of_failed_release(client: &Client, namespace: &str, replica_set
     let failed = text(&annotations[FAILED_CONTAINER]).split_once('/');
     let failed = failed.or_else(|| earlier_releases::failed_container(text(&annotations[FAILURE])));
     let Some((pod, container)) = failed else { return String::new() };
+    log_of_failure(client, namespace, pod, container).await
+}
+
+/// The end of the log of a container that has failed, on lines of its own.
+pub async fn log_of_failure(client: &Client, namespace: &str, pod: &str, container: &str) -> String {
     // The container may have restarted and written nothing yet, and its pod is being deleted meanwhile.
     for previous in [true, false].repeat(RELEASE_LOG_TRIES) {
         let words = log_tail(client, namespace, pod, container, previous).await;
@@ -98,6 +103,16 @@ pub async fn log_of_crash(client: &Client, namespace: &str, pod: &Pod) -> String
 async fn log_tail(client: &Client, namespace: &str, name: &str, container: &str, previous: bool) -> String {
     let lines = log_excerpt::read(client, namespace, name, Some(container), previous).await;
     lines.iter().flatten().flat_map(|line| ["\n  ", line]).collect()
+}
+
+/// What the server says that a pod with the gate of `depends_on` waits for.
+pub async fn why_gated(client: &Client, pod: &Pod) -> Option<String> {
+    let name = pod.metadata.name.as_deref()?;
+    let path =
+        format!("/copepod/v1/diagnosis?plural=pods&namespace={}&name={name}", pod.metadata.namespace.as_deref()?);
+    let answer = client.get(&path).await.ok()?.ok()?;
+    let finding = list(&answer["findings"]).iter().find(|finding| finding["cause"] == "Waiting")?;
+    Some(format!("pod {name} is not scheduled: {}", text(&finding["message"])))
 }
 
 /// When an event happened last. Its two APIs have different fields for that.

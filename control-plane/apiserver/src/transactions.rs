@@ -8,6 +8,7 @@ pub(crate) mod history;
 mod manifests;
 pub(crate) mod past_objects;
 mod relay;
+mod releases;
 mod request;
 mod usage;
 
@@ -16,7 +17,7 @@ use std::sync::Arc;
 use axum::{body::Body, extract::Request as HttpRequest, response::Response};
 use bytes::Bytes;
 use copepod_api::{
-    Key, RequestTarget, Status, StatusResult, User, WriteResponse,
+    ClusterLevel, Key, Request, RequestTarget, Status, StatusResult, Timestamp, User, WriteResponse,
     decode::{self, BODY_BYTES_MAX, DecodeLimits},
     json::set_field,
     request::refusals::TXN_TOO_LARGE,
@@ -119,47 +120,72 @@ async fn apply(front: &ApiFrontend, request: HttpRequest, user: User) -> StatusR
         ForwardOutcome::Here => (),
     }
     if method == Method::GET {
-        return Ok(response::value(
-            200,
-            &json!({"bytesMax": TXN_BYTES_MAX, "objectsMax": REQUESTS_MAX, "guardsReleases": true}),
-            Encoding::Json,
-        ));
+        return Ok(response::value(200, &limits(&front.store.view()), Encoding::Json));
     }
 
     let view = read::view(&*front.store, None).await?;
-    let (authorizer, at) = (front.access.at(&view), view.clone());
+    let authorizer = front.access.at(&view);
+    let judge = authorizer.clone();
     let prepare = move || {
         let txn = parsed.map_or_else(|| parse::<ClientTxn>(&bytes), Ok)?;
-        txn.authorized_requests(&user, &at, &authorizer)
+        let all = txn.authorized_requests(&user, judge.view(), &judge)?;
+        if all.release.is_none() && !all.is_dry_run {
+            copepod_releases::check_not_migrating(judge.view(), &all.requests, Timestamp::now())?;
+        }
+        Ok(all)
     };
-    let ClientTxnRequests { requests, kept } = blocking(prepare).await?;
-    notes.objects(&view, requests.iter().map(|request| request.target.key()));
+    let ClientTxnRequests { requests, kept, release, is_dry_run } = blocking(prepare).await?;
+    let keys: Vec<Key> = requests.iter().map(|request| request.target.key()).collect();
+    notes.objects(&view, keys.iter().cloned());
     notes.set_incomplete(false);
+    let mut results = submit(front, &view, requests, is_dry_run).await?;
+    let release = match release {
+        Some(draft) => releases::start(front, draft, authorizer, (&keys, &mut results), is_dry_run).await?,
+        None => Value::Null,
+    };
+    results.extend(kept.iter().map(|key| with_key(key, json!({"change": "kept"}))));
+    let answer =
+        if release.is_null() { json!({"results": results}) } else { json!({"results": results, "release": release}) };
+    Ok(response::value(200, &answer, Encoding::Json))
+}
+
+fn limits(view: &View) -> Value {
+    json!({
+        "bytesMax": TXN_BYTES_MAX, "objectsMax": REQUESTS_MAX, "guardsReleases": true,
+        "keepsReleases": view.level() >= ClusterLevel::THREE,
+        "requiresSecretVariables": view.founding_level() >= Some(ClusterLevel::THREE),
+    })
+}
+
+/// Returns a result for each request.
+async fn submit(
+    front: &ApiFrontend,
+    view: &View,
+    requests: Vec<Request>,
+    shows_fields: bool,
+) -> StatusResult<Vec<Value>> {
     let targets: Vec<(RequestTarget, bool)> =
         requests.iter().map(|it| (it.target.clone(), request::is_deletion(it))).collect();
-    let is_dry_run = requests.first().is_some_and(|request| request.options.dry_run);
     let replies = if requests.is_empty() { Vec::new() } else { write::submit(&*front.store, requests).await? };
-
-    let mut results = Vec::with_capacity(targets.len() + kept.len());
+    let mut results = Vec::with_capacity(targets.len());
     for ((target, is_deletion), reply) in targets.iter().zip(replies) {
         let (change, fields) =
-            if *is_deletion { ("deleted", Vec::new()) } else { change(front, &view, target, &reply).await };
+            if *is_deletion { ("deleted", Vec::new()) } else { change(front, view, target, &reply).await };
         // The server may have generated the name.
         let key = reply.object.as_ref().filter(|_| target.name.is_empty()).map_or(target.key(), |it| it.key.clone());
         if target.name.is_empty() {
-            notes.object(&key);
+            AuditNotes::current().object(&key);
         }
         let mut warnings = reply.warnings.clone();
-        warnings.extend(deletion_warning(&view, &key).filter(|_| !*is_deletion));
+        warnings.extend(deletion_warning(view, &key).filter(|_| !*is_deletion));
         let mut result = json!({"change": change, "warnings": warnings});
-        if is_dry_run && !fields.is_empty() {
+        if shows_fields && !fields.is_empty() {
             result["fields"] = history::shown_fields(&target.key(), fields);
         }
         results.push(with_key(&key, result));
         tokio::task::consume_budget().await;
     }
-    results.extend(kept.iter().map(|key| with_key(key, json!({"change": "kept"}))));
-    Ok(response::value(200, &json!({ "results": results }), Encoding::Json))
+    Ok(results)
 }
 
 /// For a write to an object that is being deleted, which the write does not stop.

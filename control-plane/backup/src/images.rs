@@ -9,6 +9,7 @@ use copepod_api::{
     Resource,
     json::{list, text},
     pushed_images::{self, CHUNK_BYTES, PIN_OF, PUSHED_IMAGES, PushedBlob, PushedImage},
+    releases::RELEASES,
     resource::{DEPLOYMENTS, PODS},
 };
 use copepod_archive::malformed;
@@ -66,7 +67,7 @@ impl SavedImage {
     }
 }
 
-/// The pushed images that a pod or the template of a workload names, without their blobs. Images that only an earlier
+/// The pushed images that a pod, the template of a workload or a release names, without their blobs. Images that only an earlier
 /// revision names are not in use.
 pub fn images_in_use(source: &dyn ObjectSource, is_wanted: &dyn Fn(&str) -> bool) -> io::Result<Vec<SavedImage>> {
     let pushed = source.objects(&PUSHED_IMAGES, None)?;
@@ -109,6 +110,10 @@ fn references_in(source: &dyn ObjectSource, namespace: &str) -> io::Result<BTree
             let named = containers.map(|container| &container["image"]).chain(mounted);
             references.extend(named.filter_map(Value::as_str).map(str::to_owned));
         }
+    }
+    for release in source.objects(&RELEASES, Some(namespace))? {
+        let images = list(&release["spec"]["objects"]).iter().flat_map(|object| list(&object["images"]));
+        references.extend(images.filter_map(Value::as_str).map(str::to_owned));
     }
     Ok(references)
 }

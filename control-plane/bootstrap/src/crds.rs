@@ -3,12 +3,12 @@
 use copepod_api::{
     Key, Patch, Request, RequestAction, Resource, User, address_pools::ADDRESS_POOLS, json::set_field,
     k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition as Crd,
-    object::typed::resource_of, pushed_images::PUSHED_IMAGES, resource::BACKUP_SCHEDULES,
+    object::typed::resource_of, pushed_images::PUSHED_IMAGES, releases::RELEASES, resource::BACKUP_SCHEDULES,
 };
 use copepod_store::View;
 use serde_json::{Value, json};
 
-use crate::{address_pools, backup_schedules, pushed_images, users};
+use crate::{address_pools, backup_schedules, pushed_images, releases, users};
 
 /// Raise this whenever a schema gains a field or accepts more. A leader leaves a CRD with a higher revision alone, because a downgrade
 /// would make the API drop the newer fields from stored objects.
@@ -26,6 +26,7 @@ fn all() -> impl Iterator<Item = (String, Value)> {
     [
         named(ADDRESS_POOLS, address_pools::definition),
         named(PUSHED_IMAGES, pushed_images::definition),
+        named(RELEASES, releases::definition),
         named(BACKUP_SCHEDULES, backup_schedules::definition),
         named(copepod_apiserver::USERS, users::user_definition),
         named(copepod_apiserver::REVOCATIONS, users::revocation_definition),

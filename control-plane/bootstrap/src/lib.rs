@@ -7,9 +7,11 @@ mod backup_schedules;
 mod cluster_roles;
 mod crd_parts;
 mod crds;
+mod dns_service;
 mod flow_schemas;
 mod gateway_api;
 mod pushed_images;
+mod releases;
 mod users;
 
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
@@ -70,6 +72,7 @@ pub async fn run(store: Arc<dyn ClusterStore>, replica: Replica, network: Cluste
         follow_servers,
         upgrade(&*store, &user, "Copepod's CRDs", crds::outdated),
         upgrade(&*store, &user, "the Gateway API CRDs", gateway_api::missing),
+        upgrade(&*store, &user, "the Service kube-dns", dns_service::missing),
         upgrade(&*store, &user, "the default FlowSchemas", flow_schemas::outdated),
     );
 }
@@ -128,6 +131,12 @@ fn is_managed_only_by(object: &Object, manager: &str) -> bool {
     let managers = object["metadata"]["managedFields"].as_array().map(Vec::as_slice).unwrap_or_default();
     let is_ours = |entry: &Value| entry["manager"] == manager || entry["subresource"] == "status";
     !managers.is_empty() && managers.iter().all(is_ours)
+}
+
+/// What `run` creates in a new cluster with one server, for a test server that creates only a part of it.
+pub fn initial_objects(view: &View, server: std::net::SocketAddr, network: &ClusterNetwork) -> Vec<Request> {
+    let servers = BTreeMap::from([((server.ip(), server.port()), true)]);
+    missing(view, &User::system("system:bootstrap"), &servers, network, Timestamp::now())
 }
 
 fn missing(

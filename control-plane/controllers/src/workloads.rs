@@ -14,6 +14,7 @@ pub(crate) mod pod_creation;
 pub(crate) mod pod_template;
 #[cfg(test)]
 mod release_tests;
+pub mod releases;
 pub(crate) mod replica_failure;
 pub(crate) mod replicas;
 pub mod replicaset;

@@ -155,6 +155,9 @@ fn classify(object: &Object, (kind, type_, reason): (&str, &str, &str)) -> (Caus
         ("Job", "Failed", _) if is_scheduled => {
             (Cause::JobFailed, "fix the error in the container's log; the CronJob starts a new Job at its next time")
         }
+        ("Job", "Failed", _) if object.meta.annotations.contains_key(copepod_api::releases::MIGRATION) => {
+            (Cause::JobFailed, "fix the error in the container's log; the next apply runs the migration again")
+        }
         ("Job", "Failed", _) => {
             (Cause::JobFailed, "fix the error in the container's log, then delete the Job and apply it again")
         }
@@ -164,7 +167,7 @@ fn classify(object: &Object, (kind, type_, reason): (&str, &str, &str)) -> (Caus
         ("Node", "Ready", _) => (
             Cause::NodeNotReady,
             "check that the machine is on and reaches the servers, and run `copepod agent status` on it. If it is gone \
-             for good: copepod delete node NAME, or with its local volumes: copepod restore BACKUP --lost-node NAME",
+             for good: `copepod delete node NAME`, or with its local volumes `copepod restore BACKUP --lost-node NAME`",
         ),
         ("Node", "AddressConflict", _) | ("Node", _, PROBES_UNANSWERED) => {
             (Cause::NodeUnhealthy, "compare the nodes' addresses in `copepod get nodes -o wide`")

@@ -2,10 +2,8 @@
 
 use std::collections::BTreeSet;
 
+pub use copepod_api::releases::APPLY_SET;
 use serde_json::{Map, Value};
-
-/// The annotation that says which apply set an object is a member of.
-pub const APPLY_SET: &str = "copepod.io/apply-set";
 
 /// The deployment controller counts in this annotation.
 const ROLLOUT_REVISION: &str = "deployment.kubernetes.io/revision";

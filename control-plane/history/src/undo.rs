@@ -3,6 +3,7 @@
 //! The client sends them as a transaction of its own. They are derived from the history, where each server records
 //! every changed object as it was before.
 
+mod releases;
 mod set_claims;
 mod volumes;
 
@@ -13,6 +14,7 @@ use copepod_api::{
     config_copies::PINS,
     group_version,
     json::set_field,
+    releases::is_record,
     resource::{self, JOBS},
 };
 use serde::Serialize;
@@ -66,7 +68,7 @@ impl Since {
             }
             return;
         }
-        for PastChange { key, kind, .. } in txn.changes {
+        for PastChange { key, kind, .. } in txn.changes.into_iter().filter(|change| !is_record(&change.key)) {
             if kind == PastChangeKind::Created && past.view.object(&key).is_some() {
                 self.filled.insert(Key::new(resource::NAMESPACES, "", key.name.namespace.clone()));
                 self.filled.insert(Key::new(DEFINITIONS, "", key.resource.to_string()));
@@ -104,7 +106,7 @@ pub fn undo(
         txn.is_partial || txn.changes.iter().any(|it| it.key.resource == DEFINITIONS || share_of(&it.key) == namespace)
     };
     past.check_has_all(before, concerns)?;
-    if !txn.changes.iter().all(may_read) {
+    if !txn.changes.iter().all(|change| is_record(&change.key) || may_read(change)) {
         let why = format!(
             "transaction {revision} also changed objects that you have no permission to read, so you cannot undo it"
         );
@@ -119,6 +121,16 @@ pub fn undo(
     let mut plan = UndoPlan::default();
     // Deletions follow the creations that they needed, so what is made anew comes in the right order as well.
     for change in txn.changes.iter().rev() {
+        if is_record(&change.key) || releases::is_migration(change)? {
+            let mark = releases::mark(past, change, &txn)?.filter(|_| may_read(change));
+            plan.marks.extend(mark.map(|patch| UndoStep {
+                key: change.key.clone(),
+                version: "v1".to_owned(),
+                action: UndoAction::JsonPatch(patch),
+                fields: Vec::new(),
+            }));
+            continue;
+        }
         for loss in set_claims::losses(past, change, &since.claims)? {
             plan.add_loss(past, loss, &txn, &since, may_read)?;
         }
@@ -130,6 +142,8 @@ pub fn undo(
 #[derive(Default)]
 struct UndoPlan {
     steps: Vec<UndoStep>,
+    /// The steps for Releases.
+    marks: Vec<UndoStep>,
     conflicts: Vec<String>,
     /// Whether undoing a client's later transaction would resolve a conflict.
     has_later_changes: bool,
@@ -193,9 +207,9 @@ impl UndoPlan {
     }
 
     fn into_steps(self, revision: Revision) -> StatusResult<Vec<UndoStep>> {
-        let UndoPlan { steps, mut conflicts, has_later_changes } = self;
+        let UndoPlan { steps, marks, mut conflicts, has_later_changes } = self;
         if conflicts.is_empty() {
-            return Ok(steps);
+            return Ok(marks.into_iter().chain(steps).collect());
         }
         let n_more = conflicts.len().saturating_sub(CONFLICTS_MAX);
         conflicts.truncate(CONFLICTS_MAX);

@@ -1,6 +1,8 @@
 //! Builds the images of a Compose project with the builder that this machine has, and pushes them.
 
 use std::{
+    collections::BTreeMap,
+    fs,
     io::{self, Write},
     path::Path,
     process::{Command, Stdio},
@@ -54,7 +56,10 @@ impl ImageBuilder {
             .hint("install Docker, Podman or Buildah; or build elsewhere, and use `copepod image push`"))
     }
 
-    async fn build(self, build: &ComposeBuild, architecture: &str) -> CliResult {
+    /// Returns the ID of the image. Its tag may mean another build of this machine a moment later.
+    async fn build(self, build: &ComposeBuild, architecture: &str) -> CliResult<String> {
+        let directory = tempfile::tempdir().context("a temporary directory")?;
+        let id_file = directory.path().join("id");
         let (program, _) = self.program();
         eprintln!("building {} with {program}", build.image);
         if cfg!(windows) {
@@ -62,6 +67,7 @@ impl ImageBuilder {
         }
         let mut command = Command::new(program);
         command.args(["build", &format!("--tag={}", build.image), &format!("--platform=linux/{architecture}")]);
+        command.arg("--iidfile").arg(&id_file);
         // With its cache, the same sources give the same digest, and so no rollout. The others have it on by default.
         command.args(matches!(self, ImageBuilder::Buildah).then_some("--layers"));
         let mut child =
@@ -75,7 +81,11 @@ impl ImageBuilder {
             ended.send(child.wait()).ok()
         });
         match wait.await.context(program)?.context(program)? {
-            status if status.success() => Ok(()),
+            status if status.success() => {
+                let id =
+                    fs::read_to_string(&id_file).context(format_args!("{program} did not write the image's ID"))?;
+                Ok(format!("sha256:{}", id.trim().trim_start_matches("sha256:")))
+            }
             status => Err(CliError::new(format!(
                 "{program} failed to build {} ({status}); nothing was pushed or applied",
                 build.image
@@ -96,23 +106,26 @@ fn warn_of_line_ends(build: &ComposeBuild) {
     }
 }
 
-/// Pushes nothing unless all were built, so that a later apply does not roll out half of a release.
+/// Pushes nothing unless all were built, so that a later apply does not roll out half of a release. Returns the
+/// manifest of each image by its complete name.
 pub async fn build_and_push(
     client: &Client,
     namespace: &str,
     builds: &[ComposeBuild],
     chosen: Option<ImageBuilder>,
-) -> CliResult {
-    let Some(first) = builds.first() else { return Ok(()) };
+) -> CliResult<BTreeMap<String, String>> {
+    let Some(first) = builds.first() else { return Ok(BTreeMap::new()) };
     let of_nodes = push::node_architecture(client, namespace, &first.image).await?;
     let architecture = |build: &ComposeBuild| build.architecture.clone().unwrap_or_else(|| of_nodes.clone());
     let builder = chosen.map_or_else(ImageBuilder::find, Ok)?;
+    let mut ids = Vec::new();
     for build in builds {
-        builder.build(build, &architecture(build)).await?;
+        ids.push(builder.build(build, &architecture(build)).await?);
     }
-    for build in builds {
-        let wanted = ImagePushArgs::built(&build.image, builder.program().1, architecture(build));
-        push::run(client, namespace, wanted, None).await?;
+    let mut manifests = BTreeMap::new();
+    for (build, id) in builds.iter().zip(ids) {
+        let wanted = ImagePushArgs::built(id, &build.image, builder.program().1, architecture(build));
+        manifests.extend(push::push_all(client, namespace, wanted, None).await?);
     }
-    Ok(())
+    Ok(manifests)
 }

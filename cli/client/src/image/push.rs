@@ -57,8 +57,8 @@ pub struct ImagePushArgs {
 }
 
 impl ImagePushArgs {
-    pub fn built(image: &str, from: ImageSource, architecture: String) -> ImagePushArgs {
-        ImagePushArgs { image: image.to_owned(), name: None, from: Some(from), arch: Some(architecture) }
+    pub fn built(id: String, name: &str, from: ImageSource, architecture: String) -> ImagePushArgs {
+        ImagePushArgs { image: id, name: Some(name.to_owned()), from: Some(from), arch: Some(architecture) }
     }
 }
 
@@ -74,6 +74,16 @@ pub async fn run(
     wanted: ImagePushArgs,
     local_store: Option<LocalImages>,
 ) -> CliResult {
+    push_all(client, namespace, wanted, local_store).await.map(drop)
+}
+
+/// Returns the complete name and the manifest of each image.
+pub async fn push_all(
+    client: &Client,
+    namespace: &str,
+    wanted: ImagePushArgs,
+    local_store: Option<LocalImages>,
+) -> CliResult<Vec<(String, String)>> {
     let directory = ImageStagingDirectory::create()?;
     let pushed = async {
         // The name in a file is not known yet, but rights and the architecture are better known before it is read.
@@ -93,7 +103,10 @@ pub async fn run(
         for (name, image) in &images {
             push(client, namespace, &store, name, image).await?;
         }
-        Ok(())
+        let pushed = |(name, image): &(Reference, StoredImage)| {
+            Some((pushed_images::complete_name(&name.to_string())?, image.manifest.to_string()))
+        };
+        Ok(images.iter().filter_map(pushed).collect())
     };
     tokio::select! {
         pushed = pushed => pushed,

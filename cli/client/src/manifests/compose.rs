@@ -10,23 +10,12 @@ use std::{
 
 use clap::Args;
 use copepod_api::compose::PROJECT_LABEL;
-use copepod_compose::{
-    ComposeHost, ComposeProject, ConvertedProject, DeclaredVolumePaths, LIVE_KINDS, MOUNT_BYTES_MAX, MOUNT_FILES_MAX,
-    ProjectFile,
-};
+use copepod_compose::{ComposeHost, LIVE_KINDS, MOUNT_BYTES_MAX, MOUNT_FILES_MAX, ProjectFile};
 use kube_core::params::ListParams;
 use serde_json::Value;
 
-use super::{
-    download,
-    sources::{self, ManifestText},
-};
-use crate::{
-    checkout::Checkout,
-    client::Client,
-    error::{CliError, CliResult, ErrorContext},
-    os,
-};
+use super::sources::{self, ManifestText};
+use crate::{checkout::Checkout, client::Client, error::CliResult, os};
 
 /// The names that Compose looks for in a directory, in its order.
 const MAIN_FILES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
@@ -35,13 +24,13 @@ const MAIN_FILES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.ym
 pub struct ComposeOptions {
     /// Enable the Compose services with this profile; can be repeated
     #[arg(long = "profile", value_name = "PROFILE", help_heading = "Compose files")]
-    profiles: Vec<String>,
+    pub(super) profiles: Vec<String>,
     /// Read Compose variables from this file instead of .env; can be repeated
     #[arg(long = "env-file", value_name = "FILE", help_heading = "Compose files")]
-    env_files: Vec<PathBuf>,
+    pub(super) env_files: Vec<PathBuf>,
     /// Compose project name [default: the file's `name`, or its directory name]
     #[arg(long, value_name = "NAME", help_heading = "Compose files")]
-    project_name: Option<String>,
+    pub(super) project_name: Option<String>,
 }
 
 /// The Compose file of a directory and its override; nothing if it has none.
@@ -107,42 +96,11 @@ impl ComposeOptions {
         }
         files
     }
-
-    /// Converts one project for a namespace that has the `live` objects.
-    pub fn convert(
-        &self,
-        texts: &[ManifestText],
-        builds: bool,
-        pruned_set: Option<&str>,
-        live: &[Value],
-        image_volumes: &DeclaredVolumePaths,
-    ) -> Result<ConvertedProject, Vec<CliError>> {
-        let absolute =
-            |path: &Path| os::canonical(&Path::new(".").join(path)).context(path.display()).map_err(|it| vec![it]);
-        let first = Path::new(&texts[0].name);
-        let project = ComposeProject {
-            files: texts.iter().map(|text| (text.name.as_str(), text.text.as_str())).collect(),
-            directory: absolute(first.parent().filter(|_| first.is_file()).unwrap_or(Path::new("")))?,
-            name: self.project_name.as_deref(),
-            profiles: &self.profiles,
-            env_files: self.env_files.clone(),
-            builds,
-            pruned_set,
-            live,
-            image_volumes: image_volumes.clone(),
-        };
-        let is_downloaded = texts.iter().any(|text| download::is_address(&text.name));
-        if is_downloaded && builds {
-            return Err(vec![CliError::new("--build does not take a Compose file from a URL; download it first")]);
-        }
-        let converted = copepod_compose::convert(&project, &Machine { only: is_downloaded.then_some(&self.env_files) });
-        converted.map_err(|errors| errors.iter().map(|error| CliError::new(error.to_string())).collect())
-    }
 }
 
-struct Machine<'a> {
+pub(super) struct Machine<'a> {
     /// A file from the web could hand this machine's keys to its containers. So it gets these files, and nothing else.
-    only: Option<&'a [PathBuf]>,
+    pub only: Option<&'a [PathBuf]>,
 }
 
 impl ComposeHost for Machine<'_> {
@@ -150,7 +108,7 @@ impl ComposeHost for Machine<'_> {
         // Unix shells set these two, and those of Windows do not.
         let of_shell = || match name {
             "HOME" if cfg!(windows) => os::home_directory()?.to_str().map(str::to_owned),
-            "PWD" if cfg!(windows) => os::canonical(Path::new(".")).ok()?.to_str().map(str::to_owned),
+            "PWD" if cfg!(windows) => Some(copepod_compose::with_slashes(&os::canonical(Path::new(".")).ok()?)),
             _ => None,
         };
         std::env::var(name).ok().or_else(of_shell).filter(|_| self.only.is_none())

@@ -38,6 +38,7 @@ pub struct ManifestSources {
 }
 
 /// The text of a source, with its name for messages.
+#[derive(Clone)]
 pub struct ManifestText {
     pub name: String,
     pub text: String,
@@ -75,6 +76,13 @@ impl ManifestSources {
         let name = lasting_name(path).filter(|_| path.is_dir() || also_file && path.is_file())?;
         // Otherwise a forgotten -R would prune everything below the directory.
         Some(format!("{namespace}:{name}{}", if self.recursive && path.is_dir() { "/**" } else { "" }))
+    }
+
+    /// The directory of the first source that is on this machine.
+    pub fn directory(&self) -> Option<PathBuf> {
+        let files = self.files.iter().flat_map(|it| parts(it)).map(Path::new);
+        let path = files.chain(self.kustomize.iter().map(PathBuf::as_path)).find(|path| path.exists())?;
+        Some(Path::new(".").join(if path.is_dir() { path } else { path.parent()? }))
     }
 
     pub async fn read(&self) -> CliResult<Vec<ManifestText>> {

@@ -13,9 +13,10 @@ use crate::{
     error::{CliError, CliResult},
     flags::duration,
     image::builders::{self, ImageBuilder},
-    manifests::{ManifestInput, advise_deletion, sources::ManifestSources},
+    manifests::{ManifestInput, ResolvedInput, deletion_advice, sources::ManifestSources},
     os::stop_on_signal,
-    transactions::{ApplyOptions, Transactions, one_by_one},
+    releases::{self, follow::ReleaseFollower},
+    transactions::{AppliedManifests, ApplyOptions, Transactions, one_by_one},
 };
 
 #[derive(Args)]
@@ -48,29 +49,63 @@ pub struct Apply {
 
 pub async fn run(apply: Apply, client: &Client, namespace: Option<&str>) -> CliResult {
     let client = &client.keeping_connections();
-    let mut input = ManifestInput::read(&apply.sources).await?;
-    input.pruned_set = apply.options.pruned_set(&apply.sources, namespace.unwrap_or(client.namespace()));
+    let scope = namespace.unwrap_or(client.namespace());
+    let mut input = apply.options.read(&apply.sources, scope).await?;
     if !apply.build {
-        return send(&apply, input, client, namespace).await;
+        return send_and_wait(&apply, input, client, namespace).await;
     }
     input.builds = true;
     let work = async {
-        let scope = namespace.unwrap_or(client.namespace());
-        builders::build_and_push(client, scope, &input.images(client, scope).await?, apply.builder).await?;
-        send(&apply, input, client, namespace).await
+        let builds = input.images(client, scope).await?;
+        input.fixed_images = builders::build_and_push(client, scope, &builds, apply.builder).await?;
+        send_and_wait(&apply, input, client, namespace).await
     };
     // A push handles signals, which from then on end nothing by themselves.
     stop_on_signal().run_until_cancelled(work).await.unwrap_or_else(|| Err(CliError::new("interrupted")))
 }
 
-async fn send(apply: &Apply, input: ManifestInput<'_>, client: &Client, namespace: Option<&str>) -> CliResult {
-    let (manifests, steps) = input.resolve(client, namespace).await?;
+async fn send_and_wait(apply: &Apply, input: ManifestInput, client: &Client, namespace: Option<&str>) -> CliResult {
+    let mut has_warned = false;
+    let attempt = async || {
+        let resolved = input.clone().resolve(client, namespace).await?;
+        if !std::mem::replace(&mut has_warned, true) {
+            resolved.warn();
+        }
+        let home = resolved.release.as_ref().map(|order| order.namespace.clone()).unwrap_or_default();
+        let applied = send(apply, &resolved, client, namespace).await?;
+        Ok((resolved.manifests, ReleaseFollower::of(client, &home, &applied.answer), applied.deferred))
+    };
+    let (manifests, mut release, deferred) = releases::taking_turns(apply.timeout, attempt).await?;
+    let waits = apply.wait || apply.build;
+    if let Some(release) = &mut release {
+        match waits {
+            true => release.deferred = deferred.iter().map(|(label, change)| format!("{label} {change}")).collect(),
+            false => {
+                deferred.iter().for_each(|(label, change)| println!("{label} will be {change} after the migration"))
+            }
+        }
+        release.announce();
+    }
+    if !waits {
+        return Ok(());
+    }
+    wait::until_ready(client, &manifests, release, apply.timeout).await?;
+    addresses::check(client, &manifests, apply.timeout).await
+}
+
+async fn send(
+    apply: &Apply,
+    input: &ResolvedInput,
+    client: &Client,
+    namespace: Option<&str>,
+) -> CliResult<AppliedManifests> {
+    let ResolvedInput { manifests, steps, release, .. } = input;
     if !steps.conflicts.is_empty() {
         return Err(CliError::new(steps.conflicts.join("\n"))
             .hint("nothing was changed; pass --prune, or delete the old service first"));
     }
-    let transactions = Transactions::of(client, &manifests, &apply.sources, &apply.options, namespace).await?;
-    let transactions = transactions.map(|it| it.deleting(&steps.obsolete));
+    let transactions = Transactions::of(client, manifests, &apply.sources, &apply.options, namespace).await?;
+    let transactions = transactions.map(|it| it.deleting(&steps.obsolete).releasing(release.clone()));
     let relies = apply.build || manifests.iter().any(|it| it.json.contains(copepod_api::rollouts::AUTO_ROLLBACK));
     if relies && !transactions.as_ref().is_some_and(Transactions::guards_releases) {
         eprintln!(
@@ -81,21 +116,19 @@ async fn send(apply: &Apply, input: ManifestInput<'_>, client: &Client, namespac
         if let Some(transactions) = &transactions {
             transactions.check().await?;
         }
-        seed::run(client, &manifests, &steps.seeds, apply.timeout).await?;
+        seed::run(client, manifests, &steps.seeds, apply.timeout).await?;
     }
-    let is_done = match transactions {
-        Some(transactions) if apply.dry_run => transactions.dry_run().await?,
+    let applied = match transactions {
+        Some(transactions) if apply.dry_run => transactions.dry_run().await?.then(AppliedManifests::default),
         Some(transactions) => transactions.apply().await?,
-        None => false,
+        None => None,
     };
-    if !is_done {
+    if applied.is_none() {
         apply.options.check_without_transactions()?;
-        one_by_one::run(client, &manifests, apply.options.force, apply.dry_run).await?;
-        steps.obsolete.iter().for_each(|object| advise_deletion(object, "is no longer in the Compose file"));
+        one_by_one::run(client, manifests, apply.options.force, apply.dry_run).await?;
+        for object in &steps.obsolete {
+            eprintln!("warning: {}", deletion_advice(object, "is no longer in the Compose file"));
+        }
     }
-    if !apply.wait && !apply.build {
-        return Ok(());
-    }
-    wait::until_ready(client, &manifests, apply.timeout).await?;
-    addresses::check(client, &manifests, apply.timeout).await
+    Ok(applied.unwrap_or_default())
 }

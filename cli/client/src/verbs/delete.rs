@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use copepod_api::Kind;
+use copepod_api::{Kind, releases::ReleaseOrder};
 use kube_core::params::{DeleteParams, ListParams};
 use serde_json::{Value, json};
 
@@ -12,6 +12,7 @@ use crate::{
     error::{CliError, CliResult},
     flags::seconds,
     manifests::{self, sources::ManifestSources},
+    releases,
     targets::{self, label},
     transactions::volumes::DeletedVolumes,
 };
@@ -66,7 +67,7 @@ impl Target {
 
 pub async fn run(delete: Delete, client: &Client, namespace: Option<&str>) -> CliResult {
     let client = &client.keeping_connections();
-    let mut targets = targets(&delete, client, namespace).await?;
+    let (mut targets, project) = targets(&delete, client, namespace).await?;
     if targets.is_empty() {
         eprintln!("nothing to delete");
         return Ok(());
@@ -79,6 +80,9 @@ pub async fn run(delete: Delete, client: &Client, namespace: Option<&str>) -> Cl
     for targets in targets.chunks(FORECAST_OBJECTS_MAX) {
         let volumes = DeletedVolumes::of_objects(client, &targets.iter().map(deletion).collect::<Vec<_>>()).await;
         if delete.dry_run { volumes.print() } else { volumes.warn() }
+    }
+    if let Some(project) = project.filter(|_| !delete.dry_run) {
+        delete_releases(client, &project).await?;
     }
     let outcome = if delete.dry_run { "would be deleted" } else { "deleted" };
     for target in &mut targets {
@@ -111,19 +115,46 @@ fn deletion(target: &Target) -> Value {
     object
 }
 
-async fn targets(delete: &Delete, client: &Client, namespace: Option<&str>) -> CliResult<Vec<Target>> {
+/// They go first, so that none brings an object back. The newest goes last: until then, no other counts as live.
+async fn delete_releases(client: &Client, project: &ReleaseOrder) -> CliResult {
+    let history = releases::history(client, &project.namespace, &project.project).await?.unwrap_or_default();
+    for release in history.all().iter().rev() {
+        match releases::api(client, &project.namespace)
+            .delete(&release.metadata.name, &DeleteParams::background())
+            .await?
+        {
+            Err(status) if status.code() == 403 => {
+                eprintln!("warning: the releases of {} stay: {}", project.project, status.message());
+                break;
+            }
+            Err(status) if status.code() != 404 => return Err(status.into()),
+            _ => (),
+        }
+    }
+    Ok(())
+}
+
+/// With the project whose files `-f` names, if it has releases.
+async fn targets(
+    delete: &Delete,
+    client: &Client,
+    namespace: Option<&str>,
+) -> CliResult<(Vec<Target>, Option<ReleaseOrder>)> {
+    let mut project = None;
     let scope = namespace.unwrap_or(client.namespace());
     let mut targets = Vec::new();
     // In reverse order of creation, so that objects go before their namespace.
     if !delete.sources.is_empty() {
-        let manifests = manifests::read_to_delete(&delete.sources, client, namespace).await?.into_iter().rev();
+        let (manifests, release) = manifests::read_to_delete(&delete.sources, client, namespace).await?;
+        project = release;
+        let manifests = manifests.into_iter().rev();
         targets.extend(manifests.map(|it| Target { kind: it.kind, namespace: it.namespace, name: it.name, uid: None }));
     }
     if delete.what.is_empty() {
         if targets.is_empty() {
             return Err(CliError::new("specify what to delete: TYPE/NAME, TYPE NAME..., or -f FILE"));
         }
-        return Ok(targets);
+        return Ok((targets, project));
     }
     for (kind, name) in targets::parse(client, &delete.what).await? {
         targets::check_scope(kind, namespace)?;
@@ -142,7 +173,7 @@ async fn targets(delete: &Delete, client: &Client, namespace: Option<&str>) -> C
             }
         }
     }
-    Ok(targets)
+    Ok((targets, project))
 }
 
 /// Waits until the object is gone, or another one has its name.

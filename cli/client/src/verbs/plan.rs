@@ -3,18 +3,18 @@
 use std::collections::BTreeMap;
 
 use clap::Args;
+use copepod_api::volume_moves::PlannedMove;
 use copepod_api::{
     Kind,
     json::{self, set_field},
     persistent_volumes,
 };
-use copepod_archive::PlannedMove;
 use serde_json::{Value, json};
 
 use crate::{
     client::Client,
     error::{CliResult, refused},
-    manifests::{ManifestInput, ObjectManifest, sources::ManifestSources},
+    manifests::{ObjectManifest, ResolvedInput, sources::ManifestSources},
     output::text,
     transactions::{
         ApplyOptions, CheckedParts, MANAGER, Transactions, forecast, kinds_of, one_by_one, print_warnings,
@@ -71,12 +71,13 @@ pub async fn run(plan: PlanArgs, client: &Client, namespace: Option<&str>) -> Cl
         print(&plan, forecast, &DeletedVolumes::of_objects(client, &objects).await, &[]);
         return volume_moves::check(made);
     }
-    let mut input = ManifestInput::read(&plan.sources).await?;
-    input.pruned_set = plan.options.pruned_set(&plan.sources, namespace.unwrap_or(client.namespace()));
-    let (manifests, steps) = input.resolve(client, namespace).await?;
+    let input = plan.options.read(&plan.sources, namespace.unwrap_or(client.namespace())).await?;
+    let resolved = input.resolve(client, namespace).await?;
+    resolved.warn();
+    let ResolvedInput { manifests, steps, release, .. } = resolved;
     steps.conflicts.iter().for_each(|conflict| eprintln!("warning: apply would fail: {conflict}"));
     let transactions = Transactions::of(client, &manifests, &plan.sources, &plan.options, namespace).await?;
-    let transactions = transactions.map(|it| it.deleting(&steps.obsolete));
+    let transactions = transactions.map(|it| it.deleting(&steps.obsolete).releasing(release));
     let checked = match &transactions {
         Some(transactions) => transactions.check().await?,
         None => None,

@@ -6,7 +6,10 @@ use std::{
 };
 
 use clap::{Args, Subcommand};
-use copepod_api::rollouts::{FAILURE, verdict::PodDelay};
+use copepod_api::{
+    releases::Release,
+    rollouts::{FAILURE, verdict::PodDelay},
+};
 use k8s_openapi::api::{
     apps::v1::{ControllerRevision, ReplicaSet},
     core::v1::Pod,
@@ -19,6 +22,7 @@ use crate::{
     error::{CliError, CliResult},
     flags::duration,
     output::{self, text},
+    releases,
     targets::{self, label},
     workloads::{REVISION, is_owned_by, is_unseen, log_of_crash, own_delay, rollout_failure, typed},
 };
@@ -131,10 +135,45 @@ impl<'a> Workload<'a> {
         Ok(sets)
     }
 
+    /// What the release that has yet to apply the workload waits for. Fails if the release that was under way, whose
+    /// number `awaited` keeps, has failed before its rollout or was rolled back: the workload itself does not show that.
+    async fn release_delay(&self, awaited: &mut Option<u64>) -> CliResult<Option<String>> {
+        let plural = format!("{}s", self.kind.to_lowercase());
+        let Some(history) = releases::history_with(self.client, self.namespace, &plural, &self.name).await else {
+            return Ok(None);
+        };
+        let title = |it: &Release| format!("release {} of {}", it.spec.number, it.spec.project);
+        let taken_back =
+            history.problem().filter(|it| history.live().is_none_or(|live| live.spec.number != it.spec.number));
+        if let Some(failed) = taken_back {
+            let why = format!("{} failed: {}", title(failed), failed.status.message);
+            match awaited.replace(0) {
+                Some(number) if number == failed.spec.number => return Err(CliError::new(why)),
+                None => eprintln!("warning: {}", output::plain(&why)),
+                Some(_) => (),
+            }
+            return Ok(None);
+        }
+        *awaited = history.newest().map(|newest| newest.spec.number);
+        Ok(history.migrating().map(|it| format!("{} waits for its migrations: {}", title(it), it.status.message)))
+    }
+
     async fn status(&self, timeout: Duration) -> CliResult {
         let began = Instant::now();
         let mut told = String::new();
+        let mut awaited = None;
         loop {
+            if let Some(waits) = self.release_delay(&mut awaited).await? {
+                if waits != told {
+                    eprintln!("{}", output::plain(&waits));
+                }
+                if !timeout.is_zero() && began.elapsed() > timeout {
+                    return Err(CliError::new(format!("{} is not rolled out in time: {waits}", self.label)));
+                }
+                told = waits;
+                tokio::time::sleep(POLL_INTERVAL).await;
+                continue;
+            }
             let workload = self.read().await?;
             if workload["spec"]["paused"] == true {
                 return Err(CliError::new(format!("{} is paused", self.label))
@@ -148,6 +187,8 @@ impl<'a> Workload<'a> {
             }
             let waits = match own_delay(self.kind, &workload)? {
                 None => {
+                    // Its pods may be those that a rollback has brought back this moment.
+                    self.release_delay(&mut awaited).await?;
                     println!("{} is rolled out", self.label);
                     return Ok(());
                 }

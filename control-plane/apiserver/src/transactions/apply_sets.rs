@@ -2,19 +2,11 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use copepod_api::{
-    Key, Object, Resource, Status, StatusResult,
-    resource::{CUSTOM_RESOURCE_DEFINITIONS, NAMESPACES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES},
-};
+use copepod_api::{Key, Object, Status, StatusResult};
 use copepod_history::APPLY_SET;
+use copepod_releases::holds_data;
 use copepod_store::View;
 use serde_json::{Value, json};
-
-/// Whether more than its manifest goes with such an object.
-pub fn holds_data(resource: &Resource) -> bool {
-    let definitions = CUSTOM_RESOURCE_DEFINITIONS;
-    [NAMESPACES, definitions, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES].contains(resource)
-}
 
 /// Makes a manifest a member of a set. Without one, its object stays in the set that it is in.
 pub fn mark(manifest: &mut Value, set: Option<&str>, live: Option<&Arc<Object>>) {

@@ -7,7 +7,7 @@ use copepod_api::{Key, Status, StatusResult, User};
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    ClientTxn, TxnEndpoint, blocking,
+    ClientTxn, ClientTxnRequests, TxnEndpoint, blocking,
     request::{access_to, may_read},
 };
 use crate::{
@@ -52,7 +52,9 @@ pub async fn answer(
         let txn: ClientTxn = super::parse_at_most(&bytes, MANIFESTS_BYTES_MAX)?;
         txn.note_named_objects(&notes, &view);
         notes.set_incomplete(false);
-        let mut requests = txn.authorized_requests(&user, &view, &authorizer)?.requests;
+        let ClientTxnRequests { mut requests, release, .. } = txn.authorized_requests(&user, &view, &authorizer)?;
+        let jobs = release.map(|draft| draft.jobs(&view)).unwrap_or_default();
+        requests.retain(|request| jobs.get(&request.target.key()) != Some(&false));
         notes.objects(&view, requests.iter().map(|request| request.target.key()));
         // A dry run would leave the fork as it is.
         requests.iter_mut().for_each(|request| request.options.dry_run = false);

@@ -6,6 +6,7 @@ use copepod_access::{AccessRequest, RequestAttributes, permissions::ExtraPermiss
 use copepod_api::{
     DeleteOptions, Key, Patch, Request, RequestAction, RequestTarget, Resource, Status, StatusResult, User,
     WriteOptions,
+    releases::{ReleaseOrder, VARIABLES_PREFIX},
     request::{
         DeletionPropagation, FieldValidation, TxnPurpose,
         refusals::{REFUSALS_MAX, combine_refusals},
@@ -14,11 +15,12 @@ use copepod_api::{
     validation::names,
 };
 use copepod_registry::Catalog;
+use copepod_releases::ReleaseDraft;
 use copepod_store::View;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::apply_sets;
+use super::{apply_sets, releases};
 use crate::{audit::AuditNotes, auth::authorization::Authorizer, extensions::aggregation::ApiServiceRegistrations};
 
 /// The length of the name of a set or a source. A path fits.
@@ -39,6 +41,8 @@ pub struct ClientTxn {
     set: Option<String>,
     /// Deletes its other members.
     prune: Option<Prune>,
+    /// Makes it a release.
+    release: Option<ReleaseOrder>,
 }
 
 #[derive(Deserialize)]
@@ -97,6 +101,9 @@ pub struct ClientTxnRequests {
     pub requests: Vec<Request>,
     /// Members that are not pruned, because data would go with them.
     pub kept: Vec<Key>,
+    /// If it is a release, of which `requests` are a dry run.
+    pub release: Option<ReleaseDraft>,
+    pub is_dry_run: bool,
 }
 
 impl ClientTxn {
@@ -109,7 +116,7 @@ impl ClientTxn {
                 notes.deleted_namespace(&place.name);
             }
         }
-        notes.set_incomplete(self.prune.is_some());
+        notes.set_incomplete(self.prune.is_some() || self.release.is_some());
     }
 
     pub(super) fn authorized_requests(
@@ -119,27 +126,20 @@ impl ClientTxn {
         authorizer: &Authorizer,
     ) -> StatusResult<ClientTxnRequests> {
         self.purpose.get_or_insert_with(|| TxnPurpose::Apply("".into()));
+        let order = self.release.take();
         let mut all = self.requests(user, view, &|key| may_read(authorizer, user, access_to(key, "get")))?;
-        let (catalog, extensions) = (Catalog::of(view), ApiServiceRegistrations::of(view));
-        let mut refusals = Vec::new();
-        for (index, request) in all.requests.iter_mut().enumerate() {
-            let RequestTarget { resource, version, .. } = &request.target;
-            if extensions.remote(&resource.group, version).is_some() {
-                let why =
-                    format!("{resource} are served by an extension API server, which does not support transactions");
-                return Err(Status::new(422, "NotTransactional", why));
-            }
-            refusals.extend(authorize(request, authorizer, &catalog).err().map(|refusal| (index, refusal)));
-            if refusals.len() == REFUSALS_MAX {
-                break;
-            }
+        if let Some(order) = order {
+            let draft = releases::draft(order, std::mem::take(&mut all.requests), user, authorizer)?;
+            all.requests = draft.trial(view);
+            all.requests.iter_mut().for_each(|request| request.options.dry_run = true);
+            all.release = Some(draft);
         }
-        combine_refusals(refusals).map(|()| all)
+        authorize_all(&mut all.requests, authorizer).map(|()| all)
     }
 
     fn requests(self, user: &User, view: &View, may_read: &dyn Fn(&Key) -> bool) -> StatusResult<ClientTxnRequests> {
         self.check()?;
-        let ClientTxn { objects, manager: field_manager, force, dry_run, purpose, set, prune } = self;
+        let ClientTxn { objects, manager: field_manager, force, dry_run, purpose, set, prune, .. } = self;
         let field_validation = FieldValidation::Strict;
         let options = WriteOptions { dry_run, field_manager, field_validation, force, creation_refused: None, purpose };
         let request = |key: Key, version: &str, action| {
@@ -163,7 +163,9 @@ impl ClientTxn {
             let key = place.key();
             let action = match action {
                 TxnAction::Object(mut object) => {
-                    apply_sets::mark(&mut object, set.as_deref(), view.object(&key));
+                    // Variables are not in the files, so whoever prunes by those would delete them.
+                    let set = set.as_deref().filter(|_| !key.name().starts_with(VARIABLES_PREFIX));
+                    apply_sets::mark(&mut object, set, view.object(&key));
                     RequestAction::Patch { patch: Patch::Apply(object) }
                 }
                 TxnAction::Create(object) => RequestAction::Create { object },
@@ -174,15 +176,16 @@ impl ClientTxn {
             requests.push(request(key, &version, action));
         }
         let (Some(set), Some(Prune { keep, all })) = (set, prune) else {
-            return Ok(ClientTxnRequests { requests, kept: Vec::new() });
+            return Ok(ClientTxnRequests { requests, kept: Vec::new(), release: None, is_dry_run: dry_run });
         };
         let named: BTreeSet<Key> =
             requests.iter().map(|it| it.target.key()).chain(keep.into_iter().map(ObjectPlace::key)).collect();
         let (kept, pruned): (Vec<_>, Vec<_>) = apply_sets::left_over(view, &set, &named, all, may_read)?
             .into_iter()
-            .partition(|member| apply_sets::holds_data(&member.key.resource));
+            .partition(|member| copepod_releases::holds_data(&member.key.resource));
         requests.extend(pruned.iter().map(|it| request(it.key.clone(), "", deletion(Some(it.meta.uid.clone())))));
-        Ok(ClientTxnRequests { requests, kept: kept.iter().map(|member| member.key.clone()).collect() })
+        let kept = kept.iter().map(|member| member.key.clone()).collect();
+        Ok(ClientTxnRequests { requests, kept, release: None, is_dry_run: dry_run })
     }
 
     fn check(&self) -> StatusResult<()> {
@@ -217,6 +220,24 @@ pub fn access_to<'a>(key: &'a Key, verb: &'a str) -> RequestAttributes<'a> {
 pub fn may_read(authorizer: &Authorizer, user: &User, object: RequestAttributes<'_>) -> bool {
     let may = |verb| authorizer.decide(user, &AccessRequest::Object(RequestAttributes { verb, ..object })).is_allowed;
     may("get") || may("list")
+}
+
+pub fn authorize_all(requests: &mut [Request], authorizer: &Authorizer) -> StatusResult<()> {
+    let catalog = Catalog::of(authorizer.view());
+    let extensions = ApiServiceRegistrations::of(authorizer.view());
+    let mut refusals = Vec::new();
+    for (index, request) in requests.iter_mut().enumerate() {
+        let RequestTarget { resource, version, .. } = &request.target;
+        if extensions.remote(&resource.group, version).is_some() {
+            let why = format!("{resource} are served by an extension API server, which does not support transactions");
+            return Err(Status::new(422, "NotTransactional", why));
+        }
+        refusals.extend(authorize(request, authorizer, &catalog).err().map(|refusal| (index, refusal)));
+        if refusals.len() == REFUSALS_MAX {
+            break;
+        }
+    }
+    combine_refusals(refusals)
 }
 
 fn authorize(request: &mut Request, authorizer: &Authorizer, catalog: &Catalog) -> StatusResult<()> {

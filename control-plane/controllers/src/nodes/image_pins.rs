@@ -1,4 +1,4 @@
-//! Keeps the pushed image that a revision is pinned to, after a newer push has taken its name.
+//! Keeps the pushed image that a revision or a release is pinned to, after a newer push has taken its name.
 //!
 //! A pinned reference has a tag of its own (`pushed_images::pinned`). This controller creates the PushedImage for that
 //! tag, on the nodes that have the content already, and deletes it when nothing refers to it.
@@ -6,6 +6,7 @@
 use copepod_api::{
     Key, Object, Patch, Plan, RequestAction, Resource, Status, Timestamp, User,
     pushed_images::{self, PIN_OF, PUSHED_IMAGES, PushedImage, PushedImageSpec},
+    releases::{RELEASES, Release},
     resource::{CONTROLLER_REVISIONS, CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, PODS, REPLICA_SETS, STATEFUL_SETS},
 };
 use copepod_store::{View, WatchEvent, WatchEventKind};
@@ -15,7 +16,8 @@ use crate::{Controller, requests, time};
 
 pub const CONTROLLER: Controller = Controller { name: "image-pin-controller", wakes, all, reconcile, refused };
 
-const WORKLOADS: [Resource; 3] = [DEPLOYMENTS, STATEFUL_SETS, DAEMON_SETS];
+/// These get pins. A Release has the images of all its workloads, also before it applies them and long after.
+const WORKLOADS: [Resource; 4] = [DEPLOYMENTS, STATEFUL_SETS, DAEMON_SETS, RELEASES];
 const OTHER_USERS: [Resource; 5] = [REPLICA_SETS, CONTROLLER_REVISIONS, CRON_JOBS, JOBS, PODS];
 
 /// How often a pin is checked for users, and the least time that it stays.
@@ -57,7 +59,11 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
     let Some(object) = view.object(key).filter(|_| requests::is_namespace_active(view, key.namespace())) else {
         return plan;
     };
-    if key.resource != PUSHED_IMAGES {
+    if key.resource == RELEASES {
+        for reference in Release::of(object).iter().flat_map(|release| release.spec.images()) {
+            create_pin(&mut plan, view, key.namespace(), reference);
+        }
+    } else if key.resource != PUSHED_IMAGES {
         let workload = object.to_value();
         let containers = ["initContainers", "containers"].map(|it| workload["spec"]["template"]["spec"][it].as_array());
         for reference in containers.into_iter().flatten().flatten().filter_map(|it| it["image"].as_str()) {

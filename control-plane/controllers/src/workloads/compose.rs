@@ -10,6 +10,7 @@ use copepod_api::{
     DeleteOptions, Key, Object, Plan, PodPhase, Resource, Timestamp, User,
     compose::{self, COMPLETED, DEPENDS_ON, HEALTHY, PROJECT_LABEL, SERVICE_LABEL, STARTED},
     json::set_field,
+    releases::MIGRATION,
     request::DeletionPropagation,
     resource::{JOBS, PODS},
 };
@@ -131,10 +132,21 @@ pub fn unmet_dependencies<'a>(view: &'a View, pod: &'a Object) -> impl Iterator<
     dependencies.filter_map(move |dependency| unmet(view, pod, dependency))
 }
 
-/// What a pod still waits for because of one `SERVICE=CONDITION`.
+/// Whether the live release has a Job for a service. It has run, even if it is gone: a rollback runs no Job.
+fn is_released_job(view: &View, pod: &Object, service: &str) -> bool {
+    let project = pod.meta.labels.get(PROJECT_LABEL).unwrap_or_default();
+    let history = copepod_releases::history(view, pod.key.namespace(), project);
+    history.live().is_some_and(|live| live.spec.objects.iter().any(|it| it.service == service && it.resource() == JOBS))
+}
+
+/// What a pod still waits for because of one `SERVICE=CONDITION`. None waits for the migration of a release: the pods
+/// of that release come after it, and those of the release before do not need it.
 fn unmet(view: &View, pod: &Object, dependency: &str) -> Option<String> {
     let (service, condition) = dependency.split_once('=').unwrap_or((dependency, STARTED));
     let job = newest_job(view, pod, service);
+    if job.map_or_else(|| is_released_job(view, pod, service), |job| job.meta.annotations.contains_key(MIGRATION)) {
+        return None;
+    }
     let job_is = |state: &str| {
         let mut conditions = job.and_then(|job| job.value()["status"]["conditions"].as_array()).into_iter().flatten();
         conditions.any(|condition| condition["type"] == state && condition["status"] == "True")

@@ -1,13 +1,15 @@
-//! Pins the pushed images of a workload to their digests when `copepod apply` applies it or somebody restarts it. So a
-//! new push changes the template, and an earlier revision runs the code that it ran.
+//! Pins the pushed images of a workload to their digests when `copepod apply` applies it. So a new push changes the
+//! template, and an earlier revision or a restart runs the code that it ran. A release comes with its pins.
 //!
-//! Field managers do not see pins: an apply is merged with the names as they were written, and a restart does not come to
-//! own the images.
+//! Field managers do not see pins: an apply is merged as if the stored workload had the images as they are written.
 
 use copepod_api::{
-    Patch, Request, RequestAction, StatusResult, Timestamp,
+    Patch, Request, RequestAction, StatusResult,
+    compose::pod_template,
+    json::list,
     pushed_images::{self, PushedImage},
     request::TxnPurpose,
+    resource::{CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, STATEFUL_SETS},
 };
 use copepod_store::View;
 use serde_json::Value;
@@ -15,59 +17,52 @@ use serde_json::Value;
 use super::{AdmissionPlugin, NONE, ObjectWrite};
 use crate::{
     KindEntry,
-    json::{at, each, find_mut, has, set_field},
+    json::{each, find_mut, has, set_field},
     write_txn::WriteTxn,
 };
 
 pub(super) const PLUGIN: AdmissionPlugin = AdmissionPlugin { mutate, ..NONE };
 
+const CONTAINER_LISTS: [&str; 2] = ["initContainers", "containers"];
+
 fn mutate(txn: &mut WriteTxn<'_>, write: &ObjectWrite<'_>, workload: &mut Value) -> StatusResult<()> {
-    if applies_template(write.entry, write.request) {
+    // Jobs and CronJobs are pinned only by releases, as the controllers of 0.2.0 would not keep their images.
+    if applied_workload(write.entry, write.request).is_some() && write.entry.kind.group == "apps" {
         change_images(workload, |image| pin(&txn.view, write.namespace(), image));
-    } else if is_restart(write, workload) {
-        renew_pins(&txn.view, write.namespace(), workload);
+    } else if let Some(old) = write.old.filter(|_| write.is_of(&JOBS)) {
+        // The template of a Job cannot change, whether or not it was pinned, and whatever was pushed since.
+        let means_any_push = |image: &str| write.request.options.purpose.is_some() || without_pin(image) == image;
+        change_images(workload, |image| as_written_in(old, image).filter(|_| means_any_push(image)));
     }
     Ok(())
 }
 
 /// The stored workload as an apply is merged with it, if that differs.
 pub(crate) fn before_apply(entry: &KindEntry, request: &Request, stored: Option<&Value>) -> Option<Value> {
-    let mut workload = stored.filter(|_| applies_template(entry, request))?.clone();
-    change_images(&mut workload, |image| Some(pushed_images::unpinned(image)?.0.to_owned()));
+    let stated = applied_workload(entry, request)?;
+    let mut workload = stored?.clone();
+    change_images(&mut workload, |image| as_written_in(stated, image).or(Some(without_pin(image).to_owned())));
     Some(workload)
 }
 
-/// The stored workload as an update is compared with it, if that differs. `new` has not passed admission yet.
-pub(crate) fn before_update(view: &View, write: &ObjectWrite<'_>, new: &Value) -> Option<Value> {
-    let mut workload = write.old.filter(|_| is_restart(write, new))?.clone();
-    renew_pins(view, write.namespace(), &mut workload);
-    Some(workload)
+fn without_pin(image: &str) -> &str {
+    pushed_images::unpinned(image).map_or(image, |(image, _)| image)
 }
 
-/// A Job is not pinned: its template cannot be changed, and each of its pods gets the newest push.
-fn has_revisions(entry: &KindEntry) -> bool {
-    entry.kind.group == "apps" && ["deployments", "statefulsets", "daemonsets"].contains(&&*entry.kind.plural)
+/// The reference by which a workload names this image, with whatever pin.
+fn as_written_in(workload: &Value, image: &str) -> Option<String> {
+    let containers = CONTAINER_LISTS.iter().flat_map(|field| list(&pod_template(workload)["spec"][field]));
+    let images = containers.filter_map(|container| container["image"].as_str());
+    images.filter(|own| without_pin(own) == without_pin(image)).min_by_key(|own| *own != image).map(str::to_owned)
 }
 
-fn applies_template(entry: &KindEntry, request: &Request) -> bool {
-    matches!(request.options.purpose, Some(TxnPurpose::Apply(_)))
-        && has_revisions(entry)
-        && matches!(&request.action, RequestAction::Patch { patch: Patch::Apply(it) } if has(it, "spec.template"))
-}
-
-/// A later time of restart, and nothing else about the pods: a rollback may change that time too.
-fn is_restart(write: &ObjectWrite<'_>, new: &Value) -> bool {
-    let restarted = |workload: &Value| -> Option<Timestamp> {
-        at(workload, "spec.template.metadata.annotations")["kubectl.kubernetes.io/restartedAt"].as_str()?.parse().ok()
-    };
-    let has_same_pods = |old: &Value| at(old, "spec.template.spec") == at(new, "spec.template.spec");
-    has_revisions(write.entry)
-        && !matches!(write.request.options.purpose, Some(TxnPurpose::Undo(_)))
-        && write.old.is_some_and(|old| restarted(old) < restarted(new) && has_same_pods(old))
-}
-
-fn renew_pins(view: &View, namespace: &str, workload: &mut Value) {
-    change_images(workload, |image| pin(view, namespace, pushed_images::unpinned(image)?.0));
+/// The manifest, if `copepod apply` applies a workload with its pod template.
+fn applied_workload<'a>(entry: &KindEntry, request: &'a Request) -> Option<&'a Value> {
+    let RequestAction::Patch { patch: Patch::Apply(stated) } = &request.action else { return None };
+    let is_applied = matches!(request.options.purpose, Some(TxnPurpose::Apply(_)))
+        && [DEPLOYMENTS, STATEFUL_SETS, DAEMON_SETS, JOBS, CRON_JOBS].contains(&entry.kind.resource())
+        && !pod_template(stated).is_null();
+    is_applied.then_some(stated)
 }
 
 fn pin(view: &View, namespace: &str, image: &str) -> Option<String> {
@@ -76,9 +71,11 @@ fn pin(view: &View, namespace: &str, image: &str) -> Option<String> {
 }
 
 fn change_images(workload: &mut Value, change: impl Fn(&str) -> Option<String>) {
-    let Some(spec) = find_mut(workload, "spec.template.spec") else { return };
-    for list in ["initContainers", "containers"] {
-        for container in each(spec, list) {
+    let is_cron_job = has(workload, "spec.jobTemplate");
+    let path = if is_cron_job { "spec.jobTemplate.spec.template.spec" } else { "spec.template.spec" };
+    let Some(spec) = find_mut(workload, path) else { return };
+    for field in CONTAINER_LISTS {
+        for container in each(spec, field) {
             if let Some(image) = container["image"].as_str().and_then(&change) {
                 set_field(container, ["image"], image.into());
             }

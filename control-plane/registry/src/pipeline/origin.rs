@@ -22,6 +22,7 @@ pub fn origin(requests: &[Request]) -> Option<TxnOrigin> {
     let (author, by) = match &request.options.purpose {
         Some(TxnPurpose::Apply(source)) => (TxnAuthor::Client, format!("apply {source}").trim_end().into()),
         Some(TxnPurpose::Undo(revision)) => (TxnAuthor::Client, format!("undo {revision}").into()),
+        Some(TxnPurpose::Rollback(what)) => (TxnAuthor::Client, format!("rollback of {what}").into()),
         None if is_system => (TxnAuthor::System, Default::default()),
         None => (TxnAuthor::Client, request.options.field_manager.as_str().into()),
     };

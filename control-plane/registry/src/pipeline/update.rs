@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use copepod_api::{
-    Object, PartialObject, Request, RequestTarget, Status, StatusResult, WriteResponse, request::TxnPurpose,
+    Object, PartialObject, Request, RequestAction, RequestTarget, Status, StatusResult, WriteResponse,
+    request::TxnPurpose,
 };
 use serde_json::Value;
 
@@ -116,12 +117,13 @@ pub fn replace(
     let old = live.value();
     // The fields that a partial object leaves out must not be defaulted.
     let apply_defaults = |new: &mut Value| live.partial().is_none().then(|| entry.apply_defaults(new));
-    check_preconditions(entry, live, &new)?;
+    check_preconditions(entry, request, live, &new)?;
+    if request_object::is_of_kubernetes_client(request) {
+        entry.schema().keep_stored_form(&mut new, old);
+    }
     apply_defaults(&mut new);
     let write = ObjectWrite { entry, request, old: Some(old) };
-    let mut repinned = None;
     if request.target.subresource.is_empty() && live.partial().is_none() {
-        repinned = admission::image_pins::before_update(&txn.view, &write, &new);
         admission::mutate(txn, &write, &mut new)?;
     }
     let attributes = AdmissionAttributes::of(entry, request, Some(old));
@@ -146,7 +148,7 @@ pub fn replace(
     }
     (entry.strategy.authorize)(txn, request, &new, Some(old))?;
     node_restriction::record_event_source(entry, request, &mut new);
-    node_restriction::keep_node_key(request, &mut new, Some(old));
+    node_restriction::keep_leaders_records(request, &mut new, Some(old));
     node_restriction::check(txn, entry, request, Some(&new), Some(old))?;
     if !is_of_status {
         (entry.strategy.admit_update)(txn, &mut new, live)?;
@@ -167,7 +169,7 @@ pub fn replace(
         return store_with_managed_fields(txn, entry, live, &new, &managed_fields);
     }
     if matches!(tracking, FieldTracking::Update) {
-        managed_fields::track(txn, entry, request, repinned.as_ref().or(Some(old)), &mut new);
+        managed_fields::track(txn, entry, request, Some(old), &mut new);
     }
     store_update(txn, entry, live, &new)
 }
@@ -209,9 +211,16 @@ pub fn is_ready_for_removal(entry: &KindEntry, object: &Value) -> bool {
         && !(entry.strategy.is_held)(object)
 }
 
-fn check_preconditions(entry: &KindEntry, live: &Object, new: &Value) -> StatusResult<()> {
+fn check_preconditions(entry: &KindEntry, request: &Request, live: &Object, new: &Value) -> StatusResult<()> {
     let resource = &live.key.resource;
     if let Some(uid) = find_text(new, "metadata.uid").filter(|uid| *uid != live.meta.uid) {
+        let is_patch = matches!(request.action, RequestAction::Patch { .. }) && &*request.target.subresource != "scale";
+        if is_patch && request_object::is_of_kubernetes_client(request) {
+            // Clients take this to mean that the object was replaced. After a conflict they would try again.
+            let mut errors = copepod_api::validation::field::FieldErrors::default();
+            errors.invalid("metadata.uid", uid, "field is immutable");
+            return Err(Status::invalid(&entry.kind, live.key.name(), errors));
+        }
         let why = format!("Precondition failed: UID in precondition: {uid}, UID in object meta: {}", live.meta.uid);
         return Err(Status::conflict(resource, live.key.name(), why));
     }

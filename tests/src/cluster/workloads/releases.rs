@@ -93,11 +93,8 @@ fn a_folder_is_built_and_served_and_a_bad_release_goes_back() {
     cluster.until("the published port is open", || serves("one red"));
     let load = HttpLoad::on(vec![address.clone()], "/page", 1);
     let (is_ready, said) = release("blue", "echo no database; exit 3");
-    assert!(!is_ready && said.contains("Rolled back to revision 1") && said.contains("no database"), "{said}");
-    assert!(said.contains("`copepod undo ") && said.contains("`copepod delete deployment/shop-db"), "{said}");
-    let (is_ready, said) = release("blue", "echo no database; exit 3");
-    assert!(!is_ready && said.contains("deployment.apps/web unchanged"), "{said}");
-    assert!(!cluster.try_kubectl(&["-n", "shop", "rollout", "status", "deployment/web"]).status.success());
+    assert!(!is_ready && said.contains("Rolled back to release 1") && said.contains("no database"), "{said}");
+    assert!(said.contains("`copepod delete deployment/shop-db"), "{said}");
     let (answers, failures) = load.end();
     assert!(!answers.is_empty() && failures.is_empty(), "{failures:?}");
     // A replacement has the old image and the old Secret.
@@ -107,17 +104,28 @@ fn a_folder_is_built_and_served_and_a_bad_release_goes_back() {
     let (is_ready, said) = release("green", &server("two"));
     assert!(is_ready, "{said}");
     cluster.until("the new release serves", || serves("two green"));
-    assert!(as_user(&["undo", "last", "--yes"]).0);
-    cluster.until("the release before runs and goes back again", || {
-        cluster.kubectl("-n shop get deployment web -o jsonpath={.status.conditions}").contains("Rolled back")
-    });
+    fs::remove_file(directory.join(".env")).expect("removed");
+    let (is_planned, said) = as_user(&["plan", "-f", project]);
+    assert!(!is_planned && said.contains("the running release has WORD"), "{said}");
+    let (is_live, said) = as_user(&["env", "set", "WORD=violet"]);
+    assert!(is_live && said.contains("release 5 of shop is live"), "{said}");
+    cluster.until("the variable is released", || serves("two violet"));
+    let (is_applied, said) = as_user(&["apply", "-f", project]);
+    assert!(is_applied && said.contains("release 5 of shop is unchanged"), "{said}");
+    let (_, records) = as_user(&["releases", "-o", "json"]);
+    assert!(records.contains("set WORD") && !records.contains("violet"), "{records}");
 
-    assert!(as_user(&["rollout", "undo", "deployment/web"]).0);
+    let (is_live, said) = as_user(&["rollback", "--to", "1"]);
+    assert!(is_live && !said.contains("violet"), "{said}");
+    assert!(as_user(&["rollout", "restart", "deployment/web"]).0);
     let (is_rolled_out, said) = as_user(&["rollout", "status", "deployment/web"]);
     assert!(is_rolled_out, "{said}");
+    cluster.until("a restart keeps the first release", || serves("one red"));
 
+    write(".env", "");
     write("compose.yaml", "services: {web: {image: shop-web, pull_policy: never}}");
     let (_, said) = as_user(&["apply", "-f", &format!("{project}/compose.yaml")]);
+    assert!(said.contains("was rolled back, so the running image stays"), "{said}");
     assert!(said.contains("service/web-published deleted") && said.contains("secret/shop-web-env deleted"), "{said}");
     cluster.until("the port is closed", || !serves(""));
 }

@@ -9,6 +9,7 @@ use copepod_api::{
     compose::PROJECT_LABEL,
     persistent_volumes::{self, STORAGE_PROVISIONER_ANNOTATIONS},
     pod::status,
+    releases::{Release, ReleasedObject},
     rollouts::{
         AUTO_ROLLBACK,
         verdict::{PodDelay, RolloutFailure, RolloutOutlook, WorkloadDelay, crashing_container},
@@ -25,6 +26,7 @@ use crate::{
     error::{CliError, CliResult},
     manifests::{MISTAKES_MAX, ObjectManifest},
     output::{list, text},
+    releases::follow::ReleaseFollower,
     workloads::{self, REVISION, is_unseen, own_delay, typed},
 };
 
@@ -60,10 +62,47 @@ impl Delay {
     fn new(outlook: RolloutOutlook, why: String) -> Delay {
         Delay { outlook, why, pod: None, failed_release: None }
     }
+
+    /// Only the server knows what a gated pod waits for.
+    async fn explained(&self, client: &Client) -> String {
+        let gated = self.pod.as_ref().filter(|pod| matches!(PodDelay::of(pod), Some(PodDelay::Gated { .. })));
+        let Some(pod) = gated else { return self.why.clone() };
+        workloads::why_gated(client, pod).await.unwrap_or_else(|| self.why.clone())
+    }
 }
 
-pub async fn until_ready(client: &Client, manifests: &[ObjectManifest], timeout: Duration) -> CliResult {
+pub async fn until_ready(
+    client: &Client,
+    manifests: &[ObjectManifest],
+    mut release: Option<ReleaseFollower<'_>>,
+    timeout: Duration,
+) -> CliResult {
     check_claims(client, manifests).await?;
+    let began = Instant::now();
+    let failure = until_workloads_are_ready(client, manifests, &mut release, timeout).await?;
+    match (failure, &mut release) {
+        (None, None) => Ok(()),
+        (None, Some(release)) => release.until_live(timeout.saturating_sub(began.elapsed()).max(STUCK_MAX)).await,
+        (Some(failure), Some(release)) => Err(release.explain(failure).await),
+        (Some(failure), None) => Err(failure.hint(match last_apply(client, manifests).await {
+            Some(number) => format!("the manifests are applied; to undo that, run `copepod undo {number}`"),
+            None => "the manifests are applied".to_owned(),
+        })),
+    }
+}
+
+/// What a release has of a manifest.
+fn member<'a>(release: &'a Release, manifest: &ObjectManifest) -> Option<&'a ReleasedObject> {
+    release.spec.objects.iter().find(|it| it.plural == manifest.kind.plural && it.name == manifest.name)
+}
+
+/// Returns the failure of workloads, if they do not become ready.
+async fn until_workloads_are_ready(
+    client: &Client,
+    manifests: &[ObjectManifest],
+    follower: &mut Option<ReleaseFollower<'_>>,
+    timeout: Duration,
+) -> CliResult<Option<CliError>> {
     let is_workload = |it: &&ObjectManifest| WORKLOADS.contains(&(&*it.kind.group, &*it.kind.plural));
     let mut left: Vec<&ObjectManifest> = manifests.iter().filter(is_workload).collect();
     // These may be rolled back after they were ready, while others are not yet.
@@ -74,6 +113,14 @@ pub async fn until_ready(client: &Client, manifests: &[ObjectManifest], timeout:
         let asked = Instant::now();
         let mut lists = Lists { client, listed: BTreeMap::new(), indexed: BTreeMap::new() };
         let mut delays = Vec::new();
+        let mut held = Vec::new();
+        let mut release = None;
+        if let Some(follower) = follower {
+            let now = release.insert(follower.look().await?);
+            // The Job of a release that was returned to has run before.
+            left.retain(|it| it.kind.name != "Job" || member(now, it).is_none_or(|job| job.step.is_some()));
+            held.extend(left.extract_if(.., |it| member(now, it).is_some_and(|member| now.holds_back(member))));
+        }
         for manifest in left {
             match lists.delay_of(manifest).await? {
                 Some(delay) => delays.push((manifest, delay)),
@@ -82,7 +129,17 @@ pub async fn until_ready(client: &Client, manifests: &[ObjectManifest], timeout:
             }
         }
         delays.sort_by_key(|(_, delay)| std::cmp::Reverse(delay.outlook));
-        let (Some((first, worst)), Some((_, best))) = (delays.first(), delays.last()) else { return Ok(()) };
+        let (Some((first, worst)), Some((_, best))) = (delays.first(), delays.last()) else {
+            match follower.as_ref().zip(release).filter(|_| !held.is_empty()) {
+                None => return Ok(None),
+                Some((follower, release)) if began.elapsed() > timeout => return Err(follower.timed_out(&release)),
+                Some(_) => tokio::time::sleep(POLL_INTERVAL).await,
+            }
+            n_stuck = 0;
+            left =
+                held.into_iter().filter(|it| !it.json.contains(AUTO_ROLLBACK)).chain(guarded.iter().copied()).collect();
+            continue;
+        };
         n_stuck = if best.outlook == RolloutOutlook::Waits { 0 } else { n_stuck + 1 };
         if n_stuck <= 1 {
             stuck_since = Instant::now();
@@ -91,20 +148,22 @@ pub async fn until_ready(client: &Client, manifests: &[ObjectManifest], timeout:
         if worst.outlook == RolloutOutlook::Hopeless || n_stuck >= STUCK_LOOKS_MIN && stuck_since.elapsed() > stuck_max
         {
             let failed = delays.partition_point(|(_, delay)| delay.outlook == worst.outlook);
-            return Err(failure(client, manifests, "cannot become ready", &delays[..failed]).await);
+            return Ok(Some(failure(client, "cannot become ready", &delays[..failed], follower.is_some()).await));
         }
         if began.elapsed() > timeout {
-            return Err(
-                failure(client, manifests, &format!("is not ready after {} s", timeout.as_secs()), &delays).await
-            );
+            let what = format!("is not ready after {} s", timeout.as_secs());
+            return Ok(Some(failure(client, &what, &delays, follower.is_some()).await));
         }
-        let more = if delays.len() > 1 { format!(" (and {} more)", delays.len() - 1) } else { String::new() };
-        let text = format!("{}: {}{more}", first.label(), worst.why);
-        if text != told.1 && told.0.elapsed() > TELL_INTERVAL {
-            eprintln!("{}", crate::output::plain(&text));
+        if told.0.elapsed() > TELL_INTERVAL {
+            let more = if delays.len() > 1 { format!(" (and {} more)", delays.len() - 1) } else { String::new() };
+            let text = format!("{}: {}{more}", first.label(), worst.explained(client).await);
+            if text != told.1 {
+                eprintln!("{}", crate::output::plain(&text));
+            }
             told = (Instant::now(), text);
         }
-        left = delays.into_iter().map(|(manifest, _)| manifest).filter(|it| !it.json.contains(AUTO_ROLLBACK)).collect();
+        let waiting = delays.into_iter().map(|(manifest, _)| manifest).chain(held);
+        left = waiting.filter(|it| !it.json.contains(AUTO_ROLLBACK)).collect();
         left.extend(&guarded);
         tokio::time::sleep(POLL_INTERVAL.max(asked.elapsed())).await;
     }
@@ -128,12 +187,7 @@ async fn check_claims(client: &Client, manifests: &[ObjectManifest]) -> CliResul
     Ok(())
 }
 
-async fn failure(
-    client: &Client,
-    manifests: &[ObjectManifest],
-    what: &str,
-    delays: &[(&ObjectManifest, Delay)],
-) -> CliError {
+async fn failure(client: &Client, what: &str, delays: &[(&ObjectManifest, Delay)], is_release: bool) -> CliError {
     let mut lines = Vec::new();
     for (manifest, delay) in delays.iter().take(MISTAKES_MAX) {
         let log = match (&delay.pod, &delay.failed_release) {
@@ -141,18 +195,15 @@ async fn failure(
             (None, Some(set)) => workloads::log_of_failed_release(client, &manifest.namespace, set).await,
             (None, None) => String::new(),
         };
-        lines.push(format!("{} {what}: {}{log}", manifest.label(), delay.why));
+        lines.push(format!("{} {what}: {}{log}", manifest.label(), delay.explained(client).await));
     }
-    if delays.iter().any(|(_, delay)| delay.failed_release.is_some()) {
+    if !is_release && delays.iter().any(|(_, delay)| delay.failed_release.is_some()) {
         lines.push(
             "Only its pods and their configuration went back; changed ports, Services and Ingresses did not."
                 .to_owned(),
         );
     }
-    CliError::new(lines.join("\n")).hint(match last_apply(client, manifests).await {
-        Some(number) => format!("the manifests are applied; to undo that, run `copepod undo {number}`"),
-        None => "the manifests are applied".to_owned(),
-    })
+    CliError::new(lines.join("\n"))
 }
 
 /// The newest apply that changed one of these objects: this one, unless it found them as they are.

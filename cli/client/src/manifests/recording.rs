@@ -1,0 +1,77 @@
+//! What a conversion has read of its machine. A release keeps that, so the project can be converted again with other
+//! variables by somebody who has none of its files.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+};
+
+use copepod_compose::{ComposeHost, EnvFileUse, ProjectFile, with_slashes};
+use k8s_openapi::ByteString;
+use serde::{Deserialize, Serialize};
+
+/// Paths are below `directory`, or absolute.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct ProjectRecording {
+    pub name: String,
+    pub directory: String,
+    /// The Compose files: names for messages, and texts.
+    pub files: Vec<(String, String)>,
+    pub profiles: Vec<String>,
+    /// As `--env-file` named them.
+    pub env_file_flags: Vec<String>,
+    /// The variables of the shell that it has used.
+    pub environment: BTreeMap<String, String>,
+    /// Without the variables that nothing has used, and those that the cluster has.
+    pub env_files: BTreeMap<String, String>,
+    /// The variables that it has looked for, and those of them that became empty for lack of a value.
+    pub used: BTreeSet<String>,
+    pub unset: BTreeSet<String>,
+    pub texts: BTreeMap<String, String>,
+    pub regular_files: BTreeSet<String>,
+    pub trees: BTreeMap<String, Result<Vec<RecordedFile>, String>>,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+pub struct RecordedFile {
+    path: String,
+    content: ByteString,
+    mode: u32,
+}
+
+impl RecordedFile {
+    pub fn of(file: &ProjectFile) -> RecordedFile {
+        RecordedFile { path: file.path.clone(), content: ByteString(file.content.clone()), mode: file.mode }
+    }
+}
+
+impl ProjectRecording {
+    pub fn key(&self, path: &Path) -> String {
+        with_slashes(path.strip_prefix(&self.directory).unwrap_or(path))
+    }
+}
+
+impl ComposeHost for ProjectRecording {
+    fn variable(&self, name: &str) -> Option<String> {
+        self.environment.get(name).cloned()
+    }
+
+    fn text(&self, path: &Path) -> Result<Option<String>, String> {
+        Ok(self.texts.get(&self.key(path)).cloned())
+    }
+
+    fn env_file(&self, path: &Path, _: EnvFileUse) -> Result<Option<String>, String> {
+        Ok(self.env_files.get(&self.key(path)).cloned())
+    }
+
+    fn is_file(&self, path: &Path) -> bool {
+        self.regular_files.contains(&self.key(path))
+    }
+
+    fn files(&self, path: &Path) -> Result<Option<Vec<ProjectFile>>, String> {
+        let file = |it: RecordedFile| ProjectFile { path: it.path, content: it.content.0, mode: it.mode };
+        let tree = self.trees.get(&self.key(path)).cloned().transpose()?;
+        Ok(tree.map(|files| files.into_iter().map(file).collect()))
+    }
+}

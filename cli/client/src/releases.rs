@@ -1,0 +1,172 @@
+//! What the client reads of releases, and what it asks for when it makes one.
+
+pub mod follow;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+    process::{Command, Stdio},
+    time::{Duration, Instant},
+};
+
+use copepod_api::{
+    hex, pushed_images,
+    releases::{RELEASE_OF, RELEASES, Release, ReleaseHistory, content::ReleaseContent},
+    validation::names,
+};
+use k8s_openapi::api::core::v1::Secret;
+use kube_core::params::ListParams;
+use serde::Deserialize;
+use sha2::{Digest, Sha256};
+
+use crate::{
+    client::{Api, Client},
+    error::{CliResult, ErrorContext, FailureCause},
+    output::plain,
+    workloads::typed,
+};
+
+/// How long an apply pauses while another release has its turn.
+const TURN_POLL: Duration = Duration::from_secs(1);
+
+/// How much of a directory's name the name of its project has.
+const NAME_LETTERS_MAX: usize = 40;
+
+pub fn api<'a>(client: &'a Client, namespace: &str) -> Api<'a> {
+    client.custom_api([&RELEASES.group, "v1", "Release", &RELEASES.plural], Some(namespace))
+}
+
+/// By project. Fails if the server has no releases, or the user may not list them.
+pub async fn histories(client: &Client, namespace: &str) -> CliResult<BTreeMap<String, ReleaseHistory>> {
+    list(client, namespace, ListParams::default()).await
+}
+
+async fn list(client: &Client, namespace: &str, selector: ListParams) -> CliResult<BTreeMap<String, ReleaseHistory>> {
+    let mut projects: BTreeMap<String, Vec<Release>> = BTreeMap::new();
+    for object in api(client, namespace).list(selector).await? {
+        let release = Release::deserialize(&object).context("failed to read a Release; upgrade this client")?;
+        projects.entry(release.spec.project.clone()).or_default().push(release);
+    }
+    Ok(projects.into_iter().map(|(project, releases)| (project, ReleaseHistory::new(releases))).collect())
+}
+
+/// `None` if the user may not list releases.
+pub async fn history(client: &Client, namespace: &str, project: &str) -> CliResult<Option<ReleaseHistory>> {
+    match list(client, namespace, ListParams::default().labels(&format!("{RELEASE_OF}={project}"))).await {
+        Err(error) if error.is_forbidden() => Ok(None),
+        all => Ok(Some(all?.remove(project).unwrap_or_default())),
+    }
+}
+
+/// The releases of the project that has an object; `None` also if the server cannot tell.
+pub async fn history_with(client: &Client, namespace: &str, plural: &str, name: &str) -> Option<ReleaseHistory> {
+    let has_it = |release: &Release| release.spec.objects.iter().any(|it| it.plural == plural && it.name == name);
+    histories(client, namespace).await.ok()?.into_values().find(|history| history.newest().is_some_and(has_it))
+}
+
+/// `None` if the user may not read it, or it was deleted.
+pub async fn content(client: &Client, release: &Release) -> CliResult<Option<ReleaseContent>> {
+    let mut parts = Vec::new();
+    for name in &release.spec.content {
+        match client.api::<Secret>(&*release.metadata.namespace).get(name).await? {
+            Err(status) if matches!(status.code(), 403 | 404) => return Ok(None),
+            secret => parts.push(typed(&secret?)?),
+        }
+    }
+    ReleaseContent::from_secrets(parts)
+        .context(format_args!("the content of release {}", release.spec.number))
+        .map(Some)
+}
+
+/// By the complete name of a pushed image: the manifest that these references are pinned to.
+pub fn pins<'a>(references: impl Iterator<Item = &'a str>) -> BTreeMap<String, String> {
+    let pin = |reference| {
+        let (image, manifest) = pushed_images::unpinned(reference)?;
+        Some((pushed_images::complete_name(image)?, manifest.to_owned()))
+    };
+    references.filter_map(pin).collect()
+}
+
+/// Where the newest push of an image was rolled back from, chooses what the live release runs. Returns those names.
+pub fn avoid_withdrawn(history: &ReleaseHistory, pushed: &mut BTreeMap<String, String>) -> BTreeSet<String> {
+    let running = pins(history.live().into_iter().flat_map(|live| live.spec.images()));
+    let withdrawn = history.withdrawn_images().into_iter().flat_map(|image| pins([image].into_iter()));
+    let avoided = withdrawn.filter(|(name, manifest)| pushed.get(name) == Some(manifest) && running.contains_key(name));
+    let avoided: BTreeSet<String> = avoided.map(|(name, _)| name).collect();
+    pushed.extend(running.into_iter().filter(|(name, _)| avoided.contains(name)));
+    avoided
+}
+
+/// The project of an apply set `NAMESPACE:NAME`. A path that is no name as it is gets a hash, so that two stay apart.
+pub fn project_of_set(set: &str) -> String {
+    let name = set.split_once(':').map_or(set, |(_, name)| name).trim_end_matches("/**");
+    let joined = name.replacen('/', "-", 1);
+    if names::dns_label(&joined).is_ok() {
+        return joined;
+    }
+    let last = name.rsplit('/').next().unwrap_or_default().to_ascii_lowercase();
+    let letters: String = last.chars().filter(char::is_ascii_alphanumeric).take(NAME_LETTERS_MAX).collect();
+    format!("{letters}-{}", hex(&Sha256::digest(name)[..3])).trim_start_matches('-').to_owned()
+}
+
+/// The commit that a directory is at, with `-dirty` if tracked files differ from it; empty outside a Git repository.
+pub fn commit(directory: &Path) -> String {
+    let git = |words: &[&str]| {
+        let mut command = Command::new("git");
+        command.args(["--no-optional-locks", "-c", "core.fsmonitor=false", "-C"]).arg(directory).args(words);
+        let output = command.stdin(Stdio::null()).output().ok().filter(|output| output.status.success())?;
+        Some(String::from_utf8_lossy(&output.stdout).trim().to_owned())
+    };
+    let Some(commit) = git(&["rev-parse", "HEAD"]) else { return String::new() };
+    let is_clean = git(&["status", "--porcelain", "--untracked-files=no"]).is_some_and(|changes| changes.is_empty());
+    if is_clean { commit } else { format!("{commit}-dirty") }
+}
+
+/// Makes an attempt again for as long as another release is in its way.
+pub async fn taking_turns<T>(timeout: Duration, mut attempt: impl AsyncFnMut() -> CliResult<T>) -> CliResult<T> {
+    let began = Instant::now();
+    let mut told = String::new();
+    loop {
+        match attempt().await {
+            Err(error) if error.cause == Some(FailureCause::ReleaseConflict) && began.elapsed() < timeout => {
+                if error.message != told {
+                    eprintln!("waiting: {}", plain(&error.message));
+                    told = error.message;
+                }
+                tokio::time::sleep(TURN_POLL).await;
+            }
+            outcome => return outcome,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use copepod_api::{Timestamp, releases::ReleasedObject};
+
+    use super::*;
+
+    #[test]
+    fn each_apply_set_has_a_project_of_its_own() {
+        assert_eq!(["a:shop", "a:shop/k8s/**"].map(project_of_set), ["shop", "shop-k8s"]);
+        let projects = ["a:/srv/one/app", "a:/srv/two/app", "a:Café", "a:/"].map(project_of_set);
+        assert!(projects.iter().all(|project| names::dns_label(project).is_ok()), "{projects:?}");
+        assert!(projects[0].starts_with("app-") && projects[0] != projects[1]);
+    }
+
+    #[test]
+    fn only_the_push_that_was_rolled_back_from_is_avoided() {
+        let manifest = |digit: &str| format!("sha256:{}", digit.repeat(64));
+        let pin = |digit: &str| pushed_images::pinned("web", &manifest(digit)).unwrap();
+        let mut live = Release::default();
+        live.status.rolled_out_at = Some(Timestamp::UNIX_EPOCH);
+        live.spec.objects = vec![ReleasedObject { images: vec![pin("1")], ..ReleasedObject::default() }];
+        live.spec.withdrawn_images = vec![pin("2")];
+        let history = ReleaseHistory::new(vec![live]);
+        for (newest, chosen) in [("2", "1"), ("3", "3")] {
+            let mut pushed = pins([pin(newest).as_str()].into_iter());
+            avoid_withdrawn(&history, &mut pushed);
+            assert_eq!(pushed.into_values().collect::<Vec<_>>(), [manifest(chosen)]);
+        }
+    }
+}

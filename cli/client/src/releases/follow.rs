@@ -1,0 +1,197 @@
+//! Watches a release that the cluster carries through, and says how it ends.
+
+use std::time::{Duration, Instant};
+
+use copepod_api::releases::{Release, ReleaseCause, ReleasePhase};
+use serde::Deserialize;
+use serde_json::Value;
+
+use crate::{
+    client::Client,
+    error::{CliError, CliResult, ErrorContext},
+    output::plain,
+    workloads,
+};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// What a release waits for is told at most this often.
+const TELL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// How long the release controller gets to draw its conclusion from what the client has seen already.
+const VERDICT_WAIT: Duration = Duration::from_secs(3);
+
+/// How long a failed command stays to see an automatic rollback through.
+const ROLLBACK_WAIT_MAX: Duration = Duration::from_secs(90);
+
+/// What the answer to a transaction says of its release.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct StartedRelease {
+    name: String,
+    number: u64,
+    is_new: bool,
+}
+
+pub struct ReleaseFollower<'a> {
+    client: &'a Client,
+    namespace: String,
+    project: String,
+    started: StartedRelease,
+    /// Lines to print when it is rolled out.
+    pub deferred: Vec<String>,
+    told: (Instant, String),
+}
+
+impl<'a> ReleaseFollower<'a> {
+    /// `None` if the answer is of a transaction that is no release.
+    pub fn of(client: &'a Client, namespace: &str, answer: &Value) -> Option<ReleaseFollower<'a>> {
+        let started = StartedRelease::deserialize(&answer["release"]).ok()?;
+        Some(ReleaseFollower {
+            client,
+            namespace: namespace.to_owned(),
+            project: started.name.rsplit_once('-')?.0.to_owned(),
+            started,
+            deferred: Vec::new(),
+            told: (Instant::now(), String::new()),
+        })
+    }
+
+    fn title(&self) -> String {
+        format!("release {} of {}", self.started.number, self.project)
+    }
+
+    pub fn announce(&self) {
+        eprintln!("{} {}", self.title(), if self.started.is_new { "has started" } else { "is unchanged" });
+    }
+
+    async fn read(&self) -> CliResult<Release> {
+        let answer = super::api(self.client, &self.namespace).get(&self.started.name).await;
+        match answer.map_err(|error| error.hint(self.goes_on()))? {
+            Err(status) if status.code() == 404 => Err(CliError::new(format!("{} was deleted", self.title()))),
+            object => Release::deserialize(&object?).context(self.title()),
+        }
+    }
+
+    /// The release as it is now. Fails if it is over without being live.
+    pub async fn look(&mut self) -> CliResult<Release> {
+        let release = self.read().await?;
+        if release.status.rolled_out_at.is_some() {
+            self.deferred.drain(..).for_each(|line| println!("{line}"));
+        }
+        match release.status.phase {
+            ReleasePhase::Failed if release.status.rolled_out_at.is_none() => Err(self.failure(&release).await),
+            ReleasePhase::RolledBack => Err(self.failure(&release).await),
+            ReleasePhase::Superseded | ReleasePhase::Cancelled => {
+                let why = format!("{} did not finish: {}", self.title(), release.status.message);
+                Err(CliError::new(why).hint(format!("see `copepod releases -n {}`", self.namespace)))
+            }
+            _ => Ok(release),
+        }
+    }
+
+    /// Says what it waits for, if that is news.
+    pub fn tell(&mut self, release: &Release) {
+        let message = &release.status.message;
+        if *message != self.told.1 && !message.is_empty() && self.told.0.elapsed() > TELL_INTERVAL {
+            eprintln!("{}", plain(message));
+            self.told = (Instant::now(), message.clone());
+        }
+    }
+
+    pub async fn until_live(&mut self, timeout: Duration) -> CliResult {
+        let began = Instant::now();
+        let mut not_failed_at = began;
+        loop {
+            let release = self.look().await?;
+            match release.status.phase {
+                ReleasePhase::Succeeded => break,
+                ReleasePhase::Failed if not_failed_at.elapsed() > VERDICT_WAIT => {
+                    return Err(self.failure(&release).await);
+                }
+                ReleasePhase::Failed => (),
+                _ if began.elapsed() > timeout => return Err(self.timed_out(&release)),
+                _ => not_failed_at = Instant::now(),
+            }
+            self.tell(&release);
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        eprintln!("{} is live", self.title());
+        Ok(())
+    }
+
+    pub fn timed_out(&self, release: &Release) -> CliError {
+        CliError::new(format!("{} did not finish in time: {}", self.title(), release.status.message))
+            .hint(self.goes_on())
+    }
+
+    fn goes_on(&self) -> String {
+        format!("the cluster goes on with it; see `copepod why release/{} -n {}`", self.started.name, self.namespace)
+    }
+
+    /// The error for a workload that the client has seen fail. What the cluster makes of it goes first.
+    pub async fn explain(&mut self, seen: CliError) -> CliError {
+        let began = Instant::now();
+        loop {
+            match self.look().await {
+                Err(ended) => return ended,
+                Ok(release) if release.status.phase == ReleasePhase::Failed || began.elapsed() > VERDICT_WAIT => {
+                    return seen.hint(self.way_back(&release).await);
+                }
+                Ok(_) => tokio::time::sleep(POLL_INTERVAL).await,
+            }
+        }
+    }
+
+    async fn way_back(&self, release: &Release) -> String {
+        let history =
+            super::history(self.client, &self.namespace, &self.project).await.ok().flatten().unwrap_or_default();
+        let state = if release.status.rolled_out_at.is_some() { "is applied" } else { "goes on waiting" };
+        let way = history.rollback_target().map(|target| {
+            let (project, namespace) = (&self.project, &self.namespace);
+            format!(", or return to release {} with `copepod rollback {project} -n {namespace}`", target.origin())
+        });
+        format!("{} {state}; apply a fix{}", self.title(), way.unwrap_or_default())
+    }
+
+    async fn failure(&self, release: &Release) -> CliError {
+        let log = match release.status.failure.as_ref().filter(|failure| !failure.pod.is_empty()) {
+            Some(failure) => {
+                workloads::log_of_failure(self.client, &self.namespace, &failure.pod, &failure.container).await
+            }
+            None => String::new(),
+        };
+        let what = format!("{} failed: {}{log}", self.title(), release.status.message);
+        let again = if release.spec.cause == ReleaseCause::Apply { "apply a fix, or apply" } else { "run the command" };
+        let again = format!("{again} again to try again");
+        if release.status.phase == ReleasePhase::RolledBack {
+            return CliError::new(format!("{what}\n{}", self.outcome_of_rollback().await)).hint(again);
+        }
+        if release.status.rolled_out_at.is_some() {
+            return CliError::new(what).hint(self.way_back(release).await);
+        }
+        let history =
+            super::history(self.client, &self.namespace, &self.project).await.ok().flatten().unwrap_or_default();
+        let running = history.live().map(|live| format!("\nRelease {} still runs.", live.origin()));
+        CliError::new(what + &running.unwrap_or_default()).hint(again)
+    }
+
+    async fn outcome_of_rollback(&self) -> String {
+        let began = Instant::now();
+        loop {
+            let history =
+                super::history(self.client, &self.namespace, &self.project).await.ok().flatten().unwrap_or_default();
+            let Some(rollback) = history.get(self.started.number + 1) else {
+                return "It is being rolled back.".to_owned();
+            };
+            let (number, message) = (rollback.origin(), &rollback.status.message);
+            match rollback.status.phase {
+                ReleasePhase::Succeeded => return format!("Rolled back to release {number}."),
+                ReleasePhase::Progressing if began.elapsed() < ROLLBACK_WAIT_MAX => {
+                    tokio::time::sleep(POLL_INTERVAL).await
+                }
+                _ => return format!("The rollback to release {number} has not finished: {message}"),
+            }
+        }
+    }
+}

@@ -1,0 +1,36 @@
+//! What a server says of its transactions and releases.
+
+use serde::Deserialize;
+
+use crate::{
+    client::Client,
+    error::{CliResult, ErrorContext},
+};
+
+pub const APPLY_PATH: &str = "/copepod/v1/apply";
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ServerLimits {
+    pub bytes_max: usize,
+    pub objects_max: usize,
+    /// Whether the leader pins pushed images and knows automatic rollback.
+    #[serde(default)]
+    pub guards_releases: bool,
+    #[serde(default)]
+    pub keeps_releases: bool,
+    /// Whether a new project is refused if a variable that looks like a secret is not set.
+    #[serde(default)]
+    pub requires_secret_variables: bool,
+}
+
+impl ServerLimits {
+    /// `None` if the server has no transactions.
+    pub async fn of(client: &Client) -> CliResult<Option<ServerLimits>> {
+        match client.get(APPLY_PATH).await? {
+            Ok(limits) => serde_json::from_value(limits).context("the server's limits"),
+            Err(status) if (400..=405).contains(&status.code()) => Ok(None),
+            Err(status) => Err(status.into()),
+        }
+    }
+}

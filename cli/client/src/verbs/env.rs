@@ -1,0 +1,159 @@
+//! `copepod env`: the variables of a Compose project that the cluster keeps.
+
+use std::{collections::BTreeMap, fs, io::Read, path::PathBuf, time::Duration};
+
+use clap::{Args, Subcommand};
+
+use crate::{
+    client::Client,
+    error::{CliError, CliResult, ErrorContext},
+    flags::duration,
+    manifests::sources,
+    output::{list, say, text},
+    projects,
+    releases::{self, follow::ReleaseFollower},
+    targets::label_of,
+    transactions::result_lines,
+};
+
+#[derive(Subcommand)]
+pub enum EnvCommand {
+    /// Set variables, and release the running images with them
+    #[command(after_help = "Examples:\n  copepod env set DEBUG=0 WORKERS=4\n  copepod env set --from-file .env")]
+    Set(EnvSetArgs),
+    /// Remove variables, and release the running images without them
+    #[command(after_help = "Examples:\n  copepod env unset DEBUG")]
+    Unset(EnvUnsetArgs),
+    /// List the names of the variables
+    #[command(after_help = "Examples:\n  copepod env list")]
+    List(EnvProjectArgs),
+}
+
+#[derive(Args)]
+pub struct EnvProjectArgs {
+    /// Compose project [default: that of the Compose file here, or the namespace's only one]
+    #[arg(long, value_name = "NAME")]
+    project_name: Option<String>,
+}
+
+#[derive(Args)]
+pub struct EnvChangeArgs {
+    #[command(flatten)]
+    project: EnvProjectArgs,
+    /// Print the plan without changing anything
+    #[arg(long)]
+    dry_run: bool,
+    /// Do not wait for the release
+    #[arg(long)]
+    no_wait: bool,
+    /// Maximum time to wait
+    #[arg(long, value_name = "TIME", value_parser = duration, default_value = "10m")]
+    timeout: Duration,
+}
+
+#[derive(Args)]
+pub struct EnvSetArgs {
+    /// NAME=VALUE, or NAME for its value in this shell
+    #[arg(required_unless_present = "from_file")]
+    variables: Vec<String>,
+    /// Read variables from an env file, or - for standard input; can be repeated
+    #[arg(long, value_name = "FILE")]
+    from_file: Vec<PathBuf>,
+    #[command(flatten)]
+    change: EnvChangeArgs,
+}
+
+#[derive(Args)]
+pub struct EnvUnsetArgs {
+    /// Names of variables
+    #[arg(required = true)]
+    names: Vec<String>,
+    #[command(flatten)]
+    change: EnvChangeArgs,
+}
+
+pub async fn run(command: EnvCommand, client: &Client, namespace: &str) -> CliResult {
+    let client = &client.keeping_connections();
+    match command {
+        EnvCommand::Set(set) => change(client, namespace, &set.change, &read(&set)?).await,
+        EnvCommand::Unset(unset) => {
+            change(client, namespace, &unset.change, &unset.names.iter().map(|name| (name.clone(), None)).collect())
+                .await
+        }
+        EnvCommand::List(of) => {
+            let project = projects::choose(client, namespace, of.project_name.as_deref()).await?;
+            let names = projects::variable_names(client, namespace, &project).await?;
+            if names.is_empty() {
+                eprintln!("project {project} has no variables in namespace {namespace}");
+            }
+            names.iter().for_each(|name| say!("{name}"));
+            Ok(())
+        }
+    }
+}
+
+/// No error quotes an argument: it may be a part of a password that the shell has split.
+fn read(set: &EnvSetArgs) -> CliResult<BTreeMap<String, Option<String>>> {
+    let of_shell = |name: &str| std::env::var(name).ok();
+    let mut all = BTreeMap::new();
+    for path in &set.from_file {
+        let name = path.display().to_string();
+        let mut bytes = Vec::new();
+        match name.as_str() {
+            "-" => drop(std::io::stdin().read_to_end(&mut bytes).context("standard input")?),
+            _ => bytes = fs::read(path).context(&name)?,
+        }
+        let read = copepod_compose::read_env_file(&name, &sources::text(&name, bytes)?.text, &of_shell);
+        let (variables, unset) = read.map_err(|error| CliError::new(error.to_string()))?;
+        // The value would be stored without that part.
+        if let Some(unset) = unset.first() {
+            return Err(CliError::new(unset.to_string()).hint("nothing was changed"));
+        }
+        all.extend(variables);
+    }
+    for (place, argument) in set.variables.iter().enumerate() {
+        let stated = argument.split_once('=').map(|(name, value)| (name.to_owned(), value.to_owned()));
+        all.extend([stated.or_else(|| Some((argument.clone(), of_shell(argument)?))).ok_or_else(|| {
+            CliError::new(format!("argument {} is neither NAME=VALUE nor a variable of this shell", place + 1))
+                .hint("nothing was changed; quote a value with spaces: NAME='a b'")
+        })?]);
+    }
+    if all.is_empty() {
+        return Err(CliError::new("the input contains no variables"));
+    }
+    Ok(all.into_iter().map(|(name, value)| (name, Some(value))).collect())
+}
+
+async fn change(
+    client: &Client,
+    namespace: &str,
+    args: &EnvChangeArgs,
+    changes: &BTreeMap<String, Option<String>>,
+) -> CliResult {
+    let project = projects::choose(client, namespace, args.project.project_name.as_deref()).await?;
+    let attempt = async || projects::change_variables(client, namespace, &project, changes, args.dry_run).await;
+    let answer = releases::taking_turns(args.timeout, attempt).await?;
+    list(&answer["warnings"]).iter().for_each(|warning| eprintln!("{}", text(warning)));
+    if args.dry_run {
+        result_lines(&answer, &[]).iter().for_each(|line| say!("{line}"));
+        return Ok(());
+    }
+    let mut release = ReleaseFollower::of(client, namespace, &answer);
+    for result in list(&answer["results"])
+        .iter()
+        .filter(|it| it["change"] != "unchanged" || release.is_none())
+        .collect::<Vec<_>>()
+    {
+        let (label, change) = (label_of(result, &[]), text(&result["change"]));
+        match &mut release {
+            Some(_) if result["deferred"] == true && args.no_wait => {
+                say!("{label} will be {change} after the migration")
+            }
+            Some(release) if result["deferred"] == true => release.deferred.push(format!("{label} {change}")),
+            _ => say!("{label} {change}"),
+        }
+    }
+    let Some(mut release) = release else { return Ok(()) };
+    release.announce();
+    if args.no_wait { Ok(()) } else { release.until_live(args.timeout).await }
+}

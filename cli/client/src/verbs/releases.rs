@@ -1,0 +1,107 @@
+//! `copepod releases`: the applies of each project, and how they ended.
+
+use clap::Args;
+use copepod_api::{
+    Timestamp, pushed_images,
+    releases::{RELEASE_OF, Release, ReleaseCause, ReleaseHistory, ReleasePhase},
+    time::format_age,
+};
+use kube_core::params::ListParams;
+use serde_json::json;
+
+use crate::{
+    client::Client,
+    error::{CliError, CliResult},
+    output::{plain, table},
+    releases,
+    server_limits::ServerLimits,
+};
+
+/// How much of a commit or a digest is shown.
+const DIGITS: usize = 8;
+
+#[derive(Args)]
+#[command(after_help = "Examples:\n  copepod releases\n  copepod releases shop -o json")]
+pub struct ReleasesArgs {
+    /// Compose project or apply set [default: all of the namespace]
+    project: Option<String>,
+    /// Output format
+    #[arg(long, short, value_parser = ["json"])]
+    output: Option<String>,
+}
+
+pub async fn require_support(client: &Client) -> CliResult {
+    match ServerLimits::of(client).await?.is_some_and(|limits| limits.keeps_releases) {
+        true => Ok(()),
+        false => Err(CliError::new("this cluster keeps no releases, which need cluster level 3").hint(
+            "upgrade it and run `copepod upgrade finalize`; until then, use `copepod history` and `copepod undo`",
+        )),
+    }
+}
+
+pub async fn run(args: ReleasesArgs, client: &Client, namespace: &str) -> CliResult {
+    require_support(client).await?;
+    let project = args.project.as_deref().map(copepod_compose::project_label);
+    if args.output.is_some() {
+        let label_selector = project.map(|project| format!("{RELEASE_OF}={project}"));
+        let mut items =
+            releases::api(client, namespace).list(ListParams { label_selector, ..Default::default() }).await?;
+        items.sort_by_key(|it| (it["spec"]["project"].to_string(), std::cmp::Reverse(it["spec"]["number"].as_u64())));
+        println!("{:#}", json!({"apiVersion": "v1", "kind": "List", "items": items}));
+        return Ok(());
+    }
+    let mut histories = releases::histories(client, namespace).await?;
+    histories.retain(|name, _| project.as_ref().is_none_or(|project| project == name));
+    if histories.is_empty() {
+        eprintln!("namespace {namespace} has no releases{}", project.map(|it| format!(" of {it}")).unwrap_or_default());
+        return Ok(());
+    }
+    let heading = ["PROJECT", "RELEASE", "STATUS", "AGE", "BY", "COMMIT", "CHANGE"].map(str::to_owned).to_vec();
+    let rows = histories.values().flat_map(|history| history.all().iter().map(move |release| row(history, release)));
+    print!("{}", plain(&table(&[heading].into_iter().chain(rows).collect::<Vec<_>>())));
+    histories.values().flat_map(remarks).for_each(|remark| eprintln!("{}", plain(&remark)));
+    Ok(())
+}
+
+fn row(history: &ReleaseHistory, release: &Release) -> Vec<String> {
+    let Release { metadata, spec, status } = release;
+    let is_live = history.live().is_some_and(|live| live.spec.number == spec.number);
+    let state = match status.phase {
+        _ if release.is_undone() => "Undone".to_owned(),
+        ReleasePhase::Succeeded if is_live && status.changed.is_empty() => "Live".to_owned(),
+        _ if is_live && !status.changed.is_empty() => "Changed".to_owned(),
+        phase @ ReleasePhase::Failed if is_live => format!("{phase:?},Live"),
+        phase => format!("{phase:?}"),
+    };
+    let dirty = if spec.commit.ends_with("-dirty") { "-dirty" } else { "" };
+    let commit = spec.commit.get(..DIGITS).map_or("-".to_owned(), |digits| format!("{digits}{dirty}"));
+    let user = if spec.user.is_empty() || spec.cause == ReleaseCause::AutomaticRollback { "-" } else { &spec.user };
+    let age = format_age(metadata.creation_timestamp, Timestamp::now());
+    vec![spec.project.clone(), spec.number.to_string(), state, age, user.to_owned(), commit, change(release)]
+}
+
+fn change(release: &Release) -> String {
+    let spec = &release.spec;
+    let short = |(name, manifest): (String, String)| {
+        let name = name.trim_start_matches("docker.io/").trim_start_matches("library/").trim_end_matches(":latest");
+        format!(" {name}@{}", manifest.trim_start_matches("sha256:").get(..DIGITS).unwrap_or_default())
+    };
+    let pinned = spec.images().filter(|image| pushed_images::unpinned(image).is_some());
+    let images: String = releases::pins(pinned).into_iter().map(short).collect();
+    match spec.cause {
+        ReleaseCause::Apply => format!("apply{images}"),
+        ReleaseCause::Adopted => format!("ran without a release{images}"),
+        ReleaseCause::Variables => spec.note.clone(),
+        ReleaseCause::Rollback => format!("rollback to {}", release.origin()),
+        ReleaseCause::AutomaticRollback => format!("automatic rollback to {}", release.origin()),
+    }
+}
+
+fn remarks(history: &ReleaseHistory) -> Vec<String> {
+    let title = |release: &Release| format!("release {} of {}", release.spec.number, release.spec.project);
+    let told = history.problem().or(history.newest()).filter(|release| !release.status.message.is_empty());
+    let changed = history.live().filter(|live| !live.status.changed.is_empty());
+    let changed = changed
+        .map(|live| format!("changed without a release since {}: {}", title(live), live.status.changed.join(", ")));
+    told.map(|release| format!("{}: {}", title(release), release.status.message)).into_iter().chain(changed).collect()
+}

@@ -1,0 +1,122 @@
+//! `copepod rollback`: returns a project to an earlier release, after showing what that changes.
+
+use std::{io::IsTerminal, time::Duration};
+
+use clap::Args;
+use copepod_api::{
+    json::set_field,
+    releases::{Release, ReleaseHistory, ReleaseOrder},
+};
+use serde_json::{Value, json};
+
+use crate::{
+    client::{Client, rest_mapper::other_kinds},
+    error::{CliError, CliResult},
+    flags::duration,
+    output::say,
+    projects,
+    releases::{self, follow::ReleaseFollower},
+    server_limits::APPLY_PATH,
+    streams::terminal,
+    transactions::{MANAGER, forecast, refused_release, result_lines, volumes::DeletedVolumes},
+};
+
+#[derive(Args)]
+#[command(after_help = "Examples:\n  copepod rollback\n  copepod rollback shop --to 7 --dry-run")]
+pub struct RollbackArgs {
+    /// Compose project or apply set [default: that of the Compose file here, or the namespace's only one]
+    project: Option<String>,
+    /// Release to return to [default: the last good one before the newest apply]
+    #[arg(long, value_name = "NUMBER")]
+    to: Option<u64>,
+    /// Do not ask for confirmation on a terminal
+    #[arg(long, short)]
+    yes: bool,
+    /// Print the plan without changing anything
+    #[arg(long, conflicts_with = "yes")]
+    dry_run: bool,
+    /// Do not wait until only the pods of that release run
+    #[arg(long)]
+    no_wait: bool,
+    /// Maximum time to wait
+    #[arg(long, value_name = "TIME", value_parser = duration, default_value = "10m")]
+    timeout: Duration,
+    /// Output format
+    #[arg(long, short, value_parser = ["json"])]
+    output: Option<String>,
+}
+
+pub async fn run(args: RollbackArgs, client: &Client, namespace: &str) -> CliResult {
+    let client = &client.keeping_connections();
+    super::releases::require_support(client).await?;
+    let project = projects::choose(client, namespace, args.project.as_deref()).await?;
+    let history = releases::histories(client, namespace).await?.remove(&project).ok_or_else(|| {
+        CliError::new(format!("project {project} has no releases in namespace {namespace}"))
+            .hint("`copepod releases` lists the projects; pass -n for another namespace")
+    })?;
+    let target = target(&history, &project, args.to)?;
+    let order = ReleaseOrder {
+        namespace: namespace.to_owned(),
+        project,
+        rollback_to: Some(target.spec.number),
+        ..ReleaseOrder::default()
+    };
+    let txn = |dry_run: bool| json!({"manager": MANAGER, "objects": [], "release": order, "dryRun": dry_run});
+    let send = async |dry_run| client.post(APPLY_PATH, &txn(dry_run)).await?.map_err(|status| refused_release(&status));
+    let mut answer = send(true).await?;
+    if args.output.is_none() {
+        print_plan(client, &history, target, &answer, &txn(true)).await;
+    }
+    if !args.dry_run {
+        if !args.yes && std::io::stdin().is_terminal() && !terminal::confirm("roll back?")? {
+            return Err(CliError::new("nothing was changed"));
+        }
+        let started = releases::taking_turns(args.timeout, async || send(false).await).await?;
+        set_field(&mut answer, ["release"], started["release"].clone());
+    }
+    if args.output.is_some() {
+        set_field(&mut answer, ["restores"], json!(target.origin()));
+        println!("{answer:#}");
+    }
+    let Some(mut release) = ReleaseFollower::of(client, namespace, &answer).filter(|_| !args.dry_run) else {
+        return Ok(());
+    };
+    release.announce();
+    if args.no_wait { Ok(()) } else { release.until_live(args.timeout).await }
+}
+
+fn target<'a>(history: &'a ReleaseHistory, project: &str, wanted: Option<u64>) -> CliResult<&'a Release> {
+    let choose = "`copepod releases` lists those that are kept; choose one with --to";
+    if let Some(number) = wanted {
+        return history
+            .get(number)
+            .ok_or_else(|| CliError::new(format!("{project} has no release {number}")).hint(choose));
+    }
+    // Nobody knows whether that change is what should go, or was a part of the way back.
+    if let Some(live) = history.live().filter(|live| !live.status.changed.is_empty() && history.migrating().is_none()) {
+        let why =
+            format!("{} changed since release {}, without a release", live.status.changed.join(", "), live.spec.number);
+        return Err(CliError::new(why).hint(choose));
+    }
+    history.rollback_target().ok_or_else(|| match history.live() {
+        Some(live) => {
+            CliError::new(format!("no release of {project} has succeeded before {}", live.origin())).hint(choose)
+        }
+        None => CliError::new(format!("no release of {project} has run yet"))
+            .hint("apply a fix, or use `copepod delete -f`"),
+    })
+}
+
+async fn print_plan(client: &Client, history: &ReleaseHistory, target: &Release, answer: &Value, txn: &Value) {
+    let spec = &target.spec;
+    let commit = if spec.commit.is_empty() { String::new() } else { format!(" (commit {})", spec.commit) };
+    say!("back to release {} of {}{commit}; data stays as it is, and no migration runs", target.origin(), spec.project);
+    if let Some(migrating) = history.migrating() {
+        say!("release {} would be cancelled, and its migration stopped", migrating.spec.number);
+    }
+    result_lines(answer, &other_kinds(client).await).iter().for_each(|line| say!("{line}"));
+    if let Ok(Ok(forecast)) = forecast::ask(client, txn.to_string()).await {
+        forecast::pod_lines(&forecast).iter().for_each(|line| say!("{line}"));
+    }
+    DeletedVolumes::of(client, txn.to_string(), false).await.print();
+}

@@ -1,0 +1,103 @@
+//! A transaction that is a release: all of it is tried as a dry run, and then its start is committed.
+
+use std::collections::BTreeSet;
+
+use copepod_access::AccessRequest;
+use copepod_api::{
+    ClusterLevel, Key, Request, Status, StatusResult, Timestamp, User,
+    json::set_field,
+    releases::{NOT_RECORDED, RELEASE_CONFLICT, RELEASES, ReleaseCause, ReleaseOrder},
+    request::refusals::{TXN_TOO_LARGE, failed_request, split_refusals},
+};
+use copepod_releases::{ReleaseDraft, ReleaseStart};
+use copepod_store::View;
+use serde_json::{Value, json};
+
+use super::{
+    blocking,
+    request::{access_to, authorize_all},
+};
+use crate::{auth::authorization::Authorizer, frontend::ApiFrontend, objects::write};
+
+/// The draft for an order, whose transaction has these requests.
+pub fn draft(
+    order: ReleaseOrder,
+    requests: Vec<Request>,
+    user: &User,
+    authorizer: &Authorizer,
+) -> StatusResult<ReleaseDraft> {
+    let view = authorizer.view();
+    let not_recorded = |why: String| Status::new(403, NOT_RECORDED, why);
+    view.level().require(ClusterLevel::THREE, "a release").map_err(not_recorded)?;
+    let releases = Key::new(RELEASES, order.namespace.as_str(), "");
+    let refusal = authorizer.refusal(user, &AccessRequest::Object(access_to(&releases, "create")));
+    refusal.map_or(Ok(()), |why| Err(not_recorded(why)))?;
+    match order.rollback_to {
+        None => ReleaseDraft::of_apply(view, order, requests),
+        Some(_) if !requests.is_empty() => Err(Status::bad_request("objects: must be empty for a rollback")),
+        Some(number) => {
+            let history = copepod_releases::history(view, &order.namespace, &order.project);
+            ReleaseDraft::of_rollback(view, history, number, user, ReleaseCause::Rollback)
+        }
+    }
+}
+
+/// `results` are those of the dry run, by `keys`. Corrects them, and returns what the answer says of the release.
+pub async fn start(
+    front: &ApiFrontend,
+    draft: ReleaseDraft,
+    authorizer: Authorizer,
+    (keys, results): (&[Key], &mut [Value]),
+    is_dry_run: bool,
+) -> StatusResult<Value> {
+    let jobs = draft.jobs(authorizer.view());
+    let mut changed = BTreeSet::new();
+    for (key, result) in keys.iter().zip(results.iter_mut()) {
+        if let Some(is_run) = jobs.get(key) {
+            set_field(result, ["change"], json!(if *is_run { "created" } else { "unchanged" }));
+        }
+        changed.extend((result["change"] != "unchanged").then(|| key.clone()));
+    }
+    let project = draft.project().to_owned();
+    let view: View = authorizer.view().clone();
+    let plan = move || {
+        let mut start = match draft.start(&view, &changed, Timestamp::now()) {
+            // A dry run does not wait for its turn.
+            Err(refusal) if is_dry_run && refusal.reason() == RELEASE_CONFLICT => return Ok(None),
+            start => start?,
+        };
+        authorize_all(&mut start.writes, &authorizer).map_err(|refusal| without_indexes(&refusal))?;
+        Ok(Some(start))
+    };
+    let Some(ReleaseStart { writes, records, number, is_new, deferred }) = blocking(plan).await? else {
+        return Ok(Value::Null);
+    };
+    for (_, result) in keys.iter().zip(results).filter(|(key, _)| deferred.contains(key)) {
+        set_field(result, ["deferred"], json!(true));
+    }
+    let n_writes = writes.len();
+    let requests: Vec<Request> = writes.into_iter().chain(records).collect();
+    if !is_dry_run && !requests.is_empty() {
+        write::submit(&*front.store, requests).await.map_err(|refusal| explain(&refusal, n_writes))?;
+    }
+    Ok(json!({"name": format!("{project}-{number}"), "number": number, "isNew": is_new}))
+}
+
+/// The indexes are not those of the client's objects.
+fn without_indexes(refusal: &Status) -> Status {
+    split_refusals(refusal).into_iter().next().map_or_else(|| refusal.clone(), |(_, first)| first)
+}
+
+/// Why a transaction was refused whose dry run has passed.
+fn explain(refusal: &Status, n_writes: usize) -> Status {
+    let is_of_record = failed_request(refusal).is_some_and(|index| index >= n_writes);
+    let (code, reason) = match refusal.code() {
+        _ if refusal.reason() == TXN_TOO_LARGE => (413, TXN_TOO_LARGE),
+        // Others have written since the dry run.
+        409 => (409, RELEASE_CONFLICT),
+        code if is_of_record => (code, NOT_RECORDED),
+        404 => (409, RELEASE_CONFLICT),
+        _ => return without_indexes(refusal),
+    };
+    Status::new(code, reason, refusal.message())
+}

@@ -1,0 +1,94 @@
+//! The definition of Releases. Every cluster has it.
+
+use copepod_api::releases::RELEASES;
+use serde_json::{Value, json};
+
+use crate::crd_parts::column;
+
+pub(super) fn definition(name: &str) -> Value {
+    json!({
+        "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition", "metadata": {"name": name},
+        "spec": {
+            "group": RELEASES.group, "scope": "Namespaced",
+            "names": {"plural": RELEASES.plural, "singular": "release", "kind": "Release"},
+            // Without the subresource, a Release is created with its status.
+            "versions": [{
+                "name": "v1", "served": true, "storage": true,
+                "schema": {"openAPIV3Schema": {
+                    "type": "object", "required": ["spec", "status"], "properties": {"spec": spec(), "status": status()},
+                    "description": "Release is one apply of a Compose project or an apply set. Only servers write it.",
+                }},
+                "additionalPrinterColumns": [
+                    column("Status", "string", ".status.phase", "How far it is, or how it ended"),
+                    column("Cause", "string", ".spec.cause", "What made it"),
+                    column("User", "string", ".spec.user", "Who made it"),
+                    column("Age", "date", ".metadata.creationTimestamp", "Time since it began"),
+                ],
+            }],
+        },
+    })
+}
+
+fn field(kind: &str, description: &str) -> Value {
+    json!({"type": kind, "description": description})
+}
+
+fn text(description: &str) -> Value {
+    field("string", description)
+}
+
+fn texts(description: &str) -> Value {
+    json!({"type": "array", "items": {"type": "string"}, "description": description})
+}
+
+fn texts_by_name(description: &str) -> Value {
+    json!({"type": "object", "additionalProperties": {"type": "string"}, "description": description})
+}
+
+fn time(description: &str) -> Value {
+    json!({"type": "string", "format": "date-time", "description": description})
+}
+
+fn spec() -> Value {
+    let object = json!({"type": "object", "properties": {
+        "group": text("Its API group."),
+        "version": text("The API version of its manifest."),
+        "plural": text("Its resource."),
+        "name": text("Its name."),
+        "clusterScoped": field("boolean", "Whether it has no namespace."),
+        "service": text("The Compose service that it runs."),
+        "images": texts("The images of its pods. Pushed images have their digest."),
+        "migration": field("boolean", "Whether later steps wait until this Job is complete."),
+        "step": field("integer", "When it is applied. Absent if this release leaves it as it is."),
+        "predates": field("boolean", "Whether it existed before any release had it, so that no rollback deletes it."),
+    }});
+    json!({"type": "object", "properties": {
+        "project": text("The Compose project or the apply set."),
+        "number": field("integer", "Counts the releases of the project."),
+        "cause": text("Apply, Variables, Rollback, AutomaticRollback, or Adopted for what ran without a release."),
+        "restores": field("integer", "For a rollback: the release that first had these manifests."),
+        "user": text("Who made it. Its objects are written with this user's permissions."),
+        "commit": text("The Git commit of the files, with -dirty if they differed from it."),
+        "note": text("Which variables it sets or unsets."),
+        "objects": {"type": "array", "items": object, "description": "The objects that belong to it."},
+        "withdrawnImages": texts("Pushed images that were rolled back from. An apply without a build avoids them."),
+        "content": texts("The Secrets that hold its manifests and variables."),
+    }})
+}
+
+fn status() -> Value {
+    json!({"type": "object", "properties": {
+        "phase": text("Migrating, Progressing, Succeeded, Failed, RolledBack, Superseded or Cancelled."),
+        "message": text("What it waits for, or why it has failed."),
+        "since": time("When the phase or the step changed."),
+        "step": field("integer", "The last step that was applied, unless it was rolled out."),
+        "reverted": field("boolean", "After a failure: whether the services that were updated for it were put back."),
+        "rolledOutAt": time("When it replaced the release before it."),
+        "failure": {"type": "object", "description": "Where to look for the cause.", "properties": {
+            "object": text("The workload."), "pod": text("Its pod."), "container": text("The container that failed."),
+        }},
+        "templates": texts_by_name("By workload: a hash of the pod template that the rollout left."),
+        "changed": texts("The workloads that were changed or deleted since, without a release."),
+        "digests": texts_by_name("By image from a registry: the digest that its pods ran when it succeeded."),
+    }})
+}

@@ -1,0 +1,319 @@
+//! Carries releases through: applies their steps as the migrations complete, reports how the rollout goes, and rolls the
+//! whole release back when a Deployment that asks for it fails.
+//!
+//! A key stands for all releases of one project, and has its name. `copepod-releases` makes the requests.
+
+mod progress;
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use copepod_api::{
+    DeleteOptions, Key, Object, Plan, Request, Status, StatusResult, Timestamp,
+    compose::PROJECT_LABEL,
+    releases::{RELEASE_OF, RELEASES, Release, ReleaseCause, ReleaseHistory, ReleasePhase, ReleaseStatus},
+    request::DeletionPropagation,
+    resource::{CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, STATEFUL_SETS},
+    rollouts::WATCH_SECONDS,
+};
+use copepod_releases::{
+    ReleaseDraft, drift, records,
+    writes::{self, ReleaseWriter},
+};
+use copepod_store::{View, WatchEvent};
+use progress::Progress;
+
+use crate::{Controller, requests, time};
+
+pub const CONTROLLER: Controller = Controller { name: "release-controller", wakes, all, reconcile, refused };
+
+/// How often a release under way looks at its pods, at first and once it is slow. Changes of workloads wake it at once.
+const RECHECK_SECONDS: i64 = 1;
+const SLOW_RECHECK_SECONDS: i64 = 15;
+const SLOW_AFTER_SECONDS: i64 = 600;
+
+/// For so long after a release has succeeded, the failure of a Deployment is its failure. The Deployment's own watch
+/// has begun earlier.
+const GUARD_SECONDS: i64 = WATCH_SECONDS as i64 + 10;
+
+fn projects(view: &View, namespace: Option<&str>) -> BTreeSet<Key> {
+    let project = |it: &Arc<Object>| Some(Key::new(RELEASES, it.key.namespace(), it.meta.labels.get(RELEASE_OF)?));
+    view.objects(&RELEASES, namespace).filter_map(project).collect()
+}
+
+fn all(view: &View) -> Vec<Key> {
+    projects(view, None).into_iter().collect()
+}
+
+fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {
+    let key = &event.object.key;
+    let labels = &event.object.meta.labels;
+    if ![RELEASES, DEPLOYMENTS, STATEFUL_SETS, DAEMON_SETS, JOBS, CRON_JOBS].contains(&key.resource) {
+        return Vec::new();
+    }
+    let projects = projects(view, Some(key.namespace()));
+    let own = labels.get(RELEASE_OF).or(labels.get(PROJECT_LABEL));
+    match projects.iter().find(|project| Some(project.name()) == own) {
+        Some(own) => vec![own.clone()],
+        None => projects.into_iter().collect(),
+    }
+}
+
+fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
+    let mut plan = Plan::nothing();
+    let history = copepod_releases::history(view, key.namespace(), key.name());
+    let Some(newest) = history.newest().filter(|_| requests::is_namespace_active(view, key.namespace())) else {
+        return plan;
+    };
+    let project = Project { view, history: &history, now };
+    plan.requests = if let Some(migrating) = history.migrating() {
+        project.advance(migrating)
+    } else if let Some(revert) = project.revert_steps(newest) {
+        revert
+    } else {
+        history.live().map(|live| project.watch(live)).unwrap_or_default()
+    };
+    if plan.requests.is_empty() {
+        plan.requests = project.tidy();
+    }
+    let is_under_way = |it: &&Release| matches!(it.status.phase, ReleasePhase::Migrating | ReleasePhase::Progressing);
+    if let Some(under_way) = history.all().iter().find(is_under_way) {
+        let is_slow = project.has_lasted(under_way, SLOW_AFTER_SECONDS);
+        plan.requeue_at(time::after(now, if is_slow { SLOW_RECHECK_SECONDS } else { RECHECK_SECONDS }));
+    }
+    plan
+}
+
+struct Project<'a> {
+    view: &'a View,
+    history: &'a ReleaseHistory,
+    now: Timestamp,
+}
+
+impl Project<'_> {
+    fn has_lasted(&self, release: &Release, seconds: i64) -> bool {
+        release.status.since.is_none_or(|since| time::end_of_wait(since, seconds, self.now) <= self.now)
+    }
+
+    fn in_phase(&self, release: &Release, phase: ReleasePhase, message: String) -> ReleaseStatus {
+        let since = if phase == release.status.phase { release.status.since } else { Some(self.now) };
+        ReleaseStatus { phase, message, since, ..release.status.clone() }
+    }
+
+    fn report(&self, release: &Release, status: &ReleaseStatus) -> Vec<Request> {
+        records::set_status(self.view, release, status).into_iter().collect()
+    }
+
+    /// For a release before its rollout.
+    fn advance(&self, release: &Release) -> Vec<Request> {
+        if release.is_undone() {
+            let message = "it was undone before its rollout".to_owned();
+            return self.stop(release, &self.in_phase(release, ReleasePhase::Cancelled, message));
+        }
+        match progress::of_steps(self.view, release, self.now) {
+            Progress::Waits { message, suspect } => {
+                let failure = suspect.or(release.status.failure.clone());
+                self.report(release, &ReleaseStatus { message, failure, ..release.status.clone() })
+            }
+            Progress::Fails { message, failure, .. } => {
+                // A Job deletes the pod whose container it has restarted too often.
+                let seen = release
+                    .status
+                    .failure
+                    .clone()
+                    .filter(|seen| failure.pod.is_empty() && seen.object == failure.object);
+                let status = self.in_phase(release, ReleasePhase::Failed, message);
+                self.stop(release, &ReleaseStatus { failure: seen.or(Some(failure)), ..status })
+            }
+            Progress::Done => self.next_step(release).unwrap_or_else(|refusal| self.stop_for(release, &refusal)),
+        }
+    }
+
+    fn next_step(&self, release: &Release) -> StatusResult<Vec<Request>> {
+        let mut content = copepod_releases::content(self.view, release)?;
+        // There was no conflict when the release began. What others wrote since must not leave it half done.
+        content.options.force = true;
+        let view = self.view;
+        let spec = &release.spec;
+        let later =
+            spec.objects.iter().filter_map(|object| object.step).filter(|step| Some(*step) > release.status.step);
+        let step = later.min().unwrap_or(spec.last_step());
+        let writer = ReleaseWriter { view, namespace: &release.metadata.namespace, spec, content: &content };
+        let mut requests = writer.steps(step..=step);
+        writes::check_permissions(view, &requests)?;
+        let mut status = ReleaseStatus { since: Some(self.now), ..ReleaseStatus::default() };
+        if step == spec.last_step() {
+            status.phase = ReleasePhase::Progressing;
+            status.rolled_out_at = Some(self.now);
+        } else {
+            status.phase = ReleasePhase::Migrating;
+            status.step = Some(step);
+        }
+        requests.extend(self.report(release, &status));
+        Ok(requests)
+    }
+
+    /// Ends a release before its rollout. A migration that still waits must not start later, for a release that is over.
+    fn stop(&self, release: &Release, status: &ReleaseStatus) -> Vec<Request> {
+        let mut requests = self.report(release, status);
+        let options = DeleteOptions { propagation: Some(DeletionPropagation::Background), ..Default::default() };
+        let jobs = writes::unfinished_migrations(self.view, &release.metadata.namespace, &release.spec);
+        requests.extend(jobs.iter().map(|job| requests::delete(&records::user(), job, options.clone())));
+        requests
+    }
+
+    fn stop_for(&self, release: &Release, refusal: &Status) -> Vec<Request> {
+        let message = format!("its next step cannot be applied: {}", refusal.message());
+        self.stop(release, &self.in_phase(release, ReleasePhase::Failed, message))
+    }
+
+    /// After a failed migration: puts back what the live release has of the objects that were applied for it.
+    fn revert_steps(&self, failed: &Release) -> Option<Vec<Request>> {
+        let view = self.view;
+        let status = &failed.status;
+        if status.phase != ReleasePhase::Failed || status.rolled_out_at.is_some() || status.reverted {
+            return None;
+        }
+        let live = self.history.live()?;
+        let namespace = &failed.metadata.namespace;
+        let applied =
+            self.history.after_live().flat_map(|it| it.spec.objects.iter().filter(|object| !it.holds_back(object)));
+        let applied: BTreeSet<Key> = applied.filter(|it| it.step.is_some()).map(|it| it.key(namespace)).collect();
+        let is_reverted = |key: Key| {
+            let is_left = key.resource == JOBS || copepod_releases::holds_data(&key.resource);
+            !is_left && applied.contains(&key) && view.object(&key).is_some()
+        };
+        let revert = || {
+            let mut content = copepod_releases::content(view, failed)?;
+            content.options.force = true;
+            let writer = ReleaseWriter { view, namespace, spec: &live.spec, content: &content };
+            let members = live.spec.objects.iter().zip(copepod_releases::content(view, live)?.manifests);
+            let members = members.filter(|(object, _)| is_reverted(object.key(namespace)));
+            let requests: Vec<Request> = members.map(|(object, manifest)| writer.apply(object, &manifest)).collect();
+            writes::check_permissions(view, &requests).map(|()| requests)
+        };
+        Some(match revert() {
+            // The record goes first: this is no change that the user has made, and no undo of theirs is about it.
+            Ok(requests) => {
+                [self.report(failed, &ReleaseStatus { reverted: true, ..status.clone() }), requests].concat()
+            }
+            Err(refusal) => self.give_up_reverting(failed, &refusal),
+        })
+    }
+
+    fn give_up_reverting(&self, failed: &Release, refusal: &Status) -> Vec<Request> {
+        let message = format!("{}; what was applied for it stays: {}", failed.status.message, refusal.message());
+        self.report(failed, &ReleaseStatus { message, reverted: true, ..failed.status.clone() })
+    }
+
+    /// For the live release.
+    fn watch(&self, live: &Release) -> Vec<Request> {
+        let mut status = live.status.clone();
+        if status.templates.is_empty() {
+            status.templates = drift::templates(self.view, &live.metadata.namespace, &live.spec);
+        }
+        status.changed = drift::changed(self.view, live);
+        let is_guarded = status.phase == ReleasePhase::Progressing || !self.has_lasted(live, GUARD_SECONDS);
+        // Pods that are not those of the release say nothing about it.
+        let is_over = status.phase == ReleasePhase::Succeeded && !is_guarded
+            || status.phase != ReleasePhase::Progressing && !status.changed.is_empty();
+        if is_over || live.spec.cause == ReleaseCause::Adopted || status.phase == ReleasePhase::RolledBack {
+            return self.report(live, &status);
+        }
+        let observed = Release { status, ..live.clone() };
+        let status = match progress::of_rollout(self.view, live, self.now) {
+            Progress::Fails { message, failure, asks_for_rollback: true } if is_guarded => {
+                let failed = self.in_phase(&observed, ReleasePhase::Failed, message);
+                return self.roll_back(live, ReleaseStatus { failure: Some(failure), ..failed });
+            }
+            _ if live.status.phase == ReleasePhase::Succeeded => observed.status,
+            Progress::Done => ReleaseStatus {
+                failure: None,
+                digests: progress::digests(self.view, live),
+                ..self.in_phase(&observed, ReleasePhase::Succeeded, String::new())
+            },
+            // A crashing container is between two crashes most of the time.
+            _ if live.status.phase == ReleasePhase::Failed => observed.status,
+            Progress::Waits { message, .. } => self.in_phase(&observed, ReleasePhase::Progressing, message),
+            Progress::Fails { message, failure, .. } => {
+                ReleaseStatus { failure: Some(failure), ..self.in_phase(&observed, ReleasePhase::Failed, message) }
+            }
+        };
+        self.report(live, &status)
+    }
+
+    fn roll_back(&self, live: &Release, failed: ReleaseStatus) -> Vec<Request> {
+        let is_good = |it: &&Release| {
+            it.spec.number < live.spec.number && it.status.phase == ReleasePhase::Succeeded && !it.is_undone()
+        };
+        let may_go_back = live.spec.cause != ReleaseCause::AutomaticRollback && failed.changed.is_empty();
+        let Some(good) = self.history.all().iter().find(is_good).filter(|_| may_go_back) else {
+            return if live.status.phase == ReleasePhase::Failed { Vec::new() } else { self.report(live, &failed) };
+        };
+        let start = || {
+            let view = self.view;
+            let cause = ReleaseCause::AutomaticRollback;
+            let user = copepod_releases::content(view, live)?.user;
+            let draft = ReleaseDraft::of_rollback(view, self.history.clone(), good.spec.number, &user, cause)?;
+            let start = draft.start(view, &BTreeSet::from([live.key()]), self.now)?;
+            writes::check_permissions(view, &start.writes).map(|()| start)
+        };
+        match start() {
+            Ok(start) => {
+                let status = ReleaseStatus { phase: ReleasePhase::RolledBack, since: Some(self.now), ..failed };
+                let mut requests = self.report(live, &status);
+                // The history names the first request's user and purpose.
+                let purpose = start.writes.first().and_then(|write| write.options.purpose.clone());
+                requests.iter_mut().for_each(|request| request.options.purpose.clone_from(&purpose));
+                [requests, start.writes, start.records].concat()
+            }
+            Err(refusal) => self.report(live, &not_rolled_back(failed, &refusal)),
+        }
+    }
+
+    /// Ends releases that were overtaken, deletes those that are no longer kept, and ties content to its release.
+    fn tidy(&self) -> Vec<Request> {
+        let live = self.history.live().map(|live| live.spec.number);
+        let expired: BTreeSet<Key> = self.history.expired().map(Release::key).collect();
+        let mut requests = Vec::new();
+        for release in self.history.all() {
+            let unowned = records::own_content(self.view, release);
+            if !unowned.is_empty() {
+                requests.extend(unowned);
+            } else if let Some(object) = self.view.object(&release.key()).filter(|it| expired.contains(&it.key)) {
+                requests.extend(
+                    (!object.meta.is_terminating()).then(|| requests::delete_unchanged(&records::user(), object)),
+                );
+            } else if release.status.phase == ReleasePhase::Progressing && Some(release.spec.number) != live {
+                let message = if release.is_undone() { "it was undone" } else { "the next release came" };
+                let message = format!("{message} before its pods were ready");
+                requests.extend(self.report(release, &self.in_phase(release, ReleasePhase::Superseded, message)));
+            }
+        }
+        requests
+    }
+}
+
+fn not_rolled_back(failed: ReleaseStatus, refusal: &Status) -> ReleaseStatus {
+    ReleaseStatus { message: format!("{}; it cannot be rolled back: {}", failed.message, refusal.message()), ..failed }
+}
+
+fn refused(view: &View, key: &Key, refusal: &Status, now: Timestamp) -> Plan {
+    let history = copepod_releases::history(view, key.namespace(), key.name());
+    let project = Project { view, history: &history, now };
+    let reverting = history.newest().filter(|newest| project.revert_steps(newest).is_some());
+    let requests = match (history.migrating(), reverting, history.live()) {
+        (Some(migrating), ..) if matches!(progress::of_steps(view, migrating, now), Progress::Done) => {
+            project.stop_for(migrating, refusal)
+        }
+        (None, Some(failed), _) => project.give_up_reverting(failed, refusal),
+        (None, None, Some(live)) => match progress::of_rollout(view, live, now) {
+            Progress::Fails { message, failure, asks_for_rollback: true } => {
+                let failed = project.in_phase(live, ReleasePhase::Failed, message);
+                project.report(live, &not_rolled_back(ReleaseStatus { failure: Some(failure), ..failed }, refusal))
+            }
+            _ => Vec::new(),
+        },
+        _ => Vec::new(),
+    };
+    Plan { requests, ..Plan::nothing() }
+}

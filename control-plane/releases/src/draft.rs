@@ -1,0 +1,200 @@
+//! A release before anything of it is written, and how an apply becomes one.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use copepod_api::{
+    Key, Patch, Request, RequestAction, RequestTarget, Status, StatusResult,
+    compose::SERVICE_LABEL,
+    releases::{
+        RELEASE_CONFLICT, Release, ReleaseCause, ReleaseHistory, ReleaseOrder, ReleaseSpec, ReleasedObject,
+        content::ReleaseContent, is_record,
+    },
+    resource::JOBS,
+    validation::names,
+};
+use copepod_store::View;
+use serde_json::Value;
+
+use crate::{
+    images,
+    steps::{self, Member},
+    writes::{self, ReleaseWriter},
+};
+
+/// The length of a commit and of a note.
+const TEXT_BYTES_MAX: usize = 512;
+
+pub struct ReleaseDraft {
+    pub(crate) namespace: String,
+    pub(crate) history: ReleaseHistory,
+    pub(crate) spec: ReleaseSpec,
+    pub(crate) content: ReleaseContent,
+    /// So many of the objects are those that the client sent, in its order.
+    n_sent: usize,
+}
+
+impl ReleaseDraft {
+    /// `requests` are the applies and deletions of a client's transaction.
+    pub fn of_apply(view: &View, order: ReleaseOrder, requests: Vec<Request>) -> StatusResult<ReleaseDraft> {
+        check(&order)?;
+        let ReleaseOrder { namespace, project, commit, note, based_on, images: chosen, source, .. } = order;
+        let history = crate::history(view, &namespace, &project);
+        if based_on.is_some_and(|number| number != history.live().map_or(0, |live| live.spec.number)) {
+            return Err(Status::new(409, RELEASE_CONFLICT, format!("another release of {project} came in between")));
+        }
+        let first = requests.first().ok_or_else(|| Status::bad_request("objects: a release needs at least one"))?;
+        let mut content =
+            ReleaseContent { user: first.user.clone(), options: first.options.clone(), source, ..Default::default() };
+        let mut members = Vec::new();
+        for Request { target, action, .. } in requests {
+            let is_inside = target.namespace.is_empty() || *target.namespace == *namespace;
+            match action {
+                RequestAction::Patch { patch: Patch::Apply(mut manifest) }
+                    if is_inside && !is_record(&target.key()) =>
+                {
+                    if images::has_template(&target.resource) {
+                        images::pin(view, &namespace, &chosen, &mut manifest);
+                    }
+                    members.push(member(&target, manifest));
+                }
+                RequestAction::Delete { options } => content.deletions.push((target, options.uid.unwrap_or_default())),
+                _ => {
+                    let why = format!("objects: a release only applies manifests to {namespace}, and deletes objects");
+                    return Err(Status::bad_request(why));
+                }
+            }
+        }
+        let n_sent = members.len();
+        steps::assign(view, &namespace, &mut members)?;
+        let cause = if note.is_empty() { ReleaseCause::Apply } else { ReleaseCause::Variables };
+        let spec = ReleaseSpec { project, cause, commit, note, ..ReleaseSpec::default() };
+        let mut draft = ReleaseDraft { n_sent, ..ReleaseDraft::new(namespace, history, spec, content, members) };
+        draft.follow_earlier_releases(view);
+        match draft.lost_image(view).filter(|lost| chosen.values().any(|manifest| lost.ends_with(manifest))) {
+            None => Ok(draft),
+            Some(lost) => Err(Status::new(
+                409,
+                "Conflict",
+                format!("the image {lost} was replaced by another push, or deleted; build and apply again"),
+            )),
+        }
+    }
+
+    pub(crate) fn new(
+        namespace: String,
+        history: ReleaseHistory,
+        mut spec: ReleaseSpec,
+        mut content: ReleaseContent,
+        members: Vec<Member>,
+    ) -> ReleaseDraft {
+        (spec.objects, content.manifests) = members.into_iter().unzip();
+        spec.user = content.user.name.to_string();
+        content.options.dry_run = false;
+        ReleaseDraft { namespace, history, spec, content, n_sent: 0 }
+    }
+
+    fn follow_earlier_releases(&mut self, view: &View) {
+        let ReleaseDraft { namespace, history, spec, content, .. } = self;
+        let earlier = history.all().iter().rev().flat_map(|release| &release.spec.objects);
+        let earlier: BTreeMap<Key, bool> = earlier.map(|object| (object.key(namespace), object.predates)).collect();
+        let not_run = history.live().into_iter().flat_map(|live| &live.spec.objects);
+        let not_run: Vec<_> = not_run.filter(|object| object.resource() == JOBS && object.step.is_none()).collect();
+        for object in &mut spec.objects {
+            let key = object.key(namespace);
+            object.predates = earlier.get(&key).copied().unwrap_or(view.object(&key).is_some());
+            // After a rollback, the data is ahead of the code. The Jobs of that code have run before.
+            let is_same = |job: &&ReleasedObject| {
+                job.name == object.name || spec.cause == ReleaseCause::Variables && job.service == object.service
+            };
+            if key.resource == JOBS && !object.service.is_empty() && not_run.iter().any(is_same) {
+                object.step = None;
+            }
+        }
+        let own: BTreeSet<Key> = spec.objects.iter().map(|object| object.key(namespace)).collect();
+        let skipped = spec.objects.iter().filter(|object| object.step.is_none());
+        let skipped: BTreeSet<&str> = skipped.map(|job| job.service.as_str()).collect();
+        // The Job that ran last stays for as long as no other takes its place.
+        let is_last_run = |key: &Key| {
+            let service = view.object(key).and_then(|job| job.meta.labels.get(SERVICE_LABEL));
+            key.resource == JOBS && service.is_some_and(|service| skipped.contains(service))
+        };
+        content.deletions.retain(|(target, _)| !own.contains(&target.key()) && !is_last_run(&target.key()));
+        let deleted: BTreeSet<Key> = content.deletions.iter().map(|(target, _)| target.key()).collect();
+        // What stays without being applied again, such as a service of another profile, is part of this release too.
+        for (object, manifest) in history.live().map(|live| members_of(view, live)).unwrap_or_default() {
+            let key = object.key(namespace);
+            if key.resource != JOBS && !own.contains(&key) && !deleted.contains(&key) && view.object(&key).is_some() {
+                spec.objects.push(ReleasedObject { step: None, ..object });
+                content.manifests.push(manifest);
+            }
+        }
+        let is_kept_out =
+            |image: &&str| images::is_newest_push(view, namespace, image) && spec.images().all(|it| it != *image);
+        spec.withdrawn_images = history.withdrawn_images().into_iter().filter(is_kept_out).map(str::to_owned).collect();
+    }
+
+    pub(crate) fn lost_image(&self, view: &View) -> Option<&str> {
+        let applied = self.spec.objects.iter().filter(|object| object.step.is_some());
+        applied.flat_map(|it| &it.images).map(String::as_str).find(|it| images::is_lost(view, &self.namespace, it))
+    }
+
+    pub(crate) fn writer<'a>(&'a self, view: &'a View) -> ReleaseWriter<'a> {
+        ReleaseWriter { view, namespace: &self.namespace, spec: &self.spec, content: &self.content }
+    }
+
+    /// All steps at once, for a dry run or a forecast. The first requests stand for the objects that the client sent,
+    /// one for each.
+    pub fn trial(&self, view: &View) -> Vec<Request> {
+        let writer = self.writer(view);
+        let members = self.spec.objects.iter().zip(&self.content.manifests).enumerate();
+        let tried = members.filter(|(index, (object, _))| *index < self.n_sent || object.step.is_some());
+        tried.map(|(_, (object, manifest))| writer.apply(object, manifest)).chain(writer.deletions()).collect()
+    }
+
+    /// The Jobs about which the `trial` says nothing, and whether each is run.
+    pub fn jobs(&self, view: &View) -> BTreeMap<Key, bool> {
+        let is_run = |job: &ReleasedObject| {
+            let key = job.key(&self.namespace);
+            match job.step {
+                None => Some((key, false)),
+                Some(_) => writes::failed_job(view, &self.namespace, job).map(|_| (key, true)),
+            }
+        };
+        self.spec.objects.iter().filter(|object| object.resource() == JOBS).filter_map(is_run).collect()
+    }
+}
+
+fn check(order: &ReleaseOrder) -> StatusResult<()> {
+    for (field, name) in [("namespace", &order.namespace), ("project", &order.project)] {
+        names::dns_label(name).map_err(|why| Status::bad_request(format!("release.{field}: {why}")))?;
+    }
+    for (field, text) in [("commit", &order.commit), ("note", &order.note)] {
+        if text.len() > TEXT_BYTES_MAX || text.contains(char::is_control) {
+            let why = format!("release.{field}: must be at most {TEXT_BYTES_MAX} bytes of printable characters");
+            return Err(Status::bad_request(why));
+        }
+    }
+    Ok(())
+}
+
+pub(crate) fn member(target: &RequestTarget, manifest: Value) -> Member {
+    let is_workload = images::has_template(&target.resource);
+    let service = manifest["metadata"]["labels"][SERVICE_LABEL].as_str().filter(|_| is_workload);
+    let object = ReleasedObject {
+        group: target.resource.group.to_string(),
+        version: target.version.to_string(),
+        plural: target.resource.plural.to_string(),
+        name: target.name.to_string(),
+        cluster_scoped: target.namespace.is_empty(),
+        service: service.unwrap_or_default().to_owned(),
+        images: if is_workload { images::of(&manifest) } else { Vec::new() },
+        ..ReleasedObject::default()
+    };
+    (object, manifest)
+}
+
+/// Nothing if its content is lost: that must not keep the next release out.
+pub(crate) fn members_of(view: &View, release: &Release) -> Vec<Member> {
+    let manifests = crate::content(view, release).map(|content| content.manifests).unwrap_or_default();
+    release.spec.objects.iter().cloned().zip(manifests).collect()
+}

@@ -1,0 +1,68 @@
+//! The images of a release. Pushed ones are pinned when it begins, so that all its steps run the same code.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use copepod_api::{
+    Key, Resource,
+    compose::pod_template,
+    json::{each, find_mut, list, set_field},
+    pushed_images::{self, PushedImage},
+    resource::{CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, STATEFUL_SETS},
+};
+use copepod_store::View;
+use serde_json::Value;
+
+const CONTAINER_LISTS: [&str; 2] = ["initContainers", "containers"];
+
+pub fn has_template(resource: &Resource) -> bool {
+    [DEPLOYMENTS, STATEFUL_SETS, DAEMON_SETS, JOBS, CRON_JOBS].contains(resource)
+}
+
+pub fn template_mut(workload: &mut Value) -> Option<&mut Value> {
+    let is_cron_job = !workload["spec"]["jobTemplate"].is_null();
+    find_mut(workload, if is_cron_job { "spec.jobTemplate.spec.template" } else { "spec.template" })
+}
+
+/// Each once.
+pub fn of(workload: &Value) -> Vec<String> {
+    let containers = CONTAINER_LISTS.iter().flat_map(|field| list(&pod_template(workload)["spec"][field]));
+    let images: BTreeSet<&str> = containers.filter_map(|container| container["image"].as_str()).collect();
+    images.into_iter().map(str::to_owned).collect()
+}
+
+/// `chosen` is `ReleaseOrder::images`; other pushed images get their newest push.
+pub fn pin(view: &View, namespace: &str, chosen: &BTreeMap<String, String>, workload: &mut Value) {
+    let pinned = |image: &str| match chosen.get(&pushed_images::complete_name(image)?) {
+        Some(manifest) => pushed_images::pinned(image, manifest),
+        None => {
+            let pushed = pushed(view, &pushed_images::key_of(namespace, image)?)?;
+            pushed_images::pinned(image, &pushed.spec.manifest).filter(|_| pushed.is_meant_by(image))
+        }
+    };
+    let Some(spec) = template_mut(workload).and_then(|template| template.get_mut("spec")) else { return };
+    for field in CONTAINER_LISTS {
+        for container in each(spec, field) {
+            if let Some(image) = container["image"].as_str().and_then(pinned) {
+                set_field(container, ["image"], image.into());
+            }
+        }
+    }
+}
+
+fn pushed(view: &View, key: &Key) -> Option<PushedImage> {
+    view.object(key).map(|object| PushedImage::of(object))
+}
+
+/// Whether the tag that a reference was pinned from still means it.
+pub fn is_newest_push(view: &View, namespace: &str, reference: &str) -> bool {
+    pushed_images::unpinned(reference).is_some_and(|(image, manifest)| {
+        let source = pushed_images::key_of(namespace, image).and_then(|key| pushed(view, &key));
+        source.is_some_and(|source| source.spec.manifest == manifest)
+    })
+}
+
+/// Whether this is a pinned reference for which no node keeps an image.
+pub fn is_lost(view: &View, namespace: &str, reference: &str) -> bool {
+    let has_pin = pushed_images::key_of(namespace, reference).is_some_and(|key| view.object(&key).is_some());
+    pushed_images::unpinned(reference).is_some() && !has_pin && !is_newest_push(view, namespace, reference)
+}

@@ -1,0 +1,60 @@
+//! Decides what a release writes: its objects, step by step, and its record.
+//!
+//! The API server turns a client's transaction into a `ReleaseDraft`, tries all of it as a dry run, and commits its
+//! start. Without a migration to run, that is the whole release. Otherwise the release controller applies the further
+//! steps (`steps`), so nothing depends on the client any more. A rollback is a new release with earlier manifests.
+//!
+//! Every object is written in the name of the user who applied it, after a check of that user's permissions at that
+//! moment. Only the record is written by the cluster itself, and nobody else may write one.
+
+mod adoption;
+mod draft;
+pub mod drift;
+mod images;
+pub mod records;
+mod rollback;
+mod start;
+mod steps;
+pub mod writes;
+
+use std::collections::BTreeMap;
+
+use copepod_api::{
+    Key, Resource, Status, StatusResult,
+    releases::{RELEASE_OF, RELEASES, Release, ReleaseHistory, content::ReleaseContent},
+    resource::{CUSTOM_RESOURCE_DEFINITIONS, NAMESPACES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, SECRETS},
+};
+use copepod_store::View;
+pub use draft::ReleaseDraft;
+pub use start::{ReleaseStart, check_not_migrating};
+
+/// Whether more than its manifest goes with such an object.
+pub fn holds_data(resource: &Resource) -> bool {
+    [NAMESPACES, CUSTOM_RESOURCE_DEFINITIONS, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES].contains(resource)
+}
+
+pub fn history(view: &View, namespace: &str, project: &str) -> ReleaseHistory {
+    let own = view.objects(&RELEASES, Some(namespace)).filter(|it| it.meta.labels.get(RELEASE_OF) == Some(project));
+    ReleaseHistory::new(own.filter_map(|object| Release::of(object)).collect())
+}
+
+/// One for each project.
+pub fn histories(view: &View, namespace: Option<&str>) -> Vec<ReleaseHistory> {
+    let mut projects: BTreeMap<(String, String), Vec<Release>> = BTreeMap::new();
+    for release in view.objects(&RELEASES, namespace).filter_map(|object| Release::of(object)) {
+        projects.entry((release.metadata.namespace.clone(), release.spec.project.clone())).or_default().push(release);
+    }
+    projects.into_values().map(ReleaseHistory::new).collect()
+}
+
+pub fn content(view: &View, release: &Release) -> StatusResult<ReleaseContent> {
+    let lost = |why: &dyn std::fmt::Display| {
+        Status::new(410, "Gone", format!("the manifests of release {} are lost: {why}", release.spec.number))
+    };
+    let part = |name: &String| {
+        let secret = view.object(&Key::new(SECRETS, release.metadata.namespace.as_str(), name.as_str()));
+        secret.ok_or_else(|| lost(&format_args!("the Secret {name} was deleted")))?.decoded().map_err(|why| lost(&why))
+    };
+    let parts = release.spec.content.iter().map(part).collect::<StatusResult<_>>()?;
+    ReleaseContent::from_secrets(parts).map_err(|why| lost(&why))
+}

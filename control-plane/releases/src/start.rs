@@ -1,0 +1,193 @@
+//! The first transaction of a release: whether one is needed, whether it has to wait, and how far it gets at once.
+
+use std::collections::BTreeSet;
+
+use copepod_api::{
+    Key, Patch, PodPhase, Request, RequestAction, Status, StatusResult, Timestamp, json,
+    releases::{APPLY_SET, RELEASE_CONFLICT, Release, ReleaseCause, ReleasePhase, ReleaseStatus, ReleasedObject},
+    request::TxnPurpose,
+    resource::PODS,
+    rollouts::verdict::PodDelay,
+};
+use copepod_store::View;
+use serde_json::Value;
+
+use crate::{ReleaseDraft, adoption, drift, images, records, writes};
+
+/// For so long a release keeps the next one out although none of its migrations runs. After that it may be stuck, and
+/// the next one its cure.
+const TURN_SECONDS: i64 = 30;
+
+pub struct ReleaseStart {
+    /// For the objects, in the user's name.
+    pub writes: Vec<Request>,
+    /// To be committed behind them, in the same transaction.
+    pub records: Vec<Request>,
+    pub number: u64,
+    /// Otherwise `number` is of a release that has these manifests already.
+    pub is_new: bool,
+    /// The objects that the release controller will apply or delete.
+    pub deferred: BTreeSet<Key>,
+}
+
+impl ReleaseDraft {
+    /// `changed` are the objects that the `trial` would change, and the Jobs that run again.
+    pub fn start(mut self, view: &View, changed: &BTreeSet<Key>, now: Timestamp) -> StatusResult<ReleaseStart> {
+        if let Some(start) = self.as_earlier_release(view, changed) {
+            return Ok(start);
+        }
+        let mut records = Vec::new();
+        let mut stops = Vec::new();
+        if let Some(migrating) = self.history.migrating() {
+            records.extend(records::set_status(view, migrating, &self.last_status_of(view, migrating, now)?));
+            stops = writes::unfinished_migrations(view, &self.namespace, &migrating.spec);
+        }
+        self.spec.number = self.history.next_number();
+        if !changed.is_empty()
+            && self.needs_adoption(view)
+            && let Some((spec, status, content)) = adoption::adopt(view, &self, now)
+        {
+            records.extend(records::create(view, &self.namespace, spec, &status, &content)?);
+            self.spec.number += 1;
+        }
+        let step = self.first_step_to_await(view, changed);
+        let writer = self.writer(view);
+        let mut writes = writer.steps(0..=step.unwrap_or(u32::MAX));
+        // The migration of the release before goes on only if this one has it too.
+        let applied = self.spec.objects.iter().filter(|it| it.step.is_some()).map(|it| it.key(&self.namespace));
+        let own: BTreeSet<Key> = applied.chain(writes.iter().map(|request| request.target.key())).collect();
+        writes.extend(stops.iter().filter(|job| !own.contains(&job.key)).map(|job| writer.delete(job)));
+        let status = ReleaseStatus {
+            phase: if step.is_some() { ReleasePhase::Migrating } else { ReleasePhase::Progressing },
+            since: Some(now),
+            step,
+            rolled_out_at: step.is_none().then_some(now),
+            ..ReleaseStatus::default()
+        };
+        let number = self.spec.number;
+        let deferred = self.deferred(step);
+        records.extend(records::create(view, &self.namespace, self.spec, &status, &self.content)?);
+        Ok(ReleaseStart { writes, records, number, is_new: true, deferred })
+    }
+
+    pub fn project(&self) -> &str {
+        &self.spec.project
+    }
+
+    fn is_rollback(&self) -> bool {
+        self.spec.restores.is_some()
+    }
+
+    /// The release under way or the live one, if this would only repeat it.
+    fn as_earlier_release(&self, view: &View, changed: &BTreeSet<Key>) -> Option<ReleaseStart> {
+        let start = |release: &Release, writes| ReleaseStart {
+            writes,
+            records: Vec::new(),
+            number: release.spec.number,
+            is_new: false,
+            deferred: self.deferred(release.status.step),
+        };
+        if let Some(migrating) = self.history.migrating() {
+            return (!self.is_rollback() && self.repeats(view, migrating)).then(|| start(migrating, Vec::new()));
+        }
+        let live = self.history.live()?;
+        // Whoever returns to the live release closes the matter of the one that failed.
+        let ends_problem =
+            self.history.problem().is_some_and(|it| self.is_rollback() || it.spec.number != live.spec.number);
+        let is_same = changed.is_empty() && !ends_problem && self.repeats(view, live);
+        // The objects may still join another apply set.
+        is_same.then(|| start(live, self.writer(view).steps(0..=u32::MAX)))
+    }
+
+    fn repeats(&self, view: &View, release: &Release) -> bool {
+        let Ok(content) = crate::content(view, release) else { return false };
+        let comparable = |manifests: &[Value]| manifests.iter().map(without_apply_set).collect::<BTreeSet<_>>();
+        let gains_source = content.source.is_null() && !self.content.source.is_null();
+        !gains_source && comparable(&content.manifests) == comparable(&self.content.manifests)
+    }
+
+    /// How the release under way ends when this one begins.
+    fn last_status_of(&self, view: &View, migrating: &Release, now: Timestamp) -> StatusResult<ReleaseStatus> {
+        let number = self.history.next_number();
+        let (phase, message) = match self.is_rollback() {
+            true => (ReleasePhase::Cancelled, format!("{} rolled back before its rollout", self.spec.user)),
+            false => {
+                check_has_had_its_turn(view, migrating, now)?;
+                (ReleasePhase::Superseded, format!("{} applied release {number} before its rollout", self.spec.user))
+            }
+        };
+        Ok(ReleaseStatus { phase, message, since: Some(now), ..migrating.status.clone() })
+    }
+
+    fn needs_adoption(&self, view: &View) -> bool {
+        let has_drifted = |live| self.history.migrating().is_none() && !drift::changed(view, live).is_empty();
+        matches!(self.spec.cause, ReleaseCause::Apply | ReleaseCause::Variables)
+            && (self.history.newest().is_none() || self.history.live().is_some_and(has_drifted))
+    }
+
+    /// `None` if no migration has to run, so that everything is applied at once.
+    fn first_step_to_await(&self, view: &View, changed: &BTreeSet<Key>) -> Option<u32> {
+        let is_pending = |object: &&ReleasedObject| {
+            let key = object.key(&self.namespace);
+            match object.migration {
+                true => view.object(&key).is_none_or(|job| writes::job_outlook(job).is_some()),
+                false => images::has_template(&key.resource) && changed.contains(&key),
+            }
+        };
+        let pending = || self.spec.objects.iter().filter(|object| object.step.is_some()).filter(is_pending);
+        pending().find(|object| object.migration)?;
+        pending().filter_map(|object| object.step).min()
+    }
+
+    fn deferred(&self, applied: Option<u32>) -> BTreeSet<Key> {
+        let later = self.spec.objects.iter().filter(|it| it.step > applied).map(|it| it.key(&self.namespace));
+        let deleted = self.content.deletions.iter().map(|(target, _)| target.key());
+        later.chain(deleted).filter(|_| applied.is_some()).collect()
+    }
+}
+
+/// An apply set is named after a directory, which differs between the machines of a team.
+fn without_apply_set(manifest: &Value) -> String {
+    let mut manifest = manifest.clone();
+    let mut annotations = json::take(&mut manifest, "metadata.annotations");
+    json::remove(&mut annotations, APPLY_SET);
+    json::set_field(
+        &mut manifest,
+        ["metadata", "annotations"],
+        annotations.as_object().cloned().unwrap_or_default().into(),
+    );
+    manifest.to_string()
+}
+
+fn check_has_had_its_turn(view: &View, migrating: &Release, now: Timestamp) -> StatusResult<()> {
+    let jobs = writes::unfinished_migrations(view, &migrating.metadata.namespace, &migrating.spec);
+    let mut pods = jobs.iter().flat_map(|job| view.dependents(&job.meta.uid)).filter(|it| it.key.resource == PODS);
+    let is_running = pods.any(|pod| {
+        let is_stuck = || pod.typed().is_ok_and(|pod| PodDelay::of(pod).is_some_and(|delay| delay.needs_a_change()));
+        pod.facts().phase == PodPhase::Running && !is_stuck()
+    });
+    let age = migrating.status.since.map_or(TURN_SECONDS, |since| now.duration_since(since).as_secs());
+    if !is_running && !(0..TURN_SECONDS).contains(&age) {
+        return Ok(());
+    }
+    let Release { spec, metadata, .. } = migrating;
+    let why = format!(
+        "release {} of {} by {} is running its migrations; `copepod rollback {} -n {}` cancels it",
+        spec.number, spec.project, spec.user, spec.project, metadata.namespace
+    );
+    Err(Status::new(409, RELEASE_CONFLICT, why))
+}
+
+/// For an apply without a release, as earlier clients make it: it must not write what a release is about to write.
+pub fn check_not_migrating(view: &View, requests: &[Request], now: Timestamp) -> StatusResult<()> {
+    let applied = requests.iter().filter(|it| matches!(it.options.purpose, Some(TxnPurpose::Apply(_))));
+    let applied = applied.filter(|it| matches!(it.action, RequestAction::Patch { patch: Patch::Apply(_) }));
+    let keys: BTreeSet<Key> = applied.map(|request| request.target.key()).collect();
+    for namespace in keys.iter().map(Key::namespace).collect::<BTreeSet<_>>() {
+        for history in crate::histories(view, Some(namespace)) {
+            let is_touched = |it: &&Release| it.spec.objects.iter().any(|object| keys.contains(&object.key(namespace)));
+            history.migrating().filter(is_touched).map_or(Ok(()), |it| check_has_had_its_turn(view, it, now))?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,131 @@
+//! The requests for the objects of a release, and whether its user may make them.
+
+use std::{ops::RangeInclusive, sync::Arc};
+
+use copepod_access::{AccessRequest, RbacIndex, RequestAttributes};
+use copepod_api::{
+    DeleteOptions, Key, Object, Patch, Request, RequestAction, RequestTarget, Status, StatusResult,
+    releases::{MIGRATION, ReleaseSpec, ReleasedObject, content::ReleaseContent},
+    request::DeletionPropagation,
+    resource::{JOBS, NAMESPACES},
+    rollouts::verdict::{RolloutOutlook, WorkloadDelay},
+};
+use copepod_store::View;
+use serde_json::{Value, json};
+
+pub struct ReleaseWriter<'a> {
+    pub view: &'a View,
+    pub namespace: &'a str,
+    pub spec: &'a ReleaseSpec,
+    /// Its user and its options go into each request.
+    pub content: &'a ReleaseContent,
+}
+
+impl ReleaseWriter<'_> {
+    /// Applies these steps. A Job of a service that has failed runs again.
+    pub fn steps(&self, steps: RangeInclusive<u32>) -> Vec<Request> {
+        let mut requests = Vec::new();
+        let members = self.spec.objects.iter().zip(&self.content.manifests);
+        for (object, manifest) in members.filter(|(it, _)| it.step.is_some_and(|step| steps.contains(&step))) {
+            match failed_job(self.view, self.namespace, object) {
+                Some(failed) => requests.extend([self.delete(failed), self.server_side_apply(object, manifest)]),
+                None => requests.push(self.apply(object, manifest)),
+            }
+        }
+        if steps.contains(&self.spec.last_step()) {
+            requests.extend(self.deletions());
+        }
+        requests
+    }
+
+    /// A migration that exists is only marked: its name stands for its template, which cannot change.
+    pub fn apply(&self, object: &ReleasedObject, manifest: &Value) -> Request {
+        if !object.migration || self.view.object(&object.key(self.namespace)).is_none() {
+            return self.server_side_apply(object, manifest);
+        }
+        let patch = Patch::Merge(json!({"metadata": {"annotations": {MIGRATION: "true"}}}));
+        self.request(target(object.key(self.namespace), &object.version), RequestAction::Patch { patch })
+    }
+
+    fn server_side_apply(&self, object: &ReleasedObject, manifest: &Value) -> Request {
+        let patch = Patch::Apply(manifest.clone());
+        self.request(target(object.key(self.namespace), &object.version), RequestAction::Patch { patch })
+    }
+
+    /// Of those objects that are still there.
+    pub fn deletions(&self) -> impl Iterator<Item = Request> {
+        let find = |(target, uid): &(RequestTarget, String)| {
+            self.view.object(&target.key()).filter(|object| uid.is_empty() || object.meta.uid == *uid)
+        };
+        self.content.deletions.iter().filter_map(find).map(|object| self.delete(object))
+    }
+
+    pub fn delete(&self, object: &Object) -> Request {
+        let uid = Some(object.meta.uid.clone());
+        let options = DeleteOptions { uid, propagation: Some(DeletionPropagation::Background), ..Default::default() };
+        self.request(target(object.key.clone(), ""), RequestAction::Delete { options })
+    }
+
+    fn request(&self, target: RequestTarget, action: RequestAction) -> Request {
+        Request { user: self.content.user.clone(), target, action, options: self.content.options.clone() }
+    }
+}
+
+pub(crate) fn target(key: Key, version: &str) -> RequestTarget {
+    RequestTarget {
+        resource: key.resource,
+        version: version.into(),
+        namespace: key.name.namespace,
+        name: key.name.name,
+        subresource: "".into(),
+    }
+}
+
+/// `None` if it is complete.
+pub(crate) fn job_outlook(job: &Object) -> Option<RolloutOutlook> {
+    job.typed().map_or(Some(RolloutOutlook::Waits), |job| WorkloadDelay::of_job(job).map(|delay| delay.outlook))
+}
+
+pub(crate) fn is_unfinished(job: &Object) -> bool {
+    job_outlook(job).is_some_and(|outlook| outlook != RolloutOutlook::Hopeless)
+}
+
+pub(crate) fn failed_job<'a>(view: &'a View, namespace: &str, object: &ReleasedObject) -> Option<&'a Arc<Object>> {
+    let job = view.object(&object.key(namespace)).filter(|it| it.key.resource == JOBS && !object.service.is_empty());
+    job.filter(|job| job_outlook(job) == Some(RolloutOutlook::Hopeless))
+}
+
+/// The migrations of a release that still run, or would start.
+pub fn unfinished_migrations<'a>(view: &'a View, namespace: &str, spec: &ReleaseSpec) -> Vec<&'a Arc<Object>> {
+    let jobs = spec.objects.iter().filter(|it| it.migration).filter_map(|it| view.object(&it.key(namespace)));
+    jobs.filter(|job| is_unfinished(job)).collect()
+}
+
+/// For requests that do not come through the API server. A user may have lost a role since the release began.
+pub fn check_permissions(view: &View, requests: &[Request]) -> StatusResult<()> {
+    let roles = RbacIndex::of(view);
+    let mut deleted = None;
+    for Request { user, target, action, .. } in requests {
+        let key = target.key();
+        let verbs: &[&str] = match action {
+            RequestAction::Delete { .. } => &["delete"],
+            _ if view.object(&key).is_none() || deleted == Some(target.key()) => &["patch", "create"],
+            _ => &["patch"],
+        };
+        for verb in verbs {
+            let access = AccessRequest::Object(RequestAttributes {
+                verb,
+                group: &key.resource.group,
+                resource: &key.resource.plural,
+                namespace: if key.resource == NAMESPACES { key.name() } else { key.namespace() },
+                name: key.name(),
+                ..RequestAttributes::default()
+            });
+            if !roles.allows(user, &access) {
+                return Err(Status::forbidden(&key.resource, key.name(), access.refusal(&user.name)));
+            }
+        }
+        deleted = matches!(action, RequestAction::Delete { .. }).then_some(key);
+    }
+    Ok(())
+}

@@ -1,0 +1,341 @@
+//! Releases: migrations, rollbacks and their records, with the real registry and all controllers.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use copepod_api::{
+    Key, Object, Patch, Request, RequestAction, StatusResult, TypedResource, User,
+    compose::{COMPLETED, DEPENDS_ON, PROJECT_LABEL, SERVICE_LABEL, STARTED},
+    k8s_openapi::{
+        api::{
+            apps::v1::Deployment,
+            batch::v1::Job,
+            core::v1::{ConfigMap, PersistentVolumeClaim, Pod},
+            rbac::v1::{Role, RoleBinding},
+        },
+        apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition,
+    },
+    releases::{RELEASE_CONFLICT, RELEASES, ReleaseCause, ReleaseHistory, ReleaseOrder, ReleasePhase},
+    request::TxnPurpose,
+    resource::{JOBS, PERSISTENT_VOLUME_CLAIMS, PODS, SECRETS},
+    rollouts::{AUTO_ROLLBACK, MIN_UPTIME},
+};
+use copepod_registry::{TxnEnv, transact};
+use copepod_releases::ReleaseDraft;
+use serde_json::{Value, json};
+
+use super::Cluster;
+
+fn ada() -> User {
+    User { name: "ada".into(), ..User::default() }
+}
+
+fn apply<T: TypedResource>(name: &str, mut object: Value) -> Request {
+    object["apiVersion"] = json!(T::API_VERSION);
+    object["kind"] = json!(T::KIND);
+    object["metadata"]["name"] = json!(name);
+    object["metadata"]["labels"][PROJECT_LABEL] = json!("shop");
+    let mut request =
+        Request::of::<T>(&ada(), "default", name, "", RequestAction::Patch { patch: Patch::Apply(object) });
+    request.options.field_manager = "copepod".to_owned();
+    request.options.purpose = Some(TxnPurpose::Apply("shop".into()));
+    request
+}
+
+/// All but the database read the ConfigMap `settings`.
+fn workload(service: &str, image: &str, awaited: &str) -> Value {
+    let labels = json!({PROJECT_LABEL: "shop", SERVICE_LABEL: service});
+    let settings = (service != "db").then(|| json!([{"configMapRef": {"name": "settings"}}]));
+    let pod = json!({
+        "schedulingGates": [{"name": DEPENDS_ON}], "containers": [{"name": "c", "image": image, "envFrom": settings}],
+    });
+    let metadata = json!({"labels": labels, "annotations": {DEPENDS_ON: awaited, MIN_UPTIME: "0"}});
+    json!({"metadata": {"labels": labels}, "spec": {"template": {"metadata": metadata, "spec": pod}}})
+}
+
+fn deployment(service: &str, image: &str, awaited: &str) -> Request {
+    let mut object = workload(service, image, awaited);
+    object["spec"]["selector"] = json!({"matchLabels": object["metadata"]["labels"]});
+    object["metadata"]["annotations"] = json!({AUTO_ROLLBACK: (service == "web").to_string()});
+    apply::<Deployment>(service, object)
+}
+
+/// As a Compose file with a database, a migration, a web server and a worker is converted.
+fn project(version: u32, database: u32) -> Vec<Request> {
+    let image = format!("shop:{version}");
+    let mut migration = workload("migrate", &image, &format!("db={STARTED}"));
+    migration["spec"]["backoffLimit"] = json!(0);
+    migration["spec"]["template"]["spec"]["restartPolicy"] = json!("Never");
+    vec![
+        apply::<ConfigMap>("settings", json!({"data": {"v": version.to_string()}})),
+        apply::<Job>(&format!("migrate-{version}"), migration),
+        deployment("db", &format!("db:{database}"), ""),
+        deployment("web", &image, &format!("migrate={COMPLETED}")),
+        deployment("worker", &image, ""),
+    ]
+}
+
+/// Ada may do anything in the namespace.
+fn cluster() -> Cluster {
+    let mut cluster = Cluster::new(1);
+    let schema = json!({"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}});
+    let definition = json!({
+        "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
+        "metadata": {"name": "releases.copepod.io"},
+        "spec": {
+            "group": "copepod.io", "scope": "Namespaced", "names": {"plural": "releases", "kind": "Release"},
+            "versions": [{"name": "v1", "served": true, "storage": true, "schema": schema}],
+        },
+    });
+    cluster.create::<CustomResourceDefinition>("", definition);
+    let rbac = "rbac.authorization.k8s.io";
+    let role = json!({
+        "apiVersion": format!("{rbac}/v1"), "kind": "Role", "metadata": {"name": "all"},
+        "rules": [{"apiGroups": ["*"], "resources": ["*"], "verbs": ["*"]}],
+    });
+    cluster.create::<Role>("default", role);
+    let binding = json!({
+        "apiVersion": format!("{rbac}/v1"), "kind": "RoleBinding", "metadata": {"name": "ada"},
+        "roleRef": {"apiGroup": rbac, "kind": "Role", "name": "all"}, "subjects": [{"kind": "User", "name": "ada"}],
+    });
+    cluster.create::<RoleBinding>("default", binding);
+    cluster.settle();
+    cluster
+}
+
+/// With release 1 of `project(1, 1)` live.
+fn running() -> Cluster {
+    let mut cluster = cluster();
+    cluster.release(project(1, 1)).unwrap();
+    cluster.migration_exits(0);
+    cluster
+}
+
+impl Cluster {
+    fn history(&self) -> ReleaseHistory {
+        copepod_releases::history(&self.view, "default", "shop")
+    }
+
+    /// The oldest first.
+    fn phases(&self) -> Vec<ReleasePhase> {
+        self.history().all().iter().rev().map(|release| release.status.phase).collect()
+    }
+
+    fn refusal(&self, request: Request) -> String {
+        let refusal = transact(&self.view, &[request], &mut TxnEnv { now: self.now, dice: &mut || 7 }).err();
+        refusal.map(|status| status.message().to_owned()).unwrap_or_default()
+    }
+
+    /// As the API server does it. Returns whether a release was made.
+    fn begin(&mut self, draft: ReleaseDraft) -> StatusResult<bool> {
+        let trial = transact(&self.view, &draft.trial(&self.view), &mut TxnEnv { now: self.now, dice: &mut || 7 })?;
+        let mut changed: BTreeSet<Key> = trial.events.iter().map(|event| event.object.key.clone()).collect();
+        for (job, is_run) in draft.jobs(&self.view) {
+            changed.remove(&job);
+            changed.extend(is_run.then_some(job));
+        }
+        let start = draft.start(&self.view, &changed, self.now)?;
+        self.submit(&[start.writes, start.records].concat());
+        self.wait(2);
+        self.wait(2);
+        Ok(start.is_new)
+    }
+
+    fn release(&mut self, requests: Vec<Request>) -> StatusResult<bool> {
+        let order = ReleaseOrder { namespace: "default".into(), project: "shop".into(), ..ReleaseOrder::default() };
+        self.begin(ReleaseDraft::of_apply(&self.view, order, requests)?)
+    }
+
+    fn roll_back(&mut self) {
+        let number = self.history().rollback_target().unwrap().spec.number;
+        let draft = ReleaseDraft::of_rollback(&self.view, self.history(), number, &ada(), ReleaseCause::Rollback);
+        assert!(self.begin(draft.unwrap()).unwrap());
+    }
+
+    fn set_pod_status(&mut self, service: &str, image: &str, status: Value) {
+        let is_it = |pod: &&Arc<Object>| {
+            let runs_image = image.is_empty() || pod.value()["spec"]["containers"][0]["image"] == image;
+            pod.meta.labels.get(SERVICE_LABEL) == Some(service) && runs_image && !pod.facts().has_ended()
+        };
+        let name = self.view.objects(&PODS, None).find(is_it).expect("such a pod runs").key.name().to_owned();
+        let action = RequestAction::Patch { patch: Patch::Merge(json!({"status": status})) };
+        self.submit(&[Request::of::<Pod>(&Cluster::admin(), "default", &name, "status", action)]);
+        self.wait(2);
+        self.wait(2);
+    }
+
+    fn migration_exits(&mut self, code: i32) {
+        let container = json!({
+            "name": "c", "image": "", "imageID": "", "ready": false, "restartCount": 0,
+            "state": {"terminated": {"exitCode": code}},
+        });
+        let phase = if code == 0 { "Succeeded" } else { "Failed" };
+        self.set_pod_status("migrate", "", json!({"phase": phase, "conditions": [], "containerStatuses": [container]}));
+    }
+
+    /// The images of the running pods, and the version in `settings`.
+    fn versions(&self) -> String {
+        let pods = self.view.objects(&PODS, None).filter(|pod| pod.facts().is_ready);
+        let mut words: Vec<String> = pods
+            .map(|pod| {
+                let image = pod.value()["spec"]["containers"][0]["image"].as_str().unwrap();
+                format!("{}={}", pod.meta.labels.get(SERVICE_LABEL).unwrap(), image.rsplit(':').next().unwrap())
+            })
+            .collect();
+        words.sort();
+        let settings = self.view.get::<ConfigMap>("default", "settings");
+        words.extend(settings.map(|it| format!("settings={}", it.data.as_ref().unwrap()["v"])));
+        words.join(" ")
+    }
+
+    fn delete_pods(&mut self) {
+        let pods = self.view.objects(&PODS, None).filter(|pod| pod.meta.labels.get(SERVICE_LABEL) != Some("migrate"));
+        let delete = |name: &str| Request::delete::<Pod>(&Cluster::admin(), "default", name, Default::default());
+        self.submit(&pods.map(|pod| delete(pod.key.name())).collect::<Vec<_>>());
+        self.wait(2);
+    }
+}
+
+const FIRST: &str = "db=1 web=1 worker=1 settings=1";
+
+#[test]
+fn a_first_release_starts_its_database_then_migrates_and_then_starts_the_rest() {
+    let mut cluster = cluster();
+    cluster.release(project(1, 1)).unwrap();
+    assert_eq!(cluster.versions(), "db=1 migrate=1");
+    assert!(!cluster.release(project(1, 1)).unwrap(), "the same apply joins the release");
+    cluster.migration_exits(0);
+    assert_eq!(cluster.versions(), FIRST);
+    assert!(!cluster.release(project(1, 1)).unwrap());
+    assert_eq!(cluster.phases(), [ReleasePhase::Succeeded]);
+}
+
+#[test]
+fn a_failed_migration_leaves_the_running_release_and_is_tried_again() {
+    let mut cluster = running();
+    cluster.release(project(2, 2)).unwrap();
+    cluster.delete_pods();
+    assert_eq!(cluster.versions(), "db=2 migrate=2 web=1 worker=1 settings=1");
+    let copy = cluster.view.get::<ConfigMap>("default", "settings.migrate-2").unwrap();
+    assert_eq!(copy.data.as_ref().unwrap()["v"], "2");
+    assert_eq!(cluster.release(project(3, 2)).unwrap_err().reason(), RELEASE_CONFLICT);
+
+    cluster.migration_exits(3);
+    cluster.delete_pods();
+    assert_eq!(cluster.versions(), FIRST);
+    let status = cluster.history().problem().unwrap().status.clone();
+    assert_eq!(status.message, "job/migrate-2: the migration exited with code 3");
+    assert!(status.failure.unwrap().pod.starts_with("migrate-2-"));
+
+    assert!(cluster.release(project(2, 2)).unwrap());
+    cluster.migration_exits(0);
+    assert_eq!(cluster.versions(), "db=2 web=2 worker=2 settings=2");
+    assert_eq!(cluster.phases(), [ReleasePhase::Succeeded, ReleasePhase::Failed, ReleasePhase::Succeeded]);
+}
+
+#[test]
+fn a_rollback_takes_all_back_but_data_and_runs_no_migration() {
+    let mut cluster = running();
+    let claim = json!({"spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}});
+    let added = [deployment("cache", "cache:1", ""), apply::<PersistentVolumeClaim>("data", claim)];
+    cluster.release([project(2, 1), added.into()].concat()).unwrap();
+    cluster.migration_exits(0);
+    cluster.roll_back();
+    cluster.delete_pods();
+    assert_eq!(cluster.versions(), FIRST);
+    assert_eq!(cluster.view.count(&PERSISTENT_VOLUME_CLAIMS), 1);
+    assert!(cluster.view.object(&Key::new(JOBS, "default", "migrate-1")).is_none());
+    assert!(!cluster.release(project(1, 1)).unwrap(), "the files of release 1 are what runs");
+}
+
+#[test]
+fn a_rollback_cancels_a_running_migration() {
+    let mut cluster = running();
+    cluster.release(project(2, 2)).unwrap();
+    cluster.roll_back();
+    cluster.delete_pods();
+    assert_eq!(cluster.versions(), FIRST);
+    assert_eq!(cluster.phases(), [ReleasePhase::Succeeded, ReleasePhase::Cancelled, ReleasePhase::Succeeded]);
+}
+
+#[test]
+fn a_crash_of_one_guarded_service_rolls_all_services_back() {
+    let mut cluster = running();
+    cluster.release(project(2, 1)).unwrap();
+    cluster.migration_exits(0);
+    let container = json!({
+        "name": "c", "image": "", "imageID": "", "ready": false, "restartCount": 1,
+        "state": {"terminated": {"exitCode": 1}},
+    });
+    let unready = json!([{"type": "Ready", "status": "False"}]);
+    cluster.set_pod_status("web", "shop:2", json!({"conditions": unready, "containerStatuses": [container]}));
+    assert_eq!(cluster.versions(), FIRST);
+    assert_eq!(cluster.phases(), [ReleasePhase::Succeeded, ReleasePhase::RolledBack, ReleasePhase::Succeeded]);
+    assert!(cluster.history().problem().unwrap().status.message.contains("exited with code 1"));
+}
+
+#[test]
+fn what_ran_without_a_release_can_be_returned_to_and_keeps_its_size() {
+    let mut cluster = cluster();
+    cluster.submit(&project(1, 1));
+    cluster.wait(2);
+    cluster.migration_exits(0);
+    cluster.patch::<Deployment>("worker", json!({"spec": {"replicas": 2}}));
+    cluster.release(project(2, 1)).unwrap();
+    cluster.delete_pods();
+    assert_eq!(cluster.versions(), "db=1 migrate=2 web=1 worker=1 worker=1 settings=1");
+    cluster.migration_exits(0);
+    cluster.roll_back();
+    assert_eq!(cluster.versions(), "db=1 web=1 worker=1 worker=1 settings=1");
+    assert_eq!(cluster.history().get(1).unwrap().spec.cause, ReleaseCause::Adopted);
+}
+
+#[test]
+fn an_edit_is_told_and_a_restart_is_not() {
+    let mut cluster = running();
+    let annotate =
+        |key: &str| json!({"spec": {"template": {"metadata": {"annotations": {key: "2030-01-01T00:00:00Z"}}}}});
+    cluster.patch::<Deployment>("web", annotate("kubectl.kubernetes.io/restartedAt"));
+    cluster.patch::<Deployment>("worker", annotate("edited"));
+    cluster.wait(2);
+    assert_eq!(cluster.history().live().unwrap().status.changed, ["deployment/worker"]);
+}
+
+#[test]
+fn old_releases_go_with_their_content() {
+    let mut cluster = cluster();
+    for version in 1..=12 {
+        cluster.release(vec![apply::<ConfigMap>("settings", json!({"data": {"v": version.to_string()}}))]).unwrap();
+    }
+    assert_eq!([RELEASES, SECRETS].map(|resource| cluster.view.count(&resource)), [10, 10]);
+    assert_eq!(cluster.history().all().last().unwrap().spec.number, 3);
+}
+
+#[test]
+fn a_release_ends_when_its_user_loses_the_permission() {
+    let mut cluster = running();
+    cluster.release(project(2, 1)).unwrap();
+    cluster.submit(&[Request::delete::<RoleBinding>(&Cluster::admin(), "default", "ada", Default::default())]);
+    cluster.migration_exits(0);
+    assert_eq!(cluster.versions(), FIRST);
+    let message = cluster.history().problem().unwrap().status.message.clone();
+    assert!(message.contains(r#"User "ada" cannot patch"#), "{message}");
+}
+
+#[test]
+fn users_cannot_write_the_record_of_a_release() {
+    let cluster = running();
+    let stored = |resource| cluster.view.objects(&resource, None).next().unwrap().clone();
+    for (object, change) in
+        [(stored(RELEASES), json!({"spec": {"user": "admin"}})), (stored(SECRETS), json!({"data": null}))]
+    {
+        let mut request = Request::merge::<ConfigMap>(&ada(), "default", object.key.name(), change);
+        request.target.resource = object.key.resource.clone();
+        let refusal = cluster.refusal(request.clone());
+        assert!(refusal.contains("only servers write") || refusal.contains("immutable"), "{refusal}");
+        let mut copy = object.to_value();
+        copy["metadata"] = json!({"name": "shop-9"});
+        request.target.name = "shop-9".into();
+        request.action = RequestAction::Create { object: copy };
+        assert!(cluster.refusal(request).contains("only servers write"));
+    }
+}
