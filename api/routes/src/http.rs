@@ -114,6 +114,12 @@ pub struct RouteAction {
     pub response_rewrites: Option<Box<ResponseRewrites>>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub compresses: bool,
+    /// Whether a request's body is read before a pod is asked. `None` for only those bodies that have no length.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub buffers_requests: Option<bool>,
+    /// How many bytes of a response may wait for a slow client; `None` if the pod waits instead.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub response_buffer_bytes: Option<u64>,
 }
 
 /// An action as it is sent. With access rules, its backends stand beside them, so a reader that skips the rules finds none.

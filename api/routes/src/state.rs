@@ -74,6 +74,12 @@ pub struct GatewayUpdate {
 #[serde(default)]
 pub struct Backend {
     pub endpoints: Vec<SocketAddr>,
+    /// No pod is ready, and `endpoints` are those that terminate.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_terminating: bool,
+    /// The pods that take no requests. Empty while any is ready.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unready: Vec<SocketAddr>,
     /// An autoscaler follows its requests: they are reported, and wait while there is no pod.
     pub is_autoscaled: bool,
     pub protocol: BackendProtocol,
@@ -209,6 +215,6 @@ pub struct BackendTarget {
 impl BackendTarget {
     pub fn with_endpoints(&self, endpoints: Vec<SocketAddr>) -> Backend {
         let BackendTarget { is_autoscaled, protocol, tls, external, fault, .. } = self.clone();
-        Backend { endpoints, is_autoscaled, protocol, tls, external, fault }
+        Backend { endpoints, is_autoscaled, protocol, tls, external, fault, ..Backend::default() }
     }
 }

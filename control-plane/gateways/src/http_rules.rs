@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use copepod_api::{Object, time::parse_duration};
+use copepod_api::{Object, StringMap, time::parse_duration};
 use copepod_routes::{
     BackendTarget, CorsPolicy, ForwardAuth, HeaderChanges, Mirror, PathMatch, PathRewrite, Redirect, RetryPolicy,
     Rewrite, RouteAction, RouteMatch, SessionPersistence, TextMatch, WeightedBackend,
@@ -10,6 +10,7 @@ use copepod_routes::{
 
 use crate::{
     backends::BackendContext,
+    ingress_annotations::request_buffering,
     objects::{
         Cors, ExternalAuthFilter, HeaderModifier, MethodMatch, NamedValue, PathModifier, Persistence, RequestMatch,
         RouteFilter, RouteRule,
@@ -47,10 +48,15 @@ pub struct ConvertedRules {
 pub fn convert(
     context: &BackendContext<'_>,
     route: &str,
+    annotations: &StringMap,
     rules: &[RouteRule],
     patterns: &ObjectPatterns,
 ) -> ConvertedRules {
     let mut converted = ConvertedRules::default();
+    let buffers_requests = request_buffering(annotations).transpose().unwrap_or_else(|why| {
+        converted.fault = Some(GatewayFault::new("UnsupportedValue", why));
+        None
+    });
     // A closed rule matters more than a missing Service.
     let mut closure = None;
     for rule in rules {
@@ -61,7 +67,7 @@ pub fn convert(
                 });
                 RouteAction::closed(route, reason)
             }
-            None => converted.action(context, route, rule),
+            None => RouteAction { buffers_requests, ..converted.action(context, route, rule) },
         };
         let every = [RequestMatch::default()];
         let matches = if rule.matches.is_empty() { &every[..] } else { &rule.matches };

@@ -13,7 +13,7 @@ pub(crate) use access::{AuthServer, error_status};
 use copepod_api::{Object, StringMap, k8s_openapi::api::networking::v1::Ingress, validation::names};
 use copepod_routes::{BackendProtocol, ClientCertificateRule, Redirect, RouteAction};
 pub(crate) use proxying::PodTlsOptions;
-use reader::{AnnotationReader, UrlParts, flag, list};
+use reader::{AnnotationReader, UrlParts, flag, list, on_or_off};
 pub use routing::Canary;
 
 use crate::access_rules::{self, PREFIX};
@@ -21,19 +21,19 @@ use crate::access_rules::{self, PREFIX};
 /// Turns gzip on or off for one Ingress. ingress-nginx has only the setting `use-gzip`.
 const COMPRESS: &str = "copepod.io/compress";
 
+/// `proxy-request-buffering` under a name that HTTPRoutes can have too.
+const REQUEST_BUFFERING: &str = "copepod.io/request-buffering";
+
 const ALLOW_HTTP: &str = "kubernetes.io/ingress.allow-http";
 const TRAEFIK_ENTRY_POINTS: &str = "traefik.ingress.kubernetes.io/router.entrypoints";
 const TRAEFIK_TLS: &str = "traefik.ingress.kubernetes.io/router.tls";
 
-/// Annotations with the values, or else any, that ask for what the gateway does anyway. It has no buffers to size.
-const NEEDLESS: [(&str, &[&str]); 15] = [
+/// Annotations with the values, or else any, that ask for what the gateway does anyway. It sizes its buffers itself.
+const NEEDLESS: [(&str, &[&str]); 12] = [
     ("client-body-buffer-size", &[]),
     ("proxy-buffer-size", &[]),
-    ("proxy-buffering", &[]),
     ("proxy-buffers-number", &[]),
     ("proxy-busy-buffers-size", &[]),
-    ("proxy-max-temp-file-size", &[]),
-    ("proxy-request-buffering", &[]),
     ("proxy-http-version", &["1.1"]),
     ("enable-global-auth", &["false"]),
     ("enable-modsecurity", &["false"]),
@@ -94,6 +94,11 @@ impl IngressOptions {
         match all.get(COMPRESS).map(flag) {
             Some(Ok(compresses)) => options.action.compresses = compresses,
             Some(Err(why)) => reader.notices.push(format!("{COMPRESS} is ignored: {why}")),
+            None => (),
+        }
+        match request_buffering(all) {
+            Some(Ok(buffers)) => options.action.buffers_requests = Some(buffers),
+            Some(Err(why)) => reader.notices.push(why),
             None => (),
         }
         for (name, values) in NEEDLESS {
@@ -160,6 +165,11 @@ impl IngressOptions {
         further.retain(|host, _| !own.contains(host));
         further
     }
+}
+
+/// Whether the annotations of an Ingress or an HTTPRoute turn request buffering on or off.
+pub(crate) fn request_buffering(all: &StringMap) -> Option<Result<bool, String>> {
+    Some(on_or_off(all.get(REQUEST_BUFFERING)?.trim()).map_err(|why| format!("{REQUEST_BUFFERING} is ignored: {why}")))
 }
 
 fn aliases(text: &str) -> Result<Vec<String>, String> {

@@ -35,6 +35,7 @@ fn rule_cost(object: &Object, route: &Route) -> Result<RuleCost, Excess> {
         let part = http_rules::convert(
             &context(&view, object, None),
             &route_name(object),
+            &object.meta.annotations,
             &route.spec.rules,
             &ObjectPatterns::default(),
         )
@@ -127,7 +128,7 @@ pub fn reference_fault(view: &View, object: &Object) -> Option<GatewayFault> {
     let route = objects::read::<Route>(object);
     let context = context(view, object, None);
     let patterns = rule_cost(object, &route).map(|rules| rules.patterns).unwrap_or_default();
-    http_rules::convert(&context, "", &route.spec.rules, &patterns).fault
+    http_rules::convert(&context, "", &object.meta.annotations, &route.spec.rules, &patterns).fault
 }
 
 /// The certificate that a Gateway shows to pods with TLS.
@@ -149,11 +150,13 @@ fn content(
     let (name, rules) = (route_name(object), &route.spec.rules);
     match cost {
         Err(reason) => {
-            let part = http_rules::convert(context, &name, rules, &ObjectPatterns::default()).part.left_out(reason);
+            let part = http_rules::convert(context, &name, &object.meta.annotations, rules, &ObjectPatterns::default())
+                .part
+                .left_out(reason);
             (!part.matches.is_empty()).then(|| HostContent::Requests(Arc::new(part)))
         }
         Ok(cost) if has_requests(object) => {
-            let converted = http_rules::convert(context, &name, rules, &cost.patterns);
+            let converted = http_rules::convert(context, &name, &object.meta.annotations, rules, &cost.patterns);
             parts.backends.extend(converted.backends);
             Some(HostContent::Requests(Arc::new(converted.part)))
         }

@@ -8,7 +8,7 @@ use copepod_store::View;
 
 use crate::ingress_annotations::{
     error_status,
-    reader::{Parsed, expected, flag, number, ranges, seconds, size, token},
+    reader::{Parsed, expected, flag, number, on_or_off, ranges, seconds, size, token},
 };
 
 const NAMESPACE: &str = "kube-system";
@@ -105,6 +105,7 @@ fn check(key: &str, value: &str) -> Parsed<()> {
         }
         "forwarded-for-header" => token(value).map(drop),
         "hsts-max-age" => number(value).map(drop),
+        "proxy-request-buffering" | "proxy-buffering" => on_or_off(value).map(drop),
         "proxy-body-size" => size(value).map(drop),
         "limit-req-status-code" => error_status(value).map(drop),
         "address-pool" => names::dns_subdomain(value),

@@ -117,6 +117,15 @@ impl BatchedStream {
         BatchedStream(Arc::new(Mutex::new(outbox)))
     }
 
+    /// The same connection, for when its owner has ended. It stays open until both are dropped.
+    pub fn share(&self) -> BatchedStream {
+        BatchedStream(self.0.clone())
+    }
+
+    pub fn reset_on_close(&self) {
+        let _ = socket2::SockRef::from(&lock(&self.0).stream).set_linger(Some(Duration::ZERO));
+    }
+
     pub fn set_user_timeout(&self, timeout: Option<Duration>) {
         let _ = socket2::SockRef::from(&lock(&self.0).stream).set_tcp_user_timeout(timeout);
     }

@@ -1,9 +1,12 @@
 //! A client's connection: which gateway and listener it is for, and what is spoken there.
 
 mod drain;
+mod http1;
+mod http2;
 mod original_destination;
 mod proxy_protocol;
 mod recorded_stream;
+mod request_line;
 mod rewound_stream;
 mod short_requests;
 
@@ -11,7 +14,6 @@ use std::{
     io,
     net::SocketAddr,
     sync::{Arc, atomic::Ordering},
-    task::Poll,
     time::Duration,
 };
 
@@ -19,12 +21,6 @@ use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use copepod_routes::ListenerProtocol;
 use drain::DrainSignal;
-use http::{HeaderValue, Request, StatusCode, Version, header::CONNECTION};
-use hyper::{body::Incoming, service::service_fn};
-use hyper_util::{
-    rt::{TokioExecutor, TokioIo, TokioTimer},
-    server::conn::auto::Builder,
-};
 use recorded_stream::RecordedStream;
 use rustls::server::Acceptor;
 use tokio::{
@@ -41,7 +37,6 @@ use crate::{
     client_headers::ClientHeaders,
     client_limit::ClientSeat,
     connection_facts::{ConnectionFacts, TlsFacts},
-    pods::IncomingBody,
     proxy::Proxy,
     streams,
     table::{RoutingTable, ServedListener, ServedPort},
@@ -51,10 +46,6 @@ use crate::{
 /// Who has not sent the head of a request by then is not going to.
 const HEAD_MAX: Duration = Duration::from_secs(30);
 const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
-
-/// Room for bodies that come before they are read: for clients that are far away, and not for all to fill.
-const STREAM_WINDOW: u32 = 256 * 1024;
-const CONNECTION_WINDOW: u32 = 1 << 20;
 
 /// Serves a connection to its end. `drain` says that it should come soon.
 pub async fn serve(
@@ -98,7 +89,8 @@ pub async fn serve(
         (false, true) => Box::pin(serve_stream(stream, &served, table, &facts)).await,
         (false, false) => {
             drop(table);
-            serve_http(stream, facts, None, drain).await
+            let socket = stream.share();
+            serve_http(stream, socket, facts, None, drain).await
         }
     };
     if let Err(error) = done {
@@ -112,6 +104,7 @@ async fn serve_stream(
     table: Arc<RoutingTable>,
     facts: &ConnectionFacts,
 ) -> io::Result<()> {
+    stream.set_user_timeout(None);
     let group = port.patterns.matching("").next();
     let listeners = group.iter().flat_map(|group| &group.listeners);
     let mut listeners = listeners.filter(|listener| listener.protocol == ListenerProtocol::Tcp);
@@ -127,6 +120,7 @@ async fn serve_tls(
     mut facts: ConnectionFacts,
     drain: watch::Receiver<bool>,
 ) -> io::Result<()> {
+    let socket = stream.share();
     let hello = LazyConfigAcceptor::new(Acceptor::default(), RecordedStream::new(stream));
     let mut start = timeout(HANDSHAKE_MAX, hello).await??;
     let name = start.client_hello().server_name().unwrap_or_default().to_ascii_lowercase();
@@ -143,6 +137,7 @@ async fn serve_tls(
     let host = table.host_of(port, &listener, &name).map(|(_, host)| host.clone());
     let passed = host.as_ref().filter(|host| host.passes_tls).map(|host| &host.name);
     if listener.protocol == ListenerProtocol::TlsPassthrough || passed.is_some() {
+        socket.set_user_timeout(None);
         let (stream, first) = start.io.into_parts();
         return streams::lead(stream, first, (&listener.name, passed.unwrap_or(&name)), table, &facts).await;
     }
@@ -160,6 +155,7 @@ async fn serve_tls(
     start.io.forget();
     let stream = timeout(HANDSHAKE_MAX, start.into_stream(settings)).await??;
     if listener.protocol == ListenerProtocol::Tls {
+        socket.set_user_timeout(None);
         return streams::lead(stream, Bytes::new(), (&listener.name, &name), table, &facts).await;
     }
     drop(table);
@@ -167,7 +163,7 @@ async fn serve_tls(
     let chain = || stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
     let certificates = client_cas.map(|_| Box::new(ShownCertificates::new(chain())));
     facts.tls = Some(TlsFacts { group, listener, certificates });
-    serve_http(stream, facts, certificate, drain).await
+    serve_http(stream, socket, facts, certificate, drain).await
 }
 
 /// As RFC 9440 has it, for pods that want to know who asks.
@@ -179,6 +175,7 @@ fn shown_certificate(stream: &TlsStream<RecordedStream>, listener: &ServedListen
 
 async fn serve_http<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
     stream: S,
+    socket: BatchedStream,
     mut facts: ConnectionFacts,
     certificate: Option<String>,
     drain: watch::Receiver<bool>,
@@ -186,49 +183,8 @@ async fn serve_http<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
     facts.headers = Some(Arc::new(ClientHeaders::new(facts.client, facts.port, facts.is_https(), certificate)));
     let (facts, mut drain) = (Arc::new(facts), DrainSignal::new(drain));
     match short_requests::serve(stream, &facts, &mut drain).await? {
-        Some(stream) => Box::pin(serve_with_hyper(stream, facts, drain)).await,
+        Some(stream) if stream.starts_with(http2::PREFACE) => Box::pin(http2::serve(stream, facts, drain)).await,
+        Some(stream) => Box::pin(http1::serve(stream, socket, &facts, drain)).await,
         None => Ok(()),
     }
-}
-
-async fn serve_with_hyper<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
-    stream: S,
-    facts: Arc<ConnectionFacts>,
-    mut drain: DrainSignal,
-) -> io::Result<()> {
-    let draining = drain.flag();
-    let answer = service_fn(move |request: Request<Incoming>| {
-        let is_last = request.version() == Version::HTTP_11 && *draining.borrow();
-        let (facts, request) = (facts.clone(), Box::new(request.map(IncomingBody::Streamed)));
-        // Boxed, or it would be copied on each step into the task of a stream.
-        Box::pin(async move {
-            let mut response = facts.proxy.answer(request, &facts).await;
-            if is_last && response.status() != StatusCode::SWITCHING_PROTOCOLS {
-                response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
-            }
-            Ok::<_, std::convert::Infallible>(response)
-        })
-    });
-    let mut builder = Builder::new(TokioExecutor::new());
-    builder.http1().timer(TokioTimer::new()).header_read_timeout(HEAD_MAX);
-    builder
-        .http2()
-        .timer(TokioTimer::new())
-        .keep_alive_interval(HEAD_MAX)
-        .initial_stream_window_size(STREAM_WINDOW)
-        .initial_connection_window_size(CONNECTION_WINDOW)
-        .enable_connect_protocol();
-    let mut connection = std::pin::pin!(builder.serve_connection_with_upgrades(TokioIo::new(stream), answer));
-    let done = std::future::poll_fn(|cx| match connection.as_mut().poll(cx) {
-        Poll::Ready(done) => Poll::Ready(Some(done)),
-        Poll::Pending => drain.poll(cx).map(|()| None),
-    });
-    let done = match done.await {
-        Some(done) => done,
-        None => {
-            connection.as_mut().graceful_shutdown();
-            connection.await
-        }
-    };
-    done.map_err(io::Error::other)
 }

@@ -5,7 +5,7 @@
 use std::{
     fs, io,
     os::unix::{
-        fs::{MetadataExt, PermissionsExt},
+        fs::PermissionsExt,
         net::{UnixListener as StdUnixListener, UnixStream as StdUnixStream},
     },
     path::Path,
@@ -14,6 +14,7 @@ use std::{
 };
 
 use copepod_base::task;
+use copepod_daemons::succession::SETTLE_TIME;
 use copepod_routes::{GatewayState, GatewayUpdate};
 use tokio::{
     io::{AsyncBufReadExt, AsyncWriteExt, BufReader},
@@ -21,7 +22,7 @@ use tokio::{
     sync::{mpsc, oneshot},
 };
 
-use crate::{difference::difference, ports::Ports, proxy::Proxy, succession::SETTLE_TIME};
+use crate::{difference::difference, ports::Ports, proxy::Proxy};
 
 /// A former gateway that hangs finds the order when it wakes up.
 const RETIRE_MAX: Duration = Duration::from_secs(10);
@@ -142,9 +143,7 @@ impl GatewayLink {
 
     /// Whether the gateway runs the program that this process runs. After an upgrade it does not.
     pub fn is_same_program(&self) -> bool {
-        let program = |pid: &str| fs::metadata(format!("/proc/{pid}/exe")).ok().map(|file| (file.dev(), file.ino()));
-        let gateway = self.stream.get_ref().peer_cred().ok().and_then(|peer| peer.pid());
-        gateway.is_some_and(|pid| program(&pid.to_string()) == program("self"))
+        copepod_daemons::is_same_program(self.stream.get_ref())
     }
 
     /// Has the gateway serve this. When it returns, the next request is answered by it.

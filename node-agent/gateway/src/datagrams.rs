@@ -10,6 +10,7 @@ use std::{
 };
 
 use copepod_base::task;
+use copepod_daemons::succession;
 use nix::{
     libc,
     sys::socket::{
@@ -20,7 +21,7 @@ use nix::{
 use socket2::Type;
 use tokio::{io::Interest, net::UdpSocket, task::JoinHandle, time::timeout};
 
-use crate::{pods::RequestGuard, proxy::Proxy, succession, table::choose_by_weight};
+use crate::{pods::RequestGuard, port_sockets, proxy::Proxy, table::choose_by_weight};
 
 /// As long as the kernel remembers a conversation with UDP in both directions.
 const SILENCE_MAX: Duration = Duration::from_secs(120);
@@ -45,7 +46,7 @@ impl DatagramPorts {
             }
             is_wanted
         });
-        for address in table.datagram_ports().flat_map(succession::any_addresses) {
+        for address in table.datagram_ports().flat_map(port_sockets::any_addresses) {
             self.0.entry(address).or_insert_with(|| {
                 let proxy = proxy.clone();
                 task::essential_until_done("gateway UDP listener", async move {
@@ -140,7 +141,7 @@ async fn answer(
 }
 
 fn bind(address: SocketAddr) -> io::Result<UdpSocket> {
-    let socket = succession::bind(address, Type::DGRAM)?;
+    let socket = port_sockets::bind(address, Type::DGRAM)?;
     // Tells which address of the machine a datagram came to.
     match address {
         SocketAddr::V4(_) => setsockopt(&socket, Ipv4PacketInfo, &true)?,

@@ -5,6 +5,7 @@ pub mod http1;
 pub mod http2;
 mod incoming_body;
 mod message;
+mod outage;
 mod stream;
 
 use std::{
@@ -12,6 +13,7 @@ use std::{
     fmt, io,
     net::{Ipv4Addr, SocketAddr},
     sync::Arc,
+    time::Instant,
 };
 
 use copepod_routes::{Backend, BackendProtocol};
@@ -20,8 +22,9 @@ use rustls::sign::CertifiedKey;
 pub use balancing::{Endpoint, RequestGuard};
 pub use http1::{Http1Answer, Http1Body};
 pub use http2::Http2Body;
-pub use incoming_body::IncomingBody;
-pub use message::{BodyFailure, BodyProgress, ClientBody, PodRequest, RequestBody, has_word};
+pub use incoming_body::{BodyFailure, IncomingBody};
+pub use message::{BodyProgress, ClientBody, PodRequest, RequestBody, has_word};
+use outage::Outage;
 pub use stream::PodStream;
 
 use crate::tls::pods::PodTls;
@@ -34,6 +37,8 @@ pub struct PodBackend {
     pub endpoints: Vec<Arc<Endpoint>>,
     /// The addresses that an external server must not have, because its port leads into the cluster there.
     pub inside: Vec<Arc<BTreeSet<Ipv4Addr>>>,
+    /// `Some` if it has had a ready pod, and has none now.
+    pub outage: Option<Outage>,
     /// `None` without TLS, and an error where it cannot be spoken as it is asked for.
     tls: Option<Result<PodTls, String>>,
     client_certificate: Option<Arc<CertifiedKey>>,
@@ -67,6 +72,11 @@ impl PodError {
         PodError { is_public: true, ..PodError::unreached(reason) }
     }
 
+    /// The pod has responded, and the client may know what is wrong with that.
+    pub fn invalid(reason: impl fmt::Display) -> PodError {
+        PodError { is_public: true, ..PodError::broken(reason) }
+    }
+
     pub fn broken(reason: impl fmt::Display) -> PodError {
         PodError { kind: PodErrorKind::Broken, reason: reason.to_string(), is_public: false }
     }
@@ -86,6 +96,8 @@ impl PodBackend {
         client_certificate: Option<Arc<CertifiedKey>>,
         before: Option<&PodBackend>,
     ) -> PodBackend {
+        let outage =
+            before.and_then(|before| Outage::after(&before.source, before.outage.as_ref(), &source, Instant::now()));
         let is_same_certificate = |before: &PodBackend| match (&before.client_certificate, &client_certificate) {
             (None, None) => true,
             (Some(before), Some(now)) => Arc::ptr_eq(before, now),
@@ -112,7 +124,7 @@ impl PodBackend {
         // One endpoint stands for all addresses of a server outside.
         let external = source.external.as_ref().map(|server| SocketAddr::from(([0; 4], server.port)));
         let endpoints = source.endpoints.iter().chain(&external).map(endpoint).collect();
-        PodBackend { name: name.to_owned(), source, endpoints, inside: Vec::new(), tls, client_certificate }
+        PodBackend { name: name.to_owned(), source, endpoints, inside: Vec::new(), outage, tls, client_certificate }
     }
 
     pub fn why_empty(&self) -> String {

@@ -9,7 +9,8 @@ use std::{
 };
 
 use copepod_base::task;
-use socket2::Type;
+use copepod_daemons::succession;
+use socket2::{SockRef, Type};
 use tokio::{
     net::TcpListener,
     sync::{mpsc, watch},
@@ -17,7 +18,8 @@ use tokio::{
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::{
-    client_limit::ClientLimit, connections, datagrams::DatagramPorts, proxy::Proxy, succession, workers::Workers,
+    client_limit::ClientLimit, client_patience, connections, datagrams::DatagramPorts, port_sockets, proxy::Proxy,
+    workers::Workers,
 };
 
 /// Somebody else may have the port, and end.
@@ -65,7 +67,7 @@ impl Ports {
                 continue;
             }
             let close = watch::Sender::new(false);
-            for address in succession::any_addresses(port) {
+            for address in port_sockets::any_addresses(port) {
                 let (listener, serving) = (bind(address).ok(), (self.proxy.clone(), self.workers.clone()));
                 let listening = listen(address, listener, serving, self.limit.clone(), close.subscribe());
                 self.tasks.push(AbortOnDropHandle::new(task::essential_until_done("gateway listener", listening)));
@@ -115,6 +117,9 @@ async fn listen(
             () = closed(&mut close) => return,
         },
     };
+    if let Err(error) = client_patience::limit_silence(&SockRef::from(&listener), proxy.client_pause_max) {
+        tracing::warn!(%error, port, "failed to set a port's timeouts; clients that stop reading are not ended");
+    }
     // Each connection holds a sender, so the receiver hears when there is none left.
     let (alive, mut ended) = mpsc::channel::<()>(1);
     loop {
@@ -162,7 +167,7 @@ async fn bind_when_free(address: SocketAddr) -> TcpListener {
 }
 
 fn bind(address: SocketAddr) -> io::Result<TcpListener> {
-    let socket = succession::bind(address, Type::STREAM)?;
+    let socket = port_sockets::bind(address, Type::STREAM)?;
     socket.listen(BACKLOG)?;
     succession::prefer_successor(&socket);
     TcpListener::from_std(socket.into())

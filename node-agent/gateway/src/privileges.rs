@@ -1,6 +1,6 @@
 //! The gateway reads what anybody on the network sends. So it keeps one right of root, which is to listen at low ports.
 
-use std::io;
+use std::{fs::File, io, os::unix::fs::fchown};
 
 use caps::{CapSet, Capability, CapsHashSet};
 use nix::{
@@ -10,6 +10,11 @@ use nix::{
 
 /// `nobody` and `nogroup`, on all distributions.
 const NOBODY: u32 = 65534;
+
+/// Gives a directory to the user that the gateway is about to become.
+pub fn hand_over(directory: &File) -> io::Result<()> {
+    if geteuid().is_root() { fchown(directory, Some(NOBODY), Some(NOBODY)) } else { Ok(()) }
+}
 
 pub fn drop_all_but_ports() -> io::Result<()> {
     if !geteuid().is_root() {

@@ -1,6 +1,6 @@
 //! What all connections share: the table of routes, and what is counted.
 
-use std::{fmt, io, sync::Arc};
+use std::{fmt, io, sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
 use copepod_routes::GatewayUpdate;
@@ -9,9 +9,11 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
 use crate::{
     access_log::{AccessLog, LogFiles},
+    client_patience,
     metrics::{GatewayMetrics, RouteMetrics},
     pods,
     rate_limits::RateLimiter,
+    spool::SpoolSpace,
     table::RoutingTable,
     tls,
 };
@@ -28,6 +30,8 @@ pub struct Proxy {
     /// For names without a certificate.
     pub self_signed: Arc<CertifiedKey>,
     pub rate_limiter: RateLimiter,
+    pub spool_space: Arc<SpoolSpace>,
+    pub client_pause_max: Duration,
     metrics: Arc<GatewayMetrics>,
     unrouted: Arc<RouteMetrics>,
     log: Option<AccessLog>,
@@ -41,7 +45,7 @@ impl fmt::Debug for Proxy {
 }
 
 impl Proxy {
-    pub fn new(log: Option<LogFiles>) -> io::Result<Proxy> {
+    pub fn new(log: Option<LogFiles>, spool_space: SpoolSpace) -> io::Result<Proxy> {
         let metrics: Arc<GatewayMetrics> = Arc::default();
         Ok(Proxy {
             table: ArcSwap::from_pointee(RoutingTable::new(metrics.clone())),
@@ -49,6 +53,8 @@ impl Proxy {
             pod_wanted: Notify::new(),
             self_signed: Arc::new(tls::self_signed()?),
             rate_limiter: RateLimiter::default(),
+            spool_space: Arc::new(spool_space),
+            client_pause_max: client_patience::PAUSE_MAX,
             unrouted: metrics.of("", ""),
             log: log.map(|log| log.start(metrics.clone())).transpose()?,
             metrics,

@@ -2,6 +2,7 @@
 
 mod access;
 mod answer;
+mod buffering;
 mod caller;
 mod compression;
 mod cors;
@@ -11,6 +12,7 @@ mod lent_timer;
 mod path;
 mod redirects;
 mod refusal;
+mod response_buffer;
 mod retries;
 mod routing;
 mod session;
@@ -20,6 +22,7 @@ mod upgrades;
 mod variables;
 
 use std::{
+    net::IpAddr,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -30,9 +33,12 @@ use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header, uri::P
 
 use access::{AccessCheck, AccessDenial};
 pub use answer::AnswerBody;
-use answer::RequestRecord;
+use answer::{AnswerSource, RequestRecord};
 use finishing::ResponseFinish;
+pub use refusal::is_grpc;
+use response_buffer::BufferedResponse;
 use retries::PodAnswer;
+pub use routing::WrittenTarget;
 use routing::{Destination, RoutedRequest};
 use upgrades::Upgrade;
 
@@ -40,9 +46,11 @@ use crate::{
     access_log::LogEntry,
     connection_facts::ConnectionFacts,
     header_changes::CompiledChanges,
-    pods::{ClientBody, Endpoint, IncomingBody, PodBackend, PodRequest},
+    holding::HeldRequest,
+    pods::{BodyFailure, ClientBody, Endpoint, IncomingBody, PodBackend, PodRequest},
     proxy::Proxy,
     refusal::{Refusal, refuse},
+    spool::Spool,
     table::{CompiledAction, CompiledBackend, RoutingTable},
 };
 
@@ -66,6 +74,7 @@ struct Forwarding<'a> {
     body: ClientBody,
     upgrade: Option<Upgrade>,
     backend: ChosenBackend<'a>,
+    client: IpAddr,
     is_https: bool,
 }
 
@@ -76,7 +85,7 @@ impl Proxy {
         mut request: Box<ClientRequest>,
         connection: &Arc<ConnectionFacts>,
     ) -> Response<AnswerBody> {
-        let started = Instant::now();
+        let mut started = Instant::now();
         let is_grpc = refusal::is_grpc(request.headers());
         let table = self.table();
         let routed = match routing::find(&table, &mut request, connection) {
@@ -116,7 +125,18 @@ impl Proxy {
                     Err(AccessDenial::Refused(refusal)) => break 'answered Err(refusal),
                 }
             }
-            let mut forwarding = match self.treat(&table, *request, routed, granted.as_deref(), connection, &mut record)
+            let mut newer = None;
+            if buffering::is_wanted(&table, action, &request) {
+                if let Err(refusal) = Box::pin(buffering::read_whole(self, &routed, &mut request)).await {
+                    break 'answered Err(refusal);
+                }
+                // An upload may outlast pods, and does not count against the route's timeout.
+                newer = Some(self.table())
+                    .filter(|newer| action.backends.iter().all(|it| newer.backend(&it.name).is_some()));
+                started = Instant::now();
+            }
+            let table = newer.as_ref().unwrap_or(&table);
+            let mut forwarding = match self.treat(table, *request, routed, granted.as_deref(), connection, &mut record)
             {
                 Ok(forwarding) => forwarding,
                 Err(refusal) => break 'answered Err(refusal),
@@ -172,7 +192,7 @@ impl Proxy {
         let length =
             || request.headers().get(header::CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
         if source.body_bytes_max > 0 && length().is_some_and(|length: u64| length > source.body_bytes_max) {
-            return Err(refuse(StatusCode::PAYLOAD_TOO_LARGE, "the body is larger than the route allows"));
+            return Err(BodyFailure::TooLarge.into());
         }
         Ok(None)
     }
@@ -212,6 +232,7 @@ impl Proxy {
         {
             head.headers.insert(header::HOST, host);
         }
+        let written_target = routed.written_target.filter(|_| rewritten.is_none() && routed.new_path.is_none());
         let target = match (routed.new_path, head.uri.into_parts().path_and_query) {
             _ if rewritten.is_some() => routing::target(&rewritten.unwrap_or_default())?,
             (Some(path), asked) => routing::with_path(&path, asked.as_ref().and_then(PathAndQuery::query))?,
@@ -221,9 +242,18 @@ impl Proxy {
         // With HTTP/2 a pod may decline a request that was sent.
         let may_repeat = source.retry.is_some() || head.method.is_idempotent() || backend.pods.speaks_http2();
         let body = ClientBody::new(body, source.body_bytes_max, may_repeat);
+        if !body.is_empty() && backend.pods.speaks_http2() && buffering::is_stream(&head.headers) {
+            body.allow_pauses();
+        }
         let (client_headers, connect_seconds) = (routed.caller.headers(connection), action.connect_seconds());
-        let mut pod_request =
-            PodRequest { method: head.method, target, headers: head.headers, client_headers, connect_seconds };
+        let mut pod_request = PodRequest {
+            method: head.method,
+            target,
+            written_target,
+            headers: head.headers,
+            client_headers,
+            connect_seconds,
+        };
         granted.into_iter().for_each(|changes| pod_request.change_headers(changes));
         pod_request.change_headers(&action.request_headers);
         if !source.mirrors.is_empty() {
@@ -233,26 +263,42 @@ impl Proxy {
         if !body.is_empty() {
             record.body = Some(body.clone());
         }
-        Ok(Forwarding { request: pod_request, body, upgrade, backend, is_https: routed.caller.is_https })
+        Ok(Forwarding {
+            request: pod_request,
+            body,
+            upgrade,
+            backend,
+            client: routed.caller.address,
+            is_https: routed.caller.is_https,
+        })
     }
 
     async fn forward(
         &self,
         source: &RouteAction,
-        Forwarding { request, body, upgrade, backend, is_https }: &mut Forwarding<'_>,
+        Forwarding { request, body, upgrade, backend, client, is_https }: &mut Forwarding<'_>,
         connection: &Arc<ConnectionFacts>,
         record: &mut RequestRecord,
         started: Instant,
     ) -> Result<Response<AnswerBody>, Refusal> {
         let deadline = after(|| started, source.timeout_milliseconds);
-        if backend.pods.is_scaled_to_zero()
-            && let Some(pods) = Box::pin(self.hold(&backend.route.name, &backend.route.metrics, deadline)).await
-        {
-            backend.pods = pods;
+        let held = HeldRequest { proxy: self, metrics: &backend.route.metrics, since: started, deadline };
+        if backend.pods.may_hold() {
+            backend.pods = Box::pin(held.until_served(backend.pods.clone())).await;
+            backend.pinned.take_if(|pinned| !backend.pods.source.endpoints.contains(&pinned.address));
         }
-        let sent =
-            retries::send(source, &backend.pods, backend.pinned.take(), request, body, upgrade.is_some(), deadline);
-        let (answer, guard, deadline) = sent.await?;
+        let (answer, guard, deadline) = loop {
+            let pinned = backend.pinned.take();
+            let failed =
+                match retries::send(source, &backend.pods, pinned, request, body, upgrade.is_some(), deadline).await {
+                    Ok(answered) => break answered,
+                    Err(failed) => failed,
+                };
+            let others = if failed.may_repeat { Box::pin(held.until_replaced(&backend.pods)).await } else { None };
+            backend.pods = others.ok_or(failed.refusal)?;
+        };
+        // The pod has begun to respond, so the client may be listening.
+        body.allow_pauses();
         if let Some(log) = &mut record.log {
             log.pod = guard.0.address.to_string();
         }
@@ -271,9 +317,16 @@ impl Proxy {
             }
             (PodAnswer::Response(mut head, body), _) => {
                 headers::remove_hop_by_hop(&mut head.headers);
-                record.guard = Some(guard);
                 let mut body = AnswerBody::new(body, deadline);
                 source.pod_timeouts.into_iter().for_each(|timeouts| body.limit_pauses(timeouts));
+                match source.response_buffer_bytes.filter(|_| response_buffer::is_worthwhile(&head.headers, &body)) {
+                    Some(bytes_max) => {
+                        let lease = self.spool_space.lease(source.namespace().unwrap_or_default(), *client);
+                        let buffered = BufferedResponse::start(body, guard, Spool::new(lease, bytes_max));
+                        body = AnswerBody::new(AnswerSource::Buffered(buffered), None);
+                    }
+                    None => record.guard = Some(guard),
+                }
                 Response::from_parts(head, body)
             }
         };

@@ -1,12 +1,13 @@
 //! Connections that are led on as they are.
 
-use std::{io, sync::Arc};
+use std::{io, sync::Arc, time::Instant};
 
 use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
 use crate::{
     connection_facts::ConnectionFacts,
+    holding::HeldRequest,
     pods::{PodBackend, PodError, PodStream, RequestGuard},
     table::{RoutingTable, choose_by_weight},
 };
@@ -36,8 +37,9 @@ pub async fn lead<S: AsyncRead + AsyncWrite + Unpin>(
     drop(table);
     let metrics = &route.metrics[place];
     metrics.begin();
-    if backend.is_scaled_to_zero() {
-        backend = facts.proxy.hold(&backend.name, metrics, None).await.unwrap_or(backend);
+    if backend.may_hold() {
+        let held = HeldRequest { proxy: &facts.proxy, metrics, since: Instant::now(), deadline: None };
+        backend = held.until_served(backend).await;
     }
     let (mut pod, guard) = connect(&backend).await.inspect_err(|_| metrics.leave())?;
     drop(backend);

@@ -1,7 +1,9 @@
 //! Gateways on ports of the loopback, with pods that say what they were asked.
 
+mod buffering;
 mod clients;
 mod features;
+mod holding;
 mod http2_pods;
 mod ingresses;
 mod listeners;
@@ -9,12 +11,15 @@ mod operation;
 mod pods;
 mod requests;
 mod short_requests;
+mod slow_clients;
 mod succession;
+mod wire;
 
 use std::{
     net::SocketAddr,
     path::{Path, PathBuf},
     sync::Arc,
+    time::Duration,
 };
 
 use copepod_routes::{
@@ -24,7 +29,7 @@ use copepod_routes::{
 use tempfile::TempDir;
 use tokio::net::TcpSocket;
 
-use crate::{GatewayLink, access_log::LogFiles, control, run};
+use crate::{GatewayLink, access_log::LogFiles, client_patience, control, proxy::Proxy, run, spool::SpoolSpace};
 
 /// A gateway, an agent that speaks with it, and what it was told last.
 struct Gateway {
@@ -56,10 +61,16 @@ impl Gateway {
     }
 
     async fn replacing(former: Option<std::os::unix::net::UnixStream>) -> Gateway {
+        Gateway::launch(former, client_patience::PAUSE_MAX).await
+    }
+
+    async fn launch(former: Option<std::os::unix::net::UnixStream>, client_pause_max: Duration) -> Gateway {
         let directory = tempfile::tempdir().unwrap();
         let socket = directory.path().join("gateway.sock");
         let log = LogFiles::open(&log_path(directory.path())).unwrap();
-        let task = tokio::spawn(run(control::bind(&socket).unwrap(), Some(log), former));
+        let mut proxy = Proxy::new(Some(log), SpoolSpace::open(&directory.path().join("spool")).unwrap()).unwrap();
+        proxy.client_pause_max = client_pause_max;
+        let task = tokio::spawn(run(control::bind(&socket).unwrap(), proxy, former));
         let link = GatewayLink::connect(&socket).await.unwrap();
         Gateway { link, state: GatewayState::default(), port: reserved_port(), socket, task, directory }
     }

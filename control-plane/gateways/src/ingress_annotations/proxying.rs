@@ -6,12 +6,15 @@ use copepod_routes::{BackendProtocol, CorsPolicy, PodTimeouts, Rewrite, SessionP
 use super::{
     IngressOptions,
     access::secret,
-    reader::{AnnotationReader, Parsed, expected, flag, list, number, one_of, seconds, size, template, token},
+    reader::{
+        AnnotationReader, Parsed, expected, flag, list, number, on_or_off, one_of, seconds, size, template, token,
+    },
 };
 use crate::access_rules::PREFIX;
 
 /// As in ingress-nginx.
 const TIMEOUT_SECONDS: u32 = 60;
+const RESPONSE_BUFFER_BYTES: u64 = 1 << 30;
 
 /// `proxy-ssl-*`: the gateway's certificate for pods, and whether it verifies theirs.
 #[derive(Clone, Debug, Default)]
@@ -33,6 +36,10 @@ impl IngressOptions {
             limits_streams,
         });
         action.body_bytes_max = reader.option("proxy-body-size", size).unwrap_or(0);
+        action.buffers_requests = reader.option("proxy-request-buffering", on_or_off);
+        let buffer_bytes = reader.option("proxy-max-temp-file-size", size).unwrap_or(RESPONSE_BUFFER_BYTES);
+        action.response_buffer_bytes =
+            (reader.option("proxy-buffering", on_or_off) == Some(true)).then_some(buffer_bytes);
         action.has_access_log = reader.is_true("enable-access-log");
         let host = reader.option("upstream-vhost", plain);
         action.rewrite = host.map(|host| Rewrite { host: Some(host), ..Rewrite::default() });

@@ -80,6 +80,11 @@ pub fn one_of<'a>(text: &str, words: &[&'a str]) -> Parsed<&'a str> {
     expected(words.iter().copied().find(|word| word.eq_ignore_ascii_case(text)), &words.join(" or "))
 }
 
+/// Charts also write `true` and `false`, as YAML makes those of `on` and `off`.
+pub fn on_or_off(text: &str) -> Parsed<bool> {
+    flag(text).or_else(|_| one_of(text, &["on", "off"]).map(|word| word == "on"))
+}
+
 pub fn list(text: &str) -> Vec<String> {
     text.split(',').map(str::trim).filter(|item| !item.is_empty()).map(str::to_owned).collect()
 }

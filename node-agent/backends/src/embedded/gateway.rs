@@ -10,7 +10,7 @@ use tokio::{
     sync::{Mutex, mpsc, watch},
 };
 
-use super::{NetworkBackendSettings, child_process};
+use super::NetworkBackendSettings;
 
 /// Whoever collects measurements does not wait longer.
 const METRICS_MAX: Duration = Duration::from_secs(2);
@@ -43,6 +43,8 @@ struct GatewayProcess {
     socket: PathBuf,
     /// The access log, which the gateway opens before it gives up its rights.
     log: PathBuf,
+    /// Where it buffers bodies.
+    spool: PathBuf,
     /// Outside of the agent's service, which may end without it.
     cgroup: String,
     link: Option<GatewayLink>,
@@ -56,6 +58,7 @@ impl GatewayManager {
             program: std::env::current_exe()?,
             socket: config.run_dir.join("gateway.sock"),
             log: config.log_root.join("copepod/gateway.log"),
+            spool: config.data_dir.join("gateway-spool"),
             cgroup: format!("copepod/{}/gateway", config.cgroup),
             link: None,
         };
@@ -133,7 +136,7 @@ impl GatewayProcess {
             // Of a former agent, perhaps of another version: then the new one listens before the old one ends.
             self.link = GatewayLink::connect(&self.socket).await.ok();
             if is_needed && self.link.take_if(|link| !link.is_same_program()).is_some() {
-                copepod_gateway::make_way(&self.socket)?;
+                copepod_daemons::succession::make_way(&self.socket)?;
             }
         }
         if self.link.is_none() && is_needed {
@@ -151,8 +154,8 @@ impl GatewayProcess {
 
     async fn start(&self) -> io::Result<GatewayLink> {
         let mut command = Command::new(&self.program);
-        command.arg("gateway").arg(&self.socket).arg(&self.log);
-        child_process::start(command, &self.socket, &self.cgroup, || GatewayLink::connect(&self.socket)).await
+        command.arg("gateway").arg(&self.socket).arg(&self.log).arg(&self.spool);
+        copepod_daemons::start(command, &self.socket, &self.cgroup, || GatewayLink::connect(&self.socket)).await
     }
 }
 

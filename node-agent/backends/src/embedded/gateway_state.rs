@@ -7,8 +7,8 @@ use std::{
 };
 
 use copepod_interfaces::{ClusterNetworkState, changed};
-use copepod_network::{Protocol, Service, ServicePort};
-use copepod_routes::{BackendTarget, GatewayState, RouteEntry};
+use copepod_network::{Protocol, Service, ServiceEndpoint, ServicePort};
+use copepod_routes::{Backend, BackendTarget, GatewayState, RouteEntry};
 use imbl::OrdMap;
 
 use super::frontends::Frontends;
@@ -61,11 +61,8 @@ impl GatewayCompiler {
             due.extend(from.take_while(|(own, _)| own == service).cloned());
         }
         for backend in due {
-            let made = self.backends.get(&backend).map(|target| {
-                target.with_endpoints(
-                    services.get(backend.0.as_str()).map(|it| endpoints(it, target)).unwrap_or_default(),
-                )
-            });
+            let service = services.get(backend.0.as_str()).map(AsRef::as_ref);
+            let made = self.backends.get(&backend).map(|target| with_pods(target, service));
             put(&mut state.backends, &backend.1, made.map(Arc::new).as_ref());
         }
         state.certificates = now.certificates.clone();
@@ -104,30 +101,31 @@ fn put<K: Clone + Ord + std::str::FromStr, T>(map: &mut OrdMap<K, Arc<T>>, key: 
     }
 }
 
-/// Pods that take requests; if there are none, those that are about to end and still do.
-fn endpoints(service: &Service, target: &BackendTarget) -> Vec<SocketAddr> {
+/// With the pods that take requests; if there are none, with those that are about to end and still do.
+fn with_pods(target: &BackendTarget, service: Option<&Service>) -> Backend {
     let protocol = if target.is_udp { Protocol::Udp } else { Protocol::Tcp };
     let is_meant = |port: &&ServicePort| port.port == target.port && port.protocol == protocol;
-    let Some(port) = service.ports.iter().find(is_meant) else { return Vec::new() };
+    let all = service.and_then(|service| service.ports.iter().find(is_meant)).map_or(&[][..], |port| &port.endpoints);
     // A pod is listed once for each family.
-    let has_ipv4 = port.endpoints.iter().any(|endpoint| endpoint.address.is_ipv4());
-    let all = port.endpoints.iter().filter(|endpoint| endpoint.address.is_ipv4() == has_ipv4);
-    let ready = all.clone().filter(|endpoint| endpoint.is_ready);
+    let has_ipv4 = all.iter().any(|endpoint| endpoint.address.is_ipv4());
+    let addresses = |is_wanted: &dyn Fn(&ServiceEndpoint) -> bool| {
+        let wanted = all.iter().filter(|endpoint| endpoint.address.is_ipv4() == has_ipv4 && is_wanted(endpoint));
+        Vec::from_iter(BTreeSet::from_iter(wanted.map(|endpoint| SocketAddr::from((endpoint.address, endpoint.port)))))
+    };
+    let ready = addresses(&|endpoint| endpoint.is_ready);
+    if !ready.is_empty() {
+        return target.with_endpoints(ready);
+    }
     // Where a request gets a new pod, it waits for that.
-    let ending = all.filter(|endpoint| endpoint.is_terminating && !target.is_autoscaled);
-    let chosen = if ready.clone().next().is_some() { ready.collect::<Vec<_>>() } else { ending.collect() };
-    let mut addresses: Vec<SocketAddr> =
-        chosen.iter().map(|endpoint| SocketAddr::from((endpoint.address, endpoint.port))).collect();
-    addresses.sort();
-    addresses.dedup();
-    addresses
+    let ending = addresses(&|endpoint| endpoint.is_terminating && !target.is_autoscaled);
+    let unready = addresses(&|endpoint| !endpoint.is_terminating);
+    Backend { is_terminating: !ending.is_empty(), unready, ..target.with_endpoints(ending) }
 }
 
 #[cfg(test)]
 mod tests {
     use std::net::IpAddr;
 
-    use copepod_network::ServiceEndpoint;
     use copepod_routes::{TlsCertificate, VirtualHost};
 
     use super::*;

@@ -40,6 +40,15 @@ impl DrainSignal {
         self.flag.clone()
     }
 
+    /// `None` if the connection should be closed before it has ended by itself.
+    pub async fn unless_due<F: Future>(&mut self, mut connection: Pin<&mut F>) -> Option<F::Output> {
+        let done = std::future::poll_fn(|cx| match connection.as_mut().poll(cx) {
+            Poll::Ready(done) => Poll::Ready(Some(done)),
+            Poll::Pending => self.poll(cx).map(|()| None),
+        });
+        done.await
+    }
+
     /// Ready when the connection should be closed, even if it is idle.
     pub fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if self.alarm.is_none() {

@@ -24,7 +24,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use super::{HEAD_MAX, drain::DrainSignal, rewound_stream::RewoundStream};
+use super::{HEAD_MAX, drain::DrainSignal, http2::PREFACE, rewound_stream::RewoundStream};
 use crate::{connection_facts::ConnectionFacts, pods::IncomingBody};
 
 /// Enough for a head with cookies, and for the longest body that is read here.
@@ -56,10 +56,16 @@ pub async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
         }
         let head = match request::read(&client.unread) {
             Some(head) if client.unread.len() >= head.body.end => Some(head),
-            Some(head) => Box::pin(client.read_up_to(head.body.end)).await?.then_some(head),
+            Some(head) => Box::pin(client.read_up_to(head.body.end, BODY_WAIT_MAX)).await?.then_some(head),
             None => None,
         };
         let Some(request::RequestHead { mut request, body, says_close }) = head else {
+            // The start of HTTP/2 in pieces cannot be told from that of a POST.
+            while client.unread.len() < PREFACE.len() && PREFACE.starts_with(&client.unread) {
+                if !Box::pin(client.read_up_to(client.unread.len() + 1, HEAD_MAX)).await? {
+                    return Ok(None);
+                }
+            }
             return Ok(Some(RewoundStream::new(client.unread, client.stream)));
         };
         *request.body_mut() = IncomingBody::Whole(client.unread.slice(body.clone()));
@@ -87,14 +93,14 @@ impl<S: AsyncRead + Unpin> Client<S> {
     }
 
     /// Returns whether so many bytes are unread in time.
-    async fn read_up_to(&mut self, length: usize) -> io::Result<bool> {
+    async fn read_up_to(&mut self, length: usize, wait_max: Duration) -> io::Result<bool> {
         let mut all = BytesMut::with_capacity(length);
         all.put_slice(&self.unread);
         let reading = async {
             while all.len() < length && self.stream.read_buf(&mut all).await? > 0 {}
             io::Result::Ok(())
         };
-        timeout(BODY_WAIT_MAX, reading).await.unwrap_or(Ok(()))?;
+        timeout(wait_max, reading).await.unwrap_or(Ok(()))?;
         self.unread = all.freeze();
         Ok(self.unread.len() >= length)
     }

@@ -22,7 +22,7 @@ use h2::{
 };
 use http::{
     HeaderMap, HeaderName, Request, Uri, Version, header, response,
-    uri::{Authority, Scheme},
+    uri::{Authority, PathAndQuery, Scheme},
 };
 use http_body::Body;
 
@@ -41,7 +41,8 @@ const CONNECTION_WINDOW: u32 = 4 << 20;
 /// Until the pod has said how many streams it takes (RFC 9113, section 6.5.2).
 const FIRST_STREAMS_MAX: usize = 100;
 
-const HEAD_BYTES_MAX: u32 = 16 * 1024;
+/// As with HTTP/1.1.
+const HEAD_BYTES_MAX: u32 = 256 * 1024;
 
 #[derive(Debug, Default)]
 pub struct Http2Connections {
@@ -164,7 +165,8 @@ fn head(
     let mut headers = request.headers.clone();
     let authority = headers.remove(header::HOST).and_then(|host| Authority::try_from(host.as_bytes()).ok());
     let scheme = if backend.tls()?.is_some() { Scheme::HTTPS } else { Scheme::HTTP };
-    let uri = Uri::builder().scheme(scheme).path_and_query(request.target.clone());
+    let written = request.written_target.as_deref().and_then(|written| PathAndQuery::try_from(written).ok());
+    let uri = Uri::builder().scheme(scheme).path_and_query(written.unwrap_or_else(|| request.target.clone()));
     let uri = match authority {
         Some(authority) => uri.authority(authority),
         None => uri.authority(endpoint.address.to_string()),

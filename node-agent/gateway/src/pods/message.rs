@@ -1,8 +1,6 @@
 //! A request on its way to a pod, and its body, which may have to be sent again.
 
 use std::{
-    error::Error,
-    fmt,
     pin::Pin,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     task::{Context, Poll},
@@ -14,7 +12,7 @@ use http::{HeaderMap, HeaderName, Method, uri::PathAndQuery};
 use http_body::{Body, Frame, SizeHint};
 use tokio::sync::mpsc;
 
-use super::IncomingBody;
+use super::{BodyFailure, IncomingBody};
 use crate::{
     client_headers::ClientHeaders,
     header_changes::CompiledChanges,
@@ -38,6 +36,8 @@ pub fn has_word(headers: &HeaderMap, name: &HeaderName, word: &str) -> bool {
 pub struct PodRequest {
     pub method: Method,
     pub target: PathAndQuery,
+    /// The client's own spelling of `target`, if that is another and the pod is to get it.
+    pub written_target: Option<Box<[u8]>>,
     /// `host` is one of them.
     pub headers: HeaderMap,
     /// Further ones, which are kept apart until a filter may change them: most requests need not hash them.
@@ -75,24 +75,6 @@ impl RequestLength {
         }
     }
 }
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum BodyFailure {
-    TooLarge,
-    /// The client has left, or what it sends is no body.
-    Broken,
-}
-
-impl fmt::Display for BodyFailure {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            BodyFailure::TooLarge => "the body is larger than the route allows",
-            BodyFailure::Broken => "the client has not sent all of the body",
-        })
-    }
-}
-
-impl Error for BodyFailure {}
 
 /// What a client sends, for as many tries as there are.
 #[derive(Clone, Debug)]
@@ -204,6 +186,10 @@ impl ClientBody {
         }
     }
 
+    pub fn allow_pauses(&self) {
+        self.0.iter().for_each(|source| lock(source).incoming.allow_pauses());
+    }
+
     /// Why not all of it could be read.
     pub fn failure(&self) -> Option<BodyFailure> {
         self.0.as_ref().and_then(|source| lock(source).failure)
@@ -240,7 +226,7 @@ impl BodySource {
                 self.end();
                 return Poll::Ready(None);
             }
-            Some(Err(_)) => return self.fail(BodyFailure::Broken),
+            Some(Err(failure)) => return self.fail(failure),
             Some(Ok(frame)) => frame,
         };
         if let Some(trailers) = frame.trailers_mut() {

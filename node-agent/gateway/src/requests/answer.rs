@@ -13,7 +13,7 @@ use copepod_routes::PodTimeouts;
 use http_body::{Body, Frame, SizeHint};
 use tokio::time::Sleep;
 
-use super::compression::GzipStream;
+use super::{compression::GzipStream, response_buffer::BufferedResponse};
 use crate::{
     access_log::LogEntry,
     metrics::RouteMetrics,
@@ -36,6 +36,7 @@ pub enum AnswerSource {
     Http1(Box<Http1Body>),
     Http2(Http2Body),
     Gzip(Box<(GzipStream, AnswerSource)>),
+    Buffered(BufferedResponse),
 }
 
 impl AnswerSource {
@@ -46,6 +47,7 @@ impl AnswerSource {
             AnswerSource::Http1(body) => {
                 Pin::new(&mut **body).poll_frame(cx).map(|frame| frame.map(|frame| frame.map_err(io::Error::from)))
             }
+            AnswerSource::Buffered(body) => body.poll(cx),
             AnswerSource::Gzip(both) => {
                 let (gzip, source) = &mut **both;
                 gzip.poll(cx, |cx| source.poll(cx))
@@ -124,6 +126,7 @@ impl Body for AnswerBody {
             AnswerSource::Http1(body) => body.is_end_stream(),
             AnswerSource::Http2(body) => body.is_end_stream(),
             AnswerSource::Gzip(both) => both.0.is_ended(),
+            AnswerSource::Buffered(body) => body.is_ended,
         }
     }
 
@@ -133,6 +136,7 @@ impl Body for AnswerBody {
             AnswerSource::Http1(body) => body.size_hint(),
             AnswerSource::Http2(body) => body.size_hint(),
             AnswerSource::Gzip(_) => SizeHint::default(),
+            AnswerSource::Buffered(body) => body.size_hint(),
         }
     }
 }
@@ -149,13 +153,10 @@ pub struct RequestRecord {
     pub seat: Option<Box<RateSeat>>,
 }
 
-/// What nginx says of clients that have left before the answer.
-const CLIENT_HAS_LEFT: u16 = 499;
-
 impl RequestRecord {
     pub fn new(started: Instant, metrics: &Arc<RouteMetrics>) -> RequestRecord {
         metrics.begin();
-        let status = CLIENT_HAS_LEFT;
+        let status = crate::metrics::CLIENT_HAS_LEFT;
         RequestRecord {
             started,
             metrics: metrics.clone(),

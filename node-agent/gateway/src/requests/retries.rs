@@ -15,8 +15,8 @@ use http_body_util::BodyExt;
 use super::{answer::AnswerSource, lent_timer};
 use crate::{
     pods::{
-        self, BodyFailure, BodyProgress, ClientBody, Endpoint, Http1Answer, PodBackend, PodError, PodErrorKind,
-        PodRequest, PodStream, RequestBody, RequestGuard,
+        self, BodyProgress, ClientBody, Endpoint, Http1Answer, PodBackend, PodError, PodErrorKind, PodRequest,
+        PodStream, RequestBody, RequestGuard,
     },
     refusal::{Refusal, refuse},
 };
@@ -29,6 +29,19 @@ pub enum PodAnswer {
     Switched(response::Parts, PodStream, Bytes),
 }
 
+/// No pod has answered.
+pub struct Unanswered {
+    pub refusal: Refusal,
+    /// It would do no harm to send the request to further pods.
+    pub may_repeat: bool,
+}
+
+impl From<Refusal> for Unanswered {
+    fn from(refusal: Refusal) -> Unanswered {
+        Unanswered { refusal, may_repeat: false }
+    }
+}
+
 /// Sends the request to a pod; to another one where that cannot have begun with it. Also says when all of the answer has to be there.
 pub async fn send(
     action: &RouteAction,
@@ -38,7 +51,7 @@ pub async fn send(
     body: &ClientBody,
     is_upgrade: bool,
     deadline: Option<Instant>,
-) -> Result<(PodAnswer, RequestGuard, Option<Instant>), Refusal> {
+) -> Result<(PodAnswer, RequestGuard, Option<Instant>), Unanswered> {
     let retry = action.retry.as_ref();
     let (mut n_unreached, mut n_retries) = (0, 0);
     let mut tried: Vec<SocketAddr> = Vec::new();
@@ -71,13 +84,7 @@ pub async fn send(
                 };
                 // With HTTP/2 the pod's end of the stream hears of it first.
                 match body.failure().map_or(error.kind, PodErrorKind::Body) {
-                    PodErrorKind::Body(failure) => {
-                        let status = match failure {
-                            BodyFailure::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
-                            BodyFailure::Broken => StatusCode::BAD_REQUEST,
-                        };
-                        return Err(refuse(status, failure.to_string()));
-                    }
+                    PodErrorKind::Body(failure) => return Err(Refusal::from(failure).into()),
                     PodErrorKind::Unreached => (refuse(StatusCode::BAD_GATEWAY, reason), Repeat::Always),
                     PodErrorKind::Broken if request.method.is_idempotent() => {
                         (refuse(StatusCode::BAD_GATEWAY, reason), Repeat::Always)
@@ -100,10 +107,12 @@ pub async fn send(
                 let pause = Duration::from_millis(retry.map_or(0, |retry| retry.backoff_milliseconds));
                 let waited = Box::pin(within(deadline, tokio::time::sleep(pause))).await;
                 if waited.is_none() {
-                    return Err(refuse(StatusCode::GATEWAY_TIMEOUT, refusal.reason));
+                    return Err(refuse(StatusCode::GATEWAY_TIMEOUT, refusal.reason).into());
                 }
             }
-            _ => return Err(refusal),
+            _ => {
+                return Err(Unanswered { refusal, may_repeat: matches!(repeats, Repeat::Always) && body.can_repeat() });
+            }
         }
         tried.push(endpoint.address);
     }
@@ -193,7 +202,7 @@ pub async fn send_copy(backend: &PodBackend, request: &PodRequest, body: Request
                 frame?;
             }
         }
-        PodAnswer::Response(_, AnswerSource::Text(_) | AnswerSource::Gzip(_)) | PodAnswer::Switched(..) => (),
+        PodAnswer::Response(..) | PodAnswer::Switched(..) => (),
     }
     Ok(())
 }

@@ -38,7 +38,13 @@ pub struct RoutedRequest<'a> {
     pub host: HeaderValue,
     /// What the route makes of the path.
     pub new_path: Option<String>,
+    /// The path and query as the client has spelled them, if the request has them otherwise and the pod may get them so.
+    pub written_target: Option<Box<[u8]>>,
 }
+
+/// An extension of a request whose target had to be escaped before it could be parsed.
+#[derive(Clone)]
+pub struct WrittenTarget(pub Box<[u8]>);
 
 impl<'a> RoutedRequest<'a> {
     pub fn host_without_port(&self) -> &str {
@@ -78,8 +84,11 @@ pub fn find<'a>(
     if *request.method() == Method::CONNECT && request.extensions().get::<Protocol>().is_none() {
         return Err(refuse(StatusCode::METHOD_NOT_ALLOWED, "CONNECT is not supported"));
     }
-    if let Some(path) = path::normalized(request.uri().path()) {
-        set_path(request, &path)?;
+    let unescaped = request.extensions_mut().remove::<WrittenTarget>();
+    let normalized = path::normalized(request.uri().path());
+    let asked = request.uri().path_and_query().filter(|_| normalized.is_some() || unescaped.is_some()).cloned();
+    if let Some(path) = &normalized {
+        set_path(request, path)?;
     }
     if let Some(token) = request.uri().path().strip_prefix(CHALLENGES)
         && !connection.is_tls()
@@ -106,7 +115,13 @@ pub fn find<'a>(
     let caller = RequestCaller::of(connection, port, request.headers());
     let (matched, action) = choose(routes, request, caller.address)?.ok_or_else(|| nothing(request))?;
     drop(name);
-    let mut routed = RoutedRequest { port, routes, matched, action, caller, host, new_path: None };
+    let written_target = asked.and_then(|asked| {
+        let look = RequestLook { path: asked.path(), ..RequestLook::of(request) };
+        let is_respelled = request.uri().path() != normalized.as_deref().unwrap_or(asked.path());
+        let stays = !is_respelled && (normalized.is_none() || spellings::may_stay(routes, look, matched, action));
+        stays.then(|| unescaped.map_or_else(|| asked.as_str().as_bytes().into(), |written| written.0))
+    });
+    let mut routed = RoutedRequest { port, routes, matched, action, caller, host, new_path: None, written_target };
     let rewrite = match routed.redirect() {
         Some(redirect) => redirect.path.as_ref(),
         None => {

@@ -93,6 +93,27 @@ fn choose_among_readings<'a>(
     }
 }
 
+/// Whether a pod may get a path with the dot segments and needless escapes that it came with, as a signature may cover them.
+/// `action` is that of the path without them. Some pods read both literally, and an auth service sees neither.
+pub fn may_stay(
+    routes: &HostRoutes,
+    written: RequestLook<'_>,
+    matched: &CompiledPath,
+    action: &CompiledAction,
+) -> bool {
+    let literal = routes.position(written).and_then(|place| routes.at(place));
+    if action.source.access.is_some() || !literal.is_some_and(|(_, own)| std::ptr::eq(&**own, action)) {
+        return false;
+    }
+    if !decoded(written.path).split('/').any(|element| element == "." || element == "..") {
+        return true;
+    }
+    // Dot segments can be resolved in part, so no outcome may lead anywhere that this request is not let in.
+    let is_whole_host = matches!(matched, CompiledPath::Prefix(prefix) if prefix.is_empty());
+    (is_whole_host || ways_that_differ(written.path) == 0)
+        && routes.actions.iter().all(|other| other.source.is_covered_by(&action.source))
+}
+
 /// The ways that may change this path; none for an ordinary one.
 fn ways_that_differ(path: &str) -> u8 {
     let (mut ways, mut last) = (0, 0);

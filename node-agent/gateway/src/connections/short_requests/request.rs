@@ -7,7 +7,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, Uri, header};
 
 use crate::requests::ClientRequest;
 
-/// As in hyper, which refuses more.
+/// A request with more goes to hyper.
 const HEADERS_MAX: usize = 100;
 
 /// For those that the gateway adds.

@@ -15,7 +15,7 @@ use super::{
     head::{AnswerHead, BodyLength, ChunkPart},
     sending::Sending,
 };
-use crate::pods::{Endpoint, PodError};
+use crate::pods::{Endpoint, PodError, PodErrorKind};
 
 /// Of a chunk's first line, or of all trailers.
 const LINE_BYTES_MAX: usize = 16 * 1024;
@@ -125,6 +125,8 @@ fn read_chunk_line(
 ) -> Result<Option<Option<ChunkPart>>, PodError> {
     let unclear = || PodError::broken("the response has invalid chunked encoding");
     match part {
+        // httparse reads a line without digits as the last chunk.
+        ChunkPart::Size if read.first().is_some_and(|first| !first.is_ascii_hexdigit()) => Err(unclear()),
         ChunkPart::Size => match httparse::parse_chunk_size(read) {
             Ok(httparse::Status::Complete((length, size))) => {
                 read.advance(length);
@@ -170,8 +172,13 @@ impl Body for Http1Body {
         let this = self.get_mut();
         if let Some(connection) = &mut this.connection
             && !this.sending.is_done(connection)
-            && let Poll::Ready(Err(_)) = this.sending.poll(connection, cx)
+            && let Poll::Ready(Err(error)) = this.sending.poll(connection, cx)
         {
+            if matches!(error.kind, PodErrorKind::Body(_)) {
+                // The pod would wait for the rest for ever.
+                this.connection = None;
+                return Poll::Ready(Some(Err(error)));
+            }
             // The pod does not want the rest, and its answer says why.
             this.is_kept = false;
             this.sending.give_up(connection);

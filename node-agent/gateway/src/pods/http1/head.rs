@@ -1,6 +1,9 @@
 //! The head of a pod's answer.
 
-use std::task::{Context, Poll, ready};
+use std::{
+    mem::MaybeUninit,
+    task::{Context, Poll, ready},
+};
 
 use bytes::{Buf, Bytes, BytesMut};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Version, header, response};
@@ -10,7 +13,10 @@ use crate::pods::PodError;
 
 /// What usual servers allow is 8 to 16 KiB.
 const HEAD_BYTES_MAX: usize = 256 * 1024;
-const HEADERS_MAX: usize = 128;
+
+/// Room for the usual number of headers is on the stack.
+const USUAL_HEADERS_MAX: usize = 128;
+const HEADERS_MAX: usize = 4096;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BodyLength {
@@ -50,7 +56,7 @@ pub fn poll_head(
                 }
                 Some(head) => return Poll::Ready(Ok(head)),
                 None if connection.read.len() > HEAD_BYTES_MAX => {
-                    return Poll::Ready(Err(PodError::broken("the response headers are too large")));
+                    return Poll::Ready(Err(PodError::invalid("the response headers are too large")));
                 }
                 None => (),
             }
@@ -65,16 +71,23 @@ pub fn poll_head(
 
 /// `None` if it is not all there.
 fn parse_head(read: &mut BytesMut, method: &Method) -> Result<Option<AnswerHead>, PodError> {
-    let mut headers = [const { std::mem::MaybeUninit::<httparse::Header<'_>>::uninit() }; HEADERS_MAX];
+    let mut usual = [const { MaybeUninit::<httparse::Header<'_>>::uninit() }; USUAL_HEADERS_MAX];
     let mut parsed = httparse::Response::new(&mut []);
-    let config = httparse::ParserConfig::default();
-    let length = match config.parse_response_with_uninit_headers(&mut parsed, read, &mut headers) {
+    let mut config = httparse::ParserConfig::default();
+    config.allow_multiple_spaces_in_response_status_delimiters(true).allow_spaces_after_header_name_in_responses(true);
+    let mut outcome = config.parse_response_with_uninit_headers(&mut parsed, read, &mut usual);
+    let mut many: Box<[MaybeUninit<httparse::Header<'_>>]>;
+    if outcome == Err(httparse::Error::TooManyHeaders) {
+        many = Box::new_uninit_slice(HEADERS_MAX);
+        outcome = config.parse_response_with_uninit_headers(&mut parsed, read, &mut many);
+    }
+    let length = match outcome {
         Ok(httparse::Status::Complete(length)) => length,
         Ok(httparse::Status::Partial) => return Ok(None),
-        Err(error) => return Err(PodError::broken(format!("the pod sent an invalid HTTP response: {error}"))),
+        Err(error) => return Err(PodError::invalid(format!("the pod sent an invalid HTTP response: {error}"))),
     };
     let status = parsed.code.and_then(|code| StatusCode::from_u16(code).ok());
-    let status = status.ok_or_else(|| PodError::broken("the response has no status"))?;
+    let status = status.ok_or_else(|| PodError::invalid("the response has no status"))?;
     let is_http11 = parsed.version == Some(1);
     // Values are parts of one copy of the head.
     let head = Bytes::copy_from_slice(&read[..length]);
@@ -116,6 +129,8 @@ impl Framing {
                 let length = digits.and_then(|digits| digits.parse().ok());
                 self.length = Some(length.filter(|_| self.length.is_none_or(|earlier| earlier == length)));
             }
+            // RFC 2616 had this for no coding at all.
+            header::TRANSFER_ENCODING if value.eq_ignore_ascii_case(b"identity") => return false,
             header::TRANSFER_ENCODING => {
                 self.is_chunked = Some(self.is_chunked != Some(false) && value.eq_ignore_ascii_case(b"chunked"));
                 return false;
@@ -153,9 +168,9 @@ impl Framing {
                 parts.headers.remove(header::CONTENT_LENGTH);
                 Ok(BodyLength::Chunk(ChunkPart::Size))
             }
-            (Some(_), _) => Err(PodError::broken("the response has an unsupported transfer coding")),
+            (Some(_), _) => Err(PodError::invalid("the response has an unsupported transfer coding")),
             (None, Some(Some(length))) => Ok(BodyLength::Bytes(length)),
-            (None, Some(None)) => Err(PodError::broken("the response has an invalid Content-Length")),
+            (None, Some(None)) => Err(PodError::invalid("the response has an invalid Content-Length")),
             (None, None) => Ok(BodyLength::UntilClosed),
         }
     }
@@ -192,6 +207,9 @@ mod tests {
             ("1 200 OK\r\nContent-Length: +3", "the response has an invalid Content-Length"),
             ("1 200 OK\r\nContent-Length: 3\r\nTransfer-Encoding: chunked", "Chunk(Size)"),
             ("1 200 OK\r\nTransfer-Encoding: gzip", "the response has an unsupported transfer coding"),
+            ("1 200 OK\r\nTransfer-Encoding: identity\r\nContent-Length: 3", "Bytes(3)"),
+            ("1  200  OK\r\nContent-Length : 3", "Bytes(3)"),
+            (format!("1 200 OK{}\r\nContent-Length: 3", "\r\nSet-Cookie: a=1".repeat(500)).as_str(), "Bytes(3)"),
             ("1 200 OK", "UntilClosed close"),
             ("1 204 No Content\r\nContent-Length: 3", "Bytes(0)"),
             ("1 304 Not Modified\r\nContent-Length: 3", "Bytes(0)"),

@@ -18,7 +18,7 @@ pub fn write_head(write: &mut BytesMut, request: &PodRequest, length: RequestLen
     write.reserve(512);
     write.put_slice(request.method.as_str().as_bytes());
     write.put_u8(b' ');
-    write.put_slice(request.target.as_str().as_bytes());
+    write.put_slice(request.written_target.as_deref().unwrap_or(request.target.as_str().as_bytes()));
     write.put_slice(b" HTTP/1.1\r\n");
     for (name, value) in &request.headers {
         if name == header::CONTENT_LENGTH || name == header::TRANSFER_ENCODING {

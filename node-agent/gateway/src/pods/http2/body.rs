@@ -100,11 +100,8 @@ impl Body for Http2Body {
             Some(Err(error)) => Err(error),
             None => ready!(self.stream.poll_trailers(cx)).map(|trailers| trailers.map(Frame::trailers)),
         };
-        Poll::Ready(match frame {
-            // So a pod declines the rest of a request that it has answered (RFC 9113, section 8.1).
-            Err(error) if error.is_reset() && error.reason() == Some(Reason::NO_ERROR) => None,
-            frame => frame.map_err(PodError::broken).transpose(),
-        })
+        // A reset before the end is a failure, also one with NO_ERROR. h2 does not report one that comes after the end.
+        Poll::Ready(frame.map_err(PodError::broken).transpose())
     }
 
     fn is_end_stream(&self) -> bool {

@@ -82,6 +82,7 @@ impl AccessCheck<'_> {
         let mut request = PodRequest {
             method: head.method,
             target: head.uri.into_parts().path_and_query.ok_or_else(|| failure("its URL has no path"))?,
+            written_target: None,
             headers: head.headers,
             client_headers: self.routed.caller.headers(self.connection),
             connect_seconds: self.routed.action.connect_seconds(),
@@ -95,7 +96,7 @@ impl AccessCheck<'_> {
         let (no_body, deadline) =
             (ClientBody::new(IncomingBody::default(), 0, true), Some(Instant::now() + ANSWER_MAX));
         let sent = retries::send(&self.routed.action.source, &pods, None, &request, &no_body, false, deadline);
-        let (PodAnswer::Response(head, source), _guard, deadline) = sent.await? else {
+        let (PodAnswer::Response(head, source), _guard, deadline) = sent.await.map_err(|failed| failed.refusal)? else {
             return Err(failure("it switched protocols"));
         };
         // The status decides. The body is read so that the connection can be used again.

@@ -1,0 +1,71 @@
+//! Requests and connections that wait for a pod, because their Service has scaled to zero or its pod is being replaced.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use tokio::time::timeout_at;
+
+use crate::{metrics::RouteMetrics, pods::PodBackend, proxy::Proxy};
+
+/// For a Service's first pod: enough to pull a usual image. Few clients wait longer.
+const FROM_ZERO_MAX: Duration = Duration::from_secs(60);
+
+/// For each route, so that a Service that does not start takes no room from others.
+const HELD_MAX: u64 = 1024;
+
+impl PodBackend {
+    pub fn may_hold(&self) -> bool {
+        self.outage.is_some() || self.is_scaled_to_zero()
+    }
+}
+
+pub struct HeldRequest<'a> {
+    pub proxy: &'a Proxy,
+    /// The request has to be counted in them already.
+    pub metrics: &'a RouteMetrics,
+    pub since: Instant,
+    pub deadline: Option<Instant>,
+}
+
+impl HeldRequest<'_> {
+    /// The pods that the request goes to after its wait. There may be none.
+    pub async fn until_served(&self, pods: Arc<PodBackend>) -> Arc<PodBackend> {
+        let end = |pods: &PodBackend| match &pods.outage {
+            _ if pods.is_scaled_to_zero() => Some(self.since + FROM_ZERO_MAX),
+            Some(outage) if pods.source.is_terminating => Some(outage.closing_ends()),
+            Some(outage) => Some(outage.holds_until),
+            None => None,
+        };
+        if pods.is_scaled_to_zero() {
+            self.proxy.pod_wanted.notify_one();
+        }
+        self.wait(pods, end).await
+    }
+
+    /// After none of `tried` could be reached: the pods that have taken their place, if any do in time.
+    pub async fn until_replaced(&self, tried: &Arc<PodBackend>) -> Option<Arc<PodBackend>> {
+        let is_same = |pods: &PodBackend| pods.source.endpoints == tried.source.endpoints;
+        let end = |pods: &PodBackend| Some(pods.outage.as_ref().filter(|_| is_same(pods))?.holds_until);
+        let pods = self.wait(tried.clone(), end).await;
+        if is_same(&pods) { None } else { Some(self.until_served(pods).await) }
+    }
+
+    /// Follows a backend for as long as `end` names a time in the future.
+    async fn wait(&self, mut pods: Arc<PodBackend>, end: impl Fn(&PodBackend) -> Option<Instant>) -> Arc<PodBackend> {
+        let has_room = self.metrics.n_active() <= HELD_MAX;
+        loop {
+            let changed = self.proxy.table_changed.notified();
+            match self.proxy.table().backend(&pods.name) {
+                Some(newest) => pods = newest.clone(),
+                None => return pods,
+            }
+            let end = end(&pods).map(|end| self.deadline.map_or(end, |deadline| deadline.min(end)));
+            let Some(end) = end.filter(|end| has_room && *end > Instant::now()) else { return pods };
+            if timeout_at(end.into(), changed).await.is_err() {
+                return pods;
+            }
+        }
+    }
+}
