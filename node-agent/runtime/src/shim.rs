@@ -13,6 +13,7 @@ mod executor;
 mod limits;
 mod logs;
 mod pause;
+mod program;
 pub(crate) mod protocol;
 mod sandbox;
 mod server;

@@ -51,7 +51,7 @@ pub struct ShimContainer {
     /// The master of its terminal.
     pub terminal: Option<OwnedFd>,
     /// Its process waits to execute the program until a client attaches.
-    held: Option<Container>,
+    held: Option<(Container, program::ExecReport)>,
 }
 
 pub struct OutputPipe {
@@ -147,31 +147,37 @@ impl ShimContainer {
         };
         let oom_kills_before = cgroup::oom_kills(&state.cgroup);
         state.state = State::Running { pid, since: Timestamp::now() };
-        if !streams.awaits_attach
-            && let Err(error) = container.start()
-        {
-            let _ = container.delete(true);
-            remove_files(directory, &state.id);
-            return Err(start_error(&error, &told));
-        }
-        if let Some(failure) = report.failure() {
-            let _ = LogLineBuffer::new("stderr").take(format!("{failure}\n").as_bytes(), Timestamp::now(), &mut log);
-            let _ = container.delete(true);
-            remove_files(directory, &state.id);
-            return Err(StartError::Run(failure));
-        }
+        let held = match streams.awaits_attach {
+            true => Some((container, report)),
+            false => {
+                let failure = match container.start() {
+                    Ok(()) => report.failure().map(|failure| {
+                        let line = format!("{failure}\n");
+                        let _ = LogLineBuffer::new("stderr").take(line.as_bytes(), Timestamp::now(), &mut log);
+                        StartError::Run(failure)
+                    }),
+                    Err(error) => Some(start_error(&error, &told)),
+                };
+                if let Some(failure) = failure {
+                    let _ = container.delete(true);
+                    remove_files(directory, &state.id);
+                    return Err(failure);
+                }
+                None
+            }
+        };
         save(directory, &state).map_err(|error| create(&error))?;
         let ShimStdio { pipes, stdin, terminal } = kept;
         let stdin_once = streams.stdin_once;
-        let held = streams.awaits_attach.then_some(container);
         let waiting = Vec::new();
         Ok(ShimContainer { state, pipes, log, oom_kills_before, waiting, stdin, stdin_once, terminal, held })
     }
 
     /// Starts the program if it has waited for a client, and returns whether it has.
     pub fn release(&mut self) -> Result<bool, String> {
-        let Some(mut container) = self.held.take() else { return Ok(false) };
-        container.start().map(|()| true).map_err(|error| format!("starting the program: {}", error_chain(&error)))
+        let Some((mut container, report)) = self.held.take() else { return Ok(false) };
+        container.start().map_err(|error| format!("starting the program: {}", error_chain(&error)))?;
+        report.failure().map_or(Ok(true), Err)
     }
 
     pub fn pid(&self) -> Option<i32> {

@@ -24,7 +24,7 @@ use nix::{
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{exec::ExecTarget, stdio};
+use super::{exec::ExecTarget, program, stdio};
 
 #[derive(Clone)]
 pub struct ConfinedExecutor {
@@ -108,7 +108,7 @@ impl Executor for ConfinedExecutor {
         if self.no_new_privileges {
             self.load_filter()?;
         }
-        DefaultExecutor {}.exec(spec)
+        Err(ExecutorError::Other(program::execute(spec)))
     }
 
     fn validate(&self, spec: &Spec) -> Result<(), ExecutorValidationError> {
