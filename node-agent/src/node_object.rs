@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, fs};
 use copepod_api::{
     json::set_field,
     node::{
+        cloud_provider::{PROVIDED_NODE_IP, UNINITIALIZED_TAINT},
         mesh::OFFLINE_GRACE_ANNOTATION,
         restriction::{label_command, may_node_set_label},
     },
@@ -46,6 +47,7 @@ pub fn node_object(config: &AgentConfig, node: &NodeInfo, runtime: &str) -> Valu
     let addresses = node.host_ips.iter().map(|ip| ("InternalIP", ip));
     let addresses = addresses.chain(external.iter().map(|ip| ("ExternalIP", ip))).chain([("Hostname", &config.name)]);
     let addresses: Vec<Value> = addresses.map(|(kind, address)| json!({"type": kind, "address": address})).collect();
+    let host_ips = node.host_ips.join(",");
     let mut node = json!({
         "apiVersion": "v1", "kind": "Node",
         "metadata": {"name": config.name, "labels": labels, "annotations": {KEEPS_IMAGES: "true", QUOTAS_ANNOTATION: has_quotas.to_string()}},
@@ -70,6 +72,12 @@ pub fn node_object(config: &AgentConfig, node: &NodeInfo, runtime: &str) -> Valu
         ["metadata", "annotations", OFFLINE_GRACE_ANNOTATION],
         config.settings.offline_grace_period.as_secs().to_string().into(),
     );
+    if config.settings.cloud_provider.is_some() {
+        let own = config.settings.register_with_taints.iter().filter(|taint| taint.key != UNINITIALIZED_TAINT);
+        let uninitialized = json!({"key": UNINITIALIZED_TAINT, "value": "true", "effect": "NoSchedule"});
+        set_field(&mut node, ["spec", "taints"], own.map(|taint| json!(taint)).chain([uninitialized]).collect());
+        set_field(&mut node, ["metadata", "annotations", PROVIDED_NODE_IP], host_ips.into());
+    }
     if config.settings.runtime_socket.is_none() {
         let has_users = user_namespace::unsupported_reason().is_none();
         let features = json!({"recursiveReadOnlyMounts": true, "userNamespaces": has_users});

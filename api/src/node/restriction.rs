@@ -17,6 +17,10 @@ pub const REPORTING_NODE_ANNOTATION: &str = "copepod.io/told-by-node";
 /// `NODE_SERVICE_USER` can change it.
 pub const NODE_KEY_ANNOTATION: &str = "copepod.io/node-key";
 
+/// The annotation of a Node with the address of its own from which the leader has seen its agent connect. It tells whether the
+/// machine is also a server, so only `NODE_SERVICE_USER` can change it.
+pub const SEEN_AT_ANNOTATION: &str = "copepod.io/seen-at";
+
 /// The user as which the leader writes what it knows about nodes.
 pub const NODE_SERVICE_USER: &str = "system:node-front";
 

@@ -199,9 +199,12 @@ impl Installation {
         // Device plugins may have files of their own there.
         let plugins = Path::new(paths::DEVICE_PLUGINS);
         let _ = fs::remove_dir(plugins.with_file_name("pod-resources"));
-        for directory in plugins.ancestors().take(2) {
-            let _ = fs::remove_dir(directory);
+        let _ = fs::remove_dir(plugins);
+        // The agent may have made it a mount of its own, to share the mounts below it.
+        if fs::read_dir(kubelet).is_ok_and(|mut entries| entries.next().is_none()) {
+            let _ = umount2(kubelet, MntFlags::empty());
         }
+        let _ = fs::remove_dir(kubelet);
         // What containers have written outside their volumes ends with them.
         for directory in [self.sandboxes(), self.memory(), self.agent.join("containers")] {
             if directory.exists() {

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
+use copepod_api::node::cloud_provider::{has_cloud_provider, provided_addresses};
 use copepod_api::{
     NodeReadiness, Object, cidr, k8s_openapi::api::discovery::v1::EndpointSlice, node::ports::PORTS_ANNOTATION,
     resource,
@@ -41,7 +42,10 @@ struct Address {
 pub fn affects(event: &WatchEvent) -> bool {
     let [before, now] = states(event);
     let confirms = |node: Option<&Object>| node.is_some_and(|it| it.meta.annotations.contains_key(PORTS_ANNOTATION));
-    if confirms(before) != confirms(now) {
+    let is_of_cloud = |node: Option<&Object>| node.map(|it| has_cloud_provider(&it.meta));
+    let changes_provider =
+        is_of_cloud(before) != is_of_cloud(now) && [before, now].map(is_of_cloud).contains(&Some(true));
+    if confirms(before) != confirms(now) || changes_provider {
         return true;
     }
     let listed = |node: Option<&Object>| node.filter(|node| is_listed(node)).map(public_addresses);
@@ -52,6 +56,12 @@ pub fn affects(event: &WatchEvent) -> bool {
 pub fn has_moved(event: &WatchEvent) -> bool {
     let [before, now] = states(event).map(|node| node.map(own_addresses).unwrap_or_default());
     before != now
+}
+
+/// Whether all nodes leave load balancers to a cloud's controller.
+pub fn is_all_in_cloud(view: &View) -> bool {
+    let mut nodes = view.objects(&resource::NODES, None).peekable();
+    nodes.peek().is_some() && nodes.all(|node| has_cloud_provider(&node.meta))
 }
 
 /// Whether a node leaves services of type LoadBalancer to others.
@@ -87,7 +97,8 @@ fn addresses(node: &Object) -> impl Iterator<Item = Address> {
 
 /// The first of each family.
 fn internal_addresses(node: &Object) -> Vec<String> {
-    let mut all: Vec<String> = addresses(node).filter(|it| it.kind == "InternalIP").map(|it| it.address).collect();
+    let listed = addresses(node).filter(|it| it.kind == "InternalIP").map(|it| it.address);
+    let mut all: Vec<String> = provided_addresses(&node.meta).map(str::to_owned).chain(listed).collect();
     all.sort_by_key(|address| address.contains(':'));
     all.dedup_by_key(|address| address.contains(':'));
     all
@@ -131,7 +142,19 @@ pub fn machines(view: &View) -> Vec<(IpAddr, String)> {
 
 /// The nodes whose addresses may be listed: the first ready ones, or the first of those among `nodes`.
 pub fn candidates<'a>(view: &'a View, nodes: Option<&BTreeSet<String>>) -> Vec<&'a Object> {
-    let is_meant = |node: &Object| nodes.is_none_or(|nodes| nodes.contains(node.key.name()));
+    first_listed(view, |node| is_among(node, nodes))
+}
+
+/// The same for a Service of type LoadBalancer, which must open no port at the addresses of a cloud's nodes.
+pub fn balancer_candidates<'a>(view: &'a View, nodes: Option<&BTreeSet<String>>) -> Vec<&'a Object> {
+    first_listed(view, |node| is_among(node, nodes) && !has_cloud_provider(&node.meta))
+}
+
+fn is_among(node: &Object, nodes: Option<&BTreeSet<String>>) -> bool {
+    nodes.is_none_or(|nodes| nodes.contains(node.key.name()))
+}
+
+fn first_listed(view: &View, is_meant: impl Fn(&Object) -> bool) -> Vec<&Object> {
     let chosen = view.objects(&resource::NODES, None).filter(|node| is_listed(node) && is_meant(node));
     chosen.take(ADDRESSES_MAX).map(|node| &**node).collect()
 }

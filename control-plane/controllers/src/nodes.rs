@@ -1,7 +1,8 @@
-//! Controllers that decide what becomes of the pods of a node that fails, is tainted or is gone.
+//! Controllers of nodes: what each one has, and what becomes of the pods of one that fails, is tainted or is gone.
 
 pub mod image_keepers;
 pub mod image_pins;
 pub mod node_lifecycle;
 pub mod podgc;
 pub(crate) mod tolerations;
+pub mod well_known;

@@ -5,6 +5,7 @@ pub(crate) mod demand;
 pub(crate) mod events;
 pub(crate) mod mesh;
 pub(crate) mod ports;
+pub(crate) mod seen_at;
 pub(crate) mod status;
 pub(crate) mod submit;
 pub(crate) mod usage;

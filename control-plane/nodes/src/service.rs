@@ -5,14 +5,15 @@ use std::{net::IpAddr, pin::Pin, sync::Arc};
 use copepod_access::node_keys::{NodeKeyStanding, SESSION_ATTRIBUTE};
 use copepod_api::{
     ClusterNetwork, Key, NodeReadiness, Object, Revision, Timestamp, User,
+    node::mesh::CHECKED_PEERS_MAX,
     resource::{NODES, PODS},
     time::rfc3339,
 };
 use copepod_base::task;
 use copepod_identity::{CertifiedPublicKey, NODES_GROUP, certified_key_of_pem};
 use copepod_proto::nodes::{
-    FromNode, JoinReply, JoinRequest, Network, Redirect, RelayedDatagram, RenewRequest, ToNode, TokenReply,
-    TokenRequest, TunnelData, from_node, nodes_server::Nodes, to_node,
+    CheckPeersReply, CheckPeersRequest, FromNode, JoinReply, JoinRequest, Network, Redirect, RelayedDatagram,
+    RenewRequest, ToNode, TokenReply, TokenRequest, TunnelData, from_node, nodes_server::Nodes, to_node,
 };
 use copepod_store::{ClusterStore, LeaderLocation};
 use copepod_upgrades::BuildInfo;
@@ -35,7 +36,7 @@ use crate::{
     health_monitor::{self, left_behind::LeftBehind},
     leases,
     relay::Relay,
-    reports::{mesh, ports, status},
+    reports::{mesh, ports, seen_at, status},
     sessions::{
         duplicates,
         hub::{HubSession, SESSION_QUEUE},
@@ -215,6 +216,31 @@ impl Nodes for NodeService {
         let is_member = move |node: &str| store.view().object(&Key::new(NODES, "", node)).is_some();
         Ok(Response::new(Box::pin(ReceiverStream::new(self.relay.open(node, request.into_inner(), is_member)))))
     }
+
+    async fn check_peers(&self, request: Request<CheckPeersRequest>) -> Result<Response<CheckPeersReply>, Status> {
+        let node = self.current_node_of(&request)?;
+        if !self.hub.is_connected(&node) {
+            return Err(Status::unavailable("the node has no session with this server"));
+        }
+        let CheckPeersRequest { silent, sets_fallbacks, fallbacks } = request.into_inner();
+        let view = self.store.view();
+        if sets_fallbacks && let Some(change) = mesh::set_fallbacks(&view, &session_user(&node), &node, &fallbacks) {
+            self.store.submit(vec![change]).await.map_err(refused)?;
+        }
+        let is_ready = |peer: &Arc<Object>| peer.node_facts().health == NodeReadiness::Ready;
+        let is_alive = |peer: &String| {
+            self.hub.is_connected(peer) && view.object(&Key::new(NODES, "", peer.as_str())).is_some_and(is_ready)
+        };
+        let alive = silent.into_iter().take(CHECKED_PEERS_MAX).filter(is_alive).collect();
+        Ok(Response::new(CheckPeersReply { alive }))
+    }
+}
+
+/// A node as the writer of what only its session may change.
+fn session_user(node: &str) -> User {
+    let mut user = user_of(node);
+    user.extra.insert(SESSION_ATTRIBUTE.into(), vec!["true".into()]);
+    user
 }
 
 impl NodeService {
@@ -275,11 +301,11 @@ impl NodeService {
         let view = self.store.linearizable_view().await.map_err(unavailable)?;
         mesh::complete(&view, node, caller, reported_node).map_err(Status::failed_precondition)?;
         let now = rfc3339(Timestamp::now());
-        let mut user = user_of(node);
-        user.extra.insert(SESSION_ATTRIBUTE.into(), vec!["true".into()]);
+        let user = session_user(node);
         let mut requests = status::node_registration(&view, &user, node, reported_node, &now);
         requests.extend(ports::of_registration(&view, &user, node, reported_node));
         requests.extend(key.and_then(|key| node_key::record(&view, node, key)));
+        requests.extend(seen_at::record(&view, node, caller, reported_node));
         if !requests.is_empty() {
             // The health monitor sees the node become ready before its session is open, and would take it for a silent
             // one: it has never heard of it, or too long ago.

@@ -7,10 +7,7 @@ use std::{
     fs, io,
     os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
-    sync::Mutex,
 };
-
-use copepod_base::lock;
 
 pub const KUBELET_DIRECTORY: &str = "/var/lib/kubelet";
 
@@ -49,13 +46,6 @@ impl KubeletDirectory {
     pub fn translate(&self, named: &Path) -> Option<PathBuf> {
         let below = named.strip_prefix(KUBELET_DIRECTORY).ok()?;
         (!below.starts_with(OF_MACHINE)).then(|| self.join(below))
-    }
-
-    /// Lets what drivers mount here in their containers appear on the machine. With systemd it does anyway.
-    pub fn share_mounts(&self) -> io::Result<()> {
-        static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
-        let _alone = lock(&ONE_AT_A_TIME);
-        copepod_volumes::make_shared(&self.0)
     }
 }
 

@@ -15,9 +15,11 @@ pub mod proto;
 mod publications;
 mod record;
 pub mod registration;
+mod volume_views;
 
 pub use directory::{KUBELET_DIRECTORY, KubeletDirectory};
 pub use driver::{CsiCallError, CsiDriverClient};
 pub use plugin_watcher::CsiDrivers;
 pub use publications::{CsiPublications, PublishOptions, UnpublishError};
 pub use record::CsiPublication;
+pub use volume_views::{VolumeView, VolumeViewKind};

@@ -157,6 +157,7 @@ impl KubeletDirectory {
     /// For a node that is taken away, with its drivers: unmounts its volumes, and removes what is empty then. Files of
     /// drivers stay, and so does all of a kubelet on the same machine.
     pub fn tear_down(&self) -> io::Result<()> {
+        self.shown_pods().iter().try_for_each(|uid| self.hide_pod(uid))?;
         for record in read_all(self) {
             for below in [record.target()].into_iter().chain(record.staging()) {
                 let path = self.join(below);

@@ -54,6 +54,16 @@ impl PodVolumes {
         &self.storage.pauses
     }
 
+    /// Whether `prepare` has anything to do for the pod.
+    pub fn has_work(&self, pod: &Pod) -> bool {
+        copepod_volumes::has_any(pod) || self.csi.shows_pods()
+    }
+
+    /// Must be called before any pod is prepared.
+    pub fn hide_removed_pods(&self) {
+        self.csi.hide_pods_unless(|uid| self.node.pod_dir(uid).exists());
+    }
+
     /// Whether a driver may still have a volume mounted for the pod.
     pub fn has_driver_mounts(&self, uid: &str) -> bool {
         !self.csi.mounts_of(uid).is_empty()
@@ -77,7 +87,9 @@ impl PodVolumes {
             let uid = pod.metadata.uid.as_deref().unwrap_or_default();
             let homes = PodDirectories { disk: &self.node.pod_dir(uid), memory: &self.node.pod_memory(uid) };
             let prepared = copepod_volumes::prepare(homes, &pod, &sources, &version)?;
-            self.record_use(&pod).map(|()| prepared)
+            self.record_use(&pod)?;
+            self.csi.show_pod(&pod, &prepared);
+            Ok(prepared)
         };
         task::blocking("pod volumes", work).await.unwrap_or_else(|error| {
             Err(VolumeError::Invalid { volume: "(all)".into(), what: format!("failed to prepare volumes: {error}") })
@@ -100,7 +112,9 @@ impl PodVolumes {
         if is_gone {
             directories::unlink_all(&node, &pod);
         }
+        let csi = self.csi.clone();
         let work = move || -> io::Result<()> {
+            csi.hide_pod(&pod.uid)?;
             copepod_volumes::tear_down(PodDirectories {
                 disk: &node.pod_dir(&pod.uid),
                 memory: &node.pod_memory(&pod.uid),

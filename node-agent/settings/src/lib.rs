@@ -11,7 +11,7 @@ pub mod thresholds;
 
 use std::{net::Ipv4Addr, path::PathBuf, time::Duration};
 
-use clap::Args;
+use clap::{Args, ValueEnum};
 use copepod_api::{node::mesh::PodEncryption, pod::sysctl::SysctlAllowlist};
 use copepod_interfaces::TunnelMode;
 pub use flags::mirror;
@@ -32,6 +32,10 @@ pub struct NodeSettings {
     /// LoadBalancer Services publish
     #[arg(long, env = "COPEPOD_EXTERNAL_ADDRESS", value_name = "ADDRESS", value_parser = external_address)]
     pub external_address: Option<Ipv4Addr>,
+    /// `external` leaves the node's addresses and LoadBalancer Services to a cloud controller manager. The node registers
+    /// with a taint, which that controller removes
+    #[arg(long, env = "COPEPOD_CLOUD_PROVIDER", value_name = "KIND", hide_possible_values = true)]
+    pub cloud_provider: Option<CloudProvider>,
     /// Whether containers that name no AppArmor profile get the default one, where AppArmor is on [default: true; false in
     /// clusters created with 0.2.0 or earlier]
     #[arg(long, env = "COPEPOD_DEFAULT_APP_ARMOR_PROFILE", value_name = "BOOL")]
@@ -95,6 +99,10 @@ impl NodeSettings {
         if self.runtime_socket.is_some() && !self.handler_aliases().is_empty() {
             return Err("runtimeHandlerAliases is for the embedded runtime; with containerRuntimeEndpoint, configure the handlers in that runtime".to_owned());
         }
+        if self.cloud_provider.is_some() && self.external_address.is_some() {
+            return Err("with cloudProvider, the cloud's controller sets the node's addresses; remove externalAddress"
+                .to_owned());
+        }
         self.resources.check()
     }
 
@@ -115,6 +123,11 @@ impl Default for NodeSettings {
     fn default() -> NodeSettings {
         declared_defaults()
     }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum CloudProvider {
+    External,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

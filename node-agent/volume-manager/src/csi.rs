@@ -6,6 +6,7 @@ mod node_objects;
 mod pod_volumes;
 mod publish_options;
 mod volume_limits;
+mod volume_views;
 
 use std::{
     collections::BTreeSet,

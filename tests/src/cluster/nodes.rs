@@ -8,6 +8,7 @@ pub(crate) mod monitoring;
 pub(crate) mod pressure;
 pub(crate) mod protection;
 pub(crate) mod pushed_images;
+mod well_known;
 
 use std::{fs, thread, time::Duration};
 

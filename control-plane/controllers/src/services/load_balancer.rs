@@ -4,7 +4,7 @@
 //! A service first gets its ports, and is offered to nodes. A node's address is listed when it has confirmed that it serves.
 //!
 //! A service that names a `loadBalancerClass`, or whose addresses somebody else has written, belongs to another program, such as
-//! MetalLB or kube-vip.
+//! MetalLB or kube-vip. Nodes with `cloudProvider: external` are never listed.
 
 mod address_request;
 mod announcing_nodes;
@@ -176,6 +176,12 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
     }
     let scope = match is_foreign {
         true => recorded_on_nodes(view, &service),
+        false if is_balancer(&service) && node_addresses::is_all_in_cloud(view) => {
+            plan.because(
+                "the nodes have cloudProvider: external, so the cloud's controller assigns the address".to_owned(),
+            );
+            None
+        }
         false => is_balancer(&service).then(|| claims::scope_on_nodes(&service)),
     };
     let mut status = BalancerStatus { addresses: (!is_foreign).then(Vec::new), ..BalancerStatus::default() };
@@ -216,7 +222,7 @@ fn offer_to_nodes(
     held: &PortClaim,
 ) {
     let with_pods = stays_local(service.object()).then(|| nodes_with_pods(view, service));
-    let nodes = node_addresses::candidates(view, with_pods.as_ref());
+    let nodes = node_addresses::balancer_candidates(view, with_pods.as_ref());
     let is_forwarded = held.scope == ClaimScope::Nodes;
     let name = service.key().name.to_string();
     let survey = PortSurvey { service: is_forwarded.then_some(&name), ports: &held.ports, needs_all: is_forwarded };

@@ -5,6 +5,7 @@
 //! are sent, and only when they have changed.
 
 use bytes::Bytes;
+use copepod_api::node::cloud_provider::provided_addresses;
 use copepod_api::{NamespacedName, Object, Revision, node::mesh::MESH_ANNOTATION, resource::NODES};
 use copepod_proto::nodes::{Delta, Peer};
 use copepod_store::{View, WatchEvent, WatchEventKind};
@@ -79,7 +80,8 @@ fn make(node: &Object) -> Option<Peer> {
     let range = node.node_facts().range.as_deref()?.to_owned();
     let told: Node = serde_json::from_slice(&node.bytes()).ok()?;
     let addresses = told.status?.addresses?.into_iter();
-    let address = addresses.filter(|address| address.kind == "InternalIP").map(|address| address.address).next()?;
+    let internal = addresses.filter(|address| address.kind == "InternalIP").map(|address| address.address);
+    let address = provided_addresses(&node.meta).map(str::to_owned).chain(internal).next()?;
     let mesh = node.meta.annotations.get(MESH_ANNOTATION).unwrap_or_default().to_owned();
     Some(Peer { node: node.key.name().to_owned(), range, address, mesh })
 }

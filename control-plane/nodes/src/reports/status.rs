@@ -12,6 +12,7 @@ use copepod_api::{
     ClusterLevel, DeleteOptions, Key, Object, Patch, Request, RequestAction, User,
     json::{self, set_field},
     k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod},
+    node::cloud_provider::{PROVIDED_NODE_IP, has_cloud_provider},
     node::machine_checks::{CIDR_OVERLAP, PODS_CANNOT_START, TRIAL_FAILED},
     node::restriction::{label_command, may_node_set_label},
     pod::obstacles::is_obstacle_condition,
@@ -176,8 +177,17 @@ fn requests(view: &View, user: &User, name: &str, reported_node: &Value, ready: 
     let mut requests = Vec::new();
     let reported_labels = labels(reported_node).filter(|(key, _)| may_node_set_label(key));
     let labels = Value::Object(reported_labels.map(|(key, value)| (key.to_owned(), value.into())).collect());
-    let annotations = reported_node.pointer("/metadata/annotations").cloned().unwrap_or_else(|| json!({}));
+    let mut annotations = reported_node.pointer("/metadata/annotations").cloned().unwrap_or_else(|| json!({}));
     let current = view.object(&Key::new(NODES, "", name));
+    let had_cloud_provider = current.is_some_and(|node| has_cloud_provider(&node.meta));
+    // Only the first report of a session has metadata.
+    let has_cloud_provider = match reported_node.get("metadata") {
+        Some(_) => annotations.get(PROVIDED_NODE_IP).is_some(),
+        None => had_cloud_provider,
+    };
+    if had_cloud_provider && !has_cloud_provider {
+        set_field(&mut annotations, [PROVIDED_NODE_IP], Value::Null);
+    }
     match current {
         None => {
             // The agent may set taints only when the node is created.
@@ -220,6 +230,9 @@ fn requests(view: &View, user: &User, name: &str, reported_node: &Value, ready: 
         keep_conditions(before, &mut status, |kind| !is_agents(kind));
         if let Some(ready) = ready {
             put_ready(&mut status, ready);
+        }
+        if has_cloud_provider && before.contains_key("addresses") {
+            status.remove("addresses");
         }
         status.retain(|field, value| before.get(field) != Some(value));
         if !status.is_empty() {
@@ -497,6 +510,30 @@ mod tests {
         let op =
             Op::Put { key: Key::new(NODES, "", "n1"), body: EncodedObject::encode(&node), expect: Precondition::Any };
         View::default().apply(&Txn { ops: vec![op] }, Timestamp::UNIX_EPOCH).unwrap().0
+    }
+
+    #[test]
+    fn the_addresses_of_a_clouds_node_are_left_alone_until_its_agent_says_otherwise() {
+        let of_cloud = json!({"annotations": {PROVIDED_NODE_IP: "10.0.0.1"}});
+        let node =
+            json!({"metadata": of_cloud, "status": {"addresses": [{"type": "ExternalIP", "address": "192.0.2.1"}]}});
+        let op =
+            Op::Put { key: Key::new(NODES, "", "n1"), body: EncodedObject::encode(&node), expect: Precondition::Any };
+        let view = View::default().apply(&Txn { ops: vec![op] }, Timestamp::UNIX_EPOCH).unwrap().0;
+        let patches = |report: Value| -> Vec<Value> {
+            let patch = |request: Request| match request.action {
+                RequestAction::Patch { patch: Patch::Merge(patch) } => patch,
+                other => panic!("{other:?}"),
+            };
+            of_node(&view, &User::system("node"), "n1", &report).into_iter().map(patch).collect()
+        };
+        let status = json!({"addresses": [{"type": "InternalIP", "address": "10.0.0.1"}]});
+        for report in [json!({"metadata": of_cloud, "status": status}), json!({"status": status})] {
+            assert!(patches(report).iter().all(|patch| patch.pointer("/status/addresses").is_none()));
+        }
+        let without = patches(json!({"metadata": {}, "status": status}));
+        assert_eq!(without[0]["metadata"]["annotations"], json!({PROVIDED_NODE_IP: null}));
+        assert_eq!(without[1]["status"]["addresses"], status["addresses"]);
     }
 
     fn written_conditions(request: Option<Request>) -> Value {

@@ -77,7 +77,7 @@ pub fn create_decoded(
     entry.apply_defaults(&mut object);
     (entry.strategy.authorize)(txn, request, &object, None)?;
     node_restriction::record_event_source(entry, request, &mut object);
-    node_restriction::keep_node_key(request, &mut object, None);
+    node_restriction::keep_leaders_records(request, &mut object, None);
     node_restriction::check(txn, entry, request, Some(&object), None)?;
     (entry.strategy.admit)(txn, &mut object)?;
     request_object::validate(txn, entry, request, &object, None)?;
@@ -85,8 +85,8 @@ pub fn create_decoded(
     admission::validate(txn, &write, &object)?;
     dynamic_admission::validate(txn, &attributes, &object)?;
     admission::charge(txn, &write, &object)?;
-    // Kubernetes finds this out in its storage, so admission speaks first.
-    if has_revision {
+    // Kubernetes finds this out in its storage, so admission speaks first, and a dry run passes.
+    if has_revision && !(request.options.dry_run && request_object::is_of_kubernetes_client(request)) {
         return Err(Status::bad_request("resourceVersion should not be set on objects to be created"));
     }
     entry.schema().omit_empty(&mut object);

@@ -10,7 +10,7 @@ use copepod_api::{
         mesh::MESH_ANNOTATION,
         restriction::{
             MIRROR_POD_ANNOTATION, NODE_KEY_ANNOTATION, NODE_SERVICE_USER, REPORTING_NODE_ANNOTATION,
-            may_node_set_label,
+            SEEN_AT_ANNOTATION, may_node_set_label,
         },
     },
     resource::NODES,
@@ -58,22 +58,24 @@ pub fn record_event_source(entry: &KindEntry, request: &Request, event: &mut Val
     }
 }
 
-/// Keeps the record of a node's key as it was, unless the leader writes it. Otherwise the permission to annotate a Node
-/// would be enough to get its certificate.
-pub fn keep_node_key(request: &Request, new: &mut Value, old: Option<&Value>) {
+/// Keeps the records of a node's key and address as they were, unless the leader writes them. Otherwise the permission to
+/// annotate a Node would be enough to get its certificate, or the label of a server.
+pub fn keep_leaders_records(request: &Request, new: &mut Value, old: Option<&Value>) {
     if request.target.resource != NODES || &*request.user.name == NODE_SERVICE_USER {
         return;
     }
     let Some(metadata) = new.get_mut("metadata") else { return };
-    match old.and_then(|old| old["metadata"]["annotations"][NODE_KEY_ANNOTATION].as_str()) {
-        Some(key) => {
-            if let Some(annotations) = json::object(metadata, "annotations") {
-                json::set(annotations, NODE_KEY_ANNOTATION, key);
+    for name in [NODE_KEY_ANNOTATION, SEEN_AT_ANNOTATION] {
+        match old.and_then(|old| old["metadata"]["annotations"][name].as_str()) {
+            Some(record) => {
+                if let Some(annotations) = json::object(metadata, "annotations") {
+                    json::set(annotations, name, record);
+                }
             }
-        }
-        None => {
-            if let Some(annotations) = metadata.get_mut("annotations") {
-                json::remove(annotations, NODE_KEY_ANNOTATION);
+            None => {
+                if let Some(annotations) = metadata.get_mut("annotations") {
+                    json::remove(annotations, name);
+                }
             }
         }
     }

@@ -67,7 +67,7 @@ impl PodWorker {
 
     fn prepare_volumes(&mut self, key: ActionKey) {
         let (parts, pod, ips) = (self.parts.clone(), self.pod.clone(), self.ips());
-        if !copepod_volumes::has_any(&pod) {
+        if !parts.volumes.has_work(&pod) {
             let nothing = PodActionOutcome::Volumes(Ok(PreparedVolumes::new()));
             return self.note(WorkerMessage::Done(key, Box::new(nothing)));
         }

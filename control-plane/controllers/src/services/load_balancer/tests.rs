@@ -1,6 +1,6 @@
 //! Services at addresses of nodes, and at addresses from pools.
 
-use copepod_api::{address_pools::ANNOUNCED_BY, resource};
+use copepod_api::{address_pools::ANNOUNCED_BY, node::cloud_provider::PROVIDED_NODE_IP, resource};
 use insta::assert_snapshot;
 use serde_json::{Value, json};
 
@@ -36,6 +36,19 @@ fn look(world: &mut ControllerFixture, service: &str) -> String {
     let addresses: Vec<&str> = addresses.iter().filter_map(|ingress| ingress["ip"].as_str()).collect();
     let written = (!plan.requests.is_empty()).then(|| format!("[{}]", addresses.join(" ")));
     written.into_iter().chain(plan.reasons).collect::<Vec<_>>().join(" ")
+}
+
+#[test]
+fn no_service_is_at_the_address_of_a_clouds_node() {
+    let mut world = world(2, &[("web", 80)]);
+    look(&mut world, "web");
+    let mut hand_over = |node: &str| {
+        let provide = |node: &mut Value| node["metadata"]["annotations"] = json!({PROVIDED_NODE_IP: "192.0.2.9"});
+        assert!(!world.woken(&CONTROLLER, node, provide).is_empty());
+        look(&mut world, "web")
+    };
+    assert_eq!(hand_over("nodes n1"), "[192.0.2.2]");
+    assert!(hand_over("nodes n2").starts_with("[] the nodes have cloudProvider: external"));
 }
 
 #[test]
