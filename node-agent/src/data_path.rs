@@ -6,7 +6,7 @@ use copepod_api::Timestamp;
 use copepod_assignments::{NodeView, NodeViewReader};
 use copepod_cluster_client::EventRecorder;
 use copepod_host::{node_conditions::NodeConditions, stalls::AgentWork};
-use copepod_interfaces::{BackendError, NetworkBackend, NetworkCondition};
+use copepod_interfaces::{BackendError, NetworkBackend, NetworkCondition, PeerRegistry};
 use tokio::sync::watch;
 
 /// The data path is applied again after this time even without a change. Restarted firewalls remove rules of others,
@@ -63,7 +63,7 @@ impl DataPathLoop {
 
     /// Runs the network's own checks, and reports its condition on the node with this address. Runs for as long as the
     /// agent does.
-    pub async fn keep_checked(&self, address: IpAddr) {
+    pub async fn keep_checked(&self, address: IpAddr, leader: Arc<dyn PeerRegistry>) {
         let network = &self.network;
         let told = async {
             let Some(mut condition) = network.condition() else { return };
@@ -84,7 +84,7 @@ impl DataPathLoop {
                 }
             }
         };
-        tokio::join!(network.keep(), told);
+        tokio::join!(network.keep(leader), told);
     }
 
     /// Whether the cluster was created on servers with IPv6 addresses.

@@ -38,6 +38,6 @@ pub use copepod_cluster_client::{has_joined, joined_cluster, joined_name};
 pub use copepod_csi::{KUBELET_DIRECTORY, KubeletDirectory};
 pub use copepod_host::container_logs::directories::remove_all as remove_logs;
 pub use copepod_interfaces::{AgentConnectionState, AgentError};
-pub use copepod_network::{NetworkLayout, firewall};
+pub use copepod_network::{NetworkLayout, dns_main, firewall};
 pub use copepod_volumes::mounts_below;
 pub use startup::{run, run_with, tear_down_network};

@@ -73,7 +73,7 @@ class Lab:
                 words = (entry / "cmdline").read_text().split("\0")
             except OSError:
                 continue
-            if machine and words[1:2] in (["server"], ["agent"], ["gateway"], ["mesh"]):
+            if machine and words[1:2] in (["server"], ["agent"], ["dns"], ["gateway"], ["mesh"]):
                 found.append(Process(machine, words[1], int(entry.name)))
         return found
 

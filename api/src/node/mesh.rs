@@ -1,8 +1,10 @@
 //! What nodes publish for the WireGuard mesh, and which pairs of nodes use it.
 //!
-//! Both nodes of a pair decide from the same two annotations, so they agree without talking to each other.
+//! Both nodes of a pair decide from the same two annotations, so they agree without talking to each other. That also
+//! holds for a fallback: a node that finds the plain path to a peer broken names the peer in its annotation.
 
 use std::{
+    collections::BTreeSet,
     net::{IpAddr, Ipv6Addr},
     str::FromStr,
 };
@@ -16,6 +18,13 @@ pub const MESH_ANNOTATION: &str = "copepod.io/wireguard";
 
 /// The annotation of a Node with the seconds for which it may be unreachable before its pods are replaced.
 pub const OFFLINE_GRACE_ANNOTATION: &str = "copepod.io/offline-grace-seconds";
+
+/// How many peers a node names as fallbacks. Every node gets every annotation, so beyond that it says [`ALL_PEERS`].
+pub const FALLBACKS_MAX: usize = 16;
+pub const ALL_PEERS: &str = "*";
+
+/// How many peers a node may ask the leader about at once.
+pub const CHECKED_PEERS_MAX: usize = 256;
 
 /// Which pod traffic to other nodes is encrypted. Of two nodes, the one with the stricter setting decides.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -73,6 +82,15 @@ pub struct NodeMeshInfo {
     /// The agent answers through WireGuard what arrives there for the machine's own addresses.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub tunnels_host: bool,
+    /// The node answers probes over IPv6 too. One whose kernel lacks IPv6 does not.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub probes_ipv6: bool,
+    /// The MTU of the node's uplink. An agent that reports it always answers probes, and follows fallbacks.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub probe_mtu: Option<u32>,
+    /// The peers that it reaches through WireGuard because the plain path has failed.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub fallbacks: BTreeSet<String>,
 }
 
 impl NodeMeshInfo {
@@ -95,6 +113,10 @@ impl NodeMeshInfo {
         let local = std::mem::take(&mut self.local);
         self.public = caller.filter(|caller| !caller.is_loopback() && Some(*caller) != address);
         self.behind_nat = self.public.is_some_and(|public| !local.contains(&public));
+    }
+
+    pub fn falls_back_for(&self, peer: &str) -> bool {
+        self.fallbacks.contains(peer) || self.fallbacks.contains(ALL_PEERS)
     }
 
     fn has_on_link(&self, address: IpAddr) -> bool {
@@ -124,6 +146,37 @@ pub fn is_encrypted(one: (IpAddr, &NodeMeshInfo), other: (IpAddr, &NodeMeshInfo)
             !(one.1.has_on_link(other.0) && other.1.has_on_link(one.0) && one.1.site() == other.1.site())
         }
     }
+}
+
+/// Whether two nodes can use WireGuard in the place of a plain path that fails.
+pub fn can_fall_back(one: &NodeMeshInfo, other: &NodeMeshInfo) -> bool {
+    let is_able = |node: &NodeMeshInfo| node.probe_mtu.is_some() && !node.key.is_empty();
+    is_able(one)
+        && is_able(other)
+        && one.effective_encryption().max(other.effective_encryption()) != PodEncryption::Never
+}
+
+/// Whether they do so at present. Each is given with its name.
+pub fn falls_back(one: (&str, &NodeMeshInfo), other: (&str, &NodeMeshInfo)) -> bool {
+    (one.1.falls_back_for(other.0) || other.1.falls_back_for(one.0)) && can_fall_back(one.1, other.1)
+}
+
+/// Whether a NAT stands between the first node and the second one's own address.
+pub fn is_hidden_by_nat(from: &NodeMeshInfo, to: &NodeMeshInfo) -> bool {
+    to.behind_nat && from.site() != to.site()
+}
+
+/// Whether the first node reaches the `hostNetwork` pods of the second through WireGuard. An address behind NAT is left
+/// alone in older clusters, where a VPN may lead to it, and if it may be that of a machine on the first node's own link.
+pub fn tunnels_to_host(from: &NodeMeshInfo, (address, to): (IpAddr, &NodeMeshInfo)) -> bool {
+    to.tunnels_host
+        && match from.effective_encryption().max(to.effective_encryption()) {
+            PodEncryption::Never => false,
+            PodEncryption::Always => true,
+            PodEncryption::BetweenLinks => {
+                from.filters_uplinks && is_hidden_by_nat(from, to) && !from.has_on_link(address)
+            }
+        }
 }
 
 #[cfg(test)]
@@ -174,6 +227,39 @@ mod tests {
             let (a, b) = (node(one), node(other));
             let both = [is_encrypted((a.0, &a.1), (b.0, &b.1)), is_encrypted((b.0, &b.1), (a.0, &a.1))];
             assert_eq!(both, [expected; 2], "{one} and {other}");
+        }
+    }
+
+    #[test]
+    fn a_pair_falls_back_if_one_asks_for_it_and_both_can() {
+        const ABLE: &str = r#""key":"k","probeMtu":1500"#;
+        for (one, other, expected) in [
+            (ABLE.to_owned(), ABLE.to_owned(), false),
+            (format!(r#"{ABLE},"fallbacks":["b"]"#), ABLE.to_owned(), true),
+            (format!(r#"{ABLE},"fallbacks":["*"]"#), ABLE.to_owned(), true),
+            (format!(r#"{ABLE},"fallbacks":["c"]"#), ABLE.to_owned(), false),
+            (format!(r#"{ABLE},"fallbacks":["b"]"#), r#""key":"of 0.2.0""#.to_owned(), false),
+            (format!(r#"{ABLE},"fallbacks":["b"],"upgraded":true"#), format!(r#"{ABLE},"encryption":"never""#), false),
+        ] {
+            let [a, b] = [&one, &other].map(|fields| NodeMeshInfo::parse(&format!("{{{fields}}}")));
+            let both = [falls_back(("a", &a), ("b", &b)), falls_back(("b", &b), ("a", &a))];
+            assert_eq!(both, [expected; 2], "{one} and {other}");
+        }
+    }
+
+    #[test]
+    fn a_machine_behind_another_nat_is_reached_through_wireguard() {
+        for (from, to, expected) in [
+            ("192.0.2.7/24", "10.0.0.2/24 from=192.0.2.1", true),
+            ("10.0.0.2/24 from=192.0.2.1", "192.0.2.7/24", false),
+            ("10.0.1.1/24 from=192.0.2.1", "10.0.0.2/24 from=192.0.2.1", false),
+            ("10.0.0.1/24 from=192.0.2.9", "10.0.0.2/24 from=192.0.2.1", false),
+            ("192.0.2.7/24 never", "10.0.0.2/24 from=192.0.2.1 never", false),
+        ] {
+            let sender = NodeMeshInfo { filters_uplinks: true, ..node(from).1 };
+            let (address, receiver) = node(to);
+            let receiver = NodeMeshInfo { tunnels_host: true, ..receiver };
+            assert_eq!(tunnels_to_host(&sender, (address, &receiver)), expected, "{from} to {to}");
         }
     }
 

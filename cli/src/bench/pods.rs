@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use super::{
     IMAGE, RESTED, api,
-    report::{BenchReport, rss, shim_pss},
+    report::{BenchReport, pss, rss},
     until,
 };
 
@@ -81,7 +81,8 @@ pub async fn many(client: &Client, report: &BenchReport) -> CliResult {
                 tokio::time::sleep(RESTED).await;
                 report.memory("server RSS, 30 pods", rss("server"));
                 report.memory("agent RSS, 30 pods", rss("agent"));
-                report.memory("shim PSS, mean of 30", shim_pss());
+                report.memory("DNS process PSS, 30 pods", pss("dns"));
+                report.memory("shim PSS, mean of 30", pss("shim"));
             }
         };
         let took = time_deployment(client, &format!("many{replicas}"), replicas, looked_at).await?;

@@ -37,8 +37,8 @@ pub fn processor_time(word: &str) -> Duration {
     Duration::from_secs_f64(mean(ticks) / 100.0)
 }
 
-pub fn shim_pss() -> f64 {
-    mean(processes("shim", |pid| field(format!("/proc/{pid}/smaps_rollup"), "Pss")))
+pub fn pss(word: &str) -> f64 {
+    mean(processes(word, |pid| field(format!("/proc/{pid}/smaps_rollup"), "Pss")))
 }
 
 /// The mean, as a sum would depend on the number of processes.

@@ -43,7 +43,7 @@ pub fn end_containers(run_directory: &Path, cgroup: &str) -> CliResult {
     }
 }
 
-/// The shims of a node, its gateway and its mesh process: they have its run directory in their arguments.
+/// The shims of a node, and its DNS, gateway and mesh processes: they have its run directory in their arguments.
 fn shims(run_directory: &Path) -> Vec<i32> {
     let Ok(entries) = fs::read_dir("/proc") else { return Vec::new() };
     entries
@@ -53,7 +53,7 @@ fn shims(run_directory: &Path) -> Vec<i32> {
             let Ok(line) = fs::read(format!("/proc/{pid}/cmdline")) else { return false };
             let arguments: Vec<&[u8]> = line.split(|byte| *byte == 0).collect();
             let directory = run_directory.as_os_str().as_encoded_bytes();
-            let is_daemon = matches!(arguments.get(1).copied(), Some(b"gateway" | b"mesh"))
+            let is_daemon = matches!(arguments.get(1).copied(), Some(b"dns" | b"gateway" | b"mesh"))
                 && arguments.get(2).is_some_and(|socket| {
                     let socket = Path::new(OsStr::from_bytes(socket));
                     socket.parent().is_some_and(|parent| run_directory.starts_with(parent))

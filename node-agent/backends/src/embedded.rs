@@ -2,7 +2,6 @@
 
 pub mod added_ranges;
 pub mod announcements;
-mod child_process;
 mod data_path;
 mod frontends;
 mod gateway;
@@ -14,6 +13,9 @@ mod mesh;
 mod namespace_costs;
 pub mod network;
 mod network_policies;
+mod path_faults;
+mod path_ledger;
+mod path_survey;
 mod proxy_health;
 mod published_ports;
 pub mod runtime;

@@ -125,7 +125,7 @@ fn is_copepod(process: &Path) -> bool {
     let line = fs::read_to_string(process.join("cmdline")).unwrap_or_default();
     let mut arguments = line.split('\0');
     let program = arguments.next().unwrap_or_default();
-    let is_daemon = matches!(arguments.next(), Some("server" | "agent" | "gateway" | "mesh"));
+    let is_daemon = matches!(arguments.next(), Some("server" | "agent" | "dns" | "gateway" | "mesh"));
     let binary = fs::read_link(process.join("exe")).unwrap_or_default();
     let is_ours = program.contains("copepod")
         || binary.to_string_lossy().contains("copepod")

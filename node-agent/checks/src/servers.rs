@@ -10,6 +10,7 @@ use std::{
 use bytes::Bytes;
 use copepod_api::{Timestamp, time::SignedDuration};
 use copepod_identity::{BACKDATED_BY, SERVER_NAME, pinned_client_config};
+use copepod_linux::server_connection;
 use copepod_transport::{http1, tls::ServerTrust};
 use futures::future::select_ok;
 use http::{Request, header};
@@ -68,7 +69,7 @@ async fn reach(address: &str, servers: &ServersToReach, deadline: Instant) -> Re
             unreachable(format!("cannot resolve {address}: {error}"), fix)
         })?
         .collect();
-    let stream = within(deadline, TcpStream::connect(&sockets[..])).await.map_err(|error| {
+    let stream = within(deadline, server_connection::connect(&sockets, None)).await.map_err(|error| {
         let fix = match error.kind() {
             io::ErrorKind::ConnectionRefused => "start the server, or correct its address and port",
             io::ErrorKind::NetworkUnreachable => "add a route to the server, or correct its address",
@@ -84,7 +85,7 @@ async fn reach(address: &str, servers: &ServersToReach, deadline: Instant) -> Re
     let can_verify = clock_offset.is_none_or(|offset| offset.unsigned_abs() < BACKDATED_BY);
     if let Some(config) =
         servers.fingerprint.as_deref().filter(|_| can_verify).and_then(|it| pinned_client_config(it).ok())
-        && let Ok(stream) = within(deadline, TcpStream::connect(&sockets[..])).await
+        && let Ok(stream) = within(deadline, server_connection::connect(&sockets, None)).await
         && let Err(error) = within(deadline, handshake(config, stream)).await
         && error.kind() == io::ErrorKind::InvalidData
     {

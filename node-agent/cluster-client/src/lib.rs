@@ -4,6 +4,7 @@ mod api_client;
 mod connection;
 mod event_recorder;
 mod node_identity;
+mod peer_registry;
 mod service_account_tokens;
 mod status_manager;
 

@@ -43,10 +43,7 @@ use copepod_proto::{
 use copepod_transport::grpc;
 use rustls::{ClientConfig, pki_types::ServerName};
 use serde::{Deserialize, Serialize};
-use tokio::{
-    net::{TcpSocket, TcpStream},
-    sync::watch,
-};
+use tokio::{net::TcpStream, sync::watch};
 use tokio_rustls::TlsConnector;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, metadata::MetadataMap, transport::Channel};
@@ -640,12 +637,8 @@ fn source(config: &NodeJoinSettings) -> Option<IpAddr> {
 }
 
 async fn open(server: &str, from: Option<IpAddr>) -> io::Result<TcpStream> {
-    let Some(from) = from else { return TcpStream::connect(server).await };
-    let address = tokio::net::lookup_host(server).await?.find(|address| address.is_ipv4() == from.is_ipv4());
-    let address = address.ok_or_else(|| io::Error::other("the server has no address in this node's IP family"))?;
-    let socket = if from.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
-    socket.bind(SocketAddr::new(from, 0))?;
-    socket.connect(address).await
+    let addresses: Vec<SocketAddr> = tokio::net::lookup_host(server).await?.collect();
+    copepod_linux::server_connection::connect(&addresses, from).await
 }
 
 /// Returns the node's key, and the certificate for it.

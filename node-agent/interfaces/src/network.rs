@@ -4,7 +4,7 @@ mod condition;
 pub mod layout;
 mod tunnel_mode;
 
-use std::{net::IpAddr, path::Path, sync::Arc};
+use std::{collections::BTreeSet, net::IpAddr, path::Path, sync::Arc};
 
 use copepod_api::node::ports::NodePortReport;
 use k8s_openapi::{Metadata, api::core::v1::Pod, apimachinery::pkg::apis::meta::v1::ObjectMeta};
@@ -63,6 +63,15 @@ pub struct PodNetworkRequest {
     pub resolv_conf: String,
 }
 
+/// What the probes between nodes need of the leader.
+#[tonic::async_trait]
+pub trait PeerRegistry: Send + Sync + 'static {
+    /// Those of these nodes whose agents send heartbeats.
+    async fn alive(&self, silent: Vec<String>) -> Result<BTreeSet<String>, BackendError>;
+    /// Replaces the fallbacks in this node's `NodeMeshInfo`.
+    async fn publish_fallbacks(&self, fallbacks: BTreeSet<String>) -> Result<(), BackendError>;
+}
+
 #[tonic::async_trait]
 pub trait NetworkBackend: Send + Sync + 'static {
     /// Connects a pod to the network, and returns its addresses. A repeated call returns the same ones.
@@ -84,7 +93,7 @@ pub trait NetworkBackend: Send + Sync + 'static {
     fn resolv_conf(&self, pod: &Pod) -> String;
     /// Watches and repairs the network. The agent runs this for as long as it lives, and cancels it by dropping the
     /// future.
-    async fn keep(&self) {
+    async fn keep(&self, _leader: Arc<dyn PeerRegistry>) {
         std::future::pending().await
     }
     /// Waits for the gateway's next `DemandReport`, as JSON; `None` if there never is one. May be cancelled without loss.

@@ -1,23 +1,18 @@
-//! What the agent and the mesh process say to each other: a line of JSON, and one in reply.
+//! What the agent and the mesh process say to each other.
 
 use std::{
-    fs, io,
+    io,
     net::{IpAddr, SocketAddr},
-    os::unix::fs::MetadataExt,
-    path::{Path, PathBuf},
+    path::PathBuf,
     time::Duration,
 };
 
 use copepod_base::task;
+use copepod_daemons::ControlLink;
 use copepod_network::wireguard::WireguardInterface;
-use nix::{
-    sys::signal::{Signal, kill},
-    unistd::Pid,
-};
 use serde::{Deserialize, Serialize};
 use tokio::{
-    io::{AsyncBufReadExt, AsyncWriteExt, BufReader},
-    net::{UnixListener, UnixStream},
+    net::UnixListener,
     sync::{mpsc, oneshot},
 };
 
@@ -92,18 +87,12 @@ pub type Reply = oneshot::Sender<Result<MeshReport, String>>;
 
 pub async fn serve(listener: UnixListener, requests: mpsc::Sender<(MeshRequest, Reply)>) {
     loop {
-        match listener.accept().await {
-            Ok((stream, _)) => drop(task::isolated("mesh control connection", answer(stream, requests.clone()))),
-            Err(_) => tokio::time::sleep(Duration::from_millis(100)).await,
-        }
+        let link = ControlLink::accept(&listener).await;
+        task::isolated("mesh control connection", answer(link, requests.clone()));
     }
 }
 
-async fn answer(stream: UnixStream, requests: mpsc::Sender<(MeshRequest, Reply)>) -> io::Result<()> {
-    if stream.peer_cred()?.uid() != nix::unistd::geteuid().as_raw() {
-        return Ok(());
-    }
-    let mut link = MeshLink(BufReader::new(stream));
+async fn answer(mut link: ControlLink, requests: mpsc::Sender<(MeshRequest, Reply)>) -> io::Result<()> {
     loop {
         let (reply, report) = oneshot::channel();
         let request = link.read().await?;
@@ -112,55 +101,9 @@ async fn answer(stream: UnixStream, requests: mpsc::Sender<(MeshRequest, Reply)>
     }
 }
 
-/// A connection to the mesh process.
-pub struct MeshLink(BufReader<UnixStream>);
-
-impl MeshLink {
-    pub async fn connect(socket: &Path) -> io::Result<MeshLink> {
-        Ok(MeshLink(BufReader::new(UnixStream::connect(socket).await?)))
-    }
-
-    async fn read<T: serde::de::DeserializeOwned>(&mut self) -> io::Result<T> {
-        let mut line = String::new();
-        self.0.read_line(&mut line).await?;
-        Ok(serde_json::from_str(&line)?)
-    }
-
-    async fn write(&mut self, message: &(impl Serialize + Sync)) -> io::Result<()> {
-        let line = serde_json::to_string(message)? + "\n";
-        self.0.write_all(line.as_bytes()).await
-    }
-
-    pub async fn ask(&mut self, request: &MeshRequest) -> io::Result<MeshReport> {
-        let exchange = async {
-            self.write(request).await?;
-            self.read::<Result<MeshReport, String>>().await?.map_err(io::Error::other)
-        };
-        tokio::time::timeout(ANSWER_MAX, exchange).await?
-    }
-
-    fn pid(&self) -> Option<i32> {
-        self.0.get_ref().peer_cred().ok()?.pid().filter(|pid| *pid > 0)
-    }
-
-    /// Whether the process runs the same binary as this one. After an upgrade it does not.
-    pub fn is_same_program(&self) -> bool {
-        let program = |pid: &str| fs::metadata(format!("/proc/{pid}/exe")).ok().map(|file| (file.dev(), file.ino()));
-        self.pid().is_some_and(|pid| program(&pid.to_string()) == program("self"))
-    }
-
-    /// Returns when the process has ended.
-    pub async fn closed(&mut self) {
-        while self.0.read_line(&mut String::new()).await.is_ok_and(|length| length > 0) {}
-    }
-
-    /// Ends the process. It has nothing to save.
-    pub async fn stop(mut self) {
-        // Once the connection is closed, the id may belong to another process.
-        let is_open = tokio::time::timeout(Duration::ZERO, self.closed()).await.is_err();
-        if let Some(pid) = self.pid().filter(|_| is_open) {
-            let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
-            let _ = tokio::time::timeout(ANSWER_MAX, self.closed()).await;
-        }
+impl MeshRequest {
+    /// Sends the request to the mesh process.
+    pub async fn send(&self, link: &mut ControlLink) -> io::Result<MeshReport> {
+        link.ask(self, ANSWER_MAX).await
     }
 }

@@ -15,12 +15,12 @@ mod userspace;
 
 use std::{ffi::OsString, io, path::Path, time::Duration};
 
-use caps::{CapSet, Capability, CapsHashSet};
+use caps::Capability;
 use copepod_base::task;
 use tokio::{net::UnixListener, sync::mpsc, time::MissedTickBehavior};
 
 pub use self::{
-    control::{MeshConfig, MeshLink, MeshNodeConfig, MeshPath, MeshPeer, MeshPeerReport, MeshReport, MeshRequest},
+    control::{MeshConfig, MeshNodeConfig, MeshPath, MeshPeer, MeshPeerReport, MeshReport, MeshRequest},
     node_key::{describe_node, public_key},
 };
 use self::{peers::Mesh, relay::Relays};
@@ -37,7 +37,8 @@ pub fn main(arguments: &[OsString]) -> u8 {
         eprintln!("error: `copepod mesh` is started by the agent");
         return 2;
     };
-    let runtime = drop_privileges().and_then(|()| tokio::runtime::Builder::new_current_thread().enable_all().build());
+    let dropped = copepod_daemons::keep_capabilities(&[Capability::CAP_NET_ADMIN, Capability::CAP_NET_RAW]);
+    let runtime = dropped.and_then(|()| tokio::runtime::Builder::new_current_thread().enable_all().build());
     match runtime.and_then(|runtime| runtime.block_on(task::exit_on_panic("mesh", run(Path::new(socket))))) {
         Ok(()) => 0,
         Err(error) => {
@@ -45,14 +46,6 @@ pub fn main(arguments: &[OsString]) -> u8 {
             1
         }
     }
-}
-
-fn drop_privileges() -> io::Result<()> {
-    let kept: CapsHashSet = [Capability::CAP_NET_ADMIN, Capability::CAP_NET_RAW].into_iter().collect();
-    for set in [CapSet::Effective, CapSet::Permitted] {
-        caps::set(None, set, &kept).map_err(|error| io::Error::other(error.to_string()))?;
-    }
-    Ok(nix::sys::prctl::set_no_new_privs()?)
 }
 
 async fn run(socket: &Path) -> io::Result<()> {

@@ -15,7 +15,6 @@ use copepod_primitives::cidr::Ipv4Net;
 
 use crate::{
     DataPathPart, HostPortForward, PeerSetName, PodIsolation, PolicyRules, Service,
-    dns::ClusterZone,
     layout::FamilyLayout,
     netfilter::{
         composed_ruleset::{ComposedRuleset, RuleOwner},
@@ -84,13 +83,6 @@ impl DataPath {
         fresh.set_nodes(&self.nodes);
         fresh.set_tunnelled_hosts(&self.tunnelled_hosts);
         fresh
-    }
-
-    /// Changes the names in `zone`. Call it before `change`.
-    pub fn change_names(&self, changes: &DataPathChanges, zone: &mut ClusterZone) {
-        for (key, new) in &changes.services {
-            zone.replace(self.services.get(key).map(|old| &**old), new.as_deref());
-        }
     }
 
     pub fn change(&mut self, changes: &DataPathChanges) {

@@ -4,18 +4,27 @@
 //! others are sent to the node's own name servers (`nameservers`), and their answers are cached for their TTL
 //! (`upstream`). A pod that looks up `web` or `example.com` tries up to five names one after the other. Since its
 //! search path is known here (`search_path`), the first of these queries is answered with the result of the last.
-//! `server` has the sockets, and passes on nothing for a pod whose NetworkPolicies allow no DNS.
+//! `server` has the sockets, gives each pod a part of its capacity (`shares`), and passes on nothing for a pod whose
+//! NetworkPolicies allow no DNS.
+//!
+//! The server is a process that outlives the agent (`daemon`). The agent starts it, and tells it of each change
+//! (`supervisor`, `control`).
 
 mod cluster_zone;
+mod control;
+pub(crate) mod daemon;
 mod nameservers;
 pub(crate) mod resolv_conf;
 mod search_path;
 mod server;
+mod shares;
+mod supervisor;
 mod upstream;
 
-pub use cluster_zone::ClusterZone;
+#[cfg(test)]
+pub use cluster_zone::{ClusterZone, ZoneChange};
 pub use search_path::DnsSearchPath;
-pub use server::{DnsServer, RunningDnsServer};
+pub use supervisor::{DnsPlacement, DnsSupervisor};
 
 use hickory_proto::{
     op::{Message, Query, ResponseCode},

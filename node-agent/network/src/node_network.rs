@@ -2,6 +2,8 @@
 
 mod connectivity_check;
 pub(crate) mod monitor;
+pub(crate) mod path_kind;
+pub(crate) mod path_probes;
 pub(crate) mod reachability;
 mod repairs;
 
@@ -9,7 +11,10 @@ use std::{
     collections::BTreeSet,
     net::{IpAddr, Ipv4Addr},
     path::{Path, PathBuf},
-    sync::Mutex,
+    sync::{
+        Mutex,
+        atomic::{AtomicBool, AtomicU16, Ordering},
+    },
 };
 
 use copepod_base::lock;
@@ -21,7 +26,7 @@ use tokio::sync::{Notify, watch};
 use crate::{
     DataPathPart, NetworkCondition, NetworkLayout, TunnelMode,
     data_path::{DataPath, DataPathChanges},
-    dns::{ClusterZone, DnsServer, RunningDnsServer},
+    dns::{DnsPlacement, DnsSupervisor},
     error::NetworkError,
     netfilter::{
         base_chains::{BaseChainParams, UplinkParams},
@@ -38,8 +43,7 @@ use crate::{
 pub struct NodeNetworkConfig {
     /// The directory in which the addresses and settings of pods are stored.
     pub state_dir: PathBuf,
-    /// The `resolv.conf` that names the servers for names outside the cluster.
-    pub resolv_conf: PathBuf,
+    pub dns: DnsPlacement,
     pub layout: NetworkLayout,
     pub tunnel: TunnelMode,
     /// Pods are attached by this crate, and not by another program that assigns their addresses.
@@ -69,16 +73,24 @@ pub struct NodeNetwork {
     pub(crate) layout: NetworkLayout,
     pub(crate) tunnel: TunnelMode,
     pub(crate) connects_pods: bool,
-    dns: RunningDnsServer,
-    names_port: u16,
+    /// Locked after `desired`.
+    pub(crate) dns: tokio::sync::Mutex<DnsSupervisor>,
+    names_port: AtomicU16,
+    pub(crate) responders: probe::ProbeResponders,
     addresses: Mutex<Ipam>,
     pub(crate) range: Mutex<Option<Ipv4Net>>,
     /// The desired state, and what the kernel has of it.
     pub(crate) desired: tokio::sync::Mutex<DesiredNetwork>,
     /// Notified when a node on one of our links was added, and it is not known yet how its pods are reached.
     pub(crate) new_neighbours: Notify,
-    /// Notified when setting the routes to other nodes begins or ceases to fail.
+    /// Notified when setting the routes to other nodes begins or ceases to fail, and when `peer_condition` changes.
     pub(crate) routes_changed: Notify,
+    /// Notified when a peer has failed a probe, so that the choice between routes and the tunnel is made anew.
+    pub(crate) routes_doubted: Notify,
+    /// That choice is under way.
+    pub(crate) is_choosing: AtomicBool,
+    /// What the probes of all peers have shown.
+    pub(crate) peer_condition: Mutex<Option<NetworkCondition>>,
     pub(crate) condition: watch::Sender<NetworkCondition>,
 }
 
@@ -101,15 +113,20 @@ impl NodeNetwork {
     /// Takes over the network as it is. Attached pods stay attached, and services are served as before until
     /// `change` is called.
     pub async fn open(config: NodeNetworkConfig) -> Result<NodeNetwork, NetworkError> {
-        let NodeNetworkConfig { state_dir, resolv_conf, layout, tunnel, connects_pods } = config;
+        let NodeNetworkConfig { state_dir, dns, layout, tunnel, connects_pods } = config;
         links::sysctl("ip_forward", "1")?;
         if layout.is_dual_stack() {
             ipv6::enable_forwarding()?;
         }
         let handle = links::connect()?;
         links::add_loopback_address(&handle, layout.dns).await?;
-        let dns = DnsServer::start(&layout, resolv_conf).await?;
-        let names_port = dns.port;
+        let mut dns = DnsSupervisor::new(dns, layout.clone());
+        if let Err(error) = dns.check().await {
+            tracing::warn!(%error, "cannot start the DNS server; will retry");
+        }
+        let names_port = dns.port();
+        let responders =
+            probe::ProbeResponders::start().map_err(|error| NetworkError::io("starting a thread", error))?;
         let directory = state_dir.join("addresses");
         let addresses = Ipam::open(&directory).map_err(|error| NetworkError::io(directory.display(), error))?;
         let directory = state_dir.join("pods");
@@ -132,7 +149,7 @@ impl NodeNetwork {
         let mut families: Vec<(DataPath, NftTable)> = families.collect();
         for (pod, settings) in pods.all() {
             let Some(address) = addresses.of(pod) else { continue };
-            dns.server.set_search(address, Some(settings.search.clone()));
+            dns.set_search(address, Some(settings.search.clone())).await;
             set_host_ports(&mut families, &layout, pod, Some((address, settings)));
         }
         let desired = DesiredNetwork {
@@ -150,13 +167,17 @@ impl NodeNetwork {
             layout,
             tunnel,
             connects_pods,
-            dns,
-            names_port,
+            dns: tokio::sync::Mutex::new(dns),
+            names_port: AtomicU16::new(names_port),
+            responders,
             addresses: Mutex::new(addresses),
             range: Mutex::default(),
             desired: tokio::sync::Mutex::new(desired),
             new_neighbours: Notify::new(),
             routes_changed: Notify::new(),
+            routes_doubted: Notify::new(),
+            is_choosing: AtomicBool::new(false),
+            peer_condition: Mutex::default(),
             condition: watch::Sender::default(),
         })
     }
@@ -181,7 +202,7 @@ impl NodeNetwork {
     }
 
     async fn remember_pod(&self, pod: &PodLink, address: Ipv4Addr) -> Result<(), NetworkError> {
-        self.dns.server.set_search(address, Some(pod.settings.search.clone()));
+        self.dns.lock().await.set_search(address, Some(pod.settings.search.clone())).await;
         let mut desired = self.desired.lock().await;
         let kept = desired.pods.keep(&pod.uid, &pod.settings);
         kept.map_err(|error| NetworkError::io("storing the pod's network settings", error))?;
@@ -202,7 +223,7 @@ impl NodeNetwork {
         }
         let released = lock(&self.addresses).release(uid);
         if let Some(address) = released.map_err(|error| NetworkError::io("releasing the pod's IP address", error))? {
-            self.dns.server.set_search(address, None);
+            self.dns.lock().await.set_search(address, None).await;
         }
         Ok(())
     }
@@ -230,11 +251,18 @@ impl NodeNetwork {
 
     /// The port at which our DNS server listens, at the address of the DNS service.
     pub(crate) fn names_port(&self) -> u16 {
-        self.names_port
+        self.names_port.load(Ordering::Relaxed)
+    }
+
+    /// Has the rules lead to the port that the DNS server has now. Returns whether they have to be applied for that.
+    pub(crate) async fn follow_dns_port(&self, desired: &mut DesiredNetwork) -> bool {
+        let port = self.dns.lock().await.port();
+        desired.families.iter_mut().for_each(|(_, table)| table.change_params(|params| params.names_port = port));
+        self.names_port.swap(port, Ordering::Relaxed) != port
     }
 
     /// The MTU of the uplink. If that leaves too little for IPv6 inside, the packets around it are fragmented.
-    pub(crate) async fn mtu(&self) -> Option<u32> {
+    pub async fn mtu(&self) -> Option<u32> {
         let uplink = routes::uplink(&self.handle).await?;
         let least = if self.layout.is_dual_stack() { ipv6::MTU_MIN + wireguard::OVERHEAD } else { 0 };
         links::mtu(&self.handle, uplink).await.map(|mtu| mtu.max(least))
@@ -296,14 +324,15 @@ impl NodeNetwork {
     /// new connection on this node. After an error the changes are kept, and the next call applies them.
     pub async fn change(&self, changes: DataPathChanges) -> Result<(), NetworkError> {
         let mut desired = self.desired.lock().await;
+        // The kernel gets the changes even if the DNS server does not.
+        let told = self.dns.lock().await.change(&changes.services, &changes.isolated).await;
+        self.follow_dns_port(&mut desired).await;
         if !changes.is_empty() || desired.families.iter().any(|(_, table)| !table.is_known()) {
-            desired.ipv4().change_names(&changes, &mut self.dns.server.zone());
             desired.families.iter_mut().for_each(|(path, _)| path.change(&changes));
-            self.dns.server.follow_policies(&changes.isolated);
             desired.has_services = true;
             desired.apply_to_kernel()?;
         }
-        desired.enable_route_localnet(&self.handle).await
+        desired.enable_route_localnet(&self.handle).await.and(told)
     }
 
     /// Makes the rules again if another program has removed some.
@@ -315,10 +344,7 @@ impl NodeNetwork {
     /// differ; `whole` counts from then on.
     pub async fn verify(&self, whole: DataPathChanges) -> Result<bool, NetworkError> {
         let mut desired = self.desired.lock().await;
-        let mut zone = ClusterZone::new(&self.layout);
-        desired.ipv4().without_objects().change_names(&whole, &mut zone);
-        let mut agrees = zone == *self.dns.server.zone();
-        *self.dns.server.zone() = zone;
+        let mut agrees = self.dns.lock().await.verify(&whole.services).await?;
         for (path, table) in &mut desired.families {
             let mut fresh = path.without_objects();
             fresh.change(&whole);

@@ -13,7 +13,7 @@ use rtnetlink::{
 
 pub use crate::routing::probe::PORT as PROBE_PORT;
 use crate::{
-    DataPathChanges, NetworkError, NetworkLayout, NodeNetwork, NodeNetworkConfig, TunnelMode,
+    DataPathChanges, DnsPlacement, NetworkError, NetworkLayout, NodeNetwork, NodeNetworkConfig, TunnelMode,
     routing::{WIREGUARD_NAME, links, routes, vxlan},
     wireguard,
 };
@@ -44,7 +44,7 @@ pub async fn run(feature: NetworkFeature, state_dir: PathBuf) -> Result<(), Netw
         NetworkFeature::Nftables => {
             let config = NodeNetworkConfig {
                 state_dir,
-                resolv_conf: "/dev/null".into(),
+                dns: DnsPlacement::InProcess { resolv_conf: "/dev/null".into() },
                 layout,
                 tunnel: TunnelMode::Auto,
                 connects_pods: true,

@@ -8,8 +8,8 @@ use copepod_cluster_client::{NodeIdentity, NodeJoinSettings, ServerDialer};
 use copepod_identity::{CertificateAuthority, JoinTokens, JoiningRole, server_config, user_of_certificate};
 use copepod_interfaces::AgentError;
 use copepod_proto::nodes::{
-    FromNode, JoinReply, JoinRequest, Network, RelayedDatagram, RenewRequest, ToNode, TokenReply, TokenRequest,
-    TunnelData,
+    CheckPeersReply, CheckPeersRequest, FromNode, JoinReply, JoinRequest, Network, RelayedDatagram, RenewRequest,
+    ToNode, TokenReply, TokenRequest, TunnelData,
     nodes_client::NodesClient,
     nodes_server::{Nodes, NodesServer},
 };
@@ -72,6 +72,10 @@ impl Nodes for Front {
     async fn renew(&self, request: Request<RenewRequest>) -> Result<Response<JoinReply>, Status> {
         let certificate = caller(&request).ok_or_else(|| Status::unauthenticated("no certificate"))?;
         Ok(Response::new(JoinReply { certificate, ..JoinReply::default() }))
+    }
+
+    async fn check_peers(&self, _: Request<CheckPeersRequest>) -> Result<Response<CheckPeersReply>, Status> {
+        Err(Status::unimplemented(""))
     }
 
     async fn token(&self, _: Request<TokenRequest>) -> Result<Response<TokenReply>, Status> {

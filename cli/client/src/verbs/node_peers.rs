@@ -28,12 +28,13 @@ pub fn print(report: &Value) {
         let handshake = peer["handshakeSecondsAgo"].as_u64().map_or("-".to_owned(), |ago| format!("{ago}s ago"));
         let mtu = peer["mtu"].as_u64().map_or("-".to_owned(), |mtu| mtu.to_string());
         let [node, path, encryption] = ["node", "path", "encryption"].map(|field| plain(text(&peer[field])));
-        [node, path, encryption, handshake, mtu]
+        let probe = peer["probe"].as_str().map_or("-".to_owned(), plain);
+        [node, path, encryption, handshake, mtu, probe]
     };
-    let mut rows: Vec<[String; 5]> = list(&report["peers"]).iter().map(row).collect();
+    let mut rows: Vec<[String; 6]> = list(&report["peers"]).iter().map(row).collect();
     if !rows.is_empty() {
         rows.sort();
-        rows.insert(0, ["PEER", "PATH", "ENCRYPTION", "HANDSHAKE", "MTU"].map(str::to_owned));
+        rows.insert(0, ["PEER", "PATH", "ENCRYPTION", "HANDSHAKE", "MTU", "PROBE"].map(str::to_owned));
         say!("pod traffic to other nodes:");
         table(&rows).lines().for_each(|line| say!("  {line}"));
     }

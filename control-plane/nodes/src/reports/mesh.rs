@@ -1,14 +1,15 @@
 //! Completes what an agent reports for the WireGuard mesh with what only the leader knows.
 
-use std::net::IpAddr;
+use std::{collections::BTreeSet, net::IpAddr};
 
 use copepod_api::{
-    ClusterLevel, Key, Object,
-    node::mesh::{MESH_ANNOTATION, NodeMeshInfo},
+    ClusterLevel, Key, Object, Request, User,
+    k8s_openapi::api::core::v1::Node,
+    node::mesh::{ALL_PEERS, FALLBACKS_MAX, MESH_ANNOTATION, NodeMeshInfo},
     resource::NODES,
 };
 use copepod_store::View;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 /// Rewrites the annotation in the Node that an agent reports from the address `caller`. Fails if another node has its key.
 pub fn complete(view: &View, name: &str, caller: Option<IpAddr>, reported: &mut Value) -> Result<(), String> {
@@ -33,6 +34,9 @@ pub fn complete(view: &View, name: &str, caller: Option<IpAddr>, reported: &mut 
         }
     }
     info.observe(address, caller);
+    // They outlast a restart of the agent, but not its return to a version that would never end them.
+    let kept = stored.as_ref().filter(|_| info.probe_mtu.is_some());
+    info.fallbacks = kept.map(|stored| stored.fallbacks.clone()).unwrap_or_default();
     // The default is the same for all nodes of a cluster, so one that joins takes it from any other.
     let model = stored.clone().or_else(|| view.objects(&NODES, None).find_map(|node| stored_info(node)));
     info.filters_uplinks = view.level() >= ClusterLevel::THREE && model.is_none_or(|model| model.filters_uplinks);
@@ -41,4 +45,20 @@ pub fn complete(view: &View, name: &str, caller: Option<IpAddr>, reported: &mut 
         annotations.insert(MESH_ANNOTATION.to_owned(), info.to_annotation().into());
     }
     Ok(())
+}
+
+/// The request that replaces the fallbacks of a node; `None` if nothing changes. Names of no node are left out.
+pub fn set_fallbacks(view: &View, user: &User, name: &str, wanted: &[String]) -> Option<Request> {
+    let node = view.object(&Key::new(NODES, "", name))?;
+    let stored = NodeMeshInfo::parse(node.meta.annotations.get(MESH_ANNOTATION)?);
+    let is_peer = |peer: &&String| *peer == ALL_PEERS || view.object(&Key::new(NODES, "", peer.as_str())).is_some();
+    let fallbacks: BTreeSet<String> = wanted.iter().take(FALLBACKS_MAX).filter(is_peer).cloned().collect();
+    if fallbacks == stored.fallbacks {
+        return None;
+    }
+    let annotation = NodeMeshInfo { fallbacks, ..stored }.to_annotation();
+    // A new session may write the annotation meanwhile.
+    let metadata =
+        json!({"resourceVersion": node.revision.0.to_string(), "annotations": {MESH_ANNOTATION: annotation}});
+    Some(Request::merge::<Node>(user, "", name, json!({"metadata": metadata})))
 }

@@ -11,16 +11,20 @@ use std::{
 
 use copepod_api::{
     cidr::Ipv4Net,
-    node::mesh::{NodeMeshInfo, PodEncryption, is_encrypted},
+    node::mesh::{NodeMeshInfo, PodEncryption, falls_back, is_encrypted},
 };
 use copepod_base::task;
-use copepod_interfaces::{InvolvedObjectRef, MeshNode, ObjectWarning, PodCidrRoutes};
-use copepod_mesh::{MeshConfig, MeshLink, MeshNodeConfig, MeshPath, MeshPeer, MeshReport, MeshRequest};
-use copepod_network::wireguard::{PORT, WireguardInterface};
+use copepod_daemons::ControlLink;
+use copepod_interfaces::{MeshNode, PodCidrRoutes};
+use copepod_mesh::{MeshConfig, MeshNodeConfig, MeshPath, MeshPeer, MeshReport, MeshRequest};
+use copepod_network::{
+    standby_range,
+    wireguard::{PORT, WireguardInterface},
+};
 use serde_json::{Value, json};
 use tokio::{process::Command, sync::watch};
 
-use super::{NetworkBackendSettings, child_process};
+use super::{NetworkBackendSettings, path_faults::named};
 
 /// How often the process is asked for its peers, and started again if that has failed.
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
@@ -28,12 +32,10 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 /// Services and the termination of pods do not wait longer for the process.
 const SERVE_MAX: Duration = Duration::from_secs(1);
 
-/// The nodes that a message names.
-const NAMED_MAX: usize = 5;
-
 /// The other nodes, by how their pods are reached.
 #[derive(Default)]
 pub struct NodeSplit {
+    /// With the standby range of each peer that has fallen back to WireGuard.
     pub plain: BTreeMap<Ipv4Net, Ipv4Addr>,
     /// Also those without a key, whose pods are not reached at all.
     pub encrypted: Vec<MeshPeer>,
@@ -65,7 +67,7 @@ struct MeshProcess {
     program: PathBuf,
     socket: PathBuf,
     cgroup: String,
-    link: Option<MeshLink>,
+    link: Option<ControlLink>,
     /// What the process behind `link` was told.
     told: Option<Arc<MeshConfig>>,
     report: MeshReport,
@@ -115,11 +117,17 @@ impl MeshManager {
         }
         own.info.encryption = self.encryption.or(own.info.encryption);
         let mut split = NodeSplit::default();
-        let mut place = |range: Ipv4Net, node: &MeshNode| match node.address {
-            IpAddr::V4(address) if !is_encrypted((own.address, &own.info), (node.address, &node.info)) => {
-                split.plain.insert(range, address);
+        let mut place = |range: Ipv4Net, node: &MeshNode| {
+            if let IpAddr::V4(address) = node.address
+                && !is_encrypted((own.address, &own.info), (node.address, &node.info))
+            {
+                if !falls_back((&own.name, &own.info), (&node.name, &node.info)) {
+                    split.plain.insert(range, address);
+                    return;
+                }
+                split.plain.insert(standby_range(range), address);
             }
-            _ => split.encrypted.push(MeshPeer {
+            split.encrypted.push(MeshPeer {
                 name: node.name.clone(),
                 key: node.info.key.clone(),
                 range: range.to_string(),
@@ -128,7 +136,7 @@ impl MeshManager {
                     .flatten()
                     .collect(),
                 hosts: node.addresses().filter(|address| hosts.get(address) == Some(&node.name.as_str())).collect(),
-            }),
+            });
         };
         nodes.mesh.iter().filter(|(other, _)| **other != range).for_each(|(range, node)| place(*range, node));
         let others = nodes.others.iter().filter(|(range, _)| !nodes.mesh.contains_key(*range));
@@ -155,19 +163,34 @@ impl MeshManager {
         }
     }
 
-    /// What is wrong with encrypted traffic from this node, with the cure.
-    pub fn warning(&self) -> Option<ObjectWarning> {
+    /// Why WireGuard cannot reach some peers whatever the network does, with the cure.
+    pub fn fault(&self) -> Option<String> {
         let status = self.status.borrow();
-        let object = InvolvedObjectRef::of_node(&self.node);
-        Some(ObjectWarning { object, reason: "PeersUnreachable", message: problem(&status, &status.report)? })
+        if let Some(error) = &status.error {
+            return Some(format!("pods cannot reach nodes that need encryption: {error}"));
+        }
+        let Some(Ok(Some(config))) = &status.served else { return None };
+        let keyless: Vec<&str> = config.peers.iter().filter(|it| it.key.is_empty()).map(|it| &*it.name).collect();
+        let names = named(&keyless)?;
+        Some(format!(
+            "pods cannot reach {names}: the traffic must be encrypted, and no WireGuard key is known for them; upgrade \
+             their agents and the servers, or set `encryption: never` on both sides"
+        ))
+    }
+
+    /// The peers that do not answer WireGuard, except those that are known to be down.
+    pub fn silence(&self, is_down: impl Fn(&str) -> bool) -> Option<String> {
+        let status = self.status.borrow();
+        let Some(Ok(Some(_))) = &status.served else { return None };
+        describe_silence(&status.report, is_down)
     }
 
     /// The peers after a probe, for `copepod why`.
-    pub async fn probe(&self) -> (Vec<Value>, Option<String>) {
-        let asked = async { MeshLink::connect(&self.socket).await?.ask(&MeshRequest::Probe).await };
+    pub async fn probe(&self) -> (Vec<Value>, MeshReport) {
+        let asked = async { MeshRequest::Probe.send(&mut ControlLink::connect(&self.socket).await?).await };
         let report = asked.await.unwrap_or_default();
         let status = self.status.borrow();
-        let Some(Ok(Some(config))) = &status.served else { return (Vec::new(), status.error.clone()) };
+        let Some(Ok(Some(config))) = &status.served else { return (Vec::new(), MeshReport::default()) };
         let encryption = if config.node.interface.is_kernel { "WireGuard" } else { "WireGuard (userspace)" };
         let reported: BTreeMap<&str, _> = report.peers.iter().map(|peer| (peer.name.as_str(), peer)).collect();
         let peers = config.peers.iter().map(|wanted| {
@@ -181,27 +204,14 @@ impl MeshManager {
             let (handshake, mtu) = (peer.and_then(|peer| peer.handshake_seconds_ago), peer.map(|peer| peer.mtu));
             json!({"node": wanted.name, "path": path, "encryption": encryption, "handshakeSecondsAgo": handshake, "mtu": mtu})
         });
-        (peers.collect(), problem(&status, &report))
+        let peers = peers.collect();
+        (peers, report)
     }
 }
 
-fn problem(status: &MeshStatus, report: &MeshReport) -> Option<String> {
-    if let Some(error) = &status.error {
-        return Some(format!("pods cannot reach nodes that need encryption: {error}"));
-    }
-    let Some(Ok(Some(config))) = &status.served else { return None };
-    let named = |names: Vec<&str>| {
-        let more =
-            if names.len() > NAMED_MAX { format!(" and {} more", names.len() - NAMED_MAX) } else { String::new() };
-        (!names.is_empty()).then(|| names[..names.len().min(NAMED_MAX)].join(", ") + &more)
-    };
-    if let Some(names) = named(config.peers.iter().filter(|it| it.key.is_empty()).map(|it| &*it.name).collect()) {
-        return Some(format!(
-            "pods cannot reach {names}: the traffic must be encrypted, and no WireGuard key is known for them; upgrade \
-             their agents and the servers, or set `encryption: never` on both sides"
-        ));
-    }
-    let names = named(report.peers.iter().filter(|it| it.path == MeshPath::Broken).map(|it| &*it.name).collect())?;
+pub fn describe_silence(report: &MeshReport, is_down: impl Fn(&str) -> bool) -> Option<String> {
+    let broken = report.peers.iter().filter(|it| it.path == MeshPath::Broken && !is_down(&it.name));
+    let names = named(&broken.map(|it| &*it.name).collect::<Vec<_>>())?;
     let relay = match &report.relay_error {
         Some(error) => format!("and this node has no connection to a server's relay ({error})"),
         None => "or through the relay on the servers' port".to_owned(),
@@ -245,17 +255,17 @@ impl MeshProcess {
         let mut link = self.link.take();
         if link.is_none() {
             // Of a former agent, perhaps of another version.
-            (link, self.told) = (MeshLink::connect(&self.socket).await.ok(), None);
+            (link, self.told) = (ControlLink::connect(&self.socket).await.ok(), None);
         }
         let mut fits = false;
         if let (Some(link), Some(config)) = (&mut link, config)
-            && let Ok(report) = link.ask(&MeshRequest::Report).await
+            && let Ok(report) = MeshRequest::Report.send(link).await
         {
             fits = link.is_same_program() && report.node.as_ref().is_none_or(|node| *node == config.node);
             self.report = report;
         }
         if let Some(former) = link.take_if(|_| !fits) {
-            former.stop().await;
+            former.kill().await;
         }
         let Some(config) = config else { return Ok(()) };
         let (link, active) = match link {
@@ -264,7 +274,7 @@ impl MeshProcess {
                 let mut command = Command::new(&self.program);
                 command.arg("mesh").arg(&self.socket);
                 let link =
-                    child_process::start(command, &self.socket, &self.cgroup, || MeshLink::connect(&self.socket))
+                    copepod_daemons::start(command, &self.socket, &self.cgroup, || ControlLink::connect(&self.socket))
                         .await?;
                 self.told = None;
                 let active = self.report.peers.iter().filter(|peer| peer.path != MeshPath::Idle);
@@ -272,7 +282,7 @@ impl MeshProcess {
             }
         };
         if self.told.as_ref() != Some(config) {
-            self.report = link.ask(&MeshRequest::Configure(MeshConfig { active, ..MeshConfig::clone(config) })).await?;
+            self.report = MeshRequest::Configure(MeshConfig { active, ..MeshConfig::clone(config) }).send(link).await?;
             self.told = Some(config.clone());
         }
         Ok(())

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
-use copepod_api::node::mesh::PodEncryption;
+use copepod_api::node::mesh::{PodEncryption, tunnels_to_host};
 use copepod_interfaces::{MeshNode, PodCidrRoutes};
 use copepod_network::{NetworkLayout, UplinkPolicy};
 
@@ -37,7 +37,10 @@ impl UplinkSettings {
             is_routed && !address.is_loopback() && !layout.has(*address) && !own_addresses.contains(address)
         };
         let mut hosts = BTreeMap::new();
-        for node in others().filter(|node| node.info.tunnels_host && (encrypts_all || always_encrypts(node))) {
+        // This node's own setting counts even before it is published.
+        let mut own_info = own.map(|own| own.info.clone()).unwrap_or_default();
+        own_info.encryption = self.encryption.or(own_info.encryption);
+        for node in others().filter(|node| tunnels_to_host(&own_info, (node.address, &node.info))) {
             for address in node.addresses().filter(is_usable) {
                 hosts.entry(address).or_insert(node.name.as_str());
             }

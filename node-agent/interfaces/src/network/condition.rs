@@ -9,15 +9,20 @@ pub struct NetworkCondition {
 }
 
 impl NetworkCondition {
-    pub const UNANSWERED: &str = "ProbesUnanswered";
+    /// Nodes that are alive answer no probes. The fault may be theirs, so this taints none.
+    pub const PEERS_UNREACHABLE: &str = "PeersUnreachable";
     /// Some pods cannot be reached. The cause may be the same on all nodes, so this taints none.
     pub const ROUTES_BROKEN: &str = "RoutesBroken";
 
-    /// The `status` of the condition. Silent neighbours may be off, so they must not taint this node.
+    pub fn is_fault(&self) -> bool {
+        self.status() != "False"
+    }
+
+    /// The `status` of the condition.
     pub fn status(&self) -> &'static str {
         match (self.is_available, self.reason) {
             (false, _) => "True",
-            (true, NetworkCondition::UNANSWERED | NetworkCondition::ROUTES_BROKEN) => "Unknown",
+            (true, NetworkCondition::PEERS_UNREACHABLE | NetworkCondition::ROUTES_BROKEN) => "Unknown",
             (true, _) => "False",
         }
     }

@@ -7,6 +7,7 @@ use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 use super::*;
 use crate::NetworkLayout;
+use crate::dns::{ClusterZone, ZoneChange};
 use crate::{
     AllowedTraffic, ExternalIp, PolicyPeers, PolicyPorts, Protocol, ServiceEndpoint, ServiceHost, ServicePort,
     netfilter::composed_ruleset::RulesetChange,
@@ -14,7 +15,11 @@ use crate::{
 use copepod_primitives::cidr::IpFamily;
 
 fn change(path: &mut DataPath, changes: &DataPathChanges, zone: &mut ClusterZone) {
-    path.change_names(changes, zone);
+    let mut names = ZoneChange::default();
+    for (key, new) in &changes.services {
+        names.replace(path.services.get(key).map(|old| &**old), new.as_deref(), crate::CLUSTER_DOMAIN);
+    }
+    zone.apply(names);
     path.change(changes);
 }
 

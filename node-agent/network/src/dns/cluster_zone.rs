@@ -9,6 +9,7 @@ use hickory_proto::rr::{
     Name, RData, RecordType,
     rdata::{A, AAAA, PTR, SRV, TXT},
 };
+use serde::{Deserialize, Serialize};
 
 use super::fqdn;
 use crate::{NetworkLayout, Service};
@@ -25,10 +26,10 @@ pub struct ClusterZone {
     /// The cluster's domain.
     domain: String,
     /// Names and their records, each with the number of times that services have it.
-    records: BTreeMap<(String, ZoneRecord), u32>,
+    records: BTreeMap<(String, ZoneRecord), i32>,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 enum ZoneRecord {
     /// The name exists without a record of its own: it has others below it, or is a service without hosts.
     Empty,
@@ -57,48 +58,65 @@ pub enum ZoneLookup {
     Records(Vec<RData>),
 }
 
+/// The records that come and go, each with the number of times.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct ZoneChange(Vec<((String, ZoneRecord), i32)>);
+
+impl ZoneChange {
+    /// Adds the replacement of a service's records. `old` must be what it was last.
+    pub fn replace(&mut self, old: Option<&Service>, new: Option<&Service>, domain: &str) {
+        let [old, new] =
+            [old, new].map(|it| it.map(|it| (records(it, domain), aliases(it, domain))).unwrap_or_default());
+        if old == new {
+            return;
+        }
+        let mut counts: BTreeMap<(String, ZoneRecord), i32> = BTreeMap::new();
+        for ((records, aliases), step) in [(old, -1), (new, 1)] {
+            for record in with_parents(records, domain).into_iter().chain(aliases) {
+                *counts.entry(record).or_default() += step;
+            }
+        }
+        self.0.extend(counts.into_iter().filter(|(_, count)| *count != 0));
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+fn with_parents(mut records: Records, domain: &str) -> Records {
+    let names = records.iter().flat_map(|(name, _)| name.match_indices('.').map(|(at, _)| &name[at + 1..]));
+    let mut parents: Vec<&str> = names.filter(|parent| parent.ends_with(domain)).collect();
+    parents.sort_unstable();
+    parents.dedup();
+    let parents: Records = parents.into_iter().map(|parent| (parent.to_owned(), ZoneRecord::Empty)).collect();
+    records.extend(parents);
+    records
+}
+
 impl ClusterZone {
     pub fn new(layout: &NetworkLayout) -> ClusterZone {
-        let mut zone = ClusterZone { domain: layout.domain.clone(), records: BTreeMap::new() };
         let server = vec![(format!("ns.dns.{}", layout.domain), ZoneRecord::Address(layout.dns.into()))];
-        zone.records.extend(zone.with_parents(server).into_iter().map(|record| (record, 1)));
-        zone
+        let records = with_parents(server, &layout.domain).into_iter().map(|record| (record, 1)).collect();
+        ClusterZone { domain: layout.domain.clone(), records }
     }
 
     #[cfg(test)]
     pub fn of(services: &[Service], layout: &NetworkLayout) -> ClusterZone {
+        let mut change = ZoneChange::default();
+        services.iter().for_each(|service| change.replace(None, Some(service), &layout.domain));
         let mut zone = ClusterZone::new(layout);
-        services.iter().for_each(|service| zone.replace(None, Some(service)));
+        zone.apply(change);
         zone
     }
 
-    /// Replaces the records of a service. `old` must be what it was last.
-    pub fn replace(&mut self, old: Option<&Service>, new: Option<&Service>) {
-        let [old_aliases, new_aliases] =
-            [old, new].map(|it| it.map(|it| aliases(it, &self.domain)).unwrap_or_default());
-        let [old, new] = [old, new].map(|service| service.map(|it| records(it, &self.domain)).unwrap_or_default());
-        if old == new && old_aliases == new_aliases {
-            return;
-        }
-        for record in self.with_parents(new).into_iter().chain(new_aliases) {
-            *self.records.entry(record).or_default() += 1;
-        }
-        for record in self.with_parents(old).into_iter().chain(old_aliases) {
+    pub fn apply(&mut self, change: ZoneChange) {
+        for (record, step) in change.0 {
             match self.records.entry(record) {
-                Entry::Occupied(count) if *count.get() == 1 => drop(count.remove()),
-                entry => drop(entry.and_modify(|count| *count -= 1)),
+                Entry::Occupied(count) if count.get() + step <= 0 => drop(count.remove()),
+                entry => *entry.or_default() += step,
             }
         }
-    }
-
-    fn with_parents(&self, mut records: Records) -> Records {
-        let names = records.iter().flat_map(|(name, _)| name.match_indices('.').map(|(at, _)| &name[at + 1..]));
-        let mut parents: Vec<&str> = names.filter(|parent| parent.ends_with(&self.domain)).collect();
-        parents.sort_unstable();
-        parents.dedup();
-        let parents: Records = parents.into_iter().map(|parent| (parent.to_owned(), ZoneRecord::Empty)).collect();
-        records.extend(parents);
-        records
     }
 
     /// `name` is in lower case, without a trailing dot.

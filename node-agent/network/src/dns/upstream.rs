@@ -5,8 +5,8 @@
 
 use std::{
     collections::BTreeMap,
-    net::SocketAddr,
-    sync::{Arc, Mutex},
+    net::{IpAddr, SocketAddr},
+    sync::{Arc, Mutex, Weak},
     time::{Duration, Instant},
 };
 
@@ -18,17 +18,21 @@ use hickory_proto::{
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpStream, UdpSocket},
-    sync::Semaphore,
+    sync::OnceCell,
 };
 
-use super::{Reply, nameservers::HostNameservers};
+use super::{
+    Reply,
+    nameservers::HostNameservers,
+    shares::{ClientShares, ShareLimits},
+};
 
 /// The time limit for a name server, after which the next one is tried.
 const ANSWER_MAX: Duration = Duration::from_secs(2);
 
-/// The number of queries that are forwarded at the same time. More are refused, so that they do not pile up while a
-/// name server is down.
-const QUESTIONS_MAX: usize = 256;
+/// The queries that are forwarded at the same time. More are refused, so that they do not pile up while a name server
+/// is down.
+const QUESTIONS: ShareLimits = ShareLimits { assured: 16, per_client: 256, common: 512 };
 
 /// The longest time in the cache, whatever the TTL: changes outside the cluster are seen within that time.
 const CACHE_TTL_MAX: Duration = Duration::from_secs(30);
@@ -44,13 +48,20 @@ const DATAGRAM: usize = 4096;
 
 pub struct Upstream {
     machine: Arc<HostNameservers>,
-    passing: Semaphore,
+    passing: ClientShares,
+    /// The questions that are under way. Who has the same one waits for that answer.
+    asking: Mutex<BTreeMap<(Name, RecordType), Weak<OnceCell<Reply>>>>,
     kept: Mutex<AnswerCache>,
 }
 
 impl Upstream {
     pub fn new(machine: HostNameservers) -> Upstream {
-        Upstream { machine: Arc::new(machine), passing: Semaphore::new(QUESTIONS_MAX), kept: Mutex::default() }
+        Upstream {
+            machine: Arc::new(machine),
+            passing: ClientShares::new(QUESTIONS),
+            asking: Mutex::default(),
+            kept: Mutex::default(),
+        }
     }
 
     pub fn reload_servers(&self) {
@@ -63,18 +74,36 @@ impl Upstream {
         self.machine.servers()
     }
 
-    pub async fn ask(&self, name: &Name, kind: RecordType) -> Reply {
+    pub async fn ask(&self, name: &Name, kind: RecordType, client: IpAddr) -> Reply {
         let key = (name.to_lowercase(), kind);
         if let Some(reply) = lock(&self.kept).get(&key, Instant::now()) {
             return reply;
         }
-        let mut question = Message::query();
-        question.metadata.recursion_desired = true;
-        question.add_query(Query::query(key.0.clone(), kind));
-        let Ok(_place) = self.passing.try_acquire() else { return Reply::of(ResponseCode::ServFail) };
-        let reply = self.reply(&question).await.unwrap_or_else(|| Reply::of(ResponseCode::ServFail));
-        lock(&self.kept).put(key, &reply, Instant::now());
-        reply
+        let Some(_place) = self.passing.take(client) else { return Reply::of(ResponseCode::ServFail) };
+        let forward = || async {
+            let mut question = Message::query();
+            question.metadata.recursion_desired = true;
+            question.add_query(Query::query(key.0.clone(), kind));
+            let reply = self.reply(&question).await.unwrap_or_else(|| Reply::of(ResponseCode::ServFail));
+            lock(&self.kept).put(key.clone(), &reply, Instant::now());
+            lock(&self.asking).remove(&key);
+            reply
+        };
+        self.shared_answer(&key).get_or_init(forward).await.clone()
+    }
+
+    fn shared_answer(&self, key: &(Name, RecordType)) -> Arc<OnceCell<Reply>> {
+        let mut asking = lock(&self.asking);
+        if let Some(answer) = asking.get(key).and_then(Weak::upgrade) {
+            return answer;
+        }
+        // A search that runs out of time leaves its entry behind.
+        if asking.len() >= ANSWERS_MAX {
+            asking.retain(|_, answer| answer.strong_count() > 0);
+        }
+        let answer = Arc::default();
+        asking.insert(key.clone(), Arc::downgrade(&answer));
+        answer
     }
 
     /// Returns the first useful response, or the last of the refusals.
@@ -101,8 +130,8 @@ impl Upstream {
     }
 
     /// Forwards a query unchanged, for what only the other name server can answer (DNSSEC). The response is not cached.
-    pub async fn pass_on(&self, question: &[u8], datagram: bool) -> Option<Vec<u8>> {
-        let _place = self.passing.try_acquire().ok()?;
+    pub async fn pass_on(&self, question: &[u8], datagram: bool, client: IpAddr) -> Option<Vec<u8>> {
+        let _place = self.passing.take(client)?;
         for server in self.machine.servers() {
             if let Some(answer) = self.exchange(server, question, datagram).await {
                 return Some(answer);

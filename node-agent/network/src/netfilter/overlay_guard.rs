@@ -46,6 +46,8 @@ pub fn input(layout: &FamilyLayout) -> Vec<NftRule> {
         not_a_pod(tunnelled(), Destination, layout).in_set(&[Source], "nodes").verdict(&NftVerdict::Accept),
         tunnelled().drop(),
         probing().iifname(Equal, POD_LINK_PREFIX).drop(),
+        // A probe of a plain path must not succeed through WireGuard, as it would while its route is missing.
+        probing().iifname(Equal, WIREGUARD_NAME).in_set(&[Source], "node_probes").drop(),
         probing().in_set(&[Source], "node_probes").verdict(&NftVerdict::Accept),
         probing().iifname(Equal, WIREGUARD_NAME).verdict(&NftVerdict::Accept),
     ];

@@ -1,9 +1,12 @@
 //! Watches the node's network for what others do to it, and repairs it: firewalls that drop all unknown traffic,
 //! networks that drop packets with pod addresses, and changed kernel settings (`repairs.rs`).
 
-use std::time::{Duration, Instant};
+use std::{
+    sync::atomic::Ordering,
+    time::{Duration, Instant},
+};
 
-use copepod_base::task;
+use copepod_base::{lock, task};
 use copepod_primitives::{Backoff, cidr::IpFamily};
 
 use crate::{
@@ -13,7 +16,7 @@ use crate::{
     layout::FamilyLayout,
     netfilter::conntrack_limits,
     node_network::{connectivity_check, reachability::RouteProbeOutcome},
-    routing::{probe, vxlan},
+    routing::probe,
 };
 
 /// The interval between full checks.
@@ -28,6 +31,12 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How many probes may fail before the tunnel is tried: agents that start together do not answer at once.
 const SILENT_PROBES_MAX: u32 = 3;
+
+/// After so many more, with the tunnel, the choice counts as made: neither works.
+const TUNNEL_PROBES_MAX: u32 = 3;
+
+/// The pauses while the DNS server cannot be started.
+const DNS_RETRY: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
 
 /// How long the result of a successful probe is valid.
 const ROUTE_VALID_FOR: Duration = Duration::from_secs(600);
@@ -53,6 +62,31 @@ struct MonitorState {
 impl NodeNetwork {
     /// Monitors the network until the future is dropped.
     pub async fn keep(&self) {
+        tokio::join!(self.keep_kernel(), self.keep_dns());
+    }
+
+    async fn keep_dns(&self) {
+        let mut pause = DNS_RETRY.first;
+        loop {
+            let is_due = self.dns.lock().await.check_is_due();
+            is_due.await;
+            let checked = self.dns.lock().await.check().await;
+            let mut desired = self.desired.lock().await;
+            let has_new_port = self.follow_dns_port(&mut desired).await;
+            let checked = checked.and(if has_new_port { desired.apply_to_kernel() } else { Ok(()) });
+            drop(desired);
+            pause = match checked {
+                Ok(()) => DNS_RETRY.first,
+                Err(error) => {
+                    tracing::warn!(%error, "pods of this node have no DNS; will retry");
+                    DNS_RETRY.after(pause)
+                }
+            };
+            tokio::time::sleep(pause).await;
+        }
+    }
+
+    async fn keep_kernel(&self) {
         let mut seen = MonitorState::default();
         loop {
             self.look(&mut seen).await;
@@ -67,6 +101,11 @@ impl NodeNetwork {
                 tokio::select! {
                     () = tokio::time::sleep(GENERATION_INTERVAL.min(pause)) => (),
                     () = self.routes_changed.notified() => break,
+                    () = self.routes_doubted.notified() => {
+                        seen.route_found = None;
+                        seen.n_silent_probes = seen.n_silent_probes.min(SILENT_PROBES_MAX);
+                        break;
+                    }
                     // One answer is enough for all neighbours.
                     () = self.new_neighbours.notified(), if seen.route_found.is_none() => break,
                 }
@@ -141,10 +180,12 @@ impl NodeNetwork {
                 }
             }
         }
+        let is_choosing = (1..SILENT_PROBES_MAX + TUNNEL_PROBES_MAX).contains(&seen.n_silent_probes);
+        self.is_choosing.store(is_choosing, Ordering::Relaxed);
         let condition = self.current_condition(seen).await;
         self.condition.send_if_modified(|before| {
             let is_new = *before != condition;
-            if is_new && (!condition.is_available || seen.fault.is_some()) {
+            if is_new && condition.is_fault() {
                 tracing::warn!("{}", condition.message);
             } else if is_new {
                 tracing::info!("{}", condition.message);
@@ -183,19 +224,12 @@ impl NodeNetwork {
     async fn current_condition(&self, seen: &MonitorState) -> NetworkCondition {
         let is_tunnelled = self.desired.lock().await.reach.all_by_tunnel();
         let mut open = NetworkCondition::default();
-        if seen.n_silent_probes > SILENT_PROBES_MAX {
-            open.reason = NetworkCondition::UNANSWERED;
-            open.message = format!(
-                "no neighbouring node answers probes between pod addresses; if they are up, check the nodes' \
-                 InternalIPs and that firewalls allow UDP ports {} and {}",
-                probe::PORT,
-                vxlan::PORT
-            );
-        } else if seen.route_found.is_some() {
+        if seen.route_found.is_some() {
             open.reason = "PodsAreConnected";
             open.message = "a neighbouring node answered the last probe between pod addresses".to_owned();
         }
-        if is_tunnelled {
+        let mut open = lock(&self.peer_condition).clone().unwrap_or(open);
+        if is_tunnelled && !open.is_fault() {
             open.message.push_str("; traffic between nodes goes through a tunnel (VXLAN)");
         }
         let open = seen.fault.clone().unwrap_or(open);
@@ -240,13 +274,13 @@ fn accept_rules(layout: &FamilyLayout, names_port: u16) -> [AcceptRules; 2] {
             let iptables = format!("-s {pods} -m conntrack --ctstate {iptables}");
             to.push(pass(iptables, format!("{ip} saddr {pods} ct {nft}")));
         }
+        let port = probe::PORT;
+        to.push(pass(format!("-s {pods} -p udp -m udp --dport {port}"), format!("{ip} saddr {pods} udp dport {port}")));
         let Some(dns) = layout.dns else { continue };
         for protocol in ["udp", "tcp"] {
             let iptables = format!("-s {pods} -d {dns}/32 -p {protocol} -m {protocol} --dport {names_port}");
             to.push(pass(iptables, format!("{ip} saddr {pods} ip daddr {dns} {protocol} dport {names_port}")));
         }
-        let port = probe::PORT;
-        to.push(pass(format!("-s {pods} -p udp -m udp --dport {port}"), format!("{ip} saddr {pods} udp dport {port}")));
     }
     let rule_set = |hook, rules| AcceptRules { family, hook, comment: comment.to_owned(), rules };
     [rule_set(FirewallHook::Forward, through), rule_set(FirewallHook::Input, to)]

@@ -3,7 +3,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::Ipv4Addr,
+    net::{IpAddr, Ipv4Addr},
     ops::Bound::{Excluded, Unbounded},
 };
 
@@ -14,7 +14,7 @@ use rtnetlink::Handle;
 use crate::{
     NodeNetwork, TunnelMode,
     error::NetworkError,
-    node_network::DesiredNetwork,
+    node_network::{DesiredNetwork, path_kind::PodPathKind},
     routing::{
         ipv6::{self, Ipv6Peers},
         links, probe,
@@ -41,8 +41,8 @@ pub struct PeerReachability {
     some_by_tunnel: bool,
     /// Our end of the tunnel. Once created, it stays: neighbours may use it.
     tunnel: Option<u32>,
-    /// This process answers probes at our end of the tunnel.
-    end_answers: bool,
+    /// That of the uplink when the routes were last set.
+    mtu: Option<u32>,
     ipv6: Ipv6Peers,
 }
 
@@ -80,7 +80,7 @@ impl PeerReachability {
             all_by_tunnel: tunnel == TunnelMode::Always,
             some_by_tunnel: false,
             tunnel: links::index_of(handle, vxlan::NAME).await?,
-            end_answers: false,
+            mtu: None,
             ipv6: Ipv6Peers::default(),
         })
     }
@@ -91,6 +91,16 @@ impl PeerReachability {
 
     pub fn all_by_tunnel(&self) -> bool {
         self.all_by_tunnel
+    }
+
+    pub fn mtu(&self) -> Option<u32> {
+        self.mtu
+    }
+
+    /// `None` unless the range has a plain route.
+    pub fn kind_of(&self, range: Ipv4Net) -> Option<PodPathKind> {
+        let is_routed = self.peers.get(&range)?.is_on_link && !self.all_by_tunnel;
+        Some(if is_routed { PodPathKind::Routed } else { PodPathKind::Vxlan })
     }
 
     /// Whether packets of pods may be sent through the tunnel.
@@ -120,7 +130,9 @@ impl PeerReachability {
     /// last few before us.
     fn probe_targets(&self) -> Option<ProbeTargets> {
         let own = self.own?;
-        let near = |(range, peer): (&Ipv4Net, &Peer)| peer.is_on_link.then_some((*range, peer.address));
+        let near = |(range, peer): (&Ipv4Net, &Peer)| {
+            (peer.is_on_link && !probe::is_standby(*range)).then_some((*range, peer.address))
+        };
         let after = || self.peers.range((Excluded(own.0), Unbounded)).filter_map(near);
         let before = || self.peers.range(..own.0).filter_map(near);
         let next = after().chain(before()).take(PROBED_PEERS);
@@ -131,7 +143,8 @@ impl PeerReachability {
 }
 
 impl NodeNetwork {
-    /// Sets the range of this node's pods, and the addresses of the nodes that have the other ranges.
+    /// Sets the range of this node's pods, and the addresses of the nodes that have the other ranges. A `standby_range`
+    /// gets its routes like any other.
     pub async fn set_nodes(
         &self,
         own: Option<(Ipv4Net, Ipv4Addr)>,
@@ -154,16 +167,10 @@ impl NodeNetwork {
     ) -> Result<(), NetworkError> {
         let mut desired = self.desired.lock().await;
         if let Some((range, _)) = own {
-            let before = lock(&self.range).replace(range);
-            if before != Some(range) {
-                let address = probe::address(range);
-                // The address of a former range may belong to another node by now.
-                links::remove_loopback_addresses(&self.handle, &[self.layout.dns, address]).await?;
-                links::add_loopback_address_if_free(&self.handle, address).await?;
-                answer_at(address).await;
-            }
+            self.take_range(range, wanted.keys().any(|range| probe::is_standby(*range))).await?;
         }
         let reach = &mut desired.reach;
+        reach.mtu = self.mtu().await;
         if own.is_some() && reach.own.is_some() && own != reach.own {
             // Our end of the tunnel has the former address. Adding the peers again replaces it.
             reach.peers.clear();
@@ -172,16 +179,17 @@ impl NodeNetwork {
         reach.own = own.or(reach.own);
         // The kernel removes the routes of a link that goes down, and does not restore them.
         reach.routes = routes::installed(&self.handle).await?;
-        // Routes to single addresses were added to probe a neighbour.
-        let is_wanted = |range: &Ipv4Net| match range.prefix_len() {
-            32 => wanted.keys().any(|wanted| wanted.contains(&range.network())),
-            _ => wanted.contains_key(range),
+        // Other routes to single addresses were added to probe a neighbour.
+        let is_of_probe = |range: &Ipv4Net| {
+            let has_it = |wanted: &Ipv4Net| wanted.contains(range) && probe::standby_range(*wanted) != *range;
+            range.prefix_len() == 32 && wanted.keys().any(has_it)
         };
+        let is_wanted = |range: &Ipv4Net| wanted.contains_key(range) || is_of_probe(range);
         let gone: Vec<PodRoute> = reach.routes.iter().filter(|route| !is_wanted(&route.range)).copied().collect();
         for route in gone {
             routes::remove(&self.handle, route).await;
-            reach.peers.remove(&route.range);
         }
+        reach.peers.retain(|range, _| wanted.contains_key(range));
         let mut failed = None;
         let had_tunnel = reach.has_tunnel();
         let routed: BTreeSet<Ipv4Net> = reach.routes.iter().map(|route| route.range).collect();
@@ -205,6 +213,25 @@ impl NodeNetwork {
         failed.map_or(Ok(()), Err)
     }
 
+    /// Gives this node the addresses of its pod range at which it answers probes.
+    async fn take_range(&self, range: Ipv4Net, has_standby: bool) -> Result<(), NetworkError> {
+        let address = probe::address(range);
+        let standby = range.broadcast();
+        let before = lock(&self.range).replace(range);
+        if before != Some(range) {
+            // The addresses of a former range may belong to another node by now.
+            links::remove_loopback_addresses(&self.handle, &[self.layout.dns, address, standby]).await?;
+            links::add_loopback_address_if_free(&self.handle, address).await?;
+        }
+        if has_standby {
+            links::add_loopback_address_if_free(&self.handle, standby).await?;
+        }
+        let ends = [range.network()].into_iter().chain(has_standby.then_some(standby));
+        let all: Vec<IpAddr> = ends.flat_map(|end| self.layout.pod_addresses(end)).chain([address.into()]).collect();
+        self.responders.answer_at(&all);
+        Ok(())
+    }
+
     /// A machine without IPv4 has WireGuard in the place of the tunnel.
     async fn reach_over_ipv6(
         &self,
@@ -216,6 +243,9 @@ impl NodeNetwork {
         let tunnel = self.open_tunnel(desired).await?;
         ipv6::enable_at(vxlan::NAME)?;
         ipv6::add_address(&self.handle, tunnel, pods.address(own.0.network())).await?;
+        if wanted.keys().any(|range| probe::is_standby(*range)) {
+            ipv6::add_address(&self.handle, tunnel, pods.address(own.0.broadcast())).await?;
+        }
         routes::add_services(&self.handle, tunnel, &self.layout.of(IpFamily::V6).services).await?;
         desired.reach.ipv6.set(&self.handle, tunnel, pods, wanted).await
     }
@@ -264,9 +294,6 @@ impl NodeNetwork {
         let own = desired.reach.own.ok_or(NetworkError::NoRange)?;
         let index = vxlan::open(&self.handle, own, self.mtu().await).await?;
         desired.reach.tunnel = Some(index);
-        if !std::mem::replace(&mut desired.reach.end_answers, true) {
-            answer_at(own.0.network()).await;
-        }
         Ok(index)
     }
 
@@ -343,13 +370,6 @@ pub fn is_ipv6_only((range, address): (Ipv4Net, Ipv4Addr)) -> bool {
     address == range.network()
 }
 
-/// Answers the probes of neighbours at this address.
-async fn answer_at(address: Ipv4Addr) {
-    if let Err(error) = probe::answer(address).await {
-        tracing::warn!(%address, %error, "cannot listen for route probes; other nodes cannot test the route to this node");
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -372,7 +392,7 @@ mod tests {
                 all_by_tunnel: false,
                 some_by_tunnel: false,
                 tunnel: None,
-                end_answers: false,
+                mtu: None,
                 ipv6: Ipv6Peers::default(),
             };
             let probe_targets = reach.probe_targets().map(|probe_targets| probe_targets.others).unwrap_or_default();

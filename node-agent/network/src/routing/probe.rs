@@ -1,18 +1,24 @@
 //! Probes between nodes that use pod addresses at both ends.
 //!
 //! Some networks drop packets between pods of different nodes: clouds, for example, know the address of each machine
-//! and drop packets with any other. No error reports that. So each node answers probes at an address of its pod range,
-//! and its neighbours send probes of the largest size that a pod may use.
+//! and drop packets with any other. No error reports that. So each node answers probes at addresses of its pod range,
+//! and others send probes of the largest size that a pod may use.
 
 use std::{
+    collections::BTreeMap,
     io::{self, ErrorKind},
-    net::Ipv4Addr,
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+    sync::Mutex,
     time::Duration,
 };
 
-use copepod_base::task;
+use copepod_base::{
+    DiskFreeThread, lock,
+    task::{self, EssentialTask},
+};
 use copepod_primitives::cidr::Ipv4Net;
-use tokio::net::UdpSocket;
+use socket2::{Domain, Socket, Type};
+use tokio::{net::UdpSocket, time::Instant};
 
 /// The port next to that of the tunnel.
 pub const PORT: u16 = 8471;
@@ -21,7 +27,8 @@ pub const PORT: u16 = 8471;
 pub const DEFAULT_MTU: u32 = 1500;
 
 /// The size of the IP and UDP headers.
-const HEADERS: u32 = 28;
+const IPV4_HEADERS: u32 = 28;
+const IPV6_HEADERS: u32 = 48;
 
 /// The largest probe that is answered: no known link carries more.
 const PACKET: usize = 65_535;
@@ -30,7 +37,8 @@ const QUESTION: u8 = b'?';
 /// Answers differ from questions, or two nodes could answer each other forever.
 const ANSWER: u8 = b'!';
 
-/// How often a probe is sent, and how long to wait for an answer. New links lose the first packet.
+/// How often a probe is sent, and how long to wait for an answer when choosing between paths. New links lose the first
+/// packet.
 const TRIES: usize = 3;
 const ANSWER_MAX: Duration = Duration::from_millis(500);
 
@@ -39,51 +47,104 @@ const ERROR_PAUSE: Duration = Duration::from_millis(100);
 
 /// The address at which a node answers: the one of its pod range that is reserved for that.
 pub fn address(pods: Ipv4Net) -> Ipv4Addr {
-    (u32::from(pods.network()) + 1).into()
+    if is_standby(pods) { pods.network() } else { (u32::from(pods.network()) + 1).into() }
 }
 
-pub async fn answer(address: Ipv4Addr) -> io::Result<()> {
-    let socket = UdpSocket::bind((address, PORT)).await?;
-    task::essential("probe responder", async move {
-        let mut packet = vec![0; PACKET];
-        loop {
-            match socket.recv_from(&mut packet).await {
-                Ok((length, from)) if packet[..length].first() == Some(&QUESTION) => {
-                    packet[0] = ANSWER;
-                    let _ = socket.send_to(&packet[..length], from).await;
+/// The last address of a pod range, which no pod gets. While a node is reached through WireGuard because the plain path
+/// has failed, this address alone keeps its plain route. So that path can be probed without any pod's traffic on it.
+pub fn standby_range(pods: Ipv4Net) -> Ipv4Net {
+    Ipv4Net::new_assert(pods.broadcast(), 32)
+}
+
+pub fn is_standby(range: Ipv4Net) -> bool {
+    range.prefix_len() == 32
+}
+
+/// Answers probes on a thread of its own: a node whose disk hangs still carries its pods' traffic.
+pub struct ProbeResponders {
+    /// `None` after a failure.
+    tasks: Mutex<BTreeMap<IpAddr, Option<EssentialTask>>>,
+    thread: DiskFreeThread,
+}
+
+impl ProbeResponders {
+    pub fn start() -> io::Result<ProbeResponders> {
+        Ok(ProbeResponders { tasks: Mutex::default(), thread: DiskFreeThread::start("probes")? })
+    }
+
+    /// Answers at these addresses and no others. The machine need not have them yet.
+    pub fn answer_at(&self, addresses: &[IpAddr]) {
+        let mut tasks = lock(&self.tasks);
+        tasks.retain(|address, _| addresses.contains(address));
+        let _entered = self.thread.runtime().enter();
+        for &address in addresses {
+            if tasks.get(&address).is_some_and(Option::is_some) {
+                continue;
+            }
+            match listen(address) {
+                Ok(socket) => drop(tasks.insert(address, Some(task::essential("probe responder", respond(socket))))),
+                Err(error) if tasks.insert(address, None).is_none() => {
+                    tracing::warn!(%address, %error, "cannot listen for probes; other nodes cannot test the path to this node");
                 }
-                Ok(_) => {}
-                Err(_) => tokio::time::sleep(ERROR_PAUSE).await,
+                Err(_) => {}
             }
         }
-    })
-    .detach();
-    Ok(())
+    }
+}
+
+fn listen(address: IpAddr) -> io::Result<UdpSocket> {
+    let address = SocketAddr::new(address, PORT);
+    let socket = Socket::new(Domain::for_address(address), Type::DGRAM.nonblocking(), None)?;
+    // It holds for sockets of both families.
+    socket.set_freebind_v4(true)?;
+    socket.bind(&address.into())?;
+    UdpSocket::from_std(socket.into())
+}
+
+async fn respond(socket: UdpSocket) {
+    let mut packet = Vec::with_capacity(PACKET);
+    loop {
+        packet.clear();
+        match socket.recv_buf_from(&mut packet).await {
+            Ok((_, from)) if packet.first() == Some(&QUESTION) => {
+                packet[0] = ANSWER;
+                let _ = socket.send_to(&packet, from).await;
+            }
+            Ok(_) => {}
+            Err(_) => tokio::time::sleep(ERROR_PAUSE).await,
+        }
+    }
 }
 
 /// Whether one of these nodes answers packets of this size.
 pub async fn any_answers(from: Ipv4Addr, to: Vec<Ipv4Addr>, mtu: u32) -> bool {
-    let probes = to.into_iter().map(|to| answers(from, to, mtu));
+    let probes = to.into_iter().map(|to| answers((from.into(), to.into()), mtu, ANSWER_MAX));
     futures::future::join_all(probes).await.contains(&true)
 }
 
-async fn answers(from: Ipv4Addr, to: Ipv4Addr, mtu: u32) -> bool {
-    let exchange = async {
-        let socket = UdpSocket::bind((from, 0)).await?;
-        socket.connect((to, PORT)).await?;
-        let question = vec![QUESTION; mtu.saturating_sub(HEADERS) as usize];
-        let mut answer = vec![0; question.len() + 1];
-        for _ in 0..TRIES {
-            socket.send(&question).await?;
-            if let Ok(length) = tokio::time::timeout(ANSWER_MAX, socket.recv(&mut answer)).await {
-                return length.map(|length| length == question.len());
-            }
-        }
-        Ok(false)
-    };
-    match exchange.await {
-        Ok(is_whole) => is_whole,
-        // The agent is not running, and the node's kernel says so from the same address: packets arrive.
-        Err(error) => error.kind() == ErrorKind::ConnectionRefused,
+/// Whether a packet of this size gets an answer. It is sent again after each `wait`, and a late answer counts too.
+pub async fn answers((from, to): (IpAddr, IpAddr), size: u32, wait: Duration) -> bool {
+    let Ok(socket) = UdpSocket::bind((from, 0)).await else { return false };
+    if socket.connect((to, PORT)).await.is_err() {
+        return false;
     }
+    let headers = if to.is_ipv4() { IPV4_HEADERS } else { IPV6_HEADERS };
+    let question = vec![QUESTION; size.saturating_sub(headers) as usize];
+    let mut answer = vec![0; question.len() + 1];
+    for _ in 0..TRIES {
+        let deadline = Instant::now() + wait;
+        let exchange = async {
+            socket.send(&question).await?;
+            socket.recv(&mut answer).await
+        };
+        match tokio::time::timeout_at(deadline, exchange).await {
+            Ok(Ok(length)) => return length == question.len(),
+            // The agent is not running, and the node's kernel says so from the same address: packets arrive.
+            Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => return true,
+            // After "fragmentation needed", for one, the next packet fits.
+            Ok(Err(_)) => tokio::time::sleep_until(deadline).await,
+            Err(_) => {}
+        }
+    }
+    false
 }

@@ -14,8 +14,8 @@ use std::{
 };
 
 use copepod_network::{
-    DataPathChanges, DnsSearchPath, NetworkCondition, NetworkLayout, NodeNetwork, NodeNetworkConfig, PodLink,
-    PodNetworkSettings, Service, TunnelMode,
+    DataPathChanges, DnsPlacement, DnsSearchPath, NetworkCondition, NetworkLayout, NodeNetwork, NodeNetworkConfig,
+    PodLink, PodNetworkSettings, Service, TunnelMode,
 };
 use copepod_primitives::cidr::Ipv4Net;
 use nix::sched::{CloneFlags, setns, unshare};
@@ -267,9 +267,9 @@ impl NetnsNode {
             .on_thread_start(move || setns(&*file, CloneFlags::CLONE_NEWNET).unwrap())
             .build()
             .unwrap();
-        let resolv_conf = state.path().join("resolv.conf");
+        let dns = DnsPlacement::InProcess { resolv_conf: state.path().join("resolv.conf") };
         let (state_dir, layout) = (state.path().to_owned(), NetworkLayout::default());
-        let config = NodeNetworkConfig { state_dir, resolv_conf, layout, tunnel, connects_pods: true };
+        let config = NodeNetworkConfig { state_dir, dns, layout, tunnel, connects_pods: true };
         let opened = runtime.spawn(NodeNetwork::open(config));
         let network = Arc::new(runtime.block_on(opened).unwrap().unwrap());
         NetnsNode { space, address, number, state, runtime, network, tunnel, undo: Mutex::default() }

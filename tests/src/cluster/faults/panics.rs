@@ -52,14 +52,19 @@ spec: {parentRefs: [{name: datagrams}], rules: [{backendRefs: [{name: datagrams,
 enum Process {
     Server,
     Agent,
-    /// The gateway or the mesh, which the agent restarts.
+    /// The DNS server, the gateway or the mesh, which the agent restarts.
     OfAgent,
 }
 
 fn tasks_of(process: Process) -> Vec<String> {
     let process_of = |name: &str, file: &str| match () {
         () if file.starts_with("control-plane/") || file == "cli/src/server.rs" || name == "server" => Process::Server,
-        () if file.starts_with("node-agent/gateway/") || file.starts_with("node-agent/mesh/") => Process::OfAgent,
+        () if ["gateway/", "mesh/", "network/src/dns/"]
+            .iter()
+            .any(|it| file.starts_with(&format!("node-agent/{it}"))) =>
+        {
+            Process::OfAgent
+        }
         () => Process::Agent,
     };
     let mut tasks = essential_tasks();
@@ -195,7 +200,7 @@ fn a_panic_in_any_essential_task_ends_the_agent() {
 }
 
 #[test]
-fn a_panic_in_any_essential_task_ends_the_gateway_or_the_mesh() {
+fn a_panic_in_any_essential_task_ends_the_dns_server_the_gateway_or_the_mesh() {
     let injection = PanicInjection::enable();
     let (cluster, _settings) = with_settings(1, 2, &json!({"agent": {"encryption": "always"}}));
     cluster.apply(&hello_manifest(1, "hello"));

@@ -30,6 +30,11 @@ async fn outside() -> (SocketAddr, Arc<AtomicUsize>) {
                     answer.add_answer(Record::from_rdata(query.name().clone(), 60, data));
                 }
                 "example.org." => {}
+                name if name.ends_with(".wild.org.") => {
+                    let data = RData::A(A::new(192, 0, 2, 9));
+                    answer.add_answer(Record::from_rdata(query.name().clone(), 60, data));
+                }
+                name if name.ends_with(".dead.org.") => continue,
                 "broken.org." => answer.metadata.response_code = ResponseCode::ServFail,
                 _ => answer.metadata.response_code = ResponseCode::NXDomain,
             }
@@ -43,11 +48,11 @@ async fn outside() -> (SocketAddr, Arc<AtomicUsize>) {
 async fn server() -> (DnsServer, Arc<AtomicUsize>) {
     let (address, asked) = outside().await;
     let server = DnsServer::new(&NetworkLayout::default(), HostNameservers::with(vec![address]));
-    *server.zone() = names();
-    server.follow_policies(&BTreeMap::new());
     let IpAddr::V4(pod) = POD else { unreachable!() };
     let conf = "search d.svc.cluster.local svc.cluster.local cluster.local\noptions ndots:5\n";
-    server.set_search(pod, Some(DnsSearchPath::of(conf)));
+    let searches = [(pod, Some(DnsSearchPath::of(conf)))].into();
+    server.update(DnsUpdate { is_whole: true, searches, ..DnsUpdate::default() });
+    *server.zone() = names();
     (server, asked)
 }
 
@@ -83,11 +88,11 @@ async fn the_first_question_of_a_search_path_is_answered_with_its_outcome() {
         ask(&server, outside, RecordType::A).await,
         format!("NoError: {outside}=example.org. example.org.=192.0.2.1")
     );
-    assert_eq!(ask(&server, outside, RecordType::AAAA).await, format!("NoError: {outside}=example.org."));
+    assert_eq!(ask(&server, outside, RecordType::AAAA).await, "NoError: +SOA");
     let web = "web.d.d.svc.cluster.local.";
     let target = "web.d.svc.cluster.local.";
     assert_eq!(ask(&server, web, RecordType::A).await, format!("NoError: {web}={target} {target}=10.96.0.7"));
-    assert_eq!(ask(&server, web, RecordType::AAAA).await, format!("NoError: {web}={target} +SOA"));
+    assert_eq!(ask(&server, web, RecordType::AAAA).await, "NoError: +SOA");
     assert_eq!(asked.load(Ordering::Relaxed), 2, "one question for each kind of address");
 }
 
@@ -117,6 +122,42 @@ async fn what_does_not_exist_outside_either_is_asked_once() {
     assert_eq!(asked.load(Ordering::Relaxed), 1);
     assert!(ask(&server, "broken.org.d.svc.cluster.local.", RecordType::A).await.starts_with("NXDomain:"));
     assert_eq!(ask(&server, "broken.org.", RecordType::A).await, "ServFail:");
+}
+
+#[tokio::test]
+async fn the_full_name_of_a_missing_service_or_host_leads_to_no_other_host() {
+    let (server, _) = server().await;
+    let search = DnsSearchPath::of("search d.svc.cluster.local wild.org\noptions ndots:5\n");
+    server
+        .update(DnsUpdate { searches: [(Ipv4Addr::new(10, 244, 0, 9), Some(search))].into(), ..DnsUpdate::default() });
+    for name in ["typo.d.svc.cluster.local.", "db-1.db.d.svc.cluster.local."] {
+        assert_eq!(ask(&server, name, RecordType::A).await, "NXDomain: +SOA", "{name}");
+    }
+    assert!(ask(&server, "a.b.d.svc.cluster.local.", RecordType::A).await.ends_with("192.0.2.9"));
+}
+
+#[tokio::test]
+async fn a_pod_that_waits_for_dead_names_takes_nothing_from_another() {
+    let (server, _) = server().await;
+    let names: Vec<String> = (0..600).map(|number| format!("n{number}.dead.org.")).collect();
+    let mut waiting: Vec<_> = names.iter().map(|name| Box::pin(ask(&server, name, RecordType::A))).collect();
+    let mut n_refused = 0;
+    for question in &mut waiting {
+        n_refused += usize::from(futures::poll!(tokio::task::unconstrained(question)).is_ready());
+    }
+    assert_eq!(n_refused, 600 - 256);
+    let other = [10, 244, 0, 8].into();
+    let answer = asked(&server, &question("example.org.", RecordType::A), other).await;
+    assert_eq!(answer.answers.len(), 1);
+}
+
+#[tokio::test]
+async fn the_same_question_of_two_clients_is_forwarded_once() {
+    let (server, asked) = server().await;
+    let (one, two) =
+        tokio::join!(ask(&server, "example.org.", RecordType::A), ask(&server, "example.org.", RecordType::A));
+    assert_eq!(one, two);
+    assert_eq!(asked.load(Ordering::Relaxed), 1);
 }
 
 #[tokio::test]
@@ -198,7 +239,7 @@ async fn a_name_server_that_is_away_holds_up_one_question() {
     let machine = HostNameservers::with(vec![away, address]);
     assert_eq!(machine.servers(), [away, address]);
     let server = DnsServer::new(&NetworkLayout::default(), machine);
-    server.follow_policies(&BTreeMap::new());
+    server.update(DnsUpdate { is_whole: true, ..DnsUpdate::default() });
     assert_eq!(ask(&server, "example.org.", RecordType::A).await, "NoError: example.org.=192.0.2.1");
     assert_eq!(server.upstream.servers(), [address, away]);
     assert_eq!(asked.load(Ordering::Relaxed), 1);
@@ -220,8 +261,7 @@ async fn nonsense_is_refused_or_left() {
 #[tokio::test]
 async fn no_name_of_a_pod_without_egress_leaves_the_node() {
     let (server, n_asked) = server().await;
-    let denied = PodIsolation { egress: Some(BTreeSet::new()), ingress: None };
-    server.follow_policies(&[(POD, Some(denied))].into());
+    server.update(DnsUpdate { confined: [(POD, true)].into(), ..DnsUpdate::default() });
     for name in ["example.org.", "example.org.d.svc.cluster.local."] {
         assert!(ask(&server, name, RecordType::A).await.starts_with("NXDomain"), "{name}");
     }
@@ -230,6 +270,6 @@ async fn no_name_of_a_pod_without_egress_leaves_the_node() {
     assert_eq!(asked(&server, &unchecked, POD).await.metadata.response_code, ResponseCode::NXDomain);
     assert!(ask(&server, "web.d.svc.cluster.local.", RecordType::A).await.starts_with("NoError"));
     assert_eq!(n_asked.load(Ordering::Relaxed), 0);
-    server.follow_policies(&[(POD, None)].into());
+    server.update(DnsUpdate { confined: [(POD, false)].into(), ..DnsUpdate::default() });
     assert!(ask(&server, "example.org.", RecordType::A).await.contains("192.0.2.1"));
 }

@@ -1,4 +1,4 @@
-//! Starts a process of this binary that outlives the agent: the gateway, or the mesh.
+//! Starts a process so that it outlives the agent.
 
 use std::{io, path::Path, process::Stdio, time::Duration};
 

@@ -1,0 +1,24 @@
+//! Processes of this binary that outlive the agent: the DNS server, the gateway and the mesh.
+//!
+//! Each listens at a control socket in the node's run directory, where the next agent finds it. One that runs another
+//! binary is replaced; those that have ports hand them over without a gap (`succession`).
+
+mod control_link;
+mod launch;
+mod peer_process;
+pub mod succession;
+
+use std::io;
+
+use caps::{CapSet, Capability, CapsHashSet};
+
+pub use self::{control_link::ControlLink, launch::start, peer_process::is_same_program};
+
+/// Gives up all other capabilities. Call it before any thread starts, since each has its own.
+pub fn keep_capabilities(kept: &[Capability]) -> io::Result<()> {
+    let kept: CapsHashSet = kept.iter().copied().collect();
+    for set in [CapSet::Effective, CapSet::Permitted] {
+        caps::set(None, set, &kept).map_err(|error| io::Error::other(error.to_string()))?;
+    }
+    Ok(nix::sys::prctl::set_no_new_privs()?)
+}
