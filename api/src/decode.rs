@@ -13,7 +13,7 @@ use std::fmt;
 
 use serde_json::Value;
 
-pub use json::json;
+pub use json::{json, json_body};
 pub use yaml::{yaml, yaml_documents, yaml_position};
 pub use yaml_writer::to_yaml;
 

@@ -12,6 +12,7 @@ pub mod definition;
 mod format;
 #[cfg(test)]
 mod fuzz_tests;
+mod go_form;
 mod normalize;
 mod omitted;
 pub mod openapi;
@@ -80,6 +81,7 @@ struct ObjectNode {
     is_open: bool,
     /// Checked for custom kinds only: the registry checks the required fields of built-in kinds.
     required: Vec<Box<str>>,
+    always_written: Vec<go_form::AlwaysWritten>,
 }
 
 /// A field of an object, or an entry of a list or map: its type and its rules. A schema has thousands of slots and few
@@ -90,6 +92,8 @@ struct Slot {
     is_nullable: bool,
     /// Whether an empty value means the same as none.
     is_omitted_if_empty: bool,
+    /// Whether the Go form leaves an empty value out. Of these fields, only those above are stored without it.
+    is_omitted_by_go: bool,
     /// Whether a built-in type requires the field. Go reads it as zero if it is absent.
     is_required: bool,
     /// A map or structure that has one owner as a whole.

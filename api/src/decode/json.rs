@@ -19,6 +19,34 @@ pub fn json(bytes: &[u8], limits: &DecodeLimits) -> Result<(Value, Vec<String>),
     Ok((value, duplicates))
 }
 
+/// Like `json`, for the body of a request or response. As in Go, bytes that are not UTF-8 and halves of surrogate pairs
+/// become U+FFFD: programs send them when they cut a message short.
+pub fn json_body(bytes: &[u8], limits: &DecodeLimits) -> Result<(Value, Vec<String>), DecodeError> {
+    json(bytes, limits).or_else(|error| match error.fault {
+        DecodeErrorKind::Syntax => json(without_lone_surrogates(&String::from_utf8_lossy(bytes)).as_bytes(), limits),
+        _ => Err(error),
+    })
+}
+
+fn without_lone_surrogates(text: &str) -> String {
+    const ESCAPE_BYTES: usize = r"\ud800".len();
+    let unit = |text: &str| u16::from_str_radix(text.strip_prefix(r"\u")?.get(..4)?, 16).ok();
+    let mut out = String::with_capacity(text.len());
+    let mut rest = text;
+    while let Some(at) = rest.find('\\') {
+        out.push_str(&rest[..at]);
+        rest = &rest[at..];
+        let (length, is_lone) = match (unit(rest), rest.get(ESCAPE_BYTES..).and_then(unit)) {
+            (Some(0xd800..0xdc00), Some(0xdc00..0xe000)) => (2 * ESCAPE_BYTES, false),
+            (Some(0xd800..0xe000), _) => (ESCAPE_BYTES, true),
+            _ => (if rest.starts_with(r"\\") { 2 } else { 1 }, false),
+        };
+        out.push_str(if is_lone { r"\ufffd" } else { &rest[..length] });
+        rest = &rest[length..];
+    }
+    out + rest
+}
+
 /// Decodes a sequence of JSON values, as `jq` writes them, with the lines at which they start. A duplicate field is an
 /// error.
 pub(super) fn json_documents(text: &str, limits: &DecodeLimits) -> Result<Vec<Document>, DecodeError> {
@@ -178,6 +206,14 @@ mod tests {
         assert!(read("").unwrap_err().contains("EOF"));
         assert!(json(b"\xff", &DecodeLimits::default()).is_err());
         assert!(read(r#""\ud800""#).is_err());
+    }
+
+    #[test]
+    fn a_body_may_have_broken_characters() {
+        let body = b"[\"a\xc3\", \"\\ud83d\", \"\\ude00\\ud83d\\ude00\", \"\\\\ud83d\"]";
+        let (value, _) = json_body(body, &DecodeLimits::default()).unwrap();
+        assert_eq!(value, serde_json::json!(["a\u{fffd}", "\u{fffd}", "\u{fffd}\u{1f600}", "\\ud83d"]));
+        assert!(json_body(b"[\xff]", &DecodeLimits::default()).is_err());
     }
 
     #[test]

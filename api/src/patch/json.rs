@@ -1,6 +1,9 @@
 //! JSON patch (RFC 6902): a list of operations, each of which must succeed.
+//!
+//! Kubernetes accepts more than the RFC, and programs send it: `null` for no operations, an operation without its
+//! `value`, and indices that count from the end.
 
-use json_patch::{AddOperation, Patch, PatchOperation, jsonptr::Pointer};
+use json_patch::{AddOperation, PatchOperation, jsonptr::Pointer};
 use serde_json::Value;
 
 use super::{PatchError, PatchErrorKind};
@@ -22,16 +25,16 @@ pub fn json(document: &Value, patch: &Value) -> Result<Value, PatchError> {
         let message = format!("the allowed maximum operations in a JSON patch is {OPERATIONS_MAX}, got {n_operations}");
         return Err(PatchError { fault: PatchErrorKind::TooLarge, message });
     }
-    let patch: Patch = serde_json::from_value(patch.clone()).map_err(|error| {
-        match patch.as_array().is_some_and(|operations| operations.iter().all(Value::is_object)) {
-            true => PatchError::unfit(format!("invalid operation in the JSON patch: {error}")),
-            false => PatchError::malformed(format!("invalid JSON patch, expected a list of operations: {error}")),
-        }
-    })?;
+    let operations = match patch {
+        Value::Null => &[][..],
+        Value::Array(operations) if operations.iter().all(Value::is_object) => operations.as_slice(),
+        _ => return Err(PatchError::malformed("invalid JSON patch, expected a list of operations")),
+    };
 
     let mut patched = document.clone();
     let mut n_copied = 0;
-    for (at, operation) in patch.0.iter().enumerate() {
+    for (at, operation) in operations.iter().enumerate() {
+        let operation = &read_operation(&patched, operation)?;
         check_growth(&patched, operation, &mut n_copied)?;
         // A test for null succeeds if the field is absent. kube-rs adds its first finalizer this way.
         if let PatchOperation::Test(test) = operation
@@ -55,6 +58,45 @@ pub fn json(document: &Value, patch: &Value) -> Result<Value, PatchError> {
         })?;
     }
     Ok(patched)
+}
+
+/// An operation on `document`, in the form of the RFC.
+fn read_operation(document: &Value, operation: &Value) -> Result<PatchOperation, PatchError> {
+    let mut operation = operation.clone();
+    let is_add = operation["op"] == "add";
+    if let Some(fields) = operation.as_object_mut() {
+        fields.entry("value").or_insert(Value::Null);
+        for (field, inserts) in [("path", is_add), ("from", false)] {
+            if let Some(Value::String(pointer)) = fields.get_mut(field) {
+                *pointer = standard_pointer(document, pointer, inserts);
+            }
+        }
+    }
+    serde_json::from_value(operation)
+        .map_err(|error| PatchError::unfit(format!("invalid operation in the JSON patch: {error}")))
+}
+
+/// Resolves indices such as `-1` and `01`, and escapes a `~` that begins no escape. If the operation `inserts`, a last
+/// index of `-1` is the place behind the last entry.
+fn standard_pointer(document: &Value, pointer: &str, inserts: bool) -> String {
+    let Some(tokens) = pointer.strip_prefix('/') else { return pointer.to_owned() };
+    let mut tokens = tokens.split('/').peekable();
+    let mut standard = String::new();
+    let mut place = Some(document);
+    while let Some(token) = tokens.next() {
+        let name = token.replace("~1", "/").replace("~0", "~");
+        standard.push('/');
+        if let (Some(Value::Array(list)), Ok(index)) = (place, name.parse::<isize>()) {
+            let end = list.len() + usize::from(inserts && tokens.peek().is_none());
+            let index = usize::try_from(index).ok().or_else(|| end.checked_add_signed(index));
+            standard.push_str(&index.map_or(name, |index| index.to_string()));
+            place = index.and_then(|index| list.get(index));
+        } else {
+            standard.push_str(&name.replace('~', "~0").replace('/', "~1"));
+            place = place.and_then(|place| place.get(&name));
+        }
+    }
+    standard
 }
 
 /// Rejects an operation that copies too much, or nests the document deeper than readers can decode.
@@ -126,6 +168,24 @@ mod tests {
         let patch = value!([{"op": "test", "path": "/a/b", "value": 1}, {"op": "replace", "path": "/a/b", "value": 2},
             {"op": "add", "path": "/list/-", "value": 3}, {"op": "remove", "path": "/list/0"}, {"op": "copy", "from": "/a", "path": "/c"}]);
         assert_eq!(json(&document, &patch).unwrap(), value!({"a": {"b": 2}, "c": {"b": 2}, "list": [2, 3]}));
+    }
+
+    #[test]
+    fn what_kubernetes_accepts_beyond_the_standard_is_accepted() {
+        let document = value!({"list": [{"a": 1}, {"a": 2}], "-1": {"a~b": 1}});
+        assert_eq!(json(&document, &Value::Null).unwrap(), document);
+        for (operation, pointer, expected) in [
+            (value!({"op": "add", "path": "/new"}), "/new", Value::Null),
+            (value!({"op": "add", "path": "/list/-1", "value": 3}), "/list", value!([{"a": 1}, {"a": 2}, 3])),
+            (value!({"op": "add", "path": "/list/-2/a", "value": 3}), "/list", value!([{"a": 3}, {"a": 2}])),
+            (value!({"op": "remove", "path": "/list/-1"}), "/list", value!([{"a": 1}])),
+            (value!({"op": "copy", "from": "/list/01/a", "path": "/new"}), "/new", value!(2)),
+            (value!({"op": "replace", "path": "/-1/a~b", "value": 2}), "/-1", value!({"a~b": 2})),
+        ] {
+            let patched = json(&document, &value!([operation])).unwrap();
+            assert_eq!(patched.pointer(pointer), Some(&expected), "{operation}");
+        }
+        assert!(json(&document, &value!([{"op": "remove", "path": "/list/-3"}])).is_err());
     }
 
     #[test]

@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::{
     ListType, Merging, Node, NodeId, ObjectNode, PatchStrategy, Schema, Slot, Text, constraints,
     definition::{self, Definitions},
-    omitted,
+    go_form, omitted,
 };
 
 /// How deep a schema document may nest. Documents come from users, and compiling recurses.
@@ -78,6 +78,7 @@ impl<'a> Builder<'a> {
             && self.definitions.is_built_in
         {
             omitted::mark(name, definition, object, &self.nodes);
+            go_form::mark(name, object);
         }
         self.nodes[id as usize] = node;
         id
@@ -102,6 +103,7 @@ impl<'a> Builder<'a> {
             node,
             is_nullable: schema["nullable"] == true,
             is_omitted_if_empty: false,
+            is_omitted_by_go: false,
             is_required: false,
             is_atomic: extension("x-kubernetes-map-type").is_some_and(|map_type| map_type == "atomic"),
             merging: (merging != Merging::PLAIN).then(|| Box::new(merging)),

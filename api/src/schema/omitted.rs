@@ -1,13 +1,14 @@
-//! Which fields of the built-in types are left out where they are empty.
+//! Which fields of the built-in types are stored without an empty value. `go_form` has what clients see.
 //!
 //! Kubernetes stores typed structures, in which an empty list or map is the same as none, and so are `false`, 0 and an
 //! empty text in most fields. Where they mean something (`replicas: 0`, `storageClassName: ""`), the field is kept.
+//! The hashes of templates depend on these lists, so they must not change.
 
 use serde_json::Value;
 
 use super::{Node, ObjectNode};
 
-/// Optional lists that are always shown.
+/// Optional lists that are stored when they are empty.
 const SHOWN: &[(&str, &str)] = &[
     ("discovery.v1.EndpointSlice", "endpoints"),
     ("discovery.v1.EndpointSlice", "ports"),

@@ -155,6 +155,7 @@ fn message_name(api_version: &str, kind: &str) -> Option<&'static str> {
     let name = match (kind, api_version) {
         ("DeleteOptions" | "Status", _) | (_, "meta.k8s.io/v1") => ["meta.", kind].concat(),
         ("APIGroup" | "APIGroupList" | "APIResourceList" | "APIVersions", "v1" | "") => ["meta.", kind].concat(),
+        ("Eviction", "policy/v1beta1") => "policy.Eviction".to_owned(),
         (_, "v1") => ["core.", kind].concat(),
         (_, other) => {
             let (group, version) = other.split_once('/')?;
