@@ -6,16 +6,22 @@
 //! verifies tokens, a rotation can skip the first state: a server that sees an unknown key asks the others before it
 //! rejects a token.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use base64::{Engine, prelude::BASE64_STANDARD};
 use copepod_api::{
     Timestamp,
+    account_keys::{ISSUER, RSA_PREFIX},
     json::{self, set_field},
     time,
 };
 use serde_json::{Value, json};
 
-use crate::{AccountKeys, IdentityError, service_account_tokens::generate};
+use crate::{
+    AccountKeys, IdentityError,
+    service_account_tokens::{FORMER_ISSUERS, generate},
+    signing_key::TokenSigningKey,
+};
 
 /// The annotation that records when keys were retired: a JSON object of names and times.
 const RETIRED: &str = "copepod.io/retired-keys";
@@ -64,15 +70,55 @@ impl KeyRotation {
         Ok(name)
     }
 
+    /// Adds a user's key, which does not sign yet unless it is there already, and returns its name.
+    pub fn import(&mut self, pem: &[u8]) -> Result<String, IdentityError> {
+        let name = TokenSigningKey::from_pem(pem)?.name();
+        set_field(&mut self.secret, ["data", &name], json!(BASE64_STANDARD.encode(pem)));
+        Ok(name)
+    }
+
+    /// The key that the next rotation activates, if there is one.
+    pub fn published(&self) -> Option<String> {
+        self.keys().into_iter().find(|(_, state)| *state == SigningKeyState::Published).map(|(name, _)| name)
+    }
+
+    /// Only a user can supply the successor of such a key: generated ones are ECDSA keys.
+    pub fn signs_with_rsa(&self) -> bool {
+        self.active().starts_with(RSA_PREFIX)
+    }
+
     /// Makes another key the signing one: a published key, or a new one. Returns its name.
     pub fn rotate(&mut self, now: Timestamp) -> Result<String, IdentityError> {
-        let published = self.keys().into_iter().find(|(_, standing)| *standing == SigningKeyState::Published);
-        let name = published.map_or_else(|| self.publish(), |(name, _)| Ok(name))?;
+        let name = self.published().map_or_else(|| self.publish(), Ok)?;
+        self.activate(&name, now);
+        Ok(name)
+    }
+
+    /// Makes this key the signing one, and retires the one before.
+    pub fn activate(&mut self, name: &str, now: Timestamp) {
         let mut retired = self.retired();
         retired.insert(self.active(), time::rfc3339(now));
-        self.note(AccountKeys::ACTIVE, name.clone());
+        retired.remove(name);
+        self.note(AccountKeys::ACTIVE, name.to_owned());
         self.note(RETIRED, json!(retired).to_string());
-        Ok(name)
+    }
+
+    pub fn issuer(&self) -> Option<&str> {
+        Some(self.annotation(ISSUER)).filter(|issuer| !issuer.is_empty())
+    }
+
+    /// Sets the issuer of new tokens; `None` is the default one. Tokens of the issuer before stay valid.
+    pub fn set_issuer(&mut self, issuer: Option<&str>) {
+        if let Some(before) = self.issuer() {
+            let former: BTreeSet<&str> = self.annotation(FORMER_ISSUERS).split_whitespace().chain([before]).collect();
+            let former = Vec::from_iter(former).join(" ");
+            self.note(FORMER_ISSUERS, former);
+        }
+        if let Some(issuer) = issuer {
+            self.note(ISSUER, issuer.to_owned());
+        } else if let Some(annotations) = json::find_mut(&mut self.secret, "metadata.annotations") {
+            json::remove(annotations, ISSUER);
+        }
     }
 
     /// Removes a key. Tokens that it signed are rejected from then on.

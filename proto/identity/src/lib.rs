@@ -17,6 +17,7 @@ mod proof_of_possession;
 pub mod rotation;
 mod sealed_generation;
 mod service_account_tokens;
+mod signing_key;
 mod signing_requests;
 mod tls;
 mod user_tokens;

@@ -1,50 +1,39 @@
-//! Tokens of service accounts: JSON web tokens (RFC 7519) signed with ECDSA on P-256 (`ES256`).
+//! Tokens of service accounts: JSON web tokens (RFC 7519).
 //!
 //! The signing keys are stored in a Secret in kube-system, so every server can issue and verify tokens. The Secret may
 //! hold several keys: an annotation names the one that signs, and tokens signed with any of them are accepted
-//! (`key_rotation.rs`).
+//! (`key_rotation.rs`). The same goes for issuers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use base64::{
     Engine,
     prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD},
 };
+use copepod_api::account_keys;
 use rcgen::KeyPair;
-use ring::{
-    rand::SystemRandom,
-    signature::{
-        ECDSA_P256_SHA256_FIXED, ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair as _, UnparsedPublicKey,
-    },
-};
-use rustls::pki_types::{PrivatePkcs8KeyDer, pem::PemObject};
 use serde_json::{Value, json};
-use sha2::{Digest, Sha256};
 
-use crate::IdentityError;
+use crate::{IdentityError, signing_key::TokenSigningKey};
 
-/// The part of a P-256 public key's DER before its point (RFC 5480).
-const PUBLIC_KEY_HEAD: [u8; 26] = [
-    0x30, 0x59, 0x30, 0x13, 0x06, 0x07, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x02, 0x01, 0x06, 0x08, 0x2a, 0x86, 0x48, 0xce,
-    0x3d, 0x03, 0x01, 0x07, 0x03, 0x42, 0x00,
-];
-
-/// The length of a point's coordinate.
-const COORDINATE_BYTES: usize = 32;
+/// The annotation with the issuers that were set earlier, separated by spaces.
+pub(crate) const FORMER_ISSUERS: &str = "copepod.io/former-issuers";
 
 /// Longer tokens are rejected unread: a token with a few audiences has a kilobyte and a half.
 const TOKEN_BYTES_MAX: usize = 64 * 1024;
 
 /// The keys that sign and verify service account tokens.
 pub struct AccountKeys {
-    keys: BTreeMap<String, EcdsaKeyPair>,
+    keys: BTreeMap<String, TokenSigningKey>,
     active: String,
+    issuer: Option<String>,
+    former_issuers: Vec<String>,
 }
 
 impl AccountKeys {
     pub const NAMESPACE: &str = "kube-system";
     pub const SECRET: &str = "service-account-keys";
-    pub const SECRET_TYPE: &str = "copepod.io/service-account-keys";
+    pub const SECRET_TYPE: &str = account_keys::SECRET_TYPE;
     /// The annotation that names the signing key.
     pub const ACTIVE: &str = "copepod.io/signing-key";
 
@@ -66,13 +55,16 @@ impl AccountKeys {
         let mut keys = BTreeMap::new();
         for value in secret["data"].as_object().into_iter().flatten().map(|(_, value)| value) {
             let pem = BASE64_STANDARD.decode(value.as_str().unwrap_or_default()).unwrap_or_default();
-            if let Ok(pair) = key_pair(&pem) {
-                keys.insert(id(pair.public_key().as_ref()), pair);
+            if let Ok(key) = TokenSigningKey::from_pem(&pem) {
+                keys.insert(key.name(), key);
             }
         }
-        let named = secret["metadata"]["annotations"][AccountKeys::ACTIVE].as_str().unwrap_or_default();
+        let annotation = |name: &str| secret["metadata"]["annotations"][name].as_str().unwrap_or_default();
+        let issuer = Some(annotation(account_keys::ISSUER).to_owned()).filter(|issuer| !issuer.is_empty());
+        let former_issuers = annotation(FORMER_ISSUERS).split_whitespace().map(str::to_owned).collect();
+        let named = annotation(AccountKeys::ACTIVE);
         match keys.contains_key(named) {
-            true => Ok(AccountKeys { keys, active: named.to_owned() }),
+            true => Ok(AccountKeys { keys, active: named.to_owned(), issuer, former_issuers }),
             false => Err(IdentityError::Pem(format!(
                 "the Secret {}/{} has no key {named:?}, which its annotation {} names",
                 AccountKeys::NAMESPACE,
@@ -82,14 +74,29 @@ impl AccountKeys {
         }
     }
 
+    /// The issuer of new tokens, if one was set.
+    pub fn issuer(&self) -> Option<&str> {
+        self.issuer.as_deref()
+    }
+
+    /// Whether this issuer is set, or was set earlier.
+    pub fn has_issuer(&self, issuer: &str) -> bool {
+        self.issuer.iter().chain(&self.former_issuers).any(|own| own == issuer)
+    }
+
+    /// The signature algorithms of the keys.
+    pub fn algorithms(&self) -> BTreeSet<&'static str> {
+        self.keys.values().map(TokenSigningKey::algorithm).collect()
+    }
+
     /// Signs a token with these claims.
     pub fn sign(&self, claims: &Value) -> Result<String, IdentityError> {
         let unsigned = || IdentityError::Pem("failed to sign a token".to_owned());
-        let pair = self.keys.get(&self.active).ok_or_else(unsigned)?;
-        let head = json!({"alg": "ES256", "kid": self.active});
+        let key = self.keys.get(&self.active).ok_or_else(unsigned)?;
+        let head = json!({"alg": key.algorithm(), "kid": self.active});
         let part = |value: &Value| BASE64_URL_SAFE_NO_PAD.encode(value.to_string());
         let content = format!("{}.{}", part(&head), part(claims));
-        let signature = pair.sign(&SystemRandom::new(), content.as_bytes()).map_err(|_| unsigned())?;
+        let signature = key.sign(content.as_bytes()).ok_or_else(unsigned)?;
         Ok(format!("{content}.{}", BASE64_URL_SAFE_NO_PAD.encode(signature)))
     }
 
@@ -111,27 +118,14 @@ impl AccountKeys {
         let (head, claims) = content.split_once('.')?;
         let bytes = |part: &str| BASE64_URL_SAFE_NO_PAD.decode(part).ok();
         let head: Value = serde_json::from_slice(&bytes(head)?).ok()?;
-        let pair = self.keys.get(head["kid"].as_str()?).filter(|_| head["alg"] == "ES256")?;
-        let public = UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, pair.public_key().as_ref());
-        public.verify(content.as_bytes(), &bytes(signature)?).ok()?;
+        let key = self.keys.get(head["kid"].as_str()?).filter(|key| head["alg"] == key.algorithm())?;
+        key.has_signed(content.as_bytes(), &bytes(signature)?).then_some(())?;
         serde_json::from_slice(&bytes(claims)?).ok()
     }
 
     /// The public keys as a JSON web key set (RFC 7517), for programs that verify tokens themselves.
     pub fn public(&self) -> Value {
-        let keys: Vec<Value> = self
-            .keys
-            .iter()
-            .map(|(name, pair)| {
-                // An uncompressed point: a prefix byte, then both coordinates.
-                let point = pair.public_key().as_ref();
-                let (x, y) = point[1..].split_at(COORDINATE_BYTES);
-                json!({
-                    "use": "sig", "kty": "EC", "kid": name, "crv": "P-256", "alg": "ES256",
-                    "x": BASE64_URL_SAFE_NO_PAD.encode(x), "y": BASE64_URL_SAFE_NO_PAD.encode(y),
-                })
-            })
-            .collect();
+        let keys: Vec<Value> = self.keys.values().map(TokenSigningKey::jwk).collect();
         json!({ "keys": keys })
     }
 }
@@ -139,7 +133,7 @@ impl AccountKeys {
 /// Generates a key. Returns its name, and the value to store in the Secret.
 pub(crate) fn generate() -> Result<(String, String), IdentityError> {
     let pem = KeyPair::generate()?.serialize_pem();
-    let name = id(key_pair(pem.as_bytes())?.public_key().as_ref());
+    let name = TokenSigningKey::from_pem(pem.as_bytes())?.name();
     Ok((name, BASE64_STANDARD.encode(pem)))
 }
 
@@ -164,18 +158,6 @@ pub fn random_uuid() -> String {
     let low = (low & !(0b11 << 62)) | (0b10 << 62);
     let (a, b, c) = (high >> 32, (high >> 16) & 0xffff, high & 0xffff);
     format!("{a:08x}-{b:04x}-{c:04x}-{:04x}-{:012x}", low >> 48, low & 0xffff_ffff_ffff)
-}
-
-fn key_pair(pem: &[u8]) -> Result<EcdsaKeyPair, IdentityError> {
-    let key = PrivatePkcs8KeyDer::from_pem_slice(pem)
-        .map_err(|error| IdentityError::Pem(format!("invalid PEM key: {error}")))?;
-    EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, key.secret_pkcs8_der(), &SystemRandom::new())
-        .map_err(|error| IdentityError::Pem(format!("not an ECDSA P-256 key: {error}")))
-}
-
-/// The name of a key: a hash of its public part.
-fn id(point: &[u8]) -> String {
-    BASE64_URL_SAFE_NO_PAD.encode(Sha256::digest([&PUBLIC_KEY_HEAD[..], point].concat()))
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 //! formats that some servers cannot read, or restart every machine. Also refuses Revocations and end dates of
 //! Users while older servers would ignore them.
 
+use copepod_api::account_keys;
 use copepod_api::{ClusterLevel, Resource, StatusResult, resource::CONFIG_MAPS};
 use serde_json::Value;
 
@@ -17,6 +18,13 @@ fn validate(txn: &mut WriteTxn<'_>, write: &ObjectWrite<'_>, object: &Value) -> 
     if write.is_of(&Resource::known("copepod.io", "users")) && find_text(object, "spec.expires").is_some() {
         let allowed = txn.view.level().require(ClusterLevel::THREE, "spec.expires of a User");
         allowed.map_err(|why| write.forbidden(object, why))?;
+    }
+    if write.is_of(&copepod_api::resource::SECRETS) && object["type"] == account_keys::SECRET_TYPE {
+        let has_rsa = crate::json::map_at(object, "data").any(|(name, _)| name.starts_with(account_keys::RSA_PREFIX));
+        if has_rsa || object["metadata"]["annotations"][account_keys::ISSUER].is_string() {
+            let allowed = txn.view.level().require(ClusterLevel::THREE, "an issuer or an RSA key for tokens");
+            allowed.map_err(|why| write.forbidden(object, why))?;
+        }
     }
     let is_protected = write.is_of(&CONFIG_MAPS)
         && write.namespace() == ClusterLevel::NAMESPACE
