@@ -79,6 +79,14 @@ pub fn note_decision(decision: &Decision) {
     });
 }
 
+/// Notes that a pod's token is used after it should have been replaced.
+pub fn note_stale_token(user: &str, seconds: i64) {
+    let _ = RECORDING.try_with(|recording| {
+        let note = format!("subject: {user}, seconds after warning threshold: {seconds}");
+        recording.state().event.annotations.insert("authentication.k8s.io/stale-token".to_owned(), note);
+    });
+}
+
 /// Notes the name of the object that a request creates, which the server may have generated.
 pub fn note_created(name: &str) {
     let _ = RECORDING.try_with(|recording| recording.state().created = Some(name.to_owned()));

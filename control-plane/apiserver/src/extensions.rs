@@ -4,4 +4,5 @@ pub(crate) mod aggregation;
 pub(crate) mod conversion;
 pub(crate) mod https_client;
 pub mod own_requests;
+mod webhook_client;
 pub(crate) mod webhooks;

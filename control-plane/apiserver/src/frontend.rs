@@ -36,6 +36,8 @@ pub struct ApiFrontend {
     pub access: RbacCache,
     pub fairness: Arc<FlowControl>,
     pub stream_limiter: permits::StreamLimiter,
+    /// Apart from the streams, so that watches cannot keep anybody from a shell.
+    pub watch_sockets: permits::StreamLimiter,
     pub webhooks: Webhooks,
     pub versions: Arc<VersionConverter>,
     pub watch_event_caches: WatchEventCaches,
@@ -75,6 +77,7 @@ impl ApiFrontend {
             tunnels,
             keys: AccountKeysCache::default(),
             stream_limiter: permits::StreamLimiter::default(),
+            watch_sockets: permits::StreamLimiter::default(),
             metrics: Arc::default(),
             health: ServerHealth::default(),
             large_transactions: TxnTurns::default(),

@@ -37,12 +37,13 @@ use crate::{
     login,
     monitoring::{component_status, health, metrics::RequestLabels},
     nodes::{logs, proxy, resource_metrics, streams},
-    objects::{list, read, watch, write},
+    objects::{list, read, watch, watch_websocket, write},
     openapi,
     request_line::RequestLine,
     requests::{
         body, compression, leader_forwarding,
         negotiation::{self, ResponseFormat, SupportedFormats},
+        path_aliases,
         query::Query,
         request_info::RequestInfo,
         response, stalls, timeout, users,
@@ -71,6 +72,9 @@ pub fn router(front: ApiFrontend) -> Router {
 
 async fn handle(State(front): State<Arc<ApiFrontend>>, mut request: Request) -> Response {
     accept_websocket_token(request.headers_mut());
+    if let Some(uri) = path_aliases::usual_uri(request.method(), request.uri()) {
+        *request.uri_mut() = uri;
+    }
     let encoding = negotiation::error_encoding(request.headers(), request.uri());
     let takes_gzip = compression::accepts_gzip(request.headers());
     let since = Instant::now();
@@ -284,7 +288,7 @@ async fn answer_non_resource(
 ) -> StatusResult<Response> {
     let metrics = |text| Ok(response::typed(200, METRICS_CONTENT_TYPE, text));
     match route {
-        ApiRoute::OpenIdConfiguration => Ok(tokens::openid_configuration(view)),
+        ApiRoute::OpenIdConfiguration => tokens::openid_configuration(view, &front.keys),
         ApiRoute::Jwks => tokens::jwks(view, &front.keys),
         ApiRoute::HealthMetrics => metrics(front.health.metrics(&*front.store)),
         ApiRoute::Metrics => {
@@ -430,7 +434,10 @@ async fn answer_resource(
     match verb {
         "get" => read::answer(front, &info, &query, &wanted).await,
         "list" => Box::pin(list::answer(front, &info, &query, &wanted)).await,
-        "watch" => Box::pin(watch::answer(front, info, &query, wanted)).await,
+        "watch" => {
+            let watch = Box::pin(watch::answer(front, info, &query, wanted)).await?;
+            Ok(Box::pin(watch_websocket::upgrade_if_asked(request, watch, &front.watch_sockets)).await)
+        }
         _ => write::answer(front, request, user, &info, verb, &query, &wanted).await,
     }
 }

@@ -11,4 +11,5 @@ pub(crate) mod selection;
 pub(crate) mod shape;
 pub(crate) mod watch;
 pub(crate) mod watch_encoder;
+pub(crate) mod watch_websocket;
 pub(crate) mod write;

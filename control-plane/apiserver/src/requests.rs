@@ -4,6 +4,7 @@ pub(crate) mod body;
 pub(crate) mod compression;
 pub(crate) mod leader_forwarding;
 pub(crate) mod negotiation;
+pub(crate) mod path_aliases;
 pub(crate) mod query;
 pub(crate) mod request_info;
 pub(crate) mod response;

@@ -5,6 +5,7 @@ mod audit;
 mod authorization;
 mod certificates;
 mod client;
+mod clients;
 mod component_status;
 mod compromised_node;
 mod console;

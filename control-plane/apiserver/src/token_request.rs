@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 
 use crate::auth::tokens::{
     AccountKeysCache,
-    service_account::{BoundObject, claims, issuer},
+    service_account::{BoundObject, api_audience, claims, extend_pod_token, issuer},
 };
 use crate::{
     frontend::ApiFrontend,
@@ -173,15 +173,17 @@ fn issue_token(keys: &AccountKeysCache, view: &View, key: &Key, spec: TokenReque
     }
     let account = view.object(key).ok_or_else(|| Status::not_found(&SERVICE_ACCOUNTS, key.name()))?;
     let bound = spec.bound_object_ref.as_ref().map(|object| bound(view, key, object)).transpose()?;
-    let issuer = issuer(view);
+    let keys = keys.at(view)?;
+    let issuer = issuer(view, &keys);
     let audiences = match spec.audiences {
         Some(audiences) if !audiences.is_empty() => audiences,
-        _ => vec![issuer.clone()],
+        _ => vec![api_audience(view)],
     };
     let now = Timestamp::now().as_second();
     let until = Timestamp::from_second(now + seconds).map_err(Status::internal)?;
-    let claims = claims(&issuer, key, &account.meta.uid, bound.as_ref(), &audiences, (now, now + seconds));
-    let text = keys.at(view)?.sign(&claims).map_err(Status::internal)?;
+    let mut claims = claims(&issuer, key, &account.meta.uid, bound.as_ref(), &audiences, (now, now + seconds));
+    extend_pod_token(&mut claims, &api_audience(view));
+    let text = keys.sign(&claims).map_err(Status::internal)?;
     Ok(IssuedToken { text, audiences, seconds, until })
 }
 

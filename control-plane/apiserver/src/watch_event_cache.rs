@@ -17,7 +17,7 @@ use bytes::Bytes;
 use copepod_api::{Object, Revision};
 use copepod_registry::KindEntry;
 
-use crate::requests::negotiation::ObjectShape;
+use crate::requests::negotiation::{ObjectForm, ObjectShape};
 
 /// The size of the cache for one version of a watched kind: a batch of events of ordinary size, so that watchers that
 /// read the same batch one after the other find all of it.
@@ -32,6 +32,7 @@ pub struct WatchEventFormat {
     pub event: &'static str,
     pub revision: Revision,
     pub shape: ObjectShape,
+    pub form: ObjectForm,
     pub is_protobuf: bool,
     /// The first table of a stream has column definitions.
     pub with_columns: bool,

@@ -128,6 +128,8 @@ pub(crate) struct Strategy {
     pub after_create: fn(&mut WriteTxn<'_>, &Value) -> Result<(), Status>,
     /// Rejects a deletion.
     pub admit_delete: fn(&WriteTxn<'_>, &Object) -> Result<(), Status>,
+    /// The finalizer that an object gets when its deletion begins. A client could remove one that it had earlier.
+    pub deletion_finalizer: Option<&'static str>,
     /// Changes an object whose deletion begins. Gets the options of the deletion and the time.
     pub terminating: fn(&mut Value, &DeleteOptions, Timestamp),
     /// The fields of the spec that are needed by requests which change no others: status updates, bindings, deletions.
@@ -195,6 +197,7 @@ impl Strategy {
         field_subresources: &[],
         after_create: |_, _| Ok(()),
         admit_delete: |_, _| Ok(()),
+        deletion_finalizer: None,
         terminating: |_, _, _| (),
         partial: None,
         is_held: |_| false,

@@ -30,7 +30,7 @@ use copepod_api::{Resource, Timestamp, Txn, WriteResponse, json};
 use copepod_store::{View, WatchEvent};
 
 pub use admission::AdmissionPanic;
-pub use admission::SYSTEM_PRIORITIES;
+pub use admission::{SYSTEM_PRIORITIES, disable_admission_plugins};
 pub use catalog::Catalog;
 pub use conversion_webhook::{ConversionCall, ConversionWebhook};
 pub use dynamic_admission::{ConnectRequest, admit_connect};

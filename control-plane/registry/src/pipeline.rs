@@ -231,6 +231,8 @@ fn execute(txn: &mut WriteTxn<'_>, request: &mut Request) -> StatusResult<WriteR
     let target = &request.target;
     let catalog = Catalog::of(&txn.view);
     let entry = catalog.entry(&target.resource, &target.version).ok_or_else(Status::no_such_path)?;
+    crate::request_object::complete_subresource_type(entry, request);
+    let target = &request.target;
     if let Some(why) = entry.deprecation() {
         txn.warn(why);
     }

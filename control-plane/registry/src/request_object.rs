@@ -133,6 +133,8 @@ fn match_request_target(kind: &Kind, request: &Request, object: &mut Value) -> S
         match find_text(object, field) {
             None => json::set(object, field, expected),
             Some(found) if found == expected => {}
+            // Programs join the empty name of the core group with its version.
+            Some("/v1") if expected == "v1" => json::set(object, field, expected),
             Some(found) => {
                 let why = format!("the {field} in the data ({found}) does not match the expected {field} ({expected})");
                 return Err(if patches_stored(request) {
@@ -183,6 +185,31 @@ fn match_request_target(kind: &Kind, request: &Request, object: &mut Value) -> S
         }
         _ => Ok(()),
     }
+}
+
+/// Whether a client of Kubernetes sent the request. Such clients see objects in their Go form. Copepod's own commands
+/// and components see them as they are stored, and rely on the answers of earlier releases.
+pub fn is_of_kubernetes_client(request: &Request) -> bool {
+    let manager = &request.options.field_manager;
+    let is_own = manager.is_empty() || manager.starts_with("copepod") || **manager == *request.user.name;
+    !is_own && request.options.purpose.is_none() && !request.user.is_part_of_cluster()
+}
+
+/// Gives the object of a subresource such as `scale` its type, if it names none. Evictions of `policy/v1beta1` have the
+/// fields of `policy/v1`, and client-go still sends them.
+pub fn complete_subresource_type(entry: &KindEntry, request: &mut Request) {
+    let own_type = entry.kind.subresource(&request.target.subresource).and_then(|subresource| subresource.kind);
+    let (RequestAction::Create { object } | RequestAction::Update { object }) = &mut request.action else { return };
+    let Some((group, version, kind)) = own_type else { return };
+    if kind == "Eviction" && object["apiVersion"] == "policy/v1beta1" {
+        json::remove(object, "apiVersion");
+    }
+    json::default(
+        object,
+        "apiVersion",
+        if group.is_empty() { version.to_owned() } else { format!("{group}/{version}") },
+    );
+    json::default(object, "kind", kind);
 }
 
 fn is_apply(request: &Request) -> bool {

@@ -9,6 +9,7 @@ mod deferred_work;
 mod definitions;
 mod encodings;
 mod field_subresources;
+mod finalizers;
 pub(crate) mod fixture;
 mod gateway_routes;
 mod hostile;

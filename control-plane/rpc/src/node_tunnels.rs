@@ -68,6 +68,7 @@ impl Tunnels for NodeTunnels {
                 namespace_created: query.namespace_created,
             };
             let id = format!("{:032x}", rand::random::<u128>());
+            self.hub.wait_for_session(&query.node).await;
             let mut tunnel = self.hub.open_tunnel(&query.node, id, open_tunnel::Request::Logs(request)).await?;
             // The first message decides between a response and an error, because a Status cannot follow the head of a
             // response. A container that has not written anything yet is waited for only this long.
@@ -109,6 +110,7 @@ impl Tunnels for NodeTunnels {
                 tty: query.tty,
                 attach: query.attach,
             };
+            self.hub.wait_for_session(&query.node).await;
             self.link(&query.node, open_tunnel::Request::Exec(request)).await
         })
     }
@@ -134,6 +136,7 @@ impl Tunnels for NodeTunnels {
                 at_address: query.at_address,
                 node_api: query.node_api,
             };
+            self.hub.wait_for_session(&query.node).await;
             self.link(&query.node, open_tunnel::Request::PortForward(request)).await
         })
     }

@@ -14,7 +14,7 @@ use http::{HeaderName, header::USER_AGENT};
 
 use crate::{
     connections::serve::ClientAddress,
-    requests::{query::Query, request_info::path_segments},
+    requests::{path_aliases, query::Query, request_info::path_segments},
 };
 
 /// Clients choose these texts, and must not fill the log with them.
@@ -29,7 +29,8 @@ const REAL_IP: HeaderName = HeaderName::from_static("x-real-ip");
 
 /// Its user is that of the connection, until the request is authenticated.
 pub fn event_of(request: &Request) -> AuditEvent {
-    let uri = request.uri();
+    let usual = path_aliases::usual_uri(request.method(), request.uri());
+    let uri = usual.as_ref().unwrap_or(request.uri());
     let method = request.method().as_str().to_ascii_lowercase();
     let mut segments = path_segments(uri.path());
     segments.truncate(SEGMENTS_MAX);
@@ -54,7 +55,7 @@ pub fn event_of(request: &Request) -> AuditEvent {
         (Some(object), "delete") if object.name.is_empty() => "deletecollection",
         (_, method) => method,
     };
-    let whole = uri.path_and_query().map_or("/", |it| it.as_str());
+    let whole = request.uri().path_and_query().map_or("/", |it| it.as_str());
     let mut event = begin_event(start(verb, NAME_BYTES_MAX), start(whole, URI_BYTES_MAX));
     let header = |name: HeaderName| request.headers().get(name).and_then(|value| value.to_str().ok());
     event.object_ref = object;

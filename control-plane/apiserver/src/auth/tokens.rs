@@ -45,16 +45,17 @@ impl AccountKeysCache {
 }
 
 /// The issuer and the address of its keys, for programs that verify tokens themselves (OpenID Connect Discovery).
-pub fn openid_configuration(view: &View) -> Response {
-    let issuer = service_account::issuer(view);
+pub fn openid_configuration(view: &View, keys: &AccountKeysCache) -> StatusResult<Response> {
+    let keys = keys.at(view)?;
+    let issuer = service_account::issuer(view, &keys);
     let document = json!({
         "issuer": issuer,
-        "jwks_uri": format!("{issuer}/openid/v1/jwks"),
+        "jwks_uri": format!("{}/openid/v1/jwks", issuer.trim_end_matches('/')),
         "response_types_supported": ["id_token"],
         "subject_types_supported": ["public"],
-        "id_token_signing_alg_values_supported": ["ES256"],
+        "id_token_signing_alg_values_supported": keys.algorithms(),
     });
-    response::typed(200, "application/json", document.to_string())
+    Ok(response::typed(200, "application/json", document.to_string()))
 }
 
 pub fn jwks(view: &View, keys: &AccountKeysCache) -> StatusResult<Response> {
@@ -133,7 +134,7 @@ pub fn authenticate_at(
     if let Some((id, secret)) = bootstrap::parse(token) {
         return bootstrap::validate(view, id, secret, now);
     }
-    let for_api = |user: User| match service_account::issuer(view) {
+    let for_api = |user: User| match service_account::api_audience(view) {
         api if audiences.is_empty() || audiences.contains(&api) => Ok(Identity { user, audiences: vec![api] }),
         _ => Err(BearerTokenError::Bad("the token is not valid for any of the audiences".to_owned())),
     };
@@ -151,11 +152,11 @@ pub fn authenticate_at(
     let claims = claims.ok_or_else(|| {
         let why = "invalid bearer token".to_owned();
         // The signing key may be newer than this view, for instance right after a rotation.
-        if service_account::has_own_issuer(view, token) && !keys.has_signed(token) {
+        if service_account::has_own_issuer(view, &keys, token) && !keys.has_signed(token) {
             BearerTokenError::Unknown(why)
         } else {
             BearerTokenError::Bad(why)
         }
     })?;
-    service_account::validate(view, &claims, token, audiences, now)
+    service_account::validate(view, &keys, &claims, token, audiences, now)
 }

@@ -3,19 +3,13 @@
 //! Servers are not part of the pod network. A service is therefore reached through a tunnel to the node of one of its
 //! pods, like the proxy subresources.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{fmt, sync::Arc};
 
-use bytes::Bytes;
-use copepod_api::{Status, resource::SERVICES};
-use copepod_base::task;
+use copepod_api::resource::SERVICES;
 use copepod_identity::IssuedCertificate;
 use copepod_store::View;
-use copepod_transport::{Stream, http1, read_body, tls::ServerTrust};
-use http::{
-    StatusCode, Uri,
-    header::{ACCEPT, CONTENT_TYPE, HOST},
-};
-use http_body_util::Full;
+use copepod_transport::{Stream, tls::ServerTrust};
+use http::Uri;
 use rustls::{
     ClientConfig,
     pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject},
@@ -24,10 +18,7 @@ use serde_json::Value;
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
-use crate::{Tunnels, tunnels::target};
-
-/// The size of an answer: an object of the largest size, and a patch that replaces all of it.
-const ANSWER_BYTES_MAX: usize = 4 * 1024 * 1024;
+use crate::{PortForwardQuery, Tunnels, tunnels::target};
 
 const HTTPS: u16 = 443;
 
@@ -47,8 +38,7 @@ enum HostOrService {
 
 impl fmt::Display for HttpsAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (host, port) = (self.host(), self.port());
-        write!(f, "https://{host}:{port}{}", self.path)
+        write!(f, "https://{}{}", self.authority(), self.path)
     }
 }
 
@@ -82,6 +72,10 @@ impl HttpsAddress {
         }
     }
 
+    pub fn authority(&self) -> String {
+        format!("{}:{}", self.host(), self.port())
+    }
+
     fn port(&self) -> u16 {
         match self.place {
             HostOrService::Service { port, .. } | HostOrService::Host { port, .. } => port,
@@ -94,37 +88,44 @@ impl HttpsAddress {
         HttpsAddress { place, path: "/".to_owned() }
     }
 
-    /// Connects to the program and verifies its certificate against `trust`.
-    pub async fn connect(
-        &self,
-        view: &View,
-        tunnels: &dyn Tunnels,
-        trust: ServerTrust,
-    ) -> Result<TlsStream<Box<dyn Stream>>, String> {
-        self.connect_with(view, tunnels, Arc::new(trust.config())).await
+    /// One of the ready pods of a service, in turn; `None` for a URL.
+    pub fn choose_pod(&self, view: &View) -> Result<Option<PortForwardQuery>, String> {
+        let HostOrService::Service { namespace, name, port } = &self.place else { return Ok(None) };
+        match target::resolve_service(view, namespace, name, *port) {
+            Ok(target) => Ok(Some(target.query)),
+            Err(status) if status.code() == 404 => Err(format!("{} {name:?} not found", SERVICES.plural)),
+            Err(status) => Err(status.message().to_owned()),
+        }
     }
 
-    /// Connects with a TLS configuration of the caller's.
+    /// Connects to the program with a TLS configuration of the caller's.
     pub async fn connect_with(
         &self,
         view: &View,
         tunnels: &dyn Tunnels,
         tls: Arc<ClientConfig>,
     ) -> Result<TlsStream<Box<dyn Stream>>, String> {
-        let connection: Box<dyn Stream> = match &self.place {
-            HostOrService::Service { namespace, name, port } => {
-                let reason = |status: Status| match status.code() {
-                    404 => format!("{} {name:?} not found", SERVICES.plural),
-                    _ => status.message().to_owned(),
-                };
-                let target = target::resolve_service(view, namespace, name, *port).map_err(reason)?;
-                let link = tunnels.forward(target.query).await.map_err(reason)?;
+        self.connect_to(self.choose_pod(view)?, tunnels, tls).await
+    }
+
+    /// The same with the result of `choose_pod`.
+    pub async fn connect_to(
+        &self,
+        pod: Option<PortForwardQuery>,
+        tunnels: &dyn Tunnels,
+        tls: Arc<ClientConfig>,
+    ) -> Result<TlsStream<Box<dyn Stream>>, String> {
+        let connection: Box<dyn Stream> = match pod {
+            Some(pod) => {
+                let link = tunnels.forward(pod).await.map_err(|status| status.message().to_owned())?;
                 Box::new(link.into_connection())
             }
-            HostOrService::Host { name, port } => {
-                let bare = name.trim_matches(['[', ']']);
-                let stream = TcpStream::connect((bare, *port)).await;
-                Box::new(stream.map_err(|error| format!("dial tcp {name}:{port}: {error}"))?)
+            None => {
+                let stream = TcpStream::connect((self.host().trim_matches(['[', ']']), self.port())).await;
+                let stream = stream.map_err(|error| format!("dial tcp {}: {error}", self.authority()))?;
+                // Without it a call is only slower.
+                let _ = stream.set_nodelay(true);
+                Box::new(stream)
             }
         };
         let host = self.host();
@@ -135,51 +136,6 @@ impl HttpsAddress {
             .connect(server, connection)
             .await
             .map_err(|error| format!("tls: {}", copepod_transport::tls::explain(error)))
-    }
-
-    /// Posts JSON and returns the JSON of the answer, within `timeout`.
-    pub async fn post(
-        &self,
-        view: &View,
-        tunnels: &dyn Tunnels,
-        trust: ServerTrust,
-        body: &Value,
-        timeout: Duration,
-    ) -> Result<Value, String> {
-        let answer = tokio::time::timeout(timeout, self.exchange(view, tunnels, trust, body)).await;
-        answer
-            .unwrap_or_else(|_| Err("context deadline exceeded".to_owned()))
-            .map_err(|why| format!("Post \"{self}\": {why}"))
-    }
-
-    async fn exchange(
-        &self,
-        view: &View,
-        tunnels: &dyn Tunnels,
-        trust: ServerTrust,
-        body: &Value,
-    ) -> Result<Value, String> {
-        let stream = self.connect(view, tunnels, trust).await?;
-        let handshake = http1::handshake(stream).await;
-        let (mut sender, connection) = handshake.map_err(|error| error.to_string())?;
-        // The connection ends with this exchange, also when the caller stops waiting for the answer.
-        let connection = AbortOnDrop(task::isolated("extension connection", async move { drop(connection.await) }));
-        let request = http::Request::post(&self.path)
-            .header(HOST, format!("{}:{}", self.host(), self.port()))
-            .header(CONTENT_TYPE, "application/json")
-            .header(ACCEPT, "application/json")
-            .body(Full::new(Bytes::from(body.to_string())))
-            .map_err(|error| error.to_string())?;
-        let response = sender.send_request(request).await.map_err(|error| error.to_string())?;
-        let code = response.status();
-        let body = read_body(response.into_body(), ANSWER_BYTES_MAX).await.map_err(|error| error.to_string())?;
-        drop(connection);
-        if code != StatusCode::OK {
-            const SHOWN_MAX: usize = 200;
-            let text: String = String::from_utf8_lossy(&body).trim().chars().take(SHOWN_MAX).collect();
-            return Err(format!("the response has status code {code}: {text}"));
-        }
-        serde_json::from_slice(&body).map_err(|error| format!("the response is not valid JSON: {error}"))
     }
 }
 

@@ -5,7 +5,10 @@
 
 use std::{future::Future, sync::Arc, time::Duration};
 
-use base64::{Engine, engine::general_purpose::STANDARD};
+use base64::{
+    Engine, alphabet,
+    engine::{GeneralPurpose, GeneralPurposeConfig},
+};
 use copepod_api::{
     Status, StatusResult,
     json::{self, set_field},
@@ -24,7 +27,7 @@ use tokio::sync::Semaphore;
 
 use crate::{
     Tunnels,
-    extensions::https_client::{self, HttpsAddress},
+    extensions::{https_client::HttpsAddress, webhook_client::WebhookClient},
 };
 
 /// How often one write may be decided again. Each webhook that changes objects costs one more decision, and an object
@@ -45,13 +48,13 @@ const CONVERSION_TIMEOUT: Duration = Duration::from_secs(30);
 /// Calls webhooks through the tunnels to their nodes.
 #[derive(Clone)]
 pub struct Webhooks {
-    tunnels: Arc<dyn Tunnels>,
+    client: Arc<WebhookClient>,
     call_permits: Arc<Semaphore>,
 }
 
 impl Webhooks {
     pub fn new(tunnels: Arc<dyn Tunnels>) -> Webhooks {
-        Webhooks { tunnels, call_permits: Arc::new(Semaphore::new(CALLS_MAX)) }
+        Webhooks { client: Arc::new(WebhookClient::new(tunnels)), call_permits: Arc::new(Semaphore::new(CALLS_MAX)) }
     }
 
     /// Calls `decide` until it needs no more answers from webhooks. Each time it gets all answers so far.
@@ -91,7 +94,7 @@ impl Webhooks {
         let place = tokio::time::timeout(CONVERSION_TIMEOUT, self.call_permits.acquire()).await;
         let _place = place.map_err(|_| "too many webhook calls in progress".to_owned())?;
         let address = HttpsAddress::of(&conversion.client)?;
-        let trust = https_client::trust_roots(conversion.client["caBundle"].as_str())?;
+        let ca_bundle = conversion.client["caBundle"].as_str();
         let uid = copepod_identity::random_uuid();
         let api_version = format!("apiextensions.k8s.io/{}", conversion.review_version);
         let (desired_api_version, objects) = (conversion.version.clone(), conversion.objects.clone());
@@ -101,7 +104,7 @@ impl Webhooks {
             response: None,
         });
         // The response is read as JSON: kube-core's type requires a `uid`, which v1beta1 webhooks may omit.
-        let mut answer = address.post(view, &*self.tunnels, trust, &review, CONVERSION_TIMEOUT).await?;
+        let mut answer = self.client.post(view, &address, ca_bundle, &review, CONVERSION_TIMEOUT).await?;
         let mut response = check_response(&mut answer, &review, &uid)?;
         if response["result"]["status"] != "Success" {
             let why = response["result"]["message"].as_str().filter(|why| !why.is_empty());
@@ -120,10 +123,10 @@ impl Webhooks {
         let _place = place.map_err(|_| failed("too many webhook calls in progress".to_owned()))?;
         let mut address = HttpsAddress::of(&question.client).map_err(failed)?;
         address.path = format!("{}?timeout={}s", address.path, question.timeout_seconds);
-        let trust = https_client::trust_roots(question.client["caBundle"].as_str()).map_err(failed)?;
+        let ca_bundle = question.client["caBundle"].as_str();
         let uid = copepod_identity::random_uuid();
         let review = admission_review(question, &uid);
-        let answer = address.post(view, &*self.tunnels, trust, &review, timeout).await.map_err(failed)?;
+        let answer = self.client.post(view, &address, ca_bundle, &review, timeout).await.map_err(failed)?;
         parse_admission_response(question, &review, &uid, answer)
             .map_err(|why| format!("received invalid webhook response: {why}"))
     }
@@ -150,24 +153,16 @@ fn parse_admission_response(
     uid: &str,
     mut answer: Value,
 ) -> Result<AdmissionResponse, String> {
-    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let mut response = check_response(&mut answer, review, uid)?;
     let allowed = response["allowed"].as_bool().unwrap_or(false);
-    let patch = match (response["patch"].as_str().filter(|patch| !patch.is_empty()), text(&response["patchType"])) {
-        (None, kind) if kind.is_empty() => None,
-        (Some(_), _) if !question.may_change => {
-            return Err("validating webhook may not return response.patch".to_owned());
-        }
-        (None, _) if !question.may_change => {
-            return Err("validating webhook may not return response.patchType".to_owned());
-        }
-        (None, _) => return Err("webhook returned response.patchType but not response.patch".to_owned()),
-        (Some(_), kind) if kind.is_empty() => {
-            return Err("webhook returned response.patch but not response.patchType".to_owned());
-        }
-        (Some(patch), kind) if kind == "JSONPatch" => Some(decode_patch(patch)?),
-        (Some(_), kind) => return Err(format!("invalid value of response.patchType {kind:?}: must be JSONPatch")),
-    };
+    let patch = patch_bytes(&response["patch"])?;
+    if question.review_version == "v1" {
+        check_patch_fields(question, !patch.is_empty(), json::text_at(&response, "patchType"))?;
+    }
+    // A rejection counts whatever its patch is.
+    let is_patched = allowed && question.may_change && !patch.is_empty();
+    let patch = is_patched.then(|| serde_json::from_str(&String::from_utf8_lossy(&patch))).transpose();
+    let patch = patch.map_err(|error| format!("response.patch is not JSON: {error}"))?;
     let status = Some(json::take(&mut response, "status")).filter(Value::is_object);
     let warnings = response["warnings"].as_array().into_iter().flatten().filter_map(Value::as_str);
     Ok(AdmissionResponse { allowed, patch, status, warnings: warnings.map(str::to_owned).collect() })
@@ -194,7 +189,41 @@ fn check_response(answer: &mut Value, review: &Value, uid: &str) -> Result<Value
     Ok(response)
 }
 
-fn decode_patch(patch: &str) -> Result<Value, String> {
-    let bytes = STANDARD.decode(patch).map_err(|error| format!("response.patch is not base64: {error}"))?;
-    serde_json::from_slice(&bytes).map_err(|error| format!("response.patch is not JSON: {error}"))
+/// The older version of AdmissionReview has none of these rules.
+fn check_patch_fields(question: &AdmissionCall, has_patch: bool, patch_type: &str) -> Result<(), String> {
+    let why = match (has_patch, patch_type) {
+        (false, "") => return Ok(()),
+        (true, _) if !question.may_change => "validating webhook may not return response.patch",
+        (false, _) if !question.may_change => "validating webhook may not return response.patchType",
+        (false, _) => "webhook returned response.patchType but not response.patch",
+        (true, "") => "webhook returned response.patch but not response.patchType",
+        (true, "JSONPatch") => return Ok(()),
+        (true, other) => return Err(format!("invalid value of response.patchType {other:?}: must be JSONPatch")),
+    };
+    Err(why.to_owned())
+}
+
+/// Reads bytes as Go does: base64, which may have line breaks, or a list of numbers.
+fn patch_bytes(patch: &Value) -> Result<Vec<u8>, String> {
+    const BASE64: GeneralPurpose =
+        GeneralPurpose::new(&alphabet::STANDARD, GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true));
+    let bytes = match patch {
+        Value::Null => Ok(Vec::new()),
+        Value::String(text) => BASE64.decode(text.replace(['\r', '\n'], "")).map_err(|error| error.to_string()),
+        other => serde_json::from_value(other.clone()).map_err(|error| error.to_string()),
+    };
+    bytes.map_err(|why| format!("response.patch is not base64: {why}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_patch_is_read_as_go_reads_bytes() {
+        for patch in [json!("W10="), json!("W1\r\n0=\n"), json!("W11="), json!([91, 93])] {
+            assert_eq!(patch_bytes(&patch).unwrap(), b"[]", "{patch}");
+        }
+        assert!(patch_bytes(&json!([{"op": "add"}])).is_err());
+    }
 }

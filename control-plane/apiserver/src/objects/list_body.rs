@@ -21,7 +21,7 @@ use tokio::sync::Semaphore;
 use crate::{
     objects::{page_offset::offset_from_page_start, shape},
     requests::{
-        negotiation::{Encoding, ObjectShape, ResponseFormat},
+        negotiation::{Encoding, ObjectForm, ObjectShape, ResponseFormat},
         response,
     },
 };
@@ -46,8 +46,9 @@ pub async fn respond(
     let size: usize = objects.iter().map(|object| object.size()).sum();
     let format = ItemFormat::of(entry, wanted)?;
     let (entry, shape) = (entry.clone(), wanted.shape);
-    let is_typed = wanted.has_typed_items || entry.is_custom() || matches!(format, ItemFormat::Protobuf(_));
-    let items = Items { entry, shape, is_typed, format, now: Timestamp::now(), objects: objects.into(), next: 0 };
+    let is_typed = wanted.has_typed_items() || entry.is_custom() || matches!(format, ItemFormat::Protobuf(_));
+    let form = wanted.form();
+    let items = Items { entry, shape, form, is_typed, format, now: Timestamp::now(), objects: objects.into(), next: 0 };
     if let ItemFormat::Protobuf(kind) = &items.format {
         return in_protobuf(kind, items.clone(), metadata, size).await;
     }
@@ -170,6 +171,7 @@ impl ItemFormat {
 struct Items {
     entry: Arc<KindEntry>,
     shape: ObjectShape,
+    form: ObjectForm,
     /// Whole items have `apiVersion` and `kind`.
     is_typed: bool,
     format: ItemFormat,
@@ -217,10 +219,16 @@ impl Items {
 
     fn write_json(&self, out: &mut Vec<u8>, object: &Object) {
         match self.shape {
-            ObjectShape::Whole if self.is_typed => out.extend_from_slice(&object.bytes()),
-            ObjectShape::Whole => shape::write_untyped(out, &object.bytes()),
+            ObjectShape::Whole if self.is_typed => shape::write_whole(out, &self.entry, &object.bytes(), self.form),
+            ObjectShape::Whole => {
+                let mut untyped = Vec::with_capacity(object.size());
+                shape::write_untyped(&mut untyped, &object.bytes());
+                shape::write_whole(out, &self.entry, &untyped, self.form);
+            }
             ObjectShape::Metadata(meta) => shape::write_metadata(out, &object.bytes(), meta),
-            ObjectShape::Table(include, meta) => shape::write_row(out, &self.entry, object, (include, meta), self.now),
+            ObjectShape::Table(include, meta) => {
+                shape::write_row(out, &self.entry, object, (include, meta, self.form), self.now)
+            }
         }
     }
 }

@@ -36,7 +36,7 @@ pub async fn answer(
         let scale = info.entry.scale(object).ok_or_else(Status::no_such_path)?;
         return Ok(response::value(200, &scale, wanted.encoding));
     }
-    Ok(response::json(200, shape::render(&info.entry, object, wanted.shape, Timestamp::now()), wanted.encoding))
+    Ok(response::json(200, shape::render(&info.entry, object, wanted, Timestamp::now()), wanted.encoding))
 }
 
 /// The view for a read at `revision`: `None` for the newest state, 0 for any.

@@ -1,19 +1,33 @@
 //! Writes objects in the shape that a client asks for: whole, only their metadata, or as rows of a table.
 //!
-//! Everything is copied from stored bytes into one buffer; only the cells of a table are computed.
+//! Everything is copied from stored bytes into one buffer; only the cells of a table, and the keys of the Go form,
+//! are computed.
 
-use copepod_api::{Object, Timestamp};
+use copepod_api::{
+    Object, Timestamp,
+    config_copies::PINS,
+    resource::{DAEMON_SETS, DEPLOYMENTS, STATEFUL_SETS},
+};
 use copepod_registry::KindEntry;
 use serde::{Deserialize, de::IgnoredAny};
 use serde_json::{json, value::RawValue};
 
-use crate::requests::negotiation::{IncludeObject, MetaVersion, ObjectShape};
+use crate::requests::negotiation::{ClientKind, IncludeObject, MetaVersion, ObjectForm, ObjectShape, ResponseFormat};
 
-/// One object in the given shape.
-pub fn render(entry: &KindEntry, object: &Object, shape: ObjectShape, now: Timestamp) -> Vec<u8> {
-    let mut out = Vec::with_capacity(object.size() + 64);
-    write(&mut out, entry, object, shape, now, true);
+/// One object as the client wants it.
+pub fn render(entry: &KindEntry, object: &Object, wanted: &ResponseFormat, now: Timestamp) -> Vec<u8> {
+    let unpinned = (wanted.client == ClientKind::Terraform).then(|| without_configuration_pins(object)).flatten();
+    let mut out = Vec::with_capacity(object.size() + 256);
+    write(&mut out, entry, unpinned.as_ref().unwrap_or(object), (wanted.shape, wanted.form()), now, true);
     out
+}
+
+/// A client that writes the template back without the annotation starts no rollout: its controller adds it again first.
+fn without_configuration_pins(workload: &Object) -> Option<Object> {
+    [DEPLOYMENTS, STATEFUL_SETS, DAEMON_SETS].contains(&workload.key.resource).then_some(())?;
+    let mut value = workload.to_value();
+    value.pointer_mut("/spec/template/metadata/annotations")?.as_object_mut()?.remove(PINS)?;
+    workload.with_value(&value).ok()
 }
 
 /// Writes an object into a buffer; `with_columns` for the first table of a stream.
@@ -21,19 +35,27 @@ pub fn write(
     out: &mut Vec<u8>,
     entry: &KindEntry,
     object: &Object,
-    shape: ObjectShape,
+    (shape, form): (ObjectShape, ObjectForm),
     now: Timestamp,
     with_columns: bool,
 ) {
     match shape {
-        ObjectShape::Whole => out.extend_from_slice(&object.bytes()),
+        ObjectShape::Whole => write_whole(out, entry, &object.bytes(), form),
         ObjectShape::Metadata(meta) => write_metadata(out, &object.bytes(), meta),
         ObjectShape::Table(include, meta) => {
             let metadata = format!(r#"{{"resourceVersion":"{}"}}"#, object.revision);
             write_table_head(out, entry, meta, &metadata, with_columns);
-            write_row(out, entry, object, (include, meta), now);
+            write_row(out, entry, object, (include, meta, form), now);
             out.extend_from_slice(TABLE_END);
         }
+    }
+}
+
+pub fn write_whole(out: &mut Vec<u8>, entry: &KindEntry, object: &[u8], form: ObjectForm) {
+    if form == ObjectForm::Go && !entry.is_custom() {
+        entry.schema().write_go_form(out, object);
+    } else {
+        out.extend_from_slice(object);
     }
 }
 
@@ -66,7 +88,7 @@ pub fn write_row(
     out: &mut Vec<u8>,
     entry: &KindEntry,
     object: &Object,
-    (include, meta): (IncludeObject, MetaVersion),
+    (include, meta, form): (IncludeObject, MetaVersion, ObjectForm),
     now: Timestamp,
 ) {
     out.extend_from_slice(br#"{"cells":"#);
@@ -75,7 +97,7 @@ pub fn write_row(
     match include {
         IncludeObject::Nothing => out.extend_from_slice(b"null"),
         IncludeObject::Metadata => write_metadata(out, &object.bytes(), meta),
-        IncludeObject::Object => out.extend_from_slice(&object.bytes()),
+        IncludeObject::Object => write_whole(out, entry, &object.bytes(), form),
     }
     out.push(b'}');
 }

@@ -26,7 +26,7 @@ use crate::{
     monitoring::metrics::{LongRunningRequest, RequestLabels},
     objects::{list_options, page_offset, read, selection::Selection, shape, watch_encoder::WatchEncoder},
     requests::{
-        negotiation::{IncludeObject, MetaVersion, ObjectShape, ResponseFormat},
+        negotiation::{IncludeObject, MetaVersion, ObjectForm, ObjectShape, ResponseFormat},
         query::Query,
         request_info::RequestInfo,
         response, stalls,
@@ -87,6 +87,7 @@ pub async fn answer(
         entry: info.entry,
         selection,
         shape: wanted.shape,
+        form: wanted.form(),
         frames,
         from,
         initial: sends_initial.then_some(InitialEvents { view, after: None }),
@@ -154,6 +155,7 @@ struct Watch {
     entry: Arc<KindEntry>,
     selection: Selection,
     shape: ObjectShape,
+    form: ObjectForm,
     frames: WatchEncoder,
     from: Revision,
     /// The objects that existed at `from`, until all of them are sent.
@@ -312,6 +314,7 @@ impl Watch {
             event: kind,
             revision,
             shape: self.shape,
+            form: self.form,
             is_protobuf: matches!(self.frames, WatchEncoder::Protobuf(_)),
             with_columns: is_table && !std::mem::replace(&mut self.columns_sent, true),
             second: if is_table { now.as_second() } else { 0 },
@@ -320,7 +323,9 @@ impl Watch {
             let object = if object.revision == revision { object.clone() } else { Arc::new(object.at(revision)) };
             let object = self.entry.show(&object);
             let mut out = Vec::with_capacity(object.size() + FRAME_BYTES);
-            let shown = |out: &mut Vec<u8>| shape::write(out, &self.entry, &object, form.shape, now, form.with_columns);
+            let shown = |out: &mut Vec<u8>| {
+                shape::write(out, &self.entry, &object, (form.shape, form.form), now, form.with_columns)
+            };
             self.frames.write(&mut out, kind, shown);
             out.into()
         })
@@ -329,8 +334,9 @@ impl Watch {
     fn write(&mut self, out: &mut Vec<u8>, kind: &str, object: &Arc<Object>) {
         let object = &self.entry.show(object);
         let with_columns = !std::mem::replace(&mut self.columns_sent, true);
-        self.frames
-            .write(out, kind, |out| shape::write(out, &self.entry, object, self.shape, Timestamp::now(), with_columns));
+        self.frames.write(out, kind, |out| {
+            shape::write(out, &self.entry, object, (self.shape, self.form), Timestamp::now(), with_columns)
+        });
     }
 
     fn bookmark(&self, seen: Revision, ends_initial: bool) -> Bytes {

@@ -136,7 +136,7 @@ fn respond(info: &RequestInfo, reply: &WriteResponse, wanted: &ResponseFormat) -
     let code = if reply.created { 201 } else { 200 };
     match &reply.object {
         Some(object) => {
-            let bytes = shape::render(&info.entry, object, wanted.shape, Timestamp::now());
+            let bytes = shape::render(&info.entry, object, wanted, Timestamp::now());
             response::json(code, bytes, wanted.encoding)
         }
         None => response::json(code, reply.body.clone(), wanted.encoding),
@@ -238,7 +238,7 @@ fn patch(
 
 /// The options from the body, or from the query if there is no body; and whether it is a dry run.
 fn delete_options(headers: &HeaderMap, bytes: &[u8], query: &Query) -> StatusResult<(DeleteOptions, bool)> {
-    let sent = if bytes.is_empty() {
+    let sent = if matches!(bytes.trim_ascii(), b"" | b"null") {
         meta::DeleteOptions {
             grace_period_seconds: query.number("gracePeriodSeconds")?,
             propagation_policy: query.text("propagationPolicy").map(str::to_owned),

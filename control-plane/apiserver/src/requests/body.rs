@@ -262,7 +262,7 @@ pub struct DecodedBody {
 }
 
 pub fn json(bytes: &[u8]) -> StatusResult<DecodedBody> {
-    let (value, duplicates) = decode::json(bytes, &DecodeLimits::default()).map_err(unreadable)?;
+    let (value, duplicates) = decode::json_body(bytes, &DecodeLimits::default()).map_err(unreadable)?;
     let duplicates = duplicates.iter().map(|path| format!("duplicate field \"{path}\"")).collect();
     Ok(DecodedBody { value, duplicates })
 }

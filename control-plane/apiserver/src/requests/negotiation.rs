@@ -14,9 +14,43 @@ use crate::requests::query::Query;
 pub struct ResponseFormat {
     pub shape: ObjectShape,
     pub encoding: Encoding,
-    /// Items of lists of built-in kinds have `apiVersion` and `kind`, which Kubernetes leaves out. Copepod's command
-    /// line, in every version, and its console rely on them.
-    pub has_typed_items: bool,
+    pub client: ClientKind,
+}
+
+/// Clients that see objects in different forms, by their `User-Agent`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ClientKind {
+    /// Sees what kube-apiserver would show.
+    Kubernetes,
+    /// The command line, in every version, relies on objects as they are stored.
+    Copepod,
+    /// The console relies on `apiVersion` and `kind` in the items of lists.
+    Browser,
+    /// The provider for Terraform and OpenTofu would plan to remove the annotation with a template's configuration.
+    Terraform,
+}
+
+impl ClientKind {
+    fn of(headers: &HeaderMap) -> ClientKind {
+        let agent = headers.get(USER_AGENT).and_then(|agent| agent.to_str().ok()).unwrap_or_default();
+        if agent.starts_with("copepod") {
+            ClientKind::Copepod
+        } else if agent.starts_with("Mozilla/") {
+            ClientKind::Browser
+        } else if agent.contains("Terraform/") || agent.starts_with("terraform-provider-kubernetes") {
+            ClientKind::Terraform
+        } else {
+            ClientKind::Kubernetes
+        }
+    }
+}
+
+/// The JSON of a whole object.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum ObjectForm {
+    Stored,
+    /// With the keys that kube-apiserver writes.
+    Go,
 }
 
 /// The shape in which an object is returned.
@@ -79,14 +113,24 @@ pub struct SupportedFormats {
 }
 
 impl ResponseFormat {
+    /// Whether items of lists of built-in kinds have `apiVersion` and `kind`, which Kubernetes leaves out.
+    pub fn has_typed_items(&self) -> bool {
+        matches!(self.client, ClientKind::Copepod | ClientKind::Browser)
+    }
+
+    /// Protobuf has no difference between the forms.
+    pub fn form(&self) -> ObjectForm {
+        let is_stored = self.client == ClientKind::Copepod || self.encoding == Encoding::Protobuf;
+        if is_stored { ObjectForm::Stored } else { ObjectForm::Go }
+    }
+
     pub fn of(headers: &HeaderMap, uri: &Uri, offer: SupportedFormats) -> StatusResult<ResponseFormat> {
         let SupportedFormats { has_protobuf, has_shapes } = offer;
         let json = json(headers, uri);
-        let agent = headers.get(USER_AGENT).map_or(&[][..], |agent| agent.as_bytes());
-        let has_typed_items = agent.starts_with(b"copepod") || agent.starts_with(b"Mozilla/");
+        let client = ClientKind::of(headers);
         let mut ranges = ranges(headers).peekable();
         if ranges.peek().is_none() {
-            return Ok(ResponseFormat { shape: ObjectShape::Whole, encoding: json, has_typed_items });
+            return Ok(ResponseFormat { shape: ObjectShape::Whole, encoding: json, client });
         }
         for range in ranges {
             let encoding = match &*range.media {
@@ -110,7 +154,7 @@ impl ResponseFormat {
                 }
                 _ => continue,
             };
-            return Ok(ResponseFormat { shape, encoding, has_typed_items });
+            return Ok(ResponseFormat { shape, encoding, client });
         }
         let protobuf = if has_protobuf { ", application/vnd.kubernetes.protobuf" } else { "" };
         let shapes = if has_shapes {

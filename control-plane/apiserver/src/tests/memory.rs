@@ -38,6 +38,7 @@ pub struct MemoryCluster {
     pub history: Arc<ChangeHistory>,
     _history_files: tempfile::TempDir,
     pub peers: Mutex<Vec<String>>,
+    webhooks: Webhooks,
 }
 
 struct State {
@@ -54,6 +55,7 @@ impl MemoryCluster {
             history: Arc::new(ChangeHistory::open(files.path(), Default::default()).unwrap()),
             _history_files: files,
             peers: Mutex::default(),
+            webhooks: Webhooks::new(Arc::new(Echo)),
             state: Mutex::new(State {
                 view: with_default_roles(),
                 history: EventLog::beginning(Revision::ZERO),
@@ -165,7 +167,7 @@ impl ClusterStore for MemoryDoor {
                 return std::future::pending().await;
             }
             let decide = |answers| std::future::ready(self.0.carry_out(&requests, answers));
-            Webhooks::new(Arc::new(Echo)).decide_with_webhooks(|| self.view(), decide).await
+            self.0.webhooks.decide_with_webhooks(|| self.view(), decide).await
         })
     }
 

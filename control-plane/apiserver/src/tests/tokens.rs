@@ -1,14 +1,17 @@
 //! Bearer tokens: issued, used, reviewed, and invalid once an object that they are bound to is gone.
 
-use copepod_api::Timestamp;
-use copepod_identity::{AccountKeys, KeyRotation};
+use copepod_api::{ClusterLevel, Timestamp};
+use copepod_identity::{AccountKeys, Jwt, KeyRotation};
+use copepod_store::ClusterStore;
 use http::Method;
 use serde_json::{Value, json};
 
 use super::{
     MAPS, PODS,
     client::{As, Http, TestApiServer, TestResponse},
-    cluster, pod,
+    cluster,
+    memory::MemoryDoor,
+    pod,
 };
 
 const ACCOUNTS: &str = "/api/v1/namespaces/default/serviceaccounts";
@@ -230,4 +233,68 @@ async fn tokens_stay_good_while_the_key_is_rotated_until_it_is_dropped() {
     admin.send(Method::PUT, &path, &[], &rotation.into_secret().to_string()).await;
     assert_eq!(who(&http, &old).await, Err(401));
     assert!(who(&http, &new).await.is_ok());
+}
+
+#[tokio::test]
+async fn the_default_token_of_a_pod_lasts_a_year_but_no_longer_than_the_pod() {
+    let (_server, admin, http) = world().await;
+    let mut bound = pod("p");
+    bound["spec"]["serviceAccountName"] = json!("bot");
+    admin.post(PODS, &bound).await;
+    let pod = json!({"apiVersion": "v1", "kind": "Pod", "name": "p"});
+    let lifetime = |token: &str| {
+        let claims = Jwt::parse(token).unwrap().claims;
+        claims["exp"].as_i64().unwrap() - claims["iat"].as_i64().unwrap()
+    };
+    for (spec, seconds) in [
+        (json!({"expirationSeconds": 3607}), 3607),
+        (json!({"expirationSeconds": 3600, "boundObjectRef": pod}), 3600),
+        (json!({"expirationSeconds": 3607, "boundObjectRef": pod, "audiences": ["vault"]}), 3607),
+    ] {
+        assert_eq!(lifetime(&token(&request(&admin, spec).await)), seconds);
+    }
+    let issued = request(&admin, json!({"expirationSeconds": 3607, "boundObjectRef": pod})).await;
+    let extended = token(&issued);
+    assert_eq!(lifetime(&extended), 365 * 24 * 3600);
+    let renewal: Timestamp = issued.json()["status"]["expirationTimestamp"].as_str().unwrap().parse().unwrap();
+    assert_eq!(Jwt::parse(&extended).unwrap().claims["kubernetes.io"]["warnafter"], renewal.as_second());
+    assert!(who(&http, &extended).await.is_ok());
+    admin.send(Method::DELETE, &format!("{PODS}/p?gracePeriodSeconds=0"), &[], "").await;
+    assert_eq!(who(&http, &extended).await, Err(401));
+}
+
+#[tokio::test]
+async fn another_issuer_and_an_rsa_key_are_published_and_earlier_tokens_stay_good() {
+    let (server, admin, http) = world().await;
+    let path = format!("{SECRETS}/{}", AccountKeys::SECRET);
+    let rsa = std::process::Command::new("openssl").args(["genrsa", "2048"]).output().unwrap().stdout;
+    let change = async |issuer: Option<&str>| {
+        let mut rotation = KeyRotation::of(admin.get(&path).await.json());
+        let name = rotation.import(&rsa).unwrap();
+        rotation.activate(&name, Timestamp::now());
+        rotation.set_issuer(issuer);
+        admin.send(Method::PUT, &path, &[], &rotation.into_secret().to_string()).await
+    };
+    assert!(change(None).await.refusal().contains("needs cluster level 3"));
+    MemoryDoor(server.memory.clone()).submit(vec![ClusterLevel::THREE.create()]).await.unwrap();
+
+    let mut tokens = vec![token(&request(&admin, json!({})).await)];
+    for issuer in [Some("https://a.example.org/"), Some("https://b.example.org/c"), None] {
+        assert_eq!(change(issuer).await.code, 200);
+        let issuer = issuer.unwrap_or(ISSUER);
+        let new = token(&request(&admin, json!({})).await);
+        let discovery = admin.get("/.well-known/openid-configuration").await.json();
+        assert_eq!(discovery["issuer"], issuer);
+        assert_eq!(discovery["jwks_uri"], format!("{}/openid/v1/jwks", issuer.trim_end_matches('/')));
+        assert_eq!(discovery["id_token_signing_alg_values_supported"], json!(["ES256", "RS256"]));
+        let keys = admin.get("/openid/v1/jwks").await.json();
+        let rsa: Vec<Value> =
+            keys["keys"].as_array().unwrap().iter().filter(|key| key["kty"] == "RSA").cloned().collect();
+        let parsed = Jwt::parse(&new).unwrap();
+        assert!(parsed.is_signed_by(&rsa) && parsed.claims["iss"] == issuer);
+        tokens.push(new);
+        for token in &tokens {
+            assert!(who(&http, token).await.is_ok(), "{issuer}");
+        }
+    }
 }

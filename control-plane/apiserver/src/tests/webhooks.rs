@@ -27,14 +27,15 @@ pub async fn program(answer: fn(&Value) -> Value) -> Value {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
     tokio::spawn(async move {
-        while let Ok((stream, _)) = listener.accept().await {
+        while let Ok((stream, peer)) = listener.accept().await {
             let acceptor = acceptor.clone();
             tokio::spawn(async move {
                 let Ok(stream) = acceptor.accept(stream).await else { return };
                 let service = service_fn(move |request: http::Request<Incoming>| async move {
                     let path = request.uri().to_string();
                     let body = request.into_body().collect().await.unwrap().to_bytes();
-                    let review: Value = serde_json::from_slice(&body).unwrap();
+                    let mut review: Value = serde_json::from_slice(&body).unwrap();
+                    review["request"]["clientPort"] = peer.port().into();
                     if path.starts_with("/slow") {
                         std::future::pending::<()>().await;
                     }
@@ -136,4 +137,32 @@ async fn a_connection_to_a_pod_can_be_refused() {
     http.post(PODS, &pod("p")).await;
     let refused = http.post(&format!("{PODS}/p/attach?stdout=true"), &json!({})).await.refusal();
     assert!(refused.ends_with("denied the request: no PodAttachOptions of p"), "{refused}");
+}
+
+#[tokio::test]
+async fn calls_share_a_connection_and_a_patch_may_be_null() {
+    let (_server, http) = cluster().await;
+    let nothing = program(|request| {
+        let port = request["clientPort"].to_string();
+        json!({"allowed": true, "patchType": "JSONPatch", "patch": STANDARD.encode("null"), "warnings": [port]})
+    });
+    http.post(MUTATING, &configuration(&nothing.await, "configmaps", "CREATE")).await;
+    let first = http.post(MAPS, &map("a")).await;
+    let second = http.post(MAPS, &map("b")).await;
+    assert_eq!((first.code, second.code), (201, 201), "{}", first.text);
+    assert_eq!(first.headers["warning"], second.headers["warning"]);
+}
+
+#[tokio::test]
+async fn a_program_sees_and_patches_the_keys_that_go_writes() {
+    let (_server, http) = cluster().await;
+    let change = program(|request| {
+        let patch =
+            json!([{"op": "remove", "path": "/eventTime"}, {"op": "add", "path": "/source/host", "value": "h"}]);
+        let allowed = request["object"].get("lastTimestamp").is_some();
+        json!({"allowed": allowed, "patchType": "JSONPatch", "patch": STANDARD.encode(patch.to_string())})
+    });
+    http.post(MUTATING, &configuration(&change.await, "events", "CREATE")).await;
+    let made = http.post("/api/v1/namespaces/default/events", &json!({"metadata": {"name": "e"}})).await;
+    assert_eq!(made.json()["source"], json!({"host": "h"}), "{}", made.text);
 }

@@ -61,7 +61,7 @@ pub async fn answer(
         return Ok(list);
     }
     let object = objects.first().ok_or_else(|| Status::not_found(&info.entry.kind.resource(), &info.name))?;
-    let shown = shape::render(&info.entry, &info.entry.show(object), wanted.shape, Timestamp::now());
+    let shown = shape::render(&info.entry, &info.entry.show(object), &wanted, Timestamp::now());
     let mut response = response::json(200, shown, wanted.encoding);
     response::warn(&mut response, warning.iter().map(String::as_str));
     Ok(response)

@@ -13,7 +13,7 @@ use crate::Controller;
 pub const CONTROLLER: Controller =
     Controller { name: "custom-resource-cleanup", wakes, all, reconcile, refused: crate::NO_REFUSAL_REPORT };
 
-const DEFINITIONS: Resource = Resource::known("apiextensions.k8s.io", "customresourcedefinitions");
+pub(super) const DEFINITIONS: Resource = Resource::known("apiextensions.k8s.io", "customresourcedefinitions");
 const CLEANUP: &str = "customresourcecleanup.apiextensions.k8s.io";
 
 /// How many objects one plan deletes.

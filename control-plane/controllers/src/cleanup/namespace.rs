@@ -3,18 +3,20 @@
 use std::collections::BTreeMap;
 
 use copepod_api::{
-    DeleteOptions, Key, Plan, RequestAction, Timestamp, TypedObject, User,
+    DeleteOptions, Key, Plan, RequestAction, Resource, Timestamp, TypedObject, User,
     json::set_field,
     k8s_openapi::{
         api::core::v1::{Namespace, NamespaceCondition, NamespaceStatus},
         apimachinery::pkg::apis::meta::v1::Time,
     },
+    kind::built_in_kinds,
     request::DeletionPropagation,
     resource,
 };
 use copepod_store::{View, WatchEvent, WatchEventKind};
 use serde_json::json;
 
+use super::crd_finalizer::DEFINITIONS;
 use crate::{Controller, requests, time};
 
 pub const CONTROLLER: Controller =
@@ -56,7 +58,8 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
     let mut finalizers: BTreeMap<String, usize> = BTreeMap::new();
     // Pods go first: the Secrets that they use and the policies that restrict them stay as long as they run (KEP-5080).
     let has_pods = view.objects(&resource::PODS, Some(key.name())).next().is_some();
-    for resource in view.resources().filter(|resource| **resource != resource::NAMESPACES) {
+    for resource in view.resources().filter(|resource| **resource != resource::NAMESPACES && is_served(view, resource))
+    {
         let is_due = !has_pods || *resource == resource::PODS;
         for object in view.objects(resource, Some(key.name())) {
             *remaining.entry(resource.to_string()).or_insert(0) += 1;
@@ -87,6 +90,12 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
         plan.push(requests::update_status(&user, &namespace, &status));
     }
     plan
+}
+
+/// Objects whose CRD was removed by force cannot be deleted. As in Kubernetes, they do not hold their namespace.
+fn is_served(view: &View, resource: &Resource) -> bool {
+    built_in_kinds().iter().any(|kind| kind.group == resource.group && kind.plural == resource.plural)
+        || view.object(&Key::new(DEFINITIONS, "", format!("{}.{}", resource.plural, resource.group))).is_some()
 }
 
 fn list(counts: &BTreeMap<String, usize>) -> String {

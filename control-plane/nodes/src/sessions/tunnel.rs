@@ -9,13 +9,21 @@ use copepod_api::Status;
 use copepod_proto::nodes::{OpenTunnel, TunnelData, open_tunnel, to_node};
 use dashmap::DashMap;
 use futures::{Stream, StreamExt, stream::BoxStream};
-use tokio::sync::{mpsc, oneshot};
+use tokio::{
+    sync::{mpsc, oneshot},
+    time::Instant,
+};
 use tonic::Streaming;
 
 use crate::{NodeHub, health::heartbeats::SILENCE_MAX};
 
 /// How long an agent may take to call back. It only has to open a stream on a connection that it holds.
 const OPEN_MAX: Duration = Duration::from_secs(10);
+
+/// How long after its election a leader may take requests before it has looked which nodes there are.
+const TAKEOVER_MAX: Duration = Duration::from_millis(500);
+
+const SESSION_LOOK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Messages on their way to a slow agent; each holds at most a few tens of kilobytes.
 const TUNNEL_QUEUE: usize = 16;
@@ -32,6 +40,18 @@ pub struct Tunnel {
 }
 
 impl NodeHub {
+    /// Waits for a node that has no session but counts as alive: it is looking for a new leader, or its agent restarts.
+    pub async fn wait_for_session(&self, node: &str) {
+        let since = Instant::now();
+        let is_expected = || match self.remaining_grace(node) {
+            Some(grace) => !grace.is_zero() && since.elapsed() < OPEN_MAX,
+            None => since.elapsed() < TAKEOVER_MAX,
+        };
+        while self.session(node).is_none() && is_expected() {
+            tokio::time::sleep(SESSION_LOOK_INTERVAL).await;
+        }
+    }
+
     /// Opens a tunnel to a node that has its session here. `id` is a number nobody can guess.
     pub async fn open_tunnel(
         self: &Arc<Self>,
@@ -123,6 +143,18 @@ fn not_connected(node: &str) -> Status {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_new_leader_waits_for_a_node_but_not_for_a_lost_one() {
+        let hub = NodeHub::new();
+        hub.assume_alive("n1");
+        let mut waiting = std::pin::pin!(hub.wait_for_session("n1"));
+        assert!(futures::FutureExt::now_or_never(&mut waiting).is_none());
+        let session = hub.open("n1", mpsc::channel(1).0);
+        waiting.await;
+        hub.close(&session, true);
+        assert!(futures::FutureExt::now_or_never(hub.wait_for_session("n1")).is_some());
+    }
 
     #[tokio::test]
     async fn a_tunnel_delivers_what_has_arrived_and_then_fails_if_its_node_is_silent() {

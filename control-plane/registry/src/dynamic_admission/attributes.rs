@@ -137,10 +137,15 @@ impl<'a> AdmissionAttributes<'a> {
         review
     }
 
-    /// The object in another version of its kind.
+    /// The object in a version of its kind, and in its Go form.
     pub fn seen_by(&self, txn: &WriteTxn<'_>, entry: &KindEntry, object: &Value) -> StatusResult<Value> {
-        let is_other = !std::ptr::eq(entry, self.entry) && self.is_of_kind() && !object.is_null();
-        if is_other { txn.converted(self.entry, object, entry) } else { Ok(object.clone()) }
+        if !self.is_of_kind() || object.is_null() {
+            return Ok(object.clone());
+        }
+        if std::ptr::eq(entry, self.entry) {
+            return Ok(entry.schema().go_form(object));
+        }
+        Ok(entry.schema().go_form(&txn.converted(self.entry, object, entry)?))
     }
 
     pub fn old_seen_by(&self, txn: &WriteTxn<'_>, entry: &KindEntry) -> StatusResult<Value> {

@@ -131,15 +131,18 @@ fn apply_mutation(
     budget: &mut Budget,
 ) -> Result<Value, String> {
     let program = change.program.as_ref().map_err(Clone::clone)?;
-    let names = case.variables.with_object(object);
+    let schema = attributes.entry.schema();
+    let seen = schema.go_form(object);
+    let names = case.variables.with_object(&seen);
     let value =
         program.evaluate_once(&names, budget).map_err(|fault| expressions::fault_message(&fault, &change.text))?;
     let value = to_json(&value).map_err(|fault| expressions::fault_message(&fault, &change.text))?;
     let mut new = if change.is_json_patch {
-        patch::json(object, &value).map_err(|error| format!("JSON Patch: {error}"))?
+        patch::json(&seen, &value).map_err(|error| format!("JSON Patch: {error}"))?
     } else {
         merge_configuration(txn, attributes, object, &value)?
     };
+    schema.keep_stored_form(&mut new, object);
     normalize(attributes.entry, &mut new, attributes.old).map_err(|status| status.message().to_owned())?;
     Ok(new)
 }

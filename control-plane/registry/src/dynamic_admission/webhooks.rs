@@ -170,12 +170,16 @@ fn call_mutating(
     }
     let entry = found.entry(attributes);
     let seen = attributes.seen_by(txn, entry, object)?;
-    let changed = patch::json(&seen, &patch).map_err(|why| Status::internal(why.message))?;
+    let changed = patch::json(&seen, &patch).map_err(|why| {
+        let why = format!("failed to apply the patch of admission webhook {:?}: {why}", webhook.name);
+        Status::internal(why).caused_by(RefusalCause::WebhookFailed)
+    })?;
     let mut new = match found {
         MatchedVersion::Other(entry) if attributes.is_of_kind() => txn.converted(entry, &changed, attributes.entry)?,
         _ => changed,
     };
     if attributes.is_of_kind() {
+        attributes.entry.schema().keep_stored_form(&mut new, object);
         normalize(attributes.entry, &mut new, attributes.old)?;
     }
     let differs = new != *object;

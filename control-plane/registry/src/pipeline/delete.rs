@@ -16,6 +16,7 @@ use crate::{
     dynamic_admission::{self, AdmissionAttributes},
     json::{self, find_number, find_text, list_at, set_field},
     stored_objects::LiveObject,
+    validation::object_meta,
     write_txn::WriteTxn,
 };
 
@@ -68,6 +69,9 @@ pub(crate) fn delete_object(
     (entry.strategy.admit_delete)(txn, live)?;
     let mut object = live.value().clone();
     let terminating = live.meta.is_terminating();
+    if let Some(finalizer) = entry.strategy.deletion_finalizer.filter(|_| !terminating) {
+        object_meta::add_finalizer(&mut object, finalizer);
+    }
     let has_said = live.meta.finalizers().iter().any(|name| name == FOREGROUND || name == ORPHAN);
     // A deletion that names no propagation policy orphans the pods of a ReplicationController, as before there was
     // garbage collection. Kubernetes does the same for jobs; here their pods are deleted too, which is what most people mean.

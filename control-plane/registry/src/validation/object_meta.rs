@@ -110,6 +110,15 @@ pub fn annotations(map: &Map<String, Value>, path: &FieldPath<'_>, errors: &mut 
     }
 }
 
+/// Adds a finalizer unless the object has it.
+pub fn add_finalizer(object: &mut Value, finalizer: &str) {
+    let mut finalizers = list_at(object, "metadata.finalizers").to_vec();
+    if !finalizers.iter().any(|name| name == finalizer) {
+        finalizers.push(finalizer.into());
+        crate::json::set_field(object, ["metadata", "finalizers"], finalizers.into());
+    }
+}
+
 /// Groups whose objects may have finalizers with a plain domain, like custom resources.
 const FREE_GROUPS: &[&str] = &[
     "admissionregistration.k8s.io",

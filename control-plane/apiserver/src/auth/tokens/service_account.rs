@@ -9,16 +9,37 @@ use copepod_api::{
     json::set_field,
     resource::{NODES, PODS, SECRETS, SERVICE_ACCOUNTS},
 };
-use copepod_identity::{CREDENTIAL_ID, LEGACY_ISSUER};
+use copepod_identity::{AccountKeys, CREDENTIAL_ID, LEGACY_ISSUER};
 use copepod_store::View;
 use serde_json::{Value, json};
 
 use super::{BearerTokenError, Identity};
-use crate::{auth::impersonation::account_groups, requests::users::AUTHENTICATED};
+use crate::{audit, auth::impersonation::account_groups, requests::users::AUTHENTICATED};
 
-/// The issuer of tokens, and their default audience: the API under its name in the cluster.
-pub fn issuer(view: &View) -> String {
+/// The API under its name in the cluster: the default audience of tokens, and their default issuer.
+pub fn api_audience(view: &View) -> String {
     format!("https://kubernetes.default.svc.{}", view.network().domain)
+}
+
+/// The issuer of new tokens.
+pub fn issuer(view: &View, keys: &AccountKeys) -> String {
+    keys.issuer().map_or_else(|| api_audience(view), str::to_owned)
+}
+
+/// The lifetime that the token volume of every pod asks for.
+const POD_TOKEN_SECONDS: i64 = 3607;
+
+/// How long such a token is really valid, for programs that read it only once.
+const EXTENDED_SECONDS: i64 = 365 * 24 * 3600;
+
+/// Extends the token that pods get by default, as Kubernetes does. It is still renewed hourly, and ends with its pod.
+pub fn extend_pod_token(claims: &mut Value, api_audience: &str) {
+    let (Some(issued), Some(end)) = (claims["iat"].as_i64(), claims["exp"].as_i64()) else { return };
+    let is_of_pod = claims[KUBERNETES_CLAIM]["pod"].is_object();
+    if is_of_pod && end - issued == POD_TOKEN_SECONDS && claims["aud"] == json!([api_audience]) {
+        set_field(claims, [KUBERNETES_CLAIM, "warnafter"], end.into());
+        set_field(claims, ["exp"], (issued + EXTENDED_SECONDS).into());
+    }
 }
 
 /// The claim that Kubernetes defines.
@@ -64,28 +85,34 @@ pub fn claims(
 }
 
 /// Whether a token claims to be issued by this cluster. The signature is not checked here.
-pub fn has_own_issuer(view: &View, token: &str) -> bool {
+pub fn has_own_issuer(view: &View, keys: &AccountKeys, token: &str) -> bool {
     let claims = token.split('.').nth(1).and_then(|claims| BASE64_URL_SAFE_NO_PAD.decode(claims).ok());
     let claims: Option<Value> = claims.and_then(|claims| serde_json::from_slice(&claims).ok());
-    claims.is_some_and(|claims| claims["iss"] == issuer(view) || claims["iss"] == LEGACY_ISSUER)
+    let issuer = claims.as_ref().and_then(|claims| claims["iss"].as_str());
+    issuer.is_some_and(|issuer| issuer == api_audience(view) || issuer == LEGACY_ISSUER || keys.has_issuer(issuer))
 }
 
 /// Checks the claims of a token whose signature is valid against the view and the time.
 pub fn validate(
     view: &View,
+    keys: &AccountKeys,
     claims: &Value,
     token: &str,
     audiences: &[String],
     now: Timestamp,
 ) -> Result<Identity, BearerTokenError> {
     let bad = |why: &str| BearerTokenError::Bad(why.to_owned());
-    let (issuer, ours) = (claims["iss"].as_str().unwrap_or_default(), issuer(view));
+    let issuer = claims["iss"].as_str().unwrap_or_default();
+    let ours = api_audience(view);
     let legacy = |name: &str| claims[format!("kubernetes.io/serviceaccount/{name}")].as_str().unwrap_or_default();
     let claim = |pointer: &str| claims[KUBERNETES_CLAIM].pointer(pointer).and_then(Value::as_str).unwrap_or_default();
     let (namespace, name, uid) = match issuer {
-        known if known == ours => (claim("/namespace"), claim("/serviceaccount/name"), claim("/serviceaccount/uid")),
         LEGACY_ISSUER => (legacy("namespace"), legacy("service-account.name"), legacy("service-account.uid")),
-        _ => return Err(bad("the token has a different issuer")),
+        known if known == ours || keys.has_issuer(known) => {
+            (claim("/namespace"), claim("/serviceaccount/name"), claim("/serviceaccount/uid"))
+        }
+        // It may have been set a moment ago.
+        _ => return Err(BearerTokenError::Unknown("the token has a different issuer".to_owned())),
     };
     let user_name = service_account_user(namespace, name);
     if claims["sub"].as_str() != Some(&user_name) || !user_name.starts_with(SERVICE_ACCOUNT_PREFIX) {
@@ -96,7 +123,7 @@ pub fn validate(
         return Err(bad("the token is not valid for any of the audiences"));
     }
     let seconds = now.as_second();
-    if issuer == ours && claims["exp"].as_i64().is_none_or(|end| end <= seconds) {
+    if issuer != LEGACY_ISSUER && claims["exp"].as_i64().is_none_or(|end| end <= seconds) {
         return Err(bad("token has expired"));
     }
     // The clocks of servers differ a little. A pod's token must work even if its issuer's clock was far ahead: the pod
@@ -116,6 +143,10 @@ pub fn validate(
         }
     }
     let mut extra = check_bound_objects(view, claims, namespace)?;
+    if let Some(due) = claims[KUBERNETES_CLAIM]["warnafter"].as_i64().filter(|due| *due < seconds) {
+        check_pod_has_not_ended(view, &Key::new(PODS, namespace, claim("/pod/name")), seconds)?;
+        audit::note_stale_token(&user_name, seconds - due);
+    }
     if let Some(id) = claims["jti"].as_str() {
         extra.insert(CREDENTIAL_ID.into(), vec![format!("JTI={id}").into()]);
     }
@@ -123,6 +154,16 @@ pub fn validate(
     groups.push(AUTHENTICATED.into());
     let user = User { name: user_name.into(), uid: Some(uid.into()), groups, extra };
     Ok(Identity { user, audiences: meant_for })
+}
+
+/// A finalizer or a lost node can keep a deleted pod for long. Its extended token must not last as long.
+fn check_pod_has_not_ended(view: &View, pod: &Key, now: i64) -> Result<(), BearerTokenError> {
+    match view.object(pod).and_then(|pod| pod.meta.deletion_timestamp()) {
+        Some(end) if end.as_second() + CLOCK_SKEW_SECONDS < now => {
+            Err(BearerTokenError::Bad("the pod that the token is bound to has been deleted".to_owned()))
+        }
+        _ => Ok(()),
+    }
 }
 
 fn exists(view: &View, key: Key, uid: &str) -> bool {

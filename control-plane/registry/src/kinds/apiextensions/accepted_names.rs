@@ -1,6 +1,6 @@
 //! Decides whether the names of a definition are free, and records that in its status.
 
-use copepod_api::time;
+use copepod_api::{Timestamp, time};
 use serde_json::{Value, json};
 
 use crate::{
@@ -51,6 +51,12 @@ pub fn accept_names(txn: &WriteTxn<'_>, definition: &mut Value) {
             }
         }
     }
+}
+
+pub fn mark_terminating(definition: &mut Value, now: Timestamp) {
+    let Some(status) = json::object(definition, "status") else { return };
+    let message = "the custom resources of this CRD are being deleted";
+    condition(status, "Terminating", "True", "InstanceDeletionPending", message, &time::rfc3339(now));
 }
 
 /// Another definition or built-in kind of the group that uses one of the names.

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use copepod_api::{
-    Object, StatusResult,
+    ClusterLevel, Object, StatusResult,
     jsonpath::JsonPath,
     validation::{field::FieldErrors, names as rules_of_names},
 };
@@ -18,7 +18,7 @@ use crate::{
     validation::{
         cel_rules,
         field_checks::{self, LocatedValue, each_with_path, immutable, report_invalid},
-        webhook_client_config,
+        object_meta, webhook_client_config,
     },
     write_txn::WriteTxn,
 };
@@ -38,6 +38,8 @@ pub fn entry() -> KindEntry {
             prepare: |txn, _, definition| accepted_names::accept_names(txn, definition),
             admit: |txn, definition| admit(txn, definition, None),
             admit_update: |txn, definition, old| admit(txn, definition, Some(old)),
+            deletion_finalizer: Some(accepted_names::CLEANUP),
+            terminating: |definition, _, now| accepted_names::mark_terminating(definition, now),
             validate,
             validate_new: |definition, errors| {
                 let wanted =
@@ -96,14 +98,10 @@ fn default(definition: &mut Value) {
 
 /// Names are accepted in the transaction that asks for them, so no other definition can take them meanwhile.
 fn admit(txn: &mut WriteTxn<'_>, definition: &mut Value, old: Option<&Object>) -> StatusResult<()> {
-    if old.is_none() {
-        let mut held = list_at(definition, "metadata.finalizers").to_vec();
-        if !held.iter().any(|name| name == accepted_names::CLEANUP) {
-            held.push(json!(accepted_names::CLEANUP));
-        }
-        if let Some(metadata) = json::object(definition, "metadata") {
-            json::set(metadata, "finalizers", held);
-        }
+    // Servers of earlier releases add no finalizer at the deletion.
+    let is_terminating = old.is_some_and(|old| old.meta.is_terminating());
+    if txn.view.level() < ClusterLevel::THREE && !is_terminating {
+        object_meta::add_finalizer(definition, accepted_names::CLEANUP);
     }
     accepted_names::accept_names(txn, definition);
     Ok(())

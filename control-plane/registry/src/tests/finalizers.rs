@@ -1,0 +1,45 @@
+//! The cluster's own finalizers hold, although `kubectl replace` overwrites the list.
+
+use copepod_api::{ClusterLevel, DeleteOptions};
+use serde_json::{Value, json};
+
+use super::fixture::Fixture;
+
+const DEFINITION: &str = "customresourcedefinitions/dials.example.org";
+const CLEANUP: &str = "customresourcecleanup.apiextensions.k8s.io";
+
+fn definition() -> Value {
+    let version =
+        json!({"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": {"type": "object"}}});
+    json!({"metadata": {"name": "dials.example.org"}, "spec": {
+        "group": "example.org", "scope": "Cluster", "names": {"plural": "dials", "kind": "Dial"}, "versions": [version],
+    }})
+}
+
+#[test]
+fn a_crd_gets_its_finalizer_when_it_is_deleted_and_earlier_while_older_servers_may_lead() {
+    for (level, before) in [(ClusterLevel::TWO, json!([CLEANUP])), (ClusterLevel::THREE, Value::Null)] {
+        let mut world = Fixture::new();
+        world.one(level.create()).unwrap();
+        world.create("customresourcedefinitions", definition()).unwrap();
+        assert_eq!(world.update(DEFINITION, definition()).unwrap()["metadata"]["finalizers"], before);
+        let deleted = world.delete(DEFINITION, DeleteOptions::default()).unwrap();
+        assert_eq!(deleted["metadata"]["finalizers"], json!([CLEANUP]));
+        assert!(deleted["status"]["conditions"].as_array().unwrap().iter().any(|it| it["type"] == "Terminating"));
+        world.merge(DEFINITION, json!({"metadata": {"finalizers": null}})).unwrap();
+        assert_eq!(world.get(DEFINITION), None);
+    }
+}
+
+#[test]
+fn a_pvc_keeps_its_protection_until_it_is_deleted() {
+    let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
+    let claim = json!({"metadata": {"name": "a"}, "spec": spec});
+    let mut world = Fixture::new();
+    world.create("persistentvolumeclaims", claim.clone()).unwrap();
+    let replaced = world.update("persistentvolumeclaims/a", claim).unwrap();
+    assert_eq!(replaced["metadata"]["finalizers"], json!(["kubernetes.io/pvc-protection"]));
+    world.delete("persistentvolumeclaims/a", DeleteOptions::default()).unwrap();
+    world.merge("persistentvolumeclaims/a", json!({"metadata": {"finalizers": null}})).unwrap();
+    assert_eq!(world.get("persistentvolumeclaims/a"), None);
+}
