@@ -33,11 +33,11 @@ export function faultAmong(findings) {
   return findings.find(({ cause, past }) => !past && !harmless.includes(cause));
 }
 
-async function explain({ object, container, message, details = [], cures = [], log, past }, about, isOneOfMany) {
+async function explain({ cause, object, container, message, details = [], cures = [], log, past }, about, isOneOfMany) {
   const isOther = isOneOfMany || object.name !== about.name || object.plural !== about.plural;
   const query = new URLSearchParams({ container, tailLines: String(LAST_LINES), previous: String(log === "previous") });
   const lines = log ? await getText(`${pathOf(object)}/log?${query}`).catch(() => "") : "";
-  const first = h("p", past && h("span.dim", `${moment(past)}: `), isOther && [linkTo(object, about.namespace), " "], container && h("b", `${container}: `), shortDigests(message));
+  const first = h(cause === "Remark" ? "p.dim" : "p", past && h("span.dim", `${moment(past)}: `), isOther && [linkTo(object, about.namespace), " "], container && h("b", `${container}: `), shortDigests(message));
   return h("div", first, details.map((line) => h("p", line)), lines.trim() && h("pre", lines.trimEnd().split("\n").map(plainText).join("\n")), cures.map((cure) => h("p.dim", cure)));
 }
 
