@@ -57,13 +57,16 @@ pub struct InstallArgs {
     /// Install without running the checks of `copepod check`
     #[arg(long, global = true)]
     skip_checks: bool,
-    // For the help. With --ssh, `RemoteInstall` reads the command line instead.
+    // With --ssh, `RemoteInstall` reads the command line instead.
     #[command(flatten)]
-    _remote: SshArgs,
+    remote: SshArgs,
 }
 
 /// `matches` is the whole command line, which shows what was set explicitly.
 pub async fn install(args: InstallArgs, matches: &ArgMatches) -> CliResult {
+    if args.remote.ssh.is_some() {
+        return Err(CliError::new("with --ssh, the command must begin with `copepod install`, and be UTF-8"));
+    }
     let wanted = args.role;
     if !nix::unistd::geteuid().is_root() {
         return Err(CliError::new("installing systemd services requires root").hint("run it again with sudo"));

@@ -202,15 +202,15 @@ async fn run_installer(
     if has_succeeded {
         return Ok(());
     }
-    progress.steps.extend(after.difference(&before).map(|(path, _)| format!("wrote {path}")));
     let failure = CliError::new(format!("`copepod install` failed on {}", shell.destination));
-    Err(match after == before {
-        true => failure,
-        false => failure.hint(format!(
-            "remove the cause, and run the same command again; to remove Copepod and its data instead: ssh -t {} sudo {}",
-            shell.destination, "copepod uninstall"
-        )),
-    })
+    if after == before {
+        return Err(failure);
+    }
+    progress.steps.extend(after.difference(&before).map(|(path, _)| format!("wrote {path}")));
+    progress.steps.extend(machine::services(shell).await?.iter().map(|service| format!("enabled {service}")));
+    Err(failure.hint(
+        "remove the cause, and run the same command again; `copepod uninstall` on the machine removes Copepod and its data",
+    ))
 }
 
 async fn add_context(

@@ -62,7 +62,11 @@ impl Unit {
     /// failed.
     pub fn start(self) -> CliResult {
         systemctl(&["enable", self.name])?;
-        systemctl(&["restart", "--no-block", self.name]).map(drop)
+        // After a restart without waiting, the former process and its count of failures would be taken for the new one's.
+        systemctl(&["stop", self.name])?;
+        // This fails if systemd has unloaded the unit, and the count with it.
+        let _ = systemctl(&["reset-failed", self.name]);
+        systemctl(&["start", "--no-block", self.name]).map(drop)
     }
 
     pub fn stop(self) -> CliResult {

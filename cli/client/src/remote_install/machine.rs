@@ -54,10 +54,22 @@ pub async fn admin(shell: &mut RootShell, program: Option<&str>) -> CliResult<Op
     read(shell, &path).await?.map(|text| Client::of_admin_kubeconfig(&path, &text)).transpose()
 }
 
-/// The files that `copepod install` writes, with their checksums.
+/// The files that `copepod install` has written, each with its inode and time, which change when it is written again.
 pub async fn installed_files(shell: &mut RootShell) -> CliResult<BTreeSet<(String, String)>> {
-    let sums = shell.output(&format!("cat {ETC}/installed 2>/dev/null | xargs -r sha256sum 2>/dev/null; :")).await?;
-    Ok(sums.lines().filter_map(|line| line.split_once("  ")).map(|(sum, path)| (path.into(), sum.into())).collect())
+    let command = format!("cat {ETC}/installed 2>/dev/null | xargs -r stat -c '%i %y  %n' 2>/dev/null; :");
+    let files = shell.output(&command).await?;
+    Ok(files
+        .lines()
+        .filter_map(|line| line.split_once("  "))
+        .map(|(stamp, path)| (path.into(), stamp.into()))
+        .collect())
+}
+
+/// Those that start at boot, each with its state, such as `copepod-server (active)`.
+pub async fn services(shell: &mut RootShell) -> CliResult<Vec<String>> {
+    let command = "for unit in copepod-server copepod-agent; do \
+        if systemctl -q is-enabled $unit 2>/dev/null; then echo \"$unit ($(systemctl is-active $unit))\"; fi; done";
+    Ok(shell.output(command).await?.lines().map(str::to_owned).collect())
 }
 
 fn authority(membership: &str) -> Result<String, String> {
