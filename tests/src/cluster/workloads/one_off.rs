@@ -10,7 +10,10 @@ x-usual: &usual {image: IMAGE, stop_grace_period: 0s}
 services:
   my_db:
     <<: *usual
-    command: sh -c 'echo rows >/data/page; exec busybox httpd -f -p my_db:5432 -h /data'
+    command:
+      - sh
+      - -c
+      - echo rows >/data/page; set -- $$(busybox grep my_db /etc/hosts); exec busybox httpd -f -p $$1:5432 -h /data
     volumes: ["data:/data"]
     networks: [back]
   web: {<<: *usual, command: "false", environment: {WORD: red}, deploy: {replicas: 0}, networks: [back]}

@@ -51,8 +51,16 @@ impl DjangoShop {
     fn add_images(&self) {
         let home = self.home.display().to_string();
         run(&format!("{ROOT}/tests/src/cluster/workloads/django/images.sh"), &[&home]);
-        let storage = format!("[storage]\ndriver = 'vfs'\ngraphroot = '{home}/graph'\nrunroot = '{home}/run'\n");
-        fs::write(self.home.join("storage.conf"), storage).expect("written");
+        // vfs copies the whole image for each layer, but works on any file system.
+        for driver in ["overlay", "vfs"] {
+            let places = format!("graphroot = '{home}/{driver}'\nrunroot = '{home}/{driver}.run'");
+            let options = "[storage.options.overlay]\nskip_mount_home = 'true'";
+            let storage = format!("[storage]\ndriver = '{driver}'\n{places}\n{options}\n");
+            fs::write(self.home.join("storage.conf"), storage).expect("written");
+            if self.try_shell("buildah info").status.success() {
+                break;
+            }
+        }
         self.shell(
             "base=$(buildah from scratch); buildah add -q $base ../python /
             buildah config --env PATH=/usr/local/bin:/bin $base
