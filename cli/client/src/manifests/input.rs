@@ -173,8 +173,11 @@ impl ManifestInput {
                     continue;
                 }
             };
-            let variables =
-                project.stored.secret().map(|object| ComposeObject { object, file: "variables".into(), line: 1 });
+            let variables = project
+                .stored
+                .secret()
+                .filter(|_| project.stored.history.is_some())
+                .map(|object| ComposeObject { object, file: "variables".into(), line: 1 });
             let placed = |it: ComposeObject| (it.object.to_string(), ManifestPosition::in_compose(it.file, it.line));
             parsed.objects.extend(variables.into_iter().chain(objects).map(placed));
             parsed.warnings.extend(warnings.iter().map(ToString::to_string));

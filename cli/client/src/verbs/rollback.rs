@@ -1,6 +1,6 @@
 //! `copepod rollback`: returns a project to an earlier release, after showing what that changes.
 
-use std::{io::IsTerminal, time::Duration};
+use std::{collections::BTreeSet, io::IsTerminal, time::Duration};
 
 use clap::Args;
 use copepod_api::{
@@ -13,11 +13,12 @@ use crate::{
     client::{Client, rest_mapper::other_kinds},
     error::{CliError, CliResult},
     flags::duration,
-    output::say,
+    output::{list, say, text},
     projects,
     releases::{self, follow::ReleaseFollower},
     server_limits::APPLY_PATH,
     streams::terminal,
+    targets::label_of,
     transactions::{MANAGER, forecast, refused_release, result_lines, volumes::DeletedVolumes},
 };
 
@@ -67,6 +68,11 @@ pub async fn run(args: RollbackArgs, client: &Client, namespace: &str) -> CliRes
     if args.output.is_none() {
         print_plan(client, &history, target, &answer, &txn(true)).await;
     }
+    for result in list(&answer["results"]) {
+        for claim in unmounted_claims(&result["fields"]) {
+            eprintln!("warning: {} would no longer mount the PVC {claim}, which keeps its data", label_of(result, &[]));
+        }
+    }
     if !args.dry_run {
         if !args.yes && std::io::stdin().is_terminal() && !terminal::confirm("roll back?")? {
             return Err(CliError::new("nothing was changed"));
@@ -107,6 +113,17 @@ fn target<'a>(history: &'a ReleaseHistory, project: &str, wanted: Option<u64>) -
     })
 }
 
+/// The PVCs that changed fields name before the change, and not after it.
+fn unmounted_claims(fields: &Value) -> BTreeSet<&str> {
+    let named = |side: &str| -> BTreeSet<&str> {
+        let volumes = list(fields).iter().flat_map(|field| list(&field[side]));
+        let renamed = list(fields).iter().filter(|field| text(&field["path"]).ends_with(".claimName"));
+        let names = volumes.map(|volume| &volume["persistentVolumeClaim"]["claimName"]);
+        names.chain(renamed.map(|field| &field[side])).filter_map(Value::as_str).collect()
+    };
+    &named("before") - &named("after")
+}
+
 async fn print_plan(client: &Client, history: &ReleaseHistory, target: &Release, answer: &Value, txn: &Value) {
     let spec = &target.spec;
     let commit = if spec.commit.is_empty() { String::new() } else { format!(" (commit {})", spec.commit) };
@@ -119,4 +136,18 @@ async fn print_plan(client: &Client, history: &ReleaseHistory, target: &Release,
         forecast::pod_lines(&forecast).iter().for_each(|line| say!("{line}"));
     }
     DeletedVolumes::of(client, txn.to_string(), false).await.print();
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_volume_that_a_rollback_takes_away_is_named() {
+        let volume = |claim: &str| json!({"persistentVolumeClaim": {"claimName": claim}});
+        let fields = json!([
+            {"path": "spec.template.spec.volumes", "before": [volume("kept"), volume("new")], "after": [volume("kept")]},
+        ]);
+        assert_eq!(unmounted_claims(&fields), BTreeSet::from(["new"]));
+    }
 }

@@ -7,7 +7,7 @@ use std::{
 
 use clap::{Args, Subcommand};
 use copepod_api::{
-    releases::Release,
+    releases::{Release, ReleaseHistory},
     rollouts::{FAILURE, verdict::PodDelay},
 };
 use k8s_openapi::api::{
@@ -135,13 +135,14 @@ impl<'a> Workload<'a> {
         Ok(sets)
     }
 
+    async fn releases(&self) -> Option<ReleaseHistory> {
+        releases::history_with(self.client, self.namespace, &format!("{}s", self.kind.to_lowercase()), &self.name).await
+    }
+
     /// What the release that has yet to apply the workload waits for. Fails if the release that was under way, whose
     /// number `awaited` keeps, has failed before its rollout or was rolled back: the workload itself does not show that.
     async fn release_delay(&self, awaited: &mut Option<u64>) -> CliResult<Option<String>> {
-        let plural = format!("{}s", self.kind.to_lowercase());
-        let Some(history) = releases::history_with(self.client, self.namespace, &plural, &self.name).await else {
-            return Ok(None);
-        };
+        let Some(history) = self.releases().await else { return Ok(None) };
         let title = |it: &Release| format!("release {} of {}", it.spec.number, it.spec.project);
         let taken_back =
             history.problem().filter(|it| history.live().is_none_or(|live| live.spec.number != it.spec.number));
@@ -298,7 +299,14 @@ impl<'a> Workload<'a> {
         println!("{} is rolling back to revision {revision}", self.label);
         let [old, new] = [template_of(&set), &workload["spec"]["template"]].map(|it| &it["metadata"]["annotations"]);
         let configuration = "compose.copepod.io/configuration";
-        if old[configuration] != new[configuration] && old[copepod_api::config_copies::PINS].is_null() {
+        if let Some(newest) = self.releases().await.as_ref().and_then(ReleaseHistory::newest) {
+            let Release { spec, metadata, .. } = newest;
+            eprintln!(
+                "warning: the rest of its release stays; to take back all of it, see `copepod releases {} -n {}`, and \
+                 run `copepod rollback` with --to",
+                spec.project, metadata.namespace
+            );
+        } else if old[configuration] != new[configuration] && old[copepod_api::config_copies::PINS].is_null() {
             eprintln!(
                 "warning: files, and variables from files or with ${{…}}, stay as they are now; `copepod undo` of the apply reverts them too"
             );
