@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use self::shop::{DjangoShop, HOST, ROOT, request};
 use crate::cluster::{
@@ -212,5 +212,7 @@ fn good_releases_raise_no_alert() {
             }
         });
     });
-    assert_eq!(seen.iter().find(|alerts| **alerts != json!([])), None);
+    // This cluster has no backups, with or without releases.
+    let mut alerts = seen.iter().flat_map(|alerts| alerts.as_array().expect("a list"));
+    assert_eq!(alerts.find(|alert| alert["name"] != "VolumeNotBackedUp"), None);
 }
