@@ -12,7 +12,7 @@ use copepod_api::{
     Key, NodeReadiness, Object,
     json::text_at,
     k8s_openapi::api::core::v1::PersistentVolume,
-    persistent_volumes::{self, CREATED_ANNOTATION, LOCAL_PROVISIONER},
+    persistent_volumes::{self, AWAITS_RESTORE_ANNOTATION, CREATED_ANNOTATION, LOCAL_PROVISIONER},
     resource::{NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, STORAGE_CLASSES},
     standby::{
         STANDBY_ANNOTATION, STANDBY_INTERVAL_ANNOTATION, STANDBY_LEVEL, STANDBY_NODE_ANNOTATION, STANDBY_PARAMETER,
@@ -268,15 +268,14 @@ fn hindrance(view: &View, group: &VolumeGroup) -> Option<(StandbyReason, String)
         return Some((StandbyReason::SourceUnreachable, message));
     }
     let unused = || {
-        let is_new = |volume: &PersistentVolume| {
-            volume
-                .metadata
-                .annotations
-                .as_ref()
-                .and_then(|all| all.get(CREATED_ANNOTATION))
-                .is_none_or(|it| it != "true")
+        // After a restore of the state, a claim's hold takes the place of the PV's record.
+        let is_restored = |claim: &str| {
+            let claim = view.object(&Key::new(PERSISTENT_VOLUME_CLAIMS, group.namespace.as_str(), claim));
+            claim.is_some_and(|claim| claim.meta.annotations.contains_key(AWAITS_RESTORE_ANNOTATION))
         };
-        let (claim, _) = group.volumes.iter().find(|(_, volume)| is_new(volume))?;
+        let mut volumes = group.volumes.iter().filter(|(claim, _)| !is_restored(claim));
+        let (claim, _) =
+            volumes.find(|(_, volume)| volume.meta().annotations.get(CREATED_ANNOTATION) != Some("true"))?;
         Some(format!("no pod has started with PVC {claim} yet"))
     };
     let held = || group.volumes.iter().find_map(|(claim, volume)| persistent_volumes::hold(volume, claim));

@@ -42,8 +42,8 @@ const ABSENCE_MAX: Duration = Duration::from_secs(10 * 60);
 /// What the keepers share, and what outlasts each of them.
 pub(super) struct StandbyResources {
     pub queue: Mutex<CopyQueue>,
-    /// By PV: until when its pods must not be paused again.
-    pub rests: Mutex<BTreeMap<String, Instant>>,
+    /// By PV, node and generation: until when its pods must not be paused again.
+    pub rests: Mutex<BTreeMap<(String, String, u64), Instant>>,
     pub rooms: PromisedRooms,
 }
 
@@ -104,16 +104,21 @@ impl<'a> StandbyKeeper<'a> {
     }
 
     /// The rest of the interval, if the standby is what the status says.
-    async fn first_wait(&self, group: &VolumeGroup) -> Duration {
-        let StandbyStatus { taken, interval, reason, .. } = self.status;
+    async fn first_wait(&mut self, group: &VolumeGroup) -> Duration {
+        let StandbyStatus { taken, reason, .. } = self.status;
         let (Some((node, StandbyNodeState::Fit)), Some(taken)) = (&self.duty.standby, taken) else {
             return Duration::ZERO;
         };
+        let is_lengthened = self.interval > self.duty.interval;
         let is_as_recorded = reason.is_up_to_date()
-            && interval == Some(self.interval)
+            && is_lengthened == (reason == StandbyReason::IntervalLengthened)
             && self.writer.moves.standbys(group, node).await.is_ok_and(|found| found.taken(group) == Some(taken));
-        let age = Timestamp::now().duration_since(taken).unsigned_abs();
-        if is_as_recorded { self.interval.saturating_sub(age) } else { Duration::ZERO }
+        if !is_as_recorded {
+            return Duration::ZERO;
+        }
+        self.status.interval = Some(self.interval);
+        self.writer.write(Some(&self.status)).await;
+        self.interval.saturating_sub(Timestamp::now().duration_since(taken).unsigned_abs())
     }
 
     /// Returns when the next one is due.
@@ -205,8 +210,6 @@ impl<'a> StandbyKeeper<'a> {
         {
             return Err(unreachable(format!("node {node} is cordoned")));
         }
-        let rest = lock(&self.resources.rests).get(&first_volume(group)).copied();
-        tokio::time::sleep_until(rest.unwrap_or_else(Instant::now)).await;
         self.status.taken = Some(self.round(group, &target, meter).await?);
         Ok(())
     }
@@ -229,11 +232,15 @@ impl<'a> StandbyKeeper<'a> {
         target: &GroupStandbys,
         meter: &Arc<RoundMeter>,
     ) -> Result<Timestamp, StandbyFailure> {
+        let volume = self.writer.task.volumes.first().cloned().unwrap_or_default();
+        // The second round of a cycle follows at once, and the next rest makes up for both.
+        let rest = lock(&self.resources.rests).get(&volume).copied().filter(|_| meter.pause().is_zero());
+        tokio::time::sleep_until(rest.unwrap_or_else(Instant::now)).await;
         let turn = lock(&self.resources.queue).turn(&group.namespace);
         let _turn = turn.await;
         let began = Instant::now();
         let outcome = self.writer.moves.round(group, target, false, meter).await;
-        lock(&self.resources.rests).insert(first_volume(group), began + meter.pause() * RUN_PER_PAUSE);
+        lock(&self.resources.rests).insert(volume, began + meter.pause() * RUN_PER_PAUSE);
         lock(&self.resources.rooms).remove(&first_volume(group));
         outcome
     }

@@ -108,16 +108,15 @@ impl LocalVolumes {
         cgroups: &[String],
         check: ProgressCheck<'_>,
     ) -> io::Result<VolumeCapture> {
-        let began = Instant::now();
-        let deadline = began + PAUSE_MAX;
+        let deadline = Instant::now() + PAUSE_MAX;
         let in_time = || if Instant::now() > deadline { Err(io::ErrorKind::TimedOut.into()) } else { check() };
         let frozen = FrozenPods::freeze(&self.dir, &self.pauses, cgroups, deadline)?;
         let changes = snapshots.iter_mut().map(|snapshot| snapshot.capture(true, &in_time));
         let changes = changes.collect::<io::Result<_>>()?;
         // Later, the watchdog may have resumed them.
         in_time()?;
+        let pause = frozen.since.elapsed();
         drop(frozen);
-        let pause = began.elapsed();
         tracing::info!(?cgroups, ?pause, "paused pods to copy their volumes");
         Ok(VolumeCapture { pause: Some(pause), obstacle: None, changes })
     }

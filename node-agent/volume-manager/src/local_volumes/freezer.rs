@@ -80,6 +80,8 @@ pub struct FrozenPods<'a> {
     record: PathBuf,
     /// A process that outlives the agent, and the end of its input.
     watchdog: Option<(Child, UnixStream)>,
+    /// When the first of them was told to freeze.
+    pub since: Instant,
 }
 
 impl<'a> FrozenPods<'a> {
@@ -94,7 +96,7 @@ impl<'a> FrozenPods<'a> {
         let record = storage.join(format!("{RECORD}{:016x}", rand::random::<u64>()));
         // On a full disk the watchdog alone must do, and without a shell the record.
         let is_recorded = fs::write(&record, cgroups.join("\n")).is_ok();
-        let mut frozen = FrozenPods { pauses, cgroups, freezers, record, watchdog: None };
+        let mut frozen = FrozenPods { pauses, cgroups, freezers, record, watchdog: None, since: Instant::now() };
         match start_watchdog(&frozen.freezers, cgroups) {
             Ok(watchdog) => frozen.watchdog = Some(watchdog),
             Err(error) if is_recorded => {
@@ -102,7 +104,8 @@ impl<'a> FrozenPods<'a> {
             }
             Err(error) => return Err(error),
         }
-        pauses.set_end(cgroups, Instant::now() + WATCHDOG_TIMEOUT);
+        frozen.since = Instant::now();
+        pauses.set_end(cgroups, frozen.since + WATCHDOG_TIMEOUT);
         for freezer in &frozen.freezers {
             freezer.set(true)?;
         }

@@ -88,7 +88,7 @@ impl RowLab {
         report["copies"].as_array().into_iter().flatten().filter(|copy| copy["state"] == state).cloned().collect()
     }
 
-    fn back_up(&self, name: &str) -> String {
+    pub fn back_up(&self, name: &str) -> String {
         let repository = format!("{}/{name}/", self.cluster.directory().display());
         self.cluster.until("a backup is taken", || {
             self.cluster.try_run(&["backup", &repository, "--volumes", "all"]).status.success()
@@ -97,7 +97,7 @@ impl RowLab {
     }
 
     /// The only server loses its disk.
-    fn restore_state(&self, repository: &str) {
+    pub fn restore_state(&self, repository: &str) {
         let (cluster, directory) = (&self.cluster, self.cluster.directory().join("s1"));
         cluster.ok(&["lab", "stop", "s1"]);
         fs::remove_dir_all(&directory).expect("removed");

@@ -151,3 +151,18 @@ fn the_newer_of_standby_and_backup_is_taken() {
     assert_eq!(lab.rows("db"), ["first", "saved", "unsaved"]);
     assert!(lab.until_reason("NoNode").contains("no other node is ready"));
 }
+
+#[test]
+fn a_state_from_before_a_promotion_finds_the_promoted_copy_and_gives_it_a_standby() {
+    let lab = RowLab::with_standby(2, "5s");
+    let cluster = &lab.cluster;
+    let [one, other] = lab.nodes();
+    lab.until_covered("");
+    let repository = lab.back_up("backups");
+    cluster.ok(&["volume", "promote", CLAIM, "--yes"]);
+    lab.write("db", "promoted");
+    lab.restore_state(&repository);
+    cluster.until("the PV names the promoted copy", || lab.nodes() == [other, one]);
+    assert_eq!(lab.until_covered(other), one);
+    assert_eq!(lab.rows("db"), ["first", "promoted"]);
+}
