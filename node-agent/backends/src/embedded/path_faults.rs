@@ -54,6 +54,15 @@ fn cure(kind: PodPathKind, result: PathProbeResult) -> String {
 
 /// What is wrong with the paths to these peers, which are alive; `None` if all work.
 pub fn describe(peers: &[(&str, PathMeasurement)]) -> Option<String> {
+    Some(format!("pods of running nodes cannot be reached: {}", faults_and_cures(peers)?))
+}
+
+/// The same for plain paths that are on standby.
+pub fn describe_standby(peers: &[(&str, PathMeasurement)]) -> Option<String> {
+    Some(format!("WireGuard stands in for plain paths that fail: {}", faults_and_cures(peers)?))
+}
+
+fn faults_and_cures(peers: &[(&str, PathMeasurement)]) -> Option<String> {
     let mut faults: BTreeMap<_, Vec<&str>> = BTreeMap::new();
     for (name, measured) in peers {
         for fault in results(*measured).filter(|(.., result)| *result != PathProbeResult::Answered) {
@@ -65,7 +74,7 @@ pub fn describe(peers: &[(&str, PathMeasurement)]) -> Option<String> {
         Some(format!("{family} to {} ({kind}) {}", named(names)?, word(*result)))
     });
     let parts: Vec<String> = faults.chain(cures).collect();
-    (!parts.is_empty()).then(|| format!("pods of running nodes cannot be reached: {}", parts.join("; ")))
+    (!parts.is_empty()).then(|| parts.join("; "))
 }
 
 #[cfg(test)]

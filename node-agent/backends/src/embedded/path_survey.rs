@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use copepod_api::node::mesh::{ALL_PEERS, can_fall_back, falls_back, is_encrypted};
+use copepod_api::node::mesh::{ALL_PEERS, CHECKED_PEERS_MAX, can_fall_back, falls_back, is_encrypted};
 use copepod_base::lock;
 use copepod_interfaces::{MeshNode, PeerRegistry, PodCidrRoutes};
 use copepod_network::{NetworkCondition, NodeNetwork, PathMeasurement, PathProbeTarget};
@@ -27,8 +27,9 @@ const ROUND: Duration = Duration::from_secs(4);
 /// The choice between routes and the tunnel holds up fallbacks, so it is not repeated sooner.
 const DOUBT_PAUSE: Duration = Duration::from_secs(120);
 
-/// A request probes at most so many peers.
+/// A request probes at most so many paths in use, and on standby.
 const PROBED_MAX: usize = 200;
+const PROBED_STANDBY_MAX: usize = CHECKED_PEERS_MAX - PROBED_MAX;
 
 #[derive(Default)]
 pub struct PathSurvey {
@@ -168,14 +169,22 @@ impl PathSurvey {
     /// Probes the peers now, those that have failed first.
     pub async fn report(&self, network: &NodeNetwork) -> SurveyReport {
         let nodes = lock(&self.nodes).clone();
-        let Some((own, mut peers)) = peers_of(&nodes) else { return SurveyReport::default() };
+        let Some((_, mut peers)) = peers_of(&nodes) else { return SurveyReport::default() };
         peers.sort_by_cached_key(|peer| !lock(&self.ledger).is_failing(&peer.name));
-        let paths: Vec<_> = peers.iter().take(PROBED_MAX).map(|peer| (peer, PathRole::InUse)).collect();
+        let in_use = peers.iter().take(PROBED_MAX).map(|peer| (peer, PathRole::InUse));
+        let fallbacks = peers.iter().filter(|peer| peer.can_fall_back && peer.is_encrypted).take(PROBED_STANDBY_MAX);
+        let paths: Vec<_> = in_use.chain(fallbacks.map(|peer| (peer, PathRole::Standby))).collect();
         let (measured, alive) = self.measure(network, &paths).await;
         let mut report = SurveyReport::default();
         let mut faults = Vec::new();
-        for (peer, measured) in peers.iter().zip(measured) {
+        let mut standby = Vec::new();
+        for ((peer, role), measured) in paths.into_iter().zip(measured) {
             let Some(measured) = measured else { continue };
+            if role == PathRole::Standby {
+                let is_alive = alive.as_ref().is_some_and(|alive| alive.contains(&peer.name));
+                standby.extend(is_alive.then_some((peer.name.as_str(), measured)));
+                continue;
+            }
             let mut result = path_faults::summary(measured);
             match alive.as_ref().map(|alive| alive.contains(&peer.name)) {
                 _ if measured.works() => {}
@@ -188,12 +197,11 @@ impl PathSurvey {
                 None => result.push_str(" (the node may be down)"),
             }
             if peer.can_fall_back && peer.is_encrypted {
-                let finder = if own.info.falls_back_for(&peer.name) { "this node" } else { "the peer" };
-                result.push_str(&format!("; a fallback, as {finder} found the plain path broken"));
+                result.push_str(" (fallback)");
             }
             report.results.insert(peer.name.clone(), result);
         }
-        report.problem = path_faults::describe(&faults);
+        report.problem = path_faults::describe(&faults).or_else(|| path_faults::describe_standby(&standby));
         report
     }
 }

@@ -63,10 +63,13 @@ impl DnsService {
         Ok(DnsStatus { address: layout.dns, domain: layout.domain.clone(), port: running.as_ref().map(|it| it.port) })
     }
 
-    /// Whether it serves nothing. After a rollback, the agent of version 0.2.0 serves DNS itself and leads the queries to
-    /// its own port; it does not know of this process.
-    async fn is_unused(&self) -> bool {
-        if lock(&self.running).is_none() {
+    /// Whether it serves nothing. Version 0.2.0 does not know of this process: after a rollback its agent serves DNS itself
+    /// and leads the queries to its own port, and its `uninstall` and `down` remove the address or the run directory.
+    async fn is_unused(&self, socket: &Path) -> bool {
+        let has_directory = socket.parent().is_none_or(|directory| directory.try_exists().unwrap_or(true));
+        let bound = UdpSocket::bind((self.server.layout.dns, 0)).await;
+        let has_address = !bound.is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable);
+        if !has_directory || !has_address || lock(&self.running).is_none() {
             return true;
         }
         let before = self.server.n_datagrams();
@@ -115,7 +118,7 @@ async fn run(socket: &Path, layout: &NetworkLayout) -> io::Result<()> {
             }
             Some(_) = agents.join_next() => {}
             () = service.retired.notified() => break,
-            () = tokio::time::sleep(LOOK_INTERVAL), if agents.is_empty() => if service.is_unused().await { break },
+            () = tokio::time::sleep(LOOK_INTERVAL), if agents.is_empty() => if service.is_unused(socket).await { break },
         }
     }
     drop(listener);
