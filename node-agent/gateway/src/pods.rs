@@ -24,7 +24,7 @@ pub use http1::{Http1Answer, Http1Body};
 pub use http2::Http2Body;
 pub use incoming_body::{BodyFailure, IncomingBody};
 pub use message::{BodyProgress, ClientBody, PodRequest, RequestBody, has_word};
-use outage::Outage;
+use outage::BackendOutage;
 pub use stream::PodStream;
 
 use crate::tls::pods::PodTls;
@@ -38,7 +38,7 @@ pub struct PodBackend {
     /// The addresses that an external server must not have, because its port leads into the cluster there.
     pub inside: Vec<Arc<BTreeSet<Ipv4Addr>>>,
     /// `Some` if it has had a ready pod, and has none now.
-    pub outage: Option<Outage>,
+    pub outage: Option<BackendOutage>,
     /// `None` without TLS, and an error where it cannot be spoken as it is asked for.
     tls: Option<Result<PodTls, String>>,
     client_certificate: Option<Arc<CertifiedKey>>,
@@ -96,8 +96,8 @@ impl PodBackend {
         client_certificate: Option<Arc<CertifiedKey>>,
         before: Option<&PodBackend>,
     ) -> PodBackend {
-        let outage =
-            before.and_then(|before| Outage::after(&before.source, before.outage.as_ref(), &source, Instant::now()));
+        let outage = before
+            .and_then(|before| BackendOutage::after(&before.source, before.outage.as_ref(), &source, Instant::now()));
         let is_same_certificate = |before: &PodBackend| match (&before.client_certificate, &client_certificate) {
             (None, None) => true,
             (Some(before), Some(now)) => Arc::ptr_eq(before, now),

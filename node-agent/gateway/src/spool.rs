@@ -15,7 +15,7 @@ use bytes::Bytes;
 use copepod_base::task;
 use tokio::task::JoinHandle;
 
-pub use space::{SpoolError, SpoolLease, SpoolSpace};
+pub use space::{SpoolLease, SpoolRefusal, SpoolSpace};
 
 /// So much of a body stays in memory, and so much is written or read at once.
 const PIECE_BYTES: usize = 256 * 1024;
@@ -51,7 +51,7 @@ impl Spool {
     }
 
     /// After a failure the spool is as it was.
-    pub async fn append(&mut self, data: &[u8]) -> Result<(), SpoolError> {
+    pub async fn append(&mut self, data: &[u8]) -> Result<(), SpoolRefusal> {
         if self.tail.len() + data.len() <= PIECE_BYTES && self.lease.take_memory(data.len()) {
             self.tail.extend_from_slice(data);
             return Ok(());
@@ -59,7 +59,7 @@ impl Spool {
         let offset = self.n_file_bytes;
         let length = offset + (self.tail.len() + data.len()) as u64;
         if length > self.file_bytes_max {
-            return Err(SpoolError::TooLarge);
+            return Err(SpoolRefusal::TooLarge);
         }
         let piece = [&self.tail, data].concat();
         let lease = self.lease.clone();
@@ -68,7 +68,7 @@ impl Spool {
             lease.take_disk(length)?;
             let file = file.map_or_else(|| lease.create_file().map(Arc::new), Ok)?;
             file.write_all_at(&piece, offset)?;
-            Ok::<_, SpoolError>(file)
+            Ok::<_, SpoolRefusal>(file)
         });
         self.file = Some(written.await.map_err(io::Error::other)??);
         self.n_file_bytes = length;
@@ -137,7 +137,7 @@ mod tests {
         let mut n_refusals = 0;
         for piece in all.chunks(70_000) {
             while let Err(error) = spool.append(piece).await {
-                assert!(matches!(error, SpoolError::TooLarge), "{error:?}");
+                assert!(matches!(error, SpoolRefusal::TooLarge), "{error:?}");
                 n_refusals += 1;
                 read.extend(poll_fn(|cx| spool.poll_read(cx)).await.unwrap());
             }

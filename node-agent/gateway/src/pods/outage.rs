@@ -21,7 +21,7 @@ const GAP_MAX: Duration = Duration::from_secs(5);
 const CLOSING: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Debug)]
-pub struct Outage {
+pub struct BackendOutage {
     since: Instant,
     /// The pods that have stopped being ready without terminating.
     failed: Vec<SocketAddr>,
@@ -30,14 +30,19 @@ pub struct Outage {
     pub holds_until: Instant,
 }
 
-impl Outage {
+impl BackendOutage {
     /// The outage of a backend that has changed from `before` to `backend`.
-    pub fn after(before: &Backend, ongoing: Option<&Outage>, backend: &Backend, now: Instant) -> Option<Outage> {
+    pub fn after(
+        before: &Backend,
+        ongoing: Option<&BackendOutage>,
+        backend: &Backend,
+        now: Instant,
+    ) -> Option<BackendOutage> {
         let has_ready = |backend: &Backend| !backend.endpoints.is_empty() && !backend.is_terminating;
         if has_ready(backend) || backend.external.is_some() || backend.fault.is_some() {
             return None;
         }
-        let begun = || Outage {
+        let begun = || BackendOutage {
             since: now,
             failed: before.endpoints.clone(),
             is_replacement: false,
@@ -54,7 +59,7 @@ impl Outage {
         } else if outage.is_replacement {
             outage.holds_until = outage.holds_until.min(now + GAP_MAX);
         }
-        Some(Outage { is_replacement, ..outage })
+        Some(BackendOutage { is_replacement, ..outage })
     }
 
     /// From when on a pod that terminates gets requests again.
@@ -80,7 +85,7 @@ mod tests {
                 state => Backend { endpoints: pods, is_terminating: state == "terminating", ..Backend::default() },
             };
             let now = start + Duration::from_secs(words[0].parse().unwrap());
-            outage = Outage::after(&before, outage.as_ref(), &backend, now);
+            outage = BackendOutage::after(&before, outage.as_ref(), &backend, now);
             before = backend;
             outage.as_ref().map(|outage| (outage.holds_until - start).as_secs())
         };

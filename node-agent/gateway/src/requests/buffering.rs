@@ -12,7 +12,7 @@ use crate::{
     pods::{BodyFailure, IncomingBody},
     proxy::Proxy,
     refusal::{Refusal, refuse},
-    spool::{Spool, SpoolError},
+    spool::{Spool, SpoolRefusal},
     table::{CompiledAction, CompiledBackend, RoutingTable},
 };
 
@@ -53,14 +53,14 @@ pub async fn read_whole(proxy: &Proxy, routed: &RoutedRequest<'_>, request: &mut
     Ok(())
 }
 
-fn no_room(error: SpoolError) -> Refusal {
+fn no_room(error: SpoolRefusal) -> Refusal {
     match error {
-        SpoolError::TooLarge => refuse(
+        SpoolRefusal::TooLarge => refuse(
             StatusCode::PAYLOAD_TOO_LARGE,
             "the body is larger than the gateway can buffer; send it with Content-Length, or turn request buffering off",
         ),
-        SpoolError::Busy => refuse(StatusCode::SERVICE_UNAVAILABLE, "the gateway has no room to buffer the body now"),
-        SpoolError::Disk(error) => {
+        SpoolRefusal::Busy => refuse(StatusCode::SERVICE_UNAVAILABLE, "the gateway has no room to buffer the body now"),
+        SpoolRefusal::Disk(error) => {
             tracing::warn!(%error, "failed to buffer a request body; the client gets 500");
             refuse(StatusCode::INTERNAL_SERVER_ERROR, "the gateway failed to buffer the body")
         }

@@ -39,7 +39,7 @@ const STEP_BYTES: u64 = 1 << 20;
 const FREE_PERCENT_MIN: u64 = 15;
 
 #[derive(Debug)]
-pub enum SpoolError {
+pub enum SpoolRefusal {
     /// This body alone is more than a client may hold.
     TooLarge,
     /// There may be room when others have ended.
@@ -47,9 +47,9 @@ pub enum SpoolError {
     Disk(io::Error),
 }
 
-impl From<io::Error> for SpoolError {
-    fn from(error: io::Error) -> SpoolError {
-        SpoolError::Disk(error)
+impl From<io::Error> for SpoolRefusal {
+    fn from(error: io::Error) -> SpoolRefusal {
+        SpoolRefusal::Disk(error)
     }
 }
 
@@ -115,14 +115,14 @@ impl SpoolSpace {
 
 impl DiskShares {
     /// Lets a spool that has `n_own` bytes grow by `n_more`.
-    fn take(&mut self, holder: &Holder, n_own: u64, n_more: u64, n_spare: u64) -> Result<(), SpoolError> {
+    fn take(&mut self, holder: &Holder, n_own: u64, n_more: u64, n_spare: u64) -> Result<(), SpoolRefusal> {
         let n_usable = DISK_BYTES_MAX.min(self.n_bytes.saturating_add(n_spare));
         let n_left = n_usable.saturating_sub(self.n_bytes + n_more);
         let of_namespace = self.by_namespace.get(&holder.namespace).unwrap_or(&0) + n_more;
         let of_client = self.by_client.get(&holder.client).unwrap_or(&0) + n_more;
         if of_namespace > n_left || 2 * of_client > n_left {
             let would_fit_alone = 3 * (n_own + n_more) <= n_usable;
-            return Err(if would_fit_alone { SpoolError::Busy } else { SpoolError::TooLarge });
+            return Err(if would_fit_alone { SpoolRefusal::Busy } else { SpoolRefusal::TooLarge });
         }
         self.n_bytes += n_more;
         self.by_namespace.insert(holder.namespace.clone(), of_namespace);
@@ -160,7 +160,7 @@ impl SpoolLease {
     }
 
     /// Makes room for a file of this length. Blocks.
-    pub(super) fn take_disk(&self, length: u64) -> Result<(), SpoolError> {
+    pub(super) fn take_disk(&self, length: u64) -> Result<(), SpoolRefusal> {
         let n_own = self.n_disk_bytes.load(Ordering::Relaxed);
         let n_more = length.next_multiple_of(STEP_BYTES).saturating_sub(n_own);
         if n_more > 0 {
@@ -205,7 +205,7 @@ mod tests {
     }
 
     /// How many bytes a new spool gets of a disk that can spare 900, and why no more.
-    fn fill(shares: &mut DiskShares, holder: &Holder) -> (u64, SpoolError) {
+    fn fill(shares: &mut DiskShares, holder: &Holder) -> (u64, SpoolRefusal) {
         let mut n_own = 0;
         loop {
             match shares.take(holder, n_own, 1, 900 - shares.n_bytes) {
@@ -218,11 +218,11 @@ mod tests {
     #[test]
     fn no_client_and_no_namespace_takes_the_room_of_others() {
         let mut shares = DiskShares::default();
-        assert!(matches!(fill(&mut shares, &holder("a", 0)), (300, SpoolError::TooLarge)));
-        assert!(matches!(fill(&mut shares, &holder("b", 0)), (0, SpoolError::Busy)));
+        assert!(matches!(fill(&mut shares, &holder("a", 0)), (300, SpoolRefusal::TooLarge)));
+        assert!(matches!(fill(&mut shares, &holder("b", 0)), (0, SpoolRefusal::Busy)));
         let n_of_others: u64 = (1..100).map(|client| fill(&mut shares, &holder("a", client)).0).sum();
         assert_eq!(n_of_others, 150);
-        assert!(matches!(fill(&mut shares, &holder("b", 100)), (150, SpoolError::Busy)));
+        assert!(matches!(fill(&mut shares, &holder("b", 100)), (150, SpoolRefusal::Busy)));
         for (holder, n_bytes) in [(holder("a", 0), 300), (holder("a", 1), 150), (holder("b", 100), 150)] {
             shares.release(&holder, n_bytes);
         }

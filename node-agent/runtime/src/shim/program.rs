@@ -220,7 +220,8 @@ mod tests {
     #[test]
     fn a_failure_names_what_is_missing() {
         let directory = tempfile::tempdir().unwrap();
-        let (program, shell) = (directory.path().join("program"), directory.path().join("shell"));
+        let program = directory.path().join("program");
+        let shell = directory.path().join("shell");
         fs::write(&shell, binary(22)).unwrap();
         let for_shell = format!("#! {} -e\n", shell.display());
         for (content, errno, words) in [
