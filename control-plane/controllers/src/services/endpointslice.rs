@@ -12,6 +12,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use copepod_api::{
     DeleteOptions, Key, NodeReadiness, Object, Plan, Request, RequestAction, Timestamp, TypedObject, User,
+    compose::ALL_PORTS_ANNOTATION,
     json::set_field,
     k8s_openapi::api::{
         core::v1::{ObjectReference, Service, ServiceSpec},
@@ -257,11 +258,14 @@ fn endpoint(
     let is_lost = node.is_some_and(|node| is_silent(node));
     let (serving, terminating) = (pods::is_ready(pod) && !is_lost, pod.meta.is_terminating());
     let facts = pod.facts();
+    // A cluster IP with all ports falls back to unready pods by itself. The gateway has to tell them apart, and wait.
+    let has_all_ports = service.meta().annotations.get(ALL_PORTS_ANNOTATION) == Some("true");
+    let is_always_ready = spec.publish_not_ready_addresses == Some(true) && !has_all_ports;
     let is_named = facts.subdomain.as_deref() == Some(service.key().name());
     Endpoint {
         addresses,
         conditions: Some(EndpointConditions {
-            ready: Some(spec.publish_not_ready_addresses == Some(true) || (serving && !terminating)),
+            ready: Some(is_always_ready || (serving && !terminating)),
             serving: Some(serving),
             terminating: Some(terminating),
         }),

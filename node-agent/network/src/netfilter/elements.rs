@@ -275,16 +275,21 @@ impl RulesetBuilder<'_> {
         }
     }
 
-    /// The ports that a service does not list. Its traffic policies and affinity do not apply to them.
+    /// For the ports that a service does not list, and for all while no pod is ready: as with Docker, a pod is reached
+    /// before it is healthy. Traffic policies and affinity do not apply.
     fn all_ports(&mut self, service: &Service) {
         let family = self.layout.family;
         let address = service.addresses().find(|it| family.has(*it) && Some(*it) != self.layout.dns);
         let Some(address) = address.filter(|_| !service.all_ports.is_empty()).map(KeyPart::Address) else { return };
         let port = ServicePort { endpoints: service.all_ports.clone(), ..ServicePort::default() };
-        for endpoint in reached(&port, family, |endpoint| endpoint.is_local) {
-            self.hairpin(endpoint.ip());
+        let all = || service.all_ports.iter().filter(|endpoint| family.has(endpoint.address));
+        for endpoint in all().filter(|endpoint| endpoint.is_local) {
+            self.hairpin(endpoint.address);
         }
-        let endpoints = reached(&port, family, |_| true);
+        let mut endpoints = BTreeSet::from_iter(reached(&port, family, |_| true));
+        if endpoints.is_empty() {
+            endpoints.extend(all().map(|endpoint| SocketAddr::new(endpoint.address, endpoint.port)));
+        }
         if endpoints.is_empty() {
             return;
         }
@@ -535,6 +540,15 @@ mod tests {
             let served = service(vec![endpoint(2, true, true)], false);
             assert_eq!(text(Service { outer, ..served.clone() }), text(served), "{taken} is somebody's");
         }
+    }
+
+    #[test]
+    fn all_ports_lead_to_unready_pods_only_while_none_is_ready() {
+        let led = |all: Vec<ServiceEndpoint>| text(Service { all_ports: all.clone(), ..service(all, false) });
+        let starting = led(vec![endpoint(2, false, false)]);
+        assert!(starting.contains("all_ports_endpoints: 10.96.0.5 #0 → 10.244.0.2"), "{starting}");
+        assert!(!starting.contains("services:"), "{starting}");
+        assert!(!led(vec![endpoint(2, false, false), endpoint(3, false, true)]).contains("10.244.0.2"));
     }
 
     #[test]
