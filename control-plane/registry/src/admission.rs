@@ -106,6 +106,10 @@ pub fn disable_admission_plugins(names: Vec<&'static str>) {
     DISABLED.get_or_init(|| names);
 }
 
+pub(crate) fn is_enabled(plugin: &str) -> bool {
+    DISABLED.get().is_none_or(|disabled| !disabled.contains(&plugin))
+}
+
 /// The payload of a panic that came from an admission plugin, for the boundary that stops it.
 pub struct AdmissionPanic {
     pub plugin: &'static str,
@@ -127,8 +131,7 @@ pub(crate) fn charge(txn: &mut WriteTxn<'_>, write: &ObjectWrite<'_>, object: &V
 }
 
 fn each_plugin(mut step: impl FnMut(&AdmissionPlugin) -> StatusResult<()>) -> StatusResult<()> {
-    let disabled = DISABLED.get().map_or(&[][..], Vec::as_slice);
-    PLUGINS.iter().filter(|(name, _)| !disabled.contains(name)).try_for_each(|(name, plugin)| {
+    PLUGINS.iter().filter(|(name, _)| is_enabled(name)).try_for_each(|(name, plugin)| {
         let outcome = catch_unwind(AssertUnwindSafe(|| step(plugin)));
         outcome.unwrap_or_else(|_| resume_unwind(Box::new(AdmissionPanic { plugin: name })))
     })

@@ -110,6 +110,10 @@ fn default(object: &mut Value) {
 
 /// Creates the service account `default`, for pods that name none.
 fn after_create(txn: &mut WriteTxn<'_>, namespace: &Value) -> StatusResult<()> {
+    // Under envtest pods need none, and suites create their own.
+    if !crate::admission::is_enabled("service_account") {
+        return Ok(());
+    }
     let name = text_at(namespace, "metadata.name");
     let Some(entry) = crate::entry(&copepod_api::resource::SERVICE_ACCOUNTS, "v1") else { return Ok(()) };
     let account = json!({
