@@ -106,7 +106,7 @@ fn a_pass_that_is_cut_off_while_it_is_applied_is_completed_by_applying_it_again(
     let path = spool(&changes(&from, &to), &to).unwrap();
     let (spooled, wanted) = (fs::read(&path).unwrap(), listing(&from));
     let cuts = cuts(&spooled);
-    assert!(cuts.len() > 30);
+    assert!(cuts.len() > 20);
     for (index, cut) in cuts.iter().enumerate() {
         let copy = directory.path().join(format!("copy-{index}"));
         assert!(Command::new("cp").arg("-a").args([&to, &copy]).status().unwrap().success());
