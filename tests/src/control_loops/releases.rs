@@ -3,13 +3,13 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use copepod_api::{
-    Key, Object, Patch, Request, RequestAction, StatusResult, TypedResource, User,
+    ClusterLevel, Key, Object, Patch, Request, RequestAction, StatusResult, TypedResource, User,
     compose::{COMPLETED, DEPENDS_ON, PROJECT_LABEL, SERVICE_LABEL, STARTED},
     k8s_openapi::{
         api::{
             apps::v1::Deployment,
             batch::v1::Job,
-            core::v1::{ConfigMap, PersistentVolumeClaim, Pod},
+            core::v1::{ConfigMap, Namespace, PersistentVolumeClaim, Pod},
             rbac::v1::{Role, RoleBinding},
         },
         apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition,
@@ -77,6 +77,9 @@ fn project(version: u32, database: u32) -> Vec<Request> {
 /// Ada may do anything in the namespace.
 fn cluster() -> Cluster {
     let mut cluster = Cluster::new(1);
+    let system = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": ClusterLevel::NAMESPACE}});
+    cluster.create::<Namespace>("", system);
+    cluster.submit(&[ClusterLevel::THREE.create()]);
     let schema = json!({"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}});
     let definition = json!({
         "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
