@@ -849,7 +849,8 @@ fn scripts_run_and_stop_at_the_first_failure() {
 fn example_manifests_are_good() {
     let mut faults = Vec::new();
     for file in files() {
-        let is_manifest = file.starts_with(root().join("manifests"));
+        // A cluster test applies the Compose project.
+        let is_manifest = file.starts_with(root().join("manifests")) && !file.ends_with("django/compose.yaml");
         if !is_manifest || file.extension().is_none_or(|end| end != "yaml" && end != "yml") {
             continue;
         }

@@ -90,7 +90,7 @@ mod tests {
     #[test]
     fn a_name_gets_its_address_at_level_three_and_keeps_it() {
         let mut cluster = Fixture::new();
-        assert!(is_headless(&apply(&mut cluster, name(json!({})))));
+        assert!(is_headless(&apply(&mut cluster, name(Value::Null))));
         cluster.one(ClusterLevel::THREE.create()).unwrap();
         let mut label = fixture::request(
             "services/web",
@@ -99,7 +99,7 @@ mod tests {
         label.options.field_manager = "other".to_owned();
         let stored = fixture::body(&cluster.one(label).unwrap());
         assert!(has_all_ports(&stored) && !is_headless(&stored), "{stored}");
-        assert_eq!(apply(&mut cluster, name(json!({}))), stored);
+        assert_eq!(apply(&mut cluster, name(Value::Null)), stored);
         let moved = json!({"spec": {"clusterIP": "10.96.9.9"}});
         assert!(refusal(cluster.merge("services/web", moved)).contains("may not change once set"));
     }
@@ -108,10 +108,10 @@ mod tests {
     fn round_robin_and_other_headless_services_get_no_address() {
         let mut cluster = Fixture::new();
         cluster.one(ClusterLevel::THREE.create()).unwrap();
-        assert!(!is_headless(&apply(&mut cluster, name(json!({})))));
+        assert!(!is_headless(&apply(&mut cluster, name(Value::Null))));
         let plain = apply(&mut cluster, name(json!({ENDPOINT_MODE_ANNOTATION: "dnsrr"})));
         assert!(!has_all_ports(&plain) && plain["spec"]["clusterIPs"] == json!([HEADLESS]), "{plain}");
-        assert!(!is_headless(&apply(&mut cluster, name(json!({})))));
+        assert!(!is_headless(&apply(&mut cluster, name(Value::Null))));
         let mut own = fixture::service("db", json!({"clusterIP": "None"}));
         own["metadata"]["labels"] = json!({PROJECT_LABEL: "shop"});
         assert!(is_headless(&cluster.create("services", own).unwrap()));
