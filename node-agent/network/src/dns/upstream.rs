@@ -46,11 +46,14 @@ const ANSWERS_MAX: usize = 4096;
 /// The largest datagram that is accepted from a name server.
 const DATAGRAM: usize = 4096;
 
+/// The name is in lower case.
+type Question = (Name, RecordType);
+
 pub struct Upstream {
     machine: Arc<HostNameservers>,
     passing: ClientShares,
     /// The questions that are under way. Who has the same one waits for that answer.
-    asking: Mutex<BTreeMap<(Name, RecordType), Weak<OnceCell<Reply>>>>,
+    asking: Mutex<BTreeMap<Question, Weak<OnceCell<Reply>>>>,
     kept: Mutex<AnswerCache>,
 }
 
@@ -92,7 +95,7 @@ impl Upstream {
         self.shared_answer(&key).get_or_init(forward).await.clone()
     }
 
-    fn shared_answer(&self, key: &(Name, RecordType)) -> Arc<OnceCell<Reply>> {
+    fn shared_answer(&self, key: &Question) -> Arc<OnceCell<Reply>> {
         let mut asking = lock(&self.asking);
         if let Some(answer) = asking.get(key).and_then(Weak::upgrade) {
             return answer;
@@ -234,11 +237,11 @@ fn of(answer: Message) -> Reply {
 /// Cached responses, with the time of their arrival and of their expiry.
 #[derive(Default)]
 struct AnswerCache {
-    answers: BTreeMap<(Name, RecordType), (Reply, Instant, Instant)>,
+    answers: BTreeMap<Question, (Reply, Instant, Instant)>,
 }
 
 impl AnswerCache {
-    fn get(&mut self, key: &(Name, RecordType), now: Instant) -> Option<Reply> {
+    fn get(&mut self, key: &Question, now: Instant) -> Option<Reply> {
         let (reply, since, until) = self.answers.get(key)?;
         if *until <= now {
             self.answers.remove(key);
@@ -252,7 +255,7 @@ impl AnswerCache {
         Some(reply)
     }
 
-    fn put(&mut self, key: (Name, RecordType), reply: &Reply, now: Instant) {
+    fn put(&mut self, key: Question, reply: &Reply, now: Instant) {
         let time = cache_ttl(reply).min(CACHE_TTL_MAX);
         if time.is_zero() {
             return;
@@ -296,7 +299,7 @@ mod tests {
     use super::*;
     use crate::dns::{fqdn, soa_record};
 
-    fn key(name: &str) -> (Name, RecordType) {
+    fn key(name: &str) -> Question {
         (fqdn(name).unwrap(), RecordType::A)
     }
 
