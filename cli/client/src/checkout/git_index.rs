@@ -11,12 +11,12 @@ const BYTES_AFTER_MODE: usize = 12;
 const HAS_EXTENDED_FLAGS: u16 = 0x4000;
 
 #[derive(Clone)]
-pub struct IndexEntry {
+pub struct TrackedFile {
     mode: u32,
     blob: [u8; SHA1_OUTPUT_LEN],
 }
 
-impl IndexEntry {
+impl TrackedFile {
     pub fn is_executable(&self) -> bool {
         self.mode & 0o100 != 0
     }
@@ -35,7 +35,7 @@ impl IndexEntry {
 
 /// Entries by their paths below the top of the checkout, with slashes.
 #[derive(Default)]
-pub struct GitIndex(BTreeMap<String, IndexEntry>);
+pub struct GitIndex(BTreeMap<String, TrackedFile>);
 
 impl GitIndex {
     pub fn of_checkout(top: &Path) -> io::Result<GitIndex> {
@@ -50,7 +50,7 @@ impl GitIndex {
         }
     }
 
-    pub fn get(&self, path: &str) -> Option<&IndexEntry> {
+    pub fn get(&self, path: &str) -> Option<&TrackedFile> {
         self.0.get(path)
     }
 
@@ -81,7 +81,7 @@ impl GitIndex {
             if path.is_empty() || usize::from(flags & 0xfff) != path.len().min(0xfff) {
                 return None;
             }
-            index.0.insert(String::from_utf8_lossy(&path).into_owned(), IndexEntry { mode, blob });
+            index.0.insert(String::from_utf8_lossy(&path).into_owned(), TrackedFile { mode, blob });
         }
         // A split index has its other entries in another file.
         (!rest.starts_with(b"link")).then_some(index)
