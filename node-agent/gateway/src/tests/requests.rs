@@ -73,7 +73,7 @@ async fn bodies_without_a_length_arrive_whole() {
     let gateway = Gateway::with_routes(&[" / web"], &[("web", pod("web").await)]).await;
     let chunked = "POST / HTTP/1.1\r\nhost: a\r\nconnection: close\r\ntransfer-encoding: chunked\r\n\r\n3\r\nabc\r\n4\r\ndefg\r\n0\r\n\r\n";
     let answer = gateway.ask(chunked).await;
-    assert!(answer.ends_with("\r\n\r\nabcdefg") && answer.contains("transfer-encoding: chunked"), "{answer}");
+    assert!(answer.ends_with("\r\n\r\nabcdefg") && answer.contains("content-length: 7\r\n"), "{answer}");
 }
 
 #[tokio::test]
@@ -95,7 +95,7 @@ async fn a_request_has_one_length_and_one_host() {
         assert_eq!(status(&answer), "400", "{headers:?}: {answer}");
     }
     assert_eq!(status(&gateway.ask("GET / HTTP/1.1\r\nconnection: close\r\n\r\n").await), "400");
-    let many: Vec<String> = (0..200).map(|number| format!("x-{number}: 1")).collect();
+    let many: Vec<String> = (0..1100).map(|number| format!("x-{number}: 1")).collect();
     let many: Vec<&str> = many.iter().map(String::as_str).collect();
     assert_eq!(status(&gateway.ask(&request("GET /", "a", &many, "")).await), "431");
     assert_eq!(status(&gateway.ask(&get("a", "/")).await), "200", "others are served");

@@ -274,3 +274,20 @@ async fn text_is_compressed_for_clients_that_accept_it() {
         piece.push(stream.read_u8().await.unwrap());
     }
 }
+
+#[tokio::test]
+async fn the_buffering_annotations_reach_the_gateway() {
+    let mut site = Site::start().await;
+    for (annotations, expected) in [
+        (&[][..], (None, None)),
+        (&["proxy-request-buffering=on", "proxy-buffering=on"], (Some(true), Some(1 << 30))),
+        (&["proxy-request-buffering=off", "proxy-buffering=off"], (Some(false), None)),
+        (&["proxy-buffering=on", "proxy-max-temp-file-size=0"], (None, Some(0))),
+        (&["proxy-request-buffering=on", "copepod.io/request-buffering=off"], (Some(false), None)),
+    ] {
+        site.main(ingress("a.test / web", annotations)).await;
+        let mut actions = site.gateway.state.hosts.values().flat_map(|host| &host.actions);
+        let action = actions.find(|action| action.route == "ingress/default/main").unwrap();
+        assert_eq!((action.buffers_requests, action.response_buffer_bytes), expected, "{annotations:?}");
+    }
+}
