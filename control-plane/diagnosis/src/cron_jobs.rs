@@ -2,6 +2,7 @@
 
 use copepod_api::{
     Object, Timestamp,
+    json::{list_at, text_at},
     k8s_openapi::api::batch::v1::{CronJob, Job},
     resource::JOBS,
     time::{self, TimeZone, cron::Schedule, rfc3339},
@@ -78,6 +79,14 @@ impl Runs {
     }
 }
 
+/// When anything but its status was last written. A decoded object has no `managedFields`.
+fn last_change(object: &Object) -> Option<Timestamp> {
+    let value = object.to_value();
+    let writes = list_at(&value, "metadata.managedFields").iter().filter(|it| text_at(it, "subresource").is_empty());
+    let times = writes.filter_map(|write| text_at(write, "time").parse::<Timestamp>().ok());
+    times.chain(object.meta.creation_timestamp).max()
+}
+
 /// It quotes the names of the CronJob's Jobs.
 pub fn cron_job_lateness(view: &View, object: &Object, now: Timestamp) -> Option<Finding> {
     let cron_job = object.decoded::<CronJob>().ok().filter(|it| it.spec.suspend != Some(true))?;
@@ -85,8 +94,7 @@ pub fn cron_job_lateness(view: &View, object: &Object, now: Timestamp) -> Option
     let (status, namespace) = (cron_job.status.clone().unwrap_or_default(), object.key.namespace());
     let policy = cron_job.spec.concurrency_policy.as_deref().unwrap_or_default();
     // Before its last change it may have been suspended, or have had another schedule.
-    let writes = cron_job.metadata.managed_fields.iter().flatten().filter(|it| it.subresource.is_none());
-    let changed = writes.filter_map(|it| Some(it.time.as_ref()?.0)).chain(object.meta.creation_timestamp).max()?;
+    let changed = last_change(object)?;
     if let Some((job, start)) = &runs.oldest {
         let read_log = format!("read its log with `copepod logs job/{job} -n {namespace}`");
         if let Some(why) = runs.overrun(*start, now) {
