@@ -10,6 +10,7 @@ name: shop
 services:
   web:
     image: IMAGE
+    entrypoint: []
     command: busybox httpd -f -p 8080
     expose: [8080]
     environment: {GREETING: "${GREETING:-hello}"}
@@ -18,6 +19,7 @@ services:
     x-copepod: {host: shop.test}
   report:
     image: IMAGE
+    entrypoint: []
     command: echo the report is done
     x-copepod: {schedule: "0 3 1 1 *"}
 "#;
