@@ -415,7 +415,8 @@ impl ControllerFixture {
     pub fn run_until_stable(&mut self) {
         for _ in 0..1000 {
             let before = self.view.revision();
-            for controller in ALL {
+            // No controller reads what that one writes, and its objects would only shift the uids of others.
+            for controller in ALL.iter().filter(|it| it.name != crate::nodes::well_known::CONTROLLER.name) {
                 for key in (controller.all)(&self.view) {
                     let plan = (controller.reconcile)(&self.view, &key, self.now);
                     self.apply(&plan);
