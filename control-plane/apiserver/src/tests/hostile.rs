@@ -36,7 +36,7 @@ async fn bodies_that_are_no_objects_are_refused_and_nothing_is_written() {
         ("deep objects", JSON, bomb(r#"{"a":"#, "}"), 400),
         ("deep YAML", YAML, "[".repeat(100_000).into_bytes(), 400),
         ("aliases of aliases", YAML, aliases(12), 413),
-        ("no UTF-8", JSON, b"{\"metadata\":{\"name\":\"\xff\xfe\"}}".to_vec(), 400),
+        ("a name that is not UTF-8", JSON, b"{\"metadata\":{\"name\":\"\xff\xfe\"}}".to_vec(), 422),
         ("half of it", JSON, b"{\"metadata\":{".to_vec(), 400),
         ("a list", JSON, b"[]".to_vec(), 400),
         ("nothing", JSON, Vec::new(), 400),
