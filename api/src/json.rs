@@ -9,7 +9,29 @@
 //!
 //! `find…` returns an `Option`. `…_at` returns an empty value if the field is absent.
 
-use serde_json::{Map, Value};
+use std::collections::BTreeMap;
+
+use serde_json::{Map, Value, value::RawValue};
+
+/// Decodes the text of an `Object`, or other JSON that this process has encoded. Not for what others have sent.
+///
+/// Such a text is valid, but patches can nest it deeper than the 128 levels that serde_json reads at once.
+pub fn stored_value(text: &[u8]) -> Value {
+    serde_json::from_slice(text).or_else(|_| level_by_level(text)).expect("the text was encoded from a JSON value")
+}
+
+#[cold]
+fn level_by_level(text: &[u8]) -> serde_json::Result<Value> {
+    let inner = |raw: &RawValue| level_by_level(raw.get().as_bytes());
+    match text.first() {
+        Some(b'{') => {
+            let fields: BTreeMap<String, &RawValue> = serde_json::from_slice(text)?;
+            fields.into_iter().map(|(name, raw)| Ok((name, inner(raw)?))).collect()
+        }
+        Some(b'[') => serde_json::from_slice::<Vec<&RawValue>>(text)?.into_iter().map(inner).collect(),
+        _ => serde_json::from_slice(text),
+    }
+}
 
 const NO_VALUE: &Value = &Value::Null;
 

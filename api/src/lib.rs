@@ -60,6 +60,7 @@ pub use copepod_primitives::{
     AtomicHistogram, Backoff, MetricsPage, RequestCounts, SampleLabels, cidr, error_chain, oldest_over_fair_shares,
     surplus_over_fair_shares, with_causes,
 };
+pub use json::stored_value;
 pub use k8s_openapi;
 pub use kind::{Kind, Scope, Subresource, SubresourceMode, group_version};
 pub use node::resource_usage::UsageSource;
@@ -71,7 +72,7 @@ pub use object::packed_text::{CompressionDictionary, DictionaryPacker, ObjectTex
 pub use object::partial::PartialObject;
 pub use object::string_map::StringMap;
 pub use object::typed::{TypedObject, TypedResource};
-pub use object::{EncodedObject, Object, stored_value};
+pub use object::{EncodedObject, Object};
 pub use quantity::Quantity;
 pub use request::plan::Plan;
 pub use request::refusal_cause::{REFUSAL_ANNOTATION, RefusalCause};

@@ -17,7 +17,6 @@ pub mod typed;
 use std::{
     any::Any,
     borrow::Cow,
-    collections::BTreeMap,
     sync::{Arc, OnceLock},
 };
 
@@ -27,7 +26,7 @@ use serde::{
     Deserialize, Deserializer, Serialize,
     de::{DeserializeOwned, IgnoredAny},
 };
-use serde_json::{Value, value::RawValue};
+use serde_json::Value;
 
 use crate::{
     Key, Meta, Resource, Revision, TypedResource, json,
@@ -374,7 +373,7 @@ impl Object {
 
     /// The same without caching the result, for callers that need it once or change it.
     pub fn to_value(&self) -> Value {
-        stored_value(&self.bytes())
+        json::stored_value(&self.bytes())
     }
 
     /// Its `apiVersion` and `kind`, read without decoding the rest.
@@ -454,26 +453,6 @@ impl Object {
             gap: self.gap,
             cache: OnceLock::new(),
         }
-    }
-}
-
-/// Decodes the text of an `Object`, or other JSON that this process has encoded. Not for what others have sent.
-///
-/// Such a text is valid, but patches can nest it deeper than the 128 levels that serde_json reads at once.
-pub fn stored_value(text: &[u8]) -> Value {
-    serde_json::from_slice(text).or_else(|_| level_by_level(text)).expect("the text was encoded from a JSON value")
-}
-
-#[cold]
-fn level_by_level(text: &[u8]) -> serde_json::Result<Value> {
-    let inner = |raw: &RawValue| level_by_level(raw.get().as_bytes());
-    match text.first() {
-        Some(b'{') => {
-            let fields: BTreeMap<String, &RawValue> = serde_json::from_slice(text)?;
-            fields.into_iter().map(|(name, raw)| Ok((name, inner(raw)?))).collect()
-        }
-        Some(b'[') => serde_json::from_slice::<Vec<&RawValue>>(text)?.into_iter().map(inner).collect(),
-        _ => serde_json::from_slice(text),
     }
 }
 

@@ -17,6 +17,7 @@ mod field_subresource;
 mod kinds;
 mod pipeline;
 mod request_object;
+mod stable_address;
 mod stored_objects;
 #[cfg(test)]
 mod tests;

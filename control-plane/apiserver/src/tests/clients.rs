@@ -48,7 +48,11 @@ async fn to_write_back_what_was_read_changes_nothing() {
     for (collection, name, object) in [(DEPLOYMENTS, "web", deployment()), (PODS, "p", pod("p"))] {
         let read = http.post(collection, &object).await;
         let path = format!("{collection}/{name}");
+        let spec = &read.json()["spec"];
+        let edit =
+            json!([{"op": "test", "path": "/spec", "value": spec}, {"op": "replace", "path": "/spec", "value": spec}]);
         for written in [
+            http.patch(&format!("{path}?fieldManager=copepod-console"), JSON_PATCH, &edit).await,
             http.send(Method::PUT, &path, &[], &read.text).await,
             http.send(Method::PUT, &format!("{path}/status"), &[], &read.text).await,
             http.patch(&path, JSON_PATCH, &json!([{"op": "test", "path": "/spec", "value": read.json()["spec"]}]))

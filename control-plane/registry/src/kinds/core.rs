@@ -18,7 +18,6 @@ mod secret;
 mod service;
 mod service_addresses;
 mod serviceaccount;
-pub(crate) mod stable_address;
 
 use crate::KindEntry;
 

@@ -20,8 +20,7 @@ use crate::{
     admission::image_pins,
     deferred_work::{self, CostlyStep},
     json::{self, find_text},
-    kinds::core::stable_address,
-    request_object,
+    request_object, stable_address,
     stored_objects::LiveObject,
     write_txn::WriteTxn,
 };
@@ -108,14 +107,20 @@ pub fn apply_patch(
     }
 }
 
-/// Operations name paths of the form that their client sees. Earlier releases showed the stored form to all clients.
+/// Operations name the paths and values of the form that their client has read. The likelier form is tried first: earlier
+/// releases showed the stored form to all clients, and the console reads the Go form as every browser does.
 fn json_patch(request: &Request, schema: &Schema, stored: &Value, operations: &Value) -> Result<Value, PatchError> {
-    if !request_object::is_of_kubernetes_client(request) {
-        return patches::json(stored, operations);
-    }
-    let shown = schema.go_form(stored);
-    patches::json(&shown, operations).or_else(|error| match error.fault {
-        PatchErrorKind::Unfit if shown != *stored => patches::json(stored, operations).map_err(|_| error),
+    let attempt = |in_go_form: bool| -> Result<Value, PatchError> {
+        if !in_go_form {
+            return patches::json(stored, operations);
+        }
+        let mut patched = patches::json(&schema.go_form(stored), operations)?;
+        schema.keep_stored_form(&mut patched, stored);
+        Ok(patched)
+    };
+    let in_go_form = request_object::is_of_kubernetes_client(request);
+    attempt(in_go_form).or_else(|error| match error.fault {
+        PatchErrorKind::Unfit if schema.go_form(stored) != *stored => attempt(!in_go_form).map_err(|_| error),
         _ => Err(error),
     })
 }

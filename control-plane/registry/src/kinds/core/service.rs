@@ -17,11 +17,12 @@ use k8s_openapi::{
 };
 use serde_json::{Value, json};
 
-use super::{allocate, service_addresses, stable_address};
+use super::{allocate, service_addresses};
 use crate::{
     KindEntry,
     entry::{self, AGE, NAME, STATUS, Strategy, TableColumn, column, field_text, kind, wide_column},
     json::{self, at, find, find_number, find_text, list_at, text_at},
+    stable_address,
     validation::{
         addresses,
         field_checks::report_invalid,

@@ -13,7 +13,7 @@ use crate::json::{self, at, find_mut, find_text, set_field};
 
 const HEADLESS: &str = "None";
 
-pub(super) fn has_all_ports(service: &Value) -> bool {
+pub(crate) fn has_all_ports(service: &Value) -> bool {
     at(service, "metadata.annotations")[ALL_PORTS_ANNOTATION] == "true"
 }
 
@@ -29,7 +29,7 @@ fn is_name_of_compose_service(service: &Value) -> bool {
 }
 
 /// Before addresses are allocated: takes `clusterIP: None` out of a Service that gets an address, or has one.
-pub(super) fn admit(level: ClusterLevel, service: &mut Value, old: Option<&Value>) {
+pub(crate) fn admit(level: ClusterLevel, service: &mut Value, old: Option<&Value>) {
     let is_enabled = level >= ClusterLevel::THREE;
     if is_enabled && !is_headless(service) {
         return;
@@ -53,7 +53,7 @@ pub(super) fn admit(level: ClusterLevel, service: &mut Value, old: Option<&Value
 }
 
 /// Whether an update gives a headless Service its address, or takes it away. No other cluster IP may change.
-pub(super) fn is_switched(new: &Value, old: &Value) -> bool {
+pub(crate) fn is_switched(new: &Value, old: &Value) -> bool {
     is_headless(old) && has_all_ports(new) || has_all_ports(old) && is_headless(new)
 }
 
