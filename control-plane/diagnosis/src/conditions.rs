@@ -66,10 +66,8 @@ pub fn explain(inquiry: &mut Inquiry<'_>, object: &Object) {
         let [type_, status, reason, message] = ["type", "status", "reason", "message"].map(|it| text_at(condition, it));
         // No alert, because the neighbours may be off; but whoever asks about the node is told.
         let is_unanswered = kind == "Node" && reason == PROBES_UNANSWERED;
-        if !is_unhealthy(kind, type_, status)
-            && !is_unanswered
-            && !(kind == "Node" && PODS_UNREACHABLE.contains(&reason))
-        {
+        let cannot_reach_pods = kind == "Node" && PODS_UNREACHABLE.contains(&reason);
+        if !is_unhealthy(kind, type_, status) && !is_unanswered && !cannot_reach_pods {
             continue;
         }
         // The first follows from the state of its pods, and the other from spec.suspend.

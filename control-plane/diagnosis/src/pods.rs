@@ -157,16 +157,16 @@ fn explain_claim(inquiry: &mut Inquiry<'_>, object: &Object) {
     let class = claim.spec.as_ref().and_then(|spec| spec.storage_class_name.as_deref()).unwrap_or_default();
     let volume = view.bound_volume(object.key.namespace(), object.key.name());
     let node = volume.as_ref().and_then(|volume| Some(persistent_volumes::local(volume.spec.as_ref()?)?.0));
-    let cure = if node.is_some_and(|node| view.object(&Key::new(NODES, "", node)).is_none()) {
-        "join that node again with its storage directory; or give up the volume with `copepod delete pvc NAME`, then \
-         apply the PVC again or restore it with `copepod restore BACKUP --volumes all --node NODE`"
+    let cure = if let Some(node) = node.filter(|node| view.object(&Key::new(NODES, "", *node)).is_none()) {
+        format!("join that node again with its storage directory, or run `copepod restore BACKUP --lost-node {node}`")
     } else if volume.is_none() && !class.is_empty() && view.object(&Key::new(STORAGE_CLASSES, "", class)).is_none() {
         "list the classes with `copepod get storageclasses`; a PVC without storageClassName uses the default class"
+            .to_owned()
     } else {
         return;
     };
     if let Some(finding) = inquiry.findings.get_mut(first).filter(|finding| finding.cures.is_empty()) {
-        finding.cures.push(cure.to_owned());
+        finding.cures.push(cure);
     }
 }
 

@@ -1,5 +1,6 @@
 """The operator after the faults, who runs only the commands that Copepod names."""
 
+import itertools
 import json
 import re
 import shlex
@@ -50,6 +51,9 @@ GIVING_UP = re.compile(r"(?:--lost-node|promote.*--node|delete node|server remov
 
 PLACEHOLDER = re.compile(r"\b[A-Z]{2,}\b")
 
+# Without a write for so long, the control plane was away.
+GAP_SECONDS = 10
+
 # A command that has not helped is not tried for ever.
 TRIES_MAX = 3
 
@@ -84,7 +88,13 @@ class Operator:
 
     def alerts(self) -> list[dict[str, Any]] | None:
         outcome = self.scene.look("alerts", "-o", "json")
-        return [it for it in json.loads(outcome.output)["alerts"] if "ended" not in it] if outcome.ok else None
+        if not outcome.ok:
+            return None
+        alerts = [it for it in json.loads(outcome.output)["alerts"] if "ended" not in it]
+        # This one reports an outage that is over, and the API's writer knows whether there was one.
+        times = [it.ended for it in self.scene.record.objects]
+        had_gap = any(later - earlier > GAP_SECONDS for earlier, later in itertools.pairwise(times))
+        return [it for it in alerts if it["name"] != "ControlPlaneWasDown" or not (had_gap or self.scene.setbacks)]
 
     def inquire(self) -> Statement:
         alerts = self.alerts()

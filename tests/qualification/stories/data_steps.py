@@ -38,15 +38,15 @@ def delete_claim(scene: Scene, turn: Turn) -> None:
             raise NotPossible("the PVC is not as it should be")
         scene.excuses.new_database = True
 
+        def is_back() -> bool:
+            claim, row = scene.get("pvc", CLAIM, "-n", "shop"), scene.record.rows[-1]
+            is_kept = bool(claim) and "deletionTimestamp" not in claim["metadata"]
+            return is_kept and time.time() < row.ended + 1 and not row.is_in_new_database
+
         def take_back() -> bool:
-            claim = scene.get("pvc", CLAIM, "-n", "shop")
-            is_back = claim.get("spec", {}).get("volumeName") == volume and "deletionTimestamp" not in claim["metadata"]
-            is_writing = within(10, lambda: time.time() < scene.record.rows[-1].ended + 1)
-            if is_back and is_writing and not scene.record.rows[-1].is_in_new_database:
-                return scene.back_up()
-            if not is_back and scene.look("help", "volume", "adopt").ok:
-                scene.admin("volume", "adopt", volume)
-            return False
+            if not is_back() and scene.look("help", "volume", "adopt").ok:
+                scene.admin("volume", "adopt", volume, seconds=45)
+            return within(10, is_back) and scene.back_up()
 
         scene.team("delete", "pvc", CLAIM, "--no-wait", seconds=turn.seconds)
         turn.hold()

@@ -137,7 +137,7 @@ impl StandbyLab<'_> {
         let cluster = self.cluster;
         let [source, standby] = self.nodes();
         // Most of the time nothing is being sent, so the moment is counted from the capture or from the pass.
-        self.until_round_reaches(if dice / 2 % 3 == 0 { &source } else { &standby });
+        self.until_round_reaches(if (dice / 2).is_multiple_of(3) { &source } else { &standby });
         let delay = Duration::from_millis([dice / 18 % 50, dice / 18 % 400, dice / 18 % 3000][(dice / 6 % 3) as usize]);
         std::thread::sleep(delay);
         let victim = if dice.is_multiple_of(2) { &source } else { &standby };
