@@ -4,7 +4,11 @@
 
 use std::{collections::BTreeMap, path::Path};
 
-use copepod_api::{json::set_field, releases::VARIABLES_PREFIX, validation::names};
+use copepod_api::{
+    json::set_field,
+    releases::{Release, VARIABLES_PREFIX},
+    validation::names,
+};
 use k8s_openapi::api::core::v1::Secret;
 use serde_json::{Value, json};
 
@@ -52,6 +56,18 @@ pub async fn variable_names(client: &Client, namespace: &str, project: &str) -> 
     }
 }
 
+/// The variables that wait for the next apply, as the live release has them with other values or not at all.
+pub async fn unreleased_variables(client: &Client, live: &Release) -> CliResult<Vec<String>> {
+    let name = format!("{VARIABLES_PREFIX}{}", live.spec.project);
+    let Ok(stored) = client.api::<Secret>(&*live.metadata.namespace).get(&name).await? else { return Ok(Vec::new()) };
+    let Some(content) = releases::content(client, live).await? else { return Ok(Vec::new()) };
+    let released = content.manifests.iter().find(|manifest| manifest["metadata"]["name"] == name);
+    let variables = stored["data"].as_object().into_iter().flatten();
+    let unreleased =
+        variables.filter(|(name, value)| released.is_none_or(|released| released["data"][name] != **value));
+    Ok(unreleased.map(|(name, _)| name.clone()).collect())
+}
+
 /// Sets variables, or unsets those with `None`, as a release with the images that run.
 pub async fn change_variables(
     client: &Client,
@@ -90,7 +106,7 @@ pub async fn change_variables(
         }
     };
     let commit = live.spec.commit.clone();
-    let images = releases::pins(live.spec.objects.iter().flat_map(|it| &it.images).map(String::as_str));
+    let images = releases::pins(live.spec.images());
     let mut input = ManifestInput::of_project(ProjectInput::of_recording(recording, stored));
     input.fixed_images = images;
     let mut resolved = input.resolve(client, Some(namespace)).await?;

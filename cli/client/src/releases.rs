@@ -78,13 +78,18 @@ pub async fn content(client: &Client, release: &Release) -> CliResult<Option<Rel
         .map(Some)
 }
 
-/// By the complete name of a pushed image: the manifest that these references are pinned to.
+/// By the complete name of a pushed image: the manifest that the first of these references is pinned to. A release lists
+/// the services of its files before those that only stayed, which may run an earlier push of the same name.
 pub fn pins<'a>(references: impl Iterator<Item = &'a str>) -> BTreeMap<String, String> {
     let pin = |reference| {
         let (image, manifest) = pushed_images::unpinned(reference)?;
         Some((pushed_images::complete_name(image)?, manifest.to_owned()))
     };
-    references.filter_map(pin).collect()
+    let mut pins = BTreeMap::new();
+    for (name, manifest) in references.filter_map(pin) {
+        pins.entry(name).or_insert(manifest);
+    }
+    pins
 }
 
 /// Where the newest push of an image was rolled back from, chooses what the live release runs. Returns those names.
@@ -152,6 +157,13 @@ mod tests {
         let projects = ["a:/srv/one/app", "a:/srv/two/app", "a:Café", "a:/"].map(project_of_set);
         assert!(projects.iter().all(|project| names::dns_label(project).is_ok()), "{projects:?}");
         assert!(projects[0].starts_with("app-") && projects[0] != projects[1]);
+    }
+
+    #[test]
+    fn a_service_that_only_stayed_does_not_choose_the_image() {
+        let manifests = ["2", "1"].map(|digit| format!("sha256:{}", digit.repeat(64)));
+        let references = manifests.each_ref().map(|manifest| pushed_images::pinned("web", manifest).unwrap());
+        assert_eq!(pins(references.iter().map(String::as_str)).into_values().collect::<Vec<_>>(), manifests[..1]);
     }
 
     #[test]

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
     Key, Patch, Request, RequestAction, RequestTarget, Status, StatusResult,
-    compose::SERVICE_LABEL,
+    compose::{PROJECT_LABEL, SERVICE_LABEL},
     releases::{
-        RELEASE_CONFLICT, Release, ReleaseCause, ReleaseHistory, ReleaseOrder, ReleaseSpec, ReleasedObject,
+        MIGRATION, RELEASE_CONFLICT, Release, ReleaseCause, ReleaseHistory, ReleaseOrder, ReleaseSpec, ReleasedObject,
         content::ReleaseContent, is_record,
     },
     resource::JOBS,
@@ -102,9 +102,10 @@ impl ReleaseDraft {
         for object in &mut spec.objects {
             let key = object.key(namespace);
             object.predates = earlier.get(&key).copied().unwrap_or(view.object(&key).is_some());
-            // After a rollback, the data is ahead of the code. The Jobs of that code have run before.
+            // After a rollback, the data may be ahead of the code. The Jobs of that code have run before.
             let is_same = |job: &&ReleasedObject| {
-                job.name == object.name || spec.cause == ReleaseCause::Variables && job.service == object.service
+                let is_of_service = spec.cause == ReleaseCause::Variables && job.service == object.service;
+                job.name == object.name || is_of_service && !has_run_last(view, namespace, &spec.project, object)
             };
             if key.resource == JOBS && !object.service.is_empty() && not_run.iter().any(is_same) {
                 object.step = None;
@@ -162,6 +163,17 @@ impl ReleaseDraft {
         };
         self.spec.objects.iter().filter(|object| object.resource() == JOBS).filter_map(is_run).collect()
     }
+}
+
+/// Whether the Job that the cluster has of this one's service has the same code, so that the data is not ahead of it.
+fn has_run_last(view: &View, namespace: &str, project: &str, job: &ReleasedObject) -> bool {
+    view.objects(&JOBS, Some(namespace)).any(|last| {
+        let labels = &last.meta.labels;
+        labels.get(PROJECT_LABEL) == Some(project)
+            && labels.get(SERVICE_LABEL) == Some(&job.service)
+            && last.meta.annotations.contains_key(MIGRATION)
+            && images::of(last.value()) == job.images
+    })
 }
 
 fn check(order: &ReleaseOrder) -> StatusResult<()> {

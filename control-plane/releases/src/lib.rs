@@ -26,7 +26,7 @@ use copepod_api::{
 };
 use copepod_store::View;
 pub use draft::ReleaseDraft;
-pub use start::{ReleaseStart, check_not_migrating};
+pub use start::{ReleaseStart, STOPPED_MIGRATION, check_not_migrating};
 
 /// Whether more than its manifest goes with such an object.
 pub fn holds_data(resource: &Resource) -> bool {

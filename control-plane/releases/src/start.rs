@@ -18,6 +18,9 @@ use crate::{ReleaseDraft, adoption, drift, images, records, writes};
 /// the next one its cure.
 const TURN_SECONDS: i64 = 30;
 
+/// What the message of a cancelled release says if its migration was not over.
+pub const STOPPED_MIGRATION: &str = "its migration was stopped, and may be half done";
+
 pub struct ReleaseStart {
     /// For the objects, in the user's name.
     pub writes: Vec<Request>,
@@ -116,6 +119,9 @@ impl ReleaseDraft {
                 (ReleasePhase::Superseded, format!("{} applied release {number} before its rollout", self.spec.user))
             }
         };
+        let is_stopped =
+            self.is_rollback() && !writes::unfinished_migrations(view, &self.namespace, &migrating.spec).is_empty();
+        let message = if is_stopped { format!("{message}; {STOPPED_MIGRATION}") } else { message };
         Ok(ReleaseStatus { phase, message, since: Some(now), ..migrating.status.clone() })
     }
 

@@ -131,7 +131,9 @@ impl Cluster {
     /// As the API server does it. Returns whether a release was made.
     fn begin(&mut self, draft: ReleaseDraft) -> StatusResult<bool> {
         let trial = transact(&self.view, &draft.trial(&self.view), &mut TxnEnv { now: self.now, dice: &mut || 7 })?;
-        let mut changed: BTreeSet<Key> = trial.events.iter().map(|event| event.object.key.clone()).collect();
+        let content = |object: &Object| ["spec", "data"].map(|field| object.value()[field].clone());
+        let changes = trial.events.iter().filter(|it| it.previous.as_deref().map(content) != Some(content(&it.object)));
+        let mut changed: BTreeSet<Key> = changes.map(|event| event.object.key.clone()).collect();
         for (job, is_run) in draft.jobs(&self.view) {
             changed.remove(&job);
             changed.extend(is_run.then_some(job));
@@ -258,6 +260,7 @@ fn a_rollback_cancels_a_running_migration() {
     cluster.delete_pods();
     assert_eq!(cluster.versions(), FIRST);
     assert_eq!(cluster.phases(), [ReleasePhase::Succeeded, ReleasePhase::Cancelled, ReleasePhase::Succeeded]);
+    assert!(cluster.history().get(2).unwrap().status.message.ends_with("may be half done"));
 }
 
 #[test]

@@ -13,7 +13,7 @@ use crate::{
     projects,
     releases::{self, follow::ReleaseFollower},
     targets::label_of,
-    transactions::result_lines,
+    transactions::{print_warnings, result_lines},
 };
 
 #[derive(Subcommand)]
@@ -134,6 +134,7 @@ async fn change(
     let attempt = async || projects::change_variables(client, namespace, &project, changes, args.dry_run).await;
     let answer = releases::taking_turns(args.timeout, attempt).await?;
     list(&answer["warnings"]).iter().for_each(|warning| eprintln!("{}", text(warning)));
+    print_warnings(list(&answer["results"]), &[]);
     if args.dry_run {
         result_lines(&answer, &[]).iter().for_each(|line| say!("{line}"));
         return Ok(());

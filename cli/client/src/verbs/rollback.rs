@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, io::IsTerminal, time::Duration};
 use clap::Args;
 use copepod_api::{
     json::set_field,
-    releases::{Release, ReleaseHistory, ReleaseOrder},
+    releases::{Release, ReleaseHistory, ReleaseOrder, VARIABLES_PREFIX},
 };
 use serde_json::{Value, json};
 
@@ -68,11 +68,7 @@ pub async fn run(args: RollbackArgs, client: &Client, namespace: &str) -> CliRes
     if args.output.is_none() {
         print_plan(client, &history, target, &answer, &txn(true)).await;
     }
-    for result in list(&answer["results"]) {
-        for claim in unmounted_claims(&result["fields"]) {
-            eprintln!("warning: {} would no longer mount the PVC {claim}, which keeps its data", label_of(result, &[]));
-        }
-    }
+    warn_of_losses(client, &history, &answer).await?;
     if !args.dry_run {
         if !args.yes && std::io::stdin().is_terminal() && !terminal::confirm("roll back?")? {
             return Err(CliError::new("nothing was changed"));
@@ -111,6 +107,22 @@ fn target<'a>(history: &'a ReleaseHistory, project: &str, wanted: Option<u64>) -
         None => CliError::new(format!("no release of {project} has run yet"))
             .hint("apply a fix, or use `copepod delete -f`"),
     })
+}
+
+async fn warn_of_losses(client: &Client, history: &ReleaseHistory, answer: &Value) -> CliResult {
+    let results = list(&answer["results"]);
+    for result in results {
+        for claim in unmounted_claims(&result["fields"]) {
+            eprintln!("warning: {} would no longer mount the PVC {claim}, which keeps its data", label_of(result, &[]));
+        }
+    }
+    let changes_variables = |it: &Value| text(&it["name"]).starts_with(VARIABLES_PREFIX) && it["change"] != "unchanged";
+    let Some(live) = history.live().filter(|_| results.iter().any(changes_variables)) else { return Ok(()) };
+    let names = projects::unreleased_variables(client, live).await?.join(", ");
+    if !names.is_empty() {
+        eprintln!("warning: no release has the values of {names}, so they would be lost; set them again afterwards");
+    }
+    Ok(())
 }
 
 /// The PVCs that changed fields name before the change, and not after it.

@@ -13,7 +13,11 @@ use std::{
 };
 
 use clap::Args;
-use copepod_api::compose::{SERVICE_LABEL, pod_template};
+use copepod_api::{
+    compose::{SERVICE_LABEL, pod_template},
+    releases::{ReleaseHistory, ReleasedObject},
+    resource::JOBS,
+};
 use k8s_openapi::api::{
     apps::v1::{DaemonSet, Deployment},
     batch::v1::{CronJob, Job},
@@ -34,6 +38,7 @@ use crate::{
     flags::duration,
     os::stop_on_signal,
     output::{list, text},
+    releases,
 };
 
 /// How long the command outlives its client. The servers may be unreachable for nearly as long.
@@ -69,7 +74,9 @@ pub struct RunArgs {
 }
 
 pub async fn run(args: RunArgs, client: &Client, namespace: &str) -> CliResult {
-    let workloads = workloads(client, namespace).await?;
+    let mut workloads = workloads(client, namespace).await?;
+    let first_job = workloads.partition_point(|workload| workload["kind"] != "Job");
+    workloads.splice(first_job..first_job, released_job(client, namespace, &args.service).await?);
     let workload = find(&workloads, &args.service, namespace)?;
     let code = match workload["kind"] == "CronJob" && args.command.is_empty() && args.entrypoint.is_none() {
         true => cron_job::run_now(client, namespace, workload, args.timeout).await?,
@@ -98,12 +105,33 @@ async fn workloads(client: &Client, namespace: &str) -> CliResult<Vec<Value>> {
     Ok(all)
 }
 
+/// The Job that a live release has for a service. The one in the cluster may be of a release that has failed, or was
+/// rolled back.
+async fn released_job(client: &Client, namespace: &str, written: &str) -> CliResult<Option<Value>> {
+    // A server without releases has only the Jobs.
+    let Ok(histories) = releases::histories(client, namespace).await else { return Ok(None) };
+    let is_it = |it: &ReleasedObject| it.resource() == JOBS && it.service == as_label(written);
+    let mut live = histories.values().filter_map(ReleaseHistory::live);
+    let Some((live, index)) = live.find_map(|it| Some((it, it.spec.objects.iter().position(is_it)?))) else {
+        return Ok(None);
+    };
+    let content = releases::content(client, live).await?;
+    content.and_then(|content| content.manifests.into_iter().nth(index)).map(Some).ok_or_else(|| {
+        CliError::new(format!("cannot read what {written} is in release {}, which is live", live.spec.number))
+            .hint("that takes the permission to get Secrets")
+    })
+}
+
+fn as_label(written: &str) -> String {
+    written.to_ascii_lowercase().replace(|letter: char| !letter.is_ascii_alphanumeric(), "-")
+}
+
 fn service_of(workload: &Value) -> &str {
     workload["metadata"]["labels"][SERVICE_LABEL].as_str().unwrap_or(text(&workload["metadata"]["name"]))
 }
 
 fn find<'a>(workloads: &'a [Value], written: &str, namespace: &str) -> CliResult<&'a Value> {
-    let name = written.to_ascii_lowercase().replace(|letter: char| !letter.is_ascii_alphanumeric(), "-");
+    let name = as_label(written);
     if let Some(found) = workloads.iter().find(|it| [written, &name].contains(&service_of(it))) {
         return Ok(found);
     }

@@ -55,6 +55,10 @@ pub async fn start(
     for (key, result) in keys.iter().zip(results.iter_mut()) {
         if let Some(is_run) = jobs.get(key) {
             set_field(result, ["change"], json!(if *is_run { "created" } else { "unchanged" }));
+            if !is_run && authorizer.view().object(key).is_none() {
+                let why = format!("job/{} is not run: since a rollback, the data may be ahead of its code", key.name());
+                set_field(result, ["warnings"], json!([why]));
+            }
         }
         changed.extend((result["change"] != "unchanged").then(|| key.clone()));
     }

@@ -16,7 +16,7 @@ use copepod_api::{
     rollouts::WATCH_SECONDS,
 };
 use copepod_releases::{
-    ReleaseDraft, drift, records,
+    ReleaseDraft, STOPPED_MIGRATION, drift, records,
     writes::{self, ReleaseWriter},
 };
 use copepod_store::{View, WatchEvent};
@@ -106,7 +106,10 @@ impl Project<'_> {
     /// For a release before its rollout.
     fn advance(&self, release: &Release) -> Vec<Request> {
         if release.is_undone() {
-            let message = "it was undone before its rollout".to_owned();
+            let mut message = "it was undone before its rollout".to_owned();
+            if !writes::unfinished_migrations(self.view, &release.metadata.namespace, &release.spec).is_empty() {
+                message = format!("{message}; {STOPPED_MIGRATION}");
+            }
             return self.stop(release, &self.in_phase(release, ReleasePhase::Cancelled, message));
         }
         match progress::of_steps(self.view, release, self.now) {

@@ -2,7 +2,7 @@
 
 use copepod_api::{
     StatusResult,
-    releases::{MIGRATION, RELEASES, UNDONE_PREFIX},
+    releases::{MIGRATION, RELEASES, Release, ReleasePhase, UNDONE_PREFIX},
     resource::JOBS,
 };
 use serde_json::{Map, Value, json};
@@ -40,10 +40,19 @@ pub fn mark(past: &PastReader, change: &PastChange, txn: &PastTxn) -> StatusResu
     if marks(&before) != marks(&after) {
         wanted.retain(|key, _| !marks(&after).contains(key));
         wanted.extend(marks(&before).into_iter().map(|key| (key, "true".to_owned())));
-    } else if is_its_own {
+    } else if is_its_own && Release::of(current).is_some_and(|release| !is_taken_back(&release)) {
         wanted.insert(format!("{UNDONE_PREFIX}{}", txn.revision), "true".to_owned());
     }
     let same_object = json!({"op": "test", "path": "/metadata/uid", "value": current.meta.uid});
     Ok((wanted != stored)
         .then(|| json!([same_object, {"op": "add", "path": "/metadata/annotations", "value": wanted}])))
+}
+
+/// Such a release keeps the record of how it ended.
+fn is_taken_back(release: &Release) -> bool {
+    match release.status.phase {
+        ReleasePhase::Migrating => false,
+        ReleasePhase::RolledBack => true,
+        _ => release.status.rolled_out_at.is_none(),
+    }
 }

@@ -122,6 +122,12 @@ async fn until_workloads_are_ready(
             held.extend(left.extract_if(.., |it| member(now, it).is_some_and(|member| now.holds_back(member))));
         }
         for manifest in left {
+            // One that is gone was stopped. The release says so at the next look.
+            let is_awaited = |it: &Release| it.status.rolled_out_at.is_none() && manifest.kind.name == "Job";
+            if release.as_ref().is_some_and(is_awaited) && !lists.has(manifest).await? {
+                held.push(manifest);
+                continue;
+            }
             match lists.delay_of(manifest).await? {
                 Some(delay) => delays.push((manifest, delay)),
                 None if !announced.insert((&manifest.namespace, manifest.label())) => (),
@@ -284,6 +290,10 @@ impl Lists<'_> {
             }
         }
         Ok(false)
+    }
+
+    async fn has(&mut self, manifest: &ObjectManifest) -> CliResult<bool> {
+        Ok(self.by_name(&manifest.api(self.client)).await?.contains_key(&manifest.name))
     }
 
     async fn by_name(&mut self, api: &Api<'_>) -> CliResult<&BTreeMap<String, Value>> {
