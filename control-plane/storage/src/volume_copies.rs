@@ -17,13 +17,14 @@ use copepod_api::{
     k8s_openapi::api::core::v1::PersistentVolume,
     persistent_volumes::MOVE_ANNOTATION,
     standby::{PROMOTING_ANNOTATION, STANDBY_NODE_ANNOTATION},
-    volume_copies::{CopyOrder, CopyQuery, CopyReport, CopyState, UNVERIFIED_ANNOTATION},
+    volume_copies::{CopyOrder, CopyQuery, CopyReport, CopyState, UNVERIFIED_ANNOTATION, VolumeRecord},
 };
+use copepod_forecast::VolumeGroup;
 pub use promotion::{plan_promotions, promote};
 use serde_json::json;
 
 use self::inventory::{CopyInventory, CopyUsers, conflict};
-use crate::volume_moves::{VolumeMoves, mover};
+use crate::volume_moves::{GroupStandbys, VolumeMoves, mover};
 
 /// Runs on the leader until dropped.
 pub async fn run(moves: Arc<VolumeMoves>) {
@@ -35,6 +36,25 @@ pub async fn report(moves: &VolumeMoves, query: &CopyQuery) -> StatusResult<Copy
     let view = moves.store().linearizable_view().await?;
     let inventory = CopyInventory::of_all(moves, &view, query).await;
     Ok(inventory.report(&moves.store().view(), &query.without))
+}
+
+/// Lets the standbys of earlier generations expire whose writes exist elsewhere. A round keeps those that it finds for
+/// good, so this comes before it.
+pub(crate) async fn drop_covered_standbys(moves: &VolumeMoves, group: &VolumeGroup, target: &GroupStandbys) {
+    for (volume, copy) in group.volumes.values().zip(&target.copies) {
+        let Some(copy) = copy else { continue };
+        let generation = VolumeRecord::of(volume).map_or(0, |record| record.generation);
+        let Some(standby) = copy.marker.standby.as_ref().filter(|it| it.generation < generation) else { continue };
+        let mut inventory = CopyInventory::default();
+        let view = moves.store().view();
+        inventory.ask(moves, &view, [standby.source.clone()].into(), false).await;
+        if treatment::is_covered(copy, inventory.by_volume().of(&copy.handle)) {
+            let order = CopyOrder::DropStandby { handle: copy.handle.clone(), taken: Some(standby.taken) };
+            if let Err(error) = moves.order::<()>(&target.node, order).await {
+                tracing::debug!(node = target.node, %error, "failed to set an outdated standby aside");
+            }
+        }
+    }
 }
 
 /// Deletes a copy that nothing uses, for good.

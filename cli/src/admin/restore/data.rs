@@ -47,8 +47,8 @@ struct ClusterStorage {
     claims: BTreeMap<String, Value>,
     volumes: BTreeMap<String, Value>,
     copies: CopyReport,
-    /// What nodes still have of PVCs that were deleted.
-    deleted_copies: Vec<ListedCopy>,
+    /// What nodes still have of PVCs that were deleted, and the standbys of volumes that are not intact.
+    spare_copies: Vec<ListedCopy>,
 }
 
 impl ClusterStorage {
@@ -86,7 +86,7 @@ impl DataRestore {
             let is_gone = saved.failure.is_some() && deleted.contains_key(&label);
             lost.has(&label) || is_named && !lost.has_settled(&label) && !is_gone
         };
-        let newer = deleted::newer_copies(&storage.deleted_copies, &backup.sources);
+        let newer = deleted::newer_copies(&storage.spare_copies, &backup.sources);
         let volumes = each_volume(&mut backup, &is_chosen, &mut |reader, saved| {
             let newer = newer.get(&saved.label());
             if let Some(why) = deleted.get(&saved.label()) {
@@ -138,9 +138,13 @@ impl DataRestore {
         let cluster = &self.volumes.cluster;
         let copies = cluster.runtime.block_on(volume_copies::report(&cluster.client, &CopyQuery::default()))?;
         let copies = copies.unwrap_or_default();
-        let deleted = copies.copies.iter().filter(|copy| copy.state == CopyState::Deleted && !copy.is_empty);
+        let spare = copies.copies.iter().filter(|copy| !copy.is_empty).filter(|copy| match copy.state {
+            CopyState::Deleted => true,
+            CopyState::Standby => copies.volumes.get(&copy.handle) != Some(&VolumeStanding::Intact),
+            _ => false,
+        });
         Ok(ClusterStorage {
-            deleted_copies: deleted.cloned().collect(),
+            spare_copies: spare.cloned().collect(),
             claims: self.list(&PERSISTENT_VOLUME_CLAIMS)?,
             volumes: self.list(&PERSISTENT_VOLUMES)?,
             copies: if self.is_by_need() { copies } else { CopyReport::default() },

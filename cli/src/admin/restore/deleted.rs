@@ -5,7 +5,11 @@ use std::{
     io,
 };
 
-use copepod_api::{Timestamp, resource::PERSISTENT_VOLUME_CLAIMS, volume_copies::ListedCopy};
+use copepod_api::{
+    Timestamp,
+    resource::PERSISTENT_VOLUME_CLAIMS,
+    volume_copies::{CopyState, ListedCopy},
+};
 use copepod_backup::ObjectSource;
 use copepod_control_plane::SavedState;
 
@@ -17,21 +21,20 @@ pub(super) fn claim_uids(state: &SavedState) -> io::Result<BTreeSet<String>> {
     Ok(claims.iter().filter_map(|claim| claim["metadata"]["uid"].as_str()).map(str::to_owned).collect())
 }
 
-/// For each PVC that was deleted after its backup, and whose files a node still has: the advice to take those.
-pub(super) fn newer_copies(
-    deleted: &[ListedCopy],
-    sources: &BTreeMap<String, ClaimSource>,
-) -> BTreeMap<String, String> {
-    let mut oldest_first: Vec<&ListedCopy> = deleted.iter().collect();
+/// For each PVC of which a node has one of these copies from after its backup: the advice to take that.
+pub(super) fn newer_copies(copies: &[ListedCopy], sources: &BTreeMap<String, ClaimSource>) -> BTreeMap<String, String> {
+    let mut oldest_first: Vec<&ListedCopy> = copies.iter().collect();
     oldest_first.sort_by_key(|copy| copy.since);
     let advice = |copy: &ListedCopy| {
         let label = copy.claim.clone()?;
         // A copy is dated to the second.
         let taken = sources.get(&label).map(|source| source.taken.as_second());
         let ListedCopy { node, id, .. } = copy;
-        let advice = format!(
-            "node {node} still has the files from when it was deleted; to use those: copepod volume adopt {id}"
-        );
+        let what = match copy.state {
+            CopyState::Standby => "has files in a standby that is newer than the backup",
+            _ => "still has the files from when it was deleted",
+        };
+        let advice = format!("node {node} {what}; to use those: copepod volume adopt {id}");
         (copy.since.map(Timestamp::as_second) >= taken).then_some((label, advice))
     };
     oldest_first.into_iter().filter_map(advice).collect()

@@ -27,6 +27,7 @@ use super::{
 };
 use crate::{
     local_copies::CopyQueue,
+    volume_copies::drop_covered_standbys,
     volume_moves::{GroupStandbys, RoundMeter, images},
 };
 
@@ -232,6 +233,7 @@ impl<'a> StandbyKeeper<'a> {
         target: &GroupStandbys,
         meter: &Arc<RoundMeter>,
     ) -> Result<Timestamp, StandbyFailure> {
+        drop_covered_standbys(self.writer.moves, group, target).await;
         let volume = self.writer.task.volumes.first().cloned().unwrap_or_default();
         // The second round of a cycle follows at once, and the next rest makes up for both.
         let rest = lock(&self.resources.rests).get(&volume).copied().filter(|_| meter.pause().is_zero());

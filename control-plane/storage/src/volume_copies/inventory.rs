@@ -187,7 +187,7 @@ impl CopyUsers {
             CopyRole::Live if self.snapshots.contains(&copy.handle) => CopyState::Snapshot,
             CopyRole::Live if is_left_by_move => CopyState::Moved,
             CopyRole::Arriving if volume.is_some() => CopyState::Arriving,
-            CopyRole::Standby if volume.is_some() => CopyState::Standby,
+            CopyRole::Standby if volume.is_some_and(|volume| !has_passed_over(volume, copy)) => CopyState::Standby,
             CopyRole::Live | CopyRole::Arriving | CopyRole::Abandoned | CopyRole::Standby => CopyState::Unused,
             CopyRole::Moved => CopyState::Moved,
             CopyRole::Deleted => CopyState::Deleted,
@@ -211,6 +211,13 @@ impl CopyUsers {
             is_empty: copy.is_empty,
         }
     }
+}
+
+/// Whether a volume has gone on without the data of this standby. That of a move expires when the move has ended.
+fn has_passed_over(volume: &TypedObject<PersistentVolume>, copy: &StoredCopy) -> bool {
+    let generation = VolumeRecord::of(volume).map_or(0, |record| record.generation);
+    copy.marker.standby.as_ref().is_some_and(|standby| standby.generation < generation)
+        && !volume.meta().annotations.contains_key(persistent_volumes::MOVE_ANNOTATION)
 }
 
 pub(super) fn conflict(why: String) -> Status {

@@ -10,6 +10,7 @@ use copepod_api::{
     },
     resource::NODES,
     standby::{PROMOTING_ANNOTATION, STANDBY_NODE_ANNOTATION},
+    time::rfc3339,
     volume_copies::{
         ADOPT_ANNOTATION, CopyClaim, CopyOrder, CopyRole, CopySuccessor, CopyVerdict, GENERATION_ANNOTATION, NodeRoll,
         StoredCopy, UNVERIFIED_ANNOTATION, VolumeRecord, judge,
@@ -84,7 +85,15 @@ impl VolumeCase<'_> {
     fn treat(&self, verdict: CopyVerdict<'_>) -> VolumeTreatment {
         let is_unverified = self.record.unverified_since.is_some();
         match verdict {
-            CopyVerdict::Current { generation } => self.confirm(generation),
+            CopyVerdict::Current { generation } => {
+                // A standby of a later generation proves a newer copy, whose node may be gone.
+                let is_later =
+                    |copy: &&StoredCopy| copy.marker.standby.as_ref().is_some_and(|it| it.generation > generation);
+                match self.own().filter(|_| is_unverified && self.copies.iter().any(is_later)) {
+                    Some(own) => hold_outdated(own, self.copies, Timestamp::now()),
+                    None => self.confirm(generation),
+                }
+            }
             // No pod has started on the PV's own copy since the other one became the newest.
             CopyVerdict::Elsewhere(copy) if is_unverified || self.own().is_none() && self.is_newer(copy) => {
                 let claim = self.claim_record().unwrap_or_default();
@@ -167,15 +176,15 @@ impl VolumeCase<'_> {
         let is_member = |node: &&String| self.view.object(&node_key(node)).is_some();
         let members: Vec<String> = named.iter().filter(is_member).map(|node| format!("node/{node}")).collect();
         named.extend((nodes.len() > NAMED_MAX).then(|| format!("{} more", nodes.len() - NAMED_MAX)));
-        let give_up = match members.is_empty() {
-            true => "restore the PVC from a backup with --overwrite".to_owned(),
-            false => format!("run `copepod delete {}`", members.join(" ")),
-        };
-        let mut treatment = VolumeTreatment::hold(format!(
-            "waiting for {} to report, in case a newer copy is there; for a node that is gone for good, {give_up}; to \
-             go on with a copy from `copepod volume list`, run `copepod volume adopt ID`",
-            named.join(", ")
-        ));
+        let mut parts = vec![format!("waiting for {} to report, in case a newer copy is there", named.join(", "))];
+        let claim = self.claim.as_ref().map(|claim| claim.key());
+        parts.extend(way_on(&self.record, self.copies, claim));
+        if !members.is_empty() {
+            parts.push(format!("for a node that is gone for good, run `copepod delete {}`", members.join(" ")));
+        } else if parts.len() == 1 {
+            parts.push("if it is gone for good, restore the PVC from a backup with --overwrite".to_owned());
+        }
+        let mut treatment = VolumeTreatment::hold(parts.join("; "));
         // A node that returns starts the pods of its journal. They must be on their way out by then.
         let so_far = judge(&self.record, self.copies, NodeRoll { silent: &[], is_unknown: &|_| false });
         if matches!(so_far, CopyVerdict::Elsewhere(copy) if self.is_newer(copy)) {
@@ -183,6 +192,47 @@ impl VolumeCase<'_> {
         }
         treatment
     }
+}
+
+/// How to go on with the newest of the copies that nodes have reported.
+fn way_on(record: &VolumeRecord<'_>, copies: &[&StoredCopy], claim: Option<&Key>) -> Option<String> {
+    let is_whole = |copy: &&StoredCopy| match copy.marker.role {
+        _ if record.names(copy) => true,
+        CopyRole::Arriving => false,
+        CopyRole::Standby => copy.marker.standby.as_ref().is_some_and(|standby| !standby.is_damaged),
+        _ => copy.marker.generation.is_some(),
+    };
+    let recency = |copy: &&StoredCopy| {
+        let generation = copy.marker.generation.unwrap_or(record.generation);
+        let taken = copy.marker.standby.as_ref().map(|standby| standby.taken);
+        (generation, taken.is_none(), taken, record.names(copy))
+    };
+    let best = copies.iter().copied().filter(|copy| !copy.id.is_empty()).filter(is_whole).max_by_key(recency)?;
+    let standby = best.marker.standby.as_ref().filter(|standby| standby.generation >= record.generation);
+    Some(match standby.zip(claim) {
+        Some((standby, claim)) => format!(
+            "to go on with the standby on {}, without the writes since {}, run `copepod volume promote {} -n {}`",
+            best.node,
+            rfc3339(standby.taken),
+            claim.name(),
+            claim.namespace()
+        ),
+        None => format!(
+            "to go on with the newest copy so far, on {}, without any later writes, run `copepod volume adopt {}`",
+            best.node, best.id
+        ),
+    })
+}
+
+/// Whether a standby of an earlier generation may expire. If its source has no copy, as after a restore in place of a
+/// dead node, it may have writes that exist nowhere else.
+pub(super) fn is_covered(copy: &StoredCopy, others: &[&StoredCopy]) -> bool {
+    let Some(standby) = copy.marker.standby.as_ref().filter(|it| it.has_files && !it.is_damaged) else { return true };
+    others.iter().any(|other| {
+        other.node == standby.source
+            && other.marker.role != CopyRole::Standby
+            && other.marker.generation.unwrap_or(0) >= standby.generation
+    })
 }
 
 /// The standbys that nobody needs of a volume whose node has it with this generation. `named` is the node that the PV
@@ -193,7 +243,9 @@ fn surplus_standbys<'a>(copies: &[&'a StoredCopy], generation: u64, named: Optio
         standbys().find(|copy| Some(copy.node.as_str()) == named).and_then(|copy| copy.marker.standby.as_ref());
     let covered = wanted.filter(|wanted| !wanted.is_damaged && wanted.generation == generation).map(|it| it.taken);
     let is_surplus = |copy: &&StoredCopy| match &copy.marker.standby {
-        Some(standby) if standby.generation != generation => standby.generation < generation,
+        Some(standby) if standby.generation != generation => {
+            standby.generation < generation && is_covered(copy, copies)
+        }
         Some(standby) => named.is_none_or(|named| named != copy.node && covered >= Some(standby.taken)),
         None => true,
     };
@@ -290,6 +342,30 @@ mod tests {
         assert_eq!(surplus(Some("n3")), ["n2", "n4"]);
         assert_eq!(surplus(Some("n9")), ["n4"]);
         assert_eq!(surplus(None), ["n2", "n3", "n4"]);
+    }
+
+    #[test]
+    fn an_earlier_standby_stays_unless_its_source_has_the_writes() {
+        let mut standby = standby_on("n3", 5, 100);
+        let marker = standby.marker.standby.as_mut().unwrap();
+        marker.source = "n2".to_owned();
+        marker.has_files = true;
+        let restored = copy_on("n1", CopyRole::Live, 9);
+        let is_dropped = |other: StoredCopy| !surplus_standbys(&[&standby, &restored, &other], 9, None).is_empty();
+        assert!(is_dropped(copy_on("n2", CopyRole::Moved, 5)));
+        assert!(!is_dropped(copy_on("n2", CopyRole::Moved, 4)));
+        assert!(!is_dropped(copy_on("n4", CopyRole::Moved, 5)));
+    }
+
+    #[test]
+    fn a_wait_names_the_command_for_the_newest_copy() {
+        let record = VolumeRecord { node: "n1", handle: "", generation: 0, unverified_since: Some(9) };
+        let claim = Key::new(copepod_api::resource::PERSISTENT_VOLUME_CLAIMS, "shop", "data");
+        let own = copy_on("n1", CopyRole::Live, 0);
+        let beside = |standby: StoredCopy| way_on(&record, &[&own, &standby], Some(&claim)).unwrap();
+        assert!(beside(standby_on("n3", 5, 100)).ends_with("`copepod volume promote data -n shop`"));
+        assert!(beside(standby_on("n3", 0, 100)).ends_with("`copepod volume adopt id-n1`"));
+        assert_eq!(way_on(&record, &[], Some(&claim)), None);
     }
 
     #[test]

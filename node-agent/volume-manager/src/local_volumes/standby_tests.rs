@@ -235,3 +235,15 @@ fn a_promotion_back_keeps_the_copy_with_the_lost_writes_for_good() {
     assert_eq!(Vec::from_iter(roles), ["Abandoned", "Live"]);
     assert_eq!(fs::read_to_string(disks.path("n2/storage/.old/data/rows")).unwrap(), "lost");
 }
+
+#[test]
+fn a_standby_that_a_later_generation_replaces_is_kept_for_good() {
+    let disks = TwoDisks::new();
+    let node = disks.node("n2");
+    for (handle, generation) in [("data", 9), ("wal", 5)] {
+        node.set_standby_aside(handle, Some(&StandbyMarker { generation, ..StandbyMarker::default() })).unwrap();
+    }
+    node.remove_old_copies(Some(i64::MAX), &|| true).unwrap();
+    let left = node.list("n2", "", None).unwrap();
+    assert_eq!(Vec::from_iter(left.iter().map(|it| (it.handle.as_str(), it.marker.generation))), [("data", Some(5))]);
+}

@@ -119,7 +119,7 @@ impl LocalVolumes {
         let place = CopyPlace::Standby(handle.to_owned());
         let root = place.directory(&self.dir);
         let Some(base) = base else {
-            self.set_standby_aside(handle)?;
+            self.set_standby_aside(handle, record.marker.standby.as_ref())?;
             let renames = lock(&self.renames);
             place.write(&self.dir, path, record.clone())?;
             fs::rename(path, &root)?;
@@ -300,18 +300,30 @@ impl LocalVolumes {
         let record = CopyPlace::Standby(handle.to_owned()).read(&self.dir)?;
         match record.and_then(|record| record.marker.standby).map(|standby| standby.taken) > taken {
             true => Ok(()),
-            false => self.set_standby_aside(handle),
+            false => self.set_standby_aside(handle, None),
         }
     }
 
-    /// It loses its generation, so that it never passes for the copy that it was made from.
-    fn set_standby_aside(&self, handle: &str) -> io::Result<()> {
+    /// One that expires loses its generation, so that it never passes for the copy that it was made from. If `next`, which
+    /// takes its place, is of a later generation, it stays for good: the leader would have dropped it if it knew that
+    /// its writes exist elsewhere.
+    pub(super) fn set_standby_aside(&self, handle: &str, next: Option<&StandbyMarker>) -> io::Result<()> {
         let place = CopyPlace::Standby(handle.to_owned());
         let _renames = lock(&self.renames);
         let Some(mut record) = place.read(&self.dir)? else { return Ok(()) };
-        let CopyMarker { claim, standby, .. } = record.marker;
-        let successor = standby.map(|standby| CopySuccessor { node: standby.source, generation: standby.generation });
-        record.marker = CopyMarker { role: CopyRole::Replaced, claim, successor, ..CopyMarker::default() };
+        let CopyMarker { claim, standby, generation, .. } = record.marker;
+        let as_successor = |it: &StandbyMarker| CopySuccessor { node: it.source.clone(), generation: it.generation };
+        let whole = standby.as_ref().filter(|own| own.has_files && !own.is_damaged);
+        record.marker = match next.filter(|next| whole.is_some_and(|own| own.generation < next.generation)) {
+            Some(next) => {
+                let successor = Some(as_successor(next));
+                CopyMarker { role: CopyRole::Abandoned, generation, claim, successor, standby: None }
+            }
+            None => {
+                let successor = standby.as_ref().map(as_successor);
+                CopyMarker { role: CopyRole::Replaced, claim, successor, ..CopyMarker::default() }
+            }
+        };
         self.move_to_old(&place, record)
     }
 

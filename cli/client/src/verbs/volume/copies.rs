@@ -123,9 +123,12 @@ fn doubt(report: &CopyReport, copy: &ListedCopy) -> Option<String> {
     }))
 }
 
-/// Of a volume whose newest copy is gone: the newest one that is left, if that is newer than `copy`.
+/// Of a volume whose newest copy is gone or out of reach: the newest one that is left, if that is newer than `copy`.
 fn newer_survivor<'a>(report: &'a CopyReport, copy: &ListedCopy) -> Option<&'a ListedCopy> {
-    report.volumes.get(&copy.handle).filter(|standing| **standing == VolumeStanding::Lost)?;
+    report
+        .volumes
+        .get(&copy.handle)
+        .filter(|it| matches!(it, VolumeStanding::Lost | VolumeStanding::Awaited { .. }))?;
     let listed = report.copies.iter().filter(|it| it.handle == copy.handle && !it.id.is_empty());
     listed.filter(|it| it.generation > copy.generation).max_by_key(|it| it.generation)
 }

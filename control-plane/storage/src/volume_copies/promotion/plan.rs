@@ -4,6 +4,8 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use copepod_api::{
     Key, StatusResult, Timestamp,
+    k8s_openapi::api::core::v1::PersistentVolume,
+    persistent_volumes::{HELD_ANNOTATION, claim_of_volume},
     resource::{BACKUP_SCHEDULES, NODES, PERSISTENT_VOLUME_CLAIMS},
     standby::{PlannedPromotion, PromotionRequest, PromotionSource, STANDBY_LEVEL, StandbyStatus},
     volume_copies::{CopyOrder, CopyQuery, CopyRole, CopyVerdict, StoredCopy, VolumeRecord},
@@ -31,14 +33,25 @@ pub async fn plan_promotions(
 ) -> StatusResult<Vec<PlannedPromotion>> {
     let view = moves.store().linearizable_view().await?;
     view.level().require(STANDBY_LEVEL, "promoting a volume").map_err(conflict)?;
-    let groups = match &request.node {
-        Some(node) => groups_on(&view, node)?,
-        None => vec![VolumeGroup::of(&view, &request.namespace, &request.claims).map_err(conflict)?],
+    let (from, mut groups) = match &request.node {
+        Some(node) => (node.clone(), groups_on(&view, node)),
+        None => {
+            let group = VolumeGroup::of(&view, &request.namespace, &request.claims).map_err(conflict)?;
+            (group.node.clone(), vec![group])
+        }
     };
-    let Some(from) = groups.first().map(|group| group.node.clone()) else { return Ok(Vec::new()) };
     let query = CopyQuery { sizes: false, without: vec![from.clone()] };
     let (is_running, inventory) =
         tokio::join!(answers(moves, &view, &from), CopyInventory::of_all(moves, &view, &query));
+    if request.node.is_some() && !request.standbys_only {
+        groups.extend(groups_gone_to(&view, &from, &inventory));
+    }
+    if groups.is_empty() {
+        return match view.object(&Key::new(NODES, "", from.as_str())) {
+            Some(_) => Ok(Vec::new()),
+            None => Err(conflict(format!("node {from} does not exist, and no volume is left on it"))),
+        };
+    }
     if is_running && request.node.is_some() {
         return Err(conflict(format!(
             "node {from} is running; `copepod drain {from} --move-volumes` takes its volumes along without any loss"
@@ -59,17 +72,31 @@ pub async fn plan_promotions(
 }
 
 /// A volume that no pod uses need not share the fate of the others.
-fn groups_on(view: &View, node: &str) -> StatusResult<Vec<VolumeGroup>> {
+fn groups_on(view: &View, node: &str) -> Vec<VolumeGroup> {
     let (idle, mut groups): (Vec<_>, Vec<_>) =
         VolumeGroup::on(view, node).into_iter().partition(|it| it.pods.is_empty());
     for group in idle {
         let alone = |claim: &String| VolumeGroup::of(view, &group.namespace, std::slice::from_ref(claim)).ok();
         groups.extend(group.volumes.keys().filter_map(alone));
     }
-    match groups.is_empty() && view.object(&Key::new(NODES, "", node)).is_none() {
-        true => Err(conflict(format!("node {node} does not exist, and no volume is left on it"))),
-        false => Ok(groups),
+    groups
+}
+
+/// The groups that came to a node after the backup of a restored state. Only their standbys tell of that.
+fn groups_gone_to(view: &View, node: &str, inventory: &CopyInventory) -> Vec<VolumeGroup> {
+    let mut groups: Vec<VolumeGroup> = Vec::new();
+    for copy in inventory.copies() {
+        let Some(standby) = copy.marker.standby.as_ref().filter(|standby| standby.source == node) else { continue };
+        let Some(volume) = view.get::<PersistentVolume>("", &copy.handle) else { continue };
+        let is_behind =
+            VolumeRecord::of(&volume).is_some_and(|it| it.node != node && it.generation < standby.generation);
+        let Some(claim) = claim_of_volume(&volume).filter(|_| is_behind) else { continue };
+        let has_it = |group: &VolumeGroup| group.volumes.values().any(|it| it.key() == volume.key());
+        if !groups.iter().any(has_it) {
+            groups.extend(VolumeGroup::of(view, claim.namespace(), &[claim.name().to_owned()]).ok().filter(has_it));
+        }
     }
+    groups
 }
 
 async fn answers(moves: &VolumeMoves, view: &View, node: &str) -> bool {
@@ -189,7 +216,8 @@ async fn target_of_restore(
 fn warnings(view: &View, group: &VolumeGroup, source: &PromotionSource, is_running: bool) -> Vec<String> {
     let PromotionSource { node, taken, .. } = source;
     let mut warnings = Vec::new();
-    if is_running && !is_in_doubt(view, group) {
+    let is_held = group.volumes.values().any(|volume| volume.meta().annotations.contains_key(HELD_ANNOTATION));
+    if is_running && !is_held && !is_in_doubt(view, group) {
         let claim = group.volumes.keys().next().map_or("", String::as_str);
         warnings.push(format!(
             "node {} is running; `copepod volume move {claim} -n {}` would lose nothing",
