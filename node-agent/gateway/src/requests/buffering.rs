@@ -57,9 +57,13 @@ fn no_room(error: SpoolRefusal) -> Refusal {
     match error {
         SpoolRefusal::TooLarge => refuse(
             StatusCode::PAYLOAD_TOO_LARGE,
-            "the body is larger than the gateway can buffer; send it with Content-Length, or turn request buffering off",
+            "the body is larger than the gateway can buffer; send it with Content-Length",
         ),
         SpoolRefusal::Busy => refuse(StatusCode::SERVICE_UNAVAILABLE, "the gateway has no room to buffer the body now"),
+        SpoolRefusal::DiskShort => refuse(
+            StatusCode::SERVICE_UNAVAILABLE,
+            "the node's disk is too full for the gateway to buffer the body; send it with Content-Length, or try again later",
+        ),
         SpoolRefusal::Disk(error) => {
             tracing::warn!(%error, "failed to buffer a request body; the client gets 500");
             refuse(StatusCode::INTERNAL_SERVER_ERROR, "the gateway failed to buffer the body")

@@ -44,6 +44,8 @@ pub enum SpoolRefusal {
     TooLarge,
     /// There may be room when others have ended.
     Busy,
+    /// The file system cannot spare the room, even for this body alone.
+    DiskShort,
     Disk(io::Error),
 }
 
@@ -121,8 +123,11 @@ impl DiskShares {
         let of_namespace = self.by_namespace.get(&holder.namespace).unwrap_or(&0) + n_more;
         let of_client = self.by_client.get(&holder.client).unwrap_or(&0) + n_more;
         if of_namespace > n_left || 2 * of_client > n_left {
-            let would_fit_alone = 3 * (n_own + n_more) <= n_usable;
-            return Err(if would_fit_alone { SpoolRefusal::Busy } else { SpoolRefusal::TooLarge });
+            return Err(match 3 * (n_own + n_more) {
+                n_needed if n_needed > DISK_BYTES_MAX => SpoolRefusal::TooLarge,
+                n_needed if n_needed > n_usable => SpoolRefusal::DiskShort,
+                _ => SpoolRefusal::Busy,
+            });
         }
         self.n_bytes += n_more;
         self.by_namespace.insert(holder.namespace.clone(), of_namespace);
@@ -218,7 +223,7 @@ mod tests {
     #[test]
     fn no_client_and_no_namespace_takes_the_room_of_others() {
         let mut shares = DiskShares::default();
-        assert!(matches!(fill(&mut shares, &holder("a", 0)), (300, SpoolRefusal::TooLarge)));
+        assert!(matches!(fill(&mut shares, &holder("a", 0)), (300, SpoolRefusal::DiskShort)));
         assert!(matches!(fill(&mut shares, &holder("b", 0)), (0, SpoolRefusal::Busy)));
         let n_of_others: u64 = (1..100).map(|client| fill(&mut shares, &holder("a", client)).0).sum();
         assert_eq!(n_of_others, 150);
@@ -227,6 +232,13 @@ mod tests {
             shares.release(&holder, n_bytes);
         }
         assert!(shares.n_bytes == 0 && shares.by_namespace.is_empty() && shares.by_client.is_empty());
+    }
+
+    #[test]
+    fn a_body_is_too_large_only_if_no_disk_would_take_it() {
+        let take = |n_bytes, n_spare| DiskShares::default().take(&holder("a", 0), 0, n_bytes, n_spare);
+        assert!(matches!(take(STEP_BYTES, 0), Err(SpoolRefusal::DiskShort)));
+        assert!(matches!(take(DISK_BYTES_MAX / 3 + 1, u64::MAX), Err(SpoolRefusal::TooLarge)));
     }
 
     #[test]
