@@ -419,13 +419,10 @@ impl ShimLogMark {
     }
 }
 
-/// A command that cannot be run is an error of the pod's author; all others are ours or the machine's.
+/// A failure of ours or of the machine. A command that cannot be run is in the `ExecReport` instead.
 fn start_error(error: &dyn std::error::Error, told: &ShimLogMark) -> StartError {
-    let text = match told.first() {
+    StartError::Create(match told.first() {
         Some(first) => format!("{} ({first})", error_chain(error)),
         None => error_chain(error),
-    };
-    let of_command =
-        ["not found in $PATH", "does not have the correct permission", "does not have correct permissions"];
-    if of_command.iter().any(|words| text.contains(words)) { StartError::Run(text) } else { StartError::Create(text) }
+    })
 }

@@ -18,7 +18,7 @@ use std::{
 
 use libcontainer::{
     oci_spec::runtime::Spec,
-    workload::{Executor, ExecutorError, ExecutorValidationError, default::DefaultExecutor},
+    workload::{Executor, ExecutorError, ExecutorValidationError},
 };
 use nix::{
     errno::Errno,
@@ -71,8 +71,9 @@ impl Executor for ReportingExecutor {
         Err(ExecutorError::Other(failure))
     }
 
-    fn validate(&self, spec: &Spec) -> Result<(), ExecutorValidationError> {
-        DefaultExecutor {}.validate(spec)
+    /// `exec` says better what is wrong with the program.
+    fn validate(&self, _: &Spec) -> Result<(), ExecutorValidationError> {
+        Ok(())
     }
 }
 
@@ -99,7 +100,7 @@ pub fn execute(spec: &Spec) -> String {
         false => env::split_paths(&env::var_os("PATH").unwrap_or_default()).map(|place| place.join(name)).collect(),
     };
     let mut first_failure = None;
-    for path in paths.iter().filter(|path| path.is_file()) {
+    for path in paths.iter().filter(|path| name.contains('/') || path.is_file()) {
         let Ok(program) = CString::new(path.as_os_str().as_bytes()) else { continue };
         let Err(errno) = execv(&program, &arguments);
         // Earlier releases, like shells, ran such a file as a script.
@@ -111,11 +112,12 @@ pub fn execute(spec: &Spec) -> String {
             break;
         }
     }
-    first_failure.unwrap_or_else(|| format!("exec {name}: no such file or directory"))
+    first_failure.unwrap_or_else(|| format!("exec: {name:?}: executable file not found in $PATH"))
 }
 
 /// It begins with runc's words, which people search for.
 fn explain(path: &Path, errno: Errno) -> String {
+    let errno = if path.is_dir() { Errno::EISDIR } else { errno };
     let failure = format!("exec {}: {}", path.display(), errno.desc().to_lowercase());
     match cause(path, errno, INTERPRETERS_MAX) {
         Some(cause) => format!("{failure}: {cause}"),
@@ -124,6 +126,10 @@ fn explain(path: &Path, errno: Errno) -> String {
 }
 
 fn head(path: &Path) -> Option<Vec<u8>> {
+    // To open a named pipe would block.
+    if !path.is_file() {
+        return None;
+    }
     let mut head = Vec::new();
     File::open(path).ok()?.take(HEAD_BYTES).read_to_end(&mut head).ok()?;
     Some(head)
@@ -241,5 +247,7 @@ mod tests {
             let said = explain(&program, errno);
             assert!(said.contains(words), "{said}");
         }
+        assert_eq!(explain(Path::new("/no/program"), Errno::ENOENT), "exec /no/program: no such file or directory");
+        assert_eq!(explain(Path::new("/"), Errno::EACCES), "exec /: is a directory");
     }
 }
