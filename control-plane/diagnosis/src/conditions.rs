@@ -7,7 +7,10 @@ use copepod_api::{
         apps::v1::Deployment,
         core::v1::{Node, PersistentVolume},
     },
-    node::machine_checks::{CIDR_OVERLAP, PODS_CANNOT_START, TRIAL_FAILED},
+    node::{
+        cloud_provider::UNINITIALIZED_TAINT,
+        machine_checks::{CIDR_OVERLAP, PODS_CANNOT_START, TRIAL_FAILED},
+    },
     rollouts::{
         REVISION,
         verdict::{DEADLINE_EXCEEDED, RolloutFailure},
@@ -108,6 +111,12 @@ pub fn explain(inquiry: &mut Inquiry<'_>, object: &Object) {
         }
         finding.cures.extend((!cure.is_empty()).then(|| cure.replace("NAME", &name)));
         inquiry.findings.push(finding);
+    }
+    if kind == "Node" && list_at(&value, "spec.taints").iter().any(|taint| text_at(taint, "key") == UNINITIALIZED_TAINT)
+    {
+        let message = "it gets no ordinary pods, because the cloud's controller manager has not initialized it";
+        let cure = "install the cloud's controller manager, or read its log";
+        inquiry.findings.push(Finding::new(Cause::NodeUnhealthy, object, message).cure(cure));
     }
 }
 

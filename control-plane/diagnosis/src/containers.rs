@@ -1,5 +1,7 @@
 //! What is wrong with one container, by its status and the events of its pod.
 
+use std::collections::BTreeMap;
+
 use copepod_api::{
     Object, Timestamp, events,
     k8s_openapi::api::core::v1::{Container, ContainerStateTerminated, ContainerStatus, Event, Pod},
@@ -8,7 +10,7 @@ use copepod_api::{
         obstacles::{self, PullFailureKind, StartObstacle, VolumeFailureKind},
         status,
     },
-    time::SignedDuration,
+    time::{SignedDuration, rfc3339},
 };
 use copepod_problems::{Cause, ContainerLogChoice, Finding};
 
@@ -20,6 +22,8 @@ pub struct PodEvidence<'a> {
     pub pod: &'a Pod,
     /// The newest last.
     pub events: &'a [Event],
+    /// By claim: the time of its standby, if that can be promoted.
+    pub standbys: BTreeMap<String, Timestamp>,
     pub now: Timestamp,
 }
 
@@ -153,10 +157,14 @@ impl PodEvidence<'_> {
     fn lost_volume_cure(&self, volume: &str, flags: &str) -> Option<String> {
         let (_, claim, _) = persistent_volumes::claims(self.pod).find(|(own, ..)| *own == volume)?;
         let namespace = self.object.key.namespace();
+        let promotion = self.standbys.get(claim.as_str()).map_or(String::new(), |taken| {
+            let time = rfc3339(*taken);
+            format!("- go on with its standby of {time}: `copepod volume promote {claim} -n {namespace}`\n    ")
+        });
         Some(format!(
             "the pod does not start on an empty volume. Do one of these:\n    \
              - bring the directory back on node {node}, for example by mounting its disk\n    \
-             - restore it from a backup: `copepod restore BACKUP -n {namespace} --volumes metadata.name={claim}{flags}`\n    \
+             {promotion}- restore it from a backup: `copepod restore BACKUP -n {namespace} --volumes metadata.name={claim}{flags}`\n    \
              - give up the data: `copepod delete -n {namespace} pvc/{claim} pod/{name}`\n      \
              A StatefulSet then creates a new PVC; for other workloads, apply the manifests again",
             node = self.node(),

@@ -1,13 +1,14 @@
 //! Why pods do not run: the scheduler, their PVCs, their node and their containers.
 
-use std::cmp::Reverse;
+use std::{cmp::Reverse, collections::BTreeMap};
 
 use copepod_api::{
-    Key, NodeReadiness, Object, PodPhase,
+    Key, NodeReadiness, Object, PodPhase, Timestamp,
     k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod},
     persistent_volumes,
     pod::status,
     resource::{NODES, PERSISTENT_VOLUME_CLAIMS, PODS, STORAGE_CLASSES},
+    standby::StandbyStatus,
 };
 use copepod_problems::{Cause, Finding};
 
@@ -87,7 +88,8 @@ pub fn explain<'a>(inquiry: &mut Inquiry<'a>, object: &'a Object) {
         return inquiry.findings.push(finding.cure(silent_node_cure(node)));
     }
     let events = inquiry.events(object);
-    let mut findings = PodEvidence { object, pod: &pod, events: &events, now: inquiry.now }.findings();
+    let standbys = standbys_of(inquiry, object, &pod);
+    let mut findings = PodEvidence { object, pod: &pod, events: &events, standbys, now: inquiry.now }.findings();
     let gates = pod.spec.iter().flat_map(|spec| spec.readiness_gates.iter().flatten());
     for gate in gates.map(|gate| &gate.condition_type) {
         if !status::holds(&pod, gate) {
@@ -128,6 +130,17 @@ fn explain_unscheduled(inquiry: &mut Inquiry<'_>, object: &Object, pod: &Pod) {
             .cure("Copepod does not allocate ResourceClaims; request a device plugin's resource in resources.limits");
     }
     inquiry.findings.push(finding);
+}
+
+/// By claim: the time of its whole standby. A restore that has begun rules a promotion out.
+fn standbys_of(inquiry: &Inquiry<'_>, object: &Object, pod: &Pod) -> BTreeMap<String, Timestamp> {
+    let standby = |name: String| {
+        let claim = inquiry.read(&Key::new(PERSISTENT_VOLUME_CLAIMS, object.key.namespace(), name.as_str()))?;
+        let hold = claim.meta.annotations.get(persistent_volumes::AWAITS_RESTORE_ANNOTATION);
+        let taken = StandbyStatus::of(claim)?.taken?;
+        hold.is_none_or(|hold| hold == persistent_volumes::AWAITS_RESTORE_IF_LOST).then_some((name, taken))
+    };
+    persistent_volumes::claims(pod).filter_map(|(_, name, _)| standby(name)).collect()
 }
 
 fn explain_claims(inquiry: &mut Inquiry<'_>, object: &Object, pod: &Pod) {

@@ -7,18 +7,22 @@ use copepod_api::{
     json::{find_text, list_at},
     k8s_openapi::{
         api::{
-            core::v1::{ContainerPort, Pod, Service, ServicePort},
+            core::v1::{ContainerPort, Node, Pod, Service, ServicePort},
             networking::v1::{Ingress, NetworkPolicy, NetworkPolicyPort, NetworkPolicySpec},
         },
         apimachinery::pkg::util::intstr::IntOrString,
     },
     port_claims::{PORT_CONFLICT, PORTS_REQUESTED, protocol},
-    resource::{INGRESSES, NETWORK_POLICIES, PODS, SERVICES},
+    resource::{INGRESSES, NETWORK_POLICIES, NODES, PODS, SERVICES},
 };
 use copepod_controllers::services::endpointslice;
 use copepod_problems::{Cause, Finding, FindingSubject};
+use copepod_store::View;
 
-use crate::{hidden_hosts, inquiry::Inquiry, pods, port_conflicts, scalable_workloads::ScalableWorkload};
+use crate::{
+    conditions::PODS_UNREACHABLE, hidden_hosts, inquiry::Inquiry, pods, port_conflicts,
+    scalable_workloads::ScalableWorkload,
+};
 
 /// How many backends of one route, and how many pods of one Service, are examined.
 const EXAMINED_MAX: usize = 20;
@@ -95,8 +99,24 @@ pub fn explain<'a>(inquiry: &mut Inquiry<'a>, object: &'a Object) {
         inquiry.findings.extend(finding);
     }
     inquiry.findings.extend(hidden_hosts::explain(inquiry.view, object, &pods));
+    inquiry.findings.extend(cut_off(inquiry.view, object, &selected));
     pods::explain_all(inquiry, selected);
     inquiry.ask_controllers(object, &[]);
+}
+
+/// The finding for a Service with pods on a node whose pod traffic to others fails. It names no other node, so it is for
+/// whoever may read the pods.
+fn cut_off(view: &View, service: &Object, pods: &[&Object]) -> Option<Finding> {
+    let is_cut_off = |name: &&str| {
+        let node = view.object(&Key::new(NODES, "", *name)).and_then(|node| node.decoded::<Node>().ok());
+        let mut conditions = node.and_then(|node| node.status?.conditions).into_iter().flatten();
+        conditions.any(|it| it.reason.as_deref().is_some_and(|reason| PODS_UNREACHABLE.contains(&reason)))
+    };
+    let nodes: BTreeSet<&str> = pods.iter().filter_map(|pod| pod.node.as_deref()).collect();
+    let node = nodes.into_iter().take(EXAMINED_MAX).find(is_cut_off)?;
+    let message = format!("it has pods on node {node}, and pod traffic between that node and some others fails");
+    let cure = format!("an administrator finds the cause with `copepod why node/{node}`");
+    Some(Finding::new(Cause::NodeUnhealthy, service, message).cure(cure))
 }
 
 /// The finding for a Service whose workloads are all scaled to zero.

@@ -9,7 +9,7 @@ const NOW: &str = "2027-01-01T12:00:00Z";
 
 fn object(plural: &str, kind: &str, name: &str, mut value: Value) -> Object {
     let (plural, group) = plural.split_once('.').unwrap_or((plural, ""));
-    let namespace = if ["Node", "Namespace"].contains(&kind) { "" } else { "shop" };
+    let namespace = if ["Node", "Namespace", "BackupSchedule"].contains(&kind) { "" } else { "shop" };
     value["apiVersion"] = json!(format!("{group}/v1").trim_start_matches('/'));
     value["kind"] = json!(kind);
     for (field, text) in [("name", name), ("namespace", namespace), ("uid", name)] {
@@ -196,4 +196,45 @@ fn a_node_whose_probes_are_unanswered_says_so() {
     let silent = json!({"type": "NetworkUnavailable", "status": "Unknown", "reason": "ProbesUnanswered", "message": "no answer"});
     let node = object("nodes", "Node", "n2", json!({"status": {"conditions": [silent]}}));
     assert_eq!(found(vec![node]), "NodeUnhealthy: no answer");
+}
+
+#[test]
+fn a_cure_names_the_repository_to_those_who_may_read_its_schedule() {
+    let cures = |may_read: &dyn Fn(&Key) -> bool| {
+        let silent = json!({"status": {"conditions": [{"type": "Ready", "status": "Unknown"}]}});
+        let schedule = |name, spec| object("backupschedules.copepod.io", "BackupSchedule", name, json!({"spec": spec}));
+        let objects = vec![
+            object("nodes", "Node", "n2", silent),
+            schedule("data", json!({"destination": "/my backups/", "volumes": "all"})),
+            schedule("state", json!({"destination": "/state/"})),
+        ];
+        found_by(may_read, objects).remove(0).cures.concat()
+    };
+    assert!(cures(&|_| true).contains("`copepod restore '/my backups/' --lost-node n2`"));
+    assert!(cures(&|key| key.resource == NODES).contains("`copepod restore BACKUP --lost-node n2`"));
+}
+
+#[test]
+fn a_suspended_schedule_names_the_command_that_resumes_it() {
+    let suspended = json!({"status": {"conditions": [{"type": "BackedUp", "status": "False", "reason": "Suspended"}]}});
+    let findings =
+        found_by(&|_| true, vec![object("backupschedules.copepod.io", "BackupSchedule", "nightly", suspended)]);
+    assert_eq!(findings[0].cures, ["run `copepod backup resume nightly`"]);
+}
+
+#[test]
+fn a_service_names_the_node_of_its_pods_that_others_cannot_reach() {
+    let condition = json!({"type": "NetworkUnavailable", "status": "Unknown", "reason": "PeersUnreachable"});
+    let node = object("nodes", "Node", "n2", json!({"status": {"conditions": [condition]}}));
+    let spec = json!({"nodeName": "n2", "containers": [{"name": "main"}]});
+    let pod = object("pods", "Pod", "web", json!({"metadata": {"labels": {"app": "web"}}, "spec": spec}));
+    let findings = found_by(&|key| !key.namespace().is_empty(), vec![service("web", json!(8080)), pod, node]);
+    assert!(findings.iter().any(|it| it.message.starts_with("it has pods on node n2, and")), "{findings:?}");
+}
+
+#[test]
+fn a_node_says_that_it_waits_for_its_cloud() {
+    let taint = json!({"key": copepod_api::node::cloud_provider::UNINITIALIZED_TAINT, "effect": "NoSchedule"});
+    let said = found(vec![object("nodes", "Node", "n2", json!({"spec": {"taints": [taint]}}))]);
+    assert!(said.contains("controller manager has not initialized it"), "{said}");
 }

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use copepod_api::quantity::Quantity;
+use copepod_api::{node::cloud_provider::UNINITIALIZED_TAINT, quantity::Quantity};
 
 use crate::{
     nodes::table::NodeTable,
@@ -140,6 +140,9 @@ impl FilterReason<'_> {
             FilterReason::NodeAffinity => "label a node, or change nodeSelector or affinity",
             FilterReason::Taint { key, .. } if key.starts_with("node.kubernetes.io/") => {
                 "a node is down or unhealthy; `copepod why node/NAME` says how to bring it back"
+            }
+            FilterReason::Taint { key, .. } if *key == UNINITIALIZED_TAINT => {
+                "a node waits for the cloud's controller manager; install that, or read its log"
             }
             FilterReason::Taint { .. } => "add a toleration for the taint to the pod, or remove its cause",
             FilterReason::TooManyPods | FilterReason::VolumeLimit => "add a node",

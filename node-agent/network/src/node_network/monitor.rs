@@ -227,6 +227,8 @@ impl NodeNetwork {
         if seen.route_found.is_some() {
             open.reason = "PodsAreConnected";
             open.message = "a neighbouring node answered the last probe between pod addresses".to_owned();
+        } else {
+            open.message = "no fault is known, and no other node has answered a recent probe".to_owned();
         }
         let mut open = lock(&self.peer_condition).clone().unwrap_or(open);
         if is_tunnelled && !open.is_fault() {
