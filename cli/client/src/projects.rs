@@ -109,7 +109,13 @@ pub async fn change_variables(
     let images = releases::pins(live.spec.images());
     let mut input = ManifestInput::of_project(ProjectInput::of_recording(recording, stored));
     input.fixed_images = images;
-    let mut resolved = input.resolve(client, Some(namespace)).await?;
+    let mut resolved =
+        input.resolve(client, Some(namespace)).await.map_err(|error| match changes.values().any(Option::is_none) {
+            true if error.hint.is_none() => {
+                error.hint("nothing was changed; a variable can go once an applied Compose file no longer needs it")
+            }
+            _ => error,
+        })?;
     if let Some(order) = &mut resolved.release {
         order.commit = commit;
         order.note = note(changes);

@@ -82,6 +82,6 @@ fn finding(object: &Object, release: &Release, history: &ReleaseHistory) -> Opti
     if !is_current {
         return Some(Finding { past: status.since, ..finding });
     }
-    finding.details.extend(running.map(|live| format!("release {} runs", live.origin())));
+    finding.details.extend(running.map(|live| format!("release {} is live", live.spec.number)));
     Some(finding.cure(cure))
 }

@@ -2,7 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use copepod_api::releases::{Release, ReleaseCause, ReleasePhase};
+use copepod_api::releases::{Release, ReleaseCause, ReleasePhase, ReleasedObject};
+use k8s_openapi::api::apps::v1::Deployment;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -120,6 +121,20 @@ impl<'a> ReleaseFollower<'a> {
         Ok(())
     }
 
+    /// For commands that do not report on each workload. No release starts one that was scaled down.
+    pub async fn until_live_and_running(&mut self, timeout: Duration) -> CliResult {
+        self.until_live(timeout).await?;
+        let release = self.read().await?;
+        let deployments = self.client.api::<Deployment>(&*self.namespace).all().await.unwrap_or_default();
+        for deployment in deployments.iter().filter(|deployment| deployment["spec"]["replicas"] == 0) {
+            let is_it = |it: &&ReleasedObject| it.plural == "deployments" && deployment["metadata"]["name"] == it.name;
+            if let Some(stopped) = release.spec.objects.iter().find(is_it) {
+                eprintln!("warning: {} is scaled to 0 and runs no pod; `copepod scale` starts it", stopped.label());
+            }
+        }
+        Ok(())
+    }
+
     pub fn timed_out(&self, release: &Release) -> CliError {
         CliError::new(format!("{} did not finish in time: {}", self.title(), release.status.message))
             .hint(self.goes_on())
@@ -172,7 +187,7 @@ impl<'a> ReleaseFollower<'a> {
         }
         let history =
             super::history(self.client, &self.namespace, &self.project).await.ok().flatten().unwrap_or_default();
-        let running = history.live().map(|live| format!("\nRelease {} still runs.", live.origin()));
+        let running = history.live().map(|live| format!("\nRelease {} still runs.", live.spec.number));
         CliError::new(what + &running.unwrap_or_default()).hint(again)
     }
 

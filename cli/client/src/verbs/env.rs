@@ -156,5 +156,5 @@ async fn change(
     }
     let Some(mut release) = release else { return Ok(()) };
     release.announce();
-    if args.no_wait { Ok(()) } else { release.until_live(args.timeout).await }
+    if args.no_wait { Ok(()) } else { release.until_live_and_running(args.timeout).await }
 }

@@ -50,6 +50,10 @@ pub fn of_steps(view: &View, release: &Release, now: Timestamp) -> Progress {
     worst(awaited.map(|member| match Workload::find(view, release, member, now) {
         Err(deleted) => deleted,
         Ok(job) if member.migration => job.migration(),
+        Ok(service) if service.object.value()["spec"]["replicas"] == 0 => {
+            let start = format!("copepod scale {} --replicas 1 -n {}", service.label, release.metadata.namespace);
+            service.waits(&format!("a migration needs it, and it is scaled to 0; `{start}` starts it"), None)
+        }
         Ok(service) => match service.rollout() {
             Progress::Waits { .. } if service.has_only_new_pods() => Progress::Done,
             progress => progress,
