@@ -35,8 +35,11 @@ const DISK_BYTES_MAX: u64 = 30 << 30;
 /// Files are counted in these steps, which bounds their number too.
 const STEP_BYTES: u64 = 1 << 20;
 
-/// By default nodes evict pods below this, which no upload may cause.
+/// By default nodes evict pods below this, so large uploads stop here.
 const FREE_PERCENT_MIN: u64 = 15;
+
+/// So much of the free space is for spools however full the disk is, which lets small uploads go on.
+const ASSURED_PERCENT_OF_FREE: u64 = 1;
 
 #[derive(Debug)]
 pub enum SpoolRefusal {
@@ -107,11 +110,26 @@ impl SpoolSpace {
         self.directory.as_ref().ok_or_else(|| io::Error::other("the gateway has no directory for bodies"))
     }
 
-    /// How much more the file system can spare.
-    fn n_spare_bytes(&self) -> io::Result<u64> {
+    fn disk_room(&self) -> io::Result<DiskRoom> {
         let found = fstatvfs(self.directory()?)?;
-        let n_blocks = found.blocks_available().saturating_sub(found.blocks() / 100 * FREE_PERCENT_MIN);
-        Ok(n_blocks.saturating_mul(found.fragment_size()))
+        Ok(DiskRoom {
+            n_total_bytes: found.blocks().saturating_mul(found.fragment_size()),
+            n_free_bytes: found.blocks_available().saturating_mul(found.fragment_size()),
+        })
+    }
+}
+
+struct DiskRoom {
+    n_total_bytes: u64,
+    n_free_bytes: u64,
+}
+
+impl DiskRoom {
+    /// How much more the file system can spare for spools that hold `n_held` bytes of it.
+    fn n_spare_bytes(&self, n_held: u64) -> u64 {
+        let n_above_threshold = self.n_free_bytes.saturating_sub(self.n_total_bytes / 100 * FREE_PERCENT_MIN);
+        let n_assured = self.n_free_bytes / 100 * ASSURED_PERCENT_OF_FREE;
+        n_above_threshold.max(n_assured.saturating_sub(n_held))
     }
 }
 
@@ -169,8 +187,10 @@ impl SpoolLease {
         let n_own = self.n_disk_bytes.load(Ordering::Relaxed);
         let n_more = length.next_multiple_of(STEP_BYTES).saturating_sub(n_own);
         if n_more > 0 {
-            let n_spare = self.space.n_spare_bytes()?;
-            lock(&self.space.disk).take(&self.holder, n_own, n_more, n_spare)?;
+            let room = self.space.disk_room()?;
+            let mut shares = lock(&self.space.disk);
+            let n_spare = room.n_spare_bytes(shares.n_bytes);
+            shares.take(&self.holder, n_own, n_more, n_spare)?;
             self.n_disk_bytes.fetch_add(n_more, Ordering::Relaxed);
         }
         Ok(())
@@ -239,6 +259,16 @@ mod tests {
         let take = |n_bytes, n_spare| DiskShares::default().take(&holder("a", 0), 0, n_bytes, n_spare);
         assert!(matches!(take(STEP_BYTES, 0), Err(SpoolRefusal::DiskShort)));
         assert!(matches!(take(DISK_BYTES_MAX / 3 + 1, u64::MAX), Err(SpoolRefusal::TooLarge)));
+    }
+
+    #[test]
+    fn a_disk_below_the_threshold_spares_a_hundredth_of_its_free_space() {
+        let spare = |n_free_bytes, n_held| DiskRoom { n_total_bytes: 100_000, n_free_bytes }.n_spare_bytes(n_held);
+        assert_eq!(spare(20_000, 1_000), 5_000);
+        assert_eq!(spare(14_000, 0), 140);
+        assert_eq!(spare(14_000, 100), 40);
+        assert_eq!(spare(14_000, 1_000), 0);
+        assert_eq!(spare(0, 0), 0);
     }
 
     #[test]
