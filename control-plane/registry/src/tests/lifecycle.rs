@@ -207,6 +207,24 @@ fn services_get_addresses_and_ports() {
 }
 
 #[test]
+fn published_ports_of_compose_get_node_ports_only_in_a_cloud() {
+    use copepod_api::{compose::PROJECT_LABEL, node::cloud_provider::PROVIDED_NODE_IP};
+    let mut world = Fixture::new();
+    let spec = json!({"type": "LoadBalancer", "allocateLoadBalancerNodePorts": false});
+    let mut published = service("a", spec.clone());
+    published["metadata"]["labels"] = json!({PROJECT_LABEL: "shop"});
+    let node_port = |made: Value| made["spec"]["ports"][0]["nodePort"].as_u64();
+    assert_eq!(node_port(world.create("services", published.clone()).unwrap()), None);
+
+    let node = json!({"metadata": {"name": "n1", "annotations": {PROVIDED_NODE_IP: "192.0.2.1"}}});
+    world.create("nodes", node).unwrap();
+    let given = node_port(world.update("services/a", published.clone()).unwrap());
+    assert!(given.is_some());
+    assert_eq!(node_port(world.update("services/a", published).unwrap()), given, "kept");
+    assert_eq!(node_port(world.create("services", service("b", spec)).unwrap()), None);
+}
+
+#[test]
 fn services_that_stay_on_their_node_get_a_port_to_ask_for_pods() {
     let mut world = Fixture::new();
     let local = json!({"type": "LoadBalancer", "externalTrafficPolicy": "Local"});

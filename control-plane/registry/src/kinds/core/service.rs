@@ -4,13 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
     Kind, Object, Status, StatusResult, Subresource, Timestamp, cidr,
-    compose::ALL_PORTS_ANNOTATION,
+    compose::{ALL_PORTS_ANNOTATION, PROJECT_LABEL},
+    node::cloud_provider::has_cloud_provider,
+    resource::NODES,
     validation::{
         endpoint_ip::validate_endpoint_ip,
         field::{FieldErrors, FieldPath},
         names,
     },
 };
+use copepod_store::View;
 use k8s_openapi::{
     api::core::v1::{Service, ServicePort, ServiceSpec},
     apimachinery::pkg::util::intstr::IntOrString,
@@ -62,7 +65,7 @@ pub fn entry() -> KindEntry {
             default,
             admit: |txn, object| allocate(txn, object, None),
             admit_update: |txn, object, old| {
-                keep_allocations(object, old.value());
+                keep_allocations(&txn.view, object, old.value());
                 allocate(txn, object, Some(old.value()))
             },
             validate_typed: |object, errors| {
@@ -100,12 +103,24 @@ fn is_headless(object: &Value) -> bool {
     find_text(object, "spec.clusterIP") == Some("None")
 }
 
-fn has_node_ports(object: &Value) -> bool {
+fn has_node_ports(view: &View, object: &Value) -> bool {
     match kind_of(object) {
         "NodePort" => true,
-        "LoadBalancer" => at(object, "spec.allocateLoadBalancerNodePorts").as_bool().unwrap_or(true),
+        "LoadBalancer" => {
+            at(object, "spec.allocateLoadBalancerNodePorts").as_bool().unwrap_or(true)
+                || is_published_by_cloud(view, object)
+        }
         _ => false,
     }
+}
+
+/// Compose's published ports ask for no node ports, but a cloud's load balancer needs them. The server decides this, because
+/// the user who applies a project may not be allowed to list nodes.
+fn is_published_by_cloud(view: &View, object: &Value) -> bool {
+    let mut nodes = view.objects(&NODES, None).peekable();
+    at(object, "metadata.labels").get(PROJECT_LABEL).is_some()
+        && nodes.peek().is_some()
+        && nodes.all(|node| has_cloud_provider(&node.meta))
 }
 
 /// Whether an external load balancer must ask each node if it has pods of the service.
@@ -163,9 +178,9 @@ fn default(object: &mut Value) {
 }
 
 /// An update that omits the cluster address or a node port keeps it: clients apply manifests without them.
-fn keep_allocations(object: &mut Value, old: &Value) {
+fn keep_allocations(view: &View, object: &mut Value, old: &Value) {
     let external = kind_of(object) == "ExternalName";
-    let ported = has_node_ports(object);
+    let ported = has_node_ports(view, object);
     let checked = needs_health_port(object);
     let (is_balanced, is_reached) = (kind_of(object) == "LoadBalancer", is_reached_from_outside(object));
     let Some(spec) = json::object(object, "spec") else { return };
@@ -221,7 +236,7 @@ fn allocate(txn: &mut WriteTxn<'_>, object: &mut Value, old: Option<&Value>) -> 
     stable_address::admit(txn.view.level(), object, old);
     let name = text_at(object, "metadata.name").to_owned();
     let mut errors = FieldErrors::default();
-    let needs_ports = has_node_ports(object);
+    let needs_ports = has_node_ports(&txn.view, object);
     let needs_health_port = needs_health_port(object);
     let path = FieldPath::root("spec");
     if (needs_ports || needs_health_port) && old.is_none_or(|old| old.get("spec") != object.get("spec")) {
