@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
+use copepod_api::volume_moves::{MoveReport, MoveRequest, PlannedMove, size_for_people};
 use copepod_api::{FromJson, Status, persistent_volumes};
-use copepod_archive::{MoveReport, MoveRequest, PlannedMove, size_for_people};
 use k8s_openapi::api::core::v1::PersistentVolume;
 use serde_json::{Value, json};
 

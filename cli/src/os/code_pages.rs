@@ -51,7 +51,7 @@ mod tests {
     use clap::CommandFactory;
 
     use super::*;
-    use crate::Cli;
+    use crate::command_line::Cli;
 
     #[test]
     fn only_code_of_files_is_given_back() {

@@ -128,7 +128,13 @@ class Operator:
             and not members.intersection(GIVING_UP.findall(command))
             and not command.startswith(("volume adopt", "restore") if has_all_data else "volume delete")
             and "--claim" not in command
+            and not (command.startswith("volume promote") and "--node" not in command and self.has_all_nodes())
         )
+
+    def has_all_nodes(self) -> bool:
+        """No node has lost its data or was given up, so nothing calls for an older copy."""
+        nodes = [machine for machine in self.scene.machines.all if not machine.is_server]
+        return all(node.is_member for node in nodes) and not self.scene.excuses.lost_rows
 
     def run(self, command: str) -> None:
         self.tries[command] += 1

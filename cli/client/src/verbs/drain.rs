@@ -8,8 +8,8 @@ use std::{
 };
 
 use clap::Args;
+use copepod_api::volume_moves::{MoveRequest, PlannedMove};
 use copepod_api::{compose, object::metadata::REPLACE_ANNOTATION};
-use copepod_archive::{MoveRequest, PlannedMove};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube_core::params::ListParams;
 use serde_json::{Value, json};
