@@ -33,9 +33,12 @@ fn fault(command: &str) -> Option<String> {
     let mut at: Command = Cli::command();
     at.build();
     let mut is_verb = true;
-    for word in command.split(' ').skip(1) {
+    let mut words = command.split(' ').skip(1);
+    while let Some(word) = words.next() {
         let word = word.trim_end_matches([',', ')', ']']);
-        if let Some(flag) = word.strip_prefix("--").filter(|flag| !flag.is_empty()) {
+        if word == "-n" {
+            words.next();
+        } else if let Some(flag) = word.strip_prefix("--").filter(|flag| !flag.is_empty()) {
             // The next word may be its value.
             is_verb = false;
             let name = flag.split('=').next().unwrap_or_default();

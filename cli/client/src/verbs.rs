@@ -108,7 +108,7 @@ pub enum OperatorCommand {
   copepod logs -l app=web --since 12h --grep 'status=5'
   copepod logs web-0 --previous --tail 50")]
     Logs(logs::Logs),
-    /// Run a one-off command in a new pod of a service, or a cron job now
+    /// Run a one-off command of a service, or a cron job now
     Run(run::RunArgs),
     /// Run a command in a container
     #[command(after_help = "Examples:\n  copepod exec web-0 -- ls /data\n  copepod exec -it deployment/web -- sh")]

@@ -99,7 +99,10 @@ mod tests {
         label.options.field_manager = "other".to_owned();
         let stored = fixture::body(&cluster.one(label).unwrap());
         assert!(has_all_ports(&stored) && !is_headless(&stored), "{stored}");
-        assert_eq!(apply(&mut cluster, name(Value::Null)), stored);
+        // The first apply takes the field `clusterIP` back from the other manager.
+        let applied = apply(&mut cluster, name(Value::Null));
+        assert_eq!(applied["spec"], stored["spec"]);
+        assert_eq!(apply(&mut cluster, name(Value::Null)), applied);
         let moved = json!({"spec": {"clusterIP": "10.96.9.9"}});
         assert!(refusal(cluster.merge("services/web", moved)).contains("may not change once set"));
     }

@@ -122,7 +122,7 @@ fn people_see_and_change_a_cluster_in_a_browser() {
     assert_eq!(browser.run("return document.querySelectorAll('img[src=x]').length;"), 0);
     cluster.until("usage is recorded", || cluster.ok(&["top", "workloads"]).contains("/hello"));
     browser.open(&console.page("/"));
-    browser.until_shown("Memorypeak ");
+    browser.until_shown("Memory\npeak ");
 }
 
 #[test]

@@ -75,7 +75,10 @@ pub async fn one(what: &str, client: &Client, namespace: &str) -> CliResult<Stri
     if selection.cron_job.is_some() {
         pods.sort_by_key(|pod| std::cmp::Reverse(text(&pod["metadata"]["creationTimestamp"]).to_owned()));
     }
-    let chosen = pods.iter().find(|pod| pod["status"]["phase"] == "Running").or(pods.first());
+    let running = || pods.iter().filter(|pod| pod["status"]["phase"] == "Running");
+    // One that is terminating may be of the release before.
+    let staying = running().find(|pod| pod["metadata"]["deletionTimestamp"].is_null());
+    let chosen = staying.or(running().next()).or(pods.first());
     let name = chosen.and_then(|pod| pod["metadata"]["name"].as_str());
     let name = name.ok_or_else(|| CliError::new(format!("{what} has no pods")))?;
     if pods.len() > 1 {

@@ -47,7 +47,7 @@ fn a_team_pastes_changes_rolls_back_stops_and_starts_its_application() {
         cluster.until("the release succeeds", || phase() == "Succeeded");
         let seen =
             || text(&cluster.try_run(&["exec", "-n", "team", "deployment/web", "--", "sh", "-c", "echo $GREETING"]));
-        cluster.until("its pods have the variable", || seen().trim() == greeting);
+        cluster.until("its pods have the variable", || seen().lines().next() == Some(greeting));
     };
 
     browser.open(&console.link);

@@ -59,14 +59,13 @@ end() {
 verb=$1
 for unit; do :; done
 case $verb in
-daemon-reload) ;;
+daemon-reload | reset-failed) ;;
 enable) grep -q WantedBy=multi-user.target "$units/$unit"; touch "/run/$unit.enabled" ;;
 disable) rm -f "/run/$unit.enabled" ;;
 show) echo 0 ;;
 is-system-running) cat /run/state; exit 1 ;;
 stop) end "$unit" ;;
-restart)
-    end "$unit"
+start)
     set -a
     . "$(said EnvironmentFile "$unit")"
     set +a
