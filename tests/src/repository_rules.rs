@@ -204,6 +204,7 @@ const CRATES: &[CrateRule] = &[
     impure("settings", &["api", "interfaces"]),
     impure("linux", &["interfaces"]),
     impure("images", &["api", "base", "transport", "interfaces", "settings", "oci"]),
+    impure("daemons", &["base", "linux"]),
     impure("network", &["base", "daemons", "primitives", "interfaces"]),
     impure("runtime", &["api", "transport", "base", "interfaces", "linux"]),
     impure(
@@ -213,7 +214,6 @@ const CRATES: &[CrateRule] = &[
     impure("volumes", &["api"]),
     impure("csi", &["api", "base", "volumes", "transport"]),
     impure("devices", &["base", "transport"]),
-    impure("daemons", &["base", "linux"]),
     impure("gateway", &["primitives", "base", "daemons", "routes", "transport"]),
     impure("host", &["api", "proto", "base", "pods", "interfaces", "settings"]),
     impure("assignments", &["api", "routes", "proto", "base", "pods", "volumes", "host", "interfaces", "oci"]),

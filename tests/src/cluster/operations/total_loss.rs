@@ -103,8 +103,8 @@ fn a_compose_application_serves_again_after_two_commands_on_new_machines() {
     cluster.until("the database takes rows", || in_web(insert));
     assert!(in_web("echo picture > /site/uploads/logo"));
     cluster.until("the certificate is issued", || {
-        let issuer =
-            cluster.items(&["secrets"]).iter().find_map(|it| serde_json::from_value(it["data"]["ca.crt"].clone()).ok());
+        let certificate = cluster.items(&["secrets"]).into_iter().find(|it| it["data"]["ca.crt"].is_string());
+        let issuer = certificate.and_then(|it| serde_json::from_value(it["data"]["ca.crt"].clone()).ok());
         issuer.is_some_and(|ByteString(pem)| fs::write(&authority, pem).is_ok())
     });
     until_it_serves(&cluster, "n2", &authority);

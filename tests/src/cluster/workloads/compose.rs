@@ -50,7 +50,8 @@ fn a_compose_project_starts_in_order_and_keeps_its_data() {
     // It runs only if its volume was filled from the image.
     let in_db = |command: &str| cluster.try_run(&["exec", "deployment/db", "--", "sh", "-c", command]).status.success();
     cluster.until("the database runs", || in_db("true"));
-    cluster.until("the others wait", || cluster.ok(&["get", "pods"]).matches("SchedulingGated").count() == 2);
+    cluster.until("the migration waits", || cluster.ok(&["get", "pods"]).contains("SchedulingGated"));
+    assert!(cluster.get(&["deployment", "web"]).is_null(), "the release applies it after the migration");
     assert!(in_db("touch /tmp/healthy"));
     cluster.until("the task's result is served", || serves("/data/password", "sesame"));
 

@@ -6,7 +6,7 @@ use crate::cluster::harness::{BUSYBOX, LabCluster, text, within};
 
 const PROJECT: &str = r#"
 name: shop
-x-usual: &usual {image: IMAGE, stop_grace_period: 0s}
+x-usual: &usual {image: IMAGE, entrypoint: [], stop_grace_period: 0s}
 services:
   my_db:
     <<: *usual
