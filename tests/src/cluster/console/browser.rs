@@ -136,6 +136,8 @@ impl Browser {
             json!(text)
         );
         let element = self.until_found(&find, &format!("{selector} with {text:?}"));
+        // WebDriver scrolls only as far as the edge of the window, where the header covers it.
+        self.run(&format!("(() => {{ {find} }})()?.scrollIntoView({{block: 'center'}});"));
         self.send("POST", &format!("{}/element/{element}/click", self.session), &json!({}));
     }
 

@@ -43,12 +43,13 @@ fn a_command_gets_its_streams_and_the_networks_of_its_service() {
     assert_eq!((output.status.code(), &output.stdout[..]), (Some(7), &b"red\n\x00\xff\r"[..]), "{}", text(&output));
     assert!(output.stderr.ends_with(b"warning\n"));
 
-    let fetch = "busybox timeout 3 wget -qO- http://my_db:5432/page";
+    // The shell stays the first process, which would ignore the signal of `timeout`.
+    let fetch = "busybox timeout 3 wget -qO- http://my_db:5432/page; true";
     assert!(text(&run("web", fetch)).contains("rows"));
     assert!(!text(&run("outsider", fetch)).contains("rows"));
     let said = text(&run("my_db", &format!("{fetch}; touch /data/more")));
     assert!(said.contains("rows") && said.contains("Read-only file system"), "{said}");
-    assert!(cluster.fails(&["run", "web", "--", "/nothing"]).contains("did not start"));
+    assert!(cluster.fails(&["run", "web", "--", "/nothing"]).contains("exec /nothing: no such file"));
 
     let output = cluster.try_run(&["run", "nightly"]);
     assert!(output.status.code() == Some(4) && text(&output).contains("swept"), "{}", text(&output));
