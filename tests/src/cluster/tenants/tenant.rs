@@ -88,7 +88,8 @@ impl Tenant {
                 let wanted = [("verbs", "create"), ("apiGroups", group), ("resources", &plural)];
                 let allows =
                     |rule: &Value| wanted.iter().all(|(field, word)| list(&rule[field]).contains(&json!(word)));
-                if !plural.contains('/') && rules.iter().any(allows) {
+                // That permission is for `copepod apply`: only servers write a Release.
+                if !plural.contains('/') && plural != "releases" && rules.iter().any(allows) {
                     creatable.insert(collection(&version, "", &plural));
                 }
             }
