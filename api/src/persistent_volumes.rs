@@ -58,6 +58,9 @@ pub const MOVED_ANNOTATION: &str = "local.copepod.io/moved-from";
 /// On a local volume that no pod gets, because its copy may not be the newest: why, and what to do.
 pub const HELD_ANNOTATION: &str = "local.copepod.io/held";
 
+/// On a local volume: the node that the leader has found without its directory.
+pub const MISSING_ON_ANNOTATION: &str = "local.copepod.io/missing-on";
+
 /// On a claim: its pods wait for its data. A database that finds an empty directory initialises itself.
 pub const AWAITS_RESTORE_ANNOTATION: &str = "copepod.io/awaits-restore";
 /// Pods wait if the node does not have the volume's directory.

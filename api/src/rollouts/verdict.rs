@@ -167,7 +167,10 @@ fn deployment_shortage(wanted: i32, status: &DeploymentStatus) -> Option<String>
     if updated < wanted {
         Some(format!("{updated} of {wanted} new replicas created"))
     } else if all > updated {
-        Some(format!("{} old replicas pending termination", all.saturating_sub(updated)))
+        Some(match all.saturating_sub(updated) {
+            1 => "1 old replica pending termination".to_owned(),
+            n => format!("{n} old replicas pending termination"),
+        })
     } else {
         (available < updated).then(|| format!("{available} of {updated} new replicas available"))
     }
@@ -286,7 +289,7 @@ mod tests {
             let status = json!({"observedGeneration": generation, "updatedReplicas": 3, "replicas": n_pods, "availableReplicas": 3});
             WorkloadDelay::of_deployment(&deployment(status)).map(|delay| delay.why).unwrap_or_default()
         };
-        let expected = ["1 old replicas pending termination", "", "waiting for the change to be seen"];
+        let expected = ["1 old replica pending termination", "", "waiting for the change to be seen"];
         assert_eq!([why(2, 4), why(2, 3), why(1, 3)], expected);
     }
 

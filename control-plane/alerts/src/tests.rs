@@ -572,7 +572,8 @@ fn a_failed_release_is_an_alert_until_the_next_one_and_so_is_a_migration_that_ha
 fn a_lost_volume_is_an_alert_that_leads_to_its_cure() {
     use copepod_api::persistent_volumes::{LOCAL_PROVISIONER, affinity_to};
     let claim = json!({"spec": {"volumeName": "pv"}, "status": {"phase": "Bound"}});
-    let metadata = json!({"namespace": "", "annotations": {copepod_diagnosis::MISSING_ON_ANNOTATION: "n1"}});
+    let metadata =
+        json!({"namespace": "", "annotations": {copepod_api::persistent_volumes::MISSING_ON_ANNOTATION: "n1"}});
     let volume = json!({"metadata": metadata, "spec": {
         "csi": {"driver": LOCAL_PROVISIONER, "volumeHandle": "pv"},
         "nodeAffinity": affinity_to("n1"),

@@ -39,7 +39,7 @@ pub use cron_jobs::cron_job_lateness;
 pub use deleted_claims::deleted_claim_cure;
 use inquiry::Inquiry;
 pub use inquiry::{INTERNAL_ERROR, REPORT_BUG};
-pub use lost_volumes::{MISSING_ON_ANNOTATION, node_without_volume};
+pub use lost_volumes::node_without_volume;
 pub use scalable_workloads::ScalableWorkload;
 
 /// How many objects that hold up the deletion of a namespace are named.

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use copepod_api::{
     Key, NodeReadiness, Object,
-    persistent_volumes::{self, AWAITS_RESTORE_ANNOTATION},
+    persistent_volumes::{self, AWAITS_RESTORE_ANNOTATION, MISSING_ON_ANNOTATION},
     resource::{NODES, PERSISTENT_VOLUME_CLAIMS},
     standby::StandbyStatus,
     time::rfc3339,
@@ -13,9 +13,6 @@ use copepod_controllers::storage::claim_users;
 use copepod_store::View;
 
 use crate::{Cause, Finding, inquiry::Inquiry, restores};
-
-/// On a local PV: the node that the leader has found without its directory.
-pub const MISSING_ON_ANNOTATION: &str = "local.copepod.io/missing-on";
 
 /// The node that lacks the volume of a claim. A node that is down and a restore that has begun are explained elsewhere.
 pub fn node_without_volume(view: &View, claim: &Object) -> Option<String> {

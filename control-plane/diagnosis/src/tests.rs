@@ -267,7 +267,7 @@ fn compose_pod(service: &str, node: &str, is_ready: bool) -> Object {
 fn a_volume_that_is_lost_under_a_running_pod_is_a_problem_of_all_that_need_it() {
     let cures = |first: usize, missing_on: &str| {
         let claim = json!({"spec": {"volumeName": "pv"}, "status": {"phase": "Bound"}});
-        let volume = json!({"metadata": {"annotations": {MISSING_ON_ANNOTATION: missing_on}}, "spec": {
+        let volume = json!({"metadata": {"annotations": {persistent_volumes::MISSING_ON_ANNOTATION: missing_on}}, "spec": {
             "csi": {"driver": persistent_volumes::LOCAL_PROVISIONER, "volumeHandle": "pv"},
             "nodeAffinity": persistent_volumes::affinity_to("n1"),
             "claimRef": {"namespace": "shop", "name": "data", "uid": "data"},

@@ -145,7 +145,6 @@ pub const CRATES: &[CrateRule] = &[
             "backup",
             "store",
             "controllers",
-            "diagnosis",
             "forecast",
             "replica",
             "apiserver",

@@ -13,12 +13,11 @@ use std::{
 use copepod_api::{
     NodeReadiness, Request, StatusResult, Timestamp, TypedObject,
     k8s_openapi::api::core::v1::{Node, PersistentVolume},
-    persistent_volumes::{self, HELD_ANNOTATION},
+    persistent_volumes::{self, HELD_ANNOTATION, MISSING_ON_ANNOTATION},
     resource::{NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES},
     volume_copies::{CopyOrder, CopyState, HAS_VOLUMES_ANNOTATION, UNUSED_COPIES_ANNOTATION, VolumeRecord},
 };
 use copepod_base::task;
-use copepod_diagnosis::MISSING_ON_ANNOTATION;
 use copepod_forecast::standby_node;
 use copepod_store::View;
 use futures::{StreamExt, stream};

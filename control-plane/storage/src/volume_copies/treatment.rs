@@ -6,7 +6,8 @@ use copepod_api::{
     Key, Object, Timestamp, TypedObject,
     k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod},
     persistent_volumes::{
-        self, AWAITS_RESTORE_ANNOTATION, AWAITS_RESTORE_IF_LOST, CREATED_ANNOTATION, HELD_ANNOTATION, MOVE_ANNOTATION,
+        self, AWAITS_RESTORE_ANNOTATION, AWAITS_RESTORE_IF_LOST, CREATED_ANNOTATION, HELD_ANNOTATION,
+        MISSING_ON_ANNOTATION, MOVE_ANNOTATION,
     },
     resource::NODES,
     standby::{PROMOTING_ANNOTATION, STANDBY_NODE_ANNOTATION},
@@ -17,7 +18,6 @@ use copepod_api::{
     },
 };
 use copepod_controllers::storage::claim_users;
-use copepod_diagnosis::MISSING_ON_ANNOTATION;
 use copepod_store::View;
 use serde_json::{Value, json};
 
