@@ -2,7 +2,7 @@
 //!
 //! Queries for names in the cluster's domain never leave the node, which knows all services (`cluster_zone`). All
 //! others are sent to the node's own name servers (`nameservers`), and their answers are cached for their TTL
-//! (`upstream`). A pod that looks up `web` or `example.com` tries up to five names one after the other. Since its
+//! (`upstream`, `query_sockets`). A pod that looks up `web` or `example.com` tries up to five names in turn. Since its
 //! search path is known here (`search_path`), the first of these queries is answered with the result of the last.
 //! `server` has the sockets, gives each pod a part of its capacity (`shares`), and passes on nothing for a pod whose
 //! NetworkPolicies allow no DNS.
@@ -16,6 +16,7 @@ mod control;
 pub(crate) mod daemon;
 mod nameservers;
 mod predecessor;
+mod query_sockets;
 pub(crate) mod resolv_conf;
 mod search_path;
 mod server;

@@ -5,7 +5,6 @@
 
 use std::{
     collections::{BTreeSet, HashMap},
-    io,
     net::{IpAddr, SocketAddr},
     sync::{Arc, Mutex, Weak},
     time::{Duration, Instant},
@@ -16,16 +15,16 @@ use hickory_proto::{
     op::{Message, MessageType, Query, ResponseCode},
     rr::{Name, RData, RecordType},
 };
-use socket2::{Domain, Socket, Type};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
-    net::{TcpStream, UdpSocket},
+    net::TcpStream,
     sync::OnceCell,
 };
 
 use super::{
     Reply,
     nameservers::HostNameservers,
+    query_sockets::QuerySockets,
     shares::{ClientShares, ShareLimits},
 };
 
@@ -45,14 +44,12 @@ const FAILURE_TTL: Duration = Duration::from_secs(2);
 /// The size of the cache: about a megabyte, at a few hundred bytes for each answer.
 const ANSWERS_MAX: usize = 4096;
 
-/// The largest datagram that is accepted from a name server.
-const DATAGRAM: usize = 4096;
-
 /// The `lookup_key` of a name, and a type.
 type Question = (String, RecordType);
 
 pub struct Upstream {
     machine: Arc<HostNameservers>,
+    sockets: Arc<QuerySockets>,
     passing: ClientShares,
     /// The questions that are under way. Who has the same one waits for that answer.
     asking: Mutex<HashMap<Question, Weak<OnceCell<Reply>>>>,
@@ -63,6 +60,7 @@ impl Upstream {
     pub fn new(machine: HostNameservers) -> Upstream {
         Upstream {
             machine: Arc::new(machine),
+            sockets: Arc::default(),
             passing: ClientShares::new(QUESTIONS),
             asking: Mutex::default(),
             kept: Mutex::default(),
@@ -146,7 +144,7 @@ impl Upstream {
     }
 
     async fn exchange(&self, server: SocketAddr, question: &[u8], datagram: bool) -> Option<Vec<u8>> {
-        let answer = exchange(server, question, datagram).await;
+        let answer = exchange(&self.sockets, server, question, datagram).await;
         match &answer {
             Some(_) => self.machine.answers(server),
             None if datagram => {
@@ -170,42 +168,25 @@ impl Upstream {
 
     fn try_aside(&self, server: SocketAddr, question: Vec<u8>) {
         let machine = self.machine.clone();
+        let sockets = self.sockets.clone();
         task::isolated("nameserver probe", async move {
-            if exchange(server, &question, true).await.is_some() {
+            if exchange(&sockets, server, &question, true).await.is_some() {
                 machine.answers(server);
             }
         });
     }
 }
 
-async fn exchange(server: SocketAddr, question: &[u8], datagram: bool) -> Option<Vec<u8>> {
+async fn exchange(sockets: &QuerySockets, server: SocketAddr, question: &[u8], datagram: bool) -> Option<Vec<u8>> {
     let exchange = async {
-        if !datagram {
-            let mut stream = TcpStream::connect(server).await.ok()?;
-            send(&mut stream, question).await?;
-            return framed(&mut stream).await;
+        if datagram {
+            return sockets.exchange(server, question).await.ok();
         }
-        let socket = send_from_new_port(server, question).ok()?;
-        let mut answer = Vec::with_capacity(DATAGRAM);
-        loop {
-            socket.recv_buf(&mut answer).await.ok()?;
-            // Only a response with the id of this query.
-            if answer.starts_with(&question[..2]) {
-                return Some(answer);
-            }
-            answer.clear();
-        }
+        let mut stream = TcpStream::connect(server).await.ok()?;
+        send(&mut stream, question).await?;
+        framed(&mut stream).await
     };
     tokio::time::timeout(ANSWER_MAX, exchange).await.ok()?
-}
-
-/// Each query leaves from a port that the kernel has drawn at random, which a forged response has to guess (RFC 5452).
-fn send_from_new_port(server: SocketAddr, question: &[u8]) -> io::Result<UdpSocket> {
-    let socket = Socket::new(Domain::for_address(server), Type::DGRAM.nonblocking(), None)?;
-    socket.connect(&server.into())?;
-    // A new socket has room. The runtime would first wait for the kernel to say so.
-    socket.send(question)?;
-    UdpSocket::from_std(socket.into())
 }
 
 /// Reads a message from a TCP connection: two bytes of length precede it (RFC 1035 §4.2.2).
