@@ -40,8 +40,10 @@ pub fn preflight<'a>(
 fn fault(rollout: &UpgradeRollout, machine: &UpgradeMachine, level: ClusterLevel) -> Option<String> {
     if machine.is_server() && machine.contact == MachineContact::Silent {
         // Nodes may go back meanwhile. The rollback stops before it would restart a server.
-        let why = "does not respond or has no quorum; start it, or remove it with `copepod server remove`";
-        return (!rollout.is_rollback).then(|| why.to_owned());
+        let name = &machine.id.name;
+        let why =
+            format!("does not respond or has no quorum; start it, or remove it with `copepod server remove {name}`");
+        return (!rollout.is_rollback).then_some(why);
     }
     let skipped = skip_reason(rollout, machine);
     if let Some(why) = skipped.filter(|_| machine.is_server() && !rollout.is_rollback) {

@@ -7,5 +7,6 @@ pub mod detach;
 pub mod local;
 pub mod persistentvolume;
 pub mod persistentvolumeclaim;
+pub mod repositories;
 #[cfg(test)]
 mod tests;

@@ -69,6 +69,10 @@ pub fn diagnose(view: &View, key: &Key, may_read: &dyn Fn(&Key) -> bool, now: Ti
             releases::explain_for_workload(&mut inquiry, object);
         }
         ("copepod.io", "releases") => releases::explain(&mut inquiry, object),
+        ("copepod.io", "pushedimages") => {
+            explain_other(&mut inquiry, object);
+            restores::advise_on_image(&mut inquiry, object);
+        }
         _ => explain_other(&mut inquiry, object),
     }
     if key.resource == copepod_api::resource::PODS {

@@ -6,7 +6,6 @@ use copepod_api::{
     Key, NodeReadiness, Object,
     persistent_volumes::{self, AWAITS_RESTORE_ANNOTATION, MISSING_ON_ANNOTATION},
     resource::{NODES, PERSISTENT_VOLUME_CLAIMS},
-    standby::StandbyStatus,
     time::rfc3339,
 };
 use copepod_controllers::storage::claim_users;
@@ -55,12 +54,16 @@ pub fn explain_claim(inquiry: &mut Inquiry<'_>, claim: &Object) {
     }
     let mut finding = Finding::new(Cause::Condition, claim, message);
     if !running.is_empty() {
+        let bare = users.iter().filter(|pod| is_running(pod) && pod.meta.controller().is_none());
+        let reminders: String = bare
+            .map(|pod| format!("; pod {} has no controller, so apply its manifest again afterwards", pod.key.name()))
+            .collect();
         finding = finding.cure(format!(
-            "running pods never get their files back, so first run `copepod delete pod {} -n {namespace}`",
+            "running pods never get their files back, so first run `copepod delete pod {} -n {namespace}`{reminders}",
             running.join(" ")
         ));
     }
-    if let Some(taken) = StandbyStatus::of(claim).and_then(|standby| standby.taken) {
+    if let Some(taken) = restores::promotable_standby(inquiry.view, claim) {
         let time = rfc3339(taken);
         finding = finding
             .cure(format!("to go on with its standby of {time}: `copepod volume promote {name} -n {namespace}`"));

@@ -8,7 +8,6 @@ use copepod_api::{
     persistent_volumes,
     pod::status,
     resource::{NODES, PERSISTENT_VOLUME_CLAIMS, PODS, STORAGE_CLASSES},
-    standby::StandbyStatus,
 };
 use copepod_problems::{Cause, Finding};
 
@@ -141,7 +140,7 @@ fn standbys_of(inquiry: &Inquiry<'_>, object: &Object, pod: &Pod) -> BTreeMap<St
     let standby = |name: String| {
         let claim = inquiry.read(&Key::new(PERSISTENT_VOLUME_CLAIMS, object.key.namespace(), name.as_str()))?;
         let hold = claim.meta.annotations.get(persistent_volumes::AWAITS_RESTORE_ANNOTATION);
-        let taken = StandbyStatus::of(claim)?.taken?;
+        let taken = restores::promotable_standby(inquiry.view, claim)?;
         hold.is_none_or(|hold| hold == persistent_volumes::AWAITS_RESTORE_IF_LOST).then_some((name, taken))
     };
     persistent_volumes::claims(pod).filter_map(|(_, name, _)| standby(name)).collect()

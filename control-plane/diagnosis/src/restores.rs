@@ -1,17 +1,23 @@
 //! The cures that bring data back, as commands that can be run as printed.
 
-use copepod_api::{Object, Timestamp, json::text_at, resource::BACKUP_SCHEDULES, shell_word, standby::STANDBY_LEVEL};
+use copepod_api::{
+    Key, NodeReadiness, Object, Timestamp,
+    pushed_images::PushedImage,
+    resource::NODES,
+    shell_word,
+    standby::{STANDBY_LEVEL, StandbyStatus},
+};
+use copepod_controllers::storage::repositories;
+use copepod_store::View;
 
 use crate::inquiry::Inquiry;
 
 /// A restore from the schedule that has saved volumes last. Alerts, and readers who may not read that schedule, must not
 /// learn its repository. They are sent to the diagnosis of `subject`, which has the same cure.
 fn command(inquiry: &Inquiry<'_>, arguments: &str, subject: &str) -> String {
-    let schedules = || inquiry.view.objects(&BACKUP_SCHEDULES, None);
-    let newest = schedules().filter(|it| (inquiry.may_read)(&it.key)).filter_map(|it| repository_of(it)).max();
-    match newest {
-        Some((_, repository)) => format!("`copepod restore {} {arguments}`", shell_word(&repository)),
-        None if schedules().any(|it| repository_of(it).is_some()) => {
+    match repositories::latest_with_volumes(inquiry.view, inquiry.may_read) {
+        Some(repository) => format!("`copepod restore {} {arguments}`", shell_word(&repository)),
+        None if repositories::latest_with_volumes(inquiry.view, &|_| true).is_some() => {
             format!("the restore command from an administrator's `copepod why {subject}`")
         }
         None => format!("`copepod restore BACKUP {arguments}`"),
@@ -35,10 +41,22 @@ pub fn lost_node_commands(inquiry: &Inquiry<'_>, node: &str, subject: &str) -> S
     }
 }
 
-/// With the time of its last complete backup.
-fn repository_of(schedule: &Object) -> Option<(Option<Timestamp>, String)> {
-    let value = schedule.to_value();
-    let saves_volumes = !text_at(&value, "spec.volumes").is_empty();
-    let last = text_at(&value, "status.lastSuccessfulTime").parse().ok();
-    saves_volumes.then(|| (last, text_at(&value, "spec.destination").to_owned()))
+/// The time of a claim's standby, if that is whole and its node reports.
+pub fn promotable_standby(view: &View, claim: &Object) -> Option<Timestamp> {
+    let standby = StandbyStatus::of(claim)?;
+    let node = view.object(&Key::new(NODES, "", standby.node.as_deref()?))?;
+    standby.taken.filter(|_| node.node_facts().health != NodeReadiness::Unknown)
+}
+
+/// Adds the restore to what was found about a PushedImage that no node serves.
+pub fn advise_on_image(inquiry: &mut Inquiry<'_>, image: &Object) {
+    if PushedImage::of(image).status.copies > 0 {
+        return;
+    }
+    let (namespace, name) = (image.key.namespace(), image.key.name());
+    let subject = format!("pushedimage/{name} -n {namespace}");
+    let restore = command(inquiry, &format!("-n {namespace} --volumes all"), &subject);
+    if let Some(finding) = inquiry.findings.first_mut() {
+        finding.cures.push(format!("if a backup has the image, restore it: {restore}"));
+    }
 }

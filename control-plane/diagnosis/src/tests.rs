@@ -263,22 +263,27 @@ fn compose_pod(service: &str, node: &str, is_ready: bool) -> Object {
     object("pods", "Pod", service, json!({"metadata": metadata, "spec": spec, "status": status}))
 }
 
+/// The PV of the PVC `data`, on n1.
+fn lost_volume(missing_on: &str) -> Object {
+    let volume = json!({"metadata": {"annotations": {persistent_volumes::MISSING_ON_ANNOTATION: missing_on}}, "spec": {
+        "csi": {"driver": persistent_volumes::LOCAL_PROVISIONER, "volumeHandle": "pv"},
+        "nodeAffinity": persistent_volumes::affinity_to("n1"),
+        "claimRef": {"namespace": "shop", "name": "data", "uid": "data"},
+    }});
+    object("persistentvolumes", "PersistentVolume", "pv", volume)
+}
+
 #[test]
 fn a_volume_that_is_lost_under_a_running_pod_is_a_problem_of_all_that_need_it() {
     let cures = |first: usize, missing_on: &str| {
         let claim = json!({"spec": {"volumeName": "pv"}, "status": {"phase": "Bound"}});
-        let volume = json!({"metadata": {"annotations": {persistent_volumes::MISSING_ON_ANNOTATION: missing_on}}, "spec": {
-            "csi": {"driver": persistent_volumes::LOCAL_PROVISIONER, "volumeHandle": "pv"},
-            "nodeAffinity": persistent_volumes::affinity_to("n1"),
-            "claimRef": {"namespace": "shop", "name": "data", "uid": "data"},
-        }});
         let schedule = json!({"spec": {"destination": "/b/", "volumes": "all"}});
         let mut objects = vec![
             object("persistentvolumeclaims", "PersistentVolumeClaim", "data", claim),
             compose_pod("db", "n1", true),
             service("web", json!(80)),
             compose_pod("web", "n1", true),
-            object("persistentvolumes", "PersistentVolume", "pv", volume),
+            lost_volume(missing_on),
             object("backupschedules.copepod.io", "BackupSchedule", "nightly", schedule),
         ];
         objects.swap(0, first);
@@ -292,6 +297,46 @@ fn a_volume_that_is_lost_under_a_running_pod_is_a_problem_of_all_that_need_it() 
         assert!(cures[1].ends_with("`copepod restore /b/ -n shop --volumes metadata.name=data`"), "{cures:?}");
     }
     assert!(cures(0, "n2").is_empty(), "the volume has gone on on another node");
+}
+
+#[test]
+fn a_lost_volume_offers_only_a_standby_that_can_be_reached_and_warns_of_bare_pods() {
+    use copepod_api::standby::{STANDBY_INTERVAL_ANNOTATION, STANDBY_NODE_ANNOTATION};
+    let cures = |standby_node: &str, readiness: &str| {
+        let standby = json!({
+            "type": "Standby", "status": "False", "reason": "SourceLost", "lastProbeTime": NOW, "lastTransitionTime": NOW,
+        });
+        let claim = json!({
+            "metadata": {"annotations": {STANDBY_INTERVAL_ANNOTATION: "5m", STANDBY_NODE_ANNOTATION: standby_node}},
+            "spec": {"volumeName": "pv"}, "status": {"phase": "Bound", "conditions": [standby]},
+        });
+        let mut bare = compose_pod("db", "n1", true).to_value();
+        bare["metadata"] = json!({});
+        let objects = vec![
+            object("persistentvolumeclaims", "PersistentVolumeClaim", "data", claim),
+            object("pods", "Pod", "db", bare),
+            object("nodes", "Node", "n2", json!({"status": {"conditions": [{"type": "Ready", "status": readiness}]}})),
+            lost_volume("n1"),
+        ];
+        let findings = found_by(&|_| true, objects).into_iter().filter(|it| it.message.contains("is lost"));
+        findings.flat_map(|it| it.cures).collect::<String>()
+    };
+    assert!(cures("n2", "True").contains("`copepod volume promote data -n shop`"));
+    for without in [cures("n2", "Unknown"), cures("deleted", "True")] {
+        assert!(!without.contains("promote") && without.contains("pod db has no controller"), "{without}");
+    }
+}
+
+#[test]
+fn an_image_that_no_node_serves_names_its_restore() {
+    let image = json!({"spec": {"image": "web:1", "manifest": "sha256:1", "size": 1}});
+    let schedule = json!({"spec": {"destination": "/b/", "volumes": "all"}});
+    let objects = vec![
+        object("pushedimages.copepod.io", "PushedImage", "web", image),
+        object("backupschedules.copepod.io", "BackupSchedule", "nightly", schedule),
+    ];
+    let cures = found_by(&|_| true, objects).remove(0).cures.concat();
+    assert!(cures.ends_with("`copepod restore /b/ -n shop --volumes all`"), "{cures}");
 }
 
 #[test]

@@ -238,7 +238,7 @@ impl LocalVolumes {
         if marker.is_some_and(|marker| marker.is_outdated(generation)) {
             return Err(format!(
                 "node {node} has only an older copy of the volume of PVC {name:?}; `copepod volume list` shows all copies, \
-                 and `copepod volume adopt ID` goes on with one of them"
+                 and how to go on"
             ).into());
         }
         let limited = match flag(LIMITED_ANNOTATION) == Some(true) {

@@ -9,7 +9,7 @@ use std::{
 };
 
 use clap::Args;
-use copepod_api::{Timestamp, backups::ClaimSelector, time::rfc3339};
+use copepod_api::{Timestamp, backups::ClaimSelector, shell_word, time::rfc3339};
 use copepod_backup::{
     BackupCatalog, BackupManifest, BackupReader, BackupStreamReader, ClaimCopy, ClusterLineage, ENCRYPTED_BEGINNING,
     STREAM_BEGINNING, SavedImage, SavedVolume,
@@ -120,7 +120,7 @@ impl BackupChoice {
     /// The beginning of a command that reads the same backup.
     pub(super) fn command(&self) -> String {
         let id = self.id.as_ref().map(|id| format!(" --id {id}")).unwrap_or_default();
-        format!("copepod restore {}{id}{}", self.file.display(), self.repository.as_flags())
+        format!("copepod restore {}{id}{}", shell_word(&self.file.to_string_lossy()), self.repository.as_flags())
     }
 
     pub(super) fn open(&self, scope: RestoreScope<'_>, runtime: Handle) -> CliResult<OpenedBackup> {

@@ -57,10 +57,13 @@ impl PushedImageReader<'_> {
             }
         }
         self.read_from(&users, &read, &mut reasons).await.ok_or_else(|| {
+            // Tenants read this in the events of their pods, and must not learn the repository.
             let message = format!(
-                "no reachable node has the image ({}); restore one of these nodes, push the image again, or run \
-                 `copepod restore BACKUP --volumes all`",
-                reasons.join("; ")
+                "no reachable node has the image ({}); start one of these nodes, or push the image again. An \
+                 administrator gets the command that restores it from `copepod why pushedimage/{} -n {}`",
+                reasons.join("; "),
+                self.key.name(),
+                self.key.namespace()
             );
             Status::new(404, "NotFound", message)
         })

@@ -1,9 +1,9 @@
 //! What an undo can do about the files of local volumes, and what it must not pretend to do.
 
 use copepod_api::{
-    ClusterLevel, StatusResult,
-    k8s_openapi::api::storage::v1::StorageClass,
-    persistent_volumes::{AWAITS_RESTORE_ANNOTATION, AWAITS_RESTORE_UNTIL_DONE, LOCAL_PROVISIONER},
+    ClusterLevel, FromJson, StatusResult,
+    k8s_openapi::api::{core::v1::PersistentVolume, storage::v1::StorageClass},
+    persistent_volumes::{self, AWAITS_RESTORE_ANNOTATION, AWAITS_RESTORE_UNTIL_DONE, LOCAL_PROVISIONER},
     resource::PERSISTENT_VOLUME_CLAIMS,
     volume_copies::ADOPT_ANNOTATION,
 };
@@ -23,8 +23,8 @@ pub(super) fn refusal(before: &Value, after: &Value) -> Option<String> {
     let is_local = after["spec"]["csi"]["driver"] == LOCAL_PROVISIONER;
     if is_local && before["spec"]["nodeAffinity"] != after["spec"]["nodeAffinity"] {
         return Some(format!(
-            "cannot undo the change of PV {name}: its files are on its new node, and an undo moves no files; use `copepod \
-             volume move`"
+            "cannot undo the change of PV {name}: its files are on its new node, and an undo moves no files; use `{}`",
+            move_back(before).unwrap_or_else(|| "copepod volume move".to_owned())
         ));
     }
     let has_changed = |annotation: &str| then[annotation] != now[annotation];
@@ -39,6 +39,14 @@ pub(super) fn refusal(before: &Value, after: &Value) -> Option<String> {
              moves no files; `copepod volume list` shows the former ones, and `copepod volume adopt ID` brings them back"
         )
     })
+}
+
+/// The command that takes a volume to the node that this state of its PV names.
+fn move_back(volume: &Value) -> Option<String> {
+    let volume = PersistentVolume::from_value(volume).ok()?;
+    let claim = persistent_volumes::claim_of_volume(&volume)?;
+    let (node, _) = persistent_volumes::local(volume.spec.as_ref()?)?;
+    Some(format!("copepod volume move {} -n {} --to {node}", claim.name(), claim.namespace()))
 }
 
 /// The PV of a claim, if its node keeps its files for a day after a deletion.

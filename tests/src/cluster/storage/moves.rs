@@ -182,6 +182,7 @@ fn volumes_leave_with_a_drain_and_return_from_a_backup() {
     let switch = history.lines().rfind(|line| line.contains("spec.nodeAffinity")).expect("the restore is recorded");
     let refused = cluster.fails(&["undo", switch.split(' ').next().unwrap_or_default()]);
     assert!(refused.contains("an undo moves no files"), "{refused}");
+    assert!(refused.contains(&format!("`copepod volume move data -n default --to {to}`")), "{refused}");
 }
 
 #[test]

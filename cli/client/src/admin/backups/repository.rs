@@ -6,7 +6,10 @@ use std::{
 };
 
 use clap::Args;
-use copepod_api::backups::{RepositoryAccess, S3_SCHEME, S3AddressingStyle, S3Settings, amazon_endpoint};
+use copepod_api::{
+    backups::{RepositoryAccess, S3_SCHEME, S3AddressingStyle, S3Settings, amazon_endpoint},
+    shell_word,
+};
 
 use crate::error::{CliError, CliResult, ErrorContext};
 
@@ -55,7 +58,7 @@ impl RepositoryArgs {
             ("s3-addressing-style", style),
             ("s3-authority", path(&self.s3_authority)),
         ];
-        flags.into_iter().filter_map(|(flag, value)| Some(format!(" --{flag} {}", value?))).collect()
+        flags.into_iter().filter_map(|(flag, value)| Some(format!(" --{flag} {}", shell_word(&value?)))).collect()
     }
 
     pub fn access(&self, place: &str) -> CliResult<RepositoryAccess> {

@@ -7,11 +7,14 @@ use copepod_api::{
     k8s_openapi::api::core::v1::PersistentVolume,
     persistent_volumes::{HELD_ANNOTATION, claim_of_volume},
     resource::{BACKUP_SCHEDULES, NODES, PERSISTENT_VOLUME_CLAIMS},
+    shell_word,
     standby::{PlannedPromotion, PromotionRequest, PromotionSource, STANDBY_LEVEL, StandbyStatus},
+    time::rfc3339,
     volume_copies::{CopyOrder, CopyQuery, CopyRole, CopyVerdict, StoredCopy, VolumeRecord},
 };
 use copepod_archive::MoveRequest;
 use copepod_base::task;
+use copepod_controllers::storage::repositories;
 use copepod_forecast::{StandbyNodeState, VolumeGroup, standby_node};
 use copepod_store::View;
 
@@ -63,9 +66,15 @@ pub async fn plan_promotions(
         prefer_newer_backups(moves, &view, &groups, &mut plans).await;
     }
     for (group, plan) in groups.iter().zip(&mut plans) {
+        if plan.problem.is_none() {
+            let taken = plan.source.as_ref().map(|source| source.taken);
+            for record in group.volumes.values().filter_map(|volume| VolumeRecord::of(volume)) {
+                plan.warnings.extend(newer_former_copy(&record, copies.of(record.handle), taken));
+            }
+        }
         match plan.source.clone() {
             Some(source) => plan.warnings.extend(warnings(&view, group, &source, is_running)),
-            None => drop(plan.problem.get_or_insert_with(|| lack_of_data(&view, group))),
+            None => drop(plan.problem.get_or_insert_with(|| lack_of_data(&view, group, is_running))),
         }
     }
     Ok(plans)
@@ -236,15 +245,82 @@ fn warnings(view: &View, group: &VolumeGroup, source: &PromotionSource, is_runni
     warnings
 }
 
-fn lack_of_data(view: &View, group: &VolumeGroup) -> String {
+/// A move leaves a copy behind for a day. Names it if it is from after `taken`, the time of what the volume would go on with.
+fn newer_former_copy(record: &VolumeRecord<'_>, copies: &[&StoredCopy], taken: Option<Timestamp>) -> Option<String> {
+    let is_former = |copy: &&StoredCopy| {
+        matches!(copy.marker.role, CopyRole::Live | CopyRole::Moved | CopyRole::Abandoned)
+            && !record.names(copy)
+            && !copy.is_empty
+            && !copy.id.is_empty()
+    };
+    let newest = copies.iter().copied().filter(is_former).max_by_key(|copy| copy.since)?;
+    let since = newest.since.filter(|since| Some(*since) > taken)?;
+    Some(format!(
+        "node {} has a former copy from {}, which a promotion neither uses nor deletes; to use it instead: copepod volume adopt {}",
+        newest.node,
+        rfc3339(since),
+        newest.id
+    ))
+}
+
+fn lack_of_data(view: &View, group: &VolumeGroup, is_running: bool) -> String {
     let standby = group.volumes.values().find_map(|volume| standby_node(volume));
     let what = match standby.map(|node| (node, StandbyNodeState::of(view, node))) {
         Some((node, Some(StandbyNodeState::Silent))) => format!("the node of its standby, {node}, is not reporting"),
         Some((node, Some(_))) => format!("it has no whole standby on {node}"),
         _ => "it has no standby".to_owned(),
     };
-    format!(
-        "{what}, and no scheduled backup has it; for another backup, run `copepod restore BACKUP --lost-node {}`",
-        group.node
-    )
+    let claims: Vec<&str> = group.volumes.keys().map(String::as_str).collect();
+    let lost_node = Some(group.node.as_str()).filter(|_| !is_running);
+    let repository = repositories::latest_with_volumes(view, &|_| true);
+    let restore = restore_commands(repository.as_deref(), lost_node, &group.namespace, &claims);
+    format!("{what}, and no scheduled backup was found of it; for another backup, run {restore}")
+}
+
+/// `--lost-node` refuses a node that is running. Without a schedule, only the user knows where backups are.
+fn restore_commands(repository: Option<&str>, lost_node: Option<&str>, namespace: &str, claims: &[&str]) -> String {
+    let place = repository.map_or_else(|| "BACKUP".to_owned(), shell_word);
+    if let Some(node) = lost_node {
+        return format!("`copepod restore {place} --lost-node {node}`");
+    }
+    let command = |claim: &&str| format!("`copepod restore {place} -n {namespace} --volumes metadata.name={claim}`");
+    claims.iter().map(command).collect::<Vec<_>>().join(" and ")
+}
+
+#[cfg(test)]
+mod tests {
+    use copepod_api::volume_copies::CopyMarker;
+
+    use super::*;
+
+    #[test]
+    fn a_copy_that_a_move_has_left_is_named_if_it_is_newer() {
+        let at = |second: i64| Timestamp::from_second(second).ok();
+        let copy = |node: &str, role: CopyRole, second: i64| StoredCopy {
+            id: format!("id-{node}"),
+            node: node.to_owned(),
+            marker: CopyMarker { role, ..CopyMarker::default() },
+            since: at(second),
+            ..StoredCopy::default()
+        };
+        let record = VolumeRecord { node: "n1", handle: "", generation: 5, unverified_since: None };
+        let copies = [
+            copy("n1", CopyRole::Live, 400),
+            copy("n2", CopyRole::Moved, 200),
+            copy("n3", CopyRole::Moved, 100),
+            copy("n4", CopyRole::Arriving, 300),
+        ];
+        let warning = |taken| newer_former_copy(&record, &Vec::from_iter(&copies), taken);
+        for taken in [None, at(150)] {
+            assert!(warning(taken).unwrap().ends_with("copepod volume adopt id-n2"));
+        }
+        assert_eq!(warning(at(250)), None);
+    }
+
+    #[test]
+    fn the_restore_names_the_repository_and_gives_up_only_a_node_that_is_down() {
+        let command = |lost_node| restore_commands(Some("/my backups/"), lost_node, "shop", &["data"]);
+        assert_eq!(command(Some("n1")), "`copepod restore '/my backups/' --lost-node n1`");
+        assert_eq!(command(None), "`copepod restore '/my backups/' -n shop --volumes metadata.name=data`");
+    }
 }

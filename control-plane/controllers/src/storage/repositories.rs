@@ -1,0 +1,19 @@
+//! The backup repository that cures name.
+
+use copepod_api::{Key, Object, Timestamp, json::text_at, resource::BACKUP_SCHEDULES};
+use copepod_store::View;
+
+/// That of the schedule that has saved volumes last, among those that the reader may read.
+pub fn latest_with_volumes(view: &View, may_read: &dyn Fn(&Key) -> bool) -> Option<String> {
+    let schedules = view.objects(&BACKUP_SCHEDULES, None).filter(|schedule| may_read(&schedule.key));
+    let (_, repository) = schedules.filter_map(|schedule| repository_of(schedule)).max()?;
+    Some(repository)
+}
+
+/// With the time of its last complete backup.
+fn repository_of(schedule: &Object) -> Option<(Option<Timestamp>, String)> {
+    let value = schedule.to_value();
+    let saves_volumes = !text_at(&value, "spec.volumes").is_empty();
+    let last = text_at(&value, "status.lastSuccessfulTime").parse().ok();
+    saves_volumes.then(|| (last, text_at(&value, "spec.destination").to_owned()))
+}
