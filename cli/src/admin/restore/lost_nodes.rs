@@ -27,7 +27,7 @@ use copepod_client::{
     streams::terminal,
     volume_copies, volume_moves,
 };
-use k8s_openapi::api::core::v1::{Node, PersistentVolume};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use kube_core::params::DeleteParams;
 use serde_json::{Value, json};
 
@@ -296,16 +296,31 @@ fn labels(planned: &PlannedPromotion) -> impl Iterator<Item = String> {
 
 /// The bound local volumes, by `NAMESPACE/CLAIM`.
 fn local_volumes(restore: &VolumeRestore) -> CliResult<BTreeMap<String, LostVolume>> {
-    let volumes = restore.cluster.runtime.block_on(restore.cluster.client.api::<PersistentVolume>(None).all())?;
+    let client = &restore.cluster.client;
+    let runtime = &restore.cluster.runtime;
+    let volumes = runtime.block_on(client.api::<PersistentVolume>(None).all())?;
+    let claims = runtime.block_on(client.api::<PersistentVolumeClaim>(None).all())?;
+    Ok(local_among(&volumes, &claims))
+}
+
+/// The name of a lost node counts only while the PVC waits. Another restore or an adoption may have ended the wait, and
+/// left the name on a volume that is in use again.
+fn local_among(volumes: &[Value], claims: &[Value]) -> BTreeMap<String, LostVolume> {
+    let is_waiting =
+        |claim: &&Value| claim["metadata"]["annotations"][AWAITS_RESTORE_ANNOTATION] == AWAITS_RESTORE_UNTIL_DONE;
+    let awaited: BTreeSet<&str> =
+        claims.iter().filter(is_waiting).filter_map(|claim| claim["spec"]["volumeName"].as_str()).collect();
     let volumes = volumes.iter().filter(|volume| volume["status"]["phase"] == "Bound").filter_map(|value| {
         let volume = PersistentVolume::from_value(value).ok()?;
         let (spec, claim) = (volume.spec.as_ref()?, persistent_volumes::claim_of_volume(&volume)?);
         let node = persistent_volumes::local(spec)?.0.to_owned();
-        let lost_node = value["metadata"]["annotations"][LOST_NODE_ANNOTATION].as_str().unwrap_or(&node).to_owned();
-        let lost = LostVolume { name: volume.metadata.name.clone()?, object: value.clone(), lost_node, node };
+        let name = volume.metadata.name.clone()?;
+        let marked = value["metadata"]["annotations"][LOST_NODE_ANNOTATION].as_str();
+        let lost_node = marked.filter(|_| awaited.contains(name.as_str())).unwrap_or(&node).to_owned();
+        let lost = LostVolume { name, object: value.clone(), lost_node, node };
         Some((format!("{}/{}", claim.namespace(), claim.name()), lost))
     });
-    Ok(volumes.collect())
+    volumes.collect()
 }
 
 fn lack_of_backup(label: &str, backup: &OpenedBackup) -> String {
@@ -366,4 +381,28 @@ fn check_not_ready(restore: &VolumeRestore, name: &str) -> CliResult<bool> {
             .hint(format!("to take them along, use `copepod drain {name} --move-volumes`")));
     }
     Ok(true)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_volume_that_is_in_use_again_no_longer_belongs_to_its_lost_node() {
+        let volumes = [json!({
+            "metadata": {"name": "pv", "annotations": {LOST_NODE_ANNOTATION: "n1"}},
+            "spec": {
+                "csi": {"driver": persistent_volumes::LOCAL_PROVISIONER, "volumeHandle": "pv"},
+                "nodeAffinity": persistent_volumes::affinity_to("n2"),
+                "claimRef": {"namespace": "shop", "name": "data"},
+            },
+            "status": {"phase": "Bound"},
+        })];
+        let lost_node = |annotations: Value| {
+            let claims = [json!({"metadata": {"annotations": annotations}, "spec": {"volumeName": "pv"}})];
+            local_among(&volumes, &claims)["shop/data"].lost_node.clone()
+        };
+        assert_eq!(lost_node(json!({AWAITS_RESTORE_ANNOTATION: AWAITS_RESTORE_UNTIL_DONE})), "n1");
+        assert_eq!(lost_node(json!({})), "n2");
+    }
 }

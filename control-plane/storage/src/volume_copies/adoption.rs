@@ -14,8 +14,8 @@ use copepod_api::{
         storage::v1::StorageClass,
     },
     persistent_volumes::{
-        self, AWAITS_RESTORE_ANNOTATION, HELD_ANNOTATION, LEFTOVERS_ANNOTATION, LOCAL_PROVISIONER, MOVE_ANNOTATION,
-        SELECTED_NODE_ANNOTATION,
+        self, AWAITS_RESTORE_ANNOTATION, AWAITS_RESTORE_IF_LOST, HELD_ANNOTATION, LEFTOVERS_ANNOTATION,
+        LOCAL_PROVISIONER, MOVE_ANNOTATION, SELECTED_NODE_ANNOTATION,
     },
     resource::{NAMESPACES, PERSISTENT_VOLUME_CLAIMS},
     volume_copies::{
@@ -156,6 +156,20 @@ fn is_released(view: &View, volume: &PersistentVolume) -> bool {
     bound_claim(view, volume).is_none()
 }
 
+/// Whether the pods of a claim get this copy as things are. A restore that was cut off keeps them from it.
+fn has_copy(view: &View, claim: &Key, copy: &StoredCopy) -> bool {
+    let is_settled = |volume: &TypedObject<PersistentVolume>| {
+        let is_held =
+            [HELD_ANNOTATION, UNVERIFIED_ANNOTATION].iter().any(|it| volume.meta().annotations.contains_key(it));
+        let is_current = |it: VolumeRecord<'_>| it.names(copy) && !copy.marker.is_outdated(it.generation);
+        !is_held && VolumeRecord::of(volume).is_some_and(is_current)
+    };
+    let Some(found) = view.object(claim) else { return false };
+    !found.meta.is_terminating()
+        && found.meta.annotations.get(AWAITS_RESTORE_ANNOTATION).is_none_or(|hold| hold == AWAITS_RESTORE_IF_LOST)
+        && view.bound_volume(claim.namespace(), claim.name()).is_some_and(|it| is_settled(&it))
+}
+
 fn delete_volume(volume: &TypedObject<PersistentVolume>) -> Request {
     let options = DeleteOptions { uid: Some(volume.uid().to_owned()), ..DeleteOptions::default() };
     Request::delete::<PersistentVolume>(&mover(), "", volume.key().name(), options)
@@ -171,7 +185,7 @@ impl Adoption<'_> {
         let (store, StoredCopy { id, node, .. }) = (self.moves.store(), &self.copy);
         let view = store.linearizable_view().await?;
         self.check(&view)?;
-        if self.has_it_already(&view) {
+        if has_copy(&view, &self.claim, &self.copy) {
             store.submit(vec![annotate(&self.claim, json!({ADOPT_ANNOTATION: null}))]).await?;
             return Ok(format!("already has copy {id}"));
         }
@@ -191,7 +205,7 @@ impl Adoption<'_> {
     fn preview(&self, view: &View) -> StatusResult<String> {
         let StoredCopy { id, node, .. } = &self.copy;
         self.check(view)?;
-        Ok(match self.has_it_already(view) {
+        Ok(match has_copy(view, &self.claim, &self.copy) {
             true => format!("already has copy {id}"),
             false => format!("would adopt copy {id} on {node}"),
         })
@@ -238,18 +252,6 @@ impl Adoption<'_> {
             _ => return Ok(()),
         };
         Err(conflict(why))
-    }
-
-    fn has_it_already(&self, view: &View) -> bool {
-        let is_settled = |volume: &TypedObject<PersistentVolume>| {
-            let is_held =
-                [HELD_ANNOTATION, UNVERIFIED_ANNOTATION].iter().any(|it| volume.meta().annotations.contains_key(it));
-            let is_current =
-                |it: VolumeRecord<'_>| it.names(&self.copy) && !self.copy.marker.is_outdated(it.generation);
-            !is_held && VolumeRecord::of(volume).is_some_and(is_current)
-        };
-        view.object(&self.claim).is_some_and(|claim| !claim.meta.is_terminating())
-            && view.bound_volume(self.claim.namespace(), self.claim.name()).is_some_and(|it| is_settled(&it))
     }
 
     /// Waits until `found` finds something. The error begins with `what`.
@@ -424,5 +426,36 @@ impl Adoption<'_> {
             requests
         })
         .await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use copepod_api::{
+        EncodedObject, Revision, persistent_volumes::AWAITS_RESTORE_UNTIL_DONE, resource::PERSISTENT_VOLUMES,
+    };
+
+    use super::*;
+
+    #[test]
+    fn a_claim_that_waits_for_a_restore_has_yet_to_adopt_its_own_copy() {
+        let key = Key::new(PERSISTENT_VOLUME_CLAIMS, "shop", "data");
+        let copy = StoredCopy { node: "n1".to_owned(), handle: "pv".to_owned(), ..StoredCopy::default() };
+        let has_it = |annotations: serde_json::Value| {
+            let claim = json!({
+                "metadata": {"namespace": "shop", "name": "data", "uid": "data", "annotations": annotations},
+                "spec": {"volumeName": "pv"}, "status": {"phase": "Bound"},
+            });
+            let volume = json!({"metadata": {"name": "pv", "uid": "pv"}, "spec": {
+                "csi": {"driver": LOCAL_PROVISIONER, "volumeHandle": "pv"},
+                "nodeAffinity": persistent_volumes::affinity_to("n1"),
+                "claimRef": {"namespace": "shop", "name": "data", "uid": "data"},
+            }});
+            let objects = [(key.clone(), claim), (Key::new(PERSISTENT_VOLUMES, "", "pv"), volume)]
+                .map(|(key, value)| Object::store(key, &EncodedObject::encode(&value), Revision(1)).unwrap());
+            has_copy(&View::restore(Revision(1), Timestamp::UNIX_EPOCH, objects), &key, &copy)
+        };
+        assert!(has_it(json!({})));
+        assert!(!has_it(json!({AWAITS_RESTORE_ANNOTATION: AWAITS_RESTORE_UNTIL_DONE})));
     }
 }

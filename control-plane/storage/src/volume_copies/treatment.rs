@@ -297,8 +297,15 @@ pub(super) fn drop_standby(copy: &StoredCopy) -> (String, CopyOrder) {
 
 /// The newest copy is gone, and `own` is older. Names the newest of those that are left, and keeps it from expiring.
 fn hold_outdated(own: &StoredCopy, copies: &[&StoredCopy], now: Timestamp) -> VolumeTreatment {
-    let later = copies.iter().copied().filter(|copy| copy.marker.generation > own.marker.generation);
-    let best = later.max_by_key(|copy| copy.marker.generation).unwrap_or(own);
+    let is_damaged = |copy: &StoredCopy| copy.marker.standby.as_ref().is_some_and(|standby| standby.is_damaged);
+    let later =
+        copies.iter().copied().filter(|copy| copy.marker.generation > own.marker.generation && !is_damaged(copy));
+    // Within a generation, the volume itself was ahead of its standbys.
+    let recency = |copy: &&StoredCopy| {
+        let taken = copy.marker.standby.as_ref().map(|standby| standby.taken);
+        (copy.marker.generation, taken.is_none(), taken)
+    };
+    let best = later.max_by_key(recency).unwrap_or(own);
     let mut treatment = VolumeTreatment::hold(format!(
         "no node has its newest copy; bring that back, restore the PVC from a backup with --overwrite, or go on with \
          the newest one that is left, on {}: `copepod volume adopt {}`",
@@ -427,6 +434,21 @@ mod tests {
         assert!(
             !beside(CopyRole::Deleted, 4) && !beside(CopyRole::Live, 5) && !is_of_deleted_volume(&standby, &[&standby])
         );
+    }
+
+    #[test]
+    fn a_hold_names_no_standby_that_is_damaged_or_behind_another_copy() {
+        let own = copy_on("n1", CopyRole::Live, 2);
+        let moved = copy_on("n2", CopyRole::Moved, 3);
+        let [recent, stale] = [standby_on("n3", 3, 200), standby_on("n4", 3, 100)];
+        let mut damaged = standby_on("n5", 4, 300);
+        damaged.marker.standby.as_mut().unwrap().is_damaged = true;
+        let names = |copies: &[&StoredCopy], id: &str| {
+            let treatment = hold_outdated(&own, copies, Timestamp::UNIX_EPOCH);
+            treatment.annotations[HELD_ANNOTATION].as_ref().unwrap().contains(id)
+        };
+        assert!(names(&[&own, &moved, &recent, &damaged], "id-n2"));
+        assert!(names(&[&own, &recent, &stale], "id-n3"));
     }
 
     #[test]

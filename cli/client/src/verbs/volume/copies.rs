@@ -139,7 +139,9 @@ fn newer_survivor<'a>(report: &'a CopyReport, copy: &ListedCopy) -> Option<&'a L
         .get(&copy.handle)
         .filter(|it| matches!(it, VolumeStanding::Lost | VolumeStanding::Awaited { .. }))?;
     let listed = report.copies.iter().filter(|it| it.handle == copy.handle && !it.id.is_empty());
-    listed.filter(|it| it.generation > copy.generation).max_by_key(|it| it.generation)
+    listed
+        .filter(|it| it.generation > copy.generation)
+        .max_by_key(|it| (it.generation, it.state != CopyState::Standby, it.since))
 }
 
 fn claim_of(copy: &ListedCopy) -> Option<(&str, &str)> {
