@@ -102,7 +102,7 @@ pub async fn fault(fault: LabCommand) -> CliResult {
     match fault {
         LabCommand::Stop { names } => faults::stop(&names),
         LabCommand::Partition { names } => faults::partition(&names),
-        LabCommand::Heal { names } => faults::heal(&names),
+        LabCommand::Heal { names } => faults::heal(&names).await,
         LabCommand::Status => faults::status(),
     }
 }

@@ -1,9 +1,18 @@
 //! Failures on demand, to see how a cluster handles them.
 
-use copepod_client::error::{CliError, CliResult};
+use std::time::Duration;
+
+use copepod_client::{
+    client::Client,
+    error::{CliError, CliResult},
+};
+use k8s_openapi::api::core::v1::Node;
 
 use super::{Lab, LabMember, LabRole, Ledger, network, process};
 use crate::os::node_cleanup;
+
+/// A server without a quorum must not keep machines from starting.
+const ANSWER_MAX: Duration = Duration::from_secs(1);
 
 /// Simulates a power failure: all processes of the member are killed at once, and its link goes down.
 pub fn stop(names: &[String]) -> CliResult {
@@ -36,34 +45,58 @@ pub fn partition(names: &[String]) -> CliResult {
     Ok(())
 }
 
-pub fn heal(names: &[String]) -> CliResult {
+pub async fn heal(names: &[String]) -> CliResult {
     let (lab, mut ledger) = (Lab::checked()?, Ledger::expected(&Lab::checked()?)?);
-    for member in ledger.named(&lab, names)? {
-        network::attach(&lab, &ledger, &member)?;
-        if !ledger.is_running(&member) {
-            if would_found_another_cluster(&lab, &ledger, &member) {
-                let command = format!("copepod up --servers {} --nodes {}", ledger.servers, ledger.nodes);
+    let members = ledger.named(&lab, names)?;
+    let up = format!("copepod up --servers {} --nodes {}", ledger.servers, ledger.nodes);
+    let may_be_deleted =
+        |member: &LabMember| member.role == LabRole::Node && std::env::var_os("COPEPOD_TOKEN").is_none();
+    let nodes = if members.iter().any(may_be_deleted) { nodes_of_cluster(&lab, &ledger).await } else { None };
+    for member in &members {
+        network::attach(&lab, &ledger, member)?;
+        let state = if ledger.is_running(member) {
+            "connected"
+        } else {
+            if std::env::var_os("COPEPOD_JOIN").is_none() && would_found_another_cluster(member, &ledger.servers(&lab))
+            {
                 return Err(CliError::new(format!(
                     "{} has no data, and would begin a cluster of its own",
                     member.name
                 ))
-                .hint(format!("join it again with `{command}`")));
+                .hint(format!("join it again with `{up}`")));
             }
-            process::start(&lab, &mut ledger, &member, None)?;
-            println!("{} is on", member.name);
-        } else {
-            println!("{} is connected", member.name);
-        }
+            process::start(&lab, &mut ledger, member, None)?;
+            "on"
+        };
+        let nodes = nodes.as_deref().filter(|_| may_be_deleted(member));
+        println!("{}", outcome(&member.name, state, nodes, &up));
     }
     Ok(())
 }
 
-fn would_found_another_cluster(lab: &Lab, ledger: &Ledger, member: &LabMember) -> bool {
+/// The names of the Nodes, if a server answers.
+async fn nodes_of_cluster(lab: &Lab, ledger: &Ledger) -> Option<Vec<String>> {
+    let servers = ledger.servers(lab);
+    let server = servers.iter().find(|server| ledger.is_running(server) && network::is_up(&server.link))?;
+    let client = Client::of(&server.kubeconfig()).ok()?;
+    let nodes = tokio::time::timeout(ANSWER_MAX, client.api::<Node>(None).all()).await.ok()?.ok()?;
+    Some(nodes.iter().filter_map(|node| node["metadata"]["name"].as_str()).map(str::to_owned).collect())
+}
+
+/// `nodes` are those of the cluster, if the machine should be among them.
+fn outcome(name: &str, state: &str, nodes: Option<&[String]>, up: &str) -> String {
+    if nodes.is_none_or(|nodes| nodes.iter().any(|node| node == name)) {
+        return format!("{name} is {state}");
+    }
+    format!(
+        "{name} is {state}, but the cluster has no such node; if it was deleted, join it again with `copepod lab stop {name}` \
+         and `{up}`"
+    )
+}
+
+fn would_found_another_cluster(member: &LabMember, servers: &[LabMember]) -> bool {
     let has_data = |server: &LabMember| std::fs::read_dir(&server.directory).is_ok_and(|mut all| all.next().is_some());
-    member.role == LabRole::Server
-        && std::env::var_os("COPEPOD_JOIN").is_none()
-        && !has_data(member)
-        && ledger.servers(lab).iter().any(has_data)
+    member.role == LabRole::Server && !has_data(member) && servers.iter().any(has_data)
 }
 
 pub fn status() -> CliResult {
@@ -86,4 +119,32 @@ fn require_names(names: &[String]) -> CliResult {
         return Err(CliError::new("specify at least one server or node").hint("`copepod lab status` lists them"));
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_machine_whose_node_was_deleted_is_told_how_to_join_again() {
+        let nodes = ["n1".to_owned()];
+        assert_eq!(outcome("n1", "on", Some(&nodes), "copepod up"), "n1 is on");
+        assert_eq!(outcome("n2", "on", None, "copepod up"), "n2 is on");
+        assert!(outcome("n2", "on", Some(&nodes), "copepod up").ends_with("`copepod lab stop n2` and `copepod up`"));
+    }
+
+    #[test]
+    fn a_server_without_data_is_not_started_beside_one_that_has_some() {
+        let root = tempfile::tempdir().unwrap();
+        let member = |role: LabRole, number: u8| {
+            let member = Lab::named("test").member(role, number);
+            LabMember { directory: root.path().join(&member.name), ..member }
+        };
+        let servers = [member(LabRole::Server, 1), member(LabRole::Server, 2)];
+        assert!(!would_found_another_cluster(&servers[1], &servers));
+        std::fs::create_dir_all(servers[0].directory.join("raft")).unwrap();
+        assert!(would_found_another_cluster(&servers[1], &servers));
+        assert!(!would_found_another_cluster(&servers[0], &servers));
+        assert!(!would_found_another_cluster(&member(LabRole::Node, 1), &servers));
+    }
 }

@@ -235,16 +235,8 @@ fn check_restore(
     let is_using = |user: &&PodView| user.has_volumes && root.exists() || user.runs.values().any(|run| run.running);
     let users = users_of(transfers, &request.namespace, &[&request.claim]);
     let is_local = matches!(request.place, VolumePlace::Local { .. });
-    // A pod keeps the directory that it has lost, and would not see the restored one.
-    let is_lost = is_local && !root.exists();
-    let is_allowed = options.in_use && (options.check || !is_lost);
-    if let Some(user) = users.iter().find(is_using).filter(|_| !is_allowed) {
-        let pod = &user.pod.name;
-        let way_out = match is_lost {
-            true => format!("run `copepod delete pod {pod} -n {}`, and restore again", request.namespace),
-            false => "stop the pod first, or pass --in-use if it does not touch the files".to_owned(),
-        };
-        return Err(io::Error::other(format!("pod {pod} is using it: {way_out}")));
+    if let Some(user) = users.iter().find(is_using) {
+        check_beside_pod(&request.namespace, &user.pod.name, options, is_local && !root.exists())?;
     }
     if let Ok(root) = root.canonicalize() {
         if transfers.node.data_dir.canonicalize()?.starts_with(&root) {
@@ -256,6 +248,19 @@ fn check_restore(
     }
     // A directory with a limit shows that as the size of its disk.
     copepod_archive::check_restore(root, if is_local { transfers.storage.dir() } else { root }, options)
+}
+
+/// Whether a volume may be restored while this pod uses it.
+fn check_beside_pod(namespace: &str, pod: &str, options: &RestoreOptions, is_lost: bool) -> io::Result<()> {
+    // A pod keeps the directory that it has lost, and would not see the restored one.
+    if options.in_use && (options.check || !is_lost) {
+        return Ok(());
+    }
+    let way_out = match is_lost {
+        true => format!("run `copepod delete pod {pod} -n {namespace}`, and restore again"),
+        false => "stop the pod first, or pass --in-use if it does not touch the files".to_owned(),
+    };
+    Err(io::Error::other(format!("pod {pod} is using it: {way_out}")))
 }
 
 /// The pods of which a container runs, or has run and may run again. One that waits for its volumes is none.
@@ -271,4 +276,22 @@ fn users_of(transfers: &VolumeTransfers, namespace: &str, claims: &[&str]) -> Ve
 
 fn cgroups_of(transfers: &VolumeTransfers, pods: &[PodView]) -> Vec<String> {
     pods.iter().map(|view| cgroup_parent(&transfers.node.cgroup, &view.spec)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_volume_is_restored_under_its_pod_only_on_request_and_only_if_the_pod_would_see_the_files() {
+        let refusal = |in_use: bool, is_lost: bool| {
+            let options = RestoreOptions { in_use, ..RestoreOptions::default() };
+            check_beside_pod("shop", "db-0", &options, is_lost).err().map(|error| error.to_string())
+        };
+        assert_eq!(refusal(true, false), None);
+        assert!(refusal(false, false).unwrap().contains("pass --in-use"));
+        for in_use in [false, true] {
+            assert!(refusal(in_use, true).unwrap().contains("`copepod delete pod db-0 -n shop`"));
+        }
+    }
 }
