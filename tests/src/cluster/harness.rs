@@ -449,7 +449,7 @@ type Served = (BTreeMap<String, usize>, Vec<String>);
 /// Sends requests without pause until it is stopped. Counts the answers and records the failures.
 pub struct HttpLoad {
     stop: Arc<AtomicBool>,
-    workers: Vec<JoinHandle<Served>>,
+    workers: Vec<JoinHandle<(Served, Duration)>>,
 }
 
 impl HttpLoad {
@@ -460,17 +460,20 @@ impl HttpLoad {
                 let (stop, addresses) = (stop.clone(), addresses.clone());
                 std::thread::spawn(move || {
                     let (mut answers, mut failures) = (BTreeMap::new(), Vec::new());
+                    let mut slowest = Duration::ZERO;
                     for number in worker.. {
                         if stop.load(Ordering::Relaxed) {
                             break;
                         }
+                        let began = Instant::now();
                         match fetch(&addresses[number % addresses.len()], path) {
                             Ok(answer) => *answers.entry(answer).or_default() += 1,
                             Err(failure) => failures.push(failure),
                         }
+                        slowest = slowest.max(began.elapsed());
                         std::thread::sleep(Duration::from_millis(2));
                     }
-                    (answers, failures)
+                    ((answers, failures), slowest)
                 })
             })
             .collect();
@@ -479,16 +482,23 @@ impl HttpLoad {
 
     /// Stops the load. Returns the answers and all failures.
     pub fn end(self) -> Served {
+        self.end_with_slowest().0
+    }
+
+    /// The same, and how long the slowest request took.
+    pub fn end_with_slowest(self) -> (Served, Duration) {
+        let mut slowest = Duration::ZERO;
         self.stop.store(true, Ordering::Relaxed);
         let (mut answers, mut failures) = (BTreeMap::new(), Vec::new());
         for worker in self.workers {
-            let (some, failed) = worker.join().expect("a worker of the load");
+            let ((some, failed), longest) = worker.join().expect("a worker of the load");
+            slowest = slowest.max(longest);
             for (answer, count) in some {
                 *answers.entry(answer).or_default() += count;
             }
             failures.extend(failed);
         }
-        (answers, failures)
+        ((answers, failures), slowest)
     }
 }
 

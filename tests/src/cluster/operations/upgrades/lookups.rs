@@ -9,7 +9,7 @@ use std::{
         atomic::{AtomicBool, Ordering},
     },
     thread::{self, JoinHandle},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use nix::sched::{CloneFlags, setns};
@@ -37,6 +37,8 @@ pub struct Lookups {
 struct LookupReport {
     n_lookups: usize,
     n_asked_twice: usize,
+    /// With its second query, if it needed one.
+    slowest: Duration,
     failures: Vec<String>,
 }
 
@@ -68,10 +70,14 @@ impl Lookups {
             let report = thread.join().expect("no panic");
             all.n_lookups += report.n_lookups;
             all.n_asked_twice += report.n_asked_twice;
+            all.slowest = all.slowest.max(report.slowest);
             all.failures.extend(report.failures);
         }
-        let LookupReport { n_lookups, n_asked_twice, failures } = all;
-        let counts = format!("{n_lookups} look-ups, {n_asked_twice} asked twice, {} failed", failures.len());
+        let LookupReport { n_lookups, n_asked_twice, slowest, failures } = all;
+        let counts = format!(
+            "{n_lookups} look-ups, {n_asked_twice} asked twice, {} failed, the slowest took {slowest:.1?}",
+            failures.len()
+        );
         assert!(n_lookups > 0 && failures.is_empty(), "{counts}: {:?}", &failures[..failures.len().min(5)]);
         counts
     }
@@ -81,6 +87,7 @@ fn repeat(node: &str, address: Ipv4Addr, stop: &AtomicBool) -> LookupReport {
     let mut report = LookupReport::default();
     while !stop.load(Ordering::Relaxed) {
         report.n_lookups += 1;
+        let began = Instant::now();
         let outcome = look_up(address).or_else(|error| match error.kind() {
             io::ErrorKind::WouldBlock => {
                 report.n_asked_twice += 1;
@@ -88,6 +95,7 @@ fn repeat(node: &str, address: Ipv4Addr, stop: &AtomicBool) -> LookupReport {
             }
             _ => Err(error),
         });
+        report.slowest = report.slowest.max(began.elapsed());
         report.failures.extend(outcome.err().map(|error| format!("{node}: {error}")));
         thread::sleep(PAUSE);
     }

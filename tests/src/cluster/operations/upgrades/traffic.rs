@@ -75,12 +75,12 @@ impl Traffic {
 
     /// Asserts that no write was lost, no request failed and no container restarted. Returns the counts.
     pub fn end(self, cluster: &LabCluster) -> String {
-        let (answers, failures) = self.load.end();
+        let ((answers, failures), slowest) = self.load.end_with_slowest();
         let written = self.writers.end(cluster);
         let containers: BTreeSet<String> = self.nodes.iter().flat_map(|node| cluster.running_programs(node)).collect();
         let n_restarted = self.containers.difference(&containers).count();
         let counts = format!(
-            "{written}; {} requests answered, {} failed; {n_restarted} of {} containers restarted",
+            "{written}; {} requests answered, {} failed, the slowest took {slowest:.1?}; {n_restarted} of {} containers restarted",
             answers.values().sum::<usize>(),
             failures.len(),
             self.containers.len()
