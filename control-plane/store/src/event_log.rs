@@ -85,9 +85,12 @@ impl EventLog {
         EventLog { began: revision, compacted: revision, ..EventLog::default() }
     }
 
-    pub fn push(&mut self, event: WatchEvent) {
-        // Nobody needs the decoded form of a replaced object any more.
-        let event = WatchEvent { previous: event.previous.as_ref().map(undecoded), ..event };
+    pub fn push(&mut self, mut event: WatchEvent) {
+        // An update decodes the object that it replaces, and nobody needs that form any more.
+        if let Some(previous) = event.previous.as_mut().filter(|previous| previous.is_decoded()) {
+            *previous = undecoded(previous);
+            self.replace_written(previous.clone());
+        }
         self.bytes += superseded_bytes(&event);
         let place = self.n_dropped + self.events.len();
         let resource = &event.object.key.resource;
@@ -125,10 +128,15 @@ impl EventLog {
             event.object = undecoded(&event.object);
         }
         event.previous = event.previous.as_ref().map(undecoded);
-        let Some(previous) = event.previous.clone() else { return };
-        // The event that wrote the replaced object holds it too.
-        let first = self.events.partition_point(|event| event.revision < previous.revision).min(index);
-        let mut of_revision = self.events.range_mut(first..index).take_while(|it| it.revision == previous.revision);
+        if let Some(previous) = event.previous.clone() {
+            self.replace_written(previous);
+        }
+    }
+
+    /// Gives a copy of a replaced object to the event that wrote it, which holds it too.
+    fn replace_written(&mut self, previous: Arc<Object>) {
+        let first = self.events.partition_point(|event| event.revision < previous.revision);
+        let mut of_revision = self.events.range_mut(first..).take_while(|it| it.revision == previous.revision);
         if let Some(written) = of_revision.find(|it| it.object.key == previous.key) {
             written.object = previous;
         }
@@ -323,13 +331,16 @@ mod tests {
             let op = Op::Put { key: Key::new(CONFIG_MAPS, "d", "a"), body, expect: Precondition::Any };
             view.apply(&Txn { ops: vec![op] }, Timestamp::UNIX_EPOCH).unwrap()
         };
-        let (view, _) = put(&view, "one");
+        let (view, written) = put(&view, "one");
+        written.into_iter().for_each(|event| history.push(event));
         let former = view.object(&Key::new(CONFIG_MAPS, "d", "a")).unwrap().clone();
         assert_eq!(former.value()["text"], "one");
         put(&view, "two").1.into_iter().for_each(|event| history.push(event));
         let kept = history.after(&CONFIG_MAPS, Revision(1), 1).unwrap().remove(0).previous.unwrap();
         assert!(former.is_decoded() && !kept.is_decoded());
         assert_eq!((kept.bytes(), kept.revision), (former.bytes(), former.revision));
+        let first = history.after(&CONFIG_MAPS, Revision(0), 1).unwrap().remove(0);
+        assert!(Arc::ptr_eq(&first.object, &kept), "nor by the event that wrote it");
     }
 
     #[test]
