@@ -38,6 +38,9 @@ const SEGMENT_BYTES_MAX: u64 = 16 * 1024 * 1024;
 /// this is a twentieth of a second. More would take memory that the objects need.
 const TAIL_BYTES_MAX: usize = 4 * 1024 * 1024;
 
+/// The same for entries that no follower waits for. They serve the others if this server begins to lead.
+const IDLE_TAIL_BYTES_MAX: usize = 256 * 1024;
+
 /// The cost of replaying an entry beside its bytes, as the number of bytes that could be read in that time.
 const ENTRY_COST_BYTES: usize = 256;
 
@@ -322,7 +325,16 @@ impl<D: ReplicaDisk> DiskLog<D> {
 
     /// Notes that everything up to `index` is applied. Only the newest of these entries stay in memory.
     pub fn applied(&mut self, index: u64) {
-        while self.tail_bytes > TAIL_BYTES_MAX && self.tail_index() <= index {
+        self.shorten_tail(index, TAIL_BYTES_MAX);
+    }
+
+    /// Notes that everything up to `index` is applied, and need not be sent to anybody.
+    pub fn replicated(&mut self, index: u64) {
+        self.shorten_tail(index, IDLE_TAIL_BYTES_MAX);
+    }
+
+    fn shorten_tail(&mut self, index: u64, bytes_max: usize) {
+        while self.tail_bytes > bytes_max && self.tail_index() <= index {
             let Some(entry) = self.tail.pop_front() else { return };
             self.tail_bytes -= entry.data.len();
         }

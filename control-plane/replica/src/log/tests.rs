@@ -54,6 +54,18 @@ fn memory_holds_the_newest_and_the_disk_gives_the_rest_back() {
 }
 
 #[test]
+fn what_every_follower_has_leaves_memory_early() {
+    let mut log = open(&FakeDisk::default());
+    append(&mut log, (1..=16).map(|index| entry(index, 1, IDLE_TAIL_BYTES_MAX / 2)));
+    log.applied(16);
+    log.replicated(5);
+    assert_eq!(log.tail_index(), 6);
+    log.replicated(16);
+    assert_eq!(log.tail_index(), 15);
+    assert_eq!(all(&log).len(), 16);
+}
+
+#[test]
 fn an_entry_that_rotted_is_not_handed_out() {
     let disk = FakeDisk::default();
     let mut log = open(&disk);

@@ -2,7 +2,10 @@
 
 use copepod_api::request::txn::TxnOrigin;
 use copepod_store::{View, WatchEvent};
-use raft::prelude::{Entry, EntryType};
+use raft::{
+    StateRole,
+    prelude::{Entry, EntryType},
+};
 
 use super::{RaftNode, proposals::Proposal};
 use crate::{
@@ -30,9 +33,19 @@ impl<D: ReplicaDisk> RaftNode<D> {
         for (answer, outcome) in self.answers.drain(..) {
             let _ = answer.send(outcome);
         }
-        self.shared.borrow_mut().log.applied(self.applied.0);
+        self.release_entries();
         self.publish_progress();
         Ok(())
+    }
+
+    /// Applied entries stay in memory only for the followers of this server.
+    fn release_entries(&self) {
+        let raft = &self.raw.raft;
+        let members = raft.prs().iter().filter(|_| raft.state == StateRole::Leader);
+        let replicated = members.map(|(_, progress)| progress.matched).fold(self.applied.0, u64::min);
+        let log = &mut self.shared.borrow_mut().log;
+        log.applied(self.applied.0);
+        log.replicated(replicated);
     }
 
     fn apply_normal(&mut self, entry: Entry) -> Result<(), LogError> {
