@@ -2,11 +2,13 @@
 //!
 //! `copepod_controllers::work_queue` decides which key is reconciled when. Nothing here outlives the leadership.
 //!
-//! Each call of a controller has a boundary. After a panic in `reconcile`, that key is retried with backoff. After one in
+//! Each call of a controller is behind a boundary. After a panic in `reconcile`, that key is retried with backoff. After one in
 //! `wakes` or `all`, keys may have been missed, so all keys of that controller are listed again.
 
 use std::{
+    cell::Cell,
     collections::BTreeMap,
+    fmt,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -151,11 +153,22 @@ fn wake(
     let mut failed = Vec::new();
     for event in events {
         agenda.hear(event);
-        for (place, reconciler) in reconcilers.iter().enumerate() {
-            let subject = format_args!("{}: {}", reconciler.name(), event.object.key);
-            match task::contain("controller event", subject, || reconciler.wakes(view, event)) {
-                Ok(keys) => agenda.enqueue(place, keys),
-                Err(_) => failed.push(place),
+        // Most controllers dismiss an event in less time than a boundary takes, so they share one.
+        let place = Cell::new(0);
+        let subject = fmt::from_fn(|out| write!(out, "{}: {}", reconcilers[place.get()].name(), event.object.key));
+        while place.get() < reconcilers.len() {
+            let ask_remaining = || {
+                while let Some(reconciler) = reconcilers.get(place.get()) {
+                    task::injection_point("controller event", &subject);
+                    let keys = reconciler.wakes(view, event);
+                    if !keys.is_empty() {
+                        agenda.enqueue(place.get(), keys);
+                    }
+                    place.set(place.get() + 1);
+                }
+            };
+            if task::contain("controller event", &subject, ask_remaining).is_err() {
+                failed.push(place.replace(place.get() + 1));
             }
         }
     }
