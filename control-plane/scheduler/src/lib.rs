@@ -234,7 +234,7 @@ impl Scheduler {
             }
         }
         for pod in view.objects(&resource::PODS, None) {
-            self.add_pod(pod);
+            self.add_pod(pod, None);
         }
     }
 
@@ -266,7 +266,7 @@ impl Scheduler {
         // alone would miss it.
         if change.is_new {
             for pod in view.pods_on(name) {
-                self.add_pod(pod);
+                self.add_pod(pod, None);
             }
         }
         if change.domains && self.table.crowds.keeping_apart().next().is_some() {
@@ -288,8 +288,9 @@ impl Scheduler {
             return;
         }
         let left = self.table.remove(name);
+        let known_shape = self.queue.known_shape(object);
         let was_parked = self.queue.remove(name);
-        let is_placed = event.kind != WatchEventKind::Deleted && self.add_pod(object);
+        let is_placed = event.kind != WatchEventKind::Deleted && self.add_pod(object, known_shape);
         if let Some(before) = was_parked {
             self.queue.keep_unschedulable(name, &before);
         }
@@ -327,21 +328,28 @@ impl Scheduler {
             .map(|(name, _)| name.clone())
             .collect();
         for name in changed {
+            let pod = current(&name);
+            let known_shape = pod.and_then(|pod| self.queue.known_shape(pod));
             self.queue.remove(&name);
-            if let Some(pod) = current(&name) {
-                self.add_pod(pod);
+            if let Some(pod) = pod {
+                self.add_pod(pod, known_shape);
             }
         }
     }
 
     /// Records on which node a pod is, or that it waits for one. True if it takes room on a node.
-    fn add_pod(&mut self, object: &Arc<Object>) -> bool {
+    /// With `known_shape`, a pod that has been bound is not read again.
+    fn add_pod(&mut self, object: &Arc<Object>, known_shape: Option<PodShape>) -> bool {
         if !self.takes_up(object) {
             return false;
         }
         if object.facts().has_ended() {
             self.table.remove(&object.key.name);
             return false;
+        }
+        if let (Some(node), Some(shape)) = (&object.node, known_shape) {
+            self.table.add(object, node, &shape);
+            return true;
         }
         let text = object.bytes();
         let Some(wish) = RawPod::of(&text) else { return false };

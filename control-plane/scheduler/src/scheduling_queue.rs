@@ -13,7 +13,11 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use copepod_api::{NamespacedName, Object, Timestamp};
 
-use crate::{nodes::table::NodeTable, pods::shape::PodShape, preemption, selection};
+use crate::{
+    nodes::table::NodeTable,
+    pods::{raw_pod::has_same_shape, shape::PodShape},
+    preemption, selection,
+};
 
 /// A pod that could be placed.
 #[derive(Clone)]
@@ -84,6 +88,12 @@ impl SchedulingQueue {
         self.waiting.remove(name);
         self.gated.remove(name);
         self.unschedulable.remove(name)
+    }
+
+    /// The shape with which a pod waits, if this later revision of it has the same.
+    pub fn known_shape(&self, pod: &Object) -> Option<PodShape> {
+        let entry = self.waiting.get(&pod.key.name)?;
+        has_same_shape(&entry.pod, pod).then(|| entry.shape.clone())
     }
 
     pub fn waiting(&self) -> impl Iterator<Item = (&NamespacedName, &Arc<Object>)> {

@@ -191,6 +191,11 @@ pub fn may_be_resized(generation: i64) -> bool {
 /// Whether the pod's shape and node are the same as before, as far as can be said without reading its text. That holds
 /// for most changes of most pods: they change the status.
 pub fn is_unchanged(previous: &Object, object: &Object) -> bool {
+    previous.node == object.node && has_same_shape(previous, object)
+}
+
+/// The same for the shape alone. A binding leaves the generation as it is.
+pub fn has_same_shape(previous: &Object, object: &Object) -> bool {
     let (before, now) = (&previous.meta, &object.meta);
     let owner = |object: &Object| object.meta.controller().map(|owner| owner.uid.clone());
     now.generation > 0
@@ -200,7 +205,6 @@ pub fn is_unchanged(previous: &Object, object: &Object) -> bool {
         && before.labels == now.labels
         && before.is_terminating() == now.is_terminating()
         && before.is_replaced_for_failed_node() == now.is_replaced_for_failed_node()
-        && previous.node == object.node
         && !object.facts().has_ended()
         && owner(previous) == owner(object)
 }

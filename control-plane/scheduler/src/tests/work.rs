@@ -62,6 +62,27 @@ fn a_status_of_a_running_pod_has_nobody_read_it() {
 }
 
 #[test]
+fn a_binding_has_its_pod_read_only_if_it_adds_labels() {
+    let mut world = World::read("node n1 cpu=2 | pods web 2 cpu=1");
+    for name in ["web-0", "web-1"] {
+        world.change(pod(name), |pod| pod["metadata"]["generation"] = json!(1));
+    }
+    world.plans();
+    let before = n_read();
+    world.change(pod("web-0"), |pod| pod["spec"]["nodeName"] = json!("n1"));
+    world.plans();
+    assert_eq!(n_read() - before, 0);
+    world.change(pod("web-1"), |pod| {
+        pod["spec"]["nodeName"] = json!("n1");
+        pod["metadata"]["labels"]["topology.kubernetes.io/zone"] = json!("a");
+    });
+    world.plans();
+    assert_eq!(n_read() - before, 1);
+    world.add("pods late 1 cpu=1");
+    assert!(world.schedule().starts_with("late-0: 0/1 nodes are available: 1 Insufficient cpu."));
+}
+
+#[test]
 fn room_wakes_those_that_it_could_be_enough_for() {
     let mut world = World::read("node n1 cpu=4 | node n2 cpu=4 | pods old 4 cpu=1 on=n1 | pods other 4 cpu=1 on=n2");
     world.add("pods large 30 cpu=3 | pods small 5 cpu=1 | pods picky 7 cpu=1 disk=ssd");
