@@ -77,7 +77,7 @@ pub struct WatchEventCache {
 struct CachedEvents {
     places: HashMap<CacheKey, Arc<CachedEvent>>,
     /// In order of insertion, the oldest first.
-    order: VecDeque<CacheKey>,
+    order: VecDeque<(CacheKey, Arc<CachedEvent>)>,
     bytes: usize,
 }
 
@@ -119,18 +119,20 @@ impl WatchEventCache {
     fn place(&self, object: &Arc<Object>, form: WatchEventFormat) -> Arc<CachedEvent> {
         let id = (Arc::as_ptr(object) as usize, form);
         let mut remembered = self.remembered.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(place) = remembered.places.get(&id) {
+        // Watchers that keep up all ask for the newest entry, which is found without a hash.
+        let newest = remembered.order.back().filter(|(key, _)| *key == id).map(|(_, place)| place);
+        if let Some(place) = newest.or_else(|| remembered.places.get(&id)) {
             return place.clone();
         }
         let place = Arc::new(CachedEvent { object: object.clone(), written: OnceLock::new() });
         remembered.bytes += place.cost();
         remembered.places.insert(id, place.clone());
-        remembered.order.push_back(id);
+        remembered.order.push_back((id, place.clone()));
         while remembered.bytes > CACHE_BYTES_MAX
-            && let Some(oldest) = remembered.order.pop_front()
+            && let Some((key, oldest)) = remembered.order.pop_front()
         {
-            let gone = remembered.places.remove(&oldest).map_or(0, |place| place.cost());
-            remembered.bytes -= gone;
+            remembered.places.remove(&key);
+            remembered.bytes -= oldest.cost();
         }
         place
     }

@@ -127,7 +127,7 @@ impl PublishedState {
 
     pub fn watch(self: &Arc<Self>, resource: Option<Resource>, from: Revision) -> ReplicaCursor {
         let changes = resource.as_ref().map_or_else(|| self.changes(), |resource| self.changes_of(resource));
-        ReplicaCursor { published: self.clone(), resource, position: from, has_read: false, changes }
+        ReplicaCursor { published: self.clone(), resource, position: from, has_read: false, is_at_end: false, changes }
     }
 
     fn changes_of(&self, resource: &Resource) -> watch::Receiver<Revision> {
@@ -152,6 +152,8 @@ pub struct ReplicaCursor {
     /// As of the last read. A cursor of one resource sleeps through the changes of others.
     position: Revision,
     has_read: bool,
+    /// The last read has left no event, so the log need not be read before the next change.
+    is_at_end: bool,
     changes: watch::Receiver<Revision>,
 }
 
@@ -173,7 +175,9 @@ impl ReplicaCursor {
     }
 
     fn take(&mut self) -> Result<Vec<WatchEvent>, CompactedError> {
+        self.is_at_end = false;
         let (events, position) = self.peek(EVENTS_A_ROUND)?;
+        self.is_at_end = events.len() < EVENTS_A_ROUND;
         self.position = position;
         self.has_read = true;
         Ok(events)
@@ -184,14 +188,15 @@ impl Cursor for ReplicaCursor {
     fn next(&mut self) -> BoxFuture<'_, Result<Vec<WatchEvent>, CompactedError>> {
         Box::pin(async {
             loop {
-                self.changes.mark_unchanged();
+                if !self.is_at_end {
+                    self.changes.mark_unchanged();
+                } else if self.changes.changed().await.is_err() {
+                    // The replica has stopped; nothing will ever come.
+                    std::future::pending::<()>().await;
+                }
                 let events = self.take()?;
                 if !events.is_empty() {
                     return Ok(events);
-                }
-                if self.changes.changed().await.is_err() {
-                    // The replica has stopped; nothing will ever come.
-                    std::future::pending::<()>().await;
                 }
             }
         })
@@ -263,6 +268,18 @@ mod tests {
         assert!(cursor.position() < Revision(7), "but not beyond an event that was not returned");
         (4..8).for_each(|hour| write(&published, CONFIG_MAPS, hour));
         assert!(cursor.take().is_err(), "that event was dropped");
+    }
+
+    #[test]
+    fn a_cursor_waits_only_when_it_has_returned_all_events() {
+        let published = PublishedState::new(View::default());
+        let context = &mut Context::from_waker(Waker::noop());
+        let mut cursor = published.watch(None, Revision::ZERO);
+        let mut n_ready = || cursor.next().as_mut().poll(context).map(|events| events.unwrap().len());
+        (0..=EVENTS_A_ROUND).for_each(|_| write(&published, PODS, 0));
+        assert_eq!([n_ready(), n_ready()], [Poll::Ready(EVENTS_A_ROUND), Poll::Ready(1)]);
+        write(&published, PODS, 0);
+        assert_eq!([n_ready(), n_ready()], [Poll::Ready(1), Poll::Pending]);
     }
 
     #[test]
