@@ -128,9 +128,13 @@ impl ResponseFormat {
         let SupportedFormats { has_protobuf, has_shapes } = offer;
         let json = json(headers, uri);
         let client = ClientKind::of(headers);
+        let whole_json = ResponseFormat { shape: ObjectShape::Whole, encoding: json, client };
+        if prefers_plain_json(headers) {
+            return Ok(whole_json);
+        }
         let mut ranges = ranges(headers).peekable();
         if ranges.peek().is_none() {
-            return Ok(ResponseFormat { shape: ObjectShape::Whole, encoding: json, client });
+            return Ok(whole_json);
         }
         for range in ranges {
             let encoding = match &*range.media {
@@ -184,6 +188,9 @@ fn include(uri: &Uri) -> StatusResult<IncludeObject> {
 /// The encoding of an error: that of the response, or JSON if the client accepts no supported one.
 pub fn error_encoding(headers: &HeaderMap, uri: &Uri) -> Encoding {
     let json = json(headers, uri);
+    if prefers_plain_json(headers) {
+        return json;
+    }
     let known = ranges(headers).find_map(|range| match &*range.media {
         "application/json" | "application/*" | "*/*" => Some(json),
         "application/yaml" => Some(Encoding::Yaml),
@@ -191,6 +198,12 @@ pub fn error_encoding(headers: &HeaderMap, uri: &Uri) -> Encoding {
         _ => None,
     });
     known.unwrap_or(json)
+}
+
+/// Whether the first media range is JSON without parameters, as in most requests. Then the others need not be parsed.
+fn prefers_plain_json(headers: &HeaderMap) -> bool {
+    let rest = headers.get(ACCEPT).and_then(|accepted| accepted.as_bytes().strip_prefix(b"application/json"));
+    matches!(rest, Some([] | [b',', ..]))
 }
 
 fn json(headers: &HeaderMap, uri: &Uri) -> Encoding {
@@ -248,4 +261,23 @@ pub fn ranges(headers: &HeaderMap) -> impl Iterator<Item = MediaRange<'_>> {
         .collect();
     ranges.sort_by(|(one, _), (other, _)| other.total_cmp(one));
     ranges.into_iter().map(|(_, range)| range)
+}
+
+#[cfg(test)]
+mod tests {
+    use http::HeaderValue;
+
+    use super::*;
+
+    #[test]
+    fn only_json_without_parameters_ends_the_negotiation_early() {
+        let is_plain = |accepted: &'static str| {
+            prefers_plain_json(&HeaderMap::from_iter([(ACCEPT, HeaderValue::from_static(accepted))]))
+        };
+        assert!(is_plain("application/json") && is_plain("application/json, */*"));
+        for other in ["application/json;q=0", "application/json ;as=Table", "application/json-seq", "application/yaml"]
+        {
+            assert!(!is_plain(other), "{other}");
+        }
+    }
 }
