@@ -6,6 +6,7 @@ use nix::sys::stat::FileStat;
 
 use crate::{ContentId, FileTime, chunks::content_id};
 
+#[derive(Clone, Copy)]
 pub(crate) struct FileStatus {
     pub device: u64,
     pub inode: u64,

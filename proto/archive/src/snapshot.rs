@@ -86,6 +86,8 @@ pub struct TreeSnapshot {
     /// The latest pass has left files to the last one.
     has_deferred: bool,
     listing: TreeListing,
+    /// The `tree_version` that `send_ahead` saw, if the receiver had all files.
+    version_ahead: Option<ContentId>,
     /// Copies that wait to be removed outside of the pause.
     stale: Vec<CopyId>,
     n_passes: u16,
@@ -107,6 +109,7 @@ impl TreeSnapshot {
             files: KeptFiles::default(),
             has_deferred: false,
             listing: TreeListing::default(),
+            version_ahead: None,
             stale: Vec::new(),
             n_passes: 0,
             n_copies: 0,
@@ -182,6 +185,10 @@ impl TreeSnapshot {
     /// writers are paused, it reads the files that are not settled once more to find out.
     pub fn capture(&mut self, is_paused: bool, check: ProgressCheck<'_>) -> io::Result<Option<String>> {
         self.pass(true, check)?;
+        // Two walks that agree show the tree of the moment between them. An earlier one serves as well as a later one.
+        if self.version_ahead.is_some() && self.version_ahead == self.version() {
+            return Ok(None);
+        }
         let mut walk = CheckingWalk { snapshot: self, listed: self.records(), is_paused, check, has_changed: false };
         match walk_with(&self.root, i64::MAX, &mut walk) {
             Err(change) if walk.has_changed => Ok(Some(change.to_string().replace("\": changed", "\" changed"))),

@@ -47,6 +47,11 @@ pub(crate) trait WalkObserver {
         true
     }
 
+    /// Is asked about a file that was not recalled. If not, its entry comes without it, which spares opening it.
+    fn needs_file(&mut self, _found: &FileStatus, _version: &ContentId) -> bool {
+        true
+    }
+
     fn visit(&mut self, record: ArchiveRecord, file: Option<&File>) -> io::Result<()>;
 }
 
@@ -180,11 +185,11 @@ impl Walk<'_> {
             self.file(&inode, &found, may_recall)
         } else if kind.is_symlink() {
             match readlinkat(&inode, "") {
-                Ok(target) => self.special_file(&inode, &found, TreeEntryKind::Symlink(target.into_vec())),
+                Ok(target) => self.unopened(&inode, &found, TreeEntryKind::Symlink(target.into_vec())),
                 Err(error) => self.unreadable(error.into()),
             }
         } else if kind.is_fifo() {
-            self.special_file(&inode, &found, TreeEntryKind::Fifo)
+            self.unopened(&inode, &found, TreeEntryKind::Fifo)
         } else if kind.is_socket() {
             // It means nothing without the process that listens on it.
             Ok(())
@@ -200,6 +205,9 @@ impl Walk<'_> {
         if may_recall && let Some(extended) = self.observer.recall(&status, &before) {
             return self.entry(found, kind, extended, None);
         }
+        if !self.observer.needs_file(&status, &before) {
+            return self.unopened(inode, found, kind);
+        }
         let file = match open_pinned(inode) {
             Ok(file) => file,
             Err(error) => return self.unreadable(error),
@@ -212,7 +220,7 @@ impl Walk<'_> {
         }
     }
 
-    fn special_file(&mut self, inode: &File, found: &Metadata, kind: TreeEntryKind) -> io::Result<()> {
+    fn unopened(&mut self, inode: &File, found: &Metadata, kind: TreeEntryKind) -> io::Result<()> {
         let extended = self.or_noted(extended_of_pinned(inode))?;
         self.entry(found, kind, extended, None)
     }

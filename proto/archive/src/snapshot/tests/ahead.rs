@@ -1,6 +1,6 @@
 //! Files that were sent ahead need no copy, and none of them is taken for unchanged when it is not.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::atomic::AtomicUsize};
 
 use super::*;
 use crate::{ChunkContent, RecordReader, TreeEntry, TreeEntryKind, chunks::content_id, tests::noise};
@@ -113,6 +113,36 @@ fn a_tree_that_the_receiver_has_is_captured_without_a_pass_before_and_with_a_lat
     scene.file("f").write_all_at(b"too late", 100).unwrap();
     let (restored, change) = scene.restored(snapshot);
     assert_eq!((listing(&restored), change), (expected, None));
+}
+
+#[test]
+fn only_a_tree_that_is_still_as_the_receiver_has_it_is_captured_in_one_walk() {
+    let names = ["a", "b", "directory/c"];
+    let scenes = [false, true].map(|is_changed| (Scene::new(&names.map(|name| (name, 8192))), is_changed));
+    for (scene, _) in &scenes {
+        xattr::set(scene.volume.join("b"), "trusted.tag", b"kept").unwrap();
+    }
+    settle();
+    for (scene, is_changed) in scenes {
+        let known = names.map(|name| fingerprint(&scene.file(name).metadata().unwrap()));
+        let mut snapshot = TreeSnapshot { known: KnownIds::new(HashSet::from(known)), ..unplanned(&scene, true) };
+        let can_settle = snapshot.settling.is_some();
+        sent(|link| assert_eq!(snapshot.send_ahead(link, GO_ON).unwrap(), can_settle));
+        if is_changed {
+            fs::remove_file(scene.volume.join("a")).unwrap();
+        }
+        let n_visits = AtomicUsize::new(0);
+        let count = || {
+            n_visits.fetch_add(1, Ordering::SeqCst);
+            Ok(())
+        };
+        assert_eq!(snapshot.capture(true, &count).unwrap(), None);
+        if can_settle {
+            let n_walks = if is_changed { 2 } else { 1 };
+            assert_eq!(n_visits.load(Ordering::SeqCst), n_walks * snapshot.records().count());
+            assert_eq!(snapshot.version(), Some(crate::tree_version(&scene.volume, GO_ON).unwrap()));
+        }
+    }
 }
 
 #[test]
