@@ -25,7 +25,7 @@ use std::{
     os::unix::fs::OpenOptionsExt,
     path::{Path, PathBuf},
     sync::{
-        Arc,
+        Arc, RwLock,
         atomic::{AtomicBool, Ordering},
     },
     time::{Duration, SystemTime},
@@ -43,6 +43,8 @@ pub struct Store {
     blobs: BlobStore,
     /// A sync of the store's file system is scheduled.
     is_syncing: Arc<AtomicBool>,
+    /// Is locked for reading while a layer is unpacked.
+    unpacking: Arc<RwLock<()>>,
 }
 
 impl Deref for Store {
@@ -97,6 +99,9 @@ pub(crate) const CLAIM: &str = "image-";
 /// How long a scheduled sync is delayed, so that there is one for a whole image.
 const SYNC_PAUSE: Duration = Duration::from_secs(1);
 
+/// A sync slows down the layers that are being unpacked, so it waits for them, up to so many pauses.
+const SYNC_PAUSES_MAX: usize = 10;
+
 /// The precision of the time at which an image was last used.
 const USE_PRECISION: Duration = Duration::from_secs(60);
 
@@ -120,7 +125,7 @@ impl Store {
     pub fn open(dir: impl Into<PathBuf>) -> Result<Store, ImageError> {
         let blobs = BlobStore::open(&dir.into())?;
         blobs.create_directories(DIRECTORIES)?;
-        Ok(Store { blobs, is_syncing: Arc::default() })
+        Ok(Store { blobs, is_syncing: Arc::default(), unpacking: Arc::default() })
     }
 
     /// Imports all images of a file or directory. `name` is for a single image, and replaces the name in the file.
@@ -232,7 +237,12 @@ impl Store {
         }
         let store = self.clone();
         let spawned = task::isolated_thread("images-sync", move || {
-            std::thread::sleep(SYNC_PAUSE);
+            for _ in 0..SYNC_PAUSES_MAX {
+                std::thread::sleep(SYNC_PAUSE);
+                if store.unpacking.try_write().is_ok() {
+                    break;
+                }
+            }
             store.is_syncing.store(false, Ordering::Relaxed);
             if let Err(error) = store.sync() {
                 tracing::debug!(%error, "images are not on the disk yet");

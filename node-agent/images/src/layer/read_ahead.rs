@@ -1,4 +1,4 @@
-//! Reads a stream on a thread of its own, so that one processor decompresses a layer while another hashes and writes it.
+//! Reads a stream on one thread and hashes it on another, so that the thread that writes a layer does nothing else.
 
 use std::{
     io::{self, BufRead, Cursor, Read},
@@ -6,32 +6,32 @@ use std::{
     thread,
 };
 
-use copepod_oci::digest::Hasher;
+use copepod_oci::{Digest, digest::Hasher};
 
 /// Each chunk may wake a thread, and is a write of its own.
 const CHUNK_BYTES: usize = 256 << 10;
 
-/// Enough to go on while the other thread creates a run of small files.
-const WAITING_CHUNKS_MAX: usize = 8;
+/// Between two threads. Enough to go on while the last one creates a run of small files.
+const WAITING_CHUNKS_MAX: usize = 4;
 
 /// An empty chunk is the end.
 type Chunk = io::Result<Vec<u8>>;
 
 pub(crate) struct ReadAhead {
-    /// Of all chunks so far.
-    pub hasher: Hasher,
     current: Cursor<Vec<u8>>,
     is_ended: bool,
     filled: Receiver<Chunk>,
     used: Sender<Vec<u8>>,
 }
 
-/// Has `consume` read the stream that `open` returns on the other thread. That ends when `consume` does.
+/// Has `consume` read the stream that `open` returns on another thread. The threads end when `consume` does. The
+/// digest is that of the stream only if `consume` has read it to its end.
 pub(crate) fn read_ahead<R: Read, T>(
     open: impl FnOnce() -> io::Result<R> + Send,
     consume: impl FnOnce(ReadAhead) -> T,
-) -> T {
-    let (fill, filled) = mpsc::sync_channel(WAITING_CHUNKS_MAX);
+) -> (T, Digest) {
+    let (fill, unhashed) = mpsc::sync_channel(WAITING_CHUNKS_MAX);
+    let (pass_on, filled) = mpsc::sync_channel(WAITING_CHUNKS_MAX);
     let (used, spare) = mpsc::channel();
     thread::scope(|scope| {
         scope.spawn(move || {
@@ -39,8 +39,23 @@ pub(crate) fn read_ahead<R: Read, T>(
                 let _ = fill.send(Err(error));
             }
         });
-        consume(ReadAhead { hasher: Hasher::default(), current: Cursor::default(), is_ended: false, filled, used })
+        let hashing = scope.spawn(move || hash(&unhashed, &pass_on));
+        let consumed = consume(ReadAhead { current: Cursor::default(), is_ended: false, filled, used });
+        (consumed, hashing.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
     })
+}
+
+fn hash(unhashed: &Receiver<Chunk>, pass_on: &SyncSender<Chunk>) -> Digest {
+    let mut hasher = Hasher::default();
+    for chunk in unhashed {
+        if let Ok(bytes) = &chunk {
+            hasher.update(bytes);
+        }
+        if pass_on.send(chunk).is_err() {
+            break;
+        }
+    }
+    hasher.digest()
 }
 
 fn produce(mut stream: impl Read, fill: &SyncSender<Chunk>, spare: &Receiver<Vec<u8>>) -> io::Result<()> {
@@ -66,7 +81,6 @@ impl BufRead for ReadAhead {
         if self.current.fill_buf()?.is_empty() && !self.is_ended {
             let chunk = self.filled.recv().map_err(|_| io::Error::other("the stream has failed"))??;
             self.is_ended = chunk.is_empty();
-            self.hasher.update(&chunk);
             let _ = self.used.send(std::mem::replace(&mut self.current, Cursor::new(chunk)).into_inner());
         }
         self.current.fill_buf()
@@ -94,23 +108,25 @@ mod tests {
     }
 
     #[test]
-    fn every_byte_arrives_in_order() {
-        let content: Vec<u8> = (0..CHUNK_BYTES * (WAITING_CHUNKS_MAX + 3) + 7).map(|at| (at % 251) as u8).collect();
+    fn every_byte_arrives_in_order_and_is_hashed() {
+        let content: Vec<u8> = (0..CHUNK_BYTES * (2 * WAITING_CHUNKS_MAX + 5) + 7).map(|at| (at % 251) as u8).collect();
         let (first, second) = content.split_at(100);
-        assert!(read_ahead(|| Ok(first.chain(second)), read_all).unwrap() == content);
+        let (read, digest) = read_ahead(|| Ok(first.chain(second)), read_all);
+        assert!(read.unwrap() == content);
+        assert_eq!(digest, Digest::of(&content));
     }
 
     #[test]
     fn a_failed_stream_never_looks_ended() {
         let damaged = || Ok(flate2::read::GzDecoder::new(&b"this is not gzip"[..]));
         let twice = |mut ahead: ReadAhead| [ahead.read(&mut [0]).is_err(), ahead.read(&mut [0]).is_err()];
-        assert_eq!(read_ahead(damaged, twice), [true, true]);
+        assert_eq!(read_ahead(damaged, twice).0, [true, true]);
         let missing = || Err::<&[u8], _>(io::ErrorKind::NotFound.into());
-        assert_eq!(read_ahead(missing, read_all).unwrap_err().kind(), io::ErrorKind::NotFound);
+        assert_eq!(read_ahead(missing, read_all).0.unwrap_err().kind(), io::ErrorKind::NotFound);
     }
 
     #[test]
-    fn a_reader_that_stops_early_ends_the_thread() {
-        assert_eq!(read_ahead(|| Ok(io::repeat(1)), |mut ahead| ahead.read(&mut [0; 5]).unwrap()), 5);
+    fn a_reader_that_stops_early_ends_the_threads() {
+        assert_eq!(read_ahead(|| Ok(io::repeat(1)), |mut ahead| ahead.read(&mut [0; 5]).unwrap()).0, 5);
     }
 }

@@ -51,6 +51,7 @@ fn unpack_if_missing(store: &Store, layer: &Layer) -> Result<bool, ImageError> {
     if is_whole(&dir)? {
         return Ok(false);
     }
+    let _unpacking = store.unpacking.read();
     let unfinished = dir.with_extension("unfinished");
     remove_tree(&unfinished)?;
     let diff = unfinished.join("diff");
@@ -153,9 +154,10 @@ pub(super) fn read_verified<T>(
             })?;
             // The archive's entries end before its padding does, and the digest covers both.
             io::copy(&mut archive, &mut io::sink()).map_err(ImageError::io(what()))?;
-            Ok::<_, ImageError>((result, archive.hasher.digest()))
+            Ok::<_, ImageError>(result)
         },
-    )?;
+    );
+    let result = result?;
     if found != layer.diff_id {
         return Err(ImageError::Malformed(format!(
             "layer {} has the wrong uncompressed digest: expected {}, got {found}",
