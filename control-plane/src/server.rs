@@ -168,7 +168,7 @@ async fn until_halted(replica: &Replica) -> RaftHalt {
 }
 
 fn after_halt(halt: RaftHalt, data_dir: &Path, binaries: &BinaryStore) -> Result<(), ServerError> {
-    if halt != RaftHalt::Outdated {
+    if !halt.can_rejoin() {
         return Err(ServerError::Superseded { halt, path: data_dir.to_owned() });
     }
     tracing::error!("{halt}; restarting to rejoin the cluster");

@@ -8,7 +8,7 @@ use std::{fs, io, path::Path, time::Duration};
 
 use copepod_binaries::from_this_build;
 use copepod_proto::peers::{RejoinReply, RejoinRequest, peers_client::PeersClient};
-use copepod_replica::{OpenError, RaftMember};
+use copepod_replica::{OpenError, RaftHalt, RaftMember};
 use copepod_rpc::PeerConnections;
 use tokio::time::Instant;
 use tonic::{Code, Status};
@@ -40,7 +40,12 @@ pub async fn rejoin(
     peers: &PeerConnections,
     damage: OpenError,
 ) -> Result<ServerIdentity, MembershipError> {
-    let servers = other_servers(config, &identity);
+    let mut servers = other_servers(config, &identity);
+    if let OpenError::Halted(RaftHalt::Outgrown { address }) = &damage
+        && !servers.contains(address)
+    {
+        servers.push(address.clone());
+    }
     let last_resort = last_resort(config, keys);
     if servers.is_empty() {
         // Earlier releases did not record the members.

@@ -32,7 +32,7 @@ impl OpenError {
             OpenError::Log(error) => matches!(error, LogError::Damaged { .. } | LogError::Key { .. }),
             OpenError::Snapshot { error, .. } => !matches!(error, SnapshotError::Io(_)),
             OpenError::Missing { .. } | OpenError::NoDirectory { .. } => true,
-            OpenError::Halted(halt) => *halt == RaftHalt::Outdated,
+            OpenError::Halted(halt) => halt.can_rejoin(),
             OpenError::Io { .. } | OpenError::Locked { .. } | OpenError::Raft(_) => false,
         }
     }

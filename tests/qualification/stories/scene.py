@@ -88,6 +88,8 @@ class Scene:
         self.backup_id = ""
         # When the machines' older disks were copied.
         self.copied = -math.inf
+        # The server that was then the only one.
+        self.copied_alone: str | None = None
         # The times at which the state went back.
         self.setbacks: list[float] = []
         self.wrong_clocks: list[Period] = []

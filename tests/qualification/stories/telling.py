@@ -76,6 +76,7 @@ def play(scene: Scene, telling: Telling, recovery_seconds: float) -> None:
         scene.insist(data_steps.NEW_BACKUP, scene.back_up)
     if any(step.name == "older-copy" for step in story.steps):
         scene.copied = time.time() - 1
+        scene.copied_alone = "s1" if story.servers == 1 else None
         for machine in scene.machines.all:
             scene.machines.copy_disk(machine)
     take_steps(scene, story.steps, telling.taken)

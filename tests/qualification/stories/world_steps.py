@@ -15,6 +15,9 @@ from qualification.stories.scene import NotPossible, Period, Scene, StepKind, Tu
 # The manual takes a server out of service within 10 s.
 UNREADY_SECONDS = 12
 
+# For a server to start, and for the leader to connect to it again.
+ALONE_SECONDS = 5
+
 
 @contextmanager
 def silenced(scene: Scene, *machines: Machine) -> Iterator[None]:
@@ -141,6 +144,10 @@ def older_copy(scene: Scene, turn: Turn) -> None:
             scene.destroyed(machine, scene.copied)
         elif len(servers) == 1:
             scene.state_went_back(scene.copied)
+        elif machine.name == scene.copied_alone:
+            # The manual: it works alone until another server reaches it.
+            scene.excuses.lost_objects.append(Period(time.time(), time.time() + ALONE_SECONDS, machine.name))
+            scene.setbacks.append(time.time())
         scene.machines.start(machine)
         time.sleep(5)
 

@@ -92,6 +92,7 @@ impl<D: ReplicaDisk> RaftNode<D> {
         if !self.n_ticks.is_multiple_of(ANNOUNCE_TICKS) {
             return;
         }
+        self.introduce_to_silent();
         let own = self.addresses.own.clone();
         let is_recorded = self.membership.members.get(&self.id).is_some_and(|member| member.address == own.address);
         let is_led = self.raw.raft.state == StateRole::Leader || self.is_responding(self.raw.raft.leader_id);
@@ -102,6 +103,18 @@ impl<D: ReplicaDisk> RaftNode<D> {
         let seed = seed.map(|address| RaftMember { id: ANYBODY, name: address.clone(), address, learner: false });
         for to in self.other_members().into_iter().chain(seed) {
             self.announce(&to, SEARCH, 0, own.clone());
+        }
+    }
+
+    /// Heartbeats carry no address, and a member that has gone back to an older disk may not know the leader's.
+    fn introduce_to_silent(&mut self) {
+        if self.raw.raft.state != StateRole::Leader {
+            return;
+        }
+        for member in self.other_members() {
+            if self.membership.members.contains_key(&member.id) && !self.is_responding(member.id) {
+                self.introduce_to(&member);
+            }
         }
     }
 

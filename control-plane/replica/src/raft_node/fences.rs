@@ -4,12 +4,16 @@
 //! generation is told, and a member that meets a later one halts.
 //!
 //! Raft assumes that a disk forgets nothing. But a machine may be put back to a snapshot. The leader's messages show that,
-//! because they name entries that this member has acknowledged or committed. Then it halts too.
+//! because they name entries that this member has acknowledged or committed. Then it halts too. A copy from when the server was
+//! alone leads by itself, and needs nobody's messages. It halts when it hears from a member that it has never added.
 
 use bytes::Bytes;
 use copepod_api::{ClusterGeneration, GenerationRelation};
 use prost::Message as _;
-use raft::prelude::{Message, MessageType};
+use raft::{
+    StateRole,
+    prelude::{Message, MessageType},
+};
 
 use super::{RaftInput, RaftNode, addresses::ANYBODY};
 use crate::{MembershipChangeError, ProposeError, RaftHalt, RaftMember, RaftRole, disk::ReplicaDisk};
@@ -60,6 +64,10 @@ impl<D: ReplicaDisk> RaftNode<D> {
         };
         let relation = theirs.relation_to(own);
         if relation == GenerationRelation::Same {
+            if let Some(RaftMember { address, .. }) = self.forgotten_sender(&message) {
+                self.halt(RaftHalt::Outgrown { address });
+                return None;
+            }
             return Some(message);
         }
         let sender = Self::sender_of(&message);
@@ -78,6 +86,13 @@ impl<D: ReplicaDisk> RaftNode<D> {
             self.introduce_to(&RaftMember { id: ANYBODY, ..sender });
         }
         None
+    }
+
+    /// Nobody joins without the only member, so it must know every id that has been given out.
+    fn forgotten_sender(&self, message: &Message) -> Option<RaftMember> {
+        let raft = &self.raw.raft;
+        let is_alone = raft.state == StateRole::Leader && !raft.has_pending_conf() && self.is_only_member();
+        is_alone.then(|| Self::sender_of(message)).flatten().filter(|sender| sender.id > self.membership.last_id)
     }
 
     /// Adds to a heartbeat the term of the entry that it reports as committed.
@@ -141,7 +156,6 @@ impl<D: ReplicaDisk> RaftNode<D> {
 #[cfg(test)]
 mod tests {
     use copepod_api::Timestamp;
-    use raft::StateRole;
     use tokio::sync::oneshot;
 
     use super::*;
@@ -169,6 +183,27 @@ mod tests {
         assert_eq!(halt_of(&mut machines, "a2"), Some(RaftHalt::Outdated));
         assert!(matches!(machines.start_on(older, 2, "s2", "a2"), Err(OpenError::Halted(RaftHalt::Outdated))));
         assert_eq!([halt_of(&mut machines, "a1"), halt_of(&mut machines, "a3")], [None, None]);
+    }
+
+    #[test]
+    fn a_copy_from_when_the_first_server_was_alone_halts_and_learns_whom_to_ask() {
+        let mut machines = WiredNodes::default();
+        machines.start(1, "a1");
+        machines.run(40);
+        let older = machines.disks[0].tear(1 << 20);
+        machines.add_two();
+        machines.nodes.remove("a1");
+        machines.run(100);
+        machines.start_on(older.clone(), 1, "s1", "a1").unwrap();
+        // In the same term as the others' leader, it ignores that one's heartbeats.
+        let term = machines.at("a2").raw.raft.term;
+        machines.at("a1").raw.raft.become_follower(term - 1, 0);
+        machines.at("a1").raw.campaign().unwrap();
+        machines.run(20);
+        let halt = halt_of(&mut machines, "a1").unwrap();
+        assert!(matches!(&halt, RaftHalt::Outgrown { address } if ["a2", "a3"].contains(&&**address)), "{halt}");
+        assert!(matches!(machines.start_on(older, 1, "s1", "a1"), Err(OpenError::Halted(kept)) if kept == halt));
+        assert_eq!([halt_of(&mut machines, "a2"), halt_of(&mut machines, "a3")], [None, None]);
     }
 
     #[test]

@@ -44,15 +44,20 @@ impl WiredNodes {
     pub fn of_three() -> WiredNodes {
         let mut machines = WiredNodes::default();
         machines.start(1, "a1");
-        for id in [2, 3] {
-            machines.run(40);
-            let (name, address, answer) = (format!("s{id}"), format!("a{id}"), tokio::sync::oneshot::channel().0);
-            machines.at("a1").take(RaftInput::AddMember { name, address, answer });
-            machines.start(id, &format!("a{id}"));
-        }
-        machines.run(40);
-        assert_eq!(machines.recorded("a3"), "a1 a2 a3");
+        machines.add_two();
         machines
+    }
+
+    /// To the first.
+    pub fn add_two(&mut self) {
+        for id in [2, 3] {
+            self.run(40);
+            let (name, address, answer) = (format!("s{id}"), format!("a{id}"), tokio::sync::oneshot::channel().0);
+            self.at("a1").take(RaftInput::AddMember { name, address, answer });
+            self.start(id, &format!("a{id}"));
+        }
+        self.run(40);
+        assert_eq!(self.recorded("a3"), "a1 a2 a3");
     }
 
     /// On a copy of the disk that this id was last started with.

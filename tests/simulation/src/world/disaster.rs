@@ -178,7 +178,7 @@ impl SimWorld {
                 (SimDisaster::Recovery, _) if *id != chosen => {
                     return Some(format!("s{id} does not know that it is superseded"));
                 }
-                (SimDisaster::OlderServer, Some(RaftHalt::Outdated)) if *id == chosen => (),
+                (SimDisaster::OlderServer, Some(halt)) if *id == chosen && halt.can_rejoin() => (),
                 (_, Some(halt)) => return Some(format!("s{id} has halted for nothing: {halt}")),
                 (_, None) if late_objects(&replica.view()) != late_objects(&view) => {
                     return Some(format!("s{id} runs, and differs from the leader"));
