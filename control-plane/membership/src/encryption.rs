@@ -29,7 +29,17 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const RETRY: Duration = Duration::from_secs(10);
 
 /// Former Raft directories, which only the operator deletes. They keep their data keys.
-const FORMER_LOGS: [&str; 2] = ["raft.before-recovery", SET_ASIDE];
+fn former_logs(data_dir: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut logs = vec![data_dir.join(SET_ASIDE)];
+    for entry in std::fs::read_dir(data_dir)? {
+        let entry = entry?;
+        if entry.file_name().to_string_lossy().starts_with("raft.before-recovery") && entry.path().is_dir() {
+            logs.push(entry.path());
+        }
+    }
+    logs.sort();
+    Ok(logs)
+}
 
 /// Opens the keys of a server that starts. It changes no file unless the keys could be decrypted.
 pub fn unlock(config: &MemberSettings) -> Result<KeyDirectory, MembershipError> {
@@ -105,8 +115,8 @@ impl ServerEncryption {
             File::open(directory).and_then(|directory| directory.sync_all()).map_err(failed)?;
         }
         let mut kept = BTreeSet::new();
-        for log in FORMER_LOGS {
-            kept.extend(keys_in_use(&self.data_dir.join(log)).map_err(failed)?);
+        for log in former_logs(&self.data_dir).map_err(failed)? {
+            kept.extend(keys_in_use(&log).map_err(failed)?);
         }
         let unused: Vec<u64> = former.into_iter().map(|(id, _)| id).filter(|id| !kept.contains(id)).collect();
         self.keys.remove_data_keys(&unused).map(|()| true)
@@ -125,7 +135,7 @@ impl ServerEncryption {
         let mut beginning = [0; ENCRYPTED_BEGINNING.len()];
         let is_read = File::open(&backup).and_then(|mut file| file.read_exact(&mut beginning)).is_ok();
         let mut plain_copies = Vec::from_iter((is_read && beginning != *ENCRYPTED_BEGINNING).then_some(backup));
-        for log in FORMER_LOGS.map(|name| self.data_dir.join(name)) {
+        for log in former_logs(&self.data_dir)? {
             if keys_in_use(&log)?.contains(&DataKey::NONE) {
                 plain_copies.push(log);
             }

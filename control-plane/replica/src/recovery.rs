@@ -86,8 +86,6 @@ pub enum RecoveryError {
     Nothing { path: PathBuf },
     #[error("{path}: {error}", path = path.display())]
     Io { path: PathBuf, error: std::io::Error },
-    #[error("{path} is left from an earlier recovery; move it away, or remove it if you no longer need it", path = path.display())]
-    Before { path: PathBuf },
 }
 
 fn failed_at(path: &Path) -> impl FnOnce(std::io::Error) -> RecoveryError + use<> {
@@ -128,7 +126,7 @@ pub fn inspect(directory: &Path, keys: &DataKeys) -> Result<(View, Option<Recove
 
 /// Turns the Raft directory of a server whose cluster lost its majority into that of a cluster of one. Every entry in
 /// its log counts, committed or not. So all acknowledged writes are kept, except those that only lost servers had. The
-/// old directory is kept beside the new one.
+/// old directory is kept beside the new one, and so are those of earlier recoveries.
 pub fn recover(
     directory: &Path,
     founder: Founder,
@@ -140,9 +138,6 @@ pub fn recover(
     if before.exists() && beside.exists() && !directory.exists() {
         // An earlier recovery was interrupted between its two renames.
         fs::rename(&before, directory).map_err(failed_at(&before))?;
-    }
-    if before.exists() {
-        return Err(RecoveryError::Before { path: before });
     }
     if !directory.exists() {
         return Err(RecoveryError::Nothing { path: directory.to_owned() });
@@ -158,6 +153,9 @@ pub fn recover(
         damage,
         Timestamp::now(),
     )?;
+    if before.exists() {
+        fs::rename(&before, first_free_name(&before)).map_err(failed_at(&before))?;
+    }
     fs::rename(directory, &before).map_err(failed_at(directory))?;
     fs::rename(&beside, directory).map_err(failed_at(directory))?;
     copepod_base::sync_parent(directory).map_err(failed_at(directory))?;
@@ -165,7 +163,16 @@ pub fn recover(
     Ok(recovered)
 }
 
-/// The same from any disk to an empty one.
+/// `path` with a number appended.
+fn first_free_name(path: &Path) -> PathBuf {
+    let mut number = 1;
+    while path.with_added_extension(number.to_string()).exists() {
+        number += 1;
+    }
+    path.with_added_extension(number.to_string())
+}
+
+/// Recovers from any disk to an empty one.
 pub fn recover_on_disk<D: ReplicaDisk>(
     from: &D,
     to: impl FnOnce() -> Result<D, RecoveryError>,

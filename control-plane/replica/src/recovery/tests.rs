@@ -77,10 +77,6 @@ async fn what_a_log_holds_goes_on_under_another_id_and_a_later_revision() {
     replica.shutdown().await;
     let recovered = recover(&path, founder(), &DataKeys::default(), DamagePolicy::Refuse).unwrap();
     assert_eq!((recovered.id, recovered.n_objects, recovered.found), (1001, 2, Revision(2)));
-    assert!(matches!(
-        recover(&path, founder(), &DataKeys::default(), DamagePolicy::Refuse),
-        Err(RecoveryError::Before { .. })
-    ));
 
     let replica = open(&path, recovered.id).await;
     assert_eq!(replica.view().revision(), recovered.revision);
@@ -89,6 +85,15 @@ async fn what_a_log_holds_goes_on_under_another_id_and_a_later_revision() {
     assert_eq!(replica.view().revision(), Revision(recovered.revision.0 + 1));
     assert_eq!(replica.members().iter().map(|member| member.id).collect::<Vec<_>>(), [1001]);
     replica.shutdown().await;
+
+    for _ in 0..2 {
+        assert_eq!(recover(&path, founder(), &DataKeys::default(), DamagePolicy::Refuse).unwrap().n_objects, 3);
+    }
+    let n_objects = |name: &str| {
+        let (view, _) = inspect(&root.path().join(name), &DataKeys::default()).unwrap();
+        view.count(&CONFIG_MAPS)
+    };
+    assert_eq!(["raft.before-recovery.1", "raft.before-recovery.2", "raft.before-recovery"].map(n_objects), [2, 3, 3]);
 }
 
 #[tokio::test]
