@@ -8,6 +8,7 @@ mod lost_nodes;
 mod outcomes;
 mod rehearsal;
 mod state;
+mod survivors;
 mod terminating;
 mod volumes;
 

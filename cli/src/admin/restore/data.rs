@@ -9,7 +9,7 @@ use std::{
 };
 
 use copepod_api::{
-    Resource,
+    Resource, Timestamp,
     backups::{ClaimSelector, needs_backup},
     persistent_volumes::{AWAITS_RESTORE_ANNOTATION, AWAITS_RESTORE_UNTIL_DONE, CREATED_ANNOTATION, LOCAL_PROVISIONER},
     resource::{BACKUP_SCHEDULES, NAMESPACES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES},
@@ -28,7 +28,7 @@ use super::{
     images::ImageRestore,
     lost_nodes::{self, LostNodes},
     outcomes::{VolumeOutcome, each_volume, first_error},
-    terminating,
+    survivors, terminating,
     volumes::VolumeRestore,
 };
 use crate::admin::backup::lineage;
@@ -88,12 +88,17 @@ impl DataRestore {
             lost.has(&label) || is_named && !lost.has_settled(&label) && !is_gone
         };
         let newer = deleted::newer_copies(&storage.spare_copies, &backup.sources);
+        let taken: BTreeMap<String, Timestamp> =
+            backup.sources.iter().map(|(label, source)| (label.clone(), source.taken)).collect();
         let mut restored = Vec::new();
         let volumes = each_volume(&mut backup, &is_chosen, &mut |reader, saved| {
             let newer = newer.get(&saved.label());
             if let Some(why) = deleted.get(&saved.label()) {
                 let way_back = newer.cloned().unwrap_or_else(|| self.way_back(saved));
                 return Ok(VolumeOutcome::Skipped(format!("{why}; {way_back}")));
+            }
+            if let Some(taken) = taken.get(&saved.label()).filter(|_| !lost.has(&saved.label())) {
+                self.check_no_survivor(saved, *taken, &storage)?;
             }
             if let Some(newer) = newer {
                 eprintln!("warning: {}: {newer}", saved.label());
@@ -117,6 +122,15 @@ impl DataRestore {
         self.print_next_steps(&storage)?;
         let kept = self.check_kept(&restored, &storage);
         first_error([consent.and_then(|()| lost.check_none_left()), volumes, kept, images.map(drop), unsaved, found])
+    }
+
+    fn check_no_survivor(&self, saved: &SavedVolume, taken: Timestamp, storage: &ClusterStorage) -> io::Result<()> {
+        let claim = storage.claims.get(&saved.label()).filter(|_| !self.volumes.renames());
+        let volume = claim.and_then(|claim| claim["spec"]["volumeName"].as_str());
+        match volume.and_then(|volume| survivors::newer_survivor(&storage.copies, &saved.label(), volume, taken)) {
+            Some(copy) if !self.volumes.options.overwrite => Err(io::Error::other(survivors::refusal(copy))),
+            _ => Ok(()),
+        }
     }
 
     /// Fails if a PVC with one of these labels will not keep what was restored into it.
@@ -166,7 +180,7 @@ impl DataRestore {
             spare_copies: spare.cloned().collect(),
             claims: self.list(&PERSISTENT_VOLUME_CLAIMS)?,
             volumes: self.list(&PERSISTENT_VOLUMES)?,
-            copies: if self.is_by_need() { copies } else { CopyReport::default() },
+            copies,
         })
     }
 
@@ -291,7 +305,8 @@ impl DataRestore {
     /// Names the volumes that are lost, and that this restore has no data for.
     fn check_unsaved(&self, storage: &ClusterStorage, is_covered: &dyn Fn(&str) -> bool) -> CliResult {
         let is_lost = |claim: &Value| {
-            needs_backup(claim)
+            self.is_by_need()
+                && needs_backup(claim)
                 && self.selector.covers(claim["metadata"]["namespace"].as_str().unwrap_or_default())
                 && storage.standing_of(claim) == Some(&VolumeStanding::Lost)
                 && (storage.volume_of(claim)["metadata"]["annotations"][CREATED_ANNOTATION] == "true"
