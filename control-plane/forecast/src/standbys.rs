@@ -300,7 +300,10 @@ impl VolumeGroup {
         let unfit = others().filter(|node| is_unfit(node)).map(|node| node.key.name().to_owned());
         let excluded: Vec<String> = unfit.chain(excluded.iter().cloned()).collect();
         if others().all(|node| excluded.iter().any(|name| name == node.key.name())) {
-            return Err("no other node is ready and schedulable".to_owned());
+            let is_cordoned = |name: &&str| StandbyNodeState::of(view, name) == Some(StandbyNodeState::Cordoned);
+            let cordoned = others().map(|node| node.key.name()).find(is_cordoned);
+            let cure = cordoned.map(|name| format!("; `copepod uncordon {name}` makes {name} schedulable"));
+            return Err(format!("no other node is ready and schedulable{}", cure.unwrap_or_default()));
         }
         let zone =
             view.object(&Key::new(NODES, "", self.node.as_str())).and_then(|own| own.meta.labels.get(ZONE_LABEL));

@@ -136,5 +136,6 @@ fn a_standby_goes_to_another_zone_if_a_node_there_can_take_it() {
     assert_eq!(place(" | node n2 a | node n3 b", &["n3"]), "n2");
     assert_eq!(place(" | node n2 a | node n3 b cordoned | node n4 b silent", &[]), "n2");
     assert_eq!(place(" | node n2 b silent", &[]), "no other node is ready and schedulable");
+    assert!(place(" | node n2 b silent | node n3 b cordoned", &[]).contains("`copepod uncordon n3`"));
     assert_eq!(place("", &[]), "the cluster has only one node; add another");
 }
