@@ -12,7 +12,7 @@ from typing import Any
 from qualification.stories.application import CLAIM
 from qualification.stories.data_steps import is_ready
 from qualification.stories.machines import Machine
-from qualification.stories.scene import Scene
+from qualification.stories.scene import Period, Scene
 
 ASKED = [
     ("shop", "deployment/web"),
@@ -149,10 +149,15 @@ class Operator:
     def run(self, command: str) -> None:
         self.tries[command] += 1
         words = shlex.split(command)
+        began = time.time()
         # Without a terminal, a command names the flag that answers its question.
         outcome = self.scene.admin(*words, seconds=45)
         if "--yes" in outcome.errors:
             outcome = self.scene.admin(*words, "--yes", seconds=45)
+        if "PVC blog/posts: waiting for pod" in outcome.text:
+            # The operator has stopped it, to mend the second team's own volume.
+            nodes = self.scene.machines.nodes()
+            self.scene.excuses.ended_pods += [Period(began, time.time(), node.name) for node in nodes]
         if outcome.ok:
             self.succeeded[command] = time.time()
 

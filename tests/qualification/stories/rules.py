@@ -9,7 +9,8 @@ from qualification.stories.witnesses import BlogProcess, Record, Write
 # The slowest alert about an outage waits three minutes, and is then delivered.
 ALERT_SECONDS = 200
 
-# A pod may end this long after the fault that explains it: a node that is back first stops what it has lost.
+# A pod may end this long after the fault that explains it: a node that is back first stops what it has lost. That needs a
+# server, so only the seconds count in which the API took a write.
 AFTERMATH_SECONDS = 45
 
 # A witness sees a process for the last time up to this long before it ends.
@@ -73,9 +74,9 @@ def second_team(
         yield Violation(5, "the second team's pod runs on other data", "posts")
     for process in processes:
         # A state that goes back does not know the pods that were created since.
-        is_forgotten = process.first_seen > first_step and any(is_near(process, Period(at, at)) for at in setbacks)
+        is_forgotten = process.first_seen > first_step and any(is_near(process, Period(at, at), record) for at in setbacks)
         causes = excuses.ended_pods + (excuses.silences if process.name == "front" else [])
-        is_explained = is_forgotten or any(is_near(process, it) for it in causes if it.machine == process.node)
+        is_explained = is_forgotten or any(is_near(process, it, record) for it in causes if it.machine == process.node)
         # The replacement of a pod whose node came back first.
         is_spare = any(
             it.name == process.name and it.first_seen < process.first_seen < process.last_seen < it.last_seen
@@ -86,5 +87,6 @@ def second_team(
             yield Violation(5, f"the second team's {process.name} ends without a cause", details)
 
 
-def is_near(process: BlogProcess, cause: Period) -> bool:
-    return cause.begins - GLANCE_SECONDS <= process.last_seen <= cause.ends + AFTERMATH_SECONDS
+def is_near(process: BlogProcess, cause: Period, record: Record) -> bool:
+    seconds_with_api = sum(cause.ends < it.ended < process.last_seen for it in record.objects)
+    return cause.begins - GLANCE_SECONDS <= process.last_seen and seconds_with_api <= AFTERMATH_SECONDS

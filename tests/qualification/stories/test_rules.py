@@ -46,6 +46,14 @@ class Rules(unittest.TestCase):
         self.assertEqual(violations("posts", Excuses(ended_pods=[Period(40, 50, "n1")])), 0)
         self.assertEqual(violations("posts", Excuses(ended_pods=[Period(40, 50, "n2")])), 1)
 
+    def test_a_fault_explains_a_late_end_only_if_no_server_worked_meanwhile(self) -> None:
+        def violations(seconds_with_api: int) -> int:
+            objects = [Write(at, "s1", at, at) for at in range(20, 20 + seconds_with_api)]
+            record = Record(objects=objects, blog={"a": BlogProcess("front", "n1", "data", 0, 200)})
+            return len(list(rules.second_team(record, Excuses(silences=[Period(5, 10, "n1")]), [], 1, 0, 300)))
+
+        self.assertEqual([violations(10), violations(100)], [0, 1])
+
     def test_advice_is_what_stands_in_backticks(self) -> None:
         advice = "run `copepod why node/n1`, or `copepod delete\n  node n1`; not `kubectl get pods`"
         self.assertEqual(commands_in(advice), ["why node/n1", "delete node n1"])

@@ -71,6 +71,9 @@ def partition(scene: Scene, turn: Turn) -> None:
     matches = {"input": f'iifname "eth0" ip saddr {others}', "output": f'oifname "eth0" ip daddr {others}'}
     chains = [f"chain {it} {{ type filter hook {it} priority -5; {matches[it]} drop; }};" for it in directions]
     with silenced(scene, *machines), ExitStack() as cuts:
+        if machines == scene.machines.servers():
+            # For the only server, this is the same as if all nodes were cut off.
+            cuts.enter_context(scene.explaining(scene.excuses.silences, *scene.machines.nodes()))
         for machine in machines:
             scene.machines.in_network_of(machine, "nft", f"table inet story {{ {' '.join(chains)} }}")
             cuts.callback(scene.machines.in_network_of, machine, "nft", "delete table inet story")
