@@ -113,9 +113,14 @@ fn other_servers(config: &MemberSettings, identity: &ServerIdentity) -> Vec<Stri
 fn last_resort(config: &MemberSettings, keys: &KeyDirectory) -> String {
     const RESTORE: &str = "restore a backup into a new data directory with `copepod restore`";
     match copepod_replica::inspect(&config.data_dir.join("raft"), &keys.data_keys) {
+        Ok((view, Some(_))) if view.resources().all(|resource| view.count(resource) == 0) => {
+            format!("no object can be recovered, so put the missing or damaged files back, or {RESTORE}")
+        }
         Ok((_, None)) => "run `copepod server recover` here, which keeps every write in the log".to_owned(),
         Ok((_, Some(loss))) => {
-            format!("{RESTORE}, or run `copepod server recover --accept-data-loss` here, which {loss}")
+            format!(
+                "{RESTORE}, or, unless the backup is newer, run `copepod server recover --accept-data-loss` here, which {loss}"
+            )
         }
         Err(_) => format!("put the missing or damaged files back, or {RESTORE}"),
     }

@@ -2,11 +2,13 @@
 
 import itertools
 import json
+import math
 import re
 import shlex
 import time
 from collections import Counter
 from dataclasses import dataclass
+from datetime import datetime
 from typing import Any
 
 from qualification.stories.application import CLAIM
@@ -85,6 +87,12 @@ class Statement:
 
 def commands_in(text: str) -> list[str]:
     return [" ".join(found.split()) for found in re.findall(r"`copepod ([^`]+)`", text)]
+
+
+def time_of_recovery(advice: str) -> float:
+    """Of the state that a recovery says it would keep. The time has whole seconds."""
+    stated = re.findall(r"keeps the state of (\S+Z)", advice)
+    return datetime.fromisoformat(stated[-1]).timestamp() - 1 if stated else -math.inf
 
 
 class Operator:
@@ -180,11 +188,13 @@ class Operator:
         knows_no_server = "with --server" in last_words and not any(it in last_words for it in endpoints)
         is_alone = machine.is_server and machine.is_member and len(machines.servers()) < 3
         recoveries = [it for it in named if it.startswith("server recover")]
-        if is_alone and recoveries:
+        kept = time_of_recovery(last_words) if "--accept-data-loss" in last_words else time.time() - 6
+        # The manual: restore a backup that is newer than what a recovery keeps.
+        if is_alone and recoveries and kept >= scene.backed_up:
             machine.is_on = False
             machines.kill(machine)
             machines.run_on(machine, *shlex.split(recoveries[0]))
-            scene.go_on_alone(machine, -1 if "--accept-data-loss" in recoveries[0] else time.time() - 6)
+            scene.go_on_alone(machine, kept if kept < time.time() else -1)
         elif is_alone and "restore" in named:
             machines.wipe(machine)
             machines.run_on(machine, "restore", scene.repository)
