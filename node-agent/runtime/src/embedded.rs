@@ -3,6 +3,7 @@
 
 mod records;
 mod rootfs;
+mod shim_socket;
 mod streams;
 
 use std::{
@@ -175,13 +176,12 @@ impl EmbeddedRuntime {
     /// Whether containers can run in a sandbox: its shim is alive. A busy shim counts as alive.
     async fn is_alive(&self, id: &str) -> bool {
         let is_gone = |error: &io::Error| matches!(error.kind(), ErrorKind::ConnectionRefused | ErrorKind::NotFound);
-        UnixStream::connect(self.directory.join(id).join("shim.sock")).await.err().is_none_or(|error| !is_gone(&error))
+        shim_socket::connect(&self.directory.join(id)).await.err().is_none_or(|error| !is_gone(&error))
     }
 
     async fn send_request(&self, sandbox: &str, request: &ShimRequest) -> Result<BufReader<UnixStream>, RuntimeError> {
-        let socket = self.directory.join(sandbox).join("shim.sock");
         let failed = |error: io::Error| RuntimeError(format!("the shim of {sandbox} is not responding: {error}"));
-        let mut stream = UnixStream::connect(socket).await.map_err(failed)?;
+        let mut stream = shim_socket::connect(&self.directory.join(sandbox)).await.map_err(failed)?;
         let mut text = serde_json::to_vec(request).map_err(|error| error.to_string())?;
         text.push(b'\n');
         stream.write_all(&text).await.map_err(failed)?;
