@@ -14,6 +14,8 @@ use copepod_controllers::storage::{claim_users, local::tasks::LocalTask};
 use copepod_store::View;
 use serde_json::{Value, json};
 
+const IS_HELD: &str = "is held until its newest copy is known; `copepod volume list` has the details";
+
 /// Local volumes of one node and namespace, with all others that share a pod with them.
 #[derive(Clone)]
 pub struct VolumeGroup {
@@ -34,6 +36,10 @@ pub fn local_place(volume: &PersistentVolume) -> Option<(&str, &str)> {
 pub(crate) fn is_ephemeral(view: &View, namespace: &str, claim: &str) -> bool {
     let claim = view.object(&Key::new(PERSISTENT_VOLUME_CLAIMS, namespace, claim));
     claim.and_then(|claim| claim.meta.controller()).is_some_and(|owner| owner.kind == "Pod")
+}
+
+fn is_held(volume: &TypedObject<PersistentVolume>) -> bool {
+    volume.meta().annotations.contains_key(HELD_ANNOTATION)
 }
 
 impl VolumeGroup {
@@ -105,8 +111,8 @@ impl VolumeGroup {
         let obstacle = self.volumes.iter().find_map(|(claim, volume)| {
             let found = view.object(&Key::new(PERSISTENT_VOLUME_CLAIMS, self.namespace.as_str(), claim.as_str()))?;
             let (_, handle) = local_place(volume)?;
-            let why = if volume.meta().annotations.contains_key(HELD_ANNOTATION) {
-                "is held until its newest copy is known; `copepod volume list` has the details"
+            let why = if is_held(volume) {
+                IS_HELD
             } else if found.meta.is_terminating() {
                 return Some(format!(
                     "PVC {claim} was deleted, and its files go when its pods end; `copepod volume adopt {handle}` keeps it"
@@ -119,6 +125,12 @@ impl VolumeGroup {
             Some(format!("PVC {claim} {why}"))
         });
         self.busy_with(view).or(obstacle)
+    }
+
+    /// Why the files may not be, or may not stay, on the node that the PVs name.
+    pub fn doubt_about_node(&self, view: &View) -> Option<String> {
+        let held = self.volumes.iter().find(|(_, volume)| is_held(volume));
+        self.busy_with(view).or_else(|| held.map(|(claim, _)| format!("PVC {claim} {IS_HELD}")))
     }
 
     /// The move, adoption or restore that is replacing the files of one of the volumes.

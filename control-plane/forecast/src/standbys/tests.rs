@@ -123,6 +123,19 @@ fn what_keeps_a_standby_from_being_made_is_named_and_removes_none() {
 }
 
 #[test]
+fn a_held_volume_is_not_known_to_be_on_its_node() {
+    let mut view = cluster(STANDBY_LEVEL, "node n1 a | claim c 5m -");
+    let doubt = |view: &View| VolumeGroup::of(view, "d", &["c".to_owned()]).unwrap().doubt_about_node(view);
+    assert_eq!(doubt(&view), None);
+    let key = Key::new(PERSISTENT_VOLUMES, "", "c");
+    let mut volume = view.object(&key).unwrap().to_value();
+    set_field(&mut volume, ["metadata", "annotations", persistent_volumes::HELD_ANNOTATION], json!("restored"));
+    let at = view.at();
+    view.apply_op(&Op::Put { key, body: EncodedObject::encode(&volume), expect: Precondition::Any }, at).unwrap();
+    assert!(doubt(&view).unwrap().starts_with("PVC c is held"));
+}
+
+#[test]
 fn a_standby_goes_to_another_zone_if_a_node_there_can_take_it() {
     let place = |nodes: &str, excluded: &[&str]| {
         let view = cluster(STANDBY_LEVEL, &format!("node n1 a{nodes} | claim c 5m - | pod p c"));

@@ -71,7 +71,7 @@ impl MovePlanner<'_> {
             Handle::current().block_on(moves.ask::<DiskSpace>(node, handle, operation)).map_err(|it| it.to_string())
         };
         if request.to.as_ref() == Some(&group.node) {
-            return Ok(group.node.clone());
+            return group.doubt_about_node(view).map_or_else(|| Ok(group.node.clone()), Err);
         }
         if let Some(why) =
             group.obstacle(view).or_else(|| gated_replacement(view, group)).filter(|_| request.lost.is_none())
