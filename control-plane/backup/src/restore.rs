@@ -3,17 +3,14 @@
 use std::{
     io::{self, Read},
     path::Path,
-    time::{Duration, Instant},
 };
 
 use copepod_archive::{ArchiveRecord, RecordVerifier, TreeChecker, TreeExtractor, TreeTotals, VolumeLink, malformed};
 
 use crate::{SavedImage, SavedVolume};
 
-/// A checkpoint waits for both of these, so that much is sent in vain at most when the node's disk is full. It empties
-/// all buffers on the way, and on a fast link the two sides would take turns instead of working at once.
+/// So much is sent in vain at most when the node's disk is full.
 const CHECKPOINT_BYTES: usize = 32 << 20;
-const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// One backup, read from its beginning to its end. Any part may be skipped.
 pub trait BackupReader: Send {
@@ -54,19 +51,17 @@ pub fn extract_volume(backup: &mut dyn BackupReader, directory: &Path) -> io::Re
 /// that has come, and then answers with the totals. Returns the totals of what was sent.
 pub fn send_volume(backup: &mut dyn BackupReader, link: &mut VolumeLink) -> io::Result<TreeTotals> {
     let (mut checker, mut n_unconfirmed) = (TreeChecker::default(), 0);
-    let mut confirmed = Instant::now();
     loop {
         let record = backup.next_record()?;
         let goes_on = checker.check(&record)?;
         if goes_on {
             n_unconfirmed += link.queue(&record)?;
         }
-        let is_due = n_unconfirmed > CHECKPOINT_BYTES && confirmed.elapsed() > CHECKPOINT_INTERVAL;
-        if is_due || !goes_on {
+        if n_unconfirmed > CHECKPOINT_BYTES || !goes_on {
             n_unconfirmed = 0;
             link.send(&ArchiveRecord::Checkpoint)?;
             match link.reader.read()? {
-                ArchiveRecord::Checkpoint if goes_on => confirmed = Instant::now(),
+                ArchiveRecord::Checkpoint if goes_on => (),
                 ArchiveRecord::Checkpoint => return Ok(checker.totals),
                 ArchiveRecord::Failed(why) => return Err(io::Error::other(why)),
                 _ => return Err(malformed("unexpected response from the node")),

@@ -11,7 +11,6 @@ use std::{
         unix::fs::FileExt,
     },
     path::{Path, PathBuf},
-    time::Instant,
 };
 
 use nix::{
@@ -25,7 +24,6 @@ use crate::{
     ArchiveRecord, InodeAttributes, RecordSource, RecordVerifier, TreeChecker, TreeEntry, TreeEntryKind, TreeTotals,
     about,
     attributes::{set_attributes, set_file_attributes},
-    background_sync::BackgroundSync,
     checker::STAGING,
     copy::begin_write_back,
     descriptors::{names, open_directory, open_root, path_of, pin},
@@ -38,7 +36,7 @@ use crate::{
 /// to wait for.
 const WRITE_BACK_BYTES: u64 = 8 << 20;
 
-/// A shorter rest of a file waits for a sync, where the kernel joins the writes of many files.
+/// A shorter rest of a file waits for `commit`, where the kernel joins the writes of many files.
 const WRITE_BACK_BYTES_MIN: u64 = 256 << 10;
 
 /// Whether a directory has nothing that somebody put there.
@@ -96,7 +94,6 @@ pub struct TreeExtractor {
     file: Option<OpenFile>,
     /// The file that becomes the next entry.
     adopted: Option<PathBuf>,
-    sync: BackgroundSync,
     checker: TreeChecker,
     /// Counts the attributes that could not be set.
     refused: TreeTotals,
@@ -118,7 +115,6 @@ impl TreeExtractor {
             root_attributes: InodeAttributes::default(),
             file: None,
             adopted: None,
-            sync: BackgroundSync::new(Instant::now()),
             checker: TreeChecker::default(),
             refused: TreeTotals::default(),
             holds_old_files: false,
@@ -153,9 +149,6 @@ impl TreeExtractor {
         {
             open.finish().map_err(|error| about(self.checker.path())(error))?;
             set_file_attributes(&open.file, &open.attributes, &mut |what, error| self.note_refusal(what, &error));
-            if open.written.is_some() {
-                self.sync.add_file(&self.staging, Instant::now())?;
-            }
         }
         let goes_on = self.checker.check(record)?;
         let written = match (record, &mut self.file) {
@@ -231,7 +224,6 @@ impl TreeExtractor {
             return Err(malformed("the directory tree is incomplete"));
         }
         syncfs(&self.staging)?;
-        self.sync.wait()?;
         let (new, old) = (open_directory(&self.staging, b"new")?, make_directory(&self.staging, b"old")?);
         self.holds_old_files = true;
         if let Err(error) = move_entries(&self.root, &old) {

@@ -4,7 +4,6 @@
 //! one name, and each step goes from an open directory to an entry of it, without following a link or crossing a mount.
 
 mod attributes;
-mod background_sync;
 mod checker;
 mod chunks;
 mod consistency;
