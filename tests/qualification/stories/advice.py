@@ -185,7 +185,8 @@ class Operator:
         if time.time() < self.mended.get(machine.name, 0) + 20:
             return False
         endpoints = [server.endpoint for server in machines.servers()]
-        knows_no_server = "with --server" in last_words and not any(it in last_words for it in endpoints)
+        knows_a_server = any(it in last_words for it in endpoints)
+        knows_no_server = "with --server" in last_words and not knows_a_server
         is_alone = machine.is_server and machine.is_member and len(machines.servers()) < 3
         recoveries = [it for it in named if it.startswith("server recover")]
         kept = time_of_recovery(last_words) if "--accept-data-loss" in last_words else time.time() - 6
@@ -205,6 +206,9 @@ class Operator:
             scene.insist(f"join {machine.name}", lambda: scene.join(machine))
         elif f"delete {MEMBERSHIP}" in last_words and not machine.is_server:
             (machine.directory / MEMBERSHIP).unlink(missing_ok=True)
+            scene.insist(f"join {machine.name}", lambda: scene.join(machine))
+        elif "failed to join" in last_words and not knows_a_server and machine.is_member and not machine.is_server:
+            # Its server was given up before it had joined.
             scene.insist(f"join {machine.name}", lambda: scene.join(machine))
         elif knows_no_server and machine.is_member and not machine.is_server:
             with machines.lock:

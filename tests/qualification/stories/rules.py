@@ -13,6 +13,9 @@ ALERT_SECONDS = 200
 # server, so only the seconds count in which the API took a write.
 AFTERMATH_SECONDS = 45
 
+# With a server for so long, a node has learnt that it was given up, and has stopped its pods.
+CONTACT_SECONDS = 15
+
 # A witness sees a process for the last time up to this long before it ends.
 GLANCE_SECONDS = 8
 
@@ -24,7 +27,31 @@ def missing(writes: list[Write], stored: set[int], excused: list[Period]) -> lis
 
 def lost_rows(writes: list[Write], stored: set[int], excuses: Excuses) -> list[Write]:
     owed = [it for it in writes if not (it.is_in_new_database and excuses.new_database)]
-    return missing(owed, stored, excuses.lost_rows)
+    # A destroyed volume also had the rows of its former nodes. Those count for as long as such a node has its copy.
+    destroyed = [it for it in excuses.lost_rows if it.machine]
+    inherited = [
+        Period(period.begins, min(period.ends, until), node)
+        for period in destroyed
+        for node, until in excuses.emptied.items()
+    ]
+    return missing(owed, stored, excuses.lost_rows + inherited)
+
+
+def guaranteed_rows(record: Record, excuses: Excuses) -> list[Write]:
+    """All but those of a node that was given up, and was started nevertheless while no server could tell it so."""
+
+    def seconds_with_api(begins: float, ends: float) -> int:
+        return sum(begins < it.ended < ends for it in record.objects)
+
+    def is_unfenced(row: Write, returned: float) -> bool:
+        found_no_server = seconds_with_api(returned, returned + CONTACT_SECONDS) < CONTACT_SECONDS / 3
+        return returned < row.ended and found_no_server and seconds_with_api(returned, row.ended) < CONTACT_SECONDS
+
+    return [
+        row
+        for row in list(record.rows)
+        if not any(node == row.machine and is_unfenced(row, at) for node, at in excuses.returns)
+    ]
 
 
 def losses(what: str, lost: list[Write], began: float) -> Iterator[Violation]:
@@ -74,7 +101,9 @@ def second_team(
         yield Violation(5, "the second team's pod runs on other data", "posts")
     for process in processes:
         # A state that goes back does not know the pods that were created since.
-        is_forgotten = process.first_seen > first_step and any(is_near(process, Period(at, at), record) for at in setbacks)
+        is_forgotten = process.first_seen > first_step and any(
+            is_near(process, Period(at, at), record) for at in setbacks
+        )
         causes = excuses.ended_pods + (excuses.silences if process.name == "front" else [])
         is_explained = is_forgotten or any(is_near(process, it, record) for it in causes if it.machine == process.node)
         # The replacement of a pod whose node came back first.

@@ -50,6 +50,10 @@ class Excuses:
 
     lost_rows: list[Period] = field(default_factory=list)
     lost_objects: list[Period] = field(default_factory=list)
+    # Until when nodes have lost what they had. For ever, if they were given up.
+    emptied: dict[str, float] = field(default_factory=dict)
+    # When which node was started although it had been given up.
+    returns: list[tuple[str, float]] = field(default_factory=list)
     # The team deleted its PVC, so a new database may have taken rows until the old one was back.
     new_database: bool = False
     # Whatever runs on a node may end.
@@ -149,6 +153,7 @@ class Scene:
 
     def destroyed(self, node: Machine, since: float) -> None:
         """What only this node had, and wrote after that time, is gone."""
+        self.excuses.emptied[node.name] = time.time()
         if self.record.rows and self.record.rows[-1].machine == node.name or self.node_of_database() == node.name:
             self.excuses.lost_rows.append(Period(since, time.time(), node.name))
 

@@ -1,5 +1,6 @@
 """Runs one story on a local cluster."""
 
+import math
 import shutil
 import tempfile
 import time
@@ -90,7 +91,7 @@ def play(scene: Scene, telling: Telling, recovery_seconds: float) -> None:
     record, zero, now = scene.record, scene.shell.began, time.time()
     for violation in (
         *lost_writes(scene),
-        *rules.twins(list(record.rows), zero),
+        *rules.twins(rules.guaranteed_rows(record, scene.excuses), zero),
         *rules.readmissions(record, zero),
         *rules.stale_watches(record, zero),
         *rules.silent_outages(record, zero, now),
@@ -175,7 +176,8 @@ def take_steps(scene: Scene, steps: tuple[Step, ...], taken: list[str]) -> None:
 def lost_writes(scene: Scene) -> list[Violation]:
     """Of the database and the API, as far as they answer."""
     record, witnesses, zero = scene.record, scene.witnesses, scene.shell.began
-    rows, objects = list(record.rows), list(record.objects)
+    rows, objects = rules.guaranteed_rows(record, scene.excuses), list(record.objects)
+    scene.excuses.emptied |= {it.name: math.inf for it in scene.machines.all if not it.is_member}
     lost: list[Violation] = []
     if (stored := answer_of(witnesses.stored_rows)) is not None:
         lost += rules.losses("rows", rules.lost_rows(rows, stored, scene.excuses), zero)

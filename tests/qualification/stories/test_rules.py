@@ -54,6 +54,22 @@ class Rules(unittest.TestCase):
 
         self.assertEqual([violations(10), violations(100)], [0, 1])
 
+    def test_rows_of_a_former_node_are_owed_while_that_node_has_its_copy(self) -> None:
+        rows = [Write(1, "n1", 10, 10), Write(2, "n2", 20, 20)]
+        excuses = Excuses(lost_rows=[Period(5, 30, "n2")], emptied={"n2": 30})
+        self.assertEqual(rules.lost_rows(rows, set(), excuses), rows[:1])
+        excuses.emptied["n1"] = 40
+        self.assertEqual(rules.lost_rows(rows, set(), excuses), [])
+
+    def test_a_node_that_was_given_up_may_write_only_while_it_finds_no_server(self) -> None:
+        early, late = Write(1, "n1", 105, 105), Write(2, "n1", 140, 140)
+        record, excuses = Record(rows=[early, late]), Excuses(returns=[("n1", 100)])
+        self.assertEqual(rules.guaranteed_rows(record, excuses), [])
+        record.objects = [Write(at, "s1", at, at) for at in range(120, 140)]
+        self.assertEqual(rules.guaranteed_rows(record, excuses), [late])
+        record.objects = [Write(at, "s1", at, at) for at in range(101, 140)]
+        self.assertEqual(rules.guaranteed_rows(record, excuses), [early, late])
+
     def test_advice_is_what_stands_in_backticks(self) -> None:
         advice = "run `copepod why node/n1`, or `copepod delete\n  node n1`; not `kubectl get pods`"
         self.assertEqual(commands_in(advice), ["why node/n1", "delete node n1"])

@@ -120,6 +120,7 @@ def return_late(scene: Scene, turn: Turn) -> None:
     with scene.claim(*names(away)):
         for machine in away:
             machine.ticket = {}
+            scene.excuses.returns.append((machine.name, time.time()))
             scene.machines.start(machine)
     turn.hold()
 
