@@ -63,14 +63,14 @@ impl RemoteCluster {
             match message {
                 Ok(Message::Binary(data)) => Some(Ok(data)),
                 Ok(_) => None,
-                Err(error) => Some(Err(io::Error::other(format!("connection lost: {error}")))),
+                Err(error) => Some(Err(connection_lost(&error))),
             }
         });
         let from_server = stream::try_unfold((Box::pin(from_server), leader.clone()), |(mut from, leader)| async {
             let next = while_running(|| leader.is_reachable(), from.try_next()).await??;
             Ok(next.map(|data| (data, (from, leader))))
         });
-        let to_server = to_server.sink_map_err(|error| io::Error::other(format!("connection lost: {error}")));
+        let to_server = to_server.sink_map_err(|error| connection_lost(&error));
         let to_server = sink::unfold((to_server, leader), |(mut to, leader), data| async {
             while_running(|| leader.is_reachable(), to.send(Message::Binary(data))).await??;
             Ok((to, leader))
@@ -151,4 +151,10 @@ impl Read for CopyingReader<'_> {
         into[..length].copy_from_slice(&self.rest.split_to(length));
         Ok(length)
     }
+}
+
+/// The leader passes on that a node has gone by closing the connection, and the TLS library's words for that mislead.
+fn connection_lost(error: &impl std::fmt::Display) -> io::Error {
+    tracing::debug!(%error, "a volume's connection has ended");
+    io::Error::other("the connection to its node or to the leader was lost; try again when both are up")
 }
