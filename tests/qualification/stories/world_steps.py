@@ -191,6 +191,8 @@ def full_disk(scene: Scene, turn: Turn) -> None:
         scene.shell.run(["fallocate", "--length", "100G", filler])
         turn.hold()
         scene.shell.must("rm", "-f", filler)
+        # Or a power cut would bring it back.
+        scene.shell.must("sync", machine.directory)
 
 
 def slow_disk(scene: Scene, turn: Turn) -> None:
