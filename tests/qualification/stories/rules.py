@@ -22,7 +22,12 @@ GLANCE_SECONDS = 8
 
 def missing(writes: list[Write], stored: set[int], excused: list[Period]) -> list[Write]:
     absent = [it for it in writes if it.number not in stored]
-    return [it for it in absent if not any(period.covers(it.ended, it.machine) for period in excused)]
+    # The kernel of a machine that was switched off may still deliver an acknowledgement when it is on again.
+    return [
+        it
+        for it in absent
+        if not any(period.covers(at, it.machine) for period in excused for at in (it.began, it.ended))
+    ]
 
 
 def lost_rows(writes: list[Write], stored: set[int], excuses: Excuses) -> list[Write]:
