@@ -154,7 +154,8 @@ class Scene:
     def destroyed(self, node: Machine, since: float) -> None:
         """What only this node had, and wrote after that time, is gone."""
         self.excuses.emptied[node.name] = time.time()
-        if self.record.rows and self.record.rows[-1].machine == node.name or self.node_of_database() == node.name:
+        # Not only the last row, as a node that was given up may be writing too.
+        if any(row.machine == node.name for row in self.record.rows[-10:]) or self.node_of_database() == node.name:
             self.excuses.lost_rows.append(Period(since, time.time(), node.name))
 
     def state_went_back(self, to: float) -> None:
