@@ -9,7 +9,7 @@ use std::{
 use copepod_api::{
     persistent_volumes::{
         AWAITS_RESTORE_ANNOTATION, AWAITS_RESTORE_IF_LOST, AWAITS_RESTORE_UNTIL_DONE, LOCAL_PROVISIONER,
-        SELECTED_NODE_ANNOTATION,
+        MISSING_ON_ANNOTATION, SELECTED_NODE_ANNOTATION,
     },
     validation::names,
 };
@@ -21,7 +21,7 @@ use copepod_client::{
 };
 use copepod_control_plane::VolumeRequest;
 use k8s_openapi::api::{
-    core::v1::{Namespace, Node, PersistentVolumeClaim},
+    core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim},
     storage::v1::StorageClass,
 };
 use kube_core::Resource;
@@ -110,7 +110,8 @@ impl VolumeRestore {
             }
             claim = Some(self.wait_until_bound(&volume)?);
         }
-        let metadata = &claim.unwrap_or_default()["metadata"];
+        let claim = claim.unwrap_or_default();
+        let metadata = &claim["metadata"];
         volume.uid = metadata["uid"].as_str().unwrap_or_default().to_owned();
         let operation =
             VolumeOperation::Restore(RestoreOptions { n_bytes: volume.totals.n_bytes, ..self.options.clone() });
@@ -120,7 +121,22 @@ impl VolumeRestore {
             return Ok((copepod_backup::check_volume(backup)?, format!("would be restored on node {node}")));
         }
         let was_held = !metadata["annotations"][AWAITS_RESTORE_ANNOTATION].is_null();
-        Ok((self.transfer(backup, &volume, &mut link, was_held)?, format!("restored on node {node}")))
+        let totals = self.transfer(backup, &volume, &mut link, was_held)?;
+        if let Some(name) = claim["spec"]["volumeName"].as_str() {
+            // If this fails, the leader does the same within seconds.
+            let _ = self.unmark_lost(name);
+        }
+        Ok((totals, format!("restored on node {node}")))
+    }
+
+    /// So that `why` does not advise giving up a volume that is back.
+    fn unmark_lost(&self, name: &str) -> io::Result<()> {
+        let volume = self.find::<PersistentVolume>(None, name)?.unwrap_or_default();
+        if volume["metadata"]["annotations"][MISSING_ON_ANNOTATION].is_null() {
+            return Ok(());
+        }
+        let patch = json!({"metadata": {"annotations": {MISSING_ON_ANNOTATION: null}}});
+        self.expect(self.cluster.client.api::<PersistentVolume>(None).merge(name, &patch)).map(drop)
     }
 
     /// The claim's pods are held from the first byte to the last, whatever becomes of this program or of the node.
