@@ -195,10 +195,9 @@ mod tests {
         machines.nodes.remove("a1");
         machines.run(100);
         machines.start_on(older.clone(), 1, "s1", "a1").unwrap();
-        // In the same term as the others' leader, it ignores that one's heartbeats.
-        let term = machines.at("a2").raw.raft.term;
-        machines.at("a1").raw.raft.become_follower(term - 1, 0);
-        machines.at("a1").raw.campaign().unwrap();
+        // It leads in the same term as the others' leader, and so ignores that one's heartbeats.
+        let terms = ["a1", "a2"].map(|address| machines.at(address).raw.raft.term);
+        assert_eq!(terms[0], terms[1]);
         machines.run(20);
         let halt = halt_of(&mut machines, "a1").unwrap();
         assert!(matches!(&halt, RaftHalt::Outgrown { address } if ["a2", "a3"].contains(&&**address)), "{halt}");
