@@ -126,6 +126,8 @@ impl DataRestore {
 
     fn check_no_survivor(&self, saved: &SavedVolume, taken: Timestamp, storage: &ClusterStorage) -> io::Result<()> {
         let claim = storage.claims.get(&saved.label()).filter(|_| !self.volumes.renames());
+        // A restore by need leaves other volumes alone anyway.
+        let claim = claim.filter(|it| !self.is_by_need() || storage.standing_of(it) == Some(&VolumeStanding::Lost));
         let volume = claim.and_then(|claim| claim["spec"]["volumeName"].as_str());
         match volume.and_then(|volume| survivors::newer_survivor(&storage.copies, &saved.label(), volume, taken)) {
             Some(copy) if !self.volumes.options.overwrite => Err(io::Error::other(survivors::refusal(copy))),

@@ -8,15 +8,17 @@ use copepod_api::{
     volume_copies::{CopyReport, CopyState, ListedCopy, VolumeStanding},
 };
 
-/// The newest copy from after `taken`, if the volume of the PVC with this label is lost.
+/// The newest copy from after `taken`, if the volume of the PVC with this label is not where its PV says.
 pub(super) fn newer_survivor<'a>(
     report: &'a CopyReport,
     label: &str,
     volume: &str,
     taken: Timestamp,
 ) -> Option<&'a ListedCopy> {
-    if report.volumes.get(volume) != Some(&VolumeStanding::Lost) {
-        return None;
+    match report.volumes.get(volume)? {
+        VolumeStanding::Intact => return None,
+        VolumeStanding::Elsewhere { id, .. } => return report.copies.iter().find(|copy| copy.id == *id),
+        VolumeStanding::Lost | VolumeStanding::Awaited { .. } => (),
     }
     let is_usable = |copy: &&ListedCopy| {
         matches!(copy.state, CopyState::Moved | CopyState::Standby | CopyState::Unused)
@@ -68,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_lost_volume_with_a_whole_copy_from_after_the_backup_has_a_survivor() {
+    fn only_a_missing_volume_with_a_whole_copy_from_after_the_backup_has_a_survivor() {
         let survivor = |standing: VolumeStanding, taken: i64| {
             let copies = vec![
                 copy("standby", CopyState::Standby, 100),
@@ -83,5 +85,8 @@ mod tests {
         assert_eq!(survivor(VolumeStanding::Lost, 50).as_deref(), Some("moved"));
         assert_eq!(survivor(VolumeStanding::Lost, 250), None);
         assert_eq!(survivor(VolumeStanding::Intact, 50), None);
+        let elsewhere = VolumeStanding::Elsewhere { node: "n1".to_owned(), id: "moved".to_owned() };
+        assert_eq!(survivor(elsewhere, 250).as_deref(), Some("moved"), "the leader has judged it");
+        assert_eq!(survivor(VolumeStanding::Awaited { nodes: Vec::new() }, 50).as_deref(), Some("moved"));
     }
 }
