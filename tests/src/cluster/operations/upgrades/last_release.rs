@@ -45,6 +45,8 @@ fn the_last_release_is_upgraded_rolled_back_upgraded_and_finalized_under_load() 
         has(&cluster.ok(&["version"]), "cluster level: 2");
         // The next binary has to read a snapshot of this one.
         snapshot_and_change_leader(&cluster);
+        // The next command needs all nodes, which are still looking for the new leader.
+        settled_status(&cluster);
         socket.check();
         println!("{}", lookups.end());
     }
