@@ -167,12 +167,14 @@ fn a_gateway_leads_its_routes_to_pods() {
         let found = conditions.as_array().into_iter().flatten().find(|condition| condition["type"] == kind);
         found.is_some_and(|condition| condition["status"] == "True")
     };
-    cluster.until("the route is counted", || {
-        cluster.get(&["gateway/front"])["status"]["listeners"][0]["attachedRoutes"] == 1
+    // A node serves before it has reported that it listens.
+    cluster.until("the gateway is programmed on both nodes, and counts its route", || {
+        let status = &cluster.get(&["gateway/front"])["status"];
+        condition(&status["conditions"], "Programmed")
+            && status["addresses"].as_array().map(Vec::len) == Some(2)
+            && status["listeners"][0]["attachedRoutes"] == 1
     });
-    let gateway = cluster.get(&["gateway/front"]);
-    assert!(condition(&gateway["status"]["conditions"], "Programmed"), "{gateway}");
-    assert_eq!(gateway["status"]["addresses"].as_array().map(Vec::len), Some(2));
-    let route = cluster.get(&["httproute/hello"]);
-    assert!(condition(&route["status"]["parents"][0]["conditions"], "Accepted"), "{route}");
+    cluster.until("the route is accepted", || {
+        condition(&cluster.get(&["httproute/hello"])["status"]["parents"][0]["conditions"], "Accepted")
+    });
 }
