@@ -39,10 +39,10 @@ pub fn installed() -> PathBuf {
 /// Runs a script of `tests/clients`, which fails with a message at the first problem.
 #[track_caller]
 fn script(cluster: &LabCluster, name: &str, arguments: &[&str]) {
-    let kubeconfig = cluster.ok(&["kubeconfig"]);
+    let kubeconfig = cluster.kubeconfig();
     let mut command = Command::new(installed().join("bin/python"));
     command.arg(Path::new(CLIENTS).join(name)).args(arguments);
-    command.env("KUBECONFIG", kubeconfig.trim()).env("HOME", cluster.directory().join("home")).stdin(Stdio::null());
+    command.env("KUBECONFIG", kubeconfig).env("HOME", cluster.directory().join("home")).stdin(Stdio::null());
     let output = command.output().expect("python runs");
     assert!(output.status.success(), "{name}: {}", text(&output));
     assert_eq!(String::from_utf8_lossy(&output.stdout).lines().last(), Some("all as expected"));

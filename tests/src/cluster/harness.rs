@@ -141,6 +141,18 @@ impl LabCluster {
         child.wait_with_output().expect("it ends")
     }
 
+    /// The path of the kubeconfig of a server that answers. None does during an election.
+    #[track_caller]
+    pub fn kubeconfig(&self) -> String {
+        let mut path = String::new();
+        self.until("a server answers", || {
+            let output = self.try_run(&["kubeconfig"]);
+            path = String::from_utf8_lossy(&output.stdout).trim().to_owned();
+            output.status.success()
+        });
+        path
+    }
+
     /// Runs kubectl with the kubeconfig of a server that answers.
     pub fn try_kubectl(&self, arguments: &[&str]) -> Output {
         self.try_kubectl_of("kubectl".as_ref(), arguments, &[])
@@ -156,10 +168,10 @@ impl LabCluster {
 
     /// The same with another kubectl than the installed one.
     pub fn try_kubectl_of(&self, program: &Path, arguments: &[&str], environment: &[(&str, &str)]) -> Output {
-        let path = self.ok(&["kubeconfig"]);
+        let path = self.kubeconfig();
         let home = self.directory().join("kubectl");
         let mut command = Command::new(program);
-        command.args(arguments).env("KUBECONFIG", path.trim()).env("HOME", home).stdin(Stdio::null());
+        command.args(arguments).env("KUBECONFIG", path).env("HOME", home).stdin(Stdio::null());
         command.envs(environment.iter().copied());
         command.output().expect("kubectl is installed")
     }
@@ -432,10 +444,15 @@ pub fn text(output: &Output) -> String {
 
 /// Sends an HTTP request on a connection of its own. Returns the body of a 200.
 pub fn fetch(address: &str, path: &str) -> Result<String, String> {
+    fetch_within(Duration::from_secs(10), address, path)
+}
+
+/// The same with another limit for the answer.
+pub fn fetch_within(limit: Duration, address: &str, path: &str) -> Result<String, String> {
     let address: SocketAddr = address.parse().map_err(|error| format!("{address}: {error}"))?;
     let failed = |what: &'static str| move |error: std::io::Error| format!("{what}: {error}");
     let mut stream = TcpStream::connect_timeout(&address, Duration::from_secs(5)).map_err(failed("connect"))?;
-    stream.set_read_timeout(Some(Duration::from_secs(10))).map_err(failed("socket"))?;
+    stream.set_read_timeout(Some(limit)).map_err(failed("socket"))?;
     write!(stream, "GET {path} HTTP/1.1\r\nHost: test\r\nConnection: close\r\n\r\n").map_err(failed("send"))?;
     let mut answer = String::new();
     stream.read_to_string(&mut answer).map_err(failed("receive"))?;
@@ -567,9 +584,11 @@ pub fn making(name: &str) -> fs::File {
     lock
 }
 
-/// The binary under test: `COPEPOD_PROGRAM`, or the one that was built with the tests.
+/// The binary under test: `COPEPOD_PROGRAM`, or the one that was built with the tests. A test that injects panics always
+/// gets the latter, because an optimised binary ignores them.
 pub fn program() -> PathBuf {
-    let program = std::env::var_os("COPEPOD_PROGRAM").map_or_else(|| beside_program("copepod"), PathBuf::from);
+    let named = std::env::var_os("COPEPOD_PROGRAM").filter(|_| PanicInjection::variable().is_none());
+    let program = named.map_or_else(|| beside_program("copepod"), PathBuf::from);
     assert!(program.exists(), "{} is missing: run the tests with ./tests/run", program.display());
     program
 }

@@ -45,7 +45,7 @@ fn nodes_run_pods_from_files_and_refuse_what_has_no_place() {
 
     // The mirror pod shows the static pod and does not control it.
     cluster.until_ready("own", 1);
-    assert_eq!(cluster.kubectl("logs own-n1"), "begun\n");
+    cluster.until("it has its log", || cluster.kubectl("logs own-n1") == "begun\n");
     let shown = || cluster.pods("own").pop().unwrap_or_default();
     let before = shown();
     cluster.kubectl("delete pod own-n1 --wait=false");

@@ -43,7 +43,7 @@ fn a_cluster_is_destroyed_and_comes_back_from_its_backup() {
     let before = (pod_uids(&cluster), running(&cluster), revision(&cluster));
     cluster.apply("{apiVersion: v1, kind: ConfigMap, metadata: {name: later}}");
     let kubeconfig = cluster.directory().join("of-before.kubeconfig");
-    fs::copy(cluster.ok(&["kubeconfig"]).trim(), &kubeconfig).expect("copied");
+    fs::copy(cluster.kubeconfig(), &kubeconfig).expect("copied");
     for member in ["s1", "s2", "s3", "n1", "n2"] {
         crash(&cluster, member);
     }

@@ -42,8 +42,12 @@ fn a_plan_tells_what_comes_and_changes_nothing() {
     cluster.until("the rollout is stuck, and the deployment says why", || {
         cluster.ok(&["why", "deployment/web"]).contains("of 3")
     });
-    let pods = cluster.pods("web");
-    let waits = pods.iter().find(|pod| pod["spec"]["nodeName"].is_null()).expect("one has no node");
-    let why = cluster.ok(&["why", &format!("pod/{}", waits["metadata"]["name"].as_str().unwrap())]);
-    assert!(why.contains("0 of 2 nodes fit") && why.contains("n1: needs 500 cpu"), "{why}");
+    // A third pod of the former revision has no node for a moment, too.
+    cluster.until("a pod without a node says why", || {
+        cluster.pods("web").iter().filter(|pod| pod["spec"]["nodeName"].is_null()).any(|pod| {
+            let why = cluster.try_run(&["why", &format!("pod/{}", pod["metadata"]["name"].as_str().unwrap())]);
+            let why = String::from_utf8_lossy(&why.stdout);
+            why.contains("0 of 2 nodes fit") && why.contains("n1: needs 500 cpu")
+        })
+    });
 }

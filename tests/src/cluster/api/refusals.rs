@@ -46,10 +46,8 @@ fn refused_pods_are_told_and_come_when_the_quota_allows_them() {
         let message = event["message"].as_str().unwrap_or_default();
         assert!(message.contains("exceeded quota: few"), "{message}");
     }
-    let why = cluster.ok(&["why", "job/job"]);
-    assert!(why.contains("exceeded quota: few"), "{why}");
-    let status = cluster.get(&["jobs", "job"]);
-    assert!(status["status"]["startTime"].is_string(), "{status:#}");
+    cluster.until("`why` names the quota", || cluster.ok(&["why", "job/job"]).contains("exceeded quota: few"));
+    cluster.until("the Job has started", || cluster.get(&["jobs", "job"])["status"]["startTime"].is_string());
 
     // One pod fits. Its owner's status shows it, although the other pods are refused.
     quota(1);

@@ -81,9 +81,9 @@ fn waiting_ends_with_readiness_or_with_the_reason() {
     let apply = |image: &str, cpu: &str| {
         let container =
             format!("{{name: c, image: '{image}', command: [sleep, '3600'], resources: {{requests: {{cpu: {cpu}}}}}}}");
-        let pod = format!(
-            "{{metadata: {{labels: {{app: web}}}}, spec: {{terminationGracePeriodSeconds: 0, containers: [{container}]}}}}"
-        );
+        let metadata = "{labels: {app: web}, annotations: {copepod.io/min-uptime-seconds: '0'}}";
+        let pod =
+            format!("{{metadata: {metadata}, spec: {{terminationGracePeriodSeconds: 0, containers: [{container}]}}}}");
         let spec = format!("{{selector: {{matchLabels: {{app: web}}}}, template: {pod}}}");
         fs::write(&file, format!("{{apiVersion: apps/v1, kind: Deployment, metadata: {{name: web}}, spec: {spec}}}"))
             .unwrap();

@@ -18,7 +18,7 @@ spec:
   minReadySeconds: {min_ready_seconds}
   selector: {{matchLabels: {{app: talker}}}}
   template:
-    metadata: {{labels: {{app: talker}}}}
+    metadata: {{labels: {{app: talker}}, annotations: {{copepod.io/min-uptime-seconds: '0'}}}}
     spec:
       terminationGracePeriodSeconds: 0
       containers: [{{name: c, image: {BUSYBOX}, command: [sh, -c, 'echo started; exec sleep 3600']}}]

@@ -40,7 +40,8 @@ impl Member<'_> {
 fn workload(kind: &str, name: &str, replicas: u32, script: &str) -> Value {
     let container = json!({"name": "c", "image": BUSYBOX, "command": ["/bin/sh", "-c", script]});
     let pod = json!({"terminationGracePeriodSeconds": 0, "containers": [container]});
-    let template = json!({"metadata": {"labels": {"app": name}}, "spec": pod});
+    let metadata = json!({"labels": {"app": name}, "annotations": {"copepod.io/min-uptime-seconds": "0"}});
+    let template = json!({"metadata": metadata, "spec": pod});
     let spec = json!({"replicas": replicas, "selector": {"matchLabels": {"app": name}}, "template": template});
     json!({"apiVersion": "apps/v1", "kind": kind, "metadata": {"name": name}, "spec": spec})
 }
@@ -102,7 +103,7 @@ fn own_commands_do_not_fail_an_apply(ada: &Member) {
     for kind in ["Deployment", "StatefulSet"] {
         let release = |number: u32| {
             let mut release = workload(kind, "web", 1, &format!("exec sleep 99{number}"));
-            release["spec"]["template"]["metadata"]["annotations"] = json!({format!("release-{number}"): "x"});
+            release["spec"]["template"]["metadata"]["annotations"][format!("release-{number}")] = json!("x");
             release
         };
         for number in [1, 2] {
@@ -115,7 +116,7 @@ fn own_commands_do_not_fail_an_apply(ada: &Member) {
         assert!(plan.contains("  - spec.replicas: 0\n  + spec.replicas: 1\n") && plan.contains("sleep 991"), "{plan}");
         ada.apply(release(3));
         let annotations = ada.ok(&format!("get {kind}/web -o jsonpath={{.spec.template.metadata.annotations}}"));
-        assert_eq!(annotations, r#"{"release-3":"x"}"#);
+        assert_eq!(annotations, r#"{"copepod.io/min-uptime-seconds":"0","release-3":"x"}"#);
 
         let printed = ada.ok(&format!("get {kind}/web -o yaml"));
         assert!(ada.apply(&printed).ends_with("/web unchanged\n"));

@@ -55,8 +55,8 @@ fn once() -> u32 {
 }
 
 async fn client(cluster: &LabCluster) -> Client {
-    let path = cluster.ok(&["kubeconfig"]);
-    let kubeconfig = Kubeconfig::read_from(path.trim()).expect("a kubeconfig");
+    let path = cluster.kubeconfig();
+    let kubeconfig = Kubeconfig::read_from(path).expect("a kubeconfig");
     let config = Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default()).await.expect("a context");
     Client::try_from(config).expect("a client")
 }

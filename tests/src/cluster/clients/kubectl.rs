@@ -49,7 +49,7 @@ fn every_verb(kubectl: &Path) {
     assert!(k("get all").contains("service/hello"));
     assert!(k("describe deployment hello").contains("RollingUpdate"));
     assert!(k("describe node n1").contains("Allocated resources"));
-    assert!(k("describe pod -l app=hello").contains("Started"));
+    cluster.until("the pods have events", || k("describe pod -l app=hello").contains("Started"));
     assert!(k("logs deployment/hello").contains("listening"));
     assert!(k("logs deployment/hello --tail=1 -c hello").lines().count() == 1);
 
@@ -82,7 +82,8 @@ fn every_verb(kubectl: &Path) {
     assert!(k("get nodes").contains("SchedulingDisabled"));
     k("uncordon n1");
     k("drain n2 --ignore-daemonsets");
-    assert!(cluster.pods("hello").iter().all(|pod| string(&pod["spec"]["nodeName"]) == "n1"));
+    assert!(cluster.pods("hello").iter().all(|pod| string(&pod["spec"]["nodeName"]) != "n2"));
+    cluster.until("the other node has all pods", || cluster.spread("hello") == [("n1".to_owned(), 2)].into());
     k("uncordon n2");
 
     k("create namespace extra");

@@ -13,6 +13,7 @@ services:
     entrypoint: []
     command: busybox httpd -f -p 8080
     expose: [8080]
+    healthcheck: {test: test -d /, interval: 1s}
     environment: {GREETING: "${GREETING:-hello}"}
     stop_grace_period: 0s
     deploy: {replicas: 2}

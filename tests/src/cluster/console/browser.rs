@@ -135,10 +135,18 @@ impl Browser {
             json!(selector),
             json!(text)
         );
-        let element = self.until_found(&find, &format!("{selector} with {text:?}"));
-        // WebDriver scrolls only as far as the edge of the window, where the header covers it.
-        self.run(&format!("(() => {{ {find} }})()?.scrollIntoView({{block: 'center'}});"));
-        self.send("POST", &format!("{}/element/{element}/click", self.session), &json!({}));
+        // A page that follows the cluster may replace the element before the click, which then reaches nothing.
+        let is_clicked = within(PATIENCE, || {
+            let element = self.until_found(&find, &format!("{selector} with {text:?}"));
+            // WebDriver scrolls only as far as the edge of the window, where the header covers it.
+            self.run(&format!("(() => {{ {find} }})()?.scrollIntoView({{block: 'center'}});"));
+            match self.try_send("POST", &format!("{}/element/{element}/click", self.session), &json!({})) {
+                Ok(_) => true,
+                Err(error) if error.contains("stale element reference") => false,
+                Err(error) => panic!("cannot click {selector} with {text:?}: {error}"),
+            }
+        });
+        assert!(is_clicked, "{selector} with {text:?} is replaced all the time");
     }
 
     /// Types into an element, instead of what it has.

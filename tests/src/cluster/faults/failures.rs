@@ -20,6 +20,7 @@ fn the_leader_dies_during_a_rollout_and_the_rollout_goes_on() {
     cluster.apply(&hello_manifest(6, "two"));
     let leader = cluster.leader();
     cluster.ok(&["lab", "stop", &leader]);
+    cluster.until("another server leads", || cluster.try_run(&["get", "nodes"]).status.success());
     cluster.ok(&["rollout", "status", "deployment/hello"]);
     cluster.until_ready("hello", 6);
     let (answers, failures) = load.end();
@@ -40,16 +41,21 @@ fn all_servers_are_killed_and_nothing_acknowledged_is_lost() {
     let cluster = LabCluster::up(3, 2);
     cluster.apply(&hello_manifest(2, "hello"));
     cluster.until_ready("hello", 2);
+    let address = format!("{}:30080", cluster.node_address("n1"));
+    cluster.until("it answers", || fetch(&address, "/").is_ok());
     let before: BTreeSet<String> = uids(&cluster);
     let written: Vec<String> = (0..40).map(|number| format!("c{number}")).collect();
     for name in &written {
         cluster.apply(&format!("{{apiVersion: v1, kind: ConfigMap, metadata: {{name: {name}}}, data: {{a: b}}}}"));
     }
-    for server in ["s1", "s2", "s3"] {
-        kill(Pid::from_raw(cluster.process(server)), Signal::SIGKILL).expect("it runs");
+    let servers = ["s1", "s2", "s3"].map(|server| cluster.process(server));
+    for server in servers {
+        kill(Pid::from_raw(server), Signal::SIGKILL).expect("it runs");
     }
+    // `up` would take a dying process for a running one.
+    servers.into_iter().for_each(|server| cluster.until_ended(server));
     // Traffic to pods does not depend on the control plane.
-    assert!(fetch(&format!("{}:30080", cluster.node_address_of_file("n1")), "/").is_ok());
+    assert!(fetch(&address, "/").is_ok());
     cluster.ok(&["up", "--servers", "3", "--nodes", "2"]);
     let names: BTreeSet<String> =
         cluster.items(&["configmaps"]).iter().map(|object| string(&object["metadata"]["name"])).collect();

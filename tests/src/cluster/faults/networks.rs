@@ -32,10 +32,11 @@ fn pods_reach_each_other_past_firewalls_and_through_clouds() {
     for node in ["n1", "n2"] {
         cluster.until("pods of both nodes answer", || answering(&cluster, node) == ["n1", "n2"]);
     }
-    let conditions = cluster.get(&["nodes", "n1"])["status"]["conditions"].clone();
-    let network = conditions.as_array().and_then(|all| all.iter().find(|one| one["type"] == "NetworkUnavailable"));
-    let network = network.expect("the node says how its network stands");
-    assert_eq!(network["status"], "False", "{network}");
+    cluster.until("the node says that its network is available", || {
+        let node = cluster.get(&["nodes", "n1"]);
+        let mut conditions = node["status"]["conditions"].as_array().into_iter().flatten();
+        conditions.any(|condition| condition["type"] == "NetworkUnavailable" && condition["status"] == "False")
+    });
 }
 
 #[test]

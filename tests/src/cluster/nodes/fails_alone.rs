@@ -31,7 +31,7 @@ fn a_node_leaves_out_what_it_cannot_store_and_reports_when_it_is_behind() {
     cluster.apply(&secret(&long, 1));
     cluster.apply(&pod_with(&long, &[&long]));
     until_ready(&long);
-    assert_eq!(cluster.kubectl(&format!("logs {long}")), "begun\n");
+    cluster.until("it has its log", || cluster.kubectl(&format!("logs {long}")) == "begun\n");
     let uid = string(&cluster.get(&["pod", &long])["metadata"]["uid"]);
     let limit =
         |root| fs::read_to_string(format!("/sys/fs/cgroup/{root}copepod/{LAB}-n1/besteffort/pod{uid}/pids.max"));

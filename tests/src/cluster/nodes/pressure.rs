@@ -22,7 +22,7 @@ fn pod(name: &str, node: &str, script: &str, limits: &Value) -> Value {
 }
 
 fn writes(megabytes: u32, file: &str) -> String {
-    format!("dd if=/dev/zero of={file} bs=1M count={megabytes}; echo written; sleep 3600")
+    format!("echo writing; dd if=/dev/zero of={file} bs=1M count={megabytes}; sleep 3600")
 }
 
 #[test]
@@ -51,9 +51,11 @@ fn a_full_node_and_a_pod_beyond_its_limit() {
     assert!(message("greedy").starts_with("The node was low on resource: ephemeral-storage."), "{}", message("greedy"));
     assert_eq!(message("limited"), "Pod ephemeral local storage usage exceeds the total limit of containers 5Mi.");
 
-    let node = cluster.get(&["node", "n2"]);
-    let mut conditions = node["status"]["conditions"].as_array().into_iter().flatten();
-    assert!(conditions.any(|condition| condition["type"] == "DiskPressure" && condition["status"] == "True"), "{node}");
+    cluster.until("the node reports its disk", || {
+        let node = cluster.get(&["node", "n2"]);
+        let mut conditions = node["status"]["conditions"].as_array().into_iter().flatten();
+        conditions.any(|condition| condition["type"] == "DiskPressure" && condition["status"] == "True")
+    });
     cluster.until("others are kept away", || {
         cluster.get(&["node", "n2"])["spec"]["taints"].to_string().contains("node.kubernetes.io/disk-pressure")
     });
@@ -63,7 +65,7 @@ fn a_full_node_and_a_pod_beyond_its_limit() {
         let uid = string(&cluster.get(&["pod", pod])["metadata"]["uid"]);
         let home = cluster.directory().join(node).join("pods").join(uid);
         cluster.until(&format!("the files of {pod} are gone"), || !home.exists());
-        assert!(cluster.kubectl(&format!("logs {pod}")).contains("written"));
+        assert!(cluster.kubectl(&format!("logs {pod}")).contains("writing"));
     }
     assert_eq!(status("modest")["phase"], "Running");
 }

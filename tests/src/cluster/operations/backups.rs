@@ -18,7 +18,7 @@ fn database() -> String {
                 "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}},
             }],
             "template": {
-                "metadata": {"labels": {"app": "db"}},
+                "metadata": {"labels": {"app": "db"}, "annotations": {"copepod.io/min-uptime-seconds": "0"}},
                 "spec": {
                     "terminationGracePeriodSeconds": 0, "securityContext": {"runAsUser": 1000},
                     "containers": [{

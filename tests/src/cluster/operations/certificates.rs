@@ -37,7 +37,7 @@ fn a_user_asks_for_a_certificate_and_comes_back_with_it() {
     fs::write(file("issued"), issued).expect("written");
     run("openssl", &["base64", "-d", "-A", "-in", &file("issued"), "-out", &file("jane.crt")]);
     let (certificate, own) = (file("jane.crt"), file("jane.kubeconfig"));
-    fs::copy(cluster.ok(&["kubeconfig"]).trim(), &own).expect("copied");
+    fs::copy(cluster.kubeconfig(), &own).expect("copied");
     let kubectl = |words: &str| cluster.kubectl(&format!("--kubeconfig={own} {words}"));
     kubectl(&format!("config set-credentials jane --client-certificate={certificate} --client-key={key}"));
     let who = kubectl("--user=jane auth whoami -o jsonpath={.status.userInfo.username}{.status.userInfo.groups}");

@@ -52,7 +52,7 @@ impl Tenant {
         cluster.apply(&super::routes::gateway(NAMESPACE).to_string());
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
         let client = runtime.block_on(async {
-            let kubeconfig = Kubeconfig::read_from(cluster.ok(&["kubeconfig"]).trim()).expect("a kubeconfig");
+            let kubeconfig = Kubeconfig::read_from(cluster.kubeconfig()).expect("a kubeconfig");
             let config = Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default()).await;
             let mut config = config.expect("a context");
             // A retry would hide a timeout.

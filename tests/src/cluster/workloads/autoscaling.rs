@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::cluster::harness::{BUSYBOX, LabCluster, fetch, hello_manifest, text};
+use crate::cluster::harness::{BUSYBOX, LabCluster, PATIENCE, fetch_within, hello_manifest, text};
 
 /// Pods that use processor time for as long as a ConfigMap says so. Each requests a tenth of a core.
 fn workers() -> String {
@@ -90,7 +90,7 @@ fn the_first_request_brings_back_an_application_without_pods() {
     cluster.until_ready("hello", 1);
     cluster.apply(&autoscaler("hello", 0, &requests).to_string());
     cluster.until("no pod is left", || cluster.items(&["pods"]).is_empty());
-    let answer = fetch(&format!("{}:80", cluster.node_address("n1")), "/");
+    let answer = fetch_within(PATIENCE, &format!("{}:80", cluster.node_address("n1")), "/");
     assert!(answer.as_ref().is_ok_and(|answer| answer.starts_with("awake")), "{answer:?}");
 }
 

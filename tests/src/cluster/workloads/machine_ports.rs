@@ -5,7 +5,7 @@ use std::{
     process::{Child, Command},
 };
 
-use crate::cluster::harness::{BUSYBOX, LAB, LabCluster, busybox_root, fetch};
+use crate::cluster::harness::{BUSYBOX, LAB, LabCluster, busybox_root, fetch, string};
 
 /// A web server of the machine of n1.
 struct MachineProgram(Child);
@@ -42,7 +42,8 @@ fn programs_of_the_machine_keep_their_ports_until_they_end() {
     let file = cluster.directory().join("db.yaml");
     let manifests = format!(
         "{{apiVersion: v1, kind: Pod, metadata: {{name: db, labels: {{app: db}}}}, spec: {{terminationGracePeriodSeconds: 0,
-          containers: [{{name: c, image: '{BUSYBOX}', args: [-c, 'echo pod > /tmp/index.html; exec busybox httpd -f -h /tmp']}}]}}}}
+          containers: [{{name: c, image: '{BUSYBOX}', args: [-c, 'echo pod > /tmp/index.html; exec busybox httpd -f -h /tmp'],
+            readinessProbe: {{tcpSocket: {{port: 80}}, periodSeconds: 1}}}}]}}}}
 ---
 {{apiVersion: v1, kind: Service, metadata: {{name: db}}, spec: {{type: LoadBalancer, selector: {{app: db}},
   ports: [{{port: 5432, targetPort: 80}}]}}}}
@@ -63,6 +64,12 @@ fn programs_of_the_machine_keep_their_ports_until_they_end() {
         assert!(!has_address(kind) && answer(&cluster, port) == "machine", "{kind}");
     }
 
+    // An address says that the port is served, not that a pod is behind it.
+    cluster.until_ready("db", 1);
+    let service = format!("http://{}:5432/", string(&cluster.get(&["service", "db"])["spec"]["clusterIP"]));
+    cluster.until("the Service leads to the pod", || {
+        cluster.try_run(&["exec", "db", "--", "wget", "-qO-", &service]).stdout == b"pod\n"
+    });
     drop(programs);
     for (kind, port) in published {
         cluster.until(&format!("the {kind} has an address"), || has_address(kind));

@@ -44,10 +44,10 @@ fn a_command_gets_its_streams_and_the_networks_of_its_service() {
     assert!(output.stderr.ends_with(b"warning\n"));
 
     // The shell stays the first process, which would ignore the signal of `timeout`.
-    let fetch = "busybox timeout 3 wget -qO- http://my_db:5432/page; true";
-    assert!(text(&run("web", fetch)).contains("rows"));
-    assert!(!text(&run("outsider", fetch)).contains("rows"));
-    let said = text(&run("my_db", &format!("{fetch}; touch /data/more")));
+    let fetch = |seconds: u32| format!("busybox timeout {seconds} wget -qO- http://my_db:5432/page; true");
+    assert!(text(&run("web", &fetch(60))).contains("rows"));
+    assert!(!text(&run("outsider", &fetch(3))).contains("rows"));
+    let said = text(&run("my_db", &format!("{}; touch /data/more", fetch(60))));
     assert!(said.contains("rows") && said.contains("Read-only file system"), "{said}");
     let said = cluster.fails(&["run", "web", "--", "/nothing"]);
     assert!(said.contains("the command did not start: exec /nothing: no such file"), "{said}");

@@ -1,6 +1,10 @@
 //! Features of the pod spec, checked from inside the containers.
 
-use std::fs;
+use std::{
+    fs,
+    io::{BufRead, BufReader, Read},
+    process::Stdio,
+};
 
 use serde_json::{Value, json};
 
@@ -69,18 +73,17 @@ fn a_container_that_crashes_is_started_again_with_growing_pauses() {
     let mut container = shell("main", "echo last words; exit 7");
     container["terminationMessagePolicy"] = json!("FallbackToLogsOnError");
     cluster.apply(&pod("crash", json!({"containers": [container]})));
+    // A pause lasts only seconds, and the next run may begin between any two requests.
+    let mut status = Value::Null;
     cluster.until("it has been started three times", || {
-        let pods = cluster.pods("crash");
-        let status = &pods[0]["status"]["containerStatuses"][0];
+        status = cluster.get(&["pod", "crash"])["status"]["containerStatuses"][0].clone();
         status["restartCount"].as_u64() >= Some(2) && status["state"]["waiting"]["reason"] == "CrashLoopBackOff"
     });
-    let pods = cluster.pods("crash");
-    let ended = &pods[0]["status"]["containerStatuses"][0]["lastState"]["terminated"];
+    let ended = &status["lastState"]["terminated"];
     assert_eq!(ended["exitCode"], 7);
     assert!(ended["message"].as_str().unwrap_or_default().contains("last words"), "{ended}");
-    assert!(logs(&cluster, &["crash", "--previous"]).contains("last words"));
-    let shown = cluster.ok(&["get", "pods"]);
-    assert!(shown.contains("CrashLoopBackOff"), "{shown}");
+    cluster.until("the previous log is shown", || logs(&cluster, &["crash", "--previous"]).contains("last words"));
+    cluster.until("the table shows a pause", || cluster.ok(&["get", "pods"]).contains("CrashLoopBackOff"));
 }
 
 #[test]
@@ -103,9 +106,10 @@ fn all_containers_run_anew_where_one_asks_for_it() {
         }),
     ));
     cluster.until("it runs as it does the second time", || logs(&cluster, &["again"]) == "run 1\n");
-    let status = cluster.get(&["pod", "again"])["status"].clone();
-    let restarts = |list: &str| status[list][0]["restartCount"].as_u64();
-    assert_eq!((restarts("initContainerStatuses"), restarts("containerStatuses")), (Some(1), Some(1)), "{status}");
+    cluster.until("each container counts one restart", || {
+        let status = &cluster.get(&["pod", "again"])["status"];
+        ["initContainerStatuses", "containerStatuses"].iter().all(|list| status[list][0]["restartCount"] == 1)
+    });
 }
 
 #[test]
@@ -182,13 +186,9 @@ fn limits_are_kept() {
     let mut container = shell("main", "x=a; while true; do x=$x$x; done");
     container["resources"] = json!({"limits": {"memory": "32Mi", "cpu": "500m"}});
     cluster.apply(&pod("greedy", json!({"restartPolicy": "Never", "containers": [container]})));
-    cluster.until("it was killed for its memory", || {
-        let pod = cluster.get(&["pod", "greedy"]);
-        pod["status"]["containerStatuses"][0]["state"]["terminated"]["reason"] == "OOMKilled"
-    });
-    let pod = cluster.get(&["pod", "greedy"]);
-    assert_eq!(pod["status"]["containerStatuses"][0]["state"]["terminated"]["exitCode"], 137);
-    assert_eq!(pod["status"]["phase"], "Failed");
+    cluster.until("it has failed", || cluster.get(&["pod", "greedy"])["status"]["phase"] == "Failed");
+    let ended = &cluster.get(&["pod", "greedy"])["status"]["containerStatuses"][0]["state"]["terminated"];
+    assert_eq!((&ended["reason"], &ended["exitCode"]), (&json!("OOMKilled"), &json!(137)));
 }
 
 #[test]
@@ -218,10 +218,20 @@ fn the_cpu_limit_of_a_pod_follows_a_resize_also_when_containers_restart() {
 #[test]
 fn logs_are_followed_and_cut_as_asked() {
     let cluster = LabCluster::up(1, 1);
-    let script = "for i in 1 2 3 4 5; do echo line $i; done; sleep 2; echo line 6";
+    let script = "for i in 1 2 3 4 5; do echo line $i; done; until test -e /tmp/go; do sleep 0.1; done; echo line 6";
     cluster.apply(&pod("talker", json!({"restartPolicy": "Never", "containers": [shell("main", script)]})));
     cluster.until("it talks", || logs(&cluster, &["talker"]).contains("line 5"));
     assert_eq!(logs(&cluster, &["talker", "--tail", "2"]).lines().next(), Some("line 4"));
-    let all = cluster.ok(&["logs", "talker", "--follow"]);
+    let mut follower = cluster.command(&["logs", "talker", "--follow"]).stdout(Stdio::piped()).spawn().unwrap();
+    let mut followed = BufReader::new(follower.stdout.take().unwrap());
+    let mut all = String::new();
+    followed.read_line(&mut all).unwrap();
+    // The command may end with the container, before it has reported its success.
+    cluster.until("it is told to go on", || {
+        cluster.try_run(&["exec", "talker", "--", "touch", "/tmp/go"]).status.success()
+            || logs(&cluster, &["talker"]).contains("line 6")
+    });
+    followed.read_to_string(&mut all).unwrap();
+    assert!(follower.wait().unwrap().success());
     assert_eq!(all, "line 1\nline 2\nline 3\nline 4\nline 5\nline 6\n");
 }

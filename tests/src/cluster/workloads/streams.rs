@@ -24,9 +24,9 @@ spec:
 
 /// Runs kubectl with data on its standard input.
 fn kubectl(cluster: &LabCluster, arguments: &[&str], input: &[u8], environment: &[(&str, &str)]) -> Output {
-    let path = cluster.ok(&["kubeconfig"]);
+    let path = cluster.kubeconfig();
     let mut command = Command::new("kubectl");
-    command.args(arguments).env("KUBECONFIG", path.trim()).envs(environment.iter().copied());
+    command.args(arguments).env("KUBECONFIG", path).envs(environment.iter().copied());
     fed(command, input)
 }
 

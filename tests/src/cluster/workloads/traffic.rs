@@ -85,6 +85,8 @@ fn a_bad_image_is_told_and_the_old_pods_stay() {
     let cluster = LabCluster::up(1, 2);
     cluster.apply(&hello_manifest(3, "hello"));
     cluster.until_ready("hello", 3);
+    let address = format!("{}:30080", cluster.node_address("n1"));
+    cluster.until("it answers", || fetch(&address, "/").is_ok());
     cluster.apply(&hello_manifest(3, "hello").replace(HELLO, "127.0.0.1:9/no/such:1"));
     let mut told = String::new();
     cluster.until("the pod says why it waits", || {
@@ -93,7 +95,7 @@ fn a_bad_image_is_told_and_the_old_pods_stay() {
     });
     assert!(cluster.ready_pods("hello").len() >= 3, "{told}");
     assert!(cluster.ok(&["get", "pods", "-o", "json"]).contains("\"RegistryUnreachable\""));
-    assert!(fetch(&format!("{}:30080", cluster.node_address("n1")), "/").is_ok());
+    assert!(fetch(&address, "/").is_ok());
 
     // An invalid image name can never be pulled, so the rollout fails at once.
     cluster.apply(&hello_manifest(3, "hello").replace(HELLO, "Not A Name"));

@@ -108,11 +108,12 @@ fn stateful_set(replicas: u32) -> String {
         "volumeMounts": [{"name": "data", "mountPath": "/data"}],
     });
     let (labels, size) = (json!({"app": "a"}), json!({"requests": {"storage": "1Gi"}}));
+    let metadata = json!({"labels": labels, "annotations": {"copepod.io/min-uptime-seconds": "0"}});
     let set = json!({"apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": {"name": "a"}, "spec": {
         "replicas": replicas, "selector": {"matchLabels": labels},
         "persistentVolumeClaimRetentionPolicy": {"whenDeleted": "Delete", "whenScaled": "Delete"},
         "volumeClaimTemplates": [{"metadata": {"name": "data"}, "spec": {"accessModes": ["ReadWriteOnce"], "resources": size}}],
-        "template": {"metadata": {"labels": labels}, "spec": {"terminationGracePeriodSeconds": 0, "containers": [container]}},
+        "template": {"metadata": metadata, "spec": {"terminationGracePeriodSeconds": 0, "containers": [container]}},
     }});
     set.to_string()
 }

@@ -21,7 +21,7 @@ fn manifest() -> String {
                 "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}},
             }],
             "template": {
-                "metadata": {"labels": {"app": "db"}},
+                "metadata": {"labels": {"app": "db"}, "annotations": {"copepod.io/min-uptime-seconds": "0"}},
                 "spec": {
                     "terminationGracePeriodSeconds": 0,
                     "securityContext": {"runAsUser": 1000, "runAsGroup": 1000},
@@ -112,10 +112,17 @@ fn what_is_in_a_volume_outlives_its_pod_and_goes_with_its_claim() {
     kubectl("delete pvc stolen");
 
     // Even if other nodes have more room, the next db-0 runs on the node with its volume.
+    let until_written = |n_pods: usize| {
+        cluster.until("each db-0 has written", || {
+            cluster.try_kubectl(&["exec", "db-0", "--", "cat", "/data/log"]).stdout
+                == "db-0\n".repeat(n_pods).as_bytes()
+        });
+    };
+    until_written(1);
     for n_pods in 2..4 {
         kubectl("delete pod db-0");
         cluster.until_ready("db", 2);
-        assert_eq!(kubectl("exec db-0 -- cat /data/log"), "db-0\n".repeat(n_pods));
+        until_written(n_pods);
         assert_eq!(node(), first);
     }
 
@@ -189,7 +196,8 @@ fn whoever_makes_volumes_is_told_for_which_node() {
     cluster.until("a pod has it", || !ready().is_empty());
     let [holder] = ready()[..] else { panic!("the claim is for one pod at a time: {:?}", ready()) };
     assert_eq!(cluster.get(&["pod", holder])["spec"]["nodeName"], node);
-    assert_eq!(fs::read_to_string(path.join("here")).expect("it has written"), format!("{holder}\n"));
+    cluster
+        .until("it has written", || fs::read_to_string(path.join("here")).is_ok_and(|it| it == format!("{holder}\n")));
 
     let other = if holder == "first" { "second" } else { "first" };
     cluster.until("the other says why it waits", || {
