@@ -2,6 +2,7 @@
 //! disk.
 
 mod records;
+mod resize;
 mod rootfs;
 mod shim_socket;
 mod streams;
@@ -264,7 +265,7 @@ impl RuntimeBackend for EmbeddedRuntime {
     async fn resize(&self, id: &str, resources: &Resources) -> Result<(), RuntimeError> {
         let state = self.read(&self.sandbox(id)?, id)?;
         let state = state.ok_or_else(|| RuntimeError(format!("container {id} does not exist")))?;
-        cgroup::resize(&state.cgroup, resources).map_err(|error| RuntimeError(error.to_string()))
+        resize::container(&state.cgroup, resources).map_err(|error| RuntimeError(error.to_string()))
     }
 
     async fn resize_pod(&self, sandbox: &str, resources: &Resources) -> Result<(), RuntimeError> {
