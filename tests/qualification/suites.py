@@ -20,8 +20,8 @@ GATEWAY_TESTS = 131
 INGRESS_SCENARIOS = 30
 
 OTHER_AREAS = r"\[sig-(node|network|apps|auth|cli|scheduling|api-machinery)\]"
-# These need a cloud, SSH to the nodes, or a feature gate that is off by default.
-OTHER_SKIPPED = r"\[(Conformance|Disruptive|Flaky|Alpha)\]|\[Feature:"
+# These need a cloud, SSH to the nodes, a feature gate that is off by default, or a driver for Dynamic Resource Allocation.
+OTHER_SKIPPED = r"\[(Conformance|Disruptive|Flaky|Alpha)\]|\[Feature:|\[sig-node\] \[DRA\]"
 OTHER_SHARE_MIN = 0.99
 # The tests expect the kubelet's longest restart backoff, and the handler that Kubernetes' own CI configures.
 OTHER_SETTINGS = {"COPEPOD_MAX_CONTAINER_RESTART_PERIOD": "5m", "COPEPOD_RUNTIME_HANDLER_ALIASES": "test-handler"}
@@ -83,21 +83,28 @@ def ginkgo_verdicts(report: Path) -> Verdicts:
     ]
 
 
+def e2e_suite(context: Context) -> Path:
+    return context.suite("kubernetes", "e2e.test", "ginkgo", "kubectl", "images")
+
+
+def e2e_command(suite: Path, ginkgo_options: list[str], kubeconfig: Path, n_nodes: int) -> list[str]:
+    ginkgo = [f"{suite}/ginkgo", "--no-color", "--timeout=8h", *ginkgo_options, f"{suite}/e2e.test"]
+    own = ["--provider=skeleton", f"--kubectl-path={suite}/kubectl", "--dump-logs-on-failure=false"]
+    # Without the number, the tests that need two nodes skip themselves.
+    return [*ginkgo, "--", *own, f"--num-nodes={n_nodes}", f"--kubeconfig={kubeconfig}"]
+
+
 def e2e(context: Context, name: str, selection: list[str], *flags: str) -> Verdicts:
     """The serial tests mostly wait, so they run beside the others, in a second cluster."""
-    suite = context.suite("kubernetes", "e2e.test", "ginkgo", "kubectl", "images")
+    suite = e2e_suite(context)
     reports, runs = [], []
     with ExitStack() as stack:
         for half, labels, n_processes in [(f"{name}s", "Serial", 1), (f"{name}p", "!Serial", 6)]:
             lab = stack.enter_context(prepared(context, suite, half, "--nodes=3", *flags))
             reports.append(context.work / f"{half}.json")
-            ginkgo = [f"{suite}/ginkgo", "--no-color", f"--procs={n_processes}", "--timeout=8h", *selection]
-            ginkgo += [f"--label-filter={labels}", f"--json-report={half}.json", f"{suite}/e2e.test"]
-            own = ["--provider=skeleton", f"--kubectl-path={suite}/kubectl", "--dump-logs-on-failure=false"]
-            # Without the number, the tests that need two nodes skip themselves.
-            own += ["--num-nodes=3", f"--kubeconfig={lab.directory}/kubeconfig"]
+            options = [f"--procs={n_processes}", *selection, f"--label-filter={labels}", f"--json-report={half}.json"]
+            command = e2e_command(suite, options, lab.directory / "kubeconfig", n_nodes=3)
             log = stack.enter_context((context.work / f"{half}.log").open("w"))
-            command = [*ginkgo, "--", *own]
             run = subprocess.Popen(
                 command, cwd=context.work, env=lab.environment, stdout=log, stderr=log, start_new_session=True
             )
