@@ -57,18 +57,29 @@ fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {
         return claims.map(|(_, claim, _)| Key::new(PERSISTENT_VOLUME_CLAIMS, namespace, claim)).collect();
     }
     let holder = match object.key.resource == PERSISTENT_VOLUMES {
-        true => TypedObject::<PersistentVolume>::new(object.clone())
-            .ok()
-            .and_then(|volume| persistent_volumes::claim_of_volume(&volume)),
+        true => claim_of(object),
         false if object.key.resource == STORAGE_CLASSES => None,
         false => return clones::wakes(view, event),
     };
-    match holder {
+    // It loses the volume, or takes it again if nobody else has.
+    let former = event.previous.as_deref().and_then(claim_of).filter(|former| Some(former) != holder.as_ref());
+    let mut woken = match holder {
         Some(holder) => vec![holder],
         None => {
             view.list::<PersistentVolumeClaim>(None).filter(|it| !has_volume(it)).map(|it| it.key().clone()).collect()
         }
+    };
+    woken.extend(former);
+    woken
+}
+
+/// `None` for a free volume, and for an object of another kind.
+fn claim_of(volume: &Object) -> Option<Key> {
+    if volume.key.resource != PERSISTENT_VOLUMES {
+        return None;
     }
+    let volume = volume.decoded::<PersistentVolume>().ok()?;
+    persistent_volumes::claim_of_volume(&volume)
 }
 
 fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
@@ -235,6 +246,12 @@ fn named(view: &View, claim: &TypedObject<PersistentVolumeClaim>, name: &str) ->
     };
     match holder(&volume, claim) {
         Holder::This => Ok(BindingStep::Bound(volume)),
+        // A volume populator hands its volume to the user's claim, and waits for this phase of its own claim.
+        Holder::Another if was_bound => Err(PendingReason {
+            phase: "Lost",
+            reason: "ClaimMisbound",
+            message: format!("PV {name} now belongs to another PVC"),
+        }),
         Holder::Another => Err(pending(
             "FailedBinding",
             format!("volume {name} is already bound to a different claim, or reserved for it"),

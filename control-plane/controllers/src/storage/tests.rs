@@ -1,4 +1,4 @@
-//! To which nodes a volume is attached, and until when.
+//! To which claim a volume belongs, to which nodes it is attached, and until when.
 
 use copepod_api::{
     Key, Plan, User,
@@ -8,7 +8,7 @@ use copepod_api::{
 };
 use serde_json::json;
 
-use super::{attach, attributes_class, detach};
+use super::{attach, attributes_class, detach, persistentvolumeclaim};
 use crate::{Controller, fixture::ControllerFixture, requests};
 
 const IN_USE: &str = "kubernetes.io/csi/disks^h";
@@ -46,6 +46,18 @@ fn attached(world: &mut ControllerFixture) -> Vec<String> {
         world.view.list::<VolumeAttachment>(None).map(|it| it.spec.node_name.clone()).collect();
     nodes.sort();
     nodes
+}
+
+#[test]
+fn a_claim_is_lost_once_a_populator_hands_its_volume_to_another() {
+    let mut world = world("ReadWriteOnce");
+    let woken = world.woken(&persistentvolumeclaim::CONTROLLER, "persistentvolumes v", |volume| {
+        volume["spec"]["claimRef"] = json!({"namespace": "default", "name": "target", "uid": "other"});
+    });
+    let claim = world.key("persistentvolumeclaims default/c");
+    assert!(woken.contains(&claim), "{woken:?}");
+    world.apply(&world.plan(&persistentvolumeclaim::CONTROLLER, "persistentvolumeclaims default/c"));
+    assert_eq!(world.value(&claim)["status"]["phase"], "Lost");
 }
 
 #[test]
