@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, sync::Mutex};
 use copepod_api::{Quantity, Timestamp, csi::CsiVolumeId, persistent_volumes, time::rfc3339};
 use copepod_base::lock;
 use copepod_cluster_client::collection;
-use copepod_csi::{CsiPublication, proto::NodeRpcType};
+use copepod_csi::{CsiCallError, CsiPublication, proto::NodeRpcType};
 use copepod_host::pod_ref;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use serde_json::{Value, json};
@@ -51,7 +51,10 @@ pub(super) async fn expand_if_due(csi: &NodeCsi, pod: &Pod, volume: &WantedVolum
         let secrets = publish_options::secrets(csi, volume.source.node_expand_secret_ref.as_ref());
         let told = (publish_options::capability(volume, &driver), secrets.map_err(|why| (why, false))?);
         let expanded = csi.publications.expand(&driver, &volume.record, told, size.value()).await;
-        expanded.map_err(|error| (error.to_string(), error.is_infeasible()))
+        // The resizer takes up another size only after the node has given up this one.
+        let gives_up =
+            |error: &CsiCallError| error.is_infeasible() || (error.is_final() && asks_for_other_size(&claim));
+        expanded.map_err(|error| (error.to_string(), gives_up(&error)))
     };
     let (outcome, name) = (expand.await, &volume.record.name);
     match &outcome {
@@ -80,6 +83,13 @@ fn waits_for_node(claim: &PersistentVolumeClaim) -> bool {
         // Older resizers write no steps.
         None => status.conditions.iter().flatten().any(|condition| condition.type_ == "FileSystemResizePending"),
     }
+}
+
+/// Whether the claim's request has changed since the resizer began this expansion.
+fn asks_for_other_size(claim: &PersistentVolumeClaim) -> bool {
+    let allocated = claim.status.as_ref().and_then(|status| status.allocated_resources.as_ref()?.get("storage"));
+    let allocated = allocated.and_then(|size| Quantity::parse(&size.0).ok());
+    allocated.is_some_and(|size| size != persistent_volumes::requested_size(claim))
 }
 
 /// The error has its text, and whether it is final. `None` if the claim tells of an error already: each write wakes the
@@ -125,6 +135,21 @@ mod tests {
         assert!(waits_for_node(&claim(None, &["FileSystemResizePending"])));
         assert!(!waits_for_node(&claim(Some("ControllerResizeInProgress"), &["Resizing"])));
         assert!(!waits_for_node(&claim(Some("NodeResizeInfeasible"), &["FileSystemResizePending"])));
+    }
+
+    #[test]
+    fn an_expansion_is_outdated_once_the_claim_asks_for_another_size() {
+        let is_outdated = |request: &str, allocated: Option<&str>| {
+            let spec = json!({"resources": {"requests": {"storage": request}}});
+            let status = json!({"allocatedResources": allocated.map(|size| json!({"storage": size}))});
+            asks_for_other_size(
+                &serde_json::from_value(json!({"metadata": {}, "spec": spec, "status": status})).unwrap(),
+            )
+        };
+        assert!(is_outdated("5Gi", Some("9Gi")));
+        assert!(is_outdated("10Gi", Some("9Gi")));
+        assert!(!is_outdated("9216Mi", Some("9Gi")));
+        assert!(!is_outdated("5Gi", None), "older resizers cannot recover");
     }
 
     #[test]
