@@ -33,6 +33,9 @@ pub(crate) fn dir(pod_dir: &Path, plugin: &str, volume: &str) -> Result<PathBuf,
     Ok(path)
 }
 
+/// In a directory with this bit of the mode, only its owner may remove a file.
+pub(crate) const STICKY: u32 = 0o1000;
+
 /// Lets any user of any container write. If the pod has an `fsGroup`, new files belong to that group.
 pub(crate) fn make_writable(path: &Path, fs_group: Option<u32>) -> io::Result<()> {
     let mode = match fs_group {
@@ -42,7 +45,8 @@ pub(crate) fn make_writable(path: &Path, fs_group: Option<u32>) -> io::Result<()
         }
         None => 0o777,
     };
-    fs::set_permissions(path, fs::Permissions::from_mode(mode))
+    let sticky = fs::metadata(path)?.permissions().mode() & STICKY;
+    fs::set_permissions(path, fs::Permissions::from_mode(mode | sticky))
 }
 
 pub(crate) fn io(volume: &str, path: &Path, source: io::Error) -> VolumeError {

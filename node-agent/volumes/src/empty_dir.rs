@@ -64,14 +64,15 @@ fn page_size(medium: &str, pod: &Pod) -> Result<i64, String> {
     Quantity::parse(&size).map(|size| size.value()).map_err(|error| format!("emptyDir.medium {medium:?}: {error}"))
 }
 
+/// The directory is sticky, as a tmpfs is by default, and so in Kubernetes and Docker.
 fn memory_options(volume: &str, source: &EmptyDirVolumeSource) -> Result<String, VolumeError> {
-    let Some(limit) = &source.size_limit else { return Ok("mode=0777".into()) };
+    let Some(limit) = &source.size_limit else { return Ok("mode=1777".into()) };
     let bytes = Quantity::parse(&limit.0).map(|quantity| quantity.value()).map_err(|what| VolumeError::Invalid {
         volume: volume.into(),
         what: format!("emptyDir.sizeLimit {:?}: {what}", limit.0),
     })?;
     // For tmpfs, size zero means no limit.
-    Ok(format!("mode=0777,size={}", bytes.max(1)))
+    Ok(format!("mode=1777,size={}", bytes.max(1)))
 }
 
 #[cfg(test)]

@@ -76,11 +76,14 @@ pub fn release_sub_paths(home: &Path) -> io::Result<()> {
 fn open_inside(root: &Path, relative: &Path) -> nix::Result<OwnedFd> {
     let top = open(root, OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC, Mode::empty())?;
     let how = OpenHow::new().flags(OFlag::O_PATH | OFlag::O_CLOEXEC).resolve(ResolveFlag::RESOLVE_BENEATH);
+    let sticky = fstat(&top)?.st_mode & directories::STICKY;
     let (mut found, mut walked) = (openat2(&top, ".", how)?, PathBuf::new());
     for part in relative.components().filter(|part| matches!(part, Component::Normal(_))) {
         walked.push(part);
         found = match openat2(&top, &walked, how) {
-            Err(Errno::ENOENT) => make_directory(&found, part.as_ref()).and_then(|()| openat2(&top, &walked, how)),
+            Err(Errno::ENOENT) => {
+                make_directory(&found, part.as_ref(), sticky).and_then(|()| openat2(&top, &walked, how))
+            }
             other => other,
         }?;
     }
@@ -88,13 +91,13 @@ fn open_inside(root: &Path, relative: &Path) -> nix::Result<OwnedFd> {
 }
 
 /// Any user may write there. In a volume that was given to a group, it hands that group on as well.
-fn make_directory(parent: &OwnedFd, name: &Path) -> nix::Result<()> {
+fn make_directory(parent: &OwnedFd, name: &Path, sticky: u32) -> nix::Result<()> {
     match mkdirat(parent, name, Mode::S_IRWXU) {
         Err(Errno::EEXIST) => return Ok(()),
         made => made?,
     }
     let made = openat(parent, name, OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC, Mode::empty())?;
-    fchmod(&made, Mode::from_bits_truncate(fstat(&made)?.st_mode | 0o777))
+    fchmod(&made, Mode::from_bits_truncate(fstat(&made)?.st_mode | 0o777 | sticky))
 }
 
 /// Replaces the mount of the container's last run: the path may lead to something else by now.

@@ -291,7 +291,7 @@ fn an_empty_dir_in_memory_is_bounded_and_taken_away() {
     let pod = pod(json!({"name": "m", "emptyDir": {"medium": "Memory", "sizeLimit": "1Mi"}}));
     let made = world.make(&pod, &Cluster::default()).unwrap();
     let path = made["m"].path.clone();
-    assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o777);
+    assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o7777, 0o1777);
     fs::write(path.join("kept"), "x").unwrap();
     assert!(fs::write(path.join("big"), vec![0; 2 << 20]).is_err(), "sizeLimit holds");
 
@@ -401,6 +401,8 @@ fn a_sub_path_never_leaves_its_volume() {
 
     fs::set_permissions(&root, fs::Permissions::from_mode(0o2770)).unwrap();
     assert_eq!(fs::metadata(source("of/group").unwrap()).unwrap().mode() & 0o7777, 0o2777);
+    fs::set_permissions(&root, fs::Permissions::from_mode(0o3777)).unwrap();
+    assert_eq!(fs::metadata(source("of/owners").unwrap()).unwrap().mode() & 0o7777, 0o3777);
     release_sub_paths(home).unwrap();
     assert_eq!(crate::mounts_below(home).unwrap(), [] as [PathBuf; 0]);
     for bad in ["out", "out/x", "../x", "/etc", "out/../../x"] {
