@@ -169,6 +169,8 @@ fn resource_route(catalog: &Catalog, group: &str, version: &str, rest: &[&str]) 
     let entry = catalog
         .entry(&resource, version)
         .filter(|entry| entry.kind.is_namespaced() || namespace.is_empty())
+        // Only lists span namespaces. Clients that clean up take 404 for "already gone", and retry after 405.
+        .filter(|entry| !entry.kind.is_namespaced() || !namespace.is_empty() || name.is_empty())
         .filter(|entry| subresource.is_empty() || entry.kind.subresource(subresource).is_some())
         .ok_or_else(Status::no_such_path)?;
     let info = RequestInfo {

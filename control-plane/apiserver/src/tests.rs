@@ -283,6 +283,8 @@ async fn what_cannot_be_is_refused_with_a_status() {
         assert_eq!(code(Method::GET, path, &[], "").await, 404, "{path}");
     }
     assert_eq!(code(Method::POST, "/api/v1/pods", &[], "{}").await, 405);
+    assert_eq!(code(Method::GET, "/api/v1/pods/a", &[], "").await, 404);
+    assert_eq!(code(Method::DELETE, "/api/v1/pods/a", &[], "").await, 404);
     assert_eq!(code(Method::PUT, MAPS, &[], "{}").await, 405);
     assert_eq!(code(Method::POST, MAPS, &[], "{").await, 400);
     assert_eq!(code(Method::POST, MAPS, &[], "[]").await, 400);
