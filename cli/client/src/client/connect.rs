@@ -6,6 +6,7 @@ use std::{
     time::Duration,
 };
 
+use futures::{StreamExt, stream::FuturesUnordered};
 use k8s_openapi::api::core::v1::Namespace;
 use tokio::time::timeout;
 
@@ -21,6 +22,9 @@ use crate::{
 
 /// How long a server of the local cluster may take to complete a TLS handshake before another one is chosen.
 const LOCAL_CONNECT_MAX: Duration = Duration::from_millis(300);
+
+/// How long a command waits if no server of the local cluster is ready at once. It covers an election on a busy machine.
+const LOCAL_ANSWER_MAX: Duration = Duration::from_secs(5);
 
 /// The flags of all commands.
 #[derive(clap::Args, Default)]
@@ -130,18 +134,38 @@ pub fn find_kubeconfig(global: &Global) -> CliResult<PathBuf> {
 /// Points the local cluster's kubeconfig to a server that answers.
 pub async fn choose_lab_server() -> CliResult {
     let directories = (1..).map(|number| paths::lab_dir().join(format!("s{number}")));
-    let servers: Vec<PathBuf> = directories.take(paths::LAB_SERVERS_MAX.into()).filter(|it| it.exists()).collect();
-    for path in servers.iter().map(|server| server.join("admin.kubeconfig")) {
-        if is_ready(&path).await {
-            return write_private(&paths::lab_kubeconfig(), &std::fs::read(&path).context(path.display())?);
+    let servers = directories.take(paths::LAB_SERVERS_MAX.into()).filter(|it| it.exists());
+    let kubeconfigs: Vec<PathBuf> = servers.map(|server| server.join("admin.kubeconfig")).collect();
+    let Some(path) = first_ready(&kubeconfigs).await else {
+        return Err(CliError::new("no server of the local cluster is reachable")
+            .hint("check them with `copepod lab status`; `copepod up` restarts stopped servers"));
+    };
+    write_private(&paths::lab_kubeconfig(), &std::fs::read(path).context(path.display())?)
+}
+
+/// The first in the list whose server is ready at once, or else the first to become ready.
+async fn first_ready(kubeconfigs: &[PathBuf]) -> Option<&PathBuf> {
+    for path in kubeconfigs {
+        if is_ready(path).await {
+            return Some(path);
         }
     }
-    Err(CliError::new("no server of the local cluster is reachable")
-        .hint("check them with `copepod lab status`; `copepod up` restarts stopped servers"))
+    let mut answers: FuturesUnordered<_> =
+        kubeconfigs.iter().map(async |path| is_ready_within(path, LOCAL_ANSWER_MAX).await.then_some(path)).collect();
+    while let Some(answer) = answers.next().await {
+        if answer.is_some() {
+            return answer;
+        }
+    }
+    None
 }
 
 /// Whether the server of a kubeconfig is ready: it knows a leader and serves reads.
 pub async fn is_ready(kubeconfig: &Path) -> bool {
+    is_ready_within(kubeconfig, Duration::from_secs(1)).await
+}
+
+async fn is_ready_within(kubeconfig: &Path, limit: Duration) -> bool {
     let Ok(client) = Client::of(kubeconfig) else { return false };
-    matches!(timeout(Duration::from_secs(1), client.api::<Namespace>(None).get("default")).await, Ok(Ok(Ok(_))))
+    matches!(timeout(limit, client.api::<Namespace>(None).get("default")).await, Ok(Ok(Ok(_))))
 }
