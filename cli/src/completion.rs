@@ -199,7 +199,7 @@ impl<'a> PartialCommandLine<'a> {
         match self.verb {
             "logs" | "exec" | "attach" | "port-forward" if self.positionals.is_empty() => plain("pods"),
             "cordon" | "uncordon" | "drain" => plain("nodes"),
-            "get" | "describe" | "delete" | "why" | "scale" | "rollout" => match self.last.split_once('/') {
+            "get" | "describe" | "patch" | "delete" | "why" | "scale" | "rollout" => match self.last.split_once('/') {
                 Some((kind, _)) => Some(ObjectCompletion { kind: kind.to_owned(), before: format!("{kind}/") }),
                 None => plain(self.positionals.first().filter(|kind| !kind.contains('/'))?),
             },

@@ -10,7 +10,10 @@ pub const ABOUT: &str = "A container orchestrator in a single binary, compatible
 pub const GROUPS: [(&str, &[&str]); 9] = [
     (
         "Deploy applications",
-        &["apply", "plan", "releases", "rollback", "env", "create", "delete", "scale", "rollout", "image", "convert"],
+        &[
+            "apply", "plan", "releases", "rollback", "env", "create", "patch", "delete", "scale", "rollout", "image",
+            "convert",
+        ],
     ),
     (
         "Inspect and troubleshoot",

@@ -16,6 +16,7 @@ mod get;
 mod history;
 mod logs;
 mod node_peers;
+mod patch;
 mod plan;
 mod port_forward;
 mod releases;
@@ -83,6 +84,12 @@ pub enum OperatorCommand {
     Describe(describe::Describe),
     /// Delete objects and wait until they are gone
     Delete(delete::Delete),
+    /// Change fields of an object, such as labels, taints or finalizers
+    #[command(after_help = r#"Examples:
+  copepod patch node/n1 -p '{"metadata":{"labels":{"disk":"ssd"}}}'
+  copepod patch node/n1 -p '{"metadata":{"labels":{"disk":null}}}'    # removes it
+  copepod patch cronjob/report -p 'spec: {suspend: true}'"#)]
+    Patch(patch::PatchArgs),
     /// Open the web console in a browser
     #[command(after_help = "Examples:\n  copepod console\n  copepod console --no-browser --port 8001")]
     Console(console::ConsoleArgs),
@@ -160,6 +167,7 @@ pub async fn run(verb: OperatorCommand, client: &Client, namespace: Option<&str>
         OperatorCommand::Get(get) => get::run(get, client, namespace).await,
         OperatorCommand::Describe(describe) => describe::run(describe, client, namespace).await,
         OperatorCommand::Delete(delete) => delete::run(delete, client, namespace).await,
+        OperatorCommand::Patch(args) => patch::run(args, client, namespace).await,
         OperatorCommand::Console(console) => console::run(console, client, namespace).await,
         OperatorCommand::Scale(scale) => scale::run(scale, client, scope).await,
         OperatorCommand::Top(top) => top::run(top, client, scope).await,

@@ -30,6 +30,7 @@ use copepod_api::{
     k8s_openapi::api::{core::v1::Event, policy::v1::PodDisruptionBudget},
     persistent_volumes::PVC_PROTECTION_FINALIZER,
     resource::{NAMESPACES, NODES, POD_DISRUPTION_BUDGETS},
+    shell_word,
 };
 use copepod_store::View;
 
@@ -134,6 +135,16 @@ fn explain_deletion(inquiry: &mut Inquiry<'_>, object: &Object) {
     inquiry.findings.extend(findings);
 }
 
+/// The command that removes an object's finalizers, except the one that protects a PVC in use.
+fn finalizer_removal(object: &Object) -> String {
+    let key = &object.key;
+    let is_protected = object.meta.finalizers().iter().any(|finalizer| finalizer == PVC_PROTECTION_FINALIZER);
+    let kept = if is_protected { format!(r#"["{PVC_PROTECTION_FINALIZER}"]"#) } else { "null".to_owned() };
+    let target = shell_word(&format!("{}/{}", key.resource, key.name()));
+    let scope = if key.namespace().is_empty() { String::new() } else { format!(" -n {}", key.namespace()) };
+    format!(r#"copepod patch {target}{scope} --type merge -p '{{"metadata":{{"finalizers":{kept}}}}}'"#)
+}
+
 fn held_finding(inquiry: &Inquiry<'_>, object: &Object) -> Option<Finding> {
     let view = inquiry.view;
     let finalizers = object.meta.finalizers();
@@ -150,9 +161,8 @@ fn held_finding(inquiry: &Inquiry<'_>, object: &Object) -> Option<Finding> {
     let cure = if finalizers == [PVC_PROTECTION_FINALIZER] {
         format!("the PVC is deleted when no pod uses it; {}", deleted_claim_cure(view, object))
     } else {
-        "the controller that added a finalizer removes it after cleaning up; check that it runs. To skip its cleanup, \
-         run `copepod console`, and remove the finalizer in the object's YAML tab"
-            .to_owned()
+        let advice = "the controller that added a finalizer removes it after cleaning up; check that it runs";
+        format!("{advice}. To skip the cleanup, run `{}`", finalizer_removal(object))
     };
     let message = format!("it is terminating, but held by the finalizers {}", finalizers.join(", "));
     Some(Finding::new(Cause::Terminating, object, message).cure(cure))

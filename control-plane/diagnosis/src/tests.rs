@@ -189,7 +189,8 @@ fn a_stuck_namespace_names_the_object_and_its_finalizer() {
     let namespace = object("namespaces", "Namespace", "shop", json!({"metadata": {"deletionTimestamp": NOW}}));
     let finding = found_by(&|_| true, vec![namespace, object("configmaps", "ConfigMap", "held", held)]).pop().unwrap();
     assert_eq!(finding.object.to_string(), "configmap/held");
-    assert!(finding.message.ends_with("example.org/cleanup") && finding.cures[0].contains("`copepod console`"));
+    assert!(finding.message.ends_with("example.org/cleanup"));
+    assert!(finding.cures[0].contains("`copepod patch configmaps/held -n shop --type merge"), "{:?}", finding.cures);
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! `copepod get` and `copepod events`.
 
+use std::io::Write;
+
 use clap::Args;
 use copepod_api::{Kind, Quantity, Status, jsonpath::JsonPath};
 use kube_core::params::ListParams;
@@ -7,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::{
     client::{Api, Client},
-    error::{CliError, CliResult, refused, unanswered},
+    error::{CliError, CliResult, ErrorContext, refused, unanswered},
     formats::{OutputFormat, field_path},
     output::{TableColumns, list, text, unquoted},
     targets,
@@ -17,8 +19,12 @@ use crate::{
 #[derive(Args, Default)]
 pub struct Get {
     /// Types and names, such as `pods`, `pod/web-1`, `deploy,svc` or `nodes n1 n2`
-    #[arg(required = true)]
+    #[arg(required_unless_present = "raw")]
     what: Vec<String>,
+    /// Print what the API has at this path, such as /openid/v1/jwks
+    #[arg(long, value_name = "PATH", conflicts_with_all = [
+        "what", "ListingArgs", "labels", "field_selector", "sort_by", "show_labels", "ignore_not_found", "at"])]
+    raw: Option<String>,
     #[command(flatten)]
     shown: ListingArgs,
     /// Label selector, such as app=web,tier!=cache
@@ -91,6 +97,9 @@ pub async fn events(events: EventsArgs, client: &Client, mut namespace: Option<&
 }
 
 pub async fn run(get: Get, client: &Client, namespace: Option<&str>) -> CliResult {
+    if let Some(path) = &get.raw {
+        return print_raw(client, path).await;
+    }
     let targets = targets::parse(client, &get.what).await?;
     targets.iter().try_for_each(|(kind, _)| targets::check_scope(kind, namespace))?;
     if get.shown.watch && targets.len() > 1 {
@@ -101,6 +110,18 @@ pub async fn run(get: Get, client: &Client, namespace: Option<&str>) -> CliResul
         Some(format) => get.print_objects(client, &targets, scope, format).await,
         None => get.print_tables(client, &targets, scope).await,
     }
+}
+
+async fn print_raw(client: &Client, path: &str) -> CliResult {
+    if !path.starts_with('/') {
+        return Err(CliError::new("--raw: the path must begin with /"));
+    }
+    let mut body = client.stream(path, "application/json, */*").await??;
+    let mut out = std::io::stdout();
+    while let Some(chunk) = body.chunk().await {
+        out.write_all(&chunk).and_then(|()| out.flush()).context("standard output")?;
+    }
+    if body.is_broken { Err(CliError::new("lost the connection before the end of the response")) } else { Ok(()) }
 }
 
 type Target = (&'static Kind, Option<String>);
