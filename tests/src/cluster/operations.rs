@@ -178,7 +178,7 @@ fn a_node_that_lost_its_disk_joins_again_and_gives_itself_no_role() {
     assert_eq!(node()["metadata"]["uid"], uid);
     assert!(node()["metadata"]["labels"].get("node-role.kubernetes.io/x").is_none(), "{}", node());
     cluster.until("an event says how it is set", || {
-        let how = "kubectl label node n1 node-role.kubernetes.io/x=y";
+        let how = "an administrator can set them";
         cluster.items(&["events"]).iter().any(|event| string(&event["message"]).contains(how))
     });
     kill(Pid::from_raw(agent.id() as i32), Signal::SIGTERM).expect("it runs");
