@@ -177,7 +177,10 @@ fn a_server_whose_state_differs_is_named_by_an_alert() {
     fs::rename(cluster.directory().join("s3/raft"), cluster.directory().join("s3-raft")).expect("moved");
     cluster.ok(&["lab", "heal", "s3"]);
     cluster.until("s3 has rejoined", || raft_id(&cluster, "s3").as_deref() == Some("4"));
-    cluster.until("the alert ends", || alerts().contains("no alerts"));
+    cluster.until("the alert ends", || {
+        let listed = cluster.try_run(&["alerts"]);
+        listed.status.success() && !text(&listed).contains("ServerStateDiffers")
+    });
 }
 
 /// Changes the first letter of each occurrence of a text in the heap of a process. Returns how many there were.

@@ -39,5 +39,9 @@ fn a_plain_path_that_fails_falls_back_to_wireguard_is_reported_and_comes_back() 
 
     cluster.ok(&["lab", "stop", "n2"]);
     until_row(["routed", "the node is down"]);
-    assert!(why().contains("no known problem"), "{}", why());
+    assert_eq!(reason(), "PodsAreConnected");
+    // Other problems may be real, such as a full disk of this machine.
+    let report = why();
+    let (problems, _) = report.split_once("pod traffic to other nodes").expect("a table of paths");
+    assert!(!problems.contains("n2"), "{report}");
 }
