@@ -135,7 +135,7 @@ fn bad_binaries_are_refused_or_taken_back_and_a_good_one_is_final() {
 fn only_its_own_permission_allows_an_upgrade(cluster: &LabCluster, file: &str) {
     cluster.kubectl("create serviceaccount ada");
     cluster.kubectl("create clusterrolebinding ada --clusterrole=admin --serviceaccount=default:ada");
-    let config = fs::read_to_string(cluster.ok(&["kubeconfig"]).trim()).unwrap();
+    let config = fs::read_to_string(cluster.kubeconfig()).unwrap();
     let token = cluster.kubectl("create token ada");
     let user = |line: &str| match line.split_once("client-") {
         Some((indent, rest)) if rest.starts_with("key") => format!("{indent}token: {token}\n"),

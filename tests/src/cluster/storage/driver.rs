@@ -91,7 +91,7 @@ impl TestDriver {
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().expect("threads");
         let disks = SharedDisks::default();
-        runtime.spawn(attacher::run(cluster.ok(&["kubeconfig"]), disks.clone()));
+        runtime.spawn(attacher::run(cluster.kubeconfig(), disks.clone()));
         let mut driver = TestDriver { disks, lab: cluster.directory(), runtime, plugins: BTreeMap::new() };
         for node in nodes {
             driver.restart(node);
