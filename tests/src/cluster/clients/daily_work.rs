@@ -25,6 +25,11 @@ impl Member<'_> {
         self.cluster.ok(&self.arguments(words))
     }
 
+    #[track_caller]
+    fn fails(&self, words: &str) -> String {
+        self.cluster.fails(&self.arguments(words))
+    }
+
     fn file(&self, content: impl ToString) -> String {
         let path = self.cluster.directory().join("manifest.yaml");
         fs::write(&path, content.to_string()).unwrap();
@@ -65,9 +70,39 @@ fn a_member_of_one_namespace_needs_no_kubectl() {
     ada.ok("create secret generic db --from-literal a.b=x");
     assert_eq!(ada.ok(r"get secret db -o jsonpath={.data.a\.b}"), "eA==");
 
+    assert!(ada.ok("get --raw /api/v1/namespaces/shop/secrets/db").contains(r#""a.b":"eA==""#));
+    assert!(ada.fails("get --raw /api/v1/nodes").contains("Forbidden"));
+
+    a_patch_says_whether_it_has_changed_anything(&ada);
+    a_finalizer_is_removed_as_why_advises(&ada);
     logs_are_merged(&ada);
     own_commands_do_not_fail_an_apply(&ada);
     the_last_crash_is_shown_without_escape_codes(&ada);
+}
+
+fn a_patch_says_whether_it_has_changed_anything(ada: &Member) {
+    let label = || ada.ok("get secret db -o jsonpath={.metadata.labels.team}");
+    let set = r#"patch secret/db -p {"metadata":{"labels":{"team":"a"}}}"#;
+    assert_eq!(ada.ok(&format!("{set} --dry-run")), "secret/db patched (dry run)\n");
+    assert_eq!(label(), "");
+    assert_eq!(ada.ok(set), "secret/db patched\n");
+    assert_eq!(ada.ok(set), "secret/db patched (no change)\n");
+    assert_eq!(label(), "a");
+    ada.ok(r#"patch secret db --type json -p [{"op":"remove","path":"/metadata/labels/team"}]"#);
+    assert_eq!(label(), "");
+    assert!(ada.fails(r#"patch secret/db -p {"metadata":{"lables":{"team":"a"}}}"#).contains("metadata.lables"));
+    assert!(ada.fails("patch secret/db -p team=a").contains("--patch"));
+}
+
+fn a_finalizer_is_removed_as_why_advises(ada: &Member) {
+    let metadata = json!({"name": "held", "finalizers": ["example.org/cleanup"]});
+    ada.apply(json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata}));
+    ada.ok("delete configmap/held --no-wait");
+    let why = text(&ada.run("why configmap/held"));
+    let cure = why.split('`').find_map(|it| it.strip_prefix("copepod ")).unwrap_or_else(|| panic!("no cure in {why}"));
+    // The member's own flags name the namespace, and there is no shell to remove quotes.
+    ada.ok(&cure.replace(" -n shop", "").replace('\'', ""));
+    assert_eq!(ada.ok("get configmap/held --ignore-not-found"), "");
 }
 
 fn logs_are_merged(ada: &Member) {
