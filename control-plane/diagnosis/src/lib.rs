@@ -7,6 +7,7 @@
 //! To explain something new, prefer its source: a condition on the object (`conditions`), or `Plan::because` and
 //! `Plan::advise` in its controller. What no controller looks at gets a `Cause`, and a few lines in the file of its kind.
 
+mod commands;
 mod conditions;
 mod containers;
 mod cron_jobs;
@@ -30,10 +31,11 @@ use copepod_api::{
     k8s_openapi::api::{core::v1::Event, policy::v1::PodDisruptionBudget},
     persistent_volumes::PVC_PROTECTION_FINALIZER,
     resource::{NAMESPACES, NODES, POD_DISRUPTION_BUDGETS},
-    shell_word,
 };
 use copepod_store::View;
+use serde_json::json;
 
+pub use commands::patch_command;
 pub use conditions::{PODS_UNREACHABLE, is_unhealthy};
 pub use copepod_problems::{Cause, ContainerLogChoice, Finding, FindingSubject};
 pub use cron_jobs::cron_job_lateness;
@@ -137,12 +139,9 @@ fn explain_deletion(inquiry: &mut Inquiry<'_>, object: &Object) {
 
 /// The command that removes an object's finalizers, except the one that protects a PVC in use.
 fn finalizer_removal(object: &Object) -> String {
-    let key = &object.key;
     let is_protected = object.meta.finalizers().iter().any(|finalizer| finalizer == PVC_PROTECTION_FINALIZER);
-    let kept = if is_protected { format!(r#"["{PVC_PROTECTION_FINALIZER}"]"#) } else { "null".to_owned() };
-    let target = shell_word(&format!("{}/{}", key.resource, key.name()));
-    let scope = if key.namespace().is_empty() { String::new() } else { format!(" -n {}", key.namespace()) };
-    format!(r#"copepod patch {target}{scope} --type merge -p '{{"metadata":{{"finalizers":{kept}}}}}'"#)
+    let kept = is_protected.then_some([PVC_PROTECTION_FINALIZER]);
+    patch_command(&object.key, &json!({"metadata": {"finalizers": kept}}))
 }
 
 fn held_finding(inquiry: &Inquiry<'_>, object: &Object) -> Option<Finding> {

@@ -194,6 +194,24 @@ fn a_stuck_namespace_names_the_object_and_its_finalizer() {
 }
 
 #[test]
+fn the_cure_for_a_finalizer_keeps_the_protection_of_a_pvc() {
+    let finalizers = ["example.org/cleanup", PVC_PROTECTION_FINALIZER];
+    let held = json!({"metadata": {"deletionTimestamp": NOW, "finalizers": finalizers}});
+    let claim = object("persistentvolumeclaims", "PersistentVolumeClaim", "data", held);
+    assert!(finalizer_removal(&claim).ends_with(r#"'{"metadata":{"finalizers":["kubernetes.io/pvc-protection"]}}'"#));
+}
+
+#[test]
+fn a_stateful_set_names_the_finalizer_that_holds_its_pod() {
+    let set = object("statefulsets.apps", "StatefulSet", "db", json!({}));
+    let owner = json!({"apiVersion": "apps/v1", "kind": "StatefulSet", "name": "db", "uid": "db", "controller": true});
+    let metadata = json!({"deletionTimestamp": NOW, "finalizers": ["example.org/cleanup"], "ownerReferences": [owner]});
+    let findings = found_by(&|_| true, vec![set, object("pods", "Pod", "db-0", json!({"metadata": metadata}))]);
+    let cures: Vec<&String> = findings.iter().flat_map(|finding| &finding.cures).collect();
+    assert!(cures.iter().any(|cure| cure.contains("`copepod patch pods/db-0 -n shop ")), "{findings:?}");
+}
+
+#[test]
 fn a_node_whose_probes_are_unanswered_says_so() {
     let silent = json!({"type": "NetworkUnavailable", "status": "Unknown", "reason": "ProbesUnanswered", "message": "no answer"});
     let node = object("nodes", "Node", "n2", json!({"status": {"conditions": [silent]}}));

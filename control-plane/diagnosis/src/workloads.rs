@@ -9,11 +9,17 @@ use copepod_api::{
         batch::v1::{CronJob, Job},
         core::v1::{PodTemplateSpec, ReplicationController},
     },
-    resource::{CRON_JOBS, JOBS, PODS, REPLICA_SETS},
+    resource::{CRON_JOBS, JOBS, PODS, REPLICA_SETS, STATEFUL_SETS},
 };
 use copepod_problems::{Cause, Finding};
+use serde_json::json;
 
-use crate::{conditions, inquiry::Inquiry, pods};
+use crate::{
+    commands::{patch_command, target},
+    conditions,
+    inquiry::Inquiry,
+    pods,
+};
 
 /// What a diagnosis needs of a workload, whatever its kind.
 #[derive(Default)]
@@ -28,15 +34,16 @@ impl Workload {
     fn of(inquiry: &mut Inquiry<'_>, object: &Object) -> Option<Workload> {
         let suspended = |suspend: Option<bool>| {
             let finding = || Finding::new(Cause::Suspended, object, "it is suspended");
-            (suspend == Some(true)).then(|| finding().cure("set spec.suspend to false to resume"))
+            let resume = || patch_command(&object.key, &json!({"spec": {"suspend": false}}));
+            (suspend == Some(true)).then(|| finding().cure(format!("resume it with `{}`", resume())))
         };
         let mut workload = Workload::default();
         match &*object.key.resource.plural {
             "deployments" => {
                 let spec = inquiry.decode::<Deployment>(object)?.spec?;
                 let finding = || Finding::new(Cause::Suspended, object, "its rollout is paused");
-                workload.idleness =
-                    (spec.paused == Some(true)).then(|| finding().cure("set spec.paused to false to resume"));
+                let cure = || format!("resume it with `copepod rollout resume {}`", target(&object.key));
+                workload.idleness = (spec.paused == Some(true)).then(|| finding().cure(cure()));
                 workload.template = Some(spec.template);
             }
             "daemonsets" => {
@@ -97,5 +104,11 @@ fn explain_dependents<'a>(inquiry: &mut Inquiry<'a>, object: &'a Object) {
         dependents.retain(|it| it.key.resource == PODS && (object.key.resource == JOBS || !it.facts().has_ended()));
         pods::explain_all(inquiry, dependents.clone());
         crate::deleted_claims::explain(inquiry, &dependents);
+        // Its successor has the same name, so it waits.
+        let is_held = |pod: &&&Object| pod.meta.is_terminating() && !pod.meta.finalizers().is_empty();
+        if let Some(pod) = dependents.iter().find(is_held).filter(|_| object.key.resource == STATEFUL_SETS) {
+            let finding = crate::held_finding(inquiry, pod);
+            inquiry.findings.extend(finding);
+        }
     }
 }

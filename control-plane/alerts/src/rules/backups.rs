@@ -7,8 +7,10 @@ use copepod_api::{
     resource::{BACKUP_SCHEDULES, PERSISTENT_VOLUME_CLAIMS},
     time::{self, SignedDuration, cron::Schedule},
 };
+use copepod_diagnosis::patch_command;
 use copepod_problems::{AlertRule, FindingSubject};
 use copepod_store::View;
+use serde_json::json;
 
 use super::{RECENT, Symptom};
 
@@ -53,10 +55,10 @@ fn of_claim(claim: &Object, schedules: &[ScheduleScope<'_>]) -> Option<Symptom> 
         }
         None => ("no backup schedule saves its data".to_owned(), "schedule nightly /backups/".to_owned()),
     };
-    let cure = format!(
-        "an administrator can run `copepod backup {command}`. If the data needs no backup, give the PVC the annotation \
-         {BACKUP_ANNOTATION}: {BACKUP_NOT_NEEDED}"
-    );
+    let exempt =
+        patch_command(&claim.key, &json!({"metadata": {"annotations": {BACKUP_ANNOTATION: BACKUP_NOT_NEEDED}}}));
+    let cure =
+        format!("an administrator can run `copepod backup {command}`. If the data needs no backup, run `{exempt}`");
     Some(Symptom::new(AlertRule::VOLUME_NOT_BACKED_UP, FindingSubject::of(claim), message, &cure))
 }
 
