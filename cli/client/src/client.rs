@@ -62,7 +62,7 @@ const KEEPALIVE: TcpKeepalive =
 /// Upper bound of a response's size; larger ones are not for a terminal.
 const ANSWER_BYTES_MAX: usize = 256 * 1024 * 1024;
 
-/// The `User-Agent`.
+/// The usual `User-Agent`.
 const AGENT_NAME: &str = concat!("copepod/", env!("CARGO_PKG_VERSION"));
 
 const JSON: &str = "application/json";
@@ -77,6 +77,8 @@ pub type ApiWebSocket = WebSocketStream<TlsStream<TcpStream>>;
 pub struct Client {
     access: Arc<RestConfig>,
     tls: TlsConnector,
+    /// The `User-Agent`. The server names the field manager after it, and the history shows that.
+    agent: &'static str,
     /// Connections that no request uses at the moment, if they are kept.
     idle: Option<Arc<Mutex<Vec<IdleConnection>>>>,
 }
@@ -118,7 +120,12 @@ impl Client {
     /// An anonymous client that knows only the fingerprint of the cluster's CA.
     pub fn pinned(server: &str, fingerprint: &str) -> CliResult<Client> {
         let tls = copepod_identity::pinned_client_config(fingerprint).context("TLS")?;
-        Ok(Client { access: Arc::new(any_server(server)?), tls: TlsConnector::from(Arc::new(tls)), idle: None })
+        Ok(Client {
+            access: Arc::new(any_server(server)?),
+            tls: TlsConnector::from(Arc::new(tls)),
+            agent: AGENT_NAME,
+            idle: None,
+        })
     }
 
     fn new(mut access: RestConfig) -> CliResult<Client> {
@@ -127,12 +134,17 @@ impl Client {
             access.client = credential.client_certificate_data.zip(credential.client_key_data);
         }
         let tls = tls_config(&access).context("invalid certificates in the kubeconfig")?;
-        Ok(Client { access: Arc::new(access), tls: TlsConnector::from(Arc::new(tls)), idle: None })
+        Ok(Client { access: Arc::new(access), tls: TlsConnector::from(Arc::new(tls)), agent: AGENT_NAME, idle: None })
     }
 
     /// A client that uses its connections again.
     pub fn keeping_connections(&self) -> Client {
         Client { idle: Some(Arc::default()), ..self.clone() }
+    }
+
+    /// A client whose changes the history shows under another name.
+    pub fn named(&self, agent: &'static str) -> Client {
+        Client { agent, ..self.clone() }
     }
 
     /// A client with the same credentials for another server of the cluster.
@@ -320,7 +332,7 @@ impl Client {
         let request = Request::builder()
             .uri(format!("wss://{}{path}", self.access.address))
             .header(header::HOST, &self.access.address)
-            .header(header::USER_AGENT, AGENT_NAME)
+            .header(header::USER_AGENT, self.agent)
             .header(header::CONNECTION, "Upgrade")
             .header(header::UPGRADE, "websocket")
             .header(header::SEC_WEBSOCKET_VERSION, "13")
@@ -401,7 +413,7 @@ impl KeepAliveConnection {
     async fn request(&mut self, mut request: Request<Bytes>) -> CliResult<http::Response<hyper::body::Incoming>> {
         let (access, headers) = (&self.client.access, request.headers_mut());
         headers.entry(header::ACCEPT).or_insert(HeaderValue::from_static(JSON));
-        headers.insert(header::USER_AGENT, HeaderValue::from_static(AGENT_NAME));
+        headers.insert(header::USER_AGENT, HeaderValue::from_static(self.client.agent));
         headers.insert(header::HOST, access.address.parse().context("invalid server address")?);
         self.client.prepare(headers)?;
         self.sender.send_request(request.map(Full::new)).await.map_err(|error| self.client.broken(&error))

@@ -73,7 +73,11 @@ pub struct RunArgs {
     command: Vec<String>,
 }
 
+/// The name of this command in the history.
+pub const RUN_MANAGER: &str = "copepod-run";
+
 pub async fn run(args: RunArgs, client: &Client, namespace: &str) -> CliResult {
+    let client = &client.named(RUN_MANAGER);
     let mut workloads = workloads(client, namespace).await?;
     let first_job = workloads.partition_point(|workload| workload["kind"] != "Job");
     workloads.splice(first_job..first_job, released_job(client, namespace, &args.service).await?);

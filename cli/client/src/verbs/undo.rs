@@ -7,6 +7,7 @@ use copepod_api::{Status, request::refusals::split_refusals, volume_copies::ADOP
 use k8s_openapi::api::authentication::v1::SelfSubjectReview;
 use serde_json::{Value, json};
 
+use super::run::RUN_MANAGER;
 use crate::{
     client::{Client, rest_mapper::other_kinds},
     error::{CliError, CliResult, refused, unanswered},
@@ -54,12 +55,15 @@ async fn last(client: &Client, namespace: &str) -> CliResult<u64> {
     let answer =
         client.post("/copepod/v1/history", &json!({"namespace": namespace, "limit": TRANSACTIONS_MAX})).await?;
     newest_in_effect(list(&answer.map_err(|status| unanswered(&status))?["transactions"]), user).ok_or_else(|| {
-        CliError::new(format!("{} has made no recent change in namespace {namespace}", printable(user)))
-            .hint("`copepod history` lists everybody's, with their numbers; pass -n for another namespace")
+        CliError::new(format!("{} has made no recent change in namespace {namespace}", printable(user))).hint(
+            "`copepod history` lists everybody's, with their numbers; pass -n for another namespace. A change of \
+                   a node or another cluster-scoped object is undone by its number, from `copepod history -A`",
+        )
     })
 }
 
-/// `transactions` begin with the newest. An undo that was undone has no effect.
+/// `transactions` begin with the newest. An undo that was undone has no effect. To undo the cleanup of `copepod run`
+/// would run its command again.
 fn newest_in_effect(transactions: &[Value], user: &Value) -> Option<u64> {
     let mut undone = Vec::new();
     for txn in transactions {
@@ -67,7 +71,7 @@ fn newest_in_effect(transactions: &[Value], user: &Value) -> Option<u64> {
         match txn["by"].as_str().and_then(|by| by.strip_prefix("undo ")?.parse().ok()) {
             _ if undone.contains(&number) => (),
             Some(earlier) => undone.push(earlier),
-            None if txn["user"] == *user => return Some(number),
+            None if txn["user"] == *user && txn["by"] != RUN_MANAGER => return Some(number),
             None => (),
         }
     }
@@ -194,5 +198,12 @@ mod tests {
             [(5, "ada", "undo 4"), (4, "ada", "undo 3"), (3, "ada", "apply"), (2, "bob", "apply"), (1, "ada", "")];
         let all = all.map(|(number, user, by)| json!({"transaction": number, "user": user, "by": by}));
         assert_eq!([0, 1, 2, 3].map(|n| newest_in_effect(&all[n..], &json!("ada"))), [3, 1, 3, 1].map(Some));
+    }
+
+    #[test]
+    fn a_one_off_command_is_not_the_last_change() {
+        let all = [(3, RUN_MANAGER), (2, RUN_MANAGER), (1, "apply")];
+        let all = all.map(|(number, by)| json!({"transaction": number, "user": "ada", "by": by}));
+        assert_eq!(newest_in_effect(&all, &json!("ada")), Some(1));
     }
 }
