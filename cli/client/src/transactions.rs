@@ -87,6 +87,8 @@ pub struct AppliedManifests {
     pub answer: Value,
     /// For the objects that come after a migration: each with what will become of it.
     pub deferred: Vec<(String, String)>,
+    /// It was one transaction, and no object has changed.
+    pub is_unchanged: bool,
 }
 
 /// What a dry run has found.
@@ -166,8 +168,9 @@ impl<'a> Transactions<'a> {
         match self.send(&all, &whole, false).await? {
             Ok(mut answer) => {
                 let all = results(json!({"results": json::take(&mut answer, "results")}));
+                let is_unchanged = !all.iter().any(is_change);
                 let deferred = self.print(all, false, |change| change).await;
-                return Ok(Some(AppliedManifests { answer, deferred }));
+                return Ok(Some(AppliedManifests { answer, deferred, is_unchanged }));
             }
             Err(status) if [TXN_TOO_LARGE, "NotTransactional"].contains(&status.reason()) => (),
             Err(status) => return combine_errors(mistakes(&status, &all), 0).map(|()| None),
@@ -342,9 +345,13 @@ impl<'a> Transactions<'a> {
     }
 }
 
+fn is_change(result: &Value) -> bool {
+    result["change"] != "unchanged" && result["change"] != "kept"
+}
+
 /// What a dry run would change, for people.
 pub fn result_lines(answer: &Value, kinds: &[&'static Kind]) -> Vec<String> {
-    let changes = list(&answer["results"]).iter().filter(|it| it["change"] != "unchanged" && it["change"] != "kept");
+    let changes = list(&answer["results"]).iter().filter(|result| is_change(result));
     let lines = |result: &Value| {
         let change = if result["change"] == "configured" { "changed" } else { text(&result["change"]) };
         [format!("{} would be {change}", label_of(result, kinds))].into_iter().chain(field_lines(&result["fields"]))

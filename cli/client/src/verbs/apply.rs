@@ -73,9 +73,10 @@ async fn send_and_wait(apply: &Apply, input: ManifestInput, client: &Client, nam
         }
         let home = resolved.release.as_ref().map(|order| order.namespace.clone()).unwrap_or_default();
         let applied = send(apply, &resolved, client, namespace).await?;
-        Ok((resolved.manifests, ReleaseFollower::of(client, &home, &applied.answer), applied.deferred))
+        Ok((resolved.manifests, ReleaseFollower::of(client, &home, &applied.answer), applied))
     };
-    let (manifests, mut release, deferred) = releases::taking_turns(apply.timeout, attempt).await?;
+    let (manifests, mut release, applied) = releases::taking_turns(apply.timeout, attempt).await?;
+    let deferred = &applied.deferred;
     let waits = apply.wait || apply.build;
     if let Some(release) = &mut release {
         match waits {
@@ -89,7 +90,7 @@ async fn send_and_wait(apply: &Apply, input: ManifestInput, client: &Client, nam
     if !waits {
         return Ok(());
     }
-    wait::until_ready(client, &manifests, release, apply.timeout).await?;
+    wait::until_ready(client, &manifests, release, applied.is_unchanged, apply.timeout).await?;
     addresses::check(client, &manifests, apply.timeout).await
 }
 

@@ -75,6 +75,7 @@ pub async fn until_ready(
     client: &Client,
     manifests: &[ObjectManifest],
     mut release: Option<ReleaseFollower<'_>>,
+    is_unchanged: bool,
     timeout: Duration,
 ) -> CliResult {
     check_claims(client, manifests).await?;
@@ -84,6 +85,9 @@ pub async fn until_ready(
         (None, None) => Ok(()),
         (None, Some(release)) => release.until_live(timeout.saturating_sub(began.elapsed()).max(STUCK_MAX)).await,
         (Some(failure), Some(release)) => Err(release.explain(failure).await),
+        (Some(failure), None) if is_unchanged => {
+            Err(failure.hint("this apply has changed nothing; `copepod history` lists earlier changes"))
+        }
         (Some(failure), None) => Err(failure.hint(match last_apply(client, manifests).await {
             Some(number) => format!("the manifests are applied; to undo that, run `copepod undo {number}`"),
             None => "the manifests are applied".to_owned(),
