@@ -75,6 +75,7 @@ pub async fn run(args: RollbackArgs, client: &Client, namespace: &str) -> CliRes
         }
         let started = releases::taking_turns(args.timeout, async || send(false).await).await?;
         set_field(&mut answer, ["release"], started["release"].clone());
+        releases::foreign_fields::warn(client, namespace, list(&answer["results"])).await;
     }
     if args.output.is_some() {
         set_field(&mut answer, ["restores"], json!(target.origin()));
