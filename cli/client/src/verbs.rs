@@ -88,7 +88,7 @@ pub enum OperatorCommand {
     #[command(after_help = r#"Examples:
   copepod patch node/n1 -p '{"metadata":{"labels":{"disk":"ssd"}}}'
   copepod patch node/n1 -p '{"metadata":{"labels":{"disk":null}}}'    # removes it
-  copepod patch cronjob/report -p 'spec: {suspend: true}'"#)]
+  copepod patch configmap/web --type merge -p 'metadata: {finalizers: null}' --dry-run"#)]
     Patch(patch::PatchArgs),
     /// Open the web console in a browser
     #[command(after_help = "Examples:\n  copepod console\n  copepod console --no-browser --port 8001")]

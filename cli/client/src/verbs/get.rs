@@ -116,7 +116,7 @@ async fn print_raw(client: &Client, path: &str) -> CliResult {
     if !path.starts_with('/') {
         return Err(CliError::new("--raw: the path must begin with /"));
     }
-    let mut body = client.stream(path, "application/json, */*").await??;
+    let mut body = client.stream(&path.replace(' ', "%20"), "application/json, */*").await??;
     let mut out = std::io::stdout();
     while let Some(chunk) = body.chunk().await {
         out.write_all(&chunk).and_then(|()| out.flush()).context("standard output")?;

@@ -2,20 +2,24 @@
 
 use bytes::Bytes;
 use clap::{Args, ValueEnum};
-use copepod_api::decode::{self, DecodeLimits};
+use copepod_api::{
+    Kind,
+    decode::{self, DecodeLimits},
+};
 use http::Method;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::{
     client::Client,
     error::{CliError, CliResult},
     flags,
+    formats::OutputFormat,
     targets::{self, label},
     transactions::volumes::{DATA_HOLDERS, DeletedVolumes},
 };
 
 /// A field that does not exist is refused: a misspelled one would otherwise be dropped, and the command succeed.
-const QUERY: &str = "fieldManager=copepod-patch&fieldValidation=Strict";
+const QUERY: &str = "fieldValidation=Strict";
 
 #[derive(Args)]
 pub struct PatchArgs {
@@ -25,16 +29,19 @@ pub struct PatchArgs {
     /// The patch, as JSON or YAML
     #[arg(long, short)]
     patch: String,
-    /// Format of the patch; custom resources take only merge and json
+    /// Format of the patch; strategic adds to lists such as containers and finalizers, and merge replaces them
     #[arg(long = "type", value_name = "TYPE", default_value = "strategic")]
     format: PatchFormat,
     /// Check the patch, without changing the object
     #[arg(long, value_name = "WHERE", action = clap::ArgAction::Set, num_args = 0..=1, require_equals = true,
         default_value = "none", default_missing_value = "server", value_parser = flags::is_dry_run())]
     dry_run: bool,
+    /// Print the patched object: json, yaml, jsonpath=TEMPLATE or custom-columns=HEADING:PATH,...
+    #[arg(long, short, value_parser = object_format)]
+    output: Option<OutputFormat>,
 }
 
-#[derive(Clone, Copy, ValueEnum)]
+#[derive(Clone, Copy, PartialEq, ValueEnum)]
 enum PatchFormat {
     Strategic,
     Merge,
@@ -51,24 +58,23 @@ impl PatchFormat {
     }
 }
 
+fn object_format(text: &str) -> Result<OutputFormat, String> {
+    let format = OutputFormat::parse(text)?;
+    if format.is_table() { Err("only `copepod get` prints this format".to_owned()) } else { Ok(format) }
+}
+
 pub async fn run(args: PatchArgs, client: &Client, namespace: Option<&str>) -> CliResult {
-    let body = as_json(&args.patch)?;
+    let body = as_json(&args.patch, args.format)?;
     let (kind, name) = targets::one(client, &args.what).await?;
     targets::check_scope(kind, namespace)?;
-    let namespace = namespace.unwrap_or(client.namespace());
+    let namespace = if kind.is_namespaced() { namespace.unwrap_or(client.namespace()) } else { "" };
     let api = client.api_of(kind, namespace);
     let path = format!("{}?{QUERY}", api.path(&name));
     let content_type = args.format.content_type();
 
     let before = api.get(&name).await??;
     let preview = client.send(Method::PATCH, &format!("{path}&dryRun=All"), content_type, body.clone()).await??;
-    let volumes = if DATA_HOLDERS.contains(&&*kind.plural) && preview["spec"] != before["spec"] {
-        let mut object = targets::place(kind, if kind.is_namespaced() { namespace } else { "" }, &name);
-        (object["version"], object["mergePatch"]) = (json!(kind.version), json!({"spec": preview["spec"]}));
-        DeletedVolumes::of_objects(client, &[object]).await
-    } else {
-        DeletedVolumes::none()
-    };
+    let volumes = deleted_volumes(client, kind, targets::place(kind, namespace, &name), &before, &preview).await;
     let after = if args.dry_run {
         volumes.print();
         preview
@@ -76,19 +82,63 @@ pub async fn run(args: PatchArgs, client: &Client, namespace: Option<&str>) -> C
         volumes.warn();
         client.send(Method::PATCH, &path, content_type, body).await??
     };
-    let outcome = if after == before { "patched (no change)" } else { "patched" };
-    println!("{} {outcome}{}", label(kind, &name), if args.dry_run { " (dry run)" } else { "" });
+    match args.output {
+        Some(format) => print!("{}", format.render(&after, true)),
+        None => println!("{} {}", label(kind, &name), outcome(&before, &after, args.dry_run)),
+    }
     Ok(())
 }
 
-fn as_json(patch: &str) -> CliResult<Bytes> {
+fn is_terminating(object: &Value) -> bool {
+    object["metadata"]["deletionTimestamp"].is_string()
+}
+
+/// If a patch removes the last finalizer of a terminating object, the server answers with the object as it was before.
+fn outcome(before: &Value, after: &Value, is_dry_run: bool) -> &'static str {
+    match (is_dry_run, before == after) {
+        (true, _) if is_terminating(before) => {
+            "patched (dry run); it is terminating, and is deleted with its last finalizer"
+        }
+        (true, true) => "patched (no change) (dry run)",
+        (true, false) => "patched (dry run)",
+        (false, true) => "patched (no change)",
+        (false, false) => "patched",
+    }
+}
+
+/// `place` names the object in a transaction.
+async fn deleted_volumes(
+    client: &Client,
+    kind: &Kind,
+    mut place: Value,
+    before: &Value,
+    after: &Value,
+) -> DeletedVolumes {
+    if !DATA_HOLDERS.contains(&&*kind.plural) {
+        return DeletedVolumes::none();
+    }
+    let change = if after["spec"] != before["spec"] {
+        json!({"spec": after["spec"]})
+    } else if is_terminating(before) && after == before {
+        json!({"metadata": {"finalizers": null}})
+    } else {
+        return DeletedVolumes::none();
+    };
+    (place["version"], place["mergePatch"]) = (json!(kind.version), change);
+    DeletedVolumes::of_objects(client, &[place]).await
+}
+
+fn as_json(patch: &str, format: PatchFormat) -> CliResult<Bytes> {
     let invalid = |why: String| {
         CliError::new(format!("--patch: {why}"))
             .hint(r#"quote it for the shell: -p '{"metadata":{"labels":{"a":"b"}}}'"#)
     };
     let documents = decode::documents(patch, &DecodeLimits::default()).map_err(|error| invalid(error.to_string()))?;
-    match documents.as_slice() {
-        [only] if only.value.is_object() || only.value.is_array() => Ok(decode::to_json(&only.value).into()),
-        _ => Err(invalid("it must be one object, or with --type json one list".to_owned())),
+    let [document] = documents.as_slice() else { return Err(invalid("it must be one document".to_owned())) };
+    match (&document.value, format == PatchFormat::Json) {
+        (Value::Object(_), false) | (Value::Array(_), true) => Ok(decode::to_json(&document.value).into()),
+        (Value::Array(_), false) => Err(CliError::new("--patch: a list of operations needs --type json")),
+        (_, true) => Err(CliError::new("--patch: --type json takes a list of operations")),
+        (_, false) => Err(invalid("it must be an object".to_owned())),
     }
 }

@@ -75,6 +75,7 @@ fn a_member_of_one_namespace_needs_no_kubectl() {
 
     a_patch_says_whether_it_has_changed_anything(&ada);
     a_finalizer_is_removed_as_why_advises(&ada);
+    a_rollback_names_what_a_patch_has_added(&ada);
     logs_are_merged(&ada);
     own_commands_do_not_fail_an_apply(&ada);
     the_last_crash_is_shown_without_escape_codes(&ada);
@@ -92,6 +93,8 @@ fn a_patch_says_whether_it_has_changed_anything(ada: &Member) {
     assert_eq!(label(), "");
     assert!(ada.fails(r#"patch secret/db -p {"metadata":{"lables":{"team":"a"}}}"#).contains("metadata.lables"));
     assert!(ada.fails("patch secret/db -p team=a").contains("--patch"));
+    assert!(ada.fails("patch secret/db -p []").contains("--type json"));
+    assert_eq!(ada.ok(&format!("{set} --dry-run -o jsonpath={{.metadata.labels.team}}")), "a");
 }
 
 fn a_finalizer_is_removed_as_why_advises(ada: &Member) {
@@ -101,8 +104,28 @@ fn a_finalizer_is_removed_as_why_advises(ada: &Member) {
     let why = text(&ada.run("why configmap/held"));
     let cure = why.split('`').find_map(|it| it.strip_prefix("copepod ")).unwrap_or_else(|| panic!("no cure in {why}"));
     // The member's own flags name the namespace, and there is no shell to remove quotes.
-    ada.ok(&cure.replace(" -n shop", "").replace('\'', ""));
+    let cure = cure.replace(" -n shop", "").replace('\'', "");
+    assert!(ada.ok(&format!("{cure} --dry-run")).contains("is deleted with its last finalizer"));
+    assert_eq!(ada.ok(&cure), "configmap/held patched\n");
     assert_eq!(ada.ok("get configmap/held --ignore-not-found"), "");
+}
+
+fn a_rollback_names_what_a_patch_has_added(ada: &Member) {
+    let file = ada.cluster.directory().join("compose.yaml");
+    let service = json!({"image": BUSYBOX, "command": ["-c", "sleep 999"], "stop_grace_period": "0s"});
+    fs::write(&file, json!({"name": "hotfix", "services": {"api": service}}).to_string()).unwrap();
+    ada.ok(&format!("apply -f {} --wait", file.display()));
+    let variable = json!({"name": "api", "env": [{"name": "DEBUG", "value": "1"}]});
+    ada.ok(&format!("patch deployment/api -p {}", json!({"spec": {"template": {"spec": {"containers": [variable]}}}})));
+    let rollback = || text(&ada.run("rollback hotfix --to 1 --yes --no-wait"));
+    assert!(rollback().contains("keep fields that were set outside a release"));
+
+    ada.ok("patch deployment/api -p {\"metadata\":{\"labels\":{\"tried\":\"yes\"}}}");
+    ada.ok("run api -- -c true");
+    assert!(ada.ok("undo last --yes").contains("deployment.apps/api would be changed"));
+    ada.ok(r#"patch deployment/api --type json -p [{"op":"remove","path":"/spec/template/spec/containers/0/env"}]"#);
+    assert!(!rollback().contains("outside a release"));
+    ada.ok(&format!("delete -f {}", file.display()));
 }
 
 fn logs_are_merged(ada: &Member) {
@@ -146,7 +169,8 @@ fn own_commands_do_not_fail_an_apply(ada: &Member) {
             ada.ok(&format!("rollout status {kind}/web"));
         }
         ada.ok(&format!("rollout undo {kind}/web"));
-        ada.ok(&format!("scale {kind}/web --replicas 0"));
+        ada.ok(&format!("scale {kind}/web --replicas 2"));
+        ada.ok(&format!(r#"patch {kind}/web -p {{"spec":{{"replicas":0}}}}"#));
         let plan = ada.ok(&format!("plan -f {}", ada.file(release(3))));
         assert!(plan.contains("  - spec.replicas: 0\n  + spec.replicas: 1\n") && plan.contains("sleep 991"), "{plan}");
         ada.apply(release(3));
@@ -163,6 +187,9 @@ fn own_commands_do_not_fail_an_apply(ada: &Member) {
 
 fn the_last_crash_is_shown_without_escape_codes(ada: &Member) {
     ada.apply(workload("StatefulSet", "crash", 1, r"printf '\033[2Jrun '; cat /proc/sys/kernel/random/uuid; exit 1"));
+    let again =
+        ada.fails(&format!("apply --wait --timeout 1s -f {}", ada.cluster.directory().join("manifest.yaml").display()));
+    assert!(again.contains("this apply has changed nothing") && !again.contains("copepod undo"), "{again}");
     let state = || text(&ada.run("get pod crash-0 -o jsonpath={..restartCount}{..state.waiting.reason}"));
     ada.cluster.until("the previous log is that of the crash that it waits after", || {
         let before = state();
