@@ -57,7 +57,7 @@ async fn last(client: &Client, namespace: &str) -> CliResult<u64> {
     newest_in_effect(list(&answer.map_err(|status| unanswered(&status))?["transactions"]), user).ok_or_else(|| {
         CliError::new(format!("{} has made no recent change in namespace {namespace}", printable(user))).hint(
             "`copepod history` lists everybody's, with their numbers; pass -n for another namespace. A change of \
-                   a node or another cluster-scoped object is undone by its number, from `copepod history -A`",
+             a node or another cluster-scoped object is undone by its number, from `copepod history -A`",
         )
     })
 }
