@@ -76,6 +76,7 @@ fn a_member_of_one_namespace_needs_no_kubectl() {
     a_patch_says_whether_it_has_changed_anything(&ada);
     a_finalizer_is_removed_as_why_advises(&ada);
     a_rollback_names_what_a_patch_has_added(&ada);
+    no_undo_is_advised_for_an_apply_that_has_changed_nothing(&ada);
     logs_are_merged(&ada);
     own_commands_do_not_fail_an_apply(&ada);
     the_last_crash_is_shown_without_escape_codes(&ada);
@@ -126,6 +127,16 @@ fn a_rollback_names_what_a_patch_has_added(ada: &Member) {
     ada.ok(r#"patch deployment/api --type json -p [{"op":"remove","path":"/spec/template/spec/containers/0/env"}]"#);
     assert!(!rollback().contains("outside a release"));
     ada.ok(&format!("delete -f {}", file.display()));
+}
+
+fn no_undo_is_advised_for_an_apply_that_has_changed_nothing(ada: &Member) {
+    let mut homeless = workload("Deployment", "homeless", 1, "exec sleep 999");
+    homeless["spec"]["template"]["spec"]["nodeSelector"] = json!({"disk": "none"});
+    let apply = format!("apply --wait --timeout 1s -f {}", ada.file(homeless));
+    assert!(ada.fails(&apply).contains("the manifests are applied"));
+    let again = ada.fails(&apply);
+    assert!(again.contains("this apply has changed nothing") && !again.contains("copepod undo"), "{again}");
+    ada.ok("delete deployment/homeless");
 }
 
 fn logs_are_merged(ada: &Member) {
@@ -187,9 +198,6 @@ fn own_commands_do_not_fail_an_apply(ada: &Member) {
 
 fn the_last_crash_is_shown_without_escape_codes(ada: &Member) {
     ada.apply(workload("StatefulSet", "crash", 1, r"printf '\033[2Jrun '; cat /proc/sys/kernel/random/uuid; exit 1"));
-    let again =
-        ada.fails(&format!("apply --wait --timeout 1s -f {}", ada.cluster.directory().join("manifest.yaml").display()));
-    assert!(again.contains("this apply has changed nothing") && !again.contains("copepod undo"), "{again}");
     let state = || text(&ada.run("get pod crash-0 -o jsonpath={..restartCount}{..state.waiting.reason}"));
     ada.cluster.until("the previous log is that of the crash that it waits after", || {
         let before = state();
