@@ -27,6 +27,7 @@ config.loadFromCluster();
 const api = config.makeApiClient(k8s.CoreV1Api);
 const list = () => api.listNamespacedConfigMap({namespace});
 const informer = k8s.makeInformer(config, `/api/v1/namespaces/${namespace}/configmaps`, list);
+informer.on("error", error => { throw error; });
 const added = new Promise(done => informer.on("add", it => it.metadata.name === name && done()));
 await informer.start();
 await api.createNamespacedConfigMap({namespace, body: {metadata: {name}}});
