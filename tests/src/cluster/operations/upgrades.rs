@@ -296,7 +296,7 @@ fn version_0_1_0_goes_forward_back_and_forward_and_is_refused_after_finalize() {
     for member in forward() {
         if member == "n3" {
             cluster.until("n3 is in the way", || {
-                cluster.fails(&["upgrade", "finalize"]).contains(": node n3 runs 0.1.0\n")
+                cluster.fails(&["upgrade", "finalize"]).contains(": node n3 runs 0.1.0. ")
             });
         }
         replace(member, &new);
