@@ -8,6 +8,10 @@ from qualification.lab import Failure
 from qualification.part import Context, NotRun, Result, table
 from qualification.suites import ginkgo_verdicts
 
+# Some of controller-runtime's tests try to download an older kube-apiserver. The one under test needs a default route.
+LOOPBACK = "ip link set lo up; ip address add 192.0.2.1/32 dev lo; ip route add default dev lo"
+ISOLATED = ["unshare", "--net", "sh", "-ec", f'{LOOPBACK}; exec "$@"', "sh"]
+
 
 def verdicts(context: Context, suite: Path, name: str, programs: Path) -> dict[str, bool]:
     """Whether each test passed: those of Ginkgo, and plain Go tests. A name that repeats counts with its worst result."""
@@ -19,7 +23,7 @@ def verdicts(context: Context, suite: Path, name: str, programs: Path) -> dict[s
         "KUBEBUILDER_CONTROLPLANE_START_TIMEOUT": "5m",
         "USE_EXISTING_CLUSTER": "false",
     }
-    command: list[str | Path] = [suite, "-test.v", "-test.timeout=2h", f"-ginkgo.json-report={report}"]
+    command: list[str | Path] = [*ISOLATED, suite, "-test.v", "-test.timeout=2h", f"-ginkgo.json-report={report}"]
     _, output = context.run(command, environment, suite.with_suffix("").resolve())
     found = ginkgo_verdicts(report) if report.exists() else []
     found += [
