@@ -10,7 +10,6 @@ use std::{
     io::{self, ErrorKind, Write},
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
     path::{Path, PathBuf},
-    sync::Arc,
 };
 
 use copepod_api::{
@@ -163,8 +162,9 @@ impl EndpointsAndRoutes {
             }
             let named: BTreeSet<Ipv4Net> =
                 delta.peers.iter().filter_map(|peer| cidr::parse_ipv4(&peer.range)).collect();
-            if peers.others.keys().any(|range| !named.contains(range)) {
-                Arc::make_mut(&mut peers.others).retain(|range, _| named.contains(range));
+            let gone: Vec<Ipv4Net> = peers.others.keys().filter(|range| !named.contains(range)).copied().collect();
+            for range in gone {
+                peers.others.remove(&range);
                 (self.peers, changed) = (ChangedPeers::All, true);
             }
         }
@@ -250,10 +250,9 @@ impl EndpointsAndRoutes {
         if peers.others.get(&range).copied() == address {
             return false;
         }
-        let others = Arc::make_mut(&mut peers.others);
         match address {
-            Some(address) => others.insert(range, address),
-            None => others.remove(&range),
+            Some(address) => peers.others.insert(range, address),
+            None => peers.others.remove(&range),
         };
         self.peers.add(range);
         true
@@ -392,9 +391,9 @@ fn unpack(packed: &[u8]) -> Option<(PodCidrRoutes, usize)> {
         _ => return None,
     };
     let n_lines = lines.len();
-    let mut others: BTreeMap<Ipv4Net, Ipv4Addr> = lines.collect();
-    others.retain(|_, address| !address.is_unspecified());
-    Some((PodCidrRoutes { own, others: Arc::new(others), ..PodCidrRoutes::default() }, n_lines))
+    let last_lines: BTreeMap<Ipv4Net, Ipv4Addr> = lines.collect();
+    let others = last_lines.into_iter().filter(|(_, address)| !address.is_unspecified()).collect();
+    Some((PodCidrRoutes { own, others, ..PodCidrRoutes::default() }, n_lines))
 }
 
 fn key(slice: &nodes::Slice) -> String {
@@ -551,7 +550,7 @@ mod tests {
     fn where_pods_are_is_read_as_it_was_packed_and_nothing_else_is() {
         let range = |text| cidr::parse_ipv4(text).unwrap();
         let (one, two) = (Ipv4Addr::new(10, 0, 0, 1), Ipv4Addr::new(192, 0, 2, 1));
-        let others = Arc::new(BTreeMap::from([(range("10.1.2.0/24"), one), (range("240.0.0.0/20"), two)]));
+        let others = imbl::ordmap! {range("10.1.2.0/24") => one, range("240.0.0.0/20") => two};
         for own in [None, Some((range("10.1.1.0/24"), two))] {
             let packed = pack(&PodCidrRoutes { own, others: others.clone(), ..PodCidrRoutes::default() });
             let (read, n_lines) = unpack(&packed).unwrap();

@@ -76,11 +76,6 @@ impl NodeView {
         &self.network
     }
 
-    /// A snapshot to keep. While one with the network exists, each node that joins makes the writer copy all pod CIDRs.
-    pub fn without_network(&self) -> NodeView {
-        NodeView { network: ClusterNetworkState::default(), ..self.clone() }
-    }
-
     /// The services in the environment of a pod in this namespace.
     pub fn services_for(&self, namespace: &str) -> Vec<Arc<Service>> {
         let (cluster, prefix) = (&self.network, format!("{namespace}/"));
@@ -133,18 +128,5 @@ impl NodeViewReader {
         if self.0.clone().wait_for(holds).await.is_err() {
             std::future::pending().await
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_kept_snapshot_does_not_share_the_pod_cidrs() {
-        let mut view = NodeView { revision: 7, ..NodeView::default() };
-        let kept = view.without_network();
-        assert!(Arc::get_mut(&mut view.network.peers.others).is_some());
-        assert_eq!(kept.revision(), 7);
     }
 }

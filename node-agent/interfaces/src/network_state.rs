@@ -149,7 +149,7 @@ pub struct PodCidrRoutes {
     /// The pod CIDR of this node, and the node's address: the first of that CIDR if the machine has no IPv4.
     pub own: Option<(Ipv4Net, Ipv4Addr)>,
     /// Those of the other nodes.
-    pub others: Arc<BTreeMap<Ipv4Net, Ipv4Addr>>,
+    pub others: OrdMap<Ipv4Net, Ipv4Addr>,
     /// The nodes that have published something for the WireGuard mesh, this one included.
     pub mesh: OrdMap<Ipv4Net, Arc<MeshNode>>,
 }

@@ -43,7 +43,7 @@ impl PodWorkers {
         parts.volumes.hide_removed_pods();
         let workers = PodWorkers {
             parts: Arc::new(parts),
-            applied: Mutex::new(view.current().without_network()),
+            applied: Mutex::new(view.current()),
             view,
             workers: Mutex::default(),
             orphaned_sandboxes: Mutex::new(found),
@@ -91,7 +91,7 @@ impl PodWorkers {
     /// Acts on objects of the view that have changed. Each pod has its worker when this returns.
     pub fn apply(&self, changed: &BTreeSet<AssignedObjectKey>) {
         let view = self.view.current();
-        let before = std::mem::replace(&mut *lock(&self.applied), view.without_network());
+        let before = std::mem::replace(&mut *lock(&self.applied), view.clone());
         let superseded = view.leaving().filter(|pod| unconfirmed::has_standby(&before, pod));
         for worker in superseded.filter_map(|pod| self.get(pod.metadata.uid.as_deref()?)) {
             worker.send(WorkerMessage::Superseded);
