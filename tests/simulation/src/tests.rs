@@ -70,8 +70,8 @@ mistakes! {
     amnesia_is_found: Amnesia by 0,
     #[ignore = "long: searches whole runs"]
     ignore_term_is_found: IgnoreTerm by 8,
-    local_reads_is_found: LocalReads by 3,
-    early_answers_is_found: EarlyAnswers by 22,
+    local_reads_is_found: LocalReads by 0,
+    early_answers_is_found: EarlyAnswers by 79,
     drop_precondition_is_found: DropPrecondition by 0,
     split_transaction_is_found: SplitTransaction by 3,
     lose_event_is_found: LoseEvent by 0,
