@@ -18,7 +18,7 @@ use copepod_api::{
     Key, Object, Request, Resource, Status, StatusResult, Timestamp,
     k8s_openapi::api::core::v1::Pod,
     persistent_volumes::SELECTED_NODE_ANNOTATION,
-    resource::{CONTROLLER_REVISIONS, ENDPOINT_SLICES, ENDPOINTS, EVENTS, PERSISTENT_VOLUMES, PODS},
+    resource::{CONTROLLER_REVISIONS, ENDPOINT_SLICES, ENDPOINTS, EVENTS, JOBS, PERSISTENT_VOLUMES, PODS},
 };
 use copepod_base::task;
 use copepod_controllers::ALL;
@@ -65,6 +65,8 @@ fn change(key: &Key, before: &Option<Arc<Object>>, after: &Option<Arc<Object>>) 
         (None, None) => return None,
         (None, Some(_)) => "created",
         (Some(_), None) => "deleted",
+        // A failed Job is replaced, so that it runs again.
+        (Some(before), Some(after)) if key.resource == JOBS && before.meta.uid != after.meta.uid => "created",
         // Simulated nodes do not remove files, which is all that such a volume waits for.
         (_, Some(after)) if key.resource == PERSISTENT_VOLUMES && after.meta.is_terminating() => "deleted",
         (Some(before), Some(after)) if changed_fields(value(before), value(after)).is_empty() => return None,

@@ -143,8 +143,12 @@ impl ReleaseDraft {
         ReleaseWriter { view, namespace: &self.namespace, spec: &self.spec, content: &self.content }
     }
 
-    /// All steps at once, for a dry run or a forecast. The first requests stand for the objects that the client sent,
-    /// one for each.
+    /// All steps at once, for a forecast.
+    pub fn all_steps(&self, view: &View) -> Vec<Request> {
+        self.writer(view).steps(0..=u32::MAX)
+    }
+
+    /// All steps at once, for a dry run. The first requests stand for the objects that the client sent, one for each.
     pub fn trial(&self, view: &View) -> Vec<Request> {
         let writer = self.writer(view);
         let members = self.spec.objects.iter().zip(&self.content.manifests).enumerate();

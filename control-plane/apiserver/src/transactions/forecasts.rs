@@ -8,7 +8,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     ClientTxn, ClientTxnRequests, TxnEndpoint, blocking,
-    request::{access_to, may_read},
+    request::{access_to, authorize_all, may_read},
 };
 use crate::{
     audit::AuditNotes,
@@ -53,8 +53,11 @@ pub async fn answer(
         txn.note_named_objects(&notes, &view);
         notes.set_incomplete(false);
         let ClientTxnRequests { mut requests, release, .. } = txn.authorized_requests(&user, &view, &authorizer)?;
-        let jobs = release.map(|draft| draft.jobs(&view)).unwrap_or_default();
-        requests.retain(|request| jobs.get(&request.target.key()) != Some(&false));
+        if let Some(draft) = release {
+            // Unlike the dry run, these leave out the Jobs that do not run, and replace those that run again.
+            requests = draft.all_steps(&view);
+            authorize_all(&mut requests, &authorizer)?;
+        }
         notes.objects(&view, requests.iter().map(|request| request.target.key()));
         // A dry run would leave the fork as it is.
         requests.iter_mut().for_each(|request| request.options.dry_run = false);
