@@ -70,6 +70,9 @@ fn finding(object: &Object, release: &Release, history: &ReleaseHistory) -> Opti
         ReleasePhase::Failed if status.rolled_out_at.is_none() => {
             (Cause::JobFailed, "has failed before its rollout", "apply a fix, or apply again to try again".to_owned())
         }
+        ReleasePhase::Failed if !status.changed.is_empty() => {
+            (Cause::RolloutStuck, "has failed, and was edited since", "apply again to make a new release".to_owned())
+        }
         ReleasePhase::Failed if history.previous().is_none() => {
             (Cause::RolloutStuck, "has failed", "apply a fix".to_owned())
         }

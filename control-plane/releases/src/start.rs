@@ -95,11 +95,13 @@ impl ReleaseDraft {
         }
         let live = self.history.live()?;
         // Whoever returns to the live release closes the matter of the one that failed.
-        let ends_problem =
-            self.history.problem().is_some_and(|it| self.is_rollback() || it.spec.number != live.spec.number);
+        // So does an apply after an edit of the failed one, whose verdict is about pods that are gone.
+        let ends_problem = self.history.problem().is_some_and(|failed| {
+            self.is_rollback() || failed.spec.number != live.spec.number || !drift::changed(view, live).is_empty()
+        });
         let is_same = changed.is_empty() && !ends_problem && self.repeats(view, live);
         // The objects may still join another apply set.
-        is_same.then(|| start(live, self.writer(view).steps(0..=u32::MAX)))
+        is_same.then(|| start(live, self.all_steps(view)))
     }
 
     fn repeats(&self, view: &View, release: &Release) -> bool {

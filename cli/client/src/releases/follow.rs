@@ -159,6 +159,13 @@ impl<'a> ReleaseFollower<'a> {
     }
 
     async fn way_back(&self, release: &Release) -> String {
+        if let Some(edited) = release.status.changed.first() {
+            let (title, namespace) = (self.title(), &self.namespace);
+            return format!(
+                "{edited} changed since {title}, without a release; find the change with \
+                 `copepod history {edited} -n {namespace}`, and undo it"
+            );
+        }
         let history =
             super::history(self.client, &self.namespace, &self.project).await.ok().flatten().unwrap_or_default();
         let state = if release.status.rolled_out_at.is_some() { "is applied" } else { "goes on waiting" };

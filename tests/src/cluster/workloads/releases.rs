@@ -214,3 +214,39 @@ fn ten_bad_releases_cost_no_request_and_a_late_crash_goes_back() {
     assert!(failures.is_empty() && answers.keys().eq(["old"]), "{answers:?} {failures:?}");
     println!("{answers:?} requests; the old version served {outage:.1?} after the late crash");
 }
+
+#[test]
+fn the_plans_and_hints_after_a_failed_release_are_true() {
+    let cluster = LabCluster::up(1, 1);
+    let file = cluster.directory().join("compose.yaml").display().to_string();
+    let write = |word: &str, migration: &str| {
+        let service = |command: &str| json!({"image": BUSYBOX, "command": ["-c", command], "stop_grace_period": "0s"});
+        let (mut app, migrate) = (service("sleep 600"), service(migration));
+        app["environment"] = json!({"WORD": word});
+        app["depends_on"] = json!({"migrate": {"condition": "service_completed_successfully"}});
+        fs::write(&file, json!({"name": "shop", "services": {"app": app, "migrate": migrate}}).to_string()).unwrap();
+    };
+    let apply = ["apply", "-f", &file, "--wait"];
+    write("one", "true");
+    cluster.ok(&apply);
+
+    // An apply leaves this field, and a rollback without a number is refused.
+    let broken = json!({"spec": {"template": {"spec": {"containers": [{"name": "app", "command": ["false"]}]}}}});
+    cluster.ok(&["patch", "deployment/app", "-p", &broken.to_string()]);
+    let said = cluster.fails(&apply);
+    assert!(said.contains("`copepod history deployment/app -n default`") && !said.contains("rollback"), "{said}");
+
+    write("two", "true");
+    cluster.fails(&apply);
+    cluster.until("the release fails", || cluster.ok(&["releases"]).contains("Failed"));
+    let mended = json!([{"op": "remove", "path": "/spec/template/spec/containers/0/command"}]);
+    cluster.kubectl(&format!("patch deployment/app --type json -p {mended}"));
+    cluster.until("the pod runs", || cluster.try_run(&["rollout", "status", "deployment/app"]).status.success());
+    cluster.ok(&apply);
+
+    write("two", "false");
+    cluster.fails(&apply);
+    let planned = cluster.ok(&["plan", "-f", &file]);
+    let is_migration = |line: &str| line.starts_with("job.batch/migrate-") && line.ends_with(" would be created");
+    assert!(planned.lines().any(is_migration) && planned.contains("1 pod would start"), "{planned}");
+}
