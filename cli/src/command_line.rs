@@ -35,7 +35,8 @@ pub struct Cli {
 pub enum Command {
     /// Start a local multi-node cluster on this machine
     ///
-    /// Each server and node runs in its own network namespace. Requires root.
+    /// Each server and node runs in its own network namespace. Requires root. For several local clusters, give each a
+    /// name in the variable COPEPOD_LAB, which all commands read.
     #[command(after_help = "Examples:\n  copepod up\n  copepod up --servers 1 --nodes 2\n  copepod up --nat 2")]
     Up(lab::UpArgs),
     /// Delete the local cluster and all its data
