@@ -8,18 +8,14 @@ use std::collections::BTreeSet;
 use copepod_api::{
     Key, Object, Timestamp, group_version,
     json::{list_at, set_field},
-    k8s_openapi::api::apps::v1::Deployment,
-    releases::{
-        ReleaseCause, ReleasePhase, ReleaseSpec, ReleaseStatus, ReleasedObject, content::ReleaseContent, is_record,
-    },
+    releases::{ReleaseCause, ReleaseSpec, ReleaseStatus, ReleasedObject, content::ReleaseContent, is_record},
     request::managers::CLI_MANAGER,
-    resource::{DEPLOYMENTS, JOBS},
-    rollouts::verdict::RolloutFailure,
+    resource::JOBS,
 };
 use copepod_store::View;
 use serde_json::{Map, Value, json};
 
-use crate::{ReleaseDraft, draft::member, drift, images, steps::Member, writes::target};
+use crate::{ReleaseDraft, draft::member, drift, images, observed, steps::Member, writes::target};
 
 /// What the cluster has of the objects that a draft or the live release concerns; `None` if no workload is among them.
 pub fn adopt(
@@ -32,13 +28,10 @@ pub fn adopt(
     let keys: BTreeSet<Key> = released.map(|object| object.key(&draft.namespace)).chain(deleted).collect();
     let is_inside = |key: &&Key| !is_record(key) && ["", &draft.namespace].contains(&key.namespace());
     let objects = keys.iter().filter(is_inside).filter_map(|key| view.object(key));
-    let objects: Vec<&Object> = objects.filter(|it| !it.meta.is_terminating()).map(|it| &**it).collect();
-    let (members, manifests): (Vec<ReleasedObject>, Vec<Value>) = objects.iter().filter_map(|it| rebuild(it)).unzip();
+    let objects = objects.filter(|it| !it.meta.is_terminating());
+    let (members, manifests): (Vec<ReleasedObject>, Vec<Value>) = objects.filter_map(|it| rebuild(it)).unzip();
     members.iter().find(|object| images::has_template(&object.resource()) && object.step.is_some())?;
-    let failure = objects.iter().filter(|object| object.key.resource == DEPLOYMENTS).find_map(|object| {
-        let failure = RolloutFailure::of(object.typed::<Deployment>().ok()?.status.as_ref()?)?;
-        Some(format!("deployment/{}: {}", object.key.name(), failure.message()))
-    });
+    let (phase, message) = observed::outcome(view, &draft.namespace, &members);
     let spec = ReleaseSpec {
         project: draft.spec.project.clone(),
         number: draft.history.next_number(),
@@ -47,8 +40,8 @@ pub fn adopt(
         ..ReleaseSpec::default()
     };
     let status = ReleaseStatus {
-        phase: if failure.is_some() { ReleasePhase::Failed } else { ReleasePhase::Succeeded },
-        message: failure.unwrap_or_default(),
+        phase,
+        message,
         since: Some(now),
         rolled_out_at: Some(now),
         templates: drift::templates(view, &draft.namespace, &spec),

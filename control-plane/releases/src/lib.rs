@@ -11,6 +11,7 @@ mod adoption;
 mod draft;
 pub mod drift;
 mod images;
+mod observed;
 pub mod records;
 mod rollback;
 mod start;

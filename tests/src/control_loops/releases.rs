@@ -7,7 +7,7 @@ use copepod_api::{
     compose::{COMPLETED, DEPENDS_ON, PROJECT_LABEL, SERVICE_LABEL, STARTED},
     k8s_openapi::{
         api::{
-            apps::v1::Deployment,
+            apps::v1::{DaemonSet, Deployment, StatefulSet},
             batch::v1::Job,
             core::v1::{ConfigMap, Namespace, PersistentVolumeClaim, Pod},
             rbac::v1::{Role, RoleBinding},
@@ -168,6 +168,15 @@ impl Cluster {
         self.wait(2);
     }
 
+    fn stop_being_ready(&mut self, service: &str, n_restarts: i32) {
+        let container = json!({
+            "name": "c", "image": "", "imageID": "", "ready": false, "restartCount": n_restarts,
+            "state": {"running": {}},
+        });
+        let unready = json!([{"type": "Ready", "status": "False"}]);
+        self.set_pod_status(service, "", json!({"conditions": unready, "containerStatuses": [container]}));
+    }
+
     fn migration_exits(&mut self, code: i32) {
         let container = json!({
             "name": "c", "image": "", "imageID": "", "ready": false, "restartCount": 0,
@@ -293,6 +302,40 @@ fn what_ran_without_a_release_can_be_returned_to_and_keeps_its_size() {
     cluster.roll_back();
     assert_eq!(cluster.versions(), "db=1 web=1 worker=1 worker=1 settings=1");
     assert_eq!(cluster.history().get(1).unwrap().spec.cause, ReleaseCause::Adopted);
+}
+
+#[test]
+fn an_edit_has_succeeded_only_if_a_pod_of_it_is_ready() {
+    use ReleasePhase::{Failed, Succeeded, Superseded};
+    for (n_restarts, phase, way_back) in [(None, Succeeded, 2), (Some(0), Superseded, 1), (Some(3), Failed, 1)] {
+        let mut cluster = running();
+        let edit = json!({"spec": {"template": {"metadata": {"annotations": {"edited": "yes"}}}}});
+        cluster.patch::<Deployment>("worker", edit);
+        cluster.wait(2);
+        if let Some(n_restarts) = n_restarts {
+            cluster.stop_being_ready("worker", n_restarts);
+        }
+        cluster.release(project(2, 1)).unwrap();
+        cluster.migration_exits(0);
+        assert_eq!(cluster.phases(), [Succeeded, phase, Succeeded]);
+        assert_eq!(cluster.history().rollback_target().unwrap().spec.number, way_back);
+    }
+}
+
+#[test]
+fn the_pods_of_stateful_sets_and_daemon_sets_count_for_what_ran_without_a_release() {
+    let mut object = workload("worker", "shop:1", "");
+    object["spec"]["selector"] = json!({"matchLabels": object["metadata"]["labels"]});
+    let settings = |version: &str| apply::<ConfigMap>("settings", json!({"data": {"v": version}}));
+    for set in [apply::<StatefulSet>("worker", object.clone()), apply::<DaemonSet>("worker", object)] {
+        let mut cluster = cluster();
+        cluster.submit(&[settings("1"), set.clone()]);
+        cluster.wait(2);
+        cluster.stop_being_ready("worker", 3);
+        cluster.release(vec![settings("2"), set]).unwrap();
+        let adopted = cluster.history().get(1).unwrap().status.clone();
+        assert!(adopted.phase == ReleasePhase::Failed && adopted.message.ends_with("keeps crashing"), "{adopted:?}");
+    }
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use copepod_api::releases::{Release, ReleaseCause, ReleasePhase, ReleasedObject};
+use copepod_api::releases::{Release, ReleaseCause, ReleasePhase, ReleaseStatus, ReleasedObject};
 use k8s_openapi::api::apps::v1::Deployment;
 use serde::Deserialize;
 use serde_json::Value;
@@ -159,11 +159,13 @@ impl<'a> ReleaseFollower<'a> {
     }
 
     async fn way_back(&self, release: &Release) -> String {
-        if let Some(edited) = release.status.changed.first() {
-            let (title, namespace) = (self.title(), &self.namespace);
+        let ReleaseStatus { changed, failure, .. } = &release.status;
+        let failed = changed.iter().find(|edited| failure.as_ref().is_some_and(|it| it.object == **edited));
+        if let Some(edited) = failed.or(changed.first()) {
+            let (all, title, namespace) = (changed.join(", "), self.title(), &self.namespace);
             return format!(
-                "{edited} changed since {title}, without a release; find the change with \
-                 `copepod history {edited} -n {namespace}`, and undo it"
+                "{all} changed since {title}, without a release; if that is the cause, find the change with \
+                 `copepod history {edited} -n {namespace}`, and undo it; otherwise apply a fix"
             );
         }
         let history =

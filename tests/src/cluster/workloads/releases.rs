@@ -238,11 +238,14 @@ fn the_plans_and_hints_after_a_failed_release_are_true() {
 
     write("two", "true");
     cluster.fails(&apply);
-    cluster.until("the release fails", || cluster.ok(&["releases"]).contains("Failed"));
+    let printed = |arguments: &[&str]| String::from_utf8(cluster.try_run(arguments).stdout).unwrap();
+    cluster.until("the release fails", || printed(&["alerts"]).contains("ReleaseFailed"));
     let mended = json!([{"op": "remove", "path": "/spec/template/spec/containers/0/command"}]);
     cluster.kubectl(&format!("patch deployment/app --type json -p {mended}"));
     cluster.until("the pod runs", || cluster.try_run(&["rollout", "status", "deployment/app"]).status.success());
+    cluster.until("the edit is noticed", || printed(&["why", "release/shop-3"]).contains("make a new release"));
     cluster.ok(&apply);
+    cluster.until("the alert ends", || !cluster.ok(&["alerts"]).contains("ReleaseFailed"));
 
     write("two", "false");
     cluster.fails(&apply);

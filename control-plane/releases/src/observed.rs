@@ -1,0 +1,80 @@
+//! How an adopted release ended, by one look at its workloads. Only one that is seen to work may be offered as a way back.
+
+use std::sync::Arc;
+
+use copepod_api::{
+    Object,
+    k8s_openapi::api::{apps::v1::Deployment, core::v1::Pod},
+    releases::{ReleasePhase, ReleasedObject},
+    resource::{CONTROLLER_REVISIONS, DAEMON_SETS, DEPLOYMENTS, PODS, REPLICA_SETS, STATEFUL_SETS},
+    rollouts::{
+        REVISION,
+        verdict::{PodDelay, RolloutFailure, crashing_container},
+    },
+};
+use copepod_store::View;
+
+const REVISION_HASH: &str = "controller-revision-hash";
+
+/// The phase and the message of a release with these members.
+pub fn outcome(view: &View, namespace: &str, members: &[ReleasedObject]) -> (ReleasePhase, String) {
+    let problems = members.iter().filter_map(|member| {
+        let (phase, why) = problem(view, view.object(&member.key(namespace))?)?;
+        Some((phase, format!("{}: {why}", member.label())))
+    });
+    problems.min_by_key(|(phase, _)| *phase != ReleasePhase::Failed).unwrap_or((ReleasePhase::Succeeded, String::new()))
+}
+
+/// One ready pod shows that a template works. The others may only lack a node.
+fn problem(view: &View, workload: &Object) -> Option<(ReleasePhase, String)> {
+    if let Some(failure) = rollout_failure(workload) {
+        return Some((ReleasePhase::Failed, failure.message().to_owned()));
+    }
+    let pods = pods_of_present_template(view, workload);
+    if pods.is_empty() || pods.iter().any(|pod| pod.facts().is_ready) {
+        return None;
+    }
+    Some(match pods.iter().find_map(|pod| lasting_fault(pod)) {
+        Some(fault) => (ReleasePhase::Failed, fault),
+        None => (ReleasePhase::Superseded, "no pod was ready when the next release came".to_owned()),
+    })
+}
+
+fn rollout_failure(workload: &Object) -> Option<RolloutFailure<'_>> {
+    let deployment = (workload.key.resource == DEPLOYMENTS).then(|| workload.typed::<Deployment>().ok())??;
+    RolloutFailure::of(deployment.status.as_ref()?)
+}
+
+fn lasting_fault(object: &Object) -> Option<String> {
+    let (name, pod) = (object.key.name(), object.decoded::<Pod>().ok()?);
+    match crashing_container(&pod) {
+        Some(container) => Some(format!("container {container} of pod {name} keeps crashing")),
+        None => PodDelay::of(&pod).filter(PodDelay::needs_a_change).map(|delay| format!("pod {name} {delay}")),
+    }
+}
+
+/// A stuck rollout keeps the ready pods of an earlier template.
+fn pods_of_present_template<'a>(view: &'a View, workload: &Object) -> Vec<&'a Arc<Object>> {
+    let owned = |owner: &Object, resource| -> Vec<&'a Arc<Object>> {
+        let beside = view.dependents(&owner.meta.uid).filter(|it| it.key.namespace() == workload.key.namespace());
+        beside.filter(|it| it.key.resource == resource && !it.meta.is_terminating()).collect()
+    };
+    let with_hash = |hash: Option<&str>| {
+        owned(workload, PODS).into_iter().filter(|pod| pod.meta.labels.get(REVISION_HASH) == hash).collect()
+    };
+    match &workload.key.resource {
+        own if *own == DEPLOYMENTS => {
+            let revision = workload.meta.annotations.get(REVISION);
+            let sets = owned(workload, REPLICA_SETS);
+            let present = sets.iter().find(|set| set.meta.annotations.get(REVISION) == revision);
+            present.map(|set| owned(set, PODS)).unwrap_or_default()
+        }
+        own if *own == STATEFUL_SETS => with_hash(workload.value()["status"]["updateRevision"].as_str()),
+        own if *own == DAEMON_SETS => {
+            let revisions = owned(workload, CONTROLLER_REVISIONS);
+            let newest = revisions.iter().max_by_key(|it| it.value()["revision"].as_i64());
+            with_hash(newest.and_then(|it| it.meta.labels.get(REVISION_HASH)))
+        }
+        _ => Vec::new(),
+    }
+}
