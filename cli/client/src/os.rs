@@ -12,9 +12,9 @@ mod unix;
 #[cfg(windows)]
 mod windows;
 
-use std::path::Path;
+use std::{io::Write, path::Path};
 
-use copepod_base::{Durability, replace_file};
+use copepod_base::{AtomicFile, Durability};
 
 pub use self::system::{
     RawMode, allow_many_connections, canonical, file_mode, home_directory, host_name, prepare_process, read_input,
@@ -29,6 +29,31 @@ use crate::error::{CliResult, ErrorContext};
 /// Whether this system can have a server, a node or a local cluster.
 pub const RUNS_CLUSTERS: bool = cfg!(target_os = "linux");
 
+/// Several commands may write one file at once, so each has a temporary name of its own.
 pub fn write_private(path: &Path, content: &[u8]) -> CliResult {
-    replace_file(path, content, Durability::PowerCuts).context(path.display())
+    let write = || {
+        let create = |temporary: &Path| AtomicFile::create_via(path, temporary, 0o600);
+        let (mut file, _name) = tempfile::Builder::new().make_in(path.with_file_name(""), create)?.into_parts();
+        file.write_all(content)?;
+        file.commit(Durability::PowerCuts)
+    };
+    write().context(path.display())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn many_may_write_one_file_at_once() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("kubeconfig");
+        std::thread::scope(|scope| {
+            for _ in 0..8 {
+                scope.spawn(|| (0..10).for_each(|_| assert!(write_private(&path, b"whole").is_ok())));
+            }
+        });
+        assert_eq!(std::fs::read(&path).unwrap(), b"whole");
+        assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 1);
+    }
 }
