@@ -31,7 +31,8 @@ pub fn adopt(
     let objects = objects.filter(|it| !it.meta.is_terminating());
     let (members, manifests): (Vec<ReleasedObject>, Vec<Value>) = objects.filter_map(|it| rebuild(it)).unzip();
     members.iter().find(|object| images::has_template(&object.resource()) && object.step.is_some())?;
-    let (phase, message) = observed::outcome(view, &draft.namespace, &members);
+    let changed = draft.history.live().map(|live| drift::changed(view, live)).unwrap_or_default();
+    let (phase, message) = observed::outcome(view, &draft.namespace, &members, &changed);
     let spec = ReleaseSpec {
         project: draft.spec.project.clone(),
         number: draft.history.next_number(),

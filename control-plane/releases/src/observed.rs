@@ -1,4 +1,6 @@
-//! How an adopted release ended, by one look at its workloads. Only one that is seen to work may be offered as a way back.
+//! How a release stands that the release controller does not judge, by one look at its workloads.
+//!
+//! Only one that is seen to work may be offered as a way back.
 
 use std::sync::Arc;
 
@@ -16,22 +18,26 @@ use copepod_store::View;
 
 const REVISION_HASH: &str = "controller-revision-hash";
 
-/// The phase and the message of a release with these members.
-pub fn outcome(view: &View, namespace: &str, members: &[ReleasedObject]) -> (ReleasePhase, String) {
+/// The phase and the message of a release with these members. `changed` is as `ReleaseStatus::changed` of the one before.
+pub fn outcome(view: &View, namespace: &str, members: &[ReleasedObject], changed: &[String]) -> (ReleasePhase, String) {
+    if let Some(missing) = changed.iter().find(|label| members.iter().all(|member| member.label() != **label)) {
+        return (ReleasePhase::Failed, format!("{missing} was deleted or replaced"));
+    }
     let problems = members.iter().filter_map(|member| {
-        let (phase, why) = problem(view, view.object(&member.key(namespace))?)?;
-        Some((phase, format!("{}: {why}", member.label())))
+        let label = member.label();
+        let (phase, why) = problem(view, view.object(&member.key(namespace))?, changed.contains(&label))?;
+        Some((phase, format!("{label}: {why}")))
     });
     problems.min_by_key(|(phase, _)| *phase != ReleasePhase::Failed).unwrap_or((ReleasePhase::Succeeded, String::new()))
 }
 
 /// One ready pod shows that a template works. The others may only lack a node.
-fn problem(view: &View, workload: &Object) -> Option<(ReleasePhase, String)> {
+fn problem(view: &View, workload: &Object, is_edited: bool) -> Option<(ReleasePhase, String)> {
     if let Some(failure) = rollout_failure(workload) {
         return Some((ReleasePhase::Failed, failure.message().to_owned()));
     }
-    let pods = pods_of_present_template(view, workload);
-    if pods.is_empty() || pods.iter().any(|pod| pod.facts().is_ready) {
+    let pods = pods_of_present_template(view, workload)?;
+    if pods.is_empty() && !is_edited || pods.iter().any(|pod| pod.facts().is_ready) {
         return None;
     }
     Some(match pods.iter().find_map(|pod| lasting_fault(pod)) {
@@ -53,8 +59,8 @@ fn lasting_fault(object: &Object) -> Option<String> {
     }
 }
 
-/// A stuck rollout keeps the ready pods of an earlier template.
-fn pods_of_present_template<'a>(view: &'a View, workload: &Object) -> Vec<&'a Arc<Object>> {
+/// A stuck rollout keeps the ready pods of an earlier template. `None` if the object keeps no pods running.
+fn pods_of_present_template<'a>(view: &'a View, workload: &Object) -> Option<Vec<&'a Arc<Object>>> {
     let owned = |owner: &Object, resource| -> Vec<&'a Arc<Object>> {
         let beside = view.dependents(&owner.meta.uid).filter(|it| it.key.namespace() == workload.key.namespace());
         beside.filter(|it| it.key.resource == resource && !it.meta.is_terminating()).collect()
@@ -62,7 +68,7 @@ fn pods_of_present_template<'a>(view: &'a View, workload: &Object) -> Vec<&'a Ar
     let with_hash = |hash: Option<&str>| {
         owned(workload, PODS).into_iter().filter(|pod| pod.meta.labels.get(REVISION_HASH) == hash).collect()
     };
-    match &workload.key.resource {
+    Some(match &workload.key.resource {
         own if *own == DEPLOYMENTS => {
             let revision = workload.meta.annotations.get(REVISION);
             let sets = owned(workload, REPLICA_SETS);
@@ -75,6 +81,6 @@ fn pods_of_present_template<'a>(view: &'a View, workload: &Object) -> Vec<&'a Ar
             let newest = revisions.iter().max_by_key(|it| it.value()["revision"].as_i64());
             with_hash(newest.and_then(|it| it.meta.labels.get(REVISION_HASH)))
         }
-        _ => Vec::new(),
-    }
+        _ => return None,
+    })
 }

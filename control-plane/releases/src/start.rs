@@ -12,7 +12,7 @@ use copepod_api::{
 use copepod_store::View;
 use serde_json::Value;
 
-use crate::{ReleaseDraft, adoption, drift, images, records, writes};
+use crate::{ReleaseDraft, adoption, drift, images, observed, records, writes};
 
 /// For so long a release keeps the next one out although none of its migrations runs. After that it may be stuck, and
 /// the next one its cure.
@@ -99,9 +99,16 @@ impl ReleaseDraft {
         let ends_problem = self.history.problem().is_some_and(|failed| {
             self.is_rollback() || failed.spec.number != live.spec.number || !drift::changed(view, live).is_empty()
         });
-        let is_same = changed.is_empty() && !ends_problem && self.repeats(view, live);
+        // The verdict of the live release may be old. A new one looks at the pods that run now.
+        let needs_new_verdict = self.is_rollback() && !self.works_as_released(view, live);
+        let is_same = changed.is_empty() && !ends_problem && !needs_new_verdict && self.repeats(view, live);
         // The objects may still join another apply set.
         is_same.then(|| start(live, self.all_steps(view)))
+    }
+
+    fn works_as_released(&self, view: &View, live: &Release) -> bool {
+        let (phase, _) = observed::outcome(view, &self.namespace, &live.spec.objects, &[]);
+        phase == ReleasePhase::Succeeded && drift::changed(view, live).is_empty()
     }
 
     fn repeats(&self, view: &View, release: &Release) -> bool {

@@ -323,6 +323,40 @@ fn an_edit_has_succeeded_only_if_a_pod_of_it_is_ready() {
 }
 
 #[test]
+fn what_lacks_a_workload_or_never_ran_is_no_way_back() {
+    let delete = |cluster: &mut Cluster| {
+        cluster.submit(&[Request::delete::<Deployment>(&Cluster::admin(), "default", "worker", Default::default())]);
+    };
+    let stop_and_edit = |cluster: &mut Cluster| {
+        let template = json!({"metadata": {"annotations": {"edited": "yes"}}});
+        cluster.patch::<Deployment>("worker", json!({"spec": {"replicas": 0, "template": template}}));
+    };
+    for change in [delete, stop_and_edit] {
+        let mut cluster = running();
+        change(&mut cluster);
+        cluster.wait(2);
+        cluster.release(project(2, 1)).unwrap();
+        cluster.migration_exits(0);
+        assert_eq!(cluster.history().get(2).unwrap().spec.cause, ReleaseCause::Adopted);
+        assert_eq!(cluster.history().rollback_target().unwrap().spec.number, 1);
+    }
+}
+
+#[test]
+fn a_rollback_to_the_live_release_is_judged_anew_if_its_pods_crash() {
+    let mut cluster = running();
+    let return_to_first = |cluster: &mut Cluster| {
+        let draft = ReleaseDraft::of_rollback(&cluster.view, cluster.history(), 1, &ada(), ReleaseCause::Rollback);
+        cluster.begin(draft.unwrap()).unwrap()
+    };
+    assert!(!return_to_first(&mut cluster));
+    cluster.stop_being_ready("worker", 3);
+    assert!(return_to_first(&mut cluster));
+    cluster.wait(20);
+    assert_ne!(cluster.history().live().unwrap().status.phase, ReleasePhase::Succeeded);
+}
+
+#[test]
 fn the_pods_of_stateful_sets_and_daemon_sets_count_for_what_ran_without_a_release() {
     let mut object = workload("worker", "shop:1", "");
     object["spec"]["selector"] = json!({"matchLabels": object["metadata"]["labels"]});

@@ -31,6 +31,7 @@ fn failed(history: &ReleaseHistory) -> Option<Symptom> {
             format!("; release {} runs again", live.origin())
         }
         Some(live) => format!("; release {} still runs", live.spec.number),
+        None if !release.status.changed.is_empty() => "; it was edited since, so apply again".to_owned(),
         None => String::new(),
     };
     let cause = release.status.message.trim_end_matches('.');
