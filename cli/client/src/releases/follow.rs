@@ -2,11 +2,12 @@
 
 use std::time::{Duration, Instant};
 
-use copepod_api::releases::{Release, ReleaseCause, ReleasePhase, ReleaseStatus, ReleasedObject};
+use copepod_api::releases::{Release, ReleaseCause, ReleaseHistory, ReleasePhase, ReleaseStatus, ReleasedObject};
 use k8s_openapi::api::apps::v1::Deployment;
 use serde::Deserialize;
 use serde_json::Value;
 
+use super::foreign_fields::ForeignFields;
 use crate::{
     client::Client,
     error::{CliError, CliResult, ErrorContext},
@@ -168,14 +169,29 @@ impl<'a> ReleaseFollower<'a> {
                  `copepod history {edited} -n {namespace}`, and undo it; otherwise apply a fix"
             );
         }
-        let history =
-            super::history(self.client, &self.namespace, &self.project).await.ok().flatten().unwrap_or_default();
+        let history = self.history().await;
         let state = if release.status.rolled_out_at.is_some() { "is applied" } else { "goes on waiting" };
         let way = history.rollback_target().map(|target| {
             let (project, namespace) = (&self.project, &self.namespace);
             format!(", or return to release {} with `copepod rollback {project} -n {namespace}`", target.origin())
         });
-        format!("{} {state}; apply a fix{}", self.title(), way.unwrap_or_default())
+        let hint = format!("{} {state}; apply a fix{}", self.title(), way.unwrap_or_default());
+        if release.status.rolled_out_at.is_some() { self.foreign_fields_first(release, hint).await } else { hint }
+    }
+
+    /// Neither a rollback nor a fix of the manifests removes those, so the other hint would lead in a circle.
+    async fn foreign_fields_first(&self, release: &Release, hint: String) -> String {
+        let failed = release.status.failure.as_ref().map(|failure| failure.object.as_str());
+        let found = ForeignFields::of(self.client, release, failed).await;
+        let Some(ForeignFields { label, managers, removal }) = found.first() else { return hint };
+        format!(
+            "the pods of {label} keep fields that were set outside a release, by {managers}; if those are the cause, \
+             remove them with `{removal}`, and apply again; otherwise: {hint}"
+        )
+    }
+
+    async fn history(&self) -> ReleaseHistory {
+        super::history(self.client, &self.namespace, &self.project).await.ok().flatten().unwrap_or_default()
     }
 
     async fn failure(&self, release: &Release) -> CliError {
@@ -189,22 +205,26 @@ impl<'a> ReleaseFollower<'a> {
         let again = if release.spec.cause == ReleaseCause::Apply { "apply a fix, or apply" } else { "run the command" };
         let again = format!("{again} again to try again");
         if release.status.phase == ReleasePhase::RolledBack {
-            return CliError::new(format!("{what}\n{}", self.outcome_of_rollback().await)).hint(again);
+            let error = CliError::new(format!("{what}\n{}", self.outcome_of_rollback().await));
+            return error.hint(self.foreign_fields_first(release, again).await);
         }
         if release.status.rolled_out_at.is_some() {
             return CliError::new(what).hint(self.way_back(release).await);
         }
-        let history =
-            super::history(self.client, &self.namespace, &self.project).await.ok().flatten().unwrap_or_default();
-        let running = history.live().map(|live| format!("\nRelease {} still runs.", live.spec.number));
+        let history = self.history().await;
+        let running = history.live().map(|live| match live.status.phase {
+            ReleasePhase::Failed => {
+                format!("\nRelease {} stays, and has failed too: {}", live.spec.number, live.status.message)
+            }
+            _ => format!("\nRelease {} still runs.", live.spec.number),
+        });
         CliError::new(what + &running.unwrap_or_default()).hint(again)
     }
 
     async fn outcome_of_rollback(&self) -> String {
         let began = Instant::now();
         loop {
-            let history =
-                super::history(self.client, &self.namespace, &self.project).await.ok().flatten().unwrap_or_default();
+            let history = self.history().await;
             let Some(rollback) = history.get(self.started.number + 1) else {
                 return "It is being rolled back.".to_owned();
             };
@@ -214,6 +234,7 @@ impl<'a> ReleaseFollower<'a> {
                 ReleasePhase::Progressing if began.elapsed() < ROLLBACK_WAIT_MAX => {
                     tokio::time::sleep(POLL_INTERVAL).await
                 }
+                ReleasePhase::Failed => return format!("The rollback to release {number} has failed too: {message}"),
                 _ => return format!("The rollback to release {number} has not finished: {message}"),
             }
         }

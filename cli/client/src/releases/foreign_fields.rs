@@ -4,9 +4,12 @@ use std::collections::BTreeSet;
 
 use copepod_api::{
     Kind,
+    json::set_field,
+    releases::Release,
     request::managers::{CLI_MANAGER, ROLLBACK_MANAGER},
+    shell_word,
 };
-use serde_json::Value;
+use serde_json::{Map, Value, json};
 
 use crate::{
     client::{Client, rest_mapper::built_in},
@@ -14,64 +17,112 @@ use crate::{
     targets::label,
 };
 
-/// Where `FieldsV1` has a pod's spec: in a CronJob, and in other workloads.
-const POD_SPECS: [&str; 2] = ["/f:spec/f:jobTemplate/f:spec/f:template/f:spec", "/f:spec/f:template/f:spec"];
+/// Where a pod's spec is: in a CronJob, and in other workloads.
+const POD_SPECS: [&[&str]; 2] = [&["spec", "jobTemplate", "spec", "template", "spec"], &["spec", "template", "spec"]];
 
 const WORKLOADS: [&str; 4] = ["cronjobs", "daemonsets", "deployments", "statefulsets"];
 
-/// `results` are those of a transaction. A workload that cannot be read is passed over: the release has begun anyway.
-pub async fn warn(client: &Client, namespace: &str, results: &[Value]) {
-    for result in results {
-        let is_it = |kind: &&Kind| result["plural"] == *kind.plural && result["group"] == *kind.group;
-        let Some(kind) = built_in().find(is_it).filter(|kind| WORKLOADS.contains(&&*kind.plural)) else { continue };
-        let name = text(&result["name"]);
-        let Ok(Ok(workload)) = client.api_of(kind, namespace).get(name).await else { continue };
-        let managers = Vec::from_iter(other_managers(&workload)).join(", ");
-        if !managers.is_empty() {
-            let label = label(kind, name);
-            eprintln!(
-                "warning: the pods of {label} keep fields that were set outside a release, by {managers}; find that \
-                 change with `copepod history {label} -n {namespace}`, and revert it with `copepod undo`"
-            );
+pub struct ForeignFields {
+    /// The workload, as commands name it.
+    pub label: String,
+    pub managers: String,
+    /// The command that removes them.
+    pub removal: String,
+}
+
+impl ForeignFields {
+    /// Of the workloads of a release, or of the one with this `ReleasedObject::label`.
+    ///
+    /// A workload that cannot be read is passed over, as this only adds to a message.
+    pub async fn of(client: &Client, release: &Release, only: Option<&str>) -> Vec<ForeignFields> {
+        let namespace = release.metadata.namespace.as_str();
+        let mut found = Vec::new();
+        for object in release.spec.objects.iter().filter(|object| only.is_none_or(|only| only == object.label())) {
+            let is_it = |kind: &&Kind| *object.plural == *kind.plural && *object.group == *kind.group;
+            let Some(kind) = built_in().find(is_it).filter(|kind| WORKLOADS.contains(&&*kind.plural)) else { continue };
+            let Ok(Ok(workload)) = client.api_of(kind, namespace).get(&object.name).await else { continue };
+            let Some((managers, patch)) = set_by_others(&workload) else { continue };
+            let (label, patch) = (label(kind, &object.name), shell_word(&patch.to_string()));
+            found.push(ForeignFields {
+                removal: format!("copepod patch {label} -n {namespace} -p {patch}"),
+                managers: Vec::from_iter(managers).join(", "),
+                label,
+            });
         }
+        found
     }
 }
 
-/// The field managers that own a field of the pods' spec that the release does not own too.
-fn other_managers(workload: &Value) -> BTreeSet<&str> {
-    let pod_spec = |entry: &'_ Value| POD_SPECS.iter().find_map(|path| entry["fieldsV1"].pointer(path)).cloned();
+/// The field managers that own fields of the pods' spec that the release does not own too, and the patch that removes those.
+fn set_by_others(workload: &Value) -> Option<(BTreeSet<&str>, Value)> {
+    let path = POD_SPECS[usize::from(workload["spec"]["jobTemplate"].is_null())];
+    let pod_spec =
+        |entry: &Value| path.iter().fold(&entry["fieldsV1"], |fields, name| &fields[format!("f:{name}")]).clone();
     let entries = list(&workload["metadata"]["managedFields"]);
     let is_release = |entry: &&Value| entry["manager"] == CLI_MANAGER && entry["operation"] == "Apply";
-    let released = entries.iter().find(is_release).and_then(pod_spec).unwrap_or_default();
-    let others = entries.iter().filter(|entry| entry["manager"] != ROLLBACK_MANAGER);
-    let others = others.filter(|entry| pod_spec(entry).is_some_and(|fields| exceeds(&fields, &released)));
-    others.map(|entry| text(&entry["manager"])).collect()
+    let released = entries.iter().find(is_release).map(pod_spec).unwrap_or_default();
+    let (mut managers, mut foreign) = (BTreeSet::new(), Value::Null);
+    for entry in entries.iter().filter(|entry| entry["manager"] != ROLLBACK_MANAGER) {
+        let fields = pod_spec(entry);
+        if removal(&fields, &released).is_some() {
+            managers.insert(text(&entry["manager"]));
+            unite(&mut foreign, &fields);
+        }
+    }
+    let patch = path.iter().rev().fold(removal(&foreign, &released)?, |patch, name| json!({*name: patch}));
+    Some((managers, patch))
 }
 
-/// Whether one set of fields has a member that the other lacks. The key `.` stands for the parent itself.
-fn exceeds(fields: &Value, other: &Value) -> bool {
-    let mut members = fields.as_object().into_iter().flatten().filter(|(name, _)| *name != ".");
-    members.any(|(name, below)| other.get(name).is_none_or(|theirs| exceeds(below, theirs)))
+/// Both are sets of fields in the format `FieldsV1`.
+fn unite(fields: &mut Value, more: &Value) {
+    let mut united = fields.as_object().cloned().unwrap_or_default();
+    for (name, below) in more.as_object().into_iter().flatten() {
+        unite(united.entry(name).or_insert(Value::Null), below);
+    }
+    *fields = united.into();
+}
+
+/// The strategic merge patch that removes the members of a set of fields that `kept` lacks, if there are any.
+fn removal(fields: &Value, kept: &Value) -> Option<Value> {
+    let (mut members, mut items) = (Map::new(), Vec::new());
+    for (name, below) in fields.as_object()? {
+        // `None` removes the whole member.
+        let patch = match kept.get(name).map(|kept| removal(below, kept)) {
+            Some(None) => continue,
+            patch => patch.flatten(),
+        };
+        if let Some(field) = name.strip_prefix("f:") {
+            members.insert(field.to_owned(), patch.unwrap_or_default());
+        } else if let Some(Ok(keys)) = name.strip_prefix("k:").map(serde_json::from_str::<Map<String, Value>>) {
+            let mut item = patch.unwrap_or_else(|| json!({"$patch": "delete"}));
+            keys.into_iter().for_each(|(key, value)| set_field(&mut item, [key.as_str()], value));
+            items.push(item);
+        }
+    }
+    if items.is_empty() { (!members.is_empty()).then(|| members.into()) } else { Some(items.into()) }
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     #[test]
-    fn only_a_field_of_the_pods_that_the_release_lacks_counts() {
+    fn only_a_field_of_the_pods_that_the_release_lacks_is_named_and_removed() {
         let entry = |manager: &str, operation: &str, template: Value| json!({"manager": manager, "operation": operation, "fieldsV1": {"f:spec": {"f:template": template}}});
         let container = |fields: Value| json!({"f:spec": {"f:containers": {r#"k:{"name":"web"}"#: fields}}});
-        let entries = [
-            entry("copepod", "Apply", container(json!({"f:image": {}}))),
+        let variable = |name: &str| json!({format!(r#"k:{{"name":"{name}"}}"#): {".": {}, "f:value": {}}});
+        let mut entries = vec![
+            entry("copepod", "Apply", container(json!({"f:image": {}, "f:env": variable("KEPT")}))),
             entry("helm", "Apply", container(json!({".": {}, "f:image": {}}))),
             entry("kubectl-rollout", "Update", json!({"f:metadata": {"f:annotations": {}}})),
-            entry("kubectl-set", "Update", container(json!({"f:env": {}}))),
-            entry("copepod", "Update", container(json!({"f:args": {}}))),
         ];
+        assert_eq!(set_by_others(&json!({"metadata": {"managedFields": entries}})), None);
+
+        entries.push(entry("kubectl-set", "Update", container(json!({"f:env": variable("CRASH")}))));
+        entries.push(entry("copepod", "Update", container(json!({"f:args": {}}))));
+        let web = json!({"name": "web", "args": null, "env": [{"name": "CRASH", "$patch": "delete"}]});
+        let patch = json!({"spec": {"template": {"spec": {"containers": [web]}}}});
         let workload = json!({"metadata": {"managedFields": entries}});
-        assert_eq!(other_managers(&workload), BTreeSet::from(["copepod", "kubectl-set"]));
+        assert_eq!(set_by_others(&workload), Some((BTreeSet::from(["copepod", "kubectl-set"]), patch)));
     }
 }

@@ -15,7 +15,7 @@ use crate::{
     flags::duration,
     output::{list, say, text},
     projects,
-    releases::{self, follow::ReleaseFollower},
+    releases::{self, follow::ReleaseFollower, foreign_fields::ForeignFields},
     server_limits::APPLY_PATH,
     streams::terminal,
     targets::label_of,
@@ -69,13 +69,19 @@ pub async fn run(args: RollbackArgs, client: &Client, namespace: &str) -> CliRes
         print_plan(client, &history, target, &answer, &txn(true)).await;
     }
     warn_of_losses(client, &history, &answer).await?;
+    for ForeignFields { label, managers, .. } in ForeignFields::of(client, target, None).await {
+        eprintln!(
+            "warning: the pods of {label} keep fields that were set outside a release, by {managers}, unless release {} \
+             sets them too; `copepod history {label} -n {namespace}` lists the changes",
+            target.origin()
+        );
+    }
     if !args.dry_run {
         if !args.yes && std::io::stdin().is_terminal() && !terminal::confirm("roll back?")? {
             return Err(CliError::new("nothing was changed"));
         }
         let started = releases::taking_turns(args.timeout, async || send(false).await).await?;
         set_field(&mut answer, ["release"], started["release"].clone());
-        releases::foreign_fields::warn(client, namespace, list(&answer["results"])).await;
     }
     if args.output.is_some() {
         set_field(&mut answer, ["restores"], json!(target.origin()));

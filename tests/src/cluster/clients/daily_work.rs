@@ -119,6 +119,7 @@ fn a_rollback_names_what_a_patch_has_added(ada: &Member) {
     let variable = json!({"name": "api", "env": [{"name": "DEBUG", "value": "1"}]});
     ada.ok(&format!("patch deployment/api -p {}", json!({"spec": {"template": {"spec": {"containers": [variable]}}}})));
     let rollback = || text(&ada.run("rollback hotfix --to 1 --yes --no-wait"));
+    assert!(text(&ada.run("rollback hotfix --to 1 --dry-run")).contains("outside a release"));
     assert!(rollback().contains("keep fields that were set outside a release"));
 
     ada.ok("patch deployment/api -p {\"metadata\":{\"labels\":{\"tried\":\"yes\"}}}");

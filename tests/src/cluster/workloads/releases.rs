@@ -237,11 +237,11 @@ fn the_plans_and_hints_after_a_failed_release_are_true() {
     assert!(said.contains("`copepod history deployment/app -n default`") && !said.contains("rollback"), "{said}");
 
     write("two", "true");
-    cluster.fails(&apply);
+    let said = cluster.fails(&apply);
+    let cure = said.split('`').find_map(|it| it.strip_prefix("copepod patch ")).unwrap_or_else(|| panic!("{said}"));
     let printed = |arguments: &[&str]| String::from_utf8(cluster.try_run(arguments).stdout).unwrap();
     cluster.until("the release fails", || printed(&["alerts"]).contains("ReleaseFailed"));
-    let mended = json!([{"op": "remove", "path": "/spec/template/spec/containers/0/command"}]);
-    cluster.kubectl(&format!("patch deployment/app --type json -p {mended}"));
+    cluster.ok(&["patch"].into_iter().chain(cure.split(' ').map(|word| word.trim_matches('\''))).collect::<Vec<_>>());
     cluster.until("the pod runs", || cluster.try_run(&["rollout", "status", "deployment/app"]).status.success());
     cluster.until("the edit is noticed", || printed(&["why", "release/shop-3"]).contains("make a new release"));
     cluster.ok(&apply);
