@@ -11,7 +11,7 @@ mod treatment;
 
 use std::sync::Arc;
 
-pub use adoption::adopt_for_admin;
+pub use adoption::{AdoptionOptions, adopt_for_admin};
 use copepod_api::{
     Request, StatusResult,
     k8s_openapi::api::core::v1::PersistentVolume,

@@ -19,9 +19,8 @@ use crate::volume_copies;
 pub struct AdoptionBody {
     #[serde(flatten)]
     request: CopyAdoption,
-    /// The leader only says whether it would.
-    #[serde(default)]
-    dry_run: bool,
+    #[serde(flatten)]
+    options: volume_copies::AdoptionOptions,
 }
 
 pub async fn list(State(context): AdminApiState, Json(query): Json<CopyQuery>) -> Response {
@@ -35,13 +34,18 @@ pub async fn list(State(context): AdminApiState, Json(query): Json<CopyQuery>) -
 pub async fn adopt(
     State(context): AdminApiState,
     Extension(user): Extension<User>,
-    Json(AdoptionBody { request, dry_run }): Json<AdoptionBody>,
+    Json(AdoptionBody { request, options }): Json<AdoptionBody>,
 ) -> Response {
-    tracing::info!(user = &*user.name, ?request, dry_run, "a client asks to adopt a copy of a volume");
+    tracing::info!(
+        user = &*user.name,
+        ?request,
+        dry_run = options.dry_run,
+        "a client asks to adopt a copy of a volume"
+    );
     let (reports, response) = report_stream();
     task::isolated("volume adoption request", async move {
         let tell = |step: String| drop(reports.try_send(MoveReport::Step(step)));
-        let last = match volume_copies::adopt_for_admin(&context.moves, &request, dry_run, &tell).await {
+        let last = match volume_copies::adopt_for_admin(&context.moves, &request, options, &tell).await {
             Ok(outcome) => MoveReport::Done(outcome),
             Err(status) => MoveReport::Failed(status.message().to_owned()),
         };

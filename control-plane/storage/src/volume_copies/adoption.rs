@@ -28,6 +28,7 @@ use copepod_base::task;
 use copepod_controllers::{ControllerEvent, record_repeated_event, storage::claim_users};
 use copepod_store::View;
 use futures::{StreamExt, stream::FuturesUnordered};
+use serde::Deserialize;
 use serde_json::json;
 use tokio::time::Instant;
 
@@ -55,17 +56,33 @@ struct Adoption<'a> {
     tell: &'a (dyn Fn(String) + Sync),
 }
 
+#[derive(Clone, Copy, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct AdoptionOptions {
+    /// The leader only says whether it would.
+    pub dry_run: bool,
+    /// The user has named a PV, and not this copy.
+    pub only_last_files: bool,
+}
+
 /// Returns what has happened. `tell` gets the steps.
 pub async fn adopt_for_admin(
     moves: &VolumeMoves,
     request: &CopyAdoption,
-    is_dry_run: bool,
+    AdoptionOptions { dry_run, only_last_files }: AdoptionOptions,
     tell: &(dyn Fn(String) + Sync),
 ) -> StatusResult<String> {
     let claim = Key::new(PERSISTENT_VOLUME_CLAIMS, request.namespace.as_str(), request.claim.as_str());
     let view = moves.store().linearizable_view().await?;
     let copy = CopyInventory::of_all(moves, &view, &CopyQuery::default()).await.find(&request.id)?.clone();
-    if is_dry_run {
+    if only_last_files && !may_be_last_files(&copy) {
+        let StoredCopy { id, handle, .. } = &copy;
+        return Err(conflict(format!(
+            "it lacks the last writes to PV {handle}; if the PVC lacks its data, restore it from a backup, or name the \
+             id {id} to take this older copy"
+        )));
+    }
+    if dry_run {
         return Adoption { moves, copy, claim, tell }.preview(&view);
     }
     let began = Instant::now();
@@ -134,8 +151,7 @@ async fn serve_now(moves: &VolumeMoves, claim: &Key) -> StatusResult<()> {
         let is_own = copy.marker.claim.as_ref().is_some_and(|former| former.namespace == claim.namespace());
         // To go on with a standby is to give up writes, which takes an administrator.
         let is_own = is_own && copy.marker.role != CopyRole::Standby;
-        let is_left_behind = copy.marker.successor.is_some() || copy.marker.role == CopyRole::Replaced;
-        is_own && (copy.id == wanted || copy.handle == wanted && !is_left_behind)
+        is_own && (copy.id == wanted || copy.handle == wanted && may_be_last_files(copy))
     };
     let newest = inventory.copies().filter(is_wanted).max_by_key(|copy| copy.marker.generation);
     let Some(copy) = newest.cloned() else {
@@ -150,6 +166,12 @@ async fn serve_now(moves: &VolumeMoves, claim: &Key) -> StatusResult<()> {
         return Err(conflict(format!("PV {} is retained, and only an administrator can give it away", copy.handle)));
     }
     Adoption { moves, copy, claim: claim.clone(), tell: &|_| () }.run().await.map(drop)
+}
+
+/// Whether the name of its PV may stand for a copy. Without that PV, only the copy's marker still tells what it was.
+fn may_be_last_files(copy: &StoredCopy) -> bool {
+    let is_older = matches!(copy.marker.role, CopyRole::Standby | CopyRole::Arriving | CopyRole::Replaced);
+    !is_older && copy.marker.successor.is_none()
 }
 
 fn is_released(view: &View, volume: &PersistentVolume) -> bool {

@@ -166,3 +166,26 @@ fn a_state_from_before_a_promotion_finds_the_promoted_copy_and_gives_it_a_standb
     assert_eq!(lab.until_covered(other), one);
     assert_eq!(lab.rows("db"), ["first", "promoted"]);
 }
+
+#[test]
+fn the_name_of_a_deleted_volume_never_stands_for_its_standby() {
+    let lab = RowLab::with_standby(2, "1h");
+    let (cluster, [own, _]) = (&lab.cluster, lab.nodes());
+    cluster.until("the standby has data", || lab.standby().1["lastProbeTime"].is_string());
+    let (volume, other) = (lab.volume("db"), lab.standby().0);
+    assert_ne!(own, other);
+    cluster.ok(&["lab", "stop", &other]);
+    cluster.kubectl(&format!("delete pvc {CLAIM} --wait=false"));
+    let adopt = ["volume", "adopt", &volume];
+    cluster.ok(&adopt);
+    lab.write("db", "second");
+    cluster.ok(&["lab", "heal", &other]);
+    cluster.until("the standby is left over", || !lab.copies("Unused").is_empty());
+
+    assert!(cluster.fails(&adopt).contains("older copy"));
+    assert_eq!(lab.rows("db"), ["first", "second"]);
+    cluster.kubectl("delete statefulset db");
+    cluster.kubectl(&format!("delete pvc {CLAIM}"));
+    cluster.until("the files are set aside", || lab.copies("InUse").is_empty());
+    assert!(cluster.fails(&adopt).contains("lacks the last writes"));
+}

@@ -170,7 +170,14 @@ fn named_copy<'a>(report: &'a CopyReport, name: &str, now: Timestamp) -> CliResu
             .hint("to go on with an older copy, name its id from `copepod volume list`"));
     }
     // The volume went on without this copy. Its later files are lost, or another PV has adopted them.
-    if copy.id != name && matches!(copy.state, CopyState::Moved | CopyState::Replaced) {
+    let has_gone_on = |it: &ListedCopy| {
+        it.state == CopyState::InUse && it.claim == copy.claim && !it.is_empty && it.generation > copy.generation
+    };
+    let is_left_behind = match copy.state {
+        CopyState::Unused => report.copies.iter().any(has_gone_on),
+        state => matches!(state, CopyState::Moved | CopyState::Replaced),
+    };
+    if copy.id != name && is_left_behind {
         let age = format_age(copy.since.map(|since| since.min(now)), now);
         return Err(CliError::new(format!(
             "no node that answers has the last files of PV {name}; {} was set aside {age} ago",
@@ -211,6 +218,9 @@ pub async fn adopt(args: VolumeAdoptArgs, client: &Client, namespace: Option<&st
     let adoption = CopyAdoption { id: copy.id.clone(), namespace: namespace.to_owned(), claim: claim.to_owned() };
     let mut request = json!(adoption);
     set_field(&mut request, ["dryRun"], json!(args.dry_run));
+    // A standby or a copy that a move has left is `Unused` once its PV is gone, and only the leader can tell.
+    let is_doubtful = copy.id != args.copy && matches!(copy.state, CopyState::Unused | CopyState::Arriving);
+    set_field(&mut request, ["onlyLastFiles"], json!(is_doubtful));
     carry_out(client, "adopt", &request, &format!("PVC {label}"), &describe(copy)).await
 }
 
@@ -279,6 +289,16 @@ mod tests {
         let volumes = volumes.into_iter().map(|(name, standing)| (name.to_owned(), standing)).collect();
         let report = CopyReport { copies: vec![copy("a", 1, CopyState::InUse)], volumes, ..CopyReport::default() };
         assert_eq!(Vec::from_iter(without_directory(&report)), ["gone"]);
+    }
+
+    #[test]
+    fn the_name_of_a_volume_takes_no_unused_copy_of_a_claim_that_has_gone_on() {
+        let unused = || copy("unused", 1, CopyState::Unused);
+        let present =
+            |generation| ListedCopy { handle: "new".to_owned(), ..copy("present", generation, CopyState::InUse) };
+        assert_eq!(taken("pv", vec![unused(), present(2)]), None);
+        assert_eq!(taken("pv", vec![unused(), present(0)]).as_deref(), Some("unused"));
+        assert_eq!(taken("unused", vec![unused(), present(2)]).as_deref(), Some("unused"));
     }
 
     #[test]
