@@ -143,6 +143,14 @@ class Machines:
             for machine in machines:
                 self.unmount(machine)
                 self.mount(machine)
+                self.forget_rules(machine)
+
+    def forget_rules(self, machine: Machine) -> None:
+        """The network namespace outlives a power cut. Its rules would lead a host port to the next pod of an address."""
+        for table in self.in_network_of(machine, "nft", "list tables").splitlines():
+            # That one is the world's.
+            if table != "table inet story":
+                self.in_network_of(machine, "nft", f"delete {table}")
 
     def unmount(self, machine: Machine) -> None:
         run_directory = Path("/run/copepod", self.lab.name, machine.name)
@@ -196,8 +204,8 @@ class Machines:
         variables = {f"COPEPOD_{name}": value for name, value in {**place, "CONFIG": os.devnull}.items()}
         return self.shell.run([machine.program, *arguments], variables, seconds)
 
-    def in_network_of(self, machine: Machine, *command: str) -> None:
-        self.shell.must("nsenter", f"--net=/run/netns/copepod-{self.lab.name}-{machine.name}", *command)
+    def in_network_of(self, machine: Machine, *command: str) -> str:
+        return self.shell.must("nsenter", f"--net=/run/netns/copepod-{self.lab.name}-{machine.name}", *command)
 
     def down(self) -> None:
         with self.lock:
