@@ -98,10 +98,11 @@ fn read(path: &Path) -> Option<Timestamp> {
     Timestamp::from_second(text.strip_prefix("1 ")?.trim().parse().ok()?).ok()
 }
 
-/// In place and without a sync, as it is written all the time. After a power cut the outage seems half a minute longer.
+/// In place, as it is written all the time. Without the sync, a power cut of seconds would seem an outage of minutes.
 fn write(path: &Path, now: Timestamp) {
     let file = File::options().write(true).create(true).truncate(false).open(path);
-    if let Err(error) = file.and_then(|file| file.write_all_at(format!("1 {:20}\n", now.as_second()).as_bytes(), 0)) {
+    let line = format!("1 {:20}\n", now.as_second());
+    if let Err(error) = file.and_then(|file| file.write_all_at(line.as_bytes(), 0).and_then(|()| file.sync_data())) {
         tracing::debug!(%error, "failed to note the time of the last quorum");
     }
 }
