@@ -148,7 +148,7 @@ class Machines:
     def forget_rules(self, machine: Machine) -> None:
         """The network namespace outlives a power cut. Its rules would lead a host port to the next pod of an address."""
         for table in self.in_network_of(machine, "nft", "list tables").splitlines():
-            # That one is the world's.
+            # That table holds the story's own partitions.
             if table != "table inet story":
                 self.in_network_of(machine, "nft", f"delete {table}")
 
