@@ -127,7 +127,8 @@ pub async fn run_sessions(session: ControlPlaneSession) {
             tokio::time::sleep(NOBODY).await;
             continue;
         };
-        let end = run_session(&session, &server, tries.answer_max()).await;
+        let end = run_session(&session, &server, &mut tries).await;
+        session.dial.set_connect_max(tries.connect_max());
         match &end {
             SessionEnd::Removed => leave_or_rejoin(&session, &server).await,
             SessionEnd::Redirect(leader) => {
@@ -227,7 +228,8 @@ fn jittered(pause: Duration) -> Duration {
     pause.mul_f64(rand::rng().random_range(0.5..1.5))
 }
 
-async fn run_session(session: &ControlPlaneSession, server: &str, answer_max: Duration) -> SessionEnd {
+async fn run_session(session: &ControlPlaneSession, server: &str, tries: &mut ConnectBackoff) -> SessionEnd {
+    let answer_max = tries.answer_max();
     let channel = match tokio::time::timeout(answer_max, session.dial.dial(server)).await {
         Ok(Ok(channel)) => channel,
         Ok(Err(error)) => return SessionEnd::Refused(error),
@@ -265,6 +267,9 @@ async fn run_session(session: &ControlPlaneSession, server: &str, answer_max: Du
     let mut open = OpenSession::new(session, server, &channel, answer_max, standing);
     let end = exchange_messages(&mut open, outbox, inbound).await;
     session.api.connect(None);
+    if open.is_welcome {
+        tries.set_heartbeat_interval(open.heartbeat_interval);
+    }
     if let (SessionEnd::Broken(why), true, false) = (&end, open.is_welcome, open.has_assignments) {
         tracing::warn!(server, why, "the session ended before its first update was applied");
         session.reports.conditions.failed(AgentWork::ApplyAssignments, why, Timestamp::now());
@@ -325,7 +330,10 @@ impl<'a> OpenSession<'a> {
     fn handle_silence(&mut self) -> Result<(), SessionEnd> {
         let now = Instant::now();
         if now < self.silence_deadline + LATE_MAX {
-            return Err(SessionEnd::Broken("the server stopped responding".into()));
+            return Err(match self.is_welcome {
+                true => SessionEnd::Broken("the server stopped responding".into()),
+                false => SessionEnd::Unanswered,
+            });
         }
         // This machine was late itself, and may not have read what has arrived.
         self.silence_deadline = now + silence_max(self.heartbeat_interval);

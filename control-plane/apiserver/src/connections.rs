@@ -8,4 +8,3 @@ pub(crate) mod limited_stream;
 pub(crate) mod routes;
 pub(crate) mod serve;
 pub(crate) mod unauthenticated;
-pub(crate) mod watched_socket;

@@ -1,24 +1,17 @@
 //! Connections to servers.
 
-use std::{io, time::Duration};
+use std::time::Duration;
 
 use copepod_identity::{BUNDLE_METADATA, SealedGeneration, bundle_label};
-use socket2::{SockRef, TcpKeepalive};
-use tokio::net::TcpStream;
+use copepod_transport::watched_socket::WatchedSocket;
 use tokio_rustls::client::TlsStream;
 use tonic::{
     metadata::MetadataMap,
     transport::{Channel, Endpoint},
 };
 
-/// How long a connection may take.
-const CONNECT_MAX: Duration = Duration::from_secs(2);
-
-/// Together, these two determine how soon a dead machine is noticed. The kernel sends the keepalive probes, so a server
-/// with thousands of nodes need not answer them. Whether the server itself hangs is seen by its answers to heartbeats
-/// (`node-agent/src/session.rs`).
-const ALIVE_INTERVAL: Duration = Duration::from_secs(1);
-const ALIVE_MAX: Duration = Duration::from_millis(1500);
+/// How long a connection may take with its TLS handshake, except in large clusters.
+pub const CONNECT_MAX: Duration = Duration::from_secs(2);
 
 /// The answer to a request for a certificate that shows only the node's key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,6 +29,8 @@ pub trait ServerDialer: Send + Sync + 'static {
     /// Replaces the known servers by those that the cluster reported.
     fn learn(&self, servers: &[String]);
     async fn dial(&self, server: &str) -> Result<Channel, String>;
+    /// Replaces `CONNECT_MAX` for later calls of `dial`.
+    fn set_connect_max(&self, _max: Duration) {}
     /// A connection for HTTP/1.1, which can be upgraded to another protocol.
     async fn open(&self, server: &str) -> Result<ServerTlsStream, String>;
     /// Gets a new certificate without the present one, after a server has broken a connection off at its start.
@@ -84,20 +79,13 @@ pub trait ServerDialer: Send + Sync + 'static {
 /// Servers send the data of volumes, and each frame of HTTP/2 costs them a write.
 const FRAME_BYTES_MAX: u32 = 128 * 1024;
 
-pub type ServerTlsStream = TlsStream<TcpStream>;
+pub type ServerTlsStream = TlsStream<WatchedSocket>;
 
 /// The settings of a connection, independent of its transport.
-pub fn endpoint(server: &str) -> Result<Endpoint, String> {
+pub fn endpoint(server: &str, connect_max: Duration) -> Result<Endpoint, String> {
     Ok(Endpoint::from_shared(format!("http://{server}"))
         .map_err(|error| format!("invalid server address {server:?}, expected HOST:PORT: {error}"))?
-        .connect_timeout(CONNECT_MAX)
+        .connect_timeout(connect_max)
         .max_frame_size(FRAME_BYTES_MAX)
         .tcp_nodelay(true))
-}
-
-/// Enables TCP keepalive, so that the kernel closes the connection when the other machine does not answer.
-pub fn enable_keepalive(stream: &TcpStream) -> io::Result<()> {
-    let socket = SockRef::from(stream);
-    socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(ALIVE_INTERVAL).with_interval(ALIVE_INTERVAL))?;
-    socket.set_tcp_user_timeout(Some(ALIVE_INTERVAL + ALIVE_MAX))
 }

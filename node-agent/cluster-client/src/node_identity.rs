@@ -53,7 +53,7 @@ pub use self::{
     saved::{has_joined, joined_cluster, joined_name},
     settings::NodeJoinSettings,
 };
-use crate::connection::{RenewalByKey, ServerDialer, ServerTlsStream};
+use crate::connection::{CONNECT_MAX, RenewalByKey, ServerDialer, ServerTlsStream};
 
 /// How long a start waits to learn which cluster is at a new `--server`.
 const CHECK_MAX: Duration = Duration::from_secs(1);
@@ -99,6 +99,7 @@ pub struct NodeIdentity {
     /// Whether a server has welcomed this process.
     was_welcomed: AtomicBool,
     renewed_by_key: Mutex<Option<Instant>>,
+    connect_max: Mutex<Duration>,
     current: Mutex<CurrentIdentity>,
 }
 
@@ -172,6 +173,7 @@ impl NodeIdentity {
             from: source(config),
             token: config.token.clone(),
             was_welcomed: AtomicBool::new(false),
+            connect_max: Mutex::new(CONNECT_MAX),
             renewed_by_key: Mutex::default(),
             current: Mutex::new(CurrentIdentity { saved, key_pem, tls }),
         })
@@ -231,9 +233,8 @@ impl NodeIdentity {
     ) -> Result<JoinReply, tonic::Status> {
         let tls = copepod_identity::node_client_config(&self.authority(), None);
         let tls = Arc::new(tls.map_err(|error| tonic::Status::internal(error.to_string()))?);
-        let mut client = NodesClient::new(
-            connect(server, self.from, tls).await.map_err(|failure| tonic::Status::unavailable(failure.why))?,
-        );
+        let channel = self.connect(server, tls).await.map_err(|failure| tonic::Status::unavailable(failure.why))?;
+        let mut client = NodesClient::new(channel);
         let certificate_request = request(key_pem, &self.name).map_err(tonic::Status::internal)?;
         let request = JoinRequest { token, node_name: self.name.clone(), certificate_request, knows_networks: true };
         Ok(client.join(copepod_binaries::from_this_build(request)).await?.into_inner())
@@ -299,6 +300,11 @@ impl NodeIdentity {
         }
         Err(last)
     }
+
+    async fn connect(&self, server: &str, tls: Arc<ClientConfig>) -> Result<Channel, ConnectFailure> {
+        let max = *lock(&self.connect_max);
+        connect(server, self.from, tls, max).await
+    }
 }
 
 #[tonic::async_trait]
@@ -344,13 +350,17 @@ impl ServerDialer for NodeIdentity {
 
     async fn dial(&self, server: &str) -> Result<Channel, String> {
         let tls = lock(&self.current).tls.clone();
-        connect(server, self.from, tls).await.map_err(|ConnectFailure { why, is_foreign }| match self.damage() {
+        self.connect(server, tls).await.map_err(|ConnectFailure { why, is_foreign }| match self.damage() {
             Some(damage) => format!("{why}; {damage}"),
             None if is_foreign => format!(
                 "the server belongs to another cluster ({why}); to move this node there, {JOIN_ANEW}. {REPLACED_CA}"
             ),
             None => why,
         })
+    }
+
+    fn set_connect_max(&self, max: Duration) {
+        *lock(&self.connect_max) = max;
     }
 
     fn authority(&self) -> String {
@@ -418,7 +428,7 @@ impl ServerDialer for NodeIdentity {
 
 /// Fails if a server of another cluster answers at this address.
 async fn check_server(server: &str, from: Option<IpAddr>, tls: Arc<ClientConfig>) -> Result<(), String> {
-    match tokio::time::timeout(CHECK_MAX, connect(server, from, tls)).await {
+    match tokio::time::timeout(CHECK_MAX, connect(server, from, tls, CONNECT_MAX)).await {
         Ok(Err(failure)) if failure.is_foreign => Err(format!(
             "this machine is a node of another cluster than the server at {server}. To keep its cluster, correct or \
              remove --server in its settings. To move it, {JOIN_ANEW}. {REPLACED_CA}"

@@ -1,8 +1,13 @@
 //! The back-off between connection attempts, and the time that servers have to answer.
+//!
+//! The limits grow with the cluster, whose size the heartbeat interval tells. Thousands of agents that reconnect at once
+//! wait for each other. If they gave up meanwhile, the leader would spend its time on handshakes that nobody waits for.
+//! The leader waits four intervals for them (`control-plane/nodes/src/health/heartbeats.rs`).
 
 use std::time::Duration;
 
 use copepod_api::Backoff;
+use copepod_cluster_client::CONNECT_MAX;
 
 /// The pause before the next server is tried.
 const PAUSE: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
@@ -36,39 +41,48 @@ pub enum SessionEnd {
 pub struct ConnectBackoff {
     pause: Duration,
     answer_max: Duration,
+    /// That of the last session; zero before the first.
+    heartbeat_interval: Duration,
 }
 
 impl Default for ConnectBackoff {
     fn default() -> ConnectBackoff {
-        ConnectBackoff { pause: PAUSE.first, answer_max: ANSWER.first }
+        ConnectBackoff { pause: PAUSE.first, answer_max: ANSWER.first, heartbeat_interval: Duration::ZERO }
     }
 }
 
 impl ConnectBackoff {
     /// The time limit for the next server's answer.
     pub fn answer_max(&self) -> Duration {
-        self.answer_max
+        self.answer_max.max(self.heartbeat_interval)
+    }
+
+    /// The time limit for a connection and its TLS handshake.
+    pub fn connect_max(&self) -> Duration {
+        CONNECT_MAX.max(self.heartbeat_interval / 2)
+    }
+
+    pub fn set_heartbeat_interval(&mut self, interval: Duration) {
+        self.heartbeat_interval = interval;
     }
 
     /// Records how an attempt ended. Returns the average pause before the next one.
     pub fn after(&mut self, end: &SessionEnd) -> Duration {
         let pause = self.pause;
-        let longer = PAUSE.after(pause);
+        let longer = Backoff::new(PAUSE.first, PAUSE.max.max(self.heartbeat_interval / 2)).after(pause);
         match end {
             // A redirect says nothing about the leader, which may be the overloaded server.
             SessionEnd::Redirect(_) => return PAUSE_REDIRECT,
             SessionEnd::Broken(_) => {
-                *self = ConnectBackoff::default();
+                (self.pause, self.answer_max) = (PAUSE.first, ANSWER.first);
                 return PAUSE.first;
             }
             // A server that refuses is not overloaded. So one that does not answer hangs, and the time limit returns to
             // its initial value.
             SessionEnd::Refused(_) | SessionEnd::Unavailable(_) | SessionEnd::Duplicate(_) | SessionEnd::Removed => {
-                *self = ConnectBackoff { pause: longer, ..ConnectBackoff::default() }
+                (self.pause, self.answer_max) = (longer, ANSWER.first);
             }
-            SessionEnd::Unanswered => {
-                *self = ConnectBackoff { pause: longer, answer_max: ANSWER.after(self.answer_max) };
-            }
+            SessionEnd::Unanswered => (self.pause, self.answer_max) = (longer, ANSWER.after(self.answer_max())),
         }
         pause
     }
@@ -107,6 +121,18 @@ mod tests {
             assert_eq!(tries.answer_max(), ANSWER.first);
         }
         assert_eq!(tries.after(&refused()), PAUSE.max);
+    }
+
+    #[test]
+    fn the_limits_of_a_large_cluster_outlast_its_session() {
+        let limits = |heartbeat_seconds| {
+            let mut tries = ConnectBackoff::default();
+            tries.set_heartbeat_interval(Duration::from_secs(heartbeat_seconds));
+            tries.after(&SessionEnd::Broken("closed".to_owned()));
+            let longest_pause = (0..10).map(|_| tries.after(&refused())).max().unwrap();
+            [tries.connect_max(), tries.answer_max(), longest_pause].map(|limit| limit.as_secs())
+        };
+        assert_eq!([1, 3, 16].map(limits), [[2, 5, 2], [2, 5, 2], [8, 16, 8]]);
     }
 
     #[test]

@@ -17,7 +17,7 @@ use std::{
 
 use copepod_api::Timestamp;
 use copepod_backends::hollow::{HollowImages, HollowNetwork, HollowRuntime};
-use copepod_cluster_client::{ServerDialer, ServerTlsStream, endpoint};
+use copepod_cluster_client::{CONNECT_MAX, ServerDialer, ServerTlsStream, endpoint};
 use copepod_host::AgentBackends;
 use copepod_interfaces::AgentConnectionState;
 use copepod_kubelet_api::CLOSE;
@@ -253,7 +253,7 @@ impl ServerDialer for PlainDial {
         if self.cut.load(Ordering::SeqCst) {
             return Err("cut".into());
         }
-        endpoint(server)?.connect().await.map_err(|error| error.to_string())
+        endpoint(server, CONNECT_MAX)?.connect().await.map_err(|error| error.to_string())
     }
 
     async fn open(&self, _: &str) -> Result<ServerTlsStream, String> {

@@ -14,6 +14,9 @@ pub mod proxy;
 pub mod redirect;
 pub mod spdy;
 pub mod tls;
+#[cfg(target_os = "linux")]
+pub mod watched_socket;
+pub mod websocket_token;
 
 use std::time::{Duration, SystemTime};
 
@@ -57,4 +60,3 @@ fn box_body(body: impl Body) -> BoxBody {
 
 #[cfg(test)]
 mod tests;
-pub mod websocket_token;

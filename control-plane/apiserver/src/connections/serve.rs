@@ -11,6 +11,7 @@ use arc_swap::ArcSwap;
 use axum::{body::Body, response::Response};
 use copepod_api::{Status, Timestamp};
 use copepod_base::task;
+use copepod_transport::watched_socket::WatchedSocket;
 use futures::{FutureExt, StreamExt, future::OptionFuture, stream::FuturesUnordered};
 use http::Request;
 use hyper::{body::Incoming, service::service_fn};
@@ -38,7 +39,6 @@ use crate::{
         limited_stream::LimitedStream,
         routes::ServerRoutes,
         unauthenticated::{UNAUTHENTICATED_MAX, UnauthenticatedClient, UnauthenticatedClients},
-        watched_socket::WatchedSocket,
     },
     request_line::RequestLine,
     requests::users,
@@ -56,13 +56,8 @@ const HEADER_READ_MAX: Duration = Duration::from_secs(15);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The same for nodes: a dead machine must be noticed within seconds. The kernel sends these probes, so they cost next
-/// to nothing even with thousands of nodes.
-const NODE_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
-const NODE_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// The same while something is being sent to the node. The fourth retransmission of a heartbeat that was lost arrives
-/// just after four seconds, and is waited for.
+/// How long the machine of a node may be silent. The fourth retransmission of a heartbeat that was lost arrives just
+/// after four seconds, and is waited for.
 const NODE_SILENCE_MAX: Duration = Duration::from_millis(4300);
 
 /// The number of concurrent requests on one connection; a controller that watches every kind needs a few hundred.
@@ -221,7 +216,7 @@ async fn handshake(
 ) -> Option<tokio_rustls::server::TlsStream<WatchedSocket>> {
     let _ = stream.set_nodelay(true);
     // HTTP/1.1 has no pings: without these probes a vanished client's watch would stay open for an hour.
-    set_keepalive(&stream, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT);
+    set_keepalive(&stream);
     match tokio::time::timeout(HANDSHAKE_MAX, acceptor.accept(WatchedSocket::new(stream))).await {
         Ok(Ok(stream)) => return Some(stream),
         Ok(Err(error)) => tracing::debug!(%peer, %error, "no TLS connection came about"),
@@ -253,9 +248,7 @@ async fn serve_connection(
     let streams_max = if unauthenticated.is_some() { STREAMS_MAX_WITHOUT_CERTIFICATE } else { STREAMS_MAX };
     let certificate = certificate.cloned();
     if is_node {
-        let watched = stream.get_mut().0;
-        set_keepalive(&watched.socket, NODE_KEEPALIVE_INTERVAL, NODE_KEEPALIVE_TIMEOUT);
-        watched.silence_max = Some(NODE_SILENCE_MAX);
+        let _ = stream.get_mut().0.give_up_after(NODE_SILENCE_MAX);
     }
     let limited_stream =
         LimitedStream::new(stream, ends_at.map(|end| end + drain_time), unauthenticated_client.clone()).await;
@@ -352,10 +345,10 @@ fn certificate_expired() -> Status {
     Status::new(401, "Unauthorized", "the client certificate has expired; reconnect with a valid one")
 }
 
-/// Has the kernel probe a silent peer, and close the connection when nothing comes back for `max`.
-fn set_keepalive(stream: &TcpStream, interval: Duration, max: Duration) {
+/// Has the kernel probe a silent peer, and close the connection when nothing comes back.
+fn set_keepalive(stream: &TcpStream) {
     let socket = SockRef::from(stream);
-    let keepalive = TcpKeepalive::new().with_time(interval).with_interval(interval.min(max));
+    let keepalive = TcpKeepalive::new().with_time(KEEPALIVE_INTERVAL).with_interval(KEEPALIVE_TIMEOUT);
     let _ = socket.set_tcp_keepalive(&keepalive);
-    let _ = socket.set_tcp_user_timeout(Some(interval + max));
+    let _ = socket.set_tcp_user_timeout(Some(KEEPALIVE_INTERVAL + KEEPALIVE_TIMEOUT));
 }

@@ -2,7 +2,7 @@
 //!
 //! A heartbeat and its answer take a server 0.10 to 0.14 ms; ten thousand a second would keep it busy all the time. So
 //! all nodes share a fixed number of heartbeats per second. A dead machine is noticed as fast in a large cluster all
-//! the same: the kernel probes the other end of every session each second (`apiserver/src/connections/serve.rs`).
+//! the same: the kernel probes the other end of every session each second (`transport/src/watched_socket.rs`).
 //! Heartbeats are for agents that hang.
 
 use std::time::Duration;

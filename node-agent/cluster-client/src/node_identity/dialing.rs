@@ -4,17 +4,22 @@ use std::{
     io,
     net::{IpAddr, SocketAddr},
     sync::Arc,
+    time::Duration,
 };
 
 use copepod_api::error_chain;
 use copepod_identity::{CaMismatch, SERVER_NAME};
-use copepod_transport::grpc;
+use copepod_transport::{grpc, watched_socket::WatchedSocket};
 use rustls::{ClientConfig, pki_types::ServerName};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tonic::transport::Channel;
 
-use crate::connection::{ServerTlsStream, enable_keepalive, endpoint};
+use crate::connection::{ServerTlsStream, endpoint};
+
+/// How soon a dead machine is noticed. Whether the server itself hangs is seen by its answers to heartbeats
+/// (`node-agent/src/session.rs`).
+const SILENCE_MAX: Duration = Duration::from_secs(3);
 
 pub(super) struct ConnectFailure {
     pub why: String,
@@ -26,13 +31,14 @@ pub(super) async fn connect(
     server: &str,
     from: Option<IpAddr>,
     tls: Arc<ClientConfig>,
+    max: Duration,
 ) -> Result<Channel, ConnectFailure> {
     let address = server.to_owned();
     let dial = move || {
         let (tls, address) = (tls.clone(), address.clone());
         async move { connect_tls(&address, from, tls, b"h2").await }
     };
-    let endpoint = endpoint(server).map_err(|why| ConnectFailure { why, is_foreign: false })?;
+    let endpoint = endpoint(server, max).map_err(|why| ConnectFailure { why, is_foreign: false })?;
     grpc::connect(endpoint, dial).await.map_err(|error| ConnectFailure {
         why: error_chain(&error),
         is_foreign: CaMismatch::of(&error) == Some(CaMismatch::UnknownServerCa),
@@ -49,7 +55,8 @@ pub(super) async fn connect_tls(
     Arc::make_mut(&mut tls).alpn_protocols = vec![protocol.to_vec()];
     let stream = open(server, from).await?;
     stream.set_nodelay(true)?;
-    enable_keepalive(&stream)?;
+    let mut stream = WatchedSocket::new(stream);
+    stream.give_up_after(SILENCE_MAX)?;
     let name = ServerName::try_from(SERVER_NAME).map_err(io::Error::other)?;
     TlsConnector::from(tls).connect(name, stream).await
 }

@@ -16,6 +16,7 @@ use super::{
     files::IdentityFiles,
     settings::{NodeJoinSettings, source},
 };
+use crate::connection::CONNECT_MAX;
 
 /// The pause before a join is tried again.
 const AGAIN: Duration = Duration::from_secs(1);
@@ -44,7 +45,7 @@ pub(super) async fn join(
     loop {
         let certificate_request = request(&key_pem, &config.name).map_err(AgentError::Join)?;
         let asked = async {
-            let channel = connect(&server, source(config), tls.clone())
+            let channel = connect(&server, source(config), tls.clone(), CONNECT_MAX)
                 .await
                 .map_err(|failure| tonic::Status::unavailable(failure.why))?;
             let request = JoinRequest {

@@ -25,7 +25,7 @@ pub const SLICE: &str = "big";
 
 /// How many nodes join at once. With more, some would time out, as the handshakes alone keep both processors busy for
 /// seconds.
-const JOINING_MAX: usize = 100;
+const JOINING_MAX: usize = 25;
 
 /// Number of source addresses, each for an equal part of the nodes. A server accepts a few thousand connections from
 /// one address, and the nodes of one address can be cut off together.
