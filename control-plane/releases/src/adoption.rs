@@ -1,21 +1,22 @@
 //! Makes a release of what runs without one, so that the release after it can be taken back.
 //!
 //! A manifest is rebuilt from the fields of an object that were applied. The whole object would not do: the next apply
-//! would then reset what others have set, such as a scaled size.
+//! would then reset what others have set, such as a scaled size. But where the next release overwrites such a field, its
+//! value is kept too. Otherwise a rollback would remove the field.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
     Key, Object, Timestamp, group_version,
     json::{list_at, set_field},
     releases::{ReleaseCause, ReleaseSpec, ReleaseStatus, ReleasedObject, content::ReleaseContent, is_record},
     request::managers::CLI_MANAGER,
-    resource::JOBS,
+    resource::{JOBS, PODS},
 };
 use copepod_store::View;
 use serde_json::{Map, Value, json};
 
-use crate::{ReleaseDraft, draft::member, drift, images, observed, steps::Member, writes::target};
+use crate::{ReleaseDraft, draft::member, drift, holds_data, images, observed, steps::Member, writes::target};
 
 /// What the cluster has of the objects that a draft or the live release concerns; `None` if no workload is among them.
 pub fn adopt(
@@ -29,9 +30,20 @@ pub fn adopt(
     let is_inside = |key: &&Key| !is_record(key) && ["", &draft.namespace].contains(&key.namespace());
     let objects = keys.iter().filter(is_inside).filter_map(|key| view.object(key));
     let objects = objects.filter(|it| !it.meta.is_terminating());
-    let (members, manifests): (Vec<ReleasedObject>, Vec<Value>) = objects.filter_map(|it| rebuild(it)).unzip();
+    let next = draft.spec.objects.iter().map(|object| object.key(&draft.namespace));
+    let next: BTreeMap<Key, &Value> = next.zip(&draft.content.manifests).collect();
+    let rebuilt = objects.filter_map(|it| rebuild(it, next.get(&it.key).copied().unwrap_or(&Value::Null)));
+    let (members, manifests): (Vec<ReleasedObject>, Vec<Value>) = rebuilt.unzip();
     members.iter().find(|object| images::has_template(&object.resource()) && object.step.is_some())?;
-    let changed = draft.history.live().map(|live| drift::changed(view, live)).unwrap_or_default();
+    let mut changed = draft.history.live().map(|live| drift::changed(view, live)).unwrap_or_default();
+    // A rollback to this release would delete them once more.
+    let is_missed = |object: &&ReleasedObject| {
+        let key = object.key(&draft.namespace);
+        let is_lasting = ![JOBS, PODS].contains(&key.resource) && !holds_data(&key.resource);
+        is_lasting && next.contains_key(&key) && view.object(&key).is_none_or(|it| it.meta.is_terminating())
+    };
+    let of_live = draft.history.live().into_iter().flat_map(|live| &live.spec.objects);
+    changed.extend(of_live.filter(is_missed).map(ReleasedObject::label));
     let (phase, message) = observed::outcome(view, &draft.namespace, &members, &changed);
     let spec = ReleaseSpec {
         project: draft.spec.project.clone(),
@@ -56,11 +68,16 @@ pub fn adopt(
     ))
 }
 
-fn rebuild(object: &Object) -> Option<Member> {
+/// `next` is the manifest that is about to be applied to the object, or null.
+fn rebuild(object: &Object, next: &Value) -> Option<Member> {
     let live = object.to_value();
     let is_applied = |entry: &&Value| entry["manager"] == CLI_MANAGER && entry["operation"] == "Apply";
-    let applied = list_at(&live, "metadata.managedFields").iter().find(is_applied)?;
-    let mut manifest = select(&live, &applied["fieldsV1"]);
+    let entries = list_at(&live, "metadata.managedFields");
+    let mut fields = entries.iter().find(is_applied)?["fieldsV1"].clone();
+    for entry in entries.iter().filter(|entry| entry["subresource"] != "status") {
+        add_overwritten(&mut fields, &entry["fieldsV1"], next);
+    }
+    let mut manifest = select(&live, &fields);
     set_field(&mut manifest, ["apiVersion"], live["apiVersion"].clone());
     set_field(&mut manifest, ["kind"], live["kind"].clone());
     set_field(&mut manifest, ["metadata", "name"], json!(object.key.name()));
@@ -73,6 +90,33 @@ fn rebuild(object: &Object) -> Option<Member> {
     let version = group_version(live["apiVersion"].as_str()?).version;
     let (released, manifest) = member(&target(object.key.clone(), &version), manifest);
     Some((ReleasedObject { step: (object.key.resource != JOBS).then_some(0), ..released }, manifest))
+}
+
+/// Adds those of `owned` to `fields` that the manifest sets. Both are in the format `FieldsV1`.
+fn add_overwritten(fields: &mut Value, owned: &Value, manifest: &Value) {
+    for (name, below) in owned.as_object().into_iter().flatten() {
+        let Some(part) = part_named(manifest, name) else { continue };
+        let mut added = fields.get(name).cloned().unwrap_or_else(|| json!({}));
+        add_overwritten(&mut added, below, part);
+        // An empty set stands for the whole value.
+        if *below == json!({}) || added != json!({}) {
+            set_field(fields, [name.as_str()], added);
+        }
+    }
+}
+
+/// The part of a manifest for a name of `FieldsV1`. A manifest may leave out a key that has a default, such as the
+/// protocol of a port.
+fn part_named<'a>(manifest: &'a Value, name: &str) -> Option<&'a Value> {
+    let (kind, identity) = name.split_once(':')?;
+    if kind == "f" {
+        return manifest.get(identity);
+    }
+    let identity: Value = serde_json::from_str(identity).ok()?;
+    manifest.as_array()?.iter().find(|item| match (kind, identity.as_object()) {
+        ("k", Some(keys)) => keys.iter().all(|(key, value)| item.get(key).is_none_or(|own| own == value)),
+        _ => **item == identity,
+    })
 }
 
 /// The part of a value that a set of fields in the format `FieldsV1` names.

@@ -6,15 +6,18 @@ use std::sync::Arc;
 
 use copepod_api::{
     Object,
+    compose::pod_template,
     k8s_openapi::api::{apps::v1::Deployment, core::v1::Pod},
     releases::{ReleasePhase, ReleasedObject},
-    resource::{CONTROLLER_REVISIONS, DAEMON_SETS, DEPLOYMENTS, PODS, REPLICA_SETS, STATEFUL_SETS},
+    resource::{CONTROLLER_REVISIONS, CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, PODS, REPLICA_SETS, STATEFUL_SETS},
     rollouts::{
         REVISION,
-        verdict::{PodDelay, RolloutFailure, crashing_container},
+        verdict::{PodDelay, RolloutFailure, RolloutOutlook, crashing_container},
     },
 };
 use copepod_store::View;
+
+use crate::writes::job_outlook;
 
 const REVISION_HASH: &str = "controller-revision-hash";
 
@@ -36,6 +39,9 @@ fn problem(view: &View, workload: &Object, is_edited: bool) -> Option<(ReleasePh
     if let Some(failure) = rollout_failure(workload) {
         return Some((ReleasePhase::Failed, failure.message().to_owned()));
     }
+    if workload.key.resource == CRON_JOBS && is_edited {
+        return problem_of_cron_job(view, workload);
+    }
     let pods = pods_of_present_template(view, workload)?;
     if pods.is_empty() && !is_edited || pods.iter().any(|pod| pod.facts().is_ready) {
         return None;
@@ -44,6 +50,21 @@ fn problem(view: &View, workload: &Object, is_edited: bool) -> Option<(ReleasePh
         Some(fault) => (ReleasePhase::Failed, fault),
         None => (ReleasePhase::Superseded, "no pod was ready when the next release came".to_owned()),
     })
+}
+
+/// The newest Job of the present template that has ended decides.
+fn problem_of_cron_job(view: &View, cron_job: &Object) -> Option<(ReleasePhase, String)> {
+    let is_of_template = |job: &&Arc<Object>| {
+        let is_own = job.key.resource == JOBS && job.key.namespace() == cron_job.key.namespace();
+        is_own && pod_template(job.value())["spec"] == pod_template(cron_job.value())["spec"]
+    };
+    let jobs = view.dependents(&cron_job.meta.uid).filter(is_of_template);
+    let ended = jobs.filter(|job| job_outlook(job).is_none_or(|outlook| outlook == RolloutOutlook::Hopeless));
+    // Their names end with the scheduled time.
+    match ended.max_by_key(|job| job.key.name()) {
+        Some(job) => job_outlook(job).map(|_| (ReleasePhase::Failed, format!("its Job {} failed", job.key.name()))),
+        None => Some((ReleasePhase::Superseded, "no Job had completed when the next release came".to_owned())),
+    }
 }
 
 fn rollout_failure(workload: &Object) -> Option<RolloutFailure<'_>> {

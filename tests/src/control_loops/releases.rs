@@ -8,8 +8,8 @@ use copepod_api::{
     k8s_openapi::{
         api::{
             apps::v1::{DaemonSet, Deployment, StatefulSet},
-            batch::v1::Job,
-            core::v1::{ConfigMap, Namespace, PersistentVolumeClaim, Pod},
+            batch::v1::{CronJob, Job},
+            core::v1::{ConfigMap, Namespace, PersistentVolumeClaim, Pod, Service},
             rbac::v1::{Role, RoleBinding},
         },
         apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition,
@@ -339,6 +339,71 @@ fn what_lacks_a_workload_or_never_ran_is_no_way_back() {
         cluster.migration_exits(0);
         assert_eq!(cluster.history().get(2).unwrap().spec.cause, ReleaseCause::Adopted);
         assert_eq!(cluster.history().rollback_target().unwrap().spec.number, 1);
+    }
+}
+
+/// Releases 1 and 3 have `more`. Release 2 is what `edit` leaves, with an edit of the worker that works.
+fn released_around(more: &Request, edit: impl Fn(&mut Cluster)) -> Cluster {
+    let mut cluster = cluster();
+    for version in [1, 2] {
+        let mut requests = project(version, 1);
+        requests.push(more.clone());
+        requests.iter_mut().for_each(|request| request.options.force = true);
+        cluster.release(requests).unwrap();
+        cluster.migration_exits(0);
+        if version == 1 {
+            let template = json!({"metadata": {"annotations": {"edited": "yes"}}});
+            cluster.patch::<Deployment>("worker", json!({"spec": {"template": template}}));
+            edit(&mut cluster);
+            cluster.wait(2);
+        }
+    }
+    assert_eq!(cluster.history().get(2).unwrap().spec.cause, ReleaseCause::Adopted);
+    cluster
+}
+
+fn service() -> Request {
+    apply::<Service>("web", json!({"spec": {"clusterIP": "None", "ports": [{"port": 80, "targetPort": 8080}]}}))
+}
+
+#[test]
+fn a_rollback_to_an_edit_restores_the_fields_that_the_next_release_overwrote() {
+    let edit = json!({"metadata": {"labels": {"team": "a"}}, "spec": {"ports": [{"port": 80, "targetPort": "http"}]}});
+    let mut cluster = released_around(&service(), |cluster| cluster.patch::<Service>("web", edit.clone()));
+    let adopted = copepod_releases::content(&cluster.view, cluster.history().get(2).unwrap()).unwrap().manifests;
+    let adopted = adopted.iter().find(|manifest| manifest["kind"] == "Service").unwrap();
+    assert_eq!(adopted["metadata"]["labels"], json!({PROJECT_LABEL: "shop"}), "no release has set the other label");
+    cluster.roll_back();
+    let service = cluster.view.get::<Service>("default", "web").unwrap();
+    assert_eq!(service.object().value()["spec"]["ports"][0]["targetPort"], "http");
+}
+
+#[test]
+fn what_lacks_a_service_is_no_way_back() {
+    let delete = Request::delete::<Service>(&Cluster::admin(), "default", "web", Default::default());
+    let cluster = released_around(&service(), |cluster| cluster.submit(std::slice::from_ref(&delete)));
+    assert_eq!(cluster.history().get(2).unwrap().status.message, "service/web was deleted or replaced");
+    assert_eq!(cluster.history().rollback_target().unwrap().spec.number, 1);
+}
+
+#[test]
+fn an_edited_cron_job_has_succeeded_only_if_a_job_of_it_has() {
+    use ReleasePhase::{Failed, Succeeded, Superseded};
+    let job = |image: &str| {
+        let pod = json!({"restartPolicy": "Never", "containers": [{"name": "c", "image": image}]});
+        let template = json!({"metadata": {"labels": {SERVICE_LABEL: "tick"}}, "spec": pod});
+        json!({"spec": {"backoffLimit": 0, "template": template}})
+    };
+    let cron_job = apply::<CronJob>("tick", json!({"spec": {"schedule": "* * * * *", "jobTemplate": job("tick:1")}}));
+    for (end, phase) in [(None, Superseded), (Some("Failed"), Failed), (Some("Succeeded"), Succeeded)] {
+        let cluster = released_around(&cron_job, |cluster| {
+            cluster.patch::<CronJob>("tick", json!({"spec": {"jobTemplate": job("tick:2")}}));
+            if let Some(end) = end {
+                cluster.wait(60);
+                cluster.set_pod_status("tick", "tick:2", json!({"phase": end, "conditions": []}));
+            }
+        });
+        assert_eq!(cluster.history().get(2).unwrap().status.phase, phase);
     }
 }
 
