@@ -1,7 +1,7 @@
 //! Adds a context to a kubeconfig, and keeps everything else in it.
 
 use std::{
-    fs,
+    fs::{self, File},
     io::ErrorKind,
     path::{Path, PathBuf},
 };
@@ -58,24 +58,12 @@ impl KubeconfigUpdate {
     /// Fails if the file cannot be updated, so that no credential is issued and then lost.
     pub fn open(path: &Path) -> CliResult<KubeconfigUpdate> {
         let path = os::canonical(path).or_else(|_| std::path::absolute(path)).context(path.display())?;
-        let invalid = || CliError::new(format!("{} is not a kubeconfig", path.display())).hint("choose another file");
-        if path.exists() && !path.is_file() {
-            return Err(invalid());
-        }
-        let text = match fs::read_to_string(&path) {
-            Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
-            text => text.context(path.display())?,
-        };
-        let config = match serde_yaml::from_str(text.trim_start_matches('\u{feff}')).map_err(|_| invalid())? {
-            Value::Null => json!({"apiVersion": "v1", "kind": "Config"}),
-            config => config,
-        };
-        let has_lists = LISTS.iter().all(|list| config[list].is_array() || config[list].is_null());
-        if !has_lists || (config["kind"] != "Config" && config["clusters"].is_null()) {
-            return Err(invalid());
-        }
+        let config = read(&path)?;
         create_directories(path.parent().unwrap_or(&path), 0o700)
-            .and_then(|()| AtomicFile::create(&path, 0o600))
+            .and_then(|()| {
+                let _lock = lock_directory(&path);
+                AtomicFile::create(&path, 0o600).map(drop)
+            })
             .context(format_args!("cannot write {}", path.display()))?;
         Ok(KubeconfigUpdate { path, config })
     }
@@ -101,6 +89,9 @@ impl KubeconfigUpdate {
         ];
         let cluster = cluster.into_iter().filter(|(_, value)| *value != "" && !value.is_null()).collect();
         let context = json!({"cluster": name, "user": name, "namespace": namespace.unwrap_or("default")});
+        // Another command may have added a context since `open`.
+        let _lock = lock_directory(&self.path);
+        self.config = read(&self.path)?;
         for (list, entry) in LISTS.into_iter().zip([cluster, user, context]) {
             let others = crate::output::list(&self.config[list]).iter().filter(|other| other["name"] != name);
             let entries: Value =
@@ -110,4 +101,31 @@ impl KubeconfigUpdate {
         set_field(&mut self.config, ["current-context"], json!(name));
         os::write_private(&self.path, copepod_api::decode::to_yaml(&self.config).as_bytes()).map(|()| name)
     }
+}
+
+fn read(path: &Path) -> CliResult<Value> {
+    let invalid = || CliError::new(format!("{} is not a kubeconfig", path.display())).hint("choose another file");
+    if path.exists() && !path.is_file() {
+        return Err(invalid());
+    }
+    let text = match fs::read_to_string(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
+        text => text.context(path.display())?,
+    };
+    let config = match serde_yaml::from_str(text.trim_start_matches('\u{feff}')).map_err(|_| invalid())? {
+        Value::Null => json!({"apiVersion": "v1", "kind": "Config"}),
+        config => config,
+    };
+    let has_lists = LISTS.iter().all(|list| config[list].is_array() || config[list].is_null());
+    if !has_lists || (config["kind"] != "Config" && config["clusters"].is_null()) {
+        return Err(invalid());
+    }
+    Ok(config)
+}
+
+/// Makes concurrent commands take turns. It locks the directory, because the file is replaced, and kubectl waits for as
+/// long as a `.lock` file is beside it. `None` where a directory cannot be locked, as on Windows.
+fn lock_directory(path: &Path) -> Option<File> {
+    let directory = File::open(path.parent()?).ok()?;
+    directory.lock().ok().map(|()| directory)
 }

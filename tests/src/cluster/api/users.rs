@@ -61,6 +61,16 @@ fn a_user_works_in_one_namespace_until_access_is_withdrawn() {
     let invitation = as_admin("user add ada --role edit -n shop");
     as_ada(&format!("login {} --device laptop", invitation.trim()));
     assert!(cluster.fails(&["--kubeconfig", &path("again"), "login", invitation.trim()]).contains("has been used"));
+    let (shared, guests) = (path("shared"), ["g1", "g2", "g3", "g4"]);
+    std::thread::scope(|scope| {
+        for guest in guests {
+            let (line, as_admin) =
+                (format!("user add {guest} --role view -n shop --kubeconfig-out {shared}"), &as_admin);
+            scope.spawn(move || as_admin(&line));
+        }
+    });
+    let contexts = fs::read_to_string(&shared).unwrap();
+    assert!(guests.iter().all(|guest| contexts.contains(&format!("{guest}@"))), "a concurrent command lost a context");
     fs::write(&manifest, talker(0)).unwrap();
     assert!(as_ada(&format!("plan -f {manifest}")).contains("1 pod would start on n1"));
     as_ada(&format!("apply -f {manifest} --wait"));
