@@ -1,12 +1,15 @@
 //! `copepod undo`: takes a transaction back by another one, after showing what that leads to.
 
-use std::io::IsTerminal;
+mod adoptions;
+
+use std::{io::IsTerminal, time::Instant};
 
 use clap::Args;
 use copepod_api::{Status, request::refusals::split_refusals, volume_copies::ADOPT_ANNOTATION};
 use k8s_openapi::api::authentication::v1::SelfSubjectReview;
 use serde_json::{Value, json};
 
+use self::adoptions::{AwaitedAdoption, asks_for_files};
 use super::run::RUN_MANAGER;
 use crate::{
     client::{Client, rest_mapper::other_kinds},
@@ -100,6 +103,9 @@ pub async fn run(undo: UndoArgs, client: &Client, namespace: &str) -> CliResult 
     );
     if objects.is_empty() {
         println!("nothing would change");
+        if matches!(undo.transaction, UndoTarget::Last) {
+            eprintln!("hint: undo an earlier change by its number, from `copepod history -n {namespace}`");
+        }
         return Ok(());
     }
     let kinds = other_kinds(client).await;
@@ -127,10 +133,23 @@ pub async fn run(undo: UndoArgs, client: &Client, namespace: &str) -> CliResult 
     if !undo.yes {
         confirm()?;
     }
+    let mut adoptions = Vec::new();
+    for step in objects.iter().filter(|step| asks_for_files(step)) {
+        adoptions.push(AwaitedAdoption::of(client, step).await);
+    }
     txn["dryRun"] = false.into();
     match client.post(APPLY_PATH, &txn).await? {
         Ok(answer) => print_warnings(&results(answer), &kinds),
         Err(status) => not_undone(&status, &labels)?,
+    }
+    let (began, mut failures) = (Instant::now(), Vec::new());
+    for adoption in &adoptions {
+        failures.extend(adoption.until_done(began).await.err());
+    }
+    if !failures.is_empty() {
+        let hint =
+            "all else is undone; an administrator finds the files with `copepod volume list`, if a node has them";
+        return Err(CliError::new(failures.join("\n")).hint(hint));
     }
     println!("transaction {number} is undone");
     Ok(())
@@ -147,7 +166,7 @@ fn outcome(object: &Value) -> &'static str {
         (Some(_), _, false) => "created",
         (_, Some(_), true) => "deleted, with all its contents",
         (_, Some(_), false) => "deleted",
-        (None, None, true) if list(&object["jsonPatch"]).iter().any(adopts) => {
+        (None, None, true) if asks_for_files(object) => {
             "given its former files back, and its pods restarted; its present files are kept for a day"
         }
         (None, None, _) => "changed",
@@ -160,11 +179,6 @@ fn leaves_files_behind(object: &Value) -> bool {
     let has_files =
         created["spec"]["volumeName"].is_string() || created["metadata"]["annotations"][ADOPT_ANNOTATION].is_string();
     object["plural"] == "namespaces" || object["plural"] == "persistentvolumeclaims" && !has_files
-}
-
-fn adopts(operation: &Value) -> bool {
-    let path = operation["path"].as_str().unwrap_or_default().replace("~1", "/");
-    operation["op"] == "add" && (path.ends_with(ADOPT_ANNOTATION) || operation["value"][ADOPT_ANNOTATION].is_string())
 }
 
 fn not_undone(status: &Status, labels: &[String]) -> CliResult {

@@ -200,6 +200,13 @@ fn a_deleted_claim_comes_back_with_its_files() {
         assert!(cluster.ok(&["undo", "last", "--yes"]).contains("with its former files"));
         assert_eq!(lab.rows("db"), ["precious"]);
     }
+
+    // When another PVC has got the files.
+    let volume = lab.volume("db");
+    cluster.ok(&["delete", "statefulset/db"]);
+    cluster.until("the PVC is gone", || cluster.get(&["pvc", "data-db-0"]).is_null());
+    cluster.ok(&["volume", "adopt", &volume, "--claim", "other"]);
+    assert!(cluster.fails(&["undo", "last", "--yes"]).contains("PVC data-db-0 did not get its former files"));
 }
 
 #[test]

@@ -1,0 +1,89 @@
+//! Waits for the PVCs that an undo gives their former files. The leader does that after the transaction, and may fail.
+
+use std::time::{Duration, Instant};
+
+use copepod_api::volume_copies::ADOPT_ANNOTATION;
+use k8s_openapi::api::core::v1::{Event, PersistentVolumeClaim};
+use kube_core::params::ListParams;
+use serde_json::Value;
+
+use crate::{
+    client::Client,
+    error::CliResult,
+    output::{list, printable, text},
+};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The pods of a PVC stop first, which takes up to 30 s unless they ask for more.
+const WAIT_MAX: Duration = Duration::from_secs(60);
+
+/// Whether a step of an undo makes a PVC ask for its former files.
+pub fn asks_for_files(step: &Value) -> bool {
+    let adds_annotation = |operation: &Value| {
+        let path = operation["path"].as_str().unwrap_or_default().replace("~1", "/");
+        operation["op"] == "add"
+            && (path.ends_with(ADOPT_ANNOTATION) || operation["value"][ADOPT_ANNOTATION].is_string())
+    };
+    step["plural"] == "persistentvolumeclaims"
+        && (is_waiting(&step["create"]) || list(&step["jsonPatch"]).iter().any(adds_annotation))
+}
+
+fn is_waiting(claim: &Value) -> bool {
+    claim["metadata"]["annotations"][ADOPT_ANNOTATION].is_string()
+}
+
+pub struct AwaitedAdoption<'a> {
+    client: &'a Client,
+    namespace: &'a str,
+    name: &'a str,
+    /// The events of attempts before this undo.
+    earlier_failures: Vec<Value>,
+}
+
+impl<'a> AwaitedAdoption<'a> {
+    /// Call this before the transaction.
+    pub async fn of(client: &'a Client, step: &'a Value) -> AwaitedAdoption<'a> {
+        let (namespace, name) = (text(&step["namespace"]), text(&step["name"]));
+        let adoption = AwaitedAdoption { client, namespace, name, earlier_failures: Vec::new() };
+        AwaitedAdoption { earlier_failures: adoption.failures().await.unwrap_or_default(), ..adoption }
+    }
+
+    /// Fails if the leader has given up. Warns if the outcome is still open.
+    pub async fn until_done(&self, began: Instant) -> Result<(), String> {
+        let AwaitedAdoption { namespace, name, .. } = self;
+        let why = loop {
+            match self.look().await {
+                Ok((false, None)) => return Ok(()),
+                Ok((false, Some(failure))) => {
+                    return Err(format!("PVC {name} did not get its former files: {failure}"));
+                }
+                Ok((true, Some(failure))) => break failure,
+                Ok((true, None)) if began.elapsed() > WAIT_MAX => break "the adoption is still in progress".to_owned(),
+                Ok((true, None)) => tokio::time::sleep(POLL_INTERVAL).await,
+                Err(_) => break "it or its events cannot be read".to_owned(),
+            }
+        };
+        eprintln!(
+            "warning: PVC {name} may not have its former files yet: {why}; see `copepod describe pvc/{name} -n {namespace}`"
+        );
+        Ok(())
+    }
+
+    /// Whether the PVC still asks for its files, and why an attempt has failed. The leader gives up in one transaction,
+    /// which changes both. So the PVC is read before and after the events.
+    async fn look(&self) -> CliResult<(bool, Option<String>)> {
+        let claims = self.client.api::<PersistentVolumeClaim>(self.namespace);
+        let was_waiting = is_waiting(&claims.get(self.name).await??);
+        let failures = self.failures().await?;
+        Ok(match failures.iter().find(|event| !self.earlier_failures.contains(event)) {
+            Some(event) => (is_waiting(&claims.get(self.name).await??), Some(printable(&event["message"]))),
+            None => (was_waiting, None),
+        })
+    }
+
+    async fn failures(&self) -> CliResult<Vec<Value>> {
+        let fields = format!("involvedObject.name={},reason=FailedAdoption", self.name);
+        self.client.api::<Event>(self.namespace).list(ListParams::default().fields(&fields)).await
+    }
+}
