@@ -67,6 +67,20 @@ impl<'a> ReleaseFollower<'a> {
         eprintln!("{} {}", self.title(), if self.started.is_new { "has started" } else { "is unchanged" });
     }
 
+    /// For commands that do not wait: "unchanged" is about the manifests, and must not be taken for "works".
+    pub async fn warn_if_unchanged_but_broken(&self) {
+        if self.started.is_new {
+            return;
+        }
+        let Ok(Release { status, .. }) = self.read().await else { return };
+        let (title, why) = (self.title(), format!("copepod why release/{} -n {}", self.started.name, self.namespace));
+        if status.phase == ReleasePhase::Failed {
+            eprintln!("warning: {title} has failed: {}; see `{why}`", plain(&status.message));
+        } else if !status.changed.is_empty() {
+            eprintln!("warning: {} changed since {title}, without a release; see `{why}`", status.changed.join(", "));
+        }
+    }
+
     async fn read(&self) -> CliResult<Release> {
         let answer = super::api(self.client, &self.namespace).get(&self.started.name).await;
         match answer.map_err(|error| error.hint(self.goes_on()))? {

@@ -86,6 +86,9 @@ async fn send_and_wait(apply: &Apply, input: ManifestInput, client: &Client, nam
             }
         }
         release.announce();
+        if !waits {
+            release.warn_if_unchanged_but_broken().await;
+        }
     }
     if !waits {
         return Ok(());

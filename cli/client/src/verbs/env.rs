@@ -156,5 +156,9 @@ async fn change(
     }
     let Some(mut release) = release else { return Ok(()) };
     release.announce();
-    if args.no_wait { Ok(()) } else { release.until_live_and_running(args.timeout).await }
+    if args.no_wait {
+        release.warn_if_unchanged_but_broken().await;
+        return Ok(());
+    }
+    release.until_live_and_running(args.timeout).await
 }

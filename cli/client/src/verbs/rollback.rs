@@ -91,7 +91,11 @@ pub async fn run(args: RollbackArgs, client: &Client, namespace: &str) -> CliRes
         return Ok(());
     };
     release.announce();
-    if args.no_wait { Ok(()) } else { release.until_live_and_running(args.timeout).await }
+    if args.no_wait {
+        release.warn_if_unchanged_but_broken().await;
+        return Ok(());
+    }
+    release.until_live_and_running(args.timeout).await
 }
 
 fn target<'a>(history: &'a ReleaseHistory, project: &str, wanted: Option<u64>) -> CliResult<&'a Release> {

@@ -178,6 +178,11 @@ fn named_copy<'a>(report: &'a CopyReport, name: &str, now: Timestamp) -> CliResu
         state => matches!(state, CopyState::Moved | CopyState::Replaced),
     };
     if copy.id != name && is_left_behind {
+        if let Some(present) = report.copies.iter().find(|it| has_gone_on(it)) {
+            let (present, older) = (describe(present), plain(&copy.id));
+            return Err(CliError::new(format!("{present} is in use, and is newer than what is left of PV {name}"))
+                .hint(format!("nothing was changed; to go back to the older copy, name its id {older}")));
+        }
         let age = format_age(copy.since.map(|since| since.min(now)), now);
         return Err(CliError::new(format!(
             "no node that answers has the last files of PV {name}; {} was set aside {age} ago",
