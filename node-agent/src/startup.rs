@@ -115,14 +115,19 @@ pub async fn tear_down_network() -> Result<(), AgentError> {
     torn.map_err(|error| AgentError::Room { room: "network", reason: error.to_string() })
 }
 
-/// Runs a node with the given backends until `stop`. Its containers run on after that. Its sessions share the
-/// caller's runtime, so that one process can have thousands of nodes.
-pub async fn run_with(config: AgentConfig, backends: AgentBackends, stop: CancellationToken) -> Result<(), AgentError> {
+/// Runs a node with the given backends until `stop`. Its containers run on after that. Its sessions run on
+/// `sessions`, which the thousands of nodes of one process can share.
+pub async fn run_with(
+    config: AgentConfig,
+    backends: AgentBackends,
+    sessions: Handle,
+    stop: CancellationToken,
+) -> Result<(), AgentError> {
     let connection_state = watch::Sender::default();
     match join(&config, &connection_state, &stop).await? {
         Some(membership) => {
             let config = AgentConfig { layout: membership.layout(), ..config };
-            run_joined(config, backends, membership, Handle::current(), connection_state, stop).await
+            run_joined(config, backends, membership, sessions, connection_state, stop).await
         }
         None => Ok(()),
     }

@@ -10,6 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use copepod_base::DiskFreeThread;
 use copepod_node_agent::{
     AgentConfig,
     backends::{hollow, interfaces::ClusterNetworkState},
@@ -40,6 +41,8 @@ const JOIN_MAX: Duration = Duration::from_secs(120);
 pub struct Agents {
     nodes: Vec<Node>,
     n_nodes: usize,
+    /// As in a real agent, sessions do not wait for the work on pods. Behind that of 10,000 nodes, they would time out.
+    sessions: DiskFreeThread,
     /// Data directories of the agents, removed with them.
     dir: tempfile::TempDir,
 }
@@ -77,7 +80,8 @@ impl Agents {
         // An earlier run may have been killed.
         let _ = nft(&format!("delete table ip {TABLE}"));
         let dir = tempfile::tempdir().map_err(|error| error.to_string())?;
-        let mut agents = Agents { nodes: Vec::new(), n_nodes, dir };
+        let sessions = DiskFreeThread::start("sessions").map_err(|error| error.to_string())?;
+        let mut agents = Agents { nodes: Vec::new(), n_nodes, sessions, dir };
         let joining = Arc::new(Semaphore::new(JOINING_MAX));
         for number in 0..n_nodes {
             let permit = joining.clone().acquire_owned().await.map_err(|error| error.to_string())?;
@@ -117,9 +121,9 @@ impl Agents {
         let first = Ipv4Addr::from_bits(Ipv4Addr::new(10, 0, 0, 1).to_bits() + (number as u32) * 256);
         let backends = hollow::backends(first, Some(Arc::new(move |cluster: &ClusterNetworkState| told.look(cluster))));
         let stop = CancellationToken::new();
-        let ends = stop.clone();
+        let (sessions, ends) = (self.sessions.runtime().clone(), stop.clone());
         tokio::spawn(async move {
-            if let Err(error) = run_with(config, backends, ends).await {
+            if let Err(error) = run_with(config, backends, sessions, ends).await {
                 eprintln!("error: a node: {error}");
             }
         });
