@@ -235,12 +235,15 @@ fn the_plans_and_hints_after_a_failed_release_are_true() {
     cluster.ok(&["patch", "deployment/app", "-p", &broken.to_string()]);
     let said = cluster.fails(&apply);
     assert!(said.contains("`copepod history deployment/app -n default`") && !said.contains("rollback"), "{said}");
+    let without_waiting = || text(&cluster.try_run(&apply[..3]));
+    cluster.until("the edit is told", || without_waiting().contains("warning: deployment/app changed since release 1"));
 
     write("two", "true");
     let said = cluster.fails(&apply);
     let cure = said.split('`').find_map(|it| it.strip_prefix("copepod patch ")).unwrap_or_else(|| panic!("{said}"));
     let printed = |arguments: &[&str]| String::from_utf8(cluster.try_run(arguments).stdout).unwrap();
     cluster.until("the release fails", || printed(&["alerts"]).contains("ReleaseFailed"));
+    assert!(without_waiting().contains("warning: release 3 of shop has failed"));
     cluster.ok(&["patch"].into_iter().chain(cure.split(' ').map(|word| word.trim_matches('\''))).collect::<Vec<_>>());
     cluster.until("the pod runs", || cluster.try_run(&["rollout", "status", "deployment/app"]).status.success());
     cluster.until("the edit is noticed", || printed(&["why", "release/shop-3"]).contains("make a new release"));
