@@ -379,7 +379,7 @@ pub const CRATES: &[CrateRule] = &[
             "bootstrap",
         ],
     ),
-    impure("bench", &["api", "store", "replica", "scheduler", "identity", "control-plane", "node-agent"]),
+    impure("bench", &["api", "base", "store", "replica", "scheduler", "identity", "control-plane", "node-agent"]),
     impure(
         "simulation",
         &[
