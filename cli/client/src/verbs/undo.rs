@@ -142,16 +142,20 @@ pub async fn run(undo: UndoArgs, client: &Client, namespace: &str) -> CliResult 
         Ok(answer) => print_warnings(&results(answer), &kinds),
         Err(status) => not_undone(&status, &labels)?,
     }
-    let (began, mut failures) = (Instant::now(), Vec::new());
+    let (began, mut failures, mut has_all_files) = (Instant::now(), Vec::new(), true);
     for adoption in &adoptions {
-        failures.extend(adoption.until_done(began).await.err());
+        match adoption.until_done(began).await {
+            Ok(has_files) => has_all_files &= has_files,
+            Err(failure) => failures.push(failure),
+        }
     }
     if !failures.is_empty() {
         let hint =
             "all else is undone; an administrator finds the files with `copepod volume list`, if a node has them";
         return Err(CliError::new(failures.join("\n")).hint(hint));
     }
-    println!("transaction {number} is undone");
+    let reservation = if has_all_files { "" } else { ", but the files of a PVC may not be back yet" };
+    println!("transaction {number} is undone{reservation}");
     Ok(())
 }
 

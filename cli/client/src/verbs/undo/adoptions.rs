@@ -49,12 +49,12 @@ impl<'a> AwaitedAdoption<'a> {
         AwaitedAdoption { earlier_failures: adoption.failures().await.unwrap_or_default(), ..adoption }
     }
 
-    /// Fails if the leader has given up. Warns if the outcome is still open.
-    pub async fn until_done(&self, began: Instant) -> Result<(), String> {
+    /// Returns whether the PVC has its files, and warns if that is still open. Fails if the leader has given up.
+    pub async fn until_done(&self, began: Instant) -> Result<bool, String> {
         let AwaitedAdoption { namespace, name, .. } = self;
         let why = loop {
             match self.look().await {
-                Ok((false, None)) => return Ok(()),
+                Ok((false, None)) => return Ok(true),
                 Ok((false, Some(failure))) => {
                     return Err(format!("PVC {name} did not get its former files: {failure}"));
                 }
@@ -67,7 +67,7 @@ impl<'a> AwaitedAdoption<'a> {
         eprintln!(
             "warning: PVC {name} may not have its former files yet: {why}; see `copepod describe pvc/{name} -n {namespace}`"
         );
-        Ok(())
+        Ok(false)
     }
 
     /// Whether the PVC still asks for its files, and why an attempt has failed. The leader gives up in one transaction,
