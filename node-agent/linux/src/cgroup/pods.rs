@@ -3,7 +3,7 @@
 //!
 //! The kernel shares CPU time level by level: among the QoS classes, then among the pods of a class, then among the
 //! containers of a pod. So the weight of each level must be the sum of those below it. Otherwise a pod without requests
-//! would get as much as one that requested everything.
+//! would get as much as one that requested everything. The top level competes with the machine's own services.
 
 use std::{
     fs, io,
@@ -14,7 +14,7 @@ use copepod_interfaces::Resources;
 use nix::{
     fcntl::{OFlag, openat},
     sys::stat::Mode,
-    unistd::read,
+    unistd::{SysconfVar, read, sysconf},
 };
 
 use super::{
@@ -24,9 +24,23 @@ use super::{
 /// The controllers that limit pods.
 const CONTROLLERS: [&str; 3] = ["cpu", "memory", "pids"];
 
+/// The file with a cgroup's CPU weight in each version, its default, and its maximum.
+const WEIGHTS: [(&str, u64, u64); 2] = [("cpu.shares", 1024, 262_144), ("cpu.weight", 100, 10_000)];
+
 /// Creates the cgroup of a pod, `copepod/<node>/<class>/pod<uid>`. It may exist already.
 pub fn make(path: &str, bounds: &Resources) -> io::Result<()> {
-    make_in(Path::new(ROOT), path, bounds)
+    make_in(Path::new(ROOT), path, bounds)?;
+    // The CPUs of the machine: `available_parallelism` would stop at the CPU limit of this process's own cgroup.
+    let n_cpus = sysconf(SysconfVar::_NPROCESSORS_ONLN)?.unwrap_or(1);
+    set_top_weight(Path::new(ROOT), path, n_cpus as u64)
+}
+
+/// Gives the top level of a pod's cgroup the default weight once for each CPU. With the default alone, one busy service
+/// could take half of any machine from its pods, whatever they requested.
+fn set_top_weight(root: &Path, path: &str, n_cpus: u64) -> io::Result<()> {
+    let Some((top, _)) = path.trim_start_matches('/').split_once('/') else { return Ok(()) };
+    let top = controller_directory(root, "cpu", top);
+    WEIGHTS.into_iter().try_for_each(|(file, default, most)| put(&top, file, (n_cpus * default).min(most).to_string()))
 }
 
 fn make_in(root: &Path, path: &str, bounds: &Resources) -> io::Result<()> {
@@ -109,7 +123,7 @@ pub fn remove(path: &str) -> io::Result<()> {
 /// Gives the QoS class of a pod the sum of its pods' weights.
 fn update_qos_weight(pods: &[PathBuf]) -> io::Result<()> {
     for class in pods.iter().filter_map(|pod| pod.parent()) {
-        for (file, most) in [("cpu.shares", 262_144), ("cpu.weight", 10_000)] {
+        for (file, _, most) in WEIGHTS {
             if !class.join(file).exists() {
                 continue;
             }
@@ -175,6 +189,25 @@ mod tests {
                 fs::read_to_string(pod.join("pids.max")).unwrap()
             };
             assert_eq!([None, Some(100), Some(u64::MAX)].map(written), ["", "100", "4194304"]);
+        }
+    }
+
+    #[test]
+    fn the_top_level_has_a_default_weight_for_each_cpu() {
+        for (hierarchy, file, expected) in
+            [("cpu", "cpu.shares", ["1024", "8192", "262144"]), ("", "cpu.weight", ["100", "800", "10000"])]
+        {
+            let root = tempfile::tempdir().unwrap();
+            if hierarchy.is_empty() {
+                fs::write(root.path().join("cgroup.controllers"), "cpu").unwrap();
+            }
+            let top = root.path().join(hierarchy).join("copepod");
+            with_files(&top, &[file]);
+            let written = |n_cpus| {
+                set_top_weight(root.path(), "/copepod/n1/burstable/pod1", n_cpus).unwrap();
+                fs::read_to_string(top.join(file)).unwrap()
+            };
+            assert_eq!([1, 8, 512].map(written), expected);
         }
     }
 

@@ -281,6 +281,9 @@ async fn a_pod_is_bounded_as_a_whole() {
     let weight = |pod: &str| read([&format!("cpu/{pod}/cpu.shares"), &format!("{pod}/cpu.weight")]);
     assert_eq!(limit(), (64 << 20).to_string());
     assert_eq!(weight(&pod), weight(pod.rsplit_once('/').unwrap().0), "of its class it is the only one");
+    let n_cpus = fs::read_to_string("/proc/cpuinfo").unwrap().lines().filter(|it| it.starts_with("processor")).count();
+    let top = weight(pod.split('/').find(|part| !part.is_empty()).unwrap());
+    assert!([1024, 100].map(|default| (default * n_cpus).to_string()).contains(&top), "{top} for {n_cpus} CPUs");
     world.runtime.start(&world.container("main", "sleep 600")).await.unwrap();
     let more = Resources { memory_limit_bytes: Some(128 << 20), ..resources };
     world.runtime.runtime.resize_pod(&world.sandbox().id, &more).await.unwrap();
