@@ -419,14 +419,18 @@ pub fn has_ended(pid: i32) -> bool {
 
 pub fn within(limit: Duration, mut condition: impl FnMut() -> bool) -> bool {
     let began = Instant::now();
-    while !condition() {
+    loop {
+        let asked = Instant::now();
+        if condition() {
+            return true;
+        }
         if began.elapsed() > limit {
             return false;
         }
-        // Most conditions start a process, so a long wait polls less often.
-        std::thread::sleep((began.elapsed() / 8).clamp(Duration::from_millis(80), Duration::from_millis(400)));
+        // Most conditions start a process, so a long wait polls less often, and so does one on a busy machine.
+        let pause = (began.elapsed() / 8).max(asked.elapsed() * 2);
+        std::thread::sleep(pause.clamp(Duration::from_millis(80), Duration::from_millis(400)));
     }
-    true
 }
 
 pub fn is_ready(pod: &Value) -> bool {
