@@ -9,7 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use copepod_api::{
     Key, Object, Timestamp, group_version,
     json::{list_at, set_field},
-    releases::{ReleaseCause, ReleaseSpec, ReleaseStatus, ReleasedObject, content::ReleaseContent, is_record},
+    releases::{
+        ReleaseCause, ReleasePhase, ReleaseSpec, ReleaseStatus, ReleasedObject, content::ReleaseContent, is_record,
+    },
     request::managers::CLI_MANAGER,
     resource::{JOBS, PODS},
 };
@@ -43,8 +45,15 @@ pub fn adopt(
         is_lasting && next.contains_key(&key) && view.object(&key).is_none_or(|it| it.meta.is_terminating())
     };
     let of_live = draft.history.live().into_iter().flat_map(|live| &live.spec.objects);
-    changed.extend(of_live.filter(is_missed).map(ReleasedObject::label));
-    let (phase, message) = observed::outcome(view, &draft.namespace, &members, &changed);
+    let missed = of_live.filter(is_missed);
+    changed.extend(missed.map(|object| drift::label_of_manifest(next[&object.key(&draft.namespace)])));
+    let (mut phase, mut message) = observed::outcome(view, &draft.namespace, &members, &changed);
+    if phase == ReleasePhase::Succeeded
+        && let Some(edited) = draft.history.live().and_then(|live| drift::edited_beside_workloads(view, live))
+    {
+        // Ready pods say nothing of a Service with another targetPort.
+        (phase, message) = (ReleasePhase::Superseded, format!("{edited} was edited, and no release has tested that"));
+    }
     let spec = ReleaseSpec {
         project: draft.spec.project.clone(),
         number: draft.history.next_number(),

@@ -10,6 +10,7 @@ use copepod_api::{
             apps::v1::{DaemonSet, Deployment, StatefulSet},
             batch::v1::{CronJob, Job},
             core::v1::{ConfigMap, Namespace, PersistentVolumeClaim, Pod, Service},
+            networking::v1::Ingress,
             rbac::v1::{Role, RoleBinding},
         },
         apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition,
@@ -373,17 +374,47 @@ fn a_rollback_to_an_edit_restores_the_fields_that_the_next_release_overwrote() {
     let adopted = copepod_releases::content(&cluster.view, cluster.history().get(2).unwrap()).unwrap().manifests;
     let adopted = adopted.iter().find(|manifest| manifest["kind"] == "Service").unwrap();
     assert_eq!(adopted["metadata"]["labels"], json!({PROJECT_LABEL: "shop"}), "no release has set the other label");
-    cluster.roll_back();
+    let draft = ReleaseDraft::of_rollback(&cluster.view, cluster.history(), 2, &ada(), ReleaseCause::Rollback);
+    assert!(cluster.begin(draft.unwrap()).unwrap());
     let service = cluster.view.get::<Service>("default", "web").unwrap();
     assert_eq!(service.object().value()["spec"]["ports"][0]["targetPort"], "http");
 }
 
+fn ingress() -> Request {
+    let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
+    let metadata = json!({"annotations": {"example.org/timeout": "60"}});
+    apply::<Ingress>("web", json!({"metadata": metadata, "spec": {"defaultBackend": backend, "tls": []}}))
+}
+
 #[test]
-fn what_lacks_a_service_is_no_way_back() {
-    let delete = Request::delete::<Service>(&Cluster::admin(), "default", "web", Default::default());
-    let cluster = released_around(&service(), |cluster| cluster.submit(std::slice::from_ref(&delete)));
-    assert_eq!(cluster.history().get(2).unwrap().status.message, "service/web was deleted or replaced");
-    assert_eq!(cluster.history().rollback_target().unwrap().spec.number, 1);
+fn what_lacks_a_service_or_an_ingress_is_no_way_back() {
+    let admin = Cluster::admin();
+    for (object, delete, label) in [
+        (service(), Request::delete::<Service>(&admin, "default", "web", Default::default()), "service/web"),
+        (ingress(), Request::delete::<Ingress>(&admin, "default", "web", Default::default()), "ingress/web"),
+    ] {
+        let cluster = released_around(&object, |cluster| cluster.submit(std::slice::from_ref(&delete)));
+        assert_eq!(cluster.history().get(2).unwrap().status.message, format!("{label} was deleted or replaced"));
+        assert_eq!(cluster.history().rollback_target().unwrap().spec.number, 1);
+    }
+}
+
+#[test]
+fn what_has_an_edited_service_or_ingress_is_no_way_back() {
+    let of_service = |edit: Value| Request::merge::<Service>(&Cluster::admin(), "default", "web", edit);
+    let of_ingress = |edit: Value| Request::merge::<Ingress>(&Cluster::admin(), "default", "web", edit);
+    let annotation = |name: &str| json!({"metadata": {"annotations": {name: "1"}}});
+    for (object, edit, way_back) in [
+        (service(), of_service(json!({"spec": {"ports": [{"port": 80, "targetPort": 9999}]}})), 1),
+        (ingress(), of_ingress(json!({"spec": {"defaultBackend": {"service": {"name": "other"}}}})), 1),
+        (ingress(), of_ingress(annotation("example.org/timeout")), 1),
+        // Neither the next release nor a rollback touches a field that no manifest has.
+        (service(), of_service(annotation("example.org/owner")), 2),
+        (ingress(), of_ingress(annotation("example.org/owner")), 2),
+    ] {
+        let cluster = released_around(&object, |cluster| cluster.submit(std::slice::from_ref(&edit)));
+        assert_eq!(cluster.history().rollback_target().unwrap().spec.number, way_back, "{:?}", edit.action);
+    }
 }
 
 #[test]
