@@ -12,7 +12,9 @@ use crate::{inquiry::Inquiry, workloads};
 pub fn explain(inquiry: &mut Inquiry<'_>, object: &Object) {
     let Some(release) = Release::of(object) else { return };
     let history = copepod_releases::history(inquiry.view, object.key.namespace(), &release.spec.project);
-    let Some(finding) = finding(object, &release, &history) else { return };
+    let Some(finding) = finding(object, &release, &history).or_else(|| edits(object, &release, &history)) else {
+        return;
+    };
     let is_current = finding.past.is_none();
     inquiry.findings.push(finding);
     let n_findings = inquiry.findings.len();
@@ -87,4 +89,19 @@ fn finding(object: &Object, release: &Release, history: &ReleaseHistory) -> Opti
     }
     finding.details.extend(running.map(|live| format!("release {} is live", live.spec.number)));
     Some(finding.cure(cure))
+}
+
+/// The finding for a live release whose workloads were changed without a release.
+fn edits(object: &Object, release: &Release, history: &ReleaseHistory) -> Option<Finding> {
+    let Release { spec, status, metadata } = release;
+    if status.changed.is_empty() || history.live()?.spec.number != spec.number {
+        return None;
+    }
+    let changed = status.changed.join(", ");
+    let message = format!("{changed} changed since release {} of {}, without a release", spec.number, spec.project);
+    let cure = format!(
+        "find the changes with `copepod history -n {}`; undo them, or put them into the manifests and apply again",
+        metadata.namespace
+    );
+    Some(Finding::new(Cause::Condition, object, message).cure(cure))
 }

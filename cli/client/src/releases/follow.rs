@@ -63,18 +63,16 @@ impl<'a> ReleaseFollower<'a> {
         format!("release {} of {}", self.started.number, self.project)
     }
 
-    pub fn announce(&self) {
+    /// "Unchanged" is about the manifests, and must not be taken for "works". A command that `waits` reports a failure
+    /// as its error instead.
+    pub async fn announce(&self, waits: bool) {
         eprintln!("{} {}", self.title(), if self.started.is_new { "has started" } else { "is unchanged" });
-    }
-
-    /// For commands that do not wait: "unchanged" is about the manifests, and must not be taken for "works".
-    pub async fn warn_if_unchanged_but_broken(&self) {
         if self.started.is_new {
             return;
         }
         let Ok(Release { status, .. }) = self.read().await else { return };
         let (title, why) = (self.title(), format!("copepod why release/{} -n {}", self.started.name, self.namespace));
-        if status.phase == ReleasePhase::Failed {
+        if status.phase == ReleasePhase::Failed && !waits {
             eprintln!("warning: {title} has failed: {}; see `{why}`", plain(&status.message));
         } else if !status.changed.is_empty() {
             eprintln!("warning: {} changed since {title}, without a release; see `{why}`", status.changed.join(", "));
@@ -176,11 +174,14 @@ impl<'a> ReleaseFollower<'a> {
     async fn way_back(&self, release: &Release) -> String {
         let ReleaseStatus { changed, failure, .. } = &release.status;
         let failed = changed.iter().find(|edited| failure.as_ref().is_some_and(|it| it.object == **edited));
-        if let Some(edited) = failed.or(changed.first()) {
+        if let Some(first) = changed.first() {
             let (all, title, namespace) = (changed.join(", "), self.title(), &self.namespace);
+            // Of several, any may be the cause.
+            let edited =
+                failed.or((changed.len() == 1).then_some(first)).map(|it| format!(" {it}")).unwrap_or_default();
             return format!(
                 "{all} changed since {title}, without a release; if that is the cause, find the change with \
-                 `copepod history {edited} -n {namespace}`, and undo it; otherwise apply a fix"
+                 `copepod history{edited} -n {namespace}`, and undo it; otherwise apply a fix"
             );
         }
         let history = self.history().await;

@@ -85,10 +85,7 @@ async fn send_and_wait(apply: &Apply, input: ManifestInput, client: &Client, nam
                 deferred.iter().for_each(|(label, change)| println!("{label} will be {change} after the migration"))
             }
         }
-        release.announce();
-        if !waits {
-            release.warn_if_unchanged_but_broken().await;
-        }
+        release.announce(waits).await;
     }
     if !waits {
         return Ok(());

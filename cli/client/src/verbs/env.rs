@@ -155,9 +155,8 @@ async fn change(
         }
     }
     let Some(mut release) = release else { return Ok(()) };
-    release.announce();
+    release.announce(!args.no_wait).await;
     if args.no_wait {
-        release.warn_if_unchanged_but_broken().await;
         return Ok(());
     }
     release.until_live_and_running(args.timeout).await

@@ -90,9 +90,8 @@ pub async fn run(args: RollbackArgs, client: &Client, namespace: &str) -> CliRes
     let Some(mut release) = ReleaseFollower::of(client, namespace, &answer).filter(|_| !args.dry_run) else {
         return Ok(());
     };
-    release.announce();
+    release.announce(!args.no_wait).await;
     if args.no_wait {
-        release.warn_if_unchanged_but_broken().await;
         return Ok(());
     }
     release.until_live_and_running(args.timeout).await

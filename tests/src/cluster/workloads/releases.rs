@@ -237,6 +237,9 @@ fn the_plans_and_hints_after_a_failed_release_are_true() {
     assert!(said.contains("`copepod history deployment/app -n default`") && !said.contains("rollback"), "{said}");
     let without_waiting = || text(&cluster.try_run(&apply[..3]));
     cluster.until("the edit is told", || without_waiting().contains("warning: deployment/app changed since release 1"));
+    assert!(cluster.fails(&apply).contains("warning: deployment/app changed since release 1"));
+    let why = text(&cluster.try_run(&["why", "release/shop-1"]));
+    assert!(why.contains("deployment/app changed since release 1 of shop"), "{why}");
 
     write("two", "true");
     let said = cluster.fails(&apply);
