@@ -8,6 +8,7 @@ use copepod_api::{
     persistent_volumes,
     pod::status,
     resource::{NODES, PERSISTENT_VOLUME_CLAIMS, PODS, STORAGE_CLASSES},
+    volume_copies,
 };
 use copepod_problems::{Cause, Finding};
 
@@ -190,7 +191,12 @@ fn explain_claim(inquiry: &mut Inquiry<'_>, object: &Object) {
 
 /// A PVC, and the pods to which their node refuses its volume.
 pub fn explain_claim_and_users<'a>(inquiry: &mut Inquiry<'a>, claim: &'a Object) {
-    explain_claim(inquiry, claim);
+    let hold = inquiry.decode(claim).as_ref().and_then(volume_copies::adoption_hold);
+    // Of a PVC that waits for its copy, the controller would say that it waits for a pod.
+    if hold.is_none() || inquiry.view.bound_volume(claim.key.namespace(), claim.key.name()).is_some() {
+        explain_claim(inquiry, claim);
+    }
+    inquiry.findings.extend(hold.map(|hold| Finding::new(Cause::Waiting, claim, hold)));
     let uses = |pod: &Pod| persistent_volumes::claims(pod).any(|(_, name, _)| name == claim.key.name());
     let mut pods = inquiry.list(&PODS, claim.key.namespace());
     pods.retain(|pod| pod.node.is_some() && !pod.facts().is_ready && pod.decoded::<Pod>().is_ok_and(|pod| uses(&pod)));

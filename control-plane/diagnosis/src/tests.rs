@@ -1,6 +1,6 @@
 //! A test is a few objects of the namespace `shop` in JSON, and the findings about the first as lines.
 
-use copepod_api::{EncodedObject, Resource, Revision, persistent_volumes};
+use copepod_api::{EncodedObject, Resource, Revision, persistent_volumes, volume_copies::ADOPT_ANNOTATION};
 use serde_json::{Value, json};
 
 use super::*;
@@ -344,6 +344,14 @@ fn a_lost_volume_offers_only_a_standby_that_can_be_reached_and_warns_of_bare_pod
     for without in [cures("n2", "Unknown"), cures("deleted", "True")] {
         assert!(!without.contains("promote") && without.contains("pod db has no controller"), "{without}");
     }
+}
+
+#[test]
+fn a_claim_that_waits_for_its_former_files_says_so() {
+    let claim = json!({"metadata": {"annotations": {ADOPT_ANNOTATION: "pvc-1"}}, "status": {"phase": "Pending"}});
+    let findings = found_by(&|_| true, vec![object("persistentvolumeclaims", "PersistentVolumeClaim", "data", claim)]);
+    let [finding] = &findings[..] else { panic!("{findings:?}") };
+    assert!(finding.message.contains("waits for the files of the copy pvc-1"), "{finding:?}");
 }
 
 #[test]
