@@ -17,7 +17,7 @@ use copepod_api::{
     DeleteOptions, Key, Object, Patch, Request, RequestAction, Status, StatusResult, Timestamp, User,
     k8s_openapi::api::core::v1::Pod,
     releases,
-    resource::PODS,
+    resource::{CRON_JOBS, PODS},
     time::{self, SignedDuration},
 };
 use copepod_controllers::ALL;
@@ -116,7 +116,9 @@ impl<'a> Fork<'a> {
             }
             for (place, key) in std::mem::take(&mut dirty).into_iter().take_while(|_| goes_on()) {
                 let plan = (ALL[place].reconcile)(&self.view, &key, self.now);
-                timers.extend(plan.requeue_at.map(|at| (at, (place, key))));
+                // The next runs of a CronJob are due to its schedule, not to the change.
+                let requeue_at = plan.requeue_at.filter(|_| key.resource != CRON_JOBS);
+                timers.extend(requeue_at.map(|at| (at, (place, key))));
                 if !plan.requests.is_empty() {
                     let _ = self.commit(&plan.requests);
                 }
@@ -170,7 +172,7 @@ impl<'a> Fork<'a> {
 #[cfg(test)]
 mod tests {
     use copepod_api::{
-        k8s_openapi::api::{apps::v1::Deployment, core::v1::Namespace},
+        k8s_openapi::api::{apps::v1::Deployment, batch::v1::CronJob, core::v1::Namespace},
         resource::{NODES, REPLICA_SETS},
     };
     use serde_json::Value;
@@ -290,6 +292,19 @@ mod tests {
         let Some(Value::String(why)) = waits else { panic!("nobody waits") };
         assert!(why.starts_with("0/2 nodes are available: 2 Insufficient cpu."), "{why}");
         assert_eq!(gone(&too_large), 0, "what runs goes on");
+    }
+
+    #[test]
+    fn the_next_runs_of_a_cron_job_are_no_effect_of_a_change() {
+        let pod = json!({"restartPolicy": "Never", "containers": [{"name": "c", "image": "tick:1"}]});
+        let object = json!({
+            "apiVersion": "batch/v1", "kind": "CronJob", "metadata": {"name": "tick", "namespace": "default"},
+            "spec": {"schedule": "* * * * *", "jobTemplate": {"spec": {"template": {"spec": pod}}}},
+        });
+        let create = RequestAction::Create { object };
+        let forecast = play(&cluster(), Request::of::<CronJob>(&User::system("admin"), "default", "tick", "", create));
+        assert!(forecast.is_settled);
+        assert_eq!(places(&forecast), BTreeMap::new());
     }
 
     #[test]
