@@ -141,6 +141,11 @@ impl PodShape {
         Arc::as_ptr(&self.0).addr()
     }
 
+    /// Whether something else holds this shape too.
+    pub fn is_shared(&self) -> bool {
+        Arc::strong_count(&self.0) > 1
+    }
+
     /// Whether pods of both shapes may run on the same nodes and score them equally, whatever else runs there. Has to
     /// compare every field that the fixed filters and scores read.
     pub fn has_same_node_rules(&self, other: &PodShape) -> bool {
