@@ -70,9 +70,12 @@ pub(crate) fn edited_beside_workloads(view: &View, release: &Release) -> Option<
         let key = member.key(&release.metadata.namespace);
         let is_judged = !images::has_template(&key.resource) && key.resource != PODS && !holds_data(&key.resource);
         let Some(object) = view.object(&key).filter(|_| is_judged) else { return false };
-        let (object, mut annotations) = (object.to_value(), manifest["metadata"]["annotations"].clone());
+        let (mut spec, mut annotations) = (manifest["spec"].clone(), manifest["metadata"]["annotations"].clone());
+        // A Compose service asks for none, and gets one. No edit can change it.
+        json::remove(&mut spec, "clusterIP");
         json::remove(&mut annotations, APPLY_SET);
-        !includes(&object["spec"], &manifest["spec"]) || !includes(&object["metadata"]["annotations"], &annotations)
+        let object = object.to_value();
+        !includes(&object["spec"], &spec) || !includes(&object["metadata"]["annotations"], &annotations)
     };
     release.spec.objects.iter().zip(&manifests).find(is_edited).map(|(_, manifest)| label_of_manifest(manifest))
 }

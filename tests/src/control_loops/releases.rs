@@ -404,6 +404,8 @@ fn what_has_an_edited_service_or_ingress_is_no_way_back() {
     let of_service = |edit: Value| Request::merge::<Service>(&Cluster::admin(), "default", "web", edit);
     let of_ingress = |edit: Value| Request::merge::<Ingress>(&Cluster::admin(), "default", "web", edit);
     let annotation = |name: &str| json!({"metadata": {"annotations": {name: "1"}}});
+    let of_compose =
+        json!({"clusterIP": "None", "publishNotReadyAddresses": true, "selector": {PROJECT_LABEL: "shop"}});
     for (object, edit, way_back) in [
         (service(), of_service(json!({"spec": {"ports": [{"port": 80, "targetPort": 9999}]}})), 1),
         (ingress(), of_ingress(json!({"spec": {"defaultBackend": {"service": {"name": "other"}}}})), 1),
@@ -411,6 +413,7 @@ fn what_has_an_edited_service_or_ingress_is_no_way_back() {
         // Neither the next release nor a rollback touches a field that no manifest has.
         (service(), of_service(annotation("example.org/owner")), 2),
         (ingress(), of_ingress(annotation("example.org/owner")), 2),
+        (apply::<Service>("web", json!({"spec": of_compose})), of_service(annotation("example.org/owner")), 2),
     ] {
         let cluster = released_around(&object, |cluster| cluster.submit(std::slice::from_ref(&edit)));
         assert_eq!(cluster.history().rollback_target().unwrap().spec.number, way_back, "{:?}", edit.action);
