@@ -173,6 +173,13 @@ fn explain_claim(inquiry: &mut Inquiry<'_>, object: &Object) {
     let Some(claim) = inquiry.decode::<PersistentVolumeClaim>(object) else { return };
     let class = claim.spec.as_ref().and_then(|spec| spec.storage_class_name.as_deref()).unwrap_or_default();
     let volume = view.bound_volume(object.key.namespace(), object.key.name());
+    if let Some(hold) = volume_copies::adoption_hold(&claim) {
+        if volume.is_none() {
+            // Its controller says that it waits for a pod.
+            inquiry.findings.truncate(first);
+        }
+        inquiry.findings.push(Finding::new(Cause::Waiting, object, hold));
+    }
     let node = volume.as_ref().and_then(|volume| Some(persistent_volumes::local(volume.spec.as_ref()?)?.0));
     let cure = if let Some(node) = node.filter(|node| view.object(&Key::new(NODES, "", *node)).is_none()) {
         let subject = format!("pvc/{} -n {}", object.key.name(), object.key.namespace());
@@ -191,12 +198,7 @@ fn explain_claim(inquiry: &mut Inquiry<'_>, object: &Object) {
 
 /// A PVC, and the pods to which their node refuses its volume.
 pub fn explain_claim_and_users<'a>(inquiry: &mut Inquiry<'a>, claim: &'a Object) {
-    let hold = inquiry.decode(claim).as_ref().and_then(volume_copies::adoption_hold);
-    // Of a PVC that waits for its copy, the controller would say that it waits for a pod.
-    if hold.is_none() || inquiry.view.bound_volume(claim.key.namespace(), claim.key.name()).is_some() {
-        explain_claim(inquiry, claim);
-    }
-    inquiry.findings.extend(hold.map(|hold| Finding::new(Cause::Waiting, claim, hold)));
+    explain_claim(inquiry, claim);
     let uses = |pod: &Pod| persistent_volumes::claims(pod).any(|(_, name, _)| name == claim.key.name());
     let mut pods = inquiry.list(&PODS, claim.key.namespace());
     pods.retain(|pod| pod.node.is_some() && !pod.facts().is_ready && pod.decoded::<Pod>().is_ok_and(|pod| uses(&pod)));

@@ -2,7 +2,7 @@
 
 use copepod_api::{
     Key, Object,
-    releases::{Release, ReleaseHistory, ReleasePhase},
+    releases::{Release, ReleaseCause, ReleaseHistory, ReleasePhase},
     resource::PODS,
 };
 use copepod_problems::{Cause, ContainerLogChoice, Finding, FindingSubject};
@@ -11,6 +11,10 @@ use crate::{inquiry::Inquiry, workloads};
 
 pub fn explain(inquiry: &mut Inquiry<'_>, object: &Object) {
     let Some(release) = Release::of(object) else { return };
+    if release.spec.cause == ReleaseCause::Adopted && release.status.phase == ReleasePhase::Superseded {
+        let message = format!("a rollback skips it, unless --to names it: {}", release.status.message);
+        inquiry.findings.push(Finding::new(Cause::Remark, object, message));
+    }
     let history = copepod_releases::history(inquiry.view, object.key.namespace(), &release.spec.project);
     let Some(finding) = finding(object, &release, &history).or_else(|| edits(object, &release, &history)) else {
         return;

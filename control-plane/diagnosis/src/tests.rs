@@ -355,6 +355,14 @@ fn a_claim_that_waits_for_its_former_files_says_so() {
 }
 
 #[test]
+fn recorded_edits_say_why_a_rollback_skips_them() {
+    let status = json!({"phase": "Superseded", "message": "service/web was edited"});
+    let release = json!({"spec": {"project": "shop", "number": 2, "cause": "Adopted"}, "status": status});
+    let findings = found_by(&|_| true, vec![object("releases.copepod.io", "Release", "shop-2", release)]);
+    assert_eq!(findings[0].message, "a rollback skips it, unless --to names it: service/web was edited");
+}
+
+#[test]
 fn an_image_that_no_node_serves_names_its_restore() {
     let image = json!({"spec": {"image": "web:1", "manifest": "sha256:1", "size": 1}});
     let schedule = json!({"spec": {"destination": "/b/", "volumes": "all"}});
