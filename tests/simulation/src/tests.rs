@@ -16,6 +16,12 @@ fn clusters_keep_their_promises_with_more_seeds() {
     keep_their_promises(4..40);
 }
 
+#[test]
+#[ignore = "long: replaces 94 pods, one at a time"]
+fn a_slow_rollout_gets_the_time_that_it_needs() {
+    sound_run(401_180_507_831);
+}
+
 fn keep_their_promises(seeds: Range<u64>) {
     for seed in seeds {
         sound_run(seed);

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use copepod_api::{
     Object,
     resource::{DEPLOYMENTS, NODES, PODS, Resource, SERVICES},
+    rollouts::MIN_UPTIME_SECONDS,
 };
 use copepod_nodes::rules::recorded_node_key;
 use serde_json::Value;
@@ -17,9 +18,12 @@ const STATEFUL_SETS: Resource = Resource::known("apps", "statefulsets");
 const QUOTAS: Resource = Resource::known("", "resourcequotas");
 
 /// A rollout that replaces one pod at a time takes as long as it has replicas. So the check is repeated while pods
-/// are being bound, a limited number of times.
+/// are being bound, as often as the slowest rollout needs.
 const RETRY_AFTER: u64 = 15 * SECOND;
-const RETRIES_MAX: u32 = 24;
+const RETRIES_MAX: u32 = SLOWEST_ROLLOUT.div_ceil(RETRY_AFTER) as u32;
+/// A Deployment has up to two replicas for each of fifty nodes. Each new pod has to reach its minimum uptime, and it
+/// takes up to two seconds to stop the old pod and start the new one.
+const SLOWEST_ROLLOUT: u64 = 2 * 50 * (MIN_UPTIME_SECONDS as u64 + 2) * SECOND;
 
 impl SimWorld {
     pub(super) fn judge_cluster(&mut self, n_retries: u32, n_bound_before: u64) {
