@@ -1,11 +1,20 @@
-//! Runs the tests of the Python code that turns the figures of `tests/qualify` into pages of the manual.
+//! Runs the tests of the Python code that decides what `tests/qualify` reports, and writes it into the manual.
 
 use std::process::Command;
 
-#[test]
-fn tables_show_ratios_bounds_and_versions() {
+fn passes(module: &str) {
     let mut unittest = Command::new("python3");
-    unittest.args(["-m", "unittest", "qualification.test_reports"]).current_dir(env!("CARGO_MANIFEST_DIR"));
+    unittest.args(["-m", "unittest", module]).current_dir(env!("CARGO_MANIFEST_DIR"));
     let output = unittest.output().expect("python3 is installed");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+}
+
+#[test]
+fn tables_show_ratios_bounds_and_versions() {
+    passes("qualification.test_reports");
+}
+
+#[test]
+fn only_a_checkout_with_its_sources_stands_for_a_binary() {
+    passes("qualification.test_checkout");
 }
