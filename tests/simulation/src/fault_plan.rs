@@ -9,6 +9,8 @@ use crate::{Mutation, disk::DiskCorruption, random::SimRng};
 pub const MS: u64 = 1000;
 pub const SECOND: u64 = 1000 * MS;
 
+pub const NODES_MAX: u64 = 50;
+
 /// Long enough for a slow election and a write after it.
 const FAULTS_BEGIN: u64 = 15 * SECOND;
 
@@ -166,7 +168,7 @@ impl SimPlan {
         let mut size = SimRng::of(seed, 6);
         let n_nodes = match (mutation.map(Mutation::is_about_nodes), size.below(100)) {
             (Some(false), _) | (None, 0..50) => 0,
-            (None, 98..) => size.between(20, 50),
+            (None, 98..) => size.between(20, NODES_MAX),
             (_, _) => size.between(3, 8),
         };
         let calm_from = FAULTS_BEGIN + dice.between(20, 60) * SECOND;

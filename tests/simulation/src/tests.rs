@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use crate::{Mutation, SimFault, SimPlan, SimReport, run};
+use crate::{Mutation, SimFault, SimPlan, SimReport, fault_plan::SECOND, run};
 
 #[test]
 fn clusters_keep_their_promises() {
@@ -19,7 +19,8 @@ fn clusters_keep_their_promises_with_more_seeds() {
 #[test]
 #[ignore = "long: replaces 94 pods, one at a time"]
 fn a_slow_rollout_gets_the_time_that_it_needs() {
-    sound_run(401_180_507_831);
+    let minutes = sound_run(401_180_507_831).simulated / (60 * SECOND);
+    assert!(minutes >= 8, "the run took {minutes} simulated minutes; choose a seed with a slower rollout");
 }
 
 fn keep_their_promises(seeds: Range<u64>) {

@@ -29,6 +29,9 @@ pub const TAINTED: &str = "DeletionByTaintManager";
 
 const DEPLOYMENTS_MAX: u64 = 3;
 
+/// Limits the size of one Deployment.
+pub const REPLICAS_PER_NODE_MAX: u64 = 2;
+
 /// Maximum number of Jobs, and of pods without an owner.
 const OTHERS_MAX: usize = 3;
 
@@ -68,7 +71,7 @@ impl SimWorkload {
         match (self.dice.below(12), deployment) {
             (0..=5, None) => Some((self.create(&user, &name), format!("create {name}"))),
             (0..=2, Some(_)) => {
-                let replicas = self.dice.below(self.n_nodes * 2 + 1);
+                let replicas = self.dice.below(self.n_nodes * REPLICAS_PER_NODE_MAX + 1);
                 let scaled = json!({"spec": {"replicas": replicas}});
                 Some((vec![patch::<Deployment>(&user, &name, scaled)], format!("scale {name} to {replicas}")))
             }
@@ -126,7 +129,7 @@ impl SimWorkload {
 
     fn create(&mut self, user: &User, name: &str) -> Vec<Request> {
         self.n_made += 1;
-        let replicas = self.dice.between(1, self.n_nodes * 2);
+        let replicas = self.dice.between(1, self.n_nodes * REPLICAS_PER_NODE_MAX);
         let (unavailable, surge) = [(0, 1), (1, 0), (1, 1), (2, 2)][self.dice.below(4) as usize];
         let labels = json!({"app": name});
         let cpu = format!("{}m", self.dice.between(1, 3) * 100);
