@@ -13,7 +13,7 @@ from pathlib import Path
 
 from qualification.ecosystem import batch, charts, clients, controllers, gatekeeper, keda, monitoring, names, patroni
 from qualification.ecosystem.program import BUSYBOX, STEADY_NODE, Program, Site, expect, pod, resource
-from qualification.lab import Failure, Lab, cluster
+from qualification.lab import Failure, Lab, cluster, wait_for
 from qualification.part import Context, NotRun, Result, table
 
 PROGRAMS = [
@@ -110,13 +110,21 @@ def for_each(trials: list[Trial], step: Callable[[Trial], None]) -> None:
         list(pool.map(step, trials))
 
 
+def ready_api_addresses(home: Site) -> list[str]:
+    endpoints = home.get("endpointslice", "kubernetes")["endpoints"]
+    return [address for it in endpoints if it["conditions"]["ready"] for address in it["addresses"]]
+
+
 def switch_leader_off(home: Site) -> str:
-    """Returns its name when the other servers accept writes."""
+    """Returns its name when the other servers accept writes, and it has left the Service `kubernetes`."""
     leader = servers(home.lab, "leader")[0]
     talk_to(home, servers(home.lab, "voter")[0])
     home.lab.run("lab", "stop", leader)
     written = json.dumps(resource("v1", "ConfigMap", "written"))
     expect("configmap/written", lambda: home.copepod("apply", "--filename=-", text=written))
+    # Until then some new connections from pods fail, and not every client library tries again.
+    address = home.lab.addresses()[leader]
+    wait_for(f"{leader} to leave the Service kubernetes", lambda: address not in ready_api_addresses(home))
     return leader
 
 
