@@ -166,7 +166,10 @@ def revoke(scene: Scene, turn: Turn) -> None:
     user = f"guest-{turn.number}"
     kubeconfig = scene.files / f"{user}.kubeconfig"
     if turn.dice.random() < 0.3:
-        kubeconfig.write_bytes(scene.kubeconfig().read_bytes())
+        try:
+            kubeconfig.write_bytes(scene.kubeconfig().read_bytes())
+        except OSError as error:
+            raise NotPossible("another step has taken the server's disk") from error
         if scene.admin("revoke", "--admin", seconds=turn.seconds).ok:
             use = [str(scene.programs.tested), "--kubeconfig", str(kubeconfig), "get", "nodes"]
             turn.expect("a revoked admin.kubeconfig works", lambda: not scene.shell.ask(use).ok, str(kubeconfig))
