@@ -2,7 +2,7 @@
 
 use std::{fmt, str::FromStr};
 
-use copepod_api::ClusterLevel;
+use copepod_api::{ClusterLevel, Object, k8s_openapi::api::core::v1::Node};
 use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -32,6 +32,18 @@ impl BuildInfo {
             oldest_level: ClusterLevel::ONE,
             newest_level: ClusterLevel::ONE,
         })
+    }
+
+    /// The build that a node ran when it was last connected. `None` if another agent, such as a kubelet, runs it.
+    pub fn last_run_by(node: &Object) -> Option<BuildInfo> {
+        let recorded = BuildInfo::named(node.meta.annotations.get(BuildInfo::ANNOTATION));
+        // A leader of version 0.1.0 does not keep the annotation up to date.
+        let kubelet_version = node.decoded::<Node>().ok()?.status?.node_info?.kubelet_version;
+        let version = kubelet_version.split_once("+copepod.")?.1;
+        match version == recorded.version {
+            true => Some(recorded),
+            false => Some(BuildInfo { version: version.to_owned(), ..BuildInfo::named(None) }),
+        }
     }
 
     pub fn supports(&self, level: ClusterLevel) -> bool {

@@ -4,10 +4,7 @@ use copepod_api::{
     ClusterLevel, Object,
     backups::NOT_CONNECTED_SINCE_RESTORE,
     json::{list_at, text_at},
-    k8s_openapi::api::{
-        apps::v1::Deployment,
-        core::v1::{Node, PersistentVolume},
-    },
+    k8s_openapi::api::{apps::v1::Deployment, core::v1::PersistentVolume},
     node::{
         cloud_provider::UNINITIALIZED_TAINT,
         machine_checks::{CIDR_OVERLAP, PODS_CANNOT_START, TRIAL_FAILED},
@@ -19,6 +16,7 @@ use copepod_api::{
     volume_copies::VolumeRecord,
 };
 use copepod_problems::{Cause, Finding};
+use copepod_upgrades::BuildInfo;
 
 use crate::{
     inquiry::{INTERNAL_ERROR, Inquiry, REPORT_BUG},
@@ -95,11 +93,7 @@ pub fn explain(inquiry: &mut Inquiry<'_>, object: &Object) {
             (why, "") | ("", why) => format!("{state}: {why}"),
             (reason, message) => format!("{state} ({reason}): {message}"),
         };
-        let (cause, mut cure) = classify(object, (kind, type_, reason));
-        if cause == Cause::NodeNotReady && inquiry.view.level() > ClusterLevel::ONE && runs_first_version(object) {
-            cure = "it last ran Copepod 0.1.0, which the servers refuse since the upgrade was finalized; install their \
-                    version on it";
-        }
+        let (cause, cure) = classify(object, (kind, type_, reason));
         let mut finding = match cause {
             Cause::Refused => inquiry.replica_failure(object, &message),
             _ => Finding::new(cause, object, sentence),
@@ -108,6 +102,9 @@ pub fn explain(inquiry: &mut Inquiry<'_>, object: &Object) {
             "" => object.key.name().to_owned(),
             namespace => format!("{} -n {namespace}", object.key.name()),
         };
+        if cause == Cause::NodeNotReady {
+            finding.cures.extend(refused_version_cure(object, inquiry.view.level()));
+        }
         finding.cures.extend((!cure.is_empty()).then(|| cure.replace("NAME", &name)));
         if cause == Cause::NodeNotReady && reason != TRIAL_FAILED {
             finding.cures.push(lost_node_cure(inquiry, &name));
@@ -134,9 +131,13 @@ fn lost_node_cure(inquiry: &Inquiry<'_>, node: &str) -> String {
     }
 }
 
-fn runs_first_version(node: &Object) -> bool {
-    let info = node.decoded::<Node>().ok().and_then(|node| node.status?.node_info);
-    info.is_some_and(|info| info.kubelet_version.ends_with("+copepod.0.1.0"))
+/// For a node that has missed an upgrade.
+fn refused_version_cure(node: &Object, level: ClusterLevel) -> Option<String> {
+    let version = BuildInfo::last_run_by(node).filter(|build| !build.supports(level))?.version;
+    Some(format!(
+        "it last ran Copepod {version}, which the servers refuse since the upgrade was finalized; install their version \
+         on it"
+    ))
 }
 
 fn is_rolled_back(deployment: &Object) -> bool {

@@ -22,6 +22,7 @@ mod releases;
 mod restores;
 mod scalable_workloads;
 mod services;
+mod standbys;
 #[cfg(test)]
 mod tests;
 mod workloads;
@@ -44,6 +45,7 @@ use inquiry::Inquiry;
 pub use inquiry::{INTERNAL_ERROR, REPORT_BUG};
 pub use lost_volumes::node_without_volume;
 pub use scalable_workloads::ScalableWorkload;
+pub use standbys::standby_problem;
 
 /// How many objects that hold up the deletion of a namespace are named.
 const HOLDERS_MAX: usize = 10;

@@ -1,4 +1,4 @@
-//! Local volumes whose directory is missing. A pod that had it mounted keeps running, and looks well.
+//! Local volumes whose directory is missing, or that lack what their standby has. Their pods keep running, and look well.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,7 @@ use copepod_api::{
 use copepod_controllers::storage::claim_users;
 use copepod_store::View;
 
-use crate::{Cause, Finding, inquiry::Inquiry, restores};
+use crate::{Cause, Finding, inquiry::Inquiry, restores, standbys};
 
 /// The node that lacks the volume of a claim. A node that is down and a restore that has begun are explained elsewhere.
 pub fn node_without_volume(view: &View, claim: &Object) -> Option<String> {
@@ -28,7 +28,8 @@ pub fn explain(inquiry: &mut Inquiry<'_>, pods: &[&Object]) {
     let Some(namespace) = pods.first().map(|pod| pod.key.namespace()) else { return };
     let view = inquiry.view;
     let claims = view.objects(&PERSISTENT_VOLUME_CLAIMS, Some(namespace));
-    let lost: Vec<_> = claims.filter(|claim| node_without_volume(view, claim).is_some()).collect();
+    let lost: Vec<_> =
+        claims.filter(|claim| node_without_volume(view, claim).is_some() || standbys::doubts_volume(claim)).collect();
     if lost.is_empty() {
         return;
     }
@@ -42,7 +43,7 @@ pub fn explain(inquiry: &mut Inquiry<'_>, pods: &[&Object]) {
 }
 
 pub fn explain_claim(inquiry: &mut Inquiry<'_>, claim: &Object) {
-    let Some(node) = node_without_volume(inquiry.view, claim) else { return };
+    let Some(node) = node_without_volume(inquiry.view, claim) else { return standbys::explain(inquiry, claim) };
     let (namespace, name) = (claim.key.namespace(), claim.key.name());
     let message = format!("the volume of PVC {name} is lost: its directory is missing on node {node}");
     let users = claim_users::pods_of(inquiry.view, namespace, name).filter(|pod| (inquiry.may_read)(&pod.key));

@@ -1,6 +1,10 @@
 //! A test is a few objects of the namespace `shop` in JSON, and the findings about the first as lines.
 
-use copepod_api::{EncodedObject, Resource, Revision, persistent_volumes, volume_copies::ADOPT_ANNOTATION};
+use copepod_api::{
+    ClusterLevel, EncodedObject, Resource, Revision, persistent_volumes,
+    standby::{STANDBY_INTERVAL_ANNOTATION, STANDBY_NODE_ANNOTATION},
+    volume_copies::ADOPT_ANNOTATION,
+};
 use serde_json::{Value, json};
 
 use super::*;
@@ -9,8 +13,11 @@ const NOW: &str = "2027-01-01T12:00:00Z";
 
 fn object(plural: &str, kind: &str, name: &str, mut value: Value) -> Object {
     let (plural, group) = plural.split_once('.').unwrap_or((plural, ""));
-    let namespace =
-        if ["Node", "Namespace", "BackupSchedule", "PersistentVolume"].contains(&kind) { "" } else { "shop" };
+    let namespace = match kind {
+        "Node" | "Namespace" | "BackupSchedule" | "PersistentVolume" => "",
+        "ConfigMap" if name == ClusterLevel::CONFIG_MAP => ClusterLevel::NAMESPACE,
+        _ => "shop",
+    };
     value["apiVersion"] = json!(format!("{group}/v1").trim_start_matches('/'));
     value["kind"] = json!(kind);
     for (field, text) in [("name", name), ("namespace", namespace), ("uid", name)] {
@@ -318,21 +325,67 @@ fn a_volume_that_is_lost_under_a_running_pod_is_a_problem_of_all_that_need_it() 
     assert!(cures(0, "n2").is_empty(), "the volume has gone on on another node");
 }
 
+fn claim_with_standby(node: &str, reason: &str, taken: &str) -> Object {
+    let standby = json!({"type": "Standby", "reason": reason, "lastProbeTime": taken, "lastTransitionTime": taken});
+    let claim = json!({
+        "metadata": {"annotations": {STANDBY_INTERVAL_ANNOTATION: "5m", STANDBY_NODE_ANNOTATION: node}},
+        "spec": {"volumeName": "pv"}, "status": {"phase": "Bound", "conditions": [standby]},
+    });
+    object("persistentvolumeclaims", "PersistentVolumeClaim", "data", claim)
+}
+
+#[test]
+fn a_late_standby_is_a_problem_of_its_claim_and_a_volume_behind_its_standby_of_all_that_need_it() {
+    // How often the PVC, its pod and a Service that depends on the pod say it.
+    let mentions = |reason: &str, taken: &str, words: &str| {
+        [0, 1, 2].map(|first| {
+            let mut objects = vec![
+                claim_with_standby("n2", reason, taken),
+                compose_pod("db", "n1", true),
+                service("web", json!(80)),
+                compose_pod("web", "n1", true),
+            ];
+            objects.swap(0, first);
+            found_by(&|_| true, objects).iter().filter(|it| it.message.contains(words)).count()
+        })
+    };
+    assert_eq!(mentions("SourceOlder", NOW, "may have lost data"), [1, 1, 1]);
+    assert_eq!(mentions("SourceLost", NOW, "may have lost data"), [1, 1, 1]);
+    assert_eq!(mentions("NoRoom", "2027-01-01T11:00:00Z", "standby on n2 lacks the writes"), [1, 0, 0]);
+    assert_eq!(mentions("UpToDate", NOW, "standby"), [0, 0, 0]);
+}
+
+#[test]
+fn a_silent_node_is_told_to_upgrade_only_if_the_cluster_level_rules_its_version_out() {
+    let is_told = |version: &str, levels: Option<&str>, level: &str| {
+        let mut node = json!({"status": {
+            "conditions": [{"type": "Ready", "status": "Unknown"}],
+            "nodeInfo": {"kubeletVersion": format!("v1.36.0+copepod.{version}")},
+        }});
+        if let Some(levels) = levels {
+            node["metadata"] =
+                json!({"annotations": {"copepod.io/build": format!("copepod {version} abc amd64 {levels}")}});
+        }
+        let settings = json!({"data": {ClusterLevel::KEY: level}});
+        let objects = vec![
+            object("nodes", "Node", "n2", node),
+            object("configmaps", "ConfigMap", ClusterLevel::CONFIG_MAP, settings),
+        ];
+        found_by(&|_| true, objects)[0].cures[0].starts_with(&format!("it last ran Copepod {version}"))
+    };
+    assert!(is_told("0.1.0", None, "2"));
+    assert!(is_told("0.2.0", Some("1-2"), "3"));
+    assert!(!is_told("0.2.0", Some("1-2"), "2"));
+    assert!(!is_told("0.3.0", Some("1-3"), "3"));
+}
+
 #[test]
 fn a_lost_volume_offers_only_a_standby_that_can_be_reached_and_warns_of_bare_pods() {
-    use copepod_api::standby::{STANDBY_INTERVAL_ANNOTATION, STANDBY_NODE_ANNOTATION};
     let cures = |standby_node: &str, readiness: &str| {
-        let standby = json!({
-            "type": "Standby", "status": "False", "reason": "SourceLost", "lastProbeTime": NOW, "lastTransitionTime": NOW,
-        });
-        let claim = json!({
-            "metadata": {"annotations": {STANDBY_INTERVAL_ANNOTATION: "5m", STANDBY_NODE_ANNOTATION: standby_node}},
-            "spec": {"volumeName": "pv"}, "status": {"phase": "Bound", "conditions": [standby]},
-        });
         let mut bare = compose_pod("db", "n1", true).to_value();
         bare["metadata"] = json!({});
         let objects = vec![
-            object("persistentvolumeclaims", "PersistentVolumeClaim", "data", claim),
+            claim_with_standby(standby_node, "SourceLost", NOW),
             object("pods", "Pod", "db", bare),
             object("nodes", "Node", "n2", json!({"status": {"conditions": [{"type": "Ready", "status": readiness}]}})),
             lost_volume("n1"),

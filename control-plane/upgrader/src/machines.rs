@@ -11,7 +11,7 @@ use axum::{
     routing::post,
 };
 use bytes::Bytes;
-use copepod_api::{NodeReadiness, Object, Status, StatusResult, k8s_openapi::api::core::v1::Node, resource::NODES};
+use copepod_api::{NodeReadiness, Object, Status, StatusResult, resource::NODES};
 use copepod_base::task;
 use copepod_rpc::caller_authorization;
 use copepod_store::LeaderLocation;
@@ -129,16 +129,11 @@ impl ClusterUpgrades {
     /// `None` if another agent, such as a kubelet, runs the node.
     fn describe_node(&self, node: &Object) -> Option<UpgradeMachine> {
         let id = MachineId { role: MachineRole::Node, name: node.key.name().to_owned() };
-        let mut build = BuildInfo::named(node.meta.annotations.get(BuildInfo::ANNOTATION));
         let is_connected = self.hub.is_connected(&id.name);
-        if !is_connected {
-            // A leader of version 0.1.0 does not keep the annotation up to date.
-            let kubelet_version = node.decoded::<Node>().ok()?.status?.node_info?.kubelet_version;
-            let version = kubelet_version.split_once("+copepod.")?.1;
-            if version != build.version {
-                build = BuildInfo { version: version.to_owned(), ..BuildInfo::named(None) };
-            }
-        }
+        let build = match is_connected {
+            true => BuildInfo::named(node.meta.annotations.get(BuildInfo::ANNOTATION)),
+            false => BuildInfo::last_run_by(node)?,
+        };
         let contact = match (is_connected, node.node_facts().health) {
             (true, _) => MachineContact::Alive,
             (false, NodeReadiness::Ready) if self.store.leader() == LeaderLocation::Here => MachineContact::Silent,

@@ -46,7 +46,7 @@ pub const CRATES: &[CrateRule] = &[
     pure("releases", &["api", "store", "access"]),
     pure("controllers", &["api", "store", "gateways", "releases"]),
     pure("forecast", &["api", "store", "registry", "scheduler", "controllers"]),
-    pure("diagnosis", &["api", "problems", "store", "releases", "scheduler", "controllers"]),
+    pure("diagnosis", &["api", "problems", "upgrades", "store", "releases", "scheduler", "controllers"]),
     pure("alerts", &["api", "problems", "store", "controllers", "gateways", "diagnosis"]),
     impure("history", &["api", "problems", "encryption", "store"]),
     impure("replica", &["api", "encryption", "base", "store"]),

@@ -4,12 +4,10 @@ use copepod_api::{
     Object, Timestamp,
     persistent_volumes::{self, HELD_ANNOTATION, PVC_PROTECTION_FINALIZER},
     resource::{NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS},
-    standby::{StandbyReason, StandbyStatus},
-    time,
     volume_copies::UNUSED_COPIES_ANNOTATION,
 };
 use copepod_controllers::storage::claim_users;
-use copepod_diagnosis::{FindingSubject, deleted_claim_cure, node_without_volume};
+use copepod_diagnosis::{FindingSubject, deleted_claim_cure, node_without_volume, standby_problem};
 use copepod_store::View;
 
 use super::{AlertRule, Symptom};
@@ -55,19 +53,7 @@ fn lost(view: &View, claim: &Object) -> Option<Symptom> {
 }
 
 fn standby_behind(claim: &Object, now: Timestamp) -> Option<Symptom> {
-    let standby = StandbyStatus::of(claim).filter(|standby| standby.is_behind(now) && !claim.meta.is_terminating())?;
-    let state = match standby.node.as_ref().zip(standby.taken) {
-        Some((node, taken)) => format!("its standby on {node} lacks the writes since {}", time::rfc3339(taken)),
-        None => "it has no standby".to_owned(),
-    };
-    let cure = match standby.reason {
-        StandbyReason::NoNode => "add or uncordon a node on which its pods could run",
-        StandbyReason::NoRoom => "free disk space on another node; `copepod volume list` shows old copies",
-        StandbyReason::InvalidRequest => "correct the request; the volume works meanwhile",
-        StandbyReason::StandbyUnreachable => "start that node; after ten minutes another gets the standby, if one can",
-        _ => "until it has caught up, the loss of the volume's node loses more writes than planned",
-    };
-    let message = if standby.reason.is_up_to_date() { state } else { format!("{state}: {}", standby.message) };
+    let (message, cure) = standby_problem(claim, now)?;
     Some(Symptom::new(AlertRule::VOLUME_STANDBY_BEHIND, FindingSubject::of(claim), message, cure))
 }
 
