@@ -54,7 +54,8 @@ pub(super) fn rehearse(choice: &BackupChoice, data_dir: &Path, runtime: Handle) 
         return Ok(());
     }
     Err(CliError::new(format!("the backup lacks {} of the volumes and images that its workloads need", unmet.len()))
-        .hint("take a backup with --volumes all, or annotate a PVC with copepod.io/backup=not-needed"))
+        .hint("take a backup with --volumes all, or annotate a PVC with copepod.io/backup=not-needed; a schedule from version \
+             0.2.0 saves no images until you run `copepod backup schedule` again"))
 }
 
 /// It says "all well" only if no volume follows, as that would be taken to cover them.
