@@ -127,7 +127,7 @@ impl FilterReason<'_> {
             FilterReason::Insufficient(name) => {
                 let write = |amount| quantity(name, amount);
                 let (ask, used, capacity) = (requests.of(name), used.of(name), capacity.of(name));
-                let free = write((capacity - used).max(0));
+                let free = write(capacity.saturating_sub(used).max(0));
                 format!("needs {} {name}, {free} free of {}", write(ask), write(capacity))
             }
             FilterReason::Port(port) => format!("its port {}/{} is in use", port.port, port.protocol),

@@ -265,7 +265,7 @@ pub fn explain(table: &NodeTable, view: &View, shape: &PodShape) -> Plan {
                 n_named += 1;
             }
             if let [FilterReason::Insufficient(name)] = reasons[..] {
-                let free = table.capacity[row].of(name) - table.used[row].of(name);
+                let free = table.capacity[row].of(name).saturating_sub(table.used[row].of(name));
                 roomiest = roomiest.max(Some((name, free, Reverse(row))));
             }
         }

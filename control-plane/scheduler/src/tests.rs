@@ -373,6 +373,12 @@ fn huge_pages_are_bytes_and_have_their_own_cure() {
 }
 
 #[test]
+fn a_hugely_negative_capacity_is_no_room() {
+    let outcome = schedule("node n1 cpu=-9e18 | pods old 1 cpu=1 on=n1 | pods web 1 cpu=1");
+    assert!(outcome.contains("web-0: 0/1 nodes are available: 1 Insufficient cpu"), "{outcome}");
+}
+
+#[test]
 fn other_resources_count_too() {
     assert_snapshot!(schedule("node n1 gpu=1 | node n2 | pods ml 2 gpu=1"), @r"
         n1: ml-0

@@ -6,7 +6,7 @@ use crate::{filters::FilterContext, fit_error::FilterReason};
 pub const FILTER: Filter = Filter { fits, why };
 
 fn has_room(ask: i64, used: i64, capacity: i64) -> bool {
-    ask == 0 || ask <= capacity - used
+    ask == 0 || ask <= capacity.saturating_sub(used)
 }
 
 fn fits(context: &FilterContext<'_>, row: usize) -> bool {
