@@ -9,8 +9,13 @@
 //! `released/3c364b4b/` has the same of version 0.2.0, and the output of `copepod history -A`. That cluster also ran the
 //! project in `compose.yaml` and had a pushed image, an alert receiver, a silence and a revocation. The kubeconfig of
 //! its user `deployer`, who may edit the namespace `shop`, is in the server's directory.
+//!
+//! `released/e29effba/` has the same of version 0.3.0, with two nodes, and the output of `copepod releases` and
+//! `copepod volume list`. Its project has two releases, the second of which set a variable. One volume was moved, one
+//! was deleted, and one has a standby.
 
 mod compose_project;
+mod volume_copies;
 
 use std::{
     fs,
@@ -167,6 +172,9 @@ const KINDS: &str = "AddressPool ConfigMap Deployment Gateway HTTPRoute Ingress 
 /// The further ones of 0.2.0.
 const KINDS_OF_3C364B4B: &str = "HorizontalPodAutoscaler Job PushedImage Revocation RoleBinding User";
 
+/// The further ones of 0.3.0.
+const KINDS_OF_E29EFFBA: &str = "CronJob Release";
+
 /// Asserts that all objects of these kinds are there, except those that a server rewrites at its start.
 fn assert_has_the_released_objects(server: &Server, commit: &str, kinds: &str) {
     assert!(within(PATIENCE, || server.get("statefulset db").is_object()), "{}", server.log());
@@ -174,7 +182,8 @@ fn assert_has_the_released_objects(server: &Server, commit: &str, kinds: &str) {
     let released: Vec<Value> = serde_json::from_slice(&released).expect("JSON");
     let is_the_servers = |object: &Value| {
         let name = string(&object["metadata"]["name"]);
-        ["copepod-upgrade", "extension-apiserver-authentication", "gateway-api"].contains(&name.as_str())
+        ["copepod-alerts", "copepod-upgrade", "extension-apiserver-authentication", "gateway-api"]
+            .contains(&name.as_str())
             || name.starts_with("join-token-")
     };
     for kind in kinds.split(' ') {
@@ -232,15 +241,73 @@ fn the_server_and_the_backups_of_3c364b4b_open_whole() {
     let check = |server: &Server| {
         assert_has_the_released_objects(server, "3c364b4b", &format!("{KINDS} {KINDS_OF_3C364B4B}"));
         fs::write(server.data_dir.join("deployer.kubeconfig"), &deployer).expect("written");
-        assert_the_released_user_edits_its_project(server);
+        assert_the_released_user_edits_its_project(server, "3c364b4b");
     };
     let server = Server::start(&directory.join("s1"), ADDRESS);
     check(&server);
     // It is younger than the backups.
     assert_has_the_released_objects(&server, "3c364b4b", "BackupSchedule");
-    assert_has_the_released_history(&server);
+    assert_has_the_released_history(&server, "3c364b4b", 269, 270);
     drop(server);
     restore_the_backups("3c364b4b", &directory, ADDRESS, check);
+    assert_restored_the_file_of_the_project(&directory);
+}
+
+#[test]
+fn the_server_and_the_backups_of_e29effba_open_whole() {
+    const ADDRESS: &str = "127.0.0.1:16446";
+    let directory = empty_directory("released-e29effba");
+    extract("e29effba/server.tar.zst", &directory);
+    let deployer = fs::read(directory.join("s1/deployer.kubeconfig")).expect("in the archive");
+
+    let check = |server: &Server| {
+        assert_has_the_released_objects(
+            server,
+            "e29effba",
+            &format!("{KINDS} {KINDS_OF_3C364B4B} {KINDS_OF_E29EFFBA}"),
+        );
+        assert_lists_the_releases_of_the_project(server);
+
+        fs::write(server.data_dir.join("deployer.kubeconfig"), &deployer).expect("written");
+        assert_the_released_user_edits_its_project(server, "e29effba");
+    };
+
+    let server = Server::start(&directory.join("s1"), ADDRESS);
+    check(&server);
+    // It is younger than the backups.
+    assert_has_the_released_objects(&server, "e29effba", "BackupSchedule");
+    assert_has_the_released_history(&server, "e29effba", 222, 308);
+    drop(server);
+
+    restore_the_backups("e29effba", &directory, ADDRESS, check);
+    assert_restored_the_file_of_the_project(&directory);
+}
+
+/// The values of these columns in each row of a table that the client printed, sorted by row.
+fn columns(table: &str, names: &[&str]) -> Vec<Vec<String>> {
+    let mut rows = table.lines().map(|line| line.split("  ").map(str::trim).filter(|cell| !cell.is_empty()));
+    let header: Vec<&str> = rows.next().into_iter().flatten().collect();
+
+    let mut selected = Vec::new();
+    for row in rows {
+        let cells = header.iter().zip(row).filter(|(name, _)| names.contains(name));
+        selected.push(cells.map(|(_, cell)| cell.to_owned()).collect());
+    }
+
+    selected.sort();
+    selected
+}
+
+/// `copepod releases` shows what 0.3.0 showed, apart from the ages.
+fn assert_lists_the_releases_of_the_project(server: &Server) {
+    let names = ["PROJECT", "RELEASE", "STATUS", "BY", "COMMIT", "CHANGE"];
+    let released = fs::read_to_string(format!("{RELEASED}/e29effba/releases.txt")).expect("read");
+
+    assert_eq!(columns(&server.ok("releases -n shop"), &names), columns(&released, &names));
+}
+
+/// Both restores of `restore_the_backups` have the file that the Compose project wrote.
+fn assert_restored_the_file_of_the_project(directory: &Path) {
     for files in ["files0", "files1"] {
         let page = fs::read_to_string(directory.join(files).join("shop/shop-uploads/index.html"));
         assert_eq!(page.expect("the file of the Compose project"), "up\n");
@@ -248,8 +315,8 @@ fn the_server_and_the_backups_of_3c364b4b_open_whole() {
 }
 
 /// The user's token is valid, its permissions are the same, and applying the Compose project again restarts nothing.
-fn assert_the_released_user_edits_its_project(server: &Server) {
-    let applied = server.run_as("deployer", &format!("apply -f {RELEASED}/3c364b4b/compose.yaml"));
+fn assert_the_released_user_edits_its_project(server: &Server, commit: &str) {
+    let applied = server.run_as("deployer", &format!("apply -f {RELEASED}/{commit}/compose.yaml"));
     assert!(applied.status.success(), "{}", text(&applied));
     let applied = String::from_utf8_lossy(&applied.stdout);
     for object in ["shop-uploads", "service/migrate", "service/site", "migrate-d5be5e2e", "deployment.apps/site"] {
@@ -259,64 +326,99 @@ fn assert_the_released_user_edits_its_project(server: &Server) {
     assert!(refused.contains("deployer") && refused.contains("forbidden"), "{refused}");
 }
 
-/// The history lists the same transactions, shows past states, and undoes a change.
-fn assert_has_the_released_history(server: &Server) {
+/// The history lists the same transactions, shows past states, and undoes a change. `change` is the transaction that
+/// changed the ConfigMap `web`, and `before` a revision at which it had its first value.
+fn assert_has_the_released_history(server: &Server, commit: &str, before: u64, change: u64) {
     let rows = |table: &str| -> Vec<String> {
         table.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect()
     };
-    let released = rows(&String::from_utf8_lossy(&decompressed("3c364b4b/history.txt.zst")));
+    let released = rows(&String::from_utf8_lossy(&decompressed(&format!("{commit}/history.txt.zst"))));
     let listed = rows(&server.ok("history -A --limit 1000"));
     assert!(listed.windows(released.len()).any(|part| part == released), "{listed:#?}");
 
     let greeting = |words: &str| string(&server.get(words)["data"]["greeting"]);
-    let first = greeting("configmap web --at 269");
+    let first = greeting(&format!("configmap web --at {before}"));
     assert!(!first.is_empty() && first != greeting("configmap web"), "{first}");
-    server.ok("undo 270 --yes");
+    server.ok(&format!("undo {change} --yes"));
     assert_eq!(greeting("configmap web"), first);
 }
 
 #[test]
 fn the_node_of_6a60fd7a_starts_its_pod_on_its_volume() {
-    start_the_released_node("6a60fd7a", "pvc-349c413d-d3ac-4688-97b3-c15337e445fd");
+    start_the_released_nodes("6a60fd7a", &["n1"], "pvc-349c413d-d3ac-4688-97b3-c15337e445fd");
 }
 
 #[test]
 fn the_node_of_3c364b4b_starts_its_pods_on_their_volumes_and_its_project_takes_releases() {
-    let cluster = start_the_released_node("3c364b4b", "pvc-cf2983c1-d39f-4386-b529-24efcea00802");
-    let site = process_of_n1(&cluster, "busybox\0httpd\0-f\0-p\x008000\0");
+    let cluster = start_the_released_nodes("3c364b4b", &["n1"], "pvc-cf2983c1-d39f-4386-b529-24efcea00802");
     let kept = cluster.directory().join("n1/storage/pvc-2fdbfb80-5fb4-4b59-84e4-60423d5322ce");
-    let inode = |volume: &Path| fs::metadata(volume.join("index.html")).expect("a file").ino();
-    assert_eq!(inode(&site.join("root/uploads")), inode(&kept));
+    assert_the_site_runs_on(&cluster, "n1", &kept);
 
-    compose_project::bring_back_its_server(&cluster);
-    compose_project::release_and_roll_back(&cluster, &kept);
+    compose_project::bring_back_its_server(&cluster, "3c364b4b", &["n1"]);
+    compose_project::release_and_roll_back(&cluster, "3c364b4b", &kept);
+}
+
+#[test]
+fn the_nodes_of_e29effba_keep_every_copy_of_their_volumes_and_its_project_takes_releases() {
+    let nodes = ["n1", "n2"];
+    let cluster = start_the_released_nodes("e29effba", &nodes, volume_copies::MOVED);
+
+    // A pod whose volume has a standby waits for a server, because the standby may have been promoted.
+    compose_project::bring_back_its_server(&cluster, "e29effba", &nodes);
+    let kept = cluster.directory().join("n2/storage").join(volume_copies::WITH_STANDBY);
+    assert_the_site_runs_on(&cluster, "n2", &kept);
+
+    volume_copies::assert_all_are_kept(&cluster);
+    volume_copies::assert_the_standby_is_protected_and_can_be_renewed(&cluster);
+
+    compose_project::release_and_roll_back(&cluster, "e29effba", &kept);
+    compose_project::roll_back_to_the_first_release(&cluster);
+}
+
+/// The web server of the Compose project runs on this node, and has this directory as its volume.
+fn assert_the_site_runs_on(cluster: &LabCluster, node: &str, volume: &Path) {
+    let site = process_on(cluster, node, "busybox\0httpd\0-f\0-p\x008000\0");
+    let inode = |volume: &Path| fs::metadata(volume.join("index.html")).expect("a file").ino();
+
+    assert_eq!(inode(&site.join("root/uploads")), inode(volume));
 }
 
 /// Waits for a process in a pod whose command line begins so. Returns its directory in /proc.
-fn process_of_n1(cluster: &LabCluster, command: &str) -> PathBuf {
+fn process_on(cluster: &LabCluster, node: &str, command: &str) -> PathBuf {
     let is_meant = |process: &PathBuf| {
         let read = |file: &str| fs::read_to_string(process.join(file)).unwrap_or_default();
-        read("cgroup").contains(&format!("/{LAB}-n1/")) && read("cmdline").starts_with(command)
+        read("cgroup").contains(&format!("/{LAB}-{node}/")) && read("cmdline").starts_with(command)
     };
     let process = || fs::read_dir("/proc").expect("mounted").flatten().map(|it| it.path()).find(is_meant);
     cluster.until(&format!("{command:?} runs"), || process().is_some());
     process().expect("it runs")
 }
 
-/// As after a reboot during which the binary was upgraded, and before any server is reachable.
-fn start_the_released_node(commit: &str, volume_of_database: &str) -> LabCluster {
-    let cluster = LabCluster::up(1, 1);
+/// Starts the nodes as after a reboot during which the binary was upgraded, and before any server is reachable. The
+/// database runs on the last of them.
+fn start_the_released_nodes(commit: &str, nodes: &[&str], volume_of_database: &str) -> LabCluster {
+    let cluster = LabCluster::up(1, nodes.len() as u32);
     let root = busybox_root().display().to_string();
     cluster.ok(&["image", "build", "example.org/bb:1", "--directory", &root, "--entrypoint", "/bin/sh"]);
-    cluster.ok(&["lab", "stop", "n1"]);
-    // Its server and its registry are not part of this test.
-    cluster.in_namespace("n1", &["ip", "route", "flush", "exact", "0.0.0.0/0"]);
-    let node = cluster.directory().join("n1");
-    fs::rename(&node, node.with_file_name("n1-replaced")).expect("moved");
+
+    for node in nodes {
+        cluster.ok(&["lab", "stop", node]);
+        // Its server and its registry are not part of this test.
+        cluster.in_namespace(node, &["ip", "route", "flush", "exact", "0.0.0.0/0"]);
+        let directory = cluster.directory().join(node);
+        fs::rename(&directory, directory.with_file_name(format!("{node}-replaced"))).expect("moved");
+    }
     extract(&format!("{commit}/agent.tar.zst"), &cluster.directory());
-    let inode = fs::metadata(node.join("storage").join(volume_of_database).join("numbers")).expect("a file").ino();
-    cluster.try_run(&["lab", "heal", "n1"]);
-    let volume = process_of_n1(&cluster, "busybox\0sleep\0").join("root/data");
+
+    let node_of_database = nodes.last().expect("a node");
+    let stored = cluster.directory().join(node_of_database).join("storage").join(volume_of_database);
+    let inode = fs::metadata(stored.join("numbers")).expect("a file").ino();
+
+    for node in nodes {
+        cluster.try_run(&["lab", "heal", node]);
+    }
+
+    let volume = process_on(&cluster, node_of_database, "busybox\0sleep\0").join("root/data");
     assert_has_the_released_files(&volume);
     // On an empty volume the pod would have written the same files again.
     assert_eq!(fs::metadata(volume.join("numbers")).expect("a file").ino(), inode);

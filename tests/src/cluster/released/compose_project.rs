@@ -1,4 +1,4 @@
-//! The Compose project that 0.2.0 has started goes on with releases, on its server and its node.
+//! The Compose project that a released version started continues with releases, on its server and its nodes.
 
 use std::{fs, path::Path, process::Command};
 
@@ -16,25 +16,34 @@ fn succeeds(command: &mut Command) {
     assert!(output.status.success(), "{command:?}: {}", text(&output));
 }
 
-/// Replaces the lab's server by the released one, whose node runs already. Both have other addresses than they had.
-pub fn bring_back_its_server(cluster: &LabCluster) {
+/// Replaces the lab's server by the released one, whose nodes already run. All have other addresses than they had.
+pub fn bring_back_its_server(cluster: &LabCluster, commit: &str, nodes: &[&str]) {
     cluster.ok(&["lab", "stop", "s1"]);
     // Its former network is not part of this test.
     cluster.in_namespace("s1", &["ip", "route", "flush", "exact", "0.0.0.0/0"]);
     fs::rename(cluster.directory().join("s1"), cluster.directory().join("s1-replaced")).expect("moved");
-    extract("3c364b4b/server.tar.zst", &cluster.directory());
+    extract(&format!("{commit}/server.tar.zst"), &cluster.directory());
     succeeds(program_with_own_backups().args(["lab", "heal", "s1"]).env("COPEPOD_LAB", LAB));
-    crash(cluster, "n1");
-    succeeds(cluster.command(&["lab", "heal", "n1"]).env("COPEPOD_SERVER", endpoint(cluster, "s1")));
-    cluster.ok(&["up", "--servers", "1", "--nodes", "1"]);
-    // The released state has the node as Ready, and as one of 0.2.0.
+
+    for node in nodes {
+        crash(cluster, node);
+        succeeds(cluster.command(&["lab", "heal", node]).env("COPEPOD_SERVER", endpoint(cluster, "s1")));
+    }
+    cluster.ok(&["up", "--servers", "1", "--nodes", &nodes.len().to_string()]);
+
+    // The released state already has the nodes as Ready, with the version and the address that they had.
     let version = running_build().kubelet_version();
-    cluster.until("the node has reported", || cluster.ok(&["get", "nodes"]).contains(&version));
+    for node in nodes {
+        cluster.until(&format!("{node} has reported"), || {
+            cluster.ok(&["get", "node", node]).contains(&version)
+                && cluster.node_address(node) == cluster.node_address_of_file(node)
+        });
+    }
     cluster.until("the upgrade is finalized", || cluster.try_run(&["upgrade", "finalize"]).status.success());
 }
 
-/// The released user applies a change, and goes back to what 0.2.0 ran. `volume` is the project's, on the node.
-pub fn release_and_roll_back(cluster: &LabCluster, volume: &Path) {
+/// The released user applies a change, and rolls back to what the released version ran. `volume` is the project's, on the node.
+pub fn release_and_roll_back(cluster: &LabCluster, commit: &str, volume: &Path) {
     let kubeconfig = cluster.directory().join("s1/deployer.kubeconfig").display().to_string();
     let server = format!("https://{}", endpoint(cluster, "s1"));
     let as_deployer =
@@ -48,7 +57,7 @@ pub fn release_and_roll_back(cluster: &LabCluster, volume: &Path) {
     // Each pod writes `index.html` anew, so only another file shows that the volume is the same.
     fs::write(volume.join("upload"), "kept").expect("written");
 
-    let project = fs::read_to_string(format!("{RELEASED}/3c364b4b/compose.yaml")).expect("read");
+    let project = fs::read_to_string(format!("{RELEASED}/{commit}/compose.yaml")).expect("read");
     let next = cluster.directory().join("compose.yaml").display().to_string();
     fs::write(&next, project.replace("echo up", "echo next")).expect("written");
     as_deployer(&["apply", "-f", &next, "--wait"]);
@@ -61,4 +70,15 @@ pub fn release_and_roll_back(cluster: &LabCluster, volume: &Path) {
     until_served(&stable, "index.html", "up\n");
     until_served(&stable, "upload", "kept");
     assert_eq!(cluster.items(&["pvc", "-n", "shop"]).len(), 1);
+}
+
+/// Rolls back to the first release that 0.3.0 stored, in which the variable `GREETING` was not set yet.
+pub fn roll_back_to_the_first_release(cluster: &LabCluster) {
+    let greeting =
+        || text(&cluster.try_run(&["exec", "-n", "shop", "deployment/site", "--", "sh", "-c", "echo $GREETING"]));
+    let before = greeting();
+    assert_eq!(before.trim(), "hello");
+
+    cluster.ok(&["rollback", "-n", "shop", "--to", "1", "--yes"]);
+    cluster.until("the site has the default greeting", || greeting().trim() == "none");
 }
