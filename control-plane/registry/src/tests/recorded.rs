@@ -9,10 +9,16 @@
 //! `update` or `status`: the valid object is stored, and then replaced by a changed one. After `ok ` follow a pointer
 //! into the object that comes back, and its value.
 //!
+//! Errors in a CRD have the field paths of `v1` here. Kubernetes reports those of its internal form, such as
+//! `spec.validation` for `spec.versions[0].schema`.
+//!
+//! To add a case, write an object of your own, and let `recorded/record` get the answer from a kube-apiserver of the
+//! table's version. Do not copy a manifest of another project, or an answer of Copepod.
+//!
 //! Left out are cases in which Copepod answers differently on purpose; `docs/reference/kubernetes.md` lists them.
 
 use copepod_api::{RequestAction, Status};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::fixture::{Fixture, body, request};
 use crate::PreparedTxn;
@@ -121,4 +127,21 @@ fn objects_are_judged_as_kubernetes_judges_them() {
         count += 1;
     }
     assert!(wrong.is_empty(), "of {count} answers these differ:\n{wrong}");
+}
+
+/// This case is in no table: 1.34.3 accepts the pod, and 1.36.2 gave this answer for the same init container in another Job.
+#[test]
+fn an_init_container_with_restart_rules_needs_a_restart_policy() {
+    let rules = json!([{"action": "x", "exitCodes": {"operator": ""}}]);
+    let pod_spec = json!({
+        "restartPolicy": "Never",
+        "initContainers": [{"name": "extra", "image": "example.org/ledger:1", "restartPolicyRules": rules}],
+        "containers": [{"name": "main", "image": "example.org/ledger:1"}],
+    });
+    let object = json!({"metadata": {"name": "ledger"}, "spec": {"template": {"spec": pod_spec}}});
+
+    let result = Fixture::new().decide(&[request("jobs", RequestAction::Create { object })]);
+
+    let expected = "Required spec.template.spec.initContainers[0].restartPolicy";
+    assert_eq!(answer(result, expected), expected);
 }
