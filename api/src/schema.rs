@@ -9,6 +9,7 @@ mod builtin_types;
 mod compile;
 mod constraints;
 pub mod definition;
+mod descriptions;
 mod format;
 #[cfg(test)]
 mod fuzz_tests;

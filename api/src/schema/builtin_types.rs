@@ -21,14 +21,20 @@ static LINES: LazyLock<BTreeMap<&str, &str>> = LazyLock::new(|| {
     definitions.map(|lines| (lines.split(' ').next().unwrap_or_default(), lines)).collect()
 });
 
-/// A definition as a JSON schema. It refers to other definitions by name.
+/// The names of all definitions.
+#[cfg(test)]
+pub fn names() -> Vec<&'static str> {
+    LINES.keys().copied().collect()
+}
+
+/// A definition as a JSON schema, without descriptions. It refers to other definitions by name.
 pub fn definition(name: &str) -> Option<Value> {
     let mut lines = LINES.get(name)?.lines();
-    let (_, mut definition, _) = described(lines.next()?)?;
+    let (_, mut definition, _) = parse_line(lines.next()?)?;
     let mut fields = Map::new();
     let mut required = Vec::new();
     for line in lines {
-        let (name, field, is_required) = described(line)?;
+        let (name, field, is_required) = parse_line(line)?;
         if is_required {
             required.push(Value::from(name));
         }
@@ -44,14 +50,10 @@ pub fn definition(name: &str) -> Option<Value> {
 }
 
 /// Parses one line: the name, its schema, and whether the field is required.
-fn described(line: &str) -> Option<(&str, Map<String, Value>, bool)> {
-    let (line, description) = line.split_once(" | ").unwrap_or((line, ""));
+fn parse_line(line: &str) -> Option<(&str, Map<String, Value>, bool)> {
     let mut words = line.split_ascii_whitespace();
     let name = words.next()?;
     let mut schema = schema_of(words.next()?);
-    if !description.is_empty() {
-        schema.insert("description".to_owned(), unescaped(description).into());
-    }
     words.for_each(|word| add_merging(&mut schema, word));
     let required = name.strip_suffix('!');
     Some((required.unwrap_or(name), schema, required.is_some()))
@@ -112,29 +114,12 @@ fn add_merging(schema: &mut Map<String, Value>, word: &str) {
 /// the entry.
 pub const KEY_DEFAULTS: &str = "x-copepod-list-map-key-defaults";
 
-fn unescaped(text: &str) -> String {
-    let mut out = String::with_capacity(text.len());
-    let mut rest = text;
-    while let Some((plain, escaped)) = rest.split_once('\\') {
-        out.push_str(plain);
-        let mut letters = escaped.chars();
-        out.extend(letters.next().map(|letter| match letter {
-            'n' => '\n',
-            't' => '\t',
-            letter => letter,
-        }));
-        rest = letters.as_str();
-    }
-    out.push_str(rest);
-    out
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn every_type_is_described_and_leads_to_others_that_are() {
+    fn every_type_parses_and_refers_only_to_known_types() {
         fn check(value: &Value, owner: &str) {
             match value {
                 Value::Object(map) => {
@@ -157,14 +142,13 @@ mod tests {
     #[test]
     fn a_line_says_all_of_a_field() {
         let (name, schema, is_required) =
-            described(" ports! []io.Port list:map:port,protocol patch:merge:port default:protocol=TCP | a\\n\\\\b")
-                .unwrap();
+            parse_line(" ports! []io.Port list:map:port,protocol patch:merge:port default:protocol=TCP").unwrap();
         assert!(is_required);
         assert_eq!(
             (name, Value::from(schema)),
             (
                 "ports",
-                json!({"type": "array", "items": {"$ref": "#/$defs/io.Port"}, "description": "a\n\\b",
+                json!({"type": "array", "items": {"$ref": "#/$defs/io.Port"},
                     "x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["port", "protocol"],
                     "x-kubernetes-patch-strategy": "merge", "x-kubernetes-patch-merge-key": "port",
                     KEY_DEFAULTS: {"protocol": "TCP"}})

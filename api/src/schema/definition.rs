@@ -2,13 +2,13 @@
 //!
 //! `facts/types.txt` describes those of the built-in kinds, with the same `x-kubernetes-…` keys that a
 //! CustomResourceDefinition would use. So the published OpenAPI (`openapi`) and the compiled schema (`schema`) come
-//! from the same text.
+//! from the same text. Only the published form has descriptions, which `descriptions` adds.
 
 use std::collections::BTreeMap;
 
 use serde_json::{Map, Value, json};
 
-use super::builtin_types;
+use super::{builtin_types, descriptions};
 use crate::{Kind, kind::SchemaSource};
 
 pub(crate) const REF: &str = "#/$defs/";
@@ -30,12 +30,22 @@ pub struct Definitions {
 }
 
 impl Definitions {
+    /// The definitions of a kind. Built-in types have no descriptions here.
     pub fn of(kind: &Kind) -> Definitions {
+        Definitions::assemble(kind, Definitions::of_types)
+    }
+
+    /// The definitions of a kind, with the descriptions of built-in types and their fields.
+    pub fn described(kind: &Kind) -> Definitions {
+        Definitions::assemble(kind, Definitions::described_types)
+    }
+
+    fn assemble(kind: &Kind, builtin: fn(&[&str]) -> BTreeMap<String, Value>) -> Definitions {
         let root = name(&kind.group, &kind.version, &kind.name);
         match &kind.schema {
-            SchemaSource::BuiltIn => Definitions { all: Definitions::of_types(&[&root]), root, is_built_in: true },
+            SchemaSource::BuiltIn => Definitions { all: builtin(&[&root]), root, is_built_in: true },
             SchemaSource::Document(document) => {
-                let mut all = Definitions::of_types(&[OBJECT_META]);
+                let mut all = builtin(&[OBJECT_META]);
                 all.insert(root.clone(), with_object_fields((**document).clone()));
                 Definitions { root, all, is_built_in: false }
             }
@@ -55,6 +65,13 @@ impl Definitions {
                 all.insert(name, definition);
             }
         }
+        all
+    }
+
+    /// The same as `of_types`, with descriptions. Each name must be in the list of `descriptions`.
+    pub(crate) fn described_types(names: &[&str]) -> BTreeMap<String, Value> {
+        let mut all = Definitions::of_types(names);
+        descriptions::add_to(&mut all);
         all
     }
 }

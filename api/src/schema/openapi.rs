@@ -40,12 +40,12 @@ const SCHEMAS: &str = "#/components/schemas/";
 
 /// The document of one group and version.
 pub fn document(group: &str, version: &str, served: &[ServedKind<'_>]) -> Value {
-    let mut schemas = Definitions::of_types(&[STATUS, DELETE_OPTIONS, LIST_META]);
+    let mut schemas = Definitions::described_types(&[STATUS, DELETE_OPTIONS, LIST_META]);
     let mut paths = Map::new();
     let prefix = group_path(group, version);
     for served in served {
         let kind = served.kind;
-        let definitions = Definitions::of(kind);
+        let definitions = Definitions::described(kind);
         let list = format!("{}List", definitions.root);
         schemas.insert(list.clone(), list_definition(kind, &definitions.root));
         schemas.extend(definitions.all);
@@ -176,7 +176,7 @@ fn subresource_definition(kind: &str, schemas: &mut BTreeMap<String, Value>) -> 
         "TokenRequest" => "io.k8s.api.authentication.v1.TokenRequest",
         _ => return None,
     };
-    schemas.extend(Definitions::of_types(&[name]));
+    schemas.extend(Definitions::described_types(&[name]));
     Some(name.to_owned())
 }
 

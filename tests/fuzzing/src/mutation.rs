@@ -42,7 +42,7 @@ pub fn definitions_of(kind: &Kind) -> Arc<Definitions> {
         }
     };
     let mut known = KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
-    known.entry(name).or_insert_with(|| Arc::new(Definitions::of(&kind))).clone()
+    known.entry(name).or_insert_with(|| Arc::new(Definitions::described(&kind))).clone()
 }
 
 /// Changes any part of a value that has no schema.

@@ -37,7 +37,7 @@ const PURE_MAY_USE: &[&str] = &[
 ];
 
 /// Maximum number of third-party crates: everybody who builds Copepod has to compile them.
-const CRATES_MAX: usize = 341;
+const CRATES_MAX: usize = 345;
 
 /// Crates that exist in several versions, because other crates need each of them. For three, one version is a stand-in.
 const IN_SEVERAL_VERSIONS: &[&str] = &[

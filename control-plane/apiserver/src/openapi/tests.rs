@@ -1,7 +1,9 @@
-//! What is kept of documents, and when it is made again.
+//! What is kept of documents, when it is made again, and which descriptions they have.
 
 use axum::body::to_bytes;
-use copepod_api::{EncodedObject, Key, Op, Precondition, Resource, Timestamp, Txn};
+use copepod_api::{
+    EncodedObject, Key, Op, Precondition, Resource, Timestamp, Txn, kind::SchemaSource, schema::definition,
+};
 use copepod_store::View;
 use http::header::{ACCEPT_ENCODING, CONTENT_ENCODING};
 use serde_json::json;
@@ -63,5 +65,49 @@ async fn the_document_of_v2_follows_definitions_with_and_without_gzip() {
         assert!(
             unpacked == plain && packed_headers[CONTENT_ENCODING] == "gzip" && packed_headers[ETAG] == headers[ETAG]
         );
+    }
+}
+
+#[test]
+fn every_built_in_kind_is_described() {
+    let catalog = Catalog::built_in();
+
+    for kinds in kinds_by_version(&catalog).values() {
+        let document = document(kinds).unwrap();
+        let schemas = &document["components"]["schemas"];
+
+        let shared = ["ListMeta", "Status", "DeleteOptions"];
+        let mut names = shared.map(|name| format!("io.k8s.apimachinery.pkg.apis.meta.v1.{name}")).to_vec();
+        for entry in kinds.iter().filter(|entry| matches!(entry.kind.schema, SchemaSource::BuiltIn)) {
+            names.push(definition::name(&entry.kind.group, &entry.kind.version, &entry.kind.name));
+        }
+
+        for name in names {
+            let schema = &schemas[&name];
+            assert!(schema["description"].is_string(), "{name}");
+            assert!(schema["properties"]["kind"]["description"].is_string() || name.ends_with("ListMeta"), "{name}");
+        }
+    }
+}
+
+/// Kubernetes' conformance tests look for these words in the output of `kubectl explain` for a custom resource.
+#[tokio::test]
+async fn both_versions_have_the_descriptions_that_conformance_tests_expect() {
+    let catalog = Catalog::of(&define(&View::default(), "a.test", "x"));
+    let v3 = document(&kinds_at(&catalog, "apis/a.test/v1")).unwrap();
+
+    let body = answer_v2(catalog, Vec::new(), &HeaderMap::new()).await.unwrap().into_body();
+    let v2: Value = serde_json::from_slice(&to_bytes(body, usize::MAX).await.unwrap()).unwrap();
+
+    let expected = [
+        ("test.a.v1.Thing", "apiVersion", "APIVersion defines"),
+        ("test.a.v1.Thing", "metadata", "Standard object's metadata"),
+        ("io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta", "creationTimestamp", "CreationTimestamp is a timestamp"),
+    ];
+    for schemas in [&v3["components"]["schemas"], &v2["definitions"]] {
+        for (name, field, start) in expected {
+            let description = &schemas[name]["properties"][field]["description"];
+            assert!(description.as_str().is_some_and(|it| it.starts_with(start)), "{name}.{field}: {description}");
+        }
     }
 }

@@ -81,6 +81,7 @@ async fn kubectl_is_at_home() {
     }
     let explained = kubectl.run("explain deployment.spec.replicas", "").await.unwrap();
     assert!(explained.contains("FIELD: replicas <integer>"), "{explained}");
+    assert!(explained.contains("Number of desired pods"), "{explained}");
     let unknown = kubectl.run("apply -f -", &WEB.replace("replicas", "replica")).await.unwrap();
     assert!(unknown.contains(r#"unknown field "spec.replica""#), "{unknown}");
 }
