@@ -67,7 +67,7 @@ const fn root<T: JsonSchema>() -> RootType {
     RootType { name: T::schema_name, schema: T::json_schema }
 }
 
-/// The types in `facts/types.txt` that no other type refers to, and those that OpenAPI documents include separately.
+/// Every kind, every other type in `facts/types.txt` that nothing refers to, and the metadata that all documents have.
 const ROOTS: &[RootType] = &[
     root::<api::admissionregistration::v1::MutatingAdmissionPolicy>(),
     root::<api::admissionregistration::v1::MutatingAdmissionPolicyBinding>(),
@@ -103,6 +103,7 @@ const ROOTS: &[RootType] = &[
     root::<api::core::v1::Namespace>(),
     root::<api::core::v1::Node>(),
     root::<api::core::v1::PersistentVolume>(),
+    root::<api::core::v1::PersistentVolumeClaim>(),
     root::<api::core::v1::Pod>(),
     root::<api::core::v1::PodTemplate>(),
     root::<api::core::v1::ReplicationController>(),
