@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use copepod_api::{Key, Meta, Object, Request, TypedObject, TypedResource, User, selector::LabelSelector};
+use copepod_api::{Key, Meta, Object, Request, TypedObject, TypedResource, User, resource, selector::LabelSelector};
 use copepod_store::{View, WatchEvent};
 use serde_json::{Value, json};
 
@@ -107,6 +107,24 @@ pub fn may_select<S: TypedResource>(
 
 pub fn is_controlled_by(meta: &Meta, uid: &str) -> bool {
     meta.controller().is_some_and(|owner| owner.uid == uid)
+}
+
+/// Returns the controller of an object, if that exists and is a built-in workload.
+pub fn controller_of<'a>(view: &'a View, object: &Object) -> Option<&'a Object> {
+    let owner = object.meta.controller()?;
+    let resource = match owner.kind.as_str() {
+        "CronJob" => resource::CRON_JOBS,
+        "DaemonSet" => resource::DAEMON_SETS,
+        "Deployment" => resource::DEPLOYMENTS,
+        "Job" => resource::JOBS,
+        "ReplicaSet" => resource::REPLICA_SETS,
+        "ReplicationController" => resource::REPLICATION_CONTROLLERS,
+        "StatefulSet" => resource::STATEFUL_SETS,
+        _ => return None,
+    };
+
+    let found = view.object(&Key::new(resource, object.key.namespace(), owner.name.as_str()))?;
+    (found.meta.uid == owner.uid).then_some(found)
 }
 
 /// The reference by which an object names `owner` as its controller.

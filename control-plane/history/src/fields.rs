@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 pub use copepod_api::releases::APPLY_SET;
 use serde_json::{Map, Value};
 
-/// The deployment controller counts in this annotation.
-const ROLLOUT_REVISION: &str = "deployment.kubernetes.io/revision";
+/// Annotations in which controllers record how far a workload's rollout is.
+const ROLLOUT_ANNOTATIONS: [&str; 2] = ["deployment.kubernetes.io/revision", "compose.copepod.io/started-template"];
 
 /// The metadata that clients decide on.
 const DESIRED_METADATA: [&str; 4] = ["labels", "annotations", "finalizers", "ownerReferences"];
@@ -34,7 +34,7 @@ pub(crate) fn desired_state(object: Value) -> Value {
     if let Some(Value::Object(metadata)) = fields.get_mut("metadata") {
         metadata.retain(|name, _| DESIRED_METADATA.contains(&name.as_str()));
     }
-    without_annotation(Value::Object(fields), ROLLOUT_REVISION)
+    ROLLOUT_ANNOTATIONS.into_iter().fold(Value::Object(fields), without_annotation)
 }
 
 fn without_annotation(mut object: Value, name: &str) -> Value {
@@ -169,7 +169,7 @@ mod tests {
     #[test]
     fn what_the_cluster_keeps_track_of_is_no_change() {
         let before = json!({"metadata": {"resourceVersion": "1"}, "data": {"a/b": 1}, "status": 1});
-        let annotations = json!({APPLY_SET: "x", ROLLOUT_REVISION: "2"});
+        let annotations = json!({APPLY_SET: "x", ROLLOUT_ANNOTATIONS[0]: "2", ROLLOUT_ANNOTATIONS[1]: "y"});
         let after = json!({"metadata": {"resourceVersion": "2", "annotations": annotations}, "data": {}, "status": 2});
         let (path, pointer) = ("data.a/b".to_owned(), "/data/a~1b".to_owned());
         assert_eq!(

@@ -21,7 +21,7 @@ use crate::{holds_data, images};
 const RESTARTED_AT: &str = "kubectl.kubernetes.io/restartedAt";
 
 /// The pod template of a workload, without what controllers and restarts write into it.
-pub(crate) fn own_template(workload: &Value) -> Value {
+pub fn own_template(workload: &Value) -> Value {
     let mut template = pod_template(workload).clone();
     if let Some(metadata) = find_mut(&mut template, "metadata") {
         let mut annotations = json::take(metadata, "annotations");

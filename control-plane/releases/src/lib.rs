@@ -27,6 +27,7 @@ use copepod_api::{
 };
 use copepod_store::View;
 pub use draft::ReleaseDraft;
+pub use observed::pods_of_present_template;
 pub use start::{ReleaseStart, STOPPED_MIGRATION, check_not_migrating};
 
 /// Whether more than its manifest goes with such an object.

@@ -80,8 +80,9 @@ fn lasting_fault(object: &Object) -> Option<String> {
     }
 }
 
-/// A stuck rollout keeps the ready pods of an earlier template. `None` if the object keeps no pods running.
-fn pods_of_present_template<'a>(view: &'a View, workload: &Object) -> Option<Vec<&'a Arc<Object>>> {
+/// Returns the pods of a workload's newest template, or `None` if the object keeps no pods running. A stuck rollout also
+/// has ready pods of an earlier template.
+pub fn pods_of_present_template<'a>(view: &'a View, workload: &Object) -> Option<Vec<&'a Arc<Object>>> {
     let owned = |owner: &Object, resource| -> Vec<&'a Arc<Object>> {
         let beside = view.dependents(&owner.meta.uid).filter(|it| it.key.namespace() == workload.key.namespace());
         beside.filter(|it| it.key.resource == resource && !it.meta.is_terminating()).collect()

@@ -4,10 +4,10 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use copepod_api::{
     ClusterLevel, Key, Object, Patch, Request, RequestAction, StatusResult, TypedResource, User,
-    compose::{COMPLETED, DEPENDS_ON, PROJECT_LABEL, SERVICE_LABEL, STARTED},
+    compose::{COMPLETED, DEPENDS_ON, HEALTHY, PROJECT_LABEL, SERVICE_LABEL, STARTED},
     k8s_openapi::{
         api::{
-            apps::v1::{DaemonSet, Deployment, StatefulSet},
+            apps::v1::{DaemonSet, Deployment, ReplicaSet, StatefulSet},
             batch::v1::{CronJob, Job},
             core::v1::{ConfigMap, Namespace, PersistentVolumeClaim, Pod, Service},
             networking::v1::Ingress,
@@ -520,4 +520,144 @@ fn users_cannot_write_the_record_of_a_release() {
         request.action = RequestAction::Create { object: copy };
         assert!(cluster.refusal(request).contains("only servers write"));
     }
+}
+
+/// A front end that depends on a healthy search service. No node has room for the image `search:broken`.
+fn front_and_search(front: &str, search: &str) -> Vec<Request> {
+    let mut object = workload("search", &format!("search:{search}"), "");
+    object["spec"]["selector"] = json!({"matchLabels": object["metadata"]["labels"]});
+    if search == "broken" {
+        object["spec"]["template"]["spec"]["nodeSelector"] = json!({"no": "node"});
+    }
+
+    let front = deployment("front", &format!("front:{front}"), &format!("search={HEALTHY}"));
+    vec![front, apply::<Deployment>("search", object)]
+}
+
+/// Runs a test on a project that is applied as releases, and on one that an older client applies without them.
+fn with_and_without_releases(test: impl Fn(&mut Cluster, &dyn Fn(&mut Cluster, Vec<Request>))) {
+    test(&mut cluster(), &|cluster, requests| assert!(cluster.release(requests).unwrap()));
+    test(&mut cluster(), &|cluster, requests| {
+        cluster.submit(&requests);
+        cluster.wait(2);
+    });
+}
+
+impl Cluster {
+    fn scale(&mut self, service: &str, replicas: u32) {
+        self.patch::<Deployment>(service, json!({"spec": {"replicas": replicas}}));
+        self.wait(2);
+    }
+}
+
+#[test]
+fn depends_on_orders_a_first_deploy() {
+    with_and_without_releases(|cluster, deploy| {
+        deploy(cluster, front_and_search("1", "broken"));
+        assert_eq!(cluster.versions(), "");
+
+        deploy(cluster, front_and_search("2", "broken"));
+        cluster.delete_pods();
+        assert_eq!(cluster.versions(), "", "a template that never started does not become live by being replaced");
+
+        deploy(cluster, front_and_search("2", "1"));
+        assert_eq!(cluster.versions(), "front=2 search=1");
+    });
+}
+
+#[test]
+fn depends_on_orders_a_change_of_both_services_and_the_way_back() {
+    with_and_without_releases(|cluster, deploy| {
+        deploy(cluster, front_and_search("1", "1"));
+        deploy(cluster, front_and_search("2", "broken"));
+        assert_eq!(cluster.versions(), "front=1 search=1", "the old pod of the dependency does not count");
+
+        deploy(cluster, front_and_search("2", "2"));
+        assert_eq!(cluster.versions(), "front=2 search=2");
+
+        deploy(cluster, front_and_search("1", "broken"));
+        assert_eq!(cluster.versions(), "front=2 search=2");
+    });
+}
+
+#[test]
+fn depends_on_holds_back_no_replacement_scale_up_or_restart() {
+    with_and_without_releases(|cluster, deploy| {
+        deploy(cluster, front_and_search("1", "1"));
+        cluster.scale("search", 0);
+
+        cluster.delete_pods();
+        assert_eq!(cluster.versions(), "front=1");
+
+        cluster.scale("front", 0);
+        cluster.scale("front", 2);
+        assert_eq!(cluster.versions(), "front=1 front=1");
+
+        let restart = json!({"metadata": {"annotations": {"kubectl.kubernetes.io/restartedAt": "now"}}});
+        let strategy = json!({"type": "Recreate", "rollingUpdate": null});
+        cluster.patch::<Deployment>("front", json!({"spec": {"strategy": strategy, "template": restart}}));
+        cluster.wait(2);
+        assert_eq!(cluster.versions(), "front=1 front=1");
+    });
+}
+
+#[test]
+fn depends_on_holds_back_no_pod_of_the_previous_release_while_the_next_is_stuck() {
+    with_and_without_releases(|cluster, deploy| {
+        deploy(cluster, front_and_search("1", "1"));
+        cluster.scale("search", 0);
+        deploy(cluster, front_and_search("2", "broken"));
+
+        // The second time, the rollout has passed its deadline.
+        for seconds in [0, 700] {
+            cluster.wait(seconds);
+            cluster.delete_pods();
+            assert_eq!(cluster.versions(), "front=1");
+        }
+    });
+}
+
+#[test]
+fn depends_on_holds_back_no_pod_of_a_template_that_ran_before_an_upgrade() {
+    let mut cluster = cluster();
+    cluster.release(front_and_search("1", "1")).unwrap();
+    cluster.scale("search", 0);
+
+    let unmarked = json!({"metadata": {"annotations": {"compose.copepod.io/started-template": null}}});
+    let sets = cluster.view.list::<ReplicaSet>(None).map(|set| set.key().name().to_owned());
+    for set in sets.collect::<Vec<_>>() {
+        cluster.patch::<ReplicaSet>(&set, unmarked.clone());
+    }
+    cluster.patch::<Deployment>("front", unmarked);
+    cluster.wait(2);
+
+    cluster.delete_pods();
+    assert_eq!(cluster.versions(), "front=1");
+}
+
+#[test]
+fn depends_on_holds_back_no_later_pod_of_a_daemon_set_a_job_or_a_cron_job() {
+    let awaited = format!("search={HEALTHY}");
+    let mut daemon_set = workload("agent", "agent:1", &awaited);
+    daemon_set["spec"]["selector"] = json!({"matchLabels": daemon_set["metadata"]["labels"]});
+
+    let [job, mut cron_job] = ["import", "report"].map(|service| {
+        let mut job = workload(service, "task:1", &awaited);
+        job["spec"]["template"]["spec"]["restartPolicy"] = json!("OnFailure");
+        job
+    });
+    let template = json!({"metadata": {"labels": {PROJECT_LABEL: "shop"}}, "spec": cron_job["spec"].take()});
+    cron_job["spec"] = json!({"schedule": "* * * * *", "jobTemplate": template});
+
+    let others =
+        [apply::<DaemonSet>("agent", daemon_set), apply::<Job>("import", job), apply::<CronJob>("report", cron_job)];
+    let mut cluster = cluster();
+    cluster.release([front_and_search("1", "broken"), others.to_vec()].concat()).unwrap();
+    assert_eq!(cluster.versions(), "");
+
+    cluster.release([front_and_search("1", "1"), others.to_vec()].concat()).unwrap();
+    cluster.scale("search", 0);
+    cluster.delete_pods();
+    cluster.wait(60);
+    assert_eq!(cluster.versions(), "agent=1 front=1 import=1 report=1");
 }

@@ -1,22 +1,23 @@
 //! Starts the services of a Compose project in order, starts a pod only when the one that it replaces has left their
 //! volumes, and keeps one Job for each service that runs to its end.
 
+mod dependencies;
 mod former_writer;
 pub mod host_paths;
 
 use std::sync::Arc;
 
 use copepod_api::{
-    DeleteOptions, Key, Object, Plan, PodPhase, Resource, Timestamp, User,
-    compose::{self, COMPLETED, DEPENDS_ON, HEALTHY, PROJECT_LABEL, SERVICE_LABEL, STARTED},
+    DeleteOptions, Key, Object, Plan, Resource, Timestamp, User,
+    compose::{self, DEPENDS_ON, PROJECT_LABEL, SERVICE_LABEL},
     json::set_field,
-    releases::MIGRATION,
     request::DeletionPropagation,
     resource::{JOBS, PODS},
 };
 use copepod_store::{View, WatchEvent, WatchEventKind};
 use serde_json::{Value, json};
 
+use self::dependencies::{STARTED_TEMPLATE, WORKLOADS};
 use crate::{Controller, pods, requests, time};
 
 pub const CONTROLLER: Controller =
@@ -43,46 +44,72 @@ fn all(view: &View) -> Vec<Key> {
     keys(view, None)
 }
 
-/// Jobs of projects, and their pods that have no node yet.
+/// Returns the workloads of projects, and their pods that have no node yet.
 fn keys(view: &View, namespace: Option<&str>) -> Vec<Key> {
-    let objects = view.objects(&PODS, namespace).filter(|pod| pod.node.is_none()).chain(view.objects(&JOBS, namespace));
-    objects.filter(|it| it.meta.labels.contains_key(SERVICE_LABEL)).map(|it| it.key.clone()).collect()
+    let pods = view.objects(&PODS, namespace).filter(|pod| pod.node.is_none());
+    let mut objects: Vec<&Arc<Object>> = pods.collect();
+    for resource in WORKLOADS {
+        objects.extend(view.objects(&resource, namespace));
+    }
+
+    objects.into_iter().filter(|it| it.meta.labels.contains_key(SERVICE_LABEL)).map(|it| it.key.clone()).collect()
 }
 
 fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {
     let key = &event.object.key;
-    if key.resource != PODS && key.resource != JOBS || !event.object.meta.labels.contains_key(SERVICE_LABEL) {
+    let is_workload = WORKLOADS.contains(&key.resource);
+    if key.resource != PODS && !is_workload || !event.object.meta.labels.contains_key(SERVICE_LABEL) {
         return Vec::new();
     }
+
     let state = |pod: &Object| (pod.facts().phase, pod.facts().is_ready);
-    let has_advanced = event.previous.as_ref().is_some_and(|before| state(before) != state(&event.object));
-    match has_advanced || key.resource == JOBS || event.kind == WatchEventKind::Deleted {
-        true => keys(view, Some(key.namespace())),
-        false => vec![key.clone()],
-    }
+    let concerns_others = is_workload
+        || event.kind == WatchEventKind::Deleted
+        || event.previous.as_ref().is_some_and(|before| state(before) != state(&event.object));
+
+    if concerns_others { keys(view, Some(key.namespace())) } else { vec![key.clone()] }
+}
+
+fn user() -> User {
+    User::system("system:controller:compose-controller")
 }
 
 fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
-    let mut plan = Plan::nothing();
     let Some(object) = view.object(key).filter(|it| it.node.is_none() && !it.meta.is_terminating()) else {
-        return plan;
+        return Plan::nothing();
     };
-    let Some(service) = object.meta.labels.get(SERVICE_LABEL) else { return plan };
-    let user = User::system("system:controller:compose-controller");
-    if key.resource == JOBS {
-        if newest_job(view, object, service).is_some_and(|newest| newest.key != *key) {
-            let options =
-                DeleteOptions { propagation: Some(DeletionPropagation::Background), ..DeleteOptions::default() };
-            plan.push(requests::delete(&user, object, options));
-        }
-        return plan;
+    let Some(service) = object.meta.labels.get(SERVICE_LABEL) else { return Plan::nothing() };
+
+    if key.resource == PODS { open_gate(view, object, service, now) } else { reconcile_workload(view, object, service) }
+}
+
+/// Deletes a Job that a newer one has replaced, and records that a workload's template has started.
+fn reconcile_workload(view: &View, workload: &Object, service: &str) -> Plan {
+    let mut plan = Plan::nothing();
+    let is_replaced_job = workload.key.resource == JOBS
+        && newest_job(view, workload, service).is_some_and(|newest| newest.key != workload.key);
+
+    if is_replaced_job {
+        let options = DeleteOptions { propagation: Some(DeletionPropagation::Background), ..DeleteOptions::default() };
+        plan.push(requests::delete(&user(), workload, options));
+    } else if let Some(hash) = dependencies::newly_started_template(view, workload) {
+        plan.push(requests::patch(&user(), workload, json!({"metadata": {"annotations": {STARTED_TEMPLATE: hash}}})));
     }
+
+    plan
+}
+
+/// Removes the gate of a pod, or reports what the pod waits for.
+fn open_gate(view: &View, object: &Object, service: &str, now: Timestamp) -> Plan {
+    let mut plan = Plan::nothing();
+    let user = user();
     let gates = object.value()["spec"]["schedulingGates"].as_array().into_iter().flatten();
     let (own, others): (Vec<&Value>, Vec<&Value>) = gates.partition(|gate| gate["name"] == DEPENDS_ON);
     if own.is_empty() {
         return plan;
     }
-    plan.reasons.extend(unmet_dependencies(view, object));
+
+    plan.reasons.extend(dependencies::awaited_by(view, object));
     if let Some(message) = former_writer::awaited_by(view, object) {
         plan.because(message.clone());
         plan.advise(
@@ -96,6 +123,7 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
         plan.reasons
             .extend(predecessor(view, object, service).map(|pod| format!("waiting for pod {pod} to terminate")));
     }
+
     let mut patch = json!({"spec": {"schedulingGates": others}});
     match host_paths::node_selector(view, object) {
         Ok(selector) => {
@@ -108,13 +136,14 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
             requests::record_event(&mut plan, view, &user, object, event, now);
         }
     }
+
     if plan.reasons.is_empty() {
         plan.push(requests::patch(&user, object, patch));
     }
     plan
 }
 
-/// The pods or Jobs of a service in the project of `beside`.
+/// The pods or workloads of a service in the project of `beside`.
 fn of_service<'a>(view: &'a View, resource: &Resource, beside: &'a Object, service: &str) -> Vec<&'a Arc<Object>> {
     let wanted = (beside.meta.labels.get(PROJECT_LABEL), Some(service));
     let all = view.objects(resource, Some(beside.key.namespace()));
@@ -124,43 +153,6 @@ fn of_service<'a>(view: &'a View, resource: &Resource, beside: &'a Object, servi
 fn newest_job<'a>(view: &'a View, beside: &'a Object, service: &str) -> Option<&'a Arc<Object>> {
     let jobs = of_service(view, &JOBS, beside, service).into_iter().filter(|job| !job.meta.is_terminating());
     jobs.max_by_key(|job| (job.meta.created_before(view.at()), job.revision))
-}
-
-/// What a pod waits for because of `depends_on`. For one that has started: what its replacement would wait for.
-pub fn unmet_dependencies<'a>(view: &'a View, pod: &'a Object) -> impl Iterator<Item = String> + 'a {
-    let dependencies = pod.meta.annotations.get(DEPENDS_ON).unwrap_or_default().split_terminator(',');
-    dependencies.filter_map(move |dependency| unmet(view, pod, dependency))
-}
-
-/// Whether the live release has a Job for a service. It has run, even if it is gone: a rollback runs no Job.
-fn is_released_job(view: &View, pod: &Object, service: &str) -> bool {
-    let project = pod.meta.labels.get(PROJECT_LABEL).unwrap_or_default();
-    let history = copepod_releases::history(view, pod.key.namespace(), project);
-    history.live().is_some_and(|live| live.spec.objects.iter().any(|it| it.service == service && it.resource() == JOBS))
-}
-
-/// What a pod still waits for because of one `SERVICE=CONDITION`. None waits for the migration of a release: the pods
-/// of that release come after it, and those of the release before do not need it.
-fn unmet(view: &View, pod: &Object, dependency: &str) -> Option<String> {
-    let (service, condition) = dependency.split_once('=').unwrap_or((dependency, STARTED));
-    let job = newest_job(view, pod, service);
-    if job.map_or_else(|| is_released_job(view, pod, service), |job| job.meta.annotations.contains_key(MIGRATION)) {
-        return None;
-    }
-    let job_is = |state: &str| {
-        let mut conditions = job.and_then(|job| job.value()["status"]["conditions"].as_array()).into_iter().flatten();
-        conditions.any(|condition| condition["type"] == state && condition["status"] == "True")
-    };
-    let mut pods = of_service(view, &PODS, pod, service).into_iter().filter(|pod| !pod.meta.is_terminating());
-    let (is_met, awaited) = match condition {
-        _ if job_is("Complete") => return None,
-        STARTED => (job_is("Failed") || pods.any(|pod| pod.facts().phase == PodPhase::Running), "to start"),
-        HEALTHY => (pods.any(|pod| pods::is_ready(pod)), "to be healthy"),
-        COMPLETED if job_is("Failed") => (false, "to complete, but its Job has failed; delete the Job and apply again"),
-        COMPLETED => (false, "to complete"),
-        _ => (false, "with an unknown condition"),
-    };
-    (!is_met).then(|| format!("waiting for service {service} {awaited}"))
 }
 
 /// For the pod of a Job, a pod of the Job before that still runs: both might write the same data.

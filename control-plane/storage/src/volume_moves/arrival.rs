@@ -3,7 +3,6 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use copepod_api::{Key, NodeReadiness, Object, k8s_openapi::api::core::v1::Pod, resource::NODES};
-use copepod_controllers::workloads::compose;
 use copepod_forecast::VolumeGroup;
 use copepod_store::View;
 
@@ -95,7 +94,7 @@ impl ArrivalWatch {
             return Err(ArrivalFailure::Unknown(format!("node {} has stopped reporting", group.node)));
         }
         let obstacle =
-            late.iter().find_map(|pod| Some(format!("pod {} cannot start: {}", pod.key.name(), obstacle(view, pod)?)));
+            late.iter().find_map(|pod| Some(format!("pod {} cannot start: {}", pod.key.name(), obstacle(pod)?)));
         let has_lasted = |since: &mut Option<Duration>, holds: bool, max: Duration| {
             *since = holds.then(|| since.unwrap_or(elapsed));
             since.is_some_and(|since| elapsed.saturating_sub(since) > max)
@@ -122,10 +121,7 @@ impl ArrivalWatch {
 }
 
 /// A container that is only being created, or whose image is being pulled, waits without a message.
-fn obstacle(view: &View, pod: &Object) -> Option<String> {
-    if let Some(why) = compose::unmet_dependencies(view, pod).next().filter(|_| pod.node.is_none()) {
-        return Some(why);
-    }
+fn obstacle(pod: &Object) -> Option<String> {
     let status = pod.decoded::<Pod>().ok()?.status?;
     let unplaced =
         status.conditions.into_iter().flatten().find(|it| it.type_ == "PodScheduled" && it.status == "False");

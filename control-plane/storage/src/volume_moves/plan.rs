@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, btree_map::Entry};
 
 use copepod_api::{ClusterLevel, Key, NodeReadiness, resource::NODES};
 use copepod_archive::{DiskSpace, MoveRequest, NodeGreeting, PlannedMove, VolumeOperation, size_for_people};
-use copepod_controllers::workloads::compose;
 use copepod_forecast::{StandbyNodeState, VolumeGroup, local_place};
 use copepod_store::View;
 use tokio::runtime::Handle;
@@ -73,9 +72,7 @@ impl MovePlanner<'_> {
         if request.to.as_ref() == Some(&group.node) {
             return group.doubt_about_node(view).map_or_else(|| Ok(group.node.clone()), Err);
         }
-        if let Some(why) =
-            group.obstacle(view).or_else(|| gated_replacement(view, group)).filter(|_| request.lost.is_none())
-        {
+        if let Some(why) = group.obstacle(view).filter(|_| request.lost.is_none()) {
             return Err(why);
         }
         *size = request.size.unwrap_or_default();
@@ -144,18 +141,6 @@ impl MovePlanner<'_> {
         }
         Ok(())
     }
-}
-
-/// Why a pod of a Compose service would run on neither node once it is stopped.
-pub(super) fn gated_replacement(view: &View, group: &VolumeGroup) -> Option<String> {
-    let placed = group.pods.values().filter(|pod| pod.node.is_some() && !pod.meta.is_terminating());
-    placed.filter(|pod| pod.meta.controller().is_some()).find_map(|pod| {
-        let why = compose::unmet_dependencies(view, pod).next()?;
-        Some(format!(
-            "pod {} would not start again, because its depends_on does not hold: it would be {why}",
-            pod.key.name()
-        ))
-    })
 }
 
 fn with_lost_node_hint(view: &View, node: &str, why: String) -> String {

@@ -36,7 +36,6 @@ use super::{
     arrival::{ArrivalFailure, ArrivalWatch},
     clean_up::retire,
     delete_pod, hold_for_promotion, images, leftovers_with, mover, patch_volume,
-    plan::gated_replacement,
     relay::{VolumeRelay, first_words},
 };
 
@@ -48,9 +47,6 @@ const PASSES_MAX: usize = 5;
 const WAITING_PASS_INTERVAL: Duration = Duration::from_secs(30);
 const EVICTION_INTERVAL: Duration = Duration::from_millis(500);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-
-/// For a dependency of a Compose service to come back, which the same drain may have evicted from another node.
-const DEPENDENCY_MAX: Duration = Duration::from_secs(45);
 
 /// For two nodes to write a marker each.
 const RETIRE_MAX: Duration = Duration::from_secs(10);
@@ -82,7 +78,6 @@ impl VolumeMoves {
     /// Moves the claims of the request, and gives up when nobody reads `reports` before the switch. Returns the last
     /// report.
     pub fn run(&self, request: &MoveRequest, reports: &mpsc::Sender<MoveReport>) -> MoveReport {
-        self.await_dependencies(request, reports);
         let planned = match self.plan(&MoveRequest { nodes: Vec::new(), lost: None, ..request.clone() }) {
             Ok(mut planned) => planned.remove(0),
             Err(why) => return MoveReport::Failed(why),
@@ -101,20 +96,6 @@ impl VolumeMoves {
         tracing::info!(namespace, ?claims, from, to, ?report, "a move of volumes has ended");
         self.record_events(&planned, &report);
         report
-    }
-
-    /// The client's plan has just found them met. If they stay unmet, the move's own plan refuses.
-    fn await_dependencies(&self, request: &MoveRequest, reports: &mpsc::Sender<MoveReport>) {
-        let is_gated = || {
-            let view = self.store().view();
-            let group = VolumeGroup::of(&view, &request.namespace, &request.claims);
-            group.is_ok_and(|group| gated_replacement(&view, &group).is_some())
-        };
-        let began = Instant::now();
-        while is_gated() && began.elapsed() < DEPENDENCY_MAX && !reports.is_closed() {
-            let _ = reports.try_send(MoveReport::Progress("waiting for the services that it depends on".to_owned()));
-            std::thread::sleep(EVICTION_INTERVAL);
-        }
     }
 
     /// Tells the owners of the claims, who see only their namespace, why their pods were evicted.
@@ -430,10 +411,7 @@ impl<'a> RunningMove<'a> {
             requests.extend(bound_pods(group).map(|pod| delete_pod(pod)));
             return Ok(requests);
         }
-        // During the copy, a dependency may have gone down, and the target may have been filled or cordoned.
-        if let Some(why) = gated_replacement(view, group) {
-            return Err(io::Error::other(why));
-        }
+        // During the copy, the target may have been filled or cordoned.
         group.place(view, Some(to.as_str()), &[]).map_err(io::Error::other)?;
         for pod in bound_pods(group) {
             let (namespace, name) = (pod.key.namespace(), pod.key.name());
