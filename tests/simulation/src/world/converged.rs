@@ -127,7 +127,7 @@ impl SimWorld {
 
 /// Whether a pod may stay on a dead node for minutes. A marked one that has its replacement shows in its Deployment.
 fn waits_for_its_node(pod: &Object) -> bool {
-    pod.meta.is_replaced_for_failed_node() || pod.meta.controller().is_none_or(|owner| owner.kind == "StatefulSet")
+    pod.meta.is_replaced_for_failed_node() || pod.meta.controller().is_none_or(|owner| owner.kind != "ReplicaSet")
 }
 
 fn wrong(view: &View) -> Option<String> {
@@ -146,12 +146,17 @@ fn wrong(view: &View) -> Option<String> {
     let is_over = |job: &Object| is_true(job, "Complete") || is_true(job, "Failed");
     // A Job finishes only when its pods are gone, and those on dead nodes are force-deleted later.
     let leaving = view.objects(&PODS, None).filter(|pod| pod.meta.is_terminating()).count();
-    if let Some(job) = view.objects(&JOBS, None).find(|job| !is_over(job) && waiting + leaving == 0) {
+    let dead = view.objects(&NODES, None).filter(|node| !is_true(node, "Ready"));
+    let on_dead_nodes = dead.flat_map(|node| view.pods_on(node.key.name())).filter(|pod| !pod.facts().has_ended());
+    let stranded_owners: Vec<_> = on_dead_nodes.filter_map(|pod| pod.meta.controller()).collect();
+    let is_stranded = |job: &Object| stranded_owners.iter().any(|owner| owner.uid == job.meta.uid);
+    if let Some(job) =
+        view.objects(&JOBS, None).find(|job| !is_over(job) && !is_stranded(job) && waiting + leaving == 0)
+    {
         return Some(format!("{} is not over: {}", job.key, job.value()["status"]));
     }
-    let dead = view.objects(&NODES, None).filter(|node| !is_true(node, "Ready"));
-    let stranded = dead.flat_map(|node| view.pods_on(node.key.name()));
-    let stranded = stranded.filter(|pod| pod.meta.controller().is_some_and(|it| it.kind == "StatefulSet")).count();
+
+    let stranded = stranded_owners.iter().filter(|owner| owner.kind == "StatefulSet").count();
     for set in view.objects(&STATEFUL_SETS, None).filter(|_| waiting + leaving + stranded == 0) {
         let at = |path: &str| set.value().pointer(path).cloned().unwrap_or_default();
         let number = |path: &str| at(path).as_u64().unwrap_or(0);

@@ -73,7 +73,7 @@ pub fn fate<'n>(
         }
         let due = |seconds: i64| failure_lasts_until(node, taint, outage, seconds, now);
         match (is_default(tolerations, taint) && !is_out_of_service).then(|| *treatment) {
-            None | Some(Treatment::Evict) => (),
+            None => (),
             Some(Treatment::EvictLate) => seconds = LATE_SECONDS,
             Some(Treatment::ReplaceFirst) => {
                 fate.replaced_at = Some(due(seconds - HEAD_START_SECONDS));

@@ -1,8 +1,8 @@
 //! Taints, and the fates of pods on nodes that fail and come back.
 
-use copepod_api::{EncodedObject, Op, Precondition, Txn, resource::PODS};
+use copepod_api::{EncodedObject, Op, Precondition, Txn, compose::SERVICE_LABEL, resource::PODS};
 use insta::assert_snapshot;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::fixture::ControllerFixture;
 
@@ -163,8 +163,7 @@ fn a_replica_that_returns_before_its_replacement_is_ready_stays() {
     after(&mut world, 20);
     set_ready(&mut world, "nodes n1", "True");
     assert_eq!(after(&mut world, 1), "a marked, new", "its agent has not reported yet");
-    let reported =
-        |pod: &mut serde_json::Value| pod["status"]["conditions"] = json!([{"type": "Ready", "status": "True"}]);
+    let reported = |pod: &mut Value| pod["status"]["conditions"] = json!([{"type": "Ready", "status": "True"}]);
     assert_eq!(world.woken(&super::CONTROLLER, "pods default/a", reported), [world.key("nodes n1")]);
     assert_eq!(after(&mut world, 0), "a");
 }
@@ -225,16 +224,88 @@ fn a_pod_that_can_run_nowhere_else_stays() {
 }
 
 #[test]
-fn pods_with_an_identity_get_five_minutes_and_others_two_seconds() {
-    let pods = ["bare", "database", "job", "stateful", "worker"].map(|name| format!("pod {name} - ready on=n1"));
+fn pods_that_are_replaced_only_after_their_deletion_get_five_minutes() {
+    let pods = ["bare", "job", "stateful", "worker"].map(|name| format!("pod {name} - ready on=n1"));
     let mut world = admitted(&format!("node n1 silent | node n2 | {}", pods.join(" | ")));
-    for (pod, kind) in [("database", "Cluster"), ("job", "Job"), ("stateful", "StatefulSet"), ("worker", "Runner")] {
+    for (pod, kind) in [("job", "Job"), ("stateful", "StatefulSet"), ("worker", "Runner")] {
         own(&mut world, pod, kind);
     }
-    mount(&mut world, "database", &["n1", "n2"]);
-    assert_eq!(after(&mut world, 2), "bare, database, job evicted, stateful, worker evicted");
-    assert_eq!(after(&mut world, 297), "bare, database, job evicted, stateful, worker evicted");
-    assert_eq!(after(&mut world, 1), "bare evicted, database evicted, job evicted, stateful evicted, worker evicted");
+
+    assert_eq!(after(&mut world, 299), "bare, job, stateful, worker");
+    assert_eq!(after(&mut world, 1), "bare evicted, job evicted, stateful evicted, worker evicted");
+}
+
+/// Returns `WEB` with a Deployment above its ReplicaSet. The pod gets the spec of the Deployment's template.
+fn web_of_deployment(spec: &Value) -> ControllerFixture {
+    let mut world = admitted(WEB);
+    mount(&mut world, "a", &["n1", "n2"]);
+    world.edit("pods default/a", |pod| {
+        for field in ["containers", "volumes"] {
+            pod["spec"][field] = spec["template"]["spec"][field].clone();
+        }
+    });
+
+    world.create("apps", "deployments", "Deployment", "default", "owner", json!({"spec": spec}));
+    let uid = world.value(&world.key("deployments.apps default/owner"))["metadata"]["uid"].take();
+    let owner = json!({"apiVersion": "apps/v1", "kind": "Deployment", "name": "owner", "uid": uid, "controller": true});
+    world.edit("replicasets.apps default/web", |set| set["metadata"]["ownerReferences"] = json!([owner]));
+
+    world
+}
+
+fn pod_with_volume(source: &str, volume: Value) -> Value {
+    let container = json!({"name": "c", "volumeMounts": [{"name": "data"}]});
+    json!({"containers": [container], "volumes": [{"name": "data", source: volume}]})
+}
+
+#[test]
+fn the_only_writer_of_a_shared_volume_gets_five_minutes() {
+    let claim = pod_with_volume("persistentVolumeClaim", json!({"claimName": "a"}));
+    let read_only = pod_with_volume("persistentVolumeClaim", json!({"claimName": "a", "readOnly": true}));
+    let export = pod_with_volume("nfs", json!({"server": "nas", "path": "/data"}));
+    let directory = pod_with_volume("hostPath", json!({"path": "/cache"}));
+
+    for (pod, replicas, expected) in [
+        (&claim, 1, "a"),
+        (&export, 1, "a"),
+        (&claim, 2, "a marked, new"),
+        (&read_only, 1, "a marked, new"),
+        (&directory, 1, "a marked, new"),
+    ] {
+        let mut world = web_of_deployment(&json!({"replicas": replicas, "template": {"spec": pod}}));
+
+        assert_eq!(after(&mut world, 299), expected, "{replicas} of {pod}");
+        assert_eq!(after(&mut world, 1), "a evicted, new");
+    }
+}
+
+#[test]
+fn recreate_gets_five_minutes_unless_compose_chose_it_for_a_resource_of_the_node() {
+    let plain = json!({"containers": [{"name": "c"}]});
+    let port = json!({"containers": [{"name": "c", "ports": [{"containerPort": 80, "hostPort": 80}]}]});
+    let network = json!({"containers": [{"name": "c"}], "hostNetwork": true});
+    let gpu = json!({"containers": [{"name": "c", "resources": {"limits": {"nvidia.com/gpu": "1"}}}]});
+    let socket = pod_with_volume("hostPath", json!({"path": "/run/docker.sock"}));
+    let mut writer = pod_with_volume("persistentVolumeClaim", json!({"claimName": "a"}));
+    writer["hostNetwork"] = json!(true);
+
+    for (label, pod, expected) in [
+        ("app", &plain, "a"),
+        ("app", &port, "a"),
+        (SERVICE_LABEL, &plain, "a"),
+        (SERVICE_LABEL, &writer, "a"),
+        (SERVICE_LABEL, &port, "a marked, new"),
+        (SERVICE_LABEL, &network, "a marked, new"),
+        (SERVICE_LABEL, &gpu, "a marked, new"),
+        (SERVICE_LABEL, &socket, "a marked, new"),
+    ] {
+        let template = json!({"metadata": {"labels": {label: "web"}}, "spec": pod});
+        let spec = json!({"replicas": 1, "strategy": {"type": "Recreate"}, "template": template});
+        let mut world = web_of_deployment(&spec);
+
+        assert_eq!(after(&mut world, 299), expected, "{template}");
+        assert_eq!(after(&mut world, 1), "a evicted, new");
+    }
 }
 
 #[test]
@@ -253,10 +324,9 @@ fn what_people_have_said_counts_even_for_a_pod_with_a_local_volume() {
 
 #[test]
 fn after_an_outage_the_time_of_every_node_starts_again() {
-    let mut world = admitted(&format!("{WEB} | pod b - on=n1 | pod c - on=n1 tolerates=100"));
-    own(&mut world, "b", "Job");
+    let mut world = admitted(&format!("{WEB} | pod b - on=n1 tolerates=5 | pod c - on=n1 tolerates=100"));
     assert_eq!(after(&mut world, 1), "a marked, b, c, new");
-    let silent = |node: &mut serde_json::Value| node["status"]["conditions"][0]["status"] = "Unknown".into();
+    let silent = |node: &mut Value| node["status"]["conditions"][0]["status"] = "Unknown".into();
     assert!(world.woken(&super::CONTROLLER, "nodes n2", silent).contains(&super::all_evicting_nodes()));
     assert_eq!(after(&mut world, 400), "a, b, c");
     set_ready(&mut world, "nodes n2", "True");
@@ -369,7 +439,7 @@ fn what_is_done_to_its_pods_is_no_reason_to_look_at_a_node_again() {
     let mut world = ControllerFixture::read("node n1 silent | node n2 | pod a - ready on=n1 | pod b - ready");
     let taints = world.plan(&super::CONTROLLER, "nodes n1");
     world.apply(&taints);
-    let mut wakes = |pod: &str, change: &dyn Fn(&mut serde_json::Value)| {
+    let mut wakes = |pod: &str, change: &dyn Fn(&mut Value)| {
         let key = world.key(&format!("pods default/{pod}"));
         let mut value = world.value(&key);
         change(&mut value);
@@ -379,7 +449,7 @@ fn what_is_done_to_its_pods_is_no_reason_to_look_at_a_node_again() {
         !(super::CONTROLLER.wakes)(&world.view, &events[0]).is_empty()
     };
     let ready = |status: &'static str| {
-        move |pod: &mut serde_json::Value| pod["status"]["conditions"] = json!([{"type": "Ready", "status": status}])
+        move |pod: &mut Value| pod["status"]["conditions"] = json!([{"type": "Ready", "status": status}])
     };
     assert!(!wakes("a", &ready("False")), "it is known to be lost");
     assert!(wakes("a", &ready("True")), "its agent has said so, and is silent");

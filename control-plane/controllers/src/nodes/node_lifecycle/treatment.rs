@@ -1,19 +1,24 @@
 //! What helps a pod whose node has failed, if the pod has no toleration of its own for that.
 //!
-//! A silent node may be dead, or back in a moment with all its pods running. An eviction cannot be taken back, so it
-//! comes early only where a replacement needs it.
+//! A silent node may be dead, or back in a moment with all its pods running. So only a reversible step happens early:
+//! starting a replacement beside a pod that may run twice. Every eviction waits for Kubernetes' five minutes.
 
 use std::collections::BTreeMap;
 
 use copepod_api::{
-    Key, Object,
+    Object,
+    compose::SERVICE_LABEL,
+    json::{self, list_at, map_at},
     k8s_openapi::api::core::v1::{NodeSelector, PersistentVolumeClaimVolumeSource, Toleration},
-    persistent_volumes,
+    persistent_volumes::{self, WrittenVolume},
     pod::node_affinity,
-    resource::{JOBS, NODES, REPLICA_SETS, REPLICATION_CONTROLLERS, STATEFUL_SETS},
+    resource::NODES,
 };
 use copepod_store::View;
-use serde::Deserialize;
+use serde::{Deserialize, de::IgnoredAny};
+use serde_json::Value;
+
+use crate::controller_refs::controller_of;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Treatment {
@@ -21,10 +26,7 @@ pub enum Treatment {
     Keep,
     /// Its set starts a replacement, and deletes it when that is available.
     ReplaceFirst,
-    /// Its owner replaces it only when it is deleted.
-    Evict,
-    /// Nothing would replace it, or its replacement would take its identity and data. Such programs have leases of
-    /// their own, and count on Kubernetes' five minutes.
+    /// Its replacement must not run beside it, or starts only when it is deleted.
     EvictLate,
 }
 
@@ -54,6 +56,7 @@ struct NodeAffinity {
 #[serde(rename_all = "camelCase")]
 struct Volume {
     persistent_volume_claim: Option<PersistentVolumeClaimVolumeSource>,
+    nfs: Option<IgnoredAny>,
 }
 
 impl SpecExcerpt {
@@ -61,6 +64,10 @@ impl SpecExcerpt {
     fn claims(&self) -> impl Iterator<Item = &str> {
         let claims = self.volumes.iter().flatten().filter_map(|volume| volume.persistent_volume_claim.as_ref());
         claims.map(|claim| claim.claim_name.as_str())
+    }
+
+    fn has_volume_that_others_can_mount(&self) -> bool {
+        self.volumes.iter().flatten().any(|volume| volume.persistent_volume_claim.is_some() || volume.nfs.is_some())
     }
 
     fn selects(&self, node: &Object) -> bool {
@@ -76,14 +83,48 @@ pub fn treatment(view: &View, pod: &Object, spec: &SpecExcerpt) -> Treatment {
     if !has_other_node(view, pod, spec) || is_bound_by_template(view, pod) {
         return Treatment::Keep;
     }
-    match pod.meta.controller().map(|owner| owner.kind.as_str()) {
-        Some("ReplicaSet" | "ReplicationController") => Treatment::ReplaceFirst,
-        Some("Job") => Treatment::Evict,
-        None | Some("StatefulSet") => Treatment::EvictLate,
-        // An operator's pod with a claim is most likely a member of a database.
-        Some(_) if spec.claims().next().is_some() => Treatment::EvictLate,
-        Some(_) => Treatment::Evict,
+
+    if may_run_twice(view, pod, spec) { Treatment::ReplaceFirst } else { Treatment::EvictLate }
+}
+
+/// Whether a replacement may start while the pod is possibly still running.
+fn may_run_twice(view: &View, pod: &Object, spec: &SpecExcerpt) -> bool {
+    let is_replica =
+        pod.meta.controller().is_some_and(|it| matches!(&*it.kind, "ReplicaSet" | "ReplicationController"));
+    let Some(set) = controller_of(view, pod).filter(|_| is_replica) else { return false };
+    let workload = controller_of(view, set).unwrap_or(set).value();
+
+    if workload["spec"]["strategy"]["type"] == "Recreate" && !is_recreated_for_node_resource(workload) {
+        return false;
     }
+
+    // Several replicas share their volumes by design.
+    let has_replicas = json::find_number(workload, "spec.replicas") > Some(1);
+    has_replicas || !writes_to_volume_that_others_can_mount(pod, spec)
+}
+
+fn writes_to_volume_that_others_can_mount(pod: &Object, spec: &SpecExcerpt) -> bool {
+    spec.has_volume_that_others_can_mount()
+        && WrittenVolume::of(pod.value()).iter().any(|volume| !matches!(volume, WrittenVolume::HostPath(_)))
+}
+
+/// Whether a Deployment is a Compose service that holds something of its node, such as a port. The converter gives it the
+/// strategy `Recreate` because two of its pods cannot share a node, which does not forbid a second pod on another node.
+fn is_recreated_for_node_resource(deployment: &Value) -> bool {
+    let template = &deployment["spec"]["template"];
+    if !template["metadata"]["labels"][SERVICE_LABEL].is_string() {
+        return false;
+    }
+
+    let has_port_or_device = list_at(template, "spec.containers").iter().any(|container| {
+        list_at(container, "ports").iter().any(|port| port["hostPort"].is_number())
+            || map_at(container, "resources.limits").any(|(resource, _)| resource.contains('/'))
+    });
+
+    has_port_or_device
+        || template["spec"]["hostNetwork"] == true
+        || json::has(template, "spec.affinity.podAntiAffinity.requiredDuringSchedulingIgnoredDuringExecution")
+        || WrittenVolume::of(template).iter().any(|volume| matches!(volume, WrittenVolume::HostPath(_)))
 }
 
 /// Whether the pod's selectors and volumes allow another node. Whether that has room may change at any moment.
@@ -99,14 +140,6 @@ fn has_other_node(view: &View, pod: &Object, spec: &SpecExcerpt) -> bool {
 
 /// Whether the owner would put a replacement on the same node by `nodeName`.
 fn is_bound_by_template(view: &View, pod: &Object) -> bool {
-    let Some(owner) = pod.meta.controller() else { return false };
-    let resource = match owner.kind.as_str() {
-        "ReplicaSet" => REPLICA_SETS,
-        "StatefulSet" => STATEFUL_SETS,
-        "ReplicationController" => REPLICATION_CONTROLLERS,
-        "Job" => JOBS,
-        _ => return false,
-    };
-    let owner = view.object(&Key::new(resource, pod.key.namespace(), owner.name.as_str()));
+    let owner = controller_of(view, pod);
     owner.is_some_and(|owner| owner.value()["spec"]["template"]["spec"]["nodeName"].as_str() == pod.node.as_deref())
 }

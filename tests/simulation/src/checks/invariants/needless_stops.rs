@@ -1,14 +1,14 @@
 //! Checks that no pod is stopped for nothing when its node fails. By simulated time, whatever the clocks say:
 //!
 //! - A pod of a ReplicaSet is deleted only if its set can do without it.
-//! - Only the pod of a Job is evicted soon, because its replacement waits for that.
+//! - No pod is evicted soon, because its node may come back.
 
 use copepod_api::{NodeReadiness, Object};
 
 use super::{LAG, Seen, SimInvariants};
 use crate::{fault_plan::SECOND, workload::TAINTED};
 
-/// The five minutes of other pods, less what steps of the clocks by a minute can add up to.
+/// The five minutes before an eviction, less what steps of the clocks by a minute can add up to.
 const FAILURE_MIN: u64 = 90 * SECOND;
 
 pub struct NodeFailure {
@@ -46,9 +46,8 @@ impl SimInvariants {
         let node = pod.node.as_deref()?;
         let failure = self.failed_nodes.get(node).filter(|it| it.until.is_none_or(|until| now <= until + LAG));
         let Some(failure) = failure else { return Some(format!("{node} is ready")) };
-        let is_of_job = pod.meta.controller().is_some_and(|owner| owner.kind == "Job");
         let lasted = now - failure.since;
-        (!is_of_job && lasted < FAILURE_MIN).then(|| format!("{node} failed only {} s before", lasted / SECOND))
+        (lasted < FAILURE_MIN).then(|| format!("{node} failed only {} s before", lasted / SECOND))
     }
 
     fn missing_replacement(&self, pod: &Object, now: u64) -> Option<String> {
