@@ -196,7 +196,7 @@ fn classify(object: &Object, (kind, type_, reason): (&str, &str, &str)) -> (Caus
             "find the cause with `copepod top pods -A` and set limits; the node evicts pods until then",
         ),
         ("Node", ..) => (Cause::NodeUnhealthy, "run `copepod agent status` on the node, and read the agent's log"),
-        ("HorizontalPodAutoscaler", _, "FailedGetResourceMetric") => {
+        ("HorizontalPodAutoscaler", _, "FailedGetResourceMetric" | "FailedGetContainerResourceMetric") => {
             (Cause::Condition, "utilization is a percentage of the request, so every container needs a request")
         }
         ("BackupSchedule", _, "Suspended") => (Cause::Suspended, "run `copepod backup resume NAME`"),

@@ -7,6 +7,7 @@
 //! To explain something new, prefer its source: a condition on the object (`conditions`), or `Plan::because` and
 //! `Plan::advise` in its controller. What no controller looks at gets a `Cause`, and a few lines in the file of its kind.
 
+mod autoscalers;
 mod commands;
 mod conditions;
 mod containers;

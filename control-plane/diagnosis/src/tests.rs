@@ -435,3 +435,44 @@ fn a_service_names_a_dependency_of_its_pods_that_is_down() {
     assert!(is_named(compose_pod("db", "n2", false)));
     assert!(!is_named(compose_pod("db", "n1", true)));
 }
+
+#[test]
+fn an_autoscaler_is_a_problem_of_its_workload_only_if_requests_are_missing() {
+    let cpu = json!({"resource": {"name": "cpu", "target": {"type": "Utilization"}}});
+    let amount = json!({"resource": {"name": "cpu", "target": {"type": "AverageValue"}}});
+    let of_main = json!({"containerResource": {"name": "cpu", "container": "main", "target": {"type": "Utilization"}}});
+
+    let requests = json!({"requests": {"cpu": "50m"}});
+    let bare = json!({"containers": [{"name": "main"}]});
+    let complete = json!({"containers": [{"name": "main", "resources": requests}]});
+    let partial = json!({"containers": [{"name": "main", "resources": requests}, {"name": "proxy"}]});
+    let shared = json!({"containers": [{"name": "main"}], "resources": requests});
+
+    for (target, metric, pod_spec, is_reported) in [
+        ("web", &cpu, &bare, true),
+        ("web", &cpu, &partial, true),
+        ("web", &of_main, &bare, true),
+        ("web", &cpu, &complete, false),
+        ("web", &cpu, &shared, false),
+        ("web", &of_main, &partial, false),
+        ("web", &amount, &bare, false),
+        ("other", &cpu, &bare, false),
+    ] {
+        let deployment = object("deployments.apps", "Deployment", "web", json!({}));
+
+        let owner = json!({"kind": "Deployment", "name": "web", "uid": "web", "controller": true});
+        let status = json!({"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]});
+        let mut pod = json!({"metadata": {"ownerReferences": [owner]}, "spec": pod_spec, "status": status});
+        pod["spec"]["nodeName"] = json!("n1");
+
+        let failure = json!({"type": "ScalingActive", "status": "False", "reason": "FailedGetResourceMetric"});
+        let autoscaler = json!({
+            "spec": {"scaleTargetRef": {"kind": "Deployment", "name": target}, "metrics": [metric]},
+            "status": {"conditions": [failure]},
+        });
+        let autoscaler = object("horizontalpodautoscalers.autoscaling", "HorizontalPodAutoscaler", "auto", autoscaler);
+
+        let findings = found(vec![deployment, object("pods", "Pod", "web-a", pod), autoscaler]);
+        assert_eq!(findings.contains("not ScalingActive"), is_reported, "{metric} of {pod_spec}: {findings}");
+    }
+}

@@ -104,6 +104,7 @@ fn explain_dependents<'a>(inquiry: &mut Inquiry<'a>, object: &'a Object) {
         dependents.retain(|it| it.key.resource == PODS && (object.key.resource == JOBS || !it.facts().has_ended()));
         pods::explain_all(inquiry, dependents.clone());
         crate::deleted_claims::explain(inquiry, &dependents);
+        crate::autoscalers::explain(inquiry, object, &dependents);
         // Its successor has the same name, so it waits.
         let is_held = |pod: &&&Object| pod.meta.is_terminating() && !pod.meta.finalizers().is_empty();
         if let Some(pod) = dependents.iter().find(is_held).filter(|_| object.key.resource == STATEFUL_SETS) {
