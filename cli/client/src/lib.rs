@@ -5,7 +5,7 @@
 //! 1. `output`, `error`, `flags`, `os`, `paths`, `checkout`, `formats`
 //! 2. the API `client`
 //! 3. what commands share: `streams`, `workloads`, `targets`, `manifests`, `transactions`, `volume_moves`, `volume_copies`, `image`,
-//!    `release_files`
+//!    `release_files`, `quorum`
 //! 4. the commands: `verbs`, `admin`, `login`, `upgrade`, `remote_install`
 
 pub mod admin;
@@ -25,6 +25,7 @@ pub mod output;
 pub mod paths;
 pub mod projects;
 pub mod promotions;
+pub mod quorum;
 mod release_files;
 pub mod releases;
 pub mod remote_install;

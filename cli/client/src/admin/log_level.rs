@@ -7,11 +7,11 @@ use copepod_api::percent_encoding;
 use copepod_base::log_level::{ALL_MODULES, LogLevel, LogLevelChange};
 use http::Method;
 
-use super::servers::members::server_status;
 use crate::{
     client::Client,
     error::{CliError, CliResult, refused_by_machine},
     flags::duration,
+    quorum::server_status,
 };
 
 #[derive(Args)]

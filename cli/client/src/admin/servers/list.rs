@@ -1,16 +1,14 @@
 //! `copepod server list`: asks each server directly, so it works without a majority.
 
-use std::time::Duration;
-
 use copepod_api::json::set_field;
-use futures::future::join_all;
 use serde_json::Value;
 
-use super::members::server_status;
-use crate::{client::Client, error::CliResult, output};
-
-/// How long a server may take to answer before it counts as unreachable.
-const ANSWER_MAX: Duration = Duration::from_secs(2);
+use crate::{
+    client::Client,
+    error::CliResult,
+    output,
+    quorum::{self, VoterState, server_status, stall},
+};
 
 pub async fn run(client: &Client) -> CliResult {
     let told = server_status(client).await?;
@@ -23,15 +21,7 @@ pub async fn run(client: &Client) -> CliResult {
         set_field(member, ["address"], told["address"].clone());
         told["address"].as_str().unwrap_or_default()
     });
-    let asked = members.iter().map(|member| async {
-        let other = client.at(member["address"].as_str().unwrap_or_default()).ok()?;
-        tokio::time::timeout(ANSWER_MAX, server_status(&other))
-            .await
-            .ok()?
-            .ok()
-            .filter(|it| it["name"] == member["name"])
-    });
-    print!("{}", table(&members, &join_all(asked).await));
+    print!("{}", table(&members, &quorum::ask_members(client, &members).await));
     if let Some(address) = moved.filter(|_| told["leader"].is_null() && members.len() > 1) {
         println!("{address} is a new address; if the other servers have moved too, restart them with --join {address}");
     }
@@ -92,11 +82,6 @@ fn revisions_line(members: &[Value], answers: &[Option<Value>]) -> String {
     format!("last revisions: {}\n", known.join(", "))
 }
 
-/// Why a server is not ready, in a word. Version 0.2.0 reports only a full disk.
-fn stall(answer: &Value) -> Option<&str> {
-    answer["stall"]["name"].as_str().or_else(|| answer["diskFull"].is_string().then_some("disk-full"))
-}
-
 /// A server that was replaced may not know it yet. Then the leader is the one that most servers follow.
 fn leader(answers: &[Option<Value>]) -> Option<&Value> {
     let answers = || answers.iter().flatten();
@@ -105,22 +90,10 @@ fn leader(answers: &[Option<Value>]) -> Option<&Value> {
 }
 
 fn quorum_line(members: &[Value], answers: &[Option<Value>]) -> String {
-    let voters = || members.iter().zip(answers).filter(|(member, _)| member["learner"] != true);
-    let reachable = || voters().filter_map(|(_, answer)| answer.as_ref());
-    let n_voters = voters().count();
-    let n_up = reachable().count();
-    let n_ready = reachable().filter(|answer| stall(answer).is_none()).count();
-    let majority = n_voters / 2 + 1;
-    let reach = format!("{n_up} of {n_voters} voting servers are reachable");
-    let write = format!("{n_ready} of {n_voters} voting servers can write");
-    match n_ready.checked_sub(majority) {
-        None if n_up < majority => format!("{reach}; quorum is lost, and writes fail until {majority} are reachable\n"),
-        None => format!("{write}; writes fail until a quorum of {majority} is ready\n"),
-        Some(0) if n_ready < n_up => format!("{write}; one more failure loses quorum\n"),
-        Some(n) if n_ready < n_up => format!("{write}; {n} more can fail without losing quorum\n"),
-        Some(0) => format!("{reach}; one more failure loses quorum\n"),
-        Some(n) => format!("{reach}; {n} can fail without losing quorum\n"),
-    }
+    let voters = members.iter().zip(answers).filter(|(member, _)| member["learner"] != true);
+    let states: Vec<VoterState> = voters.map(|(_, answer)| VoterState::of(answer.as_ref())).collect();
+
+    format!("{}\n", quorum::describe(&states))
 }
 
 #[cfg(test)]

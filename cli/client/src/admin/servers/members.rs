@@ -3,11 +3,11 @@
 use std::time::{Duration, Instant};
 
 use http::Method;
-use serde_json::Value;
 
 use crate::{
     client::Client,
     error::{CliError, CliResult},
+    quorum::{self, VoterState},
 };
 
 /// How long a change waits for a leader.
@@ -15,8 +15,16 @@ const TIMEOUT: Duration = Duration::from_secs(15);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 pub async fn remove(client: &Client, name: &str) -> CliResult {
+    // This comes first because the client may be connected to the server that it removes.
+    let remaining = remaining_voters(client, name).await;
+
     change(client, name, "remove").await?;
     println!("server/{name} removed; it shuts down, and you can delete its data directory");
+
+    if let Some(voters) = remaining.filter(|voters| quorum::is_fragile(voters)) {
+        eprintln!("warning: {}; repair or add a server", quorum::describe(&voters));
+    }
+
     Ok(())
 }
 
@@ -24,6 +32,15 @@ pub async fn transfer(client: &Client, name: &str) -> CliResult {
     change(client, name, "transfer").await?;
     println!("server/{name} is now the leader");
     Ok(())
+}
+
+/// Returns the states of the voters other than `removed`, or `None` if that is no voter or the members are unknown.
+async fn remaining_voters(client: &Client, removed: &str) -> Option<Vec<VoterState>> {
+    let mut members = quorum::voting_members(client).await.ok()?;
+    members.remove(members.iter().position(|member| member["name"] == removed)?);
+
+    let answers = quorum::ask_members(client, &members).await;
+    Some(answers.iter().map(|answer| VoterState::of(answer.as_ref())).collect())
 }
 
 /// Sends the request and follows redirects to the leader. A leader that hands over names its successor.
@@ -50,9 +67,4 @@ async fn change(client: &Client, name: &str, verb: &str) -> CliResult {
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
-}
-
-/// The status that a server reports of itself.
-pub async fn server_status(client: &Client) -> CliResult<Value> {
-    Ok(client.get("/copepod/v1/server").await??)
 }
