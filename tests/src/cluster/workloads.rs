@@ -4,6 +4,7 @@ pub(crate) mod address_pools;
 pub(crate) mod autoscaling;
 pub(crate) mod compose;
 pub(crate) mod configuration;
+mod consequences;
 pub(crate) mod daemons;
 mod django;
 pub(crate) mod gateway;

@@ -1,5 +1,7 @@
 //! `copepod delete`.
 
+mod node_volumes;
+
 use std::time::Duration;
 
 use clap::Args;
@@ -81,6 +83,10 @@ pub async fn run(delete: Delete, client: &Client, namespace: Option<&str>) -> Cl
         let volumes = DeletedVolumes::of_objects(client, &targets.iter().map(deletion).collect::<Vec<_>>()).await;
         if delete.dry_run { volumes.print() } else { volumes.warn() }
     }
+
+    let nodes = targets.iter().filter(|target| target.kind.group.is_empty() && &*target.kind.plural == "nodes");
+    node_volumes::warn(client, &nodes.map(|node| &*node.name).collect::<Vec<_>>()).await;
+
     if let Some(project) = project.filter(|_| !delete.dry_run) {
         delete_releases(client, &project).await?;
     }

@@ -1,8 +1,11 @@
 //! `copepod scale`.
 
+mod consequences;
+
 use clap::Args;
 use serde_json::json;
 
+use self::consequences::Resize;
 use crate::{
     client::Client,
     error::CliResult,
@@ -24,14 +27,19 @@ pub async fn run(scale: Scale, client: &Client, namespace: &str) -> CliResult {
     let (kind, name) = targets::one(client, &scale.what).await?;
     let api = client.api_of(kind, namespace);
     let before = api.get_scale(&name).await??;
-    let patch = json!({"spec": {"replicas": scale.replicas}});
     let had = before["spec"]["replicas"].as_u64().unwrap_or(0);
-    if u64::from(scale.replicas) < had {
-        let mut object = targets::place(kind, namespace, &name);
-        (object["version"], object["mergePatch"]) = (json!(kind.version), patch.clone());
-        DeletedVolumes::of_objects(client, &[object]).await.warn();
+
+    let resize = Resize { kind, namespace, name: &name, from: had, to: scale.replicas.into() };
+    if resize.to < resize.from {
+        DeletedVolumes::of_objects(client, &[resize.to_txn_object()]).await.warn();
     }
-    api.merge_scale(&name, &patch).await??;
+    let warnings = resize.warnings(client).await;
+
+    api.merge_scale(&name, &json!({"spec": {"replicas": scale.replicas}})).await??;
     println!("{} scaled from {had} to {}", label(kind, &name), scale.replicas);
+    for warning in warnings {
+        eprintln!("warning: {warning}");
+    }
+
     Ok(())
 }

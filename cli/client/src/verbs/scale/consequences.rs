@@ -1,0 +1,248 @@
+//! Warns when a new number of replicas will not hold, or puts data at risk.
+//!
+//! Each warning needs a permission that scaling does not. A warning that is refused or late is left out.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use copepod_api::{
+    Kind, compose,
+    json::{list_at, set_field, text_at},
+    persistent_volumes::WrittenVolume,
+};
+use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
+use serde_json::{Value, json};
+use tokio::time::timeout;
+
+use crate::{
+    client::Client,
+    output::counted,
+    targets::{self, label},
+    transactions::{MANAGER, forecast},
+};
+
+/// How long the command waits for its warnings. The forecast of thousands of new pods takes much longer.
+const WARNINGS_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A change of the number of replicas that has not been made yet.
+pub struct Resize<'a> {
+    pub kind: &'a Kind,
+    pub namespace: &'a str,
+    pub name: &'a str,
+    pub from: u64,
+    pub to: u64,
+}
+
+impl Resize<'_> {
+    /// Returns the change as an object of a transaction.
+    pub fn to_txn_object(&self) -> Value {
+        let mut object = targets::place(self.kind, self.namespace, self.name);
+        set_field(&mut object, ["version"], json!(self.kind.version));
+        set_field(&mut object, ["mergePatch"], json!({"spec": {"replicas": self.to}}));
+        object
+    }
+
+    pub async fn warnings(&self, client: &Client) -> Vec<String> {
+        let (workload, forecast, autoscalers) = tokio::join!(
+            timeout(WARNINGS_TIMEOUT, self.fetch_workload(client)),
+            timeout(WARNINGS_TIMEOUT, self.fetch_forecast(client)),
+            timeout(WARNINGS_TIMEOUT, self.fetch_autoscalers(client)),
+        );
+
+        let mut warnings = Vec::new();
+        if let Ok(Some(workload)) = workload {
+            warnings.extend(self.second_writer(&workload));
+        }
+        if let Ok(Some(forecast)) = forecast {
+            warnings.extend(self.missing_room(&forecast));
+        }
+        if let Ok(Some(autoscalers)) = autoscalers {
+            warnings.extend(autoscalers.iter().filter_map(|autoscaler| self.reverting_autoscaler(autoscaler)));
+        }
+
+        warnings
+    }
+
+    async fn fetch_workload(&self, client: &Client) -> Option<Value> {
+        client.api_of(self.kind, self.namespace).get(self.name).await.ok()?.ok()
+    }
+
+    async fn fetch_forecast(&self, client: &Client) -> Option<Value> {
+        if self.to <= self.from {
+            return None;
+        }
+
+        let txn = json!({"manager": MANAGER, "objects": [self.to_txn_object()]});
+        forecast::ask(client, txn.to_string()).await.ok()?.ok()
+    }
+
+    async fn fetch_autoscalers(&self, client: &Client) -> Option<Vec<Value>> {
+        client.api::<HorizontalPodAutoscaler>(self.namespace).all().await.ok()
+    }
+
+    fn second_writer(&self, workload: &Value) -> Option<String> {
+        if self.from > 1 || self.to <= 1 {
+            return None;
+        }
+
+        // Other host paths are sockets, logs and the like, which pods share by design.
+        let template = compose::pod_template(workload);
+        let data_paths = compose::data_paths(template);
+        let mut volumes = WrittenVolume::of(template);
+        volumes.retain(|volume| !matches!(volume, WrittenVolume::HostPath(path) if !data_paths.contains(path)));
+        if volumes.is_empty() {
+            return None;
+        }
+
+        let volumes: Vec<String> = volumes.iter().map(ToString::to_string).collect();
+        Some(format!(
+            "all {} replicas will write to {}, which corrupts a database; if the application cannot share its files, \
+             run `copepod scale {} --replicas 1 -n {}` now",
+            self.to,
+            volumes.join(" and "),
+            label(self.kind, self.name),
+            self.namespace,
+        ))
+    }
+
+    fn missing_room(&self, forecast: &Value) -> Vec<String> {
+        // An unfinished forecast has pods that only wait for their turn.
+        if forecast["settled"] != true {
+            return Vec::new();
+        }
+
+        let changes = list_at(forecast, "changes").iter();
+        let new_pods: Vec<&Value> = changes.filter(|it| it["plural"] == "pods" && it["change"] == "created").collect();
+
+        let mut pending: BTreeMap<&str, usize> = BTreeMap::new();
+        for reason in new_pods.iter().filter_map(|pod| pod["waits"].as_str()) {
+            *pending.entry(reason).or_default() += 1;
+        }
+
+        let mut warnings = Vec::new();
+        for (reason, n_pods) in pending {
+            warnings.push(format!("{} will be Pending: {reason}", counted(n_pods, "pod")));
+        }
+
+        // Only a Deployment creates all its pods at once, and the user may not be allowed to see them.
+        let shows_all_pods = &*self.kind.plural == "deployments" && (forecast["hidden"] == 0 || !new_pods.is_empty());
+        if shows_all_pods && self.from + (new_pods.len() as u64) < self.to {
+            warnings.push(format!(
+                "not all new pods can be created, for example because a ResourceQuota has no room; \
+                 `copepod why {} -n {}` reports the cause",
+                label(self.kind, self.name),
+                self.namespace,
+            ));
+        }
+
+        warnings
+    }
+
+    fn reverting_autoscaler(&self, autoscaler: &Value) -> Option<String> {
+        let target = &autoscaler["spec"]["scaleTargetRef"];
+        if target["kind"] != *self.kind.name || target["name"] != self.name {
+            return None;
+        }
+
+        let min = autoscaler["spec"]["minReplicas"].as_u64().unwrap_or(1);
+        let max = autoscaler["spec"]["maxReplicas"].as_u64()?;
+
+        // An autoscaler leaves a stopped workload alone, unless it scales from zero.
+        let is_stopped = self.to == 0 && min > 0;
+        if is_stopped || (min, max) == (self.to, self.to) {
+            return None;
+        }
+
+        let verb = if (min..=max).contains(&self.to) { "may" } else { "will" };
+        let name = text_at(autoscaler, "metadata.name");
+        Some(format!(
+            "the autoscaler hpa/{name} {verb} undo this, because it chooses {min} to {max} replicas by load; change its \
+             minReplicas or maxReplicas instead"
+        ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use copepod_api::compose::SERVICE_LABEL;
+
+    use super::*;
+    use crate::client::rest_mapper::built_in_named;
+
+    fn resize(kind: &str, from: u64, to: u64) -> Resize<'static> {
+        Resize { kind: built_in_named(kind).unwrap(), namespace: "shop", name: "web", from, to }
+    }
+
+    fn workload(label: &str, source: &str, volume: Value) -> Value {
+        let container = json!({"volumeMounts": [{"name": "v"}]});
+        let pod = json!({"containers": [container], "volumes": [{"name": "v", source: volume}]});
+
+        json!({"spec": {"template": {"metadata": {"labels": {label: "web"}}, "spec": pod}}})
+    }
+
+    #[test]
+    fn the_step_from_one_writer_to_several_is_reported() {
+        let claim = workload("app", "persistentVolumeClaim", json!({"claimName": "data"}));
+        for (from, to, warns) in [(1, 2, true), (0, 3, true), (0, 1, false), (2, 3, false), (2, 1, false)] {
+            assert_eq!(resize("deployment", from, to).second_writer(&claim).is_some(), warns, "{from} to {to}");
+        }
+
+        let warning = resize("deployment", 1, 2).second_writer(&claim).unwrap();
+        assert!(warning.starts_with("all 2 replicas will write to PVC data,"), "{warning}");
+    }
+
+    #[test]
+    fn only_volumes_with_data_have_a_second_writer() {
+        for (workload, warns) in [
+            (workload("app", "nfs", json!({"server": "nas", "path": "/data"})), true),
+            (workload(SERVICE_LABEL, "hostPath", json!({"path": "/srv/db"})), true),
+            (workload(SERVICE_LABEL, "hostPath", json!({"path": "/run/docker.sock"})), false),
+            (workload("app", "persistentVolumeClaim", json!({"claimName": "data", "readOnly": true})), false),
+            (workload("app", "emptyDir", json!({})), false),
+        ] {
+            assert_eq!(resize("deployment", 1, 2).second_writer(&workload).is_some(), warns, "{workload}");
+        }
+    }
+
+    #[test]
+    fn pods_without_room_are_counted() {
+        let placed = json!({"plural": "pods", "change": "created", "node": "n1"});
+        let pending = json!({"plural": "pods", "change": "created", "waits": "Insufficient cpu"});
+        let mut forecast = json!({"settled": true, "hidden": 0, "changes": [placed, pending, pending]});
+        assert_eq!(resize("deployment", 1, 4).missing_room(&forecast), ["2 pods will be Pending: Insufficient cpu"]);
+
+        forecast["settled"] = json!(false);
+        assert!(resize("deployment", 1, 4).missing_room(&forecast).is_empty());
+    }
+
+    #[test]
+    fn refused_pods_are_reported_unless_they_may_be_hidden_or_come_later() {
+        for (kind, hidden, warns) in [("deployment", 0, true), ("deployment", 3, false), ("statefulset", 0, false)] {
+            let forecast = json!({"settled": true, "hidden": hidden, "changes": []});
+
+            assert_eq!(resize(kind, 1, 4).missing_room(&forecast).concat().contains("ResourceQuota"), warns);
+        }
+    }
+
+    #[test]
+    fn an_autoscaler_is_reported_if_it_can_change_the_number() {
+        for (target, min, max, to, expected) in [
+            ("Deployment/web", 2, 4, 8, Some("will undo this")),
+            ("Deployment/web", 2, 4, 1, Some("will undo this")),
+            ("Deployment/web", 2, 4, 3, Some("may undo this")),
+            ("Deployment/web", 0, 4, 0, Some("may undo this")),
+            ("Deployment/web", 2, 4, 0, None),
+            ("Deployment/web", 3, 3, 3, None),
+            ("Deployment/other", 2, 4, 8, None),
+            ("StatefulSet/web", 2, 4, 8, None),
+        ] {
+            let (kind, name) = target.split_once('/').unwrap();
+            let spec = json!({"scaleTargetRef": {"kind": kind, "name": name}, "minReplicas": min, "maxReplicas": max});
+            let autoscaler = json!({"metadata": {"name": "auto"}, "spec": spec});
+
+            let warning = resize("deployment", 2, to).reverting_autoscaler(&autoscaler);
+            let effect =
+                warning.as_deref().and_then(|it| it.strip_prefix("the autoscaler hpa/auto ")?.split(',').next());
+            assert_eq!(effect, expected, "{target}, {min} to {max}, scaled to {to}");
+        }
+    }
+}

@@ -1,0 +1,80 @@
+//! Commands that warn about their consequences, without changing their standard output or exit status.
+
+use serde_json::json;
+
+use crate::cluster::harness::{HELLO, LabCluster, hello_manifest, text};
+
+/// Runs a command that must succeed, and returns its standard output and standard error.
+fn run(cluster: &LabCluster, line: &str) -> (String, String) {
+    let output = cluster.try_run(&line.split(' ').collect::<Vec<_>>());
+    assert!(output.status.success(), "copepod {line}\n{}", text(&output));
+
+    (String::from_utf8_lossy(&output.stdout).into_owned(), String::from_utf8_lossy(&output.stderr).into_owned())
+}
+
+/// Scales a Deployment from one replica to two, until that warns. A busy machine may not compute a warning in time.
+fn until_scale_warns(cluster: &LabCluster, flags: &str, name: &str, expected: &str) {
+    cluster.until(expected, || {
+        run(cluster, &format!("scale deployment/{name} --replicas 1"));
+        let (output, warnings) = run(cluster, &format!("{flags}scale deployment/{name} --replicas 2"));
+        assert_eq!(output, format!("deployment.apps/{name} scaled from 1 to 2\n"));
+
+        warnings.contains(expected)
+    });
+}
+
+/// Adds a user with a role in the default namespace, and returns the flags that select the user.
+fn log_in(cluster: &LabCluster, user: &str, role: &str) -> String {
+    let flags = format!("--kubeconfig {} ", cluster.directory().join(user).display());
+    let invitation = cluster.ok(&["user", "add", user, "--role", role, "-n", "default"]);
+    run(cluster, &format!("{flags}login {}", invitation.trim()));
+
+    flags
+}
+
+#[test]
+fn scale_and_delete_node_warn_about_their_consequences() {
+    let cluster = LabCluster::up(1, 1);
+    let compose =
+        format!("name: shop\nservices: {{db: {{image: '{HELLO}', volumes: ['data:/data']}}}}\nvolumes: {{data: }}");
+    let file = cluster.directory().join("compose.yaml");
+    std::fs::write(&file, compose).expect("written");
+    cluster.ok(&["apply", "-f", &file.display().to_string(), "--wait"]);
+
+    cluster.apply(&hello_manifest(1, "hi"));
+    cluster.kubectl("set resources deployment/hello --requests cpu=1000");
+
+    let editor = log_in(&cluster, "ada", "edit");
+    until_scale_warns(&cluster, &editor, "db", "all 2 replicas will write to PVC");
+    until_scale_warns(&cluster, &editor, "hello", "will be Pending: 0/1 nodes are available: 1 Insufficient cpu");
+
+    cluster.kubectl("autoscale deployment/hello --min 1 --max 4");
+    until_scale_warns(&cluster, &editor, "hello", "the autoscaler hpa/hello may undo this");
+
+    let rule = json!({"apiGroups": ["apps"], "resources": ["deployments/scale"], "verbs": ["get", "patch"]});
+    let role = json!({
+        "apiVersion": "rbac.authorization.k8s.io/v1", "kind": "ClusterRole", "metadata": {"name": "scaler"},
+        "rules": [rule],
+    });
+    cluster.apply(&role.to_string());
+    let scaler = log_in(&cluster, "bob", "scaler");
+    let (output, warnings) = run(&cluster, &format!("{scaler}scale deployment/db --replicas 3"));
+    assert_eq!((&*output, &*warnings), ("deployment.apps/db scaled from 2 to 3\n", ""));
+
+    cluster.until("the volume is named", || {
+        let (output, warnings) = run(&cluster, "delete node n1 --dry-run");
+        assert_eq!(output, "node/n1 would be deleted\n");
+
+        warnings.contains("node n1 has the only copy of the volume of PVC default/")
+    });
+}
+
+#[test]
+fn server_remove_warns_about_a_fragile_quorum() {
+    let cluster = LabCluster::up(3, 0);
+    cluster.until("all servers vote", || cluster.ok(&["server", "list"]).contains("3 of 3 voting servers"));
+
+    let (output, warnings) = run(&cluster, "server remove s3");
+    assert_eq!(output, "server/s3 removed; it shuts down, and you can delete its data directory\n");
+    assert!(warnings.starts_with("warning: ") && warnings.contains(" of 2 voting servers "), "{warnings}");
+}
