@@ -67,9 +67,9 @@ pub const CHANGING: &[Filter] = &[
 ///
 /// `NodeHeaps` calls them in two parts: with the counts that a node has for itself (`CountScope::Node`) for each node,
 /// and with those that nodes share (`CountScope::Domain`) once for all nodes of a heap. So they must skip the counts
-/// for which `FilterContext::includes` is false, and `FilterContext::places` must list all `DomainCounts` that
-/// they read. A node refused in the first part is tried again only when `TopologySpreadState::levels` change. Pods with
-/// such rules must be covered by `PodShape::depends_on_other_pods`, or nothing wakes them when other pods change.
+/// for which `FilterContext::includes` is false, and `SchedulingContext::shared_domains` must list all `DomainCounts`
+/// that they read. A node refused in the first part is tried again only when `TopologySpreadState::levels` change. Pods
+/// with such rules must be covered by `PodShape::depends_on_other_pods`, or nothing wakes them when other pods change.
 pub const AMONG_PODS: &[Filter] = &[inter_pod_affinity::FILTER, pod_topology_spread::FILTER];
 
 pub use node_affinity::fits as affinity;

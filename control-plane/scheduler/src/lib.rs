@@ -4,8 +4,8 @@
 //! scored once. Then each pod takes the best node from a heap, and the node goes back with its new score (see
 //! `nodes::heaps`).
 //!
-//! Between two calls the scheduler keeps only what it has derived from views and events. A new scheduler makes the same
-//! decisions.
+//! Between two calls the scheduler keeps only what it has derived from views and events, and the measurements that
+//! it was given (see `weights`). A new scheduler with the same measurements makes the same decisions.
 
 mod decisions;
 mod filters;
@@ -18,6 +18,7 @@ mod scores;
 mod selection;
 #[cfg(test)]
 mod tests;
+mod weights;
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -26,6 +27,7 @@ use copepod_api::{
 };
 use copepod_store::{View, WatchEvent, WatchEventKind};
 use selection::ScheduleResult;
+pub use weights::MeasuredMemory;
 
 use crate::{
     decisions::{SchedulingDecisions, UNSCHEDULABLE},
@@ -34,6 +36,7 @@ use crate::{
     pods::{raw_pod::RawPod, shape::PodShape, shape_cache::PodShapeCache},
     preemption::PreemptionOutcome,
     scheduling_queue::{QueuedPod, SchedulingQueue},
+    weights::OwnedSet,
 };
 
 const NAME: &str = "default-scheduler";
@@ -52,6 +55,9 @@ const CLAIM_RESOURCES: [Resource; 7] = [
     csi::CSI_STORAGE_CAPACITIES,
     RESOURCE_CLAIMS,
 ];
+
+/// These stand between a workload and its pods.
+const SET_RESOURCES: [Resource; 2] = [resource::REPLICA_SETS, resource::JOBS];
 
 /// Places pods on nodes.
 #[derive(Default)]
@@ -83,6 +89,11 @@ impl Scheduler {
         Scheduler { isolation: Some(isolation), ..Scheduler::default() }
     }
 
+    /// Replaces the measurements by which nodes are ranked. Passing a clone of the previous value costs nothing.
+    pub fn set_measured_memory(&mut self, measured: MeasuredMemory) {
+        self.table.set_measured_memory(measured);
+    }
+
     fn work_on(&self, objects: &[Arc<Object>]) {
         self.isolation.iter().for_each(|isolation| isolation.works_on(objects));
     }
@@ -106,7 +117,7 @@ impl Scheduler {
     /// table of nodes up to date. The plans do not depend on each other: each may be refused alone.
     pub fn schedule(&mut self, view: &View, events: &[WatchEvent], now: Timestamp) -> Vec<Plan> {
         if self.seen.is_none() {
-            self.rebuild(view);
+            self.read_view(view);
         } else {
             self.note(view, events);
         }
@@ -122,6 +133,7 @@ impl Scheduler {
         let mut settled: BTreeSet<Key> = BTreeSet::new();
         for class in self.queue.classes() {
             self.work_on(&class.pods);
+            self.table.update_loads();
             let claims = VolumeBindingState::of(&self.table, view, &class.shape);
             if let (Some(node), Some(message)) = (&claims.awaited, &claims.obstacle) {
                 for pod in &class.pods {
@@ -226,8 +238,14 @@ impl Scheduler {
         }
     }
 
-    fn rebuild(&mut self, view: &View) {
-        *self = Scheduler { isolation: self.isolation.take(), ..Scheduler::default() };
+    /// Reads the whole view into a new scheduler.
+    fn read_view(&mut self, view: &View) {
+        for resource in &SET_RESOURCES {
+            for set in view.objects(resource, None) {
+                self.table.put_set(&set.meta.uid, OwnedSet::of(view, set));
+            }
+        }
+
         for node in view.objects(&resource::NODES, None) {
             if self.takes_up(node) {
                 self.table.put_node(node);
@@ -245,7 +263,27 @@ impl Scheduler {
             }
             resource if *resource == resource::PODS && self.takes_up(&event.object) => self.handle_pod_event(event),
             resource if CLAIM_RESOURCES.contains(resource) => self.queue.wake_with_claims(),
+            resource if SET_RESOURCES.contains(resource) => self.handle_set_event(view, event),
+            resource if *resource == resource::DEPLOYMENTS => self.handle_deployment_event(view, event),
             _ => {}
+        }
+    }
+
+    fn handle_set_event(&mut self, view: &View, event: &WatchEvent) {
+        let set = match event.kind {
+            WatchEventKind::Deleted => None,
+            _ => OwnedSet::of(view, &event.object),
+        };
+
+        self.table.put_set(&event.object.meta.uid, set);
+    }
+
+    /// A rollout may have begun or stopped, which changes the weights of the old pods.
+    fn handle_deployment_event(&mut self, view: &View, event: &WatchEvent) {
+        for set in view.dependents(&event.object.meta.uid) {
+            if SET_RESOURCES.contains(&set.key.resource) {
+                self.table.put_set(&set.meta.uid, OwnedSet::of(view, set));
+            }
         }
     }
 
@@ -380,7 +418,7 @@ impl Scheduler {
 /// The node that a pod like this one would get without preemption, or why it would get none.
 pub fn choose_node(view: &View, pod: &Pod) -> Result<String, String> {
     let mut scheduler = Scheduler::new();
-    scheduler.rebuild(view);
+    scheduler.read_view(view);
     match selection::schedule_class(&mut scheduler.table, view, &PodShape::of(pod), 1).pop() {
         Some(ScheduleResult::Assigned(node)) => Ok(node.to_string()),
         Some(ScheduleResult::Unschedulable(why)) => Err(why),
@@ -404,6 +442,6 @@ pub fn explain(view: &View, pod: &Pod, _now: Timestamp) -> Plan {
         return Plan { reasons: vec![reason], ..Plan::default() };
     }
     let mut scheduler = Scheduler::new();
-    scheduler.rebuild(view);
+    scheduler.read_view(view);
     selection::explain(&scheduler.table, view, &PodShape::of(pod))
 }

@@ -13,6 +13,7 @@ use crate::{
     nodes::table::{NodeTable, PlacedPod},
     pods::shape::PodShape,
     selection::{self, PreFilterState},
+    weights::PodWeight,
 };
 
 /// How many nodes where preemption helps are compared. In a cluster of thousands the next one would hardly be better,
@@ -97,9 +98,10 @@ pub fn could_preempt(table: &mut NodeTable, shape: &PodShape, row: usize) -> boo
         return false;
     }
     let lower_priority: Vec<PodShape> = lower_priority(table, shape, row).map(|placed| placed.shape.clone()).collect();
-    lower_priority.iter().for_each(|shape| table.release(row, shape));
+    // Only filters run here, so the load of the node can stay as it is.
+    lower_priority.iter().for_each(|shape| table.release(row, shape, PodWeight::default()));
     let could = !lower_priority.is_empty() && selection::could_fit(table, shape, row);
-    lower_priority.iter().for_each(|shape| table.take(row, shape));
+    lower_priority.iter().for_each(|shape| table.take(row, shape, PodWeight::default()));
     could
 }
 

@@ -14,6 +14,7 @@ use crate::{
     nodes::{candidates::Candidates, table::NodeTable},
     pods::shape::PodShape,
     scores::{self, SchedulingContext},
+    weights::PodWeight,
 };
 
 /// What is counted of other pods for one class, and what its volumes and devices require. Filters and scores see no
@@ -27,6 +28,7 @@ pub struct PreFilterState {
     devices: filters::dynamic_resources::DeviceAllocationState,
     replicas: scores::pod_topology_spread::ReplicaSpreadState,
     preferences: scores::PreferredAffinityState,
+    weight: PodWeight,
 }
 
 impl PreFilterState {
@@ -39,6 +41,7 @@ impl PreFilterState {
             devices: filters::dynamic_resources::DeviceAllocationState::of(view, shape),
             replicas: scores::pod_topology_spread::ReplicaSpreadState::of(table, shape),
             preferences: scores::PreferredAffinityState::of(table, view, shape),
+            weight: table.weights().of_arriving(shape),
         };
         let spread = filters::pod_topology_spread::TopologySpreadState::of(table, shape, |rule, row| {
             let context = counts.context(table, shape);
@@ -60,7 +63,7 @@ impl PreFilterState {
             volume_limits: &self.volume_limits,
             devices: &self.devices,
         };
-        SchedulingContext { filters, replicas: &self.replicas, preferences: &self.preferences }
+        SchedulingContext { filters, replicas: &self.replicas, preferences: &self.preferences, weight: self.weight }
     }
 
     pub fn placed(&mut self, row: usize) {
@@ -105,7 +108,7 @@ pub fn schedule_class(table: &mut NodeTable, view: &View, shape: &PodShape, n_po
         outcomes.resize_with(n_pods, || ScheduleResult::Unschedulable(message.clone()));
     }
     for row in placed {
-        table.release(row, shape);
+        table.release(row, shape, counts.weight);
     }
     outcomes
 }
@@ -152,7 +155,7 @@ pub fn select_best_node(
         Some((fixed + own + domain_score(&context, *row)?, Reverse(*row)))
     });
     let (_, Reverse(row)) = scored.max()?;
-    table.take(row, shape);
+    table.take(row, shape, counts.weight);
     counts.placed(row);
     Some(row)
 }
@@ -251,7 +254,7 @@ pub fn explain(table: &NodeTable, view: &View, shape: &PodShape) -> Plan {
         if reasons.is_empty() {
             let scores = scores::FIXED.iter().chain(scores::CHANGING).chain(scores::AMONG_PODS);
             let score: i64 = scores.map(|score| score(&context, row)).sum();
-            lines.push(format!("{node}: fits, score {score}"));
+            lines.push(format!("{node}: fits, score {}", score / scores::POINT));
             n_fit += 1;
         } else {
             let description: Vec<String> =

@@ -6,7 +6,9 @@
 mod devices;
 mod heaps;
 mod preemption;
+mod preferences;
 mod volumes;
+mod weights;
 mod work;
 
 use std::collections::BTreeMap;
@@ -47,9 +49,11 @@ impl World {
         let mut allocatable = json!({"cpu": "4", "memory": "8Gi", "pods": "110"});
         let mut spec = json!({});
         let mut ready = "True";
+        let mut images = json!([]);
         for word in &words[2..] {
             match word.split_once('=') {
                 Some(("zone", zone)) => labels["topology.kubernetes.io/zone"] = json!(zone),
+                Some(("image", image)) => images = json!([{"names": [image]}]),
                 Some(("taint", taint)) => {
                     let (key, effect) = taint.split_once(':').unwrap();
                     spec["taints"] = json!([{"key": key, "effect": effect}]);
@@ -63,7 +67,7 @@ impl World {
         }
         let object = json!({
             "apiVersion": "v1", "kind": "Node", "metadata": {"name": words[1], "labels": labels}, "spec": spec,
-            "status": {"allocatable": allocatable, "conditions": [{"type": "Ready", "status": ready}]},
+            "status": {"allocatable": allocatable, "conditions": [{"type": "Ready", "status": ready}], "images": images},
         });
         self.put(Key::new(resource::NODES, "", words[1]), &object);
     }
@@ -131,6 +135,8 @@ impl World {
                         spec["affinity"]["podAffinity"]["preferredDuringSchedulingIgnoredDuringExecution"] =
                             json!([{"weight": 50, "podAffinityTerm": term}]);
                     }
+                    Some(("image", image)) => spec["containers"][0]["image"] = json!(image),
+                    Some((rule @ ("likes" | "avoids" | "prefers"), term)) => add_preference(spec, rule, term),
                     Some(("named", node)) => {
                         let term =
                             json!({"matchFields": [{"key": "metadata.name", "operator": "In", "values": [node]}]});
@@ -163,6 +169,21 @@ impl World {
 
     fn put(&mut self, key: Key, object: &Value) {
         self.commit(Op::Put { key, body: EncodedObject::encode(object), expect: Precondition::Any });
+    }
+
+    fn change(&mut self, key: Key, change: impl FnOnce(&mut Value)) {
+        let mut object = self.view.object(&key).unwrap().value().clone();
+        change(&mut object);
+        self.put(key, &object);
+    }
+
+    /// Schedules, and returns how many pods each node gets, in the order of their names.
+    fn spread(&mut self) -> Vec<usize> {
+        let before = self.view.clone();
+        self.schedule();
+
+        let nodes = before.objects(&resource::NODES, None).map(|node| node.key.name());
+        nodes.map(|node| self.view.pods_on(node).count() - before.pods_on(node).count()).collect()
     }
 
     fn delete(&mut self, pod: &str) {
@@ -228,6 +249,27 @@ impl World {
         let mut lines: Vec<String> = nodes.iter().map(|(node, pods)| format!("{node}: {}", pods.join(" "))).collect();
         lines.extend(waiting);
         lines.join("\n")
+    }
+}
+
+/// Adds a preferred term. `likes=APP:WEIGHT` and `avoids=APP:WEIGHT` are about the pods on a node, and
+/// `prefers=DISK:WEIGHT` is about its label `disk`.
+fn add_preference(spec: &mut Value, rule: &str, term: &str) {
+    let (value, weight) = term.split_once(':').unwrap();
+    let pods = json!({"labelSelector": {"matchLabels": {"app": value}}, "topologyKey": "kubernetes.io/hostname"});
+    let nodes = json!({"matchExpressions": [{"key": "disk", "operator": "In", "values": [value]}]});
+
+    let (affinity, mut term) = match rule {
+        "likes" => ("podAffinity", json!({"podAffinityTerm": pods})),
+        "avoids" => ("podAntiAffinity", json!({"podAffinityTerm": pods})),
+        _ => ("nodeAffinity", json!({"preference": nodes})),
+    };
+    term["weight"] = json!(weight.parse::<i32>().unwrap());
+
+    let terms = &mut spec["affinity"][affinity]["preferredDuringSchedulingIgnoredDuringExecution"];
+    match terms.as_array_mut() {
+        Some(terms) => terms.push(term),
+        None => *terms = json!([term]),
     }
 }
 
@@ -472,7 +514,7 @@ fn explain_tells_about_every_node() {
         1 of 3 nodes fit
         n1: it is cordoned
         n2: needs 2 cpu, 1 free of 1
-        n3: fits, score 148
+        n3: fits, score 65
     ");
 }
 

@@ -34,19 +34,21 @@ impl TopologySpreadState {
         eligible: impl Fn(&SpreadConstraint, usize) -> bool,
     ) -> TopologySpreadState {
         let mut constraints: Vec<SpreadConstraintState> = Vec::new();
-        let topologies: Vec<_> = shape.spread.iter().map(|rule| table.topology(&rule.key)).collect();
-        for rule in &shape.spread {
+
+        // A preferred constraint whose label no node has says nothing, and must not switch the others off.
+        let mut rules: Vec<_> = shape.spread.iter().map(|rule| (rule, table.topology(&rule.key))).collect();
+        rules.retain(|(rule, topology)| rule.required || !topology.is_empty());
+
+        for (rule, _) in &rules {
             // Required and preferred constraints are counted apart: a node without the label of a preferred one still
             // counts for the required ones.
-            let counts_for_all = |row: usize| {
-                let mut others = shape.spread.iter().zip(&topologies);
-                others.all(|(other, topology)| other.required != rule.required || topology.has(row))
-            };
+            let counts_for_all =
+                |row: usize| rules.iter().all(|(other, topology)| other.required != rule.required || topology.has(row));
             let mut domains = DomainCounts::of(table, &rule.key);
             domains.keep(|row| counts_for_all(row) && eligible(rule, row));
             constraints.push(SpreadConstraintState {
                 is_own: rule.selector.matches(&shape.labels),
-                rule: rule.clone(),
+                rule: (*rule).clone(),
                 domains,
                 least: 0,
             });
@@ -55,7 +57,9 @@ impl TopologySpreadState {
             let staying = table.crowds.all().filter(|crowd| !crowd.is_leaving);
             for crowd in staying.filter(|crowd| crowd.shape.namespace == shape.namespace) {
                 for constraint in &mut constraints {
-                    if constraint.rule.selector.matches(&crowd.shape.labels) {
+                    // As in Kubernetes, a required constraint also counts the old pods of a rollout.
+                    let rule = &constraint.rule;
+                    if rule.selector.matches(&crowd.shape.labels) && (rule.required || table.will_stay(crowd)) {
                         crowd.rows().for_each(|(row, n)| constraint.domains.add_many(row, n));
                     }
                 }

@@ -18,9 +18,11 @@ use copepod_api::{
 use crate::{
     nodes::{candidates::CandidateCache, topology::Topology},
     pods::{
-        by_shape::PodsByShape,
+        by_shape::{PodShapeGroup, PodsByShape},
+        raw_pod::is_leaving,
         shape::{HostPortRequest, LabelMap, PodShape},
     },
+    weights::{MeasuredMemory, OwnedSet, PodWeight, PodWeights},
 };
 
 #[derive(Default)]
@@ -33,6 +35,11 @@ pub struct NodeTable {
     pub cordoned: Vec<bool>,
     pub capacity: Vec<ResourceAmounts>,
     pub used: Vec<ResourceAmounts>,
+    /// The sum of the weights of each node's pods. Call `update_loads` before reading it.
+    pub load: Vec<PodWeight>,
+    weights: PodWeights,
+    /// Rows with pods whose weights may have changed since they were added.
+    stale_loads: BTreeSet<usize>,
     pub ports: Vec<BTreeMap<HostPortRequest, usize>>,
     /// How many claims the pods of a node name, each as often as it is named.
     pub n_claims: Vec<usize>,
@@ -137,6 +144,7 @@ impl NodeTable {
             self.cordoned.push(false);
             self.capacity.push(ResourceAmounts::default());
             self.used.push(ResourceAmounts::default());
+            self.load.push(PodWeight::default());
             self.ports.push(BTreeMap::new());
             self.n_claims.push(0);
             self.images.push(BTreeSet::new());
@@ -145,6 +153,7 @@ impl NodeTable {
         });
         self.names[row] = Some(name.clone());
         self.used[row] = ResourceAmounts::default();
+        self.load[row] = PodWeight::default();
         self.ports[row].clear();
         self.n_claims[row] = 0;
         self.pods_on[row].clear();
@@ -190,7 +199,7 @@ impl NodeTable {
         let name = &pod.key.name;
         self.remove(name);
         if let Some(row) = self.row(node) {
-            self.take(row, shape);
+            self.take(row, shape, self.weights.of_placed(pod, shape));
             self.pods_on[row].insert(name.clone());
             self.crowds.add(shape, is_leaving(pod), row);
         }
@@ -236,14 +245,57 @@ impl NodeTable {
         if let Some(row) = self.row(&placed.node)
             && self.pods_on[row].remove(name)
         {
-            self.release(row, &placed.shape);
+            self.release(row, &placed.shape, self.weights.of_placed(&placed.pod, &placed.shape));
             self.crowds.remove(&placed.shape, is_leaving(&placed.pod), row);
         }
         Some(placed)
     }
 
+    pub fn weights(&self) -> &PodWeights {
+        &self.weights
+    }
+
+    /// Whether the pods of a group are neither leaving nor being replaced by a rollout.
+    pub fn will_stay(&self, crowd: &PodShapeGroup) -> bool {
+        !crowd.is_leaving && !self.weights.is_superseded(&crowd.shape)
+    }
+
+    pub fn set_measured_memory(&mut self, measured: MeasuredMemory) {
+        if measured != self.weights.measured {
+            self.stale_loads.extend(self.rows.values());
+        }
+
+        // An equal value is kept too, so that the next comparison with it ends at the pointer.
+        self.weights.measured = measured;
+    }
+
+    /// Records the workload of a ReplicaSet or Job, or that it has none.
+    pub fn put_set(&mut self, uid: &str, set: Option<OwnedSet>) {
+        if self.weights.sets.get(uid) == set.as_ref() {
+            return;
+        }
+
+        match set {
+            Some(set) => self.weights.sets.insert(uid.to_owned(), set),
+            None => self.weights.sets.remove(uid),
+        };
+
+        for crowd in self.crowds.of_owner(uid) {
+            self.stale_loads.extend(crowd.rows().map(|(row, _)| row));
+        }
+    }
+
+    /// Sums up the loads again that new measurements or rollouts have changed.
+    pub fn update_loads(&mut self) {
+        for row in std::mem::take(&mut self.stale_loads) {
+            let weights = self.pods_at(row).map(|placed| self.weights.of_placed(&placed.pod, &placed.shape));
+            self.load[row] = weights.fold(PodWeight::default(), PodWeight::plus);
+        }
+    }
+
     /// Takes the room of one pod without recording which one: for trying.
-    pub fn take(&mut self, row: usize, shape: &PodShape) {
+    pub fn take(&mut self, row: usize, shape: &PodShape, weight: PodWeight) {
+        self.load[row] = self.load[row].plus(weight);
         self.used[row].add(&shape.requests);
         self.n_claims[row] += shape.claims.len();
         for port in &shape.ports {
@@ -251,7 +303,8 @@ impl NodeTable {
         }
     }
 
-    pub fn release(&mut self, row: usize, shape: &PodShape) {
+    pub fn release(&mut self, row: usize, shape: &PodShape, weight: PodWeight) {
+        self.load[row] = self.load[row].minus(weight);
         self.used[row].subtract(&shape.requests);
         self.n_claims[row] -= shape.claims.len();
         for port in &shape.ports {
@@ -263,11 +316,6 @@ impl NodeTable {
             }
         }
     }
-}
-
-/// A pod that is being replaced for its failed node does not count for the spread of its replacement.
-fn is_leaving(pod: &Object) -> bool {
-    pod.meta.is_terminating() || pod.meta.is_replaced_for_failed_node()
 }
 
 /// A node's taints, with those that follow from its readiness and may not have been written yet.

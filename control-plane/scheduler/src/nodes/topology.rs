@@ -31,6 +31,11 @@ impl Topology {
         Topology { of_row, n_domains, is_per_node: n_rows == n_domains }
     }
 
+    /// Whether no node has the label.
+    pub fn is_empty(&self) -> bool {
+        self.n_domains == 0
+    }
+
     /// Whether the node has the label at all.
     pub fn has(&self, row: usize) -> bool {
         self.of_row[row] != NO_DOMAIN
@@ -93,7 +98,7 @@ impl DomainCounts {
         self.add_many(row, 1);
     }
 
-    /// Adds `n` to the count in the domain of a node.
+    /// Adds `n` to the count in the domain of a node. After a negative `n`, `least` has no meaning.
     pub fn add_many(&mut self, row: usize, n: i64) {
         let Some(domain) = self.domain(row) else { return };
         let count = &mut self.counts[domain as usize];

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::pods::shape::PodShape;
 
-/// Pods of one shape, terminating or not. The number identifies the shape while any of its pods is placed.
+/// Pods of one shape, leaving or not. The number identifies the shape while any of its pods is placed.
 type Id = (usize, bool);
 
 pub struct PodShapeGroup {
@@ -26,6 +26,8 @@ pub struct PodsByShape {
     all: BTreeMap<Id, PodShapeGroup>,
     /// Groups with required anti-affinity, which keep other pods away.
     keep_apart: BTreeSet<Id>,
+    /// Groups with preferred affinity or anti-affinity, which attract or repel other pods.
+    with_preferences: BTreeSet<Id>,
     by_owner: BTreeMap<String, BTreeSet<Id>>,
     /// How many groups have each priority.
     priorities: BTreeMap<i32, usize>,
@@ -37,6 +39,9 @@ impl PodsByShape {
         let crowd = self.all.entry(id).or_insert_with(|| {
             if !shape.pod_anti_affinity.is_empty() {
                 self.keep_apart.insert(id);
+            }
+            if !shape.preferred_pods.is_empty() {
+                self.with_preferences.insert(id);
             }
             if let Some(owner) = &shape.owner {
                 self.by_owner.entry(owner.clone()).or_default().insert(id);
@@ -61,6 +66,7 @@ impl PodsByShape {
         }
         self.all.remove(&id);
         self.keep_apart.remove(&id);
+        self.with_preferences.remove(&id);
         if let Some(n) = self.priorities.get_mut(&shape.priority) {
             *n -= 1;
             if *n == 0 {
@@ -83,6 +89,10 @@ impl PodsByShape {
 
     pub fn keeping_apart(&self) -> impl Iterator<Item = &PodShapeGroup> {
         self.keep_apart.iter().filter_map(|id| self.all.get(id))
+    }
+
+    pub fn with_preferences(&self) -> impl Iterator<Item = &PodShapeGroup> {
+        self.with_preferences.iter().filter_map(|id| self.all.get(id))
     }
 
     /// The lowest priority of all placed pods; `None` if there are none.

@@ -188,6 +188,12 @@ pub fn may_be_resized(generation: i64) -> bool {
     generation > 1
 }
 
+/// Whether a pod is terminating or marked for replacement. It still takes room, but has no weight and does not count
+/// for the spread of other pods.
+pub fn is_leaving(pod: &Object) -> bool {
+    pod.meta.is_terminating() || pod.meta.is_to_be_replaced()
+}
+
 /// Whether the pod's shape and node are the same as before, as far as can be said without reading its text. That holds
 /// for most changes of most pods: they change the status.
 pub fn is_unchanged(previous: &Object, object: &Object) -> bool {
@@ -204,7 +210,7 @@ pub fn has_same_shape(previous: &Object, object: &Object) -> bool {
         && before.uid == now.uid
         && before.labels == now.labels
         && before.is_terminating() == now.is_terminating()
-        && before.is_replaced_for_failed_node() == now.is_replaced_for_failed_node()
+        && before.is_to_be_replaced() == now.is_to_be_replaced()
         && !object.facts().has_ended()
         && owner(previous) == owner(object)
 }

@@ -33,8 +33,8 @@ pub struct PodRequirements {
     pub tolerations: Vec<Toleration>,
     pub pod_affinity: Vec<AffinityTerm>,
     pub pod_anti_affinity: Vec<AffinityTerm>,
-    pub preferred_pod_affinity: Vec<(i64, AffinityTerm)>,
-    pub preferred_pod_anti_affinity: Vec<(i64, AffinityTerm)>,
+    /// The preferred terms with their weights, which are negative for anti-affinity.
+    pub preferred_pods: Vec<(i64, AffinityTerm)>,
     pub spread: Vec<SpreadConstraint>,
     pub images: Vec<String>,
     /// Persistent volume claims, of the same namespace.
@@ -94,14 +94,18 @@ impl PodShape {
         let required = |terms: Option<Vec<PodAffinityTerm>>| -> Vec<AffinityTerm> {
             terms.into_iter().flatten().map(|term| AffinityTerm::read(&term, &namespace, &labels)).collect()
         };
-        let preferred = |terms: Option<Vec<WeightedPodAffinityTerm>>| -> Vec<(i64, AffinityTerm)> {
+        let preferred = |sign: i64, terms: Option<Vec<WeightedPodAffinityTerm>>| -> Vec<(i64, AffinityTerm)> {
             let read = |term: WeightedPodAffinityTerm| {
-                (i64::from(term.weight), AffinityTerm::read(&term.pod_affinity_term, &namespace, &labels))
+                (sign * term_weight(term.weight), AffinityTerm::read(&term.pod_affinity_term, &namespace, &labels))
             };
             terms.into_iter().flatten().map(read).collect()
         };
         let pod_affinity = affinity.pod_affinity.unwrap_or_default();
         let pod_anti_affinity = affinity.pod_anti_affinity.unwrap_or_default();
+
+        let mut preferred_pods = preferred(1, pod_affinity.preferred_during_scheduling_ignored_during_execution);
+        preferred_pods.extend(preferred(-1, pod_anti_affinity.preferred_during_scheduling_ignored_during_execution));
+
         PodShape(Arc::new(PodRequirements {
             owner: owners.filter(|owner| owner.controller == Some(true)).map(|owner| owner.uid.clone()).next(),
             priority: spec.priority.unwrap_or(0),
@@ -116,10 +120,7 @@ impl PodShape {
             tolerations: spec.tolerations.unwrap_or_default(),
             pod_affinity: required(pod_affinity.required_during_scheduling_ignored_during_execution),
             pod_anti_affinity: required(pod_anti_affinity.required_during_scheduling_ignored_during_execution),
-            preferred_pod_affinity: preferred(pod_affinity.preferred_during_scheduling_ignored_during_execution),
-            preferred_pod_anti_affinity: preferred(
-                pod_anti_affinity.preferred_during_scheduling_ignored_during_execution,
-            ),
+            preferred_pods,
             spread: spec
                 .topology_spread_constraints
                 .into_iter()
@@ -166,8 +167,7 @@ impl PodShape {
     pub fn depends_on_other_pods(&self) -> bool {
         !(self.pod_affinity.is_empty()
             && self.pod_anti_affinity.is_empty()
-            && self.preferred_pod_affinity.is_empty()
-            && self.preferred_pod_anti_affinity.is_empty()
+            && self.preferred_pods.is_empty()
             && self.spread.is_empty())
     }
 }
@@ -193,6 +193,11 @@ impl SpreadConstraint {
             honors_taints: constraint.node_taints_policy.as_deref() == Some("Honor"),
         }
     }
+}
+
+/// The weight of a preferred term, within the range that validation allows.
+pub fn term_weight(weight: i32) -> i64 {
+    weight.clamp(0, 100).into()
 }
 
 fn device_claims(pod: &Pod) -> Vec<DeviceClaim> {

@@ -1,9 +1,10 @@
 //! Prefers nodes that have the pod's images already, where it starts sooner.
 
-use crate::scores::SchedulingContext;
+use crate::scores::{POINT, SchedulingContext};
 
-/// Less than the price of one other replica of the same owner: a fast start must not pile replicas up on one node.
-const WEIGHT: i64 = 20;
+/// Enough to decide between nodes of about the same load. A pull is paid once, and an uneven placement for as long as
+/// the pods run.
+const WEIGHT: i64 = POINT / 2;
 
 pub fn score(context: &SchedulingContext<'_>, row: usize) -> i64 {
     let images = &context.table.images[row];

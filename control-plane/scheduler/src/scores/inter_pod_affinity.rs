@@ -1,51 +1,97 @@
-//! Preferred pod affinity and anti-affinity.
+//! Preferred pod affinity and anti-affinity: that of the pod, and that which placed pods have towards it.
+
+use std::collections::BTreeMap;
 
 use copepod_store::View;
 
 use crate::{
     nodes::{table::NodeTable, topology::DomainCounts},
-    pods::shape::PodShape,
-    scores::SchedulingContext,
+    pods::{affinity_term::AffinityTerm, by_shape::PodShapeGroup, shape::PodShape},
+    scores::{PREFERENCE, SchedulingContext},
 };
 
-const WEIGHT: i64 = 2;
-
-/// How many pods match each preferred term in each domain, with the weight of the term: negative for anti-affinity.
+/// The weights of all matching terms, summed up for each domain. Anti-affinity has negative weights.
 #[derive(Default)]
 pub struct PreferredAffinityState {
-    preferences: Vec<(i64, DomainCounts, bool)>,
+    by_key: BTreeMap<String, WeightSums>,
+    /// The largest of these weights. A pod that matches a term of this weight is worth one `PREFERENCE`.
+    heaviest: i64,
+}
+
+/// The sums in the domains of one topology key.
+struct WeightSums {
+    domains: DomainCounts,
+    /// What each placed pod of the class adds to its domain.
+    own: i64,
 }
 
 impl PreferredAffinityState {
     pub fn of(table: &NodeTable, view: &View, shape: &PodShape) -> PreferredAffinityState {
-        let pod_affinity = shape.preferred_pod_affinity.iter().map(|(weight, term)| (*weight, term));
-        let pod_anti_affinity = shape.preferred_pod_anti_affinity.iter().map(|(weight, term)| (-weight, term));
-        let preferences = pod_affinity.chain(pod_anti_affinity).map(|(weight, term)| {
-            let mut domains = DomainCounts::of(table, &term.key);
+        let mut state = PreferredAffinityState::default();
+
+        for (weight, term) in &shape.preferred_pods {
+            // Two pods of the class match each other, so the term counts in both directions.
+            if term.matches(view, &shape.namespace, &shape.labels) {
+                state.sums(table, *weight, term).own += 2 * weight;
+            }
+
             for crowd in table.crowds.all() {
                 if term.matches(view, &crowd.shape.namespace, &crowd.shape.labels) {
-                    crowd.rows().for_each(|(row, n)| domains.add_many(row, n));
+                    state.add(table, *weight, term, crowd);
                 }
             }
-            (weight, domains, term.matches(view, &shape.namespace, &shape.labels))
-        });
-        PreferredAffinityState { preferences: preferences.collect() }
+        }
+
+        for crowd in table.crowds.with_preferences() {
+            for (weight, term) in &crowd.shape.preferred_pods {
+                if term.matches(view, &shape.namespace, &shape.labels) {
+                    state.add(table, *weight, term, crowd);
+                }
+            }
+        }
+
+        state
     }
 
     pub fn domains(&self) -> impl Iterator<Item = &DomainCounts> {
-        self.preferences.iter().map(|(_, domains, _)| domains)
+        self.by_key.values().map(|sums| &sums.domains)
     }
 
     pub fn placed(&mut self, row: usize) {
-        for (_, domains, is_own) in &mut self.preferences {
-            if *is_own {
-                domains.add(row);
-            }
+        for sums in self.by_key.values_mut() {
+            sums.domains.add_many(row, sums.own);
         }
+    }
+
+    /// Adds the weight of a term once for each pod of a group.
+    fn add(&mut self, table: &NodeTable, weight: i64, term: &AffinityTerm, crowd: &PodShapeGroup) {
+        if !table.will_stay(crowd) {
+            return;
+        }
+
+        let sums = self.sums(table, weight, term);
+        for (row, n_pods) in crowd.rows() {
+            sums.domains.add_many(row, weight * n_pods);
+        }
+    }
+
+    /// Registers a term that matches, and returns the sums for its topology key.
+    fn sums(&mut self, table: &NodeTable, weight: i64, term: &AffinityTerm) -> &mut WeightSums {
+        self.heaviest = self.heaviest.max(weight.abs());
+
+        let entry = self.by_key.entry(term.key.clone());
+        entry.or_insert_with(|| WeightSums { domains: DomainCounts::of(table, &term.key), own: 0 })
     }
 }
 
 pub fn score(context: &SchedulingContext<'_>, row: usize) -> i64 {
-    let preferences = context.preferences.preferences.iter().filter(|(_, domains, _)| context.includes(domains));
-    preferences.map(|(weight, domains, _)| weight * WEIGHT * domains.count(row).unwrap_or(0).min(10)).sum()
+    let state = context.preferences;
+    if state.heaviest == 0 {
+        return 0;
+    }
+
+    let included = state.domains().filter(|domains| context.includes(domains));
+    let sum: i64 = included.filter_map(|domains| domains.count(row)).sum();
+
+    sum * (PREFERENCE / state.heaviest)
 }

@@ -1,23 +1,30 @@
-//! Preferred node affinity.
+//! Preferred node affinity. Weights are relative: a node that matches all terms is worth one `PREFERENCE`.
 
 use copepod_api::pod::node_affinity;
 
-use crate::scores::SchedulingContext;
-
-const WEIGHT: i64 = 2;
+use crate::{
+    pods::shape::term_weight,
+    scores::{PREFERENCE, SchedulingContext},
+};
 
 pub fn score(context: &SchedulingContext<'_>, row: usize) -> i64 {
-    let preferred = context
-        .shape
-        .node_affinity
-        .as_ref()
-        .and_then(|affinity| affinity.preferred_during_scheduling_ignored_during_execution.as_ref());
+    let affinity = context.shape.node_affinity.as_ref();
+    let Some(terms) = affinity.and_then(|it| it.preferred_during_scheduling_ignored_during_execution.as_ref()) else {
+        return 0;
+    };
+
     let name = context.table.name(row);
     let labels = &context.table.labels[row];
-    let label = |key: &str| labels.get(key).map(String::as_str);
-    let matching = preferred
-        .into_iter()
-        .flatten()
-        .filter(|preferred| node_affinity::matches_node_selector_term(&preferred.preference, &name, label));
-    matching.map(|preferred| i64::from(preferred.weight)).sum::<i64>() * WEIGHT
+    let mut matching = 0;
+    let mut total = 0;
+
+    for term in terms {
+        total += term_weight(term.weight);
+        if node_affinity::matches_node_selector_term(&term.preference, &name, |key| labels.get(key).map(String::as_str))
+        {
+            matching += term_weight(term.weight);
+        }
+    }
+
+    matching * (PREFERENCE / total.max(1))
 }

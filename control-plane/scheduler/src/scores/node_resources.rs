@@ -1,30 +1,35 @@
-//! Prefers emptier nodes, and those where CPU and memory run out together.
+//! Prefers nodes with a low load (see `weights`), and avoids those that would run out of memory.
 
-use crate::scores::SchedulingContext;
+use crate::scores::{POINT, SchedulingContext};
 
-/// What a pod without requests counts for: it uses something all the same.
-const DEFAULT_CPU_REQUEST: i64 = 100;
-const DEFAULT_MEMORY_REQUEST: i64 = 200 * 1024 * 1024;
+/// The price of a node that is exactly full, in points.
+const FULL: f64 = 100.0;
+
+/// The price of a node whose memory is exactly used up according to measurements, in points. It falls with the fourth
+/// power of the share: half of the memory costs 25 points, and above 93 % a node costs more than another replica.
+const OUT_OF_MEMORY: f64 = 400.0;
+
+/// The share of the memory at which that price stops growing, so that it stays below any preference of a manifest.
+const MEMORY_SHARE_MAX: f64 = 1.5;
 
 pub fn score(context: &SchedulingContext<'_>, row: usize) -> i64 {
-    let (requests, used, capacity) = (&context.shape.requests, &context.table.used[row], &context.table.capacity[row]);
-    let share = |ask: i64, quiet: i64, used: i64, capacity: i64| {
-        let ask = if ask == 0 { quiet } else { ask };
-        if capacity <= 0 {
-            return 1000;
-        }
-        let thousandfold = used.checked_add(ask).and_then(|after| after.checked_mul(1000));
-        let share = match thousandfold {
-            Some(thousandfold) => thousandfold / capacity,
-            // Only with petabytes: the wide division takes ten times as long.
-            None => ((i128::from(used) + i128::from(ask)) * 1000 / i128::from(capacity)).clamp(0, 1000) as i64,
-        };
-        share.clamp(0, 1000)
-    };
-    let cpu = share(requests.cpu, DEFAULT_CPU_REQUEST, used.cpu, capacity.cpu);
-    let memory = share(requests.memory, DEFAULT_MEMORY_REQUEST, used.memory, capacity.memory);
-    let crowd = share(1, 1, used.pods, capacity.pods);
-    let free = (2000 - cpu - memory) / 20;
-    let balance = (1000 - (cpu - memory).abs()) / 20;
-    free + balance + (1000 - crowd) / 20
+    let load = context.table.load[row].plus(context.weight);
+    let capacity = &context.table.capacity[row];
+    let memory_capacity = capacity.memory.max(1) as f64;
+
+    // The scarcer resource counts twice, so that CPU and memory tend to run out together.
+    let cpu = load.cpu as f64 / capacity.cpu.max(1) as f64;
+    let memory = load.memory as f64 / memory_capacity;
+    let fullness = (cpu + memory + cpu.max(memory)) * (1.0 / 3.0);
+
+    // Defaults can add up to many times a small node. Such nodes must still differ, but by less than a replica costs.
+    let mut price = FULL * if fullness > 1.0 { 2.0 - 1.0 / fullness } else { fullness };
+
+    if load.measured_memory > 0 {
+        let share = (load.measured_memory as f64 / memory_capacity).min(MEMORY_SHARE_MAX);
+        let square = share * share;
+        price += OUT_OF_MEMORY * square * square;
+    }
+
+    ((FULL - price) * POINT as f64) as i64
 }

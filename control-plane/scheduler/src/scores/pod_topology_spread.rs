@@ -1,20 +1,39 @@
-//! Spreads the replicas of one owner over nodes and zones by default, and pods with preferred spread constraints
-//! (`ScheduleAnyway`) over the domains of these.
+//! Spreads pods with preferred spread constraints (`ScheduleAnyway`) over the domains of these, and the replicas of one
+//! owner over nodes and zones. The second decides only between nodes that the constraints rank equally.
 
 use crate::{
     filters::CountScope,
     nodes::{table::NodeTable, topology::DomainCounts},
     pods::shape::PodShape,
-    scores::SchedulingContext,
+    scores::{POINT, PREFERENCE, SchedulingContext},
 };
 
 const ZONE: &str = "topology.kubernetes.io/zone";
 
 /// The price of the first neighbour. The second costs half as much, the third a third. So few replicas are kept
 /// strictly apart, and with many replicas the sizes of nodes count too.
-const NODE: i64 = 300;
-const ZONE_WEIGHT: i64 = 200;
-const WISH: i64 = 300;
+const NODE: i64 = 300 * POINT;
+const ZONE_WEIGHT: i64 = 200 * POINT;
+
+/// The price of a node without the label of a constraint: more than any number of neighbours.
+const NO_DOMAIN: i64 = 10 * PREFERENCE;
+
+/// Neighbours beyond this number are free.
+const NEIGHBOURS_MAX: usize = 4096;
+
+/// What stands for 1 in `HARMONIC_SUMS`.
+const ONE: i64 = 1 << 20;
+
+/// 1 + 1/2 + … + 1/n for each n.
+static HARMONIC_SUMS: [i64; NEIGHBOURS_MAX + 1] = {
+    let mut sums = [0; NEIGHBOURS_MAX + 1];
+    let mut n = 1;
+    while n <= NEIGHBOURS_MAX {
+        sums[n] = sums[n - 1] + ONE / n as i64;
+        n += 1;
+    }
+    sums
+};
 
 /// Where the other replicas are.
 #[derive(Default)]
@@ -25,8 +44,8 @@ pub struct ReplicaSpreadState {
 
 impl ReplicaSpreadState {
     pub fn of(table: &NodeTable, shape: &PodShape) -> ReplicaSpreadState {
-        // A pod without a controller has no replicas, and a pod with spread constraints is spread by those.
-        let Some(owner) = shape.owner.as_ref().filter(|_| shape.spread.is_empty()) else {
+        // A pod without a controller has no replicas.
+        let Some(owner) = &shape.owner else {
             return ReplicaSpreadState { nodes: Vec::new(), zones: None };
         };
         let zones = Some(DomainCounts::of(table, ZONE)).filter(|zones| zones.len() >= 2);
@@ -53,14 +72,8 @@ impl ReplicaSpreadState {
 
 /// `weight` times (1 + 1/2 + 1/3 + …): the price of `neighbours`.
 fn price(weight: i64, neighbours: i64) -> i64 {
-    if neighbours == 0 {
-        return 0;
-    }
-    const EXACT: i64 = 32;
-    let exact: i64 = (1..=neighbours.min(EXACT)).map(|n| weight / n).sum();
-    // Beyond, each doubling costs what it costs in the limit: weight times ln 2.
-    let beyond = (EXACT + 1..=neighbours.clamp(EXACT, 4096)).map(|n| weight * 16 / n).sum::<i64>() / 16;
-    exact + beyond
+    let neighbours = usize::try_from(neighbours).unwrap_or(0).min(NEIGHBOURS_MAX);
+    weight * HARMONIC_SUMS[neighbours] / ONE
 }
 
 pub fn score(context: &SchedulingContext<'_>, row: usize) -> i64 {
@@ -74,7 +87,7 @@ pub fn score(context: &SchedulingContext<'_>, row: usize) -> i64 {
     let wishes = context.spread.constraints.iter().filter(|constraint| !constraint.rule.required);
     for constraint in wishes.filter(|constraint| context.includes(&constraint.domains)) {
         let neighbours = constraint.domains.count(row);
-        price_of_all += neighbours.map_or(WISH * 10, |neighbours| price(WISH, neighbours));
+        price_of_all += neighbours.map_or(NO_DOMAIN, |neighbours| price(PREFERENCE, neighbours));
     }
     -price_of_all
 }

@@ -2,10 +2,10 @@
 
 use copepod_api::pod::node_affinity::tolerates;
 
-use crate::scores::SchedulingContext;
+use crate::scores::{PREFERENCE, SchedulingContext};
 
-/// One taint outweighs most other preferences, as it should: somebody put it there on purpose.
-const WEIGHT: i64 = 300;
+/// A tainted node is the last resort, also for a pod that prefers it. Such a pod can tolerate the taint.
+const WEIGHT: i64 = 1000 * PREFERENCE;
 
 pub fn score(context: &SchedulingContext<'_>, row: usize) -> i64 {
     let repelling = context.table.taints[row].iter().filter(|taint| {

@@ -43,12 +43,20 @@ impl NodeHeaps {
         let mut of_place: BTreeMap<Vec<(u32, bool)>, usize> = BTreeMap::new();
         let mut entries: Vec<Vec<HeapEntry>> = Vec::new();
         let own = context.at(CountScope::Node);
+        let shared = context.shared_domains();
+        let mut place = Vec::with_capacity(shared.len());
+
         for (row, fixed) in candidates {
-            let heap = *of_place.entry(context.places(*row)).or_insert_with(|| {
+            place.clear();
+            place.extend(shared.iter().map(|domains| domains.place(*row)));
+
+            let heap = of_place.get(&place).copied().unwrap_or(entries.len());
+            if heap == entries.len() {
+                of_place.insert(place.clone(), heap);
                 contest.heaps.push(Heap { row: *row, entries: BinaryHeap::new() });
                 entries.push(Vec::new());
-                entries.len() - 1
-            });
+            }
+
             match node_score(&own, *row) {
                 Some(score) => entries[heap].push((score + fixed, Reverse(*row), *fixed)),
                 None => contest.set_aside(*row, *fixed, heap),
@@ -81,7 +89,7 @@ impl NodeHeaps {
                 None => self.set_aside(row, fixed, heap),
             }
         };
-        table.take(row, shape);
+        table.take(row, shape, counts.weight);
         counts.placed(row);
         let context = counts.context(table, shape).at(CountScope::Node);
         self.put(&context, row, fixed, heap);

@@ -58,6 +58,8 @@ fn worlds() -> impl Strategy<Value = String> {
             "rather=new:topology.kubernetes.io/zone",
             "wish=topology.kubernetes.io/zone",
             "wish=kubernetes.io/hostname",
+            "avoids=new:7",
+            "likes=old:100",
         ],
         0..5,
     );
@@ -65,7 +67,8 @@ fn worlds() -> impl Strategy<Value = String> {
     (nodes, rules, old).prop_map(|(nodes, rules, old)| {
         let old = old.iter().enumerate().map(|(number, node)| {
             let app = ["old", "new"][number % 2];
-            format!(" | pods {app}-{number} 1 app={app} on=n{node} cpu=100m{}", if number == 3 { " apart" } else { "" })
+            let rule = ["", "", "avoids=new:20", "apart", "rather=new:rack"][number];
+            format!(" | pods {app}-{number} 1 app={app} on=n{node} cpu=100m {rule}")
         });
         format!("{nodes}{} | pods new 1 {}", old.collect::<String>(), rules.join(" "))
     })

@@ -7,12 +7,6 @@ use super::World;
 use crate::{fit_error::n_worded, pods::raw_pod::n_read, selection::n_searches};
 
 impl World {
-    fn change(&mut self, key: Key, change: impl FnOnce(&mut Value)) {
-        let mut object = self.view.object(&key).unwrap().value().clone();
-        change(&mut object);
-        self.put(key, &object);
-    }
-
     /// Pods woken by what happened since the last call.
     fn woken(&mut self) -> usize {
         let before = self.scheduler.queue.n_woken;
