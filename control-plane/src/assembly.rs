@@ -7,7 +7,11 @@ use copepod_api::ClusterNetwork;
 use copepod_apiserver::{ApiServerConfig, AuditSource, Forwarder, HistorySource, OidcIssuers, ServerRoutes, Webhooks};
 use copepod_base::task::{self, EssentialTask};
 use copepod_binaries::BinaryStore;
-use copepod_loops::{plan, scheduling::SCHEDULING_SECONDS, volume_forecast};
+use copepod_loops::{
+    plan,
+    scheduling::{MemoryPeaks, SCHEDULING_SECONDS},
+    volume_forecast,
+};
 use copepod_membership::{
     MembershipError, admin_renewal,
     clocks::ServerClocks,
@@ -22,12 +26,14 @@ use copepod_membership::{
 };
 use copepod_monitoring::{
     alerting::{ClusterAlerts, ServerPanics, StateComparison},
-    log_level, machine_report, usage,
+    log_level, machine_report,
+    usage::{self, UsageSink},
 };
 use copepod_nodes::{NodeHub, NodeService};
 use copepod_replica::Replica;
 use copepod_rpc::{NodeTunnels, PeerConnections};
 use copepod_storage::{backups::ClusterBackups, state_backup, volume_moves::VolumeMoves};
+use copepod_store::ClusterStore;
 use copepod_upgrader::{ClusterUpgrades, UpgradeCommands, UpgradedServer};
 use copepod_writes::{RaftClusterStore, packing};
 use futures::FutureExt;
@@ -70,6 +76,7 @@ struct Assembly<'a> {
     oidc: Arc<OidcIssuers>,
     start_check: Arc<StartCheck>,
     encryption: Arc<ServerEncryption>,
+    memory_peaks: Arc<MemoryPeaks>,
 }
 
 /// Builds all routes, and starts the background tasks.
@@ -94,6 +101,7 @@ impl<'a> Assembly<'a> {
             forwarder: Forwarder::new(authority.credentials.client_config().map_err(MembershipError::from)?),
             hashes: Arc::default(),
             clocks: Arc::default(),
+            memory_peaks: Arc::default(),
             start_check: StartCheck::new(keys.clone(), oidc.clone()),
             encryption: Arc::new(ServerEncryption {
                 data_dir: config.member.data_dir.clone(),
@@ -129,6 +137,7 @@ impl<'a> Assembly<'a> {
             upgrades: self.upgrades(backups.clone()),
             moves: VolumeMoves::new(backups.clone()),
             backups,
+            memory_peaks: self.memory_peaks.clone(),
             acme: self.config.acme.clone(),
             network: self.opened.network.clone(),
         }
@@ -167,6 +176,15 @@ impl<'a> Assembly<'a> {
         })
     }
 
+    /// Usage samples go to the history, and give the scheduler its measurements.
+    fn usage_sink(&self) -> Option<UsageSink> {
+        let history = self.opened.history.clone()?;
+        let store: Arc<dyn ClusterStore> = self.store.clone();
+        let memory_peaks = self.memory_peaks.clone();
+
+        Some(UsageSink { history, observe: Arc::new(move |sample| memory_peaks.record(&store.view(), sample)) })
+    }
+
     fn router(&self, services: &LeaderContext) -> ServerRoutes {
         let by_certificate = self.machine_routes(services).merge(self.admin_routes(services));
         let by_certificate = copepod_apiserver::deny_revoked_certificates(by_certificate, self.store.clone());
@@ -182,7 +200,7 @@ impl<'a> Assembly<'a> {
             hashes: self.hashes.clone(),
         };
         grpc::router(services.nodes.clone(), peers, self.opened.authority.clone())
-            .merge(usage::router(self.opened.history.clone()))
+            .merge(usage::router(self.usage_sink()))
             .merge(services.alerts.panics.clone().router())
             .merge(copepod_upgrader::router(services.upgrades.clone()))
     }
@@ -207,14 +225,17 @@ impl<'a> Assembly<'a> {
 
     /// The Kubernetes API, and what every user may ask beside it.
     fn api_routes(&self, services: &LeaderContext) -> ServerRoutes {
+        let memory_peaks = self.memory_peaks.clone();
         let config = ApiServerConfig {
             oidc: self.oidc.clone(),
-            plan: Some(plan::plan),
+            plan: Some(Arc::new(move |view, requests, may_read, is_awaited| {
+                plan::plan(view, requests, &memory_peaks.current(), may_read, is_awaited)
+            })),
             forwarder: Some(self.forwarder.clone()),
             console: self.config.console,
             history: self.opened.history.clone(),
             audit: Some(self.opened.audit.clone()),
-            deleted_volumes: Some(volume_forecast::answer),
+            deleted_volumes: Some(Arc::new(volume_forecast::answer)),
             diagnostics: Some(services.alerts.clone()),
             upgrades: Some(Arc::new(UpgradeCommands(services.upgrades.clone()))),
         };
@@ -223,7 +244,7 @@ impl<'a> Assembly<'a> {
 
     /// The tasks of every server, one of which starts those of the leader.
     fn start_tasks(&self, services: LeaderContext) -> Vec<EssentialTask> {
-        let ServerParts { authority, replica, history, .. } = &self.opened;
+        let ServerParts { authority, replica, .. } = &self.opened;
         let mut tasks = vec![
             task::essential("state hashes", self.hashes.clone().run(replica.clone())),
             task::essential("admin renewal", admin_renewal::run(self.store.clone(), authority.clone())),
@@ -235,8 +256,8 @@ impl<'a> Assembly<'a> {
             task::essential("readiness", readiness::run(replica.clone())),
             task::essential("leadership", leader::while_leading(services)),
         ];
-        if let Some(history) = history.clone() {
-            let sampling = usage::run(self.store.clone(), self.hub.clone(), history, self.forwarder.clone());
+        if let Some(sink) = self.usage_sink() {
+            let sampling = usage::run(self.store.clone(), self.hub.clone(), sink, self.forwarder.clone());
             tasks.push(task::essential("usage history", sampling));
         }
         tasks

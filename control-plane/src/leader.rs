@@ -17,7 +17,8 @@ use copepod_controllers::Reconciler;
 use copepod_loops::{
     api_services::{self, LocalApiServices},
     autoscaling::Autoscaling,
-    controller_manager, event_expiry, lease, scheduling,
+    controller_manager, event_expiry, lease,
+    scheduling::{self, MemoryPeaks},
 };
 use copepod_membership::live_authority::LiveAuthority;
 use copepod_monitoring::alerting::ClusterAlerts;
@@ -46,6 +47,7 @@ pub struct LeaderContext {
     pub backups: Arc<ClusterBackups>,
     pub moves: Arc<VolumeMoves>,
     pub upgrades: Arc<ClusterUpgrades>,
+    pub memory_peaks: Arc<MemoryPeaks>,
     /// Where certificates for applications are ordered.
     pub acme: Option<AcmeSettings>,
     /// The network settings for a new cluster.
@@ -82,8 +84,20 @@ pub async fn while_leading(context: LeaderContext) {
 /// Each loop is a task of its own: the scheduler may compute for a second with thousands of pods, and the readers of
 /// the event log must not fall behind meanwhile.
 fn spawn_leader_tasks(context: &LeaderContext) -> Vec<EssentialTask> {
-    let LeaderContext { replica, alerts, store, nodes, tunnels, authority, backups, moves, upgrades, acme, network } =
-        context;
+    let LeaderContext {
+        replica,
+        alerts,
+        store,
+        nodes,
+        tunnels,
+        authority,
+        backups,
+        moves,
+        upgrades,
+        memory_peaks,
+        acme,
+        network,
+    } = context;
     let controllers = copepod_controllers::ALL.iter().map(event_expiry::with_clock_watch);
     let autoscaling = Arc::new(Autoscaling::new(tunnels.clone(), nodes.demand()));
     let others: [Arc<dyn Reconciler>; 3] = [
@@ -119,6 +133,6 @@ fn spawn_leader_tasks(context: &LeaderContext) -> Vec<EssentialTask> {
     }
     let _entered = COMPUTING.enter();
     loops.push(task::essential("controllers", controller_manager::run(store.clone(), reconcilers)));
-    loops.push(task::essential("scheduler", scheduling::run(store.clone())));
+    loops.push(task::essential("scheduler", scheduling::run(store.clone(), memory_peaks.clone())));
     loops
 }

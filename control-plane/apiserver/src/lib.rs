@@ -95,8 +95,11 @@ pub trait UpgradeEndpoint: Send + Sync {
 
 /// Says what requests would lead to, given which objects the user may read and whether the user still waits. It may
 /// block. A function, because it takes the controllers.
-pub type Forecaster =
-    fn(&View, &[Request], &dyn Fn(&Key) -> bool, &dyn Fn() -> bool) -> StatusResult<serde_json::Value>;
+pub type Forecaster = Arc<
+    dyn Fn(&View, &[Request], &dyn Fn(&Key) -> bool, &dyn Fn() -> bool) -> StatusResult<serde_json::Value>
+        + Send
+        + Sync,
+>;
 
 /// Answers requests for files that are the same for everybody. A function, so that whoever changes a file compiles the
 /// binary and not the server.

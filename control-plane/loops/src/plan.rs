@@ -25,6 +25,7 @@ use copepod_controllers::ALL;
 use copepod_forecast::forecast;
 use copepod_history::changed_fields;
 use copepod_rpc::{answer, caller_authorization::authorize_caller, refusal};
+use copepod_scheduler::MeasuredMemory;
 use copepod_store::{ClusterStore, View};
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use serde::Deserialize;
@@ -46,6 +47,7 @@ pub fn router(store: Arc<dyn ClusterStore>) -> Router {
 pub fn plan(
     view: &View,
     requests: &[Request],
+    _measured_memory: &MeasuredMemory,
     may_read: &dyn Fn(&Key) -> bool,
     is_awaited: &dyn Fn() -> bool,
 ) -> StatusResult<Value> {

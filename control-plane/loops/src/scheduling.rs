@@ -1,6 +1,7 @@
 //! Runs the scheduler while this server leads. Each round takes all new events, decides once, and submits the bindings.
 //! Events that arrive meanwhile are noted.
 
+mod memory_peaks;
 mod quarantine;
 
 use std::{
@@ -14,6 +15,7 @@ use copepod_scheduler::Scheduler;
 use copepod_store::ClusterStore;
 use futures::future::join_all;
 
+pub use self::memory_peaks::MemoryPeaks;
 use self::quarantine::{Isolation, Quarantine};
 use crate::panics;
 
@@ -28,12 +30,12 @@ const RETRY: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_mi
 /// How many of the equal pods that the scheduler has panicked on get an event.
 const EVENTS_MAX: usize = 8;
 
-pub async fn run(store: Arc<dyn ClusterStore>) {
+pub async fn run(store: Arc<dyn ClusterStore>, memory_peaks: Arc<MemoryPeaks>) {
     let mut quarantine = Quarantine::default();
     let mut n_unexplained = 0;
     loop {
         let isolation = quarantine.isolation();
-        match session(&store, &isolation, quarantine.next_release()).await {
+        match session(&store, &memory_peaks, &isolation, quarantine.next_release()).await {
             SchedulingEnd::Compacted(compacted) => {
                 tracing::warn!(%compacted, "the scheduler fell behind the event log; rebuilding its state");
             }
@@ -59,7 +61,12 @@ enum SchedulingEnd {
     ReleaseDue,
 }
 
-async fn session(store: &Arc<dyn ClusterStore>, isolation: &Arc<Isolation>, release: Option<Instant>) -> SchedulingEnd {
+async fn session(
+    store: &Arc<dyn ClusterStore>,
+    memory_peaks: &MemoryPeaks,
+    isolation: &Arc<Isolation>,
+    release: Option<Instant>,
+) -> SchedulingEnd {
     let mut scheduler = Scheduler::with_isolation(isolation.clone());
     let view = store.view();
     let mut cursor = store.watch(None, view.revision());
@@ -68,6 +75,8 @@ async fn session(store: &Arc<dyn ClusterStore>, isolation: &Arc<Isolation>, rele
     // Whether the last round was rejected for a reason that a newer view does not remove.
     let mut isolates = false;
     loop {
+        scheduler.set_measured_memory(memory_peaks.current());
+
         let (now, began) = (Timestamp::now(), Instant::now());
         let Ok(plans) = isolation.contain(|| scheduler.schedule(&store.view(), &events, now)) else {
             return SchedulingEnd::Panicked;
@@ -241,7 +250,7 @@ mod tests {
             }
         };
         tokio::select! {
-            () = run(store) => (),
+            () = run(store, Arc::default()) => (),
             () = talk => (),
         }
     }
@@ -268,7 +277,7 @@ mod tests {
             assert_eq!(second, ["a", "b"], "the other has happened, and nothing has come of the first");
         };
         tokio::select! {
-            () = run(store.clone()) => (),
+            () = run(store.clone(), Arc::default()) => (),
             () = talk => (),
         }
     }

@@ -36,19 +36,27 @@ const SEND_MAX: Duration = Duration::from_secs(2);
 /// The restart counts above zero at the last sample, by pod uid.
 type RestartCounts = BTreeMap<String, i32>;
 
+/// Where a server puts each sample, whether it has taken the sample or received it.
+#[derive(Clone)]
+pub struct UsageSink {
+    pub history: HistorySource,
+    /// Is called with each sample before it is written, and may block.
+    pub observe: Arc<dyn Fn(&UsageRow) + Send + Sync>,
+}
+
 /// Where this server takes the leader's samples.
-pub fn router(history: Option<HistorySource>) -> Router {
-    async fn take(State(history): State<Option<HistorySource>>, sample: Bytes) -> StatusCode {
-        if let Some(history) = history {
-            store(history, sample).await;
+pub fn router(sink: Option<UsageSink>) -> Router {
+    async fn take(State(sink): State<Option<UsageSink>>, sample: Bytes) -> StatusCode {
+        if let Some(sink) = sink {
+            store(sink, sample).await;
         }
         StatusCode::NO_CONTENT
     }
     let authorize = middleware::from_fn(caller_authorization::authorize_caller);
-    Router::new().route(PATH, post(take)).route_layer(authorize).with_state(history)
+    Router::new().route(PATH, post(take)).route_layer(authorize).with_state(sink)
 }
 
-pub async fn run(cluster: Arc<dyn ClusterStore>, hub: Arc<NodeHub>, history: HistorySource, peers: Forwarder) {
+pub async fn run(cluster: Arc<dyn ClusterStore>, hub: Arc<NodeHub>, sink: UsageSink, peers: Forwarder) {
     let mut restarts = None;
     let mut clock = ClockWatch::default();
     loop {
@@ -65,15 +73,21 @@ pub async fn run(cluster: Arc<dyn ClusterStore>, hub: Arc<NodeHub>, history: His
         });
         let Ok((Ok(row), counts)) = sampled.await else { continue };
         restarts = Some(counts);
-        let (row, addresses) = (Bytes::from(row), (history.peers)());
+        let (row, addresses) = (Bytes::from(row), (sink.history.peers)());
         let sends: Vec<_> = addresses.iter().map(|to| timeout(SEND_MAX, peers.post(to, PATH, row.clone()))).collect();
-        futures::future::join(store(history.clone(), row.clone()), futures::future::join_all(sends)).await;
+        futures::future::join(store(sink.clone(), row.clone()), futures::future::join_all(sends)).await;
     }
 }
 
-async fn store(history: HistorySource, sample: Bytes) {
-    let add = move || UsageRow::decode(&sample, &|_| true).map_or(Ok(()), |row| history.changes.usage.add(&row));
-    if let Ok(Err(error)) = task::blocking("usage write", add).await {
+async fn store(sink: UsageSink, sample: Bytes) {
+    let written = task::blocking("usage write", move || {
+        let Some(row) = UsageRow::decode(&sample, &|_| true) else { return Ok(()) };
+
+        (sink.observe)(&row);
+        sink.history.changes.usage.add(&row)
+    });
+
+    if let Ok(Err(error)) = written.await {
         tracing::warn!(%error, "failed to write the usage history; it will have a gap on this server");
     }
 }

@@ -28,8 +28,8 @@ pub async fn answer(
     endpoint: TxnEndpoint,
 ) -> StatusResult<Response> {
     let is_plan = endpoint == TxnEndpoint::Plan;
-    let forecast = if is_plan { front.config.plan } else { front.config.deleted_volumes };
-    let forecast = forecast.ok_or_else(Status::no_such_path)?;
+    let forecast = if is_plan { &front.config.plan } else { &front.config.deleted_volumes };
+    let forecast = forecast.clone().ok_or_else(Status::no_such_path)?;
     let (parts, body) = request.into_parts();
     let is_large = super::stated_length(&parts.headers).is_some_and(|length| length > super::BODY_BYTES_MAX);
     let (bytes, _large, _memory) = if is_large {
