@@ -4,6 +4,7 @@
 //! test. Nodes are simulated: pods bound to them run, and terminating pods go.
 
 mod configuration;
+mod placement;
 mod releases;
 
 use std::{

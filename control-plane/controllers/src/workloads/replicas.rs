@@ -280,8 +280,8 @@ fn delete_surplus<S: ReplicaKind>(
     wanted: usize,
     now: Timestamp,
 ) {
-    let mut terminating = deletion_order::sort_for_deletion(view, set, &pods.kept, now);
-    terminating.truncate((pods.kept.len() - wanted).min(pod_creation::burst(set.object().size())));
+    let n_surplus = (pods.kept.len() - wanted).min(pod_creation::burst(set.object().size()));
+    let terminating: Vec<_> = deletion_order::victims(view, set, &pods.kept, now).take(n_surplus).collect();
     let names: Vec<String> = terminating.iter().map(|pod| pod.key.name().to_owned()).collect();
     plan.requests.extend(terminating.iter().map(|pod| requests::delete(user, pod, DeleteOptions::default())));
     let news = requests::ControllerEvent {
