@@ -5,7 +5,7 @@
 //! 1. `output`, `error`, `flags`, `os`, `paths`, `checkout`, `formats`
 //! 2. the API `client`
 //! 3. what commands share: `streams`, `workloads`, `targets`, `manifests`, `transactions`, `volume_moves`, `volume_copies`, `image`,
-//!    `release_files`, `quorum`
+//!    `release_files`, `quorum`, `reservations`
 //! 4. the commands: `verbs`, `admin`, `login`, `upgrade`, `remote_install`
 
 pub mod admin;
@@ -30,6 +30,7 @@ mod release_files;
 pub mod releases;
 pub mod remote_install;
 pub mod report;
+mod reservations;
 pub mod server_limits;
 pub mod streams;
 pub mod targets;

@@ -14,7 +14,7 @@ use crate::{
     client::Client,
     error::CliResult,
     output::{self, list, say, text, unquoted},
-    targets,
+    reservations, targets,
     workloads::{event_time, events_of},
 };
 
@@ -140,7 +140,7 @@ impl Page {
     /// What other objects say about it. The user need not be allowed to read them.
     async fn related(&mut self, client: &Client, kind: &Kind, object: &Value) {
         let (name, namespace) = (text(&object["metadata"]["name"]), text(&object["metadata"]["namespace"]));
-        let found = match (&*kind.group, &*kind.name) {
+        let (label, lines) = match (&*kind.group, &*kind.name) {
             ("", "Service") => {
                 let selector = ListParams::default().labels(&format!("kubernetes.io/service-name={name}"));
                 let slices = client.api::<EndpointSlice>(namespace).list(selector).await;
@@ -149,6 +149,10 @@ impl Page {
             ("", "Node") => {
                 let pods =
                     client.api::<Pod>(None).list(ListParams::default().fields(&format!("spec.nodeName={name}"))).await;
+                if let Ok(pods) = &pods {
+                    self.lines("Reserved", reservations::describe(object, pods));
+                }
+
                 let line = |pod: &Value| {
                     let [namespace, name] = ["namespace", "name"].map(|field| text(&pod["metadata"][field]));
                     format!("{namespace}/{name} ({})", text(&pod["status"]["phase"]))
@@ -157,10 +161,16 @@ impl Page {
             }
             _ => return,
         };
-        match found {
-            (label, Ok(lines)) if lines.is_empty() => self.line(0, label, "none"),
-            (label, Ok(lines)) => self.line(0, label, &lines.join("\n")),
-            (label, Err(failure)) => self.line(0, label, &format!("unknown: {}", failure.message)),
+
+        self.lines(label, lines);
+    }
+
+    /// Adds a value of several lines, or the reason why it is unknown.
+    fn lines(&mut self, label: &str, lines: CliResult<Vec<String>>) {
+        match lines {
+            Ok(lines) if lines.is_empty() => self.line(0, label, "none"),
+            Ok(lines) => self.line(0, label, &lines.join("\n")),
+            Err(failure) => self.line(0, label, &format!("unknown: {}", failure.message)),
         }
     }
 

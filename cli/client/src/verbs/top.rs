@@ -1,12 +1,12 @@
-//! `copepod top`: current CPU and memory usage of nodes and pods, the busiest first.
+//! `copepod top`: current CPU and memory usage of nodes and pods, the busiest first, and what is reserved on nodes.
 
 mod past;
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
 use clap::{Args, ValueEnum};
-use copepod_api::Quantity;
-use k8s_openapi::api::core::v1::Node;
+use copepod_api::{Quantity, pod::resource_requests::ResourceAmounts};
+use k8s_openapi::api::core::v1::{Node, Pod};
 use kube_core::params::ListParams;
 use serde_json::Value;
 
@@ -15,7 +15,21 @@ use crate::{
     error::{CliError, CliResult},
     moments::IntervalArgs,
     output,
+    reservations::{self, percentage},
 };
+
+/// The columns of `top nodes`. Scripts rely on their positions, so new ones go at the end.
+const NODE_COLUMNS: [&str; 9] = [
+    "NAME",
+    "CPU",
+    "CPU%",
+    "MEMORY",
+    "MEMORY%",
+    "RESERVED-CPU",
+    "RESERVED-CPU%",
+    "RESERVED-MEMORY",
+    "RESERVED-MEMORY%",
+];
 
 #[derive(Args)]
 pub struct Top {
@@ -63,6 +77,12 @@ impl Amounts {
     fn told(self) -> [String; 2] {
         [format!("{}m", self.cpu), format!("{}Mi", self.memory >> 20)]
     }
+
+    /// The cells for CPU and memory, each followed by its share of the whole.
+    fn with_shares(self, whole: Amounts) -> [String; 4] {
+        let [cpu, memory] = self.told();
+        [cpu, percentage(self.cpu, whole.cpu), memory, percentage(self.memory, whole.memory)]
+    }
 }
 
 pub async fn run(top: Top, client: &Client, namespace: &str) -> CliResult {
@@ -83,7 +103,12 @@ pub async fn run(top: Top, client: &Client, namespace: &str) -> CliResult {
                 true => error.hint("`copepod top pods` shows the pods of your namespace"),
                 false => error,
             })?;
-            nodes(&taken, &client.api::<Node>(None).list(selector()).await?)
+            let reserved = reserved_by_node(client).await;
+            if let Err(error) = &reserved {
+                eprintln!("warning: cannot show what is reserved: {}", error.message);
+            }
+
+            nodes(&taken, &client.api::<Node>(None).list(selector()).await?, reserved.ok().as_ref())
         }
         What::Pods => {
             let api = metrics("PodMetrics", "pods", (!top.all_namespaces).then_some(namespace));
@@ -98,21 +123,36 @@ pub async fn run(top: Top, client: &Client, namespace: &str) -> CliResult {
     Ok(())
 }
 
-fn nodes(taken: &[Value], nodes: &[Value]) -> Vec<Vec<String>> {
+async fn reserved_by_node(client: &Client) -> CliResult<BTreeMap<String, ResourceAmounts>> {
+    let not_ended = ListParams::default().fields("status.phase!=Succeeded,status.phase!=Failed");
+    let pods = client.api::<Pod>(None).list(not_ended).await?;
+
+    reservations::by_node(&pods)
+}
+
+/// Builds the table of nodes. `reserved` is `None` if the pods could not be listed.
+fn nodes(taken: &[Value], nodes: &[Value], reserved: Option<&BTreeMap<String, ResourceAmounts>>) -> Vec<Vec<String>> {
     let name = |object: &Value| object["metadata"]["name"].as_str().unwrap_or_default().to_owned();
     let whole: BTreeMap<String, Amounts> =
         nodes.iter().map(|node| (name(node), Amounts::read(&node["status"]["allocatable"]))).collect();
     let mut taken: Vec<(String, Amounts)> =
         taken.iter().map(|node| (name(node), Amounts::read(&node["usage"]))).collect();
     taken.sort_by_key(|(name, amounts)| (Reverse(amounts.cpu), name.clone()));
-    let mut lines = vec![["NAME", "CPU", "CPU%", "MEMORY", "MEMORY%"].map(str::to_owned).to_vec()];
-    for (name, amounts) in taken {
-        let of = whole.get(&name).copied().unwrap_or_default();
-        let share =
-            |taken: i64, of: i64| if of > 0 { format!("{}%", taken.saturating_mul(100) / of) } else { "?".into() };
-        let [cpu, memory] = amounts.told();
-        lines.push(vec![name, cpu, share(amounts.cpu, of.cpu), memory, share(amounts.memory, of.memory)]);
+
+    let mut lines = vec![NODE_COLUMNS.map(str::to_owned).to_vec()];
+    for (name, usage) in taken {
+        let allocatable = whole.get(&name).copied().unwrap_or_default();
+        let reserved_cells = match reserved {
+            Some(reserved) => {
+                let requests = reserved.get(&name).cloned().unwrap_or_default();
+                Amounts { cpu: requests.cpu, memory: requests.memory }.with_shares(allocatable)
+            }
+            None => ["?"; 4].map(str::to_owned),
+        };
+
+        lines.push([name].into_iter().chain(usage.with_shares(allocatable)).chain(reserved_cells).collect());
     }
+
     lines
 }
 
@@ -147,9 +187,15 @@ mod tests {
         let node =
             |name: &str, cpu: &str| json!({"metadata": {"name": name}, "usage": {"cpu": cpu, "memory": "512Mi"}});
         let whole = json!({"metadata": {"name": "n2"}, "status": {"allocatable": {"cpu": "2", "memory": "1Gi"}}});
-        let lines = nodes(&[node("n1", "100m"), node("n2", "500000001n")], &[whole]);
-        assert_eq!(lines[1], ["n2", "501m", "25%", "512Mi", "50%"]);
-        assert_eq!(lines[2], ["n1", "100m", "?", "512Mi", "?"], "it has just gone");
+        let usage = [node("n1", "100m"), node("n2", "500000001n")];
+        let requests = ResourceAmounts { cpu: 1500, memory: 256 << 20, ..ResourceAmounts::default() };
+        let reserved = BTreeMap::from([("n2".to_owned(), requests)]);
+
+        let lines = nodes(&usage, std::slice::from_ref(&whole), Some(&reserved));
+        assert_eq!(lines[1], ["n2", "501m", "25%", "512Mi", "50%", "1500m", "75%", "256Mi", "25%"]);
+        assert_eq!(lines[2], ["n1", "100m", "?", "512Mi", "?", "0m", "?", "0Mi", "?"], "it has just gone");
+        assert_eq!(nodes(&usage, &[whole], None)[1], ["n2", "501m", "25%", "512Mi", "50%", "?", "?", "?", "?"]);
+
         let of = |cpu: &str| json!({"name": "c", "usage": {"cpu": cpu, "memory": "1Mi"}});
         let pod = json!({"metadata": {"name": "a", "namespace": "d"}, "containers": [of("10m"), of("5m")]});
         let taken = [pod];
