@@ -29,7 +29,7 @@ pub fn by_node(pods: &[Value]) -> CliResult<BTreeMap<String, ResourceAmounts>> {
     Ok(reserved)
 }
 
-/// Describes what is reserved of a node: a line for CPU, memory and pods, and for each other resource that is requested.
+/// Describes what is reserved of a node, with a line for CPU, memory, pods and each other requested resource.
 pub fn describe(node: &Value, pods: &[Value]) -> CliResult<Vec<String>> {
     let reserved = by_node(pods)?.remove(text(&node["metadata"]["name"])).unwrap_or_default();
 

@@ -67,7 +67,9 @@ impl World {
         }
         let object = json!({
             "apiVersion": "v1", "kind": "Node", "metadata": {"name": words[1], "labels": labels}, "spec": spec,
-            "status": {"allocatable": allocatable, "conditions": [{"type": "Ready", "status": ready}], "images": images},
+            "status": {
+                "allocatable": allocatable, "images": images, "conditions": [{"type": "Ready", "status": ready}],
+            },
         });
         self.put(Key::new(resource::NODES, "", words[1]), &object);
     }
