@@ -53,8 +53,7 @@ pub fn draft<'a>(
     for post in &posts.all {
         adjust_node(&mut draft, work, post, newest, limits.surge > 0);
     }
-    let strategy = work.spec.update_strategy.as_ref().and_then(|strategy| strategy.type_.as_deref());
-    if draft.is_empty() && strategy != Some("OnDelete") {
+    if draft.is_empty() && work.is_rolling() {
         if limits.surge > 0 {
             surge(&mut draft, work, posts, newest, limits.surge);
         } else {
@@ -76,7 +75,8 @@ struct Limits {
 impl Limits {
     fn of(work: &DaemonSetContext<'_>, posts: &DaemonNodes<'_>) -> Limits {
         let wanted = i32::try_from(posts.wanted().count()).unwrap_or(i32::MAX);
-        let rolling = work.spec.update_strategy.as_ref().and_then(|strategy| strategy.rolling_update.as_ref());
+        let strategy = work.spec.update_strategy.as_ref().filter(|_| work.is_rolling());
+        let rolling = strategy.and_then(|strategy| strategy.rolling_update.as_ref());
         let share = |stated: Option<&_>| {
             stated.map(|value| usize::try_from(int_or_percent::resolve(value, wanted, Round::Up)).unwrap_or(0))
         };
@@ -99,8 +99,7 @@ fn adjust_node<'a>(
             draft.delete.extend(post.staying());
             return;
         }
-        // A terminating pod may still hold what the next one needs: a port, a device, a directory.
-        NodeEligibility::ShouldRun if post.pods.is_empty() => draft.create.push(post.node),
+        NodeEligibility::ShouldRun if is_vacant(post, surges) => draft.create.push(post.node),
         NodeEligibility::ShouldRun | NodeEligibility::MayContinue => {}
     }
     let (ended, running): (Vec<_>, Vec<_>) = post.staying().partition(|pod| pods::has_ended(pod));
@@ -117,12 +116,22 @@ fn adjust_node<'a>(
         draft.delete.extend(running.into_iter().skip(1));
         return;
     }
-    let (new, old): (Vec<_>, Vec<_>) = running.into_iter().partition(|pod| pod::is_of(pod, newest));
+
     // An old pod that works stays until the new one is available.
+    let (new, mut old): (Vec<_>, Vec<_>) = running.into_iter().partition(|pod| pod::is_of(pod, newest));
+    old.sort_by_key(|pod| !pods::is_ready(pod));
     let is_done =
         new.first().is_some_and(|new| work.is_proven(new) || old.first().is_some_and(|old| !pods::is_ready(old)));
     draft.delete.extend(new.into_iter().skip(1));
     draft.delete.extend(old.into_iter().skip(usize::from(!is_done)));
+}
+
+/// Whether a node has no pod that a new one must wait for.
+///
+/// A terminating pod that still runs may hold what the next one needs: a port, a device, a directory. A set that surges
+/// has declared that two of its pods can share a node.
+fn is_vacant(post: &DaemonNode<'_>, surges: bool) -> bool {
+    post.pods.iter().all(|pod| pod.meta.is_terminating() && (surges || pods::has_ended(pod)))
 }
 
 /// A pod of the newest template on a node, and one of another template.
@@ -135,6 +144,7 @@ fn versions<'a>(
 }
 
 /// Rolls out without surge: old pods are deleted before new ones are created, and those that do not work go first.
+/// A node without a working pod counts against `max_unavailable`, whichever template that pod has.
 fn replace<'a>(
     draft: &mut DaemonPodChanges<'a>,
     work: &DaemonSetContext<'_>,
@@ -147,7 +157,10 @@ fn replace<'a>(
     for post in posts.wanted() {
         match versions(post, newest) {
             (None, Some(old)) if work.is_available(old) => working.push(old),
-            (None, Some(old)) => draft.delete.push(old),
+            (None, Some(old)) => {
+                draft.delete.push(old);
+                n_unavailable += 1;
+            }
             (Some(new), None) if work.is_proven(new) => {}
             _ => n_unavailable += 1,
         }
@@ -177,6 +190,10 @@ fn surge<'a>(
 }
 
 impl DaemonSetContext<'_> {
+    fn is_rolling(&self) -> bool {
+        self.spec.update_strategy.as_ref().and_then(|strategy| strategy.type_.as_deref()) != Some("OnDelete")
+    }
+
     pub fn is_available(&self, pod: &Object) -> bool {
         pods::replica_state(pod, self.spec.min_ready_seconds.unwrap_or(0), self.now) == ReplicaState::Available
     }

@@ -190,6 +190,56 @@ fn a_template_that_does_not_work_stops_at_the_first_node_and_is_mended() {
 }
 
 #[test]
+fn broken_releases_and_their_fix_stay_within_max_unavailable() {
+    for (max_unavailable, n_ready_min) in [(json!(1), 4), (json!(2), 3), (json!("50%"), 2)] {
+        let mut world = started("node n1 | node n2 | node n3 | node n4 | node n5 | daemonset log");
+        world.edit(KEY, |set| {
+            set["spec"]["updateStrategy"] = json!({"rollingUpdate": {"maxUnavailable": max_unavailable}});
+        });
+
+        for image in ["broken:1", "broken:2", "broken:3", "log:2"] {
+            set_image(&mut world, image);
+            for line in story(&mut world).lines() {
+                let n_ready = line.split(", ").filter(|pod| pod.ends_with("log:1") || pod.ends_with("log:2")).count();
+                assert!(n_ready >= n_ready_min, "maxUnavailable {max_unavailable}, release {image}: {line}");
+            }
+        }
+
+        assert_eq!(standing(&world), "n1 log:2, n2 log:2, n3 log:2, n4 log:2, n5 log:2");
+    }
+}
+
+#[test]
+fn broken_releases_that_surge_stop_no_working_pod() {
+    let mut world = started("node n1 | node n2 | daemonset log");
+    world.edit(KEY, |set| set["spec"]["updateStrategy"] = json!({"rollingUpdate": {"maxSurge": 1}}));
+
+    // All pods are created within one second, so their age does not tell which of them works.
+    for release in 1..=8 {
+        set_image(&mut world, &format!("broken:{release}"));
+        story(&mut world);
+        assert_eq!(standing(&world), format!("n1 broken:{release} starting, n1 log:1, n2 log:1"));
+    }
+}
+
+#[test]
+fn only_a_set_that_surges_replaces_a_pod_that_is_still_terminating() {
+    for (strategy, expected) in [
+        (json!({"type": "RollingUpdate", "rollingUpdate": {"maxSurge": 1}}), "n1 log:1 leaving, n1 log:1 starting"),
+        (json!({"type": "RollingUpdate", "rollingUpdate": {"maxSurge": 0}}), "n1 log:1 leaving"),
+        (json!({"type": "OnDelete", "rollingUpdate": {"maxSurge": 1}}), "n1 log:1 leaving"),
+    ] {
+        let mut world = started("node n1 | daemonset log");
+        world.edit(KEY, |set| set["spec"]["updateStrategy"] = strategy.clone());
+        let pod = world.view.objects(&PODS, None).next().unwrap().key.to_string();
+        world.edit(&pod, |pod| pod["metadata"]["deletionTimestamp"] = json!("2001-09-09T01:47:10Z"));
+
+        world.apply(&world.plan(&super::CONTROLLER, KEY));
+        assert_eq!(standing(&world), expected, "{strategy}");
+    }
+}
+
+#[test]
 fn on_delete_a_pod_is_replaced_when_somebody_deletes_it() {
     let mut world = started("node n1 | node n2 | daemonset log");
     world.edit(KEY, |set| set["spec"]["updateStrategy"] = json!({"type": "OnDelete"}));
@@ -214,7 +264,7 @@ fn a_pod_that_fails_is_replaced_and_not_all_the_time() {
     assert_snapshot!(story(&mut world), @r"
     n1 log:1 ended
     n1 log:1 leaving
-
+    n1 log:1 leaving, n1 log:1 starting
     n1 log:1 starting
     n1 log:1
     ");
