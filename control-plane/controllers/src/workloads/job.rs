@@ -213,16 +213,20 @@ fn decode_pod(pod: &Arc<Object>) -> Option<TypedObject<Pod>> {
 
 fn work(plan: &mut Plan, work: &JobContext<'_>, claims: &ClaimedObjects, mut status: JobStatus) {
     let own: Vec<TypedObject<Pod>> = claims.own.iter().filter_map(decode_pod).collect();
-    let tally = JobPodCounts::of(work.job, work.spec, &own);
-    plan.requests.extend(tally.newly_finished.iter().map(|pod| remove_tracking_finalizer(work.user, pod.object())));
+    let mut tally = JobPodCounts::of(work.job, work.spec, &own);
     let is_suspended = work.spec.suspend == Some(true);
     suspend(plan, work, &mut status, is_suspended);
     let verdict = JobOutcome::of(work.spec, &status, &tally, work.now);
+    if let Some(verdict) = &verdict {
+        tally.close(work.spec, verdict.is_success);
+    }
+    plan.requests.extend(tally.newly_finished.iter().map(|pod| remove_tracking_finalizer(work.user, pod.object())));
+
     let mut gone = 0;
     let mut made = 0;
     let mut is_short = false;
     if verdict.is_some() || is_suspended {
-        if is_suspended {
+        if verdict.is_none() {
             untrack(plan, work, &tally.active);
         }
         gone = delete(plan, work, &tally.active);
@@ -324,7 +328,8 @@ fn wanted(spec: &JobSpec, tally: &JobPodCounts<'_>) -> usize {
             let failed = if is_indexed(spec) { tally.failed_indexes.count() } else { 0 };
             parallelism.min(number(completions.saturating_sub(tally.succeeded)).saturating_sub(failed))
         }
-        None if tally.succeeded > 0 => tally.active.len().min(parallelism),
+        // A success means that the work queue is empty. Each remaining pod has an item that no other pod will take.
+        None if tally.succeeded > 0 => tally.active.len(),
         None => parallelism,
     }
 }

@@ -61,9 +61,6 @@ fn decide(spec: &JobSpec, status: &JobStatus, tally: &JobPodCounts<'_>, now: Tim
     if deadline(spec, status).is_some_and(|deadline| deadline <= now) {
         return JobOutcome::failed("DeadlineExceeded", "Job was active longer than specified deadline");
     }
-    if let Some(message) = policy::success_message(spec, &tally.completed_indexes) {
-        return Some(JobOutcome { is_success: true, reason: "SuccessPolicy".to_owned(), message });
-    }
     if is_indexed(spec) {
         let failed = tally.failed_indexes.count();
         if let Some(most) = spec.max_failed_indexes
@@ -76,6 +73,10 @@ fn decide(spec: &JobSpec, status: &JobStatus, tally: &JobPodCounts<'_>, now: Tim
         if failed > 0 && is_over {
             return JobOutcome::failed("FailedIndexes", "Job has failed indexes");
         }
+    }
+    // Every rule that fails a job takes precedence over its success policy.
+    if let Some(message) = policy::success_message(spec, &tally.completed_indexes) {
+        return Some(JobOutcome { is_success: true, reason: "SuccessPolicy".to_owned(), message });
     }
     let is_done = match spec.completions {
         Some(completions) => tally.succeeded >= completions,

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
-    PodPhase, Timestamp, TypedObject,
+    Object, PodPhase, Timestamp, TypedObject,
     compose::SERVICE_LABEL,
     k8s_openapi::api::{
         batch::v1::{Job, JobSpec},
@@ -15,21 +15,24 @@ use copepod_api::{
 };
 
 use super::{
-    COMPLETION_INDEX, TRACKING,
+    BURST, COMPLETION_INDEX,
     indexes::CompletionIndexes,
+    is_held,
     policy::{self, PodFailureAction},
 };
 use crate::{pods, time};
 
 #[derive(Default)]
 pub struct JobPodCounts<'a> {
-    /// Neither ended nor terminating.
+    /// Neither ended nor terminating. The pods that lose the least work if they are stopped are last.
     pub active: Vec<&'a TypedObject<Pod>>,
     pub ready: usize,
     /// Deleted, and not gone yet.
     pub terminating: usize,
     /// Counted by this call, and to be released.
     pub newly_finished: Vec<&'a TypedObject<Pod>>,
+    /// Deleted, and not counted before they have ended.
+    awaited: Vec<&'a TypedObject<Pod>>,
     pub succeeded: i32,
     pub failed: i32,
     pub completed_indexes: CompletionIndexes,
@@ -68,7 +71,7 @@ impl<'a> JobPodCounts<'a> {
             let is_terminating = pod.meta().is_terminating();
             let phase = pod.object().facts().phase;
             let has_failed = phase == PodPhase::Failed || (is_terminating && phase != PodPhase::Succeeded && !waits);
-            let is_new = pod.meta().finalizers().iter().any(|finalizer| finalizer == TRACKING);
+            let is_new = is_held(pod.meta().finalizers());
             match phase {
                 // A program that exits with 0 because it is told to stop has not done the work of its Compose service.
                 PodPhase::Succeeded if is_terminating && is_new && pod.meta().labels.contains_key(SERVICE_LABEL) => {
@@ -80,8 +83,9 @@ impl<'a> JobPodCounts<'a> {
                         tally.success(index, pod);
                     }
                 }
-                // Deleted by the controller itself: not a failure.
-                _ if is_terminating && !is_new && phase != PodPhase::Failed => {
+                // Deleted by the controller itself: not a failure, whatever its exit code.
+                PodPhase::Failed if is_terminating && !is_new => {}
+                _ if is_terminating && !is_new => {
                     tally.terminating += 1;
                     tally.occupied_indexes.extend(index.filter(|_| waits));
                 }
@@ -104,6 +108,7 @@ impl<'a> JobPodCounts<'a> {
                 _ if is_terminating => {
                     tally.terminating += 1;
                     tally.occupied_indexes.extend(index);
+                    tally.awaited.push(pod);
                 }
                 _ => {
                     tally.ready += usize::from(pods::is_ready(pod.object()));
@@ -121,7 +126,23 @@ impl<'a> JobPodCounts<'a> {
         tally.consecutive_failures = i32::try_from(ends.len() - since).unwrap_or(i32::MAX);
         tally.last_failure = ends[since..].last().map(|(at, _)| *at);
         tally.give_up_indexes(spec);
+        tally.active.sort_by_key(|pod| stop_order(pod.object()));
         tally
+    }
+
+    /// Counts the pods that have not ended, once the job's outcome is decided. They fail with a job that fails, and count
+    /// as nothing in one that succeeds.
+    pub fn close(&mut self, spec: &JobSpec, is_success: bool) {
+        let unfinished = self.active.iter().take(BURST).chain(self.awaited.iter().take(BURST));
+
+        for pod in unfinished.filter(|pod| is_held(pod.meta().finalizers())) {
+            self.newly_finished.push(pod);
+
+            let action = policy::failure_action(spec, pod.key().namespace(), pod.key().name(), pod);
+            if !is_success && action != PodFailureAction::Ignore {
+                self.failed = self.failed.saturating_add(1);
+            }
+        }
     }
 
     fn success(&mut self, index: Option<u32>, pod: &'a TypedObject<Pod>) {
@@ -158,6 +179,11 @@ pub fn completions(spec: &JobSpec) -> u32 {
 
 pub fn is_indexed(spec: &JobSpec) -> bool {
     spec.completion_mode.as_deref() == Some("Indexed")
+}
+
+/// Sorts pods by their progress: ready ones first, then running, scheduled and unscheduled ones, each the oldest first.
+fn stop_order(pod: &Object) -> (bool, bool, bool, Option<Timestamp>) {
+    (!pods::is_ready(pod), pods::is_pending(pod), pod.node.is_none(), pod.meta.creation_timestamp)
 }
 
 fn index(pod: &TypedObject<Pod>) -> Option<u32> {

@@ -216,6 +216,8 @@ fn enough_indexes_by_a_success_policy_end_the_job() {
     end(&mut world, "Succeeded", 0);
     assert_snapshot!(look(&mut world), @"
         patch pod j-0-bmwlc {metadata:{finalizers:[]}}
+        patch pod j-1-bmwlc {metadata:{finalizers:[]}}
+        patch pod j-2-bmwlc {metadata:{finalizers:[]}}
         delete pod j-1-bmwlc
         delete pod j-2-bmwlc
         event SuccessfulDelete: Deleted pods: j-1-bmwlc, j-2-bmwlc
@@ -224,8 +226,87 @@ fn enough_indexes_by_a_success_policy_end_the_job() {
     ");
     world.run_until_stable();
     assert_snapshot!(status(&world), @r#"
-        {"completedIndexes":"0","completionTime":"2001-09-09T01:46:40Z","conditions":[{"lastProbeTime":"2001-09-09T01:46:40Z","lastTransitionTime":"2001-09-09T01:46:40Z","message":"Matched rules at index 0","reason":"SuccessPolicy","status":"True","type":"SuccessCriteriaMet"},{"lastProbeTime":"2001-09-09T01:46:40Z","lastTransitionTime":"2001-09-09T01:46:40Z","message":"Matched rules at index 0","reason":"SuccessPolicy","status":"True","type":"Complete"}],"failed":2,"ready":0,"startTime":"2001-09-09T01:46:40Z","succeeded":1,"terminating":0,"uncountedTerminatedPods":{}}
+        {"completedIndexes":"0","completionTime":"2001-09-09T01:46:40Z","conditions":[{"lastProbeTime":"2001-09-09T01:46:40Z","lastTransitionTime":"2001-09-09T01:46:40Z","message":"Matched rules at index 0","reason":"SuccessPolicy","status":"True","type":"SuccessCriteriaMet"},{"lastProbeTime":"2001-09-09T01:46:40Z","lastTransitionTime":"2001-09-09T01:46:40Z","message":"Matched rules at index 0","reason":"SuccessPolicy","status":"True","type":"Complete"}],"ready":0,"startTime":"2001-09-09T01:46:40Z","succeeded":1,"terminating":0,"uncountedTerminatedPods":{}}
     "#);
+}
+
+#[test]
+fn pods_that_have_not_ended_count_as_failed_only_in_a_job_that_fails() {
+    for replacement in ["Failed", "TerminatingOrFailed"] {
+        for (phase, code, n_failed) in [("Succeeded", 0, Value::Null), ("Failed", 1, json!(3))] {
+            let mut world = world(json!({
+                "completionMode": "Indexed", "parallelism": 3, "backoffLimit": 0, "podReplacementPolicy": replacement,
+                "successPolicy": {"rules": [{"succeededCount": 1}]},
+            }));
+            look(&mut world);
+            end(&mut world, phase, code);
+
+            look(&mut world);
+            assert_eq!(world.value(&world.key(KEY))["status"]["failed"], n_failed, "{replacement}, {phase}");
+
+            world.run_until_stable();
+            assert_eq!(world.value(&world.key(KEY))["status"]["failed"], n_failed, "{replacement}, {phase}");
+        }
+    }
+}
+
+#[test]
+fn failed_indexes_take_precedence_over_a_success_policy() {
+    let mut world = world(json!({
+        "completionMode": "Indexed", "completions": 2, "backoffLimitPerIndex": 0,
+        "successPolicy": {"rules": [{"succeededCount": 1}]},
+    }));
+    look(&mut world);
+    end(&mut world, "Failed", 1);
+    look(&mut world);
+    end(&mut world, "Succeeded", 0);
+
+    let plan = look(&mut world);
+    assert!(plan.contains("Failed=True:FailedIndexes"), "{plan}");
+}
+
+#[test]
+fn the_last_pods_of_a_work_queue_finish_whatever_the_parallelism() {
+    for parallelism in [0, 1, 5] {
+        let mut world = world(json!({"parallelism": 3, "completions": null}));
+        look(&mut world);
+        end(&mut world, "Succeeded", 0);
+        look(&mut world);
+
+        world.edit(KEY, |job| job["spec"]["parallelism"] = json!(parallelism));
+        assert_eq!(look(&mut world), "", "parallelism {parallelism}");
+    }
+}
+
+#[test]
+fn a_lower_parallelism_stops_the_pods_that_have_not_started() {
+    for running in ["j-bmwlc", "j-wnn6n"] {
+        let mut world = world(json!({}));
+        look(&mut world);
+        world.edit(&format!("pods default/{running}"), |pod| pod["status"] = json!({"phase": "Running"}));
+
+        world.edit(KEY, |job| job["spec"]["parallelism"] = json!(1));
+        let plan = look(&mut world);
+        assert!(plan.contains("delete pod") && !plan.contains(running), "{plan}");
+    }
+}
+
+#[test]
+fn a_pod_that_the_controller_stops_does_not_fail_its_index() {
+    let mut world = world(json!({"completionMode": "Indexed", "parallelism": 1, "backoffLimitPerIndex": 0}));
+    look(&mut world);
+    let pod = world.view.objects(&PODS, None).next().unwrap().key.to_string();
+
+    // A suspension releases and deletes the pod, and its agent reports that the container was killed.
+    world.edit(KEY, |job| job["spec"]["suspend"] = json!(true));
+    world.edit(&pod, |pod| {
+        pod["metadata"]["finalizers"] = json!([]);
+        pod["metadata"]["deletionTimestamp"] = json!("2001-09-09T01:47:10Z");
+        pod["status"] = json!({"phase": "Failed"});
+    });
+
+    look(&mut world);
+    assert_eq!(world.value(&world.key(KEY))["status"]["failedIndexes"], "");
 }
 
 #[test]
