@@ -1,12 +1,14 @@
 //! Sets the number of pods by their load: HorizontalPodAutoscalers of `autoscaling/v2`.
 //!
 //! The algorithm is that of Kubernetes, so that what people know of it holds. Agents report every second what their
-//! pods use, so a rise is answered within seconds and not within half a minute.
+//! pods use, so a rise is answered within seconds and not within half a minute. Measurements that short also show
+//! spikes, which `cpu_spikes` removes.
 //!
 //! Metrics are in no view, and earlier recommendations have to be remembered. This loop gets both as arguments, so it is
 //! no [`Controller`](crate::Controller).
 
 mod behavior;
+mod cpu_spikes;
 mod custom_metrics;
 mod metric_queries;
 mod pod_loads;
@@ -29,6 +31,7 @@ use serde_json::json;
 pub use self::metric_queries::{MetricQuery, MetricReader, MetricSample, MetricSamples};
 use self::{
     behavior::{ScalingHistory, ScalingRules},
+    cpu_spikes::CpuHistory,
     pod_loads::{PodLoads, UsageTarget},
     replica_calculator::Tolerance,
     status::{ABLE_TO_SCALE, AutoscalerStatusBuilder, SCALING_ACTIVE, SCALING_LIMITED},
@@ -57,6 +60,7 @@ pub struct ScaleTarget {
 #[derive(Debug, Default)]
 pub struct AutoscalerState {
     past: ScalingHistory,
+    cpu: CpuHistory,
     began: Option<Timestamp>,
     /// When its status was last written.
     status_written: Option<Timestamp>,
@@ -104,10 +108,14 @@ pub fn reconcile(
             memory.past.record_size(target.replicas, now);
             let measured =
                 MetricsContext { view, scaler: scaler.object(), target: &target, usages, metrics, now, is_early };
-            let Some(size) = size(&scaler.spec, &measured, &mut memory.past, &mut report) else { return plan };
+            let size = size(&scaler.spec, &measured, memory, &mut report);
+            memory.cpu.forget_unused();
+            let Some(size) = size else { return plan };
+
             report.set_replicas(target.replicas, size.replicas);
             if size.replicas != target.replicas {
                 plan.push(scale(&target, size.replicas));
+                memory.past.record_plan(target.replicas, size.replicas);
                 let message = format!("the HPA controller was able to update the target scale to {}", size.replicas);
                 report.set_condition(ABLE_TO_SCALE, true, "SucceededRescale", &message);
                 report.record_scaling();
@@ -174,9 +182,10 @@ struct DesiredSize {
 fn size(
     spec: &HorizontalPodAutoscalerSpec,
     measured: &MetricsContext<'_>,
-    past: &mut ScalingHistory,
+    memory: &mut AutoscalerState,
     report: &mut AutoscalerStatusBuilder<'_>,
 ) -> Option<DesiredSize> {
+    let AutoscalerState { past, cpu, .. } = memory;
     let (least, most) = (spec.min_replicas.unwrap_or(1), spec.max_replicas);
     let (size, now) = (measured.target.replicas, measured.now);
     let stays = DesiredSize { replicas: size, why: String::new() };
@@ -192,7 +201,7 @@ fn size(
         return Some(DesiredSize { replicas: least, why: "Current number of replicas below Spec.MinReplicas".into() });
     }
 
-    let recommendation = match recommendation(spec, measured, report) {
+    let recommendation = match recommendation(spec, measured, cpu, report) {
         Ok(recommendation) => recommendation,
         Err(failure) => {
             if failure.is_unknown && measured.is_early {
@@ -285,13 +294,14 @@ struct MetricFailure {
 fn recommendation(
     spec: &HorizontalPodAutoscalerSpec,
     measured: &MetricsContext<'_>,
+    cpu: &mut CpuHistory,
     report: &mut AutoscalerStatusBuilder<'_>,
 ) -> Result<Recommendation, MetricFailure> {
     let tolerance = Tolerance::of(spec.behavior.as_ref());
     let (mut most, mut failure): (Option<Recommendation>, Option<MetricFailure>) = (None, None);
     let is_of_pods = |metric: &MetricSpec| metric.object.is_none() && metric.external.is_none();
     for metric in spec.metrics.iter().flatten().filter(|metric| measured.target.replicas > 0 || !is_of_pods(metric)) {
-        match recommendation_of(metric, measured, tolerance) {
+        match recommendation_of(metric, measured, cpu, tolerance) {
             Ok((mut recommendation, status)) => {
                 // An idle pod uses something, too. Whether there has to be one is for the other metrics to say.
                 if spec.min_replicas == Some(0) && is_of_pods(metric) && recommendation.replicas == 1 {
@@ -319,6 +329,7 @@ fn recommendation(
 fn recommendation_of(
     metric: &MetricSpec,
     measured: &MetricsContext<'_>,
+    cpu: &mut CpuHistory,
     tolerance: Tolerance,
 ) -> Result<(Recommendation, MetricStatus), MetricFailure> {
     let (resource, container, target, reason) = match (&metric.resource, &metric.container_resource) {
@@ -332,7 +343,7 @@ fn recommendation_of(
         is_unknown: false,
     };
     let aim = UsageTarget::of(resource, container, target).map_err(fails)?;
-    let loads = PodLoads::of(measured.view, measured.target, &aim, measured.usages, measured.now).map_err(fails)?;
+    let loads = PodLoads::of(measured, &aim, cpu).map_err(fails)?;
     let replicas =
         replica_calculator::replicas(&loads, aim.percent, measured.target.replicas, tolerance).ok_or_else(|| {
             MetricFailure {
@@ -345,5 +356,5 @@ fn recommendation_of(
         None => format!("{resource} {of} utilization (percentage of request)"),
         Some(_) => format!("{resource} {of}"),
     };
-    Ok((Recommendation { replicas, metric }, status::metric(&aim, &loads.counted)))
+    Ok((Recommendation { replicas, metric }, status::metric(&aim, &loads.measured)))
 }

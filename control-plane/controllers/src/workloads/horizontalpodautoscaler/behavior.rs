@@ -74,8 +74,11 @@ impl ScalingRules {
 /// recommended one.
 #[derive(Debug, Default)]
 pub struct ScalingHistory {
-    /// The sizes of the target, and since when it has had them.
-    sizes: VecDeque<(Timestamp, i32)>,
+    /// By how much the autoscaler has changed the size, and when. Policies do not limit or count what others change.
+    steps: VecDeque<(Timestamp, i64)>,
+    /// The old and the new size of the last plan. It becomes a step once the target has the new size, because a plan can
+    /// be refused or computed twice.
+    planned: Option<(i32, i32)>,
     recommendations: VecDeque<(Timestamp, i32)>,
 }
 
@@ -85,18 +88,25 @@ impl ScalingHistory {
         if self.recommendations.is_empty() {
             self.recommendations.push_back((now, size));
         }
-        if self.sizes.back().is_none_or(|(_, last)| *last != size) {
-            self.sizes.push_back((now, size));
+
+        if let Some((old, new)) = self.planned.take()
+            && new == size
+        {
+            self.steps.push_back((now, i64::from(new) - i64::from(old)));
         }
-        while self.sizes.get(1).is_some_and(|(since, _)| time::after(*since, PERIOD_MAX) < now) {
-            self.sizes.pop_front();
-        }
+
+        self.steps.retain(|(at, _)| time::after(*at, PERIOD_MAX) > now);
     }
 
-    /// The size that the target had so many seconds ago, or the first that is known.
-    fn size(&self, seconds_ago: i64, now: Timestamp) -> i64 {
-        let had = self.sizes.iter().rev().find(|(since, _)| time::after(*since, seconds_ago) <= now);
-        had.or(self.sizes.front()).map_or(0, |(_, size)| i64::from(*size))
+    /// Records that the autoscaler is about to change the size.
+    pub fn record_plan(&mut self, old: i32, new: i32) {
+        self.planned = Some((old, new));
+    }
+
+    /// The size that the target would have without the autoscaler's steps of the last `period` seconds.
+    fn size_before(&self, size: i32, period: i64, now: Timestamp) -> i64 {
+        let recent = self.steps.iter().filter(|(at, _)| time::after(*at, period) > now);
+        i64::from(size) - recent.map(|(_, change)| change).sum::<i64>()
     }
 
     /// The size after stabilization: a target grows only to the lowest recent recommendation, and shrinks only to the
@@ -128,9 +138,9 @@ impl ScalingHistory {
     /// The largest size that the rules allow now.
     pub fn largest(&self, size: i32, rules: &ScalingRules, now: Timestamp) -> i32 {
         let allowed = rules.policies.iter().map(|policy| {
-            let before = self.size(policy.period, now);
+            let before = self.size_before(size, policy.period, now);
             match policy.is_percent {
-                true => (before.saturating_mul(100 + policy.value) + 99) / 100,
+                true => before.saturating_mul(100 + policy.value).saturating_add(99) / 100,
                 false => before.saturating_add(policy.value),
             }
         });
@@ -145,7 +155,7 @@ impl ScalingHistory {
     /// The smallest size that the rules allow now.
     pub fn smallest(&self, size: i32, rules: &ScalingRules, now: Timestamp) -> i32 {
         let allowed = rules.policies.iter().map(|policy| {
-            let before = self.size(policy.period, now);
+            let before = self.size_before(size, policy.period, now);
             match policy.is_percent {
                 true => before.saturating_mul((100 - policy.value).max(0)) / 100,
                 false => (before - policy.value).max(0),
@@ -203,11 +213,35 @@ mod tests {
     }
 
     #[test]
+    fn policies_count_only_the_steps_that_the_autoscaler_took() {
+        let two_pods = rules(json!({"policies": [{"type": "Pods", "value": 2, "periodSeconds": 600}]}));
+        let growth = ScalingRules::for_scale_up(Some(&two_pods));
+        let shrinking = ScalingRules::for_scale_down(Some(&two_pods));
+        let mut past = ScalingHistory::default();
+        past.record_size(3, at(0));
+
+        past.record_size(7, at(2));
+        assert_eq!(past.largest(7, &growth, at(2)), 9, "a manual change uses up nothing");
+        assert_eq!(past.smallest(7, &shrinking, at(2)), 5, "and it allows no larger step back");
+
+        past.record_plan(7, 9);
+        past.record_size(7, at(4));
+        assert_eq!(past.largest(7, &growth, at(4)), 9, "a refused plan uses up nothing");
+
+        past.record_plan(7, 9);
+        past.record_size(9, at(6));
+        past.record_size(1, at(8));
+        assert_eq!(past.largest(1, &growth, at(8)), 1, "a manual change does not undo a step");
+        assert_eq!(past.largest(1, &growth, at(606)), 3);
+    }
+
+    #[test]
     fn in_a_period_a_size_changes_by_what_the_policies_allow() {
         let mut past = ScalingHistory::default();
         past.record_size(3, at(0));
         let growth = ScalingRules::for_scale_up(None);
         assert_eq!(past.largest(3, &growth, at(1)), 7, "four more are more than twice as many");
+        past.record_plan(3, 7);
         past.record_size(7, at(2));
         assert_eq!(past.largest(7, &growth, at(16)), 7);
         assert_eq!(past.largest(7, &growth, at(17)), 14);

@@ -3,7 +3,7 @@
 use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
 
 use copepod_api::{
-    Object, PodPhase, Quantity, Timestamp, UsageSource,
+    Object, PodPhase, Quantity, Timestamp,
     k8s_openapi::api::autoscaling::v2::MetricTarget,
     node::resource_usage::{CpuAndMemory, UsageByContainer, UsageSample},
     resource::PODS,
@@ -11,7 +11,10 @@ use copepod_api::{
 use copepod_store::View;
 use serde::Deserialize;
 
-use super::ScaleTarget;
+use super::{
+    MetricsContext, ScaleTarget,
+    cpu_spikes::{CpuHistory, CpuMeasurement},
+};
 use crate::{pods, time};
 
 /// How long after its start a pod may use CPU for starting: within this time its usage counts only while it is ready.
@@ -75,46 +78,65 @@ pub struct PodLoad {
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct PodLoads {
+    /// The newest measurements, which the status shows.
+    pub measured: Vec<PodLoad>,
+    /// The loads that decide the size: the measurements without CPU spikes.
     pub counted: Vec<PodLoad>,
     /// Pods that do not serve yet.
     pub unready: Vec<PodLoad>,
-    /// Pods whose usage is unknown.
+    /// Pods whose usage is unknown, or not confirmed yet.
     pub missing: Vec<PodLoad>,
 }
 
 impl PodLoads {
-    pub fn of(
-        view: &View,
-        target: &ScaleTarget,
+    pub(super) fn of(
+        context: &MetricsContext<'_>,
         aim: &UsageTarget<'_>,
-        usages: &dyn UsageSource,
-        now: Timestamp,
+        cpu: &mut CpuHistory,
     ) -> Result<PodLoads, String> {
         let mut loads = PodLoads::default();
-        for pod in pods_of(view, target) {
+
+        for pod in pods_of(context.view, context.target) {
             if pod.meta.is_terminating() || pods::has_ended(pod) {
                 continue;
             }
+
             let text = pod.bytes();
             let read: PodExcerpt<'_> = serde_json::from_slice(&text).map_err(|error| error.to_string())?;
             let requested = match aim.amount {
                 Some(amount) => amount,
                 None => read.spec.request(aim).map_err(|what| format!("{what} of Pod {}", pod.key.name()))?,
             };
-            let usage = usages.of_pod(pod);
-            let taken = usage.as_ref().and_then(|usage| taken(usage, aim));
-            match taken {
-                _ if pod.facts().phase == PodPhase::Pending => loads.unready.push(PodLoad { taken: 0, requested }),
-                None => loads.missing.push(PodLoad { taken: 0, requested }),
-                Some(_)
-                    if aim.resource == "cpu"
-                        && usage.is_some_and(|usage| read.status.is_starting(pod, &usage, now)) =>
-                {
-                    loads.unready.push(PodLoad { taken: 0, requested });
-                }
+            let unknown = PodLoad { taken: 0, requested };
+            if pod.facts().phase == PodPhase::Pending {
+                loads.unready.push(unknown);
+                continue;
+            }
+
+            let usage = context.usages.of_pod(pod);
+            let Some((taken, usage)) = usage.and_then(|usage| Some((taken(&usage, aim)?, usage))) else {
+                loads.missing.push(unknown);
+                continue;
+            };
+            let is_cpu = aim.resource == "cpu";
+            if is_cpu && read.status.is_starting(pod, &usage, context.now) {
+                loads.unready.push(unknown);
+                continue;
+            }
+
+            loads.measured.push(PodLoad { taken, requested });
+            let confirmed = if is_cpu {
+                let measurement = CpuMeasurement { end: usage.at, window: usage.window, millicores: taken };
+                cpu.confirm(&pod.meta.uid, aim.container, measurement)
+            } else {
+                Some(taken)
+            };
+            match confirmed {
                 Some(taken) => loads.counted.push(PodLoad { taken, requested }),
+                None => loads.missing.push(unknown),
             }
         }
+
         Ok(loads)
     }
 }

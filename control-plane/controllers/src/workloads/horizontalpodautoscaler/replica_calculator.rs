@@ -54,12 +54,12 @@ impl Sum {
     }
 }
 
-/// How many pods would have the target load, given the load of `current` pods. `None` while no pod's usage is known.
+/// How many pods would have the target load, given the load of `current` pods. `None` while no pod is measured.
 ///
 /// Pods whose usage is unknown, and those that do not serve yet, count as whatever makes the change smaller.
 pub fn replicas(loads: &PodLoads, percent: u64, current: i32, tolerance: Tolerance) -> Option<i32> {
     if loads.counted.is_empty() {
-        return None;
+        return (!loads.measured.is_empty()).then_some(current);
     }
     let known = Sum::of(&loads.counted, percent);
     let mut all = loads.counted.clone();
@@ -95,6 +95,7 @@ mod tests {
     fn loads(counted: &[u64], unready: usize, missing: usize) -> PodLoads {
         let load = |taken| PodLoad { taken, requested: 100 };
         PodLoads {
+            measured: counted.iter().copied().map(load).collect(),
             counted: counted.iter().copied().map(load).collect(),
             unready: vec![load(0); unready],
             missing: vec![load(0); missing],

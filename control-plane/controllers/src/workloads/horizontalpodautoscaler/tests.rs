@@ -40,7 +40,23 @@ struct Scaled {
 }
 
 impl Scaled {
+    /// A set whose pods started a minute ago, and have not been measured.
     fn new(n_pods: usize, spec: Value) -> Scaled {
+        let mut scaled = Scaled::just_started(n_pods, spec);
+        scaled.wait(60);
+        scaled
+    }
+
+    /// The same with an earlier measurement, which confirms up to so many millicores.
+    fn confirmed(n_pods: usize, spec: Value, millicores: u64) -> Scaled {
+        let mut scaled = Scaled::just_started(n_pods, spec);
+        scaled.wait(52);
+        scaled.look(Some(millicores));
+        scaled.wait(8);
+        scaled
+    }
+
+    fn just_started(n_pods: usize, spec: Value) -> Scaled {
         let mut world = ControllerFixture::read(&format!("replicaset web {n_pods}"));
         for pod in 0..n_pods {
             world.add(&format!("pod web-{pod} web ready on=n1"));
@@ -64,9 +80,7 @@ impl Scaled {
         world.edit("horizontalpodautoscalers.autoscaling default/web", |scaler| {
             scaler["apiVersion"] = json!("autoscaling/v2");
         });
-        let mut scaled = Scaled { world, memory: AutoscalerState::default(), answer: None };
-        scaled.wait(60);
-        scaled
+        Scaled { world, memory: AutoscalerState::default(), answer: None }
     }
 
     fn wait(&mut self, seconds: i64) {
@@ -74,16 +88,19 @@ impl Scaled {
     }
 
     fn look(&mut self, millicores: Option<u64>) -> Plan {
+        self.reconcile(&Busy { millicores, at: self.world.now })
+    }
+
+    fn reconcile(&mut self, usages: &dyn UsageSource) -> Plan {
         let view = &self.world.view;
         let set = view.object(&Key::new(REPLICA_SETS, "default", "web")).unwrap().clone();
         let replicas = set.value()["spec"]["replicas"].as_i64().unwrap() as i32;
         let target = ScaleTarget { object: set, replicas, selector: LabelSelector::parse("app=web").unwrap() };
-        let busy = Busy { millicores, at: self.world.now };
         reconcile(
             view,
             &view.get("default", "web").unwrap(),
             Ok(target),
-            (&busy, &|_, _| self.answer.clone()),
+            (usages, &|_, _| self.answer.clone()),
             &mut self.memory,
             self.world.now,
         )
@@ -95,6 +112,10 @@ impl Scaled {
             |(pod, value): (usize, &u64)| MetricSample { pod: format!("web-{pod}"), thousandths: value * 1000 };
         self.answer = Some(Ok(values.iter().enumerate().map(sample).collect()));
         self.tell(Some(1));
+        self.size()
+    }
+
+    fn size(&self) -> i64 {
         let set = self.world.view.object(&Key::new(REPLICA_SETS, "default", "web")).unwrap();
         set.value()["spec"]["replicas"].as_i64().unwrap()
     }
@@ -108,8 +129,8 @@ impl Scaled {
 }
 
 #[test]
-fn a_busy_target_grows_at_once_by_as_much_as_it_may() {
-    let mut scaled = Scaled::new(2, json!({}));
+fn a_busy_target_grows_by_as_much_as_it_may() {
+    let mut scaled = Scaled::confirmed(2, json!({}), 200);
     assert_snapshot!(scaled.tell(Some(200)), @r"
     patch replicaset web {spec:{replicas:6}}
     event SuccessfulRescale: New size: 6; reason: cpu resource utilization (percentage of request) above target
@@ -125,18 +146,18 @@ fn a_busy_target_grows_at_once_by_as_much_as_it_may() {
 
 #[test]
 fn an_idle_target_shrinks_when_it_was_idle_for_a_while() {
-    let mut scaled = Scaled::new(4, json!({}));
+    let mut scaled = Scaled::confirmed(4, json!({}), 10);
     assert_snapshot!(scaled.tell(Some(10)), @r"
     status horizontalpodautoscaler web {conditions:[AbleToScale=True:ScaleDownStabilized,ScalingActive=True:ValidMetricFound,ScalingLimited=False:DesiredWithinRange],currentMetrics:[{resource:{current:{averageUtilization:10,averageValue:10m},name:cpu},type:Resource}],currentReplicas:4,desiredReplicas:4,observedGeneration:1}
     look again in 2s
     ");
-    scaled.wait(299);
+    scaled.wait(291);
     assert_snapshot!(scaled.tell(Some(10)), @"look again in 2s");
     scaled.wait(2);
     assert_snapshot!(scaled.tell(Some(10)), @r"
     patch replicaset web {spec:{replicas:1}}
     event SuccessfulRescale: New size: 1; reason: All metrics below target
-    status horizontalpodautoscaler web {conditions:[AbleToScale=True:SucceededRescale,ScalingActive=True:ValidMetricFound,ScalingLimited=False:DesiredWithinRange],currentMetrics:[{resource:{current:{averageUtilization:10,averageValue:10m},name:cpu},type:Resource}],currentReplicas:4,desiredReplicas:1,lastScaleTime:2001-09-09T01:52:41Z,observedGeneration:1}
+    status horizontalpodautoscaler web {conditions:[AbleToScale=True:SucceededRescale,ScalingActive=True:ValidMetricFound,ScalingLimited=False:DesiredWithinRange],currentMetrics:[{resource:{current:{averageUtilization:10,averageValue:10m},name:cpu},type:Resource}],currentReplicas:4,desiredReplicas:1,lastScaleTime:2001-09-09T01:52:33Z,observedGeneration:1}
     look again in 2s
     because New size: 1; reason: All metrics below target
     ");
@@ -185,7 +206,7 @@ fn a_target_stays_within_its_bounds_whatever_its_load() {
     look again in 2s
     because New size: 3; reason: Current number of replicas above Spec.MaxReplicas
     ");
-    assert_snapshot!(Scaled::new(3, json!({"maxReplicas": 4})).tell(Some(200)), @r"
+    assert_snapshot!(Scaled::confirmed(3, json!({"maxReplicas": 4}), 200).tell(Some(200)), @r"
     patch replicaset web {spec:{replicas:4}}
     event SuccessfulRescale: New size: 4; reason: cpu resource utilization (percentage of request) above target
     status horizontalpodautoscaler web {conditions:[AbleToScale=True:SucceededRescale,ScalingActive=True:ValidMetricFound,ScalingLimited=True:TooManyReplicas],currentMetrics:[{resource:{current:{averageUtilization:200,averageValue:200m},name:cpu},type:Resource}],currentReplicas:3,desiredReplicas:4,lastScaleTime:2001-09-09T01:47:40Z,observedGeneration:1}
@@ -200,7 +221,7 @@ fn a_target_stays_within_its_bounds_whatever_its_load() {
 
 #[test]
 fn pods_that_start_say_nothing_of_their_load() {
-    let mut scaled = Scaled::new(1, json!({}));
+    let mut scaled = Scaled::confirmed(1, json!({}), 100);
     scaled.world.add("pod web-new web ready on=n1");
     scaled.world.edit("pods default/web-new", |pod| {
         pod["spec"]["containers"][0]["resources"] = json!({"requests": {"cpu": "100m"}});
@@ -213,13 +234,105 @@ fn pods_that_start_say_nothing_of_their_load() {
     look again in 2s
     ");
     scaled.wait(5);
+    assert!(!scaled.tell(Some(100)).contains("patch"), "what it used while starting confirms nothing");
+    scaled.wait(7);
     assert_snapshot!(scaled.tell(Some(100)), @r"
     patch replicaset web {spec:{replicas:4}}
     event SuccessfulRescale: New size: 4; reason: cpu resource utilization (percentage of request) above target
-    status horizontalpodautoscaler web {conditions:[AbleToScale=True:SucceededRescale,ScalingActive=True:ValidMetricFound,ScalingLimited=False:DesiredWithinRange],currentMetrics:[{resource:{current:{averageUtilization:100,averageValue:100m},name:cpu},type:Resource}],currentReplicas:2,desiredReplicas:4,lastScaleTime:2001-09-09T01:47:45Z,observedGeneration:1}
+    status horizontalpodautoscaler web {conditions:[AbleToScale=True:SucceededRescale,ScalingActive=True:ValidMetricFound,ScalingLimited=False:DesiredWithinRange],currentMetrics:[{resource:{current:{averageUtilization:100,averageValue:100m},name:cpu},type:Resource}],currentReplicas:2,desiredReplicas:4,lastScaleTime:2001-09-09T01:47:52Z,observedGeneration:1}
     look again in 2s
     because New size: 4; reason: cpu resource utilization (percentage of request) above target
     ");
+}
+
+/// The usage of pods that work at some times and are idle otherwise, as it follows from heartbeats.
+struct Working<'a> {
+    /// Whether the pod with this number uses a whole core in this tenth of a second.
+    is_busy: &'a (dyn Fn(i64, i64) -> bool + Sync),
+    start: Timestamp,
+    /// The seconds between two heartbeats.
+    heartbeat: i64,
+    second: i64,
+}
+
+impl UsageSource for Working<'_> {
+    fn of_pod(&self, pod: &Object) -> Option<UsageSample<UsageByContainer>> {
+        let number = pod.key.name().strip_prefix("web-")?.parse().ok()?;
+        let end = self.second - self.second % self.heartbeat;
+        let seconds = self.heartbeat.max(5);
+
+        let n_busy = (10 * (end - seconds)..10 * end).filter(|tenth| (self.is_busy)(number, *tenth)).count() as u64;
+        let amount = CpuAndMemory { cpu_nanocores: n_busy * 100_000_000 / seconds as u64, memory_bytes: 64 << 20 };
+        Some(UsageSample {
+            at: crate::time::after(self.start, end),
+            window: Duration::from_secs(seconds as u64),
+            taken: vec![("c".into(), amount)],
+        })
+    }
+
+    fn of_node(&self, _: &str) -> Option<UsageSample<CpuAndMemory>> {
+        None
+    }
+}
+
+/// Evaluates the autoscaler every two seconds, and returns the second and the size of its first change.
+fn first_change(
+    mut scaled: Scaled,
+    heartbeat: i64,
+    seconds: i64,
+    is_busy: &(dyn Fn(i64, i64) -> bool + Sync),
+) -> Option<(i64, i64)> {
+    let start = scaled.world.now;
+    let size = scaled.size();
+
+    for second in (0..seconds).step_by(2) {
+        let plan = scaled.reconcile(&Working { is_busy, start, heartbeat, second });
+        scaled.world.apply(&plan);
+        if scaled.size() != size {
+            return Some((second, scaled.size()));
+        }
+        scaled.wait(2);
+    }
+    None
+}
+
+/// A spec whose target is so low that any work at all exceeds it, as with a very small request.
+fn one_millicore() -> Value {
+    json!({"metrics": [{"type": "Resource", "resource": {"name": "cpu", "target": {"averageValue": "1m"}}}]})
+}
+
+#[test]
+fn a_spike_of_a_second_adds_no_pod_whenever_it_comes() {
+    for (heartbeat, period) in [(1, 25), (1, 40), (4, 40), (16, 80)] {
+        for phase in (0..160).step_by(5) {
+            let is_busy = |_, tenth: i64| (tenth - phase).rem_euclid(10 * period) < 10;
+            let change = first_change(Scaled::new(1, one_millicore()), heartbeat, 2 * period, &is_busy);
+            assert_eq!(change, None, "heartbeat {heartbeat} s, period {period} s, phase {phase}");
+        }
+    }
+}
+
+#[test]
+fn spikes_of_different_pods_do_not_confirm_each_other_or_keep_pods() {
+    let is_busy = |pod: i64, tenth: i64| (tenth - 80 * pod).rem_euclid(400) < 10;
+    let change = first_change(Scaled::new(5, one_millicore()), 1, 320, &is_busy);
+    assert_eq!(change.map(|(_, size)| size), Some(1));
+}
+
+#[test]
+fn a_lasting_rise_adds_pods_as_soon_as_a_second_window_has_it() {
+    let is_busy = |_, tenth| tenth >= 200;
+    assert_eq!(first_change(Scaled::new(1, json!({})), 1, 60, &is_busy), Some((30, 5)));
+    assert_eq!(first_change(Scaled::new(1, json!({})), 16, 90, &is_busy), Some((64, 5)));
+}
+
+#[test]
+fn short_work_that_recurs_often_is_load() {
+    for period in [2, 7, 10, 15] {
+        let is_busy = |_, tenth: i64| tenth.rem_euclid(10 * period) < 10;
+        let change = first_change(Scaled::new(1, json!({})), 1, 40, &is_busy);
+        assert!(change.is_some_and(|(_, size)| size > 1), "period {period} s: {change:?}");
+    }
 }
 
 /// A metric of a type, whose target has the field `target` at ten.
