@@ -170,6 +170,11 @@ fn expected(view: &View, pods: &[&Arc<Object>]) -> Result<i32, String> {
         let namespace = pod.key.namespace();
         let Some(owner) = pod.meta.controller() else { continue };
         let mut set = find(view, namespace, owner);
+        // A Deployment can delete an old ReplicaSet while its last pods terminate. They must not block the budget.
+        if set.is_none() && pod.meta.is_terminating() {
+            continue;
+        }
+
         // The size of a set that a Deployment resizes keeps changing; the Deployment's size is the one that is meant.
         if let Some(deployment) = set.as_ref().and_then(|set| set.meta.controller()).cloned() {
             set = find(view, namespace, &deployment).or(set);
@@ -271,6 +276,19 @@ mod tests {
         // A number refers to the pods that exist.
         let told = plan("budget web minAvailable=1 | pod lone - app=web ready | pod other - app=web ready");
         assert!(told.contains("currentHealthy:2,desiredHealthy:1,disruptionsAllowed:1,expectedPods:2"), "{told}");
+    }
+
+    #[test]
+    fn a_terminating_pod_of_a_deleted_set_does_not_block_a_budget() {
+        let web = "budget web maxUnavailable=1 | replicaset web 2 | pod a web ready | pod b web ready";
+
+        for (state, expected) in [("leaving", "True:SufficientPods"), ("ready", "False:SyncFailed")] {
+            let mut world = ControllerFixture::read(&format!("{web} | pod old web {state}"));
+            world.edit("pods default/old", |pod| pod["metadata"]["ownerReferences"][0]["uid"] = "gone".into());
+
+            let plan = world.print(&world.plan(&super::CONTROLLER, "poddisruptionbudgets.policy default/web"));
+            assert!(plan.contains(expected), "{plan}");
+        }
     }
 
     #[test]
