@@ -3,6 +3,7 @@
 import time
 from pathlib import Path
 
+from qualification.control_plane import PROGRAMS
 from qualification.lab import cluster, status_kib
 from qualification.part import Context, Result, table
 from qualification.speed import kubernetes
@@ -51,7 +52,7 @@ def measure(context: Context, kubeconfig: Path, pids: list[int]) -> Figures:
 
 def api(context: Context) -> Result:
     name = context.effort.lab("qapi")
-    programs = context.peer("control-plane", *kubernetes.PROGRAMS)
+    programs = context.peer("control-plane", *PROGRAMS)
     earlier = context.suites / "earlier/copepod" if context.suites else None
 
     def of_copepod(program: Path) -> Figures:
