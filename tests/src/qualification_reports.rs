@@ -18,3 +18,8 @@ fn tables_show_ratios_bounds_and_versions() {
 fn only_a_checkout_with_its_sources_stands_for_a_binary() {
     passes("qualification.test_checkout");
 }
+
+#[test]
+fn only_listed_differences_from_kubernetes_are_excused() {
+    passes("qualification.test_twins");
+}

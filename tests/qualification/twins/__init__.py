@@ -1,0 +1,1 @@
+"""Checks Copepod's controllers and scheduler against those of a real Kubernetes control plane."""
