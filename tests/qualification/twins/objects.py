@@ -91,7 +91,7 @@ def daemon_node(pod: Json) -> str:
 
 def describe(pod: Json) -> str:
     """Describes a pod without what chance decides, such as a generated name."""
-    return f"{identity(pod)} {describe_state(pod)} {condition(pod, 'DisruptionTarget').get('reason', '')}".strip()
+    return f"{identity(pod)} {image(pod)} {describe_state(pod)} {condition(pod, 'DisruptionTarget').get('reason', '')}".strip()
 
 
 def describe_state(pod: Json) -> str:
@@ -102,5 +102,5 @@ def describe_state(pod: Json) -> str:
         "nominated": not node_of(pod) and field(pod, "status.nominatedNodeName"),
         "unlabelled": "app" not in field(pod, "metadata.labels", {}),
     }
-    words = [image(pod), owner_kinds(pod) or "ownerless", field(pod, "status.phase", "")]
+    words = [owner_kinds(pod) or "ownerless", field(pod, "status.phase", "")]
     return " ".join(words + [flag for flag, is_set in flags.items() if is_set])

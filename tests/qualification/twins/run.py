@@ -192,7 +192,8 @@ def check_placement(context: Context, both: Twins) -> list[Tally]:
 
 def check_case(context: Context, both: Twins, case: PlacementCase) -> tuple[bool, bool]:
     """Returns whether Kubernetes and Copepod meet the expectation of a case."""
-    kubernetes, copepod = (case.run(both.clock, plane) for plane in both.planes)
+    with ThreadPoolExecutor() as pool:
+        kubernetes, copepod = pool.map(partial(case.run, both.clock), both.planes)
 
     verdict = "passed" if case.is_met(copepod) else "FAILED"
     line = f"{verdict} placement:{case.name} (Kubernetes {dict(kubernetes)}; Copepod {dict(copepod)})"

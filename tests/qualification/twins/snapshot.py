@@ -67,7 +67,9 @@ class Snapshot:
 
     def facts(self) -> Facts:
         facts: Facts = {"responses": self.responses}
-        facts.update(Counter(map(pod_fact, self.items("pods"))))
+        facts.update(
+            Counter(self.daemon_fact(pod) if daemon_node(pod) else pod_fact(pod) for pod in self.items("pods"))
+        )
         facts.update(self.dependent_facts())
 
         for plural in WITH_STATUS:
@@ -79,6 +81,11 @@ class Snapshot:
         facts[f"{STATUS}revisions"] = self.revisions()
         facts[f"{STATUS}endpoints"] = self.endpoints()
         return facts
+
+    def daemon_fact(self, pod: Json) -> str:
+        """Describes a daemon without its node or its old version, because a controller may update nodes in any order."""
+        is_updated = image(pod) in map(image, self.items("daemonsets"))
+        return f"{'updated' if is_updated else 'outdated'} pod {describe_state(pod)}"
 
     def dependent_facts(self) -> Facts:
         facts: Facts = {}
@@ -127,9 +134,6 @@ def differences(kubernetes: Snapshot, copepod: Snapshot) -> dict[str, tuple[Any,
 
 
 def pod_fact(pod: Json) -> str:
-    # A controller is free to choose which node it updates first. Its deletions also race with those for a taint.
-    if daemon_node(pod):
-        return f"pod {describe_state(pod)}"
     return f"pod {describe(pod)}"
 
 
