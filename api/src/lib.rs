@@ -17,6 +17,7 @@ pub mod compose;
 pub mod config_copies;
 pub mod csi;
 pub mod decode;
+pub mod drain;
 pub mod earlier_releases;
 pub mod encryption_status;
 pub mod events;

@@ -44,6 +44,25 @@ pub struct PlannedMove {
     pub problem: Option<String>,
 }
 
+impl PlannedMove {
+    /// `PVC shop/data, shop/wal`
+    pub fn label(&self) -> String {
+        let claims: Vec<String> = self.claims.iter().map(|claim| format!("{}/{claim}", self.namespace)).collect();
+        format!("PVC {}", claims.join(", "))
+    }
+
+    /// The request that carries this move out.
+    pub fn request(&self) -> MoveRequest {
+        MoveRequest {
+            namespace: self.namespace.clone(),
+            claims: self.claims.clone(),
+            to: Some(self.to.clone()),
+            size: Some(self.size),
+            ..MoveRequest::default()
+        }
+    }
+}
+
 /// A line of the response to a move. The last one is `Done` or `Failed`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]

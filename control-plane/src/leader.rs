@@ -122,6 +122,7 @@ fn spawn_leader_tasks(context: &LeaderContext) -> Vec<EssentialTask> {
         task::essential("volume surveys", copepod_storage::volume_copies::run(moves.clone())),
         task::essential("volume standbys", copepod_storage::standbys::run(moves.clone())),
         task::essential("volume move cleanup", copepod_storage::volume_moves::clean_up(moves.clone())),
+        task::essential("drain volume moves", copepod_storage::volume_moves::move_for_drains(moves.clone())),
         task::essential("upgrades", copepod_upgrader::run(upgrades.clone())),
         task::essential("nodes", {
             let nodes = nodes.clone();

@@ -151,7 +151,7 @@ async fn apply(front: &ApiFrontend, request: HttpRequest, user: User) -> StatusR
 
 fn limits(view: &View) -> Value {
     json!({
-        "bytesMax": TXN_BYTES_MAX, "objectsMax": REQUESTS_MAX, "guardsReleases": true,
+        "bytesMax": TXN_BYTES_MAX, "objectsMax": REQUESTS_MAX, "guardsReleases": true, "drainsNodes": true,
         "keepsReleases": view.level() >= ClusterLevel::THREE,
         "requiresSecretVariables": view.founding_level() >= Some(ClusterLevel::THREE),
     })

@@ -112,7 +112,12 @@ pub fn is_controlled_by(meta: &Meta, uid: &str) -> bool {
 /// Returns the controller of an object, if that exists and is a built-in workload.
 pub fn controller_of<'a>(view: &'a View, object: &Object) -> Option<&'a Object> {
     let owner = object.meta.controller()?;
-    let resource = match owner.kind.as_str() {
+    find_workload(view, &owner.kind, object.key.namespace(), &owner.name).filter(|found| found.meta.uid == owner.uid)
+}
+
+/// Looks up a workload of a built-in kind.
+pub fn find_workload<'a>(view: &'a View, kind: &str, namespace: &str, name: &str) -> Option<&'a Object> {
+    let resource = match kind {
         "CronJob" => resource::CRON_JOBS,
         "DaemonSet" => resource::DAEMON_SETS,
         "Deployment" => resource::DEPLOYMENTS,
@@ -123,8 +128,7 @@ pub fn controller_of<'a>(view: &'a View, object: &Object) -> Option<&'a Object> 
         _ => return None,
     };
 
-    let found = view.object(&Key::new(resource, object.key.namespace(), owner.name.as_str()))?;
-    (found.meta.uid == owner.uid).then_some(found)
+    view.object(&Key::new(resource, namespace, name)).map(|found| &**found)
 }
 
 /// The reference by which an object names `owner` as its controller.

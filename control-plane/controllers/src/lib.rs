@@ -16,6 +16,7 @@ mod int_or_percent;
 mod node_addresses;
 mod node_ports;
 pub mod nodes;
+mod pod_moves;
 mod pods;
 pub mod policy;
 mod reconciler;
@@ -117,6 +118,7 @@ pub const ALL: &[Controller] = &[
     gateways::route::CONTROLLER,
     gateways::backend_tls_policy::CONTROLLER,
     nodes::node_lifecycle::CONTROLLER,
+    nodes::drain::CONTROLLER,
     nodes::podgc::CONTROLLER,
     nodes::well_known::CONTROLLER,
     nodes::image_keepers::CONTROLLER,

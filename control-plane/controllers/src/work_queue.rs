@@ -266,11 +266,17 @@ pub fn is_final(status: &Status) -> bool {
 }
 
 /// Whether people must hear of a refusal that follows so many others: it is final, or it keeps coming and is not the
-/// result of a stale view or a busy server. A webhook may deny with any code.
+/// result of a stale view or a busy server. A webhook may deny with any code, and a disruption budget answers 429.
 pub fn is_lasting(status: &Status, n_before: u32) -> bool {
     let is_of_webhook = status.refusal_cause() == Some(RefusalCause::WebhookDenied);
     let passes = matches!(status.code(), 404 | 409 | 429 | 503 | 504) && !is_of_webhook;
-    is_final(status) || n_before >= 2 && !passes
+    is_final(status) || budget_refusal(status).is_some() || n_before >= 2 && !passes
+}
+
+/// The explanation of a disruption budget that has refused an eviction.
+pub(crate) fn budget_refusal(status: &Status) -> Option<&str> {
+    let mut causes = status.details()?.causes.iter().flatten();
+    causes.find(|cause| cause.reason.as_deref() == Some("DisruptionBudget"))?.message.as_deref()
 }
 
 #[cfg(test)]

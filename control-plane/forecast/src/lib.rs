@@ -1,9 +1,10 @@
 //! Forecasts what requests would lead to. The registry, the controllers and the scheduler work on a fork of a view, and
 //! nothing of it is stored.
 //!
-//! Simulated nodes do everything at once: a bound pod is ready, and a terminating pod is gone. So the result is the
-//! final state if nothing fails.
+//! The result is the final state if nothing fails.
 
+mod drains;
+mod fork;
 mod moves;
 mod standbys;
 mod volumes;
@@ -13,28 +14,15 @@ use std::{
     sync::Arc,
 };
 
-use copepod_api::{
-    DeleteOptions, Key, Object, Patch, Request, RequestAction, Status, StatusResult, Timestamp, User,
-    k8s_openapi::api::core::v1::Pod,
-    releases,
-    resource::{CRON_JOBS, PODS},
-    time::{self, SignedDuration},
-};
-use copepod_controllers::ALL;
-use copepod_registry::{TxnEnv, transact};
-use copepod_scheduler::Scheduler;
-use copepod_store::{View, WatchEvent, WatchEventKind};
-use serde_json::json;
+use copepod_api::{Key, Object, Request, StatusResult, Timestamp, drain::DrainStatus, releases};
+use copepod_scheduler::MeasuredMemory;
+use copepod_store::View;
+
+use self::fork::{Fork, PlayLimit};
 
 pub use moves::{VolumeGroup, fits_but_for_cordon, local_place};
 pub use standbys::{StandbyDuty, StandbyNodeState, StandbyTask, StandbyWork, standby_node};
 pub use volumes::{DeletedVolume, VolumeFate, VolumeForecast, deleted_volumes};
-
-/// The number of rounds. What is not stable by then never will be, or is too large to be simulated.
-const ROUNDS_MAX: usize = 2_000;
-
-/// How far ahead timers are followed. A controller that waits for longer does not act because of this change.
-const HORIZON: SignedDuration = SignedDuration::from_mins(10);
 
 /// An object before and after; `None` if it is not there.
 pub type ForecastChange = (Option<Arc<Object>>, Option<Arc<Object>>);
@@ -45,137 +33,49 @@ pub struct Forecast {
     pub changes: BTreeMap<Key, ForecastChange>,
     /// Whether nothing is left to do.
     pub is_settled: bool,
+    /// The final status of each drain that the requests start, by the name of its node.
+    pub drains: BTreeMap<String, DrainStatus>,
+    /// The existing pods that would be deleted to make room for pods of a higher priority.
+    pub preempted: BTreeSet<Key>,
 }
 
 /// Carries out requests on a fork of `view`, and simulates what follows from them for as long as `goes_on` says so.
+/// With the leader's measurements, the fork's scheduler chooses the same nodes as the real one.
 pub fn forecast(
     view: &View,
     requests: &[Request],
+    measured_memory: &MeasuredMemory,
     now: Timestamp,
     dice: &mut dyn FnMut() -> u64,
     goes_on: &dyn Fn() -> bool,
 ) -> StatusResult<Forecast> {
     let mut fork = Fork::of(view, now, dice);
+    fork.scheduler.set_measured_memory(measured_memory.clone());
     fork.commit(requests)?;
-    let is_settled = fork.run_until_stable(goes_on);
+
+    let drained = drains::started_on(&fork);
+    let is_settled = if drained.is_empty() {
+        fork.run_until_stable(PlayLimit::Horizon, goes_on)
+    } else {
+        drains::play(&mut fork, &drained, goes_on)
+    };
+
     let after = |key: &Key| fork.view.object(key).cloned();
     let touched = fork.before.iter().filter(|(key, _)| !releases::is_record(key));
     let changes = touched.map(|(key, before)| (key.clone(), (before.clone(), after(key)))).collect();
-    Ok(Forecast { changes, is_settled })
-}
-
-/// The position of a controller in `ALL`, and a key.
-type Work = (usize, Key);
-
-struct Fork<'a> {
-    view: View,
-    now: Timestamp,
-    dice: &'a mut dyn FnMut() -> u64,
-    /// Events that no controller has seen yet.
-    events: Vec<WatchEvent>,
-    /// All objects that were touched, as they were at first.
-    before: BTreeMap<Key, Option<Arc<Object>>>,
-}
-
-impl<'a> Fork<'a> {
-    fn of(view: &View, now: Timestamp, dice: &'a mut dyn FnMut() -> u64) -> Fork<'a> {
-        Fork { view: view.clone(), now, dice, events: Vec::new(), before: BTreeMap::new() }
-    }
-
-    fn commit(&mut self, requests: &[Request]) -> Result<(), Status> {
-        let done = transact(&self.view, requests, &mut TxnEnv { now: self.now, dice: self.dice })?;
-        for event in &done.events {
-            let before = match event.kind {
-                WatchEventKind::Deleted => Some(event.object.clone()),
-                _ => event.previous.clone(),
-            };
-            self.before.entry(event.object.key.clone()).or_insert(before);
-        }
-        self.view = done.view;
-        self.events.extend(done.events);
-        Ok(())
-    }
-
-    /// Runs controllers, scheduler and nodes until nothing is left to do. Returns whether that was reached.
-    fn run_until_stable(&mut self, goes_on: &dyn Fn() -> bool) -> bool {
-        let mut scheduler = Scheduler::new();
-        let mut dirty: BTreeSet<Work> = BTreeSet::new();
-        let mut timers: BTreeSet<(Timestamp, Work)> = BTreeSet::new();
-        let end = self.now.checked_add(HORIZON).unwrap_or(Timestamp::MAX);
-        for _ in 0..ROUNDS_MAX {
-            let events = std::mem::take(&mut self.events);
-            for event in &events {
-                let woken = ALL.iter().enumerate().flat_map(|(place, controller)| {
-                    (controller.wakes)(&self.view, event).into_iter().map(move |key| (place, key))
-                });
-                dirty.extend(woken);
-            }
-            for plan in scheduler.schedule(&self.view, &events, self.now).into_iter().take_while(|_| goes_on()) {
-                // A refused plan is made again, on another view.
-                let _ = self.commit(&plan.requests);
-            }
-            for (place, key) in std::mem::take(&mut dirty).into_iter().take_while(|_| goes_on()) {
-                let plan = (ALL[place].reconcile)(&self.view, &key, self.now);
-                // The next runs of a CronJob are due to its schedule, not to the change.
-                let requeue_at = plan.requeue_at.filter(|_| key.resource != CRON_JOBS);
-                timers.extend(requeue_at.map(|at| (at, (place, key))));
-                if !plan.requests.is_empty() {
-                    let _ = self.commit(&plan.requests);
-                }
-            }
-            let touched = events.iter().map(|event| &event.object.key).filter(|key| key.resource == PODS);
-            self.play_nodes(touched.collect(), goes_on);
-            if !goes_on() {
-                return false;
-            }
-            if !self.events.is_empty() {
-                continue;
-            }
-            let Some((at, work)) = timers.pop_first() else { return true };
-            if at > end {
-                return true;
-            }
-            self.now = self.now.max(at);
-            dirty.insert(work);
-        }
-        false
-    }
-
-    fn play_nodes(&mut self, pods: BTreeSet<&Key>, goes_on: &dyn Fn() -> bool) {
-        let user = User::system("system:forecast");
-        for key in pods.into_iter().take_while(|_| goes_on()) {
-            let Some(pod) = self.view.object(key).filter(|pod| pod.node.is_some()) else { continue };
-            let (namespace, name) = (key.namespace(), key.name());
-            let request = if pod.meta.is_terminating() {
-                let options = DeleteOptions { grace_period_seconds: Some(0), ..DeleteOptions::default() };
-                Request::delete::<Pod>(&user, namespace, name, options)
-            } else if !pod.facts().is_ready && !pod.facts().has_ended() {
-                let at = time::rfc3339(self.now);
-                let is_so = |kind: &str| json!({"type": kind, "status": "True", "lastTransitionTime": at});
-                let conditions: Vec<_> = ["Initialized", "ContainersReady", "Ready", "PodScheduled"].map(is_so).into();
-                let status = json!({"status": {"phase": "Running", "startTime": at, "conditions": conditions}});
-                Request::of::<Pod>(
-                    &user,
-                    namespace,
-                    name,
-                    "status",
-                    RequestAction::Patch { patch: Patch::Merge(status) },
-                )
-            } else {
-                continue;
-            };
-            let _ = self.commit(&[request]);
-        }
-    }
+    let preempted = fork.preempted.iter().filter(|key| view.object(key).is_some()).cloned().collect();
+    Ok(Forecast { changes, is_settled, drains: drains::statuses(&fork, &drained), preempted })
 }
 
 #[cfg(test)]
 mod tests {
     use copepod_api::{
+        Patch, RequestAction, User,
         k8s_openapi::api::{apps::v1::Deployment, batch::v1::CronJob, core::v1::Namespace},
-        resource::{NODES, REPLICA_SETS},
+        resource::{NODES, PODS, REPLICA_SETS},
     };
-    use serde_json::Value;
+    use copepod_registry::{TxnEnv, transact};
+    use serde_json::{Value, json};
 
     use super::*;
 
@@ -232,7 +132,8 @@ mod tests {
 
     fn play(view: &View, request: Request) -> Forecast {
         let mut seed = 2;
-        forecast(view, &[request], Timestamp::UNIX_EPOCH, &mut || roll(&mut seed), &|| true).unwrap()
+        forecast(view, &[request], &MeasuredMemory::default(), Timestamp::UNIX_EPOCH, &mut || roll(&mut seed), &|| true)
+            .unwrap()
     }
 
     /// Where the pods would be that are there in the end; nowhere is empty.
@@ -266,15 +167,10 @@ mod tests {
         let mut view = cluster();
         let first = play(&view, deployment(2, "web:1", "500m"));
         let mut seed = 3;
-        let mut fork = Fork {
-            view: view.clone(),
-            now: Timestamp::UNIX_EPOCH,
-            dice: &mut || roll(&mut seed),
-            events: Vec::new(),
-            before: BTreeMap::new(),
-        };
+        let mut dice = || roll(&mut seed);
+        let mut fork = Fork::of(&view, Timestamp::UNIX_EPOCH, &mut dice);
         fork.commit(&[deployment(2, "web:1", "500m")]).unwrap();
-        assert!(fork.run_until_stable(&|| true) && first.is_settled);
+        assert!(fork.run_until_stable(PlayLimit::Horizon, &|| true) && first.is_settled);
         view = fork.view;
         let second = play(&view, deployment(2, "web:2", "500m"));
         let gone = |forecast: &Forecast| {
@@ -312,14 +208,28 @@ mod tests {
         let (mut seed, n_steps) = (2, std::cell::Cell::new(0));
         let goes_on = || n_steps.replace(n_steps.get() + 1) < 100;
         let requests = [deployment(1_000_000, "web:1", "1m")];
-        let cut = forecast(&cluster(), &requests, Timestamp::UNIX_EPOCH, &mut || roll(&mut seed), &goes_on).unwrap();
+        let cut = forecast(
+            &cluster(),
+            &requests,
+            &MeasuredMemory::default(),
+            Timestamp::UNIX_EPOCH,
+            &mut || roll(&mut seed),
+            &goes_on,
+        )
+        .unwrap();
         assert!(!cut.is_settled && (1..5_000).contains(&places(&cut).values().sum::<usize>()));
     }
 
     #[test]
     fn what_is_refused_is_refused_here_too() {
-        let refused =
-            forecast(&View::default(), &[deployment(1, "web:1", "1")], Timestamp::UNIX_EPOCH, &mut || 1, &|| true);
+        let refused = forecast(
+            &View::default(),
+            &[deployment(1, "web:1", "1")],
+            &MeasuredMemory::default(),
+            Timestamp::UNIX_EPOCH,
+            &mut || 1,
+            &|| true,
+        );
         assert_eq!(refused.err().unwrap().code(), 404);
     }
 }

@@ -10,7 +10,7 @@ use copepod_api::{
 };
 use copepod_store::View;
 
-use crate::Fork;
+use crate::fork::{Fork, PlayLimit};
 
 /// What becomes of the files of a volume, from the safest to the most final.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -62,7 +62,7 @@ pub fn deleted_volumes(
         let pods = view.objects(&PODS, Some(set.namespace())).filter(|pod| is_own(pod));
         fork.play_nodes(pods.map(|pod| &pod.key).collect(), goes_on);
     }
-    let is_settled = fork.run_until_stable(goes_on);
+    let is_settled = fork.run_until_stable(PlayLimit::Horizon, goes_on);
     let volumes = view.list::<PersistentVolume>(None).filter_map(|volume| {
         let after = fate(&fork.view, &volume);
         (after > fate(view, &volume)).then_some(DeletedVolume { volume, fate: after })
@@ -153,7 +153,7 @@ mod tests {
         let dice = &mut || roll(&mut seed);
         let mut fork = Fork::of(view, Timestamp::UNIX_EPOCH, dice);
         fork.commit(requests).unwrap();
-        assert!(fork.run_until_stable(&|| true));
+        assert!(fork.run_until_stable(PlayLimit::Horizon, &|| true));
         fork.view
     }
 

@@ -47,18 +47,29 @@ pub fn router(store: Arc<dyn ClusterStore>) -> Router {
 pub fn plan(
     view: &View,
     requests: &[Request],
-    _measured_memory: &MeasuredMemory,
+    measured_memory: &MeasuredMemory,
     may_read: &dyn Fn(&Key) -> bool,
     is_awaited: &dyn Fn() -> bool,
 ) -> StatusResult<Value> {
     let (began, mut dice) = (Instant::now(), StdRng::from_rng(&mut rand::rng()));
     let goes_on = || is_awaited() && began.elapsed() < PLAY_MAX;
-    let forecast = forecast(view, requests, Timestamp::now(), &mut || dice.next_u64(), &goes_on)?;
+    let forecast = forecast(view, requests, measured_memory, Timestamp::now(), &mut || dice.next_u64(), &goes_on)?;
     let changes = forecast.changes.iter().filter(|(key, _)| !DERIVED_RESOURCES.contains(&key.resource));
     let changes: Vec<_> =
         changes.filter_map(|(key, (before, after))| Some((key, change(key, before, after)?))).collect();
     let shown: Vec<&Value> = changes.iter().filter(|(key, _)| may_read(key)).map(|(_, change)| change).collect();
-    Ok(json!({"settled": forecast.is_settled, "hidden": changes.len() - shown.len(), "changes": shown}))
+    let mut answer = json!({"settled": forecast.is_settled, "hidden": changes.len() - shown.len(), "changes": shown});
+
+    // The status of a drain is part of its Node, which the requests are allowed to write.
+    if !forecast.drains.is_empty() {
+        let preempted = forecast
+            .preempted
+            .iter()
+            .map(|key| if may_read(key) { key.name.to_string() } else { "(hidden)".to_owned() });
+        answer["preempted"] = preempted.collect();
+        answer["drains"] = json!(forecast.drains);
+    }
+    Ok(answer)
 }
 
 fn change(key: &Key, before: &Option<Arc<Object>>, after: &Option<Arc<Object>>) -> Option<Value> {

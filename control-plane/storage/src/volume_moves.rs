@@ -1,4 +1,5 @@
-//! Moves local volumes to another node, for as long as the client that asked is connected to the leader.
+//! Moves local volumes to another node, for as long as the client that asked is connected to the leader, or the drain
+//! that asked lasts (`drains.rs`).
 //!
 //! | step | in the store | on the nodes |
 //! |---|---|---|
@@ -17,6 +18,7 @@
 
 mod arrival;
 mod clean_up;
+mod drains;
 pub(crate) mod images;
 mod orders;
 mod plan;
@@ -42,10 +44,12 @@ use copepod_api::{
 use copepod_archive::{VolumeOperation, VolumePlace, VolumeTransfer};
 use copepod_base::lock;
 use copepod_store::ClusterStore;
+pub use drains::move_for_drains;
 pub(crate) use orders::OrderError;
 pub(crate) use plan::take_room;
 pub(crate) use promoting::{finish_promotion, hold_for_promotion};
 pub(crate) use rounds::{GroupStandbys, RoundMeter};
+pub(crate) use run::OnBudgetRefusal;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::sync::Notify;

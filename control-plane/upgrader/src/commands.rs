@@ -59,7 +59,7 @@ fn require_no_move(view: &copepod_store::View) -> StatusResult<()> {
     let mut volumes = view.objects(&PERSISTENT_VOLUMES, None);
     let Some(moving) = volumes.find(|it| it.meta.annotations.contains_key(MOVE_ANNOTATION)) else { return Ok(()) };
     Err(refusal(format!(
-        "PV {} is being moved; wait for its `copepod volume move` or `copepod drain`, or interrupt that",
+        "PV {} is being moved; wait for its `copepod volume move` or `copepod drain`, or interrupt the move or uncordon the node",
         moving.key.name()
     )))
 }

@@ -44,7 +44,7 @@ pub const CRATES: &[CrateRule] = &[
     pure("registry", &["api", "store", "access", "cel", "gateways"]),
     pure("scheduler", &["api", "store"]),
     pure("releases", &["api", "store", "access"]),
-    pure("controllers", &["api", "store", "gateways", "releases"]),
+    pure("controllers", &["api", "store", "gateways", "releases", "scheduler"]),
     pure("forecast", &["api", "store", "registry", "scheduler", "controllers"]),
     pure("diagnosis", &["api", "problems", "upgrades", "store", "releases", "scheduler", "controllers"]),
     pure("alerts", &["api", "problems", "store", "controllers", "gateways", "diagnosis"]),

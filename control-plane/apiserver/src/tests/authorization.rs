@@ -255,6 +255,8 @@ async fn a_node_changes_what_is_its_own() {
     assert!(label.ends_with("is not allowed to modify labels: node-restriction.kubernetes.io/x"), "{label}");
     let taint = change(json!({"spec": {"taints": [{"key": "k", "effect": "NoSchedule"}]}})).await.refusal();
     assert!(taint.ends_with("node \"n1\" is not allowed to modify taints"), "{taint}");
+    let drain = change(json!({"metadata": {"annotations": {"copepod.io/drain": "{}"}}})).await.refusal();
+    assert!(drain.ends_with("is not allowed to modify the annotation copepod.io/drain"), "{drain}");
 
     let mut foreign = pod("q");
     foreign["spec"]["nodeName"] = json!("n2");

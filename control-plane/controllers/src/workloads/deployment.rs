@@ -8,7 +8,7 @@
 //! they are is written at the end, one patch for each set.
 
 mod revision;
-mod rolling_update;
+pub(crate) mod rolling_update;
 mod rollout;
 mod status;
 

@@ -31,7 +31,7 @@ use serde_json::{Value, json};
 use crate::{
     Controller,
     controller_refs::{self, ClaimedObjects},
-    requests, time,
+    pod_moves, requests, time,
     workloads::{pod_creation, replica_failure, replicas},
 };
 use outcome::JobOutcome;
@@ -361,6 +361,10 @@ fn create(plan: &mut Plan, work: &JobContext<'_>, tally: &JobPodCounts<'_>, want
     let burst = if replica_failure::is_refused(job) { 1 } else { pod_creation::burst(job.size()) };
     let missing = wanted.saturating_sub(in_place).min(burst);
     if missing == 0 {
+        return 0;
+    }
+    if work.view.dependents(work.job.uid()).any(|pod| pod_moves::delays_replacement(work.view, pod)) {
+        plan.because(pod_moves::DELAY_REASON);
         return 0;
     }
     // If failures are counted for each index, each index also has pauses of its own.

@@ -20,6 +20,7 @@ use serde_json::{Value, json};
 
 use crate::{
     controller_refs::{self, ClaimedObjects},
+    pod_moves,
     pods::{self, ReplicaState},
     requests, time,
     workloads::{pod_creation, replica_failure},
@@ -100,7 +101,7 @@ pub fn reconcile<S: ReplicaKind>(view: &View, key: &Key, now: Timestamp) -> Plan
     let counted = stored_counts::classify(view, &set, &selector, wanted, now);
     let claims =
         if counted.is_some() { ClaimedObjects::default() } else { ClaimedObjects::of::<Pod, S>(view, &set, &selector) };
-    let mut pods = counted.unwrap_or_else(|| ClassifiedPods::classify(&set, &claims.own, now));
+    let mut pods = counted.unwrap_or_else(|| ClassifiedPods::classify(view, &set, &claims.own, now));
     let mut conditions = replica_failure::conditions(set.object());
 
     if !set.meta().is_terminating() && requests::is_namespace_active(view, key.namespace()) {
@@ -115,8 +116,12 @@ pub fn reconcile<S: ReplicaKind>(view: &View, key: &Key, now: Timestamp) -> Plan
             // A pod that is refused must not keep the set from adopting others: a plan is committed whole or not at
             // all.
             Ordering::Less if is_refused && !plan.requests.is_empty() => {}
+            Ordering::Less if pods.n_kept + pods.n_awaited >= wanted => {
+                plan.because(pod_moves::DELAY_REASON);
+            }
             Ordering::Less => {
-                let n_created = create_missing(&mut plan, view, &user, &set, wanted - pods.n_kept, now);
+                let n_missing = wanted - pods.n_kept - pods.n_awaited;
+                let n_created = create_missing(&mut plan, view, &user, &set, n_missing, now);
                 // They exist as soon as anybody can read this status: a plan is committed whole or not at all.
                 pods.counts.all += n_created;
                 pods.counts.fully_labeled += n_created;
@@ -127,7 +132,8 @@ pub fn reconcile<S: ReplicaKind>(view: &View, key: &Key, now: Timestamp) -> Plan
         if pods.n_kept >= wanted {
             conditions.retain(|condition| !replica_failure::is_failure(condition));
         }
-        let gone = surge_replacement::deletable(&pods.replaced, pods.kept_available, wanted);
+        let mut gone = surge_replacement::deletable(&pods.replaced, pods.kept_available, wanted);
+        gone.retain(|pod| !surge_replacement::is_evicted_by_drain(view, pod));
         plan.requests.extend(gone.iter().map(|pod| requests::delete(&user, pod, DeleteOptions::default())));
         if pods.counts.available < wanted {
             plan.because(format!("{} of {wanted} pods are available", pods.counts.available));
@@ -159,7 +165,7 @@ pub fn refused<S: ReplicaKind>(view: &View, key: &Key, why: &Status, now: Timest
     let counted = stored_counts::classify(view, &set, &selector, wanted(&set), now);
     let claims =
         if counted.is_some() { ClaimedObjects::default() } else { ClaimedObjects::of::<Pod, S>(view, &set, &selector) };
-    let pods = counted.unwrap_or_else(|| ClassifiedPods::classify(&set, &claims.own, now));
+    let pods = counted.unwrap_or_else(|| ClassifiedPods::classify(view, &set, &claims.own, now));
     let words = replica_failure::refusal_message(why);
     let conditions = replica_failure::with_failure(replica_failure::conditions(set.object()), &words, now);
     let status = S::status(&set, &pods.counts, conditions);
@@ -187,13 +193,20 @@ struct ClassifiedPods<'a> {
     kept_available: usize,
     /// Pods that stay until others have replaced them.
     replaced: Vec<&'a Arc<Object>>,
+    /// How many pods that are being moved have to exit before they are replaced.
+    n_awaited: usize,
     counts: ReplicaCounts,
     /// When a ready pod will count as available.
     next_change: Option<Timestamp>,
 }
 
 impl<'a> ClassifiedPods<'a> {
-    fn classify<S: ReplicaKind>(set: &TypedObject<S>, own: &'a [Arc<Object>], now: Timestamp) -> ClassifiedPods<'a> {
+    fn classify<S: ReplicaKind>(
+        view: &View,
+        set: &TypedObject<S>,
+        own: &'a [Arc<Object>],
+        now: Timestamp,
+    ) -> ClassifiedPods<'a> {
         let min_ready = set.min_ready_seconds().unwrap_or(0);
         let (template_labels, min_uptime) = (template_labels(set), set.template().map_or(0, rollouts::min_uptime));
         let mut pods = ClassifiedPods::default();
@@ -207,6 +220,7 @@ impl<'a> ClassifiedPods<'a> {
                 ReplicaState::Ended => continue,
                 ReplicaState::Terminating => {
                     pods.counts.terminating += 1;
+                    pods.n_awaited += usize::from(pod_moves::delays_replacement(view, pod));
                     continue;
                 }
                 ReplicaState::Available => {
@@ -222,7 +236,7 @@ impl<'a> ClassifiedPods<'a> {
             }
             pods.counts.fully_labeled += usize::from(has_all(&pod.meta.labels, &template_labels));
             pods.counts.all += 1;
-            if pod.meta.is_to_be_replaced() {
+            if surge_replacement::starts_first(view, pod) {
                 pods.replaced.push(pod);
             } else {
                 pods.kept_available += usize::from(replica_state == ReplicaState::Available);

@@ -136,7 +136,7 @@ mod tests {
 
     #[test]
     fn a_pod_to_be_replaced_stays_until_another_is_available() {
-        let world = "replicaset web 2 | pod web-a web ready | pod web-b web ready replace";
+        let world = "node n1 cordoned | replicaset web 2 | pod web-a web ready | pod web-b web ready replace on=n1";
         assert_snapshot!(plan(world), @r"
             create pod web-g54v4
             event SuccessfulCreate: Created pod: web-g54v4
@@ -153,7 +153,8 @@ mod tests {
 
     #[test]
     fn a_pod_to_be_replaced_that_serves_nobody_goes_at_once() {
-        assert_snapshot!(plan("replicaset web 2 | pod web-a web ready | pod web-b web replace | pod web-c web"), @r"
+        let world = "node n1 cordoned | replicaset web 2 | pod web-a web ready | pod web-b web replace on=n1";
+        assert_snapshot!(plan(&format!("{world} | pod web-c web")), @r"
             delete pod web-b
             status replicaset web {availableReplicas:1,conditions:null,fullyLabeledReplicas:3,observedGeneration:1,readyReplicas:1,replicas:3,terminatingReplicas:0}
             because 1 of 2 pods are available

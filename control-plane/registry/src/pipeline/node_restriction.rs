@@ -4,7 +4,7 @@
 
 use copepod_access::{node_authorizer, node_keys::SESSION_ATTRIBUTE};
 use copepod_api::{
-    Request, Status, StatusResult,
+    Request, Status, StatusResult, drain,
     node::{
         LEASES_NAMESPACE,
         mesh::MESH_ANNOTATION,
@@ -234,6 +234,13 @@ fn own_node(node: &str, new: Option<&Value>, old: Option<&Value>) -> Result<(), 
         && find(new, "spec.taints") != find(old, "spec.taints")
     {
         return Err(format!("node {node:?} is not allowed to modify taints"));
+    }
+    // A drain moves pods and volumes to other nodes with the permissions of the control plane.
+    for annotation in [drain::REQUEST_ANNOTATION, drain::STATUS_ANNOTATION] {
+        let before = old.map_or(&Value::Null, |old| &old["metadata"]["annotations"][annotation]);
+        if new["metadata"]["annotations"][annotation] != *before {
+            return Err(format!("node {node:?} is not allowed to modify the annotation {annotation}"));
+        }
     }
     let labels = |object: Option<&Value>| object.and_then(|object| object["metadata"]["labels"].as_object().cloned());
     let (after, before) = (labels(Some(new)).unwrap_or_default(), labels(old).unwrap_or_default());

@@ -32,6 +32,8 @@ pub struct NodeTable {
     pub names: Vec<Option<Arc<str>>>,
     pub labels: Vec<LabelMap>,
     pub taints: Vec<Vec<Taint>>,
+    /// Whether the node has a drain request.
+    pub drained: Vec<bool>,
     pub cordoned: Vec<bool>,
     pub capacity: Vec<ResourceAmounts>,
     pub used: Vec<ResourceAmounts>,
@@ -101,6 +103,7 @@ impl NodeTable {
         let status = node.status.as_ref();
         let taints = taints(object.node_facts().health, spec.taints.unwrap_or_default());
         let cordoned = spec.unschedulable == Some(true) || object.meta.is_terminating();
+        let drained = copepod_api::drain::is_requested(&object.meta);
         let capacity = status
             .and_then(|status| status.allocatable.as_ref().or(status.capacity.as_ref()))
             .map(ResourceAmounts::read)
@@ -117,8 +120,11 @@ impl NodeTable {
         };
         let labels = object.meta.labels.to_map();
         let domains = self.labels[row] != labels;
-        let matters =
-            self.taints[row] != taints || self.cordoned[row] != cordoned || self.capacity[row] != capacity || domains;
+        let matters = self.taints[row] != taints
+            || self.cordoned[row] != cordoned
+            || self.drained[row] != drained
+            || self.capacity[row] != capacity
+            || domains;
         if matters {
             self.cached_candidates.clear();
         } else if self.images[row] != images {
@@ -130,6 +136,7 @@ impl NodeTable {
         }
         self.taints[row] = taints;
         self.cordoned[row] = cordoned;
+        self.drained[row] = drained;
         self.capacity[row] = capacity;
         self.images[row] = images;
         self.labels[row] = labels;
@@ -141,6 +148,7 @@ impl NodeTable {
             self.names.push(None);
             self.labels.push(LabelMap::new());
             self.taints.push(Vec::new());
+            self.drained.push(false);
             self.cordoned.push(false);
             self.capacity.push(ResourceAmounts::default());
             self.used.push(ResourceAmounts::default());

@@ -16,6 +16,7 @@ use serde_json::json;
 use tokio::sync::mpsc;
 
 use super::AdminApiState;
+use crate::volume_moves::OnBudgetRefusal;
 
 /// Reports that wait for the client. Further ones are dropped, but for the last.
 const REPORTS_AHEAD: usize = 64;
@@ -39,7 +40,7 @@ pub async fn run(
     note_objects(&request);
     let (reports, response) = report_stream();
     task::blocking("volume move", move || {
-        let _ = reports.blocking_send(context.moves.run(&request, &reports));
+        let _ = reports.blocking_send(context.moves.run(&request, OnBudgetRefusal::Wait, &reports));
     });
     response
 }

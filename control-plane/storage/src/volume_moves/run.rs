@@ -56,6 +56,14 @@ const CONFLICTS_MAX: usize = 20;
 
 type GroupRequests<'a> = &'a dyn Fn(&View, &VolumeGroup) -> io::Result<Vec<Request>>;
 
+/// What a move does if a disruption budget refuses the eviction of its pods.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum OnBudgetRefusal {
+    Wait,
+    FailAfter(Duration),
+    DeletePods,
+}
+
 struct RunningMove<'a> {
     moves: &'a VolumeMoves,
     planned: &'a PlannedMove,
@@ -64,6 +72,7 @@ struct RunningMove<'a> {
     n_passes: Cell<u32>,
     /// It takes the volumes back from a node on which their pods do not work. No client, budget or cordon stops that.
     is_return: bool,
+    on_refusal: OnBudgetRefusal,
 }
 
 /// How the files of a move have fared.
@@ -77,7 +86,12 @@ enum SwitchOutcome {
 impl VolumeMoves {
     /// Moves the claims of the request, and gives up when nobody reads `reports` before the switch. Returns the last
     /// report.
-    pub fn run(&self, request: &MoveRequest, reports: &mpsc::Sender<MoveReport>) -> MoveReport {
+    pub fn run(
+        &self,
+        request: &MoveRequest,
+        on_refusal: OnBudgetRefusal,
+        reports: &mpsc::Sender<MoveReport>,
+    ) -> MoveReport {
         let planned = match self.plan(&MoveRequest { nodes: Vec::new(), lost: None, ..request.clone() }) {
             Ok(mut planned) => planned.remove(0),
             Err(why) => return MoveReport::Failed(why),
@@ -86,7 +100,7 @@ impl VolumeMoves {
         if from == to {
             return MoveReport::Done(format!("already on {to}"));
         }
-        let running = RunningMove::new(self, &planned, reports, false);
+        let running = RunningMove { on_refusal, ..RunningMove::new(self, &planned, reports, false) };
         let outcome = planned.problem.clone().map_or_else(|| running.run(), |why| Err(io::Error::other(why)));
         let report = match outcome {
             Ok(SwitchOutcome::Switched(before)) => running.answer_for_pods(&before),
@@ -127,7 +141,15 @@ impl<'a> RunningMove<'a> {
         is_return: bool,
     ) -> RunningMove<'a> {
         let id = format!("{:016x}", rand::random::<u64>());
-        RunningMove { moves, planned, reports, id, n_passes: Cell::new(0), is_return }
+        RunningMove {
+            moves,
+            planned,
+            reports,
+            id,
+            n_passes: Cell::new(0),
+            is_return,
+            on_refusal: OnBudgetRefusal::Wait,
+        }
     }
 
     fn run(&self) -> io::Result<SwitchOutcome> {
@@ -376,6 +398,7 @@ impl<'a> RunningMove<'a> {
             }
             if self.is_cancelled() { Err(cancelled()) } else { Ok(()) }
         };
+        let began = Instant::now();
         let group = loop {
             let status = match self.commit(true, &|view, group| self.hold_and_evict(view, group, at_start))? {
                 Ok(group) => break group,
@@ -384,6 +407,9 @@ impl<'a> RunningMove<'a> {
             };
             let causes = status.details().and_then(|details| details.causes.clone()).unwrap_or_default();
             let why = causes.into_iter().find_map(|it| it.message).unwrap_or_else(|| status.message().to_owned());
+            if matches!(self.on_refusal, OnBudgetRefusal::FailAfter(limit) if began.elapsed() > limit) {
+                return Err(io::Error::other(format!("its pods cannot be evicted: {why}")));
+            }
             if why != told {
                 self.report(MoveReport::Step(format!("its pods cannot be evicted yet: {why}")))?;
                 told = why;
@@ -417,6 +443,10 @@ impl<'a> RunningMove<'a> {
             let (namespace, name) = (pod.key.namespace(), pod.key.name());
             if pod.meta.controller().is_none() && !at_start.pods.contains_key(&pod.key) {
                 return Err(io::Error::other(format!("pod {name} is new, and has no controller to recreate it")));
+            }
+            if self.on_refusal == OnBudgetRefusal::DeletePods {
+                requests.push(delete_pod(pod));
+                continue;
             }
             let object = json!({
                 "apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"namespace": namespace, "name": name},

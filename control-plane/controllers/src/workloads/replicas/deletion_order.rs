@@ -19,9 +19,9 @@ use copepod_api::{
     resource::{NODES, PODS},
 };
 use copepod_store::View;
-use serde::Deserialize;
 
 use super::ReplicaKind;
+use crate::pod_moves::is_cordoned;
 
 const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
 const ZONE: &str = "topology.kubernetes.io/zone";
@@ -202,22 +202,6 @@ fn is_spread_over_zones<S: ReplicaKind>(set: &TypedObject<S>) -> bool {
     let constraints = spec.and_then(|spec| spec.topology_spread_constraints.as_ref());
 
     constraints.into_iter().flatten().any(|constraint| constraint.topology_key == ZONE)
-}
-
-/// Reads `spec.unschedulable` without decoding the rest of the node.
-fn is_cordoned(node: &Object) -> bool {
-    #[derive(Deserialize)]
-    struct Node {
-        spec: Option<Spec>,
-    }
-
-    #[derive(Deserialize)]
-    struct Spec {
-        unschedulable: Option<bool>,
-    }
-
-    let spec = serde_json::from_slice::<Node>(&node.bytes()).ok().and_then(|node| node.spec);
-    spec.is_some_and(|spec| spec.unschedulable == Some(true))
 }
 
 /// The binary order of magnitude of an age in seconds.

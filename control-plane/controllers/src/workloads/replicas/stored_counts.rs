@@ -72,7 +72,7 @@ mod tests {
             let set = world.view.get::<ReplicaSet>("default", "web").unwrap();
             let selector = set.selector().unwrap();
             let claims = ClaimedObjects::of::<Pod, ReplicaSet>(&world.view, &set, &selector);
-            let looked = ClassifiedPods::classify(&set, &claims.own, world.now);
+            let looked = ClassifiedPods::classify(&world.view, &set, &claims.own, world.now);
             let is_plain = claims.adopt.is_empty() && claims.release.is_empty() && looked.replaced.is_empty();
             match classify(&world.view, &set, &selector, wanted, world.now) {
                 Some(counted) => {

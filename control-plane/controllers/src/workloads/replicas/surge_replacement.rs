@@ -1,17 +1,27 @@
 //! Pods that are replaced before they are deleted.
 //!
-//! An eviction deletes a pod first, and its set then replaces it. Where that is too much (one replica, a budget without
-//! room), a pod can be marked instead. Its set starts another one, waits until that one is available, and only then
-//! deletes the marked one, as a rolling update with surge would. `copepod drain --surge` marks the pods of a node. The
-//! mark is an annotation, so any client can set it, and removing it before the end keeps the pod.
-//!
-//! The node lifecycle controller marks the pods of a failed node in the same way, as they may come back.
+//! A set starts a replacement for a marked pod, and the marked pod is deleted when that is available, as in a rolling
+//! update with surge. The drain controller marks the pods that it moves (`pod_moves.rs`). The node lifecycle controller
+//! marks the pods of a failed node, because they may come back. Removing the mark before the end keeps the pod.
 
 use std::sync::Arc;
 
-use copepod_api::Object;
+use copepod_api::{Object, drain};
+use copepod_store::View;
 
-use crate::pods;
+use crate::{pod_moves, pods};
+
+/// Whether the pod has a mark that makes its set start a replacement beside it.
+pub fn starts_first(view: &View, pod: &Object) -> bool {
+    pod.meta.is_replaced_for_failed_node()
+        || pod_moves::is_moving(view, pod) && pod_moves::surge_limit(view, pod).is_ok()
+}
+
+/// Whether the drain controller has marked the pod, and will evict it with the options of its request. The set deletes
+/// other marked pods itself, among them those that `drain --surge` of a client before 0.4.0 has marked.
+pub fn is_evicted_by_drain(view: &View, pod: &Object) -> bool {
+    pod_moves::is_marked(pod) && pod_moves::node_of(view, pod).is_some_and(|node| drain::is_in_progress(&node.meta))
+}
 
 /// The marked pods that may be deleted: all but as many as the others fall short. Pods that do not serve go first, and
 /// at once unless that is because of their node.

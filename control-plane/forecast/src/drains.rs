@@ -1,0 +1,138 @@
+//! Plays a drain to its end. The drain controller itself runs on the fork, so its statuses are the forecast.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+
+use copepod_api::{
+    Key, Object, Op, Precondition, Request, Resource, Timestamp, User,
+    drain::{self, DrainFailure, DrainState, DrainStatus, MoveState},
+    k8s_openapi::api::core::v1::{Node, Pod},
+    resource::{NODES, PODS},
+    time::SignedDuration,
+};
+use copepod_controllers::nodes::drain::DrainingNodes;
+
+use crate::fork::{Fork, PlayLimit};
+
+/// A pod is assumed to become ready if it was created, scheduled or started less than this time ago.
+const START_TIME: SignedDuration = SignedDuration::from_mins(5);
+
+/// A pod with this many restarts is crashing. Fewer can be due to a reboot of its node.
+const CRASH_LOOP_RESTARTS: i32 = 3;
+
+/// The nodes on which the requests that the fork has committed so far start a drain.
+pub fn started_on(fork: &Fork<'_>) -> Vec<Key> {
+    let mut nodes = Vec::new();
+    for key in fork.touched().filter(|key| key.resource == NODES) {
+        let Some(node) = fork.view.object(key) else { continue };
+        if drain::is_requested(&node.meta) && DrainStatus::current(&node.meta).is_none() {
+            nodes.push(key.clone());
+        }
+    }
+    nodes
+}
+
+/// Runs the fork until the drains of these nodes have ended. Returns whether they did before `goes_on` stopped it.
+pub fn play(fork: &mut Fork<'_>, nodes: &[Key], goes_on: &dyn Fn() -> bool) -> bool {
+    remove_webhooks(fork);
+    finish_changing_pods(fork, goes_on);
+    finish_volume_moves(fork);
+
+    loop {
+        if !fork.run_until_stable(PlayLimit::EndOfDrains, goes_on) {
+            return false;
+        }
+        if !skip_unsimulated_workloads(fork, nodes) {
+            return true;
+        }
+    }
+}
+
+/// The statuses of the drains on the fork, by the names of their nodes.
+pub fn statuses(fork: &Fork<'_>, nodes: &[Key]) -> BTreeMap<String, DrainStatus> {
+    let mut statuses = BTreeMap::new();
+    for node in nodes.iter().filter_map(|key| fork.view.object(key)) {
+        statuses.extend(DrainStatus::current(&node.meta).map(|status| (node.key.name().to_owned(), status)));
+    }
+    statuses
+}
+
+/// A fork cannot call webhooks. They have admitted the pods that run, so they are assumed to admit their replacements.
+fn remove_webhooks(fork: &mut Fork<'_>) {
+    for plural in ["mutatingwebhookconfigurations", "validatingwebhookconfigurations"] {
+        let resource = Resource::new("admissionregistration.k8s.io", plural);
+        let keys: Vec<Key> = fork.view.objects(&resource, None).map(|it| it.key.clone()).collect();
+        for key in keys {
+            // The object exists, and its deletion has no precondition.
+            let _ = fork.view.apply_op(&Op::Delete { key, expect: Precondition::Any }, fork.now);
+        }
+    }
+}
+
+/// Lets pods that are starting or terminating finish, so that a disruption budget which waits for them does not look as
+/// if it would block the drain for ever.
+fn finish_changing_pods(fork: &mut Fork<'_>, goes_on: &dyn Fn() -> bool) {
+    let mut changing = Vec::new();
+    for pod in fork.view.objects(&PODS, None) {
+        if is_starting(pod, fork.now) || pod.meta.is_terminating() {
+            changing.push(pod.key.clone());
+        }
+    }
+    fork.play_nodes(changing.iter().collect(), goes_on);
+}
+
+fn is_starting(pod: &Object, now: Timestamp) -> bool {
+    let facts = pod.facts();
+    if facts.is_ready || facts.has_ended() || facts.restarts >= CRASH_LOOP_RESTARTS {
+        return false;
+    }
+
+    let conditions = pod.decoded::<Pod>().ok().and_then(|pod| pod.status?.conditions).unwrap_or_default();
+    let scheduled = conditions.into_iter().find(|condition| condition.type_ == "PodScheduled");
+    let scheduled_at = scheduled.and_then(|condition| condition.last_transition_time).map(|at| at.0);
+
+    let began = pod.meta.creation_timestamp.max(scheduled_at).max(facts.running_since);
+    began.is_some_and(|began| now.duration_since(began) < START_TIME)
+}
+
+/// A fork copies no files, so it takes the volume moves of other drains as finished. All pods would wait for them.
+fn finish_volume_moves(fork: &mut Fork<'_>) {
+    let mut requests = Vec::new();
+    for node in DrainingNodes::of(&fork.view).cordoned(&fork.view) {
+        if let Some(status) = DrainStatus::current(&node.meta).filter(|it| it.state == DrainState::MovingVolumes) {
+            let patch = DrainStatus { state: DrainState::MovingPods, ..status }.to_patch();
+            requests.push(Request::merge::<Node>(&User::system("system:forecast"), "", node.key.name(), patch));
+        }
+    }
+
+    // If this fails, the drain does not end on the fork, which its forecast shows.
+    let _ = fork.commit(&requests);
+}
+
+/// A fork has no operators, CSI drivers or other schedulers, so a workload that waits for one stalls the drain here but
+/// not in the cluster. This marks such workloads as unknown and resumes the drain. Returns whether there were any.
+fn skip_unsimulated_workloads(fork: &mut Fork<'_>, nodes: &[Key]) -> bool {
+    let mut stalled = statuses(fork, nodes);
+    stalled.retain(|_, status| matches!(status.state, DrainState::Failed { cause: DrainFailure::Stalled, .. }));
+
+    let states: Vec<MoveState> = stalled.values().flat_map(|it| &it.workloads).map(|entry| entry.state).collect();
+    if !states.contains(&MoveState::Waiting) {
+        return false;
+    }
+
+    let mut requests = Vec::new();
+    for (node, mut status) in stalled {
+        status.state = DrainState::MovingPods;
+        for entry in status.workloads.iter_mut().filter(|entry| !entry.is_finished()) {
+            entry.progressed = fork.now;
+            if entry.state == MoveState::Waiting {
+                entry.state = MoveState::Unknown;
+                entry.message = format!("cannot be forecast: in the simulation, it {}", entry.message);
+            }
+        }
+        requests.push(Request::merge::<Node>(&User::system("system:forecast"), "", &node, status.to_patch()));
+    }
+    fork.commit(&requests).is_ok()
+}
