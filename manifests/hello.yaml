@@ -57,7 +57,7 @@ spec:
       targetPort: http
       nodePort: 30080
 ---
-# A drained node gives up its pods one at a time.
+# Evictions take at most one pod away at a time.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

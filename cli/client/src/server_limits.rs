@@ -22,6 +22,9 @@ pub struct ServerLimits {
     /// Whether a new project is refused if a variable that looks like a secret is not set.
     #[serde(default)]
     pub requires_secret_variables: bool,
+    /// Whether the leader has a drain controller.
+    #[serde(default)]
+    pub drains_nodes: bool,
 }
 
 impl ServerLimits {

@@ -136,12 +136,12 @@ pub enum OperatorCommand {
     /// Mark nodes as unschedulable
     #[command(after_help = "Examples:\n  copepod cordon n1")]
     Cordon(cordon::CordonArgs),
-    /// Mark nodes as schedulable
+    /// Mark nodes as schedulable, which also ends their drains
     #[command(after_help = "Examples:\n  copepod uncordon n1")]
     Uncordon(cordon::CordonArgs),
-    /// Evict pods from nodes, respecting PodDisruptionBudgets
+    /// Move the pods of nodes elsewhere, without downtime where their workloads allow it
     #[command(
-        after_help = "Examples:\n  copepod drain n1\n  copepod drain n1 --surge --timeout 5m\n  copepod drain n1 --move-volumes"
+        after_help = "Examples:\n  copepod drain n1\n  copepod drain n1 n2 --timeout 5m\n  copepod drain n1 --move-volumes"
     )]
     Drain(drain::Drain),
     /// List, move, promote and recover local volumes

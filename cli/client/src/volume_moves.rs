@@ -56,15 +56,9 @@ pub async fn immovable(client: &Client, nodes: &[String]) -> CliResult<Vec<(Stri
     Ok(found)
 }
 
-/// `PVC shop/data, shop/wal`
-pub fn label(planned: &PlannedMove) -> String {
-    let claims: Vec<String> = planned.claims.iter().map(|claim| format!("{}/{claim}", planned.namespace)).collect();
-    format!("PVC {}", claims.join(", "))
-}
-
 /// What would happen, or why not.
 pub fn describe(planned: &PlannedMove) -> String {
-    let (PlannedMove { from, to, size, .. }, label) = (planned, label(planned));
+    let (PlannedMove { from, to, size, .. }, label) = (planned, planned.label());
     match &planned.problem {
         Some(why) => format!("{label} cannot be moved: {}", plain(why)),
         None if from == to => format!("{label} is already on {to}"),
@@ -83,10 +77,9 @@ pub fn check(moves: &[PlannedMove]) -> CliResult {
 
 /// The move ends, and the pods go on where they were, if this future is dropped before the switch.
 pub async fn carry_out(client: &Client, planned: &PlannedMove) -> CliResult {
-    let PlannedMove { namespace, claims, from, to, size, .. } = planned.clone();
-    let request =
-        json!(MoveRequest { namespace, claims, to: Some(to.clone()), size: Some(size), ..MoveRequest::default() });
-    let label = label(planned);
+    let PlannedMove { from, to, .. } = planned;
+    let request = json!(planned.request());
+    let label = planned.label();
     match follow(client, "/copepod/v1/volume-moves", &request, &label).await? {
         Some(Ok(())) => Ok(()),
         Some(Err(why)) => Err(CliError::new(format!("failed to move {label}: {why}"))),

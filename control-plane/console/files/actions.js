@@ -13,7 +13,7 @@ const REVISION = "deployment.kubernetes.io/revision";
 // How long somebody may go on typing a number before its plan is made.
 const TYPING_MS = 200;
 
-const EVICTION_RETRY_MS = 1000;
+const DRAIN_REFRESH_MS = 1000;
 
 // A forecast as lines, as `copepod plan` prints it.
 export function planLines(forecast) {
@@ -277,51 +277,73 @@ const podsToEvict = async (node) => {
   return list.items.filter((pod) => !["Succeeded", "Failed"].includes(pod.status.phase) && !isOf(pod, "DaemonSet", "Node"));
 };
 
+// The stored form of a drain is described in api/src/drain.rs.
+const DRAIN = "copepod.io/drain";
+const DRAIN_STATUS = "copepod.io/drain-status";
+
+const drainPatch = (request) => ({ metadata: { annotations: { [DRAIN]: JSON.stringify(request) } }, spec: { unschedulable: true } });
+
+const drainLines = (status) =>
+  status.workloads.map(({ workload: { kind, namespace, name }, message }) => `${kind.toLowerCase()} ${namespace}/${name} ${message}`);
+
+// Shows the progress of the drain controller until the node is drained or the dialog is closed.
+async function followDrain(path, say, isOpen) {
+  while (isOpen()) {
+    const { annotations = {} } = (await get(path)).metadata;
+    if (!annotations[DRAIN]) throw new Error("the node was uncordoned, which has ended its drain");
+
+    const status = JSON.parse(annotations[DRAIN_STATUS] ?? "null");
+    if (status?.request === annotations[DRAIN]) {
+      if (status.state.phase === "Drained") return;
+      if (status.state.phase === "Failed") throw new Error(status.state.message);
+      say(["The drain continues if you close this window. Uncordon the node to end it.", ...drainLines(status)]);
+    }
+    await pause(DRAIN_REFRESH_MS);
+  }
+}
+
 export function drain(path, node) {
   const agreed = h("input", { type: "checkbox", name: "agreed" });
   const losses = h("label.losses", { hidden: true });
-  const unschedulable = { path, mergePatch: { spec: { unschedulable: true } } };
+  let request;
+
+  const preview = async () => {
+    const pods = await podsToEvict(node);
+    const named = (chosen) => chosen.map((pod) => pod.metadata.name).join(", ");
+    const alone = pods.filter((pod) => !pod.metadata.ownerReferences?.some((owner) => owner.controller));
+    const withData = pods.filter((pod) => pod.spec.volumes?.some((volume) => volume.emptyDir && volume.emptyDir.medium !== "Memory"));
+    const lost = [
+      alone.length && `these pods have no controller to recreate them: ${named(alone)}`,
+      withData.length && `these pods lose the data in their emptyDir volumes: ${named(withData)}`,
+    ].filter(Boolean);
+    losses.hidden = !lost.length;
+    losses.replaceChildren(agreed, ` I accept that ${lost.join("; ")}`);
+    if (lost.length && !agreed.checked) throw new ApiError(0, { message: "select the checkbox to confirm" });
+
+    const options = { id: new Date().toISOString(), force: alone.length > 0, deleteEmptyDirData: withData.length > 0 };
+    const objects = [{ ...parsePath(path), mergePatch: drainPatch(options) }];
+    const forecast = await post("/copepod/v1/plan", { objects, manager: "copepod-console" });
+    const status = forecast.drains?.[node];
+    const { drainsNodes } = await get("/copepod/v1/apply");
+    if (!status || !drainsNodes) throw new Error("a server runs an older version; drain the node with `copepod drain`");
+    if (status.state.phase === "Failed") throw new Error(`the drain would fail: ${status.state.message}`);
+    if (status.state.phase !== "Drained") throw new Error("the forecast is incomplete; drain the node with `copepod drain`");
+
+    const methods = status.workloads.map(({ workload: { kind, namespace, name }, method }) => [`${namespace}/${kind}/${name}`, method]);
+    request = { ...options, announced: Object.fromEntries(methods) };
+    return [...drainLines(status), ...planLines(forecast)];
+  };
+
   dialog({
     title: `Drain ${node}`,
-    text: "The node is cordoned and its pods are evicted, respecting PodDisruptionBudgets. DaemonSet pods stay.",
+    text: "The node is cordoned, and its pods move to other nodes within their PodDisruptionBudgets. DaemonSet pods stay.",
     fields: [losses],
-    plans: async () => {
-      const pods = await podsToEvict(node);
-      const named = (chosen) => chosen.map((pod) => pod.metadata.name).join(", ");
-      const alone = pods.filter((pod) => !pod.metadata.ownerReferences?.some((owner) => owner.controller));
-      const withData = pods.filter((pod) => pod.spec.volumes?.some((volume) => volume.emptyDir));
-      const lost = [
-        alone.length && `these pods have no controller to recreate them: ${named(alone)}`,
-        withData.length && `these pods lose the data in their emptyDir volumes: ${named(withData)}`,
-      ].filter(Boolean);
-      losses.hidden = !lost.length;
-      losses.replaceChildren(agreed, ` I accept that ${lost.join("; ")}`);
-      if (lost.length && !agreed.checked) throw new ApiError(0, { message: "select the checkbox to confirm" });
-      return [unschedulable, ...pods.map((pod) => ({ path: pathOf({ plural: "pods", ...pick(pod) }), delete: {} }))];
-    },
+    preview,
     run: async (say, isOpen) => {
-      await mergePatch(path, unschedulable.mergePatch);
-      for (let pods = await podsToEvict(node); pods.length && isOpen(); pods = await podsToEvict(node)) {
-        say([`${plural(pods.length, "pod")} left; closing this window stops the drain`, ...(await Promise.all(pods.map(evict)))]);
-        await pause(EVICTION_RETRY_MS);
-      }
+      await mergePatch(path, drainPatch(request));
+      await followDrain(path, say, isOpen);
     },
     verb: () => "Drain",
     isDangerous: true,
   });
-}
-
-const pick = ({ metadata: { namespace, name } }) => ({ namespace, name });
-
-async function evict(pod) {
-  const { namespace, name, uid, deletionTimestamp } = pod.metadata;
-  if (deletionTimestamp) return `${namespace}/${name} is terminating`;
-  const eviction = { apiVersion: "policy/v1", kind: "Eviction", metadata: { namespace, name }, deleteOptions: { preconditions: { uid } } };
-  try {
-    await post(`${pathOf({ plural: "pods", namespace, name })}/eviction`, eviction);
-  } catch (error) {
-    if (error.code === 429) return `${namespace}/${name} cannot be evicted yet: ${error.status.details?.causes?.[0]?.message ?? error.message}`;
-    if (![404, 409].includes(error.code)) throw error;
-  }
-  return `${namespace}/${name} evicted`;
 }

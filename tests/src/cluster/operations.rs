@@ -5,6 +5,7 @@ mod audit;
 pub(crate) mod backups;
 pub(crate) mod certificates;
 mod consistent_backups;
+mod drains;
 pub(crate) mod installed;
 mod keys;
 mod log_level;

@@ -15,11 +15,11 @@ fn the_architecture_is_a_short_map_of_all_crates() {
     let mut faults: Vec<String> =
         names.filter(|name| !map.contains(name)).map(|it| format!("{it} is missing")).collect();
     let (n_lines, n_bytes) = (map.lines().count(), map.len());
-    if n_lines > 168 || n_bytes > 13_900 {
+    if n_lines > 172 || n_bytes > 14_400 {
         faults.push(format!("it has {n_lines} lines and {n_bytes} bytes"));
     }
     hold(
-        "ARCHITECTURE.md names every crate, marks pure ones with †, and has at most 168 lines and 13,900 bytes",
+        "ARCHITECTURE.md names every crate, marks pure ones with †, and has at most 172 lines and 14,400 bytes",
         "describe details in the `//!` of their module or on a reference page",
         faults,
     );

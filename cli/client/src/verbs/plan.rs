@@ -3,19 +3,19 @@
 use std::collections::BTreeMap;
 
 use clap::Args;
-use copepod_api::volume_moves::PlannedMove;
 use copepod_api::{
-    Kind,
+    Kind, Timestamp,
+    drain::{DrainRequest, EvictionLoss},
     json::{self, set_field},
-    persistent_volumes,
 };
 use serde_json::{Value, json};
 
+use super::drain::preview::{self, DrainForecast, DrainScope};
 use crate::{
     client::Client,
     error::{CliResult, refused},
     manifests::{ObjectManifest, ResolvedInput, sources::ManifestSources},
-    output::text,
+    output::{list, plain, text},
     transactions::{
         ApplyOptions, CheckedParts, MANAGER, Transactions, forecast, kinds_of, one_by_one, print_warnings,
         volumes::DeletedVolumes,
@@ -30,7 +30,7 @@ pub struct PlanArgs {
     sources: ManifestSources,
     #[command(flatten)]
     options: ApplyOptions,
-    /// Forecast a drain of these nodes, and list the volumes that would stay behind
+    /// Forecast a drain of these nodes: what happens to each workload, and which volumes stay behind
     #[arg(long, value_name = "NODE", value_delimiter = ',', conflicts_with_all = ["files", "kustomize"])]
     drain: Vec<String>,
     /// Forecast a drain that moves local volumes
@@ -43,33 +43,7 @@ pub struct PlanArgs {
 
 pub async fn run(plan: PlanArgs, client: &Client, namespace: Option<&str>) -> CliResult {
     if !plan.drain.is_empty() {
-        let moves = match super::drain::plan_moves(client, &plan.drain).await {
-            // Only an aside, which an older cluster cannot give.
-            Err(_) if !plan.move_volumes => Vec::new(),
-            moves => moves?,
-        };
-        let made: &[PlannedMove] = if plan.move_volumes { &moves } else { &[] };
-        if plan.move_volumes {
-            super::drain::warn_of_immovable(client, &plan.drain).await?;
-        }
-        let objects = drain_objects(client, &plan.drain, made).await?;
-        let txn = json!({"manager": MANAGER, "objects": objects});
-        let mut forecast = forecast::ask(client, txn.to_string()).await??;
-        let changes = json::find_mut(&mut forecast, "changes").and_then(Value::as_array_mut).into_iter().flatten();
-        changes
-            .filter(|change| change["plural"] == "nodes")
-            .for_each(|node| set_field(node, ["outcome"], "cordoned".into()));
-        set_field(&mut forecast, ["volumeMoves"], json!(moves));
-        if plan.output.is_none() {
-            for line in moves.iter().map(volume_moves::describe) {
-                println!("{}{line}", if plan.move_volumes { "" } else { "with --move-volumes, " });
-            }
-            for pod in objects.iter().filter(|object| object["plural"] == "pods") {
-                println!("pod {}/{} would be evicted", text(&pod["namespace"]), text(&pod["name"]));
-            }
-        }
-        print(&plan, forecast, &DeletedVolumes::of_objects(client, &objects).await, &[]);
-        return volume_moves::check(made);
+        return plan_drain(&plan, client).await;
     }
     let input = plan.options.read(&plan.sources, namespace.unwrap_or(client.namespace())).await?;
     let resolved = input.resolve(client, namespace).await?;
@@ -121,23 +95,63 @@ fn print(plan: &PlanArgs, mut forecast: Value, volumes: &DeletedVolumes, kinds: 
     }
 }
 
-/// A drain as a transaction, as if no disruption budget held it up.
-async fn drain_objects(client: &Client, nodes: &[String], moves: &[PlannedMove]) -> CliResult<Vec<Value>> {
-    let cordon = |name| json!({"plural": "nodes", "version": "v1", "name": name, "mergePatch": {"spec": {"unschedulable": true}}});
-    let evict = |pod: Value| {
-        let [namespace, name] = ["namespace", "name"].map(|field| &pod["metadata"][field]);
-        json!({"plural": "pods", "version": "v1", "namespace": namespace, "name": name, "delete": {}})
+async fn plan_drain(plan: &PlanArgs, client: &Client) -> CliResult {
+    let request = DrainRequest {
+        id: Timestamp::now().to_string(),
+        force: true,
+        delete_empty_dir_data: true,
+        move_volumes: plan.move_volumes,
+        ..DrainRequest::default()
     };
-    let pods = super::drain::look_ahead(client, nodes, moves).await?;
-    for (flag, why) in super::drain::losses(&pods) {
-        eprintln!("warning: {why}; the drain requires {flag}");
+    let scope = DrainScope::read(client, preview::get_nodes(client, &plan.drain).await?, &request).await?;
+
+    // Without the flag, the moves are only a suggestion, which an older cluster cannot give.
+    let moves =
+        if plan.move_volumes { scope.moves.clone() } else { scope.plan_moves(client).await.unwrap_or_default() };
+
+    let mut objects = scope.simulated_objects(&request);
+    objects.extend(scope.pods.iter().map(deletion));
+    let mut forecast = scope.forecast(client, &request).await?;
+    let drain = DrainForecast::of(&forecast)?;
+    if drain.is_none() {
+        // A server without a drain controller can only forecast the deletion of the pods.
+        forecast = forecast::ask(client, json!({"manager": MANAGER, "objects": objects}).to_string()).await??;
     }
-    let moved = moves.iter().filter(|planned| planned.problem.is_none()).flat_map(|planned| {
-        let patch = json!({"spec": {"nodeAffinity": persistent_volumes::affinity_to(&planned.to)}});
-        let switch = move |name: &String| json!({"plural": "persistentvolumes", "version": "v1", "name": name, "mergePatch": patch});
-        planned.volumes.iter().map(switch)
-    });
-    Ok(nodes.iter().map(cordon).chain(moved).chain(pods.into_iter().map(evict)).collect())
+
+    let changes = json::find_mut(&mut forecast, "changes").and_then(Value::as_array_mut).into_iter().flatten();
+    for node in changes.filter(|change| change["plural"] == "nodes") {
+        set_field(node, ["outcome"], "cordoned".into());
+    }
+    set_field(&mut forecast, ["volumeMoves"], json!(moves));
+
+    if plan.output.is_none() {
+        drain.iter().flat_map(DrainForecast::lines).for_each(|line| println!("{line}"));
+        for line in moves.iter().map(volume_moves::describe) {
+            println!("{}{line}", if plan.move_volumes { "" } else { "with --move-volumes, " });
+        }
+        let changes = list(&forecast["changes"]).iter();
+        for pod in changes.filter(|change| change["plural"] == "pods" && change["change"] == "deleted") {
+            println!("pod {}/{} would be evicted", text(&pod["namespace"]), text(&pod["name"]));
+        }
+    }
+    print(plan, forecast, &DeletedVolumes::of_objects(client, &objects).await, &[]);
+
+    scope.warn(client).await;
+    for loss in EvictionLoss::ALL {
+        if let Some(message) = loss.describe(&scope.pods) {
+            eprintln!("warning: {message}; the drain requires {}", loss.flag());
+        }
+    }
+    if let Some(Err(error)) = drain.as_ref().map(DrainForecast::check) {
+        eprintln!("warning: the drain would fail: {}", plain(&error.message));
+    }
+    volume_moves::check(&scope.moves)
+}
+
+/// The object of a transaction that deletes a pod.
+fn deletion(pod: &Value) -> Value {
+    let metadata = &pod["metadata"];
+    json!({"plural": "pods", "version": "v1", "namespace": metadata["namespace"], "name": metadata["name"], "delete": {}})
 }
 
 /// Adds what only the dry run knows: the changed fields, and what is pruned as opposed to what follows from that.

@@ -129,7 +129,7 @@ fn a_drain_respects_the_disruption_budget() {
     let (_, failures) = load.end();
     assert!(failures.is_empty(), "{failures:?}");
 
-    // The budget allows no disruption: the drain names the budget and the pod that waits.
+    // Replacements start first, so the node can be drained under a budget that allows no disruption.
     cluster.ok(&["uncordon", "n3"]);
     let budget = "{apiVersion: policy/v1, kind: PodDisruptionBudget, metadata: {name: hello}, \
                   spec: {minAvailable: 3, selector: {matchLabels: {app: hello}}}}";
@@ -138,16 +138,10 @@ fn a_drain_respects_the_disruption_budget() {
         cluster.get(&["poddisruptionbudget", "hello"])["status"]["disruptionsAllowed"] == 0
     });
     let node = string(&cluster.pods("hello")[0]["spec"]["nodeName"]);
-    let failure = cluster.fails(&["drain", &node, "--timeout", "2"]);
-    assert!(failure.contains("hello") && failure.contains("budget"), "{failure}");
-    assert_eq!(cluster.ready_pods("hello").len(), 3);
-
-    // With `--surge`, replacements start first. So the node can be drained even under this budget, and no request
-    // fails.
     let load = HttpLoad::on(vec![format!("{}:30080", cluster.node_address("n1"))], "/", 3);
     let mut least = usize::MAX;
     thread::scope(|scope| {
-        let drain = scope.spawn(|| cluster.ok(&["drain", &node, "--surge"]));
+        let drain = scope.spawn(|| cluster.ok(&["drain", &node]));
         while !drain.is_finished() {
             least = least.min(cluster.ready_pods("hello").len());
         }
@@ -158,15 +152,20 @@ fn a_drain_respects_the_disruption_budget() {
     let (_, failures) = load.end();
     assert!(failures.is_empty(), "{failures:?}");
 
-    // No other node accepts pods, so the drain fails at once instead of waiting.
+    // No other node accepts pods, so the budget can never be kept, and the drain fails before it changes anything.
     for other in ["n1", "n2", "n3"] {
         cluster.ok(&["cordon", other]);
     }
     let last = string(&cluster.pods("hello")[0]["spec"]["nodeName"]);
-    for surge in [&["drain", &last][..], &["drain", &last, "--surge"]] {
-        let failure = cluster.fails(surge);
-        assert!(failure.contains(&format!("{last} is the only schedulable node")), "{failure}");
-    }
+    cluster.ok(&["uncordon", &last]);
+    let failure = cluster.fails(&["drain", &last]);
+    assert!(failure.contains("The disruption budget hello needs 3 healthy pods"), "{failure}");
+    assert_ne!(cluster.get(&["node", &last])["spec"]["unschedulable"], true);
+
+    // Without the budget, a script that passes `--surge` still relies on the pods staying up.
+    cluster.ok(&["delete", "poddisruptionbudget", "hello"]);
+    let failure = cluster.fails(&["drain", &last, "--surge"]);
+    assert!(failure.contains("no replacement could start for deployment default/hello"), "{failure}");
     assert_eq!(cluster.ready_pods("hello").len(), 3);
 }
 

@@ -9,8 +9,8 @@ use copepod_api::{
 };
 use serde_json::Value;
 
-use super::{is_open, named, text};
-use crate::{client::Client, error::CliResult};
+use super::preview::named;
+use crate::{client::Client, error::CliResult, output::text, workloads::is_ready};
 
 /// A warning for each such volume. `pods` are those that are evicted.
 pub async fn warnings(
@@ -97,4 +97,12 @@ fn find(nodes: &[Value], volumes: Vec<Value>, drained: &[String], pods: &[Value]
         ))
     });
     stranded.collect()
+}
+
+/// Whether a node is ready and accepts pods without tolerations.
+pub fn is_open(node: &Value) -> bool {
+    let closes = |taint: &Value| matches!(taint["effect"].as_str(), Some("NoSchedule" | "NoExecute"));
+    is_ready(node)
+        && node["spec"]["unschedulable"] != true
+        && !node["spec"]["taints"].as_array().into_iter().flatten().any(closes)
 }
