@@ -160,7 +160,10 @@ fn reconcile_node(view: &View, node: &Object) -> Plan {
                 plan.because(format!("it is being drained: {} {}", entry.workload, entry.message));
             }
         }
-        DrainState::Drained => {}
+        DrainState::Drained => {
+            plan.because("it is drained and cordoned, so it gets no new pods");
+            plan.advise(format!("when the maintenance is over, run `copepod uncordon {}`", node.key.name()));
+        }
         DrainState::Failed { message, hint, .. } => {
             plan.because(format!("its drain has failed: {message}"));
             plan.advise(hint.clone());

@@ -51,7 +51,7 @@ impl ReadySpells {
 }
 
 pub(super) struct ArrivalWatch {
-    /// How many pods were ready before, and have a controller.
+    /// How many pods with a controller were ready before, or could not be scheduled, as after a drain of their node.
     n_expected: usize,
     spells: ReadySpells,
     stuck_since: Option<Duration>,
@@ -62,7 +62,8 @@ impl ArrivalWatch {
     pub fn of(before: &VolumeGroup) -> ArrivalWatch {
         let counts = |pod: &&Arc<Object>| {
             let is_job = pod.meta.controller().map(|owner| owner.kind == "Job");
-            pod.facts().is_ready && !pod.meta.is_terminating() && is_job == Some(false)
+            let is_stranded = pod.node.is_none() && pod.value()["spec"]["schedulingGates"][0].is_null();
+            (pod.facts().is_ready || is_stranded) && !pod.meta.is_terminating() && is_job == Some(false)
         };
         ArrivalWatch {
             n_expected: before.pods.values().filter(counts).count(),

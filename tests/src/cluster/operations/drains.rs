@@ -73,6 +73,18 @@ fn a_drain_with_volumes_survives_its_client_and_its_leader() {
     shop.check_rows();
 }
 
+#[test]
+fn a_volume_that_follows_a_plain_drain_has_moved_only_when_its_pod_is_ready() {
+    let shop = Shop::start(1);
+    let node = shop.node_of("app");
+    shop.cluster.ok(&["drain", &node]);
+    assert!(shop.cluster.ok(&["why", &format!("node/{node}")]).contains("it is drained and cordoned"));
+
+    shop.cluster.ok(&["drain", &node, "--move-volumes"]);
+    assert_eq!(shop.cluster.ready_pods("app").len(), 1);
+    shop.check_rows();
+}
+
 impl Shop {
     fn start(n_servers: u32) -> Shop {
         let cluster = LabCluster::up(n_servers, 3);

@@ -288,6 +288,8 @@ impl<'v> NodeDrain<'v> {
             "the pods start where their volumes are, which `copepod volume list` shows"
         } else if self.status.workloads.iter().any(|entry| entry.state == MoveState::Blocked) {
             "add replicas, change the PodDisruptionBudget, or pass --disable-eviction to ignore it"
+        } else if self.request.move_volumes {
+            "`copepod why` explains a workload that does not start, and `copepod volume move` takes its volume back"
         } else {
             "`copepod why` explains a workload that does not start"
         };
