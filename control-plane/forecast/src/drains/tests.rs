@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use copepod_api::{
     Key, Request, User,
     drain::{self, DrainFailure, DrainRequest, DrainState, DrainStatus, MoveState},
-    k8s_openapi::api::core::v1::Pod,
+    k8s_openapi::api::{apps::v1::Deployment, core::v1::Pod},
     resource::{NAMESPACES, NODES},
 };
 use serde_json::json;
@@ -212,6 +212,18 @@ fn the_forecast_looks_past_the_volume_moves_of_another_drain() {
     cluster.wait(5);
 
     assert_eq!(verdicts(&cluster.plan("n1", &DrainRequest::default()).drains), ["n1 Drained", "db Down"]);
+}
+
+#[test]
+fn a_gated_pod_of_a_rollout_does_not_hide_that_there_is_no_room() {
+    let mut cluster = Cluster::of("node n1 | deployment web 1", 7);
+    let patch = json!({"spec": {"template": {"spec": {"schedulingGates": [{"name": "example.org/wait"}]}}}});
+    cluster.submit(&[Request::merge::<Deployment>(&User::system("admin"), "web", "web", patch)]);
+    cluster.wait(60);
+
+    let plan = cluster.plan("n1", &DrainRequest::default());
+    assert_eq!(verdicts(&plan.drains), ["n1 Drained", "web Down"]);
+    assert_eq!(verdicts(&drain_n1(&mut cluster, &announced(&plan))), verdicts(&plan.drains));
 }
 
 #[test]

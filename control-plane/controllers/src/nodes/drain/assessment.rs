@@ -73,7 +73,7 @@ impl<'v> ActiveMove<'v> {
     pub fn new(
         view: &View,
         mut entry: WorkloadMove,
-        pods: WorkloadPods<'v>,
+        mut pods: WorkloadPods<'v>,
         nodes: Vec<&'v str>,
         allowed: MoveMethod,
         now: Timestamp,
@@ -87,6 +87,9 @@ impl<'v> ActiveMove<'v> {
         // A pod that was still starting when the drain began needs an available replacement once it serves.
         let serving = pods.placed.iter().filter(|pod| pods::is_ready(pod) && !is_replacement(&entry, pod));
         entry.ready_before = entry.ready_before.max(serving.count());
+
+        // A gated pod that is older than the move, as of a release that waits for `depends_on`, replaces nothing.
+        pods.pending.retain(|pod| is_replacement(&entry, pod) || !workload::is_gated(pod));
 
         let mut active = ActiveMove { entry, pods, nodes, allowed, surge_limit: usize::MAX };
         active.follow_strategy(view, now);

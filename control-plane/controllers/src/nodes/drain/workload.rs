@@ -120,6 +120,10 @@ pub fn is_being_placed(pod: &Object) -> bool {
     status.and_then(|status| status.nominated_node_name).is_some_and(|node| !node.is_empty())
 }
 
+pub fn is_gated(pod: &Object) -> bool {
+    !pod.value()["spec"]["schedulingGates"][0].is_null()
+}
+
 /// Why a pod is not running or not ready, as far as its status says.
 pub fn obstacle(pod: &Object) -> Option<String> {
     if pod.node.is_none() {
