@@ -1,5 +1,6 @@
 //! `copepod delete`.
 
+mod node_pods;
 mod node_volumes;
 
 use std::time::Duration;
@@ -85,7 +86,8 @@ pub async fn run(delete: Delete, client: &Client, namespace: Option<&str>) -> Cl
     }
 
     let nodes = targets.iter().filter(|target| target.kind.group.is_empty() && &*target.kind.plural == "nodes");
-    node_volumes::warn(client, &nodes.map(|node| &*node.name).collect::<Vec<_>>()).await;
+    let nodes: Vec<&str> = nodes.map(|node| &*node.name).collect();
+    tokio::join!(node_pods::warn(client, &nodes), node_volumes::warn(client, &nodes));
 
     if let Some(project) = project.filter(|_| !delete.dry_run) {
         delete_releases(client, &project).await?;
