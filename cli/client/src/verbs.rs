@@ -139,7 +139,7 @@ pub enum OperatorCommand {
     /// Mark nodes as schedulable, which also ends their drains
     #[command(after_help = "Examples:\n  copepod uncordon n1")]
     Uncordon(cordon::CordonArgs),
-    /// Move the pods of nodes elsewhere, without downtime where their workloads allow it
+    /// Move pods off nodes, without downtime where possible
     #[command(
         after_help = "Examples:\n  copepod drain n1\n  copepod drain n1 n2 --timeout 5m\n  copepod drain n1 --move-volumes"
     )]

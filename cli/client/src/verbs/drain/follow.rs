@@ -174,10 +174,10 @@ impl Follower<'_> {
         let mut waits = self.waits.lock().unwrap_or_else(PoisonError::into_inner);
         for entry in &status.workloads {
             let id = entry.workload.id();
-            let is_as_planned = self.planned.get(&id).is_some_and(|planned| planned.message == entry.message);
+            let is_as_planned = self.planned.get(&id).is_none_or(|planned| planned.message == entry.message);
             let news = match entry.state {
                 MoveState::Moved if is_as_planned => "has moved",
-                MoveState::Restarted if is_as_planned => "has restarted",
+                MoveState::Restarted if is_as_planned && entry.workload.kind != "Job" => "has restarted",
                 _ => &entry.message,
             };
             let line = plain(&format!("{} {news}", entry.workload));

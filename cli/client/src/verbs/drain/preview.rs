@@ -200,8 +200,8 @@ impl DrainForecast {
                 return Err(CliError::new(message).hint("nothing was changed; uncordon that node first"));
             }
             return Err(CliError::new(lines.join("\n")).hint(
-                "nothing was changed; add a node or replicas, change the PodDisruptionBudget, or pass \
-                 --disable-eviction to ignore it",
+                "nothing was changed; add replicas that can run on other nodes, change the PodDisruptionBudget, or \
+                 pass --disable-eviction to ignore it",
             ));
         }
         Ok(())
