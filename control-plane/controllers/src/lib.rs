@@ -16,7 +16,6 @@ mod int_or_percent;
 mod node_addresses;
 mod node_ports;
 pub mod nodes;
-mod pod_moves;
 mod pods;
 pub mod policy;
 mod reconciler;

@@ -11,6 +11,7 @@ pub mod job;
 #[cfg(test)]
 mod large_workloads_tests;
 pub(crate) mod pod_creation;
+pub(crate) mod pod_moves;
 pub(crate) mod pod_template;
 #[cfg(test)]
 mod release_tests;

@@ -31,7 +31,7 @@ use copepod_store::{CollectionIndex, View, WatchEvent};
 use serde_json::json;
 
 use self::{active::ActiveDrains, writes::user};
-use crate::{Controller, pod_moves, requests, watch_events::states};
+use crate::{Controller, requests, watch_events::states, workloads::pod_moves};
 
 pub const CONTROLLER: Controller = Controller { name: "drain-controller", wakes, all, reconcile, refused };
 

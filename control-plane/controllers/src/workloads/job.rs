@@ -31,8 +31,8 @@ use serde_json::{Value, json};
 use crate::{
     Controller,
     controller_refs::{self, ClaimedObjects},
-    pod_moves, requests, time,
-    workloads::{pod_creation, replica_failure, replicas},
+    requests, time,
+    workloads::{pod_creation, pod_moves, replica_failure, replicas},
 };
 use outcome::JobOutcome;
 use pod_counts::{JobPodCounts, completions, is_indexed};

@@ -20,10 +20,9 @@ use serde_json::{Value, json};
 
 use crate::{
     controller_refs::{self, ClaimedObjects},
-    pod_moves,
     pods::{self, ReplicaState},
     requests, time,
-    workloads::{pod_creation, replica_failure},
+    workloads::{pod_creation, pod_moves, replica_failure},
 };
 
 /// A kind whose objects want a number of equal pods.

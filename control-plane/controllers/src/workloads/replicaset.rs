@@ -138,8 +138,8 @@ mod tests {
     fn a_pod_to_be_replaced_stays_until_another_is_available() {
         let world = "node n1 cordoned | replicaset web 2 | pod web-a web ready | pod web-b web ready replace on=n1";
         assert_snapshot!(plan(world), @r"
-            create pod web-g54v4
-            event SuccessfulCreate: Created pod: web-g54v4
+            create pod web-bmwlc
+            event SuccessfulCreate: Created pod: web-bmwlc
             status replicaset web {availableReplicas:2,conditions:null,fullyLabeledReplicas:3,observedGeneration:1,readyReplicas:2,replicas:3,terminatingReplicas:0}
         ");
         assert_snapshot!(plan(&format!("{world} | pod web-c web")), @r"

@@ -9,7 +9,7 @@ use copepod_api::{
 use copepod_store::View;
 
 use super::workload::{self, Replacer, WorkloadPods};
-use crate::{pod_moves, pods, time};
+use crate::{pods, time, workloads::pod_moves};
 
 /// How long the rejection of a replacement may be outdated after a pod has exited.
 pub const PLACEMENT_SECONDS: i64 = 2;

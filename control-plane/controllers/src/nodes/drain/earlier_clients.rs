@@ -15,7 +15,7 @@ use super::{
     workload::{self, WorkloadPods},
     writes,
 };
-use crate::{pod_moves, pods, time};
+use crate::{pods, time, workloads::pod_moves};
 
 /// How long a pod waits before it checks again whether it is its turn.
 const RECHECK_SECONDS: i64 = 1;

@@ -9,7 +9,7 @@ use copepod_api::{
 use copepod_store::View;
 
 use super::{assessment::ActiveMove, workload::Replacer};
-use crate::pod_moves;
+use crate::workloads::pod_moves;
 
 /// Kubernetes' default for a Job's `backoffLimit`.
 const DEFAULT_BACKOFF_LIMIT: i32 = 6;

@@ -15,7 +15,7 @@ use super::{
     workload::{self, Replacer},
     writes,
 };
-use crate::{pod_moves, requests, time, work_queue};
+use crate::{requests, time, work_queue, workloads::pod_moves};
 
 /// A refused eviction is tried again every second this many times, and its workload keeps its turn meanwhile. The status
 /// of a disruption budget needs a moment to count a new pod.
@@ -25,7 +25,7 @@ const QUICK_RETRIES: u32 = 3;
 const RETRY_SECONDS_MAX: u32 = 30;
 
 /// A step of the move at position `index` in `ActiveDrains::moves`.
-pub struct Step<'v> {
+pub struct DrainStep<'v> {
     index: usize,
     action: Action<'v>,
 }
@@ -39,7 +39,7 @@ enum Action<'v> {
 }
 
 /// Updates the state of every move, and returns the next step if one can be taken now.
-pub fn choose<'v>(drains: &mut ActiveDrains<'v>, plan: &mut Plan) -> Option<Step<'v>> {
+pub fn choose<'v>(drains: &mut ActiveDrains<'v>, plan: &mut Plan) -> Option<DrainStep<'v>> {
     if let Some(node) = drains.moving_volumes() {
         for active in drains.moves.iter_mut().filter(|active| !active.nodes.contains(&node)) {
             active.entry.state = MoveState::Waiting;
@@ -62,7 +62,7 @@ pub fn choose<'v>(drains: &mut ActiveDrains<'v>, plan: &mut Plan) -> Option<Step
     if drains.expire(plan) { None } else { step }
 }
 
-pub fn take<'v>(drains: &mut ActiveDrains<'v>, step: Step<'v>, plan: &mut Plan) {
+pub fn take<'v>(drains: &mut ActiveDrains<'v>, step: DrainStep<'v>, plan: &mut Plan) {
     match step.action {
         Action::Surge(pod) => {
             plan.push(writes::set_mark(pod, true));
@@ -89,7 +89,7 @@ pub fn take<'v>(drains: &mut ActiveDrains<'v>, step: Step<'v>, plan: &mut Plan) 
 }
 
 /// Records that a step was refused, instead of taking it.
-pub fn record_refusal(drains: &mut ActiveDrains<'_>, step: &Step<'_>, why: &Status) {
+pub fn record_refusal(drains: &mut ActiveDrains<'_>, step: &DrainStep<'_>, why: &Status) {
     let message = work_queue::budget_refusal(why).unwrap_or(why.message()).to_owned();
 
     let entry = &mut drains.moves[step.index].entry;
@@ -97,13 +97,13 @@ pub fn record_refusal(drains: &mut ActiveDrains<'_>, step: &Step<'_>, why: &Stat
     entry.refusal = Some(MoveRefusal { message, at: drains.now, count });
 }
 
-fn find_step<'v>(drains: &mut ActiveDrains<'v>, needs: &[Need<'v>], plan: &mut Plan) -> Option<Step<'v>> {
+fn find_step<'v>(drains: &mut ActiveDrains<'v>, needs: &[Need<'v>], plan: &mut Plan) -> Option<DrainStep<'v>> {
     // Evicting a pod that was replaced takes no room, so it needs no turn.
     for (index, need) in needs.iter().enumerate() {
         if let Need::Release(pod) = need
             && retry_at(&drains.moves[index], drains.now).is_none()
         {
-            return Some(Step { index, action: Action::Evict(pod) });
+            return Some(DrainStep { index, action: Action::Evict(pod) });
         }
     }
 
@@ -127,7 +127,7 @@ fn find_step<'v>(drains: &mut ActiveDrains<'v>, needs: &[Need<'v>], plan: &mut P
             Err(why) => fall_back_if_allowed(active, MoveMethod::Stop, why)?,
         },
     };
-    Some(Step { index, action })
+    Some(DrainStep { index, action })
 }
 
 /// The move whose turn it is. The order depends only on which steps were taken, not on how long pods need to start.
@@ -155,7 +155,7 @@ fn next_in_line(drains: &ActiveDrains<'_>, needs: &[Need<'_>]) -> Option<usize> 
 }
 
 /// Gives up a surge whose replacement was rejected, once it is certain that no room is about to become free.
-fn give_up_surge<'v>(drains: &mut ActiveDrains<'v>, index: usize, why: &str, plan: &mut Plan) -> Option<Step<'v>> {
+fn give_up_surge<'v>(drains: &mut ActiveDrains<'v>, index: usize, why: &str, plan: &mut Plan) -> Option<DrainStep<'v>> {
     let surging = drains.moves.iter().filter(|active| active.entry.method == MoveMethod::StartFirst);
     if surging.clone().any(|active| !active.entry.is_finished() && active.has_surplus()) {
         return None;
@@ -177,7 +177,7 @@ fn give_up_surge<'v>(drains: &mut ActiveDrains<'v>, index: usize, why: &str, pla
     }
 
     let action = fall_back_if_allowed(&mut drains.moves[index], MoveMethod::StopFirst, why.to_owned())?;
-    Some(Step { index, action })
+    Some(DrainStep { index, action })
 }
 
 /// Falls back to a method that the user was told about. Otherwise the move waits, because the room may return.

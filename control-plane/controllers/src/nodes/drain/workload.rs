@@ -15,8 +15,8 @@ use serde::Deserialize;
 
 use crate::{
     controller_refs::{controller_of, find_workload},
-    pod_moves, pods, time,
-    workloads::{compose::host_paths, replica_failure},
+    pods, time,
+    workloads::{compose::host_paths, pod_moves, replica_failure},
 };
 
 /// What replaces the pods of a workload.

@@ -8,8 +8,8 @@ use copepod_store::View;
 use serde_json::json;
 
 use crate::{
-    pod_moves::{self, MOVE_MARK},
     requests,
+    workloads::pod_moves::{self, MOVE_MARK},
 };
 
 pub fn user() -> User {

@@ -21,7 +21,7 @@ use copepod_api::{
 use copepod_store::View;
 
 use super::ReplicaKind;
-use crate::pod_moves::is_cordoned;
+use crate::workloads::pod_moves::is_cordoned;
 
 const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
 const ZONE: &str = "topology.kubernetes.io/zone";

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use copepod_api::{Object, drain};
 use copepod_store::View;
 
-use crate::{pod_moves, pods};
+use crate::{pods, workloads::pod_moves};
 
 /// Whether the pod has a mark that makes its set start a replacement beside it.
 pub fn starts_first(view: &View, pod: &Object) -> bool {
