@@ -101,10 +101,12 @@ pub async fn run(drain: Drain, client: &Client) -> CliResult {
 
     let has_guards = drain.dry_run || drain.surge || !drain.ignore_daemonsets;
     if !has_guards && running.fulfil(&request) && has_drain_controller(client).await? {
-        eprintln!("following the drain that is already in progress");
+        eprintln!("following the drain that is already in progress; for a new plan, uncordon and drain again");
         return follow::until_drained(client, &running.names, &request, BTreeMap::new()).await;
     }
-    running.check_replaceable()?;
+    if !drain.dry_run {
+        running.check_replaceable()?;
+    }
     let scope = DrainScope::read(client, nodes, &request).await?;
 
     volume_moves::check(&scope.moves)?;

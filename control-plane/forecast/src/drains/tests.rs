@@ -227,6 +227,17 @@ fn a_gated_pod_of_a_rollout_does_not_hide_that_there_is_no_room() {
 }
 
 #[test]
+fn a_long_wait_for_the_volumes_of_another_node_is_not_a_stall() {
+    let mut cluster = on_n1("deployment web 1");
+    cluster.start_drain("n2", &DrainRequest { move_volumes: true, ..DrainRequest::default() });
+    cluster.start_drain("n1", &DrainRequest::default());
+    cluster.wait(3_600);
+    cluster.patch_node("n2", json!({"spec": {"unschedulable": null}}));
+
+    assert_eq!(verdicts(&cluster.finish_drain()), ["n1 Drained", "web Moved"]);
+}
+
+#[test]
 fn a_replacement_that_never_starts_fails_the_drain_and_stops_nothing() {
     let mut cluster = on_n1("deployment db 1 local=n1 | deployment web 1");
     cluster.broken_nodes.insert("n2".to_owned());

@@ -24,7 +24,7 @@ pub async fn warn(client: &Client, nodes: &[&str]) {
         if let Ok(Ok(pods)) = pods
             && pods.iter().any(would_have_moved)
         {
-            eprintln!("warning: node {node} was not drained, so its pods stop without waiting for replacements");
+            eprintln!("warning: node {node} still runs pods, which stop without waiting for replacements");
         }
     }
 }

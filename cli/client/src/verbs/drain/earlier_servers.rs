@@ -43,6 +43,9 @@ pub async fn drain(client: &Client, drain: &Drain, scope: &DrainScope) -> CliRes
     if !drain.surge {
         eprintln!("warning: the servers run an older version, so without --surge pods stop before they are replaced");
     }
+    for pod in scope.pods.iter().filter(|pod| drain.surge && !can_surge(pod)) {
+        eprintln!("warning: the servers run an older version, so pod {} stops before it is replaced", named(pod));
+    }
 
     let work = cordon_and_evict(client, &request, scope, drain.surge, has_room);
     let Some(seconds) = request.timeout_seconds.filter(|seconds| *seconds > 0) else { return work.await };

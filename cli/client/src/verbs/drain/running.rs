@@ -1,4 +1,4 @@
-//! What a command makes of the drains that are already in progress on its nodes.
+//! Decides whether a command follows or replaces the drains that are already in progress on its nodes.
 
 use copepod_api::{
     Meta,
@@ -12,35 +12,41 @@ use crate::error::{CliError, CliResult, ErrorContext};
 pub struct RunningDrains {
     /// All nodes of the command.
     pub names: Vec<String>,
-    /// The requests that are in progress on them.
+    /// The requests that are in progress on them or have succeeded.
     requests: Vec<DrainRequest>,
+    is_in_progress: bool,
     /// A node whose volumes are being moved.
     moving_volumes: Option<String>,
 }
 
 impl RunningDrains {
     pub fn of(nodes: &[Value]) -> CliResult<RunningDrains> {
-        let mut running = RunningDrains { names: Vec::new(), requests: Vec::new(), moving_volumes: None };
+        let mut running =
+            RunningDrains { names: Vec::new(), requests: Vec::new(), is_in_progress: false, moving_volumes: None };
         for node in nodes {
             let name = node["metadata"]["name"].as_str().unwrap_or_default();
             running.names.push(name.to_owned());
 
             let meta = Meta::deserialize(&node["metadata"]).context("the Node's metadata")?;
-            if node["spec"]["unschedulable"] != true || !drain::is_in_progress(&meta) {
+            let state = DrainStatus::current(&meta).map(|status| status.state);
+            if node["spec"]["unschedulable"] != true || matches!(state, Some(DrainState::Failed { .. })) {
                 continue;
             }
+
+            running.is_in_progress |= drain::is_in_progress(&meta);
             let request = meta.annotations.get(REQUEST_ANNOTATION).unwrap_or_default();
             running.requests.extend(serde_json::from_str(request).ok());
-            if DrainStatus::current(&meta).is_some_and(|status| status.state == DrainState::MovingVolumes) {
+            if state == Some(DrainState::MovingVolumes) {
                 running.moving_volumes = Some(name.to_owned());
             }
         }
         Ok(running)
     }
 
-    /// Whether every node has a drain in progress that does all that this request asks for.
+    /// Whether a drain is in progress, and every node has one that does all that this request asks for.
     pub fn fulfil(&self, wanted: &DrainRequest) -> bool {
-        self.requests.len() == self.names.len() && self.requests.iter().all(|running| includes(running, wanted))
+        let covers_all_nodes = self.requests.len() == self.names.len();
+        self.is_in_progress && covers_all_nodes && self.requests.iter().all(|running| includes(running, wanted))
     }
 
     /// Fails if a new request would cancel the copy of a volume.

@@ -98,7 +98,7 @@ impl<'v> ActiveDrains<'v> {
             if drain.is_empty() {
                 drain.status.state = DrainState::Drained;
             }
-            if drain.status.has_ended() {
+            if drain.status.state != DrainState::MovingPods {
                 plan.requests.extend(writes::remove_marks(self.view, drain.node));
             }
 
@@ -289,7 +289,7 @@ impl<'v> NodeDrain<'v> {
         } else if self.status.workloads.iter().any(|entry| entry.state == MoveState::Blocked) {
             "add replicas, change the PodDisruptionBudget, or pass --disable-eviction to ignore it"
         } else if self.request.move_volumes {
-            "`copepod why` explains a workload that does not start, and `copepod volume move` takes its volume back"
+            "`copepod why` explains a workload that does not start, and `copepod volume list` shows where its volume is"
         } else {
             "`copepod why` explains a workload that does not start"
         };

@@ -24,6 +24,9 @@ const QUICK_RETRIES: u32 = 3;
 /// Later tries pause for one more second each time, up to this limit. Other workloads may move meanwhile.
 const RETRY_SECONDS_MAX: u32 = 30;
 
+/// How often a move that waits for the volumes of another node records that it has not stalled.
+const VOLUME_WAIT_SECONDS: i64 = 60;
+
 /// A step of the move at position `index` in `ActiveDrains::moves`.
 pub struct DrainStep<'v> {
     index: usize,
@@ -44,6 +47,12 @@ pub fn choose<'v>(drains: &mut ActiveDrains<'v>, plan: &mut Plan) -> Option<Drai
         for active in drains.moves.iter_mut().filter(|active| !active.nodes.contains(&node)) {
             active.entry.state = MoveState::Waiting;
             active.entry.message = format!("is waiting until the volumes of {node} have moved");
+
+            // This wait is not a stall, however long the copy takes.
+            if time::end_of_wait(active.entry.progressed, VOLUME_WAIT_SECONDS, drains.now) <= drains.now {
+                active.entry.progressed = drains.now;
+            }
+            plan.requeue_at(time::end_of_wait(active.entry.progressed, VOLUME_WAIT_SECONDS, drains.now));
         }
         drains.expire(plan);
         return None;
