@@ -2,51 +2,55 @@
 
 use copepod_api::{
     Meta,
-    drain::{self, DrainRequest, DrainState, DrainStatus, REQUEST_ANNOTATION},
+    drain::{DrainRequest, DrainState, DrainStatus, REQUEST_ANNOTATION},
 };
 use serde::Deserialize;
 use serde_json::Value;
 
 use crate::error::{CliError, CliResult, ErrorContext};
 
+#[derive(Default)]
 pub struct RunningDrains {
     /// All nodes of the command.
     pub names: Vec<String>,
-    /// The requests that are in progress on them or have succeeded.
-    requests: Vec<DrainRequest>,
-    is_in_progress: bool,
+    /// The requests that are in progress on them.
+    in_progress: Vec<DrainRequest>,
+    /// The requests that have succeeded.
+    drained: Vec<DrainRequest>,
     /// A node whose volumes are being moved.
     moving_volumes: Option<String>,
 }
 
 impl RunningDrains {
     pub fn of(nodes: &[Value]) -> CliResult<RunningDrains> {
-        let mut running =
-            RunningDrains { names: Vec::new(), requests: Vec::new(), is_in_progress: false, moving_volumes: None };
+        let mut running = RunningDrains::default();
         for node in nodes {
             let name = node["metadata"]["name"].as_str().unwrap_or_default();
             running.names.push(name.to_owned());
 
             let meta = Meta::deserialize(&node["metadata"]).context("the Node's metadata")?;
-            let state = DrainStatus::current(&meta).map(|status| status.state);
-            if node["spec"]["unschedulable"] != true || matches!(state, Some(DrainState::Failed { .. })) {
-                continue;
-            }
+            let request = meta.annotations.get(REQUEST_ANNOTATION).filter(|_| node["spec"]["unschedulable"] == true);
+            let Some(request) = request.and_then(|text| serde_json::from_str(text).ok()) else { continue };
 
-            running.is_in_progress |= drain::is_in_progress(&meta);
-            let request = meta.annotations.get(REQUEST_ANNOTATION).unwrap_or_default();
-            running.requests.extend(serde_json::from_str(request).ok());
-            if state == Some(DrainState::MovingVolumes) {
-                running.moving_volumes = Some(name.to_owned());
+            match DrainStatus::current(&meta).map(|status| status.state) {
+                Some(DrainState::Failed { .. }) => {}
+                Some(DrainState::Drained) => running.drained.push(request),
+                Some(DrainState::MovingPods) | None => running.in_progress.push(request),
+                Some(DrainState::MovingVolumes) => {
+                    running.in_progress.push(request);
+                    running.moving_volumes = Some(name.to_owned());
+                }
             }
         }
         Ok(running)
     }
 
-    /// Whether a drain is in progress, and every node has one that does all that this request asks for.
+    /// Whether drains in progress cover every node, and do all that this request asks for. A node that has finished
+    /// counts only as part of such a drain, because it may have got new pods since an earlier one.
     pub fn fulfil(&self, wanted: &DrainRequest) -> bool {
-        let covers_all_nodes = self.requests.len() == self.names.len();
-        self.is_in_progress && covers_all_nodes && self.requests.iter().all(|running| includes(running, wanted))
+        let n_finished = self.drained.iter().filter(|request| self.in_progress.contains(request)).count();
+        let covers_all_nodes = self.in_progress.len() + n_finished == self.names.len();
+        covers_all_nodes && self.in_progress.iter().all(|running| includes(running, wanted))
     }
 
     /// Fails if a new request would cancel the copy of a volume.
@@ -101,5 +105,22 @@ mod tests {
 
         let untouched = json!({"metadata": {"name": "n2"}, "spec": {}});
         assert!(!RunningDrains::of(&[draining("n1", &moving), untouched]).unwrap().fulfil(&plain));
+    }
+
+    #[test]
+    fn a_drained_node_counts_only_while_its_own_drain_continues_elsewhere() {
+        let request = |id: &str| DrainRequest { id: id.to_owned(), ..DrainRequest::default() };
+        let status = json!({
+            "request": json!(request("first")).to_string(),
+            "started": "2027-01-01T00:00:00Z",
+            "state": {"phase": "Drained"},
+        });
+        let mut drained = draining("n1", &request("first"));
+        drained["metadata"]["annotations"][copepod_api::drain::STATUS_ANNOTATION] = json!(status.to_string());
+
+        let follows = |nodes: &[Value]| RunningDrains::of(nodes).unwrap().fulfil(&request("new"));
+        assert!(follows(&[drained.clone(), draining("n2", &request("first"))]));
+        assert!(!follows(&[drained.clone(), draining("n2", &request("second"))]));
+        assert!(!follows(&[drained]));
     }
 }
