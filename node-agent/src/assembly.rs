@@ -153,6 +153,7 @@ fn node_info(config: &AgentConfig, addresses: &[IpAddr], authority: String) -> R
         capacity,
         authority,
         data_dir: config.data_dir.clone(),
+        disk_policy: config.settings.resources.disk_policies(&config.data_dir, &config.images_dir).data,
         memory_dir: config.memory_dir(),
         log_root: config.log_root.clone(),
         settings: config.settings.clone(),

@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
 
 use copepod_api::Quantity;
+use copepod_base::disk::DiskPolicy;
 use copepod_interfaces::PodRef;
 use copepod_pods::downward_api::DownwardApiValues;
 use copepod_settings::NodeSettings;
@@ -21,6 +22,8 @@ pub struct NodeInfo {
     /// The certificate of the cluster's CA.
     pub authority: String,
     pub data_dir: PathBuf,
+    /// How full the file system of `data_dir` may get.
+    pub disk_policy: DiskPolicy,
     /// For what must not be on a disk. It survives the agent, but not a reboot.
     pub memory_dir: PathBuf,
     /// The directory in which collectors look for container logs (`container_logs`).

@@ -17,7 +17,7 @@ use copepod_interfaces::TunnelMode;
 pub use flags::mirror;
 use flags::{declared_defaults, duration, external_address, handler, pair, restart_period, socket, sysctls};
 pub use registries::{CredentialVerification, Registries};
-pub use resources::{HUGE_PAGES, ReservedResources, ResourceSettings};
+pub use resources::{HUGE_PAGES, NodeDiskPolicies, ReservedResources, ResourceSettings};
 pub use taint::Taint;
 
 #[derive(Args, Clone, Debug)]

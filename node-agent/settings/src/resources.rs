@@ -1,9 +1,10 @@
 //! How much of the machine pods may use: reservations, eviction thresholds, and how long images are kept.
 
-use std::{collections::BTreeMap, fmt, str::FromStr, time::Duration};
+use std::{collections::BTreeMap, fmt, path::Path, str::FromStr, time::Duration};
 
 use clap::Args;
 use copepod_api::Quantity;
+use copepod_base::disk::{self, DiskFloor, DiskPolicy};
 use copepod_interfaces::ImageGcPolicy;
 
 use crate::{
@@ -166,6 +167,42 @@ impl ResourceSettings {
         self.eviction_hard.or(EvictionThresholds::usual())
     }
 
+    /// Returns how full the file systems of these directories may get. If they share one, the thresholds of both apply.
+    pub fn disk_policies(&self, data_dir: &Path, images_dir: &Path) -> NodeDiskPolicies {
+        use EvictionSignal::{ImagefsAvailable, ImagefsInodesFree, NodefsAvailable, NodefsInodesFree};
+
+        if disk::share_file_system(data_dir, images_dir) {
+            let both = self.disk_policy(&[NodefsAvailable, ImagefsAvailable], &[NodefsInodesFree, ImagefsInodesFree]);
+            return NodeDiskPolicies { data: both, images: both };
+        }
+        NodeDiskPolicies {
+            data: self.disk_policy(&[NodefsAvailable], &[NodefsInodesFree]),
+            images: self.disk_policy(&[ImagefsAvailable], &[ImagefsInodesFree]),
+        }
+    }
+
+    fn disk_policy(&self, bytes: &[EvictionSignal], inodes: &[EvictionSignal]) -> DiskPolicy {
+        DiskPolicy { bytes: self.disk_floor(bytes), inodes: self.disk_floor(inodes) }
+    }
+
+    /// Combines the hard and soft thresholds of these signals, because a pod can be evicted at any of them.
+    fn disk_floor(&self, signals: &[EvictionSignal]) -> DiskFloor {
+        let hard = self.hard();
+        let mut floor = DiskFloor { has_default: false, share: 0, amount: 0 };
+
+        for (signal, value) in hard.0.iter().chain(&self.eviction_soft.0) {
+            if !signals.contains(signal) {
+                continue;
+            }
+            match value {
+                ThresholdValue::DiskDefault => floor.has_default = true,
+                ThresholdValue::Share(share) => floor.share = floor.share.max(*share),
+                ThresholdValue::Exactly(_) => floor.amount = floor.amount.max(value.of(0)),
+            }
+        }
+        floor
+    }
+
     /// The memory limit of all pods together, if some memory is reserved.
     pub fn memory_limit(&self, capacity: Quantity) -> Option<u64> {
         let reserved = self.system_reserved.of("memory") + self.kube_reserved.of("memory");
@@ -199,6 +236,14 @@ impl ResourceSettings {
         };
         capacity.iter().map(of).collect()
     }
+}
+
+/// How full the file systems of a node may get.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct NodeDiskPolicies {
+    /// The policy for volumes, logs and the files that containers write.
+    pub data: DiskPolicy,
+    pub images: DiskPolicy,
 }
 
 /// Reserved resources: `cpu=500m,memory=1Gi,ephemeral-storage=10Gi`.

@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, fmt, str::FromStr, time::Duration};
 
 use copepod_api::{Quantity, time::parse_duration};
+use copepod_base::disk;
 
 /// The resources that can run out, in the order of their urgency.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -56,6 +57,8 @@ pub enum ThresholdValue {
     /// In hundredths of a percent.
     Share(u32),
     Exactly(Quantity),
+    /// The default for disk space, which is a share with an upper limit in bytes.
+    DiskDefault,
 }
 
 const WHOLE: u32 = 10_000;
@@ -70,6 +73,7 @@ impl ThresholdValue {
                 u64::try_from(u128::from(capacity) * u128::from(share) / u128::from(WHOLE)).unwrap_or(u64::MAX)
             }
             ThresholdValue::Exactly(quantity) => quantity.value().max(0).unsigned_abs(),
+            ThresholdValue::DiskDefault => disk::default_floor(capacity),
         }
     }
 }
@@ -99,6 +103,8 @@ impl fmt::Display for ThresholdValue {
         match self {
             ThresholdValue::Share(share) => write!(f, "{}%", f64::from(*share) / 100.0),
             ThresholdValue::Exactly(quantity) => quantity.fmt(f),
+            // The kubelet's syntax cannot express the upper limit.
+            ThresholdValue::DiskDefault => write!(f, "{}%", disk::default_floor(100)),
         }
     }
 }
@@ -108,14 +114,15 @@ impl fmt::Display for ThresholdValue {
 pub struct EvictionThresholds(pub BTreeMap<EvictionSignal, ThresholdValue>);
 
 impl EvictionThresholds {
-    /// The defaults of kubelets, and one for process ids: without free ones, not even an administrator could log in.
+    /// Returns the defaults. Those for memory and inodes are the kubelet's. Process ids have one too, because without
+    /// free ones not even an administrator could log in.
     pub fn usual() -> EvictionThresholds {
         EvictionThresholds(BTreeMap::from([
             (EvictionSignal::MemoryAvailable, ThresholdValue::Exactly(Quantity::from_bytes(100 << 20))),
-            (EvictionSignal::NodefsAvailable, ThresholdValue::Share(1000)),
-            (EvictionSignal::NodefsInodesFree, ThresholdValue::Share(500)),
-            (EvictionSignal::ImagefsAvailable, ThresholdValue::Share(1500)),
-            (EvictionSignal::ImagefsInodesFree, ThresholdValue::Share(500)),
+            (EvictionSignal::NodefsAvailable, ThresholdValue::DiskDefault),
+            (EvictionSignal::NodefsInodesFree, ThresholdValue::Share(disk::DEFAULT_INODE_SHARE)),
+            (EvictionSignal::ImagefsAvailable, ThresholdValue::DiskDefault),
+            (EvictionSignal::ImagefsInodesFree, ThresholdValue::Share(disk::DEFAULT_INODE_SHARE)),
             (EvictionSignal::PidAvailable, ThresholdValue::Share(500)),
         ]))
     }

@@ -4,6 +4,7 @@ pub mod addresses;
 mod atomic_file;
 mod beat;
 mod clock_watch;
+pub mod disk;
 mod disk_free_thread;
 pub mod log_level;
 pub mod machine_report;

@@ -183,7 +183,7 @@ pub const CRATES: &[CrateRule] = &[
     // Node agent.
     pure("pods", &["api"]),
     impure("interfaces", &["api", "routes", "proto", "pods"]),
-    impure("settings", &["api", "interfaces"]),
+    impure("settings", &["api", "base", "interfaces"]),
     impure("linux", &["interfaces"]),
     impure("images", &["api", "base", "transport", "interfaces", "settings", "oci"]),
     impure("daemons", &["base", "linux"]),
