@@ -27,6 +27,7 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     config::{AgentConfig, csi_markers},
     data_path::DataPathLoop,
+    disk_keeper::DiskKeeper,
     dispatcher::Dispatcher,
     eviction_manager::EvictionManager,
     handover,
@@ -92,7 +93,8 @@ pub async fn run_agent(
     let (settings, plugins) = (&config.settings.resources, config.device_plugins.as_deref());
     let pod_resources = plugins.map(|plugins| plugins.with_file_name("pod-resources"));
     let pod_resources = pod_resources.as_ref().map(|at| pod_resources::serve(at, devices.clone(), &workers));
-    let eviction = EvictionManager { node, settings, workers: &workers, host, runtime, images, conditions, events };
+    let disks = &DiskKeeper::new(node, config.image_retention(), host, images, &lower.pushed, lower.storage.clone());
+    let eviction = EvictionManager { node, settings, workers: &workers, host, runtime, disks, conditions, events };
     let pod_of = |uid: &str| Some(workers.get(uid)?.view.borrow().pod.clone());
     // Unlike `select!`, this polls only the loop that was woken. Only the last one returns, which ends all.
     let mut loops = FuturesUnordered::from_iter([
@@ -104,6 +106,7 @@ pub async fn run_agent(
         task::exit_on_end("token renewal", lower.tokens.keep_renewed(|uid| workers.refresh_volumes(uid))).boxed(),
         task::exit_on_end("journal", assignments.keep_written()).boxed(),
         task::exit_on_end("left-out objects", dispatcher.keep_left_out()).boxed(),
+        task::exit_on_end("disk space", disks.run()).boxed(),
         task::exit_on_end("eviction", eviction.run()).boxed(),
         task::exit_on_end("static pods", static_pods.keep()).boxed(),
         task::exit_on_end("image report", report_images(images, conditions)).boxed(),
@@ -153,7 +156,7 @@ fn node_info(config: &AgentConfig, addresses: &[IpAddr], authority: String) -> R
         capacity,
         authority,
         data_dir: config.data_dir.clone(),
-        disk_policy: config.settings.resources.disk_policies(&config.data_dir, &config.images_dir).data,
+        disk_policy: config.disk_policies().data,
         memory_dir: config.memory_dir(),
         log_root: config.log_root.clone(),
         settings: config.settings.clone(),
@@ -195,7 +198,14 @@ impl LowerLayers {
             (assignments.reader(), config.kubelet_dir.as_deref(), csi_markers(&config.run_dir));
         let csi = NodeCsi::new(&node, kubelet_dir, markers, view.clone(), api.clone(), events.clone(), tokens.clone());
         let (store, can_run) = (config.images_dir.clone(), config.settings.runtime() == RuntimeChoice::Embedded);
-        let pushed = Arc::new(NodePushedImages::new(&node.name, store, can_run, view.clone(), api.clone()));
+        let pushed = Arc::new(NodePushedImages::new(
+            &node.name,
+            store,
+            config.image_retention(),
+            can_run,
+            view.clone(),
+            api.clone(),
+        ));
         Ok(LowerLayers {
             images: Arc::new(ImageManager::new(backends.images.clone(), pushed.clone(), view.clone(), events.clone())),
             devices: Arc::new(DeviceManager::new(Box::new(DeviceCheckpoint(journal.clone())))),

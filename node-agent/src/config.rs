@@ -11,7 +11,7 @@ use copepod_binaries::BinaryStore;
 use copepod_cluster_client::NodeJoinSettings;
 use copepod_host::signals::process_ids;
 use copepod_interfaces::NetworkLayout;
-use copepod_settings::NodeSettings;
+use copepod_settings::{ImageRetention, NodeDiskPolicies, NodeSettings};
 use serde_json::{Value, json};
 
 #[derive(Clone, Debug, Default)]
@@ -67,6 +67,14 @@ impl AgentConfig {
         self.run_dir.join("memory")
     }
 
+    pub(crate) fn disk_policies(&self) -> NodeDiskPolicies {
+        self.settings.resources.disk_policies(&self.data_dir, &self.images_dir)
+    }
+
+    pub(crate) fn image_retention(&self) -> ImageRetention {
+        self.settings.resources.image_retention(self.disk_policies().images)
+    }
+
     pub(crate) fn pod_pids_limit(&self) -> Option<u64> {
         self.settings.resources.pod_pids_limit(process_ids().map(|ids| ids.capacity))
     }
@@ -81,6 +89,7 @@ impl AgentConfig {
         let binaries = self.binaries.clone();
         NetworkBackendSettings {
             restart: std::sync::Arc::new(move || binaries.iter().for_each(|binaries| binaries.restart())),
+            disk_policy: self.disk_policies().data,
             name,
             cgroup,
             data_dir,

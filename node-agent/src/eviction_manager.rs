@@ -9,17 +9,14 @@ mod storage_limits;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    io,
     sync::Arc,
     time::{Duration, Instant},
 };
 
 use copepod_api::{Quantity, Timestamp};
-use copepod_base::task;
 use copepod_cluster_client::EventRecorder;
 use copepod_host::{
     Host, NodeInfo, cgroup_parent,
-    container_logs::retained,
     disk_usage::{self, StorageDirectory},
     eviction::{
         EvictionCandidate, PodStorageUsage, REASON, StarvedResource, ThresholdTracker, eviction_failure, first,
@@ -28,9 +25,9 @@ use copepod_host::{
     machine,
     node_conditions::NodeConditions,
     signals,
-    thresholds::{EvictionSignal, PressureCondition},
+    thresholds::PressureCondition,
 };
-use copepod_interfaces::{ImageBackend, ImageFsSpace, ImageGcPolicy, PodRef, RuntimeBackend, Usage};
+use copepod_interfaces::{PodRef, RuntimeBackend, Usage};
 use copepod_linux::stats::measure;
 use copepod_pod_workers::{PodEviction, PodWorkers, WorkerHandle};
 use copepod_pods::{PodFailure, qos::amount, spec};
@@ -38,15 +35,13 @@ use copepod_settings::ResourceSettings;
 use k8s_openapi::api::core::v1::{Container, Pod};
 
 use self::storage_limits::StorageLimitChecks;
+use crate::disk_keeper::DiskKeeper;
 
 /// The interval between checks, as in kubelets. Nothing could react in time to a program that fills a disk faster.
 const LOOK: Duration = Duration::from_secs(10);
 
 /// The interval while a threshold may be crossed soon.
 const LOOK_CLOSELY: Duration = Duration::from_secs(1);
-
-/// The pause after image garbage collection. If it did not help, it would not help a moment later either.
-const COLLECT_AGAIN: Duration = Duration::from_secs(300);
 
 /// How long to wait for an evicted pod to end.
 const GONE_MAX: Duration = Duration::from_secs(30);
@@ -60,7 +55,7 @@ pub struct EvictionManager<'a> {
     pub workers: &'a PodWorkers,
     pub host: &'a dyn Host,
     pub runtime: &'a dyn RuntimeBackend,
-    pub images: &'a dyn ImageBackend,
+    pub disks: &'a DiskKeeper<'a>,
     pub conditions: &'a NodeConditions,
     pub events: &'a EventRecorder,
 }
@@ -77,26 +72,7 @@ struct EvictablePod {
 impl EvictionManager<'_> {
     /// Runs for as long as the agent does.
     pub async fn run(self) {
-        tokio::join!(self.keep_images(), self.keep_room(), self.keep_reserved());
-    }
-
-    /// The state of the file system with the images.
-    fn images_disk(&self) -> ImageFsSpace {
-        let reading = self.host.readings().get(&EvictionSignal::ImagefsAvailable).copied().unwrap_or_default();
-        ImageFsSpace { capacity_bytes: reading.capacity, available_bytes: reading.available }
-    }
-
-    /// Collects images between the two disk usage thresholds of garbage collection.
-    async fn keep_images(&self) {
-        let retention = self.settings.image_gc();
-        loop {
-            let disk = self.images_disk();
-            let is_due = retention.excess_bytes(disk) > 0 || !retention.maximum_age.is_zero();
-            if is_due {
-                self.collect(retention, disk).await;
-            }
-            tokio::time::sleep(if is_due { COLLECT_AGAIN } else { LOOK }).await;
-        }
+        tokio::join!(self.keep_room(), self.keep_reserved());
     }
 
     /// Enforces the reserved memory with a cgroup limit. Pods may use more than they requested, but not what is
@@ -114,16 +90,6 @@ impl EvictionManager<'_> {
         let fits = || measure(&cgroup).memory_working_set_bytes.is_none_or(|used| used < limit);
         while !fits() || !signals::limit_memory(&cgroup, limit) {
             tokio::time::sleep(LOOK).await;
-        }
-    }
-
-    async fn collect(&self, retention: ImageGcPolicy, disk: ImageFsSpace) {
-        match self.images.collect(retention, disk).await {
-            Ok(collected) if collected.bytes > 0 => {
-                tracing::info!(bytes = collected.bytes, "removed unused images");
-            }
-            Ok(_) => {}
-            Err(error) => tracing::warn!(%error, "failed to remove unused images"),
         }
     }
 
@@ -155,13 +121,8 @@ impl EvictionManager<'_> {
 
     /// Removes everything that is not in use. Returns the resource that is still starved, if one is.
     async fn clear(&self, watch: &mut ThresholdTracker) -> Option<StarvedResource> {
-        let mut left = || watch.look(self.settings, &self.host.readings(), Instant::now()).starved.first().copied();
-        self.collect(self.settings.image_gc().nothing_unused(), self.images_disk()).await;
-        left()?;
-        if let Err(error) = forget_logs(self.node).await {
-            tracing::warn!(%error, "failed to remove the logs of deleted pods");
-        }
-        left()
+        self.disks.reclaim().await;
+        watch.look(self.settings, &self.host.readings(), Instant::now()).starved.first().copied()
     }
 
     /// Reclaims a resource: by removing what is not in use, and if that does not suffice, by evicting a pod. Returns
@@ -257,12 +218,6 @@ impl EvictionManager<'_> {
             uid,
         }
     }
-}
-
-/// Removes the logs of deleted pods.
-async fn forget_logs(node: &NodeInfo) -> io::Result<()> {
-    let data_dir = node.data_dir.clone();
-    task::blocking("log removal", move || retained::remove_all_logs(&data_dir)).await.map_err(io::Error::other)?
 }
 
 /// Evicts a pod, and waits until its resources are free.

@@ -15,6 +15,7 @@
 mod assembly;
 mod config;
 mod data_path;
+mod disk_keeper;
 mod dispatcher;
 mod eviction_manager;
 mod handover;

@@ -68,15 +68,6 @@ impl AgentRunArgs {
         self.node.check()
     }
 
-    fn node_settings(&self) -> Arc<NodeSettings> {
-        let mut settings = self.node.clone();
-        // Only a local cluster names the cgroup.
-        if self.cgroup.is_some() {
-            settings.resources = settings.resources.for_local_cluster();
-        }
-        Arc::new(settings)
-    }
-
     /// What `copepod check` examines for this agent.
     pub fn machine_roles(&self) -> MachineRoles {
         let data_dir = &self.place.data_dir;
@@ -95,14 +86,14 @@ impl AgentRunArgs {
             run_dir: self.place.run_dir.clone(),
             images_dir: self.images_dir.clone(),
             api_port: self.port,
-            settings: self.node_settings(),
+            settings: Arc::new(self.node.clone()),
         };
         let servers = Some(ServersToReach { addresses, fingerprint });
         MachineRoles { server: None, node: Some(node), cidrs: Some(cidrs), servers }
     }
 
     pub fn config(self) -> CliResult<AgentConfig> {
-        let settings = self.node_settings();
+        let settings = Arc::new(self.node.clone());
         let name = self.name.or_else(|| copepod_node_agent::joined_name(&self.place.data_dir));
         let name = name.map_or_else(host_name, Ok)?;
         let (kubelet_dir, device_plugins) = match self.cgroup {

@@ -35,6 +35,8 @@ pub struct NetworkBackendSettings {
     pub name: String,
     pub cgroup: String,
     pub data_dir: PathBuf,
+    /// How full the file system of `data_dir` may get.
+    pub disk_policy: copepod_base::disk::DiskPolicy,
     pub run_dir: PathBuf,
     pub log_root: PathBuf,
     pub layout: NetworkLayout,

@@ -1,6 +1,6 @@
 //! The socket by which an agent tells its gateway what to serve: a line of JSON for each change, answered with an empty line. The line
 //! `"metrics"` asks for what is counted, which comes before the empty line. After the line `"demand"` the gateway only reports
-//! (`demand.rs`).
+//! (`demand.rs`). The line `disk POLICY` says how full the disk may get.
 
 use std::{
     fs, io,
@@ -13,7 +13,7 @@ use std::{
     time::Duration,
 };
 
-use copepod_base::task;
+use copepod_base::{disk::DiskPolicy, task};
 use copepod_daemons::succession::SETTLE_TIME;
 use copepod_routes::{GatewayState, GatewayUpdate};
 use tokio::{
@@ -29,6 +29,7 @@ const RETIRE_MAX: Duration = Duration::from_secs(10);
 
 const METRICS: &[u8] = b"\"metrics\"\n";
 const DEMAND: &[u8] = b"\"demand\"\n";
+const DISK: &str = "disk ";
 
 /// Makes the socket, in the place of one that a former gateway has left.
 pub fn bind(path: &Path) -> io::Result<StdUnixListener> {
@@ -110,6 +111,9 @@ async fn hear(agent: UnixStream, proxy: &Proxy, orders: &mpsc::Sender<Order>) ->
         if line == METRICS {
             let text = proxy.metrics().text() + &proxy.table().certificate_metrics();
             agent.write_all(text.as_bytes()).await?;
+        } else if let Some(policy) = line.strip_prefix(DISK.as_bytes()) {
+            let policy = String::from_utf8_lossy(policy).trim_end().parse().map_err(io::Error::other)?;
+            proxy.spool_space.set_policy(policy);
         } else {
             let (holds, is_held) = oneshot::channel();
             let order = Order { update: serde_json::from_slice(&line)?, holds, answered };
@@ -158,6 +162,12 @@ impl GatewayLink {
             self.told = Some(wanted.clone());
         }
         Ok(())
+    }
+
+    /// Tells the gateway how full the disk may get. Gateways of version 0.3.0 and earlier do not know this line.
+    pub async fn set_disk_policy(&mut self, policy: DiskPolicy) -> io::Result<()> {
+        self.stream.write_all(format!("{DISK}{policy}\n").as_bytes()).await?;
+        self.answer().await.map(drop)
     }
 
     /// What the gateway has counted, in Prometheus' text format.

@@ -3,3 +3,4 @@
 pub mod directories;
 pub mod reader;
 pub mod retained;
+pub mod rotated;

@@ -27,15 +27,16 @@ mod tests;
 
 pub use access::{ImageAccess, ImageAccessPolicy};
 pub use copepod_interfaces::{
-    ContainerPullPolicy as RegistryPullPolicy, ImageFsSpace, ImageGcPolicy, ImageGcResult, ImageSummary, LayerDamage,
-    PullError, PullProgress, RegistryAuthConfig,
+    ContainerPullPolicy as RegistryPullPolicy, ImageGcRequest, ImageGcResult, ImageSummary, LayerDamage, PullError,
+    PullProgress, RegistryAuthConfig,
 };
 pub use copepod_oci::{Digest, ImageError, ImageRunConfig, Layer, Platform, Reference, SizedBlob, StoredImage};
+pub use copepod_settings::ImageRetention;
 pub use copepod_settings::{CredentialVerification, Registries};
 pub use pull::{NodeCredentialSource, Puller, failure::pull_failure_kind};
 pub use registry::credentials::{matching_credentials, pattern_matches};
 pub use snapshot::{RootfsIdMapping, Snapshotter, mount_overlay};
 pub use store::build::{BuildContent, BuildSpec};
-pub use store::pushed::{PushLimits, PushedBlobs};
+pub use store::pushed::{BlobPurpose, PushLimits, PushedBlobs};
 pub use store::verification::LayerVerifier;
 pub use store::{Store, container_config};

@@ -13,6 +13,7 @@
 //! ```
 
 pub(crate) mod build;
+pub(crate) mod free_space;
 pub(crate) mod garbage_collection;
 pub(crate) mod layers;
 pub(crate) mod pushed;

@@ -1,12 +1,12 @@
 //! What the agent asks of an image store.
 
-mod gc_policy;
+mod gc_request;
 
 use std::{fmt, path::PathBuf, time::Duration};
 
 use copepod_api::pod::obstacles::PullFailureKind;
 
-pub use self::gc_policy::{ImageFsSpace, ImageGcPolicy};
+pub use self::gc_request::ImageGcRequest;
 use crate::{error::BackendError, runtime::PodUserNamespace};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -68,9 +68,8 @@ pub trait ImageBackend: Send + Sync + 'static {
     }
     /// Does the same for the images that were in use when the machine last went down.
     async fn verify_after_reboot(&self) {}
-    /// Removes images that no container uses, as far as `retention` requires it. `disk` is the state of the file system
-    /// with the images.
-    async fn collect(&self, _retention: ImageGcPolicy, _disk: ImageFsSpace) -> Result<ImageGcResult, BackendError> {
+    /// Removes images that no container uses.
+    async fn collect(&self, _request: ImageGcRequest) -> Result<ImageGcResult, BackendError> {
         Ok(ImageGcResult::default())
     }
     /// All images with their names; `None` if they have not changed since the last call.

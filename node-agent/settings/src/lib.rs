@@ -4,6 +4,7 @@
 //! its row in the reference all follow from that field. The parts of the agent read it from `NodeInfo::settings`.
 
 mod flags;
+mod image_retention;
 mod registries;
 mod resources;
 mod taint;
@@ -16,6 +17,7 @@ use copepod_api::{node::mesh::PodEncryption, pod::sysctl::SysctlAllowlist};
 use copepod_interfaces::TunnelMode;
 pub use flags::mirror;
 use flags::{declared_defaults, duration, external_address, handler, pair, restart_period, socket, sysctls};
+pub use image_retention::{ImageGcThresholds, ImageRetention};
 pub use registries::{CredentialVerification, Registries};
 pub use resources::{HUGE_PAGES, NodeDiskPolicies, ReservedResources, ResourceSettings};
 pub use taint::Taint;

@@ -5,17 +5,17 @@ use std::{collections::BTreeMap, fmt, path::Path, str::FromStr, time::Duration};
 use clap::Args;
 use copepod_api::Quantity;
 use copepod_base::disk::{self, DiskFloor, DiskPolicy};
-use copepod_interfaces::ImageGcPolicy;
 
 use crate::{
     flags::{declared_defaults, duration},
-    thresholds::{EvictionGracePeriods, EvictionSignal, EvictionThresholds, PressureCondition, ThresholdValue, pairs},
+    image_retention::{ImageGcThresholds, ImageRetention},
+    thresholds::{EvictionGracePeriods, EvictionSignal, EvictionThresholds, ThresholdValue, pairs},
 };
 
 /// The beginning of the resource names of huge pages.
 pub const HUGE_PAGES: &str = "hugepages-";
 
-// Names and defaults are those of the kubelet.
+// Names are those of the kubelet.
 #[derive(Args, Clone, Debug, PartialEq, Eq)]
 pub struct ResourceSettings {
     /// Maximum number of pods; the node's pod CIDR must have enough addresses
@@ -88,10 +88,11 @@ pub struct ResourceSettings {
     /// Maximum termination grace period for soft evictions
     #[arg(long, env = "COPEPOD_EVICTION_MAX_POD_GRACE_PERIOD", value_name = "TIME", value_parser = duration)]
     pub eviction_max_pod_grace_period: Option<Duration>,
-    /// Disk usage at which unused images are removed; 100 disables this [default: 85]
+    /// Disk usage at which unused images are removed; 100 disables this [default: 90, or when 10 GiB are free on a
+    /// larger disk]
     #[arg(long, env = "COPEPOD_IMAGE_GC_HIGH_THRESHOLD_PERCENT", value_name = "PERCENT")]
     pub image_gc_high_threshold_percent: Option<u8>,
-    /// Disk usage down to which unused images are removed [default: 80]
+    /// Disk usage down to which unused images are removed. If only one of the two is set, the other is 85 or 80
     #[arg(long, env = "COPEPOD_IMAGE_GC_LOW_THRESHOLD_PERCENT", value_name = "PERCENT")]
     pub image_gc_low_threshold_percent: Option<u8>,
     /// Images used within this time are not removed
@@ -114,27 +115,18 @@ const POD_PIDS_DEFAULT: u64 = 16_384;
 type Amounts = BTreeMap<String, Quantity>;
 
 impl ResourceSettings {
-    /// For nodes of a local cluster: the disk is full of its owner's files, and neither pods nor images must be removed
-    /// because of them.
-    pub fn for_local_cluster(self) -> ResourceSettings {
-        let disk = EvictionSignal::ALL.into_iter().filter(|signal| signal.condition() == PressureCondition::Disk);
-        let disabled = EvictionThresholds(disk.map(|signal| (signal, ThresholdValue::NONE)).collect());
-        ResourceSettings {
-            eviction_hard: self.eviction_hard.or(disabled),
-            image_gc_high_threshold_percent: self.image_gc_high_threshold_percent.or(Some(100)),
-            ..self
-        }
-    }
-
-    /// How long unused images are kept.
-    pub fn image_gc(&self) -> ImageGcPolicy {
-        let usual = ImageGcPolicy::default();
-        ImageGcPolicy {
-            high_threshold_percent: self.image_gc_high_threshold_percent.unwrap_or(usual.high_threshold_percent),
-            low_threshold_percent: self.image_gc_low_threshold_percent.unwrap_or(usual.low_threshold_percent),
+    /// Returns how long unused images are kept on a file system with this policy.
+    pub fn image_retention(&self, disk: DiskPolicy) -> ImageRetention {
+        ImageRetention {
+            disk,
+            thresholds: self.image_gc_thresholds(),
             minimum_age: self.image_minimum_gc_age,
             maximum_age: self.image_maximum_gc_age,
         }
+    }
+
+    fn image_gc_thresholds(&self) -> Option<ImageGcThresholds> {
+        ImageGcThresholds::of_flags(self.image_gc_high_threshold_percent, self.image_gc_low_threshold_percent)
     }
 
     /// Validates the settings, as far as that is possible without the machine.
@@ -146,8 +138,9 @@ impl ResourceSettings {
                 "evictionSoft has {name}, but evictionSoftGracePeriod does not: add {name}=1m30s there"
             ));
         }
-        let ImageGcPolicy { low_threshold_percent: low, high_threshold_percent: high, .. } = self.image_gc();
-        if high > 100 || low >= high {
+        if let Some(ImageGcThresholds { high, low }) = self.image_gc_thresholds()
+            && (high > 100 || low >= high)
+        {
             let rule = "must be less than imageGCHighThresholdPercent";
             return Err(format!("imageGCLowThresholdPercent {low} {rule} ({high}), which must be at most 100"));
         }
@@ -309,19 +302,15 @@ mod tests {
     fn pods_get_what_is_neither_reserved_nor_has_to_be_left() {
         let mut settings = ResourceSettings::default();
         let small = "cpu=1,memory=512Mi,ephemeral-storage=10Gi";
-        assert_eq!(allocatable(&settings, small).unwrap(), "cpu=1,ephemeral-storage=9Gi,memory=412Mi");
+        assert_eq!(allocatable(&settings, small).unwrap(), "cpu=1,ephemeral-storage=10522669876,memory=412Mi");
         settings.system_reserved = "cpu=200m,memory=100Mi".parse().unwrap();
         settings.kube_reserved = "memory=12Mi,ephemeral-storage=1Gi".parse().unwrap();
         settings.eviction_hard = "memory.available<200Mi".parse().unwrap();
-        assert_eq!(allocatable(&settings, small).unwrap(), "cpu=800m,ephemeral-storage=8Gi,memory=200Mi");
+        assert_eq!(allocatable(&settings, small).unwrap(), "cpu=800m,ephemeral-storage=9448928052,memory=200Mi");
         let limit = settings.memory_limit(Quantity::from_bytes(512 << 20));
         assert_eq!((limit, ResourceSettings::default().memory_limit(Quantity::ZERO)), (Some(400 << 20), None));
         let tiny = "cpu=1,memory=128Mi,ephemeral-storage=10Gi";
-        assert_eq!(allocatable(&settings, tiny).unwrap(), "cpu=800m,ephemeral-storage=8Gi,memory=0");
-        assert_eq!(
-            allocatable(&ResourceSettings::default().for_local_cluster(), small).unwrap(),
-            "cpu=1,ephemeral-storage=10Gi,memory=412Mi"
-        );
+        assert_eq!(allocatable(&settings, tiny).unwrap(), "cpu=800m,ephemeral-storage=9448928052,memory=0");
         let mut capacity = small.parse::<ReservedResources>().unwrap().0;
         capacity.insert("hugepages-2Mi".into(), Quantity::parse("100Mi").unwrap());
         let rest = ResourceSettings::default().allocatable(&capacity).unwrap();
@@ -339,13 +328,9 @@ mod tests {
         ] {
             assert_eq!(text.parse::<ReservedResources>().unwrap_err(), told);
         }
-        assert_eq!(
-            (ResourceSettings::default().check(), ResourceSettings::default().for_local_cluster().check()),
-            (Ok(()), Ok(()))
-        );
+        assert_eq!(ResourceSettings::default().check(), Ok(()));
         let soft = ResourceSettings { eviction_soft: "memory.available<1Gi".parse().unwrap(), ..Default::default() };
         assert!(soft.check().unwrap_err().contains("evictionSoftGracePeriod"));
-        assert_eq!(ResourceSettings::default().image_gc(), ImageGcPolicy::default());
         let images = ResourceSettings { image_gc_low_threshold_percent: Some(85), ..Default::default() };
         assert!(images.check().unwrap_err().starts_with("imageGCLowThresholdPercent 85 must be less"));
     }

@@ -5,11 +5,12 @@
 //!
 //! | Mark | Default free space | What happens below it |
 //! |---|---|---|
-//! | `warn` | 20 %, at most 50 GiB | An alert fires. |
-//! | `reclaim` | 10 %, at most 20 GiB | What can be recreated or has been set aside is deleted. |
-//! | `refuse` | 4 %, at most 5 GiB | New pushes, copies and buffered uploads are refused. |
-//! | `floor` | 2 %, at most 2 GiB | The node reports `DiskPressure`, and evicts a pod if that frees space. |
+//! | `warn` | 20 % | An alert fires. |
+//! | `reclaim` | 10 % | What can be recreated or has been set aside is deleted. |
+//! | `refuse` | 4 % | New pushes, copies and buffered uploads are refused. |
+//! | `floor` | 2 % | The node reports `DiskPressure`, and evicts a pod if that frees space. |
 //!
+//! A disk larger than 100 GiB has the marks of a 100 GiB disk, because applications need bytes and not percentages.
 //! An eviction threshold that the user has set replaces the floor. The other marks move with it, so the order holds.
 
 #[cfg(target_os = "linux")]
@@ -19,7 +20,8 @@ use std::{fmt, io, num::ParseIntError, str::FromStr};
 /// Shares are counted in hundredths of a percent.
 const WHOLE: u64 = 10_000;
 
-const GIB: u64 = 1 << 30;
+/// The default marks do not grow beyond those of a disk of this size.
+const COUNTED_CAPACITY_MAX: u64 = 100 << 30;
 
 /// The share of the inodes that stays free by default.
 pub const DEFAULT_INODE_SHARE: u32 = 500;
@@ -129,9 +131,9 @@ impl DiskPolicy {
     pub fn marks(self, capacity: u64) -> DiskMarks {
         let default_floor = default_floor(capacity);
         let floor = self.bytes.of(capacity, default_floor);
-        let mark = |share: u32, limit: u64| floor.saturating_add(share_of(capacity, share).min(limit) - default_floor);
+        let mark = |share: u32| floor.saturating_add(default_mark(capacity, share) - default_floor);
 
-        DiskMarks { warn: mark(2000, 50 * GIB), reclaim: mark(1000, 20 * GIB), refuse: mark(400, 5 * GIB), floor }
+        DiskMarks { warn: mark(2000), reclaim: mark(1000), refuse: mark(400), floor }
     }
 
     pub fn level(self, disk: DiskReading) -> DiskLevel {
@@ -143,6 +145,22 @@ impl DiskPolicy {
             available if available < marks.warn => DiskLevel::Warn,
             _ => DiskLevel::Enough,
         }
+    }
+
+    /// Returns how many bytes to reclaim; zero if there is no shortage.
+    ///
+    /// It is a little more than the distance to the `reclaim` mark, so that the next write does not start another round.
+    /// A shortage of inodes has no size in bytes, and asks for everything that can be reclaimed.
+    pub fn shortage(self, disk: DiskReading) -> u64 {
+        if disk.inodes > 0 && self.inode_room(disk) < share_of(disk.inodes, 200) {
+            return u64::MAX;
+        }
+
+        let reclaim = self.marks(disk.capacity).reclaim;
+        if disk.available >= reclaim {
+            return 0;
+        }
+        (reclaim - disk.available).saturating_add(default_floor(disk.capacity))
     }
 
     /// Returns how many bytes may be added for good, as by a pushed image, a standby or a restored volume.
@@ -158,7 +176,7 @@ impl DiskPolicy {
     pub fn temporary_room(self, disk: DiskReading, held: u64) -> u64 {
         let without_them = disk.available.saturating_add(held);
         let above_floor = without_them.saturating_sub(self.marks(disk.capacity).floor);
-        let allowance = (above_floor / 4).max(without_them / 100);
+        let allowance = (above_floor / 4).max(negligible(DiskReading { available: without_them, ..disk }));
 
         self.room(disk).max(allowance.saturating_sub(held))
     }
@@ -182,7 +200,23 @@ impl DiskPolicy {
 
 /// Returns the floor of a file system whose user has set no threshold.
 pub fn default_floor(capacity: u64) -> u64 {
-    share_of(capacity, 200).min(2 * GIB)
+    default_mark(capacity, 200)
+}
+
+/// Returns the free space that must remain when an image is fetched or unpacked for a pod.
+///
+/// That pod may be the fix for the full disk, so its image may take half of whatever is left.
+pub fn image_floor(disk: DiskReading) -> u64 {
+    default_floor(disk.capacity).min(disk.available / 2)
+}
+
+/// Returns an amount that is too small to matter beside the free space, however full the disk is.
+pub fn negligible(disk: DiskReading) -> u64 {
+    disk.available / 100
+}
+
+fn default_mark(capacity: u64, share: u32) -> u64 {
+    share_of(capacity.min(COUNTED_CAPACITY_MAX), share)
 }
 
 fn share_of(total: u64, share: u32) -> u64 {

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, time::Instant};
 
-use copepod_interfaces::ImageGcPolicy;
+use copepod_interfaces::ImageGcRequest;
 use copepod_runtime::CriImage;
 
 /// Since when each image has been unused, by its id.
@@ -19,22 +19,16 @@ impl UnusedImages {
         }
     }
 
-    /// Chooses images to remove until `excess` bytes are free, the longest unused first.
-    pub fn choose(
-        &self,
-        mut images: Vec<CriImage>,
-        retention: &ImageGcPolicy,
-        excess: u64,
-        now: Instant,
-    ) -> Vec<CriImage> {
+    /// Chooses images to remove until the request is satisfied, the longest unused first.
+    pub fn choose(&self, mut images: Vec<CriImage>, request: &ImageGcRequest, now: Instant) -> Vec<CriImage> {
         let since = |image: &CriImage| self.0.get(&image.id).copied();
-        images.retain(|image| since(image).is_some_and(|since| now.duration_since(since) >= retention.minimum_age));
+        images.retain(|image| since(image).is_some_and(|since| now.duration_since(since) >= request.minimum_age));
         images.sort_by_key(since);
         let mut freed = 0;
         images.retain(|image| {
             let unused_for = since(image).map(|since| now.duration_since(since)).unwrap_or_default();
-            let is_old = !retention.maximum_age.is_zero() && unused_for >= retention.maximum_age;
-            let goes = freed < excess || is_old;
+            let is_old = !request.maximum_age.is_zero() && unused_for >= request.maximum_age;
+            let goes = freed < request.bytes || is_old;
             freed += if goes { image.bytes } else { 0 };
             goes
         });
@@ -62,14 +56,15 @@ mod tests {
         unused.note(&images("abc"), at(0));
         unused.note(&images("ac"), at(1));
         unused.note(&images("a"), at(9));
-        let chosen = |retention: ImageGcPolicy, excess: u64| {
-            let chosen = unused.choose(images("a"), &retention, excess, at(10));
+        let chosen = |bytes: u64, maximum_age: Duration| {
+            let request =
+                ImageGcRequest { bytes, minimum_age: Duration::from_secs(120), maximum_age, ..Default::default() };
+            let chosen = unused.choose(images("a"), &request, at(10));
             chosen.into_iter().map(|image| image.id).collect::<String>()
         };
-        assert_eq!(chosen(ImageGcPolicy::default(), 5), "d");
-        assert_eq!(chosen(ImageGcPolicy::default(), 11), "db");
-        assert_eq!(chosen(ImageGcPolicy::default(), 1000), "db", "c was used a minute ago");
-        let maximum_age = Duration::from_secs(9 * 60 + 30);
-        assert_eq!(chosen(ImageGcPolicy { maximum_age, ..ImageGcPolicy::default() }, 0), "d");
+        assert_eq!(chosen(5, Duration::ZERO), "d");
+        assert_eq!(chosen(11, Duration::ZERO), "db");
+        assert_eq!(chosen(1000, Duration::ZERO), "db", "c was used a minute ago");
+        assert_eq!(chosen(0, Duration::from_secs(9 * 60 + 30)), "d");
     }
 }

@@ -12,8 +12,8 @@ use copepod_api::pod::obstacles::PullFailureKind;
 use copepod_base::{Durability, lock, replace_file};
 use copepod_images::{Digest, ImageAccess, ImageAccessPolicy, Reference, Registries, matching_credentials};
 use copepod_interfaces::{
-    AgentError, BackendError, ContainerImageConfig, ContainerPullPolicy, ImageBackend, ImageFsSpace, ImageGcPolicy,
-    ImageGcResult, ImageSummary, PodUserNamespace, PullError, PullProgress, PullProgressCallback, RegistryAuthConfig,
+    AgentError, BackendError, ContainerImageConfig, ContainerPullPolicy, ImageBackend, ImageGcRequest, ImageGcResult,
+    ImageSummary, PodUserNamespace, PullError, PullProgress, PullProgressCallback, RegistryAuthConfig,
 };
 use copepod_runtime::{CriAuthConfig, CriClient, CriImage, ImageConfig, RuntimeError};
 use serde::{Deserialize, Serialize};
@@ -130,15 +130,14 @@ impl ImageBackend for CriImageBackend {
     }
 
     /// Only removes images that this agent pulled.
-    async fn collect(&self, retention: ImageGcPolicy, disk: ImageFsSpace) -> Result<ImageGcResult, BackendError> {
-        let excess = retention.excess_bytes(disk);
-        if excess == 0 && retention.maximum_age.is_zero() {
+    async fn collect(&self, request: ImageGcRequest) -> Result<ImageGcResult, BackendError> {
+        if request.is_empty() {
             return Ok(ImageGcResult::default());
         }
         let mut images = self.images().await?;
         let own = self.own().map_err(|error| BackendError(format!("{}: {error}", self.fetched.display())))?;
         images.retain(|image| own.contains(&image.id));
-        let going = lock(&self.unused).choose(images, &retention, excess, Instant::now());
+        let going = lock(&self.unused).choose(images, &request, Instant::now());
         let mut collected = ImageGcResult::default();
         for image in going {
             match self.cri.remove_image(&image.id).await {

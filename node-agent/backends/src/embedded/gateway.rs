@@ -2,7 +2,7 @@
 
 use std::{io, path::PathBuf, time::Duration};
 
-use copepod_base::task;
+use copepod_base::{disk::DiskPolicy, task};
 use copepod_gateway::GatewayLink;
 use copepod_routes::GatewayState;
 use tokio::{
@@ -45,6 +45,7 @@ struct GatewayProcess {
     log: PathBuf,
     /// Where it buffers bodies.
     spool: PathBuf,
+    disk_policy: DiskPolicy,
     /// Outside of the agent's service, which may end without it.
     cgroup: String,
     link: Option<GatewayLink>,
@@ -59,6 +60,7 @@ impl GatewayManager {
             socket: config.run_dir.join(copepod_daemons::GATEWAY_SOCKET),
             log: config.log_root.join("copepod/gateway.log"),
             spool: config.data_dir.join("gateway-spool"),
+            disk_policy: config.disk_policy,
             cgroup: format!("copepod/{}/gateway", config.cgroup),
             link: None,
         };
@@ -132,7 +134,8 @@ impl GatewayProcess {
 
     async fn tell(&mut self, state: &GatewayState) -> io::Result<()> {
         let is_needed = !state.ports.is_empty() || !state.datagrams.is_empty();
-        if self.link.is_none() {
+        let is_new_link = self.link.is_none();
+        if is_new_link {
             // Of a former agent, perhaps of another version: then the new one listens before the old one ends.
             self.link = GatewayLink::connect(&self.socket).await.ok();
             if is_needed && self.link.take_if(|link| !link.is_same_program()).is_some() {
@@ -143,6 +146,9 @@ impl GatewayProcess {
             self.link = Some(self.start().await?);
         }
         if let Some(link) = &mut self.link {
+            if is_new_link && is_needed {
+                link.set_disk_policy(self.disk_policy).await?;
+            }
             link.serve(state).await?;
         }
         if !is_needed {

@@ -15,8 +15,8 @@ use copepod_images::{
     Digest, ImageError, LayerDamage, LayerVerifier, Puller, Reference, Registries, Snapshotter, Store,
 };
 use copepod_interfaces::{
-    AgentError, BackendError, ContainerImageConfig, ContainerPullPolicy, ImageBackend, ImageFsSpace, ImageGcPolicy,
-    ImageGcResult, ImageSummary, PodUserNamespace, PullError, PullProgressCallback, RegistryAuthConfig,
+    AgentError, BackendError, ContainerImageConfig, ContainerPullPolicy, ImageBackend, ImageGcRequest, ImageGcResult,
+    ImageSummary, PodUserNamespace, PullError, PullProgressCallback, RegistryAuthConfig,
 };
 
 use crate::node_credentials::NodeRegistryLogins;
@@ -128,9 +128,9 @@ impl ImageBackend for EmbeddedImageBackend {
         }
     }
 
-    async fn collect(&self, retention: ImageGcPolicy, disk: ImageFsSpace) -> Result<ImageGcResult, BackendError> {
+    async fn collect(&self, request: ImageGcRequest) -> Result<ImageGcResult, BackendError> {
         let store = self.store.clone();
-        blocking(move || store.collect_unused(&retention, disk)).await
+        blocking(move || store.collect_unused(&request)).await
     }
 
     async fn list(&self) -> Result<Option<Vec<ImageSummary>>, BackendError> {

@@ -17,10 +17,13 @@ use std::{
     },
 };
 
-use copepod_base::lock;
+use copepod_base::{
+    disk::{DiskPolicy, DiskReading},
+    lock,
+};
 use nix::{
     fcntl::{OFlag, openat},
-    sys::{stat::Mode, statvfs::fstatvfs},
+    sys::stat::Mode,
     unistd::{UnlinkatFlags, unlinkat},
 };
 
@@ -34,12 +37,6 @@ const DISK_BYTES_MAX: u64 = 30 << 30;
 
 /// Files are counted in these steps, which bounds their number too.
 const STEP_BYTES: u64 = 1 << 20;
-
-/// By default nodes evict pods below this, so large uploads stop here.
-const FREE_PERCENT_MIN: u64 = 15;
-
-/// So much of the free space is for spools however full the disk is, which lets small uploads go on.
-const ASSURED_PERCENT_OF_FREE: u64 = 1;
 
 #[derive(Debug)]
 pub enum SpoolRefusal {
@@ -64,6 +61,7 @@ pub struct SpoolSpace {
     directory: Option<File>,
     n_memory_bytes: AtomicUsize,
     disk: Mutex<DiskShares>,
+    policy: Mutex<DiskPolicy>,
 }
 
 #[derive(Debug, Default)]
@@ -110,26 +108,9 @@ impl SpoolSpace {
         self.directory.as_ref().ok_or_else(|| io::Error::other("the gateway has no directory for bodies"))
     }
 
-    fn disk_room(&self) -> io::Result<DiskRoom> {
-        let found = fstatvfs(self.directory()?)?;
-        Ok(DiskRoom {
-            n_total_bytes: found.blocks().saturating_mul(found.fragment_size()),
-            n_free_bytes: found.blocks_available().saturating_mul(found.fragment_size()),
-        })
-    }
-}
-
-struct DiskRoom {
-    n_total_bytes: u64,
-    n_free_bytes: u64,
-}
-
-impl DiskRoom {
-    /// How much more the file system can spare for spools that hold `n_held` bytes of it.
-    fn n_spare_bytes(&self, n_held: u64) -> u64 {
-        let n_above_threshold = self.n_free_bytes.saturating_sub(self.n_total_bytes / 100 * FREE_PERCENT_MIN);
-        let n_assured = self.n_free_bytes / 100 * ASSURED_PERCENT_OF_FREE;
-        n_above_threshold.max(n_assured.saturating_sub(n_held))
+    /// Sets the node's policy for the disk, which the agent sends whenever it connects.
+    pub fn set_policy(&self, policy: DiskPolicy) {
+        *lock(&self.policy) = policy;
     }
 }
 
@@ -187,9 +168,10 @@ impl SpoolLease {
         let n_own = self.n_disk_bytes.load(Ordering::Relaxed);
         let n_more = length.next_multiple_of(STEP_BYTES).saturating_sub(n_own);
         if n_more > 0 {
-            let room = self.space.disk_room()?;
+            let disk = DiskReading::of_file(self.space.directory()?)?;
+            let policy = *lock(&self.space.policy);
             let mut shares = lock(&self.space.disk);
-            let n_spare = room.n_spare_bytes(shares.n_bytes);
+            let n_spare = policy.temporary_room(disk, shares.n_bytes);
             shares.take(&self.holder, n_own, n_more, n_spare)?;
             self.n_disk_bytes.fetch_add(n_more, Ordering::Relaxed);
         }
@@ -223,6 +205,8 @@ impl Drop for SpoolLease {
 
 #[cfg(test)]
 mod tests {
+    use copepod_base::disk::DiskFloor;
+
     use super::*;
 
     fn holder(namespace: &str, client: u8) -> Holder {
@@ -262,13 +246,19 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_below_the_threshold_spares_a_hundredth_of_its_free_space() {
-        let spare = |n_free_bytes, n_held| DiskRoom { n_total_bytes: 100_000, n_free_bytes }.n_spare_bytes(n_held);
-        assert_eq!(spare(20_000, 1_000), 5_000);
-        assert_eq!(spare(14_000, 0), 140);
-        assert_eq!(spare(14_000, 100), 40);
-        assert_eq!(spare(14_000, 1_000), 0);
-        assert_eq!(spare(0, 0), 0);
+    fn the_policy_of_the_node_limits_a_spool() {
+        let directory = tempfile::tempdir().unwrap();
+        let space = Arc::new(SpoolSpace { directory: File::open(directory.path()).ok(), ..SpoolSpace::default() });
+        let lease = space.lease("a", IpAddr::from([192, 0, 2, 1]));
+        let available = DiskReading::of(directory.path()).unwrap().available;
+        let length = (available / 50).min(DISK_BYTES_MAX / 4);
+
+        let everything = DiskFloor { amount: u64::MAX, ..DiskFloor::default() };
+        space.set_policy(DiskPolicy { bytes: everything, ..DiskPolicy::default() });
+        assert!(matches!(lease.take_disk(length), Err(SpoolRefusal::DiskShort)));
+
+        space.set_policy(DiskPolicy::default());
+        assert!(lease.take_disk(length).is_ok());
     }
 
     #[test]

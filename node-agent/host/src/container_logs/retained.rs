@@ -123,12 +123,9 @@ fn copy(from: &Path, to: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Removes all of them, because the disk is full.
-pub fn remove_all_logs(data_dir: &Path) -> io::Result<()> {
-    match fs::remove_dir_all(dir(data_dir)) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
+/// Removes the oldest logs until at most `bytes_max` are left, because the disk is short of space.
+pub fn shrink(data_dir: &Path, bytes_max: u64) -> io::Result<()> {
+    enforce_limits(&dir(data_dir), Timestamp::now(), bytes_max.min(BYTES_MAX))
 }
 
 /// Removes logs beyond the limits.
@@ -302,8 +299,8 @@ mod tests {
         world.ends("alone", json!({}), 102, 5);
         world.ends("silent", json!({}), 103, 0);
         assert_eq!(world.kept(), ["d_alone/102_d_alone_u", "d_web/100_d_web-1-a_u", "d_web/101_d_web-2-b_u"]);
-        remove_all_logs(world.0.path()).unwrap();
-        assert!(world.kept().is_empty() && remove_all_logs(world.0.path()).is_ok());
+        shrink(world.0.path(), 0).unwrap();
+        assert!(world.kept().is_empty() && shrink(world.0.path(), 0).is_ok());
     }
 
     #[test]

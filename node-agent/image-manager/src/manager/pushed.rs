@@ -19,7 +19,10 @@ use copepod_assignments::{AssignedObjectKey, NodeView, NodeViewReader};
 use copepod_base::{lock, task};
 use copepod_cluster_client::{ApiClient, ApiError};
 use copepod_host::is_static;
-use copepod_images::{Digest, ImageError, PullProgress, PushLimits, PushedBlobs, SizedBlob, Store, pull_failure_kind};
+use copepod_images::{
+    BlobPurpose, Digest, ImageError, ImageRetention, PullProgress, PushLimits, PushedBlobs, SizedBlob, Store,
+    pull_failure_kind,
+};
 use copepod_interfaces::{ContainerImageConfig, PullError, PullProgressCallback};
 use http::Method;
 use k8s_openapi::api::core::v1::Pod;
@@ -27,6 +30,9 @@ use kube_core::{ApiResource, DynamicObject, GroupVersionKind, Request, Resource}
 
 /// How long blobs stay that nothing needs: a push that broke off goes on, and a deletion can be undone.
 const GRACE: Duration = Duration::from_secs(3600);
+
+/// How long they stay on a disk that is short of space. A push that is under way needs its blobs more often.
+const SHORT_GRACE: Duration = Duration::from_secs(600);
 
 /// How often such blobs are looked for.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
@@ -44,6 +50,7 @@ type FetchLock = tokio::sync::Mutex<()>;
 
 pub struct NodePushedImages {
     store_dir: PathBuf,
+    retention: ImageRetention,
     node: String,
     /// A CRI runtime has an image store of its own, and no call that adds to it.
     can_run: bool,
@@ -59,12 +66,14 @@ impl NodePushedImages {
     pub fn new(
         node: &str,
         store_dir: PathBuf,
+        retention: ImageRetention,
         can_run: bool,
         view: NodeViewReader,
         api: ApiClient,
     ) -> NodePushedImages {
         NodePushedImages {
             store_dir,
+            retention,
             node: node.to_owned(),
             can_run,
             blobs: OnceLock::new(),
@@ -82,7 +91,8 @@ impl NodePushedImages {
         let blobs = match self.blobs.get() {
             Some(blobs) => blobs.clone(),
             None => {
-                let opened = PushedBlobs::new(Store::open(&self.store_dir)?, &self.node, PushLimits::default());
+                let opened =
+                    PushedBlobs::new(Store::open(&self.store_dir)?, &self.node, PushLimits::default(), self.retention);
                 self.blobs.get_or_init(|| opened.into()).clone()
             }
         };
@@ -125,7 +135,8 @@ impl NodePushedImages {
         }
         let (begun, bytes) = (Instant::now(), Some(image.spec.size));
         let unpacked = async {
-            let transfer = Transfer { images: self, key, manifest: image.spec.manifest.parse()? };
+            let transfer =
+                Transfer { images: self, key, manifest: image.spec.manifest.parse()?, purpose: BlobPurpose::Run };
             let was_here = transfer.is_here().await?;
             if !was_here {
                 tell(PullProgress::Pulling { bytes });
@@ -152,23 +163,40 @@ impl NodePushedImages {
         };
         loop {
             let told = images(&self.view.current());
-            let (mut needed, mut has_failed) = (Vec::new(), false);
+            let mut has_failed = false;
             for (key, image) in &told {
                 let Ok(manifest) = image.spec.manifest.parse::<Digest>() else { continue };
-                needed.push((key.namespace().to_owned(), manifest.clone()));
-                if let Err(error) = Box::pin(Transfer { images: self, key, manifest }.keep(image)).await {
+                let transfer = Transfer { images: self, key, manifest, purpose: BlobPurpose::Keep };
+                if let Err(error) = Box::pin(transfer.keep(image)).await {
                     tracing::warn!(image = image.spec.image, namespace = key.namespace(), %error, "failed to fetch a pushed image; retrying");
                     has_failed = true;
                 }
             }
-            if PushedBlobs::exist_in(&self.store_dir)
-                && let Err(error) = self.with_blobs(move |blobs| blobs.sweep(&needed, Instant::now(), GRACE)).await
-            {
-                tracing::warn!(%error, "failed to remove unused blobs of pushed images");
-            }
+            self.sweep(GRACE).await;
             let pause = if has_failed { retry } else { SWEEP_INTERVAL };
             retry = if has_failed { RETRY.after(retry) } else { RETRY.first };
             let _ = tokio::time::timeout(pause, self.view.until(|view| images(view) != told)).await;
+        }
+    }
+
+    /// Removes the blobs of deleted images and of broken pushes earlier than usual, because the disk is short of space.
+    pub async fn remove_abandoned(&self) {
+        self.sweep(SHORT_GRACE).await;
+    }
+
+    async fn sweep(&self, grace: Duration) {
+        if !PushedBlobs::exist_in(&self.store_dir) {
+            return;
+        }
+
+        let mut needed = Vec::new();
+        for (place, image) in self.view.current().all::<PushedImage>() {
+            if let Ok(manifest) = image.spec.manifest.parse::<Digest>() {
+                needed.push((place.namespace.to_string(), manifest));
+            }
+        }
+        if let Err(error) = self.with_blobs(move |blobs| blobs.sweep(&needed, Instant::now(), grace)).await {
+            tracing::warn!(%error, "failed to remove unused blobs of pushed images");
         }
     }
 
@@ -187,6 +215,7 @@ struct Transfer<'a> {
     images: &'a NodePushedImages,
     key: &'a Key,
     manifest: Digest,
+    purpose: BlobPurpose,
 }
 
 impl Transfer<'_> {
@@ -220,13 +249,15 @@ impl Transfer<'_> {
 
     async fn keep(&self, image: &PushedImage) -> Result<(), ImageError> {
         let keeper = image.keeper(&self.images.node);
-        if keeper.is_some() || self.images.can_run {
-            self.fetch().await?;
+        if keeper.is_none() && !self.images.can_run {
+            return Ok(());
         }
+        self.fetch().await?;
         if keeper.is_some_and(|keeper| keeper.manifest != image.spec.manifest) {
             self.request(Method::PATCH, "").await?;
         }
-        Ok(())
+        let name = image.spec.image.clone();
+        self.on_disk(move |blobs, namespace, manifest| blobs.note_name(namespace, manifest, &name)).await
     }
 
     async fn fetch(&self) -> Result<(), ImageError> {
@@ -245,8 +276,9 @@ impl Transfer<'_> {
             }
             document.extend_from_slice(&chunk);
         }
+        let purpose = self.purpose;
         let named = self.on_disk(move |blobs, namespace, manifest| {
-            blobs.write(namespace, &(manifest.clone(), document.len() as u64), 0, &document)?;
+            blobs.write_for(purpose, namespace, &(manifest.clone(), document.len() as u64), 0, &document)?;
             blobs.blobs_of(namespace, manifest)
         });
         for blob in named.await? {
@@ -261,6 +293,7 @@ impl Transfer<'_> {
             blobs.adopt(namespace, &own)?;
             blobs.offset(namespace, &own)
         });
+        let purpose = self.purpose;
         let mut next = first.await?;
         while let Some(offset) = next {
             let (chunk, own) = (self.chunk(&blob.0, offset).await?, blob.clone());
@@ -270,7 +303,9 @@ impl Transfer<'_> {
                     blob.0, blob.1
                 )));
             }
-            next = self.on_disk(move |blobs, namespace, _| blobs.write(namespace, &own, offset, &chunk)).await?;
+            next = self
+                .on_disk(move |blobs, namespace, _| blobs.write_for(purpose, namespace, &own, offset, &chunk))
+                .await?;
         }
         Ok(())
     }

@@ -60,6 +60,7 @@ pub(crate) async fn fetch_blob(
     }
     let path = store.partial_path(digest);
     let mut partial = PartialBlob::open(&path).await?;
+    store.check_space_for_pod(size.saturating_sub(partial.hasher.bytes))?;
     let (mut fruitless, mut most) = (0, partial.hasher.bytes);
     while !partial.is_complete(digest, size).await? {
         match partial.receive(registry, digest, size).await {

@@ -21,7 +21,7 @@ use copepod_base::Durability;
 use copepod_oci::manifest::ManifestOrIndex;
 
 use crate::{
-    Digest, ImageAccess, ImageError, ImageFsSpace, ImageGcPolicy, ImageGcResult, Store,
+    Digest, ImageAccess, ImageError, ImageGcRequest, ImageGcResult, Reference, Store,
     layer::remove_tree,
     store::{CLAIM, PARTIAL, ReferenceRecord},
 };
@@ -36,12 +36,15 @@ const PARTIAL_AGE_MAX: Duration = Duration::from_secs(600);
 
 /// An image with all of its names. One that has lost its names is still listed while a container is mounted on it.
 struct ImageInStore {
+    manifest: Digest,
     names: Vec<ReferenceRecord>,
     /// Its blobs and unpacked layers.
     content: BTreeSet<PathBuf>,
     is_mounted: bool,
     /// It has no name, and what goes of it here is linked and unpacked again when it is needed (`pushed`).
     is_pushed: bool,
+    /// The repositories under which it was pulled or pushed.
+    repositories: BTreeSet<String>,
     last_used: SystemTime,
 }
 
@@ -50,6 +53,29 @@ impl ImageInStore {
     fn is_irreplaceable(&self) -> bool {
         self.names.iter().any(|name| !name.is_former && name.access.as_ref().is_none_or(ImageAccess::is_preloaded))
     }
+}
+
+/// Returns the images that rollbacks would need: for each repository with an image in use, the last other one that was
+/// used. `images` is sorted by the last use.
+fn previous_images(images: &[ImageInStore]) -> BTreeSet<Digest> {
+    let in_use = images.iter().filter(|image| image.is_mounted);
+    let mut wanting: BTreeSet<&String> = in_use.flat_map(|image| &image.repositories).collect();
+
+    let mut previous = BTreeSet::new();
+    for image in images.iter().rev().filter(|image| !image.is_mounted) {
+        for repository in &image.repositories {
+            if wanting.remove(repository) {
+                previous.insert(image.manifest.clone());
+            }
+        }
+    }
+    previous
+}
+
+/// Returns an image's name without its tag and digest.
+pub(crate) fn repository_of(image: &str) -> Option<String> {
+    let reference: Reference = image.parse().ok()?;
+    Some(format!("{}/{}", reference.registry(), reference.repository()))
 }
 
 impl Store {
@@ -61,11 +87,10 @@ impl Store {
         })
     }
 
-    /// Removes images that no container uses, the longest unused first, until `retention` is satisfied for the usage in
-    /// `disk`. Images that were imported or built on this machine stay, since no registry could serve them again.
-    pub fn collect_unused(&self, retention: &ImageGcPolicy, disk: ImageFsSpace) -> Result<ImageGcResult, ImageError> {
-        let excess = retention.excess_bytes(disk);
-        if excess == 0 && retention.maximum_age.is_zero() {
+    /// Removes images that no container uses, the longest unused first, until `request` is satisfied. Images that were
+    /// imported or built on this machine stay, since no registry could serve them again.
+    pub fn collect_unused(&self, request: &ImageGcRequest) -> Result<ImageGcResult, ImageError> {
+        if request.is_empty() {
             return Ok(ImageGcResult::default());
         }
         let now = SystemTime::now();
@@ -76,11 +101,13 @@ impl Store {
             }
             let mut freed = free;
             images.sort_by_key(|image| image.last_used);
+            let previous = if request.keeps_previous { previous_images(&images) } else { BTreeSet::new() };
             images.into_iter().partition(|image| {
                 let unused_for = now.duration_since(image.last_used).unwrap_or_default();
-                let is_old = !retention.maximum_age.is_zero() && unused_for >= retention.maximum_age;
-                let may_go = !image.is_mounted && !image.is_irreplaceable() && unused_for >= retention.minimum_age;
-                let goes = may_go && (freed < excess || is_old);
+                let is_old = !request.maximum_age.is_zero() && unused_for >= request.maximum_age;
+                let may_go = !image.is_mounted && !image.is_irreplaceable() && unused_for >= request.minimum_age;
+                let makes_room = freed < request.bytes && !previous.contains(&image.manifest);
+                let goes = may_go && (makes_room || is_old);
                 if goes {
                     for path in &image.content {
                         let left = uses.get_mut(path).map_or(0, |uses| {
@@ -219,10 +246,13 @@ impl Store {
         for record in self.records()? {
             let image = self.entry(&mut images, &record.manifest)?;
             image.content.extend([&record.config].into_iter().chain(&record.index).map(|blob| self.blob_path(blob)));
+            image.repositories.extend(repository_of(&record.reference));
             image.names.push(record);
         }
-        for manifest in self.pushed_manifests() {
-            self.entry(&mut images, &manifest)?.is_pushed = true;
+        for (manifest, repository) in self.pushed_manifests() {
+            let image = self.entry(&mut images, &manifest)?;
+            image.is_pushed = true;
+            image.repositories.extend(repository);
         }
         let mut mounted = BTreeSet::new();
         for path in self.entries("leases")? {
@@ -270,7 +300,15 @@ impl Store {
             Err(ImageError::Missing(_) | ImageError::Malformed(_)) => (),
             Err(error) => return Err(error),
         }
-        Ok(ImageInStore { names: Vec::new(), content, is_mounted: false, is_pushed: false, last_used })
+        Ok(ImageInStore {
+            manifest: manifest.clone(),
+            names: Vec::new(),
+            content,
+            is_mounted: false,
+            is_pushed: false,
+            repositories: BTreeSet::new(),
+            last_used,
+        })
     }
 }
 

@@ -8,6 +8,7 @@
 //! unpacked. After a reboot such a layer is unpacked again.
 
 use std::{
+    collections::BTreeSet,
     fs::{self, File},
     io::{self, BufRead},
     os::unix::fs::MetadataExt,
@@ -20,7 +21,7 @@ use nix::unistd::syncfs;
 use crate::{
     ImageError, Layer, Store,
     layer::{implied_directories, read_ahead::read_ahead, remove_tree, unpack::unpack},
-    store::garbage_collection::this_boot,
+    store::{free_space::GuardedArchive, garbage_collection::this_boot},
 };
 
 /// A file beside a layer that may not be on the disk yet. It holds the boot id under which the layer was unpacked.
@@ -56,7 +57,7 @@ fn unpack_if_missing(store: &Store, layer: &Layer) -> Result<bool, ImageError> {
     remove_tree(&unfinished)?;
     let diff = unfinished.join("diff");
     fs::create_dir_all(&diff).map_err(ImageError::io(diff.display().to_string()))?;
-    let unpacked = read_verified(store, layer, |archive| unpack(archive, &diff)).and_then(|implied| {
+    let unpacked = read_verified(store, layer, |archive| unpack_guarded(store, archive, &diff)).and_then(|implied| {
         let what = || dir.display().to_string();
         implied_directories::write_implied(&unfinished, &implied).map_err(ImageError::io(what()))?;
         fs::write(unfinished.join(UNSYNCED), this_boot()?).map_err(ImageError::io(what()))?;
@@ -78,6 +79,12 @@ fn unpack_if_missing(store: &Store, layer: &Layer) -> Result<bool, ImageError> {
     }
     store.sync_soon();
     unpacked.map(|()| true)
+}
+
+fn unpack_guarded(store: &Store, archive: &mut dyn BufRead, root: &Path) -> Result<BTreeSet<PathBuf>, ImageError> {
+    let mut archive = GuardedArchive::new(store, archive)?;
+    let unpacked = unpack(&mut archive, root);
+    archive.finish().and(unpacked)
 }
 
 /// Has the layer unpacked again before its next use.

@@ -3,7 +3,8 @@
 //! ```text
 //! pushed/<node>/<namespace>/<hex>                 a blob whose digest was verified
 //!                           <hex>.<size>.partial  one that is arriving
-//!                           <hex>.sealed          the manifest <hex> and all that it names belong to the namespace
+//!                           <hex>.sealed          the manifest <hex> and all that it names belong to the namespace; the
+//!                                                 file is empty, or has the name of the image's repository
 //! pushed/<node>/<namespace>.uid                   the uid of the namespace that last pushed
 //! ```
 //! A namespace has a blob only if it has sent its bytes, to this node or another: to know a digest is not enough. These
@@ -19,7 +20,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use copepod_base::{Durability, lock};
+use copepod_base::{Durability, disk::DiskReading, lock};
 use copepod_oci::{
     SizedBlob,
     blob_store::{publish, read_bounded},
@@ -28,13 +29,14 @@ use copepod_oci::{
     image::assemble,
     manifest::{Configuration, ImageManifest, ManifestOrIndex},
 };
-use nix::sys::statvfs::statvfs;
+use copepod_settings::ImageRetention;
 
 use crate::{
     Digest, ImageError, Store, StoredImage,
     store::{
-        garbage_collection::{name, remove_file},
-        layers::unpack_once,
+        free_space::no_room,
+        garbage_collection::{name, remove_file, repository_of},
+        layers::{is_whole, unpack_once},
     },
 };
 
@@ -43,8 +45,14 @@ const SEALED: &str = "sealed";
 const PARTIAL: &str = "partial";
 const UID: &str = "uid";
 
-/// A push leaves a tenth of the disk free, and of a large one this much.
-const RESERVE_BYTES_MAX: u64 = 10 << 30;
+/// Why a blob is stored, which decides how much of the disk it may take.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BlobPurpose {
+    /// It is pushed, or copied from another node in advance.
+    Keep,
+    /// A pod on this node waits for it.
+    Run,
+}
 
 /// What a namespace may push to a node.
 #[derive(Clone, Copy, Debug)]
@@ -66,6 +74,7 @@ pub struct PushedBlobs {
     store: Store,
     dir: PathBuf,
     limits: PushLimits,
+    retention: ImageRetention,
     /// When each blob was last needed, by namespace and hex. Also held while room is counted and taken. After a restart
     /// the time begins again, which only keeps blobs longer.
     needed_at: Mutex<BTreeMap<(String, String), Instant>>,
@@ -73,9 +82,9 @@ pub struct PushedBlobs {
 
 impl PushedBlobs {
     /// Agents that share a store have their own pushed blobs, as each removes those that it does not need.
-    pub fn new(store: Store, node: &str, limits: PushLimits) -> PushedBlobs {
+    pub fn new(store: Store, node: &str, limits: PushLimits, retention: ImageRetention) -> PushedBlobs {
         let dir = store.dir().join(DIRECTORY).join(node);
-        PushedBlobs { store, dir, limits, needed_at: Mutex::default() }
+        PushedBlobs { store, dir, limits, retention, needed_at: Mutex::default() }
     }
 
     /// Whether anything was ever pushed to a node with the store in this directory.
@@ -109,7 +118,13 @@ impl PushedBlobs {
             remove_file(path)?;
         }
         fs::create_dir_all(&dir).map_err(ImageError::io(dir.display().to_string()))?;
-        self.store.write_file(&marker, uid.as_bytes(), Durability::PowerCuts)
+        self.write_marker(&marker, uid)
+    }
+
+    /// Holds the store's lock while it writes, because garbage collection removes the temporary files of others.
+    fn write_marker(&self, path: &Path, text: &str) -> Result<(), ImageError> {
+        let _shared = self.store.lock_shared()?;
+        self.store.write_file(path, text.as_bytes(), Durability::PowerCuts)
     }
 
     /// The names of the blobs of an image, as far as its manifest is here.
@@ -141,6 +156,18 @@ impl PushedBlobs {
         offset: u64,
         chunk: &[u8],
     ) -> Result<Option<u64>, ImageError> {
+        self.write_for(BlobPurpose::Keep, namespace, blob, offset, chunk)
+    }
+
+    /// Does the same as `write`, with the space that `purpose` allows.
+    pub fn write_for(
+        &self,
+        purpose: BlobPurpose,
+        namespace: &str,
+        blob: &SizedBlob,
+        offset: u64,
+        chunk: &[u8],
+    ) -> Result<Option<u64>, ImageError> {
         let (digest, size) = blob;
         if offset.saturating_add(chunk.len() as u64) > *size {
             return Err(ImageError::Malformed(format!("{digest} is larger than its declared size of {size} bytes")));
@@ -152,7 +179,9 @@ impl PushedBlobs {
         let path = self.path(namespace, digest)?;
         let partial = partial(&path, *size);
         let failed = || ImageError::io(partial.display().to_string());
-        let mut file = self.open_partial(&partial, *size, chunk.len() as u64)?;
+        // The rest of the blob counts, so that one without room is refused at its first byte.
+        self.check_space(purpose, size - offset)?;
+        let mut file = self.open_partial(&partial, *size)?;
         file.lock().map_err(failed())?;
         // Another request may have written meanwhile.
         match self.offset(namespace, blob)? {
@@ -173,17 +202,28 @@ impl PushedBlobs {
         publish(&partial, &path).map(|()| None)
     }
 
-    /// A new file counts with its final size, so that a blob without room is refused at its first byte.
-    fn open_partial(&self, partial: &Path, size: u64, chunk: u64) -> Result<File, ImageError> {
-        let _alone = lock(&self.needed_at);
-        let is_new = !partial.exists();
-        if is_new {
-            self.make_room(partial.parent().unwrap_or(partial), size)?;
+    /// Checks that `needed` more bytes fit on the disk. Unused images are removed before anything is refused.
+    fn check_space(&self, purpose: BlobPurpose, needed: u64) -> Result<(), ImageError> {
+        let check = || match purpose {
+            BlobPurpose::Keep => self.retention.disk.check(self.store.disk()?, needed).map_err(no_room),
+            BlobPurpose::Run => self.store.check_space_for_pod(needed),
+        };
+        if check().is_ok() {
+            return Ok(());
         }
-        let disk = statvfs(self.store.dir()).map_err(ImageError::io(self.store.dir().display().to_string()))?;
-        let (all, free) = (disk.blocks() * disk.fragment_size(), disk.blocks_available() * disk.fragment_size());
-        if free.saturating_sub(if is_new { size } else { chunk }) < (all / 10).min(RESERVE_BYTES_MAX) {
-            return Err(ImageError::NoRoom(format!("not enough disk space for this image: {} MiB free", free >> 20)));
+
+        let disk = self.store.disk()?;
+        let afterwards = DiskReading { available: disk.available.saturating_sub(needed), ..disk };
+        if let Err(error) = self.store.collect_unused(&self.retention.request(afterwards)) {
+            tracing::warn!(%error, "failed to remove unused images");
+        }
+        check()
+    }
+
+    fn open_partial(&self, partial: &Path, size: u64) -> Result<File, ImageError> {
+        let _alone = lock(&self.needed_at);
+        if !partial.exists() {
+            self.make_room(partial.parent().unwrap_or(partial), size)?;
         }
         File::options().append(true).create(true).open(partial).map_err(ImageError::io(partial.display().to_string()))
     }
@@ -273,9 +313,10 @@ impl PushedBlobs {
     }
 
     /// Makes sure that each layer unpacks to what the configuration says. Unpacked layers are shared by that digest, so a
-    /// false one would have another namespace's files mounted.
+    /// false one would have another namespace's files mounted. The layers must also fit on the disk once unpacked.
     pub fn verify(&self, namespace: &str, manifest: &Digest) -> Result<(), ImageError> {
         let mut left = self.limits.unpacked_bytes;
+        let mut to_unpack = 0;
         for layer in self.image(namespace, manifest)?.layers {
             let damaged = |error: io::Error| ImageError::Malformed(format!("layer {}: {error}", layer.blob));
             let file = BufReader::with_capacity(128 << 10, self.open(namespace, &layer.blob)?);
@@ -291,16 +332,32 @@ impl PushedBlobs {
                     "layer {blob} has the wrong uncompressed digest: expected {stated}, got {found}"
                 )));
             }
+            if !is_whole(&self.store.layer_dir(&layer.diff_id))? {
+                to_unpack += n_bytes;
+            }
         }
-        Ok(())
+        self.check_space(BlobPurpose::Keep, to_unpack)
     }
 
     /// Records that an image is whole and was verified, here or on the node that it came from. Returns its size.
     pub fn seal(&self, namespace: &str, manifest: &Digest) -> Result<u64, ImageError> {
         let size = self.image(namespace, manifest)?.size();
         let marker = self.path(namespace, manifest)?.with_extension(SEALED);
-        self.store.write_file(&marker, b"", Durability::PowerCuts)?;
+        if !marker.exists() {
+            self.write_marker(&marker, "")?;
+        }
         Ok(size)
+    }
+
+    /// Records the repository of a sealed image, by which garbage collection finds the image that a rollback needs.
+    pub fn note_name(&self, namespace: &str, manifest: &Digest, image: &str) -> Result<(), ImageError> {
+        let marker = self.path(namespace, manifest)?.with_extension(SEALED);
+        match repository_of(image) {
+            Some(repository) if length(&marker) == Some(0) => {
+                self.write_marker(&marker, &format!("{namespace}:{repository}"))
+            }
+            _ => Ok(()),
+        }
     }
 
     fn has_seal(&self, namespace: &str, manifest: &Digest) -> bool {
@@ -396,12 +453,17 @@ impl PushedBlobs {
 }
 
 impl Store {
-    /// The manifests that any agent of this store has sealed.
-    pub(crate) fn pushed_manifests(&self) -> Vec<Digest> {
+    /// Returns the manifests that any agent of this store has sealed, with their repositories where those are known.
+    pub(crate) fn pushed_manifests(&self) -> Vec<(Digest, Option<String>)> {
         let namespaces = children(&self.dir().join(DIRECTORY)).into_iter().flat_map(|node| children(&node));
-        let names = namespaces.flat_map(|namespace| children(&namespace)).map(|path| name(&path));
-        names
-            .filter_map(|name| format!("sha256:{}", name.strip_suffix(SEALED)?.strip_suffix('.')?).parse().ok())
+        let files = namespaces.flat_map(|namespace| children(&namespace));
+
+        files
+            .filter_map(|path| {
+                let manifest = format!("sha256:{}", name(&path).strip_suffix(SEALED)?.strip_suffix('.')?);
+                let repository = fs::read_to_string(&path).ok().filter(|text| !text.is_empty());
+                Some((manifest.parse().ok()?, repository))
+            })
             .collect()
     }
 }

@@ -6,7 +6,7 @@ use std::{
 };
 
 use super::ImageFixture;
-use crate::{ImageAccessPolicy, ImageFsSpace, ImageGcPolicy, StoredImage};
+use crate::{ImageAccessPolicy, ImageGcRequest, StoredImage};
 
 #[test]
 fn what_is_named_or_mounted_stays() {
@@ -96,6 +96,25 @@ fn names(world: &ImageFixture) -> String {
     listed.map(|one| one.reference.replace("docker.io/library/", "")).collect::<Vec<_>>().join(" ")
 }
 
+fn to_free(bytes: u64) -> ImageGcRequest {
+    ImageGcRequest { bytes, keeps_previous: true, minimum_age: Duration::from_secs(120), maximum_age: Duration::ZERO }
+}
+
+#[test]
+fn the_image_that_a_rollback_needs_stays() {
+    let world = ImageFixture::new();
+    for (name, hours) in [("app:1", 9), ("app:2", 5), ("other:1", 1)] {
+        fetched(&world, name, hours);
+    }
+    world.seen(&fetched(&world, "app:3", 4), "c");
+
+    world.store.collect_unused(&to_free(u64::MAX)).unwrap();
+    assert_eq!(names(&world), "app:2 app:3");
+
+    world.store.collect_unused(&ImageGcRequest { keeps_previous: false, ..to_free(u64::MAX) }).unwrap();
+    assert_eq!(names(&world), "app:3");
+}
+
 #[test]
 fn what_nobody_uses_makes_room_the_longest_unused_first() {
     let world = ImageFixture::new();
@@ -105,16 +124,14 @@ fn what_nobody_uses_makes_room_the_longest_unused_first() {
     for (name, hours) in [("recent:1", 0), ("older:1", 5), ("old:1", 1)] {
         fetched(&world, name, hours);
     }
-    let calm = ImageFsSpace { capacity_bytes: 1_000_000, available_bytes: 200_000 };
-    assert_eq!(world.store.collect_unused(&ImageGcPolicy::default(), calm).unwrap(), Default::default());
+    assert_eq!(world.store.collect_unused(&to_free(0)).unwrap(), Default::default());
 
-    // Of a full disk 50 kB are to go, and each image has more.
-    let full = ImageFsSpace { available_bytes: 150_000, ..calm };
-    let collected = world.store.collect_unused(&ImageGcPolicy::default(), full).unwrap();
+    // Each image has more than 50 kB.
+    let collected = world.store.collect_unused(&to_free(50_000)).unwrap();
     assert!(collected.bytes >= 50_000, "{collected:?}");
     assert_eq!(names(&world), "built:1 mounted:1 old:1 recent:1");
 
-    world.store.collect_unused(&ImageGcPolicy::default().nothing_unused(), full).unwrap();
+    world.store.collect_unused(&to_free(u64::MAX)).unwrap();
     assert_eq!(names(&world), "built:1 mounted:1 recent:1");
     assert!(world.seen(&mounted, "d").ends_with("shared 1"));
 }
@@ -124,8 +141,6 @@ fn what_was_not_used_for_too_long_goes_from_an_empty_disk_too() {
     let world = ImageFixture::new();
     fetched(&world, "old:1", 30);
     fetched(&world, "newer:1", 2);
-    let retention = ImageGcPolicy { maximum_age: Duration::from_secs(24 * 3600), ..ImageGcPolicy::default() };
-    let empty = ImageFsSpace { capacity_bytes: 1_000_000, available_bytes: 1_000_000 };
-    world.store.collect_unused(&retention, empty).unwrap();
+    world.store.collect_unused(&ImageGcRequest { maximum_age: Duration::from_secs(24 * 3600), ..to_free(0) }).unwrap();
     assert_eq!(names(&world), "newer:1");
 }

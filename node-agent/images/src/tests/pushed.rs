@@ -5,14 +5,16 @@ use std::{
     time::{Duration, Instant},
 };
 
+use copepod_base::disk::{DiskFloor, DiskPolicy};
+
 use super::{ImageFixture, archive, write_layout_of};
-use crate::{Digest, ImageError, ImageFsSpace, ImageGcPolicy, PushLimits, PushedBlobs, StoredImage};
+use crate::{BlobPurpose, Digest, ImageError, ImageGcRequest, ImageRetention, PushLimits, PushedBlobs, StoredImage};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
 fn node(limits: PushLimits) -> (ImageFixture, PushedBlobs) {
     let node = ImageFixture::new();
-    let blobs = PushedBlobs::new(node.store.clone(), "n1", limits);
+    let blobs = PushedBlobs::new(node.store.clone(), "n1", limits, ImageRetention::default());
     (node, blobs)
 }
 
@@ -36,7 +38,7 @@ fn a_blob_goes_on_where_it_broke_off_and_is_verified() {
     let (node, blobs) = node(PushLimits::default());
     let blob = (Digest::of(b"abcdef"), 6);
     assert_eq!(blobs.write("a", &blob, 0, b"abc").unwrap(), Some(3));
-    let blobs = PushedBlobs::new(node.store.clone(), "n1", PushLimits::default());
+    let blobs = PushedBlobs::new(node.store.clone(), "n1", PushLimits::default(), ImageRetention::default());
     assert_eq!(blobs.write("a", &blob, 0, b"abc").unwrap(), Some(3), "a chunk that is sent twice");
     assert!(blobs.write("a", &blob, 3, b"defg").unwrap_err().to_string().contains("larger than its declared size"));
     assert!(blobs.write("a", &blob, 3, b"xyz").unwrap_err().to_string().contains("digest mismatch"));
@@ -102,9 +104,8 @@ fn a_pushed_image_outlives_a_full_disk_and_goes_an_hour_after_its_object() {
         blobs.unpack("a", &image.manifest, "it").unwrap();
     }
     assert_eq!(node.store.collect_garbage().unwrap().layers, 0);
-    let at_once = ImageGcPolicy { minimum_age: Duration::ZERO, ..ImageGcPolicy::default() };
-    let full = ImageFsSpace { capacity_bytes: 1 << 40, available_bytes: 0 };
-    assert_eq!(node.store.collect_unused(&at_once, full).unwrap().layers, 2);
+    let everything = ImageGcRequest { bytes: u64::MAX, ..ImageGcRequest::default() };
+    assert_eq!(node.store.collect_unused(&everything).unwrap().layers, 2);
 
     let (needed, now) = ([("a".to_owned(), kept.manifest.clone())], Instant::now());
     blobs.sweep(&needed, now + HOUR / 2, HOUR).unwrap();
@@ -142,4 +143,41 @@ fn a_new_namespace_has_no_blob_of_a_former_one_of_its_name() {
     blobs.admit("a", "second", std::slice::from_ref(&copied.manifest)).unwrap();
     assert!(blobs.is_sealed("a", &copied.manifest));
     assert!(blobs.seal("a", &former.manifest).unwrap_err().to_string().contains("has not been uploaded"));
+}
+
+#[test]
+fn the_previous_release_of_a_pushed_image_stays_unpacked() {
+    let (laptop, (node, blobs)) = (ImageFixture::new(), node(PushLimits::default()));
+    let mut images = Vec::new();
+    for version in 1..=3 {
+        let image = laptop.image("app:latest", &[&format!("file version {version}")]);
+        push(&laptop, &image, &blobs, "a").unwrap();
+        blobs.note_name("a", &image.manifest, "app:latest").unwrap();
+        images.push(blobs.unpack("a", &image.manifest, "it").unwrap());
+
+        let used_at = std::time::UNIX_EPOCH + HOUR * version;
+        fs::File::open(node.store.blob_path(&image.manifest)).unwrap().set_modified(used_at).unwrap();
+    }
+    node.seen(&images[2], "c");
+
+    let request = ImageGcRequest { bytes: u64::MAX, keeps_previous: true, ..ImageGcRequest::default() };
+    node.store.collect_unused(&request).unwrap();
+
+    let is_unpacked = |image: &StoredImage| node.store.layer_dir(&image.layers[0].diff_id).exists();
+    assert_eq!(images.iter().map(is_unpacked).collect::<Vec<_>>(), [false, true, true]);
+}
+
+#[test]
+fn a_disk_without_room_refuses_a_push_but_not_the_image_of_a_pod() {
+    let node = ImageFixture::new();
+    let disk = DiskPolicy { bytes: DiskFloor { amount: u64::MAX, ..DiskFloor::default() }, ..DiskPolicy::default() };
+    let retention = ImageRetention { disk, ..ImageRetention::default() };
+    let blobs = PushedBlobs::new(node.store.clone(), "n1", PushLimits::default(), retention);
+    let blob = (Digest::of(b"abcdef"), 6);
+
+    let refusal = blobs.write("a", &blob, 0, b"abc").unwrap_err();
+    assert!(refusal.to_string().contains("not enough disk space for this image: it needs 6 bytes"), "{refusal}");
+    assert_eq!(blobs.offset("a", &blob).unwrap(), Some(0));
+
+    assert_eq!(blobs.write_for(BlobPurpose::Run, "a", &blob, 0, b"abcdef").unwrap(), None);
 }

@@ -3,14 +3,17 @@
 //! None is deleted at once. It loses its name, so that no pod can get stale data, and stays in `.old/` for a day, or
 //! until the disk needs its room. The newest one of a volume is `.old/PV`, and earlier ones have a suffix.
 
-use std::{fs, io, os::unix::fs::MetadataExt, path::Path, time::Duration};
+use std::{fs, io, os::unix::fs::MetadataExt, time::Duration};
 
 use copepod_api::{
     Timestamp,
     volume_copies::{CopyMarker, CopyRole},
 };
-use copepod_base::{create_directories, lock, sync_parent};
-use nix::sys::statvfs::statvfs;
+use copepod_base::{
+    create_directories,
+    disk::{DiskPolicy, DiskReading},
+    lock, sync_parent,
+};
 
 use super::{
     LocalVolumes,
@@ -20,11 +23,6 @@ use super::{
 
 /// Long enough for a night and a morning, in which people notice that something is wrong.
 pub(super) const OLD_COPY_SECONDS: i64 = 24 * 60 * 60;
-
-/// Old copies go when less than this part of the disk's bytes or inodes is free. By default, a node evicts pods at a tenth
-/// of the bytes and a twentieth of the inodes.
-const FREE_BYTES_DIVISOR: u64 = 8;
-const FREE_INODES_DIVISOR: u64 = 16;
 
 /// A node keeps so many copies for their day. Whoever creates and deletes claims all the time must not slow it down.
 const EXPIRING_MAX: usize = 2000;
@@ -143,10 +141,16 @@ impl LocalVolumes {
         Ok(())
     }
 
-    /// Removes the copies that have had their day by `now`, in seconds since 1970, and then the oldest others while
-    /// the disk is short of room. Without a time that can be trusted, it does only the latter.
+    /// Removes the copies that have had their day by `now`, in seconds since 1970. `None` stands for a clock that cannot
+    /// be trusted.
     pub fn expire_old_copies(&self, now: Option<i64>) -> io::Result<()> {
-        self.remove_old_copies(now, &|| is_short_of_room(&self.dir))
+        self.remove_old_copies(now, &|| false)
+    }
+
+    /// Removes old copies, the oldest first, for as long as their file system is short of space.
+    pub fn reclaim_old_copies(&self, policy: DiskPolicy) -> io::Result<()> {
+        let is_short = || DiskReading::of(&self.dir).is_ok_and(|disk| policy.shortage(disk) > 0);
+        if is_short() { self.remove_old_copies(None, &is_short) } else { Ok(()) }
     }
 
     pub(super) fn remove_old_copies(&self, now: Option<i64>, is_short: &dyn Fn() -> bool) -> io::Result<()> {
@@ -189,11 +193,4 @@ impl LocalVolumes {
 /// A disk that has no room for a marker needs that of the copy, which its caller then removes.
 pub(super) fn unless_full(error: io::Error) -> io::Result<()> {
     if error.kind() == io::ErrorKind::StorageFull { Ok(()) } else { Err(error) }
-}
-
-fn is_short_of_room(storage: &Path) -> bool {
-    statvfs(storage).is_ok_and(|disk| {
-        disk.blocks_available() < disk.blocks() / FREE_BYTES_DIVISOR
-            || disk.files_free() < disk.files() / FREE_INODES_DIVISOR
-    })
 }

@@ -1,6 +1,7 @@
 use super::*;
 
 const MIB: u64 = 1 << 20;
+const GIB: u64 = 1 << 30;
 
 fn disk(capacity: u64, available: u64) -> DiskReading {
     DiskReading { capacity, available, ..DiskReading::default() }
@@ -34,7 +35,7 @@ fn a_small_disk_passes_the_marks_in_order() {
 fn a_large_disk_is_not_full_with_150_gb_free() {
     let marks = DiskPolicy::default().marks(1000 * GIB);
 
-    assert_eq!(marks, DiskMarks { warn: 50 * GIB, reclaim: 20 * GIB, refuse: 5 * GIB, floor: 2 * GIB });
+    assert_eq!(marks, DiskMarks { warn: 20 * GIB, reclaim: 10 * GIB, refuse: 4 * GIB, floor: 2 * GIB });
     assert_eq!(DiskPolicy::default().level(disk(1000 * GIB, 150 * GIB)), DiskLevel::Enough);
 }
 
@@ -83,6 +84,23 @@ fn inodes_are_limited_only_where_the_file_system_counts_them() {
 
     assert_eq!(DiskPolicy::default().inode_room(counted), 250);
     assert_eq!(DiskPolicy::default().inode_room(DiskReading::default()), u64::MAX);
+}
+
+#[test]
+fn a_shortage_begins_at_the_reclaim_mark_and_before_the_inodes_run_out() {
+    let policy = DiskPolicy::default();
+    assert_eq!(policy.shortage(disk(100 * GIB, 10 * GIB)), 0);
+    assert_eq!(policy.shortage(disk(100 * GIB, 9 * GIB)), 3 * GIB);
+
+    let with_free_inodes = |free_inodes| DiskReading { inodes: 1000, free_inodes, ..disk(100 * GIB, 50 * GIB) };
+    assert_eq!(policy.shortage(with_free_inodes(70)), 0);
+    assert_eq!(policy.shortage(with_free_inodes(69)), u64::MAX);
+}
+
+#[test]
+fn the_image_of_a_pod_leaves_the_floor_or_half_of_the_free_space() {
+    assert_eq!(image_floor(disk(100 * GIB, 30 * GIB)), 2 * GIB);
+    assert_eq!(image_floor(disk(100 * GIB, 200 * MIB)), 100 * MIB);
 }
 
 #[test]

@@ -1,0 +1,94 @@
+//! Decides how much image garbage collection has to free.
+
+use std::time::Duration;
+
+use copepod_base::disk::{DiskLevel, DiskPolicy, DiskReading};
+use copepod_interfaces::ImageGcRequest;
+
+/// The kubelet's two thresholds of image garbage collection, as percentages of the disk in use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ImageGcThresholds {
+    /// Unused images are removed from this usage on. 100 disables the threshold.
+    pub high: u8,
+    /// They are removed until the usage is down to this.
+    pub low: u8,
+}
+
+impl ImageGcThresholds {
+    /// Returns the thresholds if the user has set one of them. The other then has the kubelet's default.
+    pub(crate) fn of_flags(high: Option<u8>, low: Option<u8>) -> Option<ImageGcThresholds> {
+        if high.is_none() && low.is_none() {
+            return None;
+        }
+        Some(ImageGcThresholds { high: high.unwrap_or(85), low: low.unwrap_or(80) })
+    }
+
+    fn excess(self, disk: DiskReading) -> u64 {
+        let share = |percent: u8| (u128::from(disk.capacity) * u128::from(percent.min(100)) / 100) as u64;
+        let used = disk.capacity.saturating_sub(disk.available);
+
+        if self.high < 100 && used >= share(self.high) { used.saturating_sub(share(self.low)) } else { 0 }
+    }
+}
+
+/// How long a node keeps images that no container uses.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ImageRetention {
+    /// The policy of the file system with the images.
+    pub disk: DiskPolicy,
+    /// These replace the policy's `reclaim` mark for images.
+    pub thresholds: Option<ImageGcThresholds>,
+    pub minimum_age: Duration,
+    pub maximum_age: Duration,
+}
+
+impl ImageRetention {
+    /// Returns what to remove from a disk in this state.
+    pub fn request(&self, disk: DiskReading) -> ImageGcRequest {
+        let is_at_floor = self.disk.level(disk) == DiskLevel::Floor || self.disk.inode_room(disk) == 0;
+        let bytes = match self.thresholds {
+            // As with the kubelet, unused images go before a pod does, whatever the thresholds are.
+            _ if is_at_floor => u64::MAX,
+            Some(thresholds) => thresholds.excess(disk),
+            None => self.disk.shortage(disk),
+        };
+
+        ImageGcRequest {
+            bytes,
+            keeps_previous: self.thresholds.is_none(),
+            minimum_age: self.minimum_age,
+            maximum_age: self.maximum_age,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn bytes_to_free(high: Option<u8>, available: u64) -> u64 {
+        let retention = ImageRetention { thresholds: ImageGcThresholds::of_flags(high, None), ..Default::default() };
+        retention.request(DiskReading { capacity: 1000, available, ..DiskReading::default() }).bytes
+    }
+
+    #[test]
+    fn by_default_images_go_below_the_reclaim_mark() {
+        assert_eq!(bytes_to_free(None, 100), 0);
+        assert_eq!(bytes_to_free(None, 90), 30);
+        assert_eq!(bytes_to_free(None, 19), u64::MAX);
+    }
+
+    #[test]
+    fn thresholds_of_the_user_work_as_in_the_kubelet() {
+        assert_eq!(bytes_to_free(Some(85), 151), 0);
+        assert_eq!(bytes_to_free(Some(85), 150), 50);
+        assert_eq!(bytes_to_free(Some(95), 60), 0);
+        assert_eq!(bytes_to_free(Some(100), 30), 0);
+        assert_eq!(bytes_to_free(Some(100), 19), u64::MAX);
+    }
+
+    #[test]
+    fn a_disk_that_could_not_be_measured_loses_no_image() {
+        assert!(ImageRetention::default().request(DiskReading::default()).is_empty());
+    }
+}
