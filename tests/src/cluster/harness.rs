@@ -2,6 +2,7 @@
 
 mod lab_name;
 mod panic_injection;
+mod user_machine;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,7 +21,11 @@ use std::{
 
 use serde_json::Value;
 
-pub use self::{lab_name::LAB, panic_injection::PanicInjection};
+pub use self::{
+    lab_name::LAB,
+    panic_injection::PanicInjection,
+    user_machine::{MachineSize, UserMachine},
+};
 
 /// How long a condition may take before a test fails: far longer than it should.
 pub const PATIENCE: Duration = Duration::from_secs(90);

@@ -11,6 +11,7 @@ mod keys;
 mod log_level;
 mod report;
 pub(crate) mod settings;
+mod shortages;
 mod standby_kills;
 mod total_loss;
 mod upgrades;

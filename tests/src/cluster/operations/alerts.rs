@@ -42,7 +42,7 @@ impl Inbox {
         inbox
     }
 
-    fn at(listener: TcpListener) -> Inbox {
+    pub(super) fn at(listener: TcpListener) -> Inbox {
         let inbox = Inbox::default();
         let own = inbox.clone();
         std::thread::spawn(move || {
@@ -67,6 +67,12 @@ impl Inbox {
     fn titles(&self) -> Vec<String> {
         let title = |it: &Value| format!("{} {}", string(&it["status"]), string(&it["groupLabels"]["alertname"]));
         self.messages.lock().unwrap().iter().map(title).collect()
+    }
+
+    /// Returns whether one message contains all of these texts.
+    pub(super) fn mentions(&self, texts: &[&str]) -> bool {
+        let messages = self.messages.lock().unwrap();
+        messages.iter().map(Value::to_string).any(|message| texts.iter().all(|text| message.contains(text)))
     }
 
     pub(super) fn until(&self, title: &str) {
