@@ -1,6 +1,6 @@
 //! Deletes what a node can do without when its disk runs short.
 //!
-//! `copepod_base::disk` decides when. The order here is that of the least regret: unused images can be fetched again,
+//! `copepod_base::disk` decides when. The least valuable is deleted first: unused images can be fetched again,
 //! old logs are seldom read, and an old copy of a volume may be somebody's last way to undo a mistake.
 
 use std::{
@@ -10,7 +10,7 @@ use std::{
 };
 
 use copepod_base::{
-    disk::{self, DiskLevel, DiskReading},
+    disk::{self, DiskLevel, DiskPolicy, DiskReading},
     task,
 };
 use copepod_host::{
@@ -27,11 +27,9 @@ use tokio::sync::Mutex;
 /// The interval between readings of the free space.
 const READING_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The interval while a disk is below its `warn` mark.
-const CLOSE_READING_INTERVAL: Duration = Duration::from_secs(2);
-
-/// The pause after a round, unless the shortage gets worse. What did not help would not help a moment later either.
-const ROUND_PAUSE: Duration = Duration::from_secs(30);
+/// The pause after a cleanup of images or logs, unless the free space has shrunk since. What did not help would not help a
+/// moment later either.
+const CLEANUP_PAUSE: Duration = Duration::from_secs(300);
 
 pub struct DiskKeeper<'a> {
     node: &'a NodeInfo,
@@ -40,8 +38,15 @@ pub struct DiskKeeper<'a> {
     images: &'a dyn ImageBackend,
     pushed: &'a NodePushedImages,
     volumes: Arc<LocalVolumes>,
-    /// When the last round ended, and how short the disks were before it. The lock is held during a round.
-    last_round: Mutex<Option<(Instant, DiskLevel)>>,
+    /// The lock is held during a round.
+    last_cleanups: Mutex<LastCleanups>,
+}
+
+/// When each step last ran, and the state of its disk afterwards.
+#[derive(Default)]
+struct LastCleanups {
+    images: Option<(Instant, DiskReading)>,
+    logs: Option<(Instant, DiskReading)>,
 }
 
 impl<'a> DiskKeeper<'a> {
@@ -53,45 +58,51 @@ impl<'a> DiskKeeper<'a> {
         pushed: &'a NodePushedImages,
         volumes: Arc<LocalVolumes>,
     ) -> DiskKeeper<'a> {
-        DiskKeeper { node, retention, host, images, pushed, volumes, last_round: Mutex::default() }
+        DiskKeeper { node, retention, host, images, pushed, volumes, last_cleanups: Mutex::default() }
     }
 
     /// Runs for as long as the agent does.
     pub async fn run(&self) {
         loop {
-            let level = self.level();
-            let last_round = *self.last_round.lock().await;
-            if last_round.is_none_or(|(ended, before)| level > before || ended.elapsed() >= ROUND_PAUSE) {
-                self.reclaim().await;
-            }
-
-            let interval = if level == DiskLevel::Enough { READING_INTERVAL } else { CLOSE_READING_INTERVAL };
-            tokio::time::sleep(interval).await;
+            self.reclaim().await;
+            tokio::time::sleep(READING_INTERVAL).await;
         }
     }
 
-    /// Runs one round. Each step reads the disk again, and does nothing if the steps before it have freed enough.
+    /// Runs one round. Each step reads the disk again, and does nothing if there is no shortage.
     pub async fn reclaim(&self) {
-        let mut last_round = self.last_round.lock().await;
-        let level = self.level();
+        let mut last = self.last_cleanups.lock().await;
 
-        self.remove_images(self.retention.request(self.images_disk())).await;
-        if self.retention.disk.shortage(self.images_disk()) > 0 {
-            self.pushed.remove_abandoned().await;
+        let before = self.images_disk();
+        let request = self.retention.request(before);
+        if !request.is_empty() && is_due(last.images, before, Instant::now()) {
+            // The store is busy while a layer is unpacked. Nothing more valuable is deleted for that, unless it is urgent.
+            if !self.remove_images(request).await && self.retention.disk.level(before) < DiskLevel::Refuse {
+                return;
+            }
+            if request.bytes > 0 {
+                self.pushed.remove_abandoned().await;
+            }
+            last.images = Some((Instant::now(), self.images_disk()));
         }
-        if let Err(error) = self.remove_logs().await {
-            tracing::warn!(%error, "failed to remove old logs");
+
+        let before = self.data_disk();
+        if self.node.disk_policy.shortage(before) > 0 && is_due(last.logs, before, Instant::now()) {
+            if let Err(error) = self.remove_logs(before).await {
+                tracing::warn!(%error, "failed to remove old logs");
+            }
+            last.logs = Some((Instant::now(), self.data_disk()));
         }
+
         if let Err(error) = self.remove_old_copies().await {
             tracing::warn!(%error, "failed to remove an old copy of a volume");
         }
-
-        *last_round = Some((Instant::now(), level));
     }
 
-    /// Returns the level of the fuller one of the two file systems.
-    fn level(&self) -> DiskLevel {
-        self.node.disk_policy.level(self.data_disk()).max(self.retention.disk.level(self.images_disk()))
+    /// Removes the images that were kept for rollbacks too. This is the last step before a pod is evicted.
+    pub async fn remove_previous_images(&self) {
+        let request = self.retention.request(self.images_disk());
+        self.remove_images(ImageGcRequest { keeps_previous: false, ..request }).await;
     }
 
     fn data_disk(&self) -> DiskReading {
@@ -115,29 +126,28 @@ impl<'a> DiskKeeper<'a> {
         }
     }
 
-    async fn remove_images(&self, request: ImageGcRequest) {
-        if request.is_empty() {
-            return;
-        }
-        match self.images.collect(request).await {
+    /// Returns whether the collection has succeeded.
+    async fn remove_images(&self, request: ImageGcRequest) -> bool {
+        let collected = self.images.collect(request).await;
+        match &collected {
             Ok(collected) if collected.bytes > 0 => tracing::info!(bytes = collected.bytes, "removed unused images"),
             Ok(_) => {}
             Err(error) => tracing::warn!(%error, "failed to remove unused images"),
         }
+        collected.is_ok()
     }
 
     /// Removes the logs of deleted pods, and on a still fuller disk also the rotated logs of running pods.
-    async fn remove_logs(&self) -> io::Result<()> {
+    async fn remove_logs(&self, reading: DiskReading) -> io::Result<()> {
         let policy = self.node.disk_policy;
-        let reading = self.data_disk();
-        if policy.shortage(reading) == 0 {
-            return Ok(());
-        }
-
         let data_dir = self.node.data_dir.clone();
+        let log_root = self.node.log_root.clone();
+
         let removal = task::blocking("log removal", move || {
             retained::shrink(&data_dir, disk::negligible(reading))?;
-            if policy.level(DiskReading::of(&data_dir)?) >= DiskLevel::Refuse {
+
+            let is_urgent = policy.level(DiskReading::of(&data_dir)?) >= DiskLevel::Refuse;
+            if is_urgent && disk::share_file_system(&data_dir, &log_root) {
                 rotated::remove_all(&data_dir.join("logs"))?;
             }
             Ok(())
@@ -151,9 +161,40 @@ impl<'a> DiskKeeper<'a> {
         }
 
         let volumes = self.volumes.clone();
-        let policy = self.node.disk_policy;
-        task::blocking("volume copy removal", move || volumes.reclaim_old_copies(policy))
-            .await
-            .map_err(io::Error::other)?
+        let data_dir = self.node.data_dir.clone();
+        let storage_dir = self.node.storage_dir();
+        let node_policy = self.node.disk_policy;
+
+        let removal = task::blocking("volume copy removal", move || {
+            // Eviction thresholds do not apply to a separate disk for volumes.
+            let is_shared = disk::share_file_system(&data_dir, &storage_dir);
+            volumes.reclaim_old_copies(if is_shared { node_policy } else { DiskPolicy::default() })
+        });
+        removal.await.map_err(io::Error::other)?
+    }
+}
+
+/// Returns whether a step that last left the disk in some state is worth repeating.
+fn is_due(last: Option<(Instant, DiskReading)>, disk: DiskReading, now: Instant) -> bool {
+    let Some((at, then)) = last else { return true };
+    let has_shrunk = then.available.saturating_sub(disk.available) > disk::negligible(then);
+
+    has_shrunk || now.duration_since(at) >= CLEANUP_PAUSE
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_cleanup_is_repeated_when_the_free_space_shrinks_or_after_minutes() {
+        let at = Instant::now();
+        let disk = |available: u64| DiskReading { capacity: 100_000, available, ..DiskReading::default() };
+        let last = Some((at, disk(5000)));
+
+        assert!(is_due(None, disk(5000), at));
+        assert!(!is_due(last, disk(4960), at + Duration::from_secs(299)));
+        assert!(is_due(last, disk(4900), at));
+        assert!(is_due(last, disk(5000), at + Duration::from_secs(300)));
     }
 }

@@ -80,7 +80,19 @@ impl ImageManager {
                 self.events.normal(&pod_ref, Some(&place), reason, text);
             }
         };
-        self.ensure(pod, reference, policy, &tell).await
+        let ensured = self.ensure(pod, reference, policy, &tell).await;
+        if ensured.as_ref().is_err_and(|error| error.kind == PullFailureKind::DiskFull) {
+            self.make_room().await;
+        }
+        ensured
+    }
+
+    /// Removes unused images before the next attempt of a pull. A large image may not fit although the disk is not short
+    /// of space otherwise.
+    async fn make_room(&self) {
+        if let Err(error) = self.backend.collect(self.pushed.retention.request_room(u64::MAX)).await {
+            tracing::warn!(%error, "failed to remove unused images");
+        }
     }
 
     /// Checks whether a container has failed because its image is damaged on disk. Returns whether that was repaired.

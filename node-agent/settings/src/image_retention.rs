@@ -47,12 +47,21 @@ impl ImageRetention {
     pub fn request(&self, disk: DiskReading) -> ImageGcRequest {
         let is_at_floor = self.disk.level(disk) == DiskLevel::Floor || self.disk.inode_room(disk) == 0;
         let bytes = match self.thresholds {
-            // As with the kubelet, unused images go before a pod does, whatever the thresholds are.
+            // As with the kubelet, unused images are removed before a pod is evicted, whatever the thresholds are.
             _ if is_at_floor => u64::MAX,
             Some(thresholds) => thresholds.excess(disk),
             None => self.disk.shortage(disk),
         };
+        self.request_for(bytes)
+    }
 
+    /// Returns what to remove for a new image that is `bytes` too large.
+    pub fn request_room(&self, bytes: u64) -> ImageGcRequest {
+        let is_disabled = self.thresholds.is_some_and(|thresholds| thresholds.high >= 100);
+        ImageGcRequest { keeps_previous: true, ..self.request_for(if is_disabled { 0 } else { bytes }) }
+    }
+
+    fn request_for(&self, bytes: u64) -> ImageGcRequest {
         ImageGcRequest {
             bytes,
             keeps_previous: self.thresholds.is_none(),
@@ -72,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn by_default_images_go_below_the_reclaim_mark() {
+    fn by_default_images_are_removed_below_the_reclaim_mark() {
         assert_eq!(bytes_to_free(None, 100), 0);
         assert_eq!(bytes_to_free(None, 90), 30);
         assert_eq!(bytes_to_free(None, 19), u64::MAX);
@@ -85,6 +94,15 @@ mod tests {
         assert_eq!(bytes_to_free(Some(95), 60), 0);
         assert_eq!(bytes_to_free(Some(100), 30), 0);
         assert_eq!(bytes_to_free(Some(100), 19), u64::MAX);
+    }
+
+    #[test]
+    fn a_new_image_displaces_others_unless_the_user_has_disabled_collection() {
+        let disabled =
+            ImageRetention { thresholds: ImageGcThresholds::of_flags(Some(100), None), ..Default::default() };
+
+        assert_eq!(ImageRetention::default().request_room(7).bytes, 7);
+        assert!(disabled.request_room(7).is_empty());
     }
 
     #[test]

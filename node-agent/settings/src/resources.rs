@@ -320,6 +320,26 @@ mod tests {
     }
 
     #[test]
+    fn the_highest_threshold_of_a_shared_disk_is_its_floor() {
+        let floor = |hard: &str, soft: &str, images_dir: &str| {
+            let settings = ResourceSettings {
+                eviction_hard: hard.parse().unwrap(),
+                eviction_soft: soft.parse().unwrap(),
+                ..ResourceSettings::default()
+            };
+            let policies = settings.disk_policies(Path::new("/proc/data"), Path::new(images_dir));
+            (policies.data.marks(1000).floor, policies.images.marks(1000).floor)
+        };
+
+        assert_eq!(floor("", "", "/proc/images"), (20, 20));
+        assert_eq!(floor("nodefs.available<10%,imagefs.available<15%", "", "/proc/images"), (150, 150));
+        assert_eq!(floor("nodefs.available<10%,imagefs.available<15%", "", "/images"), (100, 150));
+        assert_eq!(floor("nodefs.available<5", "", "/images"), (5, 20));
+        assert_eq!(floor("", "nodefs.available<300", "/images"), (300, 20));
+        assert_eq!(floor("nodefs.available<0%,imagefs.available<0%", "", "/proc/images"), (0, 0));
+    }
+
+    #[test]
     fn what_cannot_be_kept_is_refused_by_name() {
         for (text, told) in [
             ("pid=100", "\"pid\" cannot be reserved, only cpu, memory, ephemeral-storage"),

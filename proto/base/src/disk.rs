@@ -11,7 +11,7 @@
 //! | `floor` | 2 % | The node reports `DiskPressure`, and evicts a pod if that frees space. |
 //!
 //! A disk larger than 100 GiB has the marks of a 100 GiB disk, because applications need bytes and not percentages.
-//! An eviction threshold that the user has set replaces the floor. The other marks move with it, so the order holds.
+//! An eviction threshold that the user has set replaces the floor. The other marks move with it, so the order is preserved.
 
 #[cfg(target_os = "linux")]
 use std::path::Path;
@@ -163,7 +163,7 @@ impl DiskPolicy {
         (reclaim - disk.available).saturating_add(default_floor(disk.capacity))
     }
 
-    /// Returns how many bytes may be added for good, as by a pushed image, a standby or a restored volume.
+    /// Returns how many bytes may be added permanently, as by a pushed image, a standby or a restored volume.
     pub fn room(self, disk: DiskReading) -> u64 {
         disk.available.saturating_sub(self.marks(disk.capacity).refuse)
     }
@@ -174,11 +174,20 @@ impl DiskPolicy {
     /// Such files get a little space even below the `refuse` mark. A nearly full disk is the worst time to stop backing
     /// up a small database, or to refuse every form that a visitor submits.
     pub fn temporary_room(self, disk: DiskReading, held: u64) -> u64 {
-        let without_them = disk.available.saturating_add(held);
-        let above_floor = without_them.saturating_sub(self.marks(disk.capacity).floor);
-        let allowance = (above_floor / 4).max(negligible(DiskReading { available: without_them, ..disk }));
+        self.room(disk).max(self.allowance(disk, held))
+    }
 
-        self.room(disk).max(allowance.saturating_sub(held))
+    /// Returns the same for the bodies that the gateway buffers. They stop at the `reclaim` mark already, because an
+    /// upload by any visitor must not cause an old copy of a volume to be deleted.
+    pub fn upload_room(self, disk: DiskReading, held: u64) -> u64 {
+        disk.available.saturating_sub(self.marks(disk.capacity).reclaim).max(self.allowance(disk, held))
+    }
+
+    fn allowance(self, disk: DiskReading, held: u64) -> u64 {
+        let without_them = DiskReading { available: disk.available.saturating_add(held), ..disk };
+        let above_floor = without_them.available.saturating_sub(self.marks(disk.capacity).floor);
+
+        (above_floor / 4).max(negligible(without_them)).saturating_sub(held)
     }
 
     /// Returns how many files may be added.
@@ -189,7 +198,7 @@ impl DiskPolicy {
         disk.free_inodes.saturating_sub(self.inodes.of(disk.inodes, share_of(disk.inodes, DEFAULT_INODE_SHARE)))
     }
 
-    /// Checks that `needed` bytes may be added for good.
+    /// Checks that `needed` bytes may be added permanently.
     pub fn check(self, disk: DiskReading, needed: u64) -> Result<(), NotEnoughSpace> {
         if needed <= self.room(disk) {
             return Ok(());

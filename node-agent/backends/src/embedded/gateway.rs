@@ -146,7 +146,7 @@ impl GatewayProcess {
             self.link = Some(self.start().await?);
         }
         if let Some(link) = &mut self.link {
-            if is_new_link && is_needed {
+            if is_new_link && link.is_same_program() {
                 link.set_disk_policy(self.disk_policy).await?;
             }
             link.serve(state).await?;

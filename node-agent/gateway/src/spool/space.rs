@@ -171,7 +171,7 @@ impl SpoolLease {
             let disk = DiskReading::of_file(self.space.directory()?)?;
             let policy = *lock(&self.space.policy);
             let mut shares = lock(&self.space.disk);
-            let n_spare = policy.temporary_room(disk, shares.n_bytes);
+            let n_spare = policy.upload_room(disk, shares.n_bytes);
             shares.take(&self.holder, n_own, n_more, n_spare)?;
             self.n_disk_bytes.fetch_add(n_more, Ordering::Relaxed);
         }

@@ -31,7 +31,7 @@ use kube_core::{ApiResource, DynamicObject, GroupVersionKind, Request, Resource}
 /// How long blobs stay that nothing needs: a push that broke off goes on, and a deletion can be undone.
 const GRACE: Duration = Duration::from_secs(3600);
 
-/// How long they stay on a disk that is short of space. A push that is under way needs its blobs more often.
+/// How long they stay on a disk that is short of space.
 const SHORT_GRACE: Duration = Duration::from_secs(600);
 
 /// How often such blobs are looked for.
@@ -50,7 +50,7 @@ type FetchLock = tokio::sync::Mutex<()>;
 
 pub struct NodePushedImages {
     store_dir: PathBuf,
-    retention: ImageRetention,
+    pub(crate) retention: ImageRetention,
     node: String,
     /// A CRI runtime has an image store of its own, and no call that adds to it.
     can_run: bool,
@@ -181,7 +181,10 @@ impl NodePushedImages {
 
     /// Removes the blobs of deleted images and of broken pushes earlier than usual, because the disk is short of space.
     pub async fn remove_abandoned(&self) {
-        self.sweep(SHORT_GRACE).await;
+        // A long push does not touch its first blobs again before its end.
+        if self.blobs.get().is_some_and(|blobs| !blobs.was_written_within(SHORT_GRACE)) {
+            self.sweep(SHORT_GRACE).await;
+        }
     }
 
     async fn sweep(&self, grace: Duration) {

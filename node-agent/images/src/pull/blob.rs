@@ -25,6 +25,7 @@ use crate::{
         reuse::ReusableContent,
     },
     registry::{RegistryClient, RegistryError},
+    store::free_space::BYTES_PER_READING,
 };
 
 /// How often a download is resumed without any progress before the next endpoint is tried.
@@ -63,7 +64,7 @@ pub(crate) async fn fetch_blob(
     store.check_space_for_pod(size.saturating_sub(partial.hasher.bytes))?;
     let (mut fruitless, mut most) = (0, partial.hasher.bytes);
     while !partial.is_complete(digest, size).await? {
-        match partial.receive(registry, digest, size).await {
+        match partial.receive(store, registry, digest, size).await {
             Ok(()) => (),
             Err(FetchError::Refused(refusal @ (RegistryError::Unreachable(_) | RegistryError::Throttled(_)))) => {
                 // Only a new maximum counts as progress: some registries start from the beginning each time.
@@ -133,13 +134,25 @@ impl PartialBlob {
         }
     }
 
-    async fn receive(&mut self, registry: &RegistryClient<'_>, digest: &Digest, size: u64) -> Result<(), FetchError> {
+    async fn receive(
+        &mut self,
+        store: &Store,
+        registry: &RegistryClient<'_>,
+        digest: &Digest,
+        size: u64,
+    ) -> Result<(), FetchError> {
         let (begins, mut content) = registry.blob(digest, self.hasher.bytes).await?;
         let resumed = begins > 0;
         if begins != self.hasher.bytes {
             self.restart().await?;
         }
+        let mut next_reading_at = self.hasher.bytes + BYTES_PER_READING;
         loop {
+            // Other layers are downloaded at the same time, and take the same free space.
+            if self.hasher.bytes >= next_reading_at {
+                next_reading_at = self.hasher.bytes + BYTES_PER_READING;
+                store.check_space_for_pod(size - self.hasher.bytes)?;
+            }
             let bytes = match content.next().await {
                 Ok(Some(bytes)) => bytes,
                 Ok(None) => break,

@@ -65,7 +65,7 @@ pub(crate) fn with_cure(error: PullError, reference: &Reference, settings: &Path
             "build it for linux/{}, or select other nodes by the label kubernetes.io/arch",
             Platform::here().architecture
         ),
-        PullFailureKind::DiskFull => "free space on the node, for example with `copepod image prune` there".to_owned(),
+        PullFailureKind::DiskFull => "free space on the node; `copepod top disks` shows what uses it".to_owned(),
         PullFailureKind::DamagedImage => "build and push the image again".to_owned(),
         PullFailureKind::InvalidName | PullFailureKind::NeverPull | PullFailureKind::Other => {
             return PullError::new(error.kind, format!("failed to pull {reference}: {error}"));

@@ -9,8 +9,8 @@ use copepod_base::disk::{self, DiskReading, NotEnoughSpace};
 
 use crate::{ImageError, Store};
 
-/// How much of an archive is unpacked between two readings of the free space.
-const BYTES_PER_READING: u64 = 1 << 20;
+/// How much of a layer is downloaded or unpacked between two readings of the free space.
+pub(crate) const BYTES_PER_READING: u64 = 1 << 20;
 
 impl Store {
     pub(crate) fn disk(&self) -> Result<DiskReading, ImageError> {
@@ -23,16 +23,11 @@ impl Store {
         let kept_free = disk::image_floor(disk);
 
         if needed > disk.available - kept_free {
-            return Err(no_room(NotEnoughSpace { needed, available: disk.available, kept_free }));
+            let shortage = NotEnoughSpace { needed, available: disk.available, kept_free };
+            return Err(ImageError::NoRoom(format!("not enough disk space for this image: {shortage}")));
         }
         Ok(())
     }
-}
-
-pub(crate) fn no_room(shortage: NotEnoughSpace) -> ImageError {
-    ImageError::NoRoom(format!(
-        "not enough disk space for this image: {shortage}; `copepod top disks` shows what uses the disk"
-    ))
 }
 
 /// An archive that fails once unpacking it has used up the space for images.
@@ -70,7 +65,7 @@ impl<'a> GuardedArchive<'a> {
         }
         Err(ImageError::NoRoom(format!(
             "not enough disk space to unpack this image: the disk has {} free, and {} must stay free for running \
-             applications; `copepod top disks` shows what uses the disk",
+             applications",
             disk::DiskBytes(self.available_at_start),
             disk::DiskBytes(self.kept_free)
         )))

@@ -20,7 +20,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use copepod_base::{Durability, disk::DiskReading, lock};
+use copepod_base::{Durability, disk::NotEnoughSpace, lock};
 use copepod_oci::{
     SizedBlob,
     blob_store::{publish, read_bounded},
@@ -34,7 +34,6 @@ use copepod_settings::ImageRetention;
 use crate::{
     Digest, ImageError, Store, StoredImage,
     store::{
-        free_space::no_room,
         garbage_collection::{name, remove_file, repository_of},
         layers::{is_whole, unpack_once},
     },
@@ -78,13 +77,15 @@ pub struct PushedBlobs {
     /// When each blob was last needed, by namespace and hex. Also held while room is counted and taken. After a restart
     /// the time begins again, which only keeps blobs longer.
     needed_at: Mutex<BTreeMap<(String, String), Instant>>,
+    /// When a chunk was last stored.
+    written_at: Mutex<Option<Instant>>,
 }
 
 impl PushedBlobs {
     /// Agents that share a store have their own pushed blobs, as each removes those that it does not need.
     pub fn new(store: Store, node: &str, limits: PushLimits, retention: ImageRetention) -> PushedBlobs {
         let dir = store.dir().join(DIRECTORY).join(node);
-        PushedBlobs { store, dir, limits, retention, needed_at: Mutex::default() }
+        PushedBlobs { store, dir, limits, retention, needed_at: Mutex::default(), written_at: Mutex::default() }
     }
 
     /// Whether anything was ever pushed to a node with the store in this directory.
@@ -190,6 +191,7 @@ impl PushedBlobs {
             Some(_) => (),
         }
         file.write_all(chunk).map_err(failed())?;
+        *lock(&self.written_at) = Some(Instant::now());
         if offset + (chunk.len() as u64) < *size {
             return Ok(Some(offset + chunk.len() as u64));
         }
@@ -205,7 +207,7 @@ impl PushedBlobs {
     /// Checks that `needed` more bytes fit on the disk. Unused images are removed before anything is refused.
     fn check_space(&self, purpose: BlobPurpose, needed: u64) -> Result<(), ImageError> {
         let check = || match purpose {
-            BlobPurpose::Keep => self.retention.disk.check(self.store.disk()?, needed).map_err(no_room),
+            BlobPurpose::Keep => self.retention.disk.check(self.store.disk()?, needed).map_err(push_refusal),
             BlobPurpose::Run => self.store.check_space_for_pod(needed),
         };
         if check().is_ok() {
@@ -213,8 +215,9 @@ impl PushedBlobs {
         }
 
         let disk = self.store.disk()?;
-        let afterwards = DiskReading { available: disk.available.saturating_sub(needed), ..disk };
-        if let Err(error) = self.store.collect_unused(&self.retention.request(afterwards)) {
+        if needed < disk.capacity.min(self.limits.bytes.max(self.limits.unpacked_bytes))
+            && let Err(error) = self.store.collect_unused(&self.retention.request_room(needed))
+        {
             tracing::warn!(%error, "failed to remove unused images");
         }
         check()
@@ -425,6 +428,11 @@ impl PushedBlobs {
         unpacked
     }
 
+    /// Returns whether a chunk has arrived within this time, so that a push may be under way.
+    pub fn was_written_within(&self, period: Duration) -> bool {
+        lock(&self.written_at).is_some_and(|at| at.elapsed() < period)
+    }
+
     /// Removes the blobs that no push and none of these images has needed for the time of `grace`.
     pub fn sweep(&self, images: &[(String, Digest)], now: Instant, grace: Duration) -> Result<(), ImageError> {
         let mut needed = BTreeSet::new();
@@ -466,6 +474,12 @@ impl Store {
             })
             .collect()
     }
+}
+
+fn push_refusal(shortage: NotEnoughSpace) -> ImageError {
+    ImageError::NoRoom(format!(
+        "not enough disk space for this image: {shortage}; `copepod top disks` shows what uses it"
+    ))
 }
 
 fn hex_of(path: &Path) -> String {

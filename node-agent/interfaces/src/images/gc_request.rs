@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// One round of image garbage collection. The images that were unused for the longest time go first.
+/// One round of image garbage collection. The images that were unused for the longest time are removed first.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ImageGcRequest {
     /// How many bytes to free.

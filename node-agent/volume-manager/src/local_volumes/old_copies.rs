@@ -141,7 +141,7 @@ impl LocalVolumes {
         Ok(())
     }
 
-    /// Removes the copies that have had their day by `now`, in seconds since 1970. `None` stands for a clock that cannot
+    /// Removes the copies that have expired by `now`, in seconds since 1970. `None` stands for a clock that cannot
     /// be trusted.
     pub fn expire_old_copies(&self, now: Option<i64>) -> io::Result<()> {
         self.remove_old_copies(now, &|| false)

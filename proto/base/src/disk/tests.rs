@@ -76,6 +76,8 @@ fn temporary_files_get_a_bounded_allowance_below_the_refuse_mark() {
     assert_eq!(held, 256 * MIB);
     assert_eq!(policy.temporary_room(disk(100 * GIB, 100 * MIB), 0), MIB);
     assert_eq!(policy.temporary_room(disk(100 * GIB, 50 * GIB), GIB), 46 * GIB);
+    assert_eq!(policy.upload_room(disk(100 * GIB, 50 * GIB), GIB), 40 * GIB);
+    assert_eq!(policy.upload_room(disk(100 * GIB, 6 * GIB), 0), GIB);
 }
 
 #[test]

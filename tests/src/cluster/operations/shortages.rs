@@ -39,11 +39,14 @@ fn open_inbox(machine: &UserMachine) -> Inbox {
 fn start_database(machine: &UserMachine, shared_buffers: &str) {
     let postgres = format!("{POSTGRES} -c shared_buffers={shared_buffers}");
     machine.apply("database.json", &pod(&[&postgres, CUSTOMER], |_| ()), &[]);
-    machine.until("the database takes orders", || orders(machine).contains("ordered"));
+    machine.until("the database takes orders", || {
+        text(&machine.try_run(&["logs", "app", "-c", "c1"])).contains("ordered")
+    });
 }
 
-fn orders(machine: &UserMachine) -> String {
-    text(&machine.try_run(&["logs", "app", "-c", "c1"]))
+fn assert_no_order_failed(machine: &UserMachine) {
+    let orders = machine.ok(&["logs", "app", "-c", "c1"]);
+    assert!(orders.contains("ordered") && !orders.contains("failed"), "{orders}");
 }
 
 fn sql(machine: &UserMachine, statement: &str) -> String {
@@ -150,7 +153,7 @@ fn a_database_grows_to_95_percent_through_backups_and_ten_releases() {
 
     let (answers, failures) = visitors.end();
     assert!(!answers.is_empty() && failures.is_empty(), "{failures:?}");
-    assert!(!orders(&machine).contains("failed"), "{}", orders(&machine));
+    assert_no_order_failed(&machine);
     assert_eq!(database_containers(&machine), containers);
     assert_nothing_was_evicted(&machine);
     assert_eq!(machine.bytes_until_percent(94.0), 0);
@@ -244,7 +247,7 @@ fn a_leaking_neighbour_is_replaced_and_the_database_keeps_running() {
     machine.until("the neighbour runs again", || has_leaked().stdout == b"no\n");
 
     assert_eq!(database_containers(&machine), containers);
-    assert!(!orders(&machine).contains("failed"), "{}", orders(&machine));
+    assert_no_order_failed(&machine);
     assert_eq!(services(), processes);
     machine.until("an alert identifies the neighbour", || inbox.mentions(&["leaker", "memory"]));
 }
