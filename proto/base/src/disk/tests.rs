@@ -1,3 +1,5 @@
+//! Tests of the marks and of what each of them allows.
+
 use super::*;
 
 const MIB: u64 = 1 << 20;
