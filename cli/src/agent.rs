@@ -70,6 +70,10 @@ pub async fn run(agent: AgentRunArgs, stop: CancellationToken) -> CliResult {
         copepod_node_agent::prepare_takeover(&agent.config()?).await;
         return Ok(());
     };
+    if agent.simulated {
+        let ended = copepod_node_agent::run_simulated(agent.config()?, stop).await;
+        return ended.map_err(|error| CliError::new(error.to_string()));
+    }
     crate::machine_report::provide(DaemonRole::Agent, agent.machine_roles());
     let config = AgentConfig { binaries: Some(binaries.clone()), ..agent.config()? };
     let (standing, told) = watch::channel(AgentConnectionState::default());

@@ -160,6 +160,7 @@ fn node_info(config: &AgentConfig, addresses: &[IpAddr], authority: String) -> R
         memory_dir: config.memory_dir(),
         log_root: config.log_root.clone(),
         settings: config.settings.clone(),
+        is_simulated: config.is_simulated,
     })
 }
 

@@ -45,6 +45,8 @@ pub struct AgentConfig {
     pub tries_machine: bool,
     /// Takes the orders of `copepod upgrade`; `None` for a hollow node.
     pub binaries: Option<Arc<BinaryStore>>,
+    /// Whether this is a hollow node of `copepod up --simulated`, which must accept any pod without privileges.
+    pub is_simulated: bool,
 }
 
 impl AgentConfig {

@@ -6,6 +6,7 @@ use copepod_api::ClusterLevel;
 use copepod_backends::{
     cri,
     embedded::{added_ranges, images::EmbeddedImageBackend, network::EmbeddedNetworkBackend, runtime},
+    hollow,
 };
 use copepod_base::{DiskFreeThread, addresses, task};
 use copepod_binaries::BinaryStore;
@@ -131,6 +132,14 @@ pub async fn run_with(
         }
         None => Ok(()),
     }
+}
+
+/// Runs a node without containers until `stop`. It needs no privileges, and changes nothing outside its directories.
+pub async fn run_simulated(config: AgentConfig, stop: CancellationToken) -> Result<(), AgentError> {
+    let config = AgentConfig { is_simulated: true, device_plugins: None, kubelet_dir: None, api_port: None, ..config };
+    let sessions = DiskFreeThread::start("sessions").map_err(AgentError::io("the thread for sessions"))?;
+
+    run_with(config, hollow::simulated_backends(), sessions.runtime().clone(), stop).await
 }
 
 /// Joins the cluster, or loads the saved identity; `None` if the agent is stopped before that.

@@ -47,6 +47,9 @@ pub struct AgentRunArgs {
     /// Name of the cgroup of its containers [default: the node's name]
     #[arg(long, hide = true)]
     cgroup: Option<String>,
+    /// Run no containers, as a node of `copepod up --simulated`
+    #[arg(long, hide = true)]
+    pub simulated: bool,
     /// Directory in which log collectors look for container logs
     #[arg(long, hide = true, default_value = LOG_DIR)]
     log_dir: PathBuf,
@@ -118,6 +121,7 @@ impl AgentRunArgs {
             // The cluster provides it.
             layout: Default::default(),
             binaries: None,
+            is_simulated: false,
         })
     }
 }

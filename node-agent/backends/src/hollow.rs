@@ -1,11 +1,12 @@
 //! Hollow nodes: the real agent with simulated backends.
 //!
 //! Tests run one such agent and check the calls that its backends get. Benchmarks run thousands of them in one process,
-//! each with its own identity, session and disk, to measure the load on a server. The agent itself does not know that
-//! its backends are simulated.
+//! each with its own identity, session and disk, to measure the load on a server. `copepod up --simulated` runs one in
+//! each node's process.
 
 mod images;
 mod network;
+mod pod_addresses;
 mod runtime;
 
 use std::sync::Arc;
@@ -26,6 +27,17 @@ pub fn backends(first: std::net::Ipv4Addr, told: Option<DataPathObserver>) -> Ag
         host: runtime.clone(),
         runtime,
         network: Arc::new(HollowNetwork::new(first, told)),
+        images: Arc::new(HollowImages),
+    }
+}
+
+/// Backends for a node of a simulated local cluster. People read its addresses and its usage, so these are not made up.
+pub fn simulated_backends() -> AgentBackends {
+    let runtime = Arc::new(HollowRuntime::for_local_cluster());
+    AgentBackends {
+        host: runtime.clone(),
+        runtime,
+        network: Arc::new(pod_addresses::PodCidrAddresses::default()),
         images: Arc::new(HollowImages),
     }
 }

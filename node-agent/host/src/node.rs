@@ -29,6 +29,8 @@ pub struct NodeInfo {
     /// The directory in which collectors look for container logs (`container_logs`).
     pub log_root: PathBuf,
     pub settings: Arc<NodeSettings>,
+    /// Whether the node belongs to a simulated local cluster, and so runs no containers.
+    pub is_simulated: bool,
 }
 
 impl NodeInfo {

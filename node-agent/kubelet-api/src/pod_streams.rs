@@ -33,8 +33,21 @@ impl PodStreams {
         PodStreams { node, workers, runtime }
     }
 
+    /// Fails on a simulated node, which has nothing to read from, run in or connect to.
+    fn require_containers(&self) -> Result<(), Status> {
+        if !self.node.is_simulated {
+            return Ok(());
+        }
+
+        Err(Status::bad_request(format!(
+            "node {} is simulated and runs no containers, so its pods have no logs, commands or ports",
+            self.node.name
+        )))
+    }
+
     /// Runs a command in a container, and collects its output.
     pub(crate) async fn run(&self, id: &str, command: &[String], limit: Duration) -> Result<ExecOutput, Status> {
+        self.require_containers()?;
         self.runtime.exec(id, command, limit).await.map_err(|failure| Status::internal(failure.0))
     }
 
@@ -56,6 +69,7 @@ impl PodStreams {
         up: &TunnelSender,
         nobody_reads: impl Future<Output = ()>,
     ) -> Result<(), Status> {
+        self.require_containers()?;
         let mut nobody_reads = std::pin::pin!(nobody_reads);
         let handle = match self.find(&request.namespace, &request.pod, &request.uid) {
             Ok(handle) => handle,

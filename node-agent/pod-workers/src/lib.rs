@@ -18,6 +18,7 @@ mod probes_and_hooks;
 mod recovery;
 mod sandboxes;
 mod security_context;
+mod simulation;
 mod start_limiter;
 mod static_pods;
 mod unconfirmed;

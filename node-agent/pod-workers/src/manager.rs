@@ -192,7 +192,7 @@ impl PodWorkers {
                         self.parts.reports.resend(&uid, Instant::now());
                     }
                     if !same {
-                        handle.send(WorkerMessage::Pod(pod));
+                        handle.send(WorkerMessage::Pod(self.as_run_here(pod)));
                     }
                 }
                 Some(handle) => handle.send(WorkerMessage::Vanished),
@@ -201,7 +201,8 @@ impl PodWorkers {
                 None => {
                     let found = self.claim(&uid);
                     let is_unconfirmed = self.unconfirmed.borrow().contains(&full_name(&pod));
-                    let handle = worker::start(self.parts.clone(), pod, wanted, is_unconfirmed, found);
+                    let handle =
+                        worker::start(self.parts.clone(), self.as_run_here(pod), wanted, is_unconfirmed, found);
                     if !wanted {
                         handle.send(WorkerMessage::Vanished);
                     }
@@ -209,6 +210,11 @@ impl PodWorkers {
                 }
             }
         }
+    }
+
+    /// Returns the pod that a worker of this node gets for an object of the cluster.
+    fn as_run_here(&self, pod: Arc<Pod>) -> Arc<Pod> {
+        if self.parts.node.is_simulated { Arc::new(crate::simulation::stand_in(&pod)) } else { pod }
     }
 
     /// Starts a static pod, unless it runs already. Returns false while another pod with its name still exists.
@@ -225,7 +231,7 @@ impl PodWorkers {
             return false;
         }
         let found = self.claim(&own.uid);
-        workers.insert(own.uid, worker::start(self.parts.clone(), pod.clone(), true, false, found));
+        workers.insert(own.uid, worker::start(self.parts.clone(), self.as_run_here(pod.clone()), true, false, found));
         true
     }
 

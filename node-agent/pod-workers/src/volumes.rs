@@ -20,7 +20,8 @@ use copepod_pods::{env, spec};
 use copepod_volume_manager::{LocalVolumes, NodeCsi, PodPauses};
 use copepod_volumes::{PodDirectories, PreparedVolume, PreparedVolumes, VolumeError, VolumeFailure};
 use k8s_openapi::api::core::v1::{
-    ConfigMap, ObjectFieldSelector, PersistentVolume, PersistentVolumeClaim, Pod, ResourceFieldSelector, Secret,
+    ConfigMap, ObjectFieldSelector, PersistentVolume, PersistentVolumeClaim, PersistentVolumeSpec, Pod,
+    ResourceFieldSelector, Secret,
 };
 use tokio_util::sync::CancellationToken;
 
@@ -161,6 +162,13 @@ impl PodVolumes {
         }
         let volume = view.bound_volume(&own.namespace, claim);
         let volume = volume.ok_or_else(|| format!("persistentvolumeclaim {claim:?} is not bound yet"))?;
+        let is_plain = |spec: &PersistentVolumeSpec| {
+            persistent_volumes::local(spec).is_some() && spec.mount_options.as_ref().is_none_or(Vec::is_empty)
+        };
+        if self.node.is_simulated && !volume.spec.as_ref().is_some_and(is_plain) {
+            let why = "a simulated node has only volumes of the StorageClass \"local\", without mount options";
+            return Err(format!("persistentvolumeclaim {claim:?} cannot be mounted: {why}").into());
+        }
         if let Some(hold) = persistent_volumes::hold(&volume, claim) {
             return Err(hold.into());
         }

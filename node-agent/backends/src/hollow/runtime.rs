@@ -18,6 +18,7 @@ pub struct HollowRuntime {
     /// For tasks that wait for the end of a container. It is separate from `changed`, because waking them for every
     /// change is expensive with thousands of nodes.
     ended: Notify,
+    is_for_local_cluster: bool,
 }
 
 #[derive(Default)]
@@ -31,6 +32,11 @@ struct HollowState {
 }
 
 impl HollowRuntime {
+    /// Creates a runtime that records no calls, reports no usage, and ends containers whose command is `true`.
+    pub(super) fn for_local_cluster() -> HollowRuntime {
+        HollowRuntime { is_for_local_cluster: true, ..HollowRuntime::default() }
+    }
+
     /// Sets the remaining resources of the machine.
     pub fn set_readings(&self, readings: SignalObservations) {
         lock(&self.state).readings = readings;
@@ -140,7 +146,9 @@ impl HollowRuntime {
     }
 
     fn note(&self, line: String) {
-        lock(&self.state).log.push(line);
+        if !self.is_for_local_cluster {
+            lock(&self.state).log.push(line);
+        }
         self.changed.notify_waiters();
     }
 }
@@ -191,11 +199,16 @@ impl RuntimeBackend for HollowRuntime {
     async fn start(&self, spec: &ContainerSpec) -> Result<Timestamp, StartError> {
         let since = Timestamp::now();
         let mut state = lock(&self.state);
-        state.env.insert(spec.id.clone(), spec.env.clone());
+        if !self.is_for_local_cluster {
+            state.env.insert(spec.id.clone(), spec.env.clone());
+        }
         let sandbox = state.sandboxes.get_mut(&spec.sandbox_id);
         sandbox.ok_or_else(|| StartError::Create("no sandbox".into()))?.containers.push(container(spec, since));
         drop(state);
         self.note(format!("start {}", spec.id));
+        if self.is_for_local_cluster && spec.args == ["true"] {
+            self.end(&spec.id, 0);
+        }
         Ok(since)
     }
 
@@ -256,11 +269,13 @@ impl RuntimeBackend for HollowRuntime {
             all.extend(sandbox.containers.iter().filter_map(|container| {
                 let State::Running { since, .. } = container.state else { return None };
                 let lived = u64::try_from(now.duration_since(since).as_nanos()).unwrap_or(0);
+                let (memory_bytes, cpu_nanoseconds) =
+                    if self.is_for_local_cluster { (0, 0) } else { (16 << 20, lived / 10) };
                 Some(Usage {
                     pod_uid: sandbox.spec.pod.uid.clone(),
                     container: container.name.clone(),
-                    memory_bytes: 16 << 20,
-                    cpu_nanoseconds: lived / 10,
+                    memory_bytes,
+                    cpu_nanoseconds,
                 })
             }));
         }
@@ -268,7 +283,8 @@ impl RuntimeBackend for HollowRuntime {
     }
 
     fn version(&self) -> String {
-        "hollow://1".into()
+        // Clients recognize simulated nodes by this name.
+        if self.is_for_local_cluster { "simulated://1" } else { "hollow://1" }.into()
     }
 }
 

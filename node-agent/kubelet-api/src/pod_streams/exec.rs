@@ -47,6 +47,7 @@ impl PodStreams {
         up: &TunnelSender,
         down: &mut Streaming<TunnelData>,
     ) -> Result<(), Status> {
+        self.require_containers()?;
         let handle = self.find(&request.namespace, &request.pod, &request.uid)?;
         let run = handle.view.borrow().runs.get(&request.container).filter(|run| run.running).cloned();
         let run = run.ok_or_else(|| Status::internal(format!("container not found ({:?})", request.container)))?;

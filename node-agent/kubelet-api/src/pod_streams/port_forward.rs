@@ -33,6 +33,7 @@ impl PodStreams {
         up: &TunnelSender,
         down: &mut Streaming<TunnelData>,
     ) -> Result<(), Status> {
+        self.require_containers()?;
         let port = u16::try_from(request.port).map_err(|_| Status::bad_request("invalid port"))?;
         let place = self.place(request)?;
         let shown = match &place {
