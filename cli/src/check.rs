@@ -96,7 +96,9 @@ impl GivenSettings {
 /// `matches` is the whole command line, which shows what was set explicitly.
 pub async fn run(args: CheckArgs, matches: &ArgMatches) -> CliResult {
     if !nix::unistd::geteuid().is_root() {
-        return Err(CliError::new("the checks start a container, which requires root").hint("run it again with sudo"));
+        return Err(
+            CliError::new("the checks start a container, which requires root").hint(crate::os::privileges::sudo_hint())
+        );
     }
     let matches = innermost(matches);
     let given = match args.role {
@@ -133,10 +135,14 @@ pub async fn before_install(given: &GivenSettings) -> CliResult {
     Ok(())
 }
 
-/// Holds Ctrl-C back until the trial container is removed.
 pub async fn examine(roles: &MachineRoles) -> CliResult<Vec<MachineCheck>> {
+    uninterrupted(copepod_checks::examine(roles)).await
+}
+
+/// Holds Ctrl-C back until the checks have removed their trial container.
+pub async fn uninterrupted<T>(checks: impl Future<Output = T>) -> CliResult<T> {
     let stop = stop_on_signal();
-    let checks = copepod_checks::examine(roles).await;
+    let checks = checks.await;
     if stop.is_cancelled() {
         return Err(CliError::new("interrupted"));
     }

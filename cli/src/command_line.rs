@@ -35,9 +35,14 @@ pub struct Cli {
 pub enum Command {
     /// Start a local multi-node cluster on this machine
     ///
-    /// Each server and node runs in its own network namespace. Requires root. For several local clusters, give each a
-    /// name in the variable COPEPOD_LAB, which all commands read.
-    #[command(after_help = "Examples:\n  copepod up\n  copepod up --servers 1 --nodes 2\n  copepod up --nat 2")]
+    /// Each server and node runs in its own network namespace. That needs root, so the command calls sudo, unless the
+    /// cluster is simulated. If the cluster exists, this starts what is not running. For several local clusters, give
+    /// each a name in the variable COPEPOD_LAB, which all commands read.
+    #[command(after_help = "Examples:
+  copepod up
+  copepod up --servers 1 --nodes 2
+  copepod up --nat 2
+  copepod up --simulated")]
     Up(lab::UpArgs),
     /// Delete the local cluster and all its data
     Down(lab::DownArgs),

@@ -11,6 +11,8 @@ use copepod_client::{
 };
 use copepod_images::{BuildContent, BuildSpec, ImageRunConfig, Store};
 
+use crate::os::privileges;
+
 #[derive(Args)]
 pub struct ImageArgs {
     /// Directory of the image store [default: the store of the local cluster, or of this machine's node]
@@ -88,10 +90,29 @@ struct Import {
 }
 
 pub async fn run(images: ImageArgs, global: &Global) -> CliResult {
+    let is_default = images.images_dir.is_none();
     let directory = images.images_dir.unwrap_or_else(default_directory);
+    let belongs_to_root = is_default && directory.starts_with(paths::LABS_DIR);
+
+    match images.verb {
+        ImageCommand::List if matches!(directory.try_exists(), Ok(false)) => Ok(()),
+        verb if belongs_to_root && !matches!(verb, ImageCommand::Push(_)) => {
+            let purpose = format!("use the image store {}", directory.display());
+            let work = async {
+                // The store would create its parents for root alone, but the user of a local cluster has files there.
+                directory.parent().map_or(Ok(()), std::fs::create_dir_all).context(directory.display())?;
+                run_verb(verb, directory, global).await
+            };
+            privileges::as_root(&purpose, work).await
+        }
+        verb => run_verb(verb, directory, global).await,
+    }
+}
+
+async fn run_verb(verb: ImageCommand, directory: PathBuf, global: &Global) -> CliResult {
     // Not for a push: whoever pushes need not be root, and so may have no store.
     let open = || Store::open(&directory).context(directory.display());
-    match images.verb {
+    match verb {
         ImageCommand::Push(wanted) => {
             let client = connect(global).await?;
             let namespace = global.namespace.as_deref().unwrap_or(client.namespace());
@@ -145,7 +166,7 @@ fn local_images(directory: PathBuf) -> LocalImages {
 fn default_directory() -> PathBuf {
     let lab = paths::lab_dir().join("images");
     let own = PathBuf::from(IMAGES_DIR);
-    if own.exists() && !lab.exists() { own } else { lab }
+    if own.exists() && !lab.exists() && lab.starts_with(paths::LABS_DIR) { own } else { lab }
 }
 
 fn make(store: &Store, build: Build) -> CliResult {

@@ -69,7 +69,7 @@ pub async fn install(args: InstallArgs, matches: &ArgMatches) -> CliResult {
     }
     let wanted = args.role;
     if !nix::unistd::geteuid().is_root() {
-        return Err(CliError::new("installing systemd services requires root").hint("run it again with sudo"));
+        return Err(CliError::new("installing systemd services requires root").hint(crate::os::privileges::sudo_hint()));
     }
     if !units::has_systemd() {
         return Err(CliError::new("this machine does not run systemd; nothing was installed")

@@ -3,13 +3,19 @@
 //! Every server and node is a process in a network namespace of its own, on a private bridge, with its own data
 //! directory. So the lab runs what real machines run, and links can be cut. Everything that is created is entered in a
 //! ledger first, so that `down` finds all of it, and nothing outside the ledger is touched.
+//!
+//! A simulated lab needs no privileges: the same processes share the host's loopback, its nodes run no containers, and its
+//! directory is the user's own.
 
+mod container;
 mod down;
 mod faults;
 mod firewall;
 mod ledger;
 mod network;
+mod preflight;
 mod process;
+mod resolver;
 mod up;
 
 use std::{
@@ -20,7 +26,7 @@ use std::{
 use clap::{Args, Subcommand, ValueEnum};
 use copepod_client::{
     client,
-    error::{CliError, CliResult},
+    error::{CliError, CliResult, ErrorContext},
     paths,
 };
 use serde::{Deserialize, Serialize};
@@ -29,19 +35,27 @@ pub use down::{DownArgs, down};
 use ledger::Ledger;
 pub use up::up;
 
+use crate::os::privileges;
+
 /// Maximum number of nodes; bounded by the addresses of the lab's network.
 const NODES_MAX: u8 = 100;
 
 pub const PORT: u16 = 6443;
 
-#[derive(Args)]
+/// The directories of an installed server or node that are beside those of labs. `down` would delete them.
+const RESERVED_NAMES: [&str; 4] = ["agent", "images", "memory", "server"];
+
+#[derive(Args, Default, PartialEq)]
 pub struct UpArgs {
-    /// Number of control plane servers; use an odd number
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=paths::LAB_SERVERS_MAX as i64))]
-    servers: u8,
-    /// Number of nodes
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(0..=NODES_MAX as i64))]
-    nodes: u8,
+    /// Number of control plane servers; use an odd number [default: 3, or as many as the cluster has]
+    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=paths::LAB_SERVERS_MAX as i64))]
+    servers: Option<u8>,
+    /// Number of nodes [default: 3, or as many as the cluster has]
+    #[arg(long, value_parser = clap::value_parser!(u8).range(0..=NODES_MAX as i64))]
+    nodes: Option<u8>,
+    /// Run real servers and agents without privileges, but no containers
+    #[arg(long)]
+    simulated: bool,
     /// Registry mirror for all nodes, such as docker.io=http://198.18.0.1:5000; can be repeated
     #[arg(long = "mirror", value_name = "REGISTRY=URL")]
     mirrors: Vec<String>,
@@ -96,14 +110,35 @@ pub enum LabCommand {
     /// Show the state of each server and node
     #[command(after_help = "Examples:\n  copepod lab status")]
     Status,
+    /// Relay the DNS queries of servers and nodes; `copepod up` starts this
+    #[command(hide = true)]
+    Resolver,
 }
 
 pub async fn fault(fault: LabCommand) -> CliResult {
+    let lab = Lab::checked()?;
+    if !lab.may_exist() {
+        return Err(ledger::no_cluster());
+    }
+
     match fault {
-        LabCommand::Stop { names } => faults::stop(&names),
-        LabCommand::Partition { names } => faults::partition(&names),
-        LabCommand::Heal { names } => faults::heal(&names).await,
-        LabCommand::Status => faults::status(),
+        LabCommand::Stop { names } => {
+            faults::require_names(&names)?;
+            lab.with_privileges("stop the local cluster's processes", async { faults::stop(&lab, &names) }).await
+        }
+        LabCommand::Partition { names } => {
+            faults::require_names(&names)?;
+            lab.with_privileges("change the local cluster's network", async { faults::partition(&lab, &names) }).await
+        }
+        LabCommand::Heal { names } => {
+            lab.with_privileges("start the local cluster's processes", faults::heal(&lab, &names)).await
+        }
+        LabCommand::Status if std::fs::File::open(lab.ledger()).is_ok() => faults::status(&lab),
+        // Earlier versions wrote a ledger that only root can read.
+        LabCommand::Status => {
+            lab.with_privileges("read the local cluster's state", async { faults::status(&lab) }).await
+        }
+        LabCommand::Resolver => resolver::run(&lab).await,
     }
 }
 
@@ -111,34 +146,94 @@ pub async fn fault(fault: LabCommand) -> CliResult {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Lab {
     pub name: String,
+    directory: PathBuf,
+    is_simulated: bool,
 }
 
 impl Lab {
     /// The lab that `COPEPOD_LAB` names, or the default one.
     pub fn current() -> Lab {
-        Lab { name: paths::lab_name() }
+        let real = Lab::named(&paths::lab_name());
+        let directory = paths::lab_dir();
+
+        Lab { is_simulated: directory != real.directory, directory, ..real }
     }
 
+    /// The lab with this name that runs containers.
     pub fn named(name: &str) -> Lab {
-        Lab { name: name.to_owned() }
+        Lab { name: name.to_owned(), directory: PathBuf::from(paths::LABS_DIR).join(name), is_simulated: false }
     }
 
+    /// Returns the current lab, if its name is valid. A simulated lab is its user's, so under sudo the command starts again
+    /// as that user.
     pub fn checked() -> CliResult<Lab> {
         let lab = Lab::current();
         let fits =
             lab.name.len() <= 6 && lab.name.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit());
-        if fits {
-            return Ok(lab);
+        if !fits {
+            let message = format!("invalid COPEPOD_LAB {:?}: use at most 6 lowercase letters and digits", lab.name);
+            return Err(CliError::new(message));
         }
-        Err(CliError::new(format!("invalid COPEPOD_LAB {:?}: use at most 6 lowercase letters and digits", lab.name)))
+        if RESERVED_NAMES.contains(&lab.name.as_str()) {
+            let message = format!("invalid COPEPOD_LAB {:?}: an installed node has a directory of this name", lab.name);
+            return Err(CliError::new(message).hint("choose another name"));
+        }
+
+        if let Some(user) = privileges::user_who_typed_sudo()
+            && paths::simulated_lab_dir(Some(user.dir.clone())).is_some_and(|it| it.join(paths::LAB_LEDGER).exists())
+        {
+            privileges::run_again_as(&user)?;
+        }
+
+        Ok(lab)
+    }
+
+    /// Returns the simulated lab with this name, which need not exist.
+    fn simulated(self) -> CliResult<Lab> {
+        if let Some(user) = privileges::user_who_typed_sudo() {
+            privileges::run_again_as(&user)?;
+        }
+        if !self.is_simulated && self.ledger().exists() {
+            let failure = CliError::new(format!("the local cluster {} exists, and is not simulated", self.name));
+            return Err(failure.hint("delete it with `copepod down`, or choose another name in COPEPOD_LAB"));
+        }
+
+        let directory = paths::simulated_lab_dir(copepod_client::os::home_directory()).ok_or_else(|| {
+            CliError::new("a simulated cluster needs a directory for its state").hint("set HOME or XDG_STATE_HOME")
+        })?;
+        let directory = std::path::absolute(&directory).context(directory.display())?;
+        Ok(Lab { directory, is_simulated: true, ..self })
+    }
+
+    /// Runs `work` as root, unless the lab is simulated. See `privileges::as_root`.
+    async fn with_privileges(&self, purpose: &str, work: impl Future<Output = CliResult>) -> CliResult {
+        if self.is_simulated { work.await } else { privileges::as_root(purpose, work).await }
+    }
+
+    /// Returns whether the lab has a ledger, or may have one in a directory that this user cannot enter.
+    fn may_exist(&self) -> bool {
+        self.ledger().try_exists().unwrap_or(true)
     }
 
     pub fn directory(&self) -> PathBuf {
-        PathBuf::from(paths::LABS_DIR).join(&self.name)
+        self.directory.clone()
+    }
+
+    fn ledger(&self) -> PathBuf {
+        self.directory.join(paths::LAB_LEDGER)
+    }
+
+    /// The path of `paths::lab_kubeconfig`.
+    fn kubeconfig(&self) -> PathBuf {
+        self.directory.join("kubeconfig")
+    }
+
+    fn log(&self, process: &str) -> PathBuf {
+        self.directory.join("log").join(format!("{process}.log"))
     }
 
     pub fn run_directory(&self) -> PathBuf {
-        PathBuf::from(paths::RUN_DIR).join(&self.name)
+        if self.is_simulated { self.directory.join("run") } else { PathBuf::from(paths::RUN_DIR).join(&self.name) }
     }
 
     pub fn images(&self) -> PathBuf {
@@ -173,16 +268,22 @@ impl Lab {
             LabRole::Node => ('n', 100),
         };
         let name = format!("{letter}{number}");
+        let address = match role {
+            _ if !self.is_simulated => Ipv4Addr::new(198, 18, self.network_byte(), base + number),
+            LabRole::Server => Ipv4Addr::LOCALHOST,
+            LabRole::Node => Ipv4Addr::new(127, 0, 0, base + number),
+        };
         LabMember {
             role,
             is_ipv6_only: false,
-            address: Ipv4Addr::new(198, 18, self.network_byte(), base + number),
+            address,
+            port: PORT,
             namespace: format!("copepod-{}-{name}", self.name),
             link: format!("cpd{}-{name}", self.name),
             cgroup: format!("{}-{name}", self.name),
             directory: self.directory().join(&name),
             run_directory: self.run_directory().join(&name),
-            log: self.directory().join("log").join(format!("{name}.log")),
+            log: self.log(&name),
             name,
         }
     }
@@ -200,6 +301,8 @@ pub struct LabMember {
     pub name: String,
     pub role: LabRole,
     pub address: Ipv4Addr,
+    /// The port of a server.
+    pub port: u16,
     pub is_ipv6_only: bool,
     /// Its network namespace, in `/run/netns`.
     pub namespace: String,
@@ -219,7 +322,11 @@ impl LabMember {
     }
 
     pub fn endpoint(&self) -> String {
-        SocketAddr::new(self.ip(), PORT).to_string()
+        SocketAddr::new(self.ip(), self.port).to_string()
+    }
+
+    pub fn namespace_path(&self) -> String {
+        format!("/run/netns/{}", self.namespace)
     }
 
     /// The namespace of its NAT router, if it has one.

@@ -6,6 +6,7 @@ pub(crate) mod host;
 #[cfg(target_env = "gnu")]
 pub(crate) mod name_service;
 pub(crate) mod node_cleanup;
+pub(crate) mod privileges;
 pub(crate) mod process;
 pub(crate) mod sd_notify;
 pub(crate) mod stderr_log;

@@ -32,6 +32,7 @@ pub mod remote_install;
 pub mod report;
 mod reservations;
 pub mod server_limits;
+pub mod simulation;
 pub mod streams;
 pub mod targets;
 pub mod transactions;

@@ -51,7 +51,7 @@ pub struct Uninstall {
 
 pub async fn uninstall(asked: Uninstall) -> CliResult {
     if !nix::unistd::geteuid().is_root() {
-        return Err(CliError::new("uninstalling requires root").hint("run it again with sudo"));
+        return Err(CliError::new("uninstalling requires root").hint(crate::os::privileges::sudo_hint()));
     }
     let here = Installation::find()?;
     let data: Vec<&PathBuf> = here.data().into_iter().filter(|directory| directory.exists()).collect();
@@ -168,7 +168,7 @@ impl Installation {
         }
         let cgroups = self.cgroups();
         for cgroup in &cgroups {
-            node_cleanup::end_containers(&self.sandboxes(), cgroup)?;
+            node_cleanup::end_containers(&self.run, cgroup)?;
         }
         let mounts = ["containers", "pods", "mountpoints"].map(|name| self.agent.join(name));
         node_cleanup::unmount_below(&[&mounts[..], &[self.sandboxes(), self.memory()]].concat())?;

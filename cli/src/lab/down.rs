@@ -3,6 +3,7 @@
 use std::{
     fs,
     io::{self, IsTerminal},
+    path::Path,
     time::Duration,
 };
 
@@ -10,6 +11,7 @@ use clap::Args;
 use copepod_client::{
     client::Client,
     error::{CliError, CliResult, ErrorContext},
+    paths,
     streams::terminal,
 };
 use copepod_linux::cgroup_mount;
@@ -17,7 +19,10 @@ use k8s_openapi::api::core::v1::PersistentVolume;
 use serde_json::Value;
 
 use super::{Lab, LabRole, Ledger, ledger, network};
-use crate::os::{IP_FORWARD, node_cleanup};
+use crate::{
+    agent::AgentRecord,
+    os::{IP_FORWARD, node_cleanup, process::TrackedProcess},
+};
 
 /// How long each server has to name the claims. `down` must also work for a cluster that is broken.
 const ANSWER_MAX: Duration = Duration::from_secs(1);
@@ -32,11 +37,29 @@ pub struct DownArgs {
 
 pub async fn down(args: DownArgs) -> CliResult {
     let lab = Lab::checked()?;
-    let Some(ledger) = Ledger::read(&lab)? else {
+    let did_exist = lab.may_exist();
+    if did_exist {
+        let purpose = "remove the local cluster's containers, network and files";
+        lab.with_privileges(purpose, remove(&lab, args)).await?;
+    }
+
+    finish_as_caller(&lab, did_exist)
+}
+
+/// Runs as the user who typed the command, after the cluster was removed, and prints the final message.
+fn finish_as_caller(_lab: &Lab, did_exist: bool) -> CliResult {
+    if did_exist {
+        println!("the local cluster is gone");
+    } else {
         println!("there is no local cluster; nothing to do");
-        return Ok(());
-    };
-    let volumes = volumes(&lab, &ledger).await;
+    }
+
+    Ok(())
+}
+
+async fn remove(lab: &Lab, args: DownArgs) -> CliResult {
+    let Some(ledger) = Ledger::read(lab)? else { return Ok(()) };
+    let volumes = volumes(lab, &ledger).await;
     volumes.iter().for_each(|volume| eprintln!("warning: the files of {volume} will be deleted"));
     // A script that was started at a terminal still has its input, but usually not its output.
     let is_interactive = io::stdin().is_terminal() && io::stdout().is_terminal() && io::stderr().is_terminal();
@@ -47,7 +70,7 @@ pub async fn down(args: DownArgs) -> CliResult {
         );
     }
     // Agents first: they would start containers again.
-    let members = ledger.members(&lab);
+    let members = ledger.members(lab);
     for member in members.iter().rev() {
         if let Some(process) = ledger.processes.get(&member.name) {
             match member.role {
@@ -57,24 +80,43 @@ pub async fn down(args: DownArgs) -> CliResult {
         }
         super::process::watchdog(member).inspect(|watchdog| watchdog.kill());
     }
-    for member in &members {
-        if member.role == LabRole::Node {
-            node_cleanup::end_containers(&member.run_directory, &member.cgroup)?;
-        }
+    ledger.resolver.inspect(TrackedProcess::kill);
+
+    if lab.is_simulated {
+        fs::remove_dir_all(lab.directory()).context(lab.directory().display())?;
+        // It stays while the user has other simulated clusters.
+        let _ = lab.directory().parent().map(fs::remove_dir);
+        return Ok(());
     }
-    node_cleanup::unmount_below(&[lab.directory(), lab.run_directory()])?;
-    for member in &members {
-        if member.role == LabRole::Node {
-            node_cleanup::remove_cgroups(&member.cgroup)?;
-        }
-        network::detach(member)?;
+
+    remove_from_machine(lab, &ledger)
+}
+
+/// Removes the containers, mounts, cgroups, network and files of a lab whose servers and agents have ended.
+fn remove_from_machine(lab: &Lab, ledger: &Ledger) -> CliResult {
+    let nodes = ledger.nodes(lab);
+    for node in &nodes {
+        node_cleanup::end_containers(&node.run_directory, &node.cgroup)?;
     }
-    network::close(&lab, &ledger)?;
+    // The kernel lists mounts by paths without links.
+    let directories = [lab.directory(), lab.run_directory()].map(|path| path.canonicalize().unwrap_or(path));
+    node_cleanup::unmount_below(&directories)?;
+    for node in &nodes {
+        node_cleanup::remove_cgroups(&node.cgroup)?;
+    }
+    for member in ledger.members(lab) {
+        network::detach(&member)?;
+    }
+    network::close(lab, ledger)?;
+
+    // An installed node needs the same settings and parent directories as labs do.
     let _alone = ledger::lock()?;
-    let is_last = Ledger::of_others(&lab).is_empty();
+    let has_installed_node = !matches!(AgentRecord::read(Path::new(paths::RUN_DIR)), Ok(None));
+    let is_last = Ledger::of_others(lab).is_empty() && !has_installed_node;
     if is_last {
-        restore_machine(&ledger)?;
+        restore_machine(ledger)?;
     }
+
     for directory in [lab.run_directory(), lab.directory()] {
         if directory.exists() {
             fs::remove_dir_all(&directory).context(directory.display())?;
@@ -82,7 +124,7 @@ pub async fn down(args: DownArgs) -> CliResult {
         // The parent directory is shared with real servers of this machine, so it is removed only when empty.
         let _ = directory.parent().filter(|_| is_last).map(fs::remove_dir);
     }
-    println!("the local cluster is gone");
+
     Ok(())
 }
 

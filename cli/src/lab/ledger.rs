@@ -1,6 +1,6 @@
 //! The ledger of what `up` has created. Each entry is written before the thing is created.
 
-use std::{collections::BTreeMap, fs, path::PathBuf};
+use std::{collections::BTreeMap, fs, os::unix::fs::PermissionsExt, path::PathBuf};
 
 use copepod_client::{
     error::{CliError, CliResult, ErrorContext},
@@ -41,49 +41,69 @@ pub struct Ledger {
     /// Firewall chains with accept rules for the lab. Older ledgers do not have this field.
     #[serde(default)]
     pub gates: Vec<FirewallChain>,
+    /// The process that relays the members' DNS queries.
+    #[serde(default)]
+    pub resolver: Option<TrackedProcess>,
+    /// The ports of a simulated lab's servers, by member name.
+    #[serde(default)]
+    pub ports: BTreeMap<String, u16>,
 }
 
 const VERSION: u32 = 1;
 
-/// Keeps other labs from beginning and ending, until it is dropped. The lock is on a directory that every machine has, so that no
-/// file of ours stays behind.
+/// The directory that labs lock. Every machine has it, so no file of ours stays behind.
+const LOCKED: &str = "/var/lib";
+
+/// Keeps other labs from beginning and ending, until it is dropped.
 pub fn lock() -> CliResult<fs::File> {
-    const LOCKED: &str = "/var/lib";
     let directory = fs::File::open(LOCKED).context(LOCKED)?;
     directory.lock().context(LOCKED)?;
     Ok(directory)
 }
 
+/// The same as `lock`, but several commands can have it at once.
+pub fn lock_shared() -> CliResult<fs::File> {
+    let directory = fs::File::open(LOCKED).context(LOCKED)?;
+    directory.lock_shared().context(LOCKED)?;
+    Ok(directory)
+}
+
+pub fn no_cluster() -> CliError {
+    CliError::new("there is no local cluster").hint("start one with `copepod up`")
+}
+
 impl Ledger {
-    /// Begins the ledger of a lab. What the machine was like before is taken from other labs, which have changed it since.
-    pub fn begin(lab: &Lab) -> CliResult<Ledger> {
+    /// Writes the first ledger of a lab. What the machine was like before is taken from other labs, which have changed it
+    /// since.
+    pub fn begin(&mut self, lab: &Lab) -> CliResult {
+        self.version = VERSION;
+        if lab.is_simulated {
+            // It has Secrets that a real node keeps in memory.
+            copepod_base::create_directories(&lab.directory(), 0o700).context(lab.directory().display())?;
+            return self.write(lab);
+        }
+
         let _alone = lock()?;
         let others = Ledger::of_others(lab);
-        let ledger = Ledger {
-            version: VERSION,
-            ip_forward_before: match others.is_empty() {
-                true => network::disabled_forwarding()?,
-                false => others.iter().find_map(|other| other.ip_forward_before.clone()),
-            },
-            quick_moves_before: others
-                .iter()
-                .find_map(|other| other.quick_moves_before)
-                .or_else(cgroup_mount::has_favordynmods),
-            ..Ledger::default()
+        self.ip_forward_before = match others.is_empty() {
+            true => network::disabled_forwarding()?,
+            false => others.iter().find_map(|other| other.ip_forward_before.clone()),
         };
-        ledger.write(lab)?;
-        Ok(ledger)
+        self.quick_moves_before =
+            others.iter().find_map(|other| other.quick_moves_before).or_else(cgroup_mount::has_favordynmods);
+
+        self.write(lab)
     }
 
     /// The ledgers of this machine's other labs.
     pub fn of_others(lab: &Lab) -> Vec<Ledger> {
         let entries = fs::read_dir(paths::LABS_DIR).into_iter().flatten().flatten();
-        let labs = entries.filter_map(|entry| entry.file_name().into_string().ok()).map(|name| Lab { name });
+        let labs = entries.filter_map(|entry| entry.file_name().into_string().ok()).map(|name| Lab::named(&name));
         labs.filter(|other| other != lab).filter_map(|other| Ledger::read(&other).ok()?).collect()
     }
 
     pub fn read(lab: &Lab) -> CliResult<Option<Ledger>> {
-        let path = lab.directory().join("ledger.json");
+        let path = lab.ledger();
         let bytes = match fs::read(&path) {
             Ok(bytes) => bytes,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
@@ -103,17 +123,22 @@ impl Ledger {
     }
 
     pub fn expected(lab: &Lab) -> CliResult<Ledger> {
-        Ledger::read(lab)?.ok_or_else(|| CliError::new("there is no local cluster").hint("start one with `copepod up`"))
+        Ledger::read(lab)?.ok_or_else(no_cluster)
     }
 
     pub fn write(&self, lab: &Lab) -> CliResult {
         fs::create_dir_all(lab.directory()).context(lab.directory().display())?;
         let text = serde_json::to_vec_pretty(self).context("failed to encode the local cluster's state")?;
-        write_private(&lab.directory().join("ledger.json"), &text)
+        write_private(&lab.ledger(), &text)?;
+        // It has no secret, and `lab status` reads it without root.
+        fs::set_permissions(lab.ledger(), fs::Permissions::from_mode(0o644)).context(lab.ledger().display())
     }
 
     fn member(&self, lab: &Lab, role: LabRole, number: u8) -> LabMember {
-        LabMember { is_ipv6_only: self.ipv6 == Some(LabIpv6::Only), ..lab.member(role, number) }
+        let member = lab.member(role, number);
+        let port = self.ports.get(&member.name).copied().unwrap_or(member.port);
+
+        LabMember { is_ipv6_only: self.ipv6 == Some(LabIpv6::Only), port, ..member }
     }
 
     pub fn servers(&self, lab: &Lab) -> Vec<LabMember> {
@@ -128,6 +153,11 @@ impl Ledger {
         let mut members = self.servers(lab);
         members.extend(self.nodes(lab));
         members
+    }
+
+    /// Returns the directory of a node's image store.
+    pub fn images_of(&self, lab: &Lab, node: &LabMember) -> PathBuf {
+        if self.separate_images { node.directory.join("images") } else { lab.images() }
     }
 
     pub fn is_running(&self, member: &LabMember) -> bool {

@@ -1,6 +1,13 @@
-//! The lab's private network: a bridge, and for every member a namespace with one veth link to it.
+//! The lab's private network: a bridge, and for every member a namespace with one veth link to it. A simulated lab has
+//! only ports on the host's loopback.
 
-use std::{fs, path::Path};
+use std::{
+    fs,
+    hash::{DefaultHasher, Hash, Hasher},
+    net::{Ipv4Addr, TcpListener},
+    ops::Range,
+    path::Path,
+};
 
 use copepod_client::error::{CliError, CliResult, ErrorContext};
 
@@ -10,11 +17,40 @@ use crate::os::{IP_FORWARD, process::system};
 /// The subnets behind NAT routers. Nodes try these addresses, and that must not leave the machine.
 const HOMES: &str = "198.19.0.0/16";
 
+/// The ports of simulated servers. They are below those of outgoing connections, one of which could take the port of a
+/// server that is stopped.
+const LOOPBACK_PORTS: Range<u16> = 20000..30000;
+
+/// Gives each server of a simulated lab a free port, unless it has one.
+pub fn choose_ports(lab: &Lab, ledger: &mut Ledger) -> CliResult {
+    // Labs begin at different ports, so that they rarely take those of a lab that is stopped or just starting.
+    let mut hasher = DefaultHasher::new();
+    lab.directory().hash(&mut hasher);
+    let first = hasher.finish() as usize % LOOPBACK_PORTS.len();
+    let mut candidates = LOOPBACK_PORTS.cycle().skip(first).take(LOOPBACK_PORTS.len());
+
+    for server in ledger.servers(lab) {
+        if ledger.ports.contains_key(&server.name) {
+            continue;
+        }
+
+        let is_unassigned = |port: &u16| ledger.ports.values().all(|assigned| assigned != port);
+        let free =
+            candidates.find(|port| is_unassigned(port) && TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).is_ok());
+        let port = free.ok_or_else(|| {
+            CliError::new(format!("cannot listen on any port of 127.0.0.1 for {}", server.name))
+                .hint("check that the loopback interface is up")
+        })?;
+        ledger.ports.insert(server.name, port);
+    }
+
+    Ok(())
+}
+
 /// Creates the bridge, and masquerades what members send to the outside.
 pub fn open(lab: &Lab, ledger: &mut Ledger) -> CliResult {
     let bridge = lab.bridge();
     if !exists(&bridge) {
-        refuse_taken_network(lab)?;
         let mut commands = format!(
             "link add {bridge} type bridge\naddr add {}/24 dev {bridge}\nlink set {bridge} up\n",
             lab.host_address()
@@ -50,8 +86,23 @@ pub fn open(lab: &Lab, ledger: &mut Ledger) -> CliResult {
     Ok(())
 }
 
+/// Fails if the bridge of a new lab exists, because `down` would remove it.
+pub fn refuse_foreign_bridge(lab: &Lab) -> CliResult {
+    let bridge = lab.bridge();
+    if !exists(&bridge) {
+        return Ok(());
+    }
+
+    Err(CliError::new(format!("the network interface {bridge} already exists and was not created by `copepod up`"))
+        .hint(format!("remove it with `ip link del {bridge}`, or choose another name with COPEPOD_LAB")))
+}
+
 /// The network follows from the name, so two names may give the same. The host would reach only one of the clusters.
-fn refuse_taken_network(lab: &Lab) -> CliResult {
+pub fn refuse_taken_network(lab: &Lab) -> CliResult {
+    if exists(&lab.bridge()) {
+        return Ok(());
+    }
+
     let links = fs::read_dir("/sys/class/net").into_iter().flatten().flatten();
     let mut others = links.filter_map(|link| Some(Lab::named(link.file_name().to_str()?.strip_prefix("cpd-")?)));
     let Some(other) = others.find(|other| other.network() == lab.network()) else { return Ok(()) };

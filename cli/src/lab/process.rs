@@ -1,9 +1,10 @@
 //! Processes of the lab. They outlive the terminal, and are found again by pid and start time.
 
 use std::{
+    ffi::OsStr,
     fs,
     os::unix::process::CommandExt,
-    path::Path,
+    path::{Path, PathBuf},
     process::{Command, Stdio},
 };
 
@@ -11,11 +12,11 @@ use copepod_client::error::{CliResult, ErrorContext};
 use copepod_linux::cgroup_mount;
 use nix::{
     sched::{CloneFlags, unshare},
-    unistd::sethostname,
+    unistd::{sethostname, setsid},
 };
 
 use super::{Lab, LabMember, LabRole, Ledger};
-use crate::os::process::TrackedProcess;
+use crate::os::{node_cleanup, process::TrackedProcess};
 
 /// What a member needs to join the cluster.
 pub struct LabJoinToken {
@@ -26,13 +27,19 @@ pub struct LabJoinToken {
 
 /// Starts a member in its namespace. The token is passed in the environment, as everybody can read the arguments.
 pub fn start(lab: &Lab, ledger: &mut Ledger, member: &LabMember, ticket: Option<&LabJoinToken>) -> CliResult {
-    for directory in [&member.directory, &member.run_directory, &lab.directory().join("log")] {
+    for directory in [&member.directory, &member.run_directory] {
         fs::create_dir_all(directory).context(directory.display())?;
     }
-    let log = fs::OpenOptions::new().create(true).append(true).open(&member.log).context(member.log.display())?;
-    let program = std::env::current_exe().context("failed to find the copepod binary")?;
-    let mut command = Command::new("setsid");
-    command.arg("nsenter").arg(format!("--net=/run/netns/{}", member.namespace)).arg("--").arg(program);
+
+    let mut command;
+    if lab.is_simulated {
+        command = detached(own_program()?, &member.log)?;
+    } else {
+        command = detached("nsenter", &member.log)?;
+        command.arg(format!("--net={}", member.namespace_path())).arg("--").arg(own_program()?);
+        give_host_name(&mut command, member.name.clone());
+    }
+
     match member.role {
         LabRole::Server => {
             command.args(["server", "--name", &member.name, "--data-dir"]).arg(&member.directory);
@@ -44,12 +51,15 @@ pub fn start(lab: &Lab, ledger: &mut Ledger, member: &LabMember, ticket: Option<
             }
         }
         LabRole::Node => {
-            if ledger.quick_moves_before.is_none() {
+            if !lab.is_simulated && ledger.quick_moves_before.is_none() {
                 ledger.quick_moves_before = cgroup_mount::has_favordynmods();
                 ledger.write(lab)?;
             }
             command.args(["agent", "--name", &member.name, "--data-dir"]).arg(&member.directory);
-            let images = if ledger.separate_images { member.directory.join("images") } else { lab.images() };
+            if lab.is_simulated {
+                command.arg("--simulated");
+            }
+            let images = ledger.images_of(lab, member);
             command.arg("--run-dir").arg(&member.run_directory).arg("--images-dir").arg(images);
             let address =
                 if ledger.behind_nat.contains(&member.name) { member.home_address(2).into() } else { member.ip() };
@@ -67,15 +77,30 @@ pub fn start(lab: &Lab, ledger: &mut Ledger, member: &LabMember, ticket: Option<
     if let Some(ticket) = ticket {
         command.env("COPEPOD_TOKEN", &ticket.token);
     }
-    let errors = log.try_clone().context(member.log.display())?;
-    command.stdin(Stdio::null()).stdout(log).stderr(errors).current_dir("/");
-    give_host_name(&mut command, member.name.clone());
-    let child = command.spawn().context("cannot start setsid and nsenter (package util-linux)")?;
+    let child = command.spawn().context(format_args!("cannot start {}", member.name))?;
     let pid = child.id() as i32;
     ledger
         .processes
         .insert(member.name.clone(), TrackedProcess::of(pid).unwrap_or(TrackedProcess { pid, start_ticks: 0 }));
     ledger.write(lab)
+}
+
+/// Returns a command that runs in a session of its own, and appends its output to a log.
+pub fn detached(program: impl AsRef<OsStr>, log: &Path) -> CliResult<Command> {
+    log.parent().map_or(Ok(()), fs::create_dir_all).context(log.display())?;
+    let output = fs::OpenOptions::new().create(true).append(true).open(log).context(log.display())?;
+    let errors = output.try_clone().context(log.display())?;
+
+    let mut command = Command::new(program);
+    command.stdin(Stdio::null()).stdout(output).stderr(errors).current_dir("/");
+    // SAFETY: between fork and exec this makes one system call, which neither allocates nor locks.
+    unsafe { command.pre_exec(|| Ok(setsid().map(drop)?)) };
+
+    Ok(command)
+}
+
+pub fn own_program() -> CliResult<PathBuf> {
+    std::env::current_exe().context("failed to find the copepod binary")
 }
 
 /// The watchdog of a member's upgrade. If the member's process ends during its trial, the watchdog takes its place.
@@ -86,8 +111,10 @@ pub fn watchdog(member: &LabMember) -> Option<TrackedProcess> {
         fs::read_link(entry.path().join("exe")).is_ok_and(|program| program.starts_with(&binaries))
             && line.contains(&format!("\0--name\0{}\0", member.name))
     };
-    let mut entries = fs::read_dir("/proc").ok()?.flatten().filter(is_of_member);
-    entries.find_map(|entry| TrackedProcess::of(entry.file_name().to_str()?.parse().ok()?))
+    let entries = fs::read_dir("/proc").ok()?.flatten().filter(is_of_member);
+    let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+    // A lab in a container of this machine may have the same paths.
+    pids.filter(|pid| node_cleanup::is_the_same_to(*pid, &binaries)).find_map(TrackedProcess::of)
 }
 
 /// Pods with `hostNetwork` have the host name of their machine, and take it for the name of their node.

@@ -44,38 +44,55 @@ pub fn end_containers(run_directory: &Path, cgroup: &str) -> CliResult {
     }
 }
 
-/// The shims of a node, and its DNS, gateway and mesh processes: they have its run directory in their arguments.
+/// Returns the shims of a node, and its DNS, gateway and mesh processes.
 fn shims(run_directory: &Path) -> Vec<i32> {
-    let Ok(entries) = fs::read_dir("/proc") else { return Vec::new() };
-    entries
-        .flatten()
-        .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
-        .filter(|pid| {
-            let Ok(line) = fs::read(format!("/proc/{pid}/cmdline")) else { return false };
-            let arguments: Vec<&[u8]> = line.split(|byte| *byte == 0).collect();
-            let directory = run_directory.as_os_str().as_encoded_bytes();
-            let is_daemon = matches!(arguments.get(1).copied(), Some(b"dns" | b"gateway" | b"mesh"))
-                && arguments.get(2).is_some_and(|socket| {
-                    let socket = Path::new(OsStr::from_bytes(socket));
-                    socket.parent().is_some_and(|parent| run_directory.starts_with(parent))
-                });
-            let is_shim = arguments.get(1) == Some(&&b"shim"[..])
-                && arguments.iter().any(|argument| argument.windows(directory.len()).any(|part| part == directory));
-            // While a shim creates a container, it sees nothing of the run directory but its pod's directory.
-            let sees_own_pod = || {
-                let pod = arguments.get(2).map(|pod| Path::new(OsStr::from_bytes(pod)));
-                pod.is_some_and(|pod| pod.exists() && is_the_same_to(*pid, pod))
-            };
-            (is_daemon || is_shim) && is_the_same_to(*pid, run_directory) || is_shim && sees_own_pod()
-        })
-        .collect()
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+
+    pids.filter(|pid| is_of_node(*pid, run_directory)).collect()
+}
+
+fn is_of_node(pid: i32, run_directory: &Path) -> bool {
+    let Ok(line) = fs::read(format!("/proc/{pid}/cmdline")) else { return false };
+    let mut arguments = line.split(|byte| *byte == 0).skip(1);
+    let Some((command, path)) = arguments.next().zip(arguments.next()) else { return false };
+    let path = Path::new(OsStr::from_bytes(path));
+    if !is_argument_of_node(command, path, run_directory) {
+        return false;
+    }
+
+    // While a shim creates a container, it sees nothing of the run directory but its pod's directory.
+    is_the_same_to(pid, run_directory) || command == b"shim" && is_the_same_to(pid, path)
+}
+
+/// Returns whether the first two arguments of a process are those of a node's daemon or shim. The run directories of
+/// local clusters are inside that of an installed node, so it is not enough that one path contains the other.
+fn is_argument_of_node(command: &[u8], path: &Path, run_directory: &Path) -> bool {
+    let Ok(inside) = path.strip_prefix(run_directory) else { return false };
+    let parts: Vec<&[u8]> = inside.iter().map(OsStrExt::as_bytes).collect();
+
+    match (command, parts.as_slice()) {
+        (b"dns" | b"gateway" | b"mesh", [_socket]) => true,
+        (b"shim", [b"sandboxes", _pod]) => true,
+        // A trial container has a hidden run directory of its own.
+        (b"shim", [[b'.', ..], b"sandboxes", _pod]) => true,
+        _ => false,
+    }
 }
 
 /// Whether a path is the same file for a process as for us: the process may have a mount namespace of its own.
 pub fn is_the_same_to(pid: i32, path: &Path) -> bool {
     let place = |path: &Path| fs::metadata(path).map(|found| (found.dev(), found.ino())).ok();
     let root = PathBuf::from(format!("/proc/{pid}/root"));
-    place(path) == place(&root.join(path.strip_prefix("/").unwrap_or(path)))
+    if let Some(ours) = place(path) {
+        // An absolute link would be resolved in our own root.
+        let resolved = path.canonicalize().unwrap_or_else(|_| path.to_owned());
+        return place(&root.join(resolved.strip_prefix("/").unwrap_or(&resolved))) == Some(ours);
+    }
+
+    // The path was deleted. That another machine does not have it either says nothing.
+    let namespace = place(Path::new(&format!("/proc/{pid}/ns/mnt")));
+    namespace.is_some() && namespace == place(Path::new("/proc/self/ns/mnt"))
 }
 
 /// The node's directory in each cgroup hierarchy: one with cgroup v2, one for each controller with v1.
@@ -144,11 +161,12 @@ mod tests {
     fn is_found(then: &str) -> bool {
         let home = tempfile::tempdir().unwrap();
         let run_directory = home.path().join("run");
-        fs::create_dir_all(run_directory.join("pod")).unwrap();
+        fs::create_dir_all(run_directory.join("sandboxes/pod")).unwrap();
         fs::create_dir(home.path().join("kept")).unwrap();
         fs::write(home.path().join("shim"), "echo; read line").unwrap();
         let script = format!(
-            "mount --bind run/pod kept; mount -t tmpfs none run; mkdir run/pod; {then}; exec sh shim \"$0/pod\""
+            "mount --bind run/sandboxes/pod kept; mount -t tmpfs none run; mkdir -p run/sandboxes/pod; {then}; \
+             exec sh shim \"$0/sandboxes/pod\""
         );
         let mut command = Command::new("unshare");
         command.args(["--mount", "sh", "-ec", &script]).arg(&run_directory).current_dir(home.path());
@@ -163,7 +181,22 @@ mod tests {
 
     #[test]
     fn a_shim_that_sees_only_its_pod_is_found_and_that_of_another_machine_is_not() {
-        assert!(is_found("mount --bind kept run/pod"));
+        assert!(is_found("mount --bind kept run/sandboxes/pod"));
         assert!(!is_found("true"));
+    }
+
+    #[test]
+    fn a_node_does_not_take_the_processes_of_another_for_its_own() {
+        let nodes = ["/run/copepod", "/run/copepod/a/n1", "/run/copepod/a/n10", "/run/copepod/ab/n1"];
+        let processes =
+            [("dns", "dns.sock"), ("mesh", "mesh.sock"), ("shim", "sandboxes/u-0"), ("shim", ".trial/sandboxes/trial")];
+
+        for (owner, asking) in nodes.iter().flat_map(|owner| nodes.map(|asking| (*owner, asking))) {
+            for (command, inside) in processes {
+                let path = Path::new(owner).join(inside);
+                let is_own = is_argument_of_node(command.as_bytes(), &path, Path::new(asking));
+                assert_eq!(is_own, owner == asking, "{command} {} for {asking}", path.display());
+            }
+        }
     }
 }

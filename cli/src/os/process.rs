@@ -90,7 +90,10 @@ pub fn system(program: &str, arguments: &[&str], input: &str) -> CliResult<Strin
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
-        .map_err(|error| CliError::new(format!("cannot run {program}: {error}")).hint(package(program)))?;
+        .map_err(|error| {
+            let hint = format!("on Debian and Ubuntu: apt-get install {}", package(program));
+            CliError::new(format!("cannot run {program}: {error}")).hint(hint)
+        })?;
     if let Some(mut stdin) = child.stdin.take() {
         stdin.write_all(input.as_bytes()).context(program)?;
     }
@@ -102,11 +105,18 @@ pub fn system(program: &str, arguments: &[&str], input: &str) -> CliResult<Strin
     Err(CliError::new(format!("{program} {}: {}", arguments.join(" "), errors.trim())))
 }
 
-fn package(program: &str) -> String {
-    let package = match program {
+/// Returns whether a program is in PATH.
+pub fn is_installed(program: &str) -> bool {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    std::env::split_paths(&path).any(|directory| directory.join(program).is_file())
+}
+
+/// Returns the Debian package that has a program.
+pub fn package(program: &str) -> &'static str {
+    match program {
         "ip" => "iproute2",
         "nft" => "nftables",
+        "cp" => "coreutils",
         _ => "util-linux",
-    };
-    format!("on Debian and Ubuntu: apt-get install {package}")
+    }
 }

@@ -11,7 +11,8 @@ use nix::sys::statvfs::statvfs;
 
 use crate::{MachineCheck, MachineRoles, scratch};
 
-const NAME: &str = "file systems";
+pub const NAME: &str = "file systems";
+pub const SPACE: &str = "disk space";
 
 /// Less than this does not hold a server's first log segment or a small image.
 const FREE_BYTES_MIN: u64 = 64 << 20;
@@ -60,15 +61,15 @@ fn space(directory: &Path, eviction: Option<Eviction<'_>>) -> MachineCheck {
     let capacity = usage.blocks() * usage.fragment_size();
     let found = format!("{} ({}) has {} free", directory.display(), file_system_type(directory), size(free));
     if capacity > 0 && free < FREE_BYTES_MIN {
-        return MachineCheck::failed("disk space", found, "free disk space, or put the data on a larger disk");
+        return MachineCheck::failed(SPACE, found, "free disk space, or put the data on a larger disk");
     }
     match eviction.map(|(signal, threshold)| (signal.name(), threshold(capacity))) {
         Some((signal, threshold)) if free < threshold => MachineCheck::warning(
-            "disk space",
+            SPACE,
             format!("{found}; below {} the node takes no pods and evicts its own", size(threshold)),
             format!("free disk space, or lower the threshold with --eviction-hard '{signal}<{}Mi'", free >> 21),
         ),
-        _ => MachineCheck::passed("disk space", found),
+        _ => MachineCheck::passed(SPACE, found),
     }
 }
 

@@ -74,11 +74,14 @@ pub enum CidrOrigin {
     Assumed,
 }
 
+const NETWORK_FEATURES: [NetworkFeature; 3] =
+    [NetworkFeature::Nftables, NetworkFeature::Vxlan, NetworkFeature::Wireguard];
+
 /// Runs all checks that apply to the roles. It must not be cancelled, or it leaves its trial behind.
 pub async fn examine(roles: &MachineRoles) -> Vec<MachineCheck> {
     let pods = async {
         match &roles.node {
-            Some(node) => examine_node(node).await,
+            Some(node) => examine_node(node, "check", &NETWORK_FEATURES).await,
             None => Vec::new(),
         }
     };
@@ -107,9 +110,28 @@ pub async fn examine(roles: &MachineRoles) -> Vec<MachineCheck> {
     pods.into_iter().chain(local).chain(cidrs).chain(servers.check).chain([clock]).collect()
 }
 
-async fn examine_node(node: &NodeRole) -> Vec<MachineCheck> {
+/// Runs the checks that apply to the nodes of a local cluster. They have network namespaces of their own on one bridge,
+/// so the machine's ports, routes and tunnels do not matter. It must not be cancelled either.
+pub async fn examine_for_local_cluster(node: NodeRole) -> Vec<MachineCheck> {
+    let mut checks = examine_node(&node, "up", &[NetworkFeature::Nftables]).await;
+    checks.extend(disks::check(&MachineRoles { node: Some(node), ..MachineRoles::default() }));
+
+    // The usual fixes are flags of an agent.
+    for check in checks.iter_mut().filter(|check| check.outcome != CheckOutcome::Passed) {
+        match check.name {
+            disks::NAME => check.fix = "mount a writable ext4, XFS or btrfs file system at /var/lib/copepod".into(),
+            disks::SPACE => check.fix = "free disk space, or mount a larger disk at /var/lib/copepod".into(),
+            _ => (),
+        }
+    }
+
+    checks
+}
+
+/// `command` becomes part of the names of the trial's directories and cgroup.
+async fn examine_node(node: &NodeRole, command: &str, features: &[NetworkFeature]) -> Vec<MachineCheck> {
     let distribution = Distribution::of_this_machine();
-    let id = format!("copepod-check-{:08x}", rand::random::<u32>());
+    let id = format!("copepod-{command}-{:08x}", rand::random::<u32>());
     let pods = async {
         if let Some(socket) = &node.settings.runtime_socket {
             return vec![container::check_cri(socket).await];
@@ -130,8 +152,7 @@ async fn examine_node(node: &NodeRole) -> Vec<MachineCheck> {
         checks
     };
     let state_dir = scratch::path_near(&node.run_dir, &format!("{id}-network"));
-    let features = [NetworkFeature::Nftables, NetworkFeature::Vxlan, NetworkFeature::Wireguard];
-    let (pods, network) = tokio::join!(pods, kernel::check_network(&features, state_dir, distribution));
+    let (pods, network) = tokio::join!(pods, kernel::check_network(features, state_dir, distribution));
     // Without namespaces nothing of the network can be tried, which says nothing new.
     let has_namespaces = pods.iter().all(|check| check.name != kernel::NAMESPACES && check.name != kernel::PRIVILEGES);
     pods.into_iter().chain(network.into_iter().filter(|_| has_namespaces)).collect()

@@ -12,7 +12,7 @@ use crate::{
     error::{CliError, CliResult, ErrorContext, refused, unanswered},
     formats::{OutputFormat, field_path},
     output::{TableColumns, list, text, unquoted},
-    targets,
+    simulation, targets,
     workloads::event_time,
 };
 
@@ -252,6 +252,10 @@ impl Get {
                 columns: TableColumns::default(),
             };
             printer.print(&table, &rows);
+            let mut cells = rows.iter().flat_map(|row| list(&row["cells"]));
+            if kind.name == "Node" && cells.any(simulation::is_simulated_runtime) {
+                eprintln!("{}", simulation::NOTE);
+            }
             missing?;
             if self.shown.watch {
                 if let (Some(name), true) = (&group[0].1, rows.is_empty()) {

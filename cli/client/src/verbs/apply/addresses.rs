@@ -10,7 +10,7 @@ use copepod_api::{
     port_claims::{NodeOffer, OfferOutcome, PORTS_HELD, PORTS_REQUESTED, PortClaim},
 };
 use copepod_problems::{Cause, Finding};
-use k8s_openapi::api::core::v1::Service;
+use k8s_openapi::api::core::v1::{Node, Service};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -19,7 +19,7 @@ use crate::{
     error::{CliError, CliResult},
     manifests::ObjectManifest,
     output::{list, printable, text},
-    workloads,
+    simulation, workloads,
 };
 
 /// How long addresses may take. The cluster gives them within two seconds, unless something else has the port.
@@ -189,6 +189,9 @@ pub async fn check(client: &Client, manifests: &[ObjectManifest], timeout: Durat
             }
             None => (),
             Some(_) if !manifest.is_of_compose() => (),
+            Some(address) if address.starts_with("127.") && is_simulated(client).await => {
+                eprintln!("{label} is not reachable, because the cluster is simulated and runs no containers");
+            }
             Some(address) if manifest.kind.name == "Service" => {
                 println!("{} is at {address}:{}", text(&spec["selector"][SERVICE_LABEL]), spec["ports"][0]["port"]);
             }
@@ -200,6 +203,11 @@ pub async fn check(client: &Client, manifests: &[ObjectManifest], timeout: Durat
         }
     }
     Ok(())
+}
+
+async fn is_simulated(client: &Client) -> bool {
+    let nodes = client.api::<Node>(None).all().await.unwrap_or_default();
+    nodes.iter().any(|node| simulation::is_simulated_runtime(&node["status"]["nodeInfo"]["containerRuntimeVersion"]))
 }
 
 #[cfg(test)]

@@ -1,0 +1,206 @@
+//! Runs the part of a command that needs root through sudo.
+//!
+//! People do not run the whole command with sudo, because its PATH rarely has this binary, and because it drops their
+//! environment. So the command starts itself again through sudo, waits for that process, and continues as the caller.
+
+use std::{
+    env,
+    ffi::OsString,
+    io::{self, IsTerminal},
+    os::unix::process::CommandExt,
+    path::PathBuf,
+    process::Command,
+};
+
+use copepod_client::{
+    error::{CliError, CliResult, ErrorContext},
+    paths,
+};
+use nix::unistd::{Uid, User, geteuid};
+
+/// The variable that marks the process that sudo runs for us. Its value is the caller's uid.
+const CALLER_VARIABLE: &str = "COPEPOD_ELEVATED_FOR";
+
+/// The exit code of that process after it has printed an error. sudo itself exits with 1.
+const REPORTED_FAILURE: i32 = 3;
+
+/// The variables that are passed on besides `COPEPOD_*`, in upper or lower case.
+const PASSED_ON: [&str; 7] =
+    ["HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY", "NO_PROXY", "SSL_CERT_FILE", "SSL_CERT_DIR", "NO_COLOR"];
+
+/// The directories of `ip` and `nft`, which an ordinary user's PATH is missing on Debian.
+const SYSTEM_DIRECTORIES: [&str; 3] = ["/usr/local/sbin", "/usr/sbin", "/sbin"];
+
+const WITHOUT_ROOT: &str = "`copepod up --simulated` needs no privileges, but runs no containers";
+
+/// Runs `work` as root, and returns in the caller's process. `purpose` completes "root is needed to".
+///
+/// Without root, the whole command line runs again through sudo, and that process exits after `work`. So the command must
+/// not change or print anything before this call, or start a thread.
+pub async fn as_root(purpose: &str, work: impl Future<Output = CliResult>) -> CliResult {
+    let is_elevated = env::var_os(CALLER_VARIABLE).is_some();
+    if !geteuid().is_root() && !is_elevated {
+        return run_through_sudo(purpose);
+    }
+
+    // SAFETY: no other thread exists yet.
+    unsafe { env::set_var("PATH", path_with_system_directories()) };
+    // The caller has to enter the directories that root creates. Private files have their own mode.
+    nix::sys::stat::umask(nix::sys::stat::Mode::from_bits_truncate(0o022));
+
+    match work.await {
+        outcome if !is_elevated => outcome,
+        Ok(()) => std::process::exit(0),
+        Err(failure) => {
+            eprintln!("{failure}");
+            std::process::exit(REPORTED_FAILURE)
+        }
+    }
+}
+
+/// Returns the user for whom this process runs as root, if it came through sudo.
+pub fn calling_user() -> Option<Uid> {
+    let uid = [CALLER_VARIABLE, "SUDO_UID"].into_iter().find_map(|name| env::var(name).ok()?.parse().ok())?;
+    Some(Uid::from_raw(uid)).filter(|uid| geteuid().is_root() && !uid.is_root())
+}
+
+/// Returns the user who typed `sudo` before this very command. A shell or a script under sudo counts as root's own.
+pub fn user_who_typed_sudo() -> Option<User> {
+    let program = PathBuf::from(env::args_os().next()?);
+    let ending = format!("/{}", program.file_name()?.to_str()?);
+    let is_this_command = env::var("SUDO_COMMAND").ok()?.split(' ').any(|word| word.ends_with(&ending));
+
+    User::from_uid(calling_user().filter(|_| is_this_command)?).ok()?
+}
+
+/// Replaces this process by the same command without root. Returns only if that fails.
+pub fn run_again_as(user: &User) -> CliResult {
+    let mut command = Command::new(own_path()?);
+    command.args(env::args_os().skip(1)).uid(user.uid.as_raw()).gid(user.gid.as_raw()).env("HOME", &user.dir);
+    for name in ["SUDO_COMMAND", "SUDO_USER", "SUDO_UID", "SUDO_GID", "SUDO_HOME", CALLER_VARIABLE] {
+        command.env_remove(name);
+    }
+
+    Err(command.exec()).context(format_args!("cannot run this command as {}", user.name))
+}
+
+/// Returns the hint of a command that needs root and does not call sudo itself.
+pub fn sudo_hint() -> String {
+    let program = own_path().map_or_else(|_| "copepod".into(), PathBuf::into_os_string);
+    let words = [program].into_iter().chain(env::args_os().skip(1));
+    let words: Vec<String> = words.map(|word| quoted(&word.to_string_lossy())).collect();
+
+    format!("run it again with sudo: `sudo {}`", words.join(" "))
+}
+
+fn run_through_sudo(purpose: &str) -> CliResult {
+    if !super::process::is_installed("sudo") {
+        let failure = CliError::new(format!("root is needed to {purpose}, and sudo is not installed"));
+        return Err(failure.hint(format!("run this command as root; {WITHOUT_ROOT}")));
+    }
+
+    let mut variables: Vec<(String, String)> =
+        env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok())).collect();
+    variables.retain(|(name, _)| name.starts_with("COPEPOD_") || PASSED_ON.contains(&name.to_uppercase().as_str()));
+    variables.push(("PATH".into(), path_with_system_directories().to_string_lossy().into_owned()));
+    variables.push((CALLER_VARIABLE.into(), geteuid().to_string()));
+    // Both processes must agree on whether the local cluster is a simulated one.
+    if let Some(state) = paths::state_directory(copepod_client::os::home_directory()) {
+        variables.push(("XDG_STATE_HOME".into(), state.to_string_lossy().into_owned()));
+    }
+
+    eprintln!("using sudo, because root is needed to {purpose}");
+    let has_terminal = io::stdin().is_terminal();
+    let mut sudo = Command::new("sudo");
+    sudo.args(sudo_arguments(&variables, has_terminal)).arg(own_path()?).args(env::args_os().skip(1));
+    let status = sudo.status().context("cannot run sudo")?;
+
+    match status.code() {
+        Some(0) => Ok(()),
+        Some(REPORTED_FAILURE) => std::process::exit(1),
+        Some(1) => {
+            let fix = if has_terminal { "as root" } else { "as root, or in a terminal if sudo needs a password" };
+            let failure = CliError::new(format!("root is needed to {purpose}, and sudo refused"));
+            Err(failure.hint(format!("run this command {fix}; {WITHOUT_ROOT}")))
+        }
+        _ => Err(CliError::new(format!("the command failed under sudo ({status})"))),
+    }
+}
+
+/// Returns the arguments of sudo before the binary. `env` sets the variables, because that works with every sudo and
+/// every policy. Secrets are the exception, because all users can read arguments.
+fn sudo_arguments(variables: &[(String, String)], has_terminal: bool) -> Vec<String> {
+    let (secret, plain): (Vec<_>, Vec<_>) = variables.iter().partition(|(name, value)| is_secret(name, value));
+    let mut arguments = Vec::new();
+    if !has_terminal {
+        arguments.push("-n".to_owned());
+    }
+    if !secret.is_empty() {
+        let names: Vec<&str> = secret.iter().map(|(name, _)| name.as_str()).collect();
+        arguments.push(format!("--preserve-env={}", names.join(",")));
+    }
+
+    arguments.push("env".to_owned());
+    arguments.extend(plain.iter().map(|(name, value)| format!("{name}={value}")));
+    arguments
+}
+
+/// Returns whether a variable has a credential, also as part of a URL.
+fn is_secret(name: &str, value: &str) -> bool {
+    let may_be_url = name.starts_with("COPEPOD_") || name.to_uppercase().ends_with("_PROXY");
+    ["TOKEN", "KEY", "PASSWORD", "SECRET"].iter().any(|word| name.contains(word)) || may_be_url && value.contains('@')
+}
+
+fn path_with_system_directories() -> OsString {
+    let path = env::var_os("PATH").unwrap_or_else(|| "/usr/bin:/bin".into());
+    let mut directories: Vec<PathBuf> = env::split_paths(&path).collect();
+    for directory in SYSTEM_DIRECTORIES.map(PathBuf::from) {
+        if !directories.contains(&directory) {
+            directories.push(directory);
+        }
+    }
+
+    env::join_paths(directories).unwrap_or(path)
+}
+
+fn own_path() -> CliResult<PathBuf> {
+    env::current_exe().context("failed to find the copepod binary")
+}
+
+/// Quotes a word for a shell, if it needs that.
+fn quoted(word: &str) -> String {
+    if !word.is_empty() && word.chars().all(|letter| letter.is_ascii_alphanumeric() || "/._-=:,@".contains(letter)) {
+        return word.to_owned();
+    }
+
+    format!("'{}'", word.replace('\'', r"'\''"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn arguments(variables: &[(&str, &str)], has_terminal: bool) -> String {
+        let variables: Vec<_> = variables.iter().map(|(name, value)| (name.to_string(), value.to_string())).collect();
+        sudo_arguments(&variables, has_terminal).join(" ")
+    }
+
+    #[test]
+    fn sudo_asks_for_a_password_only_at_a_terminal() {
+        assert_eq!(arguments(&[("COPEPOD_LAB", "a")], true), "env COPEPOD_LAB=a");
+        assert_eq!(arguments(&[("COPEPOD_LAB", "a")], false), "-n env COPEPOD_LAB=a");
+    }
+
+    #[test]
+    fn secrets_are_not_among_the_arguments() {
+        let variables =
+            [("COPEPOD_TOKEN", "hidden"), ("https_proxy", "http://ada:hidden@proxy"), ("PATH", "/home/ada@corp/bin")];
+
+        assert_eq!(arguments(&variables, true), "--preserve-env=COPEPOD_TOKEN,https_proxy env PATH=/home/ada@corp/bin");
+    }
+
+    #[test]
+    fn a_hint_can_be_pasted_into_a_shell() {
+        assert_eq!(["/opt/copepod", "a b", "it's", ""].map(quoted), ["/opt/copepod", "'a b'", r"'it'\''s'", "''"]);
+    }
+}
