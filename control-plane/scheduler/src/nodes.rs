@@ -1,5 +1,6 @@
 //! What the scheduler knows of nodes.
 
 pub(crate) mod candidates;
+mod pressure;
 pub(crate) mod table;
 pub(crate) mod topology;

@@ -13,6 +13,7 @@
 mod image_locality;
 mod inter_pod_affinity;
 mod node_affinity;
+mod node_pressure;
 mod node_resources;
 pub mod pod_topology_spread;
 mod taint_toleration;
@@ -46,7 +47,8 @@ pub type Score = fn(&SchedulingContext<'_>, usize) -> i64;
 ///
 /// They are computed once for each candidate and kept in `CandidateCache` until the node changes. So every field of the
 /// shape that they read must be compared in `PodShape::has_same_node_rules`.
-pub const FIXED: &[Score] = &[node_affinity::score, taint_toleration::score, image_locality::score];
+pub const FIXED: &[Score] =
+    &[node_affinity::score, taint_toleration::score, node_pressure::score, image_locality::score];
 
 /// Scores that depend on what the pods on the node use now. A placed pod may change them for its own node only.
 pub const CHANGING: &[Score] = &[node_resources::score];

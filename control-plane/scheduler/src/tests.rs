@@ -7,6 +7,7 @@ mod devices;
 mod heaps;
 mod preemption;
 mod preferences;
+mod pressure;
 mod volumes;
 mod weights;
 mod work;

@@ -32,6 +32,8 @@ pub struct NodeTable {
     pub names: Vec<Option<Arc<str>>>,
     pub labels: Vec<LabelMap>,
     pub taints: Vec<Vec<Taint>>,
+    /// The taints that only rank a node last. They are not among `taints`.
+    pub pressure_taints: Vec<Vec<Taint>>,
     /// Whether the node has a drain request.
     pub drained: Vec<bool>,
     pub cordoned: Vec<bool>,
@@ -101,7 +103,8 @@ impl NodeTable {
         let is_new = !self.knows(&name);
         let spec = node.spec.clone().unwrap_or_default();
         let status = node.status.as_ref();
-        let taints = taints(object.node_facts().health, spec.taints.unwrap_or_default());
+        let mut taints = taints(object.node_facts().health, spec.taints.unwrap_or_default());
+        let pressure_taints = super::pressure::take_pressure_taints(&node, &mut taints);
         let cordoned = spec.unschedulable == Some(true) || object.meta.is_terminating();
         let drained = copepod_api::drain::is_requested(&object.meta);
         let capacity = status
@@ -121,6 +124,7 @@ impl NodeTable {
         let labels = object.meta.labels.to_map();
         let domains = self.labels[row] != labels;
         let matters = self.taints[row] != taints
+            || self.pressure_taints[row] != pressure_taints
             || self.cordoned[row] != cordoned
             || self.drained[row] != drained
             || self.capacity[row] != capacity
@@ -135,6 +139,7 @@ impl NodeTable {
             self.topologies.get_mut().clear();
         }
         self.taints[row] = taints;
+        self.pressure_taints[row] = pressure_taints;
         self.cordoned[row] = cordoned;
         self.drained[row] = drained;
         self.capacity[row] = capacity;
@@ -148,6 +153,7 @@ impl NodeTable {
             self.names.push(None);
             self.labels.push(LabelMap::new());
             self.taints.push(Vec::new());
+            self.pressure_taints.push(Vec::new());
             self.drained.push(false);
             self.cordoned.push(false);
             self.capacity.push(ResourceAmounts::default());
