@@ -33,6 +33,7 @@ rules! {
     NODE_DISK_FILLING: "NodeFilesystemAlmostOutOfSpace" Warning 60,
     CRASH_LOOP: "KubePodCrashLooping" Warning 60,
     OOM_KILLED: "ContainerOOMKilled" Warning 0,
+    POD_EVICTED: "PodEvicted" Warning 0,
     POD_PENDING: "PodPending" Warning 120,
     POD_NOT_READY: "KubePodNotReady" Warning 600,
     PODS_NOT_CREATED: "PodsNotCreated" Warning 120,

@@ -60,7 +60,8 @@ const MEASURED: [AlertRule; 6] = [
 ];
 
 /// Alerts that go on while one cause takes the place of another. Their text follows the present cause.
-const OF_SEVERAL_CAUSES: [AlertRule; 8] = [
+const OF_SEVERAL_CAUSES: [AlertRule; 9] = [
+    AlertRule::POD_EVICTED,
     AlertRule::CONTROL_PLANE_WAS_DOWN,
     AlertRule::INTERNAL_ERROR,
     AlertRule::PORT_CONFLICT,

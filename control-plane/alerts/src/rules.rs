@@ -3,6 +3,7 @@
 //! This runs every few seconds over the whole cluster, so it reads little of each object and decodes no healthy pod.
 
 mod backups;
+mod evictions;
 mod releases;
 mod volumes;
 
@@ -122,6 +123,7 @@ pub fn symptoms(view: &View, now: Timestamp) -> Vec<Symptom> {
     }
     found.extend(living(&CRON_JOBS).filter_map(|cron_job| late_cron_job(view, cron_job, now)));
     found.extend(recent_outage(view, now));
+    found.extend(evictions::symptoms(view, now));
     found.extend(releases::symptoms(view, now));
     found.extend(volumes::symptoms(view, now));
     found.extend(backups::symptoms(view, now));

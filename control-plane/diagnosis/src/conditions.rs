@@ -190,10 +190,12 @@ fn classify(object: &Object, (kind, type_, reason): (&str, &str, &str)) -> (Caus
             (Cause::NodeUnhealthy, "do what the message says, then measure again with `copepod why node/NAME`")
         }
         ("Node", INTERNAL_ERROR, _) => (Cause::InternalError, REPORT_BUG),
-        ("Node", "DiskPressure", _) => (Cause::NodeUnhealthy, "free disk space on the node; it evicts pods until then"),
+        ("Node", "DiskPressure", _) => {
+            (Cause::NodeUnhealthy, "free disk space on the node; writes fail when none is left")
+        }
         ("Node", "MemoryPressure" | "PIDPressure", _) => (
             Cause::NodeUnhealthy,
-            "find the cause with `copepod top pods -A` and set limits; the node evicts pods until then",
+            "find the cause with `copepod top pods -A` and set limits, or check the machine's other processes",
         ),
         ("Node", ..) => (Cause::NodeUnhealthy, "run `copepod agent status` on the node, and read the agent's log"),
         ("HorizontalPodAutoscaler", _, "FailedGetResourceMetric" | "FailedGetContainerResourceMetric") => {

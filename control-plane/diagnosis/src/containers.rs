@@ -204,11 +204,18 @@ impl PodEvidence<'_> {
         let read_log =
             format!("read its log with `copepod logs {} -c {name} -n {}{previous}`", key.name(), key.namespace());
         let (cause, what, cure) = match (end.reason.as_deref().unwrap_or_default(), probe, end.exit_code) {
-            ("OOMKilled", ..) => {
-                let limit = self.memory_limit(name).unwrap_or("the node's memory");
-                let what = format!("killed for exceeding its memory limit ({limit})");
-                (Cause::OutOfMemory, what, "raise resources.limits.memory, or reduce the application's memory use")
-            }
+            ("OOMKilled", ..) => match self.memory_limit(name) {
+                Some(limit) => (
+                    Cause::OutOfMemory,
+                    format!("killed for exceeding its memory limit ({limit})"),
+                    "raise resources.limits.memory, or reduce the application's memory use",
+                ),
+                None => (
+                    Cause::OutOfMemory,
+                    format!("killed because its pod or node {} ran out of memory", self.node()),
+                    "if it leaks, set resources.limits.memory (mem_limit in Compose); otherwise add memory or a node",
+                ),
+            },
             ("StartError" | "ContainerCannotRun", ..) => {
                 let message = format!("failed to start: {}", end.message.as_deref().unwrap_or_default());
                 return Finding::new(Cause::StartFailed, self.object, message)

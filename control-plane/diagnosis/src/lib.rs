@@ -14,6 +14,7 @@ mod containers;
 mod cron_jobs;
 mod deleted_claims;
 mod dependencies;
+mod evictions;
 mod hidden_hosts;
 mod inquiry;
 mod lost_volumes;
@@ -42,6 +43,7 @@ pub use conditions::{PODS_UNREACHABLE, is_unhealthy};
 pub use copepod_problems::{Cause, ContainerLogChoice, Finding, FindingSubject};
 pub use cron_jobs::cron_job_lateness;
 pub use deleted_claims::deleted_claim_cure;
+pub use evictions::{RecentEviction, eviction_cure, recent_evictions};
 use inquiry::Inquiry;
 pub use inquiry::{INTERNAL_ERROR, REPORT_BUG};
 pub use lost_volumes::node_without_volume;
@@ -73,6 +75,11 @@ pub fn diagnose(view: &View, key: &Key, may_read: &dyn Fn(&Key) -> bool, now: Ti
             let pod_labels = workloads::explain(&mut inquiry, object);
             services::explain_unpublished(&mut inquiry, key.namespace(), &pod_labels);
             releases::explain_for_workload(&mut inquiry, object);
+            evictions::explain(&mut inquiry, object);
+        }
+        ("", "nodes") => {
+            explain_other(&mut inquiry, object);
+            evictions::explain(&mut inquiry, object);
         }
         ("copepod.io", "releases") => releases::explain(&mut inquiry, object),
         ("copepod.io", "pushedimages") => {

@@ -12,7 +12,7 @@ use copepod_api::{
 };
 use copepod_problems::{Cause, Finding};
 
-use crate::{containers::PodEvidence, inquiry::Inquiry, lost_volumes, restores};
+use crate::{containers::PodEvidence, evictions, inquiry::Inquiry, lost_volumes, restores};
 
 /// How many pods of one owner are examined. The others usually have the same problems.
 const EXAMINED_MAX: usize = 20;
@@ -71,7 +71,7 @@ pub fn explain<'a>(inquiry: &mut Inquiry<'a>, object: &'a Object) {
     let message = pod.status.as_ref().and_then(|status| status.message.as_deref()).unwrap_or_default();
     if phase == PodPhase::Failed && !reason.is_empty() {
         let cure = match reason {
-            "Evicted" => "set requests to match usage: pods that exceed their requests are evicted first",
+            evictions::EVICTED => evictions::eviction_cure(message),
             _ => "a failed pod does not start again; correct what the message names, and replace the pod",
         };
         return inquiry

@@ -476,3 +476,26 @@ fn an_autoscaler_is_a_problem_of_its_workload_only_if_requests_are_missing() {
         assert_eq!(findings.contains("not ScalingActive"), is_reported, "{metric} of {pod_spec}: {findings}");
     }
 }
+
+#[test]
+fn an_eviction_is_explained_on_the_workload_and_the_node_after_the_pod_is_deleted() {
+    let event = || {
+        let event = json!({
+            "metadata": {"creationTimestamp": NOW}, "lastTimestamp": NOW,
+            "reason": "Evicted", "message": "The node was low on resource: memory.", "source": {"host": "n2"},
+            "involvedObject": {"kind": "Pod", "name": "db-0", "uid": "u"},
+            "related": {"kind": "StatefulSet", "name": "db"},
+        });
+        object("events", "Event", "db-0.1", event)
+    };
+    let set = |name: &str| object("statefulsets.apps", "StatefulSet", name, json!({}));
+    let node = |name: &str| object("nodes", "Node", name, json!({}));
+    let expected = "RejectedByNode earlier: evicted from node n2: The node was low on resource: memory.";
+
+    for (subject, is_related) in [(set("db"), true), (set("other"), false), (node("n2"), true), (node("n3"), false)] {
+        assert_eq!(found(vec![subject, event()]).contains(expected), is_related);
+    }
+
+    let without_namespace = found_by(&|key| key.namespace().is_empty(), vec![node("n2"), event()]);
+    assert!(without_namespace.iter().all(|finding| finding.cause != Cause::RejectedByNode));
+}

@@ -19,6 +19,10 @@ const READERS_OF_MESSAGES: &[(&str, &str)] = &[
     ("cli/client/src/foreign_messages.rs", "Kubernetes and container runtimes"),
     ("node-agent/backends/src/cri/pull_failure.rs", "containerd and CRI-O"),
     ("api/src/port_claims.rs", "a released list of ports, for which a condition has no other field"),
+    (
+        "control-plane/diagnosis/src/evictions.rs",
+        "the kubelet's sentences, for which a pod's status has no other field",
+    ),
     ("api/src/pod/obstacles.rs", "only shortens a message for people"),
     ("api/primitives/src/error_chain.rs", "only leaves out repeated text"),
     ("cli/client/src/verbs/logs/reader.rs", "only leaves out repeated text"),

@@ -2,12 +2,12 @@
 //!
 //! These are pods whose node is gone, pods that were deleted before they had a node, and terminating pods on a node
 //! that has been silent for so long that it will not confirm their end. Where there are too many ended pods, the oldest
-//! of the namespaces that have the most are deleted as well.
+//! of the namespaces that have the most are deleted as well, and so are the older evicted pods of a ReplicaSet.
 
 use std::sync::Arc;
 
 use copepod_api::{
-    DeleteOptions, Key, NodeReadiness, Object, Plan, Timestamp, User,
+    DeleteOptions, Key, NodeReadiness, Object, Plan, PodPhase, Timestamp, User,
     k8s_openapi::api::core::v1::{Node, Pod},
     oldest_over_fair_shares, resource,
 };
@@ -32,6 +32,9 @@ const ENDED_PODS_SLACK: usize = 500;
 /// The size of the large ended pods that a namespace keeps. Their number alone would allow gigabytes.
 const LARGE_ENDED_BYTES_MAX: usize = 64 << 20;
 
+/// How many evicted pods a ReplicaSet keeps. An application that leaks would otherwise add one with every eviction.
+const EVICTED_PODS_MAX: usize = 3;
+
 /// How many pods one plan deletes.
 const BURST: usize = 256;
 
@@ -49,6 +52,17 @@ fn large_ended(pod: &Object) -> Option<Key> {
     (pod.is_large() && pods::has_ended(pod)).then(|| Key::new(resource::PODS, pod.key.namespace(), ""))
 }
 
+/// The ReplicaSet among whose evicted pods this one counts, if any.
+fn set_of_evicted(pod: &Object) -> Option<Key> {
+    if pod.facts().phase != PodPhase::Failed || pod.meta.is_terminating() {
+        return None;
+    }
+
+    let owner = pod.meta.controller().filter(|owner| owner.kind == "ReplicaSet")?;
+    let reason = pod.decoded::<Pod>().ok()?.status?.reason?;
+    (reason == "Evicted").then(|| Key::new(resource::REPLICA_SETS, pod.key.namespace(), owner.name.as_str()))
+}
+
 fn all(view: &View) -> Vec<Key> {
     let mut keys: Vec<Key> = view
         .objects(&resource::PODS, None)
@@ -59,6 +73,7 @@ fn all(view: &View) -> Vec<Key> {
         .collect();
     keys.push(ended());
     keys.extend(view.objects(&resource::PODS, None).filter_map(|pod| large_ended(pod)));
+    keys.extend(view.objects(&resource::PODS, None).filter_map(|pod| set_of_evicted(pod)));
     keys.sort();
     keys.dedup();
     keys
@@ -73,6 +88,7 @@ fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {
         return Vec::new();
     }
     let mut keys = Vec::from_iter(large_ended(object));
+    keys.extend(set_of_evicted(object));
     match &object.node {
         None => keys.extend(object.meta.is_terminating().then(|| object.key.clone())),
         Some(node) => {
@@ -94,6 +110,8 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
     let mut plan = Plan::nothing();
     let doomed: Vec<&Arc<Object>> = if key.resource == resource::NODES {
         of_node(&mut plan, view, key.name(), now)
+    } else if key.resource == resource::REPLICA_SETS {
+        oldest_evicted(view, key)
     } else if *key == ended() {
         oldest_ended(view)
     } else if key.name().is_empty() {
@@ -183,6 +201,19 @@ fn oldest_ended(view: &View) -> Vec<&Arc<Object>> {
     surplus.into_iter().copied().collect()
 }
 
+fn oldest_evicted<'v>(view: &'v View, key: &Key) -> Vec<&'v Arc<Object>> {
+    let Some(set) = view.object(key) else { return Vec::new() };
+    let mut evicted: Vec<&Arc<Object>> = view
+        .dependents(&set.meta.uid)
+        .filter(|pod| pod.key.resource == resource::PODS && set_of_evicted(pod).as_ref() == Some(key))
+        .collect();
+
+    // The last write of a pod is that of its final status, so revisions have the order of the evictions.
+    evicted.sort_by_key(|pod| pod.revision);
+    evicted.truncate(evicted.len().saturating_sub(EVICTED_PODS_MAX));
+    evicted
+}
+
 fn oldest_large_ended<'v>(view: &'v View, namespace: &'v str) -> Vec<&'v Arc<Object>> {
     let is_counted = |pod: &&Arc<Object>| large_ended(pod).is_some() && !pod.meta.is_terminating();
     let mut ended: Vec<&Arc<Object>> = view.objects(&resource::PODS, Some(namespace)).filter(is_counted).collect();
@@ -225,6 +256,18 @@ mod tests {
     fn out_of_service_is_a_word_to_act_upon() {
         assert_snapshot!(
             plan("node n1 taint=node.kubernetes.io/out-of-service:NoExecute | pod a - on=n1 leaving", "nodes n1"), @"delete pod a now");
+    }
+
+    #[test]
+    fn a_replica_set_keeps_its_last_evicted_pods() {
+        let pods = ["a", "b", "c", "d", "crashed"].map(|name| format!("pod {name} web on=n1 failed")).join(" | ");
+        let mut world = ControllerFixture::read(&format!("node n1 | replicaset web 1 | {pods}"));
+        for name in ["c", "a", "b", "d"] {
+            world.edit(&format!("pods default/{name}"), |pod| pod["status"]["reason"] = "Evicted".into());
+        }
+
+        let plan = world.plan(&super::CONTROLLER, "replicasets.apps default/web");
+        assert_snapshot!(world.print(&plan), @"delete pod c now");
     }
 
     #[test]

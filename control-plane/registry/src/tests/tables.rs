@@ -66,6 +66,13 @@ fn pods_say_what_they_do() {
         (json!({"phase": "Failed", "reason": "Evicted"}), "0/1 Evicted 0"),
         (
             json!({
+                "phase": "Failed", "reason": "Evicted",
+                "containerStatuses": [{"name": "c", "state": {"terminated": {"exitCode": 0, "reason": "Completed"}}}],
+            }),
+            "0/1 Evicted 0",
+        ),
+        (
+            json!({
                 "phase": "Pending", "containerStatuses": [{"name": "c", "state": {"waiting": {"reason": "ContainerCreating"}}}],
                 "conditions": [{"type": "image.copepod.io/c", "status": "False", "reason": "Pulling", "message": "42%"}],
             }),

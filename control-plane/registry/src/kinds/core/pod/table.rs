@@ -138,6 +138,11 @@ fn state(pod: &Value, terminating: bool) -> State {
         }
     }
 
+    // How the containers of an evicted pod have exited says nothing about the cause.
+    if phase == "Failed" && said == Some("Evicted") {
+        state.reason = "Evicted".to_owned();
+    }
+
     // The state of pods on a lost node is unknown. That is shown even if the pod is being replaced already.
     let lost = condition(pod, "Ready").and_then(|ready| find_text(ready, "reason")) == Some(NODE_LOST);
     if said == Some(NODE_LOST) || lost && !matches!(phase, "Succeeded" | "Failed") {
