@@ -94,7 +94,9 @@ pub async fn run_agent(
     let pod_resources = plugins.map(|plugins| plugins.with_file_name("pod-resources"));
     let pod_resources = pod_resources.as_ref().map(|at| pod_resources::serve(at, devices.clone(), &workers));
     let disks = &DiskKeeper::new(node, config.image_retention(), host, images, &lower.pushed, lower.storage.clone());
-    let eviction = EvictionManager { node, settings, workers: &workers, host, runtime, disks, conditions, events };
+    let has_one_disk = copepod_base::disk::share_file_system(&config.data_dir, &config.images_dir);
+    let eviction =
+        EvictionManager { node, settings, has_one_disk, workers: &workers, host, runtime, disks, conditions, events };
     let pod_of = |uid: &str| Some(workers.get(uid)?.view.borrow().pod.clone());
     // Unlike `select!`, this polls only the loop that was woken. Only the last one returns, which ends all.
     let mut loops = FuturesUnordered::from_iter([
@@ -231,7 +233,7 @@ impl LowerLayers {
         config: &AgentConfig,
         backends: &AgentBackends,
     ) -> Result<Arc<PodWorkers>, AgentError> {
-        let LowerLayers { node, view, checkpoints, tokens, storage, csi, images, conditions, api, .. } = self;
+        let LowerLayers { node, view, checkpoints, tokens, storage, csi, images, api, .. } = self;
         let assignments = self.assignments.clone();
         let sysctls = node.settings.allowed_unsafe_sysctls.clone();
         let pids_limit = pod_pids_limit(config)?;
@@ -246,7 +248,7 @@ impl LowerLayers {
         );
         let parts = WorkerParts {
             node: node.clone(),
-            admission: NodeAdmission::new(&node.name, &node.allocatable, sysctls, conditions.clone(), api.clone()),
+            admission: NodeAdmission::new(&node.name, &node.allocatable, sysctls, api.clone()),
             host_ports: Default::default(),
             limiter: match config.settings.runtime() {
                 RuntimeChoice::Embedded => StartLimiter::of_this_machine(),

@@ -23,6 +23,10 @@ use serde_json::{Value, json};
 
 use crate::config::AgentConfig;
 
+/// Tells the scheduler that this agent admits pods under pressure. The value is the `kubeletVersion`, so that it no
+/// longer matches after a rollback to an agent that rejects them.
+const ADMITS_UNDER_PRESSURE: &str = "copepod.io/admits-under-pressure";
+
 /// The Node object for the first message of a session, without its conditions (`node_conditions`).
 pub fn node_object(config: &AgentConfig, node: &NodeInfo, runtime: &str) -> Value {
     let (arch, version) = (running_build().architecture.as_str(), running_build().kubelet_version());
@@ -72,6 +76,7 @@ pub fn node_object(config: &AgentConfig, node: &NodeInfo, runtime: &str) -> Valu
         ["metadata", "annotations", OFFLINE_GRACE_ANNOTATION],
         config.settings.offline_grace_period.as_secs().to_string().into(),
     );
+    set_field(&mut node, ["metadata", "annotations", ADMITS_UNDER_PRESSURE], json!(version));
     if config.settings.cloud_provider.is_some() {
         let own = config.settings.register_with_taints.iter().filter(|taint| taint.key != UNINITIALIZED_TAINT);
         let uninitialized = json!({"key": UNINITIALIZED_TAINT, "value": "true", "effect": "NoSchedule"});

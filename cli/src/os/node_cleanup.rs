@@ -10,7 +10,7 @@ use std::{
 };
 
 use copepod_client::error::{CliError, CliResult, ErrorContext};
-use copepod_linux::cgroup::processes_below;
+use copepod_linux::cgroup::{daemons_of, processes_below};
 use copepod_node_agent::mounts_below;
 use nix::{
     mount::{MntFlags, umount2},
@@ -28,7 +28,7 @@ pub fn end_containers(run_directory: &Path, cgroup: &str) -> CliResult {
     let deadline = Instant::now() + GONE_MAX;
     loop {
         let mut remaining = BTreeSet::from_iter(shims(run_directory));
-        for directory in cgroups(cgroup) {
+        for directory in node_cgroups(cgroup) {
             remaining.extend(processes_below(&directory));
         }
         if remaining.is_empty() {
@@ -95,6 +95,11 @@ pub fn is_the_same_to(pid: i32, path: &Path) -> bool {
     namespace.is_some() && namespace == place(Path::new("/proc/self/ns/mnt"))
 }
 
+/// The directories of a node's pods and of its daemons.
+fn node_cgroups(cgroup: &str) -> Vec<PathBuf> {
+    [cgroups(cgroup), cgroups(&daemons_of(cgroup))].concat()
+}
+
 /// The node's directory in each cgroup hierarchy: one with cgroup v2, one for each controller with v1.
 fn cgroups(cgroup: &str) -> Vec<PathBuf> {
     let own = Path::new("copepod").join(cgroup);
@@ -109,7 +114,7 @@ fn directories(directory: &Path) -> Vec<PathBuf> {
 }
 
 pub fn remove_cgroups(cgroup: &str) -> CliResult {
-    for directory in cgroups(cgroup) {
+    for directory in node_cgroups(cgroup) {
         remove_cgroup(&directory).context(directory.display())?;
     }
     Ok(())

@@ -63,6 +63,8 @@ struct EventKey {
     reason: String,
     /// What has failed, for programs, where several things have one reason.
     action: Option<String>,
+    /// A second object that the event concerns.
+    related: Option<InvolvedObjectRef>,
 }
 
 #[derive(Clone, Debug)]
@@ -92,11 +94,31 @@ impl EventRecorder {
         self.record("Warning", pod, part, reason, message.into());
     }
 
+    /// Records a Warning event that also identifies the pod's workload, for readers who come after the pod is deleted.
+    pub fn warning_with_workload(
+        &self,
+        pod: &PodRef,
+        workload: Option<InvolvedObjectRef>,
+        reason: &str,
+        message: String,
+    ) {
+        let about = InvolvedObject::Pod { pod: pod.clone(), part: None };
+        self.put(
+            EventKey { about, kind: "Warning", reason: reason.to_owned(), action: None, related: workload },
+            message,
+        );
+    }
+
     /// `probe` is `Liveness`, `Readiness` or `Startup`.
     pub fn failed_probe(&self, pod: &PodRef, part: &str, probe: &str, why: &str) {
         let about = InvolvedObject::Pod { pod: pod.clone(), part: Some(part.to_owned()) };
-        let key =
-            EventKey { about, kind: "Warning", reason: UNHEALTHY.to_owned(), action: Some(format!("{probe}Probe")) };
+        let key = EventKey {
+            about,
+            kind: "Warning",
+            reason: UNHEALTHY.to_owned(),
+            action: Some(format!("{probe}Probe")),
+            related: None,
+        };
         self.put(key, format!("{probe} probe failed: {why}"));
     }
 
@@ -104,19 +126,22 @@ impl EventRecorder {
         // Without the message: it may have the output of a probe or a hook, and logs go into bug reports.
         tracing::debug!(pod = pod.name, namespace = pod.namespace, part, reason, "event");
         let about = InvolvedObject::Pod { pod: pod.clone(), part: part.map(str::to_owned) };
-        self.put(EventKey { about, kind, reason: reason.to_owned(), action: None }, message);
+        self.put(EventKey { about, kind, reason: reason.to_owned(), action: None, related: None }, message);
     }
 
     pub fn of_node(&self, kind: &'static str, reason: &str, message: String) {
         tracing::debug!(reason, message, "event");
-        self.put(EventKey { about: InvolvedObject::Node, kind, reason: reason.to_owned(), action: None }, message);
+        self.put(
+            EventKey { about: InvolvedObject::Node, kind, reason: reason.to_owned(), action: None, related: None },
+            message,
+        );
     }
 
     /// Records a Warning event on any object.
     pub fn warn(&self, ObjectWarning { object, reason, message }: ObjectWarning) {
         tracing::debug!(?object, reason, message, "event");
         let about = InvolvedObject::Other(object);
-        self.put(EventKey { about, kind: "Warning", reason: reason.to_owned(), action: None }, message);
+        self.put(EventKey { about, kind: "Warning", reason: reason.to_owned(), action: None, related: None }, message);
     }
 
     fn put(&self, happening: EventKey, mut message: String) {
@@ -152,7 +177,8 @@ impl EventRecorder {
     }
 
     fn encode(&self, event: &Event) -> Bytes {
-        let Event { happening: EventKey { about, kind, reason, action }, message, first, last, count, .. } = event;
+        let Event { happening: EventKey { about, kind, reason, action, related }, message, first, last, count, .. } =
+            event;
         let (name, namespace, about) = match about {
             // Kubelets have the node's name here, not its uid.
             InvolvedObject::Node => {
@@ -186,6 +212,10 @@ impl EventRecorder {
         });
         if let Some(action) = action {
             event["action"] = json!(action);
+        }
+        if let Some(InvolvedObjectRef { api_version, kind, namespace, name, uid }) = related {
+            event["related"] =
+                json!({"apiVersion": api_version, "kind": kind, "name": name, "namespace": namespace, "uid": uid});
         }
         event.to_string().into_bytes().into()
     }
@@ -248,7 +278,7 @@ mod tests {
         fn happens(&mut self, reason: &str, message: &str) {
             let pod = PodRef { name: "p".into(), ..PodRef::default() };
             let about = InvolvedObject::Pod { pod, part: None };
-            let happening = EventKey { about, kind: "Warning", reason: reason.into(), action: None };
+            let happening = EventKey { about, kind: "Warning", reason: reason.into(), action: None, related: None };
             add(&mut self.kept, happening, message.into(), Timestamp::from_second(self.now).unwrap());
         }
 

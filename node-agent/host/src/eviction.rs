@@ -1,28 +1,32 @@
 //! Eviction decisions: which thresholds are crossed, which conditions the node reports, and which pod is evicted.
 //!
-//! The rules are those of kubelets, and depend on numbers alone. The agent's `eviction_manager` reads the numbers and
-//! carries the decisions out.
+//! Thresholds work as with kubelets. Unlike a kubelet, a node evicts a pod only if that helps (`ranking`), and measures
+//! a pod without a memory request against its usual use (`usual_memory`). The rules depend on numbers alone. The
+//! agent's `eviction_manager` reads the numbers and carries the decisions out.
 //!
 //! ```text
-//! readings ─▶ ThresholdTracker::look ─▶ conditions, and starved resources ─▶ ranking::first ─▶ the pod to evict
+//! readings ─▶ ThresholdTracker::look ─▶ conditions, and starved resources ─▶ ranking::victim ─▶ the pod to evict
 //! ```
 
 mod ephemeral_storage;
 mod messages;
 mod ranking;
+mod usual_memory;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::{Duration, Instant},
 };
 
+use copepod_api::Quantity;
 use copepod_settings::ResourceSettings;
 
-use crate::thresholds::{EvictionSignal, PressureCondition, SignalObservations};
+use crate::thresholds::{EvictionSignal, EvictionThresholds, PressureCondition, SignalObservations, ThresholdValue};
 
 pub use ephemeral_storage::{DirectoryUsage, PodStorageUsage, exceeded, is_limited, limits, spare};
-pub use messages::{REASON, eviction_failure, is_critical, pressure_rejection};
-pub use ranking::{EvictionCandidate, first};
+pub use messages::{REASON, eviction_failure, is_critical};
+pub use ranking::{EvictionCandidate, smallest_gain, victim};
+pub use usual_memory::{ContainerMemory, PodMemory, UsualMemory, oom_score_adj};
 
 /// A resource of which too little is left.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,6 +35,8 @@ pub struct StarvedResource {
     /// How much should be left.
     pub threshold: u64,
     pub available: u64,
+    /// How much must be freed to end the shortage, including the minimum reclaim.
+    pub shortage: u64,
     /// The threshold is a hard one: pods are evicted at once.
     pub is_hard: bool,
 }
@@ -44,6 +50,8 @@ pub struct PressureAssessment {
     pub starved: Vec<StarvedResource>,
     /// A threshold may be crossed soon.
     pub is_near: bool,
+    /// A soft threshold is crossed, and its grace period has not ended.
+    pub is_waiting: bool,
 }
 
 /// The state between two checks.
@@ -80,7 +88,8 @@ impl ThresholdTracker {
                 true => settings.eviction_minimum_reclaim.0.get(&signal).map_or(0, |more| more.of(reading.capacity)),
                 false => 0,
             };
-            outlook.is_near |= reading.available < threshold.saturating_mul(2);
+            outlook.is_near |=
+                reading.available < threshold.saturating_mul(2).max(reading.capacity / 5) && threshold > 0;
             if threshold == 0 || reading.available >= threshold.saturating_add(more) {
                 continue;
             }
@@ -92,8 +101,11 @@ impl ThresholdTracker {
                     signal,
                     threshold,
                     available: reading.available,
+                    shortage: threshold.saturating_add(more) - reading.available,
                     is_hard: !is_soft,
                 });
+            } else {
+                outlook.is_waiting = true;
             }
         }
         outlook.starved.sort_by_key(|starved| (starved.signal, !starved.is_hard));
@@ -101,6 +113,25 @@ impl ThresholdTracker {
         self.seen.retain(|_, at| *at == now || now.duration_since(*at) < period);
         outlook.conditions = self.seen.keys().copied().collect();
         outlook
+    }
+}
+
+/// Returns how far below their common memory limit pods are evicted, so that the agent acts before the kernel does.
+pub fn pods_limit_margin(limit: u64) -> u64 {
+    ((limit / 20) >> 20).min(100) << 20
+}
+
+/// Returns the thresholds for the cgroup of all pods. Those of the machine do not apply to it, because the limit has
+/// already set memory aside. A user who has disabled the hard threshold for memory has disabled this one too.
+pub fn pods_limit_thresholds(settings: &ResourceSettings, limit: u64) -> ResourceSettings {
+    let is_enabled = settings.hard().0.get(&EvictionSignal::MemoryAvailable).is_some_and(|value| value.of(limit) > 0);
+    let margin = if is_enabled { pods_limit_margin(limit) } else { 0 };
+    let margin = ThresholdValue::Exactly(Quantity::from_bytes(margin.cast_signed()));
+
+    ResourceSettings {
+        eviction_hard: EvictionThresholds(BTreeMap::from([(EvictionSignal::MemoryAvailable, margin)])),
+        eviction_soft: EvictionThresholds::default(),
+        ..settings.clone()
     }
 }
 
@@ -132,20 +163,38 @@ mod tests {
     }
 
     #[test]
-    fn a_node_says_that_it_is_short_of_disk_until_that_has_been_over_for_a_while() {
-        let usual = settings(|_| ());
-        let told =
-            story(&usual, EvictionSignal::NodefsAvailable, &[(0, 100), (10, 99), (20, 100), (309, 500), (310, 500)]);
+    fn pressure_ends_ten_seconds_after_the_shortage_unless_the_user_has_set_a_period() {
+        let left = [(0, 20), (10, 19), (19, 20), (20, 20), (310, 20)];
+        let told = story(&settings(|_| ()), EvictionSignal::NodefsAvailable, &left);
+        assert_eq!(told, ["", "DiskPressure evicts", "DiskPressure", "", ""]);
+
+        let patient = settings(|settings| settings.eviction_pressure_transition_period = Duration::from_secs(300));
+        let told = story(&patient, EvictionSignal::NodefsAvailable, &left);
         assert_eq!(told, ["", "DiskPressure evicts", "DiskPressure", "DiskPressure", ""]);
+    }
+
+    #[test]
+    fn pods_are_evicted_shortly_before_their_common_limit() {
+        let is_starved = |hard: &str, limit: u64, available: u64| {
+            let machine = settings(|settings| settings.eviction_hard = hard.parse().unwrap());
+            let reading = SignalObservation { available: available << 20, capacity: limit << 20 };
+            let readings = SignalObservations::from([(EvictionSignal::MemoryAvailable, reading)]);
+            let thresholds = pods_limit_thresholds(&machine, limit << 20);
+            !ThresholdTracker::default().look(&thresholds, &readings, Instant::now()).starved.is_empty()
+        };
+
+        assert!(is_starved("", 800, 39) && !is_starved("", 800, 40));
+        assert!(is_starved("", 8000, 99) && !is_starved("memory.available<1Gi", 8000, 100));
+        assert!(!is_starved("memory.available<0%", 800, 0));
     }
 
     #[test]
     fn each_signal_has_its_threshold_and_its_condition() {
         let usual = settings(|_| ());
         for (signal, enough, condition) in [
-            (EvictionSignal::NodefsAvailable, 100, "DiskPressure"),
+            (EvictionSignal::NodefsAvailable, 20, "DiskPressure"),
             (EvictionSignal::NodefsInodesFree, 50, "DiskPressure"),
-            (EvictionSignal::ImagefsAvailable, 150, "DiskPressure"),
+            (EvictionSignal::ImagefsAvailable, 20, "DiskPressure"),
             (EvictionSignal::ImagefsInodesFree, 50, "DiskPressure"),
             (EvictionSignal::PidAvailable, 50, "PIDPressure"),
         ] {
@@ -170,7 +219,7 @@ mod tests {
             settings.eviction_soft_grace_period = "nodefs.available=1m".parse().unwrap();
             settings.eviction_pressure_transition_period = Duration::ZERO;
         });
-        let left = [(0, 299), (59, 299), (60, 299), (61, 300), (62, 299), (63, 99)];
+        let left = [(0, 299), (59, 299), (60, 299), (61, 300), (62, 299), (63, 19)];
         let told = story(&soft, EvictionSignal::NodefsAvailable, &left);
         let gently = "DiskPressure evicts gently";
         assert_eq!(told, ["DiskPressure", "DiskPressure", gently, "", "DiskPressure", "DiskPressure evicts"]);
@@ -179,6 +228,7 @@ mod tests {
     #[test]
     fn more_is_reclaimed_than_the_threshold_asks_for() {
         let more = settings(|settings| {
+            settings.eviction_hard = "nodefs.available<10%".parse().unwrap();
             settings.eviction_minimum_reclaim = "nodefs.available=5%".parse().unwrap();
             settings.eviction_pressure_transition_period = Duration::ZERO;
         });

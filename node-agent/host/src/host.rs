@@ -8,7 +8,7 @@ use std::{
 use crate::{
     machine::{self, MachineUsage},
     signals,
-    thresholds::SignalObservations,
+    thresholds::{EvictionSignal, SignalObservation, SignalObservations},
 };
 
 #[tonic::async_trait]
@@ -16,6 +16,10 @@ pub trait Host: Send + Sync + 'static {
     fn usage(&self) -> MachineUsage;
     /// The remaining resources, for eviction.
     fn readings(&self) -> SignalObservations;
+    /// The remaining memory alone, which is read more often than the other signals.
+    fn memory(&self) -> Option<SignalObservation> {
+        self.readings().remove(&EvictionSignal::MemoryAvailable)
+    }
     /// Whether the machine is shutting down, and not only the agent.
     async fn is_shutting_down(&self) -> bool;
 }
@@ -34,6 +38,10 @@ impl Host for LinuxHost {
 
     fn readings(&self) -> SignalObservations {
         signals::readings(&self.data_dir, &self.images_dir)
+    }
+
+    fn memory(&self) -> Option<SignalObservation> {
+        Some(signals::memory()).filter(|memory| memory.capacity > 0)
     }
 
     async fn is_shutting_down(&self) -> bool {

@@ -1,13 +1,37 @@
 //! What a pod, its containers and its directories are called on a node.
 
 use copepod_api::node::restriction::MIRROR_POD_ANNOTATION;
-use copepod_interfaces::PodRef;
+use copepod_interfaces::{InvolvedObjectRef, PodRef};
 use copepod_pods::QosClass;
 use k8s_openapi::api::core::v1::Pod;
 
 pub fn pod_ref(pod: &Pod) -> PodRef {
     let text = |value: &Option<String>| value.clone().unwrap_or_default();
     PodRef { namespace: text(&pod.metadata.namespace), name: text(&pod.metadata.name), uid: text(&pod.metadata.uid) }
+}
+
+/// The label with the revision of a Deployment that a ReplicaSet belongs to. The name of the ReplicaSet ends in its
+/// value.
+const TEMPLATE_HASH: &str = "pod-template-hash";
+
+/// Returns the workload of a pod: its controller, or the Deployment if that is a ReplicaSet of one. The uid of a
+/// Deployment is not known here, and is empty.
+pub fn workload_of(pod: &Pod) -> Option<InvolvedObjectRef> {
+    let owner = pod.metadata.owner_references.iter().flatten().find(|owner| owner.controller == Some(true))?;
+    let hash = pod.metadata.labels.as_ref().and_then(|labels| labels.get(TEMPLATE_HASH));
+    let deployment = hash.and_then(|hash| owner.name.strip_suffix(hash.as_str())?.strip_suffix('-'));
+
+    let (kind, name, uid) = match deployment {
+        Some(name) => ("Deployment", name, ""),
+        None => (&*owner.kind, &*owner.name, &*owner.uid),
+    };
+    Some(InvolvedObjectRef {
+        api_version: owner.api_version.clone(),
+        kind: kind.to_owned(),
+        namespace: pod.metadata.namespace.clone().unwrap_or_default(),
+        name: name.to_owned(),
+        uid: uid.to_owned(),
+    })
 }
 
 pub fn container_id(pod: &PodRef, name: &str, attempt: u32) -> String {

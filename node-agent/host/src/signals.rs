@@ -11,10 +11,7 @@ use crate::{
 
 /// All signals of the machine, and of the file systems with pods and with images.
 pub fn readings(data_dir: &Path, images_dir: &Path) -> SignalObservations {
-    let (capacity, available) = machine::memory();
-    let bytes = |amount: i64| amount.max(0).unsigned_abs();
-    let memory = SignalObservation { available: bytes(available), capacity: bytes(capacity) };
-    let mut readings = SignalObservations::from([(EvictionSignal::MemoryAvailable, memory)]);
+    let mut readings = SignalObservations::from([(EvictionSignal::MemoryAvailable, memory())]);
     readings.extend(process_ids().map(|reading| (EvictionSignal::PidAvailable, reading)));
     for (dir, available, inodes) in [
         (data_dir, EvictionSignal::NodefsAvailable, EvictionSignal::NodefsInodesFree),
@@ -32,6 +29,12 @@ pub fn readings(data_dir: &Path, images_dir: &Path) -> SignalObservations {
     }
     readings.retain(|_, reading| reading.capacity > 0);
     readings
+}
+
+/// The memory of the machine, and how much of it is available.
+pub fn memory() -> SignalObservation {
+    let (capacity, available) = machine::memory();
+    SignalObservation { available: available.max(0).unsigned_abs(), capacity: capacity.max(0).unsigned_abs() }
 }
 
 /// The limit of process and thread ids, and how many are free.
@@ -55,16 +58,6 @@ pub fn processes(cgroup: &str) -> u64 {
     counted.and_then(|text| text.trim().parse().ok()).unwrap_or(0)
 }
 
-/// Sets the memory limit of a cgroup; false if it does not exist yet.
-pub fn limit_memory(cgroup: &str, bytes: u64) -> bool {
-    limit_memory_in(Path::new("/sys/fs/cgroup"), cgroup, bytes)
-}
-
-fn limit_memory_in(root: &Path, cgroup: &str, bytes: u64) -> bool {
-    let files = [root.join(cgroup).join("memory.max"), root.join("memory").join(cgroup).join("memory.limit_in_bytes")];
-    files.iter().any(|file| file.exists() && fs::write(file, bytes.to_string()).is_ok())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -78,18 +71,6 @@ mod tests {
             assert!(reading.available > 0 && reading.available <= reading.capacity, "{} {reading:?}", signal.name());
         }
         assert!(!readings.contains_key(&EvictionSignal::ImagefsAvailable));
-    }
-
-    #[test]
-    fn memory_is_bounded_with_both_versions_of_cgroups() {
-        for file in ["copepod/n1/memory.max", "memory/copepod/n1/memory.limit_in_bytes"] {
-            let root = tempfile::tempdir().unwrap();
-            assert!(!limit_memory_in(root.path(), "copepod/n1", 5));
-            fs::create_dir_all(root.path().join(file).parent().unwrap()).unwrap();
-            fs::write(root.path().join(file), "max").unwrap();
-            assert!(limit_memory_in(root.path(), "copepod/n1", 5));
-            assert_eq!(fs::read_to_string(root.path().join(file)).unwrap(), "5");
-        }
     }
 
     #[test]

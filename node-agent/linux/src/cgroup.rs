@@ -1,5 +1,6 @@
 //! Reads and removes cgroups of both versions. libcgroups creates those of containers.
 
+pub mod memory;
 pub mod pods;
 
 use std::{
@@ -13,14 +14,19 @@ use copepod_interfaces::Resources;
 
 pub const ROOT: &str = "/sys/fs/cgroup";
 
+/// With version 1, no memory limit is the largest number of whole pages.
+pub(crate) const NO_LIMIT: u64 = 1 << 62;
+
 /// Processes that were just killed may keep their cgroup busy for a moment.
 const BUSY_MAX: Duration = Duration::from_secs(5);
 
-/// The cgroup of a node's shims, below the node's own. With version 2, processes cannot be in a cgroup that has
-/// children with controllers, so the shims cannot be where the pods are.
-const SHIMS: &str = "shims";
+/// Returns the cgroup of a node's shims and its DNS, gateway and mesh processes. It is beside the node's own cgroup
+/// `node`, so that the memory limit of the pods does not apply to it. No node has an underscore in its name.
+pub fn daemons_of(node: &str) -> String {
+    format!("{node}_daemons")
+}
 
-/// Moves a process out of the agent's service and into the cgroup of the node's shims. Service managers know services
+/// Moves a process out of the agent's service and into that of the node's daemons. Service managers know services
 /// by their cgroups, and kill what is in them when a service stops. `pod` is the pod's cgroup, `copepod/<node>/…`.
 pub fn leave_service(pid: u32, pod: &str) -> io::Result<()> {
     leave_service_in(Path::new(ROOT), &fs::read_to_string(format!("/proc/{pid}/cgroup"))?, pid, pod)
@@ -29,6 +35,7 @@ pub fn leave_service(pid: u32, pod: &str) -> io::Result<()> {
 /// `now` is the content of the process' `/proc/pid/cgroup` (cgroups(7)).
 fn leave_service_in(root: &Path, now: &str, pid: u32, pod: &str) -> io::Result<()> {
     let node: PathBuf = Path::new(pod.trim_start_matches('/')).components().take(2).collect();
+    let daemons = daemons_of(&node.to_string_lossy());
     for line in now.lines() {
         let Some((hierarchy, path)) = line.split_once(':').and_then(|(_, rest)| rest.split_once(':')) else { continue };
         // Hierarchies of controllers limit processes. Only the named ones say which service a process belongs to.
@@ -38,11 +45,11 @@ fn leave_service_in(root: &Path, now: &str, pid: u32, pod: &str) -> io::Result<(
             None if hierarchy.is_empty() => root.join("unified"),
             None => continue,
         };
-        let is_service = path != "/" && !Path::new(path.trim_start_matches('/')).starts_with(&node);
+        let is_service = path != "/" && path.trim_start_matches('/') != daemons;
         if is_service && hierarchy.is_dir() {
-            let shims = hierarchy.join(&node).join(SHIMS);
-            fs::create_dir_all(&shims)?;
-            fs::write(shims.join("cgroup.procs"), pid.to_string())?;
+            let directory = hierarchy.join(&daemons);
+            fs::create_dir_all(&directory)?;
+            fs::write(directory.join("cgroup.procs"), pid.to_string())?;
         }
     }
     Ok(())
@@ -306,7 +313,7 @@ mod tests {
             }
             leave_service_in(root.path(), now, 7, "copepod/n1/burstable/podu").unwrap();
             let places = ["", "systemd", "unified", "memory"].into_iter().filter(|hierarchy| {
-                let said = fs::read_to_string(root.path().join(hierarchy).join("copepod/n1/shims/cgroup.procs"));
+                let said = fs::read_to_string(root.path().join(hierarchy).join("copepod/n1_daemons/cgroup.procs"));
                 said.is_ok_and(|said| said == "7")
             });
             places.collect::<Vec<_>>()
@@ -316,7 +323,7 @@ mod tests {
         let both = format!("4:memory:/{service}\n1:name=systemd:/{service}\n0::/{service}\n");
         assert_eq!(moved(&both, &["memory", "systemd", "unified"]), ["systemd", "unified"]);
         assert_eq!(moved(&both, &["memory", "systemd"]), ["systemd"], "version 2 is not mounted");
-        let elsewhere = "1:name=systemd:/copepod/n1/shims\n0::/\n";
+        let elsewhere = "1:name=systemd:/copepod/n1_daemons\n0::/\n";
         assert!(moved(elsewhere, &["systemd", "unified"]).is_empty(), "there is no service to leave");
     }
 

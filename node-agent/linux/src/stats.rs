@@ -9,13 +9,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use crate::cgroup::{ROOT, field};
+use crate::cgroup::{NO_LIMIT, ROOT, field};
 
 /// `cpuacct.stat` counts in hundredths of a second, on every machine that Linux runs on.
 const TICK_NANOSECONDS: u64 = 10_000_000;
-
-/// With version 1, no limit is the largest number of whole pages.
-const NO_LIMIT: u64 = 1 << 62;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CgroupStats {

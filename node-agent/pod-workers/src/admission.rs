@@ -1,10 +1,6 @@
 //! Admission of pods: whether the node has the resources, and whether the pod's constraints match the node.
 
-use std::{
-    cmp::Reverse,
-    collections::BTreeMap,
-    sync::{Arc, Mutex},
-};
+use std::{cmp::Reverse, collections::BTreeMap, sync::Mutex};
 
 use copepod_api::{
     pod::{resource_requests::ResourceAmounts, sysctl::SysctlAllowlist},
@@ -12,7 +8,6 @@ use copepod_api::{
 };
 use copepod_base::lock;
 use copepod_cluster_client::ApiClient;
-use copepod_host::{eviction, node_conditions::NodeConditions};
 use copepod_pods::{
     PodFailure, QosClass,
     admission::{self, NodeProperties},
@@ -24,7 +19,6 @@ use crate::security_context;
 
 pub struct NodeAdmission {
     api: ApiClient,
-    conditions: Arc<NodeConditions>,
     sysctls: SysctlAllowlist,
     allocatable: ResourceAmounts,
     /// The resources reserved for each pod, by its uid.
@@ -47,12 +41,10 @@ impl NodeAdmission {
         name: &str,
         allocatable: &BTreeMap<String, Quantity>,
         sysctls: SysctlAllowlist,
-        conditions: Arc<NodeConditions>,
         api: ApiClient,
     ) -> NodeAdmission {
         NodeAdmission {
             api,
-            conditions,
             sysctls,
             allocatable: ResourceAmounts::of_quantities(allocatable.iter().map(|(name, amount)| (name, *amount))),
             promised: Mutex::default(),
@@ -113,7 +105,6 @@ impl NodeAdmission {
     /// Why this machine rejects the pod, whatever resources are free.
     pub fn rejection(&self, pod: &Pod) -> Option<PodFailure> {
         security_context::admission_failure(&self.sysctls, pod)
-            .or_else(|| eviction::pressure_rejection(pod, &self.conditions.holding()))
     }
 
     /// Why the pod should not run on this node. Only the cluster knows all labels and taints of the node. If no server
@@ -147,7 +138,6 @@ fn beside(promised: &BTreeMap<String, ResourceAmounts>, uid: &str) -> ResourceAm
 
 #[cfg(test)]
 mod tests {
-    use copepod_api::Timestamp;
     use serde_json::{Value, json};
 
     use super::*;
@@ -158,8 +148,7 @@ mod tests {
 
     fn two_cores() -> NodeAdmission {
         let allocatable = [("cpu".to_owned(), Quantity::from_value(2))].into();
-        let conditions = Arc::new(NodeConditions::new(Timestamp::now()));
-        NodeAdmission::new("n1", &allocatable, SysctlAllowlist::default(), conditions, ApiClient::default())
+        NodeAdmission::new("n1", &allocatable, SysctlAllowlist::default(), ApiClient::default())
     }
 
     #[test]

@@ -20,7 +20,7 @@ use std::{
 use copepod_api::{Timestamp, pod::resource_requests::ResourceAmounts};
 use copepod_base::task;
 use copepod_cluster_client::{EventRecorder, PodStatusReport, ReportDelay, StatusManager};
-use copepod_host::{NodeInfo, container_logs::directories, eviction, pod_ref};
+use copepod_host::{NodeInfo, container_logs::directories, eviction, pod_ref, workload_of};
 use copepod_image_manager::ImageManager;
 use copepod_interfaces::{ContainerImageConfig, PodRef, RuntimeBackend, SandboxState};
 use copepod_pods::{
@@ -371,7 +371,8 @@ impl PodWorker {
             }
             return;
         }
-        self.parts.events.warning(&self.pod_ref, None, &verdict.reason, verdict.message.clone());
+        let workload = workload_of(&self.pod);
+        self.parts.events.warning_with_workload(&self.pod_ref, workload, &verdict.reason, verdict.message.clone());
         self.observed.is_disrupted = is_disruption;
         self.observed.grace_seconds_max = grace_seconds;
         self.observed.verdict = Some(verdict);

@@ -82,7 +82,7 @@ pub struct ResourceSettings {
     )]
     pub eviction_minimum_reclaim: EvictionThresholds,
     /// How long a pressure condition stays after the pressure has ended
-    #[arg(long, env = "COPEPOD_EVICTION_PRESSURE_TRANSITION_PERIOD", value_name = "TIME", default_value = "5m",
+    #[arg(long, env = "COPEPOD_EVICTION_PRESSURE_TRANSITION_PERIOD", value_name = "TIME", default_value = "10s",
         value_parser = duration)]
     pub eviction_pressure_transition_period: Duration,
     /// Maximum termination grace period for soft evictions
@@ -111,6 +111,13 @@ impl Default for ResourceSettings {
 
 /// Well above the threads of a large service. Kubelets have no default, so one pod can stop their node.
 const POD_PIDS_DEFAULT: u64 = 16_384;
+
+/// Returns how much memory pods leave to the server, the agent, its daemons and the operating system by default.
+///
+/// It does not reduce the allocatable memory, because requests are rarely used up, and pods that fit must keep fitting.
+fn default_memory_reserve(capacity: u64) -> u64 {
+    ((192 << 20) + capacity / 50).min(512 << 20).min(capacity / 4)
+}
 
 type Amounts = BTreeMap<String, Quantity>;
 
@@ -196,10 +203,16 @@ impl ResourceSettings {
         floor
     }
 
-    /// The memory limit of all pods together, if some memory is reserved.
-    pub fn memory_limit(&self, capacity: Quantity) -> Option<u64> {
+    /// Returns the memory limit of all pods together. A reservation replaces the default reserve, and one of zero
+    /// removes the limit.
+    pub fn memory_limit(&self, capacity: u64) -> Option<u64> {
+        let reservations = [&self.system_reserved, &self.kube_reserved];
+        if reservations.iter().all(|reserved| !reserved.0.contains_key("memory")) {
+            return Some(capacity - default_memory_reserve(capacity));
+        }
+
         let reserved = self.system_reserved.of("memory") + self.kube_reserved.of("memory");
-        (!reserved.is_zero()).then(|| (capacity - reserved).value().max(0).unsigned_abs())
+        (!reserved.is_zero()).then(|| capacity.saturating_sub(reserved.value().unsigned_abs()))
     }
 
     /// The allocatable resources: the capacity without reservations and hard eviction thresholds.
@@ -307,8 +320,7 @@ mod tests {
         settings.kube_reserved = "memory=12Mi,ephemeral-storage=1Gi".parse().unwrap();
         settings.eviction_hard = "memory.available<200Mi".parse().unwrap();
         assert_eq!(allocatable(&settings, small).unwrap(), "cpu=800m,ephemeral-storage=9448928052,memory=200Mi");
-        let limit = settings.memory_limit(Quantity::from_bytes(512 << 20));
-        assert_eq!((limit, ResourceSettings::default().memory_limit(Quantity::ZERO)), (Some(400 << 20), None));
+        assert_eq!(settings.memory_limit(512 << 20), Some(400 << 20));
         let tiny = "cpu=1,memory=128Mi,ephemeral-storage=10Gi";
         assert_eq!(allocatable(&settings, tiny).unwrap(), "cpu=800m,ephemeral-storage=9448928052,memory=0");
         let mut capacity = small.parse::<ReservedResources>().unwrap().0;
@@ -337,6 +349,16 @@ mod tests {
         assert_eq!(floor("nodefs.available<5", "", "/images"), (5, 20));
         assert_eq!(floor("", "nodefs.available<300", "/images"), (300, 20));
         assert_eq!(floor("nodefs.available<0%,imagefs.available<0%", "", "/proc/images"), (0, 0));
+    }
+
+    #[test]
+    fn pods_leave_a_reserve_of_memory_unless_the_user_has_removed_it() {
+        let mut settings = ResourceSettings { system_reserved: "cpu=1".parse().unwrap(), ..Default::default() };
+        let reserve = |mebibytes: u64| ((mebibytes << 20) - settings.memory_limit(mebibytes << 20).unwrap()) >> 20;
+        assert_eq!([512, 1024, 4096, 65_536].map(reserve), [128, 212, 273, 512]);
+
+        settings.system_reserved = "memory=0".parse().unwrap();
+        assert_eq!(settings.memory_limit(1 << 30), None);
     }
 
     #[test]

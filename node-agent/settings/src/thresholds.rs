@@ -307,7 +307,7 @@ mod tests {
         let said: EvictionThresholds = "nodefs.available<1%".parse().unwrap();
         let all = said.or(EvictionThresholds::usual());
         assert_eq!(all.0[&EvictionSignal::NodefsAvailable].of(1000), 10);
-        assert_eq!(all.0[&EvictionSignal::ImagefsAvailable].of(1000), 150);
+        assert_eq!(all.0[&EvictionSignal::ImagefsAvailable].of(1000), 20);
         assert_eq!(all.0[&EvictionSignal::MemoryAvailable].of(1000), 100 << 20);
     }
 

@@ -24,7 +24,7 @@ use nix::sys::{
 use super::EvictablePod;
 
 /// The fraction of the time that may be spent on measuring: one part of this many.
-const REST: u32 = 50;
+pub(super) const REST: u32 = 50;
 
 /// The counters of a disk: how many bytes are in use, and how many were written since the machine started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

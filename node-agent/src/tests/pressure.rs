@@ -32,27 +32,29 @@ async fn a_node_that_runs_full_says_so_and_has_a_pod_leave() {
     let mut cluster = world.session().await;
     assert!(has_condition(&cluster.hello["status"], "DiskPressure", "False"));
     let critical = json!({"priority": 2_000_000_000});
-    let pods = [writes(&world, "web", "u1", json!({})), writes(&world, "dns", "u2", critical)];
+    let idle = world.pod("idle", "u4", json!({"containers": [{"name": "a", "image": "x:1"}]}));
+    let pods = [writes(&world, "web", "u1", json!({})), writes(&world, "dns", "u2", critical), idle];
     cluster.tell(7, true, &pods).await;
-    for uid in ["u1", "u2"] {
+    for uid in ["u1", "u2", "u4"] {
         cluster.until(uid, super::world::is_ready).await;
     }
 
-    world.runtime.set_readings(disk(50));
+    world.runtime.set_readings(disk(10));
     cluster.until_node_has("DiskPressure", "True").await;
     let status = cluster.until("u1", |status| status["phase"] == "Failed").await;
     assert_eq!(status["reason"], "Evicted");
-    let why = "The node was low on resource: ephemeral-storage. Threshold quantity: 100, available: 50.";
+    let why = "The node was low on resource: ephemeral-storage. Threshold quantity: 20, available: 10. \
+               The pod was using 2.0 MiB for temporary files.";
     assert_eq!(status["message"], why);
     assert!(has_condition(&status, "DisruptionTarget", "True"), "others know that it did nothing wrong");
     world.until_absent("pods/u1").await;
-    assert_eq!(world.runtime.running(), ["u2-a-0"], "the machine's own pods stay");
+    assert_eq!(world.runtime.running(), ["u2-a-0", "u4-a-0"], "critical pods stay, and those without files");
     assert!(cluster.events.contains(&"EvictionThresholdMet".to_owned()), "{:?}", cluster.events);
 
-    // New pods are rejected.
-    cluster.tell(8, false, &[writes(&world, "late", "u3", json!({}))]).await;
-    let status = cluster.until("u3", |status| status["phase"] == "Failed").await;
-    assert_eq!(status["message"], "Pod was rejected: The node had condition: [DiskPressure].");
+    // New pods are admitted.
+    let late = world.pod("late", "u3", json!({"containers": [{"name": "a", "image": "x:1"}]}));
+    cluster.tell(8, false, &[late]).await;
+    cluster.until("u3", super::world::is_ready).await;
 
     // A new session begins with the current conditions.
     world.cut();

@@ -41,10 +41,6 @@ const POD_BYTES_MIN: u64 = 256 << 10;
 /// File names have at most 255 bytes, and the namespace comes first.
 const OWNER_NAME_MAX: usize = 150;
 
-/// The label with the revision of a Deployment that a ReplicaSet belongs to. The name of the ReplicaSet ends in its
-/// value.
-const TEMPLATE_HASH: &str = "pod-template-hash";
-
 /// The logs of one deleted pod.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct RetainedPodLogs {
@@ -67,10 +63,8 @@ fn dir(data_dir: &Path) -> PathBuf {
 fn ring(pod: &Pod) -> String {
     let metadata = &pod.metadata;
     let namespace = metadata.namespace.as_deref().unwrap_or_default();
-    let owner = metadata.owner_references.iter().flatten().find(|owner| owner.controller == Some(true));
-    let name = owner.map_or(metadata.name.as_deref().unwrap_or_default(), |owner| &owner.name);
-    let hash = metadata.labels.as_ref().and_then(|labels| labels.get(TEMPLATE_HASH));
-    let name = hash.and_then(|hash| name.strip_suffix(hash.as_str())?.strip_suffix('-')).unwrap_or(name);
+    let name = crate::pod_names::workload_of(pod).map(|workload| workload.name).or_else(|| metadata.name.clone());
+    let name = name.unwrap_or_default();
     // The name in an owner reference can be any text.
     format!("{namespace}_{}", name[..name.floor_char_boundary(OWNER_NAME_MAX)].replace(['/', '\0'], "-"))
 }

@@ -1,13 +1,12 @@
 //! The messages of evictions, worded as by kubelets, because programs search for these sentences.
 
-use std::collections::BTreeSet;
-
 use copepod_api::Quantity;
-use copepod_pods::{PodFailure, QosClass, qos::amount, spec};
+use copepod_base::disk::DiskBytes;
+use copepod_pods::{PodFailure, qos::amount, spec};
 use k8s_openapi::api::core::v1::Pod;
 
-use super::{PodStorageUsage, StarvedResource};
-use crate::thresholds::{EvictionSignal, PressureCondition};
+use super::{EvictionCandidate, StarvedResource};
+use crate::thresholds::EvictionSignal;
 
 /// Pods with this priority or a higher one are never evicted (`system-cluster-critical`).
 const CRITICAL: i32 = 2_000_000_000;
@@ -19,13 +18,13 @@ pub fn is_critical(pod: &Pod) -> bool {
     pod.spec.as_ref().and_then(|spec| spec.priority).is_some_and(|priority| priority >= CRITICAL)
 }
 
-/// The verdict for a pod that is evicted because of a starved resource. `memory` returns the memory usage of a
-/// container.
+/// The verdict for a pod that is evicted because of a starved resource. `used_by` returns how much of the resource a
+/// container uses.
 pub fn eviction_failure(
     pod: &Pod,
     starved: &StarvedResource,
-    storage: &PodStorageUsage,
-    memory: impl Fn(&str) -> u64,
+    victim: &EvictionCandidate,
+    used_by: impl Fn(&str) -> u64,
 ) -> PodFailure {
     let resource = starved.signal.resource();
     let number = |amount: u64| {
@@ -38,14 +37,14 @@ pub fn eviction_failure(
         }
     };
     let mut message = format!(
-        "The node was low on resource: {resource}. Threshold quantity: {}, available: {}.",
+        "The node was low on resource: {resource}. Threshold quantity: {}, available: {}. {}",
         number(starved.threshold),
-        number(starved.available)
+        number(starved.available),
+        describe_use(starved.signal, victim)
     );
     for container in spec::all_containers(pod) {
         let used = match resource {
-            "memory" => memory(&container.name),
-            "ephemeral-storage" => storage.containers.get(&container.name).map_or(0, |used| used.bytes),
+            "memory" | "ephemeral-storage" => used_by(&container.name),
             _ => continue,
         };
         let (used, asked) = (number(used), amount(container.resources.as_ref(), false, resource).unwrap_or_default());
@@ -59,94 +58,53 @@ pub fn eviction_failure(
     PodFailure::new(REASON, message)
 }
 
-/// Why a node with these conditions rejects a pod.
-pub fn pressure_rejection(pod: &Pod, conditions: &BTreeSet<PressureCondition>) -> Option<PodFailure> {
-    if conditions.is_empty() || is_critical(pod) {
-        return None;
+/// Says how much the whole pod has used, and what it was measured against.
+fn describe_use(signal: EvictionSignal, victim: &EvictionCandidate) -> String {
+    let (used, allowance) = (DiskBytes(victim.used), DiskBytes(victim.allowance));
+    match signal.resource() {
+        "inodes" => format!("The pod had {} files.", victim.used),
+        "pids" => format!("The pod had {} processes and threads.", victim.used),
+        "memory" if victim.allowance == 0 => format!("The pod had just started, and was using {used}."),
+        "memory" if victim.is_allowance_usual => format!("The pod was using {used}, and usually uses {allowance}."),
+        _ if victim.allowance > 0 => format!("The pod was using {used}, and requests {allowance}."),
+        _ => format!("The pod was using {used} for temporary files."),
     }
-    // A pod that requests memory is accepted: others are evicted for it.
-    let puts_up = || {
-        let mut tolerations = pod.spec.iter().flat_map(|spec| spec.tolerations.iter().flatten());
-        tolerations.any(|toleration| {
-            let key = toleration.key.as_deref().unwrap_or_default();
-            let effect = toleration.effect.as_deref().unwrap_or_default();
-            (key == "node.kubernetes.io/memory-pressure"
-                || key.is_empty() && toleration.operator.as_deref() == Some("Exists"))
-                && ["", "NoSchedule"].contains(&effect)
-        })
-    };
-    if conditions.iter().eq([&PressureCondition::Memory]) && (QosClass::of(pod) != QosClass::BestEffort || puts_up()) {
-        return None;
-    }
-    let names: Vec<&str> = conditions.iter().map(|condition| condition.name()).collect();
-    Some(PodFailure::new(REASON, format!("The node had condition: [{}].", names.join(" "))))
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, json};
+    use serde_json::json;
 
     use super::*;
-    use crate::eviction::DirectoryUsage;
 
-    fn pod(spec: Value) -> Pod {
-        serde_json::from_value(json!({"metadata": {"name": "p"}, "spec": spec})).unwrap()
+    fn message(signal: EvictionSignal, allowance: u64, is_allowance_usual: bool) -> String {
+        let containers = json!([
+            {"name": "a", "resources": {"requests": {"memory": "64Mi"}}},
+            {"name": "b", "resources": {"requests": {"memory": "2Mi", "ephemeral-storage": "2Mi"}}},
+        ]);
+        let pod: Pod = serde_json::from_value(json!({"metadata": {}, "spec": {"containers": containers}})).unwrap();
+
+        let starved = StarvedResource { signal, threshold: 100 << 20, available: 90 << 20, shortage: 1, is_hard: true };
+        let victim = EvictionCandidate { used: 97 << 20, allowance, is_allowance_usual, ..Default::default() };
+        eviction_failure(&pod, &starved, &victim, |name| if name == "a" { 96 << 20 } else { 1 << 20 }).message
     }
 
     #[test]
     fn an_eviction_says_what_was_short_and_who_used_more_than_it_asked_for() {
-        let pod = pod(json!({"containers": [
-            {"name": "a", "resources": {"requests": {"memory": "64Mi"}}},
-            {"name": "b", "resources": {"requests": {"memory": "64Mi"}}},
-        ]}));
-        let mut storage = PodStorageUsage::default();
-        storage.containers.insert("b".into(), DirectoryUsage { bytes: 3 << 20, inodes: 9 });
-        let told = |signal: EvictionSignal, threshold: u64, available: u64| {
-            let starved = StarvedResource { signal, threshold, available, is_hard: true };
-            eviction_failure(&pod, &starved, &storage, |name| if name == "a" { 96 << 20 } else { 1 << 20 }).message
-        };
         assert_eq!(
-            told(EvictionSignal::MemoryAvailable, 100 << 20, 90 << 20),
+            message(EvictionSignal::MemoryAvailable, 66 << 20, false),
             "The node was low on resource: memory. Threshold quantity: 100Mi, available: 90Mi. \
+             The pod was using 97.0 MiB, and requests 66.0 MiB. \
              Container a was using 96Mi, request is 64Mi, has larger consumption of memory."
         );
         assert_eq!(
-            told(EvictionSignal::NodefsAvailable, 10 << 30, 1 << 30),
-            "The node was low on resource: ephemeral-storage. Threshold quantity: 10Gi, available: 1Gi. \
-             Container b was using 3Mi, request is 0, has larger consumption of ephemeral-storage."
+            message(EvictionSignal::NodefsAvailable, 0, false),
+            "The node was low on resource: ephemeral-storage. Threshold quantity: 100Mi, available: 90Mi. \
+             The pod was using 97.0 MiB for temporary files. \
+             Container a was using 96Mi, request is 0, has larger consumption of ephemeral-storage."
         );
-        let inodes = "The node was low on resource: inodes. Threshold quantity: 500, available: 3.";
-        assert_eq!(told(EvictionSignal::NodefsInodesFree, 500, 3), inodes);
-    }
-
-    #[test]
-    fn a_node_that_is_short_takes_only_whom_it_can_help() {
-        let any = json!({"containers": [{"name": "a"}]});
-        let asks = json!({"containers": [{"name": "a", "resources": {"requests": {"memory": "1Mi"}}}]});
-        let with = |key: &str, value: Value| {
-            let mut spec = any.clone();
-            spec[key] = value;
-            spec
-        };
-        let tolerates =
-            with("tolerations", json!([{"key": "node.kubernetes.io/memory-pressure", "operator": "Exists"}]));
-        let everything = with("tolerations", json!([{"operator": "Exists"}]));
-        let critical = with("priority", json!(2_000_001_000));
-        let (memory, disk) = (
-            BTreeSet::from([PressureCondition::Memory]),
-            BTreeSet::from([PressureCondition::Disk, PressureCondition::Memory]),
-        );
-        for (spec, at_memory, at_disk) in [
-            (&any, false, false),
-            (&asks, true, false),
-            (&tolerates, true, false),
-            (&everything, true, false),
-            (&critical, true, true),
-        ] {
-            let takes = |conditions| pressure_rejection(&pod(spec.clone()), conditions).is_none();
-            assert_eq!((takes(&memory), takes(&disk), takes(&BTreeSet::new())), (at_memory, at_disk, true), "{spec}");
-        }
-        let told = pressure_rejection(&pod(any.clone()), &disk).unwrap().message;
-        assert_eq!(told, "The node had condition: [MemoryPressure DiskPressure].");
+        assert!(message(EvictionSignal::MemoryAvailable, 70 << 20, true).contains("and usually uses 70.0 MiB."));
+        assert!(message(EvictionSignal::MemoryAvailable, 0, true).contains("had just started"));
+        assert!(message(EvictionSignal::NodefsInodesFree, 0, false).ends_with("The pod had 101711872 files."));
     }
 }

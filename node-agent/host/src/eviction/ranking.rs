@@ -1,56 +1,93 @@
-//! The order of evictions: first pods that use more than they requested, among these the least important, and among
-//! these the one that uses most.
+//! Chooses the pod to evict, if evicting one helps.
+//!
+//! An evicted pod usually returns to the same node, so an eviction gains only what the replacement will not take again:
+//! the pod's temporary files, its processes, or the memory by which it has grown. Pods with a negligible gain are never
+//! evicted. If all others together cannot make a difference either, the cause is elsewhere, and all pods stay.
+//!
+//! The order is the kubelet's: first pods that use more than they requested, among these the least important, and among
+//! these the one that exceeds its request most.
 
 use std::cmp::Reverse;
 
-use super::PodStorageUsage;
-use crate::thresholds::{EvictionSignal, PressureCondition};
+use super::StarvedResource;
+use crate::thresholds::EvictionSignal;
 
-/// A pod that can be evicted.
-#[derive(Clone, Debug, Default)]
+/// A pod that can be evicted, with its use of the starved resource.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EvictionCandidate {
     pub uid: String,
     pub priority: i32,
-    pub memory_requested: u64,
-    pub storage_requested: u64,
-    pub memory: u64,
-    pub processes: u64,
-    pub storage: PodStorageUsage,
+    pub used: u64,
+    /// The pod's request. For memory, the usual use stands in for a missing request.
+    pub allowance: u64,
+    pub is_allowance_usual: bool,
 }
 
-/// The pod to evict first for a starved resource.
-pub fn first(signal: EvictionSignal, candidates: &[EvictionCandidate]) -> Option<&EvictionCandidate> {
-    let order = |candidate: &&EvictionCandidate| {
-        let all = candidate.storage.all();
-        let (used, requested) = match (signal, signal.condition()) {
-            (_, PressureCondition::Memory) => (candidate.memory, candidate.memory_requested),
-            // Pods cannot request process ids, so none uses more than it requested.
-            (_, PressureCondition::Pid) => {
-                return (false, candidate.priority, Reverse(i128::from(candidate.processes)));
-            }
-            (EvictionSignal::NodefsInodesFree | EvictionSignal::ImagefsInodesFree, _) => (all.inodes, 0),
-            _ => (all.bytes, candidate.storage_requested),
-        };
-        (used <= requested, candidate.priority, Reverse(i128::from(used) - i128::from(requested)))
+/// Returns the pod to evict for a starved resource, or `None` if no eviction would help.
+pub fn victim<'a>(starved: &StarvedResource, candidates: &'a [EvictionCandidate]) -> Option<&'a EvictionCandidate> {
+    let helpful = candidates.iter().filter(|candidate| candidate.gain(starved.signal) >= smallest_gain(starved));
+
+    // Evictions make a difference if they free half of what is missing, or double what is left.
+    let total_gain = helpful.clone().map(|candidate| candidate.gain(starved.signal)).fold(0, u64::saturating_add);
+    if total_gain < (starved.shortage / 2).min(starved.available) {
+        return None;
+    }
+
+    helpful.min_by_key(|candidate| {
+        let excess = i128::from(candidate.used) - i128::from(candidate.allowance);
+        (excess <= 0, candidate.priority, Reverse(excess))
+    })
+}
+
+/// Returns the least that an eviction must gain. The shortage is no measure for that, because it is tiny whenever a
+/// threshold has just been crossed.
+pub fn smallest_gain(starved: &StarvedResource) -> u64 {
+    let always_enough = match starved.signal {
+        EvictionSignal::MemoryAvailable => 64 << 20,
+        EvictionSignal::NodefsAvailable | EvictionSignal::ImagefsAvailable => 512 << 20,
+        EvictionSignal::NodefsInodesFree | EvictionSignal::ImagefsInodesFree => 10_000,
+        EvictionSignal::PidAvailable => 1000,
     };
-    candidates.iter().min_by_key(order)
+
+    (starved.threshold / 4).clamp(1, always_enough)
+}
+
+impl EvictionCandidate {
+    fn gain(&self, signal: EvictionSignal) -> u64 {
+        if signal != EvictionSignal::MemoryAvailable {
+            return self.used;
+        }
+
+        // The memory of every application varies by a few percent.
+        let growth = self.used.saturating_sub(self.allowance);
+        if self.is_allowance_usual && growth < self.allowance / 20 { 0 } else { growth }
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::eviction::DirectoryUsage;
 
-    fn candidate(uid: &str, priority: i32, change: impl FnOnce(&mut EvictionCandidate)) -> EvictionCandidate {
-        let mut candidate = EvictionCandidate { uid: uid.into(), priority, ..EvictionCandidate::default() };
-        change(&mut candidate);
-        candidate
-    }
+    const MIB: u64 = 1 << 20;
 
-    /// All pods in the order of their eviction.
-    fn order(signal: EvictionSignal, mut candidates: Vec<EvictionCandidate>) -> String {
+    /// Returns the victims in their order, if the shortage stays as it is. A pod is its name, its priority, its use and
+    /// its allowance. All amounts are in `unit`.
+    fn order(
+        signal: EvictionSignal,
+        unit: u64,
+        [threshold, available]: [u64; 2],
+        pods: &[(&str, i32, u64, u64)],
+    ) -> String {
+        let (threshold, available) = (threshold * unit, available * unit);
+        let starved = StarvedResource { signal, threshold, available, shortage: threshold - available, is_hard: true };
+        let mut candidates = Vec::new();
+        for (uid, priority, used, allowance) in pods.iter().copied() {
+            let (used, allowance) = (used * unit, allowance * unit);
+            candidates.push(EvictionCandidate { uid: uid.into(), priority, used, allowance, is_allowance_usual: true });
+        }
+
         let mut order = Vec::new();
-        while let Some(next) = first(signal, &candidates).map(|next| next.uid.clone()) {
+        while let Some(next) = victim(&starved, &candidates).map(|next| next.uid.clone()) {
             candidates.retain(|candidate| candidate.uid != next);
             order.push(next);
         }
@@ -59,33 +96,49 @@ mod tests {
 
     #[test]
     fn requests_count_before_priority_and_priority_before_amounts() {
-        let pods = |set: fn(&mut EvictionCandidate, u64, u64)| {
-            [("modest", 0, 10, 20), ("important", 9, 90, 0), ("much", 0, 80, 30), ("little", 0, 40, 30)]
-                .map(|(uid, priority, used, asked)| candidate(uid, priority, |pod| set(pod, used, asked)))
-                .to_vec()
-        };
-        let memory = pods(|pod, used, asked| (pod.memory, pod.memory_requested) = (used, asked));
-        assert_eq!(order(EvictionSignal::MemoryAvailable, memory), "much little important modest");
-        let storage = pods(|pod, used, asked| {
-            pod.storage.volumes.insert("v".into(), DirectoryUsage { bytes: used, inodes: 1 });
-            pod.storage_requested = asked;
-        });
-        assert_eq!(order(EvictionSignal::NodefsAvailable, storage), "much little important modest");
+        let pods = [("modest", 0, 100, 200), ("important", 9, 900, 0), ("much", 0, 800, 300), ("little", 0, 400, 300)];
+
+        assert_eq!(order(EvictionSignal::NodefsAvailable, MIB, [100, 99], &pods), "much little important modest");
+        assert_eq!(order(EvictionSignal::MemoryAvailable, MIB, [100, 99], &pods), "much little important");
     }
 
     #[test]
-    fn who_has_most_files_or_processes_leaves_first_among_equals() {
-        let pods = [("a", 0, 5), ("b", 0, 7), ("c", 1, 9)].map(|(uid, priority, n)| {
-            candidate(uid, priority, |pod| {
-                pod.processes = n;
-                pod.storage.containers.insert("c".into(), DirectoryUsage { bytes: 0, inodes: n });
-            })
-        });
+    fn a_disk_that_others_have_filled_evicts_nobody() {
+        let pods = [("db", 0, 30, 0), ("web", 0, 1, 0), ("blog", 0, 0, 0)];
+
+        for available in [399, 200, 0] {
+            assert_eq!(order(EvictionSignal::NodefsAvailable, MIB, [400, available], &pods), "");
+        }
+    }
+
+    #[test]
+    fn a_pod_that_fills_the_disk_leaves_alone_even_if_others_have_crossed_the_threshold() {
+        let evicted = |available: u64, written: u64| {
+            let pods = [("unimportant", -1, 5, 0), ("writer", 0, written, 0)];
+            order(EvictionSignal::NodefsAvailable, MIB, [50_000, available], &pods)
+        };
+
+        assert_eq!(evicted(49_999, 600), "writer");
+        assert_eq!(evicted(39_400, 600), "");
+        assert_eq!(evicted(30_000, 10_000), "writer");
+        assert_eq!(evicted(500, 600), "writer");
+    }
+
+    #[test]
+    fn only_pods_with_many_files_or_processes_leave() {
+        let pods = [("a", 0, 500, 0), ("b", 0, 700, 0), ("c", 1, 900, 0), ("few", 0, 20, 0)];
+
         for signal in
             [EvictionSignal::PidAvailable, EvictionSignal::NodefsInodesFree, EvictionSignal::ImagefsInodesFree]
         {
-            assert_eq!(order(signal, pods.to_vec()), "b a c", "{}", signal.name());
+            assert_eq!(order(signal, 1, [1600, 1500], &pods), "b a c", "{}", signal.name());
         }
-        assert_eq!(order(EvictionSignal::MemoryAvailable, Vec::new()), "");
+    }
+
+    #[test]
+    fn ordinary_variation_of_memory_is_no_growth() {
+        let pods = [("large", 0, 8200, 8000), ("small", 0, 30, 10)];
+
+        assert_eq!(order(EvictionSignal::MemoryAvailable, MIB, [100, 99], &pods), "");
     }
 }

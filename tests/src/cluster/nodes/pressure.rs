@@ -33,7 +33,8 @@ fn a_full_node_and_a_pod_beyond_its_limit() {
     fs::create_dir_all(&disk).expect("made");
     run("mount", &["-t", "tmpfs", "-o", "size=128m", "tmpfs", &disk.display().to_string()]);
     let mut up = cluster.command(&["up", "--servers", "1", "--nodes", "2"]);
-    let up = up.env("COPEPOD_EVICTION_HARD", "nodefs.available<30%").output().expect("the binary runs");
+    up.env("COPEPOD_EVICTION_HARD", "nodefs.available<30%").env("COPEPOD_EVICTION_PRESSURE_TRANSITION_PERIOD", "1h");
+    let up = up.output().expect("the binary runs");
     assert!(up.status.success(), "{}", text(&up));
 
     let pods = [
@@ -56,9 +57,15 @@ fn a_full_node_and_a_pod_beyond_its_limit() {
         let mut conditions = node["status"]["conditions"].as_array().into_iter().flatten();
         conditions.any(|condition| condition["type"] == "DiskPressure" && condition["status"] == "True")
     });
-    cluster.until("others are kept away", || {
+    cluster.until("the node is tainted", || {
         cluster.get(&["node", "n2"])["spec"]["taints"].to_string().contains("node.kubernetes.io/disk-pressure")
     });
+
+    // The node still takes a pod that can run nowhere else.
+    let mut late = pod("late", "", "sleep 3600", &json!({}));
+    late["spec"]["nodeSelector"] = json!({"kubernetes.io/hostname": "n2"});
+    cluster.apply(&late.to_string());
+    cluster.until("the new pod runs", || status("late")["phase"] == "Running");
 
     // Only the logs of the evicted pods are left, and the pod that used no disk space still runs.
     for (pod, node) in [("greedy", "n2"), ("limited", "n1")] {

@@ -1,0 +1,263 @@
+//! Keeps memory for the node's own processes, and evicts the pod that has grown when memory runs short.
+//!
+//! Memory is short when the machine crosses a threshold, or when the pods come close to their common limit. A leak can
+//! get from there to the limit between two checks. So the OOM scores of containers are kept such that the kernel would
+//! choose the same pod.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::{Duration, Instant},
+};
+
+use copepod_host::{
+    eviction::{
+        ContainerMemory, EvictionCandidate, PodMemory, PressureAssessment, StarvedResource, ThresholdTracker,
+        UsualMemory, is_critical, oom_score_adj, pods_limit_margin, pods_limit_thresholds, victim,
+    },
+    thresholds::{EvictionSignal, PressureCondition, SignalObservation, SignalObservations},
+    workload_of,
+};
+use copepod_interfaces::Cgroup;
+use copepod_linux::cgroup::memory;
+use copepod_pods::spec;
+
+use super::{EvictablePod, EvictionManager, LOOK, LOOK_CLOSELY, requested};
+
+/// For how long containers are measured at every check after one has started, while it finds its size.
+const WARM_UP: Duration = Duration::from_secs(60);
+
+/// The OOM score adjustment of a container that the kernel kills first. Those without requests start with it.
+const KILLED_FIRST: i32 = 1000;
+
+/// The state between two checks.
+struct MemoryWatch {
+    machine: ThresholdTracker,
+    pods: ThresholdTracker,
+    usual: UsualMemory,
+    /// The ids of all containers at the last check.
+    containers: BTreeSet<String>,
+    warm_up_ends: Instant,
+    next_measurement: Instant,
+    /// The OOM score adjustments that were set, by the path of the container's cgroup.
+    oom_scores: BTreeMap<String, i32>,
+}
+
+impl EvictionManager<'_> {
+    pub(super) async fn keep_memory(&self) {
+        let mut watch = MemoryWatch::new(Instant::now());
+        loop {
+            // A simulated node has no memory to watch.
+            let Some(machine) = self.host.memory() else {
+                tokio::time::sleep(LOOK).await;
+                continue;
+            };
+
+            self.check_memory(machine, &mut watch).await;
+            tokio::time::sleep(LOOK_CLOSELY).await;
+        }
+    }
+
+    async fn check_memory(&self, machine: SignalObservation, watch: &mut MemoryWatch) {
+        let now = Instant::now();
+        let pods_cgroup = self.limit_pods(machine.capacity);
+        let assessment = self.assess_memory(machine, pods_cgroup, watch, now);
+        self.tell(&[PressureCondition::Memory], &assessment.conditions);
+
+        let mut running = self.running();
+        running.retain(|running| !is_critical(&running.pod));
+        if !watch.is_measurement_due(&running, now) && !assessment.is_near && assessment.starved.is_empty() {
+            return;
+        }
+        watch.next_measurement = now + LOOK;
+
+        let cgroups = self.runtime.cgroups().await;
+        let pods = self.measure_memory(&running, &cgroups).await;
+        watch.usual.record(&pods, !assessment.is_waiting || !assessment.starved.is_empty(), now);
+
+        let chosen = choose(&assessment.starved, &pods, &watch.usual);
+        let total = pods_cgroup.unwrap_or(machine).capacity;
+        watch.set_oom_scores(&pods, &cgroups, total, chosen.as_ref().map(|(_, victim)| &*victim.uid));
+
+        let Some((starved, victim)) = chosen.filter(|(_, victim)| !watch.usual.is_spared(&victim.uid, now)) else {
+            return;
+        };
+        let Some((running, pod)) = running.iter().zip(&pods).find(|(_, pod)| pod.uid == victim.uid) else { return };
+
+        watch.usual.note_eviction(&victim.uid);
+        let used_by = |name: &str| pod.containers.iter().find(|it| it.name == name).map_or(0, |it| it.used);
+        self.evict_for(&starved, running, &victim, used_by).await;
+    }
+
+    /// Keeps the limit of all pods as the settings say. Returns that limit and what is left of it, if one is in force.
+    fn limit_pods(&self, capacity: u64) -> Option<SignalObservation> {
+        let cgroup = format!("copepod/{}", self.node.cgroup);
+
+        // The cgroup exists from the first pod on.
+        let held = memory::held_bytes(&cgroup)?;
+        let mut limit = memory::limit(&cgroup);
+
+        let next = next_limit(limit, self.settings.memory_limit(capacity), held);
+        if next != limit {
+            match memory::set_limit(&cgroup, next).and_then(|()| memory::protect_daemons(&cgroup)) {
+                Ok(()) => tracing::info!(bytes = next, "set the memory limit of all pods"),
+                Err(error) => tracing::debug!(%error, "failed to set the memory limit of all pods"),
+            }
+            limit = memory::limit(&cgroup);
+        }
+
+        limit.map(|limit| SignalObservation { available: limit.saturating_sub(held), capacity: limit })
+    }
+
+    fn assess_memory(
+        &self,
+        machine: SignalObservation,
+        pods_cgroup: Option<SignalObservation>,
+        watch: &mut MemoryWatch,
+        now: Instant,
+    ) -> PressureAssessment {
+        let mut assessment = watch.machine.look(self.settings, &only_memory(machine), now);
+        let Some(reading) = pods_cgroup else { return assessment };
+
+        let thresholds = pods_limit_thresholds(self.settings, reading.capacity);
+        let of_pods = watch.pods.look(&thresholds, &only_memory(reading), now);
+
+        assessment.conditions.extend(of_pods.conditions);
+        assessment.is_near |= of_pods.is_near;
+        assessment.starved.extend(of_pods.starved);
+        assessment.starved.sort_by_key(|starved| !starved.is_hard);
+        assessment
+    }
+
+    /// Measures the pods, in their order. A runtime that does not show its cgroups reports working sets.
+    async fn measure_memory(&self, running: &[EvictablePod], cgroups: &[Cgroup]) -> Vec<PodMemory> {
+        let mut used: BTreeMap<String, Vec<(String, u64)>> = BTreeMap::new();
+        for Cgroup { pod_uid, container, path } in cgroups {
+            let bytes = memory::held_bytes(path).map(|bytes| (container.clone(), bytes));
+            used.entry(pod_uid.clone()).or_default().extend(bytes);
+        }
+        if cgroups.is_empty() {
+            for usage in self.runtime.usage().await {
+                used.entry(usage.pod_uid).or_default().push((usage.container, usage.memory_bytes));
+            }
+        }
+
+        running.iter().map(|pod| pod_memory(pod, used.remove(&pod.reference.uid).unwrap_or_default())).collect()
+    }
+}
+
+impl MemoryWatch {
+    fn new(now: Instant) -> MemoryWatch {
+        MemoryWatch {
+            machine: ThresholdTracker::default(),
+            pods: ThresholdTracker::default(),
+            usual: UsualMemory::new(now),
+            containers: BTreeSet::new(),
+            warm_up_ends: now,
+            next_measurement: now,
+            oom_scores: BTreeMap::new(),
+        }
+    }
+
+    /// Notes which containers exist, and returns whether they must be measured although memory is not short.
+    fn is_measurement_due(&mut self, running: &[EvictablePod], now: Instant) -> bool {
+        let containers: BTreeSet<String> = running.iter().flat_map(|pod| pod.containers.values().cloned()).collect();
+        if !containers.is_subset(&self.containers) {
+            self.warm_up_ends = now + WARM_UP;
+        }
+        self.containers = containers;
+
+        now < self.warm_up_ends || now >= self.next_measurement
+    }
+
+    /// Updates the OOM scores of the containers without a request. The others keep those of Kubernetes.
+    fn set_oom_scores(&mut self, pods: &[PodMemory], cgroups: &[Cgroup], total: u64, victim: Option<&str>) {
+        let before = std::mem::take(&mut self.oom_scores);
+
+        for Cgroup { pod_uid, container, path } in cgroups {
+            let Some(pod) = pods.iter().find(|pod| pod.uid == *pod_uid && pod.request.is_none()) else { continue };
+            if !pod.containers.iter().any(|it| it.name == *container && it.request.is_none()) {
+                continue;
+            }
+
+            let score = if victim == Some(pod_uid) {
+                KILLED_FIRST
+            } else {
+                oom_score_adj(self.usual.of(pod_uid, container), total)
+            };
+            if score != before.get(path).copied().unwrap_or(KILLED_FIRST) {
+                memory::set_oom_score_adj(path, score);
+            }
+            self.oom_scores.insert(path.clone(), score);
+        }
+    }
+}
+
+/// Returns the limit that the pods get now. A lower one waits until they fit into it with room to spare, so that neither
+/// an upgrade nor a new reservation kills a container.
+fn next_limit(current: Option<u64>, wanted: Option<u64>, held: u64) -> Option<u64> {
+    // The kernel rounds a limit down to whole pages.
+    let wanted = (wanted? >> 20) << 20;
+    let is_raised = current.is_some_and(|current| current <= wanted);
+    let fits = held.saturating_add(2 * pods_limit_margin(wanted)) < wanted;
+
+    if is_raised || fits { Some(wanted) } else { current }
+}
+
+fn choose(
+    starved: &[StarvedResource],
+    pods: &[PodMemory],
+    usual: &UsualMemory,
+) -> Option<(StarvedResource, EvictionCandidate)> {
+    starved.iter().find_map(|starved| {
+        let candidates: Vec<EvictionCandidate> = pods.iter().map(|pod| usual.candidate(pod)).collect();
+        Some((*starved, victim(starved, &candidates)?.clone()))
+    })
+}
+
+fn only_memory(reading: SignalObservation) -> SignalObservations {
+    SignalObservations::from([(EvictionSignal::MemoryAvailable, reading)])
+}
+
+/// Combines what the containers of a pod use, by their names, with what they request.
+fn pod_memory(running: &EvictablePod, used: Vec<(String, u64)>) -> PodMemory {
+    let EvictablePod { pod, reference, .. } = running;
+    let containers = used.into_iter().map(|(name, used)| {
+        let request = spec::container(pod, &name).and_then(|it| requested(it.resources.as_ref(), "memory"));
+        ContainerMemory { name, used, request }
+    });
+
+    let workload = match workload_of(pod) {
+        Some(workload) => format!("{}/{}/{}", reference.namespace, workload.kind, workload.name),
+        None => format!("{}/Pod/{}", reference.namespace, reference.name),
+    };
+    PodMemory {
+        uid: reference.uid.clone(),
+        workload,
+        priority: running.priority(),
+        request: requested(spec::pod_resources(pod), "memory"),
+        containers: containers.collect(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn limit(current: Option<u64>, wanted: Option<u64>, held: u64) -> Option<u64> {
+        next_limit(current.map(|it| it << 20), wanted.map(|it| (it << 20) + 5), held << 20).map(|it| it >> 20)
+    }
+
+    #[test]
+    fn a_lower_limit_waits_until_the_pods_fit() {
+        assert_eq!(limit(None, Some(800), 700), Some(800));
+        assert_eq!(limit(None, Some(800), 750), None);
+        assert_eq!(limit(Some(900), Some(800), 850), Some(900));
+    }
+
+    #[test]
+    fn a_limit_is_kept_raised_or_removed_whatever_the_pods_use() {
+        assert_eq!(limit(Some(800), Some(800), 799), Some(800));
+        assert_eq!(limit(Some(800), Some(810), 799), Some(810));
+        assert_eq!(limit(Some(800), None, 799), None);
+    }
+}
