@@ -269,7 +269,7 @@ mod tests {
 
     fn of(kind: &str, name: &str, hash: &str) -> Value {
         let owner = json!({"apiVersion": "v1", "kind": kind, "name": name, "uid": "o", "controller": true});
-        json!({"ownerReferences": [owner], "labels": {TEMPLATE_HASH: hash}})
+        json!({"ownerReferences": [owner], "labels": {"pod-template-hash": hash}})
     }
 
     #[test]

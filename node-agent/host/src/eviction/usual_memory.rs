@@ -175,7 +175,7 @@ impl PodHistory {
         if is_learning {
             history.record(container.used, now);
         } else {
-            history.next_at = history.next_at.max(now);
+            history.next_at = history.next_at.max(now + history.interval);
         }
     }
 }

@@ -62,7 +62,8 @@ fn a_full_node_and_a_pod_beyond_its_limit() {
     });
 
     // The node still takes a pod that can run nowhere else.
-    let mut late = pod("late", "", "sleep 3600", &json!({}));
+    let mut late = pod("late", "n2", "sleep 3600", &json!({}));
+    late["spec"]["nodeName"] = Value::Null;
     late["spec"]["nodeSelector"] = json!({"kubernetes.io/hostname": "n2"});
     cluster.apply(&late.to_string());
     cluster.until("the new pod runs", || status("late")["phase"] == "Running");
