@@ -1,15 +1,19 @@
 //! `copepod image`: the image store of this machine, which its nodes share, and pushes to a cluster.
 
-use std::path::PathBuf;
+use std::{
+    env,
+    path::{Path, PathBuf},
+};
 
 use clap::{Args, Subcommand};
 use copepod_client::{
-    client::{Global, connect},
+    client::{Global, connect, find_kubeconfig},
     error::{CliError, CliResult, ErrorContext},
     image::{LocalImages, push},
     paths::{self, IMAGES_DIR},
 };
 use copepod_images::{BuildContent, BuildSpec, ImageRunConfig, Store};
+use nix::unistd::{AccessFlags, access, geteuid};
 
 use crate::os::privileges;
 
@@ -92,7 +96,8 @@ struct Import {
 pub async fn run(images: ImageArgs, global: &Global) -> CliResult {
     let is_default = images.images_dir.is_none();
     let directory = images.images_dir.unwrap_or_else(default_directory);
-    let belongs_to_root = is_default && directory.starts_with(paths::LABS_DIR);
+    let belongs_to_root =
+        is_default && directory.starts_with(paths::LABS_DIR) && (geteuid().is_root() || needs_root(&directory));
 
     match images.verb {
         ImageCommand::List if matches!(directory.try_exists(), Ok(false)) => Ok(()),
@@ -116,7 +121,7 @@ async fn run_verb(verb: ImageCommand, directory: PathBuf, global: &Global) -> Cl
         ImageCommand::Push(wanted) => {
             let client = connect(global).await?;
             let namespace = global.namespace.as_deref().unwrap_or(client.namespace());
-            push::run(&client, namespace, wanted, Some(local_images(directory.clone()))).await
+            push::run(&client, namespace, wanted, Some(local_images(directory.clone(), global))).await
         }
         ImageCommand::Build(build) => make(&open()?, build),
         ImageCommand::Import(import) => {
@@ -150,16 +155,43 @@ async fn run_verb(verb: ImageCommand, directory: PathBuf, global: &Global) -> Cl
     }
 }
 
-fn local_images(directory: PathBuf) -> LocalImages {
+fn local_images(directory: PathBuf, global: &Global) -> LocalImages {
+    let hint = hint_to_push_as_root(&directory, global);
+
     Box::new(move |wanted| {
         let absent = || format!("not found in the image store {}", directory.display());
-        if !directory.exists() {
+        if matches!(directory.try_exists(), Ok(false)) {
             return Err(absent());
         }
+        if needs_root(&directory) {
+            return Err(format!(
+                "only root can read the image store {}; if the image is there, {hint}",
+                directory.display()
+            ));
+        }
+
         let store = Store::open(&directory).map_err(|error| error.to_string())?;
         let image = store.find(wanted).map_err(|error| error.to_string())?.ok_or_else(absent)?;
         Ok(((*store).clone(), image))
     })
+}
+
+/// Returns whether this user can neither write to a store nor create it.
+fn needs_root(directory: &Path) -> bool {
+    let nearest = directory.ancestors().find(|path| path.exists());
+    !geteuid().is_root() && nearest.is_some_and(|path| access(path, AccessFlags::W_OK).is_err())
+}
+
+/// Returns a hint with the command that repeats this push as root, from the same store to the same cluster.
+fn hint_to_push_as_root(directory: &Path, global: &Global) -> String {
+    let mut variables = vec![("COPEPOD_IMAGES_DIR", directory.as_os_str().to_owned())];
+    if let Some(listed) = env::var_os("KUBECONFIG").filter(|listed| !listed.is_empty()) {
+        variables.push(("KUBECONFIG", listed));
+    } else if let Ok(found) = find_kubeconfig(global) {
+        variables.push(("KUBECONFIG", found.into_os_string()));
+    }
+
+    privileges::sudo_hint_with(&variables)
 }
 
 /// The store of the local cluster if there is one, or if this machine has no node of its own.

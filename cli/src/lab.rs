@@ -20,13 +20,14 @@ mod up;
 
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
-    path::PathBuf,
+    path::{Path, PathBuf},
 };
 
 use clap::{Args, Subcommand, ValueEnum};
 use copepod_client::{
     client,
     error::{CliError, CliResult, ErrorContext},
+    os::{home_directory, is_foreign_to_root},
     paths,
 };
 use serde::{Deserialize, Serialize};
@@ -116,7 +117,7 @@ pub enum LabCommand {
 }
 
 pub async fn fault(fault: LabCommand) -> CliResult {
-    let lab = Lab::checked()?;
+    let lab = Lab::checked_for_use()?;
     if !lab.may_exist() {
         return Err(ledger::no_cluster());
     }
@@ -133,7 +134,9 @@ pub async fn fault(fault: LabCommand) -> CliResult {
         LabCommand::Heal { names } => {
             lab.with_privileges("start the local cluster's processes", faults::heal(&lab, &names)).await
         }
-        LabCommand::Status if std::fs::File::open(lab.ledger()).is_ok() => faults::status(&lab),
+        LabCommand::Status if !privileges::is_elevated() && std::fs::File::open(lab.ledger()).is_ok() => {
+            faults::status(&lab)
+        }
         // Earlier versions wrote a ledger that only root can read.
         LabCommand::Status => {
             lab.with_privileges("read the local cluster's state", async { faults::status(&lab) }).await
@@ -188,6 +191,20 @@ impl Lab {
         Ok(lab)
     }
 
+    /// Returns the current lab for a command that does not create one. Fails if the only lab of this name is another
+    /// user's simulated one, so that the command does not report that there is no cluster.
+    fn checked_for_use() -> CliResult<Lab> {
+        let lab = Lab::checked()?;
+        if !lab.may_exist()
+            && let Some(simulated) = paths::simulated_lab_dir(home_directory())
+            && simulated.join(paths::LAB_LEDGER).exists()
+        {
+            refuse_foreign_directory(&simulated)?;
+        }
+
+        Ok(lab)
+    }
+
     /// Returns the simulated lab with this name, which need not exist.
     fn simulated(self) -> CliResult<Lab> {
         if let Some(user) = privileges::user_who_typed_sudo() {
@@ -198,10 +215,12 @@ impl Lab {
             return Err(failure.hint("delete it with `copepod down`, or choose another name in COPEPOD_LAB"));
         }
 
-        let directory = paths::simulated_lab_dir(copepod_client::os::home_directory()).ok_or_else(|| {
+        let directory = paths::simulated_lab_dir(home_directory()).ok_or_else(|| {
             CliError::new("a simulated cluster needs a directory for its state").hint("set HOME or XDG_STATE_HOME")
         })?;
         let directory = std::path::absolute(&directory).context(directory.display())?;
+        refuse_foreign_directory(&directory)?;
+
         Ok(Lab { directory, is_simulated: true, ..self })
     }
 
@@ -210,9 +229,10 @@ impl Lab {
         if self.is_simulated { work.await } else { privileges::as_root(purpose, work).await }
     }
 
-    /// Returns whether the lab has a ledger, or may have one in a directory that this user cannot enter.
+    /// Returns whether the lab has a ledger, or may have one in a directory that this user cannot enter. The process
+    /// that sudo runs for us gives its parent's answer, because it must reach `privileges::as_root` too.
     fn may_exist(&self) -> bool {
-        self.ledger().try_exists().unwrap_or(true)
+        privileges::is_elevated() || self.ledger().try_exists().unwrap_or(true)
     }
 
     pub fn directory(&self) -> PathBuf {
@@ -289,6 +309,16 @@ impl Lab {
     }
 }
 
+/// Fails if root would keep a simulated lab in another user's directory.
+fn refuse_foreign_directory(directory: &Path) -> CliResult {
+    if !is_foreign_to_root(directory) {
+        return Ok(());
+    }
+
+    let message = format!("root cannot use a simulated cluster in {}, which is another user's", directory.display());
+    Err(CliError::new(message).hint("run this command as that user, or set XDG_STATE_HOME to a directory of root"))
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LabRole {
     Server,
@@ -346,7 +376,7 @@ impl LabMember {
 
 /// `copepod kubeconfig`: prints the path of the kubeconfig of a server that answers.
 pub async fn kubeconfig() -> CliResult {
-    Ledger::expected(&Lab::checked()?)?;
+    Ledger::expected(&Lab::checked_for_use()?)?;
     client::choose_lab_server().await?;
     println!("{}", paths::lab_kubeconfig().display());
     Ok(())

@@ -17,8 +17,8 @@ use std::{io::Write, path::Path};
 use copepod_base::{AtomicFile, Durability};
 
 pub use self::system::{
-    RawMode, allow_many_connections, canonical, file_mode, home_directory, host_name, prepare_process, read_input,
-    stop_on_signal, stream_output, system_zone, terminal_size, window_changes,
+    RawMode, allow_many_connections, canonical, file_mode, home_directory, host_name, is_foreign_to_root,
+    prepare_process, read_input, stop_on_signal, stream_output, system_zone, terminal_size, window_changes,
 };
 #[cfg(unix)]
 use self::unix as system;

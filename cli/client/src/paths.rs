@@ -29,9 +29,14 @@ pub fn lab_name() -> String {
 }
 
 /// The directory of the local cluster: that of the user's simulated cluster if there is one, or else the machine's.
+///
+/// Root may have another user's HOME, as under `sudo -E`. That user's simulated cluster does not count: root would kill
+/// the processes that its ledger lists, and leave files that the user cannot remove.
 pub fn lab_dir() -> PathBuf {
     let simulated = simulated_lab_dir(crate::os::home_directory());
-    simulated.filter(|it| it.join(LAB_LEDGER).exists()).unwrap_or_else(|| Path::new(LABS_DIR).join(lab_name()))
+    let own = simulated.filter(|it| it.join(LAB_LEDGER).exists() && !crate::os::is_foreign_to_root(it));
+
+    own.unwrap_or_else(|| Path::new(LABS_DIR).join(lab_name()))
 }
 
 /// The directory that a simulated local cluster has, or would have, for the user with this home directory.

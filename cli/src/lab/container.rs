@@ -52,7 +52,7 @@ pub fn move_off_overlay(directory: &Path) -> CliResult {
     copied.map(drop)
 }
 
-/// Moves the processes in the top cgroup of a container to a child, and enables the controllers of pods.
+/// Moves the processes in the top cgroup of a container to a child, and enables the memory controller.
 ///
 /// With cgroup v2, a cgroup that has processes cannot give the memory controller to its children ("No Internal Process
 /// Constraint" in the kernel's cgroup-v2.rst). Only the machine's real root is exempt, and a container's top is not that.

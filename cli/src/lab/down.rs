@@ -21,7 +21,7 @@ use serde_json::Value;
 use super::{Lab, LabRole, Ledger, ledger, network};
 use crate::{
     agent::AgentRecord,
-    os::{IP_FORWARD, node_cleanup, process::TrackedProcess},
+    os::{IP_FORWARD, node_cleanup, privileges},
 };
 
 /// How long each server has to name the claims. `down` must also work for a cluster that is broken.
@@ -36,12 +36,15 @@ pub struct DownArgs {
 }
 
 pub async fn down(args: DownArgs) -> CliResult {
-    let lab = Lab::checked()?;
-    let did_exist = lab.may_exist();
-    if did_exist {
+    let lab = Lab::checked_for_use()?;
+    let did_exist = if lab.is_simulated {
+        remove(&lab, args).await?
+    } else if lab.may_exist() {
         let purpose = "remove the local cluster's containers, network and files";
-        lab.with_privileges(purpose, remove(&lab, args)).await?;
-    }
+        privileges::answer_as_root(purpose, remove(&lab, args)).await?
+    } else {
+        false
+    };
 
     finish_as_caller(&lab, did_exist)
 }
@@ -57,8 +60,9 @@ fn finish_as_caller(_lab: &Lab, did_exist: bool) -> CliResult {
     Ok(())
 }
 
-async fn remove(lab: &Lab, args: DownArgs) -> CliResult {
-    let Some(ledger) = Ledger::read(lab)? else { return Ok(()) };
+/// Removes the lab, and returns whether it existed.
+async fn remove(lab: &Lab, args: DownArgs) -> CliResult<bool> {
+    let Some(ledger) = Ledger::read(lab)? else { return Ok(false) };
     let volumes = volumes(lab, &ledger).await;
     volumes.iter().for_each(|volume| eprintln!("warning: the files of {volume} will be deleted"));
     // A script that was started at a terminal still has its input, but usually not its output.
@@ -78,18 +82,25 @@ async fn remove(lab: &Lab, args: DownArgs) -> CliResult {
                 LabRole::Server => process.kill(),
             }
         }
-        super::process::watchdog(member).inspect(|watchdog| watchdog.kill());
+        if let Some(watchdog) = super::process::watchdog(member) {
+            watchdog.kill();
+        }
     }
-    ledger.resolver.inspect(TrackedProcess::kill);
+    if let Some(resolver) = &ledger.resolver {
+        resolver.kill();
+    }
 
     if lab.is_simulated {
         fs::remove_dir_all(lab.directory()).context(lab.directory().display())?;
-        // It stays while the user has other simulated clusters.
-        let _ = lab.directory().parent().map(fs::remove_dir);
-        return Ok(());
+        if let Some(parent) = lab.directory().parent() {
+            // It stays while the user has other simulated clusters.
+            let _ = fs::remove_dir(parent);
+        }
+    } else {
+        remove_from_machine(lab, &ledger)?;
     }
 
-    remove_from_machine(lab, &ledger)
+    Ok(true)
 }
 
 /// Removes the containers, mounts, cgroups, network and files of a lab whose servers and agents have ended.

@@ -61,7 +61,7 @@ pub fn lock() -> CliResult<fs::File> {
     Ok(directory)
 }
 
-/// The same as `lock`, but several commands can have it at once.
+/// Keeps labs from beginning and ending, until it is dropped. Unlike with `lock`, several commands can hold it at once.
 pub fn lock_shared() -> CliResult<fs::File> {
     let directory = fs::File::open(LOCKED).context(LOCKED)?;
     directory.lock_shared().context(LOCKED)?;

@@ -6,10 +6,11 @@ use std::{
     hash::{DefaultHasher, Hash, Hasher},
     net::{Ipv4Addr, TcpListener},
     ops::Range,
-    path::Path,
+    path::{Path, PathBuf},
 };
 
 use copepod_client::error::{CliError, CliResult, ErrorContext};
+use nix::sys::statfs::{NSFS_MAGIC, statfs};
 
 use super::{Lab, LabMember, Ledger, firewall, ipv6_of};
 use crate::os::{IP_FORWARD, process::system};
@@ -130,15 +131,13 @@ pub fn disabled_forwarding() -> CliResult<Option<String>> {
 /// Creates a member's namespace and link, unless they exist.
 pub fn attach(lab: &Lab, ledger: &Ledger, member: &LabMember) -> CliResult {
     let LabMember { namespace, link, address, .. } = member;
-    if !has_namespace(member) {
-        system("ip", &["netns", "add", namespace], "")?;
-    }
+    create_namespace(namespace)?;
     if exists(link) {
         return set_link(member, true);
     }
     let (bridge, router, has_router) = (lab.bridge(), member.router(), ledger.behind_nat.contains(&member.name));
-    if has_router && !is_namespace(&router) {
-        system("ip", &["netns", "add", &router], "")?;
+    if has_router {
+        create_namespace(&router)?;
     }
     let namespace = if has_router { &router } else { namespace };
     let outside =
@@ -177,7 +176,7 @@ pub fn detach(member: &LabMember) -> CliResult {
     if exists(&member.link) {
         system("ip", &["link", "del", &member.link], "")?;
     }
-    for namespace in [&member.namespace, &member.router()].into_iter().filter(|name| is_namespace(name)) {
+    for namespace in [&member.namespace, &member.router()].into_iter().filter(|name| namespace_file(name).exists()) {
         system("ip", &["netns", "del", namespace], "")?;
     }
     Ok(())
@@ -188,12 +187,23 @@ pub fn set_link(member: &LabMember, up: bool) -> CliResult {
     system("ip", &["link", "set", &member.link, if up { "up" } else { "down" }], "").map(drop)
 }
 
-pub fn has_namespace(member: &LabMember) -> bool {
-    is_namespace(&member.namespace)
+/// Creates a network namespace, unless it exists.
+fn create_namespace(name: &str) -> CliResult {
+    let file = namespace_file(name);
+    if let Ok(found) = statfs(&file) {
+        if found.filesystem_type() == NSFS_MAGIC {
+            return Ok(());
+        }
+
+        // The restart of a container ends the namespace, but keeps the file on which it was mounted.
+        fs::remove_file(&file).context(file.display())?;
+    }
+
+    system("ip", &["netns", "add", name], "").map(drop)
 }
 
-fn is_namespace(name: &str) -> bool {
-    Path::new("/run/netns").join(name).exists()
+fn namespace_file(name: &str) -> PathBuf {
+    Path::new("/run/netns").join(name)
 }
 
 /// `/sys/class/net` would not do: it shows the network namespace of whoever mounted it.

@@ -10,6 +10,7 @@ use copepod_client::{
     error::{CliError, CliResult},
     paths,
 };
+use nix::sys::signal::{SigHandler, Signal, signal};
 
 use super::{Lab, Ledger, container, ledger, network};
 use crate::{
@@ -20,7 +21,7 @@ use crate::{
 
 const PROGRAMS: [&str; 3] = ["ip", "nft", "nsenter"];
 
-/// `planned` is the ledger that `up` is about to write.
+/// Fails if this machine cannot start the lab. `planned` is the ledger that `up` is about to write.
 pub async fn check(lab: &Lab, planned: &Ledger, is_new: bool) -> CliResult {
     if is_new {
         network::refuse_foreign_bridge(lab)?;
@@ -28,21 +29,48 @@ pub async fn check(lab: &Lab, planned: &Ledger, is_new: bool) -> CliResult {
     network::refuse_taken_network(lab)?;
     refuse_cgroup_of_installed_node(lab, planned)?;
 
-    // Where this fails, so does the trial container, and its check reports the cause.
-    let _ = container::vacate_top_cgroup(Path::new(copepod_linux::cgroup::ROOT));
-    let mut checks = check::uninterrupted(examine(lab)).await??;
+    let starts_node = has_node_to_start(lab, planned);
+    let mut checks = Vec::new();
+    if starts_node {
+        // Where this fails, so does the trial container, and its check reports the cause.
+        let _ = container::vacate_top_cgroup(Path::new(copepod_linux::cgroup::ROOT));
+        checks = check::uninterrupted(examine(lab)).await??;
+        restore_default_signals();
+    }
     checks.extend(missing_programs());
 
     checks.iter().filter(|check| check.outcome != CheckOutcome::Passed).for_each(|check| eprintln!("{check}"));
     if checks.iter().any(|check| check.outcome == CheckOutcome::Failed) {
-        let hint = "apply the fixes above and run it again; `copepod up --simulated` works without containers";
-        return Err(CliError::new("containers cannot run on this machine; nothing was started").hint(hint));
+        return Err(refusal(starts_node, is_new));
     }
 
     Ok(())
 }
 
-/// Pods of both nodes would share one cgroup, and `down` would kill them all.
+fn has_node_to_start(lab: &Lab, planned: &Ledger) -> bool {
+    planned.nodes(lab).iter().any(|node| !planned.is_running(node))
+}
+
+/// Lets Ctrl-C and SIGTERM end the process at once again. The handlers that the checks leave behind work only while the
+/// runtime is polled, and the rest of `up` also blocks.
+fn restore_default_signals() {
+    for kind in [Signal::SIGINT, Signal::SIGTERM] {
+        // SAFETY: the default action runs no code of ours, and the previous handler is not used.
+        let _ = unsafe { signal(kind, SigHandler::SigDfl) };
+    }
+}
+
+/// Returns the error for failed checks. Only a new cluster can be a simulated one instead.
+fn refusal(starts_node: bool, is_new: bool) -> CliError {
+    let problem = if starts_node { "containers cannot run on this machine" } else { "this machine failed its checks" };
+    let alternative = if is_new { "; `copepod up --simulated` works without containers" } else { "" };
+
+    CliError::new(format!("{problem}; nothing was started"))
+        .hint(format!("apply the fixes above and run it again{alternative}"))
+}
+
+/// Fails if a node of the lab would get the cgroup of this machine's installed node. The pods of both nodes would share
+/// it, and `down` would kill them all.
 fn refuse_cgroup_of_installed_node(lab: &Lab, planned: &Ledger) -> CliResult {
     let Ok(Some(installed)) = AgentRecord::read(Path::new(paths::RUN_DIR)) else { return Ok(()) };
     if planned.nodes(lab).iter().all(|node| node.cgroup != installed.cgroup) {
@@ -99,5 +127,30 @@ impl Drop for TrialTmpfs {
     fn drop(&mut self) {
         let _ = nix::mount::umount2(&self.0, nix::mount::MntFlags::MNT_DETACH);
         let _ = fs::remove_dir(&self.0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::os::process::TrackedProcess;
+
+    #[test]
+    fn only_a_node_that_does_not_run_needs_the_trial() {
+        let lab = Lab::named("test");
+        let mut ledger = Ledger { servers: 1, ..Ledger::default() };
+        assert!(!has_node_to_start(&lab, &ledger));
+
+        ledger.nodes = 1;
+        assert!(has_node_to_start(&lab, &ledger));
+
+        ledger.processes.insert("n1".into(), TrackedProcess::of(std::process::id() as i32).unwrap());
+        assert!(!has_node_to_start(&lab, &ledger));
+    }
+
+    #[test]
+    fn a_simulation_is_suggested_only_for_a_new_cluster() {
+        assert!(refusal(true, true).to_string().contains("--simulated"));
+        assert!(!refusal(true, false).to_string().contains("--simulated"));
     }
 }

@@ -18,7 +18,7 @@ use std::{
 };
 
 use copepod_base::task;
-use copepod_client::error::{CliResult, ErrorContext};
+use copepod_client::error::{CliError, CliResult, ErrorContext};
 use nix::{
     net::if_::if_nametoindex,
     sched::{CloneFlags, setns},
@@ -56,7 +56,9 @@ pub struct StartingResolver(Child);
 
 /// Starts the lab's resolver process, and ends the previous one. The members' namespaces must exist.
 pub fn start(lab: &Lab, ledger: &mut Ledger) -> CliResult<StartingResolver> {
-    ledger.resolver.inspect(TrackedProcess::kill);
+    if let Some(previous) = &ledger.resolver {
+        previous.kill();
+    }
 
     let mut command = process::detached(process::own_program()?, &lab.log("resolver"))?;
     command.args(["lab", "resolver"]).stdout(Stdio::piped());
@@ -104,12 +106,16 @@ fn host_name_servers() -> Vec<IpAddr> {
     name_servers(&fs::read_to_string(RESOLV_CONF).unwrap_or_default())
 }
 
-/// Returns the servers of a `resolv.conf`. Without any, resolvers ask the local machine (resolv.conf(5)).
+/// Returns the servers of a `resolv.conf` that can be relayed. An address with a zone cannot, because members do not have
+/// the host's interfaces. If the file lists no server, resolvers ask the local machine (resolv.conf(5)).
 fn name_servers(resolv_conf: &str) -> Vec<IpAddr> {
     let lines = resolv_conf.lines().filter_map(|line| line.strip_prefix("nameserver"));
-    let servers: Vec<IpAddr> = lines.filter_map(|rest| rest.split_whitespace().next()?.parse().ok()).collect();
+    let listed: Vec<&str> = lines.filter_map(|rest| rest.split_whitespace().next()).collect();
+    if listed.is_empty() {
+        return vec![Ipv4Addr::LOCALHOST.into()];
+    }
 
-    if servers.is_empty() { vec![Ipv4Addr::LOCALHOST.into()] } else { servers }
+    listed.into_iter().filter_map(|address| address.parse().ok()).collect()
 }
 
 /// Relays the queries of all members until the tasks are dropped. Also returns whether that works for all of them.
@@ -159,7 +165,15 @@ fn enter_and_intercept(member: &LabMember, has_ipv6: bool, servers: &[IpAddr], r
 
     let chain = format!("chain queries {{\ntype nat hook output priority -110;\n{rules}}}");
     let script = format!("table {TABLE} {{}}\ndelete table {TABLE}\ntable {TABLE} {{\n{chain}\n}}\n");
-    system("nft", &["-f", "-"], &script).map(drop)
+    system("nft", &["-f", "-"], &script)?;
+
+    if rules.is_empty() {
+        return Err(CliError::new(format!(
+            "no name server in {RESOLV_CONF} can be used; add one with an IPv4 address"
+        )));
+    }
+
+    Ok(())
 }
 
 /// Starts relays to one name server. Returns their addresses for UDP and for TCP.
@@ -241,6 +255,8 @@ mod tests {
 
         assert_eq!(listed("# nameserver 192.0.2.9\nnameserver 127.0.0.53 # stub\nnameserver\t::1\n"), "127.0.0.53 ::1");
         assert_eq!(listed("search example.org\n"), "127.0.0.1");
+        assert_eq!(listed("nameserver fe80::1%eth0\nnameserver 192.0.2.9\n"), "192.0.2.9");
+        assert_eq!(listed("nameserver fe80::1%eth0\n"), "");
     }
 
     #[test]

@@ -94,7 +94,11 @@ async fn bring_up(lab: &Lab, mut wanted: UpArgs, say: Progress) -> CliResult {
 
     // Processes of an earlier start are not part of this one.
     ledger.processes.retain(|_, process| process.is_alive());
-    if is_new { ledger.begin(lab) } else { ledger.write(lab) }?;
+    if is_new {
+        ledger.begin(lab)?;
+    } else {
+        ledger.write(lab)?;
+    }
 
     let mut resolver = None;
     if !lab.is_simulated {

@@ -5,10 +5,10 @@
 
 use std::{
     env,
-    ffi::OsString,
+    ffi::{OsStr, OsString},
     io::{self, IsTerminal},
     os::unix::process::CommandExt,
-    path::PathBuf,
+    path::{Path, PathBuf},
     process::Command,
 };
 
@@ -24,22 +24,27 @@ const CALLER_VARIABLE: &str = "COPEPOD_ELEVATED_FOR";
 /// The exit code of that process after it has printed an error. sudo itself exits with 1.
 const REPORTED_FAILURE: i32 = 3;
 
+/// The exit code of that process if its work has succeeded with the answer `false`.
+const ANSWERED_NO: i32 = 4;
+
 /// The variables that are passed on besides `COPEPOD_*`, in upper or lower case.
 const PASSED_ON: [&str; 7] =
     ["HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY", "NO_PROXY", "SSL_CERT_FILE", "SSL_CERT_DIR", "NO_COLOR"];
 
-/// The directories of `ip` and `nft`, which an ordinary user's PATH is missing on Debian.
-const SYSTEM_DIRECTORIES: [&str; 3] = ["/usr/local/sbin", "/usr/sbin", "/sbin"];
-
-const WITHOUT_ROOT: &str = "`copepod up --simulated` needs no privileges, but runs no containers";
+/// Root's usual PATH. An ordinary user's on Debian is missing the directories of `ip` and `nft`.
+const SYSTEM_DIRECTORIES: [&str; 6] = ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin"];
 
 /// Runs `work` as root, and returns in the caller's process. `purpose` completes "root is needed to".
 ///
 /// Without root, the whole command line runs again through sudo, and that process exits after `work`. So the command must
 /// not change or print anything before this call, or start a thread.
 pub async fn as_root(purpose: &str, work: impl Future<Output = CliResult>) -> CliResult {
-    let is_elevated = env::var_os(CALLER_VARIABLE).is_some();
-    if !geteuid().is_root() && !is_elevated {
+    answer_as_root(purpose, async { work.await.map(|()| true) }).await.map(drop)
+}
+
+/// Runs `work` as `as_root` does, and returns its answer in the caller's process.
+pub async fn answer_as_root(purpose: &str, work: impl Future<Output = CliResult<bool>>) -> CliResult<bool> {
+    if !geteuid().is_root() && !is_elevated() {
         return run_through_sudo(purpose);
     }
 
@@ -49,13 +54,20 @@ pub async fn as_root(purpose: &str, work: impl Future<Output = CliResult>) -> Cl
     nix::sys::stat::umask(nix::sys::stat::Mode::from_bits_truncate(0o022));
 
     match work.await {
-        outcome if !is_elevated => outcome,
-        Ok(()) => std::process::exit(0),
+        outcome if !is_elevated() => outcome,
+        Ok(true) => std::process::exit(0),
+        Ok(false) => std::process::exit(ANSWERED_NO),
         Err(failure) => {
             eprintln!("{failure}");
             std::process::exit(REPORTED_FAILURE)
         }
     }
+}
+
+/// Returns whether this is the process that sudo runs for `as_root`. It must reach that call too, because its parent
+/// understands no other ending.
+pub fn is_elevated() -> bool {
+    env::var_os(CALLER_VARIABLE).is_some()
 }
 
 /// Returns the user for whom this process runs as root, if it came through sudo.
@@ -67,8 +79,8 @@ pub fn calling_user() -> Option<Uid> {
 /// Returns the user who typed `sudo` before this very command. A shell or a script under sudo counts as root's own.
 pub fn user_who_typed_sudo() -> Option<User> {
     let program = PathBuf::from(env::args_os().next()?);
-    let ending = format!("/{}", program.file_name()?.to_str()?);
-    let is_this_command = env::var("SUDO_COMMAND").ok()?.split(' ').any(|word| word.ends_with(&ending));
+    let sudo_command = env::var("SUDO_COMMAND").ok()?;
+    let is_this_command = !is_elevated() && program_of(&sudo_command)? == program.file_name()?;
 
     User::from_uid(calling_user().filter(|_| is_this_command)?).ok()?
 }
@@ -86,23 +98,49 @@ pub fn run_again_as(user: &User) -> CliResult {
 
 /// Returns the hint of a command that needs root and does not call sudo itself.
 pub fn sudo_hint() -> String {
+    sudo_hint_with(&[])
+}
+
+/// Returns the hint of `sudo_hint` for a command that also needs these variables.
+pub fn sudo_hint_with(variables: &[(&str, OsString)]) -> String {
+    let mut words = Vec::new();
+    if !variables.is_empty() {
+        words.push("env".to_owned());
+    }
+    words.extend(variables.iter().map(|(name, value)| format!("{name}={}", quoted(&value.to_string_lossy()))));
+
     let program = own_path().map_or_else(|_| "copepod".into(), PathBuf::into_os_string);
-    let words = [program].into_iter().chain(env::args_os().skip(1));
-    let words: Vec<String> = words.map(|word| quoted(&word.to_string_lossy())).collect();
+    let command = [program].into_iter().chain(env::args_os().skip(1));
+    words.extend(command.map(|word| quoted(&word.to_string_lossy())));
 
     format!("run it again with sudo: `sudo {}`", words.join(" "))
 }
 
-fn run_through_sudo(purpose: &str) -> CliResult {
+/// Returns the file name of the program that a command line runs, either directly or through `env`.
+fn program_of(command: &str) -> Option<&OsStr> {
+    let mut words = command.split_whitespace();
+    let first = Path::new(words.next()?).file_name()?;
+    if first != "env" {
+        return Some(first);
+    }
+
+    Path::new(words.find(|word| !word.contains('='))?).file_name()
+}
+
+fn run_through_sudo(purpose: &str) -> CliResult<bool> {
+    let has_cluster = paths::lab_dir().join(paths::LAB_LEDGER).exists();
+    let alternative =
+        if has_cluster { "" } else { "; `copepod up --simulated` needs no privileges, but runs no containers" };
+
     if !super::process::is_installed("sudo") {
         let failure = CliError::new(format!("root is needed to {purpose}, and sudo is not installed"));
-        return Err(failure.hint(format!("run this command as root; {WITHOUT_ROOT}")));
+        return Err(failure.hint(format!("run this command as root{alternative}")));
     }
 
     let mut variables: Vec<(String, String)> =
         env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok())).collect();
     variables.retain(|(name, _)| name.starts_with("COPEPOD_") || PASSED_ON.contains(&name.to_uppercase().as_str()));
-    variables.push(("PATH".into(), path_with_system_directories().to_string_lossy().into_owned()));
+    variables.push(("PATH".into(), path_for_sudo(&env::var("PATH").unwrap_or_default())));
     variables.push((CALLER_VARIABLE.into(), geteuid().to_string()));
     // Both processes must agree on whether the local cluster is a simulated one.
     if let Some(state) = paths::state_directory(copepod_client::os::home_directory()) {
@@ -116,12 +154,13 @@ fn run_through_sudo(purpose: &str) -> CliResult {
     let status = sudo.status().context("cannot run sudo")?;
 
     match status.code() {
-        Some(0) => Ok(()),
+        Some(0) => Ok(true),
+        Some(ANSWERED_NO) => Ok(false),
         Some(REPORTED_FAILURE) => std::process::exit(1),
         Some(1) => {
             let fix = if has_terminal { "as root" } else { "as root, or in a terminal if sudo needs a password" };
             let failure = CliError::new(format!("root is needed to {purpose}, and sudo refused"));
-            Err(failure.hint(format!("run this command {fix}; {WITHOUT_ROOT}")))
+            Err(failure.hint(format!("run this command {fix}{alternative}")))
         }
         _ => Err(CliError::new(format!("the command failed under sudo ({status})"))),
     }
@@ -140,7 +179,8 @@ fn sudo_arguments(variables: &[(String, String)], has_terminal: bool) -> Vec<Str
         arguments.push(format!("--preserve-env={}", names.join(",")));
     }
 
-    arguments.push("env".to_owned());
+    // Without `secure_path`, sudo would search the caller's PATH.
+    arguments.push("/usr/bin/env".to_owned());
     arguments.extend(plain.iter().map(|(name, value)| format!("{name}={value}")));
     arguments
 }
@@ -151,6 +191,16 @@ fn is_secret(name: &str, value: &str) -> bool {
     ["TOKEN", "KEY", "PASSWORD", "SECRET"].iter().any(|word| name.contains(word)) || may_be_url && value.contains('@')
 }
 
+/// Returns the PATH of the process that sudo runs. The system's programs come first, so that root does not run a user's
+/// program of the same name. The caller's absolute directories follow, for systems that keep programs elsewhere.
+fn path_for_sudo(path_of_caller: &str) -> String {
+    let others = path_of_caller.split(':').filter(|it| it.starts_with('/') && !SYSTEM_DIRECTORIES.contains(it));
+    let directories: Vec<&str> = SYSTEM_DIRECTORIES.into_iter().chain(others).collect();
+
+    directories.join(":")
+}
+
+/// Returns root's own PATH, followed by the system directories that it is missing.
 fn path_with_system_directories() -> OsString {
     let path = env::var_os("PATH").unwrap_or_else(|| "/usr/bin:/bin".into());
     let mut directories: Vec<PathBuf> = env::split_paths(&path).collect();
@@ -187,8 +237,8 @@ mod tests {
 
     #[test]
     fn sudo_asks_for_a_password_only_at_a_terminal() {
-        assert_eq!(arguments(&[("COPEPOD_LAB", "a")], true), "env COPEPOD_LAB=a");
-        assert_eq!(arguments(&[("COPEPOD_LAB", "a")], false), "-n env COPEPOD_LAB=a");
+        assert_eq!(arguments(&[("COPEPOD_LAB", "a")], true), "/usr/bin/env COPEPOD_LAB=a");
+        assert_eq!(arguments(&[("COPEPOD_LAB", "a")], false), "-n /usr/bin/env COPEPOD_LAB=a");
     }
 
     #[test]
@@ -196,7 +246,34 @@ mod tests {
         let variables =
             [("COPEPOD_TOKEN", "hidden"), ("https_proxy", "http://ada:hidden@proxy"), ("PATH", "/home/ada@corp/bin")];
 
-        assert_eq!(arguments(&variables, true), "--preserve-env=COPEPOD_TOKEN,https_proxy env PATH=/home/ada@corp/bin");
+        assert_eq!(
+            arguments(&variables, true),
+            "--preserve-env=COPEPOD_TOKEN,https_proxy /usr/bin/env PATH=/home/ada@corp/bin"
+        );
+    }
+
+    #[test]
+    fn root_searches_the_system_first_and_no_relative_directory() {
+        assert_eq!(
+            path_for_sudo("/home/ada/bin:.::node_modules/.bin:/usr/bin"),
+            "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin:/home/ada/bin"
+        );
+    }
+
+    #[test]
+    fn the_program_under_sudo_is_the_first_word_after_env() {
+        let cases = [
+            ("/usr/local/bin/copepod down", Some("copepod")),
+            ("/usr/bin/env PATH=/home/ada/copepod A=b copepod down", Some("copepod")),
+            ("/usr/bin/make -C /home/ada/copepod", Some("make")),
+            ("/usr/bin/env PATH=/home/ada/copepod bash", Some("bash")),
+            ("/usr/bin/env", None),
+            ("", None),
+        ];
+
+        for (command, program) in cases {
+            assert_eq!(program_of(command), program.map(OsStr::new), "{command}");
+        }
     }
 
     #[test]

@@ -128,7 +128,8 @@ pub async fn examine_for_local_cluster(node: NodeRole) -> Vec<MachineCheck> {
     checks
 }
 
-/// `command` becomes part of the names of the trial's directories and cgroup.
+/// Checks that a node can run pods and set up their network. `command` becomes part of the names of the trial's
+/// directories and cgroup.
 async fn examine_node(node: &NodeRole, command: &str, features: &[NetworkFeature]) -> Vec<MachineCheck> {
     let distribution = Distribution::of_this_machine();
     let id = format!("copepod-{command}-{:08x}", rand::random::<u32>());

@@ -1,7 +1,7 @@
-//! What a simulated node runs in the place of a pod.
+//! What a simulated node runs instead of a pod.
 //!
 //! Such a node has no privileges and starts no process, but its workers are the real ones. They would probe addresses at
-//! which nothing listens, mount file systems, change the owners of files, and wait for ever for an init container. So
+//! which nothing listens, mount file systems, change the owners of files, and wait forever for an init container. So
 //! they get a copy of the pod that asks for none of this. The object in the cluster stays as it is.
 
 use copepod_api::compose::{GROUPS_ANNOTATION_PREFIX, POPULATE_ANNOTATION, USER_ANNOTATION_PREFIX};

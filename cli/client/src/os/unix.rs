@@ -63,6 +63,12 @@ pub fn file_mode(metadata: &Metadata) -> Option<u32> {
     Some(metadata.mode())
 }
 
+/// Returns whether this process is root's, while the path or its nearest existing ancestor belongs to another user.
+pub fn is_foreign_to_root(path: &Path) -> bool {
+    nix::unistd::geteuid().is_root()
+        && path.ancestors().find_map(|it| it.metadata().ok()).is_some_and(|nearest| nearest.uid() != 0)
+}
+
 /// Raw mode of the terminal, which passes on every key. Dropping it restores the terminal.
 pub struct RawMode(Termios);
 

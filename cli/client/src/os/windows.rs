@@ -95,6 +95,10 @@ pub fn file_mode(_metadata: &Metadata) -> Option<u32> {
     None
 }
 
+pub fn is_foreign_to_root(_path: &Path) -> bool {
+    false
+}
+
 /// Keys arrive, and output is read, as the escape sequences of a Unix terminal.
 pub struct RawMode {
     input: CONSOLE_MODE,
