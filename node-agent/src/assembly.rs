@@ -212,7 +212,7 @@ impl LowerLayers {
         Ok(LowerLayers {
             images: Arc::new(ImageManager::new(backends.images.clone(), pushed.clone(), view.clone(), events.clone())),
             devices: Arc::new(DeviceManager::new(Box::new(DeviceCheckpoint(journal.clone())))),
-            storage: Arc::new(LocalVolumes::new(&node.data_dir)),
+            storage: Arc::new(LocalVolumes::new(&node.data_dir, node.disk_policy)),
             csi: Arc::new(csi),
             node: Arc::new(node),
             statuses: Arc::default(),

@@ -13,6 +13,7 @@ use std::{
 
 use clap::{Args, Subcommand};
 use copepod_api::{Timestamp, backups::BackupScheduleOptions, compose};
+use copepod_archive::{CopyDisk, machine_disk};
 use copepod_backup::{BackupReport, BackupRetention, BackupScope, ClusterLineage, LINEAGE_NAMESPACE};
 use copepod_base::{AtomicFile, Durability};
 use copepod_client::{
@@ -26,7 +27,7 @@ use kube_core::params::ListParams;
 use tokio::runtime::Handle;
 
 use self::{cluster::RemoteCluster, location::is_repository};
-use super::restore;
+use super::{local_room::BoundedWriter, restore};
 
 const EXAMPLES: &str = "Examples:
   copepod backup cluster.backup
@@ -122,12 +123,15 @@ fn back_up(cluster: &RemoteCluster, backup: &Backup, scope: &BackupScope) -> Cli
     }
     let password = backup.repository.password()?;
     if scope.volumes.is_none() {
-        let (summary, _) = to_file(path, password.as_deref(), |out| cluster.copy_state(out), |_| true)?;
+        // The state alone is small, and is often saved just before a nearly full machine is repaired.
+        let (summary, _) =
+            to_file(path, &CopyDisk::dedicated(path), password.as_deref(), |out| cluster.copy_state(out), |_| true)?;
         eprintln!("{}: {}, all well", path.display(), describe(&summary));
         return Ok(());
     }
     let save = |out: &mut dyn Write| copepod_backup::save_to_stream(cluster, scope, out);
-    let (report, written) = to_file(path, password.as_deref(), save, |report| report.problems().is_empty())?;
+    let (report, written) =
+        to_file(path, &machine_disk(path), password.as_deref(), save, |report| report.problems().is_empty())?;
     if written != *path {
         eprintln!("{} is unchanged, because this backup is incomplete", path.display());
     }
@@ -137,6 +141,7 @@ fn back_up(cluster: &RemoteCluster, backup: &Backup, scope: &BackupScope) -> Cli
 /// The file gets its name only once it is durable, and replaces an earlier one only if it `is_good`. Returns that name.
 fn to_file<T>(
     path: &Path,
+    disk: &CopyDisk,
     password: Option<&str>,
     write: impl FnOnce(&mut dyn Write) -> io::Result<T>,
     is_good: fn(&T) -> bool,
@@ -151,7 +156,7 @@ fn to_file<T>(
     let written = AtomicFile::create(path, 0o600).and_then(|mut file| {
         // A second backup to this file replaces the temporary one, and its content may be unfinished.
         let inode = || fs::metadata(path.with_added_extension("new")).map(|file| file.ino());
-        let (own, done) = (inode()?, write(&mut file)?);
+        let (own, done) = (inode()?, write(&mut BoundedWriter { file: &mut file, room: disk.claim() })?);
         if inode().ok() != Some(own) {
             // Dropping it would delete the other backup's file.
             std::mem::forget(file);

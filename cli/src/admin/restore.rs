@@ -7,12 +7,14 @@ mod images;
 mod lost_nodes;
 mod outcomes;
 mod rehearsal;
+mod sizes;
 mod state;
 mod survivors;
 mod terminating;
 mod volumes;
 
 use std::{
+    cell::{OnceCell, RefCell},
     fs, io,
     os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
@@ -36,7 +38,10 @@ use self::{
     outcomes::{VolumeOutcome, each_volume},
     volumes::VolumeRestore,
 };
-use super::backup::{blocking, cluster::RemoteCluster};
+use super::{
+    backup::{blocking, cluster::RemoteCluster},
+    local_room,
+};
 use crate::settings::ServerIdentityArgs;
 
 const EXAMPLES: &str = "Examples:
@@ -64,6 +69,9 @@ pub struct Restore {
     /// Replace the files of a volume that is not empty; a local volume keeps the old ones for a day
     #[arg(long, requires = "data")]
     overwrite: bool,
+    /// Verify the backup, then delete the volume's old files for good before writing the new ones; for a disk without room for both
+    #[arg(long, requires = "overwrite", conflicts_with_all = ["lost_node", "to_directory"])]
+    discard_old_files: bool,
     /// Restore while a pod has the volume mounted; NFS and CSI volumes require this
     #[arg(long, requires = "volumes")]
     in_use: bool,
@@ -101,16 +109,35 @@ pub async fn run(restore: Restore, global: &Global) -> CliResult {
         .await;
     };
     let Restore {
-        check, lost_node, yes, overwrite, in_use, node, to_namespace, to_claim, to_directory, backup, ..
+        check,
+        lost_node,
+        yes,
+        overwrite,
+        discard_old_files,
+        in_use,
+        node,
+        to_namespace,
+        to_claim,
+        to_directory,
+        backup,
+        ..
     } = restore;
-    let options = RestoreOptions { overwrite, in_use, check, ..RestoreOptions::default() };
+    let options = RestoreOptions { overwrite, in_use, check, discards: discard_old_files, ..RestoreOptions::default() };
     if let Some(directory) = to_directory {
         return blocking(move |runtime| extract_all(&backup, &selector, &directory, &options, runtime)).await;
     }
     let client = connect(global).await?;
     blocking(move |runtime| {
         let cluster = RemoteCluster::new(&client, runtime);
-        let volumes = VolumeRestore { cluster, options, node, namespace: to_namespace, name: to_claim };
+        let volumes = VolumeRestore {
+            cluster,
+            options,
+            node,
+            namespace: to_namespace,
+            name: to_claim,
+            sizes: OnceCell::new(),
+            checked: RefCell::default(),
+        };
         DataRestore { volumes, choice: backup, selector, lost_nodes: lost_node, is_confirmed: yes }.run()
     })
     .await
@@ -144,11 +171,8 @@ fn extract(
     }
     // Closed to other users: the files keep their owners and modes, set-user-id included.
     let root = directory.join(&volume.namespace).join(&volume.name);
-    copepod_archive::check_restore(
-        &root,
-        &root,
-        &RestoreOptions { n_bytes: volume.totals.n_bytes, ..options.clone() },
-    )?;
+    copepod_archive::check_overwrite(&root, options)?;
+    local_room::check(&root, volume.totals.estimated_space())?;
     fs::DirBuilder::new().recursive(true).mode(0o700).create(&root)?;
     Ok(VolumeOutcome::Read(copepod_backup::extract_volume(backup, &root)?, format!("written to {}", root.display())))
 }

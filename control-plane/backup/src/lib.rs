@@ -31,7 +31,7 @@ pub use repository::{
     BackupCatalog, BackupManifest, BackupRepository, BackupRetention, ClaimCopy, ClusterLineage, LINEAGE_NAMESPACE,
     PruneSummary,
 };
-pub use restore::{BackupReader, check_volume, extract_volume, send_volume};
+pub use restore::{BackupReader, check_and_measure_volume, check_volume, extract_volume, measure_volume, send_volume};
 pub use save::{BackupReport, BackupScope, BackupSource};
 pub use store::{BackupStore, DirectoryStore, S3Store};
 pub use stream::{BackupStreamReader, STREAM_BEGINNING, save_to_stream};

@@ -22,7 +22,12 @@ mod read;
 mod retention;
 mod write;
 
-use std::{collections::BTreeSet, io, num::NonZeroU32, sync::Arc};
+use std::{
+    collections::BTreeSet,
+    io,
+    num::NonZeroU32,
+    sync::{Arc, Mutex},
+};
 
 use copepod_api::{Timestamp, time::SignedDuration};
 use copepod_archive::{PackId, PackRange, about, malformed};
@@ -72,6 +77,8 @@ pub struct BackupRepository {
     lineage: ClusterLineage,
     /// The folder in which it reads and writes packs.
     folder: &'static str,
+    /// The names of the packs that the present backup has begun to store.
+    new_packs: Arc<Mutex<Vec<String>>>,
 }
 
 /// One backup of a repository.
@@ -178,7 +185,14 @@ impl BackupRepository {
 
     fn new(store: Arc<dyn BackupStore>, cipher: PieceCipher, settings: Vec<u8>) -> BackupRepository {
         let (cipher, settings) = (Arc::new(cipher), settings.into());
-        BackupRepository { store, cipher, settings, lineage: ClusterLineage::default(), folder: PACKS }
+        BackupRepository {
+            store,
+            cipher,
+            settings,
+            lineage: ClusterLineage::default(),
+            folder: PACKS,
+            new_packs: Arc::default(),
+        }
     }
 
     fn for_images(&self) -> BackupRepository {

@@ -5,7 +5,10 @@ use std::{
     path::Path,
 };
 
-use copepod_archive::{ArchiveRecord, RecordVerifier, TreeChecker, TreeExtractor, TreeTotals, VolumeLink, malformed};
+use copepod_archive::{
+    ArchiveRecord, DiskSpace, RecordVerifier, TreeChecker, TreeExtractor, TreeTotals, VolumeLink, machine_disk,
+    malformed, space_of_record, space_sum,
+};
 
 use crate::{SavedImage, SavedVolume};
 
@@ -29,21 +32,45 @@ pub trait BackupReader: Send {
 
 /// Reads the present volume and verifies every chunk.
 pub fn check_volume(backup: &mut dyn BackupReader) -> io::Result<TreeTotals> {
+    check_and_measure_volume(backup).map(|(totals, _)| totals)
+}
+
+/// Does the same, and also returns what the volume takes of a disk.
+pub fn check_and_measure_volume(backup: &mut dyn BackupReader) -> io::Result<(TreeTotals, DiskSpace)> {
     let mut checker = TreeChecker::default();
     let mut verifier = RecordVerifier::checking()?;
+    let mut size = DiskSpace::default();
     loop {
         let (record, soundness) = verifier.read(&mut || backup.next_record())?;
         if !checker.check(&record)? {
-            return Ok(checker.totals);
+            return Ok((checker.totals, size));
         }
         soundness.map_err(|error| copepod_archive::about(checker.path())(error))?;
+        size = space_sum(size, space_of_record(&record));
+    }
+}
+
+/// Reads the present volume without verifying its chunks, and returns what it takes of a disk.
+pub fn measure_volume(backup: &mut dyn BackupReader) -> io::Result<DiskSpace> {
+    let mut checker = TreeChecker::default();
+    let mut size = DiskSpace::default();
+    loop {
+        let record = backup.next_record()?;
+        if !checker.check(&record)? {
+            return Ok(size);
+        }
+        size = space_sum(size, space_of_record(&record));
     }
 }
 
 /// Writes the present volume into a directory, in place of what is there.
 pub fn extract_volume(backup: &mut dyn BackupReader, directory: &Path) -> io::Result<TreeTotals> {
+    let room = machine_disk(directory).claim();
     let mut extractor = TreeExtractor::begin(directory)?;
-    extractor.write_all(&mut || backup.next_record())?;
+    extractor.write_all(&mut || {
+        let record = backup.next_record()?;
+        room.spend(space_of_record(&record)).map(|()| record)
+    })?;
     extractor.commit()
 }
 

@@ -344,11 +344,13 @@ fn a_node_that_cannot_write_says_why_and_keeps_its_files() {
     let mut backup = repository.reader(repository.manifest(&cluster.save(&repository).0).unwrap());
     for (root, refusal) in [("b/name", Some("Not a directory")), ("a", None)] {
         let ((mut near, mut far), root) = (linked(), cluster.path(root));
-        let node =
-            std::thread::spawn(move || match copepod_archive::receive_tree(&mut far, || TreeExtractor::begin(&root)) {
+        let room = copepod_archive::CopyDisk::dedicated(&cluster.path("a")).claim();
+        let node = std::thread::spawn(move || {
+            match copepod_archive::receive_tree(&mut far, &room, || TreeExtractor::begin(&root)) {
                 Ok(extractor) => extractor.commit().map(drop),
                 Err(error) => far.send(&ArchiveRecord::Failed(error.to_string())),
-            });
+            }
+        });
         backup.next_volume().unwrap();
         let sent = send_volume(&mut *backup, &mut near).err().map(|error| error.to_string());
         assert_eq!(sent.is_some(), refusal.is_some(), "{sent:?}");

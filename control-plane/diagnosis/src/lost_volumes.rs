@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use copepod_api::{
     Key, NodeReadiness, Object,
-    persistent_volumes::{self, AWAITS_RESTORE_ANNOTATION, MISSING_ON_ANNOTATION},
+    persistent_volumes::{self, AWAITS_RESTORE_ANNOTATION, AWAITS_RESTORE_UNTIL_DONE, MISSING_ON_ANNOTATION},
     resource::{NODES, PERSISTENT_VOLUME_CLAIMS},
     time::rfc3339,
 };
@@ -43,6 +43,9 @@ pub fn explain(inquiry: &mut Inquiry<'_>, pods: &[&Object]) {
 }
 
 pub fn explain_claim(inquiry: &mut Inquiry<'_>, claim: &Object) {
+    if claim.meta.annotations.get(AWAITS_RESTORE_ANNOTATION) == Some(AWAITS_RESTORE_UNTIL_DONE) {
+        explain_unfinished_restore(inquiry, claim);
+    }
     let Some(node) = node_without_volume(inquiry.view, claim) else { return standbys::explain(inquiry, claim) };
     let (namespace, name) = (claim.key.namespace(), claim.key.name());
     let message = format!("the volume of PVC {name} is lost: its directory is missing on node {node}");
@@ -74,6 +77,19 @@ pub fn explain_claim(inquiry: &mut Inquiry<'_>, claim: &Object) {
     let give_up = format!("to give up the data instead of all this: `copepod delete -n {namespace} pvc/{name}{pods}`");
     let bring_back = format!("bring the directory back on node {node}, or restore it from a backup: {restore}");
     inquiry.findings.push(finding.cure(bring_back).cure(give_up));
+}
+
+/// Reports a restore that is running or was interrupted, unless a pod that waits for it has been reported.
+fn explain_unfinished_restore(inquiry: &mut Inquiry<'_>, claim: &Object) {
+    if inquiry.findings.iter().any(|finding| finding.cause == Cause::ContainerWaiting) {
+        return;
+    }
+
+    let (namespace, name) = (claim.key.namespace(), claim.key.name());
+    let message = format!("a restore of PVC {name} has begun but not finished, so no pod can use it");
+    let restore = restores::claim_command(inquiry, namespace, name, " --overwrite");
+    let fix = format!("if the restore was interrupted, run it again: {restore}");
+    inquiry.findings.push(Finding::new(Cause::Condition, claim, message).cure(fix));
 }
 
 fn is_running(pod: &Object) -> bool {

@@ -124,7 +124,7 @@ async fn ask_node(backups: &ClusterBackups, task: &LocalTask) -> io::Result<()> 
         None => VolumeOperation::Remove,
     };
     let place = VolumePlace::Local { handle: task.handle.clone() };
-    let transfer = VolumeTransfer { namespace, claim, place, operation, companions: Vec::new() };
+    let transfer = VolumeTransfer { namespace, claim, place, operation, companions: Vec::new(), size: None };
     backups.ask_node::<NodeGreeting>(&task.node, transfer).await.map(drop)
 }
 

@@ -97,7 +97,9 @@ impl VolumeMoves {
     {
         let (namespace, claim, place) =
             (String::new(), String::new(), VolumePlace::Local { handle: handle.to_owned() });
-        self.backups.ask_node(node, VolumeTransfer { namespace, claim, place, operation, companions: Vec::new() }).await
+        self.backups
+            .ask_node(node, VolumeTransfer { namespace, claim, place, operation, companions: Vec::new(), size: None })
+            .await
     }
 }
 

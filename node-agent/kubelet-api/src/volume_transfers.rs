@@ -4,6 +4,7 @@ mod backup;
 mod hooks;
 mod moves;
 mod orders;
+mod restore_room;
 mod standbys;
 
 use std::{
@@ -15,8 +16,8 @@ use std::{
 use bytes::Bytes;
 use copepod_api::{Status, persistent_volumes};
 use copepod_archive::{
-    ArchiveRecord, NodeGreeting, ProgressCheck, RestoreOptions, TreeExtractor, VolumeLink, VolumeOperation,
-    VolumePlace, VolumeTransfer,
+    ArchiveRecord, FREE_SPACE_ADVICE, NodeGreeting, NodeRoom, ProgressCheck, RestoreGreeting, RestoreOptions,
+    TreeExtractor, VolumeLink, VolumeOperation, VolumePlace, VolumeTransfer,
 };
 use copepod_base::task;
 use copepod_cluster_client::EventRecorder;
@@ -32,7 +33,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::{CancellationToken, PollSender};
 use tonic::Streaming;
 
-use self::backup::VolumeBackup;
+use self::{backup::VolumeBackup, restore_room::RestoreRoom};
 use crate::frames::TunnelSender;
 
 /// Messages that have arrived and wait for the disk.
@@ -60,6 +61,10 @@ impl VolumeTransfers {
         events: Arc<EventRecorder>,
         images: Arc<ImageManager>,
     ) -> Arc<VolumeTransfers> {
+        if let Err(error) = copepod_archive::record_disk_policy(&node.memory_dir, &node.data_dir, node.disk_policy) {
+            tracing::warn!(%error, "failed to record the disk policy; backups to this machine use the default one");
+        }
+
         let transfers = Arc::new(VolumeTransfers { node, workers, storage, csi, runtime, events, images });
         backup::recover(&transfers);
         standbys::recover(&transfers.storage);
@@ -87,7 +92,7 @@ pub async fn answer(
         if let Err(error) = carry_out(&transfers, &request, &mut link, &gone) {
             let (namespace, claim) = (&request.namespace, &request.claim);
             tracing::info!(namespace, claim, operation = ?request.operation, %error, "a volume operation failed");
-            let _ = link.send(&ArchiveRecord::Failed(format!("node {}: {error}", transfers.node.name)));
+            let _ = link.send(&ArchiveRecord::Failed(format!("node {}: {}", transfers.node.name, with_advice(&error))));
         }
     });
     let receive = async move {
@@ -100,6 +105,14 @@ pub async fn answer(
     tokio::select! {
         done = work => done.map_err(Status::internal),
         never = receive => never,
+    }
+}
+
+/// Describes a failure, and says what to do if the cause is a full disk.
+fn with_advice(error: &io::Error) -> String {
+    match error.kind() {
+        io::ErrorKind::StorageFull => format!("{error}; {FREE_SPACE_ADVICE}"),
+        _ => error.to_string(),
     }
 }
 
@@ -145,7 +158,9 @@ fn carry_out(
                 check,
             )?);
         }
-        VolumeOperation::Room => return link.send_document(&copepod_archive::room_at(storage.dir())?),
+        VolumeOperation::Room => {
+            return link.send_document(&NodeRoom { room: storage.disk().room()?, takes_ahead: true });
+        }
         VolumeOperation::MoveOut => return moves::send(transfers, request, link, check),
         VolumeOperation::MoveIn => return moves::receive(transfers, request, link),
         VolumeOperation::StandbyOut => return standbys::send(transfers, &request.namespace, link, check),
@@ -171,26 +186,53 @@ fn restore(
     options: &RestoreOptions,
     link: &mut VolumeLink,
 ) -> io::Result<()> {
-    let (storage, greeting) = (&transfers.storage, NodeGreeting { node: transfers.node.name.clone() });
+    let storage = &transfers.storage;
     let handle = if let VolumePlace::Local { handle } = &request.place { Some(handle.as_str()) } else { None };
-    // An obsolete copy is set aside whole, and is no reason to refuse.
-    let overwrite = options.overwrite || handle.is_some_and(|handle| storage.is_superseded(handle));
-    let options = &RestoreOptions { overwrite, ..options.clone() };
+    let asked = options;
+
+    // An obsolete copy is set aside whole, and is no reason to refuse. It may have writes that exist nowhere else.
+    let is_obsolete = handle.is_some_and(|handle| storage.is_superseded(handle));
+    let discards = asked.discards && asked.overwrite && !is_obsolete;
+    let options = &RestoreOptions { overwrite: asked.overwrite || is_obsolete, discards, ..asked.clone() };
     let root = root_of(transfers, &request.place)?;
     let lock = (!options.check).then(|| transfers.storage.lock(&request.namespace, &request.claim)).transpose()?;
     check_restore(transfers, request, options, &root)?;
-    link.send_document(&greeting)?;
+
+    let room = RestoreRoom::measure(transfers, handle, &root, options)?;
+    room.check(asked.overwrite && !is_obsolete)?;
+    let greeting =
+        RestoreGreeting { node: transfers.node.name.clone(), discards: asked.discards, growth: room.growth() };
     if options.check {
-        return Ok(());
+        return link.send_document(&greeting);
     }
+    let claim = room.claim()?;
+    link.send_document(&greeting)?;
+
     let mut write = |directory: &Path| {
-        let begin = || std::fs::create_dir_all(directory).and_then(|()| TreeExtractor::begin(directory));
-        let extractor = copepod_archive::receive_tree(link, begin)?;
+        // The client sends the first record only after it has marked the PVC, so that its pods wait.
+        let extractor = copepod_archive::receive_tree(link, &claim, || {
+            std::fs::create_dir_all(directory)?;
+            if discards {
+                check_restore(transfers, request, options, &root)?;
+                tracing::warn!(
+                    namespace = request.namespace,
+                    claim = request.claim,
+                    "discarding the files of a volume"
+                );
+                match handle.filter(|_| directory != root) {
+                    Some(handle) => storage.discard(handle)?,
+                    None => copepod_archive::empty_directory(&root)?,
+                }
+            }
+            TreeExtractor::begin(directory)
+        })?;
         // A pod that had the volume before the lock was taken may have started meanwhile.
-        check_restore(transfers, request, &RestoreOptions { n_bytes: 0, ..options.clone() }, &root)?;
+        check_restore(transfers, request, options, &root)?;
         extractor.commit()
     };
-    let keeps_files = handle.is_some_and(|handle| !storage.is_superseded(handle))
+    let keeps_files = handle.is_some()
+        && !is_obsolete
+        && !discards
         && copepod_archive::is_vacant(&root).is_ok_and(|is_vacant| !is_vacant);
     let mut totals = match handle {
         Some(handle) => storage.restore_into(handle, options, write)?,
@@ -246,8 +288,7 @@ fn check_restore(
             return Err(io::Error::other(format!("something is mounted at {}; unmount it first", mount.display())));
         }
     }
-    // A directory with a limit shows that as the size of its disk.
-    copepod_archive::check_restore(root, if is_local { transfers.storage.dir() } else { root }, options)
+    copepod_archive::check_overwrite(root, options)
 }
 
 /// Whether a volume may be restored while this pod uses it.

@@ -32,8 +32,8 @@ use copepod_api::{
     pod::obstacles::VolumeFailureKind,
     volume_copies::{self, CopyClaim, CopyRole, VolumeRecord},
 };
-use copepod_archive::is_vacant;
-use copepod_base::{lock, task};
+use copepod_archive::{CopyDisk, is_vacant};
+use copepod_base::{disk::DiskPolicy, lock, task};
 use copepod_volumes::VolumeFailure;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use tokio::sync::Notify;
@@ -66,6 +66,7 @@ pub struct LocalVolumes {
     is_used: AtomicBool,
     pub pauses: freezer::PodPauses,
     dir: PathBuf,
+    disk: CopyDisk,
     /// Volumes whose files were removed, which is not reported yet.
     removed: Mutex<Vec<String>>,
     came: Notify,
@@ -86,7 +87,7 @@ impl Drop for RestoreLock<'_> {
 }
 
 impl LocalVolumes {
-    pub fn new(data_dir: &Path) -> LocalVolumes {
+    pub fn new(data_dir: &Path, policy: DiskPolicy) -> LocalVolumes {
         freezer::FrozenPods::thaw_all(&data_dir.join("storage"));
         LocalVolumes {
             state: Mutex::default(),
@@ -95,6 +96,7 @@ impl LocalVolumes {
             is_used: AtomicBool::new(data_dir.join("storage").exists()),
             pauses: freezer::PodPauses::default(),
             dir: data_dir.join("storage"),
+            disk: CopyDisk::new(&data_dir.join("storage"), policy),
             removed: Mutex::default(),
             came: Notify::new(),
             restoring: Mutex::default(),
@@ -103,6 +105,11 @@ impl LocalVolumes {
 
     pub fn dir(&self) -> &Path {
         &self.dir
+    }
+
+    /// Returns the disk of the volumes, which every copy asks for room.
+    pub fn disk(&self) -> &CopyDisk {
+        &self.disk
     }
 
     /// Whether this node may have a copy of a volume. It uses no disk.
@@ -206,10 +213,12 @@ impl LocalVolumes {
         let hold =
             claim.metadata.annotations.as_ref().and_then(|annotations| annotations.get(AWAITS_RESTORE_ANNOTATION));
         if hold.is_some_and(|hold| hold != AWAITS_RESTORE_IF_LOST || self.is_lost(volume)) {
-            let what = format!(
-                "persistentvolumeclaim {name:?} waits for its data from a backup; to go on without, \
-                 remove its annotation {AWAITS_RESTORE_ANNOTATION}"
-            );
+            let way_out = if hold.is_some_and(|hold| hold != AWAITS_RESTORE_IF_LOST) && self.is_lost(volume) {
+                "the volume has no files, and a restore has begun but not finished".to_owned()
+            } else {
+                format!("to go on without, remove its annotation {AWAITS_RESTORE_ANNOTATION}")
+            };
+            let what = format!("persistentvolumeclaim {name:?} waits for its data from a backup; {way_out}");
             return Err(VolumeFailure { kind: VolumeFailureKind::AwaitsRestore, what });
         }
         if let Some(hold) = volume_copies::adoption_hold(claim) {

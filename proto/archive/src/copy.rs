@@ -68,16 +68,23 @@ pub(crate) fn update_copy(source: &File, target: &File, size: u64, check: Progre
     if is_new {
         return read_blocks(source, 0..size, check, &mut |offset, block| target.write_all_at(block, offset));
     }
+    in_stripes(size, &|range| update_range(source, target, range, check)).map(drop)
+}
+
+/// Divides the first `size` bytes of a file among threads. Returns the results in the order of the ranges.
+pub(crate) fn in_stripes<T: Send>(
+    size: u64,
+    work: &(dyn Fn(Range<u64>) -> io::Result<T> + Sync),
+) -> io::Result<Vec<T>> {
     if size < PARALLEL_BYTES {
-        return update_range(source, target, 0..size, check);
+        return Ok(vec![work(0..size)?]);
     }
     let n_threads = std::thread::available_parallelism().map_or(1, |n| n.get().min(THREADS_MAX)) as u64;
     let stripe = size.div_ceil(n_threads).next_multiple_of(BLOCK_BYTES);
     std::thread::scope(|scope| {
         let ranges = (0..n_threads).map(|n| (n * stripe).min(size)..((n + 1) * stripe).min(size));
-        let threads: Vec<_> =
-            ranges.map(|range| scope.spawn(move || update_range(source, target, range, check))).collect();
-        threads.into_iter().try_for_each(|thread| thread.join().unwrap_or_else(|it| std::panic::resume_unwind(it)))
+        let threads: Vec<_> = ranges.map(|range| scope.spawn(move || work(range))).collect();
+        threads.into_iter().map(|thread| thread.join().unwrap_or_else(|it| std::panic::resume_unwind(it))).collect()
     })
 }
 

@@ -50,6 +50,21 @@ pub fn is_vacant(root: &Path) -> io::Result<bool> {
     Ok(true)
 }
 
+/// Removes all that somebody has put into a directory. Returns when the disk counts the space as free.
+pub fn empty_directory(root: &Path) -> io::Result<()> {
+    let root = open_root(root)?;
+    let names = names(&root)?.collect::<io::Result<Vec<_>>>()?;
+    for name in names.iter().filter(|name| *name != b"lost+found") {
+        remove_entry(root.as_fd(), name)?;
+    }
+    Ok(syncfs(&root)?)
+}
+
+/// Returns where an extraction into `root` that was cut off has left its files. The next one removes them.
+pub fn unfinished_tree(root: &Path) -> PathBuf {
+    root.join(STAGING)
+}
+
 /// The file that chunks belong to.
 struct OpenFile {
     file: File,

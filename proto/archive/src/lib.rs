@@ -4,6 +4,7 @@
 //! one name, and each step goes from an open directory to an entry of it, without following a link or crossing a mount.
 
 mod attributes;
+mod block_tags;
 mod checker;
 mod chunks;
 mod consistency;
@@ -13,11 +14,14 @@ mod extract;
 mod file_status;
 mod framing;
 mod link;
+mod machine_disk;
 mod mirror;
 mod ordered_work;
 mod record;
 mod removal;
+mod room;
 mod sender;
+mod sizes;
 mod snapshot;
 mod staging;
 #[cfg(test)]
@@ -33,22 +37,25 @@ pub use checker::{CHUNKS_MAX, ENTRIES_MAX, TreeChecker, TreeTotals};
 pub use consistency::{ConsistencyLevel, VolumeConsistency};
 pub use copepod_api::volume_moves::{DiskSpace, MoveReport, MoveRequest, PlannedMove, size_for_people};
 pub use copy::ProgressCheck;
-pub use extract::{TreeExtractor, is_vacant};
+pub use extract::{TreeExtractor, empty_directory, is_vacant, unfinished_tree};
 pub use framing::{RecordReader, RecordWriter};
 pub use link::VolumeLink;
+pub use machine_disk::{machine_disk, record_disk_policy};
 pub use mirror::{
-    MirrorKey, MirrorProgress, SpoolError, TreeMirror, apply_spool, receive_pass, room_at, space_of_tree, spool_pass,
+    MirrorKey, MirrorProgress, SpoolError, TreeMirror, apply_spool, receive_pass, space_of_tree, spool_pass,
 };
 pub use record::{
     ArchiveRecord, ChunkContent, ContentId, FileChunk, FileTime, InodeAttributes, PackId, PackRange, TreeEntry,
     TreeEntryKind,
 };
 pub use removal::remove_tree;
+pub use room::{CopyDisk, FREE_SPACE_ADVICE, RoomClaim, space_difference, space_sum};
+pub use sizes::{has_reflinks, space_freed_by, space_of_record};
 pub use snapshot::TreeSnapshot;
-pub use staging::StagingDirectory;
+pub use staging::{ScratchDirectory, StagingDirectory, StagingLimit};
 pub use transfer::{
-    CompanionVolume, HookTime, NodeGreeting, RestoreOptions, SaveGreeting, VolumeOperation, VolumePlace,
-    VolumeTransfer, check_restore, read_known, receive_tree, send_tree,
+    CompanionVolume, HookTime, NodeGreeting, NodeRoom, RestoreGreeting, RestoreOptions, RoundRequest, SaveGreeting,
+    VolumeOperation, VolumePlace, VolumeTransfer, check_overwrite, read_known, receive_tree, send_tree,
 };
 pub use verifier::{RecordSource, RecordVerifier, VerifiedRecord};
 pub use version::{has_files, tree_version};

@@ -3,15 +3,19 @@
 use std::{
     io::{self, BufReader, BufWriter, Read, Write},
     pin::Pin,
-    sync::mpsc::{self, RecvTimeoutError},
+    sync::{
+        Arc, Mutex, Weak,
+        mpsc::{self, RecvTimeoutError},
+    },
     time::{Duration, Instant},
 };
 
 use bytes::Bytes;
+use copepod_base::lock;
 use futures::{Sink, SinkExt, Stream, StreamExt};
 use tokio::runtime::Handle;
 
-use crate::{ArchiveRecord, RecordReader, RecordWriter};
+use crate::{ArchiveRecord, RecordReader, RecordWriter, RoomClaim, room::ClaimedRoom};
 
 /// The size of a message in a tunnel. Each wakes threads in three processes; servers of all releases take up to 1 MiB.
 const MESSAGE_BYTES: usize = 256 << 10;
@@ -25,10 +29,17 @@ const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a side that works without sending anything says that it is still there.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
 
+/// How often a receiver that waits for data reads the free space of its disk.
+const ROOM_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The room of the copy that a link feeds, for as long as that copy is being written.
+type FedCopy = Arc<Mutex<Weak<ClaimedRoom>>>;
+
 pub struct VolumeLink {
     pub reader: RecordReader<BufReader<Box<dyn Read + Send>>>,
     writer: RecordWriter<BufWriter<Box<dyn Write + Send>>>,
     flushed: Instant,
+    fed: FedCopy,
 }
 
 impl VolumeLink {
@@ -37,6 +48,7 @@ impl VolumeLink {
             reader: RecordReader::new(BufReader::new(Box::new(from)), 0),
             writer: RecordWriter::new(BufWriter::with_capacity(MESSAGE_BYTES, Box::new(to))),
             flushed: Instant::now(),
+            fed: FedCopy::default(),
         }
     }
 
@@ -46,8 +58,16 @@ impl VolumeLink {
         from: impl Stream<Item = io::Result<Bytes>> + Send + 'static,
         to: impl Sink<Bytes, Error = io::Error> + Send + 'static,
     ) -> VolumeLink {
-        let reader = MessageReader { runtime: runtime.clone(), messages: Box::pin(from), rest: Bytes::new() };
-        VolumeLink::new(reader, MessageWriter { runtime, messages: Box::pin(to), has_failed: false })
+        let fed = FedCopy::default();
+        let reader =
+            MessageReader { runtime: runtime.clone(), messages: Box::pin(from), rest: Bytes::new(), fed: fed.clone() };
+        let writer = MessageWriter { runtime, messages: Box::pin(to), has_failed: false };
+        VolumeLink { fed, ..VolumeLink::new(reader, writer) }
+    }
+
+    /// Makes a read that waits for a silent sender fail when this copy has to free its files.
+    pub(crate) fn give_way_for(&self, room: &RoomClaim) {
+        *lock(&self.fed) = Arc::downgrade(&room.0);
     }
 
     /// Returns the number of bytes that the record takes.
@@ -106,13 +126,28 @@ struct MessageReader {
     runtime: Handle,
     messages: Pin<Box<dyn Stream<Item = io::Result<Bytes>> + Send>>,
     rest: Bytes,
+    fed: FedCopy,
+}
+
+impl MessageReader {
+    async fn next_message(&mut self) -> io::Result<Bytes> {
+        let broken = || Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the connection broke"));
+        let fed = lock(&self.fed).upgrade();
+        let Some(room) = fed else { return self.messages.next().await.unwrap_or_else(broken) };
+
+        loop {
+            match tokio::time::timeout(ROOM_INTERVAL, self.messages.next()).await {
+                Ok(message) => return message.unwrap_or_else(broken),
+                Err(_) => room.check_held()?,
+            }
+        }
+    }
 }
 
 impl Read for MessageReader {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         while self.rest.is_empty() {
-            let broken = || Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the connection broke"));
-            self.rest = in_time(&self.runtime, async { self.messages.next().await.unwrap_or_else(broken) })?;
+            self.rest = in_time(&self.runtime.clone(), self.next_message())?;
         }
         let length = self.rest.len().min(into.len());
         into[..length].copy_from_slice(&self.rest.split_to(length));

@@ -17,18 +17,13 @@ mod tests;
 
 use std::{io, ops::Range, path::Path};
 
-use nix::sys::statvfs::statvfs;
 pub use receiver::receive_pass;
 pub use sender::{MirrorKey, TreeMirror};
 use serde::{Deserialize, Serialize};
 pub use spool::{SpoolError, apply_spool, spool_pass};
 
 use crate::{
-    ArchiveRecord, DiskSpace, ProgressCheck,
-    consistency::VolumeConsistency,
-    malformed,
-    staging::{room_and_free, space_of},
-    walk::walk,
+    ArchiveRecord, DiskSpace, ProgressCheck, consistency::VolumeConsistency, malformed, staging::space_of, walk::walk,
 };
 
 /// Fails for a tree that a mirror would not copy whole.
@@ -42,15 +37,6 @@ pub fn space_of_tree(root: &Path, check: ProgressCheck<'_>) -> io::Result<DiskSp
     })?;
     // Without the root, as in backups.
     Ok(DiskSpace { n_files: size.n_files.saturating_sub(1), ..size })
-}
-
-/// What may be written to the file system that has `path`, or will have it, before its node evicts pods.
-pub fn room_at(path: &Path) -> io::Result<DiskSpace> {
-    let path = path.ancestors().find(|path| path.exists()).unwrap_or(path);
-    let disk = statvfs(path)?;
-    // btrfs has no fixed number of inodes.
-    let n_files = if disk.files() == 0 { u64::MAX } else { disk.files_free().saturating_sub(disk.files() / 20) };
-    Ok(DiskSpace { n_bytes: room_and_free(path)?.0, n_files })
 }
 
 /// The bytes of data that a pass has gone through so far, and how many of them it had to send.

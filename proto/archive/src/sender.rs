@@ -114,6 +114,26 @@ impl<'a> TreeSender<'a> {
         Ok(is_whole)
     }
 
+    /// Returns whether the other side has this chunk.
+    pub fn has_sent(&self, id: &ContentId) -> bool {
+        self.known.contains(id)
+    }
+
+    /// Ends chunks that were sent ahead and are no version of a file. The other side keeps them for the tree.
+    pub fn end_chunks_ahead(&mut self) -> io::Result<()> {
+        self.push_record(ArchiveRecord::Known(Vec::new()))
+    }
+
+    /// Sends the entry of a file whose chunks the caller sends.
+    pub fn send_entry(&mut self, entry: TreeEntry) -> io::Result<()> {
+        self.push_record(ArchiveRecord::Entry(entry))
+    }
+
+    /// Refers to a chunk that the other side has.
+    pub fn push_known_chunk(&mut self, offset: u64, length: u32, id: ContentId) -> io::Result<()> {
+        self.push_record(ArchiveRecord::Chunk(FileChunk { offset, length, id, content: ChunkContent::Known }))
+    }
+
     /// For a long stretch without anything to send.
     pub fn keep_alive(&mut self) -> io::Result<()> {
         self.link.keep_alive()
@@ -131,7 +151,7 @@ impl<'a> TreeSender<'a> {
         self.push(Outgoing::Record(record), n_bytes)
     }
 
-    fn push_chunk(&mut self, offset: u64, bytes: Bytes) -> io::Result<()> {
+    pub fn push_chunk(&mut self, offset: u64, bytes: Bytes) -> io::Result<()> {
         let n_bytes = size_of::<ArchiveRecord>() + bytes.len();
         self.push(Outgoing::Chunk { offset, bytes }, n_bytes)
     }

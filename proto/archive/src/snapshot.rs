@@ -9,9 +9,11 @@
 //! times too. All other files are compared with their copies.
 //!
 //! A settled file that the receiver has needs no copy until it changes. So a receiver that can take them gets such files
-//! before the first pass, straight from the tree (`snapshot/ahead.rs`).
+//! before the first pass, straight from the tree (`snapshot/ahead.rs`). If copies of the other files would not fit, it gets
+//! those too, and only the blocks that change afterwards are staged (`snapshot/blocks.rs`).
 
 mod ahead;
+mod blocks;
 mod kept_files;
 mod listing;
 mod replay;
@@ -31,13 +33,17 @@ use std::{
 
 use nix::sys::statfs::{BTRFS_SUPER_MAGIC, EXT4_SUPER_MAGIC, TMPFS_MAGIC, XFS_SUPER_MAGIC, statfs};
 
+pub(crate) use self::{
+    blocks::{BLOCKWISE_BYTES_MIN, BlockwiseFiles, FileBlock},
+    replay::CapturedBlocks,
+};
 use self::{
     kept_files::{CopyId, FileSlot, KeptContent, KeptFile, KeptFiles},
     listing::{ListedRecords, TreeListing},
     walks::{CheckingWalk, CopyingWalk, PlanningWalk},
 };
 use crate::{
-    ContentId, ProgressCheck, StagingDirectory, about,
+    ContentId, FREE_SPACE_ADVICE, ProgressCheck, StagingDirectory, about,
     copy::{checksum, write_back},
     file_status::FileStatus,
     sender::KnownIds,
@@ -78,6 +84,8 @@ pub struct TreeSnapshot {
     places: Vec<StagingDirectory>,
     has_reflinks: bool,
     known: KnownIds,
+    /// Is set if large files are captured block by block.
+    blockwise: Option<BlockwiseFiles>,
     /// Versions that are not copied, to leave room for files that are more likely to change.
     cold: HashSet<ContentId>,
     /// What all copies need, and what there was room for.
@@ -104,6 +112,7 @@ impl TreeSnapshot {
             places,
             has_reflinks: false,
             known: KnownIds::new(known),
+            blockwise: None,
             cold: HashSet::new(),
             space: (0, 0),
             files: KeptFiles::default(),
@@ -122,7 +131,7 @@ impl TreeSnapshot {
         let mut needed = 0;
         self.has_reflinks = self.survey(check, &mut |found, version| {
             n_files += 1;
-            if !self.is_known(found, version) {
+            if self.needs_whole_copy(found, version) {
                 needed += found.space();
             }
         })?;
@@ -136,11 +145,24 @@ impl TreeSnapshot {
         Ok(())
     }
 
+    /// Returns whether the planned copies would take more than half of the room. The other half is for files that begin
+    /// to change later, and for the application.
+    pub(crate) fn is_cramped(&self) -> bool {
+        !self.has_reflinks && self.space.0 > self.space.1 / 2
+    }
+
+    /// Plans again, to stage only those blocks of large files that the receiver is missing.
+    pub(crate) fn plan_blockwise(&mut self, blockwise: BlockwiseFiles, check: ProgressCheck<'_>) -> io::Result<()> {
+        self.blockwise = Some(blockwise);
+        self.cold.clear();
+        self.plan(check)
+    }
+
     /// The versions for which `room` does not suffice, if the files that changed last come first.
     fn oldest_beyond(&self, mut room: u64, check: ProgressCheck<'_>) -> io::Result<HashSet<ContentId>> {
         let mut wanted = Vec::new();
         self.survey(check, &mut |found, version| {
-            if !self.is_known(found, version) {
+            if self.needs_whole_copy(found, version) {
                 wanted.push((Reverse((found.changed.seconds, found.changed.nanoseconds)), found.space(), *version));
             }
         })?;
@@ -167,10 +189,14 @@ impl TreeSnapshot {
         let is_live = |kept: &KeptFile| matches!(kept.content, KeptContent::Live(_));
         let is_short = if self.n_passes == 0 { !self.cold.is_empty() } else { self.files.iter().any(is_live) };
         let [needed, room] = [self.space.0, self.space.1].map(size_for_people);
-        is_short.then(|| match self.space.0 > self.space.1 {
-            true => format!("a copy needs {needed}, and the node has room for {room}"),
-            false => format!("the node ran out of space during a copy of {needed}, with room for {room} at its start"),
-        })
+        let why = if self.space.0 > self.space.1 {
+            format!("a copy needs {needed}, and the node has room for {room}")
+        } else if self.blockwise.is_some() {
+            format!("the files change faster than they can be sent, and the node has room for {room} of changes")
+        } else {
+            format!("the node ran out of space during a copy of {needed}, with room for {room} at its start")
+        };
+        is_short.then(|| format!("{why}; {FREE_SPACE_ADVICE}"))
     }
 
     /// A pass while the writers run.
@@ -219,12 +245,15 @@ impl TreeSnapshot {
         self.listing.records(&self.files)
     }
 
-    fn checksum_of(&self, kept: &KeptFile, check: ProgressCheck<'_>) -> io::Result<Option<u32>> {
-        match kept.content {
-            KeptContent::Known => Ok(None),
-            KeptContent::Copy(copy) => checksum(&File::open(self.path_of(copy))?, check).map(Some),
-            KeptContent::Live(sum) => Ok(sum),
-        }
+    /// Reads a file that is not settled, and returns whether it has the content that was kept.
+    fn has_content(&self, file: &File, kept: &KeptFile, check: ProgressCheck<'_>) -> io::Result<bool> {
+        let sum = match (kept.content, &self.blockwise) {
+            (KeptContent::Blocks(copy), Some(blockwise)) => return blockwise.is_unchanged(copy.number, file, check),
+            (KeptContent::Copy(copy), _) => checksum(&File::open(self.path_of(copy))?, check)?,
+            (KeptContent::Live(Some(sum)), _) => sum,
+            _ => return Ok(false),
+        };
+        Ok(sum == checksum(file, check)?)
     }
 
     fn path_of(&self, copy: CopyId) -> PathBuf {
@@ -242,7 +271,13 @@ impl TreeSnapshot {
         let root = self.root.clone();
         let mut walk = CopyingWalk { snapshot: self, is_last, check, recalled: None, follows_loss: false };
         walk_with(&root, i64::MAX, &mut walk)?;
+        self.check_kept()?;
         self.check_root()
+    }
+
+    /// Fails if the copies have been given up to leave their space to applications.
+    fn check_kept(&self) -> io::Result<()> {
+        self.places.iter().try_for_each(StagingDirectory::check_kept)
     }
 
     /// An unmount leaves an empty directory, which would pass for an empty volume.
@@ -258,8 +293,16 @@ impl TreeSnapshot {
         self.settling.is_some_and(|seconds| found.changed.seconds < now - seconds)
     }
 
-    fn is_known(&self, found: &FileStatus, version: &ContentId) -> bool {
+    pub(crate) fn is_known(&self, found: &FileStatus, version: &ContentId) -> bool {
         self.known.contains(version) && self.is_old(found)
+    }
+
+    fn is_blockwise(&self, found: &FileStatus) -> bool {
+        self.blockwise.is_some() && found.space() >= BLOCKWISE_BYTES_MIN
+    }
+
+    fn needs_whole_copy(&self, found: &FileStatus, version: &ContentId) -> bool {
+        !self.is_known(found, version) && !self.is_blockwise(found)
     }
 
     /// Returns whether a file that is being written to can wait for the last pass, which makes a new reflink anyway. An
@@ -288,21 +331,49 @@ impl TreeSnapshot {
                 return Ok(slot);
             }
         }
-        let earlier = before.and_then(|(_, kept)| kept.copy());
+        let earlier = before.map(|(_, kept)| kept);
         let is_known = self.is_known(&status, &version);
         let is_settled = is_known || (!is_last && self.is_old(&status) && write_back(file).is_ok());
-        let is_wanted = !is_known && !self.cold.contains(&version);
-        let copy = if is_wanted { self.copy((file, found), earlier, is_last, check)? } else { None };
-        let content = match copy {
-            Some(copy) => KeptContent::Copy(copy),
+        let staged = if is_known || self.cold.contains(&version) {
+            None
+        } else if self.is_blockwise(&status) {
+            self.stage_blocks((file, &status), earlier.and_then(|kept| kept.staged()), check)?.map(KeptContent::Blocks)
+        } else {
+            self.copy((file, found), earlier.and_then(|kept| kept.copy()), is_last, check)?.map(KeptContent::Copy)
+        };
+        let content = match staged {
+            Some(staged) => staged,
             None if is_known => KeptContent::Known,
             None => KeptContent::Live((!is_settled).then(|| checksum(file, check)).transpose()?),
         };
-        self.stale.extend(earlier.filter(|earlier| Some(*earlier) != copy));
         let kept = KeptFile { version, is_settled, content, pass, extended: None };
+        self.stale.extend(earlier.and_then(|earlier| earlier.staged()).filter(|copy| Some(*copy) != kept.staged()));
         let Some((slot, _)) = before else { return Ok(self.files.add(&status, kept)) };
         self.files.set(slot, kept);
         Ok(slot)
+    }
+
+    /// Stages the blocks of a file that the receiver is missing, in place of `earlier`. `None` if there is no room.
+    fn stage_blocks(
+        &mut self,
+        (file, found): (&File, &FileStatus),
+        earlier: Option<CopyId>,
+        check: ProgressCheck<'_>,
+    ) -> io::Result<Option<CopyId>> {
+        let Some(blockwise) = &mut self.blockwise else { return Ok(None) };
+        if let Some(earlier) = earlier {
+            self.places[earlier.place as usize].remove(earlier.number.into());
+            blockwise.forget(earlier.number);
+        }
+
+        self.n_copies += 1;
+        let number = self.n_copies;
+        for (place, directory) in (0..).zip(&self.places) {
+            if blockwise.stage((directory, number), file, found, check)? {
+                return Ok(Some(CopyId { place, number }));
+            }
+        }
+        Ok(None)
     }
 
     /// `None` if there is no room.

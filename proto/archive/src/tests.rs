@@ -114,7 +114,7 @@ fn everything_about_files_comes_back() {
     assert_eq!((totals.n_entries, totals.notes), (10, Vec::new()));
     assert_eq!(listing(&to), listing(&from));
     assert_eq!(listing(&secret), outside);
-    let copies = StagingDirectory::create(directory.path().join("copies"), u64::MAX).unwrap();
+    let copies = crate::tests::staging_at(directory.path().join("copies"));
     let mut snapshot = TreeSnapshot::new(&from, vec![copies], Default::default()).unwrap();
     assert_eq!(snapshot.capture(false, &|| Ok(())).unwrap(), None);
     snapshot.into_tree(&to).unwrap().commit().unwrap();
@@ -256,4 +256,10 @@ fn a_stream_cut_or_changed_anywhere_is_refused() {
             assert!(read(damaged).unwrap_err().to_string().contains("at offset"), "{place}");
         }
     }
+}
+
+/// Creates a staging directory that may fill its disk.
+pub(crate) fn staging_at(path: PathBuf) -> StagingDirectory {
+    let disk = CopyDisk::dedicated(&path);
+    StagingDirectory::create(path, &disk, StagingLimit::Temporary(u64::MAX)).unwrap()
 }

@@ -15,13 +15,14 @@
 
 use std::{collections::HashSet, io, path::Path};
 
-use nix::sys::statvfs::statvfs;
+use copepod_api::standby::StandbyRound;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    ArchiveRecord, CHUNKS_MAX, ContentId, ENTRIES_MAX, RecordVerifier, TreeExtractor, VolumeLink, about, is_vacant,
-    malformed,
+    ArchiveRecord, CHUNKS_MAX, ContentId, DiskSpace, ENTRIES_MAX, RecordVerifier, RoomClaim, TreeExtractor, VolumeLink,
+    about, is_vacant, malformed,
     sender::{KnownIds, TreeSender},
+    space_of_record,
     walk::walk,
 };
 
@@ -36,6 +37,9 @@ pub struct VolumeTransfer {
     /// The volumes on that node that share a pod with this one, directly or through another of them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub companions: Vec<CompanionVolume>,
+    /// The size of the volumes that a move brings, for which the target claims room.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub size: Option<DiskSpace>,
 }
 
 /// A claim of the same namespace that can be saved at the same moment.
@@ -68,6 +72,41 @@ pub struct HookTime {
 #[derive(Serialize, Deserialize)]
 pub struct NodeGreeting {
     pub node: String,
+}
+
+/// A `NodeGreeting` at the start of a restore.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct RestoreGreeting {
+    pub node: String,
+    /// Whether the node will do what `RestoreOptions::discards` asks. Older agents and leaders drop that field.
+    #[serde(default)]
+    pub discards: bool,
+    /// How much more of the node's own disk is in use after the restore. `None` for a volume on another file system.
+    #[serde(default)]
+    pub growth: Option<DiskSpace>,
+}
+
+/// A node's answer to `VolumeOperation::Room`.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct NodeRoom {
+    #[serde(flatten)]
+    pub room: DiskSpace,
+    /// Whether the node can take the files of a new standby ahead of their capture.
+    #[serde(default)]
+    pub takes_ahead: bool,
+}
+
+/// What the source of a round reads first.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct RoundRequest {
+    #[serde(flatten)]
+    pub round: StandbyRound,
+    /// The target has said `NodeRoom::takes_ahead`.
+    #[serde(default)]
+    pub takes_ahead: bool,
 }
 
 /// Where the files of a volume are on a node.
@@ -114,14 +153,14 @@ pub enum VolumeOperation {
     Remove,
     /// The node answers with the `DiskSpace` that a local volume takes.
     Measure,
-    /// The node answers with the `DiskSpace` that it has for more volumes.
+    /// The node answers with the `NodeRoom` that it has for more volumes.
     Room,
     /// Sends a pass of a mirror of the volume and its companions for each `Document` that says whether it is the last.
     /// A pass ends with `Checkpoint`, the last one with `End`.
     MoveOut,
     /// Takes those passes, and answers each end with the same record. By `End` it has created the directories.
     MoveIn,
-    /// Reads a `StandbyRound`, captures the volume and its companions, and sends `StandbyMessage`s, the trees and `End`.
+    /// Reads a `RoundRequest`, captures the volume and its companions, and sends `StandbyMessage`s, the trees and `End`.
     StandbyOut,
     /// Takes that, and answers with `End` once the standbys have it.
     StandbyIn,
@@ -149,9 +188,25 @@ pub struct RestoreOptions {
     pub check: bool,
     /// The size of the data, as far as it is known.
     pub n_bytes: u64,
+    /// The number of files, as far as it is known.
+    #[serde(default)]
+    pub n_files: u64,
+    /// The files that are there are deleted when the first record arrives, to make room.
+    #[serde(default)]
+    pub discards: bool,
     /// The generation of the restored copy of a local volume. The server sets it.
     #[serde(default)]
     pub generation: u64,
+}
+
+impl RestoreOptions {
+    pub fn size(&self) -> DiskSpace {
+        DiskSpace { n_bytes: self.n_bytes, n_files: self.n_files }
+    }
+
+    pub fn with_size(self, size: DiskSpace) -> RestoreOptions {
+        RestoreOptions { n_bytes: size.n_bytes, n_files: size.n_files, ..self }
+    }
 }
 
 /// Sends the tree at `root` as it finds it, with no snapshot and no verdict, as older agents do. Files that were last
@@ -176,17 +231,10 @@ pub fn read_known(link: &mut VolumeLink) -> io::Result<HashSet<ContentId>> {
     }
 }
 
-/// Refuses a restore into `root`, which need not exist, that would replace files unasked or fill the disk.
-/// `disk` is a path on its file system.
-pub fn check_restore(root: &Path, disk: &Path, options: &RestoreOptions) -> io::Result<()> {
+/// Refuses a restore into `root`, which need not exist, that would replace files unasked.
+pub fn check_overwrite(root: &Path, options: &RestoreOptions) -> io::Result<()> {
     if root.exists() && !options.overwrite && !is_vacant(root).map_err(about(root.display()))? {
         return Err(io::Error::other("it has files; --overwrite replaces them"));
-    }
-    let disk = statvfs(disk.ancestors().find(|path| path.exists()).unwrap_or(Path::new(".")))?;
-    let free = disk.blocks_available().saturating_mul(disk.fragment_size());
-    if free < options.n_bytes {
-        let needed = options.n_bytes;
-        return Err(io::Error::other(format!("it needs {needed} bytes beside what is there, and {free} are free")));
     }
     Ok(())
 }
@@ -194,8 +242,10 @@ pub fn check_restore(root: &Path, disk: &Path, options: &RestoreOptions) -> io::
 /// Takes a tree from the link, to be committed. `begin` is called when its first record has arrived.
 pub fn receive_tree(
     link: &mut VolumeLink,
+    room: &RoomClaim,
     begin: impl FnOnce() -> io::Result<TreeExtractor>,
 ) -> io::Result<TreeExtractor> {
+    link.give_way_for(room);
     let mut first = Some(link.reader.read()?);
     let mut extractor = begin();
     let mut verifier = RecordVerifier::unpacking()?;
@@ -206,7 +256,7 @@ pub fn receive_tree(
                 link.send(&record)?;
                 continue;
             }
-            match writing.write_unpacked(&record, data) {
+            match room.spend(space_of_record(&record)).and_then(|()| writing.write_unpacked(&record, data)) {
                 Ok(true) => (),
                 Ok(false) => return extractor,
                 Err(error) => extractor = Err(error),

@@ -54,6 +54,8 @@ pub(super) struct OpenedBackup {
     pub is_repository: bool,
     /// It may have volumes or images.
     pub has_data: bool,
+    /// Another reader of the same backup, if that is in a repository.
+    second_reader: Option<Box<dyn BackupReader>>,
     place: PathBuf,
     state: Option<Rc<SavedState>>,
 }
@@ -66,6 +68,7 @@ impl OpenedBackup {
             elsewhere: Vec::new(),
             is_repository: false,
             has_data,
+            second_reader: None,
             place: place.to_owned(),
             state: None,
         }
@@ -161,8 +164,17 @@ impl BackupChoice {
             _ => backup.with_volumes(&chosen).with_images_of(&catalog),
         };
         let has_data = !chosen.is_empty() || !elsewhere.is_empty() || manifest.images().next().is_some();
+        let second_reader = Some(repository.reader(manifest.clone()));
         let opened = OpenedBackup::new(repository.reader(manifest), &self.file, has_data);
-        Ok(OpenedBackup { sources, elsewhere, is_repository: true, ..opened })
+        Ok(OpenedBackup { sources, elsewhere, is_repository: true, second_reader, ..opened })
+    }
+
+    /// Returns a reader that starts at the beginning of an opened backup. `None` for a pipe, which can be read only once.
+    pub(super) fn read_again(&self, backup: &mut OpenedBackup) -> CliResult<Option<Box<dyn BackupReader>>> {
+        if backup.is_repository || self.file.as_os_str() == "-" || !self.file.is_file() {
+            return Ok(backup.second_reader.take());
+        }
+        Ok(Some(self.open_file()?.reader))
     }
 
     /// The one that `--id` names, or else the newest. An older one never stands in for it unasked.

@@ -28,6 +28,7 @@ use super::{
     images::ImageRestore,
     lost_nodes::{self, LostNodes},
     outcomes::{VolumeOutcome, each_volume, first_error},
+    sizes::VolumeSizes,
     survivors, terminating,
     volumes::VolumeRestore,
 };
@@ -76,6 +77,7 @@ impl DataRestore {
         if !self.is_by_need() || self.lost_nodes.is_empty() && !backup.has_data {
             backup.check_has_claims(&self.selector)?;
         }
+        self.read_sizes(&mut backup)?;
         let deleted = self.deleted_claims(&mut backup, &lineage)?;
         let (lost, consent) = self.give_up_nodes(&mut backup, &deleted)?;
         // Pods whose volumes come back should find their images, but a file has those last.
@@ -122,6 +124,26 @@ impl DataRestore {
         self.print_next_steps(&storage)?;
         let kept = self.check_kept(&restored, &storage);
         first_error([consent.and_then(|()| lost.check_none_left()), volumes, kept, images.map(drop), unsaved, found])
+    }
+
+    /// Reads the backup an extra time, if it does not record its sizes or has to be verified first.
+    fn read_sizes(&self, backup: &mut OpenedBackup) -> CliResult {
+        let discards = self.volumes.options.discards;
+        if backup.is_repository && !discards {
+            return Ok(());
+        }
+
+        match self.choice.read_again(backup)? {
+            Some(mut reader) => {
+                self.volumes.sizes.get_or_init(|| VolumeSizes::read(&mut *reader, &self.selector, discards));
+                Ok(())
+            }
+            None if discards => {
+                Err(CliError::new("--discard-old-files must verify the backup first, and a pipe can be read only once")
+                    .hint("pass the backup as a file or a repository"))
+            }
+            None => Ok(()),
+        }
     }
 
     fn check_no_survivor(&self, saved: &SavedVolume, taken: Timestamp, storage: &ClusterStorage) -> io::Result<()> {

@@ -18,7 +18,7 @@ use copepod_api::{
     time::{format_age, rfc3339},
     volume_copies::{CopyQuery, CopyReport, CopyState, VolumeStanding},
 };
-use copepod_archive::{DiskSpace, MoveRequest, TreeTotals};
+use copepod_archive::{MoveRequest, TreeTotals};
 use copepod_backup::{BackupReader, SavedVolume};
 use copepod_client::{
     error::{CliError, CliResult},
@@ -145,8 +145,7 @@ impl LostNodes {
         let taken = if backup.is_repository { None } else { Some(backup.state()?.summary.taken) };
         let query = CopyQuery { sizes: false, without: self.names.clone() };
         let copies = runtime.block_on(volume_copies::report(client, &query))?.unwrap_or_default();
-        let size = |totals: &TreeTotals| DiskSpace { n_bytes: totals.n_bytes, n_files: totals.n_entries };
-        let lost = Some(saved.iter().map(|(label, saved)| (label.clone(), size(&saved.totals))).collect());
+        let lost = Some(saved.iter().map(|(label, saved)| (label.clone(), restore.size_of(saved))).collect());
         let request =
             MoveRequest { nodes: self.names.clone(), to: restore.node.clone(), lost, ..MoveRequest::default() };
         let moves = runtime.block_on(volume_moves::plan(client, &request))?;

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use copepod_api::{ClusterLevel, compose, resource::PODS};
+use copepod_archive::DiskSpace;
 use copepod_backup::{ObjectSource, SavedImage, SavedVolume, size_for_people};
 use copepod_client::error::{CliError, CliResult, ErrorContext};
 use copepod_control_plane::BackupSummary;
@@ -13,7 +14,7 @@ use super::{
     deleted,
     outcomes::{each_volume, first_error, verified},
 };
-use crate::admin::backup::describe;
+use crate::admin::{backup::describe, local_room};
 
 /// Checks that one backup is as it was written.
 pub fn verify(choice: &BackupChoice, runtime: Handle) -> CliResult {
@@ -46,7 +47,11 @@ pub(super) fn rehearse(choice: &BackupChoice, data_dir: &Path, runtime: Handle) 
     first_error([of_volumes, of_images])?;
     let what = if unmet.is_empty() { "it" } else { "the rest" };
     match copepod_control_plane::check_vacant(data_dir) {
-        Ok(()) => println!("{what} can be restored into {}; nothing was changed", data_dir.display()),
+        Ok(()) => {
+            let size = DiskSpace { n_bytes: state.summary.n_bytes, n_files: 0 };
+            local_room::check(data_dir, size).context("the backup is readable, but cannot be restored here")?;
+            println!("{what} can be restored into {}; nothing was changed", data_dir.display());
+        }
         Err(error) => println!("{what} can be restored, but {error}; nothing was changed"),
     }
     // Earlier versions saved no images, and scripts rely on their backups passing.

@@ -8,7 +8,7 @@ use super::{
     choice::{BackupChoice, OpenedBackup, RestoreScope, unusable},
     deleted,
 };
-use crate::settings::ServerIdentityArgs;
+use crate::{admin::local_room::BoundedReader, settings::ServerIdentityArgs};
 
 pub(super) fn restore(choice: &BackupChoice, itself: &ServerIdentityArgs, runtime: Handle) -> CliResult {
     let founder = itself.founder()?;
@@ -16,14 +16,16 @@ pub(super) fn restore(choice: &BackupChoice, itself: &ServerIdentityArgs, runtim
     let mut claims = backup.reader.claims();
     claims.extend(backup.elsewhere.iter().map(|(volume, _)| volume.clone()));
     let unmet = unmet_needs(&mut backup, &claims)?;
-    let (restored, schedules) = copepod_control_plane::restore(
-        &mut backup.reader.state(),
-        &itself.data_dir,
-        founder,
-        &claims,
-        &itself.encryption_key,
-    )
-    .map_err(|error| unusable(&choice.file, &error))?;
+
+    let mut state = BoundedReader::new(backup.reader.state(), &itself.data_dir).context(itself.data_dir.display())?;
+    let outcome =
+        copepod_control_plane::restore(&mut state, &itself.data_dir, founder, &claims, &itself.encryption_key);
+    if outcome.is_err() {
+        state.check().context("nothing was restored")?;
+    }
+    drop(state);
+    let (restored, schedules) = outcome.map_err(|error| unusable(&choice.file, &error))?;
+
     println!(
         "restored {} objects of cluster {} into {}",
         restored.n_objects,

@@ -1,6 +1,7 @@
 //! Brings the data of a claim back into the claim that has its name now, and makes that claim if there is none.
 
 use std::{
+    cell::{OnceCell, RefCell},
     collections::BTreeMap,
     io,
     time::{Duration, Instant},
@@ -13,7 +14,10 @@ use copepod_api::{
     },
     validation::names,
 };
-use copepod_archive::{ArchiveRecord, NodeGreeting, RestoreOptions, TreeTotals, VolumeLink, VolumeOperation};
+use copepod_archive::{
+    ArchiveRecord, DiskSpace, FREE_SPACE_ADVICE, NodeGreeting, RestoreGreeting, RestoreOptions, TreeTotals, VolumeLink,
+    VolumeOperation, size_for_people, space_difference, space_sum,
+};
 use copepod_backup::{BackupReader, SavedVolume};
 use copepod_client::{
     client::{Api, ObjectResult},
@@ -27,6 +31,7 @@ use k8s_openapi::api::{
 use kube_core::Resource;
 use serde_json::{Value, json};
 
+use super::sizes::VolumeSizes;
 use crate::admin::backup::cluster::RemoteCluster;
 
 /// How long a claim may take to get its volume. One of the local class takes a transaction.
@@ -40,6 +45,10 @@ pub struct VolumeRestore {
     /// In place of the claims' own.
     pub namespace: Option<String>,
     pub name: Option<String>,
+    /// What an extra reading of the backup has found.
+    pub sizes: OnceCell<VolumeSizes>,
+    /// For a check: what the volumes so far would have taken of each node's disk.
+    pub checked: RefCell<BTreeMap<String, DiskSpace>>,
 }
 
 impl VolumeRestore {
@@ -71,6 +80,11 @@ impl VolumeRestore {
         volume
     }
 
+    /// Returns what a volume takes of a disk, as far as that is known.
+    pub fn size_of(&self, saved: &SavedVolume) -> DiskSpace {
+        self.sizes.get_or_init(VolumeSizes::default).estimate(saved)
+    }
+
     /// Whether the volume goes to a PVC with another name.
     pub fn renames(&self) -> bool {
         self.namespace.is_some() || self.name.is_some()
@@ -98,13 +112,25 @@ impl VolumeRestore {
     pub fn restore(&self, backup: &mut dyn BackupReader, saved: &SavedVolume) -> io::Result<(TreeTotals, String)> {
         let target = self.target(saved);
         let renamed = if target.label() == saved.label() { String::new() } else { format!(" as {}", target.label()) };
-        self.restore_as(backup, target).map(|(totals, outcome)| (totals, outcome + &renamed))
+
+        let size = if self.options.discards {
+            let sizes = self.sizes.get_or_init(VolumeSizes::default);
+            sizes.exact(saved).map_err(copepod_archive::about("nothing was discarded"))?
+        } else {
+            self.size_of(saved)
+        };
+        self.restore_as(backup, target, size).map(|(totals, outcome)| (totals, outcome + &renamed))
     }
 
-    fn restore_as(&self, backup: &mut dyn BackupReader, mut volume: SavedVolume) -> io::Result<(TreeTotals, String)> {
+    fn restore_as(
+        &self,
+        backup: &mut dyn BackupReader,
+        mut volume: SavedVolume,
+        size: DiskSpace,
+    ) -> io::Result<(TreeTotals, String)> {
         let mut claim = self.find_claim(&volume)?;
         if claim.as_ref().is_none_or(|claim| claim["status"]["phase"] == "Pending") {
-            let outcome = self.ask_for_volume(&volume, claim.as_ref())?;
+            let outcome = self.ask_for_volume(&volume, claim.as_ref(), size)?;
             if self.options.check {
                 return Ok((copepod_backup::check_volume(backup)?, outcome));
             }
@@ -113,20 +139,98 @@ impl VolumeRestore {
         let claim = claim.unwrap_or_default();
         let metadata = &claim["metadata"];
         volume.uid = metadata["uid"].as_str().unwrap_or_default().to_owned();
-        let operation =
-            VolumeOperation::Restore(RestoreOptions { n_bytes: volume.totals.n_bytes, ..self.options.clone() });
-        let mut link = self.cluster.open_volume(&VolumeRequest::of(&volume, Some(volume.node.clone()), operation))?;
-        let node = link.reader.read_document::<NodeGreeting>()?.node;
-        if self.options.check {
-            return Ok((copepod_backup::check_volume(backup)?, format!("would be restored on node {node}")));
+
+        if self.options.discards {
+            // Without a size, so that an older node's lack of room does not hide that it cannot discard.
+            self.check_discards(&self.open(&volume, RestoreOptions { check: true, ..self.options.clone() })?.1)?;
         }
+        let (mut link, greeting) = self.open(&volume, self.options.clone().with_size(size))?;
+        self.check_discards(&greeting)?;
+
+        let node = &greeting.node;
+        let discarded = if self.options.discards { ", without keeping its old files" } else { "" };
+        if self.options.check {
+            return Ok((
+                self.rehearse(backup, &volume, &greeting)?,
+                format!("would be restored on node {node}{discarded}"),
+            ));
+        }
+
         let was_held = !metadata["annotations"][AWAITS_RESTORE_ANNOTATION].is_null();
-        let totals = self.transfer(backup, &volume, &mut link, was_held)?;
+        let totals = self.transfer(backup, &volume, &mut link, was_held || self.options.discards)?;
         if let Some(name) = claim["spec"]["volumeName"].as_str() {
             // If this fails, the leader does the same within seconds.
             let _ = self.unmark_lost(name);
         }
-        Ok((totals, format!("restored on node {node}")))
+        Ok((totals, format!("restored on node {node}{discarded}")))
+    }
+
+    /// Asks the node of a bound PVC to begin. Nothing changes before the first record is sent.
+    fn open(&self, volume: &SavedVolume, options: RestoreOptions) -> io::Result<(VolumeLink, RestoreGreeting)> {
+        let request = VolumeRequest::of(volume, Some(volume.node.clone()), VolumeOperation::Restore(options));
+        let mut link = self.cluster.open_volume(&request)?;
+        let greeting = link.reader.read_document()?;
+        Ok((link, greeting))
+    }
+
+    /// Fails if the leader or the node would ignore the request to discard the old files.
+    fn check_discards(&self, greeting: &RestoreGreeting) -> io::Result<()> {
+        if greeting.discards == self.options.discards {
+            return Ok(());
+        }
+        let node = &greeting.node;
+        Err(io::Error::other(format!(
+            "the leader or node {node} is too old for --discard-old-files, so nothing was changed; upgrade the cluster"
+        )))
+    }
+
+    /// Asks the node whether the volume would fit after those that were checked before it, and reads the volume.
+    fn rehearse(
+        &self,
+        backup: &mut dyn BackupReader,
+        volume: &SavedVolume,
+        greeting: &RestoreGreeting,
+    ) -> io::Result<TreeTotals> {
+        let (totals, measured) = copepod_backup::check_and_measure_volume(backup)?;
+        let size =
+            if volume.totals.n_entries > 0 && !self.options.discards { totals.estimated_space() } else { measured };
+
+        let mut checked = self.checked.borrow_mut();
+        let taken = checked.entry(greeting.node.clone()).or_default();
+        let earlier = if greeting.growth.is_some() { *taken } else { DiskSpace::default() };
+        let (_, together) = self.open(volume, self.options.clone().with_size(space_sum(earlier, size)))?;
+        if let Some(growth) = together.growth {
+            *taken = growth;
+        }
+        Ok(totals)
+    }
+
+    /// Fails if the node of a new volume has no room for it. The PVC is then not created.
+    fn check_room_for_new(&self, volume: &SavedVolume, size: DiskSpace) -> io::Result<()> {
+        let node = &volume.node;
+        let request = VolumeRequest::of(volume, Some(node.clone()), VolumeOperation::Room);
+        let answer = self.cluster.open_volume(&request).and_then(|mut link| link.reader.read_document::<DiskSpace>());
+
+        // A leader of 0.3.0 does not answer without a PVC. The node still refuses the restore itself.
+        let Ok(room) = answer else { return Ok(()) };
+        let mut checked = self.checked.borrow_mut();
+        let taken = checked.entry(node.clone()).or_default();
+        let room = space_difference(room, *taken);
+        if space_difference(size, room) != DiskSpace::default() {
+            return Err(io::Error::other(format!(
+                "not enough disk space: it needs {} in {} files, and node {node} has room for {} in {} files; choose \
+                 another node with --node, or make room: {FREE_SPACE_ADVICE}",
+                size_for_people(size.n_bytes),
+                size.n_files,
+                size_for_people(room.n_bytes),
+                room.n_files
+            )));
+        }
+
+        if self.options.check {
+            *taken = space_sum(*taken, size);
+        }
+        Ok(())
     }
 
     /// So that `why` does not advise giving up a volume that is back.
@@ -145,14 +249,15 @@ impl VolumeRestore {
         backup: &mut dyn BackupReader,
         volume: &SavedVolume,
         link: &mut VolumeLink,
-        was_held: bool,
+        stays_held: bool,
     ) -> io::Result<TreeTotals> {
         let hold = |value: Option<&str>| self.annotate(volume, json!({AWAITS_RESTORE_ANNOTATION: value}));
+        let state = if self.options.discards { "its old files may be gone, and " } else { "" };
         let still_held =
-            |error: io::Error| io::Error::other(format!("{error}; its pods wait until a restore succeeds"));
+            |error: io::Error| io::Error::other(format!("{error}; {state}its pods wait until a restore succeeds"));
         hold(Some(AWAITS_RESTORE_UNTIL_DONE))?;
         let sent =
-            copepod_backup::send_volume(backup, link).map_err(|error| match !was_held && hold(None).is_ok() {
+            copepod_backup::send_volume(backup, link).map_err(|error| match !stays_held && hold(None).is_ok() {
                 true => io::Error::other(format!("{error}; its files are unchanged")),
                 false => still_held(error),
             })?;
@@ -164,7 +269,7 @@ impl VolumeRestore {
     }
 
     /// Makes the claim if need be, and names its node if its class is local. Returns what that leads to.
-    fn ask_for_volume(&self, volume: &SavedVolume, claim: Option<&Value>) -> io::Result<String> {
+    fn ask_for_volume(&self, volume: &SavedVolume, claim: Option<&Value>, size: DiskSpace) -> io::Result<String> {
         let class = claim.map_or(&volume.spec, |claim| &claim["spec"])["storageClassName"]
             .as_str()
             .filter(|name| !name.is_empty());
@@ -178,6 +283,7 @@ impl VolumeRestore {
                     volume.node
                 )));
             }
+            self.check_room_for_new(volume, size)?;
             annotations[SELECTED_NODE_ANNOTATION] = json!(volume.node);
             outcome = format!("would be restored into a new volume on node {}", volume.node);
         }

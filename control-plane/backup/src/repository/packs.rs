@@ -7,7 +7,7 @@ use std::{
 };
 
 use copepod_archive::{PackId, PackRange, about, malformed};
-use copepod_base::task;
+use copepod_base::{lock, task};
 
 use super::{BackupRepository, StoredStream};
 use crate::{hex, restore::Concatenation};
@@ -83,6 +83,7 @@ impl PackWriter {
     fn begin_upload(&mut self) -> io::Result<()> {
         self.wait()?;
         let name = self.repository.name_of(&std::mem::replace(&mut self.pack, rand::random()));
+        lock(&self.repository.new_packs).push(name.clone());
         let (store, bytes) = (self.repository.store.clone(), std::mem::take(&mut self.bytes));
         self.upload = Some(task::isolated_thread("pack upload", move || store.put(&name, bytes))?);
         Ok(())

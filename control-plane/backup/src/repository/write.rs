@@ -4,12 +4,14 @@ use std::{
     cell::RefCell,
     collections::{BTreeMap, BTreeSet, HashMap},
     io,
+    sync::Arc,
 };
 
 use copepod_api::{Timestamp, backups::ClaimSelector};
 use copepod_archive::{
     ArchiveRecord, ChunkContent, FileChunk, PackId, PackRange, RecordReader, RecordWriter, TreeEntryKind,
 };
+use copepod_base::lock;
 use rand::seq::SliceRandom;
 
 use super::{
@@ -33,6 +35,25 @@ const PACKS_CHECKED: usize = 2;
 impl BackupRepository {
     /// Returns the id of the new backup. With `is_full`, it shares nothing with those before.
     pub fn save(
+        &self,
+        source: &dyn BackupSource,
+        scope: &BackupScope,
+        schedule: &str,
+        is_full: bool,
+    ) -> io::Result<(String, BackupReport)> {
+        let attempt = BackupRepository { new_packs: Arc::default(), ..self.clone() };
+        let saved = attempt.write_backup(source, scope, schedule, is_full);
+
+        // Only a prune would remove these packs, and none runs until a backup succeeds.
+        if saved.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::StorageFull) {
+            for name in lock(&attempt.new_packs).iter() {
+                let _ = self.store.delete(name);
+            }
+        }
+        saved
+    }
+
+    fn write_backup(
         &self,
         source: &dyn BackupSource,
         scope: &BackupScope,

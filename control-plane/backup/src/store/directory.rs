@@ -7,19 +7,36 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use copepod_archive::about;
+use copepod_archive::{DiskSpace, about, machine_disk};
 use copepod_base::{AtomicFile, Durability, create_directories, sync_parent};
 
 use super::{BackupStore, FILE_BYTES_MAX};
+
+/// Smaller files are written even to a nearly full disk. Deleting old backups begins with such a file.
+const UNCHECKED_BYTES_MAX: usize = 64 << 10;
 
 pub struct DirectoryStore(pub PathBuf);
 
 impl DirectoryStore {
     fn write(path: &Path, bytes: &[u8], begin: impl FnOnce() -> io::Result<AtomicFile>) -> io::Result<AtomicFile> {
+        check_room(path, bytes.len())?;
         create_directories(path.parent().unwrap_or(path), 0o700)?;
         let mut file = begin()?;
         file.write_all(bytes).map(|()| file)
     }
+}
+
+/// Fails if a file would take space that applications on this machine need.
+fn check_room(path: &Path, n_bytes: usize) -> io::Result<()> {
+    if n_bytes <= UNCHECKED_BYTES_MAX {
+        return Ok(());
+    }
+
+    let size = DiskSpace { n_bytes: n_bytes as u64, n_files: 1 };
+    machine_disk(path).check(size, DiskSpace::default()).map_err(|error| {
+        let advice = "remove old backups with `copepod backup delete`, or back up to S3 or another disk";
+        io::Error::new(error.kind(), format!("not enough disk space: {error}; {advice}"))
+    })
 }
 
 impl BackupStore for DirectoryStore {

@@ -2,7 +2,7 @@
 
 use std::collections::HashSet;
 
-use copepod_archive::{ContentId, SaveGreeting, StagingDirectory, TreeSnapshot};
+use copepod_archive::{ContentId, CopyDisk, SaveGreeting, StagingDirectory, StagingLimit, TreeSnapshot};
 
 use super::*;
 
@@ -59,7 +59,8 @@ fn a_backup_has_the_files_of_the_capture_and_shares_them_with_one_of_an_older_ag
     // So long that the files are settled.
     std::thread::sleep(std::time::Duration::from_secs(3));
     cluster.node = Some(Arc::new(|root, link| {
-        let copies = StagingDirectory::create(root.with_file_name("copies"), u64::MAX)?;
+        let limit = StagingLimit::Temporary(u64::MAX);
+        let copies = StagingDirectory::create(root.with_file_name("copies"), &CopyDisk::dedicated(root), limit)?;
         let mut snapshot = TreeSnapshot::new(root, vec![copies], negotiate(link, false)?)?;
         snapshot.send_ahead(link, &|| Ok(()))?;
         fs::write(root.join("changes"), noise(101))?;

@@ -72,7 +72,7 @@ impl ClusterBackups {
             let record = volume.as_ref().and_then(|volume| copepod_api::volume_copies::VolumeRecord::of(volume));
             options.generation = record.map_or(0, |record| record.next_generation(copepod_api::Timestamp::now()));
         }
-        let transfer = VolumeTransfer { namespace, claim, place, operation, companions };
+        let transfer = VolumeTransfer { namespace, claim, place, operation, companions, size: None };
         let (from_node, to_node) = self.open_tunnel(&node, transfer.clone()).await?;
         // The node begins only when the client has answered its greeting, which is held back until these hooks have run.
         let tunnels = self.tunnels.clone();
@@ -175,6 +175,11 @@ fn group(view: &View, request: &VolumeRequest, node: &str) -> (Vec<CompanionVolu
 }
 
 fn locate(view: &View, request: &VolumeRequest) -> Result<(String, VolumePlace), String> {
+    // A restore asks for room before it creates its claim.
+    if let (VolumeOperation::Room, Some(node)) = (&request.operation, &request.node) {
+        return Ok((node.clone(), VolumePlace::Local { handle: String::new() }));
+    }
+
     let claim = view.get::<PersistentVolumeClaim>(&request.namespace, &request.claim);
     let claim = claim.filter(|claim| claim.uid() == request.uid).ok_or("the claim was deleted")?;
     let name = claim.spec.as_ref().and_then(|spec| spec.volume_name.as_deref()).unwrap_or_default();
@@ -188,6 +193,13 @@ fn locate(view: &View, request: &VolumeRequest) -> Result<(String, VolumePlace),
         volume.as_ref().is_some_and(|it| it.meta().annotations.contains_key(persistent_volumes::MOVE_ANNOTATION));
     if is_moving && !matches!(request.operation, VolumeOperation::Save { .. }) {
         return Err("it is being moved to another node; try again when that has ended".to_owned());
+    }
+    // It may have only a part of its files. A backup of those would be the one that the next restore chooses.
+    let hold = claim.meta().annotations.get(persistent_volumes::AWAITS_RESTORE_ANNOTATION);
+    if hold == Some(persistent_volumes::AWAITS_RESTORE_UNTIL_DONE)
+        && matches!(request.operation, VolumeOperation::Save { .. })
+    {
+        return Err("a restore of it has begun but not finished".to_owned());
     }
     if let Some((node, handle)) = persistent_volumes::local(spec) {
         return Ok((node.to_owned(), VolumePlace::Local { handle: handle.to_owned() }));

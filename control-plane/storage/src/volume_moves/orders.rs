@@ -44,6 +44,7 @@ impl VolumeMoves {
             place: VolumePlace::Local { handle: String::new() },
             operation: kind,
             companions: Vec::new(),
+            size: None,
         };
         let (from_node, to_node) =
             self.backups.open_tunnel(node, transfer).await.map_err(|status| match status.code() {

@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, btree_map::Entry};
 
 use copepod_api::{ClusterLevel, Key, NodeReadiness, resource::NODES};
-use copepod_archive::{DiskSpace, MoveRequest, NodeGreeting, PlannedMove, VolumeOperation, size_for_people};
+use copepod_archive::{
+    DiskSpace, FREE_SPACE_ADVICE, MoveRequest, NodeGreeting, PlannedMove, VolumeOperation, size_for_people,
+};
 use copepod_forecast::{StandbyNodeState, VolumeGroup, local_place};
 use copepod_store::View;
 use tokio::runtime::Handle;
@@ -157,9 +159,7 @@ fn with_lost_node_hint(view: &View, node: &str, why: String) -> String {
 pub(crate) fn take_room(node: &str, room: &mut DiskSpace, size: DiskSpace) -> Result<(), String> {
     if room.n_bytes < size.n_bytes {
         let [room, size] = [room.n_bytes, size.n_bytes].map(size_for_people);
-        return Err(format!(
-            "node {node} has room for {room}, and {size} are needed (`copepod volume list` shows old copies)"
-        ));
+        return Err(format!("node {node} has room for {room}, and {size} are needed; {FREE_SPACE_ADVICE}"));
     }
     if room.n_files < size.n_files {
         return Err(format!("node {node} has inodes for {} files, and {} are needed", room.n_files, size.n_files));

@@ -11,7 +11,9 @@ use std::{
 
 use bytes::Bytes;
 use copepod_api::Status;
-use copepod_archive::{CompanionVolume, VolumeLink, VolumeOperation, VolumePlace, VolumeTransfer, malformed};
+use copepod_archive::{
+    CompanionVolume, DiskSpace, VolumeLink, VolumeOperation, VolumePlace, VolumeTransfer, malformed,
+};
 use copepod_forecast::{VolumeGroup, local_place};
 use futures::{FutureExt, SinkExt, StreamExt, stream};
 use tokio::runtime::Handle;
@@ -26,6 +28,8 @@ pub(super) struct VolumeRelay<'a> {
     pub to: &'a str,
     /// For the source and for the target.
     pub operations: [VolumeOperation; 2],
+    /// How much room the target claims before it begins.
+    pub size: Option<DiskSpace>,
     /// Counts what is carried.
     pub n_bytes: Arc<AtomicU64>,
 }
@@ -38,14 +42,14 @@ impl VolumeRelay<'_> {
         moves: &VolumeMoves,
         cancelled: impl Future<Output = io::Error> + Send + 'static,
     ) -> io::Result<VolumeLink> {
-        let VolumeRelay { group, to, operations: [sending, receiving], n_bytes } = self;
+        let VolumeRelay { group, to, operations: [sending, receiving], size, n_bytes } = self;
         let mut volumes = group.volumes.iter().map(|(claim, volume)| {
             let place = VolumePlace::Local { handle: local_place(volume).unwrap_or_default().1.to_owned() };
             CompanionVolume { claim: claim.clone(), uid: String::new(), place }
         });
         let CompanionVolume { claim, place, .. } = volumes.next().ok_or_else(|| malformed("no volume is named"))?;
         let namespace = group.namespace.clone();
-        let out = VolumeTransfer { namespace, claim, place, operation: sending, companions: volumes.collect() };
+        let out = VolumeTransfer { namespace, claim, place, operation: sending, companions: volumes.collect(), size };
         let into = VolumeTransfer { operation: receiving, ..out.clone() };
         let refused = |status: Status| io::Error::other(status.message().to_owned());
         let (from_source, to_source) = moves.backups.open_tunnel(&group.node, out).await.map_err(refused)?;

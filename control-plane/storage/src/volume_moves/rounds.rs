@@ -15,7 +15,7 @@ use copepod_api::{
     standby::{StandbyFailure, StandbyMember, StandbyMessage, StandbyReason, StandbyRound, StandbyStatus},
     volume_copies::{CopyClaim, CopyOrder, StoredCopy, VolumeRecord},
 };
-use copepod_archive::{ArchiveRecord, MirrorProgress, VolumeLink, VolumeOperation, malformed};
+use copepod_archive::{ArchiveRecord, MirrorProgress, NodeRoom, RoundRequest, VolumeLink, VolumeOperation, malformed};
 use copepod_base::task;
 use copepod_forecast::VolumeGroup;
 use futures::FutureExt;
@@ -136,19 +136,26 @@ impl VolumeMoves {
     ) -> Result<Timestamp, StandbyFailure> {
         let members = self.members(group, target).ok_or_else(|| io::Error::other("a PVC was deleted"))?;
         let former = group.volumes.keys().find_map(|claim| self.replaced_standby(group, claim, target));
+        let takes_ahead = target.taken(group).is_none() && self.takes_ahead(&target.node).await;
         let stop = CancellationToken::new();
         let _runs = stop.clone().drop_guard();
         let cancelled = stop.cancelled_owned().map(|()| io::Error::other("the round was cancelled"));
         let operations = [VolumeOperation::StandbyOut, VolumeOperation::StandbyIn];
-        let relay = VolumeRelay { group, to: &target.node, operations, n_bytes: meter.n_bytes.clone() };
+        let relay = VolumeRelay { group, to: &target.node, operations, size: None, n_bytes: meter.n_bytes.clone() };
         let mut link = relay.connect(self, cancelled).await?;
         let (meter, source) = (meter.clone(), group.node.clone());
         let followed = task::blocking("standby round", move || {
+            let round = StandbyRound { now: Timestamp::now(), members, is_last };
             // If the source is gone, the reads say why.
-            let _ = link.send_document(&StandbyRound { now: Timestamp::now(), members, is_last });
+            let _ = link.send_document(&RoundRequest { round, takes_ahead });
             follow(&mut link, &source, &meter)
         });
         followed.await.map_err(io::Error::from)?.map_err(|failure| target.explain(group, former, failure))
+    }
+
+    /// Returns whether a node can take the files of a new standby before their capture. An agent of 0.3.0 cannot.
+    async fn takes_ahead(&self, node: &str) -> bool {
+        self.ask::<NodeRoom>(node, "", VolumeOperation::Room).await.is_ok_and(|room| room.takes_ahead)
     }
 
     fn members(&self, group: &VolumeGroup, target: &GroupStandbys) -> Option<Vec<StandbyMember>> {

@@ -356,7 +356,8 @@ impl<'a> RunningMove<'a> {
             cancelled()
         };
         let operations = [VolumeOperation::MoveOut, VolumeOperation::MoveIn];
-        let relay = VolumeRelay { group, to: &self.planned.to, operations, n_bytes: Arc::default() };
+        let size = Some(self.planned.size);
+        let relay = VolumeRelay { group, to: &self.planned.to, operations, size, n_bytes: Arc::default() };
         Handle::current().block_on(relay.connect(self.moves, client_left))
     }
 

@@ -10,10 +10,10 @@ use std::{
 
 use copepod_api::persistent_volumes;
 use copepod_archive::{
-    ArchiveRecord, ConsistencyLevel, HookTime, NodeGreeting, ProgressCheck, SaveGreeting, StagingDirectory,
-    TreeSnapshot, VolumeConsistency, VolumeLink, VolumePlace, VolumeTransfer, about, malformed,
+    ArchiveRecord, ConsistencyLevel, CopyDisk, HookTime, NodeGreeting, ProgressCheck, SaveGreeting, StagingDirectory,
+    StagingLimit, TreeSnapshot, VolumeConsistency, VolumeLink, VolumePlace, VolumeTransfer, about, malformed,
 };
-use copepod_base::task;
+use copepod_base::{disk::DiskPolicy, task};
 use copepod_host::machine;
 use copepod_pod_workers::PodView;
 use copepod_volume_manager::{PodReservation, VolumeCapture, approach};
@@ -22,7 +22,7 @@ use tokio::runtime::Handle;
 use super::{
     VolumeTransfers, cgroups_of,
     hooks::{self, BackupHooks, HookBudget},
-    root_of, users_of,
+    root_of, users_of, with_advice,
 };
 
 /// What begins the names of the directories that hold a backup's copies.
@@ -115,7 +115,7 @@ impl<'a> VolumeBackup<'a> {
         let (members, mut snapshots) = self.negotiate(link, together, sends_ahead)?;
         let idle_walk = match sends_ahead.then(|| self.send_ahead(link, &members, &mut snapshots)).transpose() {
             Ok(idle_walk) => idle_walk.flatten(),
-            Err(error) => return members.iter().try_for_each(|member| self.fail(link, member, &error.to_string())),
+            Err(error) => return members.iter().try_for_each(|member| self.fail(link, member, &with_advice(&error))),
         };
         let budget = HookBudget::of(hook_millis);
         let mut told = Duration::ZERO;
@@ -134,7 +134,7 @@ impl<'a> VolumeBackup<'a> {
         tell_hook_time(link)?;
         let (capture, mut pods) = match captured {
             Ok(both) => both,
-            Err(error) => return members.iter().try_for_each(|member| self.fail(link, member, &error.to_string())),
+            Err(error) => return members.iter().try_for_each(|member| self.fail(link, member, &with_advice(&error))),
         };
         let mut snapshots = snapshots.into_iter().zip(&capture.changes).peekable();
         for member in &members {
@@ -142,11 +142,14 @@ impl<'a> VolumeBackup<'a> {
                 self.fail(link, member, "")?;
                 continue;
             };
-            let shortage = snapshot.shortage();
+            let shortage = snapshot.shortage().map(|why| match sends_ahead {
+                true => why,
+                false => format!("{why}; a backup to a repository needs room only for what changes"),
+            });
             let later_change = match snapshot.send(link, deduplicates) {
                 Ok(change) => change,
                 Err(error) => {
-                    self.fail(link, member, &error.to_string())?;
+                    self.fail(link, member, &with_advice(&error))?;
                     continue;
                 }
             };
@@ -246,9 +249,17 @@ impl<'a> VolumeBackup<'a> {
         let (name, root) = (format!("{STAGING}{:016x}", rand::random::<u64>()), root.canonicalize());
         let is_inside =
             |dir: &Path| root.as_ref().is_ok_and(|root| dir.canonicalize().is_ok_and(|it| it.starts_with(root)));
-        let places = [(self.transfers.storage.dir(), on_disk), (&self.transfers.node.memory_dir, in_memory)];
-        let places = places.into_iter().filter(|(dir, _)| !is_inside(dir));
-        places.filter_map(|(dir, limit)| StagingDirectory::create(dir.join(&name), limit).ok()).collect()
+
+        let storage = &self.transfers.storage;
+        let memory_dir = self.transfers.node.memory_dir.as_path();
+        let memory = CopyDisk::new(memory_dir, DiskPolicy::default());
+        let mut places = Vec::new();
+        for (dir, disk, limit) in [(storage.dir(), storage.disk(), on_disk), (memory_dir, &memory, in_memory)] {
+            if !is_inside(dir) {
+                places.extend(StagingDirectory::create(dir.join(&name), disk, StagingLimit::Temporary(limit)).ok());
+            }
+        }
+        places
     }
 
     /// Returns whether there are hooks, too.
@@ -289,6 +300,9 @@ impl<'a> VolumeBackup<'a> {
         }
         let users = || cgroups_of(self.transfers, &users_of(self.transfers, &self.request.namespace, &claims));
         let capture = self.transfers.storage.capture(snapshots, &users, estimate, self.check)?;
+        if claims.iter().any(|claim| self.transfers.storage.is_restoring(&self.request.namespace, claim)) {
+            return Err(io::Error::other("a restore is writing to the volume"));
+        }
         // What the pre hooks have locked stays so until the files without a copy have been read.
         if !has_hooks || snapshots.iter().all(|snapshot| snapshot.shortage().is_none()) {
             pods.release();

@@ -5,8 +5,8 @@ use std::{io, sync::Weak, time::Duration};
 
 use copepod_api::Timestamp;
 use copepod_archive::{
-    ArchiveRecord, MirrorProgress, ProgressCheck, TreeMirror, VolumeLink, VolumePlace, VolumeTransfer, malformed,
-    receive_pass,
+    ArchiveRecord, DiskSpace, MirrorProgress, ProgressCheck, TreeMirror, VolumeLink, VolumePlace, VolumeTransfer,
+    malformed, receive_pass,
 };
 use copepod_base::{ClockWatch, task};
 use copepod_volume_manager::LocalVolumes;
@@ -42,7 +42,7 @@ pub fn send(
     check: ProgressCheck<'_>,
 ) -> io::Result<()> {
     let ((claims, handles), storage) = (volumes_of(request)?, &transfers.storage);
-    let has_room = copepod_archive::room_at(storage.dir())?.n_bytes >= SCRATCH_BYTES_MIN;
+    let has_room = storage.disk().room()?.n_bytes >= SCRATCH_BYTES_MIN;
     let scratch = if has_room { storage.dir() } else { transfers.node.memory_dir.as_path() };
     std::fs::create_dir_all(scratch)?;
     let mirrors = handles.iter().map(|handle| TreeMirror::new(&storage.existing(handle)?, scratch));
@@ -91,6 +91,9 @@ pub fn until_unused(
 }
 
 pub fn receive(transfers: &VolumeTransfers, request: &VolumeTransfer, link: &mut VolumeLink) -> io::Result<()> {
+    let room = transfers.storage.disk().claim();
+    room.reserve(request.size.unwrap_or_default(), DiskSpace::default())?;
+
     transfers.storage.receive(&volumes_of(request)?.1, &mut |roots| {
         let mut unwritten = roots.iter();
         loop {
@@ -102,7 +105,10 @@ pub fn receive(transfers: &VolumeTransfers, request: &VolumeTransfer, link: &mut
                     unwritten = roots.iter();
                     link.send(&ArchiveRecord::Checkpoint)?;
                 }
-                first => receive_pass(link, first, unwritten.next().ok_or_else(|| malformed("a tree is too many"))?)?,
+                first => {
+                    let root = unwritten.next().ok_or_else(|| malformed("a tree is too many"))?;
+                    receive_pass(link, first, root, &room)?;
+                }
             }
         }
     })?;

@@ -3,15 +3,15 @@
 
 use std::{io, sync::Arc, time::Instant};
 
-use copepod_api::standby::{StandbyFailure, StandbyMessage, StandbyReason, StandbyRound};
-use copepod_archive::{ArchiveRecord, ProgressCheck, VolumeLink, VolumeTransfer};
+use copepod_api::standby::{StandbyFailure, StandbyMessage, StandbyReason};
+use copepod_archive::{ArchiveRecord, ProgressCheck, RoundRequest, VolumeLink, VolumeTransfer};
 use copepod_base::task;
 use copepod_volume_manager::{LocalVolumes, OutgoingRound};
 
 use super::{
     VolumeTransfers, cgroups_of,
     moves::{until_unused, volumes_of},
-    users_of,
+    users_of, with_advice,
 };
 
 /// Cleans up after the rounds of an earlier agent. Called once, before any round begins.
@@ -32,7 +32,7 @@ pub fn send(
     link: &mut VolumeLink,
     check: ProgressCheck<'_>,
 ) -> io::Result<()> {
-    let round = link.reader.read_document::<StandbyRound>()?;
+    let RoundRequest { round, takes_ahead } = link.reader.read_document()?;
     let began = Instant::now();
     let claims: Vec<&str> = round.members.iter().map(|member| member.claim.name.as_str()).collect();
     if round.is_last {
@@ -40,7 +40,8 @@ pub fn send(
     }
     let users = || cgroups_of(transfers, &users_of(transfers, namespace, &claims));
     let node = &transfers.node.name;
-    OutgoingRound { storage: &transfers.storage, node, round: &round, began, users: &users, check }.send(link)?;
+    OutgoingRound { storage: &transfers.storage, node, round: &round, takes_ahead, began, users: &users, check }
+        .send(link)?;
     // The leader takes an early end of the tunnel for a failure, so it is the one to close it.
     let _ = link.reader.read();
     Ok(())
@@ -56,7 +57,7 @@ pub fn receive(
         Ok(true) => link.send(&ArchiveRecord::End),
         Ok(false) => Ok(()),
         Err(error) if error.kind() == io::ErrorKind::StorageFull => {
-            let message = format!("node {} has no room for the standby: {error}", transfers.node.name);
+            let message = format!("node {} has no room for the standby: {}", transfers.node.name, with_advice(&error));
             link.send_document(&StandbyMessage::Failed(StandbyFailure { reason: StandbyReason::NoRoom, message }))
         }
         Err(error) => Err(error),

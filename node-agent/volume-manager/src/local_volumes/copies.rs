@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use copepod_archive::{ProgressCheck, StagingDirectory, TreeSnapshot};
+use copepod_archive::{ProgressCheck, StagingDirectory, StagingLimit, TreeSnapshot};
 use copepod_base::lock;
 
 use super::{LocalVolumes, capture::approach};
@@ -43,7 +43,7 @@ impl LocalVolumes {
         }
         let mut has_begun = false;
         let copied = self.create_with(to, is_volume, |new| {
-            let copies = StagingDirectory::create(new.join("copies"), u64::MAX)?;
+            let copies = StagingDirectory::create(new.join("copies"), &self.disk, StagingLimit::Lasting)?;
             let mut snapshot = TreeSnapshot::new(&source, vec![copies], HashSet::new())?;
             snapshot.plan(check)?;
             check_room(&snapshot)?;

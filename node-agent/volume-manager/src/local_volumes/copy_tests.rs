@@ -16,7 +16,7 @@ struct Disk {
 impl Disk {
     fn new() -> Disk {
         let data = tempfile::tempdir().unwrap();
-        Disk { volumes: LocalVolumes::new(data.path()), _data: data }
+        Disk { volumes: LocalVolumes::new(data.path(), DiskPolicy::default()), _data: data }
     }
 
     fn receive(&self, text: &str) -> io::Result<()> {
@@ -130,7 +130,7 @@ fn a_marker_is_void_for_a_directory_that_another_version_has_put_there() {
     let copied = storage.parent().unwrap().join("other-disk");
     fs::create_dir(&copied).unwrap();
     assert!(std::process::Command::new("cp").arg("-a").arg(storage).arg(&copied).status().unwrap().success());
-    assert_eq!(LocalVolumes::new(&copied).marker("v").unwrap().unwrap().generation, Some(5));
+    assert_eq!(LocalVolumes::new(&copied, DiskPolicy::default()).marker("v").unwrap().unwrap().generation, Some(5));
 
     fs::rename(storage.join("v"), storage.join("elsewhere")).unwrap();
     fs::create_dir(storage.join("v")).unwrap();

@@ -18,7 +18,7 @@ fn admit(volumes: &LocalVolumes, annotations: Value, has_run: bool) -> Result<()
 #[test]
 fn a_volume_that_has_existed_is_not_created_again() {
     let dir = tempfile::tempdir().unwrap();
-    let volumes = LocalVolumes::new(dir.path());
+    let volumes = LocalVolumes::new(dir.path(), DiskPolicy::default());
     for (annotations, has_run, is_lost) in [
         (json!({CREATED_ANNOTATION: "true", LIMITED_ANNOTATION: "true"}), false, true),
         (json!({CREATED_ANNOTATION: "false"}), true, false),
@@ -34,7 +34,7 @@ fn a_volume_that_has_existed_is_not_created_again() {
 #[test]
 fn a_lost_volume_stays_lost_until_a_restore_succeeds() {
     let dir = tempfile::tempdir().unwrap();
-    let volumes = LocalVolumes::new(dir.path());
+    let volumes = LocalVolumes::new(dir.path(), DiskPolicy::default());
     let is_admitted = || admit(&volumes, json!({CREATED_ANNOTATION: "true"}), true).is_ok();
     let write = |root: &Path| fs::write(root.join("file"), "data");
     volumes

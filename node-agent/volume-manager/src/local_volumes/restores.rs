@@ -1,4 +1,5 @@
-//! Writes a backup into the directory of a volume, with a new generation, and keeps what was there for a day.
+//! Writes a backup into the directory of a volume, with a new generation, and keeps what was there for a day,
+//! unless the user has asked to discard it.
 
 use std::{
     fs::{self, Permissions},
@@ -8,11 +9,13 @@ use std::{
 };
 
 use copepod_api::volume_copies::{CopyMarker, CopyRole};
-use copepod_archive::{RestoreOptions, is_vacant};
+use copepod_archive::{DiskSpace, RestoreOptions, is_vacant, space_freed_by, space_sum};
+use copepod_base::lock;
+use nix::unistd::syncfs;
 
 use super::{
     LocalVolumes,
-    markers::{CopyRecord, DirectoryIdentity},
+    markers::{CopyPlace, CopyRecord, DirectoryIdentity},
     quota,
 };
 
@@ -30,15 +33,17 @@ impl LocalVolumes {
         let generation = Some(options.generation.max(self.generation_after(name)?)).filter(|_| options.generation > 0);
         let claim = before.as_ref().and_then(|before| before.claim.clone());
         let marker = CopyMarker { generation, claim, ..CopyMarker::default() };
-        if let Some(before) = before.filter(|_| options.in_use || !self.can_rename(&path)) {
-            self.keep_copy(name, before)?;
+        if let Some(before) = before.filter(|_| self.restores_in_place(&path, options)) {
+            if !options.discards {
+                self.keep_copy(name, before)?;
+            }
             // Old and new files together may exceed the limit. It is set again when a pod is given the volume.
             quota::set_limit(&self.dir, name, 0)?;
             let restored = restore(&path)?;
             let _busy = self.occupy(&[name]);
             return self.install(DirectoryIdentity::of(&path)?, name, marker).map(|()| restored);
         }
-        let (incoming, mut restored) = (format!("restored-{name}"), None);
+        let (incoming, mut restored) = (incoming_name(name), None);
         let _busy = self.occupy(&[name, &incoming]);
         self.create_with(&incoming, true, |new| {
             fs::set_permissions(new, Permissions::from_mode(0o777))?;
@@ -47,6 +52,38 @@ impl LocalVolumes {
         let installed = DirectoryIdentity::of(&self.path(&incoming)?).and_then(|id| self.install(id, name, marker));
         installed.inspect_err(|_| drop(self.remove_files(&incoming)))?;
         restored.ok_or_else(|| io::Error::other("the restore did not run"))
+    }
+
+    /// Deletes the directory of a volume for good, from within `restore_into`. It loses its name first, so the volume is
+    /// either intact or missing at every instant, and neither a pod nor a backup can get a part of it.
+    pub fn discard(&self, name: &str) -> io::Result<()> {
+        if self.path(name)?.try_exists()? {
+            let _renames = lock(&self.renames);
+            self.doom(&CopyPlace::Live(name.to_owned()))?;
+        }
+        self.remove_doomed()?;
+
+        // Some file systems count the space as free only now.
+        Ok(syncfs(fs::File::open(&self.dir)?)?)
+    }
+
+    /// Returns what a restore that was cut off has left, which the next one deletes first.
+    pub fn space_of_unfinished_restore(&self, name: &str) -> io::Result<DiskSpace> {
+        // The agent may have been killed while it discarded the old files.
+        self.remove_doomed()?;
+
+        let incoming = incoming_name(name);
+        Ok(space_sum(space_freed_by(&self.path(&incoming)?)?, space_freed_by(&self.staging(&incoming))?))
+    }
+
+    /// Returns whether a restore would first copy the present files of a volume.
+    pub fn copies_before_restore(&self, name: &str, options: &RestoreOptions) -> io::Result<bool> {
+        let path = self.path(name)?;
+        Ok(!options.discards && path.exists() && self.restores_in_place(&path, options) && !is_vacant(&path)?)
+    }
+
+    fn restores_in_place(&self, path: &Path, options: &RestoreOptions) -> bool {
+        options.in_use || !self.can_rename(path)
     }
 
     /// Somebody may have mounted another disk at the directory, or have put a link in its place.
@@ -70,4 +107,9 @@ impl LocalVolumes {
             *record = CopyRecord { handle: name.to_owned(), marker, ..CopyRecord::default() };
         })
     }
+}
+
+/// Returns the name under which the new directory of a volume is written.
+fn incoming_name(name: &str) -> String {
+    format!("restored-{name}")
 }

@@ -14,8 +14,8 @@ use copepod_api::{
     volume_copies::StandbyMarker,
 };
 use copepod_archive::{
-    ArchiveRecord, ContentId, MirrorProgress, ProgressCheck, TreeMirror, TreeSnapshot, VolumeLink, has_files,
-    tree_version,
+    ArchiveRecord, ContentId, DiskSpace, MirrorProgress, ProgressCheck, StagingDirectory, StagingLimit, TreeMirror,
+    TreeSnapshot, VolumeLink, has_files, space_of_tree, tree_version,
 };
 
 use super::{
@@ -24,13 +24,22 @@ use super::{
     freezer::PAUSE_MAX,
     markers::DirectoryIdentity,
     sent_passes::{SentPass, SentVolume},
+    standbys::PassAhead,
 };
+
+/// How many passes a new standby gets before the capture at most. Each sends what has changed during the one before.
+const PASSES_AHEAD_MAX: usize = 4;
+
+/// After a pass this short, another one would leave no fewer changes to stage.
+const QUICK_PASS: Duration = Duration::from_secs(5);
 
 /// A round that the leader has asked for.
 pub struct OutgoingRound<'a> {
     pub storage: &'a LocalVolumes,
     pub node: &'a str,
     pub round: &'a StandbyRound,
+    /// Whether the target can take the files of a new standby before they are captured.
+    pub takes_ahead: bool,
     /// When the request arrived.
     pub began: Instant,
     /// Gives the cgroups of the pods that use the volumes.
@@ -62,7 +71,13 @@ enum RoundContent {
 impl OutgoingRound<'_> {
     pub fn send(&self, link: &mut VolumeLink) -> io::Result<()> {
         let mut pause = Duration::ZERO;
-        let prepared = link.keep_alive_during(|| self.prepare(&mut pause));
+        let open_all = || self.round.members.iter().map(|member| self.open(member)).collect::<Result<Vec<_>, _>>();
+        let mut volumes = link.keep_alive_during(open_all);
+        if let Ok(volumes) = &mut volumes {
+            self.send_ahead(volumes, link)?;
+        }
+
+        let prepared = volumes.and_then(|volumes| link.keep_alive_during(|| self.prepare(volumes, &mut pause)));
         link.send_document(&StandbyMessage::Paused { millis: pause.as_micros().div_ceil(1000) as u64 })?;
         let prepared = match prepared {
             Ok(prepared) => prepared,
@@ -100,6 +115,34 @@ impl OutgoingRound<'_> {
         link.send(&ArchiveRecord::End)
     }
 
+    /// Sends the volumes that the target has no copy of, while their pods run. Files that rest then need no staging.
+    fn send_ahead(&self, volumes: &mut [RoundVolume<'_>], link: &mut VolumeLink) -> io::Result<()> {
+        if !self.takes_ahead || self.round.is_last {
+            return Ok(());
+        }
+
+        let mut size = DiskSpace::default();
+        for volume in volumes.iter().filter(|volume| volume.base.is_none()) {
+            let own = link.keep_alive_during(|| space_of_tree(&volume.root, self.check))?;
+            size = copepod_archive::space_sum(size, own);
+        }
+
+        let mut progress = MirrorProgress::default();
+        for _ in 0..PASSES_AHEAD_MAX {
+            let began = Instant::now();
+            for volume in volumes.iter_mut().filter(|volume| volume.base.is_none()) {
+                // The first pass claims the room for all volumes.
+                let ahead = PassAhead { handle: volume.member.handle.clone(), size: std::mem::take(&mut size) };
+                link.queue(&ArchiveRecord::Piece(serde_json::to_vec(&ahead)?))?;
+                volume.mirror.send_pass(link, &mut progress, false)?;
+            }
+            if began.elapsed() < QUICK_PASS {
+                break;
+            }
+        }
+        Ok(())
+    }
+
     /// The leader's time, rounded down to what a status can show.
     fn now(&self) -> io::Result<Timestamp> {
         let now = self.round.now.checked_add(self.began.elapsed());
@@ -107,11 +150,11 @@ impl OutgoingRound<'_> {
     }
 
     /// `pause` gets the time for which pods were paused, also if that was in vain.
-    fn prepare(
+    fn prepare<'m>(
         &self,
+        volumes: Vec<RoundVolume<'m>>,
         pause: &mut Duration,
-    ) -> Result<Vec<(RoundVolume<'_>, RoundContent, StandbyMarker)>, StandbyFailure> {
-        let volumes = self.round.members.iter().map(|member| self.open(member)).collect::<Result<Vec<_>, _>>()?;
+    ) -> Result<Vec<(RoundVolume<'m>, RoundContent, StandbyMarker)>, StandbyFailure> {
         let mut taken = self.now()?;
         let contents: Vec<RoundContent> = if self.round.is_last {
             volumes.iter().map(|_| RoundContent::Tree).collect()
@@ -215,8 +258,10 @@ impl OutgoingRound<'_> {
     fn capture(&self, volumes: &[RoundVolume<'_>], pause: &mut Duration) -> io::Result<(Vec<TreeSnapshot>, Timestamp)> {
         let mut snapshots = Vec::new();
         for RoundVolume { root, mirror, .. } in volumes {
-            let mut snapshot = TreeSnapshot::new(root, vec![self.storage.work_directory()?], mirror.known_files()?)?;
-            snapshot.plan(self.check)?;
+            let limit = StagingLimit::Temporary(u64::MAX);
+            let staging = StagingDirectory::create(self.storage.work_directory()?, self.storage.disk(), limit)?;
+            let mut snapshot = TreeSnapshot::new(root, vec![staging], mirror.known_files()?)?;
+            mirror.plan_snapshot(&mut snapshot, self.check)?;
             snapshots.push(snapshot);
         }
         let estimate = approach(&mut snapshots, self.check)?;

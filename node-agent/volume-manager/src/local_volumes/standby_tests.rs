@@ -42,7 +42,7 @@ impl TwoDisks {
     }
 
     fn node(&self, name: &str) -> LocalVolumes {
-        LocalVolumes::new(&self.path(name))
+        LocalVolumes::new(&self.path(name), DiskPolicy::default())
     }
 
     fn write(&self, row: &str) {
@@ -83,6 +83,7 @@ impl TwoDisks {
             storage,
             node: "n1",
             round: &round,
+            takes_ahead: true,
             began: Instant::now(),
             users: &Vec::new,
             check: &|| Ok(()),

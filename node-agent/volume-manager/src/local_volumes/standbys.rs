@@ -5,6 +5,8 @@
 //! file if only the time changes. One rename commits all parts. Each is then applied and removed, and whoever uses a
 //! standby first applies what a crash has left. No lock is held while the network is read, so a round whose leader has died
 //! delays no promotion.
+//!
+//! Passes of a whole tree may arrive before the capture, so that the source has to stage only what changes after them.
 
 use std::{
     collections::BTreeMap,
@@ -19,8 +21,8 @@ use copepod_api::{
     volume_copies::{CopyMarker, CopyRole, CopySuccessor, StandbyMarker, StoredCopy},
 };
 use copepod_archive::{
-    ArchiveRecord, ProgressCheck, SpoolError, StagingDirectory, VolumeLink, about, apply_spool, malformed,
-    receive_pass, remove_tree, spool_pass, tree_version,
+    ArchiveRecord, DiskSpace, MirrorProgress, ProgressCheck, RoomClaim, ScratchDirectory, SpoolError, VolumeLink,
+    about, apply_spool, malformed, receive_pass, remove_tree, spool_pass, tree_version,
 };
 use copepod_base::{Durability, create_directories, lock, replace_file, sync_parent};
 use serde::{Deserialize, Serialize};
@@ -52,14 +54,35 @@ struct RoundPart {
     record: CopyRecord,
 }
 
+/// Precedes a pass that is sent before the capture. It travels as a `Piece`, because documents are for the leader.
+#[derive(Serialize, Deserialize)]
+pub(super) struct PassAhead {
+    pub handle: String,
+    /// How much room the target should claim before it takes the pass.
+    pub size: DiskSpace,
+}
+
+/// A `Document` of the source.
+#[derive(Deserialize)]
+#[serde(untagged)]
+enum SourceDocument {
+    Message(StandbyMessage),
+    Progress(#[expect(dead_code, reason = "it is only passed on")] MirrorProgress),
+}
+
+/// What the target has of a round that is not committed yet.
+struct IncomingRound {
+    work: ScratchDirectory,
+    room: RoomClaim,
+    /// The whole trees that have been begun, each with its quota project.
+    trees: BTreeMap<String, Option<u32>>,
+}
+
 impl LocalVolumes {
-    /// For the files of a round, on either node.
-    pub(super) fn work_directory(&self) -> io::Result<StagingDirectory> {
+    /// Returns a new name for the files of a round, on either node.
+    pub(super) fn work_directory(&self) -> io::Result<PathBuf> {
         create_directories(&self.dir.join(STANDBYS), 0o700)?;
-        StagingDirectory::create(
-            self.dir.join(STANDBYS).join(format!("{WORK}{:016x}", rand::random::<u64>())),
-            u64::MAX,
-        )
+        Ok(self.dir.join(STANDBYS).join(format!("{WORK}{:016x}", rand::random::<u64>())))
     }
 
     fn rounds(&self, prefix: &str) -> io::Result<Vec<PathBuf>> {
@@ -149,14 +172,15 @@ impl LocalVolumes {
     /// Takes a round of these volumes from the link, as far as its `End`, and passes the source's messages on. Returns whether the
     /// standbys have it, which they do not if the source has refused.
     pub fn receive_round(&self, handles: &[&str], link: &mut VolumeLink, check: ProgressCheck<'_>) -> io::Result<bool> {
-        let Some(members) = await_capture(link)? else { return Ok(false) };
+        let work = ScratchDirectory::create(self.work_directory()?)?;
+        let mut round = IncomingRound { work, room: self.disk.claim(), trees: BTreeMap::new() };
+        let Some(members) = self.await_capture(handles, link, &mut round)? else { return Ok(false) };
         if !members.iter().map(|(member, _)| member.handle.as_str()).eq(handles.iter().copied()) {
             return Err(malformed("the source sends other volumes than the leader has named"));
         }
-        let work = self.work_directory()?;
         let mut parts = BTreeMap::new();
         for (member, next) in members {
-            let part = self.receive_part(link, work.path(), &member, next, check)?;
+            let part = self.receive_part(link, &mut round, &member, next, check)?;
             parts.insert(member.handle, part);
         }
         loop {
@@ -167,22 +191,68 @@ impl LocalVolumes {
         }
         link.keep_alive_during(|| {
             let _busy = self.settled(handles)?;
-            self.commit_round(work.path(), parts)?;
+            self.commit_round(round.work.path(), parts)?;
             handles.iter().try_for_each(|handle| self.apply_committed(handle)).map(|()| true)
         })
+    }
+
+    /// Takes the passes that come before the capture. `None` if the source has refused.
+    fn await_capture(
+        &self,
+        handles: &[&str],
+        link: &mut VolumeLink,
+        round: &mut IncomingRound,
+    ) -> io::Result<Option<Vec<(StandbyMember, StandbyMarker)>>> {
+        loop {
+            let record = link.reader.read()?;
+            if let ArchiveRecord::Piece(json) = &record {
+                let PassAhead { handle, size } = serde_json::from_slice(json)?;
+                if !handles.contains(&handle.as_str()) {
+                    return Err(malformed("the source sends other volumes than the leader has named"));
+                }
+                round.room.reserve(size, DiskSpace::default())?;
+                self.receive_tree(link, round, &handle)?;
+                continue;
+            }
+
+            let document = match &record {
+                ArchiveRecord::Document(json) => Some(serde_json::from_slice(json)?),
+                _ => None,
+            };
+            pass_on(link, record)?;
+            match document {
+                Some(SourceDocument::Message(StandbyMessage::Captured(members))) => return Ok(Some(members)),
+                Some(SourceDocument::Message(StandbyMessage::Failed(_))) => return Ok(None),
+                _ => (),
+            }
+        }
+    }
+
+    /// Takes a pass for the whole tree of a volume. Returns the quota project of that tree.
+    fn receive_tree(&self, link: &mut VolumeLink, round: &mut IncomingRound, handle: &str) -> io::Result<Option<u32>> {
+        self.path(handle)?;
+        let path = round.work.path().join(handle);
+        if !round.trees.contains_key(handle) {
+            fs::create_dir(&path)?;
+            round.trees.insert(handle.to_owned(), self.assign_project(handle, &path)?);
+        }
+
+        let first = link.reader.read()?;
+        receive_pass(link, first, &path, &round.room)?;
+        Ok(round.trees[handle])
     }
 
     fn receive_part(
         &self,
         link: &mut VolumeLink,
-        round: &Path,
+        round: &mut IncomingRound,
         member: &StandbyMember,
         next: StandbyMarker,
         check: ProgressCheck<'_>,
     ) -> io::Result<RoundPart> {
         let handle = member.handle.as_str();
         self.path(handle)?;
-        let path = round.join(handle);
+        let path = round.work.path().join(handle);
         let base = member.standby.as_ref().map(|standby| standby.pass.clone());
         let mut project = None;
         if let Some(base) = &base {
@@ -192,7 +262,8 @@ impl LocalVolumes {
             Some(base) if *base == next.pass => File::create_new(&path)?.sync_all()?,
             Some(base) => {
                 let first = link.reader.read()?;
-                match spool_pass(link, first, &CopyPlace::Standby(handle.to_owned()).directory(&self.dir), &path) {
+                let standby = CopyPlace::Standby(handle.to_owned()).directory(&self.dir);
+                match spool_pass(link, first, &standby, &path, &round.room) {
                     Err(SpoolError::Io(error)) => return Err(error),
                     Err(damage) => {
                         let _busy = self.settled(&[handle])?;
@@ -202,12 +273,7 @@ impl LocalVolumes {
                     Ok(()) => (),
                 }
             }
-            None => {
-                fs::create_dir(&path)?;
-                project = self.assign_project(handle, &path)?;
-                let first = link.reader.read()?;
-                receive_pass(link, first, &path)?;
-            }
+            None => project = self.receive_tree(link, round, handle)?,
         }
         let left_at = Some(next.taken.as_second());
         let marker = CopyMarker {
@@ -367,23 +433,6 @@ fn remove_if_applied(round: &Path) -> io::Result<()> {
         // Whoever has applied another part was faster.
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         removed => removed,
-    }
-}
-
-/// `None` if the source has refused.
-fn await_capture(link: &mut VolumeLink) -> io::Result<Option<Vec<(StandbyMember, StandbyMarker)>>> {
-    loop {
-        let record = link.reader.read()?;
-        let message = match &record {
-            ArchiveRecord::Document(json) => Some(serde_json::from_slice(json)?),
-            _ => None,
-        };
-        pass_on(link, record)?;
-        match message {
-            Some(StandbyMessage::Captured(members)) => return Ok(Some(members)),
-            Some(StandbyMessage::Failed(_)) => return Ok(None),
-            Some(StandbyMessage::Paused { .. }) | None => (),
-        }
     }
 }
 

@@ -19,7 +19,8 @@ use nix::{
 
 use super::FileStep;
 use crate::{
-    ArchiveRecord, InodeAttributes, StagingDirectory, TreeChecker, TreeEntry, TreeEntryKind, VolumeLink, about,
+    ArchiveRecord, DiskSpace, InodeAttributes, RoomClaim, ScratchDirectory, TreeChecker, TreeEntry, TreeEntryKind,
+    VolumeLink, about,
     attributes::set_attributes,
     checker::STAGING,
     chunks::CHUNK_BYTES_MAX,
@@ -28,30 +29,27 @@ use crate::{
     extract::make_directory,
     malformed,
     removal::remove_entry,
+    space_of_record,
 };
-
-/// Others write to the disk too, so its free space is checked after so many records.
-const RECORDS_PER_LOOK: u64 = 256;
 
 /// Applies a pass to `root`, from its `first` record to the end of its root, and makes it durable. Documents, which
 /// tell the progress, are sent back.
-pub fn receive_pass(link: &mut VolumeLink, first: ArchiveRecord, root: &Path) -> io::Result<()> {
-    let staging = StagingDirectory::create(root.join(STAGING), u64::MAX)?;
+pub fn receive_pass(link: &mut VolumeLink, first: ArchiveRecord, root: &Path, room: &RoomClaim) -> io::Result<()> {
+    let _links = ScratchDirectory::create(root.join(STAGING))?;
     let mut copy = MirrorCopy::open(root)?;
-    let (mut record, mut n_records) = (first, 0_u64);
+    link.give_way_for(room);
+
+    let mut record = first;
     loop {
         match &record {
             ArchiveRecord::Document(_) => link.send(&record)?,
             ArchiveRecord::Failed(why) => return Err(io::Error::other(why.clone())),
             _ => {
+                room.spend(copy.space_for(&record)?)?;
                 if !copy.take(&record)? {
                     return Ok(());
                 }
             }
-        }
-        n_records += 1;
-        if n_records.is_multiple_of(RECORDS_PER_LOOK) && staging.room() == 0 {
-            return Err(io::Error::new(io::ErrorKind::StorageFull, "the disk has no more room for the copy"));
         }
         record = link.reader.read()?;
     }
@@ -105,6 +103,18 @@ impl MirrorCopy {
             syncfs(&self.root)?;
         }
         Ok(goes_on)
+    }
+
+    /// Returns the most that writing this record can take of the disk.
+    fn space_for(&self, record: &ArchiveRecord) -> io::Result<DiskSpace> {
+        match record {
+            ArchiveRecord::Entry(_) if self.precedes.is_none() => Ok(space_of_record(record)),
+            ArchiveRecord::Piece(piece) => match FileStep::parse(piece)? {
+                (FileStep::Data, range, _) => Ok(DiskSpace { n_bytes: range.end - range.start, n_files: 0 }),
+                _ => Ok(DiskSpace::default()),
+            },
+            _ => Ok(DiskSpace::default()),
+        }
     }
 
     fn write(&mut self, record: &ArchiveRecord) -> io::Result<bool> {

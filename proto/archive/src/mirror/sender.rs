@@ -11,17 +11,15 @@ use std::{
 };
 
 use nix::libc;
-use ring::{
-    aead::{AES_128_GCM, Aad, LessSafeKey, Nonce, UnboundKey},
-    rand::{SystemRandom, generate},
-};
 
 use super::{FileStep, MirrorProgress, refuse_note};
 use crate::{
-    ArchiveRecord, ContentId, FileTime, RecordReader, RecordWriter, TreeEntry, TreeEntryKind, TreeSnapshot, VolumeLink,
-    about,
+    ArchiveRecord, ContentId, FileTime, ProgressCheck, RecordReader, RecordWriter, TreeEntry, TreeEntryKind,
+    TreeSnapshot, VolumeLink, about,
+    block_tags::{BlockTag, BlockTagger},
     copy::{read_blocks, write_back},
-    snapshot::settling_seconds,
+    file_status::FileStatus,
+    snapshot::{BLOCKWISE_BYTES_MIN, BlockwiseFiles, CapturedBlocks, FileBlock, settling_seconds},
     staging::space_of,
     walk::walk,
 };
@@ -48,8 +46,8 @@ pub struct TreeMirror {
 
 impl TreeMirror {
     pub fn new(root: &Path, scratch: &Path) -> io::Result<TreeMirror> {
-        let key = generate(&SystemRandom::new()).map_err(|_| io::Error::other("failed to generate a key"))?;
-        Ok(TreeMirror { root: root.to_owned(), scratch: scratch.to_owned(), key: key.expose(), manifest: None })
+        let key = BlockTagger::new_key()?;
+        Ok(TreeMirror { root: root.to_owned(), scratch: scratch.to_owned(), key, manifest: None })
     }
 
     /// Goes on after the pass whose manifest was saved. Fails if that is damaged.
@@ -100,6 +98,31 @@ impl TreeMirror {
         Ok(is_shared)
     }
 
+    /// Plans a snapshot for the next pass. If copies of the changed files would take too much room, it will stage only the
+    /// blocks that differ from the last pass.
+    pub fn plan_snapshot(&self, snapshot: &mut TreeSnapshot, check: ProgressCheck<'_>) -> io::Result<()> {
+        snapshot.plan(check)?;
+        if self.manifest.is_none() || !snapshot.is_cramped() {
+            return Ok(());
+        }
+
+        let mut blockwise = BlockwiseFiles::with(BLOCK_BYTES as u64, BlockTagger::new(&self.key)?);
+        let mut old = self.last_pass()?;
+        let mut paths = WalkPaths::default();
+        walk(&self.root, i64::MIN, &mut |record, file| {
+            check()?;
+            let (Some(listed), Some(file)) = (paths.file_of(&record), file) else { return Ok(()) };
+
+            let found = FileStatus::from(&file.metadata()?);
+            let is_wanted = found.space() >= BLOCKWISE_BYTES_MIN && !snapshot.is_known(&found, &found.fingerprint());
+            if is_wanted && old.find(&listed.name)?.is_some() {
+                blockwise.note_sent(&found, old.all_blocks()?);
+            }
+            Ok(())
+        })?;
+        snapshot.plan_blockwise(blockwise, check)
+    }
+
     /// Sends what has changed since the last pass, all but its end. During the last one, nothing may change.
     pub fn send_pass(&mut self, link: &mut VolumeLink, progress: &mut MirrorProgress, is_last: bool) -> io::Result<()> {
         let now = SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs() as i64);
@@ -128,7 +151,10 @@ impl TreeMirror {
     ) -> io::Result<()> {
         self.pass(link, progress, true, |pass| {
             snapshot.replay(&mut |record, file| match (pass.list(&record)?, file) {
-                (Some(wanted), Some(file)) => file.read(&mut |file| pass.send_file(file, wanted)),
+                (Some(wanted), Some(file)) => match file.blocks(wanted.size)? {
+                    Some(blocks) => pass.send_blocks(&blocks, wanted),
+                    None => file.read(&mut |file| pass.send_file(file, wanted)),
+                },
                 _ => Ok(()),
             })
         })
@@ -144,12 +170,11 @@ impl TreeMirror {
         let file =
             OpenOptions::new().read(true).write(true).mode(0o600).custom_flags(libc::O_TMPFILE).open(&self.scratch);
         let file = file.map_err(about(self.scratch.display()))?;
-        let key = UnboundKey::new(&AES_128_GCM, &self.key).map_err(|_| io::Error::other("the key is invalid"))?;
         let mut pass = MirrorPass {
             link,
             progress,
             is_last,
-            key: LessSafeKey::new(key),
+            tagger: BlockTagger::new(&self.key)?,
             old: self.last_pass()?,
             new: RecordWriter::new(BufWriter::new(file.try_clone()?)),
             paths: WalkPaths::default(),
@@ -242,6 +267,19 @@ impl ManifestReader {
         self.take_if(|record| matches!(record, ArchiveRecord::Known(_)))
     }
 
+    /// Reads the blocks of the present entry. A manifest does not have their lengths, which their tags cover.
+    fn all_blocks(&mut self) -> io::Result<Vec<FileBlock>> {
+        let mut blocks = Vec::new();
+        while let Some(ArchiveRecord::Known(ids)) = self.next_blocks()? {
+            for id in ids {
+                let offset = u64::from_be_bytes(std::array::from_fn(|index| id[index]));
+                let tag = std::array::from_fn(|index| id[16 + index]);
+                blocks.push(FileBlock { offset, length: 0, tag, id: Some(id) });
+            }
+        }
+        Ok(blocks)
+    }
+
     /// Whether the present entry has this block. Blocks are asked for in the order of their offsets.
     fn has(&mut self, block: &ContentId) -> io::Result<bool> {
         loop {
@@ -261,7 +299,7 @@ struct MirrorPass<'a> {
     link: &'a mut VolumeLink,
     progress: &'a mut MirrorProgress,
     is_last: bool,
-    key: LessSafeKey,
+    tagger: BlockTagger,
     old: ManifestReader,
     new: RecordWriter<BufWriter<File>>,
     paths: WalkPaths,
@@ -306,6 +344,24 @@ impl MirrorPass<'_> {
         self.send_hole(position..size, is_patch)
     }
 
+    /// Does the same for a file that was captured in blocks. The receiver verifies only those that it is sent.
+    fn send_blocks(&mut self, captured: &CapturedBlocks<'_>, wanted: WantedFile) -> io::Result<()> {
+        let mut position = 0;
+        for block in captured.blocks {
+            self.send_hole(position..block.offset, wanted.is_patch)?;
+            position = block.offset + u64::from(block.length);
+
+            let id = block_id(block.offset, &block.tag);
+            if wanted.is_patch && self.old.has(&id)? {
+                self.new.write(&ArchiveRecord::Known(vec![id]))?;
+                self.progress.n_seen += u64::from(block.length);
+            } else {
+                self.send_data(block.offset, &captured.read(block)?, wanted.is_patch)?;
+            }
+        }
+        self.send_hole(position..wanted.size, wanted.is_patch)
+    }
+
     fn send_hole(&mut self, range: Range<u64>, is_patch: bool) -> io::Result<()> {
         if is_patch && !range.is_empty() { self.queue(&FileStep::Hole.record(range, &[])) } else { Ok(()) }
     }
@@ -314,7 +370,7 @@ impl MirrorPass<'_> {
         let (mut blocks, mut changed) = (Vec::new(), Vec::<Range<usize>>::new());
         for start in (0..bytes.len()).step_by(BLOCK_BYTES) {
             let end = bytes.len().min(start + BLOCK_BYTES);
-            let block = self.block_id(offset + start as u64, &bytes[start..end])?;
+            let block = block_id(offset + start as u64, &self.tagger.tag(&bytes[start..end], &mut self.sealed)?);
             blocks.push(block);
             if is_patch && self.old.has(&block)? {
                 continue;
@@ -335,18 +391,6 @@ impl MirrorPass<'_> {
         self.queue(&FileStep::Verify.record(offset..offset + bytes.len() as u64, &crc32c::crc32c(bytes).to_le_bytes()))
     }
 
-    /// The block's offset and its digest, which is the tag of AES-GCM under a random key: 128 bits, and several times
-    /// faster than SHA-256 while pods wait. Tags never leave the node and nothing is kept secret, so one nonce will do.
-    fn block_id(&mut self, offset: u64, bytes: &[u8]) -> io::Result<ContentId> {
-        bytes.clone_into(&mut self.sealed);
-        let nonce = Nonce::assume_unique_for_key([0; 12]);
-        let tag = self.key.seal_in_place_separate_tag(nonce, Aad::empty(), &mut self.sealed);
-        let mut id = [0; 32];
-        id[..8].copy_from_slice(&offset.to_be_bytes());
-        id[16..].copy_from_slice(tag.map_err(|_| io::Error::other("failed to compute a digest"))?.as_ref());
-        Ok(id)
-    }
-
     fn queue(&mut self, record: &ArchiveRecord) -> io::Result<()> {
         if self.reported.elapsed() > PROGRESS_INTERVAL {
             self.reported = Instant::now();
@@ -354,4 +398,12 @@ impl MirrorPass<'_> {
         }
         self.link.queue(record).map(drop)
     }
+}
+
+/// Returns what a manifest has of a block: its offset and its tag.
+fn block_id(offset: u64, tag: &BlockTag) -> ContentId {
+    let mut id = [0; 32];
+    id[..8].copy_from_slice(&offset.to_be_bytes());
+    id[16..].copy_from_slice(tag);
+    id
 }

@@ -18,17 +18,15 @@ use std::{
 use super::{
     FileStep,
     receiver::{EntryPrefix, MirrorCopy, replace_attributes},
-    room_at,
 };
 use crate::{
-    ArchiveRecord, DiskSpace, InodeAttributes, RecordReader, RecordWriter, StagingDirectory, TreeChecker, TreeEntry,
-    TreeEntryKind, VolumeLink, about,
+    ArchiveRecord, DiskSpace, InodeAttributes, RecordReader, RecordWriter, RoomClaim, ScratchDirectory, TreeChecker,
+    TreeEntry, TreeEntryKind, VolumeLink, about,
     checker::STAGING,
     chunks::CHUNK_BYTES_MAX,
     descriptors::{open_directory, open_root, pin},
     malformed,
     removal::remove_entry,
-    size_for_people,
     walk::{ExtendedAttributes, open_pinned},
 };
 
@@ -45,9 +43,15 @@ pub enum SpoolError {
 }
 
 /// Writes a pass for the copy at `root` to the new file `spool`, from its `first` record to the end of its root, and syncs
-/// it. Documents, which tell the progress, are sent back.
-pub fn spool_pass(link: &mut VolumeLink, first: ArchiveRecord, root: &Path, spool: &Path) -> Result<(), SpoolError> {
-    let probe = StagingDirectory::create(spool.with_extension("probe"), 0)?;
+/// it. Documents, which tell the progress, are sent back. `room` keeps what applying the pass will take.
+pub fn spool_pass(
+    link: &mut VolumeLink,
+    first: ArchiveRecord,
+    root: &Path,
+    spool: &Path,
+    room: &RoomClaim,
+) -> Result<(), SpoolError> {
+    let probe = ScratchDirectory::create(spool.with_extension("probe"))?;
     let mut trial = PassTrial {
         root: open_root(root)?,
         probe: open_root(probe.path())?,
@@ -61,7 +65,7 @@ pub fn spool_pass(link: &mut VolumeLink, first: ArchiveRecord, root: &Path, spoo
         decompressor: zstd::bulk::Decompressor::new()?,
     };
     let mut writer = RecordWriter::new(BufWriter::new(File::create_new(spool)?));
-    let room = room_at(spool)?;
+    link.give_way_for(room);
     let mut record = first;
     loop {
         match &record {
@@ -69,9 +73,9 @@ pub fn spool_pass(link: &mut VolumeLink, first: ArchiveRecord, root: &Path, spoo
             ArchiveRecord::Failed(why) => return Err(io::Error::other(why.clone()).into()),
             _ => {
                 if trial.take(&record)? {
-                    trial.needed.n_bytes += writer.write(&record)? as u64;
+                    room.spend_bytes(writer.write(&record)? as u64)?;
                 }
-                check_room(trial.needed, room)?;
+                room.defer(std::mem::take(&mut trial.needed))?;
                 if trial.directories.is_empty() {
                     break;
                 }
@@ -82,17 +86,6 @@ pub fn spool_pass(link: &mut VolumeLink, first: ArchiveRecord, root: &Path, spoo
     trial.checker.check(&ArchiveRecord::End)?;
     writer.get_mut().flush()?;
     Ok(writer.get_mut().get_ref().sync_all()?)
-}
-
-fn check_room(needed: DiskSpace, room: DiskSpace) -> io::Result<()> {
-    let why = if needed.n_bytes > room.n_bytes {
-        format!("the disk has room for {}, and the changes need more", size_for_people(room.n_bytes))
-    } else if needed.n_files > room.n_files {
-        format!("the disk has inodes for {} files, and the changes need more", room.n_files)
-    } else {
-        return Ok(());
-    };
-    Err(io::Error::new(io::ErrorKind::StorageFull, why))
 }
 
 /// Makes the changes of a spooled pass in `root`, durably.
@@ -130,7 +123,7 @@ struct PassTrial {
     precedes: Option<EntryPrefix>,
     /// The data since the last checksum, with its offsets.
     changes: Vec<(u64, Vec<u8>)>,
-    /// For the spool, and for what the copy grows by.
+    /// What the copy grows by with the last record.
     needed: DiskSpace,
     checker: TreeChecker,
     decompressor: zstd::bulk::Decompressor<'static>,

@@ -45,7 +45,7 @@ impl MirrorScene {
                 (progress.n_sent, far)
             });
             let first = near.reader.read().unwrap();
-            let received = receive_pass(&mut near, first, &self.to);
+            let received = receive_pass(&mut near, first, &self.to, &crate::CopyDisk::dedicated(&self.to).claim());
             // After a failure, the sender may be waiting to write.
             let _open = received.is_ok().then_some(near);
             received.map(|()| sender.join().unwrap().0)

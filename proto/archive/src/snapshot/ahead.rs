@@ -1,10 +1,18 @@
 //! Sends the settled files of a tree before its snapshot takes a pass. From then on they are files that the receiver has:
 //! a pass neither opens nor copies them, unless they change.
+//!
+//! A file that an application keeps rewriting will probably change, even if it is settled right now. Such files wait until
+//! it is known whether copies of all changed files would fit. If not, they are sent in blocks (`blocks.rs`).
 
-use std::{fs::File, io};
+use std::{
+    fs::{File, Metadata},
+    io,
+    time::Duration,
+};
 
 use super::{
     SETTLING_SECONDS, TreeSnapshot,
+    blocks::{BLOCKWISE_BYTES_MIN, BlockwiseFiles},
     kept_files::{KeptContent, KeptFile},
 };
 use crate::{
@@ -15,6 +23,13 @@ use crate::{
     version::VersionDigest,
     walk::{ExtendedAttributes, WalkObserver, fingerprint, walk_with},
 };
+
+/// A file counts as rewritten if it was modified so long after its creation, and within `REWRITTEN_WITHIN` of now.
+const REWRITTEN_AFTER: Duration = Duration::from_secs(5);
+const REWRITTEN_WITHIN: Duration = Duration::from_secs(3600);
+
+/// How often the changed blocks are sent at most. Each pass sends what has changed during the one before.
+const BLOCK_PASSES_MAX: usize = 8;
 
 impl TreeSnapshot {
     /// Sends the data of the settled files that the receiver lacks, and an `End`. Returns whether the receiver had all
@@ -30,15 +45,64 @@ impl TreeSnapshot {
             unopened: None,
             follows_loss: false,
             has_reflinks: None,
+            has_postponed: false,
             digest: Some(VersionDigest::new()),
         };
         walk_with(&root, i64::MAX, &mut walk)?;
-        let AheadWalk { sender, has_reflinks, digest, .. } = walk;
+        let AheadWalk { sender, has_reflinks, has_postponed, digest, .. } = walk;
         sender.finish()?;
         self.has_reflinks = has_reflinks == Some(true);
         self.version_ahead = digest.map(VersionDigest::finish);
+        if self.version_ahead.is_none() && !self.has_reflinks {
+            self.send_busy_files(link, has_postponed, check)?;
+        }
         self.space = (0, self.places.iter().map(StagingDirectory::room).sum());
         link.send(&ArchiveRecord::End).map(|()| self.version_ahead.is_some())
+    }
+
+    /// Sends the large files that the receiver is still missing: in blocks if their copies would take too much room.
+    fn send_busy_files(
+        &mut self,
+        link: &mut VolumeLink,
+        has_postponed: bool,
+        check: ProgressCheck<'_>,
+    ) -> io::Result<()> {
+        let mut needed = 0;
+        link.keep_alive_during(|| {
+            self.survey(check, &mut |found, version| {
+                if !self.is_known(found, version) {
+                    needed += found.space();
+                }
+            })
+        })?;
+
+        let room = self.places.first().map_or(0, StagingDirectory::room);
+        self.space = (needed, room);
+        if !self.is_cramped() {
+            return if has_postponed { self.send_large_files(link, check).map(drop) } else { Ok(()) };
+        }
+
+        self.blockwise = Some(BlockwiseFiles::new(needed)?);
+        let mut n_before = u64::MAX;
+        for _ in 0..BLOCK_PASSES_MAX {
+            let n_sent = self.send_large_files(link, check)?;
+            if n_sent <= room / 8 || n_sent > n_before / 10 * 9 {
+                break;
+            }
+            n_before = n_sent;
+        }
+        Ok(())
+    }
+
+    /// Walks the tree once. Returns the size of the blocks that were sent.
+    fn send_large_files(&mut self, link: &mut VolumeLink, check: ProgressCheck<'_>) -> io::Result<u64> {
+        let root = self.root.clone();
+        let sender = TreeSender::new(link, self.known.clone(), true)?;
+        let mut walk = LargeFileWalk { snapshot: self, sender, check, n_sent: 0 };
+        walk_with(&root, i64::MAX, &mut walk)?;
+
+        walk.sender.finish()?;
+        Ok(walk.n_sent)
     }
 
     /// Returns whether this version of the file is settled, and was sent whole.
@@ -64,6 +128,8 @@ struct AheadWalk<'a> {
     unopened: Option<FileStatus>,
     follows_loss: bool,
     has_reflinks: Option<bool>,
+    /// A settled file was not sent, because it is being rewritten.
+    has_postponed: bool,
     /// Of the records so far, for as long as the receiver has all files.
     digest: Option<VersionDigest>,
 }
@@ -71,7 +137,8 @@ struct AheadWalk<'a> {
 impl AheadWalk<'_> {
     /// Returns the status and version of the file if the receiver has it now.
     fn offer(&mut self, file: &File) -> io::Result<Option<(FileStatus, ContentId)>> {
-        let found = FileStatus::from(&file.metadata()?);
+        let metadata = file.metadata()?;
+        let found = FileStatus::from(&metadata);
         let version = found.fingerprint();
         if self.has_reflinks.is_none() && found.size > 0 {
             self.has_reflinks = Some(self.snapshot.places.first().is_some_and(|place| place.can_reflink(file)));
@@ -80,6 +147,10 @@ impl AheadWalk<'_> {
             return Ok(Some((found, version)));
         }
         self.digest = None;
+        if self.has_reflinks == Some(false) && found.space() >= BLOCKWISE_BYTES_MIN && is_rewritten(&metadata) {
+            self.has_postponed |= self.snapshot.is_old(&found);
+            return Ok(None);
+        }
         let is_sent = self.snapshot.send_settled(&mut self.sender, file, &found, version)?;
         Ok(is_sent.then_some((found, version)))
     }
@@ -125,4 +196,39 @@ impl WalkObserver for AheadWalk<'_> {
         }
         Ok(())
     }
+}
+
+/// Opens only the large files that the receiver is missing.
+struct LargeFileWalk<'a> {
+    snapshot: &'a mut TreeSnapshot,
+    sender: TreeSender<'a>,
+    check: ProgressCheck<'a>,
+    n_sent: u64,
+}
+
+impl WalkObserver for LargeFileWalk<'_> {
+    fn recall(&mut self, found: &FileStatus, version: &ContentId) -> Option<ExtendedAttributes> {
+        let is_skipped = found.space() < BLOCKWISE_BYTES_MIN || self.snapshot.is_known(found, version);
+        is_skipped.then(Vec::new)
+    }
+
+    fn visit(&mut self, _: ArchiveRecord, file: Option<&File>) -> io::Result<()> {
+        (self.check)()?;
+        self.sender.keep_alive()?;
+        let Some(file) = file else { return Ok(()) };
+
+        let found = FileStatus::from(&file.metadata()?);
+        match &mut self.snapshot.blockwise {
+            Some(blockwise) => self.n_sent += blockwise.send_ahead(&mut self.sender, file, &found, self.check)?,
+            None => _ = self.snapshot.send_settled(&mut self.sender, file, &found, found.fingerprint())?,
+        }
+        Ok(())
+    }
+}
+
+/// Tells the files of a database from uploads, which are written once.
+fn is_rewritten(file: &Metadata) -> bool {
+    let Ok(modified) = file.modified() else { return false };
+    let is_recent = modified.elapsed().unwrap_or_default() < REWRITTEN_WITHIN;
+    is_recent && file.created().ok().is_none_or(|created| modified > created + REWRITTEN_AFTER)
 }

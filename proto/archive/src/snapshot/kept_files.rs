@@ -19,6 +19,8 @@ pub(super) enum KeptContent {
     /// The receiver has this version.
     Known,
     Copy(CopyId),
+    /// The copy has only the blocks that the receiver is missing.
+    Blocks(CopyId),
     /// It stays in the tree. It has a checksum unless it is settled.
     Live(Option<u32>),
 }
@@ -37,6 +39,11 @@ pub(super) struct KeptFile {
 impl KeptFile {
     pub fn copy(&self) -> Option<CopyId> {
         if let KeptContent::Copy(copy) = self.content { Some(copy) } else { None }
+    }
+
+    /// Returns what is staged of the file, whether that is all of it or some blocks.
+    pub fn staged(&self) -> Option<CopyId> {
+        if let KeptContent::Copy(copy) | KeptContent::Blocks(copy) = self.content { Some(copy) } else { None }
     }
 }
 
@@ -92,7 +99,7 @@ impl KeptFiles {
 
     /// Forgets the files that this pass has not seen, and returns their copies.
     pub fn forget_unseen(&mut self, pass: u16) -> impl Iterator<Item = CopyId> {
-        self.files.iter_mut().filter_map(move |file| file.take_if(|kept| kept.pass != pass)?.copy())
+        self.files.iter_mut().filter_map(move |file| file.take_if(|kept| kept.pass != pass)?.staged())
     }
 
     /// Lets later passes take this version of a settled file without opening it.

@@ -2,7 +2,7 @@
 
 use std::{fs::File, io, path::Path};
 
-use super::{KeptContent, KeptFile, TreeSnapshot};
+use super::{BlockwiseFiles, FileBlock, KeptContent, KeptFile, TreeSnapshot};
 use crate::{
     ArchiveRecord, TreeEntry, TreeEntryKind, TreeExtractor, VolumeLink, about,
     checker::shown,
@@ -19,11 +19,42 @@ pub(crate) struct CapturedFile<'a> {
     path: &'a [Vec<u8>],
 }
 
+/// A file of which only the blocks were staged that the receiver is missing.
+pub(crate) struct CapturedBlocks<'a> {
+    pub blocks: &'a [FileBlock],
+    file: &'a CapturedFile<'a>,
+    blockwise: &'a BlockwiseFiles,
+    staged: File,
+}
+
+impl CapturedBlocks<'_> {
+    /// Reads a block as it was captured. One that was not staged is needed only if the file has got another name.
+    pub fn read(&self, block: &FileBlock) -> io::Result<Vec<u8>> {
+        let CapturedFile { snapshot, path, .. } = self.file;
+        let bytes = match block.id {
+            None => self.blockwise.read_block(&self.staged, block)?,
+            Some(_) => self.blockwise.read_block(&open_below(&snapshot.root, path)?, block)?,
+        };
+        snapshot.check_kept()?;
+        bytes.ok_or_else(|| io::Error::other("it changed before it was read"))
+    }
+}
+
 impl CapturedFile<'_> {
+    /// Returns the blocks of a file whose entry has this size, if it was captured in blocks.
+    pub fn blocks(&self, size: u64) -> io::Result<Option<CapturedBlocks<'_>>> {
+        let (KeptContent::Blocks(copy), Some(blockwise)) = (self.kept.content, &self.snapshot.blockwise) else {
+            return Ok(None);
+        };
+        let staged = File::open(self.snapshot.path_of(copy))?;
+        Ok(Some(CapturedBlocks { blocks: blockwise.captured(copy.number, size)?, file: self, blockwise, staged }))
+    }
+
     /// Fails if the file has no copy, and has changed since the capture.
     pub fn read(&self, read: &mut dyn FnMut(&File) -> io::Result<()>) -> io::Result<()> {
         if let Some(copy) = self.kept.copy() {
-            return read(&File::open(self.snapshot.path_of(copy))?);
+            let outcome = read(&File::open(self.snapshot.path_of(copy))?);
+            return self.snapshot.check_kept().and(outcome);
         }
         let changed = || {
             let shortage = self.snapshot.shortage().map(|why| format!(", and {why}")).unwrap_or_default();
@@ -57,7 +88,7 @@ impl TreeSnapshot {
                     let file = CapturedFile { snapshot: &self, kept, path: &path[1..] };
                     visit(record, Some(file)).map_err(|error| about(shown(&path[1..]))(error))?;
                     // As long as a reflink exists, the writers of its file copy each block that they change.
-                    kept.copy().into_iter().for_each(|copy| self.remove(copy));
+                    kept.staged().into_iter().for_each(|copy| self.remove(copy));
                     path.pop();
                     continue;
                 }
@@ -81,7 +112,10 @@ impl TreeSnapshot {
             match (&mut record, kept) {
                 (ArchiveRecord::Entry(entry), Some(kept)) => {
                     path.push(entry.name.clone());
-                    if let Some(what) = self.send_file(&mut sender, entry.clone(), kept, &path[1..])? {
+                    let change = self.send_file(&mut sender, entry.clone(), kept, &path[1..]);
+                    self.check_kept()?;
+                    kept.staged().into_iter().for_each(|copy| self.remove(copy));
+                    if let Some(what) = change? {
                         let text = format!("{} {what}", shown(&path[1..]));
                         first_change.get_or_insert_with(|| text.clone());
                         sender.send(ArchiveRecord::Note { is_loss: false, text }, None)?;
@@ -111,6 +145,9 @@ impl TreeSnapshot {
         let is_same = |file: &File| file.metadata().is_ok_and(|found| fingerprint(&found) == kept.version);
         let (file, is_as_kept) = match kept.content {
             KeptContent::Known => (None, true),
+            KeptContent::Blocks(_) => {
+                return send_blocks(sender, entry, &CapturedFile { snapshot: self, kept, path }).map(|()| None);
+            }
             KeptContent::Copy(copy) => (Some(File::open(self.path_of(copy))?), true),
             KeptContent::Live(_) => {
                 let file = open_below(&self.root, path).ok();
@@ -145,8 +182,24 @@ impl TreeSnapshot {
                 (_, None) => _ = tree.write(record)?,
             }
         }
-        Ok(tree)
+        self.check_kept().map(|()| tree)
     }
+}
+
+fn send_blocks(sender: &mut TreeSender<'_>, mut entry: TreeEntry, file: &CapturedFile<'_>) -> io::Result<()> {
+    let lost = || io::Error::other("the snapshot has lost track of a file");
+    let TreeEntryKind::File { size, .. } = entry.kind else { return Err(lost()) };
+    let captured = file.blocks(size)?.ok_or_else(lost)?;
+
+    entry.kind = TreeEntryKind::File { size, fingerprint: file.kept.is_settled.then_some(file.kept.version) };
+    sender.send_entry(entry)?;
+    for block in captured.blocks {
+        match block.id {
+            Some(id) => sender.push_known_chunk(block.offset, block.length, id)?,
+            None => sender.push_chunk(block.offset, captured.read(block)?.into())?,
+        }
+    }
+    Ok(())
 }
 
 fn open_below(root: &Path, path: &[Vec<u8>]) -> io::Result<File> {

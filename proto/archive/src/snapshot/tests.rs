@@ -1,6 +1,7 @@
 //! Whatever happens to a tree between two passes, the snapshot is the tree at the last one, or says that it is not.
 
 mod ahead;
+mod blocks;
 mod heap;
 
 use std::{
@@ -42,7 +43,7 @@ impl Scene {
 
     /// After a first pass. Without `has_room`, no file gets a copy.
     fn snapshot(&self, has_room: bool, known: HashSet<ContentId>) -> TreeSnapshot {
-        let place = has_room.then(|| StagingDirectory::create(self.directory.path().join("copies"), u64::MAX).unwrap());
+        let place = has_room.then(|| crate::tests::staging_at(self.directory.path().join("copies")));
         let mut snapshot = TreeSnapshot::new(&self.volume, place.into_iter().collect(), known).unwrap();
         snapshot.plan(GO_ON).unwrap();
         snapshot.approach(GO_ON).unwrap();
@@ -149,7 +150,7 @@ fn without_room_files_are_read_in_place_and_checked() {
         byte.store(1, Ordering::SeqCst);
         let mut snapshot = scene.snapshot(false, HashSet::new());
         assert_eq!(snapshot.capture(true, GO_ON).unwrap(), None);
-        assert_eq!(snapshot.shortage().unwrap(), "a copy needs 12.0 KiB, and the node has room for 0 bytes");
+        assert!(snapshot.shortage().unwrap().starts_with("a copy needs 12.0 KiB, and the node has room for 0 bytes;"));
         change(&scene, byte);
         let (restored, change) = scene.restored(snapshot);
         assert_eq!(change.as_deref(), expected);

@@ -5,7 +5,6 @@ use std::{fs::File, io};
 use super::{TreeSnapshot, kept_files::FileSlot, listing::ListedRecords};
 use crate::{
     ArchiveRecord, ContentId, ProgressCheck, StagingDirectory, TreeEntry, TreeEntryKind,
-    copy::checksum,
     file_status::FileStatus,
     record::printable,
     walk::{ExtendedAttributes, WalkObserver},
@@ -104,7 +103,7 @@ impl WalkObserver for CheckingWalk<'_> {
         }
         self.has_changed = match (before, file) {
             (Some((before, Some(kept))), Some(file)) if before == record && !self.is_paused && !kept.is_settled => {
-                Some(checksum(file, self.check)?) != self.snapshot.checksum_of(&kept, self.check)?
+                !self.snapshot.has_content(file, &kept, self.check)?
             }
             (before, _) => before.is_none_or(|(before, _)| before != record),
         };

@@ -58,10 +58,7 @@ pub(super) fn search(
     let newest = |group: &VolumeGroup| {
         let candidates = claims.get(&format!("{}/{}", group.namespace, group.volumes.keys().next()?))?;
         let (backup, copies) = candidates.iter().find_map(|it| Some((it.backup, copies_in(it.backup, group)?)))?;
-        let sizes = copies
-            .iter()
-            .map(ClaimCopy::volume)
-            .map(|saved| (saved.label(), DiskSpace { n_bytes: saved.totals.n_bytes, n_files: saved.totals.n_entries }));
+        let sizes = copies.iter().map(ClaimCopy::volume).map(|saved| (saved.label(), saved.totals.estimated_space()));
         Some(SavedGroup {
             schedule: schedule.to_owned(),
             id: backup.id.clone(),
@@ -95,13 +92,15 @@ pub(super) fn restore(
     while let Some(saved) = reader.next_volume()? {
         let place = group.volumes.get(&saved.name).and_then(|volume| local_place(volume));
         let (_, handle) = place.ok_or_else(|| io::Error::other(format!("backup {id} has another PVC")))?;
-        let options = RestoreOptions { n_bytes: saved.totals.n_bytes, generation, ..RestoreOptions::default() };
+        let options =
+            RestoreOptions { generation, ..RestoreOptions::default() }.with_size(saved.totals.estimated_space());
         let transfer = VolumeTransfer {
             namespace: saved.namespace.clone(),
             claim: saved.name.clone(),
             place: VolumePlace::Local { handle: handle.to_owned() },
             operation: VolumeOperation::Restore(options),
             companions: Vec::new(),
+            size: None,
         };
         let opened = Handle::current().block_on(moves.backups.open_tunnel(node, transfer));
         let (from_node, to_node) = opened.map_err(|status| io::Error::other(status.message().to_owned()))?;

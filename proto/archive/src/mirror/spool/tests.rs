@@ -18,7 +18,7 @@ use crate::{
 
 /// What a mirror sends of a snapshot of its tree.
 fn pass_of(mirror: &mut TreeMirror, root: &Path) -> Vec<u8> {
-    let copies = StagingDirectory::create(root.with_file_name("copies"), u64::MAX).unwrap();
+    let copies = crate::tests::staging_at(root.with_file_name("copies"));
     let mut snapshot = TreeSnapshot::new(root, vec![copies], mirror.known_files().unwrap()).unwrap();
     snapshot.plan(&|| Ok(())).unwrap();
     snapshot.approach(&|| Ok(())).unwrap();
@@ -39,7 +39,7 @@ fn spool(bytes: &[u8], root: &Path) -> Result<PathBuf, SpoolError> {
     let path = root.with_file_name("spool");
     let _ = fs::remove_file(&path);
     let (mut link, first) = link_from(bytes);
-    spool_pass(&mut link, first, root, &path).map(|()| path)
+    spool_pass(&mut link, first, root, &path, &crate::CopyDisk::dedicated(root).claim()).map(|()| path)
 }
 
 /// The offsets at which the records of a tree end, but for its last one.
@@ -69,7 +69,7 @@ fn changes(from: &Path, to: &Path) -> Vec<u8> {
     fs::hard_link(at("patched"), at("patched-too")).unwrap();
     let mut mirror = TreeMirror::new(from, from.parent().unwrap()).unwrap();
     let (mut link, first) = link_from(&pass_of(&mut mirror, from));
-    receive_pass(&mut link, first, to).unwrap();
+    receive_pass(&mut link, first, to, &crate::CopyDisk::dedicated(to).claim()).unwrap();
     assert_eq!(listing(to), listing(from));
 
     let open = |name: &str| File::options().write(true).open(at(name)).unwrap();
