@@ -12,6 +12,7 @@ mod log_level;
 mod report;
 pub(crate) mod settings;
 mod shortages;
+mod small_disks;
 mod standby_kills;
 mod total_loss;
 mod upgrades;
