@@ -216,14 +216,10 @@ impl VolumeRestore {
         let mut checked = self.checked.borrow_mut();
         let taken = checked.entry(node.clone()).or_default();
         let room = space_difference(room, *taken);
-        if space_difference(size, room) != DiskSpace::default() {
+        if let Some(shortage) = shortage(size, room) {
             return Err(io::Error::other(format!(
-                "not enough disk space: it needs {} in {} files, and node {node} has room for {} in {} files; choose \
-                 another node with --node, or make room: {FREE_SPACE_ADVICE}",
-                size_for_people(size.n_bytes),
-                size.n_files,
-                size_for_people(room.n_bytes),
-                room.n_files
+                "not enough disk space on node {node}: {shortage}. Choose another node with --node, or make room: \
+                 {FREE_SPACE_ADVICE}"
             )));
         }
 
@@ -339,5 +335,17 @@ impl VolumeRestore {
 
     pub fn expect(&self, request: impl Future<Output = CliResult<ObjectResult>>) -> io::Result<Value> {
         self.cluster.wait(async { request.await?.map_err(|status| refused(&status)) })
+    }
+}
+
+/// Describes what is missing, if a volume of this size does not fit.
+fn shortage(size: DiskSpace, room: DiskSpace) -> Option<String> {
+    if size.n_bytes > room.n_bytes {
+        let [size, room] = [size.n_bytes, room.n_bytes].map(size_for_people);
+        Some(format!("it needs {size}, but there is room for {room}"))
+    } else if size.n_files > room.n_files {
+        Some(format!("it needs {} inodes, but there is room for {} files", size.n_files, room.n_files))
+    } else {
+        None
     }
 }
