@@ -43,7 +43,7 @@ impl KnownIds {
 
 enum Outgoing {
     Record(ArchiveRecord),
-    Chunk { offset: u64, bytes: Bytes },
+    Chunk { offset: u64, bytes: Bytes, id: Option<ContentId> },
 }
 
 /// What it was given may not reach the link before `finish`.
@@ -63,8 +63,8 @@ impl<'a> TreeSender<'a> {
             compressor.set_parameter(CParameter::MinMatch(MATCH_BYTES_MIN))?;
             Ok(Box::new(move |outgoing| match outgoing {
                 Outgoing::Record(record) => Ok(record),
-                Outgoing::Chunk { offset, bytes } => {
-                    let id = content_id(&bytes);
+                Outgoing::Chunk { offset, bytes, id } => {
+                    let id = id.unwrap_or_else(|| content_id(&bytes));
                     let content = match known.as_ref().is_some_and(|known| known.contains(&id)) {
                         true => ChunkContent::Known,
                         false => ChunkContent::Compressed(compressor.compress(&bytes)?),
@@ -152,8 +152,13 @@ impl<'a> TreeSender<'a> {
     }
 
     pub fn push_chunk(&mut self, offset: u64, bytes: Bytes) -> io::Result<()> {
+        self.push_hashed_chunk(offset, bytes, None)
+    }
+
+    /// Sends a chunk whose id the caller may have computed already.
+    pub fn push_hashed_chunk(&mut self, offset: u64, bytes: Bytes, id: Option<ContentId>) -> io::Result<()> {
         let n_bytes = size_of::<ArchiveRecord>() + bytes.len();
-        self.push(Outgoing::Chunk { offset, bytes }, n_bytes)
+        self.push(Outgoing::Chunk { offset, bytes, id }, n_bytes)
     }
 
     fn push(&mut self, outgoing: Outgoing, n_bytes: usize) -> io::Result<()> {

@@ -43,7 +43,11 @@ pub fn receive_pass(link: &mut VolumeLink, first: ArchiveRecord, root: &Path, ro
     loop {
         match &record {
             ArchiveRecord::Document(_) => link.send(&record)?,
-            ArchiveRecord::Failed(why) => return Err(io::Error::other(why.clone())),
+            ArchiveRecord::Failed(why) => {
+                // The leader waits only briefly for the reason, and removing a large tree takes longer.
+                let _ = link.send(&record);
+                return Err(io::Error::other(why.clone()));
+            }
             _ => {
                 room.spend(copy.space_for(&record)?)?;
                 if !copy.take(&record)? {

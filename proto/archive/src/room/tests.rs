@@ -12,7 +12,7 @@ use futures::{SinkExt, StreamExt};
 
 use super::*;
 use crate::{
-    RecordWriter, StagingDirectory, StagingLimit, TreeExtractor, TreeSnapshot, VolumeLink, receive_tree,
+    ArchiveRecord, StagingDirectory, StagingLimit, TreeExtractor, TreeSnapshot, VolumeLink, receive_tree,
     sender::{KnownIds, TreeSender},
     tests::noise,
     walk::walk,
@@ -146,11 +146,10 @@ fn a_restore_whose_sender_is_silent_frees_its_files() {
     let mut sender = TreeSender::new(&mut to_wire, KnownIds::new(Default::default()), false).unwrap();
     walk(volume.path(), i64::MIN, &mut |record, file| sender.send(record, file)).unwrap();
     sender.finish().unwrap();
-    drop(to_wire);
 
     // The node answers the checkpoint when it has written the tree. The application then grows, and the end never comes.
-    let mut bytes = fs::read(wire.path()).unwrap();
-    RecordWriter::new(&mut bytes).write(&crate::ArchiveRecord::Checkpoint).unwrap();
+    to_wire.send(&ArchiveRecord::Checkpoint).unwrap();
+    let bytes = fs::read(wire.path()).unwrap();
     let small = Arc::new(SmallDisk::new(100));
     let messages = futures::stream::iter([Ok(Bytes::from(bytes))]).chain(futures::stream::pending());
     let of_application = small.clone();

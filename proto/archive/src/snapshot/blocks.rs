@@ -99,7 +99,7 @@ impl BlockwiseFiles {
                 return Ok(());
             }
             n_sent += bytes.len() as u64;
-            sender.push_chunk(block.offset, Bytes::copy_from_slice(bytes))
+            sender.push_hashed_chunk(block.offset, Bytes::copy_from_slice(bytes), Some(id))
         })?;
 
         if n_sent > 0 {
