@@ -21,10 +21,6 @@ const LARGE_SQLITE: &str = "{ echo 'pragma journal_mode=off; create table t(n in
         update t set n = n - 7 where rowid = $((RANDOM % 30000 + 1)); commit;\"; usleep 100000; done
     } | sqlite3 /data/sqlite.db >/dev/null";
 
-fn on_n1(script: &str) -> String {
-    pod(&[script], |pod| pod["spec"]["nodeSelector"] = serde_json::json!({"kubernetes.io/hostname": "n1"}))
-}
-
 fn handle(cluster: &LabCluster, claim: &str) -> String {
     string(&cluster.get(&["pvc", claim])["spec"]["volumeName"])
 }
@@ -44,8 +40,10 @@ fn largest_file_in(directory: &Path) -> PathBuf {
 fn a_busy_database_of_more_than_half_the_disk_gets_a_consistent_backup_and_a_standby() {
     let cluster = LabCluster::up(1, 2);
     let storage = mount_disk_on(&cluster, "n1", "ext4", "220M");
-    cluster.apply(&on_n1(LARGE_SQLITE));
+    cluster.kubectl("cordon n2");
+    cluster.apply(&pod(&[LARGE_SQLITE], |_| ()));
     cluster.until_ready("app", 1);
+    cluster.kubectl("uncordon n2");
     cluster.until("the database is under load", || storage.join(handle(&cluster, "logs")).join("sqlite").exists());
 
     let [repository, restored] =
@@ -65,7 +63,7 @@ fn a_busy_database_of_more_than_half_the_disk_gets_a_consistent_backup_and_a_sta
 fn a_volume_of_more_than_half_the_disk_is_restored_by_discarding_its_old_files() {
     let cluster = LabCluster::up(1, 1);
     let storage = mount_disk_on(&cluster, "n1", "ext4", "100M");
-    cluster.apply(&on_n1(WAITS));
+    cluster.apply(&pod(&[WAITS], |_| ()));
     cluster.until_ready("app", 1);
     let volume = storage.join(handle(&cluster, "data"));
     let mut table = vec![0; 55 << 20];
@@ -119,7 +117,7 @@ fn a_volume_of_more_than_half_the_disk_is_restored_by_discarding_its_old_files()
     assert!(why("pvc/data").contains("has begun but not finished"), "{}", why("pvc/data"));
     let refusal = cluster.fails(&["backup", &repository, "--volumes", "all"]);
     assert!(refusal.contains("default/data was not saved"), "{refusal}");
-    cluster.apply(&on_n1(WAITS));
+    cluster.apply(&pod(&[WAITS], |_| ()));
     cluster.until("the pod waits for the restore", || why("pod/app").contains("has begun but not finished"));
     assert!(!volume.exists());
 
