@@ -5,7 +5,7 @@ use std::{
     path::Path,
 };
 
-use copepod_archive::{DiskSpace, RoomClaim, machine_disk};
+use copepod_archive::{DiskSpace, RoomClaim, machine_disk, size_for_people};
 
 /// Checks that `size` may be added at `path`.
 pub fn check(path: &Path, size: DiskSpace) -> io::Result<()> {
@@ -52,7 +52,9 @@ impl<'a, R> BoundedReader<'a, R> {
         if self.n_read <= self.room {
             return Ok(());
         }
-        check(self.path, DiskSpace { n_bytes: self.n_read, n_files: 0 })
+
+        let why = format!("it needs more than the {} that running applications can spare", size_for_people(self.room));
+        Err(refusal(self.path, &io::Error::new(io::ErrorKind::StorageFull, why)))
     }
 }
 
