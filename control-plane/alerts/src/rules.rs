@@ -27,7 +27,9 @@ use copepod_api::{
     time::{self, SignedDuration},
 };
 use copepod_controllers::services::certificates;
-use copepod_diagnosis::{INTERNAL_ERROR, PODS_UNREACHABLE, REPORT_BUG, cron_job_lateness, is_unhealthy};
+use copepod_diagnosis::{
+    INTERNAL_ERROR, NAME_SERVERS_DOWN, PODS_UNREACHABLE, REPORT_BUG, cron_job_lateness, is_unhealthy,
+};
 use copepod_problems::{AlertRule, Cause, ControlPlaneOutage, FindingSubject};
 use copepod_store::View;
 use serde::{Deserialize, Serialize};
@@ -36,6 +38,9 @@ use serde_json::value::RawValue;
 /// For how long an OOM kill or an outage of the control plane is an alert; how long a run may be that counts towards a
 /// crash loop; and for how long after the loss of a node new pods count as replacements of its pods.
 const RECENT: SignedDuration = SignedDuration::from_mins(10);
+
+/// This cause of `NodeDegraded` has a shorter wait, because the node has already tested its name servers several times.
+const NO_NAME_SERVER: AlertRule = AlertRule { wait: 15, ..AlertRule::NODE_DEGRADED };
 
 /// Something that is wrong at this moment.
 #[derive(Clone, Debug, PartialEq)]
@@ -90,6 +95,7 @@ pub fn symptoms(view: &View, now: Timestamp) -> Vec<Symptom> {
             for unhealthy in conditions.filter(|it| {
                 is_unhealthy("Node", &it.type_, &it.status)
                     || it.reason.as_deref().is_some_and(|reason| PODS_UNREACHABLE.contains(&reason))
+                    || it.reason.as_deref() == Some(NAME_SERVERS_DOWN)
             }) {
                 found.push(match unhealthy.type_.as_str() {
                     INTERNAL_ERROR => {
@@ -97,6 +103,7 @@ pub fn symptoms(view: &View, now: Timestamp) -> Vec<Symptom> {
                         Symptom::new(AlertRule::INTERNAL_ERROR, FindingSubject::of(node), message, REPORT_BUG)
                     }
                     type_ if type_.ends_with("Pressure") => Symptom::of(AlertRule::NODE_PRESSURE, node),
+                    _ if unhealthy.reason.as_deref() == Some(NAME_SERVERS_DOWN) => Symptom::of(NO_NAME_SERVER, node),
                     _ => Symptom::of(AlertRule::NODE_DEGRADED, node),
                 });
             }

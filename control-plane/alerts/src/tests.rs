@@ -106,6 +106,22 @@ impl Night {
 const NOTHING: [&str; 0] = [];
 
 #[test]
+fn dead_name_servers_are_an_alert_within_seconds() {
+    let message = "no name server of the machine resolves them (192.0.2.1)";
+    let network =
+        json!({"type": "NetworkUnavailable", "status": "Unknown", "reason": "NameServersDown", "message": message});
+    let conditions = json!([{"type": "Ready", "status": "True"}, network]);
+    let view = view(vec![object("Node", "n2", json!({"status": {"conditions": conditions}}))]);
+
+    let mut ledger = AlertLedger::default();
+    for second in [0, 15] {
+        ledger.observe(&view, &symptoms(&view, at(second)), at(second));
+    }
+    let [alert] = &ledger.alerts[..] else { panic!("{:?}", ledger.alerts) };
+    assert!(alert.message.contains(message) && alert.cure.contains("/etc/resolv.conf"), "{alert:?}");
+}
+
+#[test]
 fn each_rule_fires_once_with_a_cause_and_a_cure_and_ends() {
     let of_node = |type_: &str| {
         let conditions = json!([{"type": "Ready", "status": "True"}, {"type": type_, "status": "True"}]);

@@ -53,6 +53,9 @@ const PEERS_UNREACHABLE: &str = "PeersUnreachable";
 /// The reasons of a node's `NetworkUnavailable` while it cannot reach some pods. The status is `Unknown`, which taints nothing.
 pub const PODS_UNREACHABLE: [&str; 2] = [ROUTES_BROKEN, PEERS_UNREACHABLE];
 
+/// The reason of a node's `NetworkUnavailable` while its machine's name servers are down. The status is `Unknown` too.
+pub const NAME_SERVERS_DOWN: &str = "NameServersDown";
+
 /// Whether a condition of an object of this kind is not as it should be.
 pub fn is_unhealthy(kind: &str, type_: &str, status: &str) -> bool {
     match WANTED.contains(&type_) {
@@ -70,7 +73,8 @@ pub fn explain(inquiry: &mut Inquiry<'_>, object: &Object) {
         // No alert, because the neighbours may be off; but whoever asks about the node is told.
         let is_unanswered = kind == "Node" && reason == PROBES_UNANSWERED;
         let cannot_reach_pods = kind == "Node" && PODS_UNREACHABLE.contains(&reason);
-        if !is_unhealthy(kind, type_, status) && !is_unanswered && !cannot_reach_pods {
+        let cannot_resolve = kind == "Node" && reason == NAME_SERVERS_DOWN;
+        if !is_unhealthy(kind, type_, status) && !is_unanswered && !cannot_reach_pods && !cannot_resolve {
             continue;
         }
         // The first follows from the state of its pods, and the other from spec.suspend.
@@ -89,7 +93,7 @@ pub fn explain(inquiry: &mut Inquiry<'_>, object: &Object) {
         };
         let sentence = match (reason, message.as_str()) {
             ("", "") => state,
-            (PROBES_UNANSWERED | ROUTES_BROKEN | PEERS_UNREACHABLE, message) => message.to_owned(),
+            (PROBES_UNANSWERED | ROUTES_BROKEN | PEERS_UNREACHABLE | NAME_SERVERS_DOWN, message) => message.to_owned(),
             (why, "") | ("", why) => format!("{state}: {why}"),
             (reason, message) => format!("{state} ({reason}): {message}"),
         };
@@ -188,6 +192,9 @@ fn classify(object: &Object, (kind, type_, reason): (&str, &str, &str)) -> (Caus
         }
         ("Node", _, PEERS_UNREACHABLE) => {
             (Cause::NodeUnhealthy, "do what the message says, then measure again with `copepod why node/NAME`")
+        }
+        ("Node", _, NAME_SERVERS_DOWN) => {
+            (Cause::NodeUnhealthy, "check the name servers in the node's /etc/resolv.conf, or add one that works")
         }
         ("Node", INTERNAL_ERROR, _) => (Cause::InternalError, REPORT_BUG),
         ("Node", "DiskPressure", _) => {

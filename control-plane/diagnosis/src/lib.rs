@@ -39,7 +39,7 @@ use copepod_store::View;
 use serde_json::json;
 
 pub use commands::patch_command;
-pub use conditions::{PODS_UNREACHABLE, is_unhealthy};
+pub use conditions::{NAME_SERVERS_DOWN, PODS_UNREACHABLE, is_unhealthy};
 pub use copepod_problems::{Cause, ContainerLogChoice, Finding, FindingSubject};
 pub use cron_jobs::cron_job_lateness;
 pub use deleted_claims::deleted_claim_cure;

@@ -1,8 +1,8 @@
 //! The cluster's DNS service, answered from memory (specification: github.com/kubernetes/dns, dns-schema 1.1.0).
 //!
 //! Queries for names in the cluster's domain never leave the node, which knows all services (`cluster_zone`). All
-//! others are sent to the node's own name servers (`nameservers`), and their answers are cached for their TTL
-//! (`upstream`, `query_sockets`). A pod that looks up `web` or `example.com` tries up to five names in turn. Since its
+//! others are sent to the node's own name servers (`nameservers`), and their answers are cached
+//! (`upstream`). A pod that looks up `web` or `example.com` tries up to five names in turn. Since its
 //! search path is known here (`search_path`), the first of these queries is answered with the result of the last.
 //! `server` has the sockets, gives each pod a part of its capacity (`shares`), and passes on nothing for a pod whose
 //! NetworkPolicies allow no DNS.
@@ -11,13 +11,16 @@
 //! (`supervisor`, `control`). In an upgrade from an agent that was the server itself, it takes over that one's sockets
 //! (`predecessor`).
 
+mod answer_cache;
 mod cluster_zone;
 mod control;
 pub(crate) mod daemon;
+mod forwarder;
 mod nameservers;
 mod predecessor;
 mod query_sockets;
 pub(crate) mod resolv_conf;
+mod resolver_health;
 mod search_path;
 mod server;
 mod shares;
@@ -60,6 +63,11 @@ impl Reply {
             authoritative: false,
             truncated: false,
         }
+    }
+
+    /// Returns whether it says what exists. Any other response is a failure of the name server.
+    fn is_conclusive(&self) -> bool {
+        matches!(self.code, ResponseCode::NoError | ResponseCode::NXDomain)
     }
 }
 

@@ -83,7 +83,8 @@ pub struct NodeNetwork {
     pub(crate) desired: tokio::sync::Mutex<DesiredNetwork>,
     /// Notified when a node on one of our links was added, and it is not known yet how its pods are reached.
     pub(crate) new_neighbours: Notify,
-    /// Notified when setting the routes to other nodes begins or ceases to fail, and when `peer_condition` changes.
+    /// Notified when setting the routes to other nodes begins or ceases to fail, and when `peer_condition` or the
+    /// state of the name servers changes.
     pub(crate) routes_changed: Notify,
     /// Notified when a peer has failed a probe, so that the choice between routes and the tunnel is made anew.
     pub(crate) routes_doubted: Notify,

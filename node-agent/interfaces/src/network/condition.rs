@@ -13,6 +13,8 @@ impl NetworkCondition {
     pub const PEERS_UNREACHABLE: &str = "PeersUnreachable";
     /// Some pods cannot be reached. The cause may be the same on all nodes, so this taints none.
     pub const ROUTES_BROKEN: &str = "RoutesBroken";
+    /// No name server of the machine resolves names. Other nodes probably have the same ones, so this taints none.
+    pub const NAME_SERVERS_DOWN: &str = "NameServersDown";
 
     pub fn is_fault(&self) -> bool {
         self.status() != "False"
@@ -22,7 +24,7 @@ impl NetworkCondition {
     pub fn status(&self) -> &'static str {
         match (self.is_available, self.reason) {
             (false, _) => "True",
-            (true, NetworkCondition::PEERS_UNREACHABLE | NetworkCondition::ROUTES_BROKEN) => "Unknown",
+            (true, Self::PEERS_UNREACHABLE | Self::ROUTES_BROKEN | Self::NAME_SERVERS_DOWN) => "Unknown",
             (true, _) => "False",
         }
     }

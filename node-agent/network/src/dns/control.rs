@@ -1,6 +1,6 @@
 //! What the agent and the DNS process say to each other.
 //!
-//! An agent sends `Describe` and `Retire` to a process of any version, so these two and `DnsStatus` must stay as they are.
+//! An agent sends `Describe` and `Retire` to a process of any version, so these two and `DnsStatus` may only gain optional fields.
 
 use std::{
     collections::BTreeMap,
@@ -28,6 +28,9 @@ pub struct DnsStatus {
     pub domain: String,
     /// `None` until it listens.
     pub port: Option<u16>,
+    /// The machine's name servers, if all of them are down. Version 0.3.0 neither sends nor reads this.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub dead_nameservers: Vec<IpAddr>,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

@@ -65,7 +65,12 @@ impl DnsService {
             DnsRequest::Describe | DnsRequest::Listen(_) => {}
         }
         let layout = &self.server.layout;
-        Ok(DnsStatus { address: layout.dns, domain: layout.domain.clone(), port: running.as_ref().map(|it| it.port) })
+        Ok(DnsStatus {
+            address: layout.dns,
+            domain: layout.domain.clone(),
+            port: running.as_ref().map(|it| it.port),
+            dead_nameservers: self.server.dead_nameservers(),
+        })
     }
 
     /// Whether it serves nothing. Version 0.2.0 does not know of this process: after a rollback its agent serves DNS itself

@@ -71,8 +71,9 @@ impl HostNameservers {
         lock(&self.read).silent.remove(&server);
     }
 
-    pub fn does_not_answer(&self, server: SocketAddr, now: Instant) {
-        lock(&self.read).silent.insert(server, now + RETRY_INTERVAL);
+    /// Returns whether that is new.
+    pub fn does_not_answer(&self, server: SocketAddr, now: Instant) -> bool {
+        lock(&self.read).silent.insert(server, now + RETRY_INTERVAL).is_none()
     }
 
     /// The silent servers that are due for a test, which the caller has to make.

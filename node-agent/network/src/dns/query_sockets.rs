@@ -8,6 +8,7 @@ use std::{
     io,
     net::{SocketAddr, UdpSocket},
     sync::Mutex,
+    time::Duration,
 };
 
 use copepod_base::lock;
@@ -20,6 +21,9 @@ const DATAGRAM_BYTES_MAX: usize = 4096;
 /// The sockets that are kept of each address family. A burst of more queries opens and closes the others.
 const IDLE_MAX: usize = 64;
 
+/// The pauses after which an unanswered query is sent again. RFC 9520 allows three queries to a server.
+const RETRANSMISSIONS: [Duration; 2] = [Duration::from_secs(1), Duration::from_millis(1500)];
+
 type QuerySocket = AsyncFd<UdpSocket>;
 
 /// Sockets between two queries. They have no port, so nothing can be sent to them.
@@ -31,6 +35,8 @@ pub struct QuerySockets {
 
 impl QuerySockets {
     /// Sends a query, and waits for a datagram with its id. After an error or a cancellation the socket is closed.
+    ///
+    /// A retransmission has the same port and id, so a forged response has no more pairs of them to hit.
     pub async fn exchange(&self, server: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
         let idle = if server.is_ipv4() { &self.ipv4 } else { &self.ipv6 };
         let kept = lock(idle).pop();
@@ -38,11 +44,10 @@ impl QuerySockets {
         socket.get_ref().connect(server)?;
         // There is room, as the socket's last query has been answered.
         socket.get_ref().send(question)?;
-        let answer = loop {
-            let datagram = socket.async_io(Interest::READABLE | Interest::ERROR, receive).await?;
-            if datagram.starts_with(&question[..2]) {
-                break datagram;
-            }
+        let answer = tokio::select! {
+            biased;
+            answer = response(&socket, question) => answer?,
+            error = retransmit(&socket, question) => return Err(error),
         };
         if disconnect(socket.get_ref()).is_ok() {
             let mut idle = lock(idle);
@@ -52,6 +57,27 @@ impl QuerySockets {
         }
         Ok(answer)
     }
+}
+
+/// Waits for a datagram with the id of the query.
+async fn response(socket: &QuerySocket, question: &[u8]) -> io::Result<Vec<u8>> {
+    loop {
+        let datagram = socket.async_io(Interest::READABLE | Interest::ERROR, receive).await?;
+        if datagram.starts_with(&question[..2]) {
+            return Ok(datagram);
+        }
+    }
+}
+
+/// Sends the query again after each pause. Returns only if that fails.
+async fn retransmit(socket: &QuerySocket, question: &[u8]) -> io::Error {
+    for pause in RETRANSMISSIONS {
+        tokio::time::sleep(pause).await;
+        if let Err(error) = socket.get_ref().send(question) {
+            return error;
+        }
+    }
+    std::future::pending().await
 }
 
 fn open(server: SocketAddr) -> io::Result<QuerySocket> {

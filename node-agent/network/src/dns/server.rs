@@ -31,13 +31,14 @@ use super::{
     Reply, TTL_SECONDS,
     cluster_zone::{ClusterZone, ZoneLookup},
     control::DnsUpdate,
+    forwarder::{framed, send},
     fqdn, lookup_key,
     nameservers::{HostNameservers, RELOAD_INTERVAL},
     predecessor::DnsSockets,
     search_path::{self, DnsSearchPath, SearchResult},
     shares::{ClientShares, ShareLimits},
     soa_record,
-    upstream::{Upstream, framed, send},
+    upstream::Upstream,
 };
 use crate::NetworkLayout;
 
@@ -141,6 +142,11 @@ impl DnsServer {
     /// How many datagrams have come.
     pub fn n_datagrams(&self) -> u64 {
         self.n_datagrams.load(Ordering::Relaxed)
+    }
+
+    /// Returns the addresses of the machine's name servers if all of them are down.
+    pub fn dead_nameservers(&self) -> Vec<IpAddr> {
+        self.upstream.dead_servers()
     }
 
     fn zone(&self) -> RwLockWriteGuard<'_, ClusterZone> {

@@ -94,6 +94,7 @@ pub struct DnsSupervisor {
     services: BTreeMap<Arc<str>, Arc<Service>>,
     searches: BTreeMap<Ipv4Addr, DnsSearchPath>,
     confined: BTreeSet<IpAddr>,
+    dead_nameservers: Vec<IpAddr>,
 }
 
 impl DnsSupervisor {
@@ -107,12 +108,18 @@ impl DnsSupervisor {
             services: BTreeMap::new(),
             searches: BTreeMap::new(),
             confined: BTreeSet::new(),
+            dead_nameservers: Vec::new(),
         }
     }
 
     /// Where the server listens, at the address of the DNS service. A new process may have another port.
     pub fn port(&self) -> u16 {
         self.port
+    }
+
+    /// Returns the machine's name servers if the server last reported that all of them are down.
+    pub fn dead_nameservers(&self) -> &[IpAddr] {
+        &self.dead_nameservers
     }
 
     /// Sets the search path of the pod with this address; `None` when the pod is gone.
@@ -192,7 +199,8 @@ impl DnsSupervisor {
     async fn send(&mut self, request: DnsRequest) -> Result<(), NetworkError> {
         if let Some(mut link) = self.link.take() {
             match link.ask(request).await {
-                Ok(_) => {
+                Ok(status) => {
+                    self.dead_nameservers = status.dead_nameservers;
                     self.link = Some(link);
                     return Ok(());
                 }

@@ -2,6 +2,7 @@
 //! networks that drop packets with pod addresses, and changed kernel settings (`repairs.rs`).
 
 use std::{
+    net::IpAddr,
     sync::atomic::Ordering,
     time::{Duration, Instant},
 };
@@ -67,10 +68,16 @@ impl NodeNetwork {
 
     async fn keep_dns(&self) {
         let mut pause = DNS_RETRY.first;
+        let mut dead_nameservers = Vec::new();
         loop {
             let is_due = self.dns.lock().await.check_is_due();
             is_due.await;
             let checked = self.dns.lock().await.check().await;
+            let now_dead = self.dns.lock().await.dead_nameservers().to_vec();
+            if now_dead != dead_nameservers {
+                dead_nameservers = now_dead;
+                self.routes_changed.notify_one();
+            }
             let mut desired = self.desired.lock().await;
             let has_new_port = self.follow_dns_port(&mut desired).await;
             let checked = checked.and(if has_new_port { desired.apply_to_kernel() } else { Ok(()) });
@@ -234,7 +241,7 @@ impl NodeNetwork {
         if is_tunnelled && !open.is_fault() {
             open.message.push_str("; traffic between nodes goes through a tunnel (VXLAN)");
         }
-        let open = seen.fault.clone().unwrap_or(open);
+        let open = with_dead_nameservers(seen.fault.clone().unwrap_or(open), self.dns.lock().await.dead_nameservers());
         if seen.closed_chains.is_empty() || !self.connects_pods || !open.is_available {
             return open;
         }
@@ -258,6 +265,24 @@ impl NodeNetwork {
         );
         NetworkCondition { is_available: false, reason: "FirewallDropsPods", message }
     }
+}
+
+/// Adds name servers that are down to the condition. Another fault keeps its reason.
+fn with_dead_nameservers(condition: NetworkCondition, dead: &[IpAddr]) -> NetworkCondition {
+    if dead.is_empty() {
+        return condition;
+    }
+
+    let addresses: Vec<String> = dead.iter().map(IpAddr::to_string).collect();
+    let message = format!(
+        "DNS lookups of names outside the cluster fail, because no name server of the machine resolves them ({}); \
+         cached names get their last known answer",
+        addresses.join(", ")
+    );
+    if condition.is_fault() {
+        return NetworkCondition { message: format!("{}; {message}", condition.message), ..condition };
+    }
+    NetworkCondition { is_available: true, reason: NetworkCondition::NAME_SERVERS_DOWN, message }
 }
 
 /// The traffic that pods need: through the machine from and to everywhere, and to the machine itself for services, DNS
