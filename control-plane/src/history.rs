@@ -56,7 +56,12 @@ impl TxnObserver for HistoryRecorder {
         self.0.record(before, after, origin, events);
     }
 
-    fn before_snapshot(&self) {
-        self.0.sync();
+    fn before_snapshot(&self) -> io::Result<()> {
+        match self.0.sync() {
+            // After a restart, only the log has the changes that wait for free space.
+            Err(error) if error.kind() == io::ErrorKind::StorageFull => Err(error),
+            // A history that is broken for good must not let the log grow without end.
+            _ => Ok(()),
+        }
     }
 }

@@ -72,6 +72,8 @@ pub struct ChangeHistory {
     /// Reports up to here were written before this start. The replica may apply them again.
     reports_reached: Revision,
     has_shares: AtomicBool,
+    /// The last write has failed, which was logged.
+    is_failing: AtomicBool,
     pub usage: UsageHistory,
 }
 
@@ -130,6 +132,7 @@ impl ChangeHistory {
             queue: Mutex::new(Queue { applied, ..Queue::default() }),
             reports_reached: status.reached.revision,
             has_shares: AtomicBool::new(false),
+            is_failing: AtomicBool::new(false),
             rings: Mutex::new([main, churn, status]),
             usage: UsageHistory::open(directory)?,
         })
@@ -191,15 +194,15 @@ impl ChangeHistory {
     }
 
     /// Writes what is queued, durably.
-    pub fn sync(&self) {
-        drop(self.flushed(HistoryRing::sync));
+    pub fn sync(&self) -> io::Result<()> {
+        self.flushed(HistoryRing::sync).1
     }
 
     /// The past of a view that this server has published. Blocks.
     pub fn past(&self, view: View) -> PastReader {
         locked(&self.queue).restart_if_behind(&view);
-        let rings = self.flushed(|_| Ok(()));
-        // After an error the files are of no use until they have been begun again.
+        let (rings, _) = self.flushed(|_| Ok(()));
+        // After a gap the files are of no use until they have been begun again.
         let is_whole = locked(&self.queue).gap.is_none();
         let segments = rings.each_ref().map(|ring| ring.segments.iter().filter(|_| is_whole).cloned().collect());
         PastReader::new(view, segments)
@@ -215,7 +218,11 @@ impl ChangeHistory {
         horizon.revision.0 > 0 && now.duration_since(horizon.at) < self.keep
     }
 
-    fn flushed(&self, then: impl Fn(&mut HistoryRing) -> io::Result<()>) -> MutexGuard<'_, [HistoryRing; 3]> {
+    /// Records what is queued, writes it, and calls `then` for each ring. What the disk refuses stays in the rings.
+    fn flushed(
+        &self,
+        then: impl Fn(&mut HistoryRing) -> io::Result<()>,
+    ) -> (MutexGuard<'_, [HistoryRing; 3]>, io::Result<()>) {
         let mut rings = locked(&self.rings);
         let queue = {
             let mut queue = locked(&self.queue);
@@ -223,20 +230,29 @@ impl ChangeHistory {
             std::mem::replace(&mut *queue, emptied)
         };
         let (applied, had_gap) = (queue.applied, queue.gap.is_some());
+        let recorded = append(&mut rings, queue);
+
+        // Every ring is flushed, because a reader sees a change only then.
         let has_shares = self.has_shares.load(Ordering::Relaxed);
-        let written =
-            write(&mut rings, queue, self.keep, has_shares).and_then(|()| rings.iter_mut().try_for_each(then));
-        if let Err(error) = written {
-            if !had_gap {
-                tracing::warn!(%error, "failed to write the history; this server discards it and starts a new one");
+        let outcomes = rings.each_mut().map(|ring| ring.flush(self.keep, has_shares).and_then(|()| then(ring)));
+        let written: io::Result<()> = outcomes.into_iter().collect();
+        let was_failing = self.is_failing.swap(written.is_err(), Ordering::Relaxed);
+        if let (Err(error), false) = (&written, was_failing) {
+            tracing::warn!(%error, "failed to write the history; new changes wait in memory");
+        }
+
+        if recorded.is_err() || rings.iter().any(HistoryRing::is_overflowing) {
+            if !had_gap && let Some(error) = recorded.as_ref().err().or(written.as_ref().err()) {
+                tracing::warn!(%error, "the history cannot keep up with the changes; this server starts a new one");
             }
             locked(&self.queue).gap.get_or_insert(applied);
         }
-        rings
+        (rings, written)
     }
 }
 
-fn write(rings: &mut [HistoryRing; 3], queue: Queue, keep: SignedDuration, has_shares: bool) -> io::Result<()> {
+/// Appends the queued transactions to the rings. After an error, changes are missing.
+fn append(rings: &mut [HistoryRing; 3], queue: Queue) -> io::Result<()> {
     if let Some(horizon) = queue.gap {
         rings.iter_mut().try_for_each(|ring| ring.restart(horizon))?;
     }
@@ -262,7 +278,6 @@ fn write(rings: &mut [HistoryRing; 3], queue: Queue, keep: SignedDuration, has_s
     }
     for ring in rings {
         ring.reached = ring.reached.max(queue.applied);
-        ring.flush(keep, has_shares)?;
     }
     Ok(())
 }

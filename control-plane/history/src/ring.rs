@@ -2,18 +2,19 @@
 //! the ring is full (`thinning.rs`).
 //!
 //! A segment is two files. `N.index` has a line of JSON for each transaction, and `N.objects` the objects that these
-//! lines point to. Nothing of them is kept in memory.
+//! lines point to. They are kept in memory only while the disk refuses them (`appended_file.rs`).
 //!
 //! The first line of an index may name a data key. Then each object is encrypted, and their file is `N.KEY.objects`. So
 //! a segment gets another key by writing a second such file and then replacing the index, which a crash cannot tear.
 
+mod appended_file;
 mod thinning;
 
 use std::{
     collections::{BTreeMap, VecDeque},
     fs::{self, File},
     io::{self, BufRead, BufReader},
-    os::unix::fs::{DirBuilderExt, FileExt},
+    os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
     sync::{Arc, OnceLock},
 };
@@ -25,8 +26,8 @@ use copepod_api::{
 use copepod_encryption::{DataKey, DataKeys};
 use serde::{Deserialize, Serialize};
 
-use self::thinning::Thinning;
 pub use self::thinning::share_of;
+use self::{appended_file::AppendedFile, thinning::Thinning};
 use crate::PastIncident;
 
 const VERSION: u32 = 1;
@@ -134,11 +135,10 @@ impl KeptText {
 
     pub fn read(self, KeptObjects { file: objects, key }: &KeptObjects) -> io::Result<Vec<u8>> {
         let KeptText(offset, length, checksum) = self;
-        if offset + u64::from(length) > objects.metadata()?.len() {
+        if offset + u64::from(length) > objects.length() {
             return Err(io::Error::other("an object is missing"));
         }
-        let mut text = vec![0; length as usize];
-        objects.read_exact_at(&mut text, offset)?;
+        let text = objects.read(offset, length as usize)?;
         match key {
             _ if crc32c::crc32c(&text) != checksum => Err(io::Error::other("an object is damaged")),
             Some(key) => key.cipher.open(&offset.to_le_bytes(), &text),
@@ -149,7 +149,7 @@ impl KeptText {
 
 /// The file with the objects of a segment.
 pub struct KeptObjects {
-    file: File,
+    file: AppendedFile,
     key: Option<Arc<DataKey>>,
 }
 
@@ -160,7 +160,10 @@ impl KeptObjects {
         key: Option<Arc<DataKey>>,
         thinning: Option<&Thinning>,
     ) -> io::Result<KeptObjects> {
-        Ok(KeptObjects { file: open(&path(directory, number, &objects_end(DataKey::id_of(&key), thinning)))?, key })
+        Ok(KeptObjects {
+            file: AppendedFile::open(&path(directory, number, &objects_end(DataKey::id_of(&key), thinning)))?,
+            key,
+        })
     }
 }
 
@@ -171,16 +174,12 @@ fn objects_end(key: u64, thinning: Option<&Thinning>) -> String {
     format!("{key}{pass}objects")
 }
 
-fn open(path: &Path) -> io::Result<File> {
-    File::options().read(true).write(true).create(true).truncate(false).open(path)
-}
-
 /// A clone reads what was written until then, even if the files are removed.
 #[derive(Clone)]
 pub struct HistorySegment {
     number: u64,
     pub after: HistoryHorizon,
-    index: Arc<File>,
+    index: Arc<AppendedFile>,
     pub objects: Arc<KeptObjects>,
     index_bytes: u64,
     object_bytes: u64,
@@ -199,13 +198,13 @@ struct Header {
 
 impl HistorySegment {
     fn open(directory: &Path, number: u64, header: Header, keys: &DataKeys) -> io::Result<HistorySegment> {
-        let index = open(&path(directory, number, "index"))?;
+        let index = AppendedFile::open(&path(directory, number, "index"))?;
         let objects = KeptObjects::open(directory, number, keys.get(header.key)?, header.thinning.as_ref())?;
         Ok(HistorySegment {
             number,
             after: header.after,
-            index_bytes: index.metadata()?.len(),
-            object_bytes: objects.file.metadata()?.len(),
+            index_bytes: index.length(),
+            object_bytes: objects.file.length(),
             index: Arc::new(index),
             objects: Arc::new(objects),
             has_entries: true,
@@ -262,9 +261,11 @@ impl HistorySegment {
             line.append_to(&mut index)?;
         }
         let draft = path(directory, self.number, "new");
-        for (file, content) in [(&objects.file, texts), (&File::create(&draft)?, index)] {
-            file.write_all_at(&content, 0)?;
-            file.sync_all()?;
+        for (file, content) in [(&objects.file, texts), (&AppendedFile::open(&draft)?, index)] {
+            // An attempt that has failed may have left a part.
+            file.truncate(0)?;
+            file.append(&content);
+            file.sync()?;
         }
         File::open(directory)?.sync_all()?;
         fs::rename(draft, path(directory, self.number, "index"))?;
@@ -274,9 +275,7 @@ impl HistorySegment {
     }
 
     fn index_text(&self) -> io::Result<Vec<u8>> {
-        let mut text = vec![0; self.index_bytes as usize];
-        self.index.read_exact_at(&mut text, 0)?;
-        Ok(text)
+        self.index.read(0, self.index_bytes as usize)
     }
 
     /// Oldest first.
@@ -306,7 +305,7 @@ impl HistorySegment {
             };
             whole += line.len() as u64;
         }
-        self.index.set_len(whole)?;
+        self.index.truncate(whole)?;
         self.index_bytes = whole;
         Ok(reached)
     }
@@ -316,8 +315,18 @@ impl HistorySegment {
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.objects.file.sync_data()?;
-        self.index.sync_data()
+        self.objects.file.sync()?;
+        self.index.sync()
+    }
+
+    /// Writes what is only in memory. Objects come first, so that no line points to a missing one.
+    fn write(&self) -> io::Result<()> {
+        self.objects.file.write()?;
+        self.index.write()
+    }
+
+    fn n_unwritten(&self) -> usize {
+        self.objects.file.n_unwritten() + self.index.n_unwritten()
     }
 }
 
@@ -329,7 +338,7 @@ pub struct HistoryRing {
     directory: PathBuf,
     bytes_max: u64,
     keys: DataKeys,
-    /// Empty only after an error.
+    /// Empty only while no file can be created. The ring then begins at the present.
     pub segments: VecDeque<HistorySegment>,
     /// All transactions up to here are recorded.
     pub reached: HistoryHorizon,
@@ -340,6 +349,9 @@ pub struct HistoryRing {
 
 /// Many small transactions share a write, and a large one is not in memory twice.
 const BUFFER_BYTES_MAX: usize = 256 * 1024;
+
+/// How much a ring keeps in memory while the disk refuses it. On a full disk, the Raft log stops long before.
+const UNWRITTEN_BYTES_MAX: usize = 32 * 1024 * 1024;
 
 impl HistoryRing {
     pub fn open(directory: PathBuf, bytes_max: u64, keys: DataKeys) -> io::Result<HistoryRing> {
@@ -389,13 +401,19 @@ impl HistoryRing {
             self.remove_oldest()?;
         }
         (self.index, self.objects, self.reached) = (Vec::new(), Vec::new(), horizon);
-        self.begin_segment()
+        // If this fails, `flush` tries again and reports the error.
+        let _ = self.begin_segment();
+        Ok(())
     }
 
     /// `before` has the former object of each change.
     pub fn append(&mut self, mut entry: IndexEntry, before: &[Option<&Arc<Object>>]) -> io::Result<()> {
         // After a start, the replica applies its log again.
         if entry.changes.is_empty() || entry.revision <= self.reached.revision {
+            return Ok(());
+        }
+        if self.segments.is_empty() {
+            self.reached = HistoryHorizon { revision: entry.revision, at: entry.at };
             return Ok(());
         }
         for (change, object) in entry.changes.iter_mut().zip(before) {
@@ -418,22 +436,38 @@ impl HistoryRing {
         self.segments.back_mut().ok_or_else(|| io::Error::other("failed to create a history segment"))
     }
 
+    /// Empties a full buffer. A failed write is an error only if too much is waiting in memory.
     fn write_if_full(&mut self) -> io::Result<()> {
-        if self.index.len() + self.objects.len() < BUFFER_BYTES_MAX { Ok(()) } else { self.write() }
+        if self.index.len() + self.objects.len() < BUFFER_BYTES_MAX {
+            return Ok(());
+        }
+        match self.write() {
+            Err(error) if self.is_overflowing() => Err(error),
+            _ => Ok(()),
+        }
     }
 
+    /// Returns whether the disk has refused more than may be kept in memory.
+    pub fn is_overflowing(&self) -> bool {
+        self.segments.back().is_some_and(|last| last.n_unwritten() > UNWRITTEN_BYTES_MAX)
+    }
+
+    /// Appends the buffer to the last segment. Readers see it even if the disk refuses it.
     fn write(&mut self) -> io::Result<()> {
         let (index, objects) = (std::mem::take(&mut self.index), std::mem::take(&mut self.objects));
         let last = self.last()?;
-        last.objects.file.write_all_at(&objects, last.object_bytes)?;
-        last.index.write_all_at(&index, last.index_bytes)?;
+        last.objects.file.append(&objects);
+        last.index.append(&index);
         last.object_bytes += objects.len() as u64;
         last.index_bytes += index.len() as u64;
-        Ok(())
+        last.write()
     }
 
     /// Writes what was appended, and removes what is too much. No clock counts here but that of the transactions.
     pub fn flush(&mut self, keep: SignedDuration, has_shares: bool) -> io::Result<()> {
+        if self.segments.is_empty() {
+            self.begin_segment()?;
+        }
         self.write()?;
         self.close_segment_if_full(self.reached.at, keep)?;
         if has_shares && self.weight() > self.bytes_max {
@@ -502,6 +536,7 @@ impl HistoryRing {
 
     /// Makes durable all that was appended, and how far that reaches.
     pub fn sync(&mut self) -> io::Result<()> {
+        self.write()?;
         self.add_line(&Line::Reached(self.reached))?;
         self.write()?;
         self.last()?.sync()?;
@@ -516,7 +551,9 @@ impl HistoryRing {
         let key = segment.key_id();
         self.segments.push_back(HistorySegment { has_entries: false, ..segment });
         self.add_line(&Line::begins(self.reached, key, None))?;
-        self.write()
+        // A full disk must not keep the server from starting. `flush` tries again and reports the error.
+        let _ = self.write();
+        Ok(())
     }
 
     fn remove_oldest(&mut self) -> io::Result<()> {

@@ -130,13 +130,40 @@ fn what_a_crash_has_cut_off_comes_again_from_the_log() {
 }
 
 #[test]
+fn a_full_disk_loses_neither_earlier_nor_new_changes() {
+    let mut recorded = three_changes();
+    let objects = recorded.directory.path().join("churn/0000000000000000.objects");
+    fs::remove_file(&objects).unwrap();
+    std::os::unix::fs::symlink("/dev/full", &objects).unwrap();
+    recorded.restart(0);
+
+    for data in ["old", "new"] {
+        recorded.put(TxnAuthor::System, PODS, "p", data);
+    }
+    let former_pod = |recorded: &Recorded| {
+        let newest = recorded.past().transactions(|key| key.resource == PODS).next().unwrap().unwrap();
+        newest.changes[0].before.read().unwrap().unwrap()["data"].clone()
+    };
+    assert_eq!(recorded.history.sync().unwrap_err().kind(), std::io::ErrorKind::StorageFull);
+    assert_eq!(recorded.told(), THREE);
+    assert_eq!(former_pod(&recorded), "old");
+
+    // What was only in memory comes from the log again.
+    fs::remove_file(&objects).unwrap();
+    recorded.restart(0);
+    recorded.history.sync().unwrap();
+    assert_eq!(recorded.told(), THREE);
+    assert_eq!(former_pod(&recorded), "old");
+}
+
+#[test]
 fn a_history_follows_the_data_key_and_a_foreign_key_changes_nothing() {
     let (mut recorded, keys) = (three_changes(), copepod_encryption::DataKeys::default());
     let contents = |recorded: &Recorded| Vec::from_iter(recorded.files().iter().map(|file| fs::read(file).unwrap()));
     let is_plain = |recorded: &Recorded| contents(recorded).concat().windows(8).any(|part| part == b"metadata");
     assert!(is_plain(&recorded));
     // It is opened again without the log.
-    recorded.history.sync();
+    recorded.history.sync().unwrap();
     for secret in [b"first", b"other"] {
         keys.add(secret);
         recorded.history = ChangeHistory::open_with_keys(recorded.directory.path(), LIMITS, &keys).unwrap();
@@ -153,7 +180,7 @@ fn a_history_follows_the_data_key_and_a_foreign_key_changes_nothing() {
 fn a_history_outlives_the_log_and_never_has_a_hole() {
     let mut recorded = three_changes();
     recorded.put(TxnAuthor::Reporter, CONFIG_MAPS, "a", "3");
-    recorded.history.sync();
+    recorded.history.sync().unwrap();
     recorded.restart(4);
     assert_eq!(recorded.told(), THREE);
 
@@ -214,7 +241,7 @@ fn a_namespace_displaces_only_its_own_changes() {
     recorded.put_all(TxnAuthor::Client, &both, &json!({"metadata": {"name": "p"}}));
     let of_both = recorded.view.revision();
     flood(&mut recorded);
-    recorded.history.sync();
+    recorded.history.sync().unwrap();
     recorded.restart(recorded.log.len());
     assert_eq!(recorded.told(), THREE);
     let n_bytes: u64 = recorded.files().iter().map(|file| file.metadata().unwrap().len()).sum();
@@ -251,7 +278,7 @@ fn a_crash_while_segments_are_joined_leaves_no_change_twice() {
         former.extend(recorded.files().into_iter().map(|file| (file.clone(), fs::read(file).unwrap())));
     }
     let told = recorded.told();
-    recorded.history.sync();
+    recorded.history.sync().unwrap();
     former.retain(|file, _| !file.exists());
     assert!(former.keys().any(|file| file.extension().unwrap() == "index"));
     former.iter().for_each(|(file, content)| fs::write(file, content).unwrap());
@@ -346,7 +373,7 @@ fn a_past_status_is_known_or_said_not_to_be() {
     assert_eq!([then(&recorded, 4), then(&recorded, 5)], [Some("up".into()), Some("down".into())]);
 
     // As after an upgrade from a version that recorded no status.
-    recorded.history.sync();
+    recorded.history.sync().unwrap();
     fs::remove_dir_all(recorded.directory.path().join("status")).unwrap();
     recorded.restart(6);
     recorded.put(TxnAuthor::Reporter, NODES, "n", "down");

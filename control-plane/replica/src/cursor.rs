@@ -14,7 +14,7 @@ use copepod_base::lock;
 use copepod_store::{CompactedError, Cursor, EventLog, View, WatchEvent, cluster_store::BoxFuture};
 use tokio::sync::watch;
 
-use crate::{RaftHalt, StateCheckpoint};
+use crate::{LogReserveLeft, RaftHalt, StateCheckpoint};
 
 /// Events returned at once; the next call returns more.
 const EVENTS_A_ROUND: usize = 512;
@@ -31,6 +31,8 @@ pub struct PublishedState {
     is_sole: AtomicBool,
     /// While the log cannot grow: the message for clients.
     pub full_disk: watch::Sender<Option<String>>,
+    /// While the log is written to its reserve: how much of that remains.
+    pub reserve_left: Mutex<Option<LogReserveLeft>>,
     /// The address of another running server with this one's identity.
     pub original: watch::Sender<Option<String>>,
     /// Why this replica takes no more part in its cluster.
@@ -53,6 +55,7 @@ impl PublishedState {
             changed_resources: Mutex::default(),
             is_sole: AtomicBool::new(false),
             full_disk: watch::Sender::new(None),
+            reserve_left: Mutex::default(),
             original: watch::Sender::new(None),
             halt: watch::Sender::new(None),
             checkpoint: watch::Sender::new(None),

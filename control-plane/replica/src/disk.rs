@@ -18,8 +18,12 @@ use std::{
     time::Duration,
 };
 
-use copepod_base::task;
+use copepod_base::{
+    disk::{DiskReading, default_floor},
+    task,
+};
 use copepod_encryption::DataKeys;
+use nix::fcntl::{FallocateFlags, fallocate};
 
 /// How long the log's fdatasync takes in this process. The bounds are etcd's.
 pub static LOG_FSYNC_SECONDS: copepod_api::AtomicHistogram<14> = copepod_api::AtomicHistogram::new([
@@ -45,6 +49,18 @@ pub trait ReplicaDisk: Send + 'static {
     fn truncate(&mut self, name: &str, length: u64) -> io::Result<()>;
     /// Writes a file as a whole, durable: it is there entirely or not at all.
     fn replace(&mut self, name: &str, bytes: &[u8]) -> io::Result<()>;
+    /// How many bytes the log allocates in advance. This is zero on a disk that cannot do that.
+    fn reserve_bytes(&self) -> u64 {
+        0
+    }
+    /// Allocates a range of a file without changing its length, so that writing there needs no free space.
+    fn allocate(&mut self, _name: &str, _offset: u64, _length: u64) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+    /// Like `replace`, but the file appears only if `reserve` bytes could be allocated behind its content.
+    fn replace_with_reserve(&mut self, name: &str, bytes: &[u8], _reserve: u64) -> io::Result<()> {
+        self.replace(name, bytes)
+    }
     fn remove(&mut self, name: &str) -> io::Result<()>;
     /// The path of a file, for messages.
     fn place(&self, name: &str) -> PathBuf;
@@ -83,6 +99,9 @@ const DRAFT_SUFFIX: &str = ".new";
 /// journal, every other fdatasync waits for the dirty data of this one. A gigabyte at once would stop the log for
 /// seconds, and this much stops it for milliseconds. Smaller steps make a snapshot slow and gain nothing.
 const DRAFT_DIRTY_MAX: usize = 4 * 1024 * 1024;
+
+/// The size of the log's reserve. On a very small disk, it is no larger than the space that stays free there anyway.
+const RESERVE_BYTES_MAX: u64 = 8 * 1024 * 1024;
 
 /// A real directory.
 pub struct ReplicaDirectory {
@@ -273,6 +292,25 @@ impl ReplicaDisk for ReplicaDirectory {
         draft.persist(name)
     }
 
+    fn reserve_bytes(&self) -> u64 {
+        DiskReading::of(&self.path).map_or(0, |disk| default_floor(disk.capacity).min(RESERVE_BYTES_MAX))
+    }
+
+    fn allocate(&mut self, name: &str, offset: u64, length: u64) -> io::Result<()> {
+        allocate(self.file(name)?, offset, length)
+    }
+
+    fn replace_with_reserve(&mut self, name: &str, bytes: &[u8], reserve: u64) -> io::Result<()> {
+        let mut draft = Box::new(self.snapshot_store.file_draft()?);
+        match allocate(&draft.file, 0, bytes.len() as u64 + reserve) {
+            Err(error) if error.kind() == io::ErrorKind::Unsupported => (),
+            allocated => allocated?,
+        }
+
+        draft.write(bytes)?;
+        draft.persist(name)
+    }
+
     /// Done on another thread, in order: freeing a gigabyte takes a file system longer than a write may wait.
     fn remove(&mut self, name: &str) -> io::Result<()> {
         let open = self.open.remove(name);
@@ -296,17 +334,27 @@ impl ReplicaDisk for ReplicaDirectory {
     }
 }
 
+fn allocate(file: &fs::File, offset: u64, length: u64) -> io::Result<()> {
+    Ok(fallocate(file, FallocateFlags::FALLOC_FL_KEEP_SIZE, offset.cast_signed(), length.cast_signed())?)
+}
+
 struct FileSnapshotStore {
     path: PathBuf,
     n_drafts: AtomicU64,
 }
 
-impl SnapshotStore for FileSnapshotStore {
-    fn draft(&self) -> io::Result<Box<dyn SnapshotDraft>> {
+impl FileSnapshotStore {
+    fn file_draft(&self) -> io::Result<FileDraft> {
         let number = self.n_drafts.fetch_add(1, Ordering::Relaxed);
         let path = self.path.join(format!("{number}{DRAFT_SUFFIX}"));
         let file = fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&path)?;
-        Ok(Box::new(FileDraft { file, path: Some(path), directory: self.path.clone(), dirty: 0 }))
+        Ok(FileDraft { file, path: Some(path), directory: self.path.clone(), dirty: 0 })
+    }
+}
+
+impl SnapshotStore for FileSnapshotStore {
+    fn draft(&self) -> io::Result<Box<dyn SnapshotDraft>> {
+        Ok(Box::new(self.file_draft()?))
     }
 
     fn open(&self, name: &str) -> io::Result<Box<dyn Read + Send>> {

@@ -53,8 +53,8 @@ pub trait TxnObserver: Send + Sync + 'static {
     /// Called by the Raft thread before anybody can see `after`, so it must return at once.
     fn applied(&self, before: &View, after: &View, origin: Option<TxnOrigin>, events: &[WatchEvent]);
 
-    /// What was applied so far will not come again. This may block.
-    fn before_snapshot(&self);
+    /// What was applied so far will not come again. This may block. An error postpones the snapshot.
+    fn before_snapshot(&self) -> std::io::Result<()>;
 }
 
 /// Whether a snapshot has arrived.

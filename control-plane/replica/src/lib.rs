@@ -36,6 +36,7 @@ pub use interface::{
     RaftHealth, RaftPeerHealth, RaftRole, ReplicaConfig, ReplicaStart, SnapshotDelivery, Transport, TxnObserver,
 };
 pub use local_replicas::LocalReplicas;
+pub use log::LogReserveLeft;
 pub use membership::RaftMember;
 pub use raft_node::{RaftEffects, RaftInput, RaftNode, RaftRng, ReadyOutcome, SnapshotWork, TICK};
 pub use recovery::{

@@ -10,6 +10,7 @@
 //! bytes, so a wrong key never looks like a torn frame.
 
 mod replay;
+mod reserve;
 pub mod salvage;
 
 use std::{collections::VecDeque, io, path::PathBuf, sync::Arc};
@@ -18,6 +19,8 @@ use copepod_encryption::{DataKey, DataKeys};
 use prost::Message as _;
 use raft::prelude::{Entry, HardState};
 
+use self::reserve::LogReserve;
+pub use self::reserve::LogReserveLeft;
 use crate::{
     crc32c,
     disk::ReplicaDisk,
@@ -33,6 +36,9 @@ const FRAME_HEADER_BYTES: usize = 12;
 /// If they were filled with zeros in advance, each fdatasync would take a quarter less time, and every byte would be
 /// written twice.
 const SEGMENT_BYTES_MAX: u64 = 16 * 1024 * 1024;
+
+/// A segment grows to this size while the disk has no room for the reserve of the next one.
+const OVERLONG_SEGMENT_BYTES_MAX: u64 = 4 * SEGMENT_BYTES_MAX;
 
 /// The size of the applied entries that stay in memory, for followers that answer a little late. At the highest rates
 /// this is a twentieth of a second. More would take memory that the objects need.
@@ -144,6 +150,7 @@ pub struct DiskLog<D> {
     /// Reused, so that a write allocates nothing.
     frame: Vec<u8>,
     position_writer: SyncedPositionWriter,
+    reserve: LogReserve,
 }
 
 impl<D: ReplicaDisk> DiskLog<D> {
@@ -243,9 +250,7 @@ impl<D: ReplicaDisk> DiskLog<D> {
         if entries.is_empty() && hard_state.is_none() {
             return Ok(());
         }
-        if self.segments.back().is_none_or(|segment| segment.bytes >= SEGMENT_BYTES_MAX) {
-            self.begin_segment()?;
-        }
+        self.begin_segment_if_due()?;
         self.follow_key()?;
         let Some(segment) = self.segments.back_mut() else { return Ok(()) };
         self.frame.clear();
@@ -261,11 +266,13 @@ impl<D: ReplicaDisk> DiskLog<D> {
         }
         write_frame_header(&mut self.frame);
         let (name, length) = (segment.name.clone(), segment.bytes);
+        self.reserve.prepare_append(&mut self.disk, &name, length, length + self.frame.len() as u64);
         let written =
             self.disk.append(&name, &self.frame).and_then(|()| if sync { self.disk.sync(&name) } else { Ok(()) });
         if let Err(error) = written {
             // Half a frame must not stay in front of the next one.
             let _ = self.disk.truncate(&name, length);
+            self.reserve.forget();
             return Err(LogError::Io { path: self.disk.place(&name), error });
         }
         segment.bytes += self.frame.len() as u64;
@@ -286,11 +293,19 @@ impl<D: ReplicaDisk> DiskLog<D> {
     }
 
     /// Writes the synced position again. That changes nothing and waits for no sync, but blocks on a file system that
-    /// hangs.
+    /// hangs. This also refills the reserve, which finds out that the disk is full, or that it has space again.
     pub fn probe_disk(&mut self) {
         if let Ok(synced) = SyncedPosition::read(&self.disk) {
             self.position_writer.write(&mut self.disk, synced);
         }
+        if let Some(last) = self.segments.back() {
+            self.reserve.refill(&mut self.disk, &last.name, last.bytes);
+        }
+    }
+
+    /// Returns what remains of the reserve, if the disk is full.
+    pub fn reserve_left(&self) -> Option<LogReserveLeft> {
+        self.reserve.left(self.segments.back()?.bytes)
     }
 
     /// Raises the commit index, which is written with the next batch.
@@ -340,8 +355,32 @@ impl<D: ReplicaDisk> DiskLog<D> {
         }
     }
 
-    /// Begins a segment. It starts with the hard state, so that older segments can be removed.
+    /// Begins a segment if the last one is long enough. On a full disk the last one continues, because it has the reserve.
+    fn begin_segment_if_due(&mut self) -> Result<(), LogError> {
+        let Some(length) = self.segments.back().map(|last| last.bytes) else { return self.begin_segment() };
+        if length < SEGMENT_BYTES_MAX || self.reserve.is_disk_full() {
+            return Ok(());
+        }
+
+        let reserve = if length < OVERLONG_SEGMENT_BYTES_MAX { self.reserve.size() } else { 0 };
+        match self.begin_segment_with_reserve(reserve) {
+            Err(error) if error.is_full() && self.reserve.size() > 0 && !self.has_file_of_next_segment() => Ok(()),
+            begun => begun,
+        }
+    }
+
+    /// Returns whether a failed attempt may have left the next segment behind. Only the last file may be appended to.
+    fn has_file_of_next_segment(&self) -> bool {
+        !self.disk.list().is_ok_and(|names| !names.contains(&segment_name(self.next)))
+    }
+
     fn begin_segment(&mut self) -> Result<(), LogError> {
+        self.begin_segment_with_reserve(0)
+    }
+
+    /// Begins a segment, if `reserve` bytes can be allocated for it at once. It starts with the hard state, so that older
+    /// segments can be removed.
+    fn begin_segment_with_reserve(&mut self, reserve: u64) -> Result<(), LogError> {
         let name = segment_name(self.next);
         let mut content = vec![0; FRAME_HEADER_BYTES];
         record(&mut content, HARD_STATE, &self.hard_state);
@@ -350,12 +389,24 @@ impl<D: ReplicaDisk> DiskLog<D> {
         let mut bytes = key.as_deref().map_or_else(|| HEADER.to_vec(), encrypted_files::header);
         bytes.extend(content);
         let failed = |disk: &D, error| LogError::Io { path: disk.place(&name), error };
-        self.disk.replace(&name, &bytes).map_err(|error| failed(&self.disk, error))?;
+        self.disk.replace_with_reserve(&name, &bytes, reserve).map_err(|error| failed(&self.disk, error))?;
+        self.release_reserve();
         let length = bytes.len() as u64;
         self.position_writer.write(&mut self.disk, SyncedPosition { segment: self.next, bytes: length });
         self.segments.push_back(Segment { name, number: self.next, bytes: length, last: 0, key });
         self.next += 1;
         Ok(())
+    }
+
+    /// Frees the space behind the last segment, which is no longer appended to.
+    fn release_reserve(&mut self) {
+        self.reserve.forget();
+        if self.reserve.size() > 0
+            && let Some(last) = self.segments.back()
+            && let Err(error) = self.disk.truncate(&last.name, last.bytes)
+        {
+            tracing::warn!(file = last.name, %error, "failed to free the reserve of a Raft log file");
+        }
     }
 
     /// Begins a segment if the last one has another key than the current one.
@@ -435,7 +486,7 @@ fn segment_name(number: u32) -> String {
 
 /// The location of an entry: its encoding is at `from` in a frame that begins at offset `frame` of its segment.
 fn place(segment: u32, frame: u64, from: usize, encoded: &[u8]) -> EntryLocation {
-    // A segment is at most `SEGMENT_BYTES_MAX` and one frame long, far below the limit of 32 bits.
+    // A segment is at most `OVERLONG_SEGMENT_BYTES_MAX`, the reserve and one frame long, far below the limit of 32 bits.
     EntryLocation {
         segment,
         offset: (frame + from as u64) as u32,

@@ -10,6 +10,7 @@ mod addresses;
 mod applying;
 mod election_timing;
 mod fences;
+mod full_disk;
 mod membership_changes;
 mod progress;
 mod proposals;
@@ -242,6 +243,7 @@ pub struct RaftNode<D: ReplicaDisk> {
     /// The write for which the disk had no space, and the inputs that came since and that nobody will send again.
     blocked_write: Option<(LogWrite, LogError)>,
     deferred: Vec<RaftInput>,
+    handover: full_disk::FullDiskHandover,
     n_ticks: u64,
     /// The tick at which each member was last heard.
     heard: BTreeMap<u64, u64>,
@@ -267,6 +269,7 @@ impl<D: ReplicaDisk> RaftNode<D> {
         self.snapshot_if_due();
         self.tick_reads();
         self.tick_progress();
+        self.hand_over_if_disk_is_full();
     }
 
     /// Takes one input. What follows from it happens in `process_ready`.

@@ -165,8 +165,11 @@ impl RaftEffects for ThreadEffects {
         let is_stopping = Arc::new(AtomicBool::new(false));
         let (stop, inputs, observer) = (is_stopping.clone(), self.inputs.clone(), self.observer.clone());
         let thread = task::essential_thread("snapshot", move || {
-            observer.inspect(|observer| observer.before_snapshot());
-            let _ = inputs.send(work.carry_out(&stop));
+            let outcome = match observer.map_or(Ok(()), |observer| observer.before_snapshot()) {
+                Ok(()) => work.carry_out(&stop),
+                Err(error) => RaftInput::Written { written: Err(error) },
+            };
+            let _ = inputs.send(outcome);
         });
         match thread {
             Ok(thread) => self.writing = Some(SnapshotThread { is_stopping, thread: Some(thread) }),

@@ -16,7 +16,7 @@ use copepod_store::{LogProgress, LogStall, View, WatchEvent};
 use tokio::sync::{oneshot, watch};
 
 use crate::{
-    RaftHalt, RaftMember, ReplicaCursor, StateCheckpoint, codec,
+    LogReserveLeft, RaftHalt, RaftMember, ReplicaCursor, StateCheckpoint, codec,
     cursor::PublishedState,
     disk::{ReplicaDirectory, ReplicaDisk, SnapshotDraft, SnapshotStore},
     errors::{MembershipChangeError, OpenError, ProposeError, ReadError},
@@ -215,7 +215,12 @@ impl Replica {
         self.published.is_sole()
     }
 
-    /// While the disk is full: a message that says so, and what to do.
+    /// Returns how much of the log's reserve remains, if the disk is full.
+    pub fn reserve_left(&self) -> Option<LogReserveLeft> {
+        *copepod_base::lock(&self.published.reserve_left)
+    }
+
+    /// While the disk is full and the reserve is used up: a message that says so, and what to do.
     pub fn full_disk(&self) -> Option<String> {
         self.published.full_disk.borrow().clone()
     }

@@ -5,5 +5,6 @@ mod fair_queue;
 pub mod packing;
 mod panics;
 mod raft_cluster_store;
+mod rationing;
 
 pub use raft_cluster_store::RaftClusterStore;

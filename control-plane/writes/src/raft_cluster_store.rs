@@ -16,7 +16,7 @@
 use std::{
     sync::{
         Arc, Mutex, PoisonError,
-        atomic::{AtomicUsize, Ordering},
+        atomic::{AtomicU64, AtomicUsize, Ordering},
     },
     time::Duration,
 };
@@ -25,7 +25,7 @@ use copepod_api::{Request, Resource, Revision, Status, Timestamp, WriteResponse,
 use copepod_apiserver::Webhooks;
 use copepod_base::task;
 use copepod_registry::{DeferredWork, LineOutcome, PreparedTxn, TransactError, TxnEnv, WebhookAnswers};
-use copepod_replica::{ProposeError, RaftRole, Replica};
+use copepod_replica::{LogReserveLeft, ProposeError, RaftRole, Replica};
 use copepod_store::{ClusterStore, Cursor, LeaderLocation, LogProgress, LogStall, View, cluster_store::BoxFuture};
 use futures::{StreamExt, stream::FuturesUnordered};
 use rand::{Rng, SeedableRng, rngs::StdRng};
@@ -34,7 +34,12 @@ use tokio::{
     time::Instant,
 };
 
-use crate::{client_pace::ClientPace, fair_queue::FairQueue, panics::contain_write};
+use crate::{
+    client_pace::ClientPace,
+    fair_queue::FairQueue,
+    panics::contain_write,
+    rationing::{self, FOLLOW_UP_TIME, WriteClass},
+};
 
 /// Submissions that take turns to be decided. Each holds a few kilobytes; beyond this, callers wait in the order of
 /// their arrival. It is four times what the controllers submit for one namespace.
@@ -294,6 +299,8 @@ struct Decider {
     in_flight: Arc<InFlight>,
     pace: ClientPace,
     dice: StdRng,
+    /// When this term began, or a client last began a repair on a full disk.
+    repair_began: Instant,
 }
 
 /// A transaction that was decided on `base`.
@@ -312,6 +319,7 @@ struct PendingCommit {
     committed: oneshot::Receiver<Result<Revision, ProposeError>>,
     /// The revision that `replies` assume.
     expected: Revision,
+    log_bytes: u64,
     replies: Vec<WriteResponse>,
     answer: Answer,
     last: Arc<SetOnce<bool>>,
@@ -321,6 +329,8 @@ struct PendingCommit {
 #[derive(Default)]
 struct InFlight {
     count: AtomicUsize,
+    /// What they will take in the log, including those that are decided and not proposed yet.
+    log_bytes: AtomicU64,
     lost: std::sync::atomic::AtomicBool,
     changed: Notify,
 }
@@ -331,7 +341,16 @@ impl Decider {
         let in_flight = Arc::new(InFlight::default());
         let (commits, proposed) = mpsc::unbounded_channel();
         task::essential_until_done("write commit", answer_commits(proposed, in_flight.clone()));
-        Decider { replica, speculative: None, last: None, commits, in_flight, pace: ClientPace::default(), dice }
+        Decider {
+            replica,
+            speculative: None,
+            last: None,
+            commits,
+            in_flight,
+            pace: ClientPace::default(),
+            dice,
+            repair_began: Instant::now(),
+        }
     }
 
     async fn run(mut self, arrivals: mpsc::Receiver<Submission>) {
@@ -395,6 +414,9 @@ impl Decider {
         // state is taken.
         self.in_flight.wait_below(1).await;
         self.in_flight.lost.store(false, Ordering::Release);
+        if self.speculative.as_ref().is_none_or(|(known, _)| *known != term) {
+            self.repair_began = Instant::now();
+        }
         let view = self.replica.view();
         self.speculative = Some((term, view));
         self.last = None;
@@ -413,6 +435,13 @@ impl Decider {
         });
         match outcome.unwrap_or_else(|status| LineOutcome::Done(Err(TransactError::Refused(status)))) {
             LineOutcome::Done(Ok(transaction)) if !transaction.txn.ops.is_empty() => {
+                let log_bytes = rationing::log_bytes(&transaction.txn);
+                if let Err(status) = self.check_reserve(&base, &requests, log_bytes) {
+                    let _ = answer.send(Err(refused(status)));
+                    return None;
+                }
+
+                self.in_flight.log_bytes.fetch_add(log_bytes, Ordering::AcqRel);
                 let last = Arc::new(SetOnce::new());
                 self.speculative = Some((term, transaction.view.clone()));
                 self.last = Some(last.clone());
@@ -426,11 +455,32 @@ impl Decider {
         None
     }
 
+    /// Checks that a transaction may use the log's reserve, if the disk is full.
+    fn check_reserve(&mut self, base: &View, requests: &[Request], log_bytes: u64) -> Result<(), Status> {
+        let Some(reserve) = self.replica.reserve_left() else { return Ok(()) };
+        let bytes = reserve.bytes.saturating_sub(self.in_flight.log_bytes.load(Ordering::Acquire));
+        let class = WriteClass::of(base, requests, self.repair_began.elapsed() < FOLLOW_UP_TIME);
+        class.check(log_bytes, LogReserveLeft { bytes, ..reserve })?;
+
+        if rationing::begins_repair(base, requests) {
+            self.repair_began = Instant::now();
+        }
+        Ok(())
+    }
+
     fn propose(&self, Proposal { term, at, base, transaction, answer, last }: Proposal) {
         let expected = transaction.view.revision();
+        let log_bytes = rationing::log_bytes(&transaction.txn);
         let committed = self.replica.propose(term, transaction.txn, at, &base, (transaction.view, transaction.events));
         self.in_flight.count.fetch_add(1, Ordering::AcqRel);
-        let _ = self.commits.send(PendingCommit { committed, expected, replies: transaction.replies, answer, last });
+        let _ = self.commits.send(PendingCommit {
+            committed,
+            expected,
+            log_bytes,
+            replies: transaction.replies,
+            answer,
+            last,
+        });
     }
 }
 
@@ -465,6 +515,7 @@ impl PendingCommit {
             in_flight.lost.store(true, Ordering::Release);
         }
         let _ = self.last.set(outcome.is_ok());
+        in_flight.log_bytes.fetch_sub(self.log_bytes, Ordering::AcqRel);
         in_flight.count.fetch_sub(1, Ordering::AcqRel);
         in_flight.changed.notify_one();
         let _ = self.answer.send(outcome.map_err(refused));

@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use copepod_alerts::{AlertRule, Symptom};
 use copepod_api::{Key, Resource};
+use copepod_base::disk::DiskBytes;
 use copepod_diagnosis::FindingSubject;
 use copepod_membership::start_check::StartProblems;
-use copepod_replica::{RaftHealth, RaftMember, Replica};
+use copepod_replica::{LogReserveLeft, RaftHealth, RaftMember, Replica};
 use copepod_store::LogStall;
 
 pub fn server(name: &str) -> FindingSubject {
@@ -59,11 +60,14 @@ fn slow_disk(name: &str, took: Duration) -> Symptom {
 
 /// What no leader can report for this server, or not with its cause.
 pub fn seen_by_itself(name: &str, replica: &Replica) -> Option<Symptom> {
-    let (rule, message, cure) = match replica.progress().stall()? {
+    let Some(stall) = replica.progress().stall() else {
+        return replica.reserve_left().map(|reserve| writing_to_reserve(name, reserve));
+    };
+    let (rule, message, cure) = match stall {
         LogStall::DiskFull => {
             (AlertRule::SERVER_DISK_FULL, replica.full_disk()?, "free space on that disk; nothing is lost")
         }
-        stall @ LogStall::Stuck => (
+        LogStall::Stuck => (
             AlertRule::SERVER_STALLED,
             stall.to_string(),
             "check the disk of its data directory and the kernel's log; the server resumes when the disk answers",
@@ -79,6 +83,16 @@ pub fn seen_by_itself(name: &str, replica: &Replica) -> Option<Symptom> {
         LogStall::Behind => return None,
     };
     Some(Symptom::new(rule, server(name), message, cure))
+}
+
+fn writing_to_reserve(name: &str, reserve: LogReserveLeft) -> Symptom {
+    let message = format!(
+        "its disk is full, and it writes to a reserve of {}. While it leads, new objects are refused; deleting, rolling \
+         back and `exec` work",
+        DiskBytes(reserve.size)
+    );
+    let cure = "free space on that disk, for example with `copepod exec` or `copepod volume delete`; nothing is lost";
+    Symptom::new(AlertRule::SERVER_DISK_FULL, server(name), message, cure)
 }
 
 pub fn start_at_risk(name: &str, problems: StartProblems) -> impl Iterator<Item = Symptom> {

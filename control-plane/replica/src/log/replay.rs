@@ -6,8 +6,8 @@ use prost::Message as _;
 use raft::prelude::{Entry, HardState};
 
 use super::{
-    DiskLog, ENTRY, EntryLocation, FRAME_HEADER_BYTES, FRAME_MAGIC, HARD_STATE, HEADER, LogError, Segment, place,
-    segment_name,
+    DiskLog, ENTRY, EntryLocation, FRAME_HEADER_BYTES, FRAME_MAGIC, HARD_STATE, HEADER, LogError, LogReserve, Segment,
+    place, segment_name,
 };
 use crate::{
     crc32c,
@@ -23,6 +23,7 @@ impl<D: ReplicaDisk> DiskLog<D> {
         let names: Vec<String> = names.into_iter().filter(|name| is_log_file(name)).collect();
         let mut log = DiskLog {
             keys: disk.keys(),
+            reserve: LogReserve::new(disk.reserve_bytes()),
             disk,
             segments: VecDeque::new(),
             next: 1,

@@ -164,3 +164,55 @@ fn what_was_not_synchronised_and_is_counted_on_is_made_durable_first() {
     assert_eq!(all(&open(&disk)), [(1, 1, 10), (2, 1, 10)]);
     assert_eq!(all(&open(&disk.tear(0))), [(1, 1, 10), (2, 1, 10)]);
 }
+
+fn disk_with_reserve() -> FakeDisk {
+    let disk = FakeDisk::default();
+    disk.with(|disk| disk.reserve_bytes = 8 * MIB as u64);
+    disk
+}
+
+fn mib_left(log: &DiskLog<FakeDisk>) -> Option<u64> {
+    log.reserve_left().map(|left| left.bytes / MIB as u64)
+}
+
+#[test]
+fn a_full_disk_takes_writes_until_the_reserve_is_used_up_even_across_a_restart() {
+    let disk = disk_with_reserve();
+    let mut log = open(&disk);
+    append(&mut log, [entry(1, 1, 10)]);
+    assert_eq!(mib_left(&log), None);
+
+    disk.with(|disk| disk.full = true);
+    append(&mut log, [entry(2, 1, 5 * MIB / 2)]);
+    assert_eq!(mib_left(&log), Some(5));
+
+    let mut log = open(&disk);
+    append(&mut log, [entry(3, 1, 4 * MIB)]);
+    assert_eq!(mib_left(&log), Some(1));
+    assert!(log.append(&mut vec![entry(4, 1, 2 * MIB)], None, true).unwrap_err().is_full());
+    assert_eq!(all(&open(&disk.tear(0))).len(), 3);
+
+    disk.with(|disk| disk.full = false);
+    log.probe_disk();
+    assert_eq!(mib_left(&log), None);
+    disk.with(|disk| disk.full = true);
+    append(&mut log, [entry(4, 1, 8 * MIB)]);
+}
+
+#[test]
+fn the_reserve_moves_to_a_new_segment_only_when_the_disk_has_room_for_it() {
+    let disk = disk_with_reserve();
+    let mut log = open(&disk);
+    append(&mut log, [entry(1, 1, 16 * MIB)]);
+
+    disk.with(|disk| disk.full = true);
+    append(&mut log, [entry(2, 1, MIB)]);
+    append(&mut log, [entry(3, 1, MIB)]);
+    assert_eq!(log.segments.len(), 1);
+
+    disk.with(|disk| disk.full = false);
+    log.probe_disk();
+    append(&mut log, [entry(4, 1, 10)]);
+    assert_eq!(disk.with(|disk| Vec::from_iter(disk.allocated.keys().cloned())), [segment_name(2)]);
+    assert_eq!(all(&open(&disk)).len(), 4);
+}

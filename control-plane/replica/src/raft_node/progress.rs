@@ -100,6 +100,7 @@ impl<D: ReplicaDisk> RaftNode<D> {
         if now >= self.meter.disk_probed_at + DISK_PROBE_INTERVAL {
             self.meter.disk_probed_at = now;
             self.shared.borrow_mut().log.probe_disk();
+            self.publish_reserve();
         }
     }
 

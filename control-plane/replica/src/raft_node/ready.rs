@@ -36,6 +36,7 @@ impl<D: ReplicaDisk> RaftNode<D> {
                 }
             };
             let written = self.shared.borrow_mut().log.append(&mut step.entries, step.hard_state.as_ref(), step.sync);
+            self.publish_reserve();
             if let Err(error) = written {
                 self.refuse_proposals(&error);
                 if !error.is_full() {

@@ -98,6 +98,7 @@ impl<D: ReplicaDisk> RaftNode<D> {
             snapshot_bytes,
             blocked_write: None,
             deferred: Vec::new(),
+            handover: Default::default(),
             n_ticks: 0,
             heard: BTreeMap::new(),
             meter: Default::default(),

@@ -20,6 +20,9 @@ pub struct Files {
     /// Bytes of each file that are durable.
     durable: BTreeMap<String, usize>,
     pub full: bool,
+    pub reserve_bytes: u64,
+    /// The length up to which each file can grow on a full disk.
+    pub allocated: BTreeMap<String, u64>,
     /// Nothing can be synchronised or cut.
     pub broken: bool,
     /// How often the log was written to, and synchronised.
@@ -70,7 +73,8 @@ impl ReplicaDisk for FakeDisk {
 
     fn append(&mut self, name: &str, bytes: &[u8]) -> io::Result<()> {
         self.with(|disk| {
-            if disk.full {
+            let end = disk.files.get(name).map_or(0, Vec::len) + bytes.len();
+            if disk.full && disk.allocated.get(name).is_none_or(|allocated| *allocated < end as u64) {
                 return Err(io::ErrorKind::StorageFull.into());
             }
             disk.n_appends += 1;
@@ -114,6 +118,7 @@ impl ReplicaDisk for FakeDisk {
         self.with(|disk| {
             if !disk.broken {
                 disk.files.entry(name.to_owned()).or_default().truncate(length as usize);
+                disk.allocated.remove(name);
             }
         });
         self.sync(name)
@@ -122,6 +127,28 @@ impl ReplicaDisk for FakeDisk {
     fn replace(&mut self, name: &str, bytes: &[u8]) -> io::Result<()> {
         self.with(|disk| disk.files.insert(name.to_owned(), bytes.to_vec()));
         self.sync(name)
+    }
+
+    fn reserve_bytes(&self) -> u64 {
+        self.with(|disk| disk.reserve_bytes)
+    }
+
+    fn allocate(&mut self, name: &str, offset: u64, length: u64) -> io::Result<()> {
+        self.with(|disk| {
+            let allocated = disk.allocated.entry(name.to_owned()).or_default();
+            if disk.full && *allocated < offset + length {
+                return Err(io::ErrorKind::StorageFull.into());
+            }
+            *allocated = (offset + length).max(*allocated);
+            Ok(())
+        })
+    }
+
+    fn replace_with_reserve(&mut self, name: &str, bytes: &[u8], reserve: u64) -> io::Result<()> {
+        if reserve > 0 {
+            self.allocate(name, 0, bytes.len() as u64 + reserve)?;
+        }
+        self.replace(name, bytes)
     }
 
     fn remove(&mut self, name: &str) -> io::Result<()> {

@@ -2,6 +2,7 @@
 //! cluster, or start on a full disk.
 
 use std::{
+    cell::Cell,
     fs,
     process::{Child, Command, Stdio},
     time::Duration,
@@ -138,12 +139,23 @@ fn another_cluster_is_refused_and_a_server_starts_on_a_full_disk() {
         });
     }
 
+    cluster.until("it writes", || ask(&["create", "configmap", "before"]).status.success());
     // `dd` fails when the disk is full.
     let filler = directory.join("filler");
     let _ = Command::new("dd").args(["if=/dev/zero", &format!("of={}", filler.display()), "bs=4k"]).output();
     drop(other);
     let _other = Daemon::start(&cluster, "n1", "other", &["server"]);
     cluster.until("it runs without room", || text(&ask(&["server", "list"])).contains("voting servers"));
+    let n_attempts = Cell::new(0);
+    cluster.until("it refuses what only adds", || {
+        let name = format!("new-{}", n_attempts.replace(n_attempts.get() + 1));
+        text(&ask(&["create", "configmap", &name])).contains("new objects are refused")
+    });
+    assert!(ask(&["delete", "configmap", "before"]).status.success());
+    let history = text(&ask(&["history"]));
+    assert!(history.lines().filter(|line| line.contains("before")).count() >= 2, "{history}");
+    cluster.until("the alert fires", || text(&ask(&["alerts"])).contains("ServerDiskFull"));
+
     fs::remove_file(&filler).expect("removed");
     cluster.until("it writes again", || ask(&["create", "configmap", "after"]).status.success());
 }
