@@ -189,6 +189,9 @@ impl LowerLayers {
     /// Reads the agent's files.
     fn open(config: &AgentConfig, backends: &AgentBackends, node: NodeInfo) -> Result<LowerLayers, AgentError> {
         let journal = Arc::new(Journal::open(&node.data_dir.join("journal")).map_err(AgentError::io("the journal"))?);
+        if config.tries_machine {
+            journal.keep_reserve();
+        }
         let checkpoints = PodCheckpoints::open(journal.clone(), &node).map_err(AgentError::io("the journal"))?;
         let (api, events) = (ApiClient::default(), Arc::new(EventRecorder::new(&node.name)));
         let tokens = Arc::new(ServiceAccountTokens::new(api.clone()));

@@ -15,7 +15,7 @@ use copepod_api::{
     node::machine_checks::{CIDR_OVERLAP, PODS_CANNOT_START, TRIAL_FAILED, TRIAL_FAILED_BESIDE_PODS},
 };
 use copepod_checks::{TrialPlace, overlap, try_pod};
-use copepod_host::node_conditions::NodeConditions;
+use copepod_host::{MemoryOverflow, node_conditions::NodeConditions};
 use copepod_interfaces::{NetworkLayout, RuntimeBackend, State};
 
 use crate::config::AgentConfig;
@@ -27,6 +27,7 @@ const OVERLAP_INTERVAL: Duration = Duration::from_secs(60);
 
 pub struct MachineWatch {
     place: TrialPlace,
+    overflow: MemoryOverflow,
     layout: NetworkLayout,
     runtime: Arc<dyn RuntimeBackend>,
     conditions: Arc<NodeConditions>,
@@ -51,6 +52,7 @@ impl MachineWatch {
         }
         let mut watch = MachineWatch {
             place,
+            overflow: MemoryOverflow::new(&config.data_dir, &config.memory_dir()),
             layout: config.layout.clone(),
             runtime,
             conditions,
@@ -81,7 +83,13 @@ impl MachineWatch {
     }
 
     async fn try_pod(&mut self) {
-        let problem = match try_pod(&self.place).await {
+        // On a full disk, pods start in memory too.
+        let mut place = self.place.clone();
+        if self.overflow.prepare_if_needed().unwrap_or(false) {
+            place = place.with_root_in(&self.overflow.dir());
+        }
+
+        let problem = match try_pod(&place).await {
             Ok(()) => None,
             Err(failure) if self.runs_containers().await => Some((TRIAL_FAILED_BESIDE_PODS, failure.message())),
             Err(failure) => Some((TRIAL_FAILED, failure.message())),

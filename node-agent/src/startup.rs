@@ -60,6 +60,7 @@ pub async fn run(
             network: Arc::new(EmbeddedNetworkBackend::open(&network, connection_state.subscribe()).await?),
             images: Arc::new(EmbeddedImageBackend::open(
                 &config.data_dir,
+                &config.memory_dir(),
                 &config.images_dir,
                 &config.settings.mirrors,
                 &config.settings.registries,

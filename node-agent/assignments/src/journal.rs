@@ -19,13 +19,20 @@ use std::{
     io::{self, Read, Write},
     os::unix::fs::{FileExt, OpenOptionsExt},
     path::{Path, PathBuf},
-    sync::{Arc, Mutex},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering},
+    },
     thread::JoinHandle,
     time::Instant,
 };
 
 use copepod_base::{AtomicFile, Durability, lock, sync_parent, task};
 use copepod_host::slow_disk::DiskTimer;
+use nix::{
+    errno::Errno,
+    fcntl::{FallocateFlags, fallocate},
+};
 
 use self::{
     format::{HEAD_BYTES, JournalChange, record},
@@ -35,6 +42,12 @@ use self::{
 /// The size that the file may have beyond twice the current values. Dozens of pods can come and go before it is
 /// rewritten.
 const SLACK_BYTES: u64 = 256 << 10;
+
+/// The space that is allocated behind the end of the file, for the pods that start and end while the disk is full.
+const RESERVE_BYTES: u64 = 1 << 20;
+
+/// The reserve is refilled each time that the file has grown by this much.
+const REFILL_STEP_BYTES: u64 = 64 << 10;
 
 pub struct Journal {
     file: Arc<JournalFile>,
@@ -50,6 +63,7 @@ struct JournalFile {
     durable: Mutex<Option<u64>>,
     index: Mutex<JournalIndex>,
     timer: DiskTimer,
+    keeps_reserve: AtomicBool,
 }
 
 impl Journal {
@@ -78,8 +92,15 @@ impl Journal {
             durable: Mutex::default(),
             index: Mutex::new(index),
             timer: DiskTimer::default(),
+            keeps_reserve: AtomicBool::new(false),
         };
         Ok(Journal { file: Arc::new(file), compaction: Mutex::default() })
+    }
+
+    /// Keeps space allocated behind the end of the file from now on. Simulated nodes do without it.
+    pub fn keep_reserve(&self) {
+        self.file.keeps_reserve.store(true, Ordering::Relaxed);
+        let _ = self.file.refill_reserve(self.path(), lock(&self.file.index).end);
     }
 
     pub fn path(&self) -> &Path {
@@ -120,6 +141,10 @@ impl Journal {
         // After a write that failed half-way, the next one starts at the same offset.
         self.file.timer.time("write", self.path(), || options().open(self.path())?.write_all_at(&record, index.end))?;
         index.take(&record[HEAD_BYTES..]);
+        if index.end % REFILL_STEP_BYTES < record.len() as u64 {
+            // On a full disk, the next records use up the reserve.
+            let _ = self.file.refill_reserve(self.path(), index.end);
+        }
         let is_due = index.end > 2 * index.needed + SLACK_BYTES;
         drop(index);
         if is_due {
@@ -196,6 +221,7 @@ impl JournalFile {
         let before = lock(&self.index).clone();
         let mut content = self.current_records(&old, &before)?;
         let mut new = AtomicFile::create(&self.path, 0o600)?;
+        self.refill_reserve(&self.path.with_added_extension("new"), content.len() as u64)?;
         // The file contains everything, so a power cut must leave either the old or the new one.
         self.timer.time("sync", &self.path, || new.write_all(&content).and_then(|()| new.sync()))?;
 
@@ -208,6 +234,19 @@ impl JournalFile {
         content.extend(later);
         *index = JournalIndex::of(&content);
         Ok(())
+    }
+
+    /// Allocates the reserve behind `end`, without changing the length of the file. Only a full disk is an error.
+    fn refill_reserve(&self, path: &Path, end: u64) -> io::Result<()> {
+        if !self.keeps_reserve.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+
+        let file = options().open(path)?;
+        match fallocate(&file, FallocateFlags::FALLOC_FL_KEEP_SIZE, end.cast_signed(), RESERVE_BYTES.cast_signed()) {
+            Err(Errno::ENOSPC) => Err(Errno::ENOSPC.into()),
+            _ => Ok(()),
+        }
     }
 
     /// A value that was damaged since it was written is left out. A mark tells the next agent so.

@@ -37,6 +37,12 @@ impl TrialPlace {
         TrialPlace { root, run_dir: scratch::path_near(run_dir, id), cgroup, app_armor: AppArmor::Unsaid }
     }
 
+    /// Moves the trial's image and root file system to a directory that no other trial uses.
+    pub fn with_root_in(self, directory: &Path) -> TrialPlace {
+        let root = RootPlace { layer: directory.join("trial-layer"), container: directory.join("trial-root") };
+        TrialPlace { root, ..self }
+    }
+
     /// For a node whose containers get a profile by default.
     pub fn with_app_armor(self) -> TrialPlace {
         TrialPlace { app_armor: AppArmor::RuntimeDefault, ..self }

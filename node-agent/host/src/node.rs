@@ -1,6 +1,11 @@
 //! The facts about a node that do not change while its agent runs, and where its files are.
 
-use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    io,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 use copepod_api::Quantity;
 use copepod_base::disk::DiskPolicy;
@@ -8,7 +13,7 @@ use copepod_interfaces::PodRef;
 use copepod_pods::downward_api::DownwardApiValues;
 use copepod_settings::NodeSettings;
 
-use crate::pod_names::pod_directory_name;
+use crate::{overflow::MemoryOverflow, pod_names::pod_directory_name};
 
 pub struct NodeInfo {
     pub name: String,
@@ -40,17 +45,22 @@ impl NodeInfo {
     }
 
     pub fn pod_dir(&self, uid: &str) -> PathBuf {
-        self.data_dir.join("pods").join(uid)
+        self.overflow().locate(&relative_pod_dir(uid))
     }
 
-    /// The same in memory.
+    /// Gives a new pod directories in memory if the disk is full. Call this before anything is written for the pod.
+    pub fn place_pod(&self, pod: &PodRef) -> io::Result<()> {
+        self.overflow().create_if_needed(&[relative_pod_dir(&pod.uid), relative_log_dir(pod)])
+    }
+
+    /// The directory of those of a pod's volumes that must not be on a disk.
     pub fn pod_memory(&self, uid: &str) -> PathBuf {
         self.memory_dir.join("pods").join(uid)
     }
 
     /// The directory of a pod's logs, or a link to the one in `/var/log/pods`. Both have this name (`container_logs`).
     pub fn log_dir(&self, pod: &PodRef) -> PathBuf {
-        self.data_dir.join("logs").join(pod_directory_name("", pod))
+        self.overflow().locate(&relative_log_dir(pod))
     }
 
     pub fn log_path(&self, pod: &PodRef, container: &str, attempt: u32) -> PathBuf {
@@ -64,4 +74,16 @@ impl NodeInfo {
             allocatable: self.allocatable.clone(),
         }
     }
+
+    fn overflow(&self) -> MemoryOverflow {
+        MemoryOverflow::new(&self.data_dir, &self.memory_dir)
+    }
+}
+
+fn relative_pod_dir(uid: &str) -> PathBuf {
+    Path::new("pods").join(uid)
+}
+
+fn relative_log_dir(pod: &PodRef) -> PathBuf {
+    Path::new("logs").join(pod_directory_name("", pod))
 }

@@ -30,6 +30,7 @@ use crate::{
     store::{
         garbage_collection::{Lease, this_boot},
         layers::unpack_once,
+        spare_leases,
     },
 };
 
@@ -65,7 +66,12 @@ impl Snapshotter {
             .mode(0o700)
             .create(&dir)
             .map_err(ImageError::io(dir.display().to_string()))?;
+        spare_leases::refill(&store);
         Ok(Snapshotter { store, dir })
+    }
+
+    pub fn is_mounted(&self, container_id: &str) -> Result<bool, ImageError> {
+        is_mount_point(&self.container_dir(container_id)?.join("rootfs"))
     }
 
     /// Mounts the image with this manifest for a container, and returns the mount's path. If the container's root is

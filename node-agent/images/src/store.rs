@@ -17,6 +17,7 @@ pub(crate) mod free_space;
 pub(crate) mod garbage_collection;
 pub(crate) mod layers;
 pub(crate) mod pushed;
+pub(crate) mod spare_leases;
 pub(crate) mod verification;
 
 use std::{

@@ -256,7 +256,7 @@ fn root_of(transfers: &VolumeTransfers, place: &VolumePlace) -> io::Result<PathB
             let mut of_driver = transfers.csi.mounts_of(pod).into_iter();
             let root = match of_driver.find(|mount| mount.ends_with(path)) {
                 Some(mount) => mount.canonicalize()?,
-                None => transfers.node.data_dir.canonicalize()?.join("pods").join(pod).join(path),
+                None => transfers.node.pod_dir(pod).canonicalize()?.join(path),
             };
             // Without the mount there is an empty directory, which would pass for an empty volume.
             match copepod_volumes::mounts_below(&root)?.contains(&root) {

@@ -78,11 +78,13 @@ pub fn add_own_names(node: &NodeInfo, pod: &Pod, ips: &[String], names: &[String
     if String::from_utf8_lossy(&present).contains(&lines) { Ok(()) } else { file.write_all(lines.as_bytes()) }
 }
 
-/// Writes a file with this mode, independent of the umask.
+/// Writes a file with this mode, independent of the umask. An existing file keeps its blocks, which a full disk would
+/// not give back.
 fn make(path: &Path, text: &str, mode: u32) -> io::Result<()> {
-    let mut file = fs::File::create(path)?;
+    let mut file = fs::File::options().write(true).create(true).truncate(false).open(path)?;
     file.set_permissions(fs::Permissions::from_mode(mode))?;
-    file.write_all(text.as_bytes())
+    file.write_all(text.as_bytes())?;
+    file.set_len(text.len() as u64)
 }
 
 fn hosts(pod: &Pod, ips: &[String], hostname: &str, zone: &str) -> String {

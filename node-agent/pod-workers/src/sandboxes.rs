@@ -1,6 +1,6 @@
 //! The sandboxes of pods, with their network and their checkpoint.
 
-use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
+use std::{collections::BTreeSet, io, net::IpAddr, sync::Arc};
 
 use copepod_api::Timestamp;
 use copepod_assignments::NodeViewReader;
@@ -86,6 +86,7 @@ impl PodSandboxes {
         (attempt, accepted_at): (u32, Option<Timestamp>),
     ) -> Result<Vec<String>, String> {
         let spec = pod.spec.as_ref().ok_or("the pod has no spec")?;
+        self.node.place_pod(reference).map_err(|error| format!("failed to create the pod's directories: {error}"))?;
         let log_dir = directories::directory(&self.node, reference)
             .map_err(|error| format!("failed to create the log directory: {error}"))?;
         let wanted = self.pod_network(pod);
@@ -125,7 +126,12 @@ impl PodSandboxes {
             .map_err(|error| format!("failed to write the pod's files: {error}"))?;
         // Last, because the next agent takes a sandbox with a checkpoint for a whole one.
         let saved = SandboxCheckpoint { attempt, ips, accepted_at, stopping_since: None };
-        self.checkpoints.save_sandbox(reference, &saved).map_err(|error| error.to_string())?;
+        match self.checkpoints.save_sandbox(reference, &saved) {
+            Err(error) if error.kind() == io::ErrorKind::StorageFull => {
+                tracing::warn!(pod = reference.name, %error, "failed to checkpoint a sandbox; the next agent uses the pod's status");
+            }
+            written => written.map_err(|error| error.to_string())?,
+        }
         Ok(saved.ips)
     }
 

@@ -86,6 +86,10 @@ impl PodVolumes {
             let sources = PodSources { volumes: &self, config, pod_ips: &ips, images: &images };
             let version = Timestamp::now().as_nanosecond().to_string();
             let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+            self.node.place_pod(&pod_ref(&pod)).map_err(|error| VolumeError::Missing {
+                volume: "(all)".into(),
+                what: format!("failed to create the pod's directories: {error}"),
+            })?;
             let homes = PodDirectories { disk: &self.node.pod_dir(uid), memory: &self.node.pod_memory(uid) };
             let prepared = copepod_volumes::prepare(homes, &pod, &sources, &version)?;
             self.record_use(&pod)?;

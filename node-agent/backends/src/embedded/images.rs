@@ -11,6 +11,7 @@ use std::{
 
 use copepod_api::pod::obstacles::PullFailureKind;
 use copepod_base::{lock, task};
+use copepod_host::MemoryOverflow;
 use copepod_images::{
     Digest, ImageError, LayerDamage, LayerVerifier, Puller, Reference, Registries, Snapshotter, Store,
 };
@@ -24,12 +25,14 @@ use crate::node_credentials::NodeRegistryLogins;
 /// After a reboot, pods have the disk to themselves for this long.
 const VERIFY_AFTER_REBOOT: Duration = Duration::from_secs(60);
 
+const CONTAINERS: &str = "containers";
+
 pub struct EmbeddedImageBackend {
     store: Store,
     /// The modification time of the names at the last listing.
     listed: Mutex<Option<SystemTime>>,
     puller: Puller,
-    containers: Arc<Snapshotter>,
+    containers: Arc<ContainerRoots>,
     /// The directory with the mount points that every container needs, as the lowest layer.
     below: PathBuf,
     /// Verifies one image at a time.
@@ -42,6 +45,7 @@ impl EmbeddedImageBackend {
     /// The root file systems of containers are mounted below the agent's data directory.
     pub fn open(
         data_dir: &Path,
+        memory_dir: &Path,
         images_dir: &Path,
         mirrors: &[(String, String)],
         registries: &Registries,
@@ -52,8 +56,10 @@ impl EmbeddedImageBackend {
         let logins = NodeRegistryLogins::new(registries).map_err(room)?;
         let open = || {
             let store = Store::open(images_dir)?;
-            let containers = Snapshotter::new(store.clone(), data_dir.join("containers"))?;
-            let used_before_reboot = containers.clean()?;
+            let on_disk = Snapshotter::new(store.clone(), data_dir.join(CONTAINERS))?;
+            let used_before_reboot = on_disk.clean()?;
+            let overflow = MemoryOverflow::new(data_dir, memory_dir);
+            let containers = ContainerRoots { store: store.clone(), on_disk, overflow };
             let puller = Puller::new(store.clone(), mirrors, registries, logins.to_ask())?;
             Ok(EmbeddedImageBackend {
                 verifier: Arc::new(LayerVerifier::new(store.clone()).into()),
@@ -167,7 +173,45 @@ impl EmbeddedImageBackend {
     ) -> Result<PathBuf, BackendError> {
         let manifest = image.manifest.parse().map_err(failure)?;
         let (containers, id) = (self.containers.clone(), id.to_owned());
-        blocking(move || containers.rootfs_of(&manifest, &id, below.as_deref(), users.as_ref())).await
+        blocking(move || containers.for_mounting(&id)?.rootfs_of(&manifest, &id, below.as_deref(), users.as_ref()))
+            .await
+    }
+}
+
+/// The root file systems of containers. One that is mounted while the disk is full has its writable layer in memory.
+struct ContainerRoots {
+    store: Store,
+    on_disk: Snapshotter,
+    overflow: MemoryOverflow,
+}
+
+impl ContainerRoots {
+    /// Returns the place that has a container's root, or that is to get it.
+    fn for_mounting(&self, id: &str) -> Result<Snapshotter, ImageError> {
+        if self.is_in_memory(id) {
+            return self.in_memory();
+        }
+        if self.on_disk.is_mounted(id)? || !self.overflow.prepare_if_needed().unwrap_or(false) {
+            return Ok(self.on_disk.clone());
+        }
+
+        tracing::warn!(id, "the disk is full; a new container has its writable layer in memory");
+        self.in_memory()
+    }
+
+    fn release(&self, id: &str) -> Result<(), ImageError> {
+        if self.is_in_memory(id) {
+            self.in_memory()?.release(id)?;
+        }
+        self.on_disk.release(id)
+    }
+
+    fn is_in_memory(&self, id: &str) -> bool {
+        self.overflow.dir().join(CONTAINERS).join(id).exists()
+    }
+
+    fn in_memory(&self) -> Result<Snapshotter, ImageError> {
+        Snapshotter::new(self.store.clone(), self.overflow.dir().join(CONTAINERS))
     }
 }
 
@@ -207,7 +251,8 @@ mod tests {
     async fn an_image_of_the_machines_store_becomes_a_root() {
         let dir = tempfile::tempdir().unwrap();
         let images_dir = dir.path().join("images");
-        let images = EmbeddedImageBackend::open(dir.path(), &images_dir, &[], &Registries::default()).unwrap();
+        let images =
+            EmbeddedImageBackend::open(dir.path(), dir.path(), &images_dir, &[], &Registries::default()).unwrap();
         let missing = images.ensure("default", "app:1", ContainerPullPolicy::Never, &[], &|_| ()).await;
         assert_eq!(missing.unwrap_err().kind, PullFailureKind::NeverPull);
 

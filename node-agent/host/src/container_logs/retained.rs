@@ -78,13 +78,21 @@ pub fn retain_logs(data_dir: &Path, pod: &Pod, log_dir: &Path, now: Timestamp) -
         Ok(_) => {
             let name = pod_directory_name(&format!("{}_", now.as_second()), &pod_ref(pod));
             let ring = dir(data_dir).join(ring(pod));
-            fs::create_dir_all(&ring)?;
             let kept = ring.join(name);
-            move_directory(&place, &kept)?;
-            if let Some(created) = &pod.metadata.creation_timestamp {
-                fs::File::open(kept)?.set_modified(created.0.into())?;
+            match fs::create_dir_all(&ring).and_then(|()| move_directory(&place, &kept)) {
+                // A full disk must not keep a pod from being deleted.
+                Err(error) if error.kind() == io::ErrorKind::StorageFull => {
+                    let _ = fs::remove_dir_all(&kept);
+                    fs::remove_dir_all(&place)?;
+                }
+                Err(error) => return Err(error),
+                Ok(()) => {
+                    if let Some(created) = &pod.metadata.creation_timestamp {
+                        fs::File::open(kept)?.set_modified(created.0.into())?;
+                    }
+                    enforce_limits(&dir(data_dir), now, BYTES_MAX)?;
+                }
             }
-            enforce_limits(&dir(data_dir), now, BYTES_MAX)?;
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => (),
         Err(error) => return Err(error),

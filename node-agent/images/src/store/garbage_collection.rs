@@ -20,6 +20,7 @@ use std::{
 use copepod_base::Durability;
 use copepod_oci::manifest::ManifestOrIndex;
 
+use super::spare_leases;
 use crate::{
     Digest, ImageAccess, ImageError, ImageGcRequest, ImageGcResult, Reference, Store,
     layer::remove_tree,
@@ -331,10 +332,17 @@ impl Lease {
     pub fn write(&self, store: &Store) -> Result<(), ImageError> {
         let bytes = serde_json::to_vec(self).map_err(|error| ImageError::Malformed(error.to_string()))?;
         // No fsync: mounts do not survive a power cut either.
-        store.write_file(&path(store, &self.container), &bytes, Durability::Processes)
+        let path = path(store, &self.container);
+        match store.write_file(&path, &bytes, Durability::Processes) {
+            Err(ImageError::Io { source, .. }) if source.kind() == io::ErrorKind::StorageFull => {
+                spare_leases::write(store, &path, &bytes).map_err(ImageError::io(path.display().to_string()))
+            }
+            written => written.inspect(|()| spare_leases::refill(store)),
+        }
     }
 
     pub fn remove(store: &Store, container: &Path) -> Result<(), ImageError> {
+        spare_leases::recycle(store, &path(store, container));
         remove_file(&path(store, container))
     }
 

@@ -21,8 +21,15 @@ pub fn read(directory: &Path) -> io::Result<Vec<(String, Vec<u8>)>> {
     Ok(files)
 }
 
+/// Writes a file. A full disk is no error, because the next agent writes the file when it adopts the pod.
 pub fn write(directory: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
-    replace_file(&directory.join(name), bytes, Durability::Processes)
+    match replace_file(&directory.join(name), bytes, Durability::Processes) {
+        Err(error) if error.kind() == io::ErrorKind::StorageFull => {
+            tracing::warn!(pod = name, %error, "failed to store the network state of a pod; it stays in memory");
+            Ok(())
+        }
+        written => written,
+    }
 }
 
 /// Removes a file. It is no error if it does not exist.

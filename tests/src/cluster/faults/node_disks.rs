@@ -1,8 +1,13 @@
-//! A node whose disk hangs, loses what was not synced, or damages an image.
+//! A node whose disk hangs, is full, loses what was not synced, or damages an image.
 
-use std::{fs, path::PathBuf, process::Command, time::Duration};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    process::Command,
+    time::Duration,
+};
 
-use crate::cluster::harness::{BUSYBOX, LAB, LabCluster, hello_manifest, run, text, within};
+use crate::cluster::harness::{BUSYBOX, LAB, LabCluster, hello_manifest, run, string, text, within};
 
 /// The data directory of n1 on a file system of its own, which writes to its disk only when it is synced.
 struct NodeDisk<'a> {
@@ -70,6 +75,35 @@ fn a_node_with_a_frozen_disk_stays_ready_answers_dns_and_says_so() {
     cluster.until_ready("hello", 2);
     cluster.until("the condition ends", || condition("NetworkUnavailable")["status"] == "False");
     assert!(cluster.log("n1").contains("slow write"), "{}", cluster.log("n1"));
+}
+
+#[test]
+fn a_node_with_a_full_disk_starts_and_deletes_pods() {
+    let cluster = LabCluster::up(1, 1);
+    let disk = NodeDisk::new(&cluster);
+    let start = |name: &str| {
+        cluster.apply(&format!(
+            "{{apiVersion: v1, kind: Pod, metadata: {{name: {name}}}, spec: {{nodeName: n1, terminationGracePeriodSeconds: 0,
+              containers: [{{name: c, image: '{BUSYBOX}', command: [sh, -c, 'echo up > /state; cat /state; sleep 3600']}}]}}}}"
+        ));
+        cluster.until("it has written a file and its log", || text(&cluster.try_run(&["logs", name])).trim() == "up");
+        let uid = string(&cluster.get(&["pod", name])["metadata"]["uid"]);
+        Path::new(&disk.mounted).join("pods").join(uid)
+    };
+    let before = start("before");
+
+    // ext4 gives blocks back when it writes its journal, so this takes several rounds.
+    let filler = format!("{}/filler", disk.mounted);
+    let fill = format!("for round in 1 2 3; do cat /dev/zero >> {filler}; sync -f {filler}; done; true");
+    run("sh", &["-c", &fill]);
+    assert!(!start("during").exists());
+    assert_eq!(cluster.ok(&["exec", "during", "--", "cat", "/state"]).trim(), "up");
+
+    cluster.ok(&["delete", "pod", "before", "during"]);
+    cluster.until("nothing is left of them", || !before.exists() && cluster.running_pids("n1").is_empty());
+    fs::remove_file(&filler).unwrap();
+    run("sync", &["-f", &disk.mounted]);
+    assert!(start("after").exists());
 }
 
 #[test]
