@@ -41,7 +41,7 @@ impl<D: ReplicaDisk> RaftNode<D> {
 
     pub(super) fn hand_over_if_disk_is_full(&mut self) {
         if self.shared.borrow().log.reserve_left().is_none() {
-            self.handover.term = 0;
+            self.handover = FullDiskHandover::default();
             return;
         }
 
