@@ -31,15 +31,15 @@ const NEXT_SERVER_DELAY: Duration = Duration::from_millis(1500);
 /// The pause before each test of name servers that have failed a query.
 const PROBE_INTERVAL: Duration = Duration::from_secs(4);
 
-pub struct Forwarder {
+pub struct DnsForwarder {
     pub machine: HostNameservers,
     sockets: QuerySockets,
     health: Mutex<ResolverHealth>,
 }
 
-impl Forwarder {
-    pub fn new(machine: HostNameservers) -> Forwarder {
-        Forwarder { machine, sockets: QuerySockets::default(), health: Mutex::default() }
+impl DnsForwarder {
+    pub fn new(machine: HostNameservers) -> DnsForwarder {
+        DnsForwarder { machine, sockets: QuerySockets::default(), health: Mutex::default() }
     }
 
     /// Returns whether the name servers have stopped resolving names.

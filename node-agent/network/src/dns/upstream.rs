@@ -20,7 +20,7 @@ use tokio::sync::watch;
 use super::{
     Reply,
     answer_cache::{AnswerCache, CacheLookup, Question},
-    forwarder::Forwarder,
+    forwarder::DnsForwarder,
     nameservers::HostNameservers,
     shares::{ClientShares, ShareLimits, SharePlace},
 };
@@ -36,7 +36,7 @@ const QUESTIONS: ShareLimits = ShareLimits { assured: 16, per_client: 256, commo
 type Resolution = watch::Receiver<Option<Reply>>;
 
 pub struct Upstream {
-    forwarder: Arc<Forwarder>,
+    forwarder: Arc<DnsForwarder>,
     passing: ClientShares,
     /// The questions that are under way. Who has the same one waits for that answer.
     asking: Arc<Mutex<HashMap<Question, Resolution>>>,
@@ -46,7 +46,7 @@ pub struct Upstream {
 impl Upstream {
     pub fn new(machine: HostNameservers) -> Upstream {
         Upstream {
-            forwarder: Arc::new(Forwarder::new(machine)),
+            forwarder: Arc::new(DnsForwarder::new(machine)),
             passing: ClientShares::new(QUESTIONS),
             asking: Arc::default(),
             kept: Arc::default(),
