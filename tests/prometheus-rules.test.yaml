@@ -11,7 +11,7 @@ tests:
       - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="apiserver",le="0.008"}', values: 0+10x30 300x30}
       - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="apiserver",le="1.024"}', values: 0+10x60}
       - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="apiserver",le="+Inf"}', values: 0+10x60}
-      - {series: copepod_node_filesystem_size_bytes, values: 100x60}
+      - {series: copepod_node_filesystem_warn_bytes, values: 20x60}
       - {series: copepod_node_filesystem_avail_bytes, values: 20x30 10x30}
       - {series: 'copepod_gateway_requests_total{route="r",code="2xx"}', values: 0+100x60}
       - {series: 'copepod_gateway_requests_total{route="r",code="5xx"}', values: 0+1x30 50+20x30}

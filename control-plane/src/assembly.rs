@@ -1,11 +1,17 @@
 //! Connects the parts of a server. Each is given only what it uses.
 
-use std::{future::pending, sync::Arc};
+use std::{
+    future::pending,
+    sync::{Arc, Mutex},
+};
 
 use axum::Router;
-use copepod_api::ClusterNetwork;
+use copepod_api::{ClusterNetwork, Timestamp};
 use copepod_apiserver::{ApiServerConfig, AuditSource, Forwarder, HistorySource, OidcIssuers, ServerRoutes, Webhooks};
-use copepod_base::task::{self, EssentialTask};
+use copepod_base::{
+    lock,
+    task::{self, EssentialTask},
+};
 use copepod_binaries::BinaryStore;
 use copepod_loops::{
     plan,
@@ -25,7 +31,7 @@ use copepod_membership::{
     state_hashes::RecentHashes,
 };
 use copepod_monitoring::{
-    alerting::{ClusterAlerts, ServerPanics, StateComparison},
+    alerting::{ClusterAlerts, DiskWatch, ServerDisk, ServerPanics, StateComparison, WebhookRefusals},
     log_level, machine_report,
     usage::{self, UsageSink},
 };
@@ -77,6 +83,7 @@ struct Assembly<'a> {
     start_check: Arc<StartCheck>,
     encryption: Arc<ServerEncryption>,
     memory_peaks: Arc<MemoryPeaks>,
+    webhook_refusals: Arc<Mutex<WebhookRefusals>>,
 }
 
 /// Builds all routes, and starts the background tasks.
@@ -95,7 +102,12 @@ impl<'a> Assembly<'a> {
         let oidc = Arc::new(oidc.map_err(ServerError::Authentication)?);
         let hub = NodeHub::new();
         let tunnels = Arc::new(NodeTunnels::new(hub.clone()));
-        let store = RaftClusterStore::open(replica.clone(), Webhooks::new(tunnels.clone()));
+        let webhook_refusals = Arc::new(Mutex::new(WebhookRefusals::default()));
+        let webhooks = Webhooks::new(tunnels.clone()).observed_by({
+            let refusals = webhook_refusals.clone();
+            move |review| lock(&refusals).record(review, Timestamp::now())
+        });
+        let store = RaftClusterStore::open(replica.clone(), webhooks);
         Ok(Assembly {
             admission: Arc::new(JoinService::new(authority.clone(), keys.clone(), store.clone(), replica.clone())),
             forwarder: Forwarder::new(authority.credentials.client_config().map_err(MembershipError::from)?),
@@ -115,6 +127,7 @@ impl<'a> Assembly<'a> {
             tunnels,
             store,
             oidc,
+            webhook_refusals,
         })
     }
 
@@ -145,6 +158,7 @@ impl<'a> Assembly<'a> {
 
     fn alerts(&self) -> Arc<ClusterAlerts> {
         let name = &self.config.member.name;
+        let disk = ServerDisk::new(name, &self.config.member.data_dir, self.forwarder.clone());
         Arc::new(ClusterAlerts {
             name: name.clone(),
             replica: self.opened.replica.clone(),
@@ -157,6 +171,8 @@ impl<'a> Assembly<'a> {
             clocks: self.clocks.clone(),
             start_check: self.start_check.clone(),
             panics: ServerPanics::new(name, self.forwarder.clone()),
+            disks: DiskWatch::new(disk, self.opened.replica.clone(), self.hub.clone(), self.tunnels.clone()),
+            webhook_refusals: self.webhook_refusals.clone(),
             scheduling_seconds: &SCHEDULING_SECONDS,
             own: Default::default(),
             trials: Default::default(),
@@ -202,6 +218,7 @@ impl<'a> Assembly<'a> {
         grpc::router(services.nodes.clone(), peers, self.opened.authority.clone())
             .merge(usage::router(self.usage_sink()))
             .merge(services.alerts.panics.clone().router())
+            .merge(services.alerts.disks.this_server.clone().router())
             .merge(copepod_upgrader::router(services.upgrades.clone()))
     }
 

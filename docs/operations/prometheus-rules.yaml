@@ -34,7 +34,7 @@ groups:
         annotations:
           summary: "The disk of server {{ $labels.instance }} is too slow for the Raft log."
       - alert: CopepodNodeDiskFilling
-        expr: copepod_node_filesystem_avail_bytes / copepod_node_filesystem_size_bytes < 0.15
+        expr: copepod_node_filesystem_avail_bytes < copepod_node_filesystem_warn_bytes
         for: 5m
         labels: {severity: warning}
         annotations:

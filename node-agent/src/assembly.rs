@@ -11,7 +11,8 @@ use copepod_host::{AgentBackends, NodeInfo, machine, node_conditions::NodeCondit
 use copepod_image_manager::{ImageManager, NodePushedImages, report_images};
 use copepod_interfaces::{AgentConnectionState, AgentError};
 use copepod_kubelet_api::{
-    KubeletApi, KubeletListener, NodeMetrics, PodStreams, TunnelOpener, VolumeTransfers, pod_resources,
+    ImageStoreDisk, KubeletApi, KubeletListener, NodeDisks, NodeMetrics, PodStreams, TunnelOpener, VolumeTransfers,
+    pod_resources,
 };
 use copepod_pod_workers::{
     ContainerLauncher, DeviceCheckpoint, NodeAdmission, PodCheckpoints, PodSandboxes, PodVolumes, PodWorkers,
@@ -285,7 +286,8 @@ impl LowerLayers {
         let LowerLayers { node, view, storage, csi, events, images, .. } = self;
         let (runtime, settings, api) = (backends.runtime.clone(), config.kubelet_configuration(), self.api.clone());
         let streams = Arc::new(PodStreams::new(node.clone(), workers.clone(), runtime.clone()));
-        let metrics = NodeMetrics::new(node.clone(), view.clone(), workers.clone(), csi.clone(), backends);
+        let disks = NodeDisks::new(node.clone(), storage.clone(), workers.clone(), image_store_disk(config));
+        let metrics = NodeMetrics::new(node.clone(), view.clone(), workers.clone(), csi.clone(), disks, backends);
         let api = KubeletApi::new(node.clone(), settings, api, dial.clone(), workers.clone(), streams.clone(), metrics);
         let api = Arc::new(api);
         let volumes = VolumeTransfers::start(
@@ -332,6 +334,14 @@ impl LowerLayers {
             journal: self.journal.clone(),
         }
     }
+}
+
+/// Returns `None` with a CRI runtime, which keeps the images itself.
+fn image_store_disk(config: &AgentConfig) -> Option<ImageStoreDisk> {
+    let policy = config.settings.resources.disk_policies(&config.data_dir, &config.images_dir).images;
+    let is_embedded = config.settings.runtime() == RuntimeChoice::Embedded;
+
+    is_embedded.then(|| ImageStoreDisk { path: config.images_dir.clone(), policy })
 }
 
 /// A limit that the operator has set is enforced or refused. The default applies where it can.

@@ -11,6 +11,7 @@
 pub mod admin;
 mod checkout;
 pub mod client;
+mod disk_usage;
 pub mod error;
 pub mod flags;
 mod foreign_messages;

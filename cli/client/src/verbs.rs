@@ -96,10 +96,11 @@ pub enum OperatorCommand {
     /// Set the number of replicas of a workload
     #[command(after_help = "Examples:\n  copepod scale deployment/web --replicas 5")]
     Scale(scale::Scale),
-    /// Show CPU and memory usage, now or in the last 30 days
+    /// Show CPU, memory and disk usage, now or in the last 30 days
     #[command(after_help = "Examples:
   copepod top nodes
   copepod top pods -A
+  copepod top disks
   copepod top workloads --since 02:45 --until 03:15
   copepod top routes --since 7d")]
     Top(top::Top),

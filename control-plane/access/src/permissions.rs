@@ -81,6 +81,7 @@ const CALLS: &[(&str, RpcCaller)] = &[
     ("/copepod/v1/key-order", RpcCaller::Server),
     ("/copepod/v1/machine", RpcCaller::Server),
     ("/copepod/v1/panics", RpcCaller::Server),
+    ("/copepod/v1/server-disk", RpcCaller::Server),
     ("/copepod/v1/usage-sample", RpcCaller::Server),
     ("/copepod/v1/", RpcCaller::Administrator),
 ];

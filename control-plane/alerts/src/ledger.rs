@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
-    Key, Timestamp,
+    Key, Revision, Timestamp,
     k8s_openapi::api::core::v1::{ConfigMap, Pod},
     pod,
     resource::PODS,
@@ -11,7 +11,7 @@ use copepod_api::{
 };
 use copepod_controllers::storage::claim_users;
 use copepod_diagnosis::{Cause, Finding, FindingSubject, diagnose};
-use copepod_problems::{ALERTS_NAMESPACE, Alert, AlertRule, AlertSeverity, AlertSilence};
+use copepod_problems::{ALERTS_NAMESPACE, Alert, AlertRule, AlertSeverity, AlertSilence, refused_nodes_key};
 use copepod_store::View;
 use serde::{Deserialize, Serialize};
 
@@ -50,7 +50,8 @@ const ENDED_MAX: i64 = 24 * 3600;
 const ASK_WHY: &str = "run `copepod why` on it";
 
 /// Alerts whose symptoms the leader measures over time, and not by each look at the view.
-const MEASURED: [AlertRule; 6] = [
+const MEASURED: [AlertRule; 7] = [
+    AlertRule::WEBHOOK_REFUSING,
     AlertRule::SITE_FAILING,
     AlertRule::NODE_DISK_FILLING,
     AlertRule::VOLUME_FILLING,
@@ -71,6 +72,15 @@ const OF_SEVERAL_CAUSES: [AlertRule; 9] = [
     AlertRule::ENCRYPTION_KEY_FAILING,
     AlertRule::SERVER_FILE_INVALID,
 ];
+
+/// Alerts that can become critical while they fire, and whose text has figures that change all the time.
+const ESCALATING: [AlertRule; 2] = [AlertRule::NODE_DISK_FILLING, AlertRule::WEBHOOK_REFUSING];
+
+/// For how many seconds such an alert keeps its figures, because each change of the ledger is a write.
+const FIGURES_MAX_AGE: i64 = 300;
+
+/// Alerts that blame a silent machine, unless a webhook turns out to refuse its writes.
+const OF_SILENT_NODES: [AlertRule; 2] = [AlertRule::NODE_NOT_READY, AlertRule::SITE_DOWN];
 
 type AlertId = (String, FindingSubject);
 
@@ -109,7 +119,7 @@ pub fn alert_as_finding(alert: &Alert) -> Option<Finding> {
     })
 }
 
-/// What is serialized changes only when an alert starts or ends, or a receiver is told or starts or stops failing.
+/// What is serialized changes only when an alert starts, ends or gets a new text, or a receiver is told or starts or stops failing.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AlertLedger {
@@ -122,6 +132,12 @@ pub struct AlertLedger {
     /// The second until which an alert fires without a symptom.
     #[serde(skip)]
     fires_until: BTreeMap<AlertId, i64>,
+    /// The second at which the text of each `ESCALATING` alert was last replaced.
+    #[serde(skip)]
+    updated_at: BTreeMap<AlertId, i64>,
+    /// The revision of the list of refused nodes that the texts of the alerts reflect.
+    #[serde(skip)]
+    refused_nodes: Option<Revision>,
 }
 
 impl AlertLedger {
@@ -145,13 +161,21 @@ impl AlertLedger {
         let (before, second) = (std::mem::take(&mut self.pending), now.as_second());
         let mut places: BTreeMap<AlertId, usize> = self.alerts.iter().map(id_of).zip(0..).collect();
         let mut n_new = 0;
+        let refused_nodes = view.object(&refused_nodes_key()).map(|list| list.revision);
+        let have_refusals_changed = std::mem::replace(&mut self.refused_nodes, refused_nodes) != refused_nodes;
         for symptom in symptoms {
             let id = (symptom.rule.name.to_owned(), symptom.object.clone());
             let since = before.get(&id).copied().unwrap_or(now);
             self.pending.insert(id.clone(), since);
             let may_start = second - since.as_second() >= symptom.rule.wait && n_new < NEW_ALERTS_MAX;
+            let may_have_new_cause = OF_SEVERAL_CAUSES.contains(&symptom.rule)
+                || have_refusals_changed && OF_SILENT_NODES.contains(&symptom.rule);
+            let is_escalating = ESCALATING.iter().any(|rule| rule.name == symptom.rule.name);
             match places.get(&id).copied() {
-                Some(place) if self.alerts[place].ended.is_none() && OF_SEVERAL_CAUSES.contains(&symptom.rule) => {
+                Some(place) if self.alerts[place].ended.is_none() && is_escalating => {
+                    self.update(place, start(view, symptom, since, now), second);
+                }
+                Some(place) if self.alerts[place].ended.is_none() && may_have_new_cause => {
                     let current = start(view, symptom, since, now);
                     self.alerts[place].message = current.message;
                     self.alerts[place].cure = current.cure;
@@ -173,10 +197,29 @@ impl AlertLedger {
             self.fires_until.insert(id, second + symptom.rule.wait.min(KEEP_FIRING));
         }
         self.fires_until.retain(|id, until| *until > second || self.pending.contains_key(id));
+        self.updated_at.retain(|id, _| self.fires_until.contains_key(id));
         for alert in self.alerts.iter_mut().filter(|alert| !self.fires_until.contains_key(&id_of(alert))) {
             alert.ended.get_or_insert(now);
         }
         self.alerts.retain(|it| it.ended.is_none_or(|at| !it.told.is_empty() && second - at.as_second() < ENDED_MAX));
+    }
+
+    /// Brings an `ESCALATING` alert up to date. Receivers are notified again only if it has become critical.
+    fn update(&mut self, place: usize, current: Alert, second: i64) {
+        let alert = &mut self.alerts[place];
+        let updated_at = self.updated_at.entry(id_of(alert)).or_insert(second);
+        let has_news = current.severity != alert.severity || current.cure != alert.cure;
+        if !has_news && (second - *updated_at).abs() < FIGURES_MAX_AGE {
+            return;
+        }
+
+        if (alert.severity, current.severity) == (AlertSeverity::Warning, AlertSeverity::Critical) {
+            alert.told.clear();
+        }
+        alert.severity = current.severity;
+        alert.message = current.message;
+        alert.cure = current.cure;
+        *updated_at = second;
     }
 
     /// After the clock was ahead, alerts must not wait to start or to end until it is there again.
@@ -220,6 +263,8 @@ impl AlertLedger {
                 groups.entry(&alert.name).or_default().push(alert.clone());
             }
         }
+        // A message has the severity of its first alert.
+        groups.values_mut().for_each(|group| group.sort_by_key(|alert| alert.severity != AlertSeverity::Critical));
         let is_news = |alert: &Alert| repeats || alert.ended.is_some() || !alert.told.contains(receiver);
         groups.into_values().filter(|group| group.iter().any(is_news)).collect()
     }
@@ -230,6 +275,8 @@ impl AlertLedger {
             let known = self.alerts.iter_mut().find(|alert| alert.name == sent.name && alert.object == sent.object);
             let told = || BTreeSet::from([receiver.to_owned()]);
             match (known, sent.ended) {
+                // The alert has become critical while its warning was being sent.
+                (Some(alert), None) if sent.severity != alert.severity && sent.severity == AlertSeverity::Warning => (),
                 (Some(alert), None) => alert.told.extend(told()),
                 (Some(alert), Some(_)) => alert.told.retain(|name| name != receiver),
                 (None, None) => self.alerts.push(Alert { ended: Some(now), told: told(), ..sent.clone() }),

@@ -10,6 +10,7 @@
 //! anything else. `monitoring/src/alerting.rs` has the clock and the network.
 
 mod clocks;
+mod disk_trend;
 mod ledger;
 mod receiver_networks;
 mod rules;
@@ -20,8 +21,10 @@ mod tests;
 
 pub use clocks::clock_symptoms;
 pub use copepod_problems::{
-    ALERTS_NAMESPACE, Alert, AlertReceiver, AlertRule, AlertSeverity, AlertSilence, ControlPlaneOutage, ReceiverFormat,
+    ALERTS_NAMESPACE, Alert, AlertReceiver, AlertRule, AlertSeverity, AlertSilence, ControlPlaneOutage, DiskConsumer,
+    DiskConsumerKind, MachineDisk, MachineDisks, ReceiverFormat, refused_nodes_key,
 };
+pub use disk_trend::{DiskForecast, DiskTrend};
 pub use ledger::{AlertLedger, alert_as_finding, alert_for_reader_of_pods};
 pub use receiver_networks::{ReceiverNetworks, as_routed};
 pub use rules::{Symptom, certificate_symptoms, symptoms};

@@ -198,18 +198,61 @@ fn what_is_measured_fires_after_its_wait_shows_in_a_diagnosis_and_ends() {
     let view = view(vec![service]);
     let symptom = |rule: &AlertRule| Symptom::new(*rule, subject.clone(), "measured".to_owned(), "its cure");
     let mut all: Vec<Symptom> = AlertRule::ALL.iter().map(symptom).collect();
-    // It gets only half of the room of a namespace.
-    all.sort_by_key(|it| it.rule != AlertRule::VOLUME_NOT_BACKED_UP);
+    // It gets only half of the room of a namespace, which the others would use up.
+    let not_backed_up = all.iter_mut().find(|it| it.rule == AlertRule::VOLUME_NOT_BACKED_UP).unwrap();
+    not_backed_up.object.namespace = "other".to_owned();
     for second in [0, 59, 60, 120, 600] {
         ledger.observe(&view, &all, at(second));
         assert_eq!(ledger.alerts.len(), all.iter().filter(|it| it.rule.wait <= second).count());
     }
     let found: Vec<String> = ledger.alerts.iter().filter_map(alert_as_finding).map(|it| it.message).collect();
     let errors = "the alert GatewayErrors fires: measured; its selector app=none matches no pod";
-    assert!(found.len() == 7 && found[1].starts_with(errors), "{found:?}");
-    assert_eq!(found[2], "the alert ClusterCAExpiring fires: measured");
+    assert!(found.len() == 8 && found[2].starts_with(errors), "{found:?}");
+    assert_eq!(found[3], "the alert ClusterCAExpiring fires: measured");
     ledger.observe(&view, &[], at(630));
     assert!(ledger.alerts.is_empty());
+}
+
+#[test]
+fn a_filling_disk_is_one_alert_that_is_sent_again_only_when_it_becomes_critical() {
+    let view = view(Vec::new());
+    let subject = copepod_diagnosis::FindingSubject::of(&node("n1", "True"));
+    let mut ledger = AlertLedger::default();
+    let mut observe = |second: i64, severity, message: &str, cure| {
+        let rule = AlertRule { severity, ..AlertRule::NODE_DISK_FILLING };
+        ledger.observe(&view, &[Symptom::new(rule, subject.clone(), message.to_owned(), cure)], at(second));
+        let sent = ledger.due("r", &[], false).concat();
+        ledger.delivered("r", &sent, at(second));
+
+        assert_eq!(ledger.alerts.len(), 1);
+        format!("{}, {} sent", ledger.alerts[0].message, sent.len())
+    };
+
+    assert_eq!(observe(0, AlertSeverity::Warning, "81 %", "a"), "81 %, 1 sent");
+    assert_eq!(observe(5, AlertSeverity::Warning, "82 %", "a"), "81 %, 0 sent", "a new figure is no write");
+    assert_eq!(observe(10, AlertSeverity::Warning, "83 %", "b"), "83 %, 0 sent", "new advice is stored at once");
+    assert_eq!(observe(310, AlertSeverity::Warning, "90 %", "b"), "90 %, 0 sent");
+    assert_eq!(observe(315, AlertSeverity::Critical, "97 %", "b"), "97 %, 1 sent");
+    assert_eq!(observe(320, AlertSeverity::Warning, "85 %", "b"), "85 %, 0 sent");
+}
+
+#[test]
+fn a_node_that_a_webhook_locks_out_is_not_blamed() {
+    let refused_nodes = json!({"data": {"n2": "validatingwebhookconfiguration/policy"}});
+    let refused_nodes = object("ConfigMap", refused_nodes_key().name(), refused_nodes);
+    let silent = view(vec![node("n2", "Unknown")]);
+    let mut night = Night::default();
+
+    night.pass(70, &silent);
+    assert!(night.ledger.alerts[0].cure.contains("copepod delete node n2"));
+
+    night.pass(5, &view(vec![node("n2", "Unknown"), refused_nodes]));
+    let Alert { message, cure, .. } = &night.ledger.alerts[0];
+    assert!(message.contains("a webhook of validatingwebhookconfiguration/policy refuses its writes"), "{message}");
+    assert!(cure.contains("`copepod delete validatingwebhookconfiguration/policy`") && !cure.contains("delete node"));
+
+    night.pass(5, &silent);
+    assert!(night.ledger.alerts[0].cure.contains("copepod delete node n2"));
 }
 
 #[test]

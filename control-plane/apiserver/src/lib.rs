@@ -52,13 +52,14 @@ pub use connections::routes::ServerRoutes;
 pub use connections::serve::{ClientAddress, listen, serve};
 pub use extensions::aggregation::{API_SERVICES, availability, front_proxy};
 pub use extensions::own_requests;
+pub use extensions::own_write_reviews::{OwnWrite, OwnWriteReview, WebhookVerdict};
 pub use extensions::webhooks::Webhooks;
 pub use flow_control::defaults::all as flow_defaults;
 pub use nodes::image_chunks::PushedImageReader;
 pub use requests::leader_forwarding::Forwarder;
 pub use token_request::pod_token;
 pub use transactions::{
-    diagnostics::{DiagnosticsSource, ReceiverTrial},
+    diagnostics::{DiagnosticsSource, DiskQuestion, ReceiverTrial},
     history::HistorySource,
 };
 pub use tunnels::{ChannelFrame, ExecQuery, LogQuery, LogStream, PortForwardQuery, TunnelChannels, Tunnels};
@@ -76,7 +77,7 @@ pub struct ApiServerConfig {
     pub deleted_volumes: Option<Forecaster>,
     /// Without it, `/copepod/v1/plan` is not served.
     pub plan: Option<Forecaster>,
-    /// Without it, `/copepod/v1/diagnosis` and `/copepod/v1/alerts` are not served.
+    /// Without it, `/copepod/v1/diagnosis`, `/copepod/v1/alerts` and `/copepod/v1/disks` are not served.
     pub diagnostics: Option<Arc<dyn DiagnosticsSource>>,
     pub oidc: Arc<OidcIssuers>,
     /// Without it, `/copepod/v1/audit` is not served.

@@ -114,6 +114,7 @@ fn own_route(catalog: &Catalog, path: &[&str]) -> StatusResult<ApiRoute> {
         ["alerts", "test"] => {
             return Ok(ApiRoute::Transactions(TxnEndpoint::Diagnostics(DiagnosticsEndpoint::AlertsTest)));
         }
+        ["disks"] => return Ok(ApiRoute::Transactions(TxnEndpoint::Diagnostics(DiagnosticsEndpoint::Disks))),
         ["history"] => return Ok(ApiRoute::Transactions(TxnEndpoint::History)),
         ["diff"] => return Ok(ApiRoute::Transactions(TxnEndpoint::Diff)),
         ["manifests"] => return Ok(ApiRoute::Transactions(TxnEndpoint::Manifests)),

@@ -20,7 +20,7 @@ use copepod_upgrades::BuildInfo;
 
 use crate::{
     inquiry::{INTERNAL_ERROR, Inquiry, REPORT_BUG},
-    restores,
+    refused_nodes, restores,
 };
 
 /// Conditions that should hold, of built-in kinds, of those that follow Kubernetes' conventions, and of gateways.
@@ -98,6 +98,13 @@ pub fn explain(inquiry: &mut Inquiry<'_>, object: &Object) {
             (reason, message) => format!("{state} ({reason}): {message}"),
         };
         let (cause, cure) = classify(object, (kind, type_, reason));
+        if cause == Cause::NodeNotReady
+            && reason != TRIAL_FAILED
+            && let Some(finding) = refused_nodes::finding(inquiry.view, object)
+        {
+            inquiry.findings.push(finding);
+            continue;
+        }
         let mut finding = match cause {
             Cause::Refused => inquiry.replica_failure(object, &message),
             _ => Finding::new(cause, object, sentence),

@@ -20,6 +20,7 @@ mod inquiry;
 mod lost_volumes;
 mod pods;
 mod port_conflicts;
+mod refused_nodes;
 mod releases;
 mod restores;
 mod scalable_workloads;

@@ -110,6 +110,10 @@ pub fn explain<'a>(inquiry: &mut Inquiry<'a>, object: &'a Object) {
 }
 
 pub fn silent_node_cure(inquiry: &Inquiry<'_>, node: &str) -> String {
+    if let Some(cure) = crate::refused_nodes::cure(inquiry.view, node) {
+        return cure;
+    }
+
     format!(
         "an administrator can run `copepod why node/{node}`. If the node is gone for good: `copepod delete node {node}`, \
          or with its local volumes {}",

@@ -6,40 +6,40 @@
 
 mod answers;
 mod delivery;
+mod disks;
 mod internal_errors;
 mod measurements;
 mod metrics;
 mod notifier;
 mod outages;
+mod records;
 mod servers;
 mod state_comparison;
+mod webhook_refusals;
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex},
     time::{Duration, Instant},
 };
 
-use copepod_alerts::{ALERTS_NAMESPACE, Alert, AlertLedger, AlertRule, LEDGER_CONFIG_MAP, SiteWatch, Symptom};
-use copepod_api::{
-    AtomicHistogram, Key, Request, RequestAction, Timestamp, User,
-    k8s_openapi::api::core::v1::ConfigMap,
-    resource::{CONFIG_MAPS, NODES},
-};
+use copepod_alerts::{Alert, AlertLedger, AlertRule, LEDGER_CONFIG_MAP, SiteWatch, Symptom, refused_nodes_key};
+use copepod_api::{AtomicHistogram, Key, Timestamp, resource::NODES};
 use copepod_apiserver::Tunnels;
 use copepod_base::{lock, task};
 use copepod_diagnosis::{FindingSubject, REPORT_BUG};
 use copepod_nodes::{NodeHub, TrafficReader};
 use copepod_replica::Replica;
 use copepod_store::ClusterStore;
-use serde_json::json;
 
+pub use disks::{DiskWatch, ServerDisk};
 use internal_errors::PanicReport;
 pub use internal_errors::ServerPanics;
 use notifier::Notifier;
 pub use outages::OutageWatch;
 use servers::server;
 pub use state_comparison::StateComparison;
+pub use webhook_refusals::WebhookRefusals;
 
 use copepod_membership::clocks::ServerClocks;
 
@@ -59,6 +59,8 @@ pub struct ClusterAlerts {
     pub clocks: Arc<ServerClocks>,
     pub start_check: Arc<copepod_membership::start_check::StartCheck>,
     pub panics: Arc<ServerPanics>,
+    pub disks: DiskWatch,
+    pub webhook_refusals: Arc<Mutex<WebhookRefusals>>,
     pub scheduling_seconds: &'static AtomicHistogram<8>,
     /// The alerts of this server about itself.
     pub own: Mutex<Vec<Alert>>,
@@ -70,7 +72,9 @@ impl ClusterAlerts {
     /// A task of the leader. `renewed` is when the previous leader last renewed its Lease.
     pub async fn lead(self: Arc<Self>, renewed: Option<Timestamp>) {
         let measured = measurements::MeasuredSymptoms::default();
+        *lock(&self.webhook_refusals) = WebhookRefusals::default();
         tokio::join!(
+            self.disks.run(&*self.store),
             measured.run(&*self.store, &*self.tunnels),
             self.states.run(&self.replica, &self.name),
             self.evaluate(&measured, renewed)
@@ -85,12 +89,17 @@ impl ClusterAlerts {
         // These are of an earlier term.
         self.hub.take_route_traffic(TrafficReader::Alerts);
         loop {
-            notifier.wait(pause).await;
+            // A disk can fill up within seconds, so it cuts the usual part of the pause short.
+            let _ = tokio::time::timeout(INTERVAL, self.disks.until_short()).await;
+            notifier.wait(pause - INTERVAL).await;
+            let refusing_webhooks = self.refusing_webhooks().await;
             let _ = tokio::time::timeout(INTERVAL, self.outages.record(&*self.store, renewed)).await;
             let (view, began) = (self.store.view(), Instant::now());
             let mut ledger = std::mem::take(&mut notifier.ledger);
             let mut symptoms = servers::seen_by_leader(&self.name, &self.replica.members(), &self.replica.health());
             symptoms.extend(measured.current());
+            symptoms.extend(self.disks.symptoms(&view, &ledger.alerts));
+            symptoms.extend(refusing_webhooks);
             symptoms.extend(self.wrong_clocks());
             symptoms.extend(self.states.current());
             symptoms.extend(self.panics.of_cluster().into_iter().map(panic_symptom));
@@ -121,22 +130,29 @@ impl ClusterAlerts {
 
     async fn save(&self, ledger: &AlertLedger) {
         let text = |ledger: &AlertLedger| serde_json::to_string(ledger).unwrap_or_default();
-        let (view, user) = (self.store.view(), User::system("system:alerts"));
-        if text(&AlertLedger::load(&view, Timestamp::now())) == text(ledger) {
+        if text(&AlertLedger::load(&self.store.view(), Timestamp::now())) == text(ledger) {
             return;
         }
-        let object = json!({
-            "apiVersion": "v1", "kind": "ConfigMap", "metadata": {"namespace": ALERTS_NAMESPACE, "name": LEDGER_CONFIG_MAP},
-            "data": {AlertLedger::KEY: text(ledger)},
-        });
-        let action = match view.object(&Key::new(CONFIG_MAPS, ALERTS_NAMESPACE, LEDGER_CONFIG_MAP)) {
-            Some(_) => RequestAction::Update { object },
-            None => RequestAction::Create { object },
-        };
-        let request = Request::of::<ConfigMap>(&user, ALERTS_NAMESPACE, LEDGER_CONFIG_MAP, "", action);
-        if let Err(status) = self.store.submit(vec![request]).await {
+        let data = BTreeMap::from([(AlertLedger::KEY.to_owned(), text(ledger))]);
+        if let Err(status) = records::write(&*self.store, LEDGER_CONFIG_MAP, data).await {
             tracing::warn!(%status, "failed to store the alerts; they are still sent, but `copepod alerts` is out of date");
         }
+    }
+
+    /// Returns the symptoms of webhooks, and stores which nodes they lock out.
+    async fn refusing_webhooks(&self) -> Vec<Symptom> {
+        let (symptoms, nodes) = {
+            let view = self.store.view();
+            let mut refusals = lock(&self.webhook_refusals);
+            refusals.expire(&view, Timestamp::now());
+            (refusals.symptoms(&view), refusals.refused_nodes(&view))
+        };
+
+        let key = refused_nodes_key();
+        if let Ok(Err(status)) = tokio::time::timeout(INTERVAL, records::write(&*self.store, key.name(), nodes)).await {
+            tracing::warn!(%status, "failed to store which nodes a webhook locks out; retrying");
+        }
+        symptoms
     }
 
     fn wrong_clocks(&self) -> Vec<Symptom> {

@@ -17,7 +17,7 @@ pub(crate) mod type_checking;
 mod validating_policies;
 mod webhooks;
 
-use copepod_api::{Request, StatusResult};
+use copepod_api::{Request, StatusResult, resource::CONFIG_MAPS};
 use copepod_store::View;
 use serde_json::Value;
 
@@ -55,7 +55,7 @@ pub(crate) fn mutate(
     attributes: &AdmissionAttributes<'_>,
     object: &mut Value,
 ) -> StatusResult<bool> {
-    if &*attributes.entry.kind.group == GROUP {
+    if is_exempt(attributes) {
         return Ok(false);
     }
     let step = attributes.costly_step("mutating policies", object);
@@ -71,7 +71,7 @@ pub(crate) fn validate(
     attributes: &AdmissionAttributes<'_>,
     object: &Value,
 ) -> StatusResult<()> {
-    if &*attributes.entry.kind.group == GROUP {
+    if is_exempt(attributes) {
         return Ok(());
     }
     let step = attributes.costly_step("validating policies", object);
@@ -84,4 +84,16 @@ pub(crate) fn admit(txn: &mut WriteTxn<'_>, attributes: &AdmissionAttributes<'_>
     let mut shown = object.clone();
     mutate(txn, attributes, &mut shown)?;
     validate(txn, attributes, object)
+}
+
+/// Whether no policy or webhook applies to a write. Besides their own configuration, that is so for the leader's records
+/// of alerts, which must be able to report a webhook that refuses everything.
+fn is_exempt(attributes: &AdmissionAttributes<'_>) -> bool {
+    let AdmissionAttributes { entry, user, target, .. } = attributes;
+    let is_alert_record = &*user.name == "system:alerts"
+        && user.is_in("system:masters")
+        && target.resource == CONFIG_MAPS
+        && &*target.namespace == "kube-system";
+
+    &*entry.kind.group == GROUP || is_alert_record
 }

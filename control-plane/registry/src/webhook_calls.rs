@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use copepod_api::{Status, StatusResult, Timestamp};
+use copepod_api::{Key, Status, StatusResult, Timestamp};
 use serde_json::Value;
 
 use crate::{allowance::StepResults, conversion_webhook::ConversionCall};
@@ -10,6 +10,8 @@ use crate::{allowance::StepResults, conversion_webhook::ConversionCall};
 /// A call to a webhook that must be answered before a write can be decided.
 #[derive(Clone, Debug, PartialEq)]
 pub struct AdmissionCall {
+    /// The webhook configuration.
+    pub configuration: Key,
     /// The name of the webhook within its configuration.
     pub webhook: String,
     /// Its `clientConfig`, with its address.
@@ -19,6 +21,8 @@ pub struct AdmissionCall {
     pub review_version: String,
     /// Whether it may answer with a patch.
     pub may_change: bool,
+    /// Whether the write continues if the call fails.
+    pub may_fail: bool,
     /// The `AdmissionRequest`, without `uid`.
     pub request: Value,
     key: String,
@@ -71,15 +75,16 @@ pub enum TransactError {
 }
 
 impl AdmissionCall {
-    /// `place` identifies the webhook and the occasion of the call.
-    pub(crate) fn new(place: &str, webhook: String, client: Value, request: Value) -> AdmissionCall {
-        let key = format!("{place} {request}");
+    pub(crate) fn new(configuration: Key, webhook: String, client: Value, request: Value) -> AdmissionCall {
+        let key = format!("{configuration} {webhook} {request}");
         AdmissionCall {
+            configuration,
             webhook,
             client,
             timeout_seconds: 10,
             review_version: "v1".to_owned(),
             may_change: false,
+            may_fail: false,
             request,
             key,
         }

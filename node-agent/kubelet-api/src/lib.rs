@@ -10,7 +10,7 @@ mod tunnels;
 mod volume_transfers;
 
 pub use frames::CLOSE;
-pub use metrics::NodeMetrics;
+pub use metrics::{ImageStoreDisk, NodeDisks, NodeMetrics};
 pub use pod_streams::PodStreams;
 pub use server::{KubeletApi, KubeletListener};
 pub use tunnels::TunnelOpener;

@@ -2,6 +2,7 @@
 
 mod agent_metrics;
 mod cadvisor;
+mod disks;
 mod ephemeral_storage;
 pub(crate) mod stats;
 mod summary;
@@ -9,6 +10,7 @@ mod volume_stats;
 
 use std::sync::Arc;
 
+use copepod_api::MetricsPage;
 use copepod_assignments::NodeViewReader;
 use copepod_host::{AgentBackends, Host, NodeInfo};
 use copepod_interfaces::{NetworkBackend, RuntimeBackend};
@@ -16,7 +18,8 @@ use copepod_pod_workers::PodWorkers;
 use copepod_volume_manager::NodeCsi;
 use serde_json::Value;
 
-use self::stats::NodeStatsSnapshot;
+pub use self::disks::{ImageStoreDisk, NodeDisks};
+use self::{disks::ScanPrecision, stats::NodeStatsSnapshot};
 
 /// Measures the node and its pods. It keeps almost nothing between requests.
 pub struct NodeMetrics {
@@ -27,6 +30,7 @@ pub struct NodeMetrics {
     runtime: Arc<dyn RuntimeBackend>,
     network: Arc<dyn NetworkBackend>,
     host: Arc<dyn Host>,
+    disks: NodeDisks,
     rates: summary::CpuRates,
     walks: ephemeral_storage::EphemeralStorageScanner,
     silent: volume_stats::PendingStatfs,
@@ -38,6 +42,7 @@ impl NodeMetrics {
         view: NodeViewReader,
         workers: Arc<PodWorkers>,
         csi: Arc<NodeCsi>,
+        disks: NodeDisks,
         backends: &AgentBackends,
     ) -> NodeMetrics {
         NodeMetrics {
@@ -48,6 +53,7 @@ impl NodeMetrics {
             runtime: backends.runtime.clone(),
             network: backends.network.clone(),
             host: backends.host.clone(),
+            disks,
             rates: Default::default(),
             walks: Default::default(),
             silent: Default::default(),
@@ -67,8 +73,21 @@ impl NodeMetrics {
             ["resource"] => summary::page(&NodeStatsSnapshot::of(self).await),
             ["gateway"] => self.network.gateway_metrics().await,
             ["probes"] => self.workers.counters().0.page(),
+            ["disks"] => self.disk_page(None).await,
+            ["disks", "rough"] => self.disk_page(Some(ScanPrecision::Rough)).await,
+            ["disks", "exact"] => self.disk_page(Some(ScanPrecision::Exact)).await,
+            ["disks", "volumes"] => self.disk_page(Some(ScanPrecision::ExactVolumes)).await,
             _ => return None,
         })
+    }
+
+    async fn disk_page(&self, precision: Option<ScanPrecision>) -> String {
+        let mut page = MetricsPage::default();
+        match precision {
+            Some(precision) => self.disks.write_usage(precision, &mut page).await,
+            None => self.disks.write_space(&mut page).await,
+        }
+        page.finish()
     }
 
     pub(crate) async fn peers(&self) -> Value {

@@ -6,6 +6,7 @@ pub(crate) mod backups;
 pub(crate) mod certificates;
 mod consistent_backups;
 mod drains;
+mod early_warnings;
 pub(crate) mod installed;
 mod keys;
 mod log_level;

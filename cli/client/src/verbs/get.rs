@@ -1,6 +1,6 @@
 //! `copepod get` and `copepod events`.
 
-use std::io::Write;
+use std::{collections::BTreeMap, io::Write};
 
 use clap::Args;
 use copepod_api::{Kind, Quantity, Status, jsonpath::JsonPath};
@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 
 use crate::{
     client::{Api, Client},
+    disk_usage,
     error::{CliError, CliResult, ErrorContext, refused, unanswered},
     formats::{OutputFormat, field_path},
     output::{TableColumns, list, text, unquoted},
@@ -250,6 +251,7 @@ impl Get {
                 header: None,
                 shown: Vec::new(),
                 columns: TableColumns::default(),
+                claim_sizes: self.claim_sizes(client, kind, scope, &rows).await,
             };
             printer.print(&table, &rows);
             let mut cells = rows.iter().flat_map(|row| list(&row["cells"]));
@@ -273,6 +275,23 @@ impl Get {
             eprintln!("no resources found{}", scope.map(|it| format!(" in namespace {it}")).unwrap_or_default());
         }
         Ok(())
+    }
+
+    /// Returns the sizes for the column USED, if this is a table of PVCs as they are now.
+    async fn claim_sizes(
+        &self,
+        client: &Client,
+        kind: &Kind,
+        scope: Option<&str>,
+        rows: &[Value],
+    ) -> Option<BTreeMap<String, u64>> {
+        let is_of_claims = kind.group.is_empty() && kind.name == "PersistentVolumeClaim";
+        let is_present = self.at.is_none() && !self.shown.watch;
+        if !is_of_claims || !is_present || rows.is_empty() || self.shown.output == Some(OutputFormat::Name) {
+            return None;
+        }
+
+        Some(disk_usage::of_claims(client, scope.unwrap_or_default()).await.unwrap_or_default())
     }
 
     fn has_header(&self) -> bool {
@@ -300,6 +319,8 @@ struct TablePrinter<'a> {
     /// The indexes of the columns. Only the first Table of a watch defines them.
     shown: Vec<usize>,
     columns: TableColumns,
+    /// With these, the table has the column USED. Scripts rely on the positions of the others, so it is the last.
+    claim_sizes: Option<BTreeMap<String, u64>>,
 }
 
 impl TablePrinter<'_> {
@@ -320,6 +341,9 @@ impl TablePrinter<'_> {
             self.shown = (0..all.len()).filter(is_shown).collect();
             let headings = self.shown.iter().map(|at| text(&all[*at]["name"]).to_uppercase()).collect();
             self.header = get.has_header().then(|| line("NAMESPACE", headings, "LABELS".to_owned()));
+            if let Some(header) = self.header.as_mut().filter(|_| self.claim_sizes.is_some()) {
+                header.push("USED".to_owned());
+            }
         }
         let mut lines: Vec<Vec<String>> = self.header.take_if(|_| !rows.is_empty()).into_iter().collect();
         for row in rows {
@@ -335,7 +359,12 @@ impl TablePrinter<'_> {
             let labels = metadata["labels"].as_object().into_iter().flatten();
             let labels =
                 labels.map(|(key, value)| format!("{key}={}", text(value))).reduce(|all, next| all + "," + &next);
-            lines.push(line(text(&metadata["namespace"]), cells, cell(&labels.into())));
+            let mut cells = line(text(&metadata["namespace"]), cells, cell(&labels.into()));
+            if let Some(sizes) = &self.claim_sizes {
+                let size = sizes.get(&format!("{}/{}", text(&metadata["namespace"]), text(&metadata["name"])));
+                cells.push(size.map_or_else(|| "<unknown>".to_owned(), |bytes| disk_usage::size_cell(*bytes)));
+            }
+            lines.push(cells);
         }
         print!("{}", self.columns.format(&lines));
     }

@@ -1,17 +1,21 @@
-//! `copepod top`: current CPU and memory usage of nodes and pods, the busiest first, and what is reserved on nodes.
+//! `copepod top`: current CPU and memory usage of nodes and pods, the busiest first, what is reserved on nodes,
+//! and how full their disks are.
 
+mod disks;
 mod past;
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
 use clap::{Args, ValueEnum};
 use copepod_api::{Quantity, pod::resource_requests::ResourceAmounts};
+use copepod_problems::MachineDisks;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube_core::params::ListParams;
 use serde_json::Value;
 
 use crate::{
     client::Client,
+    disk_usage,
     error::{CliError, CliResult},
     moments::IntervalArgs,
     output,
@@ -19,7 +23,7 @@ use crate::{
 };
 
 /// The columns of `top nodes`. Scripts rely on their positions, so new ones go at the end.
-const NODE_COLUMNS: [&str; 9] = [
+const NODE_COLUMNS: [&str; 11] = [
     "NAME",
     "CPU",
     "CPU%",
@@ -29,6 +33,8 @@ const NODE_COLUMNS: [&str; 9] = [
     "RESERVED-CPU%",
     "RESERVED-MEMORY",
     "RESERVED-MEMORY%",
+    "DISK",
+    "DISK%",
 ];
 
 #[derive(Args)]
@@ -52,6 +58,8 @@ enum What {
     Nodes,
     #[value(alias = "pod")]
     Pods,
+    #[value(alias = "disk")]
+    Disks,
     #[value(alias = "workload")]
     Workloads,
     #[value(alias = "route")]
@@ -91,7 +99,21 @@ pub async fn run(top: Top, client: &Client, namespace: &str) -> CliResult {
     let (interval, scope) = (top.interval.resolve()?, if top.all_namespaces { "" } else { namespace });
     let lines = match top.what {
         What::Workloads | What::Routes if top.labels.is_some() => {
-            return Err(CliError::new("--selector works only with nodes and pods: the history has no labels"));
+            return Err(CliError::new("--selector works only with nodes, pods and disks: the history has no labels"));
+        }
+        What::Disks if interval.is_some() => {
+            return Err(CliError::new("the history has no disks; run `copepod top disks` without --since and --until"));
+        }
+        What::Disks => {
+            let mut machines = disk_usage::of_machines(client, true).await?;
+            if top.labels.is_some() {
+                let selected = client.api::<Node>(None).list(selector()).await?;
+                let is_selected = |name: &str| selected.iter().any(|node| node["metadata"]["name"] == name);
+                machines.retain(|it| it.machine.kind == "Node" && is_selected(&it.machine.name));
+            }
+
+            print!("{}", disks::render(&machines));
+            return Ok(());
         }
         What::Nodes if interval.is_some() => return past::run(client, past::NODES, "", interval).await,
         What::Pods if interval.is_some() => return past::run(client, past::WORKLOADS, scope, interval).await,
@@ -108,7 +130,10 @@ pub async fn run(top: Top, client: &Client, namespace: &str) -> CliResult {
                 eprintln!("warning: cannot show what is reserved: {}", error.message);
             }
 
-            nodes(&taken, &client.api::<Node>(None).list(selector()).await?, reserved.ok().as_ref())
+            // Servers up to version 0.3.0 do not report disks, which leaves their columns unknown.
+            let machines = disk_usage::of_machines(client, false).await.unwrap_or_default();
+
+            nodes(&taken, &client.api::<Node>(None).list(selector()).await?, reserved.ok().as_ref(), &machines)
         }
         What::Pods => {
             let api = metrics("PodMetrics", "pods", (!top.all_namespaces).then_some(namespace));
@@ -131,7 +156,12 @@ async fn reserved_by_node(client: &Client) -> CliResult<BTreeMap<String, Resourc
 }
 
 /// Builds the table of nodes. `reserved` is `None` if the pods could not be listed.
-fn nodes(taken: &[Value], nodes: &[Value], reserved: Option<&BTreeMap<String, ResourceAmounts>>) -> Vec<Vec<String>> {
+fn nodes(
+    taken: &[Value],
+    nodes: &[Value],
+    reserved: Option<&BTreeMap<String, ResourceAmounts>>,
+    machines: &[MachineDisks],
+) -> Vec<Vec<String>> {
     let name = |object: &Value| object["metadata"]["name"].as_str().unwrap_or_default().to_owned();
     let whole: BTreeMap<String, Amounts> =
         nodes.iter().map(|node| (name(node), Amounts::read(&node["status"]["allocatable"]))).collect();
@@ -149,8 +179,11 @@ fn nodes(taken: &[Value], nodes: &[Value], reserved: Option<&BTreeMap<String, Re
             }
             None => ["?"; 4].map(str::to_owned),
         };
+        let disk_cells = disks::node_cells(machines, &name);
 
-        lines.push([name].into_iter().chain(usage.with_shares(allocatable)).chain(reserved_cells).collect());
+        lines.push(
+            [name].into_iter().chain(usage.with_shares(allocatable)).chain(reserved_cells).chain(disk_cells).collect(),
+        );
     }
 
     lines
@@ -191,10 +224,13 @@ mod tests {
         let requests = ResourceAmounts { cpu: 1500, memory: 256 << 20, ..ResourceAmounts::default() };
         let reserved = BTreeMap::from([("n2".to_owned(), requests)]);
 
-        let lines = nodes(&usage, std::slice::from_ref(&whole), Some(&reserved));
-        assert_eq!(lines[1], ["n2", "501m", "25%", "512Mi", "50%", "1500m", "75%", "256Mi", "25%"]);
-        assert_eq!(lines[2], ["n1", "100m", "?", "512Mi", "?", "0m", "?", "0Mi", "?"], "it has just gone");
-        assert_eq!(nodes(&usage, &[whole], None)[1], ["n2", "501m", "25%", "512Mi", "50%", "?", "?", "?", "?"]);
+        let lines = nodes(&usage, std::slice::from_ref(&whole), Some(&reserved), &[]);
+        assert_eq!(lines[1], ["n2", "501m", "25%", "512Mi", "50%", "1500m", "75%", "256Mi", "25%", "?", "?"]);
+        assert_eq!(lines[2][..9], ["n1", "100m", "?", "512Mi", "?", "0m", "?", "0Mi", "?"], "it has just gone");
+        assert_eq!(
+            nodes(&usage, &[whole], None, &[])[1][..9],
+            ["n2", "501m", "25%", "512Mi", "50%", "?", "?", "?", "?"]
+        );
 
         let of = |cpu: &str| json!({"name": "c", "usage": {"cpu": cpu, "memory": "1Mi"}});
         let pod = json!({"metadata": {"name": "a", "namespace": "d"}, "containers": [of("10m"), of("5m")]});

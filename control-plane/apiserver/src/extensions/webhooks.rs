@@ -27,7 +27,11 @@ use tokio::sync::Semaphore;
 
 use crate::{
     Tunnels,
-    extensions::{https_client::HttpsAddress, webhook_client::WebhookClient},
+    extensions::{
+        https_client::HttpsAddress,
+        own_write_reviews::{self, OwnWriteReview, ReviewedCall},
+        webhook_client::WebhookClient,
+    },
 };
 
 /// How often one write may be decided again. Each webhook that changes objects costs one more decision, and an object
@@ -50,11 +54,21 @@ const CONVERSION_TIMEOUT: Duration = Duration::from_secs(30);
 pub struct Webhooks {
     client: Arc<WebhookClient>,
     call_permits: Arc<Semaphore>,
+    observer: Arc<dyn Fn(OwnWriteReview) + Send + Sync>,
 }
 
 impl Webhooks {
     pub fn new(tunnels: Arc<dyn Tunnels>) -> Webhooks {
-        Webhooks { client: Arc::new(WebhookClient::new(tunnels)), call_permits: Arc::new(Semaphore::new(CALLS_MAX)) }
+        Webhooks {
+            client: Arc::new(WebhookClient::new(tunnels)),
+            call_permits: Arc::new(Semaphore::new(CALLS_MAX)),
+            observer: Arc::new(drop),
+        }
+    }
+
+    /// Passes the answers to the cluster's own writes to `observer`.
+    pub fn observed_by(self, observer: impl Fn(OwnWriteReview) + Send + Sync + 'static) -> Webhooks {
+        Webhooks { observer: Arc::new(observer), ..self }
     }
 
     /// Calls `decide` until it needs no more answers from webhooks. Each time it gets all answers so far.
@@ -67,8 +81,16 @@ impl Webhooks {
         F: Future<Output = Result<T, TransactError>>,
     {
         let mut known = WebhookAnswers::default();
+        let mut reviewed = Vec::new();
         for _ in 0..DECISIONS_MAX {
-            let (answers, pending) = match decide(known).await {
+            let decision = decide(known).await;
+            let refusal = match &decision {
+                Err(TransactError::Refused(status)) => Some(status),
+                _ => None,
+            };
+            own_write_reviews::of_round(std::mem::take(&mut reviewed), refusal).into_iter().for_each(&*self.observer);
+
+            let (answers, pending) = match decision {
                 Ok(decided) => return Ok(decided),
                 Err(TransactError::Refused(status)) => return Err(status),
                 Err(TransactError::PendingCalls { answers, pending }) => (answers, pending),
@@ -80,6 +102,7 @@ impl Webhooks {
                 few_at_a_time(pending.conversions.iter().map(|conversion| self.convert(&view, conversion)).collect());
             let (answers, converted) = futures::join!(answers, converted);
             for (question, answer) in pending.questions.into_iter().zip(answers) {
+                reviewed.extend(ReviewedCall::of(&question, &answer));
                 known.answer(question, answer);
             }
             for (conversion, answer) in pending.conversions.iter().zip(converted) {

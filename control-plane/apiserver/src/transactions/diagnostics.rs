@@ -1,7 +1,7 @@
-//! `/copepod/v1/diagnosis` and `/copepod/v1/alerts`: what is wrong now.
+//! `/copepod/v1/diagnosis`, `/copepod/v1/alerts` and `/copepod/v1/disks`: what is wrong now.
 //!
 //! They need no permission of their own: the answer covers only what the user may read anyway. Any server answers, also
-//! without a quorum, which is when people ask.
+//! without a quorum, which is when people ask. Only the disks are known to the leader alone.
 
 use std::{sync::Arc, time::Duration};
 
@@ -10,7 +10,10 @@ use axum::{
     response::Response,
 };
 use copepod_access::AccessRequest;
-use copepod_api::{Key, MetricsPage, Resource, Status, StatusResult, User, resource::SECRETS};
+use copepod_api::{
+    Key, MetricsPage, Resource, Status, StatusResult, User,
+    resource::{NODES, SECRETS},
+};
 use copepod_store::{View, cluster_store::BoxFuture};
 use http::Method;
 use serde::Deserialize;
@@ -22,7 +25,11 @@ use super::{
 };
 use crate::{
     frontend::ApiFrontend,
-    requests::{negotiation::Encoding, response},
+    requests::{
+        leader_forwarding::{self, ForwardOutcome, LeaderRequest},
+        negotiation::Encoding,
+        response, users,
+    },
 };
 
 /// How long an answer waits for the newest state before it is made of this server's.
@@ -35,6 +42,14 @@ pub trait DiagnosticsSource: Send + Sync {
     /// Of one namespace and of the cluster itself, or of all namespaces if `namespace` is empty.
     fn alerts(&self, view: &View, namespace: &str, may_read: &dyn Fn(&Key) -> bool) -> Value;
     fn test_receivers<'a>(&'a self, view: &'a View, trial: ReceiverTrial) -> BoxFuture<'a, StatusResult<Value>>;
+    /// Asks machines about their disks. This works only on the leader.
+    fn disks<'a>(
+        &'a self,
+        view: &'a View,
+        question: DiskQuestion,
+        namespace: &'a str,
+        may_read: &'a (dyn Fn(&Key) -> bool + Sync),
+    ) -> BoxFuture<'a, Value>;
     /// Adds what the rest of the server measures to `/metrics`.
     fn write_metrics(&self, view: &View, page: &mut MetricsPage);
 }
@@ -49,11 +64,25 @@ pub struct ReceiverTrial {
     pub host: Option<String>,
 }
 
+/// What a client wants to know about disks.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum DiskQuestion {
+    /// How full the disks of all machines are.
+    #[default]
+    Space,
+    /// The same, and what uses each disk.
+    Consumers,
+    /// How much the local volumes of a namespace use, or those of all if the namespace is empty.
+    Claims,
+}
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum DiagnosticsEndpoint {
     Diagnosis,
     Alerts,
     AlertsTest,
+    Disks,
 }
 
 #[derive(Default, Deserialize)]
@@ -64,6 +93,7 @@ struct Subject {
     namespace: String,
     name: String,
     host: Option<String>,
+    show: DiskQuestion,
 }
 
 pub async fn answer(
@@ -78,8 +108,17 @@ pub async fn answer(
         return Err(Status::method_not_allowed(format!("only {method} is supported here")));
     }
     let subject = Query::<Subject>::try_from_uri(request.uri());
-    let Subject { group, plural, namespace, name, host } =
+    let Subject { group, plural, namespace, name, host, show } =
         subject.map_err(|error| Status::bad_request(error.body_text()))?.0;
+    if endpoint == DiagnosticsEndpoint::Disks {
+        let for_leader = LeaderRequest::without_body(&user, &request, users::is_forwarded(&request));
+        let forwarder = front.config.forwarder.as_ref();
+        let outcome = leader_forwarding::forward_buffered(&*front.store, forwarder, &for_leader).await?;
+        if let ForwardOutcome::Done(response) = outcome {
+            return Ok(response);
+        }
+    }
+
     let fresh = tokio::time::timeout(FRESH_WAIT_MAX, front.store.linearizable_view()).await;
     let view = fresh.ok().and_then(Result::ok).unwrap_or_else(|| front.store.view());
     let authorizer = front.access.at(&view);
@@ -97,6 +136,12 @@ pub async fn answer(
             let receivers = Key::new(SECRETS, namespace.as_str(), "");
             authorizer.check(&user, &AccessRequest::Object(access_to(&receivers, "create")))?;
             source.test_receivers(&view, ReceiverTrial { namespace, name, host }).await?
+        }
+        DiagnosticsEndpoint::Disks => {
+            if show != DiskQuestion::Claims {
+                authorizer.check(&user, &AccessRequest::Object(access_to(&Key::new(NODES, "", ""), "list")))?;
+            }
+            source.disks(&view, show, &namespace, &may).await
         }
         DiagnosticsEndpoint::Diagnosis if plural.is_empty() || name.is_empty() => {
             return Err(Status::bad_request("the parameters plural and name are required"));

@@ -7,16 +7,16 @@ use copepod_api::{
     Key, MetricsPage, Status, StatusResult, Timestamp,
     json::set_field,
     k8s_openapi::api::core::v1::ConfigMap,
-    resource::{CONFIG_MAPS, NAMESPACES, NODES, PODS, SECRETS},
+    resource::{CONFIG_MAPS, NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS, PODS, SECRETS},
 };
-use copepod_apiserver::{DiagnosticsSource, ReceiverTrial};
+use copepod_apiserver::{DiagnosticsSource, DiskQuestion, ReceiverTrial};
 use copepod_base::{lock, task};
-use copepod_diagnosis::FindingSubject;
-use copepod_store::{View, cluster_store::BoxFuture};
+use copepod_diagnosis::{Finding, FindingSubject};
+use copepod_store::{LeaderLocation, View, cluster_store::BoxFuture};
 use futures::future::join_all;
 use serde_json::{Value, json};
 
-use super::{ClusterAlerts, delivery::Courier, metrics, servers::server};
+use super::{ClusterAlerts, delivery::Courier, disks, metrics, servers::server};
 
 impl ClusterAlerts {
     fn has_leader(&self) -> bool {
@@ -29,6 +29,28 @@ impl ClusterAlerts {
         alerts.extend(AlertLedger::load(view, Timestamp::now()).alerts);
         alerts.retain(|alert| alert.ended.is_none());
         alerts
+    }
+
+    /// Returns the alert about the disk of a node, or about the disk that has the local volume of a PVC.
+    fn disk_finding(
+        &self,
+        view: &View,
+        key: &Key,
+        firing: &[Alert],
+        may_read: &dyn Fn(&Key) -> bool,
+    ) -> Option<Finding> {
+        let is_claim = key.resource == PERSISTENT_VOLUME_CLAIMS;
+        let machine = if is_claim { Key::new(NODES, "", disks::node_of_claim(view, key)?) } else { key.clone() };
+        let mut alert = firing.iter().find(|it| disks::is_disk_alert(it) && it.object.key() == machine)?.clone();
+
+        // The leader has newer figures than those that it has stored.
+        if self.store.leader() == LeaderLocation::Here {
+            let current = self.disks.symptoms(view, firing).into_iter().find(|symptom| symptom.object == alert.object);
+            if let Some((message, cure)) = current.and_then(|symptom| symptom.text) {
+                alert = Alert { message, cure, ..alert };
+            }
+        }
+        copepod_alerts::alert_as_finding(&for_reader(alert, may_read))
     }
 
     fn servers(&self) -> Value {
@@ -73,6 +95,16 @@ fn is_visible(alert: &Alert, may_read: &dyn Fn(&Key) -> bool) -> bool {
         // The message may be about the pods of the object.
         own => may_read(&alert.object.key()) && may_read(&Key::new(PODS, own, "")),
     }
+}
+
+/// An alert about a disk lists the PVCs of all namespaces, which only some readers may know.
+fn for_reader(alert: Alert, may_read: &dyn Fn(&Key) -> bool) -> Alert {
+    if !disks::is_disk_alert(&alert) {
+        return alert;
+    }
+
+    let may_list_claims = may_read(&Key::new(PERSISTENT_VOLUME_CLAIMS, "", ""));
+    if may_list_claims && is_visible(&alert, may_read) { alert } else { disks::without_consumers(alert) }
 }
 
 /// Adds the receivers and silences of the cluster and of the namespaces that are asked for, as far as they may be read.
@@ -134,8 +166,10 @@ async fn send_tests(courier: &Courier, view: &View, trial: &ReceiverTrial, objec
 impl DiagnosticsSource for ClusterAlerts {
     fn diagnose(&self, view: &View, key: &Key, may_read: &dyn Fn(&Key) -> bool) -> Value {
         let mut findings = copepod_diagnosis::diagnose(view, key, may_read, Timestamp::now());
-        let own = self.firing(view).into_iter().filter(|it| it.object.key() == *key && is_visible(it, may_read));
-        findings.extend(own.filter_map(|alert| copepod_alerts::alert_as_finding(&alert)));
+        let firing = self.firing(view);
+        let own = firing.iter().filter(|it| it.object.key() == *key && is_visible(it, may_read));
+        findings.extend(own.filter(|it| !disks::is_disk_alert(it)).filter_map(copepod_alerts::alert_as_finding));
+        findings.extend(self.disk_finding(view, key, &firing, may_read));
         json!({"findings": findings, "hasLeader": self.has_leader()})
     }
 
@@ -154,7 +188,7 @@ impl DiagnosticsSource for ClusterAlerts {
         let is_asked = |it: &Alert| namespace.is_empty() || ["", namespace].contains(&it.object.namespace.as_str());
         let visible = |it: Alert| {
             if is_visible(&it, may_read) {
-                Some(it)
+                Some(for_reader(it, may_read))
             } else {
                 copepod_alerts::alert_for_reader_of_pods(it, view, may_read)
             }
@@ -181,6 +215,16 @@ impl DiagnosticsSource for ClusterAlerts {
             }
             Ok(send_tests(&Courier::new(view, &self.replica), view, &trial, server(&self.name)).await)
         })
+    }
+
+    fn disks<'a>(
+        &'a self,
+        view: &'a View,
+        question: DiskQuestion,
+        namespace: &'a str,
+        may_read: &'a (dyn Fn(&Key) -> bool + Sync),
+    ) -> BoxFuture<'a, Value> {
+        Box::pin(self.disks.answer(view, question, namespace, may_read))
     }
 
     fn write_metrics(&self, view: &View, page: &mut MetricsPage) {

@@ -1,4 +1,4 @@
-//! Symptoms that are too costly to look for every few seconds: full disks and volumes, and certificates.
+//! Symptoms that are too costly to look for every few seconds: full volumes, and certificates.
 //!
 //! The leader reads the metrics of one node after the other, so the load is the same in a cluster of any size, and a
 //! round takes longer in a large one.
@@ -12,16 +12,12 @@ use copepod_api::{
     resource::{NODES, PERSISTENT_VOLUME_CLAIMS},
 };
 use copepod_apiserver::{Tunnels, own_requests::get_from_node};
-use copepod_base::{lock, task};
+use copepod_base::{disk::DiskPolicy, lock, task};
 use copepod_diagnosis::FindingSubject;
 use copepod_store::ClusterStore;
 
 const INTERVAL: Duration = Duration::from_secs(60);
 const PAUSE_BETWEEN_NODES: Duration = Duration::from_millis(100);
-
-/// The shares of a node's disk and of a volume that must stay free. Nodes evict pods at a tenth.
-const DISK_FREE_MIN: f64 = 0.15;
-const VOLUME_FREE_MIN: f64 = 0.1;
 
 /// By node; those of certificates have the empty name.
 #[derive(Default)]
@@ -49,7 +45,7 @@ impl MeasuredSymptoms {
             for node in nodes {
                 // A node that does not answer keeps its last result.
                 if let Ok(page) = get_from_node(tunnels, &node, "/metrics").await {
-                    let mut symptoms = storage_symptoms(&node, &String::from_utf8_lossy(&page));
+                    let mut symptoms = volume_symptoms(&String::from_utf8_lossy(&page));
                     let view = store.view();
                     symptoms.retain(|symptom| view.object(&symptom.source).is_some());
                     lock(&self.0).insert(node, symptoms);
@@ -60,28 +56,16 @@ impl MeasuredSymptoms {
     }
 }
 
-fn storage_symptoms(node: &str, page: &str) -> Vec<Symptom> {
+fn volume_symptoms(page: &str) -> Vec<Symptom> {
     let by_labels = |name: &str| samples(page, name).collect::<BTreeMap<_, _>>();
     let percent = |free: f64, size: f64| (100.0 * (size - free) / size).floor();
     let mut symptoms = Vec::new();
     let disk_sizes = by_labels("copepod_node_filesystem_size_bytes");
-    for (labels, free) in by_labels("copepod_node_filesystem_avail_bytes") {
-        let Some(size) = disk_sizes.get(&labels).filter(|size| free < **size * DISK_FREE_MIN) else { continue };
-        let path = labels.get("path").map_or("", String::as_str);
-        let message = format!("the file system of {path} is {} % full", percent(free, *size));
-        let cure = "free disk space or enlarge the disk; with the default thresholds, the node evicts pods when it is nearly full";
-        symptoms.push(Symptom::new(
-            AlertRule::NODE_DISK_FILLING,
-            FindingSubject::new(&Key::new(NODES, "", node), "Node"),
-            message,
-            cure,
-        ));
-    }
     let capacities = by_labels("kubelet_volume_stats_capacity_bytes");
     for (what, free, size) in [("bytes", "available_bytes", "capacity_bytes"), ("inodes", "inodes_free", "inodes")] {
         let sizes = by_labels(&format!("kubelet_volume_stats_{size}"));
         for (labels, free) in by_labels(&format!("kubelet_volume_stats_{free}")) {
-            let Some(size) = sizes.get(&labels).filter(|size| free < **size * VOLUME_FREE_MIN) else { continue };
+            let Some(size) = sizes.get(&labels).filter(|size| is_short(free, **size)) else { continue };
             // A local volume without a quota reports the disk of its node, whose bytes have an alert of their own.
             if what == "bytes" && disk_sizes.values().any(|disk| capacities.get(&labels) == Some(disk)) {
                 continue;
@@ -98,12 +82,17 @@ fn storage_symptoms(node: &str, page: &str) -> Vec<Symptom> {
     symptoms
 }
 
+/// A volume with a size of its own has the default marks of a disk, for its bytes and for its inodes.
+fn is_short(free: f64, size: f64) -> bool {
+    (free as u64) < DiskPolicy::default().marks(size as u64).warn
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn a_full_disk_is_reported_once_and_not_for_each_volume_on_it() {
+    fn a_full_disk_is_not_reported_for_each_volume_on_it() {
         let volume = |name: &str, free: u32, size: u32| {
             let labels = format!("{{namespace=\"shop\",persistentvolumeclaim=\"{name}\"}}");
             format!(
@@ -115,12 +104,12 @@ mod tests {
                 "copepod_node_filesystem_size_bytes{{path=\"/a\"}} 1000\ncopepod_node_filesystem_avail_bytes{{path=\"/a\"}} {free}\n"
             );
             let page =
-                [disk, volume("unlimited", free, 1000), volume("full", 5, 100), volume("fine", 10, 100)].concat();
-            let symptoms = storage_symptoms("n1", &page).into_iter();
+                [disk, volume("unlimited", free, 1000), volume("full", 5, 100), volume("fine", 20, 100)].concat();
+            let symptoms = volume_symptoms(&page).into_iter();
             symptoms.map(|it| format!("{}: {}", it.object, it.text.unwrap().0)).collect::<Vec<_>>()
         };
         let full = "persistentvolumeclaim/full: 95 % of the volume's bytes are used";
-        assert_eq!(found(150), [full]);
-        assert_eq!(found(50), ["node/n1: the file system of /a is 95 % full", full]);
+        assert_eq!(found(500), [full]);
+        assert_eq!(found(50), [full]);
     }
 }

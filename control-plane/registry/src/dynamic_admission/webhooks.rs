@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use copepod_api::{Object, RefusalCause, Resource, Status, StatusResult, patch};
+use copepod_api::{Key, Object, RefusalCause, Resource, Status, StatusResult, patch};
 use copepod_store::View;
 use serde::Deserialize;
 use serde_json::Value;
@@ -29,6 +29,7 @@ pub const CONFIGURATIONS: [Resource; 2] = [MUTATING, VALIDATING];
 const TIMEOUT: i64 = 10;
 
 pub struct AdmissionWebhook {
+    configuration: Key,
     name: String,
     /// Identifies the webhook: its configuration and its name.
     place: String,
@@ -60,11 +61,12 @@ fn read_configuration(configuration: &Object) -> Vec<Arc<AdmissionWebhook>> {
 }
 
 impl AdmissionWebhook {
-    fn of(configuration: &copepod_api::Key, value: &Value) -> AdmissionWebhook {
+    fn of(configuration: &Key, value: &Value) -> AdmissionWebhook {
         let name = text_at(value, "name");
         let is_known = |version: &&Value| *version == "v1" || *version == "v1beta1";
         let version = list_at(value, "admissionReviewVersions").iter().find(is_known).and_then(Value::as_str);
         AdmissionWebhook {
+            configuration: configuration.clone(),
             name: name.to_owned(),
             place: format!("{configuration} {name}"),
             client: at(value, "clientConfig").clone(),
@@ -107,7 +109,9 @@ impl AdmissionWebhook {
         object: &Value,
     ) -> StatusResult<AdmissionCall> {
         let request = attributes.review(txn, found.entry(attributes), object)?;
-        let mut question = AdmissionCall::new(&self.place, self.name.clone(), self.client.clone(), request);
+        let mut question =
+            AdmissionCall::new(self.configuration.clone(), self.name.clone(), self.client.clone(), request);
+        question.may_fail = self.may_fail;
         question.timeout_seconds = self.timeout_seconds;
         question.review_version = self.review_version.clone();
         Ok(question)

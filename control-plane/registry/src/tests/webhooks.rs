@@ -331,6 +331,24 @@ fn subresources_of_their_own_meaning_are_asked_about_as_what_is_sent() {
 }
 
 #[test]
+fn no_webhook_keeps_the_leader_from_recording_alerts() {
+    let mut fixture = Fixture::new();
+    let hook = webhook("h", "configmaps", &["*"], json!({}));
+    fixture.create(VALIDATING, configuration("v", json!([hook]))).unwrap();
+
+    for (user, namespace, is_stored) in
+        [("admin", "kube-system", false), ("system:alerts", "default", false), ("system:alerts", "kube-system", true)]
+    {
+        let mut write = create("configmaps", json!({"metadata": {"name": "copepod-alerts"}}));
+        write.user = copepod_api::User::system(user);
+        write.target.namespace = namespace.into();
+
+        let (stored, asked) = carry_out(&mut fixture, write, |_| Err("dead".to_owned()));
+        assert_eq!((stored.is_ok(), asked.is_empty()), (is_stored, is_stored), "{user} in {namespace}: {stored:?}");
+    }
+}
+
+#[test]
 fn the_configurations_themselves_are_nobodys_to_refuse() {
     let mut fixture = Fixture::new();
     let hook = webhook("h", "*", &["*"], json!({}));

@@ -55,7 +55,8 @@ impl RetainedPodLogs {
     }
 }
 
-fn dir(data_dir: &Path) -> PathBuf {
+/// Returns the directory of the logs of deleted pods.
+pub fn dir(data_dir: &Path) -> PathBuf {
     data_dir.join("kept-logs")
 }
 

@@ -33,7 +33,7 @@ pub async fn page(metrics: &NodeMetrics, certificate_expiry: Option<Timestamp>) 
         page.single("kubelet_certificate_manager_client_ttl_seconds", "gauge", help, left.as_secs());
     }
     volumes(&mut page, &claims);
-    disks(metrics, &mut page).await;
+    metrics.disks.write_space(&mut page).await;
     process(&mut page);
     page.finish()
 }
@@ -44,22 +44,6 @@ pub fn health_page() -> String {
     page.family("kubernetes_healthcheck", "gauge", "The result of a health check.");
     page.sample(&[("name", "ping"), ("type", "healthz")], 1);
     page.finish()
-}
-
-/// The file systems of the data directory and of local volumes.
-async fn disks(metrics: &NodeMetrics, page: &mut MetricsPage) {
-    let mut disks = Vec::new();
-    for dir in [metrics.node.data_dir.clone(), metrics.node.storage_dir()] {
-        let path = dir.display().to_string();
-        let Some(disk) = metrics.silent.in_time(path.clone(), || Some(dir)).await else { continue };
-        let [size, free] = [disk.blocks(), disk.blocks_available()].map(|n| n.saturating_mul(disk.fragment_size()));
-        disks.push((path, size, free, disk.filesystem_id()));
-    }
-    disks.dedup_by_key(|(_, size, _, id)| (*size, *id));
-    page.family("copepod_node_filesystem_size_bytes", "gauge", "Size of the file system of a directory of the agent.");
-    disks.iter().for_each(|(path, size, ..)| page.sample(&[("path", path.as_str())], size));
-    page.family("copepod_node_filesystem_avail_bytes", "gauge", "Available bytes in that file system.");
-    disks.iter().for_each(|(path, _, free, _)| page.sample(&[("path", path.as_str())], free));
 }
 
 fn volumes(page: &mut MetricsPage, claims: &[MountedClaim]) {

@@ -1,6 +1,6 @@
 //! Lists the copies of this node, records their generations, and gives them to claims.
 
-use std::{fs, io, os::unix::fs::MetadataExt};
+use std::{fs, io, os::unix::fs::MetadataExt, path::PathBuf};
 
 use copepod_api::{
     Timestamp,
@@ -47,6 +47,14 @@ impl LocalVolumes {
             }
         }
         Ok(found.into_iter().map(|(_, copy)| copy).collect())
+    }
+
+    /// Returns each copy with its directory. A copy whose marker cannot be read is left out.
+    pub fn directories(&self, node: &str) -> io::Result<Vec<(PathBuf, StoredCopy)>> {
+        let _renames = lock(&self.renames);
+        let places = CopyPlace::all(&self.dir)?.into_iter();
+
+        Ok(places.filter_map(|place| Some((place.directory(&self.dir), self.describe(node, &place).ok()??))).collect())
     }
 
     fn places(&self, node: &str) -> io::Result<Vec<(CopyPlace, StoredCopy)>> {
