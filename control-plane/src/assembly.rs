@@ -13,6 +13,7 @@ use copepod_base::{
     task::{self, EssentialTask},
 };
 use copepod_binaries::BinaryStore;
+use copepod_bootstrap::ClusterNaming;
 use copepod_loops::{
     plan,
     scheduling::{MemoryPeaks, SCHEDULING_SECONDS},
@@ -153,6 +154,10 @@ impl<'a> Assembly<'a> {
             memory_peaks: self.memory_peaks.clone(),
             acme: self.config.acme.clone(),
             network: self.opened.network.clone(),
+            naming: ClusterNaming {
+                server: self.config.member.name.clone(),
+                setting: self.config.cluster_name.clone(),
+            },
         }
     }
 

@@ -9,6 +9,8 @@ use copepod_membership::MemberSettings;
 
 pub struct ServerConfig {
     pub member: MemberSettings,
+    /// The name that this server gives its cluster.
+    pub cluster_name: Option<String>,
     pub listen: SocketAddr,
     /// Names and addresses under which clients know this server besides the one that it advertises.
     pub names: Vec<String>,

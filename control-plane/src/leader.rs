@@ -8,6 +8,7 @@ use std::sync::{Arc, LazyLock};
 use copepod_api::ClusterNetwork;
 use copepod_apiserver::Tunnels;
 use copepod_base::task::{self, EssentialTask};
+use copepod_bootstrap::ClusterNaming;
 use copepod_certificates::{
     ApplicationCertificates,
     acme::{self, AcmeSettings},
@@ -52,6 +53,7 @@ pub struct LeaderContext {
     pub acme: Option<AcmeSettings>,
     /// The network settings for a new cluster.
     pub network: ClusterNetwork,
+    pub naming: ClusterNaming,
 }
 
 /// Runs the leader's tasks each time that this server leads. Returns when the replica has stopped.
@@ -97,6 +99,7 @@ fn spawn_leader_tasks(context: &LeaderContext) -> Vec<EssentialTask> {
         memory_peaks,
         acme,
         network,
+        naming,
     } = context;
     let controllers = copepod_controllers::ALL.iter().map(event_expiry::with_clock_watch);
     let autoscaling = Arc::new(Autoscaling::new(tunnels.clone(), nodes.demand()));
@@ -112,7 +115,10 @@ fn spawn_leader_tasks(context: &LeaderContext) -> Vec<EssentialTask> {
     // Before this leader renews it.
     let renewed = lease::last_renewal(&store.view());
     let mut loops = vec![
-        task::essential("bootstrap", copepod_bootstrap::run(store.clone(), replica.clone(), network.clone())),
+        task::essential(
+            "bootstrap",
+            copepod_bootstrap::run(store.clone(), replica.clone(), network.clone(), naming.clone()),
+        ),
         task::essential("leader lease", lease::run(store.clone(), replica.clone())),
         task::essential("scale from zero", autoscaling.scale_from_zero(store.clone())),
         task::essential("cluster alerts", alerts.clone().lead(renewed)),

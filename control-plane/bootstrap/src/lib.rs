@@ -4,6 +4,7 @@
 mod address_pools;
 pub mod api_endpoints;
 mod backup_schedules;
+mod cluster_name;
 mod cluster_roles;
 mod crd_parts;
 mod crds;
@@ -42,6 +43,7 @@ use copepod_store::{ClusterStore, View, WatchEvent};
 use serde_json::{Value, json};
 
 use self::api_endpoints::ServerStates;
+pub use self::cluster_name::ClusterNaming;
 
 const INITIAL_NAMESPACES: [&str; 4] = ["default", "kube-system", "kube-public", LEASES_NAMESPACE];
 
@@ -53,16 +55,20 @@ const UPGRADE_RETRY: Backoff = Backoff::new(RETRY, Duration::from_secs(300));
 
 /// Creates what is missing, upgrades what is outdated, and keeps the endpoints of `kubernetes` at the servers'
 /// addresses and readiness, while this server leads. `network` has the settings for a new cluster.
-pub async fn run(store: Arc<dyn ClusterStore>, replica: Replica, network: ClusterNetwork) {
+pub async fn run(store: Arc<dyn ClusterStore>, replica: Replica, network: ClusterNetwork, naming: ClusterNaming) {
     let user = User::system("system:bootstrap");
+    let oldest_server = replica.members().into_iter().min_by_key(|member| member.id).map(|member| member.name);
+    let oldest_server = oldest_server.as_deref().unwrap_or(&naming.server);
+    let name_requests = |view: &View, user: &User| cluster_name::requests(view, user, &naming, oldest_server);
+
     let mut servers = ServerStates::of(&replica);
-    create_essentials(&*store, &user, &mut servers, &network).await;
+    create_essentials(&*store, &user, &mut servers, &network, name_requests).await;
     let api_service = [SERVICES, EndpointSlice::resource(), Endpoints::resource()]
         .map(|resource| Key::new(resource, "default", "kubernetes"));
     let follow_servers = async {
         loop {
             let from = store.view().revision();
-            create_essentials(&*store, &user, &mut servers, &network).await;
+            create_essentials(&*store, &user, &mut servers, &network, name_requests).await;
             tokio::select! {
                 changed = servers.changed() => if changed.is_err() { return },
                 () = written(&*store, from, &api_service) => (),
@@ -80,6 +86,7 @@ pub async fn run(store: Arc<dyn ClusterStore>, replica: Replica, network: Cluste
     tokio::join!(
         follow_servers,
         keep_dns_service,
+        upgrade(&*store, &user, "the cluster's name", name_requests),
         upgrade(&*store, &user, "Copepod's CRDs", crds::outdated),
         upgrade(&*store, &user, "the Gateway API CRDs", gateway_api::missing),
         upgrade(&*store, &user, "the default FlowSchemas", flow_schemas::outdated),
@@ -103,12 +110,17 @@ async fn create_essentials(
     user: &User,
     servers: &mut ServerStates,
     network: &ClusterNetwork,
+    name_requests: impl Fn(&View, &User) -> Vec<Request>,
 ) {
     loop {
         let view = store.view();
         let servers = servers.readiness(&view);
         // In one transaction, so that nobody sees a cluster with only a part of it.
-        let requests = missing(&view, user, &servers, network, Timestamp::now());
+        let mut requests = missing(&view, user, &servers, network, Timestamp::now());
+        // The first client of a new cluster names its context after the cluster.
+        if view.object(&Key::new(NAMESPACES, "", ClusterLevel::NAMESPACE)).is_none() {
+            requests.extend(name_requests(&view, user));
+        }
         drop(view);
         if requests.is_empty() {
             return;
@@ -119,7 +131,7 @@ async fn create_essentials(
     }
 }
 
-async fn upgrade(store: &dyn ClusterStore, user: &User, what: &str, requests: fn(&View, &User) -> Vec<Request>) {
+async fn upgrade(store: &dyn ClusterStore, user: &User, what: &str, requests: impl Fn(&View, &User) -> Vec<Request>) {
     let mut pause = UPGRADE_RETRY.first;
     loop {
         let requests = requests(&store.view(), user);

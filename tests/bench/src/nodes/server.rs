@@ -37,6 +37,7 @@ pub fn run(data_dir: PathBuf) -> ExitCode {
             network: Default::default(),
             encryption_keys: Vec::new(),
         },
+        cluster_name: None,
         listen,
         acme: None,
         names: Vec::new(),
