@@ -236,8 +236,14 @@ fn run_copepod(arguments: &[&str]) -> CliResult {
 
 fn run_in(lab: &str, arguments: &[&str]) -> CliResult {
     let own = std::env::current_exe().context("failed to find the copepod binary")?;
-    let output =
-        Command::new(own).args(arguments).env("COPEPOD_LAB", lab).stdin(Stdio::null()).output().context("copepod")?;
+    let mut command = Command::new(own);
+    command.args(arguments).env("COPEPOD_LAB", lab).stdin(Stdio::null());
+    if arguments.first() == Some(&"up") {
+        // The benchmark must not change the user's current context.
+        command.env("KUBECONFIG", "/dev/null");
+    }
+
+    let output = command.output().context("copepod")?;
     if output.status.success() {
         return Ok(());
     }

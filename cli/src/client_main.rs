@@ -6,6 +6,7 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use copepod_client::{
     admin::{backups, servers},
     client::{Global, connect},
+    contexts,
     error::{CliError, CliResult},
     image::push,
     os::prepare_process,
@@ -82,6 +83,9 @@ Other flags are passed to `copepod install` on the machine.")]
     /// Schedule backups of the cluster state and volume data
     #[command(subcommand, after_help = "Examples:\n  copepod backup schedule nightly /backups/")]
     Backup(backups::ScheduleCommand),
+    /// List, select and edit kubeconfig contexts
+    #[command(subcommand, after_help = "Examples:\n  copepod config get-contexts")]
+    Config(contexts::ContextCommand),
     /// Push container images
     #[command(subcommand, after_help = "Examples:\n  copepod image push web:1")]
     Image(PushCommand),
@@ -129,6 +133,7 @@ async fn run(ClientCli { global, command }: ClientCli) -> CliResult {
             let client = connect(&global).await?;
             push::run(&client, global.namespace.as_deref().unwrap_or(client.namespace()), wanted, None).await
         }
+        PortableCommand::Config(command) => contexts::run(command, &global),
         PortableCommand::Report(args) => report::run(args, &global, async || Ok(None)).await,
         PortableCommand::Client(command) => client_commands::run(command, &global, ClientCli::command).await,
     }

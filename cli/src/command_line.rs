@@ -38,6 +38,8 @@ pub enum Command {
     /// Each server and node runs in its own network namespace. That needs root, so the command calls sudo, unless the
     /// cluster is simulated. If the cluster exists, this starts what is not running. For several local clusters, give
     /// each a name in the variable COPEPOD_LAB, which all commands read.
+    ///
+    /// The cluster becomes the current context of your kubeconfig, unless KUBECONFIG is /dev/null.
     #[command(after_help = "Examples:
   copepod up
   copepod up --servers 1 --nodes 2
@@ -91,8 +93,15 @@ pub enum Command {
     /// Remove Copepod's services and data from this machine
     #[command(after_help = "Examples:\n  copepod uninstall\n  copepod uninstall --keep-data")]
     Uninstall(install::Uninstall),
-    /// Validate or show this machine's configuration
-    #[command(subcommand, after_help = "Examples:\n  copepod config check\n  copepod config show agent")]
+    /// Choose a context, or check this machine's configuration
+    #[command(
+        subcommand,
+        after_help = "Examples:
+  copepod config get-contexts
+  copepod config use-context admin@prod
+  copepod config check
+  copepod config show agent"
+    )]
     Config(config::ConfigCommand),
     /// Build, import, list and push container images
     #[command(after_help = "Examples:\n  copepod image push web:1\n  copepod image list")]

@@ -1,9 +1,13 @@
-//! `copepod config check` and `copepod config show`.
+//! `copepod config check` and `copepod config show`. The verbs for contexts are in `copepod_client`.
 
 use std::path::Path;
 
 use clap::{ArgMatches, Args, FromArgMatches, Subcommand, parser::ValueSource};
-use copepod_client::error::{CliError, CliResult};
+use copepod_client::{
+    client::Global,
+    contexts::{self, ContextCommand},
+    error::{CliError, CliResult},
+};
 
 use crate::settings::{
     self, AgentRunArgs, ConfigFile, DaemonRole, EnvironmentFile, ServerRunArgs, Setting, files, setting_names,
@@ -12,6 +16,8 @@ use crate::settings::{
 
 #[derive(Subcommand)]
 pub enum ConfigCommand {
+    #[command(flatten)]
+    Context(ContextCommand),
     /// Validate the configuration files
     #[command(after_help = "Examples:\n  copepod config check\n  copepod config check --config new.yaml")]
     Check(ConfigFile),
@@ -31,8 +37,9 @@ pub struct Show {
     config: ConfigFile,
 }
 
-pub fn run(asked: ConfigCommand) -> CliResult {
+pub fn run(asked: ConfigCommand, global: &Global) -> CliResult {
     match asked {
+        ConfigCommand::Context(command) => contexts::run(command, global),
         ConfigCommand::Check(config) => check(config.path()),
         ConfigCommand::Show(Show { role, config }) => show(config.path(), role),
         ConfigCommand::Reference => {

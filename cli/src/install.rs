@@ -135,10 +135,24 @@ async fn start_server(given: &[(String, String)], mut made: InstalledFiles) -> C
     until_ready(unit, async || is_ready(&kubeconfig).await).await?;
     let client = Client::of(&kubeconfig)?;
     println!("the server is running and starts at boot; the API is at https://{}", client.address());
+    name_cluster(&client, given).await;
     println!("  copepod get nodes                         # as root, on this machine");
     println!("  copepod token create --role server        # to add a server");
     println!("  copepod token create                      # to add a node");
     Ok(client)
+}
+
+/// Applies `--cluster-name` at once, because the server itself does so only when it leads, and prints the cluster's name.
+async fn name_cluster(client: &Client, given: &[(String, String)]) {
+    if let Some((_, name)) = given.iter().find(|(variable, _)| variable == "COPEPOD_CLUSTER_NAME")
+        && let Err(error) = client.rename_cluster(name).await
+    {
+        eprintln!("warning: the cluster gets the name {name} only when this server leads: {}", error.message);
+    }
+
+    if let Some(name) = client.cluster().await.name {
+        println!("the cluster's name is {name}");
+    }
 }
 
 async fn start_agent(given: &[(String, String)], mut made: InstalledFiles) -> CliResult {

@@ -107,7 +107,7 @@ async fn run(cli: Cli, matches: &ArgMatches) -> CliResult {
             fd_limit::raise_limit();
             bench::run(bench).await
         }
-        Command::Config(asked) => config::run(asked),
+        Command::Config(asked) => config::run(asked, &global),
         Command::Image(images) => image::run(images, &global).await,
         Command::Pages(asked) => pages::run(&asked, Cli::command()),
         Command::Reference => {

@@ -4,13 +4,17 @@
 //! Objects are reached through [`Api`]; the methods that take a path are for Copepod's own endpoints.
 
 mod api;
+pub mod cluster_name;
 mod connect;
 mod exec_plugin;
 pub mod join_token;
 mod kubeconfig;
+mod kubeconfig_documents;
+mod kubeconfig_files;
 mod kubeconfig_update;
 pub mod liveness;
 pub mod rest_mapper;
+mod selection;
 
 use std::{
     path::Path,
@@ -42,9 +46,17 @@ use tokio_tungstenite::{WebSocketStream, tungstenite};
 
 pub use self::{
     api::Api,
-    connect::{Global, choose_lab_server, connect, find_kubeconfig, is_ready},
+    cluster_name::ClusterIdentity,
+    connect::{Global, choose_lab_server, connect, is_ready},
     kubeconfig::certificate_of_kubeconfig,
-    kubeconfig_update::{KubeconfigUpdate, warn_if_not_preferred},
+    selection::find_kubeconfig,
+};
+pub(crate) use self::{
+    kubeconfig::origin::EntryOrigin,
+    kubeconfig_documents::{KubeconfigDocuments, KubeconfigList},
+    kubeconfig_files::{EXPORTS_DIRECTORY, KubeconfigFiles, is_of_local_cluster, listed_kubeconfigs},
+    kubeconfig_update::{KubeconfigUpdate, NewContext},
+    selection::{context_marker, warn_if_not_preferred},
 };
 use crate::{
     client::kubeconfig::RestConfig,

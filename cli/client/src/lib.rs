@@ -2,21 +2,24 @@
 //!
 //! Each module imports only from the layers before its own:
 //!
-//! 1. `output`, `error`, `flags`, `os`, `paths`, `checkout`, `formats`
+//! 1. `output`, `error`, `flags`, `file_lock`, `os`, `paths`, `checkout`, `formats`
 //! 2. the API `client`
 //! 3. what commands share: `streams`, `workloads`, `targets`, `manifests`, `transactions`, `volume_moves`, `volume_copies`, `image`,
-//!    `release_files`, `quorum`, `reservations`
-//! 4. the commands: `verbs`, `admin`, `login`, `upgrade`, `remote_install`
+//!    `release_files`, `quorum`, `reservations`, `local_context`
+//! 4. the commands: `verbs`, `admin`, `login`, `contexts`, `upgrade`, `remote_install`
 
 pub mod admin;
 mod checkout;
 pub mod client;
+pub mod contexts;
 mod disk_usage;
 pub mod error;
+pub mod file_lock;
 pub mod flags;
 mod foreign_messages;
 pub mod formats;
 pub mod image;
+pub mod local_context;
 pub mod log_excerpt;
 pub mod login;
 pub mod manifests;

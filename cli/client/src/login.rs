@@ -9,7 +9,7 @@ use copepod_identity::UserInvitation;
 use serde_json::{Value, json};
 
 use crate::{
-    client::{Client, Global, KubeconfigUpdate, LOGIN_PATH, warn_if_not_preferred},
+    client::{Client, Global, KubeconfigUpdate, LOGIN_PATH, NewContext, warn_if_not_preferred},
     error::{CliError, CliResult, ErrorContext},
     os::host_name,
     output::{printable, text},
@@ -18,6 +18,7 @@ use crate::{
 #[derive(Args)]
 #[command(after_help = "Examples:
   copepod login INVITATION
+  copepod login INVITATION --context production
   copepod login INVITATION --kubeconfig shop.kubeconfig --server api.example.org:6443
   copepod login - < invitation.txt")]
 pub struct LoginArgs {
@@ -50,21 +51,33 @@ pub async fn run(args: LoginArgs, global: &Global) -> CliResult {
     let server = global.server.as_deref().unwrap_or(&invitation.address);
     let offer = Client::pinned(server, &invitation.fingerprint)?.get(LOGIN_PATH).await??;
     let client = Client::with_token(server, text(&offer["ca"]), None)?;
-    let (name, user, namespace) = match invitation.secret {
+    if let Some(name) = &global.context {
+        // An invitation works only once.
+        kubeconfig.check_name(name, &client)?;
+    }
+
+    let (name, user, token, namespace) = match invitation.secret {
         Some(secret) => {
             let device = args.device.map_or_else(host_name, Ok)?;
             let login = client.post(LOGIN_PATH, &json!({"invitation": secret.text, "device": device})).await??;
-            (secret.user, json!({"token": login["token"]}), login["namespace"].clone())
+            let token = text(&login["token"]).to_owned();
+            (secret.user, json!({"token": token}), token, login["namespace"].clone())
         }
         None => {
-            let (name, user) = oidc::sign_in(&client, &offer["issuers"], &args.oidc).await?;
-            (name, user, Value::Null)
+            let (name, user, token) = oidc::sign_in(&client, &offer["issuers"], &args.oidc).await?;
+            (name, user, token, Value::Null)
         }
     };
-    let namespace = global.namespace.as_deref().or(namespace.as_str());
-    let context = kubeconfig.add(&client, &name, user, namespace)?;
-    println!("logged in as {}, in the namespace {}", printable(&json!(name)), namespace.unwrap_or("default"));
-    println!("{} is now the current context of {}", printable(&json!(context)), path.display());
+    let cluster = Client::with_token(server, client.authority_pem(), Some(&token))?.cluster_for_new_token().await;
+    let namespace = global.namespace.as_deref().or(namespace.as_str()).unwrap_or("default");
+
+    let mut context = NewContext::new(&client, &cluster, &name, user);
+    context.name.clone_from(&global.context);
+    context.namespace = Some(namespace.to_owned());
+    let added = kubeconfig.add(&context)?;
+
+    println!("logged in as {}, in the namespace {namespace} of the cluster {cluster}", printable(&json!(name)));
+    println!("{} is now the current context of {}", printable(&json!(added.name)), path.display());
     warn_if_not_preferred(global, &path);
     Ok(())
 }

@@ -7,6 +7,8 @@ pub mod browser;
 pub mod fd_limit;
 #[cfg(unix)]
 mod sigpipe;
+#[cfg(target_os = "linux")]
+mod sudo;
 #[cfg(unix)]
 mod unix;
 #[cfg(windows)]
@@ -16,9 +18,12 @@ use std::{io::Write, path::Path};
 
 use copepod_base::{AtomicFile, Durability};
 
+#[cfg(target_os = "linux")]
+pub use self::sudo::{as_caller, sudo_user};
 pub use self::system::{
     RawMode, allow_many_connections, canonical, file_mode, home_directory, host_name, is_foreign_to_root,
-    prepare_process, read_input, stop_on_signal, stream_output, system_zone, terminal_size, window_changes,
+    is_owned_by_root, prepare_process, read_input, restore_access, stop_on_signal, stream_output, system_zone,
+    terminal_size, window_changes,
 };
 #[cfg(unix)]
 use self::unix as system;
@@ -28,6 +33,17 @@ use crate::error::{CliResult, ErrorContext};
 
 /// Whether this system can have a server, a node or a local cluster.
 pub const RUNS_CLUSTERS: bool = cfg!(target_os = "linux");
+
+/// Only local clusters need sudo, and these systems have none.
+#[cfg(not(target_os = "linux"))]
+pub fn sudo_user() -> Option<String> {
+    None
+}
+
+#[cfg(not(target_os = "linux"))]
+pub fn as_caller<T: Send>(work: impl FnOnce(Option<std::path::PathBuf>) -> CliResult<T> + Send) -> CliResult<T> {
+    work(home_directory())
+}
 
 /// Several commands may write one file at once, so each has a temporary name of its own.
 pub fn write_private(path: &Path, content: &[u8]) -> CliResult {

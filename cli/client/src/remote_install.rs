@@ -16,15 +16,12 @@ use serde_json::Value;
 pub use self::command_line::{InstalledRole, RemoteInstall, SshArgs};
 use self::{machine::RemoteMachine, shell::RootShell};
 use crate::{
-    client::{Client, Global, KubeconfigUpdate, connect, join_token, warn_if_not_preferred},
+    client::{Client, Global, KubeconfigUpdate, NewContext, connect, join_token, warn_if_not_preferred},
     error::{CliError, CliResult, ErrorContext},
     flags::{SERVER_PORT, host_and_port},
     os::stop_on_signal,
     output::{list, plain},
 };
-
-/// The user of an `admin.kubeconfig`, after whom its context is named.
-const ADMIN: &str = "admin";
 
 /// The cluster that the machine is to join.
 struct JoinedCluster {
@@ -254,15 +251,12 @@ async fn add_context(
     })?;
     client.get("/copepod/v1/server").await??;
 
-    // Read only now: another command may have changed the file meanwhile.
     let kubeconfig = KubeconfigUpdate::of_user(global)?;
     let path = kubeconfig.path.clone();
-    let former = kubeconfig.current_context().map(str::to_owned);
-    let namespace = kubeconfig.namespace_of(client, ADMIN).map(str::to_owned);
-    let context = kubeconfig.add_with_certificate(client, ADMIN, namespace.as_deref())?;
-    progress.done(format!("{context} is now the current context of {}", path.display()));
-    if let Some(former) = former.filter(|former| *former != context) {
-        println!("the context before it is still there: --context {}", plain(&former));
+    let added = kubeconfig.add(&NewContext::of_admin(client, &client.cluster().await)?)?;
+    progress.done(format!("{} is now the current context of {}", added.name, path.display()));
+    if let Some(previous) = added.previous {
+        println!("the context before it is still there: --context {}", plain(&previous));
     }
     warn_if_not_preferred(global, &path);
     println!("  copepod get nodes");

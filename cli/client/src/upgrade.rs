@@ -107,6 +107,9 @@ async fn roll_out(client: &Client, files: &[ReleaseFile], args: &RolloutArgs, ho
     let (id, is_dry_run) = (Timestamp::now().as_millisecond().unsigned_abs(), args.dry_run);
     let request = RolloutRequest { id, binaries: binaries.clone(), timeout_seconds: args.timeout, is_dry_run, holds };
     let start = UpgradeCommand::Start(request);
+    if is_dry_run {
+        client.cluster().await.print_plan_heading();
+    }
     let followed = with_retries(async || {
         let state = status::get(client).await?.state;
         if let Some(running) = state.running().filter(|it| !it.is_rollback && it.binaries == binaries && !is_dry_run) {

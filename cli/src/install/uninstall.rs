@@ -13,6 +13,7 @@ use std::{
 
 use clap::Args;
 use copepod_client::{
+    client::Client,
     error::{CliError, CliResult, ErrorContext},
     flags::duration,
     os::host_name,
@@ -56,7 +57,7 @@ pub async fn uninstall(asked: Uninstall) -> CliResult {
     let here = Installation::find()?;
     let data: Vec<&PathBuf> = here.data().into_iter().filter(|directory| directory.exists()).collect();
     if !asked.keep_data && !asked.yes && !data.is_empty() {
-        confirm(&data)?;
+        confirm(&here, &data).await?;
     }
     for unit in Unit::ALL {
         if has_systemd() && unit.is_there() {
@@ -242,12 +243,19 @@ fn shown(directories: &[&PathBuf]) -> String {
     directories.iter().map(|directory| directory.display().to_string()).collect::<Vec<_>>().join(", ")
 }
 
-fn confirm(data: &[&PathBuf]) -> CliResult {
+async fn confirm(here: &Installation, data: &[&PathBuf]) -> CliResult {
     let what = format!("this deletes all server and node data on this machine, including pod volumes: {}", shown(data));
     if !std::io::stdin().is_terminal() {
         return Err(CliError::new(what).hint("pass --yes to confirm, or --keep-data to keep the data"));
     }
-    if terminal::confirm(&format!("{what}\nDelete it?"))? {
+
+    // Only a server has a kubeconfig with which to ask for the cluster's name.
+    let cluster = match Client::of(&here.server.join("admin.kubeconfig")) {
+        Ok(client) => client.cluster().await.to_string(),
+        Err(_) => format!("of the node {}", here.node),
+    };
+    eprintln!("{what}");
+    if terminal::confirm(cluster, "Delete it?")? {
         return Ok(());
     }
     Err(CliError::new("nothing was changed").hint("pass --keep-data to uninstall but keep the data"))

@@ -7,6 +7,7 @@ use copepod_api::{ClusterNetwork, Quantity, cidr::AddedRanges, cluster_network::
 use copepod_base::addresses;
 use copepod_checks::{CidrOrigin, ClusterCidrs, MachineRoles, ServerRole, ServersToReach};
 use copepod_client::{
+    client::cluster_name,
     error::{CliError, CliResult},
     flags::{SERVER_PORT, duration, host_and_port, server_address},
     os::host_name,
@@ -27,6 +28,10 @@ const LISTEN: &str = "[::]:6443";
 pub struct ServerRunArgs {
     #[command(flatten)]
     pub itself: ServerIdentityArgs,
+    /// Name of the cluster in contexts, plans and prompts; a new value renames the cluster when this server next leads
+    /// [default: the name of the first server]
+    #[arg(long, env = "COPEPOD_CLUSTER_NAME", value_name = "NAME", value_parser = cluster_name::parse)]
+    cluster_name: Option<String>,
     /// Address and port to listen on for clients, nodes and other servers; [::] is both IPv4 and IPv6
     #[arg(long, env = "COPEPOD_LISTEN", default_value = LISTEN)]
     listen: SocketAddr,
@@ -153,6 +158,7 @@ impl ServerRunArgs {
                 join: self.join.filter(|join| !join.is_empty()).map(|server| JoinTarget { server, token: self.token }),
                 network: self.network.settings(),
             },
+            cluster_name: self.cluster_name,
             listen: self.listen,
             names: self.names,
             authentication_config: self.authentication_config,

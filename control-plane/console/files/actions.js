@@ -6,7 +6,7 @@
 import { ApiError, get, jsonPatch, mergePatch, parsePath, pathOf, pause, post, remove } from "./api.js";
 import { h } from "./dom.js";
 import { plural, shortDigests, singular, yaml } from "./format.js";
-import { labelOf } from "./place.js";
+import { labelOf, place } from "./place.js";
 
 const REVISION = "deployment.kubernetes.io/revision";
 
@@ -137,7 +137,7 @@ export function dialog({ title, text = "", fields = [], plans = null, preview = 
   const outcome = h("ul.plan", { "aria-live": "polite" });
   const go = h("button.primary", { type: "submit", class: isDangerous ? "danger" : "" }, verb());
   const cancel = h("button", { type: "button", onclick: () => element.close() }, "Cancel");
-  const form = h("form", { method: "dialog" }, h("h2", title), text && h("p.dim", text), ...fields, h("h3", "Plan"), outcome, confirmation, h("div.buttons", cancel, go));
+  const form = h("form", { method: "dialog" }, h("h2", title), text && h("p.dim", text), ...fields, h("h3", `Plan for the cluster ${place.cluster}`), outcome, confirmation, h("div.buttons", cancel, go));
   const element = h("dialog", { class: "action", "aria-label": title }, form);
   const say = (lines, isError) => {
     outcome.replaceChildren(...lines.map((line) => h("li", { class: isError ? "bad" : "" }, line)));

@@ -8,7 +8,7 @@ import { alertsIn, banner, check, subscribe } from "./health.js";
 import { collection } from "./informer.js";
 import { openJump } from "./jump.js";
 import { overview } from "./overview.js";
-import { can, place } from "./place.js";
+import { can, clusterName, place } from "./place.js";
 import { resumeSignIn, signInButtons } from "./sign-in.js";
 import * as usage from "./usage.js";
 
@@ -169,9 +169,10 @@ async function start() {
   try {
     await resumeSignIn();
     await api.login();
-    const [user, seesAll, nodes] = await Promise.all([whoAmI(), can("list", { plural: "pods" }), can("list", { plural: "nodes" })]);
+    const [user, seesAll, nodes, cluster] = await Promise.all([whoAmI(), can("list", { plural: "pods" }), can("list", { plural: "nodes" }), clusterName()]);
     if (user.username === "system:anonymous") return askForToken();
     seesNodes = nodes;
+    place.cluster = cluster;
     if (!seesAll && !place.namespace) place.namespace = await homeOf(user);
     open(seesAll);
     const isKept = location.protocol === "https:" && api.hasToken();
@@ -195,7 +196,8 @@ function open(seesAll) {
   const jump = h("button.jump", { onclick: openJump, title: "Go to an object (Ctrl K)" }, "Go to…");
   const help = h("button.help", { onclick: showHelp, title: "Keys (?)", "aria-label": "Keys" }, "?");
   const home = h("a.home", { href: "#/", title: "Overview" }, h("img", { src: "icon.svg", alt: "Copepod", width: 24, height: 24 }));
-  document.body.replaceChildren(h("header", home, nav, h("div.tools", scope, create, jump, h("span.user"), help)), banner, main);
+  const cluster = h("b.cluster", { title: `Cluster ${place.cluster}` }, place.cluster);
+  document.body.replaceChildren(h("header", home, cluster, nav, h("div.tools", scope, create, jump, h("span.user"), help)), banner, main);
   showNamespaces(seesAll);
   if (seesNodes) usage.begin();
   check();

@@ -1,11 +1,13 @@
 // Where the user is and may go: the namespace of the lists, the addresses of objects, and permissions.
 
-import { post } from "./api.js";
+import { get, post } from "./api.js";
 import { h } from "./dom.js";
 import { singular } from "./format.js";
 
 // The namespace is in the address, before the "#", so that links and new tabs keep it. Empty for all.
 export const place = {
+  // The cluster's name or address, which is read after the login.
+  cluster: "",
   get namespace() {
     return new URLSearchParams(location.search).get("namespace") ?? "";
   },
@@ -13,6 +15,13 @@ export const place = {
     history.replaceState(null, "", `${location.pathname}${name ? `?namespace=${encodeURIComponent(name)}` : ""}${location.hash}`);
   },
 };
+
+// Reads the cluster's name. The address stands in for a missing one; behind `copepod console`, only that command knows the address.
+export async function clusterName() {
+  const { data } = await get("/api/v1/namespaces/kube-public/configmaps/cluster-name").catch(() => ({}));
+  if (data?.name) return data.name;
+  return location.protocol === "http:" ? get("/console/address").catch(() => "") : location.host;
+}
 
 // Whether the user may do something. It only spares them a refusal, so in doubt they may.
 export function can(verb, { group = "", plural, namespace = "", name = "", subresource = "" }) {

@@ -13,8 +13,9 @@ use kube_core::params::{DeleteParams, ListParams};
 use serde_json::{Value, json};
 
 use crate::{
-    client::{Client, Global, choose_lab_server, connect},
+    client::{Client, Global, connect},
     error::{CliError, CliResult, ErrorContext},
+    local_context,
     output::text,
     paths,
 };
@@ -168,10 +169,10 @@ async fn rotate(mut client: Client, args: CaRotateArgs, global: &Global) -> CliR
     Ok(())
 }
 
-/// Servers have rewritten their kubeconfigs, of which the local cluster's is a copy.
+/// Servers have rewritten their kubeconfigs, of which the local cluster's own and its context are copies.
 async fn update_lab_kubeconfig(client: &Client) -> CliResult {
     let is_lab = Client::of(&paths::lab_kubeconfig()).is_ok_and(|lab| lab.authority_pem() == client.authority_pem());
-    if is_lab { choose_lab_server().await } else { Ok(()) }
+    if is_lab { local_context::renew().await } else { Ok(()) }
 }
 
 /// A key that was only published so far has leaked too.

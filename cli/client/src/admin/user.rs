@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use self::access_end::AccessEnd;
 use super::revoke;
 use crate::{
-    client::{Api, Client, KubeconfigUpdate, LOGIN_PATH, ObjectResult},
+    client::{Api, Client, KubeconfigUpdate, LOGIN_PATH, NewContext, ObjectResult},
     error::{CliError, CliResult, ErrorContext},
     flags::duration,
     output::{list, printable, table, text, time},
@@ -101,7 +101,7 @@ pub async fn run(client: &Client, command: UserCommand, namespace: Option<&str>)
             let credential = NewCredential::mint(&name, credential, namespace.or(known.next()))?;
             let patch = json!({"spec": {"credentials": credential.patch(&stored)}});
             users(client).merge(&name, &patch).await??;
-            credential.hand_out(client)
+            credential.hand_out(client).await
         }
         UserCommand::Invite { .. } => {
             if list(&client.get(LOGIN_PATH).await??["issuers"]).is_empty() {
@@ -202,7 +202,7 @@ impl NewCredential {
         expired.chain([(self.token.id(), self.entry.clone())]).collect()
     }
 
-    fn hand_out(self, client: &Client) -> CliResult {
+    async fn hand_out(self, client: &Client) -> CliResult {
         let Some(kubeconfig) = self.kubeconfig else {
             eprintln!(
                 "send this invitation to {}; it works once, until {}",
@@ -213,8 +213,10 @@ impl NewCredential {
         };
         let user = json!({"token": self.token.text});
         let path = kubeconfig.path.clone();
-        let context = kubeconfig.add(client, &self.token.user, user, self.entry["namespace"].as_str())?;
-        eprintln!("wrote the context {context} to {}", path.display());
+        let mut context = NewContext::new(client, &client.cluster().await, &self.token.user, user);
+        context.namespace = self.entry["namespace"].as_str().map(str::to_owned);
+        let added = kubeconfig.add(&context)?;
+        eprintln!("wrote the context {} to {}", added.name, path.display());
         Ok(())
     }
 }
@@ -264,7 +266,7 @@ async fn add(client: &Client, user: AddUser, namespace: Option<&str>) -> CliResu
         eprintln!("{end}");
     }
     match credential {
-        Some(credential) => credential.hand_out(client),
+        Some(credential) => credential.hand_out(client).await,
         None => {
             eprintln!("the user existed already; for a new invitation, run `copepod user invite {name}`");
             Ok(())

@@ -1,22 +1,23 @@
-//! Selects the cluster of a command: `--kubeconfig`, `KUBECONFIG`, the local cluster, this machine's server,
-//! `~/.kube/config`.
+//! Connects to the cluster of a command. For a local cluster, it finds a server that answers.
 
 use std::{
     path::{Path, PathBuf},
     time::Duration,
 };
 
+use copepod_api::json;
 use futures::{StreamExt, stream::FuturesUnordered};
 use k8s_openapi::api::core::v1::Namespace;
 use tokio::time::timeout;
 
 use super::{
-    Client,
+    Client, KubeconfigFiles, KubeconfigList,
     kubeconfig::{self, RestConfig},
+    selection::{KubeconfigSelection, select},
 };
 use crate::{
     error::{CliError, CliResult, ErrorContext},
-    os::{RUNS_CLUSTERS, write_private},
+    os::write_private,
     paths,
 };
 
@@ -26,10 +27,13 @@ const LOCAL_CONNECT_MAX: Duration = Duration::from_millis(300);
 /// How long a command waits if no server of the local cluster is ready at once. It covers an election on a busy machine.
 const LOCAL_ANSWER_MAX: Duration = Duration::from_secs(5);
 
+/// How long a server may take to answer if it is to count as ready at once.
+const READY_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// The flags of all commands.
 #[derive(clap::Args, Default)]
 pub struct Global {
-    /// Path to the kubeconfig [default: KUBECONFIG, then the local cluster, this machine's server, ~/.kube/config]
+    /// Path to the kubeconfig [default: KUBECONFIG, then this machine's server, ~/.kube/config]
     #[arg(long, global = true, value_name = "FILE")]
     pub kubeconfig: Option<PathBuf>,
     /// Kubeconfig context to use
@@ -81,91 +85,87 @@ pub async fn connect(global: &Global) -> CliResult<Client> {
     if is_complete && global.kubeconfig.is_none() && global.context.is_none() {
         return Client::new(global.applied_to(RestConfig::default())?);
     }
-    let path = find_kubeconfig(global).map_err(|failure| match global.server {
+    let KubeconfigSelection { paths, context } = select(global).map_err(|failure| match global.server {
         Some(_) => failure.hint("without one, pass --server, --token and --certificate-authority"),
         None => failure,
     })?;
-    let listed = listed_kubeconfigs().filter(|_| global.kubeconfig.is_none());
-    let paths = listed.unwrap_or_else(|| vec![path.clone()]);
-    let open = || Client::new(global.applied_to(kubeconfig::read(&paths, global.context.as_deref())?)?);
+    let open = || Client::new(global.applied_to(kubeconfig::read(&paths, context.as_deref())?)?);
     let client = open()?;
-    // A kubeconfig names one server. For the local cluster, the other servers are known too.
-    let is_local = path == paths::lab_kubeconfig() && global.server.is_none();
-    if !is_local || timeout(LOCAL_CONNECT_MAX, client.is_reachable()).await == Ok(true) {
+
+    // A kubeconfig names one server. For a local cluster, the other servers are known too.
+    let has_local_context = client.access.origin.as_ref().is_some_and(|origin| origin.local_cluster().is_some());
+    let is_local = has_local_context || (client.access.origin.is_none() && paths[0] == paths::lab_kubeconfig());
+    if !is_local || global.server.is_some() || timeout(LOCAL_CONNECT_MAX, client.is_reachable()).await == Ok(true) {
         return Ok(client);
+    }
+
+    if has_local_context {
+        return switch_server(&client, &paths).await;
     }
     choose_lab_server().await?;
     open()
 }
 
-/// The files in `KUBECONFIG` that exist, if it is set.
-fn listed_kubeconfigs() -> Option<Vec<PathBuf>> {
-    let listed = std::env::var_os("KUBECONFIG").filter(|listed| !listed.is_empty())?;
-    Some(std::env::split_paths(&listed).filter(|path| path.exists()).collect())
-}
-
-/// The kubeconfig to use when no flag names one.
-pub fn find_kubeconfig(global: &Global) -> CliResult<PathBuf> {
-    if let Some(path) = &global.kubeconfig {
-        return Ok(path.to_owned());
-    }
-    if let Some(paths) = listed_kubeconfigs() {
-        return paths.into_iter().next().ok_or_else(|| {
-            let listed = std::env::var_os("KUBECONFIG").unwrap_or_default();
-            CliError::new(format!("none of the files in KUBECONFIG exists: {}", listed.to_string_lossy()))
-        });
-    }
-    // Evaluated lazily: finding the server's directory means reading its settings.
-    let places: [&dyn Fn() -> Option<PathBuf>; 3] = [
-        &|| RUNS_CLUSTERS.then(paths::lab_kubeconfig),
-        &|| global.server_directory.map(|directory| directory().join("admin.kubeconfig")),
-        &|| paths::kube_directory().ok().map(|directory| directory.join("config")),
-    ];
-    places.into_iter().filter_map(|place| place()).find(|path| path.exists()).ok_or_else(|| {
-        let create = match RUNS_CLUSTERS {
-            true => "start a local cluster with `copepod up`",
-            false => "create a cluster with `copepod install both --ssh USER@HOST`",
-        };
-        CliError::new("no kubeconfig found")
-            .hint(format!("log in with `copepod login`, {create}, or set --kubeconfig or KUBECONFIG"))
-    })
-}
-
-/// Points the local cluster's kubeconfig to a server that answers.
+/// Points the local cluster's own kubeconfig to a server that answers.
 pub async fn choose_lab_server() -> CliResult {
     let directories = (1..).map(|number| paths::lab_dir().join(format!("s{number}")));
-    let servers = directories.take(paths::LAB_SERVERS_MAX.into()).filter(|it| it.exists());
-    let kubeconfigs: Vec<PathBuf> = servers.map(|server| server.join("admin.kubeconfig")).collect();
-    let Some(path) = first_ready(&kubeconfigs).await else {
-        return Err(CliError::new("no server of the local cluster is reachable")
-            .hint("check them with `copepod lab status`; `copepod up` restarts stopped servers"));
-    };
+    let kubeconfigs = directories.take(paths::LAB_SERVERS_MAX.into()).map(|server| server.join("admin.kubeconfig"));
+    let (kubeconfigs, clients): (Vec<PathBuf>, Vec<Client>) =
+        kubeconfigs.filter_map(|path| Client::of(&path).ok().map(|client| (path, client))).unzip();
+
+    let path = &kubeconfigs[first_ready(&clients).await?];
     write_private(&paths::lab_kubeconfig(), &std::fs::read(path).context(path.display())?)
 }
 
-/// The first in the list whose server is ready at once, or else the first to become ready.
-async fn first_ready(kubeconfigs: &[PathBuf]) -> Option<&PathBuf> {
-    for path in kubeconfigs {
-        if is_ready(path).await {
-            return Some(path);
+/// Returns a client for a server of a local context that answers, and stores its address so that kubectl follows.
+async fn switch_server(client: &Client, kubeconfigs: &[PathBuf]) -> CliResult<Client> {
+    let origin = client.access.origin.clone().unwrap_or_default();
+    let mut clients = origin.local_servers.iter().map(|address| client.at(address)).collect::<CliResult<Vec<_>>>()?;
+    let ready = clients.swap_remove(first_ready(&clients).await?);
+
+    let Some(files) = KubeconfigFiles::of_list(kubeconfigs.to_vec()) else { return Ok(ready) };
+    let stored = files.update(|config| {
+        if let Some((name, cluster)) = config.local_entry(&origin.cluster) {
+            let name = name.to_owned();
+            let mut cluster = cluster.clone();
+            json::set(&mut cluster, "server", format!("https://{}", ready.address()));
+            config.put(KubeconfigList::Clusters, &name, cluster);
+        }
+        Ok(())
+    });
+    if let Err(error) = stored {
+        eprintln!("warning: the kubeconfig still has the address of a server that is down: {}", error.message);
+    }
+    Ok(ready)
+}
+
+/// Returns the index of the first server that is ready at once, or else of the first to become ready.
+async fn first_ready(servers: &[Client]) -> CliResult<usize> {
+    for (index, server) in servers.iter().enumerate() {
+        if is_ready_within(server, READY_TIMEOUT).await {
+            return Ok(index);
         }
     }
-    let mut answers: FuturesUnordered<_> =
-        kubeconfigs.iter().map(async |path| is_ready_within(path, LOCAL_ANSWER_MAX).await.then_some(path)).collect();
+
+    let mut answers: FuturesUnordered<_> = (0..servers.len())
+        .map(async |index| is_ready_within(&servers[index], LOCAL_ANSWER_MAX).await.then_some(index))
+        .collect();
     while let Some(answer) = answers.next().await {
-        if answer.is_some() {
-            return answer;
+        if let Some(index) = answer {
+            return Ok(index);
         }
     }
-    None
+
+    Err(CliError::new("no server of the local cluster is reachable")
+        .hint("check them with `copepod lab status`; `copepod up` restarts stopped servers"))
 }
 
 /// Whether the server of a kubeconfig is ready: it knows a leader and serves reads.
 pub async fn is_ready(kubeconfig: &Path) -> bool {
-    is_ready_within(kubeconfig, Duration::from_secs(1)).await
+    let Ok(client) = Client::of(kubeconfig) else { return false };
+    is_ready_within(&client, READY_TIMEOUT).await
 }
 
-async fn is_ready_within(kubeconfig: &Path, limit: Duration) -> bool {
-    let Ok(client) = Client::of(kubeconfig) else { return false };
+async fn is_ready_within(client: &Client, limit: Duration) -> bool {
     matches!(timeout(limit, client.api::<Namespace>(None).get("default")).await, Ok(Ok(Ok(_))))
 }

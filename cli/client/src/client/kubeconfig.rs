@@ -1,6 +1,7 @@
 //! Reads kubeconfig files as kubectl does. A field is honoured, or it is an error.
 
 mod file;
+pub mod origin;
 
 use std::{
     fs,
@@ -13,7 +14,10 @@ use copepod_api::percent_encoding::encode_except;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use serde_json::{Value, json};
 
-use self::file::{ClusterEntry, ContextEntry, MergedKubeconfig, UserEntry};
+use self::{
+    file::{ClusterEntry, ContextEntry, MergedKubeconfig, UserEntry},
+    origin::EntryOrigin,
+};
 use super::exec_plugin::ExecPlugin;
 use crate::error::{CliError, CliResult, ErrorContext};
 
@@ -41,6 +45,8 @@ pub struct RestConfig {
     /// The `Impersonate-` headers of every request.
     pub impersonation: HeaderMap,
     pub namespace: Option<String>,
+    /// Set if Copepod has written the cluster entry.
+    pub origin: Option<EntryOrigin>,
 }
 
 /// Several files are merged, as those of `KUBECONFIG`.
@@ -53,7 +59,13 @@ pub fn read(paths: &[PathBuf], context: Option<&str>) -> CliResult<RestConfig> {
     let files = paths.iter().map(|path| path.display().to_string()).collect::<Vec<_>>().join(", ");
     let missing = |what: &str, name: &str| CliError::new(format!("{files}: {what} {name:?} not found"));
     let wanted = context.unwrap_or(&config.current_context);
-    let context = config.contexts.get(wanted).ok_or_else(|| missing("context", wanted))?;
+    let context = config.contexts.get(wanted).ok_or_else(|| {
+        let error = match wanted {
+            "" => CliError::new(format!("{files}: no current context is set")),
+            name => missing("context", name),
+        };
+        error.hint("list the contexts with `copepod config get-contexts`, and choose one with `copepod config use-context NAME`")
+    })?;
     let context: ContextEntry = context.read(|context, _| Ok(context))?;
     let cluster = config.clusters.get(&context.cluster).ok_or_else(|| missing("cluster", &context.cluster))?;
     let (mut access, for_plugin) = cluster.read(|cluster: ClusterEntry, directory| {
@@ -137,6 +149,7 @@ fn of_cluster(cluster: &ClusterEntry, directory: &Path) -> CliResult<RestConfig>
         skips_verification: cluster.insecure_skip_tls_verify,
         proxy_url: if_set(&cluster.proxy_url),
         refuses_compression: cluster.disable_compression,
+        origin: EntryOrigin::of_extensions(&cluster.extensions),
         ..RestConfig::default()
     })
 }

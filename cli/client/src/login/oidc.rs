@@ -41,8 +41,8 @@ enum SignInFlow {
     Browser,
 }
 
-/// Returns the user's name in the cluster, and the entry for the kubeconfig.
-pub async fn sign_in(client: &Client, issuers: &Value, args: &OidcLoginArgs) -> CliResult<(String, Value)> {
+/// Returns the user's name in the cluster, the entry for the kubeconfig, and the ID token.
+pub async fn sign_in(client: &Client, issuers: &Value, args: &OidcLoginArgs) -> CliResult<(String, Value, String)> {
     let providers = Vec::<SignInProvider>::deserialize(issuers).context("the server's list of OIDC issuers")?;
     let provider = choose(&providers, args.issuer.as_deref())?;
     if let Some(error) = &provider.error {
@@ -57,7 +57,7 @@ pub async fn sign_in(client: &Client, issuers: &Value, args: &OidcLoginArgs) -> 
     }
     let session = OidcSession { issuer: provider.issuer.clone(), tokens };
     let user = session.save(&format!("{name}@{}", client.address()))?;
-    Ok((name, user))
+    Ok((name, user, session.tokens.id_token))
 }
 
 fn choose<'a>(providers: &'a [SignInProvider], url: Option<&str>) -> CliResult<&'a SignInProvider> {

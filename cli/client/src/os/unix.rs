@@ -1,9 +1,12 @@
 //! The client on Linux and macOS.
 
 use std::{
-    fs::Metadata,
+    fs::{File, Metadata},
     io::{self, IsTerminal, Read, Write},
-    os::{fd::AsFd, unix::fs::MetadataExt},
+    os::{
+        fd::AsFd,
+        unix::fs::{MetadataExt, OpenOptionsExt, fchown},
+    },
     path::{Path, PathBuf},
 };
 
@@ -67,6 +70,21 @@ pub fn file_mode(metadata: &Metadata) -> Option<u32> {
 pub fn is_foreign_to_root(path: &Path) -> bool {
     nix::unistd::geteuid().is_root()
         && path.ancestors().find_map(|it| it.metadata().ok()).is_some_and(|nearest| nearest.uid() != 0)
+}
+
+pub fn is_owned_by_root(path: &Path) -> bool {
+    path.metadata().is_ok_and(|metadata| metadata.uid() == 0)
+}
+
+/// Gives a file that was just replaced its previous owner, and optionally its mode, as far as this user may do that.
+pub fn restore_access(path: &Path, previous: &Metadata, restores_mode: bool) {
+    let flags = nix::libc::O_NOFOLLOW | nix::libc::O_NONBLOCK;
+    let Ok(file) = File::options().read(true).custom_flags(flags).open(path) else { return };
+
+    // With another owner or group, the previous mode would give access to other users.
+    if fchown(&file, Some(previous.uid()), Some(previous.gid())).is_ok() && restores_mode {
+        let _ = file.set_permissions(previous.permissions());
+    }
 }
 
 /// Raw mode of the terminal, which passes on every key. Dropping it restores the terminal.

@@ -99,6 +99,12 @@ pub fn is_foreign_to_root(_path: &Path) -> bool {
     false
 }
 
+pub fn is_owned_by_root(_path: &Path) -> bool {
+    false
+}
+
+pub fn restore_access(_path: &Path, _previous: &Metadata, _restores_mode: bool) {}
+
 /// Keys arrive, and output is read, as the escape sequences of a Unix terminal.
 pub struct RawMode {
     input: CONSOLE_MODE,

@@ -73,9 +73,9 @@ pub fn ask_password(question: &str) -> CliResult<Option<String>> {
     }
 }
 
-/// Asks a question on standard error. Only `y` and `yes` agree.
-pub fn confirm(question: &str) -> CliResult<bool> {
-    eprint!("{question} [y/N] ");
+/// Asks a question about a cluster on standard error. Only `y` and `yes` agree.
+pub fn confirm(cluster: impl std::fmt::Display, question: &str) -> CliResult<bool> {
+    eprint!("cluster {cluster}: {question} [y/N] ");
     let mut answer = String::new();
     std::io::stdin().read_line(&mut answer).context("standard input")?;
     Ok(["y", "yes"].contains(&answer.trim().to_lowercase().as_str()))

@@ -66,7 +66,9 @@ pub async fn version(own: &BuildInfo, client_only: bool, global: &Global) -> Cli
         return Ok(());
     }
     let client = connect(global).await?;
-    match client.get(PATH).await? {
+    let answer = client.get(PATH).await?;
+    println!("cluster: {}", client.cluster().await);
+    match answer {
         Ok(status) => {
             let status: UpgradeStatus = serde_json::from_value(status).context("the server's response")?;
             print!("cluster level: {}\n\n{}", status.level, machine_table(&status, false));

@@ -39,6 +39,9 @@ use crate::{
 /// Where the page exchanges its code for the token.
 const LOGIN: &str = "/console/login";
 
+/// Where the page gets the address of a cluster that has no name.
+const ADDRESS: &str = "/console/address";
+
 /// Longer than any code.
 const CODE_BYTES_MAX: usize = 256;
 
@@ -63,6 +66,8 @@ struct Console {
     projects: ProjectChanges,
     files: Option<PathBuf>,
     port: u16,
+    /// The address of the API server.
+    address: String,
     /// The query of the first page, which names its namespace.
     query: String,
 }
@@ -77,8 +82,10 @@ pub async fn run(console: ConsoleArgs, client: &Client, namespace: Option<&str>)
     let query = namespace.map(|name| format!("?namespace={name}")).unwrap_or_default();
     let (projects, changes) = ProjectChanges::new(client);
     let mut changes = std::pin::pin!(changes);
-    let served = Arc::new(Console { session: Session::new(), forwarder, projects, files: console.files, port, query });
-    println!("The console for {} is at\n  {}", client.address(), served.link());
+    let address = client.address().to_owned();
+    let served =
+        Arc::new(Console { session: Session::new(), forwarder, projects, files: console.files, port, address, query });
+    println!("The console for {} is at\n  {}", client.cluster().await, served.link());
     if !console.no_browser {
         crate::os::browser::open(&served.link());
     }
@@ -114,7 +121,8 @@ impl Console {
         if path == LOGIN {
             return self.login(request).await;
         }
-        if ![forwarding::STREAM, projects::PATH].contains(&path.as_str()) && copepod_console::is_console(&path) {
+        if ![forwarding::STREAM, projects::PATH, ADDRESS].contains(&path.as_str()) && copepod_console::is_console(&path)
+        {
             let response = match &self.files {
                 Some(files) => copepod_console::answer_from(files, request.method(), &path),
                 None => copepod_console::answer(request.method(), &path, request.headers()),
@@ -124,6 +132,9 @@ impl Console {
         copepod_transport::websocket_token::accept_websocket_token(request.headers_mut());
         if !self.session.is_of(request.headers()) {
             return refusal(StatusCode::UNAUTHORIZED, "open the link that `copepod console` prints");
+        }
+        if path == ADDRESS {
+            return json_response(StatusCode::OK, &self.address.as_str().into());
         }
         if path == projects::PATH {
             return self.projects.answer(request).await;

@@ -125,6 +125,7 @@ pub async fn run(drain: Drain, client: &Client) -> CliResult {
         return earlier_servers::drain(client, &drain, &scope).await;
     };
 
+    client.cluster().await.print_plan_heading();
     for line in scope.moves.iter().map(volume_moves::describe).chain(forecast.lines()) {
         eprintln!("{line}");
     }
@@ -137,7 +138,7 @@ pub async fn run(drain: Drain, client: &Client) -> CliResult {
     if let Some(outages) = forecast.outages() {
         eprintln!("warning: {outages}");
         let asks = !drain.yes && !drain.dry_run && std::io::stdin().is_terminal();
-        if asks && !terminal::confirm(&format!("drain {}?", scope.names().join(", ")))? {
+        if asks && !terminal::confirm(client.cluster().await, &format!("drain {}?", scope.names().join(", ")))? {
             return Err(CliError::new("the drain was cancelled, and nothing was changed"));
         }
     }

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::drain::preview::{self, DrainForecast, DrainScope};
 use crate::{
-    client::Client,
+    client::{Client, ClusterIdentity},
     error::{CliResult, refused},
     manifests::{ObjectManifest, ResolvedInput, sources::ManifestSources},
     output::{list, plain, text},
@@ -42,8 +42,12 @@ pub struct PlanArgs {
 }
 
 pub async fn run(plan: PlanArgs, client: &Client, namespace: Option<&str>) -> CliResult {
+    let cluster = client.cluster().await;
+    if plan.output.is_none() {
+        cluster.print_plan_heading();
+    }
     if !plan.drain.is_empty() {
-        return plan_drain(&plan, client).await;
+        return plan_drain(&plan, client, &cluster).await;
     }
     let input = plan.options.read(&plan.sources, namespace.unwrap_or(client.namespace())).await?;
     let resolved = input.resolve(client, namespace).await?;
@@ -81,13 +85,20 @@ pub async fn run(plan: PlanArgs, client: &Client, namespace: Option<&str>) -> Cl
             (forecast, kinds_of(&manifests))
         }
     };
-    print(&plan, forecast, &volumes, &kinds);
+    print(&plan, &cluster, forecast, &volumes, &kinds);
     Ok(())
 }
 
-fn print(plan: &PlanArgs, mut forecast: Value, volumes: &DeletedVolumes, kinds: &[&'static Kind]) {
+fn print(
+    plan: &PlanArgs,
+    cluster: &ClusterIdentity,
+    mut forecast: Value,
+    volumes: &DeletedVolumes,
+    kinds: &[&'static Kind],
+) {
     if plan.output.is_some() {
         set_field(&mut forecast, ["deletedVolumes"], volumes.to_json());
+        set_field(&mut forecast, ["cluster"], cluster.name_or_address().into());
         println!("{forecast:#}");
     } else {
         forecast::lines(&forecast, kinds).iter().for_each(|line| println!("{line}"));
@@ -95,7 +106,7 @@ fn print(plan: &PlanArgs, mut forecast: Value, volumes: &DeletedVolumes, kinds: 
     }
 }
 
-async fn plan_drain(plan: &PlanArgs, client: &Client) -> CliResult {
+async fn plan_drain(plan: &PlanArgs, client: &Client, cluster: &ClusterIdentity) -> CliResult {
     let request = DrainRequest {
         id: Timestamp::now().to_string(),
         force: true,
@@ -134,7 +145,7 @@ async fn plan_drain(plan: &PlanArgs, client: &Client) -> CliResult {
             println!("pod {}/{} would be evicted", text(&pod["namespace"]), text(&pod["name"]));
         }
     }
-    print(plan, forecast, &DeletedVolumes::of_objects(client, &objects).await, &[]);
+    print(plan, cluster, forecast, &DeletedVolumes::of_objects(client, &objects).await, &[]);
 
     scope.warn(client).await;
     for loss in EvictionLoss::ALL {

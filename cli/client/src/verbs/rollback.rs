@@ -77,7 +77,7 @@ pub async fn run(args: RollbackArgs, client: &Client, namespace: &str) -> CliRes
         );
     }
     if !args.dry_run {
-        if !args.yes && std::io::stdin().is_terminal() && !terminal::confirm("roll back?")? {
+        if !args.yes && std::io::stdin().is_terminal() && !terminal::confirm(client.cluster().await, "roll back?")? {
             return Err(CliError::new("nothing was changed"));
         }
         let started = releases::taking_turns(args.timeout, async || send(false).await).await?;
@@ -147,6 +147,7 @@ fn unmounted_claims(fields: &Value) -> BTreeSet<&str> {
 }
 
 async fn print_plan(client: &Client, history: &ReleaseHistory, target: &Release, answer: &Value, txn: &Value) {
+    client.cluster().await.print_plan_heading();
     let spec = &target.spec;
     let commit = if spec.commit.is_empty() { String::new() } else { format!(" (commit {})", spec.commit) };
     say!("back to release {} of {}{commit}; data stays as it is, and no migration runs", target.origin(), spec.project);

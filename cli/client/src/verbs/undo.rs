@@ -95,6 +95,7 @@ pub async fn run(undo: UndoArgs, client: &Client, namespace: &str) -> CliResult 
         _ => unanswered(&status),
     })?;
     let (objects, number) = (list(&steps["objects"]), &steps["transaction"]);
+    client.cluster().await.print_plan_heading();
     println!(
         "transaction {number}: {} by {} at {}",
         printable(&steps["by"]),
@@ -131,7 +132,7 @@ pub async fn run(undo: UndoArgs, client: &Client, namespace: &str) -> CliResult 
         return Ok(());
     }
     if !undo.yes {
-        confirm()?;
+        confirm(client).await?;
     }
     let mut adoptions = Vec::new();
     for step in objects.iter().filter(|step| asks_for_files(step)) {
@@ -198,12 +199,12 @@ fn not_undone(status: &Status, labels: &[String]) -> CliResult {
     Err(refused(status))
 }
 
-fn confirm() -> CliResult {
+async fn confirm(client: &Client) -> CliResult {
     let declined = CliError::new("nothing was changed");
     if !std::io::stdin().is_terminal() {
         return Err(declined.hint("standard input is not a terminal; pass --yes to confirm"));
     }
-    if terminal::confirm("undo it?")? { Ok(()) } else { Err(declined) }
+    if terminal::confirm(client.cluster().await, "undo it?")? { Ok(()) } else { Err(declined) }
 }
 
 #[cfg(test)]

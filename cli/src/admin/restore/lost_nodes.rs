@@ -228,7 +228,8 @@ impl LostNodes {
     pub fn give_up(&self, restore: &VolumeRestore, is_confirmed: bool) -> CliResult<bool> {
         let verb = if self.names.len() == 1 { "Is" } else { "Are" };
         let question = format!("Changes since then are lost. {verb} {} switched off for good?", self.names.join(", "));
-        if !(is_confirmed || io::stdin().is_terminal() && terminal::confirm(&question)?) {
+        let cluster = restore.cluster.runtime.block_on(restore.cluster.client.cluster());
+        if !(is_confirmed || io::stdin().is_terminal() && terminal::confirm(cluster, &question)?) {
             return Ok(false);
         }
         // One may have come back while the question was open.

@@ -13,6 +13,7 @@ use super::exchange::{IssuedTokens, ProviderRelay, digest};
 use crate::{
     client::Client,
     error::{CliError, CliResult, ErrorContext},
+    file_lock::{LOCK_TIMEOUT, lock_exclusively},
     os::write_private,
     paths::kube_directory,
 };
@@ -80,8 +81,8 @@ fn client_of_caller() -> CliResult<Client> {
 /// Prints the session's ID token as an ExecCredential, after renewing it if necessary.
 pub async fn print_credential(file: &Path) -> CliResult {
     // A provider accepts a refresh token once, so concurrent commands take turns.
-    let lock = File::create(file.with_extension("lock")).and_then(|lock| lock.lock().map(|()| lock));
-    let _lock = lock.context(file.display()).map_err(sign_in_again)?;
+    let lock = File::create(file.with_extension("lock")).context(file.display()).map_err(sign_in_again)?;
+    lock_exclusively(&lock, file, LOCK_TIMEOUT)?;
     let session = fs::read(file).context(file.display()).map_err(sign_in_again)?;
     let mut session: OidcSession = serde_json::from_slice(&session).context(file.display()).map_err(sign_in_again)?;
     if session.renewal_time() <= Timestamp::now().as_second() {

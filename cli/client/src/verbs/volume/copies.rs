@@ -244,7 +244,7 @@ pub async fn delete(args: VolumeDeleteArgs, client: &Client) -> CliResult {
         if !std::io::stdin().is_terminal() {
             return Err(declined.hint("standard input is not a terminal; pass --yes to confirm"));
         }
-        if !terminal::confirm("delete?")? {
+        if !terminal::confirm(client.cluster().await, "delete?")? {
             return Err(declined);
         }
     }

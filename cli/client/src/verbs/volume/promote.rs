@@ -45,13 +45,16 @@ pub async fn run(args: VolumePromoteArgs, client: &Client, namespace: Option<&st
     match args.output {
         Some(_) => println!("{:#}", json!(plans)),
         None if plans.is_empty() => println!("no local volume is left on {}", args.node.as_deref().unwrap_or_default()),
-        None => plans.iter().for_each(promotions::print),
+        None => {
+            client.cluster().await.print_plan_heading();
+            plans.iter().for_each(promotions::print);
+        }
     }
     let mut possible: Vec<&PlannedPromotion> = plans.iter().filter(|planned| planned.source.is_some()).collect();
     let mut n_left = plans.len() - possible.len();
     if !args.dry_run && !possible.is_empty() {
         if !args.yes {
-            confirm(&possible[0].from)?;
+            confirm(client, &possible[0].from).await?;
         }
         // Standbys take no time, so their pods need not wait for restores.
         possible.sort_by_key(|planned| planned.source.as_ref().is_some_and(|source| source.backup.is_some()));
@@ -92,7 +95,7 @@ async fn plan(args: &VolumePromoteArgs, client: &Client, namespace: &str) -> Cli
     Ok(plans)
 }
 
-fn confirm(node: &str) -> CliResult {
+async fn confirm(client: &Client, node: &str) -> CliResult {
     eprintln!(
         "If {node} is only cut off, its pods go on accepting writes until it reaches a server again. Switch it off first \
          if clients may still reach it."
@@ -101,5 +104,5 @@ fn confirm(node: &str) -> CliResult {
     if !std::io::stdin().is_terminal() {
         return Err(declined.hint("standard input is not a terminal; pass --yes to confirm"));
     }
-    if terminal::confirm("give up these writes?")? { Ok(()) } else { Err(declined) }
+    if terminal::confirm(client.cluster().await, "give up these writes?")? { Ok(()) } else { Err(declined) }
 }

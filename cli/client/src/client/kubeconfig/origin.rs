@@ -1,0 +1,41 @@
+//! The extension by which Copepod recognises the cluster entries that it has written.
+
+use copepod_api::json::list;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+const EXTENSION: &str = "copepod.io/origin";
+
+/// Records for whom a cluster entry was written. The user entry of the same name has that user's credentials.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct EntryOrigin {
+    pub user: String,
+    /// The name of the cluster at that time.
+    pub cluster: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub uid: Option<String>,
+    /// The addresses of all servers, if `copepod up` wrote the entry.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub local_servers: Vec<String>,
+}
+
+impl EntryOrigin {
+    pub fn of_cluster(cluster: &Value) -> Option<EntryOrigin> {
+        EntryOrigin::of_extensions(list(&cluster["extensions"]))
+    }
+
+    pub fn of_extensions(extensions: &[Value]) -> Option<EntryOrigin> {
+        let named = extensions.iter().find(|extension| extension["name"] == EXTENSION)?;
+        EntryOrigin::deserialize(&named["extension"]).ok()
+    }
+
+    pub fn to_extensions(&self) -> Value {
+        json!([{"name": EXTENSION, "extension": self}])
+    }
+
+    /// Returns the name of the local cluster, if the entry is that of one.
+    pub fn local_cluster(&self) -> Option<&str> {
+        (!self.local_servers.is_empty()).then_some(self.cluster.as_str())
+    }
+}
