@@ -25,8 +25,8 @@ use std::{
 
 use clap::{Args, Subcommand, ValueEnum};
 use copepod_client::{
-    client,
     error::{CliError, CliResult, ErrorContext},
+    local_context,
     os::{home_directory, is_foreign_to_root},
     paths,
 };
@@ -376,8 +376,14 @@ impl LabMember {
 
 /// `copepod kubeconfig`: prints the path of the kubeconfig of a server that answers.
 pub async fn kubeconfig() -> CliResult {
-    Ledger::expected(&Lab::checked_for_use()?)?;
-    client::choose_lab_server().await?;
+    let lab = Lab::checked_for_use()?;
+    if local_context::is_only_access() {
+        println!("{}", local_context::export(&lab.name).await?.display());
+        return Ok(());
+    }
+
+    Ledger::expected(&lab)?;
+    local_context::renew().await?;
     println!("{}", paths::lab_kubeconfig().display());
     Ok(())
 }

@@ -11,7 +11,7 @@ use clap::Args;
 use copepod_client::{
     client::Client,
     error::{CliError, CliResult, ErrorContext},
-    paths,
+    local_context, paths,
     streams::terminal,
 };
 use copepod_linux::cgroup_mount;
@@ -50,7 +50,11 @@ pub async fn down(args: DownArgs) -> CliResult {
 }
 
 /// Runs as the user who typed the command, after the cluster was removed, and prints the final message.
-fn finish_as_caller(_lab: &Lab, did_exist: bool) -> CliResult {
+fn finish_as_caller(lab: &Lab, did_exist: bool) -> CliResult {
+    if let Err(error) = local_context::remove(&lab.name) {
+        eprintln!("warning: the cluster's context is still in your kubeconfig: {}", error.message);
+    }
+
     if did_exist {
         println!("the local cluster is gone");
     } else {
@@ -67,7 +71,10 @@ async fn remove(lab: &Lab, args: DownArgs) -> CliResult<bool> {
     volumes.iter().for_each(|volume| eprintln!("warning: the files of {volume} will be deleted"));
     // A script that was started at a terminal still has its input, but usually not its output.
     let is_interactive = io::stdin().is_terminal() && io::stdout().is_terminal() && io::stderr().is_terminal();
-    if is_interactive && !args.yes && !volumes.is_empty() && !terminal::confirm("delete the cluster and its volumes?")?
+    if is_interactive
+        && !args.yes
+        && !volumes.is_empty()
+        && !terminal::confirm(&lab.name, "delete the cluster and its volumes?")?
     {
         return Err(
             CliError::new("nothing was deleted").hint("`copepod backup DIRECTORY/ --volumes all` saves the volumes")

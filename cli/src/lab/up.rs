@@ -10,6 +10,7 @@ use std::{
 use copepod_client::{
     client::{Client, is_ready, join_token},
     error::{CliError, CliResult, ErrorContext},
+    local_context,
     os::write_private,
     output::{counted, list},
     quorum, simulation, workloads,
@@ -53,11 +54,12 @@ pub async fn up(wanted: UpArgs) -> CliResult {
     lab.with_privileges(purpose, bring_up(&lab, wanted, Progress::begin(began))).await?;
 
     let admin_kubeconfig = fs::read(lab.kubeconfig()).context(lab.kubeconfig().display())?;
-    finish_as_caller(&lab, &admin_kubeconfig, began)
+    finish_as_caller(&lab, &admin_kubeconfig, began).await
 }
 
 /// Runs as the user who typed the command, after the cluster is up, and prints the final message.
-fn finish_as_caller(lab: &Lab, _admin_kubeconfig: &[u8], began: Instant) -> CliResult {
+async fn finish_as_caller(lab: &Lab, admin_kubeconfig: &[u8], began: Instant) -> CliResult {
+    let added = local_context::add(&lab.name, admin_kubeconfig).await;
     let ledger = Ledger::expected(lab)?;
     println!(
         "{} and {} are up ({:.1} s); the API is at https://{}",
@@ -69,7 +71,7 @@ fn finish_as_caller(lab: &Lab, _admin_kubeconfig: &[u8], began: Instant) -> CliR
     if lab.is_simulated {
         println!("{}", simulation::NOTE);
     }
-    println!("  export KUBECONFIG=$(copepod kubeconfig)   # for kubectl, Helm and other clients");
+    local_context::report(&added);
     println!("  copepod get nodes");
     println!("  copepod down                              # delete the cluster");
 
