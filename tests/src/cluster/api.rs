@@ -1,5 +1,6 @@
 //! The API of several servers, as clients see it.
 
+pub(crate) mod contexts;
 pub(crate) mod forecast;
 pub(crate) mod invalid_requests;
 pub(crate) mod manifests;

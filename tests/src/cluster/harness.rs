@@ -40,6 +40,10 @@ pub struct LabCluster {
 fn command_of(program: &Path, arguments: &[&str]) -> Command {
     let mut command = Command::new(program);
     command.args(arguments).env("COPEPOD_LAB", LAB).env_remove("KUBECONFIG").env("NO_COLOR", "1");
+    if arguments.first() == Some(&"up") {
+        // Whoever runs the tests gets no context.
+        command.env("KUBECONFIG", "/dev/null");
+    }
     command.envs(PanicInjection::variable());
     command
 }

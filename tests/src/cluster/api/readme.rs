@@ -29,7 +29,8 @@ pub(crate) fn commands(page: &str) -> Vec<&str> {
 fn shell(cluster: &LabCluster, directory: &Path, script: &str) -> String {
     let script = format!("copepod() {{ '{}' \"$@\"; }}\n{script}", cluster.copepod.display());
     let mut command = Command::new("sh");
-    command.args(["-exc", &script]).current_dir(directory).env("COPEPOD_LAB", LAB).env_remove("KUBECONFIG");
+    command.args(["-exc", &script]).current_dir(directory).env("COPEPOD_LAB", LAB);
+    command.env("KUBECONFIG", cluster.kubeconfig());
     let output = command.output().expect("a shell");
     assert!(output.status.success(), "{}", text(&output));
     String::from_utf8_lossy(&output.stdout).into_owned()

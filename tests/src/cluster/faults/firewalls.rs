@@ -64,7 +64,7 @@ echo "all is well"
 fn a_cluster_comes_up_where_others_drop_what_passes_the_machine() {
     let mut command = Command::new("unshare");
     command.args(["--net", "--mount", "sh", "-c", MACHINE]).stdin(Stdio::null());
-    command.env("COPEPOD", program()).env("COPEPOD_LAB", LAB).env_remove("KUBECONFIG");
+    command.env("COPEPOD", program()).env("COPEPOD_LAB", LAB).env("KUBECONFIG", "/dev/null");
     let output = command.output().expect("util-linux is installed");
     let said = text(&output);
     assert!(output.status.success() && said.contains("all is well"), "{said}");
