@@ -45,7 +45,7 @@ def make_root(root: Path) -> None:
     """The files of the one image, from this machine's busybox and PostgreSQL."""
     found = sorted(Path("/usr/lib/postgresql").glob("*/bin"))
     if not found:
-        raise Failure("PostgreSQL is not installed; run `sh .ci/packages tests`")
+        raise Failure("PostgreSQL is not installed; tests/README.md says how to provide it")
     programs = found[-1]
     share = Path("/usr/share/postgresql", programs.parent.name)
     libraries = re.findall(r"(/\S+) \(", subprocess.check_output(["ldd", programs / "postgres"], text=True))

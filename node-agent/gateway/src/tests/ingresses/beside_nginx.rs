@@ -157,7 +157,7 @@ async fn paths_rewrites_and_redirects_are_those_of_nginx() {
     std::fs::write(directory.join("nginx.conf"), format!("{main} http {{ {http} }}")).unwrap();
     let started =
         Command::new("/usr/sbin/nginx").args(["-e", "stderr", "-c", "nginx.conf", "-p"]).arg(directory).spawn();
-    let mut nginx = Nginx(started.expect("nginx is missing; run `.ci/packages tests`"));
+    let mut nginx = Nginx(started.expect("nginx is installed"));
     while TcpStream::connect(("127.0.0.1", port)).await.is_err() {
         assert!(nginx.0.try_wait().unwrap().is_none(), "nginx has rejected its configuration");
         tokio::time::sleep(Duration::from_millis(10)).await;
