@@ -1,13 +1,13 @@
-//! The commands of the README and of the get-started pages, run in their order.
+//! The commands of the get-started pages, run in their order. `tests/readme` runs those of the README.
 
 use std::{fs, os::unix::fs::symlink, path::Path, process::Command};
 
-use crate::cluster::harness::{LAB, LabCluster, hello, string, text};
+use crate::cluster::harness::{LAB, LabCluster, hello, text};
 
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
 /// The test does what the demo does, the console runs until somebody stops it, and the cluster ends with the test.
-const LEFT_OUT: [&str; 4] = ["./manifests/demo", "alias ", "copepod console", "copepod down"];
+const LEFT_OUT: [&str; 4] = ["./manifests/demo", "export PATH=", "copepod console", "copepod down"];
 
 /// The lines of a page's `sh` blocks, without the indentation of the list that a block is in.
 pub(crate) fn commands(page: &str) -> Vec<&str> {
@@ -25,7 +25,7 @@ pub(crate) fn commands(page: &str) -> Vec<&str> {
     lines
 }
 
-/// Runs a script as a reader does who has set the alias `copepod`. Returns its output.
+/// Runs a script as a reader does who has `copepod` in the PATH. Returns its output.
 fn shell(cluster: &LabCluster, directory: &Path, script: &str) -> String {
     let script = format!("copepod() {{ '{}' \"$@\"; }}\n{script}", cluster.copepod.display());
     let mut command = Command::new("sh");
@@ -37,7 +37,7 @@ fn shell(cluster: &LabCluster, directory: &Path, script: &str) -> String {
 }
 
 #[test]
-fn the_commands_of_the_get_started_pages_and_the_readme_work() {
+fn the_commands_of_the_get_started_pages_work() {
     let cluster = LabCluster::up(3, 3);
     cluster.ok(&["apply", "-f", &format!("{ROOT}/manifests/hello.yaml")]);
     cluster.until_ready("hello", 3);
@@ -52,15 +52,5 @@ fn the_commands_of_the_get_started_pages_and_the_readme_work() {
         let text = fs::read_to_string(format!("{ROOT}/docs/get-started/{page}.md")).expect("the page");
         let printed = shell(&cluster, checkout.path(), &commands(&text).join("\n"));
         assert!(printed.contains(expected), "{page}: {printed}");
-    }
-
-    let readme = fs::read_to_string(format!("{ROOT}/README.md")).expect("the README");
-    let tour =
-        readme.find("```sh\nalias copepod=").zip(readme.find("## Install on real machines")).expect("what to try");
-    let lines = commands(&readme[tour.0..tour.1]);
-    assert!(lines.len() > 5, "{lines:?}");
-    for line in lines {
-        let pod = cluster.pods("hello").first().map(|pod| string(&pod["metadata"]["name"])).unwrap_or_default();
-        shell(&cluster, checkout.path(), &line.replace("pod/NAME", &format!("pod/{pod}")));
     }
 }
