@@ -12,7 +12,8 @@ STORIES = 100
 
 def run_tests(context: Context, selection: str) -> Result:
     environment = {**os.environ, "COPEPOD_PROGRAM": str(context.copepod)}
-    passed, output = context.run(["./tests/run", "--long", "--color=never", "-E", selection], environment)
+    command = ["./tests/run", "--long", "--no-skips", "--color=never", "-E", selection]
+    passed, output = context.run(command, environment)
     summary = re.search(r"Summary \[.*?\] (.*)", output)
     return Result(passed, f"{summary[1]}." if summary else "The tests did not run to their end.")
 

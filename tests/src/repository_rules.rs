@@ -10,6 +10,7 @@ mod imports;
 mod rust_text;
 mod source_files;
 pub(crate) mod tasks;
+mod test_marks;
 mod untyped;
 mod workspace;
 

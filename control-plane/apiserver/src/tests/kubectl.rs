@@ -1,6 +1,6 @@
-//! Stock kubectl, if it is installed.
+//! Stock kubectl.
 
-use std::{io::ErrorKind, process::Stdio};
+use std::process::Stdio;
 
 use tokio::{io::AsyncWriteExt, process::Command};
 
@@ -28,22 +28,19 @@ struct Kubectl {
 }
 
 impl Kubectl {
-    /// The output or the error of kubectl; `None` if it is not installed.
-    async fn run(&self, arguments: &str, input: &str) -> Option<String> {
+    /// The output or the error of kubectl.
+    async fn run(&self, arguments: &str, input: &str) -> String {
         let mut command = Command::new("kubectl");
         command
             .args(arguments.split(' '))
             .env("KUBECONFIG", self.home.path().join("config"))
             .env("HOME", self.home.path());
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
-        let mut child = match command.spawn() {
-            Err(error) if error.kind() == ErrorKind::NotFound => return None,
-            child => child.unwrap(),
-        };
+        let mut child = command.spawn().expect("kubectl is installed");
         child.stdin.take().unwrap().write_all(input.as_bytes()).await.unwrap();
         let output = child.wait_with_output().await.unwrap();
         let told = if output.status.success() { output.stdout } else { output.stderr };
-        Some(String::from_utf8(told).unwrap().trim_end().to_owned())
+        String::from_utf8(told).unwrap().trim_end().to_owned()
     }
 }
 
@@ -75,13 +72,13 @@ async fn kubectl_is_at_home() {
         ("get nothing", "error: the server doesn't have a resource type \"nothing\""),
     ];
     for (arguments, expected) in conversation {
-        let Some(told) = kubectl.run(arguments, WEB).await else { return };
+        let told = kubectl.run(arguments, WEB).await;
         // Newer versions name the namespace of what they delete.
         assert_eq!(told.replace(" from default namespace", ""), expected, "kubectl {arguments}");
     }
-    let explained = kubectl.run("explain deployment.spec.replicas", "").await.unwrap();
+    let explained = kubectl.run("explain deployment.spec.replicas", "").await;
     assert!(explained.contains("FIELD: replicas <integer>"), "{explained}");
     assert!(explained.contains("Number of desired pods"), "{explained}");
-    let unknown = kubectl.run("apply -f -", &WEB.replace("replicas", "replica")).await.unwrap();
+    let unknown = kubectl.run("apply -f -", &WEB.replace("replicas", "replica")).await;
     assert!(unknown.contains(r#"unknown field "spec.replica""#), "{unknown}");
 }

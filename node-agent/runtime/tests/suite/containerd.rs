@@ -227,7 +227,7 @@ impl TestedRuntime for ContainerdSubject {
     fn end(self, _: &Path) {}
 }
 
-contract::suite!(ContainerdSubject);
+contract::suite!(ContainerdSubject, #[ignore = "needs root, busybox, containerd"]);
 
 #[tokio::test]
 async fn it_says_who_it_is_and_gives_addresses() {

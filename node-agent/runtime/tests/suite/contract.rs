@@ -6,10 +6,10 @@ use copepod_runtime::{Capabilities, Mount, Resources, SandboxSpec, StartError, S
 
 use crate::world::{RuntimeFixture, TestedRuntime, words};
 
-/// Instantiates each of these tests for one runtime.
+/// Instantiates each of these tests for one runtime, with the mark that says what they need.
 macro_rules! suite {
-    ($subject:ty) => {
-        $crate::contract::suite!($subject:
+    ($subject:ty, #[$needs:meta]) => {
+        $crate::contract::suite!($subject, #[$needs]:
             a_container_runs_in_namespaces_of_its_own,
             signals_and_grace_end_containers,
             a_command_that_is_not_there_is_told,
@@ -21,9 +21,10 @@ macro_rules! suite {
             files_and_directories_are_mounted_where_the_image_has_none,
         );
     };
-    ($subject:ty: $($name:ident,)*) => {
+    ($subject:ty, #[$needs:meta]: $($name:ident,)*) => {
         $(
             #[tokio::test]
+            #[$needs]
             async fn $name() {
                 $crate::contract::$name::<$subject>().await;
             }

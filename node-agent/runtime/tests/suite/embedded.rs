@@ -77,7 +77,7 @@ impl TestedRuntime for EmbeddedSubject {
     }
 }
 
-contract::suite!(EmbeddedSubject);
+contract::suite!(EmbeddedSubject, #[ignore = "needs root, busybox"]);
 
 #[tokio::test]
 async fn its_network_is_empty_and_signals_are_told() {

@@ -142,12 +142,6 @@ fn databases_under_load_come_back_sound_from_every_file_system() {
     let n_rounds = std::env::var("COPEPOD_BACKUP_ROUNDS").map_or(1, |rounds| rounds.parse().expect("a number"));
     let cluster = LabCluster::up(1, 1);
     for (place, kind) in ["ext4", "xfs", "btrfs"].into_iter().enumerate() {
-        if !fs::read_to_string("/proc/filesystems").expect("read").contains(kind)
-            && !Command::new("modprobe").arg(kind).status().is_ok_and(|status| status.success())
-        {
-            println!("{kind} is skipped: the kernel does not have it");
-            continue;
-        }
         mount_disk_on(&cluster, "n1", kind, "1G");
         cluster.apply(&pod(&[POSTGRES, SQLITE], |_| ()));
         cluster.until_ready("app", 1);
