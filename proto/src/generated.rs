@@ -29,6 +29,7 @@ fn ours() -> tonic_prost_build::Builder {
 }
 
 #[test]
+#[ignore = "needs protoc"]
 fn code_is_what_the_contracts_say() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("this crate stands in a repository");
     let mut stale = Vec::new();

@@ -10,16 +10,19 @@ fn passes(module: &str) {
 }
 
 #[test]
+#[ignore = "needs python3"]
 fn tables_show_ratios_bounds_and_versions() {
     passes("qualification.test_reports");
 }
 
 #[test]
+#[ignore = "needs python3"]
 fn only_a_checkout_with_its_sources_stands_for_a_binary() {
     passes("qualification.test_checkout");
 }
 
 #[test]
+#[ignore = "needs python3"]
 fn only_listed_differences_from_kubernetes_are_excused() {
     passes("qualification.test_twins");
 }

@@ -129,6 +129,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs git"]
     fn a_checkout_with_crlf_gives_what_was_committed() {
         let committed = [
             ("bin/start", "#!/bin/sh\nexit\n", EXECUTABLE),

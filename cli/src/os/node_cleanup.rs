@@ -185,6 +185,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn a_shim_that_sees_only_its_pod_is_found_and_that_of_another_machine_is_not() {
         assert!(is_found("mount --bind kept run/sandboxes/pod"));
         assert!(!is_found("true"));

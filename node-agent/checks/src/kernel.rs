@@ -147,6 +147,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn a_kernel_that_cannot_mount_for_containers_is_called_too_old() {
         let distribution = Distribution::of_this_machine();
         assert!(try_mount_attributes(distribution).is_ok());

@@ -84,6 +84,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn moves_become_quick_and_as_they_were() {
         let before = has_favordynmods().expect("cgroup2 is mounted on this machine");
         let table_before = mounted(&table());

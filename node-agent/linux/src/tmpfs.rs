@@ -70,6 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "needs root"]
     fn a_directory_in_use_stays_where_it_is() {
         // The tests' own directory may be on anything, but this one is no tmpfs.
         let place = tempfile::tempdir().unwrap();
@@ -91,6 +92,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn secrets_have_a_closed_memory_of_their_own() {
         let place = tempfile::tempdir().unwrap();
         let secrets = place.path().join("secrets");

@@ -274,6 +274,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "needs root"]
     fn who_is_restricted_uses_what_is_allowed_and_nothing_else() {
         // The root of cgroups of version 2, with or without controllers.
         let roots = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"].map(Path::new);
@@ -297,6 +298,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn a_container_has_the_devices_that_it_is_given() {
         let file = |source: &str, access: &str| DeviceFile {
             source: source.into(),
@@ -318,6 +320,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn all_of_the_machines_devices_are_found() {
         let dev = tempfile::tempdir().unwrap();
         let make = |name: &str, kind: SFlag, mode: u32, major: u64, minor: u64| {

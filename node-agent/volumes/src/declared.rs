@@ -159,6 +159,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn it_begins_as_the_image_has_it_at_each_run_unless_it_is_kept() {
         let top = tempfile::tempdir().unwrap();
         let tool = top.path().join("image/data/tool");

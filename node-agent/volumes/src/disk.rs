@@ -97,6 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "needs blkid, mkfs.ext4"]
     fn only_a_blank_disk_is_formatted() {
         let dir = tempfile::tempdir().unwrap();
         let disk = dir.path().join("disk");

@@ -123,10 +123,8 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn all_in_a_volume_is_given_and_nothing_outside() {
-        if !nix::unistd::geteuid().is_root() {
-            return; // Giving files away needs root.
-        }
         let dir = tempfile::tempdir().unwrap();
         let (root, outside) = (dir.path().join("volume"), dir.path().join("outside"));
         fs::create_dir_all(root.join("deep")).unwrap();

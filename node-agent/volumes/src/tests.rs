@@ -283,10 +283,8 @@ fn what_a_former_version_had_on_the_disk_is_kept_up_to_date_there() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_empty_dir_in_memory_is_bounded_and_taken_away() {
-    if !nix::unistd::geteuid().is_root() {
-        return; // Mounting needs root; the rest of this file does not.
-    }
     let mut world = World::new();
     let pod = pod(json!({"name": "m", "emptyDir": {"medium": "Memory", "sizeLimit": "1Mi"}}));
     let made = world.make(&pod, &Cluster::default()).unwrap();
@@ -304,10 +302,8 @@ fn an_empty_dir_in_memory_is_bounded_and_taken_away() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn files_belong_to_the_group_of_the_pod() {
-    if !nix::unistd::geteuid().is_root() {
-        return; // Giving files away needs root.
-    }
     let mut pod = pod(json!({"name": "s", "secret": {"secretName": "k", "defaultMode": 0o400}}));
     pod.spec.as_mut().unwrap().security_context = serde_json::from_value(json!({"fsGroup": 4711})).unwrap();
     let made = World::new().make(&pod, &Cluster::default().secret("k", &[])).unwrap();
@@ -319,10 +315,8 @@ fn files_belong_to_the_group_of_the_pod() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_token_is_for_those_who_run_in_the_pod() {
-    if !nix::unistd::geteuid().is_root() {
-        return; // Giving files away needs root.
-    }
     let shown = |context: Value, other: Value| {
         let mut pod = pod(json!({"name": "p", "projected": {"sources": [{"serviceAccountToken": {"path": "token"}}]}}));
         let spec = pod.spec.as_mut().unwrap();
@@ -371,10 +365,8 @@ fn host_paths_are_what_they_are_said_to_be() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_sub_path_never_leaves_its_volume() {
-    if !nix::unistd::geteuid().is_root() {
-        return; // Mounting needs root.
-    }
     let mut world = World::new();
     let made = world.make(&pod(json!({"name": "d", "emptyDir": {}})), &Cluster::default()).unwrap();
     let root = made["d"].path.canonicalize().unwrap();
@@ -476,10 +468,8 @@ impl Drop for LoopDevice {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_persistent_volume_is_a_directory_or_a_device_as_it_says() {
-    if !nix::unistd::geteuid().is_root() {
-        return; // Making devices needs root.
-    }
     let mut world = World::new();
     let disk = LoopDevice::on(&world.dir.path().join("disk"));
     let (device, directory) = (PathBuf::from(&disk.0), world.dir.path().join("there"));
@@ -494,10 +484,8 @@ fn a_persistent_volume_is_a_directory_or_a_device_as_it_says() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_local_disk_gets_a_file_system_once_which_pods_share() {
-    if !nix::unistd::geteuid().is_root() {
-        return; // Mounting needs root.
-    }
     let (mut first, mut second) = (World::new(), World::new());
     let disk = LoopDevice::on(&first.dir.path().join("disk"));
     let mut pod = pod(json!({"name": "v", "persistentVolumeClaim": {"claimName": "c"}}));
@@ -518,10 +506,8 @@ fn a_local_disk_gets_a_file_system_once_which_pods_share() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_files_of_a_volume_are_where_its_pod_has_them() {
-    if !nix::unistd::geteuid().is_root() {
-        return; // Mounting needs root.
-    }
     let dir = tempfile::tempdir().unwrap();
     let (disk, places) = (LoopDevice::on(&dir.path().join("disk")), (dir.path(), dir.path()));
     let files = |spec: Value| crate::volume_files("v", &serde_json::from_value(spec).unwrap(), places);
@@ -546,10 +532,8 @@ fn bound(source: Value, options: &[&str]) -> Cluster {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_volume_of_the_node_is_given_to_the_pods_group_once_for_each_pod() {
-    if !nix::unistd::geteuid().is_root() {
-        return; // Giving files away needs root.
-    }
     let mut world = World::new();
     let there = world.dir.path().join("there");
     fs::create_dir(&there).unwrap();
@@ -576,10 +560,8 @@ fn a_volume_of_the_node_is_given_to_the_pods_group_once_for_each_pod() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn mount_options_hold_for_directories_or_are_refused() {
-    if !nix::unistd::geteuid().is_root() {
-        return; // Mounting needs root.
-    }
     let mut world = World::new();
     let there = world.dir.path().join("there");
     fs::create_dir(&there).unwrap();

@@ -82,6 +82,7 @@ pub(crate) fn scene() -> (tempfile::TempDir, PathBuf, PathBuf) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn everything_about_files_comes_back() {
     let (directory, from, to) = scene();
     let secret = directory.path().join("secret");
@@ -125,6 +126,7 @@ fn everything_about_files_comes_back() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn what_is_left_out_is_told() {
     let (_directory, from, to) = scene();
     mknod(&from.join("null"), SFlag::S_IFCHR, Mode::S_IRWXU, makedev(1, 3)).unwrap();
@@ -197,6 +199,7 @@ fn only_what_is_new_is_sent() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_hostile_archive_changes_nothing() {
     let (directory, _, to) = scene();
     fs::write(to.join("kept"), "old").unwrap();

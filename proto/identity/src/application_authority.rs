@@ -79,6 +79,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs openssl"]
     fn its_certificates_are_good_for_servers_and_nothing_else() {
         let now = Timestamp::now();
         let (certificate, key) = read(&ApplicationAuthority::create("kube-system", "a", now).unwrap());

@@ -148,6 +148,7 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "needs root"]
     async fn a_machine_that_acknowledges_is_waited_for_and_one_that_does_not_is_given_up() {
         let (mut own, other) = connected().await;
         own.write_all(b"a").await.unwrap();
@@ -159,6 +160,7 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "needs root"]
     async fn an_idle_connection_to_a_dead_machine_is_given_up() {
         let (mut own, other) = connected().await;
         cut_power(&other);
@@ -180,6 +182,7 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "needs root"]
     async fn a_machine_that_dies_with_a_full_buffer_is_given_up() {
         let (mut own, other) = connected().await;
         let much = vec![0; MUCH];

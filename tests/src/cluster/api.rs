@@ -18,6 +18,7 @@ use std::{
 use super::harness::LabCluster;
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn every_server_answers_and_watches_survive_the_leader() {
     let cluster = LabCluster::up(3, 0);
     let leader = cluster.leader();

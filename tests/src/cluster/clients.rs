@@ -49,11 +49,13 @@ fn script(cluster: &LabCluster, name: &str, arguments: &[&str]) {
 }
 
 #[test]
+#[ignore = "needs root, cluster, pip"]
 fn the_python_client_works_unchanged() {
     script(&LabCluster::up(1, 1), "python_client.py", &[HELLO]);
 }
 
 #[test]
+#[ignore = "needs root, cluster, pip"]
 fn helm_installs_upgrades_rolls_back_and_uninstalls_a_chart() {
     script(&LabCluster::up(1, 1), "helm.py", &[]);
 }
@@ -68,11 +70,13 @@ fn script_with_server(name: &str) {
 }
 
 #[test]
+#[ignore = "needs copepod, python3"]
 fn oidc_tokens_get_the_verdicts_of_kubernetes() {
     script_with_server("oidc.py");
 }
 
 #[test]
+#[ignore = "needs copepod, python3"]
 fn people_sign_in_at_providers_with_different_habits() {
     script_with_server("sign_in.py");
 }

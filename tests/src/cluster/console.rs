@@ -61,6 +61,7 @@ impl Drop for ConsoleProcess {
 }
 
 #[test]
+#[ignore = "needs root, cluster, chromium"]
 fn people_see_and_change_a_cluster_in_a_browser() {
     let cluster = LabCluster::up(1, 2);
     cluster.apply(&hello_manifest(2, "hello"));
@@ -126,6 +127,7 @@ fn people_see_and_change_a_cluster_in_a_browser() {
 }
 
 #[test]
+#[ignore = "needs root, cluster, chromium"]
 fn people_take_a_rollout_back_and_drain_a_node() {
     let cluster = LabCluster::up(1, 2);
     cluster.apply(&hello_manifest(2, "first"));
@@ -159,6 +161,7 @@ fn people_take_a_rollout_back_and_drain_a_node() {
 }
 
 #[test]
+#[ignore = "needs root, cluster, chromium, kubectl"]
 fn a_server_lets_people_in_with_a_token() {
     let cluster = LabCluster::up(1, 1);
     cluster.kubectl("create serviceaccount viewer");
@@ -183,6 +186,7 @@ fn a_server_lets_people_in_with_a_token() {
 }
 
 #[test]
+#[ignore = "needs root, cluster, chromium"]
 fn the_modules_of_the_console_do_what_they_say() {
     let cluster = LabCluster::up(1, 1);
     let console = ConsoleProcess::start(&cluster);

@@ -43,6 +43,7 @@ const SHOWN: &[(&str, &str)] = &[
 const AIM: &str = "2Gi";
 
 #[test]
+#[ignore = "needs root, cluster, pip"]
 fn tables_and_descriptions_are_as_everywhere() {
     let cluster = LabCluster::up(1, 1);
     cluster.apply(OBJECTS);

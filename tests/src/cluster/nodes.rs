@@ -33,6 +33,7 @@ fn pod(name: &str, spec: &Value) -> String {
 }
 
 #[test]
+#[ignore = "needs root, cluster, kubectl"]
 fn nodes_run_pods_from_files_and_refuse_what_has_no_place() {
     let manifests = beside_program("manifests");
     let _ = fs::remove_dir_all(&manifests);
@@ -81,6 +82,7 @@ fn script_pod(name: &str, script: &str) -> Value {
 }
 
 #[test]
+#[ignore = "needs root, cluster, kubectl"]
 fn a_node_has_its_own_handlers_and_restart_backoff() {
     let settings = beside_program("handlers.yaml");
     fs::write(&settings, "agent: {runtimeHandlerAliases: [nvidia], maxContainerRestartPeriod: 3s}").expect("written");
@@ -101,6 +103,7 @@ fn a_node_has_its_own_handlers_and_restart_backoff() {
 }
 
 #[test]
+#[ignore = "needs root, cluster, kubectl"]
 fn a_restart_of_the_agent_does_not_extend_a_grace_period() {
     let cluster = LabCluster::up(1, 1);
     // It would exit with 0 if the signal of the second agent came with a whole grace period.

@@ -31,6 +31,7 @@ use super::{
 };
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn a_cluster_is_destroyed_and_comes_back_from_its_backup() {
     let cluster = LabCluster::up(3, 2);
     cluster.apply(&hello_manifest(3, "hello"));
@@ -92,6 +93,7 @@ fn refuses_what_is_damaged(cluster: &LabCluster, file: &Path) {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn servers_come_and_go_under_load() {
     let cluster = LabCluster::up(1, 0);
     let writers = Writers::on(&cluster, 2);
@@ -126,6 +128,7 @@ fn servers_come_and_go_under_load() {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn a_lost_disk_is_replaced_and_a_lost_majority_recovered() {
     let cluster = LabCluster::up(3, 1);
     cluster.apply(&hello_manifest(1, "hello"));
@@ -163,6 +166,7 @@ fn a_lost_disk_is_replaced_and_a_lost_majority_recovered() {
 /// A machine that has lost its disk retries until its former agent counts as silent, and then becomes the same node
 /// again. A node must not set labels that attract pods to it.
 #[test]
+#[ignore = "needs root, cluster"]
 fn a_node_that_lost_its_disk_joins_again_and_gives_itself_no_role() {
     let cluster = LabCluster::up(1, 1);
     let uid = cluster.get(&["node", "n1"])["metadata"]["uid"].clone();

@@ -120,6 +120,7 @@ impl Drop for Server {
 }
 
 #[test]
+#[ignore = "needs root, cluster, zstd"]
 fn the_data_of_a_released_server_opens_and_keeps_its_network() {
     let directory = empty_directory("released");
     extract("server.tar.zst", &directory);
@@ -223,6 +224,7 @@ fn restore_the_backups(commit: &str, directory: &Path, address: &str, check: imp
 }
 
 #[test]
+#[ignore = "needs root, cluster, zstd"]
 fn the_server_and_the_backups_of_6a60fd7a_open_whole() {
     const ADDRESS: &str = "127.0.0.1:16444";
     let directory = empty_directory("released-6a60fd7a");
@@ -233,6 +235,7 @@ fn the_server_and_the_backups_of_6a60fd7a_open_whole() {
 }
 
 #[test]
+#[ignore = "needs root, cluster, zstd"]
 fn the_server_and_the_backups_of_3c364b4b_open_whole() {
     const ADDRESS: &str = "127.0.0.1:16445";
     let directory = empty_directory("released-3c364b4b");
@@ -254,6 +257,7 @@ fn the_server_and_the_backups_of_3c364b4b_open_whole() {
 }
 
 #[test]
+#[ignore = "needs root, cluster, zstd"]
 fn the_server_and_the_backups_of_e29effba_open_whole() {
     const ADDRESS: &str = "127.0.0.1:16446";
     let directory = empty_directory("released-e29effba");
@@ -344,11 +348,13 @@ fn assert_has_the_released_history(server: &Server, commit: &str, before: u64, c
 }
 
 #[test]
+#[ignore = "needs root, cluster, zstd"]
 fn the_node_of_6a60fd7a_starts_its_pod_on_its_volume() {
     start_the_released_nodes("6a60fd7a", &["n1"], "pvc-349c413d-d3ac-4688-97b3-c15337e445fd");
 }
 
 #[test]
+#[ignore = "needs root, cluster, zstd"]
 fn the_node_of_3c364b4b_starts_its_pods_on_their_volumes_and_its_project_takes_releases() {
     let cluster = start_the_released_nodes("3c364b4b", &["n1"], "pvc-cf2983c1-d39f-4386-b529-24efcea00802");
     let kept = cluster.directory().join("n1/storage/pvc-2fdbfb80-5fb4-4b59-84e4-60423d5322ce");
@@ -359,6 +365,7 @@ fn the_node_of_3c364b4b_starts_its_pods_on_their_volumes_and_its_project_takes_r
 }
 
 #[test]
+#[ignore = "needs root, cluster, zstd"]
 fn the_nodes_of_e29effba_keep_every_copy_of_their_volumes_and_its_project_takes_releases() {
     let nodes = ["n1", "n2"];
     let cluster = start_the_released_nodes("e29effba", &nodes, volume_copies::MOVED);

@@ -32,6 +32,7 @@ const AGENT_MIB_MAX: u64 = 512;
 const GATEWAY_MIB_MAX: u64 = 256;
 
 #[test]
+#[ignore = "needs root, cluster, kubectl"]
 fn no_object_of_one_team_stops_another() {
     let seed = setting("COPEPOD_TENANT_SEED").unwrap_or(SEED);
     let n_rounds = setting("COPEPOD_TENANT_ROUNDS").unwrap_or(KINDS.len().div_ceil(OBJECTS_PER_ROUND));

@@ -45,6 +45,7 @@ impl Kubectl {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs kubectl"]
 async fn kubectl_is_at_home() {
     let server = TestApiServer::start().await;
     let kubectl = Kubectl { home: tempfile::tempdir().unwrap() };

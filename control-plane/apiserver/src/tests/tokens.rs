@@ -264,6 +264,7 @@ async fn the_default_token_of_a_pod_lasts_a_year_but_no_longer_than_the_pod() {
 }
 
 #[tokio::test]
+#[ignore = "needs openssl"]
 async fn another_issuer_and_an_rsa_key_are_published_and_earlier_tokens_stay_good() {
     let (server, admin, http) = world().await;
     let path = format!("{SECRETS}/{}", AccountKeys::SECRET);

@@ -9,6 +9,7 @@ use super::ImageFixture;
 use crate::{ImageAccessPolicy, ImageGcRequest, StoredImage};
 
 #[test]
+#[ignore = "needs root"]
 fn what_is_named_or_mounted_stays() {
     let world = ImageFixture::new();
     let named = world.image("named:1", &["file shared 1", "file named 1"]);
@@ -37,6 +38,7 @@ fn what_is_named_or_mounted_stays() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn containers_of_a_deleted_agent_hold_nothing() {
     let world = ImageFixture::new();
     let image = world.image("app:1", &["file a 1"]);
@@ -50,6 +52,7 @@ fn containers_of_a_deleted_agent_hold_nothing() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_image_whose_name_means_another_one_stays_while_a_container_has_it() {
     let world = ImageFixture::new();
     let former = world.image("app:1", &["file a 1"]);
@@ -116,6 +119,7 @@ fn the_image_that_a_rollback_needs_stays() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn what_nobody_uses_makes_room_the_longest_unused_first() {
     let world = ImageFixture::new();
     world.image("built:1", &["file built 1"]);

@@ -80,6 +80,7 @@ async fn stalling_proxy(target: String, bytes: u64) -> (String, mpsc::UnboundedR
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_stalled_pull_shows_its_progress_and_ends_with_its_last_caller() {
     let world = ImageFixture::new();
     let layer = archive(&format!("file a {}", "x".repeat(100_000)));
@@ -113,6 +114,7 @@ async fn a_stalled_pull_shows_its_progress_and_ends_with_its_last_caller() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn an_identity_token_is_exchanged_by_a_post_and_sent_nowhere_else() {
     let world = ImageFixture::new();
     let content = ScriptedImage::image(&archive("file a 1"));

@@ -17,6 +17,7 @@ fn names(imported: Vec<crate::Reference>) -> String {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn layouts_are_imported_from_directories_and_archives() {
     let world = ImageFixture::new();
     write_layout(&world.path("layout"), "web:2", &["file a 1"]);
@@ -54,6 +55,7 @@ fn docker_save(dir: &Path, tags: &[&str]) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn saved_images_are_imported_under_all_their_names() {
     let world = ImageFixture::new();
     docker_save(&world.path("saved"), &["app:1", "example.com/app:one"]);

@@ -8,6 +8,7 @@ use crate::{
 };
 
 #[test]
+#[ignore = "needs root"]
 fn a_built_image_can_be_mounted() {
     let world = ImageFixture::new();
     let source = world.path("source");
@@ -40,6 +41,7 @@ fn a_built_image_can_be_mounted() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn containers_share_layers_and_nothing_else() {
     let world = ImageFixture::new();
     let image = world.image("app:1", &["file a one"]);
@@ -54,6 +56,7 @@ fn containers_share_layers_and_nothing_else() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn what_stands_below_an_image_shows_where_the_image_has_nothing() {
     let world = ImageFixture::new();
     let image = world.image("app:1", &["dir etc | file etc/hosts own | file sys a"]);
@@ -71,6 +74,7 @@ fn what_stands_below_an_image_shows_where_the_image_has_nothing() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_container_keeps_its_root_until_it_is_released() {
     let world = ImageFixture::new();
     let image = world.image("app:1", &["file a one"]);
@@ -90,6 +94,7 @@ fn a_container_keeps_its_root_until_it_is_released() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn upper_layers_hide_what_lower_ones_have() {
     let world = ImageFixture::new();
     let image = world.image(
@@ -103,6 +108,7 @@ fn upper_layers_hide_what_lower_ones_have() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_whiteout_spares_what_its_own_layer_brings() {
     let world = ImageFixture::new();
     let image =
@@ -111,6 +117,7 @@ fn a_whiteout_spares_what_its_own_layer_brings() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn owners_modes_times_links_and_nodes_are_kept() {
     let world = ImageFixture::new();
     let image =
@@ -125,6 +132,7 @@ fn owners_modes_times_links_and_nodes_are_kept() {
 
 /// As Bazel writes layers, and people by hand.
 #[test]
+#[ignore = "needs root"]
 fn directories_that_a_layer_does_not_name_stay_as_lower_layers_have_them() {
     let world = ImageFixture::new();
     let image = world.image(
@@ -155,6 +163,7 @@ fn directories_that_a_layer_does_not_name_stay_as_lower_layers_have_them() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_directory_is_kept_where_no_layer_names_the_one_around_it() {
     let world = ImageFixture::new();
     let image = world.image("app:1", &["own home/app 700 7", "file home/app/bin/tool 2"]);
@@ -163,6 +172,7 @@ fn a_directory_is_kept_where_no_layer_names_the_one_around_it() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_directory_may_take_the_place_of_what_its_layer_takes_away_without_being_named() {
     let world = ImageFixture::new();
     let image = world.image("app:1", &["dir d | file d/old 1", "gone d | file d/new 2"]);
@@ -170,6 +180,7 @@ fn a_directory_may_take_the_place_of_what_its_layer_takes_away_without_being_nam
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_layer_that_comes_twice_is_mounted_once() {
     let world = ImageFixture::new();
     let image = world.image("app:1", &["file a 1", "file b 1", "file a 1", ""]);
@@ -177,6 +188,7 @@ fn a_layer_that_comes_twice_is_mounted_once() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_image_without_layers_is_an_empty_root() {
     let world = ImageFixture::new();
     let image = world.image("app:1", &[]);
@@ -184,6 +196,7 @@ fn an_image_without_layers_is_an_empty_root() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn images_of_many_layers_are_mounted() {
     let world = ImageFixture::new();
     let layers: Vec<String> = (0..120).map(|n| format!("file f{n:03} {n} | file last {n}")).collect();
@@ -194,6 +207,7 @@ fn images_of_many_layers_are_mounted() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn layers_come_compressed_or_not() {
     let world = ImageFixture::new();
     let plain = archive("file a 1");
@@ -206,6 +220,7 @@ fn layers_come_compressed_or_not() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_layer_that_is_not_what_the_image_says_is_refused() {
     let world = ImageFixture::new();
     write_layout_of(&world.path("layout"), "app:1", &[archive("file a 1")], &[Digest::of(b"other")]);
@@ -216,6 +231,7 @@ fn a_layer_that_is_not_what_the_image_says_is_refused() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_layer_that_a_power_cut_may_have_damaged_is_unpacked_again() {
     let world = ImageFixture::new();
     let image = world.image("app:1", &["file a one"]);
@@ -244,6 +260,7 @@ fn ids_of_containers_are_no_paths() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn what_a_machine_left_when_it_went_down_is_cleaned_away() {
     let world = ImageFixture::new();
     let image = world.image("app:1", &["file a one"]);
@@ -266,6 +283,7 @@ fn what_a_machine_left_when_it_went_down_is_cleaned_away() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_root_that_was_lost_without_notice_is_made_anew() {
     let world = ImageFixture::new();
     let image = world.image("app:1", &["file a one"]);
@@ -276,6 +294,7 @@ fn a_root_that_was_lost_without_notice_is_made_anew() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_mask_of_the_process_is_no_mask_of_the_image() {
     let world = ImageFixture::new();
     let empty = world.image("empty:1", &[]);
@@ -290,6 +309,7 @@ fn a_mask_of_the_process_is_no_mask_of_the_image() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_files_of_a_root_may_be_those_of_other_users() {
     let world = ImageFixture::new();
     let image = world.image("app:1", &["file a one", "file b two"]);
@@ -314,6 +334,7 @@ fn the_files_of_a_root_may_be_those_of_other_users() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn layers_have_the_forms_that_containerd_accepts() {
     let world = ImageFixture::new();
     let upper = "own ./ 700 1000 | node gone 0:0 | file kept/../moved 3";

@@ -51,6 +51,7 @@ fn failure(outcome: Result<StoredImage, PullError>) -> String {
 }
 
 #[tokio::test]
+#[ignore = "needs root, docker-registry, skopeo"]
 async fn an_image_is_pulled_once_and_its_name_looked_up_when_asked() {
     let world = ImageFixture::new();
     let registry = DockerRegistry::start();
@@ -74,6 +75,7 @@ async fn an_image_is_pulled_once_and_its_name_looked_up_when_asked() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, docker-registry, skopeo"]
 async fn what_cannot_be_had_is_told_with_the_registrys_words() {
     let world = ImageFixture::new();
     let registry = DockerRegistry::start();
@@ -94,6 +96,7 @@ async fn what_cannot_be_had_is_told_with_the_registrys_words() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, docker-registry, skopeo"]
 async fn a_private_registry_wants_the_right_login() {
     let world = ImageFixture::new();
     let registry = DockerRegistry::with_login();
@@ -115,6 +118,7 @@ async fn a_private_registry_wants_the_right_login() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, docker-registry, skopeo"]
 async fn what_one_login_has_fetched_is_not_for_those_without() {
     let world = ImageFixture::new();
     let registry = DockerRegistry::with_login();
@@ -145,6 +149,7 @@ async fn what_one_login_has_fetched_is_not_for_those_without() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn an_image_for_all_is_asked_for_once_whoever_wants_it() {
     let world = ImageFixture::new();
     let content = ScriptedImage::image(&archive("file a 1"));
@@ -159,6 +164,7 @@ async fn an_image_for_all_is_asked_for_once_whoever_wants_it() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, docker-registry, skopeo"]
 async fn mirrors_are_asked_first_and_the_registry_after_them() {
     let world = ImageFixture::new();
     let mirror = DockerRegistry::start();
@@ -176,6 +182,7 @@ async fn mirrors_are_asked_first_and_the_registry_after_them() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn mirrors_have_paths_and_never_see_the_registrys_login() {
     let world = ImageFixture::new();
     let content = ScriptedImage::image(&archive("file a 1"));
@@ -195,6 +202,7 @@ async fn mirrors_have_paths_and_never_see_the_registrys_login() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn an_index_leads_to_the_image_for_this_machine() {
     let world = ImageFixture::new();
     let content = ScriptedImage::image(&archive("file a 1")).behind_index();
@@ -208,6 +216,7 @@ async fn an_index_leads_to_the_image_for_this_machine() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn tokens_are_fetched_and_not_sent_to_strangers() {
     let world = ImageFixture::new();
     let content = ScriptedImage::image(&archive("file a 1"));
@@ -243,6 +252,7 @@ async fn tokens_are_fetched_and_not_sent_to_strangers() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn content_that_is_not_what_was_asked_for_is_refused() {
     let world = ImageFixture::new();
     let good = ScriptedImage::image(&archive("file a 1"));
@@ -268,6 +278,7 @@ async fn content_that_is_not_what_was_asked_for_is_refused() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, docker-registry, skopeo"]
 async fn a_broken_line_is_taken_up_where_it_broke() {
     let world = ImageFixture::new();
     let registry = DockerRegistry::start();
@@ -282,6 +293,7 @@ async fn a_broken_line_is_taken_up_where_it_broke() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_wrong_beginning_from_an_earlier_life_is_thrown_away() {
     let world = ImageFixture::new();
     let content = ScriptedImage::image(&archive("file a 1"));
@@ -309,6 +321,7 @@ async fn a_wrong_beginning_from_an_earlier_life_is_thrown_away() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn many_who_want_one_image_fetch_it_once() {
     let world = ImageFixture::new();
     let content = ScriptedImage::image(&archive("file a 1"));
@@ -321,6 +334,7 @@ async fn many_who_want_one_image_fetch_it_once() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_damaged_layer_is_fetched_again() {
     let world = ImageFixture::new();
     let content = ScriptedImage::image(&archive("file a 1"));
@@ -350,6 +364,7 @@ async fn a_document_without_end_is_not_read_to_the_end() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_token_that_ends_is_fetched_again() {
     let world = ImageFixture::new();
     let content = ScriptedImage::image(&archive("file a 1"));
@@ -378,6 +393,7 @@ async fn a_token_that_ends_is_fetched_again() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn garbage_is_collected_while_an_image_is_fetched() {
     let world = ImageFixture::new();
     let layer = archive("file a 1");
@@ -399,6 +415,7 @@ async fn garbage_is_collected_while_an_image_is_fetched() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn to_know_the_digests_of_a_private_image_is_not_to_have_it() {
     let (world, layer) = (ImageFixture::new(), archive("file secret 1"));
     let (puller, image) = (world.puller(&[]), ScriptedImage::image(&layer));

@@ -48,6 +48,7 @@ fn a_blob_goes_on_where_it_broke_off_and_is_verified() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_namespace_has_only_the_layers_that_it_has_sent() {
     let (laptop, (node, blobs)) = (ImageFixture::new(), node(PushLimits::default()));
     let first = laptop.image("app:1", &["file key secret", "file app 1"]);
@@ -96,6 +97,7 @@ fn what_a_namespace_pushes_is_bounded() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_pushed_image_outlives_a_full_disk_and_goes_an_hour_after_its_object() {
     let (laptop, (node, blobs)) = (ImageFixture::new(), node(PushLimits::default()));
     let (kept, deleted) = (laptop.image("app:1", &["file a 1"]), laptop.image("app:2", &["file a 1", "file b 2"]));
@@ -117,6 +119,7 @@ fn a_pushed_image_outlives_a_full_disk_and_goes_an_hour_after_its_object() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_layer_that_the_disk_has_damaged_counts_as_missing() {
     let (laptop, (node, blobs)) = (ImageFixture::new(), node(PushLimits::default()));
     let image = laptop.image("app:1", &["file a 1"]);

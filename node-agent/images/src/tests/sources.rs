@@ -25,6 +25,7 @@ impl ImageFixture {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_name_that_means_the_same_costs_one_cheap_question() {
     let world = ImageFixture::new();
     let content = Arc::new(Mutex::new(ScriptedImage::image(&archive("file a 1")).behind_index()));
@@ -48,6 +49,7 @@ async fn a_name_that_means_the_same_costs_one_cheap_question() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn whoever_was_asked_too_often_is_left_alone() {
     let world = ImageFixture::new();
     let content = ScriptedImage::image(&archive("file a 1"));
@@ -79,6 +81,7 @@ async fn whoever_was_asked_too_often_is_left_alone() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_mirror_that_is_not_believed_gives_what_the_registry_names() {
     let world = ImageFixture::new();
     let content = ScriptedImage::image(&archive("file a 1"));
@@ -105,6 +108,7 @@ async fn a_configuration_with_a_mistake_is_named() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn what_the_node_has_fetched_for_itself_is_for_all_its_pods() {
     let world = ImageFixture::new();
     let content = ScriptedImage::image(&archive("file a 1"));
@@ -141,6 +145,7 @@ async fn what_the_node_has_fetched_for_itself_is_for_all_its_pods() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn whoever_waits_hears_how_it_goes() {
     let world = ImageFixture::new();
     let layer = archive("file a 1");
@@ -167,6 +172,7 @@ async fn whoever_waits_hears_how_it_goes() {
 
 /// Some registries do not say what a name means before it is fetched, or do not know the question.
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_registry_that_does_not_know_the_cheap_question_is_asked_the_other() {
     let world = ImageFixture::new();
     let content = ScriptedImage::image(&archive("file a 1"));

@@ -54,6 +54,7 @@ fn encrypted(world: &ImageFixture, name: &str) -> DockerRegistry {
 }
 
 #[test]
+#[ignore = "needs root, docker-registry, skopeo"]
 fn a_registry_is_believed_by_its_certificate() {
     let world = ImageFixture::new();
     let registry = encrypted(&world, "localhost");
@@ -66,6 +67,7 @@ fn a_registry_is_believed_by_its_certificate() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, docker-registry, skopeo"]
 async fn a_registry_is_believed_by_the_certificate_in_its_folder() {
     let world = ImageFixture::new();
     let registry = encrypted(&world, "localhost");
@@ -92,6 +94,7 @@ async fn a_registry_is_believed_by_the_certificate_in_its_folder() {
 }
 
 #[test]
+#[ignore = "needs root, docker-registry, skopeo"]
 fn a_registry_is_reached_through_a_proxy() {
     let world = ImageFixture::new();
     let registry = encrypted(&world, "registry.test");

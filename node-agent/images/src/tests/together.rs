@@ -21,6 +21,7 @@ fn one_of_several() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn processes_unpack_one_layer_once() {
     let world = ImageFixture::new();
     let entries: Vec<String> = (0..2000).map(|n| format!("file f{n} content")).collect();

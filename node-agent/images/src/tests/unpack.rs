@@ -29,6 +29,7 @@ fn unpacked(layer: &str) -> String {
 
 /// As `umoci insert` writes layers.
 #[test]
+#[ignore = "needs root"]
 fn an_archive_may_end_with_its_last_file() {
     let whole = archive("file a x | file b content");
     let end = whole.windows(7).position(|bytes| bytes == b"content").unwrap() + 7;
@@ -44,6 +45,7 @@ fn an_archive_may_end_with_its_last_file() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn names_stay_inside() {
     assert_eq!(unpacked("file ../outside/precious x"), "refused");
     assert_eq!(unpacked("file a/../../outside/precious x"), "refused");
@@ -52,6 +54,7 @@ fn names_stay_inside() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn links_lead_nowhere_outside() {
     // The link is kept as it is, since in a container it means something else; what goes through it stays inside.
     assert!(unpacked("link out OUTSIDE | file out/precious x").starts_with("failed"));
@@ -62,6 +65,7 @@ fn links_lead_nowhere_outside() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn hard_links_stay_inside() {
     assert_eq!(unpacked("hard a OUTSIDE/precious"), "refused");
     assert_eq!(unpacked("hard a ../outside/precious"), "refused");
@@ -79,6 +83,7 @@ fn whiteouts_stay_inside() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn later_entries_replace_earlier_ones() {
     assert_eq!(unpacked("file a 1 | file a 2"), "a 2");
     assert_eq!(unpacked("dir a | file a/b 1 | file a 2"), "a 2");
@@ -88,6 +93,7 @@ fn later_entries_replace_earlier_ones() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_layer_cannot_direct_the_mount() {
     let dir = tempfile::tempdir().unwrap();
     let layer = archive("xattr a trusted.overlay.redirect /etc | xattr b user.kept yes");
@@ -177,6 +183,7 @@ fn files_with_holes_are_as_they_were() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn long_names_and_large_ids_are_kept() {
     let dir = tempfile::tempdir().unwrap();
     let source = dir.path().join("source");
@@ -199,6 +206,7 @@ fn long_names_and_large_ids_are_kept() {
 /// A capability is a number, and one of its bytes may be that of a line break: here it is CAP_DAC_OVERRIDE with
 /// CAP_FOWNER.
 #[test]
+#[ignore = "needs root"]
 fn capabilities_of_programs_are_kept_whatever_their_bytes() {
     let capability = [1, 0, 0, 2, 10, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
     let mut archive = Builder::new(Vec::new());

@@ -13,6 +13,7 @@ const LAYER: &str = "dir etc | file etc/motd first | file etc/motd hello | link 
                      | gone etc/old | opaque var | file was/a/directory x | file was y | node null 1:3";
 
 #[test]
+#[ignore = "needs root"]
 fn each_kind_of_damage_is_found_and_repaired() {
     type Damage = fn(&Path);
     let damages: [(&str, Damage); 8] = [
@@ -41,6 +42,7 @@ fn each_kind_of_damage_is_found_and_repaired() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_running_container_keeps_its_files_through_a_repair() {
     let fixture = ImageFixture::new();
     let image = fixture.image("app:1", &["file damaged 1 | file intact 2"]);
@@ -54,6 +56,7 @@ fn a_running_container_keeps_its_files_through_a_repair() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_damaged_archive_is_named_and_leaves_the_layer_alone() {
     let fixture = ImageFixture::new();
     let image = fixture.image("app:1", &["file a content"]);

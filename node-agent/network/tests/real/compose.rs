@@ -19,6 +19,7 @@ fn with_all_ports(pods: &[&NetnsPod], node: u8) -> [Service; 1] {
 }
 
 #[test]
+#[ignore = "needs root, ip, nft"]
 fn one_address_leads_to_each_new_pod_on_all_ports_and_through_its_policies() {
     let (one, two, _outside) = two_nodes();
     let (client, old, new) = (one.pod("client"), one.pod("old"), two.pod("new"));
@@ -46,6 +47,7 @@ fn one_address_leads_to_each_new_pod_on_all_ports_and_through_its_policies() {
 }
 
 #[test]
+#[ignore = "needs root, ip, nft"]
 fn the_dns_address_of_docker_answers_names_without_a_suffix() {
     let node = NetnsLan::new().node();
     node.peers(&[]);

@@ -63,6 +63,7 @@ fn rules(node: &NetnsNode) -> String {
 }
 
 #[test]
+#[ignore = "needs root, ip, nft, iptables-nft"]
 fn pods_pass_firewalls_that_do_not_know_them() {
     let mut wire = NetnsLan::new();
     let scene = Scene::new(&mut wire);
@@ -91,6 +92,7 @@ fn pods_pass_firewalls_that_do_not_know_them() {
 }
 
 #[test]
+#[ignore = "needs root, ip, nft"]
 fn a_firewall_that_takes_no_rules_is_named_until_it_lets_pods_pass() {
     let mut wire = NetnsLan::new();
     let scene = Scene::new(&mut wire);
@@ -115,6 +117,7 @@ fn a_firewall_that_takes_no_rules_is_named_until_it_lets_pods_pass() {
 }
 
 #[test]
+#[ignore = "needs root, ip, nft"]
 fn the_kernel_remembers_connections_as_with_kube_proxy() {
     let mut wire = NetnsLan::new();
     let scene = Scene::new(&mut wire);

@@ -13,6 +13,7 @@ use crate::{
 };
 
 #[test]
+#[ignore = "needs root, ip, nft"]
 fn a_service_that_the_kernel_rejects_is_left_out_alone() {
     let (one, _two, _outside) = two_nodes();
     let (web, client) = (one.pod("web"), one.pod("client"));
@@ -32,6 +33,7 @@ fn a_service_that_the_kernel_rejects_is_left_out_alone() {
 }
 
 #[test]
+#[ignore = "needs root, ip, nft"]
 fn a_withheld_port_stays_with_the_machine_at_each_of_its_addresses() {
     let (one, _two, outside) = two_nodes();
     let web = one.pod("web");
@@ -61,6 +63,7 @@ fn wrapped(node: Ipv4Addr, to: Ipv4Addr, word: u8) -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "needs root, ip, nft"]
 fn the_tunnel_and_the_probe_take_packets_from_nodes_only() {
     let mut wire = NetnsLan::new();
     let [one, two] = [wire.node(), wire.node()].map(|node| node.restart_with(TunnelMode::Always));

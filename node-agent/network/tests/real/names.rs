@@ -60,6 +60,7 @@ fn by_connection(pod: &NetnsPod, name: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs root, ip, nft"]
 fn a_pod_finds_services_with_one_question_also_when_the_agent_has_started_again() {
     let mut wire = NetnsLan::new();
     let node = wire.node();
@@ -84,6 +85,7 @@ fn a_pod_finds_services_with_one_question_also_when_the_agent_has_started_again(
 }
 
 #[test]
+#[ignore = "needs root, ip, nft"]
 fn a_name_server_of_the_machine_and_ours_leave_each_other_alone() {
     let mut wire = NetnsLan::new();
     let node = wire.node();
@@ -104,6 +106,7 @@ fn a_name_server_of_the_machine_and_ours_leave_each_other_alone() {
 
 /// A resolver repeats a lost query only after 5 s.
 #[test]
+#[ignore = "needs root, ip, nft"]
 fn the_first_packet_of_a_new_pod_is_not_lost() {
     let mut wire = NetnsLan::new();
     let node = wire.node();

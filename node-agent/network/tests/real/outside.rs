@@ -29,6 +29,7 @@ fn lead(outside: &TestNetns, to: &str) {
 }
 
 #[test]
+#[ignore = "needs root, ip, nft"]
 fn services_are_served_at_addresses_outside_of_the_cluster() {
     let (one, two, outside) = two_nodes();
     let (a, c) = (one.pod("a"), two.pod("c"));
@@ -58,6 +59,7 @@ fn services_are_served_at_addresses_outside_of_the_cluster() {
 }
 
 #[test]
+#[ignore = "needs root, ip, nft"]
 fn a_service_of_another_proxy_is_left_alone() {
     let (one, _two, _outside) = two_nodes();
     let (a, b) = (one.pod("a"), one.pod("b"));
@@ -70,6 +72,7 @@ fn a_service_of_another_proxy_is_left_alone() {
 }
 
 #[test]
+#[ignore = "needs root, ip, nft"]
 fn any_port_can_be_one_of_the_node() {
     let (one, two, outside) = two_nodes();
     let c = two.pod("c");

@@ -51,6 +51,7 @@ fn reaches(from: &NetnsPod, to: &NetnsPod) -> bool {
 }
 
 #[test]
+#[ignore = "needs root, ip, nft"]
 fn an_isolated_pod_is_reached_by_whom_a_policy_names() {
     let (one, two, outside) = two_nodes();
     let (web, near, far, other) = (one.pod("web"), one.pod("near"), two.pod("far"), two.pod("other"));
@@ -83,6 +84,7 @@ fn an_isolated_pod_is_reached_by_whom_a_policy_names() {
 }
 
 #[test]
+#[ignore = "needs root, ip, nft"]
 fn an_isolated_pod_speaks_to_whom_a_policy_names_also_through_services() {
     let (one, two, outside) = two_nodes();
     let (client, web, far) = (one.pod("client"), one.pod("web"), two.pod("far"));
@@ -108,6 +110,7 @@ fn an_isolated_pod_speaks_to_whom_a_policy_names_also_through_services() {
 }
 
 #[test]
+#[ignore = "needs root, ip, nft"]
 fn thousands_of_exceptions_and_ports_are_enforced_also_after_a_restart() {
     let (mut one, _two, _outside) = two_nodes();
     let (web, a, b) = (one.pod("web"), one.pod("a"), one.pod("b"));
@@ -131,6 +134,7 @@ fn thousands_of_exceptions_and_ports_are_enforced_also_after_a_restart() {
 }
 
 #[test]
+#[ignore = "needs root, ip, nft"]
 fn an_agent_that_starts_again_keeps_pods_isolated() {
     let (one, _two, _outside) = two_nodes();
     let (web, near) = (one.pod("web"), one.pod("near"));
@@ -147,6 +151,7 @@ fn an_agent_that_starts_again_keeps_pods_isolated() {
 }
 
 #[test]
+#[ignore = "needs root, ip, nft"]
 fn peers_come_and_go_and_those_that_left_during_a_restart_are_gone() {
     let (one, _two, _outside) = two_nodes();
     let (web, a, b) = (one.pod("web"), one.pod("a"), one.pod("b"));

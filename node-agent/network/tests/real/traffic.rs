@@ -51,6 +51,7 @@ pub fn two_nodes() -> (NetnsNode, NetnsNode, TestNetns) {
 }
 
 #[test]
+#[ignore = "needs root, ip, nft"]
 fn pods_reach_each_other_as_themselves_wherever_they_run() {
     let (one, two, _outside) = two_nodes();
     let (a, b, c) = (one.pod("a"), one.pod("b"), two.pod("c"));
@@ -64,6 +65,7 @@ fn pods_reach_each_other_as_themselves_wherever_they_run() {
 }
 
 #[test]
+#[ignore = "needs root, ip, nft"]
 fn a_service_is_reached_from_pods_and_machines_and_refuses_without_endpoints() {
     let (one, two, _outside) = two_nodes();
     let (a, c) = (one.pod("a"), two.pod("c"));
@@ -77,6 +79,7 @@ fn a_service_is_reached_from_pods_and_machines_and_refuses_without_endpoints() {
 }
 
 #[test]
+#[ignore = "needs root, ip, nft"]
 fn a_node_port_is_at_the_addresses_of_every_machine() {
     let (one, two, outside) = two_nodes();
     let c = two.pod("c");
@@ -89,6 +92,7 @@ fn a_node_port_is_at_the_addresses_of_every_machine() {
 }
 
 #[test]
+#[ignore = "needs root, ip, nft"]
 fn a_node_port_is_at_localhost_wherever_its_pods_are() {
     let (mut wire, number) = (NetnsLan::new(), 3);
     let (one, two, far) = (wire.node(), wire.node(), node_far_away(&mut wire, number));
@@ -111,6 +115,7 @@ fn a_node_port_is_at_localhost_wherever_its_pods_are() {
 
 /// CVE-2020-8558: where links carry what comes from the loopback, neighbours can send to it, unless that is forbidden.
 #[test]
+#[ignore = "needs root, ip, nft"]
 fn neighbours_do_not_reach_what_listens_at_the_loopback() {
     let (one, two, outside) = two_nodes();
     let c = two.pod("c");
@@ -131,6 +136,7 @@ fn wishes(host_ip: Option<Ipv4Addr>, host_port: u16) -> PodNetworkSettings {
 }
 
 #[test]
+#[ignore = "needs root, ip, nft"]
 fn a_port_of_the_machine_leads_to_its_pod_from_everywhere_or_at_one_address() {
     let (one, _two, outside) = two_nodes();
     one.services(&[]);
@@ -148,6 +154,7 @@ fn a_port_of_the_machine_leads_to_its_pod_from_everywhere_or_at_one_address() {
 }
 
 #[test]
+#[ignore = "needs root, ip, nft"]
 fn an_agent_that_starts_again_serves_all_the_time() {
     let (one, two, outside) = two_nodes();
     let (a, c) = (one.pod_with("a", wishes(None, 8000)), two.pod("c"));
@@ -168,6 +175,7 @@ fn an_agent_that_starts_again_serves_all_the_time() {
 }
 
 #[test]
+#[ignore = "needs root, ip, nft"]
 fn rules_that_somebody_has_broken_are_made_again() {
     let (one, two, _outside) = two_nodes();
     let (a, c) = (one.pod("a"), two.pod("c"));
@@ -188,6 +196,7 @@ fn rules_that_somebody_has_broken_are_made_again() {
 }
 
 #[test]
+#[ignore = "needs root, ip, nft"]
 fn rules_come_back_by_themselves() {
     let (one, two, _outside) = two_nodes();
     let (a, c) = (one.pod("a"), two.pod("c"));
@@ -207,6 +216,7 @@ fn rules_come_back_by_themselves() {
 }
 
 #[test]
+#[ignore = "needs root, ip, nft"]
 fn a_connection_that_begins_amid_a_change_is_not_refused() {
     let (one, two, outside) = two_nodes();
     let (a, c) = (one.pod("a"), two.pod("c"));
@@ -222,6 +232,7 @@ fn a_connection_that_begins_amid_a_change_is_not_refused() {
 }
 
 #[test]
+#[ignore = "needs root, ip, nft"]
 fn routes_to_nodes_that_left_while_nobody_looked_are_taken_away() {
     let (one, two, _outside) = two_nodes();
     let routed = |node: &NetnsNode| node.space.sh("ip route").contains("10.244.2.0/24 via 192.0.2.2");
@@ -240,6 +251,7 @@ fn routes_to_nodes_that_left_while_nobody_looked_are_taken_away() {
 }
 
 #[test]
+#[ignore = "needs root, ip, nft"]
 fn links_are_as_wide_as_that_of_the_machine_and_are_mended() {
     let mut wire = NetnsLan::new();
     let one = wire.node();
@@ -256,6 +268,7 @@ fn links_are_as_wide_as_that_of_the_machine_and_are_mended() {
 }
 
 #[test]
+#[ignore = "needs root, ip, nft"]
 fn a_link_that_goes_while_it_is_removed_is_removed() {
     let mut wire = NetnsLan::new();
     let one = wire.node();
@@ -267,6 +280,7 @@ fn a_link_that_goes_while_it_is_removed_is_removed() {
 }
 
 #[test]
+#[ignore = "needs root, ip, nft"]
 fn nothing_is_left_when_it_is_torn_down() {
     let mut wire = NetnsLan::new();
     let (one, two) = (wire.node(), wire.node());
@@ -290,6 +304,7 @@ fn answering(from: &TestNetns, to: &str) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "needs root, ip, nft"]
 fn each_endpoint_gets_its_share_also_where_slots_are_empty() {
     let (one, _two, _outside) = two_nodes();
     let names = ["a", "b", "c", "d", "e"];
@@ -307,6 +322,7 @@ fn each_endpoint_gets_its_share_also_where_slots_are_empty() {
 }
 
 #[test]
+#[ignore = "needs root, ip, nft"]
 fn a_client_comes_back_to_its_endpoint_until_it_is_gone() {
     let (one, two, outside) = two_nodes();
     let pods = [one.pod("a"), one.pod("b"), two.pod("c")];
@@ -334,6 +350,7 @@ fn a_client_comes_back_to_its_endpoint_until_it_is_gone() {
 }
 
 #[test]
+#[ignore = "needs root, ip, nft"]
 fn what_comes_from_outside_stays_where_a_local_policy_says_so() {
     let (one, two, outside) = two_nodes();
     let (a, c) = (one.pod("a"), two.pod("c"));
@@ -349,6 +366,7 @@ fn what_comes_from_outside_stays_where_a_local_policy_says_so() {
 }
 
 #[test]
+#[ignore = "needs root, ip, nft"]
 fn datagrams_leave_endpoints_that_are_gone() {
     let (one, two, _outside) = two_nodes();
     let (a, b, c) = (one.pod("a"), one.pod("b"), two.pod("c"));
@@ -365,6 +383,7 @@ fn datagrams_leave_endpoints_that_are_gone() {
 }
 
 #[test]
+#[ignore = "needs root, ip, nft"]
 fn pods_of_a_node_behind_a_router_are_reached_through_a_tunnel() {
     let mut wire = NetnsLan::new();
     let (one, two) = (wire.node(), wire.node());

@@ -18,6 +18,7 @@ fn has_tunnel(node: &NetnsNode) -> bool {
 }
 
 #[test]
+#[ignore = "needs root, ip, nft"]
 fn nodes_find_out_that_the_network_between_them_drops_what_pods_send() {
     let mut wire = NetnsLan::new();
     let (one, two) = (wire.node(), wire.node());
@@ -50,6 +51,7 @@ fn nodes_find_out_that_the_network_between_them_drops_what_pods_send() {
 }
 
 #[test]
+#[ignore = "needs root, ip, nft"]
 fn a_tunnel_may_be_asked_for_or_ruled_out() {
     let mut wire = NetnsLan::new();
     let (one, two) = (wire.node().restart_with(TunnelMode::Always), wire.node().restart_with(TunnelMode::Always));
@@ -70,6 +72,7 @@ fn a_tunnel_may_be_asked_for_or_ruled_out() {
 }
 
 #[test]
+#[ignore = "needs root, ip, nft"]
 fn what_goes_through_a_tunnel_comes_back_through_it_and_fits() {
     let mut wire = NetnsLan::new();
     let (one, outside) = (wire.node(), wire.machine());
@@ -92,6 +95,7 @@ fn what_goes_through_a_tunnel_comes_back_through_it_and_fits() {
 }
 
 #[test]
+#[ignore = "needs root, ip, nft"]
 fn a_node_with_another_address_has_another_end_of_the_tunnel() {
     let mut wire = NetnsLan::new();
     let one = wire.node();

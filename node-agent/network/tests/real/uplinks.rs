@@ -33,6 +33,7 @@ fn guarded() -> (NetnsNode, NetnsNode, NetnsPod, TestNetns) {
 }
 
 #[test]
+#[ignore = "needs root, ip, nft"]
 fn another_machine_reaches_only_published_ports_unless_the_filter_is_off() {
     let (one, two, web, outside) = guarded();
     let backyard = TestNetns::new();
@@ -58,6 +59,7 @@ fn another_machine_reaches_only_published_ports_unless_the_filter_is_off() {
 }
 
 #[test]
+#[ignore = "needs root, ip, nft"]
 fn a_node_with_several_addresses_sends_to_pods_from_the_one_that_others_know() {
     let (_one, two, _web, _outside) = guarded();
     two.space.sh("ip addr add 203.0.113.2/32 dev eth0 && ip route add 10.96.0.0/16 via 192.0.2.254 src 203.0.113.2");
@@ -65,6 +67,7 @@ fn a_node_with_several_addresses_sends_to_pods_from_the_one_that_others_know() {
 }
 
 #[test]
+#[ignore = "needs root, ip, nft"]
 fn nobody_passes_for_a_pod_whatever_rp_filter_says() {
     let (one, two, web, outside) = guarded();
     let (near, forger, far) = (one.pod("near"), one.pod("forger"), two.pod("far"));
@@ -95,6 +98,7 @@ fn nobody_passes_for_a_pod_whatever_rp_filter_says() {
 }
 
 #[test]
+#[ignore = "needs root, ip, nft"]
 fn a_node_that_encrypts_everything_sends_nothing_for_pods_in_plain_text_whatever_its_routes() {
     let (one, _two, web, outside) = guarded();
     outside.sh("ip addr add 10.244.9.2/32 dev lo && ip route add 10.244.1.0/24 via 192.0.2.1");
@@ -114,6 +118,7 @@ fn a_node_that_encrypts_everything_sends_nothing_for_pods_in_plain_text_whatever
 }
 
 #[test]
+#[ignore = "needs root, ip, nft"]
 fn settings_routes_and_rules_that_another_program_changes_are_restored() {
     let (one, two, web, _outside) = guarded();
     let (client, address) = (two.pod("client"), web.address);
@@ -135,6 +140,7 @@ fn settings_routes_and_rules_that_another_program_changes_are_restored() {
 }
 
 #[test]
+#[ignore = "needs root, ip, nft"]
 fn routing_that_cannot_be_repaired_is_the_condition_of_the_node() {
     let (one, _two, _web, _outside) = guarded();
     for (damage, cure, words) in [

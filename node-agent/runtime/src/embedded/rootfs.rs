@@ -94,6 +94,7 @@ mod tests {
     use crate::Mount;
 
     #[test]
+    #[ignore = "needs root"]
     fn the_working_directory_is_made_where_the_container_will_see_it() {
         let place = tempfile::tempdir().unwrap();
         let [root, volume, fixed] = ["root", "volume", "fixed"].map(|name| place.path().join(name));

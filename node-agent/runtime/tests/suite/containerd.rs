@@ -230,6 +230,7 @@ impl TestedRuntime for ContainerdSubject {
 contract::suite!(ContainerdSubject, #[ignore = "needs root, busybox, containerd"]);
 
 #[tokio::test]
+#[ignore = "needs root, busybox, containerd"]
 async fn it_says_who_it_is_and_gives_addresses() {
     let world = RuntimeFixture::<ContainerdSubject>::new().await;
     let cri = &world.runtime.cri;
@@ -247,6 +248,7 @@ async fn it_says_who_it_is_and_gives_addresses() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox, containerd"]
 async fn nodes_see_their_own_pods_only() {
     let world = RuntimeFixture::<ContainerdSubject>::with_sandbox().await;
     let other = ContainerdSubject::open(world.runtime.daemon.clone(), "other").await;
@@ -258,6 +260,7 @@ async fn nodes_see_their_own_pods_only() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox, containerd"]
 async fn a_runtime_that_restarts_is_found_again() {
     let world = RuntimeFixture::<ContainerdSubject>::with_sandbox().await;
     world
@@ -281,6 +284,7 @@ async fn a_runtime_that_restarts_is_found_again() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox, containerd"]
 async fn a_sandbox_that_has_ended_is_told() {
     let world = RuntimeFixture::<ContainerdSubject>::with_sandbox().await;
     let cri = &world.runtime.cri;
@@ -300,6 +304,7 @@ async fn a_sandbox_that_has_ended_is_told() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox, containerd"]
 async fn images_are_asked_for_and_missing_ones_told() {
     let world = RuntimeFixture::<ContainerdSubject>::new().await;
     let cri = &world.runtime.cri;
@@ -316,6 +321,7 @@ async fn images_are_asked_for_and_missing_ones_told() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox, containerd"]
 async fn images_are_listed_with_who_uses_them_and_go_when_nobody_does() {
     let world = RuntimeFixture::<ContainerdSubject>::with_sandbox().await;
     let cri = &world.runtime.cri;
@@ -335,6 +341,7 @@ async fn images_are_listed_with_who_uses_them_and_go_when_nobody_does() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox, containerd"]
 async fn users_are_looked_up_in_the_image() {
     let world = RuntimeFixture::<ContainerdSubject>::with_sandbox().await;
     let who = async |user: Option<&str>, group| {
@@ -355,6 +362,7 @@ async fn users_are_looked_up_in_the_image() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox, containerd"]
 async fn somebody_may_hold_the_streams_of_commands_and_containers() {
     let world = RuntimeFixture::<ContainerdSubject>::with_sandbox().await;
     let reading = |spec: ContainerSpec| ContainerSpec { stdin: true, stdin_once: true, ..spec };
@@ -405,6 +413,7 @@ async fn somebody_may_hold_the_streams_of_commands_and_containers() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox, containerd"]
 async fn what_stands_in_the_way_is_removed() {
     let world = RuntimeFixture::<ContainerdSubject>::with_sandbox().await;
     let spec = world.container("main", "sleep 600");
@@ -421,6 +430,7 @@ async fn what_stands_in_the_way_is_removed() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox, containerd"]
 async fn long_logs_are_moved_away() {
     let world = RuntimeFixture::<ContainerdSubject>::with_sandbox().await;
     let script = "seq 1 300000; touch /tmp/half; while ! test -e /tmp/go; do sleep 0.05; done; echo end";
@@ -443,6 +453,7 @@ async fn long_logs_are_moved_away() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox, containerd"]
 async fn nobody_at_the_socket_is_a_clear_error() {
     let error = CriClient::connect(Path::new("/nonexistent/c.sock"), "n1").await.unwrap_err();
     assert!(error.0.contains("/nonexistent/c.sock") && error.0.contains("No such file"), "{error}");

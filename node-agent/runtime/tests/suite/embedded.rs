@@ -80,6 +80,7 @@ impl TestedRuntime for EmbeddedSubject {
 contract::suite!(EmbeddedSubject, #[ignore = "needs root, busybox"]);
 
 #[tokio::test]
+#[ignore = "needs root, busybox"]
 async fn its_network_is_empty_and_signals_are_told() {
     let world = RuntimeFixture::<EmbeddedSubject>::with_sandbox().await;
     let (_, said) = world.run(|spec| spec.args = crate::world::words("grep -c : /proc/net/dev")).await;
@@ -92,6 +93,7 @@ async fn its_network_is_empty_and_signals_are_told() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox"]
 async fn usage_follows_starts_and_exits() {
     let world = RuntimeFixture::<EmbeddedSubject>::with_sandbox().await;
     assert_eq!(world.runtime.usage().await.len(), 0);
@@ -105,6 +107,7 @@ async fn usage_follows_starts_and_exits() {
 /// Stops the service like a service manager that knows its services by their cgroups, in each hierarchy that this
 /// machine uses for that.
 #[tokio::test]
+#[ignore = "needs root, busybox"]
 async fn a_pod_outlives_the_service_that_started_it() {
     let roots = ["/sys/fs/cgroup", "/sys/fs/cgroup/systemd", "/sys/fs/cgroup/unified"].map(Path::new);
     let is_for_services = |root: &&&Path| root.join("cgroup.procs").exists();
@@ -128,6 +131,7 @@ async fn a_pod_outlives_the_service_that_started_it() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox"]
 async fn programs_begin_with_no_signal_ignored_or_blocked() {
     use nix::sys::signal::{SigHandler, Signal, signal};
     use tokio::io::AsyncReadExt;
@@ -157,6 +161,7 @@ async fn programs_begin_with_no_signal_ignored_or_blocked() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox"]
 async fn a_sandbox_whose_shim_died_is_cleaned_up() {
     let world = RuntimeFixture::<EmbeddedSubject>::with_sandbox().await;
     world.runtime.start(&world.container("main", "sleep 600")).await.unwrap();
@@ -184,6 +189,7 @@ async fn a_sandbox_whose_shim_died_is_cleaned_up() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox"]
 async fn what_cannot_be_kept_is_refused_by_the_name_of_its_field() {
     let world = RuntimeFixture::<EmbeddedSubject>::new().await;
     let sysctls = |name: &str| [(name.to_owned(), "20000 30000".to_owned())].into();
@@ -208,6 +214,7 @@ async fn what_cannot_be_kept_is_refused_by_the_name_of_its_field() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox"]
 async fn a_mount_can_be_read_only_with_all_that_is_below_it() {
     let world = RuntimeFixture::<EmbeddedSubject>::with_sandbox().await;
     let (source, below) = (world.directory.path().join("data"), world.directory.path().join("data/below"));
@@ -236,6 +243,7 @@ async fn a_mount_can_be_read_only_with_all_that_is_below_it() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox"]
 async fn a_container_that_joins_sees_the_processes_of_its_target() {
     let world = RuntimeFixture::<EmbeddedSubject>::with_sandbox().await;
     world.runtime.start(&world.container("main", "sleep 600")).await.unwrap();
@@ -257,6 +265,7 @@ async fn a_container_that_joins_sees_the_processes_of_its_target() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox"]
 async fn amounts_change_while_a_container_runs() {
     let world = RuntimeFixture::<EmbeddedSubject>::with_sandbox().await;
     let amounts = |quota: i64, memory: i64| Resources {

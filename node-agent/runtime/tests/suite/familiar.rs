@@ -32,6 +32,7 @@ async fn until(what: &str, is_so: impl Fn() -> bool) {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox"]
 async fn a_command_is_as_confined_as_its_container() {
     let world = RuntimeFixture::<EmbeddedSubject>::with_sandbox().await;
     // Without a shell, because some drop privileges that they do not need.
@@ -68,6 +69,7 @@ async fn a_command_is_as_confined_as_its_container() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox"]
 async fn a_command_without_a_limit_has_none() {
     let world = RuntimeFixture::<EmbeddedSubject>::with_sandbox().await;
     world.runtime.start(&world.container("main", "sleep 600")).await.unwrap();
@@ -77,6 +79,7 @@ async fn a_command_without_a_limit_has_none() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox"]
 async fn containers_share_their_processes_when_the_pod_asks_for_it() {
     let world = RuntimeFixture::<EmbeddedSubject>::new().await;
     world.runtime.create_sandbox(&SandboxSpec { share_pid: true, ..world.sandbox() }).await.unwrap();
@@ -107,6 +110,7 @@ async fn containers_share_their_processes_when_the_pod_asks_for_it() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox"]
 async fn whoever_runs_a_program_can_open_its_output_by_name() {
     let world = RuntimeFixture::<EmbeddedSubject>::with_sandbox().await;
     let script = words("echo out > /dev/stdout; echo err > /proc/self/fd/2");
@@ -129,6 +133,7 @@ async fn whoever_runs_a_program_can_open_its_output_by_name() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox"]
 async fn root_of_a_pod_may_be_nobody_on_the_machine() {
     let world = RuntimeFixture::<EmbeddedSubject>::new().await;
     world.runtime.create_sandbox(&SandboxSpec { own_users: true, ..world.sandbox() }).await.unwrap();
@@ -181,6 +186,7 @@ async fn root_of_a_pod_may_be_nobody_on_the_machine() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox"]
 async fn a_working_directory_need_not_be_in_the_image() {
     let world = RuntimeFixture::<EmbeddedSubject>::with_sandbox().await;
     let (code, said) = world
@@ -194,6 +200,7 @@ async fn a_working_directory_need_not_be_in_the_image() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox"]
 async fn low_ports_and_ping_are_for_all_users_of_a_pod() {
     let world = RuntimeFixture::<EmbeddedSubject>::with_sandbox().await;
     let script = "cat /proc/sys/net/ipv4/ip_unprivileged_port_start /proc/sys/net/ipv4/ping_group_range";
@@ -203,6 +210,7 @@ async fn low_ports_and_ping_are_for_all_users_of_a_pod() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox"]
 async fn privileged_containers_have_the_machines_devices() {
     let world = RuntimeFixture::<EmbeddedSubject>::with_sandbox().await;
     let count = |privileged: bool| {
@@ -227,6 +235,7 @@ async fn privileged_containers_have_the_machines_devices() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox"]
 async fn a_device_is_used_by_whoever_was_given_it_and_nobody_else() {
     let world = RuntimeFixture::<EmbeddedSubject>::with_sandbox().await;
     let device = Path::new("/dev/loop-control");
@@ -241,6 +250,7 @@ async fn a_device_is_used_by_whoever_was_given_it_and_nobody_else() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox"]
 async fn a_pod_may_bring_its_own_devices() {
     let world = RuntimeFixture::<EmbeddedSubject>::with_sandbox().await;
     let source = world.directory.path().join("dev");
@@ -268,6 +278,7 @@ async fn a_pod_may_bring_its_own_devices() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox"]
 async fn a_pod_is_bounded_as_a_whole() {
     let world = RuntimeFixture::<EmbeddedSubject>::new().await;
     let resources = Resources { cpu_shares: Some(700), memory_limit_bytes: Some(64 << 20), ..Resources::default() };
@@ -292,6 +303,7 @@ async fn a_pod_is_bounded_as_a_whole() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox"]
 async fn images_may_name_any_signal_to_end_with() {
     let world = RuntimeFixture::<EmbeddedSubject>::with_sandbox().await;
     for (name, signal, number) in [("real", "SIGRTMIN+3", 37), ("usual", "SIGUSR1", 10)] {
@@ -309,6 +321,7 @@ async fn images_may_name_any_signal_to_end_with() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox"]
 async fn makers_of_devices_may_finish_a_container() {
     let world = RuntimeFixture::<EmbeddedSubject>::with_sandbox().await;
     let script = format!("cat > {}/told", world.directory.path().join("rootfs").display());
@@ -324,6 +337,7 @@ async fn makers_of_devices_may_finish_a_container() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox"]
 async fn huge_pages_have_a_bound_where_the_machine_counts_them() {
     let world = RuntimeFixture::<EmbeddedSubject>::with_sandbox().await;
     let counts = fs::read_to_string("/sys/fs/cgroup/cgroup.controllers").is_ok_and(|all| all.contains("hugetlb"))
@@ -343,6 +357,7 @@ async fn huge_pages_have_a_bound_where_the_machine_counts_them() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox"]
 async fn a_host_name_that_is_too_long_is_refused_with_what_to_change() {
     let world = RuntimeFixture::<EmbeddedSubject>::new().await;
     let named = |length| SandboxSpec { hostname: "a".repeat(length), ..world.sandbox() };
@@ -354,6 +369,7 @@ async fn a_host_name_that_is_too_long_is_refused_with_what_to_change() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox"]
 async fn later_mounts_travel_as_far_as_each_container_asks() {
     let world = RuntimeFixture::<EmbeddedSubject>::with_sandbox().await;
     let shared = world.directory.path().join("shared");
@@ -393,6 +409,7 @@ async fn later_mounts_travel_as_far_as_each_container_asks() {
 
 /// As the node plugins of most CSI drivers are.
 #[tokio::test]
+#[ignore = "needs root, busybox"]
 async fn a_container_that_shares_one_mount_covers_nothing_of_the_machine_with_its_others() {
     let world = RuntimeFixture::<EmbeddedSubject>::new().await;
     world.runtime.create_sandbox(&SandboxSpec { host_network: true, ..world.sandbox() }).await.unwrap();

@@ -252,6 +252,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn a_thread_has_its_former_priority_after_a_pause() {
         let niceness = || RaisedPriority::begin().niceness_before;
         set_niceness(3);

@@ -137,6 +137,7 @@ fn a_round_that_is_cut_off_at_any_record_changes_no_standby_and_costs_no_full_co
 }
 
 #[test]
+#[ignore = "needs root, chattr"]
 fn a_round_that_was_committed_is_completed_before_a_promotion() {
     let mut disks = TwoDisks::new();
     disks.write("second");

@@ -80,6 +80,7 @@ fn only_changed_blocks_are_sent_and_holes_stay_holes() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn names_links_and_attributes_follow_every_change() {
     let mut scene = MirrorScene::new();
     let (from, mut seed) = (scene.from.clone(), 1_u64);
@@ -128,6 +129,7 @@ fn settled_files_are_skipped_until_they_change_or_trade_places() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_damaged_copy_and_a_device_are_refused() {
     let mut scene = MirrorScene::new();
     fs::write(scene.from.join("file"), "right").unwrap();

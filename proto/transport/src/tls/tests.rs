@@ -71,6 +71,7 @@ fn handshake(trust: ServerTrust, address: &str) -> Result<(), TlsFailure> {
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn every_curve_signs_with_every_hash_and_only_for_its_own_key() {
     let made = Certificates::new();
     for key in ["P-256", "P-384", "P-521"].map(curve) {
@@ -87,6 +88,7 @@ fn every_curve_signs_with_every_hash_and_only_for_its_own_key() {
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn a_certificate_that_is_marked_as_a_ca_passes_all_other_checks() {
     let made = Certificates::new();
     let key = curve("P-256");
@@ -110,6 +112,7 @@ fn a_certificate_that_is_marked_as_a_ca_passes_all_other_checks() {
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn a_refusal_says_what_is_wrong() {
     let made = Certificates::new();
     made.make("ca", RSA);
@@ -131,6 +134,7 @@ fn a_refusal_says_what_is_wrong() {
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn a_trusted_certificate_is_the_servers_own_in_its_time_and_for_its_names() {
     let made = Certificates::new();
     made.make("own", &format!("{} {NAME}", curve("P-256")));
@@ -155,6 +159,7 @@ fn a_trusted_certificate_is_the_servers_own_in_its_time_and_for_its_names() {
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn a_server_may_have_any_key_but_a_short_one() {
     let made = Certificates::new();
     let with_key = |key: &str| {

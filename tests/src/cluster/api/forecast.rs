@@ -18,6 +18,7 @@ fn deployment(n_replicas: u32, cpu: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn a_plan_tells_what_comes_and_changes_nothing() {
     let cluster = LabCluster::up(1, 2);
     let file = cluster.directory().join("web.json");

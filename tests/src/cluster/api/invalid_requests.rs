@@ -3,6 +3,7 @@
 use crate::cluster::harness::{LabCluster, hello_manifest, text};
 
 #[test]
+#[ignore = "needs root, cluster, kubectl"]
 fn mistakes_are_named_and_nothing_is_half_applied() {
     let cluster = LabCluster::up(1, 0);
     let good = "{apiVersion: v1, kind: ConfigMap, metadata: {name: good}, data: {a: b}}";
@@ -56,6 +57,7 @@ fn mistakes_are_named_and_nothing_is_half_applied() {
 
 /// The reader closes the pipe early, as in `copepod get crd -o json | head -1`.
 #[test]
+#[ignore = "needs root, cluster"]
 fn a_verb_ends_quietly_when_nobody_reads_what_it_says() {
     use std::{os::unix::process::ExitStatusExt, process::Stdio};
     let cluster = LabCluster::up(1, 0);
@@ -70,6 +72,7 @@ fn a_verb_ends_quietly_when_nobody_reads_what_it_says() {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn up_refuses_what_it_did_not_make() {
     let cluster = LabCluster::up(1, 0);
     let said = cluster.fails(&["up", "--servers", "1", "--nodes", "0", "--mirror", "nonsense"]);

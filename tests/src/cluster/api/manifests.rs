@@ -33,6 +33,7 @@ spec:
 ";
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn custom_resources_come_with_their_definitions() {
     let cluster = LabCluster::up(1, 0);
     let directory = cluster.directory().join("manifests");
@@ -78,6 +79,7 @@ fn custom_resources_come_with_their_definitions() {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn a_pod_comes_with_what_admission_looks_for() {
     let cluster = LabCluster::up(1, 0);
     let pod = "{apiVersion: v1, kind: Pod, metadata: {name: web, namespace: shop}, spec: {serviceAccountName: web, \
@@ -95,6 +97,7 @@ fn a_pod_comes_with_what_admission_looks_for() {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn kustomizations_are_built_by_whoever_can() {
     let cluster = LabCluster::up(1, 0);
     let directory = cluster.directory().join("overlay");

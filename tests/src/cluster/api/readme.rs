@@ -37,6 +37,7 @@ fn shell(cluster: &LabCluster, directory: &Path, script: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs root, cluster, kubectl"]
 fn the_commands_of_the_get_started_pages_work() {
     let cluster = LabCluster::up(3, 3);
     cluster.ok(&["apply", "-f", &format!("{ROOT}/manifests/hello.yaml")]);

@@ -28,6 +28,7 @@ fn manifest(kind: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn refused_pods_are_told_and_come_when_the_quota_allows_them() {
     let cluster = LabCluster::up(1, 1);
     let quota = |pods: u32| {

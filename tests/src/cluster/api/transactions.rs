@@ -14,6 +14,7 @@ fn last(history: &str) -> &str {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn a_directory_is_pruned_and_that_is_undone_under_another_leader() {
     let cluster = LabCluster::up(3, 0);
     let directory = cluster.directory().join("app");
@@ -55,6 +56,7 @@ fn a_directory_is_pruned_and_that_is_undone_under_another_leader() {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn a_bundle_beyond_one_transaction_is_checked_whole_before_its_parts_are_applied() {
     let cluster = LabCluster::up(1, 0);
     let file = cluster.directory().join("bundle.yaml");
@@ -75,6 +77,7 @@ fn a_bundle_beyond_one_transaction_is_checked_whole_before_its_parts_are_applied
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn waiting_ends_with_readiness_or_with_the_reason() {
     let cluster = LabCluster::up(1, 1);
     let file = cluster.directory().join("web.yaml");

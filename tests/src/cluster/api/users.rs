@@ -45,6 +45,7 @@ fn until_all_end(cluster: &LabCluster, streams: impl IntoIterator<Item = Child>)
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn a_user_works_in_one_namespace_until_access_is_withdrawn() {
     let cluster = LabCluster::up(3, 1);
     let directory = tempfile::tempdir().unwrap();

@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 use crate::cluster::harness::{BUSYBOX, LabCluster};
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn the_cause_is_told_with_the_last_words() {
     let cluster = LabCluster::up(1, 1);
     let pod = |name: &str, more: Value| {

@@ -52,6 +52,7 @@ fn workload(kind: &str, name: &str, replicas: u32, script: &str) -> Value {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn a_member_of_one_namespace_needs_no_kubectl() {
     let cluster = LabCluster::up(1, 2);
     let admin = Member { cluster: &cluster, flags: Vec::new() };

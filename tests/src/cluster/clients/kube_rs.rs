@@ -72,6 +72,7 @@ fn map(name: &str, words: &str) -> ConfigMap {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn kube_rs_watches_reflects_controls_and_elects() {
     let cluster = LabCluster::up(1, 0);
     in_time(async {

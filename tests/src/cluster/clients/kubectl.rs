@@ -8,12 +8,13 @@ use crate::cluster::{
 };
 
 #[test]
-#[ignore = "long: the same verbs with a second kubectl"]
+#[ignore = "long: the same verbs with a second kubectl; needs root, cluster, kubectl"]
 fn the_machines_kubectl_works_unchanged() {
     every_verb("kubectl".as_ref());
 }
 
 #[test]
+#[ignore = "needs root, cluster, kubectl, pip"]
 fn the_newest_kubectl_works_unchanged() {
     every_verb(&installed().join("bin/kubectl"));
 }

@@ -34,6 +34,7 @@ fn confirm(browser: &Browser, plan: &str, verb: &str) {
 }
 
 #[test]
+#[ignore = "needs root, cluster, chromium"]
 fn a_team_pastes_changes_rolls_back_stops_and_starts_its_application() {
     let cluster = LabCluster::up(1, 1);
     cluster.ok(&["create", "namespace", "team"]);

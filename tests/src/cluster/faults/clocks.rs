@@ -7,6 +7,7 @@ use copepod_api::Timestamp;
 use crate::cluster::harness::{LabCluster, clock, run, string, text};
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn a_wrong_clock_is_named_and_leaves_no_harm() {
     let cluster = LabCluster::up(1, 2);
     cluster.ok(&["create", "configmap", "before"]);

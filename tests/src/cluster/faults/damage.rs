@@ -54,6 +54,7 @@ fn refusal(cluster: &LabCluster) -> String {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn a_server_with_a_damaged_lost_or_outdated_log_rejoins_by_itself() {
     let cluster = LabCluster::up(3, 1);
     cluster.apply(&hello_manifest(1, "hello"));
@@ -106,6 +107,7 @@ fn a_server_with_a_damaged_lost_or_outdated_log_rejoins_by_itself() {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn the_only_server_names_each_damaged_file_and_a_cure_that_keeps_its_data() {
     let cluster = LabCluster::up(1, 0);
     write(&cluster, "kept");
@@ -143,6 +145,7 @@ fn the_only_server_names_each_damaged_file_and_a_cure_that_keeps_its_data() {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn a_server_whose_state_differs_is_named_by_an_alert() {
     const MARKER: &str = "a-text-that-only-this-object-has";
     let cluster = LabCluster::up(3, 1);

@@ -24,6 +24,7 @@ fn dns_processes() -> Vec<String> {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn names_resolve_without_the_agent_and_a_dead_or_frozen_server_is_replaced() {
     let cluster = LabCluster::up(1, 1);
     let add_service = |name: &str, address: &str| {

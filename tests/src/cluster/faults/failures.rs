@@ -10,6 +10,7 @@ use nix::{
 use crate::cluster::harness::{HttpLoad, LabCluster, fetch, hello_manifest, string, text};
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn the_leader_dies_during_a_rollout_and_the_rollout_goes_on() {
     let cluster = LabCluster::up(3, 3);
     cluster.apply(&hello_manifest(6, "one"));
@@ -37,6 +38,7 @@ fn the_leader_dies_during_a_rollout_and_the_rollout_goes_on() {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn all_servers_are_killed_and_nothing_acknowledged_is_lost() {
     let cluster = LabCluster::up(3, 2);
     cluster.apply(&hello_manifest(2, "hello"));
@@ -65,6 +67,7 @@ fn all_servers_are_killed_and_nothing_acknowledged_is_lost() {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn the_pods_of_a_dead_node_are_replaced() {
     let cluster = LabCluster::up(3, 3);
     cluster.apply(&hello_manifest(6, "hello"));
@@ -86,6 +89,7 @@ fn the_pods_of_a_dead_node_are_replaced() {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn a_node_that_was_cut_off_stops_what_was_replaced() {
     let cluster = LabCluster::up(1, 3);
     cluster.apply(&hello_manifest(3, "hello"));
@@ -109,6 +113,7 @@ fn a_node_that_was_cut_off_stops_what_was_replaced() {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn a_drain_respects_the_disruption_budget() {
     let cluster = LabCluster::up(1, 3);
     cluster.apply(&hello_manifest(3, "hello"));
@@ -170,6 +175,7 @@ fn a_drain_respects_the_disruption_budget() {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn an_agent_restarts_under_its_pods() {
     let cluster = LabCluster::up(1, 1);
     cluster.apply(&hello_manifest(3, "hello"));
@@ -206,6 +212,7 @@ fn an_agent_restarts_under_its_pods() {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn a_server_says_why_it_does_not_start() {
     let cluster = LabCluster::up(1, 0);
     cluster.apply("{apiVersion: v1, kind: ConfigMap, metadata: {name: kept}, data: {a: b}}");

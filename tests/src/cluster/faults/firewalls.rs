@@ -61,6 +61,7 @@ echo "all is well"
 "#;
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn a_cluster_comes_up_where_others_drop_what_passes_the_machine() {
     let mut command = Command::new("unshare");
     command.args(["--net", "--mount", "sh", "-c", MACHINE]).stdin(Stdio::null());

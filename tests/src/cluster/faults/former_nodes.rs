@@ -45,6 +45,7 @@ fn stream(kubeconfig: &str, path: &str) -> Child {
 }
 
 #[test]
+#[ignore = "needs root, cluster, kubectl"]
 fn the_key_of_a_replaced_or_deleted_machine_ends_on_every_route() {
     let cluster = LabCluster::up(1, 2);
     cluster.kubectl("create clusterrolebinding nodes --clusterrole system:kubelet-api-admin --group system:nodes");
@@ -87,6 +88,7 @@ fn the_key_of_a_replaced_or_deleted_machine_ends_on_every_route() {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn a_deleted_machine_stops_its_pods_also_if_its_certificate_is_no_longer_accepted() {
     let cluster = LabCluster::up(1, 1);
     cluster.apply(&hello_manifest(1, "one"));

@@ -46,6 +46,7 @@ fn endpoint_counts(cluster: &LabCluster, server: &str) -> Option<(usize, usize)>
 }
 
 #[test]
+#[ignore = "needs root, cluster, kubectl"]
 fn frozen_servers_leave_the_service_and_no_stream_waits_for_them_or_for_a_frozen_agent() {
     let cluster = LabCluster::up(3, 1);
     let signal = |name: &str, member: &str| run("kill", &[name, &cluster.process(member).to_string()]);

@@ -19,6 +19,7 @@ fn revision_of_write(cluster: &LabCluster, name: &str) -> u64 {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn former_servers_stop_after_a_recovery_and_no_node_obeys_them() {
     let cluster = LabCluster::up(3, 1);
     cluster.ok(&["lab", "stop", "s1", "s2", "s3"]);
@@ -61,6 +62,7 @@ fn former_servers_stop_after_a_recovery_and_no_node_obeys_them() {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn a_node_takes_the_whole_state_when_its_revision_was_used_again() {
     let cluster = LabCluster::up(1, 1);
     cluster.ok(&["lab", "stop", "s1"]);

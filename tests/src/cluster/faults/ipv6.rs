@@ -40,6 +40,7 @@ fn ipv6(pod: &Value) -> &Value {
 }
 
 #[test]
+#[ignore = "needs root, cluster, kubectl"]
 fn a_running_cluster_adds_ipv6_and_a_service_cidr() {
     // n1 and n2 share a link. n3 is reached through WireGuard.
     let cluster = LabCluster::up_with(1, 3, &["--nat", "1"]);
@@ -104,6 +105,7 @@ fn policies_hold_for_ipv6(cluster: &LabCluster, web: &[Value]) {
 }
 
 #[test]
+#[ignore = "needs root, cluster, kubectl"]
 fn machines_without_ipv4_are_servers_and_nodes() {
     let cluster = LabCluster::up_with(1, 2, &["--ipv6", "only"]);
     let web = start_web(&cluster, "web", 2);

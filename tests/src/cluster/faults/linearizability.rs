@@ -57,7 +57,7 @@ const CALLS_OUT: Cut = &[("output", "ip daddr @peers tcp dport 6443")];
 const SOME_PACKETS: Cut = &[("input", "ip saddr @peers numgen random mod 4 0")];
 
 #[test]
-#[ignore = "long: minutes of faults"]
+#[ignore = "long: minutes of faults; needs root, cluster"]
 fn histories_under_faults_are_linearizable() {
     let setting = |name: &str, usual: u64| std::env::var(name).map_or(usual, |text| text.parse().expect("a number"));
     let seed = setting("COPEPOD_HISTORY_SEED", 1);

@@ -52,6 +52,7 @@ impl Drop for Daemon {
 }
 
 #[test]
+#[ignore = "needs root, cluster, kubectl"]
 fn machines_are_followed_and_come_back_and_a_clone_is_turned_away() {
     let cluster = LabCluster::up(1, 2);
     let first = cluster.node_address_of_file("s1");
@@ -113,6 +114,7 @@ fn machines_are_followed_and_come_back_and_a_clone_is_turned_away() {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn another_cluster_is_refused_and_a_server_starts_on_a_full_disk() {
     let cluster = LabCluster::up(1, 1);
     let (directory, address) = (cluster.directory().join("other"), cluster.node_address_of_file("n1"));

@@ -34,6 +34,7 @@ impl Drop for Capture {
 }
 
 #[test]
+#[ignore = "needs root, cluster, tcpdump"]
 fn pods_behind_nat_are_reached_encrypted_also_without_udp_and_without_their_agent() {
     let cluster = LabCluster::up_with(1, 3, &["--nat", "2"]);
     let file = cluster.directory().join("capture").display().to_string();
@@ -81,6 +82,7 @@ fn pods_behind_nat_are_reached_encrypted_also_without_udp_and_without_their_agen
 }
 
 #[test]
+#[ignore = "needs root, cluster, tcpdump"]
 fn with_always_nothing_for_a_host_network_pod_crosses_in_plain_text() {
     let settings = tempfile::NamedTempFile::new().expect("created");
     fs::write(settings.path(), "agent: {encryption: always}").expect("written");

@@ -15,6 +15,7 @@ fn answering(cluster: &LabCluster, node: &str) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "needs root, cluster, iptables-nft"]
 fn pods_reach_each_other_past_firewalls_and_through_clouds() {
     let cluster = LabCluster::up(1, 2);
     // As in clouds: the network drops packets whose source is not the machine's own address.
@@ -40,6 +41,7 @@ fn pods_reach_each_other_past_firewalls_and_through_clouds() {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn a_load_balancer_finds_the_nodes_that_have_pods() {
     let cluster = LabCluster::up(1, 2);
     let balanced =
@@ -61,6 +63,7 @@ fn a_load_balancer_finds_the_nodes_that_have_pods() {
 }
 
 #[test]
+#[ignore = "needs root, cluster, kubectl"]
 fn requests_stay_in_their_zone_while_it_has_pods() {
     let cluster = LabCluster::up(1, 3);
     let near = "type: NodePort\n  trafficDistribution: PreferSameZone\n  selector";

@@ -42,6 +42,7 @@ impl Drop for NodeDisk<'_> {
 }
 
 #[test]
+#[ignore = "needs root, cluster, kubectl, mkfs.ext4"]
 fn a_node_with_a_frozen_disk_stays_ready_answers_dns_and_says_so() {
     let cluster = LabCluster::up(1, 1);
     let disk = NodeDisk::new(&cluster);
@@ -107,6 +108,7 @@ fn a_node_with_a_full_disk_starts_and_deletes_pods() {
 }
 
 #[test]
+#[ignore = "needs root, cluster, mkfs.ext4"]
 fn the_end_of_a_pod_is_on_the_disk_before_the_api_shows_it() {
     let cluster = LabCluster::up(1, 1);
     let disk = NodeDisk::new(&cluster);
@@ -120,6 +122,7 @@ fn the_end_of_a_pod_is_on_the_disk_before_the_api_shows_it() {
 }
 
 #[test]
+#[ignore = "needs root, cluster, kubectl"]
 fn a_damaged_layer_is_unpacked_again_when_its_container_fails() {
     let cluster = LabCluster::up(1, 1);
     cluster.apply(&hello_manifest(1, "hello"));

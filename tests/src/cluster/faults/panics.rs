@@ -114,6 +114,7 @@ fn with_settings(n_servers: u32, n_nodes: u32, settings: &Value) -> (LabCluster,
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn a_panic_in_any_essential_task_ends_the_server() {
     let injection = PanicInjection::enable();
     // Nothing listens there, in the server's own network namespace.
@@ -137,6 +138,7 @@ fn a_panic_in_any_essential_task_ends_the_server() {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn a_panic_between_servers_ends_the_server_and_one_in_a_request_is_known_to_all() {
     let injection = PanicInjection::enable();
     let cluster = LabCluster::up(3, 0);
@@ -172,6 +174,7 @@ fn a_panic_between_servers_ends_the_server_and_one_in_a_request_is_known_to_all(
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn a_panic_in_any_essential_task_ends_the_agent() {
     let injection = PanicInjection::enable();
     let cluster = LabCluster::up(1, 1);
@@ -200,6 +203,7 @@ fn a_panic_in_any_essential_task_ends_the_agent() {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn a_panic_in_any_essential_task_ends_the_dns_server_the_gateway_or_the_mesh() {
     let injection = PanicInjection::enable();
     let (cluster, _settings) = with_settings(1, 2, &json!({"agent": {"encryption": "always"}}));
@@ -242,6 +246,7 @@ fn until_pod_is_ready(cluster: &LabCluster, name: &str) {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn a_panic_in_a_write_a_controller_or_the_scheduler_fails_one_object() {
     let injection = PanicInjection::enable();
     let cluster = LabCluster::up(1, 1);
@@ -279,6 +284,7 @@ fn a_panic_in_a_write_a_controller_or_the_scheduler_fails_one_object() {
 }
 
 #[test]
+#[ignore = "needs root, cluster, kubectl"]
 fn a_panic_in_a_pods_worker_fails_that_pod_and_keeps_its_containers() {
     let injection = PanicInjection::enable();
     let cluster = LabCluster::up(1, 1);

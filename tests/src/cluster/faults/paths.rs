@@ -8,7 +8,7 @@ use crate::cluster::harness::{LabCluster, string, within};
 const VERDICT_MAX: Duration = Duration::from_secs(240);
 
 #[test]
-#[ignore = "long: waits for probes to fail, to fall back, to fail there too, and to succeed"]
+#[ignore = "long: waits for probes to fail, to fall back, to fail there too, and to succeed; needs root, cluster"]
 fn a_plain_path_that_fails_falls_back_to_wireguard_is_reported_and_comes_back() {
     let cluster = LabCluster::up_with(1, 2, &["--ipv6"]);
     let why = || cluster.ok(&["why", "node/n1"]);

@@ -42,6 +42,7 @@ fn until_back(cluster: &LabCluster) {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn pods_with_a_local_volume_outlast_the_silence_of_their_node() {
     let cluster = LabCluster::up(1, 2);
     cluster.ok(&["cordon", "n2"]);
@@ -67,7 +68,7 @@ fn pods_with_a_local_volume_outlast_the_silence_of_their_node() {
 }
 
 #[test]
-#[ignore = "long: three minutes of silences"]
+#[ignore = "long: three minutes of silences; needs root, cluster"]
 fn no_silence_of_one_node_or_of_all_restarts_a_pod_with_a_local_volume() {
     let cluster = LabCluster::up(1, 2);
     apply_databases(&cluster);

@@ -7,6 +7,7 @@ use crate::cluster::harness::{LAB, beside_program, leftovers, program, text};
 const TESTS: &str = env!("CARGO_MANIFEST_DIR");
 
 #[test]
+#[ignore = "needs root, cluster, postgresql, python3"]
 fn a_short_story_breaks_no_rule() {
     let mut stories = Command::new(format!("{TESTS}/stories"));
     stories.arg(program()).arg("--replay").arg(format!("{TESTS}/qualification/stories/short.json"));
@@ -18,6 +19,7 @@ fn a_short_story_breaks_no_rule() {
 }
 
 #[test]
+#[ignore = "needs python3"]
 fn each_rule_of_the_stories_rejects_a_planted_fault() {
     let mut unittest = Command::new("python3");
     unittest.args(["-m", "unittest", "qualification.stories.test_rules"]).current_dir(TESTS);

@@ -22,6 +22,7 @@ fn pod_with(name: &str, secrets: &[&str]) -> String {
 }
 
 #[test]
+#[ignore = "needs root, cluster, kubectl"]
 fn a_node_leaves_out_what_it_cannot_store_and_reports_when_it_is_behind() {
     let cluster = LabCluster::up(1, 1);
     let until_ready = |name: &str| cluster.until("the pod is ready", || is_ready(&cluster.get(&["pod", name])));

@@ -107,6 +107,7 @@ fn deployment(name: &str, tag: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs root, cluster, docker-registry, skopeo, umoci"]
 fn pods_go_on_while_the_registry_is_down_and_new_ones_start_when_it_is_back() {
     let cluster = LabCluster::up(1, 1);
     let node = cluster.node_address("n1");

@@ -18,6 +18,7 @@ fn build(cluster: &LabCluster, version: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn a_pod_can_be_restarted_after_the_name_of_its_image_has_moved() {
     let cluster = LabCluster::up(1, 1);
     build(&cluster, "one");

@@ -73,6 +73,7 @@ fn assert_named(cases: &[(&str, &[&str])]) {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn a_healthy_machine_gets_no_complaint_and_keeps_nothing() {
     // The mounts of other tests come and go, new links change their state, and zombies are for the first process to reap.
     let output = on_machine(
@@ -91,6 +92,7 @@ fn a_healthy_machine_gets_no_complaint_and_keeps_nothing() {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn what_keeps_containers_from_starting_is_named() {
     assert_named(&[
         (WITHOUT_MEMORY, &["FAILED", "memory cgroup"]),
@@ -112,6 +114,7 @@ fn what_keeps_containers_from_starting_is_named() {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn what_is_in_the_way_on_the_network_is_named() {
     let foreign_token = "$(echo $TOKEN | sed 's/.\\{8\\}$/00000000/')";
     assert_named(&[
@@ -141,6 +144,7 @@ fn condition(cluster: &LabCluster, kind: &str) -> Value {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn a_node_takes_pods_only_once_its_trial_has_passed() {
     let cluster = LabCluster::up(1, 1);
     let containers = cluster.directory().join("n1/containers").display().to_string();
@@ -179,6 +183,7 @@ fn a_node_takes_pods_only_once_its_trial_has_passed() {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn a_node_behind_nat_publishes_its_public_address_and_serves_at_its_private_one() {
     let settings = beside_program("behind-nat.yaml");
     fs::write(&settings, "agent: {externalAddress: 203.0.113.7}").unwrap();

@@ -88,6 +88,7 @@ impl Client<'_> {
 }
 
 #[test]
+#[ignore = "needs root, cluster, kubectl"]
 fn a_node_is_read_like_any_node_of_kubernetes() {
     // With two servers, every other request goes to a follower.
     let cluster = LabCluster::up(2, 1);

@@ -26,6 +26,7 @@ fn writes(megabytes: u32, file: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs root, cluster, kubectl"]
 fn a_full_node_and_a_pod_beyond_its_limit() {
     let cluster = LabCluster::up(1, 1);
     // The second node has a small disk.

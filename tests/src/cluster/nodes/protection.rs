@@ -24,6 +24,7 @@ fn pod(name: &str, script: &str, more: Value) -> String {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn a_node_refuses_what_it_cannot_keep() {
     let cluster = LabCluster::up(1, 1);
     let sysctls = |name: &str, value: &str| json!({"securityContext": {"sysctls": [{"name": name, "value": value}]}});
@@ -63,6 +64,7 @@ fn a_node_refuses_what_it_cannot_keep() {
 }
 
 #[test]
+#[ignore = "needs root, cluster, kubectl"]
 fn the_status_says_what_a_container_has_got() {
     let cluster = LabCluster::up(1, 1);
     let more = json!({
@@ -92,6 +94,7 @@ fn the_status_says_what_a_container_has_got() {
 }
 
 #[test]
+#[ignore = "needs root, cluster, kubectl"]
 fn proxies_reach_a_pods_address_and_forwarded_ports_its_loopback() {
     let cluster = LabCluster::up(1, 1);
     let script = "echo open > /tmp/open; echo own > /tmp/own

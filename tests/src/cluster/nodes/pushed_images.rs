@@ -72,6 +72,7 @@ fn kubeconfig_of(cluster: &LabCluster, account: &str, role: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs root, cluster, kubectl"]
 fn a_pushed_image_reaches_every_node_and_only_its_namespace() {
     let cluster = LabCluster::up_with(3, 3, &["--separate-images"]);
     let directory = cluster.directory().join("laptop");

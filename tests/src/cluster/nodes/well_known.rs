@@ -21,6 +21,7 @@ fn pod(name: &str, script: &str, volumes: &Value, mounts: &Value) -> String {
 }
 
 #[test]
+#[ignore = "needs root, cluster, kubectl"]
 fn a_backup_tool_finds_volumes_and_their_files_outlive_the_pod() {
     let cluster = LabCluster::up(1, 1);
     cluster.until("the node has a CSINode", || cluster.items(&["csinodes"]).len() == 1);
@@ -62,6 +63,7 @@ fn a_backup_tool_finds_volumes_and_their_files_outlive_the_pod() {
 }
 
 #[test]
+#[ignore = "needs root, cluster, kubectl"]
 fn a_program_that_cannot_be_executed_says_why() {
     let cluster = LabCluster::up(1, 1);
     let mut build = vec!["image".to_owned(), "build".to_owned(), "broken:1".to_owned()];
@@ -86,6 +88,7 @@ fn a_program_that_cannot_be_executed_says_why() {
 }
 
 #[test]
+#[ignore = "needs root, cluster, kubectl"]
 fn the_node_on_a_servers_machine_has_the_label_while_it_is_there() {
     const LABEL: &str = "node-role.kubernetes.io/control-plane";
     let cluster = LabCluster::up(1, 1);

@@ -112,6 +112,7 @@ fn failing_job(namespace: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs root, cluster, kubectl, prometheus-alertmanager, promtool"]
 fn an_alert_reaches_its_receivers_and_only_those_who_may_read_its_object() {
     run("promtool", &["test", "rules", concat!(env!("CARGO_MANIFEST_DIR"), "/prometheus-rules.test.yaml")]);
     let cluster = LabCluster::up(1, 1);
@@ -170,6 +171,7 @@ fn listen_beside_server(cluster: &LabCluster) -> TcpListener {
 }
 
 #[test]
+#[ignore = "needs root, cluster, kubectl"]
 fn a_team_has_its_own_receivers_and_silences_and_reaches_only_what_is_allowed() {
     let cluster = LabCluster::up(1, 1);
     ["shop", "bank"].iter().for_each(|name| drop(cluster.ok(&["create", "namespace", name])));
@@ -210,7 +212,7 @@ fn a_team_has_its_own_receivers_and_silences_and_reaches_only_what_is_allowed() 
 }
 
 #[test]
-#[ignore = "long: an outage counts from 30 s"]
+#[ignore = "long: an outage counts from 30 s; needs root, cluster"]
 fn an_outage_of_the_only_server_is_told_and_recorded_afterwards() {
     let cluster = LabCluster::up(1, 1);
     let inbox = Inbox::open(&cluster);
@@ -222,7 +224,7 @@ fn an_outage_of_the_only_server_is_told_and_recorded_afterwards() {
 }
 
 #[test]
-#[ignore = "long: alerts wait for a minute"]
+#[ignore = "long: alerts wait for a minute; needs root, cluster"]
 fn the_loss_of_a_leader_a_node_and_the_quorum_is_reported() {
     let cluster = LabCluster::up(3, 2);
     let inbox = Inbox::open(&cluster);

@@ -28,6 +28,7 @@ fn words(line: &str) -> Vec<&str> {
 }
 
 #[test]
+#[ignore = "needs root, cluster, kubectl"]
 fn each_verb_is_found_by_the_name_of_its_object() {
     let cluster = LabCluster::up(1, 1);
     let files = tempfile::tempdir().unwrap();

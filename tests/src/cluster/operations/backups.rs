@@ -57,6 +57,7 @@ fn reports(cluster: &LabCluster, schedule: &str, reason: &str, words: &str) -> b
 }
 
 #[test]
+#[ignore = "needs root, cluster, kubectl"]
 fn servers_and_volumes_are_lost_and_come_back_from_a_repository() {
     let cluster = LabCluster::up(1, 2);
     cluster.apply(&database());
@@ -140,6 +141,7 @@ fn servers_and_volumes_are_lost_and_come_back_from_a_repository() {
 }
 
 #[test]
+#[ignore = "needs root, cluster, kubectl"]
 fn the_hook_of_one_team_holds_up_no_other_schedule_and_its_output_stays_in_its_namespace() {
     let cluster = LabCluster::up(1, 1);
     cluster.kubectl("create namespace team");
@@ -180,6 +182,7 @@ fn the_hook_of_one_team_holds_up_no_other_schedule_and_its_output_stays_in_its_n
 }
 
 #[test]
+#[ignore = "needs root, cluster, kubectl"]
 fn a_scheduled_backup_is_retried_if_the_node_disconnects_during_it() {
     let cluster = LabCluster::up(1, 1);
     cluster.apply(&database());

@@ -5,6 +5,7 @@ use std::{fs, path::Path};
 use crate::cluster::harness::{LabCluster, run, string, text};
 
 #[test]
+#[ignore = "needs root, cluster, kubectl, openssl"]
 fn a_user_asks_for_a_certificate_and_comes_back_with_it() {
     let cluster = LabCluster::up(1, 0);
     let file = |name: &str| cluster.directory().join(name).display().to_string();
@@ -45,6 +46,7 @@ fn a_user_asks_for_a_certificate_and_comes_back_with_it() {
 }
 
 #[test]
+#[ignore = "needs root, cluster, kubectl"]
 fn the_right_to_write_secrets_makes_no_server() {
     let cluster = LabCluster::up(1, 0);
     let server = format!("{}:6443", cluster.node_address_of_file("s1"));

@@ -138,6 +138,7 @@ fn check_databases(volumes: &Path) {
 }
 
 #[test]
+#[ignore = "needs root, cluster, btrfs, kubectl, mkfs.ext4, postgresql, sqlite3, xfs"]
 fn databases_under_load_come_back_sound_from_every_file_system() {
     let n_rounds = std::env::var("COPEPOD_BACKUP_ROUNDS").map_or(1, |rounds| rounds.parse().expect("a number"));
     let cluster = LabCluster::up(1, 1);
@@ -270,6 +271,7 @@ impl HookedPod<'_> {
 }
 
 #[test]
+#[ignore = "needs root, cluster, kubectl, mkfs.ext4, postgresql"]
 fn hooks_run_in_pairs_and_no_pod_stays_frozen_whoever_is_killed() {
     let cluster = LabCluster::up(1, 1);
     mount_disk_on(&cluster, "n1", "ext4", "200M");

@@ -26,6 +26,7 @@ struct Shop {
 }
 
 #[test]
+#[ignore = "needs root, cluster, postgresql"]
 fn each_node_is_drained_in_turn_without_a_failed_request_or_a_lost_row() {
     let shop = Shop::start(1);
     let cluster = &shop.cluster;
@@ -55,6 +56,7 @@ fn each_node_is_drained_in_turn_without_a_failed_request_or_a_lost_row() {
 }
 
 #[test]
+#[ignore = "needs root, cluster, postgresql"]
 fn a_drain_with_volumes_survives_its_client_and_its_leader() {
     let shop = Shop::start(3);
     let cluster = &shop.cluster;
@@ -74,6 +76,7 @@ fn a_drain_with_volumes_survives_its_client_and_its_leader() {
 }
 
 #[test]
+#[ignore = "needs root, cluster, postgresql"]
 fn a_volume_that_follows_a_plain_drain_has_moved_only_when_its_pod_is_ready() {
     let shop = Shop::start(1);
     let node = shop.node_of("app");

@@ -201,6 +201,7 @@ impl Drop for Machine {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn a_machine_is_server_and_node_by_one_command_and_neither_by_another() {
     let machine = Machine::new();
     let before = machine.state();
@@ -262,6 +263,7 @@ fn a_machine_is_server_and_node_by_one_command_and_neither_by_another() {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn containers_are_told_when_the_machine_shuts_down() {
     let machine = Machine::new();
     machine.copepod(&format!("install both --name {NODE}"));
@@ -281,6 +283,7 @@ fn containers_are_told_when_the_machine_shuts_down() {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn a_node_that_was_deleted_says_so_and_how_to_come_back() {
     let cluster = LabCluster::up(1, 1);
     let status = || text(&cluster.try_run(&["agent", "status", "--run-dir", &format!("/run/copepod/{LAB}/n1")]));
@@ -301,6 +304,7 @@ fn a_node_that_was_deleted_says_so_and_how_to_come_back() {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn without_systemd_it_is_said_what_to_run() {
     let machine = Machine::new();
     machine.run("rmdir", "/run/systemd/system");

@@ -46,6 +46,7 @@ fn assert_no_secret_in(directory: &str) {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn a_secret_is_in_no_file_and_whoever_reads_it_is_on_record() {
     let scratch = tempfile::tempdir().unwrap();
     let path = |name: &str| scratch.path().join(name).display().to_string();
@@ -118,6 +119,7 @@ fn reads_and_refusals_are_found_on_all_servers(cluster: &LabCluster, ann: &str) 
 }
 
 #[test]
+#[ignore = "needs root, cluster, kubectl"]
 fn the_ca_is_replaced_under_load_while_a_node_is_away() {
     let cluster = LabCluster::up(3, 2);
     let run = |line: &str| cluster.ok(&words(line));

@@ -3,6 +3,7 @@
 use crate::cluster::harness::{LabCluster, hello_manifest};
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn a_raised_log_level_shows_requests_reconciles_and_pod_starts() {
     let cluster = LabCluster::up(1, 1);
     let processes = ["s1", "n1"].map(|member| cluster.process(member));

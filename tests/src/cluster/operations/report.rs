@@ -19,6 +19,7 @@ fn tar(arguments: &[&str], archive: &Path) -> String {
 }
 
 #[test]
+#[ignore = "needs root, cluster, kubectl"]
 fn a_report_has_every_machine_that_answers_and_no_secret() {
     let files = tempfile::tempdir().unwrap();
     let manifests = files.path().join("manifests");

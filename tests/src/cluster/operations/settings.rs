@@ -23,6 +23,7 @@ agent:
 ";
 
 #[test]
+#[ignore = "needs root, cluster, kubectl"]
 fn a_cluster_with_ranges_a_domain_and_nodes_of_its_own() {
     let file = beside_program("settings.yaml");
     fs::write(&file, SETTINGS).expect("written");

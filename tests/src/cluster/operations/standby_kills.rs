@@ -269,11 +269,13 @@ fn lose_nodes_on(kind: &str, first: u64) {
 }
 
 #[test]
+#[ignore = "needs root, cluster, kubectl, mkfs.ext4, postgresql, sqlite3"]
 fn databases_on_ext4_go_on_from_their_standby_whichever_node_dies() {
     lose_nodes_on("ext4", 0);
 }
 
 #[test]
+#[ignore = "needs root, cluster, kubectl, postgresql, sqlite3, xfs"]
 fn databases_on_xfs_go_on_from_their_standby_whichever_node_dies() {
     lose_nodes_on("xfs", 1);
 }

@@ -81,6 +81,7 @@ fn until_it_serves(cluster: &LabCluster, node: &str, authority: &str) {
 }
 
 #[test]
+#[ignore = "needs root, cluster, buildah, postgresql"]
 fn a_compose_application_serves_again_after_two_commands_on_new_machines() {
     let cluster = LabCluster::up_with(1, 2, &["--separate-images"]);
     // The new cluster will have only a node n1.

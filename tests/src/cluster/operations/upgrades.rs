@@ -91,6 +91,7 @@ fn leader(cluster: &LabCluster) -> &'static str {
 }
 
 #[test]
+#[ignore = "needs root, cluster, kubectl"]
 fn bad_binaries_are_refused_or_taken_back_and_a_good_one_is_final() {
     let cluster = LabCluster::up(1, 1);
     settled_status(&cluster);
@@ -239,7 +240,7 @@ fn use_what_is_new_at_the_first_level(cluster: &LabCluster) {
 }
 
 #[test]
-#[ignore = "long: builds version 0.1.0"]
+#[ignore = "long: builds version 0.1.0; needs root, cluster, git"]
 fn nodes_that_have_used_wireguard_go_back_to_version_0_1_0() {
     let (old, new) = (version_0_1_0(), program());
     let cluster = LabCluster::up_as(&old, 1, 2, &[]);
@@ -268,7 +269,7 @@ fn nodes_that_have_used_wireguard_go_back_to_version_0_1_0() {
 }
 
 #[test]
-#[ignore = "long: builds version 0.1.0, and restarts six machines three times"]
+#[ignore = "long: builds version 0.1.0, and restarts six machines three times; needs root, cluster, git"]
 fn version_0_1_0_goes_forward_back_and_forward_and_is_refused_after_finalize() {
     let (old, new) = (version_0_1_0(), program());
     let cluster = LabCluster::up_as(&old, 3, 3, &[]);
@@ -317,7 +318,7 @@ fn version_0_1_0_goes_forward_back_and_forward_and_is_refused_after_finalize() {
 }
 
 #[test]
-#[ignore = "long: restarts six machines three times, and waits for a watchdog"]
+#[ignore = "long: restarts six machines three times, and waits for a watchdog; needs root, cluster"]
 fn an_upgrade_survives_its_client_its_leader_and_a_power_cut_and_can_be_rolled_back() {
     let cluster = LabCluster::up(3, 3);
     let traffic = Traffic::start(&cluster, &NODES);

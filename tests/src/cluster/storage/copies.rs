@@ -116,6 +116,7 @@ impl RowLab {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn a_restored_state_waits_for_its_nodes_and_finds_the_newest_copies() {
     let lab = RowLab::up();
     let (cluster, [from, to]) = (&lab.cluster, lab.nodes());
@@ -150,6 +151,7 @@ fn a_restored_state_waits_for_its_nodes_and_finds_the_newest_copies() {
 }
 
 #[test]
+#[ignore = "needs root, cluster, kubectl"]
 fn a_deleted_claim_comes_back_with_its_files() {
     let lab = RowLab::up();
     let (cluster, [node, _]) = (&lab.cluster, lab.nodes());
@@ -210,7 +212,7 @@ fn a_deleted_claim_comes_back_with_its_files() {
 }
 
 #[test]
-#[ignore = "long: waits for three crashes"]
+#[ignore = "long: waits for three crashes; needs root, cluster"]
 fn the_pods_of_a_failed_drain_return_to_its_cordoned_node() {
     let lab = RowLab::up();
     let (cluster, [from, to]) = (&lab.cluster, lab.nodes());
@@ -308,7 +310,7 @@ fn play(lab: &RowLab, client: &RowClient, name: &str, mishaps: [Mishap; 3]) {
 }
 
 #[test]
-#[ignore = "long: 81 moves and restores"]
+#[ignore = "long: 81 moves and restores; needs root, cluster"]
 fn no_acknowledged_row_is_lost_in_any_order_of_moves_and_restores() {
     let (lab, client) = (RowLab::up(), RowClient::default());
     let all = [Mishap::Move, Mishap::LostNode, Mishap::LostState];

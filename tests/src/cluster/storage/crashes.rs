@@ -19,6 +19,7 @@ const VICTIMS: [&str; 3] = ["agent", "driver", "server"];
 const USUAL_ROUNDS: usize = 12;
 
 #[test]
+#[ignore = "needs root, cluster, kubectl"]
 fn no_death_loses_a_volume_doubles_it_or_leaves_it_mounted() {
     let n_rounds = std::env::var("COPEPOD_CSI_ROUNDS").map_or(USUAL_ROUNDS, |text| text.parse().expect("a number"));
     let cluster = LabCluster::up(1, 2);

@@ -123,6 +123,7 @@ impl WriterLab {
 }
 
 #[test]
+#[ignore = "needs root, cluster, kubectl"]
 fn volumes_leave_with_a_drain_and_return_from_a_backup() {
     let lab = WriterLab::up(1);
     let (cluster, [from, to]) = (&lab.cluster, lab.nodes());
@@ -186,7 +187,7 @@ fn volumes_leave_with_a_drain_and_return_from_a_backup() {
 }
 
 #[test]
-#[ignore = "long: twelve power failures"]
+#[ignore = "long: twelve power failures; needs root, cluster, kubectl"]
 fn one_whole_copy_is_in_use_whoever_dies_in_a_move() {
     let lab = WriterLab::up(3);
     let cluster = &lab.cluster;

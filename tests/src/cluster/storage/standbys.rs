@@ -54,6 +54,7 @@ impl RowLab {
 }
 
 #[test]
+#[ignore = "needs root, cluster, kubectl"]
 fn a_standby_leaves_a_drained_node_takes_a_move_and_ends_with_its_request() {
     let lab = RowLab::with_standby(3, "5s");
     let cluster = &lab.cluster;
@@ -83,6 +84,7 @@ fn a_standby_leaves_a_drained_node_takes_a_move_and_ends_with_its_request() {
 }
 
 #[test]
+#[ignore = "needs root, cluster, kubectl"]
 fn a_former_node_serves_nothing_whether_it_was_cut_off_or_returns_without_a_server() {
     let lab = RowLab::with_standby(2, "1h");
     let cluster = &lab.cluster;
@@ -123,6 +125,7 @@ fn a_former_node_serves_nothing_whether_it_was_cut_off_or_returns_without_a_serv
 }
 
 #[test]
+#[ignore = "needs root, cluster, kubectl"]
 fn the_newer_of_standby_and_backup_is_taken() {
     let lab = RowLab::with_standby(3, "1h");
     let cluster = &lab.cluster;
@@ -153,6 +156,7 @@ fn the_newer_of_standby_and_backup_is_taken() {
 }
 
 #[test]
+#[ignore = "needs root, cluster, kubectl"]
 fn a_state_from_before_a_promotion_finds_the_promoted_copy_and_gives_it_a_standby() {
     let lab = RowLab::with_standby(2, "5s");
     let cluster = &lab.cluster;
@@ -168,6 +172,7 @@ fn a_state_from_before_a_promotion_finds_the_promoted_copy_and_gives_it_a_standb
 }
 
 #[test]
+#[ignore = "needs root, cluster, kubectl"]
 fn the_name_of_a_deleted_volume_never_stands_for_its_standby() {
     let lab = RowLab::with_standby(2, "1h");
     let (cluster, [own, _]) = (&lab.cluster, lab.nodes());

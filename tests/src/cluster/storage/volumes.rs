@@ -19,6 +19,7 @@ fn csi_driver(name: &str, spec: Value) -> String {
 }
 
 #[test]
+#[ignore = "needs root, cluster, kubectl"]
 fn a_driver_is_told_of_pod_and_volume_and_the_pod_gets_files_and_devices() {
     let cluster = LabCluster::up(1, 1);
     let mut driver = TestDriver::start(&cluster, &["n1"]);
@@ -119,6 +120,7 @@ fn grow(cluster: &LabCluster, driver: &TestDriver) {
 }
 
 #[test]
+#[ignore = "needs root, cluster, kubectl"]
 fn a_lost_node_gives_up_its_volume_when_it_is_out_of_service_and_does_not_touch_it_again() {
     let cluster = LabCluster::up(1, 2);
     let driver = TestDriver::start(&cluster, &["n1", "n2"]);
@@ -155,6 +157,7 @@ fn a_lost_node_gives_up_its_volume_when_it_is_out_of_service_and_does_not_touch_
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn a_driver_that_asks_for_it_may_change_how_many_volumes_a_node_can_have() {
     let cluster = LabCluster::up(1, 1);
     cluster.apply(&csi_driver(DRIVER, json!({"nodeAllocatableUpdatePeriodSeconds": 10})));
@@ -166,6 +169,7 @@ fn a_driver_that_asks_for_it_may_change_how_many_volumes_a_node_can_have() {
 }
 
 #[test]
+#[ignore = "needs root, cluster, kubectl"]
 fn a_pod_goes_although_its_volume_cannot_be_unstaged_which_stays_attached_until_it_is() {
     let cluster = LabCluster::up(1, 1);
     let driver = TestDriver::start(&cluster, &["n1"]);
@@ -186,6 +190,7 @@ fn a_pod_goes_although_its_volume_cannot_be_unstaged_which_stays_attached_until_
 }
 
 #[test]
+#[ignore = "needs root, cluster, kubectl"]
 fn a_volume_that_its_driver_has_refused_to_stage_is_not_unstaged() {
     let cluster = LabCluster::up(1, 1);
     let driver = TestDriver::start(&cluster, &["n1"]);

@@ -93,6 +93,7 @@ fn address(service: &Value) -> String {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn a_service_keeps_its_own_address_when_the_node_that_announces_it_dies() {
     let cluster = LabCluster::up_with(1, 3, &["--ipv6"]);
     let client = OutsideClient::connect(&cluster);

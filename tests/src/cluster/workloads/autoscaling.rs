@@ -32,6 +32,7 @@ fn load(level: &str) -> Value {
 }
 
 #[test]
+#[ignore = "needs root, cluster, kubectl"]
 fn a_deployment_follows_its_load() {
     let cluster = LabCluster::up(3, 2);
     cluster.apply(&workers());
@@ -79,6 +80,7 @@ fn autoscaler(target: &str, least: u32, metrics: &Value) -> Value {
 }
 
 #[test]
+#[ignore = "needs root, cluster, kubectl"]
 fn the_first_request_brings_back_an_application_without_pods() {
     let cluster = LabCluster::up(1, 1);
     cluster.apply(&hello_manifest(1, "awake"));
@@ -99,6 +101,7 @@ const MEASURED: &str = r#"mkdir -p /tmp/api/v1; echo 'jobs{queue="a"} 2' > /tmp/
 echo '{"data": {"resultType": "scalar", "result": [0, "25"]}}' > /tmp/api/v1/query; exec busybox httpd -f -p 9090 -h /tmp"#;
 
 #[test]
+#[ignore = "needs root, cluster, kubectl"]
 fn pods_and_prometheus_are_asked_for_metrics() {
     let cluster = LabCluster::up(1, 1);
     let create = ["create", "deployment", "worker", "--image", BUSYBOX, "--", "sh", "-c", MEASURED];

@@ -33,6 +33,7 @@ secrets: {password: {environment: PASSWORD}}
 "#;
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn a_compose_project_starts_in_order_and_keeps_its_data() {
     let cluster = LabCluster::up(1, 1);
     let directory = cluster.directory().join("shop");
@@ -66,6 +67,7 @@ fn a_compose_project_starts_in_order_and_keeps_its_data() {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn the_volume_of_an_image_outlives_pods_and_releases() {
     let cluster = LabCluster::up(1, 1);
     let file = cluster.directory().join("compose.yaml");

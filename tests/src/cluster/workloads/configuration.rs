@@ -32,6 +32,7 @@ fn manifests(colour: &str, password: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs root, cluster, kubectl"]
 fn a_rollback_by_kubectl_gets_its_old_configuration_back() {
     let cluster = LabCluster::up(1, 1);
     let until_it_says = |words: &str| {

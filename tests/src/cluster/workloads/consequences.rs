@@ -33,6 +33,7 @@ fn log_in(cluster: &LabCluster, user: &str, role: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs root, cluster, kubectl"]
 fn scale_and_delete_node_warn_about_their_consequences() {
     let cluster = LabCluster::up(1, 1);
     let compose =
@@ -70,6 +71,7 @@ fn scale_and_delete_node_warn_about_their_consequences() {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn server_remove_warns_about_a_fragile_quorum() {
     let cluster = LabCluster::up(3, 0);
     cluster.until("all servers vote", || cluster.ok(&["server", "list"]).contains("3 of 3 voting servers"));

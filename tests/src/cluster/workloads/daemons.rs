@@ -5,6 +5,7 @@ use serde_json::json;
 use crate::cluster::harness::{BUSYBOX, LabCluster};
 
 #[test]
+#[ignore = "needs root, cluster, kubectl"]
 fn each_node_runs_a_daemon() {
     let set = json!({
         "apiVersion": "apps/v1", "kind": "DaemonSet", "metadata": {"name": "log"},

@@ -29,7 +29,7 @@ fn sections() -> Vec<String> {
 }
 
 #[test]
-#[ignore = "long: builds and runs Django and PostgreSQL"]
+#[ignore = "long: builds and runs Django and PostgreSQL; needs root, cluster, buildah, django, kubectl, nginx, postgresql"]
 fn the_commands_of_the_django_page_work() {
     let shop = DjangoShop::prepare(&["shop", "staging"]);
     let [deploy, release, rollback, variable, one_off, cron_job, staging] = &sections()[..] else {
@@ -163,7 +163,7 @@ fn release_well(shop: &DjangoShop, version: usize) {
 }
 
 #[test]
-#[ignore = "long: twenty releases of a Django project"]
+#[ignore = "long: twenty releases of a Django project; needs root, cluster, buildah, django, kubectl, nginx, postgresql"]
 fn eight_bad_releases_of_twenty_cost_no_request_and_leave_one_version() {
     let shop = deployed();
     let mut bad = BAD_RELEASES.into_iter();
@@ -198,7 +198,7 @@ fn eight_bad_releases_of_twenty_cost_no_request_and_leave_one_version() {
 }
 
 #[test]
-#[ignore = "long: twenty releases of a Django project"]
+#[ignore = "long: twenty releases of a Django project; needs root, cluster, buildah, django, kubectl, nginx, postgresql"]
 fn good_releases_raise_no_alert() {
     let n_releases = std::env::var("COPEPOD_GOOD_RELEASES").map_or(20, |count| count.parse().expect("a number"));
     let shop = deployed();

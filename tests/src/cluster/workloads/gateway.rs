@@ -33,6 +33,7 @@ spec:
 ";
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn a_host_is_served_while_pods_and_agents_are_replaced() {
     let cluster = LabCluster::up(1, 2);
     cluster.apply(&hello_manifest(2, "one"));
@@ -65,6 +66,7 @@ fn a_host_is_served_while_pods_and_agents_are_replaced() {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn an_ingress_that_is_written_as_gateway_api_serves_the_same_host() {
     let cluster = LabCluster::up(1, 1);
     let file = cluster.directory().join("front.yaml").display().to_string();
@@ -80,6 +82,7 @@ fn an_ingress_that_is_written_as_gateway_api_serves_the_same_host() {
 }
 
 #[test]
+#[ignore = "needs root, cluster, kubectl, openssl"]
 fn a_secret_gives_a_host_its_certificate() {
     let cluster = LabCluster::up(1, 1);
     cluster.apply(&hello_manifest(1, "hello"));
@@ -152,6 +155,7 @@ spec:
 ";
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn a_gateway_leads_its_routes_to_pods() {
     let cluster = LabCluster::up(1, 2);
     cluster.apply(&hello_manifest(1, "hello"));

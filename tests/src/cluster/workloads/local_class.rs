@@ -33,6 +33,7 @@ fn snapshot(name: &str, source: Value) -> String {
 }
 
 #[test]
+#[ignore = "needs root, cluster, kubectl"]
 fn clones_and_snapshots_are_a_volume_at_one_moment() {
     let cluster = LabCluster::up(1, 2);
     cluster.apply(include_str!("../../../../manifests/volume-snapshots.yaml"));

@@ -36,6 +36,7 @@ fn answer(cluster: &LabCluster, port: u16) -> String {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn programs_of_the_machine_keep_their_ports_until_they_end() {
     let cluster = LabCluster::up(1, 1);
     let programs = [80, 5432].map(|port| MachineProgram::start(&cluster, port));

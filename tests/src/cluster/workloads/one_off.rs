@@ -32,6 +32,7 @@ fn project() -> LabCluster {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn a_command_gets_its_streams_and_the_networks_of_its_service() {
     let cluster = project();
     let run = |service: &str, script: &str| cluster.try_run(&["run", service, "--", "sh", "-c", script]);
@@ -60,7 +61,7 @@ fn a_command_gets_its_streams_and_the_networks_of_its_service() {
 }
 
 #[test]
-#[ignore = "long: waits for the deadline of a command"]
+#[ignore = "long: waits for the deadline of a command; needs root, cluster"]
 fn a_command_lives_as_long_as_its_client() {
     let cluster = project();
     let mut client = cluster.command(&["run", "web", "--", "sleep", "3600"]).stdin(Stdio::null()).spawn().unwrap();

@@ -165,6 +165,7 @@ fn until_trusted(cluster: &LabCluster, host: &str) {
 }
 
 #[test]
+#[ignore = "needs root, cluster, knotd, kubectl, openssl, pebble"]
 fn hosts_are_proved_in_the_dns_and_by_tls_where_port_80_is_closed() {
     let (cluster, _authority) = cluster_with_authority(81);
     // Both proofs stand under one name.
@@ -191,6 +192,7 @@ fn hosts_are_proved_in_the_dns_and_by_tls_where_port_80_is_closed() {
 }
 
 #[test]
+#[ignore = "needs root, cluster, knotd, kubectl, openssl, pebble"]
 fn a_certificate_is_ordered_served_and_renewed() {
     let (cluster, _authority) = cluster_with_authority(80);
     cluster.apply(&ingress("web", "web.test").to_string());

@@ -29,6 +29,7 @@ fn shell(name: &str, script: &str) -> Value {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn configuration_reaches_containers() {
     let cluster = LabCluster::up(1, 1);
     cluster.apply(
@@ -68,6 +69,7 @@ fn configuration_reaches_containers() {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn a_container_that_crashes_is_started_again_with_growing_pauses() {
     let cluster = LabCluster::up(1, 1);
     let mut container = shell("main", "echo last words; exit 7");
@@ -87,6 +89,7 @@ fn a_container_that_crashes_is_started_again_with_growing_pauses() {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn all_containers_run_anew_where_one_asks_for_it() {
     let cluster = LabCluster::up(1, 1);
     let mut init =
@@ -113,6 +116,7 @@ fn all_containers_run_anew_where_one_asks_for_it() {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn any_answer_ends_a_hook_and_a_missing_variable_makes_no_directory() {
     let cluster = LabCluster::up(1, 1);
     let mut server = shell("server", "exec /bin/busybox httpd -f -p 8080 -h /tmp");
@@ -134,6 +138,7 @@ fn any_answer_ends_a_hook_and_a_missing_variable_makes_no_directory() {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn a_pod_that_is_done_is_done() {
     let cluster = LabCluster::up(1, 1);
     cluster.apply(&pod("once", json!({"restartPolicy": "Never", "containers": [shell("main", "echo done")]})));
@@ -158,6 +163,7 @@ fn a_pod_that_is_done_is_done() {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn probes_decide_who_gets_requests_and_who_is_restarted() {
     let cluster = LabCluster::up(1, 1);
     let mut ready = shell("main", "sleep 2; touch /tmp/ready; sleep 3600");
@@ -181,6 +187,7 @@ fn probes_decide_who_gets_requests_and_who_is_restarted() {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn limits_are_kept() {
     let cluster = LabCluster::up(1, 1);
     let mut container = shell("main", "x=a; while true; do x=$x$x; done");
@@ -192,6 +199,7 @@ fn limits_are_kept() {
 }
 
 #[test]
+#[ignore = "needs root, cluster, kubectl"]
 fn the_cpu_limit_of_a_pod_follows_a_resize_also_when_containers_restart() {
     let cluster = LabCluster::up(1, 1);
     let cpu = |amount: &str| json!({"requests": {"cpu": "10m"}, "limits": {"cpu": amount}});
@@ -216,6 +224,7 @@ fn the_cpu_limit_of_a_pod_follows_a_resize_also_when_containers_restart() {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn logs_are_followed_and_cut_as_asked() {
     let cluster = LabCluster::up(1, 1);
     let script = "for i in 1 2 3 4 5; do echo line $i; done; until test -e /tmp/go; do sleep 0.1; done; echo line 6";

@@ -46,6 +46,7 @@ fn kubeconfig(cluster: &LabCluster) -> String {
 }
 
 #[test]
+#[ignore = "needs root, cluster, buildah, kubectl"]
 fn a_folder_is_built_and_served_and_a_bad_release_goes_back() {
     let cluster = LabCluster::up(1, 1);
     let (directory, config) = (cluster.directory().join("shop"), kubeconfig(&cluster));
@@ -161,7 +162,7 @@ fn guarded(name: &str, port: usize, word: &str, changes: &Value) -> String {
 }
 
 #[test]
-#[ignore = "long: waits for a progress deadline"]
+#[ignore = "long: waits for a progress deadline; needs root, cluster"]
 fn ten_bad_releases_cost_no_request_and_a_late_crash_goes_back() {
     let then = |script: &str| json!({"name": "THEN", "value": script});
     let lost = json!({"name": "KEY", "valueFrom": {"secretKeyRef": {"name": "lost", "key": "a"}}});
@@ -216,6 +217,7 @@ fn ten_bad_releases_cost_no_request_and_a_late_crash_goes_back() {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn the_plans_and_hints_after_a_failed_release_are_true() {
     let cluster = LabCluster::up(1, 1);
     let file = cluster.directory().join("compose.yaml").display().to_string();

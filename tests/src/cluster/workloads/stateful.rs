@@ -33,6 +33,7 @@ fn names(pods: &[Value]) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "needs root, cluster, kubectl"]
 fn a_stateful_set_keeps_order_names_and_revisions() {
     let cluster = LabCluster::up(1, 2);
     let kubectl = |words: &str| cluster.kubectl(words);

@@ -42,6 +42,7 @@ fn fed(mut command: Command, input: &[u8]) -> Output {
 }
 
 #[test]
+#[ignore = "needs root, cluster, kubectl"]
 fn commands_ports_and_proxies_work_over_every_protocol() {
     // With two servers, every other request goes to a follower.
     let cluster = LabCluster::up(2, 1);

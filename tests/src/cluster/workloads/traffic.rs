@@ -19,6 +19,7 @@ fn answering_nodes(address: &str, n_requests: usize) -> BTreeMap<String, usize> 
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn an_application_runs_on_three_nodes_and_is_balanced() {
     let cluster = LabCluster::up(3, 3);
     let printed = cluster.apply(&hello_manifest(3, "hello"));
@@ -37,6 +38,7 @@ fn an_application_runs_on_three_nodes_and_is_balanced() {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn a_deployment_scales_up_and_down() {
     let cluster = LabCluster::up(3, 3);
     cluster.apply(&hello_manifest(3, "hello"));
@@ -58,6 +60,7 @@ fn a_deployment_scales_up_and_down() {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn a_rolling_update_loses_no_request() {
     let cluster = LabCluster::up(3, 3);
     cluster.apply(&hello_manifest(4, "one"));
@@ -81,6 +84,7 @@ fn a_rolling_update_loses_no_request() {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn a_bad_image_is_told_and_the_old_pods_stay() {
     let cluster = LabCluster::up(1, 2);
     cluster.apply(&hello_manifest(3, "hello"));
@@ -107,6 +111,7 @@ fn a_bad_image_is_told_and_the_old_pods_stay() {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn pods_reach_services_by_name_and_themselves() {
     let cluster = LabCluster::up(1, 2);
     cluster.apply(&hello_manifest(1, "hello"));
@@ -129,6 +134,7 @@ fn pods_reach_services_by_name_and_themselves() {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn a_policy_lets_through_whom_it_names() {
     let cluster = LabCluster::up(1, 2);
     cluster.apply(&hello_manifest(2, "hello"));

@@ -24,6 +24,7 @@ volumes: {data: }
 "#;
 
 #[test]
+#[ignore = "needs root, cluster, kubectl"]
 fn volumes_have_one_writer_and_are_never_lost_silently() {
     let cluster = LabCluster::up(1, 1);
     let tenant = tenant(&cluster);

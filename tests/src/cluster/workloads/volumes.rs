@@ -74,6 +74,7 @@ fn is_seen_by_nobody(path: &Path) -> bool {
 }
 
 #[test]
+#[ignore = "needs root, cluster, kubectl"]
 fn what_is_in_a_volume_outlives_its_pod_and_goes_with_its_claim() {
     let cluster = LabCluster::up(1, 2);
     let kubectl = |words: &str| cluster.kubectl(words);
@@ -167,6 +168,7 @@ fn provisioned() -> String {
 }
 
 #[test]
+#[ignore = "needs root, cluster, kubectl"]
 fn whoever_makes_volumes_is_told_for_which_node() {
     let cluster = LabCluster::up(1, 2);
     cluster.apply(&provisioned());

@@ -136,6 +136,7 @@ fn meaning(outcome: &str) -> String {
 }
 
 #[tokio::test]
+#[ignore = "needs nginx"]
 async fn paths_rewrites_and_redirects_are_those_of_nginx() {
     let seed = std::env::var("COPEPOD_NGINX_SEED").map_or(1, |seed| seed.parse().unwrap());
     let (mut site, mut dice, port) = (Site::start().await, StdRng::seed_from_u64(seed), reserved_port());

@@ -88,6 +88,7 @@ fn changes(from: &Path, to: &Path) -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_pass_that_is_cut_off_while_it_arrives_changes_nothing() {
     let (_directory, from, to) = scene();
     let pass = changes(&from, &to);
@@ -101,6 +102,7 @@ fn a_pass_that_is_cut_off_while_it_arrives_changes_nothing() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_pass_that_is_cut_off_while_it_is_applied_is_completed_by_applying_it_again() {
     let (directory, from, to) = scene();
     let path = spool(&changes(&from, &to), &to).unwrap();
@@ -120,6 +122,7 @@ fn a_pass_that_is_cut_off_while_it_is_applied_is_completed_by_applying_it_again(
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_copy_that_is_not_what_the_sender_assumes_is_found_before_it_is_changed() {
     let damages: [fn(&Path); 3] = [
         |root| fs::remove_file(root.join("punched")).unwrap(),

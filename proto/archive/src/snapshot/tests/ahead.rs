@@ -23,6 +23,7 @@ fn unplanned(scene: &Scene, has_room: bool) -> TreeSnapshot {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_file_that_changes_after_it_was_sent_ahead_is_captured_anew_and_no_other() {
     let names = ["attribute", "linked", "mapped", "replaced", "same times", "stays", "directory/stays too"];
     let scene = Scene::new(&names.map(|name| (name, 9000)));
@@ -116,6 +117,7 @@ fn a_tree_that_the_receiver_has_is_captured_without_a_pass_before_and_with_a_lat
 }
 
 #[test]
+#[ignore = "needs root"]
 fn only_a_tree_that_is_still_as_the_receiver_has_it_is_captured_in_one_walk() {
     let names = ["a", "b", "directory/c"];
     let scenes = [false, true].map(|is_changed| (Scene::new(&names.map(|name| (name, 8192))), is_changed));

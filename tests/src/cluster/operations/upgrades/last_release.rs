@@ -23,7 +23,7 @@ fn assert_all_run(cluster: &LabCluster, program: &Path) {
 }
 
 #[test]
-#[ignore = "long: builds the last release, and restarts six machines three times"]
+#[ignore = "long: builds the last release, and restarts six machines three times; needs root, cluster, git"]
 fn the_last_release_is_upgraded_rolled_back_upgraded_and_finalized_under_load() {
     let old = released("COPEPOD_RELEASED", COMMIT);
     let new = program();
