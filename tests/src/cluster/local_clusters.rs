@@ -42,6 +42,7 @@ fn on_machine(script: &str) {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn a_repeated_up_keeps_the_size_and_the_kind() {
     let cluster = LabCluster::up(1, 1);
     cluster.ok(&["lab", "stop", "s1", "n1"]);
@@ -55,6 +56,7 @@ fn a_repeated_up_keeps_the_size_and_the_kind() {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn down_leaves_another_cluster_and_an_installed_node_alone() {
     on_machine(
         r#"
@@ -94,6 +96,7 @@ pgrep -f '^sh dns'
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn nodes_and_pods_use_the_name_servers_of_the_host() {
     on_machine(
         r#"
@@ -140,6 +143,7 @@ eventually node_resolves 192.0.2.3
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn a_container_needs_privileges_but_no_disk_of_its_own() {
     on_machine(
         r#"

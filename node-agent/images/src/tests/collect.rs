@@ -104,6 +104,7 @@ fn to_free(bytes: u64) -> ImageGcRequest {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_image_that_a_rollback_needs_stays() {
     let world = ImageFixture::new();
     for (name, hours) in [("app:1", 9), ("app:2", 5), ("other:1", 1)] {

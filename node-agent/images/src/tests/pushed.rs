@@ -149,6 +149,7 @@ fn a_new_namespace_has_no_blob_of_a_former_one_of_its_name() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_previous_release_of_a_pushed_image_stays_unpacked() {
     let (laptop, (node, blobs)) = (ImageFixture::new(), node(PushLimits::default()));
     let mut images = Vec::new();

@@ -70,6 +70,7 @@ fn succeeded(output: Output) -> String {
 }
 
 #[test]
+#[ignore = "needs root, cluster, kubectl"]
 fn a_local_cluster_is_a_context_of_the_user_who_ran_sudo() {
     let cluster = LabCluster::up(3, 0);
     let home = Home::new();
@@ -112,6 +113,7 @@ fn a_local_cluster_is_a_context_of_the_user_who_ran_sudo() {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn a_user_of_one_namespace_sees_the_name_of_the_cluster() {
     let cluster = LabCluster::up(1, 0);
     let home = Home::new();
@@ -150,6 +152,7 @@ fn a_user_of_one_namespace_sees_the_name_of_the_cluster() {
 }
 
 #[test]
+#[ignore = "needs copepod, kubectl"]
 fn the_verbs_for_contexts_agree_with_kubectl() {
     let homes = [Home::new(), Home::new()];
     for home in &homes {

@@ -79,6 +79,7 @@ fn a_node_with_a_frozen_disk_stays_ready_answers_dns_and_says_so() {
 }
 
 #[test]
+#[ignore = "needs root, cluster, mkfs.ext4"]
 fn a_node_with_a_full_disk_starts_and_deletes_pods() {
     let cluster = LabCluster::up(1, 1);
     let disk = NodeDisk::new(&cluster);

@@ -122,6 +122,7 @@ impl Drop for OrdinaryUser {
 }
 
 #[test]
+#[ignore = "needs copepod"]
 fn a_user_without_privileges_has_a_cluster() {
     let user = OrdinaryUser::new();
     user.fails("up", "copepod up --simulated");

@@ -32,6 +32,7 @@ fn fill_claim(cluster: &LabCluster, namespace: &str, claim: &str, mebibytes: u32
 }
 
 #[test]
+#[ignore = "needs root, cluster, kubectl"]
 fn each_user_sees_what_the_volumes_use_that_she_may_read() {
     let cluster = LabCluster::up(1, 1);
     fill_claim(&cluster, "shop", "orders", 3);
@@ -58,6 +59,7 @@ fn each_user_sees_what_the_volumes_use_that_she_may_read() {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
 fn a_dead_webhook_is_an_alert_and_its_node_is_not_blamed() {
     let cluster = LabCluster::up(1, 1);
     let inbox = Inbox::open(&cluster);

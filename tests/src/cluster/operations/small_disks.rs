@@ -37,6 +37,7 @@ fn largest_file_in(directory: &Path) -> PathBuf {
 }
 
 #[test]
+#[ignore = "needs root, cluster, kubectl, mkfs.ext4, postgresql, sqlite3"]
 fn a_busy_database_of_more_than_half_the_disk_gets_a_consistent_backup_and_a_standby() {
     let cluster = LabCluster::up(1, 2);
     let storage = mount_disk_on(&cluster, "n1", "ext4", "220M");
@@ -60,6 +61,7 @@ fn a_busy_database_of_more_than_half_the_disk_gets_a_consistent_backup_and_a_sta
 }
 
 #[test]
+#[ignore = "needs root, cluster, kubectl, mkfs.ext4, postgresql"]
 fn a_volume_of_more_than_half_the_disk_is_restored_by_discarding_its_old_files() {
     let cluster = LabCluster::up(1, 1);
     let storage = mount_disk_on(&cluster, "n1", "ext4", "100M");
