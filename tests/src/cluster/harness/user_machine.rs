@@ -150,10 +150,10 @@ impl UserMachine {
     }
 
     fn try_as_root(&self, script: &str) -> Output {
-        let mut command = Command::new("nsenter");
-        command.args(["--target", &self.init.to_string(), "--all", "sh", "-c", script]);
+        let mut command = Command::new(SCRIPT);
+        command.args(["enter", &self.init.to_string(), "sh", "-c", script]);
         command.env_clear().env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin").env("HOME", &self.directory);
-        command.stdin(Stdio::null()).output().expect("nsenter runs")
+        command.stdin(Stdio::null()).output().expect("the script runs")
     }
 
     /// Runs `copepod` on the laptop.
