@@ -378,7 +378,11 @@ impl LabMember {
 pub async fn kubeconfig() -> CliResult {
     let lab = Lab::checked_for_use()?;
     if local_context::is_only_access() {
-        println!("{}", local_context::export(&lab.name).await?.display());
+        // Earlier versions wrote a ledger that only root can read.
+        let ledger = Ledger::read(&lab).ok().flatten().unwrap_or_default();
+        let servers = ledger.servers(&lab).iter().map(LabMember::endpoint).collect();
+
+        println!("{}", local_context::export(&lab.name, servers).await?.display());
         return Ok(());
     }
 

@@ -1,6 +1,6 @@
 //! The kubeconfig context of a local cluster.
 //!
-//! It belongs to the user who runs `copepod up`, also under sudo. That user may be unable to read the cluster's own files,
+//! It belongs to the user who runs `copepod up`, even under sudo. That user may be unable to read the cluster's own files,
 //! so the context has all that commands need, including the addresses of the other servers.
 
 use std::{
@@ -110,24 +110,30 @@ pub async fn renew() -> CliResult {
     Ok(())
 }
 
-/// Whether the local cluster's servers belong to another user, so that only the context gives this user access to them.
+/// Whether the local cluster's servers belong to another user, so that this user has only copies of their kubeconfigs.
 pub fn is_only_access() -> bool {
     fs::File::open(paths::lab_dir().join("s1/admin.kubeconfig"))
         .is_err_and(|error| error.kind() == ErrorKind::PermissionDenied)
 }
 
 /// Copies the context of a local cluster to a kubeconfig of its own, with a server that answers. Returns its path.
-pub async fn export(cluster_name: &str) -> CliResult<PathBuf> {
+///
+/// If `copepod up` has added no context, the copy is made from the cluster's own kubeconfig and the addresses in `servers`.
+pub async fn export(cluster_name: &str, servers: Vec<String>) -> CliResult<PathBuf> {
     let home = crate::os::home_directory().ok_or_else(no_home)?;
     let path = home.join(EXPORTS_DIRECTORY).join(cluster_name).join("kubeconfig");
 
     let mut configs = candidate_files(Some(&home)).filter_map(|files| files.read().ok());
-    let copy = configs.find_map(|config| standalone_copy(&config, cluster_name)).ok_or_else(|| {
-        CliError::new(format!("the local cluster {cluster_name} has no context in your kubeconfig"))
-            .hint("run `copepod up` again to add it")
-    })?;
-    copepod_base::create_directories(path.parent().unwrap_or(&path), 0o700).context(path.display())?;
-    write_private(&path, copy.as_bytes())?;
+    if let Some(copy) = configs.find_map(|config| standalone_copy(&config, cluster_name)) {
+        copepod_base::create_directories(path.parent().unwrap_or(&path), 0o700).context(path.display())?;
+        write_private(&path, copy.as_bytes())?;
+    } else if let Ok(admin_kubeconfig) = fs::read(paths::lab_kubeconfig()) {
+        let context = new_context(cluster_name, &admin_client(&admin_kubeconfig)?, servers)?;
+        KubeconfigFiles::single(&path).update(|config| context.add_to(config))?;
+    } else {
+        let message = format!("the local cluster {cluster_name} has no context in your kubeconfig");
+        return Err(CliError::new(message).hint("run `copepod up` again to add it"));
+    }
 
     // Connecting replaces the address of a server that is stopped.
     connect(&Global { kubeconfig: Some(path.clone()), ..Global::default() }).await?;

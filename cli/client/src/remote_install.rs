@@ -256,7 +256,7 @@ async fn add_context(
     let added = kubeconfig.add(&NewContext::of_admin(client, &client.cluster().await)?)?;
     progress.done(format!("{} is now the current context of {}", added.name, path.display()));
     if let Some(previous) = added.previous {
-        println!("the context before it is still there: --context {}", plain(&previous));
+        println!("the previous context is still available: --context {}", plain(&previous));
     }
     warn_if_not_preferred(global, &path);
     println!("  copepod get nodes");

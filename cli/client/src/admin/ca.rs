@@ -172,7 +172,15 @@ async fn rotate(mut client: Client, args: CaRotateArgs, global: &Global) -> CliR
 /// Servers have rewritten their kubeconfigs, of which the local cluster's own and its context are copies.
 async fn update_lab_kubeconfig(client: &Client) -> CliResult {
     let is_lab = Client::of(&paths::lab_kubeconfig()).is_ok_and(|lab| lab.authority_pem() == client.authority_pem());
-    if is_lab { local_context::renew().await } else { Ok(()) }
+    if !is_lab {
+        return Ok(());
+    }
+    if local_context::is_only_access() {
+        eprintln!("warning: only root can read the local cluster's new credentials; run `copepod up` to get them");
+        return Ok(());
+    }
+
+    local_context::renew().await
 }
 
 /// A key that was only published so far has leaked too.

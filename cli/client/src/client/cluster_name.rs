@@ -57,7 +57,7 @@ impl fmt::Display for ClusterIdentity {
 }
 
 impl Client {
-    /// Asks the cluster for its name. No command fails for the lack of one, because the address can stand in.
+    /// Asks the cluster for its name. If the name is missing, commands show the address instead of failing.
     pub async fn cluster(&self) -> ClusterIdentity {
         self.look_up_cluster(false).await
     }

@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     error::{CliError, CliResult, ErrorContext},
-    os::write_private,
+    os::{restore_access, write_private},
     paths,
 };
 
@@ -114,7 +114,15 @@ pub async fn choose_lab_server() -> CliResult {
         kubeconfigs.filter_map(|path| Client::of(&path).ok().map(|client| (path, client))).unzip();
 
     let path = &kubeconfigs[first_ready(&clients).await?];
-    write_private(&paths::lab_kubeconfig(), &std::fs::read(path).context(path.display())?)
+    let copy = paths::lab_kubeconfig();
+    let previous = copy.metadata().ok();
+    write_private(&copy, &std::fs::read(path).context(path.display())?)?;
+
+    // The user who ran `copepod up` keeps the file when root replaces it.
+    if let Some(previous) = previous {
+        restore_access(&copy, &previous, false);
+    }
+    Ok(())
 }
 
 /// Returns a client for a server of a local context that answers, and stores its address so that kubectl follows.

@@ -112,7 +112,13 @@ pub fn is_of_local_cluster(path: &Path) -> bool {
     let own = resolved(&paths::lab_kubeconfig());
     let Some(labs) = path.ancestors().nth(2).filter(|_| path.file_name() == own.file_name()) else { return false };
 
-    own.ancestors().nth(2) == Some(labs) || labs == Path::new(paths::LABS_DIR) || labs.ends_with(EXPORTS_DIRECTORY)
+    let simulated = paths::simulated_lab_dir(os::home_directory());
+    let is_simulated = simulated.is_some_and(|directory| resolved(&directory).parent() == Some(labs));
+
+    is_simulated
+        || own.ancestors().nth(2) == Some(labs)
+        || labs == Path::new(paths::LABS_DIR)
+        || labs.ends_with(EXPORTS_DIRECTORY)
 }
 
 /// Returns the absolute path of a file, without links as far as it exists.

@@ -106,12 +106,19 @@ fn default_selection(global: &Global, own: Option<&Path>) -> CliResult<Kubeconfi
             None => whole_file(&lab_file),
         });
     }
-    if RUNS_CLUSTERS && File::open(&lab_file).is_ok() && (is_started_by_earlier_release() || is_selected_before_sudo())
-    {
+
+    let lab_of_caller = selected_before_sudo();
+    let is_selected_before_sudo = lab_of_caller == Some(paths::lab_name());
+    if RUNS_CLUSTERS && File::open(&lab_file).is_ok() && (is_started_by_earlier_release() || is_selected_before_sudo) {
         return Ok(whole_file(&lab_file));
     }
     if let Some(own) = own.filter(|_| current_lab.is_some() && !is_lab_named) {
         return Ok(whole_file(own));
+    }
+    // Root does not find a simulated cluster, or one whose name sudo has dropped, and must not use another cluster instead.
+    if let Some(name) = lab_of_caller.filter(|_| is_selected_before_sudo || !is_lab_named) {
+        let message = format!("your current context is the local cluster {name}, which root does not find");
+        return Err(CliError::new(message).hint("run this command without sudo, or choose a cluster with --kubeconfig"));
     }
 
     let of_server = global.server_directory.map(|directory| directory().join("admin.kubeconfig"));
@@ -157,16 +164,12 @@ fn is_started_by_earlier_release() -> bool {
     os::is_owned_by_root(&paths::lab_kubeconfig()) && !context_marker().exists()
 }
 
-/// Whether this command runs under sudo for a user whose current context is the local cluster. `sudo copepod up` adds the
-/// context to that user's kubeconfig, and the next command with sudo has to reach the same cluster.
-fn is_selected_before_sudo() -> bool {
-    if os::sudo_user().is_none() {
-        return false;
-    }
+/// Returns the local cluster that is the current context of the user who ran sudo. `sudo copepod up` adds the context to
+/// that user's kubeconfig, and the next command with sudo has to reach the same cluster.
+fn selected_before_sudo() -> Option<String> {
+    os::sudo_user()?;
 
-    let selected =
-        os::as_caller(|home| Ok(home.and_then(|it| read(&it.join(".kube/config"))?.current_local_cluster())));
-    selected.is_ok_and(|name| name == Some(paths::lab_name()))
+    os::as_caller(|home| Ok(home.and_then(|it| read(&it.join(".kube/config"))?.current_local_cluster()))).ok()?
 }
 
 fn no_kubeconfig() -> CliError {
