@@ -302,9 +302,11 @@ impl ReplicaDisk for ReplicaDirectory {
 
     fn replace_with_reserve(&mut self, name: &str, bytes: &[u8], reserve: u64) -> io::Result<()> {
         let mut draft = Box::new(self.snapshot_store.file_draft()?);
-        match allocate(&draft.file, 0, bytes.len() as u64 + reserve) {
-            Err(error) if error.kind() == io::ErrorKind::Unsupported => (),
-            allocated => allocated?,
+        // Some file systems refuse `fallocate` with other errors, and the log must work there too.
+        if let Err(error) = allocate(&draft.file, 0, bytes.len() as u64 + reserve)
+            && error.kind() == io::ErrorKind::StorageFull
+        {
+            return Err(error);
         }
 
         draft.write(bytes)?;
