@@ -5,10 +5,12 @@
 
 use std::{
     fs::{self, File},
-    io::{self, Write},
+    io,
     os::unix::fs::FileExt,
     path::{Path, PathBuf},
 };
+
+use copepod_base::Durability;
 
 use super::Store;
 
@@ -18,14 +20,16 @@ const N_SPARES: usize = 32;
 /// A lease of an image with the most layers that overlayfs accepts by default fits into this.
 const SPARE_BYTES: usize = 12 * 1024;
 
-/// Creates the missing spares, as far as the disk has room.
+/// Creates the spares that are missing or that a power cut has left empty, as far as the disk has room.
 pub(crate) fn refill(store: &Store) {
-    for spare in spares(store).filter(|spare| !spare.exists()) {
-        let created = fs::create_dir_all(directory(store)).and_then(|()| File::create_new(&spare));
-        let Ok(mut file) = created else { return };
-        if let Err(error) = file.write_all(&[b' '; SPARE_BYTES]) {
+    for spare in spares(store).filter(|spare| !has_spare_size(spare)) {
+        if fs::create_dir_all(directory(store)).is_err() {
+            return;
+        }
+
+        // The file appears only when it is complete, because another container may take it at once.
+        if let Err(error) = store.write_file(&spare, &[b' '; SPARE_BYTES], Durability::Processes) {
             tracing::debug!(%error, "failed to write a spare lease");
-            let _ = fs::remove_file(&spare);
             return;
         }
     }
@@ -44,12 +48,16 @@ pub(crate) fn write(store: &Store, path: &Path, json: &[u8]) -> io::Result<()> {
 
 /// Makes a lease a spare again if it was one, and if one is missing.
 pub(crate) fn recycle(store: &Store, lease: &Path) {
-    if fs::metadata(lease).is_ok_and(|metadata| metadata.len() == SPARE_BYTES as u64)
+    if has_spare_size(lease)
         && let Some(vacant) = spares(store).find(|spare| !spare.exists())
         && let Err(error) = fs::rename(lease, vacant)
     {
         tracing::debug!(%error, "failed to keep a lease as a spare");
     }
+}
+
+fn has_spare_size(path: &Path) -> bool {
+    fs::metadata(path).is_ok_and(|metadata| metadata.len() == SPARE_BYTES as u64)
 }
 
 fn directory(store: &Store) -> PathBuf {
@@ -79,5 +87,17 @@ mod tests {
             assert_eq!(serde_json::from_slice::<Vec<u8>>(&fs::read(&lease).unwrap()).unwrap(), content);
             recycle(&store, &lease);
         }
+    }
+
+    #[test]
+    fn a_spare_that_a_power_cut_has_left_empty_is_written_again() {
+        let directory = tempfile::tempdir().unwrap();
+        let store = Store::open(directory.path()).unwrap();
+        refill(&store);
+        let spare = spares(&store).next().unwrap();
+        fs::write(&spare, "").unwrap();
+
+        refill(&store);
+        assert_eq!(fs::read(&spare).unwrap().len(), SPARE_BYTES);
     }
 }
