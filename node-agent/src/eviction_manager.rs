@@ -11,6 +11,7 @@ mod storage_limits;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    path::Path,
     sync::Arc,
     time::Duration,
 };
@@ -143,17 +144,23 @@ impl EvictionManager<'_> {
     fn places(&self, running: &EvictablePod) -> Vec<StorageDirectory> {
         let logs = self.node.log_dir(&running.reference);
         let logs = running.containers.keys().map(|name| StorageDirectory::Container(name.clone(), logs.join(name)));
-        logs.chain(self.temporary_places(running)).collect()
+        let pod_dir = self.node.pod_dir(&running.reference.uid);
+        logs.chain(self.temporary_places(running, &pod_dir)).collect()
+    }
+
+    /// The directories whose removal frees disk space. A pod that has started on a full disk has its own in memory.
+    fn reclaimable_places(&self, running: &EvictablePod) -> Vec<StorageDirectory> {
+        self.temporary_places(running, &self.node.pod_dir_on_disk(&running.reference.uid))
     }
 
     /// The directories that are removed when a pod is evicted. Its logs stay.
-    fn temporary_places(&self, running: &EvictablePod) -> Vec<StorageDirectory> {
+    fn temporary_places(&self, running: &EvictablePod, pod_dir: &Path) -> Vec<StorageDirectory> {
         let containers = running.containers.iter().flat_map(|(name, id)| {
             let written = self.node.data_dir.join("containers").join(id).join("upper");
-            let declared = copepod_volumes::declared_volumes_dir(&self.node.pod_dir(&running.reference.uid), name);
+            let declared = copepod_volumes::declared_volumes_dir(pod_dir, name);
             [written, declared].map(|path| StorageDirectory::Container(name.clone(), path))
         });
-        let volumes = copepod_volumes::on_disk(&self.node.pod_dir(&running.reference.uid), &running.pod);
+        let volumes = copepod_volumes::on_disk(pod_dir, &running.pod);
         containers.chain(volumes.into_iter().map(|(name, path)| StorageDirectory::Volume(name, path))).collect()
     }
 }

@@ -48,6 +48,17 @@ impl NodeInfo {
         self.overflow().locate(&relative_pod_dir(uid))
     }
 
+    /// Returns the pod's directory on the disk. It does not exist if the pod has started on a full disk.
+    pub fn pod_dir_on_disk(&self, uid: &str) -> PathBuf {
+        self.data_dir.join(relative_pod_dir(uid))
+    }
+
+    /// Returns whether a container's writable layer or its pod's directory is in memory, because the disk was full.
+    pub fn has_files_in_memory(&self, uid: &str, container_id: &str) -> bool {
+        let in_memory = self.overflow().dir();
+        in_memory.join(relative_pod_dir(uid)).exists() || in_memory.join("containers").join(container_id).exists()
+    }
+
     /// Gives a new pod directories in memory if the disk is full. Call this before anything is written for the pod.
     pub fn place_pod(&self, pod: &PodRef) -> io::Result<()> {
         self.overflow().create_if_needed(&[relative_pod_dir(&pod.uid), relative_log_dir(pod)])

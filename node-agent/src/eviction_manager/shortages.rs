@@ -109,7 +109,7 @@ impl EvictionManager<'_> {
         running.retain(|running| !is_critical(&running.pod));
 
         let storage = if starved.iter().any(is_disk) {
-            disk_usage::count_pods(running.iter().map(|running| self.temporary_places(running)).collect()).await
+            disk_usage::count_pods(running.iter().map(|running| self.reclaimable_places(running)).collect()).await
         } else {
             vec![PodStorageUsage::default(); running.len()]
         };

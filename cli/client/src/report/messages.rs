@@ -9,11 +9,12 @@ use crate::output::{text, unquoted};
 const LEFT_OUT: &str = "[left out]";
 
 /// Reasons of events whose messages Copepod writes alone. Any other reason may be a program's own.
-const OWN_REASONS: [&str; 10] = [
+const OWN_REASONS: [&str; 11] = [
     "BackOff",
     "Evicted",
     "FailedCreatePodSandBox",
     "FailedScheduling",
+    "FilesInMemory",
     "ImageDamaged",
     "InternalError",
     "OOMKilled",

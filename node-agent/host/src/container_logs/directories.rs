@@ -41,6 +41,10 @@ pub fn directory(node: &NodeInfo, pod: &PodRef) -> io::Result<PathBuf> {
         fs::remove_file(&log_dir)?;
     }
     let place = place(node, &log_dir);
+    // A link to logs that were in memory before a reboot.
+    if place.is_symlink() && !place.exists() {
+        let _ = fs::remove_file(&place);
+    }
     match fs::create_dir_all(&place) {
         Ok(()) => {
             fs::create_dir_all(node.data_dir.join("logs"))?;

@@ -188,7 +188,7 @@ impl DiskLayout {
 
     /// Returns what the containers of a pod write outside of persistent volumes.
     fn pod(&self, view: &PodView) -> ScanTarget {
-        let pod_dir = self.node.pod_dir(&view.pod.uid);
+        let pod_dir = self.node.pod_dir_on_disk(&view.pod.uid);
         let mut directories: Vec<PathBuf> =
             copepod_volumes::on_disk(&pod_dir, &view.spec).into_iter().map(|(_, path)| path).collect();
         for (container, run) in &view.runs {

@@ -248,6 +248,11 @@ impl PodWorker {
                 {
                     self.warn(&name, "VolumeNotKept", warning);
                 }
+                if self.parts.node.has_files_in_memory(&self.pod_ref.uid, &id) {
+                    let warning = "The node's disk was full, so this container has files in memory, which a reboot \
+                                   deletes. Persistent volumes are not affected. Free space, then recreate the pod";
+                    self.warn(&name, "FilesInMemory", warning);
+                }
                 self.wait_for(&name, &id);
                 self.clear_older_runs(&name, attempt);
             }
