@@ -92,7 +92,13 @@ pub async fn answer(
         if let Err(error) = carry_out(&transfers, &request, &mut link, &gone) {
             let (namespace, claim) = (&request.namespace, &request.claim);
             tracing::info!(namespace, claim, operation = ?request.operation, %error, "a volume operation failed");
-            let _ = link.send(&ArchiveRecord::Failed(format!("node {}: {}", transfers.node.name, with_advice(&error))));
+            let failure = ArchiveRecord::Failed(format!("node {}: {}", transfers.node.name, with_advice(&error)));
+            let is_relayed = matches!(request.operation, VolumeOperation::MoveOut | VolumeOperation::StandbyOut);
+            if link.send(&failure).is_ok() && is_relayed {
+                // The reason reaches the leader through the target, which may still be syncing or removing a large tree.
+                // If this tunnel ended first, the leader would report a lost connection, so the leader closes it.
+                while link.reader.read().is_ok() {}
+            }
         }
     });
     let receive = async move {

@@ -99,7 +99,11 @@ pub fn receive(transfers: &VolumeTransfers, request: &VolumeTransfer, link: &mut
         loop {
             match link.reader.read()? {
                 record @ ArchiveRecord::Document(_) => link.send(&record)?,
-                ArchiveRecord::Failed(why) => return Err(io::Error::other(why)),
+                ArchiveRecord::Failed(why) => {
+                    // The pods may be stopped, so the leader must not wait for the removal of the trees.
+                    let _ = link.send(&ArchiveRecord::Failed(why.clone()));
+                    return Err(io::Error::other(why));
+                }
                 ArchiveRecord::End if unwritten.as_slice().is_empty() => return Ok(()),
                 ArchiveRecord::Checkpoint => {
                     unwritten = roots.iter();

@@ -44,7 +44,7 @@ pub fn receive_pass(link: &mut VolumeLink, first: ArchiveRecord, root: &Path, ro
         match &record {
             ArchiveRecord::Document(_) => link.send(&record)?,
             ArchiveRecord::Failed(why) => {
-                // The leader waits only briefly for the reason, and removing a large tree takes longer.
+                // The leader gets the reason at once, because removing a large tree takes long.
                 let _ = link.send(&record);
                 return Err(io::Error::other(why.clone()));
             }
