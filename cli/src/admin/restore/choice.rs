@@ -6,6 +6,7 @@ use std::{
     io::{self, BufReader, Read},
     path::{Path, PathBuf},
     rc::Rc,
+    sync::OnceLock,
 };
 
 use clap::Args;
@@ -31,6 +32,9 @@ pub struct BackupChoice {
     pub(super) id: Option<String>,
     #[command(flatten)]
     repository: RepositoryArgs,
+    /// The password of a file, which may be opened twice. The password may come from a pipe, so it is read only once.
+    #[arg(skip)]
+    file_password: OnceLock<Option<String>>,
 }
 
 /// What a command reads of a repository.
@@ -201,8 +205,15 @@ impl BackupChoice {
         };
         let mut beginning = Vec::new();
         source.by_ref().take(STREAM_BEGINNING.len() as u64).read_to_end(&mut beginning).context(&place)?;
+
+        let is_first_reading = self.file_password.get().is_none();
+        if is_first_reading {
+            let _ = self.file_password.set(self.repository.password()?);
+        }
+        let given_password = self.file_password.get().cloned().flatten();
+
         if beginning == ENCRYPTED_BEGINNING {
-            let password = match self.repository.password()? {
+            let password = match given_password {
                 None => copepod_control_plane::password_of_upgrade_backup(&self.file).context(&place)?,
                 password => password,
             };
@@ -213,7 +224,7 @@ impl BackupChoice {
             source = copepod_backup::decrypt_backup_file(source, &password).context(&place)?;
             beginning.clear();
             source.by_ref().take(STREAM_BEGINNING.len() as u64).read_to_end(&mut beginning).context(&place)?;
-        } else if self.repository.password()?.is_some() {
+        } else if is_first_reading && given_password.is_some() {
             eprintln!("warning: {place} is not encrypted; --password-file is ignored");
         }
         let has_data = beginning == STREAM_BEGINNING;
