@@ -149,7 +149,13 @@ impl BackupRepository {
             check_owner(&String::from_utf8_lossy(&owner), &manifest.cluster)?;
         }
         let name = format!("{BACKUPS}/{}", manifest.id);
-        self.store.put(&name, self.cipher.seal(name.as_bytes(), serde_json::to_vec(manifest)?)?)
+        let stored = self.store.put(&name, self.cipher.seal(name.as_bytes(), serde_json::to_vec(manifest)?)?);
+
+        // A write can fail after the manifest has its name. That backup is listed, so its packs must stay.
+        if stored.is_err() && self.store.get(&name, None).is_ok() {
+            lock(&self.new_packs).clear();
+        }
+        stored
     }
 
     /// What a tree has, but for packs that are gone, damaged, or of which it needs less than half. Their chunks are
