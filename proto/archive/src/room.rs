@@ -209,6 +209,11 @@ pub fn space_difference(first: DiskSpace, second: DiskSpace) -> DiskSpace {
 }
 
 fn room(policy: Option<DiskPolicy>, disk: DiskReading) -> DiskSpace {
+    // Some FUSE and network file systems report no size, which does not mean that they are full.
+    if disk.capacity == 0 {
+        return DiskSpace { n_bytes: u64::MAX, n_files: u64::MAX };
+    }
+
     match policy {
         Some(policy) => DiskSpace { n_bytes: policy.room(disk), n_files: policy.inode_room(disk) },
         None if disk.inodes == 0 => DiskSpace { n_bytes: disk.available, n_files: u64::MAX },

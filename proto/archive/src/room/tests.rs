@@ -108,6 +108,14 @@ fn a_copy_of_unknown_size_stops_at_the_mark_unless_the_disk_is_its_own() {
 }
 
 #[test]
+fn a_file_system_that_reports_no_size_is_not_full() {
+    for policy in [None, Some(DiskPolicy::default())] {
+        check(policy, DiskReading::default(), mib(100), NOTHING).unwrap();
+    }
+    assert!(!must_give_way(DiskPolicy::default(), DiskReading::default(), 100 * MIB));
+}
+
+#[test]
 fn a_large_copy_gives_way_above_the_floor_and_a_small_one_stays() {
     for (available, held, expected) in [(1700, 5000, false), (1650, 5000, false), (1590, 5000, true), (1590, 10, false)]
     {
