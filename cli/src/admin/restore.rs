@@ -69,7 +69,7 @@ pub struct Restore {
     /// Replace the files of a volume that is not empty; a local volume keeps the old ones for a day
     #[arg(long, requires = "data")]
     overwrite: bool,
-    /// Verify the backup, then delete the volume's old files for good before writing the new ones; for a disk without room for both
+    /// Verify the backup, then permanently delete the volume's old files before writing the new ones; for a disk without room for both
     #[arg(long, requires = "overwrite", conflicts_with_all = ["lost_node", "to_directory"])]
     discard_old_files: bool,
     /// Restore while a pod has the volume mounted; NFS and CSI volumes require this

@@ -76,7 +76,7 @@ impl<'a> RestoreRoom<'a> {
         if self.options.discards {
             message = format!("not enough disk space even without its old files, so nothing was discarded: {error}");
         } else if may_discard && self.fits_without_old_files()? {
-            message.push_str(". It fits if you add --discard-old-files, which deletes its present files for good");
+            message.push_str(". It fits if you add --discard-old-files, which permanently deletes its current files");
         }
 
         // The advice that follows a full disk is about the node's own.
