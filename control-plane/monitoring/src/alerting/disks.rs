@@ -202,8 +202,12 @@ impl DiskWatch {
             lock(&self.short).retain(|source| sources.contains(source));
 
             // An alert about a server that is also a node needs the node's figures, so the nodes come first.
-            let (nodes, servers): (Vec<_>, Vec<_>) =
+            let (mut nodes, servers): (Vec<_>, Vec<_>) =
                 sources.into_iter().partition(|it| matches!(it, DiskSource::Node(_)));
+
+            // A round of a large cluster takes longer than an alert lasts after an election without its symptom.
+            nodes.sort_by_cached_key(|node| !lock(&self.short).contains(node));
+
             for group in [nodes, servers] {
                 stream::iter(group).for_each_concurrent(POLLS_AT_ONCE, |source| self.poll(source)).await;
             }

@@ -8,6 +8,9 @@ use copepod_base::disk::{DiskFloor, DiskMarks, DiskPolicy};
 /// By default, agents up to version 0.3.0 evict pods when less than this is free, in hundredths of a percent.
 const OLD_AGENT_FLOOR_SHARE: u32 = 1500;
 
+/// Their alert fires when less than one part of this many is free. Like their floor, that is not bounded in bytes.
+const OLD_AGENT_WARN_DIVISOR: u64 = 5;
+
 #[derive(Clone, Debug, Default)]
 pub struct MachineReading {
     pub disks: Vec<MeasuredDisk>,
@@ -113,7 +116,6 @@ fn label(labels: &BTreeMap<String, String>, name: &str) -> String {
 fn marks_of_old_agent(capacity: u64) -> DiskMarks {
     let bytes = DiskFloor { share: OLD_AGENT_FLOOR_SHARE, ..DiskFloor::default() };
     let evicting = DiskPolicy { bytes, ..DiskPolicy::default() }.marks(capacity);
-    let warn = DiskPolicy::default().marks(capacity).warn.max(evicting.refuse);
 
-    DiskMarks { warn, refuse: evicting.floor, ..evicting }
+    DiskMarks { warn: capacity / OLD_AGENT_WARN_DIVISOR, refuse: evicting.floor, ..evicting }
 }

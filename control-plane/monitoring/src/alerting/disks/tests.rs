@@ -95,13 +95,16 @@ fn the_marks_of_the_node_decide() {
         (page(100, 20, default, &[]), None),
         (page(100, 19, default, &[]), Some(Warning)),
         (page(100, 3, default, &[]), Some(Critical)),
-        (page(1000, 150, default, &[]), None),
+        (page(1000, 20, default, &[]), None),
+        (page(1000, 19, default, &[]), Some(Warning)),
+        (page(1000, 3, default, &[]), Some(Critical)),
         (page(100, 45, strict, &[]), Some(Warning)),
         (page(100, 31, strict, &[]), Some(Critical)),
         // An agent of version 0.3.0 evicts its pods at 15 %, on a disk of any size.
         (old_page(100, 20), None),
         (old_page(100, 19), Some(Warning)),
-        (old_page(1000, 152), Some(Warning)),
+        (old_page(1000, 200), None),
+        (old_page(1000, 199), Some(Warning)),
         (old_page(1000, 149), Some(Critical)),
     ];
 
