@@ -13,6 +13,9 @@ use crate::{
 /// How long a listing of PVCs waits for their sizes.
 const CLAIMS_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// How long a listing of nodes waits for their free space, which the leader has in its memory.
+const SPACE_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// Returns the disks of all machines. Measuring what uses them may take a few seconds.
 pub async fn of_machines(client: &Client, with_consumers: bool) -> CliResult<Vec<MachineDisks>> {
     let show = if with_consumers { "consumers" } else { "space" };
@@ -29,6 +32,14 @@ pub async fn of_machines(client: &Client, with_consumers: bool) -> CliResult<Vec
     };
 
     serde_json::from_value(json::take(&mut answer, "machines")).context("invalid report of the disks")
+}
+
+/// Returns how full the disks are, or nothing if no leader answers in time or the servers do not report disks.
+pub async fn space_of_machines(client: &Client) -> Vec<MachineDisks> {
+    match tokio::time::timeout(SPACE_TIMEOUT, of_machines(client, false)).await {
+        Ok(Ok(machines)) => machines,
+        _ => Vec::new(),
+    }
 }
 
 /// Returns the bytes that local volumes use, by `NAMESPACE/NAME` of their PVCs, or `None` if no server says.

@@ -130,8 +130,7 @@ pub async fn run(top: Top, client: &Client, namespace: &str) -> CliResult {
                 eprintln!("warning: cannot show what is reserved: {}", error.message);
             }
 
-            // Servers up to version 0.3.0 do not report disks, which leaves their columns unknown.
-            let machines = disk_usage::of_machines(client, false).await.unwrap_or_default();
+            let machines = disk_usage::space_of_machines(client).await;
 
             nodes(&taken, &client.api::<Node>(None).list(selector()).await?, reserved.ok().as_ref(), &machines)
         }
