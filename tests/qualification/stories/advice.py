@@ -13,7 +13,7 @@ from typing import Any
 
 from qualification.stories.application import CLAIM
 from qualification.stories.data_steps import is_ready
-from qualification.stories.machines import Machine
+from qualification.stories.machines import HOST_DISK_ALERT, Machine
 from qualification.stories.scene import Period, Scene
 
 ASKED = [
@@ -107,6 +107,7 @@ class Operator:
         if not outcome.ok:
             return None
         alerts = [it for it in json.loads(outcome.output)["alerts"] if "ended" not in it]
+        alerts = [it for it in alerts if it["name"] != HOST_DISK_ALERT]
         # This one reports an outage that is over, and the API's writer knows whether there was one.
         times = [it.ended for it in self.scene.record.objects]
         had_gap = any(later - earlier > GAP_SECONDS for earlier, later in itertools.pairwise(times))

@@ -12,6 +12,9 @@ from qualification.lab import Lab, wait_for
 from qualification.stories.shell import Outcome, Shell
 
 DISK_SIZE = "4G"
+
+# The nodes keep their images on the host's disk, which may have little free space whatever happens in a story.
+HOST_DISK_ALERT = "NodeFilesystemAlmostOutOfSpace"
 NODES = 3
 
 # As in the systemd units.

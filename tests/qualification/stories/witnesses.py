@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 
 from qualification.stories import clients
 from qualification.stories.application import BLOG_PORTS, DATABASE_PORT, HOST
-from qualification.stories.machines import Machine, Machines
+from qualification.stories.machines import HOST_DISK_ALERT, Machine, Machines
 
 MAPS = "/api/v1/namespaces/robot/configmaps"
 
@@ -208,7 +208,8 @@ def inbox_of(record: Record) -> type[http.server.BaseHTTPRequestHandler]:
 
         def do_POST(self) -> None:
             alerts = json.loads(self.rfile.read(int(self.headers["Content-Length"])))["alerts"]
-            record.alerts += [(time.time(), it["labels"]["alertname"]) for it in alerts if it["status"] == "firing"]
+            names = [it["labels"]["alertname"] for it in alerts if it["status"] == "firing"]
+            record.alerts += [(time.time(), name) for name in names if name != HOST_DISK_ALERT]
             self.accept()
 
         def accept(self) -> None:

@@ -63,10 +63,11 @@ impl Inbox {
         inbox
     }
 
-    /// `firing KubeJobFailed`, for each message.
+    /// Returns a title like `firing KubeJobFailed` for each message, except those about this machine's own disk.
     fn titles(&self) -> Vec<String> {
         let title = |it: &Value| format!("{} {}", string(&it["status"]), string(&it["groupLabels"]["alertname"]));
-        self.messages.lock().unwrap().iter().map(title).collect()
+        let messages = self.messages.lock().unwrap();
+        messages.iter().map(title).filter(|title| !title.ends_with("NodeFilesystemAlmostOutOfSpace")).collect()
     }
 
     /// Returns whether one message contains all of these texts.

@@ -141,7 +141,7 @@ fn a_database_grows_to_95_percent_through_backups_and_ten_releases() {
         if step == 8 {
             assert!(machine.bytes_until_percent(85.0) > 0);
             machine.until("an alert reports the disk and its largest user", || {
-                inbox.mentions(&["% full", "default/data"])
+                inbox.mentions(&["% full", "PVC data in default"])
             });
         }
 

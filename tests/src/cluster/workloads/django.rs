@@ -212,7 +212,8 @@ fn good_releases_raise_no_alert() {
             }
         });
     });
-    // This cluster has no backups, with or without releases.
+    // With or without releases, this cluster has no backups, and this machine may have little free space.
+    let unrelated = ["VolumeNotBackedUp", "NodeFilesystemAlmostOutOfSpace"];
     let mut alerts = seen.iter().flat_map(|alerts| alerts.as_array().expect("a list"));
-    assert_eq!(alerts.find(|alert| alert["name"] != "VolumeNotBackedUp"), None);
+    assert_eq!(alerts.find(|alert| unrelated.iter().all(|name| alert["name"] != *name)), None);
 }
