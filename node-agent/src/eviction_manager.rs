@@ -24,6 +24,7 @@ use copepod_host::{
     eviction::{EvictionCandidate, REASON, StarvedResource, eviction_failure, is_limited},
     node_conditions::NodeConditions,
     thresholds::PressureCondition,
+    workload_of,
 };
 use copepod_interfaces::{PodRef, RuntimeBackend};
 use copepod_pod_workers::{PodEviction, PodWorkers, WorkerHandle};
@@ -74,7 +75,7 @@ impl EvictionManager<'_> {
         tokio::join!(self.keep_room(), self.keep_memory());
     }
 
-    /// Reports which of the `watched` conditions hold. The others stay as they are.
+    /// Reports which of the `watched` conditions are true. The others stay as they are.
     fn tell(&self, watched: &[PressureCondition], holding: &BTreeSet<PressureCondition>) {
         let mut conditions = self.conditions.holding();
         conditions.retain(|condition| !watched.contains(condition));
@@ -91,13 +92,14 @@ impl EvictionManager<'_> {
     }
 
     /// Evicts a pod because of a starved resource. `used_by` returns how much of the resource a container uses.
+    /// Returns whether the pod is gone.
     async fn evict_for(
         &self,
         starved: &StarvedResource,
         running: &EvictablePod,
         victim: &EvictionCandidate,
         used_by: impl Fn(&str) -> u64,
-    ) {
+    ) -> bool {
         let message = format!("Attempting to reclaim {}", starved.signal.resource());
         self.events.of_node("Warning", "EvictionThresholdMet", message);
 
@@ -110,7 +112,7 @@ impl EvictionManager<'_> {
             }
         };
         self.workers.counters().1.evicts(starved.signal);
-        evict(running, PodEviction { verdict, grace_seconds, is_disruption: true }).await;
+        evict(running, PodEviction { verdict, grace_seconds, is_disruption: true }).await
     }
 
     /// Evicts pods that exceed their storage limits.
@@ -169,10 +171,18 @@ impl EvictablePod {
     fn priority(&self) -> i32 {
         self.pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0)
     }
+
+    /// Returns a name that is the same for the pods that replace each other.
+    fn workload(&self) -> String {
+        match workload_of(&self.pod) {
+            Some(workload) => format!("{}/{}/{}", self.reference.namespace, workload.kind, workload.name),
+            None => format!("{}/Pod/{}", self.reference.namespace, self.reference.name),
+        }
+    }
 }
 
-/// Evicts a pod, and waits until its resources are free.
-async fn evict(running: &EvictablePod, eviction: PodEviction) {
+/// Evicts a pod, and waits until its resources are free. Returns whether the pod is gone.
+async fn evict(running: &EvictablePod, eviction: PodEviction) -> bool {
     let (pod, namespace) = (&running.reference.name, &running.reference.namespace);
     tracing::warn!(pod, namespace, why = eviction.verdict.message, "evicting a pod");
     running.handle.evict(eviction);
@@ -180,7 +190,9 @@ async fn evict(running: &EvictablePod, eviction: PodEviction) {
     let is_gone = view.wait_for(|view| view.sandbox.is_none());
     if tokio::time::timeout(GONE_MAX, is_gone).await.is_err() {
         tracing::warn!(pod, namespace, "the evicted pod has not terminated yet");
+        return false;
     }
+    true
 }
 
 /// Returns a request, which is equal to the limit if only that is set. A request of zero is none.

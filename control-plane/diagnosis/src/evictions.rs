@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use copepod_api::{
     Key, Object, PodPhase, Resource, Timestamp, events,
     k8s_openapi::api::core::v1::{Event, Pod},
-    resource::{CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, EVENTS, JOBS, PODS, REPLICA_SETS, STATEFUL_SETS},
+    resource::{CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, EVENTS, JOBS, NODES, PODS, REPLICA_SETS, STATEFUL_SETS},
     time::SignedDuration,
 };
 use copepod_problems::{Cause, Finding, FindingSubject};
@@ -45,6 +45,8 @@ pub struct RecentEviction {
     /// The cause, as the node has worded it.
     pub message: String,
     pub at: Timestamp,
+    /// The status of the pod reports the eviction. An event alone may be forged by anyone who can create events.
+    pub is_confirmed: bool,
 }
 
 /// Returns the evictions within `period` before `now`, the latest first.
@@ -69,7 +71,7 @@ pub fn recent_evictions(
 }
 
 /// Returns what to do about an eviction. The message has the kubelet's wording, and is all that a pod's status keeps.
-pub fn eviction_cure(message: &str) -> &'static str {
+pub fn eviction_fix(message: &str) -> &'static str {
     if message.contains("resource: memory") {
         "if it leaks, set resources.limits.memory (mem_limit in Compose), so that it restarts before the node runs \
          short; if it needs that much, request it (mem_reservation) and add memory or a node"
@@ -101,9 +103,14 @@ pub(crate) fn explain(inquiry: &mut Inquiry<'_>, object: &Object) {
         is_related && !is_reported && may_read
     });
 
+    // Forged events must not displace a node's real evictions.
+    if namespace.is_none() {
+        evictions.sort_by_key(|eviction| !eviction.is_confirmed);
+    }
+
     for eviction in evictions.into_iter().take(EXPLAINED_MAX) {
         let message = format!("evicted from node {}: {}", eviction.node, eviction.message);
-        let finding = Finding::new(Cause::RejectedByNode, object, message).cure(eviction_cure(&eviction.message));
+        let finding = Finding::new(Cause::RejectedByNode, object, message).cure(eviction_fix(&eviction.message));
         inquiry.findings.push(Finding { object: eviction.pod, past: Some(eviction.at), ..finding });
     }
 }
@@ -123,6 +130,9 @@ fn from_event(view: &View, object: &Object) -> Option<(String, RecentEviction)> 
         return None;
     }
 
+    let node = event.source.as_ref()?.host.clone()?;
+    view.object(&Key::new(NODES, "", node.as_str()))?;
+
     let key = Key::new(PODS, object.key.namespace(), event.involved_object.name.as_deref()?);
     let pod = FindingSubject::new(&key, "Pod");
     let related = event.related.as_ref();
@@ -130,10 +140,11 @@ fn from_event(view: &View, object: &Object) -> Option<(String, RecentEviction)> 
 
     let eviction = RecentEviction {
         workload: workload.or_else(|| workload_of(view, view.object(&key)?)).unwrap_or_else(|| pod.clone()),
-        node: event.source.as_ref()?.host.clone()?,
+        node,
         message: events::message(&event).to_owned(),
         at: events::last_time(&event)?,
         pod,
+        is_confirmed: false,
     };
     Some((event.involved_object.uid?, eviction))
 }
@@ -153,6 +164,7 @@ fn from_pod(view: &View, object: &Object) -> Option<(String, RecentEviction)> {
         node: object.node.as_deref()?.to_owned(),
         at: changes.max().or(object.meta.creation_timestamp)?,
         message: status.message.unwrap_or_default(),
+        is_confirmed: true,
     };
     Some((object.meta.uid.to_string(), eviction))
 }

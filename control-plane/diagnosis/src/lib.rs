@@ -44,7 +44,7 @@ pub use conditions::{NAME_SERVERS_DOWN, PODS_UNREACHABLE, is_unhealthy};
 pub use copepod_problems::{Cause, ContainerLogChoice, Finding, FindingSubject};
 pub use cron_jobs::cron_job_lateness;
 pub use deleted_claims::deleted_claim_cure;
-pub use evictions::{RecentEviction, eviction_cure, recent_evictions};
+pub use evictions::{RecentEviction, eviction_fix, recent_evictions};
 use inquiry::Inquiry;
 pub use inquiry::{INTERNAL_ERROR, REPORT_BUG};
 pub use lost_volumes::node_without_volume;

@@ -71,7 +71,7 @@ pub fn explain<'a>(inquiry: &mut Inquiry<'a>, object: &'a Object) {
     let message = pod.status.as_ref().and_then(|status| status.message.as_deref()).unwrap_or_default();
     if phase == PodPhase::Failed && !reason.is_empty() {
         let cure = match reason {
-            evictions::EVICTED => evictions::eviction_cure(message),
+            evictions::EVICTED => evictions::eviction_fix(message),
             _ => "a failed pod does not start again; correct what the message names, and replace the pod",
         };
         return inquiry

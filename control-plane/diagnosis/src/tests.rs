@@ -492,9 +492,11 @@ fn an_eviction_is_explained_on_the_workload_and_the_node_after_the_pod_is_delete
     let node = |name: &str| object("nodes", "Node", name, json!({}));
     let expected = "RejectedByNode earlier: evicted from node n2: The node was low on resource: memory.";
 
-    for (subject, is_related) in [(set("db"), true), (set("other"), false), (node("n2"), true), (node("n3"), false)] {
-        assert_eq!(found(vec![subject, event()]).contains(expected), is_related);
+    for (subject, is_related) in [(set("db"), true), (set("other"), false), (node("n3"), false)] {
+        assert_eq!(found(vec![subject, node("n2"), event()]).contains(expected), is_related);
     }
+    assert!(found(vec![node("n2"), event()]).contains(expected));
+    assert!(!found(vec![set("db"), event()]).contains(expected), "the node does not exist");
 
     let without_namespace = found_by(&|key| key.namespace().is_empty(), vec![node("n2"), event()]);
     assert!(without_namespace.iter().all(|finding| finding.cause != Cause::RejectedByNode));

@@ -1,7 +1,7 @@
 //! Eviction decisions: which thresholds are crossed, which conditions the node reports, and which pod is evicted.
 //!
 //! Thresholds work as with kubelets. Unlike a kubelet, a node evicts a pod only if that helps (`ranking`), and measures
-//! a pod without a memory request against its usual use (`usual_memory`). The rules depend on numbers alone. The
+//! the memory of a pod against its usual use too (`usual_memory`). The rules depend on numbers alone. The
 //! agent's `eviction_manager` reads the numbers and carries the decisions out.
 //!
 //! ```text
@@ -11,6 +11,7 @@
 mod ephemeral_storage;
 mod messages;
 mod ranking;
+mod recurring_use;
 mod usual_memory;
 
 use std::{
@@ -25,7 +26,8 @@ use crate::thresholds::{EvictionSignal, EvictionThresholds, PressureCondition, S
 
 pub use ephemeral_storage::{DirectoryUsage, PodStorageUsage, exceeded, is_limited, limits, spare};
 pub use messages::{REASON, eviction_failure, is_critical};
-pub use ranking::{EvictionCandidate, smallest_gain, victim};
+pub use ranking::{EvictionCandidate, smallest_gain, victim, victim_sparing};
+pub use recurring_use::RecurringUse;
 pub use usual_memory::{ContainerMemory, PodMemory, UsualMemory, oom_score_adj};
 
 /// A resource of which too little is left.

@@ -1,4 +1,5 @@
-//! Work of the agent that keeps failing. After a while it shows as a condition of the node, which keeps new pods away.
+//! Work of the agent that keeps failing. After a while it shows as a condition of the node. `NetworkUnavailable` keeps
+//! new pods away. With `DiskPressure`, the node gets only pods that fit nowhere else.
 //!
 //! Only Kubernetes' own conditions are used. Servers of every version take these from an agent and taint the node.
 

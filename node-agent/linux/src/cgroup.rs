@@ -26,7 +26,7 @@ pub fn daemons_of(node: &str) -> String {
     format!("{node}_daemons")
 }
 
-/// Moves a process out of the agent's service and into that of the node's daemons. Service managers know services
+/// Moves a process out of the agent's service and into the cgroup of the node's daemons. Service managers know services
 /// by their cgroups, and kill what is in them when a service stops. `pod` is the pod's cgroup, `copepod/<node>/…`.
 pub fn leave_service(pid: u32, pod: &str) -> io::Result<()> {
     leave_service_in(Path::new(ROOT), &fs::read_to_string(format!("/proc/{pid}/cgroup"))?, pid, pod)

@@ -33,7 +33,7 @@ use self::{
 };
 use crate::{configuration::PodConfiguration, etc_files, security_context};
 
-pub use self::resources::{pod_resources, resources};
+pub use self::resources::{initial_oom_score, pod_resources, resources};
 
 /// The exit code of a container whose command could not be run, as in Kubernetes.
 pub const START_ERROR_EXIT: i32 = 128;

@@ -10,15 +10,16 @@ use std::{
 };
 
 use copepod_host::{
+    NodeInfo, cgroup_parent,
     eviction::{
         ContainerMemory, EvictionCandidate, PodMemory, PressureAssessment, StarvedResource, ThresholdTracker,
-        UsualMemory, is_critical, oom_score_adj, pods_limit_margin, pods_limit_thresholds, victim,
+        UsualMemory, is_critical, oom_score_adj, pods_limit_margin, pods_limit_thresholds, victim_sparing,
     },
     thresholds::{EvictionSignal, PressureCondition, SignalObservation, SignalObservations},
-    workload_of,
 };
 use copepod_interfaces::Cgroup;
 use copepod_linux::cgroup::memory;
+use copepod_pod_workers::initial_oom_score;
 use copepod_pods::spec;
 
 use super::{EvictablePod, EvictionManager, LOOK, LOOK_CLOSELY, requested};
@@ -26,8 +27,8 @@ use super::{EvictablePod, EvictionManager, LOOK, LOOK_CLOSELY, requested};
 /// For how long containers are measured at every check after one has started, while it finds its size.
 const WARM_UP: Duration = Duration::from_secs(60);
 
-/// The OOM score adjustment of a container that the kernel kills first. Those without requests start with it.
-const KILLED_FIRST: i32 = 1000;
+/// The name under which the memory of a pod outside its containers is measured. No container can have this name.
+const OUTSIDE_CONTAINERS: &str = "(pod)";
 
 /// The state between two checks.
 struct MemoryWatch {
@@ -38,8 +39,10 @@ struct MemoryWatch {
     containers: BTreeSet<String>,
     warm_up_ends: Instant,
     next_measurement: Instant,
-    /// The OOM score adjustments that were set, by the path of the container's cgroup.
-    oom_scores: BTreeMap<String, i32>,
+    /// The containers whose OOM scores were lowered, by the paths of their cgroups. Each has the score for its usual
+    /// use and for its current use. Its processes are visited again only when one of these changes.
+    oom_scores: BTreeMap<String, (i32, i32)>,
+    are_daemons_protected: bool,
 }
 
 impl EvictionManager<'_> {
@@ -64,6 +67,15 @@ impl EvictionManager<'_> {
         self.tell(&[PressureCondition::Memory], &assessment.conditions);
 
         let mut running = self.running();
+
+        // The cgroup of the daemons has its memory controller from the first pod on.
+        if !watch.are_daemons_protected && !running.is_empty() {
+            watch.are_daemons_protected = true;
+            if let Err(error) = memory::protect_daemons(&format!("copepod/{}", self.node.cgroup)) {
+                tracing::debug!(%error, "failed to protect the memory of the node's daemons");
+            }
+        }
+
         running.retain(|running| !is_critical(&running.pod));
         if !watch.is_measurement_due(&running, now) && !assessment.is_near && assessment.starved.is_empty() {
             return;
@@ -74,9 +86,10 @@ impl EvictionManager<'_> {
         let pods = self.measure_memory(&running, &cgroups).await;
         watch.usual.record(&pods, !assessment.is_waiting || !assessment.starved.is_empty(), now);
 
-        let chosen = choose(&assessment.starved, &pods, &watch.usual);
+        let chosen = choose(&assessment.starved, &pods, &watch.usual, now);
         let total = pods_cgroup.unwrap_or(machine).capacity;
-        watch.set_oom_scores(&pods, &cgroups, total, chosen.as_ref().map(|(_, victim)| &*victim.uid));
+        let victim_uid = chosen.as_ref().map(|(_, victim)| &*victim.uid);
+        watch.set_oom_scores(self.node, &running, &pods, &cgroups, total, victim_uid);
 
         let Some((starved, victim)) = chosen.filter(|(_, victim)| !watch.usual.is_spared(&victim.uid, now)) else {
             return;
@@ -98,7 +111,7 @@ impl EvictionManager<'_> {
 
         let next = next_limit(limit, self.settings.memory_limit(capacity), held);
         if next != limit {
-            match memory::set_limit(&cgroup, next).and_then(|()| memory::protect_daemons(&cgroup)) {
+            match memory::set_limit(&cgroup, next) {
                 Ok(()) => tracing::info!(bytes = next, "set the memory limit of all pods"),
                 Err(error) => tracing::debug!(%error, "failed to set the memory limit of all pods"),
             }
@@ -141,7 +154,25 @@ impl EvictionManager<'_> {
             }
         }
 
-        running.iter().map(|pod| pod_memory(pod, used.remove(&pod.reference.uid).unwrap_or_default())).collect()
+        let mut pods = Vec::new();
+        for pod in running {
+            let mut containers = used.remove(&pod.reference.uid).unwrap_or_default();
+            if !cgroups.is_empty() && !pod.containers.is_empty() {
+                let outside = self.held_outside_containers(pod, &containers);
+                containers.push((OUTSIDE_CONTAINERS.to_owned(), outside));
+            }
+            pods.push(pod_memory(pod, containers));
+        }
+        pods
+    }
+
+    /// Returns what a pod holds beyond its containers, such as the files that a previous container has left in a
+    /// memory-backed `emptyDir`. It is rounded down to mebibytes, because the cgroups are not read at the same moment.
+    fn held_outside_containers(&self, running: &EvictablePod, containers: &[(String, u64)]) -> u64 {
+        let held = memory::held_bytes(&cgroup_parent(&self.node.cgroup, &running.pod)).unwrap_or(0);
+        let inside: u64 = containers.iter().map(|(_, bytes)| bytes).sum();
+
+        (held.saturating_sub(inside) >> 20) << 20
     }
 }
 
@@ -155,6 +186,7 @@ impl MemoryWatch {
             warm_up_ends: now,
             next_measurement: now,
             oom_scores: BTreeMap::new(),
+            are_daemons_protected: false,
         }
     }
 
@@ -169,25 +201,35 @@ impl MemoryWatch {
         now < self.warm_up_ends || now >= self.next_measurement
     }
 
-    /// Updates the OOM scores of the containers without a request. The others keep those of Kubernetes.
-    fn set_oom_scores(&mut self, pods: &[PodMemory], cgroups: &[Cgroup], total: u64, victim: Option<&str>) {
+    /// Lowers the OOM scores of containers by their usual use, except for the victim. No score rises above that of
+    /// Kubernetes, so Guaranteed pods keep theirs. `pods` are the measurements of `running`.
+    fn set_oom_scores(
+        &mut self,
+        node: &NodeInfo,
+        running: &[EvictablePod],
+        pods: &[PodMemory],
+        cgroups: &[Cgroup],
+        total: u64,
+        victim: Option<&str>,
+    ) {
         let before = std::mem::take(&mut self.oom_scores);
 
         for Cgroup { pod_uid, container, path } in cgroups {
-            let Some(pod) = pods.iter().find(|pod| pod.uid == *pod_uid && pod.request.is_none()) else { continue };
-            if !pod.containers.iter().any(|it| it.name == *container && it.request.is_none()) {
-                continue;
-            }
+            let Some((running, pod)) = running.iter().zip(pods).find(|(_, pod)| pod.uid == *pod_uid) else { continue };
+            let Some(wanted) = spec::container(&running.pod, container) else { continue };
+            let Some(measured) = pod.containers.iter().find(|it| it.name == *container) else { continue };
 
-            let score = if victim == Some(pod_uid) {
-                KILLED_FIRST
-            } else {
-                oom_score_adj(self.usual.of(pod_uid, container), total)
-            };
-            if score != before.get(path).copied().unwrap_or(KILLED_FIRST) {
-                memory::set_oom_score_adj(path, score);
+            let initial = initial_oom_score(node, &running.pod, &wanted);
+            let usual = if victim == Some(pod_uid.as_str()) { 0 } else { self.usual.of(pod_uid, container) };
+            let score = oom_score_adj(usual, total);
+            let lowered = (score < initial).then_some((score, oom_score_adj(measured.used, total)));
+
+            if lowered != before.get(path).copied() {
+                memory::set_oom_score_adj(path, |share| initial.min(oom_score_adj(usual / 1000 * share, total)));
             }
-            self.oom_scores.insert(path.clone(), score);
+            if let Some(lowered) = lowered {
+                self.oom_scores.insert(path.clone(), lowered);
+            }
         }
     }
 }
@@ -207,10 +249,11 @@ fn choose(
     starved: &[StarvedResource],
     pods: &[PodMemory],
     usual: &UsualMemory,
+    now: Instant,
 ) -> Option<(StarvedResource, EvictionCandidate)> {
     starved.iter().find_map(|starved| {
         let candidates: Vec<EvictionCandidate> = pods.iter().map(|pod| usual.candidate(pod)).collect();
-        Some((*starved, victim(starved, &candidates)?.clone()))
+        Some((*starved, victim_sparing(starved, &candidates, |uid| usual.is_spared(uid, now))?))
     })
 }
 
@@ -226,13 +269,9 @@ fn pod_memory(running: &EvictablePod, used: Vec<(String, u64)>) -> PodMemory {
         ContainerMemory { name, used, request }
     });
 
-    let workload = match workload_of(pod) {
-        Some(workload) => format!("{}/{}/{}", reference.namespace, workload.kind, workload.name),
-        None => format!("{}/Pod/{}", reference.namespace, reference.name),
-    };
     PodMemory {
         uid: reference.uid.clone(),
-        workload,
+        workload: running.workload(),
         priority: running.priority(),
         request: requested(spec::pod_resources(pod), "memory"),
         containers: containers.collect(),

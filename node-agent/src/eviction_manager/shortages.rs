@@ -8,8 +8,8 @@ use std::{
 use copepod_host::{
     cgroup_parent, disk_usage,
     eviction::{
-        EvictionCandidate, PodStorageUsage, PressureAssessment, StarvedResource, ThresholdTracker, is_critical,
-        smallest_gain, victim,
+        EvictionCandidate, PodStorageUsage, PressureAssessment, RecurringUse, StarvedResource, ThresholdTracker,
+        is_critical, smallest_gain, victim,
     },
     signals,
     thresholds::{EvictionSignal, PressureCondition},
@@ -44,6 +44,7 @@ impl EvictionManager<'_> {
     pub(super) async fn keep_room(&self) {
         let mut tracker = ThresholdTracker::default();
         let mut limits = StorageLimitChecks::default();
+        let mut recurring = RecurringUse::default();
         let mut last_attempt: Option<LastAttempt> = None;
 
         loop {
@@ -52,7 +53,7 @@ impl EvictionManager<'_> {
 
             let is_due = last_attempt.as_ref().is_none_or(|last| last.is_outdated(&assessment.starved, Instant::now()));
             if !assessment.starved.is_empty() && is_due {
-                last_attempt = Some(self.reclaim(&assessment.starved, &mut tracker).await);
+                last_attempt = Some(self.reclaim(&assessment.starved, &mut tracker, &mut recurring).await);
             }
 
             tokio::time::sleep(if assessment.is_near { LOOK_CLOSELY } else { LOOK }).await;
@@ -70,7 +71,12 @@ impl EvictionManager<'_> {
     }
 
     /// Removes what is not in use, and then evicts pods for as long as that helps.
-    async fn reclaim(&self, starved: &[StarvedResource], tracker: &mut ThresholdTracker) -> LastAttempt {
+    async fn reclaim(
+        &self,
+        starved: &[StarvedResource],
+        tracker: &mut ThresholdTracker,
+        recurring: &mut RecurringUse,
+    ) -> LastAttempt {
         if starved.iter().any(is_disk) {
             self.disks.reclaim().await;
         }
@@ -82,7 +88,8 @@ impl EvictionManager<'_> {
 
         loop {
             let starved = self.assess_room(tracker).starved;
-            let Some((resource, victim)) = starved.iter().find_map(|it| Some((it, self.choose(it, &pods)?))) else {
+            let chosen = starved.iter().find_map(|it| Some((it, self.choose(it, &pods, recurring)?)));
+            let Some((resource, victim)) = chosen else {
                 for resource in &starved {
                     tracing::debug!(signal = resource.signal.name(), "no eviction would end the shortage");
                 }
@@ -96,7 +103,13 @@ impl EvictionManager<'_> {
             } else if let Some(index) = pods.iter().position(|pod| pod.running.reference.uid == victim.uid) {
                 let MeasuredPod { running, storage, .. } = pods.swap_remove(index);
                 let used_by = |name: &str| storage.containers.get(name).map_or(0, |used| used.bytes);
-                self.evict_for(resource, &running, &victim, used_by).await;
+                recurring.note_eviction(&running.workload(), resource, &victim, Instant::now());
+                let is_gone = self.evict_for(resource, &running, &victim, used_by).await;
+
+                // The pod is in its grace period. At a hard threshold it would be stuck, and others must not wait.
+                if !is_gone && !resource.is_hard {
+                    return LastAttempt { at: Instant::now(), took, available: BTreeMap::new() };
+                }
             }
 
             // Some file systems free the blocks of deleted files in the background.
@@ -122,14 +135,24 @@ impl EvictionManager<'_> {
         pods
     }
 
-    fn choose(&self, starved: &StarvedResource, pods: &[MeasuredPod]) -> Option<EvictionCandidate> {
+    fn choose(
+        &self,
+        starved: &StarvedResource,
+        pods: &[MeasuredPod],
+        recurring: &RecurringUse,
+    ) -> Option<EvictionCandidate> {
         let is_of_images =
             matches!(starved.signal, EvictionSignal::ImagefsAvailable | EvictionSignal::ImagefsInodesFree);
         if is_of_images && !self.has_one_disk {
             return None;
         }
 
-        let candidates: Vec<EvictionCandidate> = pods.iter().map(|pod| pod.candidate(starved.signal)).collect();
+        let mut candidates = Vec::new();
+        for pod in pods {
+            let mut candidate = pod.candidate(starved.signal);
+            candidate.recurring = recurring.of(&pod.running.workload(), starved, &candidate, Instant::now());
+            candidates.push(candidate);
+        }
         victim(starved, &candidates).cloned()
     }
 }
@@ -143,7 +166,14 @@ impl MeasuredPod {
         };
 
         let uid = self.running.reference.uid.clone();
-        EvictionCandidate { uid, priority: self.running.priority(), used, allowance, is_allowance_usual: false }
+        EvictionCandidate {
+            uid,
+            priority: self.running.priority(),
+            used,
+            allowance,
+            is_allowance_usual: false,
+            recurring: 0,
+        }
     }
 
     fn storage_request(&self) -> u64 {

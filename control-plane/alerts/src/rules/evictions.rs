@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use copepod_api::Timestamp;
-use copepod_diagnosis::{RecentEviction, eviction_cure, recent_evictions};
+use copepod_diagnosis::{RecentEviction, eviction_fix, recent_evictions};
 use copepod_problems::{AlertRule, FindingSubject};
 use copepod_store::View;
 
@@ -27,7 +27,7 @@ fn symptom(evictions: &[RecentEviction]) -> Option<Symptom> {
     };
 
     let message = format!("{} was evicted from node {}{others}: {}", latest.pod, latest.node, latest.message);
-    Some(Symptom::new(AlertRule::POD_EVICTED, latest.workload.clone(), message, eviction_cure(&latest.message)))
+    Some(Symptom::new(AlertRule::POD_EVICTED, latest.workload.clone(), message, eviction_fix(&latest.message)))
 }
 
 #[cfg(test)]

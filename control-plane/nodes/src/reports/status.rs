@@ -46,6 +46,9 @@ const REASONS_OF_AGENT: [&str; 2] = ["AssignmentsNotApplied", "NetworkRulesNotAp
 /// The leader's condition for a node that does not acknowledge updates. Nodes that never were behind do not have it.
 const CONDITION_BEHIND: &str = "AssignmentsNotApplied";
 
+/// The annotation of an agent that admits pods under pressure. It must not outlast a rollback to one that does not.
+const ADMITS_UNDER_PRESSURE: &str = "copepod.io/admits-under-pressure";
+
 /// The requests for a pod's report; none if it says nothing new.
 pub fn of_pod(view: &View, user: &User, node: &str, report: &PodStatus) -> Vec<Request> {
     let pod = view.object(&Key::new(PODS, report.namespace.as_str(), report.name.as_str()));
@@ -187,6 +190,12 @@ fn requests(view: &View, user: &User, name: &str, reported_node: &Value, ready: 
     };
     if had_cloud_provider && !has_cloud_provider {
         set_field(&mut annotations, [PROVIDED_NODE_IP], Value::Null);
+    }
+    if reported_node.get("metadata").is_some()
+        && annotations.get(ADMITS_UNDER_PRESSURE).is_none()
+        && current.is_some_and(|node| node.meta.annotations.contains_key(ADMITS_UNDER_PRESSURE))
+    {
+        set_field(&mut annotations, [ADMITS_UNDER_PRESSURE], Value::Null);
     }
     match current {
         None => {
@@ -534,6 +543,22 @@ mod tests {
         let without = patches(json!({"metadata": {}, "status": status}));
         assert_eq!(without[0]["metadata"]["annotations"], json!({PROVIDED_NODE_IP: null}));
         assert_eq!(without[1]["status"]["addresses"], status["addresses"]);
+    }
+
+    #[test]
+    fn a_node_stops_admitting_under_pressure_when_its_agent_is_rolled_back() {
+        let node = json!({"metadata": {"annotations": {ADMITS_UNDER_PRESSURE: "v1"}}});
+        let op =
+            Op::Put { key: Key::new(NODES, "", "n1"), body: EncodedObject::encode(&node), expect: Precondition::Any };
+        let view = View::default().apply(&Txn { ops: vec![op] }, Timestamp::UNIX_EPOCH).unwrap().0;
+        let requests = |report: &Value| of_node(&view, &User::system("node"), "n1", report);
+        assert!(requests(&node).is_empty() && requests(&json!({})).is_empty());
+
+        let requests = requests(&json!({"metadata": {}}));
+        let [Request { action: RequestAction::Patch { patch: Patch::Merge(patch) }, .. }] = &requests[..] else {
+            panic!("{requests:?}")
+        };
+        assert_eq!(patch["metadata"]["annotations"], json!({ADMITS_UNDER_PRESSURE: null}));
     }
 
     fn written_conditions(request: Option<Request>) -> Value {

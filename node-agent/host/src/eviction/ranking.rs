@@ -18,9 +18,11 @@ pub struct EvictionCandidate {
     pub uid: String,
     pub priority: i32,
     pub used: u64,
-    /// The pod's request. For memory, the usual use stands in for a missing request.
+    /// The pod's request. For memory, it is the usual use if that is larger.
     pub allowance: u64,
     pub is_allowance_usual: bool,
+    /// How much disk space, inodes or process IDs a replacement is expected to take again.
+    pub recurring: u64,
 }
 
 /// Returns the pod to evict for a starved resource, or `None` if no eviction would help.
@@ -39,6 +41,28 @@ pub fn victim<'a>(starved: &StarvedResource, candidates: &'a [EvictionCandidate]
     })
 }
 
+/// Returns the victim when some pods cannot be evicted yet. Another pod takes the place of a spared one only if the
+/// resource would be starved even without the spared pods' gain. Otherwise the spared victim is returned.
+pub fn victim_sparing(
+    starved: &StarvedResource,
+    candidates: &[EvictionCandidate],
+    is_spared: impl Fn(&str) -> bool,
+) -> Option<EvictionCandidate> {
+    let first = victim(starved, candidates)?;
+    if !is_spared(&first.uid) {
+        return Some(first.clone());
+    }
+
+    let (spared, others): (Vec<_>, Vec<_>) = candidates.iter().cloned().partition(|it| is_spared(&it.uid));
+    let gain = spared.iter().map(|candidate| candidate.gain(starved.signal)).fold(0, u64::saturating_add);
+    if gain >= starved.shortage {
+        return Some(first.clone());
+    }
+
+    let rest = StarvedResource { available: starved.available + gain, shortage: starved.shortage - gain, ..*starved };
+    Some(victim(&rest, &others).unwrap_or(first).clone())
+}
+
 /// Returns the least that an eviction must gain. The shortage is no measure for that, because it is tiny whenever a
 /// threshold has just been crossed.
 pub fn smallest_gain(starved: &StarvedResource) -> u64 {
@@ -55,7 +79,7 @@ pub fn smallest_gain(starved: &StarvedResource) -> u64 {
 impl EvictionCandidate {
     fn gain(&self, signal: EvictionSignal) -> u64 {
         if signal != EvictionSignal::MemoryAvailable {
-            return self.used;
+            return self.used.saturating_sub(self.recurring);
         }
 
         // The memory of every application varies by a few percent.
@@ -83,7 +107,15 @@ mod tests {
         let mut candidates = Vec::new();
         for (uid, priority, used, allowance) in pods.iter().copied() {
             let (used, allowance) = (used * unit, allowance * unit);
-            candidates.push(EvictionCandidate { uid: uid.into(), priority, used, allowance, is_allowance_usual: true });
+            let uid = uid.to_owned();
+            candidates.push(EvictionCandidate {
+                uid,
+                priority,
+                used,
+                allowance,
+                is_allowance_usual: true,
+                recurring: 0,
+            });
         }
 
         let mut order = Vec::new();
@@ -133,6 +165,19 @@ mod tests {
         {
             assert_eq!(order(signal, 1, [1600, 1500], &pods), "b a c", "{}", signal.name());
         }
+    }
+
+    #[test]
+    fn another_pod_replaces_a_spared_victim_only_if_the_shortage_would_remain() {
+        let signal = EvictionSignal::MemoryAvailable;
+        let starved = StarvedResource { signal, threshold: 100, available: 40, shortage: 60, is_hard: true };
+        let chosen = |used: u64| {
+            let spared = EvictionCandidate { uid: "spared".into(), priority: -1, used, ..Default::default() };
+            let other = EvictionCandidate { uid: "other".into(), used: 200, ..Default::default() };
+            victim_sparing(&starved, &[spared, other], |uid| uid == "spared").unwrap().uid
+        };
+
+        assert_eq!([chosen(60), chosen(59)], ["spared", "other"]);
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Learns how much memory each container usually uses, which stands in for a missing request.
+//! Learns how much memory each container usually uses, which stands in for a missing or smaller request.
 //!
 //! Without requests, the largest pod would be evicted, and that is the database. Its size at the start is no better a
 //! measure, because a database warms up. An average of the last minutes would follow a slow leak.
@@ -75,7 +75,7 @@ impl UsualMemory {
         UsualMemory { began: now, pods: BTreeMap::new(), predecessors: BTreeMap::new() }
     }
 
-    /// Takes in a measurement of all pods. Unless `is_learning`, it only notes which pods have started and ended.
+    /// Records a measurement of all pods. Unless `is_learning`, it only notes which pods have started and ended.
     pub fn record(&mut self, pods: &[PodMemory], is_learning: bool, now: Instant) {
         let present: BTreeSet<&String> = pods.iter().map(|pod| &pod.uid).collect();
         for (_, ended) in self.pods.extract_if(.., |uid, _| !present.contains(uid)) {
@@ -103,16 +103,23 @@ impl UsualMemory {
         self.pods.get(uid).and_then(|pod| pod.containers.get(container)).map_or(0, MemoryHistory::median)
     }
 
-    /// Compares the use of a pod with its requests, and with the usual use of the containers that have none.
+    /// Compares the use of a pod with its requests, or with its usual use where that is larger.
     pub fn candidate(&self, pod: &PodMemory) -> EvictionCandidate {
-        let allowances = pod.containers.iter().map(|it| it.request.unwrap_or_else(|| self.of(&pod.uid, &it.name)));
+        let mut requested = pod.request.unwrap_or(0);
+        let mut allowance: u64 = 0;
+        for container in &pod.containers {
+            let request = if pod.request.is_some() { 0 } else { container.request.unwrap_or(0) };
+            requested = requested.saturating_add(request);
+            allowance = allowance.saturating_add(request.max(self.of(&pod.uid, &container.name)));
+        }
 
         EvictionCandidate {
             uid: pod.uid.clone(),
             priority: pod.priority,
             used: pod.containers.iter().map(|container| container.used).sum(),
-            allowance: pod.request.unwrap_or_else(|| allowances.fold(0, u64::saturating_add)),
-            is_allowance_usual: pod.request.is_none() && pod.containers.iter().any(|it| it.request.is_none()),
+            allowance: allowance.max(requested),
+            is_allowance_usual: requested == 0 || allowance > requested,
+            recurring: 0,
         }
     }
 
@@ -128,7 +135,7 @@ impl UsualMemory {
     }
 }
 
-/// Returns the OOM score adjustment of a container without a request, among pods that share `total` bytes.
+/// Returns the OOM score adjustment of a process with this usual use, among pods that share `total` bytes.
 ///
 /// The kernel kills the process with the largest sum of its memory and this many thousandths of the total. Subtracting
 /// the usual use leaves the growth, so the kernel chooses as the agent would, even if a leak outruns the agent.

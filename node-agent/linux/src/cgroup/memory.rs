@@ -2,6 +2,8 @@
 
 use std::{fs, io, path::Path};
 
+use nix::unistd::{SysconfVar, sysconf};
+
 use super::{NO_LIMIT, ROOT, controller_directory, daemons_of, field, processes_below, put};
 
 /// How much memory of a node's daemons the kernel never reclaims. Without it, they would wait for their own code to be
@@ -32,19 +34,44 @@ pub fn protect_daemons(node: &str) -> io::Result<()> {
 }
 
 /// Sets the OOM score adjustment of all processes in a cgroup. Their future children inherit it.
-pub fn set_oom_score_adj(path: &str, adjustment: i32) {
+///
+/// The kernel scores each process on its own. So `adjustment` is called for each, with the thousandths of the cgroup's
+/// memory that the process accounts for.
+pub fn set_oom_score_adj(path: &str, adjustment: impl Fn(u64) -> i32) {
+    let Some((anonymous, shared)) = anonymous_and_shared(Path::new(ROOT), path) else { return };
+
     for pid in processes_below(&controller_directory(Path::new(ROOT), "memory", path)) {
         // The process may have exited meanwhile.
-        let _ = fs::write(format!("/proc/{pid}/oom_score_adj"), adjustment.to_string());
+        let Some(resident) = resident_bytes(pid) else { continue };
+        let score = adjustment(share(resident, anonymous, shared));
+        let _ = fs::write(format!("/proc/{pid}/oom_score_adj"), score.to_string());
     }
 }
 
+/// Returns the thousandths of a cgroup's memory that a process accounts for. Shared memory counts in full for every
+/// process, because any process or child may touch all of it at any time, as those of PostgreSQL do.
+fn share(resident: u64, anonymous: u64, shared: u64) -> u64 {
+    (resident.saturating_add(shared).saturating_mul(1000) / anonymous.saturating_add(shared).max(1)).min(1000)
+}
+
+fn resident_bytes(pid: i32) -> Option<u64> {
+    let statm = fs::read_to_string(format!("/proc/{pid}/statm")).ok()?;
+    let pages: u64 = statm.split_whitespace().nth(1)?.parse().ok()?;
+    let page_bytes = u64::try_from(sysconf(SysconfVar::PAGE_SIZE).ok()??).ok()?;
+
+    Some(pages.saturating_mul(page_bytes))
+}
+
 fn held_bytes_in(root: &Path, path: &str) -> Option<u64> {
+    anonymous_and_shared(root, path).map(|(anonymous, shared)| anonymous.saturating_add(shared))
+}
+
+fn anonymous_and_shared(root: &Path, path: &str) -> Option<(u64, u64)> {
     let stat = fs::read_to_string(controller_directory(root, "memory", path).join("memory.stat")).ok()?;
     let anonymous = field(&stat, "total_rss").or_else(|| field(&stat, "anon"))?;
     let shared = field(&stat, "total_shmem").or_else(|| field(&stat, "shmem")).unwrap_or(0);
 
-    Some(anonymous.saturating_add(shared))
+    Some((anonymous, shared))
 }
 
 fn limit_in(root: &Path, path: &str) -> Option<u64> {
@@ -104,6 +131,13 @@ mod tests {
             assert_eq!(held_bytes_in(root.path(), "copepod/n1"), Some(340));
             assert_eq!(held_bytes_in(root.path(), "copepod/n2"), None);
         }
+    }
+
+    #[test]
+    fn a_process_accounts_for_its_own_memory_and_all_that_is_shared() {
+        assert_eq!(share(100, 400, 0), 250, "one of four workers");
+        assert_eq!(share(410, 400, 0), 1000, "a single process, with its binary");
+        assert_eq!(share(10, 100, 400), 820, "a new backend of a database");
     }
 
     #[test]

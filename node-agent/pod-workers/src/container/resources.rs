@@ -12,13 +12,17 @@ use k8s_openapi::api::core::v1::{Container, Pod, ResourceRequirements};
 pub fn resources(node: &NodeInfo, pod: &Pod, wanted: &Container) -> Resources {
     let own = wanted.resources.as_ref();
     let limit = |name: &str| amount(own, true, name).or_else(|| amount(spec::pod_resources(pod), true, name));
-    let memory_bytes = node.capacity.get("memory").map_or(0, Quantity::value);
     Resources {
         cpu_shares: Some(shares(requested(own, "cpu"))),
         cpu_quota: limit("cpu").map(quota),
         memory_limit_bytes: limit("memory").map(|quantity| quantity.value()),
-        oom_score_adj: Some(oom_score(pod, wanted, memory_bytes)),
+        oom_score_adj: Some(initial_oom_score(node, pod, wanted)),
     }
+}
+
+/// Returns the OOM score adjustment with which a container starts.
+pub fn initial_oom_score(node: &NodeInfo, pod: &Pod, wanted: &Container) -> i32 {
+    oom_score(pod, wanted, node.capacity.get("memory").map_or(0, Quantity::value))
 }
 
 /// The limits of huge pages, for all sizes that the machine has reserved. They are zero for a container that requests

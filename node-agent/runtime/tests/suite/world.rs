@@ -162,9 +162,10 @@ impl<R: TestedRuntime> RuntimeFixture<R> {
 /// Removes the node's own cgroups, which outlive its pods.
 fn remove_node(node: &str) {
     for entry in fs::read_dir("/sys/fs/cgroup").unwrap().flatten() {
-        for below in ["burstable", "shims", ""] {
+        for below in ["burstable", ""] {
             let _ = fs::remove_dir(entry.path().join("copepod").join(node).join(below));
         }
+        let _ = fs::remove_dir(entry.path().join("copepod").join(copepod_linux::cgroup::daemons_of(node)));
     }
 }
 

@@ -12,6 +12,10 @@ use serde_json::Value;
 use super::preview::named;
 use crate::{client::Client, error::CliResult, output::text, workloads::is_ready};
 
+/// The taints of a node that still takes pods that fit nowhere else.
+const PRESSURE_TAINTS: [&str; 3] =
+    ["node.kubernetes.io/memory-pressure", "node.kubernetes.io/disk-pressure", "node.kubernetes.io/pid-pressure"];
+
 /// A warning for each such volume. `pods` are those that are evicted.
 pub async fn warnings(
     client: &Client,
@@ -79,7 +83,7 @@ fn find(nodes: &[Value], volumes: Vec<Value>, drained: &[String], pods: &[Value]
         let node = leaving
             .iter()
             .find(|node| reaches(node))
-            .filter(|_| !others.iter().any(|other| is_open(other) && reaches(other)))?;
+            .filter(|_| !others.iter().any(|other| is_open_despite(other, &PRESSURE_TAINTS) && reaches(other)))?;
         let users = evicted.iter().filter(|(_, pod)| {
             pod.metadata.namespace.as_deref() == Some(claim.namespace())
                 && persistent_volumes::claims(pod).any(|(_, name, _)| name == claim.name())
@@ -101,7 +105,15 @@ fn find(nodes: &[Value], volumes: Vec<Value>, drained: &[String], pods: &[Value]
 
 /// Whether a node is ready and accepts pods without tolerations.
 pub fn is_open(node: &Value) -> bool {
-    let closes = |taint: &Value| matches!(taint["effect"].as_str(), Some("NoSchedule" | "NoExecute"));
+    is_open_despite(node, &[])
+}
+
+/// Returns whether a node would be open without the taints that have these keys.
+fn is_open_despite(node: &Value, ignored: &[&str]) -> bool {
+    let closes = |taint: &Value| {
+        matches!(taint["effect"].as_str(), Some("NoSchedule" | "NoExecute"))
+            && !ignored.iter().any(|key| taint["key"] == *key)
+    };
     is_ready(node)
         && node["spec"]["unschedulable"] != true
         && !node["spec"]["taints"].as_array().into_iter().flatten().any(closes)

@@ -183,7 +183,20 @@ fn what_is_used_during_a_grace_period_does_not_become_usual() {
 }
 
 #[test]
-fn a_request_replaces_the_usual_use_of_its_container_or_pod() {
+fn a_database_with_a_small_request_outlasts_a_leak() {
+    for (of_pod, of_container) in [(Some(64 * MIB), None), (None, Some(64 * MIB))] {
+        let mut node = Node::new();
+        node.keep(DAY, &[("db", 600), ("web", 50)]);
+        node.measure(1, &[("db", 600), ("web", 350)]);
+        node.pods[0].request = of_pod;
+        node.pods[0].containers[0].request = of_container;
+
+        assert_eq!(node.victim().as_deref(), Some("web"));
+    }
+}
+
+#[test]
+fn a_larger_request_replaces_the_usual_use_of_its_container_or_pod() {
     let mut node = Node::new();
     node.keep(DAY, &[("db", 600)]);
 
