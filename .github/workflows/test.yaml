@@ -1,4 +1,4 @@
-# Tests a change. What is tested is in .ci/run, which also runs on a developer's machine.
+# Tests a change. What is tested is in .ci/run, which also runs on any disposable Debian machine.
 name: Test
 
 on:
@@ -32,6 +32,8 @@ jobs:
       # The checkout belongs to the runner's user, and the job runs as root.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: rustup component add clippy rustfmt
+      # Unpacked programs would be a second overlay on the container's /usr, and the kernel refuses a third for test machines.
+      - run: sh .ci/packages tests
       - run: .ci/run
         env:
           COPEPOD_CHECK_ALL: "1"

@@ -56,7 +56,7 @@ fn a_repeated_up_keeps_the_size_and_the_kind() {
 }
 
 #[test]
-#[ignore = "needs root, cluster"]
+#[ignore = "needs root, cluster, pgrep"]
 fn down_leaves_another_cluster_and_an_installed_node_alone() {
     on_machine(
         r#"
@@ -96,7 +96,7 @@ pgrep -f '^sh dns'
 }
 
 #[test]
-#[ignore = "needs root, cluster"]
+#[ignore = "needs root, cluster, python3"]
 fn nodes_and_pods_use_the_name_servers_of_the_host() {
     on_machine(
         r#"

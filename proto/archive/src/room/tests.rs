@@ -68,6 +68,7 @@ fn mib(n_mib: u64) -> DiskSpace {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn two_copies_are_not_promised_the_same_room() {
     let small = SmallDisk::new(100);
     let disk = CopyDisk::new(small.path(), users_policy());
@@ -90,6 +91,7 @@ fn two_copies_are_not_promised_the_same_room() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_copy_of_unknown_size_stops_at_the_mark_unless_the_disk_is_its_own() {
     let small = SmallDisk::new(20);
     let n_written_with = |disk: CopyDisk| {
@@ -125,6 +127,7 @@ fn a_large_copy_gives_way_above_the_floor_and_a_small_one_stays() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn staged_files_are_freed_while_their_transfer_stalls() {
     let volume = tempfile::tempdir().unwrap();
     fs::write(volume.path().join("table"), vec![7; 30 << 20]).unwrap();
@@ -146,6 +149,7 @@ fn staged_files_are_freed_while_their_transfer_stalls() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_restore_whose_sender_is_silent_frees_its_files() {
     let volume = tempfile::tempdir().unwrap();
     fs::write(volume.path().join("table"), noise(8 << 20)).unwrap();

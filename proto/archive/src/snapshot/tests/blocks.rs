@@ -68,6 +68,7 @@ fn sent_ahead(scene: &Scene, small: &SmallDisk) -> (TreeSnapshot, Vec<u8>) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_backup_stages_only_the_blocks_that_changed_after_they_were_sent() {
     let (scene, small) = scene_with_table();
     let table = scene.file("table");
@@ -92,6 +93,7 @@ fn a_backup_stages_only_the_blocks_that_changed_after_they_were_sent() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_file_whose_changes_do_not_fit_is_not_taken_for_consistent() {
     let (scene, small) = scene_with_table();
     let (mut snapshot, _) = sent_ahead(&scene, &small);
@@ -105,6 +107,7 @@ fn a_file_whose_changes_do_not_fit_is_not_taken_for_consistent() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_write_through_a_mapping_during_an_unpaused_capture_of_blocks_is_reported() {
     let (scene, small) = scene_with_table();
     let byte = mapped(&scene.file("table"));
@@ -120,6 +123,7 @@ fn a_write_through_a_mapping_during_an_unpaused_capture_of_blocks_is_reported() 
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_round_stages_only_the_blocks_that_the_standby_is_missing() {
     let (scene, small) = scene_with_table();
     let table = scene.file("table");
