@@ -126,7 +126,7 @@ fn old_copy(machine: &UserMachine) -> Option<String> {
 }
 
 #[test]
-#[ignore = "needs root, cluster, mkfs.ext4, pgrep, systemctl, postgresql"]
+#[ignore = "needs root, cluster, losetup, mkfs.ext4, pgrep, systemd, postgresql"]
 fn a_database_grows_to_95_percent_through_backups_and_ten_releases() {
     let machine = UserMachine::install(SIZE);
     let inbox = open_inbox(&machine);
@@ -161,7 +161,7 @@ fn a_database_grows_to_95_percent_through_backups_and_ten_releases() {
 }
 
 #[test]
-#[ignore = "needs root, cluster, mkfs.ext4, pgrep, systemctl"]
+#[ignore = "needs root, cluster, losetup, mkfs.ext4, pgrep, systemd"]
 fn a_filling_disk_loses_old_copies_first_then_refuses_pushes_and_stops_no_pod() {
     let machine = UserMachine::install(SIZE);
     for version in ["v1", "v2"] {
@@ -200,7 +200,7 @@ fn a_filling_disk_loses_old_copies_first_then_refuses_pushes_and_stops_no_pod() 
 }
 
 #[test]
-#[ignore = "needs root, cluster, mkfs.ext4, pgrep, systemctl"]
+#[ignore = "needs root, cluster, losetup, mkfs.ext4, pgrep, systemd"]
 fn a_disk_that_is_full_to_the_last_byte_is_fixed_through_the_api() {
     let machine = UserMachine::install(SIZE);
     for version in ["v1", "v2"] {
@@ -229,7 +229,7 @@ fn a_disk_that_is_full_to_the_last_byte_is_fixed_through_the_api() {
 }
 
 #[test]
-#[ignore = "needs root, cluster, mkfs.ext4, pgrep, systemctl, postgresql"]
+#[ignore = "needs root, cluster, losetup, mkfs.ext4, pgrep, systemd, postgresql"]
 fn a_leaking_neighbour_is_replaced_and_the_database_keeps_running() {
     let machine = UserMachine::install(SIZE);
     let inbox = open_inbox(&machine);
