@@ -83,7 +83,7 @@ fn build_web(machine: &UserMachine, version: &str, file_bytes: usize) {
 fn release(machine: &UserMachine, version: &str, file_bytes: usize) {
     build_web(machine, version, file_bytes);
     machine.ok(&["image", "push", "web:latest", "--from", "store"]);
-    machine.apply("shop/compose.yaml", SHOP, &[]);
+    machine.apply("shop/compose.yaml", SHOP, &["--wait"]);
     until_shop_serves(machine, version);
 }
 
