@@ -37,24 +37,47 @@ impl LocalVolumes {
             if !options.discards {
                 self.keep_copy(name, before)?;
             }
-            // Old and new files together may exceed the limit. It is set again when a pod is given the volume.
-            quota::set_limit(&self.dir, name, 0)?;
-            let restored = restore(&path)?;
-            let _busy = self.occupy(&[name]);
-            return self.install(DirectoryIdentity::of(&path)?, name, marker).map(|()| restored);
+            return self.restore_in_place(name, marker, restore);
         }
+
         let (incoming, mut restored) = (incoming_name(name), None);
-        let _busy = self.occupy(&[name, &incoming]);
-        self.create_with(&incoming, true, |new| {
+        let busy = self.occupy(&[name, &incoming]);
+        let mut restore = Some(restore);
+        let created = self.create_with(&incoming, true, |new| {
             fs::set_permissions(new, Permissions::from_mode(0o777))?;
-            restore(new).map(|outcome| restored = Some(outcome))
-        })?;
+            restored = restore.take().map(|restore| restore(new)).transpose()?;
+            Ok(())
+        });
+
+        // On a full disk not even the new directory fits before the old files are gone.
+        let is_full = created.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::StorageFull);
+        if let Some(restore) = restore.filter(|_| is_full && options.discards && path.exists()) {
+            drop(busy);
+            return self.restore_in_place(name, marker, restore);
+        }
+        created?;
+
         let installed = DirectoryIdentity::of(&self.path(&incoming)?).and_then(|id| self.install(id, name, marker));
         installed.inspect_err(|_| drop(self.remove_files(&incoming)))?;
         restored.ok_or_else(|| io::Error::other("the restore did not run"))
     }
 
-    /// Deletes the directory of a volume for good, from within `restore_into`. It loses its name first, so the volume is
+    fn restore_in_place<T>(
+        &self,
+        name: &str,
+        marker: CopyMarker,
+        restore: impl FnOnce(&Path) -> io::Result<T>,
+    ) -> io::Result<T> {
+        // Old and new files together may exceed the limit. It is set again when a pod is given the volume.
+        quota::set_limit(&self.dir, name, 0)?;
+
+        let path = self.path(name)?;
+        let restored = restore(&path)?;
+        let _busy = self.occupy(&[name]);
+        self.install(DirectoryIdentity::of(&path)?, name, marker).map(|()| restored)
+    }
+
+    /// Deletes the directory of a volume permanently, from within `restore_into`. It loses its name first, so the volume is
     /// either intact or missing at every instant, and neither a pod nor a backup can get a part of it.
     pub fn discard(&self, name: &str) -> io::Result<()> {
         if self.path(name)?.try_exists()? {

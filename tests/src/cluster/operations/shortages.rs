@@ -145,8 +145,8 @@ fn a_database_grows_to_95_percent_through_backups_and_ten_releases() {
             });
         }
 
-        grow_database(&machine, percent);
         release(&machine, &format!("v{step}"), 1 << 20);
+        grow_database(&machine, percent);
         if step % 3 == 1 {
             machine.ok(&["backup", "backups/", "--volumes", "all"]);
         }
@@ -226,6 +226,28 @@ fn a_disk_that_is_full_to_the_last_byte_is_fixed_through_the_api() {
     machine.until("the disk has room again", || machine.bytes_until_percent(50.0) > 0);
     machine.until("writes work", || machine.try_run(&["create", "configmap", "made-after"]).status.success());
     assert!(machine.ok(&["history"]).contains("made-before"));
+}
+
+#[test]
+#[ignore = "needs root, cluster, losetup, mkfs.ext4, pgrep, systemd"]
+fn a_volume_that_has_filled_its_disk_is_restored_by_discarding_its_files() {
+    let machine = UserMachine::install(MachineSize { disk_mib: 256, ..SIZE });
+    let service = json!({"image": BUSYBOX, "command": ["-c", "exec sleep 9999"], "volumes": ["rows:/data"], "stop_grace_period": "0s"});
+    let project = json!({"services": {"db": service}, "volumes": {"rows": {}}});
+    machine.apply("shop/compose.yaml", &project.to_string(), &["--wait"]);
+    let in_db = |script: &str| machine.try_run(&["exec", "deployment/db", "--", "sh", "-c", script]);
+    assert!(in_db("echo monday > /data/rows").status.success());
+    machine.ok(&["backup", "backups/", "--volumes", "all"]);
+
+    in_db("echo friday > /data/rows; cat /dev/zero > /data/junk");
+    machine.ok(&["scale", "deployment/db", "--replicas", "0"]);
+    machine.until("the pod is gone", || machine.get(&["pods"])["items"] == json!([]));
+    // ext4 gives blocks back when it writes its journal, so this takes several rounds.
+    machine.as_root("for round in 1 2 3; do dd if=/dev/zero bs=1k >> /var/log/rest; sync -f /var/log; done; true");
+
+    machine.ok(&["restore", "backups/", "--volumes", "all", "--overwrite", "--discard-old-files"]);
+    machine.ok(&["scale", "deployment/db", "--replicas", "1"]);
+    machine.until("the pod has the rows of the backup", || in_db("cat /data/*").stdout == b"monday\n");
 }
 
 #[test]
