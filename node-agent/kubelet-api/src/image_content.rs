@@ -101,7 +101,7 @@ fn carry_out(
         ImageContentOperation::Offsets => {
             let listed: Vec<PushedBlob> = serde_json::from_slice(body)
                 .map_err(|error| ImageError::Malformed(format!("invalid blob list: {error}")))?;
-            json!(listed.iter().map(|blob| blobs.offset(namespace, &sized(blob)?)).collect::<Result<Vec<_>, _>>()?)
+            json!(blobs.offsets(namespace, &listed.iter().map(sized).collect::<Result<Vec<_>, _>>()?)?)
         }
         ImageContentOperation::Write { blob, offset } => json!(blobs.write(namespace, &sized(&blob)?, offset, body)?),
         ImageContentOperation::Seal { manifest } => {

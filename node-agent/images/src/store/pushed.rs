@@ -149,6 +149,23 @@ impl PushedBlobs {
         Ok(offset)
     }
 
+    /// Returns where each blob of a push continues. A push that cannot fit is refused here, before its upload.
+    pub fn offsets(&self, namespace: &str, blobs: &[SizedBlob]) -> Result<Vec<Option<u64>>, ImageError> {
+        let mut offsets = Vec::new();
+        let mut needed: u64 = 0;
+        for blob in blobs {
+            let offset = self.offset(namespace, blob)?;
+            if let Some(offset) = offset {
+                // A layer is stored twice, and is at least as large unpacked as it is compressed.
+                needed = needed.saturating_add(blob.1.saturating_mul(2).saturating_sub(offset));
+            }
+            offsets.push(offset);
+        }
+
+        self.check_space(BlobPurpose::Keep, needed)?;
+        Ok(offsets)
+    }
+
     /// Appends a chunk, and returns the next offset. A chunk for another offset is ignored, so requests may be repeated.
     pub fn write(
         &self,
@@ -478,7 +495,8 @@ impl Store {
 
 fn push_refusal(shortage: NotEnoughSpace) -> ImageError {
     ImageError::NoRoom(format!(
-        "not enough disk space for this image: {shortage}; `copepod top disks` shows what uses it"
+        "not enough disk space for this image, which is stored both compressed and unpacked: {shortage}; an \
+         administrator can see what uses the disk with `copepod top disks`"
     ))
 }
 

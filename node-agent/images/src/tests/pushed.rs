@@ -179,8 +179,9 @@ fn a_disk_without_room_refuses_a_push_but_not_the_image_of_a_pod() {
     let blobs = PushedBlobs::new(node.store.clone(), "n1", PushLimits::default(), retention);
     let blob = (Digest::of(b"abcdef"), 6);
 
-    let refusal = blobs.write("a", &blob, 0, b"abc").unwrap_err();
-    assert!(refusal.to_string().contains("not enough disk space for this image: it needs 6 bytes"), "{refusal}");
+    let refusal = blobs.offsets("a", std::slice::from_ref(&blob)).unwrap_err();
+    assert!(refusal.to_string().contains("it needs 12 bytes"), "{refusal}");
+    assert!(matches!(blobs.write("a", &blob, 0, b"abc"), Err(ImageError::NoRoom(_))));
     assert_eq!(blobs.offset("a", &blob).unwrap(), Some(0));
 
     assert_eq!(blobs.write_for(BlobPurpose::Run, "a", &blob, 0, b"abcdef").unwrap(), None);

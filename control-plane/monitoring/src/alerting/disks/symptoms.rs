@@ -107,7 +107,7 @@ fn message(disk: &MachineDisk) -> String {
 
 fn cure(disk: &MachineDisk) -> String {
     let large = largest(disk).filter(|(_, bytes)| *bytes >= disk.capacity_bytes / ADVICE_DIVISOR);
-    let mut steps: Vec<String> = large.filter_map(|(consumer, _)| advice(consumer)).collect();
+    let mut steps: Vec<String> = large.filter_map(|(consumer, _)| advice(consumer, &disk.path)).collect();
 
     steps.push("see `copepod top disks` for all users, or enlarge the disk".to_owned());
     steps.join("; ")
@@ -118,14 +118,14 @@ fn largest(disk: &MachineDisk) -> impl Iterator<Item = (&DiskConsumer, u64)> {
     consumers.filter_map(|consumer| Some((consumer, consumer.bytes.filter(|bytes| *bytes > 0)?))).take(N_LISTED)
 }
 
-fn advice(consumer: &DiskConsumer) -> Option<String> {
+fn advice(consumer: &DiskConsumer, path: &str) -> Option<String> {
     let DiskConsumer { namespace, name, copy_id, .. } = consumer;
 
     Some(match consumer.kind {
         DiskConsumerKind::Volume if namespace.is_empty() => format!("delete PV {name} if its data is no longer needed"),
         DiskConsumerKind::Volume => format!("delete data that is no longer needed in PVC {name}"),
         DiskConsumerKind::Standby => format!("set the annotation copepod.io/standby of PVC {name} to off"),
-        DiskConsumerKind::OldCopy => format!("delete the old copy for good with `copepod volume delete {copy_id}`"),
+        DiskConsumerKind::OldCopy => format!("permanently delete the old copy with `copepod volume delete {copy_id}`"),
         DiskConsumerKind::Snapshots => "delete VolumeSnapshots that are no longer needed".to_owned(),
         DiskConsumerKind::Images => "run `copepod image prune` on the node, and delete unused PushedImages".to_owned(),
         DiskConsumerKind::Logs => "make the pods log less".to_owned(),
@@ -133,7 +133,9 @@ fn advice(consumer: &DiskConsumer) -> Option<String> {
         DiskConsumerKind::Containers => {
             format!("discard the pod's own files with `copepod delete pod {name} -n {namespace}`")
         }
-        DiskConsumerKind::Other => "find the other files with `du -xh -d 3 /` on the machine".to_owned(),
+        DiskConsumerKind::Other => {
+            format!("find the other files with `du -xh -d 3 $(stat -c %m {path})` on the machine")
+        }
         DiskConsumerKind::ServerData | DiskConsumerKind::Reserved => return None,
     })
 }
