@@ -243,7 +243,8 @@ fn a_volume_that_has_filled_its_disk_is_restored_by_discarding_its_files() {
     machine.ok(&["scale", "deployment/db", "--replicas", "0"]);
     machine.until("the pod is gone", || machine.get(&["pods"])["items"] == json!([]));
     // ext4 gives blocks back when it writes its journal, so this takes several rounds.
-    machine.as_root("for round in 1 2 3; do dd if=/dev/zero bs=1k >> /var/log/rest; sync -f /var/log; done; true");
+    let fill = "cat /dev/zero >> /var/log/rest; while mktemp -d -p /var/log; do :; done; sync -f /var/log";
+    machine.as_root(&format!("for round in 1 2 3 4 5; do {fill}; done"));
 
     machine.ok(&["restore", "backups/", "--volumes", "all", "--overwrite", "--discard-old-files"]);
     machine.ok(&["scale", "deployment/db", "--replicas", "1"]);
