@@ -219,7 +219,17 @@ impl KeyManagement {
         reports
     }
 
+    /// Gives an order to another server. A step of a CA rotation closes connections, which can lose the answer, so an
+    /// order that is safe to repeat is sent a second time.
     async fn order(&self, address: &str, order: &KeyOrder) -> Option<(String, Result<KeyReport, String>)> {
+        let answer = self.send_order(address, order).await;
+        if answer.is_some() || matches!(order, KeyOrder::RotateDataKey) {
+            return answer;
+        }
+        self.send_order(address, order).await
+    }
+
+    async fn send_order(&self, address: &str, order: &KeyOrder) -> Option<(String, Result<KeyReport, String>)> {
         let response = self.servers.post(address, ORDER_PATH, serde_json::to_vec(order).ok()?.into()).await?;
         serde_json::from_slice(&to_bytes(response.into_body(), ANSWER_BYTES_MAX).await.ok()?).ok()
     }
