@@ -88,11 +88,12 @@ pub struct ResourceSettings {
     /// Maximum termination grace period for soft evictions
     #[arg(long, env = "COPEPOD_EVICTION_MAX_POD_GRACE_PERIOD", value_name = "TIME", value_parser = duration)]
     pub eviction_max_pod_grace_period: Option<Duration>,
-    /// Disk usage at which unused images are removed; 100 disables this [default: 90, or when 10 GiB are free on a
-    /// larger disk]
+    /// Disk usage at which unused images are removed; with 100, only at the eviction threshold [default: 90, or
+    /// when 10 GiB are free on a larger disk]
     #[arg(long, env = "COPEPOD_IMAGE_GC_HIGH_THRESHOLD_PERCENT", value_name = "PERCENT")]
     pub image_gc_high_threshold_percent: Option<u8>,
-    /// Disk usage down to which unused images are removed. If only one of the two is set, the other is 85 or 80
+    /// Disk usage down to which unused images are removed. If you set only one threshold, the high one is 85 or the
+    /// low one 80
     #[arg(long, env = "COPEPOD_IMAGE_GC_LOW_THRESHOLD_PERCENT", value_name = "PERCENT")]
     pub image_gc_low_threshold_percent: Option<u8>,
     /// Images used within this time are not removed

@@ -6,8 +6,8 @@
 //! | Mark | Default free space | What happens below it |
 //! |---|---|---|
 //! | `warn` | 20 % | An alert fires. |
-//! | `reclaim` | 10 % | What can be recreated or has been set aside is deleted. |
-//! | `refuse` | 4 % | New pushes, copies and buffered uploads are refused. |
+//! | `reclaim` | 10 % | What can be recreated or has been set aside is deleted. Large buffered uploads are refused. |
+//! | `refuse` | 4 % | New pushes and copies are refused. |
 //! | `floor` | 2 % | The node reports `DiskPressure`, and evicts a pod if that frees space. |
 //!
 //! A disk larger than 100 GiB has the marks of a 100 GiB disk, because applications need bytes and not percentages.
