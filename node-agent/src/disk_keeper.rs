@@ -5,6 +5,7 @@
 
 use std::{
     io,
+    path::Path,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -33,6 +34,7 @@ const CLEANUP_PAUSE: Duration = Duration::from_secs(300);
 
 pub struct DiskKeeper<'a> {
     node: &'a NodeInfo,
+    images_dir: &'a Path,
     retention: ImageRetention,
     host: &'a dyn Host,
     images: &'a dyn ImageBackend,
@@ -52,13 +54,14 @@ struct LastCleanups {
 impl<'a> DiskKeeper<'a> {
     pub fn new(
         node: &'a NodeInfo,
+        images_dir: &'a Path,
         retention: ImageRetention,
         host: &'a dyn Host,
         images: &'a dyn ImageBackend,
         pushed: &'a NodePushedImages,
         volumes: Arc<LocalVolumes>,
     ) -> DiskKeeper<'a> {
-        DiskKeeper { node, retention, host, images, pushed, volumes, last_cleanups: Mutex::default() }
+        DiskKeeper { node, images_dir, retention, host, images, pushed, volumes, last_cleanups: Mutex::default() }
     }
 
     /// Runs for as long as the agent does.
@@ -73,36 +76,61 @@ impl<'a> DiskKeeper<'a> {
     pub async fn reclaim(&self) {
         let mut last = self.last_cleanups.lock().await;
 
-        let before = self.images_disk();
-        let request = self.retention.request(before);
-        if !request.is_empty() && is_due(last.images, before, Instant::now()) {
-            // The store is busy while a layer is unpacked. Nothing more valuable is deleted for that, unless it is urgent.
-            if !self.remove_images(request).await && self.retention.disk.level(before) < DiskLevel::Refuse {
-                return;
-            }
-            if request.bytes > 0 {
-                self.pushed.remove_abandoned().await;
-            }
-            last.images = Some((Instant::now(), self.images_disk()));
+        // An old copy is deleted only after the earlier steps have run in the same round.
+        let is_copy_at_risk = self.with_volumes(LocalVolumes::has_copy_to_reclaim).await;
+        if is_copy_at_risk {
+            *last = LastCleanups::default();
         }
 
-        let before = self.data_disk();
-        if self.node.disk_policy.shortage(before) > 0 && is_due(last.logs, before, Instant::now()) {
-            if let Err(error) = self.remove_logs(before).await {
-                tracing::warn!(%error, "failed to remove old logs");
-            }
-            last.logs = Some((Instant::now(), self.data_disk()));
-        }
+        // The store is busy while a layer is unpacked. Nothing more valuable is deleted for that, unless it is urgent.
+        let are_images_pending = !self.reclaim_images(&mut last).await
+            && self.retention.disk.level(self.images_disk()) < DiskLevel::Refuse
+            && self.retention.disk.inode_room(self.images_disk()) > 0;
+        let must_wait = |path: &Path| are_images_pending && disk::share_file_system(self.images_dir, path);
 
-        if let Err(error) = self.remove_old_copies().await {
-            tracing::warn!(%error, "failed to remove an old copy of a volume");
+        if !must_wait(&self.node.data_dir) {
+            self.reclaim_logs(&mut last).await;
+        }
+        if is_copy_at_risk && !must_wait(&self.node.storage_dir()) {
+            self.with_volumes(LocalVolumes::reclaim_old_copies).await;
         }
     }
 
-    /// Removes the images that were kept for rollbacks too. This is the last step before a pod is evicted.
-    pub async fn remove_previous_images(&self) {
+    /// Removes the images that were kept for rollbacks too, and returns whether that has succeeded. This is the last
+    /// step before a pod is evicted.
+    pub async fn remove_previous_images(&self) -> bool {
         let request = self.retention.request(self.images_disk());
-        self.remove_images(ImageGcRequest { keeps_previous: false, ..request }).await;
+        self.remove_images(ImageGcRequest { keeps_previous: false, ..request }).await
+    }
+
+    /// Removes unused images if that is due. Returns `false` if it has failed.
+    async fn reclaim_images(&self, last: &mut LastCleanups) -> bool {
+        let before = self.images_disk();
+        let request = self.retention.request(before);
+        if request.is_empty() || !is_due(last.images, before, Instant::now()) {
+            return true;
+        }
+
+        let has_succeeded = self.remove_images(request).await;
+        if request.bytes > 0 {
+            self.pushed.remove_abandoned().await;
+        }
+        if has_succeeded {
+            last.images = Some((Instant::now(), self.images_disk()));
+        }
+        has_succeeded
+    }
+
+    async fn reclaim_logs(&self, last: &mut LastCleanups) {
+        let before = self.data_disk();
+        if self.node.disk_policy.shortage(before) == 0 || !is_due(last.logs, before, Instant::now()) {
+            return;
+        }
+
+        if let Err(error) = self.remove_logs(before).await {
+            tracing::warn!(%error, "failed to remove old logs");
+        }
+        last.logs = Some((Instant::now(), self.data_disk()));
     }
 
     fn data_disk(&self) -> DiskReading {
@@ -155,9 +183,13 @@ impl<'a> DiskKeeper<'a> {
         removal.await.map_err(io::Error::other)?
     }
 
-    async fn remove_old_copies(&self) -> io::Result<()> {
+    /// Runs a step on the local volumes, with the policy of their disk. A failure is logged, and gives the default value.
+    async fn with_volumes<T>(&self, step: fn(&LocalVolumes, DiskPolicy) -> io::Result<T>) -> T
+    where
+        T: Default + Send + 'static,
+    {
         if !self.volumes.is_used() {
-            return Ok(());
+            return T::default();
         }
 
         let volumes = self.volumes.clone();
@@ -165,12 +197,16 @@ impl<'a> DiskKeeper<'a> {
         let storage_dir = self.node.storage_dir();
         let node_policy = self.node.disk_policy;
 
-        let removal = task::blocking("volume copy removal", move || {
+        let outcome = task::blocking("volume copy removal", move || {
             // Eviction thresholds do not apply to a separate disk for volumes.
             let is_shared = disk::share_file_system(&data_dir, &storage_dir);
-            volumes.reclaim_old_copies(if is_shared { node_policy } else { DiskPolicy::default() })
+            step(&volumes, if is_shared { node_policy } else { DiskPolicy::default() })
         });
-        removal.await.map_err(io::Error::other)?
+
+        outcome.await.map_err(io::Error::other).and_then(|result| result).unwrap_or_else(|error| {
+            tracing::warn!(%error, "failed to remove an old copy of a volume");
+            T::default()
+        })
     }
 }
 

@@ -24,6 +24,9 @@ use super::{
 /// After this time, pods are measured again even if the shortage has not changed.
 const MEASURE_AGAIN: Duration = Duration::from_secs(300);
 
+/// How often the removal of images is tried before a pod is evicted. It fails while a large layer is unpacked.
+const IMAGE_REMOVAL_ATTEMPTS: u32 = 6;
+
 /// A pod with its temporary files and its processes.
 struct MeasuredPod {
     running: EvictablePod,
@@ -84,7 +87,7 @@ impl EvictionManager<'_> {
         let began = Instant::now();
         let mut pods = self.measure_pods(&self.assess_room(tracker).starved).await;
         let took = began.elapsed();
-        let mut keeps_previous_images = true;
+        let mut image_attempts_left = IMAGE_REMOVAL_ATTEMPTS;
 
         loop {
             let starved = self.assess_room(tracker).starved;
@@ -97,9 +100,11 @@ impl EvictionManager<'_> {
                 return LastAttempt { at: Instant::now(), took, available };
             };
 
-            if is_disk(resource) && keeps_previous_images {
-                keeps_previous_images = false;
-                self.disks.remove_previous_images().await;
+            if is_disk(resource) && image_attempts_left > 0 {
+                image_attempts_left -= 1;
+                if self.disks.remove_previous_images().await || resource.available < resource.threshold / 2 {
+                    image_attempts_left = 0;
+                }
             } else if let Some(index) = pods.iter().position(|pod| pod.running.reference.uid == victim.uid) {
                 let MeasuredPod { running, storage, .. } = pods.swap_remove(index);
                 let used_by = |name: &str| storage.containers.get(name).map_or(0, |used| used.bytes);

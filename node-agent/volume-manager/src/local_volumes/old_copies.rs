@@ -147,10 +147,21 @@ impl LocalVolumes {
         self.remove_old_copies(now, &|| false)
     }
 
+    /// Returns whether `reclaim_old_copies` would remove a copy. On a disk that is short of space, it first finishes
+    /// the deletions that were interrupted.
+    pub fn has_copy_to_reclaim(&self, policy: DiskPolicy) -> io::Result<bool> {
+        if policy.shortage(DiskReading::of(&self.dir)?) == 0 {
+            return Ok(false);
+        }
+
+        self.remove_doomed()?;
+        Ok(!self.expiring()?.is_empty())
+    }
+
     /// Removes old copies, the oldest first, for as long as their file system is short of space.
     pub fn reclaim_old_copies(&self, policy: DiskPolicy) -> io::Result<()> {
         let is_short = || DiskReading::of(&self.dir).is_ok_and(|disk| policy.shortage(disk) > 0);
-        if is_short() { self.remove_old_copies(None, &is_short) } else { Ok(()) }
+        self.remove_old_copies(None, &is_short)
     }
 
     pub(super) fn remove_old_copies(&self, now: Option<i64>, is_short: &dyn Fn() -> bool) -> io::Result<()> {
