@@ -177,10 +177,17 @@ impl DiskPolicy {
         self.room(disk).max(self.allowance(disk, held))
     }
 
-    /// Returns the same for the bodies that the gateway buffers. They stop at the `reclaim` mark already, because an
-    /// upload by any visitor must not cause an old copy of a volume to be deleted.
+    /// Returns the same for the bodies that the gateway buffers.
+    ///
+    /// They may cross the `reclaim` mark only by a negligible amount, because an upload by any visitor must not cause
+    /// an old copy of a volume to be deleted. A disk that is below the mark without them has lost its old copies already.
     pub fn upload_room(self, disk: DiskReading, held: u64) -> u64 {
-        disk.available.saturating_sub(self.marks(disk.capacity).reclaim).max(self.allowance(disk, held))
+        let without_them = DiskReading { available: disk.available.saturating_add(held), ..disk };
+
+        match without_them.available.checked_sub(self.marks(disk.capacity).reclaim) {
+            Some(above_mark) => above_mark.max(negligible(without_them)).saturating_sub(held),
+            None => self.allowance(disk, held),
+        }
     }
 
     fn allowance(self, disk: DiskReading, held: u64) -> u64 {

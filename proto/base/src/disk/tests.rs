@@ -83,6 +83,20 @@ fn temporary_files_get_a_bounded_allowance_below_the_refuse_mark() {
 }
 
 #[test]
+fn uploads_do_not_take_a_disk_below_the_reclaim_mark() {
+    let policy = DiskPolicy::default();
+    for free in [10 * GIB + 200 * MIB, 11 * GIB, 12 * GIB, 13 * GIB] {
+        let mut held = 0;
+        while policy.upload_room(disk(100 * GIB, free - held), held) >= MIB {
+            held += MIB;
+        }
+        assert_eq!(free - held, 10 * GIB);
+    }
+
+    assert!(policy.upload_room(disk(100 * GIB, 10 * GIB), 0) >= MIB, "a small upload fits at the mark too");
+}
+
+#[test]
 fn inodes_are_limited_only_where_the_file_system_counts_them() {
     let counted = DiskReading { inodes: 1000, free_inodes: 300, ..DiskReading::default() };
 
