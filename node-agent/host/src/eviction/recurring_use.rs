@@ -57,12 +57,18 @@ impl PastEviction {
         now.duration_since(self.at) >= REMEMBERED_FOR
     }
 
-    /// Returns whether the resource is about to run out because of a replacement that uses `used`. That is so if this
-    /// eviction has ended the shortage, or if the replacement has outgrown the evicted pod by more than is left.
+    /// Returns whether the resource is about to run out because of a replacement that uses `used`.
+    ///
+    /// That is so if it has outgrown the evicted pod by more than is left. When almost nothing is left it cannot grow,
+    /// so then it is enough that this eviction has ended the shortage.
     fn is_running_out(&self, starved: &StarvedResource, used: u64) -> bool {
-        let has_outgrown = used.saturating_sub(self.used) > starved.available.max(smallest_gain(starved) / 8);
+        let almost_nothing = smallest_gain(starved) / 8;
+        if self.has_ended_shortage && starved.available <= almost_nothing {
+            return true;
+        }
 
-        starved.available < starved.threshold / 2 && (self.has_ended_shortage || has_outgrown)
+        let growth = used.saturating_sub(self.used);
+        starved.available < starved.threshold / 2 && growth > starved.available.max(almost_nothing)
     }
 }
 
@@ -98,6 +104,23 @@ mod tests {
         let evicted = (100..500).rev().filter(|room| is_evicted(&mut history, 1000 - *room, *room, 100, now));
         assert_eq!(evicted.count(), 1, "only when the disk is about to fill up");
         assert!(is_evicted(&mut history, 1, 499, 100, now + REMEMBERED_FOR));
+    }
+
+    #[test]
+    fn a_steady_cache_of_any_size_is_evicted_only_once() {
+        for (room, cache) in [(450, 300), (450, 400), (10_000, 9900)] {
+            let (mut history, now) = (RecurringUse::default(), Instant::now());
+            let evicted = (0..20).filter(|generation| is_evicted(&mut history, *generation, room, cache, now));
+
+            assert_eq!(evicted.count(), 1, "{cache} of {room}");
+        }
+    }
+
+    #[test]
+    fn a_pod_that_fills_the_disk_between_two_checks_is_evicted_each_time() {
+        let (mut history, now) = (RecurringUse::default(), Instant::now());
+
+        assert!((0..20).all(|generation| is_evicted(&mut history, generation, 5000, 5000, now)));
     }
 
     #[test]
