@@ -88,7 +88,7 @@ impl ImageManager {
     }
 
     /// Removes unused images before the next attempt of a pull. A large image may not fit although the disk is not short
-    /// of space otherwise.
+    /// of space otherwise. All of them are removed, because a manifest does not state how large its layers are unpacked.
     async fn make_room(&self) {
         if let Err(error) = self.backend.collect(self.pushed.retention.request_room(u64::MAX)).await {
             tracing::warn!(%error, "failed to remove unused images");

@@ -20,7 +20,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use copepod_base::{Durability, disk::NotEnoughSpace, lock};
+use copepod_base::{
+    Durability,
+    disk::{NotEnoughSpace, default_floor},
+    lock,
+};
 use copepod_oci::{
     SizedBlob,
     blob_store::{publish, read_bounded},
@@ -156,14 +160,20 @@ impl PushedBlobs {
         for blob in blobs {
             let offset = self.offset(namespace, blob)?;
             if let Some(offset) = offset {
-                // A layer is stored twice, and is at least as large unpacked as it is compressed.
-                needed = needed.saturating_add(blob.1.saturating_mul(2).saturating_sub(offset));
+                needed = needed.saturating_add(blob.1.saturating_sub(offset)).saturating_add(self.least_unpacked(blob));
             }
             offsets.push(offset);
         }
 
         self.check_space(BlobPurpose::Keep, needed)?;
         Ok(offsets)
+    }
+
+    /// Returns the least that unpacking a layer will add to the disk. Another image may have the same layer, which is
+    /// then found by its blob or, if it is not compressed, by its directory.
+    fn least_unpacked(&self, (digest, size): &SizedBlob) -> u64 {
+        let is_known = self.store.blob_path(digest).exists() || self.store.layer_dir(digest).exists();
+        if is_known { 0 } else { *size }
     }
 
     /// Appends a chunk, and returns the next offset. A chunk for another offset is ignored, so requests may be repeated.
@@ -232,8 +242,14 @@ impl PushedBlobs {
         }
 
         let disk = self.store.disk()?;
+        let kept_free = match purpose {
+            BlobPurpose::Keep => self.retention.disk.marks(disk.capacity).refuse,
+            BlobPurpose::Run => default_floor(disk.capacity).min(needed),
+        };
+        let shortfall = needed.saturating_add(kept_free).saturating_sub(disk.available);
+
         if needed < disk.capacity.min(self.limits.bytes.max(self.limits.unpacked_bytes))
-            && let Err(error) = self.store.collect_unused(&self.retention.request_room(needed))
+            && let Err(error) = self.store.collect_unused(&self.retention.request_room(shortfall))
         {
             tracing::warn!(%error, "failed to remove unused images");
         }

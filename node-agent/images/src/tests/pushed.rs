@@ -184,5 +184,9 @@ fn a_disk_without_room_refuses_a_push_but_not_the_image_of_a_pod() {
     assert!(matches!(blobs.write("a", &blob, 0, b"abc"), Err(ImageError::NoRoom(_))));
     assert_eq!(blobs.offset("a", &blob).unwrap(), Some(0));
 
+    fs::create_dir_all(node.store.layer_dir(&blob.0)).unwrap();
+    let refusal = blobs.offsets("a", std::slice::from_ref(&blob)).unwrap_err();
+    assert!(refusal.to_string().contains("it needs 6 bytes"), "the layer is unpacked already: {refusal}");
+
     assert_eq!(blobs.write_for(BlobPurpose::Run, "a", &blob, 0, b"abcdef").unwrap(), None);
 }
