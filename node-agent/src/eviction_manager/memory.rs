@@ -42,7 +42,6 @@ struct MemoryWatch {
     /// The containers whose OOM scores were lowered, by the paths of their cgroups. Each has the score for its usual
     /// use and for its current use. Its processes are visited again only when one of these changes.
     oom_scores: BTreeMap<String, (i32, i32)>,
-    are_daemons_protected: bool,
 }
 
 impl EvictionManager<'_> {
@@ -67,20 +66,16 @@ impl EvictionManager<'_> {
         self.tell(&[PressureCondition::Memory], &assessment.conditions);
 
         let mut running = self.running();
-
-        // The cgroup of the daemons has its memory controller from the first pod on.
-        if !watch.are_daemons_protected && !running.is_empty() {
-            watch.are_daemons_protected = true;
-            if let Err(error) = memory::protect_daemons(&format!("copepod/{}", self.node.cgroup)) {
-                tracing::debug!(%error, "failed to protect the memory of the node's daemons");
-            }
-        }
-
         running.retain(|running| !is_critical(&running.pod));
         if !watch.is_measurement_due(&running, now) && !assessment.is_near && assessment.starved.is_empty() {
             return;
         }
         watch.next_measurement = now + LOOK;
+
+        // This is repeated, because the cgroup of the daemons gets its memory controller only with the first container.
+        if let Err(error) = memory::protect_daemons(&format!("copepod/{}", self.node.cgroup)) {
+            tracing::debug!(%error, "failed to protect the memory of the node's daemons");
+        }
 
         let cgroups = self.runtime.cgroups().await;
         let pods = self.measure_memory(&running, &cgroups).await;
@@ -186,7 +181,6 @@ impl MemoryWatch {
             warm_up_ends: now,
             next_measurement: now,
             oom_scores: BTreeMap::new(),
-            are_daemons_protected: false,
         }
     }
 
