@@ -103,9 +103,11 @@ pub(crate) fn explain(inquiry: &mut Inquiry<'_>, object: &Object) {
         is_related && !is_reported && may_read
     });
 
-    // Forged events must not displace a node's real evictions.
-    if namespace.is_none() {
-        evictions.sort_by_key(|eviction| !eviction.is_confirmed);
+    // Forged events must not displace a node's real evictions. The newest stays, because a StatefulSet's has only an event.
+    if namespace.is_none()
+        && let Some(older) = evictions.get_mut(1..)
+    {
+        older.sort_by_key(|eviction| !eviction.is_confirmed);
     }
 
     for eviction in evictions.into_iter().take(EXPLAINED_MAX) {

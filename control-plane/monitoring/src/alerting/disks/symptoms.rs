@@ -1,7 +1,7 @@
 //! Decides which machines have an alert about a disk, and what it says.
 
 use copepod_alerts::{Alert, AlertRule, AlertSeverity, DiskConsumer, DiskConsumerKind, MachineDisk, Symptom};
-use copepod_api::Timestamp;
+use copepod_api::{Timestamp, shell_word};
 use copepod_base::disk::DiskBytes;
 use copepod_store::View;
 
@@ -134,7 +134,7 @@ fn advice(consumer: &DiskConsumer, path: &str) -> Option<String> {
             format!("discard the pod's own files with `copepod delete pod {name} -n {namespace}`")
         }
         DiskConsumerKind::Other => {
-            format!("find the other files with `du -xh -d 3 $(stat -c %m {path})` on the machine")
+            format!("find the other files with `du -xh -d 3 \"$(stat -c %m {})\"` on the machine", shell_word(path))
         }
         DiskConsumerKind::ServerData | DiskConsumerKind::Reserved => return None,
     })
