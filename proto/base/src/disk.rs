@@ -179,15 +179,12 @@ impl DiskPolicy {
 
     /// Returns the same for the bodies that the gateway buffers.
     ///
-    /// They may cross the `reclaim` mark only by a negligible amount, because an upload by any visitor must not cause
-    /// an old copy of a volume to be deleted. A disk that is below the mark without them has lost its old copies already.
+    /// They stop at the `reclaim` mark, because a visitor's upload should not cause an old copy of a volume to be
+    /// deleted. Their allowance is at most 0.5 % of the disk, so only a disk that is that close crosses the mark.
     pub fn upload_room(self, disk: DiskReading, held: u64) -> u64 {
-        let without_them = DiskReading { available: disk.available.saturating_add(held), ..disk };
+        let allowance = self.allowance(disk, held).min(default_mark(disk.capacity, 50).saturating_sub(held));
 
-        match without_them.available.checked_sub(self.marks(disk.capacity).reclaim) {
-            Some(above_mark) => above_mark.max(negligible(without_them)).saturating_sub(held),
-            None => self.allowance(disk, held),
-        }
+        disk.available.saturating_sub(self.marks(disk.capacity).reclaim).max(allowance)
     }
 
     fn allowance(self, disk: DiskReading, held: u64) -> u64 {

@@ -79,13 +79,13 @@ fn temporary_files_get_a_bounded_allowance_below_the_refuse_mark() {
     assert_eq!(policy.temporary_room(disk(100 * GIB, 100 * MIB), 0), MIB);
     assert_eq!(policy.temporary_room(disk(100 * GIB, 50 * GIB), GIB), 46 * GIB);
     assert_eq!(policy.upload_room(disk(100 * GIB, 50 * GIB), GIB), 40 * GIB);
-    assert_eq!(policy.upload_room(disk(100 * GIB, 6 * GIB), 0), GIB);
+    assert_eq!(policy.upload_room(disk(100 * GIB, 6 * GIB), 0), 512 * MIB);
 }
 
 #[test]
-fn uploads_do_not_take_a_disk_below_the_reclaim_mark() {
+fn large_uploads_stop_at_the_reclaim_mark() {
     let policy = DiskPolicy::default();
-    for free in [10 * GIB + 200 * MIB, 11 * GIB, 12 * GIB, 13 * GIB] {
+    for free in [10 * GIB + 512 * MIB, 11 * GIB, 12 * GIB, 13 * GIB] {
         let mut held = 0;
         while policy.upload_room(disk(100 * GIB, free - held), held) >= MIB {
             held += MIB;
