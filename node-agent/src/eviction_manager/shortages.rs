@@ -87,7 +87,8 @@ impl EvictionManager<'_> {
         let began = Instant::now();
         let mut pods = self.measure_pods(&self.assess_room(tracker).starved).await;
         let took = began.elapsed();
-        let mut image_attempts_left = IMAGE_REMOVAL_ATTEMPTS;
+        let mut are_images_removed = false;
+        let mut n_image_attempts = 0;
 
         loop {
             let starved = self.assess_room(tracker).starved;
@@ -100,11 +101,12 @@ impl EvictionManager<'_> {
                 return LastAttempt { at: Instant::now(), took, available };
             };
 
-            if is_disk(resource) && image_attempts_left > 0 {
-                image_attempts_left -= 1;
-                if self.disks.remove_previous_images().await || resource.available < resource.threshold / 2 {
-                    image_attempts_left = 0;
-                }
+            let can_wait = self.has_one_disk && resource.available >= resource.threshold / 2;
+            let attempts_max = if can_wait { IMAGE_REMOVAL_ATTEMPTS } else { 1 };
+
+            if is_disk(resource) && !are_images_removed && n_image_attempts < attempts_max {
+                n_image_attempts += 1;
+                are_images_removed = self.disks.remove_previous_images().await;
             } else if let Some(index) = pods.iter().position(|pod| pod.running.reference.uid == victim.uid) {
                 let MeasuredPod { running, storage, .. } = pods.swap_remove(index);
                 let used_by = |name: &str| storage.containers.get(name).map_or(0, |used| used.bytes);

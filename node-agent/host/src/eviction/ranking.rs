@@ -5,7 +5,7 @@
 //! evicted. If all others together cannot make a difference either, the cause is elsewhere, and all pods stay.
 //!
 //! The order is the kubelet's: first pods that use more than they requested, among these the least important, and among
-//! these the one that exceeds its request most. What a replacement would take again counts as requested.
+//! these the one that exceeds its request most.
 
 use std::cmp::Reverse;
 
@@ -36,7 +36,7 @@ pub fn victim<'a>(starved: &StarvedResource, candidates: &'a [EvictionCandidate]
     }
 
     helpful.min_by_key(|candidate| {
-        let excess = i128::from(candidate.used) - i128::from(candidate.allowance.max(candidate.recurring));
+        let excess = i128::from(candidate.used) - i128::from(candidate.allowance);
         (excess <= 0, candidate.priority, Reverse(excess))
     })
 }
@@ -178,16 +178,6 @@ mod tests {
         };
 
         assert_eq!([chosen(60), chosen(59)], ["spared", "other"]);
-    }
-
-    #[test]
-    fn a_runaway_pod_goes_before_a_larger_cache_that_would_return() {
-        let signal = EvictionSignal::NodefsAvailable;
-        let starved = StarvedResource { signal, threshold: 400, available: 300, shortage: 100, is_hard: true };
-        let cache = EvictionCandidate { uid: "cache".into(), used: 2100, recurring: 2000, ..Default::default() };
-        let runaway = EvictionCandidate { uid: "runaway".into(), used: 900, ..Default::default() };
-
-        assert_eq!(victim(&starved, &[cache, runaway]).unwrap().uid, "runaway");
     }
 
     #[test]

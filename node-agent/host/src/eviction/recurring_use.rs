@@ -62,7 +62,7 @@ impl PastEviction {
     /// That is so if it has outgrown the evicted pod by more than is left. When almost nothing is left it cannot grow,
     /// so then it is enough that this eviction has ended the shortage.
     fn is_running_out(&self, starved: &StarvedResource, used: u64) -> bool {
-        let almost_nothing = smallest_gain(starved) / 8;
+        let almost_nothing = smallest_gain(starved) / 4;
         if self.has_ended_shortage && starved.available <= almost_nothing {
             return true;
         }
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn a_steady_cache_of_any_size_is_evicted_only_once() {
+    fn a_large_steady_cache_that_fits_is_evicted_only_once() {
         for (room, cache) in [(450, 300), (450, 400), (10_000, 9900)] {
             let (mut history, now) = (RecurringUse::default(), Instant::now());
             let evicted = (0..20).filter(|generation| is_evicted(&mut history, *generation, room, cache, now));
