@@ -172,7 +172,7 @@ impl PushedBlobs {
     /// Returns the least that unpacking a layer will add to the disk. Another image may have the same layer, which is
     /// then found by its blob or, if it is not compressed, by its directory.
     fn least_unpacked(&self, (digest, size): &SizedBlob) -> u64 {
-        let is_known = self.store.blob_path(digest).exists() || self.store.layer_dir(digest).exists();
+        let is_known = length(&self.store.blob_path(digest)) == Some(*size) || self.store.layer_dir(digest).exists();
         if is_known { 0 } else { *size }
     }
 
@@ -237,23 +237,34 @@ impl PushedBlobs {
             BlobPurpose::Keep => self.retention.disk.check(self.store.disk()?, needed).map_err(push_refusal),
             BlobPurpose::Run => self.store.check_space_for_pod(needed),
         };
-        if check().is_ok() {
-            return Ok(());
+
+        // A collection can only estimate what it frees, so it is repeated for as long as it removes something.
+        loop {
+            let checked = check();
+            if checked.is_ok() || !self.remove_unused_images(purpose, needed)? {
+                return checked.or_else(|_| check());
+            }
+        }
+    }
+
+    /// Removes as many unused images as are in the way of `needed` bytes. Returns whether it has removed anything.
+    fn remove_unused_images(&self, purpose: BlobPurpose, needed: u64) -> Result<bool, ImageError> {
+        let disk = self.store.disk()?;
+        if needed >= disk.capacity.min(self.limits.bytes.max(self.limits.unpacked_bytes)) {
+            return Ok(false);
         }
 
-        let disk = self.store.disk()?;
         let kept_free = match purpose {
             BlobPurpose::Keep => self.retention.disk.marks(disk.capacity).refuse,
             BlobPurpose::Run => default_floor(disk.capacity).min(needed),
         };
         let shortfall = needed.saturating_add(kept_free).saturating_sub(disk.available);
 
-        if needed < disk.capacity.min(self.limits.bytes.max(self.limits.unpacked_bytes))
-            && let Err(error) = self.store.collect_unused(&self.retention.request_room(shortfall))
-        {
+        let collected = self.store.collect_unused(&self.retention.request_room(shortfall));
+        if let Err(error) = &collected {
             tracing::warn!(%error, "failed to remove unused images");
         }
-        check()
+        Ok(collected.is_ok_and(|collected| collected.bytes > 0))
     }
 
     fn open_partial(&self, partial: &Path, size: u64) -> Result<File, ImageError> {
