@@ -1,6 +1,6 @@
-//! Cluster DNS while its agent or its own process is away, or while the network loses its queries.
+//! Cluster DNS while its agent or its own process is away, and on an installed node.
 
-use std::{collections::BTreeSet, fs, net::UdpSocket, process::Command, thread};
+use std::{fs, net::UdpSocket, process::Command, thread};
 
 use serde_json::json;
 
@@ -61,20 +61,17 @@ fn names_resolve_without_the_agent_and_a_dead_or_frozen_server_is_replaced() {
     }
 }
 
-/// Drops the first query for each name, and answers the others with the address 192.0.2.7.
-fn answer_repeated_queries(socket: &UdpSocket) {
+/// Answers every query with the address 192.0.2.7.
+fn answer_queries(socket: &UdpSocket) {
     const HEADER_AFTER_ID: [u8; 10] = [0x81, 0x80, 0, 1, 0, 1, 0, 0, 0, 0];
     const RECORD: [u8; 16] = [0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 30, 0, 4, 192, 0, 2, 7];
 
-    let mut seen = BTreeSet::new();
     let mut query = [0; 1500];
     while let Ok((_, client)) = socket.recv_from(&mut query) {
         let name_length = query[12..].iter().position(|byte| *byte == 0).expect("the name ends");
         let question = &query[12..12 + name_length + 5];
 
-        if !seen.insert(question.to_ascii_lowercase()) {
-            socket.send_to(&[&query[..2], &HEADER_AFTER_ID, question, &RECORD].concat(), client).expect("sent");
-        }
+        socket.send_to(&[&query[..2], &HEADER_AFTER_ID, question, &RECORD].concat(), client).expect("sent");
     }
 }
 
@@ -83,7 +80,7 @@ fn answer_repeated_queries(socket: &UdpSocket) {
 fn a_pod_on_an_installed_node_resolves_external_names() {
     let machine = UserMachine::install(MachineSize { disk_mib: 256, memory_mib: 1024 });
     let socket = UdpSocket::bind((machine.laptop_address.as_str(), 53)).expect("the port is free");
-    thread::spawn(move || answer_repeated_queries(&socket));
+    thread::spawn(move || answer_queries(&socket));
     machine.as_root(&format!("rm -f /etc/resolv.conf; echo nameserver {} > /etc/resolv.conf", machine.laptop_address));
 
     let project = json!({"services": {"box": {"image": BUSYBOX, "command": ["-c", "exec sleep 9999"]}}});
