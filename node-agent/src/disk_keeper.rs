@@ -78,12 +78,14 @@ impl<'a> DiskKeeper<'a> {
 
         // An old copy is deleted only after the earlier steps have run in the same round.
         let is_copy_at_risk = self.with_volumes(LocalVolumes::has_copy_to_reclaim).await;
+        let mut retention = self.retention;
         if is_copy_at_risk {
+            retention = retention.before_deleting_data();
             *last = LastCleanups::default();
         }
 
         // The store is busy while a layer is unpacked. Nothing more valuable is deleted for that, unless it is urgent.
-        let are_images_pending = !self.reclaim_images(&mut last).await
+        let are_images_pending = !self.reclaim_images(retention, &mut last).await
             && self.retention.disk.level(self.images_disk()) < DiskLevel::Refuse
             && self.retention.disk.inode_room(self.images_disk()) > 0;
         let must_wait = |path: &Path| are_images_pending && disk::share_file_system(self.images_dir, path);
@@ -104,9 +106,9 @@ impl<'a> DiskKeeper<'a> {
     }
 
     /// Removes unused images if that is due. Returns `false` if it has failed.
-    async fn reclaim_images(&self, last: &mut LastCleanups) -> bool {
+    async fn reclaim_images(&self, retention: ImageRetention, last: &mut LastCleanups) -> bool {
         let before = self.images_disk();
-        let request = self.retention.request(before);
+        let request = retention.request(before);
         if request.is_empty() || !is_due(last.images, before, Instant::now()) {
             return true;
         }

@@ -43,6 +43,20 @@ pub struct ImageRetention {
 }
 
 impl ImageRetention {
+    /// The default of `imageMinimumGCAge`.
+    const DEFAULT_MINIMUM_AGE: Duration = Duration::from_secs(120);
+
+    /// Returns the retention for the moment before an old copy of a volume is deleted.
+    ///
+    /// A deleted application leaves its image and its volume at the same time, and only the image can be fetched again.
+    /// So the default minimum age does not apply. Another age is the user's choice, and stays.
+    pub fn before_deleting_data(self) -> ImageRetention {
+        if self.minimum_age != Self::DEFAULT_MINIMUM_AGE {
+            return self;
+        }
+        ImageRetention { minimum_age: Duration::ZERO, ..self }
+    }
+
     /// Returns what to remove from a disk in this state.
     pub fn request(&self, disk: DiskReading) -> ImageGcRequest {
         let is_at_floor = self.disk.level(disk) == DiskLevel::Floor || self.disk.inode_room(disk) == 0;

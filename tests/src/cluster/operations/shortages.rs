@@ -201,6 +201,21 @@ fn a_filling_disk_loses_old_copies_first_then_refuses_pushes_and_stops_no_pod() 
 
 #[test]
 #[ignore = "needs root, cluster, losetup, mkfs.ext4, pgrep, systemd"]
+fn an_image_that_has_just_become_unused_is_deleted_before_an_old_copy() {
+    let machine = UserMachine::install(MachineSize { disk_mib: 512, ..SIZE });
+    release(&machine, "v1", 40 << 20);
+    machine.ok(&["delete", "deployment/web"]);
+    leave_old_copy(&machine, 40);
+    machine.until("the pods are gone", || machine.get(&["pods"])["items"] == json!([]));
+
+    machine.as_root(&format!("fallocate --length {} /var/log/other", machine.bytes_until_percent(91.0)));
+    machine.until("the node has made room", || machine.bytes_until_percent(88.0) > 0);
+
+    assert!(old_copy(&machine).is_some());
+}
+
+#[test]
+#[ignore = "needs root, cluster, losetup, mkfs.ext4, pgrep, systemd"]
 fn a_disk_that_is_full_to_the_last_byte_is_fixed_through_the_api() {
     let machine = UserMachine::install(SIZE);
     for version in ["v1", "v2"] {
