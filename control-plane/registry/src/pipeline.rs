@@ -34,10 +34,14 @@
 //! with the answers (`dynamic_admission.rs`). Steps that are too expensive for the line of writes take the same way
 //! (`deferred_work.rs`).
 
+mod autoscaled;
 mod create;
 mod delete;
+mod exact_rollback;
+mod exclusive_fields;
 mod former_node_keys;
 pub(crate) mod in_line;
+mod last_applied;
 mod managed_fields;
 mod new_defaults;
 mod new_namespaces;

@@ -16,6 +16,7 @@ mod hostile;
 mod kinds;
 mod lifecycle;
 mod limits;
+mod manual_edits;
 mod new_defaults;
 mod partial_objects;
 mod policies;

@@ -1,6 +1,9 @@
-//! Copepod's commands and its console are one user with several field managers. What they changed never makes
-//! `copepod apply` fail: the manifest wins, with a warning. Nor does a field of another manager that differs only by
-//! defaults, as an atomic list such as `volumeClaimTemplates` does from the manifest that it came from.
+//! Merges a manifest for `copepod apply` and for releases: the file wins over edits of its fields.
+//!
+//! A field manager's name does not show whether a person or a program made an edit, so no manager blocks the apply of an
+//! object that Copepod has applied before. Only taking an object from another deployment tool requires `force`.
+
+use std::collections::BTreeSet;
 
 use copepod_api::{
     Timestamp,
@@ -9,49 +12,92 @@ use copepod_api::{
 };
 use serde_json::{Value, json};
 
+use super::{exclusive_fields, last_applied};
 use crate::{
     KindEntry,
-    json::{self, set_field},
+    json::{self, list_at, set_field, text_at},
 };
 
-const OWN_MANAGERS: [&str; 4] = [CLI_MANAGER, ROLLBACK_MANAGER, "copepod-console", "copepod-backup"];
-
-/// Like `apply::apply`; also returns the fields that were taken back.
+/// Returns the merged object, and the paths of the edited fields that the manifest overwrites.
 pub fn apply(
     entry: &KindEntry,
-    live: Option<&Value>,
+    live: &Value,
     stated: &Value,
     manager: &FieldManager,
     force: bool,
     now: Timestamp,
 ) -> Result<(Value, Vec<String>), ApplyError> {
-    let is_own = manager.name == CLI_MANAGER;
-    let adopted = live.filter(|_| is_own).and_then(with_rollback_as_applied);
-    let base = adopted.as_ref().or(live);
-    let run = |stated: &Value, force| apply::apply(entry.schema(), base, stated, manager, force, now);
-    let (merged, mut taken) = match run(stated, force) {
-        Err(ApplyError::Conflicts(mut conflicts)) if is_own => {
-            let forced = run(stated, true)?;
-            match run(&as_stored(entry, forced.clone()), false) {
-                Ok(_) => conflicts.clear(),
-                Err(ApplyError::Conflicts(left)) => conflicts.retain(|conflict| left.contains(conflict)),
-                Err(ApplyError::Invalid(_)) => (),
-            }
-            let yields = |it: &Conflict| OWN_MANAGERS.contains(&it.manager_name.as_str());
-            let (own, others): (Vec<_>, Vec<_>) = conflicts.into_iter().partition(yields);
-            if !others.is_empty() {
-                return Err(ApplyError::Conflicts(others));
-            }
-            (forced, own.into_iter().map(|conflict| conflict.field).collect())
+    let adopted = with_replaced_managers_as_applied(live, manager);
+    let base = adopted.as_ref().unwrap_or(live);
+    let (mut merged, conflicts) = merge(entry, base, stated, manager, now)?;
+
+    let entries = list_at(live, "metadata.managedFields");
+    if !force && !entries.iter().any(is_own_apply) {
+        let mut blocking = conflicts.clone();
+        blocking.retain(|conflict| is_deployment_tool(entries, &conflict.manager_name));
+        if !blocking.is_empty() {
+            return Err(ApplyError::Conflicts(blocking));
         }
-        merged => (merged?, Vec::new()),
-    };
-    if adopted.is_some_and(|live| live["spec"]["template"] != merged["spec"]["template"]) {
-        taken.push(".spec.template".to_owned());
     }
-    taken.sort();
-    taken.dedup();
-    Ok((merged, taken))
+
+    let mut overwritten: BTreeSet<String> = conflicts.into_iter().map(|conflict| conflict.field).collect();
+    overwritten.extend(exclusive_fields::remove_alternatives(entry, stated, &mut merged, manager, now));
+    if entries.iter().any(last_applied::is_client_side_apply) {
+        overwritten.extend(last_applied::changed_fields(entry.schema(), live, &merged, manager, now));
+    }
+    if entries.iter().any(is_rollback) && live["spec"]["template"] != merged["spec"]["template"] {
+        overwritten.insert(".spec.template".to_owned());
+    }
+
+    Ok((merged, outermost(&overwritten)))
+}
+
+/// Merges with force, and returns the conflicts. A field that differs only by defaults is no conflict; an atomic list
+/// such as `volumeClaimTemplates` differs in this way from the manifest that it came from.
+fn merge(
+    entry: &KindEntry,
+    live: &Value,
+    stated: &Value,
+    manager: &FieldManager,
+    now: Timestamp,
+) -> Result<(Value, Vec<Conflict>), ApplyError> {
+    let run = |stated: &Value, force| apply::apply(entry.schema(), Some(live), stated, manager, force, now);
+    let mut conflicts = match run(stated, false) {
+        Err(ApplyError::Conflicts(conflicts)) => conflicts,
+        merged => return Ok((merged?, Vec::new())),
+    };
+
+    let forced = run(stated, true)?;
+    match run(&as_stored(entry, forced.clone()), false) {
+        Ok(_) => conflicts.clear(),
+        Err(ApplyError::Conflicts(left)) => conflicts.retain(|conflict| left.contains(conflict)),
+        Err(ApplyError::Invalid(_)) => (),
+    }
+    Ok((forced, conflicts))
+}
+
+fn is_own_apply(entry: &Value) -> bool {
+    entry["manager"] == CLI_MANAGER && entry["operation"] == "Apply"
+}
+
+fn is_rollback(entry: &Value) -> bool {
+    entry["manager"] == ROLLBACK_MANAGER
+}
+
+/// Returns whether a manager has manifests of its own, as Helm, Flux and Terraform do.
+fn is_deployment_tool(entries: &[Value], name: &str) -> bool {
+    if name.starts_with("kubectl") || name.starts_with(CLI_MANAGER) {
+        return false;
+    }
+
+    ["helm", "argocd"].iter().any(|tool| name.starts_with(tool))
+        || entries.iter().any(|entry| text_at(entry, "manager") == name && entry["operation"] == "Apply")
+}
+
+/// Omits the paths that are below another one.
+fn outermost(paths: &BTreeSet<String>) -> Vec<String> {
+    let has_parent = |path: &str| path.match_indices(['.', '[']).any(|(end, _)| paths.contains(&path[..end]));
+    paths.iter().filter(|path| !has_parent(path)).cloned().collect()
 }
 
 /// A merged object with its defaults, in a form that can be applied.
@@ -64,15 +110,27 @@ fn as_stored(entry: &KindEntry, mut object: Value) -> Value {
     object
 }
 
-fn with_rollback_as_applied(live: &Value) -> Option<Value> {
-    let entries = live["metadata"]["managedFields"].as_array()?;
-    let rollback = entries.iter().position(|it| it["manager"] == ROLLBACK_MANAGER)?;
-    let applied = entries.iter().position(|it| it["manager"] == CLI_MANAGER && it["operation"] == "Apply")?;
-    let (mut live, mut changed) = (live.clone(), entries.clone());
-    unite(crate::json::field_mut(&mut changed[applied], ["fieldsV1"])?, &entries[rollback]["fieldsV1"]);
-    changed.remove(rollback);
-    set_field(&mut live, ["metadata", "managedFields"], changed.into());
-    Some(live)
+/// Treats the fields of `rollout undo` and of kubectl's client-side apply as those of the previous manifest, so that the
+/// apply removes the ones that the new manifest does not have. Returns `None` if there are no such fields.
+fn with_replaced_managers_as_applied(live: &Value, manager: &FieldManager) -> Option<Value> {
+    let entries = list_at(live, "metadata.managedFields");
+    let previous = entries.iter().find(|entry| is_own_apply(entry));
+    let (replaced, kept): (Vec<&Value>, Vec<&Value>) = entries
+        .iter()
+        .filter(|entry| Some(*entry) != previous)
+        .partition(|entry| last_applied::is_client_side_apply(entry) || previous.is_some() && is_rollback(entry));
+
+    let mut applied = previous.unwrap_or(replaced.first()?).clone();
+    json::set(&mut applied, "manager", CLI_MANAGER);
+    json::set(&mut applied, "operation", "Apply");
+    json::set(&mut applied, "apiVersion", manager.api_version.as_str());
+    for entry in replaced {
+        unite(json::field_mut(&mut applied, ["fieldsV1"])?, &entry["fieldsV1"]);
+    }
+
+    let mut adopted = live.clone();
+    set_field(&mut adopted, ["metadata", "managedFields"], kept.into_iter().cloned().chain([applied]).collect());
+    Some(adopted)
 }
 
 /// In `FieldsV1`, a member of the set is `{}`, or has the key `.` beside the members below it.
@@ -107,7 +165,7 @@ mod tests {
     }
 
     fn applied(by: &str, live: Option<&Value>, stated: &Value) -> Result<(Value, Vec<String>), ApplyError> {
-        apply(entry(), live, stated, &manager(by), false, Timestamp::UNIX_EPOCH)
+        apply(entry(), live.unwrap_or(&json!({})), stated, &manager(by), false, Timestamp::UNIX_EPOCH)
     }
 
     fn changed(by: &str, live: &Value, pointer: &str, value: Value) -> Value {
@@ -118,22 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn only_copepod_takes_fields_back_and_only_from_itself() {
-        let manifest = deployment(2, json!({"tcpSocket": {"port": 80}}));
-        let again = |applier: &str, scaler: &str| {
-            let live = changed(scaler, &applied(applier, None, &manifest).unwrap().0, "/spec/replicas", json!(5));
-            applied(applier, Some(&live), &manifest).map(|(merged, taken)| (merged["spec"]["replicas"].clone(), taken))
-        };
-        for own in ["copepod", "copepod-console"] {
-            assert_eq!(again("copepod", own), Ok((json!(2), vec![".spec.replicas".to_owned()])));
-        }
-        for (applier, scaler) in [("copepod", "kubectl"), ("copepod", "copepod-2"), ("helm", "copepod")] {
-            assert!(matches!(again(applier, scaler), Err(ApplyError::Conflicts(_))), "{applier} after {scaler}");
-        }
-    }
-
-    #[test]
-    fn a_manifest_that_kubectl_has_applied_conflicts_only_where_it_differs() {
+    fn a_manifest_that_helm_has_installed_conflicts_only_where_it_differs() {
         let manifest = |size: &str| {
             let labels = json!({"app": "db"});
             let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": size}}});
@@ -148,7 +191,9 @@ mod tests {
             })
         };
         let mut cluster = Fixture::new();
-        let created = cluster.create("statefulsets", manifest("1Gi")).unwrap();
+        let mut install = fixture::request("statefulsets", RequestAction::Create { object: manifest("1Gi") });
+        install.options.field_manager = "helm".to_owned();
+        let created = fixture::body(&cluster.one(install).unwrap());
         let mut apply = |size: &str| {
             let patch = Patch::Apply(manifest(size));
             let mut request = fixture::request("statefulsets/db", RequestAction::Patch { patch });

@@ -4,14 +4,18 @@
 use std::sync::Arc;
 
 use copepod_api::{
-    Object, Patch, Request, Status, StatusResult, WriteResponse,
+    Object, Patch, Request, Status, StatusResult, WriteResponse, apply,
     patch::{self as patches, PatchError, PatchErrorKind},
+    request::managers::CLI_MANAGER,
     schema::Schema,
 };
 use serde_json::Value;
 
 use super::{
+    autoscaled::AutoscaledReplicas,
     create::create_decoded,
+    exact_rollback,
+    last_applied::{self, KUBECTL_MANAGER},
     managed_fields, own_managers, status_writes,
     update::{FieldTracking, replace},
 };
@@ -146,11 +150,14 @@ pub fn server_side_apply(
     let base = unpinned.as_ref().or(headless.as_ref()).or(before);
     let shown = base.and_then(|base| as_client_sees_it(entry, request, base));
     let base = shown.as_ref().or(base);
-    let (mut merged, taken) = own_managers::apply(entry, base, &stated, &manager, force, txn.now)?;
-    if !taken.is_empty() {
-        let (kind, name, fields) = (&entry.kind.singular, &request.target.name, taken.join(", "));
-        txn.warn(format!("{kind}/{name}: the manifest overwrites {fields}, set by a copepod command or the console"));
-    }
+    let mut merged = match (base, manager.name.as_str(), manager.subresource.as_str()) {
+        (Some(base), CLI_MANAGER, "") => merge_own_manifest(txn, entry, request, base, &mut stated)?,
+        (Some(base), KUBECTL_MANAGER, "") => {
+            last_applied::apply(entry.schema(), base, &stated, &manager, force, txn.now)?
+        }
+        _ => apply::apply(entry.schema(), base, &stated, &manager, force, txn.now)?,
+    };
+    exact_rollback::remove_additions(entry, request, &stated, &mut merged, txn.now);
     if entry.is_custom() {
         request_object::check_merged(entry, &mut merged, before)?;
     }
@@ -172,6 +179,37 @@ pub fn server_side_apply(
             create_decoded(txn, entry, request, merged, FieldTracking::Done)
         }
     }
+}
+
+/// Merges a manifest of `copepod apply` or of a release, and warns about the edits that it overwrites.
+fn merge_own_manifest(
+    txn: &mut WriteTxn<'_>,
+    entry: &KindEntry,
+    request: &Request,
+    live: &Value,
+    stated: &mut Value,
+) -> StatusResult<Value> {
+    let label = format!("{}/{}", entry.kind.singular, request.target.name);
+    let autoscaled = AutoscaledReplicas::find(&txn.view, entry, request, live);
+    if let Some(size) = &autoscaled
+        && size.remove_from(stated).is_some_and(|replicas| replicas != size.replicas)
+    {
+        txn.warn(format!(
+            "{label}: the manifest's replicas are ignored, because the autoscaler {} controls them (currently {})",
+            size.autoscaler, size.replicas
+        ));
+    }
+
+    let manager = managed_fields::manager(entry, request);
+    let (mut merged, overwritten) = own_managers::apply(entry, live, stated, &manager, request.options.force, txn.now)?;
+    if let Some(size) = &autoscaled {
+        size.restore(&mut merged);
+    }
+
+    if !overwritten.is_empty() {
+        txn.warn(format!("{label}: the manifest overwrites edits of {}", overwritten.join(", ")));
+    }
+    Ok(merged)
 }
 
 /// The Go form without its nulls. Against the stored form, two managers that apply the same empty structure would conflict.

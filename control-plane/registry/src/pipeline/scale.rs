@@ -75,7 +75,7 @@ pub fn scale(txn: &mut WriteTxn<'_>, entry: &KindEntry, request: &Request) -> St
 }
 
 /// Sets the value at a path of field names.
-fn set_at_path(object: &mut Value, names: &[&str], value: Value) {
+pub(super) fn set_at_path(object: &mut Value, names: &[&str], value: Value) {
     let Some((last, way)) = names.split_last() else { return };
     let place = way.iter().try_fold(object, |object, name| json::object(object, name));
     if let Some(place) = place {

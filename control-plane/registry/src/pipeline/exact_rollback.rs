@@ -1,0 +1,65 @@
+//! Makes a rollback restore pod templates and configuration exactly.
+//!
+//! A server-side apply keeps the fields that other managers have added, such as a variable from `kubectl set env`. After
+//! a rollback, the pods would then differ from those of the release. So these parts are replaced instead of merged.
+
+use copepod_api::{
+    Request, Timestamp,
+    apply::{self, FieldManager},
+    config_copies::PINS,
+    json::{self, at, find_mut, has, set_field},
+    request::{TxnPurpose, managers::ROLLBACK_MANAGER},
+    resource::{CONFIG_MAPS, CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, SECRETS, STATEFUL_SETS},
+};
+use serde_json::Value;
+
+use super::managed_fields;
+use crate::KindEntry;
+
+/// These annotations of a template are not edits, and removing them would restart its pods.
+const KEPT_ANNOTATIONS: [&str; 2] = [PINS, "kubectl.kubernetes.io/restartedAt"];
+
+const DATA_FIELDS: [&str; 3] = ["data", "binaryData", "stringData"];
+
+/// If the request is part of a rollback, removes from the merged template or data what the manifest does not have.
+pub fn remove_additions(entry: &KindEntry, request: &Request, manifest: &Value, merged: &mut Value, now: Timestamp) {
+    if !matches!(request.options.purpose, Some(TxnPurpose::Rollback(_))) {
+        return;
+    }
+
+    let mut manifest = manifest.clone();
+    json::drop_nulls(&mut manifest);
+    entry.schema().normalize(&mut manifest);
+
+    // A manifest without a selector, a schedule or data describes only a part of an object that somebody else fills.
+    let before = merged.clone();
+    let resource = entry.kind.resource();
+    if [DEPLOYMENTS, STATEFUL_SETS, DAEMON_SETS].contains(&resource) && has(&manifest, "spec.selector") {
+        replace_template(merged, &manifest, "spec.template");
+    } else if resource == CRON_JOBS && has(&manifest, "spec.schedule") {
+        replace_template(merged, &manifest, "spec.jobTemplate.spec.template");
+    } else if [CONFIG_MAPS, SECRETS].contains(&resource) && has_data(&manifest) {
+        for field in DATA_FIELDS {
+            json::copy_field(merged, field, &manifest);
+        }
+    }
+
+    // The removed fields lose their managers.
+    let manager = FieldManager { name: ROLLBACK_MANAGER.to_owned(), ..managed_fields::manager(entry, request) };
+    apply::track(entry.schema(), Some(&before), merged, &manager, now);
+}
+
+fn has_data(manifest: &Value) -> bool {
+    DATA_FIELDS.iter().any(|field| json::map_at(manifest, field).next().is_some())
+}
+
+fn replace_template(merged: &mut Value, manifest: &Value, path: &str) {
+    let Some((template, released)) = find_mut(merged, path).zip(json::find(manifest, path)) else { return };
+    let replaced = std::mem::replace(template, released.clone());
+
+    for name in KEPT_ANNOTATIONS {
+        if let Some(value) = at(&replaced, "metadata.annotations").get(name) {
+            set_field(template, ["metadata", "annotations", name], value.clone());
+        }
+    }
+}
