@@ -35,6 +35,7 @@ pub mod releases;
 pub mod remote_install;
 pub mod report;
 mod reservations;
+mod secret_fields;
 pub mod server_limits;
 pub mod simulation;
 pub mod streams;

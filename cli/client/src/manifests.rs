@@ -1,15 +1,19 @@
 //! Parses manifests into objects, and keeps each object's position, so that errors can show its line.
 
-mod compose;
+pub mod compose;
+pub mod continuation;
 pub mod download;
 mod image_volumes;
 mod input;
+pub mod owners;
 mod printed;
+mod project_host;
 pub mod project_input;
 pub mod recording;
 mod release_order;
 pub mod sources;
 pub mod stored_project;
+pub mod variables;
 
 use std::{path::Path, rc::Rc};
 
@@ -147,6 +151,7 @@ struct Parsed {
     steps: ComposeSteps,
     /// What the conversion of each Compose project has read.
     recordings: Vec<recording::ProjectRecording>,
+    variables: variables::report::VariableReport,
 }
 
 /// Finds the kind and namespace of each object.
@@ -366,6 +371,11 @@ impl ObjectManifest {
                 CliError::new(format!("{place}: {} belongs to another project or manifest", self.label()))
                     .hint("use -n to give each project its own namespace")
             }
+            409 if status.reason() == "OtherProject" => failure.hint(format!(
+                "rename it, or use -n to give each project its own namespace; if these are that project's files, \
+                 pass its name as {}; to take the object from it, pass --force",
+                if self.source.is_compose() { "--project-name" } else { "--set" }
+            )),
             409 => failure.hint(
                 "another field manager owns these fields; remove them from the manifest, or take ownership with \
                  --force",

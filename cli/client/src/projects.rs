@@ -4,20 +4,21 @@
 
 use std::{collections::BTreeMap, path::Path};
 
-use copepod_api::{
-    json::set_field,
-    releases::{Release, VARIABLES_PREFIX},
-    validation::names,
-};
-use k8s_openapi::api::core::v1::Secret;
+use copepod_api::{json::set_field, releases::Release, validation::names};
+use futures::TryStreamExt;
 use serde_json::{Value, json};
 
 use crate::{
     client::Client,
     error::{CliError, CliResult},
     manifests::{
-        ManifestInput, ResolvedInput, project_input::ProjectInput, recording::ProjectRecording,
-        sources::ManifestSources, stored_project::StoredProject,
+        ManifestInput, ResolvedInput, compose,
+        owners::LiveOwner,
+        project_input::ProjectInput,
+        recording::ProjectRecording,
+        sources::ManifestSources,
+        stored_project::{StoredProject, read_variables},
+        variables::{edit::VariableEdit, judgement::RunningVariables, stored::StoredVariables},
     },
     releases,
     server_limits::APPLY_PATH,
@@ -35,8 +36,8 @@ pub async fn choose(client: &Client, namespace: &str, named: Option<&str>) -> Cl
     if let Some(named) = named {
         return Ok(copepod_compose::project_label(named));
     }
-    if let Some(here) = ProjectInput::name_in(Path::new(".")) {
-        return Ok(here);
+    if let Some(here) = ProjectInput::in_directory(Path::new(".")) {
+        return Ok(here.label());
     }
     let projects: Vec<String> = releases::histories(client, namespace).await?.into_keys().collect();
     match projects.as_slice() {
@@ -48,81 +49,64 @@ pub async fn choose(client: &Client, namespace: &str, named: Option<&str>) -> Cl
     }
 }
 
-pub async fn variable_names(client: &Client, namespace: &str, project: &str) -> CliResult<Vec<String>> {
-    let name = format!("{VARIABLES_PREFIX}{project}");
-    match client.api::<Secret>(namespace).get(&name).await? {
-        Err(status) if status.code() == 404 => Ok(Vec::new()),
-        secret => Ok(secret?["data"].as_object().into_iter().flat_map(|data| data.keys().cloned()).collect()),
-    }
-}
-
 /// The variables that wait for the next apply, as the live release has them with other values or not at all.
 pub async fn unreleased_variables(client: &Client, live: &Release) -> CliResult<Vec<String>> {
-    let name = format!("{VARIABLES_PREFIX}{}", live.spec.project);
-    let Ok(stored) = client.api::<Secret>(&*live.metadata.namespace).get(&name).await? else { return Ok(Vec::new()) };
     let Some(content) = releases::content(client, live).await? else { return Ok(Vec::new()) };
-    let released = content.manifests.iter().find(|manifest| manifest["metadata"]["name"] == name);
-    let variables = stored["data"].as_object().into_iter().flatten();
-    let unreleased =
-        variables.filter(|(name, value)| released.is_none_or(|released| released["data"][name] != **value));
-    Ok(unreleased.map(|(name, _)| name.clone()).collect())
+    let released = StoredVariables::from_objects(&live.spec.project, &content.manifests)?;
+    let stored = read_variables(client, &live.metadata.namespace, &live.spec.project).await?;
+    Ok(stored.differing_from(&released).into_iter().collect())
 }
 
-/// Sets variables, or unsets those with `None`, as a release with the images that run.
+/// Edits variables, as a release with the images of the live one. `unreached` in the answer lists the running services
+/// that keep an old value.
 pub async fn change_variables(
     client: &Client,
     namespace: &str,
     project: &str,
-    changes: &BTreeMap<String, Option<String>>,
+    edit: &VariableEdit,
     dry_run: bool,
 ) -> CliResult<Value> {
-    let mut stored = StoredProject::read(client, namespace, project).await?;
-    let variables = stored.variables.get_or_insert_default();
-    for (name, value) in changes {
+    for (name, value) in edit.entries() {
         check_name(name)?;
-        match value {
-            Some(value) if value.contains('\0') => {
-                return Err(CliError::new(format!("the value of {name} has a NUL byte")));
-            }
-            Some(value) => drop(variables.insert(name.clone(), value.clone())),
-            None if variables.remove(name).is_some() => (),
-            None => {
-                return Err(CliError::new(format!("project {project} has no variable {name} in the cluster"))
-                    .hint("nothing was changed; a variable from a file goes when you apply the file without it"));
-            }
+        if value.is_some_and(|value| value.contains('\0')) {
+            return Err(CliError::new(format!("the value of {name} has a NUL byte")));
         }
     }
-    let live = stored.history.as_ref().and_then(|history| history.live());
-    let (recording, live) = match (stored.recording.clone(), live) {
-        (Some(recording), Some(live)) if live.status.changed.is_empty() => (recording, live),
-        // Its manifests would bring back what ran before that change.
-        (Some(_), Some(live)) => {
-            let why = format!("{} changed since release {}", live.status.changed.join(", "), live.spec.number);
-            return only_store(client, &stored, &why, dry_run).await;
-        }
-        _ => {
-            return only_store(client, &stored, &format!("no live release of {project} has its Compose file"), dry_run)
-                .await;
-        }
+
+    let stored = StoredProject::read(client, namespace, project).await?;
+    let checkout = if edit.files.is_empty() { None } else { ProjectInput::in_directory(Path::new(".")) };
+    let checkout = checkout.filter(|checkout| checkout.label() == project);
+    let (edited, mut warnings) = ProjectInput::edited(stored, edit, checkout.as_ref())?;
+    let (Some(live), Some(_)) = (edited.stored.live().cloned(), &edited.stored.recording) else {
+        return only_store(client, &edited.stored, warnings, dry_run).await;
     };
-    let commit = live.spec.commit.clone();
-    let images = releases::pins(live.spec.images());
-    let mut input = ManifestInput::of_project(ProjectInput::of_recording(recording, stored));
-    input.fixed_images = images;
-    let mut resolved =
-        input.resolve(client, Some(namespace)).await.map_err(|error| match changes.values().any(Option::is_none) {
-            true if error.hint.is_none() => {
-                error.hint("nothing was changed; a variable can go once an applied Compose file no longer needs it")
-            }
-            _ => error,
-        })?;
+
+    let mut input = ManifestInput::of_project(edited);
+    input.fixed_images = releases::pins(live.spec.images());
+    let mut resolved = input.resolve(client, Some(namespace)).await?;
     if let Some(order) = &mut resolved.release {
-        order.commit = commit;
-        order.note = note(changes);
+        order.commit = live.spec.commit;
+        order.note = note(&edit.entries().collect());
     }
-    // They are those of the last apply, which has shown them.
-    resolved.warnings.clear();
-    submit(client, namespace, resolved, dry_run).await
+
+    // A server of 0.3.0 overwrites manual edits only by force, and does not report them. Force must not take an object
+    // from another project.
+    let mut options = ApplyOptions::default();
+    if !live.status.changed.is_empty() {
+        let owners: Vec<LiveOwner> = LiveOwner::of_all(client, &resolved.manifests).try_collect().await?;
+        let allowed = [LiveOwner::Absent, LiveOwner::Nobody, LiveOwner::Compose(project.to_owned())];
+        options.force = owners.iter().all(|owner| allowed.contains(owner));
+    }
+    for workload in &live.status.changed {
+        warnings.push(format!(
+            "{workload} was changed outside a release; the Compose file of release {} overwrites the fields that it sets",
+            live.spec.number
+        ));
+    }
+
+    // The warnings about the Compose file are those of the last apply, which has shown them.
+    resolved.warnings = warnings;
+    submit(client, namespace, resolved, &options, dry_run).await
 }
 
 pub async fn apply_text(
@@ -142,7 +126,7 @@ pub async fn apply_text(
     let resolved = ManifestInput::of_project(ProjectInput::of_recording(recording, stored))
         .resolve(client, Some(namespace))
         .await?;
-    submit(client, namespace, resolved, dry_run).await
+    submit(client, namespace, resolved, &ApplyOptions::default(), dry_run).await
 }
 
 fn check_name(name: &str) -> CliResult {
@@ -154,30 +138,62 @@ fn check_name(name: &str) -> CliResult {
 }
 
 /// `set A, B and 2 more`.
-fn note(changes: &BTreeMap<String, Option<String>>) -> String {
+fn note(changes: &BTreeMap<&str, Option<&str>>) -> String {
     let verb = match changes.values().filter(|value| value.is_some()).count() {
         0 => "unset",
         n if n == changes.len() => "set",
         _ => "change",
     };
-    let names: Vec<&str> = changes.keys().take(NOTED_NAMES_MAX).map(String::as_str).collect();
+    let names: Vec<&str> = changes.keys().take(NOTED_NAMES_MAX).copied().collect();
     let more = (changes.len() > names.len()).then(|| format!(" and {} more", changes.len() - names.len()));
     format!("{verb} {}{}", names.join(", "), more.unwrap_or_default())
 }
 
-async fn only_store(client: &Client, stored: &StoredProject, why: &str, dry_run: bool) -> CliResult<Value> {
-    let object = json!({
-        "plural": "secrets", "version": "v1", "namespace": stored.namespace, "name": stored.secret_name(),
-        "object": stored.secret(),
-    });
-    let txn = json!({"manager": MANAGER, "force": true, "dryRun": dry_run, "objects": [object]});
+/// Stores the variables for the next apply. That is a success only if the project does not run yet.
+async fn only_store(
+    client: &Client,
+    stored: &StoredProject,
+    mut warnings: Vec<String>,
+    dry_run: bool,
+) -> CliResult<Value> {
+    let StoredProject { namespace, name, .. } = stored;
+    let (live, _) = compose::live_objects(client, namespace).await?;
+    let is_running = stored.live().is_some() || !RunningVariables::new(BTreeMap::new(), name, &live).is_empty();
+
+    let mut objects = Vec::new();
+    for secret in stored.variables.to_secrets(name) {
+        let name = &secret["metadata"]["name"];
+        objects.push(
+            json!({"plural": "secrets", "version": "v1", "namespace": namespace, "name": name, "object": secret}),
+        );
+    }
+    let txn = json!({"manager": MANAGER, "force": true, "dryRun": dry_run, "objects": objects});
     let mut answer = client.post(APPLY_PATH, &txn).await?.map_err(|status| refused_release(&status))?;
-    set_field(&mut answer, ["warnings"], json!([format!("the variables take effect at the next apply, as {why}")]));
+
+    if is_running {
+        let outcome = if dry_run { "would be stored" } else { "are stored" };
+        return Err(CliError::new(format!(
+            "the variables {outcome}, but cannot reach the running services, because no live release of {name} has a \
+             Compose file"
+        ))
+        .hint("stored variables take effect when you run `copepod apply` with the project's Compose file"));
+    }
+
+    warnings.push(format!(
+        "project {name} does not run in namespace {namespace}; the variables take effect at the next apply"
+    ));
+    set_field(&mut answer, ["warnings"], json!(warnings));
     Ok(answer)
 }
 
-async fn submit(client: &Client, namespace: &str, resolved: ResolvedInput, dry_run: bool) -> CliResult<Value> {
-    let ResolvedInput { manifests, steps, release, warnings } = resolved;
+async fn submit(
+    client: &Client,
+    namespace: &str,
+    resolved: ResolvedInput,
+    options: &ApplyOptions,
+    dry_run: bool,
+) -> CliResult<Value> {
+    let ResolvedInput { manifests, steps, release, mut warnings, variables } = resolved;
     if !steps.conflicts.is_empty() {
         return Err(CliError::new(steps.conflicts.join("\n")).hint("nothing was changed; delete the old service first"));
     }
@@ -185,11 +201,18 @@ async fn submit(client: &Client, namespace: &str, resolved: ResolvedInput, dry_r
         return Err(CliError::new(format!("the PVC {} has to be filled from a directory", seed.claim))
             .hint("nothing was changed; run `copepod apply` in the directory of the project"));
     }
-    let options = ApplyOptions::default();
     let transactions =
-        Transactions::of(client, &manifests, &ManifestSources::default(), &options, Some(namespace)).await?;
+        Transactions::of(client, &manifests, &ManifestSources::default(), options, Some(namespace)).await?;
     let transactions = transactions.ok_or_else(|| CliError::new("this server does not support transactions"))?;
     let mut answer = transactions.deleting(&steps.obsolete).releasing(release).send_whole(dry_run).await?;
+    crate::secret_fields::hide_in_answer(&mut answer, &manifests);
+
+    warnings.extend(variables.warnings);
+    for service in &variables.unreached {
+        warnings.push(format!("service {service} keeps its old values, because it was not part of the last apply"));
+    }
+    set_field(&mut answer, ["variables"], json!(variables.changes));
+    set_field(&mut answer, ["unreached"], json!(variables.unreached));
     set_field(&mut answer, ["warnings"], json!(warnings));
     Ok(answer)
 }

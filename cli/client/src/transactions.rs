@@ -24,7 +24,7 @@ use crate::{
         rest_mapper::{self, RestMapper},
     },
     error::{CliError, CliResult, FailureCause, refused},
-    manifests::{ManifestInput, ObjectManifest, combine_errors, sources::ManifestSources},
+    manifests::{ManifestInput, ObjectManifest, combine_errors, owners::ContinuedProject, sources::ManifestSources},
     output::{field_lines, list, text, with_progress},
     server_limits::ServerLimits,
     targets::{self, label_of},
@@ -35,7 +35,7 @@ pub const MANAGER: &str = copepod_api::request::managers::CLI_MANAGER;
 
 #[derive(Args, Default)]
 pub struct ApplyOptions {
-    /// Take ownership of fields that other managers own
+    /// Take over objects of another project or deployment tool
     #[arg(long, alias = "force-conflicts")]
     pub force: bool,
     /// Delete objects of the apply set that are no longer in the manifests
@@ -74,6 +74,8 @@ pub struct Transactions<'a> {
     limits: ServerLimits,
     source: String,
     set: Option<String>,
+    /// The project that replaces that of `set`, because it owns the objects.
+    continued: Option<ContinuedProject>,
     /// Deletions that go with the last manifests.
     deletions: Vec<Value>,
     /// Given up if the server cannot record it.
@@ -116,6 +118,15 @@ impl<'a> Transactions<'a> {
         }
         let Some(limits) = ServerLimits::of(client).await? else { return Ok(None) };
         let source = options.set.clone().unwrap_or_else(|| sources.name());
+
+        let continued = match &set {
+            Some(derived) if options.set.is_none() => ContinuedProject::find(client, manifests, derived).await?,
+            _ => None,
+        };
+        if let Some(project) = &continued {
+            project.announce(options.prune);
+        }
+
         Ok(Some(Transactions {
             client,
             manifests,
@@ -123,6 +134,7 @@ impl<'a> Transactions<'a> {
             limits,
             source,
             set,
+            continued,
             deletions: Vec::new(),
             release: RefCell::default(),
         }))
@@ -131,6 +143,11 @@ impl<'a> Transactions<'a> {
     /// Whether the leader pins pushed images and knows automatic rollback.
     pub fn guards_releases(&self) -> bool {
         self.limits.guards_releases
+    }
+
+    /// A project that was only recognised by its objects is never pruned: these manifests may be a part of it.
+    fn prunes(&self) -> bool {
+        self.options.prune && self.continued.is_none()
     }
 
     /// Also deletes these live objects.
@@ -146,6 +163,13 @@ impl<'a> Transactions<'a> {
     }
 
     pub fn releasing(self, release: Option<ReleaseOrder>) -> Transactions<'a> {
+        let release = match (release, &self.continued) {
+            (Some(ReleaseOrder { commit, .. }), Some(project)) => {
+                project.release.clone().map(|order| ReleaseOrder { commit, ..order })
+            }
+            (release, _) => release,
+        };
+
         let note = release.as_ref().map(|order| &order.note).filter(|note| !note.is_empty());
         let source = note.map_or(self.source.clone(), |note| format!("(env {note})"));
         Transactions { release: release.into(), source, ..self }
@@ -207,11 +231,11 @@ impl<'a> Transactions<'a> {
             ["StatefulSet", "PersistentVolume"].contains(&&*it.kind.name) || it.json.contains("\"ephemeral\"")
         };
         let sent: Vec<&ObjectManifest> = self.manifests.iter().filter(can_delete).collect();
-        if sent.is_empty() && !self.options.prune {
+        if sent.is_empty() && !self.prunes() {
             return DeletedVolumes::none();
         }
         let n_all = self.manifests.len();
-        let is_likely = self.options.prune || sent.iter().any(|it| it.json.contains("\"Delete\""));
+        let is_likely = self.prunes() || sent.iter().any(|it| it.json.contains("\"Delete\""));
         DeletedVolumes::of(self.client, self.body(&sent, &(n_all..n_all), false), is_likely).await
     }
 
@@ -229,7 +253,7 @@ impl<'a> Transactions<'a> {
                 Err(status) if status.reason() == "NotTransactional" => return Ok(None),
                 Err(status) if status.reason() == TXN_TOO_LARGE && part.len() > 1 => {
                     let middle = part.start + part.len() / 2;
-                    left.extend((part.len() == n_all && self.options.prune).then_some(n_all..n_all));
+                    left.extend((part.len() == n_all && self.prunes()).then_some(n_all..n_all));
                     left.extend([middle..part.end, part.start..middle]);
                     continue;
                 }
@@ -298,9 +322,9 @@ impl<'a> Transactions<'a> {
     fn body(&self, sent: &[&ObjectManifest], part: &Range<usize>, dry_run: bool) -> String {
         let mut fields = json!({
             "manager": MANAGER, "force": self.options.force, "dryRun": dry_run, "purpose": {"apply": self.source},
-            "set": self.set,
+            "set": self.continued.as_ref().map(|project| &project.set).or(self.set.as_ref()),
         });
-        if self.options.prune && (part.is_empty() || part.len() == self.manifests.len()) {
+        if self.prunes() && (part.is_empty() || part.len() == self.manifests.len()) {
             let keep: Vec<Value> = self.manifests[..part.start].iter().map(ObjectManifest::place).collect();
             fields["prune"] = json!({"keep": keep, "all": self.options.set.is_some()});
         }
@@ -323,7 +347,7 @@ impl<'a> Transactions<'a> {
     /// The kinds that results may be of, besides the built-in ones.
     pub async fn kinds(&self) -> Vec<&'static Kind> {
         let mut kinds = kinds_of(self.manifests);
-        if self.options.prune {
+        if self.prunes() {
             kinds.extend(RestMapper::new(self.client).served().await.unwrap_or_default());
         }
         kinds

@@ -3,6 +3,7 @@
 mod binds;
 mod build;
 mod claims;
+mod configuration_hash;
 mod container;
 mod cron;
 mod dependencies;
@@ -17,7 +18,10 @@ mod placement;
 mod ports;
 mod replacement;
 mod resources;
+mod secret_values;
 mod security;
+pub mod service_variables;
+mod words;
 mod workload;
 
 use std::{
@@ -89,6 +93,8 @@ struct Pod<'a> {
     spec: Value,
     /// The container that is being put together.
     container: Value,
+    /// The values that are kept out of that container's spec.
+    secret_values: secret_values::SecretValues,
     /// Two of them must not run at once, as they would write the same files or need the same port.
     is_exclusive: bool,
     /// Of the content of the ConfigMaps and Secrets that are made for it.
@@ -186,12 +192,14 @@ impl<'a> Project<'a> {
             spec: json!({"automountServiceAccountToken": false, "enableServiceLinks": false}),
             name,
             container: Value::Null,
+            secret_values: Default::default(),
             is_exclusive: false,
             configuration: Sha256::new(),
         };
         for member in self.members(service) {
             container::begin(self, &mut pod, member)?;
             environment::add(self, &mut pod, member)?;
+            secret_values::add(self, &mut pod, member)?;
             resources::add(&mut pod, member)?;
             security::add(self, &mut pod, member)?;
             mounts::add(self, &mut pod, member)?;

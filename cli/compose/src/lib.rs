@@ -20,6 +20,9 @@ use std::{
 
 use serde_json::Value;
 
+pub use convert::service_variables::{
+    ResolvedSetting, ServiceVariables, SettingPlace, VariablesByService, env_file_key, service_variables,
+};
 pub use load::{
     is_compose, listed_files, project_name,
     variables::{env_file_entries, read_env_file},
@@ -45,8 +48,8 @@ pub trait ComposeHost {
         self.text(path)
     }
 
-    /// Variables that every service with `env_file` gets besides those of its files, and instead of them.
-    fn stored_variables(&self) -> BTreeMap<String, String> {
+    /// Returns the variables that are added to an `env_file` of a service. They win over those in the file.
+    fn stored_variables(&self, _env_file: &Path) -> BTreeMap<String, String> {
         BTreeMap::new()
     }
 
@@ -93,6 +96,8 @@ pub struct ComposeProject<'a> {
     pub live: &'a [Value],
     /// The answers to `ComposeSteps::unknown_images` of an earlier conversion.
     pub image_volumes: DeclaredVolumePaths,
+    /// Random text for Secrets that have no salt yet. Without it, the hash of a pod's configuration is not salted.
+    pub salt: Option<&'a str>,
 }
 
 /// By image: the paths of its `VOLUME`s, parents first, or why they are unknown.

@@ -5,6 +5,7 @@ pub mod variables;
 mod yaml;
 
 use std::{
+    cell::RefCell,
     collections::BTreeMap,
     path::{Path, PathBuf},
     rc::Rc,
@@ -170,11 +171,20 @@ impl Loader<'_> {
         if let YamlValue::Text(text) = &setting.value
             && text.contains('$')
         {
-            let result = variables::interpolate(text, &|name| setting.file.variable(name, self.host));
+            let references = RefCell::new(BTreeMap::new());
+            let result = variables::interpolate(text, &|name| {
+                let value = setting.file.variable(name, self.host);
+                references.borrow_mut().insert(name.to_owned(), value.clone());
+                value
+            });
+            setting.references = references.into_inner();
+
             let result = result.map_err(|why| setting.message(why))?;
             result.unset.iter().try_for_each(|name| self.host.allow_unset(name)).map_err(|why| setting.message(why))?;
             self.warnings.extend(result.unset.iter().map(|name| setting.message(variables::unset_warning(name))));
-            (setting.value, setting.is_interpolated) = (YamlValue::Text(result.text.into()), result.has_values);
+            setting.value = YamlValue::Text(result.text.into());
+            setting.is_interpolated = !result.substitutions.is_empty();
+            setting.substitutions = result.substitutions;
         }
         setting.children_mut().into_iter().flatten().try_for_each(|child| self.interpolate(child))
     }

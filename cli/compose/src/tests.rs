@@ -1,6 +1,7 @@
 //! Projects as short texts. A line `== NAME` begins another file; those named `override…` are laid over the first.
 
 mod applied;
+mod secrecy;
 
 use std::collections::BTreeMap;
 
@@ -151,7 +152,8 @@ fn variables_are_replaced() {
         ("$$SET $1 ä$", "$SET $1 ä$"),
         ("$COMPOSE_PROJECT_NAME", "shop"),
     ] {
-        assert_eq!(container(&web(&format!("command: ['{written}']"), "== .env\nFILE=file\nSET=no"))["args"][0], value);
+        let all = web(&format!("working_dir: '{written}'"), "== .env\nFILE=file\nSET=no");
+        assert_eq!(container(&all)["workingDir"], value);
     }
 }
 
@@ -209,14 +211,14 @@ fn a_port_is_published_no_wider_than_it_says() {
 #[test]
 fn data_gets_claims_and_files_are_copied() {
     let large = "x".repeat(2 << 20);
-    let rest = format!("volumes: {{db: }}\n== conf/a/b\ntext\n== key\n-----END PRIVATE KEY-----\n== large\n{large}");
+    let rest = format!("volumes: {{db: }}\n== conf/a/b\ntext\n== key\ntext\n== large\n{large}");
     let all = web("volumes: ['db:/db', './db:/new', './conf:/etc/x:ro', './key:/key:ro', './large:/large:ro']", &rest);
     assert_eq!(named(&all, "PersistentVolumeClaim/shop-db").len(), 2);
     assert_eq!(all["Deployment/web"]["spec"]["strategy"]["type"], "Recreate");
-    assert_eq!(pod(&all)["volumes"][2]["projected"]["sources"][0]["configMap"]["items"][0]["path"], "a/b");
+    assert_eq!(pod(&all)["volumes"][2]["projected"]["sources"][0]["secret"]["items"][0]["path"], "a/b");
     assert_eq!(named(&all, "Secret/shop-key").len(), 1);
-    let parts = named(&all, "ConfigMap/shop-large").into_iter().flat_map(|it| it["data"].as_object().unwrap().values());
-    assert!(parts.filter_map(Value::as_str).collect::<String>() == large);
+    let parts = named(&all, "Secret/shop-large").into_iter().flat_map(|it| it["data"].as_object().unwrap().values());
+    assert!(parts.flat_map(|part| BASE64_STANDARD.decode(part.as_str().unwrap()).unwrap()).eq(large.bytes()));
 }
 
 #[test]

@@ -7,6 +7,7 @@ use std::{
     cell::Cell,
     collections::BTreeMap,
     fmt::Display,
+    ops::Range,
     path::{Component, Path, PathBuf},
     rc::Rc,
 };
@@ -40,9 +41,20 @@ pub struct YamlNode {
     pub merge: MergeTag,
     /// Part of it comes from a variable, and so may be a password that was kept out of the file.
     pub is_interpolated: bool,
+    /// Where those parts are in its text, in order. A value made by `with` has none.
+    pub substitutions: Vec<VariableSubstitution>,
+    /// Every variable that its text refers to, with the value that it had.
+    pub references: BTreeMap<String, Option<String>>,
     /// A scalar by itself, without quotes, tag or variables.
     pub is_plain: bool,
     pub is_read: Cell<bool>,
+}
+
+/// The bytes of a text that are the value of a variable.
+#[derive(Clone)]
+pub struct VariableSubstitution {
+    pub variable: String,
+    pub range: Range<usize>,
 }
 
 #[derive(Clone, Default)]
@@ -85,6 +97,8 @@ impl YamlNode {
             key: key.into(),
             value,
             file: self.file.clone(),
+            substitutions: Vec::new(),
+            references: self.references.clone(),
             is_plain: false,
             is_read: Cell::new(false),
             ..*self

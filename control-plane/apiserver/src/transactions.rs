@@ -6,6 +6,7 @@ pub(crate) mod diagnostics;
 mod forecasts;
 pub(crate) mod history;
 mod manifests;
+mod ownership;
 pub(crate) mod past_objects;
 mod relay;
 mod releases;
@@ -30,6 +31,7 @@ use copepod_history::{FieldChange, changed_fields};
 use copepod_registry::{Catalog, REQUESTS_MAX};
 use copepod_store::View;
 use http::{HeaderMap, Method, header::CONTENT_LENGTH};
+use ownership::ForeignWrite;
 use request::{ClientTxn, ClientTxnRequests};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -134,7 +136,7 @@ async fn apply(front: &ApiFrontend, request: HttpRequest, user: User) -> StatusR
         }
         Ok(all)
     };
-    let ClientTxnRequests { requests, kept, release, is_dry_run } = blocking(prepare).await?;
+    let ClientTxnRequests { requests, kept, release, is_dry_run, foreign } = blocking(prepare).await?;
     let keys: Vec<Key> = requests.iter().map(|request| request.target.key()).collect();
     notes.objects(&view, keys.iter().cloned());
     notes.set_incomplete(false);
@@ -143,10 +145,26 @@ async fn apply(front: &ApiFrontend, request: HttpRequest, user: User) -> StatusR
         Some(draft) => releases::start(front, draft, authorizer, (&keys, &mut results), is_dry_run).await?,
         None => Value::Null,
     };
+    warn_of_foreign_writes(&mut results, foreign);
     results.extend(kept.iter().map(|key| with_key(key, json!({"change": "kept"}))));
     let answer =
         if release.is_null() { json!({"results": results}) } else { json!({"results": results, "release": release}) };
     Ok(response::value(200, &answer, Encoding::Json))
+}
+
+fn warn_of_foreign_writes(results: &mut [Value], foreign: Vec<(usize, ForeignWrite)>) {
+    for (index, write) in foreign {
+        let Some(result) = results.get_mut(index) else { continue };
+        let warning = match write {
+            ForeignWrite::Moved(warning) => warning,
+            ForeignWrite::Edited(warning) if result["change"] != "unchanged" => warning,
+            _ => continue,
+        };
+
+        if let Some(Value::Array(warnings)) = result.get_mut("warnings") {
+            warnings.push(warning.into());
+        }
+    }
 }
 
 fn limits(view: &View) -> Value {

@@ -11,6 +11,7 @@ use super::{
     project_input::{ConversionSettings, ProjectInput},
     release_order,
     sources::{ManifestSources, ManifestText},
+    variables::report::VariableReport,
 };
 use crate::{
     client::Client,
@@ -35,6 +36,7 @@ pub struct ManifestInput {
     pub fixed_images: BTreeMap<String, String>,
     is_for_names_only: bool,
     image_volumes: DeclaredVolumePaths,
+    salt: Option<String>,
 }
 
 pub struct ResolvedInput {
@@ -43,11 +45,14 @@ pub struct ResolvedInput {
     pub steps: ComposeSteps,
     pub release: Option<ReleaseOrder>,
     pub warnings: Vec<String>,
+    pub variables: VariableReport,
 }
 
 impl ResolvedInput {
+    /// Prints the warnings, and the names of the variables that change.
     pub fn warn(&self) {
-        self.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+        self.warnings.iter().chain(&self.variables.warnings).for_each(|warning| eprintln!("warning: {warning}"));
+        self.variables.changes.iter().for_each(|line| eprintln!("{line}"));
     }
 }
 
@@ -95,6 +100,8 @@ impl ManifestInput {
     pub async fn resolve(mut self, client: &Client, namespace: Option<&str>) -> CliResult<ResolvedInput> {
         let scope = namespace.unwrap_or(client.namespace());
         let (mut live, hidden) = self.read_cluster(client, scope).await?;
+        // A user who cannot read the existing salts would replace them, and restart the pods, with every apply.
+        self.salt = (!hidden.contains(&"secrets")).then(copepod_identity::random_uuid);
         let (mut release, of_images) = self.order_of_project(&mut live).unzip();
         let mut first = Parsed::default();
         self.convert(&mut first, &live);
@@ -111,6 +118,7 @@ impl ManifestInput {
             warnings.push(format!("you may not list {kinds}, so objects that left the Compose file may stay"));
         }
         warnings.extend(steps.orphans.iter().map(|orphan| deletion_advice(orphan, IS_ORPHAN)));
+        let variables = std::mem::take(&mut parsed.variables);
         let source = json!(parsed.recordings.pop());
         let manifests = super::resolve(parsed, client, namespace).await?;
         steps.obsolete.retain(|old| {
@@ -127,7 +135,7 @@ impl ManifestInput {
         let commit = || directory.filter(|_| !self.is_for_names_only).map(releases::commit).unwrap_or_default();
         let release =
             release.filter(|_| home.is_some()).map(|order| ReleaseOrder { source, commit: commit(), ..order });
-        Ok(ResolvedInput { manifests, steps, release, warnings })
+        Ok(ResolvedInput { manifests, steps, release, warnings, variables })
     }
 
     /// With warnings. `live` gets the images that the release runs.
@@ -163,25 +171,29 @@ impl ManifestInput {
             pruned_set: self.set.as_deref().filter(|_| self.prunes),
             live,
             image_volumes: &self.image_volumes,
+            salt: self.salt.as_deref(),
             is_lenient: self.is_for_names_only,
         };
         for project in &self.projects {
-            let (ConvertedProject { objects, warnings, steps }, recording) = match project.convert(&settings) {
+            let (ConvertedProject { objects, warnings, steps }, recording, report) = match project.convert(&settings) {
                 Ok(converted) => converted,
                 Err(more) => {
                     parsed.failures.extend(more);
                     continue;
                 }
             };
-            let variables = project
-                .stored
-                .secret()
-                .filter(|_| project.stored.history.is_some())
-                .map(|object| ComposeObject { object, file: "variables".into(), line: 1 });
+            let secrets = project.stored.variables.to_secrets(&project.stored.name).into_iter();
+            let variables = secrets.filter(|_| project.stored.history.is_some()).map(|object| ComposeObject {
+                object,
+                file: "variables".into(),
+                line: 1,
+            });
             let placed = |it: ComposeObject| (it.object.to_string(), ManifestPosition::in_compose(it.file, it.line));
-            parsed.objects.extend(variables.into_iter().chain(objects).map(placed));
+            parsed.objects.extend(variables.chain(objects).map(placed));
             parsed.warnings.extend(warnings.iter().map(ToString::to_string));
-            parsed.warnings.extend(project.overridden_variables(&recording));
+            parsed.variables.changes.extend(report.changes);
+            parsed.variables.warnings.extend(report.warnings);
+            parsed.variables.unreached.extend(report.unreached);
             parsed.recordings.push(recording);
             parsed.steps.builds.extend(steps.builds);
             parsed.steps.seeds.extend(steps.seeds);

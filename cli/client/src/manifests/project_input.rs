@@ -1,16 +1,28 @@
 //! One Compose project on its way to objects: its files, the machine that they may read, and what the cluster knows.
 
-use std::path::{Path, PathBuf};
+use std::{
+    collections::BTreeSet,
+    path::{Path, PathBuf},
+};
 
-use copepod_compose::{ComposeHost, ComposeProject, ConvertedProject, DeclaredVolumePaths, with_slashes};
+use copepod_compose::{
+    ComposeHost, ComposeProject, ConvertedProject, DeclaredVolumePaths, VariablesByService, service_variables,
+    with_slashes,
+};
 use serde_json::Value;
 
 use super::{
     compose::{ComposeOptions, Machine},
     download,
+    project_host::{HostPurpose, ProjectHost},
     recording::ProjectRecording,
     sources::{self, ManifestText},
-    stored_project::{ProjectHost, StoredProject},
+    stored_project::StoredProject,
+    variables::{
+        edit::{EditedProject, VariableEdit},
+        judgement::{RunningVariables, judge},
+        report::{EditedVariables, VariableReport},
+    },
 };
 use crate::{
     client::Client,
@@ -23,6 +35,8 @@ pub struct ProjectInput {
     /// What the command line says of it. For `is_recorded`, also the machine.
     recording: ProjectRecording,
     is_recorded: bool,
+    /// This is `None` for an apply.
+    edited: Option<EditedVariables>,
     pub stored: StoredProject,
 }
 
@@ -32,6 +46,7 @@ pub struct ConversionSettings<'a> {
     pub pruned_set: Option<&'a str>,
     pub live: &'a [Value],
     pub image_volumes: &'a DeclaredVolumePaths,
+    pub salt: Option<&'a str>,
     /// Only the names of the objects are needed.
     pub is_lenient: bool,
 }
@@ -48,9 +63,9 @@ impl ProjectInput {
             env_file_flags: options.env_files.iter().map(|path| with_slashes(path)).collect(),
             ..ProjectRecording::default()
         };
-        let mut input = ProjectInput { recording, is_recorded: false, stored: StoredProject::default() };
+        let mut input = ProjectInput { recording, is_recorded: false, edited: None, stored: StoredProject::default() };
         // If it has none, the conversion says why.
-        let name = input.on_machine(|machine| copepod_compose::project_name(&input.described(), machine));
+        let name = input.on_machine(|machine| copepod_compose::project_name(&input.recording.described(), machine));
         if let Some(name) = name {
             input.recording.name = name;
         }
@@ -58,16 +73,47 @@ impl ProjectInput {
     }
 
     pub fn of_recording(recording: ProjectRecording, stored: StoredProject) -> ProjectInput {
-        ProjectInput { recording, is_recorded: true, stored }
+        ProjectInput { recording, is_recorded: true, edited: None, stored }
     }
 
-    /// The name of the project in a directory, as in labels.
-    pub fn name_in(directory: &Path) -> Option<String> {
+    /// Returns the source of the live release with edited variables, and warnings. A `checkout` of the project may name
+    /// env files that no release has yet.
+    pub fn edited(
+        stored: StoredProject,
+        edit: &VariableEdit,
+        checkout: Option<&ProjectInput>,
+    ) -> CliResult<(ProjectInput, Vec<String>)> {
+        let running = released_services(&stored, false);
+        let mut input = ProjectInput::of_recording(stored.recording.clone().unwrap_or_default(), stored);
+        let edited: EditedVariables =
+            edit.entries().map(|(name, value)| (name.into(), value.map(Into::into))).collect();
+
+        // A Compose file may be readable only with the variables that are being set.
+        let mut complete = input.stored.clone();
+        for (name, value) in &edited {
+            complete.variables.values.entry(name.clone()).or_insert(value.clone().unwrap_or_default());
+        }
+        let named = [&input].into_iter().chain(checkout).filter_map(|source| source.env_files(&complete));
+        let env_files = named.reduce(|released, local| &released | &local);
+
+        let stored = &mut input.stored.variables;
+        let warnings =
+            EditedProject { stored, recording: &mut input.recording, running: &running, env_files }.apply(edit)?;
+        input.edited = Some(edited);
+        Ok((input, warnings))
+    }
+
+    /// The name of the project, as in labels.
+    pub fn label(&self) -> String {
+        copepod_compose::project_label(&self.recording.name)
+    }
+
+    pub fn in_directory(directory: &Path) -> Option<ProjectInput> {
         let options = ComposeOptions::default();
         let read = |path: &PathBuf| sources::text(&path.display().to_string(), std::fs::read(path).ok()?).ok();
         let texts: Vec<ManifestText> = options.files_of(directory).iter().map(read).collect::<Option<_>>()?;
         let input = ProjectInput::of_files(&options, Some(&texts).filter(|texts| !texts.is_empty())?).ok()?;
-        (!input.recording.name.is_empty()).then(|| copepod_compose::project_label(&input.recording.name))
+        (!input.recording.name.is_empty()).then_some(input)
     }
 
     /// `None` unless its files are on this machine.
@@ -78,8 +124,7 @@ impl ProjectInput {
     /// That of a recording comes with it.
     pub async fn read_stored(&mut self, client: &Client, namespace: &str) -> CliResult {
         if !self.is_recorded && !self.recording.name.is_empty() {
-            let name = copepod_compose::project_label(&self.recording.name);
-            self.stored = StoredProject::read(client, namespace, &name).await?;
+            self.stored = StoredProject::read(client, namespace, &self.label()).await?;
         }
         Ok(())
     }
@@ -88,57 +133,91 @@ impl ProjectInput {
         self.recording.files.iter().any(|(name, _)| download::is_address(name))
     }
 
-    fn described(&self) -> ComposeProject<'_> {
-        let ProjectRecording { name, directory, files, profiles, env_file_flags, .. } = &self.recording;
-        ComposeProject {
-            files: files.iter().map(|(name, text)| (name.as_str(), text.as_str())).collect(),
-            directory: directory.into(),
-            name: Some(name.as_str()).filter(|name| !name.is_empty()),
-            profiles,
-            env_files: env_file_flags.iter().map(PathBuf::from).collect(),
-            ..ComposeProject::default()
-        }
-    }
-
     fn on_machine<T>(&self, work: impl FnOnce(&dyn ComposeHost) -> T) -> T {
-        let env_files = self.described().env_files;
+        let env_files = self.recording.described().env_files;
         match self.is_recorded {
             true => work(&self.recording),
             false => work(&Machine { only: self.is_downloaded().then_some(&env_files) }),
         }
     }
 
-    /// Also returns what it has read.
+    /// Judges the project's variables and converts it. Also returns what the conversion has read.
     pub fn convert(
         &self,
         settings: &ConversionSettings<'_>,
-    ) -> Result<(ConvertedProject, ProjectRecording), Vec<CliError>> {
-        let ConversionSettings { builds, pruned_set, live, image_volumes, is_lenient } = *settings;
+    ) -> Result<(ConvertedProject, ProjectRecording, VariableReport), Vec<CliError>> {
+        let ConversionSettings { builds, pruned_set, live, image_volumes, salt, is_lenient } = *settings;
         if builds && self.is_downloaded() {
             return Err(vec![CliError::new("--build does not take a Compose file from a URL; download it first")]);
         }
-        let project =
-            ComposeProject { builds, pruned_set, live, image_volumes: image_volumes.clone(), ..self.described() };
-        let ProjectRecording { name, directory, files, profiles, env_file_flags, .. } = self.recording.clone();
-        let begun =
-            ProjectRecording { name, directory, files, profiles, env_file_flags, ..ProjectRecording::default() };
+
+        let image_volumes = image_volumes.clone();
+        let project = ComposeProject { builds, pruned_set, live, image_volumes, salt, ..self.recording.described() };
+        let running = RunningVariables::new(released_services(&self.stored, builds), &self.stored.name, live);
+        let purpose = match self.edited {
+            _ if is_lenient => HostPurpose::Names,
+            Some(_) => HostPurpose::Replay(&self.stored.variables),
+            None => HostPurpose::Apply(&running),
+        };
+
         self.on_machine(|machine| {
-            let host = ProjectHost::new(machine, &self.stored, begun, live, is_lenient);
-            match copepod_compose::convert(&project, &host) {
-                Ok(converted) => Ok((converted, host.into_recording())),
-                Err(errors) => Err(errors.iter().map(|error| CliError::new(error.to_string())).collect()),
-            }
+            // The judgement comes first, because a lost value can also make the conversion fail, and explains why.
+            let host = ProjectHost::new(machine, &self.stored, &self.recording, purpose);
+            let next = service_variables(&project, &host);
+            let warnings = host.warnings();
+            let report = match next {
+                Ok(next) if !is_lenient => self.report(&running, &next, machine, &host.into_recording()),
+                // The conversion reports this error with all the others.
+                _ => Ok(VariableReport::default()),
+            };
+            let mut report = report.map_err(|error| with_notes(vec![error], &warnings))?;
+
+            let host = ProjectHost::new(machine, &self.stored, &self.recording, purpose);
+            let converted = copepod_compose::convert(&project, &host).map_err(|errors| {
+                with_notes(errors.iter().map(|error| CliError::new(error.to_string())).collect(), &warnings)
+            })?;
+            report.warnings.extend(host.warnings());
+            Ok((converted, host.into_recording(), report))
         })
     }
 
-    /// For variables that the shell sets in vain.
-    pub fn overridden_variables(&self, read: &ProjectRecording) -> Vec<String> {
-        let stored =
-            self.stored.variables.iter().flatten().filter(|(name, _)| read.used.contains(*name) && !self.is_recorded);
-        let differing =
-            stored.filter(|(name, value)| self.on_machine(|it| it.variable(name)).is_some_and(|own| own != **value));
-        differing
-            .map(|(name, _)| format!("variable {name} has the value from the cluster, not that of this shell"))
-            .collect()
+    fn report(
+        &self,
+        running: &RunningVariables,
+        next: &VariablesByService,
+        machine: &dyn ComposeHost,
+        read: &ProjectRecording,
+    ) -> CliResult<VariableReport> {
+        let judgement = judge(running, next, &self.stored.variables, &|name| machine.variable(name));
+        match &self.edited {
+            Some(edited) => VariableReport::of_edit(judgement, edited, running, &self.stored, read),
+            None => VariableReport::of_apply(judgement, &self.stored, read),
+        }
     }
+
+    /// Returns the env files that the services of all profiles name, or `None` if the Compose files cannot be read.
+    fn env_files(&self, stored: &StoredProject) -> Option<BTreeSet<String>> {
+        let all_profiles = ["*".to_owned()];
+        let project = ComposeProject { profiles: &all_profiles, ..self.recording.described() };
+        let services = self.on_machine(|machine| {
+            service_variables(&project, &ProjectHost::new(machine, stored, &self.recording, HostPurpose::Names))
+        });
+        Some(services.ok()?.into_values().flat_map(|service| service.env_files).collect())
+    }
+}
+
+/// Returns the variables of the live release's services. If its source is missing or unreadable, there are none, and
+/// the services are judged by their Secrets.
+fn released_services(stored: &StoredProject, builds: bool) -> VariablesByService {
+    let Some(source) = &stored.recording else { return VariablesByService::new() };
+    let host = ProjectHost::new(source, stored, source, HostPurpose::Replay(&stored.released_variables));
+    service_variables(&ComposeProject { builds, ..source.described() }, &host).unwrap_or_default()
+}
+
+/// Adds the warnings about ignored values to the last error, because they may be its cause.
+fn with_notes(mut errors: Vec<CliError>, warnings: &[String]) -> Vec<CliError> {
+    if let Some(last) = errors.last_mut() {
+        last.message.extend(warnings.iter().map(|warning| format!("\nnote: {warning}")));
+    }
+    errors
 }

@@ -3,10 +3,10 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    path::Path,
+    path::{Path, PathBuf},
 };
 
-use copepod_compose::{ComposeHost, EnvFileUse, ProjectFile, with_slashes};
+use copepod_compose::{ComposeHost, ComposeProject, EnvFileUse, ProjectFile, env_file_entries, with_slashes};
 use k8s_openapi::ByteString;
 use serde::{Deserialize, Serialize};
 
@@ -23,7 +23,7 @@ pub struct ProjectRecording {
     pub env_file_flags: Vec<String>,
     /// The variables of the shell that it has used.
     pub environment: BTreeMap<String, String>,
-    /// Without the variables that nothing has used, and those that the cluster has.
+    /// Without the variables that nothing has used, and those that the project's variables replace.
     pub env_files: BTreeMap<String, String>,
     /// The variables that it has looked for, and those of them that became empty for lack of a value.
     pub used: BTreeSet<String>,
@@ -49,6 +49,41 @@ impl RecordedFile {
 impl ProjectRecording {
     pub fn key(&self, path: &Path) -> String {
         with_slashes(path.strip_prefix(&self.directory).unwrap_or(path))
+    }
+
+    pub fn described(&self) -> ComposeProject<'_> {
+        let ProjectRecording { name, directory, files, profiles, env_file_flags, .. } = self;
+        ComposeProject {
+            files: files.iter().map(|(name, text)| (name.as_str(), text.as_str())).collect(),
+            directory: directory.into(),
+            name: Some(name.as_str()).filter(|name| !name.is_empty()),
+            profiles,
+            env_files: env_file_flags.iter().map(PathBuf::from).collect(),
+            ..ComposeProject::default()
+        }
+    }
+
+    /// Returns a recording of the same command line that has read nothing yet.
+    pub fn restarted(&self) -> ProjectRecording {
+        ProjectRecording {
+            name: self.name.clone(),
+            directory: self.directory.clone(),
+            files: self.files.clone(),
+            profiles: self.profiles.clone(),
+            env_file_flags: self.env_file_flags.clone(),
+            ..ProjectRecording::default()
+        }
+    }
+
+    /// Removes a variable from the recorded shell and env files. Returns whether any of them had it.
+    pub fn forget(&mut self, name: &str) -> bool {
+        let mut was_found = self.environment.remove(name).is_some();
+        for text in self.env_files.values_mut() {
+            let entries = env_file_entries(text);
+            was_found |= entries.iter().any(|(own, _)| own == name);
+            *text = entries.into_iter().filter(|(own, _)| own != name).map(|(_, lines)| lines).collect();
+        }
+        was_found
     }
 }
 

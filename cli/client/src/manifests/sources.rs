@@ -70,18 +70,30 @@ impl ManifestSources {
         if let Some(name) = named {
             return Some(format!("{namespace}:{name}"));
         }
-        let files = self.files.iter().flat_map(|it| parts(it)).map(Path::new);
-        let paths: Vec<&Path> = files.chain(self.kustomize.iter().map(PathBuf::as_path)).collect();
+        let paths: Vec<&Path> = self.paths().collect();
         let [path] = paths[..] else { return None };
-        let name = lasting_name(path).filter(|_| path.is_dir() || also_file && path.is_file())?;
+        self.set_of_path(path, namespace).filter(|_| path.is_dir() || also_file)
+    }
+
+    /// Returns the apply set that each local file or directory would have if it were the only source.
+    pub fn apply_sets(&self, namespace: &str) -> Vec<String> {
+        self.paths().filter_map(|path| self.set_of_path(path, namespace)).collect()
+    }
+
+    fn paths(&self) -> impl Iterator<Item = &Path> {
+        let files = self.files.iter().flat_map(|it| parts(it)).map(Path::new);
+        files.chain(self.kustomize.iter().map(PathBuf::as_path))
+    }
+
+    fn set_of_path(&self, path: &Path, namespace: &str) -> Option<String> {
+        let name = lasting_name(path).filter(|_| path.is_dir() || path.is_file())?;
         // Otherwise a forgotten -R would prune everything below the directory.
         Some(format!("{namespace}:{name}{}", if self.recursive && path.is_dir() { "/**" } else { "" }))
     }
 
     /// The directory of the first source that is on this machine.
     pub fn directory(&self) -> Option<PathBuf> {
-        let files = self.files.iter().flat_map(|it| parts(it)).map(Path::new);
-        let path = files.chain(self.kustomize.iter().map(PathBuf::as_path)).find(|path| path.exists())?;
+        let path = self.paths().find(|path| path.exists())?;
         Some(Path::new(".").join(if path.is_dir() { path } else { path.parent()? }))
     }
 
@@ -118,15 +130,18 @@ impl ManifestSources {
         entries.sort_by_key(fs::DirEntry::path);
         for entry in entries {
             let path = entry.path();
-            let is_manifest = path.extension().is_some_and(|end| end == "yaml" || end == "yml" || end == "json");
             // A symbolic link to a parent directory would recurse forever.
             let is_below = self.recursive && entry.file_type().is_ok_and(|of| of.is_dir());
-            if is_below || (is_manifest && !path.is_dir()) {
+            if is_below || (is_manifest(&path) && !path.is_dir()) {
                 self.read_path(&path, texts)?;
             }
         }
         Ok(())
     }
+}
+
+pub fn is_manifest(path: &Path) -> bool {
+    path.extension().is_some_and(|end| end == "yaml" || end == "yml" || end == "json")
 }
 
 fn read_file(path: &Path, texts: &mut Vec<ManifestText>) -> CliResult {

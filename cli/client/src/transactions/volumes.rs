@@ -32,7 +32,9 @@ impl DeletedVolumes {
         let why = match with_progress(|| "checking which volumes this deletes".to_owned(), asked).await {
             Ok(Ok(forecast)) => return DeletedVolumes(Ok(forecast)),
             // The command itself is about to be refused.
-            Ok(Err(status)) if status.reason() == "NoMemberLeft" => return DeletedVolumes::none(),
+            Ok(Err(status)) if ["NoMemberLeft", "OtherProject"].contains(&status.reason()) => {
+                return DeletedVolumes::none();
+            }
             Ok(Err(status)) if [404, 405].contains(&status.code()) => "this server has no such forecast".to_owned(),
             Ok(Err(status)) => status.message().to_owned(),
             Err(error) => error.message,

@@ -2,6 +2,7 @@
 
 mod node_pods;
 mod node_volumes;
+mod own_objects;
 
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ use crate::{
     client::{Api, Client},
     error::{CliError, CliResult},
     flags::seconds,
-    manifests::{self, sources::ManifestSources},
+    manifests::sources::ManifestSources,
     releases,
     targets::{self, label},
     transactions::volumes::DeletedVolumes,
@@ -153,7 +154,7 @@ async fn targets(
     let mut targets = Vec::new();
     // In reverse order of creation, so that objects go before their namespace.
     if !delete.sources.is_empty() {
-        let (manifests, release) = manifests::read_to_delete(&delete.sources, client, namespace).await?;
+        let (manifests, release) = own_objects::read(&delete.sources, client, namespace).await?;
         project = release;
         let manifests = manifests.into_iter().rev();
         targets.extend(manifests.map(|it| Target { kind: it.kind, namespace: it.namespace, name: it.name, uid: None }));

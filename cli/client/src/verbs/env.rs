@@ -3,12 +3,13 @@
 use std::{collections::BTreeMap, fs, io::Read, path::PathBuf, time::Duration};
 
 use clap::{Args, Subcommand};
+use serde_json::Value;
 
 use crate::{
     client::Client,
     error::{CliError, CliResult, ErrorContext},
     flags::duration,
-    manifests::sources,
+    manifests::{sources, stored_project::read_variables, variables::edit::VariableEdit},
     output::{list, say, text},
     projects,
     releases::{self, follow::ReleaseFollower},
@@ -77,12 +78,13 @@ pub async fn run(command: EnvCommand, client: &Client, namespace: &str) -> CliRe
     match command {
         EnvCommand::Set(set) => change(client, namespace, &set.change, &read(&set)?).await,
         EnvCommand::Unset(unset) => {
-            change(client, namespace, &unset.change, &unset.names.iter().map(|name| (name.clone(), None)).collect())
-                .await
+            let variables = unset.names.into_iter().map(|name| (name, None)).collect();
+            change(client, namespace, &unset.change, &VariableEdit { variables, ..VariableEdit::default() }).await
         }
         EnvCommand::List(of) => {
             let project = projects::choose(client, namespace, of.project_name.as_deref()).await?;
-            let names = projects::variable_names(client, namespace, &project).await?;
+            let variables = read_variables(client, namespace, &project).await?;
+            let names = variables.names();
             if names.is_empty() {
                 eprintln!("project {project} has no variables in namespace {namespace}");
             }
@@ -93,9 +95,10 @@ pub async fn run(command: EnvCommand, client: &Client, namespace: &str) -> CliRe
 }
 
 /// No error quotes an argument: it may be a part of a password that the shell has split.
-fn read(set: &EnvSetArgs) -> CliResult<BTreeMap<String, Option<String>>> {
+fn read(set: &EnvSetArgs) -> CliResult<VariableEdit> {
     let of_shell = |name: &str| std::env::var(name).ok();
     let mut all = BTreeMap::new();
+    let mut files = Vec::new();
     for path in &set.from_file {
         let name = path.display().to_string();
         let mut bytes = Vec::new();
@@ -109,7 +112,13 @@ fn read(set: &EnvSetArgs) -> CliResult<BTreeMap<String, Option<String>>> {
         if let Some(unset) = unset.first() {
             return Err(CliError::new(unset.to_string()).hint("nothing was changed"));
         }
-        all.extend(variables);
+
+        // A pipe has no name by which a service could refer to it.
+        if name != "-" && path.is_file() && !path.starts_with("/dev") {
+            files.push((std::path::absolute(path).context(&name)?, variables));
+        } else {
+            all.extend(variables);
+        }
     }
     for (place, argument) in set.variables.iter().enumerate() {
         let stated = argument.split_once('=').map(|(name, value)| (name.to_owned(), value.to_owned()));
@@ -118,28 +127,38 @@ fn read(set: &EnvSetArgs) -> CliResult<BTreeMap<String, Option<String>>> {
                 .hint("nothing was changed; quote a value with spaces: NAME='a b'")
         })?]);
     }
-    if all.is_empty() {
+
+    let edit = VariableEdit { files, variables: all.into_iter().map(|(name, value)| (name, Some(value))).collect() };
+    if edit.entries().next().is_none() {
         return Err(CliError::new("the input contains no variables"));
     }
-    Ok(all.into_iter().map(|(name, value)| (name, Some(value))).collect())
+    Ok(edit)
 }
 
-async fn change(
-    client: &Client,
-    namespace: &str,
-    args: &EnvChangeArgs,
-    changes: &BTreeMap<String, Option<String>>,
-) -> CliResult {
+async fn change(client: &Client, namespace: &str, args: &EnvChangeArgs, edit: &VariableEdit) -> CliResult {
     let project = projects::choose(client, namespace, args.project.project_name.as_deref()).await?;
-    let attempt = async || projects::change_variables(client, namespace, &project, changes, args.dry_run).await;
+    let attempt = async || projects::change_variables(client, namespace, &project, edit, args.dry_run).await;
     let answer = releases::taking_turns(args.timeout, attempt).await?;
-    list(&answer["warnings"]).iter().for_each(|warning| eprintln!("{}", text(warning)));
+    follow(client, namespace, args, &answer).await?;
+
+    let unreached: Vec<&str> = list(&answer["unreached"]).iter().map(text).collect();
+    if !unreached.is_empty() {
+        return Err(CliError::new(format!("the change does not reach {}", unreached.join(", ")))
+            .hint("run `copepod apply` with the files and profiles of all running services"));
+    }
+    Ok(())
+}
+
+/// Prints the result of a change, and waits for its release.
+async fn follow(client: &Client, namespace: &str, args: &EnvChangeArgs, answer: &Value) -> CliResult {
+    list(&answer["warnings"]).iter().for_each(|warning| eprintln!("warning: {}", text(warning)));
+    list(&answer["variables"]).iter().for_each(|line| eprintln!("{}", text(line)));
     print_warnings(list(&answer["results"]), &[]);
     if args.dry_run {
-        result_lines(&answer, &[]).iter().for_each(|line| say!("{line}"));
+        result_lines(answer, &[]).iter().for_each(|line| say!("{line}"));
         return Ok(());
     }
-    let mut release = ReleaseFollower::of(client, namespace, &answer);
+    let mut release = ReleaseFollower::of(client, namespace, answer);
     for result in list(&answer["results"])
         .iter()
         .filter(|it| it["change"] != "unchanged" || release.is_none())

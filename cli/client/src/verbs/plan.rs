@@ -16,6 +16,7 @@ use crate::{
     error::{CliResult, refused},
     manifests::{ObjectManifest, ResolvedInput, sources::ManifestSources},
     output::{list, plain, text},
+    secret_fields,
     transactions::{
         ApplyOptions, CheckedParts, MANAGER, Transactions, forecast, kinds_of, one_by_one, print_warnings,
         volumes::DeletedVolumes,
@@ -64,7 +65,7 @@ pub async fn run(plan: PlanArgs, client: &Client, namespace: Option<&str>) -> Cl
         Some(transactions) => transactions.deleted_volumes().await,
         None => DeletedVolumes::none(),
     };
-    let (forecast, kinds) = match transactions.zip(checked) {
+    let (mut forecast, kinds) = match transactions.zip(checked) {
         Some((transactions, checked)) => {
             let kinds = transactions.kinds().await;
             print_warnings(&checked.results, &kinds);
@@ -85,6 +86,7 @@ pub async fn run(plan: PlanArgs, client: &Client, namespace: Option<&str>) -> Cl
             (forecast, kinds_of(&manifests))
         }
     };
+    secret_fields::hide(json::each(&mut forecast, "changes"), &manifests);
     print(&plan, &cluster, forecast, &volumes, &kinds);
     Ok(())
 }

@@ -2,7 +2,10 @@
 
 use serde_json::{Value, json};
 
-use super::{Pod, Project, dns_label, environment::escape};
+use super::{
+    Pod, Project, dns_label,
+    words::{CommandWord, split},
+};
 use crate::{
     Checked,
     tree::{YamlNode, YamlValue},
@@ -13,6 +16,13 @@ const CHECK_SECONDS: u64 = 30;
 const CHECK_RETRIES: u32 = 3;
 const GRACE_SECONDS: u64 = 10;
 
+pub(super) struct ComposeHealthCheck<'a> {
+    command: Vec<CommandWord<'a>>,
+    interval_seconds: u64,
+    timeout_seconds: u64,
+    retries: u32,
+}
+
 pub(super) fn begin(project: &mut Project, pod: &mut Pod, service: &YamlNode) -> Checked {
     let mut container = image(project, service)?;
     container["name"] = json!(dns_label(&service.key));
@@ -21,7 +31,7 @@ pub(super) fn begin(project: &mut Project, pod: &mut Pod, service: &YamlNode) ->
         entrypoint = std::mem::take(&mut command);
     }
     for (field, words) in [("command", entrypoint), ("args", command)].into_iter().filter(|(_, it)| !it.is_empty()) {
-        container[field] = words.iter().map(|word| escape(word)).collect();
+        container[field] = words.iter().map(|word| pod.secret_values.argument(word)).collect();
     }
     if let Some(directory) = service.text_at("working_dir")? {
         container["workingDir"] = json!(directory);
@@ -31,13 +41,21 @@ pub(super) fn begin(project: &mut Project, pod: &mut Pod, service: &YamlNode) ->
             container[field] = json!(true);
         }
     }
-    if let Some(probe) = probe(service)? {
-        container["readinessProbe"] = probe;
+    if let Some(check) = probe(service)? {
+        let command = pod.secret_values.exec_command(project, service.require("healthcheck")?, &check.command);
+        container["readinessProbe"] = json!({
+            "exec": {"command": command}, "periodSeconds": check.interval_seconds,
+            "timeoutSeconds": check.timeout_seconds, "failureThreshold": check.retries,
+        });
     }
     for (key, field) in [("post_start", "postStart"), ("pre_stop", "preStop")] {
         match service.items(key)? {
             [] => (),
-            [hook] => container["lifecycle"][field] = json!({"exec": {"command": words(project, hook, "command")?}}),
+            [hook] => {
+                let words = words(project, hook, "command")?;
+                let command = pod.secret_values.exec_command(project, hook, &words);
+                container["lifecycle"][field] = json!({"exec": {"command": command}});
+            }
             [_, second, ..] => {
                 return Err(second
                     .message("a container supports only one hook of this type; combine the commands with `sh -c`"));
@@ -85,15 +103,13 @@ pub(super) fn unhealthy_after(service: &YamlNode) -> Checked<Option<u64>> {
     // The port of a host name is probed instead.
     let of_port =
         service.peek("x-copepod").and_then(|it| it.peek("host")).map(|_| CHECK_SECONDS * u64::from(CHECK_RETRIES));
-    let Some(probe) = probe(service)? else { return Ok(of_port) };
-    let [period, retries] = ["periodSeconds", "failureThreshold"].map(|field| probe[field].as_u64().unwrap_or(0));
-    Ok(Some(
-        service.seconds_at("healthcheck.start_period")?.unwrap_or(0).saturating_add(period.saturating_mul(retries)),
-    ))
+    let Some(check) = probe(service)? else { return Ok(of_port) };
+    let start_period = service.seconds_at("healthcheck.start_period")?.unwrap_or(0);
+    Ok(Some(start_period.saturating_add(check.interval_seconds.saturating_mul(check.retries.into()))))
 }
 
 /// A readiness probe and no liveness probe, as Compose does not restart unhealthy containers.
-pub(super) fn probe(service: &YamlNode) -> Checked<Option<Value>> {
+pub(super) fn probe(service: &YamlNode) -> Checked<Option<ComposeHealthCheck<'_>>> {
     let Some(check) = service.get("healthcheck") else { return Ok(None) };
     let test = check.texts("test")?;
     if check.flag("disable", false)? || test.first() == Some(&"NONE") {
@@ -101,23 +117,31 @@ pub(super) fn probe(service: &YamlNode) -> Checked<Option<Value>> {
         return Ok(None);
     }
     let Some(written) = check.get("test") else { return Ok(None) };
-    let command = match test[..] {
-        [line] if written.children().is_empty() => json!(["/bin/sh", "-c", line]),
-        ["CMD-SHELL", _, ..] => json!([&["/bin/sh", "-c"], &test[1..]].concat()),
-        ["CMD", _, ..] => json!(test[1..]),
+    let items = check.items("test")?;
+    let (shell, arguments): (&[&str], _) = match test[..] {
+        [_] if written.children().is_empty() => (&["/bin/sh", "-c"], items),
+        ["CMD-SHELL", _, ..] => (&["/bin/sh", "-c"], &items[1..]),
+        ["CMD", _, ..] => (&[], &items[1..]),
         _ => return Err(written.message("the list must be NONE, or CMD or CMD-SHELL followed by the command")),
     };
+    let mut command: Vec<_> = shell.iter().copied().map(CommandWord::literal).collect();
+    for argument in arguments {
+        command.push(CommandWord::of(argument)?);
+    }
+
     // A container that has never passed is asked often, and its failures have no effect: as in a start period.
     check.seconds_at("start_period")?;
     check.seconds_at("start_interval")?;
     let seconds = |key| Ok(check.seconds_at(key)?.filter(|seconds| *seconds > 0).unwrap_or(CHECK_SECONDS));
-    Ok(Some(json!({
-        "exec": {"command": command}, "periodSeconds": seconds("interval")?, "timeoutSeconds": seconds("timeout")?,
-        "failureThreshold": check.number_at("retries")?.filter(|retries| *retries > 0).unwrap_or(CHECK_RETRIES),
-    })))
+    Ok(Some(ComposeHealthCheck {
+        command,
+        interval_seconds: seconds("interval")?,
+        timeout_seconds: seconds("timeout")?,
+        retries: check.number_at("retries")?.filter(|retries| *retries > 0).unwrap_or(CHECK_RETRIES),
+    }))
 }
 
-fn words(project: &mut Project, parent: &YamlNode, key: &str) -> Checked<Vec<String>> {
+fn words<'a>(project: &mut Project, parent: &'a YamlNode, key: &str) -> Checked<Vec<CommandWord<'a>>> {
     match parent.get(key) {
         Some(it @ YamlNode { value: YamlValue::Text(line), .. }) => {
             if let Some(space) = line.chars().find(|letter| letter.is_whitespace() && !letter.is_ascii()) {
@@ -130,28 +154,8 @@ fn words(project: &mut Project, parent: &YamlNode, key: &str) -> Checked<Vec<Str
                     ),
                 );
             }
-            split(line).ok_or_else(|| it.message("unterminated quote or trailing backslash"))
+            split(it)
         }
-        _ => Ok(parent.texts(key)?.into_iter().map(str::to_owned).collect()),
+        _ => parent.items(key)?.iter().map(CommandWord::of).collect(),
     }
-}
-
-/// Splits a line at spaces outside of quotes. No shell is involved.
-fn split(line: &str) -> Option<Vec<String>> {
-    let (mut words, mut word, mut quote) = (Vec::new(), None::<String>, None);
-    let mut letters = line.chars();
-    while let Some(letter) = letters.next() {
-        match (letter, quote) {
-            (_, None) if letter.is_ascii_whitespace() => words.extend(word.take()),
-            ('"' | '\'', None) => {
-                quote = Some(letter);
-                word.get_or_insert_default();
-            }
-            (_, Some(open)) if letter == open => quote = None,
-            ('\\', None | Some('"')) => word.get_or_insert_default().push(letters.next()?),
-            _ => word.get_or_insert_default().push(letter),
-        }
-    }
-    words.extend(word);
-    quote.is_none().then_some(words)
 }

@@ -3,7 +3,7 @@
 //! What the Compose file spells out is in the pod's spec. What was kept out of it, in other files or the environment,
 //! goes into a Secret.
 
-use std::collections::BTreeMap;
+use std::{cell::RefCell, collections::BTreeMap, path::PathBuf};
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use copepod_api::{compose::SERVICE_LABEL, validation::names};
@@ -12,16 +12,22 @@ use sha2::Digest;
 
 use super::{Pod, Project, list, push};
 use crate::{
-    Checked, EnvFileUse,
+    Checked, ComposeHost, ComposeMessage, EnvFileUse, env_file_entries,
     load::{read_named, variables::DotEnv},
     tree::YamlNode,
 };
 
+/// One `env_file` or `label_file` of a service.
+pub(super) struct ServiceEnvFile {
+    pub path: PathBuf,
+    pub values: BTreeMap<String, String>,
+    /// The variables from outside the service's files that its values refer to.
+    pub references: BTreeMap<String, Option<String>>,
+    warnings: Vec<ComposeMessage>,
+}
+
 pub(super) fn add(project: &mut Project, pod: &mut Pod, service: &YamlNode) -> Checked {
     let mut hidden = from_files(project, service, "env_file")?;
-    if !service.items("env_file")?.is_empty() {
-        hidden.extend(project.host.stored_variables());
-    }
     let mut plain = BTreeMap::new();
     for variable in service.entries("environment")? {
         let name = variable.key.to_string();
@@ -34,7 +40,9 @@ pub(super) fn add(project: &mut Project, pod: &mut Pod, service: &YamlNode) -> C
             chosen.insert(name, value_of(project, pod, variable)?);
         }
     }
-    plain.extend(hidden.extract_if(.., |name, _| names::config_key(name).is_err()));
+    for (name, value) in hidden.extract_if(.., |name, _| names::config_key(name).is_err()) {
+        pod.secret_values.add_variable(&name, &value);
+    }
     for (name, value) in plain {
         push(&mut pod.container["env"], json!({"name": name, "value": escape(&value)}));
     }
@@ -110,20 +118,52 @@ pub(super) fn annotate(project: &mut Project, metadata: &mut Value, labels: &[Ya
 }
 
 fn from_files(project: &mut Project, service: &YamlNode, key: &str) -> Checked<BTreeMap<String, String>> {
-    let (mut all, host) = (BTreeMap::new(), project.host);
-    for item in service.items(key)? {
-        let name = item.short_or("path")?.text()?;
-        let usage = (key == "env_file").then_some(EnvFileUse::Service);
-        let text = read_named(item, &item.resolve(name, host)?, item.flag("required", true)?, usage, host)?;
-        let file = DotEnv { name, text: &text, is_raw: item.choice("format", &["raw"])?.is_some() };
-        let own = |name: &str| {
-            Some(service.peek("environment")?.peek(name).filter(|it| !it.is_null())?.text().ok()?.to_owned())
-        };
-        project
-            .warnings
-            .extend(file.read_into(&mut all, &|name| item.file.variable(name, host).or_else(|| own(name)))?);
+    let mut all = BTreeMap::new();
+    for file in read_files(service, key, project.host)? {
+        all.extend(file.values);
+        project.warnings.extend(file.warnings);
     }
     Ok(all)
+}
+
+pub(super) fn read_files(service: &YamlNode, key: &str, host: &dyn ComposeHost) -> Checked<Vec<ServiceEnvFile>> {
+    let usage = (key == "env_file").then_some(EnvFileUse::Service);
+    let mut earlier = BTreeMap::new();
+
+    let mut files = Vec::new();
+    for item in service.items(key)? {
+        let name = item.short_or("path")?.text()?;
+        let path = item.resolve(name, host)?;
+        let text = read_named(item, &path, item.flag("required", true)?, usage, host)?;
+        let stored = if usage.is_some() { host.stored_variables(&path) } else { BTreeMap::new() };
+
+        let file = DotEnv { name, text: &text, is_raw: item.choice("format", &["raw"])?.is_some() };
+        let references = RefCell::new(BTreeMap::new());
+        let mut all = earlier.clone();
+        let warnings = file.read_into(&mut all, &|name| {
+            let value = item.file.variable(name, host).or_else(|| written_value(service, name));
+            let value = stored.get(name).cloned().or(value);
+            references.borrow_mut().insert(name.to_owned(), value.clone());
+            value
+        })?;
+
+        let mut references = references.into_inner();
+        references.retain(|name, value| value.is_some() || !all.contains_key(name));
+
+        let own: BTreeMap<String, String> = env_file_entries(&text).into_iter().collect();
+        let mut values = all;
+        values.retain(|name, value| own.contains_key(name) || earlier.get(name) != Some(&*value));
+        values.extend(stored);
+
+        earlier.extend(values.clone());
+        files.push(ServiceEnvFile { path, values, references, warnings });
+    }
+    Ok(files)
+}
+
+fn written_value(service: &YamlNode, name: &str) -> Option<String> {
+    let variable = service.peek("environment")?.peek(name).filter(|variable| !variable.is_null())?;
+    variable.text().ok().map(str::to_owned)
 }
 
 /// Keeps nodes from reading `$(NAME)` and `$$` in commands and variables.

@@ -37,10 +37,21 @@ pub(super) fn add_configs_and_secrets(project: &mut Project, pod: &mut Pod, serv
             }
             let mut files = content(project, definition)?;
             files.iter_mut().for_each(|file| file.mode = mode.unwrap_or(shared_mode(file)));
+
+            // The suffix keeps a config apart from a secret of the same name.
+            let is_secret_config = section == "configs" && !is_written_out(definition);
+            let (kind, name) = if is_secret_config { ("Secret", format!("{name}.config")) } else { (kind, name) };
             Carrier { at: definition, kind, name: &name }.mount(project, pod, files, fields)?;
         }
     }
     Ok(())
+}
+
+/// Returns whether all of a config's content is written in the Compose file.
+fn is_written_out(definition: &YamlNode) -> bool {
+    definition.get("file").is_none()
+        && definition.get("environment").is_none()
+        && definition.get("content").is_some_and(|content| !content.is_interpolated)
 }
 
 fn mode(item: &YamlNode) -> Checked<Option<u32>> {
@@ -72,7 +83,7 @@ fn content(project: &Project, definition: &YamlNode) -> Checked<Vec<ProjectFile>
     Ok(vec![ProjectFile { path: String::new(), content: text.into_bytes(), mode: READABLE }])
 }
 
-/// Mounts a copy of a file or directory. It is a Secret if not everybody may read it here, or if it has a key in it.
+/// Mounts a copy of a file or directory, which is stored in Secrets.
 pub(super) fn add_copy(
     project: &mut Project,
     pod: &mut Pod,
@@ -81,15 +92,8 @@ pub(super) fn add_copy(
     mut files: Vec<ProjectFile>,
     fields: Value,
 ) -> Checked {
-    let is_private = |file: &ProjectFile| {
-        file.mode & 0o004 == 0 || String::from_utf8_lossy(&file.content).contains("PRIVATE KEY-----")
-    };
-    // Windows cannot tell who may read a file, and must not turn a teammate's Secret into a ConfigMap.
-    let stays_private =
-        cfg!(windows) && project.live("Secret", name).is_some() && project.live("ConfigMap", name).is_none();
-    let kind = if stays_private || files.iter().any(is_private) { "Secret" } else { "ConfigMap" };
     files.iter_mut().for_each(|file| file.mode = shared_mode(file));
-    Carrier { at, kind, name }.mount(project, pod, files, fields)
+    Carrier { at, kind: "Secret", name }.mount(project, pod, files, fields)
 }
 
 /// The objects that hold the files of one mount: as many as their size takes.

@@ -6,13 +6,11 @@ use copepod_api::{
     rollouts::{AUTO_ROLLBACK, MAX_UNREADY, WATCH_SECONDS},
 };
 use serde_json::{Value, json};
-use sha2::Digest;
 
-use super::{Pod, Project, container, cron, dependencies, dns_label, environment, list, short_hash};
+use super::{
+    Pod, Project, configuration_hash, container, cron, dependencies, dns_label, environment, list, short_hash,
+};
 use crate::{Checked, tree::YamlNode};
-
-/// Changes with the files and variables of a pod, so that it is replaced when they do.
-const CONFIGURATION_ANNOTATION: &str = "compose.copepod.io/configuration";
 
 #[derive(Clone, Copy, PartialEq)]
 enum Restart {
@@ -23,7 +21,7 @@ enum Restart {
 
 pub(super) fn add<'a>(project: &mut Project<'a>, mut pod: Pod<'a>) -> Checked {
     let service = pod.service;
-    pod.annotate(CONFIGURATION_ANNOTATION, &short_hash(&pod.configuration.clone().finalize()));
+    configuration_hash::add(project, &mut pod);
     let mut metadata = json!({"labels": project.selector(&pod.name)});
     environment::annotate(project, &mut metadata, service.entries("deploy.labels")?)?;
     let mode = service.choice("deploy.mode", &["replicated", "global", "replicated-job"])?;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::{Checked, ComposeMessage};
+use crate::{Checked, ComposeMessage, tree::VariableSubstitution};
 
 /// How deep defaults may be nested.
 const DEPTH_MAX: usize = 16;
@@ -15,7 +15,7 @@ type Lookup<'a> = &'a dyn Fn(&str) -> Option<String>;
 #[derive(Default)]
 pub struct Interpolated {
     pub text: String,
-    pub has_values: bool,
+    pub substitutions: Vec<VariableSubstitution>,
     /// Variables without a value or a default.
     pub unset: Vec<String>,
 }
@@ -63,8 +63,9 @@ impl Interpolated {
         let mut operand = rest.strip_prefix(':').unwrap_or(rest).chars();
         match (operand.next(), value) {
             (None | Some('-' | '?'), Some(value)) => {
+                let range = self.text.len()..self.text.len() + value.len();
+                self.substitutions.push(VariableSubstitution { variable: name.to_owned(), range });
                 self.text += &value;
-                self.has_values = true;
             }
             (None, None) => self.unset.push(name.to_owned()),
             (Some('-'), None) | (Some('+'), Some(_)) => self.append(operand.as_str(), lookup, depth + 1)?,

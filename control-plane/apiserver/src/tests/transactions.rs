@@ -156,3 +156,42 @@ async fn small_patches_of_large_objects_make_no_huge_transaction() {
     let refused = send(&http, (0..100).map(patch).collect(), json!({})).await;
     assert!(refused[0].starts_with("413 TransactionTooLarge"), "{refused:?}");
 }
+
+/// Applies the Service `db` for `compose NAME`, `set NAME` or `file PATH`. Returns its warning or the refusal.
+async fn apply_service(http: &Http, origin: &str, selected: &str, force: bool) -> String {
+    let spec = json!({"selector": {"app": selected}, "ports": [{"port": 80}]});
+    let mut service = json!({"kind": "Service", "metadata": {"name": "db"}, "spec": spec});
+    let mut txn = json!({"manager": "copepod", "force": force});
+    match origin.split_once(' ').unwrap() {
+        ("compose", name) => service["metadata"]["labels"] = json!({copepod_api::compose::PROJECT_LABEL: name}),
+        ("set", name) => txn["set"] = json!(format!("default:{name}")),
+        (_, path) => txn["purpose"] = json!({"apply": path}),
+    }
+    txn["objects"] =
+        json!([{"version": "v1", "plural": "services", "namespace": "default", "name": "db", "object": service}]);
+
+    let answer = http.post(APPLY, &txn).await.json();
+    answer["message"].as_str().or(answer["results"][0]["warnings"][0].as_str()).unwrap_or_default().to_owned()
+}
+
+#[tokio::test]
+async fn no_apply_changes_another_projects_object_unnoticed() {
+    let (_server, http) = cluster().await;
+    for (origin, selected, force, expected) in [
+        ("file db.yaml", "a", false, ""),
+        ("compose blog", "b", false, "it belongs to a separate manifest"),
+        ("set shop/app", "b", false, ""),
+        ("set shop/app/**", "c", false, ""),
+        ("file shop/app/db.yaml", "d", false, ""),
+        ("file wiki/db.yaml", "d", false, ""),
+        ("file wiki/db.yaml", "e", false, "this changes service/db, which belongs to the project shop/app"),
+        ("set shop/data", "f", false, "it belongs to the project shop/app"),
+        ("set shop/data", "e", false, "service/db moves from the project shop/app to the project shop/data"),
+        ("compose blog", "f", true, "service/db moves from the project shop/data to the Compose project blog"),
+        ("compose blog", "g", false, ""),
+        ("compose wiki", "g", false, "it belongs to the Compose project blog"),
+        ("file db.yaml", "g", false, "it belongs to the Compose project blog"),
+    ] {
+        assert_eq!(apply_service(&http, origin, selected, force).await, expected, "{origin} {selected}");
+    }
+}

@@ -23,7 +23,7 @@ pub fn mark(manifest: &mut Value, set: Option<&str>, live: Option<&Arc<Object>>)
 }
 
 /// Controllers and people copy annotations to other objects. These were not applied, and are no members.
-fn set_of(object: &Object) -> Option<&str> {
+pub fn set_of(object: &Object) -> Option<&str> {
     let set = object.meta.annotations.get(APPLY_SET).filter(|_| object.meta.controller().is_none())?;
     let (value, field) = (serde_json::from_slice::<Value>(&object.bytes()).ok()?, format!("f:{APPLY_SET}"));
     let has_applied = |entry: &Value| {

@@ -20,7 +20,11 @@ use copepod_store::View;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::{apply_sets, releases};
+use super::{
+    apply_sets,
+    ownership::{ApplyOrigin, ForeignWrite},
+    releases,
+};
 use crate::{audit::AuditNotes, auth::authorization::Authorizer, extensions::aggregation::ApiServiceRegistrations};
 
 /// The length of the name of a set or a source. A path fits.
@@ -104,6 +108,8 @@ pub struct ClientTxnRequests {
     /// If it is a release, of which `requests` are a dry run.
     pub release: Option<ReleaseDraft>,
     pub is_dry_run: bool,
+    /// The writes to objects of other projects, with the index of each request.
+    pub foreign: Vec<(usize, ForeignWrite)>,
 }
 
 impl ClientTxn {
@@ -134,11 +140,36 @@ impl ClientTxn {
             all.requests.iter_mut().for_each(|request| request.options.dry_run = true);
             all.release = Some(draft);
         }
-        authorize_all(&mut all.requests, authorizer).map(|()| all)
+        authorize_all(&mut all.requests, authorizer)?;
+
+        // Only a user who may write an object learns who owns it.
+        let refusals = all.foreign.iter().filter_map(|(index, write)| match write {
+            ForeignWrite::Refused(refusal) => Some((*index, refusal.clone())),
+            _ => None,
+        });
+        combine_refusals(refusals.collect())?;
+        Ok(all)
+    }
+
+    fn foreign_writes(&self, view: &View) -> Vec<(usize, ForeignWrite)> {
+        let source = if let Some(TxnPurpose::Apply(source)) = &self.purpose { &**source } else { "" };
+        let origin = ApplyOrigin { set: self.set.as_deref(), source, force: self.force };
+
+        let mut writes = Vec::new();
+        for (index, object) in self.objects.iter().enumerate() {
+            if let TxnAction::Object(manifest) = &object.action
+                && let Some(live) = view.object(&object.place.clone().key())
+                && let Some(write) = origin.judge(live, manifest)
+            {
+                writes.push((index, write));
+            }
+        }
+        writes
     }
 
     fn requests(self, user: &User, view: &View, may_read: &dyn Fn(&Key) -> bool) -> StatusResult<ClientTxnRequests> {
         self.check()?;
+        let foreign = self.foreign_writes(view);
         let ClientTxn { objects, manager: field_manager, force, dry_run, purpose, set, prune, .. } = self;
         let field_validation = FieldValidation::Strict;
         let options = WriteOptions { dry_run, field_manager, field_validation, force, creation_refused: None, purpose };
@@ -176,7 +207,7 @@ impl ClientTxn {
             requests.push(request(key, &version, action));
         }
         let (Some(set), Some(Prune { keep, all })) = (set, prune) else {
-            return Ok(ClientTxnRequests { requests, kept: Vec::new(), release: None, is_dry_run: dry_run });
+            return Ok(ClientTxnRequests { requests, kept: Vec::new(), release: None, is_dry_run: dry_run, foreign });
         };
         let named: BTreeSet<Key> =
             requests.iter().map(|it| it.target.key()).chain(keep.into_iter().map(ObjectPlace::key)).collect();
@@ -185,7 +216,7 @@ impl ClientTxn {
             .partition(|member| copepod_releases::holds_data(&member.key.resource));
         requests.extend(pruned.iter().map(|it| request(it.key.clone(), "", deletion(Some(it.meta.uid.clone())))));
         let kept = kept.iter().map(|member| member.key.clone()).collect();
-        Ok(ClientTxnRequests { requests, kept, release: None, is_dry_run: dry_run })
+        Ok(ClientTxnRequests { requests, kept, release: None, is_dry_run: dry_run, foreign })
     }
 
     fn check(&self) -> StatusResult<()> {

@@ -105,3 +105,36 @@ fn waiting_ends_with_readiness_or_with_the_reason() {
     let (_, said) = apply(busybox, "1m");
     assert!(said.contains("deployment.apps/web is scaled to 0"), "{said}");
 }
+
+#[test]
+#[ignore = "needs root, cluster"]
+fn a_clone_continues_its_project_and_another_project_cannot_delete_it() {
+    let cluster = LabCluster::up(1, 0);
+    let checkout = |repository: &str, names: &[&str]| {
+        let top = cluster.directory().join(repository);
+        fs::create_dir_all(top.join(".git")).unwrap();
+        fs::create_dir_all(top.join("deploy")).unwrap();
+        let manifests: String = names.iter().map(|name| config(name, repository)).collect();
+        fs::write(top.join("deploy/all.yaml"), manifests).unwrap();
+        top.join("deploy").display().to_string()
+    };
+    let exists = |name: &str| !cluster.get(&["configmap", name]).is_null();
+    cluster.ok(&["apply", "-f", &checkout("shop", &["web", "db", "extra"])]);
+
+    let clone = checkout("clone", &["web", "db"]);
+    let output = text(&cluster.try_run(&["apply", "-f", &clone, "--prune"]));
+    assert!(output.contains("--set 'shop/deploy'") && exists("extra"), "{output}");
+    cluster.ok(&["apply", "-f", &clone, "--prune", "--set", "shop/deploy"]);
+    assert!(!exists("extra"));
+    let releases = cluster.items(&["releases"]);
+    assert_eq!(releases.iter().map(|release| &release["spec"]["project"]).collect::<Vec<_>>(), ["shop-deploy"; 3]);
+
+    let wiki = checkout("wiki", &["wiki", "db"]);
+    let output = cluster.fails(&["delete", "-f", &wiki]);
+    assert!(output.contains("belongs to the project shop/deploy") && exists("db"), "{output}");
+
+    let output = text(&cluster.try_run(&["apply", "-f", &wiki]));
+    assert!(output.contains("configmap/db moves from the project shop/deploy"), "{output}");
+    cluster.ok(&["delete", "-f", &checkout("clone", &["web"])]);
+    assert_eq!(["web", "db", "wiki"].map(exists), [false, true, true]);
+}

@@ -15,6 +15,7 @@ use super::{ConsoleResponse, json_response, refusal};
 use crate::{
     client::Client,
     error::{CliError, CliResult},
+    manifests::variables::edit::VariableEdit,
     projects,
 };
 
@@ -80,7 +81,10 @@ async fn carry_out(change: ProjectChange, client: &Client) -> CliResult<Value> {
     let ProjectChange { namespace, project, dry_run, compose, variables } = change;
     match (compose, variables) {
         (Some(text), None) => projects::apply_text(client, &namespace, &project, &text, dry_run).await,
-        (None, Some(changes)) => projects::change_variables(client, &namespace, &project, &changes, dry_run).await,
+        (None, Some(variables)) => {
+            let edit = VariableEdit { variables, ..VariableEdit::default() };
+            projects::change_variables(client, &namespace, &project, &edit, dry_run).await
+        }
         _ => Err(CliError::new("expected either compose or variables")),
     }
 }

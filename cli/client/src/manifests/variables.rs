@@ -1,0 +1,12 @@
+//! The variables of a Compose project, as pure decisions.
+//!
+//! A value can come from the cluster, the shell, `.env`, an env file or a default, and each member of a team has other
+//! sources. A check for each source misses their combinations. So `judgement` ignores how a value was fetched, and
+//! compares what each service has with what it would get. `stored` is what the cluster keeps, and `edit` changes that.
+
+pub mod edit;
+pub mod judgement;
+pub mod report;
+pub mod stored;
+#[cfg(test)]
+mod tests;

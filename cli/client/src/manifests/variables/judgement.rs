@@ -1,0 +1,255 @@
+//! Compares the variables that services run with to those that they would get.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use copepod_api::{
+    compose::{PROJECT_LABEL, pod_template},
+    json::list,
+};
+use copepod_compose::{ResolvedSetting, ServiceVariables, SettingPlace, VariablesByService};
+use serde_json::Value;
+
+use super::stored::{StoredVariables, VariableValues, decode, find_secret};
+
+/// The variables that a project runs with.
+#[derive(Default)]
+pub struct RunningVariables {
+    /// The services in the source of the live release.
+    pub released: VariablesByService,
+    /// The other running services, of which only the Secret is known.
+    pub unrecorded: BTreeMap<String, VariableValues>,
+}
+
+/// The result of [`judge`]. It contains no values.
+#[derive(Debug, Default, PartialEq)]
+pub struct VariableJudgement {
+    /// What changes, by service and name.
+    pub changes: BTreeMap<String, BTreeMap<String, VariableChange>>,
+    /// The variables whose supplied value would be lost, each with its services.
+    pub lost: BTreeMap<String, BTreeSet<String>>,
+    /// The variables in image names whose value in the shell would be ignored.
+    pub ignored_tags: BTreeSet<String>,
+    /// The stored variables that reach no service.
+    pub unused: BTreeSet<String>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum VariableChange {
+    Added,
+    Changed,
+    Removed,
+}
+
+/// Judges a release that would give the services `next`.
+pub fn judge(
+    running: &RunningVariables,
+    next: &VariablesByService,
+    stored: &StoredVariables,
+    shell: &dyn Fn(&str) -> Option<String>,
+) -> VariableJudgement {
+    let mut judgement = VariableJudgement::default();
+    let supplied = running.supplied_references();
+
+    for (service, new) in next {
+        let old = match (running.released.get(service), running.unrecorded.get(service)) {
+            (Some(released), _) => released.clone(),
+            (None, Some(secret)) => estimate(secret, new),
+            (None, None) => ServiceVariables::default(),
+        };
+
+        let changes = changes(&old, new);
+        if !changes.is_empty() && !running.is_empty() {
+            judgement.changes.insert(service.clone(), changes);
+        }
+        for name in lost_references(&old, new, &supplied).into_iter().chain(lost_from_files(&old, new)) {
+            judgement.lost.entry(name).or_default().insert(service.clone());
+        }
+    }
+
+    for (name, value) in image_variables(next) {
+        if shell(name).is_some_and(|wanted| wanted != value) {
+            judgement.ignored_tags.insert(name.to_owned());
+        }
+    }
+
+    let unused = stored.names().into_iter().filter(|name| !next.values().any(|it| reaches(stored, name, it)));
+    judgement.unused = unused.map(str::to_owned).collect();
+    judgement
+}
+
+/// Returns the variables that are part of an image name, with their values.
+pub fn image_variables(services: &VariablesByService) -> BTreeMap<&str, &str> {
+    let images = services.values().filter_map(|service| service.settings.get(&SettingPlace::Image));
+    images.flat_map(set_references).collect()
+}
+
+impl VariableJudgement {
+    /// Returns a line for each service, such as `variables of web: added A, B; removed C`.
+    pub fn change_lines(&self) -> Vec<String> {
+        use VariableChange::{Added, Changed, Removed};
+
+        let mut lines = Vec::new();
+        for (service, changes) in &self.changes {
+            let mut parts = Vec::new();
+            for (kind, verb) in [(Added, "added"), (Changed, "changed"), (Removed, "removed")] {
+                let names: Vec<&str> =
+                    changes.keys().map(String::as_str).filter(|name| changes[*name] == kind).collect();
+                if !names.is_empty() {
+                    parts.push(format!("{verb} {}", names.join(", ")));
+                }
+            }
+            lines.push(format!("variables of {service}: {}", parts.join("; ")));
+        }
+        lines
+    }
+}
+
+impl RunningVariables {
+    /// Adds the project's other services, which `live` has, to those of the live release.
+    pub fn new(released: VariablesByService, project: &str, live: &[Value]) -> RunningVariables {
+        let own = live.iter().filter(|object| object["metadata"]["labels"][PROJECT_LABEL] == project);
+
+        let mut unrecorded = BTreeMap::new();
+        for container in own.flat_map(|object| list(&pod_template(object)["spec"]["containers"])) {
+            let Some(service) = container["name"].as_str().filter(|name| !released.contains_key(*name)) else {
+                continue;
+            };
+            let secret = container["envFrom"][0]["secretRef"]["name"].as_str().and_then(|name| find_secret(live, name));
+            unrecorded.insert(service.to_owned(), secret.and_then(|secret| decode(secret).ok()).unwrap_or_default());
+        }
+        RunningVariables { released, unrecorded }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.released.is_empty() && self.unrecorded.is_empty()
+    }
+
+    /// Returns the variables that the live release refers to, and that are not empty.
+    pub fn supplied_references(&self) -> BTreeSet<&str> {
+        let all = self.released.values().flat_map(references);
+        all.filter(|(_, value)| !value.is_empty()).map(|(name, _)| name).collect()
+    }
+
+    /// Returns whether some service runs with this value under this name.
+    pub fn has(&self, name: &str, value: &str) -> bool {
+        let place = SettingPlace::Environment(name.to_owned());
+        let mut released = self.released.values();
+        released.any(|it| value_at(it, &place) == Some(value) || references(it).get(name) == Some(&value))
+    }
+}
+
+/// Reconstructs a service from its Secret. Whatever a Secret cannot show counts as unchanged.
+fn estimate(secret: &VariableValues, new: &ServiceVariables) -> ServiceVariables {
+    let mut old = new.clone();
+    old.settings.retain(|place, setting| !matches!(place, SettingPlace::Environment(_)) || !is_supplied(setting));
+
+    for (name, value) in secret {
+        let references = [(name.clone(), Some(value.clone()))].into();
+        let setting =
+            ResolvedSetting { value: Some(value.clone()), references, env_file: new.env_files.first().cloned() };
+        old.settings.insert(SettingPlace::Environment(name.clone()), setting);
+    }
+    old
+}
+
+fn changes(old: &ServiceVariables, new: &ServiceVariables) -> BTreeMap<String, VariableChange> {
+    let old_references = references(old);
+    let new_references = references(new);
+
+    let mut changes = BTreeMap::new();
+    for (place, setting) in old.settings.iter().chain(&new.settings) {
+        let Some(change) = compare(value_at(old, place), value_at(new, place)) else { continue };
+        if let SettingPlace::Environment(name) = place {
+            changes.insert(name.clone(), change);
+            continue;
+        }
+
+        // PWD differs between checkouts, but paths within a project become the same objects.
+        for name in setting.references.keys().map(String::as_str).filter(|name| *name != "PWD") {
+            if let Some(change) = compare(old_references.get(name).copied(), new_references.get(name).copied()) {
+                changes.entry(name.to_owned()).or_insert(change);
+            }
+        }
+    }
+    changes
+}
+
+fn compare(old: Option<&str>, new: Option<&str>) -> Option<VariableChange> {
+    match (old, new) {
+        _ if old == new => None,
+        (None, _) => Some(VariableChange::Added),
+        (_, None) => Some(VariableChange::Removed),
+        _ => Some(VariableChange::Changed),
+    }
+}
+
+/// Returns the variables that are missing where a value was supplied, so that a setting would get its default or nothing.
+fn lost_references(old: &ServiceVariables, new: &ServiceVariables, supplied: &BTreeSet<&str>) -> Vec<String> {
+    let mut lost = Vec::new();
+    for (place, setting) in &new.settings {
+        if value_at(old, place) == setting.value.as_deref() {
+            continue;
+        }
+
+        // This also finds a reference that was renamed without its variable. Other places shift when a list grows.
+        let falls_back = !matches!(place, SettingPlace::Other(_))
+            && old.settings.get(place).is_some_and(has_value_to_lose)
+            && !is_supplied(setting);
+        let unset = setting.references.iter().filter(|(_, value)| value.is_none()).map(|(name, _)| name);
+        lost.extend(unset.filter(|name| falls_back || supplied.contains(name.as_str())).cloned());
+    }
+    lost
+}
+
+/// Returns the variables that an env file no longer supplies, unless the Compose file has dropped that env file.
+fn lost_from_files(old: &ServiceVariables, new: &ServiceVariables) -> Vec<String> {
+    let has_new_file = new.env_files.iter().any(|file| !old.env_files.contains(file));
+
+    let mut lost = Vec::new();
+    for (place, setting) in old.settings.iter().filter(|(_, setting)| has_value_to_lose(setting)) {
+        let (SettingPlace::Environment(name), Some(file)) = (place, &setting.env_file) else { continue };
+        let position = new.env_files.iter().position(|named| named == file);
+        let earlier_files = &new.env_files[..position.unwrap_or(0)];
+
+        let is_lost = match new.settings.get(place) {
+            None => position.is_some() || has_new_file,
+            Some(next) => {
+                next.value != setting.value && next.env_file.as_ref().is_some_and(|it| earlier_files.contains(it))
+            }
+        };
+        if is_lost {
+            lost.push(name.clone());
+        }
+    }
+    lost
+}
+
+fn reaches(stored: &StoredVariables, name: &str, service: &ServiceVariables) -> bool {
+    let setting = service.settings.get(&SettingPlace::Environment(name.to_owned()));
+    let file = setting.and_then(|setting| setting.env_file.as_ref());
+
+    file.is_some_and(|file| stored.of_file(file).contains_key(name))
+        || stored.values.contains_key(name) && references(service).contains_key(name)
+}
+
+fn is_supplied(setting: &ResolvedSetting) -> bool {
+    setting.env_file.is_some() || set_references(setting).next().is_some()
+}
+
+/// An empty value cannot be lost, which lets people remove a value on purpose.
+fn has_value_to_lose(setting: &ResolvedSetting) -> bool {
+    setting.env_file.is_some() && setting.value.as_deref() != Some("")
+        || set_references(setting).any(|(_, value)| !value.is_empty())
+}
+
+fn value_at<'a>(service: &'a ServiceVariables, place: &SettingPlace) -> Option<&'a str> {
+    service.settings.get(place)?.value.as_deref()
+}
+
+fn references(service: &ServiceVariables) -> BTreeMap<&str, &str> {
+    service.settings.values().flat_map(set_references).collect()
+}
+
+fn set_references(setting: &ResolvedSetting) -> impl Iterator<Item = (&str, &str)> {
+    setting.references.iter().filter_map(|(name, value)| Some((name.as_str(), value.as_deref()?)))
+}

@@ -1,0 +1,135 @@
+//! Keeps the values of variables out of a container's commands, which the role `view` can read.
+//!
+//! Each value goes into a Secret and reaches the container as an environment variable, to which the command refers.
+//! Nodes expand `$(NAME)` in `command` and `args`, but not in probes and hooks, where only a shell can read a variable.
+//! Putting `$NAME` into the user's script would change the meaning of quotes and spaces in the value. So an outer
+//! shell assembles the original arguments, and replaces itself with the command.
+
+use std::collections::BTreeMap;
+
+use base64::{Engine, prelude::BASE64_STANDARD};
+use serde_json::{Value, json};
+use sha2::Digest;
+
+use super::{Pod, Project, environment::escape, list, words::CommandWord};
+use crate::{Checked, tree::YamlNode};
+
+/// Keeps the added variables apart from those of the service and its image.
+const VARIABLE_PREFIX: &str = "COMPOSE_VALUE_";
+
+/// How much of a variable's name is used in a key of the Secret. The rest of the key's length is for a number.
+const KEY_CHARS_MAX: usize = 200;
+
+/// Programs that understand POSIX quoting and `exec`.
+const SHELLS: [&str; 4] = ["sh", "ash", "bash", "dash"];
+
+/// The values that one container reads from the Secret `PROJECT-SERVICE.values`.
+#[derive(Default)]
+pub(super) struct SecretValues {
+    values_by_key: BTreeMap<String, String>,
+    keys_by_variable: BTreeMap<String, String>,
+}
+
+impl SecretValues {
+    /// Returns an item of `command` or `args` that the node expands to the word.
+    pub fn argument(&mut self, word: &CommandWord) -> String {
+        if word.first_variable().is_none() {
+            return escape(&word.text());
+        }
+
+        let mut argument = String::new();
+        for part in &word.parts {
+            argument += &match part.variable {
+                Some(variable) => format!("$({})", self.add_part(variable, &part.text)),
+                None => part.text.replace('$', "$$"),
+            };
+        }
+        argument
+    }
+
+    /// Returns the command of a probe or hook. Its values stay visible, with a warning, if it does not start a shell,
+    /// because the image may have none.
+    pub fn exec_command(&mut self, project: &mut Project, at: &YamlNode, words: &[CommandWord]) -> Vec<String> {
+        if let Some(variable) = words.iter().find_map(CommandWord::first_variable) {
+            if let Some(shell) = words.first().filter(|program| is_shell(program)) {
+                let quoted: Vec<String> = words.iter().map(|word| self.shell_word(word)).collect();
+                return vec![shell.text(), "-c".to_owned(), format!("exec {}", quoted.join(" "))];
+            }
+
+            let form = if &*at.key == "healthcheck" { "CMD-SHELL" } else { "`sh -c`" };
+            project.warn(at, format!("the role view can read the value of {variable}; use {form} to hide it"));
+        }
+
+        words.iter().map(CommandWord::text).collect()
+    }
+
+    /// Gives the container a variable whose name is not a valid key of a Secret.
+    pub fn add_variable(&mut self, name: &str, value: &str) {
+        let key = self.insert(name, value);
+        self.keys_by_variable.insert(name.to_owned(), key);
+    }
+
+    fn shell_word(&mut self, word: &CommandWord) -> String {
+        if word.parts.is_empty() {
+            return "''".to_owned();
+        }
+
+        let mut quoted = String::new();
+        for part in &word.parts {
+            quoted += &match part.variable {
+                Some(variable) => format!("\"${}\"", self.add_part(variable, &part.text)),
+                None => format!("'{}'", part.text.replace('\'', r"'\''")),
+            };
+        }
+        quoted
+    }
+
+    /// Stores a part of a command, and returns the name of the container's variable that has it.
+    fn add_part(&mut self, variable: &str, text: &str) -> String {
+        let key = self.insert(variable, text);
+        let name = format!("{VARIABLE_PREFIX}{key}");
+        self.keys_by_variable.insert(name.clone(), key);
+        name
+    }
+
+    /// Stores a value and returns its key. A variable that is split into several words needs several keys.
+    fn insert(&mut self, variable: &str, value: &str) -> String {
+        let mut name = variable.replace(|letter: char| !letter.is_ascii_alphanumeric(), "_");
+        name.truncate(KEY_CHARS_MAX);
+
+        let mut key = name.clone();
+        let mut number = self.values_by_key.len();
+        while self.values_by_key.get(&key).is_some_and(|other| other != value) {
+            number += 1;
+            key = format!("{name}__{number}");
+        }
+
+        self.values_by_key.insert(key.clone(), value.to_owned());
+        key
+    }
+}
+
+/// Creates the Secret with the values of the current container, and adds the variables that read them.
+pub(super) fn add(project: &mut Project, pod: &mut Pod, service: &YamlNode) -> Checked {
+    let SecretValues { values_by_key, keys_by_variable } = std::mem::take(&mut pod.secret_values);
+    if values_by_key.is_empty() {
+        return Ok(());
+    }
+
+    let secret = format!("{}.values", project.prefixed(&service.key));
+    let data: Value = values_by_key.into_iter().map(|(key, value)| (key, BASE64_STANDARD.encode(value))).collect();
+    pod.configuration.update(data.to_string());
+    project.add(service, "Secret", &secret, json!({"data": data}))?;
+
+    // With `envFrom`, a missing key would start the container with the reference itself as its password.
+    let mut env = list(&pod.container["env"]).to_vec();
+    for (name, key) in keys_by_variable {
+        env.push(json!({"name": name, "valueFrom": {"secretKeyRef": {"name": secret, "key": key}}}));
+    }
+    pod.container["env"] = env.into();
+    Ok(())
+}
+
+fn is_shell(program: &CommandWord) -> bool {
+    program.first_variable().is_none() && program.text().rsplit('/').next().is_some_and(|name| SHELLS.contains(&name))
+}

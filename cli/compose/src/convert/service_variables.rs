@@ -1,0 +1,149 @@
+//! Reports what variables and env files do to each service, so that a client can compare two versions of a project.
+
+use std::{collections::BTreeMap, path::Path};
+
+use serde_json::json;
+
+use super::{dns_label, enabled_services, environment};
+use crate::{Checked, ComposeHost, ComposeMessage, ComposeProject, load, tree::YamlNode, with_slashes};
+
+/// The variables of each enabled service, by the name of its container.
+pub type VariablesByService = BTreeMap<String, ServiceVariables>;
+
+#[derive(Clone, Default)]
+pub struct ServiceVariables {
+    /// The container's environment, and every other setting that refers to a variable.
+    pub settings: BTreeMap<SettingPlace, ResolvedSetting>,
+    /// The [`env_file_key`] of each env file of the service, in order.
+    pub env_files: Vec<String>,
+}
+
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum SettingPlace {
+    /// A variable of the container.
+    Environment(String),
+    Image,
+    /// Any other setting, by a path such as `command.1`.
+    Other(String),
+}
+
+#[derive(Clone, Default)]
+pub struct ResolvedSetting {
+    /// This is `None` if the setting only passes on a variable, and that variable is not set.
+    pub value: Option<String>,
+    /// The variables that the setting refers to, with their values.
+    pub references: BTreeMap<String, Option<String>>,
+    /// The env file that supplies the value.
+    pub env_file: Option<String>,
+}
+
+/// Resolves the variables of a project without converting it.
+pub fn service_variables(
+    project: &ComposeProject,
+    host: &dyn ComposeHost,
+) -> Result<VariablesByService, ComposeMessage> {
+    let model = load::load(project, host)?;
+
+    let mut all = BTreeMap::new();
+    for service in enabled_services(&model)? {
+        let mut variables = ServiceVariables::default();
+        variables.add_env_files(service, &project.directory, host)?;
+        variables.add_definitions(service, &model.root, host);
+
+        for setting in service.children() {
+            match &*setting.key {
+                "environment" => variables.add_environment(setting, host),
+                "image" => drop(variables.settings.insert(SettingPlace::Image, ResolvedSetting::of(setting))),
+                "build" if !project.builds => (),
+                key => variables.add_references(key, setting),
+            }
+        }
+        all.insert(dns_label(&service.key), variables);
+    }
+    Ok(all)
+}
+
+/// Returns the name that an env file has in every checkout, which is its path from the project's directory. The path
+/// stays absolute if the two share only the root.
+pub fn env_file_key(directory: &Path, file: &Path) -> String {
+    for (levels, ancestor) in directory.ancestors().enumerate() {
+        if let Ok(rest) = file.strip_prefix(ancestor)
+            && (levels == 0 || ancestor.parent().is_some())
+        {
+            return "../".repeat(levels) + &with_slashes(rest);
+        }
+    }
+    with_slashes(file)
+}
+
+impl ServiceVariables {
+    fn add_env_files(&mut self, service: &YamlNode, directory: &Path, host: &dyn ComposeHost) -> Checked {
+        for file in environment::read_files(service, "env_file", host)? {
+            let key = env_file_key(directory, &file.path);
+            let content = Some(json!(file.values).to_string());
+            let setting = ResolvedSetting { value: content, references: file.references, env_file: None };
+            self.settings.insert(SettingPlace::Other(format!("env_file:{key}")), setting);
+
+            for (name, value) in file.values {
+                let setting = ResolvedSetting { value: Some(value), env_file: Some(key.clone()), ..Default::default() };
+                self.settings.insert(SettingPlace::Environment(name), setting);
+            }
+            self.env_files.push(key);
+        }
+        Ok(())
+    }
+
+    fn add_environment(&mut self, environment: &YamlNode, host: &dyn ComposeHost) {
+        for entry in environment.children() {
+            let setting = if entry.is_null() {
+                ResolvedSetting::of_variable(&entry.key, entry, host)
+            } else {
+                ResolvedSetting::of(entry)
+            };
+            self.settings.insert(SettingPlace::Environment(entry.key.to_string()), setting);
+        }
+    }
+
+    /// Adds the top-level configs, secrets, volumes and networks that a service uses.
+    fn add_definitions(&mut self, service: &YamlNode, root: &YamlNode, host: &dyn ComposeHost) {
+        for section in ["configs", "secrets", "volumes", "networks"] {
+            let (Some(used), Some(defined)) = (service.peek(section), root.peek(section)) else { continue };
+
+            for item in used.children() {
+                let source = item.peek("source").unwrap_or(item).text().unwrap_or_default();
+                let name = if used.is_map() { &*item.key } else { source.split(':').next().unwrap_or_default() };
+                let Some(definition) = defined.peek(name) else { continue };
+
+                let path = format!("{section}:{name}");
+                self.add_references(&path, definition);
+                if let Some(Ok(variable)) = definition.peek("environment").map(YamlNode::text) {
+                    let setting = ResolvedSetting::of_variable(variable, definition, host);
+                    self.settings.insert(SettingPlace::Other(path), setting);
+                }
+            }
+        }
+    }
+
+    fn add_references(&mut self, path: &str, node: &YamlNode) {
+        if !node.references.is_empty() {
+            self.settings.insert(SettingPlace::Other(path.to_owned()), ResolvedSetting::of(node));
+        }
+
+        for (index, child) in node.children().iter().enumerate() {
+            let step = if node.is_map() { child.key.to_string() } else { index.to_string() };
+            self.add_references(&format!("{path}.{step}"), child);
+        }
+    }
+}
+
+impl ResolvedSetting {
+    fn of(node: &YamlNode) -> ResolvedSetting {
+        let value = node.text().unwrap_or_default().to_owned();
+        ResolvedSetting { value: Some(value), references: node.references.clone(), env_file: None }
+    }
+
+    fn of_variable(name: &str, at: &YamlNode, host: &dyn ComposeHost) -> ResolvedSetting {
+        let value = at.file.variable(name, host);
+        ResolvedSetting { references: [(name.to_owned(), value.clone())].into(), value, env_file: None }
+    }
+}
