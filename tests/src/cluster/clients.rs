@@ -70,13 +70,13 @@ fn script_with_server(name: &str) {
 }
 
 #[test]
-#[ignore = "needs copepod, python3"]
+#[ignore = "needs root, copepod, python3"]
 fn oidc_tokens_get_the_verdicts_of_kubernetes() {
     script_with_server("oidc.py");
 }
 
 #[test]
-#[ignore = "needs copepod, python3"]
+#[ignore = "needs root, copepod, python3"]
 fn people_sign_in_at_providers_with_different_habits() {
     script_with_server("sign_in.py");
 }

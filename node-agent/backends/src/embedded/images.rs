@@ -248,6 +248,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
+    #[ignore = "needs root"]
     async fn an_image_of_the_machines_store_becomes_a_root() {
         let dir = tempfile::tempdir().unwrap();
         let images_dir = dir.path().join("images");

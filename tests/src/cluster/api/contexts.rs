@@ -152,7 +152,7 @@ fn a_user_of_one_namespace_sees_the_name_of_the_cluster() {
 }
 
 #[test]
-#[ignore = "needs copepod, kubectl"]
+#[ignore = "needs root, copepod, kubectl"]
 fn the_verbs_for_contexts_agree_with_kubectl() {
     let homes = [Home::new(), Home::new()];
     for home in &homes {
