@@ -94,9 +94,7 @@ pub async fn run_agent(
     let (settings, plugins) = (&config.settings.resources, config.device_plugins.as_deref());
     let pod_resources = plugins.map(|plugins| plugins.with_file_name("pod-resources"));
     let pod_resources = pod_resources.as_ref().map(|at| pod_resources::serve(at, devices.clone(), &workers));
-    let retention = config.image_retention();
-    let disks =
-        &DiskKeeper::new(node, &config.images_dir, retention, host, images, &lower.pushed, lower.storage.clone());
+    let disks = &DiskKeeper::new(node, config, host, images, &lower.pushed, lower.storage.clone());
     let has_one_disk = copepod_base::disk::share_file_system(&config.data_dir, &config.images_dir);
     let eviction =
         EvictionManager { node, settings, has_one_disk, workers: &workers, host, runtime, disks, conditions, events };

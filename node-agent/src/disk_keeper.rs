@@ -25,6 +25,8 @@ use copepod_settings::ImageRetention;
 use copepod_volume_manager::LocalVolumes;
 use tokio::sync::Mutex;
 
+use crate::config::AgentConfig;
+
 /// The interval between readings of the free space.
 const READING_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -54,13 +56,15 @@ struct LastCleanups {
 impl<'a> DiskKeeper<'a> {
     pub fn new(
         node: &'a NodeInfo,
-        images_dir: &'a Path,
-        retention: ImageRetention,
+        config: &'a AgentConfig,
         host: &'a dyn Host,
         images: &'a dyn ImageBackend,
         pushed: &'a NodePushedImages,
         volumes: Arc<LocalVolumes>,
     ) -> DiskKeeper<'a> {
+        let images_dir = &config.images_dir;
+        let retention = config.image_retention();
+
         DiskKeeper { node, images_dir, retention, host, images, pushed, volumes, last_cleanups: Mutex::default() }
     }
 
