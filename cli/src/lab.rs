@@ -20,6 +20,7 @@ mod up;
 
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
 };
 
@@ -30,6 +31,7 @@ use copepod_client::{
     os::{home_directory, is_foreign_to_root},
     paths,
 };
+use nix::unistd::{Uid, User};
 use serde::{Deserialize, Serialize};
 
 pub use down::{DownArgs, down};
@@ -210,7 +212,7 @@ impl Lab {
         if let Some(user) = privileges::user_who_typed_sudo() {
             privileges::run_again_as(&user)?;
         }
-        if !self.is_simulated && self.ledger().exists() {
+        if !self.is_simulated && self.ledger().exists() && self.other_owner().is_none() {
             let failure = CliError::new(format!("the local cluster {} exists, and is not simulated", self.name));
             return Err(failure.hint("delete it with `copepod down`, or choose another name in COPEPOD_LAB"));
         }
@@ -226,7 +228,29 @@ impl Lab {
 
     /// Runs `work` as root, unless the lab is simulated. See `privileges::as_root`.
     async fn with_privileges(&self, purpose: &str, work: impl Future<Output = CliResult>) -> CliResult {
-        if self.is_simulated { work.await } else { privileges::as_root(purpose, work).await }
+        if self.is_simulated {
+            return work.await;
+        }
+
+        self.check_owner()?;
+        privileges::as_root(purpose, work).await
+    }
+
+    /// Fails if another user has created the lab, so that a command does not call sudo on somebody else's cluster.
+    fn check_owner(&self) -> CliResult {
+        let Some(owner) = self.other_owner() else { return Ok(()) };
+        let name = User::from_uid(owner).ok().flatten().map_or_else(|| owner.to_string(), |user| user.name);
+
+        Err(CliError::new(format!("the local cluster {} belongs to the user {name}", self.name))
+            .hint("choose another name for your own in COPEPOD_LAB; to change this one, run the command as root"))
+    }
+
+    /// Returns the ordinary user who has created the lab, if another ordinary user runs this command.
+    fn other_owner(&self) -> Option<Uid> {
+        let owner = Uid::from_raw(self.kubeconfig().metadata().ok()?.uid());
+        let caller = Uid::effective();
+
+        (owner != caller && !owner.is_root() && !caller.is_root()).then_some(owner)
     }
 
     /// Returns whether the lab has a ledger, or may have one in a directory that this user cannot enter. The process

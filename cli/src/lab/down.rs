@@ -40,6 +40,7 @@ pub async fn down(args: DownArgs) -> CliResult {
     let did_exist = if lab.is_simulated {
         remove(&lab, args).await?
     } else if lab.may_exist() {
+        lab.check_owner()?;
         let purpose = "remove the local cluster's containers, network and files";
         privileges::answer_as_root(purpose, remove(&lab, args)).await?
     } else {

@@ -217,6 +217,9 @@ impl NewCredential {
         context.namespace = self.entry["namespace"].as_str().map(str::to_owned);
         let added = kubeconfig.add(&context)?;
         eprintln!("wrote the context {} to {}", added.name, path.display());
+        if let Some(previous) = &added.previous {
+            eprintln!("it replaces {} as the current context of that file", crate::output::plain(previous));
+        }
         Ok(())
     }
 }
