@@ -34,6 +34,19 @@ pub struct ReleaseContent {
     pub deletions: Vec<(RequestTarget, String)>,
     /// As `ReleaseOrder::source`.
     pub source: Value,
+    /// The objects that it changes, each with its state just before. Servers of 0.3.0 neither write nor read this.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub changes: Option<Vec<(RequestTarget, PreviousState)>>,
+}
+
+/// The state of an object just before a release changed it.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub enum PreviousState {
+    Absent,
+    /// It matched its manifest in the release with this number.
+    Released(u64),
+    /// Applying this manifest restores it.
+    Manifest(Value),
 }
 
 impl ReleaseContent {

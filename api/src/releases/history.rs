@@ -65,9 +65,14 @@ impl ReleaseHistory {
     }
 
     /// What a rollback without a number means. After a release that has not taken over, or not for good, that is the
-    /// one that still runs: whoever wants to be rid of the last apply must not lose the one before it too.
+    /// one that still runs: whoever wants to be rid of the last apply must not lose the one before it too. The same
+    /// applies after a manual edit of a release that had succeeded.
     pub fn rollback_target(&self) -> Option<&Release> {
         let live = self.live()?;
+        if live.status.phase == ReleasePhase::Succeeded && !live.status.changed.is_empty() {
+            return Some(live);
+        }
+
         let unwanted = self.migrating().or(self.problem());
         if unwanted.is_some_and(|it| it.spec.number != live.spec.number) { Some(live) } else { self.previous() }
     }

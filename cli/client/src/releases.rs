@@ -1,7 +1,6 @@
 //! What the client reads of releases, and what it asks for when it makes one.
 
 pub mod follow;
-pub mod foreign_fields;
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -104,8 +104,9 @@ fn edits(object: &Object, release: &Release, history: &ReleaseHistory) -> Option
     let changed = status.changed.join(", ");
     let message = format!("{changed} changed since release {} of {}, without a release", spec.number, spec.project);
     let cure = format!(
-        "find the changes with `copepod history -n {}`; undo them, or put them into the manifests and apply again",
-        metadata.namespace
+        "find the changes with `copepod history -n {0}`; revert them with `copepod rollback {1} -n {0}`, or put them \
+         into the manifests and apply again",
+        metadata.namespace, spec.project
     );
     Some(Finding::new(Cause::Condition, object, message).cure(cure))
 }

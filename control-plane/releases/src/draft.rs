@@ -17,6 +17,7 @@ use serde_json::Value;
 
 use crate::{
     images,
+    ownership::ProjectMarks,
     steps::{self, Member},
     writes::{self, ReleaseWriter},
 };
@@ -29,6 +30,8 @@ pub struct ReleaseDraft {
     pub(crate) history: ReleaseHistory,
     pub(crate) spec: ReleaseSpec,
     pub(crate) content: ReleaseContent,
+    /// Explains to the user which objects a rollback leaves alone.
+    pub warnings: Vec<String>,
     /// So many of the objects are those that the client sent, in its order.
     n_sent: usize,
 }
@@ -90,7 +93,7 @@ impl ReleaseDraft {
         (spec.objects, content.manifests) = members.into_iter().unzip();
         spec.user = content.user.name.to_string();
         content.options.dry_run = false;
-        ReleaseDraft { namespace, history, spec, content, n_sent: 0 }
+        ReleaseDraft { namespace, history, spec, content, warnings: Vec::new(), n_sent: 0 }
     }
 
     fn follow_earlier_releases(&mut self, view: &View) {
@@ -121,17 +124,33 @@ impl ReleaseDraft {
         };
         content.deletions.retain(|(target, _)| !own.contains(&target.key()) && !is_last_run(&target.key()));
         let deleted: BTreeSet<Key> = content.deletions.iter().map(|(target, _)| target.key()).collect();
+
         // What stays without being applied again, such as a service of another profile, is part of this release too.
-        for (object, manifest) in history.live().map(|live| members_of(view, live)).unwrap_or_default() {
+        let live = history.live().map(|live| members_of(view, live)).unwrap_or_default();
+        let marks = ProjectMarks::new(&spec.project, live.iter().map(|(_, it)| it).chain(&content.manifests));
+        for (object, manifest) in live {
             let key = object.key(namespace);
-            if key.resource != JOBS && !own.contains(&key) && !deleted.contains(&key) && view.object(&key).is_some() {
+            let is_owned = view.object(&key).is_some() && !marks.is_taken(view, &key);
+            if key.resource != JOBS && !own.contains(&key) && !deleted.contains(&key) && is_owned {
                 spec.objects.push(ReleasedObject { step: None, ..object });
                 content.manifests.push(manifest);
             }
         }
+
         let is_kept_out =
             |image: &&str| images::is_newest_push(view, namespace, image) && spec.images().all(|it| it != *image);
         spec.withdrawn_images = history.withdrawn_images().into_iter().filter(is_kept_out).map(str::to_owned).collect();
+    }
+
+    /// Returns the objects that the draft applies, each with its manifest, and those that it deletes, with null. Objects
+    /// in other namespaces are left out, because their content must not be copied into this namespace's records.
+    pub(crate) fn targets(&self) -> BTreeMap<Key, &Value> {
+        let applied = self.spec.objects.iter().zip(&self.content.manifests).filter(|(it, _)| it.step.is_some());
+        let applied = applied.map(|(object, manifest)| (object.key(&self.namespace), manifest));
+        let deleted = self.content.deletions.iter().map(|(target, _)| (target.key(), &Value::Null));
+
+        let targets = applied.chain(deleted);
+        targets.filter(|(key, _)| !is_record(key) && ["", &self.namespace].contains(&key.namespace())).collect()
     }
 
     pub(crate) fn lost_image(&self, view: &View) -> Option<&str> {

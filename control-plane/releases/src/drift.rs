@@ -9,14 +9,14 @@ use copepod_api::{
     config_copies::PINS,
     hex,
     json::{self, find_mut},
-    releases::{APPLY_SET, Release, ReleaseSpec, ReleasedObject},
-    resource::{JOBS, PODS},
+    releases::{Release, ReleaseSpec, ReleasedObject},
+    resource::JOBS,
 };
 use copepod_store::View;
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
-use crate::{holds_data, images};
+use crate::{images, ownership::ProjectMarks};
 
 const RESTARTED_AT: &str = "kubectl.kubernetes.io/restartedAt";
 
@@ -52,41 +52,19 @@ pub fn templates(view: &View, namespace: &str, spec: &ReleaseSpec) -> BTreeMap<S
 
 /// As `ReleaseStatus::changed`.
 pub fn changed(view: &View, release: &Release) -> Vec<String> {
-    let present = templates(view, &release.metadata.namespace, &release.spec);
-    let differing = release.status.templates.iter().filter(|(label, hash)| present.get(*label) != Some(hash));
-    differing.map(|(label, _)| label.clone()).collect()
-}
+    let namespace = &release.metadata.namespace;
+    let present = templates(view, namespace, &release.spec);
+    let mut differing = release.status.templates.clone();
+    differing.retain(|label, hash| present.get(label) != Some(hash));
 
-/// As `service/web`, also for kinds with an irregular plural.
-pub(crate) fn label_of_manifest(manifest: &Value) -> String {
-    let text = |path| json::find_text(manifest, path).unwrap_or_default();
-    format!("{}/{}", text("kind").to_lowercase(), text("metadata.name"))
-}
-
-/// An object without pods, such as a Service or an Ingress, whose spec or annotations differ from its manifest.
-pub(crate) fn edited_beside_workloads(view: &View, release: &Release) -> Option<String> {
-    let manifests = crate::content(view, release).ok()?.manifests;
-    let is_edited = |(member, manifest): &(&ReleasedObject, &Value)| {
-        let key = member.key(&release.metadata.namespace);
-        let is_judged = !images::has_template(&key.resource) && key.resource != PODS && !holds_data(&key.resource);
-        let Some(object) = view.object(&key).filter(|_| is_judged) else { return false };
-        let (mut spec, mut annotations) = (manifest["spec"].clone(), manifest["metadata"]["annotations"].clone());
-        // A Compose service asks for none, and gets one. No edit can change it.
-        json::remove(&mut spec, "clusterIP");
-        json::remove(&mut annotations, APPLY_SET);
-        let object = object.to_value();
-        !includes(&object["spec"], &spec) || !includes(&object["metadata"]["annotations"], &annotations)
-    };
-    release.spec.objects.iter().zip(&manifests).find(is_edited).map(|(_, manifest)| label_of_manifest(manifest))
-}
-
-/// Whether a stored value has all that a manifest sets. An empty value is not stored, or gives way to a default.
-fn includes(stored: &Value, set: &Value) -> bool {
-    match set {
-        Value::Null => true,
-        Value::Object(fields) => fields.iter().all(|(name, set)| includes(&stored[name], set)),
-        Value::Array(items) => items.iter().enumerate().all(|(index, set)| includes(&stored[index], set)),
-        Value::String(text) if text.is_empty() => true,
-        _ => stored == set || stored.is_null() && (*set == false || *set == 0),
+    // A workload that another project has taken is no longer part of the release.
+    if !differing.is_empty()
+        && let Ok(content) = crate::content(view, release)
+    {
+        let marks = ProjectMarks::new(&release.spec.project, &content.manifests);
+        for taken in workloads(&release.spec).filter(|it| marks.is_taken(view, &it.key(namespace))) {
+            differing.remove(&taken.label());
+        }
     }
+    differing.into_keys().collect()
 }

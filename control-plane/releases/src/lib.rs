@@ -2,18 +2,24 @@
 //!
 //! The API server turns a client's transaction into a `ReleaseDraft`, tries all of it as a dry run, and commits its
 //! start. Without a migration to run, that is the whole release. Otherwise the release controller applies the further
-//! steps (`steps`), so nothing depends on the client any more. A rollback is a new release with earlier manifests.
+//! steps (`steps`), so nothing depends on the client any more. A rollback is a new release with earlier manifests. An
+//! automatic one writes only what the failed release changed (`changes`, `revert`).
 //!
 //! Every object is written in the name of the user who applied it, after a check of that user's permissions at that
 //! moment. Only the record is written by the cluster itself, and nobody else may write one.
 
 mod adoption;
+mod changes;
 mod draft;
 pub mod drift;
 mod images;
 mod observed;
+mod ownership;
 pub mod records;
+mod revert;
 mod rollback;
+mod scale;
+mod snapshot;
 mod start;
 mod steps;
 pub mod writes;
@@ -23,16 +29,24 @@ use std::collections::BTreeMap;
 use copepod_api::{
     Key, Resource, Status, StatusResult,
     releases::{RELEASE_OF, RELEASES, Release, ReleaseHistory, content::ReleaseContent},
-    resource::{CUSTOM_RESOURCE_DEFINITIONS, NAMESPACES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, SECRETS},
+    resource::{
+        CUSTOM_RESOURCE_DEFINITIONS, JOBS, NAMESPACES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS, SECRETS,
+    },
 };
 use copepod_store::View;
 pub use draft::ReleaseDraft;
 pub use observed::pods_of_present_template;
+pub use revert::{revert_rollout, revert_steps};
 pub use start::{ReleaseStart, STOPPED_MIGRATION, check_not_migrating};
 
 /// Whether more than its manifest goes with such an object.
 pub fn holds_data(resource: &Resource) -> bool {
     [NAMESPACES, CUSTOM_RESOURCE_DEFINITIONS, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES].contains(resource)
+}
+
+/// Returns whether a rollback writes existing objects of this resource. It runs nothing again, and leaves data alone.
+fn is_restorable(resource: &Resource) -> bool {
+    ![JOBS, PODS].contains(resource) && !holds_data(resource)
 }
 
 pub fn history(view: &View, namespace: &str, project: &str) -> ReleaseHistory {

@@ -6,65 +6,40 @@ use std::sync::Arc;
 
 use copepod_api::{
     Object,
-    compose::pod_template,
     k8s_openapi::api::{apps::v1::Deployment, core::v1::Pod},
     releases::{ReleasePhase, ReleasedObject},
-    resource::{CONTROLLER_REVISIONS, CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, PODS, REPLICA_SETS, STATEFUL_SETS},
+    resource::{CONTROLLER_REVISIONS, DAEMON_SETS, DEPLOYMENTS, PODS, REPLICA_SETS, STATEFUL_SETS},
     rollouts::{
         REVISION,
-        verdict::{PodDelay, RolloutFailure, RolloutOutlook, crashing_container},
+        verdict::{PodDelay, RolloutFailure, crashing_container},
     },
 };
 use copepod_store::View;
 
-use crate::writes::job_outlook;
-
 const REVISION_HASH: &str = "controller-revision-hash";
 
-/// The phase and the message of a release with these members. `changed` is as `ReleaseStatus::changed` of the one before.
-pub fn outcome(view: &View, namespace: &str, members: &[ReleasedObject], changed: &[String]) -> (ReleasePhase, String) {
-    if let Some(missing) = changed.iter().find(|label| members.iter().all(|member| member.label() != **label)) {
-        return (ReleasePhase::Failed, format!("{missing} was deleted or replaced"));
-    }
+/// Returns the phase and the message of a release with these members.
+pub fn outcome(view: &View, namespace: &str, members: &[ReleasedObject]) -> (ReleasePhase, String) {
     let problems = members.iter().filter_map(|member| {
-        let label = member.label();
-        let (phase, why) = problem(view, view.object(&member.key(namespace))?, changed.contains(&label))?;
-        Some((phase, format!("{label}: {why}")))
+        let (phase, why) = problem(view, view.object(&member.key(namespace))?)?;
+        Some((phase, format!("{}: {why}", member.label())))
     });
     problems.min_by_key(|(phase, _)| *phase != ReleasePhase::Failed).unwrap_or((ReleasePhase::Succeeded, String::new()))
 }
 
 /// One ready pod shows that a template works. The others may only lack a node.
-fn problem(view: &View, workload: &Object, is_edited: bool) -> Option<(ReleasePhase, String)> {
+fn problem(view: &View, workload: &Object) -> Option<(ReleasePhase, String)> {
     if let Some(failure) = rollout_failure(workload) {
         return Some((ReleasePhase::Failed, failure.message().to_owned()));
     }
-    if workload.key.resource == CRON_JOBS && is_edited {
-        return problem_of_cron_job(view, workload);
-    }
     let pods = pods_of_present_template(view, workload)?;
-    if pods.is_empty() && !is_edited || pods.iter().any(|pod| pod.facts().is_ready) {
+    if pods.is_empty() || pods.iter().any(|pod| pod.facts().is_ready) {
         return None;
     }
     Some(match pods.iter().find_map(|pod| lasting_fault(pod)) {
         Some(fault) => (ReleasePhase::Failed, fault),
         None => (ReleasePhase::Superseded, "no pod was ready when the next release came".to_owned()),
     })
-}
-
-/// The newest Job of the present template that has ended decides.
-fn problem_of_cron_job(view: &View, cron_job: &Object) -> Option<(ReleasePhase, String)> {
-    let is_of_template = |job: &&Arc<Object>| {
-        let is_own = job.key.resource == JOBS && job.key.namespace() == cron_job.key.namespace();
-        is_own && pod_template(job.value())["spec"] == pod_template(cron_job.value())["spec"]
-    };
-    let jobs = view.dependents(&cron_job.meta.uid).filter(is_of_template);
-    let ended = jobs.filter(|job| job_outlook(job).is_none_or(|outlook| outlook == RolloutOutlook::Hopeless));
-    // Their names end with the scheduled time.
-    match ended.max_by_key(|job| job.key.name()) {
-        Some(job) => job_outlook(job).map(|_| (ReleasePhase::Failed, format!("its Job {} failed", job.key.name()))),
-        None => Some((ReleasePhase::Superseded, "no Job had completed when the next release came".to_owned())),
-    }
 }
 
 fn rollout_failure(workload: &Object) -> Option<RolloutFailure<'_>> {

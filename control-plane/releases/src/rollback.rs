@@ -1,30 +1,32 @@
 //! A rollback: a release that applies the manifests of an earlier one in one transaction, and deletes what came since.
 //!
-//! It runs no Job, and neither changes nor deletes what holds data.
+//! It runs no Job, and neither changes nor deletes what holds data or belongs to another project.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use copepod_api::{
-    Key, Object, RequestTarget, Status, StatusResult, User, WriteOptions,
-    json::{self, find_mut},
+    Key, Object, Status, StatusResult, User, WriteOptions,
+    json::{self, find_mut, text_at},
     pushed_images,
     releases::{Release, ReleaseCause, ReleaseHistory, ReleaseSpec, ReleasedObject, content::ReleaseContent},
     request::TxnPurpose,
-    resource::{CRON_JOBS, JOBS, PODS},
+    resource::{CRON_JOBS, JOBS, PERSISTENT_VOLUME_CLAIMS, SERVICES},
 };
 use copepod_store::View;
+use serde_json::Value;
 
-use crate::{ReleaseDraft, holds_data, images, writes};
+use crate::{
+    ReleaseDraft,
+    draft::members_of,
+    holds_data, images, is_restorable,
+    ownership::ProjectMarks,
+    steps::{self, Member},
+    writes,
+};
 
 impl ReleaseDraft {
-    /// `cause` is `Rollback` or `AutomaticRollback`.
-    pub fn of_rollback(
-        view: &View,
-        history: ReleaseHistory,
-        number: u64,
-        user: &User,
-        cause: ReleaseCause,
-    ) -> StatusResult<ReleaseDraft> {
+    /// Drafts the rollback that a user has requested.
+    pub fn of_rollback(view: &View, history: &ReleaseHistory, number: u64, user: &User) -> StatusResult<ReleaseDraft> {
         let target = history.get(number).ok_or_else(|| {
             Status::new(404, "NotFound", format!("there is no release {number}; `copepod releases` lists those kept"))
         })?;
@@ -32,27 +34,61 @@ impl ReleaseDraft {
             let why = format!("release {number} never ran, and a rollback runs no migration; apply it again instead");
             return Err(Status::new(409, "Conflict", why));
         }
-        let namespace = target.metadata.namespace.clone();
-        let earlier = crate::content(view, target)?;
-        let purpose = TxnPurpose::Rollback(format!("{} to release {number}", target.spec.project).into());
-        let content = ReleaseContent {
-            user: user.clone(),
-            options: WriteOptions { force: true, purpose: Some(purpose), ..earlier.options },
-            manifests: Vec::new(),
-            deletions: leftovers(view, &history, target),
-            source: earlier.source,
-        };
-        let restored = |(object, mut manifest): (&ReleasedObject, serde_json::Value)| {
-            let key = object.key(&namespace);
-            let is_left =
-                [JOBS, PODS].contains(&key.resource) || holds_data(&key.resource) && view.object(&key).is_some();
-            if let Some(metadata) = find_mut(&mut manifest, "metadata") {
-                // It was a precondition of that apply.
-                json::remove(metadata, "resourceVersion");
+
+        let namespace = &target.metadata.namespace;
+        let mut content = crate::content(view, target)?;
+        content.user = user.clone();
+        let live = history.live().map(|live| members_of(view, live)).unwrap_or_default();
+        let manifests = live.iter().map(|(_, manifest)| manifest).chain(&content.manifests);
+        let marks = ProjectMarks::new(&target.spec.project, manifests);
+
+        let applied = left_releases(history).flat_map(|it| it.spec.objects.iter().filter(|own| !it.holds_back(own)));
+        let mut added: BTreeSet<Key> = applied.filter(|it| !it.predates).map(|it| it.key(namespace)).collect();
+        added.retain(|key| !marks.is_taken(view, key));
+
+        let mut members = Vec::new();
+        let mut warnings = Vec::new();
+        for (object, manifest) in target.spec.objects.iter().zip(std::mem::take(&mut content.manifests)) {
+            let key = object.key(namespace);
+            added.remove(&key);
+            if marks.is_taken(view, &key) {
+                warnings.push(format!("{} is not rolled back, because another project owns it now", label(&manifest)));
+                continue;
             }
-            (ReleasedObject { step: (!is_left).then_some(0), migration: false, ..object.clone() }, manifest)
-        };
-        let members = target.spec.objects.iter().zip(earlier.manifests).map(restored).collect();
+
+            let is_applied = is_restorable(&key.resource) || holds_data(&key.resource) && view.object(&key).is_none();
+            members.push((ReleasedObject { step: is_applied.then_some(0), ..object.clone() }, manifest));
+        }
+
+        let cause = ReleaseCause::Rollback;
+        let mut draft = ReleaseDraft::restoring(view, history.clone(), target, cause, content, members, &added)?;
+        draft.warnings.extend(warnings);
+        Ok(draft)
+    }
+
+    /// Drafts a return to `target` in one step, which deletes the `added` objects. `content` supplies the user, the
+    /// options and the source.
+    pub(crate) fn restoring(
+        view: &View,
+        history: ReleaseHistory,
+        target: &Release,
+        cause: ReleaseCause,
+        content: ReleaseContent,
+        mut members: Vec<Member>,
+        added: &BTreeSet<Key>,
+    ) -> StatusResult<ReleaseDraft> {
+        let namespace = &target.metadata.namespace;
+        for (object, manifest) in &mut members {
+            object.step = object.step.and(Some(0));
+            object.migration = false;
+            remove_precondition(manifest);
+        }
+
+        let mut deleted = leftovers(view, namespace, &members, added);
+        let warnings = spare_owners_of_claims(view, &mut deleted);
+        let deletions = deleted.iter().map(|it| (writes::target(it.key.clone(), ""), it.meta.uid.clone())).collect();
+
+        let content = ReleaseContent { options: options(content.options, target), deletions, ..content };
         let spec = ReleaseSpec {
             project: target.spec.project.clone(),
             cause,
@@ -61,11 +97,27 @@ impl ReleaseDraft {
             withdrawn_images: withdrawn_images(&history, target, cause),
             ..ReleaseSpec::default()
         };
-        let draft = ReleaseDraft::new(namespace, history, spec, content, members);
-        match draft.lost_image(view) {
-            None => Ok(draft),
-            Some(lost) => Err(Status::new(410, "Gone", format!("the image {lost} of release {number} was deleted"))),
+        let mut draft = ReleaseDraft::new(namespace.clone(), history, spec, content, members);
+        draft.warnings = warnings;
+
+        if let Some(lost) = draft.lost_image(view) {
+            let why = format!("the image {lost} of release {} was deleted", target.spec.number);
+            return Err(Status::new(410, "Gone", why));
         }
+        Ok(draft)
+    }
+}
+
+/// Returns the options of a rollback's writes. Their purpose makes the registry restore templates and data exactly.
+pub fn options(options: WriteOptions, target: &Release) -> WriteOptions {
+    let purpose = TxnPurpose::Rollback(format!("{} to release {}", target.spec.project, target.spec.number).into());
+    WriteOptions { force: true, purpose: Some(purpose), ..options }
+}
+
+/// Removes the resource version, which was a precondition of the original apply.
+pub fn remove_precondition(manifest: &mut Value) {
+    if let Some(metadata) = find_mut(manifest, "metadata") {
+        json::remove(metadata, "resourceVersion");
     }
 }
 
@@ -86,19 +138,59 @@ fn withdrawn_images(history: &ReleaseHistory, target: &Release, cause: ReleaseCa
     pinned.map(str::to_owned).collect()
 }
 
-/// What the target does not have. A Job goes only while it runs, also one that a CronJob started with other code.
-fn leftovers(view: &View, history: &ReleaseHistory, target: &Release) -> Vec<(RequestTarget, String)> {
-    let namespace = &target.metadata.namespace;
-    let kept: BTreeMap<Key, &ReleasedObject> = target.spec.objects.iter().map(|it| (it.key(namespace), it)).collect();
-    let added = left_releases(history).flat_map(|it| it.spec.objects.iter().filter(|object| !it.holds_back(object)));
-    let added: BTreeSet<Key> = added.filter(|it| !it.predates).map(|object| object.key(namespace)).collect();
-    let added = added.iter().filter(|key| !kept.contains_key(key) && !holds_data(&key.resource));
+/// Returns the objects to delete. A Job is deleted only while it runs, also one that a CronJob started with other code.
+fn leftovers<'a>(view: &'a View, namespace: &str, members: &[Member], added: &BTreeSet<Key>) -> Vec<&'a Object> {
+    let added = added.iter().filter(|key| !holds_data(&key.resource));
     let mut left: Vec<&Object> = added.filter_map(|key| view.object(key)).map(|it| &**it).collect();
-    for (key, restored) in kept.iter().filter(|(key, _)| key.resource == CRON_JOBS) {
-        let jobs = view.object(key).into_iter().flat_map(|cron_job| view.dependents(&cron_job.meta.uid));
+
+    for (restored, _) in members.iter().filter(|(it, _)| it.resource() == CRON_JOBS && it.step.is_some()) {
+        let Some(cron_job) = view.object(&restored.key(namespace)) else { continue };
+        let jobs = view.dependents(&cron_job.meta.uid);
         let jobs = jobs.filter(|it| it.key.resource == JOBS && it.key.namespace() == namespace);
         left.extend(jobs.filter(|job| images::of(job.value()) != restored.images).map(|it| &**it));
     }
+
     left.retain(|it| !it.meta.is_terminating() && (it.key.resource != JOBS || writes::is_unfinished(it)));
-    left.iter().map(|object| (writes::target(object.key.clone(), ""), object.meta.uid.clone())).collect()
+    left
+}
+
+/// Removes from `deleted` the owners of PVCs, and what their pods need to start. Returns a warning for each owner.
+fn spare_owners_of_claims(view: &View, deleted: &mut Vec<&Object>) -> Vec<String> {
+    let mut spared = BTreeSet::new();
+    let mut warnings = Vec::new();
+    for owner in deleted.iter().filter(|object| owns_claim(view, object)) {
+        let namespace = owner.key.namespace();
+        let value = owner.to_value();
+        warnings.push(format!("{} is not deleted, because it owns a PVC", label(&value)));
+
+        spared.insert(owner.key.clone());
+        spared.insert(Key::new(SERVICES, namespace, text_at(&value, "spec.serviceName")));
+        spared
+            .extend(steps::references(&value).into_iter().map(|(resource, name)| Key::new(resource, namespace, name)));
+    }
+
+    deleted.retain(|object| !spared.contains(&object.key));
+    warnings
+}
+
+/// Returns whether an object owns a PVC, directly or through other objects. Owner references can form a cycle.
+fn owns_claim(view: &View, object: &Object) -> bool {
+    let mut seen = BTreeSet::new();
+    let mut owners = vec![&object.meta.uid];
+    while let Some(owner) = owners.pop() {
+        for dependent in view.dependents(owner) {
+            if dependent.key.resource == PERSISTENT_VOLUME_CLAIMS {
+                return true;
+            }
+            if seen.insert(&dependent.meta.uid) {
+                owners.push(&dependent.meta.uid);
+            }
+        }
+    }
+    false
+}
+
+/// Returns a name such as `service/web`.
+fn label(manifest: &Value) -> String {
+    format!("{}/{}", text_at(manifest, "kind").to_lowercase(), text_at(manifest, "metadata.name"))
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use copepod_api::{
     Key, Patch, PodPhase, Request, RequestAction, Status, StatusResult, Timestamp, json,
-    releases::{APPLY_SET, RELEASE_CONFLICT, Release, ReleaseCause, ReleasePhase, ReleaseStatus, ReleasedObject},
+    releases::{APPLY_SET, RELEASE_CONFLICT, Release, ReleasePhase, ReleaseStatus, ReleasedObject},
     request::TxnPurpose,
     resource::PODS,
     rollouts::verdict::PodDelay,
@@ -12,7 +12,7 @@ use copepod_api::{
 use copepod_store::View;
 use serde_json::Value;
 
-use crate::{ReleaseDraft, adoption, drift, images, observed, records, writes};
+use crate::{ReleaseDraft, adoption, changes, drift, images, observed, records, writes};
 
 /// For so long a release keeps the next one out although none of its migrations runs. After that it may be stuck, and
 /// the next one its cure.
@@ -47,12 +47,14 @@ impl ReleaseDraft {
         }
         self.spec.number = self.history.next_number();
         if !changed.is_empty()
-            && self.needs_adoption(view)
+            && self.history.newest().is_none()
             && let Some((spec, status, content)) = adoption::adopt(view, &self, now)
         {
             records.extend(records::create(view, &self.namespace, spec, &status, &content)?);
             self.spec.number += 1;
         }
+        self.content.changes = Some(changes::record(view, &self, changed));
+
         let step = self.first_step_to_await(view, changed);
         let writer = self.writer(view);
         let mut writes = writer.steps(0..=step.unwrap_or(u32::MAX));
@@ -107,15 +109,15 @@ impl ReleaseDraft {
     }
 
     fn works_as_released(&self, view: &View, live: &Release) -> bool {
-        let (phase, _) = observed::outcome(view, &self.namespace, &live.spec.objects, &[]);
+        let (phase, _) = observed::outcome(view, &self.namespace, &live.spec.objects);
         phase == ReleasePhase::Succeeded && drift::changed(view, live).is_empty()
     }
 
     fn repeats(&self, view: &View, release: &Release) -> bool {
         let Ok(content) = crate::content(view, release) else { return false };
         let comparable = |manifests: &[Value]| manifests.iter().map(without_apply_set).collect::<BTreeSet<_>>();
-        let gains_source = content.source.is_null() && !self.content.source.is_null();
-        !gains_source && comparable(&content.manifests) == comparable(&self.content.manifests)
+        !is_new_source(&content.source, &self.content.source)
+            && comparable(&content.manifests) == comparable(&self.content.manifests)
     }
 
     /// How the release under way ends when this one begins.
@@ -132,12 +134,6 @@ impl ReleaseDraft {
             self.is_rollback() && !writes::unfinished_migrations(view, &self.namespace, &migrating.spec).is_empty();
         let message = if is_stopped { format!("{message}; {STOPPED_MIGRATION}") } else { message };
         Ok(ReleaseStatus { phase, message, since: Some(now), ..migrating.status.clone() })
-    }
-
-    fn needs_adoption(&self, view: &View) -> bool {
-        let has_drifted = |live| self.history.migrating().is_none() && !drift::changed(view, live).is_empty();
-        matches!(self.spec.cause, ReleaseCause::Apply | ReleaseCause::Variables)
-            && (self.history.newest().is_none() || self.history.live().is_some_and(has_drifted))
     }
 
     /// `None` if no migration has to run, so that everything is applied at once.
@@ -159,6 +155,18 @@ impl ReleaseDraft {
         let deleted = self.content.deletions.iter().map(|(target, _)| target.key());
         later.chain(deleted).filter(|_| applied.is_some()).collect()
     }
+}
+
+/// Returns whether the Compose text differs. Paths and line endings are ignored, because they differ between checkouts.
+fn is_new_source(stored: &Value, sent: &Value) -> bool {
+    !sent.is_null() && (stored.is_null() || source_lines(stored) != source_lines(sent))
+}
+
+/// Returns the lines of the Compose files, and of the files that they include.
+fn source_lines(source: &Value) -> Vec<Vec<&str>> {
+    let files = json::list_at(source, "files").iter().filter_map(|name_and_text| name_and_text.get(1));
+    let included = json::map_at(source, "texts").map(|(_, text)| text);
+    files.chain(included).map(|text| json::text(text).lines().collect()).collect()
 }
 
 /// An apply set is named after a directory, which differs between the machines of a team.

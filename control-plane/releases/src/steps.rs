@@ -107,7 +107,8 @@ fn visit_references(value: &mut Value, visit: &mut dyn FnMut(Resource, &mut Stri
     }
 }
 
-fn references(workload: &Value) -> BTreeSet<(Resource, String)> {
+/// Returns the ConfigMaps, Secrets and PVCs that the pods of a workload use.
+pub fn references(workload: &Value) -> BTreeSet<(Resource, String)> {
     let mut found = BTreeSet::new();
     visit_references(&mut pod_template(workload).clone(), &mut |resource, name| {
         found.insert((resource, name.clone()));

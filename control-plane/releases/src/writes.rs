@@ -5,6 +5,7 @@ use std::{ops::RangeInclusive, sync::Arc};
 use copepod_access::{AccessRequest, RbacIndex, RequestAttributes};
 use copepod_api::{
     DeleteOptions, Key, Object, Patch, Request, RequestAction, RequestTarget, Status, StatusResult,
+    json::set_field,
     releases::{MIGRATION, ReleaseSpec, ReleasedObject, content::ReleaseContent},
     request::DeletionPropagation,
     resource::{JOBS, NAMESPACES},
@@ -12,6 +13,8 @@ use copepod_api::{
 };
 use copepod_store::View;
 use serde_json::{Value, json};
+
+use crate::scale;
 
 pub struct ReleaseWriter<'a> {
     pub view: &'a View,
@@ -48,8 +51,13 @@ impl ReleaseWriter<'_> {
     }
 
     fn server_side_apply(&self, object: &ReleasedObject, manifest: &Value) -> Request {
-        let patch = Patch::Apply(manifest.clone());
-        self.request(target(object.key(self.namespace), &object.version), RequestAction::Patch { patch })
+        let key = object.key(self.namespace);
+        let mut manifest = manifest.clone();
+        if let Some(replicas) = scale::kept_replicas(self.view, &self.spec.project, self.spec.cause, &key, &manifest) {
+            set_field(&mut manifest, ["spec", "replicas"], json!(replicas));
+        }
+
+        self.request(target(key, &object.version), RequestAction::Patch { patch: Patch::Apply(manifest) })
     }
 
     /// Of those objects that are still there.

@@ -1,5 +1,7 @@
 //! Releases: migrations, rollbacks and their records, with the real registry and all controllers.
 
+mod rollbacks;
+
 use std::{collections::BTreeSet, sync::Arc};
 
 use copepod_api::{
@@ -9,8 +11,7 @@ use copepod_api::{
         api::{
             apps::v1::{DaemonSet, Deployment, ReplicaSet, StatefulSet},
             batch::v1::{CronJob, Job},
-            core::v1::{ConfigMap, Namespace, PersistentVolumeClaim, Pod, Service},
-            networking::v1::Ingress,
+            core::v1::{ConfigMap, Namespace, PersistentVolumeClaim, Pod},
             rbac::v1::{Role, RoleBinding},
         },
         apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition,
@@ -135,6 +136,9 @@ impl Cluster {
         let content = |object: &Object| ["spec", "data"].map(|field| object.value()[field].clone());
         let changes = trial.events.iter().filter(|it| it.previous.as_deref().map(content) != Some(content(&it.object)));
         let mut changed: BTreeSet<Key> = changes.map(|event| event.object.key.clone()).collect();
+        let requests = draft.trial(&self.view);
+        let deletions = requests.iter().filter(|it| matches!(it.action, RequestAction::Delete { .. }));
+        changed.extend(deletions.map(|request| request.target.key()));
         for (job, is_run) in draft.jobs(&self.view) {
             changed.remove(&job);
             changed.extend(is_run.then_some(job));
@@ -153,7 +157,7 @@ impl Cluster {
 
     fn roll_back(&mut self) {
         let number = self.history().rollback_target().unwrap().spec.number;
-        let draft = ReleaseDraft::of_rollback(&self.view, self.history(), number, &ada(), ReleaseCause::Rollback);
+        let draft = ReleaseDraft::of_rollback(&self.view, &self.history(), number, &ada());
         assert!(self.begin(draft.unwrap()).unwrap());
     }
 
@@ -279,7 +283,7 @@ fn a_crash_of_one_guarded_service_rolls_all_services_back() {
     cluster.release(project(2, 1)).unwrap();
     cluster.migration_exits(0);
     let container = json!({
-        "name": "c", "image": "", "imageID": "", "ready": false, "restartCount": 1,
+        "name": "c", "image": "", "imageID": "", "ready": false, "restartCount": 3,
         "state": {"terminated": {"exitCode": 1}},
     });
     let unready = json!([{"type": "Ready", "status": "False"}]);
@@ -306,146 +310,10 @@ fn what_ran_without_a_release_can_be_returned_to_and_keeps_its_size() {
 }
 
 #[test]
-fn an_edit_has_succeeded_only_if_a_pod_of_it_is_ready() {
-    use ReleasePhase::{Failed, Succeeded, Superseded};
-    for (n_restarts, phase, way_back) in [(None, Succeeded, 2), (Some(0), Superseded, 1), (Some(3), Failed, 1)] {
-        let mut cluster = running();
-        let edit = json!({"spec": {"template": {"metadata": {"annotations": {"edited": "yes"}}}}});
-        cluster.patch::<Deployment>("worker", edit);
-        cluster.wait(2);
-        if let Some(n_restarts) = n_restarts {
-            cluster.stop_being_ready("worker", n_restarts);
-        }
-        cluster.release(project(2, 1)).unwrap();
-        cluster.migration_exits(0);
-        assert_eq!(cluster.phases(), [Succeeded, phase, Succeeded]);
-        assert_eq!(cluster.history().rollback_target().unwrap().spec.number, way_back);
-    }
-}
-
-#[test]
-fn what_lacks_a_workload_or_never_ran_is_no_way_back() {
-    let delete = |cluster: &mut Cluster| {
-        cluster.submit(&[Request::delete::<Deployment>(&Cluster::admin(), "default", "worker", Default::default())]);
-    };
-    let stop_and_edit = |cluster: &mut Cluster| {
-        let template = json!({"metadata": {"annotations": {"edited": "yes"}}});
-        cluster.patch::<Deployment>("worker", json!({"spec": {"replicas": 0, "template": template}}));
-    };
-    for change in [delete, stop_and_edit] {
-        let mut cluster = running();
-        change(&mut cluster);
-        cluster.wait(2);
-        cluster.release(project(2, 1)).unwrap();
-        cluster.migration_exits(0);
-        assert_eq!(cluster.history().get(2).unwrap().spec.cause, ReleaseCause::Adopted);
-        assert_eq!(cluster.history().rollback_target().unwrap().spec.number, 1);
-    }
-}
-
-/// Releases 1 and 3 have `more`. Release 2 is what `edit` leaves, with an edit of the worker that works.
-fn released_around(more: &Request, edit: impl Fn(&mut Cluster)) -> Cluster {
-    let mut cluster = cluster();
-    for version in [1, 2] {
-        let mut requests = project(version, 1);
-        requests.push(more.clone());
-        requests.iter_mut().for_each(|request| request.options.force = true);
-        cluster.release(requests).unwrap();
-        cluster.migration_exits(0);
-        if version == 1 {
-            let template = json!({"metadata": {"annotations": {"edited": "yes"}}});
-            cluster.patch::<Deployment>("worker", json!({"spec": {"template": template}}));
-            edit(&mut cluster);
-            cluster.wait(2);
-        }
-    }
-    assert_eq!(cluster.history().get(2).unwrap().spec.cause, ReleaseCause::Adopted);
-    cluster
-}
-
-fn service() -> Request {
-    apply::<Service>("web", json!({"spec": {"clusterIP": "None", "ports": [{"port": 80, "targetPort": 8080}]}}))
-}
-
-#[test]
-fn a_rollback_to_an_edit_restores_the_fields_that_the_next_release_overwrote() {
-    let edit = json!({"metadata": {"labels": {"team": "a"}}, "spec": {"ports": [{"port": 80, "targetPort": "http"}]}});
-    let mut cluster = released_around(&service(), |cluster| cluster.patch::<Service>("web", edit.clone()));
-    let adopted = copepod_releases::content(&cluster.view, cluster.history().get(2).unwrap()).unwrap().manifests;
-    let adopted = adopted.iter().find(|manifest| manifest["kind"] == "Service").unwrap();
-    assert_eq!(adopted["metadata"]["labels"], json!({PROJECT_LABEL: "shop"}), "no release has set the other label");
-    let draft = ReleaseDraft::of_rollback(&cluster.view, cluster.history(), 2, &ada(), ReleaseCause::Rollback);
-    assert!(cluster.begin(draft.unwrap()).unwrap());
-    let service = cluster.view.get::<Service>("default", "web").unwrap();
-    assert_eq!(service.object().value()["spec"]["ports"][0]["targetPort"], "http");
-}
-
-fn ingress() -> Request {
-    let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
-    let metadata = json!({"annotations": {"example.org/timeout": "60"}});
-    apply::<Ingress>("web", json!({"metadata": metadata, "spec": {"defaultBackend": backend, "tls": []}}))
-}
-
-#[test]
-fn what_lacks_a_service_or_an_ingress_is_no_way_back() {
-    let admin = Cluster::admin();
-    for (object, delete, label) in [
-        (service(), Request::delete::<Service>(&admin, "default", "web", Default::default()), "service/web"),
-        (ingress(), Request::delete::<Ingress>(&admin, "default", "web", Default::default()), "ingress/web"),
-    ] {
-        let cluster = released_around(&object, |cluster| cluster.submit(std::slice::from_ref(&delete)));
-        assert_eq!(cluster.history().get(2).unwrap().status.message, format!("{label} was deleted or replaced"));
-        assert_eq!(cluster.history().rollback_target().unwrap().spec.number, 1);
-    }
-}
-
-#[test]
-fn what_has_an_edited_service_or_ingress_is_no_way_back() {
-    let of_service = |edit: Value| Request::merge::<Service>(&Cluster::admin(), "default", "web", edit);
-    let of_ingress = |edit: Value| Request::merge::<Ingress>(&Cluster::admin(), "default", "web", edit);
-    let annotation = |name: &str| json!({"metadata": {"annotations": {name: "1"}}});
-    let of_compose =
-        json!({"clusterIP": "None", "publishNotReadyAddresses": true, "selector": {PROJECT_LABEL: "shop"}});
-    for (object, edit, way_back) in [
-        (service(), of_service(json!({"spec": {"ports": [{"port": 80, "targetPort": 9999}]}})), 1),
-        (ingress(), of_ingress(json!({"spec": {"defaultBackend": {"service": {"name": "other"}}}})), 1),
-        (ingress(), of_ingress(annotation("example.org/timeout")), 1),
-        // Neither the next release nor a rollback touches a field that no manifest has.
-        (service(), of_service(annotation("example.org/owner")), 2),
-        (ingress(), of_ingress(annotation("example.org/owner")), 2),
-        (apply::<Service>("web", json!({"spec": of_compose})), of_service(annotation("example.org/owner")), 2),
-    ] {
-        let cluster = released_around(&object, |cluster| cluster.submit(std::slice::from_ref(&edit)));
-        assert_eq!(cluster.history().rollback_target().unwrap().spec.number, way_back, "{:?}", edit.action);
-    }
-}
-
-#[test]
-fn an_edited_cron_job_has_succeeded_only_if_a_job_of_it_has() {
-    use ReleasePhase::{Failed, Succeeded, Superseded};
-    let job = |image: &str| {
-        let pod = json!({"restartPolicy": "Never", "containers": [{"name": "c", "image": image}]});
-        let template = json!({"metadata": {"labels": {SERVICE_LABEL: "tick"}}, "spec": pod});
-        json!({"spec": {"backoffLimit": 0, "template": template}})
-    };
-    let cron_job = apply::<CronJob>("tick", json!({"spec": {"schedule": "* * * * *", "jobTemplate": job("tick:1")}}));
-    for (end, phase) in [(None, Superseded), (Some("Failed"), Failed), (Some("Succeeded"), Succeeded)] {
-        let cluster = released_around(&cron_job, |cluster| {
-            cluster.patch::<CronJob>("tick", json!({"spec": {"jobTemplate": job("tick:2")}}));
-            if let Some(end) = end {
-                cluster.wait(60);
-                cluster.set_pod_status("tick", "tick:2", json!({"phase": end, "conditions": []}));
-            }
-        });
-        assert_eq!(cluster.history().get(2).unwrap().status.phase, phase);
-    }
-}
-
-#[test]
 fn a_rollback_to_the_live_release_is_judged_anew_if_its_pods_crash() {
     let mut cluster = running();
     let return_to_first = |cluster: &mut Cluster| {
-        let draft = ReleaseDraft::of_rollback(&cluster.view, cluster.history(), 1, &ada(), ReleaseCause::Rollback);
+        let draft = ReleaseDraft::of_rollback(&cluster.view, &cluster.history(), 1, &ada());
         cluster.begin(draft.unwrap()).unwrap()
     };
     assert!(!return_to_first(&mut cluster));

@@ -7,7 +7,6 @@ use k8s_openapi::api::apps::v1::Deployment;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::foreign_fields::ForeignFields;
 use crate::{
     client::Client,
     error::{CliError, CliResult, ErrorContext},
@@ -190,19 +189,7 @@ impl<'a> ReleaseFollower<'a> {
             let (project, namespace) = (&self.project, &self.namespace);
             format!(", or return to release {} with `copepod rollback {project} -n {namespace}`", target.origin())
         });
-        let hint = format!("{} {state}; apply a fix{}", self.title(), way.unwrap_or_default());
-        if release.status.rolled_out_at.is_some() { self.foreign_fields_first(release, hint).await } else { hint }
-    }
-
-    /// Neither a rollback nor a fix of the manifests removes those, so the other hint would lead in a circle.
-    async fn foreign_fields_first(&self, release: &Release, hint: String) -> String {
-        let failed = release.status.failure.as_ref().map(|failure| failure.object.as_str());
-        let found = ForeignFields::of(self.client, release, failed).await;
-        let Some(ForeignFields { label, managers, removal }) = found.first() else { return hint };
-        format!(
-            "the pods of {label} keep fields that were set outside a release, by {managers}; if those are the cause, \
-             remove them with `{removal}`, and apply again; otherwise: {hint}"
-        )
+        format!("{} {state}; apply a fix{}", self.title(), way.unwrap_or_default())
     }
 
     async fn history(&self) -> ReleaseHistory {
@@ -221,7 +208,7 @@ impl<'a> ReleaseFollower<'a> {
         let again = format!("{again} again to try again");
         if release.status.phase == ReleasePhase::RolledBack {
             let error = CliError::new(format!("{what}\n{}", self.outcome_of_rollback().await));
-            return error.hint(self.foreign_fields_first(release, again).await);
+            return error.hint(again);
         }
         if release.status.rolled_out_at.is_some() {
             return CliError::new(what).hint(self.way_back(release).await);

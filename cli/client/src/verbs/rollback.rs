@@ -13,13 +13,13 @@ use crate::{
     client::{Client, rest_mapper::other_kinds},
     error::{CliError, CliResult},
     flags::duration,
-    output::{list, say, text},
+    output::{list, plain, say, text},
     projects,
-    releases::{self, follow::ReleaseFollower, foreign_fields::ForeignFields},
+    releases::{self, follow::ReleaseFollower},
     server_limits::APPLY_PATH,
     streams::terminal,
     targets::label_of,
-    transactions::{MANAGER, forecast, refused_release, result_lines, volumes::DeletedVolumes},
+    transactions::{MANAGER, forecast, print_warnings, refused_release, result_lines, volumes::DeletedVolumes},
 };
 
 #[derive(Args)]
@@ -69,12 +69,9 @@ pub async fn run(args: RollbackArgs, client: &Client, namespace: &str) -> CliRes
         print_plan(client, &history, target, &answer, &txn(true)).await;
     }
     warn_of_losses(client, &history, &answer).await?;
-    for ForeignFields { label, managers, .. } in ForeignFields::of(client, target, None).await {
-        eprintln!(
-            "warning: the pods of {label} keep fields that were set outside a release, by {managers}, unless release {} \
-             sets them too; `copepod history {label} -n {namespace}` lists the changes",
-            target.origin()
-        );
+    print_warnings(list(&answer["results"]), &[]);
+    for warning in list(&answer["release"]["warnings"]) {
+        eprintln!("warning: {}", plain(text(warning)));
     }
     if !args.dry_run {
         if !args.yes && std::io::stdin().is_terminal() && !terminal::confirm(client.cluster().await, "roll back?")? {
@@ -103,12 +100,6 @@ fn target<'a>(history: &'a ReleaseHistory, project: &str, wanted: Option<u64>) -
         return history
             .get(number)
             .ok_or_else(|| CliError::new(format!("{project} has no release {number}")).hint(choose));
-    }
-    // Nobody knows whether that change is what should go, or was a part of the way back.
-    if let Some(live) = history.live().filter(|live| !live.status.changed.is_empty() && history.migrating().is_none()) {
-        let why =
-            format!("{} changed since release {}, without a release", live.status.changed.join(", "), live.spec.number);
-        return Err(CliError::new(why).hint(choose));
     }
     history.rollback_target().ok_or_else(|| match history.live() {
         Some(live) => {
@@ -151,6 +142,9 @@ async fn print_plan(client: &Client, history: &ReleaseHistory, target: &Release,
     let spec = &target.spec;
     let commit = if spec.commit.is_empty() { String::new() } else { format!(" (commit {})", spec.commit) };
     say!("back to release {} of {}{commit}; data stays as it is, and no migration runs", target.origin(), spec.project);
+    if let Some(live) = history.live().filter(|live| !live.status.changed.is_empty()) {
+        say!("manual changes to {} would be reverted", live.status.changed.join(", "));
+    }
     if let Some(migrating) = history.migrating() {
         say!("release {} would be cancelled, and its migration stopped", migrating.spec.number);
     }

@@ -6,7 +6,7 @@ use copepod_access::AccessRequest;
 use copepod_api::{
     ClusterLevel, Key, Request, Status, StatusResult, Timestamp, User,
     json::set_field,
-    releases::{NOT_RECORDED, RELEASE_CONFLICT, RELEASES, ReleaseCause, ReleaseOrder},
+    releases::{NOT_RECORDED, RELEASE_CONFLICT, RELEASES, ReleaseOrder},
     request::refusals::{TXN_TOO_LARGE, failed_request, split_refusals},
 };
 use copepod_releases::{ReleaseDraft, ReleaseStart};
@@ -37,7 +37,7 @@ pub fn draft(
         Some(_) if !requests.is_empty() => Err(Status::bad_request("objects: must be empty for a rollback")),
         Some(number) => {
             let history = copepod_releases::history(view, &order.namespace, &order.project);
-            ReleaseDraft::of_rollback(view, history, number, user, ReleaseCause::Rollback)
+            ReleaseDraft::of_rollback(view, &history, number, user)
         }
     }
 }
@@ -63,6 +63,7 @@ pub async fn start(
         changed.extend((result["change"] != "unchanged").then(|| key.clone()));
     }
     let project = draft.project().to_owned();
+    let warnings = draft.warnings.clone();
     let view: View = authorizer.view().clone();
     let plan = move || {
         let mut start = match draft.start(&view, &changed, Timestamp::now()) {
@@ -84,7 +85,7 @@ pub async fn start(
     if !is_dry_run && !requests.is_empty() {
         write::submit(&*front.store, requests).await.map_err(|refusal| explain(&refusal, n_writes))?;
     }
-    Ok(json!({"name": format!("{project}-{number}"), "number": number, "isNew": is_new}))
+    Ok(json!({"name": format!("{project}-{number}"), "number": number, "isNew": is_new, "warnings": warnings}))
 }
 
 /// The indexes are not those of the client's objects.

@@ -32,9 +32,13 @@ impl ControllerFixture {
     }
 
     fn crash(&mut self, image: &str, reason: &str) {
+        self.restart(image, reason, 3, 1);
+    }
+
+    fn restart(&mut self, image: &str, reason: &str, code: i32, n_restarts: i32) {
         let state = json!({"running": {"startedAt": copepod_api::time::rfc3339(self.now)}});
-        let last = json!({"terminated": {"exitCode": 3, "reason": reason}});
-        self.report(image, json!({"name": "c", "restartCount": 1, "state": state, "lastState": last}));
+        let last = json!({"terminated": {"exitCode": code, "reason": reason}});
+        self.report(image, json!({"name": "c", "restartCount": n_restarts, "state": state, "lastState": last}));
     }
 
     fn progress(&self) -> String {
@@ -99,22 +103,28 @@ fn a_release_that_crashes_gets_no_traffic_and_stays_rolled_back() {
 }
 
 #[test]
-fn a_crash_after_the_rollout_counts_while_the_release_is_watched() {
-    for (words, wait, reason, runs) in [
-        ("2", 60, "Error", "timed:1"),
-        ("2 recreate", 60, "OOMKilled", "timed:1"),
-        ("2", 60, "ContainerStatusUnknown", "timed:2"),
-        ("2", WATCH_SECONDS, "Error", "timed:2"),
+fn after_the_rollout_only_repeated_crashes_count_while_the_release_is_watched() {
+    for (words, wait, reason, code, n_restarts, runs) in [
+        ("2", 60, "Error", 3, 3, "timed:1"),
+        ("2", 60, "Error", 3, 1, "timed:2"),
+        ("2", 60, "Completed", 0, 9, "timed:2"),
+        ("2 recreate", 60, "OOMKilled", 137, 3, "timed:1"),
+        ("2", 60, "ContainerStatusUnknown", 3, 3, "timed:2"),
+        ("2", WATCH_SECONDS, "Error", 3, 3, "timed:2"),
     ] {
         let mut world = guarded(words);
         world.release(WEB, "timed:2");
         world.pass(10);
         assert_eq!(world.summary_of("pods"), "2 × pod of timed:2");
         world.wait(wait.into());
-        world.crash("timed:2", reason);
+        world.restart("timed:2", reason, code, n_restarts);
         assert!(world.summary_of("pods").contains(runs), "at once");
         world.pass(10);
-        assert_eq!(world.summary_of("pods"), format!("2 × pod of {runs}"), "{words} {wait} {reason}");
+        assert_eq!(
+            world.summary_of("pods"),
+            format!("2 × pod of {runs}"),
+            "{words} {wait} {reason} {code} {n_restarts}"
+        );
     }
 }
 
@@ -135,7 +145,7 @@ fn a_node_that_restarts_fails_no_release() {
     let after_return = runs_after(|world| {
         let now = copepod_api::time::rfc3339(world.now);
         world.edit("nodes n1", |node| node["status"]["conditions"][0]["lastTransitionTime"] = json!(now));
-        world.crash("timed:2", "Error");
+        world.restart("timed:2", "Error", 3, 3);
     });
     assert_eq!(after_return, "pod of timed:2");
 }

@@ -16,7 +16,7 @@ use copepod_api::{
     rollouts::WATCH_SECONDS,
 };
 use copepod_releases::{
-    ReleaseDraft, STOPPED_MIGRATION, drift, records,
+    STOPPED_MIGRATION, drift, records,
     writes::{self, ReleaseWriter},
 };
 use copepod_store::{View, WatchEvent};
@@ -169,7 +169,7 @@ impl Project<'_> {
         self.stop(release, &self.in_phase(release, ReleasePhase::Failed, message))
     }
 
-    /// After a failed migration: puts back what the live release has of the objects that were applied for it.
+    /// Reverts the objects that were changed for a migration that has failed.
     fn revert_steps(&self, failed: &Release) -> Option<Vec<Request>> {
         let view = self.view;
         let status = &failed.status;
@@ -177,24 +177,10 @@ impl Project<'_> {
             return None;
         }
         let live = self.history.live()?;
-        let namespace = &failed.metadata.namespace;
-        let applied =
-            self.history.after_live().flat_map(|it| it.spec.objects.iter().filter(|object| !it.holds_back(object)));
-        let applied: BTreeSet<Key> = applied.filter(|it| it.step.is_some()).map(|it| it.key(namespace)).collect();
-        let is_reverted = |key: Key| {
-            let is_left = key.resource == JOBS || copepod_releases::holds_data(&key.resource);
-            !is_left && applied.contains(&key) && view.object(&key).is_some()
-        };
-        let revert = || {
-            let mut content = copepod_releases::content(view, failed)?;
-            content.options.force = true;
-            let writer = ReleaseWriter { view, namespace, spec: &live.spec, content: &content };
-            let members = live.spec.objects.iter().zip(copepod_releases::content(view, live)?.manifests);
-            let members = members.filter(|(object, _)| is_reverted(object.key(namespace)));
-            let requests: Vec<Request> = members.map(|(object, manifest)| writer.apply(object, &manifest)).collect();
-            writes::check_permissions(view, &requests).map(|()| requests)
-        };
-        Some(match revert() {
+        let reverts = copepod_releases::revert_steps(view, failed, live)
+            .and_then(|requests| writes::check_permissions(view, &requests).map(|()| requests));
+
+        Some(match reverts {
             // The record goes first: this is no change that the user has made, and no undo of theirs is about it.
             Ok(requests) => {
                 [self.report(failed, &ReleaseStatus { reverted: true, ..status.clone() }), requests].concat()
@@ -245,22 +231,17 @@ impl Project<'_> {
     }
 
     fn roll_back(&self, live: &Release, failed: ReleaseStatus) -> Vec<Request> {
-        let is_good = |it: &&Release| {
-            it.spec.number < live.spec.number && it.status.phase == ReleasePhase::Succeeded && !it.is_undone()
-        };
-        let may_go_back = live.spec.cause != ReleaseCause::AutomaticRollback && failed.changed.is_empty();
-        let Some(good) = self.history.all().iter().find(is_good).filter(|_| may_go_back) else {
+        let mut earlier = self.history.all().iter().filter(|it| it.spec.number < live.spec.number);
+        let has_worked = earlier.clone().any(|it| it.status.phase == ReleasePhase::Succeeded && !it.is_undone());
+        let previous = earlier.find(|it| it.status.rolled_out_at.is_some() && !it.is_undone());
+        let may_go_back = has_worked && live.spec.cause != ReleaseCause::AutomaticRollback && failed.changed.is_empty();
+        let Some(previous) = previous.filter(|_| may_go_back) else {
             return if live.status.phase == ReleasePhase::Failed { Vec::new() } else { self.report(live, &failed) };
         };
-        let start = || {
-            let view = self.view;
-            let cause = ReleaseCause::AutomaticRollback;
-            let user = copepod_releases::content(view, live)?.user;
-            let draft = ReleaseDraft::of_rollback(view, self.history.clone(), good.spec.number, &user, cause)?;
-            let start = draft.start(view, &BTreeSet::from([live.key()]), self.now)?;
-            writes::check_permissions(view, &start.writes).map(|()| start)
-        };
-        match start() {
+
+        let start = copepod_releases::revert_rollout(self.view, self.history, live, previous, self.now)
+            .and_then(|start| writes::check_permissions(self.view, &start.writes).map(|()| start));
+        match start {
             Ok(start) => {
                 let status = ReleaseStatus { phase: ReleasePhase::RolledBack, since: Some(self.now), ..failed };
                 let mut requests = self.report(live, &status);

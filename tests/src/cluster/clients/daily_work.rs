@@ -76,7 +76,7 @@ fn a_member_of_one_namespace_needs_no_kubectl() {
 
     a_patch_says_whether_it_has_changed_anything(&ada);
     a_finalizer_is_removed_as_why_advises(&ada);
-    a_rollback_names_what_a_patch_has_added(&ada);
+    a_rollback_removes_what_a_patch_has_added(&ada);
     no_undo_is_advised_for_an_apply_that_has_changed_nothing(&ada);
     logs_are_merged(&ada);
     own_commands_do_not_fail_an_apply(&ada);
@@ -112,22 +112,20 @@ fn a_finalizer_is_removed_as_why_advises(ada: &Member) {
     assert_eq!(ada.ok("get configmap/held --ignore-not-found"), "");
 }
 
-fn a_rollback_names_what_a_patch_has_added(ada: &Member) {
+fn a_rollback_removes_what_a_patch_has_added(ada: &Member) {
     let file = ada.cluster.directory().join("compose.yaml");
     let service = json!({"image": BUSYBOX, "command": ["-c", "sleep 999"], "stop_grace_period": "0s"});
     fs::write(&file, json!({"name": "hotfix", "services": {"api": service}}).to_string()).unwrap();
     ada.ok(&format!("apply -f {} --wait", file.display()));
     let variable = json!({"name": "api", "env": [{"name": "DEBUG", "value": "1"}]});
     ada.ok(&format!("patch deployment/api -p {}", json!({"spec": {"template": {"spec": {"containers": [variable]}}}})));
-    let rollback = || text(&ada.run("rollback hotfix --to 1 --yes --no-wait"));
-    assert!(text(&ada.run("rollback hotfix --to 1 --dry-run")).contains("outside a release"));
-    assert!(rollback().contains("keep fields that were set outside a release"));
+    ada.cluster.until("the edit is noticed", || ada.ok("releases hotfix").contains("Changed"));
+    assert!(ada.ok("rollback hotfix --yes").contains("manual changes to deployment/api would be reverted"));
+    assert!(!ada.ok("get deployment/api -o json").contains("DEBUG"));
 
     ada.ok("patch deployment/api -p {\"metadata\":{\"labels\":{\"tried\":\"yes\"}}}");
     ada.ok("run api -- -c true");
     assert!(ada.ok("undo last --yes").contains("deployment.apps/api would be changed"));
-    ada.ok(r#"patch deployment/api --type json -p [{"op":"remove","path":"/spec/template/spec/containers/0/env"}]"#);
-    assert!(!rollback().contains("outside a release"));
     ada.ok(&format!("delete -f {}", file.display()));
 }
 

@@ -178,7 +178,11 @@ fn ten_bad_releases_cost_no_request_and_a_late_crash_goes_back() {
         ("memory", memory, "ran out of memory"),
         ("hangs", json!({"command": ["sleep", "3600"]}), "was not ready for 20 s"),
         ("no-room", json!({"resources": {"requests": {"cpu": "999"}}}), "progressDeadlineSeconds"),
-        ("late", json!({"env": then("until test -e /tmp/crash; do sleep 0.1; done; exit 5")}), "exited with code 5"),
+        (
+            "late",
+            json!({"env": then("until test -e /dev/shm/crash; do sleep 0.1; done; exit 5")}),
+            "exited with code 5",
+        ),
     ];
     let cluster = LabCluster::up(1, 1);
     let node = cluster.node_address("n1");
@@ -201,7 +205,8 @@ fn ten_bad_releases_cost_no_request_and_a_late_crash_goes_back() {
     release("new");
     cluster.ok(&["rollout", "status", "deployment/late"]);
     cluster.until("only the new pod is left", || cluster.pods("late").len() == 1 && serves(late, "new"));
-    cluster.try_run(&["exec", "deployment/late", "--", "touch", "/tmp/crash"]);
+    // The file outlives the container, so it crashes again after each restart.
+    cluster.try_run(&["exec", "deployment/late", "--", "touch", "/dev/shm/crash"]);
     let crashed = Instant::now();
     cluster.until("the old version serves again", || serves(late, "old"));
     let outage = crashed.elapsed();
@@ -232,7 +237,7 @@ fn the_plans_and_hints_after_a_failed_release_are_true() {
     write("one", "true");
     cluster.ok(&apply);
 
-    // An apply leaves this field, and a rollback without a number is refused.
+    // An apply leaves this field, and a rollback removes it.
     let broken = json!({"spec": {"template": {"spec": {"containers": [{"name": "app", "command": ["false"]}]}}}});
     cluster.ok(&["patch", "deployment/app", "-p", &broken.to_string()]);
     let said = cluster.fails(&apply);
@@ -245,13 +250,11 @@ fn the_plans_and_hints_after_a_failed_release_are_true() {
 
     write("two", "true");
     let said = cluster.fails(&apply);
-    let cure = said.split('`').find_map(|it| it.strip_prefix("copepod patch ")).unwrap_or_else(|| panic!("{said}"));
+    assert!(said.contains("return to release 1 with `copepod rollback shop -n default`"), "{said}");
     let printed = |arguments: &[&str]| String::from_utf8(cluster.try_run(arguments).stdout).unwrap();
     cluster.until("the release fails", || printed(&["alerts"]).contains("ReleaseFailed"));
-    assert!(without_waiting().contains("warning: release 3 of shop has failed"));
-    cluster.ok(&["patch"].into_iter().chain(cure.split(' ').map(|word| word.trim_matches('\''))).collect::<Vec<_>>());
-    cluster.until("the pod runs", || cluster.try_run(&["rollout", "status", "deployment/app"]).status.success());
-    cluster.until("the edit is noticed", || printed(&["why", "release/shop-3"]).contains("make a new release"));
+    assert!(without_waiting().contains("warning: release 2 of shop has failed"));
+    cluster.ok(&["rollback", "shop"]);
     cluster.ok(&apply);
     cluster.until("the alert ends", || !cluster.ok(&["alerts"]).contains("ReleaseFailed"));
 

@@ -11,7 +11,7 @@ use copepod_api::{
     },
     pod::status,
     pushed_images,
-    releases::{Release, ReleaseFailure, ReleasedObject},
+    releases::{Release, ReleaseFailure, ReleasePhase, ReleasedObject},
     resource::{DAEMON_SETS, DEPLOYMENTS, JOBS, NODES, PODS, REPLICA_SETS, STATEFUL_SETS},
     rollouts::{
         AUTO_ROLLBACK, FAILED_CONTAINER, FAILURE, REVISION,
@@ -123,6 +123,8 @@ struct Workload<'a> {
     label: String,
     /// When it got its template at the latest.
     applied_at: Option<Timestamp>,
+    /// Whether its release has succeeded. From then on, only repeated crashes are a failure.
+    is_live: bool,
     now: Timestamp,
 }
 
@@ -130,7 +132,14 @@ impl<'a> Workload<'a> {
     fn find(view: &'a View, release: &Release, member: &ReleasedObject, now: Timestamp) -> Result<Self, Progress> {
         let label = member.label();
         match view.object(&member.key(&release.metadata.namespace)).filter(|it| !it.meta.is_terminating()) {
-            Some(object) => Ok(Workload { view, object, label, applied_at: release.metadata.creation_timestamp, now }),
+            Some(object) => Ok(Workload {
+                view,
+                object,
+                label,
+                applied_at: release.metadata.creation_timestamp,
+                is_live: release.status.phase == ReleasePhase::Succeeded,
+                now,
+            }),
             None => Err(Progress::Fails {
                 message: format!("{label} was deleted"),
                 failure: ReleaseFailure { object: label, ..ReleaseFailure::default() },
@@ -188,7 +197,14 @@ impl<'a> Workload<'a> {
         }
         let created = object.meta.creation_timestamp.unwrap_or(self.now);
         let is_old = time::end_of_wait(created, MISSING_SECONDS, self.now) <= self.now;
-        Some((format!("pod {name} {delay}"), is_old && delay.needs_a_change()))
+
+        // A worker may exit with 0 regularly, in order to be restarted.
+        let is_failure = if crashing_container(pod).is_some() {
+            failed_container(pod).is_some() || !self.is_live && Some(created) >= self.applied_at
+        } else {
+            !self.is_live
+        };
+        Some((format!("pod {name} {delay}"), is_old && is_failure && delay.needs_a_change()))
     }
 
     fn migration(&self) -> Progress {
@@ -236,7 +252,7 @@ impl<'a> Workload<'a> {
             let (pod, container) = failed.unwrap_or_default();
             let why = marks.and_then(|marks| marks.get(FAILURE)).unwrap_or(&delay.why);
             let has_gone_back = failure.is_some_and(RolloutFailure::is_rollback);
-            return self.fails(why, self.place(pod, container), has_gone_back || asks_for_rollback);
+            return self.fails(why, self.place(pod, container), has_gone_back || asks_for_rollback && !self.is_live);
         }
         let pods = self.unready_pods();
         let obstacles = pods.iter().filter_map(|(object, pod)| Some((self.obstacle(object, pod)?, object, pod)));

@@ -18,6 +18,9 @@ const MISSING_SECONDS: i64 = 10;
 /// The exit code after SIGKILL.
 const KILLED: i32 = 137;
 
+/// How often a container must have exited before its crash fails a completed rollout.
+const REPEATED_EXITS: i32 = 3;
+
 /// The length of a node's message in an annotation and a condition.
 const MESSAGE_MAX: usize = 300;
 
@@ -37,6 +40,8 @@ impl fmt::Display for PodFault {
 pub struct PodInspection<'a> {
     pub view: &'a View,
     pub max_unready: Option<u32>,
+    /// Whether the rollout of the set is complete. From then on, only repeated crashes are faults.
+    pub is_complete: bool,
     pub now: Timestamp,
 }
 
@@ -87,6 +92,10 @@ impl PodInspection<'_> {
         let created = object.meta.creation_timestamp.unwrap_or(self.now);
         let changed = pods::condition(&pod, "Ready").and_then(|ready| time::timestamp(&ready.last_transition_time));
         let fault = |container: &ContainerStatus, is_init: bool| {
+            if self.is_complete && !keeps_crashing(container) {
+                return None;
+            }
+
             let unready = || {
                 let started = time::timestamp(&container.state.as_ref()?.running.as_ref()?.started_at);
                 let seconds = self.max_unready.filter(|_| !container.ready && !is_init)?;
@@ -105,6 +114,13 @@ impl PodInspection<'_> {
 
 fn ends(container: &ContainerStatus) -> Vec<&ContainerStateTerminated> {
     [&container.state, &container.last_state].into_iter().flatten().filter_map(|it| it.terminated.as_ref()).collect()
+}
+
+/// Returns whether a container has exited repeatedly. Its status has at most the last two exit codes, and neither may be 0.
+fn keeps_crashing(container: &ContainerStatus) -> bool {
+    let is_running = container.state.as_ref().is_some_and(|state| state.running.is_some());
+    let n_exits = container.restart_count.saturating_add((!is_running).into());
+    n_exits >= REPEATED_EXITS && ends(container).iter().all(|end| end.exit_code != 0)
 }
 
 fn crash(container: &ContainerStatus, is_init: bool) -> Option<String> {

@@ -66,7 +66,7 @@ impl DeploymentRollout<'_> {
             );
         };
         let max_unready = annotations.get(MAX_UNREADY).and_then(|seconds| seconds.parse().ok());
-        let pods = PodInspection { view, max_unready, now };
+        let pods = PodInspection { view, max_unready, is_complete: false, now };
         let has_failed = self.new_set().is_some_and(|set| set.annotations.contains_key(FAILURE));
         if !has_failed {
             let old = &self.sets[fallback];
@@ -76,7 +76,12 @@ impl DeploymentRollout<'_> {
                 return;
             }
             let Some(new) = self.new.filter(|new| self.sets[*new].is_watched(now) && !self.is_paused()) else { return };
-            let fault = pods.first_fault(plan, self.sets[new].uid());
+            let is_complete = self.sets[new].annotations.contains_key(COMPLETED_AT);
+            let fault = PodInspection { is_complete, ..pods }.first_fault(plan, self.sets[new].uid());
+            if is_complete && fault.is_none() {
+                return;
+            }
+
             let Some(cause) = fault.as_ref().map(PodFault::to_string).or_else(|| self.missed_deadline()) else {
                 return;
             };

@@ -1,0 +1,118 @@
+//! Reverts a failed release: only the objects that it changed, to their state just before it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use copepod_api::{
+    Key, Request, Status, StatusResult, Timestamp, group_version,
+    json::{self, at, text_at},
+    releases::{Release, ReleaseCause, ReleaseHistory, ReleaseSpec, ReleasedObject, content::ReleaseContent},
+};
+use copepod_store::View;
+use serde_json::Value;
+
+use crate::{
+    ReleaseDraft, ReleaseStart, changes,
+    draft::member,
+    is_restorable,
+    ownership::ProjectMarks,
+    rollback,
+    steps::Member,
+    writes::{ReleaseWriter, target},
+};
+
+/// Reverts the steps that a release applied before its migration failed. Objects that these steps created stay.
+pub fn revert_steps(view: &View, failed: &Release, live: &Release) -> StatusResult<Vec<Request>> {
+    let mut content = crate::content(view, failed)?;
+    content.options = rollback::options(content.options, live);
+
+    let applied = changes::applied_keys(failed);
+    let mut restored = Reversal::of(view, failed, &content, live)?.restored;
+    restored.retain(|key, _| applied.contains(key) && view.object(key).is_some());
+
+    let spec = ReleaseSpec { cause: ReleaseCause::AutomaticRollback, ..failed.spec.clone() };
+    let writer = ReleaseWriter { view, namespace: &failed.metadata.namespace, spec: &spec, content: &content };
+    Ok(restored.values().map(|(object, manifest)| writer.apply(object, manifest)).collect())
+}
+
+/// Starts the automatic rollback of a release that was rolled out. `previous` was live before it.
+pub fn revert_rollout(
+    view: &View,
+    history: &ReleaseHistory,
+    failed: &Release,
+    previous: &Release,
+    now: Timestamp,
+) -> StatusResult<ReleaseStart> {
+    let namespace = &failed.metadata.namespace;
+    let content = crate::content(view, failed)?;
+    let Reversal { restored, created } = Reversal::of(view, failed, &content, previous)?;
+    if restored.is_empty() && created.is_empty() {
+        return Err(Status::new(409, "Conflict", "it changed nothing that a rollback restores"));
+    }
+
+    // The new record describes the project after the reversal, so that a later rollback to it restores just that.
+    let mut record = crate::content(view, previous)?;
+    let keys = failed.spec.objects.iter().map(|object| object.key(namespace));
+    let mut unchanged: BTreeMap<Key, Member> =
+        keys.zip(failed.spec.objects.iter().cloned().zip(content.manifests)).collect();
+    unchanged.retain(|key, _| is_restorable(&key.resource) && !restored.contains_key(key) && !created.contains(key));
+
+    let mut members = Vec::new();
+    for (object, released) in previous.spec.objects.iter().zip(std::mem::take(&mut record.manifests)) {
+        let key = object.key(namespace);
+        if !is_restorable(&key.resource) {
+            members.push((ReleasedObject { step: None, ..object.clone() }, released));
+        } else if let Some((restored, mut manifest)) = restored.get(&key).cloned() {
+            if let Some(spec) = manifest.get_mut("spec") {
+                json::copy_field(spec, "replicas", at(&released, "spec"));
+            }
+            members.push((ReleasedObject { predates: object.predates, step: Some(0), ..restored }, manifest));
+        } else {
+            members.extend(unchanged.remove(&key));
+        }
+    }
+    members.extend(unchanged.into_values());
+
+    record.user = content.user;
+    let cause = ReleaseCause::AutomaticRollback;
+    let draft = ReleaseDraft::restoring(view, history.clone(), previous, cause, record, members, &created)?;
+
+    let writer = draft.writer(view);
+    let applies = restored.values().map(|(object, manifest)| writer.apply(object, manifest));
+    let writes = applies.chain(writer.deletions()).collect();
+    Ok(ReleaseStart { writes, ..draft.start(view, &BTreeSet::from([failed.key()]), now)? })
+}
+
+/// The changes of a release to objects that its project still owns.
+#[derive(Default)]
+struct Reversal {
+    restored: BTreeMap<Key, Member>,
+    created: BTreeSet<Key>,
+}
+
+impl Reversal {
+    fn of(view: &View, failed: &Release, content: &ReleaseContent, previous: &Release) -> StatusResult<Reversal> {
+        let marks = ProjectMarks::new(&failed.spec.project, &content.manifests);
+
+        let mut reversal = Reversal::default();
+        for (key, before) in changes::read(view, failed, content, previous)? {
+            if marks.is_taken(view, &key) {
+                continue;
+            }
+
+            let Some(manifest) = before else {
+                reversal.created.insert(key);
+                continue;
+            };
+            if is_restorable(&key.resource) {
+                reversal.restored.insert(key.clone(), restoring_member(key, manifest));
+            }
+        }
+        Ok(reversal)
+    }
+}
+
+fn restoring_member(key: Key, mut manifest: Value) -> Member {
+    rollback::remove_precondition(&mut manifest);
+    let target = target(key, &group_version(text_at(&manifest, "apiVersion")).version);
+    member(&target, manifest)
+}

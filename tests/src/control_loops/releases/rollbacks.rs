@@ -1,0 +1,259 @@
+//! What rollbacks and changes of variables restore, and what they leave alone.
+
+use copepod_api::{
+    json::at,
+    k8s_openapi::api::core::v1::{Secret, Service},
+    releases::APPLY_SET,
+};
+
+use super::*;
+
+/// A guarded web server with its settings, and other objects.
+fn site(version: u32, others: &[Request]) -> Vec<Request> {
+    let settings = apply::<ConfigMap>("settings", json!({"data": {"v": version.to_string()}}));
+    [&[settings, deployment("web", &format!("shop:{version}"), "")], others].concat()
+}
+
+fn edited(mut request: Request, edit: impl FnOnce(&mut Value)) -> Request {
+    let RequestAction::Patch { patch: Patch::Apply(manifest) } = &mut request.action else { panic!("not an apply") };
+    edit(manifest);
+    request
+}
+
+fn worker(replicas: Option<u32>) -> Request {
+    edited(deployment("worker", "worker:1", ""), |it| it["spec"]["replicas"] = json!(replicas))
+}
+
+fn order() -> ReleaseOrder {
+    ReleaseOrder { namespace: "default".into(), project: "shop".into(), ..ReleaseOrder::default() }
+}
+
+impl Cluster {
+    /// Returns null if the object or the field is missing.
+    fn field_of<T: TypedResource>(&self, name: &str, path: &str) -> Value {
+        self.view.get::<T>("default", name).map(|it| at(&it.object().to_value(), path).clone()).unwrap_or_default()
+    }
+
+    fn set_variable(&mut self, requests: Vec<Request>) {
+        let order = ReleaseOrder { note: "set A".into(), ..order() };
+        assert!(self.begin(ReleaseDraft::of_apply(&self.view, order, requests).unwrap()).unwrap());
+    }
+
+    fn hot_fix(&mut self, name: &str, container: &Value) {
+        let patch = Patch::Strategic(json!({"spec": {"template": {"spec": {"containers": [container]}}}}));
+        let mut request = Request::of::<Deployment>(&ada(), "default", name, "", RequestAction::Patch { patch });
+        request.options.field_manager = "kubectl-set".to_owned();
+        self.submit(&[request]);
+        self.wait(2);
+        self.wait(2);
+    }
+
+    fn web_keeps_exiting(&mut self, code: i32) {
+        let container = json!({
+            "name": "c", "image": "", "imageID": "", "ready": false, "restartCount": 3,
+            "state": {"waiting": {"reason": "CrashLoopBackOff"}}, "lastState": {"terminated": {"exitCode": code}},
+        });
+        let unready = json!([{"type": "Ready", "status": "False"}]);
+        self.set_pod_status("web", "", json!({"conditions": unready, "containerStatuses": [container]}));
+    }
+}
+
+#[test]
+fn a_variable_keeps_the_scale_unless_it_is_the_number_of_replicas() {
+    let mut cluster = cluster();
+    cluster.release(site(1, &[worker(Some(2))])).unwrap();
+    cluster.scale("worker", 0);
+
+    for (version, in_file, expected) in [(2, 2, 0), (3, 2, 0), (4, 3, 3)] {
+        cluster.set_variable(site(version, &[worker(Some(in_file))]));
+        assert_eq!(cluster.field_of::<Deployment>("worker", "spec.replicas"), expected, "release {version}");
+    }
+}
+
+#[test]
+fn a_variable_keeps_a_scale_that_was_set_during_its_migration() {
+    let requests = |version| [&project(version, 1)[..4], &[worker(Some(2))]].concat();
+    let mut cluster = cluster();
+    cluster.release(requests(1)).unwrap();
+    cluster.migration_exits(0);
+
+    cluster.set_variable(requests(2));
+    cluster.scale("worker", 0);
+    cluster.migration_exits(0);
+    assert_eq!(cluster.versions(), "db=1 web=2 settings=2");
+}
+
+#[test]
+fn a_rollback_keeps_the_scale_and_an_apply_resets_it() {
+    for (first, current) in [(Some(1), 0), (Some(1), 2), (None, 2), (None, 3)] {
+        let mut cluster = cluster();
+        cluster.release(site(1, &[worker(first)])).unwrap();
+        cluster.release(site(2, &[worker(Some(2))])).unwrap();
+        cluster.scale("worker", current);
+
+        cluster.roll_back();
+        assert_eq!(cluster.field_of::<Deployment>("worker", "spec.replicas"), current, "{first:?}");
+
+        cluster.release(site(1, &[worker(Some(1))])).unwrap();
+        assert_eq!(cluster.field_of::<Deployment>("worker", "spec.replicas"), 1);
+    }
+}
+
+#[test]
+fn a_rollback_after_a_hot_fix_restores_the_live_release_exactly() {
+    let mut cluster = cluster();
+    for version in [1, 2] {
+        cluster.release(site(version, &[deployment("db", "db:1", "")])).unwrap();
+    }
+    let restart = json!({"metadata": {"annotations": {"kubectl.kubernetes.io/restartedAt": "now"}}});
+    cluster.patch::<Deployment>("db", json!({"spec": {"template": restart}}));
+    let templates = |cluster: &Cluster| ["web", "db"].map(|it| cluster.field_of::<Deployment>(it, "spec.template"));
+    let released = templates(&cluster);
+
+    cluster.patch::<ConfigMap>("settings", json!({"data": {"added": "yes"}}));
+    cluster.hot_fix("web", &json!({"name": "c", "image": "shop:fix", "env": [{"name": "MODE", "value": "debug"}]}));
+    cluster.roll_back();
+    assert_eq!(templates(&cluster), released);
+    assert_eq!(cluster.field_of::<ConfigMap>("settings", "data"), json!({"v": "2"}));
+
+    cluster.roll_back();
+    assert_eq!(cluster.versions(), "db=1 web=1 settings=1");
+}
+
+#[test]
+fn objects_that_another_project_has_taken_are_not_restored_deleted_or_carried_along() {
+    let by_label = |project: &str| json!({"labels": {PROJECT_LABEL: project}});
+    let by_set = |project: &str| json!({"annotations": {APPLY_SET: format!("default:{project}")}});
+
+    for (ours, theirs) in [(by_label("shop"), by_label("infra")), (by_set("shop"), by_set("infra"))] {
+        let owned = |name: &str, image: &str, metadata: &Value| {
+            edited(deployment(name, image, ""), |it| {
+                it["metadata"] = metadata.clone();
+                it["metadata"]["name"] = json!(name);
+            })
+        };
+        let taken = || {
+            let mut cluster = cluster();
+            cluster.release(site(1, &[owned("db", "db:15", &ours)])).unwrap();
+            cluster.release(site(2, &[owned("cache", "cache:1", &ours)])).unwrap();
+            cluster.submit(&[owned("db", "db:17", &theirs), owned("cache", "cache:2", &theirs)]);
+            cluster.wait(2);
+            cluster
+        };
+
+        let mut cluster = taken();
+        cluster.roll_back();
+        assert_eq!(cluster.versions(), "cache=2 db=17 web=1 settings=1");
+
+        let mut cluster = taken();
+        cluster.release(site(3, &[])).unwrap();
+        assert_eq!(cluster.history().live().unwrap().spec.objects.len(), 2);
+    }
+}
+
+#[test]
+fn no_rollback_deletes_the_indirect_owner_of_a_claim() {
+    for roll_back in [Cluster::roll_back, |cluster: &mut Cluster| cluster.web_keeps_exiting(1)] {
+        let mut cluster = cluster();
+        cluster.release(site(1, &[])).unwrap();
+        cluster.release(site(2, &[deployment("db", "db:1", ""), worker(None)])).unwrap();
+
+        let pod = cluster.view.objects(&PODS, None).find(|it| it.key.name().starts_with("db-")).unwrap();
+        let owner = json!({"apiVersion": "v1", "kind": "Pod", "name": pod.key.name(), "uid": pod.meta.uid});
+        let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
+        let claim = json!({"metadata": {"ownerReferences": [owner]}, "spec": spec});
+        cluster.submit(&[apply::<PersistentVolumeClaim>("data", claim)]);
+
+        roll_back(&mut cluster);
+        assert_eq!(cluster.versions(), "db=1 web=1 settings=1");
+        assert_eq!(cluster.view.count(&PERSISTENT_VOLUME_CLAIMS), 1);
+    }
+}
+
+#[test]
+fn an_automatic_rollback_reverts_only_the_changes_of_the_release_to_their_previous_values() {
+    let secret = |name: &str, value: &str| apply::<Secret>(name, json!({"stringData": {"key": value}}));
+    let service = apply::<Service>("web", json!({"spec": {"ports": [{"port": 80, "targetPort": 8080}]}}));
+    let mut cluster = cluster();
+    let others =
+        [secret("db", "leaked"), secret("api", "1"), service.clone(), deployment("db", "db:1", ""), worker(None)];
+    cluster.release(site(1, &others)).unwrap();
+
+    cluster.submit(&[secret("db", "rotated"), secret("api", "2")]);
+    cluster.patch::<Service>("web", json!({"spec": {"ports": [{"port": 80, "targetPort": 9090}]}}));
+    cluster.hot_fix("db", &json!({"name": "c", "image": "db:fix"}));
+    cluster.hot_fix("web", &json!({"name": "c", "image": "shop:fix", "args": ["debug"]}));
+    let state = |cluster: &Cluster| {
+        let secrets = ["db", "api"].map(|name| cluster.field_of::<Secret>(name, "data"));
+        (secrets, cluster.field_of::<Service>("web", "spec"), cluster.field_of::<Deployment>("web", "spec"))
+    };
+    let before = state(&cluster);
+
+    let prune = Request::delete::<Deployment>(&ada(), "default", "worker", Default::default());
+    cluster.release(site(2, &[secret("db", "rotated"), secret("api", "3"), service, prune])).unwrap();
+    assert_eq!(cluster.versions(), "db=fix web=2 settings=2");
+
+    cluster.web_keeps_exiting(1);
+    assert_eq!(cluster.phases(), [ReleasePhase::Succeeded, ReleasePhase::RolledBack, ReleasePhase::Succeeded]);
+    assert_eq!(cluster.versions(), "db=fix web=fix worker=1 settings=1");
+    assert_eq!(state(&cluster), before);
+
+    cluster.roll_back();
+    assert_eq!(state(&cluster), before, "the rollback that ends the alert keeps these values");
+}
+
+#[test]
+fn a_release_without_a_record_of_its_changes_is_reverted_by_its_manifests() {
+    let mut cluster = cluster();
+    cluster.release(site(1, &[deployment("db", "db:1", "")])).unwrap();
+    cluster.hot_fix("db", &json!({"name": "c", "image": "db:fix"}));
+    cluster.release(site(2, &[worker(None)])).unwrap();
+
+    let release = cluster.history().live().unwrap().clone();
+    let mut content = copepod_releases::content(&cluster.view, &release).unwrap();
+    content.changes = None;
+    let mut secret = content.to_secrets("").unwrap().remove(0);
+    let name = &release.spec.content[0];
+    secret["metadata"]["name"] = json!(name);
+    cluster.submit(&[Request::delete::<Secret>(&Cluster::admin(), "default", name, Default::default())]);
+    cluster.create::<Secret>("default", secret);
+
+    cluster.web_keeps_exiting(1);
+    assert_eq!(cluster.versions(), "db=fix web=1 settings=1");
+}
+
+#[test]
+fn a_failed_migration_restores_the_hot_fix_of_its_database() {
+    let mut cluster = running();
+    cluster.hot_fix("db", &json!({"name": "c", "image": "db:fix"}));
+
+    cluster.release(project(2, 2)).unwrap();
+    cluster.migration_exits(1);
+    assert_eq!(cluster.versions(), "db=fix web=1 worker=1 settings=1");
+}
+
+#[test]
+fn a_new_service_that_exits_with_0_does_not_fail_a_live_release() {
+    for (code, phase) in [(0, ReleasePhase::Succeeded), (1, ReleasePhase::RolledBack)] {
+        let mut cluster = cluster();
+        cluster.release(vec![deployment("db", "db:1", "")]).unwrap();
+        cluster.release(site(2, &[])).unwrap();
+        cluster.wait(30);
+
+        cluster.web_keeps_exiting(code);
+        assert_eq!(cluster.phases()[1], phase);
+    }
+}
+
+#[test]
+fn a_changed_compose_text_is_stored_and_another_checkout_is_no_change() {
+    let mut cluster = cluster();
+    for (directory, text, is_new) in [("/a", "${OLD}\n", true), ("/b", "${OLD}\r\n", false), ("/b", "${NEW}\n", true)] {
+        let source = json!({"directory": directory, "files": [[format!("{directory}/compose.yaml"), text]]});
+        let draft = ReleaseDraft::of_apply(&cluster.view, ReleaseOrder { source, ..order() }, site(1, &[]));
+        assert_eq!(cluster.begin(draft.unwrap()).unwrap(), is_new, "{directory} {text}");
+    }
+
+    let stored = copepod_releases::content(&cluster.view, cluster.history().live().unwrap()).unwrap();
+    assert_eq!(stored.source["files"][0][1], "${NEW}\n");
+}
