@@ -18,7 +18,7 @@ use crate::{
         recording::ProjectRecording,
         sources::ManifestSources,
         stored_project::{StoredProject, read_variables},
-        variables::{edit::VariableEdit, judgement::RunningVariables, stored::StoredVariables},
+        variables::{edit::VariableEdit, stored::StoredVariables},
     },
     releases,
     server_limits::APPLY_PATH,
@@ -158,7 +158,7 @@ async fn only_store(
 ) -> CliResult<Value> {
     let StoredProject { namespace, name, .. } = stored;
     let (live, _) = compose::live_objects(client, namespace).await?;
-    let is_running = stored.live().is_some() || !RunningVariables::new(BTreeMap::new(), name, &live).is_empty();
+    let is_running = stored.is_deployed(&live);
 
     let mut objects = Vec::new();
     for secret in stored.variables.to_secrets(name) {
@@ -180,7 +180,7 @@ async fn only_store(
     }
 
     warnings.push(format!(
-        "project {name} does not run in namespace {namespace}; the variables take effect at the next apply"
+        "project {name} has no live release in namespace {namespace}; the variables take effect at the next apply"
     ));
     set_field(&mut answer, ["warnings"], json!(warnings));
     Ok(answer)
@@ -208,9 +208,6 @@ async fn submit(
     crate::secret_fields::hide_in_answer(&mut answer, &manifests);
 
     warnings.extend(variables.warnings);
-    for service in &variables.unreached {
-        warnings.push(format!("service {service} keeps its old values, because it was not part of the last apply"));
-    }
     set_field(&mut answer, ["variables"], json!(variables.changes));
     set_field(&mut answer, ["unreached"], json!(variables.unreached));
     set_field(&mut answer, ["warnings"], json!(warnings));

@@ -18,6 +18,7 @@ use super::{
         stored::{DOT_ENV, StoredVariables, VariableValues},
     },
 };
+use crate::os;
 
 /// A variable with one of these words in its name is never meant to be empty by accident.
 const SECRET_WORDS: [&str; 5] = ["SECRET", "PASSWORD", "PASS", "TOKEN", "KEY"];
@@ -143,13 +144,17 @@ impl<'a> ProjectHost<'a> {
         let is_replaced = path.ends_with(DOT_ENV) || self.variables.files.values.contains_key(&self.stored_name(path));
         let flags = &self.recording.borrow().env_file_flags;
 
-        !is_replaced
-            || self.variables.is_empty()
-            || flags.iter().any(|it| Path::new(it).file_name() == path.file_name())
+        !is_replaced || self.variables.is_empty() || flags.iter().any(|it| is_same_file(Path::new(it), path))
     }
 
     /// Returns the text of a local env file without the names that it may not add.
-    fn admit(&self, path: &Path, usage: EnvFileUse, text: String, running: &RunningVariables) -> String {
+    fn admit(
+        &self,
+        path: &Path,
+        usage: EnvFileUse,
+        text: String,
+        running: &RunningVariables,
+    ) -> Result<String, String> {
         let key = self.recording.borrow().key(path);
         let stored = match usage {
             EnvFileUse::Service => self.stored_variables(path),
@@ -164,7 +169,7 @@ impl<'a> ProjectHost<'a> {
             }
         }
         if self.may_add_names(path) {
-            return text;
+            return Ok(text);
         }
 
         let released: VariableValues = env_file_entries(self.released_text(&key).unwrap_or("")).into_iter().collect();
@@ -183,11 +188,21 @@ impl<'a> ProjectHost<'a> {
                 || !name.chars().all(|it| it.is_ascii_alphanumeric() || "_.-[]".contains(it))
         });
         if new.is_empty() {
-            return text;
+            return Ok(text);
         }
 
         new.iter().for_each(|(name, _)| self.note_ignored(&key, IgnoredBecause::NewName, name));
-        kept.into_iter().map(|(_, lines)| lines).collect()
+        let text: String = kept.into_iter().map(|(_, lines)| lines).collect();
+
+        let (admitted, _) = read_env_file(&key, &text, &|name| self.machine.variable(name)).unwrap_or_default();
+        for (name, value) in admitted {
+            if !stored.contains_key(&name) && local.get(&name).is_some_and(|complete| *complete != value) {
+                return Err(format!(
+                    "{name} in {key} refers to a name that a local file cannot add; pass the file with --env-file"
+                ));
+            }
+        }
+        Ok(text)
     }
 
     fn earlier_value(&self, name: &str) -> Option<String> {
@@ -253,7 +268,7 @@ impl ComposeHost for ProjectHost<'_> {
     fn env_file(&self, path: &Path, usage: EnvFileUse) -> Result<Option<String>, String> {
         let key = self.recording.borrow().key(path);
         let text = match (self.machine.env_file(path, usage)?, self.purpose) {
-            (Some(text), HostPurpose::Apply(running)) => self.admit(path, usage, text, running),
+            (Some(text), HostPurpose::Apply(running)) => self.admit(path, usage, text, running)?,
             (Some(text), _) => text,
             (None, _) if usage == EnvFileUse::Interpolation => return Ok(None),
             (None, HostPurpose::Names) => String::new(),
@@ -295,6 +310,13 @@ impl ComposeHost for ProjectHost<'_> {
         let key = recording.key(path);
         recording.trees.insert(key, tree);
         files
+    }
+}
+
+fn is_same_file(one: &Path, other: &Path) -> bool {
+    match (os::canonical(one), os::canonical(other)) {
+        (Ok(one), Ok(other)) => one == other,
+        _ => one == other,
     }
 }
 

@@ -19,6 +19,7 @@ use super::{
     sources::{self, ManifestText},
     stored_project::StoredProject,
     variables::{
+        containers::containers,
         edit::{EditedProject, VariableEdit},
         judgement::{RunningVariables, judge},
         report::{EditedVariables, VariableReport},
@@ -177,6 +178,16 @@ impl ProjectInput {
                 with_notes(errors.iter().map(|error| CliError::new(error.to_string())).collect(), &warnings)
             })?;
             report.warnings.extend(host.warnings());
+
+            let objects: Vec<Value> = converted.objects.iter().map(|it| it.object.clone()).collect();
+            let next = containers(&self.stored.name, &objects);
+            report.add_secret_changes(&self.stored.released_containers, &next);
+            report.add_manual_overrides(
+                &self.stored,
+                &containers(&self.stored.name, live),
+                &next,
+                self.edited.as_ref(),
+            );
             Ok((converted, host.into_recording(), report))
         })
     }

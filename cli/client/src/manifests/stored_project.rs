@@ -3,8 +3,15 @@
 use copepod_api::releases::{Release, ReleaseHistory};
 use k8s_openapi::api::core::v1::Secret;
 use serde::Deserialize;
+use serde_json::Value;
 
-use super::{recording::ProjectRecording, variables::stored::StoredVariables};
+use super::{
+    recording::ProjectRecording,
+    variables::{
+        containers::{ContainersByService, containers},
+        stored::StoredVariables,
+    },
+};
 use crate::{
     client::Client,
     error::{CliResult, ErrorContext},
@@ -22,6 +29,7 @@ pub struct StoredProject {
     pub variables: StoredVariables,
     /// The variables that the live release was made with.
     pub released_variables: StoredVariables,
+    pub released_containers: ContainersByService,
     pub recording: Option<ProjectRecording>,
     pub requires_secret_variables: bool,
 }
@@ -41,6 +49,7 @@ impl StoredProject {
         {
             project.recording = Option::deserialize(&content.source).context("the source of the live release")?;
             project.released_variables = StoredVariables::from_objects(name, &content.manifests)?;
+            project.released_containers = containers(name, &content.manifests);
         }
 
         let names = StoredVariables::secret_names(name);
@@ -54,6 +63,14 @@ impl StoredProject {
 
     pub fn live(&self) -> Option<&Release> {
         self.history.as_ref()?.live()
+    }
+
+    /// Returns whether the project was deployed. The `objects` that a failed first release has left do not count.
+    pub fn is_deployed(&self, objects: &[Value]) -> bool {
+        match &self.history {
+            Some(history) if !history.all().is_empty() => history.live().is_some(),
+            _ => containers(&self.name, objects).values().any(|container| container.workload.is_some()),
+        }
     }
 
     /// Returns a `copepod env` command for this project, for a message.

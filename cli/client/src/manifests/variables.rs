@@ -4,6 +4,7 @@
 //! sources. A check for each source misses their combinations. So `judgement` ignores how a value was fetched, and
 //! compares what each service has with what it would get. `stored` is what the cluster keeps, and `edit` changes that.
 
+pub mod containers;
 pub mod edit;
 pub mod judgement;
 pub mod report;

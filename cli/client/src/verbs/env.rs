@@ -144,7 +144,7 @@ async fn change(client: &Client, namespace: &str, args: &EnvChangeArgs, edit: &V
     let unreached: Vec<&str> = list(&answer["unreached"]).iter().map(text).collect();
     if !unreached.is_empty() {
         return Err(CliError::new(format!("the change does not reach {}", unreached.join(", ")))
-            .hint("run `copepod apply` with the files and profiles of all running services"));
+            .hint("the warnings above say what to do for each service"));
     }
     Ok(())
 }

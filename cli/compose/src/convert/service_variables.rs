@@ -1,14 +1,20 @@
 //! Reports what variables and env files do to each service, so that a client can compare two versions of a project.
 
-use std::{collections::BTreeMap, path::Path};
+use std::{cell::RefCell, collections::BTreeMap, path::Path};
 
 use serde_json::json;
 
 use super::{dns_label, enabled_services, environment};
-use crate::{Checked, ComposeHost, ComposeMessage, ComposeProject, load, tree::YamlNode, with_slashes};
+use crate::{
+    Checked, ComposeHost, ComposeMessage, ComposeProject, EnvFileUse, env_file_entries, load, read_env_file,
+    tree::YamlNode, with_slashes,
+};
 
 /// The variables of each enabled service, by the name of its container.
 pub type VariablesByService = BTreeMap<String, ServiceVariables>;
+
+/// The variables that each variable of `.env` is built from, with their values.
+type IndirectReferences = BTreeMap<String, BTreeMap<String, Option<String>>>;
 
 #[derive(Clone, Default)]
 pub struct ServiceVariables {
@@ -43,6 +49,7 @@ pub fn service_variables(
     host: &dyn ComposeHost,
 ) -> Result<VariablesByService, ComposeMessage> {
     let model = load::load(project, host)?;
+    let indirect = indirect_references(project, &model.root, host)?;
 
     let mut all = BTreeMap::new();
     for service in enabled_services(&model)? {
@@ -57,6 +64,10 @@ pub fn service_variables(
                 "build" if !project.builds => (),
                 key => variables.add_references(key, setting),
             }
+        }
+
+        for setting in variables.settings.values_mut() {
+            add_indirect(&mut setting.references, &indirect, host);
         }
         all.insert(dns_label(&service.key), variables);
     }
@@ -74,6 +85,49 @@ pub fn env_file_key(directory: &Path, file: &Path) -> String {
         }
     }
     with_slashes(file)
+}
+
+/// Finds the references within `.env`, or within the files that replace it.
+fn indirect_references(
+    project: &ComposeProject,
+    root: &YamlNode,
+    host: &dyn ComposeHost,
+) -> Checked<IndirectReferences> {
+    let usual = [project.directory.join(".env")];
+    let paths = if project.env_files.is_empty() { &usual[..] } else { &project.env_files[..] };
+
+    let mut values: BTreeMap<String, String> = BTreeMap::new();
+    let mut indirect = IndirectReferences::new();
+    for path in paths {
+        let text = load::read_named(root, path, false, Some(EnvFileUse::Interpolation), host)?;
+        for (variable, lines) in env_file_entries(&text) {
+            let references = RefCell::new(BTreeMap::new());
+            let (entry, _) = read_env_file(&with_slashes(path), &lines, &|name| {
+                let value = host.variable(name).or_else(|| values.get(name).cloned());
+                references.borrow_mut().insert(name.to_owned(), value.clone());
+                value
+            })?;
+            values.extend(entry);
+
+            let mut references = references.into_inner();
+            add_indirect(&mut references, &indirect, host);
+            indirect.insert(variable, references);
+        }
+    }
+    Ok(indirect)
+}
+
+fn add_indirect(
+    references: &mut BTreeMap<String, Option<String>>,
+    indirect: &IndirectReferences,
+    host: &dyn ComposeHost,
+) {
+    // A line of `.env` has no effect if the shell or the cluster sets its variable.
+    let from_file = references.keys().filter(|name| host.variable(name).is_none());
+    let found: Vec<_> = from_file.filter_map(|name| indirect.get(name)).flatten().collect();
+    for (name, value) in found {
+        references.entry(name.clone()).or_insert_with(|| value.clone());
+    }
 }
 
 impl ServiceVariables {

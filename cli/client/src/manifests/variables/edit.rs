@@ -83,7 +83,10 @@ impl EditedProject<'_> {
                 let scope = files.scopes.entry(name.clone()).or_insert(everywhere);
                 scope.remove(&file);
                 if kept != value && (!scope.is_empty() || self.recording.used.contains(name)) {
-                    warnings.push(format!("variable {name} is set only for {file}, and keeps its value elsewhere"));
+                    warnings.push(format!(
+                        "variable {name} is set only for {file}, and keeps its value elsewhere; `copepod env set \
+                         {name}=VALUE` changes it for all services"
+                    ));
                 }
             }
             files.values.entry(file.clone()).or_default().insert(name.clone(), value.clone());

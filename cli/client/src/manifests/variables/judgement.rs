@@ -2,14 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use copepod_api::{
-    compose::{PROJECT_LABEL, pod_template},
-    json::list,
-};
 use copepod_compose::{ResolvedSetting, ServiceVariables, SettingPlace, VariablesByService};
 use serde_json::Value;
 
-use super::stored::{StoredVariables, VariableValues, decode, find_secret};
+use super::{
+    containers::containers,
+    stored::{StoredVariables, VariableValues},
+};
 
 /// The variables that a project runs with.
 #[derive(Default)]
@@ -18,6 +17,8 @@ pub struct RunningVariables {
     pub released: VariablesByService,
     /// The other running services, of which only the Secret is known.
     pub unrecorded: BTreeMap<String, VariableValues>,
+    /// The unrecorded services other than Jobs. A Job runs again only in an apply, which gives it the stored variables.
+    pub long_running: BTreeSet<String>,
 }
 
 /// The result of [`judge`]. It contains no values.
@@ -107,17 +108,13 @@ impl VariableJudgement {
 impl RunningVariables {
     /// Adds the project's other services, which `live` has, to those of the live release.
     pub fn new(released: VariablesByService, project: &str, live: &[Value]) -> RunningVariables {
-        let own = live.iter().filter(|object| object["metadata"]["labels"][PROJECT_LABEL] == project);
+        let mut others = containers(project, live);
+        others.retain(|service, _| !released.contains_key(service));
 
-        let mut unrecorded = BTreeMap::new();
-        for container in own.flat_map(|object| list(&pod_template(object)["spec"]["containers"])) {
-            let Some(service) = container["name"].as_str().filter(|name| !released.contains_key(*name)) else {
-                continue;
-            };
-            let secret = container["envFrom"][0]["secretRef"]["name"].as_str().and_then(|name| find_secret(live, name));
-            unrecorded.insert(service.to_owned(), secret.and_then(|secret| decode(secret).ok()).unwrap_or_default());
-        }
-        RunningVariables { released, unrecorded }
+        let long_running =
+            others.iter().filter(|(_, it)| it.workload.is_some()).map(|(name, _)| name.clone()).collect();
+        let unrecorded = others.into_iter().map(|(service, container)| (service, container.secret)).collect();
+        RunningVariables { released, unrecorded, long_running }
     }
 
     pub fn is_empty(&self) -> bool {
@@ -174,7 +171,7 @@ fn changes(old: &ServiceVariables, new: &ServiceVariables) -> BTreeMap<String, V
     changes
 }
 
-fn compare(old: Option<&str>, new: Option<&str>) -> Option<VariableChange> {
+pub fn compare(old: Option<&str>, new: Option<&str>) -> Option<VariableChange> {
     match (old, new) {
         _ if old == new => None,
         (None, _) => Some(VariableChange::Added),

@@ -4,7 +4,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::judgement::{RunningVariables, VariableJudgement};
+use super::{
+    containers::ContainersByService,
+    judgement::{RunningVariables, VariableJudgement, compare},
+};
 use crate::{
     error::{CliError, CliResult},
     manifests::{recording::ProjectRecording, stored_project::StoredProject},
@@ -18,8 +21,9 @@ pub struct VariableReport {
     /// A line for each service whose variables change.
     pub changes: Vec<String>,
     pub warnings: Vec<String>,
-    /// The running services that keep the old value of an edited variable, because the release does not have them.
+    /// The running services that keep the old value of an edited variable. A warning explains each.
     pub unreached: Vec<String>,
+    judgement: VariableJudgement,
 }
 
 impl VariableReport {
@@ -42,7 +46,7 @@ impl VariableReport {
 
         // These may be for a build, for another profile, or for another variable.
         judgement.unused.retain(|name| !read.used.contains(name));
-        Ok(VariableReport::of(&judgement))
+        Ok(VariableReport::of(judgement))
     }
 
     /// Reports on `copepod env set` or `unset`.
@@ -64,18 +68,75 @@ impl VariableReport {
         let has_effect = !judgement.changes.is_empty();
         judgement.unused.retain(|name| edited.contains_key(name) && !(has_effect && read.used.contains(name)));
 
-        let mut report = VariableReport::of(&judgement);
-        for (service, secret) in &running.unrecorded {
+        let mut report = VariableReport::of(judgement);
+        for (service, secret) in running.unrecorded.iter().filter(|(name, _)| running.long_running.contains(*name)) {
             let mut values = edited.iter().filter_map(|(name, new)| Some((name, secret.get(name)?, new)));
             let shared = &project.released_variables.values;
             if values.any(|(name, old, new)| new.as_ref() != Some(old) && shared.get(name).is_none_or(|it| it == old)) {
                 report.unreached.push(service.clone());
+                report.warnings.push(format!(
+                    "service {service} keeps its old values, because it was not part of the last apply; run `copepod \
+                     apply` with its files and profile"
+                ));
             }
         }
         Ok(report)
     }
 
-    fn of(judgement: &VariableJudgement) -> VariableReport {
+    /// Adds the changes that only the Secrets show. A client of 0.3.0 ignores stored env files, so its release differs
+    /// from what this client makes of the same source.
+    pub fn add_secret_changes(&mut self, released: &ContainersByService, next: &ContainersByService) {
+        for (service, new) in next {
+            let Some(old) = released.get(service) else { continue };
+
+            let names = old.secret.keys().chain(new.secret.keys());
+            for name in names.filter(|name| !old.env.contains_key(*name) && !new.env.contains_key(*name)) {
+                let change =
+                    compare(old.secret.get(name).map(String::as_str), new.secret.get(name).map(String::as_str));
+                if let Some(change) = change {
+                    self.judgement.changes.entry(service.clone()).or_default().insert(name.clone(), change);
+                }
+            }
+        }
+        self.changes = self.judgement.change_lines();
+    }
+
+    /// Reports the entries that a manual edit has added to `env`, and that hide a value of the service's Secret.
+    pub fn add_manual_overrides(
+        &mut self,
+        project: &StoredProject,
+        live: &ContainersByService,
+        next: &ContainersByService,
+        edited: Option<&EditedVariables>,
+    ) {
+        for (service, running) in live {
+            let Some(workload) = &running.workload else { continue };
+            let Some((old, new)) = project.released_containers.get(service).zip(next.get(service)) else { continue };
+
+            for (name, value) in &running.env {
+                let is_manual = !old.env.contains_key(name) && !new.env.contains_key(name);
+                let is_in_secret = old.secret.contains_key(name) || new.secret.contains_key(name);
+                if !is_manual || !is_in_secret {
+                    continue;
+                }
+
+                self.warnings.push(format!(
+                    "a manual edit overrides {name} in service {service}; `kubectl set env {workload} {name}- -n {}` \
+                     removes that edit",
+                    project.namespace
+                ));
+
+                let wanted = new.secret.get(name);
+                let is_edited = edited.is_some_and(|it| it.contains_key(name) || old.secret.get(name) != wanted);
+                let has_wanted_value = wanted.is_some() && value.as_ref() == wanted;
+                if is_edited && !has_wanted_value && !self.unreached.contains(service) {
+                    self.unreached.push(service.clone());
+                }
+            }
+        }
+    }
+
+    fn of(judgement: VariableJudgement) -> VariableReport {
         let mut report = VariableReport { changes: judgement.change_lines(), ..Default::default() };
         if !judgement.unused.is_empty() {
             report.warnings.push(format!(
@@ -84,7 +145,7 @@ impl VariableReport {
                 join(&judgement.unused, ", ")
             ));
         }
-        report
+        VariableReport { judgement, ..report }
     }
 }
 

@@ -2,10 +2,12 @@
 
 use std::{collections::BTreeSet, path::Path};
 
+use copepod_api::releases::{Release, ReleaseHistory};
 use copepod_compose::read_env_file;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::{
+    containers::containers,
     edit::VariableEdit,
     stored::{StoredVariables, decode, find_secret},
 };
@@ -83,8 +85,9 @@ impl TeamProject {
         self.objects.extend(input.stored.variables.to_secrets("shop"));
         self.stored.variables = StoredVariables::from_objects("shop", &self.objects).unwrap();
         self.stored.released_variables = self.stored.variables.clone();
+        self.stored.released_containers = containers("shop", &self.objects);
         self.stored.recording = Some(recording);
-        Ok([report.changes, report.warnings].concat().join("\n"))
+        Ok([report.changes, report.warnings, report.unreached].concat().join("\n"))
     }
 
     fn secret_of(&self, service: &str) -> String {
@@ -182,7 +185,10 @@ fn a_local_dot_env_adds_no_name_without_the_flag() {
     assert_eq!(team.secret_of("web"), "KEY=real");
     assert_eq!(team.apply(DOT_ENV_WEB, &[]).unwrap(), "");
 
-    team.apply(DOT_ENV_WEB, &[laptop, ("--env-file", ".env")]).unwrap();
+    team.apply(DOT_ENV_WEB, &[laptop, ("prod/.env", ""), ("--env-file", "/shop/prod/.env")]).unwrap();
+    assert_eq!(team.secret_of("web"), "KEY=real");
+
+    team.apply(DOT_ENV_WEB, &[laptop, ("--env-file", "/shop/.env")]).unwrap();
     assert_eq!(team.secret_of("web"), "KEY=real MODE=debug");
 }
 
@@ -277,4 +283,79 @@ fn a_password_is_never_empty_by_accident_and_unused_values_stay_local() {
     team.env("DB_PASSWORD=two").unwrap();
     assert_eq!(team.secret_of("web"), "URL=db://two");
     assert_has(team.env("DB_PASSWORD").unwrap_err(), "still needs DB_PASSWORD");
+}
+
+#[test]
+fn a_value_that_dot_env_refers_to_is_not_lost() {
+    let mut team = TeamProject::new();
+    let file = "web: {image: web, environment: [URL]}";
+    let dot_env = (".env", "LOGIN=app:$PASS\nURL=db://$LOGIN");
+    team.apply(file, &[dot_env, ("shell", "PASS=real")]).unwrap();
+
+    assert_has(team.apply(file, &[dot_env]).unwrap_err(), "the running release has PASS (web)");
+    team.apply(file, &[dot_env, ("shell", "URL=other")]).unwrap();
+}
+
+#[test]
+fn an_ignored_name_does_not_truncate_another_value() {
+    let mut team = TeamProject::new();
+    team.apply(DOT_ENV_WEB, &[(".env", "URL=db://real")]).unwrap();
+    team.env("OTHER=1").unwrap();
+
+    let error = team.apply(DOT_ENV_WEB, &[(".env", "HOST=real\nURL=db://$HOST")]).unwrap_err();
+    assert!(error.contains("URL in .env refers to") && error.contains("--env-file"), "{error}");
+}
+
+#[test]
+fn a_service_outside_the_release_is_unreached_unless_it_is_a_job() {
+    for (kind, is_unreached) in [("Deployment", true), ("Job", false)] {
+        let mut team = TeamProject::new();
+        team.env("KEY=old").unwrap();
+        team.apply("seed: {image: seed, env_file: .env}", &[]).unwrap();
+        let mut left = std::mem::take(&mut team.objects);
+        left.iter_mut().find(|it| it["kind"] == "Deployment").unwrap()["kind"] = kind.into();
+
+        team.apply(DOT_ENV_WEB, &[]).unwrap();
+        team.objects.extend(left);
+        assert_eq!(team.env("KEY=new").unwrap().contains("seed"), is_unreached, "{kind}");
+    }
+}
+
+#[test]
+fn a_project_whose_first_release_never_rolled_out_is_not_deployed() {
+    let mut team = TeamProject::new();
+    team.apply("db: {image: db}", &[]).unwrap();
+    assert!(team.stored.is_deployed(&team.objects));
+
+    team.stored.history = Some(ReleaseHistory::new(vec![Release::default()]));
+    assert!(!team.stored.is_deployed(&team.objects));
+}
+
+#[test]
+fn a_manual_edit_that_hides_a_variable_is_reported() {
+    for (word, is_unreached) in [("KEY=new", true), ("KEY", true), ("KEY=hot", false), ("OTHER=1", false)] {
+        let mut team = TeamProject::new();
+        team.apply(DOT_ENV_WEB, &[(".env", "KEY=old")]).unwrap();
+        let deployment = team.objects.iter_mut().find(|it| it["kind"] == "Deployment").unwrap();
+        deployment["spec"]["template"]["spec"]["containers"][0]["env"] = json!([{"name": "KEY", "value": "hot"}]);
+
+        let printed = team.env(word).unwrap();
+        assert_eq!(printed.ends_with("\nweb"), is_unreached, "{word}: {printed}");
+        assert_has(printed, "a manual edit overrides KEY in service web");
+    }
+}
+
+#[test]
+fn changes_are_listed_after_an_apply_that_ignored_the_stored_files() {
+    let mut team = TeamProject::new();
+    let stale = [("web.env", ""), ("db.env", "PASS=old")];
+    team.apply(TWO_FILES, &stale).unwrap();
+    team.store("db.env", "PASS=new").unwrap();
+
+    let stored = std::mem::take(&mut team.stored.variables);
+    team.apply(TWO_FILES, &stale).unwrap();
+    team.stored.released_variables = stored.clone();
+    team.stored.variables = stored;
+
+    assert_has(team.env("G=1").unwrap(), "variables of db: added G; changed PASS");
 }
