@@ -15,7 +15,7 @@ use crate::{
     draft::member,
     is_restorable,
     ownership::ProjectMarks,
-    rollback,
+    rollback, snapshot,
     steps::Member,
     writes::{ReleaseWriter, target},
 };
@@ -26,7 +26,7 @@ pub fn revert_steps(view: &View, failed: &Release, live: &Release) -> StatusResu
     content.options = rollback::options(content.options, live);
 
     let applied = changes::applied_keys(failed);
-    let mut restored = Reversal::of(view, failed, &content, live)?.restored;
+    let mut restored = Reversal::of(view, failed, &content, changes::read(view, failed, &content, live)?).restored;
     restored.retain(|key, _| applied.contains(key) && view.object(key).is_some());
 
     let spec = ReleaseSpec { cause: ReleaseCause::AutomaticRollback, ..failed.spec.clone() };
@@ -34,7 +34,8 @@ pub fn revert_steps(view: &View, failed: &Release, live: &Release) -> StatusResu
     Ok(restored.values().map(|(object, manifest)| writer.apply(object, manifest)).collect())
 }
 
-/// Starts the automatic rollback of a release that was rolled out. `previous` was live before it.
+/// Starts the automatic rollback of a release that was rolled out. The releases between it and `previous` never had an
+/// outcome, and are reverted with it.
 pub fn revert_rollout(
     view: &View,
     history: &ReleaseHistory,
@@ -44,17 +45,37 @@ pub fn revert_rollout(
 ) -> StatusResult<ReleaseStart> {
     let namespace = &failed.metadata.namespace;
     let content = crate::content(view, failed)?;
-    let Reversal { restored, created } = Reversal::of(view, failed, &content, previous)?;
+
+    // The releases are ordered from newest to oldest, so the oldest state of each object wins.
+    let numbers = previous.spec.number..=failed.spec.number;
+    let chain = history.all().iter().filter(|it| numbers.contains(&it.spec.number));
+    let chain = chain.filter(|it| it.status.rolled_out_at.is_some() && !it.is_undone());
+    let mut changes = BTreeMap::new();
+    for (release, before) in chain.clone().zip(chain.skip(1)) {
+        changes.extend(changes::read(view, release, &crate::content(view, release)?, before)?);
+    }
+
+    let Reversal { restored, created } = Reversal::of(view, failed, &content, changes);
     if restored.is_empty() && created.is_empty() {
         return Err(Status::new(409, "Conflict", "it changed nothing that a rollback restores"));
     }
 
     // The new record describes the project after the reversal, so that a later rollback to it restores just that.
     let mut record = crate::content(view, previous)?;
+    let marks = ProjectMarks::new(&failed.spec.project, &content.manifests);
     let keys = failed.spec.objects.iter().map(|object| object.key(namespace));
     let mut unchanged: BTreeMap<Key, Member> =
         keys.zip(failed.spec.objects.iter().cloned().zip(content.manifests)).collect();
     unchanged.retain(|key, _| is_restorable(&key.resource) && !restored.contains_key(key) && !created.contains(key));
+    unchanged.retain(|key, _| !marks.is_taken(view, key));
+
+    // An object that the release only carried along may have been edited since its manifest was applied.
+    for (key, (object, manifest)) in &mut unchanged {
+        if let Some(current) = view.object(key).filter(|_| object.step.is_none()) {
+            *manifest = snapshot::take(current, manifest);
+            object.images = restoring_member(key.clone(), manifest.clone()).0.images;
+        }
+    }
 
     let mut members = Vec::new();
     for (object, released) in previous.spec.objects.iter().zip(std::mem::take(&mut record.manifests)) {
@@ -90,11 +111,11 @@ struct Reversal {
 }
 
 impl Reversal {
-    fn of(view: &View, failed: &Release, content: &ReleaseContent, previous: &Release) -> StatusResult<Reversal> {
+    fn of(view: &View, failed: &Release, content: &ReleaseContent, changes: BTreeMap<Key, Option<Value>>) -> Reversal {
         let marks = ProjectMarks::new(&failed.spec.project, &content.manifests);
 
         let mut reversal = Reversal::default();
-        for (key, before) in changes::read(view, failed, content, previous)? {
+        for (key, before) in changes {
             if marks.is_taken(view, &key) {
                 continue;
             }
@@ -107,7 +128,7 @@ impl Reversal {
                 reversal.restored.insert(key.clone(), restoring_member(key, manifest));
             }
         }
-        Ok(reversal)
+        reversal
     }
 }
 

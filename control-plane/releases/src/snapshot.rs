@@ -31,6 +31,10 @@ pub fn take(object: &Object, next: &Value) -> Value {
     let live = object.to_value();
     let resource = &object.key.resource;
 
+    // A deleted object loses its edited fields too, and may be invalid without them.
+    let complete_spec = json!({"spec": at(&live, "spec")});
+    let next = if next.is_null() { &complete_spec } else { next };
+
     let mut fields = applied_fields(&live).cloned().unwrap_or_default();
     for entry in list_at(&live, "metadata.managedFields") {
         if text_at(entry, "manager") == CLIENT_SIDE_MANAGER {

@@ -73,6 +73,11 @@ pub async fn run(args: RollbackArgs, client: &Client, namespace: &str) -> CliRes
     for warning in list(&answer["release"]["warnings"]) {
         eprintln!("warning: {}", plain(text(warning)));
     }
+    if answer["release"].is_object() && answer["release"]["warnings"].is_null() {
+        eprintln!(
+            "warning: this server keeps manually added fields and resets replicas; upgrade it for exact rollbacks"
+        );
+    }
     if !args.dry_run {
         if !args.yes && std::io::stdin().is_terminal() && !terminal::confirm(client.cluster().await, "roll back?")? {
             return Err(CliError::new("nothing was changed"));

@@ -233,7 +233,7 @@ impl Project<'_> {
     fn roll_back(&self, live: &Release, failed: ReleaseStatus) -> Vec<Request> {
         let mut earlier = self.history.all().iter().filter(|it| it.spec.number < live.spec.number);
         let has_worked = earlier.clone().any(|it| it.status.phase == ReleasePhase::Succeeded && !it.is_undone());
-        let previous = earlier.find(|it| it.status.rolled_out_at.is_some() && !it.is_undone());
+        let previous = earlier.find(|it| it.status.rolled_out_at.is_some() && !it.is_undone() && !is_untested(it));
         let may_go_back = has_worked && live.spec.cause != ReleaseCause::AutomaticRollback && failed.changed.is_empty();
         let Some(previous) = previous.filter(|_| may_go_back) else {
             return if live.status.phase == ReleasePhase::Failed { Vec::new() } else { self.report(live, &failed) };
@@ -275,6 +275,12 @@ impl Project<'_> {
         }
         requests
     }
+}
+
+/// Returns whether an apply was replaced before it had an outcome. It may be the cause of the next release's failure.
+fn is_untested(release: &Release) -> bool {
+    release.spec.cause == ReleaseCause::Apply
+        && matches!(release.status.phase, ReleasePhase::Progressing | ReleasePhase::Superseded)
 }
 
 fn not_rolled_back(failed: ReleaseStatus, refusal: &Status) -> ReleaseStatus {

@@ -3,8 +3,10 @@
 //! A server-side apply keeps the fields that other managers have added, such as a variable from `kubectl set env`. After
 //! a rollback, the pods would then differ from those of the release. So these parts are replaced instead of merged.
 
+use std::collections::BTreeSet;
+
 use copepod_api::{
-    Request, Timestamp,
+    Request,
     apply::{self, FieldManager},
     config_copies::PINS,
     json::{self, at, find_mut, has, set_field},
@@ -14,7 +16,7 @@ use copepod_api::{
 use serde_json::Value;
 
 use super::managed_fields;
-use crate::KindEntry;
+use crate::{KindEntry, write_txn::WriteTxn};
 
 /// These annotations of a template are not edits, and removing them would restart its pods.
 const KEPT_ANNOTATIONS: [&str; 2] = [PINS, "kubectl.kubernetes.io/restartedAt"];
@@ -22,7 +24,13 @@ const KEPT_ANNOTATIONS: [&str; 2] = [PINS, "kubectl.kubernetes.io/restartedAt"];
 const DATA_FIELDS: [&str; 3] = ["data", "binaryData", "stringData"];
 
 /// If the request is part of a rollback, removes from the merged template or data what the manifest does not have.
-pub fn remove_additions(entry: &KindEntry, request: &Request, manifest: &Value, merged: &mut Value, now: Timestamp) {
+pub fn remove_additions(
+    txn: &mut WriteTxn<'_>,
+    entry: &KindEntry,
+    request: &Request,
+    manifest: &Value,
+    merged: &mut Value,
+) {
     if !matches!(request.options.purpose, Some(TxnPurpose::Rollback(_))) {
         return;
     }
@@ -38,19 +46,27 @@ pub fn remove_additions(entry: &KindEntry, request: &Request, manifest: &Value, 
         replace_template(merged, &manifest, "spec.template");
     } else if resource == CRON_JOBS && has(&manifest, "spec.schedule") {
         replace_template(merged, &manifest, "spec.jobTemplate.spec.template");
-    } else if [CONFIG_MAPS, SECRETS].contains(&resource) && has_data(&manifest) {
+    } else if [CONFIG_MAPS, SECRETS].contains(&resource) && !data_keys(&manifest).is_empty() {
         for field in DATA_FIELDS {
             json::copy_field(merged, field, &manifest);
+        }
+
+        let removed = Vec::from_iter(&data_keys(&before) - &data_keys(&manifest)).join(", ");
+        if !removed.is_empty() {
+            txn.warn(format!(
+                "{}/{}: the rollback removes the keys {removed}",
+                entry.kind.singular, request.target.name
+            ));
         }
     }
 
     // The removed fields lose their managers.
     let manager = FieldManager { name: ROLLBACK_MANAGER.to_owned(), ..managed_fields::manager(entry, request) };
-    apply::track(entry.schema(), Some(&before), merged, &manager, now);
+    apply::track(entry.schema(), Some(&before), merged, &manager, txn.now);
 }
 
-fn has_data(manifest: &Value) -> bool {
-    DATA_FIELDS.iter().any(|field| json::map_at(manifest, field).next().is_some())
+fn data_keys(object: &Value) -> BTreeSet<&str> {
+    DATA_FIELDS.iter().flat_map(|field| json::map_at(object, field)).map(|(key, _)| key).collect()
 }
 
 fn replace_template(merged: &mut Value, manifest: &Value, path: &str) {

@@ -157,7 +157,7 @@ pub fn server_side_apply(
         }
         _ => apply::apply(entry.schema(), base, &stated, &manager, force, txn.now)?,
     };
-    exact_rollback::remove_additions(entry, request, &stated, &mut merged, txn.now);
+    exact_rollback::remove_additions(txn, entry, request, &stated, &mut merged);
     if entry.is_custom() {
         request_object::check_merged(entry, &mut merged, before)?;
     }

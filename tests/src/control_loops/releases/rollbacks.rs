@@ -179,6 +179,7 @@ fn an_automatic_rollback_reverts_only_the_changes_of_the_release_to_their_previo
         [secret("db", "leaked"), secret("api", "1"), service.clone(), deployment("db", "db:1", ""), worker(None)];
     cluster.release(site(1, &others)).unwrap();
 
+    cluster.scale("worker", 2);
     cluster.submit(&[secret("db", "rotated"), secret("api", "2")]);
     cluster.patch::<Service>("web", json!({"spec": {"ports": [{"port": 80, "targetPort": 9090}]}}));
     cluster.hot_fix("db", &json!({"name": "c", "image": "db:fix"}));
@@ -195,11 +196,25 @@ fn an_automatic_rollback_reverts_only_the_changes_of_the_release_to_their_previo
 
     cluster.web_keeps_exiting(1);
     assert_eq!(cluster.phases(), [ReleasePhase::Succeeded, ReleasePhase::RolledBack, ReleasePhase::Succeeded]);
-    assert_eq!(cluster.versions(), "db=fix web=fix worker=1 settings=1");
+    assert_eq!(cluster.versions(), "db=fix web=fix worker=1 worker=1 settings=1");
     assert_eq!(state(&cluster), before);
 
     cluster.roll_back();
     assert_eq!(state(&cluster), before, "the rollback that ends the alert keeps these values");
+    assert_eq!(cluster.versions(), "db=fix web=fix worker=1 worker=1 settings=1");
+}
+
+#[test]
+fn an_apply_that_had_no_outcome_is_reverted_with_the_next_one() {
+    let stuck = [edited(worker(None), |it| it["spec"]["template"]["spec"]["nodeSelector"] = json!({"no": "node"}))];
+    let mut cluster = cluster();
+    cluster.release(site(1, &[])).unwrap();
+    cluster.release(site(2, &stuck)).unwrap();
+    cluster.release(site(3, &stuck)).unwrap();
+
+    cluster.web_keeps_exiting(1);
+    assert_eq!(cluster.versions(), "web=1 settings=1");
+    assert_eq!(cluster.phases()[1..], [ReleasePhase::Superseded, ReleasePhase::RolledBack, ReleasePhase::Succeeded]);
 }
 
 #[test]
