@@ -27,7 +27,7 @@ use crate::{
 pub struct RollbackArgs {
     /// Compose project or apply set [default: that of the Compose file here, or the namespace's only one]
     project: Option<String>,
-    /// Release to return to [default: the last good one before the newest apply]
+    /// Release to return to [default: the last good one before the newest apply or workload edit]
     #[arg(long, value_name = "NUMBER")]
     to: Option<u64>,
     /// Do not ask for confirmation on a terminal
