@@ -288,6 +288,10 @@ impl<'a> Transactions<'a> {
             let mut release = self.release.borrow_mut();
             match (&answer, &mut *release) {
                 (Err(status), Some(order)) if status.reason() == TXN_TOO_LARGE && !order.source.is_null() => {
+                    eprintln!(
+                        "warning: the project's files are too large to keep for `copepod env set`; move large files \
+                         into an image"
+                    );
                     order.source = Value::Null;
                 }
                 (Err(status), Some(_)) if [TXN_TOO_LARGE, NOT_RECORDED].contains(&status.reason()) => {

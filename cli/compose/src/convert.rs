@@ -3,7 +3,7 @@
 mod binds;
 mod build;
 mod claims;
-mod configuration_hash;
+pub mod configuration_hash;
 mod container;
 mod cron;
 mod dependencies;

@@ -20,6 +20,7 @@ use std::{
 
 use serde_json::Value;
 
+pub use convert::configuration_hash::pending_salt;
 pub use convert::service_variables::{
     ResolvedSetting, ServiceVariables, SettingPlace, VariablesByService, env_file_key, service_variables,
 };

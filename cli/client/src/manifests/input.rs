@@ -101,7 +101,9 @@ impl ManifestInput {
         let scope = namespace.unwrap_or(client.namespace());
         let (mut live, hidden) = self.read_cluster(client, scope).await?;
         // A user who cannot read the existing salts would replace them, and restart the pods, with every apply.
-        self.salt = (!hidden.contains(&"secrets")).then(copepod_identity::random_uuid);
+        if !hidden.contains(&"secrets") {
+            self.salt = Some(self.choose_salt(client, &live).await?);
+        }
         let (mut release, of_images) = self.order_of_project(&mut live).unzip();
         let mut first = Parsed::default();
         self.convert(&mut first, &live);
@@ -136,6 +138,19 @@ impl ManifestInput {
         let release =
             release.filter(|_| home.is_some()).map(|order| ReleaseOrder { source, commit: commit(), ..order });
         Ok(ResolvedInput { manifests, steps, release, warnings, variables })
+    }
+
+    /// Returns the salt for new Secrets. An apply that is repeated during a migration must produce the same objects,
+    /// so that it joins the release.
+    async fn choose_salt(&self, client: &Client, live: &[Value]) -> CliResult<String> {
+        if let [project] = self.projects.as_slice()
+            && let Some(migrating) = project.stored.history.as_ref().and_then(|history| history.migrating())
+            && let Some(content) = releases::content(client, migrating).await?
+            && let Some(salt) = copepod_compose::pending_salt(&content.manifests, live)
+        {
+            return Ok(salt.to_owned());
+        }
+        Ok(copepod_identity::random_uuid())
     }
 
     /// With warnings. `live` gets the images that the release runs.

@@ -17,6 +17,13 @@ use super::{Pod, Project, short_hash};
 const CONFIGURATION_ANNOTATION: &str = "compose.copepod.io/configuration";
 const SALT_ANNOTATION: &str = "compose.copepod.io/salt";
 
+/// Returns the new salt in the manifests of a release that has not applied all of its Secrets yet.
+pub fn pending_salt<'a>(manifests: &'a [Value], live: &[Value]) -> Option<&'a str> {
+    let salted: BTreeSet<&str> =
+        live.iter().filter(|it| salt_of(it).is_some()).map(|it| text_at(it, "metadata.name")).collect();
+    manifests.iter().filter(|it| !salted.contains(text_at(it, "metadata.name"))).find_map(salt_of)
+}
+
 /// Adds the hash to a complete pod, and salts to its Secrets.
 pub(super) fn add(project: &mut Project, pod: &mut Pod) {
     // Version 0.3.0 used no salt. Its hash stays until the configuration changes, because a new hash would restart the
@@ -30,9 +37,7 @@ pub(super) fn add(project: &mut Project, pod: &mut Pod) {
 
     let mut salted = pod.configuration.clone();
     for name in secret_names(&pod.spec) {
-        let live = project.live("Secret", name);
-        let salt = live.and_then(|secret| secret["metadata"]["annotations"][SALT_ANNOTATION].as_str()).or(new_salt);
-        if let Some(salt) = salt
+        if let Some(salt) = project.live("Secret", name).and_then(salt_of).or(new_salt)
             && let Some(secret) = own_secret(project, name)
         {
             set_field(secret, ["metadata", "annotations", SALT_ANNOTATION], salt.into());
@@ -42,6 +47,10 @@ pub(super) fn add(project: &mut Project, pod: &mut Pod) {
 
     let hash = if stays_unsalted { unsalted } else { short_hash(&salted.finalize()) };
     pod.annotate(CONFIGURATION_ANNOTATION, &hash);
+}
+
+fn salt_of(secret: &Value) -> Option<&str> {
+    secret["metadata"]["annotations"][SALT_ANNOTATION].as_str()
 }
 
 /// Returns a Secret that the project creates, or `None` for an external one.

@@ -53,6 +53,14 @@ fn a_workload_changes_only_with_its_values() {
 }
 
 #[test]
+fn a_release_that_waits_for_its_migration_is_converted_to_the_same_objects() {
+    let live = objects("services: {db: {image: db, command: $P}}", "one", Some("first"), &[]);
+    let file = "services: {db: {image: db, command: $P}, web: {image: web, command: $P}}";
+    let waiting = objects(file, "one", Some("second"), &live);
+    assert_eq!(objects(file, "one", pending_salt(&waiting, &live), &live), waiting);
+}
+
+#[test]
 fn an_unsalted_hash_stays_until_the_value_changes() {
     for file in projects() {
         let live = objects(&file, "one", None, &[]);

@@ -59,7 +59,7 @@ fn a_compose_project_starts_in_order_and_keeps_its_data() {
     write("site/page", "second");
     cluster.ok(&["apply", "-f", project]);
     cluster.until("the new page is served", || serves("/page", "second"));
-    assert!(cluster.fails(&["apply", "-f", project, "--project-name", "blog"]).contains("another project"));
+    assert!(cluster.fails(&["apply", "-f", project, "--project-name", "blog"]).contains("belongs to"));
 
     cluster.ok(&["delete", "-f", project]);
     cluster.until("all pods are gone", || cluster.items(&["pods"]).is_empty());
@@ -97,4 +97,35 @@ fn the_volume_of_an_image_outlives_pods_and_releases() {
     until_runs("copepod.local/db:3");
     cluster
         .until("the pod warns", || cluster.items(&["events"]).iter().any(|event| event["reason"] == "VolumeNotKept"));
+}
+
+#[test]
+#[ignore = "needs root, cluster"]
+fn a_hidden_value_reaches_commands_probes_and_hooks_unchanged() {
+    const VALUE: &str = "sesame $$ $(HOME) `id` \"a  b\" *\nc";
+    const FILE: &str = r#"
+name: shop
+services:
+  web:
+    image: $IMAGE
+    entrypoint: [sh, -c, 'echo "$$0" > /tmp/command; sleep 600', "'$$$VALUE"]
+    post_start: [{command: [sh, -c, 'echo "$$0" > /tmp/hook', "'$$$VALUE"]}]
+    healthcheck: {test: [CMD-SHELL, 'echo "$$0" > /tmp/probe', "'$$$VALUE"]}
+    stop_grace_period: 0s
+"#;
+
+    let cluster = LabCluster::up(1, 1);
+    let file = cluster.directory().join("compose.yaml");
+    fs::write(&file, FILE).expect("written");
+    fs::write(cluster.directory().join(".env"), format!("IMAGE={BUSYBOX}\nVALUE='{VALUE}'")).expect("written");
+    cluster.ok(&["apply", "-f", &file.display().to_string()]);
+
+    for path in ["/tmp/command", "/tmp/hook", "/tmp/probe"] {
+        cluster.until(path, || {
+            cluster.try_run(&["exec", "deployment/web", "--", "cat", path]).stdout == format!("'${VALUE}\n").as_bytes()
+        });
+    }
+    for kind in ["deployments", "pods", "events", "releases"] {
+        assert!(!cluster.ok(&["get", kind, "-o", "json"]).contains("sesame"), "{kind}");
+    }
 }
