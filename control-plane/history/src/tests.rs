@@ -7,7 +7,7 @@ use copepod_api::{
     persistent_volumes::LOCAL_PROVISIONER,
     request::txn::{TxnAuthor, TxnOrigin},
     resource::{
-        CONFIG_MAPS, EVENTS, NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS, PODS, STATEFUL_SETS, STORAGE_CLASSES,
+        CONFIG_MAPS, EVENTS, NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS, PODS, SECRETS, STATEFUL_SETS, STORAGE_CLASSES,
     },
     volume_copies::ADOPT_ANNOTATION,
 };
@@ -448,4 +448,27 @@ fn an_undo_brings_back_the_claims_that_a_retention_policy_has_deleted() {
         let refusal = undo(&recorded.past(), cause, &|change| change.key != key).err().unwrap();
         assert_eq!(refusal.code(), 403);
     }
+}
+
+#[test]
+fn undo_accepts_only_listed_numbers() {
+    let mut recorded = Recorded::new();
+    recorded.put(TxnAuthor::System, CONFIG_MAPS, "system", "1");
+    let keys = ["a", "b"].map(|name| Key::new(CONFIG_MAPS, "d", name));
+    recorded.put_all(TxnAuthor::Client, &keys, &json!({"metadata": {}}));
+
+    let refusals = [1, 2, 3, 4].map(|number| undo(&recorded.past(), Revision(number), &|_| true).err());
+    assert_eq!(refusals.map(|refusal| refusal.map(|it| it.code())), [Some(409), Some(404), None, Some(404)]);
+}
+
+#[test]
+fn undo_refers_to_helm_but_restores_a_deleted_record() {
+    let mut recorded = Recorded::new();
+    let record = Key::new(SECRETS, "d", "sh.helm.release.v1.shop.v2");
+    recorded.put(TxnAuthor::Client, SECRETS, record.name(), "deployed");
+    let refusal = undo(&recorded.past(), Revision(1), &|_| true).err().unwrap();
+    assert!(refusal.message().ends_with("`helm rollback shop -n d`"), "{refusal:?}");
+
+    recorded.delete(TxnAuthor::Client, &record);
+    assert_eq!(undo(&recorded.past(), Revision(2), &|_| true).unwrap().1.len(), 1);
 }

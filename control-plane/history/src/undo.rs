@@ -3,6 +3,7 @@
 //! The client sends them as a transaction of its own. They are derived from the history, where each server records
 //! every changed object as it was before.
 
+mod helm;
 mod releases;
 mod set_claims;
 mod volumes;
@@ -29,6 +30,10 @@ use crate::{
 
 /// Conflicts that a refusal names.
 const CONFLICTS_MAX: usize = 20;
+
+/// A wrong transaction number is often the number of a release.
+const NUMBER_ADVICE: &str =
+    "pass a number from `copepod history`, or return to a release with `copepod rollback --to NUMBER`";
 
 const DEFINITIONS: Resource = Resource::known("apiextensions.k8s.io", "customresourcedefinitions");
 
@@ -91,13 +96,14 @@ pub fn undo(
             Ok(()) => "",
             Err(_) => ", or has removed it to keep its namespace within its share",
         };
-        Status::new(404, "NotFound", format!("the history has no transaction {revision} that you may read{why}"))
+        let why = format!("the history has no transaction {revision} that you may read{why}; {NUMBER_ADVICE}");
+        Status::new(404, "NotFound", why)
     };
     let (mut since, mut transactions) = (Since::default(), past.transactions(|_| true));
     let txn = loop {
         match transactions.next().transpose()? {
             Some(txn) if txn.first > revision => since.add(past, txn),
-            Some(txn) if txn.revision >= revision && txn.changes.iter().any(may_read) => break txn,
+            Some(txn) if txn.revision == revision && txn.changes.iter().any(may_read) => break txn,
             _ => return Err(unknown()),
         }
     };
@@ -118,6 +124,8 @@ pub fn undo(
             return Err(Status::new(403, "Forbidden", why));
         }
     }
+    helm::check(&txn)?;
+
     let mut plan = UndoPlan::default();
     // Deletions follow the creations that they needed, so what is made anew comes in the right order as well.
     for change in txn.changes.iter().rev() {
@@ -135,6 +143,12 @@ pub fn undo(
             plan.add_loss(past, loss, &txn, &since, may_read)?;
         }
         plan.add(past, change, &since)?;
+    }
+
+    // Controllers would repeat their other changes, but what they deleted may be worth restoring.
+    if txn.is_system && txn.changes.iter().all(|change| change.kind != PastChangeKind::Deleted) {
+        let why = format!("transaction {revision} was made by the cluster itself; {NUMBER_ADVICE}");
+        return Err(Status::new(409, "NotUndoable", why));
     }
     Ok((txn, plan.into_steps(revision)?))
 }
