@@ -7,9 +7,13 @@ use copepod_api::{
     Timestamp,
     apply::{self, FieldManager},
 };
-use serde_json::Value;
+use k8s_openapi::ByteString;
+use serde_json::{Value, json};
 
-use crate::{KindEntry, json::text_at};
+use crate::{
+    KindEntry,
+    json::{self, list_at, map_at, text_at},
+};
 
 const HANDLERS: [&str; 5] = ["exec", "httpGet", "tcpSocket", "grpc", "sleep"];
 
@@ -22,16 +26,33 @@ pub fn remove_alternatives(
     now: Timestamp,
 ) -> Vec<String> {
     let mut removed = Vec::new();
-    if entry.is_custom() || !stated["spec"].is_object() {
+    if entry.is_custom() || stated["spec"].is_null() && stated["stringData"].is_null() {
         return removed;
     }
 
     let before = merged.clone();
     visit("", "", stated, merged, &mut removed);
+    remove_edited_secret_values(stated, merged, &mut removed);
     if !removed.is_empty() {
         apply::track(entry.schema(), Some(&before), merged, manager, now);
     }
     removed
+}
+
+/// A Secret's `stringData` replaces its `data` after the merge, so an edit of `data` never appears as a conflict.
+fn remove_edited_secret_values(stated: &Value, merged: &mut Value, removed: &mut Vec<String>) {
+    for (key, value) in map_at(stated, "stringData") {
+        let mut entries = list_at(merged, "metadata.managedFields").iter().filter(|it| it["operation"] == "Update");
+        let is_edited = entries.any(|entry| !entry["fieldsV1"]["f:data"][format!("f:{key}")].is_null());
+        if is_edited
+            && let Some(text) = value.as_str()
+            && let Some(data) = merged.get_mut("data")
+            && data[key] != json!(ByteString(text.into()))
+        {
+            json::remove(data, key);
+            removed.push(format!(".data.{key}"));
+        }
+    }
 }
 
 /// Visits the value of the field `parent`, or an item of that field's list.

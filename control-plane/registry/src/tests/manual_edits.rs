@@ -158,3 +158,17 @@ fn an_active_autoscaler_wins_over_the_file() {
         assert_eq!(cluster.get(WEB).unwrap()["spec"]["replicas"], expected, "{target} {scaled} {written:?}");
     }
 }
+
+#[test]
+fn string_data_reports_the_edit_that_it_overwrites_once() {
+    let mut cluster = Fixture::new();
+    let file = |value: &str| RequestAction::Patch {
+        patch: Patch::Apply(json!({"metadata": {"name": "db"}, "stringData": {"key": value}})),
+    };
+    write(&mut cluster, "copepod", "secrets/db", file("1")).unwrap();
+    cluster.merge("secrets/db", json!({"data": {"key": "Mg=="}})).unwrap();
+
+    assert!(write(&mut cluster, "copepod", "secrets/db", file("1")).unwrap().ends_with("edits of .data.key"));
+    assert_eq!(cluster.get("secrets/db").unwrap()["data"]["key"], "MQ==");
+    assert_eq!(write(&mut cluster, "copepod", "secrets/db", file("3")).unwrap(), "");
+}
