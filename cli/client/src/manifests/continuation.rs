@@ -33,7 +33,7 @@ impl SetOverlap {
         if path_of(derived).file_name() == path_of(owner).file_name() {
             return shared > missing && (missing == 0 || added == 0);
         }
-        missing == 0 && self.objects.shared > self.objects.missing
+        shared > 0 && missing == 0 && self.objects.shared > self.objects.missing
     }
 
     /// Returns whether both have the same workloads. A deletion requires this stronger evidence.
@@ -44,7 +44,8 @@ impl SetOverlap {
 
     /// Workloads identify a project best, because the names of ConfigMaps and Jobs often change with each version.
     fn significant(&self) -> MemberCounts {
-        if self.workloads.shared + self.workloads.missing > 0 { self.workloads } else { self.objects }
+        let MemberCounts { shared, missing, added } = self.workloads;
+        if shared + missing + added > 0 { self.workloads } else { self.objects }
     }
 }
 
@@ -104,6 +105,13 @@ mod tests {
             let overlap = SetOverlap { objects: counts, workloads: counts };
             assert_eq!(overlap.continues(&format!("prod:{derived}"), &format!("prod:{owner}")), expected, "{case}");
         }
+    }
+
+    #[test]
+    fn an_application_does_not_continue_the_project_of_a_shared_config_map() {
+        let objects = MemberCounts { shared: 1, missing: 0, added: 1 };
+        let overlap = SetOverlap { objects, workloads: MemberCounts { shared: 0, ..objects } };
+        assert!(!overlap.continues("prod:wiki/deploy", "prod:common"));
     }
 
     #[test]

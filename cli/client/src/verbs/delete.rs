@@ -38,6 +38,9 @@ pub struct Delete {
     /// Delete the objects that match this label selector
     #[arg(long = "selector", short = 'l')]
     labels: Option<String>,
+    /// Apply set whose objects -f may delete, if they were applied with --set or from another path
+    #[arg(long, value_name = "NAME", conflicts_with = "what")]
+    set: Option<String>,
     /// Delete all objects of the type in the namespace
     #[arg(long)]
     all: bool,
@@ -154,7 +157,7 @@ async fn targets(
     let mut targets = Vec::new();
     // In reverse order of creation, so that objects go before their namespace.
     if !delete.sources.is_empty() {
-        let (manifests, release) = own_objects::read(&delete.sources, client, namespace).await?;
+        let (manifests, release) = own_objects::read(delete, client, namespace).await?;
         project = release;
         let manifests = manifests.into_iter().rev();
         targets.extend(manifests.map(|it| Target { kind: it.kind, namespace: it.namespace, name: it.name, uid: None }));

@@ -137,4 +137,7 @@ fn a_clone_continues_its_project_and_another_project_cannot_delete_it() {
     assert!(output.contains("configmap/db moves from the project shop/deploy"), "{output}");
     cluster.ok(&["delete", "-f", &checkout("clone", &["web"])]);
     assert_eq!(["web", "db", "wiki"].map(exists), [false, true, true]);
+
+    cluster.ok(&["delete", "-f", &checkout("part", &["db"]), "--set", "wiki/deploy"]);
+    assert_eq!(["db", "wiki"].map(exists), [false, true]);
 }

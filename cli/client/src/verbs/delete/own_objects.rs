@@ -1,8 +1,11 @@
 //! Limits `copepod delete -f` to the objects of the project that the files belong to.
 
+use std::io::IsTerminal;
+
 use copepod_api::{releases::ReleaseOrder, resource::NAMESPACES, stored_value};
 use futures::TryStreamExt;
 
+use super::Delete;
 use crate::{
     client::{Client, rest_mapper},
     error::{CliError, CliResult},
@@ -10,8 +13,8 @@ use crate::{
         self, ObjectManifest,
         continuation::{includes, is_path, name_of},
         owners::{ContinuedProject, LiveOwner},
-        sources::ManifestSources,
     },
+    streams::terminal,
 };
 
 /// The kinds by which another project is noticed in a Namespace.
@@ -19,10 +22,11 @@ const RESIDENTS: [&str; 6] = ["Deployment", "StatefulSet", "DaemonSet", "CronJob
 
 /// Returns the manifests whose objects may be deleted, and the project whose releases are deleted with them.
 pub async fn read(
-    sources: &ManifestSources,
+    delete: &Delete,
     client: &Client,
     namespace: Option<&str>,
 ) -> CliResult<(Vec<ObjectManifest>, Option<ReleaseOrder>)> {
+    let sources = &delete.sources;
     let scope = namespace.unwrap_or(client.namespace());
     let (manifests, mut release) = manifests::read_to_delete(sources, client, namespace).await?;
     let owners: Vec<LiveOwner> = LiveOwner::of_all(client, &manifests).try_collect().await?;
@@ -30,16 +34,25 @@ pub async fn read(
 
     let mut project = DeletedProject { paths: sources.apply_sets(scope), owners: stated.clone() };
     project.owners.dedup();
-    if sources.apply_set(None, false, scope).is_none() {
-        project.add_common_owner(&owners);
-    }
 
     let derived = sources.apply_set(None, true, scope).unwrap_or_else(|| format!("{scope}:{}", sources.name()));
-    if let Some(continued) = ContinuedProject::find(client, &manifests, &derived).await?
-        && continued.overlap.is_exact()
-    {
-        project.owners.push(LiveOwner::Set(continued.set));
-        release = release.and(continued.release);
+    let continued = ContinuedProject::find(client, &manifests, &derived).await?.filter(|it| it.overlap.is_exact());
+    let set = match (&delete.set, &continued) {
+        (Some(name), _) => Some(format!("{scope}:{name}")),
+        (None, Some(continued)) => Some(continued.set.clone()),
+        (None, None) if sources.apply_set(None, false, scope).is_none() => project.common_set(&owners),
+        (None, None) => None,
+    };
+    if let Some(set) = set {
+        let owner = LiveOwner::Set(set.clone());
+        if delete.set.is_none() && project.is_foreign(&owner) {
+            confirm_project(client, &set, delete.dry_run).await?;
+        }
+        project.owners.push(owner);
+
+        if let Some(continued) = continued.filter(|it| it.set == set) {
+            release = release.and(continued.release);
+        }
     }
 
     let mut own = Vec::new();
@@ -65,10 +78,21 @@ pub async fn read(
     }
 
     if !deletes_any && own.len() < owners.len() {
-        return Err(CliError::new("nothing was deleted, because other projects use these objects")
-            .hint("if this project is in another namespace, pass -n"));
+        return Err(CliError::new("nothing was deleted, because other projects use these objects").hint(
+            "if your project is in another namespace, pass -n; if it has another name, pass --set or --project-name",
+        ));
     }
     Ok((own, release))
+}
+
+/// Reports a project that was recognised only by the names of its objects, and asks if there is a terminal.
+async fn confirm_project(client: &Client, set: &str, is_dry_run: bool) -> CliResult {
+    eprintln!("warning: these objects belong to the project {0}; --set '{0}' confirms that it is yours", name_of(set));
+    if is_dry_run || !std::io::stdin().is_terminal() || terminal::confirm(client.cluster().await, "delete them?")? {
+        return Ok(());
+    }
+
+    Err(CliError::new("nothing was deleted"))
 }
 
 /// What identifies the project of the files.
@@ -81,14 +105,11 @@ struct DeletedProject {
 impl DeletedProject {
     /// Paths cannot show that files are part of a named set, and standard input has no path. Such manifests belong to
     /// the set that owns every one of their objects.
-    fn add_common_owner(&mut self, owners: &[LiveOwner]) {
+    fn common_set(&self, owners: &[LiveOwner]) -> Option<String> {
         let mut owners = owners.iter().filter(|owner| !matches!(owner, LiveOwner::Compose(_)));
-        if let Some(first @ LiveOwner::Set(set)) = owners.next()
-            && owners.all(|owner| owner == first)
-            && (self.paths.is_empty() || !is_path(set))
-        {
-            self.owners.push(first.clone());
-        }
+        let set = owners.next()?.set()?;
+        let is_common = owners.all(|owner| owner.set() == Some(set));
+        (is_common && (self.paths.is_empty() || !is_path(set))).then(|| set.to_owned())
     }
 
     fn may_delete(&self, stated: &LiveOwner, live: &LiveOwner) -> bool {
