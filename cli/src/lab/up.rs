@@ -227,9 +227,9 @@ async fn start_members(lab: &Lab, ledger: &mut Ledger, say: &Progress) -> CliRes
 fn copy_kubeconfig(lab: &Lab) -> CliResult {
     let original = lab.member(LabRole::Server, 1).kubeconfig();
     let copy = lab.kubeconfig();
-    // If root repeats `up` without sudo, the cluster's user keeps the access.
-    let previous_owner = fs::metadata(&copy).ok().map(|metadata| metadata.uid());
-    let owner = privileges::calling_user().map(|uid| uid.as_raw()).or(previous_owner);
+    // If root repeats `up`, the cluster's user keeps the access.
+    let previous_owner = fs::metadata(&copy).ok().map(|metadata| metadata.uid()).filter(|uid| *uid != 0);
+    let owner = previous_owner.or(privileges::calling_user().map(|uid| uid.as_raw()));
 
     write_private(&copy, &fs::read(&original).context(original.display())?)?;
     let Some(owner) = owner.filter(|owner| *owner != 0 && !lab.is_simulated) else { return Ok(()) };

@@ -121,29 +121,33 @@ fn default_selection(global: &Global, own: Option<&Path>) -> CliResult<Kubeconfi
         return Err(CliError::new(message).hint("run this command without sudo, or choose a cluster with --kubeconfig"));
     }
 
+    let must_warn = is_lab_named && global.context.is_none();
     let of_server = global.server_directory.map(|directory| directory().join("admin.kubeconfig"));
     if let Some(path) = of_server.filter(|path| path.exists()) {
+        if must_warn {
+            warn_of_missing_lab("this machine's server");
+        }
         return Ok(whole_file(&path));
     }
     if current_lab.as_ref().is_some_and(|name| *name != paths::lab_name()) {
         let message = format!("there is no local cluster {}", paths::lab_name());
         return Err(CliError::new(message).hint("start it with `copepod up`, or unset COPEPOD_LAB"));
     }
-    if is_lab_named && own.is_some() && current_lab.is_none() && global.context.is_none() {
-        warn_of_missing_lab();
+    if must_warn && own.is_some() && current_lab.is_none() {
+        warn_of_missing_lab("the current context");
     }
     own.map(whole_file).ok_or_else(no_kubeconfig)
 }
 
-/// Warns that a command goes to the current context instead of the cluster in `COPEPOD_LAB`. This is not an error, because
+/// Warns that a command goes to `used` instead of the cluster in `COPEPOD_LAB`. This is not an error, because
 /// scripts for version 0.3.0 name a missing cluster, usually `none`, to reach the current context.
-fn warn_of_missing_lab() {
+fn warn_of_missing_lab(used: &str) {
     static WARNING: std::sync::Once = std::sync::Once::new();
 
     let name = paths::lab_name();
     if name != "none" {
         WARNING.call_once(|| {
-            eprintln!("warning: there is no local cluster {name}, so the current context is used; unset COPEPOD_LAB");
+            eprintln!("warning: there is no local cluster {name}, so {used} is used; unset COPEPOD_LAB");
         });
     }
 }
