@@ -1,6 +1,6 @@
 //! Parses manifests into objects, and keeps each object's position, so that errors can show its line.
 
-pub mod compose;
+mod compose;
 pub mod continuation;
 pub mod download;
 mod image_volumes;

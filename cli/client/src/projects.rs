@@ -12,7 +12,7 @@ use crate::{
     client::Client,
     error::{CliError, CliResult},
     manifests::{
-        ManifestInput, ResolvedInput, compose,
+        ManifestInput, ResolvedInput,
         owners::LiveOwner,
         project_input::ProjectInput,
         recording::ProjectRecording,
@@ -149,7 +149,7 @@ fn note(changes: &BTreeMap<&str, Option<&str>>) -> String {
     format!("{verb} {}{}", names.join(", "), more.unwrap_or_default())
 }
 
-/// Stores the variables for the next apply. That is a success only if the project does not run yet.
+/// Stores the variables for the next apply. This is not an error, because scripts run `env set` before `apply`.
 async fn only_store(
     client: &Client,
     stored: &StoredProject,
@@ -157,8 +157,6 @@ async fn only_store(
     dry_run: bool,
 ) -> CliResult<Value> {
     let StoredProject { namespace, name, .. } = stored;
-    let (live, _) = compose::live_objects(client, namespace).await?;
-    let is_running = stored.is_deployed(&live);
 
     let mut objects = Vec::new();
     for secret in stored.variables.to_secrets(name) {
@@ -170,17 +168,9 @@ async fn only_store(
     let txn = json!({"manager": MANAGER, "force": true, "dryRun": dry_run, "objects": objects});
     let mut answer = client.post(APPLY_PATH, &txn).await?.map_err(|status| refused_release(&status))?;
 
-    if is_running {
-        let outcome = if dry_run { "would be stored" } else { "are stored" };
-        return Err(CliError::new(format!(
-            "the variables {outcome}, but cannot reach the running services, because no live release of {name} has a \
-             Compose file"
-        ))
-        .hint("stored variables take effect when you run `copepod apply` with the project's Compose file"));
-    }
-
     warnings.push(format!(
-        "project {name} has no live release in namespace {namespace}; the variables take effect at the next apply"
+        "no service changes now, because project {name} has no live release with a Compose file in namespace \
+         {namespace}; the variables take effect at the next apply"
     ));
     set_field(&mut answer, ["warnings"], json!(warnings));
     Ok(answer)

@@ -11,17 +11,22 @@ export const COMPOSE_PROJECT = "compose.copepod.io/project";
 
 // Calls `draw` with the names of a project's variables at each change, or with null if they may not be read. Returns how to stop that.
 export function followVariables({ namespace, name }, draw) {
-  const secrets = [[`copepod.variables.${name}`, Object.keys], [`copepod.variables.${name}.files`, namesInEnvFiles]];
+  const secrets = [
+    { secret: `copepod.variables.${name}`, namesIn: Object.keys },
+    { secret: `copepod.variables.${name}.files`, namesIn: namesInEnvFiles },
+  ];
   const names = secrets.map(() => null);
 
-  const stops = secrets.map(([secret, namesIn], index) => {
+  const stops = secrets.map(({ secret, namesIn }, index) => {
     const selector = `fieldSelector=${encodeURIComponent(`metadata.name=${secret}`)}`;
     return collection({ plural: "secrets", namespace }, { whole: true, selector }).subscribe(({ rows, isComplete }) => {
       names[index] = isComplete ? [...rows.values()].flatMap(({ object }) => namesIn(object.data ?? {})) : null;
       draw(names[0] && [...new Set(names.flatMap((own) => own ?? []))].sort());
     });
   });
-  return () => stops.forEach((stop) => stop());
+  return () => {
+    for (const stop of stops) stop();
+  };
 }
 
 // Returns the names in a project's stored env files. `copepod env list` reports a Secret that cannot be parsed.

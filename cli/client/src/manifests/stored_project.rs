@@ -3,7 +3,6 @@
 use copepod_api::releases::{Release, ReleaseHistory};
 use k8s_openapi::api::core::v1::Secret;
 use serde::Deserialize;
-use serde_json::Value;
 
 use super::{
     recording::ProjectRecording,
@@ -63,14 +62,6 @@ impl StoredProject {
 
     pub fn live(&self) -> Option<&Release> {
         self.history.as_ref()?.live()
-    }
-
-    /// Returns whether the project was deployed. The `objects` that a failed first release has left do not count.
-    pub fn is_deployed(&self, objects: &[Value]) -> bool {
-        match &self.history {
-            Some(history) if !history.all().is_empty() => history.live().is_some(),
-            _ => containers(&self.name, objects).values().any(|container| container.workload.is_some()),
-        }
     }
 
     /// Returns a `copepod env` command for this project, for a message.

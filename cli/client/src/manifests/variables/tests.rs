@@ -2,7 +2,6 @@
 
 use std::{collections::BTreeSet, path::Path};
 
-use copepod_api::releases::{Release, ReleaseHistory};
 use copepod_compose::read_env_file;
 use serde_json::{Value, json};
 
@@ -319,16 +318,6 @@ fn a_service_outside_the_release_is_unreached_unless_it_is_a_job() {
         team.objects.extend(left);
         assert_eq!(team.env("KEY=new").unwrap().contains("seed"), is_unreached, "{kind}");
     }
-}
-
-#[test]
-fn a_project_whose_first_release_never_rolled_out_is_not_deployed() {
-    let mut team = TeamProject::new();
-    team.apply("db: {image: db}", &[]).unwrap();
-    assert!(team.stored.is_deployed(&team.objects));
-
-    team.stored.history = Some(ReleaseHistory::new(vec![Release::default()]));
-    assert!(!team.stored.is_deployed(&team.objects));
 }
 
 #[test]
