@@ -22,8 +22,10 @@ impl ClusterLevel {
     pub const TWO: ClusterLevel = ClusterLevel(2);
     /// Version 0.3.0.
     pub const THREE: ClusterLevel = ClusterLevel(3);
+    /// Version 0.4.0.
+    pub const FOUR: ClusterLevel = ClusterLevel(4);
     /// The level of a new cluster.
-    pub const NEWEST: ClusterLevel = ClusterLevel::THREE;
+    pub const NEWEST: ClusterLevel = ClusterLevel::FOUR;
 
     /// The level is a key of an ordinary ConfigMap, so that servers of version 0.1.0 replicate it.
     pub const NAMESPACE: &str = "kube-system";

@@ -52,7 +52,7 @@ fn the_last_release_is_upgraded_rolled_back_upgraded_and_finalized_under_load() 
     }
 
     let lookups = Lookups::start(&cluster, &NODES);
-    has(&cluster.ok(&["upgrade", "finalize"]), "now at level 3");
+    has(&cluster.ok(&["upgrade", "finalize"]), "now at level 4");
     has(&cluster.fails(&["upgrade", "rollback"]), "cannot go back, because the upgrade was finalized");
     snapshot_and_change_leader(&cluster);
     socket.check();
