@@ -1,6 +1,8 @@
 //! What clients and servers share of backups: the spec of a BackupSchedule, and which PVCs need a backup.
 
 mod access;
+mod proposal;
+mod restores;
 mod selector;
 
 use std::time::Duration;
@@ -10,6 +12,11 @@ use serde_json::Value;
 
 pub use self::{
     access::{RepositoryAccess, S3_SCHEME, S3AddressingStyle, S3Settings, amazon_endpoint},
+    proposal::{
+        CheckedSchedule, INVALID_SEAL_REASON, MissingS3Setting, RepositoryAccessChanges, S3Credentials,
+        SCHEDULE_CHECK_PATH, ScheduleProposal,
+    },
+    restores::{REHEARSAL_ANNOTATION, REHEARSAL_NOTICE, RESTORES_ANNOTATION, RESTORES_NAMESPACE, last_restore_time},
     selector::ClaimSelector,
 };
 use crate::{
@@ -20,6 +27,15 @@ use crate::{
 /// On a PVC, with the value `BACKUP_NOT_NEEDED`: it is intended that no backup has its data.
 pub const BACKUP_ANNOTATION: &str = "copepod.io/backup";
 pub const BACKUP_NOT_NEEDED: &str = "not-needed";
+
+/// The condition of a BackupSchedule that says whether its repository would survive the cluster's machines.
+pub const OFF_MACHINE_CONDITION: &str = "OffMachine";
+
+/// The condition that a BackupSchedule has while backups in its repository are known to be damaged.
+pub const REPOSITORY_DAMAGED_CONDITION: &str = "RepositoryDamaged";
+
+/// The destination that hints suggest.
+pub const SUGGESTED_DESTINATION: &str = "s3://BUCKET/PREFIX --password-file FILE";
 
 /// The reason of a node's condition `Ready` from a restore of the state until its agent connects.
 pub const NOT_CONNECTED_SINCE_RESTORE: &str = "NotConnectedSinceRestore";
@@ -34,7 +50,7 @@ pub fn needs_backup(claim: &Value) -> bool {
         && !owners.any(|owner| owner["controller"] == true && owner["kind"] == "Pod")
 }
 
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct BackupScheduleSpec {
     pub schedule: String,

@@ -81,7 +81,10 @@ Other flags are passed to `copepod install` on the machine.")]
     #[command(subcommand, after_help = "Examples:\n  copepod server list")]
     Server(servers::MemberCommand),
     /// Schedule backups of the cluster state and volume data
-    #[command(subcommand, after_help = "Examples:\n  copepod backup schedule nightly /backups/")]
+    #[command(
+        subcommand,
+        after_help = "Examples:\n  copepod backup schedule nightly s3://backups/prod --password-file password"
+    )]
     Backup(backups::ScheduleCommand),
     /// List, select and edit kubeconfig contexts
     #[command(subcommand, after_help = "Examples:\n  copepod config get-contexts")]

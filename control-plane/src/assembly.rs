@@ -140,6 +140,7 @@ impl<'a> Assembly<'a> {
             keys: self.opened.keys.clone(),
             tunnels: self.tunnels.clone(),
             reads: Default::default(),
+            cache_dir: self.config.member.data_dir.join("backup-cache"),
         });
         LeaderContext {
             replica: self.opened.replica.clone(),

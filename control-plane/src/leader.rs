@@ -101,12 +101,13 @@ fn spawn_leader_tasks(context: &LeaderContext) -> Vec<EssentialTask> {
         network,
         naming,
     } = context;
+    let acme = acme.as_ref().filter(|_| !store.view().is_rehearsal());
     let controllers = copepod_controllers::ALL.iter().map(event_expiry::with_clock_watch);
     let autoscaling = Arc::new(Autoscaling::new(tunnels.clone(), nodes.demand()));
     let others: [Arc<dyn Reconciler>; 3] = [
         Arc::new(LocalApiServices),
         autoscaling.clone(),
-        Arc::new(ApplicationCertificates { directory: acme.as_ref().map(|acme| acme.directory.clone()) }),
+        Arc::new(ApplicationCertificates { directory: acme.map(|acme| acme.directory.clone()) }),
     ];
     let reconcilers =
         controllers.chain(authority_controllers::reconcilers(&authority.now().signer)).chain(others).collect();

@@ -56,6 +56,8 @@ rules! {
     CA_EXPIRING: "ClusterCAExpiring" Critical 0,
     BACKUP_FAILED: "BackupFailed" Warning 60,
     BACKUP_TOO_OLD: "BackupTooOld" Critical 60,
+    BACKUP_DAMAGED: "BackupRepositoryDamaged" Critical 0,
+    REHEARSAL: "ClusterIsRehearsal" Warning 0,
     VOLUME_NOT_BACKED_UP: "VolumeNotBackedUp" Warning 60,
     PORT_CONFLICT: "PortConflict" Warning 60,
     WEBHOOK_REFUSING: "WebhookBlocksCluster" Warning 0,

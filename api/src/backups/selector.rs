@@ -43,8 +43,17 @@ impl ClaimSelector {
 
     /// Whether it lists PVCs by their names.
     pub fn names_claims(&self) -> bool {
+        self.lists_values_of(NAME)
+    }
+
+    /// Whether it lists namespaces by their names.
+    pub fn names_namespaces(&self) -> bool {
+        self.lists_values_of(NAMESPACE)
+    }
+
+    fn lists_values_of(&self, key: &str) -> bool {
         let mut requirements = self.labels.requirements().iter();
-        requirements.any(|requirement| requirement.key == NAME && matches!(requirement.test, LabelOperator::In(_)))
+        requirements.any(|requirement| requirement.key == key && matches!(requirement.test, LabelOperator::In(_)))
     }
 
     /// Whether it can match a PVC of this namespace.

@@ -3,6 +3,7 @@
 mod catalog;
 pub(crate) mod cluster;
 pub(crate) mod location;
+mod password;
 
 use std::{
     fs,
@@ -14,7 +15,7 @@ use std::{
 use clap::{Args, Subcommand};
 use copepod_api::{Timestamp, backups::BackupScheduleOptions, compose};
 use copepod_archive::{CopyDisk, machine_disk};
-use copepod_backup::{BackupReport, BackupRetention, BackupScope, ClusterLineage, LINEAGE_NAMESPACE};
+use copepod_backup::{BackupReport, BackupRepository, BackupRetention, BackupScope, ClusterLineage, LINEAGE_NAMESPACE};
 use copepod_base::{AtomicFile, Durability};
 use copepod_client::{
     admin::backups::{self, BackupOptionArgs, RepositoryArgs, ScheduleCommand, cluster_level, selector},
@@ -32,7 +33,7 @@ use super::{local_room::BoundedWriter, restore};
 const EXAMPLES: &str = "Examples:
   copepod backup cluster.backup
   copepod backup cluster.backup --password-file password
-  copepod backup /backups/ --volumes all --keep 14
+  copepod backup s3://backups/prod --password-file password --volumes all --keep 14
   copepod backup s3://backups/prod --password-file password --volumes app=db";
 
 #[derive(Args)]
@@ -61,14 +62,28 @@ pub struct Backup {
 #[derive(Subcommand)]
 pub enum BackupCommand {
     /// Check every object and file of one backup
-    #[command(after_help = "Examples:\n  copepod backup verify cluster.backup\n  copepod backup verify /backups/")]
+    #[command(
+        after_help = "Examples:\n  copepod backup verify cluster.backup\n  copepod backup verify s3://backups/prod --password-file password"
+    )]
     Verify(restore::BackupChoice),
     /// List the backups of a repository and their PVCs
-    #[command(after_help = "Examples:\n  copepod backup list /backups/\n  copepod backup list /backups/ --claims")]
+    #[command(
+        after_help = "Examples:\n  copepod backup list s3://backups/prod --password-file password\n  copepod backup list s3://backups/prod --password-file password --claims"
+    )]
     List(catalog::BackupListArgs),
     /// Delete backups from a repository
-    #[command(after_help = "Examples:\n  copepod backup delete /backups/ 20261127T001437.120Z-9f3c")]
+    #[command(
+        after_help = "Examples:\n  copepod backup delete s3://backups/prod --password-file password 20261127T001437.120Z-9f3c"
+    )]
     Delete(catalog::BackupDeleteArgs),
+    /// Recover the deleted backups that a versioned bucket still has
+    #[command(after_help = "Examples:\n  copepod backup undelete s3://backups/prod --password-file password")]
+    Undelete(catalog::BackupUndeleteArgs),
+    /// Change the password of a repository, and of the schedules that write to it
+    #[command(
+        after_help = "Examples:\n  copepod backup change-password s3://backups/prod --password-file old --new-password-file new"
+    )]
+    ChangePassword(password::PasswordChangeArgs),
     #[command(flatten)]
     Schedule(ScheduleCommand),
 }
@@ -78,6 +93,8 @@ pub async fn run(mut backup: Backup, global: &Global) -> CliResult {
         Some(BackupCommand::Verify(choice)) => blocking(move |runtime| restore::verify(&choice, runtime)).await,
         Some(BackupCommand::List(wanted)) => blocking(move |runtime| catalog::list(&wanted, runtime)).await,
         Some(BackupCommand::Delete(wanted)) => blocking(move |runtime| catalog::delete(wanted, runtime)).await,
+        Some(BackupCommand::Undelete(wanted)) => blocking(move |runtime| catalog::undelete(&wanted, runtime)).await,
+        Some(BackupCommand::ChangePassword(wanted)) => password::run(wanted, global).await,
         Some(BackupCommand::Schedule(command)) => backups::run(command, global).await,
         None => {
             let selector = selector(backup.volumes.as_deref(), global)?;
@@ -127,6 +144,7 @@ fn back_up(cluster: &RemoteCluster, backup: &Backup, scope: &BackupScope) -> Cli
         let (summary, _) =
             to_file(path, &CopyDisk::dedicated(path), password.as_deref(), |out| cluster.copy_state(out), |_| true)?;
         eprintln!("{}: {}, all well", path.display(), describe(&summary));
+        warn_of_site(cluster, backup, path);
         return Ok(());
     }
     let save = |out: &mut dyn Write| copepod_backup::save_to_stream(cluster, scope, out);
@@ -135,6 +153,7 @@ fn back_up(cluster: &RemoteCluster, backup: &Backup, scope: &BackupScope) -> Cli
     if written != *path {
         eprintln!("{} is unchanged, because this backup is incomplete", path.display());
     }
+    warn_of_site(cluster, backup, path);
     conclude(&written.display().to_string(), &report)
 }
 
@@ -174,12 +193,46 @@ fn to_repository(cluster: &RemoteCluster, backup: &Backup, path: &Path, scope: &
         location::open_or_create(&backup.repository, path, cluster.runtime.clone())?.with_lineage(lineage(cluster)?);
     let (id, report) = repository.save(cluster, scope, "", backup.full).map_err(|error| not_written(path, &error))?;
     let concluded = conclude(&format!("{} backup {id}", path.display()), &report);
-    let Some(last) = backup.keep.or(backup.options.has_tiers().then_some(1)) else { return concluded };
+    warn_of_site(cluster, backup, path);
+
+    let pruned = prune(&repository, backup, path, &id);
+    match repository.damage() {
+        Ok(None) => (),
+        Ok(Some(damage)) => eprintln!("warning: {damage}"),
+        Err(error) => eprintln!("warning: failed to check the repository for damage: {error}"),
+    }
+    concluded.and(pruned)
+}
+
+/// Applies the retention flags, if there are any, after the backup `id`.
+fn prune(repository: &BackupRepository, backup: &Backup, path: &Path, id: &str) -> CliResult {
+    const FAILURE: &str = "the backup was written, but old backups could not be deleted";
+
+    let Some(last) = backup.keep.or(backup.options.has_tiers().then_some(1)) else { return Ok(()) };
     let [hourly, daily, weekly] = backup.options.tiers().map(|count| count as usize);
     let retention = BackupRetention { last: last as usize, hourly, daily, weekly };
-    let pruned = repository.prune(&id, retention, Timestamp::now());
-    pruned.iter().flat_map(|pruned| pruned.lines()).for_each(|line| eprintln!("{line}"));
-    concluded.and(pruned.map(drop).context("the backup was written, but old backups could not be deleted"))
+
+    let expired = repository.catalog().context(FAILURE)?.expired_by(id, retention);
+    if !backups::confirm_deletion(&path.to_string_lossy(), &expired, backup.options.yes)? {
+        eprintln!("no old backup was deleted");
+        return Ok(());
+    }
+
+    for line in repository.prune(id, retention, Timestamp::now()).context(FAILURE)?.lines() {
+        eprintln!("{line}");
+    }
+    Ok(())
+}
+
+/// Warns if the backup would be lost together with a machine of the cluster.
+fn warn_of_site(cluster: &RemoteCluster, backup: &Backup, path: &Path) {
+    let place = path.to_string_lossy();
+    let endpoint = backup.repository.endpoint(&place);
+    if place != "-"
+        && let Some(warning) = copepod_control_plane::backup_site_warning(cluster, &place, endpoint.as_deref())
+    {
+        eprintln!("warning: {warning}");
+    }
 }
 
 fn not_written(path: &Path, error: &io::Error) -> CliError {

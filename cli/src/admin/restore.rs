@@ -6,12 +6,14 @@ mod deleted;
 mod images;
 mod lost_nodes;
 mod outcomes;
-mod rehearsal;
+mod overwrites;
 mod sizes;
 mod state;
 mod survivors;
 mod terminating;
+mod verification;
 mod volumes;
+mod writers;
 
 use std::{
     cell::{OnceCell, RefCell},
@@ -21,17 +23,19 @@ use std::{
 };
 
 use clap::{ArgGroup, Args};
-use copepod_api::backups::ClaimSelector;
+use copepod_api::backups::{ClaimSelector, REHEARSAL_ANNOTATION, RESTORES_NAMESPACE};
 use copepod_archive::RestoreOptions;
 use copepod_backup::{BackupReader, SavedVolume};
 use copepod_client::{
-    admin::backups::selector,
+    admin::backups::{for_administrators, selector},
     client::{Global, connect},
     error::{CliError, CliResult},
 };
+use copepod_control_plane::RestorePurpose;
+use k8s_openapi::api::core::v1::Namespace;
 use tokio::runtime::Handle;
 
-pub use self::{choice::BackupChoice, rehearsal::verify};
+pub use self::{choice::BackupChoice, verification::verify};
 use self::{
     choice::RestoreScope,
     data::DataRestore,
@@ -45,11 +49,12 @@ use super::{
 use crate::settings::ServerIdentityArgs;
 
 const EXAMPLES: &str = "Examples:
-  copepod restore /backups/ --check
-  copepod restore /backups/ --name s1 --advertise 192.0.2.11:6443
-  copepod restore /backups/ --volumes all
-  copepod restore /backups/ --lost-node n2
-  copepod restore /backups/ --volumes metadata.name=data -n shop --to-claim data-copy";
+  copepod restore s3://backups/prod --password-file password --check
+  copepod restore s3://backups/prod --password-file password --name s1 --advertise 192.0.2.11:6443
+  copepod restore s3://backups/prod --password-file password --rehearsal
+  copepod restore s3://backups/prod --password-file password --volumes all
+  copepod restore s3://backups/prod --password-file password --lost-node n2
+  copepod restore s3://backups/prod --password-file password --volumes metadata.name=data -n shop --to-claim data-copy";
 
 #[derive(Args)]
 #[command(after_help = EXAMPLES, group = ArgGroup::new("data").args(["volumes", "lost_node"]))]
@@ -57,13 +62,16 @@ pub struct Restore {
     /// Read all data that a restore would, and print what would happen and what the backup lacks, without changing anything
     #[arg(long)]
     check: bool,
+    /// Restore the state as an isolated copy, without CronJobs, alert delivery, backup schedules, ACME orders or pod egress; with --volumes, refuse any other cluster
+    #[arg(long, conflicts_with = "to_directory")]
+    rehearsal: bool,
     /// Restore data into the running cluster, instead of the state: all for the volumes and pushed images that it lacks, or a label selector of PVCs
     #[arg(long, value_name = "SELECTOR")]
     volumes: Option<String>,
     /// Delete this node, which is gone for good, and restore its volumes and images on other nodes, or promote newer standbys; may be repeated
     #[arg(long, value_name = "NODE", conflicts_with_all = ["in_use", "to_namespace", "to_claim", "to_directory"])]
     lost_node: Vec<String>,
-    /// Do not ask before giving up nodes: those of --lost-node, or with --volumes all those that have not connected since the state was restored
+    /// Do not ask before overwriting volumes, or before giving up nodes: those of --lost-node, or with --volumes all those that have not connected since the state was restored
     #[arg(long, requires = "data")]
     yes: bool,
     /// Replace the files of a volume that is not empty; a local volume keeps the old ones for a day
@@ -102,14 +110,16 @@ pub async fn run(restore: Restore, global: &Global) -> CliResult {
         return Err(CliError::new("--volumes none restores nothing").hint("omit --volumes to restore the state"));
     }
     let Some(selector) = selector(wanted, global)? else {
+        let purpose = if restore.rehearsal { RestorePurpose::Rehearsal } else { RestorePurpose::Recovery };
         return blocking(move |runtime| match restore.check {
-            true => rehearsal::rehearse(&restore.backup, &restore.itself.data_dir, runtime),
-            false => state::restore(&restore.backup, &restore.itself, runtime),
+            true => verification::check_restore(&restore.backup, &restore.itself.data_dir, runtime),
+            false => state::restore(&restore.backup, &restore.itself, purpose, runtime),
         })
         .await;
     };
     let Restore {
         check,
+        rehearsal,
         lost_node,
         yes,
         overwrite,
@@ -124,9 +134,20 @@ pub async fn run(restore: Restore, global: &Global) -> CliResult {
     } = restore;
     let options = RestoreOptions { overwrite, in_use, check, discards: discard_old_files, ..RestoreOptions::default() };
     if let Some(directory) = to_directory {
-        return blocking(move |runtime| extract_all(&backup, &selector, &directory, &options, runtime)).await;
+        return blocking(move |runtime| extract_all(&backup, &selector, &directory, &options, yes, runtime)).await;
     }
+
     let client = connect(global).await?;
+    let namespace = client.api::<Namespace>(None).get(RESTORES_NAMESPACE).await?.map_err(for_administrators)?;
+    let is_rehearsal = namespace["metadata"]["annotations"][REHEARSAL_ANNOTATION].is_string();
+    if rehearsal && !is_rehearsal {
+        return Err(CliError::new(format!(
+            "cluster {} is not a rehearsal; nothing was changed",
+            client.cluster().await
+        ))
+        .hint("restore the state with --rehearsal first, and use the kubeconfig of that server"));
+    }
+
     blocking(move |runtime| {
         let cluster = RemoteCluster::new(&client, runtime);
         let volumes = VolumeRestore {
@@ -138,7 +159,7 @@ pub async fn run(restore: Restore, global: &Global) -> CliResult {
             sizes: OnceCell::new(),
             checked: RefCell::default(),
         };
-        DataRestore { volumes, choice: backup, selector, lost_nodes: lost_node, is_confirmed: yes }.run()
+        DataRestore { volumes, choice: backup, selector, lost_nodes: lost_node, is_confirmed: yes, is_rehearsal }.run()
     })
     .await
 }
@@ -148,12 +169,26 @@ fn extract_all(
     selector: &ClaimSelector,
     directory: &Path,
     options: &RestoreOptions,
+    yes: bool,
     runtime: Handle,
 ) -> CliResult {
     let mut backup = choice.open(RestoreScope::Claims(selector, None), runtime)?;
     backup.print_elsewhere();
     backup.check_has_claims(selector)?;
     let is_chosen = |volume: &SavedVolume| volume.is_selected_by(selector);
+
+    overwrites::check_unambiguous(selector, &backup.all_claims())?;
+    if options.overwrite {
+        let mut replaced = Vec::new();
+        for saved in backup.reader.claims().iter().filter(|saved| is_chosen(saved) && saved.failure.is_none()) {
+            let root = directory.join(saved.label());
+            if fs::read_dir(&root).is_ok_and(|mut entries| entries.next().is_some()) {
+                replaced.push(overwrites::describe(&root.display().to_string(), saved, &backup));
+            }
+        }
+        overwrites::confirm("the files in these directories will be overwritten", &replaced, yes)?;
+    }
+
     each_volume(&mut backup, &is_chosen, &mut |reader, volume| extract(reader, volume, directory, options))
 }
 

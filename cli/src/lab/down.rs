@@ -77,9 +77,8 @@ async fn remove(lab: &Lab, args: DownArgs) -> CliResult<bool> {
         && !volumes.is_empty()
         && !terminal::confirm(&lab.name, "delete the cluster and its volumes?")?
     {
-        return Err(
-            CliError::new("nothing was deleted").hint("`copepod backup DIRECTORY/ --volumes all` saves the volumes")
-        );
+        return Err(CliError::new("nothing was deleted")
+            .hint("`copepod backup s3://BUCKET/PREFIX --password-file FILE --volumes all` saves the volumes"));
     }
     // Agents first: they would start containers again.
     let members = ledger.members(lab);

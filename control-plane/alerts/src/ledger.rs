@@ -61,7 +61,9 @@ const MEASURED: [AlertRule; 7] = [
 ];
 
 /// Alerts that go on while one cause takes the place of another. Their text follows the present cause.
-const OF_SEVERAL_CAUSES: [AlertRule; 9] = [
+const OF_SEVERAL_CAUSES: [AlertRule; 11] = [
+    AlertRule::VOLUME_NOT_BACKED_UP,
+    AlertRule::BACKUP_DAMAGED,
     AlertRule::POD_EVICTED,
     AlertRule::CONTROL_PLANE_WAS_DOWN,
     AlertRule::INTERNAL_ERROR,

@@ -655,3 +655,19 @@ fn a_team_is_told_of_the_pod_that_a_lost_node_keeps() {
     let alert = alert_for_reader_of_pods(night.ledger.alerts[0].clone(), &lost, &|_| true).unwrap();
     assert!(alert.message.ends_with("such as db"), "{alert:?}");
 }
+
+#[test]
+fn a_repository_on_the_same_machine_or_with_damage_is_an_alert() {
+    for (mut schedule, expected) in [
+        (json!({}), vec!["VolumeNotBackedUp"]),
+        (with_condition("OffMachine", "False", "", ""), vec!["VolumeNotBackedUp"]),
+        (with_condition("OffMachine", "True", "", ""), vec![]),
+        (json!({"status": {"lastBackup": "by an earlier version"}}), vec![]),
+        (with_condition("RepositoryDamaged", "True", "", ""), vec!["BackupRepositoryDamaged", "VolumeNotBackedUp"]),
+    ] {
+        schedule["spec"] = json!({"volumes": "all", "destination": "/backups"});
+        let claim = object("PersistentVolumeClaim", "db", json!({"status": {"phase": "Bound"}}));
+        let found = symptoms(&view(vec![claim, object("BackupSchedule.copepod.io", "b", schedule)]), at(0));
+        assert_eq!(found.iter().map(|symptom| symptom.rule.name).collect::<Vec<_>>(), expected);
+    }
+}

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use copepod_api::{backups::ClaimSelector, json, persistent_volumes::LOCAL_PROVISIONER};
+use copepod_api::{Timestamp, backups::ClaimSelector, json, persistent_volumes::LOCAL_PROVISIONER};
 use copepod_archive::TreeTotals;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -27,6 +27,9 @@ pub struct SavedVolume {
     pub spec: Value,
     /// Where it was read.
     pub node: String,
+    /// When its files were captured. Version 0.3.0 and before recorded only the start of the backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub taken: Option<Timestamp>,
     /// Why the backup does not have its data.
     pub failure: Option<String>,
     pub totals: TreeTotals,
@@ -35,7 +38,7 @@ pub struct SavedVolume {
 }
 
 impl SavedVolume {
-    pub(crate) fn of(claim: &Value) -> SavedVolume {
+    pub fn of(claim: &Value) -> SavedVolume {
         let (metadata, spec) = (&claim["metadata"], &claim["spec"]);
         let text = |field: &str| metadata[field].as_str().unwrap_or_default().to_owned();
         SavedVolume {

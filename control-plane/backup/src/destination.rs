@@ -5,7 +5,7 @@ use std::{io, sync::Arc};
 use copepod_api::backups::{RepositoryAccess, S3_SCHEME};
 use tokio::runtime::Handle;
 
-use crate::{BackupRepository, BackupStore, DirectoryStore, S3Store};
+use crate::{BackupCatalog, BackupRepository, BackupStore, DirectoryStore, S3Store};
 
 /// Where a repository is, with what opens it.
 pub struct BackupDestination<'a> {
@@ -22,6 +22,21 @@ impl BackupDestination<'_> {
 
     pub fn open_or_create(&self) -> io::Result<BackupRepository> {
         BackupRepository::open_or_create(self.store_to_write()?, self.access.password.as_deref())
+    }
+
+    /// Opens the repository as a backup would, but writes nothing. Returns `None` if a backup would create it.
+    pub fn inspect(&self) -> io::Result<Option<BackupCatalog>> {
+        let store = self.store_to_write()?;
+        // Somebody is waiting for the answer.
+        store.watch_retries(Box::new(|_| false));
+
+        let repository = BackupRepository::find(store, self.access.password.as_deref())?;
+        repository.map(|repository| repository.catalog()).transpose()
+    }
+
+    /// Recovers the deleted objects that a versioned bucket still has, and returns their number.
+    pub fn undelete(&self) -> io::Result<usize> {
+        BackupRepository::undelete(&*self.store()?)
     }
 
     /// Checks the settings, and makes no request.

@@ -1,84 +1,89 @@
 //! A repository: many backups of one cluster, which share the chunks of their volumes.
 //!
-//! ```text
-//! repository.json   the version, and how the key follows from the password
-//! cluster           the id of the cluster that wrote the first backup
-//! backups/<id>      a manifest: where the state is, and the tree of each volume, and the blobs of each image
-//! packs/<random>    sealed pieces, one after the other: chunks of one volume, or a tree, or the state
-//! images/<random>   the same for the blobs of pushed images; version 0.2.0 would prune them from `packs/`
-//! running/<id>      says that a backup is being written, and when it last showed life
-//! ```
+//! `docs/reference/backup-format.md` describes its objects. Each is written once, and the manifest is written last. So a
+//! backup that is cut off harms none before it. A tree says where each of its chunks is, so there is no index that could be
+//! lost, and each backup is complete without the others' manifests.
 //!
-//! No file is ever changed but those in `running/`, and the manifest is written last. So a backup that is cut off harms
-//! none before it. A tree says where each of its chunks is, so there is no index that could be lost, and each backup is
-//! whole without the others' manifests.
+//! Everything that version 0.3.0 does not know is in folders and fields that it ignores. Only a change of the password
+//! makes a repository unreadable for it.
 
 mod catalog;
+mod damage;
 mod images;
+mod keys;
 mod lineage;
+mod marks;
 mod packs;
 mod prune;
 mod read;
 mod retention;
+mod sharing;
+mod tree_cache;
+mod uploads;
+mod verification;
 mod write;
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeSet, HashMap},
     io,
     num::NonZeroU32,
+    path::PathBuf,
     sync::{Arc, Mutex},
 };
 
 use copepod_api::{Timestamp, time::SignedDuration};
-use copepod_archive::{PackId, PackRange, about, malformed};
-use copepod_encryption::PieceCipher;
+use copepod_archive::{ContentId, PackId, PackRange, about, malformed};
+use copepod_base::lock;
+use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
-use crate::{BackupStore, SavedImage, SavedVolume};
+use self::{
+    keys::RepositoryKeys,
+    uploads::{NewPack, UploadRecord},
+};
+use crate::{BackupStore, SavedImage, SavedVolume, store::if_found};
 
 pub use catalog::{BackupCatalog, ClaimCopy};
 pub use lineage::{ClusterLineage, LINEAGE_NAMESPACE};
 pub use prune::PruneSummary;
 pub use retention::BackupRetention;
 
-const VERSION: u32 = 1;
 const SETTINGS: &str = "repository.json";
 const OWNER: &str = "cluster";
 const BACKUPS: &str = "backups";
 const PACKS: &str = "packs";
+/// Version 0.2.0 would prune the packs of images from `PACKS`.
 const IMAGE_PACKS: &str = "images";
 const RUNNING: &str = "running";
+const KEYS: &str = "keys";
+const UPLOADS: &str = "uploads";
+const DAMAGE: &str = "damage";
 
-/// Of PBKDF2 with HMAC-SHA256: what OWASP recommends, and a bound on what a repository can make its reader do.
+/// The iterations of PBKDF2 with HMAC-SHA256 that OWASP recommends.
 pub(crate) const ITERATIONS: NonZeroU32 = NonZeroU32::new(600_000).unwrap();
-const ITERATIONS_MAX: u32 = 50_000_000;
 
-#[derive(Serialize, Deserialize)]
-struct RepositorySettings {
-    version: u32,
-    encryption: Option<Encryption>,
-}
+/// The length of a backup's id, and of the time at its beginning.
+const ID_BYTES: usize = 25;
+const ID_TIME_BYTES: usize = 20;
 
-#[derive(Serialize, Deserialize)]
-struct Encryption {
-    salt: [u8; 16],
-    iterations: NonZeroU32,
-    /// Nothing, sealed: it opens with the right password.
-    proof: Vec<u8>,
-}
+/// How often a backup, or the restore of a volume, begins again because an outage has broken its link to the cluster.
+const RESTARTS_MAX: usize = 10;
 
 #[derive(Clone)]
 pub struct BackupRepository {
     store: Arc<dyn BackupStore>,
-    cipher: Arc<PieceCipher>,
-    /// The bytes of `repository.json` that the cipher follows from.
-    settings: Arc<[u8]>,
+    keys: Arc<RepositoryKeys>,
+    /// The manifests that have been read, by id. They never change, and a backup with its prune needs each several times.
+    manifests: Arc<Mutex<HashMap<String, BackupManifest>>>,
+    /// The directory in which backups cache trees.
+    cache: Option<PathBuf>,
     /// Of the cluster whose backups are saved.
     lineage: ClusterLineage,
     /// The folder in which it reads and writes packs.
     folder: &'static str,
-    /// The names of the packs that the present backup has begun to store.
-    new_packs: Arc<Mutex<Vec<String>>>,
+    /// The id of the backup that is being written.
+    attempt: String,
+    new_packs: Arc<Mutex<Vec<NewPack>>>,
 }
 
 /// One backup of a repository.
@@ -90,6 +95,7 @@ pub struct BackupManifest {
     pub cluster: String,
     #[serde(default)]
     pub lineage: ClusterLineage,
+    /// When it saved the state.
     pub taken: Timestamp,
     /// The schedule that took it; empty for a person.
     pub schedule: String,
@@ -102,6 +108,15 @@ pub struct BackupManifest {
     pub pending: Vec<String>,
     #[serde(default)]
     images: Vec<StoredPushedImage>,
+    /// It is what remains of an expired backup: the state, and the last copies of some claims.
+    #[serde(default, rename = "trimmed")]
+    pub is_trimmed: bool,
+    /// The bytes that were left of the budget for verification.
+    #[serde(default)]
+    verification_budget: u64,
+    /// The packs that it needs, and that the catalog has found missing or corrupt.
+    #[serde(skip)]
+    damaged_packs: BTreeSet<PackId>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -123,7 +138,24 @@ struct StoredVolume {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct StoredStream(Vec<(PackId, u32, u32)>);
 
+impl StoredPushedImage {
+    fn packs(&self) -> impl Iterator<Item = &PackId> {
+        self.streams.iter().flat_map(StoredStream::packs)
+    }
+}
+
+impl StoredVolume {
+    /// Returns the packs of its tree and of its chunks.
+    fn all_packs(&self) -> impl Iterator<Item = &PackId> {
+        self.tree.packs().chain(&self.packs)
+    }
+}
+
 impl StoredStream {
+    fn packs(&self) -> impl Iterator<Item = &PackId> {
+        self.0.iter().map(|(pack, ..)| pack)
+    }
+
     fn ranges(&self) -> Vec<PackRange> {
         self.0.iter().map(|&(pack, offset, length)| PackRange { pack, offset, length }).collect()
     }
@@ -138,59 +170,42 @@ impl BackupManifest {
         self.images.iter().map(|stored| &stored.image)
     }
 
+    /// Returns the time of its newest data.
+    pub fn data_time(&self) -> Timestamp {
+        self.volumes().filter_map(|volume| volume.taken).fold(self.taken, Timestamp::max)
+    }
+
+    /// Whether it has images, and none of them has failed.
+    fn has_all_images(&self) -> bool {
+        !self.images.is_empty() && self.images().all(|image| image.failure.is_none())
+    }
+
     /// Those in `IMAGE_PACKS`, some more than once.
     fn image_packs(&self) -> impl Iterator<Item = &PackId> {
-        self.images.iter().flat_map(|stored| &stored.streams).flat_map(|stream| &stream.0).map(|(pack, ..)| pack)
+        self.images.iter().flat_map(StoredPushedImage::packs)
     }
 
     /// Those in `PACKS`, some more than once.
     fn packs(&self) -> impl Iterator<Item = &PackId> {
-        let streams = self.volumes.iter().map(|volume| &volume.tree).chain([&self.state]);
-        let of_streams = streams.flat_map(|stream| &stream.0).map(|(pack, ..)| pack);
-        of_streams.chain(self.volumes.iter().flat_map(|volume| &volume.packs))
+        self.state.packs().chain(self.volumes.iter().flat_map(StoredVolume::all_packs))
     }
 }
 
 impl BackupRepository {
     pub fn open(store: Arc<dyn BackupStore>, password: Option<&str>) -> io::Result<BackupRepository> {
-        let json = store.get(SETTINGS, None).map_err(|error| match error.kind() {
-            io::ErrorKind::NotFound => about("no backup repository found")(error),
-            _ => error,
-        })?;
-        let settings: RepositorySettings =
-            serde_json::from_slice(&json).map_err(|error| about(SETTINGS)(error.into()))?;
-        if settings.version != VERSION {
-            return Err(malformed("the repository was written by a newer version of copepod"));
-        }
-        let cipher = match (settings.encryption, password) {
-            (None, None) => PieceCipher::PLAIN,
-            // Whoever can write to the store must not be able to switch the encryption off.
-            (None, Some(_)) => return Err(malformed("the repository is not encrypted, but --password-file was given")),
-            (Some(_), None) => {
-                return Err(malformed("the repository is encrypted: pass its password with --password-file"));
-            }
-            (Some(Encryption { iterations, .. }), _) if iterations.get() > ITERATIONS_MAX => {
-                return Err(malformed(format!("{SETTINGS} is damaged")));
-            }
-            (Some(Encryption { salt, iterations, proof }), Some(password)) => {
-                let cipher = PieceCipher::from_password(password, &salt, iterations);
-                cipher
-                    .open(SETTINGS.as_bytes(), &proof)
-                    .map_err(|_| malformed("wrong password for this repository"))?;
-                cipher
-            }
-        };
-        Ok(BackupRepository::new(store, cipher, json))
+        let keys = RepositoryKeys::load(&*store, password)?;
+        Ok(BackupRepository::new(store, keys))
     }
 
-    fn new(store: Arc<dyn BackupStore>, cipher: PieceCipher, settings: Vec<u8>) -> BackupRepository {
-        let (cipher, settings) = (Arc::new(cipher), settings.into());
+    fn new(store: Arc<dyn BackupStore>, keys: RepositoryKeys) -> BackupRepository {
         BackupRepository {
             store,
-            cipher,
-            settings,
+            keys: Arc::new(keys),
+            manifests: Arc::default(),
+            cache: None,
             lineage: ClusterLineage::default(),
             folder: PACKS,
+            attempt: String::new(),
             new_packs: Arc::default(),
         }
     }
@@ -199,34 +214,39 @@ impl BackupRepository {
         BackupRepository { folder: IMAGE_PACKS, ..self.clone() }
     }
 
+    /// Returns `None` if a repository could be created here.
+    pub(crate) fn find(store: Arc<dyn BackupStore>, password: Option<&str>) -> io::Result<Option<BackupRepository>> {
+        let found = if_found(BackupRepository::open(store.clone(), password))?;
+        if found.is_some() || !store.list(BACKUPS)?.iter().any(|(name, _)| is_id(name)) {
+            return Ok(found);
+        }
+
+        // Another writer may have created it, and finished a backup, since the first look.
+        let why = format!("there are backups, but {SETTINGS} is missing: put it back, or use another destination");
+        if_found(BackupRepository::open(store, password))?.map(Some).ok_or_else(|| malformed(why))
+    }
+
     /// A new repository is encrypted if there is a password. Of two that create it at once, one opens the other's.
     pub fn open_or_create(store: Arc<dyn BackupStore>, password: Option<&str>) -> io::Result<BackupRepository> {
-        match BackupRepository::open(store.clone(), password) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => (),
-            opened => return opened,
+        if let Some(repository) = BackupRepository::find(store.clone(), password)? {
+            return Ok(repository);
         }
-        if store.list(BACKUPS)?.iter().any(|(name, _)| is_id(name)) {
-            // Another writer may have created it, and finished a backup, since the first look.
-            return BackupRepository::open(store, password).map_err(|error| match error.kind() {
-                io::ErrorKind::NotFound => malformed(format!(
-                    "there are backups, but {SETTINGS} is missing: put it back, or use another destination"
-                )),
-                _ => error,
-            });
+        match RepositoryKeys::create(&*store, password, None)? {
+            Some(keys) => Ok(BackupRepository::new(store, keys)),
+            None => BackupRepository::open(store, password),
         }
-        let (mut cipher, mut encryption) = (PieceCipher::PLAIN, None);
-        if let Some(password) = password {
-            let salt: [u8; 16] = rand::random();
-            cipher = PieceCipher::from_password(password, &salt, ITERATIONS);
-            let proof = cipher.seal(SETTINGS.as_bytes(), Vec::new())?;
-            encryption = Some(Encryption { salt, iterations: ITERATIONS, proof });
-        }
-        let json = serde_json::to_vec(&RepositorySettings { version: VERSION, encryption })?;
-        store.put_if_absent(SETTINGS, json.clone())?;
-        match store.get(SETTINGS, None)? == json {
-            true => Ok(BackupRepository::new(store, cipher, json)),
-            false => BackupRepository::open(store, password),
-        }
+    }
+
+    /// Recovers the deleted objects that a versioned bucket still has, and returns their number. Packs come first, so that
+    /// no backup appears before its data.
+    pub(crate) fn undelete(store: &dyn BackupStore) -> io::Result<usize> {
+        let folders = [PACKS, IMAGE_PACKS, KEYS, BACKUPS].map(|folder| format!("{folder}/"));
+        folders.iter().map(String::as_str).chain([SETTINGS]).map(|start| store.undelete(start)).sum()
+    }
+
+    /// Calls `observer` before each retry during an outage of the store. The request fails if it returns false.
+    pub fn watch_retries(&self, observer: impl Fn(&io::Error) -> bool + Send + Sync + 'static) {
+        self.store.watch_retries(Box::new(observer));
     }
 
     /// Sets which copy of its cluster the next backups are of.
@@ -235,9 +255,10 @@ impl BackupRepository {
     }
 
     /// Later than every id in the repository, whatever the clocks of their writers said.
-    fn next_id(&self, now: Timestamp) -> io::Result<String> {
-        let after = |id: &String| id[..20].parse::<Timestamp>().ok()?.checked_add(SignedDuration::from_millis(1)).ok();
-        Ok(new_id(self.ids()?.iter().filter_map(after).fold(now, Timestamp::max)))
+    fn next_id(&self, now: Timestamp, uploads: &[UploadRecord]) -> io::Result<String> {
+        let ids = self.ids()?;
+        let ids = ids.iter().chain(uploads.iter().map(|record| &record.attempt));
+        Ok(new_id(ids.filter_map(|id| time_after(id)).fold(now, Timestamp::max)))
     }
 
     /// The oldest first.
@@ -247,19 +268,76 @@ impl BackupRepository {
     }
 
     pub fn manifest(&self, id: &str) -> io::Result<BackupManifest> {
+        if let Some(manifest) = lock(&self.manifests).get(id) {
+            return Ok(manifest.clone());
+        }
+
         let name = format!("{BACKUPS}/{id}");
-        let json = self.cipher.open(name.as_bytes(), &self.store.get(&name, None)?).map_err(about(&name))?;
-        serde_json::from_slice(&json).map_err(|error| about(&name)(error.into()))
+        let manifest: BackupManifest =
+            serde_json::from_slice(&self.read_sealed(&name)?).map_err(|error| about(&name)(error.into()))?;
+        lock(&self.manifests).insert(id.to_owned(), manifest.clone());
+        Ok(manifest)
+    }
+
+    /// Reads an object that is sealed with its name.
+    fn read_sealed(&self, name: &str) -> io::Result<Vec<u8>> {
+        self.keys.open(name.as_bytes(), &self.store.get(name, None)?).map_err(about(name))
+    }
+
+    fn write_sealed(&self, name: &str, bytes: Vec<u8>) -> io::Result<()> {
+        self.store.put(name, self.keys.seal(name.as_bytes(), bytes)?)
+    }
+
+    /// Deletes objects that do no harm if they stay, and returns whether all are gone. It stops at the first failure,
+    /// because a store that protects one object also protects the newer ones.
+    fn try_to_delete(&self, names: impl IntoIterator<Item = impl AsRef<str>>) -> bool {
+        names.into_iter().all(|name| self.store.delete(name.as_ref()).is_ok())
+    }
+
+    /// Whether the store has had more than `n_outages` outages, and is reachable again. It waits for one that still lasts.
+    fn has_recovered_since(&self, n_outages: usize) -> bool {
+        if_found(self.store.get(OWNER, None)).is_ok() && self.store.n_outages() > n_outages
     }
 }
 
 /// `20261127T001437.120Z-9f3c`.
 fn new_id(now: Timestamp) -> String {
-    format!("{}-{:04x}", now.strftime("%Y%m%dT%H%M%S%.3fZ"), rand::random::<u16>())
+    id_of(now, rand::random())
+}
+
+fn id_of(time: Timestamp, number: u16) -> String {
+    format!("{}-{number:04x}", time.strftime("%Y%m%dT%H%M%S%.3fZ"))
+}
+
+/// Returns the smallest id that is greater than this one.
+fn id_after(id: &str) -> Option<String> {
+    match u16::from_str_radix(id.get(ID_TIME_BYTES + 1..)?, 16).ok()?.checked_add(1) {
+        Some(number) => Some(id_of(time_of(id)?, number)),
+        None => Some(id_of(time_after(id)?, 0)),
+    }
+}
+
+fn time_of(id: &str) -> Option<Timestamp> {
+    id.get(..ID_TIME_BYTES)?.parse().ok()
+}
+
+fn time_after(id: &str) -> Option<Timestamp> {
+    time_of(id)?.checked_add(SignedDuration::from_millis(1)).ok()
+}
+
+fn parse_pack(name: &str) -> Option<PackId> {
+    let pack = u128::from_str_radix(name, 16).ok()?.to_be_bytes();
+    if crate::hex(&pack) == name { Some(pack) } else { None }
+}
+
+fn sha256(bytes: &[u8]) -> ContentId {
+    let mut id = ContentId::default();
+    id.copy_from_slice(digest(&SHA256, bytes).as_ref());
+    id
 }
 
 fn is_id(name: &str) -> bool {
-    name.len() == 25
+    name.len() == ID_BYTES
         && name.get(19..21) == Some("Z-")
         && name.bytes().all(|byte| byte.is_ascii_hexdigit() || b"TZ.-".contains(&byte))
 }

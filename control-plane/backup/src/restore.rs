@@ -24,6 +24,11 @@ pub trait BackupReader: Send {
     fn next_volume(&mut self) -> io::Result<Option<SavedVolume>>;
     /// The next record of that volume's tree. Chunks come with their bytes.
     fn next_record(&mut self) -> io::Result<ArchiveRecord>;
+    /// Goes back to the beginning of a volume whose restore has failed, if the store was unreachable meanwhile and is back.
+    /// The same outage has probably broken the link to the cluster. Returns whether the restore should be repeated.
+    fn rewind_after_outage(&mut self) -> bool {
+        false
+    }
     /// A stream has its images last, so there this skips the volumes that are left.
     fn next_image(&mut self) -> io::Result<Option<SavedImage>>;
     /// The blobs of that image, one after the other. Read no more than their sizes.

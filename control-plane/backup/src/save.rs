@@ -11,9 +11,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use copepod_api::{backups::ClaimSelector, earlier_releases::without_hook_output, resource::PERSISTENT_VOLUME_CLAIMS};
+use copepod_api::{
+    Timestamp, backups::ClaimSelector, earlier_releases::without_hook_output, resource::PERSISTENT_VOLUME_CLAIMS,
+};
 use copepod_archive::{
-    ArchiveRecord, ChunkContent, ContentId, FileChunk, HookTime, PackRange, RecordVerifier, SaveGreeting, TreeChecker,
+    ArchiveRecord, ChunkContent, ContentId, FileChunk, PackRange, RecordVerifier, SaveGreeting, SaveTimes, TreeChecker,
     TreeEntry, TreeEntryKind, VerifiedRecord, VolumeLink, VolumeOperation, malformed,
 };
 
@@ -113,7 +115,7 @@ pub(crate) trait ChunkStore {
     /// Called for each record that comes ahead of the trees.
     fn keep_alive(&mut self) -> io::Result<()>;
     /// Stores a chunk that a tree may refer to later.
-    fn add(&mut self, compressed: Vec<u8>) -> io::Result<PackRange>;
+    fn add(&mut self, volume: &SavedVolume, id: ContentId, length: u32, compressed: Vec<u8>) -> io::Result<PackRange>;
     /// The next chunks are of another volume.
     fn end_volume(&mut self) -> io::Result<()>;
 }
@@ -127,6 +129,10 @@ struct VolumeGroup {
     may_be_old: bool,
     /// Data of all these volumes has yet to come ahead of their trees.
     awaits_ahead: bool,
+    /// When the node's greeting was answered.
+    answered: Timestamp,
+    /// When the node captured the volumes.
+    taken: Option<Timestamp>,
 }
 
 /// Saves the volumes of one backup.
@@ -179,7 +185,13 @@ impl<'a> VolumeSaver<'a> {
         let spent = self.hook_times.entry(left[0].namespace.clone()).or_default();
         let hook_millis = self.hook_timeout.map(|timeout| timeout.saturating_sub(*spent).as_millis() as u64);
         let deduplicates = self.chunks.is_some();
-        let operation = VolumeOperation::Save { deduplicates, together: true, hook_millis, takes_ahead: deduplicates };
+        let operation = VolumeOperation::Save {
+            deduplicates,
+            together: true,
+            hook_millis,
+            takes_ahead: deduplicates,
+            takes_time: true,
+        };
         let mut link = self.source.open(&left[0], operation)?;
         // The greeting waits for the hooks of pods on other nodes.
         let asked = Instant::now();
@@ -196,19 +208,28 @@ impl<'a> VolumeSaver<'a> {
             }
             link.send_document(&left[1..n_volumes].iter().map(|volume| &volume.uid).collect::<Vec<_>>())?;
         }
+        let answered = Timestamp::now();
         let known_of = |volume| self.chunks.as_ref().map(|chunks| chunks.known_content(volume)).unwrap_or_default();
         let known: VecDeque<KnownContent> = left[..n_volumes].iter().map(known_of).collect();
         for known in &known {
             tell(&mut link, known.chunks.keys().chain(known.files.keys()))?;
         }
-        Ok(VolumeGroup { link, node, known, may_be_old: companions.is_none(), awaits_ahead: sends_ahead })
+        Ok(VolumeGroup {
+            link,
+            node,
+            known,
+            may_be_old: companions.is_none(),
+            awaits_ahead: sends_ahead,
+            answered,
+            taken: None,
+        })
     }
 
     fn receive_ahead(&mut self, group: &mut VolumeGroup, volumes: &mut [SavedVolume]) -> Result<(), Fault> {
         let is_awaited = std::mem::take(&mut group.awaits_ahead);
         let Some(chunks) = self.chunks.as_deref_mut().filter(|_| is_awaited) else { return Ok(()) };
         for (known, volume) in group.known.iter_mut().zip(volumes) {
-            let received = ahead::receive(&mut group.link, known, chunks);
+            let received = ahead::receive(&mut group.link, volume, known, chunks);
             volume.n_new_bytes = chunks.end_volume().map_err(Fault::Writing).and(received)?;
         }
         Ok(())
@@ -229,7 +250,7 @@ impl<'a> VolumeSaver<'a> {
             let record = match record {
                 ArchiveRecord::Checkpoint => continue,
                 ArchiveRecord::Document(json) => {
-                    self.count_hook_time(&volume.namespace, &json).map_err(Fault::Reading)?;
+                    self.note_times(group, &volume.namespace, &json).map_err(Fault::Reading)?;
                     continue;
                 }
                 ArchiveRecord::Failed(why) => return Err(Fault::Refused(why)),
@@ -239,6 +260,8 @@ impl<'a> VolumeSaver<'a> {
                 record => record,
             };
             if !std::mem::replace(&mut has_begun, true) {
+                // A node of version 0.3.0 or before does not report the time. Its first tree follows the capture.
+                volume.taken = Some(*group.taken.get_or_insert_with(Timestamp::now));
                 sink.begin(volume).map_err(Fault::Writing)?;
             }
             let of_file = match &record {
@@ -274,10 +297,16 @@ impl<'a> VolumeSaver<'a> {
         }
     }
 
-    fn count_hook_time(&mut self, namespace: &str, document: &[u8]) -> io::Result<()> {
-        let HookTime { millis } = serde_json::from_slice(document)?;
+    fn note_times(&mut self, group: &mut VolumeGroup, namespace: &str, document: &[u8]) -> io::Result<()> {
+        let SaveTimes { hook_millis, captured_after_millis } = serde_json::from_slice(document)?;
         let spent = self.hook_times.entry(namespace.to_owned()).or_default();
-        *spent = spent.saturating_add(Duration::from_millis(millis));
+        *spent = spent.saturating_add(Duration::from_millis(hook_millis));
+
+        if let Some(millis) = captured_after_millis {
+            // A copy with a date in the future would be preferred to all later ones.
+            let taken = group.answered.checked_add(Duration::from_millis(millis)).ok();
+            group.taken = taken.filter(|taken| *taken <= Timestamp::now());
+        }
         Ok(())
     }
 }

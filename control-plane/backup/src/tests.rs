@@ -1,9 +1,13 @@
 //! Backups of a pretended cluster, whose nodes are threads and whose volumes are directories named after their claims.
 
 mod ahead;
+mod faulty_store;
 mod images;
+mod passwords;
 mod s3;
 mod s3_server;
+mod transfers;
+mod untrusted_store;
 mod writers;
 
 use std::{
@@ -69,6 +73,10 @@ impl Cluster {
 
     fn save(&self, repository: &BackupRepository) -> (String, BackupReport) {
         repository.save(self, &all(), "", false).unwrap()
+    }
+
+    fn largest_pack(&self) -> PathBuf {
+        self.packs().into_iter().max_by_key(|pack| pack.metadata().unwrap().len()).unwrap()
     }
 
     fn packs(&self) -> Vec<PathBuf> {

@@ -1,12 +1,13 @@
 //! The definition of BackupSchedules. Every cluster has it.
 
-use copepod_api::resource::BACKUP_SCHEDULES;
+use copepod_api::{backups::OFF_MACHINE_CONDITION, resource::BACKUP_SCHEDULES};
 use serde_json::{Value, json};
 
 use crate::crd_parts::{column, conditions};
 
 pub(super) fn definition(name: &str) -> Value {
     let condition = |field: &str| format!(".status.conditions[?(@.type==\"BackedUp\")].{field}");
+    let off_machine = format!(".status.conditions[?(@.type==\"{OFF_MACHINE_CONDITION}\")].status");
     json!({
         "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition", "metadata": {"name": name},
         "spec": {
@@ -22,6 +23,7 @@ pub(super) fn definition(name: &str) -> Value {
                     column("Backed up", "string", &condition("status"), "Whether the last backup is complete"),
                     column("Reason", "string", &condition("reason"), "The result of the last backup"),
                     column("Last success", "date", ".status.lastSuccessfulTime", "When the last complete backup started"),
+                    column("Off machine", "string", &off_machine, "Whether the repository would survive the cluster's machines"),
                 ],
             }],
         },
@@ -60,12 +62,13 @@ fn schema() -> Value {
                     "observedGeneration": {"type": "integer", "format": "int64", "description": "The generation of the spec that the last backup followed."},
                     "lastScheduleTime": time("When the last backup started."),
                     "lastSuccessfulTime": time("When the last complete backup started."),
+                    "lastDataTime": time("When the last backup captured its last volume."),
                     "lastBackup": text("The id of the last backup that was written, complete or not."),
                     "repository": text("The destination, once a backup was written to it. If its repository vanishes, backups fail."),
                     "saving": text("What a running backup is busy with, from its tenth second on."),
                     "retryTime": time("When a backup that failed for a transient reason is retried."),
                     "retries": {"type": "integer", "description": "How many retries there were since the last scheduled time."},
-                    "conditions": conditions("BackedUp: the last backup has the state, its images and a consistent copy of every selected volume."),
+                    "conditions": conditions("BackedUp: the last backup has the state, its images and a consistent copy of every selected volume. OffMachine: the repository would survive the cluster's machines. RepositoryDamaged: it has damaged backups."),
                 },
             },
         },

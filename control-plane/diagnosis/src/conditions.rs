@@ -2,7 +2,7 @@
 
 use copepod_api::{
     ClusterLevel, Object,
-    backups::NOT_CONNECTED_SINCE_RESTORE,
+    backups::{NOT_CONNECTED_SINCE_RESTORE, OFF_MACHINE_CONDITION, REPOSITORY_DAMAGED_CONDITION},
     json::{list_at, text_at},
     k8s_openapi::api::{apps::v1::Deployment, core::v1::PersistentVolume},
     node::{
@@ -31,6 +31,7 @@ const WANTED: &[&str] = &[
     "BackedUp",
     "Established",
     "NamesAccepted",
+    OFF_MACHINE_CONDITION,
     "Programmed",
     "Progressing",
     "Ready",
@@ -41,8 +42,16 @@ const WANTED: &[&str] = &[
 ];
 
 /// Conditions that should not hold. On a Node, that is every condition but `Ready`.
-const UNWANTED: &[&str] =
-    &["Degraded", "Denied", "Failed", "NonStructuralSchema", "ReplicaFailure", "Stalled", "Suspended"];
+const UNWANTED: &[&str] = &[
+    "Degraded",
+    "Denied",
+    "Failed",
+    "NonStructuralSchema",
+    "ReplicaFailure",
+    REPOSITORY_DAMAGED_CONDITION,
+    "Stalled",
+    "Suspended",
+];
 
 /// Only agents up to version 0.2.0 report this.
 const PROBES_UNANSWERED: &str = "ProbesUnanswered";
@@ -97,7 +106,10 @@ pub fn explain(inquiry: &mut Inquiry<'_>, object: &Object) {
             (why, "") | ("", why) => format!("{state}: {why}"),
             (reason, message) => format!("{state} ({reason}): {message}"),
         };
-        let (cause, cure) = classify(object, (kind, type_, reason));
+        let (cause, cure) = match kind {
+            "BackupSchedule" if inquiry.view.is_rehearsal() => (Cause::Suspended, ""),
+            _ => classify(object, (kind, type_, reason)),
+        };
         if cause == Cause::NodeNotReady
             && reason != TRIAL_FAILED
             && let Some(finding) = refused_nodes::finding(inquiry.view, object)
@@ -216,6 +228,7 @@ fn classify(object: &Object, (kind, type_, reason): (&str, &str, &str)) -> (Caus
             (Cause::Condition, "utilization is a percentage of the request, so every container needs a request")
         }
         ("BackupSchedule", _, "Suspended") => (Cause::Suspended, "run `copepod backup resume NAME`"),
+        ("BackupSchedule", OFF_MACHINE_CONDITION | REPOSITORY_DAMAGED_CONDITION, _) => (Cause::Condition, ""),
         ("BackupSchedule", ..) => {
             (Cause::Condition, "fix what the message names; the next scheduled backup tries again")
         }

@@ -89,12 +89,13 @@ fn last_change(object: &Object) -> Option<Timestamp> {
 
 /// It quotes the names of the CronJob's Jobs.
 pub fn cron_job_lateness(view: &View, object: &Object, now: Timestamp) -> Option<Finding> {
-    let cron_job = object.decoded::<CronJob>().ok().filter(|it| it.spec.suspend != Some(true))?;
+    let cron_job =
+        object.decoded::<CronJob>().ok().filter(|it| it.spec.suspend != Some(true) && !view.is_rehearsal())?;
     let runs = Runs::of(view, object, &cron_job)?;
     let (status, namespace) = (cron_job.status.clone().unwrap_or_default(), object.key.namespace());
     let policy = cron_job.spec.concurrency_policy.as_deref().unwrap_or_default();
-    // Before its last change it may have been suspended, or have had another schedule.
-    let changed = last_change(object)?;
+    // Before its last change it may have been suspended, or have had another schedule. A restore skips earlier runs.
+    let changed = last_change(object).max(view.restored_at().filter(|at| !time::is_future(*at, now)))?;
     if let Some((job, start)) = &runs.oldest {
         let read_log = format!("read its log with `copepod logs job/{job} -n {namespace}`");
         if let Some(why) = runs.overrun(*start, now) {

@@ -23,9 +23,14 @@ impl PieceCipher {
     }
 
     pub fn from_password(password: &str, salt: &[u8], iterations: NonZeroU32) -> PieceCipher {
+        PieceCipher::from_secret(&PieceCipher::secret_of_password(password, salt, iterations))
+    }
+
+    /// Derives the secret that `from_password` uses.
+    pub fn secret_of_password(password: &str, salt: &[u8], iterations: NonZeroU32) -> [u8; 32] {
         let mut secret = [0; 32];
         pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, iterations, salt, password.as_bytes(), &mut secret);
-        PieceCipher::from_secret(&secret)
+        secret
     }
 
     /// The result opens only with the same `place`, so pieces cannot be exchanged for each other.

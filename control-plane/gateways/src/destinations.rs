@@ -73,6 +73,9 @@ pub fn resolve(
     if (network.node_ports.0..=network.node_ports.1).contains(&port.into()) {
         return Err(format!("{port} is a node port; name its Service as NAME.NAMESPACE.svc.{}", network.domain));
     }
+    if view.is_rehearsal() {
+        return Err(format!("{host} is outside the cluster, which is a rehearsal"));
+    }
     if has_policy(view, own, "Egress") {
         return Err(format!(
             "{host} is outside the cluster, and a NetworkPolicy restricts egress from the namespace {own}"

@@ -19,6 +19,7 @@ mod network_limits;
 mod pod_resize;
 mod pod_security;
 mod priority;
+mod rehearsal;
 mod release_records;
 mod resource_quota;
 mod rollout_annotations;
@@ -94,6 +95,7 @@ const PLUGINS: &[(&str, AdmissionPlugin)] = named![
     autoscaler_limits,
     generated_objects,
     cluster_level,
+    rehearsal,
     release_records,
     resource_quota,
 ];

@@ -98,19 +98,24 @@ fn open_directory(directory: &Path, keys: &DataKeys) -> Result<ReplicaDirectory,
 }
 
 /// Creates a Raft directory from a snapshot. Nothing is written before the whole snapshot is read and found intact.
-/// `amend` makes the state that the cluster begins with of the one that was found.
-pub fn restore(
+/// `amend` makes the state that the cluster begins with of the one that was found, or refuses it.
+pub fn restore<E: From<RecoveryError>>(
     directory: &Path,
     source: &mut dyn Read,
     founder: Founder,
     keys: &DataKeys,
-    amend: impl FnOnce(View) -> View,
-) -> Result<RecoveredCluster, RecoveryError> {
-    let state = SnapshotState::read(source)?;
+    amend: impl FnOnce(View) -> Result<View, E>,
+) -> Result<RecoveredCluster, E> {
+    let state = SnapshotState::read(source).map_err(RecoveryError::from)?;
     let found = state.view.revision();
     let now = Timestamp::now();
-    let generation = state.generation().next(now);
-    let state = SnapshotState { view: amend(state.view), ..state };
+    let mut generation = state.generation().next(now);
+    let state = SnapshotState { view: amend(state.view)?, ..state };
+    if state.view.is_rehearsal() {
+        // As a later generation, it would supersede production. As another cluster, production's servers, nodes and
+        // repositories all refuse it.
+        generation.cluster_id = format!("rehearsal-{:x}", now.as_microsecond());
+    }
     let recovered = create_cluster(open_directory(directory, keys)?, state, founder, generation, now)?;
     Ok(RecoveredCluster { found, ..recovered })
 }

@@ -17,6 +17,7 @@ use axum::{
     middleware,
     routing::{get, post},
 };
+use copepod_api::backups::SCHEDULE_CHECK_PATH;
 use copepod_rpc::caller_authorization::authorize_caller;
 pub use volumes::VOLUME_PROTOCOL;
 
@@ -33,6 +34,7 @@ type AdminApiState = State<Arc<AdminApi>>;
 pub fn router(backups: Arc<ClusterBackups>, moves: Arc<VolumeMoves>) -> Router {
     Router::new()
         .route("/copepod/v1/backup", get(backup::stream))
+        .route(SCHEDULE_CHECK_PATH, post(backup_schedules::check))
         .route("/copepod/v1/backup-schedules/seal", post(backup_schedules::seal))
         .route("/copepod/v1/volume", get(volumes::connect))
         .route("/copepod/v1/volume-copies", post(volume_copies::list))

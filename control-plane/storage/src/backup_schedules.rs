@@ -2,6 +2,8 @@
 //! hooks or the store of another. How far it is stands in its status, so the next leader goes on from there.
 
 mod leader_source;
+pub(crate) mod proposals;
+mod repositories;
 mod status;
 mod timing;
 
@@ -83,11 +85,12 @@ async fn carry_out(backups: &Arc<ClusterBackups>, schedule: Arc<Object>, step: S
         Step::BackUp => back_up(backups, &schedule, elected).await,
         Step::Report { reason, is_repeated } => {
             let message = match reason {
+                SUSPENDED if backups.store.view().is_rehearsal() => "this cluster is a rehearsal, and takes no backups",
                 SUSPENDED => "no backup is taken while spec.suspend is true",
                 _ => "the leader changed during the backup",
             };
             let status = if is_repeated { json!({"observedGeneration": null}) } else { json!({}) };
-            status::report(backups, &schedule, status, reason, message).await
+            status::report(backups, &schedule, status, reason, message, &[]).await
         }
         Step::Wait(_) => Ok(()),
     };
@@ -102,8 +105,8 @@ async fn back_up(backups: &Arc<ClusterBackups>, schedule: &Object, elected: Inst
     let spec = match timing::spec_of(value) {
         Ok(spec) => spec,
         Err(why) => {
-            return status::report(backups, schedule, json!({}), FAILED, &format!("no backup was written: {why}"))
-                .await;
+            let message = format!("no backup was written: {why}");
+            return status::report(backups, schedule, json!({}), FAILED, &message, &[]).await;
         }
     };
     let order = BackupOrder {
@@ -123,11 +126,17 @@ async fn back_up(backups: &Arc<ClusterBackups>, schedule: &Object, elected: Inst
     let source = LeaderSource::new(backups.clone(), elected);
     let _runs = source.stop.clone().drop_guard();
     let progress = report_progress(backups, schedule, source.saving.clone());
-    let taken = tokio::select! {
-        taken = task::blocking("scheduled backup", move || source.take_backup(&order)) => taken,
+    let work = task::blocking("scheduled backup", move || {
+        let mut findings = Vec::new();
+        (source.take_backup(&order, &mut findings), findings)
+    });
+    let (taken, findings) = tokio::select! {
+        done = work => done.unwrap_or_else(|error| (Err(io::Error::other(error)), Vec::new())),
         never = progress => match never {},
     };
-    let (mut status, reason, mut message, may_pass) = match taken.unwrap_or_else(|error| Err(io::Error::other(error))) {
+
+    let captured = taken.iter().flat_map(|taken| &taken.volumes).filter_map(|volume| volume.taken).max();
+    let (mut status, reason, mut message, may_pass) = match taken {
         Ok(TakenBackup { id, summary, problems, .. }) if problems.is_empty() => {
             let status = json!({"lastBackup": id, "repository": destination, "lastSuccessfulTime": began});
             (status, COMPLETED, format!("backup {id} has {summary}"), false)
@@ -139,12 +148,15 @@ async fn back_up(backups: &Arc<ClusterBackups>, schedule: &Object, elected: Inst
         }
         Err(error) => (json!({}), FAILED, format!("no backup was written: {error}"), is_transient(&error)),
     };
+    if let Some(captured) = captured {
+        set_field(&mut status, ["lastDataTime"], json!(time::rfc3339(captured)));
+    }
     if let Some(backoff) = BACKOFF.get(n_retries).filter(|_| may_pass) {
         let at = time::rfc3339(Timestamp::now() + *backoff);
         message = format!("{message}; retrying by {at}");
         set_field(&mut status, ["retryTime"], json!(at));
     }
-    status::report(backups, schedule, status, reason, &message).await
+    status::report(backups, schedule, status, reason, &message, &findings).await
 }
 
 async fn report_progress(

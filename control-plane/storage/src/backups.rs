@@ -6,6 +6,7 @@ pub mod volumes;
 
 use std::{
     collections::BTreeSet,
+    path::PathBuf,
     sync::{Arc, Mutex},
 };
 
@@ -23,6 +24,8 @@ pub struct ClusterBackups {
     pub keys: KeyDirectory,
     pub tunnels: Arc<NodeTunnels>,
     pub reads: BackupReads,
+    /// Where schedules cache the file lists of large volumes.
+    pub cache_dir: PathBuf,
 }
 
 /// The nodes that backups have turned to. The survey of volumes asks them again, so that it misses no loss that a backup

@@ -3,6 +3,7 @@
 
 pub mod admin_api;
 pub mod backup_schedules;
+pub mod backup_sites;
 pub mod backups;
 pub mod local_copies;
 mod restored_state;

@@ -1,7 +1,7 @@
 //! What a restored state must not take for granted: where its volumes are, and that its moves and its upgrade go on.
 
 use copepod_api::{
-    ClusterLevel, EncodedObject, Key, Object, Op, Precondition, Timestamp,
+    ClusterLevel, EncodedObject, Key, Object, Op, Precondition, Timestamp, Txn,
     json::set_field,
     k8s_openapi::api::core::v1::PersistentVolume,
     persistent_volumes::{HELD_ANNOTATION, LEFTOVERS_ANNOTATION, MOVE_ANNOTATION, MOVING_TO_ANNOTATION},
@@ -45,6 +45,18 @@ pub(crate) fn stored_upgrade(view: &View) -> Option<(&Object, UpgradeState)> {
     Some((object, serde_json::from_str(object.value()["data"][UpgradeState::KEY].as_str()?).ok()?))
 }
 
-fn put(object: &Object, value: &Value) -> Op {
+/// Applies changes to objects that were just read from this view, so that none can be refused.
+pub(crate) fn amended(view: View, ops: Vec<Op>) -> View {
+    if ops.is_empty() {
+        return view;
+    }
+    view.apply(&Txn { ops }, view.at()).map_or(view.clone(), |(amended, _)| amended)
+}
+
+pub(crate) fn delete(object: &Object) -> Op {
+    Op::Delete { key: object.key.clone(), expect: Precondition::Present }
+}
+
+pub(crate) fn put(object: &Object, value: &Value) -> Op {
     Op::Put { key: object.key.clone(), body: EncodedObject::encode(value), expect: Precondition::Present }
 }

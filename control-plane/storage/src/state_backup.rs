@@ -6,6 +6,8 @@
 //! immutable view, so nobody has to stop for it, and it is written while it is sent.
 
 mod absent_nodes;
+mod rehearsal;
+mod unfinished_jobs;
 
 use std::{
     collections::BTreeMap,
@@ -17,7 +19,7 @@ use std::{
 
 use bytes::Bytes;
 use copepod_api::{
-    ClusterGeneration, ClusterLevel, EncodedObject, Key, Object, Op, Precondition, Timestamp, Txn,
+    ClusterGeneration, ClusterLevel, EncodedObject, Key, Object, Op, Precondition, Timestamp,
     json::set_field,
     persistent_volumes::{AWAITS_RESTORE_ANNOTATION, AWAITS_RESTORE_IF_LOST},
     resource::{BACKUP_SCHEDULES, NAMESPACES, PERSISTENT_VOLUME_CLAIMS},
@@ -66,12 +68,16 @@ pub enum BackupError {
     Damaged { offset: u64, what: String },
     #[error("written by a newer version of copepod")]
     Newer,
+    #[error("its state cannot be isolated for a rehearsal")]
+    NotIsolated,
+    #[error("it is a backup of a rehearsal; add --rehearsal, or restore a backup of production")]
+    OfRehearsal,
     #[error("{0}")]
     Io(#[from] io::Error),
     #[error("{path} is not empty; restore into an empty data directory", path = path.display())]
     NotEmpty { path: PathBuf },
     #[error("{0}")]
-    Recovery(RecoveryError),
+    Recovery(#[from] RecoveryError),
     #[error("{0}")]
     Server(#[from] MembershipError),
 }
@@ -150,36 +156,77 @@ pub fn check_vacant(data_dir: &Path) -> Result<(), BackupError> {
     }
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RestorePurpose {
+    /// The restored cluster replaces its original.
+    Recovery,
+    /// The restored cluster runs beside its original.
+    Rehearsal,
+}
+
+/// What a restore has kept from running.
+#[derive(Default)]
+pub struct StoppedWork {
+    /// The backup schedules that it has suspended.
+    pub schedules: Vec<String>,
+    /// The Jobs that it has marked as failed, as `NAMESPACE/NAME`.
+    pub jobs: Vec<String>,
+}
+
 /// Turns an empty directory into that of the first server of the same cluster, as it was when the backup was taken.
-/// `claims` are those whose data a backup has. Returns also the names of the schedules that it has suspended.
+/// `claims` are those whose data a backup has.
 pub fn restore(
     source: &mut dyn Read,
     data_dir: &Path,
     founder: Founder,
     claims: &[SavedVolume],
     sources: &[EncryptionKeySource],
-) -> Result<(RecoveredCluster, Vec<String>), BackupError> {
+    purpose: RestorePurpose,
+) -> Result<(RecoveredCluster, StoppedWork), BackupError> {
     check_vacant(data_dir)?;
     let (head, start) = read_head(source)?;
-    let mut suspended = Vec::new();
     let keys = KeyDirectory::unlock(data_dir.join("keys"), sources)?;
     let files = head.keys.into_iter().map(|(name, text)| (name, Bytes::from(text))).collect();
-    let mut kept = Ok(());
-    // This runs when the backup is known to be whole, and before the state is written with the data key.
-    let amend = |view: View| {
-        kept = keys.keep_shared(&files);
-        hold_back(absent_nodes::mark(view, Timestamp::now()), claims, &mut suspended)
+
+    // This runs when the backup is known to be intact, and before the state is written with the data key.
+    let mut stopped = StoppedWork::default();
+    let amend = |mut view: View| {
+        (view, stopped) = prepare(view, claims, purpose, Timestamp::now())?;
+        keys.keep_shared(&files)?;
+        Ok(view)
     };
-    let recovered =
-        copepod_replica::restore(&data_dir.join("raft"), source, founder, &keys.data_keys, amend).map_err(|error| {
-            match error {
-                RecoveryError::Snapshot(error) => placed(error, start),
-                other => BackupError::Recovery(other),
-            }
-        })?;
-    kept?;
+    let recovered = copepod_replica::restore(&data_dir.join("raft"), source, founder, &keys.data_keys, amend);
+    let recovered = recovered.map_err(|error| match error {
+        BackupError::Recovery(RecoveryError::Snapshot(error)) => placed(error, start),
+        other => other,
+    })?;
+
     server_identity::write_identity(data_dir, &recovered)?;
-    Ok((recovered, suspended))
+    Ok((recovered, stopped))
+}
+
+/// Returns the state that a cluster starts with when `saved` is restored.
+fn prepare(
+    saved: View,
+    claims: &[SavedVolume],
+    purpose: RestorePurpose,
+    now: Timestamp,
+) -> Result<(View, StoppedWork), BackupError> {
+    if saved.is_rehearsal() && purpose == RestorePurpose::Recovery {
+        return Err(BackupError::OfRehearsal);
+    }
+
+    let mut schedules = Vec::new();
+    let view = hold_back(absent_nodes::mark(saved, now), claims, &mut schedules);
+    let (mut view, jobs) = unfinished_jobs::end(view, purpose, now);
+
+    if purpose == RestorePurpose::Rehearsal {
+        view = rehearsal::isolate(view, now);
+        if !view.is_rehearsal() {
+            return Err(BackupError::NotIsolated);
+        }
+    }
+    Ok((view, StoppedWork { schedules, jobs }))
 }
 
 /// Keeps a restored cluster from acting before its volumes are back. Pods would start on empty directories; schedules
@@ -206,11 +253,7 @@ fn hold_back(view: View, claims: &[SavedVolume], suspended: &mut Vec<String>) ->
     }
     ops.extend(crate::restored_state::hold_volumes(&view, Timestamp::now()));
     ops.extend(crate::restored_state::end_upgrade(&view));
-    match ops.is_empty() {
-        true => view,
-        // Each object was just read from this view, so nothing can be refused.
-        false => view.apply(&Txn { ops }, view.at()).map_or(view.clone(), |(amended, _)| amended),
-    }
+    crate::restored_state::amended(view, ops)
 }
 
 /// Reads what precedes the snapshot. Returns it, and where the snapshot begins.
@@ -268,6 +311,9 @@ impl Read for CountingReader<'_> {
 
 #[cfg(test)]
 mod tests {
+    use copepod_api::resource::{JOBS, NODES, PODS};
+    use serde_json::json;
+
     use super::*;
 
     #[test]
@@ -285,12 +331,54 @@ mod tests {
         }
     }
 
+    /// A cluster of level 1 with a running migration, a running CronJob and a completed one.
+    fn saved_state() -> View {
+        let owner = |kind: &str, uid: &str| json!([{"kind": kind, "name": uid, "uid": uid, "controller": true}]);
+        let complete = json!({"conditions": [{"type": "Complete", "status": "True"}]});
+        let objects = [
+            (NAMESPACES, "", "kube-system", json!([]), json!({})),
+            (NODES, "", "n1", json!([]), json!({})),
+            (JOBS, "shop", "migration", json!([]), json!({})),
+            (JOBS, "shop", "today", owner("CronJob", "invoices"), json!({})),
+            (JOBS, "shop", "yesterday", owner("CronJob", "invoices"), complete),
+            (PODS, "shop", "migration-1", owner("Job", "migration"), json!({})),
+            (PODS, "shop", "today-1", owner("Job", "today"), json!({})),
+        ];
+        let ops = objects.map(|(resource, namespace, name, owners, status)| {
+            let metadata = json!({"namespace": namespace, "name": name, "uid": name, "ownerReferences": owners});
+            let body = EncodedObject::encode(&json!({"metadata": metadata, "spec": {}, "status": status}));
+            Op::Put { key: Key::new(resource, namespace, name), body, expect: Precondition::Absent }
+        });
+        crate::restored_state::amended(View::default(), ops.into())
+    }
+
+    #[test]
+    fn a_recovery_repeats_no_run_of_a_cron_job() {
+        let (view, stopped) = prepare(saved_state(), &[], RestorePurpose::Recovery, Timestamp::UNIX_EPOCH).unwrap();
+
+        assert_eq!(stopped.jobs, ["shop/today"]);
+        assert_eq!(view.objects(&PODS, None).map(|pod| pod.key.name()).collect::<Vec<_>>(), ["migration-1"]);
+        assert!(view.restored_at().is_some() && !view.is_rehearsal());
+        assert_eq!((view.level(), view.count(&NODES)), (ClusterLevel::ONE, 1));
+    }
+
+    #[test]
+    fn a_rehearsal_excludes_old_versions_and_never_becomes_production() {
+        let now = Timestamp::UNIX_EPOCH;
+        let (view, stopped) = prepare(saved_state(), &[], RestorePurpose::Rehearsal, now).unwrap();
+
+        assert_eq!(stopped.jobs, ["shop/migration", "shop/today"]);
+        assert_eq!((view.level(), view.count(&NODES), view.count(&PODS)), (ClusterLevel::FOUR, 0, 0));
+        assert!(matches!(prepare(view, &[], RestorePurpose::Recovery, now), Err(BackupError::OfRehearsal)));
+        assert!(matches!(prepare(View::default(), &[], RestorePurpose::Rehearsal, now), Err(BackupError::NotIsolated)));
+    }
+
     #[test]
     fn a_directory_with_something_in_it_is_left_alone() {
         let directory = tempfile::tempdir().unwrap();
         fs::write(directory.path().join("server.json"), "{}").unwrap();
         let founder = Founder { name: "s1".to_owned(), address: "s1:1".to_owned() };
-        let refused = restore(&mut &b""[..], directory.path(), founder, &[], &[]);
+        let refused = restore(&mut &b""[..], directory.path(), founder, &[], &[], RestorePurpose::Recovery);
         assert!(matches!(refused, Err(BackupError::NotEmpty { .. })));
     }
 }

@@ -5,9 +5,10 @@ use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 use copepod_api::{
     ClusterLevel, ClusterNetwork, Key, NamespacedName, Object, Resource, Revision, StringMap, Timestamp, TypedObject,
     TypedResource,
+    backups::{REHEARSAL_ANNOTATION, RESTORES_ANNOTATION, RESTORES_NAMESPACE, last_restore_time},
     cidr::{AddedRanges, IpNet},
     persistent_volumes,
-    resource::{ENDPOINT_SLICES, PODS},
+    resource::{ENDPOINT_SLICES, NAMESPACES, PODS},
     selector::LabelSelector,
     service_cidrs::added_ranges,
 };
@@ -260,6 +261,18 @@ impl View {
         let stored = self.get::<ConfigMap>(ClusterLevel::NAMESPACE, ClusterLevel::CONFIG_MAP);
         let level = stored.and_then(|stored| stored.data.as_ref()?.get(ClusterLevel::KEY)?.parse().ok());
         level.map_or(ClusterLevel::ONE, ClusterLevel)
+    }
+
+    /// Whether this is a restored copy that must not act on the outside world.
+    pub fn is_rehearsal(&self) -> bool {
+        let namespace = self.object(&Key::new(NAMESPACES, "", RESTORES_NAMESPACE));
+        namespace.is_some_and(|namespace| namespace.meta.annotations.contains_key(REHEARSAL_ANNOTATION))
+    }
+
+    /// Returns when the state was last restored from a backup.
+    pub fn restored_at(&self) -> Option<Timestamp> {
+        let namespace = self.object(&Key::new(NAMESPACES, "", RESTORES_NAMESPACE))?;
+        last_restore_time(namespace.meta.annotations.get(RESTORES_ANNOTATION)?)
     }
 
     /// Whether a node has this pod address range, `spec.podCIDR`.

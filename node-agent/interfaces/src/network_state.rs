@@ -7,7 +7,11 @@ use std::{
     sync::Arc,
 };
 
-use copepod_api::{cidr::Ipv4Net, node::mesh::NodeMeshInfo};
+use copepod_api::{
+    backups::{REHEARSAL_ANNOTATION, RESTORES_NAMESPACE},
+    cidr::Ipv4Net,
+    node::mesh::NodeMeshInfo,
+};
 use copepod_proto::nodes::SlicePort;
 use copepod_routes::{RouteEntry, TlsCertificate};
 use imbl::{OrdMap, ordmap::DiffItem};
@@ -81,6 +85,14 @@ pub struct ClusterNetworkState {
     pub certificates: OrdMap<String, Arc<TlsCertificate>>,
     /// All pods by node. Empty without network policies.
     pub pods_by_node: SharedObjects<BTreeSet<Arc<PolicyPod>>>,
+}
+
+impl ClusterNetworkState {
+    /// Whether the cluster is a restored copy that must not act on the outside world.
+    pub fn is_rehearsal(&self) -> bool {
+        let annotations = self.namespaces.get(RESTORES_NAMESPACE).and_then(|it| it.metadata.annotations.as_ref());
+        annotations.is_some_and(|annotations| annotations.contains_key(REHEARSAL_ANNOTATION))
+    }
 }
 
 /// What network policies ask of a pod.

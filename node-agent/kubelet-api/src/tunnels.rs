@@ -27,6 +27,9 @@ const QUEUE: usize = 8;
 /// How long the other side may take to read everything.
 const LINGER: Duration = Duration::from_secs(30);
 
+/// The same for a volume. A backup reads nothing while it waits for its store, which it retries for 15 minutes.
+const VOLUME_LINGER: Duration = Duration::from_secs(20 * 60);
+
 /// Opens the tunnels that servers request.
 pub struct TunnelOpener {
     node: Arc<NodeInfo>,
@@ -63,7 +66,8 @@ impl TunnelOpener {
         task::isolated("tunnel", async move {
             // A volume behind a slow store, or a log behind a pager, would fill the window of the session's connection,
             // and hold up its heartbeats.
-            if matches!(request.request, Some(open_tunnel::Request::VolumeContent(_) | open_tunnel::Request::Logs(_))) {
+            let is_volume = matches!(request.request, Some(open_tunnel::Request::VolumeContent(_)));
+            if is_volume || matches!(request.request, Some(open_tunnel::Request::Logs(_))) {
                 match self.dialer.dial(&server).await {
                     Ok(own) => channel = own,
                     Err(error) => return tracing::warn!(error, "failed to open a connection for a log or a volume"),
@@ -108,7 +112,7 @@ impl TunnelOpener {
             // Dropping the response resets the stream, and discards data on its way up. So the other side ends it first.
             drop(up);
             let ended = async { while let Ok(Some(_)) = down.message().await {} };
-            let _ = tokio::time::timeout(LINGER, ended).await;
+            let _ = tokio::time::timeout(if is_volume { VOLUME_LINGER } else { LINGER }, ended).await;
         });
     }
 }

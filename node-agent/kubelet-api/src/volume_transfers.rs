@@ -153,8 +153,8 @@ fn carry_out(
             storage.copy((from, handle.unwrap_or_default()), *is_volume, &cgroups, check)?;
             return link.send_document(&greeting);
         }
-        VolumeOperation::Save { deduplicates, together, hook_millis, takes_ahead } => {
-            return backup.save(link, *deduplicates, *together, *hook_millis, *takes_ahead);
+        VolumeOperation::Save { deduplicates, together, hook_millis, takes_ahead, takes_time } => {
+            return backup.save(link, *deduplicates, *together, *hook_millis, *takes_ahead, *takes_time);
         }
         VolumeOperation::RunHooks => return backup.run_hooks(link, None),
         VolumeOperation::RunHooksWithin { millis } => return backup.run_hooks(link, Some(*millis)),

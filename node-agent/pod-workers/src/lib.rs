@@ -16,6 +16,7 @@ mod manager;
 mod probe_metrics;
 mod probes_and_hooks;
 mod recovery;
+mod rehearsal;
 mod sandboxes;
 mod security_context;
 mod simulation;

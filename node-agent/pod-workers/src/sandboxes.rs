@@ -13,7 +13,7 @@ use k8s_openapi::api::core::v1::Pod;
 
 use crate::{
     checkpoints::{PodCheckpoints, SandboxCheckpoint},
-    container, etc_files, host_ports, security_context,
+    container, etc_files, host_ports, rehearsal, security_context,
 };
 
 /// Creates and removes the sandboxes of pods.
@@ -86,6 +86,10 @@ impl PodSandboxes {
         (attempt, accepted_at): (u32, Option<Timestamp>),
     ) -> Result<Vec<String>, String> {
         let spec = pod.spec.as_ref().ok_or("the pod has no spec")?;
+        if self.view.current().network().is_rehearsal() {
+            rehearsal::check_network(pod, self.node.settings.runtime_socket.is_some())?;
+        }
+
         self.node.place_pod(reference).map_err(|error| format!("failed to create the pod's directories: {error}"))?;
         let log_dir = directories::directory(&self.node, reference)
             .map_err(|error| format!("failed to create the log directory: {error}"))?;

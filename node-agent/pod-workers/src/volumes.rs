@@ -25,7 +25,7 @@ use k8s_openapi::api::core::v1::{
 };
 use tokio_util::sync::CancellationToken;
 
-use crate::{checkpoints::PodCheckpoints, configuration::PodConfiguration, former_writers};
+use crate::{checkpoints::PodCheckpoints, configuration::PodConfiguration, former_writers, rehearsal};
 
 /// The volumes of all kinds that pods have.
 pub struct PodVolumes {
@@ -77,6 +77,9 @@ impl PodVolumes {
         ips: Vec<String>,
         abandoned: &CancellationToken,
     ) -> Result<PreparedVolumes, VolumeError> {
+        if self.view.current().network().is_rehearsal() {
+            rehearsal::check_inline_volumes(&pod)?;
+        }
         former_writers::check(&self.node, &self.view.current(), &self.checkpoints, &pod)?;
         self.tokens.obtain(&pod).await;
         let images = self.images.mount_volumes(&pod, abandoned).await?;
@@ -166,6 +169,9 @@ impl PodVolumes {
         }
         let volume = view.bound_volume(&own.namespace, claim);
         let volume = volume.ok_or_else(|| format!("persistentvolumeclaim {claim:?} is not bound yet"))?;
+        if view.network().is_rehearsal() {
+            rehearsal::check_persistent_volume(&volume)?;
+        }
         let is_plain = |spec: &PersistentVolumeSpec| {
             persistent_volumes::local(spec).is_some() && spec.mount_options.as_ref().is_none_or(Vec::is_empty)
         };

@@ -20,6 +20,7 @@ mod ordered_work;
 mod record;
 mod removal;
 mod room;
+mod selection;
 mod sender;
 mod sizes;
 mod snapshot;
@@ -54,7 +55,7 @@ pub use sizes::{has_reflinks, space_freed_by, space_of_record};
 pub use snapshot::TreeSnapshot;
 pub use staging::{ScratchDirectory, StagingDirectory, StagingLimit};
 pub use transfer::{
-    CompanionVolume, HookTime, NodeGreeting, NodeRoom, RestoreGreeting, RestoreOptions, RoundRequest, SaveGreeting,
+    CompanionVolume, NodeGreeting, NodeRoom, RestoreGreeting, RestoreOptions, RoundRequest, SaveGreeting, SaveTimes,
     VolumeOperation, VolumePlace, VolumeTransfer, check_overwrite, read_known, receive_tree, send_tree,
 };
 pub use verifier::{RecordSource, RecordVerifier, VerifiedRecord};

@@ -21,7 +21,8 @@ use crate::{ArchiveRecord, RecordReader, RecordWriter, RoomClaim, room::ClaimedR
 const MESSAGE_BYTES: usize = 256 << 10;
 
 /// How long the other side may be silent. It may be writing gigabytes to its disk, or removing millions of files.
-const SILENCE_MAX: Duration = Duration::from_secs(15 * 60);
+/// A backup also retries its store for 15 minutes, after up to two minutes without an answer.
+const SILENCE_MAX: Duration = Duration::from_secs(20 * 60);
 
 /// How long records wait for more. A file that has not changed makes only a few bytes.
 const FLUSH_INTERVAL: Duration = Duration::from_secs(1);

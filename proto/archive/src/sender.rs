@@ -23,22 +23,29 @@ const COMPRESSION_LEVEL: i32 = 1;
 const MATCH_BYTES_MIN: u32 = 6;
 
 /// The chunks and fingerprints that the other side has. Clones share them.
+///
+/// There are two for each file, so only the first half of each is kept. The receiver looks up the complete id, and would
+/// fail the transfer if two ever had the same half.
 #[derive(Clone)]
-pub(crate) struct KnownIds(Arc<Mutex<HashSet<ContentId>>>);
+pub(crate) struct KnownIds(Arc<Mutex<HashSet<[u8; 16]>>>);
 
 impl KnownIds {
     pub fn new(ids: HashSet<ContentId>) -> KnownIds {
-        KnownIds(Arc::new(Mutex::new(ids)))
+        KnownIds(Arc::new(Mutex::new(ids.iter().map(first_half).collect())))
     }
 
     pub fn contains(&self, id: &ContentId) -> bool {
-        lock(&self.0).contains(id)
+        lock(&self.0).contains(&first_half(id))
     }
 
     /// Returns whether it is new.
     fn insert(&self, id: ContentId) -> bool {
-        lock(&self.0).insert(id)
+        lock(&self.0).insert(first_half(&id))
     }
+}
+
+fn first_half(id: &ContentId) -> [u8; 16] {
+    id.as_chunks().0[0]
 }
 
 enum Outgoing {

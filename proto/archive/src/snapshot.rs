@@ -3,6 +3,7 @@
 //! Each pass walks the tree and copies what has changed since the pass before. Passes while the writers run do the bulk
 //! of the work, so that the last one, for which the caller pauses them, is short. Copies are found by their inodes, so a
 //! rename costs no copy. A file for which there is no room stays where it is, and is checked when it is read.
+//! Only the first pass visits the files at rest, as long as the kernel reports what changes (`snapshot/watch.rs`).
 //!
 //! A file counts as unchanged by its times only if it was *settled* when it was copied: its last change was so long ago
 //! that the next one gets another time, and its pages had been written back, so that a write through a mapping sets the
@@ -14,12 +15,16 @@
 
 mod ahead;
 mod blocks;
+mod fanotify;
+mod inode_paths;
 mod kept_files;
 mod listing;
+mod passes;
 mod replay;
 #[cfg(test)]
 mod tests;
 mod walks;
+mod watch;
 
 use std::{
     cmp::Reverse,
@@ -39,8 +44,9 @@ pub(crate) use self::{
 };
 use self::{
     kept_files::{CopyId, FileSlot, KeptContent, KeptFile, KeptFiles},
-    listing::{ListedRecords, TreeListing},
-    walks::{CheckingWalk, CopyingWalk, PlanningWalk},
+    listing::{ListedRecords, ListingLayer},
+    walks::PlanningWalk,
+    watch::TreeWatch,
 };
 use crate::{
     ContentId, FREE_SPACE_ADVICE, ProgressCheck, StagingDirectory, about,
@@ -93,7 +99,11 @@ pub struct TreeSnapshot {
     files: KeptFiles,
     /// The latest pass has left files to the last one.
     has_deferred: bool,
-    listing: TreeListing,
+    /// The oldest layer comes first, and has the complete tree.
+    listing: Vec<ListingLayer>,
+    /// Knows what has changed since the latest pass.
+    watch: Option<TreeWatch>,
+    watch_failure: Option<String>,
     /// The `tree_version` that `send_ahead` saw, if the receiver had all files.
     version_ahead: Option<ContentId>,
     /// Copies that wait to be removed outside of the pause.
@@ -117,7 +127,9 @@ impl TreeSnapshot {
             space: (0, 0),
             files: KeptFiles::default(),
             has_deferred: false,
-            listing: TreeListing::default(),
+            listing: Vec::new(),
+            watch: None,
+            watch_failure: None,
             version_ahead: None,
             stale: Vec::new(),
             n_passes: 0,
@@ -199,29 +211,6 @@ impl TreeSnapshot {
         is_short.then(|| format!("{why}; {FREE_SPACE_ADVICE}"))
     }
 
-    /// A pass while the writers run.
-    pub fn approach(&mut self, check: ProgressCheck<'_>) -> io::Result<()> {
-        self.pass(false, check)?;
-        self.stale.extend(self.files.forget_unseen(self.n_passes));
-        std::mem::take(&mut self.stale).into_iter().for_each(|copy| self.remove(copy));
-        Ok(())
-    }
-
-    /// The last pass. Returns what changed during it, if anything did: then the snapshot is of no one moment. Unless the
-    /// writers are paused, it reads the files that are not settled once more to find out.
-    pub fn capture(&mut self, is_paused: bool, check: ProgressCheck<'_>) -> io::Result<Option<String>> {
-        self.pass(true, check)?;
-        // Two walks that agree show the tree of the moment between them. An earlier one serves as well as a later one.
-        if self.version_ahead.is_some() && self.version_ahead == self.version() {
-            return Ok(None);
-        }
-        let mut walk = CheckingWalk { snapshot: self, listed: self.records(), is_paused, check, has_changed: false };
-        match walk_with(&self.root, i64::MAX, &mut walk) {
-            Err(change) if walk.has_changed => Ok(Some(change.to_string().replace("\": changed", "\" changed"))),
-            walked => walked.map(|()| None),
-        }
-    }
-
     /// Whether the last pass has found all files settled, so that any write since then shows in the tree's version.
     pub fn is_settled(&self) -> bool {
         !self.has_deferred && self.files.iter().all(|kept| kept.pass != self.n_passes || kept.is_settled)
@@ -238,11 +227,11 @@ impl TreeSnapshot {
 
     /// Whether a regular file was captured.
     pub fn has_files(&self) -> bool {
-        self.listing.has_files
+        self.records().map_while(Result::ok).any(|(_, kept)| kept.is_some())
     }
 
     fn records(&self) -> ListedRecords<'_> {
-        self.listing.records(&self.files)
+        ListedRecords::of(&self.listing, &self.files)
     }
 
     /// Reads a file that is not settled, and returns whether it has the content that was kept.
@@ -262,17 +251,6 @@ impl TreeSnapshot {
 
     fn remove(&self, copy: CopyId) {
         self.places[copy.place as usize].remove(copy.number.into());
-    }
-
-    fn pass(&mut self, is_last: bool, check: ProgressCheck<'_>) -> io::Result<()> {
-        self.n_passes += 1;
-        self.has_deferred = false;
-        self.listing = TreeListing::default();
-        let root = self.root.clone();
-        let mut walk = CopyingWalk { snapshot: self, is_last, check, recalled: None, follows_loss: false };
-        walk_with(&root, i64::MAX, &mut walk)?;
-        self.check_kept()?;
-        self.check_root()
     }
 
     /// Fails if the copies have been given up to leave their space to applications.

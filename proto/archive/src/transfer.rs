@@ -62,10 +62,17 @@ pub struct SaveGreeting {
     pub sends_ahead: bool,
 }
 
-/// How long hooks have taken since the last such document.
-#[derive(Serialize, Deserialize)]
-pub struct HookTime {
-    pub millis: u64,
+/// What a node reports about time while it saves volumes.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct SaveTimes {
+    /// How long hooks have taken since the last such document.
+    #[serde(rename = "millis")]
+    pub hook_millis: u64,
+    /// How long after the client's answer to the greeting the volumes were captured. The node's clock may be wrong, so
+    /// this is no date.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub captured_after_millis: Option<u64>,
 }
 
 /// What a node says first.
@@ -130,12 +137,15 @@ pub enum VolumeOperation {
         /// The client can take the companions of the volume over the same link.
         #[serde(default)]
         together: bool,
-        /// How long the hooks may take in all. With it, the node sends a `HookTime` whenever some have run.
+        /// How long the hooks may take in all. With it, the node sends `SaveTimes` whenever some have run.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         hook_millis: Option<u64>,
         /// The client can take the data of files before their tree is captured, so that they need no copy on the node.
         #[serde(default)]
         takes_ahead: bool,
+        /// The client can take `SaveTimes` with the time of the capture, before the first tree.
+        #[serde(default)]
+        takes_time: bool,
     },
     /// Runs the pre hooks of the claim's pods and greets. Their post hooks run when the link ends.
     RunHooks,

@@ -26,6 +26,7 @@ use crate::{
     consistency::CHANGED_WHILE_READ,
     descriptors::{ListedEntry, listed_entries, open_root, path_of, pin, reopen_directory},
     file_status::FileStatus,
+    selection::TreeSelection,
 };
 
 /// Of one inode. XFS sets no bound on them.
@@ -36,14 +37,31 @@ pub(crate) type TreeVisitor<'a> = &'a mut dyn FnMut(ArchiveRecord, Option<&File>
 
 pub(crate) type ExtendedAttributes = Vec<(Vec<u8>, Vec<u8>)>;
 
+/// The numbers of the inodes with several names.
+pub(crate) type LinkNumbers = HashMap<InodeIdentity, u32>;
+
 /// A visitor that can do without opening some files.
 pub(crate) trait WalkObserver {
     /// Is asked before the entry of each file. If it gives the extended attributes, the entry comes without the file,
     /// which then mostly costs one system call.
     fn recall(&mut self, found: &FileStatus, version: &ContentId) -> Option<ExtendedAttributes>;
 
-    /// Whether `recall` ever gives any.
-    fn can_recall(&self) -> bool {
+    /// Gets the path that the following entry and notes are about, unless that is the root.
+    fn arrive(&mut self, _path: &[Vec<u8>]) {}
+
+    /// Reads the status of a pinned inode, before the walk reads anything else of it.
+    fn status_of(&mut self, inode: &File) -> io::Result<Metadata> {
+        inode.metadata()
+    }
+
+    /// Returns numbers that outlast the walk. With them, every name of an inode gets a complete entry, and none is a
+    /// `HardLink`.
+    fn link_numbers(&mut self) -> Option<&mut LinkNumbers> {
+        None
+    }
+
+    /// Whether `recall` should be asked before a file is pinned.
+    fn can_recall_by_name(&self) -> bool {
         true
     }
 
@@ -60,7 +78,7 @@ impl WalkObserver for TreeVisitor<'_> {
         None
     }
 
-    fn can_recall(&self) -> bool {
+    fn can_recall_by_name(&self) -> bool {
         false
     }
 
@@ -75,25 +93,40 @@ pub(crate) fn walk(root: &Path, settled: i64, mut visit: TreeVisitor<'_>) -> io:
 }
 
 pub(crate) fn walk_with(root: &Path, settled: i64, observer: &mut dyn WalkObserver) -> io::Result<()> {
+    walk_selected(root, settled, &TreeSelection::All, observer)
+}
+
+pub(crate) fn walk_selected(
+    root: &Path,
+    settled: i64,
+    selection: &TreeSelection,
+    observer: &mut dyn WalkObserver,
+) -> io::Result<()> {
     let root = File::from(open_root(root)?);
+    let found = observer.status_of(&root)?;
+
     let mut walk = Walk { observer, settled, path: Vec::new(), inodes: HashMap::new(), n_entries: 0 };
-    let (root, names) = walk.open_directory(&root)?;
-    walk.directory(&root, &root.metadata()?, names)
+    let (root, names) = walk.open_directory(&root, selection)?;
+    walk.directory(&root, &found, names, selection)
 }
 
 struct Walk<'a> {
     observer: &'a mut dyn WalkObserver,
     settled: i64,
     path: Vec<Vec<u8>>,
-    /// The numbers of the inodes with several names.
-    inodes: HashMap<InodeIdentity, u32>,
+    inodes: LinkNumbers,
     n_entries: u64,
 }
 
 impl Walk<'_> {
-    /// Returns its entries too, sorted.
-    fn open_directory(&mut self, inode: &File) -> io::Result<(File, Vec<ListedEntry>)> {
+    /// Returns its selected entries too, sorted.
+    fn open_directory(&mut self, inode: &File, selection: &TreeSelection) -> io::Result<(File, Vec<ListedEntry>)> {
         let directory = reopen_directory(inode)?;
+        if let TreeSelection::Names(names) = selection {
+            let names = names.keys().map(|name| ListedEntry { name: name.clone(), is_file: false });
+            return Ok((directory.into(), names.collect()));
+        }
+
         let room = ENTRIES_MAX.saturating_sub(self.n_entries) as usize;
         let mut names = listed_entries(directory.try_clone()?)?.take(room + 1).collect::<io::Result<Vec<_>>>()?;
         self.n_entries += names.len() as u64;
@@ -103,18 +136,27 @@ impl Walk<'_> {
         Ok((directory.into(), names))
     }
 
-    fn directory(&mut self, directory: &File, found: &Metadata, names: Vec<ListedEntry>) -> io::Result<()> {
+    fn directory(
+        &mut self,
+        directory: &File,
+        found: &Metadata,
+        names: Vec<ListedEntry>,
+        selection: &TreeSelection,
+    ) -> io::Result<()> {
         if self.n_entries > ENTRIES_MAX {
             return Err(too_many_entries());
         }
         let extended = self.or_noted(extended_of_open(directory))?;
         self.entry(found, TreeEntryKind::Directory, extended, None)?;
         for ListedEntry { name, is_file } in names {
+            let Some(selection) = selection.below(&name) else { continue };
             let is_staging = self.path.is_empty() && name == STAGING.as_bytes();
             self.path.push(name);
-            match is_staging {
-                true => self.note(false, "is left out: the name is kept for restores")?,
-                false => self.step(directory, found.dev(), is_file)?,
+            self.observer.arrive(&self.path);
+            if !is_staging {
+                self.step(directory, found.dev(), is_file, selection)?;
+            } else if pin(directory, STAGING.as_bytes()).err() != Some(Errno::ENOENT) {
+                self.note(false, "is left out: the name is kept for restores")?;
             }
             self.path.pop();
         }
@@ -122,21 +164,21 @@ impl Walk<'_> {
     }
 
     /// Visits the entry of `directory` that the path ends with.
-    fn step(&mut self, directory: &File, device: u64, is_file: bool) -> io::Result<()> {
+    fn step(&mut self, directory: &File, device: u64, is_file: bool, selection: &TreeSelection) -> io::Result<()> {
         let name = self.name();
         // This look opens nothing. It would show what is mounted at the name, but that has another device.
         let is_plain_file = |found: &FileStat| {
             found.st_mode & libc::S_IFMT == libc::S_IFREG && found.st_dev == device && found.st_nlink == 1
         };
         let look = || fstatat(directory, &name[..], AtFlags::AT_SYMLINK_NOFOLLOW).ok().filter(is_plain_file);
-        let looked = if is_file && self.observer.can_recall() { look() } else { None };
+        let looked = if is_file && self.observer.can_recall_by_name() { look() } else { None };
         if let Some(found) = &looked
             && let Some((kind, attributes)) = self.recalled(found)
         {
             return self.visit_entry(TreeEntry { name, kind, inode: 0, attributes }, None);
         }
         match pin(directory, &name) {
-            Ok(inode) => self.inode(File::from(inode), looked.is_none()),
+            Ok(inode) => self.inode(File::from(inode), looked.is_none(), selection),
             Err(Errno::EXDEV) => self.note(false, "is left out: another file system is mounted there"),
             Err(error) => self.unreadable(error.into()),
         }
@@ -161,8 +203,8 @@ impl Walk<'_> {
     }
 
     /// Without `may_recall`, the observer has been asked about it.
-    fn inode(&mut self, inode: File, may_recall: bool) -> io::Result<()> {
-        let found = match inode.metadata() {
+    fn inode(&mut self, inode: File, may_recall: bool, selection: &TreeSelection) -> io::Result<()> {
+        let found = match self.observer.status_of(&inode) {
             Ok(found) => found,
             Err(error) => return self.unreadable(error),
         };
@@ -174,11 +216,11 @@ impl Walk<'_> {
         } else if kind.is_dir() && self.path.len() > DEPTH_MAX {
             self.note(true, &format!("is left out: directories may be {DEPTH_MAX} deep"))
         } else if kind.is_dir() {
-            let opened = self.open_directory(&inode);
+            let opened = self.open_directory(&inode, selection);
             // Each level holds one descriptor.
             drop(inode);
             match opened {
-                Ok((directory, names)) => self.directory(&directory, &found, names),
+                Ok((directory, names)) => self.directory(&directory, &found, names, selection),
                 Err(error) => self.unreadable(error),
             }
         } else if kind.is_file() {
@@ -248,8 +290,9 @@ impl Walk<'_> {
         };
         let mut number = 0;
         if found.nlink() > 1 && !found.is_dir() {
-            number = self.inodes.len() as u32 + 1;
-            self.inodes.insert(identity(found), number);
+            let numbers = self.observer.link_numbers().unwrap_or(&mut self.inodes);
+            let unused = numbers.len() as u32 + 1;
+            number = *numbers.entry(identity(found)).or_insert(unused);
         }
         self.visit_entry(TreeEntry { name: self.name(), kind, inode: number, attributes }, file)
     }

@@ -49,6 +49,15 @@ impl WatchedSocket {
         socket.set_tcp_user_timeout(None)
     }
 
+    /// Takes over from a `TCP_USER_TIMEOUT` of this length, so that the other program may stop reading for any time. An idle
+    /// connection keeps the intervals of its keepalive probes, and ends when one is not answered.
+    pub fn tolerate_slow_reader(&mut self, silence_max: Duration) -> io::Result<()> {
+        self.silence_max = Some(silence_max);
+        let socket = SockRef::from(&self.socket);
+        socket.set_tcp_keepalive(&TcpKeepalive::new().with_retries(1))?;
+        socket.set_tcp_user_timeout(None)
+    }
+
     fn note_write(&mut self, context: &mut Context<'_>) {
         if self.silence_max.is_some() && self.look.is_none() {
             // Polled once so that it wakes the connection's task.

@@ -66,6 +66,9 @@ TRIES_MAX = 3
 # An alert ends or changes this long after its cause, so it may still name a command that has done its work.
 ALERT_LAG_SECONDS = 60
 
+# The repository stands for a share, but is a directory of the machine that runs the lab, and is reported as such.
+LOCAL_REPOSITORY = "on the same machine as the cluster"
+
 
 @dataclass(frozen=True)
 class Statement:
@@ -108,6 +111,7 @@ class Operator:
             return None
         alerts = [it for it in json.loads(outcome.output)["alerts"] if "ended" not in it]
         alerts = [it for it in alerts if it["name"] != HOST_DISK_ALERT]
+        alerts = [it for it in alerts if LOCAL_REPOSITORY not in it["message"]]
         # This one reports an outage that is over, and the API's writer knows whether there was one.
         times = [it.ended for it in self.scene.record.objects]
         had_gap = any(later - earlier > GAP_SECONDS for earlier, later in itertools.pairwise(times))
@@ -120,6 +124,8 @@ class Operator:
         unready = [it["metadata"]["name"] for it in self.scene.get("nodes").get("items", []) if not is_ready(it)]
         asked = ASKED + [("default", f"node/{name}") for name in unready]
         diagnoses = [self.scene.look("why", name, "-n", namespace).text for namespace, name in asked]
+        # A heading and one finding.
+        diagnoses = [it for it in diagnoses if not (LOCAL_REPOSITORY in it and len(it.strip().splitlines()) == 2)]
         return Statement(alerts, diagnoses, has_answered=True)
 
     def follow(self, statement: Statement, has_all_data: bool) -> bool:

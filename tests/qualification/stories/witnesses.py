@@ -14,6 +14,9 @@ from qualification.stories import clients
 from qualification.stories.application import BLOG_PORTS, DATABASE_PORT, HOST
 from qualification.stories.machines import HOST_DISK_ALERT, Machine, Machines
 
+# These are about the machine that runs the lab and has the repository, so they report no outage.
+UNRELATED_ALERTS = (HOST_DISK_ALERT, "VolumeNotBackedUp")
+
 MAPS = "/api/v1/namespaces/robot/configmaps"
 
 
@@ -209,7 +212,7 @@ def inbox_of(record: Record) -> type[http.server.BaseHTTPRequestHandler]:
         def do_POST(self) -> None:
             alerts = json.loads(self.rfile.read(int(self.headers["Content-Length"])))["alerts"]
             names = [it["labels"]["alertname"] for it in alerts if it["status"] == "firing"]
-            record.alerts += [(time.time(), name) for name in names if name != HOST_DISK_ALERT]
+            record.alerts += [(time.time(), name) for name in names if name not in UNRELATED_ALERTS]
             self.accept()
 
         def accept(self) -> None:

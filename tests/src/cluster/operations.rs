@@ -10,6 +10,7 @@ mod early_warnings;
 pub(crate) mod installed;
 mod keys;
 mod log_level;
+mod rehearsals;
 mod report;
 pub(crate) mod settings;
 mod shortages;

@@ -1,15 +1,19 @@
 //! The verbs of `copepod backup` about schedules, which servers carry out, and the flags that other backups share with them.
 
+mod confirmation;
 mod options;
 mod repository;
 mod schedule;
+mod schedule_spec;
 
 use clap::Subcommand;
 use copepod_api::{Status, backups::ClaimSelector};
 
 pub use self::{
+    confirmation::{confirm_deletion, confirm_on_terminal},
     options::{BackupOptionArgs, cluster_level},
     repository::RepositoryArgs,
+    schedule::set_schedule_password,
 };
 use crate::{
     client::Global,
@@ -18,8 +22,10 @@ use crate::{
 
 #[derive(Subcommand)]
 pub enum ScheduleCommand {
-    /// Create or update a schedule, which by default saves all volumes and the pushed images in use
-    #[command(after_help = "Examples:\n  copepod backup schedule nightly /backups/ --cron '0 3 * * *'")]
+    /// Create a schedule, which by default saves all volumes and the pushed images in use, or change only the given settings of one
+    #[command(
+        after_help = "Examples:\n  copepod backup schedule nightly s3://backups/prod --password-file password --cron '0 3 * * *'\n  copepod backup schedule nightly --keep-weekly 52"
+    )]
     Schedule(Box<schedule::ScheduleArgs>),
     /// Resume a schedule that is suspended, as all are after a restore
     #[command(after_help = "Examples:\n  copepod backup resume nightly")]

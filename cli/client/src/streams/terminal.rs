@@ -75,7 +75,12 @@ pub fn ask_password(question: &str) -> CliResult<Option<String>> {
 
 /// Asks a question about a cluster on standard error. Only `y` and `yes` agree.
 pub fn confirm(cluster: impl std::fmt::Display, question: &str) -> CliResult<bool> {
-    eprint!("cluster {cluster}: {question} [y/N] ");
+    ask_yes_or_no(&format!("cluster {cluster}: {question}"))
+}
+
+/// Asks a question whose default answer is no.
+pub fn ask_yes_or_no(question: &str) -> CliResult<bool> {
+    eprint!("{question} [y/N] ");
     let mut answer = String::new();
     std::io::stdin().read_line(&mut answer).context("standard input")?;
     Ok(["y", "yes"].contains(&answer.trim().to_lowercase().as_str()))

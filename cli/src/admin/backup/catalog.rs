@@ -1,4 +1,4 @@
-//! `copepod backup list` and `copepod backup delete`: what a repository has of each claim, and letting go of it.
+//! `copepod backup list`, `delete` and `undelete`: what a repository has of each claim, and letting go of it.
 
 use std::{
     collections::BTreeMap,
@@ -9,9 +9,9 @@ use std::{
 use clap::Args;
 use copepod_api::{Timestamp, time::rfc3339};
 use copepod_archive::size_for_people;
-use copepod_backup::{BackupCatalog, BackupManifest};
+use copepod_backup::{BackupCatalog, BackupDestination, BackupManifest};
 use copepod_client::{
-    admin::backups::RepositoryArgs,
+    admin::backups::{RepositoryArgs, confirm_deletion},
     error::{CliError, CliResult, ErrorContext},
 };
 use tokio::runtime::Handle;
@@ -44,20 +44,36 @@ pub struct BackupDeleteArgs {
     /// Delete them even if they have the last copy of a PVC
     #[arg(long)]
     force: bool,
+    /// Do not ask for confirmation
+    #[arg(long)]
+    yes: bool,
+    #[command(flatten)]
+    repository: RepositoryArgs,
+}
+
+#[derive(Args)]
+pub struct BackupUndeleteArgs {
+    /// s3://BUCKET/PREFIX
+    #[arg(value_name = "REPOSITORY")]
+    place: String,
     #[command(flatten)]
     repository: RepositoryArgs,
 }
 
 /// Fails if a claim has copies and none of them is consistent, as only a restore would show that otherwise.
 pub fn list(wanted: &BackupListArgs, runtime: Handle) -> CliResult {
-    let catalog =
-        location::open(&wanted.repository, &wanted.place, runtime)?.catalog().context(wanted.place.display())?;
+    let repository = location::open(&wanted.repository, &wanted.place, runtime)?;
+    let catalog = repository.catalog().context(wanted.place.display())?;
     if wanted.claims {
         print_claims(&catalog)
     } else {
         print_backups(&catalog)
     }
     catalog.damaged.iter().for_each(|id| eprintln!("warning: backup {id} is damaged"));
+    if let Some(damage) = repository.damage_in(&catalog) {
+        eprintln!("warning: {damage}");
+    }
+
     let mut claims = catalog.claims(None);
     claims.retain(|_, copies| copies[0].has_data() && copies[0].volume().totals.consistency().is_inconsistent());
     match claims.into_keys().collect::<Vec<_>>().join(", ") {
@@ -68,10 +84,10 @@ pub fn list(wanted: &BackupListArgs, runtime: Handle) -> CliResult {
 
 fn print_backups(catalog: &BackupCatalog) {
     let width = catalog.manifests.iter().map(|manifest| manifest.selector.len()).fold(8, usize::max);
-    let row = |[id, by, volumes, data, selector, claims]: [&str; 6]| {
-        println!("{id:<28}{by:<15} {volumes:<10}{data:<12}{selector:<width$}  {claims}");
+    let row = |[id, by, volumes, data, selector, taken, claims]: [&str; 7]| {
+        println!("{id:<28}{by:<15} {volumes:<10}{data:<12}{selector:<width$}  {taken:<22}{claims}");
     };
-    row(["ID", "SCHEDULE", "VOLUMES", "DATA", "SELECTOR", "CLAIMS"]);
+    row(["ID", "SCHEDULE", "VOLUMES", "DATA", "SELECTOR", "TAKEN", "CLAIMS"]);
     let n_names = if io::stdout().is_terminal() { NAMES_MAX } else { usize::MAX };
     for manifest in catalog.manifests.iter().rev() {
         let volumes = format!("{}/{}", manifest.copies().filter(|it| it.is_good()).count(), manifest.copies().count());
@@ -79,13 +95,14 @@ fn print_backups(catalog: &BackupCatalog) {
         let claims = claims_by_mark(manifest, n_names);
         let [by, selector, claims] =
             [&manifest.schedule, &manifest.selector, &claims].map(|text| if text.is_empty() { "-" } else { text });
-        row([&manifest.id, by, &volumes, &data, selector, claims]);
+        row([&manifest.id, by, &volumes, &data, selector, &rfc3339(manifest.data_time()), claims]);
     }
 }
 
 /// `default/a, default/b (crash-consistent); default/c (not saved)`.
 fn claims_by_mark(manifest: &BackupManifest, n_names: usize) -> String {
-    let mut groups = BTreeMap::from([("Pending", manifest.pending.clone())]);
+    let mut groups =
+        BTreeMap::from([("Pending", manifest.pending.clone()), ("damaged", manifest.other_damaged_parts())]);
     for image in manifest.images() {
         let mark = if image.failure.is_none() { "image" } else { "image, not saved" };
         groups.entry(mark).or_default().push(format!("{}/{}", image.namespace, image.image));
@@ -98,7 +115,8 @@ fn claims_by_mark(manifest: &BackupManifest, n_names: usize) -> String {
         let more = if rest.is_empty() { String::new() } else { format!(" and {} more", rest.len()) };
         format!("{}{more} ({mark})", shown.join(", "))
     });
-    groups.collect::<Vec<_>>().join("; ")
+    let remark = manifest.is_trimmed.then(|| "the rest has expired".to_owned());
+    groups.chain(remark).collect::<Vec<_>>().join("; ")
 }
 
 fn print_claims(catalog: &BackupCatalog) {
@@ -111,12 +129,12 @@ fn print_claims(catalog: &BackupCatalog) {
     for (claim, copies) in &claims {
         let (best, n_good) = (copies[0], copies.iter().filter(|copy| copy.is_good()).count().to_string());
         let data = size_for_people(best.volume().totals.n_bytes);
-        row([claim, &best.backup.id, &rfc3339(best.backup.taken), &data, &n_good, best.mark()]);
+        row([claim, &best.backup.id, &rfc3339(best.taken()), &data, &n_good, best.mark()]);
     }
 }
 
 pub fn delete(wanted: BackupDeleteArgs, runtime: Handle) -> CliResult {
-    let BackupDeleteArgs { place, mut ids, force, repository } = wanted;
+    let BackupDeleteArgs { place, mut ids, force, yes, repository } = wanted;
     let repository = location::open(&repository, &place, runtime)?;
     let catalog = repository.catalog().context(place.display())?;
     ids.sort();
@@ -134,7 +152,29 @@ pub fn delete(wanted: BackupDeleteArgs, runtime: Handle) -> CliResult {
         }
         eprintln!("deleting the last copy of {lost}");
     }
+    if !confirm_deletion(&place.to_string_lossy(), &ids, yes)? {
+        return Err(CliError::new("nothing was deleted"));
+    }
+
     let summary = repository.delete(&ids, Timestamp::now()).context("failed to delete backups or their data")?;
     summary.lines().iter().for_each(|line| println!("{line}"));
+    Ok(())
+}
+
+pub fn undelete(wanted: &BackupUndeleteArgs, runtime: Handle) -> CliResult {
+    let place = &wanted.place;
+    let destination = BackupDestination { place, access: &wanted.repository.access(place)?, runtime };
+    let n_objects = destination.undelete().context(place)?;
+    eprintln!("removed the delete markers of {}", copepod_client::output::counted::<usize>(n_objects, "object"));
+    if n_objects > 0 {
+        eprintln!("note: they may include expired backups, and the key headers of earlier passwords");
+    }
+
+    let repository = destination.open().context(place)?;
+    let catalog = repository.catalog().context(place)?;
+    print_backups(&catalog);
+    if let Some(damage) = repository.damage_in(&catalog) {
+        eprintln!("warning: {damage}");
+    }
     Ok(())
 }

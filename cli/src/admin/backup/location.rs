@@ -1,14 +1,23 @@
 //! Tells repositories of backups from files, and opens them.
 
-use std::path::Path;
+use std::{
+    path::{Path, PathBuf},
+    sync::Mutex,
+    time::{Duration, Instant},
+};
 
 use copepod_api::backups::S3_SCHEME;
 use copepod_backup::{BackupDestination, BackupRepository};
+use copepod_base::lock;
 use copepod_client::{
     admin::backups::RepositoryArgs,
     error::{CliError, CliResult, ErrorContext},
+    os,
 };
 use tokio::runtime::Handle;
+
+/// How often the user is reminded that a command waits for its store.
+const REMINDER_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Whether a place is a repository, and not a file.
 pub fn is_repository(place: &Path) -> bool {
@@ -18,12 +27,36 @@ pub fn is_repository(place: &Path) -> bool {
 
 pub fn open(flags: &RepositoryArgs, place: &Path, runtime: Handle) -> CliResult<BackupRepository> {
     let place = text_of(place)?;
-    BackupDestination { place, access: &flags.access(place)?, runtime }.open().context(place)
+    BackupDestination { place, access: &flags.access(place)?, runtime }.open().inspect(report_retries).context(place)
 }
 
 pub fn open_or_create(flags: &RepositoryArgs, place: &Path, runtime: Handle) -> CliResult<BackupRepository> {
     let place = text_of(place)?;
-    BackupDestination { place, access: &flags.access(place)?, runtime }.open_or_create().context(place)
+    let destination = BackupDestination { place, access: &flags.access(place)?, runtime };
+    let repository = destination.open_or_create().inspect(report_retries).context(place)?;
+    match cache_directory() {
+        Some(directory) => Ok(repository.with_cache(directory)),
+        None => Ok(repository),
+    }
+}
+
+fn report_retries(repository: &BackupRepository) {
+    let reported = Mutex::new(None::<Instant>);
+    repository.watch_retries(move |error| {
+        let mut reported = lock(&reported);
+        if reported.is_none_or(|at| at.elapsed() >= REMINDER_INTERVAL) {
+            *reported = Some(Instant::now());
+            eprintln!("warning: {error}; retrying");
+        }
+        true
+    });
+}
+
+/// Returns `None` if root would leave its files in the home of another user.
+fn cache_directory() -> Option<PathBuf> {
+    let configured = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from).filter(|path| path.is_absolute());
+    let caches = configured.or_else(|| Some(os::home_directory()?.join(".cache")))?;
+    Some(caches.join("copepod/backup-cache")).filter(|directory| !os::is_foreign_to_root(directory))
 }
 
 fn text_of(place: &Path) -> CliResult<&str> {

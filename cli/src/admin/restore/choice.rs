@@ -20,6 +20,7 @@ use copepod_client::error::{CliError, CliResult, ErrorContext};
 use copepod_control_plane::{BackupError, SavedState};
 use tokio::runtime::Handle;
 
+use super::writers;
 use crate::admin::backup::location::{self, is_repository};
 
 #[derive(Args)]
@@ -93,6 +94,13 @@ impl OpenedBackup {
         state.map(Rc::new).map_err(|error| unusable(&self.place, &error))
     }
 
+    /// Returns the claims that are read, and those that only other backups have.
+    pub fn all_claims(&self) -> Vec<SavedVolume> {
+        let mut claims = self.reader.claims();
+        claims.extend(self.elsewhere.iter().map(|(volume, _)| volume.clone()));
+        claims
+    }
+
     pub fn print_elsewhere(&self) {
         for (volume, id) in &self.elsewhere {
             eprintln!("note: backup {id} has {}: use --id {id}", volume.label());
@@ -142,17 +150,28 @@ impl BackupChoice {
             _ => (None, None),
         };
         let is_one = self.id.is_some() || matches!(scope, RestoreScope::OneBackup);
+        // A cluster that has written to the repository is itself the choice.
+        if !is_one && !cluster.is_some_and(|cluster| writers::has_written(&catalog, cluster)) {
+            writers::check_single_history(&catalog)?;
+        }
         if is_one || selector.is_none() {
             eprintln!("reading backup {}", backup.id);
         }
         let is_forked = catalog.manifests.iter().any(|other| other.lineage.restores != backup.lineage.restores);
         if let Some(restore) = backup.lineage.restores.last().filter(|_| is_forked && !is_one && cluster.is_none()) {
-            eprintln!("note: the newest backup is of a restored cluster ({restore}); if that is a rehearsal, use --id");
+            eprintln!("note: the newest backup is of a restored cluster ({restore}); for its original's, use --id");
         }
+
+        let is_eligible = |copy: &&ClaimCopy<'_>| {
+            if is_one {
+                return copy.backup.id == backup.id;
+            }
+            !cluster.is_some_and(|cluster| writers::is_of_rival(&catalog, copy.backup, cluster))
+        };
         let is_selected = |copy: &ClaimCopy<'_>| selector.is_none_or(|selector| copy.volume().is_selected_by(selector));
         let (mut chosen, mut sources, mut elsewhere) = (Vec::new(), BTreeMap::new(), Vec::new());
         for (label, copies) in catalog.claims(cluster) {
-            match copies.iter().find(|copy| !is_one || copy.backup.id == backup.id).filter(|copy| is_selected(copy)) {
+            match copies.iter().find(is_eligible).filter(|copy| is_selected(copy)) {
                 Some(copy) => {
                     sources.insert(label, ClaimSource::of(copy, &copies, is_one));
                     chosen.push(*copy);
@@ -258,8 +277,8 @@ impl ClaimSource {
         if let Some(predecessor) = older.find(|copy| copy.volume().uid != chosen.volume().uid) {
             notes.push(format!("an earlier PVC had this name; for its data use --id {}", predecessor.backup.id));
         }
-        let backup = format!("backup {}, taken {}", chosen.backup.id, rfc3339(chosen.backup.taken));
-        ClaimSource { backup, taken: chosen.backup.taken, mark: chosen.mark(), notes, earlier }
+        let backup = format!("backup {}, taken {}", chosen.backup.id, rfc3339(chosen.taken()));
+        ClaimSource { backup, taken: chosen.taken(), mark: chosen.mark(), notes, earlier }
     }
 }
 

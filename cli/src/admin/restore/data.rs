@@ -10,7 +10,7 @@ use std::{
 
 use copepod_api::{
     Resource, Timestamp,
-    backups::{ClaimSelector, needs_backup},
+    backups::{ClaimSelector, REHEARSAL_NOTICE, needs_backup},
     persistent_volumes::{AWAITS_RESTORE_ANNOTATION, AWAITS_RESTORE_UNTIL_DONE, CREATED_ANNOTATION, LOCAL_PROVISIONER},
     resource::{BACKUP_SCHEDULES, NAMESPACES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES},
     volume_copies::{CopyQuery, CopyReport, CopyState, ListedCopy, VolumeStanding},
@@ -28,6 +28,7 @@ use super::{
     images::ImageRestore,
     lost_nodes::{self, LostNodes},
     outcomes::{VolumeOutcome, each_volume, first_error},
+    overwrites,
     sizes::VolumeSizes,
     survivors, terminating,
     volumes::VolumeRestore,
@@ -41,6 +42,7 @@ pub(super) struct DataRestore {
     /// If there are any, only their volumes are restored.
     pub lost_nodes: Vec<String>,
     pub is_confirmed: bool,
+    pub is_rehearsal: bool,
 }
 
 /// The storage of the cluster before the restore.
@@ -70,6 +72,7 @@ impl DataRestore {
         let mut backup =
             self.choice.open(RestoreScope::Claims(&self.selector, Some(&lineage)), cluster.runtime.clone())?;
         let selected = self.selected(&backup);
+        self.check_unambiguous(&backup)?;
         self.volumes.check_targets(selected.iter())?;
         if self.lost_nodes.is_empty() {
             backup.print_elsewhere();
@@ -79,6 +82,7 @@ impl DataRestore {
         }
         self.read_sizes(&mut backup)?;
         let deleted = self.deleted_claims(&mut backup, &lineage)?;
+        self.confirm_overwrites(&backup, &deleted)?;
         let (lost, consent) = self.give_up_nodes(&mut backup, &deleted)?;
         // Pods whose volumes come back should find their images, but a file has those last.
         let images_first = backup.is_repository.then(|| self.restore_images(&mut backup));
@@ -124,6 +128,41 @@ impl DataRestore {
         self.print_next_steps(&storage)?;
         let kept = self.check_kept(&restored, &storage);
         first_error([consent.and_then(|()| lost.check_none_left()), volumes, kept, images.map(drop), unsaved, found])
+    }
+
+    /// A namesake counts even if it has no backup, because the user may mean that one. It does not count if it is the target.
+    fn check_unambiguous(&self, backup: &OpenedBackup) -> CliResult {
+        let mut claims = backup.all_claims();
+        if self.volumes.namespace.is_none() {
+            claims.extend(self.list(&PERSISTENT_VOLUME_CLAIMS)?.values().map(SavedVolume::of));
+        }
+        overwrites::check_unambiguous(&self.selector, &claims)
+    }
+
+    /// Lists the volumes whose files will be replaced, and asks. Lost nodes have their own list and question.
+    fn confirm_overwrites(&self, backup: &OpenedBackup, deleted: &BTreeMap<String, &str>) -> CliResult {
+        let VolumeRestore { cluster, options, .. } = &self.volumes;
+        if !options.overwrite || options.check || !self.lost_nodes.is_empty() {
+            return Ok(());
+        }
+
+        let claims = self.list(&PERSISTENT_VOLUME_CLAIMS)?;
+        let mut replaced = Vec::new();
+        for saved in self.selected(backup) {
+            let target = self.volumes.target(&saved).label();
+            let is_bound = claims.get(&target).is_some_and(|claim| claim["status"]["phase"] == "Bound");
+            if is_bound && saved.failure.is_none() && !deleted.contains_key(&saved.label()) {
+                replaced.push(overwrites::describe(&target, &saved, backup));
+            }
+        }
+
+        let name = cluster.runtime.block_on(cluster.client.cluster());
+        let fate = if options.discards { "permanently deleted and replaced" } else { "overwritten" };
+        overwrites::confirm(
+            &format!("cluster {name}: the files of these PVCs will be {fate}"),
+            &replaced,
+            self.is_confirmed,
+        )
     }
 
     /// Reads the backup an extra time, if it does not record its sizes or has to be verified first.
@@ -265,7 +304,9 @@ impl DataRestore {
         }
         lost.without(&|label| deleted.contains_key(label));
         lost.plan(&self.volumes, backup)?;
-        if self.volumes.options.check || lost.give_up(&self.volumes, self.is_confirmed)? {
+        // The nodes that a rehearsal is missing are production's, and nobody should be asked to switch those off.
+        let is_confirmed = self.is_confirmed || self.is_rehearsal && self.lost_nodes.is_empty();
+        if self.volumes.options.check || lost.give_up(&self.volumes, is_confirmed)? {
             return Ok((lost, Ok(())));
         }
         if !self.lost_nodes.is_empty() {
@@ -360,6 +401,10 @@ impl DataRestore {
             let (node, volume, id) = (&copy.node, &copy.handle, &copy.id);
             let claim = copy.claim.as_ref().map(|claim| format!(" of PVC {claim}")).unwrap_or_default();
             println!("note: node {node} has the unused volume {volume}{claim}; to use it: copepod volume adopt {id}");
+        }
+        if self.is_rehearsal {
+            println!("note: {REHEARSAL_NOTICE}");
+            return Ok(());
         }
         for (name, _) in self.list(&BACKUP_SCHEDULES)?.iter().filter(|(_, it)| it["spec"]["suspend"] == true) {
             println!("note: backupschedule/{name} is suspended; when all is back: copepod backup resume {name}");

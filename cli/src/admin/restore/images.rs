@@ -70,7 +70,10 @@ impl ImageRestore<'_> {
                 ["namespace", "name"].map(|field| object["metadata"][field].as_str().unwrap_or_default().to_owned());
             Ok(ImageObject { namespace, name, spec: PushedImageSpec::deserialize(&object["spec"])? })
         };
-        self.cluster.objects(&PUSHED_IMAGES, None)?.iter().map(read).collect()
+        let objects: io::Result<Vec<_>> = self.cluster.objects(&PUSHED_IMAGES, None)?.iter().map(read).collect();
+
+        // A name with a digest stands for an image that nodes pull from its registry.
+        Ok(objects?.into_iter().filter(|object| !object.spec.image.contains('@')).collect())
     }
 
     fn is_on_nodes(&self, image: &SavedImage, object: &str) -> io::Result<bool> {

@@ -1,7 +1,9 @@
 //! Writes the state of a backup into the directory of a new server, and says what to do next.
 
+use copepod_api::backups::REHEARSAL_NOTICE;
 use copepod_backup::SavedVolume;
 use copepod_client::error::{CliResult, ErrorContext};
+use copepod_control_plane::RestorePurpose;
 use tokio::runtime::Handle;
 
 use super::{
@@ -10,21 +12,25 @@ use super::{
 };
 use crate::{admin::local_room::BoundedReader, settings::ServerIdentityArgs};
 
-pub(super) fn restore(choice: &BackupChoice, itself: &ServerIdentityArgs, runtime: Handle) -> CliResult {
+pub(super) fn restore(
+    choice: &BackupChoice,
+    itself: &ServerIdentityArgs,
+    purpose: RestorePurpose,
+    runtime: Handle,
+) -> CliResult {
     let founder = itself.founder()?;
     let (name, mut backup) = (founder.name.clone(), choice.open(RestoreScope::Cluster, runtime)?);
-    let mut claims = backup.reader.claims();
-    claims.extend(backup.elsewhere.iter().map(|(volume, _)| volume.clone()));
+    let claims = backup.all_claims();
     let unmet = unmet_needs(&mut backup, &claims)?;
 
     let mut state = BoundedReader::new(backup.reader.state(), &itself.data_dir).context(itself.data_dir.display())?;
     let outcome =
-        copepod_control_plane::restore(&mut state, &itself.data_dir, founder, &claims, &itself.encryption_key);
+        copepod_control_plane::restore(&mut state, &itself.data_dir, founder, &claims, &itself.encryption_key, purpose);
     if outcome.is_err() {
         state.check().context("nothing was restored")?;
     }
     drop(state);
-    let (restored, schedules) = outcome.map_err(|error| unusable(&choice.file, &error))?;
+    let (restored, stopped) = outcome.map_err(|error| unusable(&choice.file, &error))?;
 
     println!(
         "restored {} objects of cluster {} into {}",
@@ -34,16 +40,9 @@ pub(super) fn restore(choice: &BackupChoice, itself: &ServerIdentityArgs, runtim
     );
     println!("  as of revision {}; the cluster continues at {}", restored.found.0, restored.revision.0);
     println!("  start it:      {}", itself.command(&name));
-    println!("  more servers:  copepod token create --role server");
-    println!("  nodes:         reconnect by themselves if they know this server's address");
-    println!("  access:        credentials that were withdrawn after the backup work again; repeat");
-    println!("                 each `copepod revoke`, `user remove` and `keys drop` since then");
-    if backup.has_data {
-        println!("  data:          {} --volumes all", choice.command());
-        println!("                 brings back the volumes and images that the nodes lack; their pods wait for that.");
-        println!(
-            "                 If the old nodes are gone, join new ones first, and add --yes to give the old ones up"
-        );
+    match purpose {
+        RestorePurpose::Recovery => print_recovery_steps(choice, backup.has_data),
+        RestorePurpose::Rehearsal => print_rehearsal_steps(choice, backup.has_data),
     }
     for (claim, source) in &backup.sources {
         println!("                 {claim}: {} ({})", source.backup, source.mark);
@@ -52,9 +51,40 @@ pub(super) fn restore(choice: &BackupChoice, itself: &ServerIdentityArgs, runtim
     for (volume, id) in &backup.elsewhere {
         println!("                 {}: not in this backup; use --id {id}", volume.label());
     }
-    schedules.iter().for_each(|name| println!("  last of all:   copepod backup resume {name}"));
+    match purpose {
+        RestorePurpose::Recovery => {
+            stopped.schedules.iter().for_each(|name| println!("  last of all:   copepod backup resume {name}"));
+        }
+        RestorePurpose::Rehearsal => println!("{REHEARSAL_NOTICE}"),
+    }
+
+    for job in &stopped.jobs {
+        eprintln!("warning: job {job} was running when the backup was taken; it is marked as failed, and not repeated");
+    }
     unmet.iter().for_each(|need| eprintln!("warning: the backup lacks {need}"));
     Ok(())
+}
+
+fn print_recovery_steps(choice: &BackupChoice, has_data: bool) {
+    println!("                 it will act as production; for a test, restore again with --rehearsal");
+    println!("  more servers:  copepod token create --role server");
+    println!("  nodes:         reconnect by themselves if they know this server's address");
+    println!("  access:        credentials that were withdrawn after the backup work again; repeat");
+    println!("                 each `copepod revoke`, `user remove` and `keys drop` since then");
+    if has_data {
+        println!("  data:          {} --volumes all", choice.command());
+        println!("                 brings back the volumes and images that the nodes lack; their pods wait for that.");
+        println!(
+            "                 If the old nodes are gone, join new ones first, and add --yes to give the old ones up"
+        );
+    }
+}
+
+fn print_rehearsal_steps(choice: &BackupChoice, has_data: bool) {
+    println!("  nodes:         join this machine or other spare ones; production's nodes are not part of it");
+    if has_data {
+        println!("  data:          {} --volumes all --rehearsal", choice.command());
+    }
 }
 
 /// Also drops the sources of PVCs that the state no longer has. A file is read once, so only `--check` can do this.

@@ -119,7 +119,14 @@ impl VolumeRestore {
         } else {
             self.size_of(saved)
         };
-        self.restore_as(backup, target, size).map(|(totals, outcome)| (totals, outcome + &renamed))
+
+        loop {
+            let restored = self.restore_as(backup, target.clone(), size);
+            if restored.is_ok() || !backup.rewind_after_outage() {
+                return restored.map(|(totals, outcome)| (totals, outcome + &renamed));
+            }
+            eprintln!("{}: the connection was lost; restoring it again", saved.label());
+        }
     }
 
     fn restore_as(

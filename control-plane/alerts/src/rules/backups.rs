@@ -1,22 +1,33 @@
-//! The symptoms of backups: schedules that fail or are late, and PVCs that no schedule saves.
+//! The symptoms of backups: schedules that fail or are late, damaged repositories, PVCs that no schedule protects, and
+//! a cluster that is a rehearsal.
 
 use copepod_api::{
-    Object, Resource, Timestamp,
-    backups::{BACKUP_ANNOTATION, BACKUP_NOT_NEEDED, ClaimSelector, needs_backup},
+    Key, Object, Resource, Timestamp,
+    backups::{
+        BACKUP_ANNOTATION, BACKUP_NOT_NEEDED, ClaimSelector, OFF_MACHINE_CONDITION, REHEARSAL_NOTICE,
+        REPOSITORY_DAMAGED_CONDITION, RESTORES_NAMESPACE, SUGGESTED_DESTINATION, needs_backup,
+    },
     json::{list_at, text_at},
-    resource::{BACKUP_SCHEDULES, PERSISTENT_VOLUME_CLAIMS},
+    resource::{BACKUP_SCHEDULES, NAMESPACES, PERSISTENT_VOLUME_CLAIMS},
     time::{self, SignedDuration, cron::Schedule},
 };
 use copepod_diagnosis::patch_command;
 use copepod_problems::{AlertRule, FindingSubject};
 use copepod_store::View;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::{RECENT, Symptom};
 
 pub(super) fn symptoms(view: &View, now: Timestamp) -> Vec<Symptom> {
+    if view.is_rehearsal() {
+        let subject = FindingSubject::new(&Key::new(NAMESPACES, "", RESTORES_NAMESPACE), "Namespace");
+        let cure = "for a real recovery, restore production's backup again without --rehearsal";
+        return vec![Symptom::new(AlertRule::REHEARSAL, subject, REHEARSAL_NOTICE.to_owned(), cure)];
+    }
+
     let living = |resource: &Resource| view.objects(resource, None).filter(|it| !it.meta.is_terminating());
     let mut found: Vec<Symptom> = living(&BACKUP_SCHEDULES).flat_map(|it| of_schedule(it, now)).flatten().collect();
+    found.extend(living(&BACKUP_SCHEDULES).filter_map(|schedule| damage(schedule)));
     let scopes: Vec<ScheduleScope<'_>> = living(&BACKUP_SCHEDULES).filter_map(|it| ScheduleScope::of(it)).collect();
     found.extend(living(&PERSISTENT_VOLUME_CLAIMS).filter_map(|claim| of_claim(claim, &scopes)));
     found
@@ -26,7 +37,33 @@ pub(super) fn symptoms(view: &View, now: Timestamp) -> Vec<Symptom> {
 struct ScheduleScope<'a> {
     name: &'a str,
     selector: ClaimSelector,
-    is_suspended: bool,
+    protection: Protection,
+}
+
+/// How well a schedule protects its PVCs, from worst to best.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Protection {
+    SameMachine,
+    /// The schedule has not yet reported where its directory is.
+    Unproven,
+    Suspended,
+    Full,
+}
+
+impl Protection {
+    fn of(schedule: &Value) -> Protection {
+        let off_machine = condition(schedule, OFF_MACHINE_CONDITION).map(|it| it["status"] == "True");
+        // A schedule of an earlier version gets the condition with its next backup.
+        let is_new_directory =
+            text_at(schedule, "spec.destination").starts_with('/') && text_at(schedule, "status.lastBackup").is_empty();
+
+        match off_machine {
+            _ if schedule["spec"]["suspend"] == true => Protection::Suspended,
+            Some(false) => Protection::SameMachine,
+            None if is_new_directory => Protection::Unproven,
+            _ => Protection::Full,
+        }
+    }
 }
 
 impl<'a> ScheduleScope<'a> {
@@ -34,7 +71,7 @@ impl<'a> ScheduleScope<'a> {
     fn of(schedule: &'a Object) -> Option<ScheduleScope<'a>> {
         let value = schedule.to_value();
         let selector = ClaimSelector::parse(text_at(&value, "spec.volumes"), None).ok()?;
-        Some(ScheduleScope { name: schedule.key.name(), selector, is_suspended: value["spec"]["suspend"] == true })
+        Some(ScheduleScope { name: schedule.key.name(), selector, protection: Protection::of(&value) })
     }
 
     fn has(&self, claim: &Object) -> bool {
@@ -45,16 +82,26 @@ impl<'a> ScheduleScope<'a> {
 
 /// A schedule that selects the PVC and fails has alerts of its own.
 fn of_claim(claim: &Object, schedules: &[ScheduleScope<'_>]) -> Option<Symptom> {
-    let own = || schedules.iter().filter(|schedule| schedule.has(claim));
-    if own().any(|schedule| !schedule.is_suspended) || !needs_backup(&claim.to_value()) {
-        return None;
-    }
-    let (message, command) = match own().next() {
-        Some(ScheduleScope { name, .. }) => {
+    let best = schedules.iter().filter(|schedule| schedule.has(claim)).map(|it| (it.protection, it.name)).max();
+    let off_machine = format!("schedule offsite {SUGGESTED_DESTINATION}");
+    let (message, command) = match best {
+        Some((Protection::Full, _)) => return None,
+        _ if !needs_backup(&claim.to_value()) => return None,
+        Some((Protection::Suspended, name)) => {
             (format!("its data is not backed up while the schedule {name} is suspended"), format!("resume {name}"))
         }
-        None => ("no backup schedule saves its data".to_owned(), "schedule nightly /backups/".to_owned()),
+        Some((Protection::Unproven, name)) => {
+            (format!("the schedule {name} has not written a backup yet"), off_machine)
+        }
+        Some((Protection::SameMachine, name)) => (
+            format!(
+                "the schedule {name} saves its data on the same machine as the cluster, so both would be lost together"
+            ),
+            off_machine,
+        ),
+        None => ("no backup schedule saves its data".to_owned(), off_machine),
     };
+
     let exempt =
         patch_command(&claim.key, &json!({"metadata": {"annotations": {BACKUP_ANNOTATION: BACKUP_NOT_NEEDED}}}));
     let cure =
@@ -88,7 +135,17 @@ fn of_schedule(object: &Object, now: Timestamp) -> [Option<Symptom>; 2] {
         let cure = format!("`copepod why backupschedule/{}` shows the cause", object.key.name());
         Symptom::new(AlertRule::BACKUP_TOO_OLD, FindingSubject::of(object), message, &cure)
     });
-    let has_failed =
-        list_at(&value, "status.conditions").iter().any(|it| it["type"] == "BackedUp" && it["status"] == "False");
+    let has_failed = condition(&value, "BackedUp").is_some_and(|it| it["status"] == "False");
     [has_failed.then(|| Symptom::of(AlertRule::BACKUP_FAILED, object)), too_old]
+}
+
+fn damage(schedule: &Object) -> Option<Symptom> {
+    let value = schedule.to_value();
+    let message = text_at(condition(&value, REPOSITORY_DAMAGED_CONDITION)?, "message").to_owned();
+    let cure = "the alert ends with the schedule's next backup after the damaged backups are repaired or deleted";
+    Some(Symptom::new(AlertRule::BACKUP_DAMAGED, FindingSubject::of(schedule), message, cure))
+}
+
+fn condition<'a>(schedule: &'a Value, type_: &str) -> Option<&'a Value> {
+    list_at(schedule, "status.conditions").iter().find(|condition| condition["type"] == type_)
 }

@@ -249,6 +249,9 @@ async fn serve_connection(
     let certificate = certificate.cloned();
     if is_node {
         let _ = stream.get_mut().0.give_up_after(NODE_SILENCE_MAX);
+    } else if user.is_in(copepod_identity::MASTERS_GROUP) {
+        // `copepod backup` reads nothing while it waits for its store.
+        let _ = stream.get_mut().0.tolerate_slow_reader(KEEPALIVE_INTERVAL + KEEPALIVE_TIMEOUT);
     }
     let limited_stream =
         LimitedStream::new(stream, ends_at.map(|end| end + drain_time), unauthenticated_client.clone()).await;

@@ -1,13 +1,17 @@
 //! What a repository has of each claim, and which backups retention may delete.
 //!
-//! A good copy of a claim has all its files and is not inconsistent. Restore looks claims up by name. Retention goes by
-//! uid: a claim that was deleted and created again has other data, and its backups replace none of the earlier one's.
+//! A good copy of a claim has all its files, and is neither inconsistent nor damaged. Restore looks claims up by name.
+//! Retention goes by uid: a claim that was deleted and created again has other data, and its backups replace
+//! none of the earlier one's.
 
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
     io,
 };
+
+use copepod_api::Timestamp;
+use copepod_archive::TreeTotals;
 
 use super::{BackupManifest, BackupRepository, BackupRetention, ClusterLineage, StoredVolume};
 use crate::SavedVolume;
@@ -33,7 +37,21 @@ impl<'a> ClaimCopy<'a> {
         &self.stored.claim
     }
 
+    /// Returns when its files were captured.
+    pub fn taken(&self) -> Timestamp {
+        self.volume().taken.unwrap_or(self.backup.taken)
+    }
+
     pub fn is_good(&self) -> bool {
+        self.was_saved_well() && !self.is_damaged()
+    }
+
+    /// Whether it needs a pack that is known to be missing or corrupt.
+    pub fn is_damaged(&self) -> bool {
+        self.backup.has_damage_in(self.stored.all_packs())
+    }
+
+    fn was_saved_well(&self) -> bool {
         self.volume().problem().is_none()
     }
 
@@ -45,6 +63,7 @@ impl<'a> ClaimCopy<'a> {
     pub fn mark(&self) -> &'static str {
         match &self.volume().totals {
             _ if !self.has_data() => "not saved",
+            _ if self.is_damaged() => "damaged",
             totals if !totals.losses.is_empty() => "incomplete",
             totals => totals.consistency().level.as_str(),
         }
@@ -59,18 +78,27 @@ impl BackupManifest {
     /// Whether its selector matched a claim, and it has a good copy of each that had a volume, and all its images.
     pub fn is_complete(&self) -> bool {
         !self.has_idle_selector()
+            && !self.is_damaged()
             && self.copies().all(|copy| copy.is_good())
             && self.images().all(|image| image.failure.is_none())
+    }
+
+    /// Whether it has images, or the data of other claims than those with these labels.
+    pub(super) fn has_more_than(&self, claims: &BTreeSet<String>) -> bool {
+        !self.images.is_empty() || self.copies().any(|copy| copy.has_data() && !claims.contains(&copy.volume().label()))
     }
 
     pub(super) fn has_idle_selector(&self) -> bool {
         !["", "all"].contains(&self.selector.as_str()) && self.volumes.is_empty() && self.pending.is_empty()
     }
 
-    /// This backup with the newest copy of every image that the repository has. An image is known by its digest.
+    /// This backup with a copy of every image that the repository has, an intact one if possible.
+    /// An image is known by its digest.
     pub fn with_images_of(self, catalog: &BackupCatalog) -> BackupManifest {
         let mut seen = BTreeSet::new();
-        let images = catalog.manifests.iter().flat_map(|manifest| &manifest.images);
+        let manifests = catalog.manifests.iter();
+        let intact = manifests.clone().flat_map(|it| it.images.iter().filter(|image| !it.has_damage_in(image.packs())));
+        let images = intact.chain(manifests.flat_map(|manifest| &manifest.images));
         let images =
             images.filter(|it| it.image.failure.is_none() && seen.insert((&it.image.namespace, &it.image.manifest)));
         BackupManifest { images: images.cloned().collect(), ..self }
@@ -85,8 +113,19 @@ impl BackupManifest {
 impl BackupRepository {
     /// Fails if the store does: a backup that may be fine must not be passed over.
     pub fn catalog(&self) -> io::Result<BackupCatalog> {
+        self.catalog_of_newest(usize::MAX)
+    }
+
+    pub(super) fn catalog_of_newest(&self, n_backups: usize) -> io::Result<BackupCatalog> {
+        let mut catalog = self.read_manifests(n_backups)?;
+        self.mark_damage(&mut catalog.manifests)?;
+        Ok(catalog)
+    }
+
+    /// Reads the newest manifests, without looking at their packs.
+    pub(super) fn read_manifests(&self, n_backups: usize) -> io::Result<BackupCatalog> {
         let mut catalog = BackupCatalog::default();
-        for id in self.ids()?.into_iter().rev() {
+        for id in self.ids()?.into_iter().rev().take(n_backups) {
             match self.manifest(&id).map_err(|error| (error.kind(), error)) {
                 Ok(manifest) => catalog.manifests.push(manifest),
                 // It was pruned meanwhile.
@@ -116,7 +155,8 @@ impl BackupCatalog {
     }
 
     /// The copies of each claim by `NAMESPACE/NAME`, the one to restore first: the newest good one, or else the newest
-    /// with any data. For a restore into `cluster`, what its side branches saved comes after its own.
+    /// with any data. For a restore into `cluster`, what its side branches saved comes after its own. Damage does not
+    /// change the order: the user decides whether older data will do.
     pub fn claims(&self, cluster: Option<&ClusterLineage>) -> BTreeMap<String, Vec<ClaimCopy<'_>>> {
         let mut claims = BTreeMap::<_, Vec<_>>::new();
         for copy in self.manifests.iter().flat_map(BackupManifest::copies) {
@@ -124,18 +164,63 @@ impl BackupCatalog {
         }
         let is_own = |copy: &ClaimCopy<'_>| cluster.is_none_or(|it| !copy.backup.lineage.is_side_branch_of(it));
         for copies in claims.values_mut() {
-            copies.sort_by_cached_key(|copy| Reverse((copy.is_good(), copy.has_data(), is_own(copy))));
+            copies.sort_by_cached_key(|copy| Reverse((copy.was_saved_well(), copy.has_data(), is_own(copy))));
         }
         claims
     }
 
+    /// Lists the ids of the backups that a prune after the backup `id` deletes or trims, the oldest first.
+    pub fn expired_by(&self, id: &str, retention: BackupRetention) -> Vec<String> {
+        let Some(own) = self.find(id).filter(|own| retention.applies_after(own)) else { return Vec::new() };
+        let RetentionPlan { mut expired, mut last_copies, .. } = self.retention(own, retention);
+
+        last_copies.retain(|id, claims| self.find(id).is_some_and(|backup| backup.has_more_than(claims)));
+        expired.extend(last_copies.into_keys());
+        expired.sort();
+        expired
+    }
+
+    /// Lists the backups that a retention deletes or trims after a complete backup at `now`, the oldest first. It assumes
+    /// that this backup has the same claims as the last one of its series.
+    pub fn would_expire(
+        &self,
+        schedule: &str,
+        selector: &str,
+        lineage: &ClusterLineage,
+        retention: BackupRetention,
+        now: Timestamp,
+    ) -> Vec<&BackupManifest> {
+        let own = self.manifests.iter().filter(|backup| backup.lineage.restores == lineage.restores);
+        let mut series = own.filter(|backup| backup.schedule == schedule && backup.selector == selector);
+        let Some(last) = series.find(|backup| retention.last > 0 && !backup.has_idle_selector()) else {
+            return Vec::new();
+        };
+
+        let mut next = last.clone();
+        next.id = format!("{}+", self.manifests[0].id);
+        next.taken = now;
+        next.is_trimmed = false;
+        next.images.clear();
+        next.damaged_packs.clear();
+        for StoredVolume { claim, .. } in &mut next.volumes {
+            let n_entries = if claim.failure.take().is_some() { 1 } else { claim.totals.n_entries };
+            claim.totals = TreeTotals { n_entries, ..TreeTotals::default() };
+        }
+
+        let manifests = [next].into_iter().chain(self.manifests.iter().cloned()).collect();
+        let future = BackupCatalog { manifests, damaged: Vec::new() };
+        future.expired_by(&future.manifests[0].id, retention).iter().filter_map(|id| self.find(id)).collect()
+    }
+
     /// The claims that would be left without a copy, or without a good one, if these backups were deleted.
     pub fn lost_without(&self, ids: &[String]) -> BTreeSet<String> {
-        let copies = || self.manifests.iter().flat_map(BackupManifest::copies);
-        let left = best_copies(copies().filter(|copy| !ids.contains(&copy.backup.id)));
-        let is_lost = |uid: &str, best: &ClaimCopy<'_>| left.get(uid).is_none_or(|it| best.is_good() && !it.is_good());
-        let best = best_copies(copies());
-        best.iter().filter(|(uid, best)| is_lost(uid, best)).map(|(_, best)| best.volume().label()).collect()
+        let copies = self.manifests.iter().flat_map(BackupManifest::copies).filter(ClaimCopy::has_data);
+        let (mut deleted, left): (Vec<_>, Vec<_>) = copies.partition(|copy| ids.contains(&copy.backup.id));
+
+        let quality = |copy: &ClaimCopy<'_>| (copy.is_good(), !copy.is_damaged());
+        deleted
+            .retain(|copy| !left.iter().any(|it| it.volume().uid == copy.volume().uid && quality(it) >= quality(copy)));
+        deleted.iter().map(|copy| copy.volume().label()).collect()
     }
 
     /// `own` stays, and so does everything newer. Every pruner spares the same copy of a claim, so two at once cannot
@@ -146,15 +231,22 @@ impl BackupCatalog {
         let mut last_copies = BTreeMap::<&str, BTreeSet<String>>::new();
         let copies = || self.manifests.iter().filter(is_own).flat_map(BackupManifest::copies);
         // A volume that is suddenly empty has more likely lost its files than been cleared.
-        let with_files = best_copies(copies().filter(|copy| copy.volume().totals.n_entries > 0));
-        for copy in best_copies(copies()).into_values().chain(with_files.into_values()) {
+        let with_files = || copies().filter(|copy| copy.volume().totals.n_entries > 0);
+        // A damaged copy may be repaired, but replaces no intact one.
+        let spared = [
+            best_copies(copies()),
+            best_copies(with_files()),
+            best_copies(with_files().filter(|copy| !copy.is_damaged())),
+        ];
+        for copy in spared.into_iter().flat_map(BTreeMap::into_values) {
             last_copies.entry(&copy.backup.id).or_default().insert(copy.volume().label());
         }
         let (series, foreign): (Vec<_>, Vec<_>) = self.manifests.iter().filter(is_of_series).partition(is_own);
         let series: Vec<&BackupManifest> = series.into_iter().filter(|other| other.id <= own.id).collect();
+        let counted: Vec<&BackupManifest> = series.iter().copied().filter(|backup| !backup.is_trimmed).collect();
         let kept = match retention.has_tiers() {
-            true => kept_in_tiers(own, &series, retention),
-            false => kept_by_count(&series, retention.last),
+            true => kept_in_tiers(own, &counted, retention),
+            false => kept_by_count(&counted, retention.last),
         };
         let mut plan = RetentionPlan { n_foreign: foreign.len(), ..RetentionPlan::default() };
         for older in series.into_iter().filter(|other| other.id != own.id && !kept.contains(other.id.as_str())) {
@@ -193,12 +285,12 @@ fn kept_in_tiers<'a>(
     of_claims.chain(retention.select(series)).collect()
 }
 
-/// By the claim's uid, from backups that come newest first: the newest good copy, or else the newest with any data.
+/// By the claim's uid, from backups that come newest first: the newest that was saved well, or else the newest with any data.
 fn best_copies<'a>(copies: impl Iterator<Item = ClaimCopy<'a>>) -> BTreeMap<&'a str, ClaimCopy<'a>> {
     let mut best = BTreeMap::new();
     for copy in copies.filter(ClaimCopy::has_data) {
         let found = best.entry(copy.volume().uid.as_str()).or_insert(copy);
-        if !found.is_good() && copy.is_good() {
+        if !found.was_saved_well() && copy.was_saved_well() {
             *found = copy;
         }
     }

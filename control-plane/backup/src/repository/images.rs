@@ -1,25 +1,21 @@
 //! Adds pushed images to a repository. A blob that an earlier backup has for the same namespace is shared, so an
 //! image that has not changed is not read from a node at all.
 
-use std::{
-    collections::{BTreeSet, HashMap},
-    io,
-};
+use std::{collections::HashMap, io};
 
 use copepod_api::pushed_images::PushedBlob;
-use rand::seq::{IndexedRandom, IteratorRandom};
 
 use super::{
-    BackupManifest, BackupRepository, IMAGE_PACKS, StoredPushedImage, StoredStream, packs::StreamPacker,
-    prune::RunningMark,
+    BackupRepository, StoredPushedImage, StoredStream,
+    marks::RunningMark,
+    packs::{KnownPieces, StreamPacker},
+    sharing::EarlierData,
+    uploads::PackOwner,
 };
 use crate::{
-    BackupSource, SavedImage, hex,
+    BackupSource, SavedImage,
     images::{copy_blob, list_blobs},
 };
-
-/// A piece of so many blobs is read again before a backup shares any. They are drawn anew each time.
-const BLOBS_CHECKED: usize = 2;
 
 pub(super) struct ImageSaver<'a> {
     repository: BackupRepository,
@@ -28,34 +24,36 @@ pub(super) struct ImageSaver<'a> {
     streams: HashMap<(String, String), StoredStream>,
     /// By namespace and the digest of the manifest.
     blob_lists: HashMap<(String, String), Vec<PushedBlob>>,
+    /// What unfinished attempts have stored.
+    uploaded: KnownPieces,
 }
 
 impl<'a> ImageSaver<'a> {
     pub fn new(
         repository: &BackupRepository,
         source: &'a dyn BackupSource,
-        earlier: Option<&BackupManifest>,
-    ) -> io::Result<ImageSaver<'a>> {
+        earlier: &EarlierData<'_>,
+    ) -> ImageSaver<'a> {
         let repository = repository.for_images();
-        let mut saver = ImageSaver { repository, source, streams: HashMap::new(), blob_lists: HashMap::new() };
-        let Some(earlier) = earlier else { return Ok(saver) };
-        let packs = saver.repository.store.list(IMAGE_PACKS)?;
-        let packs: BTreeSet<String> = packs.into_iter().map(|(name, _)| name).collect();
-        let is_there = |stream: &StoredStream| stream.0.iter().all(|(pack, ..)| packs.contains(&hex(pack)));
-        for StoredPushedImage { image, streams } in earlier.images.iter().filter(|it| it.image.failure.is_none()) {
-            saver.blob_lists.insert((image.namespace.clone(), image.manifest.clone()), image.blobs.clone());
-            for (blob, stream) in image.blobs.iter().zip(streams).filter(|(_, stream)| is_there(stream)) {
-                saver.streams.insert((image.namespace.clone(), blob.digest.clone()), stream.clone());
+        let mut streams = HashMap::new();
+        let mut blob_lists = HashMap::new();
+        let images = earlier.image_parent.iter().flat_map(|parent| &parent.images);
+        for StoredPushedImage { image, streams: stored } in images.filter(|it| it.image.failure.is_none()) {
+            blob_lists.insert((image.namespace.clone(), image.manifest.clone()), image.blobs.clone());
+            for (blob, stream) in image.blobs.iter().zip(stored) {
+                if stream.ranges().iter().all(|piece| earlier.is_stored(piece)) {
+                    streams.insert((image.namespace.clone(), blob.digest.clone()), stream.clone());
+                }
             }
         }
-        let is_sound = |stream: &StoredStream| {
-            let piece = stream.ranges().choose(&mut rand::rng()).copied();
-            saver.repository.check_pieces(Vec::from_iter(piece)).is_ok()
-        };
-        if !saver.streams.values().sample(&mut rand::rng(), BLOBS_CHECKED).into_iter().all(is_sound) {
-            saver.streams.clear();
+
+        let owner = PackOwner::images();
+        if !earlier.budget.verify(&repository, &owner, streams.values().flat_map(StoredStream::ranges).collect()) {
+            streams.clear();
         }
-        Ok(saver)
+
+        let uploaded = earlier.uploaded_chunks(&owner).into_iter().map(|(id, (_, range))| (id, range)).collect();
+        ImageSaver { repository, source, streams, blob_lists, uploaded }
     }
 
     /// Fills in the image's blobs, or its failure. Fails only if the repository does.
@@ -89,7 +87,8 @@ impl<'a> ImageSaver<'a> {
             let key = (image.namespace.clone(), blob.digest.clone());
             if !self.streams.contains_key(&key) {
                 mark.keep_alive()?;
-                let mut packer = StreamPacker::new(&self.repository);
+                let mut packer =
+                    StreamPacker::new(&self.repository).resumable(PackOwner::images(), self.uploaded.clone());
                 if let Err(error) = copy_blob(blob, &read, &mut packer)? {
                     return Ok(Err(error));
                 }

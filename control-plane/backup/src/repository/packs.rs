@@ -1,16 +1,20 @@
 //! Packs: files with many sealed pieces, so that a million small files are not a million requests to a store.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, HashMap},
     io::{self, Read, Write},
     thread::{self, JoinHandle},
 };
 
-use copepod_archive::{PackId, PackRange, about, malformed};
+use copepod_archive::{ContentId, PackId, PackRange, about, malformed};
 use copepod_base::{lock, task};
 
-use super::{BackupRepository, StoredStream};
-use crate::{hex, restore::Concatenation};
+use super::{
+    BackupRepository, StoredStream, sha256,
+    tree_cache::TreeCache,
+    uploads::{NewPack, PackOwner, RECORDED_BYTES_MIN, UploadRecord},
+};
+use crate::{hex, restore::Concatenation, store::if_found};
 
 /// A pack is stored when it has this size. One is in memory while another is on its way.
 const PACK_BYTES: usize = 16 << 20;
@@ -34,37 +38,77 @@ fn place(pack: &PackId, offset: u32) -> Vec<u8> {
 fn runs_of(ranges: &mut Vec<PackRange>) -> Vec<&[PackRange]> {
     ranges.sort_unstable();
     ranges.dedup();
-    let is_near = |one: &PackRange, next: &PackRange| {
-        one.pack == next.pack
-            && one.offset / RUN_BYTES == next.offset / RUN_BYTES
-            && next.offset.saturating_sub(one.offset) <= one.length.saturating_add(GAP_BYTES_MAX)
-    };
     ranges.chunk_by(is_near).collect()
 }
+
+/// Whether one request reads both pieces, and what is between them.
+pub(super) fn is_near(one: &PackRange, next: &PackRange) -> bool {
+    one.pack == next.pack
+        && one.offset / RUN_BYTES == next.offset / RUN_BYTES
+        && next.offset.saturating_sub(one.offset) <= one.length.saturating_add(GAP_BYTES_MAX)
+}
+
+pub(super) fn end_of(piece: &PackRange) -> u64 {
+    u64::from(piece.offset) + u64::from(piece.length)
+}
+
+/// Stored pieces of streams, by the SHA-256 of their content.
+pub(super) type KnownPieces = HashMap<ContentId, PackRange>;
 
 pub(super) struct PackWriter {
     repository: BackupRepository,
     pack: PackId,
     bytes: Vec<u8>,
+    /// Whose chunks the pack has, and the content of its upload record.
+    owner: Option<PackOwner>,
+    entries: Vec<u8>,
+    cache: Option<TreeCache>,
     upload: Option<JoinHandle<io::Result<()>>>,
 }
 
 impl PackWriter {
     pub fn new(repository: &BackupRepository) -> PackWriter {
-        PackWriter { repository: repository.clone(), pack: rand::random(), bytes: Vec::new(), upload: None }
+        PackWriter {
+            repository: repository.clone(),
+            pack: rand::random(),
+            bytes: Vec::new(),
+            owner: None,
+            entries: Vec::new(),
+            cache: None,
+            upload: None,
+        }
     }
 
-    pub fn add(&mut self, piece: Vec<u8>) -> io::Result<PackRange> {
+    /// Adds a chunk that a later attempt can reuse. The owner may change only after `end_pack`.
+    pub fn add_reusable(
+        &mut self,
+        owner: &PackOwner,
+        id: &ContentId,
+        length: u32,
+        piece: Vec<u8>,
+    ) -> io::Result<PackRange> {
+        let range = self.add(piece)?;
+        self.owner.get_or_insert_with(|| owner.clone());
+        UploadRecord::append(&mut self.entries, id, length, range);
+        Ok(range)
+    }
+
+    fn add(&mut self, piece: Vec<u8>) -> io::Result<PackRange> {
+        if self.bytes.len() >= PACK_BYTES {
+            self.begin_upload()?;
+        }
+
         let offset = self.bytes.len() as u32;
-        let sealed = self.repository.cipher.seal(&place(&self.pack, offset), piece)?;
+        let sealed = self.repository.keys.seal(&place(&self.pack, offset), piece)?;
         let range = PackRange { pack: self.pack, offset, length: sealed.len() as u32 };
         if self.bytes.is_empty() {
             // Pages that stay unused cost nothing, and growing would copy the pack again and again.
             self.bytes.reserve_exact(PACK_BYTES + PIECE_BYTES);
         }
         self.bytes.extend_from_slice(&sealed);
-        if self.bytes.len() >= PACK_BYTES {
-            self.begin_upload()?;
+
+        if let Some(cache) = &self.cache {
+            cache.put(&range, &sealed);
         }
         Ok(range)
     }
@@ -82,10 +126,20 @@ impl PackWriter {
 
     fn begin_upload(&mut self) -> io::Result<()> {
         self.wait()?;
-        let name = self.repository.name_of(&std::mem::replace(&mut self.pack, rand::random()));
-        lock(&self.repository.new_packs).push(name.clone());
-        let (store, bytes) = (self.repository.store.clone(), std::mem::take(&mut self.bytes));
-        self.upload = Some(task::isolated_thread("pack upload", move || store.put(&name, bytes))?);
+
+        let repository = self.repository.clone();
+        let pack = std::mem::replace(&mut self.pack, rand::random());
+        let name = repository.name_of(&pack);
+        let bytes = std::mem::take(&mut self.bytes);
+        let entries = std::mem::take(&mut self.entries);
+        let owner = self.owner.take().filter(|_| bytes.len() >= RECORDED_BYTES_MIN);
+        let record = owner.map(|owner| UploadRecord { attempt: repository.attempt.clone(), owner, pack });
+        lock(&repository.new_packs).push(NewPack { id: pack, name: name.clone(), record: record.clone() });
+
+        self.upload = Some(task::isolated_thread("pack upload", move || {
+            repository.store.put(&name, bytes)?;
+            record.map_or(Ok(()), |record| repository.write_sealed(&record.name(), entries))
+        })?);
         Ok(())
     }
 
@@ -110,8 +164,9 @@ pub(super) struct StreamPacker {
     packs: PackWriter,
     piece: Vec<u8>,
     stored: StoredStream,
-    /// The pieces of an earlier stream, which this one shares as long as it is the same.
-    earlier: Vec<PackRange>,
+    /// The pieces that it shares instead of storing them again.
+    known: KnownPieces,
+    owner: Option<PackOwner>,
 }
 
 impl StreamPacker {
@@ -120,23 +175,33 @@ impl StreamPacker {
             packs: PackWriter::new(repository),
             piece: Vec::new(),
             stored: StoredStream::default(),
-            earlier: Vec::new(),
+            known: KnownPieces::new(),
+            owner: None,
         }
     }
 
-    pub fn sharing(mut self, earlier: Option<&StoredStream>) -> StreamPacker {
-        self.earlier = earlier.map(StoredStream::ranges).unwrap_or_default();
-        self
+    /// Makes the stream's packs reusable by a later attempt.
+    pub fn resumable(self, owner: PackOwner, known: KnownPieces) -> StreamPacker {
+        StreamPacker { owner: Some(owner), known, ..self }
     }
 
-    /// Where the earlier stream has the present piece, if it has it in the same position and undamaged.
-    fn shared(&mut self) -> Option<PackRange> {
-        let range = *self.earlier.get(self.stored.0.len())?;
-        if self.packs.repository.read_stream_piece(range).is_ok_and(|read| read == self.piece) {
-            return Some(range);
+    /// Makes this the tree that follows one with the pieces `known`.
+    pub fn continue_tree(&mut self, known: KnownPieces, cache: Option<TreeCache>) {
+        self.known = known;
+        self.packs.cache = cache;
+    }
+
+    fn store_piece(&mut self) -> io::Result<PackRange> {
+        let id = sha256(&self.piece);
+        if let Some(range) = self.known.get(&id) {
+            return Ok(*range);
         }
-        self.earlier.clear();
-        None
+
+        let compressed = zstd::bulk::compress(&self.piece, zstd::DEFAULT_COMPRESSION_LEVEL)?;
+        match &self.owner {
+            Some(owner) => self.packs.add_reusable(owner, &id, self.piece.len() as u32, compressed),
+            None => self.packs.add(compressed),
+        }
     }
 
     pub fn finish(&mut self) -> io::Result<StoredStream> {
@@ -158,10 +223,7 @@ impl Write for StreamPacker {
 
     fn flush(&mut self) -> io::Result<()> {
         if !self.piece.is_empty() {
-            let range = match self.shared() {
-                Some(range) => range,
-                None => self.packs.add(zstd::bulk::compress(&self.piece, zstd::DEFAULT_COMPRESSION_LEVEL)?)?,
-            };
+            let range = self.store_piece()?;
             self.stored.0.push((range.pack, range.offset, range.length));
             self.piece.clear();
         }
@@ -177,6 +239,19 @@ impl BackupRepository {
     pub(super) fn read_stream(&self, stored: &StoredStream) -> Box<dyn Read + Send> {
         let (repository, mut ranges) = (self.clone(), stored.ranges().into_iter());
         Box::new(Concatenation::of(move || ranges.next().map(|range| repository.read_stream_piece(range)).transpose()))
+    }
+
+    /// Reads a piece of a tree from the cache, or else from the store into the cache.
+    pub(super) fn read_tree_piece(&self, range: PackRange, cache: Option<&TreeCache>) -> io::Result<Vec<u8>> {
+        let Some(cache) = cache else { return self.read_stream_piece(range) };
+        if let Some(piece) = cache.get(&range).and_then(|sealed| self.open_piece(&range, &sealed).ok()) {
+            return zstd::bulk::decompress(&piece, PIECE_BYTES);
+        }
+
+        let piece = self.read_run(&[range], |piece| piece)?.pop().unwrap_or_default();
+        let content = zstd::bulk::decompress(&piece, PIECE_BYTES)?;
+        cache.put(&range, &self.keys.seal(&place(&range.pack, range.offset), piece)?);
+        Ok(content)
     }
 
     fn read_stream_piece(&self, range: PackRange) -> io::Result<Vec<u8>> {
@@ -212,15 +287,30 @@ impl BackupRepository {
     fn read_run<T>(&self, run: &[PackRange], keep: fn(Vec<u8>) -> T) -> io::Result<Vec<T>> {
         let (Some(first), Some(last)) = (run.first(), run.last()) else { return Ok(Vec::new()) };
         let name = self.name_of(&first.pack);
-        let bytes =
-            self.store.get(&name, Some(first.offset.into()..u64::from(last.offset) + u64::from(last.length)))?;
-        let open = |range: &PackRange| {
-            let start = (range.offset - first.offset) as usize;
-            let sealed =
-                bytes.get(start..start + range.length as usize).ok_or_else(|| malformed("the pack is cut off"));
-            let piece = sealed.and_then(|sealed| self.cipher.open(&place(&range.pack, range.offset), sealed));
-            piece.map(keep).map_err(|error| about(format!("{name} at offset {}", range.offset))(error))
-        };
-        run.iter().map(open).collect()
+        let bytes = self.store.get(&name, Some(first.offset.into()..end_of(last)))?;
+
+        let mut pieces = Vec::new();
+        for range in run {
+            match self.open_piece(range, bytes.get((range.offset - first.offset) as usize..).unwrap_or_default()) {
+                Ok(piece) => pieces.push(keep(piece)),
+                Err(error) => {
+                    self.record_damage(*range);
+                    return Err(about(format!("{name} at offset {}", range.offset))(error));
+                }
+            }
+        }
+        Ok(pieces)
+    }
+
+    /// Reads a piece, and returns whether it passes its integrity check. Fails only if the store does.
+    pub(super) fn is_intact(&self, range: PackRange) -> io::Result<bool> {
+        let bytes = if_found(self.store.get(&self.name_of(&range.pack), Some(range.offset.into()..end_of(&range))))?;
+        Ok(bytes.is_some_and(|bytes| self.open_piece(&range, &bytes).is_ok()))
+    }
+
+    /// Opens the piece with which `bytes` begin.
+    fn open_piece(&self, range: &PackRange, bytes: &[u8]) -> io::Result<Vec<u8>> {
+        let sealed = bytes.get(..range.length as usize).ok_or_else(|| malformed("the pack is cut off"))?;
+        self.keys.open(&place(&range.pack, range.offset), sealed)
     }
 }

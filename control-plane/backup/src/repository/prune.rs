@@ -1,65 +1,26 @@
 //! Removes old backups, and the packs that no backup needs any more.
 //!
-//! There is no lock. A backup sets its mark before it reads any manifest, and takes it away after it has written its
-//! own. Pruning removes manifests, lists the packs, and reads the manifests that are left. It removes packs only if it
-//! finds no mark before or after that reading, and no manifest that it has not read. So a backup that it does not see
-//! either has its manifest read, or began too late to refer to anything that goes.
+//! There is no lock. A backup sets its mark before it reads any manifest or upload record, and takes it away after it has
+//! written its own manifest. Pruning removes manifests and records, lists the packs, and reads what is left. It removes packs
+//! only if it finds no mark before or after that reading, and no manifest that it has not read. So a backup that it does not
+//! see either has its manifest read, or began too late to refer to anything that goes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
-    time::{Duration, Instant},
 };
 
 use copepod_api::{Timestamp, time::SignedDuration};
-use copepod_archive::{about, malformed};
+use copepod_archive::{PackId, malformed};
 
 use super::{
-    BACKUPS, BackupCatalog, BackupManifest, BackupRepository, BackupRetention, IMAGE_PACKS, PACKS, RUNNING, is_id,
+    BACKUPS, BackupCatalog, BackupManifest, BackupRepository, BackupRetention, IMAGE_PACKS, PACKS, id_after,
+    parse_pack, time_of, uploads::UploadRecord,
 };
-use crate::{hex, size_for_people};
+use crate::{size_for_people, store::is_protected};
 
-/// A mark is renewed this often, and counts for this long. The difference allows for clocks that disagree.
-const RENEWAL: Duration = Duration::from_secs(10 * 60);
-const ABANDONED: SignedDuration = SignedDuration::from_hours(6);
-
-pub(super) struct RunningMark {
-    repository: BackupRepository,
-    name: String,
-    renewed: Instant,
-}
-
-impl RunningMark {
-    pub fn set(repository: &BackupRepository, id: &str) -> io::Result<RunningMark> {
-        let mut mark =
-            RunningMark { repository: repository.clone(), name: format!("{RUNNING}/{id}"), renewed: Instant::now() };
-        mark.renew()?;
-        Ok(mark)
-    }
-
-    pub fn keep_alive(&mut self) -> io::Result<()> {
-        if self.renewed.elapsed() < RENEWAL { Ok(()) } else { self.confirm() }
-    }
-
-    /// Fails if the backup was taken for abandoned, as its packs may be gone then.
-    pub fn confirm(&mut self) -> io::Result<()> {
-        let found = self.repository.store.get(&self.name, None);
-        found.map_err(about("a prune may have treated this backup as abandoned"))?;
-        self.renew()
-    }
-
-    fn renew(&mut self) -> io::Result<()> {
-        self.renewed = Instant::now();
-        self.repository.store.put(&self.name, Timestamp::now().to_string().into_bytes())
-    }
-}
-
-impl Drop for RunningMark {
-    fn drop(&mut self) {
-        // A mark that stays only puts off the removal of packs.
-        let _ = self.repository.store.delete(&self.name);
-    }
-}
+/// How long the uploads of an unfinished backup wait for the next attempt. This covers a weekly schedule.
+const UPLOAD_LIFETIME: SignedDuration = SignedDuration::from_hours(8 * 24);
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct PruneSummary {
@@ -70,6 +31,8 @@ pub struct PruneSummary {
     /// Another backup is being written, so packs stay until the next time.
     pub is_put_off: bool,
     is_versioned: bool,
+    /// A lock of the bucket has protected something that has expired.
+    is_locked: bool,
     /// Backups that stay beyond their time, each with the claims whose last copy it has.
     last_copies: BTreeMap<String, BTreeSet<String>>,
     n_foreign: usize,
@@ -84,11 +47,16 @@ impl PruneSummary {
                 return vec!["no old backup was deleted, because this one is incomplete".to_owned()];
             }
             PruneSummary { is_put_off: true, .. } => "their data stays until no other backup is running".to_owned(),
-            PruneSummary { is_versioned: true, .. } => format!("the bucket keeps {size} as noncurrent versions"),
+            PruneSummary { is_versioned: true, n_bytes: 1.., .. } => {
+                format!("until a lifecycle rule expires them, the bucket keeps {size} as noncurrent versions")
+            }
             _ => format!("{size} freed"),
         };
         let backups = |n: usize| if n == 1 { "backup" } else { "backups" };
         let mut lines = vec![format!("deleted {} old {}; {freed}", self.n_backups, backups(self.n_backups))];
+        if self.is_locked {
+            lines.push("kept expired data that the bucket has locked; a later backup deletes it".to_owned());
+        }
         lines.extend(self.last_copies.iter().map(|(id, claims)| {
             let claims = claims.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
             format!(
@@ -107,87 +75,134 @@ impl BackupRepository {
     /// Applies a retention to the series that the backup `id` belongs to: the backups of this copy of the cluster with
     /// its schedule and selector.
     pub fn prune(&self, id: &str, retention: BackupRetention, now: Timestamp) -> io::Result<PruneSummary> {
-        let catalog = self.undamaged_catalog()?;
+        let catalog = with_all_manifests(self.catalog()?)?;
         // The prune of a later backup may have deleted it already.
         let Some(own) = catalog.find(id) else { return Ok(PruneSummary::default()) };
         if !retention.applies_after(own) {
             return Ok(PruneSummary { is_skipped: true, ..PruneSummary::default() });
         }
+
         let plan = catalog.retention(own, retention);
-        Ok(PruneSummary {
-            last_copies: plan.last_copies,
-            n_foreign: plan.n_foreign,
-            ..self.delete(&plan.expired, now)?
-        })
+        let mut summary = PruneSummary { n_foreign: plan.n_foreign, ..PruneSummary::default() };
+        let mut expired = plan.expired;
+        for (mut id, claims) in plan.last_copies {
+            if let Some(backup) = catalog.find(&id).filter(|backup| backup.has_more_than(&claims))
+                && let Some(trimmed) = self.write_trimmed(backup, &claims)?
+            {
+                expired.push(std::mem::replace(&mut id, trimmed));
+            }
+            summary.last_copies.insert(id, claims);
+        }
+        expired.sort();
+
+        match self.remove(&expired, now, &mut summary) {
+            Err(error) if error.kind() == io::ErrorKind::ResourceBusy => summary.is_locked = true,
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+                let advice = "if deleting is forbidden on purpose, keep all backups: pass --keep 0 to \
+                              `copepod backup schedule`, or no --keep flag to `copepod backup`";
+                return Err(io::Error::new(error.kind(), format!("{error}; {advice}")));
+            }
+            removed => removed?,
+        }
+        Ok(summary)
     }
 
-    /// Deletes backups, and then the packs that no backup needs. If the store protects one, the later ones stay too.
+    /// Deletes backups, and then all packs that no backup needs.
     pub fn delete(&self, ids: &[String], now: Timestamp) -> io::Result<PruneSummary> {
-        let deleted = ids.iter().try_for_each(|id| self.store.delete(&format!("{BACKUPS}/{id}")));
-        let swept = self.sweep(now);
-        let n_bytes = deleted.and(swept)?;
-        let (is_put_off, is_versioned) = (n_bytes.is_none(), self.store.is_versioned());
-        let n_bytes = n_bytes.unwrap_or_default();
-        Ok(PruneSummary { n_backups: ids.len(), n_bytes, is_put_off, is_versioned, ..PruneSummary::default() })
+        let mut summary = PruneSummary::default();
+        self.remove(ids, now, &mut summary)?;
+        Ok(summary)
     }
 
-    /// Returns the size of the deleted packs, or nothing if another backup is running.
-    fn sweep(&self, now: Timestamp) -> io::Result<Option<u64>> {
+    /// Writes a backup that has only the state and these claims of another, and returns its id. That id directly follows
+    /// the original's, so every pruner takes the new backup for the last copy, even while the original is locked.
+    fn write_trimmed(&self, original: &BackupManifest, claims: &BTreeSet<String>) -> io::Result<Option<String>> {
+        let Some(id) = id_after(&original.id) else { return Ok(None) };
+        let mut trimmed = BackupManifest { id, is_trimmed: true, ..original.clone() };
+        trimmed.volumes.retain(|stored| claims.contains(&stored.claim.label()));
+        trimmed.images.clear();
+        trimmed.pending.clear();
+
+        let name = format!("{BACKUPS}/{}", trimmed.id);
+        let json = serde_json::to_vec(&trimmed)?;
+        self.store.put_if_absent(&name, self.keys.seal(name.as_bytes(), json.clone())?)?;
+
+        // Another pruner may have used the id for other claims.
+        if self.read_sealed(&name)? == json { Ok(Some(trimmed.id)) } else { Ok(None) }
+    }
+
+    /// Deletes manifests and expired upload records, and then packs. If the store protects a manifest, the later ones stay.
+    fn remove(&self, ids: &[String], now: Timestamp, summary: &mut PruneSummary) -> io::Result<()> {
+        let deleted = ids
+            .iter()
+            .try_for_each(|id| self.store.delete(&format!("{BACKUPS}/{id}")).map(|()| summary.n_backups += 1));
+
+        let mut uploads = self.upload_records()?;
+        uploads.retain(|record| time_of(&record.attempt).is_none_or(|at| now.duration_since(at) > UPLOAD_LIFETIME));
+        self.try_to_delete(uploads.iter().map(UploadRecord::name));
+
+        let swept = self.sweep(&ids[..summary.n_backups], now, summary);
+        summary.is_versioned = self.store.is_versioned();
+        deleted.and(swept)
+    }
+
+    /// Deletes the packs that nothing refers to, unless a backup is running. `deleted` are the backups just deleted, whose
+    /// marks a lock may have kept.
+    fn sweep(&self, deleted: &[String], now: Timestamp, summary: &mut PruneSummary) -> io::Result<()> {
         let mut packs = Vec::new();
         for folder in [PACKS, IMAGE_PACKS] {
-            packs.extend(self.store.list(folder)?.into_iter().map(|(name, size)| (folder, name, size)));
+            for (name, size) in self.store.list(folder)? {
+                // This includes what a crash has left of a pack, but nothing that somebody else has put there.
+                let pack = parse_pack(name.strip_suffix(".new").unwrap_or(&name));
+                packs.extend(pack.map(|pack| (pack, format!("{folder}/{name}"), size)));
+            }
         }
-        if self.is_being_written(&self.ids()?, now)? {
-            return Ok(None);
-        }
-        let manifests = self.undamaged_catalog()?.manifests;
-        let read: Vec<String> = manifests.iter().rev().map(|manifest| manifest.id.clone()).collect();
-        if self.is_being_written(&read, now)? || self.ids()?.iter().any(|id| read.binary_search(id).is_err()) {
-            return Ok(None);
-        }
-        let of_images = manifests.iter().flat_map(BackupManifest::image_packs);
-        let needed = manifests.iter().flat_map(BackupManifest::packs).chain(of_images);
-        let needed: BTreeSet<String> = needed.map(|pack| hex(pack)).collect();
-        // Also what a crash has left of a pack, but nothing that somebody else has put there.
-        let is_pack = |name: &str| {
-            let name = name.strip_suffix(".new").unwrap_or(name);
-            name.len() == 32 && name.bytes().all(|byte| byte.is_ascii_hexdigit())
+
+        let Some((ids, needed)) = self.needed_packs(deleted, now)? else {
+            summary.is_put_off = true;
+            return Ok(());
         };
-        let (mut n_bytes, mut denied) = (0, None);
-        for (folder, name, size) in packs.iter().filter(|(_, name, _)| is_pack(name) && !needed.contains(name)) {
-            match self.store.delete(&format!("{folder}/{name}")) {
-                // The locks of others may have expired.
-                Err(error) if error.kind() == io::ErrorKind::PermissionDenied => denied = Some(error),
-                deleted => n_bytes += deleted.map(|()| size)?,
+
+        let mut refusal = None;
+        for (_, name, size) in packs.iter().filter(|(pack, ..)| !needed.contains(pack)) {
+            match self.store.delete(name) {
+                Ok(()) => summary.n_bytes += size,
+                // The locks of other packs may have expired.
+                Err(error) if is_protected(&error) => refusal = Some(error),
+                Err(error) => return Err(error),
             }
         }
-        denied.map_or(Ok(Some(n_bytes)), Err)
+
+        let records = self.damage_records()?;
+        self.try_to_delete(records.iter().filter(|(_, range)| !needed.contains(&range.pack)).map(|(name, _)| name));
+        self.try_to_delete(self.unneeded_key_copies(&ids)?);
+        refusal.map_or(Ok(()), Err)
     }
 
-    /// If a manifest cannot be read, nobody knows which packs it needs.
-    fn undamaged_catalog(&self) -> io::Result<BackupCatalog> {
-        let catalog = self.catalog()?;
-        match catalog.damaged.first() {
-            Some(id) => Err(malformed(format!("backup {id} is damaged: delete it with `copepod backup delete`"))),
-            None => Ok(catalog),
+    /// Returns the sorted ids of all backups, and the packs that must stay. Returns `None` if a backup is running.
+    fn needed_packs(&self, deleted: &[String], now: Timestamp) -> io::Result<Option<(Vec<String>, BTreeSet<PackId>)>> {
+        let mut finished = [&self.ids()?, deleted].concat();
+        finished.sort();
+        if self.is_being_written(&finished, now)? {
+            return Ok(None);
         }
-    }
 
-    /// Whether a backup is running that is not among the sorted ids `finished`. Removes abandoned marks on the way.
-    fn is_being_written(&self, finished: &[String], now: Timestamp) -> io::Result<bool> {
-        let marks = self.store.list(RUNNING)?.into_iter().map(|(id, _)| id);
-        for id in marks.filter(|id| is_id(id) && finished.binary_search(id).is_err()) {
-            let name = format!("{RUNNING}/{id}");
-            let text = match self.store.get(&name, None) {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-                text => text?,
-            };
-            let renewed = String::from_utf8_lossy(&text).parse::<Timestamp>();
-            if renewed.is_ok_and(|renewed| now.duration_since(renewed).abs() < ABANDONED) {
-                return Ok(true);
-            }
-            self.store.delete(&name)?;
+        let mut needed: BTreeSet<PackId> = self.upload_records()?.iter().map(|record| record.pack).collect();
+        let manifests = with_all_manifests(self.read_manifests(usize::MAX)?)?.manifests;
+        let read: Vec<String> = manifests.iter().rev().map(|manifest| manifest.id.clone()).collect();
+        if self.is_being_written(&finished, now)? || self.ids()?.iter().any(|id| read.binary_search(id).is_err()) {
+            return Ok(None);
         }
-        Ok(false)
+
+        needed.extend(manifests.iter().flat_map(|manifest| manifest.packs().chain(manifest.image_packs())));
+        Ok(Some((read, needed)))
+    }
+}
+
+/// Fails if a manifest cannot be read, because nobody knows which packs it needs.
+fn with_all_manifests(catalog: BackupCatalog) -> io::Result<BackupCatalog> {
+    match catalog.damaged.first() {
+        Some(id) => Err(malformed(format!("backup {id} is damaged: delete it with `copepod backup delete`"))),
+        None => Ok(catalog),
     }
 }

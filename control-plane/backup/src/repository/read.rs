@@ -9,7 +9,7 @@ use std::{
 use copepod_archive::{ArchiveRecord, ChunkContent, FileChunk, PackRange, RecordReader, malformed};
 use copepod_base::task;
 
-use super::{BackupManifest, BackupRepository, StoredStream, packs::has_panicked};
+use super::{BackupManifest, BackupRepository, RESTARTS_MAX, StoredStream, packs::has_panicked};
 use crate::{BackupReader, SavedImage, SavedVolume};
 
 /// So much of a tree is read at once, so that chunks that lie together are fetched together. One such stretch is in use
@@ -33,6 +33,9 @@ struct RepositoryReader {
     manifest: BackupManifest,
     n_begun: usize,
     n_images_begun: usize,
+    /// The number of the store's outages before the present volume was begun.
+    n_outages: usize,
+    n_restarts: usize,
     /// Of the present volume.
     stretch: TreeStretch,
     next_stretch: Option<JoinHandle<io::Result<TreeStretch>>>,
@@ -45,6 +48,8 @@ impl BackupRepository {
             manifest,
             n_begun: 0,
             n_images_begun: 0,
+            n_outages: 0,
+            n_restarts: 0,
             stretch: TreeStretch::default(),
             next_stretch: None,
         })
@@ -124,7 +129,21 @@ impl BackupReader for RepositoryReader {
         self.stretch = TreeStretch { rest, ..TreeStretch::default() };
         // It is of a volume that was not read to its end.
         self.wait_for_stretch();
+        self.n_outages = self.repository.store.n_outages();
         Ok(Some(claim))
+    }
+
+    fn rewind_after_outage(&mut self) -> bool {
+        // A download that is under way may be what has met the outage.
+        self.wait_for_stretch();
+        if self.n_begun == 0 || self.n_restarts == RESTARTS_MAX || !self.repository.has_recovered_since(self.n_outages)
+        {
+            return false;
+        }
+
+        self.n_restarts += 1;
+        self.n_begun -= 1;
+        self.next_volume().is_ok()
     }
 
     fn next_record(&mut self) -> io::Result<ArchiveRecord> {

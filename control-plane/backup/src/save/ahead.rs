@@ -8,10 +8,12 @@ use copepod_archive::{
 };
 
 use super::{ChunkStore, Fault, KnownContent, unknown_data};
+use crate::SavedVolume;
 
 /// Reads what comes ahead of one volume. Returns the number of bytes that were stored.
 pub(super) fn receive(
     link: &mut VolumeLink,
+    volume: &SavedVolume,
     known: &mut KnownContent,
     store: &mut dyn ChunkStore,
 ) -> Result<u64, Fault> {
@@ -29,7 +31,9 @@ pub(super) fn receive(
                     ChunkContent::Compressed(bytes) => {
                         soundness.map_err(Fault::Reading)?;
                         n_new_bytes += bytes.len() as u64;
-                        known.chunks.insert(id, (length, store.add(bytes).map_err(Fault::Writing)?));
+                        known
+                            .chunks
+                            .insert(id, (length, store.add(volume, id, length, bytes).map_err(Fault::Writing)?));
                     }
                     ChunkContent::Known if known.chunks.contains_key(&id) => (),
                     _ => return Err(Fault::Reading(unknown_data())),

@@ -46,8 +46,13 @@ impl FirstRead {
     }
 
     fn check_repeats(self, source: &dyn BackupSource, volume: &SavedVolume) -> io::Result<bool> {
-        let operation =
-            VolumeOperation::Save { deduplicates: true, together: true, hook_millis: None, takes_ahead: false };
+        let operation = VolumeOperation::Save {
+            deduplicates: true,
+            together: true,
+            hook_millis: None,
+            takes_ahead: false,
+            takes_time: false,
+        };
         let mut link = source.open(volume, operation)?;
         if link.reader.read_document::<SaveGreeting>()?.companions.is_some() {
             return Err(io::Error::other("the agent was replaced meanwhile"));

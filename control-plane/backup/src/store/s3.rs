@@ -3,20 +3,22 @@
 mod address;
 mod errors;
 mod exchange;
+mod retries;
+mod versions;
 
 use std::{
     io,
     ops::Range,
     sync::{
-        Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicBool, Ordering},
+        Mutex, MutexGuard, OnceLock, PoisonError,
+        atomic::{AtomicBool, AtomicUsize, Ordering},
     },
-    time::Duration,
+    time::Instant,
 };
 
 use base64::{Engine, engine::general_purpose::STANDARD as BASE64};
 use bytes::Bytes;
-use copepod_api::{Backoff, Timestamp, backups::S3Settings, percent_encoding::encode, time::SignedDuration};
+use copepod_api::{Timestamp, backups::S3Settings, percent_encoding::encode, time::SignedDuration};
 use copepod_archive::{about, malformed};
 use copepod_transport::{pool::PooledClient, tls::ServerTrust};
 use http::{Request, Response, StatusCode};
@@ -26,15 +28,11 @@ use tokio::runtime::Handle;
 use self::{
     address::{BucketAddress, S3Url},
     errors::{S3Rejection, S3Remedy, element},
-    exchange::exchange,
+    exchange::{OUTAGE_MIN, exchange},
+    retries::S3RetryPolicy,
 };
-use super::{BackupStore, signature};
+use super::{BackupStore, RetryObserver, is_protected, signature};
 use crate::hex;
-
-/// The backoff doubles up to its limit, and jitter takes off up to half. So the default attempts span 13 to 26 seconds,
-/// which bridges a restart of the store.
-const ATTEMPTS_DEFAULT: u32 = 9;
-const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(20));
 
 /// Redirects, and changes of clock, region or checksum, for one request.
 const CORRECTIONS_MAX: u32 = 8;
@@ -46,6 +44,10 @@ pub struct S3Store {
     runtime: Handle,
     corrections: Mutex<S3Corrections>,
     is_versioned: AtomicBool,
+    /// Whether a request has succeeded. It is reset when one gives up, so that cleaning up does not wait all over again.
+    has_responded: AtomicBool,
+    n_outages: AtomicUsize,
+    observer: OnceLock<RetryObserver>,
 }
 
 /// What the store's responses have changed about all further requests.
@@ -81,7 +83,17 @@ impl S3Store {
         let corrections =
             S3Corrections { skew: SignedDuration::ZERO, region: settings.region.clone(), sends_checksum: true };
         let (client, corrections) = (PooledClient::external(trust.config(), None), Mutex::new(corrections));
-        Ok(S3Store { settings, address, client, runtime, corrections, is_versioned: AtomicBool::new(false) })
+        Ok(S3Store {
+            settings,
+            address,
+            client,
+            runtime,
+            corrections,
+            is_versioned: AtomicBool::new(false),
+            has_responded: AtomicBool::new(false),
+            n_outages: AtomicUsize::new(0),
+            observer: OnceLock::new(),
+        })
     }
 
     fn call(&self, call: &S3Call<'_>) -> io::Result<Response<Bytes>> {
@@ -92,23 +104,31 @@ impl S3Store {
 
     fn call_until_done(&self, call: &S3Call<'_>) -> io::Result<Response<Bytes>> {
         let (hash, mut url) = (digest(&SHA256, &call.body), self.address.url(call.name, call.query));
-        let (mut n_attempts, mut n_corrections) = (1, 0);
+        let has_responded = self.has_responded.load(Ordering::Relaxed);
+        let policy = S3RetryPolicy { has_responded, max_attempts: self.settings.max_attempts };
+        let mut first_failure = None;
+        let mut n_failures = 0;
+        let mut n_corrections = 0;
         loop {
             let used = self.corrections().clone();
             let request = self.request(call, &url, hash.as_ref(), &used)?;
-            let (remedy, error) = match self.runtime.block_on(exchange(&self.client, request)) {
+            let response = self.runtime.block_on(exchange(&self.client, request, policy.idle_max(), &self.n_outages));
+            let (remedy, error) = match response {
                 Err(error) => (S3Remedy::Retry, error),
                 Ok(response) => match S3Rejection::of(&response, call.method == "GET" && call.name.is_some()) {
                     Some(rejection) => (rejection.remedy(&used.region, call.if_absent), rejection.error()),
-                    None => return Ok(response),
+                    None => {
+                        self.has_responded.store(true, Ordering::Relaxed);
+                        return Ok(response);
+                    }
                 },
             };
             n_corrections += u32::from(remedy != S3Remedy::Retry);
             match remedy {
                 _ if n_corrections > CORRECTIONS_MAX => return Err(error),
-                S3Remedy::Retry if n_attempts < self.settings.max_attempts.unwrap_or(ATTEMPTS_DEFAULT) => {
-                    std::thread::sleep(BACKOFF.jittered(n_attempts, rand::random()));
-                    n_attempts += 1;
+                S3Remedy::Retry => {
+                    n_failures += 1;
+                    self.back_off(policy, n_failures, *first_failure.get_or_insert_with(Instant::now), error)?;
                 }
                 S3Remedy::UseTime(time) => self.corrections().skew = time.duration_since(Timestamp::now()),
                 S3Remedy::UseRegion(region) => self.corrections().region = region,
@@ -116,9 +136,34 @@ impl S3Store {
                 S3Remedy::OmitChecksum if used.sends_checksum && call.method == "PUT" => {
                     self.corrections().sends_checksum = false;
                 }
-                S3Remedy::Retry | S3Remedy::OmitChecksum | S3Remedy::GiveUp => return Err(error),
+                S3Remedy::OmitChecksum | S3Remedy::GiveUp => return Err(error),
             }
         }
+    }
+
+    /// Sleeps until the next attempt, or returns the error if there is none.
+    fn back_off(
+        &self,
+        policy: S3RetryPolicy,
+        n_failures: u32,
+        first_failure: Instant,
+        error: io::Error,
+    ) -> io::Result<()> {
+        let elapsed = first_failure.elapsed();
+        let mut delay = policy.delay(n_failures, elapsed, rand::random());
+        if delay.is_some() && elapsed >= OUTAGE_MIN {
+            self.n_outages.fetch_add(1, Ordering::Relaxed);
+            if self.observer.get().is_some_and(|observer| !observer(&error)) {
+                delay = None;
+            }
+        }
+
+        let Some(delay) = delay else {
+            self.has_responded.store(false, Ordering::Relaxed);
+            return Err(io::Error::new(error.kind(), format!("{error} (retried for {} s)", elapsed.as_secs())));
+        };
+        std::thread::sleep(delay);
+        Ok(())
     }
 
     fn corrections(&self) -> MutexGuard<'_, S3Corrections> {
@@ -151,7 +196,12 @@ impl S3Store {
 
 impl BackupStore for S3Store {
     fn put(&self, name: &str, bytes: Vec<u8>) -> io::Result<()> {
-        self.call(&S3Call { body: bytes.into(), ..S3Call::about("PUT", name) }).map(drop)
+        let call = S3Call { body: bytes.into(), ..S3Call::about("PUT", name) };
+        match self.call(&call) {
+            // If only the response to an earlier attempt was lost, a locked bucket refuses the repetition.
+            Err(error) if is_protected(&error) && self.get(name, None).is_ok_and(|found| found == call.body) => Ok(()),
+            stored => stored.map(drop),
+        }
     }
 
     fn put_if_absent(&self, name: &str, bytes: Vec<u8>) -> io::Result<()> {
@@ -162,6 +212,8 @@ impl BackupStore for S3Store {
         }
         match self.call(&S3Call { body: bytes.clone().into(), if_absent: true, ..S3Call::about("PUT", name) }) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+            // A locked bucket checks its lock before the condition.
+            Err(error) if is_protected(&error) && self.get(name, None).is_ok() => Ok(()),
             Err(error) if error.kind() == io::ErrorKind::Unsupported => self.put(name, bytes),
             created => created.map(drop),
         }
@@ -171,7 +223,11 @@ impl BackupStore for S3Store {
         if range.as_ref().is_some_and(Range::is_empty) {
             return Ok(Vec::new());
         }
-        let (head, body) = self.call(&S3Call { range: range.clone(), ..S3Call::about("GET", name) })?.into_parts();
+        let (head, body) = match self.call(&S3Call { range: range.clone(), ..S3Call::about("GET", name) }) {
+            // The range begins beyond the end of a truncated object.
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(Vec::new()),
+            response => response?.into_parts(),
+        };
         // Some stores answer a range with 200, and some then send the whole object.
         Ok(match range.filter(|range| head.status == StatusCode::OK && body.len() as u64 >= range.end) {
             Some(range) => body[range.start as usize..range.end as usize].to_vec(),
@@ -212,7 +268,23 @@ impl BackupStore for S3Store {
         }
     }
 
+    fn is_remote(&self) -> bool {
+        true
+    }
+
     fn is_versioned(&self) -> bool {
         self.is_versioned.load(Ordering::Relaxed)
+    }
+
+    fn undelete(&self, start: &str) -> io::Result<usize> {
+        self.remove_delete_markers(start)
+    }
+
+    fn watch_retries(&self, observer: RetryObserver) {
+        let _ = self.observer.set(observer);
+    }
+
+    fn n_outages(&self) -> usize {
+        self.n_outages.load(Ordering::Relaxed)
     }
 }

@@ -80,6 +80,32 @@ fn a_backup_has_the_files_of_the_capture_and_shares_them_with_one_of_an_older_ag
 }
 
 #[test]
+fn volumes_are_dated_by_their_capture_and_never_in_the_future() {
+    use copepod_api::Timestamp;
+
+    let mut cluster = Cluster::new();
+    let repository = cluster.repository();
+    for reported in [Some(0), None, Some(3_600_000), Some(u64::MAX)] {
+        let (sender, times) = std::sync::mpsc::channel();
+        cluster.node = Some(Arc::new(move |_, link| {
+            let greeted = Timestamp::now();
+            negotiate(link, true)?;
+            sender.send((greeted, Timestamp::now())).unwrap();
+
+            [ahead_of(b"a", 1), ahead_of(b"b", 2)].concat().iter().try_for_each(|record| link.send(record))?;
+            link.send_document(&copepod_archive::SaveTimes { hook_millis: 0, captured_after_millis: reported })?;
+            [tree_of(1, 1), tree_of(1, 2)].concat().iter().try_for_each(|record| link.send(record))
+        }));
+        let (id, _) = cluster.save(&repository);
+
+        let (greeted, uploading) = times.recv().unwrap();
+        let expected = if reported == Some(0) { greeted..=uploading } else { uploading..=Timestamp::now() };
+        let taken: Vec<_> = repository.manifest(&id).unwrap().copies().map(|copy| copy.taken()).collect();
+        assert!(expected.contains(&taken[0]) && taken[0] == taken[1], "{reported:?}: {taken:?}, {expected:?}");
+    }
+}
+
+#[test]
 fn what_comes_ahead_belongs_to_its_own_volume() {
     let mut cluster = Cluster::new();
     let repository = cluster.repository();

@@ -15,7 +15,7 @@ impl Cluster {
     }
 
     /// Returns the file of its own layer. All images share another one, of several chunks.
-    fn push(&mut self, image: &str) -> PathBuf {
+    pub fn push(&mut self, image: &str) -> PathBuf {
         let (base, own) = (self.add_blob(&noise(5 << 20)), self.add_blob(image.as_bytes()));
         let manifest = json!({"config": self.add_blob(b"{}"), "layers": [base, own]});
         let manifest = self.add_blob(manifest.to_string().as_bytes());
@@ -25,7 +25,7 @@ impl Cluster {
         self.path(own["digest"].as_str().unwrap())
     }
 
-    fn deploy(&mut self, image: &str) {
+    pub fn deploy(&mut self, image: &str) {
         let template = json!({"spec": {"containers": [{"image": image}]}});
         self.objects.push((DEPLOYMENTS, json!({"spec": {"replicas": 0, "template": template}})));
     }
@@ -36,7 +36,7 @@ impl Cluster {
 }
 
 /// Each image with whether it is whole.
-fn images_of(backup: &mut dyn BackupReader) -> Vec<(String, bool)> {
+pub fn images_of(backup: &mut dyn BackupReader) -> Vec<(String, bool)> {
     let mut found = Vec::new();
     while let Some(image) = backup.next_image().unwrap() {
         let is_whole = image.failure.is_none() && check_image(&image, &mut backup.image_content()).is_ok();

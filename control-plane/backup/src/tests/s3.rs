@@ -20,8 +20,8 @@ fn a_bucket_holds_nothing_readable_and_opens_with_the_password_only() {
     let objects = server.objects();
     assert_eq!(
         objects.len(),
-        8,
-        "settings, owner, manifest, state, and a tree and a pack for each volume: {:?}",
+        9,
+        "the key header and its copy, owner, manifest, state, and a tree and a pack for each volume: {:?}",
         objects.keys()
     );
     assert!(!objects.values().any(|bytes| bytes.windows(6).any(|word| word == b"secret")));

@@ -103,7 +103,7 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
     }
     let mut running: Vec<&TypedObject<Job>> =
         active.iter().copied().filter(|job| !job.meta().is_terminating()).collect();
-    if spec.suspend != Some(true) {
+    if spec.suspend != Some(true) && !view.is_rehearsal() {
         start_due_job(
             &mut plan,
             &CronJobContext { view, user: &user, cron: &cron, spec, now },
@@ -169,6 +169,10 @@ fn start_due_job(
     let mut since = time::timestamp(&status.last_schedule_time).unwrap_or(born);
     if time::is_future(since, context.now) {
         since = time::after(context.now, -RESUME_SECONDS);
+    }
+    // Runs between a backup and its restore only look missed: the original cluster may have done them.
+    if let Some(restored) = context.view.restored_at().filter(|at| !time::is_future(*at, context.now)) {
+        since = since.max(restored);
     }
     if let Some(seconds) = context.spec.starting_deadline_seconds {
         since = since.max(time::after(context.now, seconds.saturating_neg()));
@@ -287,6 +291,24 @@ mod tests {
             let condition = json!({"type": type_, "status": "True"});
             job["status"] = json!({"startTime": now, "completionTime": now, "conditions": [condition]});
         });
+    }
+
+    #[test]
+    fn no_run_from_before_a_restore_is_caught_up_and_a_rehearsal_starts_none() {
+        for (annotations, starts_job) in [
+            (json!({"copepod.io/restores": "20010909T014959.000Z-0000"}), true),
+            (json!({"copepod.io/restores": "20010909T014959.000Z-0000 20010909T015001.000Z-0000"}), false),
+            (json!({"copepod.io/restores": "20310909T015001.000Z-0000"}), true),
+            (json!({"copepod.io/rehearsal": "true"}), false),
+        ] {
+            let mut world = world(Value::Null);
+            let namespace = json!({"metadata": {"annotations": annotations}});
+            world.create("", "namespaces", "Namespace", "", "kube-system", namespace);
+
+            // The last run was due at 01:50:00.
+            world.wait(210);
+            assert_eq!(look(&mut world).contains("create job"), starts_job, "{annotations}");
+        }
     }
 
     #[test]

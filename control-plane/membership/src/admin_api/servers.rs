@@ -25,6 +25,7 @@ pub(super) async fn server_status(State(context): MembersApiState) -> Response {
         "version": copepod_binaries::running_build().version,
         "revision": context.replica.view().revision().0,
         "leading": role.leading,
+        "rehearsal": context.replica.view().is_rehearsal(),
         "stall": stall.map(|stall| json!({"name": stall.name(), "message": stall.to_string()})),
         "diskFull": context.replica.full_disk(),
         "leader": role.leader.as_ref().map(member_to_json),

@@ -21,6 +21,10 @@ impl Courier {
     }
 
     pub async fn send(&self, id: &str, receiver: &AlertReceiver, alerts: &[Alert]) -> Result<(), String> {
+        if self.view.is_rehearsal() {
+            return Err("this cluster is a rehearsal, and sends no alerts".to_owned());
+        }
+
         let addresses = match namespace_of(id) {
             Some(namespace) => Some(self.permitted(namespace, copepod_notifications::destination(receiver)?).await?),
             None => None,

@@ -65,6 +65,11 @@ impl Notifier {
 
     /// Starts the deliveries that are due.
     pub fn send(&mut self, view: &View, replica: &Replica) {
+        // The courier would refuse each delivery, and the retries would fill the log.
+        if view.is_rehearsal() {
+            return;
+        }
+
         let (receivers, now) = (copepod_alerts::receivers(view), Instant::now());
         let silences: Vec<AlertSilence> = copepod_alerts::silences(view, Timestamp::now()).into_values().collect();
         self.ledger.retain_receivers(|name| receivers.contains_key(name));

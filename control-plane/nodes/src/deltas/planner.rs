@@ -355,8 +355,9 @@ impl DeltaPlanner {
     }
 }
 
+/// Whether nodes isolate pods. In a rehearsal, they isolate all.
 fn has_policies(view: &View) -> bool {
-    view.objects(&NETWORK_POLICIES, None).next().is_some()
+    view.is_rehearsal() || view.objects(&NETWORK_POLICIES, None).next().is_some()
 }
 
 #[cfg(test)]

@@ -3,16 +3,17 @@
 use axum::{Json, extract::State, response::Response};
 use copepod_api::{
     Status, Timestamp,
-    backups::{BackupScheduleSpec, RepositoryAccess},
+    backups::{BackupScheduleSpec, RepositoryAccess, ScheduleProposal},
 };
 use copepod_backup::BackupDestination;
+use copepod_base::task;
 use copepod_rpc::{answer, refusal};
 use serde::Deserialize;
 use serde_json::json;
 use tokio::runtime::Handle;
 
 use super::AdminApiState;
-use crate::backups;
+use crate::{backup_schedules::proposals, backups};
 
 #[derive(Deserialize)]
 pub struct UnsealedSchedule {
@@ -21,7 +22,16 @@ pub struct UnsealedSchedule {
     access: RepositoryAccess,
 }
 
-/// Any server can do this: it needs the authority's key and changes nothing.
+/// Seals a schedule if this server can open its repository.
+pub async fn check(State(context): AdminApiState, Json(proposal): Json<ScheduleProposal>) -> Response {
+    match task::blocking("backup schedule check", move || proposals::check(&context.backups, proposal)).await {
+        Ok(Ok(checked)) => answer(200, &json!(checked)),
+        Ok(Err(status)) => refusal(&status),
+        Err(error) => refusal(&Status::internal(error)),
+    }
+}
+
+/// Seals a schedule without opening its repository, for clients up to version 0.3.0.
 pub async fn seal(State(context): AdminApiState, Json(schedule): Json<UnsealedSchedule>) -> Response {
     let UnsealedSchedule { name, spec, access } = schedule;
     let destination = BackupDestination { place: &spec.destination, access: &access, runtime: Handle::current() };

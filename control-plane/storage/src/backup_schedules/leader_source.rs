@@ -11,16 +11,15 @@ use std::{
 
 use copepod_api::{
     Key, Resource, Status, Timestamp,
-    backups::BackupScheduleSpec,
+    backups::{BackupScheduleSpec, RepositoryAccess},
     compose,
     pushed_images::PUSHED_IMAGES,
-    resource::{NAMESPACES, PODS},
+    resource::PODS,
 };
 use copepod_apiserver::PushedImageReader;
 use copepod_archive::{VolumeLink, VolumeOperation};
 use copepod_backup::{
-    BackupDestination, BackupRepository, BackupRetention, BackupScope, BackupSource, ClusterLineage, LINEAGE_NAMESPACE,
-    ObjectSource, SavedImage, SavedVolume,
+    BackupDestination, BackupRepository, BackupScope, BackupSource, ObjectSource, SavedImage, SavedVolume,
 };
 use copepod_base::lock;
 use futures::{StreamExt, TryStreamExt};
@@ -28,7 +27,10 @@ use serde_json::Value;
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
-use super::status::{abridged, problems_of, summary_of};
+use super::{
+    repositories,
+    status::{RepositoryFinding, abridged, problems_of, summary_of},
+};
 use crate::{
     backups::{ClusterBackups, objects::ViewObjects, seal, volumes::VolumeRequest},
     state_backup,
@@ -80,19 +82,28 @@ impl LeaderSource {
         }
     }
 
-    pub fn take_backup(&self, order: &BackupOrder) -> io::Result<TakenBackup> {
+    /// Adds to `findings` what it learns about the repository, even if the backup fails.
+    pub fn take_backup(&self, order: &BackupOrder, findings: &mut Vec<RepositoryFinding>) -> io::Result<TakenBackup> {
+        let access = seal::unseal(&order.spec, &order.schedule, &self.backups.keys)?;
+        let repository = self.repository(order, &access)?.with_cache(self.backups.cache_dir.clone());
+        let warning = repositories::site_warning(&self.backups.store.view(), &order.spec, &access);
+        findings.push(warning.map_or(RepositoryFinding::OffMachine, RepositoryFinding::SameMachine));
+
+        let mut taken = self.save_and_prune(order, &repository)?;
+        match repository.damage() {
+            Ok(damage) => findings.push(damage.map_or(RepositoryFinding::Intact, RepositoryFinding::Damaged)),
+            Err(error) => taken.problems.push(format!("the repository could not be checked for damage: {error}")),
+        }
+        Ok(taken)
+    }
+
+    fn save_and_prune(&self, order: &BackupOrder, repository: &BackupRepository) -> io::Result<TakenBackup> {
         let options = &order.spec.options;
-        let repository = self.repository(order)?;
         let volumes = order.spec.selector().map_err(io::Error::other)?;
         let scope = BackupScope { volumes, has_images: options.images, hook_timeout: options.hook_timeout() };
         let (id, report) = repository.save(self, &scope, &order.schedule, false)?;
         let (mut problems, mut summary) = (problems_of(&report), vec![summary_of(&report)]);
-        let retention = BackupRetention {
-            last: order.n_kept,
-            hourly: options.keep_hourly as usize,
-            daily: options.keep_daily as usize,
-            weekly: options.keep_weekly as usize,
-        };
+        let retention = repositories::retention(&order.spec, order.n_kept);
         match (order.n_kept > 0).then(|| repository.prune(&id, retention, Timestamp::now())) {
             Some(Ok(pruned)) if pruned.is_skipped => problems.extend(pruned.lines()),
             Some(Ok(pruned)) => summary.extend(pruned.lines()),
@@ -111,24 +122,22 @@ impl LeaderSource {
 
     /// A repository that was there is never created again: its share may not be mounted, and the new one would be on
     /// the server's own disk.
-    fn repository(&self, order: &BackupOrder) -> io::Result<BackupRepository> {
-        let BackupOrder { schedule, spec, has_repository, .. } = order;
-        let access = seal::unseal(spec, schedule, &self.backups.keys)?;
-        let destination =
-            BackupDestination { place: &spec.destination, access: &access, runtime: self.runtime.clone() };
+    fn repository(&self, order: &BackupOrder, access: &RepositoryAccess) -> io::Result<BackupRepository> {
+        let BackupOrder { spec, has_repository, .. } = order;
+        let destination = BackupDestination { place: &spec.destination, access, runtime: self.runtime.clone() };
         let opened = if *has_repository { destination.open() } else { destination.open_or_create() };
         let repository = opened.map_err(|error| match error.kind() {
-            ErrorKind::NotFound if *has_repository => io::Error::other(format!(
-                "the repository has vanished from {}; if that is a share, mount it on every server. To begin a new \
-                 repository, run `copepod backup {}` once on a server, with the schedule's password and S3 settings if \
-                 it has any",
-                spec.destination,
-                copepod_api::shell_word(&format!("{}/", spec.destination.trim_end_matches('/')))
-            )),
+            ErrorKind::NotFound if *has_repository => repositories::vanished(spec),
             _ => error,
         })?;
-        let namespace = self.backups.store.view().object(&Key::new(NAMESPACES, "", LINEAGE_NAMESPACE)).cloned();
-        Ok(repository.with_lineage(namespace.map(|it| ClusterLineage::of(it.value())).unwrap_or_default()))
+
+        let schedule = order.schedule.clone();
+        let stop = self.stop.clone();
+        repository.watch_retries(move |error: &io::Error| {
+            tracing::warn!(schedule, %error, "a request to the backup repository failed; retrying");
+            !stop.is_cancelled()
+        });
+        Ok(repository.with_lineage(repositories::lineage(&self.backups.store.view())))
     }
 
     fn wait<T>(&self, work: impl Future<Output = Result<T, Status>>) -> io::Result<T> {

@@ -6,10 +6,13 @@
 
 use std::collections::BTreeMap;
 
-use copepod_api::json::set_field;
+use copepod_api::json::{list_at, set_field};
 use copepod_api::{
     Object, Patch, Request, RequestAction, RequestTarget, Status, Timestamp, User, WriteOptions,
-    k8s_openapi::api::core::v1::Event, resource::BACKUP_SCHEDULES, time,
+    backups::{OFF_MACHINE_CONDITION, REPOSITORY_DAMAGED_CONDITION},
+    k8s_openapi::api::core::v1::Event,
+    resource::BACKUP_SCHEDULES,
+    time,
 };
 use copepod_backup::{BackupReport, SavedVolume, size_for_people};
 use serde_json::{Value, json};
@@ -29,6 +32,28 @@ pub(super) const INCOMPLETE: &str = "BackupIncomplete";
 pub(super) const FAILED: &str = "BackupFailed";
 pub(super) const INTERRUPTED: &str = "Interrupted";
 pub(super) const SUSPENDED: &str = "Suspended";
+
+/// What a run has learned about its repository. Each condition stays until a later run learns otherwise.
+pub(super) enum RepositoryFinding {
+    OffMachine,
+    SameMachine(String),
+    Intact,
+    Damaged(String),
+}
+
+impl RepositoryFinding {
+    fn record(&self, conditions: &mut Vec<Value>, schedule: &Object) {
+        let fields = match self {
+            RepositoryFinding::OffMachine => {
+                [OFF_MACHINE_CONDITION, "True", "Remote", "the repository is outside the cluster"]
+            }
+            RepositoryFinding::SameMachine(warning) => [OFF_MACHINE_CONDITION, "False", "SameMachine", warning],
+            RepositoryFinding::Damaged(damage) => [REPOSITORY_DAMAGED_CONDITION, "True", "DamagedBackups", damage],
+            RepositoryFinding::Intact => return conditions.retain(|it| it["type"] != REPOSITORY_DAMAGED_CONDITION),
+        };
+        set_condition(conditions, schedule, fields);
+    }
+}
 
 pub(super) fn abridged(items: &[String]) -> String {
     let (first, rest) = items.split_at(items.len().min(PROBLEMS_MAX));
@@ -68,26 +93,26 @@ pub(super) fn problems_of(report: &BackupReport) -> Vec<String> {
     idle.chain(report.volumes.iter().filter_map(without_files)).chain(images).collect()
 }
 
-/// Sets the condition and the other fields in `status`, and records an event.
+/// Sets the conditions and the other fields in `status`, and records an event.
 pub(super) async fn report(
     backups: &ClusterBackups,
     schedule: &Object,
     mut status: Value,
     reason: &str,
     message: &str,
+    findings: &[RepositoryFinding],
 ) -> Result<(), Status> {
-    let (name, before) = (schedule.key.name(), &schedule.value()["status"]["conditions"][0]);
+    let name = schedule.key.name();
     let holds = if reason == COMPLETED { "True" } else { "False" };
     match reason {
         COMPLETED => tracing::info!(schedule = name, "{message}"),
         _ => tracing::error!(schedule = name, "{message}"),
     }
-    let at = time::rfc3339(Timestamp::now());
-    let since = before["lastTransitionTime"].as_str().filter(|_| before["status"] == holds).unwrap_or(&at);
-    let condition = json!({
-        "type": "BackedUp", "status": holds, "reason": reason, "message": message, "lastTransitionTime": since,
-        "observedGeneration": schedule.value()["metadata"]["generation"],
-    });
+
+    let mut conditions = list_at(schedule.value(), "status.conditions").to_vec();
+    set_condition(&mut conditions, schedule, ["BackedUp", holds, reason, message]);
+    findings.iter().for_each(|finding| finding.record(&mut conditions, schedule));
+
     let details = format!("see `copepod describe backupschedule {name}`");
     let public = match (reason, status["lastBackup"].as_str()) {
         (COMPLETED, Some(id)) => format!("backup {id} is complete"),
@@ -97,12 +122,27 @@ pub(super) async fn report(
     };
     set_field(&mut status, ["active"], json!(false));
     set_field(&mut status, ["saving"], Value::Null);
-    set_field(&mut status, ["conditions"], json!([condition]));
+    set_field(&mut status, ["conditions"], json!(conditions));
     update(backups, schedule, status).await?;
     let subject =
         json!({"apiVersion": "copepod.io/v1", "kind": "BackupSchedule", "name": name, "uid": schedule.meta.uid});
     record_event(backups, "default", subject, reason, &public).await;
     Ok(())
+}
+
+/// Adds or replaces a condition. `BackedUp` stays the first, where earlier versions and scripts read it.
+fn set_condition(conditions: &mut Vec<Value>, schedule: &Object, [type_, status, reason, message]: [&str; 4]) {
+    let unchanged = conditions.iter().find(|it| it["type"] == type_ && it["status"] == status);
+    let now = time::rfc3339(Timestamp::now());
+    let since = unchanged.and_then(|it| it["lastTransitionTime"].as_str()).unwrap_or(&now);
+    let condition = json!({
+        "type": type_, "status": status, "reason": reason, "message": message, "lastTransitionTime": since,
+        "observedGeneration": schedule.value()["metadata"]["generation"],
+    });
+
+    conditions.retain(|it| it["type"] != type_);
+    conditions.push(condition);
+    conditions.sort_by_key(|it| it["type"] != "BackedUp");
 }
 
 /// Tells the owners of the PVCs of which a backup has no good copy.

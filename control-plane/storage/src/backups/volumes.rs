@@ -290,8 +290,13 @@ mod tests {
     }
 
     fn request_for(claim: &str) -> VolumeRequest {
-        let operation =
-            VolumeOperation::Save { deduplicates: false, together: true, hook_millis: None, takes_ahead: false };
+        let operation = VolumeOperation::Save {
+            deduplicates: false,
+            together: true,
+            hook_millis: None,
+            takes_ahead: false,
+            takes_time: false,
+        };
         VolumeRequest { namespace: "d".into(), claim: claim.into(), uid: claim.into(), node: None, operation }
     }
 

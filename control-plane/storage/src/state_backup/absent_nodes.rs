@@ -2,7 +2,7 @@
 
 use copepod_api::json::set_field;
 use copepod_api::{
-    EncodedObject, Op, Precondition, Timestamp, Txn, backups::NOT_CONNECTED_SINCE_RESTORE, resource::NODES, time,
+    EncodedObject, Op, Precondition, Timestamp, backups::NOT_CONNECTED_SINCE_RESTORE, resource::NODES, time,
 };
 use copepod_store::View;
 use serde_json::{Value, json};
@@ -22,9 +22,5 @@ pub(super) fn mark(view: View, now: Timestamp) -> View {
         set_field(&mut value, ["status", "conditions"], conditions);
         Op::Put { key: node.key.clone(), body: EncodedObject::encode(&value), expect: Precondition::Present }
     });
-    match ops.collect::<Vec<Op>>() {
-        ops if ops.is_empty() => view,
-        // Each node was just read from this view, so nothing can be refused.
-        ops => view.apply(&Txn { ops }, view.at()).map_or(view.clone(), |(amended, _)| amended),
-    }
+    crate::restored_state::amended(view.clone(), ops.collect())
 }

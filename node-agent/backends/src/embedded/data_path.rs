@@ -65,7 +65,8 @@ pub struct DataPathCompiler {
 impl DataPathCompiler {
     pub fn new(node: String, layout: NetworkLayout, api_port: Option<u16>) -> DataPathCompiler {
         let (cluster, slices, services, health_checks, announced, gateway) = Default::default();
-        let (policies, costs) = (PolicyCompiler::new(node.clone()), NamespaceCosts::new(SERVICE_ENTRIES));
+        let policies = PolicyCompiler::new(node.clone(), layout.added.ipv6_pods);
+        let costs = NamespaceCosts::new(SERVICE_ENTRIES);
         let mut frontends = Frontends::default();
         frontends.set_machines(Machines::of(&cluster, api_port));
         DataPathCompiler {
@@ -285,6 +286,10 @@ impl DataPathCompiler {
 
     /// The addresses of services that the leader has this node announce.
     pub fn announced(&self) -> BTreeSet<IpAddr> {
+        // The addresses of a rehearsal's Services are production's.
+        if self.cluster.is_rehearsal() {
+            return BTreeSet::new();
+        }
         self.announced.values().flatten().copied().collect()
     }
 }

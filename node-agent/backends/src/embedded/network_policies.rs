@@ -5,6 +5,7 @@
 //! A policy is compiled once for all pods that give its named ports the same numbers.
 
 mod peer_sets;
+mod rehearsal;
 mod rules;
 #[cfg(test)]
 mod tests;
@@ -15,12 +16,16 @@ use std::{
     sync::{Arc, Weak},
 };
 
-use copepod_api::network_limits::{POLICY_LIMITS, policy_cost};
+use copepod_api::{
+    cidr::Ipv6PodRange,
+    network_limits::{POLICY_LIMITS, policy_cost},
+};
 use copepod_interfaces::{ClusterNetworkState, PolicyPod, changed};
 use copepod_network::{DataPathChanges, PodIsolation, PolicyRules};
 
 use self::{
     peer_sets::{PeerQuery, PeerSets},
+    rehearsal::RehearsalBoundary,
     rules::PolicyScope,
 };
 use super::namespace_costs::NamespaceCosts;
@@ -37,6 +42,9 @@ pub struct PolicyCompiler {
     policies: BTreeMap<Arc<str>, Policy>,
     costs: [NamespaceCosts; 2],
     peers: PeerSets,
+    ipv6_pods: Option<Ipv6PodRange>,
+    /// The limit of all egress, if the cluster is a rehearsal.
+    boundary: Option<RehearsalBoundary>,
 }
 
 struct Policy {
@@ -55,10 +63,10 @@ struct Compiled {
 }
 
 impl PolicyCompiler {
-    pub fn new(node: String) -> PolicyCompiler {
+    pub fn new(node: String, ipv6_pods: Option<Ipv6PodRange>) -> PolicyCompiler {
         let (attached, touched, isolated, policies, peers) = Default::default();
         let costs = POLICY_LIMITS.map(NamespaceCosts::new);
-        PolicyCompiler { node, attached, touched, isolated, policies, costs, peers }
+        PolicyCompiler { node, attached, touched, isolated, policies, costs, peers, ipv6_pods, boundary: None }
     }
 
     /// The policies beyond a limit that select pods of this node, and why.
@@ -73,7 +81,11 @@ impl PolicyCompiler {
     /// A compiler that knows the same attached pods, and nothing of the cluster.
     pub fn fresh(&self) -> PolicyCompiler {
         let touched = self.attached.keys().copied().collect();
-        PolicyCompiler { attached: self.attached.clone(), touched, ..PolicyCompiler::new(self.node.clone()) }
+        PolicyCompiler {
+            attached: self.attached.clone(),
+            touched,
+            ..PolicyCompiler::new(self.node.clone(), self.ipv6_pods)
+        }
     }
 
     pub fn set_attached(&mut self, address: IpAddr, pod: Option<PolicyPod>) {
@@ -93,6 +105,14 @@ impl PolicyCompiler {
         if !std::ptr::eq(old, listed) {
             due.extend(old.symmetric_difference(listed).flat_map(|pod| &pod.addresses));
         }
+
+        let boundary = RehearsalBoundary::of(now, self.ipv6_pods);
+        if boundary != self.boundary {
+            self.boundary = boundary;
+            self.policies.values_mut().for_each(|policy| policy.compiled.clear());
+            due.extend(self.attached.values().chain(listed).flat_map(|pod| &pod.addresses));
+        }
+
         let stale = self.update_policies(before, now, has_other_ports);
         let namespaces: BTreeSet<&str> = stale.iter().filter_map(|key| key.split('/').next()).collect();
         if !namespaces.is_empty() {
@@ -157,9 +177,13 @@ impl PolicyCompiler {
                         queries.push(query.clone());
                         self.peers.acquire(query, cluster, changes)
                     };
-                    let allowed = spec.map(|spec| rules::allowed(spec, is_ingress, pod, &mut sets)).unwrap_or_default();
+                    let mut allowed =
+                        spec.map(|spec| rules::allowed(spec, is_ingress, pod, &mut sets)).unwrap_or_default();
+                    if !is_ingress && let Some(boundary) = &self.boundary {
+                        allowed = boundary.confine(&allowed);
+                    }
                     let mut rules = PolicyRules::new(key.clone(), is_ingress, allowed);
-                    rules.allows_dns = !is_ingress && spec.is_some_and(rules::allows_dns);
+                    rules.allows_dns = !is_ingress && self.boundary.is_none() && spec.is_some_and(rules::allows_dns);
                     let own = Arc::new(Compiled { rules: Arc::new(rules), queries });
                     compiled.retain(|_, other| other.strong_count() > 0);
                     compiled.insert(variant, Arc::downgrade(&own));
@@ -190,6 +214,11 @@ impl PolicyCompiler {
             let direction = if is_ingress { &mut isolation.ingress } else { &mut isolation.egress };
             direction.get_or_insert_default().insert(compiled.rules.clone());
             used.push(compiled);
+        }
+        if !pods.is_empty()
+            && let Some(boundary) = &self.boundary
+        {
+            isolation.egress.get_or_insert_with(|| [Arc::new(boundary.default_rules())].into());
         }
         let isolation = Some(isolation).filter(|isolation| *isolation != PodIsolation::default());
         let (old, old_used) = match isolation.clone() {

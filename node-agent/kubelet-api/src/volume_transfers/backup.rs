@@ -10,7 +10,7 @@ use std::{
 
 use copepod_api::persistent_volumes;
 use copepod_archive::{
-    ArchiveRecord, ConsistencyLevel, CopyDisk, HookTime, NodeGreeting, ProgressCheck, SaveGreeting, StagingDirectory,
+    ArchiveRecord, ConsistencyLevel, CopyDisk, NodeGreeting, ProgressCheck, SaveGreeting, SaveTimes, StagingDirectory,
     StagingLimit, TreeSnapshot, VolumeConsistency, VolumeLink, VolumePlace, VolumeTransfer, about, malformed,
 };
 use copepod_base::{disk::DiskPolicy, task};
@@ -33,9 +33,6 @@ const FOREIGN_BYTES_MAX: u64 = 4 << 30;
 
 /// When the disk is full, so much may be copied to memory, or a quarter of what is available.
 const MEMORY_BYTES_MAX: u64 = 256 << 20;
-
-/// A walk that found nothing to save within this time stands for the passes before the pause.
-const IDLE_WALK_MAX: Duration = Duration::from_secs(2);
 
 /// Cleans up after the backups that an earlier agent did not finish. Called once, before any backup begins.
 pub fn recover(transfers: &Arc<VolumeTransfers>) {
@@ -111,10 +108,11 @@ impl<'a> VolumeBackup<'a> {
         together: bool,
         hook_millis: Option<u64>,
         sends_ahead: bool,
+        sends_time: bool,
     ) -> io::Result<()> {
-        let (members, mut snapshots) = self.negotiate(link, together, sends_ahead)?;
-        let idle_walk = match sends_ahead.then(|| self.send_ahead(link, &members, &mut snapshots)).transpose() {
-            Ok(idle_walk) => idle_walk.flatten(),
+        let (members, mut snapshots, answered) = self.negotiate(link, together, sends_ahead)?;
+        let had_all = match sends_ahead.then(|| self.send_ahead(link, &members, &mut snapshots)).transpose() {
+            Ok(had_all) => had_all == Some(true),
             Err(error) => return members.iter().try_for_each(|member| self.fail(link, member, &with_advice(&error))),
         };
         let budget = HookBudget::of(hook_millis);
@@ -122,20 +120,25 @@ impl<'a> VolumeBackup<'a> {
         let mut tell_hook_time = |link: &mut VolumeLink| match budget.spent().filter(|spent| *spent > told) {
             Some(spent) => {
                 let more = spent - std::mem::replace(&mut told, spent);
-                link.send_document(&HookTime { millis: more.as_millis() as u64 })
+                link.send_document(&SaveTimes { hook_millis: more.as_millis() as u64, ..SaveTimes::default() })
             }
             None => Ok(()),
         };
         // Older clients take nothing but the tree.
         let captured = match together {
-            true => link.keep_alive_during(|| self.capture(&members, &mut snapshots, idle_walk, &budget)),
-            false => self.capture(&members, &mut snapshots, idle_walk, &budget),
+            true => link.keep_alive_during(|| self.capture(&members, &mut snapshots, had_all, &budget)),
+            false => self.capture(&members, &mut snapshots, had_all, &budget),
         };
         tell_hook_time(link)?;
         let (capture, mut pods) = match captured {
             Ok(both) => both,
             Err(error) => return members.iter().try_for_each(|member| self.fail(link, member, &with_advice(&error))),
         };
+        if sends_time {
+            let millis = capture.moment.duration_since(answered).as_millis() as u64;
+            link.send_document(&SaveTimes { captured_after_millis: Some(millis), ..SaveTimes::default() })?;
+        }
+
         let mut snapshots = snapshots.into_iter().zip(&capture.changes).peekable();
         for member in &members {
             let Some((snapshot, change)) = snapshots.next_if(|_| member.failure.is_none()) else {
@@ -177,14 +180,13 @@ impl<'a> VolumeBackup<'a> {
         Ok(())
     }
 
-    /// Returns how long it took, if it was short and the client had all files already.
+    /// Returns whether the client had all files already.
     fn send_ahead(
         &self,
         link: &mut VolumeLink,
         members: &[GroupMember<'_>],
         snapshots: &mut [TreeSnapshot],
-    ) -> io::Result<Option<Duration>> {
-        let began = Instant::now();
+    ) -> io::Result<bool> {
         let mut had_all = true;
         let mut snapshots = snapshots.iter_mut().peekable();
         for member in members {
@@ -193,7 +195,7 @@ impl<'a> VolumeBackup<'a> {
                 None => link.send(&ArchiveRecord::End)?,
             }
         }
-        Ok(Some(began.elapsed()).filter(|took| had_all && *took < IDLE_WALK_MAX))
+        Ok(had_all)
     }
 
     fn fail(&self, link: &mut VolumeLink, member: &GroupMember<'_>, why: &str) -> io::Result<()> {
@@ -203,12 +205,13 @@ impl<'a> VolumeBackup<'a> {
     }
 
     /// Learns which volumes the client wants, and what it has of them. Members without a failure have a snapshot.
+    /// Also returns when the client answered the greeting.
     fn negotiate(
         &self,
         link: &mut VolumeLink,
         together: bool,
         sends_ahead: bool,
-    ) -> io::Result<(Vec<GroupMember<'a>>, Vec<TreeSnapshot>)> {
+    ) -> io::Result<(Vec<GroupMember<'a>>, Vec<TreeSnapshot>, Instant)> {
         let VolumeTransfer { claim, place, companions, .. } = self.request;
         self.existing_root(claim, place)?;
         let offered = together.then(|| companions.iter().map(|companion| companion.uid.clone()).collect());
@@ -219,6 +222,8 @@ impl<'a> VolumeBackup<'a> {
             let companion = companion.ok_or_else(|| malformed("the client asks for a volume that was not offered"))?;
             volumes.push((&companion.claim, &companion.place));
         }
+        let answered = Instant::now();
+
         let (mut members, mut snapshots) = (Vec::new(), Vec::new());
         for (claim, place) in volumes {
             let (known, is_local) = (copepod_archive::read_known(link)?, matches!(place, VolumePlace::Local { .. }));
@@ -227,7 +232,7 @@ impl<'a> VolumeBackup<'a> {
             let failure = snapshot.map(|snapshot| snapshots.push(snapshot)).err().map(|error| error.to_string());
             members.push(GroupMember { claim, is_local, failure });
         }
-        Ok((members, snapshots))
+        Ok((members, snapshots, answered))
     }
 
     fn existing_root(&self, claim: &str, place: &VolumePlace) -> io::Result<PathBuf> {
@@ -282,23 +287,26 @@ impl<'a> VolumeBackup<'a> {
         &self,
         members: &[GroupMember<'_>],
         snapshots: &mut [TreeSnapshot],
-        idle_walk: Option<Duration>,
+        had_all: bool,
         budget: &Arc<HookBudget>,
     ) -> io::Result<(VolumeCapture, PreparedPods<'a>)> {
         let claims: Vec<&str> = members.iter().map(|member| member.claim).collect();
-        let mut estimate = match idle_walk {
-            Some(took) => took,
-            None => {
-                snapshots.iter_mut().try_for_each(|snapshot| snapshot.plan(self.check))?;
-                approach(snapshots, self.check)?
-            }
-        };
+        let users = || cgroups_of(self.transfers, &users_of(self.transfers, &self.request.namespace, &claims));
+        if !had_all {
+            snapshots.iter_mut().try_for_each(|snapshot| snapshot.plan(self.check))?;
+        }
+
+        // Without anything to copy, passes before the last one only serve to shorten a pause.
+        let mut estimate = Duration::ZERO;
+        if !had_all || !users().is_empty() {
+            estimate = approach(snapshots, self.check)?;
+        }
+
         let (mut pods, has_hooks) = self.prepare_pods(&claims, members.iter().any(|member| member.is_local), budget)?;
         if has_hooks {
             // A hook may have written a dump.
             estimate = approach(snapshots, self.check)?;
         }
-        let users = || cgroups_of(self.transfers, &users_of(self.transfers, &self.request.namespace, &claims));
         let capture = self.transfers.storage.capture(snapshots, &users, estimate, self.check)?;
         if claims.iter().any(|claim| self.transfers.storage.is_restoring(&self.request.namespace, claim)) {
             return Err(io::Error::other("a restore is writing to the volume"));
@@ -322,11 +330,15 @@ fn judge(
         let why = why.unwrap_or_else(|| "something other than this node's pods writes to the volume".to_owned());
         return VolumeConsistency::new(ConsistencyLevel::Inconsistent, format!("{change}; {why}"));
     }
-    let how = match capture.pause {
+    let mut how = match capture.pause {
         Some(pause) => format!("pods were paused for {:.2} s", pause.as_secs_f64()),
         None if is_idle => "no pod was using it".to_owned(),
         None => "no file changed while it was copied".to_owned(),
     };
+    if let Some(why) = &capture.watch_failure {
+        how += &format!(" (every file had to be checked: {why})");
+    }
+
     match is_prepared {
         true => VolumeConsistency::new(ConsistencyLevel::Application, format!("pre hooks ran, and {how}")),
         false => VolumeConsistency::new(ConsistencyLevel::Crash, how),

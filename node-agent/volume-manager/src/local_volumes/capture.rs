@@ -23,10 +23,14 @@ pub struct PodReservation<'a> {
 }
 
 pub struct VolumeCapture {
+    /// When the capture ended. It has no later write.
+    pub moment: Instant,
     /// How long the pods were paused, if that helped.
     pub pause: Option<Duration>,
     /// Why they were not, although there are some.
     pub obstacle: Option<String>,
+    /// Why the pause had to visit the files at rest too.
+    pub watch_failure: Option<String>,
     /// For each volume, what has changed during the capture.
     pub changes: Vec<Option<String>>,
 }
@@ -64,6 +68,7 @@ impl LocalVolumes {
         match users() {
             // A pod that has started or ended meanwhile explains the change.
             now if now != cgroups && capture.changes.iter().any(Option::is_some) => {
+                let estimate = approach(snapshots, check)?;
                 self.capture_with(snapshots, &now, estimate, check)
             }
             _ => Ok(capture),
@@ -77,29 +82,23 @@ impl LocalVolumes {
         estimate: Duration,
         check: ProgressCheck<'_>,
     ) -> io::Result<VolumeCapture> {
-        let too_slow = |seconds: String| {
-            format!(
-                "copying what changes takes {seconds} s, and pods may be paused for {} s (XFS and btrfs need no such \
-                 copy of large files)",
-                PAUSE_MAX.as_secs()
-            )
-        };
         let obstacle = if cgroups.is_empty() {
             None
         } else if estimate > 2 * PAUSE_MAX {
             // Paused pods leave the disk and the processors to the copy, but that gains no more than this.
-            Some(too_slow(format!("{:.0}", estimate.as_secs_f64())))
+            Some(too_slow(snapshots, &format!("{:.0}", estimate.as_secs_f64())))
         } else {
             match self.capture_paused(snapshots, cgroups, check) {
                 Ok(capture) => return Ok(capture),
                 Err(error) if error.kind() == io::ErrorKind::TimedOut => {
-                    Some(too_slow(format!("over {}", estimate.max(PAUSE_MAX).as_secs())))
+                    Some(too_slow(snapshots, &format!("over {}", estimate.max(PAUSE_MAX).as_secs())))
                 }
                 Err(error) => Some(format!("its pods could not be paused: {error}")),
             }
         };
         let changes = snapshots.iter_mut().map(|snapshot| snapshot.capture(false, check));
-        Ok(VolumeCapture { pause: None, obstacle, changes: changes.collect::<io::Result<_>>()? })
+        let changes = changes.collect::<io::Result<_>>()?;
+        Ok(VolumeCapture { moment: Instant::now(), pause: None, obstacle, watch_failure: None, changes })
     }
 
     fn capture_paused(
@@ -115,9 +114,21 @@ impl LocalVolumes {
         let changes = changes.collect::<io::Result<_>>()?;
         // Later, the watchdog may have resumed them.
         in_time()?;
-        let pause = frozen.since.elapsed();
+        let moment = Instant::now();
+        let pause = moment - frozen.since;
         drop(frozen);
-        tracing::info!(?cgroups, ?pause, "paused pods to copy their volumes");
-        Ok(VolumeCapture { pause: Some(pause), obstacle: None, changes })
+
+        let watch_failure = snapshots.iter().find_map(TreeSnapshot::watch_failure).map(str::to_owned);
+        tracing::info!(?cgroups, ?pause, watch_failure, "paused pods to copy their volumes");
+        Ok(VolumeCapture { moment, pause: Some(pause), obstacle: None, watch_failure, changes })
     }
+}
+
+/// Explains why a pause of so many seconds would be needed.
+fn too_slow(snapshots: &[TreeSnapshot], seconds: &str) -> String {
+    let mut hint = "XFS and btrfs need no such copy of large files".to_owned();
+    if let Some(why) = snapshots.iter().find_map(TreeSnapshot::watch_failure) {
+        hint = format!("every file has to be checked: {why}");
+    }
+    format!("copying what changes takes {seconds} s, and pods may be paused for {} s ({hint})", PAUSE_MAX.as_secs())
 }

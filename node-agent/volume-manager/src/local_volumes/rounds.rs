@@ -264,13 +264,16 @@ impl OutgoingRound<'_> {
             mirror.plan_snapshot(&mut snapshot, self.check)?;
             snapshots.push(snapshot);
         }
-        let estimate = approach(&mut snapshots, self.check)?;
+        let mut estimate = approach(&mut snapshots, self.check)?;
         if snapshots.iter().all(TreeSnapshot::is_settled) {
             let taken = self.now()?;
             snapshots.iter_mut().try_for_each(|snapshot| snapshot.capture(false, self.check).map(drop))?;
             if self.have_versions(volumes, snapshots.iter().map(TreeSnapshot::version).collect())? {
                 return Ok((snapshots, taken));
             }
+
+            // That capture has ended the watch for changes, without which the pause would visit every file.
+            estimate = approach(&mut snapshots, self.check)?;
         }
         let users = (self.users)();
         let _reserved = self.storage.reserve_pods(&users);

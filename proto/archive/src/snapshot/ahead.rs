@@ -33,7 +33,7 @@ const BLOCK_PASSES_MAX: usize = 8;
 
 impl TreeSnapshot {
     /// Sends the data of the settled files that the receiver lacks, and an `End`. Returns whether the receiver had all
-    /// files already: then there is nothing to `plan` or to `approach`.
+    /// files already: then there is nothing to `plan`.
     ///
     /// After a failure the snapshot is of no use, as it may count on data that has not arrived.
     pub fn send_ahead(&mut self, link: &mut VolumeLink, check: ProgressCheck<'_>) -> io::Result<bool> {
@@ -161,7 +161,7 @@ impl WalkObserver for AheadWalk<'_> {
         None
     }
 
-    fn can_recall(&self) -> bool {
+    fn can_recall_by_name(&self) -> bool {
         false
     }
 

@@ -97,9 +97,12 @@ impl KeptFiles {
         self.files.iter().flatten()
     }
 
-    /// Forgets the files that this pass has not seen, and returns their copies.
-    pub fn forget_unseen(&mut self, pass: u16) -> impl Iterator<Item = CopyId> {
-        self.files.iter_mut().filter_map(move |file| file.take_if(|kept| kept.pass != pass)?.staged())
+    /// Forgets the files that this pass would have seen if they still existed, and returns their copies. A pass that
+    /// is not complete skips only settled files.
+    pub fn forget_unseen(&mut self, pass: u16, is_complete: bool) -> impl Iterator<Item = CopyId> {
+        self.files.iter_mut().filter_map(move |file| {
+            file.take_if(|kept| kept.pass != pass && (is_complete || !kept.is_settled))?.staged()
+        })
     }
 
     /// Lets later passes take this version of a settled file without opening it.

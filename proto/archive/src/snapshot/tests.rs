@@ -3,6 +3,7 @@
 mod ahead;
 mod blocks;
 mod heap;
+mod watch;
 
 use std::{
     fs::{self, OpenOptions},

@@ -8,7 +8,7 @@ use super::{crash, directory, endpoint};
 use crate::cluster::harness::{LabCluster, string, text};
 
 /// A database that notes each of its starts in its volume.
-fn database() -> String {
+pub(super) fn database() -> String {
     let set = json!({
         "apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": {"name": "db"},
         "spec": {
@@ -126,18 +126,21 @@ fn servers_and_volumes_are_lost_and_come_back_from_a_repository() {
     cluster.until("an edited schedule is refused", || reports(&cluster, "often", "BackupFailed", "spec.sealed"));
     assert!(!elsewhere.exists());
 
-    // A file is in the way of the first attempt, and the next scheduled time is a year away.
-    fs::write(&elsewhere, "").expect("written");
-    cluster.ok(&["backup", "schedule", "often", &format!("{}/backups/", elsewhere.display()), "--cron", "@yearly"]);
-    cluster.until("a retry is announced", || reports(&cluster, "often", "BackupFailed", "retrying by"));
-    fs::remove_file(&elsewhere).expect("removed");
-    cluster.until("the retry succeeds", || condition()["reason"] == "Completed");
+    assert!(cluster.fails(&["backup", "schedule", "often", "--keep", "3"]).contains("edited directly"));
 
-    // Its share is not mounted after a reboot.
-    fs::remove_dir_all(&elsewhere).expect("removed");
-    cluster.ok(&["backup", "schedule", "often", &format!("{}/backups/", elsewhere.display()), "--cron", "@monthly"]);
+    let schedule = ["backup", "schedule", "often", &format!("{}/backups/", elsewhere.display()), "--cron", "@yearly"];
+    cluster.ok(&schedule);
+    cluster.until("the schedule works again", || condition()["reason"] == "Completed");
+
+    // Its share is not mounted after a reboot, and the next scheduled time is a year away.
+    let unmounted = elsewhere.with_extension("unmounted");
+    fs::rename(&elsewhere, &unmounted).expect("moved");
+    assert!(cluster.fails(&schedule).contains("has vanished"));
+    edit(json!({"suspend": true}));
+    edit(json!({"suspend": false}));
     cluster.until("the schedule misses its repository", || reports(&cluster, "often", "BackupFailed", "has vanished"));
-    assert!(!elsewhere.exists());
+    fs::rename(&unmounted, &elsewhere).expect("no new repository is in the way");
+    cluster.until("the retry succeeds", || condition()["reason"] == "Completed");
 }
 
 #[test]
@@ -209,7 +212,7 @@ fn is_copied_and_pruned(cluster: &LabCluster, repository: &str) {
 
     cluster.kubectl("delete pvc copy -n new");
     let second = text(&cluster.try_run(&backup));
-    assert!(second.contains("deleted 0 old backups") && second.contains("the last copy of new/copy"), "{second}");
+    assert!(second.contains("deleted 1 old backup;") && second.contains("the last copy of new/copy"), "{second}");
     let claims = cluster.ok(&["backup", "list", repository, "--claims"]);
     let id = claims.lines().find_map(|line| line.strip_prefix("new/copy")?.split_whitespace().next());
     let delete = ["backup", "delete", repository, id.expect("a backup of the copy")];

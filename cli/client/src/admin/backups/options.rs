@@ -17,13 +17,13 @@ const HOOK_TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3600);
 #[derive(Args, Default)]
 pub struct BackupOptionArgs {
     /// Also keep the newest backup of each of the last N hours that have one
-    #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..=100_000))]
+    #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(0..=100_000))]
     pub keep_hourly: Option<u32>,
     /// Also keep the newest backup of each of the last N days that have one
-    #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..=100_000))]
+    #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(0..=100_000))]
     pub keep_daily: Option<u32>,
     /// Also keep the newest backup of each of the last N weeks that have one
-    #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..=100_000))]
+    #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(0..=100_000))]
     pub keep_weekly: Option<u32>,
     /// Save no pushed images with the volumes
     #[arg(long)]
@@ -31,6 +31,9 @@ pub struct BackupOptionArgs {
     /// How long all backup hooks of one namespace may take in one backup [default: 10m for a schedule, else no limit]
     #[arg(long, value_name = "DURATION", value_parser = hook_timeout)]
     pub hook_timeout: Option<Duration>,
+    /// Do not ask before backups expire
+    #[arg(long)]
+    pub yes: bool,
 }
 
 impl BackupOptionArgs {

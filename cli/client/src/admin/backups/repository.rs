@@ -7,7 +7,7 @@ use std::{
 
 use clap::Args;
 use copepod_api::{
-    backups::{RepositoryAccess, S3_SCHEME, S3AddressingStyle, S3Settings, amazon_endpoint},
+    backups::{RepositoryAccess, RepositoryAccessChanges, S3_SCHEME, S3AddressingStyle, S3Credentials},
     shell_word,
 };
 
@@ -25,9 +25,9 @@ pub struct RepositoryArgs {
     /// The bucket's region [default: AWS_REGION, AWS_DEFAULT_REGION, or us-east-1]
     #[arg(long, value_name = "REGION")]
     s3_region: Option<String>,
-    /// Where the bucket's name goes: path, virtual (in the host name), or auto (virtual for Amazon only)
-    #[arg(long, value_name = "STYLE", default_value = "auto")]
-    s3_addressing_style: S3AddressingStyle,
+    /// Where the bucket's name goes: path, virtual (in the host name), or auto (virtual for Amazon only) [default: auto]
+    #[arg(long, value_name = "STYLE")]
+    s3_addressing_style: Option<S3AddressingStyle>,
     /// The CA certificates of the endpoint [default: AWS_CA_BUNDLE, or the system's]
     #[arg(long, value_name = "FILE")]
     s3_authority: Option<PathBuf>,
@@ -46,7 +46,7 @@ impl RepositoryArgs {
     /// The flags that were given, each after a space, for a command that is printed.
     pub fn as_flags(&self) -> String {
         let path = |path: &Option<PathBuf>| path.as_ref().map(|path| path.display().to_string());
-        let style = match self.s3_addressing_style {
+        let style = match self.s3_addressing_style.unwrap_or_default() {
             S3AddressingStyle::Auto => None,
             S3AddressingStyle::Path => Some("path".to_owned()),
             S3AddressingStyle::Virtual => Some("virtual".to_owned()),
@@ -62,35 +62,55 @@ impl RepositoryArgs {
     }
 
     pub fn access(&self, place: &str) -> CliResult<RepositoryAccess> {
-        let password = self.password()?;
-        let s3 = place.starts_with(S3_SCHEME).then(|| self.s3_settings(&|name| std::env::var(name).ok()));
-        Ok(RepositoryAccess { password, s3: s3.transpose()? })
+        let changes = self.changes(place, &process_environment)?;
+        changes.apply_to(RepositoryAccess::default(), place).map_err(|missing| CliError::new(missing.to_string()))
+    }
+
+    /// Returns the endpoint of an S3 destination. It does not read the password, which may come from a pipe.
+    pub fn endpoint(&self, place: &str) -> Option<String> {
+        let changes = self.s3_changes(&process_environment).ok()?;
+        Some(changes.apply_to(RepositoryAccess::default(), place).ok()?.s3?.endpoint)
+    }
+
+    /// Returns what the flags and the environment specify for a place.
+    pub(super) fn changes(&self, place: &str, environment: &Environment<'_>) -> CliResult<RepositoryAccessChanges> {
+        let s3 = if place.starts_with(S3_SCHEME) { self.s3_changes(environment)? } else { Default::default() };
+        Ok(RepositoryAccessChanges { password: self.password()?, ..s3 })
     }
 
     /// Flags come before variables, and those in the order of Amazon's own tools.
-    fn s3_settings(&self, environment: &dyn Fn(&str) -> Option<String>) -> CliResult<S3Settings> {
+    fn s3_changes(&self, environment: &Environment<'_>) -> CliResult<RepositoryAccessChanges> {
         let variable = |name: &str| environment(name).filter(|value| !value.is_empty());
         let setting = |flag: &Option<String>, names: [&str; 2]| flag.clone().or(names.into_iter().find_map(variable));
-        let key = |name: &str| {
-            let hint = "export the credentials for S3; profiles and instance roles are not supported";
-            variable(name).ok_or_else(|| CliError::new(format!("{name} is not set")).hint(hint))
+
+        let credentials = match (variable("AWS_ACCESS_KEY_ID"), variable("AWS_SECRET_ACCESS_KEY")) {
+            (Some(access_key_id), Some(secret_access_key)) => {
+                Some(S3Credentials { access_key_id, secret_access_key, session_token: variable("AWS_SESSION_TOKEN") })
+            }
+            (Some(_), None) => return Err(CliError::new("AWS_SECRET_ACCESS_KEY is not set").hint("export both keys")),
+            (None, Some(_)) => return Err(CliError::new("AWS_ACCESS_KEY_ID is not set").hint("export both keys")),
+            (None, None) => None,
         };
-        let region = setting(&self.s3_region, ["AWS_REGION", "AWS_DEFAULT_REGION"]);
-        let endpoint = setting(&self.s3_endpoint, ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"]);
-        let no_endpoint = || CliError::new("no S3 endpoint: set --s3-endpoint https://HOST, or --s3-region for Amazon");
+
         let authority = self.s3_authority.clone().or(variable("AWS_CA_BUNDLE").map(PathBuf::from));
         let max_attempts = variable("AWS_MAX_ATTEMPTS").map(|text| text.parse().context("invalid AWS_MAX_ATTEMPTS"));
-        Ok(S3Settings {
-            endpoint: endpoint.or(region.as_deref().map(amazon_endpoint)).ok_or_else(no_endpoint)?,
-            region: region.unwrap_or_else(|| "us-east-1".to_owned()),
-            access_key_id: key("AWS_ACCESS_KEY_ID")?,
-            secret_access_key: key("AWS_SECRET_ACCESS_KEY")?,
-            session_token: variable("AWS_SESSION_TOKEN"),
+        Ok(RepositoryAccessChanges {
+            password: None,
+            endpoint: setting(&self.s3_endpoint, ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"]),
+            region: setting(&self.s3_region, ["AWS_REGION", "AWS_DEFAULT_REGION"]),
+            credentials,
             authority_pem: authority.as_deref().map(read).transpose()?,
             addressing_style: self.s3_addressing_style,
             max_attempts: max_attempts.transpose()?,
         })
     }
+}
+
+/// Looks up a variable.
+type Environment<'a> = dyn Fn(&str) -> Option<String> + 'a;
+
+pub(super) fn process_environment(name: &str) -> Option<String> {
+    std::env::var(name).ok()
 }
 
 fn read(file: &Path) -> CliResult<String> {
@@ -112,10 +132,11 @@ mod tests {
                 password_file: None,
                 s3_endpoint: flag.map(str::to_owned),
                 s3_region: None,
-                s3_addressing_style: S3AddressingStyle::Auto,
+                s3_addressing_style: None,
                 s3_authority: None,
             };
-            arguments.s3_settings(&environment).map_or_else(|it| it.message, |it| it.endpoint + " " + &it.region)
+            let access = arguments.s3_changes(&environment).unwrap().apply_to(RepositoryAccess::default(), "s3://b");
+            access.map(|it| it.s3.unwrap()).map_or_else(|it| it.to_string(), |it| it.endpoint + " " + &it.region)
         };
         let all = "AWS_ENDPOINT_URL=any AWS_ENDPOINT_URL_S3=s3 AWS_DEFAULT_REGION=default AWS_REGION=set";
         assert_eq!([resolved(None, all), resolved(Some("flag"), all)], ["s3 set", "flag set"]);

@@ -1,124 +1,221 @@
 //! `copepod backup schedule`: makes or changes a BackupSchedule, with the seal that only administrators get.
 
 use clap::Args;
-use copepod_api::{
-    ClusterLevel,
-    backups::{BackupScheduleOptions, BackupScheduleSpec},
+use copepod_api::backups::{
+    BackupScheduleOptions, BackupScheduleSpec, CheckedSchedule, INVALID_SEAL_REASON, RepositoryAccess,
+    RepositoryAccessChanges, S3_SCHEME, SCHEDULE_CHECK_PATH, ScheduleProposal,
 };
 use kube_core::params::{Patch, PatchParams};
+use serde::Deserialize;
 use serde_json::json;
 
 use super::{
-    options::{BackupOptionArgs, cluster_level},
-    repository::RepositoryArgs,
+    confirmation::confirm_deletion,
+    options::cluster_level,
+    repository::{RepositoryArgs, process_environment},
+    schedule_spec::{ScheduleSpecArgs, tiers},
 };
 use crate::{
     client::{Api, Client, Global, connect},
-    error::{CliError, CliResult, refused},
+    error::{CliError, CliResult, ErrorContext, refused},
 };
-
-const KEEP_DEFAULT: u32 = 14;
-
-/// Hourly, daily and weekly. However often a schedule runs, it reaches back about two months with at most 53 backups.
-const TIERS_DEFAULT: [u32; 3] = [24, 7, 8];
-
-/// Enough to dump a database of some gigabytes.
-const HOOK_TIMEOUT_SECONDS_DEFAULT: u32 = 600;
 
 #[derive(Args)]
 pub struct ScheduleArgs {
     /// The name of the BackupSchedule
     name: String,
-    /// s3://BUCKET/PREFIX, or a directory that every server has mounted
-    destination: String,
-    /// When to take backups, in CronJob syntax; the first is taken at once
-    #[arg(long, default_value = "@daily")]
-    cron: String,
-    /// The time zone of --cron
-    #[arg(long, value_name = "ZONE", default_value = "UTC")]
-    time_zone: String,
-    /// The PVCs whose data is saved: all, a label selector such as app=db or metadata.name=data, or none for the state alone
-    #[arg(long, value_name = "SELECTOR", default_value = "all")]
-    volumes: String,
-    /// How many of the newest backups to keep, besides the last good copy of every PVC; 0 keeps all [default without any --keep flag: 14, and 24 hourly, 7 daily and 8 weekly]
-    #[arg(long, value_name = "N")]
-    keep: Option<u32>,
     #[command(flatten)]
-    options: BackupOptionArgs,
+    spec: ScheduleSpecArgs,
     #[command(flatten)]
     repository: RepositoryArgs,
 }
 
-fn schedules(client: &Client) -> Api<'_> {
-    client.custom_api(["copepod.io", "v1", "BackupSchedule", "backupschedules"], None)
+/// How a server answers a proposal that it does not refuse for its content.
+enum ProposalAnswer {
+    Checked(CheckedSchedule),
+    /// The stored schedule was edited directly, or the CA was replaced.
+    InvalidSeal,
+    /// The server is of version 0.3.0 or earlier.
+    Unsupported,
 }
 
 pub async fn run(wanted: ScheduleArgs, global: &Global) -> CliResult {
-    let ScheduleArgs { name, destination, cron, time_zone, volumes, keep, options, repository } = wanted;
-    let volumes = super::selector(Some(&volumes), global)?.map(|it| it.as_str().to_owned()).unwrap_or_default();
-    let access = repository.access(&destination)?;
+    let ScheduleArgs { name, spec: flags, repository } = wanted;
+    let namespace = global.namespace.as_deref();
     let client = connect(global).await?;
     let level = cluster_level(&client).await?;
-    let (keep, options) = with_defaults(keep, &options, !volumes.is_empty(), level)?;
-    let mut spec =
-        BackupScheduleSpec { schedule: cron, time_zone, destination, volumes, keep, options, ..Default::default() };
-    let unsealed = json!({"name": name, "spec": spec, "access": access});
-    let seal =
-        client.post("/copepod/v1/backup-schedules/seal", &unsealed).await?.map_err(|status| match status.code() {
-            404 => CliError::new("the server does not support backup schedules; upgrade it"),
-            _ => refused(&status),
-        })?;
-    spec.sealed = seal["sealed"].as_str().unwrap_or_default().to_owned();
-    let schedule =
-        json!({"apiVersion": "copepod.io/v1", "kind": "BackupSchedule", "metadata": {"name": name}, "spec": spec});
-    schedules(&client).patch(&name, &PatchParams::apply("copepod-backup").force(), &Patch::Apply(&schedule)).await??;
-    if access.s3.is_some_and(|s3| s3.session_token.is_some()) {
-        eprintln!(
-            "warning: AWS_SESSION_TOKEN expires, usually within hours, and the schedule cannot renew it; its backups \
-             will then fail. Run this command again with long-term credentials."
-        );
+
+    let stored = stored_spec(&client, &name).await?;
+    let spec = match &stored {
+        Some(stored) => flags.update(stored, namespace, level)?,
+        None => flags.create(namespace, level)?,
+    };
+    let has_destination = flags.destination.is_some();
+    let access = access_changes(&repository, &spec.destination, has_destination)?;
+    let mut proposal = ScheduleProposal { name, spec, base: stored.clone(), access };
+
+    let mut answer = propose(&client, &proposal).await?;
+    if has_destination
+        && matches!(answer, ProposalAnswer::InvalidSeal)
+        && let Some(untrusted) = proposal.base.take()
+    {
+        eprintln!("warning: the stored schedule's seal is invalid, so omitted flags get their defaults");
+        proposal.spec = flags.replace(&untrusted, namespace, level)?;
+        answer = propose(&client, &proposal).await?;
     }
+    let checked = match answer {
+        ProposalAnswer::Unsupported if has_destination => seal_unchecked(&client, &proposal).await?,
+        answer => answer.checked()?,
+    };
+
+    checked.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+    if !confirm_deletion(&proposal.spec.destination, &checked.expiring, flags.options.yes)? {
+        return Err(CliError::new("nothing was changed"));
+    }
+    store(&client, &proposal, checked.sealed, stored.as_ref()).await?;
+
     if level < BackupScheduleOptions::LEVEL {
         eprintln!(
             "warning: at cluster level {level}, a schedule has no images, retention tiers or hook timeout; run this \
              command again after `copepod upgrade finalize`"
         );
     }
-    println!("backupschedule/{name} is taking its first backup; see `copepod get backupschedules` for the result");
-    println!("  it saves {}", contents(&spec));
+    print_summary(&proposal, stored.is_some());
     Ok(())
 }
 
 pub async fn resume(name: &str, global: &Global) -> CliResult {
-    schedules(&connect(global).await?).merge(name, &json!({"spec": {"suspend": false}})).await??;
+    let client = connect(global).await?;
+    let resumed = schedules(&client).merge(name, &json!({"spec": {"suspend": false}})).await?;
+    resumed.map_err(|status| CliError::new(status.message()))?;
     println!("backupschedule/{name} resumed");
     Ok(())
 }
 
-/// `keep` and the options of a spec. A cluster of an earlier level goes without the defaults, and refuses the flags.
-fn with_defaults(
-    keep: Option<u32>,
-    flags: &BackupOptionArgs,
-    has_volumes: bool,
-    level: ClusterLevel,
-) -> CliResult<(u32, BackupScheduleOptions)> {
-    let (keep, [keep_hourly, keep_daily, keep_weekly]) = match (keep, flags.has_tiers()) {
-        (None, false) => (KEEP_DEFAULT, TIERS_DEFAULT),
-        (Some(0), true) => {
-            return Err(CliError::new("--keep 0 keeps all backups").hint("omit it, or the other --keep flags"));
-        }
-        (keep, _) => (keep.unwrap_or(1), flags.tiers()),
+/// Changes only the password of a schedule. Its repository must already have that password.
+pub async fn set_schedule_password(client: &Client, name: &str, password: &str) -> CliResult {
+    let stored = stored_spec(client, name).await?;
+    let spec = stored.clone().ok_or_else(|| CliError::new(format!("backupschedule/{name} does not exist")))?;
+    let access = RepositoryAccessChanges { password: Some(password.to_owned()), ..Default::default() };
+    let proposal = ScheduleProposal { name: name.to_owned(), spec, base: stored, access };
+
+    let checked = propose(client, &proposal).await?.checked()?;
+    store(client, &proposal, checked.sealed, proposal.base.as_ref()).await
+}
+
+impl ProposalAnswer {
+    fn checked(self) -> CliResult<CheckedSchedule> {
+        let why = match self {
+            ProposalAnswer::Checked(checked) => return Ok(checked),
+            ProposalAnswer::InvalidSeal => {
+                "the schedule was edited directly, or is older than `ca rotate --compromised`"
+            }
+            ProposalAnswer::Unsupported => "the server is too old to reuse the schedule's password and S3 settings",
+        };
+        Err(CliError::new(why).hint("run `copepod backup schedule` with the destination and all flags"))
+    }
+}
+
+fn schedules(client: &Client) -> Api<'_> {
+    client.custom_api(["copepod.io", "v1", "BackupSchedule", "backupschedules"], None)
+}
+
+async fn stored_spec(client: &Client, name: &str) -> CliResult<Option<BackupScheduleSpec>> {
+    match schedules(client).get(name).await? {
+        Err(status) if status.code() == 404 => Ok(None),
+        Err(status) if status.code() == 403 => Err(super::for_administrators(status)),
+        stored => BackupScheduleSpec::deserialize(&stored?["spec"])
+            .map(Some)
+            .context(format!("backupschedule/{name} is invalid; delete it, which keeps its backups")),
+    }
+}
+
+/// The variables count only together with a destination. A shell often has somebody's personal credentials, which a change
+/// of the retention must not put into the schedule.
+fn access_changes(flags: &RepositoryArgs, place: &str, has_destination: bool) -> CliResult<RepositoryAccessChanges> {
+    if has_destination {
+        return flags.changes(place, &process_environment);
+    }
+
+    if place.starts_with(S3_SCHEME) && process_environment("AWS_ACCESS_KEY_ID").is_some() {
+        eprintln!("note: the schedule keeps its S3 credentials; to replace them with the exported ones, add {place}");
+    }
+    flags.changes(place, &|_| None)
+}
+
+/// Asks the leader, which takes the backups. If only a load balancer is reachable, the server behind that answers.
+async fn propose(client: &Client, proposal: &ScheduleProposal) -> CliResult<ProposalAnswer> {
+    let server = match client.leader().await {
+        Ok(leader) if leader.connect().await.is_ok() => leader,
+        _ => client.clone(),
     };
-    if flags.has_tiers() || flags.hook_timeout.is_some() {
-        let what = if flags.has_tiers() { "a retention tier" } else { "--hook-timeout" };
-        level.require(BackupScheduleOptions::LEVEL, what).map_err(CliError::new)?;
+
+    match server.post(SCHEDULE_CHECK_PATH, &json!(proposal)).await? {
+        Ok(checked) => serde_json::from_value(checked).map(ProposalAnswer::Checked).context("the server's response"),
+        Err(status) if status.reason() == INVALID_SEAL_REASON => Ok(ProposalAnswer::InvalidSeal),
+        Err(status) if matches!(status.code(), 404 | 405) => Ok(ProposalAnswer::Unsupported),
+        Err(status) if status.code() == 400 => Err(CliError::new(status.message()).hint("no schedule was changed")),
+        Err(status) => Err(refused(&status)),
     }
-    if level < BackupScheduleOptions::LEVEL {
-        return Ok((keep, BackupScheduleOptions::default()));
+}
+
+/// Gets the seal from a server that cannot open the repository first.
+async fn seal_unchecked(client: &Client, proposal: &ScheduleProposal) -> CliResult<CheckedSchedule> {
+    let ScheduleProposal { name, spec, access, base } = proposal;
+    let access = access.clone().apply_to(RepositoryAccess::default(), &spec.destination).context(&spec.destination)?;
+    let unsealed = json!({"name": name, "spec": spec, "access": access});
+    let seal =
+        client.post("/copepod/v1/backup-schedules/seal", &unsealed).await?.map_err(|status| match status.code() {
+            404 => CliError::new("the server does not support backup schedules; upgrade it"),
+            _ => refused(&status),
+        })?;
+
+    let mut checked: CheckedSchedule = serde_json::from_value(seal).context("the server's response")?;
+    checked
+        .warnings
+        .push("the server is too old to check the repository, or to list the backups that expire".to_owned());
+    if base.is_some() {
+        checked.warnings.push("the schedule gets only the password and S3 settings of this command".to_owned());
     }
-    let hook_timeout_seconds = flags.hook_timeout.map_or(HOOK_TIMEOUT_SECONDS_DEFAULT, |it| it.as_secs() as u32);
-    let images = has_volumes && !flags.no_images;
-    Ok((keep, BackupScheduleOptions { keep_hourly, keep_daily, keep_weekly, images, hook_timeout_seconds }))
+    Ok(checked)
+}
+
+/// Writes the schedule, unless its spec is no longer `expected`.
+async fn store(
+    client: &Client,
+    proposal: &ScheduleProposal,
+    sealed: String,
+    expected: Option<&BackupScheduleSpec>,
+) -> CliResult {
+    let name = &proposal.name;
+    if stored_spec(client, name).await?.as_ref() != expected {
+        return Err(CliError::new(format!("backupschedule/{name} has changed meanwhile")).hint("run the command again"));
+    }
+
+    let spec = BackupScheduleSpec { sealed, ..proposal.spec.clone() };
+    let schedule =
+        json!({"apiVersion": "copepod.io/v1", "kind": "BackupSchedule", "metadata": {"name": name}, "spec": spec});
+    schedules(client).patch(name, &PatchParams::apply("copepod-backup").force(), &Patch::Apply(&schedule)).await??;
+    Ok(())
+}
+
+fn print_summary(proposal: &ScheduleProposal, is_update: bool) {
+    let ScheduleProposal { name, spec, access, .. } = proposal;
+    if access.credentials.as_ref().is_some_and(|credentials| credentials.session_token.is_some()) {
+        eprintln!(
+            "warning: AWS_SESSION_TOKEN expires, usually within hours, and the schedule cannot renew it; its backups \
+             will then fail. Run this command again with long-term credentials."
+        );
+    }
+
+    if spec.suspend {
+        println!("backupschedule/{name} was updated, and stays suspended until `copepod backup resume {name}`");
+    } else {
+        let state = if is_update { "was updated, and is taking a backup" } else { "is taking its first backup" };
+        println!("backupschedule/{name} {state}; see `copepod get backupschedules` for the result");
+    }
+    println!("  it saves {}", contents(spec));
+    println!("  it runs at {} ({}), and keeps {}", spec.schedule, spec.time_zone, retention(spec));
 }
 
 fn contents(spec: &BackupScheduleSpec) -> String {
@@ -133,22 +230,12 @@ fn contents(spec: &BackupScheduleSpec) -> String {
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_flag_of_retention_replaces_the_defaults_and_is_never_dropped() {
-        let retention = |keep: Option<u32>, keep_daily: Option<u32>, level: ClusterLevel| {
-            let flags = BackupOptionArgs { keep_daily, ..BackupOptionArgs::default() };
-            let (keep, options) = with_defaults(keep, &flags, true, level).ok()?;
-            Some([keep, options.keep_hourly, options.keep_daily, options.keep_weekly])
-        };
-        assert_eq!(retention(None, None, ClusterLevel::THREE), Some([14, 24, 7, 8]));
-        assert_eq!(retention(Some(3), None, ClusterLevel::THREE), Some([3, 0, 0, 0]));
-        assert_eq!(retention(None, Some(30), ClusterLevel::THREE), Some([1, 0, 30, 0]));
-        assert_eq!(retention(Some(0), Some(30), ClusterLevel::THREE), None);
-        assert_eq!(retention(None, None, ClusterLevel::TWO), Some([14, 0, 0, 0]));
-        assert_eq!(retention(None, Some(30), ClusterLevel::TWO), None);
+fn retention(spec: &BackupScheduleSpec) -> String {
+    if spec.keep == 0 {
+        return "all backups".to_owned();
     }
+
+    let tiers = tiers(spec).into_iter().zip(["hourly", "daily", "weekly"]).filter(|(count, _)| *count > 0);
+    let tiers: String = tiers.map(|(count, name)| format!(", {count} {name}")).collect();
+    format!("the newest {}{tiers}", spec.keep)
 }

@@ -67,6 +67,9 @@ fn table(members: &[Value], answers: &[Option<Value>]) -> String {
             text.push_str(&format!("{} is not ready: {why}\n", member["name"].as_str().unwrap_or_default()));
         }
     }
+    if answers.iter().flatten().any(|answer| answer["rehearsal"] == true) {
+        text.push_str(&format!("{}\n", copepod_api::backups::REHEARSAL_NOTICE));
+    }
     text + &revisions_line(members, answers) + &quorum_line(members, answers)
 }
 

@@ -1,7 +1,8 @@
 //! A repository is written as its backups, the oldest first and numbered from 0, such as `a b | a! b~ c?`.
 //!
 //! A letter is a good copy of that claim, and a digit after it makes it a later claim of that name. `!` was not saved,
-//! `~` is not consistent, `_` is empty, `?` is Pending. `=TEXT` is a selector other than `all`, `@ID` a restore of the cluster.
+//! `~` is not consistent, `_` is empty, `#` is damaged, `?` is Pending. `=TEXT` is a selector other than `all`,
+//! `@ID` a restore of the cluster.
 
 use copepod_api::Timestamp;
 use copepod_archive::{ConsistencyLevel, VolumeConsistency};
@@ -25,6 +26,9 @@ fn manifest(id: usize, words: &str) -> BackupManifest {
         volumes: Vec::new(),
         pending: Vec::new(),
         images: Vec::new(),
+        is_trimmed: false,
+        verification_budget: 0,
+        damaged_packs: BTreeSet::new(),
     };
     for word in words.split_whitespace() {
         match word.split_at(1) {
@@ -32,13 +36,15 @@ fn manifest(id: usize, words: &str) -> BackupManifest {
             ("@", restore) => manifest.lineage.restores.push(restore.to_owned()),
             (name, "?") => manifest.pending.push(format!("/{name}")),
             (name, rest) => {
-                let uid = word.trim_end_matches(['!', '~', '_']).to_owned();
+                let uid = word.trim_end_matches(['!', '~', '_', '#']).to_owned();
                 let failure = rest.ends_with('!').then(|| "its node is unreachable".to_owned());
                 let mut claim = SavedVolume { name: name.to_owned(), uid, failure, ..SavedVolume::default() };
                 let level = if rest.ends_with('~') { ConsistencyLevel::Inconsistent } else { ConsistencyLevel::Crash };
                 claim.totals.n_entries = u64::from(!rest.ends_with('_'));
                 claim.totals.verdict = Some(VolumeConsistency::new(level, ""));
-                manifest.volumes.push(StoredVolume { claim, tree: StoredStream::default(), packs: BTreeSet::new() });
+                let packs = BTreeSet::from_iter(rest.ends_with('#').then_some([0; 16]));
+                manifest.damaged_packs.extend(&packs);
+                manifest.volumes.push(StoredVolume { claim, tree: StoredStream::default(), packs });
             }
         }
     }
@@ -63,6 +69,9 @@ fn retention_keeps_the_last_good_copy_of_every_claim_and_names_it() {
         // A copy that is not consistent replaces no good one, and is better than none.
         ("a | a~ | b", 1, "1", "0:/a"),
         ("a~ | a~ | a! | b", 1, "0 2", "1:/a"),
+        // Damaged backups do not count, and replace no intact copy.
+        ("a | a | a# | a", 2, "0", ""),
+        ("a | a | a# | b", 1, "0", "1:/a 2:/a"),
         // Another series is left alone, and may have taken a claim over.
         ("a b | = | =x a | b", 1, "0", ""),
         // A rehearsal and its original neither delete nor replace each other's backups.
@@ -101,6 +110,30 @@ fn a_deletion_names_the_claims_that_it_would_cost() {
     assert_eq!(lost(&["0"]), ["/b", "/c"]);
     assert_eq!(lost(&["1"]), ["/d"]);
     assert_eq!(lost(&["0", "1", "2"]), ["/a", "/b", "/c", "/d"]);
+}
+
+#[test]
+fn a_damaged_copy_is_no_reason_to_let_an_intact_one_go() {
+    let catalog = catalog("a | a#");
+    assert_eq!(Vec::from_iter(catalog.lost_without(&["0".to_owned()])), ["/a"]);
+    assert!(catalog.lost_without(&["1".to_owned()]).is_empty());
+}
+
+#[test]
+fn a_preview_lists_what_the_next_complete_backup_deletes_or_trims() {
+    for (backups, n_kept, expected) in [
+        ("a | a | a", 2, "0 1"),
+        ("a | a | a", 4, ""),
+        ("a | a | a", 0, ""),
+        ("a | a!", 1, "0 1"),
+        ("a | b c | c", 1, "1 2"),
+        ("=x a | @r a | a", 1, "2"),
+    ] {
+        let catalog = catalog(backups);
+        let retention = BackupRetention::last(n_kept);
+        let expiring = catalog.would_expire("", "all", &ClusterLineage::default(), retention, Timestamp::UNIX_EPOCH);
+        assert_eq!(expiring.iter().map(|backup| &*backup.id).collect::<Vec<_>>().join(" "), expected, "{backups}");
+    }
 }
 
 /// Takes a backup every so many minutes and prunes after each. Returns the ages in minutes of those that are left, and

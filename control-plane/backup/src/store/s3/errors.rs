@@ -78,6 +78,9 @@ impl S3Rejection<'_> {
         let kind = match (status.as_u16(), code) {
             _ if self.is_transient() => ErrorKind::Other,
             (404, "NoSuchKey" | "NotFound" | "") => ErrorKind::NotFound,
+            (416, _) => ErrorKind::UnexpectedEof,
+            // This is the code of Cloudflare R2. Amazon's Object Lock accepts the request, and keeps the old version.
+            (_, "ObjectLockedByBucketPolicy") => ErrorKind::ResourceBusy,
             (412, _) => ErrorKind::AlreadyExists,
             (501, _) | (_, "NotImplemented") => ErrorKind::Unsupported,
             (401 | 403, _) => ErrorKind::PermissionDenied,
@@ -176,6 +179,8 @@ mod tests {
             (404, "NoSuchKey", "", GiveUp, NotFound),
             (404, "NoSuchBucket", "", GiveUp, InvalidInput),
             (404, "NoSuchAccessPoint", "", GiveUp, InvalidInput),
+            (409, "ObjectLockedByBucketPolicy", "", GiveUp, ResourceBusy),
+            (416, "InvalidRange", "", GiveUp, UnexpectedEof),
             (412, "PreconditionFailed", "", GiveUp, AlreadyExists),
         ] {
             let (found, error) = judged(status, code, more);

@@ -6,7 +6,7 @@ use std::{
     pin::{Pin, pin},
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     task::{Context, Poll},
     time::Duration,
@@ -21,8 +21,8 @@ use http_body_util::BodyExt;
 
 use crate::store::FILE_BYTES_MAX;
 
-/// Also the time that the last buffered bytes of an upload have to reach the store.
-const IDLE_MAX: Duration = Duration::from_secs(120);
+/// Failures or silence of this length count as an outage, which may have broken other connections too.
+pub(super) const OUTAGE_MIN: Duration = Duration::from_secs(5);
 
 const FRAME_BYTES: usize = 64 << 10;
 
@@ -51,7 +51,13 @@ impl Body for WatchedUpload {
     }
 }
 
-pub(super) async fn exchange(client: &PooledClient, request: Request<Bytes>) -> io::Result<Response<Bytes>> {
+/// Increments `n_outages` while the connection is stalled, because it may recover without an error.
+pub(super) async fn exchange(
+    client: &PooledClient,
+    request: Request<Bytes>,
+    idle_max: Duration,
+    n_outages: &AtomicUsize,
+) -> io::Result<Response<Bytes>> {
     let has_moved = Arc::new(AtomicBool::new(false));
     let request = request.map(|rest| WatchedUpload { rest, has_moved: has_moved.clone() });
     let mut exchange = pin!(async {
@@ -65,11 +71,17 @@ pub(super) async fn exchange(client: &PooledClient, request: Request<Bytes>) -> 
         let body = read_body(body, FILE_BYTES_MAX as usize).await.map_err(io::Error::other)?;
         Ok::<_, io::Error>(Response::from_parts(head, body))
     });
-    loop {
-        match tokio::time::timeout(IDLE_MAX, &mut exchange).await {
+
+    let mut idle = Duration::ZERO;
+    while idle < idle_max {
+        match tokio::time::timeout(OUTAGE_MIN, &mut exchange).await {
             Ok(response) => return response,
-            Err(_) if has_moved.swap(false, Ordering::Relaxed) => (),
-            Err(_) => return Err(io::Error::new(io::ErrorKind::TimedOut, format!("no progress for {IDLE_MAX:?}"))),
+            Err(_) if has_moved.swap(false, Ordering::Relaxed) => idle = Duration::ZERO,
+            Err(_) => {
+                idle += OUTAGE_MIN;
+                n_outages.fetch_add(1, Ordering::Relaxed);
+            }
         }
     }
+    Err(io::Error::new(io::ErrorKind::TimedOut, format!("no progress for {idle_max:?}")))
 }

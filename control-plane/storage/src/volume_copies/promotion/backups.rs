@@ -25,6 +25,7 @@ use crate::{backups::seal, volume_moves::VolumeMoves};
 pub(super) struct SavedGroup {
     pub schedule: String,
     pub id: String,
+    /// When the first of those volumes was captured.
     pub taken: Timestamp,
     /// By `NAMESPACE/CLAIM`.
     pub sizes: BTreeMap<String, DiskSpace>,
@@ -32,7 +33,9 @@ pub(super) struct SavedGroup {
 
 /// Whether a schedule may have saved volumes later than `taken`.
 pub(super) fn may_be_newer(schedule: &Object, taken: Option<Timestamp>) -> bool {
-    let last = text_at(schedule.value(), "status.lastScheduleTime").parse::<Timestamp>().ok();
+    // Earlier versions report only the start of a backup.
+    let times = ["status.lastScheduleTime", "status.lastDataTime"].into_iter();
+    let last = times.filter_map(|field| text_at(schedule.value(), field).parse::<Timestamp>().ok()).max();
     !text_at(schedule.value(), "spec.volumes").is_empty() && last > taken
 }
 
@@ -62,7 +65,7 @@ pub(super) fn search(
         Some(SavedGroup {
             schedule: schedule.to_owned(),
             id: backup.id.clone(),
-            taken: backup.taken,
+            taken: copies.iter().map(ClaimCopy::taken).min()?,
             sizes: sizes.collect(),
         })
     };

@@ -26,7 +26,7 @@ pub fn verify(choice: &BackupChoice, runtime: Handle) -> CliResult {
 }
 
 /// Checks what a restore of the whole cluster would read, and compares it with what the saved workloads need.
-pub(super) fn rehearse(choice: &BackupChoice, data_dir: &Path, runtime: Handle) -> CliResult {
+pub(super) fn check_restore(choice: &BackupChoice, data_dir: &Path, runtime: Handle) -> CliResult {
     let mut backup = choice.open(RestoreScope::Cluster, runtime)?;
     let state = backup.state()?;
     print_state(choice, &backup, &state.summary);

@@ -1,0 +1,224 @@
+//! Derives the spec of a BackupSchedule from flags. What they omit keeps its stored value, or gets its default.
+
+use clap::Args;
+use copepod_api::{
+    ClusterLevel,
+    backups::{BackupScheduleOptions, BackupScheduleSpec, ClaimSelector, SUGGESTED_DESTINATION},
+};
+
+use super::options::BackupOptionArgs;
+use crate::error::{CliError, CliResult, ErrorContext};
+
+const KEEP_DEFAULT: u32 = 14;
+
+/// Hourly, daily and weekly. However often a schedule runs, it reaches back about two months with at most 53 backups.
+const TIERS_DEFAULT: [u32; 3] = [24, 7, 8];
+
+/// Enough to dump a database of some gigabytes.
+const HOOK_TIMEOUT_SECONDS_DEFAULT: u32 = 600;
+
+#[derive(Args)]
+pub(super) struct ScheduleSpecArgs {
+    /// s3://BUCKET/PREFIX, or a network share that every server has mounted; if an update omits it, the AWS_* variables are not read
+    pub destination: Option<String>,
+    /// When to take backups, in CronJob syntax; the first is taken at once [default: @daily]
+    #[arg(long)]
+    cron: Option<String>,
+    /// The time zone of --cron [default: UTC]
+    #[arg(long, value_name = "ZONE")]
+    time_zone: Option<String>,
+    /// The PVCs whose data is saved: all, a label selector such as app=db or metadata.name=data, or none for the state alone [default: all]
+    #[arg(long, value_name = "SELECTOR")]
+    volumes: Option<String>,
+    /// How many of the newest backups to keep, besides the last good copy of every PVC; 0 keeps all [default for a new schedule without any --keep flag: 14, and 24 hourly, 7 daily and 8 weekly]
+    #[arg(long, value_name = "N")]
+    keep: Option<u32>,
+    #[command(flatten)]
+    pub options: BackupOptionArgs,
+    /// Save pushed images again, after --no-images
+    #[arg(long, conflicts_with = "no_images")]
+    images: bool,
+}
+
+impl ScheduleSpecArgs {
+    /// Returns the spec of a new schedule.
+    pub fn create(&self, namespace: Option<&str>, level: ClusterLevel) -> CliResult<BackupScheduleSpec> {
+        let mut defaults = defaults(namespace)?;
+        if self.keep.is_some() || self.options.has_tiers() {
+            defaults.keep = 1;
+            set_tiers(&mut defaults, [0; 3]);
+        }
+        self.update(&defaults, namespace, level)
+    }
+
+    /// Returns the spec that replaces one which anybody may have edited. Only a longer retention is taken over from that.
+    pub fn replace(
+        &self,
+        untrusted: &BackupScheduleSpec,
+        namespace: Option<&str>,
+        level: ClusterLevel,
+    ) -> CliResult<BackupScheduleSpec> {
+        let mut defaults = defaults(namespace)?;
+        defaults.keep = if untrusted.keep == 0 { 0 } else { untrusted.keep.max(KEEP_DEFAULT) };
+        set_tiers(&mut defaults, std::array::from_fn(|tier| tiers(untrusted)[tier].max(TIERS_DEFAULT[tier])));
+        self.update(&defaults, namespace, level)
+    }
+
+    /// Returns `stored` with the given flags applied.
+    pub fn update(
+        &self,
+        stored: &BackupScheduleSpec,
+        namespace: Option<&str>,
+        level: ClusterLevel,
+    ) -> CliResult<BackupScheduleSpec> {
+        let mut spec = stored.clone();
+        spec.destination = self.destination.clone().unwrap_or(spec.destination);
+        spec.schedule = self.cron.clone().unwrap_or(spec.schedule);
+        spec.time_zone = self.time_zone.clone().unwrap_or(spec.time_zone);
+        spec.volumes = self.volumes(&stored.volumes, namespace)?;
+        spec.keep = self.keep.unwrap_or(spec.keep);
+        spec.options = self.options(stored, !spec.volumes.is_empty(), level)?;
+
+        if spec.destination.is_empty() {
+            return Err(CliError::new("there is no such schedule, and a new one needs a destination")
+                .hint(format!("add {SUGGESTED_DESTINATION}, or see `copepod get backupschedules`")));
+        }
+        if spec.keep == 0 && self.options.has_tiers() {
+            return Err(CliError::new("--keep 0 keeps all backups, so the other --keep flags would have no effect")
+                .hint("omit them, or set --keep to 1 or more"));
+        }
+        Ok(spec)
+    }
+
+    fn volumes(&self, stored: &str, namespace: Option<&str>) -> CliResult<String> {
+        if let Some(volumes) = &self.volumes {
+            return selector(volumes, namespace);
+        }
+        if namespace.is_some() && stored.split(',').next() != Some(&selector("all", namespace)?) {
+            return Err(CliError::new("--namespace would change which volumes the schedule saves")
+                .hint("omit it, or add --volumes"));
+        }
+        Ok(stored.to_owned())
+    }
+
+    /// A cluster of an earlier level goes without the defaults, and refuses the flags.
+    fn options(
+        &self,
+        stored: &BackupScheduleSpec,
+        has_volumes: bool,
+        level: ClusterLevel,
+    ) -> CliResult<BackupScheduleOptions> {
+        let flags = &self.options;
+        let needs_level = [
+            (flags.has_tiers(), "a retention tier"),
+            (flags.hook_timeout.is_some(), "--hook-timeout"),
+            (self.images, "--images"),
+        ];
+        if let Some((_, what)) = needs_level.iter().find(|(is_given, _)| *is_given) {
+            level.require(BackupScheduleOptions::LEVEL, what).map_err(CliError::new)?;
+        }
+        if level < BackupScheduleOptions::LEVEL {
+            return Ok(BackupScheduleOptions::default());
+        }
+
+        // Nobody has chosen these for a schedule from an earlier level, nor images for a schedule without volumes.
+        let mut options = stored.options.clone();
+        if !options.are_used() {
+            options.images = true;
+            options.hook_timeout_seconds = HOOK_TIMEOUT_SECONDS_DEFAULT;
+        }
+        let wants_images = self.images || options.images || stored.volumes.is_empty();
+
+        Ok(BackupScheduleOptions {
+            keep_hourly: flags.keep_hourly.unwrap_or(options.keep_hourly),
+            keep_daily: flags.keep_daily.unwrap_or(options.keep_daily),
+            keep_weekly: flags.keep_weekly.unwrap_or(options.keep_weekly),
+            images: has_volumes && wants_images && !flags.no_images,
+            hook_timeout_seconds: flags.hook_timeout.map_or(options.hook_timeout_seconds, |it| it.as_secs() as u32),
+        })
+    }
+}
+
+/// Returns the numbers of hourly, daily and weekly backups.
+pub(super) fn tiers(spec: &BackupScheduleSpec) -> [u32; 3] {
+    [spec.options.keep_hourly, spec.options.keep_daily, spec.options.keep_weekly]
+}
+
+fn set_tiers(spec: &mut BackupScheduleSpec, tiers: [u32; 3]) {
+    [spec.options.keep_hourly, spec.options.keep_daily, spec.options.keep_weekly] = tiers;
+}
+
+fn defaults(namespace: Option<&str>) -> CliResult<BackupScheduleSpec> {
+    let [keep_hourly, keep_daily, keep_weekly] = TIERS_DEFAULT;
+    let hook_timeout_seconds = HOOK_TIMEOUT_SECONDS_DEFAULT;
+    Ok(BackupScheduleSpec {
+        schedule: "@daily".to_owned(),
+        time_zone: "UTC".to_owned(),
+        volumes: selector("all", namespace)?,
+        keep: KEEP_DEFAULT,
+        options: BackupScheduleOptions { keep_hourly, keep_daily, keep_weekly, images: true, hook_timeout_seconds },
+        ..BackupScheduleSpec::default()
+    })
+}
+
+fn selector(volumes: &str, namespace: Option<&str>) -> CliResult<String> {
+    if volumes == "none" {
+        return Ok(String::new());
+    }
+    Ok(ClaimSelector::parse(volumes, namespace).context("--volumes")?.as_str().to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::{Command, FromArgMatches};
+    use serde_json::json;
+
+    use super::*;
+
+    const LEVEL: ClusterLevel = ClusterLevel::THREE;
+
+    fn flags(text: &str) -> ScheduleSpecArgs {
+        let command = ScheduleSpecArgs::augment_args(Command::new("schedule").no_binary_name(true));
+        ScheduleSpecArgs::from_arg_matches(&command.try_get_matches_from(text.split_whitespace()).unwrap()).unwrap()
+    }
+
+    #[test]
+    fn a_new_schedule_has_the_given_retention_or_the_default() {
+        for (text, level, expected) in [
+            ("/b", LEVEL, Some((14, [24, 7, 8]))),
+            ("/b --keep 3", LEVEL, Some((3, [0, 0, 0]))),
+            ("/b --keep-daily 30", LEVEL, Some((1, [0, 30, 0]))),
+            ("/b --keep 0 --keep-daily 30", LEVEL, None),
+            ("/b", ClusterLevel::TWO, Some((14, [0, 0, 0]))),
+            ("/b --keep-daily 30", ClusterLevel::TWO, None),
+            ("--keep 3", LEVEL, None),
+        ] {
+            assert_eq!(flags(text).create(None, level).ok().map(|it| (it.keep, tiers(&it))), expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn an_update_of_a_schedule_changes_only_the_given_flag() {
+        let all =
+            "/b --cron @hourly --time-zone CET --volumes app=db --keep 5 --keep-daily 9 --no-images --hook-timeout 7s";
+        let stored = BackupScheduleSpec { suspend: true, ..flags(all).create(None, LEVEL).unwrap() };
+
+        for (text, field, value) in [
+            ("/c", "destination", json!("/c")),
+            ("--cron @daily", "schedule", json!("@daily")),
+            ("--volumes all", "volumes", json!("all")),
+            ("--keep 0", "keep", json!(0)),
+            ("--keep-weekly 52", "keepWeekly", json!(52)),
+            ("--keep-daily 0", "keepDaily", json!(0)),
+            ("--images", "images", json!(true)),
+        ] {
+            let mut expected = json!(stored);
+            expected[field] = value;
+            assert_eq!(flags(text).update(&stored, None, LEVEL).unwrap(), serde_json::from_value(expected).unwrap());
+        }
+        assert!(flags("").update(&stored, Some("shop"), LEVEL).is_err());
+
+        let replaced = flags("/b").replace(&stored, None, LEVEL).unwrap();
+        assert_eq!((replaced.keep, tiers(&replaced), &*replaced.volumes), (14, [24, 9, 8], "all"));
+    }
+}

@@ -1,0 +1,71 @@
+//! Makes sure that a restore replaces only the files that the user means.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use copepod_api::{backups::ClaimSelector, time::rfc3339};
+use copepod_backup::SavedVolume;
+use copepod_client::{
+    admin::backups::confirm_on_terminal,
+    error::{CliError, CliResult},
+};
+
+use super::choice::OpenedBackup;
+
+/// Fails if the selector has the name of a PVC but no namespace, and that name exists in several.
+pub(super) fn check_unambiguous(selector: &ClaimSelector, claims: &[SavedVolume]) -> CliResult {
+    if !selector.names_claims() || selector.names_namespaces() {
+        return Ok(());
+    }
+
+    let mut namespaces = BTreeMap::<&str, BTreeSet<&str>>::new();
+    for claim in claims.iter().filter(|claim| claim.is_selected_by(selector)) {
+        namespaces.entry(&claim.name).or_default().insert(&claim.namespace);
+    }
+
+    let Some((name, namespaces)) = namespaces.into_iter().find(|(_, namespaces)| namespaces.len() > 1) else {
+        return Ok(());
+    };
+    let namespaces = Vec::from_iter(namespaces).join(", ");
+    Err(CliError::new(format!("the PVC name {name} is ambiguous: it matches in the namespaces {namespaces}"))
+        .hint("nothing was changed; choose one with -n NAMESPACE"))
+}
+
+/// Returns the line that says what replaces the files of `target`.
+pub(super) fn describe(target: &str, saved: &SavedVolume, backup: &OpenedBackup) -> String {
+    match (backup.sources.get(&saved.label()), saved.taken) {
+        (Some(source), _) => format!("{target}, from {}", source.backup),
+        (None, Some(taken)) => format!("{target}, from a backup taken {}", rfc3339(taken)),
+        (None, None) => target.to_owned(),
+    }
+}
+
+/// Lists what will be overwritten, and fails if the user declines.
+pub(super) fn confirm(heading: &str, replaced: &[String], yes: bool) -> CliResult {
+    if confirm_on_terminal(heading, replaced, yes)? { Ok(()) } else { Err(CliError::new("nothing was changed")) }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_pvc_name_in_two_namespaces_is_ambiguous_without_a_namespace() {
+        let claims = [("shop", "data"), ("staging", "data"), ("shop", "logs"), ("shop", "logs")]
+            .map(|(namespace, name)| SavedVolume::of(&json!({"metadata": {"namespace": namespace, "name": name}})));
+
+        for (text, namespace, is_clear) in [
+            ("metadata.name=data", None, false),
+            ("metadata.name in (logs,data)", None, false),
+            ("metadata.name=data,metadata.namespace!=blog", None, false),
+            ("metadata.name=data", Some("shop"), true),
+            ("metadata.name=data,metadata.namespace in (shop,staging)", None, true),
+            ("metadata.name=logs", None, true),
+            ("all", None, true),
+        ] {
+            let selector = ClaimSelector::parse(text, namespace).unwrap();
+            assert_eq!(check_unambiguous(&selector, &claims).is_ok(), is_clear, "{text}");
+        }
+    }
+}

@@ -1,0 +1,69 @@
+//! Tries a new or changed schedule against its repository before the schedule is stored.
+
+use std::io;
+
+use copepod_api::{
+    Key, Status, StatusResult, Timestamp,
+    backups::{BackupScheduleSpec, CheckedSchedule, INVALID_SEAL_REASON, RepositoryAccess, ScheduleProposal},
+    resource::BACKUP_SCHEDULES,
+};
+use copepod_backup::{BackupCatalog, BackupDestination};
+use copepod_store::View;
+use tokio::runtime::Handle;
+
+use super::{repositories, timing};
+use crate::backups::{ClusterBackups, seal};
+
+/// Somebody waits for the answer, so a request to the store is not retried for minutes.
+const ATTEMPTS: u32 = 5;
+
+/// Opens or creates the repository, and returns the seal and what the schedule would delete. It blocks.
+pub(crate) fn check(backups: &ClusterBackups, proposal: ScheduleProposal) -> StatusResult<CheckedSchedule> {
+    let ScheduleProposal { name, spec, base, access } = proposal;
+    let view = backups.store.view();
+    if view.is_rehearsal() {
+        return Err(Status::bad_request("this cluster is a rehearsal, and runs no backup schedules"));
+    }
+
+    // Somebody who may only edit objects must not get an edit sealed by an administrator's next update.
+    let stored = base.map(|base| seal::unseal(&base, &name, &backups.keys)).transpose();
+    let stored = stored.map_err(|error| Status::new(409, INVALID_SEAL_REASON, error.to_string()))?;
+
+    spec.check(view.level(), Timestamp::now()).map_err(Status::bad_request)?;
+    let access = access.apply_to(stored.unwrap_or_default(), &spec.destination);
+    let access = access.map_err(|missing| Status::bad_request(missing.to_string()))?;
+
+    let catalog = open(&view, &name, &spec, access.clone())
+        .map_err(|error| Status::bad_request(format!("the server cannot use {}: {error}", spec.destination)))?;
+    let cluster = backups.replica.generation().map(|generation| generation.cluster_id);
+    if let Some(other) = catalog.manifests.first().filter(|newest| Some(&newest.cluster) != cluster.as_ref()) {
+        let why = format!("{} belongs to cluster {}; use another destination", spec.destination, other.cluster);
+        return Err(Status::bad_request(why));
+    }
+
+    let retention = repositories::retention(&spec, spec.keep as usize);
+    let expiring =
+        catalog.would_expire(&name, &spec.volumes, &repositories::lineage(&view), retention, Timestamp::now());
+    Ok(CheckedSchedule {
+        sealed: seal::seal(&spec, &name, &access, &backups.keys).map_err(Status::internal)?,
+        expiring: expiring.iter().map(|backup| backup.id.clone()).collect(),
+        warnings: Vec::from_iter(repositories::site_warning(&view, &spec, &access)),
+    })
+}
+
+fn open(view: &View, name: &str, spec: &BackupScheduleSpec, mut access: RepositoryAccess) -> io::Result<BackupCatalog> {
+    if let Some(s3) = &mut access.s3 {
+        s3.max_attempts = Some(ATTEMPTS);
+    }
+    let destination = BackupDestination { place: &spec.destination, access: &access, runtime: Handle::current() };
+    destination.store_to_write()?;
+    if let Some(catalog) = destination.inspect()? {
+        return Ok(catalog);
+    }
+
+    let stored = view.object(&Key::new(BACKUP_SCHEDULES, "", name)).map(|schedule| schedule.value());
+    if stored.is_some_and(|it| timing::has_repository(it) && it["spec"]["destination"] == spec.destination) {
+        return Err(repositories::vanished(spec));
+    }
+    destination.open_or_create().map(|_| BackupCatalog::default())
+}
