@@ -45,6 +45,10 @@ pub const ONE_OFF_LABEL: &str = "compose.copepod.io/one-off";
 /// The annotation of a pod with the name of a container whose program starts only when a client attaches.
 pub const AWAIT_ATTACH_ANNOTATION: &str = "copepod.io/await-attach";
 
+/// The prefix of the variables that hold secret parts of a container's commands. From cluster level 4 on, nodes also
+/// expand references to them in probes and hooks.
+pub const COMMAND_VALUE_PREFIX: &str = "COMPOSE_VALUE_";
+
 /// After a project's name: the ConfigMap that records, by `SERVICE.PATH`, which node has a path with data.
 pub const HOST_PATHS_SUFFIX: &str = ".host-paths";
 

@@ -12,11 +12,17 @@ use crate::{
     resource::{CONFIG_MAPS, SECRETS},
 };
 
-/// The annotation with which a workload asks for a rollout when its configuration changes.
+/// The annotation with which a workload asks for a rollout when its configuration changes, or declines one.
 pub const ROLL_ON_CHANGE: &str = "copepod.io/roll-on-change";
 
 /// The annotation of a template and its pods: `ConfigPins` as text.
 pub const PINS: &str = "copepod.io/configuration";
+
+/// The annotation of a template with which a release restarts pods that cannot see their new configuration.
+pub const RECONFIGURED: &str = "copepod.io/reconfigured";
+
+/// The annotation of a Compose service's template: a hash of its files and variables.
+pub const COMPOSE_HASH: &str = "compose.copepod.io/configuration";
 
 /// The annotation of a copy: the name of its original.
 pub const COPY_OF: &str = "copepod.io/copy-of";

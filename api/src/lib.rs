@@ -35,6 +35,8 @@ pub mod percent_encoding;
 pub mod persistent_volumes;
 pub mod pod;
 pub mod port_claims;
+pub mod projects;
+pub mod pulled_images;
 pub mod pushed_images;
 pub mod quantity;
 pub mod releases;

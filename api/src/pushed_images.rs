@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::{Pod, PodSpec};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use crate::{Key, NodeReadiness, Object, Resource, json};
+use crate::{Key, NodeReadiness, Object, Resource, json, pulled_images};
 
 /// The group and the resource that a CustomResourceDefinition defines in every cluster.
 pub const PUSHED_IMAGES: Resource = Resource::known("copepod.io", "pushedimages");
@@ -25,7 +25,7 @@ pub const PIN_OF: &str = "copepod.io/pin-of";
 
 /// How many digits of the digest the tag of a pin ends in, and how long a tag may be.
 const PIN_DIGITS: usize = 12;
-const TAG_MAX: usize = 128;
+pub(crate) const TAG_MAX: usize = 128;
 
 /// How many nodes keep an image, so that it survives the loss of one.
 pub const COPIES: usize = 2;
@@ -97,6 +97,11 @@ impl PushedImage {
         })
     }
 
+    /// Returns whether this object stands for the copies of a pulled image. Its `manifest` may then be an index.
+    pub fn is_pulled(&self) -> bool {
+        self.spec.image.contains('@')
+    }
+
     pub fn keeper(&self, node: &str) -> Option<&ImageKeeper> {
         self.status.nodes.iter().find(|keeper| keeper.name == node)
     }
@@ -165,7 +170,12 @@ pub fn named_by(spec: &PodSpec) -> impl Iterator<Item = &str> {
 /// Whether a stored pod names the PushedImage with this key.
 pub fn is_named_by(pod: &Object, key: &Key) -> bool {
     let Some(spec) = pod.decoded::<Pod>().ok().and_then(|pod| pod.spec) else { return false };
-    named_by(&spec).any(|image| key_of(pod.key.namespace(), image).as_ref() == Some(key))
+    let namespace = pod.key.namespace();
+
+    let containers = spec.init_containers.iter().flatten().chain(&spec.containers);
+    let late_pins = containers.filter_map(|it| pod.meta.annotations.get(&pulled_images::late_pin_key(&it.name)));
+    let pulled = named_by(&spec).chain(late_pins).filter_map(|image| pulled_images::key_of(namespace, image));
+    named_by(&spec).filter_map(|image| key_of(namespace, image)).chain(pulled).any(|named| named == *key)
 }
 
 fn hash(parts: &[&str]) -> u64 {
@@ -206,7 +216,7 @@ pub struct PushedBlob {
     pub size: u64,
 }
 
-/// What a server asks of a node. The node looks at nothing but what was pushed to this namespace.
+/// What a server asks of a node. The node reveals only what this namespace may use.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageContentRequest {
     pub namespace: String,
@@ -230,6 +240,12 @@ pub enum ImageContentOperation {
     /// The answer is the list of an image's `VOLUME` paths. With `manifest`, it is a sealed image. Otherwise it is the
     /// one that a pod would get from the node or a registry, and the body is a list of pull Secrets.
     Volumes { image: String, manifest: Option<String> },
+    /// The body is a list of pull Secrets. The answer is the digest that the registry has for the tag.
+    Resolve { image: String },
+    /// The answer is the node's `StoredTag`, or `null`. `secrets` are the uids of the namespace's pull Secrets.
+    Find { image: String, secrets: BTreeSet<String> },
+    /// Seals a pulled image for the namespace, if one of these Secrets permits that. The answer is an `ImageOffer`.
+    Offer { image: String, secrets: BTreeSet<String> },
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Releases: the numbered applies of a Compose project or an apply set.
+//! Releases: the numbered applies of a project.
 //!
 //! A Release says what was applied, by whom, and how that ended, and holds nothing secret. The manifests are in Secrets
 //! beside it (`content`). Only servers write either; `copepod-releases` decides what they write.
@@ -73,6 +73,9 @@ pub struct ReleaseSpec {
     pub commit: String,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub note: String,
+    /// It applies only some files of the project. The other objects are listed without a step.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub partial: bool,
     pub objects: Vec<ReleasedObject>,
     /// Pinned images that somebody has rolled back from. Their tags may still mean them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -114,6 +117,9 @@ pub struct ReleasedObject {
     /// It existed before any release had it, so no rollback deletes it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub predates: bool,
+    /// The release changes configuration that this workload restarts for.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub reconfigured: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -143,7 +149,7 @@ pub struct ReleaseStatus {
     /// The workloads that were changed or deleted since, without a release.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub changed: Vec<String>,
-    /// By image from a registry: the digest that its pods ran when the release succeeded.
+    /// By image that has no pin in the manifests: the digest that its pods ran while the release was live.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub digests: BTreeMap<String, String>,
 }
@@ -189,8 +195,14 @@ pub struct ReleaseOrder {
     pub based_on: Option<u64>,
     /// By the complete name of a pushed image: its manifest, whatever is pushed meanwhile.
     pub images: BTreeMap<String, String>,
+    /// By complete name: the digests that the client has had resolved. Other tags keep their pins.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub digests: BTreeMap<String, String>,
     /// What a client needs to make the objects again with other variables. Servers only keep it.
     pub source: Value,
+    /// The objects may be only a part of the project. It requires cluster level 4.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub partial: bool,
     /// Instead of objects.
     pub rollback_to: Option<u64>,
 }
@@ -227,6 +239,11 @@ impl ReleaseSpec {
 
     pub fn images(&self) -> impl Iterator<Item = &str> {
         self.objects.iter().flat_map(|object| &object.images).map(String::as_str)
+    }
+
+    /// Returns whether an object is still in the project's files, unlike one that only was not pruned.
+    pub fn watches(&self, object: &ReleasedObject) -> bool {
+        object.step.is_some() || self.partial
     }
 
     /// The step of the rollout.

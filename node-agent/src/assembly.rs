@@ -209,6 +209,7 @@ impl LowerLayers {
             &node.name,
             store,
             config.image_retention(),
+            &config.settings.registries,
             can_run,
             view.clone(),
             api.clone(),

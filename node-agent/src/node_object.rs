@@ -10,6 +10,7 @@ use copepod_api::{
         restriction::{label_command, may_node_set_label},
     },
     persistent_volumes::QUOTAS_ANNOTATION,
+    pulled_images::SHARES_IMAGES,
     pushed_images::KEEPS_IMAGES,
 };
 use copepod_binaries::running_build;
@@ -52,6 +53,8 @@ pub fn node_object(config: &AgentConfig, node: &NodeInfo, runtime: &str) -> Valu
     let addresses = addresses.chain(external.iter().map(|ip| ("ExternalIP", ip))).chain([("Hostname", &config.name)]);
     let addresses: Vec<Value> = addresses.map(|(kind, address)| json!({"type": kind, "address": address})).collect();
     let host_ips = node.host_ips.join(",");
+    let shares_images =
+        (!node.is_simulated && !runtime.starts_with("hollow://")).then(|| config.settings.runtime_socket.is_none());
     let mut node = json!({
         "apiVersion": "v1", "kind": "Node",
         "metadata": {"name": config.name, "labels": labels, "annotations": {KEEPS_IMAGES: "true", QUOTAS_ANNOTATION: has_quotas.to_string()}},
@@ -77,6 +80,9 @@ pub fn node_object(config: &AgentConfig, node: &NodeInfo, runtime: &str) -> Valu
         config.settings.offline_grace_period.as_secs().to_string().into(),
     );
     set_field(&mut node, ["metadata", "annotations", ADMITS_UNDER_PRESSURE], json!(version));
+    if let Some(shares) = shares_images {
+        set_field(&mut node, ["metadata", "annotations", SHARES_IMAGES], shares.to_string().into());
+    }
     if config.settings.cloud_provider.is_some() {
         let own = config.settings.register_with_taints.iter().filter(|taint| taint.key != UNINITIALIZED_TAINT);
         let uninitialized = json!({"key": UNINITIALIZED_TAINT, "value": "true", "effect": "NoSchedule"});

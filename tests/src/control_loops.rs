@@ -43,6 +43,20 @@ struct Cluster {
     transactions: usize,
 }
 
+/// The copy has a new scheduler, as after a change of the leader.
+impl Clone for Cluster {
+    fn clone(&self) -> Cluster {
+        Cluster {
+            view: self.view.clone(),
+            scheduler: Scheduler::new(),
+            news: self.news.clone(),
+            dirty: self.dirty.clone(),
+            alarms: self.alarms.clone(),
+            ..*self
+        }
+    }
+}
+
 /// More rounds than any of these tests needs.
 const ROUNDS_MAX: usize = 2000;
 
@@ -120,6 +134,11 @@ impl Cluster {
     }
 
     fn settle(&mut self) {
+        self.settle_with(&mut Cluster::play_nodes);
+    }
+
+    /// Runs until nothing changes. `play_nodes` acts for the nodes, and returns whether it has changed anything.
+    fn settle_with(&mut self, play_nodes: &mut dyn FnMut(&mut Cluster) -> bool) {
         for _ in 0..ROUNDS_MAX {
             if let Some((index, key)) = self.dirty.pop_first() {
                 let plan = (controllers::ALL[index].reconcile)(&self.view, &key, self.now);
@@ -133,7 +152,7 @@ impl Cluster {
                 for plan in self.scheduler.schedule(&self.view, &news, self.now) {
                     self.carry_out(&plan);
                 }
-            } else if !self.play_nodes() {
+            } else if !play_nodes(self) {
                 return;
             }
         }
@@ -142,10 +161,14 @@ impl Cluster {
     }
 
     fn wait(&mut self, seconds: i64) {
+        self.advance_clock(seconds);
+        self.settle();
+    }
+
+    fn advance_clock(&mut self, seconds: i64) {
         self.now = self.now.checked_add(SignedDuration::from_secs(seconds)).unwrap();
         let due = self.alarms.iter().filter(|(_, at)| **at <= self.now).map(|(key, _)| key.clone());
         self.dirty.extend(due);
-        self.settle();
     }
 
     /// Lets the pods of every ready node run.

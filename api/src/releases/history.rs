@@ -39,6 +39,20 @@ impl ReleaseHistory {
         self.0.iter().find(|release| release.status.rolled_out_at.is_some() && !release.is_undone())
     }
 
+    /// Returns whether the project was applied only from single files or standard input, and never as a whole.
+    pub fn is_of_single_files(&self) -> bool {
+        let mut applies =
+            self.0.iter().filter(|it| matches!(it.spec.cause, ReleaseCause::Apply | ReleaseCause::Variables));
+        applies.next().is_some_and(|newest| newest.spec.partial) && applies.all(|release| release.spec.partial)
+    }
+
+    /// Returns whether the files of the live release have this object, and it is no workload. Several projects can
+    /// have the same ConfigMap, but a workload runs the code of only one.
+    pub fn shares(&self, key: &crate::Key) -> bool {
+        let Some(Release { metadata, spec, .. }) = self.live() else { return false };
+        spec.objects.iter().any(|it| it.images.is_empty() && spec.watches(it) && it.key(&metadata.namespace) == *key)
+    }
+
     /// The release that has yet to replace the live one.
     pub fn migrating(&self) -> Option<&Release> {
         self.0.iter().find(|release| release.status.phase == ReleasePhase::Migrating)

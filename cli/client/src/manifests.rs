@@ -3,6 +3,8 @@
 mod compose;
 pub mod continuation;
 pub mod download;
+pub mod file_project;
+pub mod image_digests;
 mod image_volumes;
 mod input;
 pub mod owners;
@@ -10,7 +12,8 @@ mod printed;
 mod project_host;
 pub mod project_input;
 pub mod recording;
-mod release_order;
+pub mod release_order;
+mod salts;
 pub mod sources;
 pub mod stored_project;
 pub mod variables;
@@ -100,16 +103,16 @@ pub fn deletion_advice(object: &Value, why: &str) -> String {
 }
 
 /// As `read`, without the volumes and the variables of Compose projects, which `docker compose down` keeps too, and with
-/// the objects that their services no longer stand for. Also returns the project whose releases these are.
+/// the objects that their services no longer stand for. Also returns the Compose project whose releases these are.
 pub async fn read_to_delete(
     sources: &ManifestSources,
     client: &Client,
     namespace: Option<&str>,
 ) -> CliResult<(Vec<ObjectManifest>, Option<ReleaseOrder>)> {
-    let mut input = ManifestInput::read(sources).await?.for_names_only();
-    input.set = sources.apply_set(None, false, namespace.unwrap_or(client.namespace()));
+    let input = ManifestInput::read(sources).await?.for_names_only();
     let ResolvedInput { mut manifests, steps, release, .. } = input.resolve(client, namespace).await?;
     steps.orphans.iter().for_each(|it| eprintln!("warning: {}", deletion_advice(it, input::IS_ORPHAN)));
+    image_digests::skip_renamed_jobs(&mut manifests, &steps.obsolete);
     for object in steps.obsolete {
         let (source, kinds) = (ManifestPosition::in_compose(String::new(), 0), RestMapper::new(client));
         manifests.push(manifest(&object.to_string(), source, &kinds, namespace, client.namespace()).await?);

@@ -4,7 +4,13 @@
 
 use std::{collections::BTreeMap, path::Path};
 
-use copepod_api::{json::set_field, releases::Release, validation::names};
+use copepod_api::{
+    ClusterLevel,
+    json::set_field,
+    projects::ObjectOwner,
+    releases::{Release, ReleaseHistory},
+    validation::names,
+};
 use futures::TryStreamExt;
 use serde_json::{Value, json};
 
@@ -39,7 +45,19 @@ pub async fn choose(client: &Client, namespace: &str, named: Option<&str>) -> Cl
     if let Some(here) = ProjectInput::in_directory(Path::new(".")) {
         return Ok(here.label());
     }
-    let projects: Vec<String> = releases::histories(client, namespace).await?.into_keys().collect();
+
+    // A Secret that was piped in beside an application does not make the choice ambiguous.
+    let histories = releases::histories(client, namespace).await?;
+    for is_preferred in [|history: &ReleaseHistory| !history.is_of_single_files(), runs_pods] {
+        let preferred: Vec<_> = histories.iter().filter(|(_, history)| is_preferred(history)).collect();
+        match preferred[..] {
+            [] => (),
+            [(only, _)] => return Ok(only.clone()),
+            _ => break,
+        }
+    }
+
+    let projects: Vec<String> = histories.into_keys().collect();
     match projects.as_slice() {
         [only] => Ok(only.clone()),
         [] => Err(CliError::new(format!("there is no Compose file here, and namespace {namespace} has no releases"))
@@ -81,6 +99,7 @@ pub async fn change_variables(
         return only_store(client, &edited.stored, warnings, dry_run).await;
     };
 
+    let unreported_edits = if edited.stored.level < ClusterLevel::FOUR { &live.status.changed[..] } else { &[] };
     let mut input = ManifestInput::of_project(edited);
     input.fixed_images = releases::pins(live.spec.images());
     let mut resolved = input.resolve(client, Some(namespace)).await?;
@@ -92,12 +111,13 @@ pub async fn change_variables(
     // A server of 0.3.0 overwrites manual edits only by force, and does not report them. Force must not take an object
     // from another project.
     let mut options = ApplyOptions::default();
-    if !live.status.changed.is_empty() {
+    if !unreported_edits.is_empty() {
         let owners: Vec<LiveOwner> = LiveOwner::of_all(client, &resolved.manifests).try_collect().await?;
-        let allowed = [LiveOwner::Absent, LiveOwner::Nobody, LiveOwner::Compose(project.to_owned())];
+        let allowed =
+            [LiveOwner::Absent, LiveOwner::Nobody, LiveOwner::Project(ObjectOwner::Compose(project.to_owned()))];
         options.force = owners.iter().all(|owner| allowed.contains(owner));
     }
-    for workload in &live.status.changed {
+    for workload in unreported_edits {
         warnings.push(format!(
             "{workload} was changed outside a release; the Compose file of release {} overwrites the fields that it sets",
             live.spec.number
@@ -127,6 +147,10 @@ pub async fn apply_text(
         .resolve(client, Some(namespace))
         .await?;
     submit(client, namespace, resolved, &ApplyOptions::default(), dry_run).await
+}
+
+fn runs_pods(history: &ReleaseHistory) -> bool {
+    history.live().is_some_and(|live| live.spec.images().next().is_some())
 }
 
 fn check_name(name: &str) -> CliResult {
@@ -183,7 +207,8 @@ async fn submit(
     options: &ApplyOptions,
     dry_run: bool,
 ) -> CliResult<Value> {
-    let ResolvedInput { manifests, steps, release, mut warnings, variables } = resolved;
+    let ResolvedInput { manifests, steps, release, mut warnings, variables, images, .. } = resolved;
+    images.print();
     if !steps.conflicts.is_empty() {
         return Err(CliError::new(steps.conflicts.join("\n")).hint("nothing was changed; delete the old service first"));
     }

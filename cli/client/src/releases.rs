@@ -10,14 +10,12 @@ use std::{
 };
 
 use copepod_api::{
-    hex, pushed_images,
+    pushed_images,
     releases::{RELEASE_OF, RELEASES, Release, ReleaseHistory, content::ReleaseContent},
-    validation::names,
 };
 use k8s_openapi::api::core::v1::Secret;
 use kube_core::params::ListParams;
 use serde::Deserialize;
-use sha2::{Digest, Sha256};
 
 use crate::{
     client::{Api, Client},
@@ -26,11 +24,11 @@ use crate::{
     workloads::typed,
 };
 
+/// A release with many files has hundreds of parts, and a round trip for each would take seconds.
+const CONCURRENT_READS: usize = 16;
+
 /// How long an apply pauses while another release has its turn.
 const TURN_POLL: Duration = Duration::from_secs(1);
-
-/// How much of a directory's name the name of its project has.
-const NAME_LETTERS_MAX: usize = 40;
 
 pub fn api<'a>(client: &'a Client, namespace: &str) -> Api<'a> {
     client.custom_api([&RELEASES.group, "v1", "Release", &RELEASES.plural], Some(namespace))
@@ -61,18 +59,30 @@ pub async fn history(client: &Client, namespace: &str, project: &str) -> CliResu
 /// The releases of the project that has an object; `None` also if the server cannot tell.
 pub async fn history_with(client: &Client, namespace: &str, plural: &str, name: &str) -> Option<ReleaseHistory> {
     let has_it = |release: &Release| release.spec.objects.iter().any(|it| it.plural == plural && it.name == name);
-    histories(client, namespace).await.ok()?.into_values().find(|history| history.newest().is_some_and(has_it))
+    let listing = histories(client, namespace).await.ok()?.into_values().filter(|it| it.newest().is_some_and(has_it));
+
+    // The project from which an object has moved lists it until its next release.
+    listing.max_by_key(|history| history.newest().and_then(|newest| newest.metadata.creation_timestamp))
 }
 
 /// `None` if the user may not read it, or it was deleted.
 pub async fn content(client: &Client, release: &Release) -> CliResult<Option<ReleaseContent>> {
-    let mut parts = Vec::new();
-    for name in &release.spec.content {
-        match client.api::<Secret>(&*release.metadata.namespace).get(name).await? {
-            Err(status) if matches!(status.code(), 403 | 404) => return Ok(None),
-            secret => parts.push(typed(&secret?)?),
+    let api = client.api::<Secret>(&*release.metadata.namespace);
+    let names = Vec::from_iter(BTreeSet::from_iter(&release.spec.content));
+
+    let mut secrets: BTreeMap<&String, Secret> = BTreeMap::new();
+    for batch in names.chunks(CONCURRENT_READS) {
+        let reads: Vec<_> = batch.iter().map(|name| api.get(name)).collect();
+        let answers = futures::future::try_join_all(reads).await?;
+        for (name, answer) in batch.iter().zip(answers) {
+            if answer.as_ref().is_err_and(|status| matches!(status.code(), 403 | 404)) {
+                return Ok(None);
+            }
+            secrets.insert(name, typed(&answer?)?);
         }
     }
+
+    let parts = release.spec.content.iter().map(|name| secrets[name].clone()).collect();
     ReleaseContent::from_secrets(parts)
         .context(format_args!("the content of release {}", release.spec.number))
         .map(Some)
@@ -102,29 +112,36 @@ pub fn avoid_withdrawn(history: &ReleaseHistory, pushed: &mut BTreeMap<String, S
     avoided
 }
 
-/// The project of an apply set `NAMESPACE:NAME`. A path that is no name as it is gets a hash, so that two stay apart.
-pub fn project_of_set(set: &str) -> String {
-    let name = set.split_once(':').map_or(set, |(_, name)| name).trim_end_matches("/**");
-    let joined = name.replacen('/', "-", 1);
-    if names::dns_label(&joined).is_ok() {
-        return joined;
-    }
-    let last = name.rsplit('/').next().unwrap_or_default().to_ascii_lowercase();
-    let letters: String = last.chars().filter(char::is_ascii_alphanumeric).take(NAME_LETTERS_MAX).collect();
-    format!("{letters}-{}", hex(&Sha256::digest(name)[..3])).trim_start_matches('-').to_owned()
-}
-
 /// The commit that a directory is at, with `-dirty` if tracked files differ from it; empty outside a Git repository.
 pub fn commit(directory: &Path) -> String {
-    let git = |words: &[&str]| {
-        let mut command = Command::new("git");
-        command.args(["--no-optional-locks", "-c", "core.fsmonitor=false", "-C"]).arg(directory).args(words);
-        let output = command.stdin(Stdio::null()).output().ok().filter(|output| output.status.success())?;
-        Some(String::from_utf8_lossy(&output.stdout).trim().to_owned())
-    };
-    let Some(commit) = git(&["rev-parse", "HEAD"]) else { return String::new() };
-    let is_clean = git(&["status", "--porcelain", "--untracked-files=no"]).is_some_and(|changes| changes.is_empty());
+    let Some(commit) = git(directory, &["rev-parse", "HEAD"]) else { return String::new() };
+    let is_clean =
+        git(directory, &["status", "--porcelain", "--untracked-files=no"]).is_some_and(|changes| changes.is_empty());
     if is_clean { commit } else { format!("{commit}-dirty") }
+}
+
+/// Returns whether the repository at `directory` has the commit of a release. Returns `None` if Git cannot tell.
+pub fn has_commit(directory: &Path, commit: &str) -> Option<bool> {
+    let commit = commit.trim_end_matches("-dirty");
+    if !commit.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        return None;
+    }
+    if git(directory, &["cat-file", "-e", commit]).is_some() {
+        return Some(true);
+    }
+
+    let is_complete = git(directory, &["rev-parse", "--is-shallow-repository"])? == "false";
+    is_complete.then_some(false)
+}
+
+/// Returns the output of a Git command that succeeds.
+fn git(directory: &Path, words: &[&str]) -> Option<String> {
+    let mut command = Command::new("git");
+    command.args(["--no-optional-locks", "-c", "core.fsmonitor=false", "-C"]).arg(directory).args(words);
+    command.env("GIT_NO_LAZY_FETCH", "1").stdin(Stdio::null());
+
+    let output = command.output().ok().filter(|output| output.status.success())?;
+    Some(String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
 
 /// Makes an attempt again for as long as another release is in its way.
@@ -150,14 +167,6 @@ mod tests {
     use copepod_api::{Timestamp, releases::ReleasedObject};
 
     use super::*;
-
-    #[test]
-    fn each_apply_set_has_a_project_of_its_own() {
-        assert_eq!(["a:shop", "a:shop/k8s/**"].map(project_of_set), ["shop", "shop-k8s"]);
-        let projects = ["a:/srv/one/app", "a:/srv/two/app", "a:Café", "a:/"].map(project_of_set);
-        assert!(projects.iter().all(|project| names::dns_label(project).is_ok()), "{projects:?}");
-        assert!(projects[0].starts_with("app-") && projects[0] != projects[1]);
-    }
 
     #[test]
     fn a_service_that_only_stayed_does_not_choose_the_image() {

@@ -1,5 +1,6 @@
 //! What a server says of its transactions and releases.
 
+use copepod_api::ClusterLevel;
 use serde::Deserialize;
 
 use crate::{
@@ -13,6 +14,8 @@ pub const APPLY_PATH: &str = "/copepod/v1/apply";
 #[serde(rename_all = "camelCase")]
 pub struct ServerLimits {
     pub bytes_max: usize,
+    /// The size of a transaction that is a release, if the server has a separate limit for that.
+    pub release_bytes_max: Option<usize>,
     pub objects_max: usize,
     /// Whether the leader pins pushed images and knows automatic rollback.
     #[serde(default)]
@@ -25,6 +28,9 @@ pub struct ServerLimits {
     /// Whether the leader has a drain controller.
     #[serde(default)]
     pub drains_nodes: bool,
+    /// Servers up to 0.3.0 do not report their level, and count as level 1.
+    #[serde(default)]
+    pub level: ClusterLevel,
 }
 
 impl ServerLimits {

@@ -50,6 +50,7 @@ impl ApplyOptions {
     pub async fn read(&self, sources: &ManifestSources, namespace: &str) -> CliResult<ManifestInput> {
         let mut input = ManifestInput::read(sources).await?;
         input.set = sources.apply_set(self.set.as_deref(), self.prune, namespace);
+        input.is_set_named = self.set.is_some();
         input.prunes = self.prune;
         Ok(input)
     }
@@ -74,12 +75,13 @@ pub struct Transactions<'a> {
     limits: ServerLimits,
     source: String,
     set: Option<String>,
-    /// The project that replaces that of `set`, because it owns the objects.
-    continued: Option<ContinuedProject>,
+    may_prune: bool,
     /// Deletions that go with the last manifests.
     deletions: Vec<Value>,
     /// Given up if the server cannot record it.
     release: RefCell<Option<ReleaseOrder>>,
+    /// Whether that is an error instead, because only a release can carry out `--pull`.
+    requires_release: bool,
 }
 
 /// What an apply has begun.
@@ -119,14 +121,6 @@ impl<'a> Transactions<'a> {
         let Some(limits) = ServerLimits::of(client).await? else { return Ok(None) };
         let source = options.set.clone().unwrap_or_else(|| sources.name());
 
-        let continued = match &set {
-            Some(derived) if options.set.is_none() => ContinuedProject::find(client, manifests, derived).await?,
-            _ => None,
-        };
-        if let Some(project) = &continued {
-            project.announce(options.prune);
-        }
-
         Ok(Some(Transactions {
             client,
             manifests,
@@ -134,9 +128,10 @@ impl<'a> Transactions<'a> {
             limits,
             source,
             set,
-            continued,
+            may_prune: true,
             deletions: Vec::new(),
             release: RefCell::default(),
+            requires_release: false,
         }))
     }
 
@@ -145,9 +140,14 @@ impl<'a> Transactions<'a> {
         self.limits.guards_releases
     }
 
-    /// A project that was only recognised by its objects is never pruned: these manifests may be a part of it.
     fn prunes(&self) -> bool {
-        self.options.prune && self.continued.is_none()
+        self.options.prune && self.may_prune
+    }
+
+    /// Applies the manifests to this project instead of the one of their path.
+    pub fn continuing(self, project: Option<&ContinuedProject>) -> Transactions<'a> {
+        let Some(project) = project else { return self };
+        Transactions { set: Some(project.set.clone()), may_prune: project.may_prune, ..self }
     }
 
     /// Also deletes these live objects.
@@ -163,16 +163,13 @@ impl<'a> Transactions<'a> {
     }
 
     pub fn releasing(self, release: Option<ReleaseOrder>) -> Transactions<'a> {
-        let release = match (release, &self.continued) {
-            (Some(ReleaseOrder { commit, .. }), Some(project)) => {
-                project.release.clone().map(|order| ReleaseOrder { commit, ..order })
-            }
-            (release, _) => release,
-        };
-
         let note = release.as_ref().map(|order| &order.note).filter(|note| !note.is_empty());
         let source = note.map_or(self.source.clone(), |note| format!("(env {note})"));
         Transactions { release: release.into(), source, ..self }
+    }
+
+    pub fn requiring_release(self, requires_release: bool) -> Transactions<'a> {
+        Transactions { requires_release, ..self }
     }
 
     /// Sends all manifests as one transaction, and returns the answer.
@@ -281,43 +278,59 @@ impl<'a> Transactions<'a> {
         self.manifests[..part.start].iter().take_while(|it| it.is_referred_to()).filter(is_needed).collect()
     }
 
-    /// What is too large with its release, or refused for its record, is sent with less of that.
+    /// Sends a transaction. If the server cannot record all of its release, a warning says what will not work. That is
+    /// no error, because these manifests could be applied before there were releases.
     async fn send(&self, sent: &[&ObjectManifest], part: &Range<usize>, dry_run: bool) -> CliResult<ObjectResult> {
+        let mut loss = None;
         loop {
             let answer = self.send_once(sent, part, dry_run).await?;
+            let refusal = answer.as_ref().err().filter(|it| [TXN_TOO_LARGE, NOT_RECORDED].contains(&it.reason()));
+
             let mut release = self.release.borrow_mut();
-            match (&answer, &mut *release) {
-                (Err(status), Some(order)) if status.reason() == TXN_TOO_LARGE && !order.source.is_null() => {
-                    eprintln!(
-                        "warning: the project's files are too large to keep for `copepod env set`; move large files \
-                         into an image"
-                    );
-                    order.source = Value::Null;
+            let (Some(refusal), Some(order)) = (refusal, release.as_mut()) else {
+                if let Some(loss) = loss {
+                    eprintln!("warning: {loss}");
                 }
-                (Err(status), Some(_)) if [TXN_TOO_LARGE, NOT_RECORDED].contains(&status.reason()) => {
-                    eprintln!(
-                        "warning: this is applied without a release, so it cannot be rolled back: {}",
-                        status.message()
-                    );
-                    *release = None;
-                }
-                _ => return Ok(answer),
+                return Ok(answer);
+            };
+
+            let why = refusal.message();
+            if refusal.reason() == TXN_TOO_LARGE && !order.source.is_null() {
+                loss = Some(format!(
+                    "the release does not keep the project's files, so `copepod env set` takes effect only with the \
+                     next apply: {why}; move large \
+                     files into an image"
+                ));
+                order.source = Value::Null;
+            } else if self.requires_release {
+                return Err(CliError::new(format!("--pull needs a release, which cannot be recorded: {why}")));
+            } else {
+                loss = Some(format!(
+                    "this is applied without a release, so it cannot be rolled back, pins no images from registries, and \
+                     may leave pods with old configuration: {why}"
+                ));
+                *release = None;
             }
         }
     }
 
     async fn send_once(&self, sent: &[&ObjectManifest], part: &Range<usize>, dry_run: bool) -> CliResult<ObjectResult> {
-        let too_large =
-            || Ok(Err(Status::new(413, TXN_TOO_LARGE, "the manifests exceed the size limit of a transaction")));
-        if sent.len() > self.limits.objects_max
-            || sent.iter().map(|it| it.json.len()).sum::<usize>() > self.limits.bytes_max
-        {
+        let objects_max = self.limits.objects_max;
+        let release_bytes_max = self.limits.release_bytes_max.filter(|_| self.release.borrow().is_some());
+        let bytes_max = release_bytes_max.unwrap_or(self.limits.bytes_max);
+        let too_large = || {
+            let why = format!("a transaction is limited to {objects_max} objects and {} MiB", bytes_max >> 20);
+            Ok(Err(Status::new(413, TXN_TOO_LARGE, why)))
+        };
+
+        if sent.len() > objects_max || sent.iter().map(|it| it.json.len()).sum::<usize>() > bytes_max {
             return too_large();
         }
         let body = self.body(sent, part, dry_run);
-        if body.len() > self.limits.bytes_max {
+        if body.len() > bytes_max {
             return too_large();
         }
+
         let (doing, n_all) = (if dry_run { "checking" } else { "applying" }, self.manifests.len());
         let doing = || format!("{doing} objects {} to {} of {n_all}", n_all.min(part.start + 1), part.end);
         with_progress(doing, self.client.send(Method::POST, APPLY_PATH, "application/json", body.into())).await
@@ -326,7 +339,7 @@ impl<'a> Transactions<'a> {
     fn body(&self, sent: &[&ObjectManifest], part: &Range<usize>, dry_run: bool) -> String {
         let mut fields = json!({
             "manager": MANAGER, "force": self.options.force, "dryRun": dry_run, "purpose": {"apply": self.source},
-            "set": self.continued.as_ref().map(|project| &project.set).or(self.set.as_ref()),
+            "set": self.set,
         });
         if self.prunes() && (part.is_empty() || part.len() == self.manifests.len()) {
             let keep: Vec<Value> = self.manifests[..part.start].iter().map(ObjectManifest::place).collect();
@@ -423,13 +436,17 @@ pub fn results(mut answer: Value) -> Vec<Value> {
     if let Value::Array(results) = json::take(&mut answer, "results") { results } else { Vec::new() }
 }
 
-/// The server's warnings, each once, and what it does not prune.
+/// The server's warnings, each once, what it restarts, and what it does not prune.
 pub fn print_warnings(results: &[Value], kinds: &[&'static Kind]) {
     let mut seen = BTreeSet::new();
     for result in results {
         let warnings = result["warnings"].as_array().into_iter().flatten().filter_map(Value::as_str);
         for warning in warnings.filter(|warning| seen.insert(*warning)) {
             eprintln!("warning: {warning}");
+        }
+        let causes: Vec<&str> = list(&result["restartsFor"]).iter().map(text).collect();
+        if !causes.is_empty() {
+            eprintln!("the change of {} restarts {}", causes.join(", "), label_of(result, kinds));
         }
         if result["change"] == "kept" {
             let scope = result["namespace"].as_str().filter(|it| !it.is_empty()).map(|it| format!(" -n {it}"));

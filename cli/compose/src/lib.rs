@@ -18,9 +18,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use copepod_api::ClusterLevel;
 use serde_json::Value;
 
-pub use convert::configuration_hash::pending_salt;
+pub use convert::configuration_hash::{pending_salt, salt_of, secret_names};
 pub use convert::service_variables::{
     ResolvedSetting, ServiceVariables, SettingPlace, VariablesByService, env_file_key, service_variables,
 };
@@ -99,6 +100,8 @@ pub struct ComposeProject<'a> {
     pub image_volumes: DeclaredVolumePaths,
     /// Random text for Secrets that have no salt yet. Without it, the hash of a pod's configuration is not salted.
     pub salt: Option<&'a str>,
+    /// The level of the cluster, which says what its nodes understand.
+    pub level: ClusterLevel,
 }
 
 /// By image: the paths of its `VOLUME`s, parents first, or why they are unknown.

@@ -185,6 +185,7 @@ impl Loader<'_> {
             setting.value = YamlValue::Text(result.text.into());
             setting.is_interpolated = !result.substitutions.is_empty();
             setting.substitutions = result.substitutions;
+            setting.optional = result.optional;
         }
         setting.children_mut().into_iter().flatten().try_for_each(|child| self.interpolate(child))
     }

@@ -45,6 +45,8 @@ pub struct YamlNode {
     pub substitutions: Vec<VariableSubstitution>,
     /// Every variable that its text refers to, with the value that it had.
     pub references: BTreeMap<String, Option<String>>,
+    /// The references that have a default.
+    pub optional: Vec<String>,
     /// A scalar by itself, without quotes, tag or variables.
     pub is_plain: bool,
     pub is_read: Cell<bool>,
@@ -99,6 +101,7 @@ impl YamlNode {
             file: self.file.clone(),
             substitutions: Vec::new(),
             references: self.references.clone(),
+            optional: self.optional.clone(),
             is_plain: false,
             is_read: Cell::new(false),
             ..*self

@@ -195,6 +195,7 @@ async fn answer(front: &Arc<ApiFrontend>, request: Request, counted: &mut Reques
             };
             Box::pin(transactions::answer(front, request, user, endpoint)).await
         }
+        ApiRoute::ImageDigests => Box::pin(answer_image_digests(front, request, &user, &view, counted)).await,
         ApiRoute::ImageVolumes => Box::pin(answer_image_volumes(front, request, &user, &view, counted)).await,
         ApiRoute::Audit => Box::pin(answer_audit(front, request, &user, &authorizer, counted)).await,
         ApiRoute::Upgrade => Box::pin(answer_upgrade(front, request, &user, &authorizer, counted)).await,
@@ -228,6 +229,23 @@ async fn answer_past(
     let access = authorization::access_request(info, verb, query);
     let seat = admit(front, &front.store.view(), authorizer, user, &access, counted).await?;
     Ok(seat.release_after(past_objects::answer(front, request, user, (moment, info), query).await?))
+}
+
+async fn answer_image_digests(
+    front: &ApiFrontend,
+    request: Request,
+    user: &User,
+    view: &View,
+    counted: &mut RequestAccounting,
+) -> StatusResult<Response> {
+    if request.method() != Method::POST {
+        return Err(Status::method_not_allowed("only POST is supported here"));
+    }
+
+    let seat =
+        front.fairness.seat(view, user, &AccessRequest::Path { verb: "post", path: request.uri().path() }).await?;
+    counted.class = Some(seat.class());
+    crate::nodes::image_digests::answer(front, request, user).await
 }
 
 async fn answer_image_volumes(

@@ -3,6 +3,8 @@
 
 pub(crate) mod image_chunks;
 pub(crate) mod image_content;
+pub(crate) mod image_digests;
+mod image_offers;
 pub(crate) mod image_volumes;
 pub(crate) mod logs;
 pub(crate) mod proxy;

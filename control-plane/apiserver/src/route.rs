@@ -56,6 +56,7 @@ pub enum ApiRoute {
     Upgrade,
     Login,
     Audit,
+    ImageDigests,
     ImageVolumes,
     /// An object or a collection at a past moment.
     Past(String, RequestInfo),
@@ -118,6 +119,7 @@ fn own_route(catalog: &Catalog, path: &[&str]) -> StatusResult<ApiRoute> {
         ["history"] => return Ok(ApiRoute::Transactions(TxnEndpoint::History)),
         ["diff"] => return Ok(ApiRoute::Transactions(TxnEndpoint::Diff)),
         ["manifests"] => return Ok(ApiRoute::Transactions(TxnEndpoint::Manifests)),
+        ["image-digests"] => return Ok(ApiRoute::ImageDigests),
         ["image-volumes"] => return Ok(ApiRoute::ImageVolumes),
         ["usage"] => return Ok(ApiRoute::Transactions(TxnEndpoint::Usage)),
         ["audit"] => return Ok(ApiRoute::Audit),

@@ -53,6 +53,10 @@ use crate::{
 /// The size of a transaction as it is sent. It becomes one entry of the log, which heartbeats wait behind.
 const TXN_BYTES_MAX: usize = 8 << 20;
 
+/// The same for a release. It has room for the largest mount of a Compose project, which is sent twice in base64: in
+/// the manifests and in the source.
+const RELEASE_BYTES_MAX: usize = 24 << 20;
+
 /// What a route beside the Kubernetes API is for.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum TxnEndpoint {
@@ -112,7 +116,7 @@ async fn apply(front: &ApiFrontend, request: HttpRequest, user: User) -> StatusR
     let mut parsed = None;
     if method == Method::POST && notes.is_recorded() {
         let (notes, bytes, view) = (notes.clone(), bytes.clone(), front.store.view());
-        let read = move || parse::<ClientTxn>(&bytes).inspect(|txn| txn.note_named_objects(&notes, &view));
+        let read = move || parse_transaction(&bytes).inspect(|txn| txn.note_named_objects(&notes, &view));
         // The leader judges: it may be of a later version.
         parsed = blocking(read).await.ok();
     }
@@ -129,7 +133,7 @@ async fn apply(front: &ApiFrontend, request: HttpRequest, user: User) -> StatusR
     let authorizer = front.access.at(&view);
     let judge = authorizer.clone();
     let prepare = move || {
-        let txn = parsed.map_or_else(|| parse::<ClientTxn>(&bytes), Ok)?;
+        let txn = parsed.map_or_else(|| parse_transaction(&bytes), Ok)?;
         let all = txn.authorized_requests(&user, judge.view(), &judge)?;
         if all.release.is_none() && !all.is_dry_run {
             copepod_releases::check_not_migrating(judge.view(), &all.requests, Timestamp::now())?;
@@ -156,7 +160,7 @@ fn warn_of_foreign_writes(results: &mut [Value], foreign: Vec<(usize, ForeignWri
     for (index, write) in foreign {
         let Some(result) = results.get_mut(index) else { continue };
         let warning = match write {
-            ForeignWrite::Moved(warning) => warning,
+            ForeignWrite::Reported(warning) => warning,
             ForeignWrite::Edited(warning) if result["change"] != "unchanged" => warning,
             _ => continue,
         };
@@ -170,6 +174,9 @@ fn warn_of_foreign_writes(results: &mut [Value], foreign: Vec<(usize, ForeignWri
 fn limits(view: &View) -> Value {
     json!({
         "bytesMax": TXN_BYTES_MAX, "objectsMax": REQUESTS_MAX, "guardsReleases": true, "drainsNodes": true,
+        // A follower of 0.3.0 would not forward a larger request.
+        "releaseBytesMax": if view.level() >= ClusterLevel::FOUR { RELEASE_BYTES_MAX } else { TXN_BYTES_MAX },
+        "level": view.level(),
         "keepsReleases": view.level() >= ClusterLevel::THREE,
         "requiresSecretVariables": view.founding_level() >= Some(ClusterLevel::THREE),
     })
@@ -225,13 +232,24 @@ fn stated_length(headers: &HeaderMap) -> Option<usize> {
     headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
 }
 
-async fn read_large(body: Body, length: usize) -> StatusResult<Bytes> {
-    if length > TXN_BYTES_MAX {
-        let why = format!(
-            "the transaction is {length} bytes, which exceeds the limit of {TXN_BYTES_MAX}; send fewer objects"
-        );
+fn check_length(length: usize, limit: usize) -> StatusResult<()> {
+    if length > limit {
+        let why = format!("the transaction is {length} bytes, which exceeds the limit of {limit}; send fewer objects");
         return Err(Status::new(413, TXN_TOO_LARGE, why));
     }
+    Ok(())
+}
+
+fn parse_transaction(bytes: &[u8]) -> StatusResult<ClientTxn> {
+    let txn: ClientTxn = parse_at_most(bytes, RELEASE_BYTES_MAX)?;
+    if txn.release.is_none() {
+        check_length(bytes.len(), TXN_BYTES_MAX)?;
+    }
+    Ok(txn)
+}
+
+async fn read_large(body: Body, length: usize) -> StatusResult<Bytes> {
+    check_length(length, RELEASE_BYTES_MAX)?;
     match timeout(LARGE_WAIT_MAX, axum::body::to_bytes(body, length)).await {
         Ok(read) => read.map_err(|error| Status::bad_request(format!("failed to read the request body: {error}"))),
         Err(_) => Err(Status::new(

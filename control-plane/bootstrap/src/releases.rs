@@ -16,7 +16,7 @@ pub(super) fn definition(name: &str) -> Value {
                 "name": "v1", "served": true, "storage": true,
                 "schema": {"openAPIV3Schema": {
                     "type": "object", "required": ["spec", "status"], "properties": {"spec": spec(), "status": status()},
-                    "description": "Release is one apply of a Compose project or an apply set. Only servers write it.",
+                    "description": "Release is one apply of a project. Only servers write it.",
                 }},
                 "additionalPrinterColumns": [
                     column("Status", "string", ".status.phase", "How far it is, or how it ended"),
@@ -61,15 +61,17 @@ fn spec() -> Value {
         "migration": field("boolean", "Whether later steps wait until this Job is complete."),
         "step": field("integer", "When it is applied. Absent if this release leaves it as it is."),
         "predates": field("boolean", "Whether it existed before any release had it, so that no rollback deletes it."),
+        "reconfigured": field("boolean", "Whether this release changes configuration that the workload restarts for."),
     }});
     json!({"type": "object", "properties": {
-        "project": text("The Compose project or the apply set."),
+        "project": text("The name of the project."),
         "number": field("integer", "Counts the releases of the project."),
         "cause": text("Apply, Variables, Rollback, AutomaticRollback, or Adopted for what ran without a release."),
         "restores": field("integer", "For a rollback: the release that first had these manifests."),
         "user": text("Who made it. Its objects are written with this user's permissions."),
         "commit": text("The Git commit of the files, with -dirty if they differed from it."),
         "note": text("Which variables it sets or unsets."),
+        "partial": field("boolean", "Whether it applies only some files of the project."),
         "objects": {"type": "array", "items": object, "description": "The objects that belong to it."},
         "withdrawnImages": texts("Pushed images that were rolled back from. An apply without a build avoids them."),
         "content": texts("The Secrets that hold its manifests and variables."),
@@ -87,8 +89,8 @@ fn status() -> Value {
         "failure": {"type": "object", "description": "Where to look for the cause.", "properties": {
             "object": text("The workload."), "pod": text("Its pod."), "container": text("The container that failed."),
         }},
-        "templates": texts_by_name("By workload: a hash of the pod template that the rollout left."),
-        "changed": texts("The workloads that were changed or deleted since, without a release."),
+        "templates": texts_by_name("By object: a fingerprint of the state that the rollout left."),
+        "changed": texts("The objects that were changed or deleted since, without a release."),
         "digests": texts_by_name("By image from a registry: the digest that its pods ran when it succeeded."),
     }})
 }

@@ -79,7 +79,7 @@ const APPLY = "/copepod/v1/apply";
 const isRecord = ({ plural, name }) => plural === "releases" || (plural === "secrets" && name.startsWith("copepod."));
 
 // The lines for the answer to a dry run.
-function resultLines({ results = [], release, warnings = [] }) {
+function resultLines({ results = [], release, warnings = [], variables = [] }) {
   const shown = results.filter((result) => !release || (result.change !== "unchanged" && !isRecord(result)));
   const changes = shown.flatMap((result) => {
     const name = `${labelOf(result)}${result.namespace ? ` in ${result.namespace}` : ""}`;
@@ -87,7 +87,7 @@ function resultLines({ results = [], release, warnings = [] }) {
     return [h("b", line), ...fieldLines(result.fields), ...(result.warnings ?? []).map(warningLine)];
   });
   const summary = release && (release.isNew ? `this would be release ${release.number}` : `release ${release.number} would stay as it is`);
-  return [summary, ...warnings.map(warningLine), ...changes].filter(Boolean);
+  return [summary, ...warnings.map(warningLine), ...variables, ...changes].filter(Boolean);
 }
 
 const warningLine = (warning) => h("span.warning", `warning: ${warning}`);

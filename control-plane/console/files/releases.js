@@ -23,8 +23,19 @@ export function releasesOf({ name, workloads }, all) {
 
 const liveOf = (releases) => releases.find((release) => release.status?.rolledOutAt && !isUndone(release));
 
-// Those that are offered as a way back.
-export const targetsOf = (releases) => releases.filter((own) => own !== liveOf(releases) && own.status?.phase === "Succeeded");
+// Returns whether a rollback to the live release has an effect: it reverts edits, cancels a migration or ends an alert.
+function needsRepair(releases) {
+  const live = liveOf(releases);
+  if (!live) return false;
+  if (live.status.phase === "Succeeded" && live.status.changed?.length > 0) return true;
+
+  const isUnwanted = ({ status }) => ["Migrating", "Failed", "RolledBack"].includes(status?.phase);
+  const last = releases.find((own) => isUnwanted(own) || own.spec.cause !== "AutomaticRollback");
+  return Boolean(last) && last !== live && isUnwanted(last) && !isUndone(last);
+}
+
+// Returns the releases that a rollback can return to.
+export const targetsOf = (releases) => releases.filter((own) => (own === liveOf(releases) ? needsRepair(releases) : own.status?.phase === "Succeeded"));
 
 function describe({ spec }) {
   const back = `to ${spec.restores}`;
@@ -34,10 +45,10 @@ function describe({ spec }) {
 
 const shortCommit = (commit = "") => commit.replace(/^([0-9a-f]{7})[0-9a-f]+/, "$1");
 
-// Without `chosen`, it begins with the last good release before the live one.
+// Without `chosen`, it selects the same release as `copepod rollback`.
 export function rollBack(releases, chosen = null) {
   const [targets, live] = [targetsOf(releases), liveOf(releases)];
-  const first = chosen ?? targets.find((own) => live && origin(own) < origin(live)) ?? targets[0];
+  const first = chosen ?? targets.find((own) => own === live || (live && origin(own) < origin(live))) ?? targets[0];
   const label = (own) => [own.spec.number, moment(own.metadata.creationTimestamp, false), shortCommit(own.spec.commit), describe(own)].filter(Boolean).join(" · ");
   const choice = h("select", { name: "release" }, ...targets.map((own) => h("option", { value: own.spec.number, selected: own.spec.number === first.spec.number }, label(own))));
   const { project } = first.spec;

@@ -5,3 +5,4 @@ pub mod crd_finalizer;
 pub mod event_ttl;
 pub mod garbage_collector;
 pub mod namespace;
+pub mod release_parts;

@@ -90,6 +90,7 @@ const NO_REFUSAL_REPORT: fn(&View, &Key, &Status, Timestamp) -> Plan = |view, ke
 
 pub const ALL: &[Controller] = &[
     nodes::image_pins::CONTROLLER,
+    nodes::pulled_images::CONTROLLER,
     workloads::deployment::CONTROLLER,
     workloads::replicaset::CONTROLLER,
     workloads::replicationcontroller::CONTROLLER,
@@ -123,6 +124,7 @@ pub const ALL: &[Controller] = &[
     nodes::image_keepers::CONTROLLER,
     cleanup::garbage_collector::CONTROLLER,
     cleanup::namespace::CONTROLLER,
+    cleanup::release_parts::CONTROLLER,
     policy::disruption::CONTROLLER,
     cleanup::event_ttl::CONTROLLER,
     cleanup::crd_finalizer::CONTROLLER,

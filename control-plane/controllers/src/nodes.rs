@@ -5,5 +5,6 @@ pub mod image_keepers;
 pub mod image_pins;
 pub mod node_lifecycle;
 pub mod podgc;
+pub mod pulled_images;
 pub(crate) mod tolerations;
 pub mod well_known;

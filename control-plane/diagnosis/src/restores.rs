@@ -50,7 +50,8 @@ pub fn promotable_standby(view: &View, claim: &Object) -> Option<Timestamp> {
 
 /// Adds the restore to what was found about a PushedImage that no node serves.
 pub fn advise_on_image(inquiry: &mut Inquiry<'_>, image: &Object) {
-    if PushedImage::of(image).status.copies > 0 {
+    let stored = PushedImage::of(image);
+    if stored.status.copies > 0 || stored.is_pulled() {
         return;
     }
     let (namespace, name) = (image.key.namespace(), image.key.name());

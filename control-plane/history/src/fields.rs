@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use copepod_api::projects::APPLIED_BY;
 pub use copepod_api::releases::APPLY_SET;
 use serde_json::{Map, Value};
 
@@ -34,7 +35,7 @@ pub(crate) fn desired_state(object: Value) -> Value {
     if let Some(Value::Object(metadata)) = fields.get_mut("metadata") {
         metadata.retain(|name, _| DESIRED_METADATA.contains(&name.as_str()));
     }
-    ROLLOUT_ANNOTATIONS.into_iter().fold(Value::Object(fields), without_annotation)
+    ROLLOUT_ANNOTATIONS.into_iter().chain([APPLIED_BY]).fold(Value::Object(fields), without_annotation)
 }
 
 fn without_annotation(mut object: Value, name: &str) -> Value {

@@ -13,6 +13,7 @@ mod disabled_fields;
 mod gateway_settings;
 mod generated_objects;
 pub(crate) mod image_pins;
+mod late_pins;
 mod limit_ranger;
 mod mirror_pods;
 mod network_limits;
@@ -83,6 +84,7 @@ const PLUGINS: &[(&str, AdmissionPlugin)] = named![
     default_toleration_seconds,
     default_class,
     image_pins,
+    late_pins,
     rollout_annotations,
     served_routes,
     gateway_settings,

@@ -47,6 +47,7 @@ mod new_defaults;
 mod new_namespaces;
 mod node_restriction;
 mod origin;
+mod overridden_variables;
 pub(crate) mod own_managers;
 mod patch;
 mod scale;
@@ -120,6 +121,7 @@ pub fn transact_with_answers(
 ) -> Result<PreparedTxn, TransactError> {
     let mut txn = WriteTxn::fork(view, env, answers);
     txn.is_final = !dynamic_admission::may_run_again(view, requests);
+    txn.deleted_autoscalers = autoscaled::deleted_by(requests);
     let decided = execute_all(&mut txn, view, requests);
     let mut txn = txn.without_pending_calls()?;
     let (is_dry, replies) = match decided {

@@ -23,6 +23,8 @@ pub(crate) struct WriteTxn<'e> {
     pub warnings: Vec<String>,
     /// What was given to the Service that is being admitted, and that the view does not show yet.
     pub allocated: BTreeSet<ServiceAllocation>,
+    /// The HorizontalPodAutoscalers that these requests delete. The view shows each until its request runs.
+    pub deleted_autoscalers: BTreeSet<Key>,
     pub allowance: Allowance,
     /// The size of the objects that were created so far.
     pub created_bytes: usize,
@@ -49,6 +51,7 @@ impl<'e> WriteTxn<'e> {
             now: *answers.since.get_or_insert(env.now),
             warnings: Vec::new(),
             allocated: BTreeSet::new(),
+            deleted_autoscalers: BTreeSet::new(),
             allowance: Allowance::of(answers.steps.lane),
             created_bytes: 0,
             is_final: false,
@@ -85,6 +88,12 @@ impl<'e> WriteTxn<'e> {
 
     pub fn get(&self, resource: &Resource, namespace: &str, name: &str) -> Option<&Arc<Object>> {
         self.view.object(&Key::new(resource.clone(), namespace, name))
+    }
+
+    /// Returns an object as it was before this transaction changed or deleted it.
+    pub fn replaced(&self, key: &Key) -> Option<&Arc<Object>> {
+        let first = self.events.iter().find(|event| event.object.key == *key)?;
+        first.previous.as_ref()
     }
 
     /// Removes an object and returns it as it was, with the revision of its deletion.

@@ -2,11 +2,13 @@
 
 use copepod_api::{
     Timestamp, group_version,
-    json::text_at,
+    json::{self, at, text_at},
+    projects::OWNER_ANNOTATIONS,
     releases::{ReleaseCause, ReleaseSpec, ReleaseStatus, ReleasedObject, content::ReleaseContent},
     resource::JOBS,
 };
 use copepod_store::View;
+use serde_json::Value;
 
 use crate::{ReleaseDraft, draft::member, drift, images, observed, snapshot, writes::target};
 
@@ -25,7 +27,7 @@ pub fn adopt(
         }
 
         let step = (key.resource != JOBS).then_some(0);
-        let manifest = snapshot::take(object, next);
+        let manifest = with_owner_of(snapshot::take(object, next), next);
         let target = target(key, &group_version(text_at(&manifest, "apiVersion")).version);
         let (released, manifest) = member(&target, manifest);
         members.push(ReleasedObject { step, ..released });
@@ -47,6 +49,7 @@ pub fn adopt(
         since: Some(now),
         rolled_out_at: Some(now),
         templates: drift::templates(view, &draft.namespace, &spec),
+        digests: crate::pins::late_digests(view, &draft.namespace, &spec),
         ..ReleaseStatus::default()
     };
     let ReleaseContent { user, options, .. } = &draft.content;
@@ -55,4 +58,14 @@ pub fn adopt(
         status,
         ReleaseContent { user: user.clone(), options: options.clone(), manifests, ..Default::default() },
     ))
+}
+
+/// Marks a snapshot with the project that adopts it, so that a rollback does not return the object to its previous one.
+fn with_owner_of(mut snapshot: Value, next: &Value) -> Value {
+    for name in OWNER_ANNOTATIONS {
+        if let Some(owner) = at(next, "metadata.annotations").get(name) {
+            json::set_field(&mut snapshot, ["metadata", "annotations", name], owner.clone());
+        }
+    }
+    snapshot
 }

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
-    Key, RequestTarget, Status, StatusResult,
+    Key, Object, RequestTarget, Status, StatusResult,
     json::{self, at},
     releases::{
         Release,
@@ -36,7 +36,7 @@ pub fn record(view: &View, draft: &ReleaseDraft, changed: &BTreeSet<Key>) -> Vec
         let snapshot = snapshot::take(object, next);
         let state = match live.zip(released.get(&key)) {
             Some((live, manifest)) if is_equal(manifest, &snapshot) => PreviousState::Released(live.spec.number),
-            _ => PreviousState::Manifest(snapshot),
+            _ => PreviousState::Manifest(with_managers(snapshot, object)),
         };
         changes.insert(key, state);
     }
@@ -105,6 +105,16 @@ fn compare_manifests(
     let deleted = content.deletions.iter().filter_map(|(target, _)| released.remove_entry(&target.key()));
     changes.extend(deleted.map(|(key, manifest)| (key, Some(manifest))));
     changes
+}
+
+/// Adds an object's field managers to its snapshot. Without them, the edits that a reversal restores would become
+/// fields of the file, and the next apply would overwrite them without a warning.
+fn with_managers(mut snapshot: Value, object: &Object) -> Value {
+    let live = object.to_value();
+    let entries = json::list_at(&live, "metadata.managedFields").iter();
+    let of_spec = entries.filter(|entry| json::text_at(entry, "subresource") != "status");
+    json::set_field(&mut snapshot, ["metadata", "managedFields"], of_spec.cloned().collect());
+    snapshot
 }
 
 fn manifests_by_key(view: &View, release: &Release) -> BTreeMap<Key, Value> {

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
-    Key, Patch, Request, RequestAction, RequestTarget, Status, StatusResult,
+    ClusterLevel, Key, Patch, Request, RequestAction, RequestTarget, Status, StatusResult,
     compose::{PROJECT_LABEL, SERVICE_LABEL},
     releases::{
-        MIGRATION, RELEASE_CONFLICT, Release, ReleaseCause, ReleaseHistory, ReleaseOrder, ReleaseSpec, ReleasedObject,
-        content::ReleaseContent, is_record,
+        MIGRATION, NOT_RECORDED, RELEASE_CONFLICT, Release, ReleaseCause, ReleaseHistory, ReleaseOrder, ReleaseSpec,
+        ReleasedObject, content::ReleaseContent, is_record,
     },
     resource::JOBS,
     validation::names,
@@ -40,7 +40,13 @@ impl ReleaseDraft {
     /// `requests` are the applies and deletions of a client's transaction.
     pub fn of_apply(view: &View, order: ReleaseOrder, requests: Vec<Request>) -> StatusResult<ReleaseDraft> {
         check(&order)?;
-        let ReleaseOrder { namespace, project, commit, note, based_on, images: chosen, source, .. } = order;
+        let partial = order.partial;
+        if partial {
+            let allowed = view.level().require(ClusterLevel::FOUR, "a release of single files");
+            allowed.map_err(|why| Status::new(403, NOT_RECORDED, why))?;
+        }
+
+        let ReleaseOrder { namespace, project, commit, note, based_on, images: chosen, digests, source, .. } = order;
         let history = crate::history(view, &namespace, &project);
         if based_on.is_some_and(|number| number != history.live().map_or(0, |live| live.spec.number)) {
             return Err(Status::new(409, RELEASE_CONFLICT, format!("another release of {project} came in between")));
@@ -68,9 +74,10 @@ impl ReleaseDraft {
             }
         }
         let n_sent = members.len();
+        crate::pins::pin_members(view, &namespace, &history, &digests, &mut members);
         steps::assign(view, &namespace, &mut members)?;
         let cause = if note.is_empty() { ReleaseCause::Apply } else { ReleaseCause::Variables };
-        let spec = ReleaseSpec { project, cause, commit, note, ..ReleaseSpec::default() };
+        let spec = ReleaseSpec { project, cause, commit, note, partial, ..ReleaseSpec::default() };
         let mut draft = ReleaseDraft { n_sent, ..ReleaseDraft::new(namespace, history, spec, content, members) };
         draft.follow_earlier_releases(view);
         match draft.lost_image(view).filter(|lost| chosen.values().any(|manifest| lost.ends_with(manifest))) {
@@ -123,18 +130,9 @@ impl ReleaseDraft {
             key.resource == JOBS && service.is_some_and(|service| skipped.contains(service))
         };
         content.deletions.retain(|(target, _)| !own.contains(&target.key()) && !is_last_run(&target.key()));
-        let deleted: BTreeSet<Key> = content.deletions.iter().map(|(target, _)| target.key()).collect();
 
-        // What stays without being applied again, such as a service of another profile, is part of this release too.
-        let live = history.live().map(|live| members_of(view, live)).unwrap_or_default();
-        let marks = ProjectMarks::new(&spec.project, live.iter().map(|(_, it)| it).chain(&content.manifests));
-        for (object, manifest) in live {
-            let key = object.key(namespace);
-            let is_owned = view.object(&key).is_some() && !marks.is_taken(view, &key);
-            if key.resource != JOBS && !own.contains(&key) && !deleted.contains(&key) && is_owned {
-                spec.objects.push(ReleasedObject { step: None, ..object });
-                content.manifests.push(manifest);
-            }
+        if let Some(live) = history.live() {
+            carry_over(view, live, spec, content);
         }
 
         let is_kept_out =
@@ -185,6 +183,40 @@ impl ReleaseDraft {
             }
         };
         self.spec.objects.iter().filter(|object| object.resource() == JOBS).filter_map(is_run).collect()
+    }
+}
+
+/// Adds what stays without being applied again, such as the objects of the project's other files, or a service of
+/// another profile. So every release describes the complete project.
+fn carry_over(view: &View, live: &Release, spec: &mut ReleaseSpec, content: &mut ReleaseContent) {
+    // Lost content must not keep the next release out.
+    let Ok(released) = crate::content(view, live) else { return };
+    let namespace = &live.metadata.namespace;
+    let marks = ProjectMarks::new(&spec.project, released.manifests.iter().chain(&content.manifests));
+
+    let applied = spec.objects.iter().map(|object| object.key(namespace));
+    let written: BTreeSet<Key> = applied.chain(content.deletions.iter().map(|(target, _)| target.key())).collect();
+
+    for (object, manifest) in live.spec.objects.iter().zip(released.manifests) {
+        let key = object.key(namespace);
+        let stays = if key.resource == JOBS {
+            // A migration that a rollback has skipped must not run with the next apply of the same code.
+            spec.partial && object.step.is_none() && !object.service.is_empty()
+        } else if marks.is_taken(view, &key) {
+            // The project's other files still share it.
+            spec.partial && object.images.is_empty()
+        } else {
+            view.object(&key).is_some()
+        };
+
+        if stays && !written.contains(&key) {
+            spec.objects.push(ReleasedObject { step: None, ..object.clone() });
+            content.manifests.push(manifest);
+        }
+    }
+
+    if spec.partial {
+        content.source = released.source;
     }
 }
 

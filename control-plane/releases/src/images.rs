@@ -1,4 +1,5 @@
 //! The images of a release. Pushed ones are pinned when it begins, so that all its steps run the same code.
+//! `pins` does the same for the others.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +13,7 @@ use copepod_api::{
 use copepod_store::View;
 use serde_json::Value;
 
-const CONTAINER_LISTS: [&str; 2] = ["initContainers", "containers"];
+pub const CONTAINER_LISTS: [&str; 2] = ["initContainers", "containers"];
 
 pub fn has_template(resource: &Resource) -> bool {
     [DEPLOYMENTS, STATEFUL_SETS, DAEMON_SETS, JOBS, CRON_JOBS].contains(resource)

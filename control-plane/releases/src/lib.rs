@@ -10,18 +10,23 @@
 
 mod adoption;
 mod changes;
+mod config_data;
 mod draft;
 pub mod drift;
 mod images;
 mod observed;
 mod ownership;
+pub mod pins;
 pub mod records;
+mod removed_fields;
+mod restarts;
 mod revert;
 mod rollback;
 mod scale;
 mod snapshot;
 mod start;
 mod steps;
+pub mod tags;
 pub mod writes;
 
 use std::collections::BTreeMap;
@@ -36,6 +41,8 @@ use copepod_api::{
 use copepod_store::View;
 pub use draft::ReleaseDraft;
 pub use observed::pods_of_present_template;
+pub use ownership::{has_ended, other_user_among};
+pub use restarts::{ConfigRestart, FollowedConfig, RestartMethod};
 pub use revert::{revert_rollout, revert_steps};
 pub use start::{ReleaseStart, STOPPED_MIGRATION, check_not_migrating};
 

@@ -5,7 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use copepod_api::{
     Key, Request, Status, StatusResult, Timestamp, group_version,
     json::{self, at, text_at},
-    releases::{Release, ReleaseCause, ReleaseHistory, ReleaseSpec, ReleasedObject, content::ReleaseContent},
+    releases::{
+        Release, ReleaseCause, ReleaseHistory, ReleasePhase, ReleaseSpec, ReleasedObject, content::ReleaseContent,
+    },
 };
 use copepod_store::View;
 use serde_json::Value;
@@ -31,7 +33,7 @@ pub fn revert_steps(view: &View, failed: &Release, live: &Release) -> StatusResu
 
     let spec = ReleaseSpec { cause: ReleaseCause::AutomaticRollback, ..failed.spec.clone() };
     let writer = ReleaseWriter { view, namespace: &failed.metadata.namespace, spec: &spec, content: &content };
-    Ok(restored.values().map(|(object, manifest)| writer.apply(object, manifest)).collect())
+    Ok(writer.with_restarts(restored.values().map(|(object, manifest)| writer.apply(object, manifest)).collect()))
 }
 
 /// Starts the automatic rollback of a release that was rolled out. The releases between it and `previous` never had an
@@ -43,6 +45,11 @@ pub fn revert_rollout(
     previous: &Release,
     now: Timestamp,
 ) -> StatusResult<ReleaseStart> {
+    // Going back further would revert what this release never touched, such as the upgrade of a database.
+    if matches!(previous.status.phase, ReleasePhase::Failed | ReleasePhase::RolledBack) {
+        return Err(Status::new(409, "Conflict", format!("release {} before it also failed", previous.spec.number)));
+    }
+
     let namespace = &failed.metadata.namespace;
     let content = crate::content(view, failed)?;
 
@@ -93,13 +100,25 @@ pub fn revert_rollout(
     }
     members.extend(unchanged.into_values());
 
+    // An object that existed before it joined the project is in no earlier release. Its rollout is watched too.
+    let listed: BTreeSet<Key> = members.iter().map(|(object, _)| object.key(namespace)).collect();
+    for (_, (object, manifest)) in restored.iter().filter(|(key, _)| !listed.contains(key)) {
+        members.push((ReleasedObject { predates: true, step: Some(0), ..object.clone() }, manifest.clone()));
+    }
+
+    // Only the writes of this reversal restore the field managers.
+    for metadata in members.iter_mut().filter_map(|(_, manifest)| manifest.get_mut("metadata")) {
+        json::remove(metadata, "managedFields");
+    }
+
     record.user = content.user;
     let cause = ReleaseCause::AutomaticRollback;
-    let draft = ReleaseDraft::restoring(view, history.clone(), previous, cause, record, members, &created)?;
+    let mut draft = ReleaseDraft::restoring(view, history.clone(), previous, cause, record, members, &created)?;
+    draft.spec.partial = failed.spec.partial;
 
     let writer = draft.writer(view);
     let applies = restored.values().map(|(object, manifest)| writer.apply(object, manifest));
-    let writes = applies.chain(writer.deletions()).collect();
+    let writes = writer.with_restarts(applies.chain(writer.deletions()).collect());
     Ok(ReleaseStart { writes, ..draft.start(view, &BTreeSet::from([failed.key()]), now)? })
 }
 

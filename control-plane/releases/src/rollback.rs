@@ -19,7 +19,8 @@ use crate::{
     ReleaseDraft,
     draft::members_of,
     holds_data, images, is_restorable,
-    ownership::ProjectMarks,
+    ownership::{ProjectMarks, other_user_among},
+    pins,
     steps::{self, Member},
     writes,
 };
@@ -60,6 +61,15 @@ impl ReleaseDraft {
             members.push((ReleasedObject { step: is_applied.then_some(0), ..object.clone() }, manifest));
         }
 
+        for (object, manifest) in live.iter().filter(|(object, _)| object.predates) {
+            let key = object.key(namespace);
+            if is_restorable(&key.resource) && target.spec.objects.iter().all(|it| it.key(namespace) != key) {
+                warnings
+                    .push(format!("{} is not rolled back, because release {number} does not have it", label(manifest)));
+            }
+        }
+        pins::restore(view, target, &mut members);
+
         let cause = ReleaseCause::Rollback;
         let mut draft = ReleaseDraft::restoring(view, history.clone(), target, cause, content, members, &added)?;
         draft.warnings.extend(warnings);
@@ -85,7 +95,8 @@ impl ReleaseDraft {
         }
 
         let mut deleted = leftovers(view, namespace, &members, added);
-        let warnings = spare_owners_of_claims(view, &mut deleted);
+        let mut warnings = spare_owners_of_claims(view, &mut deleted);
+        warnings.extend(spare_shared_objects(view, target, &mut deleted));
         let deletions = deleted.iter().map(|it| (writes::target(it.key.clone(), ""), it.meta.uid.clone())).collect();
 
         let content = ReleaseContent { options: options(content.options, target), deletions, ..content };
@@ -170,6 +181,19 @@ fn spare_owners_of_claims(view: &View, deleted: &mut Vec<&Object>) -> Vec<String
     }
 
     deleted.retain(|object| !spared.contains(&object.key));
+    warnings
+}
+
+/// Removes from `deleted` the objects that other projects also apply. Returns a warning for each.
+fn spare_shared_objects(view: &View, target: &Release, deleted: &mut Vec<&Object>) -> Vec<String> {
+    let histories = crate::histories(view, Some(&target.metadata.namespace));
+
+    let mut warnings = Vec::new();
+    deleted.retain(|object| {
+        let Some(other) = other_user_among(view, &histories, &target.spec.project, &object.key) else { return true };
+        warnings.push(format!("{} is not deleted, because the project {other} also has it", label(&object.to_value())));
+        false
+    });
     warnings
 }
 

@@ -21,9 +21,19 @@ const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
 /// Returns the fields that `copepod apply` owns, in the format `FieldsV1`.
 pub fn applied_fields(object: &Value) -> Option<&Value> {
-    let mut entries = list_at(object, "metadata.managedFields").iter();
-    let entry = entries.find(|it| text_at(it, "manager") == CLI_MANAGER && text_at(it, "operation") == "Apply")?;
-    entry.get("fieldsV1")
+    list_at(object, "metadata.managedFields").iter().find(|entry| is_own_apply(entry))?.get("fieldsV1")
+}
+
+/// Returns whether an apply removes a key of a map if its manifest omits it. `path` is in the format `FieldsV1`.
+pub fn is_removed_if_omitted(object: &Value, path: &str, key: &str) -> bool {
+    let field = format!("f:{key}");
+    let entries = list_at(object, "metadata.managedFields").iter();
+    let mut owners = entries.filter(|entry| at(at(entry, "fieldsV1"), path).get(&field).is_some()).peekable();
+    owners.peek().is_some() && owners.all(|it| is_own_apply(it) || text_at(it, "manager") == CLIENT_SIDE_MANAGER)
+}
+
+fn is_own_apply(entry: &Value) -> bool {
+    text_at(entry, "manager") == CLI_MANAGER && text_at(entry, "operation") == "Apply"
 }
 
 /// Takes a snapshot of an object. `next` is the manifest that is about to be applied to it, or null.

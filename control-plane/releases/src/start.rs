@@ -1,10 +1,11 @@
 //! The first transaction of a release: whether one is needed, whether it has to wait, and how far it gets at once.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
     Key, Patch, PodPhase, Request, RequestAction, Status, StatusResult, Timestamp, json,
-    releases::{APPLY_SET, RELEASE_CONFLICT, Release, ReleasePhase, ReleaseStatus, ReleasedObject},
+    projects::OWNER_ANNOTATIONS,
+    releases::{RELEASE_CONFLICT, Release, ReleasePhase, ReleaseStatus, ReleasedObject},
     request::TxnPurpose,
     resource::PODS,
     rollouts::verdict::PodDelay,
@@ -12,7 +13,7 @@ use copepod_api::{
 use copepod_store::View;
 use serde_json::Value;
 
-use crate::{ReleaseDraft, adoption, changes, drift, images, observed, records, writes};
+use crate::{ConfigRestart, ReleaseDraft, adoption, changes, drift, images, observed, records, writes};
 
 /// For so long a release keeps the next one out although none of its migrations runs. After that it may be stuck, and
 /// the next one its cure.
@@ -31,11 +32,16 @@ pub struct ReleaseStart {
     pub is_new: bool,
     /// The objects that the release controller will apply or delete.
     pub deferred: BTreeSet<Key>,
+    /// The workloads that restart for new configuration.
+    pub restarts: BTreeMap<Key, ConfigRestart>,
+    pub warnings: Vec<String>,
 }
 
 impl ReleaseDraft {
     /// `changed` are the objects that the `trial` would change, and the Jobs that run again.
     pub fn start(mut self, view: &View, changed: &BTreeSet<Key>, now: Timestamp) -> StatusResult<ReleaseStart> {
+        // A repeated apply changes no configuration, and so restarts nothing.
+        self.content.changes = Some(Vec::new());
         if let Some(start) = self.as_earlier_release(view, changed) {
             return Ok(start);
         }
@@ -46,14 +52,20 @@ impl ReleaseDraft {
             stops = writes::unfinished_migrations(view, &self.namespace, &migrating.spec);
         }
         self.spec.number = self.history.next_number();
+        let mut recorder = records::Recorder::new(view, &self.namespace, &self.history);
         if !changed.is_empty()
             && self.history.newest().is_none()
             && let Some((spec, status, content)) = adoption::adopt(view, &self, now)
         {
-            records.extend(records::create(view, &self.namespace, spec, &status, &content)?);
+            recorder.add(spec, &status, &content)?;
             self.spec.number += 1;
         }
         self.content.changes = Some(changes::record(view, &self, changed));
+
+        let restarts = self.writer(view).restarts(&self.all_steps(view));
+        for object in &mut self.spec.objects {
+            object.reconfigured = restarts.contains_key(&object.key(&self.namespace));
+        }
 
         let step = self.first_step_to_await(view, changed);
         let writer = self.writer(view);
@@ -71,8 +83,11 @@ impl ReleaseDraft {
         };
         let number = self.spec.number;
         let deferred = self.deferred(step);
-        records.extend(records::create(view, &self.namespace, self.spec, &status, &self.content)?);
-        Ok(ReleaseStart { writes, records, number, is_new: true, deferred })
+
+        recorder.add(self.spec.clone(), &status, &self.content)?;
+        let (created, warnings) = recorder.finish(self.is_rollback())?;
+        records.extend(created);
+        Ok(ReleaseStart { writes, records, number, is_new: true, restarts, warnings, deferred })
     }
 
     pub fn project(&self) -> &str {
@@ -90,6 +105,8 @@ impl ReleaseDraft {
             records: Vec::new(),
             number: release.spec.number,
             is_new: false,
+            restarts: BTreeMap::new(),
+            warnings: Vec::new(),
             deferred: self.deferred(release.status.step),
         };
         if let Some(migrating) = self.history.migrating() {
@@ -173,7 +190,9 @@ fn source_lines(source: &Value) -> Vec<Vec<&str>> {
 fn without_apply_set(manifest: &Value) -> String {
     let mut manifest = manifest.clone();
     let mut annotations = json::take(&mut manifest, "metadata.annotations");
-    json::remove(&mut annotations, APPLY_SET);
+    for name in OWNER_ANNOTATIONS {
+        json::remove(&mut annotations, name);
+    }
     json::set_field(
         &mut manifest,
         ["metadata", "annotations"],

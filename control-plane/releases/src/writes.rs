@@ -1,10 +1,11 @@
 //! The requests for the objects of a release, and whether its user may make them.
 
-use std::{ops::RangeInclusive, sync::Arc};
+use std::{collections::BTreeMap, ops::RangeInclusive, sync::Arc};
 
 use copepod_access::{AccessRequest, RbacIndex, RequestAttributes};
 use copepod_api::{
     DeleteOptions, Key, Object, Patch, Request, RequestAction, RequestTarget, Status, StatusResult,
+    config_copies::RECONFIGURED,
     json::set_field,
     releases::{MIGRATION, ReleaseSpec, ReleasedObject, content::ReleaseContent},
     request::DeletionPropagation,
@@ -14,7 +15,10 @@ use copepod_api::{
 use copepod_store::View;
 use serde_json::{Value, json};
 
-use crate::scale;
+use crate::{
+    restarts::{self, ConfigRestart, RestartMethod},
+    scale,
+};
 
 pub struct ReleaseWriter<'a> {
     pub view: &'a View,
@@ -38,7 +42,24 @@ impl ReleaseWriter<'_> {
         if steps.contains(&self.spec.last_step()) {
             requests.extend(self.deletions());
         }
+        self.with_restarts(requests)
+    }
+
+    /// Adds the patches that restart pods for the configuration that these requests change. The annotation is not an
+    /// applied field, so the next apply leaves it alone.
+    pub fn with_restarts(&self, mut requests: Vec<Request>) -> Vec<Request> {
+        let annotations = json!({RECONFIGURED: self.view.revision().to_string()});
+        for (key, restart) in self.restarts(&requests) {
+            if restart.method == RestartMethod::Patch {
+                let patch = Patch::Merge(json!({"spec": {"template": {"metadata": {"annotations": annotations}}}}));
+                requests.push(self.request(target(key, "v1"), RequestAction::Patch { patch }));
+            }
+        }
         requests
+    }
+
+    pub(crate) fn restarts(&self, requests: &[Request]) -> BTreeMap<Key, ConfigRestart> {
+        restarts::find(self.view, self.namespace, self.spec, self.content, requests)
     }
 
     /// A migration that exists is only marked: its name stands for its template, which cannot change.

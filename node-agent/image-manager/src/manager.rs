@@ -1,6 +1,7 @@
 //! The images of pods: from registries, pushed to the cluster, and as volumes.
 
 pub(crate) mod image_volumes;
+mod pinned;
 mod prefetch;
 pub(crate) mod pushed;
 
@@ -71,6 +72,7 @@ impl ImageManager {
         if reference.trim().is_empty() {
             return Err(PullError::new(PullFailureKind::InvalidName, "the container has no image"));
         }
+        let reference = pinned::late_pin(pod, &container.name, reference).unwrap_or(reference);
         let (pod_ref, place) = (pod_ref(pod), spec::field_path(pod, &container.name));
         let tell = |progress: PullProgress| {
             if let PullProgress::Received { bytes, total } = progress {
@@ -121,7 +123,7 @@ impl ImageManager {
         let secrets = names
             .filter_map(|reference| self.view.current().secret(namespace, &reference.name, &ConfigPins::default()));
         let credentials: Vec<_> = secrets.flat_map(|secret| pull_credentials::parse(&secret)).collect();
-        self.backend.ensure(namespace, reference, policy, &credentials, tell).await
+        self.pull(namespace, reference, policy, &credentials, tell).await
     }
 }
 

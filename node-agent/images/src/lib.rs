@@ -37,6 +37,9 @@ pub use pull::{NodeCredentialSource, Puller, failure::pull_failure_kind};
 pub use registry::credentials::{matching_credentials, pattern_matches};
 pub use snapshot::{RootfsIdMapping, Snapshotter, mount_overlay};
 pub use store::build::{BuildContent, BuildSpec};
-pub use store::pushed::{BlobPurpose, PushLimits, PushedBlobs};
+pub use store::pushed::{
+    BlobPurpose, PushLimits, PushedBlobs,
+    offers::{entitling_login, offered_manifest},
+};
 pub use store::verification::LayerVerifier;
 pub use store::{Store, container_config};

@@ -12,7 +12,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use copepod_api::pod::obstacles::PullFailureKind;
+use copepod_api::{pod::obstacles::PullFailureKind, pulled_images::StoredTag};
 use copepod_interfaces::PullProgressCallback;
 use futures::{
     FutureExt,
@@ -141,6 +141,22 @@ impl Puller {
             _ => self.shared.fetch(&reference, credentials, &FetchGoal::Configuration).await?,
         };
         Ok(image.config.volumes)
+    }
+
+    /// Asks the registry for the digest of a tag.
+    pub async fn resolve(&self, reference: &str, credentials: &[RegistryAuthConfig]) -> Result<String, PullError> {
+        let reference: Reference = reference.parse().map_err(failure::of_store)?;
+        Ok(self.shared.resolve(&reference, credentials).await?.to_string())
+    }
+
+    /// Returns what the store has under a tag, if these credentials may use it.
+    pub async fn find(
+        &self,
+        reference: &str,
+        credentials: &[RegistryAuthConfig],
+    ) -> Result<Option<StoredTag>, PullError> {
+        let reference: Reference = reference.parse().map_err(failure::of_store)?;
+        self.shared.find(reference, credentials.to_vec()).await.map_err(failure::of_store)
     }
 
     /// Waits for a pull, and reports its progress.

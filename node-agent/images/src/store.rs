@@ -33,6 +33,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use copepod_api::pulled_images::{self, StoredTag};
 use copepod_base::{AtomicFile, Durability, task};
 use copepod_interfaces::{ContainerImageConfig, ImageSummary};
 use copepod_oci::{BlobStore, NamedImages, StoredImage};
@@ -90,6 +91,14 @@ pub(crate) struct ReferenceRecord {
     /// The name is a digest that nobody gave: a tag pointed to this image and points to another one now.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_former: bool,
+}
+
+impl ReferenceRecord {
+    /// Returns whether this is a name of the same repository, with the reference's digest.
+    fn has_digest_of(&self, reference: &Reference) -> bool {
+        reference.digest().is_some_and(|digest| self.manifest == *digest || self.index.as_ref() == Some(digest))
+            && self.reference.parse::<Reference>().is_ok_and(|own| own.same_repository(reference))
+    }
 }
 
 /// Prefix of the files in `ingest` that hold a partly downloaded blob.
@@ -168,6 +177,31 @@ impl Store {
         let image = self.complete_image(&record.manifest)?;
         self.note_use(&record.manifest);
         Ok(image.map(|image| (StoredImage { index: record.index, ..image }, record.access)))
+    }
+
+    /// Returns the import with this tag, or else the image that was last pulled by the tag or by a pin of it.
+    pub(crate) fn find_tag(
+        &self,
+        tag: &Reference,
+        logins: &[RegistryAuthConfig],
+        rights: &ImageAccessPolicy,
+    ) -> Result<Option<StoredTag>, ImageError> {
+        let mut found = Vec::new();
+        for ReferenceRecord { reference, manifest, index, access, .. } in self.records()? {
+            let has_tag = pulled_images::without_pin(&reference).parse().is_ok_and(|name: Reference| name == *tag);
+            if !has_tag || !rights.allow(tag, access.as_ref(), logins) || self.complete_image(&manifest)?.is_none() {
+                continue;
+            }
+
+            let modified = self.record_path(&reference).metadata().and_then(|metadata| metadata.modified()).ok();
+            let stored_at = modified.and_then(|at| at.duration_since(SystemTime::UNIX_EPOCH).ok()).unwrap_or_default();
+            found.push(StoredTag {
+                digest: Some(index.unwrap_or(manifest).to_string()),
+                is_imported: access.as_ref().is_none_or(ImageAccess::is_preloaded),
+                stored_at: u64::try_from(stored_at.as_millis()).unwrap_or(u64::MAX),
+            });
+        }
+        Ok(found.into_iter().max_by_key(|tag| (tag.is_imported, tag.stored_at)))
     }
 
     /// All names, in order.
@@ -336,11 +370,10 @@ impl Store {
             return Ok(Some(record));
         }
         // For a reference by digest, any name of the same repository with that content will do.
-        let Some(digest) = reference.digest() else { return Ok(None) };
-        Ok(self.records()?.into_iter().find(|record| {
-            (record.manifest == *digest || record.index.as_ref() == Some(digest))
-                && record.reference.parse::<Reference>().is_ok_and(|other| other.same_repository(reference))
-        }))
+        if reference.digest().is_none() {
+            return Ok(None);
+        }
+        Ok(self.records()?.into_iter().find(|record| record.has_digest_of(reference)))
     }
 
     pub(crate) fn records(&self) -> Result<Vec<ReferenceRecord>, ImageError> {

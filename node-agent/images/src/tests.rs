@@ -4,6 +4,7 @@ mod collect;
 mod failures;
 mod import;
 mod mount;
+mod offers;
 mod pull;
 mod pushed;
 mod registry;

@@ -4,7 +4,7 @@ mod gc_request;
 
 use std::{fmt, path::PathBuf, time::Duration};
 
-use copepod_api::pod::obstacles::PullFailureKind;
+use copepod_api::{pod::obstacles::PullFailureKind, pulled_images::StoredTag};
 
 pub use self::gc_request::ImageGcRequest;
 use crate::{error::BackendError, runtime::PodUserNamespace};
@@ -47,6 +47,18 @@ pub trait ImageBackend: Send + Sync + 'static {
     /// The `volumes` that `ensure` would return for an image. No layer is downloaded.
     async fn volumes(&self, _reference: &str, _credentials: &[RegistryAuthConfig]) -> Result<Vec<String>, PullError> {
         Ok(Vec::new())
+    }
+    /// Asks the registry for the digest of a tag. For an image with several platforms, that is the digest of its index.
+    async fn resolve(&self, _reference: &str, _credentials: &[RegistryAuthConfig]) -> Result<String, PullError> {
+        Err(PullError::new(PullFailureKind::Other, "this node cannot resolve tags"))
+    }
+    /// Returns what is stored under a tag, if these credentials may use it. No registry is asked.
+    async fn find(
+        &self,
+        _reference: &str,
+        _credentials: &[RegistryAuthConfig],
+    ) -> Result<Option<StoredTag>, PullError> {
+        Ok(None)
     }
     /// Mounts a root file system for a container, and returns its path. The path is empty if the runtime does that
     /// itself. In a pod with a user namespace, its `users` own the files.

@@ -1,5 +1,5 @@
 //! Answers a server's requests for pushed blobs: chunks of a push, and chunks for other nodes. Also says which
-//! volumes an image declares.
+//! volumes an image declares, and which digest a tag has.
 
 use copepod_api::{
     Status,
@@ -7,7 +7,7 @@ use copepod_api::{
     pushed_images::{CHUNK_BYTES, ImageContentOperation, ImageContentRequest, PushedBlob},
 };
 use copepod_image_manager::ImageManager;
-use copepod_images::{Digest, ImageError, PushedBlobs, SizedBlob};
+use copepod_images::{Digest, ImageError, PullError, PushedBlobs, SizedBlob};
 use copepod_proto::nodes::TunnelData;
 use k8s_openapi::api::core::v1::Secret;
 use serde_json::json;
@@ -18,7 +18,7 @@ use crate::frames::{self, CLOSE, TunnelSender};
 /// The size of the messages that an answer is cut into.
 const PART_BYTES: usize = 64 << 10;
 
-/// How long a registry has to say what an image declares: a second less than the server waits.
+/// How long a registry has to answer a lookup: a second less than the server waits.
 const LOOKUP_MAX: std::time::Duration = std::time::Duration::from_secs(7);
 
 pub async fn answer(
@@ -45,7 +45,15 @@ pub async fn answer(
     let manifests = images.pushed().manifests_in(&request.namespace);
     let answer = match &request.operation {
         ImageContentOperation::Volumes { image, manifest: None } => {
-            declared_volumes(images, node, image, &body).await?
+            look_up(node, images.declared_volumes(image, &pull_secrets(&body)?)).await?
+        }
+        ImageContentOperation::Resolve { image } => look_up(node, images.resolve(image, &pull_secrets(&body)?)).await?,
+        ImageContentOperation::Find { image, secrets } => {
+            look_up(node, images.find(&request.namespace, image, secrets)).await?
+        }
+        ImageContentOperation::Offer { image, secrets } => {
+            let offer = images.offer(&request.namespace, image, secrets).await;
+            json!(offer.map_err(|error| refusal(node, &error))?).to_string().into_bytes()
         }
         _ => {
             let answer = images.pushed().with_blobs(move |blobs| carry_out(blobs, request, &manifests, &body)).await;
@@ -71,11 +79,16 @@ fn refusal(node: &str, error: &ImageError) -> Status {
     }
 }
 
-async fn declared_volumes(images: &ImageManager, node: &str, image: &str, secrets: &[u8]) -> Result<Vec<u8>, Status> {
-    let secrets: Vec<Secret> =
-        serde_json::from_slice(secrets).map_err(|error| Status::bad_request(error.to_string()))?;
-    match tokio::time::timeout(LOOKUP_MAX, images.declared_volumes(image, &secrets)).await {
-        Ok(Ok(volumes)) => Ok(json!(volumes).to_string().into_bytes()),
+fn pull_secrets(body: &[u8]) -> Result<Vec<Secret>, Status> {
+    serde_json::from_slice(body).map_err(|error| Status::bad_request(error.to_string()))
+}
+
+async fn look_up(
+    node: &str,
+    lookup: impl Future<Output = Result<impl serde::Serialize, PullError>>,
+) -> Result<Vec<u8>, Status> {
+    match tokio::time::timeout(LOOKUP_MAX, lookup).await {
+        Ok(Ok(found)) => Ok(json!(found).to_string().into_bytes()),
         Ok(Err(error)) => Err(Status::new(422, error.kind.reason(), format!("node {node}: {error}"))),
         Err(_) => {
             Err(Status::timeout(format!("node {node}: the registry did not respond in {} s", LOOKUP_MAX.as_secs())))
@@ -116,6 +129,11 @@ fn carry_out(
         }
         ImageContentOperation::Read { manifest, digest, offset } => {
             return blobs.read(namespace, &manifest.parse()?, &digest.parse()?, offset, CHUNK_BYTES);
+        }
+        ImageContentOperation::Resolve { .. }
+        | ImageContentOperation::Find { .. }
+        | ImageContentOperation::Offer { .. } => {
+            return Err(ImageError::Malformed("the request is not about pushed blobs".into()));
         }
     };
     Ok(answer.to_string().into_bytes())

@@ -8,6 +8,7 @@ use copepod_devices::DeviceManager;
 use copepod_host::{
     AgentBackends, NodeInfo, container_id,
     container_logs::{directories, reader},
+    pod_ref,
 };
 use copepod_interfaces::{ContainerImageConfig, Exit, ImageBackend, PodRef, RuntimeBackend, StartError, State};
 use copepod_pods::RunSetup;
@@ -15,7 +16,8 @@ use copepod_volumes::PreparedVolumes;
 use k8s_openapi::api::core::v1::{Container, Pod};
 
 use crate::{
-    compose, configuration::PodConfiguration, container, declared_volumes, device_plugins, etc_files, security_context,
+    compose, configuration::PodConfiguration, container, declared_volumes, device_plugins, etc_files, saved_values,
+    security_context,
 };
 
 /// The pause before the runtime is asked again how a container ended.
@@ -82,6 +84,9 @@ impl ContainerLauncher {
             container::env(&self.node, &sources, wanted, &image, &devices, ips)
         };
         let env = env.map_err(ContainerLaunchError::Config)?;
+        saved_values::save(&self.node, &pod_ref(pod), wanted, &env).map_err(|error| {
+            ContainerLaunchError::Runtime(StartError::Create(format!("saving the values of commands: {error}")))
+        })?;
         // At each start, since a Service may get its address after the pod.
         etc_files::add_own_names(&self.node, pod, ips, &compose::own_names(pod, &self.view.current()))
             .map_err(|error| ContainerLaunchError::Runtime(StartError::Create(format!("/etc/hosts: {error}"))))?;

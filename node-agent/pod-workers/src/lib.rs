@@ -18,6 +18,7 @@ mod probes_and_hooks;
 mod recovery;
 mod rehearsal;
 mod sandboxes;
+mod saved_values;
 mod security_context;
 mod simulation;
 mod start_limiter;

@@ -6,6 +6,7 @@ mod http;
 use std::time::Duration;
 
 use copepod_cluster_client::EventRecorder;
+use copepod_host::NodeInfo;
 use copepod_interfaces::{PodRef, RuntimeBackend};
 use k8s_openapi::{
     api::core::v1::{Container, ExecAction, HTTPGetAction, LifecycleHandler, Probe},
@@ -14,12 +15,14 @@ use k8s_openapi::{
 use tokio::time::timeout;
 
 use self::http::{ProbeHttpError, ProbeResponse, ProbeUrl, dial};
+use crate::saved_values;
 
 /// How much output of a probe or hook is included in events.
 const SAID_MAX_CHARS: usize = 300;
 
 /// A running container, and how it is reached.
 pub struct RunningContainer<'a> {
+    pub node: &'a NodeInfo,
     pub runtime: &'a dyn RuntimeBackend,
     pub events: &'a EventRecorder,
     pub pod: &'a PodRef,
@@ -130,12 +133,15 @@ async fn end(of: &RunningContainer<'_>) {
 
 /// Runs a command in the container. The error is its output.
 async fn run(of: &RunningContainer<'_>, exec: &ExecAction, limit: Duration) -> Result<(), String> {
-    let command = exec.command.as_deref().unwrap_or_default();
-    let output = of.runtime.exec(of.id, command, limit).await.map_err(|error| error.0)?;
+    let values = saved_values::load(of.node, of.pod, of.wanted);
+    let values = values.map_err(|error| format!("reading the values of the command: {error}"))?;
+    let command = values.expand(of.wanted, exec.command.as_deref().unwrap_or_default())?;
+
+    let output = of.runtime.exec(of.id, &command, limit).await.map_err(|error| values.hide(&error.0))?;
     match output.exit_code {
         0 => Ok(()),
         code if output.output.trim().is_empty() => Err(format!("command exited with {code}")),
-        _ => Err(shortened(&output.output)),
+        _ => Err(shortened(&values.hide(&output.output))),
     }
 }
 

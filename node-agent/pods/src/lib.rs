@@ -9,6 +9,7 @@ pub mod action;
 pub mod admission;
 pub mod backoff;
 mod clock_steps;
+pub mod command_values;
 mod container_checks;
 pub mod downward_api;
 pub mod env;

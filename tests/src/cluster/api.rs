@@ -4,6 +4,7 @@ pub(crate) mod contexts;
 pub(crate) mod forecast;
 pub(crate) mod invalid_requests;
 pub(crate) mod manifests;
+mod projects;
 pub(crate) mod readme;
 pub(crate) mod refusals;
 pub(crate) mod transactions;

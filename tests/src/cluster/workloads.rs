@@ -14,6 +14,7 @@ mod one_off;
 pub(crate) mod ordered_certificates;
 pub(crate) mod pods;
 pub(crate) mod releases;
+mod secret_values;
 mod stateful;
 pub(crate) mod streams;
 pub(crate) mod traffic;

@@ -1,6 +1,10 @@
 //! Releases: migrations, rollbacks and their records, with the real registry and all controllers.
 
+mod late_pins;
+mod model;
+mod restarts;
 mod rollbacks;
+mod stored_content;
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -76,22 +80,31 @@ fn project(version: u32, database: u32) -> Vec<Request> {
     ]
 }
 
-/// Ada may do anything in the namespace.
 fn cluster() -> Cluster {
+    cluster_at(ClusterLevel::THREE)
+}
+
+/// Ada may do anything in the namespace.
+fn cluster_at(level: ClusterLevel) -> Cluster {
     let mut cluster = Cluster::new(1);
     let system = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": ClusterLevel::NAMESPACE}});
     cluster.create::<Namespace>("", system);
-    cluster.submit(&[ClusterLevel::THREE.create()]);
+    cluster.submit(&[level.create()]);
     let schema = json!({"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}});
-    let definition = json!({
-        "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
-        "metadata": {"name": "releases.copepod.io"},
-        "spec": {
-            "group": "copepod.io", "scope": "Namespaced", "names": {"plural": "releases", "kind": "Release"},
-            "versions": [{"name": "v1", "served": true, "storage": true, "schema": schema}],
-        },
-    });
-    cluster.create::<CustomResourceDefinition>("", definition);
+    for (plural, kind) in [("releases", "Release"), ("pushedimages", "PushedImage")] {
+        let subresources = if kind == "Release" { json!({}) } else { json!({"status": {}}) };
+        let version =
+            json!({"name": "v1", "served": true, "storage": true, "schema": schema, "subresources": subresources});
+        let definition = json!({
+            "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
+            "metadata": {"name": format!("{plural}.copepod.io")},
+            "spec": {
+                "group": "copepod.io", "scope": "Namespaced", "names": {"plural": plural, "kind": kind},
+                "versions": [version],
+            },
+        });
+        cluster.create::<CustomResourceDefinition>("", definition);
+    }
     let rbac = "rbac.authorization.k8s.io";
     let role = json!({
         "apiVersion": format!("{rbac}/v1"), "kind": "Role", "metadata": {"name": "all"},
@@ -282,12 +295,7 @@ fn a_crash_of_one_guarded_service_rolls_all_services_back() {
     let mut cluster = running();
     cluster.release(project(2, 1)).unwrap();
     cluster.migration_exits(0);
-    let container = json!({
-        "name": "c", "image": "", "imageID": "", "ready": false, "restartCount": 3,
-        "state": {"terminated": {"exitCode": 1}},
-    });
-    let unready = json!([{"type": "Ready", "status": "False"}]);
-    cluster.set_pod_status("web", "shop:2", json!({"conditions": unready, "containerStatuses": [container]}));
+    cluster.web_keeps_exiting(1);
     assert_eq!(cluster.versions(), FIRST);
     assert_eq!(cluster.phases(), [ReleasePhase::Succeeded, ReleasePhase::RolledBack, ReleasePhase::Succeeded]);
     assert!(cluster.history().problem().unwrap().status.message.contains("exited with code 1"));

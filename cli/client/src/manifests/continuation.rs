@@ -6,6 +6,11 @@
 
 use std::path::Path;
 
+use copepod_api::projects::ApplySetName;
+
+/// Paths are listed up to this length, which is what the server accepts as the name of a source.
+pub const SOURCE_BYTES_MAX: usize = 400;
+
 /// How the objects of some manifests relate to the members of an apply set.
 #[derive(Clone, Copy, Default)]
 pub struct MemberCounts {
@@ -16,6 +21,28 @@ pub struct MemberCounts {
     pub added: usize,
 }
 
+/// What this machine shows about the path from which a project was applied.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PathEvidence {
+    /// This checkout has a commit that the project has released.
+    SameRepository,
+    /// This checkout has its complete history, and that commit is not in it.
+    OtherRepository,
+    /// The project's directory does not exist here, so it may have been renamed.
+    Gone,
+    Unknown,
+}
+
+/// How manifests relate to the project that owns their objects.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ProjectMatch {
+    Separate,
+    /// They may be only a part of it, so they must not prune it.
+    Part,
+    /// They are its directory under another path.
+    Complete,
+}
+
 #[derive(Default)]
 pub struct SetOverlap {
     pub objects: MemberCounts,
@@ -23,23 +50,37 @@ pub struct SetOverlap {
 }
 
 impl SetOverlap {
-    /// Returns whether manifests whose path gives the set `derived` continue the set `owner`.
-    pub fn continues(&self, derived: &str, owner: &str) -> bool {
+    /// Decides whether manifests whose path gives the set `derived` continue the set `owner`.
+    pub fn judge(&self, derived: ApplySetName, owner: ApplySetName, evidence: PathEvidence) -> ProjectMatch {
         if is_same_checkout(derived, owner) {
-            return false;
+            return ProjectMatch::Separate;
+        }
+
+        let is_same_place = in_repository(derived.0).is_some() && in_repository(derived.0) == in_repository(owner.0);
+        if is_same_place && evidence == PathEvidence::SameRepository {
+            return ProjectMatch::Complete;
         }
 
         let MemberCounts { shared, missing, added } = self.significant();
-        if path_of(derived).file_name() == path_of(owner).file_name() {
-            return shared > missing && (missing == 0 || added == 0);
-        }
-        shared > 0 && missing == 0 && self.objects.shared > self.objects.missing
-    }
+        let is_renamed = evidence == PathEvidence::Gone && derived.path().is_absolute();
+        let is_similar =
+            is_same_place || is_renamed || is_path(owner) && derived.path().file_name() == owner.path().file_name();
+        let continues = if is_similar {
+            shared > missing && (missing == 0 || added == 0)
+        } else {
+            shared > 0 && missing == 0 && self.objects.shared > self.objects.missing
+        };
 
-    /// Returns whether both have the same workloads. A deletion requires this stronger evidence.
-    pub fn is_exact(&self) -> bool {
-        let counts = self.significant();
-        counts.missing == 0 && counts.added == 0
+        if !continues {
+            ProjectMatch::Separate
+        } else if is_similar
+            && derived.is_recursive() == owner.is_recursive()
+            && evidence != PathEvidence::OtherRepository
+        {
+            ProjectMatch::Complete
+        } else {
+            ProjectMatch::Part
+        }
     }
 
     /// Workloads identify a project best, because the names of ConfigMaps and Jobs often change with each version.
@@ -49,61 +90,80 @@ impl SetOverlap {
     }
 }
 
-/// Returns the name of a set as `--set` takes it.
-pub fn name_of(set: &str) -> &str {
-    set.split_once(':').map_or(set, |(_, name)| name)
-}
-
-/// Returns whether applying the path of the set `outer` also reads the path of `inner`.
-pub fn includes(outer: &str, inner: &str) -> bool {
-    let inner = path_of(inner);
-    if outer.ends_with("/**") {
-        return inner.starts_with(path_of(outer));
+/// Returns whether applying the path `outer` also reads the path `inner`.
+pub fn includes(outer: ApplySetName, inner: ApplySetName) -> bool {
+    let inner = inner.path();
+    if outer.is_recursive() {
+        return inner.starts_with(outer.path());
     }
 
-    inner == path_of(outer) || super::sources::is_manifest(inner) && inner.parent() == Some(path_of(outer))
+    inner == outer.path() || is_manifest(inner) && inner.parent() == Some(outer.path())
+}
+
+/// Returns whether two paths have a file in common.
+pub fn overlaps(one: ApplySetName, other: ApplySetName) -> bool {
+    includes(one, other) || includes(other, one)
+}
+
+pub fn is_manifest(path: &Path) -> bool {
+    path.extension().is_some_and(|end| end == "yaml" || end == "yml" || end == "json")
+}
+
+/// Returns whether the name of a source lists all of its files. Standard input and pipes have no path.
+pub fn lists_paths(source: &str) -> bool {
+    let may_be_cut = source.len() + size_of::<char>() > SOURCE_BYTES_MAX;
+    !may_be_cut && !source.split(',').any(is_pipe)
+}
+
+pub fn is_pipe(path: &str) -> bool {
+    ["-", "/dev/stdin"].contains(&path) || path.starts_with("/dev/fd/") || path.starts_with("/proc/")
+}
+
+/// Returns a path as it is in every clone. A path in a repository is relative, and starts with the checkout's name.
+pub fn in_repository(path: &str) -> Option<String> {
+    let (checkout, within) = path.split_at(path.find('/').unwrap_or(path.len()));
+    let is_absolute = checkout.is_empty() || checkout.ends_with(':');
+    (!is_absolute).then(|| format!("checkout{within}"))
 }
 
 /// Returns whether a set's name is a path, unlike a name from `--set` or that of a repository's top directory.
-pub fn is_path(set: &str) -> bool {
-    path_of(set).components().count() > 1
-}
-
-fn path_of(set: &str) -> &Path {
-    Path::new(name_of(set).trim_end_matches("/**"))
+fn is_path(set: ApplySetName) -> bool {
+    set.path().components().count() > 1
 }
 
 /// Two paths of one checkout are two projects, between which manifests can move.
-fn is_same_checkout(derived: &str, owner: &str) -> bool {
-    if includes(derived, owner) || includes(owner, derived) {
-        return true;
-    }
-
-    // The path of a directory in a repository is relative, and starts with the repository's name.
-    is_path(owner) && path_of(owner).is_relative() && path_of(owner).iter().next() == path_of(derived).iter().next()
+fn is_same_checkout(derived: ApplySetName, owner: ApplySetName) -> bool {
+    let (own, other) = (derived.path(), owner.path());
+    overlaps(derived, owner) || is_path(owner) && other.is_relative() && other.iter().next() == own.iter().next()
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use super::{PathEvidence::*, ProjectMatch::*, *};
 
     #[test]
     fn only_the_files_of_a_project_continue_it() {
-        for (case, derived, owner, [shared, missing, added], expected) in [
-            ("a clone", "copy/deploy", "shop/deploy", [2, 0, 0], true),
-            ("a clone with a new workload", "copy/deploy", "shop/deploy", [1, 0, 1], true),
-            ("a clone without one workload", "copy/deploy", "shop/deploy", [2, 1, 0], true),
-            ("no --set", "shop/deploy", "shop", [1, 0, 0], true),
-            ("another application with a db and a cache", "wiki/deploy", "blog/deploy", [2, 1, 1], false),
-            ("another application with only a db", "wiki/deploy", "blog/deploy", [1, 1, 0], false),
-            ("a part of a named project", "shop/workers", "shop", [2, 1, 0], false),
-            ("another directory of the repository", "shop/web", "shop/deploy", [1, 0, 0], false),
-            ("a forgotten -R", "/srv/shop", "/srv/shop/**", [1, 0, 0], false),
-            ("one file of a directory", "/srv/shop/web.yaml", "/srv/shop", [1, 0, 0], false),
+        for (case, derived, owner, [shared, missing, added], evidence, expected) in [
+            ("a copy", "copy/deploy", "shop/deploy", [2, 0, 0], Unknown, Complete),
+            ("a copy with a new workload", "copy/deploy", "shop/deploy", [1, 0, 1], Unknown, Complete),
+            ("a copy without one workload", "copy/deploy", "shop/deploy", [2, 1, 0], Unknown, Complete),
+            ("a copy without -R", "copy/deploy", "shop/deploy/**", [2, 1, 0], SameRepository, Part),
+            ("a clone with a renamed workload", "copy/deploy", "shop/deploy", [1, 1, 1], SameRepository, Complete),
+            ("another directory of a clone", "copy/wiki", "shop/deploy", [1, 1, 1], SameRepository, Separate),
+            ("a renamed directory", "/srv/store", "/srv/shop", [2, 1, 0], Gone, Complete),
+            ("manifests that moved out", "/srv/workers", "/srv/shop", [2, 1, 0], Unknown, Separate),
+            ("no --set", "shop/deploy", "shop", [1, 0, 0], SameRepository, Part),
+            ("another repository", "wiki/deploy", "blog/deploy", [2, 1, 0], OtherRepository, Part),
+            ("another application with a db and a cache", "wiki/deploy", "blog/deploy", [2, 1, 1], Unknown, Separate),
+            ("another application with only a db", "wiki/deploy", "blog/deploy", [1, 1, 0], Unknown, Separate),
+            ("a part of a named project", "shop/workers", "shop", [2, 1, 0], Unknown, Separate),
+            ("another directory of the repository", "shop/web", "shop/deploy", [1, 0, 0], Unknown, Separate),
+            ("a forgotten -R", "/srv/shop", "/srv/shop/**", [1, 0, 0], Unknown, Separate),
+            ("one file of a directory", "/srv/shop/web.yaml", "/srv/shop", [1, 0, 0], Unknown, Separate),
         ] {
             let counts = MemberCounts { shared, missing, added };
             let overlap = SetOverlap { objects: counts, workloads: counts };
-            assert_eq!(overlap.continues(&format!("prod:{derived}"), &format!("prod:{owner}")), expected, "{case}");
+            assert_eq!(overlap.judge(ApplySetName(derived), ApplySetName(owner), evidence), expected, "{case}");
         }
     }
 
@@ -111,14 +171,15 @@ mod tests {
     fn an_application_does_not_continue_the_project_of_a_shared_config_map() {
         let objects = MemberCounts { shared: 1, missing: 0, added: 1 };
         let overlap = SetOverlap { objects, workloads: MemberCounts { shared: 0, ..objects } };
-        assert!(!overlap.continues("prod:wiki/deploy", "prod:common"));
+        assert_eq!(overlap.judge(ApplySetName("wiki/deploy"), ApplySetName("common"), Unknown), Separate);
     }
 
     #[test]
     fn a_directory_includes_its_subdirectories_only_when_recursive() {
-        assert!(includes("prod:shop/**", "prod:shop/db/db.yaml"));
-        assert!(includes("prod:shop", "prod:shop/db.yaml"));
-        assert!(!includes("prod:shop", "prod:shop/db"));
-        assert!(!includes("prod:shop/**", "prod:shop2/db.yaml"));
+        let includes = |outer, inner| includes(ApplySetName(outer), ApplySetName(inner));
+        assert!(includes("shop/**", "shop/db/db.yaml"));
+        assert!(includes("shop", "shop/db.yaml"));
+        assert!(!includes("shop", "shop/db"));
+        assert!(!includes("shop/**", "shop2/db.yaml"));
     }
 }

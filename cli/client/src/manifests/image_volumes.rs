@@ -8,6 +8,7 @@ use futures::{StreamExt, stream};
 use serde::Deserialize;
 use tokio::time::{Instant, timeout_at};
 
+use super::image_digests::ImageDigests;
 use crate::client::Client;
 
 const LOOKUPS_AT_ONCE: usize = 8;
@@ -16,10 +17,16 @@ const LOOKUPS_AT_ONCE: usize = 8;
 const LOOKUPS_MAX: Duration = Duration::from_secs(30);
 
 /// Images are left out if the server is of a version that cannot say.
-pub async fn look_up(client: &Client, namespace: &str, images: BTreeSet<String>) -> DeclaredVolumePaths {
+pub async fn look_up(
+    client: &Client,
+    namespace: &str,
+    images: BTreeSet<String>,
+    digests: &ImageDigests,
+) -> DeclaredVolumePaths {
     let deadline = Instant::now() + LOOKUPS_MAX;
     let lookups = stream::iter(images).map(|image| async move {
-        let answer = timeout_at(deadline, volumes_of(client, namespace, &image)).await;
+        let reference = digests.pinned(&image).unwrap_or_else(|| image.clone());
+        let answer = timeout_at(deadline, volumes_of(client, namespace, &reference)).await;
         let answer = answer.unwrap_or_else(|_| Err(format!("no response within {} s", LOOKUPS_MAX.as_secs())));
         Some((image, answer.transpose()?))
     });

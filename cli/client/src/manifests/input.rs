@@ -2,15 +2,19 @@
 
 use std::{collections::BTreeMap, path::PathBuf};
 
-use copepod_api::releases::ReleaseOrder;
+use copepod_api::{projects::ObjectOwner, pulled_images::TagRefresh, releases::ReleaseOrder};
 use copepod_compose::{ComposeBuild, ComposeObject, ComposeSteps, ConvertedProject, DeclaredVolumePaths, is_compose};
 use serde_json::{Value, json};
 
 use super::{
-    ManifestPosition, ObjectManifest, Parsed, combine_errors, compose, deletion_advice, documents, image_volumes,
+    ManifestPosition, ObjectManifest, Parsed, combine_errors, compose, deletion_advice, documents,
+    image_digests::{ImageDigests, NEEDS_RELEASE},
+    image_volumes,
+    owners::{ContinuedProject, continuation_notice},
     project_input::{ConversionSettings, ProjectInput},
-    release_order,
+    release_order, salts,
     sources::{ManifestSources, ManifestText},
+    value,
     variables::report::VariableReport,
 };
 use crate::{
@@ -30,10 +34,15 @@ pub struct ManifestInput {
     directory: Option<PathBuf>,
     /// Whether the images of Compose projects are built.
     pub builds: bool,
+    /// As `ManifestSources::name`.
+    source: String,
     pub set: Option<String>,
+    /// Whether `--set` has given the name, so that no other project is looked for.
+    pub is_set_named: bool,
     pub prunes: bool,
     /// By the complete name of a pushed image: the manifest to run, whatever its newest push is.
     pub fixed_images: BTreeMap<String, String>,
+    pub refresh: TagRefresh,
     is_for_names_only: bool,
     image_volumes: DeclaredVolumePaths,
     salt: Option<String>,
@@ -44,14 +53,20 @@ pub struct ResolvedInput {
     pub manifests: Vec<ObjectManifest>,
     pub steps: ComposeSteps,
     pub release: Option<ReleaseOrder>,
+    /// The project that replaces the one of the path, because it owns the objects.
+    pub continued: Option<ContinuedProject>,
+    pub notices: Vec<String>,
     pub warnings: Vec<String>,
     pub variables: VariableReport,
+    pub images: ImageDigests,
 }
 
 impl ResolvedInput {
     /// Prints the warnings, and the names of the variables that change.
     pub fn warn(&self) {
+        self.notices.iter().for_each(|notice| eprintln!("{}", crate::output::plain(notice)));
         self.warnings.iter().chain(&self.variables.warnings).for_each(|warning| eprintln!("warning: {warning}"));
+        self.images.print();
         self.variables.changes.iter().for_each(|line| eprintln!("{line}"));
     }
 }
@@ -64,11 +79,17 @@ impl ManifestInput {
         let (files, texts): (Vec<_>, _) = sources.read().await?.into_iter().partition(|it| is_compose(&it.text));
         let projects = compose::projects(&files).map(|files| ProjectInput::of_files(&sources.compose, files));
         let projects = projects.collect::<CliResult<_>>()?;
-        Ok(ManifestInput { projects, texts, directory: sources.directory(), ..ManifestInput::default() })
+        Ok(ManifestInput {
+            projects,
+            texts,
+            directory: sources.directory(),
+            source: sources.name(),
+            ..ManifestInput::default()
+        })
     }
 
     pub fn of_project(project: ProjectInput) -> ManifestInput {
-        ManifestInput { projects: vec![project], ..ManifestInput::default() }
+        ManifestInput { projects: vec![project], refresh: TagRefresh::Nothing, ..ManifestInput::default() }
     }
 
     /// For commands that apply nothing, and so miss no variable.
@@ -100,14 +121,14 @@ impl ManifestInput {
     pub async fn resolve(mut self, client: &Client, namespace: Option<&str>) -> CliResult<ResolvedInput> {
         let scope = namespace.unwrap_or(client.namespace());
         let (mut live, hidden) = self.read_cluster(client, scope).await?;
-        // A user who cannot read the existing salts would replace them, and restart the pods, with every apply.
-        if !hidden.contains(&"secrets") {
-            self.salt = Some(self.choose_salt(client, &live).await?);
-        }
+        self.salt = salts::prepare(client, &self.projects, &mut live, &hidden).await?;
         let (mut release, of_images) = self.order_of_project(&mut live).unzip();
+        let mut images = self.digests_of_projects(client, release.as_ref(), &live).await?;
+        images.mark_replaced(&mut live);
+
         let mut first = Parsed::default();
         self.convert(&mut first, &live);
-        self.image_volumes = image_volumes::look_up(client, scope, first.steps.unknown_images).await;
+        self.image_volumes = image_volumes::look_up(client, scope, first.steps.unknown_images, &images).await;
         let mut parsed = self.parse(&live);
         let mut warnings = [std::mem::take(&mut parsed.warnings), of_images.unwrap_or_default()].concat();
         let mut steps = std::mem::take(&mut parsed.steps);
@@ -122,35 +143,76 @@ impl ManifestInput {
         warnings.extend(steps.orphans.iter().map(|orphan| deletion_advice(orphan, IS_ORPHAN)));
         let variables = std::mem::take(&mut parsed.variables);
         let source = json!(parsed.recordings.pop());
-        let manifests = super::resolve(parsed, client, namespace).await?;
+        let mut manifests = super::resolve(parsed, client, namespace).await?;
+        if let Some(history) = self.projects.first().and_then(|project| project.stored.history.as_ref()) {
+            steps.obsolete.extend(images.rename_jobs(&mut manifests, history, &live));
+        }
         steps.obsolete.retain(|old| {
             !manifests.iter().any(|it| old["kind"] == *it.kind.name && old["metadata"]["name"] == it.name)
         });
-        let home = release_order::only_namespace(manifests.iter().map(|manifest| &*manifest.namespace));
-        if let (Some(home), Some(set), true) = (home, &self.set, self.projects.is_empty()) {
-            release = release_order::of_set(client, home, set).await?;
+
+        let mut notices = Vec::new();
+        let continued = self.continued_project(client, &manifests).await?;
+        if let Some(project) = &continued {
+            self.set = Some(project.set.clone());
+            notices.push(continuation_notice(&ObjectOwner::Set(project.set.clone())));
+            warnings.extend(project.pruning_warning().filter(|_| self.prunes));
+        }
+        if self.projects.is_empty() && !self.is_for_names_only {
+            release = release_order::of_manifests(client, &manifests, self.set.as_deref(), &self.source, &mut notices)
+                .await?;
+            let objects = manifests.iter().map(|manifest| value(&manifest.json));
+            images = ImageDigests::look_up(client, release.as_ref(), self.refresh, objects).await?;
+        }
+
+        let home = release_order::only_namespace(&manifests);
+        if home.is_none() && self.refresh == TagRefresh::All {
+            return Err(CliError::new(NEEDS_RELEASE));
         }
         if self.projects.len() > 1 || release.is_some() && home.is_none() {
             warnings.push("no release is recorded, as that takes one Compose project and one namespace".to_owned());
         }
         let directory = self.projects.first().map_or(self.directory.as_deref(), ProjectInput::directory);
         let commit = || directory.filter(|_| !self.is_for_names_only).map(releases::commit).unwrap_or_default();
-        let release =
-            release.filter(|_| home.is_some()).map(|order| ReleaseOrder { source, commit: commit(), ..order });
-        Ok(ResolvedInput { manifests, steps, release, warnings, variables })
+        let release = release.filter(|_| home.is_some()).map(|order| ReleaseOrder {
+            source,
+            commit: commit(),
+            digests: images.resolved(),
+            ..order
+        });
+        Ok(ResolvedInput { manifests, steps, release, continued, notices, warnings, variables, images })
     }
 
-    /// Returns the salt for new Secrets. An apply that is repeated during a migration must produce the same objects,
-    /// so that it joins the release.
-    async fn choose_salt(&self, client: &Client, live: &[Value]) -> CliResult<String> {
-        if let [project] = self.projects.as_slice()
-            && let Some(migrating) = project.stored.history.as_ref().and_then(|history| history.migrating())
-            && let Some(content) = releases::content(client, migrating).await?
-            && let Some(salt) = copepod_compose::pending_salt(&content.manifests, live)
-        {
-            return Ok(salt.to_owned());
+    /// The objects of a Compose project depend on its digests, so those are looked up for a preliminary conversion.
+    async fn digests_of_projects(
+        &self,
+        client: &Client,
+        order: Option<&ReleaseOrder>,
+        live: &[Value],
+    ) -> CliResult<ImageDigests> {
+        if self.projects.is_empty() || self.is_for_names_only {
+            return Ok(ImageDigests::default());
         }
-        Ok(copepod_identity::random_uuid())
+
+        // The final conversion reports the errors.
+        let parsed = self.clone().parse(live);
+        if !parsed.failures.is_empty() {
+            return Ok(ImageDigests::default());
+        }
+        ImageDigests::look_up(client, order, self.refresh, parsed.objects.iter().map(|(json, _)| value(json))).await
+    }
+
+    async fn continued_project(
+        &self,
+        client: &Client,
+        manifests: &[ObjectManifest],
+    ) -> CliResult<Option<ContinuedProject>> {
+        match &self.set {
+            Some(derived) if self.projects.is_empty() && !self.is_set_named => {
+                ContinuedProject::find(client, manifests, derived, self.directory.as_deref()).await
+            }
+            _ => Ok(None),
+        }
     }
 
     /// With warnings. `live` gets the images that the release runs.
@@ -206,9 +268,7 @@ impl ManifestInput {
             let placed = |it: ComposeObject| (it.object.to_string(), ManifestPosition::in_compose(it.file, it.line));
             parsed.objects.extend(variables.chain(objects).map(placed));
             parsed.warnings.extend(warnings.iter().map(ToString::to_string));
-            parsed.variables.changes.extend(report.changes);
-            parsed.variables.warnings.extend(report.warnings);
-            parsed.variables.unreached.extend(report.unreached);
+            parsed.variables.extend(report);
             parsed.recordings.push(recording);
             parsed.steps.builds.extend(steps.builds);
             parsed.steps.seeds.extend(steps.seeds);

@@ -1,10 +1,10 @@
 //! Reads which projects own the objects of some manifests, and finds the project that the manifests continue.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, path::Path};
 
 use copepod_api::{
-    compose::PROJECT_LABEL,
-    releases::{APPLY_SET, ReleaseOrder},
+    projects::{ApplySetName, ObjectOwner},
+    releases::{Release, ReleaseHistory},
     request::managers::CLI_MANAGER,
 };
 use futures::{Stream, StreamExt, TryStreamExt, stream};
@@ -12,14 +12,15 @@ use serde_json::{Value, json};
 
 use super::{
     ObjectManifest,
-    continuation::{self, MemberCounts, SetOverlap},
+    continuation::{self, MemberCounts, PathEvidence, ProjectMatch, SetOverlap},
     release_order,
 };
 use crate::{
     client::Client,
     error::CliResult,
     output::{list, text},
-    server_limits::APPLY_PATH,
+    releases,
+    server_limits::{APPLY_PATH, ServerLimits},
 };
 
 const READS_IN_FLIGHT_MAX: usize = 16;
@@ -34,39 +35,36 @@ pub enum LiveOwner {
     /// The user may not read the object.
     Hidden,
     Nobody,
-    Compose(String),
-    Set(String),
+    Project(ObjectOwner),
 }
 
 /// An existing project that manifests from another path are the files of.
 pub struct ContinuedProject {
     pub set: String,
-    pub overlap: SetOverlap,
-    pub release: Option<ReleaseOrder>,
+    pub may_prune: bool,
+    has_other_members: bool,
 }
 
 impl LiveOwner {
     /// Reads the owner for each manifest, in their order.
-    pub fn of_all(client: &Client, manifests: &[ObjectManifest]) -> impl Stream<Item = CliResult<LiveOwner>> {
+    pub fn of_all<'a>(
+        client: &Client,
+        manifests: impl IntoIterator<Item = &'a ObjectManifest>,
+    ) -> impl Stream<Item = CliResult<LiveOwner>> {
         stream::iter(manifests).map(move |manifest| LiveOwner::read(client, manifest)).buffered(READS_IN_FLIGHT_MAX)
     }
 
-    pub fn of(object: &Value) -> LiveOwner {
-        let metadata = &object["metadata"];
-        match (metadata["labels"][PROJECT_LABEL].as_str(), metadata["annotations"][APPLY_SET].as_str()) {
-            (Some(project), _) => LiveOwner::Compose(project.to_owned()),
-            (None, Some(set)) => LiveOwner::Set(set.to_owned()),
-            (None, None) => LiveOwner::Nobody,
-        }
+    pub fn owner(&self) -> Option<&ObjectOwner> {
+        if let LiveOwner::Project(owner) = self { Some(owner) } else { None }
     }
 
-    pub fn set(&self) -> Option<&str> {
-        if let LiveOwner::Set(set) = self { Some(set) } else { None }
+    fn set(&self) -> Option<&str> {
+        if let LiveOwner::Project(ObjectOwner::Set(set)) = self { Some(set) } else { None }
     }
 
     async fn read(client: &Client, manifest: &ObjectManifest) -> CliResult<LiveOwner> {
         match manifest.api(client).get(&manifest.name).await? {
-            Ok(object) => Ok(LiveOwner::of(&object)),
+            Ok(object) => Ok(ObjectOwner::of_manifest(&object).map_or(LiveOwner::Nobody, LiveOwner::Project)),
             Err(status) if status.code() == 403 => Ok(LiveOwner::Hidden),
             // The write reports an invalid name or kind, with its position in the file.
             Err(status) if [400, 404, 405].contains(&status.code()) => Ok(LiveOwner::Absent),
@@ -77,15 +75,21 @@ impl LiveOwner {
 
 impl ContinuedProject {
     /// Returns `None` if the manifests are the project of `derived`, the set that their path gives.
-    pub async fn find(client: &Client, manifests: &[ObjectManifest], derived: &str) -> CliResult<Option<Self>> {
-        if manifests.iter().any(ObjectManifest::is_of_compose) {
+    pub async fn find(
+        client: &Client,
+        manifests: &[ObjectManifest],
+        derived: &str,
+        directory: Option<&Path>,
+    ) -> CliResult<Option<Self>> {
+        if ServerLimits::of(client).await?.is_none() {
             return Ok(None);
         }
 
+        let derived = ApplySetName::parse(derived);
         let mut owners = Vec::new();
         let mut reads = std::pin::pin!(LiveOwner::of_all(client, manifests));
         while let Some(owner) = reads.try_next().await? {
-            if owner.set().is_some_and(|set| continuation::includes(derived, set)) {
+            if owner.set().is_some_and(|set| continuation::includes(derived, ApplySetName::parse(set))) {
                 return Ok(None);
             }
             owners.push(owner);
@@ -97,27 +101,65 @@ impl ContinuedProject {
         }
         let Some((set, _)) = sizes.into_iter().max_by_key(|(_, size)| *size) else { return Ok(None) };
         let Some(overlap) = overlap(client, manifests, &owners, set).await? else { return Ok(None) };
-        if !overlap.continues(derived, set) {
-            return Ok(None);
+
+        let owner = ApplySetName::parse(set);
+        let histories = release_order::histories(client, manifests).await?.unwrap_or_default();
+        let mut evidence = repository_evidence(directory, histories.get(&owner.project()));
+        if owner.path().is_absolute() && !owner.path().exists() {
+            evidence = PathEvidence::Gone;
         }
 
-        let release = match release_order::only_namespace(manifests.iter().map(|manifest| &*manifest.namespace)) {
-            Some(namespace) => release_order::of_set(client, namespace, set).await?,
-            None => None,
+        let may_prune = match overlap.judge(derived, owner, evidence) {
+            ProjectMatch::Separate => return Ok(None),
+            ProjectMatch::Part => false,
+            ProjectMatch::Complete => true,
         };
-        Ok(Some(ContinuedProject { set: set.to_owned(), overlap, release }))
+        Ok(Some(ContinuedProject { set: set.to_owned(), may_prune, has_other_members: overlap.objects.missing > 0 }))
     }
 
-    pub fn announce(&self, is_pruning_requested: bool) {
-        let name = continuation::name_of(&self.set);
-        eprintln!("continuing the project {name}, which owns these objects; --set NAME selects another project");
-        if is_pruning_requested && self.overlap.objects.missing > 0 {
-            eprintln!(
-                "warning: nothing is pruned, because {name} was applied from another path or with --set; to delete \
-                 its objects that these manifests do not have, pass --set '{name}'"
-            );
+    /// Returns the warning for a `--prune` that cannot be followed.
+    pub fn pruning_warning(&self) -> Option<String> {
+        if self.may_prune || !self.has_other_members {
+            return None;
         }
+
+        let ApplySetName(name) = ApplySetName::parse(&self.set);
+        Some(format!(
+            "nothing is pruned, because these manifests may be only a part of {name}; to delete its objects that they \
+             do not have, pass --set '{name}'"
+        ))
     }
+}
+
+/// Returns the line that reports a project which was recognised by its objects.
+pub fn continuation_notice(owner: &ObjectOwner) -> String {
+    format!("continuing {owner}, which owns these objects; --set NAME selects another project")
+}
+
+/// Looks for a project's commit in the checkout at `directory`. It takes the oldest one, because a newer release may
+/// come from another repository that was mistaken for a clone.
+pub fn repository_evidence(directory: Option<&Path>, history: Option<&ReleaseHistory>) -> PathEvidence {
+    let oldest = history.and_then(|history| history.all().iter().rfind(|release| !release.spec.commit.is_empty()));
+    match directory.zip(oldest).and_then(|(directory, oldest)| releases::has_commit(directory, &oldest.spec.commit)) {
+        Some(true) => PathEvidence::SameRepository,
+        Some(false) => PathEvidence::OtherRepository,
+        None => PathEvidence::Unknown,
+    }
+}
+
+/// Returns the items that identify a project: its workloads, or without any, everything but Namespaces.
+pub fn identifying<T>(items: &[T], plural: impl Fn(&T) -> &str) -> Vec<&T> {
+    let workloads: Vec<&T> = items.iter().filter(|item| WORKLOADS.contains(&plural(item))).collect();
+    if workloads.is_empty() {
+        return items.iter().filter(|item| plural(item) != "namespaces").collect();
+    }
+    workloads
+}
+
+/// Returns whether the manifests have every object that identifies a release.
+pub fn covers(manifests: &[ObjectManifest], release: &Release) -> bool {
+    let members = identifying(&release.spec.objects, |member| &member.plural);
+    members.iter().all(|member| manifests.iter().any(|it| it.name == member.name && it.kind.plural == member.plural))
 }
 
 /// Compares manifests with the members of a set, which a dry run of pruning lists. Returns `None` if it is refused.

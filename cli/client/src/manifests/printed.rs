@@ -1,6 +1,10 @@
 //! Makes a manifest of an object that `get -o yaml` has printed, so that it applies whether or not the object exists.
 
-use copepod_api::persistent_volumes::{PV_PROTECTION_FINALIZER, PVC_PROTECTION_FINALIZER};
+use copepod_api::{
+    json,
+    persistent_volumes::{PV_PROTECTION_FINALIZER, PVC_PROTECTION_FINALIZER},
+    pulled_images,
+};
 use serde_json::Value;
 
 use crate::{output::list, workloads::REVISION};
@@ -36,7 +40,10 @@ pub fn remove_server_fields(object: &mut Value) {
     };
     remove("/metadata", &SERVER_METADATA);
     remove("/metadata/annotations", &[REVISION, "deprecated.daemonset.template.generation"]);
-    remove("/spec/template/metadata/annotations", &[copepod_api::config_copies::PINS]);
+    remove(
+        "/spec/template/metadata/annotations",
+        &[copepod_api::config_copies::PINS, copepod_api::config_copies::RECONFIGURED],
+    );
     if is_allocated {
         remove("/spec", &["clusterIP", "clusterIPs"]);
     }
@@ -65,6 +72,22 @@ pub fn remove_server_fields(object: &mut Value) {
     }
     if let Some(Value::Object(metadata)) = object.get_mut("metadata") {
         metadata.retain(|field, value| field != "finalizers" || !list(value).is_empty());
+    }
+    remove_image_pins(object);
+}
+
+/// An edited tag would otherwise keep the old digest. The release pins an unchanged tag to the same digest again.
+fn remove_image_pins(workload: &mut Value) {
+    for path in ["spec.template.spec", "spec.jobTemplate.spec.template.spec"] {
+        let Some(spec) = json::find_mut(workload, path) else { continue };
+        for field in super::image_digests::CONTAINER_LISTS {
+            for container in json::each(spec, field) {
+                if let Some((tag, _)) = pulled_images::unpinned(json::text_at(container, "image")) {
+                    let tag = Value::from(tag);
+                    json::set_field(container, ["image"], tag);
+                }
+            }
+        }
     }
 }
 

@@ -72,7 +72,7 @@ impl<'a> ProjectHost<'a> {
         }
     }
 
-    /// Returns warnings about the local values that Docker Compose would have used, and that have no effect.
+    /// Returns warnings about the local and stored values that have no effect.
     pub fn warnings(&self) -> Vec<String> {
         let recording = self.recording.borrow();
 
@@ -94,6 +94,15 @@ impl<'a> ProjectHost<'a> {
                      adds names only with --env-file"
                 ),
             });
+        }
+
+        for (file, values) in &self.variables.files.values {
+            for name in values.keys().filter(|name| recording.unset.contains(*name)) {
+                warnings.push(format!(
+                    "{name} is stored only for the services that name {file}; to fill ${{{name}}} with it, store \
+                     production's {file} again from a checkout with this Compose file"
+                ));
+            }
         }
         warnings
     }
@@ -266,6 +275,10 @@ impl ComposeHost for ProjectHost<'_> {
     }
 
     fn env_file(&self, path: &Path, usage: EnvFileUse) -> Result<Option<String>, String> {
+        if usage == EnvFileUse::Service && !matches!(self.purpose, HostPurpose::Names) {
+            self.variables.check_readable(&self.stored_name(path))?;
+        }
+
         let key = self.recording.borrow().key(path);
         let text = match (self.machine.env_file(path, usage)?, self.purpose) {
             (Some(text), HostPurpose::Apply(running)) => self.admit(path, usage, text, running)?,

@@ -5,6 +5,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use copepod_api::{
+    ClusterLevel,
+    compose::{PROJECT_LABEL, pod_template},
+};
 use copepod_compose::{
     ComposeHost, ComposeProject, ConvertedProject, DeclaredVolumePaths, VariablesByService, service_variables,
     with_slashes,
@@ -94,12 +98,11 @@ impl ProjectInput {
         for (name, value) in &edited {
             complete.variables.values.entry(name.clone()).or_insert(value.clone().unwrap_or_default());
         }
-        let named = [&input].into_iter().chain(checkout).filter_map(|source| source.env_files(&complete));
-        let env_files = named.reduce(|released, local| &released | &local);
+        let described = [&input].into_iter().chain(checkout).flat_map(|source| source.services(&complete)).collect();
 
         let stored = &mut input.stored.variables;
         let warnings =
-            EditedProject { stored, recording: &mut input.recording, running: &running, env_files }.apply(edit)?;
+            EditedProject { stored, recording: &mut input.recording, running: &running, described }.apply(edit)?;
         input.edited = Some(edited);
         Ok((input, warnings))
     }
@@ -153,7 +156,9 @@ impl ProjectInput {
         }
 
         let image_volumes = image_volumes.clone();
-        let project = ComposeProject { builds, pruned_set, live, image_volumes, salt, ..self.recording.described() };
+        let level = self.stored.level;
+        let project =
+            ComposeProject { builds, level, pruned_set, live, image_volumes, salt, ..self.recording.described() };
         let running = RunningVariables::new(released_services(&self.stored, builds), &self.stored.name, live);
         let purpose = match self.edited {
             _ if is_lenient => HostPurpose::Names,
@@ -182,14 +187,26 @@ impl ProjectInput {
             let objects: Vec<Value> = converted.objects.iter().map(|it| it.object.clone()).collect();
             let next = containers(&self.stored.name, &objects);
             report.add_secret_changes(&self.stored.released_containers, &next);
-            report.add_manual_overrides(
-                &self.stored,
-                &containers(&self.stored.name, live),
-                &next,
-                self.edited.as_ref(),
-            );
+            if level < ClusterLevel::FOUR {
+                let running = containers(&self.stored.name, live);
+                report.add_manual_overrides(&self.stored, &running, &next, self.edited.as_ref());
+            }
             Ok((converted, host.into_recording(), report))
         })
+    }
+
+    /// Returns the Secrets that the project's workloads use now, or would use after an apply.
+    pub fn secret_names(&self, live: &[Value]) -> BTreeSet<String> {
+        let project = ComposeProject { live, level: self.stored.level, ..self.recording.described() };
+        let converted = self.on_machine(|machine| {
+            let host = ProjectHost::new(machine, &self.stored, &self.recording, HostPurpose::Names);
+            copepod_compose::convert(&project, &host)
+        });
+
+        // The conversion for the apply reports any errors.
+        let next = converted.iter().flat_map(|converted| &converted.objects).map(|it| &it.object);
+        let own = live.iter().chain(next).filter(|it| it["metadata"]["labels"][PROJECT_LABEL] == self.stored.name);
+        own.flat_map(|it| copepod_compose::secret_names(&pod_template(it)["spec"])).map(str::to_owned).collect()
     }
 
     fn report(
@@ -206,14 +223,14 @@ impl ProjectInput {
         }
     }
 
-    /// Returns the env files that the services of all profiles name, or `None` if the Compose files cannot be read.
-    fn env_files(&self, stored: &StoredProject) -> Option<BTreeSet<String>> {
+    /// Returns the services of all profiles, or none if the Compose files cannot be read.
+    fn services(&self, stored: &StoredProject) -> VariablesByService {
         let all_profiles = ["*".to_owned()];
         let project = ComposeProject { profiles: &all_profiles, ..self.recording.described() };
         let services = self.on_machine(|machine| {
             service_variables(&project, &ProjectHost::new(machine, stored, &self.recording, HostPurpose::Names))
         });
-        Some(services.ok()?.into_values().flat_map(|service| service.env_files).collect())
+        services.unwrap_or_default()
     }
 }
 

@@ -3,12 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
+    ClusterLevel,
     json::set_field,
+    projects::ApplySetName,
     pushed_images::PIN_OF,
     releases::{ReleaseHistory, ReleaseOrder},
 };
 use serde_json::{Value, json};
 
+use super::{ObjectManifest, file_project};
 use crate::{client::Client, error::CliResult, output::text, releases, server_limits::ServerLimits};
 
 /// `ReleaseOrder::images`, and warnings. `live` has the PushedImages of the namespace, and gets the choice, as the name
@@ -38,25 +41,59 @@ pub fn choose_images(
     (chosen, avoided.iter().filter(|image| !fixed.contains_key(*image)).map(warning).collect())
 }
 
-/// The one namespace of a release with objects in these. Its record holds all their manifests, so with several, readers
+/// The one namespace of a release with these objects. Its record holds all their manifests, so with several, readers
 /// of one namespace would see the Secrets of another.
-pub fn only_namespace<'a>(namespaces: impl Iterator<Item = &'a str>) -> Option<&'a str> {
+pub fn only_namespace(manifests: &[ObjectManifest]) -> Option<&str> {
+    let namespaces = manifests.iter().map(|manifest| &*manifest.namespace);
     let mut namespaces: BTreeSet<&str> = namespaces.filter(|namespace| !namespace.is_empty()).collect();
     namespaces.pop_first().filter(|_| namespaces.is_empty())
 }
 
-/// For an apply set without a Compose project; `None` if the server or the user's roles allow no release.
-pub async fn of_set(client: &Client, namespace: &str, set: &str) -> CliResult<Option<ReleaseOrder>> {
+/// Returns the releases in the namespace of these manifests, by project. Returns `None` if they have no single
+/// namespace, or if the server or the user's roles allow no release.
+pub async fn histories(
+    client: &Client,
+    manifests: &[ObjectManifest],
+) -> CliResult<Option<BTreeMap<String, ReleaseHistory>>> {
+    let Some(namespace) = only_namespace(manifests) else { return Ok(None) };
     if !ServerLimits::of(client).await?.is_some_and(|limits| limits.keeps_releases) {
         return Ok(None);
     }
-    let project = releases::project_of_set(set);
-    let Some(history) = releases::history(client, namespace, &project).await? else { return Ok(None) };
+
+    match releases::histories(client, namespace).await {
+        Err(error) if error.is_forbidden() => Ok(None),
+        histories => histories.map(Some),
+    }
+}
+
+/// Returns the order for manifests without a Compose file, and adds the lines that the user should see to `notices`.
+pub async fn of_manifests(
+    client: &Client,
+    manifests: &[ObjectManifest],
+    set: Option<&str>,
+    source: &str,
+    notices: &mut Vec<String>,
+) -> CliResult<Option<ReleaseOrder>> {
+    let Some(namespace) = only_namespace(manifests) else { return Ok(None) };
+    let partial = set.is_none();
+    if partial && ServerLimits::of(client).await?.is_none_or(|limits| limits.level < ClusterLevel::FOUR) {
+        return Ok(None);
+    }
+
+    let Some(mut histories) = histories(client, manifests).await? else { return Ok(None) };
+    let (project, notice) = match set {
+        Some(set) => (ApplySetName::parse(set).project(), None),
+        None => file_project::choose(client, manifests, source, &histories).await?,
+    };
+    notices.extend(notice);
+
+    let history = histories.remove(&project).unwrap_or_default();
     let mut pushed = Vec::new();
     if !history.withdrawn_images().is_empty() {
         pushed = client.custom_api(["copepod.io", "v1", "PushedImage", "pushedimages"], Some(namespace)).all().await?;
     }
     let (images, warnings) = choose_images(&history, &BTreeMap::new(), &mut pushed);
-    warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
-    Ok(Some(ReleaseOrder { namespace: namespace.to_owned(), project, images, ..ReleaseOrder::default() }))
+    notices.extend(warnings.iter().map(|warning| format!("warning: {warning}")));
+
+    Ok(Some(ReleaseOrder { namespace: namespace.to_owned(), project, images, partial, ..ReleaseOrder::default() }))
 }

@@ -8,15 +8,17 @@ use std::{
 };
 
 use clap::Args;
+use copepod_api::projects::RECURSIVE_SUFFIX;
 
-use super::{compose::ComposeOptions, download};
+use super::{
+    compose::ComposeOptions,
+    continuation::{SOURCE_BYTES_MAX, is_manifest},
+    download,
+};
 use crate::error::{CliError, CliResult, ErrorContext};
 
 /// Upper bound of a download, which might never end. The largest bundles in use have about 10 MB.
 const DOWNLOAD_BYTES_MAX: usize = 256 << 20;
-
-/// What the server takes as the name of a source.
-const NAME_BYTES_MAX: usize = 400;
 
 /// Programs that build a kustomization, in the order in which they are tried.
 const BUILDERS: [&[&str]; 2] = [&["kustomize", "build"], &["kubectl", "kustomize"]];
@@ -60,7 +62,7 @@ impl ManifestSources {
         let files = self.files.iter().flat_map(|it| parts(it)).map(file);
         let names: Vec<String> = files.chain(self.kustomize.iter().filter_map(|it| lasting_name(it))).collect();
         let mut name = names.join(",").replace(char::is_control, " ");
-        name.truncate(name.floor_char_boundary(NAME_BYTES_MAX));
+        name.truncate(name.floor_char_boundary(SOURCE_BYTES_MAX));
         name
     }
 
@@ -88,7 +90,7 @@ impl ManifestSources {
     fn set_of_path(&self, path: &Path, namespace: &str) -> Option<String> {
         let name = lasting_name(path).filter(|_| path.is_dir() || path.is_file())?;
         // Otherwise a forgotten -R would prune everything below the directory.
-        Some(format!("{namespace}:{name}{}", if self.recursive && path.is_dir() { "/**" } else { "" }))
+        Some(format!("{namespace}:{name}{}", if self.recursive && path.is_dir() { RECURSIVE_SUFFIX } else { "" }))
     }
 
     /// The directory of the first source that is on this machine.
@@ -138,10 +140,6 @@ impl ManifestSources {
         }
         Ok(())
     }
-}
-
-pub fn is_manifest(path: &Path) -> bool {
-    path.extension().is_some_and(|end| end == "yaml" || end == "yml" || end == "json")
 }
 
 fn read_file(path: &Path, texts: &mut Vec<ManifestText>) -> CliResult {

@@ -1,6 +1,9 @@
 //! What the cluster knows of a Compose project: its variables, and what its live release was made from.
 
-use copepod_api::releases::{Release, ReleaseHistory};
+use copepod_api::{
+    ClusterLevel,
+    releases::{Release, ReleaseHistory, content::ReleaseContent},
+};
 use k8s_openapi::api::core::v1::Secret;
 use serde::Deserialize;
 
@@ -8,12 +11,12 @@ use super::{
     recording::ProjectRecording,
     variables::{
         containers::{ContainersByService, containers},
-        stored::StoredVariables,
+        stored::{StoredVariables, needs_access},
     },
 };
 use crate::{
     client::Client,
-    error::{CliResult, ErrorContext},
+    error::{CliError, CliResult, ErrorContext},
     releases,
     server_limits::ServerLimits,
 };
@@ -31,6 +34,7 @@ pub struct StoredProject {
     pub released_containers: ContainersByService,
     pub recording: Option<ProjectRecording>,
     pub requires_secret_variables: bool,
+    pub level: ClusterLevel,
 }
 
 impl StoredProject {
@@ -41,23 +45,33 @@ impl StoredProject {
         if let Some(limits) = limits.filter(|limits| limits.keeps_releases) {
             project.history = releases::history(client, namespace, name).await?;
             project.requires_secret_variables = limits.requires_secret_variables;
+            project.level = limits.level;
         }
-        let live = project.history.as_ref().and_then(ReleaseHistory::live);
-        if let Some(live) = live
+        let live = project.live().cloned();
+        if let Some(live) = &live
             && let Some(content) = releases::content(client, live).await?
         {
-            project.recording = Option::deserialize(&content.source).context("the source of the live release")?;
-            project.released_variables = StoredVariables::from_objects(name, &content.manifests)?;
-            project.released_containers = containers(name, &content.manifests);
+            project.set_released(&content)?;
         }
 
-        let names = StoredVariables::secret_names(name);
-        let is_needed = live.is_some_and(|live| live.spec.objects.iter().any(|object| names.contains(&object.name)));
+        let [values_name, files_name] = StoredVariables::secret_names(name);
+        let released: Vec<&String> = live.iter().flat_map(|live| &live.spec.objects).map(|it| &it.name).collect();
         project.variables = match read_variables(client, namespace, name).await {
-            Err(error) if error.is_forbidden() && !is_needed => StoredVariables::default(),
+            Err(error) if error.is_forbidden() && !released.contains(&&values_name) => StoredVariables::default(),
             variables => variables?,
         };
+        if project.variables.has_unknown_files() && released.contains(&&files_name) {
+            return Err(CliError::new(needs_access(&format!("project {name}"), &files_name)));
+        }
         Ok(project)
+    }
+
+    /// Takes the source, variables and containers from the content of the live release.
+    pub fn set_released(&mut self, content: &ReleaseContent) -> CliResult {
+        self.recording = Option::deserialize(&content.source).context("the source of the live release")?;
+        self.released_variables = StoredVariables::from_objects(&self.name, &content.manifests)?;
+        self.released_containers = containers(&self.name, &content.manifests);
+        Ok(())
     }
 
     pub fn live(&self) -> Option<&Release> {
@@ -71,10 +85,15 @@ impl StoredProject {
 }
 
 pub async fn read_variables(client: &Client, namespace: &str, project: &str) -> CliResult<StoredVariables> {
+    let [values_name, files_name] = StoredVariables::secret_names(project);
+
     let mut secrets = Vec::new();
-    for name in StoredVariables::secret_names(project) {
-        match client.api::<Secret>(namespace).get(&name).await? {
+    for name in [&values_name, &files_name] {
+        match client.api::<Secret>(namespace).get(name).await? {
             Err(status) if status.code() == 404 => (),
+            Err(status) if status.code() == 403 && *name == files_name => {
+                return StoredVariables::from_outline(project, &secrets);
+            }
             secret => secrets.push(secret?),
         }
     }

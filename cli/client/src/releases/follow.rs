@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use copepod_api::releases::{Release, ReleaseCause, ReleaseHistory, ReleasePhase, ReleaseStatus, ReleasedObject};
+use copepod_api::releases::{Release, ReleaseCause, ReleaseHistory, ReleasePhase, ReleasedObject};
 use k8s_openapi::api::apps::v1::Deployment;
 use serde::Deserialize;
 use serde_json::Value;
@@ -41,6 +41,8 @@ pub struct ReleaseFollower<'a> {
     started: StartedRelease,
     /// Lines to print when it is rolled out.
     pub deferred: Vec<String>,
+    /// Whether the release applies only some files of its project.
+    pub is_partial: bool,
     told: (Instant, String),
 }
 
@@ -54,6 +56,7 @@ impl<'a> ReleaseFollower<'a> {
             project: started.name.rsplit_once('-')?.0.to_owned(),
             started,
             deferred: Vec::new(),
+            is_partial: false,
             told: (Instant::now(), String::new()),
         })
     }
@@ -133,6 +136,27 @@ impl<'a> ReleaseFollower<'a> {
         Ok(())
     }
 
+    /// Reports a partial release whose own workloads are ready. It fails only if these were rolled back.
+    pub async fn report_outcome(&self) -> CliResult {
+        let began = Instant::now();
+
+        // A release is gone once a Job that was its only object has deleted itself.
+        while let Ok(release) = self.read().await {
+            match release.status.phase {
+                ReleasePhase::RolledBack => return Err(self.failure(&release).await),
+                ReleasePhase::Succeeded => eprintln!("{} is live", self.title()),
+                ReleasePhase::Superseded => (),
+                _ if began.elapsed() < VERDICT_WAIT => {
+                    tokio::time::sleep(POLL_INTERVAL).await;
+                    continue;
+                }
+                _ => eprintln!("warning: {} is not live yet: {}", self.title(), plain(&release.status.message)),
+            }
+            break;
+        }
+        Ok(())
+    }
+
     /// For commands that do not report on each workload. No release starts one that was scaled down.
     pub async fn until_live_and_running(&mut self, timeout: Duration) -> CliResult {
         self.until_live(timeout).await?;
@@ -171,18 +195,19 @@ impl<'a> ReleaseFollower<'a> {
     }
 
     async fn way_back(&self, release: &Release) -> String {
-        let ReleaseStatus { changed, failure, .. } = &release.status;
-        let failed = changed.iter().find(|edited| failure.as_ref().is_some_and(|it| it.object == **edited));
-        if let Some(first) = changed.first() {
-            let (all, title, namespace) = (changed.join(", "), self.title(), &self.namespace);
-            // Of several, any may be the cause.
-            let edited =
-                failed.or((changed.len() == 1).then_some(first)).map(|it| format!(" {it}")).unwrap_or_default();
+        let changed = &release.status.changed;
+        if !changed.is_empty() {
             return format!(
-                "{all} changed since {title}, without a release; if that is the cause, find the change with \
-                 `copepod history{edited} -n {namespace}`, and undo it; otherwise apply a fix"
+                "{} changed since {}, without a release; if that is the cause, run `copepod rollback {} -n {} --to {}`; \
+                 otherwise apply a fix",
+                changed.join(", "),
+                self.title(),
+                self.project,
+                self.namespace,
+                self.started.number
             );
         }
+
         let history = self.history().await;
         let state = if release.status.rolled_out_at.is_some() { "is applied" } else { "goes on waiting" };
         let way = history.rollback_target().map(|target| {

@@ -7,6 +7,7 @@ mod wait;
 use std::time::Duration;
 
 use clap::{ArgGroup, Args};
+use copepod_api::pulled_images::TagRefresh;
 
 use crate::{
     client::Client,
@@ -36,6 +37,9 @@ pub struct Apply {
     /// Wait until workloads are ready and Jobs are complete; fail early if they cannot be
     #[arg(long, conflicts_with = "dry_run")]
     wait: bool,
+    /// Resolve all image tags again, and release the images that have changed
+    #[arg(long)]
+    pull: bool,
     /// Build and push the images of a Compose file first, and then wait
     #[arg(long, conflicts_with = "dry_run", help_heading = "Compose files")]
     build: bool,
@@ -51,6 +55,9 @@ pub async fn run(apply: Apply, client: &Client, namespace: Option<&str>) -> CliR
     let client = &client.keeping_connections();
     let scope = namespace.unwrap_or(client.namespace());
     let mut input = apply.options.read(&apply.sources, scope).await?;
+    if apply.pull {
+        input.refresh = TagRefresh::All;
+    }
     if !apply.build {
         return send_and_wait(&apply, input, client, namespace).await;
     }
@@ -73,7 +80,12 @@ async fn send_and_wait(apply: &Apply, input: ManifestInput, client: &Client, nam
         }
         let home = resolved.release.as_ref().map(|order| order.namespace.clone()).unwrap_or_default();
         let applied = send(apply, &resolved, client, namespace).await?;
-        Ok((resolved.manifests, ReleaseFollower::of(client, &home, &applied.answer), applied))
+
+        let mut follower = ReleaseFollower::of(client, &home, &applied.answer);
+        if let Some(follower) = &mut follower {
+            follower.is_partial = resolved.release.as_ref().is_some_and(|order| order.partial);
+        }
+        Ok((resolved.manifests, follower, applied))
     };
     let (manifests, mut release, applied) = releases::taking_turns(apply.timeout, attempt).await?;
     let deferred = &applied.deferred;
@@ -106,7 +118,12 @@ async fn send(
             .hint("nothing was changed; pass --prune, or delete the old service first"));
     }
     let transactions = Transactions::of(client, manifests, &apply.sources, &apply.options, namespace).await?;
-    let transactions = transactions.map(|it| it.deleting(&steps.obsolete).releasing(release.clone()));
+    let transactions = transactions.map(|it| {
+        it.continuing(input.continued.as_ref())
+            .deleting(&steps.obsolete)
+            .releasing(release.clone())
+            .requiring_release(apply.pull)
+    });
     let relies = apply.build || manifests.iter().any(|it| it.json.contains(copepod_api::rollouts::AUTO_ROLLBACK));
     if relies && !transactions.as_ref().is_some_and(Transactions::guards_releases) {
         eprintln!(
@@ -125,6 +142,9 @@ async fn send(
         None => None,
     };
     if applied.is_none() {
+        if apply.pull {
+            return Err(CliError::new("--pull needs a release, and these manifests cannot be one transaction"));
+        }
         apply.options.check_without_transactions()?;
         one_by_one::run(client, manifests, apply.options.force, apply.dry_run).await?;
         for object in &steps.obsolete {

@@ -7,6 +7,7 @@ use copepod_api::{
     Kind, Timestamp,
     drain::{DrainRequest, EvictionLoss},
     json::{self, set_field},
+    pulled_images::TagRefresh,
 };
 use serde_json::{Value, json};
 
@@ -31,6 +32,9 @@ pub struct PlanArgs {
     sources: ManifestSources,
     #[command(flatten)]
     options: ApplyOptions,
+    /// Resolve all image tags again, and show which images have updates
+    #[arg(long, conflicts_with = "drain")]
+    pull: bool,
     /// Forecast a drain of these nodes: what happens to each workload, and which volumes stay behind
     #[arg(long, value_name = "NODE", value_delimiter = ',', conflicts_with_all = ["files", "kustomize"])]
     drain: Vec<String>,
@@ -50,13 +54,17 @@ pub async fn run(plan: PlanArgs, client: &Client, namespace: Option<&str>) -> Cl
     if !plan.drain.is_empty() {
         return plan_drain(&plan, client, &cluster).await;
     }
-    let input = plan.options.read(&plan.sources, namespace.unwrap_or(client.namespace())).await?;
+    let mut input = plan.options.read(&plan.sources, namespace.unwrap_or(client.namespace())).await?;
+    if plan.pull {
+        input.refresh = TagRefresh::All;
+    }
     let resolved = input.resolve(client, namespace).await?;
     resolved.warn();
-    let ResolvedInput { manifests, steps, release, .. } = resolved;
+    let ResolvedInput { manifests, steps, release, continued, variables, images, .. } = resolved;
     steps.conflicts.iter().for_each(|conflict| eprintln!("warning: apply would fail: {conflict}"));
     let transactions = Transactions::of(client, &manifests, &plan.sources, &plan.options, namespace).await?;
-    let transactions = transactions.map(|it| it.deleting(&steps.obsolete).releasing(release));
+    let transactions =
+        transactions.map(|it| it.continuing(continued.as_ref()).deleting(&steps.obsolete).releasing(release));
     let checked = match &transactions {
         Some(transactions) => transactions.check().await?,
         None => None,
@@ -87,6 +95,8 @@ pub async fn run(plan: PlanArgs, client: &Client, namespace: Option<&str>) -> Cl
         }
     };
     secret_fields::hide(json::each(&mut forecast, "changes"), &manifests);
+    set_field(&mut forecast, ["variables"], variables.to_json());
+    set_field(&mut forecast, ["images"], json!(images.choices));
     print(&plan, &cluster, forecast, &volumes, &kinds);
     Ok(())
 }

@@ -2,7 +2,7 @@
 
 use clap::Args;
 use copepod_api::{
-    Timestamp, pushed_images,
+    Timestamp, pulled_images, pushed_images,
     releases::{RELEASE_OF, Release, ReleaseCause, ReleaseHistory, ReleasePhase},
     time::format_age,
 };
@@ -87,7 +87,10 @@ fn change(release: &Release) -> String {
         format!(" {name}@{}", manifest.trim_start_matches("sha256:").get(..DIGITS).unwrap_or_default())
     };
     let pinned = spec.images().filter(|image| pushed_images::unpinned(image).is_some());
-    let images: String = releases::pins(pinned).into_iter().map(short).collect();
+    let pulled = spec.images().filter_map(pulled_images::unpinned);
+    let mut pins = releases::pins(pinned);
+    pins.extend(pulled.map(|(image, digest)| (image.to_owned(), digest.to_owned())));
+    let images: String = pins.into_iter().map(short).collect();
     match spec.cause {
         ReleaseCause::Apply => format!("apply{images}"),
         ReleaseCause::Adopted => format!("ran without a release{images}"),

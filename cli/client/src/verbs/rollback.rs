@@ -27,7 +27,7 @@ use crate::{
 pub struct RollbackArgs {
     /// Compose project or apply set [default: that of the Compose file here, or the namespace's only one]
     project: Option<String>,
-    /// Release to return to [default: the last good one before the newest apply or workload edit]
+    /// Release to return to [default: the last good one before the newest apply or manual edit]
     #[arg(long, value_name = "NUMBER")]
     to: Option<u64>,
     /// Do not ask for confirmation on a terminal
@@ -147,8 +147,12 @@ async fn print_plan(client: &Client, history: &ReleaseHistory, target: &Release,
     let spec = &target.spec;
     let commit = if spec.commit.is_empty() { String::new() } else { format!(" (commit {})", spec.commit) };
     say!("back to release {} of {}{commit}; data stays as it is, and no migration runs", target.origin(), spec.project);
-    if let Some(live) = history.live().filter(|live| !live.status.changed.is_empty()) {
-        say!("manual changes to {} would be reverted", live.status.changed.join(", "));
+    for edited in history.live().iter().flat_map(|live| &live.status.changed) {
+        if is_written(answer, edited) {
+            say!("manual changes to {edited} would be reverted");
+        } else {
+            say!("{edited} was changed manually, and would stay as it is");
+        }
     }
     if let Some(migrating) = history.migrating() {
         say!("release {} would be cancelled, and its migration stopped", migrating.spec.number);
@@ -158,6 +162,12 @@ async fn print_plan(client: &Client, history: &ReleaseHistory, target: &Release,
         forecast::pod_lines(&forecast).iter().for_each(|line| say!("{line}"));
     }
     DeletedVolumes::of(client, txn.to_string(), false).await.print();
+}
+
+/// Returns whether the rollback changes an object such as `service/web`. Fields that were added to a Service stay.
+fn is_written(answer: &Value, label: &str) -> bool {
+    let mut written = list(&answer["results"]).iter().filter(|result| result["change"] != "unchanged");
+    written.any(|result| label_of(result, &[]).replacen(&format!(".{}/", text(&result["group"])), "/", 1) == label)
 }
 
 #[cfg(test)]

@@ -1,5 +1,7 @@
 //! `copepod rollout`: reports what a rollout waits for, and fails at once if it cannot succeed.
 
+mod restart;
+
 use std::{
     collections::BTreeMap,
     time::{Duration, Instant},
@@ -36,7 +38,7 @@ pub enum RolloutCommand {
     /// Wait for a rollout to finish and show its progress
     #[command(after_help = "Examples:\n  copepod rollout status deployment/web")]
     Status(RolloutStatusArgs),
-    /// Restart all pods with a rolling update
+    /// Restart all pods with a rolling update, and update images whose pull policy is Always
     #[command(after_help = "Examples:\n  copepod rollout restart deployment/web")]
     Restart(RolloutTarget),
     /// Roll back to an earlier revision
@@ -202,8 +204,12 @@ impl<'a> Workload<'a> {
                 told = text.clone();
             }
             if let Some(hopeless) = hopeless {
+                let command = match self.project().await {
+                    Some(project) => format!("copepod rollback {project} -n {}", self.namespace),
+                    None => format!("copepod rollout undo {}", self.label),
+                };
                 return Err(CliError::new(format!("{} cannot be rolled out: {hopeless}", self.label))
-                    .hint(format!("roll back with `copepod rollout undo {}`", self.label)));
+                    .hint(format!("roll back with `{command}`")));
             }
             if self.kind == "Deployment"
                 && let Some(failure) = rollout_failure(&typed(&workload)?)
@@ -253,14 +259,9 @@ impl<'a> Workload<'a> {
         Ok((reasons.collect(), hopeless))
     }
 
-    async fn restart(&self) -> CliResult {
-        let now = copepod_api::time::rfc3339(copepod_api::Timestamp::now());
-        self.patch(
-            json!({"spec": {"template": {"metadata": {"annotations": {"kubectl.kubernetes.io/restartedAt": now}}}}}),
-        )
-        .await?;
-        println!("{} restarted", self.label);
-        Ok(())
+    /// Returns the name of the project whose releases have this workload.
+    async fn project(&self) -> Option<String> {
+        Some(self.releases().await?.newest()?.spec.project.clone())
     }
 
     async fn undo(&self, to: Option<u64>) -> CliResult {

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 
 use copepod_api::{
     compose::{SERVICE_LABEL, pod_template},
+    config_copies::COMPOSE_HASH,
     json::{find_text, list_at, set_field, text_at},
 };
 use serde_json::Value;
@@ -14,7 +15,6 @@ use sha2::Digest;
 
 use super::{Pod, Project, short_hash};
 
-const CONFIGURATION_ANNOTATION: &str = "compose.copepod.io/configuration";
 const SALT_ANNOTATION: &str = "compose.copepod.io/salt";
 
 /// Returns the new salt in the manifests of a release that has not applied all of its Secrets yet.
@@ -31,7 +31,7 @@ pub(super) fn add(project: &mut Project, pod: &mut Pod) {
     let unsalted = short_hash(&pod.configuration.clone().finalize());
     let stays_unsalted = project.live_workloads().any(|workload| {
         workload["metadata"]["labels"][SERVICE_LABEL] == pod.name
-            && pod_template(workload)["metadata"]["annotations"][CONFIGURATION_ANNOTATION] == unsalted
+            && pod_template(workload)["metadata"]["annotations"][COMPOSE_HASH] == unsalted
     });
     let new_salt = project.options.salt.filter(|_| !stays_unsalted);
 
@@ -46,10 +46,10 @@ pub(super) fn add(project: &mut Project, pod: &mut Pod) {
     }
 
     let hash = if stays_unsalted { unsalted } else { short_hash(&salted.finalize()) };
-    pod.annotate(CONFIGURATION_ANNOTATION, &hash);
+    pod.annotate(COMPOSE_HASH, &hash);
 }
 
-fn salt_of(secret: &Value) -> Option<&str> {
+pub fn salt_of(secret: &Value) -> Option<&str> {
     secret["metadata"]["annotations"][SALT_ANNOTATION].as_str()
 }
 
@@ -59,7 +59,8 @@ fn own_secret<'a>(project: &'a mut Project, name: &str) -> Option<&'a mut Value>
     named.map(|(_, made)| &mut made.object).find(|object| text_at(object, "kind") == "Secret")
 }
 
-fn secret_names(spec: &Value) -> BTreeSet<&str> {
+/// Returns the Secrets that the pod spec of a service uses.
+pub fn secret_names(spec: &Value) -> BTreeSet<&str> {
     let mut names = BTreeSet::new();
     for container in list_at(spec, "containers") {
         names.extend(list_at(container, "envFrom").iter().filter_map(|it| find_text(it, "secretRef.name")));

@@ -6,7 +6,7 @@
 
 use std::path::Path;
 
-use copepod_api::{compose::IMAGE_VOLUMES_ANNOTATION_PREFIX, pushed_images};
+use copepod_api::{compose::IMAGE_VOLUMES_ANNOTATION_PREFIX, pulled_images};
 use serde_json::Value;
 
 use super::{Pod, Project, claims, dns_label, list, mounts, replacement::containers, workload};
@@ -137,7 +137,7 @@ fn mounts_of<'a>(workload: &'a Value, container: &str) -> &'a [Value] {
 
 fn runs(deployment: &Value, container: &str, image: &str) -> bool {
     let running = containers(deployment).iter().find(|it| it["name"] == container).and_then(|it| it["image"].as_str());
-    running.is_some_and(|running| running == image || pushed_images::unpinned(running).is_some_and(|it| it.0 == image))
+    running.is_some_and(|running| running == image || pulled_images::without_pin(running) == image)
 }
 
 fn declared(project: &mut Project, service: &YamlNode, image: &str) -> Option<Vec<String>> {

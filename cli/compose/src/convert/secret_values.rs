@@ -1,21 +1,21 @@
 //! Keeps the values of variables out of a container's commands, which the role `view` can read.
 //!
 //! Each value goes into a Secret and reaches the container as an environment variable, to which the command refers.
-//! Nodes expand `$(NAME)` in `command` and `args`, but not in probes and hooks, where only a shell can read a variable.
+//! Nodes expand `$(NAME)` in `command` and `args`, and from cluster level 4 on in probes and hooks.
+//!
+//! A probe or hook that starts a shell reads the variable itself, which works at any level and on Kubernetes.
 //! Putting `$NAME` into the user's script would change the meaning of quotes and spaces in the value. So an outer
 //! shell assembles the original arguments, and replaces itself with the command.
 
 use std::collections::BTreeMap;
 
 use base64::{Engine, prelude::BASE64_STANDARD};
+use copepod_api::{ClusterLevel, compose::COMMAND_VALUE_PREFIX};
 use serde_json::{Value, json};
 use sha2::Digest;
 
 use super::{Pod, Project, environment::escape, list, words::CommandWord};
 use crate::{Checked, tree::YamlNode};
-
-/// Keeps the added variables apart from those of the service and its image.
-const VARIABLE_PREFIX: &str = "COMPOSE_VALUE_";
 
 /// How much of a variable's name is used in a key of the Secret. The rest of the key's length is for a number.
 const KEY_CHARS_MAX: usize = 200;
@@ -47,13 +47,16 @@ impl SecretValues {
         argument
     }
 
-    /// Returns the command of a probe or hook. Its values stay visible, with a warning, if it does not start a shell,
-    /// because the image may have none.
+    /// Returns the command of a probe or hook. If neither a shell nor the node can fill in its values, they stay
+    /// visible, with a warning.
     pub fn exec_command(&mut self, project: &mut Project, at: &YamlNode, words: &[CommandWord]) -> Vec<String> {
         if let Some(variable) = words.iter().find_map(CommandWord::first_variable) {
             if let Some(shell) = words.first().filter(|program| is_shell(program)) {
                 let quoted: Vec<String> = words.iter().map(|word| self.shell_word(word)).collect();
                 return vec![shell.text(), "-c".to_owned(), format!("exec {}", quoted.join(" "))];
+            }
+            if project.options.level >= ClusterLevel::FOUR {
+                return words.iter().map(|word| self.argument(word)).collect();
             }
 
             let form = if &*at.key == "healthcheck" { "CMD-SHELL" } else { "`sh -c`" };
@@ -87,7 +90,7 @@ impl SecretValues {
     /// Stores a part of a command, and returns the name of the container's variable that has it.
     fn add_part(&mut self, variable: &str, text: &str) -> String {
         let key = self.insert(variable, text);
-        let name = format!("{VARIABLE_PREFIX}{key}");
+        let name = format!("{COMMAND_VALUE_PREFIX}{key}");
         self.keys_by_variable.insert(name.clone(), key);
         name
     }

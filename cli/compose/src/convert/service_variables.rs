@@ -39,6 +39,8 @@ pub struct ResolvedSetting {
     pub value: Option<String>,
     /// The variables that the setting refers to, with their values.
     pub references: BTreeMap<String, Option<String>>,
+    /// The references that have a default in the Compose file.
+    pub optional: Vec<String>,
     /// The env file that supplies the value.
     pub env_file: Option<String>,
 }
@@ -130,13 +132,20 @@ fn add_indirect(
     }
 }
 
+impl SettingPlace {
+    /// Returns the place of the references within an env file.
+    pub fn of_env_file(key: &str) -> SettingPlace {
+        SettingPlace::Other(format!("env_file:{key}"))
+    }
+}
+
 impl ServiceVariables {
     fn add_env_files(&mut self, service: &YamlNode, directory: &Path, host: &dyn ComposeHost) -> Checked {
         for file in environment::read_files(service, "env_file", host)? {
             let key = env_file_key(directory, &file.path);
             let content = Some(json!(file.values).to_string());
-            let setting = ResolvedSetting { value: content, references: file.references, env_file: None };
-            self.settings.insert(SettingPlace::Other(format!("env_file:{key}")), setting);
+            let setting = ResolvedSetting { value: content, references: file.references, ..Default::default() };
+            self.settings.insert(SettingPlace::of_env_file(&key), setting);
 
             for (name, value) in file.values {
                 let setting = ResolvedSetting { value: Some(value), env_file: Some(key.clone()), ..Default::default() };
@@ -193,11 +202,16 @@ impl ServiceVariables {
 impl ResolvedSetting {
     fn of(node: &YamlNode) -> ResolvedSetting {
         let value = node.text().unwrap_or_default().to_owned();
-        ResolvedSetting { value: Some(value), references: node.references.clone(), env_file: None }
+        ResolvedSetting {
+            value: Some(value),
+            references: node.references.clone(),
+            optional: node.optional.clone(),
+            env_file: None,
+        }
     }
 
     fn of_variable(name: &str, at: &YamlNode, host: &dyn ComposeHost) -> ResolvedSetting {
         let value = at.file.variable(name, host);
-        ResolvedSetting { references: [(name.to_owned(), value.clone())].into(), value, env_file: None }
+        ResolvedSetting { references: [(name.to_owned(), value.clone())].into(), value, ..Default::default() }
     }
 }

@@ -18,6 +18,8 @@ pub struct Interpolated {
     pub substitutions: Vec<VariableSubstitution>,
     /// Variables without a value or a default.
     pub unset: Vec<String>,
+    /// Variables that may be missing, as in `${NAME:-default}` and `${NAME:+text}`.
+    pub optional: Vec<String>,
 }
 
 pub fn interpolate(text: &str, lookup: Lookup) -> Result<Interpolated, String> {
@@ -61,6 +63,10 @@ impl Interpolated {
         }
         let value = lookup(name).filter(|value| !(rest.starts_with(':') && value.is_empty()));
         let mut operand = rest.strip_prefix(':').unwrap_or(rest).chars();
+        if operand.as_str().starts_with(['-', '+']) {
+            self.optional.push(name.to_owned());
+        }
+
         match (operand.next(), value) {
             (None | Some('-' | '?'), Some(value)) => {
                 let range = self.text.len()..self.text.len() + value.len();

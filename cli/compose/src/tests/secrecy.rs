@@ -7,7 +7,8 @@ fn objects(file: &str, password: &str, salt: Option<&str>, live: &[Value]) -> Ve
     let env = format!("P={password}");
     let host = Files([("/shop/.env".into(), env.as_str())].into());
     let files = vec![("compose.yaml", file)];
-    let project = ComposeProject { files, directory: "/shop".into(), salt, live, ..ComposeProject::default() };
+    let level = copepod_api::ClusterLevel::FOUR;
+    let project = ComposeProject { files, directory: "/shop".into(), level, salt, live, ..ComposeProject::default() };
     convert(&project, &host).unwrap().objects.into_iter().map(|made| made.object).collect()
 }
 
@@ -16,7 +17,7 @@ fn public(objects: &[Value]) -> String {
 }
 
 /// Returns a project for each place where a value can be hidden.
-fn projects() -> [String; 12] {
+fn projects() -> [String; 15] {
     [
         ("environment: {A: $P}", ""),
         ("environment: {'a[0]': $P}", ""),
@@ -24,6 +25,9 @@ fn projects() -> [String; 12] {
         ("entrypoint: [serve, '${UNSET:-$P}'], restart: 'no'", ""),
         ("healthcheck: {test: ping $P}", ""),
         ("healthcheck: {test: [CMD, bash, -ec, ping $P]}", ""),
+        ("healthcheck: {test: [CMD, ping, -p$P]}", ""),
+        ("post_start: [{command: login $P}]", ""),
+        ("pre_stop: [{command: [$P]}]", ""),
         ("post_start: [{command: sh -c $P}]", ""),
         ("pre_stop: [{command: [/bin/sh, -c, $P]}]", ""),
         ("configs: [a]", "configs: {a: {content: $P}}"),
@@ -87,7 +91,7 @@ fn an_outer_shell_assembles_the_arguments_of_a_probe() {
 }
 
 #[test]
-fn a_probe_without_a_shell_keeps_its_value_with_a_warning() {
+fn below_level_four_a_probe_without_a_shell_keeps_its_value_with_a_warning() {
     let all = web("healthcheck: {test: [CMD, ping, $SET]}", "");
     assert_eq!(container(&all)["readinessProbe"]["exec"]["command"], json!(["ping", "set"]));
     assert_eq!(

@@ -14,7 +14,7 @@ use futures::{SinkExt, StreamExt};
 use crate::tunnels::{ChannelFrame, ENDS, ERROR, STDIN, Tunnels};
 
 /// How many nodes are asked for a chunk.
-const SOURCES_MAX: usize = 16;
+pub(super) const SOURCES_MAX: usize = 16;
 
 /// The size of the messages that a chunk is cut into.
 const PART_BYTES: usize = 64 << 10;
@@ -69,7 +69,7 @@ impl PushedImageReader<'_> {
         })
     }
 
-    async fn read_from(
+    pub(super) async fn read_from(
         &self,
         nodes: &[String],
         read: &ImageContentOperation,

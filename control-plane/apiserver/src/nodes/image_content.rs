@@ -6,6 +6,8 @@
 //! | `PUT ?digest&size&offset` | a chunk |
 //! | `POST ?image&manifest` | has the node verify the image, and then writes the object |
 //! | `GET ?manifest&digest&offset` | a chunk, from any node that has it |
+//! | `GET ?offer` | for a pulled image: a node that has it |
+//! | `GET ?node&digest&offset` | a chunk, from that node |
 //! | `PATCH ?manifest` | a node says that it has its copy |
 //!
 //! Servers store no blob and remember no push, so a push goes on through any server and after a change of leader. The
@@ -203,6 +205,13 @@ impl Call<'_> {
     async fn read(&self) -> StatusResult<Bytes> {
         let asker = node_authorizer::name(self.user);
         let image = PushedImageReader { tunnels: &*self.front.tunnels, view: &self.view, key: &self.key, asker };
+
+        if self.query.text("offer").is_some() {
+            return Ok(json!(image.offer().await?).to_string().into());
+        }
+        if let Some(node) = self.query.text("node") {
+            return image.read_offered(node.to_owned(), self.text("digest")?, self.number("offset")?).await;
+        }
         image.read(self.text("manifest")?, self.text("digest")?, self.number("offset")?).await
     }
 

@@ -18,7 +18,7 @@ use copepod_store::View;
 use k8s_openapi::api::core::v1::{Pod, Secret, ServiceAccount};
 use serde_json::json;
 
-use super::image_chunks;
+use super::{image_chunks, image_offers::LOGIN_KEYS};
 use crate::{
     frontend::ApiFrontend,
     objects::read,
@@ -123,7 +123,7 @@ fn pull_secrets(view: &View, namespace: &str) -> Vec<Secret> {
     let names = account.and_then(|account| account.decoded::<ServiceAccount>().ok()?.image_pull_secrets);
     let logins = |name: String| {
         let mut secret = view.object(&Key::new(SECRETS, namespace, name))?.decoded::<Secret>().ok()?;
-        secret.data.as_mut()?.retain(|key, _| [".dockerconfigjson", ".dockercfg"].contains(&key.as_str()));
+        secret.data.as_mut()?.retain(|key, _| LOGIN_KEYS.contains(&key.as_str()));
         secret.metadata.annotations = None;
         Some(secret)
     };

@@ -1,26 +1,20 @@
 //! Apply sets: the objects that were applied together. An annotation on each says so, and nothing else is kept.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
-use copepod_api::{Key, Object, Status, StatusResult};
+use copepod_api::{
+    Key, Object, Status, StatusResult,
+    json::text_at,
+    projects::{ApplySetName, ObjectOwner},
+    releases::ReleaseOrder,
+};
 use copepod_history::APPLY_SET;
 use copepod_releases::holds_data;
 use copepod_store::View;
-use serde_json::{Value, json};
-
-/// Makes a manifest a member of a set. Without one, its object stays in the set that it is in.
-pub fn mark(manifest: &mut Value, set: Option<&str>, live: Option<&Arc<Object>>) {
-    let set = set.or_else(|| live.and_then(|live| set_of(live)));
-    let Some(Value::Object(metadata)) = manifest.get_mut("metadata") else { return };
-    if set.is_some() && metadata.get("annotations").is_none_or(Value::is_null) {
-        metadata.insert("annotations".to_owned(), json!({}));
-    }
-    let Some(Value::Object(annotations)) = metadata.get_mut("annotations") else { return };
-    match set {
-        Some(set) => annotations.insert(APPLY_SET.to_owned(), set.into()),
-        None => annotations.remove(APPLY_SET),
-    };
-}
+use serde_json::Value;
 
 /// Controllers and people copy annotations to other objects. These were not applied, and are no members.
 pub fn set_of(object: &Object) -> Option<&str> {
@@ -52,4 +46,48 @@ pub fn left_over<'a>(
         return Err(Status::new(409, "NoMemberLeft", why));
     }
     Ok(left)
+}
+
+/// Removes from `pruned` what other projects have too. Returns a warning for each of these, and for each object of the
+/// project that is not pruned because it was only ever applied separately.
+pub fn spare(
+    view: &View,
+    set: &str,
+    order: Option<&ReleaseOrder>,
+    pruned: &mut Vec<&Arc<Object>>,
+    is_left_out: &dyn Fn(&Key) -> bool,
+) -> Vec<String> {
+    let project = order.map_or_else(|| ApplySetName::parse(set).project(), |order| order.project.clone());
+    let mut histories = BTreeMap::new();
+    let mut warnings = Vec::new();
+
+    pruned.retain(|object| {
+        let namespace = object.key.namespace();
+        let histories =
+            histories.entry(namespace.to_owned()).or_insert_with(|| copepod_releases::histories(view, Some(namespace)));
+        let Some(other) = copepod_releases::other_user_among(view, histories, &project, &object.key) else {
+            return true;
+        };
+        warnings.push(not_pruned(object, &format!("the project {other} also has it")));
+        false
+    });
+
+    let Some(order) = order else { return warnings };
+    for object in view.resources().flat_map(|resource| view.objects(resource, Some(&order.namespace))) {
+        if object.meta.controller().is_none()
+            && matches!(ObjectOwner::of(object), Some(ObjectOwner::Files { project: own, .. }) if own == project)
+            && is_left_out(&object.key)
+        {
+            warnings.push(not_pruned(object, "it was applied separately"));
+        }
+    }
+    warnings
+}
+
+fn not_pruned(object: &Object, reason: &str) -> String {
+    let label = format!("{}/{}", text_at(object.value(), "kind").to_lowercase(), object.key.name());
+    format!(
+        "{label} is not pruned, because {reason}; `copepod delete {label} -n {}` deletes it",
+        object.key.namespace()
+    )
 }

@@ -1,28 +1,32 @@
-//! Decides whether an apply may write an object of another project, and how that is reported.
+//! Records the project of applied objects, and decides whether an apply may write an object of another project.
 //!
-//! An object belongs to the Compose project of its label, or else to its apply set. People move manifests between
-//! directories, so a new apply set is only reported. A name in Compose that another project uses, or a Service that
-//! would lead to other pods, is usually a collision, and requires `force`.
+//! People move manifests between files and directories, so a new project is only reported. A name in Compose that
+//! another project uses, or a directory's Service that would lead to other pods, is usually a collision, and requires
+//! `force`.
 
-use std::{fmt, path::Path};
+use std::path::Path;
 
 use copepod_api::{
-    Object, Status,
+    Key, Object, Status,
     compose::PROJECT_LABEL,
-    json::text_at,
+    json::{at, text_at},
+    projects::{APPLIED_BY, ApplySetName, ObjectOwner},
+    releases::{APPLY_SET, VARIABLES_PREFIX},
     resource::{NAMESPACES, SERVICES},
 };
-use copepod_history::APPLY_SET;
 use copepod_releases::holds_data;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::apply_sets;
+
+/// Describes the owner of an object that records no project.
+const NO_PROJECT: &str = "a separate manifest";
 
 /// The effect of a manifest on an object that may be another project's.
 pub enum ForeignWrite {
     Refused(Status),
-    /// The object joins the applied project, with this warning.
-    Moved(String),
+    /// The object joins the applied project, or is not pruned. The warning always applies.
+    Reported(String),
     /// The object stays in its project. The warning applies if the manifest changes it.
     Edited(String),
 }
@@ -30,80 +34,101 @@ pub enum ForeignWrite {
 /// What a transaction says about the origin of its manifests.
 pub struct ApplyOrigin<'a> {
     pub set: Option<&'a str>,
+    /// The project that objects without an apply set join.
+    pub project: Option<&'a str>,
     /// The paths of the files, separated by commas.
     pub source: &'a str,
     pub force: bool,
 }
 
 impl ApplyOrigin<'_> {
-    /// Returns `None` if the manifest affects no other project.
+    /// Records the object's project in its manifest. An object leaves its apply set only for another one.
+    pub fn mark(&self, key: &Key, manifest: &mut Value, live: Option<&Object>) {
+        // Variables are not in the files, so whoever prunes by those would delete them.
+        let is_variables = key.name().starts_with(VARIABLES_PREFIX);
+        let set = self.set.filter(|_| !is_variables).or_else(|| apply_sets::set_of(live?));
+        annotate(manifest, APPLY_SET, set);
+
+        let is_of_compose = is_variables || at(manifest, "metadata.labels").get(PROJECT_LABEL).is_some();
+        if set.is_some() || is_of_compose || key.resource == NAMESPACES {
+            annotate(manifest, APPLIED_BY, None);
+        } else if let Some(project) = self.project {
+            annotate(manifest, APPLIED_BY, Some(&format!("{project}:{}", self.source)));
+        } else {
+            annotate(manifest, APPLIED_BY, live.and_then(|live| live.meta.annotations.get(APPLIED_BY)));
+        }
+    }
+
+    /// Judges a manifest that is marked. Returns `None` if it affects no other project.
     pub fn judge(&self, live: &Object, manifest: &Value) -> Option<ForeignWrite> {
-        let live_label = live.meta.labels.get(PROJECT_LABEL);
-        let label = manifest["metadata"]["labels"][PROJECT_LABEL].as_str();
-        let is_same_project = match (live_label, label) {
-            (Some(live_label), Some(label)) => live_label == label,
-            _ => self.set.is_some() && self.set.map(set_name) == live.meta.annotations.get(APPLY_SET).map(set_name),
-        };
         // Projects often share their Namespace.
-        if is_same_project || live.key.resource == NAMESPACES {
+        if live.key.resource == NAMESPACES {
             return None;
         }
 
-        let previous = ObjectOwner::of(live_label, apply_sets::set_of(live));
-        let next = ObjectOwner::of(label, self.set);
-        let is_redirected =
-            live.key.resource == SERVICES && live.value()["spec"]["selector"] != manifest["spec"]["selector"];
+        let live_set = apply_sets::set_of(live);
+        let previous =
+            ObjectOwner::new(live.meta.labels.get(PROJECT_LABEL), live_set, live.meta.annotations.get(APPLIED_BY));
+        let next = ObjectOwner::of_manifest(manifest);
         let object = format!("{}/{}", text_at(manifest, "kind").to_lowercase(), live.key.name());
 
-        let is_collision = match (previous, next) {
+        let is_same_set = self.set.zip(live_set).is_some_and(|(own, live)| set_path(own) == set_path(live));
+        let is_redirected =
+            live.key.resource == SERVICES && at(live.value(), "spec.selector") != at(manifest, "spec.selector");
+
+        let is_collision = match (&previous, &next) {
+            (Some(ObjectOwner::Compose(previous)), Some(ObjectOwner::Compose(next))) if previous == next => {
+                return None;
+            }
             // Compose projects may share a volume by giving it the same name.
-            (ObjectOwner::Compose(_), _) => !holds_data(&live.key.resource),
-            (ObjectOwner::Set(set), ObjectOwner::Unknown) => {
-                if self.source.split(',').any(|path| Path::new(path).starts_with(set)) {
+            (Some(ObjectOwner::Compose(_)), Some(ObjectOwner::Compose(_))) => !holds_data(&live.key.resource),
+            _ if is_same_set => return None,
+            (Some(ObjectOwner::Compose(_)), _) => !holds_data(&live.key.resource),
+            (Some(owner), Some(next)) if owner == next => {
+                if self.is_within(owner) {
                     return None;
                 }
-                return Some(ForeignWrite::Edited(format!("this changes {object}, which belongs to {previous}")));
+                return Some(ForeignWrite::Edited(format!("this changes {object}, which belongs to {owner}")));
             }
-            (ObjectOwner::Set(_), _) => is_redirected,
-            (ObjectOwner::Unknown, ObjectOwner::Compose(_)) if is_redirected => true,
-            (ObjectOwner::Unknown, _) => return None,
+            (Some(ObjectOwner::Set(_)), _) => is_redirected,
+            (_, Some(ObjectOwner::Compose(_))) if is_redirected => true,
+            (Some(previous), Some(next)) if previous.project() != next.project() => false,
+            _ => return None,
         };
 
+        let previous = previous.map_or(NO_PROJECT.to_owned(), |owner| owner.to_string());
         if is_collision && !self.force {
             return Some(ForeignWrite::Refused(Status::new(409, "OtherProject", format!("it belongs to {previous}"))));
         }
-        Some(ForeignWrite::Moved(format!("{object} moves from {previous} to {next}")))
+
+        let next = next.map_or(NO_PROJECT.to_owned(), |owner| owner.to_string());
+        Some(ForeignWrite::Reported(format!("{object} moves from {previous} to {next}")))
     }
-}
 
-#[derive(Clone, Copy)]
-enum ObjectOwner<'a> {
-    Compose(&'a str),
-    Set(&'a str),
-    Unknown,
-}
-
-impl<'a> ObjectOwner<'a> {
-    fn of(label: Option<&'a str>, set: Option<&'a str>) -> Self {
-        match (label, set) {
-            (Some(project), _) => ObjectOwner::Compose(project),
-            (None, Some(set)) => ObjectOwner::Set(set_name(set)),
-            (None, None) => ObjectOwner::Unknown,
+    /// Returns whether the files are where the owner's files were.
+    fn is_within(&self, owner: &ObjectOwner) -> bool {
+        match owner {
+            ObjectOwner::Set(set) => self.source.split(',').any(|path| Path::new(path).starts_with(set_path(set))),
+            ObjectOwner::Files { source, .. } => source == self.source,
+            ObjectOwner::Compose(_) => false,
         }
     }
 }
 
-impl fmt::Display for ObjectOwner<'_> {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            ObjectOwner::Compose(project) => write!(formatter, "the Compose project {project}"),
-            ObjectOwner::Set(name) => write!(formatter, "the project {name}"),
-            ObjectOwner::Unknown => write!(formatter, "a separate manifest"),
-        }
-    }
+fn set_path(set: &str) -> &Path {
+    ApplySetName::parse(set).path()
 }
 
-/// Returns the part of an apply set that identifies its project, without the namespace and the mark for `-R`.
-fn set_name(set: &str) -> &str {
-    set.split_once(':').map_or(set, |(_, name)| name).trim_end_matches("/**")
+/// Sets or removes an annotation. Malformed metadata stays as it is, so that validation reports it.
+fn annotate(manifest: &mut Value, name: &str, value: Option<&str>) {
+    let Some(Value::Object(metadata)) = manifest.get_mut("metadata") else { return };
+    if value.is_some() && metadata.get("annotations").is_none_or(Value::is_null) {
+        metadata.insert("annotations".to_owned(), json!({}));
+    }
+
+    let Some(Value::Object(annotations)) = metadata.get_mut("annotations") else { return };
+    match value {
+        Some(value) => annotations.insert(name.to_owned(), value.into()),
+        None => annotations.remove(name),
+    };
 }

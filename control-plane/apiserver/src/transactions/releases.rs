@@ -1,21 +1,23 @@
 //! A transaction that is a release: all of it is tried as a dry run, and then its start is committed.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_access::AccessRequest;
 use copepod_api::{
     ClusterLevel, Key, Request, Status, StatusResult, Timestamp, User,
+    config_copies::{ROLL_ON_CHANGE, label},
     json::set_field,
     releases::{NOT_RECORDED, RELEASE_CONFLICT, RELEASES, ReleaseOrder},
     request::refusals::{TXN_TOO_LARGE, failed_request, split_refusals},
 };
-use copepod_releases::{ReleaseDraft, ReleaseStart};
+use copepod_releases::{ConfigRestart, ReleaseDraft, ReleaseStart, RestartMethod};
 use copepod_store::View;
 use serde_json::{Value, json};
 
 use super::{
     blocking,
     request::{access_to, authorize_all},
+    with_key,
 };
 use crate::{auth::authorization::Authorizer, frontend::ApiFrontend, objects::write};
 
@@ -47,7 +49,7 @@ pub async fn start(
     front: &ApiFrontend,
     draft: ReleaseDraft,
     authorizer: Authorizer,
-    (keys, results): (&[Key], &mut [Value]),
+    (keys, results): (&[Key], &mut Vec<Value>),
     is_dry_run: bool,
 ) -> StatusResult<Value> {
     let jobs = draft.jobs(authorizer.view());
@@ -66,26 +68,80 @@ pub async fn start(
     let warnings = draft.warnings.clone();
     let view: View = authorizer.view().clone();
     let plan = move || {
+        let removals = draft.removal_warnings(&view, &changed);
         let mut start = match draft.start(&view, &changed, Timestamp::now()) {
             // A dry run does not wait for its turn.
             Err(refusal) if is_dry_run && refusal.reason() == RELEASE_CONFLICT => return Ok(None),
             start => start?,
         };
-        authorize_all(&mut start.writes, &authorizer).map_err(|refusal| without_indexes(&refusal))?;
-        Ok(Some(start))
+        authorize_all(&mut start.writes, &authorizer).map_err(|refusal| explain_forbidden(&refusal, &start))?;
+        Ok(Some((start, removals)))
     };
-    let Some(ReleaseStart { writes, records, number, is_new, deferred }) = blocking(plan).await? else {
+    let Some((
+        ReleaseStart { writes, records, number, is_new, deferred, restarts, warnings: of_records },
+        mut removals,
+    )) = blocking(plan).await?
+    else {
         return Ok(Value::Null);
     };
-    for (_, result) in keys.iter().zip(results).filter(|(key, _)| deferred.contains(key)) {
+    for (_, result) in keys.iter().zip(results.iter_mut()).filter(|(key, _)| deferred.contains(key)) {
         set_field(result, ["deferred"], json!(true));
     }
+    for (key, result) in keys.iter().zip(results.iter_mut()) {
+        if let Some(Value::Array(printed)) = result.get_mut("warnings") {
+            printed.extend(removals.remove(key).map(Value::from));
+        }
+    }
+    report_restarts(keys, results, restarts);
+
+    // Clients of every version print the warnings of results.
+    if let Some(Value::Array(printed)) = results.first_mut().and_then(|result| result.get_mut("warnings")) {
+        printed.extend(of_records.into_iter().map(Value::from));
+    }
+
     let n_writes = writes.len();
     let requests: Vec<Request> = writes.into_iter().chain(records).collect();
     if !is_dry_run && !requests.is_empty() {
         write::submit(&*front.store, requests).await.map_err(|refusal| explain(&refusal, n_writes))?;
     }
     Ok(json!({"name": format!("{project}-{number}"), "number": number, "isNew": is_new, "warnings": warnings}))
+}
+
+/// Marks the workloads that restart as changed, and adds a result for each one that the client did not send.
+fn report_restarts(keys: &[Key], results: &mut Vec<Value>, restarts: BTreeMap<Key, ConfigRestart>) {
+    for (key, restart) in restarts {
+        if let RestartMethod::Withheld(source) = &restart.method {
+            let why = format!(
+                "{} is not restarted, because its new pods cannot start without a key that {source} no longer has; \
+                 apply the workload's file too, or restore the key",
+                label(&key.resource, key.name())
+            );
+            results.push(with_key(&key, json!({"change": "unchanged", "warnings": [why]})));
+            continue;
+        }
+
+        let index = keys.iter().position(|own| *own == key).unwrap_or(results.len());
+        if index == results.len() {
+            results.push(with_key(&key, json!({"warnings": []})));
+        }
+
+        set_field(&mut results[index], ["change"], json!("configured"));
+        set_field(&mut results[index], ["restartsFor"], json!(restart.causes));
+    }
+}
+
+/// Adds why a release writes a workload that may not be in the client's files.
+fn explain_forbidden(refusal: &Status, start: &ReleaseStart) -> Status {
+    let Some((index, first)) = split_refusals(refusal).into_iter().next() else { return refusal.clone() };
+    if !start.writes.get(index).is_some_and(|write| start.restarts.contains_key(&write.target.key())) {
+        return first;
+    }
+
+    let why = format!(
+        "{}; the release restarts it for its new configuration, unless it has the annotation {ROLL_ON_CHANGE}: \"false\"",
+        first.message()
+    );
+    Status::new(first.code(), first.reason(), why)
 }
 
 /// The indexes are not those of the client's objects.
@@ -99,9 +155,8 @@ fn explain(refusal: &Status, n_writes: usize) -> Status {
     let (code, reason) = match refusal.code() {
         _ if refusal.reason() == TXN_TOO_LARGE => (413, TXN_TOO_LARGE),
         // Others have written since the dry run.
-        409 => (409, RELEASE_CONFLICT),
+        404 | 409 => (409, RELEASE_CONFLICT),
         code if is_of_record => (code, NOT_RECORDED),
-        404 => (409, RELEASE_CONFLICT),
         _ => return without_indexes(refusal),
     };
     Status::new(code, reason, refusal.message())

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use copepod_access::{AccessRequest, RequestAttributes, permissions::ExtraPermission};
 use copepod_api::{
-    DeleteOptions, Key, Patch, Request, RequestAction, RequestTarget, Resource, Status, StatusResult, User,
-    WriteOptions,
-    releases::{ReleaseOrder, VARIABLES_PREFIX},
+    ClusterLevel, DeleteOptions, Key, Patch, Request, RequestAction, RequestTarget, Resource, Status, StatusResult,
+    User, WriteOptions,
+    releases::ReleaseOrder,
     request::{
         DeletionPropagation, FieldValidation, TxnPurpose,
         refusals::{REFUSALS_MAX, combine_refusals},
@@ -46,7 +46,7 @@ pub struct ClientTxn {
     /// Deletes its other members.
     prune: Option<Prune>,
     /// Makes it a release.
-    release: Option<ReleaseOrder>,
+    pub(super) release: Option<ReleaseOrder>,
 }
 
 #[derive(Deserialize)]
@@ -133,7 +133,8 @@ impl ClientTxn {
     ) -> StatusResult<ClientTxnRequests> {
         self.purpose.get_or_insert_with(|| TxnPurpose::Apply("".into()));
         let order = self.release.take();
-        let mut all = self.requests(user, view, &|key| may_read(authorizer, user, access_to(key, "get")))?;
+        let mut all =
+            self.requests(user, view, order.as_ref(), &|key| may_read(authorizer, user, access_to(key, "get")))?;
         if let Some(order) = order {
             let draft = releases::draft(order, std::mem::take(&mut all.requests), user, authorizer)?;
             all.requests = draft.trial(view);
@@ -151,25 +152,35 @@ impl ClientTxn {
         Ok(all)
     }
 
-    fn foreign_writes(&self, view: &View) -> Vec<(usize, ForeignWrite)> {
+    /// Marks the manifests with their project, and returns those that affect another one.
+    fn mark_manifests(&mut self, view: &View, order: Option<&ReleaseOrder>) -> Vec<(usize, ForeignWrite)> {
         let source = if let Some(TxnPurpose::Apply(source)) = &self.purpose { &**source } else { "" };
-        let origin = ApplyOrigin { set: self.set.as_deref(), source, force: self.force };
+        let project = order.filter(|_| view.level() >= ClusterLevel::FOUR).map(|order| order.project.as_str());
+        let origin = ApplyOrigin { set: self.set.as_deref(), project, source, force: self.force };
 
         let mut writes = Vec::new();
-        for (index, object) in self.objects.iter().enumerate() {
-            if let TxnAction::Object(manifest) = &object.action
-                && let Some(live) = view.object(&object.place.clone().key())
-                && let Some(write) = origin.judge(live, manifest)
-            {
+        for (index, object) in self.objects.iter_mut().enumerate() {
+            let TxnAction::Object(manifest) = &mut object.action else { continue };
+            let key = object.place.clone().key();
+            let live = view.object(&key).map(|live| &**live);
+
+            origin.mark(&key, manifest, live);
+            if let Some(write) = live.and_then(|live| origin.judge(live, manifest)) {
                 writes.push((index, write));
             }
         }
         writes
     }
 
-    fn requests(self, user: &User, view: &View, may_read: &dyn Fn(&Key) -> bool) -> StatusResult<ClientTxnRequests> {
+    fn requests(
+        mut self,
+        user: &User,
+        view: &View,
+        order: Option<&ReleaseOrder>,
+        may_read: &dyn Fn(&Key) -> bool,
+    ) -> StatusResult<ClientTxnRequests> {
         self.check()?;
-        let foreign = self.foreign_writes(view);
+        let mut foreign = self.mark_manifests(view, order);
         let ClientTxn { objects, manager: field_manager, force, dry_run, purpose, set, prune, .. } = self;
         let field_validation = FieldValidation::Strict;
         let options = WriteOptions { dry_run, field_manager, field_validation, force, creation_refused: None, purpose };
@@ -193,12 +204,7 @@ impl ClientTxn {
         for TxnObject { place, version, action } in objects {
             let key = place.key();
             let action = match action {
-                TxnAction::Object(mut object) => {
-                    // Variables are not in the files, so whoever prunes by those would delete them.
-                    let set = set.as_deref().filter(|_| !key.name().starts_with(VARIABLES_PREFIX));
-                    apply_sets::mark(&mut object, set, view.object(&key));
-                    RequestAction::Patch { patch: Patch::Apply(object) }
-                }
+                TxnAction::Object(object) => RequestAction::Patch { patch: Patch::Apply(object) },
                 TxnAction::Create(object) => RequestAction::Create { object },
                 TxnAction::MergePatch(patch) => RequestAction::Patch { patch: Patch::Merge(patch) },
                 TxnAction::JsonPatch(patch) => RequestAction::Patch { patch: Patch::Json(patch) },
@@ -211,9 +217,14 @@ impl ClientTxn {
         };
         let named: BTreeSet<Key> =
             requests.iter().map(|it| it.target.key()).chain(keep.into_iter().map(ObjectPlace::key)).collect();
-        let (kept, pruned): (Vec<_>, Vec<_>) = apply_sets::left_over(view, &set, &named, all, may_read)?
+        let (kept, mut pruned): (Vec<_>, Vec<_>) = apply_sets::left_over(view, &set, &named, all, may_read)?
             .into_iter()
             .partition(|member| copepod_releases::holds_data(&member.key.resource));
+
+        // An object that stays has no result of its own, so the first one carries the warning.
+        let warnings = apply_sets::spare(view, &set, order, &mut pruned, &|key| !named.contains(key) && may_read(key));
+        foreign.extend(warnings.into_iter().map(|warning| (0, ForeignWrite::Reported(warning))));
+
         requests.extend(pruned.iter().map(|it| request(it.key.clone(), "", deletion(Some(it.meta.uid.clone())))));
         let kept = kept.iter().map(|member| member.key.clone()).collect();
         Ok(ClientTxnRequests { requests, kept, release: None, is_dry_run: dry_run, foreign })

@@ -1,15 +1,18 @@
-//! Keeps each pushed image on two nodes.
+//! Keeps each pushed image, and each pulled image of a running release, on two nodes.
 //!
 //! A node in the status fetches the image and says when it has it. A node that is away is replaced, but leaves the list
 //! only when the copies are complete without it: until then it may have the only one.
 
+use std::sync::Arc;
+
 use copepod_api::{
-    Key, Object, Plan, Timestamp, User,
+    Key, Object, Plan, PodPhase, Timestamp, User, pulled_images,
     pushed_images::{self, COPIES, ImageKeeper, KEEPERS_MAX, PUSHED_IMAGES, PushedImage},
-    resource::NODES,
+    resource::{NODES, PODS},
 };
 use copepod_store::{View, WatchEvent, WatchEventKind};
 
+use super::pulled_images::changes_use_of_images;
 use crate::{Controller, requests};
 
 pub const CONTROLLER: Controller =
@@ -24,7 +27,13 @@ fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {
     if key.resource == PUSHED_IMAGES {
         return vec![key.clone()];
     }
-    let state = |node: &Object| (pushed_images::serves(node), pushed_images::may_keep(node));
+    if changes_use_of_images(event) {
+        let images = view.objects(&PUSHED_IMAGES, Some(key.namespace()));
+        return images.filter(|image| PushedImage::of(image).is_pulled()).map(|image| image.key.clone()).collect();
+    }
+
+    let state =
+        |node: &Object| (pulled_images::shares(node), pushed_images::serves(node), pushed_images::may_keep(node));
     let is_same = || event.previous.as_ref().is_some_and(|before| state(before) == state(&event.object));
     if key.resource == NODES && (event.kind == WatchEventKind::Deleted || !is_same()) { all(view) } else { Vec::new() }
 }
@@ -32,7 +41,9 @@ fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {
 fn reconcile(view: &View, key: &Key, _: Timestamp) -> Plan {
     let mut plan = Plan::nothing();
     let Some(object) = view.object(key) else { return plan };
-    let PushedImage { spec, mut status } = PushedImage::of(object);
+    let image = PushedImage::of(object);
+    let is_pulled = image.is_pulled();
+    let PushedImage { spec, mut status } = image;
     let node = |keeper: &ImageKeeper| view.object(&Key::new(NODES, "", keeper.name.as_str()));
     let counts = |keeper: &ImageKeeper| node(keeper).is_some_and(|node| pushed_images::may_keep(node));
     let has_it = |keeper: &ImageKeeper| keeper.manifest == spec.manifest;
@@ -43,14 +54,17 @@ fn reconcile(view: &View, key: &Key, _: Timestamp) -> Plan {
     status.nodes.retain(|keeper| counts(keeper) || has_it(keeper));
     while status.nodes.iter().filter(|keeper| counts(keeper)).count() < COPIES && status.nodes.len() < KEEPERS_MAX {
         let is_new = |name: &str| status.nodes.iter().all(|keeper| keeper.name != name);
-        let others = view.objects(&NODES, None).filter(|node| is_new(node.key.name()));
+        let mut others: Vec<_> = view.objects(&NODES, None).filter(|node| is_new(node.key.name())).collect();
+        if is_pulled {
+            others = keepers_of_pulled(view, key, others);
+        }
         let images = view.objects(&PUSHED_IMAGES, Some(key.namespace()));
-        let Some(best) = pushed_images::best_keeper(key.namespace(), images, others) else { break };
+        let Some(best) = pushed_images::best_keeper(key.namespace(), images, others.into_iter()) else { break };
         status.nodes.push(ImageKeeper { name: best.key.name().to_owned(), manifest: String::new() });
     }
     let serves = |keeper: &ImageKeeper| node(keeper).is_some_and(|node| pushed_images::serves(node));
     status.copies = status.nodes.iter().filter(|keeper| has_it(keeper) && serves(keeper)).count();
-    if status.copies == 0 {
+    if status.copies == 0 && !is_pulled {
         plan.because("no node that stores the image is Ready; restore one, or push the image again");
     }
     let awaited = status.nodes.iter().filter(|keeper| !has_it(keeper));
@@ -58,6 +72,28 @@ fn reconcile(view: &View, key: &Key, _: Timestamp) -> Plan {
     let user = User::system("system:controller:image-keeper-controller");
     plan.requests.extend(requests::set_status_fields(&user, object, &status));
     plan
+}
+
+/// Narrows down the candidates for a pulled image. Nodes that run it come first, and the others need the architecture of
+/// such a node.
+fn keepers_of_pulled<'a>(view: &View, image: &Key, mut candidates: Vec<&'a Arc<Object>>) -> Vec<&'a Arc<Object>> {
+    const ARCHITECTURE: &str = "kubernetes.io/arch";
+
+    candidates.retain(|node| pulled_images::shares(node) && pushed_images::may_keep(node));
+    if candidates.is_empty() {
+        return Vec::new();
+    }
+
+    let started = view.objects(&PODS, Some(image.namespace())).filter(|pod| pod.facts().phase != PodPhase::Pending);
+    let users = started.filter(|pod| pushed_images::is_named_by(pod, image));
+    let nodes = users.filter_map(|pod| view.object(&Key::new(NODES, "", pod.node.clone()?)));
+    let sources: Vec<_> = nodes.filter(|node| pulled_images::shares(node)).take(KEEPERS_MAX).collect();
+
+    candidates
+        .retain(|node| sources.iter().any(|it| it.meta.labels.get(ARCHITECTURE) == node.meta.labels.get(ARCHITECTURE)));
+    let (running, others): (Vec<_>, Vec<_>) =
+        candidates.into_iter().partition(|node| sources.iter().any(|source| source.key == node.key));
+    if running.is_empty() { others } else { running }
 }
 
 #[cfg(test)]

@@ -69,7 +69,7 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
         for reference in containers.into_iter().flatten().flatten().filter_map(|it| it["image"].as_str()) {
             create_pin(&mut plan, view, key.namespace(), reference);
         }
-    } else if object.meta.annotations.contains_key(PIN_OF) {
+    } else if object.meta.annotations.contains_key(PIN_OF) && !PushedImage::of(object).is_pulled() {
         let is_old = object.meta.creation_timestamp.is_some_and(|at| time::end_of_wait(at, CHECK_SECONDS, now) <= now);
         match is_old && !is_used(view, object) {
             true => plan.push(requests::delete_unchanged(&user(), object)),

@@ -24,6 +24,7 @@ use copepod_api::{
     resource::{CONFIG_MAPS, DAEMON_SETS, DEPLOYMENTS, REPLICA_SETS, SECRETS, STATEFUL_SETS},
     rollouts::AUTO_ROLLBACK,
 };
+use copepod_releases::FollowedConfig;
 use copepod_store::{View, WatchEvent, WatchEventKind};
 use serde_json::{Value, json};
 
@@ -99,49 +100,31 @@ fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {
     }
 }
 
-/// Which of its ConfigMaps and Secrets a workload follows.
-enum Followed<'a> {
-    Nothing,
-    All,
-    /// By `config_copies::label`.
-    Listed(Vec<&'a str>),
+fn followed_by(workload: &Object) -> Result<FollowedConfig<'_>, String> {
+    asked_by(workload).map_or(Ok(FollowedConfig::Nothing), FollowedConfig::parse)
 }
 
-impl Followed<'_> {
-    fn by(workload: &Object) -> Result<Followed<'_>, String> {
-        let list = match asked_by(workload) {
-            None | Some("false") => return Ok(Followed::Nothing),
-            Some("true") => return Ok(Followed::All),
-            Some(list) => list,
-        };
-        let labels: Vec<&str> = list.split(',').map(str::trim).collect();
-        match labels.iter().find(|label| !label.starts_with("configmap/") && !label.starts_with("secret/")) {
-            None => Ok(Followed::Listed(labels)),
-            Some(wrong) => Err(format!(
-                "invalid value {wrong:?} in the annotation {ROLL_ON_CHANGE}; use \"true\", \"false\", or a list such \
-                 as configmap/web,secret/db"
-            )),
-        }
-    }
+/// Returns the followed originals that a template uses, by label.
+fn originals(followed: &FollowedConfig<'_>, namespace: &str, template: &Value) -> BTreeMap<String, Key> {
+    // The registry refuses the pods of a template that cannot be decoded.
+    let Ok(PodTemplateSpec { spec: Some(spec), .. }) = PodTemplateSpec::from_value(template) else {
+        return BTreeMap::new();
+    };
+    let containers = spec.init_containers.iter().flatten().chain(&spec.containers);
+    let in_volumes = spec.volumes.iter().flatten().flat_map(config_copies::in_volume);
+    let used = containers.flat_map(config_copies::in_environment).chain(in_volumes);
+    let used =
+        used.map(|(resource, name)| (config_copies::label(&resource, name), Key::new(resource, namespace, name)));
+    used.filter(|(label, _)| followed.includes(label)).collect()
+}
 
-    /// The originals that a template uses, by label.
-    fn originals(&self, namespace: &str, template: &Value) -> BTreeMap<String, Key> {
-        // The registry refuses the pods of a template that cannot be decoded.
-        let Ok(PodTemplateSpec { spec: Some(spec), .. }) = PodTemplateSpec::from_value(template) else {
-            return BTreeMap::new();
-        };
-        let containers = spec.init_containers.iter().flatten().chain(&spec.containers);
-        let in_volumes = spec.volumes.iter().flatten().flat_map(config_copies::in_volume);
-        let used = containers.flat_map(config_copies::in_environment).chain(in_volumes);
-        let used =
-            used.map(|(resource, name)| (config_copies::label(&resource, name), Key::new(resource, namespace, name)));
-        used.filter(|(label, _)| match self {
-            Followed::Nothing => false,
-            Followed::All => true,
-            Followed::Listed(labels) => labels.contains(&label.as_str()),
-        })
-        .collect()
-    }
+/// Returns whether this controller has yet to start a rollout for changed configuration. Until then, the status of the
+/// workload describes pods with the old configuration.
+pub fn has_pending_change(view: &View, workload: &Object) -> bool {
+    let Some(Ok(followed)) = asked_by(workload).map(FollowedConfig::parse) else { return false };
+    let originals = originals(&followed, workload.key.namespace(), &workload.value()["spec"]["template"]);
+    let own: Vec<&Arc<Object>> = copies(view, workload).collect();
+    !Comparison::of(view, workload, &originals, &own).changed.is_empty()
 }
 
 /// The plan of a workload's own controller while its template is new and not pinned yet: a revision that was made now would
@@ -151,8 +134,8 @@ pub fn wait_for_pins(workload: &Object) -> Option<Plan> {
         return None;
     }
     let template = &workload.value()["spec"]["template"];
-    let is_pending = match (Followed::by(workload).ok()?, pins_of(template)) {
-        (Followed::Nothing, pins) => pins.is_some(),
+    let is_pending = match (followed_by(workload).ok()?, pins_of(template)) {
+        (FollowedConfig::Nothing, pins) => pins.is_some(),
         (_, pins) => pins.is_none_or(|pins| pins.template != template_hash(template)),
     };
     is_pending.then(|| {
@@ -301,7 +284,7 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
     let mut plan = Plan::nothing();
     let workload = view.object(key).filter(|it| !it.meta.is_terminating() && is_concerned(view, it));
     let Some(workload) = workload.filter(|_| requests::is_namespace_active(view, key.namespace())) else { return plan };
-    let followed = match Followed::by(workload) {
+    let followed = match followed_by(workload) {
         Ok(followed) => followed,
         Err(message) => {
             plan.because(&message);
@@ -311,7 +294,7 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
         }
     };
     let template = &workload.value()["spec"]["template"];
-    let (originals, pins) = (followed.originals(key.namespace(), template), pins_of(template));
+    let (originals, pins) = (originals(&followed, key.namespace(), template), pins_of(template));
     let own: Vec<&Arc<Object>> = copies(view, workload).collect();
     let Comparison { current, changed, settled_at, last_seen, requests } =
         Comparison::of(view, workload, &originals, &own);
@@ -329,7 +312,7 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
         return plan;
     }
     let wanted = match followed {
-        Followed::Nothing => None,
+        FollowedConfig::Nothing => None,
         _ if fits && changed.is_empty() => pins.clone(),
         _ => Some(current),
     };

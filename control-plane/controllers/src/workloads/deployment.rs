@@ -7,6 +7,7 @@
 //! All sizes are decided on `DeploymentRollout`, a draft of the sets as they should be. What differs from the sets as
 //! they are is written at the end, one patch for each set.
 
+pub(crate) mod crashes;
 mod revision;
 pub(crate) mod rolling_update;
 mod rollout;

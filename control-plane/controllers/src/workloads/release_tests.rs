@@ -38,7 +38,9 @@ impl ControllerFixture {
     fn restart(&mut self, image: &str, reason: &str, code: i32, n_restarts: i32) {
         let state = json!({"running": {"startedAt": copepod_api::time::rfc3339(self.now)}});
         let last = json!({"terminated": {"exitCode": code, "reason": reason}});
-        self.report(image, json!({"name": "c", "restartCount": n_restarts, "state": state, "lastState": last}));
+        for count in 1..=n_restarts {
+            self.report(image, json!({"name": "c", "restartCount": count, "state": state, "lastState": last}));
+        }
     }
 
     fn progress(&self) -> String {
@@ -141,7 +143,7 @@ fn a_node_that_restarts_fails_no_release() {
         json!({"name": "c", "restartCount": restarts, "lastState": {"terminated": {"exitCode": 137, "reason": "Error"}}})
     }
     assert_eq!(runs_after(|world| world.report("timed:2", killed(1))), "pod of timed:2");
-    assert!(runs_after(|world| world.report("timed:2", killed(3))).contains("timed:1"));
+    assert!(runs_after(|world| (1..=3).for_each(|count| world.report("timed:2", killed(count)))).contains("timed:1"));
     let after_return = runs_after(|world| {
         let now = copepod_api::time::rfc3339(world.now);
         world.edit("nodes n1", |node| node["status"]["conditions"][0]["lastTransitionTime"] = json!(now));

@@ -10,19 +10,20 @@ use std::{collections::BTreeSet, sync::Arc};
 use copepod_api::{
     DeleteOptions, Key, Object, Plan, Request, Status, StatusResult, Timestamp,
     compose::PROJECT_LABEL,
+    projects::ObjectOwner,
     releases::{RELEASE_OF, RELEASES, Release, ReleaseCause, ReleaseHistory, ReleasePhase, ReleaseStatus},
     request::DeletionPropagation,
-    resource::{CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, STATEFUL_SETS},
+    resource::{JOBS, REPLICA_SETS},
     rollouts::WATCH_SECONDS,
 };
 use copepod_releases::{
-    STOPPED_MIGRATION, drift, records,
+    STOPPED_MIGRATION, drift, pins, records,
     writes::{self, ReleaseWriter},
 };
-use copepod_store::{View, WatchEvent};
-use progress::Progress;
+use copepod_store::{View, WatchEvent, WatchEventKind};
+use progress::{Progress, is_untested};
 
-use crate::{Controller, requests, time};
+use crate::{Controller, requests, time, workloads::deployment::crashes::CRASHES};
 
 pub const CONTROLLER: Controller = Controller { name: "release-controller", wakes, all, reconcile, refused };
 
@@ -47,11 +48,16 @@ fn all(view: &View) -> Vec<Key> {
 fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {
     let key = &event.object.key;
     let labels = &event.object.meta.labels;
-    if ![RELEASES, DEPLOYMENTS, STATEFUL_SETS, DAEMON_SETS, JOBS, CRON_JOBS].contains(&key.resource) {
+    let has_crashes = key.resource == REPLICA_SETS && event.object.meta.annotations.contains_key(CRASHES);
+    let has_left = event.kind == WatchEventKind::Deleted && ObjectOwner::of(&event.object).is_some();
+    if ![RELEASES, JOBS].contains(&key.resource) && !drift::is_tracked(key) && !has_crashes && !has_left {
         return Vec::new();
     }
-    let projects = projects(view, Some(key.namespace()));
-    let own = labels.get(RELEASE_OF).or(labels.get(PROJECT_LABEL));
+
+    // A new release may have taken the last objects of another project.
+    let is_new_release = key.resource == RELEASES && event.kind == WatchEventKind::Added;
+    let projects = projects(view, Some(key.namespace()).filter(|namespace| !namespace.is_empty()));
+    let own = labels.get(RELEASE_OF).or(labels.get(PROJECT_LABEL)).filter(|_| !is_new_release);
     match projects.iter().find(|project| Some(project.name()) == own) {
         Some(own) => vec![own.clone()],
         None => projects.into_iter().collect(),
@@ -65,6 +71,11 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
         return plan;
     };
     let project = Project { view, history: &history, now };
+    if copepod_releases::has_ended(view, &history) {
+        plan.requests = project.tidy(&history.all().iter().map(Release::key).collect());
+        return plan;
+    }
+
     plan.requests = if let Some(migrating) = history.migrating() {
         project.advance(migrating)
     } else if let Some(revert) = project.revert_steps(newest) {
@@ -73,7 +84,7 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
         history.live().map(|live| project.watch(live)).unwrap_or_default()
     };
     if plan.requests.is_empty() {
-        plan.requests = project.tidy();
+        plan.requests = project.tidy(&history.expired().map(Release::key).collect());
     }
     let is_under_way = |it: &&Release| matches!(it.status.phase, ReleasePhase::Migrating | ReleasePhase::Progressing);
     if let Some(under_way) = history.all().iter().find(is_under_way) {
@@ -201,10 +212,12 @@ impl Project<'_> {
             status.templates = drift::templates(self.view, &live.metadata.namespace, &live.spec);
         }
         status.changed = drift::changed(self.view, live);
+        status.digests.extend(pins::late_digests(self.view, &live.metadata.namespace, &live.spec));
+
         let is_guarded = status.phase == ReleasePhase::Progressing || !self.has_lasted(live, GUARD_SECONDS);
         // Pods that are not those of the release say nothing about it.
         let is_over = status.phase == ReleasePhase::Succeeded && !is_guarded
-            || status.phase != ReleasePhase::Progressing && !status.changed.is_empty();
+            || status.phase != ReleasePhase::Progressing && drift::affects_rollout(&live.spec, &status.changed);
         if is_over || live.spec.cause == ReleaseCause::Adopted || status.phase == ReleasePhase::RolledBack {
             return self.report(live, &status);
         }
@@ -215,11 +228,9 @@ impl Project<'_> {
                 return self.roll_back(live, ReleaseStatus { failure: Some(failure), ..failed });
             }
             _ if live.status.phase == ReleasePhase::Succeeded => observed.status,
-            Progress::Done => ReleaseStatus {
-                failure: None,
-                digests: progress::digests(self.view, live),
-                ..self.in_phase(&observed, ReleasePhase::Succeeded, String::new())
-            },
+            Progress::Done => {
+                ReleaseStatus { failure: None, ..self.in_phase(&observed, ReleasePhase::Succeeded, String::new()) }
+            }
             // A crashing container is between two crashes most of the time.
             _ if live.status.phase == ReleasePhase::Failed => observed.status,
             Progress::Waits { message, .. } => self.in_phase(&observed, ReleasePhase::Progressing, message),
@@ -234,7 +245,9 @@ impl Project<'_> {
         let mut earlier = self.history.all().iter().filter(|it| it.spec.number < live.spec.number);
         let has_worked = earlier.clone().any(|it| it.status.phase == ReleasePhase::Succeeded && !it.is_undone());
         let previous = earlier.find(|it| it.status.rolled_out_at.is_some() && !it.is_undone() && !is_untested(it));
-        let may_go_back = has_worked && live.spec.cause != ReleaseCause::AutomaticRollback && failed.changed.is_empty();
+        let may_go_back = has_worked
+            && live.spec.cause != ReleaseCause::AutomaticRollback
+            && !drift::affects_rollout(&live.spec, &failed.changed);
         let Some(previous) = previous.filter(|_| may_go_back) else {
             return if live.status.phase == ReleasePhase::Failed { Vec::new() } else { self.report(live, &failed) };
         };
@@ -255,9 +268,8 @@ impl Project<'_> {
     }
 
     /// Ends releases that were overtaken, deletes those that are no longer kept, and ties content to its release.
-    fn tidy(&self) -> Vec<Request> {
+    fn tidy(&self, expired: &BTreeSet<Key>) -> Vec<Request> {
         let live = self.history.live().map(|live| live.spec.number);
-        let expired: BTreeSet<Key> = self.history.expired().map(Release::key).collect();
         let mut requests = Vec::new();
         for release in self.history.all() {
             let unowned = records::own_content(self.view, release);
@@ -275,12 +287,6 @@ impl Project<'_> {
         }
         requests
     }
-}
-
-/// Returns whether an apply was replaced before it had an outcome. It may be the cause of the next release's failure.
-fn is_untested(release: &Release) -> bool {
-    release.spec.cause == ReleaseCause::Apply
-        && matches!(release.status.phase, ReleasePhase::Progressing | ReleasePhase::Superseded)
 }
 
 fn not_rolled_back(failed: ReleaseStatus, refusal: &Status) -> ReleaseStatus {

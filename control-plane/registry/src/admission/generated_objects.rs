@@ -5,6 +5,7 @@
 
 use copepod_api::{
     PodPhase, Resource, StatusResult,
+    releases::content,
     resource::{
         CONFIG_MAPS, CONTROLLER_REVISIONS, ENDPOINT_SLICES, JOBS, NODES, PERSISTENT_VOLUME_CLAIMS, PODS, REPLICA_SETS,
         SECRETS,
@@ -42,6 +43,10 @@ const TXN_MEBIBYTES_MAX: usize = 24;
 
 fn validate(txn: &mut WriteTxn<'_>, write: &ObjectWrite<'_>, object: &Value) -> StatusResult<()> {
     if write.old.is_some() || !write.request.user.name.starts_with("system:controller:") {
+        return Ok(());
+    }
+    // The records of releases have limits of their own, which leave room for a rollback.
+    if write.is_of(&SECRETS) && text_at(object, "type") == content::SECRET_TYPE {
         return Ok(());
     }
     let Some((resource, base)) = MEBIBYTES_MAX.iter().find(|(resource, _)| write.is_of(resource)) else {

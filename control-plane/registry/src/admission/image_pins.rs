@@ -7,6 +7,7 @@ use copepod_api::{
     Patch, Request, RequestAction, StatusResult,
     compose::pod_template,
     json::list,
+    pulled_images::without_pin,
     pushed_images::{self, PushedImage},
     request::TxnPurpose,
     resource::{CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, STATEFUL_SETS},
@@ -23,7 +24,7 @@ use crate::{
 
 pub(super) const PLUGIN: AdmissionPlugin = AdmissionPlugin { mutate, ..NONE };
 
-const CONTAINER_LISTS: [&str; 2] = ["initContainers", "containers"];
+pub(super) const CONTAINER_LISTS: [&str; 2] = ["initContainers", "containers"];
 
 fn mutate(txn: &mut WriteTxn<'_>, write: &ObjectWrite<'_>, workload: &mut Value) -> StatusResult<()> {
     // Jobs and CronJobs are pinned only by releases, as the controllers of 0.2.0 would not keep their images.
@@ -43,10 +44,6 @@ pub(crate) fn before_apply(entry: &KindEntry, request: &Request, stored: Option<
     let mut workload = stored?.clone();
     change_images(&mut workload, |image| as_written_in(stated, image).or(Some(without_pin(image).to_owned())));
     Some(workload)
-}
-
-fn without_pin(image: &str) -> &str {
-    pushed_images::unpinned(image).map_or(image, |(image, _)| image)
 }
 
 /// The reference by which a workload names this image, with whatever pin.
@@ -70,7 +67,7 @@ fn pin(view: &View, namespace: &str, image: &str) -> Option<String> {
     pushed_images::pinned(image, &pushed.spec.manifest).filter(|_| pushed.is_meant_by(image))
 }
 
-fn change_images(workload: &mut Value, change: impl Fn(&str) -> Option<String>) {
+pub(super) fn change_images(workload: &mut Value, change: impl Fn(&str) -> Option<String>) {
     let is_cron_job = has(workload, "spec.jobTemplate");
     let path = if is_cron_job { "spec.jobTemplate.spec.template.spec" } else { "spec.template.spec" };
     let Some(spec) = find_mut(workload, path) else { return };

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use copepod_api::{
     Object, RefusalCause, Resource, StatusResult,
+    releases::RELEASES,
     resource::{PERSISTENT_VOLUME_CLAIMS, PODS},
     resource_quota::{self, ResourceList},
 };
@@ -16,7 +17,7 @@ use serde_json::{Value, json};
 use super::{AdmissionPlugin, NONE, ObjectWrite};
 use crate::{
     Catalog,
-    json::{find_text, list_at, set},
+    json::{find_text, has, list_at, set},
     stored_objects::LiveObject,
     write_txn::WriteTxn,
 };
@@ -31,6 +32,8 @@ const STATED: &[&str] = &["cpu", "memory", "requests.cpu", "requests.memory", "l
 
 fn charge(txn: &mut WriteTxn<'_>, write: &ObjectWrite<'_>, object: &Value) -> StatusResult<()> {
     let is_charged = match &*write.request.target.subresource {
+        // A full quota must not prevent a rollback. Its record is counted afterwards.
+        "" if write.is_of(&RELEASES) => !has(object, "spec.restores"),
         "" | "resize" => true,
         // It names attributes classes and a size. The cluster's own reports are never rejected, only recounted.
         "status" => write.is_of(&PERSISTENT_VOLUME_CLAIMS) && !write.request.user.is_part_of_cluster(),

@@ -7,21 +7,32 @@ use std::collections::BTreeSet;
 
 use copepod_api::{
     Request,
-    apply::{self, FieldManager},
-    config_copies::PINS,
+    apply::{self, ApplyError, FieldManager},
+    config_copies::{PINS, RECONFIGURED},
     json::{self, at, find_mut, has, set_field},
     request::{TxnPurpose, managers::ROLLBACK_MANAGER},
     resource::{CONFIG_MAPS, CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, SECRETS, STATEFUL_SETS},
 };
-use serde_json::Value;
+use serde_json::{Value, json};
 
-use super::managed_fields;
+use super::{managed_fields, own_managers};
 use crate::{KindEntry, write_txn::WriteTxn};
 
 /// These annotations of a template are not edits, and removing them would restart its pods.
-const KEPT_ANNOTATIONS: [&str; 2] = [PINS, "kubectl.kubernetes.io/restartedAt"];
+const KEPT_ANNOTATIONS: [&str; 3] = [PINS, RECONFIGURED, "kubectl.kubernetes.io/restartedAt"];
 
 const DATA_FIELDS: [&str; 3] = ["data", "binaryData", "stringData"];
+
+/// Takes the managed fields out of the manifest of an automatic rollback. They are those before the failed release.
+pub fn take_managers(request: &Request, manifest: &mut Value) -> Vec<Value> {
+    if matches!(request.options.purpose, Some(TxnPurpose::Rollback(_)))
+        && let Some(Value::Object(metadata)) = manifest.get_mut("metadata")
+        && let Some(Value::Array(entries)) = metadata.remove("managedFields")
+    {
+        return entries;
+    }
+    Vec::new()
+}
 
 /// If the request is part of a rollback, removes from the merged template or data what the manifest does not have.
 pub fn remove_additions(
@@ -60,9 +71,36 @@ pub fn remove_additions(
         }
     }
 
+    let edits = removed_edits(txn, entry, request, &before, merged).join(", ");
+    if !edits.is_empty() {
+        txn.warn(format!("{}/{}: the rollback removes edits of {edits}", entry.kind.singular, request.target.name));
+    }
+
     // The removed fields lose their managers.
     let manager = FieldManager { name: ROLLBACK_MANAGER.to_owned(), ..managed_fields::manager(entry, request) };
     apply::track(entry.schema(), Some(&before), merged, &manager, txn.now);
+}
+
+/// Returns the paths of other managers in the spec of `before` that are missing in `after`. Both still have the same
+/// managed fields, so these are the conflicts of an apply that would put the fields back.
+fn removed_edits(
+    txn: &WriteTxn<'_>,
+    entry: &KindEntry,
+    request: &Request,
+    before: &Value,
+    after: &Value,
+) -> Vec<String> {
+    if at(before, "spec") == at(after, "spec") {
+        return Vec::new();
+    }
+
+    let mut after = after.clone();
+    entry.apply_defaults(&mut after);
+    let spec = json!({"spec": at(before, "spec")});
+    match apply::apply(entry.schema(), Some(&after), &spec, &managed_fields::manager(entry, request), false, txn.now) {
+        Err(ApplyError::Conflicts(all)) => own_managers::outermost(&all.into_iter().map(|it| it.field).collect()),
+        _ => Vec::new(),
+    }
 }
 
 fn data_keys(object: &Value) -> BTreeSet<&str> {

@@ -42,9 +42,10 @@ pub fn remove_alternatives(
 /// A Secret's `stringData` replaces its `data` after the merge, so an edit of `data` never appears as a conflict.
 fn remove_edited_secret_values(stated: &Value, merged: &mut Value, removed: &mut Vec<String>) {
     for (key, value) in map_at(stated, "stringData") {
-        let mut entries = list_at(merged, "metadata.managedFields").iter().filter(|it| it["operation"] == "Update");
+        let mut entries = list_at(merged, "metadata.managedFields").iter();
         let is_edited = entries.any(|entry| !entry["fieldsV1"]["f:data"][format!("f:{key}")].is_null());
         if is_edited
+            && stated["data"][key].is_null()
             && let Some(text) = value.as_str()
             && let Some(data) = merged.get_mut("data")
             && data[key] != json!(ByteString(text.into()))

@@ -52,6 +52,28 @@ pub fn apply(
     Ok((merged, outermost(&overwritten)))
 }
 
+/// Returns the fields of a reverted object to their previous managers. A restored edit is then an edit again, and the
+/// next apply lists it.
+pub fn restore(merged: &mut Value, previous: Vec<Value>) {
+    let Some(Value::Array(entries)) = json::find_mut(merged, "metadata.managedFields") else { return };
+
+    for mut entry in previous {
+        let identity = ["manager", "operation", "subresource"];
+        let Some(current) = entries.iter_mut().find(|it| identity.iter().all(|field| it[field] == entry[field])) else {
+            entries.push(entry);
+            continue;
+        };
+
+        // Another manager may have edited more fields since.
+        if !is_own_apply(&entry)
+            && let Some(fields) = entry.get_mut("fieldsV1")
+        {
+            unite(fields, &current["fieldsV1"]);
+        }
+        json::copy_field(current, "fieldsV1", &entry);
+    }
+}
+
 /// Merges with force, and returns the conflicts. A field that differs only by defaults is no conflict; an atomic list
 /// such as `volumeClaimTemplates` differs in this way from the manifest that it came from.
 fn merge(
@@ -95,7 +117,7 @@ fn is_deployment_tool(entries: &[Value], name: &str) -> bool {
 }
 
 /// Omits the paths that are below another one.
-fn outermost(paths: &BTreeSet<String>) -> Vec<String> {
+pub fn outermost(paths: &BTreeSet<String>) -> Vec<String> {
     let has_parent = |path: &str| path.match_indices(['.', '[']).any(|(end, _)| paths.contains(&path[..end]));
     paths.iter().filter(|path| !has_parent(path)).cloned().collect()
 }

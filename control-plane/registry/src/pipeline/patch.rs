@@ -16,7 +16,7 @@ use super::{
     create::create_decoded,
     exact_rollback,
     last_applied::{self, KUBECTL_MANAGER},
-    managed_fields, own_managers, status_writes,
+    managed_fields, overridden_variables, own_managers, status_writes,
     update::{FieldTracking, replace},
 };
 use crate::{
@@ -142,6 +142,7 @@ pub fn server_side_apply(
         return Err(Status::new(422, "Invalid", why));
     }
     retain_settable_fields(entry, request, &mut stated);
+    let previous_managers = exact_rollback::take_managers(request, &mut stated);
     let manager = managed_fields::manager(entry, request);
     let force = request.options.force;
     let before = live.map(|live| live.value());
@@ -158,6 +159,7 @@ pub fn server_side_apply(
         _ => apply::apply(entry.schema(), base, &stated, &manager, force, txn.now)?,
     };
     exact_rollback::remove_additions(txn, entry, request, &stated, &mut merged);
+    own_managers::restore(&mut merged, previous_managers);
     if entry.is_custom() {
         request_object::check_merged(entry, &mut merged, before)?;
     }
@@ -190,7 +192,7 @@ fn merge_own_manifest(
     stated: &mut Value,
 ) -> StatusResult<Value> {
     let label = format!("{}/{}", entry.kind.singular, request.target.name);
-    let autoscaled = AutoscaledReplicas::find(&txn.view, entry, request, live);
+    let autoscaled = AutoscaledReplicas::find(txn, entry, request, live);
     if let Some(size) = &autoscaled
         && size.remove_from(stated).is_some_and(|replicas| replicas != size.replicas)
     {
@@ -201,7 +203,9 @@ fn merge_own_manifest(
     }
 
     let manager = managed_fields::manager(entry, request);
-    let (mut merged, overwritten) = own_managers::apply(entry, live, stated, &manager, request.options.force, txn.now)?;
+    let (mut merged, mut overwritten) =
+        own_managers::apply(entry, live, stated, &manager, request.options.force, txn.now)?;
+    overwritten.extend(overridden_variables::remove(txn, entry, request, live, stated, &mut merged));
     if let Some(size) = &autoscaled {
         size.restore(&mut merged);
     }

@@ -1,6 +1,6 @@
 //! Applies after other tools have written an object: hot fixes, client-side applies and autoscalers.
 
-use copepod_api::{Patch, RequestAction, Status};
+use copepod_api::{ClusterLevel, Patch, Request, RequestAction, Status, compose::PROJECT_LABEL, request::TxnPurpose};
 use serde_json::{Value, json};
 
 use super::fixture::{self, Fixture};
@@ -35,6 +35,18 @@ fn apply(cluster: &mut Fixture, manager: &str, manifest: &Value) -> Result<Strin
 fn edit(cluster: &mut Fixture, manager: &str, field: &str, value: Value) {
     let patch = Patch::Json(json!([{"op": "add", "path": format!("{CONTAINER}/{field}"), "value": value}]));
     write(cluster, manager, WEB, RequestAction::Patch { patch }).unwrap();
+}
+
+fn own_apply(target: &str, manifest: &Value) -> Request {
+    let mut request = fixture::request(target, RequestAction::Patch { patch: Patch::Apply(manifest.clone()) });
+    request.options.field_manager = "copepod".to_owned();
+    request
+}
+
+fn roll_back(cluster: &mut Fixture, manifest: &Value) -> String {
+    let mut request = own_apply(WEB, manifest);
+    request.options.purpose = Some(TxnPurpose::Rollback("shop to release 1".into()));
+    cluster.one(request).unwrap().warnings.join("\n")
 }
 
 fn container(cluster: &Fixture) -> Value {
@@ -171,4 +183,56 @@ fn string_data_reports_the_edit_that_it_overwrites_once() {
     assert!(write(&mut cluster, "copepod", "secrets/db", file("1")).unwrap().ends_with("edits of .data.key"));
     assert_eq!(cluster.get("secrets/db").unwrap()["data"]["key"], "MQ==");
     assert_eq!(write(&mut cluster, "copepod", "secrets/db", file("3")).unwrap(), "");
+}
+
+#[test]
+fn an_edit_that_overrides_a_variable_of_a_compose_service_is_removed() {
+    for (label, next_key, is_removed) in
+        [(PROJECT_LABEL, "KEY", true), (PROJECT_LABEL, "B", true), ("app", "KEY", false)]
+    {
+        let mut cluster = Fixture::new();
+        cluster.one(ClusterLevel::FOUR.create()).unwrap();
+        let mut file = manifest(json!({"envFrom": [{"secretRef": {"name": "env"}}]}));
+        file["metadata"]["labels"] = json!({label: "shop"});
+        let [first, next] = ["KEY", next_key].map(|key| {
+            let secret = json!({"metadata": {"name": "env", "labels": {label: "shop"}}, "data": {key: "MQ=="}});
+            [own_apply("secrets/env", &secret), own_apply(WEB, &file)]
+        });
+
+        cluster.all(&first).unwrap();
+        let edits = json!([{"name": "OTHER", "value": "1"}, {"name": "KEY", "value": "hot"}]);
+        edit(&mut cluster, "kubectl-set", "env", edits.clone());
+
+        let warning = cluster.all(&next).unwrap()[1].warnings.concat();
+        assert_eq!(warning.ends_with(r#".env[name="KEY"]"#), is_removed, "{warning}");
+        assert_eq!(container(&cluster)["env"], if is_removed { json!([edits[0]]) } else { edits });
+    }
+}
+
+#[test]
+fn a_rollback_lists_the_additions_that_it_removes() {
+    let mut cluster = Fixture::new();
+    let file = manifest(json!({}));
+    apply(&mut cluster, "copepod", &file).unwrap();
+    edit(&mut cluster, "kubectl-edit", "workingDir", json!("/tmp"));
+
+    assert_eq!(
+        roll_back(&mut cluster, &file),
+        r#"deployment/web: the rollback removes edits of .spec.template.spec.containers[name="c"].workingDir"#
+    );
+    assert_eq!(roll_back(&mut cluster, &file), "");
+}
+
+#[test]
+fn an_edit_that_an_automatic_rollback_has_restored_is_listed_again() {
+    let mut cluster = Fixture::new();
+    let file = manifest(json!({"image": "web:1"}));
+    apply(&mut cluster, "copepod", &file).unwrap();
+    edit(&mut cluster, "kubectl-set", "image", json!("web:fix"));
+    let mut snapshot = manifest(json!({"image": "web:fix"}));
+    snapshot["metadata"]["managedFields"] = cluster.get(WEB).unwrap()["metadata"]["managedFields"].clone();
+
+    apply(&mut cluster, "copepod", &manifest(json!({"image": "web:bad"}))).unwrap();
+    roll_back(&mut cluster, &snapshot);
+    assert!(apply(&mut cluster, "copepod", &file).unwrap().ends_with(".image"));
 }

@@ -3,6 +3,7 @@
 use copepod_api::{
     Key,
     k8s_openapi::api::core::v1::{Pod, PodSpec},
+    pulled_images::{LATE_PIN_PREFIX, is_pin_of},
     pushed_images::{self, PushedImage},
     resource::SECRETS,
     volume_copies::{ImagePrefetch, PrefetchedImage},
@@ -15,10 +16,12 @@ pub(crate) fn of(view: &View, group: &VolumeGroup) -> ImagePrefetch {
     let (namespace, mut images) = (group.namespace.as_str(), Vec::<PrefetchedImage>::new());
     let replaced = group.pods.values().filter(|pod| pod.meta.controller().is_some() && !pod.meta.is_terminating());
     let started = replaced.filter(|pod| pod.facts().is_ready || pod.facts().running_since.is_some());
-    for spec in started.filter_map(|pod| pod.decoded::<Pod>().ok()?.spec) {
+    for (pod, spec) in started.filter_map(|pod| Some((pod, pod.decoded::<Pod>().ok()?.spec?))) {
         let secret = |name: &str| Some(view.object(&Key::new(SECRETS, namespace, name))?.value().clone());
         let secrets: Vec<_> = spec.image_pull_secrets.iter().flatten().filter_map(|it| secret(&it.name)).collect();
         for (reference, policy) in references(&spec) {
+            let mut annotations = pod.meta.annotations.iter().filter(|(key, _)| key.starts_with(LATE_PIN_PREFIX));
+            let reference = annotations.find(|(_, pin)| is_pin_of(pin, reference)).map_or(reference, |(_, pin)| pin);
             let pushed = pushed_images::key_of(namespace, reference).and_then(|key| view.object(&key));
             let image = PrefetchedImage {
                 reference: reference.to_owned(),

@@ -8,9 +8,11 @@ use std::{
     time::Instant,
 };
 
-use copepod_api::pod::obstacles::PullFailureKind;
+use copepod_api::{pod::obstacles::PullFailureKind, pulled_images::StoredTag};
 use copepod_base::{Durability, lock, replace_file};
-use copepod_images::{Digest, ImageAccess, ImageAccessPolicy, Reference, Registries, matching_credentials};
+use copepod_images::{
+    Digest, ImageAccess, ImageAccessPolicy, Puller, Reference, Registries, Store, matching_credentials,
+};
 use copepod_interfaces::{
     AgentError, BackendError, ContainerImageConfig, ContainerPullPolicy, ImageBackend, ImageGcRequest, ImageGcResult,
     ImageSummary, PodUserNamespace, PullError, PullProgress, PullProgressCallback, RegistryAuthConfig,
@@ -28,6 +30,8 @@ pub struct CriImageBackend {
     fetched: PathBuf,
     rights: ImageAccessPolicy,
     node_logins: Arc<NodeRegistryLogins>,
+    /// The CRI has no call that resolves a tag without pulling it. The store of this puller stays empty.
+    resolver: Puller,
     unused: Mutex<UnusedImages>,
 }
 
@@ -116,6 +120,22 @@ impl ImageBackend for CriImageBackend {
         Ok(described(image, &name))
     }
 
+    async fn resolve(&self, reference: &str, credentials: &[RegistryAuthConfig]) -> Result<String, PullError> {
+        self.resolver.resolve(reference, credentials).await
+    }
+
+    async fn find(&self, reference: &str, credentials: &[RegistryAuthConfig]) -> Result<Option<StoredTag>, PullError> {
+        let name: Reference = reference.parse().map_err(|error| PullError::new(PullFailureKind::InvalidName, error))?;
+        let Ok(image) = self.ensure("", reference, ContainerPullPolicy::Never, credentials, &|_| ()).await else {
+            return Ok(None);
+        };
+
+        // A runtime knows the digest only of an image that came from a registry.
+        let known = image.id.parse::<Reference>().ok().filter(|known| known.same_repository(&name));
+        let digest = known.and_then(|known| known.digest().map(Digest::to_string));
+        Ok(Some(StoredTag { is_imported: digest.is_none(), digest, stored_at: 0 }))
+    }
+
     async fn rootfs(
         &self,
         _: &ContainerImageConfig,
@@ -157,7 +177,12 @@ impl CriImageBackend {
     pub fn new(cri: Arc<CriClient>, fetched: PathBuf, registries: &Registries) -> Result<CriImageBackend, AgentError> {
         let room = |reason: String| AgentError::Room { room: "image store", reason };
         let node_logins = NodeRegistryLogins::new(registries).map_err(room)?;
+        let resolver = Store::open(fetched.with_file_name("resolver"))
+            .and_then(|store| Puller::new(store, &[], registries, node_logins.to_ask()))
+            .map_err(|error| room(error.to_string()))?;
+
         Ok(CriImageBackend {
+            resolver,
             cri,
             fetched,
             rights: ImageAccessPolicy::new(registries),

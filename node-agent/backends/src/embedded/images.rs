@@ -9,7 +9,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use copepod_api::pod::obstacles::PullFailureKind;
+use copepod_api::{pod::obstacles::PullFailureKind, pulled_images::StoredTag};
 use copepod_base::{lock, task};
 use copepod_host::MemoryOverflow;
 use copepod_images::{
@@ -93,6 +93,14 @@ impl ImageBackend for EmbeddedImageBackend {
 
     async fn volumes(&self, reference: &str, credentials: &[RegistryAuthConfig]) -> Result<Vec<String>, PullError> {
         self.puller.volumes(reference, credentials).await
+    }
+
+    async fn resolve(&self, reference: &str, credentials: &[RegistryAuthConfig]) -> Result<String, PullError> {
+        self.puller.resolve(reference, credentials).await
+    }
+
+    async fn find(&self, reference: &str, credentials: &[RegistryAuthConfig]) -> Result<Option<StoredTag>, PullError> {
+        self.puller.find(reference, credentials).await
     }
 
     async fn rootfs(

@@ -30,6 +30,6 @@ impl ImageManager {
         for secret in &image.pull_secrets {
             credentials.extend(pull_credentials::parse(&Secret::from_value(secret).map_err(|error| invalid(&error))?));
         }
-        self.backend.ensure(namespace, &image.reference, policy, &credentials, &|_| ()).await.map(drop)
+        self.pull(namespace, &image.reference, policy, &credentials, &|_| ()).await.map(drop)
     }
 }

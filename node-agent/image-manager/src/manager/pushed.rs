@@ -2,6 +2,8 @@
 //!
 //! Blobs come from other nodes, through the leader: no agent dials another.
 
+mod pulled;
+
 use std::{
     collections::BTreeMap,
     path::PathBuf,
@@ -20,8 +22,8 @@ use copepod_base::{lock, task};
 use copepod_cluster_client::{ApiClient, ApiError};
 use copepod_host::is_static;
 use copepod_images::{
-    BlobPurpose, Digest, ImageError, ImageRetention, PullProgress, PushLimits, PushedBlobs, SizedBlob, Store,
-    pull_failure_kind,
+    BlobPurpose, Digest, ImageAccessPolicy, ImageError, ImageRetention, PullProgress, PushLimits, PushedBlobs,
+    SizedBlob, Store, pull_failure_kind,
 };
 use copepod_interfaces::{ContainerImageConfig, PullError, PullProgressCallback};
 use http::Method;
@@ -51,6 +53,7 @@ type FetchLock = tokio::sync::Mutex<()>;
 pub struct NodePushedImages {
     store_dir: PathBuf,
     pub(crate) retention: ImageRetention,
+    pub(crate) rights: ImageAccessPolicy,
     node: String,
     /// A CRI runtime has an image store of its own, and no call that adds to it.
     can_run: bool,
@@ -67,6 +70,7 @@ impl NodePushedImages {
         node: &str,
         store_dir: PathBuf,
         retention: ImageRetention,
+        registries: &copepod_images::Registries,
         can_run: bool,
         view: NodeViewReader,
         api: ApiClient,
@@ -74,6 +78,7 @@ impl NodePushedImages {
         NodePushedImages {
             store_dir,
             retention,
+            rights: ImageAccessPolicy::new(registries),
             node: node.to_owned(),
             can_run,
             blobs: OnceLock::new(),
@@ -135,8 +140,13 @@ impl NodePushedImages {
         }
         let (begun, bytes) = (Instant::now(), Some(image.spec.size));
         let unpacked = async {
-            let transfer =
-                Transfer { images: self, key, manifest: image.spec.manifest.parse()?, purpose: BlobPurpose::Run };
+            let transfer = Transfer {
+                images: self,
+                key,
+                manifest: image.spec.manifest.parse()?,
+                purpose: BlobPurpose::Run,
+                source: None,
+            };
             let was_here = transfer.is_here().await?;
             if !was_here {
                 tell(PullProgress::Pulling { bytes });
@@ -166,7 +176,7 @@ impl NodePushedImages {
             let mut has_failed = false;
             for (key, image) in &told {
                 let Ok(manifest) = image.spec.manifest.parse::<Digest>() else { continue };
-                let transfer = Transfer { images: self, key, manifest, purpose: BlobPurpose::Keep };
+                let transfer = Transfer { images: self, key, manifest, purpose: BlobPurpose::Keep, source: None };
                 if let Err(error) = Box::pin(transfer.keep(image)).await {
                     tracing::warn!(image = image.spec.image, namespace = key.namespace(), %error, "failed to fetch a pushed image; retrying");
                     has_failed = true;
@@ -176,6 +186,10 @@ impl NodePushedImages {
             let pause = if has_failed { retry } else { SWEEP_INTERVAL };
             retry = if has_failed { RETRY.after(retry) } else { RETRY.first };
             let _ = tokio::time::timeout(pause, self.view.until(|view| images(view) != told)).await;
+
+            for (key, image) in told.iter().filter(|(_, image)| image.is_pulled()) {
+                self.drop_pulled(key.namespace(), image).await;
+            }
         }
     }
 
@@ -219,6 +233,8 @@ struct Transfer<'a> {
     key: &'a Key,
     manifest: Digest,
     purpose: BlobPurpose,
+    /// The node that has offered a pulled image.
+    source: Option<&'a str>,
 }
 
 impl Transfer<'_> {
@@ -251,6 +267,10 @@ impl Transfer<'_> {
     }
 
     async fn keep(&self, image: &PushedImage) -> Result<(), ImageError> {
+        if image.is_pulled() {
+            return self.keep_pulled(image).await;
+        }
+
         let keeper = image.keeper(&self.images.node);
         if keeper.is_none() && !self.images.can_run {
             return Ok(());
@@ -314,7 +334,8 @@ impl Transfer<'_> {
     }
 
     async fn chunk(&self, digest: &Digest, offset: u64) -> Result<Bytes, ImageError> {
-        self.request(Method::GET, &format!("&digest={digest}&offset={offset}")).await
+        let source = self.source.map(|node| format!("&node={node}")).unwrap_or_default();
+        self.request(Method::GET, &format!("&digest={digest}&offset={offset}{source}")).await
     }
 
     async fn request(&self, method: Method, query: &str) -> Result<Bytes, ImageError> {

@@ -10,7 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use copepod_api::pod::obstacles::PullFailureKind;
+use copepod_api::{pod::obstacles::PullFailureKind, pulled_images::StoredTag};
 use copepod_base::task;
 use copepod_oci::manifest::{DOCUMENT_BYTES_MAX, INDEX_DEPTH_MAX, ImageManifest, ManifestOrIndex};
 use futures::future::try_join_all;
@@ -149,16 +149,14 @@ impl Fetcher {
         credentials: &[RegistryAuthConfig],
         goal: &FetchGoal,
     ) -> Result<StoredImage, PullError> {
-        let (hosts, name) = (self.hosts.clone(), reference.clone());
-        let endpoints = blocking(move || hosts.endpoints(&name)).await;
-        let endpoints = endpoints.map_err(|error| PullError::new(PullFailureKind::Other, error))?;
+        let endpoints = self.endpoints(reference).await?;
         let logins = Logins { of_pod: credentials, of_node: (self.node_logins)(reference.clone()).await };
 
         let mut digest = reference.digest().cloned();
         let mut refusals = Vec::new();
         for endpoint in &endpoints {
             if digest.is_none() && !endpoint.can_resolve {
-                digest = self.resolve(&endpoints, reference, &logins).await;
+                digest = self.resolve_at(&endpoints, reference, &logins).await.ok();
                 if digest.is_none() {
                     // No endpoint could resolve the tag. Those that may resolve tags are tried in their own turn.
                     continue;
@@ -186,24 +184,74 @@ impl Fetcher {
         Err(failure::of_refusals(&refusals))
     }
 
+    /// Returns the digest that a tag has in its registry. Nothing is stored.
+    pub async fn resolve(
+        &self,
+        reference: &Reference,
+        credentials: &[RegistryAuthConfig],
+    ) -> Result<Digest, PullError> {
+        let endpoints = self.endpoints(reference).await?;
+        let logins = Logins { of_pod: credentials, of_node: (self.node_logins)(reference.clone()).await };
+
+        let resolved = self.resolve_at(&endpoints, reference, &logins).await;
+        resolved.map_err(|error| failure::with_cure(error, reference, &self.hosts.directory_of(reference.registry())))
+    }
+
+    async fn endpoints(&self, reference: &Reference) -> Result<Vec<RegistryEndpoint>, PullError> {
+        let hosts = self.hosts.clone();
+        let name = reference.clone();
+        blocking(move || hosts.endpoints(&name)).await.map_err(|error| PullError::new(PullFailureKind::Other, error))
+    }
+
     /// Resolves a tag to a digest, at the endpoints that may resolve tags.
-    async fn resolve(
+    async fn resolve_at(
         &self,
         endpoints: &[RegistryEndpoint],
         reference: &Reference,
         logins: &Logins<'_>,
-    ) -> Option<Digest> {
+    ) -> Result<Digest, PullError> {
+        let mut refusals = Vec::new();
         for endpoint in endpoints.iter().filter(|endpoint| endpoint.can_resolve) {
             for login in logins.for_endpoint(endpoint, reference) {
-                if self.rate_limit(endpoint, login).is_none()
-                    && let Ok(registry) = RegistryClient::new(endpoint, reference, login.credential)
-                    && let Ok(Some(digest)) = registry.resolve(None).await
-                {
-                    return Some(digest);
+                match self.resolve_with(endpoint, reference, login).await {
+                    Ok(digest) => return Ok(digest),
+                    Err(refusal) => refusals.push(refusal),
                 }
             }
         }
-        None
+        Err(failure::of_refusals(&refusals))
+    }
+
+    async fn resolve_with(
+        &self,
+        endpoint: &RegistryEndpoint,
+        reference: &Reference,
+        login: Login<'_>,
+    ) -> Result<Digest, RegistryError> {
+        if let Some(busy) = self.rate_limit(endpoint, login) {
+            return Err(busy);
+        }
+        let registry = RegistryClient::new(endpoint, reference, login.credential);
+        let registry = registry.map_err(|error| RegistryError::Protocol(error.to_string()))?;
+
+        match registry.resolve(None).await {
+            Ok(Some(digest)) => Ok(digest),
+            // A GET request returns the reason, and works with registries that do not support HEAD.
+            Ok(None) | Err(RegistryError::Missing(_) | RegistryError::Protocol(_)) => {
+                let document = registry.manifest(None).await?;
+                let what = format!("the manifest at {} for {reference}", endpoint.base);
+                ManifestOrIndex::parse(&document, &what).map_err(|error| RegistryError::Content(error.to_string()))?;
+                Ok(Digest::of(&document))
+            }
+            Err(refusal) => Err(refusal),
+        }
+    }
+
+    /// Returns what the store has under a tag, if these logins may use it.
+    pub async fn find(&self, tag: Reference, logins: Vec<RegistryAuthConfig>) -> Result<Option<StoredTag>, ImageError> {
+        let store = self.store.clone();
+        let rights = self.rights.clone();
+        blocking(move || store.find_tag(&tag, &logins, &rights)).await
     }
 
     /// The rate limit of an endpoint for this login, if it has not ended.

@@ -5,11 +5,14 @@
 //!                           <hex>.<size>.partial  one that is arriving
 //!                           <hex>.sealed          the manifest <hex> and all that it names belong to the namespace; the
 //!                                                 file is empty, or has the name of the image's repository
+//!                           <hex>.offer           the manifest or index <hex> was pulled, not pushed (`offers`)
 //! pushed/<node>/<namespace>.uid                   the uid of the namespace that last pushed
 //! ```
 //! A namespace has a blob only if it has sent its bytes, to this node or another: to know a digest is not enough. These
 //! files have no name in `references`, so no pod finds them by itself, and garbage collection leaves them alone. To be
 //! mounted they are linked into `blobs`.
+
+pub(crate) mod offers;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -133,9 +136,10 @@ impl PushedBlobs {
     }
 
     /// The names of the blobs of an image, as far as its manifest is here.
-    fn hexes_of(&self, namespace: &str, manifest: &Digest) -> Vec<String> {
+    fn hexes_of(&self, namespace: &str, pinned: &Digest) -> Vec<String> {
+        let manifest = &self.manifest_for(namespace, pinned);
         let blobs = self.blobs_of(namespace, manifest).unwrap_or_default();
-        blobs.iter().map(|(digest, _)| digest).chain([manifest]).map(|digest| digest.hex().to_owned()).collect()
+        blobs.iter().map(|(digest, _)| digest).chain([manifest, pinned]).map(|digest| digest.hex().to_owned()).collect()
     }
 
     /// Where a blob goes on; `None` if it is whole.
@@ -432,6 +436,7 @@ impl PushedBlobs {
         offset: u64,
         limit: usize,
     ) -> Result<Vec<u8>, ImageError> {
+        let manifest = &self.manifest_for(namespace, manifest);
         let is_part = || self.blobs_of(namespace, manifest).is_ok_and(|all| all.iter().any(|blob| blob.0 == *digest));
         if !self.has_seal(namespace, manifest) || digest != manifest && !is_part() {
             return Err(ImageError::Missing(format!("{digest} of the image {manifest} is not on this node")));

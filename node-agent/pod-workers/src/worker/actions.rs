@@ -170,8 +170,8 @@ impl PodWorker {
         let Some((id, wanted)) = self.running(&container) else { return };
         let (parts, pod, ips) = (self.parts.clone(), self.pod_ref.clone(), self.ips());
         self.carry_out(key, async move {
-            let (runtime, events) = (&*parts.runtime, &*parts.events);
-            let running = RunningContainer { runtime, events, pod: &pod, wanted: &wanted, id: &id, ips: &ips };
+            let (node, runtime, events) = (&*parts.node, &*parts.runtime, &*parts.events);
+            let running = RunningContainer { node, runtime, events, pod: &pod, wanted: &wanted, id: &id, ips: &ips };
             let handler = spec::post_start(&wanted).cloned().unwrap_or_default();
             // Without a time limit. A pod that hangs here is noticed, and other hooks need their time.
             let done = probes_and_hooks::run_hook(&running, &handler, None).await;
@@ -188,8 +188,8 @@ impl PodWorker {
         let (parts, pod, ips) = (self.parts.clone(), self.pod_ref.clone(), self.ips());
         let limit = Duration::from_secs(seconds.unsigned_abs());
         self.carry_out(key, async move {
-            let (runtime, events) = (&*parts.runtime, &*parts.events);
-            let running = RunningContainer { runtime, events, pod: &pod, wanted: &wanted, id: &id, ips: &ips };
+            let (node, runtime, events) = (&*parts.node, &*parts.runtime, &*parts.events);
+            let running = RunningContainer { node, runtime, events, pod: &pod, wanted: &wanted, id: &id, ips: &ips };
             let handler = spec::pre_stop(&wanted).cloned().unwrap_or_default();
             let done = probes_and_hooks::run_hook(&running, &handler, Some(limit)).await;
             PodActionOutcome::PreStop { container, done }
@@ -230,8 +230,8 @@ impl PodWorker {
         let (parts, pod, ips) = (self.parts.clone(), self.pod_ref.clone(), self.ips());
         let cgroup = cgroup_parent(&parts.node.cgroup, &self.pod);
         self.carry_out(key, async move {
-            let (runtime, events) = (&*parts.runtime, &*parts.events);
-            let running = RunningContainer { runtime, events, pod: &pod, wanted: &wanted, id: &id, ips: &ips };
+            let (node, runtime, events) = (&*parts.node, &*parts.runtime, &*parts.events);
+            let running = RunningContainer { node, runtime, events, pod: &pod, wanted: &wanted, id: &id, ips: &ips };
             let answer = match kind.of(&wanted) {
                 Some(probe) => {
                     let probe = || probes_and_hooks::probe(&running, probe);

@@ -123,11 +123,9 @@ fn a_clone_continues_its_project_and_another_project_cannot_delete_it() {
 
     let clone = checkout("clone", &["web", "db"]);
     let output = text(&cluster.try_run(&["apply", "-f", &clone, "--prune"]));
-    assert!(output.contains("--set 'shop/deploy'") && exists("extra"), "{output}");
-    cluster.ok(&["apply", "-f", &clone, "--prune", "--set", "shop/deploy"]);
-    assert!(!exists("extra"));
+    assert!(output.contains("continuing the project shop/deploy") && !exists("extra"), "{output}");
     let releases = cluster.items(&["releases"]);
-    assert_eq!(releases.iter().map(|release| &release["spec"]["project"]).collect::<Vec<_>>(), ["shop-deploy"; 3]);
+    assert_eq!(releases.iter().map(|release| &release["spec"]["project"]).collect::<Vec<_>>(), ["shop-deploy"; 2]);
 
     let wiki = checkout("wiki", &["wiki", "db"]);
     let output = cluster.fails(&["delete", "-f", &wiki]);
@@ -135,7 +133,11 @@ fn a_clone_continues_its_project_and_another_project_cannot_delete_it() {
 
     let output = text(&cluster.try_run(&["apply", "-f", &wiki]));
     assert!(output.contains("configmap/db moves from the project shop/deploy"), "{output}");
-    cluster.ok(&["delete", "-f", &checkout("clone", &["web"])]);
+
+    let clone = checkout("clone", &["web"]);
+    let unasked = cluster.command(&["delete", "-f", &clone]).stdin(std::process::Stdio::null()).output().unwrap();
+    assert!(!unasked.status.success() && text(&unasked).contains("--set shop-deploy") && exists("web"));
+    cluster.ok(&["delete", "-f", &clone, "--set", "shop-deploy"]);
     assert_eq!(["web", "db", "wiki"].map(exists), [false, true, true]);
 
     cluster.ok(&["delete", "-f", &checkout("part", &["db"]), "--set", "wiki/deploy"]);

@@ -133,9 +133,9 @@ fn no_undo_is_advised_for_an_apply_that_has_changed_nothing(ada: &Member) {
     let mut homeless = workload("Deployment", "homeless", 1, "exec sleep 999");
     homeless["spec"]["template"]["spec"]["nodeSelector"] = json!({"disk": "none"});
     let apply = format!("apply --wait --timeout 1s -f {}", ada.file(homeless));
-    assert!(ada.fails(&apply).contains("the manifests are applied"));
+    assert!(ada.fails(&apply).contains("is applied; apply a fix"));
     let again = ada.fails(&apply);
-    assert!(again.contains("this apply has changed nothing") && !again.contains("copepod undo"), "{again}");
+    assert!(again.contains("is unchanged") && !again.contains("copepod undo"), "{again}");
     ada.ok("delete deployment/homeless");
 }
 

@@ -1,5 +1,7 @@
 //! An image registry that is down for a while.
 
+mod pins;
+
 use std::{
     fs,
     io::{BufRead, BufReader},
@@ -19,10 +21,15 @@ use crate::cluster::harness::{LabCluster, hello, run, string};
 /// Name of the registry. A mirror setting maps it to the address.
 const NAME: &str = "registry.test";
 
+/// The login of a private registry, and its line for a password file.
+const PASSWORD: &str = "open-sesame";
+const HTPASSWD: &str = "ada:$2b$04$abcdefghijklmnopqrstuuXcjcm5avyCiJoD2uS24xa2lb6fjMB3G";
+
 /// A real registry on the lab's bridge, with a directory of its own.
 struct Registry {
     directory: PathBuf,
     address: String,
+    is_private: bool,
     process: Option<Child>,
 }
 
@@ -32,18 +39,23 @@ impl Registry {
         fs::create_dir_all(&directory).expect("made");
         // The port was free a moment ago, and no other test takes fixed ports there.
         let free = TcpListener::bind((host, 0)).expect("an address of the bridge").local_addr().expect("bound");
-        Registry { directory, address: free.to_string(), process: None }
+        Registry { directory, address: free.to_string(), is_private: false, process: None }
     }
 
     fn start(&mut self) {
         let config = self.directory.join("config.yml");
         let storage = self.directory.join("storage");
-        let text = format!(
+        let mut text = format!(
             "version: 0.1\nlog: {{level: info, formatter: text}}\nstorage: {{filesystem: {{rootdirectory: {}}}}}\n\
              http: {{addr: {}}}\n",
             storage.display(),
             self.address
         );
+        if self.is_private {
+            let passwords = self.directory.join("htpasswd");
+            fs::write(&passwords, HTPASSWD).expect("written");
+            text += &format!("auth: {{htpasswd: {{realm: test, path: {}}}}}\n", passwords.display());
+        }
         fs::write(&config, text).expect("written");
         let mut process = Command::new("docker-registry")
             .arg("serve")
@@ -85,7 +97,11 @@ impl Registry {
         let policy = self.directory.join("policy.json");
         fs::write(&policy, r#"{"default":[{"type":"insecureAcceptAnything"}]}"#).expect("written");
         let (policy, to) = (policy.display().to_string(), format!("docker://{}/hello:{tag}", self.address));
-        run("skopeo", &["--policy", &policy, "copy", "-q", "--dest-tls-verify=false", &format!("oci:{image}"), &to]);
+        let login = format!("--dest-creds=ada:{PASSWORD}");
+        run(
+            "skopeo",
+            &["--policy", &policy, "copy", "-q", &login, "--dest-tls-verify=false", &format!("oci:{image}"), &to],
+        );
     }
 }
 

@@ -104,7 +104,7 @@ fn a_bad_image_is_told_and_the_old_pods_stay() {
     // An invalid image name can never be pulled, so the rollout fails at once.
     cluster.apply(&hello_manifest(3, "hello").replace(HELLO, "Not A Name"));
     let failure = cluster.fails(&["rollout", "status", "deployment/hello"]);
-    assert!(failure.contains("InvalidImageName") && failure.contains("rollout undo"), "{failure}");
+    assert!(failure.contains("InvalidImageName") && failure.contains("copepod rollback"), "{failure}");
     cluster.ok(&["rollout", "undo", "deployment/hello", "--to-revision", "1"]);
     cluster.ok(&["rollout", "status", "deployment/hello"]);
     cluster.until_ready("hello", 3);

@@ -48,13 +48,20 @@ impl Cluster {
         self.wait(2);
     }
 
-    fn web_keeps_exiting(&mut self, code: i32) {
-        let container = json!({
-            "name": "c", "image": "", "imageID": "", "ready": false, "restartCount": 3,
-            "state": {"waiting": {"reason": "CrashLoopBackOff"}}, "lastState": {"terminated": {"exitCode": code}},
-        });
-        let unready = json!([{"type": "Ready", "status": "False"}]);
-        self.set_pod_status("web", "", json!({"conditions": unready, "containerStatuses": [container]}));
+    pub(super) fn web_keeps_exiting(&mut self, code: i32) {
+        self.web_exits(&[code; 3]);
+    }
+
+    /// Reports consecutive exits of a container that has been restarted once.
+    fn web_exits(&mut self, codes: &[i32]) {
+        for (code, n_restarts) in codes.iter().zip(1..) {
+            let container = json!({
+                "name": "c", "image": "", "imageID": "", "ready": false, "restartCount": n_restarts,
+                "state": {"waiting": {"reason": "CrashLoopBackOff"}}, "lastState": {"terminated": {"exitCode": code}},
+            });
+            let unready = json!([{"type": "Ready", "status": "False"}]);
+            self.set_pod_status("web", "", json!({"conditions": unready, "containerStatuses": [container]}));
+        }
     }
 }
 
@@ -227,9 +234,9 @@ fn a_release_without_a_record_of_its_changes_is_reverted_by_its_manifests() {
     let release = cluster.history().live().unwrap().clone();
     let mut content = copepod_releases::content(&cluster.view, &release).unwrap();
     content.changes = None;
-    let mut secret = content.to_secrets("").unwrap().remove(0);
     let name = &release.spec.content[0];
-    secret["metadata"]["name"] = json!(name);
+    let parts = copepod_api::releases::content::ContentPart::compress(&content.to_json().unwrap());
+    let secret = parts.unwrap().remove(0).into_secret(name);
     cluster.submit(&[Request::delete::<Secret>(&Cluster::admin(), "default", name, Default::default())]);
     cluster.create::<Secret>("default", secret);
 
@@ -248,16 +255,97 @@ fn a_failed_migration_restores_the_hot_fix_of_its_database() {
 }
 
 #[test]
-fn a_new_service_that_exits_with_0_does_not_fail_a_live_release() {
-    for (code, phase) in [(0, ReleasePhase::Succeeded), (1, ReleasePhase::RolledBack)] {
-        let mut cluster = cluster();
-        cluster.release(vec![deployment("db", "db:1", "")]).unwrap();
-        cluster.release(site(2, &[])).unwrap();
-        cluster.wait(30);
+fn exits_with_0_do_not_count_as_crashes_of_a_live_release() {
+    // The web server is either new, or has an earlier revision.
+    for first in [vec![deployment("db", "db:1", "")], site(1, &[])] {
+        for (codes, phase) in [([0, 0, 0, 1, 1], ReleasePhase::Succeeded), ([0, 1, 0, 1, 1], ReleasePhase::RolledBack)]
+        {
+            let mut cluster = cluster();
+            cluster.release(first.clone()).unwrap();
+            cluster.release(site(2, &[])).unwrap();
+            cluster.wait(30);
 
-        cluster.web_keeps_exiting(code);
-        assert_eq!(cluster.phases()[1], phase);
+            cluster.web_exits(&codes);
+            assert_eq!(cluster.phases()[1], phase, "{codes:?}");
+        }
     }
+}
+
+#[test]
+fn an_automatic_rollback_neither_returns_to_a_failed_release_nor_reverts_it() {
+    let stuck = edited(worker(None), |it| it["spec"]["template"]["spec"]["nodeSelector"] = json!({"no": "node"}));
+    let mut cluster = cluster();
+    cluster.release(site(1, &[deployment("db", "db:1", "")])).unwrap();
+    cluster.release(site(2, &[deployment("db", "db:2", ""), stuck])).unwrap();
+    cluster.wait(700);
+    cluster.release(site(3, &[worker(None)])).unwrap();
+
+    cluster.web_keeps_exiting(1);
+    assert_eq!(cluster.phases(), [ReleasePhase::Succeeded, ReleasePhase::Failed, ReleasePhase::Failed]);
+    assert_eq!(cluster.versions(), "db=2 web=2 worker=1 settings=3");
+    assert!(cluster.history().live().unwrap().status.message.ends_with("release 2 before it also failed"));
+
+    cluster.roll_back();
+    assert_eq!(cluster.versions(), "db=1 web=1 settings=1");
+}
+
+#[test]
+fn an_automatic_rollback_watches_a_workload_that_joined_with_the_failed_release() {
+    let stuck = edited(worker(None), |it| it["spec"]["template"]["spec"]["nodeSelector"] = json!({"no": "node"}));
+    let mut cluster = cluster();
+    cluster.release(site(1, &[])).unwrap();
+    cluster.submit(&[stuck]);
+    cluster.release(site(2, &[worker(None)])).unwrap();
+
+    cluster.web_keeps_exiting(1);
+    assert_eq!(cluster.phases()[1..], [ReleasePhase::RolledBack, ReleasePhase::Progressing]);
+    assert!(cluster.history().live().unwrap().status.message.starts_with("deployment/worker"));
+}
+
+/// Returns a cluster with two releases. The second only carries a Secret and a Service along.
+fn site_with_secret_and_service() -> Cluster {
+    let secret = apply::<Secret>("db", json!({"stringData": {"key": "1"}}));
+    let service = apply::<Service>("web", json!({"spec": {"selector": {"app": "web"}, "ports": [{"port": 80}]}}));
+
+    let mut cluster = cluster_at(ClusterLevel::FOUR);
+    cluster.release(site(1, &[secret, service])).unwrap();
+    cluster.release(site(2, &[])).unwrap();
+    cluster
+}
+
+#[test]
+fn a_rollback_after_an_edit_of_configuration_or_a_service_repairs_the_live_release() {
+    for edit in [
+        Request::merge::<ConfigMap>(&ada(), "default", "settings", json!({"data": {"v": "edited"}})),
+        Request::merge::<Secret>(&ada(), "default", "db", json!({"stringData": {"added": "1"}})),
+        Request::merge::<Service>(&ada(), "default", "web", json!({"spec": {"selector": {"app": "other"}}})),
+        Request::delete::<Service>(&ada(), "default", "web", Default::default()),
+    ] {
+        let mut cluster = site_with_secret_and_service();
+        cluster.submit(&[edit]);
+        cluster.wait(2);
+
+        cluster.roll_back();
+        assert_eq!(cluster.versions(), "web=2 settings=2");
+        assert_eq!(cluster.field_of::<Secret>("db", "data"), json!({"key": "MQ=="}));
+        assert_eq!(cluster.field_of::<Service>("web", "spec.selector.app"), "web");
+
+        cluster.roll_back();
+        assert_eq!(cluster.versions(), "web=1 settings=1");
+    }
+}
+
+#[test]
+fn a_label_is_no_edit_and_an_edited_secret_does_not_prevent_an_automatic_rollback() {
+    let mut cluster = site_with_secret_and_service();
+    cluster.patch::<Secret>("db", json!({"metadata": {"labels": {"seen": "yes"}}}));
+    cluster.wait(2);
+    assert!(cluster.history().live().unwrap().status.changed.is_empty());
+
+    cluster.patch::<Secret>("db", json!({"stringData": {"key": "2"}}));
+    cluster.web_keeps_exiting(1);
+    assert_eq!(cluster.versions(), "web=1 settings=1");
+    assert_eq!(cluster.field_of::<Secret>("db", "data.key"), "Mg==");
 }
 
 #[test]

@@ -5,11 +5,11 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use copepod_compose::{SettingPlace, VariablesByService};
+use copepod_compose::{ServiceVariables, SettingPlace, VariablesByService};
 
 use super::{
-    judgement::image_variables,
-    stored::{DOT_ENV, StoredVariables, VariableValues},
+    judgement::{image_variables, references},
+    stored::{DOT_ENV, StoredVariables, VariableValues, needs_access},
 };
 use crate::{
     error::{CliError, CliResult},
@@ -30,8 +30,8 @@ pub struct EditedProject<'a> {
     /// The source of the live release, from which the next release is made.
     pub recording: &'a mut ProjectRecording,
     pub running: &'a VariablesByService,
-    /// The env files that services name, or `None` if no Compose file is known.
-    pub env_files: Option<BTreeSet<String>>,
+    /// The services of all profiles, in the live release and in the checkout. This is empty if no Compose file is known.
+    pub described: Vec<(String, ServiceVariables)>,
 }
 
 impl VariableEdit {
@@ -46,6 +46,8 @@ impl VariableEdit {
 impl EditedProject<'_> {
     /// Makes an edit, and returns its warnings.
     pub fn apply(mut self, edit: &VariableEdit) -> CliResult<Vec<String>> {
+        let files_before = self.stored.files.clone();
+
         let mut warnings = Vec::new();
         for (path, values) in &edit.files {
             warnings.extend(self.store_file(path, values)?);
@@ -57,19 +59,36 @@ impl EditedProject<'_> {
                 None => warnings.extend(self.unset(name)?),
             }
         }
+
+        if let Some(secret) = &self.stored.forbidden_secret
+            && self.stored.files != files_before
+        {
+            return Err(CliError::new(needs_access("this change", secret)));
+        }
         Ok(warnings)
+    }
+
+    /// Returns the env files that services name, or `None` if no Compose file is known.
+    fn env_files(&self) -> Option<BTreeSet<String>> {
+        if self.described.is_empty() {
+            return None;
+        }
+        Some(self.described.iter().flat_map(|(_, service)| service.env_files.clone()).collect())
     }
 
     fn store_file(&mut self, path: &Path, values: &VariableValues) -> CliResult<Vec<String>> {
         let file = self.identify(path)?;
         let is_flag = self.recording.env_file_flags.iter().any(|flag| Path::new(flag).ends_with(&file));
-        let fills_references = file == DOT_ENV || is_flag || self.env_files.is_none();
-        let StoredVariables { values: shared, files, .. } = &mut *self.stored;
+        let env_files = self.env_files();
+        let fills_references = file == DOT_ENV || is_flag || env_files.is_none();
 
         let mut warnings = Vec::new();
         for (name, value) in values {
+            let is_referenced = !fills_references && self.supplies_references(&file, name, value);
+            let StoredVariables { values: shared, files, .. } = &mut *self.stored;
+
             // Without a Compose file, two files with the same name in them may still be meant for two services.
-            let is_taken = self.env_files.is_none() && files.scopes.get(name).is_some_and(|it| !it.contains(&file));
+            let is_taken = env_files.is_none() && files.scopes.get(name).is_some_and(|it| !it.contains(&file));
             if fills_references && (file == DOT_ENV || !is_taken) {
                 if shared.insert(name.clone(), value.clone()).is_none() || files.scopes.contains_key(name) {
                     files.scopes.entry(name.clone()).or_default().insert(file.clone());
@@ -79,25 +98,73 @@ impl EditedProject<'_> {
 
             // Other services keep the project's variable of this name, because they may depend on it.
             if let Some(kept) = shared.get(name) {
-                let everywhere = self.env_files.clone().unwrap_or_default();
+                let everywhere = env_files.clone().unwrap_or_default();
                 let scope = files.scopes.entry(name.clone()).or_insert(everywhere);
                 scope.remove(&file);
-                if kept != value && (!scope.is_empty() || self.recording.used.contains(name)) {
+                if kept != value && (!scope.is_empty() || !is_referenced && self.recording.used.contains(name)) {
                     warnings.push(format!(
                         "variable {name} is set only for {file}, and keeps its value elsewhere; `copepod env set \
                          {name}=VALUE` changes it for all services"
                     ));
                 }
             }
-            files.values.entry(file.clone()).or_default().insert(name.clone(), value.clone());
+
+            if is_referenced {
+                self.share(&file, name, value);
+            } else {
+                files.values.entry(file.clone()).or_default().insert(name.clone(), value.clone());
+            }
         }
         Ok(warnings)
+    }
+
+    /// Returns whether a value of a service's env file also fills `${NAME}`. It does not if that would replace the value
+    /// of another stored file, or the value or default of a service that does not name the file.
+    fn supplies_references(&self, file: &str, name: &str, value: &str) -> bool {
+        let within_file = SettingPlace::of_env_file(file);
+
+        let mut is_referenced = false;
+        let mut changes_others = false;
+        for (service, described) in &self.described {
+            let running = self.running.get(service).and_then(|running| references(running).remove(name));
+            for (place, setting) in &described.settings {
+                if *place == within_file || !setting.references.contains_key(name) {
+                    continue;
+                }
+
+                let has_other_value = match running {
+                    Some(running) => running != value,
+                    None => setting.optional.iter().any(|optional| optional == name),
+                };
+                is_referenced = true;
+                changes_others |= has_other_value && !described.env_files.iter().any(|named| named == file);
+            }
+        }
+
+        // Version 0.3.0 stored the variables of a file without a scope.
+        if self.stored.values.contains_key(name) {
+            return is_referenced && self.stored.files.scopes.get(name).is_none_or(|scope| scope.contains(file));
+        }
+        is_referenced && !changes_others
+    }
+
+    /// Makes a value of one env file the project's variable. Other env files keep the previous value.
+    fn share(&mut self, file: &str, name: &str, value: &str) {
+        let StoredVariables { values: shared, files, .. } = &mut *self.stored;
+        files.values.entry(file.to_owned()).or_default().remove(name);
+
+        let others = files.scopes.insert(name.to_owned(), [file.to_owned()].into()).unwrap_or_default();
+        if let Some(previous) = shared.insert(name.to_owned(), value.to_owned()) {
+            for other in others {
+                files.values.entry(other).or_default().insert(name.to_owned(), previous.clone());
+            }
+        }
     }
 
     /// Returns the project's env file that a path stands for. A file that no service names takes the place of `.env`.
     fn identify(&self, path: &Path) -> CliResult<String> {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
-        let Some(named) = &self.env_files else { return Ok(name.into_owned()) };
+        let Some(named) = self.env_files() else { return Ok(name.into_owned()) };
 
         let matching = named.iter().filter(|file| path.ends_with(file.trim_start_matches("../")));
         if let Some(file) = matching.max_by_key(|file| file.trim_start_matches("../").len()) {

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_compose::{ResolvedSetting, ServiceVariables, SettingPlace, VariablesByService};
+use serde::Serialize;
 use serde_json::Value;
 
 use super::{
@@ -34,7 +35,8 @@ pub struct VariableJudgement {
     pub unused: BTreeSet<String>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Copy, Debug, PartialEq, Serialize)]
+#[serde(rename_all = "lowercase")]
 pub enum VariableChange {
     Added,
     Changed,
@@ -142,8 +144,12 @@ fn estimate(secret: &VariableValues, new: &ServiceVariables) -> ServiceVariables
 
     for (name, value) in secret {
         let references = [(name.clone(), Some(value.clone()))].into();
-        let setting =
-            ResolvedSetting { value: Some(value.clone()), references, env_file: new.env_files.first().cloned() };
+        let setting = ResolvedSetting {
+            value: Some(value.clone()),
+            references,
+            env_file: new.env_files.first().cloned(),
+            ..Default::default()
+        };
         old.settings.insert(SettingPlace::Environment(name.clone()), setting);
     }
     old
@@ -243,7 +249,8 @@ fn value_at<'a>(service: &'a ServiceVariables, place: &SettingPlace) -> Option<&
     service.settings.get(place)?.value.as_deref()
 }
 
-fn references(service: &ServiceVariables) -> BTreeMap<&str, &str> {
+/// Returns the variables that a service refers to, and that are set.
+pub fn references(service: &ServiceVariables) -> BTreeMap<&str, &str> {
     service.settings.values().flat_map(set_references).collect()
 }
 

@@ -4,6 +4,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use serde_json::{Value, json};
+
 use super::{
     containers::ContainersByService,
     judgement::{RunningVariables, VariableJudgement, compare},
@@ -83,6 +85,19 @@ impl VariableReport {
         Ok(report)
     }
 
+    /// Adds the report of another project.
+    pub fn extend(&mut self, other: VariableReport) {
+        self.changes.extend(other.changes);
+        self.warnings.extend(other.warnings);
+        self.unreached.extend(other.unreached);
+        self.judgement.changes.extend(other.judgement.changes);
+    }
+
+    /// Returns the changes for scripts, such as `{"web": {"DEBUG": "removed"}}`.
+    pub fn to_json(&self) -> Value {
+        json!(self.judgement.changes)
+    }
+
     /// Adds the changes that only the Secrets show. A client of 0.3.0 ignores stored env files, so its release differs
     /// from what this client makes of the same source.
     pub fn add_secret_changes(&mut self, released: &ContainersByService, next: &ContainersByService) {
@@ -102,6 +117,7 @@ impl VariableReport {
     }
 
     /// Reports the entries that a manual edit has added to `env`, and that hide a value of the service's Secret.
+    /// From cluster level 4 on, the server removes them instead.
     pub fn add_manual_overrides(
         &mut self,
         project: &StoredProject,
@@ -157,13 +173,14 @@ fn refuse_losses(judgement: &VariableJudgement, project: &StoredProject) -> CliR
     let lost: Vec<String> = judgement.lost.iter().map(|(name, of)| format!("{name} ({})", join(of, ", "))).collect();
     let message = format!("the running release has {}, which would be lost", lost.join(", "));
 
-    let mut hint = "nothing was changed; supply production's values in the shell or the env file, or ask whoever has \
-                    them to store them in the cluster. To remove a value on purpose, make it empty for one apply"
-        .to_owned();
-    if project.recording.is_some() {
-        hint += &format!(", or run {}", project.command("unset NAME"));
-    }
-    Err(CliError::new(message).hint(hint))
+    let removal = match project.recording {
+        Some(_) => format!("run {}", project.command("unset NAME")),
+        None => "apply once with an empty value (NAME=)".to_owned(),
+    };
+    Err(CliError::new(message).hint(format!(
+        "nothing was changed; supply production's values in the shell or the env file, or ask whoever has them to \
+         store them in the cluster. If you removed a variable on purpose, first {removal}"
+    )))
 }
 
 fn join(names: &BTreeSet<String>, separator: &str) -> String {

@@ -348,3 +348,59 @@ fn changes_are_listed_after_an_apply_that_ignored_the_stored_files() {
 
     assert_has(team.env("G=1").unwrap(), "variables of db: added G; changed PASS");
 }
+
+#[test]
+fn a_stored_env_file_fills_references_unless_another_service_has_its_own_value() {
+    for (keys, shell, expected) in [
+        ("environment: {A: $P}", "", "A=2"),
+        ("environment: {A: $P}", "P=1", "A=2"),
+        ("environment: {A: $P}", "P=own", "A=own"),
+        ("environment: {A: '${P:-default}'}", "", ""),
+        ("environment: {A: '${P:-default}'}, env_file: db.env", "", "A=2 P=2"),
+        ("environment: {A: $P}, env_file: web.env", "", "A=2"),
+    ] {
+        let mut team = TeamProject::new();
+        let file = format!("web: {{image: web, {keys}}}, db: {{image: db, env_file: db.env}}");
+        team.apply(&file, &[("db.env", "P=1"), ("web.env", ""), ("shell", shell)]).unwrap();
+
+        team.store("db.env", "P=1").unwrap();
+        team.store("db.env", "P=2").unwrap();
+        assert_eq!([team.secret_of("web"), team.secret_of("db")], [expected, "P=2"], "{keys} {shell}");
+    }
+}
+
+#[test]
+fn a_file_that_was_stored_without_a_scope_still_fills_its_references() {
+    let mut team = TeamProject::new();
+    team.env("P=old").unwrap();
+    team.apply(&format!("{TWO_FILES}, job: {{image: job, environment: [P]}}"), &[]).unwrap();
+
+    team.store("db.env", "P=new").unwrap();
+    team.store("web.env", "P=web").unwrap();
+    assert_eq!(["db", "job", "web"].map(|service| team.secret_of(service)), ["P=new", "P=new", "P=web"]);
+}
+
+#[test]
+fn a_role_without_the_second_secret_is_refused_only_what_needs_its_values() {
+    let mut team = TeamProject::new();
+    let file = format!("{DOT_ENV_WEB}, db: {{image: db, env_file: db.env}}");
+    team.apply(&file, &[(".env", ""), ("db.env", "")]).unwrap();
+
+    for (stored_file, is_allowed) in [(".env", true), ("db.env", false)] {
+        team.store(stored_file, "KEY=hunter2").unwrap();
+        let first = &team.stored.variables.to_secrets("shop")[..1];
+        assert!(!first[0]["metadata"].to_string().contains("hunter2"));
+
+        let mut limited = TeamProject { stored: team.stored.clone(), objects: team.objects.clone() };
+        limited.stored.variables = StoredVariables::from_outline("shop", first).unwrap();
+        assert_eq!(limited.stored.variables.to_secrets("shop"), first);
+        assert_has(limited.store("db.env", "B=1").unwrap_err(), "copepod.variables.shop.files");
+
+        let printed = limited.apply(&file, &[("db.env", "")]);
+        if is_allowed {
+            assert_eq!(printed.unwrap(), "");
+        } else {
+            assert_has(printed.unwrap_err(), "the stored env file db.env needs the Secret");
+        }
+    }
+}

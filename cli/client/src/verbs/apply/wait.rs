@@ -80,9 +80,16 @@ pub async fn until_ready(
 ) -> CliResult {
     check_claims(client, manifests).await?;
     let began = Instant::now();
+
+    // Single files wait for their own workloads, even if the project's other files are broken or applied meanwhile.
+    // Only the release can report a migration or an automatic rollback.
+    let is_guarded = manifests.iter().any(|it| it.json.contains(AUTO_ROLLBACK) || it.json.contains(PROJECT_LABEL));
+    let unfollowed = release.take_if(|release| release.is_partial && !is_guarded);
     let failure = until_workloads_are_ready(client, manifests, &mut release, timeout).await?;
-    match (failure, &mut release) {
+
+    match (failure, &mut release.or(unfollowed)) {
         (None, None) => Ok(()),
+        (None, Some(release)) if release.is_partial => release.report_outcome().await,
         (None, Some(release)) => release.until_live(timeout.saturating_sub(began.elapsed()).max(STUCK_MAX)).await,
         (Some(failure), Some(release)) => Err(release.explain(failure).await),
         (Some(failure), None) if is_unchanged => {

@@ -1,8 +1,16 @@
 //! Limits `copepod delete -f` to the objects of the project that the files belong to.
 
-use std::io::IsTerminal;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io::IsTerminal,
+};
 
-use copepod_api::{releases::ReleaseOrder, resource::NAMESPACES, stored_value};
+use copepod_api::{
+    Key,
+    projects::{ApplySetName, ObjectOwner},
+    releases::{ReleaseHistory, ReleaseOrder},
+    resource::NAMESPACES,
+};
 use futures::TryStreamExt;
 
 use super::Delete;
@@ -11,8 +19,10 @@ use crate::{
     error::{CliError, CliResult},
     manifests::{
         self, ObjectManifest,
-        continuation::{includes, is_path, name_of},
-        owners::{ContinuedProject, LiveOwner},
+        continuation::{PathEvidence, in_repository, lists_paths, overlaps},
+        file_project::{applied_paths, compose_project},
+        owners::{LiveOwner, covers, identifying, repository_evidence},
+        release_order,
     },
     streams::terminal,
 };
@@ -26,48 +36,59 @@ pub async fn read(
     client: &Client,
     namespace: Option<&str>,
 ) -> CliResult<(Vec<ObjectManifest>, Option<ReleaseOrder>)> {
-    let sources = &delete.sources;
     let scope = namespace.unwrap_or(client.namespace());
-    let (manifests, mut release) = manifests::read_to_delete(sources, client, namespace).await?;
+    let (manifests, compose_release) = manifests::read_to_delete(&delete.sources, client, namespace).await?;
     let owners: Vec<LiveOwner> = LiveOwner::of_all(client, &manifests).try_collect().await?;
-    let stated: Vec<LiveOwner> = manifests.iter().map(|it| LiveOwner::of(&stored_value(it.json.as_bytes()))).collect();
+    let histories = release_order::histories(client, &manifests).await?.unwrap_or_default();
 
-    let mut project = DeletedProject { paths: sources.apply_sets(scope), owners: stated.clone() };
-    project.owners.dedup();
-
-    let derived = sources.apply_set(None, true, scope).unwrap_or_else(|| format!("{scope}:{}", sources.name()));
-    let continued = ContinuedProject::find(client, &manifests, &derived).await?.filter(|it| it.overlap.is_exact());
-    let set = match (&delete.set, &continued) {
-        (Some(name), _) => Some(format!("{scope}:{name}")),
-        (None, Some(continued)) => Some(continued.set.clone()),
-        (None, None) if sources.apply_set(None, false, scope).is_none() => project.common_set(&owners),
-        (None, None) => None,
-    };
-    if let Some(set) = set {
-        let owner = LiveOwner::Set(set.clone());
-        if delete.set.is_none() && project.is_foreign(&owner) {
-            confirm_project(client, &set, delete.dry_run).await?;
-        }
-        project.owners.push(owner);
-
-        if let Some(continued) = continued.filter(|it| it.set == set) {
-            release = release.and(continued.release);
-        }
+    let mut project = DeletedProject::new(delete, scope, &manifests, histories);
+    project.names.extend(compose_release.as_ref().map(|order| order.project.clone()));
+    if let Some(guessed) = project.recognise(delete, &manifests, &owners) {
+        confirm_project(client, guessed).await?;
+        project.names.insert(guessed.project());
     }
+
+    let is_directory = delete.sources.apply_set(delete.set.as_deref(), false, scope).is_some();
+    let release = compose_release.or_else(|| project.ended_release(&manifests).filter(|_| is_directory));
+
+    if let Some(home) = release_order::only_namespace(&manifests).filter(|_| !project.histories.is_empty()) {
+        project.present = project.other_residents(client, home).await?.iter().map(ObjectOwner::project).collect();
+    }
+    let shared = project.shared_objects(&manifests);
+    let is_only_shared = shared.len() == manifests.len();
+    let is_only_cluster_scoped = manifests.iter().all(|manifest| manifest.namespace.is_empty());
 
     let mut own = Vec::new();
     let mut deletes_any = false;
-    for ((manifest, owner), stated) in manifests.into_iter().zip(&owners).zip(&stated) {
+    let mut has_foreign = false;
+    for (manifest, owner) in manifests.into_iter().zip(&owners) {
         let label = manifest.label();
-        if !project.may_delete(stated, owner) {
-            warn_kept(&manifest, &format!("belongs to {}", describe(owner)));
+        if !project.may_delete(&manifest, owner) {
+            let owner = owner.owner().map_or("a separate manifest".to_owned(), ToString::to_string);
+            warn_kept(&manifest, &format!("belongs to {owner}"));
+            has_foreign = true;
             continue;
         }
-        if manifest.kind.resource() == NAMESPACES
-            && let Some(other) = project.other_resident(client, &manifest.name).await?
-        {
-            warn_kept(&manifest, &format!("contains objects of {}", describe(&other)));
-            continue;
+
+        // Files that have nothing else can only mean that the object is to be deleted.
+        if let Some(other) = shared.get(&key_of(&manifest)).filter(|_| *owner != LiveOwner::Absent) {
+            if !is_only_shared {
+                warn_kept(&manifest, &format!("is also in the project {other}"));
+                continue;
+            }
+            eprintln!("warning: {label} is also in the project {other}");
+        }
+        if manifest.kind.resource() == NAMESPACES {
+            let others = project.other_residents(client, &manifest.name).await?;
+            let is_protected = |it: &&ObjectOwner| !is_only_cluster_scoped || !matches!(it, ObjectOwner::Files { .. });
+            if let Some(other) = others.iter().find(is_protected) {
+                warn_kept(&manifest, &format!("contains objects of {other}"));
+                has_foreign = true;
+                continue;
+            }
+            if let Some(other) = others.first() {
+                eprintln!("warning: {label} contains objects of {other}");
+            }
         }
 
         if *owner == LiveOwner::Hidden {
@@ -77,7 +98,7 @@ pub async fn read(
         own.push(manifest);
     }
 
-    if !deletes_any && own.len() < owners.len() {
+    if has_foreign && !deletes_any {
         return Err(CliError::new("nothing was deleted, because other projects use these objects").hint(
             "if your project is in another namespace, pass -n; if it has another name, pass --set or --project-name",
         ));
@@ -85,71 +106,184 @@ pub async fn read(
     Ok((own, release))
 }
 
-/// Reports a project that was recognised only by the names of its objects, and asks if there is a terminal.
-async fn confirm_project(client: &Client, set: &str, is_dry_run: bool) -> CliResult {
-    eprintln!("warning: these objects belong to the project {0}; --set '{0}' confirms that it is yours", name_of(set));
-    if is_dry_run || !std::io::stdin().is_terminal() || terminal::confirm(client.cluster().await, "delete them?")? {
-        return Ok(());
+/// Asks about a project that was recognised only by the names of its objects. A script has to specify it.
+async fn confirm_project(client: &Client, owner: &ObjectOwner) -> CliResult {
+    let problem = format!("these objects belong to {owner}, which was applied from another path or with --set");
+    if std::io::stdin().is_terminal() {
+        eprintln!("warning: {problem}");
+        if terminal::confirm(client.cluster().await, "is that your project?")? {
+            return Ok(());
+        }
     }
 
-    Err(CliError::new("nothing was deleted"))
+    Err(CliError::new(format!("nothing was deleted, because {problem}")).hint(format!(
+        "if that is your project, pass --set {}; if yours is in another namespace, pass -n",
+        owner.project()
+    )))
 }
 
 /// What identifies the project of the files.
 struct DeletedProject {
-    /// The apply set that each local file or directory would have.
+    /// The files, directories and URLs, named as apply sets are.
     paths: Vec<String>,
-    owners: Vec<LiveOwner>,
+    /// The project that the path gives.
+    stated: String,
+    /// The projects whose objects may be deleted, wherever they were applied from.
+    names: BTreeSet<String>,
+    compose_projects: BTreeSet<String>,
+    /// The other projects with workloads, Services or PVCs in the namespace.
+    present: BTreeSet<String>,
+    histories: BTreeMap<String, ReleaseHistory>,
 }
 
 impl DeletedProject {
-    /// Paths cannot show that files are part of a named set, and standard input has no path. Such manifests belong to
-    /// the set that owns every one of their objects.
-    fn common_set(&self, owners: &[LiveOwner]) -> Option<String> {
-        let mut owners = owners.iter().filter(|owner| !matches!(owner, LiveOwner::Compose(_)));
-        let set = owners.next()?.set()?;
-        let is_common = owners.all(|owner| owner.set() == Some(set));
-        (is_common && (self.paths.is_empty() || !is_path(set))).then(|| set.to_owned())
-    }
+    fn new(
+        delete: &Delete,
+        scope: &str,
+        manifests: &[ObjectManifest],
+        histories: BTreeMap<String, ReleaseHistory>,
+    ) -> DeletedProject {
+        let source = delete.sources.name();
+        let sets = delete.sources.apply_sets(scope);
+        let paths = sets.iter().map(|set| ApplySetName::parse(set).0).chain(source.split(','));
+        let stated = ApplySetName(&source).project();
 
-    fn may_delete(&self, stated: &LiveOwner, live: &LiveOwner) -> bool {
-        match (stated, live) {
-            (_, LiveOwner::Absent | LiveOwner::Hidden) => true,
-            (LiveOwner::Compose(_), _) => stated == live,
-            _ => !self.is_foreign(live),
+        let mut names = BTreeSet::from_iter(delete.set.as_deref().map(|name| ApplySetName(name).project()));
+        names.insert(stated.clone());
+
+        let compose_projects = manifests.iter().filter_map(compose_project).collect();
+        DeletedProject {
+            paths: paths.map(str::to_owned).collect(),
+            stated,
+            names,
+            compose_projects,
+            present: BTreeSet::new(),
+            histories,
         }
     }
 
-    fn is_foreign(&self, owner: &LiveOwner) -> bool {
-        match owner {
-            _ if self.owners.contains(owner) => false,
-            LiveOwner::Compose(_) => true,
-            LiveOwner::Set(set) => !self.paths.iter().any(|path| includes(path, set) || includes(set, path)),
-            _ => false,
+    /// Adds the projects that evidently are those of the files. Returns one that only the names of the objects suggest.
+    fn recognise<'a>(
+        &mut self,
+        delete: &Delete,
+        manifests: &[ObjectManifest],
+        owners: &'a [LiveOwner],
+    ) -> Option<&'a ObjectOwner> {
+        let pairs: Vec<_> = manifests.iter().zip(owners).collect();
+        let identifying = identifying(&pairs, |(manifest, _)| &manifest.kind.plural);
+        let all_exist = identifying.iter().all(|(_, owner)| **owner != LiveOwner::Absent);
+        let has_paths = lists_paths(&delete.sources.name());
+
+        let mut distinct: Vec<&ObjectOwner> = owners.iter().filter_map(LiveOwner::owner).collect();
+        distinct.dedup();
+        for owner in distinct {
+            let history = self.histories.get(&owner.project());
+            let is_own = match owner {
+                ObjectOwner::Compose(_) => false,
+                _ if !self.is_foreign(owner) => true,
+                // A pipe has no path to compare. The files are another application if each has what the other does not.
+                ObjectOwner::Files { source, .. } if !has_paths || !lists_paths(source) => {
+                    all_exist || history.and_then(ReleaseHistory::live).is_none_or(|live| covers(manifests, live))
+                }
+                _ => {
+                    self.has_same_place(owner)
+                        && repository_evidence(delete.sources.directory().as_deref(), history)
+                            == PathEvidence::SameRepository
+                }
+            };
+
+            // A project that owns only a shared ConfigMap does not become this one.
+            let has_no_workload =
+                history.and_then(ReleaseHistory::live).is_none_or(|it| it.spec.images().next().is_none());
+            let is_identified = identifying.iter().any(|(_, it)| it.owner() == Some(owner));
+            if is_own && (is_identified || has_no_workload) {
+                self.names.insert(owner.project());
+            }
+        }
+
+        let guessed = identifying.first()?.1.owner()?;
+        let is_only_owner =
+            identifying.iter().all(|(_, it)| it.owner().is_some_and(|it| it.project() == guessed.project()));
+        let is_stated = delete.set.is_some() || !self.compose_projects.is_empty();
+        let may_be_own = is_only_owner && !is_stated && !matches!(guessed, ObjectOwner::Compose(_));
+        (may_be_own && self.is_foreign(guessed)).then_some(guessed)
+    }
+
+    /// Returns whether an object was applied from one of these paths in any checkout.
+    fn has_same_place(&self, owner: &ObjectOwner) -> bool {
+        let own: Vec<String> = self.paths.iter().filter_map(|path| in_repository(path)).collect();
+        let mut applied = applied_paths(owner).into_iter().filter_map(|path| in_repository(path.0));
+        applied.any(|applied| own.iter().any(|own| overlaps(ApplySetName(own), ApplySetName(&applied))))
+    }
+
+    fn is_foreign(&self, owner: &ObjectOwner) -> bool {
+        if let ObjectOwner::Compose(project) = owner {
+            return !self.compose_projects.contains(project);
+        }
+
+        let mut applied = applied_paths(owner).into_iter();
+        let is_from_here = applied.any(|applied| self.paths.iter().any(|own| overlaps(ApplySetName(own), applied)));
+        !is_from_here && !self.names.contains(&owner.project())
+    }
+
+    fn may_delete(&self, manifest: &ObjectManifest, live: &LiveOwner) -> bool {
+        match (compose_project(manifest), live) {
+            (_, LiveOwner::Absent | LiveOwner::Hidden) | (None, LiveOwner::Nobody) => true,
+            (Some(stated), _) => live.owner() == Some(&ObjectOwner::Compose(stated)),
+            (None, LiveOwner::Project(owner)) => !self.is_foreign(owner) || self.is_left_by(owner, manifest),
         }
     }
 
-    /// Returns another project whose objects would be deleted with a Namespace.
-    async fn other_resident(&self, client: &Client, namespace: &str) -> CliResult<Option<LiveOwner>> {
+    /// Returns whether an object was shared with a project that has been deleted, and was kept for this one.
+    fn is_left_by(&self, owner: &ObjectOwner, manifest: &ObjectManifest) -> bool {
+        let key = key_of(manifest);
+        let is_own = self.names.iter().filter_map(|name| self.histories.get(name)).any(|history| history.shares(&key));
+
+        // A project that never had workloads, such as a directory of common configuration, is not deleted for having none.
+        let project = owner.project();
+        let live = self.histories.get(&project).and_then(ReleaseHistory::live);
+        let had_workloads = live.is_none_or(|live| live.spec.images().next().is_some());
+        is_own && had_workloads && !manifest.namespace.is_empty() && !self.present.contains(&project)
+    }
+
+    /// Returns the project that ends with these files.
+    fn ended_release(&self, manifests: &[ObjectManifest]) -> Option<ReleaseOrder> {
+        let own = self.names.iter().filter_map(|name| self.histories.get(name));
+        let mut newest = own.filter(|history| !history.is_of_single_files()).filter_map(ReleaseHistory::newest);
+        let ended = newest.find(|release| release.spec.project == self.stated || covers(manifests, release))?;
+        Some(ReleaseOrder {
+            namespace: ended.metadata.namespace.clone(),
+            project: ended.spec.project.clone(),
+            ..ReleaseOrder::default()
+        })
+    }
+
+    /// Returns the objects that a project which still runs also has in its files, each with that project.
+    fn shared_objects(&self, manifests: &[ObjectManifest]) -> BTreeMap<Key, String> {
+        let mut shared = BTreeMap::new();
+        for (project, history) in self.histories.iter().filter(|(project, _)| self.present.contains(*project)) {
+            let keys = manifests.iter().map(key_of).filter(|key| key.resource != NAMESPACES && history.shares(key));
+            shared.extend(keys.map(|key| (key, project.clone())));
+        }
+        shared
+    }
+
+    /// Returns the other projects whose objects would be deleted with a Namespace.
+    async fn other_residents(&self, client: &Client, namespace: &str) -> CliResult<Vec<ObjectOwner>> {
+        let mut others = Vec::new();
         for kind in rest_mapper::built_in().filter(|kind| RESIDENTS.contains(&&*kind.name)) {
             let objects = match client.api_of(kind, namespace).all().await {
                 Err(error) if error.is_forbidden() => continue,
                 objects => objects?,
             };
-            if let Some(other) = objects.iter().map(LiveOwner::of).find(|owner| self.is_foreign(owner)) {
-                return Ok(Some(other));
-            }
+            others.extend(objects.iter().filter_map(ObjectOwner::of_manifest).filter(|owner| self.is_foreign(owner)));
         }
-        Ok(None)
+        Ok(others)
     }
 }
 
-fn describe(owner: &LiveOwner) -> String {
-    match owner {
-        LiveOwner::Compose(project) => format!("the Compose project {project}"),
-        LiveOwner::Set(set) => format!("the project {}", name_of(set)),
-        _ => "a separate manifest".to_owned(),
-    }
+fn key_of(manifest: &ObjectManifest) -> Key {
+    Key::new(manifest.kind.resource(), manifest.namespace.as_str(), manifest.name.as_str())
 }
 
 fn warn_kept(manifest: &ObjectManifest, reason: &str) {

@@ -6,6 +6,7 @@ pub use copepod_api::rollouts::{FAILED_CONTAINER, FAILURE, REVISION};
 use copepod_api::{StringMap, k8s_openapi::api::core::v1::PodTemplateSpec};
 use serde_json::Value;
 
+use super::crashes::CRASHES;
 use crate::hash;
 
 /// The former numbers of a set to which the Deployment was rolled back.
@@ -20,8 +21,17 @@ const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 pub const COMPLETED_AT: &str = "copepod.io/completed-at";
 
 /// Annotations of the Deployment that have no meaning on a set. `kubectl rollout undo` copies those of a set to it.
-const NOT_COPIED: [&str; 8] =
-    [REVISION, REVISION_HISTORY, DESIRED_REPLICAS, MAX_REPLICAS, LAST_APPLIED, COMPLETED_AT, FAILURE, FAILED_CONTAINER];
+const NOT_COPIED: [&str; 9] = [
+    REVISION,
+    REVISION_HISTORY,
+    DESIRED_REPLICAS,
+    MAX_REPLICAS,
+    LAST_APPLIED,
+    COMPLETED_AT,
+    FAILURE,
+    FAILED_CONTAINER,
+    CRASHES,
+];
 
 /// How many letters of its former numbers a set keeps.
 const REVISION_HISTORY_LETTERS: usize = 2000;

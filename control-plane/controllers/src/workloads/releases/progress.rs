@@ -1,6 +1,6 @@
 //! How far the workloads of a release are, by their status and that of their pods.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::sync::Arc;
 
 use copepod_api::{
     Key, NodeReadiness, Object, Timestamp,
@@ -10,8 +10,7 @@ use copepod_api::{
         core::v1::Pod,
     },
     pod::status,
-    pushed_images,
-    releases::{Release, ReleaseFailure, ReleasePhase, ReleasedObject},
+    releases::{Release, ReleaseCause, ReleaseFailure, ReleasePhase, ReleasedObject},
     resource::{DAEMON_SETS, DEPLOYMENTS, JOBS, NODES, PODS, REPLICA_SETS, STATEFUL_SETS},
     rollouts::{
         AUTO_ROLLBACK, FAILED_CONTAINER, FAILURE, REVISION,
@@ -20,7 +19,13 @@ use copepod_api::{
 };
 use copepod_store::View;
 
-use crate::{pods, time, workloads::compose};
+use crate::{
+    pods, time,
+    workloads::{
+        compose, configuration,
+        deployment::crashes::{CRASHES, CrashRecord},
+    },
+};
 
 /// How long a pod may lack an image, a Secret or a key. Its node may learn of those a moment after the pod.
 const MISSING_SECONDS: i64 = 10;
@@ -63,9 +68,15 @@ pub fn of_steps(view: &View, release: &Release, now: Timestamp) -> Progress {
 
 /// Whether all workloads run their new pods. A rollback is done only when no pod of the other version is left.
 pub fn of_rollout(view: &View, release: &Release, now: Timestamp) -> Progress {
-    let members = release.spec.objects.iter().filter(|object| object.step.is_some() && is_lasting(object));
-    let workloads = members.map(|member| Workload::find(view, release, member, now));
-    let progress = worst(workloads.map(|found| found.map_or_else(|deleted| deleted, |workload| workload.rollout())));
+    let watched = release.spec.objects.iter().filter(|it| release.spec.watches(it) || it.reconfigured);
+    let progress = worst(watched.filter(|member| is_lasting(member)).map(|member| {
+        let mut progress = Workload::find(view, release, member, now).map_or_else(|deleted| deleted, |it| it.rollout());
+        if let Progress::Fails { asks_for_rollback, .. } = &mut progress {
+            *asks_for_rollback &= is_responsible(view, release, member);
+        }
+        progress
+    }));
+
     if !matches!(progress, Progress::Done) || release.spec.restores.is_none() {
         return progress;
     }
@@ -81,19 +92,21 @@ pub fn of_rollout(view: &View, release: &Release, now: Timestamp) -> Progress {
     }
 }
 
-/// As `ReleaseStatus::digests`.
-pub fn digests(view: &View, release: &Release) -> BTreeMap<String, String> {
-    let mut digests = BTreeMap::new();
-    for pod in pods_of_release(view, release).filter(|pod| !pod.meta.is_terminating()) {
-        let Ok(pod) = pod.decoded::<Pod>() else { continue };
-        for container in pod.spec.iter().flat_map(|spec| &spec.containers) {
-            let image = container.image.as_ref().filter(|image| pushed_images::unpinned(image).is_none());
-            let running = status::containers(&pod).iter().find(|it| it.name == container.name);
-            let digest = running.and_then(|it| it.image_id.rsplit('@').next()).filter(|digest| !digest.is_empty());
-            digests.extend(image.cloned().zip(digest.map(str::to_owned)));
-        }
-    }
-    digests
+/// Returns whether an apply was replaced before it had an outcome. It may be the cause of the next release's failure.
+pub fn is_untested(release: &Release) -> bool {
+    release.spec.cause == ReleaseCause::Apply
+        && matches!(release.status.phase, ReleasePhase::Progressing | ReleasePhase::Superseded)
+}
+
+/// Returns whether reverting a release can repair a workload. An apply of other files only carries it along.
+fn is_responsible(view: &View, release: &Release, member: &ReleasedObject) -> bool {
+    let namespace = &release.metadata.namespace;
+    let history = copepod_releases::history(view, namespace, &release.spec.project);
+    let earlier = history.all().iter().filter(|it| it.spec.number < release.spec.number);
+
+    let reverted = earlier.take_while(|it| is_untested(it)).chain([release]);
+    let mut written = reverted.flat_map(|it| &it.spec.objects).filter(|it| it.step.is_some() || it.reconfigured);
+    written.any(|it| it.key(namespace) == member.key(namespace))
 }
 
 fn is_lasting(member: &ReleasedObject) -> bool {
@@ -199,10 +212,11 @@ impl<'a> Workload<'a> {
         let is_old = time::end_of_wait(created, MISSING_SECONDS, self.now) <= self.now;
 
         // A worker may exit with 0 regularly, in order to be restarted.
-        let is_failure = if crashing_container(pod).is_some() {
-            failed_container(pod).is_some() || !self.is_live && Some(created) >= self.applied_at
+        let is_failure = if self.is_live {
+            let crashes = CrashRecord::parse(self.replica_set().and_then(|set| set.meta.annotations.get(CRASHES)));
+            status::all_containers(pod).any(|container| crashes.keeps_crashing(name, &container.name))
         } else {
-            !self.is_live
+            crashing_container(pod).is_none() || failed_container(pod).is_some() || Some(created) >= self.applied_at
         };
         Some((format!("pod {name} {delay}"), is_old && is_failure && delay.needs_a_change()))
     }
@@ -237,6 +251,10 @@ impl<'a> Workload<'a> {
     }
 
     fn rollout(&self) -> Progress {
+        if configuration::has_pending_change(self.view, self.object) {
+            return self.waits("its new configuration is not rolled out yet", None);
+        }
+
         let Some(delay) = self.delay() else { return Progress::Done };
         let deployment =
             (self.object.key.resource == DEPLOYMENTS).then(|| self.object.typed::<Deployment>().ok()).flatten();

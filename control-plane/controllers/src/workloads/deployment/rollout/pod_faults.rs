@@ -10,16 +10,13 @@ use copepod_api::{
 };
 use copepod_store::View;
 
-use crate::{pods, time};
+use crate::{pods, time, workloads::deployment::crashes::CrashRecord};
 
 /// How long a pod may lack an image, a Secret or a key. Tools write one object after the other.
 const MISSING_SECONDS: i64 = 10;
 
 /// The exit code after SIGKILL.
 const KILLED: i32 = 137;
-
-/// How often a container must have exited before its crash fails a completed rollout.
-const REPEATED_EXITS: i32 = 3;
 
 /// The length of a node's message in an annotation and a condition.
 const MESSAGE_MAX: usize = 300;
@@ -40,8 +37,8 @@ impl fmt::Display for PodFault {
 pub struct PodInspection<'a> {
     pub view: &'a View,
     pub max_unready: Option<u32>,
-    /// Whether the rollout of the set is complete. From then on, only repeated crashes are faults.
-    pub is_complete: bool,
+    /// This is set once the rollout of the set is complete. From then on, only repeated crashes are faults.
+    pub crashes: Option<&'a CrashRecord>,
     pub now: Timestamp,
 }
 
@@ -92,7 +89,7 @@ impl PodInspection<'_> {
         let created = object.meta.creation_timestamp.unwrap_or(self.now);
         let changed = pods::condition(&pod, "Ready").and_then(|ready| time::timestamp(&ready.last_transition_time));
         let fault = |container: &ContainerStatus, is_init: bool| {
-            if self.is_complete && !keeps_crashing(container) {
+            if self.crashes.is_some_and(|crashes| !crashes.keeps_crashing(object.key.name(), &container.name)) {
                 return None;
             }
 
@@ -114,13 +111,6 @@ impl PodInspection<'_> {
 
 fn ends(container: &ContainerStatus) -> Vec<&ContainerStateTerminated> {
     [&container.state, &container.last_state].into_iter().flatten().filter_map(|it| it.terminated.as_ref()).collect()
-}
-
-/// Returns whether a container has exited repeatedly. Its status has at most the last two exit codes, and neither may be 0.
-fn keeps_crashing(container: &ContainerStatus) -> bool {
-    let is_running = container.state.as_ref().is_some_and(|state| state.running.is_some());
-    let n_exits = container.restart_count.saturating_add((!is_running).into());
-    n_exits >= REPEATED_EXITS && ends(container).iter().all(|end| end.exit_code != 0)
 }
 
 fn crash(container: &ContainerStatus, is_init: bool) -> Option<String> {

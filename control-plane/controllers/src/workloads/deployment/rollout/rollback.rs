@@ -20,6 +20,7 @@ use super::{
 use crate::{
     requests::{self, ControllerEvent},
     time,
+    workloads::deployment::crashes::{CRASHES, CrashRecord},
 };
 
 impl ReplicaSetDraft {
@@ -45,12 +46,15 @@ impl DeploymentRollout<'_> {
         let annotations = &self.deployment.meta().annotations;
         if annotations.get(AUTO_ROLLBACK) != Some("true") {
             for set in &mut self.sets {
-                set.annotations.retain(|key, _| ![COMPLETED_AT, FAILURE, FAILED_CONTAINER].contains(&key.as_str()));
+                set.annotations
+                    .retain(|key, _| ![COMPLETED_AT, FAILURE, FAILED_CONTAINER, CRASHES].contains(&key.as_str()));
                 set.annotations.retain(|key, value| key != AUTO_ROLLBACK || value != "true");
             }
             return;
         }
         self.update_marks(now);
+        let crashes = self.record_crashes(view, now);
+
         let good = self.old().filter(|set| self.sets[*set].is_good());
         let Some(fallback) = good.max_by_key(|set| revision::number(&self.sets[*set].annotations)) else { return };
         self.fallback = Some(fallback);
@@ -66,7 +70,7 @@ impl DeploymentRollout<'_> {
             );
         };
         let max_unready = annotations.get(MAX_UNREADY).and_then(|seconds| seconds.parse().ok());
-        let pods = PodInspection { view, max_unready, is_complete: false, now };
+        let pods = PodInspection { view, max_unready, crashes: None, now };
         let has_failed = self.new_set().is_some_and(|set| set.annotations.contains_key(FAILURE));
         if !has_failed {
             let old = &self.sets[fallback];
@@ -76,9 +80,8 @@ impl DeploymentRollout<'_> {
                 return;
             }
             let Some(new) = self.new.filter(|new| self.sets[*new].is_watched(now) && !self.is_paused()) else { return };
-            let is_complete = self.sets[new].annotations.contains_key(COMPLETED_AT);
-            let fault = PodInspection { is_complete, ..pods }.first_fault(plan, self.sets[new].uid());
-            if is_complete && fault.is_none() {
+            let fault = PodInspection { crashes: crashes.as_ref(), ..pods }.first_fault(plan, self.sets[new].uid());
+            if crashes.is_some() && fault.is_none() {
                 return;
             }
 
@@ -105,6 +108,19 @@ impl DeploymentRollout<'_> {
                 warn(plan, "RolledBack", message);
             }
         }
+    }
+
+    /// Updates the crash record of the new set. A set has one only while it is watched after its rollout.
+    fn record_crashes(&mut self, view: &View, now: Timestamp) -> Option<CrashRecord> {
+        let set = &mut self.sets[self.new?];
+        let recorded = set.annotations.remove(CRASHES);
+        if !set.annotations.contains_key(COMPLETED_AT) || !set.is_watched(now) {
+            return None;
+        }
+
+        let crashes = CrashRecord::parse(recorded.as_deref()).updated(view, set.uid());
+        set.annotations.extend(crashes.to_annotation().map(|text| (CRASHES.to_owned(), text)));
+        Some(crashes)
     }
 
     fn update_marks(&mut self, now: Timestamp) {

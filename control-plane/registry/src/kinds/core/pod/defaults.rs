@@ -129,6 +129,8 @@ fn http_get(handler: &mut Value) {
 }
 
 fn pull_policy(image: &str) -> &'static str {
+    // The pin of a release does not change the default.
+    let image = copepod_api::pulled_images::unpinned(image).map_or(image, |(tag, _)| tag);
     if is_moving(image) { "Always" } else { "IfNotPresent" }
 }
 

@@ -1,0 +1,158 @@
+//! Chooses the project for manifests without an apply set: single files, several sources, URLs and standard input.
+//!
+//! They continue the project of their objects, or else that of their directory. Otherwise they start a project that is
+//! named after their path. They never join an apply set, so a Secret that was applied once from an uncommitted file
+//! survives the `--prune` of a checkout without that file.
+
+use std::{collections::BTreeMap, path::Path};
+
+use copepod_api::{
+    compose::PROJECT_LABEL,
+    projects::{ApplySetName, ObjectOwner},
+    releases::ReleaseHistory,
+    stored_value,
+};
+use futures::TryStreamExt;
+
+use super::{
+    ObjectManifest,
+    continuation::{includes, is_pipe},
+    owners::{self, LiveOwner},
+};
+use crate::{client::Client, error::CliResult, releases};
+
+/// How many objects are asked for their project. Each costs a request, and the server reports all that move.
+const EXAMINED_MAX: usize = 64;
+
+/// Returns the project's name, and a notice if only the names of the objects lead to it.
+pub async fn choose(
+    client: &Client,
+    manifests: &[ObjectManifest],
+    source: &str,
+    histories: &BTreeMap<String, ReleaseHistory>,
+) -> CliResult<(String, Option<String>)> {
+    if let Some(project) = manifests.iter().find_map(compose_project) {
+        return Ok((ApplySetName(&project).project(), None));
+    }
+
+    let mut examined = owners::identifying(manifests, |it| &it.kind.plural);
+    examined.truncate(EXAMINED_MAX);
+    let live: Vec<LiveOwner> = LiveOwner::of_all(client, examined.iter().copied()).try_collect().await?;
+    let is_covered = |project: &str| {
+        histories.get(project).and_then(ReleaseHistory::live).is_some_and(|live| owners::covers(manifests, live))
+    };
+
+    // A pipe has no path, so an object gives the name. One that exists may have given it to another application.
+    let first_new = live.iter().position(|owner| *owner == LiveOwner::Absent).unwrap_or(0);
+    let derived = match examined.get(first_new) {
+        Some(object) if source.split(',').any(is_pipe) => ApplySetName(&format!("stdin/{}", object.name)).project(),
+        _ => ApplySetName(source).project(),
+    };
+
+    if let Some(owner) = continued_owner(&live, source, &is_covered) {
+        let is_guessed = owner.project() != derived && !is_source_of(owner, source);
+        return Ok((owner.project(), is_guessed.then(|| owners::continuation_notice(owner))));
+    }
+    Ok((of_directory(client, source, histories).await?.unwrap_or(derived), None))
+}
+
+/// Returns the Compose project that a manifest states, as the output of `convert` and `get` does.
+pub fn compose_project(manifest: &ObjectManifest) -> Option<String> {
+    if !manifest.json.contains(PROJECT_LABEL) {
+        return None;
+    }
+
+    match ObjectOwner::of_manifest(&stored_value(manifest.json.as_bytes()))? {
+        ObjectOwner::Compose(project) => Some(project),
+        _ => None,
+    }
+}
+
+/// Returns the owner whose project continues: the one that was applied from these files, or the only one, if the
+/// manifests are a part of its project or an extension of it. Two applications that merely both have a `db` are neither.
+fn continued_owner<'a>(
+    live: &'a [LiveOwner],
+    source: &str,
+    is_covered: &dyn Fn(&str) -> bool,
+) -> Option<&'a ObjectOwner> {
+    let mut owners = live.iter().filter_map(LiveOwner::owner).filter(|it| !matches!(it, ObjectOwner::Compose(_)));
+    if let Some(owner) = owners.clone().find(|owner| is_source_of(owner, source)) {
+        return Some(owner);
+    }
+
+    let first = owners.next()?;
+    let project = first.project();
+    let mut existing = live.iter().filter(|it| **it != LiveOwner::Absent);
+    let is_only_owner = existing.all(|it| it.owner().is_some_and(|owner| owner.project() == project));
+    let is_part = !live.contains(&LiveOwner::Absent);
+    (is_only_owner && (is_part || is_covered(&project))).then_some(first)
+}
+
+/// Returns whether an owner was applied from all files of `source`.
+fn is_source_of(owner: &ObjectOwner, source: &str) -> bool {
+    let applied = applied_paths(owner);
+    source.split(',').all(|path| !is_pipe(path) && applied.iter().any(|outer| includes(*outer, ApplySetName(path))))
+}
+
+/// Returns the files and directories from which an object was last applied, as far as it records them.
+pub fn applied_paths(owner: &ObjectOwner) -> Vec<ApplySetName<'_>> {
+    match owner {
+        ObjectOwner::Compose(_) => Vec::new(),
+        ObjectOwner::Set(set) => vec![ApplySetName::parse(set)],
+        ObjectOwner::Files { source, .. } => source.split(',').filter(|it| !is_pipe(it)).map(ApplySetName).collect(),
+    }
+}
+
+/// Returns the project of the nearest directory whose apply would read these files.
+async fn of_directory(
+    client: &Client,
+    source: &str,
+    histories: &BTreeMap<String, ReleaseHistory>,
+) -> CliResult<Option<String>> {
+    let first = source.split(',').next().unwrap_or_default();
+    for directory in Path::new(first).ancestors().skip(1).filter_map(Path::to_str) {
+        let project = ApplySetName(directory).project();
+        let Some(live) = histories.get(&project).and_then(ReleaseHistory::live) else { continue };
+
+        // The name does not show whether it is a Compose project, or was applied with -R.
+        let manifests = releases::content(client, live).await?.unwrap_or_default().manifests;
+        if manifests.iter().filter_map(ObjectOwner::of_manifest).any(|owner| is_source_of(&owner, source)) {
+            return Ok(Some(project));
+        }
+    }
+    Ok(None)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Parses `new`, `unowned`, `PROJECT:SOURCE` or the path of a set.
+    fn owner(word: &str) -> LiveOwner {
+        match word {
+            "new" => LiveOwner::Absent,
+            "unowned" => LiveOwner::Nobody,
+            _ => LiveOwner::Project(
+                ObjectOwner::new(None, None, Some(word)).unwrap_or(ObjectOwner::Set(format!("prod:{word}"))),
+            ),
+        }
+    }
+
+    #[test]
+    fn files_continue_the_project_that_they_are_a_part_or_an_extension_of() {
+        for (case, source, workloads, is_covered, expected) in [
+            ("a file of a directory", "shop/k8s/web.yaml", "new shop/k8s", false, Some("shop-k8s")),
+            ("a file of a clone", "copy/k8s/web.yaml", "shop/k8s", false, Some("shop-k8s")),
+            ("one of two files", "/a.yaml", "both:/a.yaml,/b.yaml new", false, Some("both")),
+            ("a pipe with a new workload", "-", "new blog:-", true, Some("blog")),
+            ("another piped application with a db", "-", "new blog:-", false, None),
+            ("another application with a db", "/wiki.yaml", "new blog:/blog.yaml", false, None),
+            ("the files of two projects", "/a.yaml,/b.yaml", "a:/a.yaml b:/b.yaml", true, None),
+            ("a workload that no release could restore", "-", "blog:- unowned", true, None),
+        ] {
+            let live: Vec<LiveOwner> = workloads.split(' ').map(owner).collect();
+            let project = continued_owner(&live, source, &|_| is_covered).map(ObjectOwner::project);
+            assert_eq!(project.as_deref(), expected, "{case}");
+        }
+    }
+}

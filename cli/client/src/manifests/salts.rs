@@ -1,0 +1,67 @@
+//! Finds the salts for the configuration hashes of a Compose project.
+//!
+//! An apply with another salt would restart the pods and repeat the migrations, so every user who may apply a project
+//! has to arrive at the same salts.
+
+use copepod_api::json::at;
+use k8s_openapi::api::core::v1::Secret;
+use kube_core::params::{Patch, PatchParams};
+use serde_json::{Value, json};
+
+use super::project_input::ProjectInput;
+use crate::{client::Client, error::CliResult, releases};
+
+/// Returns the salt for Secrets that have none. `hidden` are the plurals that the user may not list. If they include
+/// Secrets, this adds the names and annotations of the projects' Secrets to `live`.
+pub async fn prepare(
+    client: &Client,
+    projects: &[ProjectInput],
+    live: &mut Vec<Value>,
+    hidden: &[&str],
+) -> CliResult<Option<String>> {
+    let mut unlisted = Vec::new();
+    if hidden.contains(&"secrets") {
+        for project in projects {
+            for name in project.secret_names(live) {
+                unlisted.extend(read_annotations(client, &project.stored.namespace, &name).await?);
+            }
+        }
+        live.extend_from_slice(&unlisted);
+    }
+
+    // Only its workload shows that a service still has the unsalted hash of 0.3.0, which must stay.
+    let mut secrets = live.iter().filter(|object| object["kind"] == "Secret");
+    if hidden.contains(&"deployments") && secrets.any(|secret| copepod_compose::salt_of(secret).is_none()) {
+        return Ok(None);
+    }
+
+    // An apply that is repeated during a migration must produce the same objects, so that it joins the release.
+    if let [project] = projects
+        && let Some(migrating) = project.stored.history.as_ref().and_then(|history| history.migrating())
+        && let Some(content) = releases::content(client, migrating).await?
+        && let Some(salt) = copepod_compose::pending_salt(&content.manifests, live)
+    {
+        return Ok(Some(salt.to_owned()));
+    }
+
+    // A user who may not read that release repeats it by reusing a salt of the project.
+    let reused = unlisted.iter().find_map(copepod_compose::salt_of);
+    Ok(Some(reused.map_or_else(copepod_identity::random_uuid, str::to_owned)))
+}
+
+/// Returns a Secret with only its name and annotations. Without labels, it is never deleted as obsolete.
+async fn read_annotations(client: &Client, namespace: &str, name: &str) -> CliResult<Option<Value>> {
+    let secrets = client.api::<Secret>(namespace);
+    let mut response = secrets.get(name).await?;
+
+    // Applying requires only `patch`, whose response has the annotations too.
+    if response.as_ref().is_err_and(|status| status.code() == 403) {
+        response = secrets.patch(name, &PatchParams::default().dry_run(), &Patch::Merge(json!({}))).await?;
+    }
+
+    let secret = match response {
+        Err(status) if matches!(status.code(), 403 | 404) => return Ok(None),
+        secret => secret?,
+    };
+    Ok(Some(json!({"kind": "Secret", "metadata": {"name": name, "annotations": at(&secret, "metadata.annotations")}})))
+}

@@ -1,0 +1,98 @@
+//! `copepod rollout restart`. Pods do not pull a pinned tag, so it is resolved here if its pull policy is Always.
+
+use copepod_api::{
+    Timestamp,
+    json::{at, list_at, set_field, text_at},
+    pulled_images::{self, RESOLVED_AT, RESTARTED_AT, TagFailure, TagRefresh},
+    releases::ReleaseOrder,
+    time::rfc3339,
+};
+use kube_core::params::{Patch, PatchParams};
+use serde_json::{Value, json};
+
+use super::Workload;
+use crate::{
+    error::CliResult,
+    manifests::image_digests::{CONTAINER_LISTS, ImageDigests},
+};
+
+impl Workload<'_> {
+    pub(super) async fn restart(&self) -> CliResult {
+        let now = rfc3339(Timestamp::now());
+        let mut patch = json!({"spec": {"template": {"metadata": {"annotations": {RESTARTED_AT: now}}}}});
+
+        // A user may be allowed to patch a workload without being allowed to read it.
+        let workload = match self.read().await {
+            Err(error) if error.is_forbidden() => Value::Null,
+            workload => workload?,
+        };
+
+        // Without this annotation, the cluster removes the pins, and the new pods pull their tags.
+        let digests = self.resolve_tags(&workload).await?;
+        if digests.choices.iter().any(|choice| choice.failure != Some(TagFailure::NoNode)) {
+            set_field(&mut patch, ["metadata", "annotations", RESOLVED_AT], json!(now));
+            move_pins(&mut patch, &workload, &digests);
+            digests.print();
+        }
+
+        self.api.patch(&self.name, &PatchParams::default(), &Patch::Strategic(&patch)).await??;
+        println!("{} restarted", self.label);
+        Ok(())
+    }
+
+    async fn resolve_tags(&self, workload: &Value) -> CliResult<ImageDigests> {
+        let mut containers = Vec::new();
+        for (container, pin) in CONTAINER_LISTS.iter().flat_map(|field| pinned_containers(workload, field)) {
+            let mut container = container.clone();
+            set_field(&mut container, ["image"], pulled_images::without_pin(pin).into());
+            containers.push(container);
+        }
+        if containers.is_empty() {
+            return Ok(ImageDigests::default());
+        }
+
+        let mut manifest = workload.clone();
+        set_field(&mut manifest, ["spec", "template", "spec", "initContainers"], Value::Null);
+        set_field(&mut manifest, ["spec", "template", "spec", "containers"], containers.into());
+
+        let project = self.project().await.unwrap_or_default();
+        let order = ReleaseOrder { namespace: self.namespace.to_owned(), project, ..ReleaseOrder::default() };
+        ImageDigests::look_up(self.client, Some(&order), TagRefresh::ByPolicy, [manifest].into_iter()).await
+    }
+}
+
+/// Adds the containers whose tags have moved to a strategic merge patch.
+fn move_pins(patch: &mut Value, workload: &Value, digests: &ImageDigests) {
+    for field in CONTAINER_LISTS {
+        let mut moved = Vec::new();
+        for (container, pin) in pinned_containers(workload, field) {
+            let tag = pulled_images::without_pin(pin);
+            let resolved = digests.choice(tag).and_then(|it| pulled_images::pinned(tag, it.resolved.as_ref()?));
+            if let Some(image) = resolved.filter(|image| image != pin) {
+                moved.push(json!({"name": text_at(container, "name"), "image": image}));
+            }
+        }
+
+        if !moved.is_empty() {
+            set_field(patch, ["spec", "template", "spec", field], moved.into());
+            // The order of init containers must not change.
+            let all = list_at(at(workload, "spec.template.spec"), field).iter();
+            let order = all.map(|container| json!({"name": text_at(container, "name")})).collect();
+            set_field(patch, ["spec", "template", "spec", &format!("$setElementOrder/{field}")], order);
+        }
+    }
+}
+
+/// Returns the containers of one list that have a pin or a late pin, each with that pin.
+fn pinned_containers<'a>(workload: &'a Value, field: &str) -> Vec<(&'a Value, &'a str)> {
+    let mut pinned = Vec::new();
+    for container in list_at(at(workload, "spec.template.spec"), field) {
+        let image = text_at(container, "image");
+        let late = at(workload, "metadata.annotations").get(pulled_images::late_pin_key(text_at(container, "name")));
+        let pin = late.and_then(Value::as_str).filter(|pin| pulled_images::is_pin_of(pin, image)).unwrap_or(image);
+        if pulled_images::unpinned(pin).is_some() {
+            pinned.push((container, pin));
+        }
+    }
+    pinned
+}

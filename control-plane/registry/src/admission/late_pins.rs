@@ -1,0 +1,129 @@
+//! Gives new pods the late pins of their workloads, and removes pins where kubectl's user expects a tag to be pulled.
+
+use copepod_api::{
+    Key, Object, StatusResult,
+    compose::pod_template,
+    json::{at, each, find_mut, list_at, remove, set_field, text_at},
+    pulled_images::{self, LATE_PIN_PREFIX, RESOLVED_AT, RESTARTED_AT},
+    resource::{CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, PODS, REPLICA_SETS, STATEFUL_SETS},
+};
+use copepod_store::View;
+use serde_json::Value;
+
+use super::{
+    AdmissionPlugin, NONE, ObjectWrite,
+    image_pins::{CONTAINER_LISTS, change_images},
+};
+use crate::write_txn::WriteTxn;
+
+pub(super) const PLUGIN: AdmissionPlugin = AdmissionPlugin { mutate, ..NONE };
+
+fn mutate(txn: &mut WriteTxn<'_>, write: &ObjectWrite<'_>, object: &mut Value) -> StatusResult<()> {
+    if write.is_new(&PODS) {
+        inherit(&txn.view, write.namespace(), object);
+    } else if let Some(old) = write.old
+        && [DEPLOYMENTS, STATEFUL_SETS, DAEMON_SETS, CRON_JOBS].iter().any(|resource| write.is_of(resource))
+        && write.request.options.purpose.is_none()
+    {
+        if is_unresolved_restart(old, object) {
+            unpin_for_restart(object);
+        }
+        if !write.request.user.name.starts_with("system:controller:") {
+            change_images(object, |image| edited_tag(old, image));
+            remove_stale_pins(old, object);
+        }
+    }
+    Ok(())
+}
+
+/// A ReplicaSet keeps the pins that its Deployment had, so it is asked first.
+fn inherit(view: &View, namespace: &str, pod: &mut Value) -> Option<()> {
+    let reference = list_at(pod, "metadata.ownerReferences").iter().find(|owner| at(owner, "controller") == true)?;
+    let owner = workload(view, namespace, text_at(reference, "kind"), text_at(reference, "name"))?;
+    let above = owner.meta.controller().and_then(|above| workload(view, namespace, &above.kind, &above.name));
+
+    let annotations = [owner].into_iter().chain(above).flat_map(|workload| workload.meta.annotations.iter());
+    for (name, pin) in annotations.filter_map(|(key, pin)| Some((key.strip_prefix(LATE_PIN_PREFIX)?, pin))) {
+        for field in CONTAINER_LISTS {
+            for container in each(pod.get_mut("spec")?, field) {
+                if text_at(container, "name") == name && pulled_images::is_pin_of(pin, text_at(container, "image")) {
+                    set_field(container, ["image"], pin.into());
+                }
+            }
+        }
+    }
+    Some(())
+}
+
+fn workload<'a>(view: &'a View, namespace: &str, kind: &str, name: &str) -> Option<&'a Object> {
+    let resource = match kind {
+        "ReplicaSet" => REPLICA_SETS,
+        "Deployment" => DEPLOYMENTS,
+        "StatefulSet" => STATEFUL_SETS,
+        "DaemonSet" => DAEMON_SETS,
+        "Job" => JOBS,
+        "CronJob" => CRON_JOBS,
+        _ => return None,
+    };
+    view.object(&Key::new(resource, namespace, name)).map(|object| &**object)
+}
+
+/// Returns whether this is a restart by kubectl or by a client of 0.3.0. `rollout undo` also changes the annotation,
+/// but to an earlier time, or together with the pod spec.
+fn is_unresolved_restart(old: &Value, new: &Value) -> bool {
+    let restarted_at = annotated_time(pod_template(new), RESTARTED_AT);
+
+    restarted_at > annotated_time(pod_template(old), RESTARTED_AT)
+        && restarted_at > annotated_time(new, RESOLVED_AT)
+        && pod_template(old).get("spec") == pod_template(new).get("spec")
+}
+
+fn annotated_time(object: &Value, annotation: &str) -> Option<copepod_api::Timestamp> {
+    at(object, "metadata.annotations").get(annotation)?.as_str()?.parse().ok()
+}
+
+/// Returns the tag of a pin in which a user has changed the tag but not the digest. It would still run the old image.
+fn edited_tag(old: &Value, image: &str) -> Option<String> {
+    let (tag, digest) = pulled_images::unpinned(image)?;
+    let had_digest = images(old).any(|(_, before)| before.ends_with(digest));
+    (had_digest && images(old).all(|(_, before)| before != image)).then(|| tag.to_owned())
+}
+
+/// A late pin outlives its tag, for automatic rollbacks. It must not apply if a user sets that tag again by hand.
+fn remove_stale_pins(old: &Value, new: &mut Value) {
+    let stale: Vec<String> = images(new)
+        .filter(|container| !images(old).any(|before| before == *container))
+        .map(|(name, _)| pulled_images::late_pin_key(name))
+        .collect();
+
+    if let Some(annotations) = find_mut(new, "metadata.annotations") {
+        stale.iter().for_each(|key| remove(annotations, key));
+    }
+}
+
+/// Returns the name and the image of each container.
+fn images(workload: &Value) -> impl Iterator<Item = (&str, &str)> {
+    let containers = CONTAINER_LISTS.iter().flat_map(|field| list_at(at(pod_template(workload), "spec"), field));
+    containers.map(|container| (text_at(container, "name"), text_at(container, "image")))
+}
+
+/// The new pods pull the tags whose policy is Always. The workload then gets late pins for what they run.
+fn unpin_for_restart(workload: &mut Value) -> Option<()> {
+    let spec = find_mut(workload, "spec.template.spec")?;
+    let mut late_pins = Vec::new();
+    for field in CONTAINER_LISTS {
+        for container in each(spec, field).filter(|container| text_at(container, "imagePullPolicy") == "Always") {
+            late_pins.push(pulled_images::late_pin_key(text_at(container, "name")));
+            if let Some((tag, _)) = pulled_images::unpinned(text_at(container, "image")) {
+                let tag = Value::from(tag);
+                set_field(container, ["image"], tag);
+            }
+        }
+    }
+
+    let annotations = find_mut(workload, "metadata.annotations")?;
+    for key in late_pins {
+        remove(annotations, &key);
+    }
+    Some(())
+}

@@ -1,0 +1,118 @@
+//! Finds the digests that a release's workloads run under bare tags. These are workloads from before an upgrade, and
+//! those whose tags could not be resolved when they were applied.
+
+use std::{cmp::Reverse, collections::BTreeMap, sync::Arc};
+
+use copepod_api::{
+    Object,
+    json::{list_at, text_at},
+    k8s_openapi::api::core::v1::Pod,
+    pod::status,
+    pulled_images::{self, repository},
+    pushed_images::complete_name,
+    releases::ReleaseSpec,
+    resource::{CRON_JOBS, JOBS, NODES, PODS},
+};
+use copepod_store::View;
+
+use super::{containers, is_pulled_tag};
+use crate::{images, pods_of_present_template};
+
+/// How many pods of a workload are searched for a digest.
+const PODS_MAX: usize = 8;
+
+/// The digest that a container of a stored workload runs under a bare tag.
+pub struct LatePin<'a> {
+    pub workload: &'a Object,
+    pub container: &'a str,
+    pub image: &'a str,
+    pub digest: String,
+}
+
+/// Returns the late pins that the workloads of a release have or should get. An image that was set by hand gets none.
+pub fn late_pins<'a>(view: &'a View, namespace: &str, spec: &ReleaseSpec) -> Vec<LatePin<'a>> {
+    let mut pins = Vec::new();
+    for member in spec.objects.iter().filter(|member| !member.images.is_empty()) {
+        let Some(workload) = view.object(&member.key(namespace)) else { continue };
+
+        for stored in containers(workload.value()) {
+            let container = text_at(stored, "name");
+            let image = text_at(stored, "image");
+            if member.images.iter().any(|released| pulled_images::without_pin(released) == image)
+                && is_pulled_tag(view, namespace, image)
+                && let Some(digest) = digest(view, workload, container, image)
+            {
+                pins.push(LatePin { workload, container, image, digest });
+            }
+        }
+    }
+    pins
+}
+
+/// Returns the entries of `ReleaseStatus::digests`. What a service runs now takes precedence over what a Job once ran.
+pub fn late_digests(view: &View, namespace: &str, spec: &ReleaseSpec) -> BTreeMap<String, String> {
+    let mut pins = late_pins(view, namespace, spec);
+    pins.sort_by_key(|pin| ![JOBS, CRON_JOBS].contains(&pin.workload.key.resource));
+    pins.into_iter().map(|pin| (pin.image.to_owned(), pin.digest)).collect()
+}
+
+/// Returns the pods that were created from the current template of a workload of any kind.
+pub fn present_pods<'a>(view: &'a View, workload: &Object) -> Vec<&'a Arc<Object>> {
+    let owned = view.dependents(&workload.meta.uid).filter(|it| it.key.namespace() == workload.key.namespace());
+    if workload.key.resource == JOBS {
+        return owned.filter(|it| it.key.resource == PODS).collect();
+    }
+    if workload.key.resource == CRON_JOBS {
+        let jobs = owned.filter(|it| it.key.resource == JOBS && images::of(it.value()) == images::of(workload.value()));
+        return jobs.flat_map(|job| present_pods(view, job)).collect();
+    }
+
+    // Until its controller has seen a restart, the old pods appear to be the current ones.
+    let stored = workload.value();
+    if stored.pointer("/status/observedGeneration") != stored.pointer("/metadata/generation") {
+        return Vec::new();
+    }
+    pods_of_present_template(view, workload).unwrap_or_default()
+}
+
+/// Returns the digest of a container's late pin, or else the one that the most recently started pod runs.
+pub(super) fn digest(view: &View, workload: &Object, container: &str, image: &str) -> Option<String> {
+    if let Some(pin) = workload.meta.annotations.get(&pulled_images::late_pin_key(container))
+        && let Some((origin, digest)) = pulled_images::unpinned(pin)
+        && origin == image
+    {
+        return Some(digest.to_owned());
+    }
+
+    let mut pods = present_pods(view, workload);
+    pods.sort_by_key(|pod| Reverse((pod.facts().running_since, pod.meta.creation_timestamp)));
+    let running = pods.iter().take(PODS_MAX).find_map(|pod| running_digest(pod, container, image))?;
+    (!differs_by_architecture(view, image)).then_some(running)
+}
+
+/// Returns the first name that a node's status has for an image. That is the name with a digest, if there is one.
+pub(super) fn listed_name<'a>(node: &'a Object, image: &str) -> Option<&'a str> {
+    let tag = complete_name(image)?;
+    let mut listed = list_at(node.value(), "status.images").iter().map(|image| list_at(image, "names"));
+    listed.find(|names| names.iter().any(|name| *name == tag))?.first()?.as_str()
+}
+
+fn running_digest(pod: &Object, container: &str, image: &str) -> Option<String> {
+    let pod = pod.decoded::<Pod>().ok()?;
+    let running = status::all_containers(&pod).find(|running| running.name == container)?;
+    let (name, digest) = running.image_id.trim_start_matches("docker-pullable://").split_once('@')?;
+
+    // A webhook may have given the pod another image.
+    let is_valid = repository(name) == repository(image) && pulled_images::pinned(image, digest).is_some();
+    is_valid.then(|| digest.to_owned())
+}
+
+/// Returns whether each architecture has its own image under this tag, so that no one digest would run everywhere.
+fn differs_by_architecture(view: &View, image: &str) -> bool {
+    let nodes = view.objects(&NODES, None);
+    let mut listed =
+        nodes.filter_map(|node| Some((node.meta.labels.get("kubernetes.io/arch"), listed_name(node, image)?)));
+
+    let Some((first_architecture, first_name)) = listed.next() else { return false };
+    listed.any(|(architecture, name)| architecture != first_architecture && name != first_name)
+}

@@ -1,0 +1,193 @@
+//! Finds the workloads of a release that must restart, because their pods cannot see new configuration otherwise.
+//!
+//! A hash of the configuration in each template would restart all pods when it is first added, and would let the role
+//! `view` test guesses of a password. So each write of a release is compared with the stored object instead. That works
+//! in the same way for an apply of some files, for a step after a migration, and for a rollback.
+
+mod changed_keys;
+mod uses;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use copepod_api::{
+    ClusterLevel, Key, Object, Patch, Request, RequestAction,
+    config_copies::{self, COMPOSE_HASH, ROLL_ON_CHANGE},
+    json::{at, has},
+    releases::{ReleaseCause, ReleaseSpec, content::ReleaseContent},
+    resource::{CONFIG_MAPS, DAEMON_SETS, DEPLOYMENTS, SECRETS, STATEFUL_SETS},
+    rollouts::AUTO_ROLLBACK,
+};
+use copepod_store::View;
+use serde_json::Value;
+
+use self::changed_keys::ChangedKeys;
+use crate::snapshot;
+
+/// Why a workload restarts.
+pub struct ConfigRestart {
+    /// The changed objects, such as `configmap/web`.
+    pub causes: BTreeSet<String>,
+    pub method: RestartMethod,
+}
+
+#[derive(PartialEq, Eq)]
+pub enum RestartMethod {
+    /// The release changes the template.
+    Patch,
+    /// The workload has an annotation for which the configuration controller restarts it.
+    Controller,
+    /// New pods could not start without the keys that this object loses. The workload's own file may be applied next.
+    Withheld(String),
+}
+
+/// Which of its ConfigMaps and Secrets a workload follows, according to `ROLL_ON_CHANGE`.
+pub enum FollowedConfig<'a> {
+    Nothing,
+    All,
+    /// By `config_copies::label`.
+    Listed(Vec<&'a str>),
+}
+
+impl FollowedConfig<'_> {
+    pub fn parse(annotation: &str) -> Result<FollowedConfig<'_>, String> {
+        let labels: Vec<&str> = match annotation {
+            "false" => return Ok(FollowedConfig::Nothing),
+            "true" => return Ok(FollowedConfig::All),
+            list => list.split(',').map(str::trim).collect(),
+        };
+        match labels.iter().find(|label| !label.starts_with("configmap/") && !label.starts_with("secret/")) {
+            None => Ok(FollowedConfig::Listed(labels)),
+            Some(wrong) => Err(format!(
+                "invalid value {wrong:?} in the annotation {ROLL_ON_CHANGE}; use \"true\", \"false\", or a list such \
+                 as configmap/web,secret/db"
+            )),
+        }
+    }
+
+    pub fn includes(&self, label: &str) -> bool {
+        match self {
+            FollowedConfig::Nothing => false,
+            FollowedConfig::All => true,
+            FollowedConfig::Listed(labels) => labels.contains(&label),
+        }
+    }
+}
+
+/// Returns the members of a release that restart because of these requests.
+pub fn find(
+    view: &View,
+    namespace: &str,
+    spec: &ReleaseSpec,
+    content: &ReleaseContent,
+    requests: &[Request],
+) -> BTreeMap<Key, ConfigRestart> {
+    // A server of 0.3.0 would take the annotation for a manual edit.
+    if view.level() < ClusterLevel::FOUR {
+        return BTreeMap::new();
+    }
+
+    // The dry run of an apply also knows what a webhook makes of the data. A rollback may have had none.
+    let confirmed = content.changes.as_ref().filter(|_| spec.restores.is_none());
+    let confirmed: Option<BTreeSet<Key>> = confirmed.map(|all| all.iter().map(|(target, _)| target.key()).collect());
+
+    let edited = edited_configuration(view, namespace, spec);
+
+    let mut changes = BTreeMap::new();
+    let mut written = BTreeMap::new();
+    for request in requests {
+        let key = request.target.key();
+        let may_change = edited.contains_key(&key) || confirmed.as_ref().is_none_or(|it| it.contains(&key));
+        if [CONFIG_MAPS, SECRETS].contains(&key.resource) && may_change {
+            changes.extend(ChangedKeys::of(view, request, edited.get(&key)).map(|changed| (key, changed)));
+        } else if let RequestAction::Patch { patch: Patch::Apply(manifest) } = &request.action {
+            written.insert(key, manifest);
+        }
+    }
+    if changes.is_empty() {
+        return BTreeMap::new();
+    }
+
+    let mut restarts = BTreeMap::new();
+    for (member, released) in spec.objects.iter().zip(&content.manifests) {
+        let key = member.key(namespace);
+        let pending = written.get(&key).copied().or(member.step.and(Some(released)));
+        if [DEPLOYMENTS, STATEFUL_SETS, DAEMON_SETS].contains(&key.resource)
+            && let Some(workload) = view.object(&key).filter(|it| !it.meta.is_terminating())
+            && let Some(restart) = restart_of(workload, pending, &changes)
+        {
+            restarts.insert(key, restart);
+        }
+    }
+    restarts
+}
+
+/// Returns the live release's manifests of the ConfigMaps and Secrets that were edited since. Pods may still have the
+/// released values, so a file that adopts the edit must restart them.
+fn edited_configuration(view: &View, namespace: &str, spec: &ReleaseSpec) -> BTreeMap<Key, Value> {
+    let history = crate::history(view, namespace, &spec.project);
+    let live =
+        history.live().filter(|it| !it.status.changed.is_empty() && spec.cause != ReleaseCause::AutomaticRollback);
+    let Some(live) = live else { return BTreeMap::new() };
+
+    let manifests = crate::content(view, live).map(|content| content.manifests).unwrap_or_default();
+    let edited = live.spec.objects.iter().zip(manifests).filter(|(it, _)| live.status.changed.contains(&it.label()));
+    edited.map(|(object, manifest)| (object.key(namespace), manifest)).collect()
+}
+
+/// `manifest` is what the release applies to the workload, in this step or in another one.
+fn restart_of(
+    workload: &Object,
+    manifest: Option<&Value>,
+    changes: &BTreeMap<Key, ChangedKeys>,
+) -> Option<ConfigRestart> {
+    let live = workload.to_value();
+
+    // A Compose service with a new hash restarts in its own step, and a rollback keeps its remaining old pods.
+    if manifest.is_some_and(|it| has(it, "spec.selector") && compose_hash(it) != compose_hash(&live)) {
+        return None;
+    }
+
+    let implied = annotation(&live, manifest, AUTO_ROLLBACK).filter(|value| *value == "true");
+    let requested = annotation(&live, manifest, ROLL_ON_CHANGE).or(implied);
+
+    // The configuration controller reports an invalid value, which was most likely meant to prevent restarts.
+    let followed = requested.map(FollowedConfig::parse).transpose().ok()?;
+
+    let mut method = if followed.is_some() { RestartMethod::Controller } else { RestartMethod::Patch };
+    let mut causes = BTreeSet::new();
+    for used in uses::of_pod(at(&live, "spec.template.spec")) {
+        let Some(changed) = changes.get(&Key::new(used.resource.clone(), workload.key.namespace(), used.name)) else {
+            continue;
+        };
+
+        let label = config_copies::label(&used.resource, used.name);
+        let restarts = match &followed {
+            Some(followed) => followed.includes(&label) && !changed.is_deletion,
+            // New pods could not start without a required object.
+            None if changed.is_deletion && !used.is_optional => false,
+            None => changed.keys.iter().any(|key| used.is_read_once(key)),
+        };
+        if followed.is_none() && manifest.is_none() && changed.removed.iter().any(|key| used.requires(key)) {
+            method = RestartMethod::Withheld(label.clone());
+        }
+        if restarts {
+            causes.insert(label);
+        }
+    }
+    (!causes.is_empty()).then_some(ConfigRestart { causes, method })
+}
+
+fn compose_hash(workload: &Value) -> Option<&Value> {
+    at(workload, "spec.template.metadata.annotations").get(COMPOSE_HASH)
+}
+
+/// Returns the value that an annotation of a workload has after the manifest is applied.
+fn annotation<'a>(live: &'a Value, manifest: Option<&'a Value>, name: &str) -> Option<&'a str> {
+    if let Some(manifest) = manifest {
+        let stated = at(manifest, "metadata.annotations").get(name).and_then(Value::as_str);
+        if stated.is_some() || snapshot::is_removed_if_omitted(live, "f:metadata.f:annotations", name) {
+            return stated;
+        }
+    }
+    at(live, "metadata.annotations").get(name)?.as_str()
+}

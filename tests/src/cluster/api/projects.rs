@@ -1,0 +1,106 @@
+//! Single files and standard input as releases, and objects that several projects have.
+
+use std::fs;
+
+use serde_json::json;
+
+use crate::cluster::harness::{LabCluster, text};
+
+#[test]
+#[ignore = "needs root, cluster"]
+fn every_apply_is_a_release_of_one_project() {
+    let cluster = LabCluster::up(1, 0);
+    a_pipe_is_rolled_back_and_its_project_ends_with_its_objects(&cluster);
+    one_file_changes_only_its_objects(&cluster);
+    a_shared_object_stays_until_its_last_project_is_deleted(&cluster);
+    the_replicas_of_the_file_count_when_the_autoscaler_is_pruned(&cluster);
+}
+
+fn a_pipe_is_rolled_back_and_its_project_ends_with_its_objects(cluster: &LabCluster) {
+    assert_eq!(cluster.apply(&config("piped", "one")), "configmap/piped created\n");
+    assert_eq!(cluster.apply(&config("piped", "two")), "configmap/piped configured\n");
+    cluster.ok(&["rollback", "stdin-piped", "--to", "1", "--yes"]);
+    assert_eq!(value(cluster, "piped"), "one");
+
+    cluster.ok(&["delete", "configmap/piped"]);
+    cluster.until("its releases are gone", || cluster.items(&["releases"]).is_empty());
+}
+
+fn one_file_changes_only_its_objects(cluster: &LabCluster) {
+    write(cluster, "shop/a.yaml", &config("a", "one"));
+    write(cluster, "shop/b.yaml", &config("b", "one"));
+    let shop = path(cluster, "shop");
+    cluster.ok(&["apply", "-f", &shop]);
+
+    let b = write(cluster, "shop/b.yaml", &config("b", "two"));
+    cluster.ok(&["apply", "-f", &write(cluster, "shop/a.yaml", &config("a", "two"))]);
+    assert_eq!(["a", "b"].map(|name| value(cluster, name)), ["two", "one"]);
+
+    let local = write(cluster, "shop/local.yaml", &config("local", "one"));
+    cluster.ok(&["apply", "-f", &local]);
+    fs::remove_file(local).unwrap();
+    fs::remove_file(b).unwrap();
+    let output = text(&cluster.try_run(&["apply", "-f", &shop, "--prune"]));
+    assert!(output.contains("configmap/b deleted") && output.contains("configmap/local is not pruned"), "{output}");
+
+    cluster.ok(&["rollback", "shop", "--to", "2", "--yes"]);
+    assert_eq!(["a", "b", "local"].map(|name| value(cluster, name)), ["two", "one", ""]);
+}
+
+fn a_shared_object_stays_until_its_last_project_is_deleted(cluster: &LabCluster) {
+    let [blog, wiki] = ["blog", "wiki"].map(|name| {
+        write(cluster, &format!("{name}/app.yaml"), &(deployment(name, 0) + &config("shared", "one")));
+        cluster.ok(&["apply", "-f", &path(cluster, name)]);
+        path(cluster, name)
+    });
+
+    write(cluster, "wiki/app.yaml", &deployment("wiki", 0));
+    cluster.ok(&["apply", "-f", &wiki, "--prune"]);
+    assert_eq!(value(cluster, "shared"), "one");
+
+    write(cluster, "wiki/shared.yaml", &config("shared", "one"));
+    assert_eq!(cluster.ok(&["delete", "-f", &wiki]), "deployment.apps/wiki deleted\n");
+    assert_eq!(cluster.ok(&["delete", "-f", &blog]), "configmap/shared deleted\ndeployment.apps/blog deleted\n");
+}
+
+fn the_replicas_of_the_file_count_when_the_autoscaler_is_pruned(cluster: &LabCluster) {
+    let target = json!({"apiVersion": "apps/v1", "kind": "Deployment", "name": "web"});
+    let autoscaler = json!({
+        "apiVersion": "autoscaling/v2", "kind": "HorizontalPodAutoscaler", "metadata": {"name": "web"},
+        "spec": {"scaleTargetRef": target, "minReplicas": 2, "maxReplicas": 2},
+    });
+
+    for manifests in [format!("{}---\n{autoscaler}", deployment("web", 2)), deployment("web", 1)] {
+        cluster.ok(&["apply", "-f", &write(cluster, "scaled/web.yaml", &manifests), "--prune"]);
+    }
+    assert_eq!(cluster.get(&["deployment", "web"])["spec"]["replicas"], 1);
+}
+
+fn config(name: &str, value: &str) -> String {
+    format!("---\n{{apiVersion: v1, kind: ConfigMap, metadata: {{name: {name}}}, data: {{key: {value}}}}}\n")
+}
+
+fn deployment(name: &str, replicas: u32) -> String {
+    let pod = json!({"containers": [{"name": "c", "image": "copepod.local/busybox:1"}]});
+    let template = json!({"metadata": {"labels": {"app": name}}, "spec": pod});
+    let spec = json!({"replicas": replicas, "selector": {"matchLabels": {"app": name}}, "template": template});
+    let deployment = json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": name}, "spec": spec});
+    format!("---\n{deployment}\n")
+}
+
+/// Returns an empty text if the ConfigMap does not exist.
+fn value(cluster: &LabCluster, name: &str) -> String {
+    cluster.get(&["configmap", name])["data"]["key"].as_str().unwrap_or_default().to_owned()
+}
+
+fn path(cluster: &LabCluster, name: &str) -> String {
+    cluster.directory().join(name).display().to_string()
+}
+
+/// Writes a file into the top directory of a repository, and returns its path.
+fn write(cluster: &LabCluster, name: &str, content: &str) -> String {
+    let file = cluster.directory().join(name);
+    fs::create_dir_all(file.with_file_name(".git")).unwrap();
+    fs::write(file, content).unwrap();
+    path(cluster, name)
+}

@@ -1,0 +1,59 @@
+//! Secret values of a Compose project in health checks and hooks, and applies by a role that cannot read Secrets.
+
+use std::fs;
+
+use serde_json::{Value, json};
+
+use crate::cluster::harness::{BUSYBOX, LabCluster};
+
+const PROJECT: &str = r#"
+name: shop
+services:
+  web:
+    image: IMAGE
+    entrypoint: []
+    command: sleep 3600
+    stop_grace_period: 0s
+    post_start: [{command: [busybox, touch, "/dev/shm/${WORD}"]}]
+    healthcheck: {test: [CMD, busybox, ls, "/dev/shm/${WORD}"], interval: 1s, retries: 1}
+"#;
+
+#[test]
+#[ignore = "needs root, cluster, kubectl"]
+fn a_health_check_without_a_shell_keeps_its_secret_value() {
+    let cluster = LabCluster::up(1, 1);
+    let file = cluster.directory().join("compose.yaml").display().to_string();
+    fs::write(&file, PROJECT.replace("IMAGE", BUSYBOX)).unwrap();
+    fs::write(cluster.directory().join(".env"), "WORD=hunter2").unwrap();
+    cluster.ok(&["apply", "-f", &file, "--wait"]);
+
+    let released = cluster.get(&["deployment/web"]);
+    cluster.ok(&["--kubeconfig", &write_only_kubeconfig(&cluster), "apply", "-f", &file]);
+    assert_eq!(cluster.get(&["deployment/web"])["spec"], released["spec"]);
+
+    // The check must continue to use the value that the container was started with.
+    cluster.kubectl(r#"patch secret shop-web.values -p {"stringData":{"WORD":"rotated"}}"#);
+    cluster.ok(&["exec", "deployment/web", "--", "busybox", "rm", "/dev/shm/hunter2"]);
+    cluster.until("the check fails", || cluster.kubectl("get events").contains("/dev/shm/(hidden)"));
+    cluster.until("the pod is not ready", || cluster.get(&["deployment/web"])["status"]["readyReplicas"] != 1);
+    cluster.ok(&["exec", "deployment/web", "--", "busybox", "touch", "/dev/shm/hunter2"]);
+    cluster.until("the check passes", || cluster.get(&["deployment/web"])["status"]["readyReplicas"] == 1);
+
+    let visible = cluster.kubectl("get deployments,pods,events,releases -o json");
+    assert!(!visible.contains("hunter2"), "{visible}");
+}
+
+/// Returns the kubeconfig of a user who may apply the project, but may neither list nor get Secrets.
+fn write_only_kubeconfig(cluster: &LabCluster) -> String {
+    cluster.kubectl("create serviceaccount ci");
+    cluster
+        .kubectl("create role ci --verb=create,patch --resource=secrets,services,deployments,networkpolicies,releases");
+    cluster.kubectl("create rolebinding ci --role=ci --serviceaccount=default:ci");
+    cluster.kubectl("create rolebinding view --clusterrole=view --serviceaccount=default:ci");
+
+    let mut config: Value = serde_json::from_str(&cluster.kubectl("config view --raw -o json")).unwrap();
+    config["users"][0]["user"] = json!({"token": cluster.kubectl("create token ci").trim()});
+    let path = cluster.directory().join("ci");
+    fs::write(&path, config.to_string()).unwrap();
+    path.display().to_string()
+}

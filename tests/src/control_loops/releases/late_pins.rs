@@ -1,0 +1,104 @@
+//! Workloads that run under a bare tag get pinned without a restart, and kubectl can still update them.
+
+use copepod_api::{pulled_images, pushed_images::PUSHED_IMAGES};
+
+use super::*;
+
+fn digest(version: char) -> String {
+    format!("sha256:{}", version.to_string().repeat(64))
+}
+
+fn pin(version: char) -> String {
+    pulled_images::pinned("shop", &digest(version)).unwrap()
+}
+
+fn only_pod(cluster: &Cluster) -> Arc<Object> {
+    assert_eq!(cluster.view.count(&PODS), 1);
+    cluster.view.objects(&PODS, None).next().unwrap().clone()
+}
+
+fn image(cluster: &Cluster) -> Value {
+    only_pod(cluster).value()["spec"]["containers"][0]["image"].clone()
+}
+
+fn report_digest(cluster: &mut Cluster, version: char) {
+    let container = json!({
+        "name": "c", "image": "shop", "imageID": format!("docker.io/library/shop@{}", digest(version)), "ready": true,
+        "restartCount": 0, "state": {"running": {"startedAt": cluster.now}},
+    });
+    cluster.set_pod_status("db", "", json!({"containerStatuses": [container]}));
+}
+
+/// Returns whether that has made a release.
+fn release(cluster: &mut Cluster, resolved: Option<char>) -> bool {
+    let digests = resolved.iter().map(|it| ("docker.io/library/shop:latest".to_owned(), digest(*it))).collect();
+    let order = ReleaseOrder { namespace: "default".into(), project: "shop".into(), digests, ..Default::default() };
+    cluster.begin(ReleaseDraft::of_apply(&cluster.view, order, vec![deployment("db", "shop", "")]).unwrap()).unwrap()
+}
+
+fn edit_template(cluster: &mut Cluster, template: &Value) {
+    let patch = json!({"spec": {"template": template}});
+    cluster.submit(&[Request::merge::<Deployment>(&Cluster::admin(), "default", "db", patch)]);
+    cluster.wait(2);
+    cluster.wait(2);
+}
+
+#[test]
+fn a_bare_tag_is_pinned_to_what_runs_and_a_rollback_returns_to_that() {
+    let mut cluster = cluster_at(ClusterLevel::FOUR);
+    release(&mut cluster, None);
+    let first = only_pod(&cluster).key.clone();
+    report_digest(&mut cluster, '1');
+
+    assert!(!release(&mut cluster, None) && !release(&mut cluster, Some('1')));
+    assert_eq!(only_pod(&cluster).key, first);
+    assert_eq!(only_pod(&cluster).meta.annotations.get("image.copepod.io/c"), Some(&*pin('1')));
+
+    cluster.delete_pods();
+    assert_eq!(image(&cluster), pin('1'));
+
+    release(&mut cluster, Some('2'));
+    assert_eq!(image(&cluster), pin('2'));
+    let kept: Vec<_> = cluster.view.objects(&PUSHED_IMAGES, None).map(|it| &it.value()["spec"]["manifest"]).collect();
+    assert_eq!(kept, [&json!(digest('2'))]);
+
+    cluster.roll_back();
+    assert_eq!(image(&cluster), pin('1'));
+}
+
+#[test]
+fn kubectl_restarts_with_the_tag_and_sets_images_without_pins() {
+    let mut cluster = cluster_at(ClusterLevel::FOUR);
+    release(&mut cluster, Some('1'));
+
+    for (version, time) in [('2', "2030-01-01T00:00:00Z"), ('3', "2030-01-02T00:00:00+02:00")] {
+        edit_template(&mut cluster, &json!({"metadata": {"annotations": {pulled_images::RESTARTED_AT: time}}}));
+        assert_eq!(image(&cluster), "shop");
+        report_digest(&mut cluster, version);
+        cluster.delete_pods();
+        assert_eq!(image(&cluster), pin(version));
+    }
+
+    edit_template(&mut cluster, &json!({"spec": {"containers": [{"name": "c", "image": "shop:fix"}]}}));
+    report_digest(&mut cluster, '4');
+    cluster.delete_pods();
+    assert_eq!(image(&cluster), "shop:fix");
+
+    release(&mut cluster, None);
+    assert_eq!(image(&cluster), pin('1'));
+
+    let retagged = pulled_images::pinned("shop:next", &digest('1'));
+    edit_template(&mut cluster, &json!({"spec": {"containers": [{"name": "c", "image": retagged}]}}));
+    assert_eq!(image(&cluster), "shop:next");
+}
+
+#[test]
+fn nothing_is_pinned_below_level_4() {
+    let mut cluster = cluster_at(ClusterLevel::THREE);
+    release(&mut cluster, Some('1'));
+    report_digest(&mut cluster, '1');
+    cluster.delete_pods();
+
+    assert_eq!(image(&cluster), "shop");
+    assert_eq!(cluster.view.count(&PUSHED_IMAGES), 0);
+}

@@ -1,0 +1,76 @@
+//! The steps of a sequence, which both the model and the product take.
+
+use std::collections::BTreeMap;
+
+pub const SERVICES: [&str; 2] = ["web", "worker"];
+pub const WEB: usize = 0;
+pub const WORKER: usize = 1;
+
+/// Production's `.env`, which is stored in the cluster before the first apply.
+pub const PRODUCTION: [(&str, &str); 3] = [("GREETING", "hello"), ("QUEUE", "orders"), ("WORKERS", "1")];
+
+pub type Variables = BTreeMap<String, String>;
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Step {
+    Apply {
+        by: Deployer,
+        checkout: Checkout,
+        pull: bool,
+        fault: Option<Fault>,
+    },
+    EnvSet {
+        name: &'static str,
+        value: usize,
+        fault: Option<Fault>,
+    },
+    /// Returns to the release that was live after an earlier step. Without `--to`, the product must choose that one.
+    Rollback {
+        to_step: usize,
+        passes_to: bool,
+    },
+    Kubectl {
+        service: usize,
+        edit: Edit,
+        value: usize,
+    },
+    MoveTag(&'static str),
+    Scale {
+        service: usize,
+        replicas: usize,
+    },
+    LosePods(usize),
+    /// A container of `web` exits twice with 0, and once with 1.
+    ExitsAndOneCrash,
+}
+
+/// Each has its own folder. Ada has production's original `.env`, Bob one for development, and CI none.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Deployer {
+    Ada,
+    Bob,
+    Ci,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct Checkout {
+    /// The variable `TAG` of the shell.
+    pub tag: Option<&'static str>,
+    /// A value that is written in the Compose file.
+    pub log: &'static str,
+}
+
+/// When the new pods of `web` crash.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Fault {
+    AtStart,
+    OnceLive,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Edit {
+    Image,
+    Variable(&'static str),
+    /// A key in the Secret of the service's environment.
+    Secret(&'static str),
+}
