@@ -10,6 +10,7 @@ mod attributes;
 mod authorizer;
 mod connect;
 pub(crate) mod expressions;
+mod image_forms;
 mod matching;
 pub(crate) mod mutating_policies;
 pub(crate) mod policies;
@@ -24,6 +25,7 @@ use serde_json::Value;
 pub(crate) use attributes::{AdmissionAttributes, AdmissionOperation};
 pub use connect::{ConnectRequest, admit_connect};
 
+use self::image_forms::ImageForm;
 use crate::{deferred_work, write_txn::WriteTxn};
 
 /// The group of the resources that configure admission. No policy or webhook applies to them, because a broken one
@@ -74,6 +76,19 @@ pub(crate) fn validate(
     if is_exempt(attributes) {
         return Ok(());
     }
+
+    if attributes.target.subresource.is_empty() && has_webhooks_or_policies(&txn.view) {
+        let resource = &attributes.target.resource;
+        for form in [ImageForm::Tag, ImageForm::Pin] {
+            let Some(object) = form.of(resource, object) else { continue };
+            let old = attributes.old.and_then(|old| form.of(resource, old));
+            validate_form(txn, &AdmissionAttributes { old: old.as_ref().or(attributes.old), ..*attributes }, &object)?;
+        }
+    }
+    validate_form(txn, attributes, object)
+}
+
+fn validate_form(txn: &mut WriteTxn<'_>, attributes: &AdmissionAttributes<'_>, object: &Value) -> StatusResult<()> {
     let step = attributes.costly_step("validating policies", object);
     step.run(txn, |txn| validating_policies::validate(txn, attributes, object).map(|()| None))?;
     webhooks::validate(txn, attributes, object)

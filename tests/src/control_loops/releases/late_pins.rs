@@ -1,6 +1,10 @@
 //! Workloads that run under a bare tag get pinned without a restart, and kubectl can still update them.
 
-use copepod_api::{pulled_images, pushed_images::PUSHED_IMAGES};
+use copepod_api::{
+    k8s_openapi::api::admissionregistration::v1::{ValidatingAdmissionPolicy, ValidatingAdmissionPolicyBinding},
+    pulled_images,
+    pushed_images::PUSHED_IMAGES,
+};
 
 use super::*;
 
@@ -90,6 +94,27 @@ fn kubectl_restarts_with_the_tag_and_sets_images_without_pins() {
     let retagged = pulled_images::pinned("shop:next", &digest('1'));
     edit_template(&mut cluster, &json!({"spec": {"containers": [{"name": "c", "image": retagged}]}}));
     assert_eq!(image(&cluster), "shop:next");
+}
+
+#[test]
+fn a_policy_sees_the_tag_of_a_pin_and_the_digest_of_a_late_pin() {
+    let mut cluster = cluster_at(ClusterLevel::FOUR);
+    let rule = json!({"apiGroups": ["apps"], "apiVersions": ["v1"], "operations": ["*"], "resources": ["deployments"]});
+    let expression =
+        "object.spec.template.spec.containers.all(c, !c.image.endsWith(':latest') && !c.image.endsWith('666'))";
+    let policy = json!({"matchConstraints": {"resourceRules": [rule]}, "validations": [{"expression": expression, "message": "bad image"}]});
+    let binding = json!({"policyName": "images", "validationActions": ["Deny"]});
+    let object = |kind: &str, spec: Value| json!({"apiVersion": "admissionregistration.k8s.io/v1", "kind": kind, "metadata": {"name": "images"}, "spec": spec});
+    cluster.create::<ValidatingAdmissionPolicy>("", object("ValidatingAdmissionPolicy", policy));
+    cluster.create::<ValidatingAdmissionPolicyBinding>("", object("ValidatingAdmissionPolicyBinding", binding));
+
+    let latest = pulled_images::pinned("shop:latest", &digest('1')).unwrap();
+    assert!(cluster.refusal(deployment("db", &latest, "")).contains("bad image"));
+    assert_eq!(cluster.refusal(deployment("db", &pin('1'), "")), "");
+
+    release(&mut cluster, None);
+    let late_pin = json!({"metadata": {"annotations": {"image.copepod.io/c": pin('6')}}});
+    assert!(cluster.refusal(Request::merge::<Deployment>(&ada(), "default", "db", late_pin)).contains("bad image"));
 }
 
 #[test]
