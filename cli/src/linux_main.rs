@@ -68,7 +68,11 @@ pub fn main() -> ExitCode {
         prepare_process();
     }
     let runtime = match &cli.command {
-        Command::Server(server::ServerArgs { verb: None, .. }) => tokio::runtime::Builder::new_multi_thread(),
+        Command::Server(server::ServerArgs { verb: None, .. }) => {
+            let mut runtime = tokio::runtime::Builder::new_multi_thread();
+            runtime.on_thread_park(os::heap::trim_if_due);
+            runtime
+        }
         _ => tokio::runtime::Builder::new_current_thread(),
     };
     process::run_to_end(runtime, run(cli, &matches))

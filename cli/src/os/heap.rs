@@ -5,7 +5,9 @@
 
 use std::{
     alloc::{GlobalAlloc, Layout},
+    cell::Cell,
     ffi::c_void,
+    time::{Duration, Instant},
 };
 
 use mimalloc::MiMalloc;
@@ -18,6 +20,23 @@ const USUAL_ALIGNMENT: usize = size_of::<usize>();
 
 unsafe extern "C" {
     safe fn mi_malloc(size: usize) -> *mut c_void;
+    safe fn mi_collect(force: bool);
+}
+
+/// How often a thread returns its free memory. A busy server then has to map it again.
+const TRIM_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Returns free memory to the kernel, unless this thread has done so recently. mimalloc does that only while it
+/// allocates and frees pages, so an idle server would keep all the memory that a large request has needed.
+pub fn trim_if_due() {
+    thread_local! {
+        static TRIMMED_AT: Cell<Instant> = Cell::new(Instant::now());
+    }
+
+    if TRIMMED_AT.get().elapsed() >= TRIM_INTERVAL {
+        mi_collect(true);
+        TRIMMED_AT.set(Instant::now());
+    }
 }
 
 // SAFETY: all blocks are mimalloc's, which frees and resizes them whichever of its functions made them.

@@ -2,7 +2,10 @@
 
 mod conversion;
 
-use std::{ops::Deref, sync::Arc};
+use std::{
+    ops::Deref,
+    sync::{Arc, OnceLock},
+};
 
 use copepod_api::{
     EncodedObject, Key, Object, Op, PartialObject, Precondition, RequestTarget, Status, StatusResult,
@@ -17,12 +20,14 @@ use crate::{KindEntry, write_txn::WriteTxn};
 pub(crate) struct LiveObject {
     pub(crate) object: Arc<Object>,
     pub(crate) partial: Option<PartialObject>,
+    /// The decoded form of a large object. In the object's own cache, it would outlive a request that changes nothing.
+    pub(crate) large: OnceLock<Value>,
 }
 
 impl LiveObject {
     /// The whole object.
     pub fn whole(object: Arc<Object>) -> LiveObject {
-        LiveObject { object, partial: None }
+        LiveObject { object, partial: None, large: OnceLock::new() }
     }
 
     /// `Some` if parts of the spec are left out. These must be neither defaulted nor validated.
@@ -36,7 +41,11 @@ impl LiveObject {
     }
 
     pub fn value(&self) -> &Value {
-        self.partial.as_ref().map_or_else(|| self.object.value(), PartialObject::value)
+        match &self.partial {
+            Some(partial) => partial.value(),
+            None if self.object.is_large() => self.large.get_or_init(|| self.object.to_value()),
+            None => self.object.value(),
+        }
     }
 }
 

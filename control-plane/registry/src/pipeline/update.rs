@@ -313,6 +313,9 @@ impl LiveObject {
     pub fn find_partial(txn: &WriteTxn<'_>, entry: &KindEntry, target: &RequestTarget) -> StatusResult<LiveObject> {
         let object = txn.find(entry, target)?;
         let partial = entry.strategy.partial.filter(|_| !dynamic_admission::has_webhooks_or_policies(&txn.view));
-        Ok(LiveObject { partial: partial.and_then(|kept| PartialObject::of(&object, kept)), object })
+        Ok(LiveObject {
+            partial: partial.and_then(|kept| PartialObject::of(&object, kept)),
+            ..LiveObject::whole(object)
+        })
     }
 }
