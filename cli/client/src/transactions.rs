@@ -93,6 +93,8 @@ pub struct AppliedManifests {
     pub deferred: Vec<(String, String)>,
     /// It was one transaction, and no object has changed.
     pub is_unchanged: bool,
+    /// Its release restarts workloads for their new configuration.
+    pub restarts: bool,
 }
 
 /// What a dry run has found.
@@ -189,9 +191,10 @@ impl<'a> Transactions<'a> {
         match self.send(&all, &whole, false).await? {
             Ok(mut answer) => {
                 let all = results(json!({"results": json::take(&mut answer, "results")}));
+                let restarts = all.iter().any(|result| json::has(result, "restartsFor"));
                 let is_unchanged = !all.iter().any(is_change);
                 let deferred = self.print(all, false, |change| change).await;
-                return Ok(Some(AppliedManifests { answer, deferred, is_unchanged }));
+                return Ok(Some(AppliedManifests { answer, deferred, is_unchanged, restarts }));
             }
             Err(status) if [TXN_TOO_LARGE, "NotTransactional"].contains(&status.reason()) => (),
             Err(status) => return combine_errors(mistakes(&status, &all), 0).map(|()| None),

@@ -83,7 +83,8 @@ async fn send_and_wait(apply: &Apply, input: ManifestInput, client: &Client, nam
 
         let mut follower = ReleaseFollower::of(client, &home, &applied.answer);
         if let Some(follower) = &mut follower {
-            follower.is_partial = resolved.release.as_ref().is_some_and(|order| order.partial);
+            // Restarted workloads may not be in these files, so only the release can report on them.
+            follower.is_partial = !applied.restarts && resolved.release.as_ref().is_some_and(|order| order.partial);
         }
         Ok((resolved.manifests, follower, applied))
     };
