@@ -14,7 +14,12 @@ use std::{
     sync::Arc,
 };
 
-use copepod_api::{Key, Object, Request, StatusResult, Timestamp, drain::DrainStatus, releases};
+use copepod_api::{
+    Key, Object, Request, StatusResult, Timestamp,
+    drain::DrainStatus,
+    pushed_images::{PUSHED_IMAGES, PushedImage},
+    releases,
+};
 use copepod_scheduler::MeasuredMemory;
 use copepod_store::View;
 
@@ -61,10 +66,18 @@ pub fn forecast(
     };
 
     let after = |key: &Key| fork.view.object(key).cloned();
-    let touched = fork.before.iter().filter(|(key, _)| !releases::is_record(key));
+    let touched = fork
+        .before
+        .iter()
+        .filter(|(key, _)| !releases::is_record(key) && !is_image_copy(view, key) && !is_image_copy(&fork.view, key));
     let changes = touched.map(|(key, before)| (key.clone(), (before.clone(), after(key)))).collect();
     let preempted = fork.preempted.iter().filter(|key| view.object(key).is_some()).cloned().collect();
     Ok(Forecast { changes, is_settled, drains: drains::statuses(&fork, &drained), preempted })
+}
+
+/// Returns whether an object only records which nodes keep a pulled image.
+fn is_image_copy(view: &View, key: &Key) -> bool {
+    key.resource == PUSHED_IMAGES && view.object(key).is_some_and(|image| PushedImage::of(image).is_pulled())
 }
 
 #[cfg(test)]

@@ -79,8 +79,30 @@ impl ImageManager {
             {
                 Box::pin(self.pushed.copy_pulled(namespace, reference, credentials, tell)).await.ok_or(error)
             }
+            Err(error) => Err(self.explain_lost_pin(error, namespace, reference, credentials).await),
             pulled => pulled,
         }
+    }
+
+    /// Adds the way out if the pinned digest is gone, as after a restore onto nodes on which the image was built again.
+    async fn explain_lost_pin(
+        &self,
+        error: PullError,
+        namespace: &str,
+        reference: &str,
+        credentials: &[RegistryAuthConfig],
+    ) -> PullError {
+        let Some((tag, _)) = pulled_images::unpinned(reference) else { return error };
+
+        let stored = self.backend.find(tag, credentials).await.ok().flatten();
+        let advice = if stored.is_some_and(|stored| stored.is_imported) {
+            format!("this node has another import of {tag}, which `copepod apply -n {namespace}` releases")
+        } else if error.kind == PullFailureKind::NotFound {
+            format!("`copepod apply --pull -n {namespace}` releases the current image of {tag}")
+        } else {
+            return error;
+        };
+        PullError::new(error.kind, format!("{error}; a release has pinned this digest; {advice}"))
     }
 
     /// The store recognizes a Secret by its uid or its password. This node has only the passwords of its own pods.
