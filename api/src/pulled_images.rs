@@ -7,6 +7,7 @@
 
 use std::collections::BTreeSet;
 
+use k8s_openapi::api::core::v1::Pod;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -78,6 +79,20 @@ pub fn key_of(namespace: &str, reference: &str) -> Option<Key> {
     let (_, hex) = reference.split_once("@sha256:").filter(|_| pushed_images::unpinned(reference).is_none())?;
     // No valid tag contains a plus sign, so no push has this key.
     pushed_images::key_of(namespace, &format!("{}:{MARK}+{hex}", repository(reference)?))
+}
+
+/// Returns whether a stored pod uses the PushedImage with this key, as a pulled or as a pushed image.
+pub fn is_named_by(pod: &Object, key: &Key) -> bool {
+    let Some(spec) = pod.decoded::<Pod>().ok().and_then(|pod| pod.spec) else { return false };
+    let namespace = pod.key.namespace();
+
+    let containers = spec.init_containers.iter().flatten().chain(&spec.containers);
+    let late_pins = containers.filter_map(|it| pod.meta.annotations.get(&late_pin_key(&it.name)));
+    let pulled = pushed_images::named_by(&spec).chain(late_pins).filter_map(|image| key_of(namespace, image));
+    pushed_images::named_by(&spec)
+        .filter_map(|image| pushed_images::key_of(namespace, image))
+        .chain(pulled)
+        .any(|named| named == *key)
 }
 
 /// Returns whether a node can be asked for the digest of a tag.

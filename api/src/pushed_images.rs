@@ -5,11 +5,11 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use k8s_openapi::api::core::v1::{Pod, PodSpec};
+use k8s_openapi::api::core::v1::PodSpec;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use crate::{Key, NodeReadiness, Object, Resource, json, pulled_images};
+use crate::{Key, NodeReadiness, Object, Resource, json};
 
 /// The group and the resource that a CustomResourceDefinition defines in every cluster.
 pub const PUSHED_IMAGES: Resource = Resource::known("copepod.io", "pushedimages");
@@ -165,17 +165,6 @@ pub fn named_by(spec: &PodSpec) -> impl Iterator<Item = &str> {
     let ephemeral = spec.ephemeral_containers.iter().flatten().map(|container| &container.image);
     let volumes = spec.volumes.iter().flatten().filter_map(|volume| Some(&volume.image.as_ref()?.reference));
     containers.chain(ephemeral).chain(volumes).filter_map(|image| image.as_deref())
-}
-
-/// Whether a stored pod names the PushedImage with this key.
-pub fn is_named_by(pod: &Object, key: &Key) -> bool {
-    let Some(spec) = pod.decoded::<Pod>().ok().and_then(|pod| pod.spec) else { return false };
-    let namespace = pod.key.namespace();
-
-    let containers = spec.init_containers.iter().flatten().chain(&spec.containers);
-    let late_pins = containers.filter_map(|it| pod.meta.annotations.get(&pulled_images::late_pin_key(&it.name)));
-    let pulled = named_by(&spec).chain(late_pins).filter_map(|image| pulled_images::key_of(namespace, image));
-    named_by(&spec).filter_map(|image| key_of(namespace, image)).chain(pulled).any(|named| named == *key)
 }
 
 fn hash(parts: &[&str]) -> u64 {

@@ -13,8 +13,8 @@ use copepod_api::{
     csi::VOLUME_ATTACHMENTS,
     k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim},
     node::{LEASES_NAMESPACE, restriction::is_mirror_pod},
-    persistent_volumes,
-    pushed_images::{self, PUSHED_IMAGES, PushedImage},
+    persistent_volumes, pulled_images,
+    pushed_images::{PUSHED_IMAGES, PushedImage},
     resource::PODS,
 };
 use copepod_store::View;
@@ -171,7 +171,7 @@ fn needs_image(view: &View, node: &str, wish: &RequestAttributes<'_>) -> bool {
     let key = Key::new(PUSHED_IMAGES, wish.namespace, wish.name);
     let mut pods = assigned_pods(view, node).filter(|pod| pod.key.namespace() == wish.namespace);
     view.object(&key).is_some_and(|image| PushedImage::of(image).keeper(node).is_some())
-        || wish.verb == "get" && pods.any(|pod| pushed_images::is_named_by(pod, &key))
+        || wish.verb == "get" && pods.any(|pod| pulled_images::is_named_by(pod, &key))
         || wish.verb == "get" && awaits_pod_with_image(view, node, &key)
 }
 
@@ -185,7 +185,7 @@ fn awaits_pod_with_image(view: &View, node: &str, image: &Key) -> bool {
     let holders = moving.filter_map(|volume| persistent_volumes::claim_of_volume(&volume));
     holders.filter(|holder| holder.namespace() == image.namespace()).any(|holder| {
         let mut pods = view.objects(&PODS, Some(holder.namespace())).filter(|pod| !is_mirror_pod(&pod.meta));
-        pods.any(|pod| claim(pod.key.name(), &spec(pod), holder.name()) && pushed_images::is_named_by(pod, image))
+        pods.any(|pod| claim(pod.key.name(), &spec(pod), holder.name()) && pulled_images::is_named_by(pod, image))
     })
 }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use copepod_api::{
-    Key, Object, Status, StatusResult,
+    Key, Object, Status, StatusResult, pulled_images,
     pushed_images::{self, ImageContentOperation, ImageContentRequest, PUSHED_IMAGES, PushedImage},
     resource::{NAMESPACES, NODES, PODS},
 };
@@ -51,7 +51,7 @@ impl PushedImageReader<'_> {
         let mut users: Vec<String> = Vec::new();
         for pod in self.view.objects(&PODS, Some(self.key.namespace())) {
             let node = pod.node.as_deref().filter(|node| !users.iter().chain(&keepers).any(|known| known == node));
-            if let Some(node) = node.filter(|_| users.len() < SOURCES_MAX && pushed_images::is_named_by(pod, self.key))
+            if let Some(node) = node.filter(|_| users.len() < SOURCES_MAX && pulled_images::is_named_by(pod, self.key))
             {
                 users.push(node.to_owned());
             }

@@ -85,7 +85,7 @@ fn keepers_of_pulled<'a>(view: &View, image: &Key, mut candidates: Vec<&'a Arc<O
     }
 
     let started = view.objects(&PODS, Some(image.namespace())).filter(|pod| pod.facts().phase != PodPhase::Pending);
-    let users = started.filter(|pod| pushed_images::is_named_by(pod, image));
+    let users = started.filter(|pod| pulled_images::is_named_by(pod, image));
     let nodes = users.filter_map(|pod| view.object(&Key::new(NODES, "", pod.node.clone()?)));
     let sources: Vec<_> = nodes.filter(|node| pulled_images::shares(node)).take(KEEPERS_MAX).collect();
 

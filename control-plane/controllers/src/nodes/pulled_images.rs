@@ -10,7 +10,7 @@ use copepod_api::{
     ClusterLevel, Key, Object, Plan, Request, RequestAction, RequestTarget, Timestamp, User, WriteOptions,
     json::text_at,
     pulled_images,
-    pushed_images::{self, PIN_OF, PUSHED_IMAGES, PushedImage},
+    pushed_images::{PIN_OF, PUSHED_IMAGES, PushedImage},
     releases::{RELEASES, Release},
     resource::{CONFIG_MAPS, CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, NAMESPACES, PODS, STATEFUL_SETS},
 };
@@ -127,7 +127,7 @@ fn update_objects(view: &View, namespace: &str, references: &BTreeSet<String>) -
 
         // During a rollout, the previous pods may still have to move.
         let mut pods = view.objects(&PODS, Some(namespace)).filter(|pod| !pod.facts().has_ended());
-        if !pods.any(|pod| pushed_images::is_named_by(pod, &image.key)) {
+        if !pods.any(|pod| pulled_images::is_named_by(pod, &image.key)) {
             requests.push(requests::delete_unchanged(&user(), image));
         }
     }
