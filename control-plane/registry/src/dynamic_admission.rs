@@ -18,7 +18,11 @@ pub(crate) mod type_checking;
 mod validating_policies;
 mod webhooks;
 
-use copepod_api::{Request, StatusResult, resource::CONFIG_MAPS};
+use copepod_api::{
+    Request, Status, StatusResult,
+    json::set_field,
+    resource::{CONFIG_MAPS, JOBS, PODS},
+};
 use copepod_store::View;
 use serde_json::Value;
 
@@ -31,6 +35,9 @@ use crate::{deferred_work, write_txn::WriteTxn};
 /// The group of the resources that configure admission. No policy or webhook applies to them, because a broken one
 /// could not be repaired otherwise.
 const GROUP: &str = "admissionregistration.k8s.io";
+
+/// The annotation of a pod that runs without its pins. Its value is the refusal of the policy or webhook.
+const PIN_REFUSED: &str = "copepod.io/pin-refused";
 
 /// Whether these requests may have to be carried out more than once: for a webhook, or for a step that is deferred.
 /// Custom resources may need either.
@@ -51,7 +58,7 @@ pub(crate) fn has_webhooks_or_policies(view: &View) -> bool {
     all.any(|resource| view.count(&resource) > 0)
 }
 
-/// Runs mutating policies, then mutating webhooks. Returns whether the object changed.
+/// Runs mutating policies, then mutating webhooks, on the object with its tags. Returns whether the object changed.
 pub(crate) fn mutate(
     txn: &mut WriteTxn<'_>,
     attributes: &AdmissionAttributes<'_>,
@@ -60,6 +67,31 @@ pub(crate) fn mutate(
     if is_exempt(attributes) {
         return Ok(false);
     }
+
+    let resource = &attributes.target.resource;
+    let tagged = if has_image_forms(&txn.view, attributes) { ImageForm::Tag.of(resource, object) } else { None };
+    let Some(mut tagged) = tagged else { return mutate_form(txn, attributes, object) };
+
+    let old = attributes.old.and_then(|old| ImageForm::Tag.of(resource, old));
+    if !mutate_form(txn, &AdmissionAttributes { old: old.as_ref().or(attributes.old), ..*attributes }, &mut tagged)? {
+        return Ok(false);
+    }
+
+    // A rewritten image stays pinned only if its pin is rewritten in the same way, as it is for a mirror.
+    if !image_forms::copy_pins(resource, object, &mut tagged) {
+        match mutate_form(txn, attributes, object) {
+            Ok(_) => {
+                image_forms::copy_pins(resource, object, &mut tagged);
+            }
+            Err(refusal) if is_denial(&refusal) => {}
+            Err(failure) => return Err(failure),
+        }
+    }
+    *object = tagged;
+    Ok(true)
+}
+
+fn mutate_form(txn: &mut WriteTxn<'_>, attributes: &AdmissionAttributes<'_>, object: &mut Value) -> StatusResult<bool> {
     let step = attributes.costly_step("mutating policies", object);
     let changed = step.run(txn, |txn| mutating_policies::mutate(txn, attributes, object))?;
     let by_policies = changed.map(|changed| *object = changed).is_some();
@@ -77,7 +109,7 @@ pub(crate) fn validate(
         return Ok(());
     }
 
-    if attributes.target.subresource.is_empty() && has_webhooks_or_policies(&txn.view) {
+    if has_image_forms(&txn.view, attributes) {
         let resource = &attributes.target.resource;
         for form in [ImageForm::Tag, ImageForm::Pin] {
             let Some(object) = form.of(resource, object) else { continue };
@@ -86,6 +118,55 @@ pub(crate) fn validate(
         }
     }
     validate_form(txn, attributes, object)
+}
+
+/// Validates an object that is about to be stored. If a release's workload or a new pod passes only without its pins,
+/// this removes them and returns true.
+pub(crate) fn validate_or_unpin(
+    txn: &mut WriteTxn<'_>,
+    attributes: &AdmissionAttributes<'_>,
+    object: &mut Value,
+) -> StatusResult<bool> {
+    let Err(refusal) = validate(txn, attributes, object) else { return Ok(false) };
+
+    let resource = &attributes.target.resource;
+    let is_new_pod = *resource == PODS && attributes.old.is_none();
+    let is_applied = attributes.asked.is_some_and(|(_, options)| options.purpose.is_some());
+    let may_unpin = is_denial(&refusal) && (is_new_pod || is_applied);
+    if !may_unpin {
+        return Err(refusal);
+    }
+    let Some(mut unpinned) = image_forms::without_pins(resource, object) else { return Err(refusal) };
+
+    // The template of an existing Job is immutable.
+    if *resource == JOBS && attributes.old.is_some() && unpinned.get("spec") != object.get("spec") {
+        return Err(refusal);
+    }
+
+    // Nobody sees the warnings for the pods that controllers create.
+    if is_new_pod {
+        set_field(&mut unpinned, ["metadata", "annotations", PIN_REFUSED], refusal.message().into());
+    }
+    validate(txn, attributes, &unpinned)?;
+
+    txn.warn(format!(
+        "{}/{} runs its tags without pins, so neither --pull nor a rollback changes their digests; allow images like \
+         NAME:TAG--pinned@sha256:DIGEST to pin them: {}",
+        attributes.entry.kind.singular,
+        attributes.name(object),
+        refusal.message()
+    ));
+    *object = unpinned;
+    Ok(true)
+}
+
+/// Returns whether a policy or webhook has decided against a write. A pending or failed call is a server error.
+fn is_denial(refusal: &Status) -> bool {
+    refusal.code() < 500
+}
+
+fn has_image_forms(view: &View, attributes: &AdmissionAttributes<'_>) -> bool {
+    attributes.target.subresource.is_empty() && has_webhooks_or_policies(view)
 }
 
 fn validate_form(txn: &mut WriteTxn<'_>, attributes: &AdmissionAttributes<'_>, object: &Value) -> StatusResult<()> {

@@ -1,15 +1,26 @@
-//! The two forms in which policies and webhooks validate a pinned image.
+//! The two forms in which policies and webhooks see a pinned image.
 //!
 //! A rule against `:latest` does not recognize a pin, and a rule that verifies a tag says nothing about the digest of a
-//! late pin. So an object has to pass with its tags, and with the references that will run.
+//! late pin. So an object has to pass with its tags, and with the references that will run. A list of exact
+//! tags passes only the first check. Its images run without pins, because nothing proves that a digest is the tag's.
 
 use copepod_api::{
     Resource,
-    json::{at, each, find_mut, set_field, text_at},
-    pulled_images,
+    json::{at, each, find_mut, list_at, remove, set_field, text_at},
+    pulled_images::{self, LATE_PIN_PREFIX},
     resource::{CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, PODS, REPLICA_SETS, STATEFUL_SETS},
 };
 use serde_json::Value;
+
+const CONTAINER_LISTS: [&str; 2] = ["initContainers", "containers"];
+
+/// The annotations from which a pod can get a late pin, in their order of precedence.
+const LATE_PIN_PLACES: [&str; 4] = [
+    "spec.jobTemplate.metadata.annotations",
+    "metadata.annotations",
+    "spec.template.metadata.annotations",
+    "spec.jobTemplate.spec.template.metadata.annotations",
+];
 
 #[derive(Clone, Copy)]
 pub(super) enum ImageForm {
@@ -24,7 +35,7 @@ impl ImageForm {
         let mut changed = object.clone();
         let spec = find_mut(&mut changed, path)?;
 
-        for field in ["initContainers", "containers"] {
+        for field in CONTAINER_LISTS {
             for container in each(spec, field) {
                 if let Some(image) = self.image(object, container).map(Value::from) {
                     set_field(container, ["image"], image);
@@ -40,10 +51,45 @@ impl ImageForm {
             ImageForm::Tag => pulled_images::unpinned(image).map(|(tag, _)| tag),
             ImageForm::Pin => {
                 let key = pulled_images::late_pin_key(text_at(container, "name"));
-                at(object, "metadata.annotations").get(key)?.as_str().filter(|pin| pulled_images::is_pin_of(pin, image))
+                let mut pins = LATE_PIN_PLACES.iter().filter_map(|place| at(object, place).get(&key)?.as_str());
+                pins.find(|pin| pulled_images::is_pin_of(pin, image))
             }
         }
     }
+}
+
+/// Returns the object without its pins and late pins, if it has any.
+pub(super) fn without_pins(resource: &Resource, object: &Value) -> Option<Value> {
+    let mut changed = ImageForm::Tag.of(resource, object).unwrap_or_else(|| object.clone());
+
+    if let Some(Value::Object(annotations)) = find_mut(&mut changed, "metadata.annotations") {
+        annotations.retain(|key, _| !key.starts_with(LATE_PIN_PREFIX));
+        if annotations.is_empty() {
+            remove(changed.get_mut("metadata")?, "annotations");
+        }
+    }
+    (changed != *object).then_some(changed)
+}
+
+/// Copies each pin of `source` to the container with the same name and tag. Returns whether every pin has found one.
+pub(super) fn copy_pins(resource: &Resource, source: &Value, object: &mut Value) -> bool {
+    let Some(path) = pod_spec_path(resource) else { return true };
+    let Some(spec) = find_mut(object, path) else { return false };
+
+    let mut is_complete = true;
+    for field in CONTAINER_LISTS {
+        for pinned in list_at(at(source, path), field) {
+            let name = text_at(pinned, "name");
+            let pin = text_at(pinned, "image");
+            let Some((tag, _)) = pulled_images::unpinned(pin) else { continue };
+
+            match each(spec, field).find(|it| text_at(it, "name") == name && text_at(it, "image") == tag) {
+                Some(container) => set_field(container, ["image"], pin.into()),
+                None => is_complete = false,
+            }
+        }
+    }
+    is_complete
 }
 
 fn pod_spec_path(resource: &Resource) -> Option<&'static str> {

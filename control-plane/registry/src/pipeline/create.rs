@@ -83,7 +83,7 @@ pub fn create_decoded(
     request_object::validate(txn, entry, request, &object, None)?;
     request_object::warn(txn, entry, &object, None);
     admission::validate(txn, &write, &object)?;
-    dynamic_admission::validate(txn, &attributes, &object)?;
+    dynamic_admission::validate_or_unpin(txn, &attributes, &mut object)?;
     admission::charge(txn, &write, &object)?;
     // Kubernetes finds this out in its storage, so admission speaks first, and a dry run passes.
     if has_revision && !(request.options.dry_run && request_object::is_of_kubernetes_client(request)) {

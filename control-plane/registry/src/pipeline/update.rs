@@ -159,8 +159,13 @@ pub fn replace(
         request_object::warn(txn, entry, &new, Some(old));
     }
     admission::validate(txn, &write, &new)?;
-    if is_of_kind {
-        dynamic_admission::validate(txn, &attributes, &new)?;
+    if is_of_kind && dynamic_admission::validate_or_unpin(txn, &attributes, &mut new)? {
+        // The pins may have been the only change, so the generations are derived again.
+        (entry.strategy.admit_update)(txn, &mut new, live)?;
+        if let Some(metadata) = new.get_mut("metadata") {
+            json::copy_field(metadata, "generation", json::at(old, "metadata"));
+        }
+        bump_generation(entry, &mut new, old);
     }
     admission::charge(txn, &write, &new)?;
     if live.partial().is_some() {

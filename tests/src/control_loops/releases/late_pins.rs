@@ -1,7 +1,10 @@
 //! Workloads that run under a bare tag get pinned without a restart, and kubectl can still update them.
 
 use copepod_api::{
-    k8s_openapi::api::admissionregistration::v1::{ValidatingAdmissionPolicy, ValidatingAdmissionPolicyBinding},
+    k8s_openapi::api::admissionregistration::v1::{
+        MutatingAdmissionPolicy, MutatingAdmissionPolicyBinding, ValidatingAdmissionPolicy,
+        ValidatingAdmissionPolicyBinding,
+    },
     pulled_images,
     pushed_images::PUSHED_IMAGES,
 };
@@ -96,17 +99,75 @@ fn kubectl_restarts_with_the_tag_and_sets_images_without_pins() {
     assert_eq!(image(&cluster), "shop:next");
 }
 
+fn admission_object<T: copepod_api::k8s_openapi::Resource>(cluster: &mut Cluster, spec: &Value) {
+    let object = json!({"apiVersion": T::API_VERSION, "kind": T::KIND, "metadata": {"name": "images"}, "spec": spec});
+    cluster.create::<T>("", object);
+}
+
+fn constraints(resource: &str, operations: &[&str]) -> Value {
+    let rule = json!({"apiGroups": ["*"], "apiVersions": ["v1"], "operations": operations, "resources": [resource]});
+    json!({"resourceRules": [rule]})
+}
+
+fn cluster_that_requires(constraints: &Value, expression: &str) -> Cluster {
+    let mut cluster = cluster_at(ClusterLevel::FOUR);
+    let validation = json!({"expression": expression, "message": "bad image"});
+    let policy = json!({"matchConstraints": constraints, "validations": [validation]});
+    let binding = json!({"policyName": "images", "validationActions": ["Deny"]});
+
+    admission_object::<ValidatingAdmissionPolicy>(&mut cluster, &policy);
+    admission_object::<ValidatingAdmissionPolicyBinding>(&mut cluster, &binding);
+    cluster
+}
+
+#[test]
+fn a_list_of_exact_tags_admits_a_release_without_its_pins() {
+    let expression = "object.spec.template.spec.containers.all(c, c.image == 'shop')";
+    let mut cluster = cluster_that_requires(&constraints("deployments", &["CREATE", "UPDATE"]), expression);
+
+    for version in ['1', '2'] {
+        release(&mut cluster, Some(version));
+        assert_eq!(image(&cluster), "shop");
+    }
+}
+
+#[test]
+fn a_list_of_exact_tags_admits_the_replacement_of_a_pod_from_before_its_pin() {
+    let expression = "object.spec.containers.all(c, c.image == 'shop')";
+    let mut cluster = cluster_that_requires(&constraints("pods", &["CREATE"]), expression);
+    release(&mut cluster, None);
+    report_digest(&mut cluster, '1');
+    cluster.delete_pods();
+
+    assert_eq!(image(&cluster), "shop");
+    assert!(only_pod(&cluster).meta.annotations.get("copepod.io/pin-refused").unwrap().contains("bad image"));
+}
+
+#[test]
+fn a_mutating_policy_sees_the_tag_and_a_mirror_keeps_the_pin() {
+    let replaced = ("object.spec.containers[0].image == 'shop' ? 'safe:1' : 'missed:1'", "safe:1".to_owned());
+    let mirrored = ("'mirror.test/' + object.spec.containers[0].image", format!("mirror.test/{}", pin('1')));
+
+    for (value, expected) in [replaced, mirrored] {
+        let mut cluster = cluster_at(ClusterLevel::FOUR);
+        let expression = format!("[JSONPatch{{op: 'replace', path: '/spec/containers/0/image', value: {value}}}]");
+        let policy = json!({
+            "matchConstraints": constraints("pods", &["CREATE"]), "reinvocationPolicy": "Never",
+            "mutations": [{"patchType": "JSONPatch", "jsonPatch": {"expression": expression}}],
+        });
+        admission_object::<MutatingAdmissionPolicy>(&mut cluster, &policy);
+        admission_object::<MutatingAdmissionPolicyBinding>(&mut cluster, &json!({"policyName": "images"}));
+
+        release(&mut cluster, Some('1'));
+        assert_eq!(image(&cluster), expected);
+    }
+}
+
 #[test]
 fn a_policy_sees_the_tag_of_a_pin_and_the_digest_of_a_late_pin() {
-    let mut cluster = cluster_at(ClusterLevel::FOUR);
-    let rule = json!({"apiGroups": ["apps"], "apiVersions": ["v1"], "operations": ["*"], "resources": ["deployments"]});
     let expression =
         "object.spec.template.spec.containers.all(c, !c.image.endsWith(':latest') && !c.image.endsWith('666'))";
-    let policy = json!({"matchConstraints": {"resourceRules": [rule]}, "validations": [{"expression": expression, "message": "bad image"}]});
-    let binding = json!({"policyName": "images", "validationActions": ["Deny"]});
-    let object = |kind: &str, spec: Value| json!({"apiVersion": "admissionregistration.k8s.io/v1", "kind": kind, "metadata": {"name": "images"}, "spec": spec});
-    cluster.create::<ValidatingAdmissionPolicy>("", object("ValidatingAdmissionPolicy", policy));
-    cluster.create::<ValidatingAdmissionPolicyBinding>("", object("ValidatingAdmissionPolicyBinding", binding));
+    let mut cluster = cluster_that_requires(&constraints("deployments", &["CREATE", "UPDATE"]), expression);
 
     let latest = pulled_images::pinned("shop:latest", &digest('1')).unwrap();
     assert!(cluster.refusal(deployment("db", &latest, "")).contains("bad image"));
@@ -114,7 +175,9 @@ fn a_policy_sees_the_tag_of_a_pin_and_the_digest_of_a_late_pin() {
 
     release(&mut cluster, None);
     let late_pin = json!({"metadata": {"annotations": {"image.copepod.io/c": pin('6')}}});
-    assert!(cluster.refusal(Request::merge::<Deployment>(&ada(), "default", "db", late_pin)).contains("bad image"));
+    for patch in [json!({"spec": {"template": late_pin}}), late_pin] {
+        assert!(cluster.refusal(Request::merge::<Deployment>(&ada(), "default", "db", patch)).contains("bad image"));
+    }
 }
 
 #[test]
