@@ -4,7 +4,8 @@ use std::io::{self, Read};
 
 use copepod_api::{
     backups::ClaimSelector,
-    pushed_images::{CHUNK_BYTES, PUSHED_IMAGES, PushedBlob, PushedImageSpec},
+    json::text_at,
+    pushed_images::{CHUNK_BYTES, PUSHED_IMAGES, PushedBlob, PushedImage, PushedImageSpec},
 };
 use copepod_backup::{BackupReader, ObjectSource, SavedImage, size_for_people};
 use copepod_client::{
@@ -55,6 +56,17 @@ impl ImageRestore<'_> {
             eprintln!("{}: no node has it, and neither has the backup; push it again", image.label());
             n_failed += 1;
         }
+
+        let stored = self.cluster.objects(&PUSHED_IMAGES, None).context("failed to list the pinned images")?;
+        let covered = stored.iter().filter(|object| selector.covers(text_at(object, "metadata.namespace")));
+        let unkept: Vec<String> = covered.filter_map(unkept_pin).collect();
+        if !unkept.is_empty() {
+            eprintln!("warning: no node reports a copy of these pinned images, and backups contain only pushed ones:");
+            unkept.iter().for_each(|image| eprintln!("  {image}"));
+            eprintln!("Nodes pull them from their registries. If one was imported, import the same archive again,");
+            eprintln!("or import a rebuilt image and release it with `copepod apply`.");
+        }
+
         match n_failed {
             0 => Ok(n_found),
             n => Err(CliError::new(format!(
@@ -138,6 +150,30 @@ impl ImageRestore<'_> {
             content.read_exact(&mut chunk)?;
             position = start + chunk.len() as u64;
             wanted = self.cluster.wait(upload.send_chunk(blob, start, chunk.into()))?;
+        }
+    }
+}
+
+/// Describes the pulled or imported image that a PushedImage stands for, unless a Ready node keeps it.
+fn unkept_pin(object: &Value) -> Option<String> {
+    let image = PushedImage::deserialize(object).ok().filter(|image| image.is_pulled() && image.status.copies == 0)?;
+    Some(format!("{}: {}", text_at(object, "metadata.namespace"), copepod_client::output::plain(&image.spec.image)))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::unkept_pin;
+
+    #[test]
+    fn only_a_pinned_image_without_copies_is_reported() {
+        let cases = [("web@sha256:1", 0, Some("shop: web@sha256:1")), ("web@sha256:1", 1, None), ("web:1", 0, None)];
+
+        for (image, copies, expected) in cases {
+            let object =
+                json!({"metadata": {"namespace": "shop"}, "spec": {"image": image}, "status": {"copies": copies}});
+            assert_eq!(unkept_pin(&object).as_deref(), expected);
         }
     }
 }

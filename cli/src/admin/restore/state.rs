@@ -71,6 +71,8 @@ fn print_recovery_steps(choice: &BackupChoice, has_data: bool) {
     println!("  nodes:         reconnect by themselves if they know this server's address");
     println!("  access:        credentials that were withdrawn after the backup work again; repeat");
     println!("                 each `copepod revoke`, `user remove` and `keys drop` since then");
+    println!("  images:        imported ones are in no backup; on new nodes, import the same archives,");
+    println!("                 or import rebuilt images and release them with `copepod apply`");
     if has_data {
         println!("  data:          {} --volumes all", choice.command());
         println!("                 brings back the volumes and images that the nodes lack; their pods wait for that.");
