@@ -73,6 +73,9 @@ impl ImageManager {
         }
 
         match self.backend.ensure(namespace, reference, policy, credentials, tell).await {
+            Err(error) if !reference.contains('@') && policy != ContainerPullPolicy::Always => {
+                self.stored_pin_of(namespace, reference, credentials, tell).await.ok_or(error)
+            }
             // A manifest that states a digest needs no pin, but may be part of a release too.
             Err(error)
                 if !is_pinned && ![PullFailureKind::AccessDenied, PullFailureKind::NeverPull].contains(&error.kind) =>
@@ -82,6 +85,19 @@ impl ImageManager {
             Err(error) => Err(self.explain_lost_pin(error, namespace, reference, credentials).await),
             pulled => pulled,
         }
+    }
+
+    /// Returns the image that this node has pulled for a pin of a tag. The store does not have it under the tag itself.
+    async fn stored_pin_of(
+        &self,
+        namespace: &str,
+        tag: &str,
+        credentials: &[RegistryAuthConfig],
+        tell: PullProgressCallback<'_>,
+    ) -> Option<ContainerImageConfig> {
+        let stored = self.backend.find(tag, credentials).await.ok()??;
+        let pin = pulled_images::pinned(tag, &stored.digest?)?;
+        self.backend.ensure(namespace, &pin, ContainerPullPolicy::Never, credentials, tell).await.ok()
     }
 
     /// Adds the way out if the pinned digest is gone, as after a restore onto nodes on which the image was built again.
