@@ -46,14 +46,19 @@ const AIM: &str = "2Gi";
 #[ignore = "needs root, cluster, pip"]
 fn tables_and_descriptions_are_as_everywhere() {
     let cluster = LabCluster::up(1, 1);
-    cluster.apply(OBJECTS);
-    cluster.until_ready("web", 1);
     let kubectl = installed().join("bin/kubectl");
     let k = |words: &[&str]| -> String {
         let output: Output = cluster.try_kubectl_of(&kubectl, words, &[]);
         assert!(output.status.success(), "kubectl {words:?}\n{}", text(&output));
         String::from_utf8_lossy(&output.stdout).into_owned()
     };
+
+    // `copepod apply` would add the pins and the records of a release.
+    let file = cluster.directory().join("objects.yaml").display().to_string();
+    std::fs::write(&file, OBJECTS).unwrap();
+    k(&["create", "-f", &file]);
+
+    cluster.until_ready("web", 1);
     k(&["wait", "job/once", "--for=condition=Complete", "--timeout=60s"]);
     cluster.until("the quota counts what is left", || k(&["get", "quota", "all"]).contains("pods: 1/10"));
     cluster.until("the autoscaler knows the load", || !k(&["get", "hpa", "web"]).contains("<unknown>"));

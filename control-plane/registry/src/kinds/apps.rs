@@ -9,6 +9,7 @@ mod statefulset;
 use std::collections::BTreeMap;
 
 use copepod_api::{
+    pulled_images,
     selector::LabelSelector,
     validation::field::{FieldErrors, FieldPath},
 };
@@ -117,11 +118,13 @@ fn immutable_selector(new: &Value, old: &Value, errors: &mut FieldErrors) {
 /// The table cells that describe a workload's pods: container names, images, selector.
 pub(crate) fn pod_template_cells(workload: &Value) -> [Value; 3] {
     let containers = list_at(workload, "spec.template.spec.containers");
-    let join =
-        |path: &str| containers.iter().filter_map(|container| find_text(container, path)).collect::<Vec<_>>().join(",");
+    let names: Vec<_> = containers.iter().filter_map(|container| find_text(container, "name")).collect();
+    let images = containers.iter().filter_map(|container| find_text(container, "image"));
+    let images: Vec<_> = images.map(|image| pulled_images::unpinned(image).map_or(image, |(tag, _)| tag)).collect();
+
     let selector = find(workload, "spec.selector")
         .and_then(|selector| meta::LabelSelector::deserialize(selector).ok())
         .and_then(|selector| LabelSelector::from_typed(&selector).ok())
         .map(|selector| selector.to_string());
-    [json!(join("name")), json!(join("image")), json!(selector.unwrap_or_else(|| "<none>".to_owned()))]
+    [json!(names.join(",")), json!(images.join(",")), json!(selector.unwrap_or_else(|| "<none>".to_owned()))]
 }

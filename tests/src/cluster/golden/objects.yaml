@@ -1,4 +1,10 @@
-# One of each main kind, for what kubectl shows of them.
+# One of each main kind, for what kubectl shows of them. The LimitRange must exist before any pod.
+apiVersion: v1
+kind: LimitRange
+metadata: {name: usual}
+spec:
+  limits: [{type: Container, default: {memory: 32Mi}, max: {memory: 1Gi}}]
+---
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: web, labels: {app: web}}
@@ -85,12 +91,6 @@ apiVersion: v1
 kind: ResourceQuota
 metadata: {name: all}
 spec: {hard: {pods: "10", limits.memory: 1Gi}, scopes: [NotTerminating]}
----
-apiVersion: v1
-kind: LimitRange
-metadata: {name: usual}
-spec:
-  limits: [{type: Container, default: {memory: 32Mi}, max: {memory: 1Gi}}]
 ---
 apiVersion: autoscaling/v2
 kind: HorizontalPodAutoscaler
