@@ -123,7 +123,7 @@ pub fn is_pipe(path: &str) -> bool {
 pub fn in_repository(path: &str) -> Option<String> {
     let (checkout, within) = path.split_at(path.find('/').unwrap_or(path.len()));
     let is_absolute = checkout.is_empty() || checkout.ends_with(':');
-    (!is_absolute).then(|| format!("checkout{within}"))
+    (!is_absolute && !is_pipe(path)).then(|| format!("checkout{within}"))
 }
 
 /// Returns whether a set's name is a path, unlike a name from `--set` or that of a repository's top directory.

@@ -16,7 +16,7 @@ use futures::TryStreamExt;
 
 use super::{
     ObjectManifest,
-    continuation::{includes, is_pipe},
+    continuation::{PathEvidence, in_repository, includes, is_pipe},
     owners::{self, LiveOwner},
 };
 use crate::{client::Client, error::CliResult, releases};
@@ -29,6 +29,7 @@ pub async fn choose(
     client: &Client,
     manifests: &[ObjectManifest],
     source: &str,
+    directory: Option<&Path>,
     histories: &BTreeMap<String, ReleaseHistory>,
 ) -> CliResult<(String, Option<String>)> {
     if let Some(project) = manifests.iter().find_map(compose_project) {
@@ -53,7 +54,7 @@ pub async fn choose(
         let is_guessed = owner.project() != derived && !is_source_of(owner, source);
         return Ok((owner.project(), is_guessed.then(|| owners::continuation_notice(owner))));
     }
-    Ok((of_directory(client, source, histories).await?.unwrap_or(derived), None))
+    Ok((of_directory(client, source, directory, histories).await?.unwrap_or(derived), None))
 }
 
 /// Returns the Compose project that a manifest states, as the output of `convert` and `get` does.
@@ -103,24 +104,37 @@ pub fn applied_paths(owner: &ObjectOwner) -> Vec<ApplySetName<'_>> {
     }
 }
 
-/// Returns the project of the nearest directory whose apply would read these files.
+/// Returns the project of a directory whose apply would read these files, in this checkout or in a clone.
 async fn of_directory(
     client: &Client,
     source: &str,
+    directory: Option<&Path>,
     histories: &BTreeMap<String, ReleaseHistory>,
 ) -> CliResult<Option<String>> {
     let first = source.split(',').next().unwrap_or_default();
-    for directory in Path::new(first).ancestors().skip(1).filter_map(Path::to_str) {
-        let project = ApplySetName(directory).project();
-        let Some(live) = histories.get(&project).and_then(ReleaseHistory::live) else { continue };
+    let ancestors = Path::new(first).ancestors().skip(1).filter_map(Path::to_str);
+    let by_path: Vec<String> = ancestors.map(|ancestor| ApplySetName(ancestor).project()).collect();
 
-        // The name does not show whether it is a Compose project, or was applied with -R.
+    for (project, history) in histories.iter().filter(|(_, history)| !history.is_of_single_files()) {
+        let is_clone = owners::repository_evidence(directory, Some(history)) == PathEvidence::SameRepository;
+        let Some(live) = history.live().filter(|_| is_clone || by_path.contains(project)) else { continue };
+
+        // Only the manifests show the directory, and whether it was applied with -R.
         let manifests = releases::content(client, live).await?.unwrap_or_default().manifests;
-        if manifests.iter().filter_map(ObjectOwner::of_manifest).any(|owner| is_source_of(&owner, source)) {
-            return Ok(Some(project));
+        let mut own = manifests.iter().filter_map(ObjectOwner::of_manifest).filter(|it| it.project() == *project);
+        if own.any(|owner| is_source_of(&owner, source) || is_clone && is_source_in_clone(&owner, source)) {
+            return Ok(Some(project.clone()));
         }
     }
     Ok(None)
+}
+
+/// Does the same as `is_source_of`, but ignores the names of the checkouts.
+fn is_source_in_clone(owner: &ObjectOwner, source: &str) -> bool {
+    let applied: Vec<String> = applied_paths(owner).iter().filter_map(|path| in_repository(path.0)).collect();
+    source.split(',').map(in_repository).all(|path| {
+        path.is_some_and(|path| applied.iter().any(|outer| includes(ApplySetName(outer), ApplySetName(&path))))
+    })
 }
 
 #[cfg(test)]

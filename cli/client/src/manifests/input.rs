@@ -159,8 +159,15 @@ impl ManifestInput {
             warnings.extend(project.pruning_warning().filter(|_| self.prunes));
         }
         if self.projects.is_empty() && !self.is_for_names_only {
-            release = release_order::of_manifests(client, &manifests, self.set.as_deref(), &self.source, &mut notices)
-                .await?;
+            release = release_order::of_manifests(
+                client,
+                &manifests,
+                self.set.as_deref(),
+                &self.source,
+                self.directory.as_deref(),
+                &mut notices,
+            )
+            .await?;
             let objects = manifests.iter().map(|manifest| value(&manifest.json));
             images = ImageDigests::look_up(client, release.as_ref(), self.refresh, objects).await?;
         }

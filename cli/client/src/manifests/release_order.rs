@@ -1,6 +1,9 @@
 //! Decides whether manifests are a release, of which project, and with which images.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+};
 
 use copepod_api::{
     ClusterLevel,
@@ -72,6 +75,7 @@ pub async fn of_manifests(
     manifests: &[ObjectManifest],
     set: Option<&str>,
     source: &str,
+    directory: Option<&Path>,
     notices: &mut Vec<String>,
 ) -> CliResult<Option<ReleaseOrder>> {
     let Some(namespace) = only_namespace(manifests) else { return Ok(None) };
@@ -83,7 +87,7 @@ pub async fn of_manifests(
     let Some(mut histories) = histories(client, manifests).await? else { return Ok(None) };
     let (project, notice) = match set {
         Some(set) => (ApplySetName::parse(set).project(), None),
-        None => file_project::choose(client, manifests, source, &histories).await?,
+        None => file_project::choose(client, manifests, source, directory, &histories).await?,
     };
     notices.extend(notice);
 

@@ -3,6 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     io::IsTerminal,
+    path::Path,
 };
 
 use copepod_api::{
@@ -185,6 +186,9 @@ impl DeletedProject {
                 ObjectOwner::Files { source, .. } if !has_paths || !lists_paths(source) => {
                     all_exist || history.and_then(ReleaseHistory::live).is_none_or(|live| covers(manifests, live))
                 }
+                ObjectOwner::Files { source, .. } if source.split(',').all(is_temporary) => {
+                    history.and_then(ReleaseHistory::live).is_some_and(|live| covers(manifests, live))
+                }
                 _ => {
                     self.has_same_place(owner)
                         && repository_evidence(delete.sources.directory().as_deref(), history)
@@ -280,6 +284,13 @@ impl DeletedProject {
         }
         Ok(others)
     }
+}
+
+/// Returns whether a path says nothing about a project, because a script has rendered a template into it.
+fn is_temporary(path: &str) -> bool {
+    let path = Path::new(path);
+    let Ok(directory) = crate::os::canonical(&std::env::temp_dir()) else { return false };
+    path.parent() == Some(&directory) || path.starts_with(&directory) && !path.exists()
 }
 
 fn key_of(manifest: &ObjectManifest) -> Key {
