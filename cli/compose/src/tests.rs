@@ -143,6 +143,14 @@ fn keys_become_fields_of_the_container() {
 }
 
 #[test]
+fn an_external_network_warns_of_other_namespaces() {
+    for is_external in [false, true] {
+        let all = web("networks: [edge]", &format!("networks: {{edge: {{external: {is_external}}}}}"));
+        assert_eq!(all["warnings"].to_string().contains("SERVICE.NAMESPACE"), is_external, "{all}");
+    }
+}
+
+#[test]
 fn variables_are_replaced() {
     for (written, value) in [
         ("$SET-${SET}", "set-set"),

@@ -91,6 +91,12 @@ pub(super) fn add(project: &mut Project, pod: &mut Pod, open: &Value) -> Checked
         return Ok(());
     }
     let own = networks_of(project, service)?;
+    for Network { name, .. } in own.iter().filter(|network| network.is_external) {
+        let advice = "reach a service of another namespace as SERVICE.NAMESPACE";
+        project
+            .warn(service, format!("names in the external network {name} resolve only within one namespace; {advice}"));
+    }
+
     let mut peers = Vec::new();
     for label in own.iter().map(|network| format!("{NETWORK_LABEL_PREFIX}{}", network.name)) {
         pod.metadata["labels"][&label] = json!("true");
