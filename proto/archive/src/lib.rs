@@ -51,6 +51,7 @@ pub use record::{
 };
 pub use removal::remove_tree;
 pub use room::{CopyDisk, FREE_SPACE_ADVICE, RoomClaim, space_difference, space_sum};
+pub use sender::KnownIds;
 pub use sizes::{has_reflinks, space_freed_by, space_of_record};
 pub use snapshot::TreeSnapshot;
 pub use staging::{ScratchDirectory, StagingDirectory, StagingLimit};

@@ -27,20 +27,32 @@ const MATCH_BYTES_MIN: u32 = 6;
 /// There are two for each file, so only the first half of each is kept. The receiver looks up the complete id, and would
 /// fail the transfer if two ever had the same half.
 #[derive(Clone)]
-pub(crate) struct KnownIds(Arc<Mutex<HashSet<[u8; 16]>>>);
+pub struct KnownIds {
+    /// The last byte of an id selects its set. A single set would need its old and its new memory at once to grow.
+    sets: Arc<[Mutex<HashSet<[u8; 16]>>]>,
+}
+
+impl Default for KnownIds {
+    fn default() -> KnownIds {
+        KnownIds { sets: (0..=u8::MAX).map(|_| Mutex::default()).collect() }
+    }
+}
 
 impl KnownIds {
-    pub fn new(ids: HashSet<ContentId>) -> KnownIds {
-        KnownIds(Arc::new(Mutex::new(ids.iter().map(first_half).collect())))
+    #[cfg(test)]
+    pub(crate) fn new(ids: HashSet<ContentId>) -> KnownIds {
+        let known = KnownIds::default();
+        ids.into_iter().for_each(|id| _ = known.insert(id));
+        known
     }
 
-    pub fn contains(&self, id: &ContentId) -> bool {
-        lock(&self.0).contains(&first_half(id))
+    pub(crate) fn contains(&self, id: &ContentId) -> bool {
+        lock(&self.sets[usize::from(id[31])]).contains(&first_half(id))
     }
 
     /// Returns whether it is new.
-    fn insert(&self, id: ContentId) -> bool {
-        lock(&self.0).insert(first_half(&id))
+    pub(crate) fn insert(&self, id: ContentId) -> bool {
+        lock(&self.sets[usize::from(id[31])]).insert(first_half(&id))
     }
 }
 

@@ -114,14 +114,14 @@ pub struct TreeSnapshot {
 
 impl TreeSnapshot {
     /// Files whose fingerprints are `known` need no copy. Nothing is read yet.
-    pub fn new(root: &Path, places: Vec<StagingDirectory>, known: HashSet<ContentId>) -> io::Result<TreeSnapshot> {
+    pub fn new(root: &Path, places: Vec<StagingDirectory>, known: KnownIds) -> io::Result<TreeSnapshot> {
         Ok(TreeSnapshot {
             root: root.to_owned(),
             root_identity: device_and_inode(root)?,
             settling: settling_seconds(root)?,
             places,
             has_reflinks: false,
-            known: KnownIds::new(known),
+            known,
             blockwise: None,
             cold: HashSet::new(),
             space: (0, 0),

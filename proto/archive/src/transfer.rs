@@ -13,14 +13,14 @@
 //! A file that is sent ahead is its chunks, and then a `Known` record with its fingerprint, or an empty one if it changed
 //! meanwhile. The tree refers to it as to a file of the backup before.
 
-use std::{collections::HashSet, io, path::Path};
+use std::{io, path::Path};
 
 use copepod_api::standby::StandbyRound;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    ArchiveRecord, CHUNKS_MAX, ContentId, DiskSpace, ENTRIES_MAX, RecordVerifier, RoomClaim, TreeExtractor, VolumeLink,
-    about, is_vacant, malformed,
+    ArchiveRecord, CHUNKS_MAX, DiskSpace, ENTRIES_MAX, RecordVerifier, RoomClaim, TreeExtractor, VolumeLink, about,
+    is_vacant, malformed,
     sender::{KnownIds, TreeSender},
     space_of_record,
     walk::walk,
@@ -222,7 +222,7 @@ impl RestoreOptions {
 /// Sends the tree at `root` as it finds it, with no snapshot and no verdict, as older agents do. Files that were last
 /// changed before the second `settled` get a fingerprint.
 pub fn send_tree(root: &Path, link: &mut VolumeLink, deduplicates: bool, settled: i64) -> io::Result<()> {
-    let known = KnownIds::new(read_known(link)?);
+    let known = read_known(link)?;
     let mut sender = TreeSender::new(link, known, deduplicates)?;
     walk(root, settled, &mut |record, file| sender.send(record, file))?;
     sender.finish()?;
@@ -230,11 +230,15 @@ pub fn send_tree(root: &Path, link: &mut VolumeLink, deduplicates: bool, settled
 }
 
 /// The chunks and fingerprints that the other side has of one volume.
-pub fn read_known(link: &mut VolumeLink) -> io::Result<HashSet<ContentId>> {
-    let mut known = HashSet::new();
+pub fn read_known(link: &mut VolumeLink) -> io::Result<KnownIds> {
+    let known = KnownIds::default();
+    let mut n_ids = 0;
     loop {
         match link.reader.read()? {
-            ArchiveRecord::Known(ids) if known.len() as u64 <= ENTRIES_MAX + CHUNKS_MAX => known.extend(ids),
+            ArchiveRecord::Known(ids) if n_ids <= ENTRIES_MAX + CHUNKS_MAX => {
+                n_ids += ids.len() as u64;
+                ids.into_iter().for_each(|id| _ = known.insert(id));
+            }
             ArchiveRecord::End => return Ok(known),
             _ => return Err(malformed("a record is out of place")),
         }

@@ -1,15 +1,13 @@
 //! Nodes that send the data of files ahead of their trees.
 
-use std::collections::HashSet;
-
-use copepod_archive::{ContentId, CopyDisk, SaveGreeting, StagingDirectory, StagingLimit, TreeSnapshot};
+use copepod_archive::{CopyDisk, KnownIds, SaveGreeting, StagingDirectory, StagingLimit, TreeSnapshot};
 
 use super::*;
 
 pub type NodePlay = Arc<dyn Fn(&Path, &mut VolumeLink) -> io::Result<()> + Send + Sync>;
 
 /// Offers `b` as a companion if it `has_companion`. Returns what the client has of `a`.
-fn negotiate(link: &mut VolumeLink, has_companion: bool) -> io::Result<HashSet<ContentId>> {
+fn negotiate(link: &mut VolumeLink, has_companion: bool) -> io::Result<KnownIds> {
     let companions = Some(Vec::from_iter(has_companion.then(|| "b".to_owned())));
     link.send_document(&SaveGreeting { node: "n1".to_owned(), companions, sends_ahead: true })?;
     let wanted: Vec<String> = link.reader.read_document()?;

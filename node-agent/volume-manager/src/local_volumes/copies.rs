@@ -1,13 +1,12 @@
 //! Makes snapshots and clones of local volumes: directories beside them, which appear whole or not at all.
 
 use std::{
-    collections::HashSet,
     io,
     path::Path,
     time::{Duration, Instant},
 };
 
-use copepod_archive::{ProgressCheck, StagingDirectory, StagingLimit, TreeSnapshot};
+use copepod_archive::{KnownIds, ProgressCheck, StagingDirectory, StagingLimit, TreeSnapshot};
 use copepod_base::lock;
 
 use super::{LocalVolumes, capture::approach};
@@ -44,7 +43,7 @@ impl LocalVolumes {
         let mut has_begun = false;
         let copied = self.create_with(to, is_volume, |new| {
             let copies = StagingDirectory::create(new.join("copies"), &self.disk, StagingLimit::Lasting)?;
-            let mut snapshot = TreeSnapshot::new(&source, vec![copies], HashSet::new())?;
+            let mut snapshot = TreeSnapshot::new(&source, vec![copies], KnownIds::default())?;
             snapshot.plan(check)?;
             check_room(&snapshot)?;
             has_begun = true;

@@ -1,7 +1,7 @@
 //! The side of a mirror that has the tree.
 
 use std::{
-    collections::{HashSet, VecDeque},
+    collections::VecDeque,
     fs::{File, OpenOptions},
     io::{self, BufReader, BufWriter, Seek, Write},
     ops::Range,
@@ -14,7 +14,7 @@ use nix::libc;
 
 use super::{FileStep, MirrorProgress, refuse_note};
 use crate::{
-    ArchiveRecord, ContentId, FileTime, ProgressCheck, RecordReader, RecordWriter, TreeEntry, TreeEntryKind,
+    ArchiveRecord, ContentId, FileTime, KnownIds, ProgressCheck, RecordReader, RecordWriter, TreeEntry, TreeEntryKind,
     TreeSnapshot, VolumeLink, about,
     block_tags::{BlockTag, BlockTagger},
     copy::{read_blocks, write_back},
@@ -72,11 +72,14 @@ impl TreeMirror {
     }
 
     /// The fingerprints of the settled files that the receiver has.
-    pub fn known_files(&self) -> io::Result<HashSet<ContentId>> {
-        let (mut records, mut known) = (self.last_pass()?, HashSet::new());
+    pub fn known_files(&self) -> io::Result<KnownIds> {
+        let mut records = self.last_pass()?;
+        let known = KnownIds::default();
         while let Some(record) = records.take_if(|_| true)? {
-            if let ArchiveRecord::Entry(TreeEntry { kind: TreeEntryKind::File { fingerprint, .. }, .. }) = record {
-                known.extend(fingerprint);
+            if let ArchiveRecord::Entry(TreeEntry { kind: TreeEntryKind::File { fingerprint: Some(id), .. }, .. }) =
+                record
+            {
+                known.insert(id);
             }
         }
         Ok(known)

@@ -28,8 +28,20 @@ struct InodeName {
 }
 
 impl InodePaths {
+    pub fn with_capacity(n_inodes: usize) -> InodePaths {
+        InodePaths {
+            latest: HashMap::with_capacity(n_inodes),
+            names: Vec::with_capacity(n_inodes),
+            ..InodePaths::default()
+        }
+    }
+
     pub fn key(&self, handle: &[u8]) -> InodeKey {
         self.latest.hasher().hash_one(handle)
+    }
+
+    pub fn n_inodes(&self) -> usize {
+        self.latest.len()
     }
 
     pub fn contains(&self, inode: InodeKey) -> bool {

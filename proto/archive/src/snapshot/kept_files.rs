@@ -8,6 +8,9 @@ use crate::{ContentId, file_status::FileStatus, walk::ExtendedAttributes};
 /// opened in each pass.
 const EXTENDED_BYTES_MAX: usize = 256 << 10;
 
+/// Files are stored in pages of so many, so that their table grows without being copied.
+const PAGE_FILES: usize = 1024;
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct CopyId {
     pub place: u32,
@@ -52,7 +55,8 @@ pub(super) type FileSlot = u32;
 
 #[derive(Default)]
 pub(super) struct KeptFiles {
-    files: Vec<Option<KeptFile>>,
+    pages: Vec<Vec<Option<KeptFile>>>,
+    n_slots: usize,
     /// By a hash of the inode. Two with the same would only cost a copy, as their versions differ.
     slots: HashMap<u64, FileSlot>,
     extended: Vec<ExtendedAttributes>,
@@ -63,9 +67,12 @@ pub(super) struct KeptFiles {
 impl KeptFiles {
     /// A table that grows needs its old and its new memory at once.
     pub fn reserve(&mut self, n_files: usize) {
-        let n_files = (n_files + n_files / 16).saturating_sub(self.files.len());
-        self.files.reserve_exact(n_files);
-        self.slots.reserve(n_files);
+        self.slots.reserve((n_files + n_files / 16).saturating_sub(self.n_slots));
+    }
+
+    /// Returns about how many files the tree has, as far as that is known.
+    pub fn capacity(&self) -> usize {
+        self.slots.capacity()
     }
 
     fn key(&self, found: &FileStatus) -> u64 {
@@ -78,29 +85,34 @@ impl KeptFiles {
     }
 
     pub fn get(&self, slot: FileSlot) -> Option<KeptFile> {
-        *self.files.get(slot as usize)?
+        self.pages.get(slot as usize / PAGE_FILES)?[slot as usize % PAGE_FILES]
     }
 
     pub fn set(&mut self, slot: FileSlot, kept: KeptFile) {
-        self.files[slot as usize] = Some(kept);
+        self.pages[slot as usize / PAGE_FILES][slot as usize % PAGE_FILES] = Some(kept);
     }
 
     /// A slot that the inode had before keeps its content.
     pub fn add(&mut self, found: &FileStatus, kept: KeptFile) -> FileSlot {
-        let slot = self.files.len() as FileSlot;
-        self.files.push(Some(kept));
+        if self.n_slots.is_multiple_of(PAGE_FILES) {
+            self.pages.push(vec![None; PAGE_FILES]);
+        }
+        let slot = self.n_slots as FileSlot;
+        self.n_slots += 1;
+
+        self.set(slot, kept);
         self.slots.insert(self.key(found), slot);
         slot
     }
 
     pub fn iter(&self) -> impl Iterator<Item = &KeptFile> {
-        self.files.iter().flatten()
+        self.pages.iter().flatten().flatten()
     }
 
     /// Forgets the files that this pass would have seen if they still existed, and returns their copies. A pass that
     /// is not complete skips only settled files.
     pub fn forget_unseen(&mut self, pass: u16, is_complete: bool) -> impl Iterator<Item = CopyId> {
-        self.files.iter_mut().filter_map(move |file| {
+        self.pages.iter_mut().flatten().filter_map(move |file| {
             file.take_if(|kept| kept.pass != pass && (is_complete || !kept.is_settled))?.staged()
         })
     }

@@ -13,9 +13,9 @@ use crate::{ProgressCheck, selection::TreeSelection, walk::walk_selected};
 impl TreeSnapshot {
     /// Takes a pass while the writers run.
     pub fn approach(&mut self, check: ProgressCheck<'_>) -> io::Result<()> {
-        let (watch, selection) = match self.take_watch() {
+        let (watch, selection) = match self.take_watch(false) {
             Some((watch, selection)) => (Some(watch), selection),
-            None => (self.unless_failed(TreeWatch::start(&self.root)), TreeSelection::All),
+            None => (self.unless_failed(TreeWatch::start(&self.root, self.files.capacity())), TreeSelection::All),
         };
         let is_complete = matches!(selection, TreeSelection::All);
         self.pass(watch, selection, false, check)?;
@@ -29,7 +29,7 @@ impl TreeSnapshot {
     /// writers are paused, it reads the files that are not settled once more to find out.
     pub fn capture(&mut self, is_paused: bool, check: ProgressCheck<'_>) -> io::Result<Option<String>> {
         // An event follows its change, so only writers that are paused have none on its way.
-        if is_paused && let Some((watch, selection)) = self.take_watch() {
+        if is_paused && let Some((watch, selection)) = self.take_watch(true) {
             self.pass(Some(watch), selection, true, check)?;
             let watch = self.watch.take();
             if self.check_last_pass(true, check)?.is_none() && self.is_rest_unchanged(watch, check)? {
@@ -53,9 +53,9 @@ impl TreeSnapshot {
     }
 
     /// Takes the watch, with what it selects for the next pass, unless it has failed.
-    fn take_watch(&mut self) -> Option<(TreeWatch, TreeSelection)> {
+    fn take_watch(&mut self, is_last: bool) -> Option<(TreeWatch, TreeSelection)> {
         let mut watch = self.watch.take()?;
-        let selection = self.unless_failed(watch.next_selection())?;
+        let selection = self.unless_failed(watch.next_selection(is_last))?;
         self.watch_failure = None;
         Some((watch, selection))
     }

@@ -45,7 +45,7 @@ impl Scene {
     /// After a first pass. Without `has_room`, no file gets a copy.
     fn snapshot(&self, has_room: bool, known: HashSet<ContentId>) -> TreeSnapshot {
         let place = has_room.then(|| crate::tests::staging_at(self.directory.path().join("copies")));
-        let mut snapshot = TreeSnapshot::new(&self.volume, place.into_iter().collect(), known).unwrap();
+        let mut snapshot = TreeSnapshot::new(&self.volume, place.into_iter().collect(), KnownIds::new(known)).unwrap();
         snapshot.plan(GO_ON).unwrap();
         snapshot.approach(GO_ON).unwrap();
         snapshot

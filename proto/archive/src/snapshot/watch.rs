@@ -47,6 +47,11 @@ const INODES_BETWEEN_READS: usize = 1024;
 /// Bounds the memory for the changes between two passes, counted in the names on their paths.
 const NAMES_MAX: usize = 200_000;
 
+/// A selected file takes about so many times the system calls of one in a complete walk. So if readers open a larger
+/// share of the files, and more than a few, that walk makes for the shorter pause.
+const SELECTED_COST: usize = 4;
+const FEW_INODES: usize = 1000;
+
 /// The libc crate does not have it for every target.
 const F_SETSIG: libc::c_int = 10;
 
@@ -76,7 +81,7 @@ struct WatchedEvents {
 
 impl TreeWatch {
     /// Starts a watch that knows no inode yet. The next pass must visit the complete tree.
-    pub fn start(root: &Path) -> io::Result<TreeWatch> {
+    pub fn start(root: &Path, n_files_expected: usize) -> io::Result<TreeWatch> {
         let root = File::from(open_root(root)?);
         if ![EXT4_SUPER_MAGIC, XFS_SUPER_MAGIC].contains(&fstatfs(&root)?.filesystem_type()) {
             return Err(io::Error::other("the volume is not on ext4 or XFS"));
@@ -84,7 +89,7 @@ impl TreeWatch {
 
         let events = Arc::new(Mutex::new(WatchedEvents {
             queue: FanotifyQueue::open(&root).map_err(about("fanotify is not available"))?,
-            paths: InodePaths::default(),
+            paths: InodePaths::with_capacity(n_files_expected),
             inodes: HashSet::new(),
             names: HashSet::new(),
             has_changes: false,
@@ -151,12 +156,15 @@ impl TreeWatch {
     }
 
     /// Returns what the pass that begins now has to visit.
-    pub fn next_selection(&mut self) -> io::Result<TreeSelection> {
+    pub fn next_selection(&mut self, is_last: bool) -> io::Result<TreeSelection> {
         let mut events = lock(&self.events);
         events.read();
 
         let mut selection = mem::replace(&mut self.busy_trees, TreeSelection::entry_only());
         events.inodes.extend(mem::take(&mut self.busy_inodes));
+        if is_last {
+            check_size(events.inodes.len(), FEW_INODES.max(events.paths.n_inodes() / SELECTED_COST))?;
+        }
         events.select(&mut selection)?;
 
         events.inodes = HashSet::new();
@@ -200,7 +208,7 @@ impl WatchedEvents {
                 InodeEvent::Opened | InodeEvent::Changed => self.inodes.insert(inode),
             };
         });
-        self.failure = drained.and(check_size(self.names.len())).err().map(|error| error.to_string());
+        self.failure = drained.and(check_size(self.names.len(), NAMES_MAX)).err().map(|error| error.to_string());
     }
 
     /// Adds the paths of all events to a selection.
@@ -213,7 +221,7 @@ impl WatchedEvents {
         for path in self.inodes.iter().flat_map(|inode| self.paths.of(*inode)) {
             selection.add_entry(&path);
             n_names += path.len();
-            check_size(n_names)?;
+            check_size(n_names, NAMES_MAX)?;
         }
 
         for (directory, name) in &self.names {
@@ -221,15 +229,15 @@ impl WatchedEvents {
                 path.push(name.clone());
                 selection.add_tree(&path);
                 n_names += path.len();
-                check_size(n_names)?;
+                check_size(n_names, NAMES_MAX)?;
             }
         }
         Ok(())
     }
 }
 
-fn check_size(n_names: usize) -> io::Result<()> {
-    if n_names > NAMES_MAX {
+fn check_size(count: usize, limit: usize) -> io::Result<()> {
+    if count > limit {
         return Err(io::Error::other("too many files are in use"));
     }
     Ok(())

@@ -18,7 +18,7 @@ fn sent(send: impl FnOnce(&mut VolumeLink)) -> Vec<ArchiveRecord> {
 /// A snapshot that trusts times as on ext4. It has no place for copies without `has_room`.
 fn unplanned(scene: &Scene, has_room: bool) -> TreeSnapshot {
     let place = has_room.then(|| crate::tests::staging_at(scene.directory.path().join("copies")));
-    let snapshot = TreeSnapshot::new(&scene.volume, place.into_iter().collect(), HashSet::new()).unwrap();
+    let snapshot = TreeSnapshot::new(&scene.volume, place.into_iter().collect(), KnownIds::default()).unwrap();
     TreeSnapshot { settling: snapshot.settling.map(|_| SETTLING_SECONDS), ..snapshot }
 }
 

@@ -58,7 +58,7 @@ fn restore(ahead: &[u8], tree: &[u8], to: &Path) {
 /// Returns a snapshot that has sent its files ahead, and what it has sent.
 fn sent_ahead(scene: &Scene, small: &SmallDisk) -> (TreeSnapshot, Vec<u8>) {
     let places = vec![small.staging(DiskPolicy::default())];
-    let mut snapshot = TreeSnapshot::new(&scene.volume, places, HashSet::new()).unwrap();
+    let mut snapshot = TreeSnapshot::new(&scene.volume, places, KnownIds::default()).unwrap();
 
     // No file settles, however slowly the test runs.
     snapshot.settling = None;

@@ -182,7 +182,7 @@ fn random_captures_equal_the_tree(kind: &str, seeds: std::ops::Range<u64>) {
 
     for (seed, scene, writer) in cases {
         let place = crate::tests::staging_at(scene.directory.path().join("copies"));
-        let mut snapshot = TreeSnapshot::new(&scene.volume, vec![place], HashSet::new()).unwrap();
+        let mut snapshot = TreeSnapshot::new(&scene.volume, vec![place], KnownIds::default()).unwrap();
         snapshot.plan(GO_ON).unwrap();
 
         // The tree changes during the passes as well as between them.
@@ -199,6 +199,9 @@ fn random_captures_equal_the_tree(kind: &str, seeds: std::ops::Range<u64>) {
 
         assert_eq!(snapshot.capture(true, GO_ON).unwrap(), None, "seed {seed}");
         assert_eq!(snapshot.watch_failure(), None, "seed {seed}");
+
+        // Links outside the volume would count in the listing.
+        fs::remove_dir_all(scene.directory.path().join("outside")).unwrap();
         let expected = listing(&scene.volume);
         writer.lock().unwrap().change_often(5);
 
