@@ -12,6 +12,7 @@ use sha2::{Digest, Sha256};
 use crate::{Object, compose::PROJECT_LABEL, hex, json::at, releases::APPLY_SET, validation::names};
 
 /// The annotation `PROJECT:SOURCE` of an object without an apply set. The source lists the files, separated by commas.
+/// A member of an apply set has it too if the name of the set does not show the source.
 pub const APPLIED_BY: &str = "copepod.io/applied-by";
 
 /// The annotations that record an object's project. They differ between checkouts, and are no change of the object.

@@ -8,8 +8,9 @@ use std::{cell::RefCell, collections::BTreeSet, ops::Range};
 
 use clap::Args;
 use copepod_api::{
-    Kind, Status,
+    ClusterLevel, Kind, Status,
     json::{self, set_field},
+    projects::ApplySetName,
     releases::{NOT_RECORDED, RELEASE_CONFLICT, ReleaseOrder},
     request::refusals::{TXN_TOO_LARGE, split_refusals},
 };
@@ -24,7 +25,10 @@ use crate::{
         rest_mapper::{self, RestMapper},
     },
     error::{CliError, CliResult, FailureCause, refused},
-    manifests::{ManifestInput, ObjectManifest, combine_errors, owners::ContinuedProject, sources::ManifestSources},
+    manifests::{
+        ManifestInput, ObjectManifest, combine_errors, continuation::is_path, owners::ContinuedProject,
+        sources::ManifestSources,
+    },
     output::{field_lines, list, text, with_progress},
     server_limits::ServerLimits,
     targets::{self, label_of},
@@ -75,6 +79,8 @@ pub struct Transactions<'a> {
     limits: ServerLimits,
     source: String,
     set: Option<String>,
+    /// The paths of the files, if the name of the set does not show them.
+    set_source: Option<String>,
     may_prune: bool,
     /// Deletions that go with the last manifests.
     deletions: Vec<Value>,
@@ -123,6 +129,10 @@ impl<'a> Transactions<'a> {
         let Some(limits) = ServerLimits::of(client).await? else { return Ok(None) };
         let source = options.set.clone().unwrap_or_else(|| sources.name());
 
+        // The set of a repository's top directory looks like a name from `--set`.
+        let is_name = options.set.is_some() || set.as_deref().is_some_and(|set| !is_path(ApplySetName::parse(set)));
+        let set_source = (is_name && limits.level >= ClusterLevel::FOUR).then(|| sources.name_with_depth());
+
         Ok(Some(Transactions {
             client,
             manifests,
@@ -130,6 +140,7 @@ impl<'a> Transactions<'a> {
             limits,
             source,
             set,
+            set_source,
             may_prune: true,
             deletions: Vec::new(),
             release: RefCell::default(),
@@ -149,7 +160,7 @@ impl<'a> Transactions<'a> {
     /// Applies the manifests to this project instead of the one of their path.
     pub fn continuing(self, project: Option<&ContinuedProject>) -> Transactions<'a> {
         let Some(project) = project else { return self };
-        Transactions { set: Some(project.set.clone()), may_prune: project.may_prune, ..self }
+        Transactions { set: Some(project.set.clone()), set_source: None, may_prune: project.may_prune, ..self }
     }
 
     /// Also deletes these live objects.
@@ -344,6 +355,9 @@ impl<'a> Transactions<'a> {
             "manager": MANAGER, "force": self.options.force, "dryRun": dry_run, "purpose": {"apply": self.source},
             "set": self.set,
         });
+        if let Some(source) = &self.set_source {
+            set_field(&mut fields, ["setSource"], json!(source));
+        }
         if self.prunes() && (part.is_empty() || part.len() == self.manifests.len()) {
             let keep: Vec<Value> = self.manifests[..part.start].iter().map(ObjectManifest::place).collect();
             fields["prune"] = json!({"keep": keep, "all": self.options.set.is_some()});

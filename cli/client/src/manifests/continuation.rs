@@ -83,6 +83,17 @@ impl SetOverlap {
         }
     }
 
+    /// Decides whether manifests are those of a set that records no path, so that `delete -f` may delete them.
+    pub fn matches_without_path(&self, evidence: PathEvidence) -> bool {
+        let MemberCounts { shared, missing, added } = self.significant();
+        let is_part = shared > 0 && added == 0;
+        match evidence {
+            PathEvidence::SameRepository => is_part,
+            PathEvidence::OtherRepository => false,
+            PathEvidence::Gone | PathEvidence::Unknown => is_part && missing == 0,
+        }
+    }
+
     /// Workloads identify a project best, because the names of ConfigMaps and Jobs often change with each version.
     fn significant(&self) -> MemberCounts {
         let MemberCounts { shared, missing, added } = self.workloads;
@@ -127,7 +138,7 @@ pub fn in_repository(path: &str) -> Option<String> {
 }
 
 /// Returns whether a set's name is a path, unlike a name from `--set` or that of a repository's top directory.
-fn is_path(set: ApplySetName) -> bool {
+pub fn is_path(set: ApplySetName) -> bool {
     set.path().components().count() > 1
 }
 
@@ -164,6 +175,22 @@ mod tests {
             let counts = MemberCounts { shared, missing, added };
             let overlap = SetOverlap { objects: counts, workloads: counts };
             assert_eq!(overlap.judge(ApplySetName(derived), ApplySetName(owner), evidence), expected, "{case}");
+        }
+    }
+
+    #[test]
+    fn a_set_without_a_path_is_recognised_by_its_workloads() {
+        for (case, [shared, missing, added], evidence, expected) in [
+            ("the same workloads", [2, 0, 0], Unknown, true),
+            ("a file of its repository", [1, 1, 0], SameRepository, true),
+            ("the same names in another repository", [2, 0, 0], OtherRepository, false),
+            ("another application with only a db", [1, 1, 0], Unknown, false),
+            ("another application of the repository with a db", [1, 0, 1], SameRepository, false),
+            ("only a shared ConfigMap", [0, 1, 0], SameRepository, false),
+        ] {
+            let counts = MemberCounts { shared, missing, added };
+            let overlap = SetOverlap { objects: counts, workloads: counts };
+            assert_eq!(overlap.matches_without_path(evidence), expected, "{case}");
         }
     }
 

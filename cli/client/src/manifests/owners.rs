@@ -1,9 +1,13 @@
 //! Reads which projects own the objects of some manifests, and finds the project that the manifests continue.
 
-use std::{collections::BTreeMap, path::Path};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+};
 
 use copepod_api::{
-    projects::{ApplySetName, ObjectOwner},
+    json::at,
+    projects::{APPLIED_BY, ApplySetName, ObjectOwner},
     releases::{Release, ReleaseHistory},
     request::managers::CLI_MANAGER,
 };
@@ -58,7 +62,7 @@ impl LiveOwner {
         if let LiveOwner::Project(owner) = self { Some(owner) } else { None }
     }
 
-    fn set(&self) -> Option<&str> {
+    pub fn set(&self) -> Option<&str> {
         if let LiveOwner::Project(ObjectOwner::Set(set)) = self { Some(set) } else { None }
     }
 
@@ -162,8 +166,33 @@ pub fn covers(manifests: &[ObjectManifest], release: &Release) -> bool {
     members.iter().all(|member| manifests.iter().any(|it| it.name == member.name && it.kind.plural == member.plural))
 }
 
+/// Returns the sources that the objects of these manifests record, as far as they are members of `set`.
+pub async fn recorded_sources(
+    client: &Client,
+    manifests: &[ObjectManifest],
+    owners: &[LiveOwner],
+    set: &str,
+) -> CliResult<BTreeSet<String>> {
+    let mut sources = BTreeSet::new();
+    for (manifest, owner) in manifests.iter().zip(owners) {
+        if owner.set() != Some(set) {
+            continue;
+        }
+
+        let object = match manifest.api(client).get(&manifest.name).await? {
+            Ok(object) => object,
+            Err(status) if status.code() == 404 => continue,
+            Err(status) => return Err(status.into()),
+        };
+        if let Some((_, source)) = text(&at(&object, "metadata.annotations")[APPLIED_BY]).split_once(':') {
+            sources.insert(source.to_owned());
+        }
+    }
+    Ok(sources)
+}
+
 /// Compares manifests with the members of a set, which a dry run of pruning lists. Returns `None` if it is refused.
-async fn overlap(
+pub async fn overlap(
     client: &Client,
     manifests: &[ObjectManifest],
     owners: &[LiveOwner],

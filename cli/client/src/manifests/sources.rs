@@ -66,6 +66,15 @@ impl ManifestSources {
         name
     }
 
+    /// Returns the `name`, in which a last directory that is read recursively is marked as in an apply set.
+    pub fn name_with_depth(&self) -> String {
+        let mut name = self.name();
+        if self.recursive && self.paths().last().is_some_and(Path::is_dir) {
+            name.push_str(RECURSIVE_SUFFIX);
+        }
+        name
+    }
+
     /// The apply set of these manifests: the named one, or that of their one directory. A single file is often one of a
     /// directory, and its objects stay in that set unless `also_file`.
     pub fn apply_set(&self, named: Option<&str>, also_file: bool, namespace: &str) -> Option<String> {

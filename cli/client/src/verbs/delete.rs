@@ -38,7 +38,7 @@ pub struct Delete {
     /// Delete the objects that match this label selector
     #[arg(long = "selector", short = 'l')]
     labels: Option<String>,
-    /// Project whose objects -f may delete, if they were applied with --set or from another path
+    /// Project whose objects -f may delete, if they were applied from another path
     #[arg(long, value_name = "NAME", conflicts_with = "what")]
     set: Option<String>,
     /// Delete all objects of the type in the namespace

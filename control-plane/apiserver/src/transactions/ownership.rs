@@ -34,6 +34,8 @@ pub enum ForeignWrite {
 /// What a transaction says about the origin of its manifests.
 pub struct ApplyOrigin<'a> {
     pub set: Option<&'a str>,
+    /// The paths that the members of the set record, so that `delete -f` recognises them.
+    pub set_source: Option<&'a str>,
     /// The project that objects without an apply set join.
     pub project: Option<&'a str>,
     /// The paths of the files, separated by commas.
@@ -50,8 +52,13 @@ impl ApplyOrigin<'_> {
         annotate(manifest, APPLY_SET, set);
 
         let is_of_compose = is_variables || at(manifest, "metadata.labels").get(PROJECT_LABEL).is_some();
-        if set.is_some() || is_of_compose || key.resource == NAMESPACES {
+        if is_of_compose || key.resource == NAMESPACES {
             annotate(manifest, APPLIED_BY, None);
+        } else if let Some((set, source)) = self.set.zip(self.set_source) {
+            annotate(manifest, APPLIED_BY, Some(&format!("{}:{source}", ApplySetName::parse(set).project())));
+        } else if set.is_some() {
+            let member = live.filter(|live| live.meta.annotations.get(APPLY_SET) == set);
+            annotate(manifest, APPLIED_BY, member.and_then(|live| live.meta.annotations.get(APPLIED_BY)));
         } else if let Some(project) = self.project {
             annotate(manifest, APPLIED_BY, Some(&format!("{project}:{}", self.source)));
         } else {

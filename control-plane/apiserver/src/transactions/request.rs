@@ -43,6 +43,8 @@ pub struct ClientTxn {
     purpose: Option<TxnPurpose>,
     /// The apply set that the applied objects become members of.
     set: Option<String>,
+    /// The paths of the files, if the name of the set does not show them. They are recorded from cluster level 4 on.
+    set_source: Option<String>,
     /// Deletes its other members.
     prune: Option<Prune>,
     /// Makes it a release.
@@ -156,7 +158,8 @@ impl ClientTxn {
     fn mark_manifests(&mut self, view: &View, order: Option<&ReleaseOrder>) -> Vec<(usize, ForeignWrite)> {
         let source = if let Some(TxnPurpose::Apply(source)) = &self.purpose { &**source } else { "" };
         let project = order.filter(|_| view.level() >= ClusterLevel::FOUR).map(|order| order.project.as_str());
-        let origin = ApplyOrigin { set: self.set.as_deref(), project, source, force: self.force };
+        let set_source = self.set_source.as_deref().filter(|_| view.level() >= ClusterLevel::FOUR);
+        let origin = ApplyOrigin { set: self.set.as_deref(), set_source, project, source, force: self.force };
 
         let mut writes = Vec::new();
         for (index, object) in self.objects.iter_mut().enumerate() {
@@ -236,7 +239,9 @@ impl ClientTxn {
             return refused("manager", &why);
         }
         let source = if let Some(TxnPurpose::Apply(source)) = &self.purpose { Some(&**source) } else { None };
-        for (field, name) in [("set", self.set.as_deref()), ("purpose.apply", source)] {
+        for (field, name) in
+            [("set", self.set.as_deref()), ("setSource", self.set_source.as_deref()), ("purpose.apply", source)]
+        {
             if name.is_some_and(|name| name.len() > NAME_BYTES_MAX || name.contains(char::is_control)) {
                 return refused(field, &format!("must be at most {NAME_BYTES_MAX} bytes of printable characters"));
             }

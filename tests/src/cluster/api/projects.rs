@@ -1,6 +1,6 @@
 //! Single files and standard input as releases, and objects that several projects have.
 
-use std::fs;
+use std::{fs, process::Stdio};
 
 use serde_json::json;
 
@@ -14,6 +14,7 @@ fn every_apply_is_a_release_of_one_project() {
     one_file_changes_only_its_objects(&cluster);
     a_shared_object_stays_until_its_last_project_is_deleted(&cluster);
     the_replicas_of_the_file_count_when_the_autoscaler_is_pruned(&cluster);
+    only_its_own_files_delete_a_named_project(&cluster);
 }
 
 fn a_pipe_is_rolled_back_and_its_project_ends_with_its_objects(cluster: &LabCluster) {
@@ -74,6 +75,34 @@ fn the_replicas_of_the_file_count_when_the_autoscaler_is_pruned(cluster: &LabClu
         cluster.ok(&["apply", "-f", &write(cluster, "scaled/web.yaml", &manifests), "--prune"]);
     }
     assert_eq!(cluster.get(&["deployment", "web"])["spec"]["replicas"], 1);
+}
+
+fn only_its_own_files_delete_a_named_project(cluster: &LabCluster) {
+    let [own, other] = ["own", "other"].map(|name| {
+        write(cluster, &format!("{name}/db.yaml"), &config("db", name));
+        path(cluster, name)
+    });
+
+    cluster.ok(&["apply", "-f", &own, "--set", "named"]);
+    assert!(!script_deletes(cluster, &other));
+    assert_eq!(value(cluster, "db"), "own");
+    assert!(script_deletes(cluster, &own));
+    assert_eq!(value(cluster, "db"), "");
+
+    // Version 0.3.0 recorded no source.
+    cluster.ok(&["apply", "-f", &own, "--set", "named"]);
+    assert!(cluster.try_kubectl(&["annotate", "configmap/db", "copepod.io/applied-by-"]).status.success());
+    write(cluster, "other/app.yaml", &config("app", "other"));
+    assert!(!script_deletes(cluster, &other));
+    assert!(script_deletes(cluster, &own));
+
+    cluster.apply(&config("db", "piped"));
+    assert!(!script_deletes(cluster, &other));
+    assert_eq!(value(cluster, "db"), "piped");
+}
+
+fn script_deletes(cluster: &LabCluster, path: &str) -> bool {
+    cluster.command(&["delete", "-f", path]).stdin(Stdio::null()).output().unwrap().status.success()
 }
 
 fn config(name: &str, value: &str) -> String {

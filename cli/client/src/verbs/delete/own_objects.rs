@@ -3,7 +3,6 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     io::IsTerminal,
-    path::Path,
 };
 
 use copepod_api::{
@@ -20,9 +19,9 @@ use crate::{
     error::{CliError, CliResult},
     manifests::{
         self, ObjectManifest,
-        continuation::{PathEvidence, in_repository, lists_paths, overlaps},
+        continuation::{PathEvidence, in_repository, is_path, lists_paths, overlaps},
         file_project::{applied_paths, compose_project},
-        owners::{LiveOwner, covers, identifying, repository_evidence},
+        owners::{LiveOwner, covers, identifying, overlap, recorded_sources, repository_evidence},
         release_order,
     },
     streams::terminal,
@@ -44,6 +43,9 @@ pub async fn read(
 
     let mut project = DeletedProject::new(delete, scope, &manifests, histories);
     project.names.extend(compose_release.as_ref().map(|order| order.project.clone()));
+    if delete.set.is_none() {
+        project.recognise_named_sets(delete, client, &manifests, &owners).await?;
+    }
     if let Some(guessed) = project.recognise(delete, &manifests, &owners) {
         confirm_project(client, guessed).await?;
         project.names.insert(guessed.project());
@@ -109,7 +111,7 @@ pub async fn read(
 
 /// Asks about a project that was recognised only by the names of its objects. A script has to specify it.
 async fn confirm_project(client: &Client, owner: &ObjectOwner) -> CliResult {
-    let problem = format!("these objects belong to {owner}, which was applied from another path or with --set");
+    let problem = format!("these objects belong to {owner}, which was applied from another path");
     if std::io::stdin().is_terminal() {
         eprintln!("warning: {problem}");
         if terminal::confirm(client.cluster().await, "is that your project?")? {
@@ -163,6 +165,44 @@ impl DeletedProject {
         }
     }
 
+    /// Adds the projects that these files were applied to with `--set`.
+    async fn recognise_named_sets(
+        &mut self,
+        delete: &Delete,
+        client: &Client,
+        manifests: &[ObjectManifest],
+        owners: &[LiveOwner],
+    ) -> CliResult {
+        let foreign = owners.iter().filter(|live| live.owner().is_some_and(|owner| self.is_foreign(owner)));
+        let sets: BTreeSet<&str> = foreign.filter_map(LiveOwner::set).collect();
+
+        for set in sets {
+            let name = ApplySetName::parse(set);
+            let project = name.project();
+            let evidence = repository_evidence(delete.sources.directory().as_deref(), self.histories.get(&project));
+            let sources = recorded_sources(client, manifests, owners, set).await?;
+
+            // Version 0.3.0 recorded no source.
+            let mut has_path = sources.is_empty() && is_path(name);
+            let mut is_own = false;
+            for source in sources {
+                has_path |= lists_paths(&source) && !source.split(',').all(is_temporary);
+                let files = ObjectOwner::Files { project: project.clone(), source };
+                is_own |=
+                    !self.is_foreign(&files) || evidence == PathEvidence::SameRepository && self.has_same_place(&files);
+            }
+
+            if !is_own && !has_path {
+                is_own =
+                    overlap(client, manifests, owners, set).await?.is_some_and(|it| it.matches_without_path(evidence));
+            }
+            if is_own {
+                self.names.insert(project);
+            }
+        }
+        Ok(())
+    }
+
     /// Adds the projects that evidently are those of the files. Returns one that only the names of the objects suggest.
     fn recognise<'a>(
         &mut self,
@@ -184,10 +224,12 @@ impl DeletedProject {
                 _ if !self.is_foreign(owner) => true,
                 // A pipe has no path to compare. The files are another application if each has what the other does not.
                 ObjectOwner::Files { source, .. } if !has_paths || !lists_paths(source) => {
-                    all_exist || history.and_then(ReleaseHistory::live).is_none_or(|live| covers(manifests, live))
+                    let is_same_form = has_paths == lists_paths(source);
+                    let live = history.and_then(ReleaseHistory::live);
+                    all_exist || is_same_form && live.is_none_or(|live| covers(manifests, live))
                 }
                 ObjectOwner::Files { source, .. } if source.split(',').all(is_temporary) => {
-                    history.and_then(ReleaseHistory::live).is_some_and(|live| covers(manifests, live))
+                    all_exist && history.and_then(ReleaseHistory::live).is_some_and(|live| covers(manifests, live))
                 }
                 _ => {
                     self.has_same_place(owner)
@@ -288,9 +330,9 @@ impl DeletedProject {
 
 /// Returns whether a path says nothing about a project, because a script has rendered a template into it.
 fn is_temporary(path: &str) -> bool {
-    let path = Path::new(path);
+    let path = ApplySetName(path).path();
     let Ok(directory) = crate::os::canonical(&std::env::temp_dir()) else { return false };
-    path.parent() == Some(&directory) || path.starts_with(&directory) && !path.exists()
+    path.parent() == Some(directory.as_path()) && !path.is_dir() || path.starts_with(&directory) && !path.exists()
 }
 
 fn key_of(manifest: &ObjectManifest) -> Key {
