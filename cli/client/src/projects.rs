@@ -19,7 +19,8 @@ use crate::{
     error::{CliError, CliResult},
     manifests::{
         ManifestInput, ResolvedInput,
-        owners::LiveOwner,
+        continuation::PathEvidence,
+        owners::{LiveOwner, repository_evidence},
         project_input::ProjectInput,
         recording::ProjectRecording,
         sources::ManifestSources,
@@ -43,6 +44,7 @@ pub async fn choose(client: &Client, namespace: &str, named: Option<&str>) -> Cl
         return Ok(copepod_compose::project_label(named));
     }
     if let Some(here) = ProjectInput::in_directory(Path::new(".")) {
+        warn_of_other_name(client, namespace, &here).await;
         return Ok(here.label());
     }
 
@@ -147,6 +149,26 @@ pub async fn apply_text(
         .resolve(client, Some(namespace))
         .await?;
     submit(client, namespace, resolved, &ApplyOptions::default(), dry_run).await
+}
+
+/// Warns if a checkout has no releases, but its repository has some under another name, as a renamed clone does. It does
+/// not select that project, because clones in two folders are also how Compose users run two separate instances.
+async fn warn_of_other_name(client: &Client, namespace: &str, here: &ProjectInput) {
+    let Ok(histories) = releases::histories(client, namespace).await else { return };
+    let own = here.label();
+    if histories.contains_key(&own) {
+        return;
+    }
+
+    for (project, history) in &histories {
+        let is_compose = history.live().is_some_and(|live| live.spec.objects.iter().any(|it| !it.service.is_empty()));
+        if is_compose && repository_evidence(here.directory(), Some(history)) == PathEvidence::SameRepository {
+            eprintln!(
+                "warning: this directory is the project {own}, which has no releases; if you mean {project}, add \
+                 `name: {project}` to the Compose file and repeat the command"
+            );
+        }
+    }
 }
 
 fn runs_pods(history: &ReleaseHistory) -> bool {

@@ -7,7 +7,7 @@ use serde_json::json;
 use crate::cluster::harness::{LabCluster, text};
 
 #[test]
-#[ignore = "needs root, cluster"]
+#[ignore = "needs root, cluster, kubectl"]
 fn every_apply_is_a_release_of_one_project() {
     let cluster = LabCluster::up(1, 0);
     a_pipe_is_rolled_back_and_its_project_ends_with_its_objects(&cluster);
