@@ -1,5 +1,6 @@
 //! Parses manifests into objects, and keeps each object's position, so that errors can show its line.
 
+mod clones;
 mod compose;
 pub mod continuation;
 pub mod download;
@@ -110,7 +111,8 @@ pub async fn read_to_delete(
     namespace: Option<&str>,
 ) -> CliResult<(Vec<ObjectManifest>, Option<ReleaseOrder>)> {
     let input = ManifestInput::read(sources).await?.for_names_only();
-    let ResolvedInput { mut manifests, steps, release, .. } = input.resolve(client, namespace).await?;
+    let ResolvedInput { mut manifests, steps, release, notices, .. } = input.resolve(client, namespace).await?;
+    notices.iter().for_each(|notice| eprintln!("{}", crate::output::plain(notice)));
     steps.orphans.iter().for_each(|it| eprintln!("warning: {}", deletion_advice(it, input::IS_ORPHAN)));
     image_digests::skip_renamed_jobs(&mut manifests, &steps.obsolete);
     for object in steps.obsolete {

@@ -19,8 +19,7 @@ use crate::{
     error::{CliError, CliResult},
     manifests::{
         ManifestInput, ResolvedInput,
-        continuation::PathEvidence,
-        owners::{LiveOwner, repository_evidence},
+        owners::LiveOwner,
         project_input::ProjectInput,
         recording::ProjectRecording,
         sources::ManifestSources,
@@ -43,8 +42,10 @@ pub async fn choose(client: &Client, namespace: &str, named: Option<&str>) -> Cl
     if let Some(named) = named {
         return Ok(copepod_compose::project_label(named));
     }
-    if let Some(here) = ProjectInput::in_directory(Path::new(".")) {
-        warn_of_other_name(client, namespace, &here).await;
+    if let Some(here) = current_checkout(client, namespace).await? {
+        if let Some(notice) = here.continuation_notice() {
+            eprintln!("{notice}");
+        }
         return Ok(here.label());
     }
 
@@ -94,7 +95,7 @@ pub async fn change_variables(
     }
 
     let stored = StoredProject::read(client, namespace, project).await?;
-    let checkout = if edit.files.is_empty() { None } else { ProjectInput::in_directory(Path::new(".")) };
+    let checkout = if edit.files.is_empty() { None } else { current_checkout(client, namespace).await? };
     let checkout = checkout.filter(|checkout| checkout.label() == project);
     let (edited, mut warnings) = ProjectInput::edited(stored, edit, checkout.as_ref())?;
     let (Some(live), Some(_)) = (edited.stored.live().cloned(), &edited.stored.recording) else {
@@ -151,24 +152,11 @@ pub async fn apply_text(
     submit(client, namespace, resolved, &ApplyOptions::default(), dry_run).await
 }
 
-/// Warns if a checkout has no releases, but its repository has some under another name, as a renamed clone does. It does
-/// not select that project, because clones in two folders are also how Compose users run two separate instances.
-async fn warn_of_other_name(client: &Client, namespace: &str, here: &ProjectInput) {
-    let Ok(histories) = releases::histories(client, namespace).await else { return };
-    let own = here.label();
-    if histories.contains_key(&own) {
-        return;
-    }
-
-    for (project, history) in &histories {
-        let is_compose = history.live().is_some_and(|live| live.spec.objects.iter().any(|it| !it.service.is_empty()));
-        if is_compose && repository_evidence(here.directory(), Some(history)) == PathEvidence::SameRepository {
-            eprintln!(
-                "warning: this directory is the project {own}, which has no releases; if you mean {project}, add \
-                 `name: {project}` to the Compose file and repeat the command"
-            );
-        }
-    }
+/// Returns the Compose project of the working directory, with the name that an apply would use.
+async fn current_checkout(client: &Client, namespace: &str) -> CliResult<Option<ProjectInput>> {
+    let Some(mut here) = ProjectInput::in_directory(Path::new(".")) else { return Ok(None) };
+    here.continue_original(client, namespace).await?;
+    Ok(Some(here))
 }
 
 fn runs_pods(history: &ReleaseHistory) -> bool {

@@ -135,7 +135,7 @@ pub fn has_commit(directory: &Path, commit: &str) -> Option<bool> {
 }
 
 /// Returns the output of a Git command that succeeds.
-fn git(directory: &Path, words: &[&str]) -> Option<String> {
+pub fn git(directory: &Path, words: &[&str]) -> Option<String> {
     let mut command = Command::new("git");
     command.args(["--no-optional-locks", "-c", "core.fsmonitor=false", "-C"]).arg(directory).args(words);
     command.env("GIT_NO_LAZY_FETCH", "1").stdin(Stdio::null());

@@ -26,7 +26,7 @@ pub use convert::service_variables::{
     ResolvedSetting, ServiceVariables, SettingPlace, VariablesByService, env_file_key, service_variables,
 };
 pub use load::{
-    is_compose, listed_files, project_name,
+    is_compose, is_named_after_directory, listed_files, project_name,
     variables::{env_file_entries, read_env_file},
 };
 pub use windows_paths::with_slashes;

@@ -75,6 +75,13 @@ pub fn project_name(project: &ComposeProject, host: &dyn ComposeHost) -> Option<
     loader.name(project, &variables).ok().filter(|name| !name.is_empty())
 }
 
+/// Returns whether neither the command line, a variable nor a file specifies the project's name.
+pub fn is_named_after_directory(project: &ComposeProject, host: &dyn ComposeHost) -> bool {
+    let mut loader = Loader { host, top: &project.directory, warnings: Vec::new(), n_reads: 0 };
+    let variables = loader.variables(&YamlNode::default(), &project.directory, &project.env_files);
+    variables.is_ok_and(|variables| matches!(loader.specified_name(project, &variables), Ok(None)))
+}
+
 pub fn normalized_name(name: &str) -> String {
     let name: String =
         name.to_lowercase().chars().filter(|it| it.is_ascii_alphanumeric() || "-_".contains(*it)).collect();
@@ -139,19 +146,28 @@ impl Loader<'_> {
     }
 
     fn name(&mut self, project: &ComposeProject, variables: &BTreeMap<String, String>) -> Checked<String> {
-        let mut name = project.directory.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        let folder = project.directory.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        Ok(normalized_name(&self.specified_name(project, variables)?.unwrap_or(folder)))
+    }
+
+    fn specified_name(
+        &mut self,
+        project: &ComposeProject,
+        variables: &BTreeMap<String, String>,
+    ) -> Checked<Option<String>> {
+        let mut name = None;
         for (file_name, text) in &project.files {
             let mut documents = yaml::parse(text, &file_of(project, file_name, variables))?;
             for mut named in documents.iter_mut().filter_map(|it| it.take("name")) {
                 self.interpolate(&mut named)?;
-                name = named.text()?.to_owned();
-                if !name.is_ascii() {
+                name = Some(named.text()?.to_owned());
+                if !named.text()?.is_ascii() {
                     return Err(named.expected("the letters a to z, digits, - and _"));
                 }
             }
         }
         let variable = file_of(project, "", variables).variable(PROJECT_NAME, self.host).filter(|it| !it.is_empty());
-        Ok(normalized_name(&project.name.map(str::to_owned).or(variable).unwrap_or(name)))
+        Ok(project.name.map(str::to_owned).or(variable).or(name))
     }
 
     /// The variables of some files, or else of a directory's `.env`. Those that hold at `at` go first.

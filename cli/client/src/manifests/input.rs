@@ -151,7 +151,7 @@ impl ManifestInput {
             !manifests.iter().any(|it| old["kind"] == *it.kind.name && old["metadata"]["name"] == it.name)
         });
 
-        let mut notices = Vec::new();
+        let mut notices: Vec<String> = self.projects.iter().filter_map(ProjectInput::continuation_notice).collect();
         let continued = self.continued_project(client, &manifests).await?;
         if let Some(project) = &continued {
             self.set = Some(project.set.clone());

@@ -16,6 +16,7 @@ use copepod_compose::{
 use serde_json::Value;
 
 use super::{
+    clones,
     compose::{ComposeOptions, Machine},
     download,
     project_host::{HostPurpose, ProjectHost},
@@ -40,6 +41,8 @@ pub struct ProjectInput {
     /// What the command line says of it. For `is_recorded`, also the machine.
     recording: ProjectRecording,
     is_recorded: bool,
+    /// Whether its name is only that of its own folder.
+    has_default_name: bool,
     /// This is `None` for an apply.
     edited: Option<EditedVariables>,
     pub stored: StoredProject,
@@ -68,7 +71,17 @@ impl ProjectInput {
             env_file_flags: options.env_files.iter().map(|path| with_slashes(path)).collect(),
             ..ProjectRecording::default()
         };
-        let mut input = ProjectInput { recording, is_recorded: false, edited: None, stored: StoredProject::default() };
+        let mut input = ProjectInput {
+            recording,
+            is_recorded: false,
+            has_default_name: false,
+            edited: None,
+            stored: StoredProject::default(),
+        };
+        input.has_default_name = first.is_file()
+            && input
+                .on_machine(|machine| copepod_compose::is_named_after_directory(&input.recording.described(), machine));
+
         // If it has none, the conversion says why.
         let name = input.on_machine(|machine| copepod_compose::project_name(&input.recording.described(), machine));
         if let Some(name) = name {
@@ -78,7 +91,7 @@ impl ProjectInput {
     }
 
     pub fn of_recording(recording: ProjectRecording, stored: StoredProject) -> ProjectInput {
-        ProjectInput { recording, is_recorded: true, edited: None, stored }
+        ProjectInput { recording, is_recorded: true, has_default_name: false, edited: None, stored }
     }
 
     /// Returns the source of the live release with edited variables, and warnings. A `checkout` of the project may name
@@ -125,12 +138,47 @@ impl ProjectInput {
         (!self.is_recorded && !self.is_downloaded()).then(|| Path::new(&self.recording.directory))
     }
 
+    /// Takes the name of the project that this checkout is a clone of, if there is exactly one.
+    pub async fn continue_original(&mut self, client: &Client, namespace: &str) -> CliResult {
+        if !self.has_default_name || self.is_downloaded() {
+            return Ok(());
+        }
+
+        let mut originals = clones::originals(client, namespace, &self.recording).await?;
+        originals.retain(|original| self.shares_services(original));
+        if let [StoredProject { recording: Some(original), .. }] = originals.as_slice() {
+            self.recording.name.clone_from(&original.name);
+            self.recording.is_clone = true;
+            self.has_default_name = false;
+        }
+        Ok(())
+    }
+
+    /// Returns the line that reports the project which `continue_original` has found.
+    pub fn continuation_notice(&self) -> Option<String> {
+        if self.is_recorded || !self.recording.is_clone {
+            return None;
+        }
+
+        Some(format!(
+            "continuing the Compose project {}, which was applied from another checkout of this repository; `name:` \
+             in the Compose file selects another project",
+            self.label()
+        ))
+    }
+
     /// That of a recording comes with it.
     pub async fn read_stored(&mut self, client: &Client, namespace: &str) -> CliResult {
+        self.continue_original(client, namespace).await?;
         if !self.is_recorded && !self.recording.name.is_empty() {
             self.stored = StoredProject::read(client, namespace, &self.label()).await?;
         }
         Ok(())
+    }
+
+    fn shares_services(&self, other: &StoredProject) -> bool {
+        let released = released_services(other, false);
+        self.services(other).keys().any(|service| released.contains_key(service))
     }
 
     fn is_downloaded(&self) -> bool {

@@ -16,6 +16,9 @@ use serde::{Deserialize, Serialize};
 pub struct ProjectRecording {
     pub name: String,
     pub directory: String,
+    /// Whether `name` comes from the folder of another checkout, whose project this one continues.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_clone: bool,
     /// The Compose files: names for messages, and texts.
     pub files: Vec<(String, String)>,
     pub profiles: Vec<String>,
@@ -68,6 +71,7 @@ impl ProjectRecording {
         ProjectRecording {
             name: self.name.clone(),
             directory: self.directory.clone(),
+            is_clone: self.is_clone,
             files: self.files.clone(),
             profiles: self.profiles.clone(),
             env_file_flags: self.env_file_flags.clone(),

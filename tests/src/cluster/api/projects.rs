@@ -1,13 +1,16 @@
 //! Single files and standard input as releases, and objects that several projects have.
 
-use std::{fs, process::Stdio};
+use std::{
+    fs,
+    process::{Command, Stdio},
+};
 
 use serde_json::json;
 
 use crate::cluster::harness::{LabCluster, text};
 
 #[test]
-#[ignore = "needs root, cluster, kubectl"]
+#[ignore = "needs root, cluster, kubectl, git"]
 fn every_apply_is_a_release_of_one_project() {
     let cluster = LabCluster::up(1, 0);
     a_pipe_is_rolled_back_and_its_project_ends_with_its_objects(&cluster);
@@ -15,6 +18,7 @@ fn every_apply_is_a_release_of_one_project() {
     a_shared_object_stays_until_its_last_project_is_deleted(&cluster);
     the_replicas_of_the_file_count_when_the_autoscaler_is_pruned(&cluster);
     only_its_own_files_delete_a_named_project(&cluster);
+    a_clone_continues_a_compose_project_without_a_name(&cluster);
 }
 
 fn a_pipe_is_rolled_back_and_its_project_ends_with_its_objects(cluster: &LabCluster) {
@@ -99,6 +103,46 @@ fn only_its_own_files_delete_a_named_project(cluster: &LabCluster) {
     cluster.apply(&config("db", "piped"));
     assert!(!script_deletes(cluster, &other));
     assert_eq!(value(cluster, "db"), "piped");
+}
+
+fn a_clone_continues_a_compose_project_without_a_name(cluster: &LabCluster) {
+    let compose = "services: {till: {image: 'copepod.local/busybox:1', deploy: {replicas: 0}, \
+                   environment: {MODE: '${TILL_MODE:-one}'}}}\n";
+    write(cluster, "store/compose.yaml", compose);
+    for words in ["init", "add .", "commit -m first", "clone . ../copy"] {
+        let mut git = Command::new("git");
+        git.args(["-c", "user.name=test", "-c", "user.email=test@example.com"]).args(words.split(' '));
+        let output = git.current_dir(path(cluster, "store")).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+    }
+    cluster.ok(&["apply", "-f", &path(cluster, "store"), "--wait"]);
+
+    for (file, content) in [
+        ("copy/compose.yaml", format!("name: copy\n{compose}")),
+        ("copy/compose.yaml", compose.replace("till", "unrelated")),
+        ("copy/store/compose.yaml", compose.to_owned()),
+    ] {
+        let file = cluster.directory().join(file);
+        fs::create_dir_all(file.parent().unwrap()).unwrap();
+        fs::write(&file, content).unwrap();
+        let output = text(&cluster.try_run(&["plan", "-f", &path(cluster, "copy")]));
+        assert!(!output.contains("continuing"), "{output}");
+
+        fs::remove_file(file).unwrap();
+        write(cluster, "copy/compose.yaml", compose);
+    }
+
+    // The later commands find a live release that was applied from the clone.
+    write(cluster, "copy/compose.yaml", &compose.replace("one", "two"));
+    for words in ["plan -f .", "apply -f . --wait", "env set TILL_MODE=three", "rollback --to 2 --yes", "delete -f ."] {
+        let words: Vec<&str> = words.split(' ').collect();
+        let output = cluster.command(&words).current_dir(path(cluster, "copy")).stdin(Stdio::null()).output().unwrap();
+        assert!(output.status.success(), "{words:?}: {output:?}");
+        assert!(text(&output).contains("continuing the Compose project store"), "{words:?}: {output:?}");
+    }
+    cluster.until("the service is gone", || {
+        cluster.items(&["deployments"]).iter().all(|it| it["metadata"]["name"] != "till")
+    });
 }
 
 fn script_deletes(cluster: &LabCluster, path: &str) -> bool {
