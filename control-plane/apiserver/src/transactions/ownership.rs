@@ -92,7 +92,7 @@ impl ApplyOrigin<'_> {
             _ if is_same_set => return None,
             (Some(ObjectOwner::Compose(_)), _) => !holds_data(&live.key.resource),
             (Some(owner), Some(next)) if owner == next => {
-                if self.is_within(owner) {
+                if self.is_within(owner) || self.continues_from_clone(owner) {
                     return None;
                 }
                 return Some(ForeignWrite::Edited(format!("this changes {object}, which belongs to {owner}")));
@@ -112,6 +112,17 @@ impl ApplyOrigin<'_> {
         Some(ForeignWrite::Reported(format!("{object} moves from {previous} to {next}")))
     }
 
+    /// Returns whether this is a release of the owner's project, from the same directory of another checkout.
+    fn continues_from_clone(&self, owner: &ObjectOwner) -> bool {
+        let ObjectOwner::Set(set) = owner else { return false };
+        let directory = without_checkout(set_path(set));
+        self.project == Some(owner.project().as_str())
+            && self
+                .source
+                .split(',')
+                .all(|path| Path::new(path).is_relative() && without_checkout(Path::new(path)).starts_with(directory))
+    }
+
     /// Returns whether the files are where the owner's files were.
     fn is_within(&self, owner: &ObjectOwner) -> bool {
         match owner {
@@ -120,6 +131,15 @@ impl ApplyOrigin<'_> {
             ObjectOwner::Compose(_) => false,
         }
     }
+}
+
+/// Removes the folder of the checkout, with which a relative path begins.
+fn without_checkout(path: &Path) -> &Path {
+    let mut components = path.components();
+    if path.is_relative() {
+        components.next();
+    }
+    components.as_path()
 }
 
 fn set_path(set: &str) -> &Path {

@@ -50,6 +50,10 @@ fn one_file_changes_only_its_objects(cluster: &LabCluster) {
 
     cluster.ok(&["rollback", "shop", "--to", "2", "--yes"]);
     assert_eq!(["a", "b", "local"].map(|name| value(cluster, name)), ["two", "one", ""]);
+
+    let output = text(&cluster.try_run(&["apply", "-f", &write(cluster, "clone/a.yaml", &config("a", "three"))]));
+    assert!(output.contains("continuing the project shop") && !output.contains("belongs to"), "{output}");
+    assert_eq!(value(cluster, "a"), "three");
 }
 
 fn a_shared_object_stays_until_its_last_project_is_deleted(cluster: &LabCluster) {
