@@ -129,9 +129,7 @@ impl ReleaseDraft {
         };
         content.deletions.retain(|(target, _)| !own.contains(&target.key()) && !is_last_run(&target.key()));
 
-        if let Some(live) = history.live() {
-            carry_over(view, live, spec, content);
-        }
+        carry_over(view, history, spec, content);
 
         let is_kept_out =
             |image: &&str| images::is_newest_push(view, namespace, image) && spec.images().all(|it| it != *image);
@@ -186,7 +184,9 @@ impl ReleaseDraft {
 
 /// Adds what stays without being applied again, such as the objects of the project's other files, or a service of
 /// another profile. So every release describes the complete project.
-fn carry_over(view: &View, live: &Release, spec: &mut ReleaseSpec, content: &mut ReleaseContent) {
+fn carry_over(view: &View, history: &ReleaseHistory, spec: &mut ReleaseSpec, content: &mut ReleaseContent) {
+    let Some(live) = history.live() else { return };
+
     // Lost content must not keep the next release out.
     let Ok(released) = crate::content(view, live) else { return };
     let namespace = &live.metadata.namespace;
@@ -208,8 +208,10 @@ fn carry_over(view: &View, live: &Release, spec: &mut ReleaseSpec, content: &mut
         };
 
         if stays && !written.contains(&key) {
-            spec.objects.push(ReleasedObject { step: None, ..object.clone() });
-            content.manifests.push(manifest);
+            let mut carried = (ReleasedObject { step: None, ..object.clone() }, manifest);
+            crate::pins::follow_moved_pins(view, &key, history, &mut carried);
+            spec.objects.push(carried.0);
+            content.manifests.push(carried.1);
         }
     }
 

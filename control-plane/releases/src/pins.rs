@@ -76,6 +76,30 @@ pub(crate) fn pin_members(
     }
 }
 
+/// Updates a member that is carried over without being applied, if `rollout restart` has moved its pins.
+pub(crate) fn follow_moved_pins(view: &View, key: &Key, history: &ReleaseHistory, member: &mut Member) {
+    if !images::has_template(&key.resource) {
+        return;
+    }
+
+    let mut with_tags = member.1.clone();
+    let Some(spec) = images::template_mut(&mut with_tags).and_then(|template| template.get_mut("spec")) else { return };
+    for field in images::CONTAINER_LISTS {
+        for container in each(spec, field) {
+            let tag = pulled_images::without_pin(text_at(container, "image")).to_owned();
+            set_field(container, ["image"], tag.into());
+        }
+    }
+
+    for container in tagged_containers(view, key, &with_tags) {
+        if let Some(StoredPin { digest, is_late: false }) = &container.stored
+            && container.kept_digest(view, history).as_ref() == Some(digest)
+        {
+            container.pin(view, digest, member);
+        }
+    }
+}
+
 /// Pins the members of a rollback to the digests that `target` ran, where its manifests have only tags.
 pub(crate) fn restore(view: &View, target: &Release, members: &mut [Member]) {
     let all = tagged_members(view, &target.metadata.namespace, members);

@@ -2,6 +2,7 @@
 
 mod late_pins;
 mod model;
+mod moved_pins;
 mod restarts;
 mod rollbacks;
 mod stored_content;

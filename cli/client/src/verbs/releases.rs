@@ -1,5 +1,7 @@
 //! `copepod releases`: the applies of each project, and how they ended.
 
+use std::collections::BTreeSet;
+
 use clap::Args;
 use copepod_api::{
     Timestamp, pulled_images, pushed_images,
@@ -88,7 +90,9 @@ fn change(release: &Release) -> String {
     };
     let pinned = spec.images().filter(|image| pushed_images::unpinned(image).is_some());
     let pulled = spec.images().filter_map(pulled_images::unpinned);
-    let mut pins = releases::pins(pinned);
+
+    // Workloads that were applied separately may run different digests of one tag.
+    let mut pins: BTreeSet<(String, String)> = releases::pins(pinned).into_iter().collect();
     pins.extend(pulled.map(|(image, digest)| (image.to_owned(), digest.to_owned())));
     let images: String = pins.into_iter().map(short).collect();
     match spec.cause {
