@@ -133,5 +133,19 @@ fn has_released_data(object: &Object, manifest: &Value) -> bool {
     }
 
     let released = entries(&object.key.resource, manifest);
-    released.is_empty() || released == entries(&object.key.resource, &object.to_value())
+    let live = object.to_value();
+    let present = entries(&object.key.resource, &live);
+
+    let is_intact = released.iter().all(|(key, value)| present.get(key) == Some(value));
+    let has_addition = present.keys().any(|key| !released.contains_key(key) && is_set_manually(&live, key));
+    released.is_empty() || is_intact && !has_addition
+}
+
+/// Returns whether a command has written a key. An application that adds a key would add it again after each repair.
+fn is_set_manually(object: &Value, key: &str) -> bool {
+    let field = format!("f:{key}");
+    json::list_at(object, "metadata.managedFields").iter().any(|entry| {
+        let is_command = ["kubectl", "copepod"].iter().any(|it| json::text_at(entry, "manager").starts_with(it));
+        is_command && json::map_at(entry, "fieldsV1").any(|(_, keys)| keys.get(&field).is_some())
+    })
 }

@@ -13,7 +13,7 @@ use copepod_api::{
     projects::ObjectOwner,
     releases::{RELEASE_OF, RELEASES, Release, ReleaseCause, ReleaseHistory, ReleasePhase, ReleaseStatus},
     request::DeletionPropagation,
-    resource::{JOBS, REPLICA_SETS},
+    resource::{CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, REPLICA_SETS, STATEFUL_SETS},
     rollouts::WATCH_SECONDS,
 };
 use copepod_releases::{
@@ -48,9 +48,7 @@ fn all(view: &View) -> Vec<Key> {
 fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {
     let key = &event.object.key;
     let labels = &event.object.meta.labels;
-    let has_crashes = key.resource == REPLICA_SETS && event.object.meta.annotations.contains_key(CRASHES);
-    let has_left = event.kind == WatchEventKind::Deleted && ObjectOwner::of(&event.object).is_some();
-    if ![RELEASES, JOBS].contains(&key.resource) && !drift::is_tracked(key) && !has_crashes && !has_left {
+    if !is_relevant(event) {
         return Vec::new();
     }
 
@@ -62,6 +60,17 @@ fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {
         Some(own) => vec![own.clone()],
         None => projects.into_iter().collect(),
     }
+}
+
+fn is_relevant(event: &WatchEvent) -> bool {
+    let key = &event.object.key;
+    let has_crashes = key.resource == REPLICA_SETS && event.object.meta.annotations.contains_key(CRASHES);
+    if has_crashes || [RELEASES, DEPLOYMENTS, STATEFUL_SETS, DAEMON_SETS, JOBS, CRON_JOBS].contains(&key.resource) {
+        return true;
+    }
+
+    let is_edit = event.kind == WatchEventKind::Deleted || drift::is_tracked(key);
+    is_edit && event.previous.iter().chain([&event.object]).any(|object| ObjectOwner::of(object).is_some())
 }
 
 fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {

@@ -315,13 +315,14 @@ fn site_with_secret_and_service() -> Cluster {
 
 #[test]
 fn a_rollback_after_an_edit_of_configuration_or_a_service_repairs_the_live_release() {
-    for edit in [
+    for mut edit in [
         Request::merge::<ConfigMap>(&ada(), "default", "settings", json!({"data": {"v": "edited"}})),
         Request::merge::<Secret>(&ada(), "default", "db", json!({"stringData": {"added": "1"}})),
         Request::merge::<Service>(&ada(), "default", "web", json!({"spec": {"selector": {"app": "other"}}})),
         Request::delete::<Service>(&ada(), "default", "web", Default::default()),
     ] {
         let mut cluster = site_with_secret_and_service();
+        edit.options.field_manager = "kubectl-patch".to_owned();
         cluster.submit(&[edit]);
         cluster.wait(2);
 
@@ -336,9 +337,9 @@ fn a_rollback_after_an_edit_of_configuration_or_a_service_repairs_the_live_relea
 }
 
 #[test]
-fn a_label_is_no_edit_and_an_edited_secret_does_not_prevent_an_automatic_rollback() {
+fn a_generated_key_is_no_edit_and_an_edited_secret_does_not_prevent_an_automatic_rollback() {
     let mut cluster = site_with_secret_and_service();
-    cluster.patch::<Secret>("db", json!({"metadata": {"labels": {"seen": "yes"}}}));
+    cluster.patch::<Secret>("db", json!({"stringData": {"generated": "1"}}));
     cluster.wait(2);
     assert!(cluster.history().live().unwrap().status.changed.is_empty());
 
