@@ -1,7 +1,6 @@
 //! Compares the pods of a Compose project with a reference model, after each step of random sequences.
 //!
-//! A step runs complete rollouts in unoptimised code. So each group of sequences has its first steps in common, and
-//! continues from copies of one cluster. With `COPEPOD_LONG`, each sequence has many more steps of its own.
+//! A step runs complete rollouts in unoptimised code, so sequences are short unless `COPEPOD_LONG` is set.
 //! `COPEPOD_MODEL_SEED` replays one sequence.
 
 mod generator;
@@ -12,34 +11,24 @@ mod steps;
 
 use std::{
     env,
-    ops::Range,
     panic::{AssertUnwindSafe, catch_unwind},
 };
 
-use generator::StepGenerator;
 use product::{PlantedBug, Product};
 use rules::Model;
 use steps::Step;
 
 const SEQUENCES: u64 = 500;
-const SEQUENCES_PER_GROUP: u64 = 20;
-const COMMON_STEPS: usize = 9;
-const STEPS: usize = 12;
-const LONG_STEPS: usize = 30;
 
-fn sequence(seed: u64) -> Vec<Step> {
-    let mut generator = StepGenerator::new();
-    generator.extend_to(COMMON_STEPS, seed / SEQUENCES_PER_GROUP);
-    generator.extend_to(if env::var_os("COPEPOD_LONG").is_some() { LONG_STEPS } else { STEPS }, seed);
-    generator.steps
-}
+/// The number of random steps after the first apply.
+const STEPS: usize = 6;
+const LONG_STEPS: usize = 30;
 
 /// The model and the product after the same steps.
 #[derive(Clone)]
 struct Pair {
     model: Model,
     product: Product,
-    steps: Vec<Step>,
 }
 
 struct Mismatch {
@@ -50,19 +39,24 @@ struct Mismatch {
 }
 
 impl Pair {
-    fn new(bug: Option<PlantedBug>) -> Pair {
-        Pair { model: Model::new(), product: Product::new(bug), steps: Vec::new() }
+    fn after_first_apply(bug: Option<PlantedBug>) -> Pair {
+        let mut pair = Pair { model: Model::new(), product: Product::new(bug) };
+        pair.compare(&generator::FIRST_APPLY).unwrap();
+        pair
     }
 
-    fn run(&mut self, seed: u64, steps: &[Step]) -> Result<(), Mismatch> {
-        for step in steps {
-            self.steps.push(*step);
-            let compared = catch_unwind(AssertUnwindSafe(|| self.compare(step)));
+    /// Runs a sequence on a copy of this pair.
+    fn first_mismatch(&self, seed: u64) -> Option<Mismatch> {
+        let steps = generator::sequence(seed, if env::var_os("COPEPOD_LONG").is_some() { LONG_STEPS } else { STEPS });
+
+        let mut pair = self.clone();
+        for (index, step) in steps.iter().enumerate().skip(1) {
+            let compared = catch_unwind(AssertUnwindSafe(|| pair.compare(step)));
             if let Err(difference) = compared.unwrap_or_else(|_| Err("the step panicked".to_owned())) {
-                return Err(Mismatch { seed, steps: self.steps.clone(), difference });
+                return Some(Mismatch { seed, steps: steps[..=index].to_vec(), difference });
             }
         }
-        Ok(())
+        None
     }
 
     fn compare(&mut self, step: &Step) -> Result<(), String> {
@@ -81,29 +75,13 @@ impl Pair {
     }
 }
 
-/// Runs sequences, and yields the first mismatch of each.
-fn mismatches(seeds: Range<u64>) -> impl Iterator<Item = Mismatch> {
-    let mut common: Option<Pair> = None;
-    seeds.filter_map(move |seed| {
-        let steps = sequence(seed);
-        let (shared, own) = steps.split_at(COMMON_STEPS);
-        if common.as_ref().is_none_or(|pair| pair.steps != shared) {
-            let mut pair = Pair::new(None);
-            if let Err(mismatch) = pair.run(seed, shared) {
-                return Some(mismatch);
-            }
-            common = Some(pair);
-        }
-        common.clone().unwrap().run(seed, own).err()
-    })
-}
-
 /// Returns the step at which a bug first shows, in a sequence that passes without the bug.
 fn step_that_finds(bug: PlantedBug) -> Step {
-    let mut seeds = (0..SEQUENCES_PER_GROUP).flat_map(|first| (first..SEQUENCES).step_by(SEQUENCES_PER_GROUP as usize));
-    let found = seeds.find_map(|seed| Pair::new(Some(bug)).run(seed, &sequence(seed)).err()).expect("the bug is found");
+    let planted = Pair::after_first_apply(Some(bug));
+    let found = (0..SEQUENCES).find_map(|seed| planted.first_mismatch(seed)).expect("the bug is found");
 
-    assert!(Pair::new(None).run(found.seed, &found.steps).is_ok(), "seed {} also fails without the bug", found.seed);
+    let without_bug = Pair::after_first_apply(None).first_mismatch(found.seed);
+    assert!(without_bug.is_none(), "seed {} also fails without the bug", found.seed);
     println!("seed {} finds {bug:?}:\n{}", found.seed, found.difference);
     *found.steps.last().unwrap()
 }
@@ -111,21 +89,20 @@ fn step_that_finds(bug: PlantedBug) -> Step {
 #[test]
 fn the_product_runs_what_the_model_says() {
     let replayed = env::var("COPEPOD_MODEL_SEED").ok().map(|seed| seed.parse::<u64>().expect("the seed is a number"));
+    let start = Pair::after_first_apply(None);
 
     let mut failed = Vec::new();
-    for Mismatch { seed, steps, difference } in mismatches(replayed.map_or(0..SEQUENCES, |seed| seed..seed + 1)) {
-        if failed.contains(&steps) {
-            continue;
-        }
+    for seed in replayed.map_or(0..SEQUENCES, |seed| seed..seed + 1) {
+        let Some(Mismatch { steps, difference, .. }) = start.first_mismatch(seed) else { continue };
 
         println!("COPEPOD_MODEL_SEED={seed} replays this sequence:");
         for (index, step) in steps.iter().enumerate() {
             println!("{index:4} {step:?}");
         }
         println!("{difference}\n");
-        failed.push(steps);
+        failed.push(seed);
     }
-    assert!(failed.is_empty(), "the product differs from the model in {} sequences", failed.len());
+    assert!(failed.is_empty(), "the product differs from the model for the seeds {failed:?}");
 }
 
 #[test]

@@ -8,8 +8,27 @@ use super::{
 /// A rollback goes back at most this many steps, so that its release is still kept.
 const ROLLBACK_STEPS_MAX: usize = 8;
 
-pub struct StepGenerator {
-    pub steps: Vec<Step>,
+pub(super) const FIRST_APPLY: Step =
+    Step::Apply { by: Deployer::Ada, checkout: Checkout { tag: None, log: "info" }, pull: false, fault: None };
+
+/// Returns `FIRST_APPLY`, followed by random steps.
+pub(super) fn sequence(seed: u64, n_steps: usize) -> Vec<Step> {
+    let mut model = Model::new();
+    model.take(&FIRST_APPLY);
+
+    let random = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    let mut generator =
+        StepGenerator { steps: vec![FIRST_APPLY], random, model, is_target: vec![true], default_target: None };
+    while generator.steps.len() <= n_steps {
+        if let Some(step) = generator.draw() {
+            generator.push(step);
+        }
+    }
+    generator.steps
+}
+
+struct StepGenerator {
+    steps: Vec<Step>,
     random: u64,
     model: Model,
     /// For each step: whether the release that was live after it can be a target. The rules do not say which manual
@@ -20,23 +39,6 @@ pub struct StepGenerator {
 }
 
 impl StepGenerator {
-    pub fn new() -> StepGenerator {
-        let first =
-            Step::Apply { by: Deployer::Ada, checkout: Checkout { tag: None, log: "info" }, pull: false, fault: None };
-        let mut model = Model::new();
-        model.take(&first);
-        StepGenerator { steps: vec![first], random: 0, model, is_target: vec![true], default_target: None }
-    }
-
-    pub fn extend_to(&mut self, length: usize, seed: u64) {
-        self.random = self.random.wrapping_add(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
-        while self.steps.len() < length {
-            if let Some(step) = self.draw() {
-                self.push(step);
-            }
-        }
-    }
-
     fn below(&mut self, limit: usize) -> usize {
         self.random = self.random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (self.random >> 33) as usize % limit

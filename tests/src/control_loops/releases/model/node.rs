@@ -21,10 +21,10 @@ use super::{
 use crate::control_loops::Cluster;
 
 /// The variable that makes a container crash. Its value is a `Fault`.
-pub const FAULT: &str = "FAULT";
+pub(super) const FAULT: &str = "FAULT";
 
 #[derive(Clone, Default)]
-pub struct SimulatedNode {
+pub(super) struct SimulatedNode {
     pub tags: Tags,
     pub ignores_pins: bool,
     /// By the uid of the pod.
@@ -75,12 +75,12 @@ impl SimulatedNode {
     }
 }
 
-pub fn has_fault(process: &Process, fault: Fault) -> bool {
+pub(super) fn has_fault(process: &Process, fault: Fault) -> bool {
     process.variables.get(FAULT) == Some(&format!("{fault:?}"))
 }
 
 /// Reports that the container in a pod of `web` has exited, and runs again.
-pub fn restart(pod: &str, n_restarts: i32, code: i32, is_ready: bool) -> Request {
+pub(super) fn restart(pod: &str, n_restarts: i32, code: i32, is_ready: bool) -> Request {
     let container = json!({
         "name": "web", "image": "", "imageID": "", "ready": is_ready, "restartCount": n_restarts,
         "state": {"running": {}}, "lastState": {"terminated": {"exitCode": code}},

@@ -39,7 +39,7 @@ use crate::control_loops::{
 };
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub enum PlantedBug {
+pub(super) enum PlantedBug {
     NodePullsTag,
     EnvSetResolvesTags,
     EnvSetResetsScale,
@@ -48,7 +48,7 @@ pub enum PlantedBug {
 }
 
 #[derive(Clone)]
-pub struct Product {
+pub(super) struct Product {
     cluster: Cluster,
     node: SimulatedNode,
     bug: Option<PlantedBug>,

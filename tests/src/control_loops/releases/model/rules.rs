@@ -9,7 +9,7 @@ use super::steps::{Checkout, Edit, PRODUCTION, Step, Variables, WEB, WORKER};
 
 /// The builds that tags refer to. A tag that has never moved has build 0.
 #[derive(Clone, Default)]
-pub struct Tags(pub BTreeMap<String, usize>);
+pub(super) struct Tags(pub BTreeMap<String, usize>);
 
 impl Tags {
     pub fn resolve(&self, tag: &str) -> String {
@@ -19,7 +19,7 @@ impl Tags {
 
 /// What one pod runs.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Process {
+pub(super) struct Process {
     pub image: String,
     pub variables: Variables,
 }
@@ -44,7 +44,7 @@ impl Released {
 }
 
 #[derive(Clone, Default)]
-pub struct Model {
+pub(super) struct Model {
     tags: Tags,
     live: Released,
     running: [Process; 2],

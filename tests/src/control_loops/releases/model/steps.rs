@@ -2,17 +2,17 @@
 
 use std::collections::BTreeMap;
 
-pub const SERVICES: [&str; 2] = ["web", "worker"];
-pub const WEB: usize = 0;
-pub const WORKER: usize = 1;
+pub(super) const SERVICES: [&str; 2] = ["web", "worker"];
+pub(super) const WEB: usize = 0;
+pub(super) const WORKER: usize = 1;
 
 /// Production's `.env`, which is stored in the cluster before the first apply.
-pub const PRODUCTION: [(&str, &str); 3] = [("GREETING", "hello"), ("QUEUE", "orders"), ("WORKERS", "1")];
+pub(super) const PRODUCTION: [(&str, &str); 3] = [("GREETING", "hello"), ("QUEUE", "orders"), ("WORKERS", "1")];
 
-pub type Variables = BTreeMap<String, String>;
+pub(super) type Variables = BTreeMap<String, String>;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub enum Step {
+pub(super) enum Step {
     Apply {
         by: Deployer,
         checkout: Checkout,
@@ -46,14 +46,14 @@ pub enum Step {
 
 /// Each has its own folder. Ada has production's original `.env`, Bob one for development, and CI none.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub enum Deployer {
+pub(super) enum Deployer {
     Ada,
     Bob,
     Ci,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Checkout {
+pub(super) struct Checkout {
     /// The variable `TAG` of the shell.
     pub tag: Option<&'static str>,
     /// A value that is written in the Compose file.
@@ -62,13 +62,13 @@ pub struct Checkout {
 
 /// When the new pods of `web` crash.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub enum Fault {
+pub(super) enum Fault {
     AtStart,
     OnceLive,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub enum Edit {
+pub(super) enum Edit {
     Image,
     Variable(&'static str),
     /// A key in the Secret of the service's environment.
