@@ -15,7 +15,8 @@ use copepod_archive::{PackId, malformed};
 
 use super::{
     BACKUPS, BackupCatalog, BackupManifest, BackupRepository, BackupRetention, IMAGE_PACKS, PACKS, id_after,
-    parse_pack, time_of, uploads::UploadRecord,
+    parse_pack, time_of,
+    uploads::{PackOwner, UploadRecord},
 };
 use crate::{size_for_people, store::is_protected};
 
@@ -131,19 +132,31 @@ impl BackupRepository {
         if self.read_sealed(&name)? == json { Ok(Some(trimmed.id)) } else { Ok(None) }
     }
 
-    /// Deletes manifests and expired upload records, and then packs. If the store protects a manifest, the later ones stay.
+    /// Deletes manifests and obsolete upload records, and then packs. If the store protects a manifest, the later ones stay.
     fn remove(&self, ids: &[String], now: Timestamp, summary: &mut PruneSummary) -> io::Result<()> {
+        self.try_to_delete(self.obsolete_uploads(now)?.iter().map(UploadRecord::name));
         let deleted = ids
             .iter()
             .try_for_each(|id| self.store.delete(&format!("{BACKUPS}/{id}")).map(|()| summary.n_backups += 1));
 
-        let mut uploads = self.upload_records()?;
-        uploads.retain(|record| time_of(&record.attempt).is_none_or(|at| now.duration_since(at) > UPLOAD_LIFETIME));
-        self.try_to_delete(uploads.iter().map(UploadRecord::name));
-
         let swept = self.sweep(&ids[..summary.n_backups], now, summary);
         summary.is_versioned = self.store.is_versioned();
         deleted.and(swept)
+    }
+
+    /// Lists the upload records that have expired, and those that a finished backup was not allowed to delete.
+    fn obsolete_uploads(&self, now: Timestamp) -> io::Result<Vec<UploadRecord>> {
+        let mut last_saved = BTreeMap::new();
+        for manifest in self.read_manifests(usize::MAX)?.manifests.iter().rev() {
+            last_saved.extend(PackOwner::saved_by(manifest).into_iter().map(|owner| (owner, manifest.id.clone())));
+        }
+
+        let mut records = self.upload_records()?;
+        records.retain(|record| {
+            last_saved.get(&record.owner).is_some_and(|id| record.attempt <= *id)
+                || time_of(&record.attempt).is_none_or(|at| now.duration_since(at) > UPLOAD_LIFETIME)
+        });
+        Ok(records)
     }
 
     /// Deletes the packs that nothing refers to, unless a backup is running. `deleted` are the backups just deleted, whose

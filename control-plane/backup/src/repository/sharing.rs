@@ -65,17 +65,13 @@ impl<'a> EarlierData<'a> {
         while !(wanted.is_empty() && namespaces.is_empty())
             && let Some(manifest) = recent.next()
         {
-            let mut saved = BTreeSet::new();
-            if manifest.has_all_images() {
-                saved.insert(PackOwner::images());
-            }
+            let saved = PackOwner::saved_by(&manifest);
             if manifest.images().any(|image| namespaces.contains(image.namespace.as_str())) {
                 namespaces.clear();
                 image_parent = Some(manifest.clone());
             }
             for stored in manifest.volumes {
                 if stored.claim.failure.is_none() && wanted.remove(stored.claim.uid.as_str()) {
-                    saved.insert(PackOwner::volume(&stored.claim.uid));
                     parents.insert(stored.claim.uid.clone(), stored);
                 }
             }

@@ -35,6 +35,16 @@ impl PackOwner {
     pub fn images() -> PackOwner {
         PackOwner("images".to_owned())
     }
+
+    /// Lists the owners whose data a backup has, and whose earlier uploads are therefore obsolete.
+    pub fn saved_by(manifest: &BackupManifest) -> BTreeSet<PackOwner> {
+        let volumes = manifest.volumes().filter(|volume| volume.failure.is_none());
+        let mut saved: BTreeSet<PackOwner> = volumes.map(|volume| PackOwner::volume(&volume.uid)).collect();
+        if manifest.has_all_images() {
+            saved.insert(PackOwner::images());
+        }
+        saved
+    }
 }
 
 /// The name of an upload record.
@@ -108,12 +118,7 @@ impl BackupRepository {
 
     /// Deletes what a committed backup has made unnecessary. The uploads of what it could not save stay for the next one.
     pub(super) fn clean_up_after(&self, manifest: &BackupManifest, earlier: &[UploadRecord]) {
-        let volumes = manifest.volumes().filter(|volume| volume.failure.is_none());
-        let mut saved: BTreeSet<PackOwner> = volumes.map(|volume| PackOwner::volume(&volume.uid)).collect();
-        if manifest.has_all_images() {
-            saved.insert(PackOwner::images());
-        }
-
+        let saved = PackOwner::saved_by(manifest);
         let needed: BTreeSet<&PackId> = manifest.packs().chain(manifest.image_packs()).collect();
         let mut packs = std::mem::take(&mut *lock(&self.new_packs));
         packs.retain(|pack| pack.record.as_ref().is_none_or(|record| saved.contains(&record.owner)));
