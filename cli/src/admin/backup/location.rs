@@ -46,7 +46,7 @@ fn report_retries(repository: &BackupRepository) {
         let mut reported = lock(&reported);
         if reported.is_none_or(|at| at.elapsed() >= REMINDER_INTERVAL) {
             *reported = Some(Instant::now());
-            eprintln!("warning: {error}; retrying");
+            eprintln!("warning: a request to S3 failed, and is being retried: {error}");
         }
         true
     });
