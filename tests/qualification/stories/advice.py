@@ -111,7 +111,7 @@ class Operator:
             return None
         alerts = [it for it in json.loads(outcome.output)["alerts"] if "ended" not in it]
         alerts = [it for it in alerts if it["name"] != HOST_DISK_ALERT]
-        alerts = [it for it in alerts if LOCAL_REPOSITORY not in it["message"]]
+        alerts = [it for it in alerts if it["name"] != "VolumeNotBackedUp" or LOCAL_REPOSITORY not in it["message"]]
         # This one reports an outage that is over, and the API's writer knows whether there was one.
         times = [it.ended for it in self.scene.record.objects]
         had_gap = any(later - earlier > GAP_SECONDS for earlier, later in itertools.pairwise(times))
@@ -124,8 +124,7 @@ class Operator:
         unready = [it["metadata"]["name"] for it in self.scene.get("nodes").get("items", []) if not is_ready(it)]
         asked = ASKED + [("default", f"node/{name}") for name in unready]
         diagnoses = [self.scene.look("why", name, "-n", namespace).text for namespace, name in asked]
-        # A heading and one finding.
-        diagnoses = [it for it in diagnoses if not (LOCAL_REPOSITORY in it and len(it.strip().splitlines()) == 2)]
+        diagnoses = [it for it in diagnoses if not is_only_about_the_repository(it)]
         return Statement(alerts, diagnoses, has_answered=True)
 
     def follow(self, statement: Statement, has_all_data: bool) -> bool:
@@ -226,3 +225,9 @@ class Operator:
             return False
         self.mended[machine.name] = time.time()
         return True
+
+
+def is_only_about_the_repository(diagnosis: str) -> bool:
+    present = diagnosis.split(", earlier, at ", maxsplit=1)[0].splitlines()
+    findings = [line for line in present if line.startswith("  ") and not line.startswith(("  hint:", "  note:"))]
+    return bool(findings) and all(LOCAL_REPOSITORY in line for line in findings)
