@@ -101,7 +101,9 @@ pub struct Restore {
     backup: BackupChoice,
 }
 
-pub async fn run(restore: Restore, global: &Global) -> CliResult {
+pub async fn run(mut restore: Restore, global: &Global) -> CliResult {
+    restore.backup.is_confirmed = restore.yes || restore.check;
+
     if !restore.lost_node.is_empty() && global.namespace.is_some() {
         return Err(CliError::new("--lost-node restores the volumes of all namespaces").hint("omit --namespace"));
     }

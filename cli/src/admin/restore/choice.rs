@@ -36,6 +36,9 @@ pub struct BackupChoice {
     /// The password of a file, which may be opened twice. The password may come from a pipe, so it is read only once.
     #[arg(skip)]
     file_password: OnceLock<Option<String>>,
+    /// Whether a restored cluster's backups are read without asking.
+    #[arg(skip)]
+    pub(super) is_confirmed: bool,
 }
 
 /// What a command reads of a repository.
@@ -159,7 +162,7 @@ impl BackupChoice {
         }
         let is_forked = catalog.manifests.iter().any(|other| other.lineage.restores != backup.lineage.restores);
         if let Some(restore) = backup.lineage.restores.last().filter(|_| is_forked && !is_one && cluster.is_none()) {
-            eprintln!("note: the newest backup is of a restored cluster ({restore}); for its original's, use --id");
+            writers::confirm_successor(&catalog, restore, self.is_confirmed)?;
         }
 
         let is_eligible = |copy: &&ClaimCopy<'_>| {

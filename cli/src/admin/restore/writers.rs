@@ -9,6 +9,8 @@ use std::collections::BTreeSet;
 use copepod_backup::{BackupCatalog, BackupManifest, ClusterLineage};
 use copepod_client::error::{CliError, CliResult};
 
+use super::overwrites;
+
 /// Fails unless all backups belong to the history of the cluster that wrote the newest.
 pub(super) fn check_single_history(catalog: &BackupCatalog) -> CliResult {
     let Some(newest) = catalog.manifests.first() else { return Ok(()) };
@@ -16,17 +18,32 @@ pub(super) fn check_single_history(catalog: &BackupCatalog) -> CliResult {
         return Ok(());
     }
 
+    let backups = newest_backups(catalog).join("\n  ");
+    let message =
+        format!("more than one cluster has written to this repository; their newest backups are:\n  {backups}");
+    Err(CliError::new(message).hint("choose one with --id; to end this, delete the other cluster's backups"))
+}
+
+/// Asks on a terminal whether the copy from `restore` has replaced its original. A test copy looks like a recovery if the
+/// original has taken no backup since.
+pub(super) fn confirm_successor(catalog: &BackupCatalog, restore: &str, yes: bool) -> CliResult {
+    let heading = format!("note: the newest backup is of a restored cluster ({restore}); for its original's, use --id");
+    overwrites::confirm(&heading, &newest_backups(catalog), yes)
+}
+
+/// Describes the newest backup of each cluster, for each selection of volumes.
+fn newest_backups(catalog: &BackupCatalog) -> Vec<String> {
     let mut seen = BTreeSet::new();
-    let mut message = "more than one cluster has written to this repository; their newest backups are:".to_owned();
+    let mut lines = Vec::new();
     for backup in catalog.manifests.iter().filter(|it| seen.insert((&it.lineage.restores, &it.selector))) {
         let volumes = if backup.selector.is_empty() { "none" } else { &backup.selector };
         let writer = match backup.lineage.restores.last() {
             Some(restore) => format!("the copy from the restore {restore}"),
             None => "the original cluster".to_owned(),
         };
-        message.push_str(&format!("\n  --id {}  of {writer} (volumes: {volumes})", backup.id));
+        lines.push(format!("--id {}  of {writer} (volumes: {volumes})", backup.id));
     }
-    Err(CliError::new(message).hint("choose one with --id; to end this, delete the other cluster's backups"))
+    lines
 }
 
 /// Whether a restore into `cluster` needs `--id` for this backup, because another cluster wrote it. A restored cluster
