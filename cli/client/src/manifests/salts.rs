@@ -3,7 +3,7 @@
 //! An apply with another salt would restart the pods and repeat the migrations, so every user who may apply a project
 //! has to arrive at the same salts.
 
-use copepod_api::json::at;
+use copepod_api::json::set_field;
 use k8s_openapi::api::core::v1::Secret;
 use kube_core::params::{Patch, PatchParams};
 use serde_json::{Value, json};
@@ -12,7 +12,7 @@ use super::project_input::ProjectInput;
 use crate::{client::Client, error::CliResult, releases};
 
 /// Returns the salt for Secrets that have none. `hidden` are the plurals that the user may not list. If they include
-/// Secrets, this adds the names and annotations of the projects' Secrets to `live`.
+/// Secrets, this adds those of the projects to `live`, where they also show which variables change or would be lost.
 pub async fn prepare(
     client: &Client,
     projects: &[ProjectInput],
@@ -23,7 +23,7 @@ pub async fn prepare(
     if hidden.contains(&"secrets") {
         for project in projects {
             for name in project.secret_names(live) {
-                unlisted.extend(read_annotations(client, &project.stored.namespace, &name).await?);
+                unlisted.extend(read_unlisted(client, &project.stored.namespace, &name).await?);
             }
         }
         live.extend_from_slice(&unlisted);
@@ -49,19 +49,20 @@ pub async fn prepare(
     Ok(Some(reused.map_or_else(copepod_identity::random_uuid, str::to_owned)))
 }
 
-/// Returns a Secret with only its name and annotations. Without labels, it is never deleted as obsolete.
-async fn read_annotations(client: &Client, namespace: &str, name: &str) -> CliResult<Option<Value>> {
+/// Returns a Secret without its labels, so that it is never deleted as obsolete.
+async fn read_unlisted(client: &Client, namespace: &str, name: &str) -> CliResult<Option<Value>> {
     let secrets = client.api::<Secret>(namespace);
     let mut response = secrets.get(name).await?;
 
-    // Applying requires only `patch`, whose response has the annotations too.
+    // Applying requires only `patch`, whose response is the object too.
     if response.as_ref().is_err_and(|status| status.code() == 403) {
         response = secrets.patch(name, &PatchParams::default().dry_run(), &Patch::Merge(json!({}))).await?;
     }
 
-    let secret = match response {
+    let mut secret = match response {
         Err(status) if matches!(status.code(), 403 | 404) => return Ok(None),
         secret => secret?,
     };
-    Ok(Some(json!({"kind": "Secret", "metadata": {"name": name, "annotations": at(&secret, "metadata.annotations")}})))
+    set_field(&mut secret, ["metadata", "labels"], json!({}));
+    Ok(Some(secret))
 }

@@ -13,6 +13,7 @@ services:
     image: IMAGE
     entrypoint: []
     command: sleep 3600
+    environment: [WORD]
     stop_grace_period: 0s
     post_start: [{command: [busybox, touch, "/dev/shm/${WORD}"]}]
     healthcheck: {test: [CMD, busybox, ls, "/dev/shm/${WORD}"], interval: 1s, retries: 1}
@@ -28,8 +29,13 @@ fn a_health_check_without_a_shell_keeps_its_secret_value() {
     cluster.ok(&["apply", "-f", &file, "--wait"]);
 
     let released = cluster.get(&["deployment/web"]);
-    cluster.ok(&["--kubeconfig", &write_only_kubeconfig(&cluster), "apply", "-f", &file]);
+    let apply_as_ci = ["--kubeconfig", &write_only_kubeconfig(&cluster), "apply", "-f", &file];
+    cluster.ok(&apply_as_ci);
     assert_eq!(cluster.get(&["deployment/web"])["spec"], released["spec"]);
+
+    fs::write(cluster.directory().join(".env"), "").unwrap();
+    let refusal = cluster.fails(&apply_as_ci);
+    assert!(refusal.contains("the running release has WORD"), "{refusal}");
 
     // The check must continue to use the value that the container was started with.
     cluster.kubectl(r#"patch secret shop-web.values -p {"stringData":{"WORD":"rotated"}}"#);
