@@ -77,6 +77,22 @@ impl BackupRepository {
     }
 }
 
+impl BackupCatalog {
+    /// Says which backup to use instead of this one, if its state is known to be damaged.
+    pub fn state_damage(&self, backup: &BackupManifest) -> Option<String> {
+        if !backup.has_damage_in(backup.state.packs()) {
+            return None;
+        }
+
+        let mut own = self.manifests.iter().filter(|other| other.lineage == backup.lineage);
+        let advice = match own.find(|other| !other.has_damage_in(other.state.packs())) {
+            Some(intact) => format!("for the newest state without known damage, pass --id {}", intact.id),
+            None => "see `copepod backup list`".to_owned(),
+        };
+        Some(format!("the state in backup {} is damaged; {advice}", backup.id))
+    }
+}
+
 impl BackupManifest {
     /// Whether it needs a pack that is known to be missing or corrupt.
     pub fn is_damaged(&self) -> bool {

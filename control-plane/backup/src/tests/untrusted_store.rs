@@ -121,3 +121,21 @@ fn an_upload_that_a_locked_bucket_refuses_has_succeeded_if_the_object_has_its_by
     store.put("a", b"x".to_vec()).unwrap();
     store.put("a", b"y".to_vec()).unwrap_err();
 }
+
+#[test]
+fn a_lost_state_is_reported_with_the_newest_intact_one() {
+    let cluster = Cluster::new();
+    let repository = cluster.repository();
+    let ids = [(); 2].map(|()| cluster.save(&repository).0);
+    let packs = || fs::read_dir(cluster.path("repository/packs")).unwrap().map(|entry| entry.unwrap().path());
+    let earlier: Vec<_> = packs().collect();
+
+    cluster.save(&repository);
+    for pack in packs().filter(|pack| !earlier.contains(pack)) {
+        fs::remove_file(pack).unwrap();
+    }
+
+    let catalog = repository.catalog().unwrap();
+    assert!(catalog.state_damage(&catalog.manifests[0]).unwrap().ends_with(&format!("--id {}", ids[1])));
+    assert_eq!(catalog.state_damage(&catalog.manifests[1]), None);
+}
