@@ -213,6 +213,9 @@ impl BackupChoice {
             CliError::new(format!("{place}: backup {id} {why}")).hint("pick one with --id; see `copepod backup list`")
         })?;
         catalog.damaged.iter().for_each(|id| eprintln!("warning: backup {id} is damaged"));
+        if let Some(damage) = catalog.state_damage(backup) {
+            eprintln!("warning: {damage}");
+        }
         Ok(backup)
     }
 

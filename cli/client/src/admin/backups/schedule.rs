@@ -74,6 +74,9 @@ pub async fn run(wanted: ScheduleArgs, global: &Global) -> CliResult {
     }
     store(&client, &proposal, checked.sealed, stored.as_ref()).await?;
 
+    if stored.as_ref().is_some_and(|stored| stored.volumes != proposal.spec.volumes) {
+        eprintln!("note: backups with the previous --volumes no longer expire; see `copepod backup delete`");
+    }
     if level < BackupScheduleOptions::LEVEL {
         eprintln!(
             "warning: at cluster level {level}, a schedule has no images, retention tiers or hook timeout; run this \
