@@ -183,6 +183,9 @@ fn classify(object: &Object, (kind, type_, reason): (&str, &str, &str)) -> (Caus
         ("Deployment", "Progressing", DEADLINE_EXCEEDED) => {
             (Cause::RolloutStuck, "apply a fix, or go back with `copepod rollout undo deployment/NAME`")
         }
+        ("Job", "Failed", "ClusterRestored") => {
+            (Cause::JobFailed, "check whether its work was done, then run `copepod delete job NAME`")
+        }
         ("Job", "Failed", "DeadlineExceeded") => {
             (Cause::JobFailed, "raise activeDeadlineSeconds, and run the Job again")
         }

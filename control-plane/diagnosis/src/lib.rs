@@ -8,6 +8,7 @@
 //! `Plan::advise` in its controller. What no controller looks at gets a `Cause`, and a few lines in the file of its kind.
 
 mod autoscalers;
+mod backup_protection;
 mod commands;
 mod conditions;
 mod containers;
@@ -65,7 +66,10 @@ pub fn diagnose(view: &View, key: &Key, may_read: &dyn Fn(&Key) -> bool, now: Ti
     match (&*key.resource.group, &*key.resource.plural) {
         ("", "pods") => pods::explain(&mut inquiry, object),
         ("", "services") => services::explain(&mut inquiry, object),
-        ("", "persistentvolumeclaims") => pods::explain_claim_and_users(&mut inquiry, object),
+        ("", "persistentvolumeclaims") => {
+            pods::explain_claim_and_users(&mut inquiry, object);
+            backup_protection::explain(&mut inquiry, object);
+        }
         ("networking.k8s.io", "ingresses") | ("gateway.networking.k8s.io", "httproutes" | "grpcroutes") => {
             port_conflicts::explain(&mut inquiry, object);
             services::explain_route(&mut inquiry, object);

@@ -8,13 +8,17 @@ use super::{backups::database, directory, endpoint};
 use crate::cluster::harness::{LabCluster, beside_program, string, text};
 
 #[test]
-#[ignore = "needs root, cluster"]
+#[ignore = "needs root, cluster, kubectl"]
 fn a_rehearsal_has_the_data_and_cannot_reach_the_outside() {
     let cluster = LabCluster::up(1, 1);
     let outside = beside_program("rehearsal");
     let _ = fs::remove_dir_all(&outside);
     let repository = format!("{}/", outside.display());
-    cluster.apply(&database());
+
+    // A release would pin the image, which the second lab builds again with another digest.
+    let manifest = cluster.directory().join("db.json");
+    fs::write(&manifest, database()).expect("written");
+    cluster.kubectl(&format!("create -f {}", manifest.display()));
     cluster.until_ready("db", 1);
     schedule_and_change(&cluster, &repository);
 
@@ -72,6 +76,7 @@ fn schedule_and_change(cluster: &LabCluster, repository: &str) {
     let (said, created) = schedule(cluster, &[repository, "--cron", "@yearly", "--keep", "5"]);
     assert!(said.contains("does not count as protection"), "{said}");
     assert_eq!(created["status"]["conditions"][1]["reason"], "SameMachine");
+    assert!(cluster.ok(&["why", "pvc/data-db-0"]).contains("on the same machine"));
 
     let first = string(&created["status"]["lastBackup"]);
     let (said, changed) = schedule(cluster, &["--keep", "1"]);
