@@ -241,7 +241,7 @@ fn the_plans_and_hints_after_a_failed_release_are_true() {
     let broken = json!({"spec": {"template": {"spec": {"containers": [{"name": "app", "command": ["false"]}]}}}});
     cluster.ok(&["patch", "deployment/app", "-p", &broken.to_string()]);
     let said = cluster.fails(&apply);
-    assert!(said.contains("`copepod history deployment/app -n default`") && !said.contains("rollback"), "{said}");
+    assert!(said.contains("`copepod rollback shop -n default --to 1`") && !said.contains("undo"), "{said}");
     let without_waiting = || text(&cluster.try_run(&apply[..3]));
     cluster.until("the edit is told", || without_waiting().contains("warning: deployment/app changed since release 1"));
     assert!(cluster.fails(&apply).contains("warning: deployment/app changed since release 1"));
