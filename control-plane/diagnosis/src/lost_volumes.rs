@@ -88,7 +88,7 @@ fn explain_unfinished_restore(inquiry: &mut Inquiry<'_>, claim: &Object) {
     let (namespace, name) = (claim.key.namespace(), claim.key.name());
     let message = format!("a restore of PVC {name} has begun but not finished, so no pod can use it");
     let restore = restores::claim_command(inquiry, namespace, name, " --overwrite");
-    let fix = format!("if the restore was interrupted, run it again: {restore}");
+    let fix = format!("if the restore was interrupted, {restore}");
     inquiry.findings.push(Finding::new(Cause::Condition, claim, message).cure(fix));
 }
 

@@ -2,8 +2,9 @@
 
 use copepod_api::{
     Key, NodeReadiness, Object, Timestamp,
+    persistent_volumes::{AWAITS_RESTORE_ANNOTATION, AWAITS_RESTORE_UNTIL_DONE},
     pushed_images::PushedImage,
-    resource::NODES,
+    resource::{NODES, PERSISTENT_VOLUME_CLAIMS},
     shell_word,
     standby::{STANDBY_LEVEL, StandbyStatus},
 };
@@ -27,7 +28,14 @@ fn command(inquiry: &Inquiry<'_>, arguments: &str, subject: &str) -> String {
 /// The command that restores one PVC. `flags` is empty, or begins with a space.
 pub fn claim_command(inquiry: &Inquiry<'_>, namespace: &str, claim: &str, flags: &str) -> String {
     let arguments = format!("-n {namespace} --volumes metadata.name={claim}{flags}");
-    command(inquiry, &arguments, &format!("pvc/{claim} -n {namespace}"))
+    let restore = command(inquiry, &arguments, &format!("pvc/{claim} -n {namespace}"));
+
+    // The cluster does not record which backup an unfinished restore was reading.
+    let stored = inquiry.read(&Key::new(PERSISTENT_VOLUME_CLAIMS, namespace, claim));
+    if stored.is_some_and(|it| it.meta.annotations.get(AWAITS_RESTORE_ANNOTATION) == Some(AWAITS_RESTORE_UNTIL_DONE)) {
+        return format!("repeat your original command, or use what may be a different backup with {restore}");
+    }
+    restore
 }
 
 /// The commands that give a node up, and go on with its local volumes on other nodes. `subject` is the node, or a PVC

@@ -246,6 +246,26 @@ fn a_cure_names_the_repository_to_those_who_may_read_its_schedule() {
 }
 
 #[test]
+fn an_unfinished_restore_is_not_assumed_to_be_from_a_schedule() {
+    let annotations = json!({"copepod.io/awaits-restore": persistent_volumes::AWAITS_RESTORE_UNTIL_DONE});
+    let claim = json!({"metadata": {"annotations": annotations}, "spec": {}, "status": {"phase": "Bound"}});
+    let findings = found_by(&|_| true, vec![object("persistentvolumeclaims", "PersistentVolumeClaim", "data", claim)]);
+
+    let mut fixes = findings.iter().flat_map(|finding| &finding.cures);
+    assert!(fixes.any(|fix| fix.contains("repeat your original command")), "{findings:?}");
+}
+
+#[test]
+fn a_cron_job_in_a_rehearsal_says_why_it_does_not_run() {
+    let spec = json!({"schedule": "* * * * *", "jobTemplate": {}});
+    let cron_job = object("cronjobs.batch", "CronJob", "invoices", json!({"spec": spec}));
+    let mark = json!({"metadata": {"annotations": {"copepod.io/rehearsal": "true"}}});
+
+    let findings = found_by(&|_| true, vec![cron_job, object("namespaces", "Namespace", "kube-system", mark)]);
+    assert!(findings.iter().any(|finding| finding.cause == Cause::Suspended), "{findings:?}");
+}
+
+#[test]
 fn a_suspended_schedule_names_the_command_that_resumes_it() {
     let suspended = json!({"status": {"conditions": [{"type": "BackedUp", "status": "False", "reason": "Suspended"}]}});
     let findings =

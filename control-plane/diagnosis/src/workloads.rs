@@ -64,6 +64,11 @@ impl Workload {
                 workload.idleness = suspended(spec.as_ref().and_then(|spec| spec.suspend));
                 workload.template = spec.map(|spec| spec.template);
             }
+            "cronjobs" if inquiry.view.is_rehearsal() => {
+                let finding =
+                    Finding::new(Cause::Suspended, object, "this cluster is a rehearsal, and runs no CronJobs");
+                workload.idleness = Some(finding.cure("to test it, create a Job from its template"));
+            }
             "cronjobs" => workload.idleness = suspended(inquiry.decode::<CronJob>(object)?.spec.suspend),
             "statefulsets" => workload.template = Some(inquiry.decode::<StatefulSet>(object)?.spec?.template),
             "replicasets" => workload.template = inquiry.decode::<ReplicaSet>(object)?.spec?.template,
