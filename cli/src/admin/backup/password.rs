@@ -8,7 +8,7 @@ use clap::Args;
 use copepod_api::{ClusterLevel, backups::RepositoryAccess, json::text_at, resource::BACKUP_SCHEDULES};
 use copepod_backup::{BackupCatalog, BackupDestination, BackupRepository, ClusterLineage, ObjectSource};
 use copepod_client::{
-    admin::backups::{RepositoryArgs, cluster_level, set_schedule_password},
+    admin::backups::{RepositoryArgs, cluster_level, confirm_on_terminal, set_schedule_password},
     client::{Global, connect},
     error::{CliError, CliResult, ErrorContext},
 };
@@ -30,6 +30,9 @@ pub struct PasswordChangeArgs {
     /// Contact no cluster, and so update no schedule
     #[arg(long)]
     no_cluster: bool,
+    /// Do not ask before updating schedules, which then take a backup and delete expired ones
+    #[arg(long)]
+    yes: bool,
     #[command(flatten)]
     repository: RepositoryArgs,
 }
@@ -62,6 +65,12 @@ fn change(wanted: &PasswordChangeArgs, cluster: Option<&RemoteCluster>, runtime:
         Some(cluster) => schedules_of(cluster, place, &repository.catalog().context(place)?)?,
         None => Vec::new(),
     };
+
+    let heading = "unless suspended, these schedules will take a backup now and delete their expired backups";
+    if !confirm_on_terminal(heading, &schedules, wanted.yes)? {
+        return Err(CliError::new("nothing was changed"));
+    }
+
     if !is_changed {
         repository = repository.change_password(password).context(place)?;
     }

@@ -103,6 +103,8 @@ pub async fn set_schedule_password(client: &Client, name: &str, password: &str) 
     let proposal = ScheduleProposal { name: name.to_owned(), spec, base: stored, access };
 
     let checked = propose(client, &proposal).await?.checked()?;
+    // This only lists the backups. Declining now would leave the schedule with a password that no longer works.
+    confirm_deletion(&proposal.spec.destination, &checked.expiring, true)?;
     store(client, &proposal, checked.sealed, proposal.base.as_ref()).await
 }
 
