@@ -71,8 +71,8 @@ pub struct Restore {
     /// Delete this node, which is gone for good, and restore its volumes and images on other nodes, or promote newer standbys; may be repeated
     #[arg(long, value_name = "NODE", conflicts_with_all = ["in_use", "to_namespace", "to_claim", "to_directory"])]
     lost_node: Vec<String>,
-    /// Do not ask before overwriting volumes, or before giving up nodes: those of --lost-node, or with --volumes all those that have not connected since the state was restored
-    #[arg(long, requires = "data")]
+    /// Do not ask before overwriting volumes, reading a restored cluster's backups, or giving up nodes: those of --lost-node, or with --volumes all those that have not connected since the state was restored
+    #[arg(long)]
     yes: bool,
     /// Replace the files of a volume that is not empty; a local volume keeps the old ones for a day
     #[arg(long, requires = "data")]

@@ -100,8 +100,8 @@ impl DataRestore {
         let volumes = each_volume(&mut backup, &is_chosen, &mut |reader, saved| {
             let newer = newer.get(&saved.label());
             if let Some(why) = deleted.get(&saved.label()) {
-                let way_back = newer.cloned().unwrap_or_else(|| self.way_back(saved));
-                return Ok(VolumeOutcome::Skipped(format!("{why}; {way_back}")));
+                let adoption = newer.map(|newer| format!("\n  {newer}")).unwrap_or_default();
+                return Ok(VolumeOutcome::Skipped(format!("{why}; {}{adoption}", self.way_back(saved))));
             }
             if let Some(taken) = taken.get(&saved.label()).filter(|_| !lost.has(&saved.label())) {
                 self.check_no_survivor(saved, *taken, &storage)?;

@@ -113,7 +113,9 @@ fn servers_and_volumes_are_lost_and_come_back_from_a_repository() {
     let other = if node == "n1" { "n2" } else { "n1" };
     cluster.until("the restore names the deleted files, which are newer than the backup", || {
         let told = cluster.ok(&["restore", &stream, "--volumes", "all"]);
-        told.contains("skipped: the PVC was deleted after") && told.contains("copepod volume adopt")
+        told.contains("skipped: the PVC was deleted after")
+            && told.contains("--volumes metadata.name=data-db-0")
+            && told.contains("copepod volume adopt")
     });
     cluster.ok(&["restore", &stream, "--volumes", "all", "--node", other]);
     assert!(cluster.ok(&["restore", &stream, "--volumes", "all"]).contains("skipped: its volume is intact"));
