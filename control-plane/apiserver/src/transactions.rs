@@ -140,7 +140,9 @@ async fn apply(front: &ApiFrontend, request: HttpRequest, user: User) -> StatusR
         }
         Ok(all)
     };
-    let ClientTxnRequests { requests, kept, release, is_dry_run, foreign } = blocking(prepare).await?;
+    let prepared = blocking(prepare).await?;
+    let ClientTxnRequests { requests, kept, release, is_dry_run, foreign } =
+        releases::replace_gone_images(front, prepared, authorizer.clone()).await?;
     let keys: Vec<Key> = requests.iter().map(|request| request.target.key()).collect();
     notes.objects(&view, keys.iter().cloned());
     notes.set_incomplete(false);

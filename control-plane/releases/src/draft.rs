@@ -26,12 +26,14 @@ use crate::{
 const TEXT_BYTES_MAX: usize = 512;
 
 pub struct ReleaseDraft {
-    pub(crate) namespace: String,
+    pub namespace: String,
     pub(crate) history: ReleaseHistory,
     pub(crate) spec: ReleaseSpec,
     pub(crate) content: ReleaseContent,
     /// Explains to the user which objects a rollback leaves alone.
     pub warnings: Vec<String>,
+    /// The digests of a rollback that have to be looked up in their registries.
+    pub unlisted: Vec<crate::pins::UnlistedDigest>,
     /// So many of the objects are those that the client sent, in its order.
     n_sent: usize,
 }
@@ -98,7 +100,7 @@ impl ReleaseDraft {
         (spec.objects, content.manifests) = members.into_iter().unzip();
         spec.user = content.user.name.to_string();
         content.options.dry_run = false;
-        ReleaseDraft { namespace, history, spec, content, warnings: Vec::new(), n_sent: 0 }
+        ReleaseDraft { namespace, history, spec, content, warnings: Vec::new(), unlisted: Vec::new(), n_sent: 0 }
     }
 
     fn follow_earlier_releases(&mut self, view: &View) {

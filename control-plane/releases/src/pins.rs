@@ -3,6 +3,7 @@
 //! A workload that already runs the right digest under its bare tag keeps its template, and has a late pin instead.
 
 mod late;
+mod restored;
 
 use std::collections::BTreeMap;
 
@@ -17,6 +18,8 @@ use copepod_api::{
 };
 use copepod_store::View;
 pub use late::{LatePin, late_digests, late_pins, present_pods};
+pub use restored::UnlistedDigest;
+pub(crate) use restored::restore;
 use serde_json::Value;
 
 use crate::{images, snapshot, steps::Member};
@@ -96,19 +99,6 @@ pub(crate) fn follow_moved_pins(view: &View, key: &Key, history: &ReleaseHistory
             && container.kept_digest(view, history).as_ref() == Some(digest)
         {
             container.pin(view, digest, member);
-        }
-    }
-}
-
-/// Pins the members of a rollback to the digests that `target` ran, where its manifests have only tags.
-pub(crate) fn restore(view: &View, target: &Release, members: &mut [Member]) {
-    let all = tagged_members(view, &target.metadata.namespace, members);
-
-    for (member, containers) in members.iter_mut().zip(&all) {
-        for container in containers {
-            if let Some(digest) = recorded_digest(view, target, &container.complete_name) {
-                container.pin(view, digest, member);
-            }
         }
     }
 }
@@ -193,7 +183,10 @@ impl TaggedContainer {
         self.digest_among(own.flat_map(|object| &object.images).map(String::as_str))
             .or(stored)
             .or_else(|| self.digest_among(release.spec.images()))
-            .or_else(|| recorded_digest(view, release, &self.complete_name))
+            .or_else(|| {
+                recorded_digest(view, release, &self.complete_name)
+                    .filter(|digest| !late::is_replaced(view, &self.image, digest))
+            })
             .map(str::to_owned)
     }
 

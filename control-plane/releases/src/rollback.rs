@@ -20,7 +20,7 @@ use crate::{
     draft::members_of,
     holds_data, images, is_restorable,
     ownership::{ProjectMarks, other_user_among},
-    pins,
+    pins::{self, UnlistedDigest},
     steps::{self, Member},
     writes,
 };
@@ -28,6 +28,30 @@ use crate::{
 impl ReleaseDraft {
     /// Drafts the rollback that a user has requested.
     pub fn of_rollback(view: &View, history: &ReleaseHistory, number: u64, user: &User) -> StatusResult<ReleaseDraft> {
+        ReleaseDraft::rolling_back(view, history, number, user, &[])
+    }
+
+    /// Drafts this rollback again, with the current images instead of those of `unlisted` that are `gone`.
+    pub fn without_digests(self, view: &View, gone: &[UnlistedDigest]) -> StatusResult<ReleaseDraft> {
+        let Some(first) = gone.first() else { return Ok(self) };
+
+        let mut draft = ReleaseDraft::rolling_back(view, &self.history, first.release, &self.content.user, gone)?;
+        for UnlistedDigest { release, image, digest, .. } in gone {
+            draft.warnings.push(format!(
+                "image {image} is not rolled back: release {release} ran {digest}, which no node has or can pull, \
+                 so the tag's current image is used"
+            ));
+        }
+        Ok(draft)
+    }
+
+    fn rolling_back(
+        view: &View,
+        history: &ReleaseHistory,
+        number: u64,
+        user: &User,
+        gone: &[UnlistedDigest],
+    ) -> StatusResult<ReleaseDraft> {
         let target = history.get(number).ok_or_else(|| {
             Status::new(404, "NotFound", format!("there is no release {number}; `copepod releases` lists those kept"))
         })?;
@@ -68,11 +92,12 @@ impl ReleaseDraft {
                     .push(format!("{} is not rolled back, because release {number} does not have it", label(manifest)));
             }
         }
-        pins::restore(view, target, &mut members);
+        let unlisted = pins::restore(view, history, target, gone, &mut members);
 
         let cause = ReleaseCause::Rollback;
         let mut draft = ReleaseDraft::restoring(view, history.clone(), target, cause, content, members, &added)?;
         draft.warnings.extend(warnings);
+        draft.unlisted = unlisted;
         Ok(draft)
     }
 

@@ -26,8 +26,9 @@ pub struct TagNeed<'a> {
     refresh: TagRefresh,
     /// The most eager policy among their containers.
     policy: TagPolicy,
-    current: Option<String>,
-    /// When `current` was first released, in milliseconds since 1970.
+    /// The digests that their containers have now. They differ after a restart or an apply of only some workloads.
+    current: Vec<String>,
+    /// When the first of `current` was first released, in milliseconds since 1970.
     released_at: u64,
     /// Whether the live release has the tag, with or without a pin.
     is_released: bool,
@@ -75,18 +76,18 @@ pub fn needs<'a>(view: &View, query: &'a DigestQuery) -> Vec<TagNeed<'a>> {
                 pod_specs: Vec::new(),
                 refresh: query.refresh,
                 policy: container.policy,
-                current: None,
+                current: Vec::new(),
                 released_at: 0,
                 is_released: released.iter().any(|image| pulled_images::without_pin(image) == container.image),
             });
             need.pod_specs.push(at(pod_template(manifest), "spec"));
             need.policy = need.policy.max(container.policy);
-            need.current = need.current.take().or_else(|| container.kept_digest(view, &history));
+            need.current.extend(container.kept_digest(view, &history));
         }
     }
 
     for need in needs.values_mut() {
-        let first = need.current.as_ref().and_then(|digest| pins::first_release_with(&history, digest));
+        let first = need.current.first().and_then(|digest| pins::first_release_with(&history, digest));
         let created = first.and_then(|release| release.metadata.creation_timestamp);
         need.released_at = created.map_or(0, |at| at.as_millisecond().unsigned_abs());
     }
@@ -96,7 +97,7 @@ pub fn needs<'a>(view: &View, query: &'a DigestQuery) -> Vec<TagNeed<'a>> {
 impl TagNeed<'_> {
     /// Returns whether the nodes' stores can affect the choice.
     pub fn asks_nodes(&self) -> bool {
-        self.refresh != TagRefresh::Nothing || self.current.is_none() && !self.is_released
+        self.refresh != TagRefresh::Nothing || self.current.is_empty() && !self.is_released
     }
 
     /// Returns whether the registry has to be asked. An import hides the registry's image, unless the policy is Always.
@@ -106,13 +107,26 @@ impl TagNeed<'_> {
             TagPolicy::Never => false,
             TagPolicy::Always => true,
             TagPolicy::IfNotPresent if stored.iter().any(|it| it.tag.is_imported) => false,
-            TagPolicy::IfNotPresent => self.current.is_none() || self.refresh == TagRefresh::All,
+            TagPolicy::IfNotPresent => self.current.is_empty() || self.refresh == TagRefresh::All,
         }
     }
 
     /// Chooses the digest. `registry` is `None` if the registry was not asked.
     pub fn choose(&self, stored: &[TagOnNode], registry: Option<Result<String, TagFailure>>) -> ImageChoice {
-        let mut choice = ImageChoice { image: self.image.clone(), current: self.current.clone(), ..Default::default() };
+        let mut choice = self.choose_digest(stored, registry);
+
+        // The tag has an update as long as any of its workloads has another digest.
+        if let Some(resolved) = &choice.resolved
+            && let Some(outdated) = self.current.iter().find(|current| *current != resolved)
+        {
+            choice.current = Some(outdated.clone());
+        }
+        choice
+    }
+
+    fn choose_digest(&self, stored: &[TagOnNode], registry: Option<Result<String, TagFailure>>) -> ImageChoice {
+        let current = self.current.first().cloned();
+        let mut choice = ImageChoice { image: self.image.clone(), current, ..Default::default() };
         let imports = stored.iter().filter(|it| it.tag.is_imported);
 
         match (registry, imports.max_by_key(|it| it.tag.stored_at)) {
@@ -159,7 +173,7 @@ mod tests {
 
     /// The project's digest is 1, if it has one. The registry's is 2.
     fn need(policy: TagPolicy, refresh: TagRefresh, is_released: bool) -> TagNeed<'static> {
-        let current = is_released.then(|| digest('1'));
+        let current = if is_released { vec![digest('1')] } else { Vec::new() };
         TagNeed { image: "web:1".into(), pod_specs: Vec::new(), refresh, policy, current, released_at: 0, is_released }
     }
 
@@ -183,6 +197,15 @@ mod tests {
 
             let found: String = needs.iter().filter_map(|need| chosen(need, &cached, Ok(digest('2')))).collect();
             assert_eq!(found, expected, "{policy:?}");
+        }
+    }
+
+    #[test]
+    fn a_tag_has_an_update_until_all_its_workloads_have_the_new_digest() {
+        let mut need = need(TagPolicy::Always, TagRefresh::All, true);
+        for (current, reported) in [("21", '1'), ("12", '1'), ("22", '2')] {
+            need.current = current.chars().map(digest).collect();
+            assert_eq!(need.choose(&[], Some(Ok(digest('2')))).current, Some(digest(reported)), "{current}");
         }
     }
 

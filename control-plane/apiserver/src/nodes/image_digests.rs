@@ -15,7 +15,10 @@ use copepod_api::{
     pushed_images::ImageContentOperation,
     resource::{NODES, SECRETS, SERVICE_ACCOUNTS},
 };
-use copepod_releases::tags::{self, TagNeed, TagOnNode};
+use copepod_releases::{
+    pins::UnlistedDigest,
+    tags::{self, TagNeed, TagOnNode},
+};
 use copepod_store::View;
 use futures::future::join_all;
 use k8s_openapi::ByteString;
@@ -80,6 +83,31 @@ pub async fn answer(front: &ApiFrontend, request: Request, user: &User) -> Statu
     Ok(response::value(200, &json!(choices), Encoding::Json))
 }
 
+/// Returns the digests of a rollback that their registries do not supply. The rollback must have been authorized.
+pub async fn gone(
+    front: &ApiFrontend,
+    view: &View,
+    namespace: &str,
+    unlisted: &[UnlistedDigest],
+) -> Vec<UnlistedDigest> {
+    let query = DigestQuery { namespace: namespace.to_owned(), ..DigestQuery::default() };
+
+    let mut gone = Vec::new();
+    for digests in unlisted.chunks(TAGS_AT_ONCE) {
+        // Each batch has its own deadline, because a lookup that never started says nothing about its image.
+        let lookup = TagLookup {
+            tunnels: &*front.tunnels,
+            view,
+            query: &query,
+            secret_uids: BTreeSet::new(),
+            deadline: Instant::now() + QUERY_TIMEOUT,
+        };
+        let answers = join_all(digests.iter().map(|digest| lookup.is_gone(digest))).await;
+        gone.extend(digests.iter().zip(answers).filter(|(_, is_gone)| *is_gone).map(|(digest, _)| digest.clone()));
+    }
+    gone
+}
+
 fn authorize(front: &ApiFrontend, view: &View, user: &User, query: &DigestQuery) -> StatusResult<()> {
     let keys: Vec<Key> = query.objects.iter().filter_map(|it| tags::workload_key(&query.namespace, it)).collect();
     if keys.is_empty() || query.namespace.is_empty() {
@@ -111,18 +139,34 @@ struct TagLookup<'a> {
 
 impl TagLookup<'_> {
     async fn choose(&self, need: &TagNeed<'_>) -> ImageChoice {
-        let nodes = if need.asks_nodes() { self.nodes_for(need) } else { Vec::new() };
+        let nodes = if need.asks_nodes() { self.nodes_for(&need.pod_specs) } else { Vec::new() };
         let stored = join_all(nodes.iter().map(|node| self.find(node, need))).await;
         let stored: Vec<TagOnNode> = stored.into_iter().flatten().collect();
 
-        let registry = if need.asks_registry(&stored) { Some(self.resolve(&nodes, need).await) } else { None };
+        let registry = if need.asks_registry(&stored) {
+            Some(self.resolve(&nodes, &need.image, &need.pod_specs).await)
+        } else {
+            None
+        };
         need.choose(&stored, registry)
     }
 
+    async fn is_gone(&self, unlisted: &UnlistedDigest) -> bool {
+        let pod_specs: Vec<&Value> = unlisted.pod_specs.iter().collect();
+        if pod_specs.is_empty() {
+            return true;
+        }
+
+        let nodes = self.nodes_for(&pod_specs);
+        let reference = format!("{}@{}", unlisted.image, unlisted.digest);
+        let answer = self.resolve(&nodes, &reference, &pod_specs).await;
+        matches!(answer, Err(TagFailure::Failed(_)))
+    }
+
     /// Returns the nodes that the pods select. Those that run pods of the namespace come first, and tainted ones last.
-    fn nodes_for(&self, need: &TagNeed<'_>) -> Vec<&Object> {
+    fn nodes_for(&self, pod_specs: &[&Value]) -> Vec<&Object> {
         let ready = self.view.objects(&NODES, None).map(|node| &**node).filter(|node| pulled_images::resolves(node));
-        let mut nodes: Vec<&Object> = ready.filter(|node| need.pod_specs.iter().any(|it| selects(it, node))).collect();
+        let mut nodes: Vec<&Object> = ready.filter(|node| pod_specs.iter().any(|it| selects(it, node))).collect();
 
         nodes.sort_by_cached_key(|node| (!self.runs_namespace(node), !node.node_facts().taints.is_empty()));
         nodes.truncate(STORES_MAX);
@@ -141,8 +185,8 @@ impl TagLookup<'_> {
         Some(TagOnNode { node: node.key.name().to_owned(), architecture: architecture(node).to_owned(), tag })
     }
 
-    async fn resolve(&self, nodes: &[&Object], need: &TagNeed<'_>) -> Result<String, TagFailure> {
-        let secrets = self.pull_secrets(need);
+    async fn resolve(&self, nodes: &[&Object], image: &str, pod_specs: &[&Value]) -> Result<String, TagFailure> {
+        let secrets = self.pull_secrets(pod_specs);
         let body = Bytes::from(json!(secrets).to_string());
 
         let mut failure = TagFailure::NoNode;
@@ -152,7 +196,7 @@ impl TagLookup<'_> {
                 break;
             }
 
-            let operation = ImageContentOperation::Resolve { image: need.image.clone() };
+            let operation = ImageContentOperation::Resolve { image: image.to_owned() };
             let refusal = match self.ask(node, operation, body.clone(), REGISTRY_TIMEOUT).await {
                 Ok(answer) => return serde_json::from_slice(&answer).map_err(|it| TagFailure::Failed(it.to_string())),
                 Err(refusal) => refusal,
@@ -183,9 +227,9 @@ impl TagLookup<'_> {
     }
 
     /// Returns the logins of the pods' own pull Secrets, or else of their ServiceAccount's.
-    fn pull_secrets(&self, need: &TagNeed<'_>) -> Vec<Value> {
+    fn pull_secrets(&self, pod_specs: &[&Value]) -> Vec<Value> {
         let mut names = BTreeSet::new();
-        for spec in &need.pod_specs {
+        for spec in pod_specs {
             let account = find_text(spec, "serviceAccountName").or(find_text(spec, "serviceAccount"));
             let accounts = self.versions("ServiceAccount", SERVICE_ACCOUNTS, account.unwrap_or("default"));
 

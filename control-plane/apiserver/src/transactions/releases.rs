@@ -16,10 +16,10 @@ use serde_json::{Value, json};
 
 use super::{
     blocking,
-    request::{access_to, authorize_all},
+    request::{ClientTxnRequests, access_to, authorize_all},
     with_key,
 };
-use crate::{auth::authorization::Authorizer, frontend::ApiFrontend, objects::write};
+use crate::{auth::authorization::Authorizer, frontend::ApiFrontend, nodes::image_digests, objects::write};
 
 /// The draft for an order, whose transaction has these requests.
 pub fn draft(
@@ -42,6 +42,24 @@ pub fn draft(
             ReleaseDraft::of_rollback(view, &history, number, user)
         }
     }
+}
+
+/// Gives an authorized rollback the current images instead of those that neither a node nor a registry has.
+pub async fn replace_gone_images(
+    front: &ApiFrontend,
+    mut txn: ClientTxnRequests,
+    authorizer: Authorizer,
+) -> StatusResult<ClientTxnRequests> {
+    let Some(draft) = txn.release.take_if(|draft| !draft.unlisted.is_empty()) else { return Ok(txn) };
+    let view: View = authorizer.view().clone();
+    let gone = image_digests::gone(front, &view, &draft.namespace, &draft.unlisted).await;
+
+    let redraft = move || {
+        txn.set_release(draft.without_digests(&view, &gone)?, &view);
+        authorize_all(&mut txn.requests, &authorizer)?;
+        Ok(txn)
+    };
+    blocking(redraft).await
 }
 
 /// `results` are those of the dry run, by `keys`. Corrects them, and returns what the answer says of the release.

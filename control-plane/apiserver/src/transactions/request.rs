@@ -114,6 +114,15 @@ pub struct ClientTxnRequests {
     pub foreign: Vec<(usize, ForeignWrite)>,
 }
 
+impl ClientTxnRequests {
+    /// Replaces the requests by the dry run of a release.
+    pub(super) fn set_release(&mut self, draft: ReleaseDraft, view: &View) {
+        self.requests = draft.trial(view);
+        self.requests.iter_mut().for_each(|request| request.options.dry_run = true);
+        self.release = Some(draft);
+    }
+}
+
 impl ClientTxn {
     /// What is pruned is known only where the transaction is carried out.
     pub(super) fn note_named_objects(&self, notes: &AuditNotes, view: &View) {
@@ -139,9 +148,7 @@ impl ClientTxn {
             self.requests(user, view, order.as_ref(), &|key| may_read(authorizer, user, access_to(key, "get")))?;
         if let Some(order) = order {
             let draft = releases::draft(order, std::mem::take(&mut all.requests), user, authorizer)?;
-            all.requests = draft.trial(view);
-            all.requests.iter_mut().for_each(|request| request.options.dry_run = true);
-            all.release = Some(draft);
+            all.set_release(draft, view);
         }
         authorize_all(&mut all.requests, authorizer)?;
 

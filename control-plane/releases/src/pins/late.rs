@@ -21,6 +21,9 @@ use crate::{images, pods_of_present_template};
 /// How many pods of a workload are searched for a digest.
 const PODS_MAX: usize = 8;
 
+/// A node's status lists at most this many images.
+const LISTED_IMAGES_MAX: usize = 50;
+
 /// The digest that a container of a stored workload runs under a bare tag.
 pub struct LatePin<'a> {
     pub workload: &'a Object,
@@ -86,7 +89,7 @@ pub(super) fn digest(view: &View, workload: &Object, container: &str, image: &st
 
     let mut pods = present_pods(view, workload);
     pods.sort_by_key(|pod| Reverse((pod.facts().running_since, pod.meta.creation_timestamp)));
-    let running = pods.iter().take(PODS_MAX).find_map(|pod| running_digest(pod, container, image))?;
+    let running = pods.iter().take(PODS_MAX).find_map(|pod| running_digest(view, pod, container, image))?;
     (!differs_by_architecture(view, image)).then_some(running)
 }
 
@@ -97,10 +100,30 @@ pub(super) fn listed_name<'a>(node: &'a Object, image: &str) -> Option<&'a str> 
     listed.find(|names| names.iter().any(|name| *name == tag))?.first()?.as_str()
 }
 
-fn running_digest(pod: &Object, container: &str, image: &str) -> Option<String> {
+/// Returns whether a node lists this digest, or has too many images to list them all.
+pub(super) fn may_be_stored(view: &View, digest: &str) -> bool {
+    view.objects(&NODES, None).any(|node| {
+        let listed = list_at(node.value(), "status.images");
+        let mut names = listed.iter().flat_map(|image| list_at(image, "names")).filter_map(serde_json::Value::as_str);
+        listed.len() >= LISTED_IMAGES_MAX || names.any(|name| name.ends_with(digest))
+    })
+}
+
+/// Returns whether the nodes have another image under a tag, and no longer the one with this digest.
+pub(super) fn is_replaced(view: &View, image: &str, digest: &str) -> bool {
+    !may_be_stored(view, digest) && view.objects(&NODES, None).any(|node| listed_name(node, image).is_some())
+}
+
+fn running_digest(view: &View, pod: &Object, container: &str, image: &str) -> Option<String> {
     let pod = pod.decoded::<Pod>().ok()?;
     let running = status::all_containers(&pod).find(|running| running.name == container)?;
     let (name, digest) = running.image_id.trim_start_matches("docker-pullable://").split_once('@')?;
+
+    // Only a running container keeps its image on the node.
+    let is_running = running.state.as_ref().is_some_and(|state| state.running.is_some());
+    if !is_running && is_replaced(view, image, digest) {
+        return None;
+    }
 
     // A webhook may have given the pod another image.
     let is_valid = repository(name) == repository(image) && pulled_images::pinned(image, digest).is_some();

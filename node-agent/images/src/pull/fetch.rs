@@ -203,7 +203,7 @@ impl Fetcher {
         blocking(move || hosts.endpoints(&name)).await.map_err(|error| PullError::new(PullFailureKind::Other, error))
     }
 
-    /// Resolves a tag to a digest, at the endpoints that may resolve tags.
+    /// Resolves a tag to a digest, at the endpoints that may resolve tags. Any endpoint may confirm a digest.
     async fn resolve_at(
         &self,
         endpoints: &[RegistryEndpoint],
@@ -211,7 +211,7 @@ impl Fetcher {
         logins: &Logins<'_>,
     ) -> Result<Digest, PullError> {
         let mut refusals = Vec::new();
-        for endpoint in endpoints.iter().filter(|endpoint| endpoint.can_resolve) {
+        for endpoint in endpoints.iter().filter(|endpoint| endpoint.can_resolve || reference.digest().is_some()) {
             for login in logins.for_endpoint(endpoint, reference) {
                 match self.resolve_with(endpoint, reference, login).await {
                     Ok(digest) => return Ok(digest),
@@ -234,11 +234,11 @@ impl Fetcher {
         let registry = RegistryClient::new(endpoint, reference, login.credential);
         let registry = registry.map_err(|error| RegistryError::Protocol(error.to_string()))?;
 
-        match registry.resolve(None).await {
+        match registry.resolve(reference.digest()).await {
             Ok(Some(digest)) => Ok(digest),
             // A GET request returns the reason, and works with registries that do not support HEAD.
             Ok(None) | Err(RegistryError::Missing(_) | RegistryError::Protocol(_)) => {
-                let document = registry.manifest(None).await?;
+                let document = registry.manifest(reference.digest()).await?;
                 let what = format!("the manifest at {} for {reference}", endpoint.base);
                 ManifestOrIndex::parse(&document, &what).map_err(|error| RegistryError::Content(error.to_string()))?;
                 Ok(Digest::of(&document))

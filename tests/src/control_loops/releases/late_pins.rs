@@ -5,6 +5,7 @@ use copepod_api::{
         MutatingAdmissionPolicy, MutatingAdmissionPolicyBinding, ValidatingAdmissionPolicy,
         ValidatingAdmissionPolicyBinding,
     },
+    k8s_openapi::api::core::v1::Node,
     pulled_images,
     pushed_images::PUSHED_IMAGES,
 };
@@ -71,6 +72,52 @@ fn a_bare_tag_is_pinned_to_what_runs_and_a_rollback_returns_to_that() {
 
     cluster.roll_back();
     assert_eq!(image(&cluster), pin('1'));
+}
+
+/// Makes the node list these images. The last one has the tag.
+fn store_images(cluster: &mut Cluster, versions: &str) {
+    let mut names: Vec<_> = versions.chars().map(|it| vec![format!("docker.io/library/shop@{}", digest(it))]).collect();
+    names.last_mut().unwrap().push("docker.io/library/shop:latest".to_owned());
+
+    let images: Vec<Value> = names.iter().map(|names| json!({"names": names, "sizeBytes": 1})).collect();
+    let action = RequestAction::Patch { patch: Patch::Merge(json!({"status": {"images": images}})) };
+    cluster.submit(&[Request::of::<Node>(&Cluster::admin(), "", "n1", "status", action)]);
+}
+
+#[test]
+fn a_rollback_uses_the_current_image_only_if_the_observed_one_is_gone() {
+    for (stored, is_in_registry, expected) in [("12", false, '1'), ("2", true, '1'), ("2", false, '2')] {
+        let mut cluster = cluster_at(ClusterLevel::FOUR);
+        release(&mut cluster, None);
+        report_digest(&mut cluster, '1');
+        release(&mut cluster, Some('2'));
+        store_images(&mut cluster, stored);
+
+        let draft = ReleaseDraft::of_rollback(&cluster.view, &cluster.history(), 1, &ada()).unwrap();
+        let gone = if is_in_registry { Vec::new() } else { draft.unlisted.clone() };
+        let draft = draft.without_digests(&cluster.view, &gone).unwrap();
+        assert_eq!(draft.warnings.concat().contains(&digest('1')), expected == '2');
+
+        cluster.begin(draft).unwrap();
+        assert_eq!(image(&cluster), pin(expected), "{stored} {is_in_registry}");
+    }
+}
+
+#[test]
+fn a_container_that_has_ended_pins_no_image_that_was_replaced() {
+    for (stored, expected) in [("12", pin('1')), ("2", "shop".to_owned())] {
+        let mut cluster = cluster_at(ClusterLevel::FOUR);
+        release(&mut cluster, None);
+        store_images(&mut cluster, stored);
+
+        let container = json!({
+            "name": "c", "image": "shop", "imageID": format!("docker.io/library/shop@{}", digest('1')), "ready": false,
+            "restartCount": 0, "state": {"terminated": {"exitCode": 0}},
+        });
+        cluster.set_pod_status("db", "", json!({"containerStatuses": [container]}));
+        cluster.delete_pods();
+        assert_eq!(image(&cluster), expected);
+    }
 }
 
 #[test]
