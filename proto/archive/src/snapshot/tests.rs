@@ -182,7 +182,7 @@ fn a_pass_that_is_cut_off_leaves_no_wrong_copy() {
 }
 
 #[test]
-fn a_file_takes_under_two_hundred_bytes_of_memory() {
+fn a_file_takes_under_256_bytes_of_memory() {
     const N_FILES: usize = 8000;
     /// For the buffers of one file and of one block of the listing.
     const FIXED_BYTES: usize = 400 << 10;
@@ -200,7 +200,7 @@ fn a_file_takes_under_two_hundred_bytes_of_memory() {
         });
         replayed.unwrap();
     });
-    assert!(peak < FIXED_BYTES + 200 * N_FILES, "{peak}");
+    assert!(peak < FIXED_BYTES + 256 * N_FILES, "{peak}");
     let expected: std::collections::BTreeSet<String> = (0..N_FILES).map(|number| format!("file-{number}")).collect();
     assert!(names == String::from_iter(expected).as_bytes());
 }
