@@ -5,20 +5,16 @@ use std::{fs, net::TcpListener};
 use serde_json::{Value, json};
 
 use super::{backups::database, directory, endpoint};
-use crate::cluster::harness::{LabCluster, beside_program, string, text};
+use crate::cluster::harness::{BUSYBOX, LabCluster, beside_program, busybox_root, string, text};
 
 #[test]
-#[ignore = "needs root, cluster, kubectl"]
+#[ignore = "needs root, cluster"]
 fn a_rehearsal_has_the_data_and_cannot_reach_the_outside() {
     let cluster = LabCluster::up(1, 1);
     let outside = beside_program("rehearsal");
     let _ = fs::remove_dir_all(&outside);
     let repository = format!("{}/", outside.display());
-
-    // A release would pin the image, which the second lab builds again with another digest.
-    let manifest = cluster.directory().join("db.json");
-    fs::write(&manifest, database()).expect("written");
-    cluster.kubectl(&format!("create -f {}", manifest.display()));
+    cluster.apply(&database());
     cluster.until_ready("db", 1);
     schedule_and_change(&cluster, &repository);
 
@@ -43,6 +39,10 @@ fn a_rehearsal_has_the_data_and_cannot_reach_the_outside() {
         "--advertise",
         &address,
     ]);
+
+    // An imported image is in no backup.
+    let root = busybox_root().display().to_string();
+    cluster.ok(&["image", "build", BUSYBOX, "--directory", &root, "--entrypoint", "/bin/sh"]);
     cluster.ok(&["up", "--servers", "1", "--nodes", "1"]);
     cluster.ok(&["restore", &repository, "--volumes", "all", "--rehearsal"]);
     cluster.until("the database continues its log", || {

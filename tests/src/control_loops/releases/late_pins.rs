@@ -114,7 +114,8 @@ fn a_container_that_has_ended_pins_no_image_that_was_replaced() {
             "name": "c", "image": "shop", "imageID": format!("docker.io/library/shop@{}", digest('1')), "ready": false,
             "restartCount": 0, "state": {"terminated": {"exitCode": 0}},
         });
-        cluster.set_pod_status("db", "", json!({"containerStatuses": [container]}));
+        // The controller is woken by a change of the phase.
+        cluster.set_pod_status("db", "", json!({"phase": "Pending", "containerStatuses": [container]}));
         cluster.delete_pods();
         assert_eq!(image(&cluster), expected);
     }

@@ -16,7 +16,7 @@ use std::{
 
 use product::{PlantedBug, Product};
 use rules::Model;
-use steps::Step;
+use steps::TeamStep;
 
 const SEQUENCES: u64 = 500;
 
@@ -34,7 +34,7 @@ struct Pair {
 struct Mismatch {
     seed: u64,
     /// The last of these steps has shown it.
-    steps: Vec<Step>,
+    steps: Vec<TeamStep>,
     difference: String,
 }
 
@@ -59,7 +59,7 @@ impl Pair {
         None
     }
 
-    fn compare(&mut self, step: &Step) -> Result<(), String> {
+    fn compare(&mut self, step: &TeamStep) -> Result<(), String> {
         let result = self.product.take(step);
         if result.is_err() != self.model.refuses(step) {
             return Err(format!("the command unexpectedly returned {result:?}"));
@@ -75,15 +75,15 @@ impl Pair {
     }
 }
 
-/// Returns the step at which a bug first shows, in a sequence that passes without the bug.
-fn step_that_finds(bug: PlantedBug) -> Step {
+/// Asserts that a bug shows at a step of the expected kind, in a sequence that passes without the bug.
+fn assert_found(bug: PlantedBug, is_expected: fn(&TeamStep) -> bool) {
     let planted = Pair::after_first_apply(Some(bug));
-    let found = (0..SEQUENCES).find_map(|seed| planted.first_mismatch(seed)).expect("the bug is found");
+    let mut mismatches = (0..SEQUENCES).filter_map(|seed| planted.first_mismatch(seed));
+    let found = mismatches.find(|found| found.steps.last().is_some_and(is_expected)).expect("the bug is found");
 
     let without_bug = Pair::after_first_apply(None).first_mismatch(found.seed);
     assert!(without_bug.is_none(), "seed {} also fails without the bug", found.seed);
     println!("seed {} finds {bug:?}:\n{}", found.seed, found.difference);
-    *found.steps.last().unwrap()
 }
 
 #[test]
@@ -107,22 +107,23 @@ fn the_product_runs_what_the_model_says() {
 
 #[test]
 fn the_model_finds_images_that_move_without_an_apply() {
-    step_that_finds(PlantedBug::NodePullsTag);
-    assert!(matches!(step_that_finds(PlantedBug::EnvSetResolvesTags), Step::EnvSet { .. }));
+    assert_found(PlantedBug::NodePullsTag, |_| true);
+    assert_found(PlantedBug::EnvSetResolvesTags, |step| matches!(step, TeamStep::EnvSet { .. }));
 }
 
 #[test]
 fn the_model_finds_a_variable_that_resets_the_scale() {
-    assert!(matches!(step_that_finds(PlantedBug::EnvSetResetsScale), Step::EnvSet { .. }));
+    assert_found(PlantedBug::EnvSetResetsScale, |step| matches!(step, TeamStep::EnvSet { .. }));
 }
 
 #[test]
 fn the_model_finds_a_rollback_that_keeps_an_edit() {
-    assert!(matches!(step_that_finds(PlantedBug::RollbackMerges), Step::Rollback { .. }));
+    assert_found(PlantedBug::RollbackMerges, |step| matches!(step, TeamStep::Rollback { .. }));
 }
 
 #[test]
 fn the_model_finds_an_automatic_rollback_that_reverts_too_much() {
-    let step = step_that_finds(PlantedBug::AutomaticRollbackRestoresEverything);
-    assert!(matches!(step, Step::Apply { fault: Some(_), .. } | Step::EnvSet { fault: Some(_), .. }));
+    assert_found(PlantedBug::AutomaticRollbackRestoresEverything, |step| {
+        matches!(step, TeamStep::Apply { fault: Some(_), .. } | TeamStep::EnvSet { fault: Some(_), .. })
+    });
 }

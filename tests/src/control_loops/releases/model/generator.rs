@@ -2,17 +2,17 @@
 
 use super::{
     rules::Model,
-    steps::{Checkout, Deployer, Edit, Fault, Step, WEB, WORKER},
+    steps::{Deployer, Edit, Fault, TeamCheckout, TeamStep, WEB, WORKER},
 };
 
 /// A rollback goes back at most this many steps, so that its release is still kept.
 const ROLLBACK_STEPS_MAX: usize = 8;
 
-pub(super) const FIRST_APPLY: Step =
-    Step::Apply { by: Deployer::Ada, checkout: Checkout { tag: None, log: "info" }, pull: false, fault: None };
+pub(super) const FIRST_APPLY: TeamStep =
+    TeamStep::Apply { by: Deployer::Ada, checkout: TeamCheckout { tag: None, log: "info" }, pull: false, fault: None };
 
 /// Returns `FIRST_APPLY`, followed by random steps.
-pub(super) fn sequence(seed: u64, n_steps: usize) -> Vec<Step> {
+pub(super) fn sequence(seed: u64, n_steps: usize) -> Vec<TeamStep> {
     let mut model = Model::new();
     model.take(&FIRST_APPLY);
 
@@ -28,7 +28,7 @@ pub(super) fn sequence(seed: u64, n_steps: usize) -> Vec<Step> {
 }
 
 struct StepGenerator {
-    steps: Vec<Step>,
+    steps: Vec<TeamStep>,
     random: u64,
     model: Model,
     /// For each step: whether the release that was live after it can be a target. The rules do not say which manual
@@ -48,7 +48,7 @@ impl StepGenerator {
         all[self.below(all.len())]
     }
 
-    fn draw(&mut self) -> Option<Step> {
+    fn draw(&mut self) -> Option<TeamStep> {
         let index = self.steps.len();
         let service = self.below(2);
         let fault = [Fault::AtStart, Fault::OnceLive].get(self.below(8)).copied();
@@ -57,33 +57,37 @@ impl StepGenerator {
             0..4 => {
                 let by = self.pick(&[Deployer::Ada, Deployer::Bob, Deployer::Ci]);
                 let tag = self.pick(&[None, None, Some("1"), Some("1"), Some("1"), Some("2")]);
-                let checkout = Checkout { tag, log: self.pick(&["info", "info", "debug"]) };
-                Step::Apply { by, checkout, pull: self.below(4) == 0, fault }
+                let checkout = TeamCheckout { tag, log: self.pick(&["info", "info", "debug"]) };
+                TeamStep::Apply { by, checkout, pull: self.below(4) == 0, fault }
             }
-            4..7 => {
-                Step::EnvSet { name: self.pick(&["GREETING", "QUEUE", "WORKERS", "NEW"]), value: self.below(3), fault }
+            4..7 => TeamStep::EnvSet {
+                name: self.pick(&["GREETING", "QUEUE", "WORKERS", "NEW"]),
+                value: self.below(3),
+                fault,
+            },
+            7..9 => {
+                TeamStep::Rollback { to_step: self.default_target.filter(|it| self.is_target[*it])?, passes_to: false }
             }
-            7..9 => Step::Rollback { to_step: self.default_target.filter(|it| self.is_target[*it])?, passes_to: false },
             9..11 => {
                 let to_step = index - 1 - self.below(index.min(ROLLBACK_STEPS_MAX));
-                self.is_target[to_step].then_some(Step::Rollback { to_step, passes_to: true })?
+                self.is_target[to_step].then_some(TeamStep::Rollback { to_step, passes_to: true })?
             }
             11..14 => {
                 let of_file = if service == WEB { Edit::Secret("GREETING") } else { Edit::Variable("LOG") };
                 let edit = self.pick(&[Edit::Image, of_file, Edit::Variable("QUEUE"), Edit::Variable("EXTRA")]);
-                Step::Kubectl { service, edit, value: index }
+                TeamStep::Kubectl { service, edit, value: index }
             }
-            14..18 => Step::MoveTag(self.pick(&["web:latest", "worker:latest", "worker:1"])),
+            14..18 => TeamStep::MoveTag(self.pick(&["web:latest", "worker:latest", "worker:1"])),
             // Without a pod of `web`, no release could fail.
             18..20 => {
-                Step::Scale { service, replicas: if service == WORKER { self.below(3) } else { 1 + self.below(2) } }
+                TeamStep::Scale { service, replicas: if service == WORKER { self.below(3) } else { 1 + self.below(2) } }
             }
-            20 => Step::LosePods(service),
-            _ => Step::ExitsAndOneCrash,
+            20 => TeamStep::LosePods(service),
+            _ => TeamStep::ExitsAndOneCrash,
         })
     }
 
-    fn push(&mut self, step: Step) {
+    fn push(&mut self, step: TeamStep) {
         let index = self.steps.len();
         let is_refused = self.model.refuses(&step);
         self.model.take(&step);
@@ -91,19 +95,19 @@ impl StepGenerator {
         let mut is_target = self.is_target[index - 1];
         match step {
             _ if is_refused => (),
-            Step::Apply { fault: Some(_), .. } | Step::EnvSet { fault: Some(_), .. } => {
+            TeamStep::Apply { fault: Some(_), .. } | TeamStep::EnvSet { fault: Some(_), .. } => {
                 is_target = !self.model.is_edited();
                 self.default_target = Some(index);
             }
-            Step::Apply { .. } | Step::EnvSet { .. } => {
+            TeamStep::Apply { .. } | TeamStep::EnvSet { .. } => {
                 is_target = true;
                 self.default_target = self.model.has_just_released().then_some(index - 1);
             }
-            Step::Rollback { .. } => {
+            TeamStep::Rollback { .. } => {
                 is_target = true;
                 self.default_target = None;
             }
-            Step::Kubectl { .. } => self.default_target = Some(index),
+            TeamStep::Kubectl { .. } => self.default_target = Some(index),
             _ => (),
         }
 

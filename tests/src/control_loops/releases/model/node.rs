@@ -16,7 +16,7 @@ use serde_json::json;
 
 use super::{
     rules::{Process, Tags},
-    steps::{Fault, Variables},
+    steps::{Fault, ModelVariables},
 };
 use crate::control_loops::Cluster;
 
@@ -92,8 +92,8 @@ pub(super) fn restart(pod: &str, n_restarts: i32, code: i32, is_ready: bool) -> 
     Request::of::<Pod>(&Cluster::admin(), "default", pod, "status", RequestAction::Patch { patch })
 }
 
-fn environment(view: &View, pod: &Pod, container: &Container) -> Variables {
-    let mut variables = Variables::new();
+fn environment(view: &View, pod: &Pod, container: &Container) -> ModelVariables {
+    let mut variables = ModelVariables::new();
     for source in container.env_from.iter().flatten() {
         let name = &source.secret_ref.as_ref().unwrap().name;
         let copy = ConfigPins::of_pod(pod).copy(&SECRETS, name);

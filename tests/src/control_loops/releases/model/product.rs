@@ -31,7 +31,7 @@ use serde_json::{Value, json};
 use super::{
     node::{self, FAULT, SimulatedNode},
     rules::Process,
-    steps::{Checkout, Deployer, Edit, Fault, PRODUCTION, SERVICES, Step},
+    steps::{Deployer, Edit, Fault, PRODUCTION, SERVICES, TeamCheckout, TeamStep},
 };
 use crate::control_loops::{
     Cluster,
@@ -74,7 +74,7 @@ impl Product {
     }
 
     /// Takes a step, and waits for all its effects. Returns the error of the client, if it refuses.
-    pub fn take(&mut self, step: &Step) -> Result<(), String> {
+    pub fn take(&mut self, step: &TeamStep) -> Result<(), String> {
         let result = self.begin(step);
         self.settle();
 
@@ -96,13 +96,13 @@ impl Product {
         result
     }
 
-    fn begin(&mut self, step: &Step) -> Result<(), String> {
+    fn begin(&mut self, step: &TeamStep) -> Result<(), String> {
         match *step {
-            Step::Apply { by, checkout, pull, fault } => {
+            TeamStep::Apply { by, checkout, pull, fault } => {
                 let input = ProjectInput::of_recording(machine(by, checkout, fault), self.stored());
                 self.release(&input, if pull { TagRefresh::All } else { TagRefresh::ByPolicy }, "")?;
             }
-            Step::EnvSet { name, value, fault } => {
+            TeamStep::EnvSet { name, value, fault } => {
                 let mut edit = VariableEdit::default();
                 edit.variables.insert(name.into(), Some(value.to_string()));
                 edit.variables.extend(fault.map(|fault| (FAULT.into(), Some(format!("{fault:?}")))));
@@ -114,24 +114,26 @@ impl Product {
                     _ => self.release(&input, TagRefresh::Nothing, "set")?,
                 }
             }
-            Step::Rollback { to_step, passes_to: true } => self.roll_back(self.past[to_step]),
-            Step::Rollback { passes_to: false, .. } => {
+            TeamStep::Rollback { to_step, passes_to: true } => self.roll_back(self.past[to_step]),
+            TeamStep::Rollback { passes_to: false, .. } => {
                 self.roll_back(self.cluster.history().rollback_target().ok_or("there is no target")?.spec.number);
             }
-            Step::Kubectl { service, edit, value } => self.cluster.submit(&[kubectl(SERVICES[service], edit, value)]),
-            Step::MoveTag(tag) => *self.node.tags.0.entry(tag.into()).or_default() += 1,
-            Step::Scale { service, replicas } => {
+            TeamStep::Kubectl { service, edit, value } => {
+                self.cluster.submit(&[kubectl(SERVICES[service], edit, value)])
+            }
+            TeamStep::MoveTag(tag) => *self.node.tags.0.entry(tag.into()).or_default() += 1,
+            TeamStep::Scale { service, replicas } => {
                 let action = RequestAction::Patch { patch: Patch::Merge(json!({"spec": {"replicas": replicas}})) };
                 let mut request = Request::of::<Deployment>(&ada(), "default", SERVICES[service], "scale", action);
                 request.options.field_manager = "kubectl".to_owned();
                 self.cluster.submit(&[request]);
             }
-            Step::LosePods(service) => {
+            TeamStep::LosePods(service) => {
                 for pod in self.node.pods(&self.cluster.view, SERVICES[service]).keys() {
                     self.cluster.submit(&[Request::delete::<Pod>(&ada(), "default", pod, Default::default())]);
                 }
             }
-            Step::ExitsAndOneCrash => self.web_exits([0, 0, 1], true),
+            TeamStep::ExitsAndOneCrash => self.web_exits([0, 0, 1], true),
         }
         Ok(())
     }
@@ -246,7 +248,7 @@ impl Product {
 }
 
 /// Returns the files and the shell of the machine that applies.
-fn machine(deployer: Deployer, checkout: Checkout, fault: Option<Fault>) -> ProjectRecording {
+fn machine(deployer: Deployer, checkout: TeamCheckout, fault: Option<Fault>) -> ProjectRecording {
     let faults = BTreeMap::from_iter(fault.map(|fault| (FAULT, format!("{fault:?}"))));
     let file = json!({"services": {
         "web": {

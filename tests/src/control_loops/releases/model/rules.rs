@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use super::steps::{Checkout, Edit, PRODUCTION, Step, Variables, WEB, WORKER};
+use super::steps::{Edit, ModelVariables, PRODUCTION, TeamCheckout, TeamStep, WEB, WORKER};
 
 /// The builds that tags refer to. A tag that has never moved has build 0.
 #[derive(Clone, Default)]
@@ -21,19 +21,20 @@ impl Tags {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Process {
     pub image: String,
-    pub variables: Variables,
+    pub variables: ModelVariables,
 }
 
 #[derive(Clone, Default, PartialEq)]
 struct Released {
-    checkout: Checkout,
-    stored: Variables,
+    checkout: TeamCheckout,
+    stored: ModelVariables,
     images: [String; 2],
 }
 
 impl Released {
     fn processes(&self) -> [Process; 2] {
-        let mut variables = [self.stored.clone(), Variables::from([("QUEUE".into(), self.stored["QUEUE"].clone())])];
+        let mut variables =
+            [self.stored.clone(), ModelVariables::from([("QUEUE".into(), self.stored["QUEUE"].clone())])];
         variables[WORKER].insert("LOG".into(), self.checkout.log.into());
         [WEB, WORKER].map(|it| Process { image: self.images[it].clone(), variables: variables[it].clone() })
     }
@@ -64,16 +65,16 @@ impl Model {
     }
 
     /// An apply that would lose a supplied value fails. Nothing else does, whatever was edited.
-    pub fn refuses(&self, step: &Step) -> bool {
-        matches!(step, Step::Apply { checkout, .. } if checkout.tag.is_none() && self.live.checkout.tag.is_some())
+    pub fn refuses(&self, step: &TeamStep) -> bool {
+        matches!(step, TeamStep::Apply { checkout, .. } if checkout.tag.is_none() && self.live.checkout.tag.is_some())
     }
 
-    pub fn take(&mut self, step: &Step) {
+    pub fn take(&mut self, step: &TeamStep) {
         let mut next = self.live.clone();
         match *step {
             _ if self.refuses(step) => (),
             // The result does not depend on who applies, because a local `.env` has no effect.
-            Step::Apply { checkout, pull, fault, .. } => {
+            TeamStep::Apply { checkout, pull, fault, .. } => {
                 next.images[WEB] = self.tags.resolve("web:latest");
                 if pull || checkout.tag != next.checkout.tag || self.past.is_empty() {
                     next.images[WORKER] = self.tags.resolve(&format!("worker:{}", checkout.tag.unwrap_or("latest")));
@@ -81,26 +82,26 @@ impl Model {
                 self.replicas[WORKER] = next.n_workers();
                 self.release(Released { checkout, ..next }, fault.is_some());
             }
-            Step::EnvSet { name, value, fault } => {
+            TeamStep::EnvSet { name, value, fault } => {
                 next.stored.insert(name.into(), value.to_string());
                 if next.n_workers() != self.live.n_workers() {
                     self.replicas[WORKER] = next.n_workers();
                 }
                 self.release(next, fault.is_some());
             }
-            Step::Rollback { to_step, .. } => {
+            TeamStep::Rollback { to_step, .. } => {
                 self.live = self.past[to_step].clone();
                 self.running = self.live.processes();
             }
-            Step::Kubectl { service, edit: Edit::Image, value } => {
+            TeamStep::Kubectl { service, edit: Edit::Image, value } => {
                 self.running[service].image = self.tags.resolve(&format!("fix:{value}"));
             }
-            Step::Kubectl { service, edit: Edit::Variable(name) | Edit::Secret(name), value } => {
+            TeamStep::Kubectl { service, edit: Edit::Variable(name) | Edit::Secret(name), value } => {
                 self.running[service].variables.insert(name.into(), format!("fix-{value}"));
             }
-            Step::MoveTag(tag) => *self.tags.0.entry(tag.into()).or_default() += 1,
-            Step::Scale { service, replicas } => self.replicas[service] = replicas,
-            Step::LosePods(_) | Step::ExitsAndOneCrash => (),
+            TeamStep::MoveTag(tag) => *self.tags.0.entry(tag.into()).or_default() += 1,
+            TeamStep::Scale { service, replicas } => self.replicas[service] = replicas,
+            TeamStep::LosePods(_) | TeamStep::ExitsAndOneCrash => (),
         }
         self.past.push(self.live.clone());
     }

@@ -9,13 +9,13 @@ pub(super) const WORKER: usize = 1;
 /// Production's `.env`, which is stored in the cluster before the first apply.
 pub(super) const PRODUCTION: [(&str, &str); 3] = [("GREETING", "hello"), ("QUEUE", "orders"), ("WORKERS", "1")];
 
-pub(super) type Variables = BTreeMap<String, String>;
+pub(super) type ModelVariables = BTreeMap<String, String>;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum Step {
+pub(super) enum TeamStep {
     Apply {
         by: Deployer,
-        checkout: Checkout,
+        checkout: TeamCheckout,
         pull: bool,
         fault: Option<Fault>,
     },
@@ -53,7 +53,7 @@ pub(super) enum Deployer {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub(super) struct Checkout {
+pub(super) struct TeamCheckout {
     /// The variable `TAG` of the shell.
     pub tag: Option<&'static str>,
     /// A value that is written in the Compose file.
