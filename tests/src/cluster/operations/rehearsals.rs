@@ -23,7 +23,7 @@ fn a_rehearsal_has_the_data_and_cannot_reach_the_outside() {
     let host = format!("{}.1", address.rsplit_once('.').expect("IPv4").0);
     let provider = TcpListener::bind((&*host, 0)).expect("bound");
     let provider_address = format!("{host} {}", provider.local_addr().expect("an address").port());
-    assert!(connects(&cluster, &provider_address));
+    cluster.until("production reaches the provider", || connects(&cluster, &provider_address));
     assert!(cluster.fails(&["restore", &repository, "--volumes", "all", "--rehearsal"]).contains("not a rehearsal"));
 
     let data_dir = directory(&cluster, "s1");
@@ -48,7 +48,7 @@ fn a_rehearsal_has_the_data_and_cannot_reach_the_outside() {
     cluster.until("the database continues its log", || {
         text(&cluster.try_run(&["exec", "db-0", "--", "cat", "/data/log"])).matches("started\n").count() == 2
     });
-    assert!(connects(&cluster, "kubernetes.default.svc.cluster.local 443"));
+    cluster.until("the rehearsal reaches its API", || connects(&cluster, "kubernetes.default.svc.cluster.local 443"));
     assert!(!connects(&cluster, &provider_address));
 
     apply_ways_out(&cluster);
@@ -99,8 +99,8 @@ fn schedule(cluster: &LabCluster, flags: &[&str]) -> (String, Value) {
 
 /// Whether the database's pod can open a connection to `HOST PORT`.
 fn connects(cluster: &LabCluster, destination: &str) -> bool {
-    let script = format!("busybox nc -w 2 {destination} -e busybox true");
-    cluster.try_run(&["exec", "db-0", "--", "sh", "-c", &script]).status.success()
+    let script = format!("busybox nc -w 2 {destination} -e busybox true; echo status=$?");
+    cluster.ok(&["exec", "db-0", "--", "sh", "-c", &script]).contains("status=0")
 }
 
 fn apply_ways_out(cluster: &LabCluster) {
