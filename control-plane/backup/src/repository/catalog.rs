@@ -282,7 +282,11 @@ fn kept_in_tiers<'a>(
         of_claims.entry(&copy.volume().uid).and_modify(|backups| backups.push(copy.backup));
     }
     let of_claims = of_claims.values().flat_map(|backups| retention.select(backups));
-    of_claims.chain(retention.select(series)).collect()
+
+    // A damaged state may be repaired, but replaces no intact one.
+    let mut intact = series.to_vec();
+    intact.retain(|backup| !backup.has_damage_in(backup.state.packs()));
+    of_claims.chain(retention.select(series)).chain(retention.select(&intact)).collect()
 }
 
 /// By the claim's uid, from backups that come newest first: the newest that was saved well, or else the newest with any data.

@@ -49,7 +49,9 @@ impl<'a> ImageSaver<'a> {
 
         let owner = PackOwner::images();
         if !earlier.budget.verify(&repository, &owner, streams.values().flat_map(StoredStream::ranges).collect()) {
+            // Upload records may list the same packs, because they stay until a backup has saved all images.
             streams.clear();
+            return ImageSaver { repository, source, streams, blob_lists, uploaded: KnownPieces::new() };
         }
 
         let uploaded = earlier.uploaded_chunks(&owner).into_iter().map(|(id, (_, range))| (id, range)).collect();

@@ -74,6 +74,8 @@ impl RepositoryKeys {
         let (found, mut failure) = match store.get(&header_name(generation), None) {
             Ok(header) => match unlock(&header, generation, password) {
                 Ok(secrets) => return Ok(RepositoryKeys::new(generation, header, secrets)),
+                // An older copy must not let this version write to, or prune, a format that it does not know.
+                Err(error) if error.kind() == io::ErrorKind::Unsupported => return Err(error),
                 Err(error) => (Some(header), error),
             },
             Err(error) if error.kind() == io::ErrorKind::NotFound => (None, about("no backup repository found")(error)),
@@ -233,7 +235,8 @@ fn unlock(header: &[u8], generation: u32, password: Option<&str>) -> io::Result<
         malformed(format!("{name} is damaged: {error}{advice}"))
     })?;
     if header.version != VERSION {
-        return Err(malformed("the repository was written by a newer version of copepod"));
+        let why = format!("the repository was written by a newer version of copepod, according to {name}");
+        return Err(io::Error::new(io::ErrorKind::Unsupported, why));
     }
 
     let (encryption, password) = match (header.encryption, password) {

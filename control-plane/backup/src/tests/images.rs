@@ -16,7 +16,11 @@ impl Cluster {
 
     /// Returns the file of its own layer. All images share another one, of several chunks.
     pub fn push(&mut self, image: &str) -> PathBuf {
-        let (base, own) = (self.add_blob(&noise(5 << 20)), self.add_blob(image.as_bytes()));
+        self.push_with_base(image, &noise(5 << 20))
+    }
+
+    fn push_with_base(&mut self, image: &str, base: &[u8]) -> PathBuf {
+        let (base, own) = (self.add_blob(base), self.add_blob(image.as_bytes()));
         let manifest = json!({"config": self.add_blob(b"{}"), "layers": [base, own]});
         let manifest = self.add_blob(manifest.to_string().as_bytes());
         let metadata = json!({"namespace": "n", "name": pushed_images::key_of("n", image).unwrap().name()});
@@ -101,4 +105,29 @@ fn an_image_that_a_node_gives_wrongly_fails_alone() {
     }
     let unmet = unmet_needs(&cluster, &of_repository.volumes[..1], &of_repository.images).unwrap();
     assert_eq!(unmet, ["the data of PVC n/b".to_owned(), format!("the pushed {label}")]);
+}
+
+#[test]
+fn a_corrupt_layer_is_not_reused_through_its_upload_record() {
+    // This layer is large enough for an upload record, and fits into a new repository's budget for verification.
+    let base = noise(300 << 10);
+    let mut cluster = Cluster::new();
+    cluster.push_with_base("good:1", &base);
+    fs::write(cluster.push_with_base("bad:1", &base), "bad:2").unwrap();
+    cluster.deploy("good:1");
+    cluster.deploy("bad:1");
+    let repository = cluster.repository();
+    cluster.save(&repository);
+    assert_eq!(fs::read_dir(cluster.path("repository/uploads")).unwrap().count(), 1);
+
+    for entry in fs::read_dir(cluster.path("repository/images")).unwrap() {
+        let pack = entry.unwrap().path();
+        let mut bytes = fs::read(&pack).unwrap();
+        bytes[0] ^= 1;
+        fs::write(pack, bytes).unwrap();
+    }
+
+    let (id, _) = cluster.save(&repository);
+    let mut backup = repository.reader(repository.manifest(&id).unwrap());
+    assert_eq!(images_of(&mut *backup), [("bad:1".to_owned(), false), ("good:1".to_owned(), true)]);
 }

@@ -139,3 +139,13 @@ fn a_lost_state_is_reported_with_the_newest_intact_one() {
     assert!(catalog.state_damage(&catalog.manifests[0]).unwrap().ends_with(&format!("--id {}", ids[1])));
     assert_eq!(catalog.state_damage(&catalog.manifests[1]), None);
 }
+
+#[test]
+fn a_header_of_a_newer_version_is_rejected_although_it_has_older_copies() {
+    let cluster = Cluster::new();
+    cluster.save(&cluster.repository());
+    fs::write(cluster.path("repository/repository.json"), r#"{"version":2,"encryption":null}"#).unwrap();
+
+    let opened = BackupRepository::open_or_create(FaultyStore::of(&cluster), None);
+    assert!(opened.is_err_and(|error| error.to_string().contains("newer version")));
+}

@@ -120,6 +120,17 @@ fn a_damaged_copy_is_no_reason_to_let_an_intact_one_go() {
 }
 
 #[test]
+fn a_tier_keeps_an_intact_state_beside_a_damaged_one() {
+    // The first three backups are from the day before the last one, and the third has lost its state.
+    let mut catalog = catalog("= | = | = | =");
+    catalog.manifests[0].taken = Timestamp::from_second(86_400).unwrap();
+    catalog.manifests[1].state = StoredStream(vec![([0; 16], 0, 1)]);
+    catalog.manifests[1].damaged_packs.insert([0; 16]);
+
+    assert_eq!(catalog.expired_by("3", BackupRetention { daily: 2, ..BackupRetention::last(1) }), ["0"]);
+}
+
+#[test]
 fn a_preview_lists_what_the_next_complete_backup_deletes_or_trims() {
     for (backups, n_kept, expected) in [
         ("a | a | a", 2, "0 1"),
