@@ -13,9 +13,13 @@ use std::{
 };
 
 use clap::{Args, Subcommand};
-use copepod_api::{Timestamp, backups::BackupScheduleOptions, compose};
+use copepod_api::{
+    Timestamp,
+    backups::{BackupScheduleOptions, RESTORES_NAMESPACE},
+    compose,
+};
 use copepod_archive::{CopyDisk, machine_disk};
-use copepod_backup::{BackupReport, BackupRepository, BackupRetention, BackupScope, ClusterLineage, LINEAGE_NAMESPACE};
+use copepod_backup::{BackupReport, BackupRepository, BackupRetention, BackupScope, ClusterLineage};
 use copepod_base::{AtomicFile, Durability};
 use copepod_client::{
     admin::backups::{self, BackupOptionArgs, RepositoryArgs, ScheduleCommand, cluster_level, selector},
@@ -97,7 +101,7 @@ pub async fn run(mut backup: Backup, global: &Global) -> CliResult {
         Some(BackupCommand::ChangePassword(wanted)) => password::run(wanted, global).await,
         Some(BackupCommand::Schedule(command)) => backups::run(command, global).await,
         None => {
-            let selector = selector(backup.volumes.as_deref(), global)?;
+            let selector = selector(backup.volumes.as_deref(), global.namespace.as_deref())?;
             let client = connect(global).await?;
             let hook_timeout = backup.options.hook_timeout;
             if hook_timeout.is_some() {
@@ -123,7 +127,7 @@ pub async fn blocking(work: impl FnOnce(Handle) -> CliResult + Send + 'static) -
 
 pub fn lineage(cluster: &RemoteCluster) -> CliResult<ClusterLineage> {
     let namespaces = cluster.client.api::<Namespace>(None);
-    match cluster.runtime.block_on(namespaces.get(LINEAGE_NAMESPACE))? {
+    match cluster.runtime.block_on(namespaces.get(RESTORES_NAMESPACE))? {
         Err(status) if status.code() == 403 => Err(backups::for_administrators(status)),
         namespace => Ok(ClusterLineage::of(&namespace?)),
     }
@@ -193,6 +197,9 @@ fn to_repository(cluster: &RemoteCluster, backup: &Backup, path: &Path, scope: &
         location::open_or_create(&backup.repository, path, cluster.runtime.clone())?.with_lineage(lineage(cluster)?);
     let (id, report) = repository.save(cluster, scope, "", backup.full).map_err(|error| not_written(path, &error))?;
     let concluded = conclude(&format!("{} backup {id}", path.display()), &report);
+    if backup.volumes.is_none() {
+        eprintln!("note: this backup has no volume data; add --volumes all to save it");
+    }
     warn_of_site(cluster, backup, path);
 
     let pruned = prune(&repository, backup, path, &id);

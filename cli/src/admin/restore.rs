@@ -111,10 +111,10 @@ pub async fn run(mut restore: Restore, global: &Global) -> CliResult {
     if wanted == Some("none") {
         return Err(CliError::new("--volumes none restores nothing").hint("omit --volumes to restore the state"));
     }
-    let Some(selector) = selector(wanted, global)? else {
+    let Some(selector) = selector(wanted, global.namespace.as_deref())? else {
         let purpose = if restore.rehearsal { RestorePurpose::Rehearsal } else { RestorePurpose::Recovery };
         return blocking(move |runtime| match restore.check {
-            true => verification::check_restore(&restore.backup, &restore.itself.data_dir, runtime),
+            true => verification::check_restore(&restore.backup, &restore.itself.data_dir, purpose, runtime),
             false => state::restore(&restore.backup, &restore.itself, purpose, runtime),
         })
         .await;

@@ -28,8 +28,7 @@ pub use images::{SavedImage, check_image, images_in_use};
 pub use needs::unmet_needs;
 pub use objects::ObjectSource;
 pub use repository::{
-    BackupCatalog, BackupManifest, BackupRepository, BackupRetention, ClaimCopy, ClusterLineage, LINEAGE_NAMESPACE,
-    PruneSummary,
+    BackupCatalog, BackupManifest, BackupRepository, BackupRetention, ClaimCopy, ClusterLineage, PruneSummary,
 };
 pub use restore::{BackupReader, check_and_measure_volume, check_volume, extract_volume, measure_volume, send_volume};
 pub use save::{BackupReport, BackupScope, BackupSource};

@@ -44,7 +44,7 @@ use self::{
 use crate::{BackupStore, SavedImage, SavedVolume, store::if_found};
 
 pub use catalog::{BackupCatalog, ClaimCopy};
-pub use lineage::{ClusterLineage, LINEAGE_NAMESPACE};
+pub use lineage::ClusterLineage;
 pub use prune::PruneSummary;
 pub use retention::BackupRetention;
 

@@ -20,11 +20,12 @@ use std::{
 use bytes::Bytes;
 use copepod_api::{
     ClusterGeneration, ClusterLevel, EncodedObject, Key, Object, Op, Precondition, Timestamp,
+    backups::RESTORES_NAMESPACE,
     json::set_field,
     persistent_volumes::{AWAITS_RESTORE_ANNOTATION, AWAITS_RESTORE_IF_LOST},
     resource::{BACKUP_SCHEDULES, NAMESPACES, PERSISTENT_VOLUME_CLAIMS},
 };
-use copepod_backup::{ClusterLineage, LINEAGE_NAMESPACE, SavedVolume};
+use copepod_backup::{ClusterLineage, SavedVolume};
 use copepod_base::{AtomicFile, Durability};
 use copepod_membership::{
     MembershipError, key_directory::KeyDirectory, key_source::EncryptionKeySource, server_identity,
@@ -119,6 +120,13 @@ pub struct SavedState {
     pub summary: BackupSummary,
     pub level: ClusterLevel,
     pub objects: ViewObjects,
+}
+
+impl SavedState {
+    /// Fails if `restore` would refuse this state. It runs the same preparation, and discards the result.
+    pub fn check_restorable(&self, claims: &[SavedVolume], purpose: RestorePurpose) -> Result<(), BackupError> {
+        prepare(self.objects.0.clone(), claims, purpose, Timestamp::now()).map(drop)
+    }
 }
 
 /// Like `check_backup`, but keeps the objects in memory.
@@ -237,7 +245,7 @@ fn hold_back(view: View, claims: &[SavedVolume], suspended: &mut Vec<String>) ->
         change(&mut value);
         Op::Put { key: object.key.clone(), body: EncodedObject::encode(&value), expect: Precondition::Present }
     };
-    let namespace = view.object(&Key::new(NAMESPACES, "", LINEAGE_NAMESPACE));
+    let namespace = view.object(&Key::new(NAMESPACES, "", RESTORES_NAMESPACE));
     let mut ops = Vec::from_iter(namespace.map(|it| put(it, &|it| ClusterLineage::branch(it, Timestamp::now()))));
     for claim in claims {
         let stored = view.object(&Key::new(PERSISTENT_VOLUME_CLAIMS, claim.namespace.as_str(), claim.name.as_str()));
@@ -371,6 +379,21 @@ mod tests {
         assert_eq!((view.level(), view.count(&NODES), view.count(&PODS)), (ClusterLevel::FOUR, 0, 0));
         assert!(matches!(prepare(view, &[], RestorePurpose::Recovery, now), Err(BackupError::OfRehearsal)));
         assert!(matches!(prepare(View::default(), &[], RestorePurpose::Rehearsal, now), Err(BackupError::NotIsolated)));
+    }
+
+    #[test]
+    fn a_check_refuses_the_states_that_a_restore_refuses() {
+        fn check(view: View, purpose: RestorePurpose) -> Result<(), BackupError> {
+            let taken = Timestamp::UNIX_EPOCH;
+            let summary = BackupSummary { cluster: "c".to_owned(), taken, revision: 0, n_objects: 0, n_bytes: 0 };
+            SavedState { summary, level: view.level(), objects: ViewObjects(view) }.check_restorable(&[], purpose)
+        }
+        let rehearsal = rehearsal::isolate(saved_state(), Timestamp::UNIX_EPOCH);
+
+        check(saved_state(), RestorePurpose::Recovery).unwrap();
+        check(rehearsal.clone(), RestorePurpose::Rehearsal).unwrap();
+        assert!(matches!(check(rehearsal, RestorePurpose::Recovery), Err(BackupError::OfRehearsal)));
+        assert!(matches!(check(View::default(), RestorePurpose::Rehearsal), Err(BackupError::NotIsolated)));
     }
 
     #[test]

@@ -13,7 +13,7 @@ pub use self::{
     confirmation::{confirm_deletion, confirm_on_terminal},
     options::{BackupOptionArgs, cluster_level},
     repository::RepositoryArgs,
-    schedule::set_schedule_password,
+    schedule::{check_may_change_schedule, set_schedule_password},
 };
 use crate::{
     client::Global,
@@ -42,9 +42,9 @@ pub async fn run(command: ScheduleCommand, global: &Global) -> CliResult {
     }
 }
 
-pub fn selector(text: Option<&str>, global: &Global) -> CliResult<Option<ClaimSelector>> {
+pub fn selector(text: Option<&str>, namespace: Option<&str>) -> CliResult<Option<ClaimSelector>> {
     text.filter(|text| *text != "none")
-        .map(|text| ClaimSelector::parse(text, global.namespace.as_deref()).context("--volumes"))
+        .map(|text| ClaimSelector::parse(text, namespace).context("--volumes"))
         .transpose()
 }
 

@@ -8,7 +8,9 @@ use clap::Args;
 use copepod_api::{ClusterLevel, backups::RepositoryAccess, json::text_at, resource::BACKUP_SCHEDULES};
 use copepod_backup::{BackupCatalog, BackupDestination, BackupRepository, ClusterLineage, ObjectSource};
 use copepod_client::{
-    admin::backups::{RepositoryArgs, cluster_level, confirm_on_terminal, set_schedule_password},
+    admin::backups::{
+        RepositoryArgs, check_may_change_schedule, cluster_level, confirm_on_terminal, set_schedule_password,
+    },
     client::{Global, connect},
     error::{CliError, CliResult, ErrorContext},
 };
@@ -65,6 +67,10 @@ fn change(wanted: &PasswordChangeArgs, cluster: Option<&RemoteCluster>, runtime:
         Some(cluster) => schedules_of(cluster, place, &repository.catalog().context(place)?)?,
         None => Vec::new(),
     };
+
+    if let Some((cluster, name)) = cluster.zip(schedules.first()) {
+        runtime.block_on(check_may_change_schedule(&cluster.client, name))?;
+    }
 
     let heading = "unless suspended, these schedules will take a backup now and delete their expired backups";
     if !confirm_on_terminal(heading, &schedules, wanted.yes)? {

@@ -10,12 +10,12 @@ use std::{
 
 use copepod_api::{
     Resource, Timestamp,
-    backups::{ClaimSelector, REHEARSAL_NOTICE, needs_backup},
+    backups::{ClaimSelector, REHEARSAL_NOTICE, RESTORES_NAMESPACE, needs_backup},
     persistent_volumes::{AWAITS_RESTORE_ANNOTATION, AWAITS_RESTORE_UNTIL_DONE, CREATED_ANNOTATION, LOCAL_PROVISIONER},
     resource::{BACKUP_SCHEDULES, NAMESPACES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES},
     volume_copies::{CopyQuery, CopyReport, CopyState, ListedCopy, VolumeStanding},
 };
-use copepod_backup::{BackupReader, ClusterLineage, LINEAGE_NAMESPACE, ObjectSource, SavedVolume};
+use copepod_backup::{BackupReader, ClusterLineage, ObjectSource, SavedVolume};
 use copepod_client::{
     error::{CliError, CliResult, ErrorContext},
     volume_copies,
@@ -268,7 +268,7 @@ impl DataRestore {
         let state = backup.state()?;
         let alive: BTreeSet<String> = deleted::claim_uids(&state).context("the saved state")?;
         let namespaces = state.objects.objects(&NAMESPACES, None).context("the saved state")?;
-        let origin = namespaces.iter().find(|namespace| namespace["metadata"]["name"] == LINEAGE_NAMESPACE);
+        let origin = namespaces.iter().find(|namespace| namespace["metadata"]["name"] == RESTORES_NAMESPACE);
         let is_same_cluster = origin.is_some_and(|origin| ClusterLineage::of(origin).has_origin_of(cluster));
         let is_unasked = is_same_cluster && self.is_whole_cluster() && self.volumes.node.is_none();
         let reasons = former.iter().filter_map(|saved| {

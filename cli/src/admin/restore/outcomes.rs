@@ -53,7 +53,7 @@ pub(super) fn each_volume(
             Err(error) => {
                 let earlier = source.and_then(|source| source.earlier.as_ref()).filter(|_| volume.failure.is_none());
                 let is_damage = matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::NotFound);
-                let advice = earlier.filter(|_| is_damage).map(|id| format!("; for the copy before it, use --id {id}"));
+                let advice = earlier.filter(|_| is_damage).map(|id| format!("; for the previous copy, use --id {id}, unless `copepod backup list REPOSITORY` marks it as damaged"));
                 Some(format!("{label}: {error}{from}{}", advice.unwrap_or_default()))
             }
         };

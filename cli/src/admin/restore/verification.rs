@@ -6,7 +6,7 @@ use copepod_api::{ClusterLevel, compose, resource::PODS};
 use copepod_archive::DiskSpace;
 use copepod_backup::{ObjectSource, SavedImage, SavedVolume, size_for_people};
 use copepod_client::error::{CliError, CliResult, ErrorContext};
-use copepod_control_plane::BackupSummary;
+use copepod_control_plane::{BackupSummary, RestorePurpose};
 use tokio::runtime::Handle;
 
 use super::{
@@ -26,9 +26,15 @@ pub fn verify(choice: &BackupChoice, runtime: Handle) -> CliResult {
 }
 
 /// Checks what a restore of the whole cluster would read, and compares it with what the saved workloads need.
-pub(super) fn check_restore(choice: &BackupChoice, data_dir: &Path, runtime: Handle) -> CliResult {
+pub(super) fn check_restore(
+    choice: &BackupChoice,
+    data_dir: &Path,
+    purpose: RestorePurpose,
+    runtime: Handle,
+) -> CliResult {
     let mut backup = choice.open(RestoreScope::Cluster, runtime)?;
     let state = backup.state()?;
+    state.check_restorable(&backup.all_claims(), purpose).map_err(|error| unusable(&choice.file, &error))?;
     print_state(choice, &backup, &state.summary);
     let mut volumes = Vec::new();
     // A PVC that was deleted without ever having a good copy is missed by nobody.

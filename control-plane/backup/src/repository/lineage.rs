@@ -1,20 +1,14 @@
 //! Tells a restored cluster from its original. Both have one id, and both may be running: a restore can be a rehearsal.
 
-use copepod_api::{
-    backups::{RESTORES_ANNOTATION, RESTORES_NAMESPACE},
-    json::set_field,
-};
+use copepod_api::{backups::RESTORES_ANNOTATION, json::set_field};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-
-/// The namespace whose annotation lists the restores that led to this cluster, separated by spaces.
-pub const LINEAGE_NAMESPACE: &str = RESTORES_NAMESPACE;
 
 /// Backups of older versions have the default, and so belong to a cluster that was never restored.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ClusterLineage {
-    /// The uid of that namespace, which all copies of a cluster share.
+    /// The uid of `RESTORES_NAMESPACE`, which all copies of a cluster share.
     origin: String,
     /// A unique id for each restore, the oldest first.
     pub restores: Vec<String>,

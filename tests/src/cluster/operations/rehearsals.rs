@@ -2,6 +2,7 @@
 
 use std::{fs, net::TcpListener};
 
+use copepod_api::Timestamp;
 use serde_json::{Value, json};
 
 use super::{backups::database, directory, endpoint};
@@ -17,6 +18,7 @@ fn a_rehearsal_has_the_data_and_cannot_reach_the_outside() {
     cluster.apply(&database());
     cluster.until_ready("db", 1);
     schedule_and_change(&cluster, &repository);
+    only_a_destination_resumes(&cluster, &repository);
 
     // The machine that runs the lab stands for a payment provider.
     let address = endpoint(&cluster, "s1");
@@ -55,8 +57,9 @@ fn a_rehearsal_has_the_data_and_cannot_reach_the_outside() {
     for refusal in ["a rehearsal starts no pod with hostNetwork", "a rehearsal mounts no NFS"] {
         cluster.until(refusal, || cluster.items(&["events"]).iter().any(|it| string(&it["message"]).contains(refusal)));
     }
+    allow_all_egress(&cluster);
     assert!(!connects(&cluster, &provider_address));
-    assert!(cluster.items(&["jobs"]).is_empty());
+    skips_a_due_run(&cluster);
 
     let unmark = json!({"metadata": {"annotations": {"copepod.io/rehearsal": null}}}).to_string();
     for (command, refusal) in [
@@ -69,6 +72,11 @@ fn a_rehearsal_has_the_data_and_cannot_reach_the_outside() {
         assert!(said.contains(refusal), "{said}");
     }
     assert!(cluster.ok(&["server", "list"]).contains("this cluster is a rehearsal"));
+
+    let own = cluster.directory().join("of-rehearsal/").display().to_string();
+    cluster.ok(&["backup", &own, "--volumes", "all"]);
+    assert!(cluster.fails(&["restore", &own, "--check"]).contains("a backup of a rehearsal"));
+    cluster.ok(&["restore", &own, "--check", "--rehearsal"]);
     fs::remove_dir_all(&outside).expect("removed");
 }
 
@@ -83,6 +91,18 @@ fn schedule_and_change(cluster: &LabCluster, repository: &str) {
     assert!(said.contains("1 backup will be deleted") && said.contains(&first), "{said}");
     assert_eq!(changed["spec"]["schedule"], "@yearly");
     assert!(!cluster.ok(&["backup", "list", repository]).contains(&first));
+}
+
+fn only_a_destination_resumes(cluster: &LabCluster, repository: &str) {
+    cluster.ok(&["patch", "backupschedule/nightly", "--type", "merge", "-p", r#"{"spec": {"suspend": true}}"#]);
+    let said = text(&cluster.try_run(&["backup", "schedule", "nightly", "--keep", "2"]));
+    assert!(said.contains("takes no backups"), "{said}");
+    assert_eq!(cluster.get(&["backupschedule", "nightly"])["spec"]["suspend"], true);
+
+    let (said, resumed) = schedule(cluster, &[repository]);
+    assert!(said.contains("has been resumed"), "{said}");
+    assert_eq!(resumed["status"]["conditions"][0]["reason"], "Completed");
+    assert_eq!(resumed["spec"]["keep"], 2);
 }
 
 /// Runs `backup schedule`, and returns its output and the schedule after the backup that follows.
@@ -103,13 +123,49 @@ fn connects(cluster: &LabCluster, destination: &str) -> bool {
     cluster.ok(&["exec", "db-0", "--", "sh", "-c", &script]).contains("status=0")
 }
 
+/// Returns when the node enforces a policy that allows all egress. The policy first denies all, so that the change shows.
+fn allow_all_egress(cluster: &LabCluster) {
+    let api = format!("{} 443", string(&cluster.get(&["service", "kubernetes"])["spec"]["clusterIP"]));
+
+    for (egress, is_open) in [(json!([]), false), (json!([{}]), true)] {
+        let policy = json!({
+            "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": "egress"},
+            "spec": {"podSelector": {}, "policyTypes": ["Egress"], "egress": egress},
+        });
+        cluster.apply(&policy.to_string());
+        cluster.until(&format!("the egress rules {egress} apply"), || connects(cluster, &api) == is_open);
+    }
+}
+
+/// Checks that the controller starts no Job when one is due. A skipped run leaves no trace, so the CronJob is given a
+/// Job of the test's own: the pass that lists it as active would also have started the due run.
+fn skips_a_due_run(cluster: &LabCluster) {
+    let cron = cluster.get(&["cronjob", "invoices"]);
+    let created: Timestamp = string(&cron["metadata"]["creationTimestamp"]).parse().expect("a time");
+    cluster.until("a run is due", || Timestamp::now().as_second() > created.as_second() + 1);
+
+    let owner = json!({
+        "apiVersion": "batch/v1", "kind": "CronJob", "name": "invoices", "uid": cron["metadata"]["uid"], "controller": true,
+    });
+    let marker = json!({
+        "apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": "marker", "ownerReferences": [owner]},
+        "spec": {"suspend": true, "template": cron["spec"]["jobTemplate"]["spec"]["template"]},
+    });
+    cluster.apply(&marker.to_string());
+    cluster.until("the controller has seen the CronJob", || {
+        cluster.get(&["cronjob", "invoices"])["status"]["active"].is_array()
+    });
+
+    let jobs: Vec<String> = cluster.items(&["jobs"]).iter().map(|job| string(&job["metadata"]["name"])).collect();
+    assert_eq!(jobs, ["marker"]);
+}
+
 fn apply_ways_out(cluster: &LabCluster) {
     let containers = json!([{"name": "main", "image": "copepod.local/busybox:1", "command": ["sleep", "3600"]}]);
     let job = json!({"spec": {"template": {"spec": {"restartPolicy": "Never", "containers": containers}}}});
     let share = json!([{"name": "share", "nfs": {"server": "127.0.0.1", "path": "/"}}]);
 
     for (version, kind, name, spec) in [
-        ("networking.k8s.io/v1", "NetworkPolicy", "open", json!({"podSelector": {}, "egress": [{}]})),
         ("batch/v1", "CronJob", "invoices", json!({"schedule": "@every 1s", "jobTemplate": job})),
         ("v1", "Pod", "host", json!({"hostNetwork": true, "containers": containers})),
         ("v1", "Pod", "share", json!({"volumes": share, "containers": containers})),

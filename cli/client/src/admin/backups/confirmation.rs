@@ -1,4 +1,5 @@
-//! Asks before backups are deleted or volumes are overwritten. Scripts are not asked, but get the same list.
+//! Asks before backups are deleted, volumes are overwritten or a schedule is resumed. Scripts are not asked, but get the
+//! same list.
 
 use std::io::{self, IsTerminal};
 
@@ -17,6 +18,15 @@ pub fn confirm_on_terminal(heading: &str, items: &[String], yes: bool) -> CliRes
     }
 
     eprintln!("{heading}:\n  {}", items.join("\n  "));
+    ask("Continue?", yes)
+}
+
+/// Returns whether an update should also resume this suspended schedule.
+pub(super) fn confirm_resumption(name: &str, yes: bool) -> CliResult<bool> {
+    ask(&format!("backupschedule/{name} is suspended. Resume it?"), yes)
+}
+
+fn ask(question: &str, yes: bool) -> CliResult<bool> {
     let is_interactive = io::stdin().is_terminal() && io::stderr().is_terminal();
-    Ok(yes || !is_interactive || terminal::ask_yes_or_no("Continue?")?)
+    Ok(yes || !is_interactive || terminal::ask_yes_or_no(question)?)
 }

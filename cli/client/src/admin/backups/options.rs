@@ -31,7 +31,7 @@ pub struct BackupOptionArgs {
     /// How long all backup hooks of one namespace may take in one backup [default: 10m for a schedule, else no limit]
     #[arg(long, value_name = "DURATION", value_parser = hook_timeout)]
     pub hook_timeout: Option<Duration>,
-    /// Do not ask before backups expire
+    /// Do not ask before backups expire or a suspended schedule is resumed
     #[arg(long)]
     pub yes: bool,
 }

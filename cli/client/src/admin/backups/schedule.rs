@@ -10,7 +10,7 @@ use serde::Deserialize;
 use serde_json::json;
 
 use super::{
-    confirmation::confirm_deletion,
+    confirmation::{confirm_deletion, confirm_resumption},
     options::cluster_level,
     repository::{RepositoryArgs, process_environment},
     schedule_spec::{ScheduleSpecArgs, tiers},
@@ -72,8 +72,18 @@ pub async fn run(wanted: ScheduleArgs, global: &Global) -> CliResult {
     if !confirm_deletion(&proposal.spec.destination, &checked.expiring, flags.options.yes)? {
         return Err(CliError::new("nothing was changed"));
     }
+
+    // Up to 0.3.0, the command always had a destination and always resumed the schedule, and scripts may rely on that.
+    // The seal does not cover `suspend`, so it stays valid.
+    let resumes = proposal.spec.suspend && has_destination && confirm_resumption(&proposal.name, flags.options.yes)?;
+    if resumes {
+        proposal.spec.suspend = false;
+    }
     store(&client, &proposal, checked.sealed, stored.as_ref()).await?;
 
+    if resumes {
+        eprintln!("note: backupschedule/{} was suspended, and has been resumed", proposal.name);
+    }
     if stored.as_ref().is_some_and(|stored| stored.volumes != proposal.spec.volumes) {
         eprintln!("note: backups with the previous --volumes no longer expire; see `copepod backup delete`");
     }
@@ -106,6 +116,18 @@ pub async fn set_schedule_password(client: &Client, name: &str, password: &str) 
     // This only lists the backups. Declining now would leave the schedule with a password that no longer works.
     confirm_deletion(&proposal.spec.destination, &checked.expiring, true)?;
     store(client, &proposal, checked.sealed, proposal.base.as_ref()).await
+}
+
+/// Fails if this user may not change the schedule. Its other problems do not count, because a new password may fix them.
+pub async fn check_may_change_schedule(client: &Client, name: &str) -> CliResult {
+    let Some(spec) = stored_spec(client, name).await? else { return Ok(()) };
+    let access = RepositoryAccessChanges::default();
+    let proposal = ScheduleProposal { name: name.to_owned(), base: Some(spec.clone()), spec, access };
+
+    match client.post(SCHEDULE_CHECK_PATH, &json!(proposal)).await? {
+        Err(status) if matches!(status.code(), 401 | 403) => Err(refused(&status)),
+        _ => Ok(()),
+    }
 }
 
 impl ProposalAnswer {
@@ -214,7 +236,8 @@ fn print_summary(proposal: &ScheduleProposal, is_update: bool) {
     }
 
     if spec.suspend {
-        println!("backupschedule/{name} was updated, and stays suspended until `copepod backup resume {name}`");
+        eprintln!("warning: backupschedule/{name} takes no backups until you run `copepod backup resume {name}`");
+        println!("backupschedule/{name} was updated, and stays suspended");
     } else {
         let state = if is_update { "was updated, and is taking a backup" } else { "is taking its first backup" };
         println!("backupschedule/{name} {state}; see `copepod get backupschedules` for the result");

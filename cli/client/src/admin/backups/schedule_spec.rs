@@ -3,11 +3,11 @@
 use clap::Args;
 use copepod_api::{
     ClusterLevel,
-    backups::{BackupScheduleOptions, BackupScheduleSpec, ClaimSelector, SUGGESTED_DESTINATION},
+    backups::{BackupScheduleOptions, BackupScheduleSpec, SUGGESTED_DESTINATION},
 };
 
 use super::options::BackupOptionArgs;
-use crate::error::{CliError, CliResult, ErrorContext};
+use crate::error::{CliError, CliResult};
 
 const KEEP_DEFAULT: u32 = 14;
 
@@ -19,7 +19,7 @@ const HOOK_TIMEOUT_SECONDS_DEFAULT: u32 = 600;
 
 #[derive(Args)]
 pub(super) struct ScheduleSpecArgs {
-    /// s3://BUCKET/PREFIX, or a network share that every server has mounted; if an update omits it, the AWS_* variables are not read
+    /// s3://BUCKET/PREFIX, or a network share that every server has mounted; if an update omits it, the AWS_* variables are not read and a suspended schedule is not resumed
     pub destination: Option<String>,
     /// When to take backups, in CronJob syntax; the first is taken at once [default: @daily]
     #[arg(long)]
@@ -51,7 +51,8 @@ impl ScheduleSpecArgs {
         self.update(&defaults, namespace, level)
     }
 
-    /// Returns the spec that replaces one which anybody may have edited. Only a longer retention is taken over from that.
+    /// Returns the spec that replaces one which anybody may have edited. It keeps only a longer retention and
+    /// `suspend`, which the seal does not cover.
     pub fn replace(
         &self,
         untrusted: &BackupScheduleSpec,
@@ -59,6 +60,7 @@ impl ScheduleSpecArgs {
         level: ClusterLevel,
     ) -> CliResult<BackupScheduleSpec> {
         let mut defaults = defaults(namespace)?;
+        defaults.suspend = untrusted.suspend;
         defaults.keep = if untrusted.keep == 0 { 0 } else { untrusted.keep.max(KEEP_DEFAULT) };
         set_tiers(&mut defaults, std::array::from_fn(|tier| tiers(untrusted)[tier].max(TIERS_DEFAULT[tier])));
         self.update(&defaults, namespace, level)
@@ -92,9 +94,9 @@ impl ScheduleSpecArgs {
 
     fn volumes(&self, stored: &str, namespace: Option<&str>) -> CliResult<String> {
         if let Some(volumes) = &self.volumes {
-            return selector(volumes, namespace);
+            return volumes_field(volumes, namespace);
         }
-        if namespace.is_some() && stored.split(',').next() != Some(&selector("all", namespace)?) {
+        if namespace.is_some() && stored.split(',').next() != Some(&volumes_field("all", namespace)?) {
             return Err(CliError::new("--namespace would change which volumes the schedule saves")
                 .hint("omit it, or add --volumes"));
         }
@@ -154,18 +156,16 @@ fn defaults(namespace: Option<&str>) -> CliResult<BackupScheduleSpec> {
     Ok(BackupScheduleSpec {
         schedule: "@daily".to_owned(),
         time_zone: "UTC".to_owned(),
-        volumes: selector("all", namespace)?,
+        volumes: volumes_field("all", namespace)?,
         keep: KEEP_DEFAULT,
         options: BackupScheduleOptions { keep_hourly, keep_daily, keep_weekly, images: true, hook_timeout_seconds },
         ..BackupScheduleSpec::default()
     })
 }
 
-fn selector(volumes: &str, namespace: Option<&str>) -> CliResult<String> {
-    if volumes == "none" {
-        return Ok(String::new());
-    }
-    Ok(ClaimSelector::parse(volumes, namespace).context("--volumes")?.as_str().to_owned())
+/// Returns `--volumes` as a spec stores it, which is empty for `none`.
+fn volumes_field(volumes: &str, namespace: Option<&str>) -> CliResult<String> {
+    Ok(super::selector(Some(volumes), namespace)?.map(|it| it.as_str().to_owned()).unwrap_or_default())
 }
 
 #[cfg(test)]
@@ -220,5 +220,6 @@ mod tests {
 
         let replaced = flags("/b").replace(&stored, None, LEVEL).unwrap();
         assert_eq!((replaced.keep, tiers(&replaced), &*replaced.volumes), (14, [24, 9, 8], "all"));
+        assert!(replaced.suspend);
     }
 }

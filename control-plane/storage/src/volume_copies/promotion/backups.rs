@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, io};
 
 use copepod_api::{
     Key, Object, Timestamp,
-    backups::BackupScheduleSpec,
+    backups::{BackupScheduleSpec, RESTORES_NAMESPACE},
     json::text_at,
     resource::{BACKUP_SCHEDULES, NAMESPACES},
 };
@@ -12,9 +12,7 @@ use copepod_archive::{
     ArchiveRecord, DiskSpace, NodeGreeting, RestoreOptions, TreeTotals, VolumeLink, VolumeOperation, VolumePlace,
     VolumeTransfer,
 };
-use copepod_backup::{
-    BackupDestination, BackupManifest, BackupRepository, ClaimCopy, ClusterLineage, LINEAGE_NAMESPACE,
-};
+use copepod_backup::{BackupDestination, BackupManifest, BackupRepository, ClaimCopy, ClusterLineage};
 use copepod_forecast::{VolumeGroup, local_place};
 use serde::Deserialize;
 use tokio::runtime::Handle;
@@ -56,7 +54,7 @@ pub(super) fn search(
 ) -> io::Result<Vec<Option<SavedGroup>>> {
     let catalog = open(moves, schedule)?.catalog()?;
     let view = moves.store().view();
-    let lineage = view.object(&Key::new(NAMESPACES, "", LINEAGE_NAMESPACE)).map(|it| ClusterLineage::of(it.value()));
+    let lineage = view.object(&Key::new(NAMESPACES, "", RESTORES_NAMESPACE)).map(|it| ClusterLineage::of(it.value()));
     let claims = catalog.claims(lineage.as_ref());
     let newest = |group: &VolumeGroup| {
         let candidates = claims.get(&format!("{}/{}", group.namespace, group.volumes.keys().next()?))?;
