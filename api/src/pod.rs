@@ -7,6 +7,9 @@ pub mod resource_requests;
 pub mod status;
 pub mod sysctl;
 
+/// The fields of a pod spec that list its containers, except the ephemeral ones.
+pub const CONTAINER_LISTS: [&str; 2] = ["initContainers", "containers"];
+
 /// The `volumeClaimTemplates` of a StatefulSet. Each is a PVC for each pod, with a copy of the selector's labels.
 pub const CLAIM_TEMPLATES_MAX: usize = 128;
 

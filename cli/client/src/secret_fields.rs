@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 
 use copepod_api::{
+    config_copies::COMPOSE_HASH,
     json::{self, text_at},
     validation::names,
 };
@@ -67,7 +68,7 @@ fn may_have_been_secret(path: &str, value: &Value) -> bool {
     let path = path.trim_end_matches("[0]");
     let is_file = path.starts_with("data.") || path.starts_with("binaryData.");
     let is_command = path.ends_with(".command") || path.ends_with(".args");
-    let is_hash = path.ends_with(".compose.copepod.io/configuration");
+    let is_hash = path.strip_suffix(COMPOSE_HASH).is_some_and(|parent| parent.ends_with('.'));
 
     // Version 0.3.0 wrote a variable into the workload if its name was not a valid key of a Secret.
     let is_variable =

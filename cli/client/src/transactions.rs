@@ -88,6 +88,8 @@ pub struct Transactions<'a> {
     release: RefCell<Option<ReleaseOrder>>,
     /// Whether that is an error instead, because only a release can carry out `--pull`.
     requires_release: bool,
+    /// The warning about what was given up. It is printed once the server has accepted the manifests.
+    loss: RefCell<Option<String>>,
 }
 
 /// What an apply has begun.
@@ -145,6 +147,7 @@ impl<'a> Transactions<'a> {
             deletions: Vec::new(),
             release: RefCell::default(),
             requires_release: false,
+            loss: RefCell::default(),
         }))
     }
 
@@ -275,7 +278,10 @@ impl<'a> Transactions<'a> {
         // What several parts need is refused in each.
         let mut told = BTreeSet::new();
         failures.retain(|failure| told.insert(failure.message.clone()));
-        combine_errors(failures, 0).map(|()| Some(checked))
+        combine_errors(failures, 0)?;
+
+        self.warn_of_loss();
+        Ok(Some(checked))
     }
 
     /// What comes before a part, and what its dry run cannot do without.
@@ -295,22 +301,22 @@ impl<'a> Transactions<'a> {
     /// Sends a transaction. If the server cannot record all of its release, a warning says what will not work. That is
     /// no error, because these manifests could be applied before there were releases.
     async fn send(&self, sent: &[&ObjectManifest], part: &Range<usize>, dry_run: bool) -> CliResult<ObjectResult> {
-        let mut loss = None;
         loop {
             let answer = self.send_once(sent, part, dry_run).await?;
             let refusal = answer.as_ref().err().filter(|it| [TXN_TOO_LARGE, NOT_RECORDED].contains(&it.reason()));
 
             let mut release = self.release.borrow_mut();
             let (Some(refusal), Some(order)) = (refusal, release.as_mut()) else {
-                if let Some(loss) = loss {
-                    eprintln!("warning: {loss}");
+                // The dry run of one part does not show that the other parts are accepted.
+                if answer.is_ok() && (!dry_run || part.len() == self.manifests.len()) {
+                    self.warn_of_loss();
                 }
                 return Ok(answer);
             };
 
             let why = refusal.message();
             if refusal.reason() == TXN_TOO_LARGE && !order.source.is_null() {
-                loss = Some(format!(
+                *self.loss.borrow_mut() = Some(format!(
                     "the release does not keep the project's files, so `copepod env set` takes effect only with the \
                      next apply: {why}; move large \
                      files into an image"
@@ -319,12 +325,18 @@ impl<'a> Transactions<'a> {
             } else if self.requires_release {
                 return Err(CliError::new(format!("--pull needs a release, which cannot be recorded: {why}")));
             } else {
-                loss = Some(format!(
+                *self.loss.borrow_mut() = Some(format!(
                     "this is applied without a release, so it cannot be rolled back, pins no images from registries, and \
                      may leave pods with old configuration: {why}"
                 ));
                 *release = None;
             }
+        }
+    }
+
+    fn warn_of_loss(&self) {
+        if let Some(loss) = self.loss.take() {
+            eprintln!("warning: {loss}");
         }
     }
 

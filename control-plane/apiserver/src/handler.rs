@@ -36,7 +36,7 @@ use crate::{
     frontend::ApiFrontend,
     login,
     monitoring::{component_status, health, metrics::RequestLabels},
-    nodes::{logs, proxy, resource_metrics, streams},
+    nodes::{image_digests, image_volumes, logs, proxy, resource_metrics, streams},
     objects::{list, read, watch, watch_websocket, write},
     openapi,
     request_line::RequestLine,
@@ -125,11 +125,10 @@ struct RequestAccounting {
 /// Each request copies this future, which is as large as its largest branch. So the rare branches are boxed.
 async fn answer(front: &Arc<ApiFrontend>, request: Request, counted: &mut RequestAccounting) -> StatusResult<Response> {
     let view = front.store.view();
-    let catalog = Catalog::of(&view);
     if let Some((path, remote)) = aggregation::find_server(&view, request.uri().path()) {
         return Box::pin(answer_from_extension(front, request, (path, remote), &view, counted)).await;
     }
-    let route = ApiRoute::of(request.uri().path(), &catalog)?;
+    let route = ApiRoute::of(request.uri().path(), &Catalog::of(&view))?;
     if let ApiRoute::Health(endpoint, check) = &route {
         return front.health.answer(&*front.store, *endpoint, check.as_deref(), request.uri());
     }
@@ -195,8 +194,9 @@ async fn answer(front: &Arc<ApiFrontend>, request: Request, counted: &mut Reques
             };
             Box::pin(transactions::answer(front, request, user, endpoint)).await
         }
-        ApiRoute::ImageDigests => Box::pin(answer_image_digests(front, request, &user, &view, counted)).await,
-        ApiRoute::ImageVolumes => Box::pin(answer_image_volumes(front, request, &user, &view, counted)).await,
+        route @ (ApiRoute::ImageDigests | ApiRoute::ImageVolumes) => {
+            Box::pin(answer_image_query(front, request, &user, &view, route, counted)).await
+        }
         ApiRoute::Audit => Box::pin(answer_audit(front, request, &user, &authorizer, counted)).await,
         ApiRoute::Upgrade => Box::pin(answer_upgrade(front, request, &user, &authorizer, counted)).await,
         ApiRoute::Past(moment, info) => {
@@ -231,37 +231,29 @@ async fn answer_past(
     Ok(seat.release_after(past_objects::answer(front, request, user, (moment, info), query).await?))
 }
 
-async fn answer_image_digests(
+/// Queues a query about images. Its handler does the authorization.
+async fn answer_image_query(
     front: &ApiFrontend,
     request: Request,
     user: &User,
     view: &View,
+    route: ApiRoute,
     counted: &mut RequestAccounting,
 ) -> StatusResult<Response> {
-    if request.method() != Method::POST {
-        return Err(Status::method_not_allowed("only POST is supported here"));
+    let is_for_digests = matches!(route, ApiRoute::ImageDigests);
+    let (method, verb) = if is_for_digests { (Method::POST, "post") } else { (Method::GET, "get") };
+    if *request.method() != method {
+        return Err(Status::method_not_allowed(format!("only {method} is supported here")));
     }
 
-    let seat =
-        front.fairness.seat(view, user, &AccessRequest::Path { verb: "post", path: request.uri().path() }).await?;
+    let seat = front.fairness.seat(view, user, &AccessRequest::Path { verb, path: request.uri().path() }).await?;
     counted.class = Some(seat.class());
-    crate::nodes::image_digests::answer(front, request, user).await
-}
 
-async fn answer_image_volumes(
-    front: &ApiFrontend,
-    request: Request,
-    user: &User,
-    view: &View,
-    counted: &mut RequestAccounting,
-) -> StatusResult<Response> {
-    if request.method() != Method::GET {
-        return Err(Status::method_not_allowed("only GET is supported here"));
+    if is_for_digests {
+        image_digests::answer(front, request, user).await
+    } else {
+        image_volumes::answer(front, request, user).await
     }
-    let seat =
-        front.fairness.seat(view, user, &AccessRequest::Path { verb: "get", path: request.uri().path() }).await?;
-    counted.class = Some(seat.class());
-    crate::nodes::image_volumes::answer(front, request, user).await
 }
 
 async fn answer_audit(

@@ -89,8 +89,8 @@ fn status() -> Value {
         "failure": {"type": "object", "description": "Where to look for the cause.", "properties": {
             "object": text("The workload."), "pod": text("Its pod."), "container": text("The container that failed."),
         }},
-        "templates": texts_by_name("By object: a fingerprint of the state that the rollout left."),
-        "changed": texts("The objects that were changed or deleted since, without a release."),
+        "templates": texts_by_name("By workload: a hash of the pod template that the rollout left."),
+        "changed": texts("The workloads that were changed or deleted since, without a release."),
         "digests": texts_by_name("By image from a registry: the digest that its pods ran when it succeeded."),
     }})
 }

@@ -46,7 +46,9 @@ impl ReleaseDraft {
         let ReleaseOrder { namespace, project, commit, note, based_on, images: chosen, digests, source, .. } = order;
         let history = crate::history(view, &namespace, &project);
         if partial {
-            check_partial(view, &history).map_err(|why| Status::new(403, NOT_RECORDED, why))?;
+            view.level()
+                .require(ClusterLevel::FOUR, "a release of single files")
+                .map_err(|why| Status::new(403, NOT_RECORDED, why))?;
         }
         if based_on.is_some_and(|number| number != history.live().map_or(0, |live| live.spec.number)) {
             return Err(Status::new(409, RELEASE_CONFLICT, format!("another release of {project} came in between")));
@@ -231,16 +233,6 @@ fn has_run_last(view: &View, namespace: &str, project: &str, job: &ReleasedObjec
             && last.meta.annotations.contains_key(MIGRATION)
             && images::of(last.value()) == job.images
     })
-}
-
-/// A partial release builds on the live one, so it would silently drop a complete release that is still migrating.
-fn check_partial(view: &View, history: &ReleaseHistory) -> Result<(), String> {
-    view.level().require(ClusterLevel::FOUR, "a release of single files")?;
-
-    if let Some(Release { spec, .. }) = history.migrating().filter(|migrating| !migrating.spec.partial) {
-        return Err(format!("release {} of {} is running its migrations", spec.number, spec.project));
-    }
-    Ok(())
 }
 
 fn check(order: &ReleaseOrder) -> StatusResult<()> {

@@ -7,13 +7,12 @@ use copepod_api::{
     Key, Resource,
     compose::pod_template,
     json::{each, find_mut, list, set_field},
+    pod::CONTAINER_LISTS,
     pushed_images::{self, PushedImage},
     resource::{CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, STATEFUL_SETS},
 };
 use copepod_store::View;
 use serde_json::Value;
-
-pub const CONTAINER_LISTS: [&str; 2] = ["initContainers", "containers"];
 
 pub fn has_template(resource: &Resource) -> bool {
     [DEPLOYMENTS, STATEFUL_SETS, DAEMON_SETS, JOBS, CRON_JOBS].contains(resource)

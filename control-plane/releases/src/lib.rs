@@ -14,6 +14,7 @@ mod config_data;
 mod draft;
 pub mod drift;
 mod images;
+pub mod judged;
 mod observed;
 mod ownership;
 pub mod pins;

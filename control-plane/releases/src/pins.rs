@@ -11,6 +11,7 @@ use copepod_api::{
     ClusterLevel, Key, Object,
     compose::{SERVICE_LABEL, pod_template},
     json::{at, each, find_text, list_at, set_field, text_at},
+    pod::CONTAINER_LISTS,
     pulled_images::{self, SHARES_IMAGES},
     pushed_images::{self, complete_name},
     releases::{Release, ReleaseHistory},
@@ -87,7 +88,7 @@ pub(crate) fn follow_moved_pins(view: &View, key: &Key, history: &ReleaseHistory
 
     let mut with_tags = member.1.clone();
     let Some(spec) = images::template_mut(&mut with_tags).and_then(|template| template.get_mut("spec")) else { return };
-    for field in images::CONTAINER_LISTS {
+    for field in CONTAINER_LISTS {
         for container in each(spec, field) {
             let tag = pulled_images::without_pin(text_at(container, "image")).to_owned();
             set_field(container, ["image"], tag.into());
@@ -207,7 +208,7 @@ impl TaggedContainer {
         }
 
         let Some(spec) = images::template_mut(manifest).and_then(|template| template.get_mut("spec")) else { return };
-        for field in images::CONTAINER_LISTS {
+        for field in CONTAINER_LISTS {
             for container in each(spec, field).filter(|container| text_at(container, "name") == self.name) {
                 set_field(container, ["image"], pin.as_str().into());
             }

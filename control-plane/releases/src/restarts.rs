@@ -21,7 +21,7 @@ use copepod_store::View;
 use serde_json::Value;
 
 use self::changed_keys::ChangedKeys;
-use crate::snapshot;
+use crate::{config_data::entries, snapshot};
 
 /// Why a workload restarts.
 pub struct ConfigRestart {
@@ -90,7 +90,7 @@ pub fn find(
     let confirmed = content.changes.as_ref().filter(|_| spec.restores.is_none());
     let confirmed: Option<BTreeSet<Key>> = confirmed.map(|all| all.iter().map(|(target, _)| target.key()).collect());
 
-    let edited = edited_configuration(view, namespace, spec);
+    let edited = edited_configuration(view, namespace, spec, requests);
 
     let mut changes = BTreeMap::new();
     let mut written = BTreeMap::new();
@@ -121,17 +121,38 @@ pub fn find(
     restarts
 }
 
-/// Returns the live release's manifests of the ConfigMaps and Secrets that were edited since. Pods may still have the
-/// released values, so a file that adopts the edit must restart them.
-fn edited_configuration(view: &View, namespace: &str, spec: &ReleaseSpec) -> BTreeMap<Key, Value> {
+/// Returns the live release's manifests of the ConfigMaps and Secrets whose data has changed since, both in the cluster
+/// and in the requests. Pods may still have the released values, so a file that adopts an edit must restart them.
+fn edited_configuration(
+    view: &View,
+    namespace: &str,
+    spec: &ReleaseSpec,
+    requests: &[Request],
+) -> BTreeMap<Key, Value> {
+    let mut stated = BTreeMap::new();
+    for request in requests.iter().filter(|it| [CONFIG_MAPS, SECRETS].contains(&it.target.resource)) {
+        if let RequestAction::Patch { patch: Patch::Apply(manifest) } = &request.action {
+            stated.insert(request.target.key(), manifest);
+        }
+    }
+    if stated.is_empty() || spec.cause == ReleaseCause::AutomaticRollback {
+        return BTreeMap::new();
+    }
+
     let history = crate::history(view, namespace, &spec.project);
-    let live =
-        history.live().filter(|it| !it.status.changed.is_empty() && spec.cause != ReleaseCause::AutomaticRollback);
-    let Some(live) = live else { return BTreeMap::new() };
+    let Some(live) = history.live() else { return BTreeMap::new() };
 
     let manifests = crate::content(view, live).map(|content| content.manifests).unwrap_or_default();
-    let edited = live.spec.objects.iter().zip(manifests).filter(|(it, _)| live.status.changed.contains(&it.label()));
-    edited.map(|(object, manifest)| (object.key(namespace), manifest)).collect()
+    let mut edited = BTreeMap::new();
+    for (member, released) in live.spec.objects.iter().zip(manifests) {
+        let key = member.key(namespace);
+        let differs = |other: &Value| entries(&key.resource, other) != entries(&key.resource, &released);
+        if stated.get(&key).copied().is_some_and(differs) && view.object(&key).is_some_and(|it| differs(&it.to_value()))
+        {
+            edited.insert(key, released);
+        }
+    }
+    edited
 }
 
 /// `manifest` is what the release applies to the workload, in this step or in another one.

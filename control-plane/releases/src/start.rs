@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use copepod_api::{
     Key, Patch, PodPhase, Request, RequestAction, Status, StatusResult, Timestamp, json,
     projects::OWNER_ANNOTATIONS,
-    releases::{RELEASE_CONFLICT, Release, ReleasePhase, ReleaseStatus, ReleasedObject},
+    releases::{NOT_RECORDED, RELEASE_CONFLICT, Release, ReleasePhase, ReleaseStatus, ReleasedObject},
     request::TxnPurpose,
     resource::PODS,
     rollouts::verdict::PodDelay,
@@ -48,6 +48,7 @@ impl ReleaseDraft {
         let mut records = Vec::new();
         let mut stops = Vec::new();
         if let Some(migrating) = self.history.migrating() {
+            self.check_partial(view, migrating)?;
             records.extend(records::set_status(view, migrating, &self.last_status_of(view, migrating, now)?));
             stops = writes::unfinished_migrations(view, &self.namespace, &migrating.spec);
         }
@@ -96,6 +97,28 @@ impl ReleaseDraft {
 
     fn is_rollback(&self) -> bool {
         self.spec.restores.is_some()
+    }
+
+    /// A partial release builds on the live one, so it must not replace a complete release that is still migrating.
+    ///
+    /// If that release has yet to write one of the objects, the client has to wait, or its change would be overwritten.
+    /// Other objects may be applied without a release, because a stuck migration may need them.
+    fn check_partial(&self, view: &View, migrating: &Release) -> StatusResult<()> {
+        if !self.spec.partial || self.is_rollback() || migrating.spec.partial {
+            return Ok(());
+        }
+
+        let deletions = crate::content(view, migrating).map(|content| content.deletions).unwrap_or_default();
+        let held_back = migrating.spec.objects.iter().filter(|object| migrating.holds_back(object));
+        let mut pending =
+            held_back.map(|object| object.key(&self.namespace)).chain(deletions.iter().map(|(target, _)| target.key()));
+
+        let targets = self.targets();
+        let conflict = migration_conflict(migrating);
+        if pending.any(|key| targets.contains_key(&key)) {
+            return Err(conflict);
+        }
+        Err(Status::new(403, NOT_RECORDED, conflict.message()))
     }
 
     /// The release under way or the live one, if this would only repeat it.
@@ -212,12 +235,16 @@ fn check_has_had_its_turn(view: &View, migrating: &Release, now: Timestamp) -> S
     if !is_running && !(0..TURN_SECONDS).contains(&age) {
         return Ok(());
     }
+    Err(migration_conflict(migrating))
+}
+
+fn migration_conflict(migrating: &Release) -> Status {
     let Release { spec, metadata, .. } = migrating;
     let why = format!(
         "release {} of {} by {} is running its migrations; `copepod rollback {} -n {}` cancels it",
         spec.number, spec.project, spec.user, spec.project, metadata.namespace
     );
-    Err(Status::new(409, RELEASE_CONFLICT, why))
+    Status::new(409, RELEASE_CONFLICT, why)
 }
 
 /// For an apply without a release, as earlier clients make it: it must not write what a release is about to write.

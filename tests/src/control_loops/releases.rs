@@ -5,6 +5,7 @@ mod model;
 mod moved_pins;
 mod restarts;
 mod rollbacks;
+mod single_files;
 mod stored_content;
 
 use std::{collections::BTreeSet, sync::Arc};

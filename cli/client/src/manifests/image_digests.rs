@@ -8,6 +8,7 @@ use copepod_api::{
     ClusterLevel,
     compose::pod_template,
     json::{at, copy_field, each, find_mut, list_at, set_field, text_at},
+    pod::CONTAINER_LISTS,
     pulled_images::{self, DIGESTS_PATH, DigestQuery, ImageChoice, TagFailure, TagRefresh},
     pushed_images::complete_name,
     releases::ReleaseOrder,
@@ -21,9 +22,6 @@ use crate::{
     output::plain,
     server_limits::ServerLimits,
 };
-
-/// The fields of a pod spec that have containers.
-pub const CONTAINER_LISTS: [&str; 2] = ["initContainers", "containers"];
 
 /// How many digits of a digest are shown.
 const DIGITS: usize = 12;

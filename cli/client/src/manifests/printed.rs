@@ -3,6 +3,7 @@
 use copepod_api::{
     json,
     persistent_volumes::{PV_PROTECTION_FINALIZER, PVC_PROTECTION_FINALIZER},
+    pod::CONTAINER_LISTS,
     pulled_images,
 };
 use serde_json::Value;
@@ -80,7 +81,7 @@ pub fn remove_server_fields(object: &mut Value) {
 fn remove_image_pins(workload: &mut Value) {
     for path in ["spec.template.spec", "spec.jobTemplate.spec.template.spec"] {
         let Some(spec) = json::find_mut(workload, path) else { continue };
-        for field in super::image_digests::CONTAINER_LISTS {
+        for field in CONTAINER_LISTS {
             for container in json::each(spec, field) {
                 if let Some((tag, _)) = pulled_images::unpinned(json::text_at(container, "image")) {
                     let tag = Value::from(tag);

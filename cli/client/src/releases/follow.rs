@@ -81,7 +81,7 @@ impl<'a> ReleaseFollower<'a> {
         }
     }
 
-    async fn read(&self) -> CliResult<Release> {
+    pub async fn read(&self) -> CliResult<Release> {
         let answer = super::api(self.client, &self.namespace).get(&self.started.name).await;
         match answer.map_err(|error| error.hint(self.goes_on()))? {
             Err(status) if status.code() == 404 => Err(CliError::new(format!("{} was deleted", self.title()))),
@@ -149,6 +149,9 @@ impl<'a> ReleaseFollower<'a> {
                 _ if began.elapsed() < VERDICT_WAIT => {
                     tokio::time::sleep(POLL_INTERVAL).await;
                     continue;
+                }
+                ReleasePhase::Failed => {
+                    eprintln!("warning: {} has failed: {}", self.title(), plain(&release.status.message));
                 }
                 _ => eprintln!("warning: {} is not live yet: {}", self.title(), plain(&release.status.message)),
             }

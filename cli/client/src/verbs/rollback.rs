@@ -164,7 +164,7 @@ async fn print_plan(client: &Client, history: &ReleaseHistory, target: &Release,
     DeletedVolumes::of(client, txn.to_string(), false).await.print();
 }
 
-/// Returns whether the rollback changes an object such as `service/web`. Fields that were added to a Service stay.
+/// Returns whether the rollback changes a workload such as `deployment/web`.
 fn is_written(answer: &Value, label: &str) -> bool {
     let mut written = list(&answer["results"]).iter().filter(|result| result["change"] != "unchanged");
     written.any(|result| label_of(result, &[]).replacen(&format!(".{}/", text(&result["group"])), "/", 1) == label)

@@ -9,6 +9,7 @@ use std::{
 
 use clap::{Args, Subcommand};
 use copepod_api::{
+    config_copies::{COMPOSE_HASH, PINS},
     releases::{Release, ReleaseHistory},
     rollouts::{FAILURE, verdict::PodDelay},
 };
@@ -299,7 +300,6 @@ impl<'a> Workload<'a> {
         self.client.send(http::Method::PATCH, &path, "application/json-patch+json", body).await??;
         println!("{} is rolling back to revision {revision}", self.label);
         let [old, new] = [template_of(&set), &workload["spec"]["template"]].map(|it| &it["metadata"]["annotations"]);
-        let configuration = "compose.copepod.io/configuration";
         if let Some(newest) = self.releases().await.as_ref().and_then(ReleaseHistory::newest) {
             let Release { spec, metadata, .. } = newest;
             eprintln!(
@@ -307,7 +307,7 @@ impl<'a> Workload<'a> {
                  run `copepod rollback` with --to",
                 spec.project, metadata.namespace
             );
-        } else if old[configuration] != new[configuration] && old[copepod_api::config_copies::PINS].is_null() {
+        } else if old[COMPOSE_HASH] != new[COMPOSE_HASH] && old[PINS].is_null() {
             eprintln!(
                 "warning: files, and variables from files or with ${{…}}, stay as they are now; `copepod undo` of the apply reverts them too"
             );

@@ -17,11 +17,13 @@ use copepod_api::{
     rollouts::WATCH_SECONDS,
 };
 use copepod_releases::{
-    STOPPED_MIGRATION, drift, pins, records,
+    STOPPED_MIGRATION, drift,
+    judged::is_untested,
+    pins, records,
     writes::{self, ReleaseWriter},
 };
 use copepod_store::{View, WatchEvent, WatchEventKind};
-use progress::{Progress, is_untested};
+use progress::Progress;
 
 use crate::{Controller, requests, time, workloads::deployment::crashes::CRASHES};
 
@@ -69,8 +71,8 @@ fn is_relevant(event: &WatchEvent) -> bool {
         return true;
     }
 
-    let is_edit = event.kind == WatchEventKind::Deleted || drift::is_tracked(key);
-    is_edit && event.previous.iter().chain([&event.object]).any(|object| ObjectOwner::of(object).is_some())
+    event.kind == WatchEventKind::Deleted
+        && event.previous.iter().chain([&event.object]).any(|object| ObjectOwner::of(object).is_some())
 }
 
 fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
@@ -226,7 +228,7 @@ impl Project<'_> {
         let is_guarded = status.phase == ReleasePhase::Progressing || !self.has_lasted(live, GUARD_SECONDS);
         // Pods that are not those of the release say nothing about it.
         let is_over = status.phase == ReleasePhase::Succeeded && !is_guarded
-            || status.phase != ReleasePhase::Progressing && drift::affects_rollout(&live.spec, &status.changed);
+            || status.phase != ReleasePhase::Progressing && !status.changed.is_empty();
         if is_over || live.spec.cause == ReleaseCause::Adopted || status.phase == ReleasePhase::RolledBack {
             return self.report(live, &status);
         }
@@ -254,9 +256,7 @@ impl Project<'_> {
         let mut earlier = self.history.all().iter().filter(|it| it.spec.number < live.spec.number);
         let has_worked = earlier.clone().any(|it| it.status.phase == ReleasePhase::Succeeded && !it.is_undone());
         let previous = earlier.find(|it| it.status.rolled_out_at.is_some() && !it.is_undone() && !is_untested(it));
-        let may_go_back = has_worked
-            && live.spec.cause != ReleaseCause::AutomaticRollback
-            && !drift::affects_rollout(&live.spec, &failed.changed);
+        let may_go_back = has_worked && live.spec.cause != ReleaseCause::AutomaticRollback && failed.changed.is_empty();
         let Some(previous) = previous.filter(|_| may_go_back) else {
             return if live.status.phase == ReleasePhase::Failed { Vec::new() } else { self.report(live, &failed) };
         };

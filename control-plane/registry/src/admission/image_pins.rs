@@ -7,6 +7,7 @@ use copepod_api::{
     Patch, Request, RequestAction, StatusResult,
     compose::pod_template,
     json::list,
+    pod::CONTAINER_LISTS,
     pulled_images::without_pin,
     pushed_images::{self, PushedImage},
     request::TxnPurpose,
@@ -23,8 +24,6 @@ use crate::{
 };
 
 pub(super) const PLUGIN: AdmissionPlugin = AdmissionPlugin { mutate, ..NONE };
-
-pub(super) const CONTAINER_LISTS: [&str; 2] = ["initContainers", "containers"];
 
 fn mutate(txn: &mut WriteTxn<'_>, write: &ObjectWrite<'_>, workload: &mut Value) -> StatusResult<()> {
     // Jobs and CronJobs are pinned only by releases, as the controllers of 0.2.0 would not keep their images.

@@ -4,16 +4,14 @@ use copepod_api::{
     Key, Object, StatusResult,
     compose::pod_template,
     json::{at, each, find_mut, list_at, remove, set_field, text_at},
+    pod::CONTAINER_LISTS,
     pulled_images::{self, LATE_PIN_PREFIX, RESOLVED_AT, RESTARTED_AT},
     resource::{CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, PODS, REPLICA_SETS, STATEFUL_SETS},
 };
 use copepod_store::View;
 use serde_json::Value;
 
-use super::{
-    AdmissionPlugin, NONE, ObjectWrite,
-    image_pins::{CONTAINER_LISTS, change_images},
-};
+use super::{AdmissionPlugin, NONE, ObjectWrite, image_pins::change_images};
 use crate::write_txn::WriteTxn;
 
 pub(super) const PLUGIN: AdmissionPlugin = AdmissionPlugin { mutate, ..NONE };

@@ -7,12 +7,11 @@
 use copepod_api::{
     Resource,
     json::{at, each, find_mut, list_at, remove, set_field, text_at},
+    pod::CONTAINER_LISTS,
     pulled_images::{self, LATE_PIN_PREFIX},
     resource::{CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, PODS, REPLICA_SETS, STATEFUL_SETS},
 };
 use serde_json::Value;
-
-const CONTAINER_LISTS: [&str; 2] = ["initContainers", "containers"];
 
 /// The annotations from which a pod can get a late pin, in their order of precedence.
 const LATE_PIN_PLACES: [&str; 4] = [

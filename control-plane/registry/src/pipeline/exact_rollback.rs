@@ -10,6 +10,7 @@ use copepod_api::{
     apply::{self, ApplyError, FieldManager},
     config_copies::{PINS, RECONFIGURED},
     json::{self, at, find_mut, has, set_field},
+    pulled_images::RESTARTED_AT,
     request::{TxnPurpose, managers::ROLLBACK_MANAGER},
     resource::{CONFIG_MAPS, CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, SECRETS, STATEFUL_SETS},
 };
@@ -19,7 +20,7 @@ use super::{managed_fields, own_managers};
 use crate::{KindEntry, write_txn::WriteTxn};
 
 /// These annotations of a template are not edits, and removing them would restart its pods.
-const KEPT_ANNOTATIONS: [&str; 3] = [PINS, RECONFIGURED, "kubectl.kubernetes.io/restartedAt"];
+const KEPT_ANNOTATIONS: [&str; 3] = [PINS, RECONFIGURED, RESTARTED_AT];
 
 const DATA_FIELDS: [&str; 3] = ["data", "binaryData", "stringData"];
 

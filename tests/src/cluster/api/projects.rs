@@ -28,7 +28,7 @@ fn a_pipe_is_rolled_back_and_its_project_ends_with_its_objects(cluster: &LabClus
     assert_eq!(value(cluster, "piped"), "one");
 
     cluster.ok(&["delete", "configmap/piped"]);
-    cluster.until("its releases are gone", || cluster.items(&["releases"]).is_empty());
+    cluster.until("its releases are gone", || cluster.kubectl("get releases -o name").is_empty());
 }
 
 fn one_file_changes_only_its_objects(cluster: &LabCluster) {
@@ -92,20 +92,20 @@ fn only_its_own_files_delete_a_named_project(cluster: &LabCluster) {
     });
 
     cluster.ok(&["apply", "-f", &own, "--set", "named"]);
-    assert!(!script_deletes(cluster, &other));
+    assert_deletion_is_refused(cluster, &other, "these objects belong to");
     assert_eq!(value(cluster, "db"), "own");
-    assert!(script_deletes(cluster, &own));
+    cluster.ok(&["delete", "-f", &own]);
     assert_eq!(value(cluster, "db"), "");
 
     // Version 0.3.0 recorded no source.
     cluster.ok(&["apply", "-f", &own, "--set", "named"]);
     assert!(cluster.try_kubectl(&["annotate", "configmap/db", "copepod.io/applied-by-"]).status.success());
     write(cluster, "other/app.yaml", &config("app", "other"));
-    assert!(!script_deletes(cluster, &other));
-    assert!(script_deletes(cluster, &own));
+    assert_deletion_is_refused(cluster, &other, "other projects use these objects");
+    cluster.ok(&["delete", "-f", &own]);
 
     cluster.apply(&config("db", "piped"));
-    assert!(!script_deletes(cluster, &other));
+    assert_deletion_is_refused(cluster, &other, "other projects use these objects");
     assert_eq!(value(cluster, "db"), "piped");
 }
 
@@ -121,15 +121,19 @@ fn a_clone_continues_a_compose_project_without_a_name(cluster: &LabCluster) {
     }
     cluster.ok(&["apply", "-f", &path(cluster, "store"), "--wait"]);
 
-    for (file, content) in [
-        ("copy/compose.yaml", format!("name: copy\n{compose}")),
-        ("copy/compose.yaml", compose.replace("till", "unrelated")),
-        ("copy/store/compose.yaml", compose.to_owned()),
+    for (file, content, collides) in [
+        ("copy/compose.yaml", format!("name: copy\n{compose}"), true),
+        ("copy/compose.yaml", compose.replace("till", "unrelated"), false),
+        ("copy/store/compose.yaml", compose.to_owned(), true),
     ] {
         let file = cluster.directory().join(file);
         fs::create_dir_all(file.parent().unwrap()).unwrap();
         fs::write(&file, content).unwrap();
-        let output = text(&cluster.try_run(&["plan", "-f", &path(cluster, "copy")]));
+
+        let plan = cluster.try_run(&["plan", "-f", &path(cluster, "copy")]);
+        let output = text(&plan);
+        assert_eq!(plan.status.success(), !collides, "{output}");
+        assert_eq!(output.contains("give each project its own namespace"), collides, "{output}");
         assert!(!output.contains("continuing"), "{output}");
 
         fs::remove_file(file).unwrap();
@@ -144,13 +148,14 @@ fn a_clone_continues_a_compose_project_without_a_name(cluster: &LabCluster) {
         assert!(output.status.success(), "{words:?}: {output:?}");
         assert!(text(&output).contains("continuing the Compose project store"), "{words:?}: {output:?}");
     }
-    cluster.until("the service is gone", || {
-        cluster.items(&["deployments"]).iter().all(|it| it["metadata"]["name"] != "till")
-    });
+    cluster
+        .until("the service is gone", || cluster.kubectl("get deployment till --ignore-not-found -o name").is_empty());
 }
 
-fn script_deletes(cluster: &LabCluster, path: &str) -> bool {
-    cluster.command(&["delete", "-f", path]).stdin(Stdio::null()).output().unwrap().status.success()
+#[track_caller]
+fn assert_deletion_is_refused(cluster: &LabCluster, path: &str, reason: &str) {
+    let refusal = cluster.fails(&["delete", "-f", path]);
+    assert!(refusal.contains(&format!("nothing was deleted, because {reason}")), "{refusal}");
 }
 
 fn config(name: &str, value: &str) -> String {
@@ -167,7 +172,7 @@ fn deployment(name: &str, replicas: u32) -> String {
 
 /// Returns an empty text if the ConfigMap does not exist.
 fn value(cluster: &LabCluster, name: &str) -> String {
-    cluster.get(&["configmap", name])["data"]["key"].as_str().unwrap_or_default().to_owned()
+    cluster.kubectl(&format!("get configmap {name} --ignore-not-found -o jsonpath={{.data.key}}"))
 }
 
 fn path(cluster: &LabCluster, name: &str) -> String {

@@ -39,6 +39,7 @@ fn a_health_check_without_a_shell_keeps_its_secret_value() {
 
     // The check must continue to use the value that the container was started with.
     cluster.kubectl(r#"patch secret shop-web.values -p {"stringData":{"WORD":"rotated"}}"#);
+    wait_until_the_node_has_the_value(&cluster, "rotated");
     cluster.ok(&["exec", "deployment/web", "--", "busybox", "rm", "/dev/shm/hunter2"]);
     cluster.until("the check fails", || cluster.kubectl("get events").contains("/dev/shm/(hidden)"));
     cluster.until("the pod is not ready", || cluster.get(&["deployment/web"])["status"]["readyReplicas"] != 1);
@@ -47,6 +48,25 @@ fn a_health_check_without_a_shell_keeps_its_secret_value() {
 
     let visible = cluster.kubectl("get deployments,pods,events,releases -o json");
     assert!(!visible.contains("hunter2"), "{visible}");
+}
+
+/// Reads the Secret through a volume of another pod on the service's node.
+fn wait_until_the_node_has_the_value(cluster: &LabCluster, value: &str) {
+    let node = cluster.kubectl("get pods -o jsonpath={.items[0].spec.nodeName}");
+    let container = json!({
+        "name": "c", "image": BUSYBOX, "command": ["sleep", "3600"],
+        "volumeMounts": [{"name": "values", "mountPath": "/values"}],
+    });
+    let spec = json!({
+        "nodeName": node, "terminationGracePeriodSeconds": 0, "containers": [container],
+        "volumes": [{"name": "values", "secret": {"secretName": "shop-web.values"}}],
+    });
+    let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "reader"}, "spec": spec});
+    cluster.apply(&pod.to_string());
+
+    cluster.until("the node has the new value", || {
+        cluster.try_run(&["exec", "reader", "--", "busybox", "cat", "/values/WORD"]).stdout == value.as_bytes()
+    });
 }
 
 /// Returns the kubeconfig of a user who may apply the project, but may neither list nor get Secrets.

@@ -39,6 +39,11 @@ impl Cluster {
         assert!(self.begin(ReleaseDraft::of_apply(&self.view, order, requests).unwrap()).unwrap());
     }
 
+    fn release_file(&mut self, request: Request) {
+        let order = ReleaseOrder { partial: true, ..order() };
+        assert!(self.begin(ReleaseDraft::of_apply(&self.view, order, vec![request]).unwrap()).unwrap());
+    }
+
     fn hot_fix(&mut self, name: &str, container: &Value) {
         let patch = Patch::Strategic(json!({"spec": {"template": {"spec": {"containers": [container]}}}}));
         let mut request = Request::of::<Deployment>(&ada(), "default", name, "", RequestAction::Patch { patch });
@@ -314,7 +319,7 @@ fn site_with_secret_and_service() -> Cluster {
 }
 
 #[test]
-fn a_rollback_after_an_edit_of_configuration_or_a_service_repairs_the_live_release() {
+fn a_rollback_after_an_edit_of_configuration_or_a_service_goes_back_one_release() {
     for mut edit in [
         Request::merge::<ConfigMap>(&ada(), "default", "settings", json!({"data": {"v": "edited"}})),
         Request::merge::<Secret>(&ada(), "default", "db", json!({"stringData": {"added": "1"}})),
@@ -327,22 +332,72 @@ fn a_rollback_after_an_edit_of_configuration_or_a_service_repairs_the_live_relea
         cluster.wait(2);
 
         cluster.roll_back();
-        assert_eq!(cluster.versions(), "web=2 settings=2");
+        assert_eq!(cluster.versions(), "web=1 settings=1");
         assert_eq!(cluster.field_of::<Secret>("db", "data"), json!({"key": "MQ=="}));
         assert_eq!(cluster.field_of::<Service>("web", "spec.selector.app"), "web");
-
-        cluster.roll_back();
-        assert_eq!(cluster.versions(), "web=1 settings=1");
     }
 }
 
 #[test]
-fn a_generated_key_is_no_edit_and_an_edited_secret_does_not_prevent_an_automatic_rollback() {
-    let mut cluster = site_with_secret_and_service();
-    cluster.patch::<Secret>("db", json!({"stringData": {"generated": "1"}}));
+fn a_rollback_after_the_deletion_of_a_leftover_goes_back_one_release() {
+    let mut cluster = cluster_at(ClusterLevel::FOUR);
+    cluster.release(site(1, &[worker(None)])).unwrap();
+    cluster.release(site(2, &[])).unwrap();
+    cluster.submit(&[Request::delete::<Deployment>(&ada(), "default", "worker", Default::default())]);
     cluster.wait(2);
-    assert!(cluster.history().live().unwrap().status.changed.is_empty());
 
+    cluster.roll_back();
+    assert_eq!(cluster.versions(), "web=1 worker=1 settings=1");
+}
+
+#[test]
+fn an_unrelated_crash_neither_fails_a_single_file_nor_prevents_the_next_automatic_rollback() {
+    let mut cluster = cluster_at(ClusterLevel::FOUR);
+    cluster.release(site(1, &[worker(None)])).unwrap();
+    cluster.wait(700);
+
+    let container = json!({
+        "name": "c", "image": "", "imageID": "", "ready": false, "restartCount": 5,
+        "state": {"waiting": {"reason": "CrashLoopBackOff"}}, "lastState": {"terminated": {"exitCode": 1}},
+    });
+    let unready = json!([{"type": "Ready", "status": "False"}]);
+    cluster.set_pod_status("worker", "", json!({"conditions": unready, "containerStatuses": [container]}));
+
+    cluster.release_file(deployment("web", "shop:2", ""));
+    assert_eq!(cluster.phases(), [ReleasePhase::Succeeded; 2]);
+
+    cluster.release_file(deployment("web", "shop:3", ""));
+    cluster.web_keeps_exiting(1);
+    assert_eq!(cluster.phases()[2..], [ReleasePhase::RolledBack, ReleasePhase::Succeeded]);
+    assert_eq!(cluster.versions(), "web=2 settings=1");
+}
+
+#[test]
+fn a_single_file_waits_for_the_workloads_of_the_apply_that_it_supersedes() {
+    let stuck = edited(worker(None), |it| it["spec"]["template"]["spec"]["nodeSelector"] = json!({"no": "node"}));
+    let mut cluster = cluster_at(ClusterLevel::FOUR);
+    cluster.release(site(1, &[])).unwrap();
+    cluster.release_file(stuck);
+    cluster.release_file(deployment("web", "shop:2", ""));
+
+    assert_eq!(cluster.phases()[1..], [ReleasePhase::Superseded, ReleasePhase::Progressing]);
+    assert!(cluster.history().live().unwrap().status.message.starts_with("deployment/worker"));
+}
+
+#[test]
+fn an_unrelated_file_does_not_make_a_failed_release_a_rollback_target() {
+    let mut cluster = cluster_at(ClusterLevel::FOUR);
+    cluster.release(site(1, &[])).unwrap();
+    cluster.web_keeps_exiting(1);
+    assert_eq!(cluster.phases(), [ReleasePhase::Failed]);
+
+    cluster.release_file(apply::<ConfigMap>("extra", json!({"data": {"v": "1"}})));
+    assert_eq!(cluster.phases(), [ReleasePhase::Failed; 2]);
+}
+
+#[test]
+fn an_edited_secret_does_not_prevent_an_automatic_rollback() {
+    let mut cluster = site_with_secret_and_service();
     cluster.patch::<Secret>("db", json!({"stringData": {"key": "2"}}));
     cluster.web_keeps_exiting(1);
     assert_eq!(cluster.versions(), "web=1 settings=1");

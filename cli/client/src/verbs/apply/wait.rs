@@ -81,6 +81,14 @@ pub async fn until_ready(
     check_claims(client, manifests).await?;
     let began = Instant::now();
 
+    // A repeated apply restarts nothing, but has the same outcome as the one that did.
+    if let Some(follower) = release.as_mut().filter(|follower| follower.is_partial)
+        && is_unchanged
+        && has_restarted_pods_for(&follower.read().await?, manifests)
+    {
+        follower.is_partial = false;
+    }
+
     // Single files wait for their own workloads, even if the project's other files are broken or applied meanwhile.
     // Only the release can report a migration or an automatic rollback.
     let is_guarded = manifests.iter().any(|it| it.json.contains(AUTO_ROLLBACK) || it.json.contains(PROJECT_LABEL));
@@ -100,6 +108,13 @@ pub async fn until_ready(
             None => "the manifests are applied".to_owned(),
         })),
     }
+}
+
+/// Returns whether this is a release of these single files, and has restarted a workload.
+fn has_restarted_pods_for(release: &Release, manifests: &[ObjectManifest]) -> bool {
+    release.spec.partial
+        && release.spec.objects.iter().any(|object| object.reconfigured)
+        && manifests.iter().filter_map(|manifest| member(release, manifest)).any(|object| object.step.is_some())
 }
 
 /// What a release has of a manifest.

@@ -3,6 +3,7 @@
 use copepod_api::{
     Timestamp,
     json::{at, list_at, set_field, text_at},
+    pod::CONTAINER_LISTS,
     pulled_images::{self, RESOLVED_AT, RESTARTED_AT, TagFailure, TagRefresh},
     releases::ReleaseOrder,
     time::rfc3339,
@@ -11,10 +12,7 @@ use kube_core::params::{Patch, PatchParams};
 use serde_json::{Value, json};
 
 use super::Workload;
-use crate::{
-    error::CliResult,
-    manifests::image_digests::{CONTAINER_LISTS, ImageDigests},
-};
+use crate::{error::CliResult, manifests::image_digests::ImageDigests};
 
 impl Workload<'_> {
     pub(super) async fn restart(&self) -> CliResult {

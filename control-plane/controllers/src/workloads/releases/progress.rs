@@ -10,13 +10,14 @@ use copepod_api::{
         core::v1::Pod,
     },
     pod::status,
-    releases::{Release, ReleaseCause, ReleaseFailure, ReleasePhase, ReleasedObject},
+    releases::{Release, ReleaseFailure, ReleasePhase, ReleasedObject},
     resource::{DAEMON_SETS, DEPLOYMENTS, JOBS, NODES, PODS, REPLICA_SETS, STATEFUL_SETS},
     rollouts::{
         AUTO_ROLLBACK, FAILED_CONTAINER, FAILURE, REVISION,
         verdict::{PodDelay, RolloutFailure, RolloutOutlook, WorkloadDelay, crashing_container},
     },
 };
+use copepod_releases::judged;
 use copepod_store::View;
 
 use crate::{
@@ -68,11 +69,13 @@ pub fn of_steps(view: &View, release: &Release, now: Timestamp) -> Progress {
 
 /// Whether all workloads run their new pods. A rollback is done only when no pod of the other version is left.
 pub fn of_rollout(view: &View, release: &Release, now: Timestamp) -> Progress {
-    let watched = release.spec.objects.iter().filter(|it| release.spec.watches(it) || it.reconfigured);
-    let progress = worst(watched.filter(|member| is_lasting(member)).map(|member| {
-        let mut progress = Workload::find(view, release, member, now).map_or_else(|deleted| deleted, |it| it.rollout());
+    let namespace = &release.metadata.namespace;
+    let watched = judged::objects(view, namespace, &release.spec);
+    let progress = worst(watched.iter().filter(|it| is_lasting(it.member)).map(|it| {
+        let mut progress =
+            Workload::find(view, release, it.member, now).map_or_else(|deleted| deleted, |it| it.rollout());
         if let Progress::Fails { asks_for_rollback, .. } = &mut progress {
-            *asks_for_rollback &= is_responsible(view, release, member);
+            *asks_for_rollback &= it.is_revertible;
         }
         progress
     }));
@@ -80,7 +83,6 @@ pub fn of_rollout(view: &View, release: &Release, now: Timestamp) -> Progress {
     if !matches!(progress, Progress::Done) || release.spec.restores.is_none() {
         return progress;
     }
-    let namespace = &release.metadata.namespace;
     let is_of_project = |pod: &&Arc<Object>| pod.meta.labels.get(PROJECT_LABEL) == Some(&release.spec.project);
     let is_reachable = |node: &Arc<str>| {
         view.object(&Key::new(NODES, "", node.clone())).is_some_and(|it| it.node_facts().health == NodeReadiness::Ready)
@@ -90,23 +92,6 @@ pub fn of_rollout(view: &View, release: &Release, now: Timestamp) -> Progress {
         Some(pod) => Progress::Waits { message: format!("pod {} is terminating", pod.key.name()), suspect: None },
         None => Progress::Done,
     }
-}
-
-/// Returns whether an apply was replaced before it had an outcome. It may be the cause of the next release's failure.
-pub fn is_untested(release: &Release) -> bool {
-    release.spec.cause == ReleaseCause::Apply
-        && matches!(release.status.phase, ReleasePhase::Progressing | ReleasePhase::Superseded)
-}
-
-/// Returns whether reverting a release can repair a workload. An apply of other files only carries it along.
-fn is_responsible(view: &View, release: &Release, member: &ReleasedObject) -> bool {
-    let namespace = &release.metadata.namespace;
-    let history = copepod_releases::history(view, namespace, &release.spec.project);
-    let earlier = history.all().iter().filter(|it| it.spec.number < release.spec.number);
-
-    let reverted = earlier.take_while(|it| is_untested(it)).chain([release]);
-    let mut written = reverted.flat_map(|it| &it.spec.objects).filter(|it| it.step.is_some() || it.reconfigured);
-    written.any(|it| it.key(namespace) == member.key(namespace))
 }
 
 fn is_lasting(member: &ReleasedObject) -> bool {

@@ -107,7 +107,8 @@ impl StepGenerator {
                 is_target = true;
                 self.default_target = None;
             }
-            TeamStep::Kubectl { .. } => self.default_target = Some(index),
+            // Only the edit of a workload changes the target. The edit of a Secret does not.
+            TeamStep::Kubectl { edit: Edit::Image | Edit::Variable(_), .. } => self.default_target = Some(index),
             _ => (),
         }
 
