@@ -72,5 +72,6 @@ rules! {
     ENCRYPTION_KEY_FAILING: "EncryptionKeyFailing" Critical 20,
     SERVER_FILE_INVALID: "ServerFileInvalid" Critical 20,
     AUDIT_FAILING: "AuditLogFailing" Warning 0,
+    RECEIVER_FAILING: "AlertReceiverFailing" Critical 60,
     INTERNAL_ERROR: "InternalError" Warning 0,
 }

@@ -46,7 +46,7 @@ pub enum ReceiverFormat {
     Ntfy,
     Slack,
     Mail,
-    /// No alerts, but a request each minute while the cluster has a quorum.
+    /// No alerts, but a request each minute while the cluster has a quorum and its alerts reach somebody.
     Heartbeat,
 }
 

@@ -7,8 +7,17 @@ use serde_json::{Value, json};
 
 use crate::{Alert, AlertReceiver, AlertSeverity, ReceiverFormat};
 
-/// ntfy turns more than 4096 bytes into an attachment, and Slack recommends at most 4000 characters.
+/// ntfy turns more than 4096 bytes into an attachment.
 const TEXT_BYTES_MAX: usize = 3500;
+
+/// The limit of the Slack format. Discord accepts that format too, up to 2000 characters; Slack recommends at most 4000.
+const CHAT_BYTES_MAX: usize = 2000;
+
+/// The limit of a title in a chat or in ntfy, which accepts 1 KB.
+const TITLE_BYTES_MAX: usize = 500;
+
+/// The room that is reserved for the line that counts the omitted alerts.
+const FOOTER_BYTES: usize = 50;
 
 /// The title is the subject of a mail, and the first line on a phone.
 const TITLE_OBJECTS_MAX: usize = 3;
@@ -34,10 +43,9 @@ pub fn render(name: &str, receiver: &AlertReceiver, alerts: &[Alert], now: Times
             as_json(alerts.iter().map(|alert| postable(cluster, alert, &rfc3339(alert.ended.unwrap_or(end)))).collect())
         }
         ReceiverFormat::Slack => {
-            let text =
-                format!("{title}\n{}", text(alerts)).replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
-            // Mattermost and Discord, which take this format too, notify people of plain mentions.
-            as_json(json!({"text": text.replace('@', "@\u{200b}"), "mrkdwn": false, "unfurl_links": false}))
+            let heading = shorten(&escape_for_chat(&title), TITLE_BYTES_MAX) + "\n";
+            let text = text_within(alerts, CHAT_BYTES_MAX - heading.len(), escape_for_chat);
+            as_json(json!({"text": format!("{heading}{text}"), "mrkdwn": false, "unfurl_links": false}))
         }
         ReceiverFormat::Ntfy => {
             let (priority, tag) = match firing.map(|alert| alert.severity) {
@@ -45,6 +53,7 @@ pub fn render(name: &str, receiver: &AlertReceiver, alerts: &[Alert], now: Times
                 Some(AlertSeverity::Warning) => ("default", "warning"),
                 None => ("low", "white_check_mark"),
             };
+            let title = shorten(&title, TITLE_BYTES_MAX);
             let headers = [
                 ("content-type", "text/plain; charset=utf-8"),
                 ("title", title.as_str()),
@@ -94,8 +103,25 @@ fn title(cluster: &str, alerts: &[Alert]) -> String {
     title.replace(char::is_control, "?")
 }
 
-/// The latest changes first, as far as they fit.
+/// Escapes Slack's markup, and plain mentions, which notify people in Mattermost and Discord.
+fn escape_for_chat(text: &str) -> String {
+    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('@', "@\u{200b}")
+}
+
+fn shorten(text: &str, bytes_max: usize) -> String {
+    if text.len() <= bytes_max {
+        return text.to_owned();
+    }
+    format!("{}...", &text[..text.floor_char_boundary(bytes_max - 3)])
+}
+
 fn text(alerts: &[Alert]) -> String {
+    text_within(alerts, TEXT_BYTES_MAX, str::to_owned)
+}
+
+/// Lists the latest changes first, as far as they fit after escaping. The first one is shortened if necessary.
+fn text_within(alerts: &[Alert], bytes_max: usize, escape: fn(&str) -> String) -> String {
+    let room = bytes_max - FOOTER_BYTES;
     let mut alerts: Vec<&Alert> = alerts.iter().collect();
     alerts.sort_by_key(|alert| std::cmp::Reverse(alert.ended.unwrap_or(alert.since)));
     let mut text = String::new();
@@ -110,7 +136,8 @@ fn text(alerts: &[Alert]) -> String {
                 alert.cure
             ),
         };
-        if text.len() + paragraph.len() > TEXT_BYTES_MAX {
+        let paragraph = shorten(&escape(paragraph.trim_end()), room - 2) + "\n\n";
+        if text.len() + paragraph.len() > room {
             return text + &format!("and {} more; see `copepod alerts`", alerts.len() - n_done);
         }
         text += &paragraph;

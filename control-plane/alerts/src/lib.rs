@@ -12,6 +12,7 @@
 mod clocks;
 mod disk_trend;
 mod ledger;
+mod receiver_health;
 mod receiver_networks;
 mod rules;
 mod settings;
@@ -26,6 +27,7 @@ pub use copepod_problems::{
 };
 pub use disk_trend::{DiskForecast, DiskTrend};
 pub use ledger::{AlertLedger, alert_as_finding, alert_for_reader_of_pods};
+pub use receiver_health::{alerts_reach_nobody, receiver_symptoms, recovery_probe};
 pub use receiver_networks::{ReceiverNetworks, as_routed};
 pub use rules::{Symptom, certificate_symptoms, symptoms};
 pub use settings::{LEDGER_CONFIG_MAP, namespace_of, receivers, require_namespace_settings, silences};

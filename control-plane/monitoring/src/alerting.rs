@@ -115,6 +115,7 @@ impl ClusterAlerts {
                     *lock(&last_found) = found;
                 }
                 symptoms.extend(lock(&last_found).iter().cloned());
+                symptoms.extend(copepod_alerts::receiver_symptoms(&copepod_alerts::receivers(&view), &ledger.errors));
                 ledger.observe(&view, &symptoms, Timestamp::now());
                 ledger
             };

@@ -2,6 +2,8 @@
 //!
 //! Servers send alerts with it, and the client checks the settings of a new receiver.
 
+#[cfg(target_os = "linux")]
+mod failure;
 mod mail_server;
 #[cfg(target_os = "linux")]
 mod sending;
@@ -25,7 +27,7 @@ use url::Url;
 
 use crate::mail_server::{MailServer, SmtpEncryption};
 #[cfg(target_os = "linux")]
-pub use crate::sending::send;
+pub use crate::{failure::NotificationFailure, sending::send};
 
 /// For a whole HTTP request, and for each step of SMTP.
 const TIMEOUT: Duration = Duration::from_secs(10);

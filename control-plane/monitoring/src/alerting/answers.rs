@@ -154,7 +154,7 @@ async fn send_tests(courier: &Courier, view: &View, trial: &ReceiverTrial, objec
     let receivers = copepod_alerts::receivers(view).into_iter().filter(|(id, _)| is_asked(id));
     let tests = receivers.map(|(id, receiver)| async move {
         let outcome = match receiver {
-            Ok(receiver) => courier.send(&id, &receiver, alert).await,
+            Ok(receiver) => courier.send(&id, &receiver, alert).await.map_err(|failure| failure.reason),
             Err(error) => Err(error),
         };
         json!({"name": id, "error": outcome.err()})

@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use copepod_alerts::{Alert, AlertReceiver, ReceiverNetworks, as_routed, namespace_of};
 use copepod_api::cidr::IpNet;
 use copepod_base::task;
+use copepod_notifications::NotificationFailure;
 use copepod_replica::{RaftMember, Replica};
 use copepod_store::View;
 use nix::{ifaddrs::getifaddrs, sys::socket::SockaddrStorage};
@@ -20,9 +21,9 @@ impl Courier {
         Courier { view: view.clone(), servers: replica.members() }
     }
 
-    pub async fn send(&self, id: &str, receiver: &AlertReceiver, alerts: &[Alert]) -> Result<(), String> {
+    pub async fn send(&self, id: &str, receiver: &AlertReceiver, alerts: &[Alert]) -> Result<(), NotificationFailure> {
         if self.view.is_rehearsal() {
-            return Err("this cluster is a rehearsal, and sends no alerts".to_owned());
+            return Err("this cluster is a rehearsal, and sends no alerts".to_owned().into());
         }
 
         let addresses = match namespace_of(id) {
