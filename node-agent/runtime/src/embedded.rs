@@ -4,6 +4,7 @@
 mod records;
 mod resize;
 mod rootfs;
+mod shim_binary;
 mod shim_socket;
 mod streams;
 
@@ -30,13 +31,14 @@ use tokio::{
     net::UnixStream,
 };
 
+use self::shim_binary::ShimBinary;
 use crate::{
     AttachedProcess, COMMAND_MAX, Cgroup, ContainerSpec, ContainerState, ExecOutput, Exit, PodUserNamespace, Resources,
-    RuntimeBackend, RuntimeError, SandboxNetwork, SandboxSpec, SandboxState, StartError, State, StdioOptions, Usage,
-    UserIds,
+    RuntimeBackend, RuntimeError, SandboxNetwork, SandboxSpec, SandboxState, Seccomp, StartError, State, StdioOptions,
+    Usage, UserIds,
     cgroup::{self, CgroupLayout},
     devices::{self, DeviceRule},
-    oci::{self, cdi},
+    oci::{self, capabilities, cdi, seccomp::compiled},
     shim::protocol::{ContainerStdio, DevMount, IdmappedMounts, PostCreateSetup, ShimRequest, ShimResponse},
     signal,
     user_namespace::{self, N_USERS},
@@ -67,8 +69,7 @@ const RUNNING_AGE_MAX: Duration = Duration::from_secs(15);
 pub struct EmbeddedRuntime {
     /// Contains one directory per sandbox.
     directory: PathBuf,
-    /// The program that is started as `program shim DIRECTORY`.
-    program: PathBuf,
+    shim_binary: ShimBinary,
     /// The sandboxes of the containers that this agent has seen.
     sandbox_by_container: Mutex<HashMap<String, String>>,
     /// The cgroups of the running containers, which each heartbeat needs, and when they were read from the shims' files.
@@ -88,7 +89,7 @@ impl EmbeddedRuntime {
             .map_err(|error| format!("{}: {error}", directory.display()))?;
         Ok(EmbeddedRuntime {
             directory,
-            program,
+            shim_binary: ShimBinary::new(program),
             sandbox_by_container: Mutex::default(),
             running: Mutex::default(),
             id_range_lock: Mutex::default(),
@@ -236,10 +237,12 @@ impl RuntimeBackend for EmbeddedRuntime {
         fs::create_dir_all(directory.join("containers")).map_err(failed)?;
         self.write_spec(spec)?;
         let errors = fs::File::create(directory.join("shim.log")).map_err(failed)?;
-        let mut command = tokio::process::Command::new(&self.program);
+        let binary = self.shim_binary.path.display();
+        let mut command =
+            self.shim_binary.command().map_err(|error| format!("mounting {binary} read-only: {error}"))?;
         command.arg("shim").arg(&directory).current_dir("/").env_clear();
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(errors).kill_on_drop(false);
-        let mut shim = command.spawn().map_err(|error| format!("{}: {error}", self.program.display()))?;
+        let mut shim = command.spawn().map_err(|error| format!("{binary}: {error}"))?;
         if let Some(pid) = shim.id() {
             fs::write(directory.join("shim.pid"), pid.to_string()).map_err(failed)?;
         }
@@ -347,6 +350,7 @@ impl RuntimeBackend for EmbeddedRuntime {
         fs::create_dir_all(&bundle)
             .and_then(|()| fs::write(bundle.join("config.json"), config.to_string()))
             .map_err(|error| create(format!("{}: {error}", bundle.display())))?;
+        write_seccomp_program(&bundle, spec).await.map_err(|error| create(format!("the seccomp filter: {error}")))?;
         // With a user namespace, the files belong to other users, and the shim creates the mount targets.
         if users.is_none() {
             rootfs::create_mount_targets(spec).map_err(|error| create(format!("preparing mounts: {error}")))?;
@@ -640,6 +644,17 @@ fn is_shim_of(pid: i32, directory: &Path) -> bool {
     let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     let bytes = directory.as_os_str().as_encoded_bytes();
     line.split(|byte| *byte == 0).any(|argument| argument == bytes)
+}
+
+/// Puts the compiled default seccomp profile into the bundle of a container that uses it.
+async fn write_seccomp_program(bundle: &Path, spec: &ContainerSpec) -> io::Result<()> {
+    if spec.privileged || !matches!(spec.seccomp, Seccomp::RuntimeDefault) {
+        return Ok(());
+    }
+
+    let granted = capabilities::granted(&spec.capabilities, spec.privileged, capabilities::held());
+    let program = task::blocking("seccomp compiler", move || compiled::program(&granted)).await;
+    fs::write(bundle.join(compiled::PROGRAM_FILE), program.map_err(io::Error::other)??)
 }
 
 #[cfg(test)]

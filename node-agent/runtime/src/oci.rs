@@ -15,9 +15,10 @@ use crate::{
     devices::{self, DeviceRule},
 };
 
-pub const MASKED_PATHS: [&str; 11] = [
+const MASKED_PATHS: [&str; 12] = [
     "/proc/asound",
     "/proc/acpi",
+    "/proc/interrupts",
     "/proc/kcore",
     "/proc/keys",
     "/proc/latency_stats",
@@ -83,6 +84,15 @@ pub fn config(sandbox: &SandboxSpec, spec: &ContainerSpec, shared: &SandboxConte
     }))
 }
 
+/// Returns the paths that a container cannot read. Counters of interrupts and of thermal throttling are among them,
+/// because they reveal what other containers do.
+pub fn masked_paths() -> Vec<String> {
+    let processors = std::fs::read_dir("/sys/devices/system/cpu").into_iter().flatten().flatten();
+    let counters = processors.map(|entry| entry.path().join("thermal_throttle")).filter(|path| path.exists());
+
+    MASKED_PATHS.into_iter().map(str::to_owned).chain(counters.map(|path| path.display().to_string())).collect()
+}
+
 /// The AppArmor profile of the container, if it has one.
 fn app_armor(spec: &ContainerSpec) -> Result<Option<String>, StartError> {
     match &spec.app_armor {
@@ -145,7 +155,7 @@ fn linux(
     let mut linux = json!({
         "cgroupsPath": cgroup_path(spec),
         "namespaces": namespaces,
-        "maskedPaths": if open { Vec::new() } else { MASKED_PATHS.to_vec() },
+        "maskedPaths": if open { Vec::new() } else { masked_paths() },
         "readonlyPaths": if open { Vec::new() } else { READONLY_PATHS.to_vec() },
         "rootfsPropagation": propagation(spec),
         "devices": if spec.privileged { all_devices(spec) } else { Vec::new() },
@@ -171,8 +181,7 @@ fn linux(
                 let field = "securityContext.seccompProfile.localhostProfile";
                 StartError::Create(format!("{field}: {}: {error}", path.display()))
             };
-            let text = std::fs::read(path).map_err(|error| failed(&error))?;
-            linux["seccomp"] = serde_json::from_slice(&text).map_err(|error| failed(&error))?;
+            linux["seccomp"] = seccomp::localhost(path).map_err(|error| failed(&error))?;
         }
     }
     Ok(linux)
@@ -233,9 +242,8 @@ fn mounts(sandbox: &SandboxSpec, spec: &ContainerSpec, shared: &SandboxContext<'
         ),
         mount("/dev/mqueue", "mqueue", "mqueue", &["nosuid", "noexec", "nodev"]),
     ];
-    if sandbox.host_network {
-        // A new sysfs shows the network namespace of the process that mounts it, and cannot be mounted in one of
-        // another user namespace. So the machine's is bound.
+    if sandbox.host_network && spec.privileged {
+        // Unlike a new sysfs, this includes the machine's mounts below it, such as bpffs and debugfs.
         mounts.push(mount("/sys", "bind", "/sys", &["rbind", "nosuid", "noexec", "nodev", access]));
     } else {
         mounts.push(mount("/sys", "sysfs", "sysfs", &["nosuid", "noexec", "nodev", access]));
@@ -263,7 +271,7 @@ fn mounts(sandbox: &SandboxSpec, spec: &ContainerSpec, shared: &SandboxContext<'
 }
 
 /// The propagation of the container's root. Mounts that the machine gets later appear in the container only if it asks
-/// for that. libcontainer applies this value and ignores that of single mounts, so the container gets the widest one of
+/// for that. libcontainer applies this value to all mounts before their own, so the container gets the widest one of
 /// its mounts, and the shim keeps the others from the machine (`shim/staged_mounts.rs`).
 fn propagation(spec: &ContainerSpec) -> &'static str {
     let has = |wish: Propagation| spec.mounts.iter().any(|mount| mount.propagation == wish);

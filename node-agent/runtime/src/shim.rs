@@ -5,11 +5,13 @@
 //! whoever connects to its socket, and its state is on disk as well.
 
 mod attach;
+mod confinement;
 mod containers;
 mod detached_mount;
 mod dev_mount;
 mod exec;
 mod executor;
+mod inheritance;
 mod limits;
 mod logs;
 mod pause;
@@ -24,6 +26,7 @@ mod stdio;
 use std::{ffi::OsString, path::PathBuf};
 
 pub(crate) use containers::state_path;
+pub(crate) use detached_mount::DetachedMount;
 pub(crate) use pause::namespaces as shared_namespaces;
 
 use crate::cgroup;
@@ -44,6 +47,7 @@ pub fn main(arguments: &[OsString]) -> i32 {
         eprintln!("shim of {}: failed to set resource limits; the inherited ones remain: {error}", directory.display());
     }
     let run = || {
+        inheritance::reset().map_err(|error| error.to_string())?;
         let (sandbox, first) = sandbox::make(&directory)?;
         for pid in std::iter::once(std::process::id()).chain(first.map(|first| first.as_raw() as u32)) {
             // A pod in the wrong cgroup is better than no pod.

@@ -39,17 +39,13 @@ const PURE_MAY_USE: &[&str] = &[
 /// Maximum number of third-party crates: everybody who builds Copepod has to compile them.
 const CRATES_MAX: usize = 345;
 
-/// Crates that exist in several versions, because other crates need each of them. For three, one version is a stand-in.
+/// Crates that exist in several versions, because other crates need each of them.
 const IN_SEVERAL_VERSIONS: &[&str] = &[
     "base64",
     "chacha20",
     "cpufeatures",
     "getrandom",
     "hashbrown",
-    "netlink-packet-core",
-    "netlink-packet-route",
-    "netlink-sys",
-    "nix",
     "nom",
     "rand",
     "rand_chacha",

@@ -223,7 +223,7 @@ fn security(
         }),
         readonly_rootfs: spec.read_only_rootfs,
         no_new_privs: spec.no_new_privileges,
-        masked_paths: if open { Vec::new() } else { paths(&oci::MASKED_PATHS) },
+        masked_paths: if open { Vec::new() } else { oci::masked_paths() },
         readonly_paths: if open { Vec::new() } else { paths(&oci::READONLY_PATHS) },
         seccomp: Some(seccomp),
         apparmor: app_armor,

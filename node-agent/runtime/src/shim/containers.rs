@@ -23,7 +23,9 @@ use nix::{
 };
 
 use super::{
-    attach, dev_mount,
+    attach,
+    confinement::ProcessConfinement,
+    dev_mount,
     exec::{ConsoleSocket, ExecTarget, OciProcess},
     logs::{ContainerLog, LogLineBuffer},
     program, staged_mounts, stdio,
@@ -117,17 +119,18 @@ impl ShimContainer {
             ContainerLog::open(log_path).map_err(|error| create(&format!("{}: {error}", log_path.display())))?;
         let io = PendingStdio::new(directory, streams).map_err(|error| create(&error))?;
         let told = ShimLogMark::begin(directory);
-        let (executor, report) = program::reporting_executor().map_err(|error| create(&error))?;
+        let (confinement, bundle) = ProcessConfinement::split_bundle(bundle).map_err(|error| create(&error))?;
+        let (executor, report) = program::reporting_executor(confinement).map_err(|error| create(&error))?;
         let builder = ContainerBuilder::new(state.id.clone(), SyscallType::default())
             .with_executor(executor)
             .with_root_path(libcontainer_root(directory))
             .map_err(|error| create(&error))?;
         let (builder, io) = io.pass_to(builder);
-        let staged = staged_mounts::stage(directory, bundle, rest).map_err(|error| create(&error))?;
+        let staged = staged_mounts::stage(directory, &bundle, rest).map_err(|error| create(&error))?;
         let made = keep_oom_score(|| builder.as_init(bundle).with_systemd(false).with_detach(true).build());
         drop(staged);
         let mut container = match made {
-            Ok(container) => container,
+            Ok((container, _)) => container,
             Err(error) => {
                 remove_files(directory, &state.id);
                 let _ = cgroup::remove(&state.cgroup);

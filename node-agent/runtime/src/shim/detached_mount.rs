@@ -35,6 +35,12 @@ impl DetachedMount {
         self.set(AT_RECURSIVE, &MountAttr { attr_set, attr_clr: 0, propagation: how.bits(), userns_fd: 0 })
     }
 
+    /// Opens the mounted file through a read-only mount. Closing the mount's own descriptor then makes that permanent.
+    pub fn into_read_only_file(self) -> io::Result<fs::File> {
+        self.set_propagation(MsFlags::MS_PRIVATE, true)?;
+        fs::File::open(format!("/proc/self/fd/{}", self.0.as_raw_fd()))
+    }
+
     fn set(&self, flags: u32, attributes: &MountAttr) -> io::Result<()> {
         let (flags, size) = (flags | AT_EMPTY_PATH, size_of::<MountAttr>());
         create_syscall().mount_setattr(self.0.as_fd(), Path::new(""), flags, attributes, size).map_err(from)

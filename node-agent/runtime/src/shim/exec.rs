@@ -26,6 +26,7 @@ use serde_json::Value;
 
 use super::{
     attach,
+    confinement::ProcessConfinement,
     containers::{keep_oom_score, libcontainer_root},
     executor::ConfinedExecutor,
 };
@@ -104,6 +105,7 @@ impl OciProcess {
         let failed = |error: &dyn std::fmt::Display| format!("{}: {error}", bundle.display());
         let text = fs::read(bundle.join("config.json")).map_err(|error| failed(&error))?;
         let mut config: Value = serde_json::from_slice(&text).map_err(|error| failed(&error))?;
+        let confinement = ProcessConfinement::take(&bundle, &mut config).map_err(|error| failed(&error))?;
         let mut process = json::take(&mut config, "process");
         set_field(&mut process, ["args"], command.into());
         set_field(&mut process, ["terminal"], tty.into());
@@ -113,7 +115,7 @@ impl OciProcess {
                 env.push(DEFAULT_TERM.into());
             }
         }
-        let confined = ConfinedExecutor::take(&mut process, json::take(&mut config, "linux.seccomp"), of);
+        let confined = ConfinedExecutor::take(&mut process, confinement, of);
         let confined = confined.map_err(|error| failed(&error))?;
         let builder = ContainerBuilder::new(of.id.to_owned(), SyscallType::default())
             .with_root_path(libcontainer_root(directory))
@@ -127,8 +129,8 @@ impl OciProcess {
     pub fn run(&self, builder: ContainerBuilder) -> Result<nix::unistd::Pid, String> {
         let tenant = builder.as_tenant().with_process(Some(&self.path)).with_detach(true);
         let tenant = tenant.with_sub_cgroup(self.sub_cgroup.clone());
-        let pid = keep_oom_score(|| tenant.build()).map_err(|error| error_chain(&error))?;
-        Ok(nix::unistd::Pid::from_raw(pid.as_raw()))
+        let (pid, _) = keep_oom_score(|| tenant.build()).map_err(|error| error_chain(&error))?;
+        Ok(pid)
     }
 }
 

@@ -1,18 +1,14 @@
 //! The last steps before a command in a container runs: they confine it like the container's own process.
 //!
-//! For commands (probes, hooks, `kubectl exec`), libcontainer sets no seccomp filter, and does not enter a pod's user
-//! namespace. The shim cannot load the filter before, because it needs the calls that the filter denies; and when
-//! libcontainer is about to execute the command, the capability to load one is gone. So libcontainer gets a process
-//! without capability settings, which keeps all of them, and this code does the rest, in the order in which
-//! libcontainer does it for containers.
+//! For commands (probes, hooks, `kubectl exec`), libcontainer does not enter a pod's user namespace. That needs
+//! capabilities, so it happens here, before they are dropped.
 
 use std::{fs, io, sync::Arc};
 
-use copepod_api::json::{self, set_field};
+use copepod_api::json::set_field;
 use libcontainer::{
     capabilities,
-    oci_spec::runtime::{LinuxCapabilities, LinuxSeccomp, Spec},
-    seccomp,
+    oci_spec::runtime::Spec,
     syscall::syscall::create_syscall,
     workload::{Executor, ExecutorError, ExecutorValidationError, default::DefaultExecutor},
 };
@@ -24,14 +20,11 @@ use nix::{
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{exec::ExecTarget, program, stdio};
+use super::{confinement::ProcessConfinement, exec::ExecTarget, program, stdio};
 
 #[derive(Clone)]
 pub struct ConfinedExecutor {
-    /// `None` for a container without a filter.
-    filter: Option<LinuxSeccomp>,
-    capabilities: Option<LinuxCapabilities>,
-    no_new_privileges: bool,
+    confinement: ProcessConfinement,
     user: ProcessUser,
     /// The pod's user namespace, with the machine's uid of its root.
     users: Option<(Arc<fs::File>, u32)>,
@@ -47,7 +40,11 @@ struct ProcessUser {
 
 impl ConfinedExecutor {
     /// Removes from the OCI process what is done here.
-    pub fn take(process: &mut Value, filter: Value, of: ExecTarget<'_>) -> io::Result<ConfinedExecutor> {
+    pub fn take(
+        process: &mut Value,
+        confinement: ProcessConfinement,
+        of: ExecTarget<'_>,
+    ) -> io::Result<ConfinedExecutor> {
         let user = serde_json::from_value(process["user"].clone())?;
         let namespace = || fs::File::open(format!("/proc/{}/ns/user", of.pid)).map(Arc::new);
         let users = of.first_user.map(|first| namespace().map(|namespace| (namespace, first))).transpose()?;
@@ -56,18 +53,7 @@ impl ConfinedExecutor {
             // number.
             set_field(process, ["user"], json!({"uid": 0, "gid": 0}));
         }
-        Ok(ConfinedExecutor {
-            filter: serde_json::from_value(filter)?,
-            capabilities: serde_json::from_value(json::take(process, "capabilities"))?,
-            no_new_privileges: process["noNewPrivileges"] == true,
-            user,
-            users,
-        })
-    }
-
-    fn load_filter(&self) -> Result<(), ExecutorError> {
-        let Some(filter) = &self.filter else { return Ok(()) };
-        seccomp::initialize_seccomp(filter).map(drop).map_err(|error| failed("loading the seccomp filter", &error))
+        Ok(ConfinedExecutor { confinement, user, users })
     }
 
     /// Becomes the container's user in the pod's user namespace, and keeps all capabilities there.
@@ -97,17 +83,7 @@ impl Executor for ConfinedExecutor {
             let all = capabilities::reset_effective(create_syscall().as_ref());
             all.map_err(|error| failed("switching to the pod's user", &error))?;
         }
-        // Unless `no_new_privs` is set, loading a filter needs a capability.
-        if !self.no_new_privileges {
-            self.load_filter()?;
-        }
-        if let Some(own) = &self.capabilities {
-            let dropped = capabilities::drop_privileges(own, create_syscall().as_ref());
-            dropped.map_err(|error| failed("dropping capabilities", &error))?;
-        }
-        if self.no_new_privileges {
-            self.load_filter()?;
-        }
+        self.confinement.apply().map_err(|error| ExecutorError::Other(error.to_string()))?;
         Err(ExecutorError::Other(program::execute(spec)))
     }
 

@@ -27,6 +27,8 @@ use nix::{
     unistd::{execv, pipe2},
 };
 
+use super::confinement::ProcessConfinement;
+
 /// A hook or a CPU limit may delay the program. After this time the container counts as started, and only its log has a failure.
 const EXEC_WAIT_MILLISECONDS: u16 = 5_000;
 
@@ -52,28 +54,32 @@ const PROCESSORS: [(u64, &str, &str); 8] = [
 
 /// For a container's first process.
 #[derive(Clone)]
-pub struct ReportingExecutor(Arc<File>);
+pub struct ReportingExecutor {
+    report: Arc<File>,
+    confinement: ProcessConfinement,
+}
 
 /// The other end of its pipe, which closes when the program is executed.
 pub struct ExecReport(File);
 
-pub fn reporting_executor() -> io::Result<(ReportingExecutor, ExecReport)> {
+pub fn reporting_executor(confinement: ProcessConfinement) -> io::Result<(ReportingExecutor, ExecReport)> {
     let (reader, writer) = pipe2(OFlag::O_CLOEXEC)?;
-    Ok((ReportingExecutor(Arc::new(writer.into())), ExecReport(reader.into())))
+    Ok((ReportingExecutor { report: Arc::new(writer.into()), confinement }, ExecReport(reader.into())))
 }
 
 impl Executor for ReportingExecutor {
     fn exec(&self, spec: &Spec) -> Result<(), ExecutorError> {
         let failure = execute(spec);
-        if (&*self.0).write_all(failure.as_bytes()).is_err() {
+        if (&*self.report).write_all(failure.as_bytes()).is_err() {
             eprintln!("{failure}");
         }
         Err(ExecutorError::Other(failure))
     }
 
-    /// `exec` says better what is wrong with the program.
+    /// Confines the process, because libcontainer calls this before it waits for the start and runs the last hooks. The
+    /// program is not checked here: `exec` says better what is wrong with it.
     fn validate(&self, _: &Spec) -> Result<(), ExecutorValidationError> {
-        Ok(())
+        self.confinement.apply().map_err(|error| ExecutorValidationError::ArgValidationError(error.to_string()))
     }
 }
 

@@ -50,7 +50,7 @@ impl Daemon {
         fs::write(of("cni/10-test.conflist"), network(&of("addresses"))).unwrap();
         let config = of("containerd.toml");
         fs::write(&config, settings(&of("containerd"), &of("cni"))).unwrap();
-        let process = Command::new("unshare")
+        let process = command("unshare")
             .args(["--mount", "--net", "--pid", "--fork", "--kill-child", "--mount-proc", "sh", "-c", SUPERVISE])
             .args([&config, &of("containerd.log")])
             .stdin(Stdio::null())
@@ -71,7 +71,7 @@ impl Daemon {
         let archive = self.directory.join("images.tar");
         write_images(&archive, root);
         for _ in 0..400 {
-            let ctr = Command::new("ctr")
+            let ctr = command("ctr")
                 .args(["--address", &self.socket().display().to_string(), "--namespace", "k8s.io", "images", "import"])
                 .arg(&archive)
                 .output()
@@ -93,6 +93,13 @@ impl Daemon {
         let pid = String::from_utf8_lossy(&found.stdout).trim().to_owned();
         assert!(Command::new("kill").args(["-9", &pid]).status().unwrap().success());
     }
+}
+
+/// Returns a command that prefers the newest containerd, which `tests/programs` provides, to the distribution's.
+fn command(program: &str) -> Command {
+    let mut command = Command::new(program);
+    command.env("PATH", format!("/usr/lib/newest-containerd:{}", std::env::var("PATH").unwrap()));
+    command
 }
 
 fn settings(directory: &str, cni: &str) -> String {
@@ -167,10 +174,17 @@ fn write_images(archive: &Path, root: &Path) {
 pub struct ContainerdSubject {
     daemon: Arc<Daemon>,
     node: String,
-    cri: CriClient,
+    pub cri: CriClient,
 }
 
 impl ContainerdSubject {
+    /// Returns the paths that containerd masks if its client specifies none.
+    pub fn default_masked_paths(&self) -> Vec<String> {
+        let output = command("ctr").arg("--address").arg(self.daemon.socket()).args(["oci", "spec"]).output().unwrap();
+        let spec: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+        serde_json::from_value(spec["linux"]["maskedPaths"].clone()).unwrap()
+    }
+
     async fn open(daemon: Arc<Daemon>, node: &str) -> ContainerdSubject {
         let cri = CriClient::connect(&daemon.socket(), node).await.unwrap();
         ContainerdSubject { daemon, node: node.to_owned(), cri }

@@ -2,6 +2,7 @@
 //!
 //! `contract` has the tests that every runtime must pass. Tests for a single one are beside its fixture.
 
+mod confinement;
 mod containerd;
 mod contract;
 mod embedded;
