@@ -87,6 +87,7 @@ impl GatewaySettings {
             forwarded_for_header: is_on("use-forwarded-headers").then_some(header),
             has_proxy_protocol: is_on("use-proxy-protocol") && (port.ends_with(":80") || port.ends_with(":443")),
             hsts: (self.is_on("hsts") != Some(false)).then_some(hsts),
+            keep_alive_seconds: self.get("keep-alive").and_then(|text| seconds(text).ok()),
         }
     }
 }
@@ -99,7 +100,9 @@ fn check(key: &str, value: &str) -> Parsed<()> {
         "use-gzip" | "allow-external-name" | "ssl-redirect" | "force-ssl-redirect" | "enable-access-log" => {
             flag(value).map(drop)
         }
-        "proxy-connect-timeout" | "proxy-read-timeout" | "proxy-send-timeout" => seconds(value).map(drop),
+        "proxy-connect-timeout" | "proxy-read-timeout" | "proxy-send-timeout" | "keep-alive" => {
+            seconds(value).map(drop)
+        }
         "proxy-real-ip-cidr" => {
             expected((ranges(value)?.len() <= PROXY_RANGES_MAX).then_some(()), "at most 1000 CIDRs")
         }

@@ -3,6 +3,7 @@
 use std::{
     net::IpAddr,
     sync::{Arc, atomic::Ordering},
+    time::Duration,
 };
 
 use tokio::sync::mpsc;
@@ -23,6 +24,8 @@ pub struct ConnectionFacts {
     pub port: u16,
     /// A load balancer has ended the client's TLS, as the PROXY protocol tells by port 443.
     pub is_offloaded: bool,
+    /// How long an HTTP/1 connection stays open between requests.
+    pub idle_timeout: Duration,
     /// `None` until it is known that HTTP is spoken.
     pub headers: Option<Arc<ClientHeaders>>,
     /// In the table of ports.

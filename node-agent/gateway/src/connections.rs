@@ -4,11 +4,11 @@ mod drain;
 mod http1;
 mod http2;
 mod original_destination;
-mod proxy_protocol;
+pub mod proxy_protocol;
 mod recorded_stream;
-mod request_line;
-mod rewound_stream;
-mod short_requests;
+pub mod request_line;
+pub mod rewound_stream;
+pub mod short_requests;
 
 use std::{
     io,
@@ -22,6 +22,7 @@ use bytes::Bytes;
 use copepod_routes::ListenerProtocol;
 use drain::DrainSignal;
 use recorded_stream::RecordedStream;
+use request_line::HEAD_MAX;
 use rustls::server::Acceptor;
 use tokio::{
     io::{AsyncRead, AsyncWrite, AsyncWriteExt},
@@ -43,8 +44,6 @@ use crate::{
     tls::{acme, clients},
 };
 
-/// Who has not sent the head of a request by then is not going to.
-const HEAD_MAX: Duration = Duration::from_secs(30);
 const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
 
 /// Serves a connection to its end. `drain` says that it should come soon.
@@ -68,6 +67,7 @@ pub async fn serve(
     // Another gateway has this port, and at this address nobody.
     let Some(served) = table.port(&port_key).cloned() else { return };
     let (mut client, mut port, mut is_offloaded) = (client.ip().to_canonical(), port, false);
+    let idle_timeout = served.idle_timeout(client);
     if served.has_proxy_protocol && served.trusts(client) {
         match Box::pin(timeout(HANDSHAKE_MAX, proxy_protocol::read(&mut stream)))
             .await
@@ -81,7 +81,17 @@ pub async fn serve(
         }
     }
     proxy.metrics().n_connections.fetch_add(1, Ordering::Relaxed);
-    let facts = ConnectionFacts { client, port, is_offloaded, headers: None, port_key, tls: None, proxy, _held: held };
+    let facts = ConnectionFacts {
+        client,
+        port,
+        is_offloaded,
+        idle_timeout,
+        headers: None,
+        port_key,
+        tls: None,
+        proxy,
+        _held: held,
+    };
     let stream = BatchedStream::new(stream);
     let done = match (served.has_tls, served.is_stream) {
         // Boxed, so that a plain connection is not spread over the room of the others.

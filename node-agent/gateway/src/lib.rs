@@ -25,6 +25,7 @@ mod header_changes;
 mod header_names;
 mod holding;
 mod metrics;
+pub mod parsers;
 mod pods;
 mod port_sockets;
 mod ports;

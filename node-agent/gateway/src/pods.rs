@@ -6,6 +6,7 @@ pub mod http2;
 mod incoming_body;
 mod message;
 mod outage;
+mod overload;
 mod stream;
 
 use std::{

@@ -90,6 +90,7 @@ impl Proxy {
         let table = self.table();
         let routed = match routing::find(&table, &mut request, connection) {
             Ok(Destination::Route(routed)) => routed,
+            Ok(Destination::Health) => return Response::new(AnswerBody::empty()),
             Ok(Destination::Challenge(answer)) => {
                 return Response::new(AnswerBody::text(bytes::Bytes::copy_from_slice(answer.as_bytes())));
             }
@@ -247,6 +248,7 @@ impl Proxy {
         }
         let (client_headers, connect_seconds) = (routed.caller.headers(connection), action.connect_seconds());
         let mut pod_request = PodRequest {
+            client: routed.caller.address,
             method: head.method,
             target,
             written_target,

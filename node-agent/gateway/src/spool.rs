@@ -15,7 +15,7 @@ use bytes::Bytes;
 use copepod_base::task;
 use tokio::task::JoinHandle;
 
-pub use space::{SpoolLease, SpoolRefusal, SpoolSpace};
+pub use space::{BUFFERED_BYTES_MAX, SpoolLease, SpoolRefusal, SpoolSpace};
 
 /// So much of a body stays in memory, and so much is written or read at once.
 const PIECE_BYTES: usize = 256 * 1024;
@@ -48,6 +48,16 @@ impl Spool {
 
     pub fn n_unread(&self) -> u64 {
         self.n_file_bytes - self.position + self.tail.len() as u64
+    }
+
+    /// Refuses a declared length that would not fit even if no other body were buffered.
+    pub async fn check_length(&self, length: u64) -> Result<(), SpoolRefusal> {
+        if length <= PIECE_BYTES as u64 {
+            return Ok(());
+        }
+
+        let lease = self.lease.clone();
+        task::blocking("spool check", move || lease.check_disk(length)).await.map_err(io::Error::other)?
     }
 
     /// After a failure the spool is as it was.

@@ -17,6 +17,7 @@ mod control;
 pub(crate) mod daemon;
 mod forwarder;
 mod nameservers;
+pub(crate) mod offline;
 mod predecessor;
 mod query_sockets;
 pub(crate) mod resolv_conf;

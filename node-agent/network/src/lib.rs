@@ -30,7 +30,7 @@ pub use copepod_interfaces::{
 };
 pub use data_path::DataPathChanges;
 pub use dns::resolv_conf::{DnsConfig, DnsPolicy, RESOLV_CONF, host_resolv_conf, resolv_conf};
-pub use dns::{DnsPlacement, DnsSearchPath, daemon::main as dns_main};
+pub use dns::{DnsPlacement, DnsSearchPath, daemon::main as dns_main, offline::OfflineDns};
 pub use docker_resolver::add_docker_resolver;
 pub use error::NetworkError;
 pub use listeners::{ListeningSocket, tcp_listeners};

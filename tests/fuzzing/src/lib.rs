@@ -1,4 +1,5 @@
-//! Fuzz targets for the pure crates, most of which run in the leader. No input may make one of them panic.
+//! Fuzz targets for the pure crates, most of which run in the leader, and for the parsers that face the network.
+//! No input may make one of them panic.
 //!
 //! A target is a function of bytes. Readers take the bytes as they are. The other targets take them as a series of
 //! choices (`input`), from which they generate CEL expressions or changes to valid objects, so that inputs get past
@@ -11,6 +12,7 @@ mod controllers;
 mod input;
 mod libfuzzer;
 mod mutation;
+mod network;
 mod observers;
 mod panics;
 mod readers;
@@ -42,4 +44,8 @@ const TARGETS: &[FuzzTarget] = &[
     readers::PATCHES,
     readers::PROTOBUF,
     readers::CERTIFICATES,
+    network::http1::TARGET,
+    network::proxy_header::TARGET,
+    network::dns::TARGET,
+    network::spdy::TARGET,
 ];

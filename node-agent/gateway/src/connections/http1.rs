@@ -61,7 +61,7 @@ pub async fn serve<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
         })
     });
     let mut builder = Builder::new();
-    builder.timer(lines.clone()).header_read_timeout(HEAD_MAX).max_headers(HEADERS_MAX);
+    builder.timer(lines.clone()).header_read_timeout(facts.idle_timeout).max_headers(HEADERS_MAX);
     let done = {
         let mut connection = pin!(builder.serve_connection(TokioIo::new(stream), answer).with_upgrades());
         match drain.unless_due(connection.as_mut()).await {

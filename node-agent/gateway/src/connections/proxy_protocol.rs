@@ -10,42 +10,79 @@ use tokio::{io::AsyncReadExt, net::TcpStream};
 const SIGNATURE: &[u8; 12] = b"\r\n\r\n\0\r\nQUIT\n";
 const LINE_BYTES_MAX: usize = 107;
 
-/// Reads the header and nothing after it. Returns the client's address and the port that it has dialled; `None` if the proxy
-/// speaks for itself, as in a health check.
+/// Enough for most headers with their extensions.
+const PEEK_BYTES: usize = 512;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ProxyHeader {
+    pub length: usize,
+    /// The client's address and the port that it has dialled; `None` if the proxy speaks for itself, as in a health check.
+    pub client: Option<SocketAddr>,
+}
+
+/// Reads the header and nothing after it, and returns its client.
 pub async fn read(stream: &mut TcpStream) -> io::Result<Option<SocketAddr>> {
-    let invalid = || io::Error::other("a trusted proxy sent no valid header of the PROXY protocol");
-    // No header is shorter.
-    let mut header = vec![0; SIGNATURE.len()];
-    stream.read_exact(&mut header).await?;
-    if header == SIGNATURE {
-        let mut fixed = [0; 4];
-        stream.read_exact(&mut fixed).await?;
-        let mut rest = vec![0; u16::from_be_bytes([fixed[2], fixed[3]]).into()];
-        stream.read_exact(&mut rest).await?;
-        return match (fixed[0], fixed[1]) {
-            (0x21, 0x11) => addresses::<4>(&rest).map(Some).ok_or_else(invalid),
-            (0x21, 0x21) => addresses::<16>(&rest).map(Some).ok_or_else(invalid),
-            (0x20 | 0x21, _) => Ok(None),
-            _ => Err(invalid()),
-        };
-    }
-    while !header.ends_with(b"\n") {
-        let mut room = vec![0; LINE_BYTES_MAX - header.len()];
-        let n_seen = if header.starts_with(b"PROXY ") && !room.is_empty() { stream.peek(&mut room).await? } else { 0 };
-        let n_bytes = room[..n_seen].iter().position(|byte| *byte == b'\n').map_or(n_seen, |end| end + 1);
-        if n_bytes == 0 {
-            return Err(invalid());
+    let mut bytes = Vec::new();
+    loop {
+        let n_read = bytes.len();
+        bytes.resize(n_read + PEEK_BYTES, 0);
+        let n_seen = stream.peek(&mut bytes[n_read..]).await?;
+        if n_seen == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        stream.read_exact(&mut room[..n_bytes]).await?;
-        header.extend_from_slice(&room[..n_bytes]);
+        bytes.truncate(n_read + n_seen);
+
+        let header = parse(&bytes)?;
+        let end = header.map_or(bytes.len(), |header| header.length);
+        stream.read_exact(&mut bytes[n_read..end]).await?;
+        if let Some(header) = header {
+            return Ok(header.client);
+        }
     }
-    match String::from_utf8_lossy(&header).trim_end().split(' ').collect::<Vec<_>>()[..] {
-        ["PROXY", "UNKNOWN", ..] => Ok(None),
+}
+
+/// Parses the first bytes of a connection. Returns `None` if the header is incomplete.
+pub fn parse(bytes: &[u8]) -> io::Result<Option<ProxyHeader>> {
+    if let Some(rest) = bytes.strip_prefix(SIGNATURE) {
+        parse_binary(rest)
+    } else if bytes.starts_with(b"PROXY ") {
+        parse_line(bytes)
+    } else if SIGNATURE.starts_with(bytes) || b"PROXY ".starts_with(bytes) {
+        Ok(None)
+    } else {
+        Err(invalid())
+    }
+}
+
+/// Parses what follows the signature of version 2.
+fn parse_binary(bytes: &[u8]) -> io::Result<Option<ProxyHeader>> {
+    let Some((fixed, rest)) = bytes.split_first_chunk::<4>() else { return Ok(None) };
+    let Some(rest) = rest.get(..usize::from(u16::from_be_bytes([fixed[2], fixed[3]]))) else { return Ok(None) };
+    let client = match (fixed[0], fixed[1]) {
+        (0x21, 0x11) => Some(addresses::<4>(rest).ok_or_else(invalid)?),
+        (0x21, 0x21) => Some(addresses::<16>(rest).ok_or_else(invalid)?),
+        (0x20 | 0x21, _) => None,
+        _ => return Err(invalid()),
+    };
+    Ok(Some(ProxyHeader { length: SIGNATURE.len() + fixed.len() + rest.len(), client }))
+}
+
+fn parse_line(bytes: &[u8]) -> io::Result<Option<ProxyHeader>> {
+    let Some(end) = bytes.iter().take(LINE_BYTES_MAX).position(|byte| *byte == b'\n') else {
+        return if bytes.len() < LINE_BYTES_MAX { Ok(None) } else { Err(invalid()) };
+    };
+    let client = match String::from_utf8_lossy(&bytes[..end]).trim_end().split(' ').collect::<Vec<_>>()[..] {
+        ["PROXY", "UNKNOWN", ..] => None,
         ["PROXY", "TCP4" | "TCP6", client, _, _, port] => {
-            client.parse::<IpAddr>().ok().zip(port.parse().ok()).map(|it| Some(it.into())).ok_or_else(invalid)
+            Some(SocketAddr::new(client.parse().map_err(|_| invalid())?, port.parse().map_err(|_| invalid())?))
         }
-        _ => Err(invalid()),
-    }
+        _ => return Err(invalid()),
+    };
+    Ok(Some(ProxyHeader { length: end + 1, client }))
+}
+
+fn invalid() -> io::Error {
+    io::Error::other("a trusted proxy sent no valid header of the PROXY protocol")
 }
 
 /// Two addresses of `N` bytes and two ports: the source's, then the destination's.

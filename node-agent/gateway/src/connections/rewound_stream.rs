@@ -32,6 +32,9 @@ impl<S: AsyncRead + Unpin> AsyncRead for RewoundStream<S> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         while let Some(lines) = this.lines.as_ref().filter(|lines| lines.is_due()) {
+            if !this.first.is_empty() {
+                lines.begin();
+            }
             if let Some(length) = line_length(&this.first) {
                 if let Some(line) = lines.repair(&this.first[..length]) {
                     this.first = [&line, &this.first[length..]].concat().into();
@@ -45,6 +48,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for RewoundStream<S> {
             if read.is_empty() {
                 break;
             }
+            lines.begin();
             this.first = match line_length(read).filter(|_| this.first.is_empty()) {
                 Some(length) => match lines.repair(&read[..length]) {
                     Some(line) => [&line, &read[length..]].concat().into(),

@@ -5,7 +5,7 @@
 //! version, a head in pieces, a mistake) the connection goes to hyper, with that request unread.
 
 mod answer;
-mod request;
+pub mod request;
 
 use std::{
     future::poll_fn,
@@ -45,7 +45,8 @@ pub async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
     drain: &mut DrainSignal,
 ) -> io::Result<Option<RewoundStream<S>>> {
     let mut client = Client { stream, unread: Bytes::new() };
-    let mut idle = pin!(sleep(HEAD_MAX));
+    // Load balancers also open connections ahead of their first request.
+    let mut idle = pin!(sleep(facts.idle_timeout.max(HEAD_MAX)));
     loop {
         let has_more = poll_fn(|cx| match client.poll_unread(cx) {
             Poll::Pending if idle.as_mut().poll(cx).is_ready() || drain.poll(cx).is_ready() => Poll::Ready(Ok(false)),
@@ -75,7 +76,7 @@ pub async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
         if !answer::write(&mut client, response, is_head, says_close || drain.has_begun()).await? {
             break;
         }
-        idle.as_mut().reset(Instant::now() + HEAD_MAX);
+        idle.as_mut().reset(Instant::now() + facts.idle_timeout);
     }
     client.stream.shutdown().await.map(|()| None)
 }

@@ -9,7 +9,7 @@ use std::{
     time::Instant,
 };
 
-use super::{PodBackend, http1::IdleConnection, http2::Http2Connections};
+use super::{PodBackend, http1::IdleConnection, http2::Http2Connections, overload::OverloadGate};
 use crate::workers;
 
 /// So long a pod that could not be reached is asked after others only. A machine that is gone costs each request that is sent to it
@@ -22,6 +22,7 @@ pub struct Endpoint {
     pub address: SocketAddr,
     /// By which clients name it without knowing it. The same on all nodes.
     pub token: u64,
+    pub gate: OverloadGate,
     n_requests: AtomicUsize,
     /// Since the start of the process; zero for never.
     failed_milliseconds: AtomicU64,
@@ -67,6 +68,7 @@ impl Endpoint {
         Arc::new(Endpoint {
             address,
             token: fnv(&address.to_string()),
+            gate: OverloadGate::default(),
             n_requests: AtomicUsize::new(0),
             failed_milliseconds: AtomicU64::new(0),
             connections: (0..workers::count()).map(|_| ThreadConnections::default()).collect(),

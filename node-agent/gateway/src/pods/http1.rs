@@ -16,8 +16,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-pub use body::Http1Body;
+pub use body::{Http1Body, decode_body};
 use bytes::{Bytes, BytesMut};
+pub use head::{BodyLength, parse_head};
 use http::{StatusCode, response};
 use sending::Sending;
 use tokio::io::{AsyncRead, ReadBuf};

@@ -1,6 +1,7 @@
 //! A request on its way to a pod, and its body, which may have to be sent again.
 
 use std::{
+    net::IpAddr,
     pin::Pin,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     task::{Context, Poll},
@@ -34,6 +35,7 @@ pub fn has_word(headers: &HeaderMap, name: &HeaderName, word: &str) -> bool {
 /// The head of a request, as pods get it.
 #[derive(Clone, Debug)]
 pub struct PodRequest {
+    pub client: IpAddr,
     pub method: Method,
     pub target: PathAndQuery,
     /// The client's own spelling of `target`, if that is another and the pod is to get it.

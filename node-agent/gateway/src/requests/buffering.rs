@@ -12,7 +12,7 @@ use crate::{
     pods::{BodyFailure, IncomingBody},
     proxy::Proxy,
     refusal::{Refusal, refuse},
-    spool::{Spool, SpoolRefusal},
+    spool::{BUFFERED_BYTES_MAX, Spool, SpoolRefusal},
     table::{CompiledAction, CompiledBackend, RoutingTable},
 };
 
@@ -41,28 +41,36 @@ pub async fn read_whole(proxy: &Proxy, routed: &RoutedRequest<'_>, request: &mut
     let action = &routed.action.source;
     let lease = proxy.spool_space.lease(action.namespace().unwrap_or_default(), routed.caller.address);
     let mut spool = Spool::new(lease, u64::MAX);
+    let advice = match action.buffers_requests {
+        Some(true) => "turn proxy-request-buffering off",
+        _ => "send it with Content-Length",
+    };
+
+    let declared = request.body().size_hint().lower();
+    spool.check_length(declared).await.map_err(|error| no_room(error, advice))?;
+
     while let Some(frame) = request.body_mut().frame().await {
         let Ok(data) = frame?.into_data() else { break };
         if action.body_bytes_max > 0 && spool.n_unread() + data.len() as u64 > action.body_bytes_max {
             return Err(BodyFailure::TooLarge.into());
         }
-        spool.append(&data).await.map_err(no_room)?;
+        spool.append(&data).await.map_err(|error| no_room(error, advice))?;
     }
     request.headers_mut().remove(header::TRAILER);
     *request.body_mut() = IncomingBody::Spooled(Box::new(spool));
     Ok(())
 }
 
-fn no_room(error: SpoolRefusal) -> Refusal {
+fn no_room(error: SpoolRefusal, advice: &str) -> Refusal {
     match error {
         SpoolRefusal::TooLarge => refuse(
             StatusCode::PAYLOAD_TOO_LARGE,
-            "the body is larger than the gateway can buffer; send it with Content-Length",
+            format!("the body is larger than the gateway can buffer ({} GiB); {advice}", BUFFERED_BYTES_MAX >> 30),
         ),
         SpoolRefusal::Busy => refuse(StatusCode::SERVICE_UNAVAILABLE, "the gateway has no room to buffer the body now"),
         SpoolRefusal::DiskShort => refuse(
             StatusCode::SERVICE_UNAVAILABLE,
-            "the node's disk is too full for the gateway to buffer the body; send it with Content-Length, or try again later",
+            format!("the node's disk is too full for the gateway to buffer the body; {advice}, or try again later"),
         ),
         SpoolRefusal::Disk(error) => {
             tracing::warn!(%error, "failed to buffer a request body; the client gets 500");

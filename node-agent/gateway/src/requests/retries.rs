@@ -63,9 +63,24 @@ pub async fn send(
         let guard = endpoint.begin();
         let own = super::after(Instant::now, action.backend_timeout_milliseconds);
         let try_deadline = [own, deadline].into_iter().flatten().min();
+        if endpoint.gate.is_limiting(request.client)
+            && Box::pin(within(try_deadline, endpoint.gate.wait())).await != Some(true)
+        {
+            let reason = format!("the Service {} is overloaded", backend.name);
+            return Err(refuse(StatusCode::SERVICE_UNAVAILABLE, reason).into());
+        }
+
         let asked = {
+            // With HTTP/2 a pod is notified when a request is cancelled.
+            let pending = (!backend.speaks_http2()).then(|| endpoint.gate.watch(request.client, body));
             let asking = std::pin::pin!(ask(backend, &endpoint, request, body.reader(), is_upgrade));
-            within(try_deadline, unless_stalled(action.pod_timeouts, body, asking)).await.flatten()
+            let asked = within(try_deadline, unless_stalled(action.pod_timeouts, body, asking)).await.flatten();
+            if let Some(pending) = pending
+                && asked.is_some()
+            {
+                pending.finish();
+            }
+            asked
         };
         let has_retries = retry.is_some_and(|retry| n_retries < retry.attempts) && body.can_repeat();
         let (refusal, repeats) = match asked {

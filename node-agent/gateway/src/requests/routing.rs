@@ -4,7 +4,7 @@ use std::{borrow::Cow, net::IpAddr, sync::Arc};
 
 use copepod_routes::Redirect;
 use http::{
-    HeaderValue, Method, Request, StatusCode, Uri, header,
+    HeaderValue, Method, Request, StatusCode, Uri, Version, header,
     uri::{Authority, PathAndQuery},
 };
 use hyper::ext::Protocol;
@@ -22,6 +22,9 @@ use crate::{
 };
 
 const CHALLENGES: &str = "/.well-known/acme-challenge/";
+
+/// What load balancers request to check the gateway itself.
+const HEALTH_PATH: &str = "/healthz";
 
 /// Slashes are merged, escapes are decoded, and the slashes that were escaped are merged.
 const RESPELLINGS_MAX: usize = 3;
@@ -73,6 +76,8 @@ pub enum Destination<'a> {
     Route(RoutedRequest<'a>),
     /// What a certificate authority wants to read.
     Challenge(Arc<str>),
+    /// A health check that no route serves, for a host without rules of its own.
+    Health,
 }
 
 /// Reads whom and what a request is for, and puts its path in order.
@@ -96,6 +101,14 @@ pub fn find<'a>(
     {
         return Ok(Destination::Challenge(answer.clone()));
     }
+    let is_health_check = request.uri().path() == HEALTH_PATH;
+    if is_health_check
+        && request.version() == Version::HTTP_10
+        && request.uri().host().is_none()
+        && !request.headers().contains_key(header::HOST)
+    {
+        return Ok(Destination::Health);
+    }
     let host = host_header(request)?;
     let name = host_name(&host)?;
     let nothing = |request: &ClientRequest| {
@@ -110,10 +123,15 @@ pub fn find<'a>(
             let reason = format!("this TLS connection is not valid for {name}");
             return Err(refuse(StatusCode::MISDIRECTED_REQUEST, reason));
         }
+        FoundHost::Nothing if is_health_check => return Ok(Destination::Health),
         FoundHost::Nothing => return Err(nothing(request)),
     };
     let caller = RequestCaller::of(connection, port, request.headers());
-    let (matched, action) = choose(routes, request, caller.address)?.ok_or_else(|| nothing(request))?;
+    let (matched, action) = match choose(routes, request, caller.address)? {
+        Some(chosen) => chosen,
+        None if is_health_check && routes.name.is_empty() => return Ok(Destination::Health),
+        None => return Err(nothing(request)),
+    };
     drop(name);
     let written_target = asked.and_then(|asked| {
         let look = RequestLook { path: asked.path(), ..RequestLook::of(request) };

@@ -35,6 +35,9 @@ const MEMORY_BYTES_MAX: usize = 16 << 20;
 /// One client then has 10 GiB, and one namespace 15.
 const DISK_BYTES_MAX: u64 = 30 << 30;
 
+/// The largest body that can be buffered.
+pub const BUFFERED_BYTES_MAX: u64 = DISK_BYTES_MAX / 3;
+
 /// Files are counted in these steps, which bounds their number too.
 const STEP_BYTES: u64 = 1 << 20;
 
@@ -161,6 +164,20 @@ impl SpoolLease {
 
     pub(super) fn release_memory(&self) {
         self.space.n_memory_bytes.fetch_sub(self.n_memory_bytes.swap(0, Ordering::Relaxed), Ordering::Relaxed);
+    }
+
+    /// Checks that the disk has room for a body of this length. It reserves nothing, because a client may never send what it
+    /// declares. Blocks.
+    pub(super) fn check_disk(&self, length: u64) -> Result<(), SpoolRefusal> {
+        if length > BUFFERED_BYTES_MAX {
+            return Err(SpoolRefusal::TooLarge);
+        }
+
+        let disk = DiskReading::of_file(self.space.directory()?)?;
+        let policy = *lock(&self.space.policy);
+        let n_held = lock(&self.space.disk).n_bytes;
+        let n_usable = n_held.saturating_add(policy.upload_room(disk, n_held));
+        DiskShares::default().take(&self.holder, 0, length, n_usable)
     }
 
     /// Makes room for a file of this length. Blocks.

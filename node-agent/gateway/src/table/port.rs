@@ -1,6 +1,6 @@
 //! Who listens at a port, made ready to take connections.
 
-use std::{collections::HashMap, net::IpAddr, sync::Arc};
+use std::{collections::HashMap, net::IpAddr, sync::Arc, time::Duration};
 
 use copepod_primitives::cidr::ClientRange;
 use copepod_routes::{ClientValidation, Listener, ListenerProtocol, PortListeners};
@@ -9,6 +9,13 @@ use rustls::ServerConfig;
 
 use super::patterns::HostPatterns;
 use crate::tls::clients;
+
+/// How long a connection may be idle by default. A load balancer must be the first to close, or it may send a request into a
+/// closing connection. AWS's closes after 60 seconds.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
+
+/// The default for trusted proxies. CDNs keep connections for up to 15 minutes.
+const PROXY_IDLE_TIMEOUT: Duration = Duration::from_mins(16);
 
 #[derive(Debug)]
 pub struct ServedPort {
@@ -23,6 +30,7 @@ pub struct ServedPort {
     pub forwarded_for_header: Option<HeaderName>,
     pub has_proxy_protocol: bool,
     pub hsts: Option<HeaderValue>,
+    keep_alive_seconds: Option<u32>,
 }
 
 /// The listeners of one host pattern.
@@ -56,6 +64,7 @@ impl ServedPort {
             forwarded_for_header: settings.forwarded_for_header.and_then(|name| name.try_into().ok()),
             has_proxy_protocol: settings.has_proxy_protocol,
             hsts: settings.hsts.and_then(|value| value.try_into().ok()),
+            keep_alive_seconds: settings.keep_alive_seconds,
         };
         for (pattern, listeners) in port.listeners {
             let mut gateways: HashMap<String, HostPatterns<Arc<str>>> = HashMap::new();
@@ -77,6 +86,15 @@ impl ServedPort {
             served.patterns.set(&pattern, Some(Arc::new(ListenerGroup { pattern: pattern.clone(), listeners })));
         }
         served
+    }
+
+    /// Returns how long a connection from this address stays open between requests.
+    pub fn idle_timeout(&self, peer: IpAddr) -> Duration {
+        match self.keep_alive_seconds {
+            Some(seconds) => Duration::from_secs(seconds.into()),
+            None if self.trusts(peer) => PROXY_IDLE_TIMEOUT,
+            None => IDLE_TIMEOUT,
+        }
     }
 
     pub fn trusts(&self, proxy: IpAddr) -> bool {
@@ -114,5 +132,19 @@ impl ServedListener {
         let is_first =
             |siblings: &HostPatterns<Arc<str>>| siblings.matching(host).next().is_some_and(|name| **name == *self.name);
         self.siblings.as_ref().is_none_or(is_first)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn idle_connections_outlast_those_of_load_balancers() {
+        let mut listeners = PortListeners::default();
+        listeners.settings.trusted_proxies = vec!["192.0.2.1/32".to_owned()];
+        let port = ServedPort::new(":80", listeners);
+        assert!(port.idle_timeout([192, 0, 2, 1].into()) > Duration::from_mins(15));
+        assert_eq!(port.idle_timeout([192, 0, 2, 2].into()), Duration::from_secs(75));
     }
 }

@@ -150,3 +150,16 @@ async fn a_response_that_is_larger_than_its_buffer_arrives_whole() {
     let gateway = Gateway::with_action(pod("a").await, |action| action.response_buffer_bytes = Some(0)).await;
     assert!(gateway.ask(&request("POST /", "a", &[], &text)).await.ends_with(&text));
 }
+
+#[tokio::test]
+async fn a_declared_length_that_cannot_be_buffered_is_refused_before_the_body() {
+    let gateway = Gateway::with_action(pod("a").await, |action| action.buffers_requests = Some(true)).await;
+    for length in [11 << 30, u64::MAX - 2] {
+        let mut client = gateway.connect().await;
+        let asked = format!("PUT / HTTP/1.1\r\nhost: a\r\nexpect: 100-continue\r\ncontent-length: {length}\r\n\r\n");
+        client.write_all(asked.as_bytes()).await.unwrap();
+        let answer = head(&mut client).await;
+        assert_eq!(status(&answer), "413");
+        assert!(body(&mut client, &answer).await.contains("(10 GiB); turn proxy-request-buffering off"));
+    }
+}

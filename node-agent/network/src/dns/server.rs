@@ -224,7 +224,7 @@ impl DnsServer {
     }
 
     /// Answers a message. `None` if it is not a query.
-    async fn answer(&self, bytes: &[u8], from: IpAddr, datagram: bool) -> Option<Vec<u8>> {
+    pub async fn answer(&self, bytes: &[u8], from: IpAddr, datagram: bool) -> Option<Vec<u8>> {
         let question = Message::from_vec(bytes).ok()?;
         if question.metadata.message_type != MessageType::Query {
             return None;
@@ -233,7 +233,8 @@ impl DnsServer {
         let mut answer = Message::response(question.metadata.id, question.metadata.op_code);
         answer.metadata.recursion_desired = question.metadata.recursion_desired;
         answer.metadata.recursion_available = true;
-        answer.add_queries(question.queries.iter().cloned());
+        // Several questions are an error (RFC 9619), and might not fit into the response.
+        answer.add_queries(question.queries.first().cloned());
         if question.edns.is_some() {
             let mut edns = Edns::new();
             edns.set_max_payload(UDP_BYTES_MAX).set_version(EDNS_VERSION);

@@ -69,38 +69,20 @@ impl Http1Body {
     fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, PodError>> {
         loop {
             let Some(connection) = &mut self.connection else { return Poll::Ready(Ok(None)) };
-            let n_wanted = match self.left {
-                BodyLength::Chunk(part @ (ChunkPart::Size | ChunkPart::DataEnd | ChunkPart::Trailers)) => {
-                    match read_chunk_line(&mut connection.read, part, &mut self.trailers)? {
-                        Some(Some(next)) => {
-                            self.left = BodyLength::Chunk(next);
-                            continue;
-                        }
-                        Some(None) => {
-                            self.finish();
-                            return Poll::Ready(Ok(None));
-                        }
-                        None => None,
-                    }
-                }
-                BodyLength::Chunk(ChunkPart::Data(left)) | BodyLength::Bytes(left) => Some(left),
-                BodyLength::UntilClosed => Some(u64::MAX),
-            };
-            if let Some(n_wanted) = n_wanted
-                && !connection.read.is_empty()
-            {
-                let n_bytes = n_wanted.min(connection.read.len() as u64);
-                let data = connection.read.split_to(n_bytes as usize).freeze();
-                match &mut self.left {
-                    BodyLength::Bytes(left) => *left -= n_bytes,
-                    BodyLength::Chunk(part) if n_bytes == n_wanted => *part = ChunkPart::DataEnd,
-                    BodyLength::Chunk(part) => *part = ChunkPart::Data(n_wanted - n_bytes),
-                    BodyLength::UntilClosed => (),
-                }
+            if let Some(data) = decode_body(&mut connection.read, &mut self.left, &mut self.trailers)? {
                 self.finish_if_read();
                 return Poll::Ready(Ok(Some(data)));
             }
-            let is_large = n_wanted.is_some_and(|wanted| wanted > READ_BYTES as u64);
+
+            let is_large = match self.left {
+                BodyLength::Bytes(0) => {
+                    self.finish();
+                    return Poll::Ready(Ok(None));
+                }
+                BodyLength::Bytes(left) | BodyLength::Chunk(ChunkPart::Data(left)) => left > READ_BYTES as u64,
+                BodyLength::Chunk(_) => false,
+                BodyLength::UntilClosed => true,
+            };
             let n_bytes = if is_large { READ_BYTES_OF_LARGE } else { READ_BYTES };
             match ready!(connection.poll_more(n_bytes, cx)) {
                 Ok(0) if self.left == BodyLength::UntilClosed => {
@@ -115,6 +97,37 @@ impl Http1Body {
             }
         }
     }
+}
+
+/// Takes the next data of a body from `read`, if there is any. The body is complete when zero bytes are `left`.
+pub fn decode_body(
+    read: &mut BytesMut,
+    left: &mut BodyLength,
+    trailers: &mut Option<HeaderMap>,
+) -> Result<Option<Bytes>, PodError> {
+    let n_wanted = loop {
+        match *left {
+            BodyLength::Chunk(ChunkPart::Data(n_bytes)) | BodyLength::Bytes(n_bytes) => break n_bytes,
+            BodyLength::UntilClosed => break u64::MAX,
+            BodyLength::Chunk(part) => {
+                let Some(next) = read_chunk_line(read, part, trailers)? else { return Ok(None) };
+                *left = next.map_or(BodyLength::Bytes(0), BodyLength::Chunk);
+            }
+        }
+    };
+
+    let n_bytes = n_wanted.min(read.len() as u64);
+    if n_bytes == 0 {
+        return Ok(None);
+    }
+
+    match left {
+        BodyLength::Bytes(left) => *left -= n_bytes,
+        BodyLength::Chunk(part) if n_bytes == n_wanted => *part = ChunkPart::DataEnd,
+        BodyLength::Chunk(part) => *part = ChunkPart::Data(n_wanted - n_bytes),
+        BodyLength::UntilClosed => (),
+    }
+    Ok(Some(read.split_to(n_bytes as usize).freeze()))
 }
 
 /// Reads what stands between the data of chunks. `None` if it is not all there; otherwise what comes next, if anything does.

@@ -70,7 +70,7 @@ pub fn poll_head(
 }
 
 /// `None` if it is not all there.
-fn parse_head(read: &mut BytesMut, method: &Method) -> Result<Option<AnswerHead>, PodError> {
+pub fn parse_head(read: &mut BytesMut, method: &Method) -> Result<Option<AnswerHead>, PodError> {
     let mut usual = [const { MaybeUninit::<httparse::Header<'_>>::uninit() }; USUAL_HEADERS_MAX];
     let mut parsed = httparse::Response::new(&mut []);
     let mut config = httparse::ParserConfig::default();

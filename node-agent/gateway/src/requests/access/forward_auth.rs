@@ -80,6 +80,7 @@ impl AccessCheck<'_> {
         };
         let (head, _) = question.into_parts();
         let mut request = PodRequest {
+            client: self.routed.caller.address,
             method: head.method,
             target: head.uri.into_parts().path_and_query.ok_or_else(|| failure("its URL has no path"))?,
             written_target: None,

@@ -1,6 +1,6 @@
 //! The gateway's settings: load balancers in front of it, HSTS, and servers outside the cluster.
 
-use tokio::io::AsyncWriteExt;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::*;
 
@@ -109,4 +109,36 @@ async fn an_external_name_is_served_behind_a_switch() {
     site.store(SERVICES, "far", service("other.default.svc.cluster.local.", 80));
     site.serve().await;
     assert_eq!(site.get("a.test/").await, "other /");
+}
+
+#[tokio::test]
+async fn the_default_host_answers_health_checks_unless_a_route_does() {
+    let mut site = Site::start().await;
+    site.main(ingress("a.test /shop web", &[])).await;
+    assert_eq!(site.get("127.0.0.1/healthz").await, "200");
+    assert_eq!(status(&site.gateway.ask("OPTIONS /healthz HTTP/1.0\r\n\r\n").await), "200");
+    assert_eq!(site.get("127.0.0.1/other").await, "404");
+    assert_eq!(site.get("a.test/healthz").await, "404");
+
+    for (rule, expected) in [(" /shop web", "200"), (" / web", "web /healthz")] {
+        site.apply("main", ingress(rule, &[])).await;
+        assert_eq!(site.get("127.0.0.1/healthz").await, expected);
+    }
+}
+
+#[tokio::test]
+async fn keep_alive_sets_when_an_idle_connection_is_closed() {
+    let mut site = Site::start().await;
+    site.main(ingress("a.test / web", &[])).await;
+    site.settings(json!({"keep-alive": "1"})).await;
+
+    // The header `TE` passes the connection to hyper.
+    for header in ["x: 1", "te: trailers"] {
+        let mut client = site.gateway.connect().await;
+        client.write_all(format!("GET / HTTP/1.1\r\nhost: a.test\r\n{header}\r\n\r\n").as_bytes()).await.unwrap();
+        let mut answer = String::new();
+        let closed = tokio::time::timeout(std::time::Duration::from_secs(25), client.read_to_string(&mut answer));
+        closed.await.expect(header).unwrap();
+        assert_eq!(status(&answer), "200");
+    }
 }

@@ -275,3 +275,13 @@ async fn no_name_of_a_pod_without_egress_leaves_the_node() {
     server.update(DnsUpdate { confined: [(POD, false)].into(), ..DnsUpdate::default() });
     assert!(ask(&server, "example.org.", RecordType::A).await.contains("192.0.2.1"));
 }
+
+#[tokio::test]
+async fn the_refusal_of_many_questions_fits_into_a_datagram() {
+    let (server, _) = server().await;
+    let mut many = question("a.", RecordType::A);
+    many.queries = vec![many.queries[0].clone(); 100];
+    let answer = server.answer(&many.to_vec().unwrap(), POD, true).await.unwrap();
+    assert!(answer.len() <= 512, "{} bytes", answer.len());
+    assert_eq!(Message::from_vec(&answer).unwrap().metadata.response_code, ResponseCode::FormErr);
+}
