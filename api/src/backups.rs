@@ -1,6 +1,7 @@
 //! What clients and servers share of backups: the spec of a BackupSchedule, and which PVCs need a backup.
 
 mod access;
+mod listing;
 mod proposal;
 mod restores;
 mod selector;
@@ -12,6 +13,10 @@ use serde_json::Value;
 
 pub use self::{
     access::{RepositoryAccess, S3_SCHEME, S3AddressingStyle, S3Settings, amazon_endpoint},
+    listing::{
+        BackupFileEntry, BackupFileKind, BackupFileList, ClaimBackup, VolumeBackupList, VolumeBackupQuery,
+        VolumeBackupRoute, VolumeRestoreParameters,
+    },
     proposal::{
         CheckedSchedule, INVALID_SEAL_REASON, MissingS3Setting, RepositoryAccessChanges, S3Credentials,
         SCHEDULE_CHECK_PATH, ScheduleProposal,

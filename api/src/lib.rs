@@ -51,9 +51,12 @@ pub mod service_cidrs;
 pub mod sign_in;
 pub mod standby;
 pub mod time;
+pub mod user_extras;
 pub mod validation;
 pub mod volume_copies;
 pub mod volume_moves;
+pub mod volume_operations;
+pub mod volume_state;
 
 pub use cluster_generation::{ClusterGeneration, GenerationRelation};
 pub use cluster_level::ClusterLevel;

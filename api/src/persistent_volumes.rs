@@ -37,37 +37,6 @@ pub const QUOTAS_ANNOTATION: &str = "local.copepod.io/quotas";
 /// On a local volume: `true` has its node enforce its size.
 pub const LIMITED_ANNOTATION: &str = "local.copepod.io/limited";
 
-/// On a local volume: `true` once its directory has existed. Its node then never creates an empty one in its place.
-pub const CREATED_ANNOTATION: &str = "local.copepod.io/created";
-
-/// On a local volume while it is moved: the id of that move.
-pub const MOVE_ANNOTATION: &str = "local.copepod.io/move";
-
-/// On a local volume during the last step of a move, in which no pod gets it: the target node.
-pub const MOVING_TO_ANNOTATION: &str = "local.copepod.io/moving-to";
-
-/// On a local volume whose pods a move has evicted: the node on which they may start again although it is cordoned.
-pub const RETURNS_TO_ANNOTATION: &str = "local.copepod.io/returns-to";
-
-/// On a local volume: the nodes, separated by commas, on which a move may have left a copy that is not in use.
-pub const LEFTOVERS_ANNOTATION: &str = "local.copepod.io/leftovers";
-
-/// On a local volume: the node that its last move took it from, a space, and the time. The old copy dates from then.
-pub const MOVED_ANNOTATION: &str = "local.copepod.io/moved-from";
-
-/// On a local volume that no pod gets, because its copy may not be the newest: why, and what to do.
-pub const HELD_ANNOTATION: &str = "local.copepod.io/held";
-
-/// On a local volume: the node that the leader has found without its directory.
-pub const MISSING_ON_ANNOTATION: &str = "local.copepod.io/missing-on";
-
-/// On a claim: its pods wait for its data. A database that finds an empty directory initialises itself.
-pub const AWAITS_RESTORE_ANNOTATION: &str = "copepod.io/awaits-restore";
-/// Pods wait if the node does not have the volume's directory.
-pub const AWAITS_RESTORE_IF_LOST: &str = "if-lost";
-/// Pods wait in any case: a restore has begun, and may have been cut off.
-pub const AWAITS_RESTORE_UNTIL_DONE: &str = "until-done";
-
 /// Keeps a claim while a pod uses it.
 pub const PVC_PROTECTION_FINALIZER: &str = "kubernetes.io/pvc-protection";
 
@@ -151,16 +120,6 @@ pub fn local(spec: &PersistentVolumeSpec) -> Option<(&str, &str)> {
 pub fn affinity_to(node: &str) -> serde_json::Value {
     let requirement = node_affinity::node_name_requirement(node);
     serde_json::json!({"required": {"nodeSelectorTerms": [{"matchFields": [requirement]}]}})
-}
-
-/// Why no pod may start with this volume now: it is in the last step of a move, or its copy may not be the newest.
-pub fn hold(volume: &PersistentVolume, claim: &str) -> Option<String> {
-    let annotations = volume.metadata.annotations.as_ref()?;
-    if let Some(why) = annotations.get(HELD_ANNOTATION) {
-        return Some(format!("the volume of persistentvolumeclaim {claim:?} is held: {why}"));
-    }
-    let node = annotations.get(MOVING_TO_ANNOTATION)?;
-    Some(format!("persistentvolumeclaim {claim:?} is being moved to node {node}"))
 }
 
 /// The node that has to remove a volume's files, once the volume is being deleted, nothing else keeps it, and its

@@ -25,15 +25,6 @@ pub const STANDBY_ANNOTATION: &str = "copepod.io/standby";
 /// The same as a parameter of a local StorageClass.
 pub const STANDBY_PARAMETER: &str = "standby";
 
-/// On a local volume, and repeated on its claim: the node of its standby. It is set before that node gets any data.
-pub const STANDBY_NODE_ANNOTATION: &str = "local.copepod.io/standby-node";
-
-/// On a claim: the interval that applies, which pauses may have made longer than it asks for.
-pub const STANDBY_INTERVAL_ANNOTATION: &str = "local.copepod.io/standby-interval";
-
-/// On a local volume that has been pointed to its standby's node, until that node has made the standby the volume.
-pub const PROMOTING_ANNOTATION: &str = "local.copepod.io/promoting";
-
 /// Older agents would start the pods of a promoted volume from their journal.
 pub const STANDBY_LEVEL: ClusterLevel = ClusterLevel::THREE;
 

@@ -5,6 +5,7 @@
 //! generation before any pod gets the directory. So the copy with the highest generation has the latest writes, and
 //! `verdict` finds it among those that the nodes report.
 
+mod ownership;
 mod verdict;
 
 use std::collections::BTreeMap;
@@ -16,18 +17,9 @@ use k8s_openapi::{
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::{Timestamp, persistent_volumes};
+use crate::{Timestamp, persistent_volumes, volume_state::RestoreHold};
 
 pub use verdict::{CopyVerdict, NodeRoll, VolumeRecord, judge};
-
-/// On a local volume: the generation of its current copy. Absent for zero.
-pub const GENERATION_ANNOTATION: &str = "local.copepod.io/generation";
-
-/// On a local volume, from a restore of the state until its newest copy is found: the generation of that moment.
-pub const UNVERIFIED_ANNOTATION: &str = "local.copepod.io/unverified";
-
-/// On a claim: it asks for the files of an unused copy, named by its id or by its former PV. Its pods wait.
-pub const ADOPT_ANNOTATION: &str = "local.copepod.io/adopt";
 
 /// On a node, by its agent: it has, or has had, a directory of local volumes.
 pub const HAS_VOLUMES_ANNOTATION: &str = "local.copepod.io/has-volumes";
@@ -43,22 +35,12 @@ const CLAIM_TEXT_BYTES_MAX: usize = 1024;
 
 /// The annotations of a claim that belong to its present volume.
 const ANNOTATIONS_OF_SYSTEM: [&str; 5] =
-    ["pv.kubernetes.io/", "volume.", "kubectl.kubernetes.io/", "local.copepod.io/", "copepod.io/awaits-restore"];
+    ["pv.kubernetes.io/", "volume.", "kubectl.kubernetes.io/", "local.copepod.io/", RestoreHold::annotation_name()];
 
 /// The generation after `current`. It is the time: a restored state knows nothing of the generations that began after
 /// its backup, and has to supersede them too.
 pub fn next_generation(current: u64, now: Timestamp) -> u64 {
     u64::try_from(now.as_second()).unwrap_or(0).max(current.saturating_add(1))
-}
-
-/// Why the pods of a claim wait for an adoption, if they do.
-pub fn adoption_hold(claim: &PersistentVolumeClaim) -> Option<String> {
-    let copy = claim.metadata.annotations.as_ref()?.get(ADOPT_ANNOTATION)?;
-    let name = claim.metadata.name.as_deref().unwrap_or_default();
-    Some(format!(
-        "persistentvolumeclaim {name:?} waits for the files of the copy {copy}; to go on without, remove its annotation \
-         {ADOPT_ANNOTATION}"
-    ))
 }
 
 /// What a node knows of a directory. The default is that of a directory of version 0.2.0 or earlier.
@@ -122,6 +104,12 @@ pub struct CopySuccessor {
 #[serde(default, rename_all = "camelCase")]
 pub struct CopyClaim {
     pub namespace: String,
+    /// Tells the namespace from a later one of the same name. Only the leader knows it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub namespace_uid: Option<String>,
+    /// When the claim was created. Version 0.3.0 did not record this.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub created: Option<Timestamp>,
     pub name: String,
     pub labels: BTreeMap<String, String>,
     /// Those that people have set.
@@ -160,6 +148,8 @@ impl CopyClaim {
         };
         CopyClaim {
             namespace: claim.metadata.namespace.clone().unwrap_or_default(),
+            namespace_uid: None,
+            created: claim.metadata.creation_timestamp.as_ref().map(|time| time.0),
             name: claim.metadata.name.clone().unwrap_or_default(),
             labels: bounded(claim.metadata.labels.iter().flatten()),
             annotations: bounded(claim.metadata.annotations.iter().flatten().filter(|(name, _)| is_of_people(name))),
@@ -262,6 +252,21 @@ pub enum CopyOrder {
         handle: String,
         taken: Option<Timestamp>,
     },
+}
+
+impl CopyOrder {
+    /// Returns the handle of the volume whose copies the order changes. For a deletion, it is the id of the copy.
+    pub fn changed(&self) -> Option<&str> {
+        match self {
+            CopyOrder::List { .. } | CopyOrder::Standbys { .. } => None,
+            CopyOrder::Delete { id } => Some(id),
+            CopyOrder::Stamp { handle, .. }
+            | CopyOrder::Supersede { handle, .. }
+            | CopyOrder::Adopt { handle, .. }
+            | CopyOrder::Promote { handle, .. }
+            | CopyOrder::DropStandby { handle, .. } => Some(handle),
+        }
+    }
 }
 
 /// The images that a node is to have before the pods of a move come to it.

@@ -4,6 +4,10 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+/// What to do about a node without room.
+pub const FREE_SPACE_ADVICE: &str = "`copepod top disks` shows what uses the space; `copepod volume list` shows old \
+                                     copies, and `copepod volume delete ID` removes one";
+
 /// What a tree takes of a disk, or what a disk has room for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]

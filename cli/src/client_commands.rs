@@ -47,7 +47,10 @@ pub enum ClientCommand {
     /// Log in with an invitation, and write your kubeconfig
     Login(login::LoginArgs),
     /// Add, list and remove users
-    #[command(subcommand, after_help = "Examples:\n  copepod user add ada --role edit -n shop\n  copepod user list")]
+    #[command(
+        subcommand,
+        after_help = "Examples:\n  copepod user add ada --role edit -n shop --pod-security baseline\n  copepod user list"
+    )]
     User(user::UserCommand),
     /// Deny a certificate, a user or every admin.kubeconfig at once
     Revoke(revoke::RevokeArgs),

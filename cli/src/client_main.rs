@@ -39,7 +39,7 @@ const NEED_LINUX: [(&str, &str); 15] = [
     ("install", "pass --ssh USER@HOST to set up a Linux machine from here"),
     ("kubeconfig", IN_A_VM),
     ("lab", IN_A_VM),
-    ("restore", "run it on a server over SSH"),
+    ("restore", "use `copepod volume restore`, or run it on a server over SSH"),
     ("server", SET_UP),
     ("server recover", ON_THE_MACHINE),
     ("uninstall", ON_THE_MACHINE),
@@ -53,7 +53,7 @@ const NEED_LINUX: [(&str, &str); 15] = [
   copepod login INVITATION
   copepod apply -f compose.yaml --wait
 
-Servers, nodes, local clusters, restores and backups to a file need Linux.
+Servers, nodes, local clusters, restores of the state and backups to a file need Linux.
 Run `copepod help COMMAND` for the flags and examples of a command.")]
 struct ClientCli {
     #[command(flatten)]
@@ -80,12 +80,12 @@ Other flags are passed to `copepod install` on the machine.")]
     /// Manage the cluster's servers
     #[command(subcommand, after_help = "Examples:\n  copepod server list")]
     Server(servers::MemberCommand),
-    /// Schedule backups of the cluster state and volume data
+    /// Schedule and list backups of the cluster state and volume data
     #[command(
         subcommand,
         after_help = "Examples:\n  copepod backup schedule nightly s3://backups/prod --password-file password"
     )]
-    Backup(backups::ScheduleCommand),
+    Backup(PortableBackupCommand),
     /// List, select and edit kubeconfig contexts
     #[command(subcommand, after_help = "Examples:\n  copepod config get-contexts")]
     Config(contexts::ContextCommand),
@@ -96,6 +96,15 @@ Other flags are passed to `copepod install` on the machine.")]
     Report(report::ReportArgs),
     #[command(flatten)]
     Client(ClientCommand),
+}
+
+#[derive(Subcommand)]
+enum PortableBackupCommand {
+    /// List the scheduled backups of a namespace's PVCs
+    #[command(after_help = "Examples:\n  copepod backup list -n shop")]
+    List(backups::ScheduledBackupsArgs),
+    #[command(flatten)]
+    Schedule(backups::ScheduleCommand),
 }
 
 #[derive(Subcommand)]
@@ -131,7 +140,8 @@ async fn run(ClientCli { global, command }: ClientCli) -> CliResult {
     match command {
         PortableCommand::Install { .. } => needs_linux("install").map_or(Ok(()), Err),
         PortableCommand::Server(command) => servers::run(&connect(&global).await?, command).await,
-        PortableCommand::Backup(command) => backups::run(command, &global).await,
+        PortableCommand::Backup(PortableBackupCommand::List(args)) => backups::list_scheduled(args, &global).await,
+        PortableCommand::Backup(PortableBackupCommand::Schedule(command)) => backups::run(command, &global).await,
         PortableCommand::Image(PushCommand::Push(wanted)) => {
             let client = connect(&global).await?;
             push::run(&client, global.namespace.as_deref().unwrap_or(client.namespace()), wanted, None).await

@@ -5,6 +5,7 @@
 //! exactly those. A package brings units and program itself; then only settings are written.
 
 mod installed_files;
+mod recovery;
 mod uninstall;
 mod units;
 
@@ -29,6 +30,7 @@ use crate::{
     settings::{AgentRunArgs, BothRunArgs, DaemonRole, EnvironmentFile, ServerRunArgs, innermost},
 };
 
+pub use recovery::RecoveryInstall;
 pub use uninstall::{Uninstall, uninstall};
 
 /// How long to wait for a service to become ready. After that, the service itself goes on trying.
@@ -68,9 +70,7 @@ pub async fn install(args: InstallArgs, matches: &ArgMatches) -> CliResult {
         return Err(CliError::new("with --ssh, the command must begin with `copepod install`, and be UTF-8"));
     }
     let wanted = args.role;
-    if !nix::unistd::geteuid().is_root() {
-        return Err(CliError::new("installing systemd services requires root").hint(crate::os::privileges::sudo_hint()));
-    }
+    check_root()?;
     if !units::has_systemd() {
         return Err(CliError::new("this machine does not run systemd; nothing was installed")
             .hint(format!("start Copepod manually or with your own process supervisor:{}", by_hand(&wanted))));
@@ -90,6 +90,18 @@ pub async fn install(args: InstallArgs, matches: &ArgMatches) -> CliResult {
     if !args.skip_checks {
         check::before_install(&given).await?;
     }
+    start_services(given).await
+}
+
+fn check_root() -> CliResult {
+    if !nix::unistd::geteuid().is_root() {
+        return Err(CliError::new("installing systemd services requires root").hint(crate::os::privileges::sudo_hint()));
+    }
+    Ok(())
+}
+
+/// Installs and starts the services that have settings. An agent beside a server connects to that server.
+async fn start_services(given: GivenSettings) -> CliResult {
     let mut server = None;
     if let Some(settings) = &given.server {
         server = Some(start_server(settings, InstalledFiles::read()?).await?);

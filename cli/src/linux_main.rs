@@ -94,7 +94,7 @@ async fn run(cli: Cli, matches: &ArgMatches) -> CliResult {
             task::exit_on_panic("server", server::run(run, stop_on_signal())).await
         }
         Command::Backup(backup) => admin::backup::run(backup, &global).await,
-        Command::Restore(restore) => admin::restore::run(restore, &global).await,
+        Command::Restore(restore) => admin::restore::run(restore, &global, matches).await,
         Command::Agent(agent::AgentArgs { verb: Some(verb), .. }) => agent::verb(verb).await,
         Command::Agent(agent::AgentArgs { verb: None, run }) => {
             log_to_stderr();

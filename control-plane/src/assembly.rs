@@ -39,7 +39,10 @@ use copepod_monitoring::{
 use copepod_nodes::{NodeHub, NodeService};
 use copepod_replica::Replica;
 use copepod_rpc::{NodeTunnels, PeerConnections};
-use copepod_storage::{backups::ClusterBackups, state_backup, volume_moves::VolumeMoves};
+use copepod_storage::{
+    backups::ClusterBackups, saved_volume_endpoint::SavedVolumeEndpoint, state_backup, volume_api,
+    volume_service::VolumeService,
+};
 use copepod_store::ClusterStore;
 use copepod_upgrader::{ClusterUpgrades, UpgradeCommands, UpgradedServer};
 use copepod_writes::{RaftClusterStore, packing};
@@ -141,6 +144,7 @@ impl<'a> Assembly<'a> {
             tunnels: self.tunnels.clone(),
             reads: Default::default(),
             cache_dir: self.config.member.data_dir.join("backup-cache"),
+            repositories: Default::default(),
         });
         LeaderContext {
             replica: self.opened.replica.clone(),
@@ -150,7 +154,7 @@ impl<'a> Assembly<'a> {
             nodes: NodeService::new(self.store.clone(), self.hub.clone(), self.admission.clone()),
             alerts: self.alerts(),
             upgrades: self.upgrades(backups.clone()),
-            moves: VolumeMoves::new(backups.clone()),
+            volumes: VolumeService::new(backups.clone()),
             backups,
             memory_peaks: self.memory_peaks.clone(),
             acme: self.config.acme.clone(),
@@ -239,7 +243,7 @@ impl<'a> Assembly<'a> {
         };
         let routes = copepod_membership::admin_api::router(self.opened.replica.clone(), self.opened.authority.clone())
             .merge(key_management::router(keys))
-            .merge(copepod_storage::admin_api::router(services.backups.clone(), services.moves.clone()))
+            .merge(copepod_storage::admin_api::router(services.backups.clone()))
             .merge(plan::router(self.store.clone()))
             .merge(machine_report::router())
             .merge(log_level::router());
@@ -261,6 +265,11 @@ impl<'a> Assembly<'a> {
             deleted_volumes: Some(Arc::new(volume_forecast::answer)),
             diagnostics: Some(services.alerts.clone()),
             upgrades: Some(Arc::new(UpgradeCommands(services.upgrades.clone()))),
+            volume_backups: Some(Arc::new(SavedVolumeEndpoint::new(
+                services.backups.clone(),
+                services.volumes.clone(),
+            ))),
+            volume_commands: Some(volume_api::router(services.volumes.clone())),
         };
         copepod_apiserver::router(self.store.clone(), self.tunnels.clone(), config)
     }

@@ -25,7 +25,9 @@ use copepod_membership::live_authority::LiveAuthority;
 use copepod_monitoring::alerting::ClusterAlerts;
 use copepod_nodes::NodeService;
 use copepod_replica::Replica;
-use copepod_storage::{backup_schedules, backups::ClusterBackups, local_copies, volume_moves::VolumeMoves};
+use copepod_storage::{
+    backup_schedules, backups::ClusterBackups, local_copies, volume_driver, volume_service::VolumeService,
+};
 use copepod_store::ClusterStore;
 use copepod_upgrader::ClusterUpgrades;
 use tokio::runtime::{Builder, Runtime};
@@ -46,7 +48,7 @@ pub struct LeaderContext {
     pub tunnels: Arc<dyn Tunnels>,
     pub authority: Arc<LiveAuthority>,
     pub backups: Arc<ClusterBackups>,
-    pub moves: Arc<VolumeMoves>,
+    pub volumes: Arc<VolumeService>,
     pub upgrades: Arc<ClusterUpgrades>,
     pub memory_peaks: Arc<MemoryPeaks>,
     /// Where certificates for applications are ordered.
@@ -94,7 +96,7 @@ fn spawn_leader_tasks(context: &LeaderContext) -> Vec<EssentialTask> {
         tunnels,
         authority,
         backups,
-        moves,
+        volumes,
         upgrades,
         memory_peaks,
         acme,
@@ -126,10 +128,7 @@ fn spawn_leader_tasks(context: &LeaderContext) -> Vec<EssentialTask> {
         task::essential("API services", api_services::run(store.clone(), tunnels.clone())),
         task::essential("backup schedules", backup_schedules::run(backups.clone())),
         task::essential("volume copies", local_copies::run(backups.clone())),
-        task::essential("volume surveys", copepod_storage::volume_copies::run(moves.clone())),
-        task::essential("volume standbys", copepod_storage::standbys::run(moves.clone())),
-        task::essential("volume move cleanup", copepod_storage::volume_moves::clean_up(moves.clone())),
-        task::essential("drain volume moves", copepod_storage::volume_moves::move_for_drains(moves.clone())),
+        task::essential("volume operations", volume_driver::run(volumes.clone())),
         task::essential("upgrades", copepod_upgrader::run(upgrades.clone())),
         task::essential("nodes", {
             let nodes = nodes.clone();

@@ -24,12 +24,12 @@ pub use copepod_membership::{
 };
 pub use copepod_replica::{DamagePolicy, Founder, OpenError, RecoveredCluster, RecoveryError};
 pub use copepod_storage::{
-    admin_api::VOLUME_PROTOCOL,
     backup_sites::backup_site_warning,
     backups::volumes::VolumeRequest,
     state_backup::{
         BackupError, BackupSummary, RestorePurpose, SavedState, check_backup, check_vacant, read_backup, restore,
     },
+    volume_api::VOLUME_PROTOCOL,
 };
 pub use error::ServerError;
 pub use server::{run, run_and_notify};

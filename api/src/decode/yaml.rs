@@ -176,6 +176,9 @@ impl<'a> Composer<'a> {
                     ));
                 };
                 self.weigh(weight, span)?;
+                if depth + nesting(&self.anchors[&id].0) > self.limits.depth {
+                    return Err(DecodeError::too_deep(self.limits, place(span.start)));
+                }
                 (self.anchors[&id].0.clone(), 0)
             }
             _ => return Err(DecodeError::syntax("a value is missing here", place(span.start))),
@@ -218,6 +221,7 @@ impl<'a> Composer<'a> {
                 },
                 _ => return Err(DecodeError::syntax("a key must be a string", place(span.start))),
             };
+            self.weigh(key.len() / BYTES_PER_WEIGHT, span)?;
             let (event, value_span) = self.next()?;
             let inner = path.map_or(FieldPath::root(&key), |path| path.at(&key));
             self.pass(Some(&inner), span);
@@ -237,6 +241,7 @@ impl<'a> Composer<'a> {
             }
             if map.contains_key(&key) {
                 let (path, line) = (inner.to_string(), span.start.line());
+                self.weigh(path.len() / BYTES_PER_WEIGHT, span)?;
                 self.duplicates.push(DuplicateField { path, key: key.clone(), line });
             }
             map.insert(key, value);
@@ -250,6 +255,16 @@ impl<'a> Composer<'a> {
         }
         Ok(Value::Object(map))
     }
+}
+
+/// Returns the number of levels below a value.
+fn nesting(value: &Value) -> usize {
+    let deepest = match value {
+        Value::Array(items) => items.iter().map(nesting).max(),
+        Value::Object(fields) => fields.values().map(nesting).max(),
+        _ => None,
+    };
+    deepest.map_or(0, |levels| levels + 1)
 }
 
 fn scalar(text: &str, style: ScalarStyle, tag: Option<&Tag>, span: Span) -> Result<Value, DecodeError> {
@@ -430,5 +445,15 @@ mod tests {
         fn no_text_panics(text in "[-a:0 \\r\\n\\[\\]{}&*#|>\"',?!~.\\\\]{0,40}") {
             let _ = read(&text);
         }
+    }
+
+    #[test]
+    fn limits_apply_to_the_keys_and_the_depth_of_aliases() {
+        let text = format!("a: &a {}\nb: [{}]", "x".repeat(100_000), "{*a : 1}, ".repeat(1000));
+        assert!(read(&text).err().unwrap().contains("size limit"));
+
+        let nested = |inner: &str| format!("{}{inner}{}", "[".repeat(70), "]".repeat(70));
+        assert!(read(&format!("a: &a {}\nb: *a", nested("1"))).is_ok());
+        assert!(read(&format!("a: &a {}\nb: {}", nested("1"), nested("*a"))).is_err());
     }
 }

@@ -181,6 +181,7 @@ fn deployment_shortage(wanted: i32, status: &DeploymentStatus) -> Option<String>
 pub enum PodDelay<'a> {
     /// It waits for another service of its Compose project.
     Gated {
+        namespace: &'a str,
         pod: &'a str,
     },
     Unschedulable {
@@ -201,7 +202,10 @@ impl<'a> PodDelay<'a> {
         }
         let mut gates = pod.spec.iter().flat_map(|spec| spec.scheduling_gates.iter().flatten());
         if gates.any(|gate| gate.name == compose::DEPENDS_ON) {
-            return Some(PodDelay::Gated { pod: pod.metadata.name.as_deref().unwrap_or_default() });
+            return Some(PodDelay::Gated {
+                namespace: pod.metadata.namespace.as_deref().unwrap_or("default"),
+                pod: pod.metadata.name.as_deref().unwrap_or_default(),
+            });
         }
         if let Some(unscheduled) = status::condition(pod, "PodScheduled").filter(|it| it.status == "False") {
             return Some(PodDelay::Unschedulable { message: unscheduled.message.as_deref().unwrap_or_default() });
@@ -242,9 +246,10 @@ impl<'a> PodDelay<'a> {
 impl fmt::Display for PodDelay<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            PodDelay::Gated { pod } => write!(
+            PodDelay::Gated { namespace, pod } => write!(
                 f,
-                "is not scheduled: it waits for another service, a volume or a node; `copepod why pod/{pod}` says which"
+                "is not scheduled: it waits for another service, a volume or a node; \
+                 `copepod why pod/{pod} -n {namespace}` says which"
             ),
             PodDelay::Unschedulable { message } => write!(f, "is not scheduled: {message}"),
             PodDelay::Waiting { container, obstacle } => {

@@ -19,7 +19,7 @@ pub struct StandbyRound {
     pub is_last: bool,
 }
 
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct StandbyMember {
     pub handle: String,

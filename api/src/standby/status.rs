@@ -5,11 +5,12 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::{STANDBY_INTERVAL_ANNOTATION, STANDBY_NODE_ANNOTATION, format_interval};
+use super::format_interval;
 use crate::{
     Object, Timestamp,
     json::{list_at, text_at},
     time,
+    volume_state::{ClaimEdit, ClaimMarks},
 };
 
 /// Its `lastProbeTime` is the time of the standby's data.
@@ -71,11 +72,12 @@ impl StandbyStatus {
     /// `None` for a claim without a standby.
     pub fn of(claim: &Object) -> Option<StandbyStatus> {
         // Most claims are not decoded for this.
-        let interval = claim.meta.annotations.get(STANDBY_INTERVAL_ANNOTATION)?;
+        let marks = ClaimMarks::of(claim);
+        let interval = marks.standby_interval?;
         let value = claim.to_value();
         let condition = list_at(&value, "status.conditions").iter().find(|it| it["type"] == STANDBY_CONDITION)?;
         Some(StandbyStatus {
-            node: claim.meta.annotations.get(STANDBY_NODE_ANNOTATION).map(str::to_owned),
+            node: marks.standby_node.map(str::to_owned),
             taken: text_at(condition, "lastProbeTime").parse().ok(),
             interval: time::parse_duration(interval),
             reason: StandbyReason::deserialize(&condition["reason"]).ok()?,
@@ -95,9 +97,10 @@ impl StandbyStatus {
         condition
     }
 
-    pub fn annotations(&self) -> [(&'static str, Option<String>); 2] {
+    /// Returns the edit that stores what the condition has no field for.
+    pub fn marks(&self) -> ClaimEdit {
         let interval = self.interval.map_or("none".to_owned(), format_interval);
-        [(STANDBY_NODE_ANNOTATION, self.node.clone()), (STANDBY_INTERVAL_ANNOTATION, Some(interval))]
+        ClaimEdit::new().standby_node(self.node.as_deref()).standby_interval(Some(&interval))
     }
 
     /// `n2 (40s old)`, `n2 (7m old, NoRoom)` or `none (NoNode)`.

@@ -2,8 +2,8 @@
 
 use k8s_openapi::api::core::v1::PersistentVolume;
 
-use super::{CopyRole, GENERATION_ANNOTATION, StoredCopy, UNVERIFIED_ANNOTATION, VolumeStanding, next_generation};
-use crate::{Timestamp, persistent_volumes};
+use super::{CopyRole, StoredCopy, VolumeStanding, next_generation};
+use crate::{Timestamp, persistent_volumes, volume_state::VolumeMarks};
 
 /// What a PV says about its copies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,13 +42,8 @@ impl<'a> VolumeRecord<'a> {
     /// `None` for a volume that is not local.
     pub fn of(volume: &'a PersistentVolume) -> Option<VolumeRecord<'a>> {
         let (node, handle) = persistent_volumes::local(volume.spec.as_ref()?)?;
-        let number = |name: &str| Some(volume.metadata.annotations.as_ref()?.get(name)?.parse::<u64>());
-        Some(VolumeRecord {
-            node,
-            handle,
-            generation: number(GENERATION_ANNOTATION).and_then(Result::ok).unwrap_or(0),
-            unverified_since: number(UNVERIFIED_ANNOTATION).map(|since| since.unwrap_or(u64::MAX / 2)),
-        })
+        let VolumeMarks { generation, unverified_since, .. } = VolumeMarks::of(volume);
+        Some(VolumeRecord { node, handle, generation, unverified_since })
     }
 
     /// The generation of a copy that is to supersede all others.

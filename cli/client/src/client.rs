@@ -372,7 +372,8 @@ impl Client {
 
     fn away(&self, error: &dyn std::fmt::Display, refusal: Option<CaMismatch>) -> CliError {
         let hint = "check that the server is running, or put another server's address into the kubeconfig; for a local \
-                    cluster, `copepod kubeconfig` selects a reachable one";
+                    cluster, `copepod kubeconfig` selects a reachable one. If all servers are lost, recover with \
+                    `copepod restore BACKUP --install` on a remaining machine";
         with_ca_hint(format!("cannot connect to the server {}: {error}", self.access.address), refusal, Some(hint))
     }
 

@@ -2,10 +2,10 @@
 //!
 //! Each module imports only from the layers before its own:
 //!
-//! 1. `output`, `error`, `flags`, `file_lock`, `os`, `paths`, `checkout`, `formats`
+//! 1. `output`, `error`, `flags`, `file_lock`, `limited_input`, `os`, `paths`, `checkout`, `formats`
 //! 2. the API `client`
 //! 3. what commands share: `streams`, `workloads`, `targets`, `manifests`, `transactions`, `volume_moves`, `volume_copies`, `image`,
-//!    `release_files`, `quorum`, `reservations`, `local_context`
+//!    `release_files`, `quorum`, `reservations`, `local_context`, `volume_backups`, `volume_operations`
 //! 4. the commands: `verbs`, `admin`, `login`, `contexts`, `upgrade`, `remote_install`
 
 pub mod admin;
@@ -19,6 +19,7 @@ pub mod flags;
 mod foreign_messages;
 pub mod formats;
 pub mod image;
+pub mod limited_input;
 pub mod local_context;
 pub mod log_excerpt;
 pub mod login;
@@ -43,6 +44,8 @@ pub mod targets;
 pub mod transactions;
 pub mod upgrade;
 pub mod verbs;
+mod volume_backups;
 pub mod volume_copies;
 pub mod volume_moves;
+pub mod volume_operations;
 pub mod workloads;

@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use crate::{
     client::{Client, Global, KubeconfigUpdate, LOGIN_PATH, NewContext, warn_if_not_preferred},
     error::{CliError, CliResult, ErrorContext},
+    limited_input,
     os::host_name,
     output::{printable, text},
 };
@@ -40,7 +41,7 @@ pub async fn run(args: LoginArgs, global: &Global) -> CliResult {
         return oidc::session::print_credential(session).await;
     }
     let invitation = match args.invitation.unwrap_or_default() {
-        dash if dash == "-" => std::io::read_to_string(std::io::stdin()).context("standard input")?,
+        dash if dash == "-" => limited_input::read_text(std::io::stdin()).context("standard input")?,
         invitation => invitation,
     };
     let invitation = UserInvitation::parse(&invitation).ok_or_else(|| {

@@ -32,6 +32,13 @@ pub fn moment(text: &str) -> Result<String, String> {
     resolve(text, Timestamp::now(), &local_zone())
 }
 
+/// The value parser of a time that cannot be a transaction number.
+pub fn timestamp(text: &str) -> Result<Timestamp, String> {
+    let now = Timestamp::now();
+    let time = instant_of(&resolve(text, now, &local_zone())?, now);
+    time.ok_or_else(|| format!("invalid time {text:?}; a duration needs a unit, as in 2h or 3d"))
+}
+
 /// A time of an answer, in the zone in which times are typed.
 pub fn local_time(value: &Value) -> String {
     let at = value.as_str().and_then(|text| text.parse().ok());
@@ -53,7 +60,7 @@ fn local_zone() -> TimeZone {
 fn interval(since: &str, until: &str, now: Timestamp, zone: &TimeZone) -> Result<[String; 2], String> {
     let start = resolve(since, now, zone).map_err(|why| format!("--since: {why}"))?;
     let mut end = resolve(until, now, zone).map_err(|why| format!("--until: {why}"))?;
-    let at = |text: &str| text.parse().ok().or_else(|| now.checked_sub(time::parse_duration(text)?).ok());
+    let at = |text: &str| instant_of(text, now);
     let is_empty = |end: &str| at(&start).zip(at(end)).is_some_and(|(start, end): (Timestamp, Timestamp)| start >= end);
     // At 03:00, `--since 02:45 --until 03:15` does not mean yesterday's 03:15.
     if is_empty(&end) && time_of_day(until).is_some() {
@@ -63,6 +70,11 @@ fn interval(since: &str, until: &str, now: Timestamp, zone: &TimeZone) -> Result
         true => Err(format!("--since {since} must be in the past, and before --until")),
         false => Ok([start, end]),
     }
+}
+
+/// Converts a result of `resolve`. Returns `None` for a transaction number.
+fn instant_of(resolved: &str, now: Timestamp) -> Option<Timestamp> {
+    resolved.parse().ok().or_else(|| now.checked_sub(time::parse_duration(resolved)?).ok())
 }
 
 fn time_of_day(text: &str) -> Option<civil::Time> {

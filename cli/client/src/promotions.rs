@@ -4,6 +4,7 @@ use copepod_api::{
     Timestamp,
     standby::{PlannedPromotion, PromotionRequest, PromotionSource},
     time::{format_age, rfc3339},
+    volume_operations::OperationSpec,
 };
 use serde_json::json;
 
@@ -11,11 +12,11 @@ use crate::{
     client::Client,
     error::{CliError, CliResult, ErrorContext},
     output::{plain, with_progress},
-    volume_moves,
+    volume_moves, volume_operations,
 };
 
 pub async fn plan(client: &Client, request: &PromotionRequest) -> CliResult<Vec<PlannedPromotion>> {
-    let (leader, request) = (client.leader().await?, json!(request));
+    let (leader, request) = (volume_operations::server(client).await?, json!(request));
     let asked = leader.post("/copepod/v1/volume-promotions/plan", &request);
     match with_progress(|| "looking for standbys and backups".to_owned(), asked).await? {
         Ok(plans) => serde_json::from_value(plans).context("the server's plan"),
@@ -41,6 +42,14 @@ pub fn print(planned: &PlannedPromotion) {
 
 pub async fn carry_out(client: &Client, planned: &PlannedPromotion) -> CliResult {
     let label = planned.label();
+    if volume_operations::is_supported(client).await? {
+        let Some(spec) = OperationSpec::of_promotion(planned) else {
+            return Err(CliError::new(format!("{label} has neither a standby nor a backup")));
+        };
+        return volume_operations::run(client, &planned.namespace, &spec, &label).await;
+    }
+
+    // A leader of 0.3.0 promotes the volumes within this request.
     match volume_moves::follow(client, "/copepod/v1/volume-promotions", &json!(planned), &label).await? {
         Some(Ok(())) => Ok(()),
         Some(Err(why)) => Err(CliError::new(format!("failed to promote {label}: {why}"))),

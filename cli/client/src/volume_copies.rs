@@ -7,11 +7,12 @@ use crate::{
     client::Client,
     error::{CliResult, ErrorContext},
     output::with_progress,
+    volume_operations,
 };
 
 /// `None` if the leader's version knows no copies.
 pub async fn report(client: &Client, query: &CopyQuery) -> CliResult<Option<CopyReport>> {
-    let (leader, query) = (client.leader().await?, json!(query));
+    let (leader, query) = (volume_operations::server(client).await?, json!(query));
     let asked = leader.post("/copepod/v1/volume-copies", &query);
     match with_progress(|| "the nodes are listing their volumes".to_owned(), asked).await? {
         Ok(report) => serde_json::from_value(report).context("the server's list of copies"),

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use copepod_api::volume_moves::{MoveReport, MoveRequest, PlannedMove, size_for_people};
-use copepod_api::{FromJson, Status, persistent_volumes};
+use copepod_api::{FromJson, Status, persistent_volumes, volume_operations::OperationSpec};
 use k8s_openapi::api::core::v1::PersistentVolume;
 use serde_json::{Value, json};
 
@@ -11,6 +11,7 @@ use crate::{
     client::Client,
     error::{CliError, CliResult, ErrorContext},
     output::{counted, plain, text, with_progress},
+    volume_operations,
 };
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
@@ -19,7 +20,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 const SILENCE_MAX: Duration = Duration::from_secs(20);
 
 pub async fn plan(client: &Client, request: &MoveRequest) -> CliResult<Vec<PlannedMove>> {
-    let (leader, request) = (client.leader().await?, json!(request));
+    let (leader, request) = (volume_operations::server(client).await?, json!(request));
     let asked = leader.post("/copepod/v1/volume-moves/plan", &request);
     let moves = with_progress(|| "the nodes are measuring the volumes".to_owned(), asked).await?.map_err(refusal)?;
     serde_json::from_value(moves).context("the server's plan")
@@ -75,11 +76,16 @@ pub fn check(moves: &[PlannedMove]) -> CliResult {
     if problems.is_empty() { Ok(()) } else { Err(CliError::new(problems.join("\n")).hint("nothing was changed")) }
 }
 
-/// The move ends, and the pods go on where they were, if this future is dropped before the switch.
 pub async fn carry_out(client: &Client, planned: &PlannedMove) -> CliResult {
+    let label = planned.label();
+    if volume_operations::is_supported(client).await? {
+        let spec = OperationSpec::of_move(&planned.request());
+        return volume_operations::run(client, &planned.namespace, &spec, &label).await;
+    }
+
+    // A leader of 0.3.0 or earlier moves the volumes for as long as this request lasts.
     let PlannedMove { from, to, .. } = planned;
     let request = json!(planned.request());
-    let label = planned.label();
     match follow(client, "/copepod/v1/volume-moves", &request, &label).await? {
         Some(Ok(())) => Ok(()),
         Some(Err(why)) => Err(CliError::new(format!("failed to move {label}: {why}"))),
@@ -97,7 +103,7 @@ pub async fn follow(
     request: &Value,
     label: &str,
 ) -> CliResult<Option<Result<(), String>>> {
-    let leader = client.leader().await?;
+    let leader = volume_operations::server(client).await?;
     let mut reports = leader.post_stream(path, request).await?.map_err(refusal)?;
     let mut shown = Instant::now();
     while let Ok(Some(line)) = tokio::time::timeout(SILENCE_MAX, reports.line()).await

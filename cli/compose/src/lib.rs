@@ -26,6 +26,7 @@ pub use convert::service_variables::{
     ResolvedSetting, ServiceVariables, SettingPlace, VariablesByService, env_file_key, service_variables,
 };
 pub use load::{
+    budget::check_variable_size,
     is_compose, is_named_after_directory, listed_files, project_name,
     variables::{env_file_entries, read_env_file},
 };

@@ -1,5 +1,6 @@
 //! Makes one tree of the files of a project.
 
+pub mod budget;
 mod merge;
 pub mod variables;
 mod yaml;
@@ -11,7 +12,7 @@ use std::{
     rc::Rc,
 };
 
-use self::variables::DotEnv;
+use self::{budget::ExpansionBudget, variables::DotEnv};
 use crate::{
     Checked, ComposeHost, ComposeMessage, ComposeProject, EnvFileUse,
     tree::{ComposeFile, YamlNode, YamlValue},
@@ -56,7 +57,7 @@ pub fn listed_files(
     has_main_file: bool,
     host: &dyn ComposeHost,
 ) -> Vec<PathBuf> {
-    let mut loader = Loader { host, top: directory, warnings: Vec::new(), n_reads: 0 };
+    let mut loader = Loader::new(host, directory);
     // A file that cannot be read is reported when the project is.
     let variables = loader.variables(&YamlNode::default(), directory, env_files).unwrap_or_default();
     let is_project = has_main_file || variables.contains_key("COMPOSE_FILE");
@@ -70,14 +71,14 @@ pub fn listed_files(
 
 /// `None` if the files have a mistake that keeps it from being known.
 pub fn project_name(project: &ComposeProject, host: &dyn ComposeHost) -> Option<String> {
-    let mut loader = Loader { host, top: &project.directory, warnings: Vec::new(), n_reads: 0 };
+    let mut loader = Loader::new(host, &project.directory);
     let variables = loader.variables(&YamlNode::default(), &project.directory, &project.env_files).ok()?;
     loader.name(project, &variables).ok().filter(|name| !name.is_empty())
 }
 
 /// Returns whether neither the command line, a variable nor a file specifies the project's name.
 pub fn is_named_after_directory(project: &ComposeProject, host: &dyn ComposeHost) -> bool {
-    let mut loader = Loader { host, top: &project.directory, warnings: Vec::new(), n_reads: 0 };
+    let mut loader = Loader::new(host, &project.directory);
     let variables = loader.variables(&YamlNode::default(), &project.directory, &project.env_files);
     variables.is_ok_and(|variables| matches!(loader.specified_name(project, &variables), Ok(None)))
 }
@@ -93,7 +94,7 @@ fn file_of(project: &ComposeProject, name: &str, variables: &BTreeMap<String, St
 }
 
 pub fn load(project: &ComposeProject, host: &dyn ComposeHost) -> Checked<ComposeModel> {
-    let mut loader = Loader { host, top: &project.directory, warnings: Vec::new(), n_reads: 0 };
+    let mut loader = Loader::new(host, &project.directory);
     let first = project.files.first().map_or("", |(name, _)| name);
     let mut root = YamlNode { file: file_of(project, first, &BTreeMap::new()), line: 1, ..YamlNode::default() };
     let mut variables = loader.variables(&root, &project.directory, &project.env_files)?;
@@ -138,9 +139,14 @@ struct Loader<'a> {
     top: &'a Path,
     warnings: Vec<ComposeMessage>,
     n_reads: usize,
+    budget: ExpansionBudget,
 }
 
-impl Loader<'_> {
+impl<'a> Loader<'a> {
+    fn new(host: &'a dyn ComposeHost, top: &'a Path) -> Self {
+        Loader { host, top, warnings: Vec::new(), n_reads: 0, budget: ExpansionBudget::default() }
+    }
+
     fn shown(&self, path: &Path) -> String {
         path.strip_prefix(self.top).unwrap_or(path).display().to_string()
     }
@@ -196,6 +202,7 @@ impl Loader<'_> {
             setting.references = references.into_inner();
 
             let result = result.map_err(|why| setting.message(why))?;
+            self.budget.charge(result.text.len().saturating_sub(text.len())).map_err(|why| setting.message(why))?;
             result.unset.iter().try_for_each(|name| self.host.allow_unset(name)).map_err(|why| setting.message(why))?;
             self.warnings.extend(result.unset.iter().map(|name| setting.message(variables::unset_warning(name))));
             setting.value = YamlValue::Text(result.text.into());
@@ -213,6 +220,7 @@ impl Loader<'_> {
             if !document.is_map() {
                 return Err(document.expected("a mapping with services"));
             }
+            self.budget.charge_tree(&document)?;
             self.interpolate(&mut document)?;
             services(&mut document).try_for_each(merge::normalize)?;
             merge::merge(&mut root, document);
@@ -258,12 +266,17 @@ impl Loader<'_> {
             let path = extends.resolve(path, self.host)?;
             let (name, variables) = (self.shown(&path), extends.file.variables.clone());
             let text = self.read(&extends, &path)?;
+
+            // Only one service of that file is kept, and it is counted below.
+            let budget = self.budget.clone();
             other = Some(self.parsed(&text, &Rc::new(ComposeFile { name, directory: parent(&path), variables }))?);
+            self.budget = budget;
         }
         let root = other.as_ref().unwrap_or(root);
         let name = extends.short_or("service")?.text()?;
         let base = root.peek("services").and_then(|services| services.peek(name));
         let base = base.ok_or_else(|| extends.message(format!("{} has no service {name}", root.file.name)))?;
+        self.budget.charge_tree(base)?;
         let mut base = service.with(&service.key, base.value.clone());
         self.extend(&mut base, root, depth + 1)?;
         let own = std::mem::replace(service, base);

@@ -313,3 +313,24 @@ fn a_space_that_separates_no_arguments_is_named() {
     assert_eq!(container(&all)["args"], json!(["serve\u{a0}--quiet", "now"]));
     assert!(all["warnings"][0].as_str().unwrap().starts_with("compose.yaml:2: command: U+00A0"), "{all}");
 }
+
+#[test]
+fn expansion_is_limited_in_bytes() {
+    let large = "x".repeat(100_000);
+    let repeated = |line: &str| (0..1000).map(|n| line.replace('#', &n.to_string())).collect::<String>();
+    for rest in [
+        format!("x-a: &a {large}\n{}", repeated("x-#: *a\n")),
+        format!("{}\n== .env\nA={large}", repeated("x-#: $A\n")),
+        format!("== .env\nA={large}\n{}", repeated("B#=$A\n")),
+        format!("  base: {{image: a, command: {large}}}\n{}", repeated("  s#: {extends: base}\n")),
+    ] {
+        assert!(web("tty: true", &rest)["errors"].to_string().contains("more than 64 MiB"), "{}", &rest[..20]);
+    }
+}
+
+#[test]
+fn a_variable_that_linux_cannot_pass_is_refused() {
+    let errors = |length| web("env_file: a.env", &format!("== a.env\nA={}", "x".repeat(length)))["errors"].clone();
+    assert!(errors(131_069).is_null());
+    assert!(errors(131_070).to_string().contains("variable A exceeds the limit of 128 KiB"));
+}

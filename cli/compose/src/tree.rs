@@ -127,6 +127,11 @@ impl YamlNode {
         1 + self.children().iter().map(YamlNode::size).sum::<usize>()
     }
 
+    /// Returns the number of levels below it.
+    pub fn nesting(&self) -> usize {
+        self.children().iter().map(|child| child.nesting() + 1).max().unwrap_or(0)
+    }
+
     pub fn is_map(&self) -> bool {
         matches!(self.value, YamlValue::Map(_))
     }

@@ -70,9 +70,9 @@ pub enum BackupCommand {
         after_help = "Examples:\n  copepod backup verify cluster.backup\n  copepod backup verify s3://backups/prod --password-file password"
     )]
     Verify(restore::BackupChoice),
-    /// List the backups of a repository and their PVCs
+    /// List the scheduled backups of a namespace's PVCs, or all backups of a repository
     #[command(
-        after_help = "Examples:\n  copepod backup list s3://backups/prod --password-file password\n  copepod backup list s3://backups/prod --password-file password --claims"
+        after_help = "Examples:\n  copepod backup list -n shop\n  copepod backup list s3://backups/prod --password-file password\n  copepod backup list s3://backups/prod --password-file password --claims"
     )]
     List(catalog::BackupListArgs),
     /// Delete backups from a repository
@@ -95,7 +95,11 @@ pub enum BackupCommand {
 pub async fn run(mut backup: Backup, global: &Global) -> CliResult {
     match backup.verb.take() {
         Some(BackupCommand::Verify(choice)) => blocking(move |runtime| restore::verify(&choice, runtime)).await,
-        Some(BackupCommand::List(wanted)) => blocking(move |runtime| catalog::list(&wanted, runtime)).await,
+        Some(BackupCommand::List(wanted)) => match wanted.place.clone() {
+            Some(place) => blocking(move |runtime| catalog::list(&wanted, &place, runtime)).await,
+            None if wanted.needs_place() => Err(CliError::new("--claims and the repository flags need a REPOSITORY")),
+            None => backups::list_scheduled(wanted.scheduled, global).await,
+        },
         Some(BackupCommand::Delete(wanted)) => blocking(move |runtime| catalog::delete(wanted, runtime)).await,
         Some(BackupCommand::Undelete(wanted)) => blocking(move |runtime| catalog::undelete(&wanted, runtime)).await,
         Some(BackupCommand::ChangePassword(wanted)) => password::run(wanted, global).await,

@@ -11,6 +11,7 @@ mod sizes;
 mod state;
 mod survivors;
 mod terminating;
+mod upload;
 mod verification;
 mod volumes;
 mod writers;
@@ -22,14 +23,15 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use clap::{ArgGroup, Args};
+use clap::{ArgGroup, ArgMatches, Args};
 use copepod_api::backups::{ClaimSelector, REHEARSAL_ANNOTATION, RESTORES_NAMESPACE};
 use copepod_archive::RestoreOptions;
 use copepod_backup::{BackupReader, SavedVolume};
 use copepod_client::{
-    admin::backups::{for_administrators, selector},
+    admin::backups::selector,
     client::{Global, connect},
     error::{CliError, CliResult},
+    volume_operations,
 };
 use copepod_control_plane::RestorePurpose;
 use k8s_openapi::api::core::v1::Namespace;
@@ -46,11 +48,12 @@ use super::{
     backup::{blocking, cluster::RemoteCluster},
     local_room,
 };
-use crate::settings::ServerIdentityArgs;
+use crate::{install::RecoveryInstall, settings::ServerIdentityArgs};
 
 const EXAMPLES: &str = "Examples:
   copepod restore s3://backups/prod --password-file password --check
   copepod restore s3://backups/prod --password-file password --name s1 --advertise 192.0.2.11:6443
+  copepod restore s3://backups/prod --password-file password --install
   copepod restore s3://backups/prod --password-file password --rehearsal
   copepod restore s3://backups/prod --password-file password --volumes all
   copepod restore s3://backups/prod --password-file password --lost-node n2
@@ -65,6 +68,9 @@ pub struct Restore {
     /// Restore the state as an isolated copy, without CronJobs, alert delivery, backup schedules, ACME orders or pod egress; with --volumes, refuse any other cluster
     #[arg(long, conflicts_with = "to_directory")]
     rehearsal: bool,
+    /// After restoring the state, run its server on this machine and connect this machine's node to it, as `copepod install both` does
+    #[arg(long, conflicts_with_all = ["check", "rehearsal", "data"])]
+    install: bool,
     /// Restore data into the running cluster, instead of the state: all for the volumes and pushed images that it lacks, or a label selector of PVCs
     #[arg(long, value_name = "SELECTOR")]
     volumes: Option<String>,
@@ -101,7 +107,7 @@ pub struct Restore {
     backup: BackupChoice,
 }
 
-pub async fn run(mut restore: Restore, global: &Global) -> CliResult {
+pub async fn run(mut restore: Restore, global: &Global, matches: &ArgMatches) -> CliResult {
     restore.backup.is_confirmed = restore.yes || restore.check;
 
     if !restore.lost_node.is_empty() && global.namespace.is_some() {
@@ -112,12 +118,7 @@ pub async fn run(mut restore: Restore, global: &Global) -> CliResult {
         return Err(CliError::new("--volumes none restores nothing").hint("omit --volumes to restore the state"));
     }
     let Some(selector) = selector(wanted, global.namespace.as_deref())? else {
-        let purpose = if restore.rehearsal { RestorePurpose::Rehearsal } else { RestorePurpose::Recovery };
-        return blocking(move |runtime| match restore.check {
-            true => verification::check_restore(&restore.backup, &restore.itself.data_dir, purpose, runtime),
-            false => state::restore(&restore.backup, &restore.itself, purpose, runtime),
-        })
-        .await;
+        return restore_state(restore, matches).await;
     };
     let Restore {
         check,
@@ -140,7 +141,10 @@ pub async fn run(mut restore: Restore, global: &Global) -> CliResult {
     }
 
     let client = connect(global).await?;
-    let namespace = client.api::<Namespace>(None).get(RESTORES_NAMESPACE).await?.map_err(for_administrators)?;
+    let namespace = client.api::<Namespace>(None).get(RESTORES_NAMESPACE).await?.map_err(|refusal| {
+        CliError::from(refusal)
+            .hint("this command needs the role cluster-admin; a namespace's admin can use `copepod volume restore`")
+    })?;
     let is_rehearsal = namespace["metadata"]["annotations"][REHEARSAL_ANNOTATION].is_string();
     if rehearsal && !is_rehearsal {
         return Err(CliError::new(format!(
@@ -149,6 +153,7 @@ pub async fn run(mut restore: Restore, global: &Global) -> CliResult {
         ))
         .hint("restore the state with --rehearsal first, and use the kubeconfig of that server"));
     }
+    volume_operations::check_supported(&client).await?;
 
     blocking(move |runtime| {
         let cluster = RemoteCluster::new(&client, runtime);
@@ -164,6 +169,21 @@ pub async fn run(mut restore: Restore, global: &Global) -> CliResult {
         DataRestore { volumes, choice: backup, selector, lost_nodes: lost_node, is_confirmed: yes, is_rehearsal }.run()
     })
     .await
+}
+
+async fn restore_state(restore: Restore, matches: &ArgMatches) -> CliResult {
+    let Restore { check, rehearsal, install, itself, backup, .. } = restore;
+    let purpose = if rehearsal { RestorePurpose::Rehearsal } else { RestorePurpose::Recovery };
+    if check {
+        return blocking(move |runtime| verification::check_restore(&backup, &itself.data_dir, purpose, runtime)).await;
+    }
+
+    let services = if install { Some(RecoveryInstall::prepare(&itself, matches)?) } else { None };
+    blocking(move |runtime| state::restore(&backup, &itself, purpose, install, runtime)).await?;
+    match services {
+        Some(services) => services.start().await,
+        None => Ok(()),
+    }
 }
 
 fn extract_all(

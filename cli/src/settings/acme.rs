@@ -1,7 +1,6 @@
 //! The settings by which servers order certificates for applications.
 
 use std::{
-    fs,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -123,6 +122,9 @@ impl AcmeArgs {
 }
 
 fn read(flag: &str, path: Option<&Path>) -> Result<Option<String>, String> {
-    path.map(|path| fs::read_to_string(path).map_err(|error| format!("{flag}: {}: {error}", path.display())))
-        .transpose()
+    path.map(|path| {
+        copepod_client::limited_input::read_text_file(path)
+            .map_err(|error| format!("{flag}: {}: {error}", path.display()))
+    })
+    .transpose()
 }

@@ -1,9 +1,6 @@
 //! Settings of a server's audit log, as flags.
 
-use std::{
-    fs,
-    path::{Path, PathBuf},
-};
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use copepod_api::Quantity;
@@ -44,7 +41,7 @@ fn url(text: &str) -> Result<Uri, String> {
 }
 
 fn read(flag: &str, path: &Path) -> Result<String, String> {
-    fs::read_to_string(path).map_err(|error| format!("--{flag} {}: {error}", path.display()))
+    copepod_client::limited_input::read_text_file(path).map_err(|error| format!("--{flag} {}: {error}", path.display()))
 }
 
 impl AuditSettingsArgs {

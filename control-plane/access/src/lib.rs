@@ -8,12 +8,14 @@
 mod access_request;
 pub mod default_roles;
 pub mod escalation;
+pub mod identities;
 pub mod node_authorizer;
 pub mod node_keys;
 pub mod permissions;
 mod policy_rule;
 mod rbac_index;
 mod rbac_resources;
+pub mod revocations;
 mod subject;
 #[cfg(test)]
 mod tests;

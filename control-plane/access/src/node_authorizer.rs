@@ -16,6 +16,7 @@ use copepod_api::{
     persistent_volumes, pulled_images,
     pushed_images::{PUSHED_IMAGES, PushedImage},
     resource::PODS,
+    volume_state::VolumeMarks,
 };
 use copepod_store::View;
 use serde_json::Value;
@@ -177,11 +178,7 @@ fn needs_image(view: &View, node: &str, wish: &RequestAttributes<'_>) -> bool {
 
 /// Whether a volume is being moved to the node whose pod names the image.
 fn awaits_pod_with_image(view: &View, node: &str, image: &Key) -> bool {
-    let moving = view.list::<PersistentVolume>(None).filter(|volume| {
-        let annotations = &volume.meta().annotations;
-        let mut targets = annotations.get(persistent_volumes::LEFTOVERS_ANNOTATION).unwrap_or_default().split(',');
-        annotations.contains_key(persistent_volumes::MOVE_ANNOTATION) && targets.any(|target| target == node)
-    });
+    let moving = view.list::<PersistentVolume>(None).filter(|volume| VolumeMarks::of(volume).may_arrive_on(node));
     let holders = moving.filter_map(|volume| persistent_volumes::claim_of_volume(&volume));
     holders.filter(|holder| holder.namespace() == image.namespace()).any(|holder| {
         let mut pods = view.objects(&PODS, Some(holder.namespace())).filter(|pod| !is_mirror_pod(&pod.meta));

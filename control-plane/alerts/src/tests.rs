@@ -427,6 +427,25 @@ fn the_text_of_users_stays_text_and_what_a_container_said_stays_out() {
 }
 
 #[test]
+fn messages_fit_the_limits_of_discord_and_ntfy_after_escaping() {
+    let mut night = Night::default();
+    night.pass(70, &view(vec![crashing("a")]));
+    for message in ["exited".to_owned(), "&".repeat(600), "@€".repeat(150)] {
+        let alerts = vec![Alert { message, ..night.ledger.alerts[0].clone() }; 50];
+        let [chat, ntfy] = [ReceiverFormat::Slack, ReceiverFormat::Ntfy].map(|format| {
+            let receiver = AlertReceiver { format, cluster: "<".repeat(3000), ..AlertReceiver::default() };
+            render("r", &receiver, &alerts, at(0))
+        });
+
+        let chat: Value = serde_json::from_str(&chat.body).unwrap();
+        let text = chat["text"].as_str().unwrap();
+        assert!(text.chars().count() <= 2000, "{text}");
+        assert!(text.contains("in shop, since") && text.ends_with("more; see `copepod alerts`"), "{text}");
+        assert!(ntfy.body.len() < 4096 && ntfy.headers.iter().all(|(_, value)| value.len() < 1000));
+    }
+}
+
+#[test]
 fn alerts_start_and_end_after_the_clock_was_ahead() {
     let mut ledger = AlertLedger::default();
     let mut firing = |second: i64, nodes: Vec<Object>| {
@@ -631,8 +650,7 @@ fn a_failed_release_is_an_alert_until_the_next_one_and_so_is_a_migration_that_ha
 fn a_lost_volume_is_an_alert_that_leads_to_its_cure() {
     use copepod_api::persistent_volumes::{LOCAL_PROVISIONER, affinity_to};
     let claim = json!({"spec": {"volumeName": "pv"}, "status": {"phase": "Bound"}});
-    let metadata =
-        json!({"namespace": "", "annotations": {copepod_api::persistent_volumes::MISSING_ON_ANNOTATION: "n1"}});
+    let metadata = json!({"namespace": "", "annotations": {"local.copepod.io/missing-on": "n1"}});
     let volume = json!({"metadata": metadata, "spec": {
         "csi": {"driver": LOCAL_PROVISIONER, "volumeHandle": "pv"},
         "nodeAffinity": affinity_to("n1"),

@@ -14,7 +14,7 @@ use copepod_access::{
     AccessRequest,
     permissions::{self, EndpointKind},
 };
-use copepod_api::{Status, StatusResult, User, resource::SERVICE_ACCOUNTS};
+use copepod_api::{Status, StatusResult, User, backups::VolumeBackupRoute, resource::SERVICE_ACCOUNTS};
 use copepod_base::task;
 use copepod_registry::{Catalog, ConversionWebhook};
 use copepod_store::View;
@@ -49,10 +49,12 @@ use crate::{
         response, stalls, timeout, users,
     },
     reviews,
-    route::ApiRoute,
+    route::{ApiRoute, VolumeCommandRoute},
     token_request,
     transactions::{self, past_objects},
     upgrades,
+    volume_backups::VolumeBackupCall,
+    volume_commands::{self, VolumeCaller},
 };
 
 /// Prometheus' text format.
@@ -199,6 +201,8 @@ async fn answer(front: &Arc<ApiFrontend>, request: Request, counted: &mut Reques
         }
         ApiRoute::Audit => Box::pin(answer_audit(front, request, &user, &authorizer, counted)).await,
         ApiRoute::Upgrade => Box::pin(answer_upgrade(front, request, &user, &authorizer, counted)).await,
+        ApiRoute::VolumeBackups(route) => Box::pin(answer_backups(front, request, &user, &view, route, counted)).await,
+        ApiRoute::VolumeCommand(route) => Box::pin(answer_volumes(front, request, &user, &view, route, counted)).await,
         ApiRoute::Past(moment, info) => {
             Box::pin(answer_past(front, request, &user, &authorizer, (&moment, &info, &query), counted)).await
         }
@@ -206,9 +210,6 @@ async fn answer(front: &Arc<ApiFrontend>, request: Request, counted: &mut Reques
             let verb = request.method().as_str().to_lowercase();
             let access = AccessRequest::Path { verb: &verb, path: request.uri().path() };
             let _seat = admit(front, &view, &authorizer, &user, &access, counted).await?;
-            if request.method() != Method::GET {
-                return Err(Status::method_not_allowed("only GET is supported here"));
-            }
             Box::pin(answer_non_resource(front, request, &user, &view, route)).await
         }
     }
@@ -280,6 +281,34 @@ async fn answer_upgrade(
     upgrades::answer(front, request, user).await
 }
 
+async fn answer_backups(
+    front: &Arc<ApiFrontend>,
+    request: Request,
+    user: &User,
+    view: &View,
+    route: VolumeBackupRoute,
+    counted: &mut RequestAccounting,
+) -> StatusResult<Response> {
+    let authorizer = front.access.at(view);
+    let call = VolumeBackupCall::of(route, &request)?;
+    let _seat = admit(front, view, &authorizer, user, &call.access_request(), counted).await?;
+    call.answer(front, request, user, &authorizer).await
+}
+
+async fn answer_volumes(
+    front: &Arc<ApiFrontend>,
+    request: Request,
+    user: &User,
+    view: &View,
+    route: VolumeCommandRoute,
+    counted: &mut RequestAccounting,
+) -> StatusResult<Response> {
+    let authorizer = front.access.at(view);
+    let caller = VolumeCaller::of(&route, user, &authorizer);
+    let _seat = admit(front, view, &authorizer, user, &caller.access_request(), counted).await?;
+    volume_commands::answer(front, request, user, &route, caller).await
+}
+
 /// Waits until the request may run, and checks that its user may do this.
 async fn admit(
     front: &ApiFrontend,
@@ -306,6 +335,10 @@ async fn answer_non_resource(
     view: &View,
     route: ApiRoute,
 ) -> StatusResult<Response> {
+    if request.method() != Method::GET {
+        return Err(Status::method_not_allowed("only GET is supported here"));
+    }
+
     let metrics = |text| Ok(response::typed(200, METRICS_CONTENT_TYPE, text));
     match route {
         ApiRoute::OpenIdConfiguration => tokens::openid_configuration(view, &front.keys),

@@ -30,12 +30,17 @@ mod token_request;
 mod transactions;
 mod tunnels;
 mod upgrades;
+mod volume_backups;
+mod volume_commands;
 mod watch_event_cache;
 
 use std::sync::Arc;
 
 use bytes::Bytes;
-use copepod_api::{Key, Request, StatusResult};
+use copepod_api::{
+    Key, Request, StatusResult,
+    backups::{VolumeBackupQuery, VolumeBackupRoute},
+};
 use copepod_store::{ClusterStore, View, cluster_store::BoxFuture};
 use http::{HeaderMap, Method};
 
@@ -63,6 +68,7 @@ pub use transactions::{
     history::HistorySource,
 };
 pub use tunnels::{ChannelFrame, ExecQuery, LogQuery, LogStream, PortForwardQuery, TunnelChannels, Tunnels};
+pub use volume_commands::VolumeCaller;
 
 /// What the API server needs besides the cluster store.
 #[derive(Clone, Default)]
@@ -84,6 +90,10 @@ pub struct ApiServerConfig {
     pub audit: Option<AuditSource>,
     /// Without it, `/copepod/v1/upgrade` is not served.
     pub upgrades: Option<Arc<dyn UpgradeEndpoint>>,
+    /// Without it, `/copepod/v1/volume-backups` is not served.
+    pub volume_backups: Option<Arc<dyn VolumeBackupEndpoint>>,
+    /// The handlers of the volume commands. They get authorized requests with a `VolumeCaller`, on the leader.
+    pub volume_commands: Option<axum::Router>,
 }
 
 /// Answers `copepod upgrade`, for users who are authorized.
@@ -92,6 +102,19 @@ pub trait UpgradeEndpoint: Send + Sync {
     fn status(&self, asks_nodes: bool) -> BoxFuture<'_, serde_json::Value>;
     /// Called on the leader.
     fn command(&self, message: Bytes) -> BoxFuture<'_, StatusResult<serde_json::Value>>;
+}
+
+/// Answers authorized questions about the backups of PVCs, on the leader.
+pub trait VolumeBackupEndpoint: Send + Sync {
+    /// `view` is the one that authorized the user, who has the permission in all namespaces if `is_cluster_wide`.
+    fn answer(
+        &self,
+        view: View,
+        user: String,
+        route: VolumeBackupRoute,
+        query: VolumeBackupQuery,
+        is_cluster_wide: bool,
+    ) -> BoxFuture<'_, StatusResult<axum::response::Response>>;
 }
 
 /// Says what requests would lead to, given which objects the user may read and whether the user still waits. It may

@@ -1,6 +1,6 @@
 //! Parses request paths into routes.
 
-use copepod_api::{Resource, Status, StatusResult};
+use copepod_api::{Resource, Status, StatusResult, backups::VolumeBackupRoute};
 use copepod_registry::Catalog;
 
 use crate::{
@@ -54,12 +54,25 @@ pub enum ApiRoute {
     /// Transactions of clients, and their history.
     Transactions(TxnEndpoint),
     Upgrade,
+    VolumeBackups(VolumeBackupRoute),
+    VolumeCommand(VolumeCommandRoute),
     Login,
     Audit,
     ImageDigests,
     ImageVolumes,
     /// An object or a collection at a past moment.
     Past(String, RequestInfo),
+}
+
+/// The kinds of requests that the volume commands make.
+pub enum VolumeCommandRoute {
+    /// A plan or a list.
+    Query,
+    /// A request that reads files or changes volumes.
+    Action,
+    Cancel {
+        namespace: String,
+    },
 }
 
 impl ApiRoute {
@@ -124,6 +137,18 @@ fn own_route(catalog: &Catalog, path: &[&str]) -> StatusResult<ApiRoute> {
         ["usage"] => return Ok(ApiRoute::Transactions(TxnEndpoint::Usage)),
         ["audit"] => return Ok(ApiRoute::Audit),
         ["upgrade"] => return Ok(ApiRoute::Upgrade),
+        ["volume-backups"] => return Ok(ApiRoute::VolumeBackups(VolumeBackupRoute::List)),
+        ["volume-backups", "files"] => return Ok(ApiRoute::VolumeBackups(VolumeBackupRoute::Files)),
+        ["volume-backups", "archive"] => return Ok(ApiRoute::VolumeBackups(VolumeBackupRoute::Archive)),
+        ["volume-backups", "restore"] => return Ok(ApiRoute::VolumeBackups(VolumeBackupRoute::Restore)),
+        ["volume-copies"] | ["volume-moves" | "volume-promotions", "plan"] => {
+            return Ok(ApiRoute::VolumeCommand(VolumeCommandRoute::Query));
+        }
+        ["volume" | "volume-operations" | "volume-moves" | "volume-promotions"]
+        | ["volume-copies", "adopt" | "delete"] => return Ok(ApiRoute::VolumeCommand(VolumeCommandRoute::Action)),
+        ["volume-operations", namespace, _, "cancel"] => {
+            return Ok(ApiRoute::VolumeCommand(VolumeCommandRoute::Cancel { namespace: (*namespace).to_owned() }));
+        }
         ["plan"] => return Ok(ApiRoute::Transactions(TxnEndpoint::Plan)),
         ["login"] => return Ok(ApiRoute::Login),
         ["undo"] => return Ok(ApiRoute::Transactions(TxnEndpoint::Undo)),

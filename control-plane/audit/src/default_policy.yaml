@@ -9,7 +9,7 @@ rules:
   resources:
   - resources: [secrets, serviceaccounts/token, pods/exec, pods/attach, pods/portforward, pods/log, nodes/log, "*/proxy"]
 - level: Metadata
-  nonResourceURLs: [/copepod/v1/apply, /copepod/v1/undo, /copepod/v1/backup, /copepod/v1/audit]
+  nonResourceURLs: [/copepod/v1/apply, /copepod/v1/undo, /copepod/v1/backup, /copepod/v1/volume, /copepod/v1/volume-backups/*, /copepod/v1/audit]
 - level: None
   userGroups: [system:nodes, system:servers]
 - level: None

@@ -8,6 +8,7 @@ use std::{
 use copepod_api::{
     Timestamp,
     audit::{ANY_RESOURCE, AuditAnswer, AuditEvent, AuditObjectRef, AuditQuery, had_no_effect},
+    releases::content::NAME_PREFIX,
 };
 
 use crate::{
@@ -55,9 +56,17 @@ fn concerns(event: &AuditEvent, wanted: &AuditObjectRef) -> bool {
         Some(object) if event.verb == "delete" && object.resource == "namespaces" && object.api_group.is_empty() => {
             may_have_acted.then(|| AuditObjectRef::everything_in(&object.name))
         }
+        // The record of a release may contain any Secret of its namespace.
+        Some(object) if is_release_record(object) && event.verb != "create" => {
+            may_have_acted.then(|| AuditObjectRef { name: String::new(), ..object.clone() })
+        }
         _ => None,
     };
     event.object_ref.iter().chain(&implied).any(is_wanted) || event.objects().any(|object| is_wanted(&object))
+}
+
+fn is_release_record(object: &AuditObjectRef) -> bool {
+    object.api_group.is_empty() && object.resource == "secrets" && object.name.starts_with(NAME_PREFIX)
 }
 
 /// By user, up to when events were removed that the query might have found.
@@ -119,5 +128,29 @@ impl AuditLog {
         }
         answer.begins.take_if(|_| numbers.first() == Some(&1));
         Ok(answer)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn secret(namespace: &str, name: &str) -> AuditObjectRef {
+        AuditObjectRef {
+            resource: "secrets".into(),
+            namespace: namespace.into(),
+            name: name.into(),
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn reading_a_release_record_concerns_the_secrets_of_its_namespace() {
+        let record = "copepod.release.part.bank-1.7.0";
+        for (namespace, name, expected) in [("bank", record, true), ("shop", record, false), ("bank", "tls", false)] {
+            let event =
+                AuditEvent { verb: "get".into(), object_ref: Some(secret(namespace, name)), ..Default::default() };
+            assert_eq!(concerns(&event, &secret("bank", "db")), expected, "{namespace}/{name}");
+        }
     }
 }

@@ -2,15 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use copepod_api::{Timestamp, backups::ClaimSelector, json, persistent_volumes::LOCAL_PROVISIONER};
+use copepod_api::{
+    Timestamp, backups::ClaimSelector, json, persistent_volumes::LOCAL_PROVISIONER, volume_state::VolumeMarks,
+};
 use copepod_archive::TreeTotals;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::size_for_people;
-
-/// On a local volume that has adopted the files of another PV, as after an undo: the name of that PV.
-pub const ADOPTED_FROM_ANNOTATION: &str = "local.copepod.io/adopted-from";
 
 /// A claim in a backup.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -70,7 +69,7 @@ impl SavedVolume {
             name => name.to_owned(),
         };
         let has_files =
-            metadata["name"] == saved_from || metadata["annotations"][ADOPTED_FROM_ANNOTATION] == saved_from;
+            metadata["name"] == saved_from || VolumeMarks::of(volume).adopted_from == Some(saved_from.as_str());
         let is_namesake = claim["namespace"] == self.namespace && claim["name"] == self.name;
         claim["uid"] == self.uid || is_namesake && has_files && volume["spec"]["csi"]["driver"] == LOCAL_PROVISIONER
     }
@@ -98,7 +97,7 @@ mod tests {
 
     fn volume(name: &str, claim: &str, adopted_from: Option<&str>) -> Value {
         json!({
-            "metadata": {"name": name, "annotations": {ADOPTED_FROM_ANNOTATION: adopted_from}},
+            "metadata": {"name": name, "annotations": {"local.copepod.io/adopted-from": adopted_from}},
             "spec": {"csi": {"driver": LOCAL_PROVISIONER}, "claimRef": {"namespace": "n", "name": claim, "uid": "new"}},
         })
     }

@@ -13,6 +13,7 @@ mod encrypted_file;
 mod images;
 mod needs;
 mod objects;
+mod password;
 mod repository;
 mod restore;
 mod save;
@@ -21,7 +22,7 @@ mod stream;
 #[cfg(test)]
 mod tests;
 
-pub use claims::{ADOPTED_FROM_ANNOTATION, SavedVolume};
+pub use claims::SavedVolume;
 pub use destination::BackupDestination;
 pub use encrypted_file::{ENCRYPTED_BEGINNING, decrypt_backup_file, write_backup_file};
 pub use images::{SavedImage, check_image, images_in_use};
@@ -29,8 +30,12 @@ pub use needs::unmet_needs;
 pub use objects::ObjectSource;
 pub use repository::{
     BackupCatalog, BackupManifest, BackupRepository, BackupRetention, ClaimCopy, ClusterLineage, PruneSummary,
+    SelectedFiles,
 };
-pub use restore::{BackupReader, check_and_measure_volume, check_volume, extract_volume, measure_volume, send_volume};
+pub use restore::{
+    BackupReader, check_and_measure_records, check_and_measure_volume, check_volume, extract_volume, measure_volume,
+    send_records, send_volume,
+};
 pub use save::{BackupReport, BackupScope, BackupSource};
 pub use store::{BackupStore, DirectoryStore, S3Store};
 pub use stream::{BackupStreamReader, STREAM_BEGINNING, save_to_stream};

@@ -9,6 +9,7 @@
 
 mod catalog;
 mod damage;
+mod files;
 mod images;
 mod keys;
 mod lineage;
@@ -18,6 +19,7 @@ mod prune;
 mod read;
 mod retention;
 mod sharing;
+mod tar_export;
 mod tree_cache;
 mod uploads;
 mod verification;
@@ -44,6 +46,7 @@ use self::{
 use crate::{BackupStore, SavedImage, SavedVolume, store::if_found};
 
 pub use catalog::{BackupCatalog, ClaimCopy};
+pub use files::SelectedFiles;
 pub use lineage::ClusterLineage;
 pub use prune::PruneSummary;
 pub use retention::BackupRetention;

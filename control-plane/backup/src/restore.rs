@@ -6,8 +6,8 @@ use std::{
 };
 
 use copepod_archive::{
-    ArchiveRecord, DiskSpace, RecordVerifier, TreeChecker, TreeExtractor, TreeTotals, VolumeLink, machine_disk,
-    malformed, space_of_record, space_sum,
+    ArchiveRecord, DiskSpace, RecordSource, RecordVerifier, TreeChecker, TreeExtractor, TreeTotals, VolumeLink,
+    machine_disk, malformed, space_of_record, space_sum,
 };
 
 use crate::{SavedImage, SavedVolume};
@@ -42,11 +42,16 @@ pub fn check_volume(backup: &mut dyn BackupReader) -> io::Result<TreeTotals> {
 
 /// Does the same, and also returns what the volume takes of a disk.
 pub fn check_and_measure_volume(backup: &mut dyn BackupReader) -> io::Result<(TreeTotals, DiskSpace)> {
+    check_and_measure_records(&mut || backup.next_record())
+}
+
+/// Does what `check_and_measure_volume` does, for the records of one tree.
+pub fn check_and_measure_records(records: RecordSource<'_>) -> io::Result<(TreeTotals, DiskSpace)> {
     let mut checker = TreeChecker::default();
     let mut verifier = RecordVerifier::checking()?;
     let mut size = DiskSpace::default();
     loop {
-        let (record, soundness) = verifier.read(&mut || backup.next_record())?;
+        let (record, soundness) = verifier.read(records)?;
         if !checker.check(&record)? {
             return Ok((checker.totals, size));
         }
@@ -82,9 +87,14 @@ pub fn extract_volume(backup: &mut dyn BackupReader, directory: &Path) -> io::Re
 /// Sends the present volume to a node that has agreed to restore it, all but its end. The node replaces nothing before
 /// that has come, and then answers with the totals. Returns the totals of what was sent.
 pub fn send_volume(backup: &mut dyn BackupReader, link: &mut VolumeLink) -> io::Result<TreeTotals> {
+    send_records(&mut || backup.next_record(), link)
+}
+
+/// Does what `send_volume` does, for the records of one tree.
+pub fn send_records(records: RecordSource<'_>, link: &mut VolumeLink) -> io::Result<TreeTotals> {
     let (mut checker, mut n_unconfirmed) = (TreeChecker::default(), 0);
     loop {
-        let record = backup.next_record()?;
+        let record = records()?;
         let goes_on = checker.check(&record)?;
         if goes_on {
             n_unconfirmed += link.queue(&record)?;

@@ -6,6 +6,7 @@ mod images;
 mod passwords;
 mod s3;
 mod s3_server;
+mod single_files;
 mod transfers;
 mod untrusted_store;
 mod writers;

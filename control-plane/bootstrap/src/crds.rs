@@ -4,11 +4,12 @@ use copepod_api::{
     Key, Patch, Request, RequestAction, Resource, User, address_pools::ADDRESS_POOLS, json::set_field,
     k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition as Crd,
     object::typed::resource_of, pushed_images::PUSHED_IMAGES, releases::RELEASES, resource::BACKUP_SCHEDULES,
+    volume_operations::VOLUME_OPERATIONS,
 };
 use copepod_store::View;
 use serde_json::{Value, json};
 
-use crate::{address_pools, backup_schedules, pushed_images, releases, users};
+use crate::{address_pools, backup_schedules, pushed_images, releases, users, volume_operations};
 
 /// Raise this whenever a schema gains a field or accepts more. A leader leaves a CRD with a higher revision alone, because a downgrade
 /// would make the API drop the newer fields from stored objects.
@@ -27,6 +28,7 @@ fn all() -> impl Iterator<Item = (String, Value)> {
         named(ADDRESS_POOLS, address_pools::definition),
         named(PUSHED_IMAGES, pushed_images::definition),
         named(RELEASES, releases::definition),
+        named(VOLUME_OPERATIONS, volume_operations::definition),
         named(BACKUP_SCHEDULES, backup_schedules::definition),
         named(copepod_apiserver::USERS, users::user_definition),
         named(copepod_apiserver::REVOCATIONS, users::revocation_definition),
@@ -61,7 +63,7 @@ pub fn outdated(view: &View, user: &User) -> Vec<Request> {
 
 #[cfg(test)]
 mod tests {
-    use copepod_api::Timestamp;
+    use copepod_api::{Timestamp, k8s_openapi::api::core::v1::Namespace};
     use copepod_registry::{TxnEnv, transact};
 
     use super::*;
@@ -93,6 +95,37 @@ mod tests {
             assert!(stored(&view, POOLS).unwrap().pointer(FIELDS).unwrap().get("nodeSelector").is_some());
             assert!(outdated(&view, &user).is_empty());
         }
+    }
+
+    #[test]
+    fn only_servers_write_volume_operations() {
+        let server = User::system("system:controller:volume-mover");
+        let tenant = User { name: "tenant".into(), ..User::default() };
+        let object = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "shop"}});
+        let mut requests = missing(&View::default(), &server);
+        requests.push(Request::of::<Namespace>(&server, "", "shop", "", RequestAction::Create { object }));
+        let mut view = after(&View::default(), &requests);
+
+        let object = json!({
+            "apiVersion": "copepod.io/v1", "kind": "VolumeOperation", "metadata": {"name": "move"},
+            "spec": {"claims": ["data"]},
+        });
+        for action in [
+            RequestAction::Create { object },
+            RequestAction::Patch { patch: Patch::Merge(json!({"spec": {"node": "n2"}})) },
+            RequestAction::Patch { patch: Patch::Merge(json!({"status": {"phase": "Switch"}})) },
+        ] {
+            let mut request = Request::of::<Namespace>(&server, "shop", "move", "", action);
+            request.target.resource = VOLUME_OPERATIONS;
+            let forged = [Request { user: tenant.clone(), ..request.clone() }];
+            let refusal = transact(&view, &forged, &mut TxnEnv { now: Timestamp::UNIX_EPOCH, dice: &mut || 7 }).err();
+            assert!(format!("{refusal:?}").contains("only servers write volume operations"), "{refusal:?}");
+            view = after(&view, &[request]);
+        }
+
+        let operation = view.object(&Key::new(VOLUME_OPERATIONS, "shop", "move")).unwrap().value();
+        assert_eq!(operation["spec"], json!({"claims": ["data"], "node": "n2"}));
+        assert_eq!(operation["status"], json!({"phase": "Switch"}));
     }
 
     #[test]

@@ -26,6 +26,8 @@ pub struct PodEvidence<'a> {
     pub standbys: BTreeMap<String, Timestamp>,
     /// The command that restores a claim, with these flags.
     pub restore: &'a dyn Fn(&str, &str) -> String,
+    /// Returns what to do about a claim, if a restore of it has begun and has not finished.
+    pub unfinished_restore: &'a dyn Fn(&str) -> Option<String>,
     pub now: Timestamp,
 }
 
@@ -95,7 +97,6 @@ impl PodEvidence<'_> {
             Some(StartObstacle::Volume { volume, kind: VolumeFailureKind::Lost }) => {
                 waits(self.lost_volume_cure(&volume, ""))
             }
-            // A restore that was cut off has left the former files.
             Some(StartObstacle::Volume { volume, kind: VolumeFailureKind::AwaitsRestore }) => {
                 waits(self.lost_volume_cure(&volume, " --overwrite"))
             }
@@ -109,7 +110,8 @@ impl PodEvidence<'_> {
         match kind {
             PullFailureKind::InvalidName => "use an image name of the form registry/name:tag".to_owned(),
             PullFailureKind::NeverPull => {
-                format!("run `copepod image push {image}`, or set imagePullPolicy to IfNotPresent")
+                let namespace = self.object.key.namespace();
+                format!("run `copepod image push {image} -n {namespace}`, or set imagePullPolicy to IfNotPresent")
             }
             PullFailureKind::NotFound => "check the image name and tag, or push the image to its registry".to_owned(),
             PullFailureKind::AccessDenied => {
@@ -158,6 +160,10 @@ impl PodEvidence<'_> {
     /// The ways out, if a volume of the pod is lost or waits for a restore.
     fn lost_volume_cure(&self, volume: &str, flags: &str) -> Option<String> {
         let (_, claim, _) = persistent_volumes::claims(self.pod).find(|(own, ..)| *own == volume)?;
+        if let Some(fix) = (self.unfinished_restore)(&claim) {
+            return Some(fix);
+        }
+
         let namespace = self.object.key.namespace();
         let promotion = self.standbys.get(claim.as_str()).map_or(String::new(), |taken| {
             let time = rfc3339(*taken);

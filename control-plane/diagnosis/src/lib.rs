@@ -29,6 +29,7 @@ mod services;
 mod standbys;
 #[cfg(test)]
 mod tests;
+mod volume_operations;
 mod workloads;
 
 use copepod_api::{
@@ -87,6 +88,7 @@ pub fn diagnose(view: &View, key: &Key, may_read: &dyn Fn(&Key) -> bool, now: Ti
             evictions::explain(&mut inquiry, object);
         }
         ("copepod.io", "releases") => releases::explain(&mut inquiry, object),
+        ("copepod.io", "volumeoperations") => volume_operations::explain(&mut inquiry, object),
         ("copepod.io", "pushedimages") => {
             explain_other(&mut inquiry, object);
             restores::advise_on_image(&mut inquiry, object);

@@ -3,23 +3,23 @@
 use std::collections::BTreeSet;
 
 use copepod_api::{
-    Key, NodeReadiness, Object,
-    persistent_volumes::{self, AWAITS_RESTORE_ANNOTATION, AWAITS_RESTORE_UNTIL_DONE, MISSING_ON_ANNOTATION},
+    Key, NodeReadiness, Object, persistent_volumes,
     resource::{NODES, PERSISTENT_VOLUME_CLAIMS},
     time::rfc3339,
+    volume_state::{ClaimMarks, VolumeMarks},
 };
 use copepod_controllers::storage::claim_users;
 use copepod_store::View;
 
-use crate::{Cause, Finding, inquiry::Inquiry, restores, standbys};
+use crate::{Cause, Finding, inquiry::Inquiry, restores, standbys, volume_operations};
 
 /// The node that lacks the volume of a claim. A node that is down and a restore that has begun are explained elsewhere.
 pub fn node_without_volume(view: &View, claim: &Object) -> Option<String> {
     let volume = view.bound_volume(claim.key.namespace(), claim.key.name())?;
-    let marked = volume.meta().annotations.get(MISSING_ON_ANNOTATION)?;
+    let marked = VolumeMarks::of(&volume).missing_on?;
     let (node, _) = persistent_volumes::local(volume.spec.as_ref()?)?;
     let is_up = view.object(&Key::new(NODES, "", node))?.node_facts().health != NodeReadiness::Unknown;
-    let is_awaited = claim.meta.annotations.contains_key(AWAITS_RESTORE_ANNOTATION);
+    let is_awaited = ClaimMarks::of(claim).restore.is_some();
     (marked == node && is_up && !is_awaited && !claim.meta.is_terminating()).then(|| node.to_owned())
 }
 
@@ -43,9 +43,7 @@ pub fn explain(inquiry: &mut Inquiry<'_>, pods: &[&Object]) {
 }
 
 pub fn explain_claim(inquiry: &mut Inquiry<'_>, claim: &Object) {
-    if claim.meta.annotations.get(AWAITS_RESTORE_ANNOTATION) == Some(AWAITS_RESTORE_UNTIL_DONE) {
-        explain_unfinished_restore(inquiry, claim);
-    }
+    explain_unfinished_restore(inquiry, claim);
     let Some(node) = node_without_volume(inquiry.view, claim) else { return standbys::explain(inquiry, claim) };
     let (namespace, name) = (claim.key.namespace(), claim.key.name());
     let message = format!("the volume of PVC {name} is lost: its directory is missing on node {node}");
@@ -86,9 +84,8 @@ fn explain_unfinished_restore(inquiry: &mut Inquiry<'_>, claim: &Object) {
     }
 
     let (namespace, name) = (claim.key.namespace(), claim.key.name());
+    let Some(fix) = volume_operations::unfinished_restore_fix(inquiry, namespace, name) else { return };
     let message = format!("a restore of PVC {name} has begun but not finished, so no pod can use it");
-    let restore = restores::claim_command(inquiry, namespace, name, " --overwrite");
-    let fix = format!("if the restore was interrupted, {restore}");
     inquiry.findings.push(Finding::new(Cause::Condition, claim, message).cure(fix));
 }
 

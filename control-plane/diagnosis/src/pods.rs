@@ -8,11 +8,11 @@ use copepod_api::{
     persistent_volumes,
     pod::status,
     resource::{NODES, PERSISTENT_VOLUME_CLAIMS, PODS, STORAGE_CLASSES},
-    volume_copies,
+    volume_state::ClaimMarks,
 };
 use copepod_problems::{Cause, Finding};
 
-use crate::{containers::PodEvidence, evictions, inquiry::Inquiry, lost_volumes, restores};
+use crate::{containers::PodEvidence, evictions, inquiry::Inquiry, lost_volumes, restores, volume_operations};
 
 /// How many pods of one owner are examined. The others usually have the same problems.
 const EXAMINED_MAX: usize = 20;
@@ -93,8 +93,11 @@ pub fn explain<'a>(inquiry: &mut Inquiry<'a>, object: &'a Object) {
     let events = inquiry.events(object);
     let standbys = standbys_of(inquiry, object, &pod);
     let restore = &|claim: &str, flags: &str| restores::claim_command(inquiry, object.key.namespace(), claim, flags);
+    let unfinished_restore =
+        &|claim: &str| volume_operations::unfinished_restore_fix(inquiry, object.key.namespace(), claim);
     let mut findings =
-        PodEvidence { object, pod: &pod, events: &events, standbys, restore, now: inquiry.now }.findings();
+        PodEvidence { object, pod: &pod, events: &events, standbys, restore, unfinished_restore, now: inquiry.now }
+            .findings();
     let gates = pod.spec.iter().flat_map(|spec| spec.readiness_gates.iter().flatten());
     for gate in gates.map(|gate| &gate.condition_type) {
         if !status::holds(&pod, gate) {
@@ -140,13 +143,11 @@ fn explain_unscheduled(inquiry: &mut Inquiry<'_>, object: &Object, pod: &Pod) {
     inquiry.findings.push(finding);
 }
 
-/// By claim: the time of its whole standby. A restore that has begun rules a promotion out.
+/// By claim: the time of its whole standby.
 fn standbys_of(inquiry: &Inquiry<'_>, object: &Object, pod: &Pod) -> BTreeMap<String, Timestamp> {
     let standby = |name: String| {
         let claim = inquiry.read(&Key::new(PERSISTENT_VOLUME_CLAIMS, object.key.namespace(), name.as_str()))?;
-        let hold = claim.meta.annotations.get(persistent_volumes::AWAITS_RESTORE_ANNOTATION);
-        let taken = restores::promotable_standby(inquiry.view, claim)?;
-        hold.is_none_or(|hold| hold == persistent_volumes::AWAITS_RESTORE_IF_LOST).then_some((name, taken))
+        Some((name, restores::promotable_standby(inquiry.view, claim)?))
     };
     persistent_volumes::claims(pod).filter_map(|(_, name, _)| standby(name)).collect()
 }
@@ -172,12 +173,14 @@ fn explain_claims(inquiry: &mut Inquiry<'_>, object: &Object, pod: &Pod) {
 }
 
 fn explain_claim(inquiry: &mut Inquiry<'_>, object: &Object) {
+    volume_operations::explain_claim(inquiry, object);
+
     let (view, first) = (inquiry.view, inquiry.findings.len());
     inquiry.ask_controllers(object, &[]);
     let Some(claim) = inquiry.decode::<PersistentVolumeClaim>(object) else { return };
     let class = claim.spec.as_ref().and_then(|spec| spec.storage_class_name.as_deref()).unwrap_or_default();
     let volume = view.bound_volume(object.key.namespace(), object.key.name());
-    if let Some(hold) = volume_copies::adoption_hold(&claim) {
+    if let Some(hold) = ClaimMarks::of(object).adoption_hold(object.key.name()) {
         if volume.is_none() {
             // Its controller says that it waits for a pod.
             inquiry.findings.truncate(first);

@@ -2,11 +2,11 @@
 
 use copepod_api::{
     Key, NodeReadiness, Object, Timestamp,
-    persistent_volumes::{AWAITS_RESTORE_ANNOTATION, AWAITS_RESTORE_UNTIL_DONE},
     pushed_images::PushedImage,
     resource::{NODES, PERSISTENT_VOLUME_CLAIMS},
     shell_word,
     standby::{STANDBY_LEVEL, StandbyStatus},
+    volume_state::ClaimMarks,
 };
 use copepod_controllers::storage::repositories;
 use copepod_store::View;
@@ -27,12 +27,15 @@ fn command(inquiry: &Inquiry<'_>, arguments: &str, subject: &str) -> String {
 
 /// The command that restores one PVC. `flags` is empty, or begins with a space.
 pub fn claim_command(inquiry: &Inquiry<'_>, namespace: &str, claim: &str, flags: &str) -> String {
-    let arguments = format!("-n {namespace} --volumes metadata.name={claim}{flags}");
-    let restore = command(inquiry, &arguments, &format!("pvc/{claim} -n {namespace}"));
+    let restore = if repositories::latest_with_volumes(inquiry.view, &|_| true).is_some() {
+        format!("`copepod volume restore {claim} -n {namespace}{flags}`")
+    } else {
+        format!("`copepod restore BACKUP -n {namespace} --volumes metadata.name={claim}{flags}`")
+    };
 
-    // The cluster does not record which backup an unfinished restore was reading.
+    // The claim does not record which backup an unfinished restore was reading.
     let stored = inquiry.read(&Key::new(PERSISTENT_VOLUME_CLAIMS, namespace, claim));
-    if stored.is_some_and(|it| it.meta.annotations.get(AWAITS_RESTORE_ANNOTATION) == Some(AWAITS_RESTORE_UNTIL_DONE)) {
+    if stored.is_some_and(|it| ClaimMarks::of(it).is_restoring()) {
         return format!("repeat your original command, or use what may be a different backup with {restore}");
     }
     restore

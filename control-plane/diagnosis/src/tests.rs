@@ -1,10 +1,6 @@
 //! A test is a few objects of the namespace `shop` in JSON, and the findings about the first as lines.
 
-use copepod_api::{
-    ClusterLevel, EncodedObject, Resource, Revision, persistent_volumes,
-    standby::{STANDBY_INTERVAL_ANNOTATION, STANDBY_NODE_ANNOTATION},
-    volume_copies::ADOPT_ANNOTATION,
-};
+use copepod_api::{ClusterLevel, EncodedObject, Resource, Revision, persistent_volumes};
 use serde_json::{Value, json};
 
 use super::*;
@@ -247,12 +243,52 @@ fn a_cure_names_the_repository_to_those_who_may_read_its_schedule() {
 
 #[test]
 fn an_unfinished_restore_is_not_assumed_to_be_from_a_schedule() {
-    let annotations = json!({"copepod.io/awaits-restore": persistent_volumes::AWAITS_RESTORE_UNTIL_DONE});
+    let annotations = json!({"copepod.io/awaits-restore": "until-done"});
     let claim = json!({"metadata": {"annotations": annotations}, "spec": {}, "status": {"phase": "Bound"}});
     let findings = found_by(&|_| true, vec![object("persistentvolumeclaims", "PersistentVolumeClaim", "data", claim)]);
 
     let mut fixes = findings.iter().flat_map(|finding| &finding.cures);
     assert!(fixes.any(|fix| fix.contains("repeat your original command")), "{findings:?}");
+}
+
+fn claim_awaiting_restore(hold: &str) -> Object {
+    let claim = json!({"metadata": {"annotations": {"copepod.io/awaits-restore": hold}}, "spec": {}});
+    object("persistentvolumeclaims", "PersistentVolumeClaim", "data", claim)
+}
+
+fn restore_in_phase(phase: &str) -> Object {
+    let status = json!({"phase": phase, "message": "waiting for n1", "members": [{"claim": "data"}]});
+    let operation = json!({"spec": {"claims": ["data"], "source": {"type": "Client"}}, "status": status});
+    object("volumeoperations.copepod.io", "VolumeOperation", "restore-1", operation)
+}
+
+#[test]
+fn a_pod_that_waits_for_an_unfinished_restore_is_not_advised_to_give_up_its_data() {
+    let mut waiting = pod(json!({"state": {"waiting": {"reason": "ContainerCreating", "message": "held"}}})).to_value();
+    waiting["spec"]["volumes"] = json!([{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}]);
+    waiting["status"]["conditions"] =
+        json!([{"type": "volume.copepod.io/v", "status": "False", "reason": "AwaitsRestore"}]);
+
+    for (hold, phase, expected) in [
+        ("until-done", "Fill", "wait for the restore"),
+        ("until-done", "Failed", "continue with the files that the volume has now"),
+        ("if-lost", "Failed", "bring the directory back"),
+    ] {
+        let objects =
+            vec![object("pods", "Pod", "web", waiting.clone()), claim_awaiting_restore(hold), restore_in_phase(phase)];
+        let fixes: String = found_by(&|_| true, objects).into_iter().flat_map(|finding| finding.cures).collect();
+        assert!(fixes.contains(expected), "{hold} {phase}: {fixes}");
+        assert_eq!(fixes.contains("give up the data"), hold == "if-lost", "{fixes}");
+    }
+}
+
+#[test]
+fn a_claim_reports_its_running_operation_to_those_who_may_read_it() {
+    for (phase, may_read, expected) in [("Fill", true, true), ("Fill", false, false), ("Done", true, false)] {
+        let objects = vec![claim_awaiting_restore("until-done"), restore_in_phase(phase)];
+        let findings = found_by(&|key| may_read || key.name() != "restore-1", objects);
+        assert_eq!(findings.iter().any(|finding| finding.message.contains("waiting for n1")), expected, "{findings:?}");
+    }
 }
 
 #[test]
@@ -311,7 +347,7 @@ fn compose_pod(service: &str, node: &str, is_ready: bool) -> Object {
 
 /// The PV of the PVC `data`, on n1.
 fn lost_volume(missing_on: &str) -> Object {
-    let volume = json!({"metadata": {"annotations": {persistent_volumes::MISSING_ON_ANNOTATION: missing_on}}, "spec": {
+    let volume = json!({"metadata": {"annotations": {"local.copepod.io/missing-on": missing_on}}, "spec": {
         "csi": {"driver": persistent_volumes::LOCAL_PROVISIONER, "volumeHandle": "pv"},
         "nodeAffinity": persistent_volumes::affinity_to("n1"),
         "claimRef": {"namespace": "shop", "name": "data", "uid": "data"},
@@ -340,7 +376,7 @@ fn a_volume_that_is_lost_under_a_running_pod_is_a_problem_of_all_that_need_it() 
         let cures = cures(first, "n1");
         assert_eq!(cures.len(), 3, "{first}: {cures:?}");
         assert!(cures[0].ends_with("`copepod delete pod db -n shop`"), "{cures:?}");
-        assert!(cures[1].ends_with("`copepod restore /b/ -n shop --volumes metadata.name=data`"), "{cures:?}");
+        assert!(cures[1].ends_with("`copepod volume restore data -n shop`"), "{cures:?}");
     }
     assert!(cures(0, "n2").is_empty(), "the volume has gone on on another node");
 }
@@ -348,7 +384,7 @@ fn a_volume_that_is_lost_under_a_running_pod_is_a_problem_of_all_that_need_it() 
 fn claim_with_standby(node: &str, reason: &str, taken: &str) -> Object {
     let standby = json!({"type": "Standby", "reason": reason, "lastProbeTime": taken, "lastTransitionTime": taken});
     let claim = json!({
-        "metadata": {"annotations": {STANDBY_INTERVAL_ANNOTATION: "5m", STANDBY_NODE_ANNOTATION: node}},
+        "metadata": {"annotations": {"local.copepod.io/standby-interval": "5m", "local.copepod.io/standby-node": node}},
         "spec": {"volumeName": "pv"}, "status": {"phase": "Bound", "conditions": [standby]},
     });
     object("persistentvolumeclaims", "PersistentVolumeClaim", "data", claim)
@@ -421,7 +457,8 @@ fn a_lost_volume_offers_only_a_standby_that_can_be_reached_and_warns_of_bare_pod
 
 #[test]
 fn a_claim_that_waits_for_its_former_files_says_so() {
-    let claim = json!({"metadata": {"annotations": {ADOPT_ANNOTATION: "pvc-1"}}, "status": {"phase": "Pending"}});
+    let claim =
+        json!({"metadata": {"annotations": {"local.copepod.io/adopt": "pvc-1"}}, "status": {"phase": "Pending"}});
     let findings = found_by(&|_| true, vec![object("persistentvolumeclaims", "PersistentVolumeClaim", "data", claim)]);
     let [finding] = &findings[..] else { panic!("{findings:?}") };
     assert!(finding.message.contains("waits for the files of the copy pvc-1"), "{finding:?}");

@@ -3,6 +3,7 @@
 //!
 //! The result is the final state if nothing fails.
 
+mod claim_sets;
 mod drains;
 mod fork;
 mod moves;

@@ -1,22 +1,27 @@
 //! Which local volumes have to change nodes together, and where the scheduler would then put their pods.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use copepod_api::{
     EncodedObject, FromJson, Key, Object, Op, Precondition, Resource, TypedObject,
     json::set_field,
     k8s_openapi::api::core::v1::{PersistentVolume, Pod},
-    persistent_volumes::{self, AWAITS_RESTORE_ANNOTATION, AWAITS_RESTORE_IF_LOST, HELD_ANNOTATION, MOVE_ANNOTATION},
+    persistent_volumes,
     resource::{NODES, PERSISTENT_VOLUME_CLAIMS},
-    volume_copies::ADOPT_ANNOTATION,
+    volume_state::{ClaimMarks, VolumeEdit, VolumeMarks, VolumeState},
 };
 use copepod_controllers::storage::{claim_users, local::tasks::LocalTask};
 use copepod_store::View;
 use serde_json::{Value, json};
 
+use crate::claim_sets::ClaimSets;
+
 const IS_HELD: &str = "is held until its newest copy is known; `copepod volume list` has the details";
 
-/// Local volumes of one node and namespace, with all others that share a pod with them.
+/// Local volumes of one node and namespace, with all others that a pod or a workload's template mounts with them.
 #[derive(Clone)]
 pub struct VolumeGroup {
     pub namespace: String,
@@ -39,11 +44,35 @@ pub(crate) fn is_ephemeral(view: &View, namespace: &str, claim: &str) -> bool {
 }
 
 fn is_held(volume: &TypedObject<PersistentVolume>) -> bool {
-    volume.meta().annotations.contains_key(HELD_ANNOTATION)
+    VolumeMarks::of(volume).held.is_some()
 }
 
 impl VolumeGroup {
+    /// Returns the group of these claims, with all volumes that belong with them.
     pub fn of(view: &View, namespace: &str, claims: &[String]) -> Result<VolumeGroup, String> {
+        let mut group = VolumeGroup::exactly(view, namespace, claims)?;
+        let templates = ClaimSets::of(view, namespace);
+
+        let mut unvisited = claims.to_vec();
+        let mut visited_pods = BTreeSet::new();
+        while let Some(claim) = unvisited.pop() {
+            let mut companions: Vec<String> = templates.mounted_with(&claim).cloned().collect();
+            for pod in group.pods.values() {
+                if visited_pods.insert(pod.key.clone()) {
+                    companions.extend(claim_users::claims_if_named(pod, "claimName"));
+                }
+            }
+            for companion in companions {
+                if group.add(view, &companion) {
+                    unvisited.push(companion);
+                }
+            }
+        }
+        Ok(group)
+    }
+
+    /// Returns only these claims and their pods, for a group that was recorded earlier.
+    pub fn exactly(view: &View, namespace: &str, claims: &[String]) -> Result<VolumeGroup, String> {
         let (volumes, pods) = (BTreeMap::new(), BTreeMap::new());
         let mut group = VolumeGroup { namespace: namespace.to_owned(), node: String::new(), volumes, pods };
         for claim in claims {
@@ -67,23 +96,38 @@ impl VolumeGroup {
         if claims.is_empty() { Err("no PVC is named".to_owned()) } else { Ok(group) }
     }
 
-    fn add(&mut self, view: &View, claim: &str) {
-        let (namespace, mut unvisited) = (self.namespace.as_str(), vec![claim.to_owned()]);
-        while let Some(claim) = unvisited.pop() {
-            let Some(volume) = view.bound_volume(namespace, &claim) else { continue };
-            let is_here = local_place(&volume).is_some_and(|(node, _)| node == self.node);
-            if !is_here || is_ephemeral(view, namespace, &claim) || self.volumes.insert(claim.clone(), volume).is_some()
-            {
-                continue;
-            }
-            for pod in claim_users::pods_of(view, namespace, &claim) {
-                unvisited.extend(claim_users::claims_if_named(pod, "claimName"));
-                self.pods.insert(pod.key.clone(), pod.clone());
-            }
+    /// Adds a claim and its pods, if it is new and has a lasting volume on the group's node. Returns whether it did.
+    fn add(&mut self, view: &View, claim: &str) -> bool {
+        let Some(volume) = view.bound_volume(&self.namespace, claim) else { return false };
+        let is_here = local_place(&volume).is_some_and(|(node, _)| node == self.node);
+        if !is_here || is_ephemeral(view, &self.namespace, claim) || self.volumes.contains_key(claim) {
+            return false;
         }
+
+        self.volumes.insert(claim.to_owned(), volume);
+        self.pods.extend(claim_users::pods_of(view, &self.namespace, claim).map(|pod| (pod.key.clone(), pod.clone())));
+        true
     }
 
-    /// All groups of a node. The volumes of a namespace that no pod uses form one: a future pod may need several.
+    /// Whether neither a pod nor a template says what the volumes belong with. That is the case while an operator,
+    /// which creates pods without a template, has stopped its database.
+    pub fn is_unreferenced(&self, view: &View) -> bool {
+        if !self.pods.is_empty() {
+            return false;
+        }
+        let templates = ClaimSets::of(view, &self.namespace);
+        self.volumes.keys().all(|claim| templates.mounted_with(claim).next().is_none())
+    }
+
+    /// Lists the state of each volume with the name of its claim.
+    pub fn states<'a>(&'a self, view: &'a View) -> impl Iterator<Item = (&'a str, VolumeState<'a>)> {
+        self.volumes.iter().filter_map(move |(name, volume)| {
+            let claim = view.object(&Key::new(PERSISTENT_VOLUME_CLAIMS, self.namespace.as_str(), name.as_str()))?;
+            Some((name.as_str(), VolumeState { claim: ClaimMarks::of(claim), ..VolumeState::of(volume, None)? }))
+        })
+    }
+
+    /// Lists the groups of a node. The unreferenced volumes of a namespace form one: a future pod may need several.
     pub fn on(view: &View, node: &str) -> Vec<VolumeGroup> {
         let mut groups: Vec<VolumeGroup> = Vec::new();
         let volumes = view.list::<PersistentVolume>(None);
@@ -96,10 +140,12 @@ impl VolumeGroup {
             // A released volume still names its claim, whose name a new one may have taken.
             let group = VolumeGroup::of(view, namespace, &[name.to_owned()]);
             let Some(group) = group.ok().filter(|group| group.node == node) else { continue };
-            let is_idle = |other: &VolumeGroup| other.namespace == namespace && other.pods.is_empty();
-            match groups.iter().position(|other| is_idle(other) && is_idle(&group)) {
-                Some(index) => groups[index].volumes.extend(group.volumes),
-                None => groups.push(group),
+            if group.is_unreferenced(view)
+                && let Some(others) = groups.iter_mut().find(|it| it.namespace == namespace && it.is_unreferenced(view))
+            {
+                others.volumes.extend(group.volumes);
+            } else {
+                groups.push(group);
             }
         }
         groups
@@ -133,22 +179,9 @@ impl VolumeGroup {
         self.busy_with(view).or_else(|| held.map(|(claim, _)| format!("PVC {claim} {IS_HELD}")))
     }
 
-    /// The move, adoption or restore that is replacing the files of one of the volumes.
+    /// Says what one of the volumes is busy with.
     pub fn busy_with(&self, view: &View) -> Option<String> {
-        self.volumes.iter().find_map(|(claim, volume)| {
-            let found = view.object(&Key::new(PERSISTENT_VOLUME_CLAIMS, self.namespace.as_str(), claim.as_str()))?;
-            let annotations = &found.meta.annotations;
-            let what = if volume.meta().annotations.contains_key(MOVE_ANNOTATION) {
-                "is being moved already"
-            } else if annotations.contains_key(ADOPT_ANNOTATION) {
-                "is adopting a copy"
-            } else if annotations.get(AWAITS_RESTORE_ANNOTATION).is_some_and(|it| it != AWAITS_RESTORE_IF_LOST) {
-                "is waiting for a restore"
-            } else {
-                return None;
-            };
-            Some(format!("PVC {claim} {what}"))
-        })
+        self.states(view).find_map(|(claim, state)| Some(format!("PVC {claim} {}", state.activity()?)))
     }
 
     /// A node on which all of the pods could run, `to` if that is given, and a fork of the view in which they do.
@@ -219,9 +252,7 @@ impl VolumeGroup {
                     json!({"required": {"nodeSelectorTerms": [{"matchFields": rules}]}}),
                 );
                 // A restore that replaces a lost node ends this hold too.
-                if let Some(annotations) = value.pointer_mut("/metadata/annotations") {
-                    copepod_api::json::remove(annotations, copepod_api::persistent_volumes::HELD_ANNOTATION);
-                }
+                VolumeEdit::new().held(None).apply(&mut value);
                 apply(fork, put(volume.key(), &value))?;
             }
         }
@@ -262,7 +293,7 @@ fn apply(fork: &mut View, op: Op) -> Result<(), String> {
 
 #[cfg(test)]
 mod tests {
-    use copepod_api::resource::{PERSISTENT_VOLUMES, PODS};
+    use copepod_api::resource::{CRON_JOBS, DEPLOYMENTS, JOBS, PERSISTENT_VOLUMES, PODS, REPLICA_SETS, STATEFUL_SETS};
 
     use super::*;
 
@@ -309,6 +340,52 @@ mod tests {
         assert_eq!(VolumeGroup::on(&view, "n1").iter().map(names).collect::<Vec<_>>(), ["a b c", "d", "idle spare"]);
         assert_eq!(names(&VolumeGroup::of(&view, "d", &["c".to_owned()]).unwrap()), "a b c");
         assert_eq!(VolumeGroup::of(&view, "d", &["x".to_owned()]).err().unwrap(), "PVC d/x does not exist");
+    }
+
+    /// Returns the groups of n1 after adding a workload named `db`. Each claim must lead to its whole group.
+    fn groups_with(mut view: View, resource: Resource, mut workload: Value) -> Vec<String> {
+        for (field, value) in [("namespace", "d"), ("name", "db"), ("uid", "db")] {
+            set_field(&mut workload, ["metadata", field], json!(value));
+        }
+        apply(&mut view, put(&Key::new(resource, "d", "db"), &workload)).unwrap();
+
+        let mut groups = Vec::new();
+        for group in VolumeGroup::on(&view, "n1") {
+            let claims: Vec<String> = group.volumes.into_keys().collect();
+            for claim in claims.chunks(1) {
+                assert!(VolumeGroup::of(&view, "d", claim).unwrap().volumes.keys().eq(&claims), "{claim:?}");
+                assert!(VolumeGroup::exactly(&view, "d", claim).unwrap().volumes.keys().eq(claim), "{claim:?}");
+            }
+            groups.push(claims.join(" "));
+        }
+        groups
+    }
+
+    #[test]
+    fn a_template_joins_volumes_for_as_long_as_it_can_create_pods() {
+        let volumes = ["data", "dumps"].map(|it| json!({"name": it, "persistentVolumeClaim": {"claimName": it}}));
+        let spec = json!({"replicas": 0, "template": {"spec": {"volumes": volumes}}});
+        let finished = json!({"conditions": [{"type": "Complete", "status": "True"}]});
+        let owned = json!({"ownerReferences": [{"kind": "Deployment", "name": "db", "uid": "1", "controller": true}]});
+
+        for (resource, workload, expected) in [
+            (CRON_JOBS, json!({"spec": {"jobTemplate": {"spec": spec}}}), "cache data dumps"),
+            (DEPLOYMENTS, json!({"spec": spec}), "cache data dumps"),
+            (JOBS, json!({"spec": spec}), "cache data dumps"),
+            (JOBS, json!({"spec": spec, "status": finished}), "cache data | dumps"),
+            (REPLICA_SETS, json!({"metadata": owned, "spec": spec}), "cache data | dumps"),
+        ] {
+            let view = cluster("cache data dumps", &["web 0 cache data"]);
+            assert_eq!(groups_with(view, resource, workload.clone()).join(" | "), expected, "{workload}");
+        }
+    }
+
+    #[test]
+    fn a_stopped_stateful_set_has_one_group_for_each_ordinal() {
+        let view = cluster("data-db-0 data-db-1 data-db-x wal-db-0 wal-db-1", &[]);
+        let templates = ["data", "wal"].map(|name| json!({"metadata": {"name": name}}));
+        let set = json!({"spec": {"replicas": 0, "volumeClaimTemplates": templates}});
+        assert_eq!(groups_with(view, STATEFUL_SETS, set), ["data-db-0 wal-db-0", "data-db-1 wal-db-1", "data-db-x"]);
     }
 
     #[test]

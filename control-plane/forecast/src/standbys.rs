@@ -12,14 +12,13 @@ use copepod_api::{
     Key, NodeReadiness, Object,
     json::text_at,
     k8s_openapi::api::core::v1::PersistentVolume,
-    persistent_volumes::{self, AWAITS_RESTORE_ANNOTATION, CREATED_ANNOTATION, LOCAL_PROVISIONER},
+    persistent_volumes::LOCAL_PROVISIONER,
     resource::{NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, STORAGE_CLASSES},
-    standby::{
-        STANDBY_ANNOTATION, STANDBY_INTERVAL_ANNOTATION, STANDBY_LEVEL, STANDBY_NODE_ANNOTATION, STANDBY_PARAMETER,
-        StandbyReason, parse_interval,
-    },
+    standby::{STANDBY_ANNOTATION, STANDBY_LEVEL, STANDBY_PARAMETER, StandbyReason, parse_interval},
     volume_copies::VolumeRecord,
+    volume_state::{ClaimMarks, VolumeMarks, VolumeState},
 };
+use copepod_controllers::storage::claim_users;
 use copepod_store::View;
 
 use crate::moves::{VolumeGroup, is_ephemeral};
@@ -131,7 +130,7 @@ impl StandbyTask {
             let work = StandbyWork::Report { reason: StandbyReason::InvalidRequest, message, interval: None };
             tasks.push(StandbyTask::of_claim(view, key, work));
         }
-        let has_status = |claim: &Object| claim.meta.annotations.contains_key(STANDBY_INTERVAL_ANNOTATION);
+        let has_status = |claim: &Object| ClaimMarks::of(claim).standby_interval.is_some();
         for claim in view.objects(&PERSISTENT_VOLUME_CLAIMS, None).filter(|it| has_status(it)) {
             tasks.extend(
                 (!covered.contains(&claim.key)).then(|| StandbyTask::of_claim(view, &claim.key, StandbyWork::Remove)),
@@ -141,7 +140,7 @@ impl StandbyTask {
             tasks.iter().flat_map(|task| &task.volumes).map(|(name, ..)| name.clone()).collect();
         for volume in view.objects(&PERSISTENT_VOLUMES, None) {
             let name = volume.key.name();
-            if volume.meta.annotations.contains_key(STANDBY_NODE_ANNOTATION) && !named.contains(name) {
+            if VolumeMarks::of(volume).standby_node.is_some() && !named.contains(name) {
                 let volumes = Vec::from_iter(view.get::<PersistentVolume>("", name).and_then(|it| state_of(&it)));
                 tasks.push(StandbyTask {
                     namespace: String::new(),
@@ -206,13 +205,13 @@ fn state_of(volume: &PersistentVolume) -> Option<(String, String, u64)> {
 
 /// The node of a volume's standby. A move or a restore may have taken the volume itself there.
 pub fn standby_node(volume: &PersistentVolume) -> Option<&str> {
-    let named = volume.metadata.annotations.as_ref()?.get(STANDBY_NODE_ANNOTATION)?;
-    VolumeRecord::of(volume).filter(|record| record.node != named).map(|_| named.as_str())
+    let state = VolumeState::of(volume, None)?;
+    state.volume.standby_node.filter(|node| *node != state.node)
 }
 
 /// The groups of the claims that ask, and the claims whose request cannot be met.
 ///
-/// A pod cannot start with only some of its volumes, so all are copied if one asks. Volumes that no pod uses at the moment
+/// A pod cannot start with only some of its volumes, so all are copied if one asks. Unreferenced volumes
 /// stay with those that have their standby on the same node.
 fn groups<'k>(
     view: &View,
@@ -234,30 +233,51 @@ fn groups<'k>(
         let allowed = interval.clone().and_then(|_| view.level().require(STANDBY_LEVEL, "a standby"));
         match allowed.and_then(|()| group_of(key)) {
             Err(why) => drop(refused.insert(*key, why)),
-            Ok(group) if group.pods.is_empty() => match idle.get_mut(&home(&group)) {
+            Ok(group) if group.is_unreferenced(view) => match idle.get_mut(&home(&group)) {
                 Some(others) => others.volumes.extend(group.volumes),
                 None => drop(idle.insert(home(&group), group)),
             },
             Ok(group) => {
                 used.extend(group.volumes.keys().map(|claim| (group.namespace.clone(), claim.clone())));
-                groups.push(group);
+                groups.push(without_unused_companions(view, group, asked));
             }
         }
     }
     let companions = view.objects(&PERSISTENT_VOLUME_CLAIMS, None).filter(|claim| {
-        let annotations = &claim.meta.annotations;
         !idle.is_empty()
-            && annotations.contains_key(STANDBY_NODE_ANNOTATION)
-            && !annotations.contains_key(STANDBY_ANNOTATION)
+            && ClaimMarks::of(claim).standby_node.is_some()
+            && !claim.meta.annotations.contains_key(STANDBY_ANNOTATION)
     });
     let companions: Vec<VolumeGroup> = companions.filter_map(|claim| group_of(&claim.key).ok()).collect();
-    for companion in companions.into_iter().filter(|it| it.pods.is_empty() && !home(it)[2].is_empty()) {
+    for companion in companions.into_iter().filter(|it| it.is_unreferenced(view) && !home(it)[2].is_empty()) {
         if let Some(others) = idle.get_mut(&home(&companion)) {
             others.volumes.extend(companion.volumes);
         }
     }
     groups.extend(idle.into_values());
     (groups, refused)
+}
+
+/// Leaves out the volumes that only a template mounts and that have no files yet. They would hold up the standby of the
+/// others until that workload runs.
+fn without_unused_companions(
+    view: &View,
+    group: VolumeGroup,
+    asked: &BTreeMap<&Key, Result<Duration, String>>,
+) -> VolumeGroup {
+    let mut reduced = group.clone();
+    for (claim, _) in group.states(view).filter(|(_, state)| is_unused(state)) {
+        let key = Key::new(PERSISTENT_VOLUME_CLAIMS, group.namespace.as_str(), claim);
+        if !asked.contains_key(&key) && !group.pods.values().any(|pod| claim_users::uses(pod, claim)) {
+            reduced.volumes.remove(claim);
+        }
+    }
+    reduced
+}
+
+/// Whether no pod has started with the volume. After a restore of the state, the claim's hold replaces the PV's record.
+fn is_unused(state: &VolumeState<'_>) -> bool {
+    !state.volume.is_created() && state.claim.restore.is_none()
 }
 
 fn hindrance(view: &View, group: &VolumeGroup) -> Option<(StandbyReason, String)> {
@@ -268,17 +288,10 @@ fn hindrance(view: &View, group: &VolumeGroup) -> Option<(StandbyReason, String)
         return Some((StandbyReason::SourceUnreachable, message));
     }
     let unused = || {
-        // After a restore of the state, a claim's hold takes the place of the PV's record.
-        let is_restored = |claim: &str| {
-            let claim = view.object(&Key::new(PERSISTENT_VOLUME_CLAIMS, group.namespace.as_str(), claim));
-            claim.is_some_and(|claim| claim.meta.annotations.contains_key(AWAITS_RESTORE_ANNOTATION))
-        };
-        let mut volumes = group.volumes.iter().filter(|(claim, _)| !is_restored(claim));
-        let (claim, _) =
-            volumes.find(|(_, volume)| volume.meta().annotations.get(CREATED_ANNOTATION) != Some("true"))?;
+        let (claim, _) = group.states(view).find(|(_, state)| is_unused(state))?;
         Some(format!("no pod has started with PVC {claim} yet"))
     };
-    let held = || group.volumes.iter().find_map(|(claim, volume)| persistent_volumes::hold(volume, claim));
+    let held = || group.volumes.iter().find_map(|(claim, volume)| VolumeMarks::of(volume).pod_hold(claim));
     held().or_else(|| group.busy_with(view)).or_else(unused).map(|why| (StandbyReason::Waiting, why))
 }
 

@@ -19,6 +19,7 @@ use copepod_api::{
     request::txn::{TxnAuthor, TxnOrigin},
     resource::{ENDPOINT_SLICES, ENDPOINTS, EVENTS, LEASES},
     time::SignedDuration,
+    volume_operations::VOLUME_OPERATIONS,
 };
 use copepod_encryption::DataKeys;
 use copepod_store::{View, WatchEvent, WatchEventKind};
@@ -31,8 +32,8 @@ use crate::{
     ring::{HistoryRing, IndexChange, IndexEntry},
 };
 
-/// These only tell how things are, and change all the time.
-const UNRECORDED: [Resource; 4] = [EVENTS, LEASES, ENDPOINT_SLICES, ENDPOINTS];
+/// These only tell how things are, and change all the time. An undo must also never revive a volume operation.
+const UNRECORDED: [Resource; 5] = [EVENTS, LEASES, ENDPOINT_SLICES, ENDPOINTS, VOLUME_OPERATIONS];
 
 pub fn is_recorded(resource: &Resource) -> bool {
     !UNRECORDED.contains(resource)

@@ -9,7 +9,6 @@ use copepod_api::{
     resource::{
         CONFIG_MAPS, EVENTS, NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS, PODS, SECRETS, STATEFUL_SETS, STORAGE_CLASSES,
     },
-    volume_copies::ADOPT_ANNOTATION,
 };
 use copepod_store::View;
 use serde_json::{Value, json};
@@ -442,7 +441,7 @@ fn an_undo_brings_back_the_claims_that_a_retention_policy_has_deleted() {
             let (_, steps) = undo(&recorded.past(), revision, &|_| true).unwrap();
             assert_eq!(steps.len(), n_steps, "{kind}");
             let UndoAction::Create(created) = &steps[0].action else { panic!("{:?}", steps[0].action) };
-            assert_eq!(created["metadata"]["annotations"][ADOPT_ANNOTATION], "pvc-full");
+            assert_eq!(created["metadata"]["annotations"]["local.copepod.io/adopt"], "pvc-full");
             assert!(created["metadata"]["ownerReferences"].is_null() && created["spec"]["volumeName"].is_null());
         }
         let refusal = undo(&recorded.past(), cause, &|change| change.key != key).err().unwrap();

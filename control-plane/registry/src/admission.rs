@@ -7,6 +7,7 @@
 mod autoscaler_limits;
 mod claim_resize;
 mod cluster_level;
+mod confinement;
 mod default_class;
 mod default_toleration_seconds;
 mod disabled_fields;
@@ -29,6 +30,7 @@ mod served_routes;
 mod service_account;
 mod standby_intervals;
 mod storage_object_in_use_protection;
+mod volume_operations;
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
@@ -93,12 +95,14 @@ const PLUGINS: &[(&str, AdmissionPlugin)] = named![
     standby_intervals,
     network_limits,
     pod_security,
+    confinement,
     pod_resize,
     autoscaler_limits,
     generated_objects,
     cluster_level,
     rehearsal,
     release_records,
+    volume_operations,
     resource_quota,
 ];
 

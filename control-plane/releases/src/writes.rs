@@ -2,9 +2,9 @@
 
 use std::{collections::BTreeMap, ops::RangeInclusive, sync::Arc};
 
-use copepod_access::{AccessRequest, RbacIndex, RequestAttributes};
+use copepod_access::{AccessRequest, RbacIndex, RequestAttributes, identities::current_user};
 use copepod_api::{
-    DeleteOptions, Key, Object, Patch, Request, RequestAction, RequestTarget, Status, StatusResult,
+    DeleteOptions, Key, Object, Patch, Request, RequestAction, RequestTarget, Status, StatusResult, Timestamp,
     config_copies::RECONFIGURED,
     json::set_field,
     releases::{MIGRATION, ReleaseSpec, ReleasedObject, content::ReleaseContent},
@@ -130,11 +130,14 @@ pub fn unfinished_migrations<'a>(view: &'a View, namespace: &str, spec: &Release
     jobs.filter(|job| is_unfinished(job)).collect()
 }
 
-/// For requests that do not come through the API server. A user may have lost a role since the release began.
-pub fn check_permissions(view: &View, requests: &[Request]) -> StatusResult<()> {
+/// Authorizes requests that do not come through the API server, and gives their user the current groups. Since the
+/// release began, the user may have lost a role, a group or all access.
+pub fn authorize(view: &View, requests: &mut [Request], now: Timestamp) -> StatusResult<()> {
     let roles = RbacIndex::of(view);
     let mut deleted = None;
     for Request { user, target, action, .. } in requests {
+        *user = current_user(view, user, now)?;
+
         let key = target.key();
         let verbs: &[&str] = match action {
             RequestAction::Delete { .. } => &["delete"],

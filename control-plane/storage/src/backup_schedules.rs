@@ -3,7 +3,7 @@
 
 mod leader_source;
 pub(crate) mod proposals;
-mod repositories;
+pub(crate) mod repositories;
 mod status;
 mod timing;
 
@@ -175,7 +175,7 @@ async fn report_progress(
 }
 
 /// Whether an error can pass without anybody changing the schedule, its credentials or the repository.
-fn is_transient(error: &io::Error) -> bool {
+pub(crate) fn is_transient(error: &io::Error) -> bool {
     use ErrorKind::{InvalidData, InvalidInput, PermissionDenied, StorageFull, Unsupported};
     !matches!(error.kind(), InvalidData | InvalidInput | PermissionDenied | StorageFull | Unsupported)
 }

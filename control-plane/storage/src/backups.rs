@@ -1,6 +1,7 @@
 //! What the admin API and the leader's schedules share of backups: the way to volumes and objects, and the seal of schedules.
 
 pub mod objects;
+pub mod repository_cache;
 pub mod seal;
 pub mod volumes;
 
@@ -26,6 +27,7 @@ pub struct ClusterBackups {
     pub reads: BackupReads,
     /// Where schedules cache the file lists of large volumes.
     pub cache_dir: PathBuf,
+    pub repositories: repository_cache::RepositoryCache,
 }
 
 /// The nodes that backups have turned to. The survey of volumes asks them again, so that it misses no loss that a backup

@@ -1,4 +1,4 @@
-//! What the leader does with data: backups of the state and of volumes, their schedules, and moves, standbys and
+//! What the leader does with data: backups of the state and of volumes, their schedules, volume operations, and
 //! clones of local volumes.
 
 pub mod admin_api;
@@ -7,7 +7,10 @@ pub mod backup_sites;
 pub mod backups;
 pub mod local_copies;
 mod restored_state;
-pub mod standbys;
+pub mod saved_volume_endpoint;
+mod saved_volumes;
 pub mod state_backup;
-pub mod volume_copies;
-pub mod volume_moves;
+pub mod volume_api;
+pub mod volume_driver;
+mod volume_orders;
+pub mod volume_service;

@@ -29,7 +29,7 @@ const COPIES_PER_NAMESPACE: usize = 4;
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(120));
 
 /// Gives tasks their turns.
-pub(crate) struct CopyQueue {
+struct CopyQueue {
     all: Arc<Semaphore>,
     namespaces: BTreeMap<String, Weak<Semaphore>>,
 }
@@ -42,7 +42,7 @@ impl Default for CopyQueue {
 
 impl CopyQueue {
     /// The turn lasts until what the future returns is dropped.
-    pub fn turn(&mut self, namespace: &str) -> impl Future<Output = impl Send + use<>> + use<> {
+    fn turn(&mut self, namespace: &str) -> impl Future<Output = impl Send + use<>> + use<> {
         let share = self.namespaces.get(namespace).and_then(Weak::upgrade).unwrap_or_else(|| {
             let share = Arc::new(Semaphore::new(COPIES_PER_NAMESPACE));
             self.namespaces.retain(|_, share| share.strong_count() > 0);

@@ -1,30 +1,47 @@
-//! What a restored state must not take for granted: where its volumes are, and that its moves and its upgrade go on.
+//! What a restored state must not take for granted: where its volumes are, and that its operations and its upgrade continue.
 
 use copepod_api::{
     ClusterLevel, EncodedObject, Key, Object, Op, Precondition, Timestamp, Txn,
     json::set_field,
     k8s_openapi::api::core::v1::PersistentVolume,
-    persistent_volumes::{HELD_ANNOTATION, LEFTOVERS_ANNOTATION, MOVE_ANNOTATION, MOVING_TO_ANNOTATION},
-    resource::CONFIG_MAPS,
-    standby::PROMOTING_ANNOTATION,
-    volume_copies::{UNVERIFIED_ANNOTATION, VolumeRecord},
+    resource::{CONFIG_MAPS, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES},
+    volume_copies::VolumeRecord,
+    volume_operations::VOLUME_OPERATIONS,
+    volume_state::{ClaimEdit, ClaimMarks, RestoreHold, VolumeEdit, VolumeMarks},
 };
 use copepod_store::View;
 use copepod_upgrades::{UpgradePhase, UpgradeState};
 use serde_json::{Value, json};
 
-const NOT_VERIFIED: &str = "the cluster's state was restored, and the nodes have not reported their copies yet";
+/// Deletes all volume operations. They may have ended long ago, and repeating one would replace newer data.
+pub(crate) fn forget_operations(view: View) -> View {
+    let mut ops = Vec::from_iter(view.objects(&VOLUME_OPERATIONS, None).map(|operation| delete(operation)));
+    for volume in view.objects(&PERSISTENT_VOLUMES, None) {
+        if VolumeMarks::of(volume).operation.is_some() {
+            let mut value = volume.value().clone();
+            VolumeEdit::new().operation(None).apply(&mut value);
+            ops.push(put(volume, &value));
+        }
+    }
+
+    // The mark of an adoption would start it again. If the copy never arrived, the pods must not start without it.
+    for claim in view.objects(&PERSISTENT_VOLUME_CLAIMS, None) {
+        let marks = ClaimMarks::of(claim);
+        if marks.adopts.is_some() {
+            let mut value = claim.value().clone();
+            ClaimEdit::new().adopts(None).restore(marks.restore.or(Some(RestoreHold::IfLost))).apply(&mut value);
+            ops.push(put(claim, &value));
+        }
+    }
+    amended(view, ops)
+}
 
 /// Holds the pods of every local volume until the leader has found its newest copy.
 pub(crate) fn hold_volumes(view: &View, now: Timestamp) -> Vec<Op> {
     let hold = |volume: copepod_api::TypedObject<PersistentVolume>| {
         let since = VolumeRecord::of(&volume)?.next_generation(now);
         let mut value = volume.object().value().clone();
-        set_field(&mut value, ["metadata", "annotations", UNVERIFIED_ANNOTATION], json!(since.to_string()));
-        set_field(&mut value, ["metadata", "annotations", HELD_ANNOTATION], json!(NOT_VERIFIED));
-        // What was a leftover then may be the newest copy now.
-        let of_moves = [MOVE_ANNOTATION, MOVING_TO_ANNOTATION, LEFTOVERS_ANNOTATION, PROMOTING_ANNOTATION];
-        value.pointer_mut("/metadata/annotations")?.as_object_mut()?.retain(|name, _| !of_moves.contains(&&**name));
+        VolumeEdit::new().state_restored(since).apply(&mut value);
         Some(put(volume.object(), &value))
     };
     view.list::<PersistentVolume>(None).filter_map(hold).collect()
@@ -40,7 +57,7 @@ pub(crate) fn end_upgrade(view: &View) -> Option<Op> {
     Some(put(object, &value))
 }
 
-pub(crate) fn stored_upgrade(view: &View) -> Option<(&Object, UpgradeState)> {
+fn stored_upgrade(view: &View) -> Option<(&Object, UpgradeState)> {
     let object = view.object(&Key::new(CONFIG_MAPS, ClusterLevel::NAMESPACE, ClusterLevel::CONFIG_MAP))?;
     Some((object, serde_json::from_str(object.value()["data"][UpgradeState::KEY].as_str()?).ok()?))
 }
@@ -59,4 +76,33 @@ pub(crate) fn delete(object: &Object) -> Op {
 
 pub(crate) fn put(object: &Object, value: &Value) -> Op {
     Op::Put { key: object.key.clone(), body: EncodedObject::encode(value), expect: Precondition::Present }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_adoption_does_not_continue_in_a_restored_state() {
+        let claim = Key::new(PERSISTENT_VOLUME_CLAIMS, "shop", "data");
+        let volume = Key::new(PERSISTENT_VOLUMES, "", "pv");
+        let objects = [
+            (Key::new(VOLUME_OPERATIONS, "shop", "adoption-1"), json!({})),
+            (claim.clone(), ClaimEdit::new().adopts(Some("copy")).patch()),
+            (volume.clone(), VolumeEdit::new().operation(Some("adoption-1")).patch()),
+        ];
+        let ops = objects.map(|(key, mut value)| {
+            for (field, text) in [("namespace", key.namespace()), ("name", key.name()), ("uid", key.name())] {
+                set_field(&mut value, ["metadata", field], json!(text));
+            }
+            Op::Put { key, body: EncodedObject::encode(&value), expect: Precondition::Absent }
+        });
+
+        let view = forget_operations(amended(View::default(), ops.into()));
+
+        let marks = ClaimMarks::of(view.object(&claim).unwrap());
+        assert_eq!((marks.adopts, marks.restore), (None, Some(RestoreHold::IfLost)));
+        assert_eq!(VolumeMarks::of(view.object(&volume).unwrap()).operation, None);
+        assert_eq!(view.count(&VOLUME_OPERATIONS), 0);
+    }
 }

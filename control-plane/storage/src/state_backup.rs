@@ -22,8 +22,8 @@ use copepod_api::{
     ClusterGeneration, ClusterLevel, EncodedObject, Key, Object, Op, Precondition, Timestamp,
     backups::RESTORES_NAMESPACE,
     json::set_field,
-    persistent_volumes::{AWAITS_RESTORE_ANNOTATION, AWAITS_RESTORE_IF_LOST},
     resource::{BACKUP_SCHEDULES, NAMESPACES, PERSISTENT_VOLUME_CLAIMS},
+    volume_state::{ClaimEdit, ClaimMarks, RestoreHold},
 };
 use copepod_backup::{ClusterLineage, SavedVolume};
 use copepod_base::{AtomicFile, Durability};
@@ -225,7 +225,8 @@ fn prepare(
     }
 
     let mut schedules = Vec::new();
-    let view = hold_back(absent_nodes::mark(saved, now), claims, &mut schedules);
+    let view = crate::restored_state::forget_operations(absent_nodes::mark(saved, now));
+    let view = hold_back(view, claims, &mut schedules);
     let (mut view, jobs) = unfinished_jobs::end(view, purpose, now);
 
     if purpose == RestorePurpose::Rehearsal {
@@ -249,10 +250,8 @@ fn hold_back(view: View, claims: &[SavedVolume], suspended: &mut Vec<String>) ->
     let mut ops = Vec::from_iter(namespace.map(|it| put(it, &|it| ClusterLineage::branch(it, Timestamp::now()))));
     for claim in claims {
         let stored = view.object(&Key::new(PERSISTENT_VOLUME_CLAIMS, claim.namespace.as_str(), claim.name.as_str()));
-        let hold = |claim: &mut Value| {
-            set_field(claim, ["metadata", "annotations", AWAITS_RESTORE_ANNOTATION], AWAITS_RESTORE_IF_LOST.into())
-        };
-        let is_free = |stored: &&Arc<Object>| stored.meta.annotations.get(AWAITS_RESTORE_ANNOTATION).is_none();
+        let hold = |claim: &mut Value| ClaimEdit::new().restore(Some(RestoreHold::IfLost)).apply(claim);
+        let is_free = |stored: &&Arc<Object>| ClaimMarks::of(*stored).restore.is_none();
         ops.extend(stored.filter(is_free).map(|stored| put(stored, &hold)));
     }
     for schedule in view.objects(&BACKUP_SCHEDULES, None).filter(|it| it.value()["spec"]["suspend"] != true) {

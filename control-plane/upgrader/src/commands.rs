@@ -3,7 +3,10 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use copepod_api::{ClusterLevel, Status, StatusResult, Timestamp};
+use copepod_api::{
+    ClusterLevel, Status, StatusResult, Timestamp,
+    volume_operations::{OperationPhase, OperationSource, StoredOperation, VOLUME_OPERATIONS},
+};
 use copepod_apiserver::UpgradeEndpoint;
 use copepod_base::task;
 use copepod_store::cluster_store::BoxFuture;
@@ -53,15 +56,25 @@ fn refusal(message: impl Into<String>) -> Status {
     Status::new(409, "Conflict", message)
 }
 
-/// A restart of the leader or of a node would end a move, perhaps after hours of copying.
-fn require_no_move(view: &copepod_store::View) -> StatusResult<()> {
-    use copepod_api::{persistent_volumes::MOVE_ANNOTATION, resource::PERSISTENT_VOLUMES};
-    let mut volumes = view.objects(&PERSISTENT_VOLUMES, None);
-    let Some(moving) = volumes.find(|it| it.meta.annotations.contains_key(MOVE_ANNOTATION)) else { return Ok(()) };
+/// Refuses while a volume is being copied. A restart of the leader or of a node would interrupt the transfer, perhaps
+/// after hours.
+fn require_no_transfer(view: &copepod_store::View) -> StatusResult<()> {
+    let mut operations = view.objects(&VOLUME_OPERATIONS, None).filter_map(|object| StoredOperation::of(object));
+    let Some(StoredOperation { metadata, spec, .. }) = operations.find(is_transferring) else { return Ok(()) };
+
+    let namespace = metadata.namespace;
+    let claim = spec.claims.first().map_or("", String::as_str);
     Err(refusal(format!(
-        "PV {} is being moved; wait for its `copepod volume move` or `copepod drain`, or interrupt the move or uncordon the node",
-        moving.key.name()
+        "a {} of PVC {namespace}/{claim} is in progress; wait for it, or run `copepod volume cancel {claim} -n {namespace}`",
+        spec.noun()
     )))
+}
+
+/// Returns whether an operation copies files, or is about to. Version 0.3.0 ignores operations, so after a rollback a
+/// pending one would not begin until the next upgrade.
+fn is_transferring(operation: &StoredOperation) -> bool {
+    let has_files_in_place = matches!(operation.spec.source, OperationSource::Standby | OperationSource::Copy { .. });
+    !has_files_in_place && !operation.spec.repeats && operation.status.phase <= OperationPhase::Switch
 }
 
 fn require_idle(state: &UpgradeState) -> StatusResult<()> {
@@ -132,7 +145,7 @@ impl ClusterUpgrades {
             return Ok(Vec::new());
         }
         let mut rollout = new_rollout(&request, &state)?;
-        require_no_move(&self.store.view())?;
+        require_no_transfer(&self.store.view())?;
         let machines = self.survey_with_nodes(&mut NodeAnswers::new()).await;
         let plan = preflight(&rollout, &machines, level).map_err(refusal)?;
         let mut lines = describe(&rollout, &machines, &plan);
@@ -258,4 +271,25 @@ fn describe(
         _ => (),
     }
     lines
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_restore_blocks_an_upgrade_from_its_creation_and_a_standby_never_does() {
+        for (source, repeats, phase, expected) in [
+            (OperationSource::Client, false, OperationPhase::Pending, true),
+            (OperationSource::Client, false, OperationPhase::Switch, true),
+            (OperationSource::Client, false, OperationPhase::Failed, false),
+            (OperationSource::Live, true, OperationPhase::Fill, false),
+        ] {
+            let mut operation = StoredOperation::default();
+            operation.spec.source = source;
+            operation.spec.repeats = repeats;
+            operation.status.phase = phase;
+            assert_eq!(is_transferring(&operation), expected, "{operation:?}");
+        }
+    }
 }

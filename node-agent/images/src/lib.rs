@@ -33,7 +33,7 @@ pub use copepod_interfaces::{
 pub use copepod_oci::{Digest, ImageError, ImageRunConfig, Layer, Platform, Reference, SizedBlob, StoredImage};
 pub use copepod_settings::ImageRetention;
 pub use copepod_settings::{CredentialVerification, Registries};
-pub use pull::{NodeCredentialSource, Puller, failure::pull_failure_kind};
+pub use pull::{NodeCredentialSource, NodePullCredentials, Puller, failure::pull_failure_kind};
 pub use registry::credentials::{matching_credentials, pattern_matches};
 pub use snapshot::{RootfsIdMapping, Snapshotter, mount_overlay};
 pub use store::build::{BuildContent, BuildSpec};

@@ -65,7 +65,28 @@ pub struct Puller {
 
 /// Returns the node's own logins for an image, which all of its pods may use. It is called for each pull that has to
 /// ask a registry.
-pub type NodeCredentialSource = Arc<dyn Fn(Reference) -> BoxFuture<'static, Vec<RegistryAuthConfig>> + Send + Sync>;
+pub type NodeCredentialSource = Arc<dyn Fn(Reference) -> BoxFuture<'static, NodePullCredentials> + Send + Sync>;
+
+#[derive(Default)]
+pub struct NodePullCredentials {
+    pub logins: Vec<RegistryAuthConfig>,
+    /// The programs and files that failed. Their output may contain secrets, so it is only in the node's log.
+    pub failed_sources: Vec<String>,
+}
+
+impl NodePullCredentials {
+    /// Adds the failed sources to the error of a pull.
+    pub fn explain(&self, error: PullError) -> PullError {
+        if self.failed_sources.is_empty() {
+            return error;
+        }
+        let sources = self.failed_sources.join(", ");
+        PullError::new(
+            error.kind,
+            format!("{error}; the node failed to get credentials from {sources} (see its agent's log)"),
+        )
+    }
+}
 
 impl Puller {
     /// `mirrors` are pairs of a registry (`*` for all) and the address of a mirror, in the order in which they are

@@ -32,7 +32,7 @@ use crate::{Digest, NodeCredentialSource, Registries, Snapshotter, Store, Stored
 
 /// A node without logins of its own.
 pub(crate) fn no_logins() -> NodeCredentialSource {
-    Arc::new(|_| async { Vec::new() }.boxed())
+    Arc::new(|_| async { crate::NodePullCredentials::default() }.boxed())
 }
 
 /// A store and the containers of an agent. Leaves no mounts.

@@ -63,6 +63,7 @@ impl TunnelOpener {
 
     /// Opens a requested tunnel in a task of its own. `channel` is the session's connection to `server`.
     pub fn open(self: Arc<Self>, mut channel: Channel, server: String, request: OpenTunnel) {
+        let ticket = self.volumes.sequence.issue();
         task::isolated("tunnel", async move {
             // A volume behind a slow store, or a log behind a pager, would fill the window of the session's connection,
             // and hold up its heartbeats.
@@ -100,7 +101,7 @@ impl TunnelOpener {
                     image_content::answer(&self.images, &self.node.name, &query, &up, &mut down).await
                 }
                 Some(open_tunnel::Request::VolumeContent(query)) => {
-                    volume_transfers::answer(self.volumes.clone(), &query, &up, &mut down).await
+                    volume_transfers::answer(self.volumes.clone(), ticket, &query, &up, &mut down).await
                 }
                 Some(open_tunnel::Request::Upgrade(order)) => self.upgrade(order.into(), &up).await,
                 None => Err(Status::bad_request("the tunnel request is empty")),

@@ -5,12 +5,14 @@ mod hooks;
 mod moves;
 mod orders;
 mod restore_room;
+mod sequence;
 mod standbys;
 
 use std::{
     io,
     path::{Path, PathBuf},
     sync::Arc,
+    time::{Duration, Instant},
 };
 
 use bytes::Bytes;
@@ -33,11 +35,19 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::{CancellationToken, PollSender};
 use tonic::Streaming;
 
-use self::{backup::VolumeBackup, restore_room::RestoreRoom};
+use self::{
+    backup::VolumeBackup,
+    restore_room::RestoreRoom,
+    sequence::{OrderSequence, OrderTicket},
+};
 use crate::frames::TunnelSender;
 
 /// Messages that have arrived and wait for the disk.
 const QUEUE: usize = 8;
+
+/// How long an order waits for an earlier restore or adoption of its claim to end, and how often it checks.
+const CLAIM_LOCK_TIMEOUT: Duration = Duration::from_secs(60);
+const CLAIM_LOCK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Backs up, restores and copies the volumes of this node.
 pub struct VolumeTransfers {
@@ -48,6 +58,7 @@ pub struct VolumeTransfers {
     runtime: Arc<dyn RuntimeBackend>,
     events: Arc<EventRecorder>,
     images: Arc<ImageManager>,
+    pub(crate) sequence: OrderSequence,
 }
 
 impl VolumeTransfers {
@@ -65,7 +76,8 @@ impl VolumeTransfers {
             tracing::warn!(%error, "failed to record the disk policy; backups to this machine use the default one");
         }
 
-        let transfers = Arc::new(VolumeTransfers { node, workers, storage, csi, runtime, events, images });
+        let sequence = OrderSequence::default();
+        let transfers = Arc::new(VolumeTransfers { node, workers, storage, csi, runtime, events, images, sequence });
         backup::recover(&transfers);
         standbys::recover(&transfers.storage);
         task::essential_until_done("volume copy expiry", moves::expire_old_copies(Arc::downgrade(&transfers.storage)));
@@ -75,6 +87,7 @@ impl VolumeTransfers {
 
 pub async fn answer(
     transfers: Arc<VolumeTransfers>,
+    ticket: OrderTicket,
     request: &str,
     up: &TunnelSender,
     down: &mut Streaming<TunnelData>,
@@ -89,7 +102,7 @@ pub async fn answer(
     let gone = CancellationToken::new();
     let connection = gone.clone().drop_guard();
     let work = task::blocking("volume transfer", move || {
-        if let Err(error) = carry_out(&transfers, &request, &mut link, &gone) {
+        if let Err(error) = carry_out(&transfers, ticket, &request, &mut link, &gone) {
             let (namespace, claim) = (&request.namespace, &request.claim);
             tracing::info!(namespace, claim, operation = ?request.operation, %error, "a volume operation failed");
             let failure = ArchiveRecord::Failed(format!("node {}: {}", transfers.node.name, with_advice(&error)));
@@ -131,6 +144,7 @@ fn check_connection(gone: &CancellationToken) -> io::Result<()> {
 
 fn carry_out(
     transfers: &Arc<VolumeTransfers>,
+    ticket: OrderTicket,
     request: &VolumeTransfer,
     link: &mut VolumeLink,
     gone: &CancellationToken,
@@ -140,6 +154,14 @@ fn carry_out(
     let greeting = NodeGreeting { node: transfers.node.name.clone() };
     let storage = &transfers.storage;
     let handle = if let VolumePlace::Local { handle } = &request.place { Some(handle.as_str()) } else { None };
+
+    let changed = match &request.operation {
+        VolumeOperation::MoveIn | VolumeOperation::StandbyIn => moves::volumes_of(request)?.1,
+        VolumeOperation::Restore(options) if !options.check => Vec::from_iter(handle),
+        _ => Vec::new(),
+    };
+    transfers.sequence.admit(ticket, &changed)?;
+
     let options = match &request.operation {
         VolumeOperation::Restore(options) => options,
         VolumeOperation::Remove => {
@@ -180,10 +202,31 @@ fn carry_out(
         VolumeOperation::Retire => {
             return storage.retire(handle.unwrap_or_default(), None).and_then(|()| link.send_document(&greeting));
         }
-        VolumeOperation::Order => return orders::answer(transfers, link, gone),
+        VolumeOperation::Order => return orders::answer(transfers, ticket, link, gone),
         VolumeOperation::PullImages => return orders::pull_images(transfers, link),
     };
+
+    if !options.check {
+        wait_for_claim(transfers, &request.namespace, &request.claim, check)?;
+        transfers.sequence.admit(ticket, &changed)?;
+    }
     restore(transfers, request, options, link)
+}
+
+/// Waits for a limited time until a claim is not locked. When a leader repeats an order, the first attempt may not have
+/// noticed its broken connection yet, or may still be removing its files.
+fn wait_for_claim(
+    transfers: &VolumeTransfers,
+    namespace: &str,
+    claim: &str,
+    check: ProgressCheck<'_>,
+) -> io::Result<()> {
+    let began = Instant::now();
+    while transfers.storage.is_restoring(namespace, claim) && began.elapsed() < CLAIM_LOCK_TIMEOUT {
+        std::thread::sleep(CLAIM_LOCK_INTERVAL);
+        check()?;
+    }
+    Ok(())
 }
 
 fn restore(

@@ -3,7 +3,7 @@
 //! While a machine is off, its pods may be given up and run elsewhere. A surplus replica of a Deployment does no harm for
 //! a while, and starting it without a server keeps a site working. A twin of a pod with an identity does.
 
-use copepod_api::{compose, persistent_volumes, pod::node_affinity, standby::STANDBY_NODE_ANNOTATION};
+use copepod_api::{compose, persistent_volumes, pod::node_affinity, volume_state::VolumeMarks};
 use copepod_assignments::NodeView;
 use k8s_openapi::api::core::v1::{NodeSelector, NodeSelectorTerm, PersistentVolume, Pod};
 use serde_json::json;
@@ -30,8 +30,7 @@ pub fn has_standby(view: &NodeView, pod: &Pod) -> bool {
     let mut volumes = persistent_volumes::claims(pod).filter_map(|(_, claim, _)| view.bound_volume(namespace, &claim));
     volumes.any(|volume| {
         let place = volume.spec.as_ref().and_then(persistent_volumes::local);
-        volume.metadata.annotations.as_ref().is_some_and(|all| all.contains_key(STANDBY_NODE_ANNOTATION))
-            || place.is_some_and(|(own, _)| Some(own) != node)
+        VolumeMarks::of(&*volume).standby_node.is_some() || place.is_some_and(|(own, _)| Some(own) != node)
     })
 }
 

@@ -6,7 +6,7 @@ use std::{
     sync::Arc,
 };
 
-use copepod_api::{Timestamp, persistent_volumes};
+use copepod_api::{Timestamp, persistent_volumes, volume_state::VolumeMarks};
 use copepod_assignments::{NodeView, NodeViewReader};
 use copepod_base::task;
 use copepod_cluster_client::ServiceAccountTokens;
@@ -179,7 +179,7 @@ impl PodVolumes {
             let why = "a simulated node has only volumes of the StorageClass \"local\", without mount options";
             return Err(format!("persistentvolumeclaim {claim:?} cannot be mounted: {why}").into());
         }
-        if let Some(hold) = persistent_volumes::hold(&volume, claim) {
+        if let Some(hold) = VolumeMarks::of(&*volume).pod_hold(claim) {
             return Err(hold.into());
         }
         // After a move, the old copy is here for a moment more.

@@ -25,6 +25,10 @@ pub trait EnvSources {
 /// variables like `$(A)$(A)` fill the agent's memory.
 const EXEC_BYTES_MAX: usize = 6 << 20;
 
+/// The longest `NAME=value`, with its terminator. Linux allows 32 pages, which have 4 KiB on x86-64 and up to
+/// 64 KiB elsewhere.
+const STRING_BYTES_MAX: usize = if cfg!(target_arch = "x86_64") { 128 << 10 } else { 2 << 20 };
+
 /// What the kernel needs for a variable beside its name and value: a pointer, `=` and a terminator.
 const VARIABLE_BYTES: usize = 10;
 
@@ -89,6 +93,14 @@ pub fn resolve(
         };
         env.set(&variable.name, value);
         env.check_size()?;
+    }
+
+    if let Some((name, _)) = env.variables.iter().find(|(name, value)| name.len() + value.len() + 2 > STRING_BYTES_MAX)
+    {
+        return Err(format!(
+            "the variable {name} exceeds the limit of {} KiB; mount large values as files",
+            STRING_BYTES_MAX >> 10
+        ));
     }
     Ok(env)
 }

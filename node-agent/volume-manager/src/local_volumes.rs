@@ -26,11 +26,10 @@ use std::{
 };
 
 use copepod_api::{
-    persistent_volumes::{
-        self, AWAITS_RESTORE_ANNOTATION, AWAITS_RESTORE_IF_LOST, CREATED_ANNOTATION, LIMITED_ANNOTATION,
-    },
+    persistent_volumes::{self, LIMITED_ANNOTATION},
     pod::obstacles::VolumeFailureKind,
-    volume_copies::{self, CopyClaim, CopyRole, VolumeRecord},
+    volume_copies::{CopyClaim, CopyRole, VolumeRecord},
+    volume_state::{Annotated, ClaimMarks, RestoreHold, VolumeMarks},
 };
 use copepod_archive::{CopyDisk, is_vacant};
 use copepod_base::{disk::DiskPolicy, lock, task};
@@ -210,18 +209,17 @@ impl LocalVolumes {
     ) -> Result<(), VolumeFailure> {
         let [namespace, name] =
             [&claim.metadata.namespace, &claim.metadata.name].map(|it| it.clone().unwrap_or_default());
-        let hold =
-            claim.metadata.annotations.as_ref().and_then(|annotations| annotations.get(AWAITS_RESTORE_ANNOTATION));
-        if hold.is_some_and(|hold| hold != AWAITS_RESTORE_IF_LOST || self.is_lost(volume)) {
-            let way_out = if hold.is_some_and(|hold| hold != AWAITS_RESTORE_IF_LOST) && self.is_lost(volume) {
+        let marks = ClaimMarks::of(claim);
+        if marks.is_restoring() || marks.restore.is_some() && self.is_lost(volume) {
+            let way_out = if marks.is_restoring() && self.is_lost(volume) {
                 "the volume has no files, and a restore has begun but not finished".to_owned()
             } else {
-                format!("to go on without, remove its annotation {AWAITS_RESTORE_ANNOTATION}")
+                format!("to go on without, remove its annotation {}", RestoreHold::annotation_name())
             };
             let what = format!("persistentvolumeclaim {name:?} waits for its data from a backup; {way_out}");
             return Err(VolumeFailure { kind: VolumeFailureKind::AwaitsRestore, what });
         }
-        if let Some(hold) = volume_copies::adoption_hold(claim) {
+        if let Some(hold) = marks.adoption_hold(&name) {
             return Err(hold.into());
         }
         if self.is_restoring(&namespace, &name) {
@@ -232,9 +230,8 @@ impl LocalVolumes {
         else {
             return Ok(());
         };
-        let flag = |name: &str| Some(volume.metadata.annotations.as_ref()?.get(name)? == "true");
         // Older servers keep no record, and neither does the journal of an older agent.
-        if flag(CREATED_ANNOTATION).unwrap_or(has_run) && self.is_lost(volume) {
+        if VolumeMarks::of(volume).created.unwrap_or(has_run) && self.is_lost(volume) {
             let what = format!(
                 "the volume of PVC {name:?} is lost: directory {} is missing on node {node}; bring the directory back, \
                  restore the PVC from a backup, or delete the PVC and this pod to start empty",
@@ -250,7 +247,7 @@ impl LocalVolumes {
                  and how to go on"
             ).into());
         }
-        let limited = match flag(LIMITED_ANNOTATION) == Some(true) {
+        let limited = match volume.annotation(LIMITED_ANNOTATION) == Some("true") {
             true => self.provide(handle, persistent_volumes::size(spec).value().unsigned_abs()),
             false => self.path(handle).and_then(|_| quota::set_limit(&self.dir, handle, 0)),
         };

@@ -18,9 +18,7 @@ use copepod_base::{
 
 use crate::DiskSpace;
 
-/// What to do about a node without room.
-pub const FREE_SPACE_ADVICE: &str = "`copepod top disks` shows what uses the space; `copepod volume list` shows old \
-                                     copies, and `copepod volume delete ID` removes one";
+pub use copepod_api::volume_moves::FREE_SPACE_ADVICE;
 
 /// A copy that outgrows its claim extends it in steps of this size. It reads the free space as often.
 const STEP: DiskSpace = DiskSpace { n_bytes: 1 << 20, n_files: 64 };

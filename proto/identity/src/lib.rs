@@ -58,13 +58,7 @@ pub const SERVERS_GROUP: &str = "system:servers";
 pub const NODES_GROUP: &str = "system:nodes";
 pub const MASTERS_GROUP: &str = "system:masters";
 
-/// Extra attributes of a certificate's user, which Revocations are matched against: the SHA-256 of the public key, and
-/// the second from which the certificate is valid. They go with the user to the leader and into access reviews.
-pub const CERTIFICATE_PUBLIC_KEY: &str = "copepod.io/public-key";
-pub const CERTIFICATE_NOT_BEFORE: &str = "copepod.io/not-before";
-
-/// The extra attribute with the uids of Revocations that were there before the certificate, whatever their times say.
-pub const CERTIFICATE_ISSUED_AFTER: &str = "copepod.io/issued-after";
+pub use copepod_api::user_extras::{CERTIFICATE_ISSUED_AFTER, CERTIFICATE_NOT_BEFORE, CERTIFICATE_PUBLIC_KEY};
 
 /// How long before it is issued a long-lived certificate becomes valid.
 pub const BACKDATED_BY: std::time::Duration = certificate_authority::CLOCK_SKEW;

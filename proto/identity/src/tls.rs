@@ -149,9 +149,7 @@ pub fn pinned_client_config(fingerprint: &str) -> Result<ClientConfig, IdentityE
     Ok(config)
 }
 
-/// The extra attribute of a user that identifies the credential. With it, an administrator can find everything that was
-/// done with a stolen certificate or token.
-pub const CREDENTIAL_ID: &str = "authentication.kubernetes.io/credential-id";
+pub use copepod_api::user_extras::CREDENTIAL_ID;
 
 /// The user in a verified client certificate (as in Kubernetes: CN is the name, each O a group).
 pub fn user_of_certificate(certificate: &CertificateDer<'_>) -> Option<User> {

@@ -5,6 +5,8 @@
 //! `checks::linearizability` and `checks::invariants`. Half of the runs also have nodes. There the leader runs the real
 //! controllers and scheduler, and the agents' real rules start and stop the pods. A run depends only on its plan, so a
 //! failing seed fails again, and a smaller plan can be tried in its place.
+//!
+//! Local volumes have a smaller world of their own: see `volumes`.
 
 mod checks;
 mod clients;
@@ -18,10 +20,12 @@ mod random;
 mod server;
 #[cfg(test)]
 mod tests;
+mod volumes;
 mod workload;
 mod world;
 
 pub use fault_plan::{SECOND, SimDisaster, SimFault, SimPlan};
+pub use volumes::{VolumeInvariant, VolumeMutation, VolumeSimReport, VolumeViolation, simulate_volumes};
 pub use world::{SimReport, run};
 
 /// A bug introduced on purpose, to test that the checks find it.

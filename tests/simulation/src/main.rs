@@ -1,11 +1,12 @@
 //! `copepod-sim`: simulates clusters from consecutive seeds, and reports failures.
 
 use std::{
+    collections::BTreeMap,
     process::ExitCode,
     time::{Duration, Instant},
 };
 
-use copepod_simulation::{Mutation, SECOND, SimPlan, SimReport, run};
+use copepod_simulation::{Mutation, SECOND, SimPlan, SimReport, VolumeMutation, run, simulate_volumes};
 use mimalloc::MiMalloc;
 
 /// The allocator of the servers. A run takes a tenth less time than with glibc's.
@@ -14,14 +15,17 @@ static HEAP: MiMalloc = MiMalloc;
 
 const USAGE: &str =
     "usage: copepod-sim [--from SEED] [--seeds N] [--hours N] [--calm MINUTES] [--mutation NAME] [--trace] [--brief]
+       copepod-sim --volumes [--from SEED] [--seeds N] [--mutation NAME] [--trace]
   --from      the first seed (0)
   --seeds     how many seeds to try (100)
   --hours     go on until so many hours are simulated
   --calm      minutes without faults at the end of each run (0)
   --mutation  a mistake to make: SkipSync, LocalReads ... (none)
   --trace     print what happened in each run
-  --brief     do not look for the smallest plan that fails";
+  --brief     do not look for the smallest plan that fails
+  --volumes   simulate operations on local volumes; their mutations are SkipLastPass, RetireAll ...";
 
+#[derive(Default)]
 struct Options {
     from: u64,
     seeds: u64,
@@ -30,12 +34,14 @@ struct Options {
     mutation: Option<Mutation>,
     traces: bool,
     is_brief: bool,
+    has_volumes: bool,
+    volume_mutation: Option<VolumeMutation>,
 }
 
 fn options() -> Option<Options> {
-    let mut options =
-        Options { from: 0, seeds: 100, hours: None, calm: 0, mutation: None, traces: false, is_brief: false };
-    let mut words = std::env::args().skip(1);
+    let has_volumes = std::env::args().any(|word| word == "--volumes");
+    let mut options = Options { seeds: 100, has_volumes, ..Options::default() };
+    let mut words = std::env::args().skip(1).filter(|word| word != "--volumes");
     while let Some(word) = words.next() {
         if word == "--trace" || word == "--brief" {
             *(if word == "--trace" { &mut options.traces } else { &mut options.is_brief }) = true;
@@ -45,8 +51,13 @@ fn options() -> Option<Options> {
         match word.as_str() {
             "--from" => options.from = value.parse().ok()?,
             "--seeds" => options.seeds = value.parse().ok()?,
+            "--hours" | "--calm" if has_volumes => return None,
             "--hours" => options.hours = Some(value.parse().ok()?),
             "--calm" => options.calm = value.parse().ok()?,
+            "--mutation" if has_volumes => {
+                let (mutation, _) = VolumeMutation::ALL.into_iter().find(|(it, _)| format!("{it:?}") == value)?;
+                options.volume_mutation = Some(mutation);
+            }
             "--mutation" => {
                 options.mutation = Some(Mutation::ALL.into_iter().find(|it| format!("{it:?}") == value)?);
             }
@@ -64,6 +75,10 @@ fn main() -> ExitCode {
         eprintln!("{USAGE}");
         return ExitCode::from(2);
     };
+    if options.has_volumes {
+        return run_volumes(&options);
+    }
+
     let started = Instant::now();
     let mut told = Instant::now();
     let mut sum = Sum::default();
@@ -95,6 +110,31 @@ fn main() -> ExitCode {
     }
     println!("{}", sum.told(started.elapsed()));
     if sum.n_failures == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+/// Runs the volume simulation, and prints in how many seeds each outcome occurred.
+fn run_volumes(options: &Options) -> ExitCode {
+    let started = Instant::now();
+    let mut outcomes = BTreeMap::<String, u64>::new();
+    let mut n_events = 0;
+    let mut n_failures = 0;
+    for seed in options.from..options.from.saturating_add(options.seeds) {
+        let report = simulate_volumes(seed, options.volume_mutation, options.traces);
+        report.trace.iter().for_each(|line| println!("{line}"));
+        report.outcomes.into_iter().for_each(|outcome| *outcomes.entry(outcome).or_default() += 1);
+        n_events += report.n_events;
+        if let Some(violation) = report.violation {
+            n_failures += 1;
+            println!("seed {seed} failed: {violation}");
+        }
+    }
+
+    for (outcome, n_seeds) in outcomes {
+        println!("{n_seeds:>7} {outcome}");
+    }
+    let rate = options.seeds as f64 * 60.0 / started.elapsed().as_secs_f64();
+    println!("{} seeds ({rate:.0} a minute), {n_events} events, {n_failures} failures", options.seeds);
+    if n_failures == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 #[derive(Default)]

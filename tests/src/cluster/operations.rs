@@ -12,11 +12,13 @@ mod keys;
 mod log_level;
 mod rehearsals;
 mod report;
+mod scheduled_restores;
 pub(crate) mod settings;
 mod shortages;
 mod small_disks;
 mod standby_kills;
 mod total_loss;
+mod two_machines;
 mod upgrades;
 
 use std::{collections::BTreeSet, fs, os::unix::fs::PermissionsExt, path::Path, process::Command};

@@ -366,6 +366,19 @@ fn the_node_of_3c364b4b_starts_its_pods_on_their_volumes_and_its_project_takes_r
 
 #[test]
 #[ignore = "needs root, cluster, zstd"]
+fn the_standby_the_moved_volume_and_the_deleted_volume_of_e29effba_are_usable() {
+    let nodes = ["n1", "n2"];
+    let cluster = start_the_released_nodes("e29effba", &nodes, volume_copies::MOVED);
+    compose_project::bring_back_its_server(&cluster, "e29effba", &nodes);
+    volume_copies::assert_all_are_kept(&cluster);
+
+    volume_copies::promote_the_standby(&cluster);
+    volume_copies::move_the_moved_volume_back(&cluster);
+    volume_copies::adopt_the_deleted_volume(&cluster);
+}
+
+#[test]
+#[ignore = "needs root, cluster, zstd"]
 fn the_nodes_of_e29effba_keep_every_copy_of_their_volumes_and_its_project_takes_releases() {
     let nodes = ["n1", "n2"];
     let cluster = start_the_released_nodes("e29effba", &nodes, volume_copies::MOVED);

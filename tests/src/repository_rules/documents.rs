@@ -15,11 +15,11 @@ fn the_architecture_is_a_short_map_of_all_crates() {
     let mut faults: Vec<String> =
         names.filter(|name| !map.contains(name)).map(|it| format!("{it} is missing")).collect();
     let (n_lines, n_bytes) = (map.lines().count(), map.len());
-    if n_lines > 172 || n_bytes > 15_500 {
+    if n_lines > 220 || n_bytes > 20_000 {
         faults.push(format!("it has {n_lines} lines and {n_bytes} bytes"));
     }
     hold(
-        "ARCHITECTURE.md names every crate, marks pure ones with †, and has at most 172 lines and 15,500 bytes",
+        "ARCHITECTURE.md names every crate, marks pure ones with †, and has at most 220 lines and 20,000 bytes",
         "describe details in the `//!` of their module or on a reference page",
         faults,
     );

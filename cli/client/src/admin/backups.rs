@@ -1,6 +1,7 @@
 //! The verbs of `copepod backup` about schedules, which servers carry out, and the flags that other backups share with them.
 
 mod confirmation;
+mod contents;
 mod options;
 mod repository;
 mod schedule;
@@ -11,6 +12,7 @@ use copepod_api::{Status, backups::ClaimSelector};
 
 pub use self::{
     confirmation::{confirm_deletion, confirm_on_terminal},
+    contents::{ScheduledBackupsArgs, list_scheduled},
     options::{BackupOptionArgs, cluster_level},
     repository::RepositoryArgs,
     schedule::{check_may_change_schedule, set_schedule_password},
@@ -33,12 +35,18 @@ pub enum ScheduleCommand {
         /// The name of the BackupSchedule
         name: String,
     },
+    /// List the files of a PVC in a scheduled backup
+    #[command(
+        after_help = "Examples:\n  copepod backup files data-db-0\n  copepod backup files uploads photos/2030 --at 2d --recursive"
+    )]
+    Files(contents::BackupFilesArgs),
 }
 
 pub async fn run(command: ScheduleCommand, global: &Global) -> CliResult {
     match command {
         ScheduleCommand::Schedule(wanted) => schedule::run(*wanted, global).await,
         ScheduleCommand::Resume { name } => schedule::resume(&name, global).await,
+        ScheduleCommand::Files(args) => contents::list_files(args, global).await,
     }
 }
 
@@ -49,5 +57,8 @@ pub fn selector(text: Option<&str>, namespace: Option<&str>) -> CliResult<Option
 }
 
 pub fn for_administrators(refusal: Status) -> CliError {
-    CliError::from(refusal).hint("backups and restores need an admin.kubeconfig; no role is enough")
+    CliError::from(refusal).hint(
+        "this command needs an admin.kubeconfig; no role is enough. With a role, use `copepod backup list` and \
+         `copepod volume restore` for scheduled backups",
+    )
 }

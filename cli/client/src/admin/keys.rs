@@ -10,6 +10,7 @@ use k8s_openapi::api::core::v1::Secret;
 use crate::{
     client::Client,
     error::{CliError, CliResult, ErrorContext},
+    limited_input,
 };
 
 const DEFAULT_ISSUER: &str = "the API's name in the cluster (the default)";
@@ -104,7 +105,8 @@ fn rotate(rotation: &mut KeyRotation, options: Rotate) -> CliResult<String> {
     let published = rotation.published().filter(|_| !options.publish && !options.es256);
     let name = match (options.key_file, published) {
         (Some(file), _) => {
-            let pem = std::fs::read(&file).context(format!("failed to read {}", file.display()))?;
+            let pem = limited_input::read_file(&file, limited_input::TEXT_BYTES_MAX)
+                .context(format!("failed to read {}", file.display()))?;
             let name = rotation.import(&pem).context(format!("failed to use the key in {}", file.display()))?;
             if rotation.keys().get(&name) != Some(&SigningKeyState::Published) {
                 return Err(CliError::new(format!(

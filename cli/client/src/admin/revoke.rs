@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 use crate::{
     client::{Api, Client, certificate_of_kubeconfig},
     error::{CliError, CliResult, ErrorContext},
+    limited_input,
     output::{list, text},
     paths,
 };
@@ -79,7 +80,7 @@ pub async fn existing(client: &Client) -> CliResult<Vec<Value>> {
 }
 
 fn public_key(file: &Path) -> CliResult<String> {
-    let content = std::fs::read_to_string(file).context(file.display())?;
+    let content = limited_input::read_text_file(file).context(file.display())?;
     let pem = if content.contains("-----BEGIN ") { Some(content) } else { certificate_of_kubeconfig(file)? };
     let der = pem.and_then(|pem| CertificateDer::from_pem_slice(pem.trim_start_matches('\u{feff}').as_bytes()).ok());
     let user = der.as_ref().and_then(user_of_certificate).ok_or_else(|| {

@@ -1,6 +1,7 @@
 //! `copepod user`: Users with their role bindings, invitations and tokens.
 
 mod access_end;
+mod pod_security;
 
 use std::{path::PathBuf, time::Duration};
 
@@ -10,7 +11,7 @@ use copepod_identity::{UserInvitation, UserToken};
 use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding, Role, RoleBinding};
 use serde_json::{Value, json};
 
-use self::access_end::AccessEnd;
+use self::{access_end::AccessEnd, pod_security::PodSecurityArgs};
 use super::revoke;
 use crate::{
     client::{Api, Client, KubeconfigUpdate, LOGIN_PATH, NewContext, ObjectResult},
@@ -29,13 +30,15 @@ const INVITATION_TTL: Duration = Duration::from_secs(72 * 3600);
 pub enum UserCommand {
     /// Create a user and print an invitation, or give an existing user more roles or an end date
     #[command(after_help = "Examples:
-  copepod user add ada --role edit -n shop
-  copepod user add ci --role edit,image-pusher -n shop --kubeconfig-out ci.kubeconfig
+  copepod user add ada --role edit -n shop --pod-security baseline
+  copepod user add ci --role edit,image-pusher -n shop --pod-security baseline --kubeconfig-out ci.kubeconfig
   copepod user add lin --role view -n shop --until 2027-03-31
   copepod user add grace --role cluster-admin --all-namespaces")]
     Add(AddUser),
     /// Print an invitation for another device of a user, or for signing in with OIDC
-    #[command(after_help = "Examples:\n  copepod user invite ada -n shop\n  copepod user invite --oidc")]
+    #[command(
+        after_help = "Examples:\n  copepod user invite ada -n shop --pod-security baseline\n  copepod user invite --oidc"
+    )]
     Invite {
         /// Name of the user
         #[arg(required_unless_present = "oidc")]
@@ -45,6 +48,8 @@ pub enum UserCommand {
         oidc: bool,
         #[command(flatten)]
         credential: CredentialArgs,
+        #[command(flatten)]
+        security: PodSecurityArgs,
     },
     /// List users with their roles, devices and last use
     #[command(after_help = "Examples:\n  copepod user list")]
@@ -78,6 +83,8 @@ pub struct AddUser {
     until: Option<AccessEnd>,
     #[command(flatten)]
     credential: CredentialArgs,
+    #[command(flatten)]
+    security: PodSecurityArgs,
 }
 
 #[derive(Args)]
@@ -93,22 +100,32 @@ pub struct CredentialArgs {
 pub async fn run(client: &Client, command: UserCommand, namespace: Option<&str>) -> CliResult {
     match command {
         UserCommand::Add(user) => add(client, user, namespace).await,
-        UserCommand::Invite { name: Some(name), credential, .. } => {
+        UserCommand::Invite { name: Some(name), credential, security, .. } => {
             let stored = users(client).get(&name).await??;
             check_not_revoked(client, &name).await?;
             check_not_ended(&name, &stored)?;
             let mut known = credentials(&stored).filter_map(|(_, it)| it["namespace"].as_str());
             let credential = NewCredential::mint(&name, credential, namespace.or(known.next()))?;
+
+            // Inviting a user does not require the permission to list bindings.
+            let bindings = bindings(client).await.unwrap_or_else(|error| {
+                eprintln!("warning: cannot check the roles of {name}: {}", error.message);
+                Vec::new()
+            });
+            let granted = bindings_of(&bindings, &name, &stored["spec"]["groups"]);
+            security.confine(client, &name, namespace, &granted).await?;
+
             let patch = json!({"spec": {"credentials": credential.patch(&stored)}});
             users(client).merge(&name, &patch).await??;
             credential.hand_out(client).await
         }
-        UserCommand::Invite { .. } => {
+        UserCommand::Invite { security, .. } => {
             if list(&client.get(LOGIN_PATH).await??["issuers"]).is_empty() {
                 return Err(
                     CliError::new("this server offers no sign-in with OIDC").hint("it needs --authentication-config")
                 );
             }
+            security.apply(client, namespace).await?;
             print_invitation(client, None)
         }
         UserCommand::List => list_users(client).await,
@@ -233,7 +250,7 @@ fn print_invitation(client: &Client, secret: Option<UserToken>) -> CliResult {
 }
 
 async fn add(client: &Client, user: AddUser, namespace: Option<&str>) -> CliResult {
-    let AddUser { name, roles, all_namespaces, mut groups, until, credential } = user;
+    let AddUser { name, roles, all_namespaces, mut groups, until, credential, security } = user;
     names::dns_subdomain(&name).context(format_args!("invalid user name {name:?}"))?;
     if name == "admin" {
         return Err(CliError::new("the name admin belongs to admin.kubeconfig").hint("choose another name"));
@@ -259,9 +276,15 @@ async fn add(client: &Client, user: AddUser, namespace: Option<&str>) -> CliResu
     let object = json!({"apiVersion": "copepod.io/v1", "kind": "User", "metadata": {"name": name}, "spec": spec});
     let action = if stored.is_some() { "mergePatch" } else { "create" };
     let mut steps = vec![step("copepod.io", "users", "", &name, action, object)];
+
+    let mut granted = bindings_of(&bindings(client).await?, &name, &json!(groups));
     for role in &roles {
-        steps.push(binding(client, &name, role, namespace).await?);
+        let step = binding(client, &name, role, namespace).await?;
+        granted.push(json!({"metadata": {"namespace": namespace}, "roleRef": step["object"]["roleRef"]}));
+        steps.push(step);
     }
+    security.confine(client, &name, namespace, &granted).await?;
+
     commit(client, steps, "user add").await?;
     let roles = roles_of(&bindings(client).await?, &name, &json!(groups));
     eprintln!("user {name} {}; roles: {roles}", if stored.is_some() { "updated" } else { "created" });
@@ -307,6 +330,10 @@ fn binds(binding: &Value, user: &str, groups: &Value) -> bool {
     })
 }
 
+fn bindings_of(bindings: &[Value], user: &str, groups: &Value) -> Vec<Value> {
+    bindings.iter().filter(|binding| binds(binding, user, groups)).cloned().collect()
+}
+
 /// `shop/edit`, or `*/view` for the whole cluster.
 fn roles_of(bindings: &[Value], user: &str, groups: &Value) -> String {
     let role = |it: &Value| {
@@ -346,6 +373,15 @@ async fn list_users(client: &Client) -> CliResult {
         }
     }
     print!("{}", table(&rows));
+
+    for user in &users {
+        let name = text(&user["metadata"]["name"]);
+        let is_revoked = revocations.iter().any(|it| it["spec"]["user"] == name);
+        if !is_revoked && !has_expired(&user["spec"]) {
+            let granted = bindings_of(&bindings, name, &user["spec"]["groups"]);
+            pod_security::warn_if_unconfined(client, name, &granted).await;
+        }
+    }
     Ok(())
 }
 

@@ -17,6 +17,7 @@ use super::{
 };
 use crate::{
     error::{CliError, CliResult, ErrorContext},
+    limited_input,
     os::{restore_access, write_private},
     paths,
 };
@@ -68,7 +69,7 @@ impl Global {
             access.address = address;
         }
         if let Some(path) = &self.certificate_authority {
-            access.authority_pem = std::fs::read_to_string(path).context(path.display())?;
+            access.authority_pem = limited_input::read_text_file(path).context(path.display())?;
             access.skips_verification = false;
         }
         if let Some(token) = &self.token {

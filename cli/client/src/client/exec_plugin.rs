@@ -11,7 +11,10 @@ use copepod_api::{Timestamp, json::set_field};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::error::{CliError, CliResult, ErrorContext};
+use crate::{
+    error::{CliError, CliResult, ErrorContext},
+    limited_input::{TEXT_BYTES_MAX, command_output},
+};
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
@@ -85,16 +88,19 @@ impl ExecPlugin {
         if self.provide_cluster_info {
             set_field(&mut info, ["spec", "cluster"], self.cluster.clone());
         }
-        let output = Command::new(&self.command)
+        let mut command = Command::new(&self.command);
+        command
             .args(self.args.iter().flatten())
             .envs(self.env.iter().flatten().map(|variable| (&variable.name, &variable.value)))
             .env("KUBERNETES_EXEC_INFO", info.to_string())
             .stdin(if is_interactive { Stdio::inherit() } else { Stdio::null() })
-            .stderr(Stdio::inherit())
-            .output();
-        let output = output.map_err(|error| CliError {
-            hint: self.install_hint.clone().filter(|_| error.kind() == ErrorKind::NotFound),
-            ..failed(format!("cannot be started: {error}"))
+            .stderr(Stdio::inherit());
+        let output = command_output(&mut command, TEXT_BYTES_MAX).map_err(|error| match error.kind() {
+            ErrorKind::FileTooLarge => failed(format!("printed more than {} MiB", TEXT_BYTES_MAX >> 20)),
+            kind => CliError {
+                hint: self.install_hint.clone().filter(|_| kind == ErrorKind::NotFound),
+                ..failed(format!("cannot be started: {error}"))
+            },
         })?;
         if !output.status.success() {
             return Err(failed(format!("failed with {}", output.status)));
@@ -141,6 +147,7 @@ mod tests {
         for (script, status, expected) in [
             (r#"echo "$OUTPUT"; exit 3"#, json!({"token": "secret"}), "failed with exit status: 3"),
             (r#"echo "$OUTPUT""#, json!({"clientKeyData": "secret"}), "printed no"),
+            ("exec yes secret", json!({}), "printed more than 16 MiB"),
             ("echo secret", json!({}), "printed no"),
         ] {
             let message = plugin(script, status).credential().err().unwrap().message;

@@ -4,7 +4,6 @@ mod file;
 pub mod origin;
 
 use std::{
-    fs,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -19,7 +18,10 @@ use self::{
     origin::EntryOrigin,
 };
 use super::exec_plugin::ExecPlugin;
-use crate::error::{CliError, CliResult, ErrorContext};
+use crate::{
+    error::{CliError, CliResult, ErrorContext},
+    limited_input,
+};
 
 /// The extension of a cluster that its credential plugin gets.
 const PLUGIN_EXTENSION: &str = "client.authentication.k8s.io/exec";
@@ -53,7 +55,8 @@ pub struct RestConfig {
 pub fn read(paths: &[PathBuf], context: Option<&str>) -> CliResult<RestConfig> {
     let mut config = MergedKubeconfig::default();
     for path in paths {
-        let text = fs::read_to_string(path).context(format_args!("cannot read the kubeconfig {}", path.display()))?;
+        let text = limited_input::read_text_file(path)
+            .context(format_args!("cannot read the kubeconfig {}", path.display()))?;
         config.add(path, &text)?;
     }
     let files = paths.iter().map(|path| path.display().to_string()).collect::<Vec<_>>().join(", ");
@@ -82,7 +85,7 @@ pub fn read(paths: &[PathBuf], context: Option<&str>) -> CliResult<RestConfig> {
 /// The `admin.kubeconfig` of another machine. Only address, CA and certificate are taken from it, so
 /// it cannot name files or programs of this one.
 pub fn of_text(name: &str, text: &str) -> CliResult<RestConfig> {
-    let config: Value = serde_yaml::from_str(text).context(name)?;
+    let (config, _) = copepod_api::decode::yaml(text.as_bytes(), &Default::default()).context(name)?;
     let field = |entry: &Value, field: &str| entry[field].as_str().unwrap_or_default().to_owned();
     let cluster = &config["clusters"][0]["cluster"];
     let mut access = of_plugin_cluster(&json!({
@@ -128,7 +131,9 @@ fn pem(field: &str, file: &str, data: &str, directory: &Path) -> CliResult<Optio
         }
         (file, "") => {
             let path = directory.join(file);
-            fs::read_to_string(&path).context(format_args!("{field}: cannot read {}", path.display())).map(Some)
+            limited_input::read_text_file(&path)
+                .context(format_args!("{field}: cannot read {}", path.display()))
+                .map(Some)
         }
         _ => Err(CliError::new(format!("{field} and {field}-data are both set")).hint("remove one of them")),
     }
@@ -193,7 +198,8 @@ fn add_user(access: &mut RestConfig, user: &UserEntry, directory: &Path, for_plu
 }
 
 pub fn read_token(path: &Path) -> CliResult<String> {
-    let text = fs::read_to_string(path).context(format_args!("tokenFile: cannot read {}", path.display()))?;
+    let text =
+        limited_input::read_text_file(path).context(format_args!("tokenFile: cannot read {}", path.display()))?;
     if_set(text.trim()).ok_or_else(|| CliError::new(format!("tokenFile: {} is empty", path.display())))
 }
 
@@ -251,9 +257,9 @@ mod tests {
     /// Reads files of a directory that also has the file `token`.
     fn merged(texts: &[&str], context: Option<&str>) -> CliResult<RestConfig> {
         let directory = tempfile::tempdir().unwrap();
-        fs::write(directory.path().join("token"), "from the file\n").unwrap();
+        std::fs::write(directory.path().join("token"), "from the file\n").unwrap();
         let paths: Vec<PathBuf> = (0..texts.len()).map(|index| directory.path().join(index.to_string())).collect();
-        paths.iter().zip(texts).for_each(|(path, text)| fs::write(path, text).unwrap());
+        paths.iter().zip(texts).for_each(|(path, text)| std::fs::write(path, text).unwrap());
         read(&paths, context)
     }
 

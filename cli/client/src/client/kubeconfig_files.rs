@@ -2,7 +2,6 @@
 
 use std::{
     collections::BTreeSet,
-    fs,
     io::ErrorKind,
     path::{Path, PathBuf},
 };
@@ -15,7 +14,7 @@ use super::{KubeconfigDocuments, KubeconfigList};
 use crate::{
     error::{CliError, CliResult, ErrorContext},
     file_lock::{KubeconfigLock, LOCK_TIMEOUT},
-    os, paths,
+    limited_input, os, paths,
 };
 
 /// Where, below a home directory, `copepod kubeconfig` keeps the files of local clusters that belong to root.
@@ -141,7 +140,7 @@ fn not_a_kubeconfig(path: &Path) -> CliError {
 }
 
 fn read(path: &Path) -> CliResult<Value> {
-    let text = match fs::read_to_string(path) {
+    let text = match limited_input::read_text_file(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
         text => text.context(path.display())?,
     };
@@ -175,7 +174,10 @@ fn write(path: &Path, before: &Value, after: &Value) -> CliResult {
 
 #[cfg(test)]
 mod tests {
-    use std::{fs::File, time::SystemTime};
+    use std::{
+        fs::{self, File},
+        time::SystemTime,
+    };
 
     use super::*;
 

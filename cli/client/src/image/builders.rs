@@ -28,6 +28,30 @@ pub enum ImageBuilder {
     Buildah,
 }
 
+/// Identifies the result of one build. The image's own tag may mean another build of this machine a moment later.
+enum BuiltImage {
+    Id(String),
+    /// A unique tag, which is removed on drop. Docker cannot always save the ID that it reports.
+    DockerTag(String),
+}
+
+impl BuiltImage {
+    fn reference(&self) -> &str {
+        match self {
+            BuiltImage::Id(reference) | BuiltImage::DockerTag(reference) => reference,
+        }
+    }
+}
+
+impl Drop for BuiltImage {
+    fn drop(&mut self) {
+        if let BuiltImage::DockerTag(tag) = self {
+            // The image keeps its own tag. After a failed build there is nothing to remove.
+            let _ = Command::new("docker").args(["rmi", tag.as_str()]).output();
+        }
+    }
+}
+
 impl ImageBuilder {
     fn program(self) -> (&'static str, ImageSource) {
         match self {
@@ -56,9 +80,9 @@ impl ImageBuilder {
             .hint("install Docker, Podman or Buildah; or build elsewhere, and use `copepod image push`"))
     }
 
-    /// Returns the ID of the image. Its tag may mean another build of this machine a moment later.
-    async fn build(self, build: &ComposeBuild, architecture: &str) -> CliResult<String> {
-        let directory = tempfile::tempdir().context("a temporary directory")?;
+    async fn build(self, build: &ComposeBuild, architecture: &str) -> CliResult<BuiltImage> {
+        let directory =
+            tempfile::Builder::new().prefix("build-").rand_bytes(16).tempdir().context("a temporary directory")?;
         let id_file = directory.path().join("id");
         let (program, _) = self.program();
         eprintln!("building {} with {program}", build.image);
@@ -67,7 +91,20 @@ impl ImageBuilder {
         }
         let mut command = Command::new(program);
         command.args(["build", &format!("--tag={}", build.image), &format!("--platform=linux/{architecture}")]);
-        command.arg("--iidfile").arg(&id_file);
+
+        let tagged = if matches!(self, ImageBuilder::Docker) {
+            let tag = format!("copepod-build:{}", directory.path().file_name().unwrap_or_default().to_string_lossy());
+            command.arg(format!("--tag={tag}"));
+            // A builder in a container otherwise keeps the result in its own cache.
+            if !is_legacy_docker_builder() {
+                command.arg("--load");
+            }
+            Some(BuiltImage::DockerTag(tag))
+        } else {
+            command.arg("--iidfile").arg(&id_file);
+            None
+        };
+
         // With its cache, the same sources give the same digest, and so no rollout. The others have it on by default.
         command.args(matches!(self, ImageBuilder::Buildah).then_some("--layers"));
         let mut child =
@@ -82,9 +119,12 @@ impl ImageBuilder {
         });
         match wait.await.context(program)?.context(program)? {
             status if status.success() => {
+                if let Some(image) = tagged {
+                    return Ok(image);
+                }
                 let id =
                     fs::read_to_string(&id_file).context(format_args!("{program} did not write the image's ID"))?;
-                Ok(format!("sha256:{}", id.trim().trim_start_matches("sha256:")))
+                Ok(BuiltImage::Id(format!("sha256:{}", id.trim().trim_start_matches("sha256:"))))
             }
             status => Err(CliError::new(format!(
                 "{program} failed to build {} ({status}); nothing was pushed or applied",
@@ -92,6 +132,12 @@ impl ImageBuilder {
             ))),
         }
     }
+}
+
+/// Returns whether `docker build` runs without buildx, and therefore rejects `--load`.
+fn is_legacy_docker_builder() -> bool {
+    let help = Command::new("docker").args(["build", "--help"]).output();
+    help.is_ok_and(|help| help.status.success() && !String::from_utf8_lossy(&help.stdout).contains("--load"))
 }
 
 /// The builder reads its context itself, so what Git has written there goes into the image.
@@ -118,13 +164,14 @@ pub async fn build_and_push(
     let of_nodes = push::node_architecture(client, namespace, &first.image).await?;
     let architecture = |build: &ComposeBuild| build.architecture.clone().unwrap_or_else(|| of_nodes.clone());
     let builder = chosen.map_or_else(ImageBuilder::find, Ok)?;
-    let mut ids = Vec::new();
+    let mut images = Vec::new();
     for build in builds {
-        ids.push(builder.build(build, &architecture(build)).await?);
+        images.push(builder.build(build, &architecture(build)).await?);
     }
     let mut manifests = BTreeMap::new();
-    for (build, id) in builds.iter().zip(ids) {
-        let wanted = ImagePushArgs::built(id, &build.image, builder.program().1, architecture(build));
+    for (build, image) in builds.iter().zip(&images) {
+        let wanted =
+            ImagePushArgs::built(image.reference().to_owned(), &build.image, builder.program().1, architecture(build));
         manifests.extend(push::push_all(client, namespace, wanted, None).await?);
     }
     Ok(manifests)

@@ -2,7 +2,7 @@
 //!
 //! A wrong match would change or delete another application, so a project is left out whenever there is doubt.
 
-use std::{fs, path::Path};
+use std::path::Path;
 
 use copepod_compose::{ComposeProject, is_compose, is_named_after_directory, project_label, project_name};
 
@@ -10,7 +10,7 @@ use super::{
     compose::Machine, continuation::PathEvidence, owners::repository_evidence, recording::ProjectRecording,
     stored_project::StoredProject,
 };
-use crate::{client::Client, error::CliResult, releases, server_limits::ServerLimits};
+use crate::{client::Client, error::CliResult, limited_input, releases, server_limits::ServerLimits};
 
 /// Returns the projects that were applied from this Compose file in another checkout, and named after its folder.
 /// There are none unless `here` is the top of a repository and has no releases of its own.
@@ -77,7 +77,7 @@ fn may_be_of_other_file(released: &ProjectRecording, here: &ProjectRecording) ->
 
 /// Returns the label of a file's project, if it is a Compose file.
 fn project_of(path: &Path) -> Option<String> {
-    let text = fs::read_to_string(path).ok().filter(|text| is_compose(text))?;
+    let text = limited_input::read_text_file(path).ok().filter(|text| is_compose(text))?;
     let directory = path.parent()?.to_owned();
     let project = ComposeProject { files: vec![("", text.as_str())], directory, ..ComposeProject::default() };
     let name = project_name(&project, &Machine { only: None })?;

@@ -33,7 +33,7 @@ use super::{
 use crate::{
     client::Client,
     error::{CliError, CliResult, ErrorContext},
-    os,
+    limited_input, os,
 };
 
 #[derive(Clone)]
@@ -127,7 +127,13 @@ impl ProjectInput {
 
     pub fn in_directory(directory: &Path) -> Option<ProjectInput> {
         let options = ComposeOptions::default();
-        let read = |path: &PathBuf| sources::text(&path.display().to_string(), std::fs::read(path).ok()?).ok();
+        let read = |path: &PathBuf| {
+            sources::text(
+                &path.display().to_string(),
+                limited_input::read_file(path, limited_input::MANIFEST_BYTES_MAX).ok()?,
+            )
+            .ok()
+        };
         let texts: Vec<ManifestText> = options.files_of(directory).iter().map(read).collect::<Option<_>>()?;
         let input = ProjectInput::of_files(&options, Some(&texts).filter(|texts| !texts.is_empty())?).ok()?;
         (!input.recording.name.is_empty()).then_some(input)

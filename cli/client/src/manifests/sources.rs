@@ -2,9 +2,9 @@
 
 use std::{
     fs,
-    io::{ErrorKind, Read},
+    io::ErrorKind,
     path::{Path, PathBuf},
-    process::Command,
+    process::{Command, Stdio},
 };
 
 use clap::Args;
@@ -15,10 +15,10 @@ use super::{
     continuation::{SOURCE_BYTES_MAX, is_manifest},
     download,
 };
-use crate::error::{CliError, CliResult, ErrorContext};
-
-/// Upper bound of a download, which might never end. The largest bundles in use have about 10 MB.
-const DOWNLOAD_BYTES_MAX: usize = 256 << 20;
+use crate::{
+    error::{CliError, CliResult, ErrorContext},
+    limited_input,
+};
 
 /// Programs that build a kustomization, in the order in which they are tried.
 const BUILDERS: [&[&str]; 2] = [&["kustomize", "build"], &["kubectl", "kustomize"]];
@@ -112,11 +112,11 @@ impl ManifestSources {
         let mut texts = Vec::new();
         for file in self.files.iter().flat_map(|file| parts(file)) {
             if file == "-" {
-                let mut bytes = Vec::new();
-                std::io::stdin().read_to_end(&mut bytes).context("standard input")?;
+                let bytes = limited_input::read(std::io::stdin(), limited_input::MANIFEST_BYTES_MAX)
+                    .context("standard input")?;
                 texts.push(text(file, bytes)?);
             } else if download::is_address(file) {
-                texts.push(text(file, download::read(file, DOWNLOAD_BYTES_MAX).await?)?);
+                texts.push(text(file, download::read(file, limited_input::MANIFEST_BYTES_MAX).await?)?);
             } else {
                 self.read_path(Path::new(file), &mut texts)?;
             }
@@ -152,7 +152,8 @@ impl ManifestSources {
 }
 
 fn read_file(path: &Path, texts: &mut Vec<ManifestText>) -> CliResult {
-    texts.push(text(&path.display().to_string(), fs::read(path).context(path.display())?)?);
+    let bytes = limited_input::read_file(path, limited_input::MANIFEST_BYTES_MAX).context(path.display())?;
+    texts.push(text(&path.display().to_string(), bytes)?);
     Ok(())
 }
 
@@ -171,7 +172,9 @@ fn parts(file: &str) -> Vec<&str> {
 
 fn build(directory: &Path) -> CliResult<ManifestText> {
     for builder in BUILDERS {
-        let output = match Command::new(builder[0]).args(&builder[1..]).arg(directory).output() {
+        let mut command = Command::new(builder[0]);
+        command.args(&builder[1..]).arg(directory).stdin(Stdio::null()).stderr(Stdio::piped());
+        let output = match limited_input::command_output(&mut command, limited_input::MANIFEST_BYTES_MAX) {
             Err(error) if error.kind() == ErrorKind::NotFound => continue,
             output => output.context(builder.join(" "))?,
         };

@@ -1,11 +1,11 @@
 //! The client on Linux and macOS.
 
 use std::{
-    fs::{File, Metadata},
+    fs::{DirBuilder, File, Metadata},
     io::{self, IsTerminal, Read, Write},
     os::{
         fd::AsFd,
-        unix::fs::{MetadataExt, OpenOptionsExt, fchown},
+        unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, fchown},
     },
     path::{Path, PathBuf},
 };
@@ -74,6 +74,11 @@ pub fn is_foreign_to_root(path: &Path) -> bool {
 
 pub fn is_owned_by_root(path: &Path) -> bool {
     path.metadata().is_ok_and(|metadata| metadata.uid() == 0)
+}
+
+/// Creates a directory and its missing parents, with this mode less the umask.
+pub fn create_directory(path: &Path, mode: u32) -> io::Result<()> {
+    DirBuilder::new().recursive(true).mode(mode).create(path)
 }
 
 /// Gives a file that was just replaced its previous owner, and optionally its mode, as far as this user may do that.

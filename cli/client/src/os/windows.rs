@@ -103,6 +103,10 @@ pub fn is_owned_by_root(_path: &Path) -> bool {
     false
 }
 
+pub fn create_directory(path: &Path, _mode: u32) -> io::Result<()> {
+    std::fs::create_dir_all(path)
+}
+
 pub fn restore_access(_path: &Path, _previous: &Metadata, _restores_mode: bool) {}
 
 /// Keys arrive, and output is read, as the escape sequences of a Unix terminal.

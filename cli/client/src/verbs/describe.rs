@@ -14,7 +14,7 @@ use crate::{
     client::Client,
     error::CliResult,
     output::{self, list, say, text, unquoted},
-    reservations, targets,
+    reservations, targets, volume_backups,
     workloads::{event_time, events_of},
 };
 
@@ -145,6 +145,9 @@ impl Page {
                 let selector = ListParams::default().labels(&format!("kubernetes.io/service-name={name}"));
                 let slices = client.api::<EndpointSlice>(namespace).list(selector).await;
                 ("Endpoints", slices.map(|slices| slices.iter().flat_map(endpoints).collect::<Vec<_>>()))
+            }
+            ("", "PersistentVolumeClaim") => {
+                ("Backups", volume_backups::summary(client, namespace, name, text(&object["metadata"]["uid"])).await)
             }
             ("", "Node") => {
                 let pods =

@@ -1,6 +1,6 @@
 //! `copepod env`: the variables of a Compose project that the cluster keeps.
 
-use std::{collections::BTreeMap, fs, io::Read, path::PathBuf, time::Duration};
+use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
 use clap::{Args, Subcommand};
 use serde_json::Value;
@@ -9,6 +9,7 @@ use crate::{
     client::Client,
     error::{CliError, CliResult, ErrorContext},
     flags::duration,
+    limited_input,
     manifests::{sources, stored_project::read_variables, variables::edit::VariableEdit},
     output::{list, say, text},
     projects,
@@ -101,11 +102,10 @@ fn read(set: &EnvSetArgs) -> CliResult<VariableEdit> {
     let mut files = Vec::new();
     for path in &set.from_file {
         let name = path.display().to_string();
-        let mut bytes = Vec::new();
-        match name.as_str() {
-            "-" => drop(std::io::stdin().read_to_end(&mut bytes).context("standard input")?),
-            _ => bytes = fs::read(path).context(&name)?,
-        }
+        let bytes = match name.as_str() {
+            "-" => limited_input::read(std::io::stdin(), limited_input::TEXT_BYTES_MAX).context("standard input")?,
+            _ => limited_input::read_file(path, limited_input::TEXT_BYTES_MAX).context(&name)?,
+        };
         let read = copepod_compose::read_env_file(&name, &sources::text(&name, bytes)?.text, &of_shell);
         let (variables, unset) = read.map_err(|error| CliError::new(error.to_string()))?;
         // The value would be stored without that part.
@@ -131,6 +131,10 @@ fn read(set: &EnvSetArgs) -> CliResult<VariableEdit> {
     let edit = VariableEdit { files, variables: all.into_iter().map(|(name, value)| (name, Some(value))).collect() };
     if edit.entries().next().is_none() {
         return Err(CliError::new("the input contains no variables"));
+    }
+    for (name, value) in edit.entries() {
+        copepod_compose::check_variable_size(name, value.unwrap_or_default())
+            .map_err(|why| CliError::new(why).hint("nothing was changed"))?;
     }
     Ok(edit)
 }
@@ -179,4 +183,21 @@ async fn follow(client: &Client, namespace: &str, args: &EnvChangeArgs, answer: 
         return Ok(());
     }
     release.until_live_and_running(args.timeout).await
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::FromArgMatches;
+
+    use super::*;
+
+    #[test]
+    fn an_oversized_variable_is_refused() {
+        for (length, is_accepted) in [(131_069, true), (131_070, false)] {
+            let variable = format!("A={}", "x".repeat(length));
+            let command = EnvSetArgs::augment_args(clap::Command::new("set"));
+            let matches = command.try_get_matches_from(["set", variable.as_str()]).unwrap();
+            assert_eq!(read(&EnvSetArgs::from_arg_matches(&matches).unwrap()).is_ok(), is_accepted);
+        }
+    }
 }

@@ -5,7 +5,7 @@ mod adoptions;
 use std::{io::IsTerminal, time::Instant};
 
 use clap::Args;
-use copepod_api::{Status, request::refusals::split_refusals, volume_copies::ADOPT_ANNOTATION};
+use copepod_api::{Status, request::refusals::split_refusals, volume_state::ClaimMarks};
 use k8s_openapi::api::authentication::v1::SelfSubjectReview;
 use serde_json::{Value, json};
 
@@ -164,7 +164,7 @@ fn outcome(object: &Value) -> &'static str {
     let holders = ["namespaces", "customresourcedefinitions", "persistentvolumeclaims", "persistentvolumes"];
     match (object.get("create"), object.get("delete"), holders.iter().any(|plural| object["plural"] == *plural)) {
         (Some(claim), _, true) if claim["spec"]["volumeName"].is_string() => "created, and bound to its former PV",
-        (Some(claim), _, true) if claim["metadata"]["annotations"][ADOPT_ANNOTATION].is_string() => {
+        (Some(claim), _, true) if ClaimMarks::of(claim).adopts.is_some() => {
             "created, with its former files if their node still has them (it keeps them for a day)"
         }
         (Some(_), _, true) => "created, without its former contents",
@@ -181,8 +181,7 @@ fn outcome(object: &Value) -> &'static str {
 /// Whether it creates a namespace, or a PVC that gets a new, empty volume.
 fn leaves_files_behind(object: &Value) -> bool {
     let Some(created) = object.get("create") else { return false };
-    let has_files =
-        created["spec"]["volumeName"].is_string() || created["metadata"]["annotations"][ADOPT_ANNOTATION].is_string();
+    let has_files = created["spec"]["volumeName"].is_string() || ClaimMarks::of(created).adopts.is_some();
     object["plural"] == "namespaces" || object["plural"] == "persistentvolumeclaims" && !has_files
 }
 

@@ -1,14 +1,19 @@
 //! `copepod volume`: takes local volumes to another node, and deals with their copies.
 
+mod cancel;
 mod copies;
 mod promote;
+mod restore;
 
 use clap::{Args, Subcommand};
-use copepod_api::volume_moves::MoveRequest;
+use copepod_api::{
+    volume_moves::MoveRequest,
+    volume_operations::{OperationSource, StoredOperation},
+};
 use k8s_openapi::api::core::v1::Pod;
 
 use super::drain::AcceptedLosses;
-use crate::{client::Client, error::CliResult, volume_moves};
+use crate::{client::Client, error::CliResult, volume_moves, volume_operations};
 
 #[derive(Subcommand)]
 pub enum VolumeCommand {
@@ -33,7 +38,8 @@ pub enum VolumeCommand {
     ///
     /// The files are copied while the pods run. Then the pods are evicted, within their PodDisruptionBudgets, and the
     /// rest is copied. Other local volumes of those pods move too. The move succeeds when the pods are ready on the
-    /// target; if they cannot start there, the volumes move back. Interrupting the command cancels the move.
+    /// target; if they cannot start there, the volumes move back. Ctrl-C cancels the move. If the terminal closes, the move
+    /// continues, and the same command follows it again.
     #[command(after_help = "Examples:
   copepod volume move data-db-0 --to n2
   copepod volume move data-db-0 -n shop --dry-run")]
@@ -47,6 +53,22 @@ pub enum VolumeCommand {
   copepod volume promote data-db-0 -n shop
   copepod volume promote --node n2 --dry-run")]
     Promote(promote::VolumePromoteArgs),
+    /// Restore PVCs or single files from a scheduled backup
+    ///
+    /// The cluster reads the schedule's repository, so no password is needed. Stop the pods of a PVC before you overwrite
+    /// it. With --to-directory or --tar, the files are downloaded instead, and the volume is unchanged.
+    #[command(after_help = "Examples:
+  copepod volume restore data-db-0 --at 02:45 --overwrite
+  copepod volume restore data-db-0 --at 3d --to-claim data-of-tuesday
+  copepod volume restore uploads --path photos/cat.jpg --to-directory .")]
+    Restore(Box<restore::VolumeRestoreArgs>),
+    /// Cancel the move, promotion, adoption or restore of a volume
+    ///
+    /// The volume keeps its node and its files. An operation that has reached its switch cannot be cancelled.
+    /// `copepod get volumeoperations` lists the operations.
+    #[command(after_help = "Examples:
+  copepod volume cancel data-db-0 -n shop")]
+    Cancel(cancel::VolumeCancelArgs),
 }
 
 #[derive(Args)]
@@ -70,7 +92,9 @@ pub async fn run(command: VolumeCommand, client: &Client, namespace: Option<&str
         VolumeCommand::List(args) => copies::list(args, client, namespace).await,
         VolumeCommand::Adopt(args) => copies::adopt(args, client, namespace, scope).await,
         VolumeCommand::Delete(args) => copies::delete(args, client).await,
+        VolumeCommand::Cancel(args) => cancel::run(args, client, scope).await,
         VolumeCommand::Move(args) => move_volumes(args, client, scope).await,
+        VolumeCommand::Restore(args) => restore::run(*args, client, scope).await,
         VolumeCommand::Promote(args) => promote::run(args, client, namespace, scope).await,
     }
 }
@@ -86,6 +110,15 @@ async fn move_volumes(args: VolumeMoveArgs, client: &Client, namespace: &str) ->
     let claims = args.claims.iter().map(|claim| claim_name(claim)).collect();
     let to = args.to.map(|node| node.trim_start_matches("node/").to_owned());
     let request = MoveRequest { namespace: namespace.to_owned(), claims, to, ..MoveRequest::default() };
+    if !args.dry_run
+        && let Some(running) = running_move(client, &request).await?
+    {
+        let claims: Vec<String> = running.spec.claims.iter().map(|claim| format!("{namespace}/{claim}")).collect();
+        let label = format!("PVC {}", claims.join(", "));
+        eprintln!("{label}: following the move that is already in progress");
+        return volume_operations::follow(client, namespace, &running.metadata.name, &label).await;
+    }
+
     let moves = volume_moves::plan(client, &request).await?;
     volume_moves::check(&moves)?;
     for planned in &moves {
@@ -101,4 +134,19 @@ async fn move_volumes(args: VolumeMoveArgs, client: &Client, namespace: &str) ->
         }
     }
     Ok(())
+}
+
+/// Finds an unfinished move that does what the request asks for.
+async fn running_move(client: &Client, request: &MoveRequest) -> CliResult<Option<StoredOperation>> {
+    if !volume_operations::is_supported(client).await? {
+        return Ok(None);
+    }
+
+    let operations = volume_operations::unfinished(client, &request.namespace).await?;
+    Ok(operations.into_iter().find(|operation| {
+        operation.spec.source == OperationSource::Live
+            && !operation.spec.cancel
+            && (request.to.is_none() || request.to == operation.spec.node)
+            && request.claims.iter().all(|claim| volume_operations::involves(operation, claim))
+    }))
 }

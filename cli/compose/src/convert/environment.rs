@@ -13,7 +13,11 @@ use sha2::Digest;
 use super::{Pod, Project, list, push};
 use crate::{
     Checked, ComposeHost, ComposeMessage, EnvFileUse, env_file_entries,
-    load::{read_named, variables::DotEnv},
+    load::{
+        budget::{ExpansionBudget, check_variable_size},
+        read_named,
+        variables::DotEnv,
+    },
     tree::YamlNode,
 };
 
@@ -40,6 +44,11 @@ pub(super) fn add(project: &mut Project, pod: &mut Pod, service: &YamlNode) -> C
             chosen.insert(name, value_of(project, pod, variable)?);
         }
     }
+
+    for (name, value) in hidden.iter().chain(&plain) {
+        check_variable_size(name, value).map_err(|why| service.message(why))?;
+    }
+
     for (name, value) in hidden.extract_if(.., |name, _| names::config_key(name).is_err()) {
         pod.secret_values.add_variable(&name, &value);
     }
@@ -129,6 +138,7 @@ fn from_files(project: &mut Project, service: &YamlNode, key: &str) -> Checked<B
 pub(super) fn read_files(service: &YamlNode, key: &str, host: &dyn ComposeHost) -> Checked<Vec<ServiceEnvFile>> {
     let usage = (key == "env_file").then_some(EnvFileUse::Service);
     let mut earlier = BTreeMap::new();
+    let mut budget = ExpansionBudget::default();
 
     let mut files = Vec::new();
     for item in service.items(key)? {
@@ -154,6 +164,8 @@ pub(super) fn read_files(service: &YamlNode, key: &str, host: &dyn ComposeHost) 
         let mut values = all;
         values.retain(|name, value| own.contains_key(name) || earlier.get(name) != Some(&*value));
         values.extend(stored);
+        let n_bytes = text.len().max(values.values().map(String::len).sum());
+        budget.charge(n_bytes).map_err(|why| item.message(why))?;
 
         earlier.extend(values.clone());
         files.push(ServiceEnvFile { path, values, references, warnings });

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use super::budget::ExpansionBudget;
 use crate::{Checked, ComposeMessage, tree::VariableSubstitution};
 
 /// How deep defaults may be nested.
@@ -114,6 +115,7 @@ impl DotEnv<'_> {
     /// Adds its variables to `all`, and returns warnings. Values may use those of `lookup`, and earlier ones.
     pub fn read_into(&self, all: &mut BTreeMap<String, String>, lookup: Lookup) -> Checked<Vec<ComposeMessage>> {
         let mut warnings = Vec::new();
+        let mut budget = ExpansionBudget::default();
         let text = self.text.replace("\r\n", "\n").replace('\r', "\n");
         let mut lines = text.lines().zip(1..);
         while let Some((text, line)) = lines.next() {
@@ -134,6 +136,7 @@ impl DotEnv<'_> {
                     Some(value.text)
                 }
             };
+            budget.charge(value.as_ref().map_or(0, String::len)).map_err(message)?;
             all.extend(value.map(|value| (name.to_owned(), value)));
         }
         Ok(warnings)

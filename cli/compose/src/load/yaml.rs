@@ -83,6 +83,9 @@ impl<'a> Reader<'a> {
             Event::MappingStart(anchor, tag) => (YamlValue::Map(self.entries(depth + 1)?), anchor, tag),
             Event::Alias(anchor) => {
                 let known = self.anchors.get(&anchor).ok_or_else(|| error("this alias refers to itself", at))?;
+                if depth + known.nesting() > DEPTH_MAX {
+                    return Err(error(format!("this alias exceeds the limit of {DEPTH_MAX} levels of nesting"), at));
+                }
                 self.n_values += known.size();
                 return Ok(Some(YamlNode { is_plain: known.is_plain, ..known.with(key, known.value.clone()) }));
             }

@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeMap,
     io::{self, IsTerminal},
-    path::PathBuf,
+    path::{Path, PathBuf},
 };
 
 use clap::Args;
@@ -11,7 +11,7 @@ use copepod_api::{Timestamp, time::rfc3339};
 use copepod_archive::size_for_people;
 use copepod_backup::{BackupCatalog, BackupDestination, BackupManifest};
 use copepod_client::{
-    admin::backups::{RepositoryArgs, confirm_deletion},
+    admin::backups::{RepositoryArgs, ScheduledBackupsArgs, confirm_deletion},
     error::{CliError, CliResult, ErrorContext},
 };
 use tokio::runtime::Handle;
@@ -23,14 +23,23 @@ const NAMES_MAX: usize = 4;
 
 #[derive(Args)]
 pub struct BackupListArgs {
-    /// DIRECTORY or s3://BUCKET/PREFIX
-    #[arg(value_name = "REPOSITORY")]
-    place: PathBuf,
+    /// DIRECTORY or s3://BUCKET/PREFIX [default: ask the cluster for the namespace's scheduled backups]
+    #[arg(value_name = "REPOSITORY", conflicts_with = "ScheduledBackupsArgs")]
+    pub place: Option<PathBuf>,
     /// Print one row per PVC, with the backup that restore would use
     #[arg(long)]
     claims: bool,
     #[command(flatten)]
+    pub scheduled: ScheduledBackupsArgs,
+    #[command(flatten)]
     repository: RepositoryArgs,
+}
+
+impl BackupListArgs {
+    /// Whether it has flags that apply only to a repository on the command line.
+    pub fn needs_place(&self) -> bool {
+        self.claims || !self.repository.as_flags().is_empty()
+    }
 }
 
 #[derive(Args)]
@@ -61,9 +70,9 @@ pub struct BackupUndeleteArgs {
 }
 
 /// Fails if a claim has copies and none of them is consistent, as only a restore would show that otherwise.
-pub fn list(wanted: &BackupListArgs, runtime: Handle) -> CliResult {
-    let repository = location::open(&wanted.repository, &wanted.place, runtime)?;
-    let catalog = repository.catalog().context(wanted.place.display())?;
+pub fn list(wanted: &BackupListArgs, place: &Path, runtime: Handle) -> CliResult {
+    let repository = location::open(&wanted.repository, place, runtime)?;
+    let catalog = repository.catalog().context(place.display())?;
     if wanted.claims {
         print_claims(&catalog)
     } else {

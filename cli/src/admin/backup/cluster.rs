@@ -10,6 +10,7 @@ use copepod_client::{
     client::{Client, ResponseReader, liveness::while_running},
     error::{CliError, CliResult, refused},
     image::push::ImageUpload,
+    volume_operations,
 };
 use copepod_control_plane::{BackupError, BackupSummary, VOLUME_PROTOCOL, VolumeRequest};
 use futures::{SinkExt, StreamExt, TryStreamExt, sink, stream};
@@ -50,8 +51,17 @@ impl RemoteCluster {
 
     /// A link to the node of a volume, through the server that leads.
     pub fn open_volume(&self, request: &VolumeRequest) -> io::Result<VolumeLink> {
-        let path = format!("/copepod/v1/volume?request={}", encode(&serde_json::to_string(request)?));
-        let leader = self.wait(self.client.leader())?;
+        self.open_link(request, "")
+    }
+
+    /// Opens the link on which a restore operation receives its data.
+    pub fn open_upload(&self, request: &VolumeRequest, operation: &str) -> io::Result<VolumeLink> {
+        self.open_link(request, &format!("&operation={}", encode(operation)))
+    }
+
+    fn open_link(&self, request: &VolumeRequest, parameters: &str) -> io::Result<VolumeLink> {
+        let path = format!("/copepod/v1/volume?request={}{parameters}", encode(&serde_json::to_string(request)?));
+        let leader = self.wait(volume_operations::server(&self.client))?;
         let socket = self.wait(async {
             leader.websocket(&path, VOLUME_PROTOCOL).await?.map_err(|status| match status.code() {
                 404 => CliError::new("the leader does not support volume backups; upgrade it"),

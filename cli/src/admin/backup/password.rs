@@ -2,7 +2,7 @@
 //!
 //! The repository changes first, in one write. Running the command again completes whatever has failed after that.
 
-use std::{fs, io, path::PathBuf};
+use std::{io, path::PathBuf};
 
 use clap::Args;
 use copepod_api::{ClusterLevel, backups::RepositoryAccess, json::text_at, resource::BACKUP_SCHEDULES};
@@ -13,6 +13,7 @@ use copepod_client::{
     },
     client::{Global, connect},
     error::{CliError, CliResult, ErrorContext},
+    limited_input,
 };
 use tokio::runtime::Handle;
 
@@ -53,8 +54,8 @@ pub async fn run(wanted: PasswordChangeArgs, global: &Global) -> CliResult {
 fn change(wanted: &PasswordChangeArgs, cluster: Option<&RemoteCluster>, runtime: &Handle) -> CliResult {
     let place = &wanted.place;
     let access = wanted.repository.access(place)?;
-    let text = fs::read_to_string(&wanted.new_password_file).context(wanted.new_password_file.display())?;
-    let password = text.lines().next().unwrap_or_default();
+    let text = limited_input::read_text_file(&wanted.new_password_file).context(wanted.new_password_file.display())?;
+    let password = text.lines().next().unwrap_or_default().trim_end();
     if password.is_empty() {
         return Err(CliError::new("--new-password-file: its first line is empty"));
     }

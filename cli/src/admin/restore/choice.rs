@@ -154,7 +154,7 @@ impl BackupChoice {
         };
         let is_one = self.id.is_some() || matches!(scope, RestoreScope::OneBackup);
         // A cluster that has written to the repository is itself the choice.
-        if !is_one && !cluster.is_some_and(|cluster| writers::has_written(&catalog, cluster)) {
+        if !is_one && !cluster.is_some_and(|cluster| catalog.has_backups_of(cluster)) {
             writers::check_single_history(&catalog)?;
         }
         if is_one || selector.is_none() {
@@ -169,7 +169,7 @@ impl BackupChoice {
             if is_one {
                 return copy.backup.id == backup.id;
             }
-            !cluster.is_some_and(|cluster| writers::is_of_rival(&catalog, copy.backup, cluster))
+            !cluster.is_some_and(|cluster| catalog.is_of_rival(copy.backup, cluster))
         };
         let is_selected = |copy: &ClaimCopy<'_>| selector.is_none_or(|selector| copy.volume().is_selected_by(selector));
         let (mut chosen, mut sources, mut elsewhere) = (Vec::new(), BTreeMap::new(), Vec::new());

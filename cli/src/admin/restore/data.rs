@@ -11,9 +11,10 @@ use std::{
 use copepod_api::{
     Resource, Timestamp,
     backups::{ClaimSelector, REHEARSAL_NOTICE, RESTORES_NAMESPACE, needs_backup},
-    persistent_volumes::{AWAITS_RESTORE_ANNOTATION, AWAITS_RESTORE_UNTIL_DONE, CREATED_ANNOTATION, LOCAL_PROVISIONER},
+    persistent_volumes::LOCAL_PROVISIONER,
     resource::{BACKUP_SCHEDULES, NAMESPACES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES},
     volume_copies::{CopyQuery, CopyReport, CopyState, ListedCopy, VolumeStanding},
+    volume_state::{ClaimMarks, VolumeMarks},
 };
 use copepod_backup::{BackupReader, ClusterLineage, ObjectSource, SavedVolume};
 use copepod_client::{
@@ -336,12 +337,10 @@ impl DataRestore {
         storage: &ClusterStorage,
     ) -> io::Result<VolumeOutcome> {
         let claim = storage.claims.get(&saved.label()).filter(|claim| {
-            let is_unfinished =
-                claim["metadata"]["annotations"][AWAITS_RESTORE_ANNOTATION] == AWAITS_RESTORE_UNTIL_DONE;
             self.is_by_need()
                 && !self.volumes.options.overwrite
                 && claim["status"]["phase"] == "Bound"
-                && !is_unfinished
+                && !ClaimMarks::of(*claim).is_restoring()
         });
         let Some(claim) = claim else { return self.volumes.restore(reader, saved).map(was_restored) };
         let spec = &storage.volume_of(claim)["spec"];
@@ -374,8 +373,7 @@ impl DataRestore {
                 && needs_backup(claim)
                 && self.selector.covers(claim["metadata"]["namespace"].as_str().unwrap_or_default())
                 && storage.standing_of(claim) == Some(&VolumeStanding::Lost)
-                && (storage.volume_of(claim)["metadata"]["annotations"][CREATED_ANNOTATION] == "true"
-                    || claim["metadata"]["annotations"][AWAITS_RESTORE_ANNOTATION].is_string())
+                && (VolumeMarks::of(storage.volume_of(claim)).is_created() || ClaimMarks::of(claim).restore.is_some())
         };
         let unsaved = storage.claims.iter().filter(|(label, claim)| !is_covered(label) && is_lost(claim));
         match unsaved.map(|(label, _)| label.as_str()).collect::<Vec<_>>().join(", ") {

@@ -1,7 +1,6 @@
 //! Gives up nodes that are gone for good, and restores their local volumes on other nodes.
 //!
-//! PVCs and PVs stay. Each PV gets its new node while its PVC holds pods back, and carries the name of the lost node until
-//! its data is there, so the command can be run again after a failure.
+//! PVCs and PVs stay. A PV changes nodes only once its data is there, so the command can be run again after a failure.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,11 +11,11 @@ use std::{
 use copepod_api::{
     FromJson, Timestamp,
     backups::NOT_CONNECTED_SINCE_RESTORE,
-    json::set_field,
-    persistent_volumes::{self, AWAITS_RESTORE_ANNOTATION, AWAITS_RESTORE_UNTIL_DONE},
+    persistent_volumes,
     standby::{PlannedPromotion, PromotionRequest},
     time::{format_age, rfc3339},
     volume_copies::{CopyQuery, CopyReport, CopyState, VolumeStanding},
+    volume_state::{ClaimMarks, VolumeMarks},
 };
 use copepod_archive::{MoveRequest, TreeTotals};
 use copepod_backup::{BackupReader, SavedVolume};
@@ -29,11 +28,9 @@ use copepod_client::{
 };
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use kube_core::params::DeleteParams;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::{choice::OpenedBackup, volumes::VolumeRestore};
-
-const LOST_NODE_ANNOTATION: &str = "local.copepod.io/lost-node";
 
 /// For so long after a restored server has started, a node that is well may still be looking for it.
 const RECONNECT_MAX: Duration = Duration::from_secs(10);
@@ -44,6 +41,8 @@ struct LostVolume {
     /// The PV.
     object: Value,
     lost_node: String,
+    /// The node that the PV names.
+    current_node: String,
     /// Where it is, and after the plan where it goes.
     node: String,
 }
@@ -265,17 +264,18 @@ impl LostNodes {
         backup: &mut dyn BackupReader,
         saved: &SavedVolume,
     ) -> io::Result<(TreeTotals, String)> {
-        let (volume, volumes) = (&self.volumes[&saved.label()], restore.cluster.client.api::<PersistentVolume>(None));
+        let volume = &self.volumes[&saved.label()];
         if restore.options.check {
             return Ok((copepod_backup::check_volume(backup)?, format!("would be restored on node {}", volume.node)));
         }
-        let mark = |node: Option<&str>| json!({"metadata": {"annotations": {LOST_NODE_ANNOTATION: node}}});
-        restore.annotate(saved, json!({AWAITS_RESTORE_ANNOTATION: AWAITS_RESTORE_UNTIL_DONE}))?;
-        let mut patch = mark(Some(volume.lost_node.as_str()));
-        set_field(&mut patch, ["spec", "nodeAffinity"], persistent_volumes::affinity_to(&volume.node));
-        restore.expect(volumes.merge(&volume.name, &patch))?;
-        let restored = restore.restore(backup, saved)?;
-        restore.expect(volumes.merge(&volume.name, &mark(None))).map(|_| restored)
+
+        let mut spec = restore.spec(saved)?;
+        spec.node = Some(volume.node.clone());
+        spec.consent.volumes = vec![volume.name.clone()];
+        if volume.current_node != volume.node {
+            spec.consent.gives_up_node = Some(volume.current_node.clone());
+        }
+        restore.run(backup, saved, &spec)
     }
 
     pub fn check_none_left(&self) -> CliResult {
@@ -303,11 +303,10 @@ fn local_volumes(restore: &VolumeRestore) -> CliResult<BTreeMap<String, LostVolu
     Ok(local_among(&volumes, &claims))
 }
 
-/// The name of a lost node counts only while the PVC waits. Another restore or an adoption may have ended the wait, and
-/// left the name on a volume that is in use again.
+/// A client of 0.3.0 pointed a PV to its new node first, and marked it with the lost one. That mark counts only while the
+/// PVC waits: another restore or an adoption may have left it on a volume that is in use again.
 fn local_among(volumes: &[Value], claims: &[Value]) -> BTreeMap<String, LostVolume> {
-    let is_waiting =
-        |claim: &&Value| claim["metadata"]["annotations"][AWAITS_RESTORE_ANNOTATION] == AWAITS_RESTORE_UNTIL_DONE;
+    let is_waiting = |claim: &&Value| ClaimMarks::of(*claim).is_restoring();
     let awaited: BTreeSet<&str> =
         claims.iter().filter(is_waiting).filter_map(|claim| claim["spec"]["volumeName"].as_str()).collect();
     let volumes = volumes.iter().filter(|volume| volume["status"]["phase"] == "Bound").filter_map(|value| {
@@ -315,9 +314,9 @@ fn local_among(volumes: &[Value], claims: &[Value]) -> BTreeMap<String, LostVolu
         let (spec, claim) = (volume.spec.as_ref()?, persistent_volumes::claim_of_volume(&volume)?);
         let node = persistent_volumes::local(spec)?.0.to_owned();
         let name = volume.metadata.name.clone()?;
-        let marked = value["metadata"]["annotations"][LOST_NODE_ANNOTATION].as_str();
+        let marked = VolumeMarks::of(value).lost_node;
         let lost_node = marked.filter(|_| awaited.contains(name.as_str())).unwrap_or(&node).to_owned();
-        let lost = LostVolume { name, object: value.clone(), lost_node, node };
+        let lost = LostVolume { name, object: value.clone(), lost_node, current_node: node.clone(), node };
         Some((format!("{}/{}", claim.namespace(), claim.name()), lost))
     });
     volumes.collect()
@@ -385,12 +384,14 @@ fn check_not_ready(restore: &VolumeRestore, name: &str) -> CliResult<bool> {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]
     fn a_volume_that_is_in_use_again_no_longer_belongs_to_its_lost_node() {
         let volumes = [json!({
-            "metadata": {"name": "pv", "annotations": {LOST_NODE_ANNOTATION: "n1"}},
+            "metadata": {"name": "pv", "annotations": {"local.copepod.io/lost-node": "n1"}},
             "spec": {
                 "csi": {"driver": persistent_volumes::LOCAL_PROVISIONER, "volumeHandle": "pv"},
                 "nodeAffinity": persistent_volumes::affinity_to("n2"),
@@ -402,7 +403,7 @@ mod tests {
             let claims = [json!({"metadata": {"annotations": annotations}, "spec": {"volumeName": "pv"}})];
             local_among(&volumes, &claims)["shop/data"].lost_node.clone()
         };
-        assert_eq!(lost_node(json!({AWAITS_RESTORE_ANNOTATION: AWAITS_RESTORE_UNTIL_DONE})), "n1");
+        assert_eq!(lost_node(json!({"copepod.io/awaits-restore": "until-done"})), "n1");
         assert_eq!(lost_node(json!({})), "n2");
     }
 }

@@ -19,14 +19,15 @@ pub(super) enum VolumeOutcome {
 }
 
 /// Does something with the present volume of a backup.
-pub(super) type VolumeAction<'a> = &'a mut dyn FnMut(&mut dyn BackupReader, &SavedVolume) -> io::Result<VolumeOutcome>;
+pub(super) type SavedVolumeHandler<'a> =
+    &'a mut dyn FnMut(&mut dyn BackupReader, &SavedVolume) -> io::Result<VolumeOutcome>;
 
 /// One volume that fails does not keep the others from being restored. A copy that is not good is restored too, as it
 /// may be all there is, and fails the command.
 pub(super) fn each_volume(
     backup: &mut OpenedBackup,
     is_chosen: &dyn Fn(&SavedVolume) -> bool,
-    act: VolumeAction<'_>,
+    act: SavedVolumeHandler<'_>,
 ) -> CliResult {
     let OpenedBackup { reader, sources, .. } = backup;
     let n_chosen = reader.claims().iter().filter(|volume| is_chosen(volume)).count();

@@ -16,6 +16,7 @@ pub(super) fn restore(
     choice: &BackupChoice,
     itself: &ServerIdentityArgs,
     purpose: RestorePurpose,
+    installs: bool,
     runtime: Handle,
 ) -> CliResult {
     let founder = itself.founder()?;
@@ -39,7 +40,9 @@ pub(super) fn restore(
         itself.data_dir.display()
     );
     println!("  as of revision {}; the cluster continues at {}", restored.found.0, restored.revision.0);
-    println!("  start it:      {}", itself.command(&name));
+    if !installs {
+        println!("  start it:      {}", itself.command(&name));
+    }
     match purpose {
         RestorePurpose::Recovery => print_recovery_steps(choice, backup.has_data),
         RestorePurpose::Rehearsal => print_rehearsal_steps(choice, backup.has_data),

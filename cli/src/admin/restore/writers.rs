@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use copepod_backup::{BackupCatalog, BackupManifest, ClusterLineage};
+use copepod_backup::BackupCatalog;
 use copepod_client::error::{CliError, CliResult};
 
 use super::overwrites;
@@ -14,7 +14,7 @@ use super::overwrites;
 /// Fails unless all backups belong to the history of the cluster that wrote the newest.
 pub(super) fn check_single_history(catalog: &BackupCatalog) -> CliResult {
     let Some(newest) = catalog.manifests.first() else { return Ok(()) };
-    if catalog.manifests.iter().all(|it| is_in_history(&it.id, &it.lineage.restores, &newest.lineage.restores)) {
+    if catalog.manifests.iter().all(|it| newest.lineage.has_in_history(&it.id, &it.lineage)) {
         return Ok(());
     }
 
@@ -44,41 +44,4 @@ fn newest_backups(catalog: &BackupCatalog) -> Vec<String> {
         lines.push(format!("--id {}  of {writer} (volumes: {volumes})", backup.id));
     }
     lines
-}
-
-/// Whether a restore into `cluster` needs `--id` for this backup, because another cluster wrote it. A restored cluster
-/// without backups of its own may use all of its original's.
-pub(super) fn is_of_rival(catalog: &BackupCatalog, backup: &BackupManifest, cluster: &ClusterLineage) -> bool {
-    !is_in_history(&backup.id, &backup.lineage.restores, &cluster.restores) && has_written(catalog, cluster)
-}
-
-pub(super) fn has_written(catalog: &BackupCatalog, cluster: &ClusterLineage) -> bool {
-    catalog.manifests.iter().any(|backup| backup.lineage == *cluster)
-}
-
-/// Whether the backup `id` was written by `cluster`, or by one of its ancestors before the restore that replaced it. Clusters
-/// are given by their restores, whose ids sort by time like those of backups.
-fn is_in_history(id: &str, writer: &[String], cluster: &[String]) -> bool {
-    cluster.strip_prefix(writer).is_some_and(|later| later.first().is_none_or(|restore| id < restore.as_str()))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_history_has_its_ancestors_only_until_they_were_replaced() {
-        for (id, writer, cluster, expected) in [
-            ("1", "", "", true),
-            ("1", "", "2 4", true),
-            ("3", "2", "2 4", true),
-            ("5", "2 4", "2 4", true),
-            ("3", "", "2 4", false),
-            ("3", "2", "", false),
-            ("3", "2", "4", false),
-        ] {
-            let [writer, cluster] = [writer, cluster].map(|it| Vec::from_iter(it.split_whitespace().map(String::from)));
-            assert_eq!(is_in_history(id, &writer, &cluster), expected, "{id} {writer:?} {cluster:?}");
-        }
-    }
 }

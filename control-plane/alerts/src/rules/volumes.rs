@@ -2,9 +2,10 @@
 
 use copepod_api::{
     Object, Timestamp,
-    persistent_volumes::{self, HELD_ANNOTATION, PVC_PROTECTION_FINALIZER},
+    persistent_volumes::PVC_PROTECTION_FINALIZER,
     resource::{NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS},
     volume_copies::UNUSED_COPIES_ANNOTATION,
+    volume_state::VolumeMarks,
 };
 use copepod_controllers::storage::claim_users;
 use copepod_diagnosis::{FindingSubject, deleted_claim_cure, node_without_volume, standby_problem};
@@ -36,8 +37,8 @@ fn deleted_in_use(view: &View, claim: &Object) -> Option<Symptom> {
 
 fn held(view: &View, claim: &Object) -> Option<Symptom> {
     let volume = view.bound_volume(claim.key.namespace(), claim.key.name());
-    let volume = volume.filter(|volume| volume.meta().annotations.contains_key(HELD_ANNOTATION))?;
-    let message = persistent_volumes::hold(&volume, claim.key.name())?;
+    let volume = volume.filter(|volume| VolumeMarks::of(volume).held.is_some())?;
+    let message = VolumeMarks::of(&volume).pod_hold(claim.key.name())?;
     let cure = "no pod starts with it meanwhile; `copepod volume list` shows its copies";
     Some(Symptom::new(AlertRule::VOLUME_HELD, FindingSubject::of(claim), message, cure))
 }

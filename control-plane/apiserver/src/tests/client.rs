@@ -77,6 +77,8 @@ impl TestApiServer {
             deleted_volumes: None,
             diagnostics: None,
             upgrades: None,
+            volume_backups: None,
+            volume_commands: None,
             audit: None,
             history: Some(crate::HistorySource {
                 changes: memory.history.clone(),

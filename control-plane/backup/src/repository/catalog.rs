@@ -29,7 +29,7 @@ pub struct BackupCatalog {
 #[derive(Clone, Copy)]
 pub struct ClaimCopy<'a> {
     pub backup: &'a BackupManifest,
-    stored: &'a StoredVolume,
+    pub(super) stored: &'a StoredVolume,
 }
 
 impl<'a> ClaimCopy<'a> {
@@ -152,6 +152,17 @@ pub(super) struct RetentionPlan {
 impl BackupCatalog {
     pub fn find(&self, id: &str) -> Option<&BackupManifest> {
         self.manifests.iter().find(|manifest| manifest.id == id)
+    }
+
+    /// Whether this copy of the cluster has written any backup.
+    pub fn has_backups_of(&self, cluster: &ClusterLineage) -> bool {
+        self.manifests.iter().any(|backup| backup.lineage == *cluster)
+    }
+
+    /// Whether a restore into `cluster` needs `--id` for this backup, because another cluster wrote it. A restored
+    /// cluster without backups of its own may use all of its original's.
+    pub fn is_of_rival(&self, backup: &BackupManifest, cluster: &ClusterLineage) -> bool {
+        !cluster.has_in_history(&backup.id, &backup.lineage) && self.has_backups_of(cluster)
     }
 
     /// The copies of each claim by `NAMESPACE/NAME`, the one to restore first: the newest good one, or else the newest

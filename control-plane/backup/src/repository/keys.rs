@@ -15,7 +15,7 @@ use copepod_encryption::PieceCipher;
 use serde::{Deserialize, Serialize};
 
 use super::{BackupRepository, ITERATIONS, KEYS, SETTINGS, is_id};
-use crate::{BackupStore, store::if_found};
+use crate::{BackupStore, password, store::if_found};
 
 const VERSION: u32 = 1;
 
@@ -252,8 +252,12 @@ fn unlock(header: &[u8], generation: u32, password: Option<&str>) -> io::Result<
         return Err(malformed(format!("{name} is damaged")));
     }
 
-    let secret = PieceCipher::secret_of_password(password, &encryption.salt, encryption.iterations);
-    let Ok(earlier) = PieceCipher::from_secret(&secret).open(name.as_bytes(), &encryption.proof) else {
+    let opened = password::spellings(password).find_map(|password| {
+        let secret = PieceCipher::secret_of_password(password, &encryption.salt, encryption.iterations);
+        let earlier = PieceCipher::from_secret(&secret).open(name.as_bytes(), &encryption.proof).ok()?;
+        Some((secret, earlier))
+    });
+    let Some((secret, earlier)) = opened else {
         let remark = if generation > 0 { ", whose password has been changed" } else { "" };
         return Err(malformed(format!("wrong password for this repository{remark}")));
     };

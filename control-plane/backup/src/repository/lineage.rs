@@ -38,4 +38,35 @@ impl ClusterLineage {
     pub fn is_side_branch_of(&self, cluster: &ClusterLineage) -> bool {
         self.origin == cluster.origin && !cluster.restores.starts_with(&self.restores)
     }
+
+    /// Whether the backup `id` was written by this cluster, or by one of its ancestors before the restore that replaced
+    /// that ancestor. The ids of restores sort by time like those of backups.
+    pub fn has_in_history(&self, id: &str, writer: &ClusterLineage) -> bool {
+        let later = self.restores.strip_prefix(writer.restores.as_slice());
+        later.is_some_and(|later| later.first().is_none_or(|restore| id < restore.as_str()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_history_has_its_ancestors_only_until_they_were_replaced() {
+        for (id, writer, cluster, expected) in [
+            ("1", "", "", true),
+            ("1", "", "2 4", true),
+            ("3", "2", "2 4", true),
+            ("5", "2 4", "2 4", true),
+            ("3", "", "2 4", false),
+            ("3", "2", "", false),
+            ("3", "2", "4", false),
+        ] {
+            let [writer, cluster] = [writer, cluster].map(|it| ClusterLineage {
+                restores: it.split_whitespace().map(String::from).collect(),
+                ..ClusterLineage::default()
+            });
+            assert_eq!(cluster.has_in_history(id, &writer), expected, "{id} {writer:?} {cluster:?}");
+        }
+    }
 }

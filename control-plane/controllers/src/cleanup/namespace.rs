@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use copepod_api::{
-    DeleteOptions, Key, Plan, RequestAction, Resource, Timestamp, TypedObject, User,
+    DeleteOptions, Key, Plan, Request, RequestAction, Resource, Timestamp, TypedObject, User,
     json::set_field,
     k8s_openapi::{
         api::core::v1::{Namespace, NamespaceCondition, NamespaceStatus},
@@ -13,6 +13,7 @@ use copepod_api::{
     request::DeletionPropagation,
     resource,
 };
+use copepod_problems::{ALERTS_NAMESPACE, AlertReceiver};
 use copepod_store::{View, WatchEvent, WatchEventKind};
 use serde_json::json;
 
@@ -81,6 +82,7 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
         set_field(&mut object, ["spec", "finalizers"], json!(left));
         let mut finalize = requests::request_for(&user, namespace.object(), RequestAction::Update { object });
         finalize.target.subresource = "finalize".into();
+        plan.requests.extend(remove_alert_networks(view, &user, key.name()));
         plan.push(finalize);
         return plan;
     }
@@ -90,6 +92,18 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
         plan.push(requests::update_status(&user, &namespace, &status));
     }
     plan
+}
+
+/// Removes what `copepod alerts allow` has granted to a namespace, so that a later one with its name does not inherit it.
+fn remove_alert_networks(view: &View, user: &User, namespace: &str) -> Option<Request> {
+    let networks =
+        view.object(&Key::new(resource::CONFIG_MAPS, ALERTS_NAMESPACE, AlertReceiver::NETWORKS_CONFIG_MAP))?;
+
+    // A refused patch would keep the namespace terminating.
+    if networks.value()["data"][namespace].is_null() || networks.value()["immutable"] == true {
+        return None;
+    }
+    Some(requests::patch(user, networks, json!({"data": {namespace: null}})))
 }
 
 /// Objects whose CRD was removed by force cannot be deleted. As in Kubernetes, they do not hold their namespace.

@@ -20,10 +20,10 @@ use copepod_api::{
         storage::v1::StorageClass,
     },
     persistent_volumes::{
-        self, CREATED_ANNOTATION, FILES_FINALIZER, LIMITED_ANNOTATION, LOCAL_PROVISIONER, PROVISIONED_BY_ANNOTATION,
-        QUOTAS_ANNOTATION,
+        self, FILES_FINALIZER, LIMITED_ANNOTATION, LOCAL_PROVISIONER, PROVISIONED_BY_ANNOTATION, QUOTAS_ANNOTATION,
     },
     resource::NODES,
+    volume_state::VolumeEdit,
 };
 use copepod_store::View;
 use serde_json::json;
@@ -50,16 +50,14 @@ pub(super) fn new_volume(
     source: Option<&str>,
 ) -> Request {
     let (name, key) = (volume_name(claim.uid()), claim.key());
-    // No pod gets a clone before its directory is there.
-    let is_created = source.is_some().to_string();
-    let mut annotations = json!({PROVISIONED_BY_ANNOTATION: LOCAL_PROVISIONER, CREATED_ANNOTATION: is_created});
+    let mut annotations = json!({PROVISIONED_BY_ANNOTATION: LOCAL_PROVISIONER});
     if has_quotas(view, node) && class.object().value()["parameters"]["enforceSize"] != "false" {
         set_field(&mut annotations, [LIMITED_ANNOTATION], json!("true"));
     }
     if let Some(source) = source {
         set_field(&mut annotations, [clones::SOURCE_ANNOTATION], json!(source));
     }
-    let object = json!({
+    let mut object = json!({
         "apiVersion": "v1", "kind": "PersistentVolume",
         "metadata": {"name": name, "finalizers": [FILES_FINALIZER], "annotations": annotations},
         "spec": {
@@ -75,5 +73,8 @@ pub(super) fn new_volume(
             "storageClassName": class.key().name(), "volumeMode": "Filesystem",
         },
     });
+
+    // No pod gets a clone before its directory is there.
+    VolumeEdit::new().created(source.is_some()).apply(&mut object);
     Request::of::<PersistentVolume>(&user(), "", &name, "", RequestAction::Create { object })
 }

@@ -164,7 +164,7 @@ impl Project<'_> {
         let step = later.min().unwrap_or(spec.last_step());
         let writer = ReleaseWriter { view, namespace: &release.metadata.namespace, spec, content: &content };
         let mut requests = writer.steps(step..=step);
-        writes::check_permissions(view, &requests)?;
+        writes::authorize(view, &mut requests, self.now)?;
         let mut status = ReleaseStatus { since: Some(self.now), ..ReleaseStatus::default() };
         if step == spec.last_step() {
             status.phase = ReleasePhase::Progressing;
@@ -200,7 +200,7 @@ impl Project<'_> {
         }
         let live = self.history.live()?;
         let reverts = copepod_releases::revert_steps(view, failed, live)
-            .and_then(|requests| writes::check_permissions(view, &requests).map(|()| requests));
+            .and_then(|mut requests| writes::authorize(view, &mut requests, self.now).map(|()| requests));
 
         Some(match reverts {
             // The record goes first: this is no change that the user has made, and no undo of theirs is about it.
@@ -262,7 +262,7 @@ impl Project<'_> {
         };
 
         let start = copepod_releases::revert_rollout(self.view, self.history, live, previous, self.now)
-            .and_then(|start| writes::check_permissions(self.view, &start.writes).map(|()| start));
+            .and_then(|mut start| writes::authorize(self.view, &mut start.writes, self.now).map(|()| start));
         match start {
             Ok(start) => {
                 let status = ReleaseStatus { phase: ReleasePhase::RolledBack, since: Some(self.now), ..failed };

@@ -3,6 +3,7 @@
 use copepod_api::{
     ClusterLevel, EncodedObject, Op, Precondition, Resource,
     json::set_field,
+    persistent_volumes,
     resource::{CONFIG_MAPS, PODS},
 };
 use serde_json::{Value, json};
@@ -44,11 +45,14 @@ fn cluster(level: ClusterLevel, lines: &str) -> View {
             }
             "claim" => {
                 let mut of_claim = BTreeMap::new();
-                let mut of_volume = BTreeMap::from([(CREATED_ANNOTATION, "true")]);
+                let mut of_volume = BTreeMap::from([("local.copepod.io/created", "true")]);
                 of_claim.extend((!["-", "class"].contains(&words[2])).then_some((STANDBY_ANNOTATION, words[2])));
                 if words[3] != "-" {
-                    of_claim.extend([(STANDBY_NODE_ANNOTATION, words[3]), (STANDBY_INTERVAL_ANNOTATION, "5m")]);
-                    of_volume.insert(STANDBY_NODE_ANNOTATION, words[3]);
+                    of_claim.extend([
+                        ("local.copepod.io/standby-node", words[3]),
+                        ("local.copepod.io/standby-interval", "5m"),
+                    ]);
+                    of_volume.insert("local.copepod.io/standby-node", words[3]);
                 }
                 let spec = json!({
                     "claimRef": {"namespace": "d", "name": name, "uid": name},
@@ -129,7 +133,7 @@ fn a_held_volume_is_not_known_to_be_on_its_node() {
     assert_eq!(doubt(&view), None);
     let key = Key::new(PERSISTENT_VOLUMES, "", "c");
     let mut volume = view.object(&key).unwrap().to_value();
-    set_field(&mut volume, ["metadata", "annotations", persistent_volumes::HELD_ANNOTATION], json!("restored"));
+    set_field(&mut volume, ["metadata", "annotations", "local.copepod.io/held"], json!("restored"));
     let at = view.at();
     view.apply_op(&Op::Put { key, body: EncodedObject::encode(&volume), expect: Precondition::Any }, at).unwrap();
     assert!(doubt(&view).unwrap().starts_with("PVC c is held"));

@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, ops::Range};
 use copepod_api::{
     Key, StatusResult,
     resource::{PERSISTENT_VOLUME_CLAIMS, PODS, STATEFUL_SETS},
-    volume_copies::ADOPT_ANNOTATION,
+    volume_state::ClaimMarks,
 };
 use serde_json::Value;
 
@@ -77,7 +77,7 @@ fn ordinals(set: &Value) -> Range<i64> {
 }
 
 fn is_adopting(claim: &Value) -> bool {
-    claim["metadata"]["annotations"][ADOPT_ANNOTATION].is_string()
+    ClaimMarks::of(claim).adopts.is_some()
 }
 
 fn is_about_to_go(past: &PastReader, key: &Key, claim: &Value) -> bool {

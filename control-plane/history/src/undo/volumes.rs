@@ -3,23 +3,18 @@
 use copepod_api::{
     ClusterLevel, FromJson, StatusResult,
     k8s_openapi::api::{core::v1::PersistentVolume, storage::v1::StorageClass},
-    persistent_volumes::{self, AWAITS_RESTORE_ANNOTATION, AWAITS_RESTORE_UNTIL_DONE, LOCAL_PROVISIONER},
+    persistent_volumes::{self, LOCAL_PROVISIONER},
     resource::PERSISTENT_VOLUME_CLAIMS,
-    volume_copies::ADOPT_ANNOTATION,
+    volume_state::{ClaimEdit, ClaimMarks, VolumeMarks},
 };
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::{UndoAction, UndoStep, managed_fields, patch};
 use crate::{PastChange, PastChangeKind, PastReader, changed_fields};
 
-/// The annotations of a local PV that say where its files are, or were.
-const ANNOTATIONS_OF_COPIES: [&str; 7] =
-    ["generation", "held", "unverified", "lost-node", "move", "promoting", "standby-node"];
-
 /// Why a change must not be taken back, if it only recorded what has happened to files.
 pub(super) fn refusal(before: &Value, after: &Value) -> Option<String> {
     let name = after["metadata"]["name"].as_str().unwrap_or_default();
-    let [then, now] = [before, after].map(|object| &object["metadata"]["annotations"]);
     let is_local = after["spec"]["csi"]["driver"] == LOCAL_PROVISIONER;
     if is_local && before["spec"]["nodeAffinity"] != after["spec"]["nodeAffinity"] {
         return Some(format!(
@@ -27,12 +22,11 @@ pub(super) fn refusal(before: &Value, after: &Value) -> Option<String> {
             move_back(before).unwrap_or_else(|| "copepod volume move".to_owned())
         ));
     }
-    let has_changed = |annotation: &str| then[annotation] != now[annotation];
-    let ends_restore =
-        then[AWAITS_RESTORE_ANNOTATION] == AWAITS_RESTORE_UNTIL_DONE && has_changed(AWAITS_RESTORE_ANNOTATION);
-    let ends_adoption = then[ADOPT_ANNOTATION].is_string() && has_changed(ADOPT_ANNOTATION);
-    let is_of_copies =
-        is_local && ANNOTATIONS_OF_COPIES.iter().any(|it| has_changed(&format!("local.copepod.io/{it}")));
+
+    let [then, now] = [before, after].map(ClaimMarks::of);
+    let ends_restore = then.is_restoring() && !now.is_restoring();
+    let ends_adoption = then.adopts.is_some() && then.adopts != now.adopts;
+    let is_of_copies = is_local && VolumeMarks::of(before).differs_about_files(&VolumeMarks::of(after));
     (ends_restore || ends_adoption || is_of_copies).then(|| {
         format!(
             "cannot undo the change of {name}: it was part of a restore, a move or an adoption of its volume, and an undo \
@@ -62,11 +56,10 @@ fn can_adopt(past: &PastReader) -> bool {
 
 /// Has `claim` ask for the files of the one that was deleted.
 pub(super) fn ask_for_former_files(past: &PastReader, deleted: &Value, claim: &mut Value) {
-    let metadata = claim.get_mut("metadata").and_then(Value::as_object_mut);
-    if let Some((volume, metadata)) = kept_volume(past, deleted).filter(|_| can_adopt(past)).zip(metadata)
-        && let Value::Object(annotations) = metadata.entry("annotations").or_insert_with(|| json!({}))
+    if can_adopt(past)
+        && let Some(volume) = kept_volume(past, deleted)
     {
-        annotations.insert(ADOPT_ANNOTATION.to_owned(), json!(volume));
+        ClaimEdit::new().adopts(Some(volume)).apply(claim);
     }
 }
 

@@ -29,7 +29,7 @@ const LEVELS: [&str; 3] = ["privileged", "baseline", "restricted"];
 const LATEST: &str = "latest";
 
 /// How many existing pods are checked when a namespace gets a new level. Kubernetes checks as many.
-const PODS_CHECKED_MAX: usize = 3000;
+pub const PODS_CHECKED_MAX: usize = 3000;
 
 /// The kinds that create pods, and the field with their template.
 const TEMPLATES: &[(&str, &str, &str)] = &[
@@ -47,6 +47,11 @@ const TEMPLATES: &[(&str, &str, &str)] = &[
 pub fn template_of(kind: &Kind) -> Option<&'static str> {
     let of_kind = TEMPLATES.iter().find(|(group, plural, _)| kind.plural == *plural && kind.group == *group);
     of_kind.map(|(_, _, at)| *at)
+}
+
+/// Returns whether a namespace enforces a level that is stricter than `privileged`.
+pub fn is_enforced(namespace: &Value) -> bool {
+    Policy::of(namespace, "enforce").level != LEVELS[0]
 }
 
 /// A violation of a level: the control that is violated, and the details.

@@ -209,6 +209,24 @@ fn guarded(world: &mut Fixture, labels: Value) {
 }
 
 #[test]
+fn a_confined_namespace_gets_no_system_priority() {
+    for class in ["system-node-critical", "system-cluster-critical"] {
+        let mut world = Fixture::new();
+        let mut critical = pod("a");
+        critical["spec"]["priorityClassName"] = json!(class);
+
+        guarded(&mut world, json!({"pod-security.kubernetes.io/enforce": "baseline"}));
+        assert!(refusal(world.create("pods", critical.clone())).contains("cannot use the PriorityClass"));
+
+        guarded(&mut world, json!({"pod-security.kubernetes.io/enforce": "privileged"}));
+        world.create("pods", critical).unwrap();
+
+        guarded(&mut world, json!({"pod-security.kubernetes.io/enforce": "baseline"}));
+        world.merge("pods/a", json!({"metadata": {"labels": {"still": "writable"}}})).unwrap();
+    }
+}
+
+#[test]
 fn a_level_of_pod_security_refuses_what_goes_beyond_it() {
     let mut world = Fixture::new();
     guarded(&mut world, json!({"pod-security.kubernetes.io/enforce": "baseline"}));

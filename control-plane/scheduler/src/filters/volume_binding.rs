@@ -13,6 +13,7 @@ use copepod_api::{
         storage::v1::{CSIDriver, CSINode, CSIStorageCapacity, StorageClass},
     },
     persistent_volumes,
+    volume_state::{ClaimMarks, VolumeMarks},
 };
 use copepod_store::View;
 
@@ -87,7 +88,7 @@ impl VolumeBindingState {
         if claim.meta().is_terminating() {
             return Err(format!("persistentvolumeclaim \"{name}\" is being deleted"));
         }
-        if let Some(hold) = copepod_api::volume_copies::adoption_hold(&claim) {
+        if let Some(hold) = ClaimMarks::of(&claim).adoption_hold(name) {
             return Err(hold);
         }
         if shape.own_claims.iter().any(|own| own == name) && !persistent_volumes::is_owned_by_pod(&claim, &shape.uid) {
@@ -106,7 +107,7 @@ impl VolumeBindingState {
             let is_pending = claim.status.as_ref().is_none_or(|status| status.phase.as_deref() == Some("Pending"));
             return match view.get::<PersistentVolume>("", &named) {
                 Some(volume) if persistent_volumes::is_bound_to(&claim, &volume) => {
-                    let hold = persistent_volumes::hold(&volume, name);
+                    let hold = VolumeMarks::of(&volume).pod_hold(name);
                     self.volumes.push(volume);
                     hold.map_or(Ok(()), Err)
                 }

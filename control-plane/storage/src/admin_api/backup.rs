@@ -17,12 +17,12 @@ use crate::state_backup::backup_beginning;
 const PIECES_AHEAD: usize = 4;
 
 /// Sends a backup of everything acknowledged before the request.
-pub async fn stream(State(context): AdminApiState) -> Response {
-    let view = match context.backups.store.linearizable_view().await {
+pub async fn stream(State(backups): AdminApiState) -> Response {
+    let view = match backups.store.linearizable_view().await {
         Ok(view) => view,
         Err(status) => return refusal(&status),
     };
-    let beginning = match backup_beginning(&context.backups) {
+    let beginning = match backup_beginning(&backups) {
         Ok(beginning) => beginning,
         Err(error) => return refusal(&Status::internal(error)),
     };
@@ -31,7 +31,7 @@ pub async fn stream(State(context): AdminApiState) -> Response {
         let gone = |_| io::Error::from(io::ErrorKind::BrokenPipe);
         let send = |piece: Bytes| outbox.blocking_send(Ok(piece)).map_err(gone);
         let sent = send(beginning.into())
-            .and_then(|()| context.backups.replica.save(&view, &mut |piece| send(Bytes::copy_from_slice(piece))));
+            .and_then(|()| backups.replica.save(&view, &mut |piece| send(Bytes::copy_from_slice(piece))));
         match sent {
             Ok(n_bytes) => tracing::info!(revision = view.revision().0, n_bytes, "sent a backup to the client"),
             Err(error) => tracing::warn!(%error, "failed to send a backup; the client's copy is incomplete"),

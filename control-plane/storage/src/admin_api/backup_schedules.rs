@@ -23,8 +23,8 @@ pub struct UnsealedSchedule {
 }
 
 /// Seals a schedule if this server can open its repository.
-pub async fn check(State(context): AdminApiState, Json(proposal): Json<ScheduleProposal>) -> Response {
-    match task::blocking("backup schedule check", move || proposals::check(&context.backups, proposal)).await {
+pub async fn check(State(backups): AdminApiState, Json(proposal): Json<ScheduleProposal>) -> Response {
+    match task::blocking("backup schedule check", move || proposals::check(&backups, proposal)).await {
         Ok(Ok(checked)) => answer(200, &json!(checked)),
         Ok(Err(status)) => refusal(&status),
         Err(error) => refusal(&Status::internal(error)),
@@ -32,14 +32,14 @@ pub async fn check(State(context): AdminApiState, Json(proposal): Json<ScheduleP
 }
 
 /// Seals a schedule without opening its repository, for clients up to version 0.3.0.
-pub async fn seal(State(context): AdminApiState, Json(schedule): Json<UnsealedSchedule>) -> Response {
+pub async fn seal(State(backups): AdminApiState, Json(schedule): Json<UnsealedSchedule>) -> Response {
     let UnsealedSchedule { name, spec, access } = schedule;
     let destination = BackupDestination { place: &spec.destination, access: &access, runtime: Handle::current() };
     let has_store = || destination.store_to_write().map_err(|error| error.to_string());
-    if let Err(why) = spec.check(context.backups.store.view().level(), Timestamp::now()).and_then(|()| has_store()) {
+    if let Err(why) = spec.check(backups.store.view().level(), Timestamp::now()).and_then(|()| has_store()) {
         return refusal(&Status::bad_request(why));
     }
-    match backups::seal::seal(&spec, &name, &access, &context.backups.keys) {
+    match backups::seal::seal(&spec, &name, &access, &backups.keys) {
         Ok(sealed) => answer(200, &json!({ "sealed": sealed })),
         Err(error) => refusal(&Status::internal(error)),
     }

@@ -24,7 +24,7 @@ pub(super) fn retention(spec: &BackupScheduleSpec, last: usize) -> BackupRetenti
     }
 }
 
-pub(super) fn lineage(view: &View) -> ClusterLineage {
+pub(crate) fn lineage(view: &View) -> ClusterLineage {
     let namespace = view.object(&Key::new(NAMESPACES, "", RESTORES_NAMESPACE));
     namespace.map(|namespace| ClusterLineage::of(namespace.value())).unwrap_or_default()
 }

@@ -13,6 +13,7 @@ use copepod_api::{
     k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod},
     persistent_volumes,
     resource::{NODES, PODS},
+    volume_state::{ClaimMarks, VolumeMarks},
 };
 use copepod_apiserver::{ChannelFrame, TunnelChannels};
 use copepod_archive::{
@@ -23,6 +24,7 @@ use copepod_backup::SavedVolume;
 use copepod_base::task;
 use copepod_rpc::NodeTunnels;
 use copepod_store::View;
+use copepod_volume_operations::owner_of;
 use futures::{Sink, SinkExt, Stream, StreamExt, stream};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::runtime::Handle;
@@ -68,6 +70,13 @@ impl ClusterBackups {
         let hooks = share_hook_time(&mut request.operation, hook_nodes.len());
         let VolumeRequest { namespace, claim, mut operation, .. } = request;
         if let VolumeOperation::Restore(options) = &mut operation {
+            if !options.check
+                && let Some(owner) = owner_of(&view, &namespace, &claim)
+            {
+                let why = format!("its {} is in progress; try again when that has ended", owner.spec.noun());
+                return Err(Status::new(409, "Conflict", why));
+            }
+
             let volume = view.bound_volume(&namespace, &claim);
             let record = volume.as_ref().and_then(|volume| copepod_api::volume_copies::VolumeRecord::of(volume));
             options.generation = record.map_or(0, |record| record.next_generation(copepod_api::Timestamp::now()));
@@ -174,7 +183,8 @@ fn group(view: &View, request: &VolumeRequest, node: &str) -> (Vec<CompanionVolu
     (companions, BTreeSet::new())
 }
 
-fn locate(view: &View, request: &VolumeRequest) -> Result<(String, VolumePlace), String> {
+/// Finds the node that has the files of a claim, and their place on that node.
+pub(crate) fn locate(view: &View, request: &VolumeRequest) -> Result<(String, VolumePlace), String> {
     // A restore asks for room before it creates its claim.
     if let (VolumeOperation::Room, Some(node)) = (&request.operation, &request.node) {
         return Ok((node.clone(), VolumePlace::Local { handle: String::new() }));
@@ -189,16 +199,12 @@ fn locate(view: &View, request: &VolumeRequest) -> Result<(String, VolumePlace),
     if spec.volume_mode.as_deref() == Some("Block") {
         return Err("it is a block device (volumeMode: Block); only file systems can be backed up".to_owned());
     }
-    let is_moving =
-        volume.as_ref().is_some_and(|it| it.meta().annotations.contains_key(persistent_volumes::MOVE_ANNOTATION));
+    let is_moving = volume.as_ref().is_some_and(|volume| VolumeMarks::of(volume).move_id.is_some());
     if is_moving && !matches!(request.operation, VolumeOperation::Save { .. }) {
         return Err("it is being moved to another node; try again when that has ended".to_owned());
     }
     // It may have only a part of its files. A backup of those would be the one that the next restore chooses.
-    let hold = claim.meta().annotations.get(persistent_volumes::AWAITS_RESTORE_ANNOTATION);
-    if hold == Some(persistent_volumes::AWAITS_RESTORE_UNTIL_DONE)
-        && matches!(request.operation, VolumeOperation::Save { .. })
-    {
+    if ClaimMarks::of(&claim).is_restoring() && matches!(request.operation, VolumeOperation::Save { .. }) {
         return Err("a restore of it has begun but not finished".to_owned());
     }
     if let Some((node, handle)) = persistent_volumes::local(spec) {

@@ -91,13 +91,13 @@ impl ImageBackend for CriImageBackend {
         let begun = Instant::now();
         tell(PullProgress::Pulling { bytes: None });
         // Images that were pulled with the node's own credentials are for all its pods.
-        let of_node = self.node_logins.of(&name).await;
+        let node_credentials = self.node_logins.of(&name).await;
         let own = matching_credentials(credentials, &name).into_iter().map(|login| (login, Some(login)));
-        let of_node = matching_credentials(&of_node, &name).into_iter().map(|login| (login, None));
+        let of_node = matching_credentials(&node_credentials.logins, &name).into_iter().map(|login| (login, None));
         let (pulled, login) = self
             .pull(reference, own.chain(of_node).collect())
             .await
-            .map_err(|error| PullError::new(pull_failure::kind(&error.0, &name), error.0))?;
+            .map_err(|error| node_credentials.explain(PullError::new(pull_failure::kind(&error.0, &name), error.0)))?;
         tell(PullProgress::Pulled { bytes: None, took: begun.elapsed() });
         let image = self.cri.image(&pulled).await.map_err(failed)?;
         let image = image.ok_or_else(|| {

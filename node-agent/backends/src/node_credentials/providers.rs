@@ -16,7 +16,7 @@ use copepod_api::{
     decode::{self, DecodeLimits},
     time::parse_duration,
 };
-use copepod_images::{Reference, RegistryAuthConfig, pattern_matches};
+use copepod_images::{NodePullCredentials, Reference, RegistryAuthConfig, pattern_matches};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::{process::Command, sync::Mutex};
@@ -122,9 +122,11 @@ impl CredentialProviders {
     }
 
     /// The credentials for an image, from all providers that match it.
-    pub async fn of(&self, image: &Reference) -> Vec<RegistryAuthConfig> {
+    pub async fn of(&self, image: &Reference) -> NodePullCredentials {
+        let mut failed_sources = Vec::new();
         let providers = self.configured().unwrap_or_else(|error| {
             tracing::warn!(error, "failed to load the credential providers; pulling without them");
+            failed_sources.push("its credential providers".to_owned());
             Vec::new()
         });
         let mut logins = Vec::new();
@@ -134,11 +136,12 @@ impl CredentialProviders {
             match self.answer(provider, image).await {
                 Ok(answered) => logins.extend(answered),
                 Err(error) => {
+                    failed_sources.push(provider.name.clone());
                     tracing::warn!(provider = provider.name, %image, error, "the credential provider failed; pulling without its credentials")
                 }
             }
         }
-        logins
+        NodePullCredentials { logins, failed_sources }
     }
 
     async fn answer(
@@ -270,10 +273,10 @@ providers:
             let auth = r#""auth": {"*.dkr.ecr.*.amazonaws.com": {"username": "AWS", "password": "pw"}}"#;
             let providers = providers(dir.path(), CONFIG, &format!("{{{answer}, {auth}}}"));
             for name in ["a:1", "a:2", "b"] {
-                let logins = providers.of(&image(name)).await;
+                let logins = providers.of(&image(name)).await.logins;
                 assert_eq!((logins.len(), logins[0].username.as_str()), (1, "AWS"));
             }
-            assert!(providers.of(&"docker.io/library/a".parse().unwrap()).await.is_empty());
+            assert!(providers.of(&"docker.io/library/a".parse().unwrap()).await.logins.is_empty());
             let asked = asked(dir.path());
             assert_eq!(asked.len(), n_asked, "{answer}: {asked:?}");
             assert!(asked[0].contains(r#""image":"1.dkr.ecr.eu.amazonaws.com/a""#), "{asked:?}");

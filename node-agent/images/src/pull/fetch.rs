@@ -150,7 +150,8 @@ impl Fetcher {
         goal: &FetchGoal,
     ) -> Result<StoredImage, PullError> {
         let endpoints = self.endpoints(reference).await?;
-        let logins = Logins { of_pod: credentials, of_node: (self.node_logins)(reference.clone()).await };
+        let of_node = (self.node_logins)(reference.clone()).await;
+        let logins = Logins { of_pod: credentials, of_node: of_node.logins.clone() };
 
         let mut digest = reference.digest().cloned();
         let mut refusals = Vec::new();
@@ -181,7 +182,7 @@ impl Fetcher {
                 }
             }
         }
-        Err(failure::of_refusals(&refusals))
+        Err(of_node.explain(failure::of_refusals(&refusals)))
     }
 
     /// Returns the digest that a tag has in its registry. Nothing is stored.
@@ -191,9 +192,10 @@ impl Fetcher {
         credentials: &[RegistryAuthConfig],
     ) -> Result<Digest, PullError> {
         let endpoints = self.endpoints(reference).await?;
-        let logins = Logins { of_pod: credentials, of_node: (self.node_logins)(reference.clone()).await };
+        let of_node = (self.node_logins)(reference.clone()).await;
+        let logins = Logins { of_pod: credentials, of_node: of_node.logins.clone() };
 
-        let resolved = self.resolve_at(&endpoints, reference, &logins).await;
+        let resolved = self.resolve_at(&endpoints, reference, &logins).await.map_err(|error| of_node.explain(error));
         resolved.map_err(|error| failure::with_cure(error, reference, &self.hosts.directory_of(reference.registry())))
     }
 

@@ -170,6 +170,16 @@ impl PushedBlobs {
         }
 
         self.check_space(BlobPurpose::Keep, needed)?;
+
+        let missing = blobs.iter().zip(&offsets).filter(|(_, offset)| offset.is_some());
+        let declared = missing.map(|(blob, _)| blob.1).fold(0, u64::saturating_add);
+        if declared > self.limits.bytes {
+            return Err(ImageError::NoRoom(format!(
+                "a namespace may store at most {} MiB on a node, and this image adds {} MiB",
+                self.limits.bytes >> 20,
+                declared >> 20
+            )));
+        }
         Ok(offsets)
     }
 

@@ -88,6 +88,8 @@ fn an_image_for_another_architecture_is_not_sent() {
 fn what_a_namespace_pushes_is_bounded() {
     let (laptop, (_node, blobs)) =
         (ImageFixture::new(), node(PushLimits { bytes: 10_000, files: 5, unpacked_bytes: 100 }));
+    let declared = [(Digest::of(b"1"), 6_000), (Digest::of(b"2"), 6_000)];
+    assert!(blobs.offsets("a", &declared).unwrap_err().to_string().contains("this image adds"));
     assert_eq!(blobs.write("a", &(Digest::of(b"1"), 6_000), 0, b"x").unwrap(), Some(1));
     assert!(matches!(blobs.write("a", &(Digest::of(b"2"), 6_000), 0, b"x"), Err(ImageError::NoRoom(_))));
     let accepted = (0..9).filter(|n| blobs.write("b", &(Digest::of(&[*n]), 2), 0, b"x").is_ok());

@@ -131,7 +131,7 @@ async fn what_the_node_has_fetched_for_itself_is_for_all_its_pods() {
     let of_node = login("node");
     let node_logins: NodeCredentialSource = Arc::new(move |_| {
         let login = of_node.clone();
-        async move { vec![login] }.boxed()
+        async move { crate::NodePullCredentials { logins: vec![login], failed_sources: Vec::new() } }.boxed()
     });
     let puller = Puller::new(world.store.clone(), &[], &world.registries(), node_logins).unwrap();
     let name = format!("{}/app:1", registry.address);

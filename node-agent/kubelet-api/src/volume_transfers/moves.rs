@@ -1,5 +1,5 @@
 //! The two nodes of a move. The leader asks the source for each pass, carries it to the target, and hears from there
-//! how far it is (`storage/src/volume_moves.rs`).
+//! how far it is (`storage/src/volume_orders/mirror.rs`).
 
 use std::{io, sync::Weak, time::Duration};
 
@@ -91,10 +91,11 @@ pub fn until_unused(
 }
 
 pub fn receive(transfers: &VolumeTransfers, request: &VolumeTransfer, link: &mut VolumeLink) -> io::Result<()> {
-    let room = transfers.storage.disk().claim();
-    room.reserve(request.size.unwrap_or_default(), DiskSpace::default())?;
-
     transfers.storage.receive(&volumes_of(request)?.1, &mut |roots| {
+        // Only now has an interrupted attempt of the same move freed its room.
+        let room = transfers.storage.disk().claim();
+        room.reserve(request.size.unwrap_or_default(), DiskSpace::default())?;
+
         let mut unwritten = roots.iter();
         loop {
             match link.reader.read()? {

@@ -8,16 +8,28 @@ use serde_json::{Value, json};
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
-use super::{VolumeTransfers, check_connection, moves::until_unused};
+use super::{VolumeTransfers, check_connection, moves::until_unused, sequence::OrderTicket, wait_for_claim};
 
-pub fn answer(transfers: &VolumeTransfers, link: &mut VolumeLink, gone: &CancellationToken) -> io::Result<()> {
+pub fn answer(
+    transfers: &VolumeTransfers,
+    ticket: OrderTicket,
+    link: &mut VolumeLink,
+    gone: &CancellationToken,
+) -> io::Result<()> {
     let order = link.reader.read_document::<CopyOrder>()?;
-    let answer = link.keep_alive_during(|| carry_out(transfers, order, &|| check_connection(gone)))?;
+    let answer = link.keep_alive_during(|| carry_out(transfers, ticket, order, &|| check_connection(gone)))?;
     link.send_document(&answer)
 }
 
-fn carry_out(transfers: &VolumeTransfers, order: CopyOrder, check: ProgressCheck<'_>) -> io::Result<Value> {
+fn carry_out(
+    transfers: &VolumeTransfers,
+    ticket: OrderTicket,
+    order: CopyOrder,
+    check: ProgressCheck<'_>,
+) -> io::Result<Value> {
     let (storage, node) = (&transfers.storage, transfers.node.name.as_str());
+    transfers.sequence.admit(ticket, order.changed().as_slice())?;
+
     Ok(match order {
         CopyOrder::List { sizes, after } => json!(storage.list(node, &after, sizes.then_some(check))?),
         CopyOrder::Stamp { handle, generation, claim } => json!(storage.stamp(&handle, generation, claim)?),
@@ -28,8 +40,11 @@ fn carry_out(transfers: &VolumeTransfers, order: CopyOrder, check: ProgressCheck
             storage.supersede(&handle, successor).map(|()| Value::Null)?
         }
         CopyOrder::Adopt { id, handle, generation, claim } => {
+            wait_for_claim(transfers, &claim.namespace, &claim.name, check)?;
             let _no_new_pods = storage.lock(&claim.namespace, &claim.name)?;
             until_unused(transfers, &claim.namespace, &[&claim.name], check)?;
+            // Another order may have begun during the wait.
+            transfers.sequence.admit(ticket, &[&handle])?;
             let generation = storage.adopt((node, &id), &handle, generation, claim)?;
             tracing::info!(copy = id, volume = handle, generation, "a volume has adopted a copy");
             json!(generation)
@@ -44,7 +59,10 @@ fn carry_out(transfers: &VolumeTransfers, order: CopyOrder, check: ProgressCheck
         }
         CopyOrder::DropStandby { handle, taken } => storage.drop_standby(&handle, taken).map(|()| Value::Null)?,
         CopyOrder::Delete { id } => {
-            tracing::info!(copy = id, volume = storage.find(node, &id)?.handle, "deleting a copy of a volume");
+            // A later order may have promoted or adopted the copy.
+            let handle = storage.find(node, &id)?.handle;
+            transfers.sequence.admit(ticket, &[&handle])?;
+            tracing::info!(copy = id, volume = handle, "deleting a copy of a volume");
             storage.delete_copy(node, &id).map(|()| Value::Null)?
         }
     })

@@ -1,5 +1,5 @@
 //! The two nodes of a round. The leader asks the source for it, carries it to the standby's node, and hears from there how
-//! it has ended (`storage/src/standbys.rs`).
+//! it has ended (`volume-operations/src/upkeep/standbys.rs`).
 
 use std::{io, sync::Arc, time::Instant};
 

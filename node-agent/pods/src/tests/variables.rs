@@ -125,8 +125,9 @@ fn variables_that_multiply_fail_their_container() {
     let doubled = |n: usize| json!({"name": format!("V{}", n + 1), "value": format!("$(V{n})$(V{n})")});
     let container = |n: usize| json!({"name": "c", "env": (0..n).map(doubled).collect::<Vec<_>>()});
     assert!(env_of(container(60)).unwrap_err().contains("exceeds the limit of 6 MiB"));
-    let env = env_of(container(15)).unwrap();
+    assert!(env_of(container(19)).unwrap_err().contains("KiB; mount large values as files"));
+    let env = env_of(container(14)).unwrap();
     assert_eq!(env::expand(&["$(V1) $( $(".to_owned()], &env), Ok(vec!["$(V0)$(V0) $( $(".to_owned()]));
-    assert!(env::expand(&vec!["$(V15)".to_owned(); 100_000], &env).is_err());
-    assert!(env::expand_all(&"$(V15)".repeat(100_000), &env).is_err());
+    assert!(env::expand(&vec!["$(V14)".to_owned(); 100_000], &env).is_err());
+    assert!(env::expand_all(&"$(V14)".repeat(100_000), &env).is_err());
 }

@@ -105,6 +105,7 @@ impl LocalVolumes {
             return Err(io::Error::other(format!("{} is not the newest copy of its volume", path.display())));
         }
         let generation = before.generation.unwrap_or(generation);
+        let claim = claim.map(|claim| claim.replacing(before.claim.as_ref()));
         let marker =
             CopyMarker { generation: Some(generation), claim: claim.or(before.claim.clone()), ..CopyMarker::default() };
         if marker == before {

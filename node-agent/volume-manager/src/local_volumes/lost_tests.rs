@@ -20,8 +20,8 @@ fn a_volume_that_has_existed_is_not_created_again() {
     let dir = tempfile::tempdir().unwrap();
     let volumes = LocalVolumes::new(dir.path(), DiskPolicy::default());
     for (annotations, has_run, is_lost) in [
-        (json!({CREATED_ANNOTATION: "true", LIMITED_ANNOTATION: "true"}), false, true),
-        (json!({CREATED_ANNOTATION: "false"}), true, false),
+        (json!({"local.copepod.io/created": "true", LIMITED_ANNOTATION: "true"}), false, true),
+        (json!({"local.copepod.io/created": "false"}), true, false),
         (json!({}), true, true),
         (json!({}), false, false),
     ] {
@@ -35,7 +35,7 @@ fn a_volume_that_has_existed_is_not_created_again() {
 fn a_lost_volume_stays_lost_until_a_restore_succeeds() {
     let dir = tempfile::tempdir().unwrap();
     let volumes = LocalVolumes::new(dir.path(), DiskPolicy::default());
-    let is_admitted = || admit(&volumes, json!({CREATED_ANNOTATION: "true"}), true).is_ok();
+    let is_admitted = || admit(&volumes, json!({"local.copepod.io/created": "true"}), true).is_ok();
     let write = |root: &Path| fs::write(root.join("file"), "data");
     volumes
         .restore_into("v", &Default::default(), |root| write(root).and(Err::<(), _>(io::Error::other("cut off"))))

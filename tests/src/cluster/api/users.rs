@@ -121,3 +121,52 @@ fn a_user_works_in_one_namespace_until_access_is_withdrawn() {
     // The rotation goes on with the file that its first step writes.
     as_admin("ca rotate --compromised");
 }
+
+#[test]
+#[ignore = "needs root, cluster"]
+fn a_pod_security_level_confines_the_users_of_a_namespace() {
+    const WARNING: &str = "ada can become root on the nodes";
+    let cluster = LabCluster::up(1, 1);
+    let directory = tempfile::tempdir().unwrap();
+    let ada = directory.path().join("ada").display().to_string();
+    let stderr_of = |line: &str| {
+        let output = cluster.try_run(&words(line));
+        assert!(output.status.success(), "{}", text(&output));
+        String::from_utf8_lossy(&output.stderr).into_owned()
+    };
+
+    cluster.ok(&words("create namespace shop"));
+    assert!(!stderr_of("user add ada --role view -n shop").contains(WARNING));
+    assert!(stderr_of(&format!("user add ada --role edit -n shop --kubeconfig-out {ada}")).contains(WARNING));
+    assert!(stderr_of("user invite ada").contains(WARNING));
+    assert!(stderr_of("user list").contains(WARNING));
+
+    assert!(!stderr_of("user invite ada -n shop --pod-security baseline").contains(WARNING));
+    assert!(!stderr_of("user list").contains(WARNING));
+    assert!(cluster.fails(&words("user add bob -n shop --pod-security privileged")).contains("stricter"));
+    assert!(cluster.fails(&words("user add bob --pod-security baseline")).contains("needs --namespace"));
+
+    let manifest = directory.path().join("web.yaml").display().to_string();
+    let spec = "{ports: [{port: 8080}], externalIPs: [198.51.100.7]}";
+    fs::write(&manifest, format!("apiVersion: v1\nkind: Service\nmetadata: {{name: web}}\nspec: {spec}\n")).unwrap();
+    assert!(cluster.fails(&["--kubeconfig", &ada, "apply", "-f", &manifest]).contains("cannot claim"));
+
+    // The team can update a Service whose address an administrator has assigned.
+    cluster.ok(&["apply", "-f", &manifest, "-n", "shop"]);
+    cluster.ok(&["--kubeconfig", &ada, "patch", "service/web", "-p", r#"{"metadata":{"labels":{"tier":"front"}}}"#]);
+}
+
+#[test]
+#[ignore = "needs root, cluster"]
+fn allowed_alert_networks_are_deleted_with_their_namespace() {
+    let cluster = LabCluster::up(1, 1);
+    for (namespace, address) in [("shop", "198.51.100.7"), ("bank", "198.51.100.8")] {
+        cluster.ok(&["create", "namespace", namespace]);
+        cluster.ok(&["alerts", "allow", address, "-n", namespace]);
+    }
+
+    cluster.ok(&words("delete namespace shop"));
+    let get = words("get configmap/copepod-alert-networks -n kube-system -o json");
+    cluster.until("the permission is removed", || !cluster.ok(&get).contains("198.51.100.7"));
+    assert!(cluster.ok(&get).contains("198.51.100.8"));
+}

@@ -61,6 +61,8 @@ pub struct UserMachine {
     pub laptop_address: String,
     /// The files of the laptop, and the machine's disk.
     pub directory: PathBuf,
+    /// The test's end of the machine's uplink.
+    link: String,
     script: Child,
     /// The process id of the machine's systemd.
     init: i32,
@@ -70,13 +72,7 @@ pub struct UserMachine {
 impl UserMachine {
     /// Boots a machine, installs Copepod on it, and pushes the image `BUSYBOX`.
     pub fn install(size: MachineSize) -> UserMachine {
-        let mut machine = UserMachine::boot(size);
-        machine.connect();
-        machine.limit_memory(size.memory_mib << 20);
-
-        // From /usr/bin, `install` does not copy the binary. A copy would be on a tmpfs, and take the machine's memory.
-        let binary = program().display().to_string();
-        machine.as_root(&format!("touch /usr/bin/copepod && mount --bind '{binary}' /usr/bin/copepod"));
+        let machine = UserMachine::prepare(size, 0);
         machine.as_root("copepod install both");
 
         let kubeconfig = machine.as_root("cat /var/lib/copepod/server/admin.kubeconfig");
@@ -85,9 +81,36 @@ impl UserMachine {
         machine
     }
 
-    fn boot(size: MachineSize) -> UserMachine {
-        let name = format!("machine-{LAB}");
-        let network = format!("198.19.10{}", name.chars().last().expect("the lab's number"));
+    /// Boots a second machine, links it directly to this one, and joins it as a node. Its laptop has no kubeconfig.
+    pub fn add_node(&self, size: MachineSize) -> UserMachine {
+        let node = UserMachine::prepare(size, 1);
+        let link = format!("link add lan netns {} type veth peer name lan netns {}", self.init, node.init);
+        run("ip", &Vec::from_iter(link.split(' ')));
+        for (from, to) in [(self, &node), (&node, self)] {
+            from.as_root(&format!("ip link set lan up && ip route add {} dev lan src {}", to.address, from.address));
+        }
+
+        let token = self.ok(&["token", "create"]);
+        node.as_root(&format!("copepod install agent --server {}:6443 --token {}", self.address, token.trim()));
+        node
+    }
+
+    /// Boots a machine that has the binary. `index` tells the machines of one test apart.
+    fn prepare(size: MachineSize, index: u8) -> UserMachine {
+        let mut machine = UserMachine::boot(size, index);
+        machine.connect();
+        machine.limit_memory(size.memory_mib << 20);
+
+        // From /usr/bin, `install` does not copy the binary. A copy would be on a tmpfs, and take the machine's memory.
+        let binary = program().display().to_string();
+        machine.as_root(&format!("touch /usr/bin/copepod && mount --bind '{binary}' /usr/bin/copepod"));
+        machine
+    }
+
+    fn boot(size: MachineSize, index: u8) -> UserMachine {
+        let name = format!("machine{index}-{LAB}");
+        let link = format!("cpm{index}{LAB}");
+        let network = format!("198.19.1{index}{}", name.chars().last().expect("the lab's number"));
         let address = format!("{network}.1");
 
         let directory = beside_program(&name);
@@ -111,7 +134,8 @@ impl UserMachine {
             .spawn()
             .expect("unshare runs");
         let laptop_address = format!("{network}.2");
-        let mut machine = UserMachine { name, address, laptop_address, directory, script, init: 0, meminfo: None };
+        let mut machine =
+            UserMachine { name, address, laptop_address, directory, link, script, init: 0, meminfo: None };
 
         let has_booted = within(PATIENCE, || {
             machine.init = systemd_below(machine.script.id()).unwrap_or(0);
@@ -124,12 +148,12 @@ impl UserMachine {
 
     /// Moves the far end of the machine's uplink to the test's network namespace.
     fn connect(&self) {
-        let link = format!("cpm{LAB}");
+        let link = &self.link;
         let rename = format!("ip link set away down && ip link set away name {link} netns {}", std::process::id());
 
         run("nsenter", &["--target", &self.init.to_string(), "--net", "sh", "-c", &rename]);
-        run("ip", &["address", "add", &format!("{}/24", self.laptop_address), "dev", &link]);
-        run("ip", &["link", "set", &link, "up"]);
+        run("ip", &["address", "add", &format!("{}/24", self.laptop_address), "dev", link]);
+        run("ip", &["link", "set", link, "up"]);
     }
 
     fn limit_memory(&mut self, limit: u64) {
@@ -149,7 +173,7 @@ impl UserMachine {
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
-    fn try_as_root(&self, script: &str) -> Output {
+    pub fn try_as_root(&self, script: &str) -> Output {
         let mut command = Command::new(SCRIPT);
         command.args(["enter", &self.init.to_string(), "sh", "-c", script]);
         command.env_clear().env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin").env("HOME", &self.directory);
@@ -229,7 +253,7 @@ impl Drop for UserMachine {
         };
         let _ = self.script.wait();
 
-        let _ = Command::new("ip").args(["link", "del", &format!("cpm{LAB}")]).output();
+        let _ = Command::new("ip").args(["link", "del", &self.link]).output();
         let _ = Command::new(SCRIPT).arg("remove").arg(&self.directory).arg(&self.name).output();
         let _ = fs::remove_dir_all(&self.directory);
     }

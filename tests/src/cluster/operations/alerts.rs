@@ -241,10 +241,31 @@ fn the_loss_of_a_leader_a_node_and_the_quorum_is_reported() {
     let expected = ["firing KubeJobFailed", "firing KubeNodeNotReady", "firing ServerDown"];
     expected.iter().for_each(|title| inbox.until(title));
     let mut titles = inbox.titles();
+    // On a slow machine, the inbox refuses for long enough to be reported.
+    titles.retain(|title| !title.ends_with("AlertReceiverFailing"));
     titles.sort();
     assert_eq!(titles, expected);
     crash(&cluster, &cluster.leader());
     inbox.until("firing QuorumLost");
     cluster.ok(&["up", "--servers", "3", "--nodes", "2"]);
     ["QuorumLost", "ServerDown", "KubeNodeNotReady"].iter().for_each(|name| inbox.until(&format!("resolved {name}")));
+}
+
+#[test]
+#[ignore = "long: alerts wait for a minute; needs root, cluster"]
+fn a_failing_receiver_is_reported_to_the_others_until_it_recovers() {
+    let cluster = LabCluster::up(1, 1);
+    let inbox = Inbox::open(&cluster);
+    let (listener, address) = listen(&cluster);
+    let oncall = Inbox::at(listener);
+    *oncall.is_refusing.lock().unwrap() = true;
+    cluster.ok(&["alerts", "add-receiver", "oncall", &format!("http://{address}/secret-path")]);
+
+    cluster.apply(&failing_job("default"));
+    inbox.until("firing AlertReceiverFailing");
+    assert!(inbox.mentions(&["oncall is failing", "responded with 503"]) && !inbox.mentions(&["secret-path"]));
+
+    *oncall.is_refusing.lock().unwrap() = false;
+    oncall.until("firing KubeJobFailed");
+    inbox.until("resolved AlertReceiverFailing");
 }

@@ -223,22 +223,25 @@ fn is_copied_and_pruned(cluster: &LabCluster, repository: &str) {
     assert!(!cluster.ok(&["backup", "list", repository]).contains("new/copy"));
 }
 
-/// Not even every right that roles can give is enough.
+/// The role `cluster-admin` is enough for volumes, but not for the state, which has the CA's key.
 fn is_for_administrators(cluster: &LabCluster, repository: &str) {
-    cluster.kubectl("create clusterrolebinding all --clusterrole=cluster-admin --serviceaccount=default:default");
     let kubeconfig = cluster.directory().join("account.kubeconfig");
     let mut settings: Value = serde_json::from_str(&cluster.kubectl("config view --raw -o json")).expect("JSON");
     settings["users"][0]["user"] = json!({"token": cluster.kubectl("create token default").trim()});
     fs::write(&kubeconfig, settings.to_string()).expect("written");
     let account = ["--kubeconfig", kubeconfig.to_str().expect("a path")];
-    for words in [
-        &["backup", repository, "--volumes", "all"][..],
-        &["backup", "schedule", "own", repository],
-        &["restore", repository, "--volumes", "all", "--overwrite", "--in-use"],
-    ] {
-        let refusal = cluster.fails(&[words, &account].concat());
+    let restore =
+        [&["restore", repository, "--volumes", "all", "--overwrite", "--in-use", "--check"][..], &account].concat();
+
+    assert!(cluster.fails(&restore).contains("needs the role cluster-admin"));
+    let direct = cluster.try_kubectl(&[&["get", "--raw", "/copepod/v1/volume"][..], &account].concat());
+    assert!(text(&direct).contains("Forbidden"), "{}", text(&direct));
+
+    cluster.kubectl("create clusterrolebinding all --clusterrole=cluster-admin --serviceaccount=default:default");
+    assert!(cluster.ok(&restore).contains("would be restored on node"));
+    assert!(cluster.ok(&[&["volume", "move", "data-db-0", "--dry-run"][..], &account].concat()).contains("would move"));
+    for words in [["backup", repository, "--volumes", "all"], ["backup", "schedule", "own", repository]] {
+        let refusal = cluster.fails(&[&words[..], &account].concat());
         assert!(refusal.contains("requires a client certificate in the group"), "{refusal}");
     }
-    let direct = cluster.try_kubectl(&[&["get", "--raw", "/copepod/v1/volume"][..], &account].concat());
-    assert!(text(&direct).contains("requires a client certificate in the group"), "{}", text(&direct));
 }

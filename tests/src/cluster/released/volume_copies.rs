@@ -1,9 +1,13 @@
-//! The copies of volumes that 0.3.0 left on two nodes keep their roles and their files.
+//! The copies of volumes that 0.3.0 left on two nodes keep their roles and their files, and can be used.
 
-use std::{fs, path::PathBuf};
+use std::{
+    fs,
+    os::unix::fs::MetadataExt,
+    path::{Path, PathBuf},
+};
 
 use super::{RELEASED, assert_has_the_released_files, columns};
-use crate::cluster::harness::{LabCluster, PATIENCE, text, within};
+use crate::cluster::harness::{LabCluster, PATIENCE, string, text, within};
 
 /// The volume of `db-0`. It was moved from `n1` to `n2`.
 pub const MOVED: &str = "pvc-dc457fd3-1472-4c9a-b831-ecdb7f261bc7";
@@ -40,9 +44,7 @@ pub fn assert_all_are_kept(cluster: &LabCluster) {
 /// The record identifies files by their inodes, and extracting the archive changes all of those. So the volume looks as
 /// if its files were replaced, and the standby is protected until an administrator deletes it.
 pub fn assert_the_standby_is_protected_and_can_be_renewed(cluster: &LabCluster) {
-    cluster.until("the source is doubted", || {
-        cluster.ok(&["get", "events", "-n", "shop"]).contains("the standby on n1 stays as it is")
-    });
+    until_the_source_is_doubted(cluster);
     let standby = storage(cluster, "n1").join(".standby").join(WITH_STANDBY);
     assert_eq!(fs::read_to_string(standby.join("index.html")).expect("a file"), "up\n");
 
@@ -52,6 +54,55 @@ pub fn assert_the_standby_is_protected_and_can_be_renewed(cluster: &LabCluster) 
 
     fs::write(storage(cluster, "n2").join(WITH_STANDBY).join("later"), "copied").expect("written");
     cluster.until("the standby has the new file", || fs::read(standby.join("later")).is_ok_and(|it| it == b"copied"));
+}
+
+/// Promotes the standby that 0.3.0 wrote, and checks that the site gets its files.
+pub fn promote_the_standby(cluster: &LabCluster) {
+    until_the_source_is_doubted(cluster);
+    let page = inode(&storage(cluster, "n1").join(".standby").join(WITH_STANDBY).join("index.html"));
+
+    cluster.ok(&["volume", "promote", "shop-uploads", "-n", "shop", "--yes"]);
+    until_pod_has_file(cluster, "deployment/site -n shop", "/uploads/index.html", page);
+}
+
+/// Moves the database back to the node that still has its old copy. A later write must arrive there.
+pub fn move_the_moved_volume_back(cluster: &LabCluster) {
+    fs::write(storage(cluster, "n2").join(MOVED).join("later"), "moved").expect("written");
+    cluster.ok(&["volume", "move", "data-db-0", "--to", "n1"]);
+
+    let volume = storage(cluster, "n1").join(MOVED);
+    assert_has_the_released_files(&volume);
+    assert_eq!(fs::read_to_string(volume.join("later")).expect("a file"), "moved");
+    until_pod_has_file(cluster, "db-0", "/data/later", inode(&volume.join("later")));
+}
+
+/// Brings the deleted PVC back from what its marker records, and starts its pod.
+pub fn adopt_the_deleted_volume(cluster: &LabCluster) {
+    let numbers = inode(&storage(cluster, "n1").join(".old").join(DELETED).join("numbers"));
+    cluster.ok(&["volume", "adopt", DELETED]);
+
+    let volume = string(&cluster.get(&["pvc", "data-db-1"])["spec"]["volumeName"]);
+    assert_has_the_released_files(&storage(cluster, "n1").join(volume));
+
+    cluster.ok(&["scale", "statefulset/db", "--replicas", "2"]);
+    until_pod_has_file(cluster, "db-1", "/data/numbers", numbers);
+}
+
+fn until_the_source_is_doubted(cluster: &LabCluster) {
+    cluster.until("the source is doubted", || {
+        cluster.ok(&["get", "events", "-n", "shop"]).contains("the standby on n1 stays as it is")
+    });
+}
+
+/// Waits until a pod sees the file with this inode. On an empty volume, the pods would write the same content again.
+fn until_pod_has_file(cluster: &LabCluster, pod: &str, path: &str, inode: u64) {
+    let command = format!("exec {pod} -- busybox stat -c %i {path}");
+    let words: Vec<&str> = command.split(' ').collect();
+    cluster.until(&format!("{pod} has {path}"), || cluster.try_run(&words).stdout == format!("{inode}\n").as_bytes());
+}
+
+fn inode(file: &Path) -> u64 {
+    fs::metadata(file).expect("a file").ino()
 }
 
 fn storage(cluster: &LabCluster, node: &str) -> PathBuf {

@@ -96,6 +96,13 @@ impl WriterLab {
         StartedMove { command: command.spawn().expect("it runs"), output }
     }
 
+    /// Starts a move, and kills its command once a budget blocks it.
+    fn leave_blocked_move(&self) {
+        let mut started = self.start_move();
+        self.until_it_says(&started, "cannot be evicted yet");
+        started.command.kill().and_then(|()| started.command.wait()).expect("it ends");
+    }
+
     fn until_it_says(&self, started: &StartedMove, words: &str) {
         self.cluster.until(words, || started.said().contains(words));
     }
@@ -150,7 +157,9 @@ fn volumes_leave_with_a_drain_and_return_from_a_backup() {
     cluster.kubectl("create pdb writer --selector app=writer --min-available 1");
     let mut held = lab.start_move();
     lab.until_it_says(&held, "cannot be evicted yet");
-    held.command.kill().and_then(|()| held.command.wait()).expect("it ends");
+    kill(Pid::from_raw(held.command.id().cast_signed()), Signal::SIGINT).expect("interrupted");
+    assert!(!held.command.wait().expect("it ends").success());
+    assert!(held.said().contains("the move was cancelled"), "{}", held.said());
     lab.until_one_copy_is_in_use("");
     assert_eq!(cluster.pods("writer")[0]["metadata"]["name"], pod);
     cluster.kubectl("delete pdb writer");
@@ -184,6 +193,34 @@ fn volumes_leave_with_a_drain_and_return_from_a_backup() {
     let refused = cluster.fails(&["undo", switch.split(' ').next().unwrap_or_default()]);
     assert!(refused.contains("an undo moves no files"), "{refused}");
     assert!(refused.contains(&format!("`copepod volume move data -n default --to {to}`")), "{refused}");
+}
+
+#[test]
+#[ignore = "needs root, cluster, kubectl"]
+fn a_move_outlives_its_terminal_and_its_leader_unless_it_is_cancelled() {
+    let lab = WriterLab::up(3);
+    let cluster = &lab.cluster;
+    let [from, to] = lab.nodes();
+    cluster.kubectl("create pdb writer --selector app=writer --min-available 1");
+    assert!(cluster.fails(&["volume", "cancel", "data"]).contains("no operation"));
+
+    lab.leave_blocked_move();
+    assert!(cluster.ok(&["volume", "cancel", "wal"]).contains("the move was cancelled"));
+    lab.until_one_copy_is_in_use("");
+    assert_eq!(lab.nodes(), [from, to]);
+
+    lab.leave_blocked_move();
+    let mut follower = lab.start_move();
+    lab.until_it_says(&follower, "already in progress");
+    lab.until_it_says(&follower, "cannot be evicted yet");
+    let written = lab.log(from);
+    cluster.ok(&["lab", "stop", &lab.leader()]);
+    cluster.until("the budget is gone", || cluster.try_run(&["delete", "pdb", "writer"]).status.success());
+
+    cluster.until("the command has ended", || follower.command.try_wait().expect("it is known").is_some());
+    assert!(follower.command.wait().expect("it has ended").success(), "{}", follower.said());
+    lab.until_one_copy_is_in_use(&written);
+    assert_eq!(lab.nodes(), [to, from]);
 }
 
 #[test]
@@ -228,8 +265,9 @@ fn one_whole_copy_is_in_use_whoever_dies_in_a_move() {
             }
             cluster.until("the command has ended", || started.command.try_wait().expect("it is known").is_some());
             eprintln!("{victim} died in the phase {phase}:\n{}", started.said());
-            let blames_leader = started.said().contains("lost the connection to the leader");
-            assert_eq!(blames_leader, victim == "leader" && phase != "switched");
+            if victim == "leader" {
+                assert!(started.command.wait().expect("it has ended").success(), "the next leader completes the move");
+            }
             lab.until_one_copy_is_in_use(&written);
             cluster.until("both nodes take volumes", || {
                 cluster.try_run(&["volume", "move", "data", "--dry-run"]).status.success()

@@ -1,9 +1,6 @@
 //! The flags and variables that give access to a repository of backups.
 
-use std::{
-    fs,
-    path::{Path, PathBuf},
-};
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use copepod_api::{
@@ -11,7 +8,10 @@ use copepod_api::{
     shell_word,
 };
 
-use crate::error::{CliError, CliResult, ErrorContext};
+use crate::{
+    error::{CliError, CliResult, ErrorContext},
+    limited_input,
+};
 
 #[derive(Args)]
 #[command(next_help_heading = "Repositories")]
@@ -39,6 +39,11 @@ impl RepositoryArgs {
         let password = password.map(|text| text.lines().next().unwrap_or_default().to_owned());
         if password.as_deref() == Some("") {
             return Err(CliError::new("--password-file: its first line is empty"));
+        }
+        if password.as_ref().is_some_and(|password| password.ends_with(char::is_whitespace)) {
+            eprintln!(
+                "warning: --password-file: the password ends with whitespace, which a new repository or file will require"
+            );
         }
         Ok(password)
     }
@@ -114,7 +119,7 @@ pub(super) fn process_environment(name: &str) -> Option<String> {
 }
 
 fn read(file: &Path) -> CliResult<String> {
-    fs::read_to_string(file).context(file.display())
+    limited_input::read_text_file(file).context(file.display())
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! Adds, removes and tests receivers, and says which networks those of namespaces may reach.
 
-use std::{collections::BTreeSet, io::Read, net::IpAddr, path::PathBuf};
+use std::{collections::BTreeSet, net::IpAddr, path::PathBuf};
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use clap::Args;
@@ -18,6 +18,7 @@ use super::home;
 use crate::{
     client::Client,
     error::{CliError, CliResult, ErrorContext},
+    limited_input,
     output::{list, say, text},
 };
 
@@ -83,15 +84,14 @@ fn settings(args: ReceiverArgs, client: &Client) -> CliResult<AlertReceiver> {
     let clean = |text: &str| text.trim_start_matches('\u{feff}').trim().to_owned();
     let read = |path: Option<PathBuf>| match path {
         None => Ok(String::new()),
-        Some(path) => match clean(&std::fs::read_to_string(&path).context(path.display())?) {
+        Some(path) => match clean(&limited_input::read_text_file(&path).context(path.display())?) {
             text if text.is_empty() => Err(CliError::new(format!("{} is empty", path.display()))),
             text => Ok(text),
         },
     };
     let mut url = args.url;
     if url == "-" {
-        url.clear();
-        std::io::stdin().read_to_string(&mut url).context("failed to read the URL")?;
+        url = limited_input::read_text(std::io::stdin()).context("failed to read the URL")?;
     }
     let url = clean(&url);
     let usual = match url.split('/').nth(2).and_then(|authority| authority.rsplit('@').next()) {

@@ -6,7 +6,8 @@ use copepod_api::{
     FromJson,
     json::{list_at, text_at},
     persistent_volumes,
-    standby::{STANDBY_CONDITION, STANDBY_NODE_ANNOTATION},
+    standby::STANDBY_CONDITION,
+    volume_state::ClaimMarks,
 };
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, PersistentVolumeSpec};
 use serde_json::Value;
@@ -80,7 +81,7 @@ fn standby_node(claim: &Value) -> Option<&str> {
     let condition = list_at(claim, "status.conditions").iter().find(|it| it["type"] == STANDBY_CONDITION)?;
     let is_complete = condition["lastProbeTime"].is_string();
 
-    claim["metadata"]["annotations"][STANDBY_NODE_ANNOTATION].as_str().filter(|_| is_complete)
+    ClaimMarks::of(claim).standby_node.filter(|_| is_complete)
 }
 
 #[cfg(test)]
@@ -130,7 +131,7 @@ mod tests {
             [(taken, &["n1"][..], "standby on n2"), (taken, &["n1", "n2"], "only copy"), (None, &["n1"], "only copy")]
         {
             let claim = json!({
-                "metadata": {"uid": "u", "annotations": {STANDBY_NODE_ANNOTATION: "n2"}},
+                "metadata": {"uid": "u", "annotations": {"local.copepod.io/standby-node": "n2"}},
                 "status": {"conditions": [{"type": STANDBY_CONDITION, "lastProbeTime": taken}]},
             });
 

@@ -5,7 +5,7 @@ use copepod_api::{
     FromJson,
     k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod},
     persistent_volumes,
-    standby::STANDBY_NODE_ANNOTATION,
+    volume_state::VolumeMarks,
 };
 use serde_json::Value;
 
@@ -41,7 +41,7 @@ pub async fn warnings(
 
 /// The leader begins to replace a standby when its node is cordoned, and the drain does not wait for that.
 fn of_standby(volume: &Value, drained: &[String]) -> Option<String> {
-    let node = drained.iter().find(|node| volume["metadata"]["annotations"][STANDBY_NODE_ANNOTATION] == **node)?;
+    let node = drained.iter().find(|node| VolumeMarks::of(volume).standby_node == Some(node.as_str()))?;
     let [namespace, name] = ["namespace", "name"].map(|field| text(&volume["spec"]["claimRef"][field]));
     Some(format!(
         "PVC {namespace}/{name} has its standby on {node}; keep that node running until `copepod get pvc -n {namespace}` \

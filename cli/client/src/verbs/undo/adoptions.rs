@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use copepod_api::volume_copies::ADOPT_ANNOTATION;
+use copepod_api::volume_state::ClaimMarks;
 use k8s_openapi::api::core::v1::{Event, PersistentVolumeClaim};
 use kube_core::params::ListParams;
 use serde_json::Value;
@@ -21,16 +21,15 @@ const WAIT_MAX: Duration = Duration::from_secs(60);
 /// Whether a step of an undo makes a PVC ask for its former files.
 pub fn asks_for_files(step: &Value) -> bool {
     let adds_annotation = |operation: &Value| {
-        let path = operation["path"].as_str().unwrap_or_default().replace("~1", "/");
-        operation["op"] == "add"
-            && (path.ends_with(ADOPT_ANNOTATION) || operation["value"][ADOPT_ANNOTATION].is_string())
+        let path = operation["path"].as_str().unwrap_or_default();
+        operation["op"] == "add" && ClaimMarks::is_adoption_patch(path, &operation["value"])
     };
     step["plural"] == "persistentvolumeclaims"
         && (is_waiting(&step["create"]) || list(&step["jsonPatch"]).iter().any(adds_annotation))
 }
 
 fn is_waiting(claim: &Value) -> bool {
-    claim["metadata"]["annotations"][ADOPT_ANNOTATION].is_string()
+    ClaimMarks::of(claim).adopts.is_some()
 }
 
 pub struct AwaitedAdoption<'a> {

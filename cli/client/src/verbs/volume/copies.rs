@@ -9,6 +9,7 @@ use copepod_api::{
     json::set_field,
     time::format_age,
     volume_copies::{CopyAdoption, CopyDeletion, CopyQuery, CopyReport, CopyState, ListedCopy, VolumeStanding},
+    volume_operations::OperationSpec,
 };
 use serde_json::json;
 
@@ -17,7 +18,7 @@ use crate::{
     error::{CliError, CliResult},
     output::{plain, table},
     streams::terminal,
-    volume_copies, volume_moves,
+    volume_copies, volume_moves, volume_operations,
 };
 
 #[derive(Args)]
@@ -220,13 +221,27 @@ pub async fn adopt(args: VolumeAdoptArgs, client: &Client, namespace: Option<&st
     if let Some(newest) = newer_survivor(&report, copy) {
         eprintln!("warning: {} is newer than copy {}", describe(newest), plain(&copy.id));
     }
-    let adoption = CopyAdoption { id: copy.id.clone(), namespace: namespace.to_owned(), claim: claim.to_owned() };
-    let mut request = json!(adoption);
-    set_field(&mut request, ["dryRun"], json!(args.dry_run));
+
     // A standby or a copy that a move has left is `Unused` once its PV is gone, and only the leader can tell.
     let is_doubtful = copy.id != args.copy && matches!(copy.state, CopyState::Unused | CopyState::Arriving);
-    set_field(&mut request, ["onlyLastFiles"], json!(is_doubtful));
-    carry_out(client, "adopt", &request, &format!("PVC {label}"), &describe(copy)).await
+    let subject = format!("PVC {label}");
+    if !volume_operations::is_supported(client).await? {
+        // A leader of 0.3.0 adopts the copy within this request.
+        let adoption = CopyAdoption { id: copy.id.clone(), namespace: namespace.to_owned(), claim: claim.to_owned() };
+        let mut request = json!(adoption);
+        set_field(&mut request, ["dryRun"], json!(args.dry_run));
+        set_field(&mut request, ["onlyLastFiles"], json!(is_doubtful));
+        return carry_out(client, "adopt", &request, &subject, &describe(copy)).await;
+    }
+
+    let mut spec = OperationSpec::of_adoption(claim, &copy.id);
+    spec.node = Some(copy.node.clone());
+    spec.consent.only_last_files = is_doubtful;
+    if args.dry_run {
+        println!("{subject} {}", volume_operations::dry_run(client, namespace, &spec).await?);
+        return Ok(());
+    }
+    volume_operations::run(client, namespace, &spec, &subject).await
 }
 
 pub async fn delete(args: VolumeDeleteArgs, client: &Client) -> CliResult {

@@ -9,7 +9,7 @@ use serde_json::json;
 use super::{claim_name, copies::CopyListFormat};
 use crate::{
     client::Client,
-    error::{CliError, CliResult},
+    error::{CliError, CliResult, FailureCause},
     promotions,
     streams::terminal,
 };
@@ -60,7 +60,7 @@ pub async fn run(args: VolumePromoteArgs, client: &Client, namespace: Option<&st
         possible.sort_by_key(|planned| planned.source.as_ref().is_some_and(|source| source.backup.is_some()));
         for planned in possible {
             if let Err(error) = promotions::carry_out(client, planned).await {
-                if plans.len() == 1 {
+                if plans.len() == 1 || error.cause == Some(FailureCause::Interrupted) {
                     return Err(error);
                 }
                 eprintln!("{}", error.message);

@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 
-use copepod_api::{Key, Resource, Timestamp, User};
+use copepod_access::identities::{self, USER_TOKEN_PREFIX};
+use copepod_api::{Key, Timestamp, User};
 use copepod_identity::{CREDENTIAL_ID, UserToken};
 use copepod_store::View;
 use serde_json::Value;
 
 use super::BearerTokenError;
-use crate::requests::users::AUTHENTICATED;
 
-pub const USERS: Resource = Resource::known("copepod.io", "users");
+pub use copepod_access::identities::USERS;
 
 /// The User of a valid token or invitation, and the entry of that credential in it.
 pub fn find<'a>(view: &'a View, token: &UserToken) -> Option<(&'a Value, &'a Value)> {
@@ -26,8 +26,7 @@ fn stored<'a>(view: &'a View, token: &UserToken) -> Option<(&'a Value, &'a Value
 }
 
 fn has_expired(holder: &Value) -> bool {
-    let is_ahead = |end: &str| end.parse::<Timestamp>().is_ok_and(|end| Timestamp::now() < end);
-    !holder["expires"].as_str().is_none_or(is_ahead)
+    identities::has_expired(holder, Timestamp::now())
 }
 
 fn refusal(view: &View, token: &UserToken) -> BearerTokenError {
@@ -47,11 +46,10 @@ pub fn validate(view: &View, token: &UserToken) -> Result<User, BearerTokenError
         return Err(BearerTokenError::Bad("this is an invitation; exchange it with `copepod login`".to_owned()));
     }
     let (user, _) = find(view, token).ok_or_else(|| refusal(view, token))?;
-    let groups = user["spec"]["groups"].as_array().into_iter().flatten().filter_map(Value::as_str);
     Ok(User {
         name: token.user.as_str().into(),
         uid: user["metadata"]["uid"].as_str().map(Into::into),
-        groups: groups.filter(|group| !group.starts_with("system:")).chain([AUTHENTICATED]).map(Into::into).collect(),
-        extra: Arc::new([(CREDENTIAL_ID.into(), vec![format!("UserToken={}", token.id()).into()])].into()),
+        groups: identities::groups_of(&user["spec"]),
+        extra: Arc::new([(CREDENTIAL_ID.into(), vec![format!("{USER_TOKEN_PREFIX}{}", token.id()).into()])].into()),
     })
 }

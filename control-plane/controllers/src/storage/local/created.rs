@@ -5,13 +5,12 @@ use std::sync::Arc;
 use copepod_api::{
     Key, Object, Plan, Timestamp, TypedObject,
     k8s_openapi::api::core::v1::PersistentVolume,
-    persistent_volumes::{
-        self, AWAITS_RESTORE_ANNOTATION, AWAITS_RESTORE_IF_LOST, CREATED_ANNOTATION, PROVISIONED_BY_ANNOTATION,
-    },
+    persistent_volumes::{self, PROVISIONED_BY_ANNOTATION},
     resource::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS},
+    volume_state::{ClaimMarks, RestoreHold, VolumeEdit, VolumeMarks},
 };
 use copepod_store::{View, WatchEvent};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::user;
 use crate::{Controller, pods, requests, storage::claim_users};
@@ -45,10 +44,9 @@ fn reconcile(view: &View, key: &Key, _: Timestamp) -> Plan {
     let Some(volume) = volume.filter(|it| it.spec.as_ref().and_then(persistent_volumes::local).is_some()) else {
         return plan;
     };
-    let is_created = is_created(view, &volume).to_string();
-    if volume.meta().annotations.get(CREATED_ANNOTATION) != Some(&is_created) {
-        let patch = json!({"metadata": {"annotations": {CREATED_ANNOTATION: is_created}}});
-        plan.push(requests::patch(&user(), volume.object(), patch));
+    let edit = VolumeEdit::new().created(is_created(view, &volume));
+    if edit.changes(&volume) {
+        plan.push(requests::patch(&user(), volume.object(), edit.patch()));
     }
     plan
 }
@@ -58,12 +56,13 @@ fn is_created(view: &View, volume: &TypedObject<PersistentVolume>) -> bool {
     let is_bound = |claim: &&Arc<Object>| {
         view.bound_volume(claim.key.namespace(), claim.key.name()).is_some_and(|it| it.key() == volume.key())
     };
-    let (claim, annotations) = (claim.filter(is_bound), &volume.meta().annotations);
-    match claim.and_then(|claim| claim.meta.annotations.get(AWAITS_RESTORE_ANNOTATION)) {
+    let claim = claim.filter(is_bound);
+    let marks = VolumeMarks::of(volume);
+    match claim.and_then(|claim| ClaimMarks::of(claim).restore) {
         // This hold guards the volume by itself, and whoever removes it asks to go on without the data.
-        Some(AWAITS_RESTORE_IF_LOST) => return false,
-        Some(_) => return true,
-        None if annotations.get(CREATED_ANNOTATION) == Some("true") => return true,
+        Some(RestoreHold::IfLost) => return false,
+        Some(RestoreHold::UntilDone) => return true,
+        None if marks.is_created() => return true,
         None => (),
     }
     let users = claim.into_iter().flat_map(|claim| {
@@ -75,8 +74,7 @@ fn is_created(view: &View, volume: &TypedObject<PersistentVolume>) -> bool {
     let is_used = users.iter().any(|pod| containers(pod).any(|it| it["state"]["running"].is_object()))
         || !users.is_empty() && users.iter().all(|pod| containers(pod).any(has_started));
     // Earlier versions kept no record. They provisioned a volume only for a pod that was about to start on it.
-    let is_unrecorded =
-        annotations.get(CREATED_ANNOTATION).is_none() && annotations.get(PROVISIONED_BY_ANNOTATION).is_some();
+    let is_unrecorded = marks.created.is_none() && volume.meta().annotations.get(PROVISIONED_BY_ANNOTATION).is_some();
     let is_first_and_waiting = |pod: &&Arc<Object>| {
         pod.meta.creation_timestamp <= volume.meta().creation_timestamp
             && pods::is_pending(pod)
@@ -99,6 +97,8 @@ fn has_started(container: &Value) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
     use crate::fixture::ControllerFixture;
 
@@ -123,7 +123,7 @@ mod tests {
             },
         });
         if let Some(record) = record {
-            volume["metadata"]["annotations"][CREATED_ANNOTATION] = json!(record);
+            volume["metadata"]["annotations"]["local.copepod.io/created"] = json!(record);
         }
         world.create("", "persistentvolumes", "PersistentVolume", "", "v", volume);
         world
@@ -132,7 +132,7 @@ mod tests {
     fn is_recorded(world: &mut ControllerFixture) -> bool {
         world.apply(&world.plan(&CONTROLLER, "persistentvolumes v"));
         assert!(world.plan(&CONTROLLER, "persistentvolumes v").is_nothing());
-        world.value(&world.key("persistentvolumes v"))["metadata"]["annotations"][CREATED_ANNOTATION] == "true"
+        world.value(&world.key("persistentvolumes v"))["metadata"]["annotations"]["local.copepod.io/created"] == "true"
     }
 
     #[test]
@@ -165,7 +165,7 @@ mod tests {
     fn a_restore_makes_the_record_and_removing_its_hold_gives_up_the_data() {
         let mut world = world(Some("true"));
         for (hold, expected) in [(Some("if-lost"), false), (None, false), (Some("until-done"), true), (None, true)] {
-            let annotations = hold.map_or(json!({}), |hold| json!({AWAITS_RESTORE_ANNOTATION: hold}));
+            let annotations = hold.map_or(json!({}), |hold| json!({"copepod.io/awaits-restore": hold}));
             world.edit(CLAIM, |claim| claim["metadata"]["annotations"] = annotations);
             assert_eq!(is_recorded(&mut world), expected, "{hold:?}");
         }

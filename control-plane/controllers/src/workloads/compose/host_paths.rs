@@ -140,8 +140,9 @@ pub fn node_selector(view: &View, pod: &Object) -> Result<Option<Value>, String>
         Some(node) => Ok(Some(json!({HOSTNAME: node.meta.labels.get(HOSTNAME).unwrap_or(name)}))),
         None => Err(format!(
             "waiting for node {name}, which has the data in {path} and is down, cordoned or deleted; to start on \
-             another node without that data, run `copepod delete configmap {}`",
-            record.name()
+             another node without that data, run `copepod delete configmap {} -n {}`",
+            record.name(),
+            record.namespace()
         )),
     }
 }
@@ -186,7 +187,7 @@ mod tests {
     fn a_service_stays_with_the_node_that_has_its_data() {
         assert_eq!(replacement("/srv/db", "node n1 | node n2"), (String::new(), json!("n1")));
         assert!(replacement("/srv/db", "node n1 silent | node n2").0.starts_with("waiting for node n1"));
-        assert!(replacement("/srv/db", "node n2").0.contains("delete configmap shop.host-paths"));
+        assert!(replacement("/srv/db", "node n2").0.contains("delete configmap shop.host-paths -n "));
         assert_eq!(replacement("/var/run/app", "node n2"), (String::new(), Value::Null));
     }
 }

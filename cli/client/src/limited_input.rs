@@ -1,0 +1,76 @@
+//! Reads files and pipes into memory up to a limit, so that a wrong path or an endless pipe fails quickly.
+
+use std::{
+    fs::File,
+    io::{self, Read},
+    path::Path,
+    process::{Command, Output, Stdio},
+    thread,
+};
+
+/// The limit for manifests. The largest bundles in use have about 10 MB.
+pub const MANIFEST_BYTES_MAX: usize = 256 << 20;
+
+/// The limit for settings, variables, certificates and passwords.
+pub const TEXT_BYTES_MAX: usize = 16 << 20;
+
+pub fn read(source: impl Read, limit: usize) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    source.take(limit as u64 + 1).read_to_end(&mut bytes)?;
+    if bytes.len() > limit {
+        return Err(too_large(limit));
+    }
+    Ok(bytes)
+}
+
+pub fn read_file(path: impl AsRef<Path>, limit: usize) -> io::Result<Vec<u8>> {
+    let file = File::open(path)?;
+    if file.metadata().is_ok_and(|metadata| metadata.len() > limit as u64) {
+        return Err(too_large(limit));
+    }
+    read(file, limit)
+}
+
+/// Reads UTF-8 of at most `TEXT_BYTES_MAX`.
+pub fn read_text(source: impl Read) -> io::Result<String> {
+    io::read_to_string(read(source, TEXT_BYTES_MAX)?.as_slice())
+}
+
+pub fn read_text_file(path: impl AsRef<Path>) -> io::Result<String> {
+    read_text(File::open(path)?)
+}
+
+/// Runs a command, and kills it if its standard output exceeds the limit. Standard error is collected if it is piped.
+pub fn command_output(command: &mut Command, limit: usize) -> io::Result<Output> {
+    let mut child = command.stdout(Stdio::piped()).spawn()?;
+    let errors = child.stderr.take().map(|pipe| thread::spawn(move || read(pipe, TEXT_BYTES_MAX)));
+
+    let stdout = child.stdout.take().map(|pipe| read(pipe, limit)).transpose();
+    if stdout.is_err() {
+        child.kill()?;
+    }
+    let status = child.wait()?;
+
+    let stdout = stdout?.unwrap_or_default();
+    let stderr = errors.and_then(|reader| reader.join().ok()).transpose()?.unwrap_or_default();
+    Ok(Output { status, stdout, stderr })
+}
+
+fn too_large(limit: usize) -> io::Error {
+    let message = format!("larger than the limit of {} MiB; check that this is the right input", limit >> 20);
+    io::Error::new(io::ErrorKind::FileTooLarge, message)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn oversized_and_endless_input_is_refused() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(file.path(), "1234").unwrap();
+        assert_eq!(read_file(file.path(), 4).unwrap(), b"1234");
+        assert_eq!(read_file(file.path(), 3).unwrap_err().kind(), io::ErrorKind::FileTooLarge);
+        assert!(read_text(io::repeat(b'y')).unwrap_err().to_string().contains("16 MiB"));
+    }
+}

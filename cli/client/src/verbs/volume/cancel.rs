@@ -1,0 +1,44 @@
+//! `copepod volume cancel`: ends the operation on a volume before its switch.
+
+use clap::Args;
+use copepod_api::volume_operations::OperationPhase;
+
+use super::claim_name;
+use crate::{
+    client::Client,
+    error::{CliError, CliResult},
+    output::plain,
+    volume_operations::{self, OperationWatch},
+};
+
+#[derive(Args)]
+pub struct VolumeCancelArgs {
+    /// The name of any PVC that the operation works on
+    claim: String,
+}
+
+pub async fn run(args: VolumeCancelArgs, client: &Client, namespace: &str) -> CliResult {
+    volume_operations::check_supported(client).await?;
+    let claim = claim_name(&args.claim);
+    let label = format!("PVC {namespace}/{claim}");
+
+    let mut operations = volume_operations::unfinished(client, namespace).await?;
+    operations.retain(|operation| volume_operations::involves(operation, &claim));
+    if operations.is_empty() {
+        return Err(CliError::new(format!("no operation on {label} is in progress"))
+            .hint("`copepod get volumeoperations -A` lists those of the last hour"));
+    }
+
+    // A move that only waits for its pods must not keep a later operation from being cancelled.
+    if operations.iter().any(|operation| operation.can_be_cancelled()) {
+        operations.retain(|operation| operation.can_be_cancelled());
+    }
+    for operation in operations {
+        let operation = OperationWatch::new(client, namespace, &operation.metadata.name).await.cancel().await?;
+        if !matches!(operation.status.phase, OperationPhase::Cancelled | OperationPhase::Failed) {
+            return Err(volume_operations::too_late_to_cancel(&operation, &label));
+        }
+        println!("{label}: {}", plain(&operation.status.message));
+    }
+    Ok(())
+}

@@ -1,0 +1,136 @@
+//! `copepod volume restore`: has the cluster restore PVCs from a scheduled backup, or downloads files of one.
+
+use std::path::PathBuf;
+
+use clap::{ArgGroup, Args};
+use copepod_api::{
+    backups::{ClaimBackup, VolumeBackupRoute, VolumeRestoreParameters},
+    volume_operations::StartedOperation,
+};
+use serde_json::json;
+
+use super::claim_name;
+use crate::{
+    admin::backups::confirm_on_terminal,
+    client::Client,
+    error::{CliError, CliResult, ErrorContext},
+    output::{say, with_progress},
+    volume_backups::{self, BackupSelectionArgs},
+    volume_operations,
+};
+
+#[derive(Args)]
+#[command(group = ArgGroup::new("download").args(["to_directory", "tar"]).conflicts_with_all(CLUSTER_FLAGS))]
+pub struct VolumeRestoreArgs {
+    /// PVC names; all are restored from the same backup
+    #[arg(required = true, value_name = "CLAIM")]
+    claims: Vec<String>,
+    #[command(flatten)]
+    backup: BackupSelectionArgs,
+    /// Replace the files of a volume that is not empty; a local volume keeps the old ones for a day
+    #[arg(long)]
+    overwrite: bool,
+    /// Verify the backup, then permanently delete the volume's old files before writing the new ones; for a disk without room for both
+    #[arg(long, requires = "overwrite")]
+    discard_old_files: bool,
+    /// Restore while a pod has the volume mounted; NFS and CSI volumes require this
+    #[arg(long)]
+    in_use: bool,
+    /// Restore into a PVC of this name, which is created if it is missing
+    #[arg(long, value_name = "NAME")]
+    to_claim: Option<String>,
+    /// Restore into this namespace, which is created if it is missing
+    #[arg(long, value_name = "NAMESPACE")]
+    to_namespace: Option<String>,
+    /// The node for new local volumes [default: the node that the data came from]
+    #[arg(long)]
+    node: Option<String>,
+    /// Print what would happen, without changing anything
+    #[arg(long)]
+    dry_run: bool,
+    /// Do not ask before overwriting volumes
+    #[arg(long)]
+    yes: bool,
+    /// Download only this file or directory, relative to the volume's root; needs --to-directory or --tar
+    #[arg(long)]
+    path: Option<String>,
+    /// Download the files into this directory, and leave the volume unchanged
+    #[arg(long, value_name = "DIRECTORY")]
+    to_directory: Option<PathBuf>,
+    /// Write the files to standard output as a tar archive, with owners and symlinks, and leave the volume unchanged
+    #[arg(long)]
+    tar: bool,
+}
+
+/// The flags that have no meaning for a download.
+const CLUSTER_FLAGS: [&str; 7] =
+    ["overwrite", "discard_old_files", "in_use", "to_claim", "to_namespace", "node", "dry_run"];
+
+pub async fn run(args: VolumeRestoreArgs, client: &Client, namespace: &str) -> CliResult {
+    let is_download = args.tar || args.to_directory.is_some();
+    if args.path.is_some() && !is_download {
+        return Err(CliError::new("--path needs --to-directory or --tar").hint(
+            "to put the files back into the volume, add `--tar | copepod exec -i POD -- tar -xf - -C MOUNT_PATH`",
+        ));
+    }
+    if args.claims.len() > 1 && (is_download || args.to_claim.is_some()) {
+        return Err(CliError::new("--to-claim, --to-directory and --tar require exactly one PVC"));
+    }
+
+    let claims: Vec<String> = args.claims.iter().map(|claim| claim_name(claim)).collect();
+    let copies = args.backup.choose(client, namespace, &claims).await?;
+    for copy in &copies {
+        eprintln!("{}: reading {}", copy.claim, volume_backups::describe(copy));
+    }
+
+    if is_download {
+        download(&args, client, &copies[0]).await
+    } else {
+        restore(args, client, &copies[0], &claims).await
+    }
+}
+
+async fn download(args: &VolumeRestoreArgs, client: &Client, copy: &ClaimBackup) -> CliResult {
+    let query = volume_backups::path_query(copy, args.path.as_deref().unwrap_or_default());
+    let Some(directory) = &args.to_directory else { return volume_backups::download_to_stdout(client, &query).await };
+
+    let written = volume_backups::download_to_directory(client, &query, directory).await?;
+    say!("{}: written to {}", copy.claim, written.display());
+    Ok(())
+}
+
+/// Restores the claims from the backup that has `copy`.
+async fn restore(args: VolumeRestoreArgs, client: &Client, copy: &ClaimBackup, claims: &[String]) -> CliResult {
+    let mut query = volume_backups::path_query(copy, "");
+    query.claim = claims.join(",");
+    query.restore = VolumeRestoreParameters {
+        to_namespace: args.to_namespace,
+        to_claim: args.to_claim,
+        node: args.node.map(|node| node.trim_start_matches("node/").to_owned()),
+        overwrite: args.overwrite,
+        in_use: args.in_use,
+        discard_old_files: args.discard_old_files,
+        dry_run: args.dry_run,
+    };
+
+    let namespace = query.target_namespace();
+    let targets = claims.iter().map(|claim| query.restore.to_claim.as_ref().unwrap_or(claim));
+    let targets: Vec<String> = targets.map(|claim| format!("{namespace}/{claim}")).collect();
+    let fate = if args.discard_old_files { "permanently deleted" } else { "overwritten" };
+    let heading = format!("the files of these PVCs will be {fate}");
+    if args.overwrite && !args.dry_run && !confirm_on_terminal(&heading, &targets, args.yes)? {
+        return Err(CliError::new("nothing was changed"));
+    }
+
+    let url = query.url(VolumeBackupRoute::Restore);
+    let answer =
+        with_progress(|| "the leader is planning the restore".to_owned(), client.post(&url, &json!({}))).await??;
+    let started: StartedOperation = serde_json::from_value(answer).context("the server's answer about the restore")?;
+
+    let label = format!("PVC {}", targets.join(", "));
+    if args.dry_run {
+        say!("{label} {}", started.message);
+        return Ok(());
+    }
+    volume_operations::follow(client, namespace, &started.name, &label).await
+}

@@ -1,0 +1,177 @@
+//! Starts moves, promotions, adoptions and restores as stored operations, and follows them.
+//!
+//! The leader carries an operation out whether or not a command follows it. Ctrl-C cancels it; a closed terminal does not.
+
+mod interruption;
+mod watch;
+
+use std::time::{Duration, Instant};
+
+use copepod_api::{
+    Status,
+    volume_operations::{
+        OperationPhase, OperationRequest, OperationSource, OperationSpec, START_OPERATION_PATH, StartedOperation,
+        StoredOperation,
+    },
+};
+use serde_json::{Value, json};
+
+use self::interruption::Interruption;
+pub use self::watch::{OperationWatch, is_supported};
+use crate::{
+    client::Client,
+    error::{CliError, CliResult, ErrorContext, FailureCause},
+    output::{plain, with_progress},
+};
+
+/// The progress of a transfer is printed at most this often.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Fails if the leader is of a version without stored operations.
+pub async fn check_supported(client: &Client) -> CliResult {
+    if is_supported(client).await? {
+        return Ok(());
+    }
+    Err(CliError::new("the leader runs an older version of Copepod; nothing was changed")
+        .hint("upgrade the cluster, or use the client of its version; `copepod upgrade status` shows the versions"))
+}
+
+/// Returns the client for requests about volumes. Servers up to 0.3.0 do not forward them, so it is one for the leader,
+/// unless the user may not ask which server that is.
+pub async fn server(client: &Client) -> CliResult<Client> {
+    match client.leader().await {
+        Err(error) if error.is_forbidden() => Ok(client.clone()),
+        leader => leader,
+    }
+}
+
+/// Creates an operation, and returns its name.
+pub async fn start(client: &Client, namespace: &str, spec: &OperationSpec) -> CliResult<String> {
+    Ok(submit(client, namespace, spec, false).await?.name)
+}
+
+/// Returns what an operation would do, or fails as it would.
+pub async fn dry_run(client: &Client, namespace: &str, spec: &OperationSpec) -> CliResult<String> {
+    let doing = || format!("the leader is planning the {}", spec.noun());
+    let answer = with_progress(doing, submit(client, namespace, spec, true)).await?;
+    Ok(plain(&answer.message))
+}
+
+/// Creates an operation, and follows it to its end. `label` begins each line that is printed.
+pub async fn run(client: &Client, namespace: &str, spec: &OperationSpec, label: &str) -> CliResult {
+    // Ctrl-C must not end the process between the creation and the first look at the operation.
+    let interruption = Interruption::catch();
+    let name = start(client, namespace, spec).await?;
+    follow_until(&interruption, OperationWatch::new(client, namespace, &name).await, label).await
+}
+
+/// Prints the steps and the outcome of an operation, and fails unless it succeeds.
+pub async fn follow(client: &Client, namespace: &str, name: &str, label: &str) -> CliResult {
+    let interruption = Interruption::catch();
+    follow_until(&interruption, OperationWatch::new(client, namespace, name).await, label).await
+}
+
+/// Lists the operations of a namespace that have not ended, except those that keep standbys.
+pub async fn unfinished(client: &Client, namespace: &str) -> CliResult<Vec<StoredOperation>> {
+    let objects = watch::operations(client, namespace).all().await?;
+    let mut operations: Vec<StoredOperation> =
+        serde_json::from_value(Value::Array(objects)).context("the server's volume operations")?;
+    operations.retain(|operation| !operation.spec.repeats && !operation.status.phase.has_ended());
+    Ok(operations)
+}
+
+/// Returns whether an operation was requested for a claim, or takes it along.
+pub fn involves(operation: &StoredOperation, claim: &str) -> bool {
+    operation.spec.claims.iter().any(|name| name == claim)
+        || operation.status.members.iter().any(|member| member.claim == claim)
+}
+
+/// Returns the error for an operation that had reached its switch before the request to cancel it.
+pub fn too_late_to_cancel(operation: &StoredOperation, label: &str) -> CliError {
+    let noun = operation.spec.noun();
+    CliError::new(format!("the {noun} of {label} has reached its switch, and can no longer be cancelled"))
+        .hint(watch::outcome_hint(&operation.metadata.namespace))
+}
+
+async fn submit(client: &Client, namespace: &str, spec: &OperationSpec, dry_run: bool) -> CliResult<StartedOperation> {
+    let request = OperationRequest { namespace: namespace.to_owned(), spec: spec.clone(), dry_run };
+    let answer = server(client).await?.post(START_OPERATION_PATH, &json!(request)).await?.map_err(refusal)?;
+    serde_json::from_value(answer).context("the server's response")
+}
+
+fn refusal(status: Status) -> CliError {
+    if status.code() == 409 { CliError::new(status.message()) } else { status.into() }
+}
+
+async fn follow_until(interruption: &Interruption, mut watch: OperationWatch, label: &str) -> CliResult {
+    let mut printer = StepPrinter { label, n_seen: 0, last_line: Instant::now() };
+    let ended = watch.until(|operation| {
+        printer.print(operation);
+        false
+    });
+    if let Some(operation) = interruption.token().run_until_cancelled(ended).await {
+        return report_outcome(&operation?, label);
+    }
+
+    eprintln!("{label}: cancelling; press Ctrl-C again to exit without waiting");
+    let error = match watch.cancel().await {
+        Ok(operation) if operation.status.phase.has_ended() => {
+            report_outcome(&operation, label).err().unwrap_or_else(|| CliError::new("interrupted"))
+        }
+        Ok(operation) => too_late_to_cancel(&operation, label),
+        Err(error) => error,
+    };
+    Err(error.caused_by(FailureCause::Interrupted))
+}
+
+fn report_outcome(operation: &StoredOperation, label: &str) -> CliResult {
+    let status = &operation.status;
+    let message = plain(&status.message);
+    if status.phase == OperationPhase::Cancelled {
+        return Err(CliError::new(format!("{label}: {message}")));
+    }
+    if status.phase != OperationPhase::Done {
+        return Err(CliError::new(format!("failed to {} {label}: {message}", verb(&operation.spec))));
+    }
+
+    println!("{label} {message}");
+    for note in &status.notes {
+        eprintln!("  {}", plain(note));
+    }
+    Ok(())
+}
+
+fn verb(spec: &OperationSpec) -> String {
+    match &spec.source {
+        OperationSource::Live => "move".to_owned(),
+        OperationSource::Copy { id } => format!("adopt copy {id} for"),
+        _ if spec.is_promotion() => "promote".to_owned(),
+        _ => "restore".to_owned(),
+    }
+}
+
+/// Prints each step of an operation once, and the progress of a transfer in between.
+struct StepPrinter<'a> {
+    label: &'a str,
+    n_seen: usize,
+    last_line: Instant,
+}
+
+impl StepPrinter<'_> {
+    fn print(&mut self, operation: &StoredOperation) {
+        let status = &operation.status;
+        for step in status.steps_after(self.n_seen) {
+            self.print_line(step);
+        }
+        self.n_seen = self.n_seen.max(status.n_steps);
+
+        if !status.progress.is_empty() && !status.phase.has_ended() && self.last_line.elapsed() >= PROGRESS_INTERVAL {
+            self.print_line(&status.progress);
+        }
+    }
+
+    fn print_line(&mut self, line: &str) {
+        eprintln!("{}: {}", self.label, plain(line));
+        self.last_line = Instant::now();
+    }
+}

@@ -1,0 +1,80 @@
+//! Small questions about the nodes, claims and volumes of a view.
+
+use copepod_api::{
+    Key, NodeReadiness, TypedObject,
+    k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim},
+    persistent_volumes,
+    resource::NODES,
+    volume_copies::VolumeRecord,
+    volume_operations::OperationSource,
+    volume_state::{VolumeActivity, VolumeState},
+};
+use copepod_forecast::VolumeGroup;
+use copepod_store::View;
+
+use crate::{errors::OperationError, requests::operations};
+
+pub fn node_key(node: &str) -> Key {
+    Key::new(NODES, "", node)
+}
+
+pub fn is_reporting(view: &View, node: &str) -> bool {
+    view.object(&node_key(node)).is_some_and(|node| node.node_facts().health != NodeReadiness::Unknown)
+}
+
+pub fn check_reporting(view: &View, node: &str) -> Result<(), OperationError> {
+    if is_reporting(view, node) {
+        return Ok(());
+    }
+    let state = if view.object(&node_key(node)).is_some() { "is not reporting" } else { "does not exist" };
+    Err(OperationError::Unavailable(format!("node {node} {state}")))
+}
+
+pub fn bound_claim(view: &View, volume: &PersistentVolume) -> Option<TypedObject<PersistentVolumeClaim>> {
+    let key = persistent_volumes::claim_of_volume(volume)?;
+    let claim = view.get::<PersistentVolumeClaim>(key.namespace(), key.name());
+    claim.filter(|claim| persistent_volumes::is_bound_to(claim, volume))
+}
+
+pub fn records(group: &VolumeGroup) -> impl Iterator<Item = VolumeRecord<'_>> {
+    group.volumes.values().filter_map(|volume| VolumeRecord::of(volume))
+}
+
+pub fn volume_names(group: &VolumeGroup) -> Vec<String> {
+    group.volumes.values().map(|volume| volume.key().name().to_owned()).collect()
+}
+
+/// Fails if a claim is busy. An activity in `replaces` does not count if no operation continues it.
+pub fn check_free(
+    view: &View,
+    namespace: &str,
+    claim: &str,
+    replaces: &[VolumeActivity],
+) -> Result<(), OperationError> {
+    let volume = view.bound_volume(namespace, claim);
+    for other in operations(view, None).filter(|other| !other.status.phase.has_ended()) {
+        let activity = if other.metadata.namespace == namespace && other.owns(claim) {
+            match other.spec.source {
+                OperationSource::Live => VolumeActivity::Moving,
+                OperationSource::Copy { .. } => VolumeActivity::Adopting,
+                _ if other.spec.is_promotion() => VolumeActivity::Promoting,
+                _ => VolumeActivity::Restoring,
+            }
+        } else if volume.as_ref().is_some_and(|volume| volume.key().name() == other.status.adopted_from) {
+            VolumeActivity::Reserved
+        } else {
+            continue;
+        };
+        return Err(busy(claim, activity));
+    }
+
+    let found = view.get::<PersistentVolumeClaim>(namespace, claim);
+    match volume.as_ref().and_then(|volume| VolumeState::of(volume, found.as_deref())?.activity()) {
+        Some(activity) if !replaces.contains(&activity) => Err(busy(claim, activity)),
+        _ => Ok(()),
+    }
+}
+
+fn busy(claim: &str, activity: VolumeActivity) -> OperationError {
+    OperationError::Refused(format!("PVC {claim} {activity}; try again when that has ended"))
+}

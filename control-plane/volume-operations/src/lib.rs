@@ -1,0 +1,33 @@
+//! Decides every step of the operations on local volumes, and of their upkeep.
+//!
+//! `VolumeCore` is the whole logic without I/O: it takes views and the results of orders, and returns transactions and
+//! orders. The leader's driver (`storage`) and the simulator both run it. Start reading at `operation.rs`.
+
+mod actions;
+mod cluster;
+mod errors;
+mod images;
+pub mod inherited;
+mod inventory;
+mod operation;
+mod orders;
+mod promoting;
+mod requests;
+mod rounds;
+mod sources;
+mod targets;
+mod tasks;
+mod turn;
+mod unused_volumes;
+mod upkeep;
+mod volume_core;
+
+pub use actions::{VolumeAction, VolumeEvent, VolumeQuery, VolumeReply, WorkId};
+pub use errors::OperationError;
+pub use images::images_of;
+pub use orders::{
+    AnswerContent, FoundBackup, OrderAnswer, OrderFailure, RestoreOrder, RestoreReceipt, RoundOutcome, TransferRoute,
+    VolumeOrder,
+};
+pub use requests::{cancel_operation, create_operation, mover, operations, owner_of};
+pub use volume_core::VolumeCore;

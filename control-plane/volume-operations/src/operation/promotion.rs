@@ -1,0 +1,89 @@
+//! Takes volumes away from a node that is down or has lost them, and gives up the writes that only that node has.
+//!
+//! The previous copy has an earlier generation from then on, and stays on its node until somebody deletes it.
+
+use copepod_api::{
+    standby::STANDBY_LEVEL,
+    time::rfc3339,
+    volume_operations::OperationPhase,
+    volume_state::{ClaimEdit, ClaimMarks, VolumeMarks},
+};
+use copepod_forecast::VolumeGroup;
+
+use super::step::OperationStep;
+use crate::{
+    cluster::{check_reporting, records, volume_names},
+    errors::{OperationError, TaskResult, refuse},
+    rounds::GroupStandbys,
+    sources::check_promotable,
+};
+
+pub fn advance(step: &mut OperationStep<'_, '_>) -> TaskResult<()> {
+    if step.status.phase == OperationPhase::Pending {
+        return begin(step);
+    }
+
+    step.finish_promotions()?;
+    step.end(OperationPhase::Done, outcome(step));
+    Ok(())
+}
+
+/// Returns the group and its target, and fails unless the group is still the one that the user has agreed on.
+pub fn agreed_group(step: &OperationStep<'_, '_>) -> TaskResult<(VolumeGroup, String)> {
+    let consent = &step.spec.consent;
+    step.view.level().require(STANDBY_LEVEL, "promoting a volume").map_err(OperationError::Refused)?;
+    let (Some(from), Some(to), Some(_)) = (&consent.gives_up_node, &step.spec.node, consent.loses_writes_since) else {
+        return refuse("a promotion needs a target, and consent to lose writes; use `copepod volume promote`");
+    };
+
+    let group = VolumeGroup::exactly(step.view, step.namespace, &step.spec.claims).map_err(OperationError::Refused)?;
+    let has_other_volumes = !consent.volumes.is_empty() && consent.volumes != volume_names(&group);
+    if group.node != *from || group.node == *to || has_other_volumes {
+        return refuse("the volumes of the pods have changed meanwhile; run the command again");
+    }
+
+    check_promotable(step.view, &group)?;
+    check_reporting(step.view, to)?;
+    Ok((group, to.clone()))
+}
+
+/// Points the PVs to the target, and holds them until the pods on their previous node are gone.
+pub fn point_volumes(step: &mut OperationStep<'_, '_>) {
+    let to = step.status.to.clone();
+    for volume in step.volumes() {
+        // The previous node does not become a leftover, whose copy would expire. A cordon must not keep the pods down.
+        let edit = step.mark().switch_to(&to, step.status.generation).begin_promotion(&to);
+        step.edit_volume(&volume, edit.leftovers_with(&VolumeMarks::of(&volume), &to, None).returns_to(Some(&to)));
+    }
+
+    for name in step.member_claims() {
+        if let Some(claim) = step.claim(&name).filter(|claim| ClaimMarks::of(claim).is_restoring()) {
+            step.edit_claim(&claim, ClaimEdit::new().restore(None));
+        }
+    }
+}
+
+pub fn outcome(step: &OperationStep<'_, '_>) -> String {
+    let taken = step.status.taken.map(rfc3339).unwrap_or_default();
+    format!("is now on {}, without the writes since {taken}", step.status.to)
+}
+
+fn begin(step: &mut OperationStep<'_, '_>) -> TaskResult<()> {
+    let (group, to) = agreed_group(step)?;
+    let copies = step.turn.require("standbys", GroupStandbys::order(&group, &to))?;
+    let standbys = GroupStandbys { node: to.clone(), copies };
+    step.status.taken = standbys.taken(&group);
+    if step.status.taken < step.spec.consent.loses_writes_since {
+        return refuse(format!("{to} no longer has that standby; run the command again"));
+    }
+
+    let generations = records(&group).map(|record| record.next_generation(step.turn.now));
+    step.status.generation = generations.fold(standbys.next_generation(), u64::max);
+    step.set_members(&group);
+    step.status.from = group.node;
+    step.status.to = to;
+
+    point_volumes(step);
+    step.enter(OperationPhase::Switch);
+    Ok(())
+}

@@ -1,0 +1,483 @@
+//! Runs single operations against nodes that answer at once. The simulator covers the races between several.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use copepod_api::{
+    ClusterLevel, EncodedObject, Key, Object, Patch, Request, RequestAction, Resource, Revision, Status, Timestamp,
+    json::text_at,
+    patch, persistent_volumes,
+    resource::{CONFIG_MAPS, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS},
+    volume_copies::{CopyMarker, CopyOrder, CopyRole, StandbyMarker, StoredCopy},
+    volume_moves::DiskSpace,
+    volume_operations::{
+        OperationPhase::{self, *},
+        StoredOperation, VOLUME_OPERATIONS,
+    },
+    volume_state::{ClaimEdit, RestoreHold, VolumeActivity, VolumeEdit, VolumeMarks, VolumeState},
+};
+use copepod_forecast::VolumeGroup;
+use copepod_store::View;
+use serde_json::{Value, json};
+
+use super::arrival::{PodArrival, judge};
+use crate::{
+    actions::{VolumeAction, VolumeEvent, VolumeQuery, WorkId},
+    inherited,
+    orders::{OrderAnswer, OrderFailure, RestoreReceipt, VolumeOrder},
+    requests::{cancel_operation, mover, operations},
+    tasks::TaskTable,
+    turn::{TaskMemory, Turn},
+    volume_core::VolumeCore,
+};
+
+/// The claim `shop/data` on n1, its standby on n2, and one operation.
+#[derive(Default)]
+struct Scene {
+    objects: BTreeMap<Key, Value>,
+    table: TaskTable,
+    uptime: Duration,
+    generation_on_n1: u64,
+    is_absent_on_n1: bool,
+    /// The orders that change copies.
+    log: Vec<String>,
+}
+
+impl Scene {
+    fn new(kind: &str) -> Scene {
+        let mut scene = Scene::default();
+        scene.add(CONFIG_MAPS, ClusterLevel::NAMESPACE, ClusterLevel::CONFIG_MAP, json!({"data": {"level": "3"}}));
+        for node in ["n1", "n2"] {
+            scene.add(NODES, "", node, json!({"status": {"conditions": [{"type": "Ready", "status": "True"}]}}));
+        }
+
+        let volume = json!({"spec": {
+            "csi": {"driver": "local.copepod.io", "volumeHandle": "pv"},
+            "nodeAffinity": persistent_volumes::affinity_to("n1"),
+            "claimRef": {"namespace": "shop", "name": "data", "uid": "data"},
+        }});
+        scene.add(PERSISTENT_VOLUMES, "", "pv", volume);
+        let claim = json!({"spec": {"volumeName": "pv"}, "status": {"phase": "Bound"}});
+        scene.add(PERSISTENT_VOLUME_CLAIMS, "shop", "data", claim);
+
+        let spec = patch::merge(json!({"claims": ["data"], "node": "n2"}), &spec_of(kind));
+        scene.add(VOLUME_OPERATIONS, "shop", "op", json!({"spec": spec}));
+        scene
+    }
+
+    fn add(&mut self, resource: Resource, namespace: &str, name: &str, mut object: Value) {
+        object["metadata"] = json!({"namespace": namespace, "name": name, "uid": name});
+        self.objects.insert(Key::new(resource, namespace, name), object);
+    }
+
+    fn view(&self) -> View {
+        let objects = self
+            .objects
+            .iter()
+            .map(|(key, value)| Object::store(key.clone(), &EncodedObject::encode(value), Revision(1)).unwrap());
+        View::restore(Revision(1), Timestamp::UNIX_EPOCH, objects)
+    }
+
+    fn operation(&self) -> StoredOperation {
+        StoredOperation::clone(&operations(&self.view(), None).next().unwrap())
+    }
+
+    fn apply(&mut self, request: Request) {
+        if matches!(request.action, RequestAction::Delete { .. }) {
+            self.objects.remove(&request.target.key());
+            return;
+        }
+
+        let RequestAction::Patch { patch: Patch::Merge(change) } = &request.action else { panic!("{request:?}") };
+        let object = self.objects.get_mut(&request.target.key()).unwrap();
+        *object = patch::merge(patch::merge(object.take(), change), &json!({"metadata": {"resourceVersion": null}}));
+    }
+
+    /// Runs until the operation has reached a phase or a later one.
+    fn run_until(&mut self, phase: OperationPhase) {
+        for _ in 0..100 {
+            if self.operation().status.phase >= phase {
+                return;
+            }
+            self.decide().into_iter().for_each(|action| self.execute(action));
+        }
+        panic!("it is stuck: {:?}", self.operation().status);
+    }
+
+    fn decide(&mut self) -> Vec<VolumeAction> {
+        let view = self.view();
+        let operation = self.operation();
+        let mut tasks = self.table.begin(&view, Timestamp::from_second(1000).unwrap(), self.uptime);
+        tasks.run("op", |turn| super::next(turn, &operation));
+        tasks.end()
+    }
+
+    fn execute(&mut self, action: VolumeAction) {
+        match action {
+            VolumeAction::Submit { id, requests } => {
+                let RequestAction::Patch { patch: Patch::Merge(guard) } = &requests[0].action else { panic!() };
+                assert_eq!(text_at(guard, "metadata.resourceVersion"), "1", "every transaction is conditional");
+                requests.into_iter().for_each(|request| self.apply(request));
+                self.table.end_transaction(id, Ok(()));
+            }
+            VolumeAction::Start { id, order } => self.start(id, *order),
+            VolumeAction::Finish(id) => {
+                self.log.push("finish".to_owned());
+                self.table.update_order(id, |given| {
+                    given.result = Some(Ok(OrderAnswer::Restored(RestoreReceipt::default())))
+                });
+            }
+            _ => (),
+        }
+    }
+
+    fn start(&mut self, id: WorkId, order: VolumeOrder) {
+        if let Some((node, _)) = order.changes() {
+            let verb = match &order {
+                VolumeOrder::Copy { order, .. } => json!(order).as_object().unwrap().keys().next().unwrap().clone(),
+                _ => "fill".to_owned(),
+            };
+            self.log.push(format!("{verb} {node}"));
+        }
+
+        let answer = match order {
+            VolumeOrder::Restore(order) if order.check => {
+                OrderAnswer::Restored(RestoreReceipt { node: order.node, notes: Vec::new() })
+            }
+            VolumeOrder::Restore(_) | VolumeOrder::Mirror { .. } => {
+                return self.table.update_order(id, |given| given.is_filled = true);
+            }
+            VolumeOrder::ConfirmAbsent { node, .. } if node == "n1" && !self.is_absent_on_n1 => {
+                let failure = OrderFailure::Refused("it has a directory".to_owned());
+                return self.table.update_order(id, |given| given.result = Some(Err(failure)));
+            }
+            VolumeOrder::Measure { .. } | VolumeOrder::Room { .. } => OrderAnswer::Space(DiskSpace::default()),
+            VolumeOrder::List { node, .. } => OrderAnswer::Copies(vec![self.copy_on(node)]),
+            VolumeOrder::Copy { node, order } => match order {
+                CopyOrder::Standbys { .. } => OrderAnswer::Standbys(vec![Some(self.copy_on(node))]),
+                CopyOrder::Stamp { generation, .. }
+                | CopyOrder::Adopt { generation, .. }
+                | CopyOrder::Promote { generation, .. } => OrderAnswer::Generation(generation),
+                _ => OrderAnswer::Done,
+            },
+            _ => OrderAnswer::Done,
+        };
+        self.table.update_order(id, |given| given.result = Some(Ok(answer)));
+    }
+
+    /// Runs a complete core against nodes that only answer listings, and returns its other actions.
+    fn run_core(&self, core: &mut VolumeCore) -> Vec<VolumeAction> {
+        let mut others = Vec::new();
+        for _ in 0..5 {
+            for action in core.step(&self.view(), Timestamp::UNIX_EPOCH, self.uptime) {
+                if let VolumeAction::Start { id, order } = &action
+                    && let VolumeOrder::List { node, .. } = &**order
+                {
+                    let result = Ok(OrderAnswer::Copies(vec![self.copy_on(node.clone())]));
+                    core.observe(VolumeEvent::Ended { id: *id, result });
+                } else {
+                    others.push(action);
+                }
+            }
+        }
+        others
+    }
+
+    fn copy_on(&self, node: String) -> StoredCopy {
+        let marker = if node == "n1" {
+            CopyMarker { generation: Some(self.generation_on_n1), ..CopyMarker::default() }
+        } else {
+            CopyMarker { role: CopyRole::Standby, standby: Some(StandbyMarker::default()), ..CopyMarker::default() }
+        };
+        StoredCopy { id: format!("on-{node}"), node, handle: "pv".to_owned(), marker, ..StoredCopy::default() }
+    }
+
+    #[track_caller]
+    fn assert_end(&mut self, phase: OperationPhase, node: &str, activity: Option<VolumeActivity>, log: &str) {
+        self.run_until(Done);
+        let view = self.view();
+        let volume = view.bound_volume("shop", "data").unwrap();
+        let claim = view.get("shop", "data");
+        let state = VolumeState::of(&volume, claim.as_deref()).unwrap();
+
+        let operation = self.operation();
+        let orders = self.log.join(", ");
+        let found = (operation.status.phase, state.node, state.activity(), orders.as_str());
+        assert_eq!(found, (phase, node, activity, log), "{operation:?}");
+    }
+}
+
+fn spec_of(kind: &str) -> Value {
+    let backup = json!({"type": "Backup", "schedule": "nightly", "id": "1"});
+    let standby = json!({"type": "Standby"});
+    match kind {
+        "move" => json!({}),
+        "promotion" => {
+            json!({"source": standby, "consent": {"givesUpNode": "n1", "losesWritesSince": "1970-01-01T00:00:00Z"}})
+        }
+        "promotion that loses more" => {
+            json!({"source": standby, "consent": {"givesUpNode": "n1", "losesWritesSince": "1970-01-01T00:00:01Z"}})
+        }
+        "promotion without consent" => json!({"source": standby}),
+        "adoption" => json!({"source": {"type": "Copy", "id": "on-n2"}}),
+        "adoption of its own copy" => json!({"source": {"type": "Copy", "id": "on-n1"}, "node": "n1"}),
+        "restore" => json!({"source": backup, "restored": {"data": {}}}),
+        "restore elsewhere" => json!({"source": backup, "restored": {"data": {}}, "consent": {"givesUpNode": "n1"}}),
+        _ => panic!("{kind} is not defined"),
+    }
+}
+
+fn find_order(actions: &[VolumeAction], is_wanted: fn(&CopyOrder) -> bool) -> Option<WorkId> {
+    actions.iter().find_map(|action| {
+        let VolumeAction::Start { id, order } = action else { return None };
+        matches!(&**order, VolumeOrder::Copy { order, .. } if is_wanted(order)).then_some(*id)
+    })
+}
+
+const MOVE: &str = "stamp n1, fill n2, finish, stamp n2, supersede n1";
+
+#[test]
+fn each_source_becomes_the_volume_only_within_the_consent() {
+    for (kind, phase, node, log) in [
+        ("move", Done, "n2", MOVE),
+        ("promotion", Done, "n2", "promote n2"),
+        ("promotion that loses more", Failed, "n1", ""),
+        ("promotion without consent", Failed, "n1", ""),
+        ("adoption", Done, "n2", "adopt n2"),
+        ("adoption of its own copy", Done, "n1", ""),
+        ("restore", Done, "n1", "fill n1, finish"),
+        ("restore elsewhere", Done, "n2", "fill n2, finish, promote n2"),
+    ] {
+        Scene::new(kind).assert_end(phase, node, None, log);
+    }
+}
+
+#[test]
+fn a_cancellation_counts_until_the_switch() {
+    for (kind, at, phase, node, log) in [
+        ("move", Final, Cancelled, "n1", "stamp n1, fill n2"),
+        ("move", Switch, Done, "n2", MOVE),
+        ("promotion", Pending, Cancelled, "n1", ""),
+        ("adoption", Hold, Cancelled, "n1", ""),
+        ("adoption", Switch, Done, "n2", "adopt n2"),
+        ("restore", Fill, Cancelled, "n1", ""),
+        ("restore", Switch, Done, "n1", "fill n1, finish"),
+    ] {
+        let mut scene = Scene::new(kind);
+        scene.run_until(at);
+        scene.apply(cancel_operation(&scene.operation()));
+        scene.assert_end(phase, node, None, log);
+    }
+}
+
+#[test]
+fn a_new_leader_repeats_only_what_is_unfinished() {
+    for (kind, at, generation_on_n1, node, log) in [
+        ("move", Final, 0, "n2", MOVE),
+        ("move", Switch, 0, "n2", "stamp n2, supersede n1"),
+        ("promotion", Switch, 0, "n2", "promote n2"),
+        ("restore", Switch, 0, "n1", "fill n1, finish"),
+        ("restore", Switch, 1000, "n1", ""),
+    ] {
+        let mut scene = Scene::new(kind);
+        scene.run_until(at);
+        Scene { objects: scene.objects, generation_on_n1, ..Scene::default() }.assert_end(Done, node, None, log);
+    }
+}
+
+#[test]
+fn a_target_that_is_lost_leaves_the_hold_only_during_the_switch() {
+    for (kind, at, node, activity) in [
+        ("move", Final, "n1", None),
+        ("restore elsewhere", Fill, "n1", None),
+        ("restore elsewhere", Switch, "n1", Some(VolumeActivity::Restoring)),
+        ("adoption", Switch, "n1", Some(VolumeActivity::Adopting)),
+        ("promotion", Switch, "n2", Some(VolumeActivity::Promoting)),
+    ] {
+        let mut scene = Scene::new(kind);
+        scene.run_until(at);
+        scene.log.clear();
+        scene.objects.remove(&Key::new(NODES, "", "n2"));
+        scene.assert_end(Failed, node, activity, "");
+    }
+}
+
+#[test]
+fn a_move_whose_transfer_breaks_before_the_last_pass_does_not_switch() {
+    let mut scene = Scene::new("move");
+    scene.run_until(Final);
+    for id in 0..=scene.table.ids.0 {
+        let failure = OrderFailure::Interrupted("lost the connection".to_owned());
+        scene.table.update_order(WorkId(id), |given| given.result = Some(Err(failure)));
+    }
+    scene.assert_end(Failed, "n1", None, "stamp n1, fill n2");
+}
+
+#[test]
+fn an_interrupted_restore_blocks_a_move_and_yields_to_a_restore_or_an_adoption() {
+    for (kind, phase, activity, log) in [
+        ("move", Failed, Some(VolumeActivity::Restoring), ""),
+        ("restore", Done, None, "fill n1, finish"),
+        ("adoption of its own copy", Done, None, "adopt n1"),
+    ] {
+        let mut scene = Scene::new(kind);
+        let view = scene.view();
+        let claim = view.object(&Key::new(PERSISTENT_VOLUME_CLAIMS, "shop", "data")).unwrap();
+        scene.apply(ClaimEdit::new().restore(Some(RestoreHold::UntilDone)).request(&mover(), claim));
+        scene.assert_end(phase, "n1", activity, log);
+    }
+}
+
+#[test]
+fn a_restore_gives_its_node_time_to_complete_a_transfer_that_broke() {
+    let mut scene = Scene::new("restore");
+    scene.run_until(Switch);
+    for id in 0..=scene.table.ids.0 {
+        let failure = OrderFailure::Interrupted("lost the connection".to_owned());
+        scene.table.update_order(WorkId(id), |given| given.result = Some(Err(failure)));
+    }
+    for _ in 0..3 {
+        scene.decide().into_iter().for_each(|action| scene.execute(action));
+    }
+
+    scene.generation_on_n1 = 1000;
+    scene.uptime = Duration::from_secs(60);
+    scene.assert_end(Done, "n1", None, "fill n1");
+}
+
+#[test]
+fn an_adoption_replaces_the_pods_on_its_target_if_they_were_not_held() {
+    for hold in [Some("on-n2"), None] {
+        let mut scene = Scene::new("adoption");
+        scene.run_until(Switch);
+        let volumes = json!([{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}]);
+        scene.add(PODS, "shop", "db", json!({"spec": {"nodeName": "n2", "containers": [], "volumes": volumes}}));
+        let claim = scene.objects.get_mut(&Key::new(PERSISTENT_VOLUME_CLAIMS, "shop", "data")).unwrap();
+        ClaimEdit::new().adopts(hold).apply(claim);
+
+        scene.assert_end(Done, "n2", None, "adopt n2");
+        assert_eq!(scene.objects.contains_key(&Key::new(PODS, "shop", "db")), hold.is_some());
+    }
+}
+
+#[test]
+fn a_move_repeats_a_refused_eviction_only_for_an_exhausted_budget() {
+    for (code, phase, node, log) in [(429, Done, "n2", MOVE), (500, Failed, "n1", "stamp n1, fill n2")] {
+        let mut scene = Scene::new("move");
+        scene.run_until(Hold);
+        let Some(VolumeAction::Submit { id, .. }) = scene.decide().pop() else { panic!("nothing was submitted") };
+        scene.table.end_transaction(id, Err(Status::new(code, "Refused", "no eviction".to_owned())));
+
+        scene.uptime = Duration::from_secs(1);
+        scene.assert_end(phase, node, None, log);
+    }
+}
+
+#[test]
+fn a_standby_is_not_deleted_while_its_promotion_is_pending() {
+    let mut core = VolumeCore::default();
+    core.query(VolumeQuery::DeleteCopy("on-n2".to_owned()));
+
+    let refusal = Scene::new("promotion").run_core(&mut core).into_iter().find_map(|action| match action {
+        VolumeAction::Reply { reply, .. } => reply.err(),
+        _ => None,
+    });
+    assert!(refusal.unwrap().to_string().contains("is being promoted"));
+}
+
+#[test]
+fn a_promotion_waits_for_a_deletion_even_if_its_caller_has_left() {
+    let mut scene = Scene::new("promotion");
+    let promotion = scene.objects.remove_entry(&Key::new(VOLUME_OPERATIONS, "shop", "op"));
+    let mut core = VolumeCore::default();
+    let query = core.query(VolumeQuery::DeleteCopy("on-n2".to_owned()));
+    let id = find_order(&scene.run_core(&mut core), |order| matches!(order, CopyOrder::Delete { .. })).unwrap();
+
+    core.observe(VolumeEvent::Abandoned(query));
+    scene.objects.extend(promotion);
+    assert!(find_order(&scene.run_core(&mut core), |order| matches!(order, CopyOrder::Standbys { .. })).is_none());
+
+    core.observe(VolumeEvent::Ended { id, result: Ok(OrderAnswer::Done) });
+    assert!(find_order(&scene.run_core(&mut core), |order| matches!(order, CopyOrder::Standbys { .. })).is_some());
+}
+
+#[test]
+fn a_lasting_server_error_is_reported_and_retried_with_backoff() {
+    let mut scene = Scene::new("move");
+    scene.run_until(Final);
+
+    let mut n_refusals = 0;
+    for second in 0..100 {
+        scene.uptime = Duration::from_secs(second);
+        for action in scene.decide() {
+            match action {
+                VolumeAction::Submit { id, requests } if requests.len() > 1 => {
+                    scene.table.end_transaction(id, Err(Status::internal("the webhook is down")));
+                    n_refusals += 1;
+                }
+                other => scene.execute(other),
+            }
+        }
+    }
+    assert!((10..25).contains(&n_refusals), "{n_refusals}");
+    assert!(scene.operation().status.message.contains("the webhook is down"));
+
+    scene.uptime = Duration::from_secs(120);
+    scene.assert_end(Done, "n2", None, MOVE);
+}
+
+#[test]
+fn a_new_leader_keeps_operations_only_from_level_four() {
+    for (level, n_kept) in [("3", 0), ("4", 1)] {
+        let mut scene = Scene::new("adoption");
+        scene.run_until(Hold);
+        scene.add(CONFIG_MAPS, ClusterLevel::NAMESPACE, ClusterLevel::CONFIG_MAP, json!({"data": {"level": level}}));
+
+        let view = scene.view();
+        for key in inherited::untrusted(&view) {
+            inherited::removal(view.object(&key).unwrap()).into_iter().for_each(|request| scene.apply(request));
+        }
+        assert_eq!(scene.view().count(&VOLUME_OPERATIONS), n_kept);
+    }
+}
+
+#[test]
+fn a_volume_moves_without_a_transfer_unless_it_gets_a_directory_before_the_switch() {
+    let key = Key::new(PERSISTENT_VOLUMES, "", "pv");
+    for (unused_until, log) in [(Pending, MOVE), (Final, MOVE), (Done, "")] {
+        let mut scene = Scene { is_absent_on_n1: true, ..Scene::new("move") };
+        VolumeEdit::new().created(false).apply(scene.objects.get_mut(&key).unwrap());
+        scene.run_until(unused_until);
+
+        scene.is_absent_on_n1 = false;
+        scene.assert_end(Done, "n2", None, log);
+        assert_eq!(VolumeMarks::of(&scene.objects[&key]).is_created(), !log.is_empty());
+    }
+}
+
+#[test]
+fn a_pod_has_arrived_once_it_has_stayed_ready_without_a_restart() {
+    let mut scene = Scene::new("move");
+    let mut memory = TaskMemory::default();
+    for (second, n_restarts, flapping, n_steady) in
+        [(10, 0, "True", 0), (12, 0, "False", 0), (13, 1, "True", 1), (16, 1, "True", 3)]
+    {
+        for (name, n_restarts, ready) in
+            [("steady", 0, "True"), ("restarts", n_restarts, "True"), ("flaps", 0, flapping)]
+        {
+            let volumes = json!([{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}]);
+            let spec = json!({"nodeName": "n1", "containers": [], "volumes": volumes});
+            let status = json!({
+                "phase": "Running", "conditions": [{"type": "Ready", "status": ready}],
+                "containerStatuses": [{"name": "main", "restartCount": n_restarts}],
+            });
+            scene.add(PODS, "shop", name, json!({"spec": spec, "status": status}));
+        }
+
+        let view = scene.view();
+        let group = VolumeGroup::exactly(&view, "shop", &["data".to_owned()]).unwrap();
+        let mut turn = Turn::begin(&view, view.at(), Duration::from_secs(second), &mut memory, &mut scene.table.ids);
+        assert!(matches!(judge(&mut turn, &group, n_steady), PodArrival::Ready), "at {second}");
+        assert!(matches!(judge(&mut turn, &group, n_steady + 1), PodArrival::Waiting(_)), "at {second}");
+        turn.end();
+    }
+}

@@ -1,0 +1,90 @@
+//! Completes the switch of a volume whose PV already points to the node of its standby or of its restored copy.
+//!
+//! The PV has a new generation and a hold. Any leader ends the pods on other nodes, has the node make its copy the
+//! volume, and lifts the hold.
+
+use std::time::Duration;
+
+use copepod_api::{
+    DeleteOptions, Object, Request, TypedObject,
+    k8s_openapi::api::core::v1::{PersistentVolume, Pod},
+    persistent_volumes,
+    resource::PODS,
+    volume_copies::{CopyOrder, VolumeRecord},
+    volume_state::VolumeEdit,
+};
+use copepod_controllers::storage::claim_users;
+
+use crate::{
+    cluster::{check_reporting, is_reporting},
+    errors::OperationError,
+    orders::{OrderFailure, VolumeOrder},
+    requests::{delete_pod, mover},
+    turn::Turn,
+};
+
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Submits the next step, and returns what it waits for. It never gives up.
+pub fn finish(turn: &mut Turn<'_>, volume: &TypedObject<PersistentVolume>) -> String {
+    advance(turn, volume).unwrap_or_else(|error| error.to_string())
+}
+
+/// Like `finish`, but returns the failure of the latest attempt as an error.
+pub fn advance(turn: &mut Turn<'_>, volume: &TypedObject<PersistentVolume>) -> Result<String, OperationError> {
+    let record =
+        VolumeRecord::of(volume).ok_or_else(|| OperationError::Refused("the PV is not a local one".to_owned()))?;
+    let stopping = end_previous_pods(turn, volume, record.node);
+    check_reporting(turn.view, record.node)?;
+    if let Some(pod) = stopping {
+        return Ok(format!("waiting for pod {pod} to stop"));
+    }
+
+    let promote = CopyOrder::Promote { handle: record.handle.to_owned(), generation: record.generation };
+    let order = VolumeOrder::copy(record.node, promote);
+    let generation = match turn.ask_patiently::<u64>("promote", order.clone()) {
+        None => None,
+        Some(Ok(generation)) => Some(generation),
+        // An agent of version 0.2.0 has no standbys, and a restore has given its directory the volume's name already.
+        Some(Err(OrderFailure::Unsupported(_))) => Some(record.generation),
+        Some(Err(failure)) => {
+            turn.repeat_after("promote", &order, RETRY_INTERVAL);
+            return Err(failure.into());
+        }
+    };
+
+    if let Some(generation) = generation {
+        turn.submit([VolumeEdit::new().end_promotion().generation(generation).request(&mover(), volume.object())]);
+    }
+    Ok(format!("switching to the copy on {}", record.node))
+}
+
+/// Deletes the volume's pods on other nodes, and returns one that is still there.
+fn end_previous_pods(turn: &mut Turn<'_>, volume: &PersistentVolume, node: &str) -> Option<String> {
+    let view = turn.view;
+    let claim = persistent_volumes::claim_of_volume(volume)?;
+    turn.watch(PODS);
+
+    let mut remaining = None;
+    for pod in claim_users::pods_of(view, claim.namespace(), claim.name()) {
+        let Some(previous) = pod.node.as_deref().filter(|own| *own != node) else { continue };
+        if is_reporting(view, previous) {
+            if !pod.meta.is_terminating() {
+                turn.submit([delete_pod(pod)]);
+            }
+        } else if pod.meta.deletion_grace_period_seconds() == Some(0) {
+            continue;
+        } else {
+            turn.submit([remove_pod(pod)]);
+        }
+        remaining.get_or_insert_with(|| pod.key.name().to_owned());
+    }
+    remaining
+}
+
+/// Deletes a pod without waiting for its node, which a person has given up. The node kills the pod when it returns.
+fn remove_pod(pod: &Object) -> Request {
+    let options =
+        DeleteOptions { uid: Some(pod.meta.uid.clone()), grace_period_seconds: Some(0), ..DeleteOptions::default() };
+    Request::delete::<Pod>(&mover(), pod.key.namespace(), pod.key.name(), options)
+}

@@ -1,0 +1,255 @@
+//! Plans promotions: finds the newest data that is left of volumes, apart from that on their node.
+
+mod warnings;
+
+use std::{collections::BTreeSet, slice, time::Duration};
+
+use copepod_api::{
+    Object, Timestamp,
+    json::text_at,
+    k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim},
+    persistent_volumes::claim_of_volume,
+    resource::BACKUP_SCHEDULES,
+    standby::{PlannedPromotion, PromotionRequest, PromotionSource, STANDBY_LEVEL, StandbyStatus},
+    volume_copies::{CopyOrder, CopyQuery, CopyRole, CopyVerdict, VolumeRecord},
+    volume_state::VolumeActivity,
+};
+use copepod_forecast::{VolumeGroup, local_place};
+use copepod_store::View;
+
+use self::warnings::{is_in_doubt, lack_of_data, newer_former_copy, warnings};
+use crate::{
+    cluster::{check_free, is_reporting, node_key, records, volume_names},
+    errors::{Halt, OperationError, TaskResult, refuse, settled},
+    inventory::{CopyInventory, VolumeCopies},
+    orders::{FoundBackup, VolumeOrder},
+    rounds::GroupStandbys,
+    targets::{TargetPlanner, total_size},
+    turn::Turn,
+};
+
+/// How long the volumes' node may take to show that it runs. A node that has just died still counts as Ready.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub fn plan_promotions(turn: &mut Turn<'_>, request: &PromotionRequest) -> TaskResult<Vec<PlannedPromotion>> {
+    let view = turn.view;
+    view.level().require(STANDBY_LEVEL, "promoting a volume").map_err(OperationError::Refused)?;
+    let (from, mut groups) = match &request.node {
+        Some(node) => (node.clone(), groups_on(view, node)),
+        None => {
+            let group = VolumeGroup::of(view, &request.namespace, &request.claims).map_err(OperationError::Refused)?;
+            (group.node.clone(), vec![group])
+        }
+    };
+
+    let inventory = CopyInventory::of_all(turn, &CopyQuery { sizes: false, without: vec![from.clone()] });
+    let (is_running, inventory) = answers(turn, &from).zip(inventory).ok_or(Halt::Waiting)?;
+    if request.node.is_some() && !request.standbys_only {
+        groups.extend(groups_gone_to(view, &from, &inventory));
+    }
+    if groups.is_empty() {
+        return match view.object(&node_key(&from)) {
+            Some(_) => Ok(Vec::new()),
+            None => refuse(format!("node {from} does not exist, and no volume is left on it")),
+        };
+    }
+    if is_running && request.node.is_some() {
+        return refuse(format!(
+            "node {from} is running; `copepod drain {from} --move-volumes` takes its volumes along without any loss"
+        ));
+    }
+
+    let copies = inventory.by_volume();
+    let mut groups = Vec::from_iter(groups.into_iter().flat_map(|group| split_by_round(view, group, &copies)));
+    if request.node.is_none() {
+        groups.retain(|group| request.claims.iter().any(|claim| group.volumes.contains_key(claim)));
+    }
+    let mut plans = Vec::from_iter(groups.iter().map(|group| from_standby(view, group, &copies)));
+    if !request.standbys_only {
+        prefer_newer_backups(turn, &groups, &mut plans)?;
+    }
+    for (group, plan) in groups.iter().zip(&mut plans).filter(|(_, plan)| is_running && plan.problem.is_none()) {
+        check_own_standbys(turn, group, plan)?;
+    }
+
+    for (group, plan) in groups.iter().zip(&mut plans).filter(|(_, plan)| plan.problem.is_none()) {
+        for record in records(group) {
+            let warning = newer_former_copy(&record, copies.of(record.handle), time_of(plan));
+            plan.warnings.extend(warning);
+        }
+        match &plan.source {
+            Some(source) => plan.warnings.extend(warnings(view, group, source, is_running)),
+            None => plan.problem = Some(lack_of_data(view, group, is_running)),
+        }
+    }
+    Ok(plans)
+}
+
+/// Fails if a volume is busy. A promotion replaces one that is stuck, and a restore whose node has died.
+pub fn check_promotable(view: &View, group: &VolumeGroup) -> Result<(), OperationError> {
+    let mut replaces = vec![VolumeActivity::Promoting];
+    if !is_reporting(view, &group.node) {
+        replaces.push(VolumeActivity::Restoring);
+    }
+    group.volumes.keys().try_for_each(|claim| check_free(view, &group.namespace, claim, &replaces))
+}
+
+/// Returns the smallest groups of a node, because a volume that nothing mounts need not share the fate of others.
+fn groups_on(view: &View, node: &str) -> Vec<VolumeGroup> {
+    let mut groups: Vec<VolumeGroup> = Vec::new();
+    for VolumeGroup { namespace, volumes, .. } in VolumeGroup::on(view, node) {
+        for claim in volumes.keys() {
+            if !groups.iter().any(|group| group.namespace == namespace && group.volumes.contains_key(claim)) {
+                groups.extend(VolumeGroup::of(view, &namespace, slice::from_ref(claim)).ok());
+            }
+        }
+    }
+    groups
+}
+
+/// Separates the volumes that rounds have copied from those that joined their group later. Otherwise a new pod that
+/// mounts one more volume would make a good standby useless.
+fn split_by_round(view: &View, group: VolumeGroup, copies: &VolumeCopies<'_>) -> Vec<VolumeGroup> {
+    let (copied, later): (Vec<String>, Vec<String>) = group.volumes.keys().cloned().partition(|claim| {
+        let handle = local_place(&group.volumes[claim]).unwrap_or_default().1;
+        let found = view.get::<PersistentVolumeClaim>(&group.namespace, claim);
+        copies.of(handle).iter().any(|copy| copy.marker.standby.is_some())
+            || found.and_then(|found| StandbyStatus::of(found.object())?.taken).is_some()
+    });
+    if copied.is_empty() || later.is_empty() {
+        return vec![group];
+    }
+    [copied, later].iter().filter_map(|claims| VolumeGroup::exactly(view, &group.namespace, claims).ok()).collect()
+}
+
+/// The groups that came to a node after the backup of a restored state. Only their standbys tell of that.
+fn groups_gone_to(view: &View, node: &str, inventory: &CopyInventory) -> Vec<VolumeGroup> {
+    let mut groups: Vec<VolumeGroup> = Vec::new();
+    for copy in inventory.copies() {
+        let Some(standby) = copy.marker.standby.as_ref().filter(|standby| standby.source == node) else { continue };
+        let Some(volume) = view.get::<PersistentVolume>("", &copy.handle) else { continue };
+        let is_behind =
+            VolumeRecord::of(&volume).is_some_and(|it| it.node != node && it.generation < standby.generation);
+        let Some(claim) = claim_of_volume(&volume).filter(|_| is_behind) else { continue };
+        let has_it = |group: &VolumeGroup| group.volumes.values().any(|it| it.key() == volume.key());
+        if !groups.iter().any(has_it) {
+            groups.extend(VolumeGroup::of(view, claim.namespace(), &[claim.name().to_owned()]).ok().filter(has_it));
+        }
+    }
+    groups
+}
+
+/// Returns whether a node is running, or `None` until that is known.
+fn answers(turn: &mut Turn<'_>, node: &str) -> Option<bool> {
+    if !is_reporting(turn.view, node) {
+        return Some(false);
+    }
+    match turn.ask::<()>("ping", VolumeOrder::copy(node, CopyOrder::Standbys { handles: Vec::new() })) {
+        Some(answer) => Some(answer.is_ok()),
+        None => turn.has_lasted("ping", ANSWER_TIMEOUT).then_some(false),
+    }
+}
+
+fn from_standby(view: &View, group: &VolumeGroup, copies: &VolumeCopies<'_>) -> PlannedPromotion {
+    let mut plan = PlannedPromotion {
+        namespace: group.namespace.clone(),
+        claims: group.volumes.keys().cloned().collect(),
+        volumes: volume_names(group),
+        from: group.node.clone(),
+        problem: check_promotable(view, group).err().map(|error| error.to_string()),
+        ..PlannedPromotion::default()
+    };
+
+    let records: Vec<VolumeRecord<'_>> = records(group).collect();
+    for record in &records {
+        match copies.verdict(view, record, slice::from_ref(&group.node)) {
+            CopyVerdict::Elsewhere(copy) | CopyVerdict::Tied(copy) => {
+                plan.problem =
+                    Some(format!("node {} has a newer copy; run `copepod volume adopt {}`", copy.node, copy.id));
+            }
+            CopyVerdict::Awaited(nodes) => plan.warnings.push(format!("{} may have a newer copy", nodes.join(" or "))),
+            CopyVerdict::Current { .. } | CopyVerdict::Lost => (),
+        }
+    }
+    plan.warnings.dedup();
+
+    let standbys_of = |record: &VolumeRecord<'_>| {
+        copies.of(record.handle).iter().copied().filter(|copy| copy.marker.role == CopyRole::Standby)
+    };
+    let nodes: BTreeSet<&str> = records.iter().flat_map(standbys_of).map(|copy| copy.node.as_str()).collect();
+    let sources = nodes.into_iter().filter_map(|node| {
+        let copies = records.iter().map(|record| standbys_of(record).find(|copy| copy.node == node).cloned()).collect();
+        let taken = GroupStandbys { node: node.to_owned(), copies }.taken(group)?;
+        Some(PromotionSource { node: node.to_owned(), taken, backup: None })
+    });
+    plan.source = sources.max_by_key(|source| source.taken).filter(|_| plan.problem.is_none());
+    plan
+}
+
+fn prefer_newer_backups(turn: &mut Turn<'_>, groups: &[VolumeGroup], plans: &mut [PlannedPromotion]) -> TaskResult<()> {
+    let view = turn.view;
+    let oldest = plans.iter().map(time_of).min().flatten();
+    let mut catalogs = Vec::new();
+    for schedule in view.objects(&BACKUP_SCHEDULES, None).filter(|schedule| may_be_newer(schedule, oldest)) {
+        let schedule = schedule.key.name();
+        let groups = groups.iter().map(volume_names).collect();
+        let order = VolumeOrder::FindBackups { schedule: schedule.to_owned(), id: None, groups };
+        match turn.ask::<Vec<Option<FoundBackup>>>("backups", order).ok_or(Halt::Waiting)? {
+            Ok(found) => catalogs.push((schedule, found)),
+            Err(why) => {
+                let warning = format!("cannot read the backups of schedule {schedule}: {why}");
+                plans.iter_mut().for_each(|plan| plan.warnings.push(warning.clone()));
+            }
+        }
+    }
+
+    let mut planner = TargetPlanner::for_lost(view);
+    for (index, (group, plan)) in groups.iter().zip(plans).enumerate() {
+        let found = catalogs.iter().filter_map(|(schedule, found)| Some((*schedule, found.get(index)?.as_ref()?)));
+        let Some((schedule, saved)) = found.max_by_key(|(_, saved)| saved.taken) else { continue };
+        let is_better = time_of(plan).is_none_or(|standby| saved.taken > standby && !is_in_doubt(view, group));
+        if plan.problem.is_some() || !is_better {
+            continue;
+        }
+
+        match settled(planner.choose(turn, group, total_size(saved.sizes.values())))? {
+            Ok(node) => {
+                let backup = Some((schedule.to_owned(), saved.id.clone()));
+                plan.source = Some(PromotionSource { node, taken: saved.taken, backup });
+            }
+            Err(why) if plan.source.is_some() => plan.warnings.push(format!("backup {} is newer, but {why}", saved.id)),
+            Err(why) => plan.problem = Some(format!("backup {} has it, but {why}", saved.id)),
+        }
+    }
+    Ok(())
+}
+
+/// Refuses a plan if the PVs' own node has a newer standby. A restored state can point to the node that a volume has
+/// left, and that has kept its standby since.
+fn check_own_standbys(turn: &mut Turn<'_>, group: &VolumeGroup, plan: &mut PlannedPromotion) -> TaskResult<()> {
+    if records(group).all(|record| record.unverified_since.is_none()) {
+        return Ok(());
+    }
+
+    let copies = turn.require("own standbys", GroupStandbys::order(group, &group.node))?;
+    let own = GroupStandbys { node: group.node.clone(), copies };
+    if own.taken(group) > time_of(plan) {
+        let commands = own.copies.iter().flatten().map(|copy| format!("`copepod volume adopt {}`", copy.id));
+        let commands = Vec::from_iter(commands).join(" and ");
+        plan.source = None;
+        plan.problem = Some(format!("its newest standby is on its own node, {}; run {commands}", own.node));
+    }
+    Ok(())
+}
+
+fn time_of(plan: &PlannedPromotion) -> Option<Timestamp> {
+    plan.source.as_ref().map(|source| source.taken)
+}
+
+/// Whether a schedule may have saved volumes later than `taken`.
+fn may_be_newer(schedule: &Object, taken: Option<Timestamp>) -> bool {
+    // Earlier versions report only the start of a backup.
+    let times = ["status.lastScheduleTime", "status.lastDataTime"].into_iter();
+    let last = times.filter_map(|field| text_at(schedule.value(), field).parse::<Timestamp>().ok()).max();
+    !text_at(schedule.value(), "spec.volumes").is_empty() && last > taken
+}

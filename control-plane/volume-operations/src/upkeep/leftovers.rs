@@ -1,0 +1,100 @@
+//! Cleans up after operations: releases their volumes, finishes their promotions, and retires the copies they have left.
+//!
+//! Only the marks of the PV count. So the same code takes over from an operation that has ended or was deleted, and
+//! from a leader of version 0.3.0, which stored no operations.
+
+use std::time::Duration;
+
+use copepod_api::{
+    TypedObject,
+    k8s_openapi::api::core::v1::PersistentVolume,
+    volume_copies::{CopyOrder, CopySuccessor, VolumeRecord},
+    volume_state::{VolumeActivity, VolumeEdit, VolumeMarks},
+};
+use copepod_store::View;
+
+use crate::{
+    cluster::{bound_claim, check_free, is_reporting, node_key},
+    orders::VolumeOrder,
+    promoting,
+    requests::{mover, operations},
+    turn::Turn,
+};
+
+/// How long to wait after a node has failed to write a marker.
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+
+pub fn clean_up(turn: &mut Turn<'_>, name: &str) {
+    let Some(volume) = turn.view.get::<PersistentVolume>("", name) else { return };
+    if is_owned(turn.view, name) {
+        return;
+    }
+
+    let marks = VolumeMarks::of(&volume);
+    let release = VolumeEdit::new().operation(None).end_move();
+    if release.changes(&volume) {
+        turn.submit([release.request(&mover(), volume.object())]);
+    } else if marks.is_promoting {
+        promoting::finish(turn, &volume);
+    } else if marks.held.is_none() && !is_in_adoption(turn.view, &volume) {
+        // While a volume is held, a leftover may turn out to be its newest copy.
+        retire_leftovers(turn, &volume);
+    }
+}
+
+fn is_owned(view: &View, volume: &str) -> bool {
+    operations(view, None).any(|operation| {
+        operation.status.members.iter().any(|member| member.volume == volume && operation.owns(&member.claim))
+    })
+}
+
+/// Returns whether an adoption may need one of the volume's copies. An interrupted restore needs none.
+fn is_in_adoption(view: &View, volume: &PersistentVolume) -> bool {
+    let Some(claim) = bound_claim(view, volume) else { return false };
+    check_free(view, claim.key().namespace(), claim.key().name(), &[VolumeActivity::Restoring]).is_err()
+}
+
+fn retire_leftovers(turn: &mut Turn<'_>, volume: &TypedObject<PersistentVolume>) {
+    let Some(record) = VolumeRecord::of(volume) else { return };
+    let label = format!("retire {}", volume.object().revision);
+
+    let mut remaining = Vec::new();
+    for node in VolumeMarks::of(volume).leftovers() {
+        let may_have_copy = node != record.node && turn.view.object(&node_key(node)).is_some();
+        if may_have_copy && !retire(turn, &label, &record, node) {
+            remaining.push(node);
+        }
+    }
+
+    let edit = VolumeEdit::new().leftovers(remaining);
+    if edit.changes(volume) {
+        turn.submit([edit.request(&mover(), volume.object())]);
+    }
+}
+
+/// Has `node` set its copy aside, once the PV's own node has confirmed the generation that supersedes it. Returns
+/// whether that is done.
+fn retire(turn: &mut Turn<'_>, label: &str, record: &VolumeRecord<'_>, node: &str) -> bool {
+    if !is_reporting(turn.view, record.node) || !is_reporting(turn.view, node) {
+        return false;
+    }
+
+    let VolumeRecord { handle, generation, .. } = *record;
+    let label = format!("{label} {node}");
+    let successor = CopySuccessor { node: record.node.to_owned(), generation };
+    let stamp = VolumeOrder::copy(record.node, CopyOrder::Stamp { handle: handle.to_owned(), generation, claim: None });
+    let retire = VolumeOrder::copy(node, CopyOrder::Supersede { handle: handle.to_owned(), successor, retire: true });
+
+    let mut outcome = turn.ask::<()>(&label, stamp.clone());
+    if outcome == Some(Ok(()))
+        && let Some(stamped) = turn.given(&label, &stamp).map(|given| given.id)
+    {
+        outcome = turn.ask(&format!("after {}", stamped.0), retire);
+    }
+
+    // The volume may be lost by the next attempt, so each one begins with a new stamp.
+    if let Some(Err(_)) = outcome {
+        turn.repeat_after(&label, &stamp, RETRY_INTERVAL);
+    }
+    outcome == Some(Ok(()))
+}

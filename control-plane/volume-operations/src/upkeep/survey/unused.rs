@@ -1,0 +1,94 @@
+//! Deals with the copies that no PV uses: the standbys of deleted volumes expire, and the others are reported.
+
+use std::{collections::BTreeMap, mem, time::Duration};
+
+use copepod_api::{
+    Request,
+    k8s_openapi::api::core::v1::Node,
+    volume_copies::{CopyState, StoredCopy, UNUSED_COPIES_ANNOTATION},
+};
+use serde_json::json;
+
+use super::listings::{NodeListings, QuestionNumber};
+use crate::{
+    cluster::node_key,
+    inventory::{CopyInventory, CopyUsers},
+    orders::VolumeOrder,
+    requests::mover,
+    turn::Turn,
+    upkeep::treatment::{drop_standby, is_of_deleted_volume},
+};
+
+/// How many unused copies a node's annotation lists.
+const LISTED_MAX: usize = 5;
+
+const DROPS_AT_ONCE: usize = 16;
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+
+#[derive(Default)]
+pub struct UnusedCopies {
+    /// The new annotation of each node, which a later answer than this one has yet to confirm.
+    unconfirmed: BTreeMap<String, (Option<String>, QuestionNumber)>,
+}
+
+impl UnusedCopies {
+    /// Lists on each node the copies that only a person can decide on.
+    pub fn annotate_nodes(
+        &mut self,
+        turn: &mut Turn<'_>,
+        users: &CopyUsers,
+        inventory: &CopyInventory,
+        listings: &mut NodeListings,
+    ) {
+        let earlier = mem::take(&mut self.unconfirmed);
+        for (name, answer) in &inventory.0 {
+            let (Some(node), Ok(copies)) = (turn.view.object(&node_key(name)), answer) else { continue };
+            let text = describe_unused(users, copies);
+            if node.meta.annotations.get(UNUSED_COPIES_ANNOTATION) == text.as_deref() {
+                continue;
+            }
+
+            let since = match earlier.get(name) {
+                Some((expected, since)) if *expected == text => *since,
+                _ => listings.latest_question(),
+            };
+            if listings.confirm([name], since) {
+                let patch = json!({"metadata": {"annotations": {UNUSED_COPIES_ANNOTATION: text}}});
+                turn.submit([Request::merge::<Node>(&mover(), "", name, patch)]);
+            }
+            self.unconfirmed.insert(name.clone(), (text, since));
+        }
+    }
+}
+
+/// Lets the standbys of deleted volumes expire.
+pub fn drop_standbys(turn: &mut Turn<'_>, users: &CopyUsers, inventory: &CopyInventory, listings: &mut NodeListings) {
+    let copies = inventory.by_volume();
+    let orphans = inventory.copies().filter(|copy| !users.volumes.contains_key(&copy.handle));
+    let deleted = orphans.filter(|copy| is_of_deleted_volume(copy, copies.of(&copy.handle)));
+
+    for (node, order) in deleted.take(DROPS_AT_ONCE).map(drop_standby) {
+        let order = VolumeOrder::copy(&node, order);
+        if turn.ask::<()>("drop", order.clone()) == Some(Ok(())) {
+            listings.expire(&node);
+        }
+        turn.repeat_after("drop", &order, RETRY_INTERVAL);
+    }
+}
+
+fn describe_unused(users: &CopyUsers, copies: &[StoredCopy]) -> Option<String> {
+    let mut entries = Vec::new();
+    for copy in copies.iter().filter(|copy| !copy.is_empty && users.state_of(copy) == CopyState::Unused) {
+        entries.push(match users.describe(copy).claim {
+            Some(claim) => format!("{} (PV {}, PVC {claim})", copy.id, copy.handle),
+            None => format!("{} (PV {})", copy.id, copy.handle),
+        });
+    }
+
+    entries.sort();
+    if entries.len() > LISTED_MAX {
+        let n_more = entries.split_off(LISTED_MAX).len();
+        entries.push(format!("and {n_more} more"));
+    }
+    (!entries.is_empty()).then(|| entries.join(", "))
+}

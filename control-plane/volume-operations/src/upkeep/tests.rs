@@ -1,0 +1,292 @@
+//! Runs the upkeep against nodes that answer at once. The operations that it creates do not run.
+
+use std::{collections::BTreeMap, mem, time::Duration};
+
+use copepod_api::{
+    ClusterLevel, EncodedObject, Key, Object, Patch, Request, RequestAction, Resource, Revision, Timestamp, patch,
+    persistent_volumes,
+    resource::{CONFIG_MAPS, NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES},
+    standby::{STANDBY_ANNOTATION, StandbyReason, StandbyStatus},
+    volume_copies::{CopyOrder, CopyRole, StandbyMarker, StoredCopy},
+    volume_operations::VOLUME_OPERATIONS,
+    volume_state::{ClaimEdit, ClaimMarks, VolumeEdit, VolumeMarks},
+};
+use copepod_store::View;
+use serde_json::{Value, json};
+
+use super::{Upkeep, is_marked};
+use crate::{
+    actions::VolumeAction,
+    orders::{OrderAnswer, RoundOutcome, VolumeOrder},
+    requests::operations,
+    tasks::TaskTable,
+};
+
+const STEP: Duration = Duration::from_millis(250);
+
+/// Two nodes, and the claim `shop/data` with generation 5 of its volume on n1.
+#[derive(Default)]
+struct Scene {
+    objects: BTreeMap<Key, (Value, Revision)>,
+    revision: Revision,
+    copies: Vec<StoredCopy>,
+    /// How long each round pauses the pods.
+    pause: Duration,
+    table: TaskTable,
+    upkeep: Upkeep,
+    uptime: Duration,
+    log: Vec<String>,
+}
+
+impl Scene {
+    fn new(marks: VolumeEdit) -> Scene {
+        let mut scene = Scene { copies: vec![copy_on("n1", "pv", CopyRole::Live, 5, "shop")], ..Scene::default() };
+        scene.put(CONFIG_MAPS, ClusterLevel::NAMESPACE, ClusterLevel::CONFIG_MAP, json!({"data": {"level": "3"}}));
+        scene.put(NAMESPACES, "", "shop", json!({}));
+        for node in ["n1", "n2"] {
+            scene.put(NODES, "", node, json!({"status": {"conditions": [{"type": "Ready", "status": "True"}]}}));
+        }
+
+        let mut volume = json!({"spec": {
+            "csi": {"driver": persistent_volumes::LOCAL_PROVISIONER, "volumeHandle": "pv"},
+            "claimRef": {"namespace": "shop", "name": "data", "uid": "data"},
+        }});
+        marks.node("n1").generation(5).created(true).apply(&mut volume);
+        scene.put(PERSISTENT_VOLUMES, "", "pv", volume);
+        scene.put_claim(json!({"spec": {"volumeName": "pv"}, "status": {"phase": "Bound"}}));
+        scene
+    }
+
+    fn with_standby(interval: &str) -> Scene {
+        let mut scene = Scene::new(VolumeEdit::new().standby_node(Some("n2")));
+        scene.put_claim(json!({"metadata": {"annotations": {STANDBY_ANNOTATION: interval}}}));
+        scene
+    }
+
+    /// Creates an object, or merges a change into it.
+    fn put(&mut self, resource: Resource, namespace: &str, name: &str, change: Value) {
+        let identity =
+            json!({"metadata": {"namespace": namespace, "name": name, "uid": name, "resourceVersion": null}});
+        let (object, revision) = self.objects.entry(Key::new(resource, namespace, name)).or_default();
+        *object = patch::merge(patch::merge(object.take(), &change), &identity);
+        self.revision.0 += 1;
+        *revision = self.revision;
+    }
+
+    fn put_claim(&mut self, change: Value) {
+        self.put(PERSISTENT_VOLUME_CLAIMS, "shop", "data", change);
+    }
+
+    fn now(&self) -> Timestamp {
+        Timestamp::UNIX_EPOCH + Duration::from_secs(1000 + self.uptime.as_secs())
+    }
+
+    fn view(&self) -> View {
+        let objects = self.objects.iter().map(|(key, (value, revision))| {
+            Object::store(key.clone(), &EncodedObject::encode(value), *revision).unwrap()
+        });
+        View::restore(self.revision, self.now(), objects)
+    }
+
+    fn volume_marks(&self) -> VolumeMarks<'_> {
+        VolumeMarks::of(&self.objects[&Key::new(PERSISTENT_VOLUMES, "", "pv")].0)
+    }
+
+    fn standby(&self) -> Option<(StandbyReason, u64)> {
+        let status = StandbyStatus::of(self.view().object(&claim_key())?)?;
+        Some((status.reason, status.interval?.as_secs()))
+    }
+
+    fn unfinished(&self) -> Vec<&'static str> {
+        operations(&self.view(), None).filter(|it| !it.status.phase.has_ended()).map(|it| it.spec.noun()).collect()
+    }
+
+    /// Lets simulated time pass, and returns the orders that have changed copies.
+    fn run(&mut self, seconds: u64) -> String {
+        let end = self.uptime + Duration::from_secs(seconds);
+        while self.uptime < end {
+            let view = self.view();
+            let mut tasks = self.table.begin(&view, view.at(), self.uptime);
+            self.upkeep.run(&mut tasks);
+            tasks.end().into_iter().for_each(|action| self.execute(action));
+            self.uptime += STEP;
+        }
+        mem::take(&mut self.log).join(", ")
+    }
+
+    fn execute(&mut self, action: VolumeAction) {
+        match action {
+            VolumeAction::Submit { id, requests } => {
+                requests.into_iter().for_each(|request| self.apply(request));
+                self.table.end_transaction(id, Ok(()));
+            }
+            VolumeAction::Start { id, order } => {
+                let answer = self.answer(*order);
+                self.table.update_order(id, |given| given.result = Some(Ok(answer)));
+            }
+            _ => (),
+        }
+    }
+
+    fn apply(&mut self, request: Request) {
+        let key = request.target.key();
+        match request.action {
+            RequestAction::Create { object } | RequestAction::Patch { patch: Patch::Merge(object) } => {
+                self.put(key.resource.clone(), key.namespace(), key.name(), object);
+            }
+            RequestAction::Delete { .. } => drop(self.objects.remove(&key)),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn answer(&mut self, order: VolumeOrder) -> OrderAnswer {
+        match order {
+            VolumeOrder::List { node, .. } => {
+                OrderAnswer::Copies(self.copies.iter().filter(|copy| copy.node == node).cloned().collect())
+            }
+            VolumeOrder::Copy { order: CopyOrder::Standbys { .. }, .. } => {
+                OrderAnswer::Standbys(vec![self.copies.get(1).cloned()])
+            }
+            VolumeOrder::Copy { node, order } => {
+                self.log.push(format!("{} {node}", json!(order).as_object().unwrap().keys().next().unwrap()));
+                if matches!(order, CopyOrder::DropStandby { .. }) {
+                    self.copies.truncate(1);
+                }
+                OrderAnswer::Generation(5)
+            }
+            VolumeOrder::Round { route, .. } => {
+                let mut copy = copy_on(&route.to, "pv", CopyRole::Standby, 5, "shop");
+                copy.marker.standby =
+                    Some(StandbyMarker { generation: 5, taken: self.now(), ..StandbyMarker::default() });
+                self.copies.truncate(1);
+                self.copies.push(copy);
+                self.log.push(format!("round {}", route.to));
+                OrderAnswer::Round(RoundOutcome {
+                    taken: Ok(self.now()),
+                    pause: self.pause,
+                    has_captured: true,
+                    n_bytes: 0,
+                })
+            }
+            other => panic!("{other:?}"),
+        }
+    }
+}
+
+fn claim_key() -> Key {
+    Key::new(PERSISTENT_VOLUME_CLAIMS, "shop", "data")
+}
+
+fn copy_on(node: &str, handle: &str, role: CopyRole, generation: u64, namespace_uid: &str) -> StoredCopy {
+    let claim = json!({"namespace": "shop", "namespaceUid": namespace_uid});
+    let marker = json!({"role": role, "generation": generation, "claim": claim});
+    serde_json::from_value(json!({"id": format!("on-{node}"), "node": node, "handle": handle, "marker": marker}))
+        .unwrap()
+}
+
+#[test]
+fn marks_without_an_operation_are_cleaned_up() {
+    let left = VolumeEdit::new().leftovers(["n2"]);
+    for (marks, orders) in [
+        (left.clone().move_id(Some("1")).moving_to(Some("n2")).returns_to(Some("n1")), "stamp n1, supersede n2"),
+        (left.begin_promotion("n1"), "promote n1, stamp n1, supersede n2"),
+        (VolumeEdit::new().operation(Some("deleted")).leftovers(["gone"]), ""),
+    ] {
+        let mut scene = Scene::new(marks);
+        assert_eq!(scene.run(5), orders);
+        assert!(!is_marked(&scene.volume_marks()), "{:?}", scene.volume_marks());
+    }
+}
+
+#[test]
+fn a_volume_that_an_operation_owns_gets_no_orders() {
+    let mut scene = Scene::with_standby("5s");
+    let marks = VolumeEdit::new().operation(Some("op")).move_id(Some("op")).leftovers(["n2"]);
+    let status = json!({"phase": "Fill", "members": [{"claim": "data", "volume": "pv"}]});
+    scene.put(PERSISTENT_VOLUMES, "", "pv", marks.patch());
+    scene.put(VOLUME_OPERATIONS, "shop", "op", json!({"spec": {}, "status": status}));
+    scene.copies[0].marker.generation = None;
+
+    assert_eq!(scene.run(10), "");
+    assert_eq!(scene.volume_marks().move_id, Some("op"));
+    assert_eq!(scene.standby(), Some((StandbyReason::Waiting, 5)));
+}
+
+#[test]
+fn a_new_leader_keeps_the_pace_of_a_standby() {
+    let mut scene = Scene::with_standby("10s");
+    scene.pause = Duration::from_millis(80);
+    assert_eq!(scene.run(5), "round n2");
+    assert_eq!(scene.standby(), Some((StandbyReason::IntervalLengthened, 20)));
+
+    scene.table = TaskTable::default();
+    scene.upkeep = Upkeep::default();
+    assert_eq!(scene.run(13), "");
+    assert_eq!(scene.run(7), "round n2");
+}
+
+#[test]
+fn a_standby_that_is_turned_off_leaves_nothing_behind() {
+    let mut scene = Scene::with_standby("1m");
+    scene.run(5);
+    assert_eq!(scene.unfinished(), ["standby"]);
+
+    scene.put_claim(json!({"metadata": {"annotations": {STANDBY_ANNOTATION: "off"}}}));
+    assert_eq!(scene.run(5), "dropStandby n2");
+    assert_eq!((scene.standby(), scene.volume_marks().standby_node, scene.unfinished().len()), (None, None, 0));
+}
+
+#[test]
+fn a_restored_volume_stays_held_until_it_has_its_newest_copy() {
+    let mut current = Scene::new(VolumeEdit::new().state_restored(900));
+    current.run(5);
+    assert_eq!(current.volume_marks().held, None);
+
+    let mut outdated = Scene::new(VolumeEdit::new().state_restored(900));
+    outdated.copies.push(copy_on("n2", "pv", CopyRole::Live, 6, "shop"));
+    assert_eq!(outdated.run(10), "");
+    assert_eq!(outdated.unfinished(), ["adoption"]);
+    assert!(outdated.volume_marks().held.is_some());
+}
+
+#[test]
+fn the_adoption_mark_only_reaches_own_copies_or_those_of_an_interrupted_operation() {
+    for (role, namespace_uid, was_interrupted, is_allowed) in [
+        (CopyRole::Deleted, "shop", false, true),
+        (CopyRole::Standby, "shop", false, false),
+        (CopyRole::Deleted, "deleted namesake", false, false),
+        (CopyRole::Deleted, "deleted namesake", true, true),
+    ] {
+        let mut scene = Scene::new(VolumeEdit::new());
+        scene.copies.push(copy_on("n2", "old", role, 1, namespace_uid));
+        scene.put_claim(ClaimEdit::new().adopts(Some("on-n2")).patch());
+        if was_interrupted {
+            let spec = json!({"claims": ["data"], "source": {"type": "Copy", "id": "on-n2"}});
+            let status = json!({"phase": "Failed", "isRetryable": true, "to": "n2"});
+            scene.put(VOLUME_OPERATIONS, "shop", "op", json!({"spec": spec, "status": status}));
+        }
+        scene.run(10);
+
+        let is_waiting = ClaimMarks::of(&scene.objects[&claim_key()].0).adopts.is_some();
+        let expected = (is_allowed, usize::from(is_allowed));
+        assert_eq!((is_waiting, scene.unfinished().len()), expected, "{role:?} of {namespace_uid}");
+    }
+}
+
+#[test]
+fn an_adoption_that_keeps_failing_is_repeated_less_and_less_often() {
+    let mut scene = Scene::new(VolumeEdit::new());
+    scene.copies.push(copy_on("n2", "old", CopyRole::Deleted, 1, "shop"));
+    scene.put_claim(ClaimEdit::new().adopts(Some("on-n2")).patch());
+
+    let mut n_attempts = 0;
+    for _ in 0..80 {
+        scene.run(1);
+        for attempt in operations(&scene.view(), None).filter(|it| !it.status.phase.has_ended()) {
+            let failure = json!({"status": {"phase": "Failed", "isRetryable": true}});
+            scene.put(VOLUME_OPERATIONS, "shop", &attempt.metadata.name, failure);
+            n_attempts += 1;
+        }
+    }
+    assert_eq!(n_attempts, 5, "the pauses are 3, 6, 12, 24 and 48 seconds");
+}

@@ -1,0 +1,121 @@
+//! What must be true of the data of one volume, given only what pods have written and what users have agreed to lose.
+//!
+//! It never reads a PV or a generation, so it does not share the product's opinion about which copy is the newest.
+
+use std::collections::BTreeMap;
+
+use copepod_api::Timestamp;
+
+use super::{
+    VolumeInvariant, VolumeViolation,
+    storage::{SimCopy, WriteSet},
+};
+
+#[derive(Default)]
+pub struct WriteOracle {
+    /// The writes that the serving copy must have.
+    required: WriteSet,
+    /// The writes that must be in a copy that does not expire. Those that a promotion loses stay in this set.
+    protected: WriteSet,
+    /// The writes that must be in some copy.
+    existing: WriteSet,
+    /// The writes that the volume's own disk has lost. Until a user decides, a standby that has them must stay.
+    reverted: WriteSet,
+    /// A disk has gone back in time, and with it the markers that keep given-up writes from expiring.
+    has_lost_markers: bool,
+    /// The writes that became part of the volume at each time.
+    history: BTreeMap<Timestamp, WriteSet>,
+}
+
+impl WriteOracle {
+    pub fn acknowledge(&mut self, write: WriteSet, now: Timestamp, is_given_up: bool) {
+        self.protected |= write;
+        self.existing |= write;
+        if !is_given_up {
+            self.require(write, now);
+        }
+    }
+
+    /// Makes writes part of the volume. Those that a restore or an adoption brings back count as made at that time.
+    pub fn require(&mut self, writes: WriteSet, now: Timestamp) {
+        *self.history.entry(now).or_default() |= writes & !self.required;
+        self.required |= writes;
+    }
+
+    pub fn writes_since(&self, time: Timestamp) -> WriteSet {
+        self.history.range(time..).fold(0, |all, (_, writes)| all | writes)
+    }
+
+    /// Lets the volume continue without these writes.
+    pub fn give_up(&mut self, writes: WriteSet) {
+        self.required &= !writes;
+        self.give_up_reverted();
+    }
+
+    pub fn give_up_reverted(&mut self) {
+        self.reverted = 0;
+    }
+
+    /// Records that a disk has gone back in time. Lasting copies still have `remaining`, and the volume continues
+    /// without `unnoticed`.
+    pub fn revert_disk(&mut self, remaining: WriteSet, unnoticed: WriteSet) {
+        self.destroy(!remaining);
+        self.reverted = self.required & unnoticed;
+        self.required &= !unnoticed;
+        self.has_lost_markers = true;
+    }
+
+    /// Lets the writes of a copy that a user has replaced expire, unless the volume still needs them.
+    pub fn allow_expiry(&mut self, writes: WriteSet) {
+        self.protected &= !writes | self.required;
+    }
+
+    /// Lets the writes of a copy that a user has deleted vanish, unless the volume still needs them.
+    pub fn allow_deletion(&mut self, writes: WriteSet) {
+        self.allow_expiry(writes);
+        self.existing &= !writes | self.required;
+    }
+
+    /// Records that no copy needs to have these writes. The volume must still not be served without them.
+    pub fn destroy(&mut self, writes: WriteSet) {
+        self.protected &= !writes;
+        self.existing &= !writes;
+    }
+
+    /// Checks the copies that pods have mounted on nodes that were not given up. `None` is a deleted copy.
+    pub fn check_serving(&self, mounted: &[Option<&SimCopy>]) -> Result<(), VolumeViolation> {
+        if mounted.len() > 1 {
+            return VolumeInvariant::OneWriter.violated(format!("pods write to {mounted:?}"));
+        }
+
+        let Some(copy) = mounted.first() else { return Ok(()) };
+        let missing = self.required & !copy.map_or(0, |copy| copy.writes);
+        if missing != 0 {
+            return VolumeInvariant::NoLostWrite.violated(format!("{copy:?} is served without {missing:#x}"));
+        }
+        Ok(())
+    }
+
+    pub fn check_kept<'a>(&self, copies: impl Iterator<Item = &'a SimCopy>) -> Result<(), VolumeViolation> {
+        let mut erased = self.existing;
+        let mut expiring = self.protected;
+        if self.has_lost_markers {
+            expiring &= self.required | self.reverted;
+        }
+
+        for copy in copies {
+            erased &= !copy.writes;
+            if !copy.marker.role.expires() {
+                expiring &= !copy.writes;
+            }
+        }
+
+        if erased != 0 {
+            return VolumeInvariant::LastCopyKept.violated(format!("no copy has the writes {erased:#x}"));
+        }
+        if expiring != 0 {
+            return VolumeInvariant::LastCopyKept.violated(format!("all copies of the writes {expiring:#x} expire"));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,61 @@
+//! Runs a fixed range of seeds, and checks that the simulation finds planted bugs.
+
+use std::{collections::BTreeSet, ops::Range};
+
+use super::{VolumeMutation, simulate_volumes};
+
+const SEEDS: Range<u64> = 0..300;
+
+/// A simulation in which one of these never happens would pass without testing it.
+const OUTCOMES: [&str; 17] = [
+    "move: Done",
+    "move: Cancelled",
+    "move: Failed",
+    "move to a standby: Done",
+    "move back: Arrive",
+    "promotion: Done",
+    "promotion of a backup: Done",
+    "adoption: Done",
+    "adoption: Cancelled",
+    "adoption by the leader: Done",
+    "restore: Done",
+    "restore: Cancelled",
+    "restore from a client: Done",
+    "restore of a lost node: Done",
+    "standby updated",
+    "late order executed",
+    "write on a node that was given up",
+];
+
+#[test]
+fn the_invariants_hold_and_every_kind_of_operation_completes() {
+    let mut outcomes = BTreeSet::new();
+    for seed in SEEDS {
+        let report = simulate_volumes(seed, None, false);
+        assert_eq!(report.violation, None, "run `copepod-sim --volumes --from {seed} --seeds 1 --trace`");
+        outcomes.extend(report.outcomes);
+    }
+
+    let missing = Vec::from_iter(OUTCOMES.into_iter().filter(|outcome| !outcomes.contains(*outcome)));
+    assert!(missing.is_empty(), "these never happened: {missing:?}");
+}
+
+#[test]
+fn each_invariant_finds_its_planted_bug() {
+    for (mutation, invariant) in VolumeMutation::ALL {
+        let is_found = SEEDS.into_iter().any(|seed| {
+            simulate_volumes(seed, Some(mutation), false).violation.is_some_and(|it| it.invariant == invariant)
+                && simulate_volumes(seed, None, false).violation.is_none()
+        });
+        assert!(is_found, "{invariant:?} does not find {mutation:?}");
+    }
+}
+
+#[test]
+fn a_seed_repeats_exactly() {
+    for seed in 0..5 {
+        let report = simulate_volumes(seed, None, true);
+        assert_eq!(report, simulate_volumes(seed, None, true));
+        assert_eq!(report.n_events, simulate_volumes(seed, None, false).n_events);
+    }
+}

@@ -1,0 +1,361 @@
+//! The commands of users, and what each of them agrees to lose. Users do not wait for each other.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use copepod_api::{
+    Timestamp,
+    standby::{PlannedPromotion, PromotionRequest, STANDBY_ANNOTATION},
+    time::rfc3339,
+    volume_operations::{OperationPhase, OperationSource, OperationSpec, RestoredClaim, StoredOperation},
+};
+use copepod_volume_operations::{RestoreOrder, VolumeQuery, cancel_operation, create_operation, operations};
+use serde_json::json;
+
+use super::{FAULTS_END, VolumeWorld, WorldEvent};
+use crate::volumes::{
+    objects::{
+        CLAIMS, NAMESPACE, NODE_NAMES, SCHEDULE, SimVolume, capture_time, claim_key, common_node, node_index,
+        schedule_key, space_of,
+    },
+    storage::{NodeResult, WriteSet},
+};
+
+#[derive(Debug, PartialEq)]
+pub(super) enum UserCommand {
+    Move,
+    /// Asks for the plan of a promotion.
+    Promote,
+    Confirm(Box<PlannedPromotion>),
+    Adopt,
+    /// Stops the workload for a restore.
+    ScaleDown,
+    Restore,
+    ScaleUp,
+    RestoreLost(usize),
+    Cancel,
+    DeleteCopy,
+    BackUp,
+    SetStandby(&'static str),
+}
+
+#[derive(Default)]
+pub(super) struct VolumeUsers {
+    pub backups: Vec<SimBackup>,
+    /// The IDs of the copies that users have asked to delete.
+    pub deleted: BTreeSet<String>,
+    pub is_scaled_down: bool,
+    /// By the names of the operations. A request is removed when it is done, or cancelled in time.
+    requests: BTreeMap<String, UserRequest>,
+    /// The last phase of each operation, by its UID.
+    phases: BTreeMap<String, OperationPhase>,
+}
+
+#[derive(Clone)]
+pub(super) struct SimBackup {
+    pub id: String,
+    pub taken: Timestamp,
+    /// One set for each volume.
+    pub writes: Vec<WriteSet>,
+}
+
+/// What a user has asked for. The oracle relies on this record, and not on the stored operation.
+#[derive(Clone)]
+struct UserRequest {
+    spec: OperationSpec,
+    backup: Option<SimBackup>,
+    has_sent_data: bool,
+    at: u64,
+    /// The user did not wait until the leader had verified a restored state.
+    is_unverified: bool,
+}
+
+impl VolumeUsers {
+    pub fn open_backup(&mut self, order: &RestoreOrder) -> NodeResult<&SimBackup> {
+        if let OperationSource::Backup { id, .. } = &order.source {
+            return self.backups.iter().find(|backup| backup.id == *id).ok_or("there is no such backup");
+        }
+
+        let request =
+            self.requests.get_mut(&order.operation).filter(|it| !it.has_sent_data).ok_or("the client is gone")?;
+        request.has_sent_data = true;
+        request.backup.as_ref().ok_or("the client has no backup")
+    }
+
+    pub fn may_discard(&self, operation: &str) -> bool {
+        self.requests.get(operation).is_some_and(|request| request.spec.consent.discard_old_files)
+    }
+
+    /// Returns whether a restore has failed after its switch, which leaves its claims held until a user repeats it.
+    pub fn has_unfinished_restore(&self) -> bool {
+        let mut sources = self.requests.values().map(|request| &request.spec.source);
+        sources.any(|source| matches!(source, OperationSource::Backup { .. } | OperationSource::Client))
+    }
+
+    /// Returns the request that an operation serves. The leader repeats an interrupted adoption under another name.
+    fn request_of(&self, operation: &StoredOperation) -> Option<(String, UserRequest)> {
+        let is_adoption = matches!(operation.spec.source, OperationSource::Copy { .. });
+        let repeated = self.requests.iter().find(|(_, it)| is_adoption && it.spec.source == operation.spec.source);
+        let (name, request) = self.requests.get_key_value(&operation.metadata.name).or(repeated)?;
+        Some((name.clone(), request.clone()))
+    }
+}
+
+impl VolumeWorld {
+    pub(super) fn plan_commands(&mut self) {
+        if self.dice.chance(600) {
+            self.schedule(1000, WorldEvent::Command(UserCommand::SetStandby("15s")));
+        }
+        for latest in [5000, FAULTS_END] {
+            let at = self.dice.between(1500, latest);
+            self.schedule(at, WorldEvent::Command(UserCommand::BackUp));
+        }
+
+        for _ in 0..self.dice.between(2, 5) {
+            let at = self.dice.between(2000, FAULTS_END);
+            let command = self.random_command();
+            self.schedule(at, WorldEvent::Command(command));
+        }
+    }
+
+    pub(super) fn run_command(&mut self, command: UserCommand) {
+        if self.leader.is_none() {
+            return self.schedule_once(100, 2000, WorldEvent::Command(command));
+        }
+
+        self.trace(format_args!("user {command:?}"));
+        let volume = self.pick(self.oracles.len());
+        match command {
+            UserCommand::Move => {
+                let node = NODE_NAMES.get(self.pick(5)).map(|name| (*name).to_owned());
+                self.request(
+                    OperationSpec { claims: vec![CLAIMS[volume].to_owned()], node, ..Default::default() },
+                    None,
+                );
+            }
+            UserCommand::Promote => self.plan_promotion(),
+            UserCommand::Confirm(plan) => {
+                if let Some(spec) = OperationSpec::of_promotion(&plan) {
+                    self.request(spec, None);
+                }
+            }
+            UserCommand::Adopt => {
+                if let Some(id) = self.pick_copy(volume) {
+                    self.request(OperationSpec::of_adoption(CLAIMS[volume], &id), None);
+                }
+            }
+            UserCommand::ScaleDown => {
+                self.users.is_scaled_down = true;
+                self.reconcile_pods();
+                self.schedule_once(1500, 4000, WorldEvent::Command(UserCommand::Restore));
+                self.schedule_once(3000, 8000, WorldEvent::Command(UserCommand::ScaleUp));
+            }
+            UserCommand::ScaleUp => {
+                self.users.is_scaled_down = false;
+                self.reconcile_pods();
+            }
+            UserCommand::Restore => self.request_restore(volume, None),
+            UserCommand::RestoreLost(node) => self.request_restore(volume, Some(node)),
+            UserCommand::Cancel => self.cancel(),
+            UserCommand::DeleteCopy => self.delete_copy(volume),
+            UserCommand::BackUp => self.back_up(),
+            UserCommand::SetStandby(interval) => {
+                if interval == "off" {
+                    self.oracles.iter_mut().for_each(|oracle| oracle.give_up_reverted());
+                }
+                self.store.merge(&claim_key(0), &json!({"metadata": {"annotations": {STANDBY_ANNOTATION: interval}}}));
+            }
+        }
+    }
+
+    /// Reacts to the operations that have changed their phases.
+    pub(super) fn watch_operations(&mut self) {
+        let view = self.store.view.clone();
+        for operation in operations(&view, None).filter(|operation| !operation.spec.repeats) {
+            let phase = operation.status.phase;
+            let previous = self.users.phases.insert(operation.metadata.uid.clone(), phase);
+            if previous == Some(phase) {
+                continue;
+            }
+
+            let request = self.users.request_of(&operation);
+            let outcome = format!("{}: {phase:?}", kind_of(&operation));
+            self.trace(format_args!("{} {outcome}: {}", operation.metadata.name, operation.status.message));
+            self.report.outcomes.insert(outcome);
+            if let Some((name, request)) = request {
+                self.apply_consent(&request, phase);
+                let has_failed_early = phase.has_ended() && previous < Some(OperationPhase::Switch);
+                if phase == OperationPhase::Done || has_failed_early && operation.spec.noun() != "adoption" {
+                    self.users.requests.remove(&name);
+                }
+            }
+            if !phase.has_ended() {
+                self.interfere();
+            }
+        }
+    }
+
+    /// Sometimes disturbs a phase that has just begun. Most phases are too short to be hit at a random time.
+    fn interfere(&mut self) {
+        let event = match self.dice.below(30) {
+            _ if self.now >= FAULTS_END => return,
+            0..3 => WorldEvent::Fault(self.random_fault()),
+            3 => WorldEvent::Command(UserCommand::Cancel),
+            4 => WorldEvent::Command(self.random_command()),
+            _ => return,
+        };
+        self.schedule_once(0, 500, event);
+    }
+
+    /// Tells the oracles what a request gives up at its switch, and what it has brought back when it is done.
+    fn apply_consent(&mut self, request: &UserRequest, phase: OperationPhase) {
+        let OperationSpec { claims, source, consent, .. } = &request.spec;
+        for volume in claims.iter().filter_map(|claim| CLAIMS.iter().position(|name| name == claim)) {
+            let chosen = match source {
+                OperationSource::Copy { id } => self.copies(volume).find(|it| it.id == *id).map(|it| it.writes),
+                _ => request.backup.as_ref().map(|backup| backup.writes[volume]),
+            };
+            let oracle = &mut self.oracles[volume];
+            match (phase, chosen, consent.loses_writes_since) {
+                (OperationPhase::Switch, Some(writes), _) => oracle.give_up(!writes),
+                (OperationPhase::Switch, None, Some(time)) => oracle.give_up(oracle.writes_since(time)),
+                (OperationPhase::Done, Some(writes), _) => oracle.require(writes, self.store.now),
+                _ => (),
+            }
+        }
+
+        if phase != OperationPhase::Switch {
+            return;
+        }
+        if let Some(node) = &consent.gives_up_node {
+            self.nodes[node_index(node)].is_given_up = true;
+        }
+
+        // An adoption continues without silent nodes. Whoever replaces the volume of a restored state also continues
+        // without the pods that this state does not know.
+        let overrides_state = request.is_unverified && *source != OperationSource::Live;
+        let skips_silent = overrides_state || matches!(source, OperationSource::Copy { .. });
+        for node in &mut self.nodes {
+            let was_silent = !node.has_session || node.returned_at > request.at;
+            let has_unknown_pod = node.run.as_ref().is_some_and(|run| self.store.view.object(&run.pod).is_none());
+            node.is_given_up |= skips_silent && was_silent || overrides_state && has_unknown_pod;
+        }
+    }
+
+    fn random_command(&mut self) -> UserCommand {
+        match self.dice.below(16) {
+            0..6 => UserCommand::Move,
+            6..9 => UserCommand::Adopt,
+            9..12 => UserCommand::ScaleDown,
+            12..14 => UserCommand::Promote,
+            14 => UserCommand::DeleteCopy,
+            _ => UserCommand::SetStandby(if self.dice.chance(500) { "off" } else { "10s" }),
+        }
+    }
+
+    fn request(&mut self, mut spec: OperationSpec, backup: Option<SimBackup>) {
+        let name = format!("op-{}", self.next_id());
+        spec.requested_by = "user".to_owned();
+        self.transact(&create_operation(&self.store.view, NAMESPACE, &name, &spec)).expect("the name is new");
+
+        let request =
+            UserRequest { spec, backup, has_sent_data: false, at: self.now, is_unverified: self.is_unverified() };
+        self.users.requests.insert(name, request);
+    }
+
+    fn request_restore(&mut self, volume: usize, lost: Option<usize>) {
+        let index = self.pick(self.users.backups.len());
+        let Some(backup) = self.users.backups.get(index).cloned() else { return };
+        let mut spec = OperationSpec::default();
+        if self.dice.chance(300) {
+            spec.source = OperationSource::Client;
+            spec.claims = vec![CLAIMS[volume].to_owned()];
+        } else {
+            spec.source = OperationSource::Backup { schedule: SCHEDULE.to_owned(), id: backup.id.clone() };
+            spec.claims = self.all_claims();
+        }
+
+        for name in &spec.claims {
+            let namespace = NAMESPACE.to_owned();
+            let saved = RestoredClaim { namespace, name: name.clone(), size: space_of(1), ..Default::default() };
+            spec.restored.insert(name.clone(), saved);
+        }
+        if let Some(lost) = lost {
+            spec.consent.gives_up_node = Some(NODE_NAMES[lost].to_owned());
+            spec.node = Some(NODE_NAMES[(lost + 1 + self.pick(2)) % NODE_NAMES.len()].to_owned());
+        } else {
+            spec.consent.overwrite = true;
+            spec.consent.discard_old_files = self.dice.chance(250);
+        }
+        self.request(spec, Some(backup));
+    }
+
+    fn plan_promotion(&mut self) {
+        let lost = common_node(&SimVolume::all(&self.store.view)).filter(|node| self.nodes[*node].is_cut_off);
+        let request = match lost {
+            Some(node) => PromotionRequest { node: Some(NODE_NAMES[node].to_owned()), ..Default::default() },
+            None => {
+                PromotionRequest { namespace: NAMESPACE.to_owned(), claims: self.all_claims(), ..Default::default() }
+            }
+        };
+
+        let offer = self.offer();
+        if let Some(leader) = &mut self.leader {
+            leader.offers.insert(leader.core.query(VolumeQuery::Promotions(request)), offer);
+            self.wake_leader();
+        }
+    }
+
+    fn cancel(&mut self) {
+        let found = operations(&self.store.view, None).find(|it| !it.spec.repeats && !it.status.phase.has_ended());
+        let Some(operation) = found else { return };
+        self.transact(&[cancel_operation(&operation)]).expect("the operation exists");
+        if operation.status.phase < OperationPhase::Switch {
+            self.users.requests.remove(&operation.metadata.name);
+        }
+    }
+
+    fn delete_copy(&mut self, volume: usize) {
+        if let Some(id) = self.pick_copy(volume)
+            && let Some(leader) = &mut self.leader
+        {
+            leader.core.query(VolumeQuery::DeleteCopy(id.clone()));
+            self.users.deleted.insert(id);
+            self.wake_leader();
+        }
+    }
+
+    fn back_up(&mut self) {
+        let mut writes = Vec::new();
+        for (index, volume) in SimVolume::all(&self.store.view).iter().enumerate() {
+            let node = &self.nodes[node_index(volume.state().node)];
+            let copy = node.storage[index].admit(volume.state().volume.generation);
+            let Some(copy) = copy.filter(|_| node.has_session && !volume.is_held()) else { return };
+            writes.push(copy.writes);
+        }
+
+        let backup = SimBackup { id: format!("b{}", self.next_id()), taken: capture_time(self.now), writes };
+        self.store.merge(&schedule_key(), &json!({"status": {"lastDataTime": rfc3339(backup.taken)}}));
+        self.users.backups.push(backup);
+    }
+
+    fn pick_copy(&mut self, volume: usize) -> Option<String> {
+        let index = self.pick(self.copies(volume).count());
+        self.copies(volume).nth(index).map(|copy| copy.id.clone())
+    }
+
+    fn all_claims(&self) -> Vec<String> {
+        CLAIMS[..self.oracles.len()].iter().map(|name| (*name).to_owned()).collect()
+    }
+}
+
+fn kind_of(StoredOperation { spec, status, .. }: &StoredOperation) -> &'static str {
+    match spec.source {
+        OperationSource::Live if status.returns_because.is_some() => "move back",
+        OperationSource::Live if status.uses_standby => "move to a standby",
+        OperationSource::Copy { .. } if spec.requested_by != "user" => "adoption by the leader",
+        OperationSource::Backup { .. } if spec.is_promotion() => "promotion of a backup",
+        OperationSource::Backup { .. } if spec.consent.gives_up_node.is_some() => "restore of a lost node",
+        OperationSource::Client => "restore from a client",
+        _ => spec.noun(),
+    }
+}
