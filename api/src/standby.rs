@@ -1,8 +1,8 @@
 //! Standby copies of local volumes: how a claim asks for one, how often it is updated, and what its status says.
 //!
 //! The leader has the volume's node capture all claims of a pod and send what has changed to a second node, in *rounds*
-//! (`storage/src/standbys.rs`). That node's `StandbyMarker` says what the copy holds. The status of the claim repeats it,
-//! and no promotion relies on the status.
+//! (`volume-operations/src/upkeep/standbys.rs`). That node's `StandbyMarker` says what the copy holds.
+//! The status of the claim repeats it, and no promotion relies on the status.
 
 mod promotion;
 mod rounds;

@@ -204,6 +204,10 @@ pub struct StoredCopy {
     pub expires: Option<Timestamp>,
     pub n_bytes: Option<u64>,
     pub is_empty: bool,
+    /// A standby of this copy's generation with a later time may have writes that this copy has lost. Version 0.3.0
+    /// does not report this.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub covers_until: Option<Timestamp>,
 }
 
 /// What the leader asks of a node about its copies.
@@ -246,6 +250,9 @@ pub enum CopyOrder {
     Promote {
         handle: String,
         generation: u64,
+        /// The node refuses if its standby is older than this. An agent of version 0.3.0 ignores the field.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        taken: Option<Timestamp>,
     },
     /// Sets a standby aside for a day, unless it has got a later time.
     DropStandby {

@@ -68,7 +68,7 @@ pub struct OperationSpec {
     /// A move adds the other claims of their group.
     pub claims: Vec<String>,
     pub source: OperationSource,
-    /// The target. Without it, a move chooses a node, and a restore uses that of the volume or of the backup.
+    /// The target. Without it, a move chooses a node, and a restore uses that of the volume, its group or the backup.
     pub node: Option<String>,
     pub consent: OperationConsent,
     /// For a restore: what each claim gets, by its name. If this is empty, each PV gets its own data from the backup.
@@ -178,7 +178,7 @@ pub struct OperationStatus {
     pub n_steps: usize,
     /// How far a transfer is.
     pub progress: String,
-    /// What the node has remarked about a restore.
+    /// Warnings about the outcome, and what the node has remarked about a restore.
     pub notes: Vec<String>,
     /// After a failure: whether a node or a repository could not be reached, so that another attempt may succeed.
     pub is_retryable: bool,

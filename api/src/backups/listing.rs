@@ -96,8 +96,18 @@ impl VolumeBackupQuery {
 pub struct VolumeBackupList {
     /// The newest first.
     pub items: Vec<ClaimBackup>,
-    /// What could not be read, and so may be missing from `items`.
+    /// Why some repositories could not be read. Their backups are missing from `items`.
     pub warnings: Vec<String>,
+    /// The IDs of the backups that are missing from `items` because their manifests are damaged.
+    #[serde(default)]
+    pub damaged: Vec<String>,
+}
+
+impl VolumeBackupList {
+    /// Describes everything that could not be read.
+    pub fn problems(&self) -> impl Iterator<Item = String> {
+        self.warnings.iter().cloned().chain(self.damaged.iter().map(|id| format!("backup {id} is damaged")))
+    }
 }
 
 /// One PVC in one backup.

@@ -45,6 +45,12 @@ impl VolumeEdit {
         self.set(keys::PROMOTING_KEY, Some("true")).held(Some(&why)).standby_node(None)
     }
 
+    /// Like `begin_promotion`, but rules out a standby that is older than `taken`. The time is the value of the mark,
+    /// which version 0.3.0 does not read.
+    pub fn begin_promotion_of(self, node: &str, taken: Timestamp) -> Self {
+        self.begin_promotion(node).set(keys::PROMOTING_KEY, Some(&taken.to_string()))
+    }
+
     pub fn end_promotion(self) -> Self {
         self.set(keys::PROMOTING_KEY, None).held(None)
     }

@@ -4,7 +4,7 @@ use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use serde_json::Value;
 
 use super::keys;
-use crate::{Object, TypedObject};
+use crate::{Object, Timestamp, TypedObject};
 
 /// Stands for a generation that cannot be parsed. It is later than any real one, and leaves room for successors.
 const UNREADABLE_GENERATION: u64 = u64::MAX / 2;
@@ -32,6 +32,8 @@ pub struct VolumeMarks<'a> {
     pub returns_to: Option<&'a str>,
     /// The PV points to its standby's node, which has yet to make the standby the volume.
     pub is_promoting: bool,
+    /// The standby that is being promoted must be at least this recent. Version 0.3.0 records no time.
+    pub promoted_time: Option<Timestamp>,
     /// Why no pod gets the volume, and what to do about it.
     pub held: Option<&'a str>,
     /// The generation at which the cluster's state was restored. It is set until the newest copy is found.
@@ -79,6 +81,7 @@ impl<'a> VolumeMarks<'a> {
             moving_to: volume.annotation(keys::MOVING_TO_KEY),
             returns_to: volume.annotation(keys::RETURNS_TO_KEY),
             is_promoting: volume.annotation(keys::PROMOTING_KEY).is_some(),
+            promoted_time: volume.annotation(keys::PROMOTING_KEY).and_then(|text| text.parse().ok()),
             held: volume.annotation(keys::HELD_KEY),
             unverified_since: unverified.map(|text| text.parse().unwrap_or(UNREADABLE_GENERATION)),
             missing_on: volume.annotation(keys::MISSING_ON_KEY),

@@ -2,17 +2,22 @@
 
 use std::{
     fs::File,
-    io::{self, Read},
+    io::{self, BufRead, Read},
     path::Path,
     process::{Command, Output, Stdio},
     thread,
 };
+
+use copepod_api::decode::DecodeLimits;
 
 /// The limit for manifests. The largest bundles in use have about 10 MB.
 pub const MANIFEST_BYTES_MAX: usize = 256 << 20;
 
 /// The limit for settings, variables, certificates and passwords.
 pub const TEXT_BYTES_MAX: usize = 16 << 20;
+
+/// The limit for the answer to a prompt, including its line ending.
+const ANSWER_BYTES_MAX: usize = 4 << 10;
 
 pub fn read(source: impl Read, limit: usize) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
@@ -40,6 +45,20 @@ pub fn read_text_file(path: impl AsRef<Path>) -> io::Result<String> {
     read_text(File::open(path)?)
 }
 
+/// Reads a kubeconfig up to the size that its decoder accepts.
+pub fn read_kubeconfig(path: &Path) -> io::Result<String> {
+    io::read_to_string(read_file(path, DecodeLimits::default().bytes)?.as_slice())
+}
+
+/// Reads one line with its line ending. The result is empty at the end of the input.
+pub fn read_answer(source: impl BufRead) -> io::Result<String> {
+    let mut line = Vec::new();
+    if source.take(ANSWER_BYTES_MAX as u64 + 1).read_until(b'\n', &mut line)? > ANSWER_BYTES_MAX {
+        return Err(too_large(ANSWER_BYTES_MAX));
+    }
+    io::read_to_string(line.as_slice())
+}
+
 /// Runs a command, and kills it if its standard output exceeds the limit. Standard error is collected if it is piped.
 pub fn command_output(command: &mut Command, limit: usize) -> io::Result<Output> {
     let mut child = command.stdout(Stdio::piped()).spawn()?;
@@ -57,13 +76,34 @@ pub fn command_output(command: &mut Command, limit: usize) -> io::Result<Output>
 }
 
 fn too_large(limit: usize) -> io::Error {
-    let message = format!("larger than the limit of {} MiB; check that this is the right input", limit >> 20);
+    let size = if limit < (1 << 20) { format!("{limit} bytes") } else { format!("{} MiB", limit >> 20) };
+    let message = format!("larger than the limit of {size}; check that this is the right input");
     io::Error::new(io::ErrorKind::FileTooLarge, message)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_kubeconfig_has_one_limit() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for size in [6 << 20, 20 << 20] {
+            file.as_file().set_len(size).unwrap();
+            assert!(read_kubeconfig(file.path()).unwrap_err().to_string().contains("limit of 3 MiB"));
+        }
+    }
+
+    #[test]
+    fn an_answer_is_one_limited_line() {
+        let mut input = io::Cursor::new("yes\nno");
+        for expected in ["yes\n", "no", ""] {
+            assert_eq!(read_answer(&mut input).unwrap(), expected);
+        }
+
+        let endless = io::BufReader::new(io::repeat(b'y'));
+        assert!(read_answer(endless).unwrap_err().to_string().contains("4096 bytes"));
+    }
 
     #[test]
     fn oversized_and_endless_input_is_refused() {

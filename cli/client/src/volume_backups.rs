@@ -54,7 +54,7 @@ impl BackupSelectionArgs {
             ..VolumeBackupQuery::default()
         };
         let list: VolumeBackupList = ask(client, VolumeBackupRoute::List, &query).await?;
-        list.warnings.iter().for_each(|warning| eprintln!("warning: {}", plain(warning)));
+        list.problems().for_each(|problem| eprintln!("warning: {}", plain(&problem)));
 
         let chosen = match &self.id {
             Some(id) => choice::by_id(&list, claims, id)?,
@@ -110,7 +110,7 @@ pub async fn summary(client: &Client, namespace: &str, claim: &str, uid: &str) -
     if !earlier.is_empty() {
         lines.push(format!("{} of an earlier PVC with this name", earlier.len()));
     }
-    lines.extend(list.warnings);
+    lines.extend(list.problems());
     Ok(lines)
 }
 

@@ -2,7 +2,7 @@
 //!
 //! The leader carries an operation out whether or not a command follows it. Ctrl-C cancels it; a closed terminal does not.
 
-mod interruption;
+pub(crate) mod interruption;
 mod watch;
 
 use std::time::{Duration, Instant};

@@ -89,7 +89,7 @@ pub struct Restore {
     /// Restore while a pod has the volume mounted; NFS and CSI volumes require this
     #[arg(long, requires = "volumes")]
     in_use: bool,
-    /// The node for new local volumes [default: the node that the data came from; with --lost-node, the scheduler's choice]
+    /// The node for new local volumes [default: that of the workload's other volumes, or else the one that the data came from; with --lost-node, the scheduler's choice]
     #[arg(long, requires = "data")]
     node: Option<String>,
     /// Restore into this namespace, which is created if it is missing

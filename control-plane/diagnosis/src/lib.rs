@@ -26,6 +26,7 @@ mod releases;
 mod restores;
 mod scalable_workloads;
 mod services;
+mod split_volumes;
 mod standbys;
 #[cfg(test)]
 mod tests;

@@ -12,7 +12,9 @@ use copepod_api::{
 };
 use copepod_problems::{Cause, Finding};
 
-use crate::{containers::PodEvidence, evictions, inquiry::Inquiry, lost_volumes, restores, volume_operations};
+use crate::{
+    containers::PodEvidence, evictions, inquiry::Inquiry, lost_volumes, restores, split_volumes, volume_operations,
+};
 
 /// How many pods of one owner are examined. The others usually have the same problems.
 const EXAMINED_MAX: usize = 20;
@@ -125,6 +127,10 @@ pub fn silent_node_cure(inquiry: &Inquiry<'_>, node: &str) -> String {
 }
 
 fn explain_unscheduled(inquiry: &mut Inquiry<'_>, object: &Object, pod: &Pod) {
+    if let Some(finding) = split_volumes::finding(inquiry, object, pod) {
+        return inquiry.findings.push(finding);
+    }
+
     let plan = copepod_scheduler::explain(inquiry.view, pod, inquiry.now);
     let Some((summary, nodes)) = plan.reasons.split_first() else { return };
     let mut finding = Finding::new(Cause::Unschedulable, object, format!("not scheduled: {summary}"));

@@ -558,3 +558,24 @@ fn an_eviction_is_explained_on_the_workload_and_the_node_after_the_pod_is_delete
     let without_namespace = found_by(&|key| key.namespace().is_empty(), vec![node("n2"), event()]);
     assert!(without_namespace.iter().all(|finding| finding.cause != Cause::RejectedByNode));
 }
+
+#[test]
+fn a_pod_with_volumes_on_two_nodes_is_advised_to_move_one() {
+    let places = [("data", "n1"), ("rep", "n1"), ("up", "n2")];
+    let volumes = places.map(|(name, _)| json!({"name": name, "persistentVolumeClaim": {"claimName": name}}));
+    let mut objects = vec![object("pods", "Pod", "web", json!({"spec": {"containers": [], "volumes": volumes}}))];
+    for (name, node) in places {
+        let volume = json!({"spec": {
+            "csi": {"driver": "local.copepod.io", "volumeHandle": name},
+            "nodeAffinity": persistent_volumes::affinity_to(node),
+            "claimRef": {"namespace": "shop", "name": name, "uid": name},
+        }});
+        objects.push(object("persistentvolumes", "PersistentVolume", name, volume));
+        let claim = json!({"spec": {"volumeName": name}, "status": {"phase": "Bound"}});
+        objects.push(object("persistentvolumeclaims", "PersistentVolumeClaim", name, claim));
+    }
+
+    let finding = found_by(&|_| true, objects).into_iter().find(|it| it.cause == Cause::Unschedulable).unwrap();
+    assert_eq!(finding.details, ["PVC data is on n1", "PVC rep is on n1", "PVC up is on n2"]);
+    assert!(finding.cures.concat().contains("`copepod volume move up -n shop --to n1`"), "{finding:?}");
+}

@@ -82,12 +82,14 @@ fn sets_of_workload(view: &View, workload: &Object) -> Vec<BTreeSet<String>> {
     }
 
     let mut by_ordinal: BTreeMap<u32, BTreeSet<String>> = BTreeMap::new();
-    for template in claim_templates {
+    for template in &claim_templates {
         let prefix = format!("{template}-{}-", workload.key.name());
         for claim in view.objects(&PERSISTENT_VOLUME_CLAIMS, Some(workload.key.namespace())) {
             let name = claim.key.name();
-            if let Some(ordinal) = name.strip_prefix(&prefix).and_then(|rest| rest.parse().ok()) {
-                by_ordinal.entry(ordinal).or_insert_with(|| shared.clone()).insert(name.to_owned());
+            if let Some(ordinal) = name.strip_prefix(&prefix).and_then(|rest| rest.parse::<u32>().ok()) {
+                // The set includes the ordinal's deleted claims, which a restore may create again.
+                let names = claim_templates.iter().map(|other| format!("{other}-{}-{ordinal}", workload.key.name()));
+                by_ordinal.entry(ordinal).or_insert_with(|| shared.clone()).extend(names);
             }
         }
     }

@@ -4,6 +4,7 @@
 //! The result is the final state if nothing fails.
 
 mod claim_sets;
+mod companions;
 mod drains;
 mod fork;
 mod moves;
@@ -26,6 +27,7 @@ use copepod_store::View;
 
 use self::fork::{Fork, PlayLimit};
 
+pub use companions::{CompanionClaim, companions};
 pub use moves::{VolumeGroup, fits_but_for_cordon, local_place};
 pub use standbys::{StandbyDuty, StandbyNodeState, StandbyTask, StandbyWork, standby_node};
 pub use volumes::{DeletedVolume, VolumeFate, VolumeForecast, deleted_volumes};

@@ -389,6 +389,18 @@ mod tests {
     }
 
     #[test]
+    fn a_deleted_claim_of_a_stateful_set_belongs_with_the_others_of_its_ordinal() {
+        let mut view = cluster("wal-db-0 wal-db-1", &[]);
+        let templates = ["data", "wal"].map(|name| json!({"metadata": {"name": name}}));
+        let metadata = json!({"namespace": "d", "name": "db", "uid": "db"});
+        let set = json!({"metadata": metadata, "spec": {"volumeClaimTemplates": templates}});
+        apply(&mut view, put(&Key::new(STATEFUL_SETS, "d", "db"), &set)).unwrap();
+
+        let found = crate::companions(&view, "d", "data-db-1", &[]);
+        assert_eq!(Vec::from_iter(found.into_iter().map(|claim| claim.name)), ["wal-db-1"]);
+    }
+
+    #[test]
     fn a_group_goes_where_all_of_its_pods_fit_after_those_before_it() {
         let view = cluster("a b c", &["p 0 a", "q 3 a", "r 2 b", "s 1 c"]);
         let groups = VolumeGroup::on(&view, "n1");

@@ -42,7 +42,7 @@ impl ReleaseDraft {
     pub fn start(mut self, view: &View, changed: &BTreeSet<Key>, now: Timestamp) -> StatusResult<ReleaseStart> {
         // A repeated apply changes no configuration, and so restarts nothing.
         self.content.changes = Some(Vec::new());
-        if let Some(start) = self.as_earlier_release(view, changed) {
+        if let Some(start) = self.as_earlier_release(view, changed, now) {
             return Ok(start);
         }
         let mut records = Vec::new();
@@ -122,7 +122,7 @@ impl ReleaseDraft {
     }
 
     /// The release under way or the live one, if this would only repeat it.
-    fn as_earlier_release(&self, view: &View, changed: &BTreeSet<Key>) -> Option<ReleaseStart> {
+    fn as_earlier_release(&self, view: &View, changed: &BTreeSet<Key>, now: Timestamp) -> Option<ReleaseStart> {
         let start = |release: &Release, writes| ReleaseStart {
             writes,
             records: Vec::new(),
@@ -133,7 +133,8 @@ impl ReleaseDraft {
             deferred: self.deferred(release.status.step),
         };
         if let Some(migrating) = self.history.migrating() {
-            return (!self.is_rollback() && self.repeats(view, migrating)).then(|| start(migrating, Vec::new()));
+            let joins = !self.is_rollback() && self.repeats(view, migrating) && may_finish(view, migrating, now);
+            return joins.then(|| start(migrating, Vec::new()));
         }
         let live = self.history.live()?;
         // Whoever returns to the live release closes the matter of the one that failed.
@@ -195,6 +196,16 @@ impl ReleaseDraft {
         let deleted = self.content.deletions.iter().map(|(target, _)| target.key());
         later.chain(deleted).filter(|_| applied.is_some()).collect()
     }
+}
+
+/// Returns whether the user of a migrating release may still apply its remaining steps. Otherwise the release will fail.
+fn may_finish(view: &View, migrating: &Release, now: Timestamp) -> bool {
+    let Ok(content) = crate::content(view, migrating) else { return false };
+    let Release { spec, metadata, status } = migrating;
+    let writer = writes::ReleaseWriter { view, namespace: &metadata.namespace, spec, content: &content };
+
+    let next_step = status.step.map_or(0, |step| step.saturating_add(1)).min(spec.last_step());
+    writes::authorize(view, &mut writer.steps(next_step..=spec.last_step()), now).is_ok()
 }
 
 /// Returns whether the Compose text differs. Paths and line endings are ignored, because they differ between checkouts.

@@ -21,6 +21,7 @@ mod arrival;
 mod moving;
 mod promotion;
 mod restore;
+mod splits;
 mod step;
 #[cfg(test)]
 mod tests;
@@ -44,9 +45,6 @@ const RETENTION: Duration = Duration::from_hours(1);
 
 /// How long an operation may remain pending. A leader of version 0.3.0 ignores it, and it must not run weeks later.
 const PENDING_TIMEOUT: Duration = Duration::from_hours(1);
-
-/// How the message about a server error begins.
-const RETRYING: &str = "retrying a step that was refused";
 
 /// Decides the next step of an operation.
 pub fn next(turn: &mut Turn<'_>, operation: &StoredOperation) {
@@ -76,14 +74,18 @@ pub fn dry_run(turn: &mut Turn<'_>, namespace: &str, spec: &OperationSpec) -> Ta
     advance(&mut step)?;
 
     let status = step.status;
-    Ok(match &spec.source {
+    let outcome = match &spec.source {
         _ if status.phase.has_ended() => status.message,
         OperationSource::Live => format!("would be moved from {} to {}", status.from, status.to),
         OperationSource::Copy { id } => format!("would adopt copy {id} on {}", status.to),
         _ if spec.is_promotion() => format!("would be promoted on {}", status.to),
         _ if status.to.is_empty() => "would be restored once its PVC is bound".to_owned(),
+        _ if status.members.iter().all(|member| member.volume.is_empty()) => {
+            format!("would be restored into a new volume on node {}", status.to)
+        }
         _ => format!("would be {}", restore::outcome(spec, &status.to)),
-    })
+    };
+    Ok([vec![outcome], status.notes].concat().join("\n  "))
 }
 
 fn advance(step: &mut OperationStep<'_, '_>) -> TaskResult<()> {
@@ -122,11 +124,11 @@ fn report_server_error(step: &mut OperationStep<'_, '_>) -> TaskResult<()> {
     let is_evicting = step.spec.source == OperationSource::Live
         && step.status.phase == OperationPhase::Hold
         && step.status.stopping.is_none();
-    if step.status.message.starts_with(RETRYING) || (is_evicting && refusal.code() == 500) {
+    let message = format!("retrying a step that was refused: {}", refusal.message());
+    if step.status.message == message || (is_evicting && refusal.code() == 500) {
         return Ok(());
     }
 
-    let message = format!("{RETRYING}: {}", refusal.message());
     step.report(message);
     step.turn.keep_orders();
     Err(Halt::Waiting)

@@ -11,7 +11,7 @@ use copepod_api::{
     persistent_volumes,
     resource::PODS,
     volume_copies::{CopyOrder, VolumeRecord},
-    volume_state::VolumeEdit,
+    volume_state::{VolumeEdit, VolumeMarks},
 };
 use copepod_controllers::storage::claim_users;
 
@@ -40,7 +40,8 @@ pub fn advance(turn: &mut Turn<'_>, volume: &TypedObject<PersistentVolume>) -> R
         return Ok(format!("waiting for pod {pod} to stop"));
     }
 
-    let promote = CopyOrder::Promote { handle: record.handle.to_owned(), generation: record.generation };
+    let taken = VolumeMarks::of(volume).promoted_time;
+    let promote = CopyOrder::Promote { handle: record.handle.to_owned(), generation: record.generation, taken };
     let order = VolumeOrder::copy(record.node, promote);
     let generation = match turn.ask_patiently::<u64>("promote", order.clone()) {
         None => None,

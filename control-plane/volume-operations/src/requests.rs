@@ -14,6 +14,9 @@ use serde_json::json;
 /// How `requested_by` begins in an adoption that a claim's mark has started. The value of the mark follows.
 pub const MARK_REQUESTER: &str = "the PVC's annotation for ";
 
+/// The `requested_by` of an adoption that points a PV to its newest copy.
+pub const SURVEY_REQUESTER: &str = "the survey of copies";
+
 /// Returns the user in whose name volumes are changed.
 pub fn mover() -> User {
     User::system("system:controller:volume-mover")

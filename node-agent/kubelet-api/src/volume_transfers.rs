@@ -160,7 +160,8 @@ fn carry_out(
         VolumeOperation::Restore(options) if !options.check => Vec::from_iter(handle),
         _ => Vec::new(),
     };
-    transfers.sequence.admit(ticket, &changed)?;
+    let admit: ProgressCheck<'_> = &|| transfers.sequence.admit(ticket, &changed);
+    admit()?;
 
     let options = match &request.operation {
         VolumeOperation::Restore(options) => options,
@@ -190,7 +191,7 @@ fn carry_out(
             return link.send_document(&NodeRoom { room: storage.disk().room()?, takes_ahead: true });
         }
         VolumeOperation::MoveOut => return moves::send(transfers, request, link, check),
-        VolumeOperation::MoveIn => return moves::receive(transfers, request, link),
+        VolumeOperation::MoveIn => return moves::receive(transfers, request, link, admit),
         VolumeOperation::StandbyOut => return standbys::send(transfers, &request.namespace, link, check),
         VolumeOperation::StandbyIn => return standbys::receive(transfers, request, link, check),
         VolumeOperation::Confirm => {
@@ -200,7 +201,9 @@ fn carry_out(
             return storage.check_absent(handle.unwrap_or_default()).and_then(|()| link.send_document(&greeting));
         }
         VolumeOperation::Retire => {
-            return storage.retire(handle.unwrap_or_default(), None).and_then(|()| link.send_document(&greeting));
+            return storage
+                .retire(handle.unwrap_or_default(), None, admit)
+                .and_then(|()| link.send_document(&greeting));
         }
         VolumeOperation::Order => return orders::answer(transfers, ticket, link, gone),
         VolumeOperation::PullImages => return orders::pull_images(transfers, link),
@@ -208,9 +211,9 @@ fn carry_out(
 
     if !options.check {
         wait_for_claim(transfers, &request.namespace, &request.claim, check)?;
-        transfers.sequence.admit(ticket, &changed)?;
+        admit()?;
     }
-    restore(transfers, request, options, link)
+    restore(transfers, request, options, link, admit)
 }
 
 /// Waits for a limited time until a claim is not locked. When a leader repeats an order, the first attempt may not have
@@ -234,6 +237,7 @@ fn restore(
     request: &VolumeTransfer,
     options: &RestoreOptions,
     link: &mut VolumeLink,
+    admit: ProgressCheck<'_>,
 ) -> io::Result<()> {
     let storage = &transfers.storage;
     let handle = if let VolumePlace::Local { handle } = &request.place { Some(handle.as_str()) } else { None };
@@ -258,6 +262,9 @@ fn restore(
     link.send_document(&greeting)?;
 
     let mut write = |directory: &Path| {
+        // A later order may have begun during the wait for the directory.
+        admit()?;
+
         // The client sends the first record only after it has marked the PVC, so that its pods wait.
         let extractor = copepod_archive::receive_tree(link, &claim, || {
             std::fs::create_dir_all(directory)?;

@@ -117,6 +117,9 @@ impl LocalVolumes {
     }
 
     /// Waits until nobody else works on these directories.
+    ///
+    /// Waiters wake in any order. A method that executes an order therefore calls its `admit` after the wait, which
+    /// fails if a later order has begun.
     fn occupy(&self, names: &[&str]) -> Occupation<'_> {
         self.is_used.store(true, Ordering::Relaxed);
         let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();

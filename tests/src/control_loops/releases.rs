@@ -382,6 +382,24 @@ fn a_release_ends_when_its_user_loses_the_permission() {
 }
 
 #[test]
+fn an_apply_does_not_join_a_release_whose_user_lost_access() {
+    let mut cluster = running();
+    cluster.release(project(2, 1)).unwrap();
+    let only_bob = json!({"subjects": [{"kind": "User", "name": "bob"}]});
+    cluster.submit(&[Request::merge::<RoleBinding>(&Cluster::admin(), "default", "ada", only_bob)]);
+
+    let mut requests = project(2, 1);
+    for request in &mut requests {
+        request.user.name = "bob".into();
+    }
+    assert_eq!(cluster.release(requests.clone()).unwrap_err().reason(), RELEASE_CONFLICT);
+
+    cluster.migration_exits(0);
+    assert!(cluster.release(requests).unwrap());
+    assert_eq!(cluster.versions(), "db=1 web=2 worker=2 settings=2");
+}
+
+#[test]
 fn users_cannot_write_the_record_of_a_release() {
     let cluster = running();
     let stored = |resource| cluster.view.objects(&resource, None).next().unwrap().clone();

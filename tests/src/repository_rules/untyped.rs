@@ -18,6 +18,7 @@ const READERS_OF_MESSAGES: &[(&str, &str)] = &[
     ("api/src/earlier_releases.rs", "servers and agents of earlier releases"),
     ("cli/client/src/foreign_messages.rs", "Kubernetes and container runtimes"),
     ("node-agent/backends/src/cri/pull_failure.rs", "containerd and CRI-O"),
+    ("node-agent/backends/src/node_credentials.rs", "Docker's credential helpers"),
     ("api/src/port_claims.rs", "a released list of ports, for which a condition has no other field"),
     (
         "control-plane/diagnosis/src/evictions.rs",

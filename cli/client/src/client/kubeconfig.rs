@@ -55,7 +55,7 @@ pub struct RestConfig {
 pub fn read(paths: &[PathBuf], context: Option<&str>) -> CliResult<RestConfig> {
     let mut config = MergedKubeconfig::default();
     for path in paths {
-        let text = limited_input::read_text_file(path)
+        let text = limited_input::read_kubeconfig(path)
             .context(format_args!("cannot read the kubeconfig {}", path.display()))?;
         config.add(path, &text)?;
     }

@@ -140,7 +140,7 @@ fn not_a_kubeconfig(path: &Path) -> CliError {
 }
 
 fn read(path: &Path) -> CliResult<Value> {
-    let text = match limited_input::read_text_file(path) {
+    let text = match limited_input::read_kubeconfig(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
         text => text.context(path.display())?,
     };

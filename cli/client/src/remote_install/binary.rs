@@ -4,10 +4,12 @@ use std::io::Cursor;
 
 use copepod_api::shell_word;
 use copepod_binaries::{read_build, sha256};
+use copepod_upgrades::BINARY_BYTES_MAX;
 
 use super::shell::RootShell;
 use crate::{
     error::{CliError, CliResult, ErrorContext},
+    limited_input,
     output::plain,
     release_files,
 };
@@ -29,7 +31,7 @@ pub async fn bring(shell: &mut RootShell, architecture: &str, release: Option<&s
     let path = shell.output(CREATE_DIRECTORY).await? + "/copepod";
     let mut lack = format!("this build has no binary for Linux on {architecture}, and knows no release");
     if named.is_none()
-        && let Some(own) = own_binary(architecture).await?
+        && let Some(own) = own_binary(architecture)?
     {
         if copy(shell, "this binary", &own, &path).await? {
             return Ok(path);
@@ -46,9 +48,9 @@ pub async fn bring(shell: &mut RootShell, architecture: &str, release: Option<&s
 }
 
 /// `None` if this program is for another system or architecture.
-async fn own_binary(architecture: &str) -> CliResult<Option<Vec<u8>>> {
+fn own_binary(architecture: &str) -> CliResult<Option<Vec<u8>>> {
     let path = std::env::current_exe().context("failed to find the copepod binary")?;
-    let bytes = tokio::fs::read(&path).await.context(path.display())?;
+    let bytes = limited_input::read_file(&path, BINARY_BYTES_MAX as usize).context(path.display())?;
     let fits = read_build(&mut Cursor::new(&bytes)).is_ok_and(|build| build.architecture == architecture);
     Ok(fits.then_some(bytes))
 }

@@ -14,7 +14,7 @@ use crate::{
     checkout::{self, Checkout},
     client::Client,
     error::{CliError, CliResult, ErrorContext, FailureCause},
-    os,
+    limited_input, os,
 };
 
 /// Size of the pieces that are sent.
@@ -88,7 +88,10 @@ fn append_with_modes(
     header.set_metadata(&metadata);
     header.set_mode(checkout.mode(&os::canonical(from)?)?);
     if ends == ScriptLineEnds::LineFeeds && checkout::is_script_with_crlf(&checkout::head(from)?) {
-        let script = checkout::with_line_feeds(&fs::read(from)?);
+        let script = limited_input::read_file(from, limited_input::TEXT_BYTES_MAX).map_err(|error| {
+            io::Error::new(error.kind(), format!("cannot convert the line endings of {}: {error}", from.display()))
+        })?;
+        let script = checkout::with_line_feeds(&script);
         header.set_size(script.len() as u64);
         return archive.append_data(&mut header, name, script.as_slice());
     }

@@ -8,7 +8,7 @@ use tokio::sync::mpsc;
 pub use crate::os::RawMode;
 use crate::{
     error::{CliError, CliResult, ErrorContext},
-    os,
+    limited_input, os,
     streams::remote_command::StreamInput,
 };
 
@@ -81,7 +81,6 @@ pub fn confirm(cluster: impl std::fmt::Display, question: &str) -> CliResult<boo
 /// Asks a question whose default answer is no.
 pub fn ask_yes_or_no(question: &str) -> CliResult<bool> {
     eprint!("{question} [y/N] ");
-    let mut answer = String::new();
-    std::io::stdin().read_line(&mut answer).context("standard input")?;
+    let answer = limited_input::read_answer(std::io::stdin().lock()).context("standard input")?;
     Ok(["y", "yes"].contains(&answer.trim().to_lowercase().as_str()))
 }

@@ -15,7 +15,7 @@ use crate::{
     output::{list, say, table, text, time},
 };
 use receivers::{AllowArgs, ReceiverArgs};
-use silences::SilenceArgs;
+use silences::{SilenceArgs, shorten};
 
 #[derive(Args)]
 pub struct AlertsArgs {
@@ -108,8 +108,9 @@ async fn print(client: &Client, namespace: &str, is_json: bool) -> CliResult {
     let or = |value: &Value, default: &str| Some(text(value)).filter(|it| !it.is_empty()).unwrap_or(default).to_owned();
     if let Some(silences) = answer["silences"].as_object().filter(|all| !all.is_empty()) {
         let rows = silences.iter().map(|(id, it)| {
-            let [alert, namespace, object] = ["alert", "namespace", "object"].map(|field| or(&it[field], "*"));
-            vec![id.clone(), alert, namespace, object, time(&it["until"]), or(&it["comment"], "")]
+            let [alert, namespace, object] =
+                ["alert", "namespace", "object"].map(|field| shorten(&or(&it[field], "*")));
+            vec![id.clone(), alert, namespace, object, time(&it["until"]), shorten(text(&it["comment"]))]
         });
         print_table(&["SILENCE", "ALERT", "NAMESPACE", "OBJECT", "UNTIL", "COMMENT"], rows.collect());
     }

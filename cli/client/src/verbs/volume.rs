@@ -88,7 +88,8 @@ pub struct VolumeMoveArgs {
 
 /// `namespace` is the one that the user has named, and `scope` the one that applies.
 pub async fn run(command: VolumeCommand, client: &Client, namespace: Option<&str>, scope: &str) -> CliResult {
-    match command {
+    let needs_cluster_admin = !matches!(command, VolumeCommand::Cancel(_) | VolumeCommand::Restore(_));
+    let outcome = match command {
         VolumeCommand::List(args) => copies::list(args, client, namespace).await,
         VolumeCommand::Adopt(args) => copies::adopt(args, client, namespace, scope).await,
         VolumeCommand::Delete(args) => copies::delete(args, client).await,
@@ -96,6 +97,14 @@ pub async fn run(command: VolumeCommand, client: &Client, namespace: Option<&str
         VolumeCommand::Move(args) => move_volumes(args, client, scope).await,
         VolumeCommand::Restore(args) => restore::run(*args, client, scope).await,
         VolumeCommand::Promote(args) => promote::run(args, client, namespace, scope).await,
+    };
+
+    match outcome {
+        Err(mut error) if needs_cluster_admin && error.is_forbidden() => {
+            error.message = format!("this command requires the role cluster-admin: {}", error.message);
+            Err(error.hint("ask an administrator; `copepod get pvc` shows the volumes of your namespace"))
+        }
+        outcome => outcome,
     }
 }
 

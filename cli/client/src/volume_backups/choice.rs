@@ -20,7 +20,10 @@ pub(super) struct ChosenCopies<'a> {
 pub(super) fn by_id<'a>(list: &'a VolumeBackupList, claims: &[String], id: &str) -> CliResult<ChosenCopies<'a>> {
     let copies = copies_in(list, claims, id).filter(|copies| copies.iter().all(|copy| copy.has_data));
     let copies = copies.ok_or_else(|| {
-        CliError::new(format!("backup {id} does not exist, or has no data of {}", claims.join(" and "))).hint(LIST_HINT)
+        let mut missing = claims.to_vec();
+        missing.retain(|claim| !list.items.iter().any(|copy| copy.id == id && copy.claim == *claim && copy.has_data));
+        CliError::new(format!("backup {id} does not exist, or has no data of {}", missing.join(" and ")))
+            .hint(LIST_HINT)
     })?;
 
     let notes = copies.iter().filter_map(|copy| objection(copy)).map(|why| format!("backup {id}: {why}")).collect();
@@ -59,15 +62,20 @@ pub(super) fn by_time<'a>(
     }
 
     check_complete_since(list, "")?;
+    let mut missing = claims.to_vec();
+    missing.retain(|claim| list.items.iter().all(|copy| copy.claim != *claim));
+    if !missing.is_empty() {
+        return Err(CliError::new(format!("there is no backup of PVC {}", missing.join(" or "))).hint(LIST_HINT));
+    }
+
     let time = at.map(|at| format!(" at or before {}", rfc3339(at))).unwrap_or_default();
     notes.insert(0, format!("no good backup of {} was taken{time}", claims.join(" together with ")));
     Err(CliError::new(notes.join("; ")).hint(LIST_HINT))
 }
 
-/// Fails unless every warning is about one damaged backup that is older than `id`. IDs sort by time.
+/// Fails unless every repository was read, and every damaged backup is older than `id`. IDs sort by time.
 fn check_complete_since(list: &VolumeBackupList, id: &str) -> CliResult {
-    let mut damaged = list.warnings.iter().map(|warning| warning.strip_prefix("backup ")?.strip_suffix(" is damaged"));
-    if damaged.all(|other| other.is_some_and(|other| other < id)) {
+    if list.warnings.is_empty() && list.damaged.iter().all(|other| other.as_str() < id) {
         return Ok(());
     }
     Err(CliError::new("some backups cannot be read, so the right one may be missing").hint(LIST_HINT))
@@ -113,7 +121,16 @@ mod tests {
             is_of_deleted_namespace: word.ends_with("deleted"),
             ..ClaimBackup::default()
         });
-        VolumeBackupList { items: items.collect(), warnings: Vec::new() }
+        VolumeBackupList { items: items.collect(), ..VolumeBackupList::default() }
+    }
+
+    #[test]
+    fn an_error_lists_only_the_pvcs_without_a_backup() {
+        let list = list("a5 b5");
+        let claims = ["a", "b", "c"].map(String::from);
+
+        assert_eq!(by_time(&list, &claims, None).err().unwrap().message, "there is no backup of PVC c");
+        assert!(by_id(&list, &claims, "5").err().unwrap().message.ends_with("has no data of c"));
     }
 
     #[test]
@@ -141,7 +158,7 @@ mod tests {
     fn a_damaged_manifest_only_matters_if_it_is_newer_than_the_choice() {
         for (damaged, at, is_chosen) in [(2, 9, true), (4, 9, true), (4, 4, false), (6, 9, false)] {
             let mut list = list("a5 a3");
-            list.warnings.push(format!("backup {damaged} is damaged"));
+            list.damaged.push(damaged.to_string());
             let chosen = by_time(&list, &["a".to_owned()], Timestamp::from_second(at).ok());
             assert_eq!(chosen.is_ok(), is_chosen, "{damaged} at {at}");
         }

@@ -1,4 +1,4 @@
-//! Catches one Ctrl-C while a command follows an operation.
+//! Catches one Ctrl-C while a command follows an operation or a drain.
 //!
 //! A signal handler cannot be removed. So one listener stays for the life of the process, and ends the process if no
 //! operation is waiting for the signal.
@@ -10,12 +10,12 @@ use tokio_util::sync::CancellationToken;
 use crate::os::stop_on_signal;
 
 /// The exit status that shells report for a command that Ctrl-C has ended.
-const INTERRUPTED_STATUS: i32 = 130;
+pub const INTERRUPTED_STATUS: i32 = 130;
 
 static RECEIVER: Mutex<Option<CancellationToken>> = Mutex::new(None);
 
 /// While this exists, the first SIGINT or SIGTERM cancels its token instead of ending the process.
-pub(super) struct Interruption(CancellationToken);
+pub struct Interruption(CancellationToken);
 
 impl Interruption {
     pub fn catch() -> Interruption {

@@ -13,7 +13,7 @@ use tokio::time::{sleep, timeout};
 use crate::{
     client::{Api, Client, ObjectResult},
     error::{CliError, CliResult, ErrorContext},
-    output::text,
+    output::{plain, text},
     server_limits::ServerLimits,
 };
 
@@ -90,6 +90,7 @@ impl OperationWatch {
     /// Sends a request, and tries one server after the other while they are unavailable.
     async fn request(&mut self, request: WatchRequest) -> CliResult<Value> {
         let first_try = Instant::now();
+        let mut has_warned = false;
         loop {
             let why = match timeout(SILENCE_TIMEOUT, self.send(request)).await {
                 Ok(Ok(Ok(answer))) => return Ok(answer),
@@ -105,6 +106,11 @@ impl OperationWatch {
             if first_try.elapsed() > OUTAGE_TIMEOUT {
                 let error = CliError::new(format!("lost track of volumeoperation/{}: {why}", self.name));
                 return Err(error.hint(format!("it continues while a server leads; {}", outcome_hint(&self.namespace))));
+            }
+            if !has_warned {
+                let seconds = OUTAGE_TIMEOUT.as_secs();
+                eprintln!("warning: volumeoperation/{}: {}; retrying for {seconds} s", self.name, plain(&why));
+                has_warned = true;
             }
             self.servers.rotate_left(1);
             sleep(RETRY_INTERVAL).await;

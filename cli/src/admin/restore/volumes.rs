@@ -240,9 +240,9 @@ impl VolumeRestore {
                 together = space_sum(together, restored.size);
                 restored.size = together;
             }
-            self.dry_run(target, &spec)?;
+            let outcome = self.dry_run(target, &spec)?;
             self.checked.borrow_mut().insert(target.node.clone(), together);
-            format!("would be restored into a new volume on node {}", target.node)
+            outcome
         } else {
             self.dry_run(target, &spec)?
         };

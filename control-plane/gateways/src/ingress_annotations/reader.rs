@@ -149,5 +149,20 @@ pub fn size(text: &str) -> Parsed<u64> {
 }
 
 pub fn seconds(text: &str) -> Parsed<u32> {
-    expected(text.parse().ok().filter(|seconds| *seconds > 0), "a number of seconds above 0, without a unit")
+    expected(
+        text.parse().ok().filter(|seconds| *seconds > 0),
+        "a number of seconds from 1 to 4294967295, without a unit",
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn too_many_seconds_are_refused_with_the_maximum() {
+        let maximum = u32::MAX.to_string();
+        assert_eq!(seconds(&maximum), Ok(u32::MAX));
+        assert!(seconds("18446744073709551615").unwrap_err().contains(&maximum));
+    }
 }

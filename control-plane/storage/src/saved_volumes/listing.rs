@@ -63,8 +63,7 @@ impl Listing<'_> {
     fn add(&mut self, schedule: &str) -> Result<(), SavedVolumeError> {
         let opened = ScheduleRepository::open(self.backups, self.view, schedule)?;
         let catalog = &opened.catalog;
-        // Clients read the ID from this text, to ignore damage that is older than the backup they choose.
-        self.list.warnings.extend(catalog.damaged.iter().map(|id| format!("backup {id} is damaged")));
+        self.list.damaged.extend(catalog.damaged.iter().cloned());
 
         let cluster = lineage(self.view);
         let query = self.query;

@@ -19,13 +19,13 @@ use copepod_api::{
 use copepod_controllers::storage::claim_users;
 use serde_json::json;
 
-use super::step::OperationStep;
+use super::{splits, step::OperationStep};
 use crate::{
     cluster::{bound_claim, check_free, check_reporting, is_reporting},
     errors::{Halt, OperationError, TaskResult, refuse, settled},
     inventory::{CopyInventory, CopyUsers, may_be_last_files},
     orders::VolumeOrder,
-    requests::{MARK_REQUESTER, delete_pod, mover, operations},
+    requests::{MARK_REQUESTER, SURVEY_REQUESTER, delete_pod, mover, operations},
 };
 
 /// How long pods may take to stop, and controllers to replace the claim's volume.
@@ -80,6 +80,9 @@ fn begin(step: &mut OperationStep<'_, '_>, name: &str, id: &str) -> TaskResult<(
             copy.handle
         ));
     }
+    if step.spec.requested_by == SURVEY_REQUESTER {
+        check_still_newest(step, name, &copy)?;
+    }
     check_claim(step, name, &copy)?;
     check_copy(step, name, &copy)?;
 
@@ -109,6 +112,11 @@ fn begin(step: &mut OperationStep<'_, '_>, name: &str, id: &str) -> TaskResult<(
             }
             step.create_claim(name, &previous, edit, Some(&copy.node));
         }
+    }
+
+    step.status.notes = splits::warnings(step, name, &copy.node);
+    for warning in step.status.notes.clone() {
+        step.report(warning);
     }
 
     step.status.members = vec![member];
@@ -192,6 +200,7 @@ fn switch(step: &mut OperationStep<'_, '_>, name: &str, id: &str) -> TaskResult<
             step.requests.push(delete_pod(&pod));
         }
     }
+    step.status.notes = splits::warnings(step, name, to);
     step.end(OperationPhase::Done, format!("has adopted copy {id} on {to}"));
     Ok(())
 }
@@ -221,6 +230,17 @@ fn copy_on(step: &mut OperationStep<'_, '_>, label: &str, node: &str, id: &str) 
     match copies.into_iter().find(|copy| copy.id == id && !id.is_empty()) {
         Some(copy) => Ok(copy),
         None => refuse(format!("node {node} has no copy {id}")),
+    }
+}
+
+/// Fails if another operation has overtaken the survey since it chose the copy. Nobody has agreed to undo that one.
+fn check_still_newest(step: &OperationStep<'_, '_>, name: &str, copy: &StoredCopy) -> TaskResult<()> {
+    check_free(step.view, step.namespace, name, &[])?;
+
+    let generation = copy.marker.generation.unwrap_or(0);
+    match step.view.bound_volume(step.namespace, name) {
+        Some(volume) if VolumeMarks::of(&volume).generation <= generation => Ok(()),
+        _ => refuse(format!("copy {} is no longer the newest one", copy.id)),
     }
 }
 

@@ -9,7 +9,7 @@
 use std::{mem, sync::Arc, time::Duration};
 
 use copepod_api::{
-    Object, Request, RequestAction, Status,
+    Object, Request, RequestAction, Status, Timestamp,
     k8s_openapi::api::core::v1::Pod,
     standby::{RUN_PER_PAUSE, StandbyFailure},
     volume_copies::{CopyOrder, CopySuccessor, VolumeRecord, next_generation},
@@ -317,7 +317,7 @@ fn stop_pods(step: &mut OperationStep<'_, '_>, group: &VolumeGroup) -> TaskResul
 fn wait_for_budgets(step: &mut OperationStep<'_, '_>, group: &VolumeGroup) -> TaskResult<()> {
     let is_overdue = step.spec.budgets == BudgetPolicy::TimeOut && step.turn.has_lasted("budgets", BUDGET_TIMEOUT);
     if step.status.uses_standby {
-        let pause = round(step, group, false)?.map_err(|failure| OperationError::Unavailable(failure.message))?;
+        let (_, pause) = round(step, group, false)?.map_err(|failure| OperationError::Unavailable(failure.message))?;
         if step.turn.has_lasted("rest", WAITING_ROUND_INTERVAL.max(pause.saturating_mul(RUN_PER_PAUSE))) {
             step.status.attempt += 1;
         }
@@ -348,8 +348,10 @@ fn eviction_obstacle(refusal: &Status) -> Option<String> {
 fn send_rest(step: &mut OperationStep<'_, '_>, group: &VolumeGroup) -> TaskResult<()> {
     let OperationStatus { from, to, uses_standby, returns_because, .. } = &step.operation.status;
     confirm_unused(step, group)?;
+    let mut standby_time = None;
     if *uses_standby {
-        round(step, group, true)?.map_err(|failure| OperationError::Unavailable(failure.message))?;
+        let (taken, _) = round(step, group, true)?.map_err(|failure| OperationError::Unavailable(failure.message))?;
+        standby_time = Some(taken);
     } else if let Some((label, order)) = mirror(step, group) {
         step.turn.finish(&label, &order);
         step.turn.require::<()>(&label, order)?;
@@ -369,7 +371,10 @@ fn send_rest(step: &mut OperationStep<'_, '_>, group: &VolumeGroup) -> TaskResul
             to,
             Some(from),
         );
-        step.edit_volume(volume, if *uses_standby { edit.begin_promotion(to) } else { edit });
+        step.edit_volume(
+            volume,
+            if let Some(taken) = standby_time { edit.begin_promotion_of(to, taken) } else { edit },
+        );
     }
 
     // The scheduler may have bound a pod just as the hold began. It has not started, and never could.
@@ -465,12 +470,12 @@ fn keep_mirroring(step: &mut OperationStep<'_, '_>, group: &VolumeGroup) -> Task
     }
 }
 
-/// Updates the standbys on the target once per attempt. Returns for how long that has paused the pods.
+/// Updates the standbys on the target once per attempt. Returns their time, and for how long the pods were paused.
 fn round(
     step: &mut OperationStep<'_, '_>,
     group: &VolumeGroup,
     is_last: bool,
-) -> TaskResult<Result<Duration, StandbyFailure>> {
+) -> TaskResult<Result<(Timestamp, Duration), StandbyFailure>> {
     let label = format!("round {} {is_last}", step.status.attempt);
     let node = step.status.to.clone();
     let copies = step.turn.require(&format!("before {label}"), GroupStandbys::order(group, &node))?;
@@ -480,7 +485,7 @@ fn round(
     let order = step.turn.order_labelled(&label).or_else(|| target.round(step.view, group, is_last));
     let Some(order) = order else { return refuse("a PVC was deleted") };
     let RoundOutcome { taken, pause, .. } = step.turn.require(&label, order)?;
-    Ok(taken.map(|_| pause).map_err(|failure| target.explain(step.view, group, failure)))
+    Ok(taken.map(|taken| (taken, pause)).map_err(|failure| target.explain(step.view, group, failure)))
 }
 
 fn stamp(record: &VolumeRecord<'_>) -> VolumeOrder {

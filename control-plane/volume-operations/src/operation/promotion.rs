@@ -50,9 +50,11 @@ pub fn agreed_group(step: &OperationStep<'_, '_>) -> TaskResult<(VolumeGroup, St
 /// Points the PVs to the target, and holds them until the pods on their previous node are gone.
 pub fn point_volumes(step: &mut OperationStep<'_, '_>) {
     let to = step.status.to.clone();
+    // A plain restore has no agreed time. If its files vanish, no existing standby may take their place.
+    let taken = step.status.taken.unwrap_or(step.turn.now);
     for volume in step.volumes() {
         // The previous node does not become a leftover, whose copy would expire. A cordon must not keep the pods down.
-        let edit = step.mark().switch_to(&to, step.status.generation).begin_promotion(&to);
+        let edit = step.mark().switch_to(&to, step.status.generation).begin_promotion_of(&to, taken);
         step.edit_volume(&volume, edit.leftovers_with(&VolumeMarks::of(&volume), &to, None).returns_to(Some(&to)));
     }
 

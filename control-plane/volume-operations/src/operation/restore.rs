@@ -14,8 +14,9 @@ use copepod_api::{
     volume_operations::{OperationMember, OperationPhase, OperationSource, OperationSpec},
     volume_state::{ClaimEdit, ClaimMarks, RestoreHold, VolumeActivity, VolumeEdit, VolumeMarks},
 };
+use copepod_forecast::companions;
 
-use super::{promotion, step::OperationStep};
+use super::{promotion, splits, step::OperationStep};
 use crate::{
     cluster::{check_free, check_reporting, node_key, volume_names},
     errors::{Halt, OperationError, TaskResult, refuse},
@@ -209,18 +210,15 @@ fn provision(step: &mut OperationStep<'_, '_>, member: &OperationMember) -> Task
         return refuse(format!("PVC {} has no volume any more; run the command again", member.claim));
     }
 
-    let class = match &claim {
-        Some(claim) => claim.spec.as_ref().and_then(|spec| spec.storage_class_name.as_deref()),
-        None => saved.spec["storageClassName"].as_str(),
-    };
-    let class = step.view.get::<StorageClass>("", class.unwrap_or_default());
-    let is_local = class.is_some_and(|class| class.provisioner == LOCAL_PROVISIONER);
-    let node = is_local.then(|| step.spec.node.clone().unwrap_or(saved.node));
+    let node = has_local_class(step, &member.claim).then(|| required_node(step, &member.claim).unwrap_or(saved.node));
     if let Some(node) = &node {
         if step.view.object(&node_key(node)).is_none() {
             return refuse(format!("node {node} does not exist: choose another with --node"));
         }
         check_reporting(step.view, node)?;
+
+        let warnings = splits::warnings(step, &member.claim, node);
+        step.status.notes.extend(warnings);
 
         let mut room = step.turn.require("room", VolumeOrder::Room { node: node.clone() })?;
         if let Err(shortage) = take_room(node, &mut room, member.size) {
@@ -240,6 +238,28 @@ fn provision(step: &mut OperationStep<'_, '_>, member: &OperationMember) -> Task
         }
     }
     Ok(node)
+}
+
+/// Returns whether a claim is of a local class, or will be once it is created from the backup.
+fn has_local_class(step: &OperationStep<'_, '_>, name: &str) -> bool {
+    let claim = step.claim(name);
+    let class = match &claim {
+        Some(claim) => claim.spec.as_ref().and_then(|spec| spec.storage_class_name.as_deref()),
+        None => step.spec.restored.get(name).and_then(|saved| saved.spec["storageClassName"].as_str()),
+    };
+    let class = step.view.get::<StorageClass>("", class.unwrap_or_default());
+    class.is_some_and(|class| class.provisioner == LOCAL_PROVISIONER)
+}
+
+/// Returns the node that the user has chosen for a new volume, or else that of the volumes that it is mounted with.
+fn required_node(step: &OperationStep<'_, '_>, claim: &str) -> Option<String> {
+    if step.spec.node.is_some() {
+        return step.spec.node.clone();
+    }
+
+    let mut planned = step.spec.claims.clone();
+    planned.retain(|name| has_local_class(step, name));
+    companions(step.view, step.namespace, claim, &planned).into_iter().next().map(|companion| companion.node)
 }
 
 /// Waits for new volumes, and chooses a generation above all that the targets know. A later leader can then tell by a
@@ -327,7 +347,10 @@ fn switch(step: &mut OperationStep<'_, '_>) -> TaskResult<()> {
     let receipts = results.into_iter().collect::<TaskResult<Vec<_>>>()?;
     let nodes = BTreeSet::from_iter(receipts.iter().map(|receipt| receipt.node.as_str()));
     let message = outcome(step.spec, &Vec::from_iter(nodes).join(", "));
-    step.status.notes = receipts.into_iter().flat_map(|receipt| receipt.notes).collect();
+    for (member, receipt) in members.iter().zip(&receipts) {
+        let prefix = if members.len() > 1 { format!("PVC {}: ", member.claim) } else { String::new() };
+        step.status.notes.extend(receipt.notes.iter().map(|note| format!("{prefix}{note}")));
+    }
     if changes_node {
         promotion::point_volumes(step);
         return Ok(());

@@ -6,7 +6,7 @@ use copepod_api::{
     ClusterLevel, EncodedObject, Key, Object, Patch, Request, RequestAction, Resource, Revision, Status, Timestamp,
     json::text_at,
     patch, persistent_volumes,
-    resource::{CONFIG_MAPS, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS},
+    resource::{CONFIG_MAPS, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS, STORAGE_CLASSES},
     volume_copies::{CopyMarker, CopyOrder, CopyRole, StandbyMarker, StoredCopy},
     volume_moves::DiskSpace,
     volume_operations::{
@@ -24,7 +24,7 @@ use crate::{
     actions::{VolumeAction, VolumeEvent, VolumeQuery, WorkId},
     inherited,
     orders::{OrderAnswer, OrderFailure, RestoreReceipt, VolumeOrder},
-    requests::{cancel_operation, mover, operations},
+    requests::{SURVEY_REQUESTER, cancel_operation, mover, operations},
     tasks::TaskTable,
     turn::{TaskMemory, Turn},
     volume_core::VolumeCore,
@@ -219,6 +219,7 @@ fn spec_of(kind: &str) -> Value {
         }
         "promotion without consent" => json!({"source": standby}),
         "adoption" => json!({"source": {"type": "Copy", "id": "on-n2"}}),
+        "adoption by the survey" => json!({"source": {"type": "Copy", "id": "on-n2"}, "requestedBy": SURVEY_REQUESTER}),
         "adoption of its own copy" => json!({"source": {"type": "Copy", "id": "on-n1"}, "node": "n1"}),
         "restore" => json!({"source": backup, "restored": {"data": {}}}),
         "restore elsewhere" => json!({"source": backup, "restored": {"data": {}}, "consent": {"givesUpNode": "n1"}}),
@@ -310,6 +311,17 @@ fn a_move_whose_transfer_breaks_before_the_last_pass_does_not_switch() {
         scene.table.update_order(WorkId(id), |given| given.result = Some(Err(failure)));
     }
     scene.assert_end(Failed, "n1", None, "stamp n1, fill n2");
+}
+
+#[test]
+fn the_survey_does_not_undo_an_operation_that_has_overtaken_it() {
+    for (generation, phase, node, log) in [(0, Done, "n2", "adopt n2"), (5, Failed, "n1", "")] {
+        let mut scene = Scene::new("adoption by the survey");
+        let view = scene.view();
+        let volume = view.object(&Key::new(PERSISTENT_VOLUMES, "", "pv")).unwrap();
+        scene.apply(VolumeEdit::new().generation(generation).request(&mover(), volume));
+        scene.assert_end(phase, node, None, log);
+    }
 }
 
 #[test]
@@ -479,5 +491,54 @@ fn a_pod_has_arrived_once_it_has_stayed_ready_without_a_restart() {
         assert!(matches!(judge(&mut turn, &group, n_steady), PodArrival::Ready), "at {second}");
         assert!(matches!(judge(&mut turn, &group, n_steady + 1), PodArrival::Waiting(_)), "at {second}");
         turn.end();
+    }
+}
+
+fn add_pod_with(scene: &mut Scene, claims: [&str; 2]) {
+    let volumes = claims.map(|claim| json!({"name": claim, "persistentVolumeClaim": {"claimName": claim}}));
+    scene.add(PODS, "shop", &claims.join("-"), json!({"spec": {"containers": [], "volumes": volumes}}));
+}
+
+#[test]
+fn new_volumes_are_restored_on_the_node_of_their_group() {
+    for (companion, chosen, expected, n_warnings) in
+        [("data", None, "n1", 0), ("data", Some("n2"), "n2", 1), ("missing", None, "n2", 0)]
+    {
+        let mut scene = Scene::new("restore");
+        scene.add(STORAGE_CLASSES, "", "local", json!({"provisioner": "local.copepod.io"}));
+        add_pod_with(&mut scene, [companion, "up"]);
+        add_pod_with(&mut scene, ["up", "rep"]);
+        for claim in ["up", "rep"] {
+            scene.add(PERSISTENT_VOLUME_CLAIMS, "shop", claim, json!({"spec": {"storageClassName": "local"}}));
+        }
+
+        let restored = json!({"up": {"node": "n2"}, "rep": {"node": "n2"}});
+        let spec = json!({"claims": ["up", "rep"], "node": chosen, "restored": restored});
+        scene.add(VOLUME_OPERATIONS, "shop", "op", json!({"spec": patch::merge(spec_of("restore"), &spec)}));
+        scene.run_until(Fill);
+
+        let status = scene.operation().status;
+        assert_eq!((status.to.as_str(), status.notes.len()), (expected, n_warnings), "{status:?}");
+    }
+}
+
+#[test]
+fn an_adoption_that_splits_a_group_says_how_to_join_it() {
+    let mut scene = Scene::new("adoption");
+    let volume = json!({"spec": {
+        "csi": {"driver": "local.copepod.io", "volumeHandle": "pv-up"},
+        "nodeAffinity": persistent_volumes::affinity_to("n1"),
+        "claimRef": {"namespace": "shop", "name": "up", "uid": "up"},
+    }});
+    scene.add(PERSISTENT_VOLUMES, "", "pv-up", volume);
+    let claim = json!({"spec": {"volumeName": "pv-up"}, "status": {"phase": "Bound"}});
+    scene.add(PERSISTENT_VOLUME_CLAIMS, "shop", "up", claim);
+    add_pod_with(&mut scene, ["data", "up"]);
+
+    for phase in [Hold, Done] {
+        scene.run_until(phase);
+        let status = scene.operation().status;
+        assert_eq!(status.phase, phase);
+        assert!(status.notes.concat().contains("`copepod volume move up -n shop --to n2`"), "{status:?}");
     }
 }

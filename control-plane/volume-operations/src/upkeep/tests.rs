@@ -188,7 +188,11 @@ fn copy_on(node: &str, handle: &str, role: CopyRole, generation: u64, namespace_
 fn marks_without_an_operation_are_cleaned_up() {
     let left = VolumeEdit::new().leftovers(["n2"]);
     for (marks, orders) in [
-        (left.clone().move_id(Some("1")).moving_to(Some("n2")).returns_to(Some("n1")), "stamp n1, supersede n2"),
+        // The end of the return changes the PV, so the stamp is repeated.
+        (
+            left.clone().move_id(Some("1")).moving_to(Some("n2")).returns_to(Some("n1")),
+            "stamp n1, stamp n1, supersede n2",
+        ),
         (left.begin_promotion("n1"), "promote n1, stamp n1, supersede n2"),
         (VolumeEdit::new().operation(Some("deleted")).leftovers(["gone"]), ""),
     ] {

@@ -259,13 +259,27 @@ fn way_on(record: &VolumeRecord<'_>, copies: &[&StoredCopy], claim: Option<&Key>
 }
 
 /// Whether a standby of an earlier generation may expire. If its source has no copy, as after a restore in place of a
-/// dead node, it may have writes that exist nowhere else.
+/// dead node, or has lost data, it may have writes that exist nowhere else.
 pub fn is_covered(copy: &StoredCopy, others: &[&StoredCopy]) -> bool {
     let Some(standby) = copy.marker.standby.as_ref().filter(|it| it.has_files && !it.is_damaged) else { return true };
+    if is_ahead_of_source(copy, others) {
+        return false;
+    }
+
     others.iter().any(|other| {
         other.node == standby.source
             && other.marker.role != CopyRole::Standby
             && other.marker.generation.unwrap_or(0) >= standby.generation
+    })
+}
+
+/// Returns whether the copy that a standby was made from has since gone back in time or lost all its files.
+fn is_ahead_of_source(copy: &StoredCopy, others: &[&StoredCopy]) -> bool {
+    let Some(standby) = copy.marker.standby.as_ref().filter(|it| it.has_files && !it.is_damaged) else { return false };
+    others.iter().any(|other| {
+        other.node == standby.source
+            && other.marker.generation.unwrap_or(0) == standby.generation
+            && other.covers_until.is_some_and(|until| until < standby.taken)
     })
 }
 
@@ -280,6 +294,7 @@ fn surplus_standbys<'a>(copies: &[&'a StoredCopy], generation: u64, named: Optio
         Some(standby) if standby.generation != generation => {
             standby.generation < generation && is_covered(copy, copies)
         }
+        Some(_) if is_ahead_of_source(copy, copies) => false,
         Some(standby) => named.is_none_or(|named| named != copy.node && covered >= Some(standby.taken)),
         None => true,
     };
@@ -382,6 +397,21 @@ mod tests {
         assert!(is_dropped(copy_on("n2", CopyRole::Moved, 5)));
         assert!(!is_dropped(copy_on("n2", CopyRole::Moved, 4)));
         assert!(!is_dropped(copy_on("n4", CopyRole::Moved, 5)));
+    }
+
+    #[test]
+    fn a_standby_stays_if_its_source_has_gone_back_in_time() {
+        let mut standby = standby_on("n3", 5, 100);
+        let marker = standby.marker.standby.as_mut().unwrap();
+        marker.source = "n2".to_owned();
+        marker.has_files = true;
+
+        for (role, generation) in [(CopyRole::Live, 5), (CopyRole::Moved, 9)] {
+            for (second, n_dropped) in [(99, 0), (100, 1)] {
+                let source = StoredCopy { covers_until: Timestamp::from_second(second).ok(), ..copy_on("n2", role, 5) };
+                assert_eq!(surplus_standbys(&[&standby, &source], generation, None).len(), n_dropped, "{role:?}");
+            }
+        }
     }
 
     #[test]

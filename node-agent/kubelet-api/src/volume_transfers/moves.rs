@@ -90,8 +90,13 @@ pub fn until_unused(
     }
 }
 
-pub fn receive(transfers: &VolumeTransfers, request: &VolumeTransfer, link: &mut VolumeLink) -> io::Result<()> {
-    transfers.storage.receive(&volumes_of(request)?.1, &mut |roots| {
+pub fn receive(
+    transfers: &VolumeTransfers,
+    request: &VolumeTransfer,
+    link: &mut VolumeLink,
+    admit: ProgressCheck<'_>,
+) -> io::Result<()> {
+    transfers.storage.receive(&volumes_of(request)?.1, admit, &mut |roots| {
         // Only now has an interrupted attempt of the same move freed its room.
         let room = transfers.storage.disk().claim();
         room.reserve(request.size.unwrap_or_default(), DiskSpace::default())?;

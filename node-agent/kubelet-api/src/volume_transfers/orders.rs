@@ -28,13 +28,15 @@ fn carry_out(
     check: ProgressCheck<'_>,
 ) -> io::Result<Value> {
     let (storage, node) = (&transfers.storage, transfers.node.name.as_str());
-    transfers.sequence.admit(ticket, order.changed().as_slice())?;
+    let changed = order.changed().map(str::to_owned);
+    let admit: ProgressCheck<'_> = &|| transfers.sequence.admit(ticket, changed.as_deref().as_slice());
+    admit()?;
 
     Ok(match order {
         CopyOrder::List { sizes, after } => json!(storage.list(node, &after, sizes.then_some(check))?),
         CopyOrder::Stamp { handle, generation, claim } => json!(storage.stamp(&handle, generation, claim)?),
         CopyOrder::Supersede { handle, successor, retire: true } => {
-            storage.retire(&handle, Some(successor)).map(|()| Value::Null)?
+            storage.retire(&handle, Some(successor), admit).map(|()| Value::Null)?
         }
         CopyOrder::Supersede { handle, successor, retire: false } => {
             storage.supersede(&handle, successor).map(|()| Value::Null)?
@@ -43,27 +45,28 @@ fn carry_out(
             wait_for_claim(transfers, &claim.namespace, &claim.name, check)?;
             let _no_new_pods = storage.lock(&claim.namespace, &claim.name)?;
             until_unused(transfers, &claim.namespace, &[&claim.name], check)?;
-            // Another order may have begun during the wait.
-            transfers.sequence.admit(ticket, &[&handle])?;
-            let generation = storage.adopt((node, &id), &handle, generation, claim)?;
+            let generation = storage.adopt((node, &id), &handle, generation, claim, admit)?;
             tracing::info!(copy = id, volume = handle, generation, "a volume has adopted a copy");
             json!(generation)
         }
         CopyOrder::Standbys { handles } => {
             json!(storage.standbys(node, &handles.iter().map(String::as_str).collect::<Vec<_>>())?)
         }
-        CopyOrder::Promote { handle, generation } => {
-            let generation = storage.promote(&handle, generation)?;
+        CopyOrder::Promote { handle, generation, taken } => {
+            let generation = storage.promote(&handle, generation, taken, admit)?;
             tracing::info!(volume = handle, generation, "a standby has become the volume");
             json!(generation)
         }
-        CopyOrder::DropStandby { handle, taken } => storage.drop_standby(&handle, taken).map(|()| Value::Null)?,
+        CopyOrder::DropStandby { handle, taken } => {
+            storage.drop_standby(&handle, taken, admit).map(|()| Value::Null)?
+        }
         CopyOrder::Delete { id } => {
             // A later order may have promoted or adopted the copy.
             let handle = storage.find(node, &id)?.handle;
-            transfers.sequence.admit(ticket, &[&handle])?;
+            let admit: ProgressCheck<'_> = &|| transfers.sequence.admit(ticket, &[&handle]);
+            admit()?;
             tracing::info!(copy = id, volume = handle, "deleting a copy of a volume");
-            storage.delete_copy(node, &id).map(|()| Value::Null)?
+            storage.delete_copy(node, &id, admit).map(|()| Value::Null)?
         }
     })
 }

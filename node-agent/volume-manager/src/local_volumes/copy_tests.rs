@@ -20,7 +20,7 @@ impl Disk {
     }
 
     fn receive(&self, text: &str) -> io::Result<()> {
-        self.volumes.receive(&["v"], &mut |roots| {
+        self.volumes.receive(&["v"], &|| Ok(()), &mut |roots| {
             fs::write(roots[0].join("file"), text)?;
             if text == "cut" { Err(io::Error::other("the link broke")) } else { Ok(()) }
         })
@@ -60,9 +60,9 @@ fn a_volume_appears_whole_and_its_old_copy_stays_for_a_day() {
     assert_eq!(disk.summary(), "Arriving:0");
     assert_eq!(disk.volumes.stamp("v", 5, None).unwrap(), 5);
     assert!(disk.volumes.check_absent("v").is_err());
-    assert!(disk.volumes.retire("v", Some(on_n2(4))).is_err(), "nothing newer is retired");
-    disk.volumes.retire("v", Some(on_n2(6))).unwrap();
-    disk.volumes.retire("v", Some(on_n2(6))).unwrap();
+    assert!(disk.volumes.retire("v", Some(on_n2(4)), &|| Ok(())).is_err(), "nothing newer is retired");
+    disk.volumes.retire("v", Some(on_n2(6)), &|| Ok(())).unwrap();
+    disk.volumes.retire("v", Some(on_n2(6)), &|| Ok(())).unwrap();
     assert_eq!([disk.read("v"), disk.read(".old/v")], [None, Some("first".to_owned())]);
     disk.receive("second").unwrap();
     let now = Timestamp::now().as_second();
@@ -84,7 +84,7 @@ fn every_restore_raises_the_generation_and_keeps_what_it_replaces() {
         let now = fs::metadata(disk.volumes.dir().join("v")).map(|it| std::os::unix::fs::MetadataExt::ino(&it));
         assert_eq!(inode.unwrap() == now.unwrap(), in_use, "a pod may have it mounted");
         let first = disk.copies().remove(0);
-        assert_eq!(disk.volumes.adopt(("n1", &first.id), "v", 1, CopyClaim::default()).unwrap(), 10);
+        assert_eq!(disk.volumes.adopt(("n1", &first.id), "v", 1, CopyClaim::default(), &|| Ok(())).unwrap(), 10);
         assert_eq!(disk.read("v").as_deref(), Some("precious"));
         assert_eq!(disk.summary(), "Replaced:6 Replaced:9 Live:10");
         assert_eq!(disk.copies()[2].id, first.id);
@@ -95,11 +95,11 @@ fn every_restore_raises_the_generation_and_keeps_what_it_replaces() {
 fn a_restore_leaves_the_copy_that_a_move_has_left_on_its_node() {
     let disk = Disk::new();
     disk.restore("newer than the backup", 5, false);
-    disk.volumes.retire("v", Some(on_n2(6))).unwrap();
+    disk.volumes.retire("v", Some(on_n2(6)), &|| Ok(())).unwrap();
     let named = disk.copies().remove(0).id;
     disk.restore("of the backup", 7, false);
     assert_eq!(disk.summary(), "Moved:5 Live:7");
-    disk.volumes.adopt(("n1", &named), "v", 8, CopyClaim::default()).unwrap();
+    disk.volumes.adopt(("n1", &named), "v", 8, CopyClaim::default(), &|| Ok(())).unwrap();
     assert_eq!(disk.read("v").as_deref(), Some("newer than the backup"));
 }
 
@@ -113,12 +113,12 @@ fn a_superseded_copy_is_refused_and_outlasts_time_and_a_full_disk() {
     disk.volumes.check_absent("v").unwrap();
     disk.receive("moved back").unwrap();
     disk.volumes.stamp("v", 7, None).unwrap();
-    disk.volumes.retire("v", Some(on_n2(8))).unwrap();
+    disk.volumes.retire("v", Some(on_n2(8)), &|| Ok(())).unwrap();
     assert_eq!(disk.summary(), "Abandoned:5 Moved:7");
     disk.volumes.remove_old_copies(None, &|| true).unwrap();
     disk.volumes.remove_old_copies(Some(i64::MAX), &|| false).unwrap();
     assert_eq!(disk.summary(), "Abandoned:5");
-    disk.volumes.delete_copy("n1", &disk.copies()[0].id).unwrap();
+    disk.volumes.delete_copy("n1", &disk.copies()[0].id, &|| Ok(())).unwrap();
     assert_eq!(disk.summary(), "");
 }
 

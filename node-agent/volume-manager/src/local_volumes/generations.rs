@@ -76,6 +76,10 @@ impl LocalVolumes {
         let born = Some(inode.born).filter(|born| *born > 0 && !record.marker.role.is_set_aside());
         let since = record.left_at.or(born.map(|born| (born / 1_000_000_000) as i64));
         let expires = record.marker.role.expires().then(|| attributes.ctime() + OLD_COPY_SECONDS);
+        let covers_until = match record.marker.role {
+            CopyRole::Live => Some(self.covers_until(&record.handle, &record.marker)),
+            _ => record.covers_until,
+        };
         Ok(Some(StoredCopy {
             id: copy_id(node, inode),
             node: node.to_owned(),
@@ -85,6 +89,7 @@ impl LocalVolumes {
             expires: expires.and_then(|second| Timestamp::from_second(second).ok()),
             n_bytes: None,
             is_empty: is_vacant(&path).unwrap_or(false),
+            covers_until,
         }))
     }
 
@@ -135,10 +140,19 @@ impl LocalVolumes {
     }
 
     /// Makes a copy the directory of the volume `name`, which no pod may be using. Returns its new generation.
-    pub fn adopt(&self, (node, id): (&str, &str), name: &str, at_least: u64, claim: CopyClaim) -> io::Result<u64> {
+    pub fn adopt(
+        &self,
+        (node, id): (&str, &str),
+        name: &str,
+        at_least: u64,
+        claim: CopyClaim,
+        admit: ProgressCheck<'_>,
+    ) -> io::Result<u64> {
         let handle = self.find(node, id)?.handle;
         let _busy = self.occupy(&[name, &handle]);
         let _standby = self.settled(&[&handle])?;
+        admit()?;
+
         let (place, copy) = self.locate(node, id)?;
         let generation = at_least.max(self.generation_after(name)?).max(after(&copy.marker));
         if place == CopyPlace::Standby(name.to_owned()) {
@@ -154,8 +168,10 @@ impl LocalVolumes {
     }
 
     /// Deletes a copy for good.
-    pub fn delete_copy(&self, node: &str, id: &str) -> io::Result<()> {
+    pub fn delete_copy(&self, node: &str, id: &str, admit: ProgressCheck<'_>) -> io::Result<()> {
         let _busy = self.occupy(&[&self.find(node, id)?.handle]);
+        admit()?;
+
         let (place, copy) = self.locate(node, id)?;
         match place {
             CopyPlace::Live(_) => return self.remove_files(&copy.handle),

@@ -52,6 +52,9 @@ pub(super) struct CopyRecord {
     /// Of a standby: the version of its tree after its last pass.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tree: Option<ContentId>,
+    /// The `StoredCopy::covers_until` of a volume's directory when it was set aside.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub covers_until: Option<copepod_api::Timestamp>,
 }
 
 #[derive(Serialize, Deserialize)]

@@ -6,6 +6,7 @@ use std::{
 };
 
 use copepod_api::volume_copies::{CopyMarker, CopyRole, CopySuccessor};
+use copepod_archive::ProgressCheck;
 
 use super::{
     LocalVolumes,
@@ -28,8 +29,15 @@ impl LocalVolumes {
     }
 
     /// Creates the directories of volumes that arrive. They get their names only if `fill` succeeds.
-    pub fn receive(&self, names: &[&str], fill: &mut dyn FnMut(&[PathBuf]) -> io::Result<()>) -> io::Result<()> {
+    pub fn receive(
+        &self,
+        names: &[&str],
+        admit: ProgressCheck<'_>,
+        fill: &mut dyn FnMut(&[PathBuf]) -> io::Result<()>,
+    ) -> io::Result<()> {
         let _busy = self.occupy(names);
+        admit()?;
+
         for name in names {
             self.set_aside(name, |CopyRecord { marker, .. }| {
                 marker.role = if marker.successor.is_some() { CopyRole::Abandoned } else { CopyRole::Moved };
@@ -55,8 +63,10 @@ impl LocalVolumes {
 
     /// Sets the directory of a volume aside that is in use elsewhere, and removes what an unfinished move has left.
     /// Leaders of version 0.2.0 name no successor.
-    pub fn retire(&self, name: &str, successor: Option<CopySuccessor>) -> io::Result<()> {
+    pub fn retire(&self, name: &str, successor: Option<CopySuccessor>, admit: ProgressCheck<'_>) -> io::Result<()> {
         let _busy = self.occupy(&[name]);
+        admit()?;
+
         if let Some(successor) = &successor {
             self.check_not_newer(name, successor)?;
         }

@@ -39,6 +39,9 @@ impl LocalVolumes {
         self.path(name)?;
         let (live, _renames) = (CopyPlace::Live(name.to_owned()), lock(&self.renames));
         let Some(mut record) = live.read(&self.dir)? else { return Ok(()) };
+        if record.marker.role == CopyRole::Live {
+            record.covers_until = Some(self.covers_until(name, &record.marker));
+        }
         change(&mut record);
         record.project = quota::project(&self.dir, name)?;
         self.move_to_old(&live, record)?;

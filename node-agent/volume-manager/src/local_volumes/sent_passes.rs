@@ -9,7 +9,10 @@ use std::{
     path::PathBuf,
 };
 
-use copepod_api::{Timestamp, volume_copies::StandbyMarker};
+use copepod_api::{
+    Timestamp,
+    volume_copies::{CopyMarker, StandbyMarker},
+};
 use copepod_archive::{ContentId, MirrorKey, TreeMirror, about, has_files, malformed, remove_tree};
 use copepod_base::{AtomicFile, Durability, create_directories, replace_file};
 use serde::{Deserialize, Serialize};
@@ -92,6 +95,15 @@ impl LocalVolumes {
     /// `None` if nothing was sent in this generation.
     pub(super) fn sent_passes(&self, handle: &str, generation: u64) -> io::Result<Option<SentPasses>> {
         Ok(self.read_sent(handle)?.filter(|sent| sent.generation == generation))
+    }
+
+    /// Returns the time of the latest standby whose writes the volume's directory is known to have. Without an intact
+    /// record, the result is earlier than any standby.
+    pub(super) fn covers_until(&self, handle: &str, marker: &CopyMarker) -> Timestamp {
+        match self.sent_passes(handle, marker.generation.unwrap_or(0)) {
+            Ok(Some(sent)) if !sent.was_emptied => sent.newest,
+            _ => Timestamp::UNIX_EPOCH,
+        }
     }
 
     /// A mirror that goes on after a pass; `None` if its manifest is lost.

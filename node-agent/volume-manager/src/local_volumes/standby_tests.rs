@@ -149,7 +149,10 @@ fn a_round_that_was_committed_is_completed_before_a_promotion() {
     chattr("-i");
     assert!(outcome.is_err());
     for name in VOLUMES {
-        assert_eq!([9, 9].map(|generation| disks.node("n2").promote(name, generation).unwrap()), [9, 9]);
+        assert_eq!(
+            [9, 9].map(|generation| disks.node("n2").promote(name, generation, None, &|| Ok(())).unwrap()),
+            [9, 9]
+        );
         assert_eq!(fs::read_to_string(disks.path(&format!("n2/storage/{name}/rows"))).unwrap(), "second");
     }
     assert_eq!(fs::read_dir(disks.path("n2/storage/.standby")).unwrap().count(), 0);
@@ -245,9 +248,9 @@ fn no_round_comes_between_the_promotions_of_two_volumes() {
     }
     disks.write("second");
     let bytes = disks.send();
-    disks.node("n2").promote("data", 9).unwrap();
+    disks.node("n2").promote("data", 9, None, &|| Ok(())).unwrap();
     assert!(disks.receive(&bytes).unwrap_err().to_string().contains("has been promoted"));
-    disks.node("n2").promote("wal", 9).unwrap();
+    disks.node("n2").promote("wal", 9, None, &|| Ok(())).unwrap();
     for name in VOLUMES {
         assert_eq!(fs::read_to_string(disks.path(&format!("n2/storage/{name}/rows"))).unwrap(), "first");
     }
@@ -270,10 +273,10 @@ fn a_promotion_back_keeps_the_copy_with_the_lost_writes_for_good() {
     let node = disks.node("n2");
     node.provide("data", 0).unwrap();
     fs::write(disks.path("n2/storage/data/rows"), "lost").unwrap();
-    node.promote("data", 9).unwrap();
-    node.drop_standby("wal", None).unwrap();
+    node.promote("data", 9, None, &|| Ok(())).unwrap();
+    node.drop_standby("wal", None, &|| Ok(())).unwrap();
     assert!(disks.markers()[1].is_some(), "it is newer than the leader knows");
-    node.drop_standby("wal", Some(Timestamp::MAX)).unwrap();
+    node.drop_standby("wal", Some(Timestamp::MAX), &|| Ok(())).unwrap();
     node.remove_old_copies(Some(i64::MAX), &|| true).unwrap();
     let roles: BTreeSet<String> =
         node.list("n2", "", None).unwrap().iter().map(|it| format!("{:?}", it.marker.role)).collect();
@@ -291,4 +294,50 @@ fn a_standby_that_a_later_generation_replaces_is_kept_for_good() {
     node.remove_old_copies(Some(i64::MAX), &|| true).unwrap();
     let left = node.list("n2", "", None).unwrap();
     assert_eq!(Vec::from_iter(left.iter().map(|it| (it.handle.as_str(), it.marker.generation))), [("data", Some(5))]);
+}
+
+#[test]
+fn a_standby_that_has_gone_back_in_time_is_not_promoted() {
+    let disks = TwoDisks::new();
+    let node = disks.node("n2");
+    let taken = disks.markers()[0].as_ref().unwrap().taken;
+
+    let refusal = node.promote("data", 9, Some(taken + Duration::from_secs(1)), &|| Ok(())).unwrap_err();
+    assert!(refusal.to_string().contains("older than expected"), "{refusal}");
+    assert_eq!(node.promote("data", 9, Some(taken), &|| Ok(())).unwrap(), 9);
+}
+
+#[test]
+fn a_source_reports_which_standbys_it_covers_even_after_a_move() {
+    let disks = TwoDisks::new();
+    let node = disks.node("n1");
+    let taken = disks.markers()[0].as_ref().unwrap().taken;
+    node.forget_sent("wal").unwrap();
+
+    for (handle, expected) in [("data", taken), ("wal", Timestamp::UNIX_EPOCH)] {
+        let copy = node.list("n1", "", None).unwrap().into_iter().find(|copy| copy.handle == handle).unwrap();
+        assert_eq!(copy.covers_until, Some(expected));
+        node.retire(handle, None, &|| Ok(())).unwrap();
+        assert_eq!(node.find("n1", &copy.id).unwrap().covers_until, Some(expected));
+    }
+}
+
+#[test]
+fn an_order_that_was_overtaken_during_its_wait_changes_nothing() {
+    let disks = TwoDisks::new();
+    let node = disks.node("n2");
+    node.provide("data", 0).unwrap();
+    let before = node.list("n2", "", None).unwrap();
+    let overtaken = || -> io::Result<()> {
+        assert!(!lock(&node.state).busy.is_empty(), "the check must follow the wait");
+        Err(io::Error::other("overtaken"))
+    };
+
+    assert!(node.promote("data", 9, None, &overtaken).is_err());
+    assert!(node.drop_standby("data", Some(Timestamp::MAX), &overtaken).is_err());
+    assert!(node.retire("data", None, &overtaken).is_err());
+    assert!(node.receive(&["data"], &overtaken, &mut |_| Ok(())).is_err());
+    assert!(node.adopt(("n2", &before[0].id), "data", 9, CopyClaim::default(), &overtaken).is_err());
+    assert!(node.delete_copy("n2", &before[0].id, &overtaken).is_err());
+    assert_eq!(node.list("n2", "", None).unwrap(), before);
 }

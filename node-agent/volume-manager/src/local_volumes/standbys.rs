@@ -283,7 +283,8 @@ impl LocalVolumes {
             successor: None,
             standby: Some(next),
         };
-        Ok(RoundPart { base, record: CopyRecord { handle: handle.to_owned(), marker, project, left_at, tree: None } })
+        let record = CopyRecord { handle: handle.to_owned(), marker, project, left_at, ..CopyRecord::default() };
+        Ok(RoundPart { base, record })
     }
 
     /// So that the volume can have its size limit once it is promoted.
@@ -345,16 +346,32 @@ impl LocalVolumes {
     }
 
     /// Makes the standby the directory of its volume, unless that has been done. Returns the generation.
-    pub fn promote(&self, handle: &str, generation: u64) -> io::Result<u64> {
+    /// Fails if the standby is older than `taken`.
+    pub fn promote(
+        &self,
+        handle: &str,
+        generation: u64,
+        taken: Option<Timestamp>,
+        admit: ProgressCheck<'_>,
+    ) -> io::Result<u64> {
         let _volume = self.occupy(&[handle]);
         let present = self.marker(handle)?.filter(|marker| marker.successor.is_none());
         if let Some(reached) = present.and_then(|marker| marker.generation).filter(|own| *own >= generation) {
             return Ok(reached);
         }
         let _standby = self.settled(&[handle])?;
+        admit()?;
+
         let place = CopyPlace::Standby(handle.to_owned());
         let record = place.read(&self.dir)?.filter(|record| record.marker.standby.is_some());
         let record = record.ok_or_else(|| io::Error::other(format!("it has no standby of {handle}")))?;
+        if record.marker.standby.as_ref().map(|standby| standby.taken) < taken {
+            return Err(io::Error::other(format!(
+                "its standby of {handle} is older than expected, so its disk may have gone back in time; choose a copy \
+                 with `copepod volume list` and `copepod volume adopt`, or restore a backup"
+            )));
+        }
+
         self.make_way(handle)?;
         let marker = CopyMarker { generation: Some(generation), claim: record.marker.claim, ..CopyMarker::default() };
         self.install(DirectoryIdentity::of(&place.directory(&self.dir))?, handle, marker).map(|()| generation)
@@ -366,8 +383,10 @@ impl LocalVolumes {
     }
 
     /// Sets a standby aside for a day, unless it has got a later time than `taken`.
-    pub fn drop_standby(&self, handle: &str, taken: Option<Timestamp>) -> io::Result<()> {
+    pub fn drop_standby(&self, handle: &str, taken: Option<Timestamp>, admit: ProgressCheck<'_>) -> io::Result<()> {
         let _busy = self.settled(&[handle])?;
+        admit()?;
+
         let record = CopyPlace::Standby(handle.to_owned()).read(&self.dir)?;
         match record.and_then(|record| record.marker.standby).map(|standby| standby.taken) > taken {
             true => Ok(()),

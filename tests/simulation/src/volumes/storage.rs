@@ -2,7 +2,7 @@
 //!
 //! Each method is atomic here. The agent's own tests cover crashes between its renames.
 
-use std::fmt;
+use std::{collections::BTreeMap, fmt};
 
 use copepod_api::{
     Timestamp,
@@ -33,6 +33,8 @@ pub struct SimStorage {
     old: Vec<SimCopy>,
     /// The generation of the last round that was sent, and the latest time that was stated in that generation.
     sent: Option<(u64, Timestamp)>,
+    /// What `covers_until` returned for each directory when it was set aside, by its ID.
+    covered: BTreeMap<String, Option<Timestamp>>,
 }
 
 impl SimStorage {
@@ -107,9 +109,13 @@ impl SimStorage {
         Ok(generation)
     }
 
-    pub fn promote(&mut self, generation: u64) -> NodeResult<u64> {
+    pub fn promote(&mut self, generation: u64, taken: Option<Timestamp>) -> NodeResult<u64> {
         if let Some(reached) = self.current().and_then(|copy| copy.marker.generation).filter(|own| *own >= generation) {
             return Ok(reached);
+        }
+
+        if self.standby_marker().is_some_and(|standby| Some(standby.taken) < taken) {
+            return Err("its standby is older than expected");
         }
 
         let copy = self.standby.take().ok_or("it has no standby")?;
@@ -148,6 +154,15 @@ impl SimStorage {
             member.replaced.map(|taken| StandbyMarker { generation: member.generation, taken, ..Default::default() });
         let doubt = member.standby.iter().chain(&replaced).find_map(|standby| facts.doubt(standby));
         doubt.map_or(Ok(generation), Err)
+    }
+
+    pub fn covers_until(&self, copy: &SimCopy) -> Option<Timestamp> {
+        if copy.marker.role != CopyRole::Live {
+            return self.covered.get(&copy.id).copied().flatten();
+        }
+
+        let sent = self.sent.filter(|(generation, _)| *generation == copy.marker.generation.unwrap_or(0));
+        Some(sent.map_or(Timestamp::UNIX_EPOCH, |(_, newest)| newest))
     }
 
     pub fn record_sent(&mut self, generation: u64, taken: Timestamp) {
@@ -204,6 +219,8 @@ impl SimStorage {
 
     fn set_aside(&mut self, role: CopyRole) {
         let Some(mut copy) = self.live.take() else { return };
+        let until = self.covers_until(&copy);
+        self.covered.insert(copy.id.clone(), until);
         copy.marker.role = role;
         // Of a volume that moves back and forth, the agent keeps one old copy.
         self.old.pop_if(|last| last.marker.role == CopyRole::Moved && role == CopyRole::Moved);

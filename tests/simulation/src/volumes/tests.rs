@@ -6,6 +6,9 @@ use super::{VolumeMutation, simulate_volumes};
 
 const SEEDS: Range<u64> = 0..300;
 
+/// These seeds have found bugs in longer runs.
+const REGRESSION_SEEDS: [u64; 4] = [3281, 4833, 5222, 5527];
+
 /// A simulation in which one of these never happens would pass without testing it.
 const OUTCOMES: [&str; 17] = [
     "move: Done",
@@ -30,7 +33,7 @@ const OUTCOMES: [&str; 17] = [
 #[test]
 fn the_invariants_hold_and_every_kind_of_operation_completes() {
     let mut outcomes = BTreeSet::new();
-    for seed in SEEDS {
+    for seed in SEEDS.chain(REGRESSION_SEEDS) {
         let report = simulate_volumes(seed, None, false);
         assert_eq!(report.violation, None, "run `copepod-sim --volumes --from {seed} --seeds 1 --trace`");
         outcomes.extend(report.outcomes);

@@ -23,7 +23,7 @@ use self::{
     leader::VolumeLeader,
     orders::{OrderStage, SimOrder},
     pods::SimPodRun,
-    users::{UserCommand, VolumeUsers},
+    users::{SimVolumeCommand, VolumeUsers},
 };
 use super::{
     VolumeInvariant, VolumeMutation, VolumeSimReport, VolumeViolation,
@@ -98,7 +98,7 @@ struct VolumeNode {
 #[derive(Debug, PartialEq)]
 enum WorldEvent {
     Fault(VolumeFault),
-    Command(UserCommand),
+    Command(SimVolumeCommand),
     Elect,
     Step,
     Commit(WorkId),

@@ -146,6 +146,10 @@ fn a_pod_security_level_confines_the_users_of_a_namespace() {
     assert!(cluster.fails(&words("user add bob -n shop --pod-security privileged")).contains("stricter"));
     assert!(cluster.fails(&words("user add bob --pod-security baseline")).contains("needs --namespace"));
 
+    assert!(!stderr_of("user add cy --role view -A").contains("can become root"));
+    assert!(stderr_of("user add cy --role edit -A").contains("cy can become root"));
+    assert!(stderr_of("user add di --role edit -n kube-system --pod-security baseline").contains("di can become root"));
+
     let manifest = directory.path().join("web.yaml").display().to_string();
     let spec = "{ports: [{port: 8080}], externalIPs: [198.51.100.7]}";
     fs::write(&manifest, format!("apiVersion: v1\nkind: Service\nmetadata: {{name: web}}\nspec: {spec}\n")).unwrap();

@@ -63,6 +63,8 @@ fn a_team_restores_its_own_backups_by_time_and_by_path() {
     assert!(team.ok("backup files data-db-0").contains("orders"));
     team.is_refused("backup files data-db-0 missing", "no file or directory");
     team.is_refused("backup files data-db-0 --at 2d", "no good backup");
+    team.is_refused("volume list", "requires the role cluster-admin");
+    team.is_refused("volume cancel typo", "PVC shop/typo does not exist");
     team.is_refused("backup list -A", "Forbidden");
     team.is_refused("volume restore data-db-0 --to-namespace default --overwrite", "Forbidden");
     let viewer = Member::add(&cluster, "viewer", "view");

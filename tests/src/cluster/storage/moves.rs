@@ -188,7 +188,7 @@ fn volumes_leave_with_a_drain_and_return_from_a_backup() {
     assert_eq!(cluster.items(&["nodes"]).len(), 1);
     cluster.until_ready("writer", 1);
     assert!(lab.log(from).starts_with(&written));
-    let history = cluster.ok(&["history", &format!("pv/{}", lab.volume)]);
+    let history = cluster.ok(&["history", "--all", &format!("pv/{}", lab.volume)]);
     let switch = history.lines().rfind(|line| line.contains("spec.nodeAffinity")).expect("the restore is recorded");
     let refused = cluster.fails(&["undo", switch.split(' ').next().unwrap_or_default()]);
     assert!(refused.contains("an undo moves no files"), "{refused}");

@@ -75,10 +75,11 @@ pub async fn list_scheduled(args: ScheduledBackupsArgs, global: &Global) -> CliR
         eprintln!("no backups of PVCs found in namespace {namespace}");
     }
 
-    if list.warnings.is_empty() {
+    let problems = Vec::from_iter(list.problems());
+    if problems.is_empty() {
         return Ok(());
     }
-    Err(CliError::new(format!("the list may be incomplete:\n  {}", list.warnings.join("\n  "))))
+    Err(CliError::new(format!("the list may be incomplete:\n  {}", problems.join("\n  "))))
 }
 
 pub(super) async fn list_files(args: BackupFilesArgs, global: &Global) -> CliResult {

@@ -18,6 +18,7 @@ use serde_json::{Value, json};
 use crate::{
     client::Client,
     error::{CliError, CliResult, ErrorContext},
+    limited_input,
     output::{list, text},
 };
 
@@ -45,17 +46,21 @@ pub struct PodSecurityArgs {
 }
 
 impl PodSecurityArgs {
-    /// Sets the requested level. Then asks or warns about each namespace without a level in which `bindings` let the user
-    /// run pods. Call this before the user gets access.
+    /// Sets the requested level. Then asks or warns about each way in which `bindings` let the user run
+    /// unconfined pods. Call this before the user gets access.
     pub async fn confine(&self, client: &Client, user: &str, namespace: Option<&str>, bindings: &[Value]) -> CliResult {
         self.apply(client, namespace).await?;
 
         let is_interactive = io::stdin().is_terminal() && io::stderr().is_terminal();
-        for namespace in unconfined_namespaces(client, bindings).await {
-            if is_interactive && self.pod_security.is_none() && preview_baseline(client, user, &namespace).await? {
-                set_level(client, &namespace, ask_for_level(&namespace)?).await?;
+        for exposure in exposures(client, bindings).await {
+            if let Exposure::NoLevel(namespace) = &exposure
+                && is_interactive
+                && self.pod_security.is_none()
+                && preview_baseline(client, user, namespace).await?
+            {
+                set_level(client, namespace, ask_for_level(namespace)?).await?;
             } else {
-                warn(user, &namespace);
+                warn(user, &exposure);
             }
         }
         Ok(())
@@ -71,10 +76,10 @@ impl PodSecurityArgs {
     }
 }
 
-/// Warns about each namespace without a level in which `bindings` let the user run pods.
+/// Warns about each way in which `bindings` let the user run unconfined pods.
 pub async fn warn_if_unconfined(client: &Client, user: &str, bindings: &[Value]) {
-    for namespace in unconfined_namespaces(client, bindings).await {
-        warn(user, &namespace);
+    for exposure in exposures(client, bindings).await {
+        warn(user, &exposure);
     }
 }
 
@@ -111,44 +116,73 @@ impl Level {
     }
 }
 
-fn warn(user: &str, namespace: &str) {
-    eprintln!(
-        "warning: {user} can become root on the nodes, because the namespace {namespace} has no Pod Security level; \
-         set one with `copepod user add {user} -n {namespace} --pod-security baseline`"
-    );
+/// The reason why a user who may run pods is not confined.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Exposure {
+    AllNamespaces,
+    /// Pods in `kube-system` can mount the cluster's own Secrets at any level.
+    SystemNamespace,
+    NoLevel(String),
 }
 
-/// Returns the namespaces without a level in which these bindings allow running pods. A failed lookup is only a warning,
-/// because managing users does not require the permission to read namespaces.
-async fn unconfined_namespaces(client: &Client, bindings: &[Value]) -> BTreeSet<String> {
-    let mut unconfined = BTreeSet::new();
+fn warn(user: &str, exposure: &Exposure) {
+    let reason = match exposure {
+        Exposure::AllNamespaces => {
+            "no Pod Security level confines a role in all namespaces; grant it per namespace instead".to_owned()
+        }
+        Exposure::SystemNamespace => {
+            "no Pod Security level confines a role in kube-system; grant it in another namespace instead".to_owned()
+        }
+        Exposure::NoLevel(namespace) => format!(
+            "the namespace {namespace} has no Pod Security level; \
+             set one with `copepod user add {user} -n {namespace} --pod-security baseline`"
+        ),
+    };
+    eprintln!("warning: {user} can become root on the nodes, because {reason}");
+}
+
+/// Returns the ways in which these bindings allow running unconfined pods. A failed lookup is only a warning, because
+/// managing users does not require the permission to read namespaces.
+async fn exposures(client: &Client, bindings: &[Value]) -> BTreeSet<Exposure> {
+    let mut found = BTreeSet::new();
     for binding in bindings {
-        let Some(namespace) = binding["metadata"]["namespace"].as_str() else { continue };
-        match is_unconfined(client, namespace, &binding["roleRef"]).await {
-            Ok(true) => {
-                unconfined.insert(namespace.to_owned());
+        let namespace = binding["metadata"]["namespace"].as_str();
+        match exposure_of(client, namespace, &binding["roleRef"]).await {
+            Ok(exposure) => found.extend(exposure),
+            Err(error) => {
+                let scope = namespace.unwrap_or("all namespaces");
+                eprintln!("warning: cannot check the Pod Security level of {scope}: {}", error.message);
             }
-            Ok(false) => {}
-            Err(error) => eprintln!("warning: cannot check the Pod Security level of {namespace}: {}", error.message),
         }
     }
-    unconfined
+    found
 }
 
-async fn is_unconfined(client: &Client, namespace: &str, role_ref: &Value) -> CliResult<bool> {
-    let roles =
-        if role_ref["kind"] == "Role" { client.api::<Role>(namespace) } else { client.api::<ClusterRole>(None) };
+async fn exposure_of(client: &Client, namespace: Option<&str>, role_ref: &Value) -> CliResult<Option<Exposure>> {
+    // An administrator of the whole cluster is meant to have full access.
+    if namespace.is_none() && role_ref["name"] == "cluster-admin" {
+        return Ok(None);
+    }
+
+    let roles = match namespace {
+        Some(namespace) if role_ref["kind"] == "Role" => client.api::<Role>(namespace),
+        _ => client.api::<ClusterRole>(None),
+    };
     let role = match roles.get(text(&role_ref["name"])).await? {
-        Err(status) if status.code() == 404 => return Ok(false),
+        Err(status) if status.code() == 404 => return Ok(None),
         role => role?,
     };
     if !list(&role["rules"]).iter().any(allows_running_pods) {
-        return Ok(false);
+        return Ok(None);
     }
 
+    let Some(namespace) = namespace else { return Ok(Some(Exposure::AllNamespaces)) };
+    if namespace == "kube-system" {
+        return Ok(Some(Exposure::SystemNamespace));
+    }
     match client.api::<Namespace>(None).get(namespace).await? {
-        Err(status) if status.code() == 404 => Ok(false),
-        stored => Ok(Level::of(&stored?).is_none()),
+        Err(status) if status.code() == 404 => Ok(None),
+        stored => Ok(Level::of(&stored?).is_none().then(|| Exposure::NoLevel(namespace.to_owned()))),
     }
 }
 
@@ -177,8 +211,8 @@ fn ask_for_level(namespace: &str) -> CliResult<Level> {
 
     loop {
         eprint!("Pod Security level for all new pods in {namespace} [baseline]: ");
-        let mut answer = String::new();
-        if io::stdin().read_line(&mut answer).context("standard input")? == 0 {
+        let answer = limited_input::read_answer(io::stdin().lock()).context("standard input")?;
+        if answer.is_empty() {
             return Err(CliError::new("no Pod Security level was chosen").hint("pass --pod-security LEVEL"));
         }
 

@@ -17,6 +17,12 @@ use crate::{
     targets,
 };
 
+/// The size limit for a comment.
+const COMMENT_BYTES_MAX: usize = 4 << 10;
+
+/// The length limit for each displayed field of a silence.
+const TEXT_CHARS_MAX: usize = 256;
+
 #[derive(Args)]
 pub struct SilenceArgs {
     /// Only alerts of this name
@@ -44,6 +50,8 @@ pub async fn add(args: SilenceArgs, client: &Client, namespace: Option<&str>) ->
     if args.alert.is_none() && args.object.is_none() && namespace.is_none() && !args.all {
         return Err(CliError::new("say what to silence").hint("name an alert, or pass --object, --namespace or --all"));
     }
+    check_comment(args.comment.as_deref().unwrap_or_default())?;
+
     let names: Vec<&str> = AlertRule::ALL.iter().map(|rule| rule.name).collect();
     if let Some(alert) = args.alert.as_deref().filter(|alert| !names.contains(alert)) {
         return Err(
@@ -92,6 +100,23 @@ pub async fn remove(id: &str, client: &Client, namespace: Option<&str>) -> CliRe
     Ok(())
 }
 
+/// Shortens a field for display. Stored silences can have any length, because users can write their ConfigMap directly.
+pub fn shorten(field: &str) -> String {
+    let mut shown: String = field.chars().take(TEXT_CHARS_MAX).collect();
+    if shown.len() < field.len() {
+        shown.push_str("...");
+    }
+    shown
+}
+
+fn check_comment(comment: &str) -> CliResult {
+    if comment.len() > COMMENT_BYTES_MAX {
+        let message = format!("--comment exceeds the limit of {COMMENT_BYTES_MAX} bytes");
+        return Err(CliError::new(message).hint("shorten it, or link to the details"));
+    }
+    Ok(())
+}
+
 /// Sets a silence or, with null, removes it. Removes those that have expired as well.
 async fn edit(client: &Client, home: &str, name: &str, value: Value) -> CliResult {
     let stored = home::config_map(client, home, AlertSilence::CONFIG_MAP).await?;
@@ -111,4 +136,25 @@ async fn edit(client: &Client, home: &str, name: &str, value: Value) -> CliResul
     data.insert(name.to_owned(), value);
     client.api::<ConfigMap>(home).merge(AlertSilence::CONFIG_MAP, &json!({ "data": data })).await??;
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_comment_is_limited_in_bytes() {
+        let longest = "é".repeat(2048);
+        check_comment(&longest).unwrap();
+        assert!(check_comment(&format!("{longest}x")).unwrap_err().message.contains("4096 bytes"));
+    }
+
+    #[test]
+    fn a_long_field_is_shortened_for_display() {
+        let longest = "é".repeat(256);
+        assert_eq!(shorten(&longest), longest);
+
+        let too_long = "é".repeat(257);
+        assert_eq!(shorten(&too_long), format!("{longest}..."));
+    }
 }

@@ -22,6 +22,7 @@ use crate::{
     client::Client,
     error::{CliError, CliResult, ErrorContext},
     output::{plain, say, text},
+    volume_operations::interruption::{INTERRUPTED_STATUS, Interruption},
 };
 
 /// How long a request or a watch may be silent before it is made again. A server that has lost power closes no
@@ -54,11 +55,17 @@ pub async fn until_drained(
     request: &DrainRequest,
     planned: BTreeMap<String, &WorkloadMove>,
 ) -> CliResult {
+    let interruption = Interruption::catch();
     let began = Instant::now();
     let follower = Follower { client, request, planned, began, printed: Mutex::default(), waits: Mutex::default() };
     let outcomes = tokio::select! {
         outcomes = join_all(nodes.iter().map(|node| follower.follow(node))) => outcomes,
         never = follower.print_waits() => match never {},
+        () = interruption.token().cancelled() => {
+            let names = nodes.join(" ");
+            eprintln!("the drain continues; `copepod drain {names}` follows it, and `copepod uncordon {names}` ends it");
+            std::process::exit(INTERRUPTED_STATUS)
+        }
     };
 
     let mut errors = outcomes.into_iter().filter_map(Result::err);
@@ -94,6 +101,7 @@ impl Follower<'_> {
     async fn read(&self, name: &str) -> CliResult<Value> {
         let nodes = self.client.api::<Node>(None);
         let first_try = Instant::now();
+        let mut has_warned = false;
         loop {
             let why = match tokio::time::timeout(SILENCE_TIMEOUT, nodes.get(name)).await {
                 Ok(Ok(Ok(node))) => return Ok(node),
@@ -109,6 +117,10 @@ impl Follower<'_> {
                 return Err(CliError::new(message).hint(format!(
                     "the drain continues while a server leads; run `copepod drain {name}` again to follow it"
                 )));
+            }
+            if !has_warned {
+                eprintln!("warning: failed to read node/{name}: {}; retrying", plain(&why));
+                has_warned = true;
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
         }

@@ -2,6 +2,7 @@
 
 use clap::Args;
 use copepod_api::volume_operations::OperationPhase;
+use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 
 use super::claim_name;
 use crate::{
@@ -25,6 +26,11 @@ pub async fn run(args: VolumeCancelArgs, client: &Client, namespace: &str) -> Cl
     let mut operations = volume_operations::unfinished(client, namespace).await?;
     operations.retain(|operation| volume_operations::involves(operation, &claim));
     if operations.is_empty() {
+        let found = client.api::<PersistentVolumeClaim>(namespace).get(&claim).await?;
+        if found.is_err_and(|status| status.code() == 404) {
+            return Err(CliError::new(format!("{label} does not exist"))
+                .hint(format!("`copepod get pvc -n {namespace}` lists the PVCs")));
+        }
         return Err(CliError::new(format!("no operation on {label} is in progress"))
             .hint("`copepod get volumeoperations -A` lists those of the last hour"));
     }

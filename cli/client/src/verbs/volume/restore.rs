@@ -42,7 +42,7 @@ pub struct VolumeRestoreArgs {
     /// Restore into this namespace, which is created if it is missing
     #[arg(long, value_name = "NAMESPACE")]
     to_namespace: Option<String>,
-    /// The node for new local volumes [default: the node that the data came from]
+    /// The node for new local volumes [default: that of the workload's other volumes, or else the one that the data came from]
     #[arg(long)]
     node: Option<String>,
     /// Print what would happen, without changing anything

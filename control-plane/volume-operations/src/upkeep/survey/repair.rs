@@ -14,12 +14,10 @@ use copepod_store::View;
 use crate::{
     cluster::{bound_claim, check_free, is_reporting},
     orders::{OrderFailure, VolumeOrder},
-    requests::{create_operation_for, delete_operation, delete_pod, mover, operations},
+    requests::{SURVEY_REQUESTER, create_operation_for, delete_operation, delete_pod, mover, operations},
     turn::Turn,
     upkeep::treatment::VolumeTreatment,
 };
-
-const SURVEY_REQUESTER: &str = "the survey of copies";
 
 /// The revisions of a PV and of its claim. Every operation changes one of them.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -9,7 +9,7 @@ use copepod_api::{
 use copepod_store::View;
 use serde_json::json;
 
-use super::{FAULTS_END, VolumeWorld, WorldEvent, users::UserCommand};
+use super::{FAULTS_END, VolumeWorld, WorldEvent, users::SimVolumeCommand};
 use crate::volumes::{
     objects::{NODE_NAMES, SimVolume, common_node, node_key, timestamp},
     storage::SimStorage,
@@ -77,7 +77,8 @@ impl VolumeWorld {
                 let fault = if self.dice.chance(500) { VolumeFault::PowerOff(node) } else { VolumeFault::CutOff(node) };
                 self.inject(fault);
 
-                let command = if self.dice.chance(750) { UserCommand::Promote } else { UserCommand::RestoreLost(node) };
+                let command =
+                    if self.dice.chance(750) { SimVolumeCommand::Promote } else { SimVolumeCommand::RestoreLost(node) };
                 self.schedule_once(500, 8000, WorldEvent::Command(command));
             }
             VolumeFault::Recover(node) => self.recover(node),

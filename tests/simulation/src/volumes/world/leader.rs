@@ -6,7 +6,7 @@ use copepod_api::{Request, Status};
 use copepod_volume_operations::{VolumeAction, VolumeCore, VolumeEvent, VolumeReply, WorkId};
 use serde_json::json;
 
-use super::{VolumeWorld, WorldEvent, checks::PromotionOffer, users::UserCommand};
+use super::{VolumeWorld, WorldEvent, checks::PromotionOffer, users::SimVolumeCommand};
 use crate::volumes::{VolumeMutation, VolumeViolation, objects::NODE_NAMES};
 
 #[derive(Default)]
@@ -107,7 +107,7 @@ impl VolumeWorld {
                 let offer = leader.offers.remove(&id).expect("a query has one reply");
                 for plan in plans {
                     self.check_plan(&plan, &offer)?;
-                    self.schedule_once(1, 2000, WorldEvent::Command(UserCommand::Confirm(Box::new(plan))));
+                    self.schedule_once(1, 2000, WorldEvent::Command(SimVolumeCommand::Confirm(Box::new(plan))));
                 }
             }
             VolumeAction::Reply { reply, .. } => self.trace(format_args!("reply {reply:?}")),

@@ -271,7 +271,7 @@ impl VolumeWorld {
         let mut reached = None;
         match order {
             CopyOrder::Stamp { generation, claim, .. } => reached = Some(storage.stamp(*generation, claim.clone())?),
-            CopyOrder::Promote { generation, .. } => reached = Some(storage.promote(*generation)?),
+            CopyOrder::Promote { generation, taken, .. } => reached = Some(storage.promote(*generation, *taken)?),
             CopyOrder::Adopt { id, generation, claim, .. } => {
                 let replaced = storage.current().filter(|copy| copy.id != *id).map_or(0, |copy| copy.writes);
                 reached = Some(storage.adopt(id, *generation, claim)?);
@@ -305,8 +305,13 @@ impl VolumeWorld {
     }
 
     fn list(&self, node: usize) -> Vec<StoredCopy> {
-        let volumes = self.nodes[node].storage.iter().enumerate();
-        volumes.flat_map(|(volume, storage)| storage.copies().map(move |copy| describe(node, volume, copy))).collect()
+        let mut listed = Vec::new();
+        for (volume, storage) in self.nodes[node].storage.iter().enumerate() {
+            for copy in storage.copies() {
+                listed.push(StoredCopy { covers_until: storage.covers_until(copy), ..describe(node, volume, copy) });
+            }
+        }
+        listed
     }
 
     fn find_backup(&self, id: Option<&str>, group: &[String]) -> Option<FoundBackup> {

@@ -21,7 +21,7 @@ use crate::volumes::{
 };
 
 #[derive(Debug, PartialEq)]
-pub(super) enum UserCommand {
+pub(super) enum SimVolumeCommand {
     Move,
     /// Asks for the plan of a promotion.
     Promote,
@@ -103,11 +103,11 @@ impl VolumeUsers {
 impl VolumeWorld {
     pub(super) fn plan_commands(&mut self) {
         if self.dice.chance(600) {
-            self.schedule(1000, WorldEvent::Command(UserCommand::SetStandby("15s")));
+            self.schedule(1000, WorldEvent::Command(SimVolumeCommand::SetStandby("15s")));
         }
         for latest in [5000, FAULTS_END] {
             let at = self.dice.between(1500, latest);
-            self.schedule(at, WorldEvent::Command(UserCommand::BackUp));
+            self.schedule(at, WorldEvent::Command(SimVolumeCommand::BackUp));
         }
 
         for _ in 0..self.dice.between(2, 5) {
@@ -117,7 +117,7 @@ impl VolumeWorld {
         }
     }
 
-    pub(super) fn run_command(&mut self, command: UserCommand) {
+    pub(super) fn run_command(&mut self, command: SimVolumeCommand) {
         if self.leader.is_none() {
             return self.schedule_once(100, 2000, WorldEvent::Command(command));
         }
@@ -125,40 +125,40 @@ impl VolumeWorld {
         self.trace(format_args!("user {command:?}"));
         let volume = self.pick(self.oracles.len());
         match command {
-            UserCommand::Move => {
+            SimVolumeCommand::Move => {
                 let node = NODE_NAMES.get(self.pick(5)).map(|name| (*name).to_owned());
                 self.request(
                     OperationSpec { claims: vec![CLAIMS[volume].to_owned()], node, ..Default::default() },
                     None,
                 );
             }
-            UserCommand::Promote => self.plan_promotion(),
-            UserCommand::Confirm(plan) => {
+            SimVolumeCommand::Promote => self.plan_promotion(),
+            SimVolumeCommand::Confirm(plan) => {
                 if let Some(spec) = OperationSpec::of_promotion(&plan) {
                     self.request(spec, None);
                 }
             }
-            UserCommand::Adopt => {
+            SimVolumeCommand::Adopt => {
                 if let Some(id) = self.pick_copy(volume) {
                     self.request(OperationSpec::of_adoption(CLAIMS[volume], &id), None);
                 }
             }
-            UserCommand::ScaleDown => {
+            SimVolumeCommand::ScaleDown => {
                 self.users.is_scaled_down = true;
                 self.reconcile_pods();
-                self.schedule_once(1500, 4000, WorldEvent::Command(UserCommand::Restore));
-                self.schedule_once(3000, 8000, WorldEvent::Command(UserCommand::ScaleUp));
+                self.schedule_once(1500, 4000, WorldEvent::Command(SimVolumeCommand::Restore));
+                self.schedule_once(3000, 8000, WorldEvent::Command(SimVolumeCommand::ScaleUp));
             }
-            UserCommand::ScaleUp => {
+            SimVolumeCommand::ScaleUp => {
                 self.users.is_scaled_down = false;
                 self.reconcile_pods();
             }
-            UserCommand::Restore => self.request_restore(volume, None),
-            UserCommand::RestoreLost(node) => self.request_restore(volume, Some(node)),
-            UserCommand::Cancel => self.cancel(),
-            UserCommand::DeleteCopy => self.delete_copy(volume),
-            UserCommand::BackUp => self.back_up(),
-            UserCommand::SetStandby(interval) => {
+            SimVolumeCommand::Restore => self.request_restore(volume, None),
+            SimVolumeCommand::RestoreLost(node) => self.request_restore(volume, Some(node)),
+            SimVolumeCommand::Cancel => self.cancel(),
+            SimVolumeCommand::DeleteCopy => self.delete_copy(volume),
+            SimVolumeCommand::BackUp => self.back_up(),
+            SimVolumeCommand::SetStandby(interval) => {
                 if interval == "off" {
                     self.oracles.iter_mut().for_each(|oracle| oracle.give_up_reverted());
                 }
@@ -199,7 +199,7 @@ impl VolumeWorld {
         let event = match self.dice.below(30) {
             _ if self.now >= FAULTS_END => return,
             0..3 => WorldEvent::Fault(self.random_fault()),
-            3 => WorldEvent::Command(UserCommand::Cancel),
+            3 => WorldEvent::Command(SimVolumeCommand::Cancel),
             4 => WorldEvent::Command(self.random_command()),
             _ => return,
         };
@@ -241,14 +241,14 @@ impl VolumeWorld {
         }
     }
 
-    fn random_command(&mut self) -> UserCommand {
+    fn random_command(&mut self) -> SimVolumeCommand {
         match self.dice.below(16) {
-            0..6 => UserCommand::Move,
-            6..9 => UserCommand::Adopt,
-            9..12 => UserCommand::ScaleDown,
-            12..14 => UserCommand::Promote,
-            14 => UserCommand::DeleteCopy,
-            _ => UserCommand::SetStandby(if self.dice.chance(500) { "off" } else { "10s" }),
+            0..6 => SimVolumeCommand::Move,
+            6..9 => SimVolumeCommand::Adopt,
+            9..12 => SimVolumeCommand::ScaleDown,
+            12..14 => SimVolumeCommand::Promote,
+            14 => SimVolumeCommand::DeleteCopy,
+            _ => SimVolumeCommand::SetStandby(if self.dice.chance(500) { "off" } else { "10s" }),
         }
     }
 
