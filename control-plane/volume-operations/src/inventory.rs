@@ -114,6 +114,11 @@ impl<'a> VolumeCopies<'a> {
         self.copies.get(handle).map_or(&[], Vec::as_slice)
     }
 
+    /// Returns whether a node has failed to list its copies.
+    pub fn is_silent(&self, node: &str) -> bool {
+        self.silent.iter().any(|silent| silent == node)
+    }
+
     /// `without` are nodes that count as gone for good.
     pub fn verdict(&self, view: &View, record: &VolumeRecord<'_>, without: &[String]) -> CopyVerdict<'a> {
         let is_unknown =

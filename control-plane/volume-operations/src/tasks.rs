@@ -93,7 +93,7 @@ impl TaskTable {
                 entry.error_backoff = (entry.error_backoff * 2).clamp(BACKOFF_MIN, ERROR_BACKOFF_MAX);
                 entry.paused_until += entry.error_backoff;
             } else if result.is_ok() {
-                entry.error_backoff = Duration::ZERO;
+                // `error_backoff` stays, because this transaction may only have reported the error.
                 entry.backoff = Duration::ZERO;
                 entry.paused_until = Duration::ZERO;
                 self.actions.extend(record(events));

@@ -7,7 +7,7 @@ use copepod_api::{
     persistent_volumes,
     resource::{CONFIG_MAPS, NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES},
     standby::{STANDBY_ANNOTATION, StandbyReason, StandbyStatus},
-    volume_copies::{CopyOrder, CopyRole, StandbyMarker, StoredCopy},
+    volume_copies::{CopyOrder, CopyRole, HAS_VOLUMES_ANNOTATION, StandbyMarker, StoredCopy},
     volume_operations::VOLUME_OPERATIONS,
     volume_state::{ClaimEdit, ClaimMarks, VolumeEdit, VolumeMarks},
 };
@@ -251,6 +251,21 @@ fn a_restored_volume_stays_held_until_it_has_its_newest_copy() {
     assert_eq!(outdated.run(10), "");
     assert_eq!(outdated.unfinished(), ["adoption"]);
     assert!(outdated.volume_marks().held.is_some());
+}
+
+#[test]
+fn a_newer_copy_is_adopted_only_when_the_volumes_node_reports_that_it_has_none() {
+    let mut scene = Scene::new(VolumeEdit::new());
+    scene.copies = vec![copy_on("n2", "pv", CopyRole::Live, 6, "shop")];
+    scene.put(NODES, "", "n2", json!({"metadata": {"annotations": {HAS_VOLUMES_ANNOTATION: "true"}}}));
+    scene.put(NODES, "", "n1", json!({"status": {"conditions": [{"type": "Ready", "status": "Unknown"}]}}));
+    scene.run(10);
+    assert!(scene.unfinished().is_empty());
+    assert!(scene.volume_marks().held.is_some_and(|why| why.contains("`copepod volume adopt on-n2`")));
+
+    scene.put(NODES, "", "n1", json!({"status": {"conditions": [{"type": "Ready", "status": "True"}]}}));
+    scene.run(10);
+    assert_eq!(scene.unfinished(), ["adoption"]);
 }
 
 #[test]

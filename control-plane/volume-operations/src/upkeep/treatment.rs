@@ -53,7 +53,11 @@ impl VolumeTreatment {
 
         let record = VolumeRecord::of(volume)?;
         let case = VolumeCase { view, now, volume, claim, record, copies: all.of(record.handle) };
-        let treatment = case.treat(all.verdict(view, &record, &[]));
+        let treatment = match all.verdict(view, &record, &[]) {
+            // A node that does not answer may still have the PV's own copy, with writes that exist nowhere else.
+            CopyVerdict::Elsewhere(copy) if all.is_silent(record.node) => case.leave_to_person(copy),
+            verdict => case.treat(verdict),
+        };
         let is_due = treatment.edit.changes(volume)
             || treatment.switch_to.is_some()
             || !treatment.orders.is_empty()

@@ -36,6 +36,7 @@ impl VolumeWorld {
         let volumes = SimVolume::all(&self.store.view);
         if let Some(node) = common_node(&volumes).filter(|node| self.is_reporting(*node))
             && volumes.iter().all(|volume| volume.state().volume.pod_hold("").is_none())
+            && volumes.iter().all(|volume| volume.state().claim.adoption_hold("").is_none())
         {
             self.trace(format_args!("pod {} is bound to n{node}", pending.key.name()));
             self.store.merge(&pending.key, &json!({"spec": {"nodeName": NODE_NAMES[node]}}));
