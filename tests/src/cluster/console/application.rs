@@ -75,10 +75,10 @@ fn a_team_pastes_changes_rolls_back_stops_and_starts_its_application() {
     until_live(3, "hello");
     browser.until_shown("rollback to 1");
 
-    cluster.ok(&["delete", "service", "web", "-n", "team"]);
-    browser.until_shown("changed since: service/web");
+    cluster.ok(&["delete", "deployment", "web", "-n", "team"]);
+    browser.until_shown("changed since: deployment/web");
     browser.click(".title button", "Roll back");
-    browser.until_shown("service/web in team would be created");
+    browser.until_shown("/web in team would be created");
     confirm(&browser, "this would be release 4", "Roll back");
     until_live(4, "hello");
 

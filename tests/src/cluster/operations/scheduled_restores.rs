@@ -81,7 +81,9 @@ fn a_team_restores_its_own_backups_by_time_and_by_path() {
     let restore = format!("volume restore data-db-0 --at {before} --overwrite");
     team.is_refused(&restore, "pod db-0 is using it");
     cluster.kubectl("delete -n shop statefulset db --cascade=foreground");
-    team.ok(&format!("{restore} --dry-run"));
+    // Without a grace period, the pod leaves the API before its container has stopped.
+    let dry_run = format!("{restore} --dry-run");
+    cluster.until("the volume is free", || cluster.try_run(&team.arguments(&dry_run)).status.success());
     assert_eq!(fs::read_to_string(&orders).unwrap(), "spoilt");
     team.ok(&restore);
     assert_eq!(fs::read_to_string(&orders).unwrap(), "good");
