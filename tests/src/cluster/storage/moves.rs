@@ -190,11 +190,14 @@ fn volumes_leave_with_a_drain_and_return_from_a_backup() {
     assert!(lab.log(from).starts_with(&written));
     let history = cluster.ok(&["history", "--all", "-o", "json", &format!("pv/{}", lab.volume)]);
     let history: serde_json::Value = serde_json::from_str(&history).expect("JSON");
-    let mut newest_first = history["transactions"].as_array().into_iter().flatten();
-    let switch = newest_first.find(|it| it.to_string().contains("spec.nodeAffinity")).expect("the restore is recorded");
-    let refused = cluster.fails(&["undo", &switch["transaction"].to_string()]);
-    assert!(refused.contains("an undo moves no files"), "{refused}");
-    assert!(refused.contains(&format!("`copepod volume move data -n default --to {to}`")), "{refused}");
+    let newest_first = history["transactions"].as_array().into_iter().flatten();
+    let mut switches = newest_first.filter(|it| it.to_string().contains("spec.nodeAffinity"));
+
+    for advice in ["`copepod volume adopt ID`", &format!("-n default --to {from}`")] {
+        let switch = switches.next().expect("the restore and the move are recorded");
+        let refused = cluster.fails(&["undo", &switch["transaction"].to_string()]);
+        assert!(refused.contains("an undo moves no files") && refused.contains(advice), "{refused}");
+    }
 }
 
 #[test]
