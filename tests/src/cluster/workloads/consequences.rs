@@ -42,8 +42,9 @@ fn scale_and_delete_node_warn_about_their_consequences() {
     std::fs::write(&file, compose).expect("written");
     cluster.ok(&["apply", "-f", &file.display().to_string(), "--wait"]);
 
-    cluster.apply(&hello_manifest(1, "hi"));
-    cluster.kubectl("set resources deployment/hello --requests cpu=1000");
+    // The first revision has the request. During a rollout, a new replica could be one of the old revision, which fits.
+    let request = "resources: {requests: {cpu: '1000'}}\n          readinessProbe:";
+    cluster.apply(&hello_manifest(1, "hi").replace("readinessProbe:", request));
 
     let editor = log_in(&cluster, "ada", "edit");
     until_scale_warns(&cluster, &editor, "db", "all 2 replicas will write to PVC");
