@@ -342,7 +342,7 @@ fn rebind(past: &PastReader, change: &PastChange, step: &mut UndoStep) -> Status
         remove_fields(claim, "/metadata/annotations", &|name| {
             name.starts_with("pv.kubernetes.io/") || name.ends_with("/selected-node")
         });
-        volumes::ask_for_former_files(past, &before, claim);
+        volumes::ask_for_previous_files(past, &before, claim);
     }
     Ok(None)
 }

@@ -9,12 +9,12 @@ use copepod_api::{
     volume_operations::VOLUME_OPERATIONS,
     volume_state::{ClaimEdit, ClaimMarks, RestoreHold, VolumeEdit, VolumeMarks},
 };
-use copepod_store::View;
+use copepod_store::{TxnError, View};
 use copepod_upgrades::{UpgradePhase, UpgradeState};
 use serde_json::{Value, json};
 
 /// Deletes all volume operations. They may have ended long ago, and repeating one would replace newer data.
-pub(crate) fn forget_operations(view: View) -> View {
+pub(crate) fn forget_operations(view: View) -> Result<View, TxnError> {
     let mut ops = Vec::from_iter(view.objects(&VOLUME_OPERATIONS, None).map(|operation| delete(operation)));
     for volume in view.objects(&PERSISTENT_VOLUMES, None) {
         if VolumeMarks::of(volume).operation.is_some() {
@@ -62,12 +62,12 @@ fn stored_upgrade(view: &View) -> Option<(&Object, UpgradeState)> {
     Some((object, serde_json::from_str(object.value()["data"][UpgradeState::KEY].as_str()?).ok()?))
 }
 
-/// Applies changes to objects that were just read from this view, so that none can be refused.
-pub(crate) fn amended(view: View, ops: Vec<Op>) -> View {
+/// Applies all changes or none. A restore must not continue without them, because they are its safeguards.
+pub(crate) fn amended(view: View, ops: Vec<Op>) -> Result<View, TxnError> {
     if ops.is_empty() {
-        return view;
+        return Ok(view);
     }
-    view.apply(&Txn { ops }, view.at()).map_or(view.clone(), |(amended, _)| amended)
+    view.apply(&Txn { ops }, view.at()).map(|(amended, _)| amended)
 }
 
 pub(crate) fn delete(object: &Object) -> Op {
@@ -81,6 +81,14 @@ pub(crate) fn put(object: &Object, value: &Value) -> Op {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_refused_change_is_an_error() {
+        let key = Key::new(PERSISTENT_VOLUMES, "", "missing");
+        let ops = vec![Op::Delete { key: key.clone(), expect: Precondition::Present }];
+
+        assert_eq!(amended(View::default(), ops).err(), Some(TxnError::Absent(key)));
+    }
 
     #[test]
     fn an_adoption_does_not_continue_in_a_restored_state() {
@@ -98,7 +106,7 @@ mod tests {
             Op::Put { key, body: EncodedObject::encode(&value), expect: Precondition::Absent }
         });
 
-        let view = forget_operations(amended(View::default(), ops.into()));
+        let view = forget_operations(amended(View::default(), ops.into()).unwrap()).unwrap();
 
         let marks = ClaimMarks::of(view.object(&claim).unwrap());
         assert_eq!((marks.adopts, marks.restore), (None, Some(RestoreHold::IfLost)));

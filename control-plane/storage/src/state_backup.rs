@@ -31,7 +31,7 @@ use copepod_membership::{
     MembershipError, key_directory::KeyDirectory, key_source::EncryptionKeySource, server_identity,
 };
 use copepod_replica::{Founder, RecoveredCluster, RecoveryError, SnapshotError, SnapshotSummary, crc32c};
-use copepod_store::View;
+use copepod_store::{TxnError, View};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -71,6 +71,8 @@ pub enum BackupError {
     Newer,
     #[error("its state cannot be isolated for a rehearsal")]
     NotIsolated,
+    #[error("the backup's state could not be prepared for a restore: {0}; try another backup")]
+    NotPrepared(#[from] TxnError),
     #[error("it is a backup of a rehearsal; add --rehearsal, or restore a backup of production")]
     OfRehearsal,
     #[error("{0}")]
@@ -225,12 +227,12 @@ fn prepare(
     }
 
     let mut schedules = Vec::new();
-    let view = crate::restored_state::forget_operations(absent_nodes::mark(saved, now));
-    let view = hold_back(view, claims, &mut schedules);
-    let (mut view, jobs) = unfinished_jobs::end(view, purpose, now);
+    let view = crate::restored_state::forget_operations(absent_nodes::mark(saved, now)?)?;
+    let view = hold_back(view, claims, &mut schedules)?;
+    let (mut view, jobs) = unfinished_jobs::end(view, purpose, now)?;
 
     if purpose == RestorePurpose::Rehearsal {
-        view = rehearsal::isolate(view, now);
+        view = rehearsal::isolate(view, now)?;
         if !view.is_rehearsal() {
             return Err(BackupError::NotIsolated);
         }
@@ -240,7 +242,7 @@ fn prepare(
 
 /// Keeps a restored cluster from acting before its volumes are back. Pods would start on empty directories; schedules
 /// would save those. Also marks it as restored, so that it never prunes the backups of its original.
-fn hold_back(view: View, claims: &[SavedVolume], suspended: &mut Vec<String>) -> View {
+fn hold_back(view: View, claims: &[SavedVolume], suspended: &mut Vec<String>) -> Result<View, TxnError> {
     let put = |object: &Object, change: &dyn Fn(&mut Value)| {
         let mut value = object.value().clone();
         change(&mut value);
@@ -356,7 +358,7 @@ mod tests {
             let body = EncodedObject::encode(&json!({"metadata": metadata, "spec": {}, "status": status}));
             Op::Put { key: Key::new(resource, namespace, name), body, expect: Precondition::Absent }
         });
-        crate::restored_state::amended(View::default(), ops.into())
+        crate::restored_state::amended(View::default(), ops.into()).unwrap()
     }
 
     #[test]
@@ -387,7 +389,7 @@ mod tests {
             let summary = BackupSummary { cluster: "c".to_owned(), taken, revision: 0, n_objects: 0, n_bytes: 0 };
             SavedState { summary, level: view.level(), objects: ViewObjects(view) }.check_restorable(&[], purpose)
         }
-        let rehearsal = rehearsal::isolate(saved_state(), Timestamp::UNIX_EPOCH);
+        let rehearsal = rehearsal::isolate(saved_state(), Timestamp::UNIX_EPOCH).unwrap();
 
         check(saved_state(), RestorePurpose::Recovery).unwrap();
         check(rehearsal.clone(), RestorePurpose::Rehearsal).unwrap();

@@ -296,7 +296,7 @@ fn restore(
     };
     if keeps_files {
         totals.n_notes += 1;
-        totals.notes.push("its former files are kept for a day; `copepod volume list` shows them".to_owned());
+        totals.notes.push("its previous files are kept for a day; `copepod volume list` shows them".to_owned());
     }
     drop(lock);
     tracing::info!(namespace = request.namespace, claim = request.claim, totals.n_bytes, "restored a volume");

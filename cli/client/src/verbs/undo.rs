@@ -163,16 +163,16 @@ pub async fn run(undo: UndoArgs, client: &Client, namespace: &str) -> CliResult 
 fn outcome(object: &Value) -> &'static str {
     let holders = ["namespaces", "customresourcedefinitions", "persistentvolumeclaims", "persistentvolumes"];
     match (object.get("create"), object.get("delete"), holders.iter().any(|plural| object["plural"] == *plural)) {
-        (Some(claim), _, true) if claim["spec"]["volumeName"].is_string() => "created, and bound to its former PV",
+        (Some(claim), _, true) if claim["spec"]["volumeName"].is_string() => "created, and bound to its previous PV",
         (Some(claim), _, true) if ClaimMarks::of(claim).adopts.is_some() => {
-            "created, with its former files if their node still has them (it keeps them for a day)"
+            "created, with its previous files if their node still has them (it keeps them for a day)"
         }
         (Some(_), _, true) => "created, without its former contents",
         (Some(_), _, false) => "created",
         (_, Some(_), true) => "deleted, with all its contents",
         (_, Some(_), false) => "deleted",
         (None, None, true) if asks_for_files(object) => {
-            "given its former files back, and its pods restarted; its present files are kept for a day"
+            "given its previous files back, and its pods restarted; its present files are kept for a day"
         }
         (None, None, _) => "changed",
     }

@@ -179,10 +179,17 @@ pub fn undelete(wanted: &BackupUndeleteArgs, runtime: Handle) -> CliResult {
     let n_objects = destination.undelete().context(place)?;
     eprintln!("removed the delete markers of {}", copepod_client::output::counted::<usize>(n_objects, "object"));
     if n_objects > 0 {
-        eprintln!("note: they may include expired backups, and the key headers of earlier passwords");
+        eprintln!("note: they may include expired backups");
     }
 
-    let repository = destination.open().context(place)?;
+    let hint = "key headers of earlier passwords stay recovered until this command runs with the current password";
+    let repository = destination.open().context(place).map_err(|error| error.hint(hint))?;
+    match repository.delete_recovered_keys() {
+        Ok(true) => eprintln!("note: the key headers of earlier passwords were deleted again"),
+        Ok(false) => (),
+        Err(error) => eprintln!("warning: the key headers of earlier passwords could not be deleted again: {error}"),
+    }
+
     let catalog = repository.catalog().context(place)?;
     print_backups(&catalog);
     if let Some(damage) = repository.damage_in(&catalog) {

@@ -195,6 +195,22 @@ impl BackupRepository {
         Ok(self.store.is_versioned())
     }
 
+    /// Deletes the headers of earlier passwords that `undelete` has recovered, and returns whether there were any.
+    ///
+    /// `undelete` cannot skip them: until a password has opened the newest header, they may be the only usable ones.
+    pub fn delete_recovered_keys(&self) -> io::Result<bool> {
+        if self.keys.generation == 0 {
+            return Ok(false);
+        }
+
+        let has_old_keys = list_headers(&*self.store)?.iter().any(|header| header.generation < self.keys.generation)
+            || if_found(self.store.get(SETTINGS, None))?.is_some();
+        if has_old_keys {
+            self.delete_old_keys()?;
+        }
+        Ok(has_old_keys)
+    }
+
     /// Lists the copies of headers that no longer have a backup among these sorted ids. The newest copy always stays,
     /// and so do those of backups that may be newer than the list.
     pub(super) fn unneeded_key_copies(&self, ids: &[String]) -> io::Result<Vec<String>> {

@@ -30,6 +30,28 @@ fn the_new_password_opens_everything_and_the_old_one_nothing_that_is_written_lat
 }
 
 #[test]
+fn recovered_headers_of_an_old_password_are_deleted_again() {
+    let cluster = Cluster::new();
+    let store = FaultyStore::of(&cluster);
+    let old = store.open(Some("first"));
+    let (id, _) = cluster.save(&old);
+    assert!(!old.delete_recovered_keys().unwrap());
+
+    let header = store.get("repository.json", None).unwrap();
+    let new = old.change_password("second").unwrap();
+    new.delete_old_keys().unwrap();
+    assert!(!new.delete_recovered_keys().unwrap());
+
+    let copy = format!("keys/0-{id}");
+    for name in ["repository.json", copy.as_str()] {
+        store.put(name, header.clone()).unwrap();
+        assert!(new.delete_recovered_keys().unwrap());
+        assert_eq!(store.get(name, None).unwrap_err().kind(), io::ErrorKind::NotFound);
+    }
+    assert_eq!(read(&store.open(Some("second")), &id).unwrap(), present(&cluster));
+}
+
+#[test]
 fn a_repository_without_encryption_gets_no_password() {
     let cluster = Cluster::new();
     assert!(cluster.repository().change_password("p").is_err());

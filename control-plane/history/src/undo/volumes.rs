@@ -30,7 +30,7 @@ pub(super) fn refusal(before: &Value, after: &Value) -> Option<String> {
     (ends_restore || ends_adoption || is_of_copies).then(|| {
         format!(
             "cannot undo the change of {name}: it was part of a restore, a move or an adoption of its volume, and an undo \
-             moves no files; `copepod volume list` shows the former ones, and `copepod volume adopt ID` brings them back"
+             moves no files; `copepod volume list` shows the previous ones, and `copepod volume adopt ID` brings them back"
         )
     })
 }
@@ -55,7 +55,7 @@ fn can_adopt(past: &PastReader) -> bool {
 }
 
 /// Has `claim` ask for the files of the one that was deleted.
-pub(super) fn ask_for_former_files(past: &PastReader, deleted: &Value, claim: &mut Value) {
+pub(super) fn ask_for_previous_files(past: &PastReader, deleted: &Value, claim: &mut Value) {
     if can_adopt(past)
         && let Some(volume) = kept_volume(past, deleted)
     {
@@ -90,10 +90,12 @@ pub(super) fn step(
     }
     if by.is_some() || !can_adopt(past) {
         let by = by.unwrap_or_default();
-        return Ok(Some(Err(format!("it was created again{by}. If it lacks its former files, {adopt} within a day"))));
+        return Ok(Some(Err(format!(
+            "it was created again{by}. If it is missing its previous files, {adopt} within a day"
+        ))));
     }
     let mut adopting = current.clone();
-    ask_for_former_files(past, &before, &mut adopting);
+    ask_for_previous_files(past, &before, &mut adopting);
     let action = UndoAction::JsonPatch(patch(current, &adopting, managed_fields([current; 3])));
     let fields = changed_fields(Some(current.clone()), Some(adopting));
     Ok(Some(Ok(UndoStep { key: change.key.clone(), version: "v1".to_owned(), action, fields })))

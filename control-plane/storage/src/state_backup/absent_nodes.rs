@@ -4,11 +4,11 @@ use copepod_api::json::set_field;
 use copepod_api::{
     EncodedObject, Op, Precondition, Timestamp, backups::NOT_CONNECTED_SINCE_RESTORE, resource::NODES, time,
 };
-use copepod_store::View;
+use copepod_store::{TxnError, View};
 use serde_json::{Value, json};
 
 /// Sets the condition `Ready` of every node to `Unknown`.
-pub(super) fn mark(view: View, now: Timestamp) -> View {
+pub(super) fn mark(view: View, now: Timestamp) -> Result<View, TxnError> {
     let now = time::rfc3339(now);
     let unknown = json!({
         "type": "Ready", "status": "Unknown", "reason": NOT_CONNECTED_SINCE_RESTORE,

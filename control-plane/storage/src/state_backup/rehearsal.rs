@@ -11,7 +11,7 @@ use copepod_api::{
     resource::{CONFIG_MAPS, NAMESPACES, NODES, PODS},
     time,
 };
-use copepod_store::View;
+use copepod_store::{TxnError, View};
 use serde_json::json;
 
 use crate::restored_state::{amended, delete, put};
@@ -19,7 +19,7 @@ use crate::restored_state::{amended, delete, put};
 /// Servers and agents that would ignore the mark do not support this level, so they cannot take part.
 const LEVEL: ClusterLevel = ClusterLevel::FOUR;
 
-pub(super) fn isolate(view: View, now: Timestamp) -> View {
+pub(super) fn isolate(view: View, now: Timestamp) -> Result<View, TxnError> {
     // The rehearsal's nodes would otherwise set up routes and tunnels to production's nodes, and send traffic to its pods.
     let placed_pods = view.objects(&PODS, None).filter(|pod| pod.node.is_some());
     let mut ops: Vec<Op> = view.objects(&NODES, None).chain(placed_pods).map(|object| delete(object)).collect();

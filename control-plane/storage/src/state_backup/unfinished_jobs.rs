@@ -1,20 +1,22 @@
 //! Keeps a restored cluster from repeating Jobs that were running at the time of the backup. The original cluster has
 //! probably completed them since.
 
+use std::collections::HashSet;
+
 use copepod_api::{
     Object, Op, Timestamp,
     json::{list_at, set_field},
     resource::{JOBS, PODS},
     time,
 };
-use copepod_store::View;
+use copepod_store::{TxnError, View};
 use serde_json::{Value, json};
 
 use super::RestorePurpose;
 use crate::restored_state::{amended, delete, put};
 
 /// Marks the unfinished runs of CronJobs as failed, and in a rehearsal all unfinished Jobs. Also returns their names.
-pub(super) fn end(view: View, purpose: RestorePurpose, now: Timestamp) -> (View, Vec<String>) {
+pub(super) fn end(view: View, purpose: RestorePurpose, now: Timestamp) -> Result<(View, Vec<String>), TxnError> {
     let conditions = ["FailureTarget", "Failed"].map(|type_| {
         json!({
             "type": type_, "status": "True", "reason": "ClusterRestored", "lastTransitionTime": time::rfc3339(now),
@@ -41,7 +43,11 @@ pub(super) fn end(view: View, purpose: RestorePurpose, now: Timestamp) -> (View,
         ops.extend(view.dependents(&job.meta.uid).filter(|it| it.key.resource == PODS).map(|pod| delete(pod)));
         names.push(format!("{}/{}", job.key.namespace(), job.key.name()));
     }
-    (amended(view, ops), names)
+
+    // A pod can have several owners, and a second deletion would be refused.
+    let mut seen = HashSet::new();
+    ops.retain(|op| seen.insert(op.key().clone()));
+    Ok((amended(view, ops)?, names))
 }
 
 fn is_running(job: &Object) -> bool {

@@ -86,12 +86,12 @@ impl LocalVolumes {
             None
         } else if estimate > 2 * PAUSE_MAX {
             // Paused pods leave the disk and the processors to the copy, but that gains no more than this.
-            Some(too_slow(snapshots, &format!("{:.0}", estimate.as_secs_f64())))
+            Some(too_slow(watch_failure(snapshots), &format!("{:.0}", estimate.as_secs_f64())))
         } else {
             match self.capture_paused(snapshots, cgroups, check) {
                 Ok(capture) => return Ok(capture),
                 Err(error) if error.kind() == io::ErrorKind::TimedOut => {
-                    Some(too_slow(snapshots, &format!("over {}", estimate.max(PAUSE_MAX).as_secs())))
+                    Some(too_slow(watch_failure(snapshots), &format!("over {}", estimate.max(PAUSE_MAX).as_secs())))
                 }
                 Err(error) => Some(format!("its pods could not be paused: {error}")),
             }
@@ -118,17 +118,34 @@ impl LocalVolumes {
         let pause = moment - frozen.since;
         drop(frozen);
 
-        let watch_failure = snapshots.iter().find_map(TreeSnapshot::watch_failure).map(str::to_owned);
+        let watch_failure = watch_failure(snapshots).map(str::to_owned);
         tracing::info!(?cgroups, ?pause, watch_failure, "paused pods to copy their volumes");
         Ok(VolumeCapture { moment, pause: Some(pause), obstacle: None, watch_failure, changes })
     }
 }
 
+fn watch_failure(snapshots: &[TreeSnapshot]) -> Option<&str> {
+    snapshots.iter().find_map(TreeSnapshot::watch_failure)
+}
+
 /// Explains why a pause of so many seconds would be needed.
-fn too_slow(snapshots: &[TreeSnapshot], seconds: &str) -> String {
+fn too_slow(watch_failure: Option<&str>, seconds: &str) -> String {
     let mut hint = "XFS and btrfs need no such copy of large files".to_owned();
-    if let Some(why) = snapshots.iter().find_map(TreeSnapshot::watch_failure) {
-        hint = format!("every file has to be checked: {why}");
+    if let Some(why) = watch_failure {
+        hint = format!("{hint}; every file has to be checked: {why}");
     }
     format!("copying what changes takes {seconds} s, and pods may be paused for {} s ({hint})", PAUSE_MAX.as_secs())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failed_watch_is_reported_in_addition_to_the_advice() {
+        assert!(too_slow(None, "30").ends_with("(XFS and btrfs need no such copy of large files)"));
+
+        let message = too_slow(Some("too many files are in use"), "30");
+        assert!(message.contains("XFS and btrfs") && message.contains("too many files are in use"), "{message}");
+    }
 }

@@ -199,7 +199,7 @@ fn a_deleted_claim_comes_back_with_its_files() {
         });
         cluster.ok(command);
         cluster.until("the PVC is gone", || cluster.get(&["pvc", "data-db-0"]).is_null());
-        assert!(cluster.ok(&["undo", "last", "--yes"]).contains("with its former files"));
+        assert!(cluster.ok(&["undo", "last", "--yes"]).contains("with its previous files"));
         assert_eq!(lab.rows("db"), ["precious"]);
     }
 
@@ -208,7 +208,7 @@ fn a_deleted_claim_comes_back_with_its_files() {
     cluster.ok(&["delete", "statefulset/db"]);
     cluster.until("the PVC is gone", || cluster.get(&["pvc", "data-db-0"]).is_null());
     cluster.ok(&["volume", "adopt", &volume, "--claim", "other"]);
-    assert!(cluster.fails(&["undo", "last", "--yes"]).contains("PVC data-db-0 did not get its former files"));
+    assert!(cluster.fails(&["undo", "last", "--yes"]).contains("PVC data-db-0 did not get its previous files"));
 }
 
 #[test]

@@ -7,7 +7,7 @@ use copepod_api::backups::{
 };
 use kube_core::params::{Patch, PatchParams};
 use serde::Deserialize;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::{
     confirmation::{confirm_deletion, confirm_resumption},
@@ -19,6 +19,9 @@ use crate::{
     client::{Api, Client, Global, connect},
     error::{CliError, CliResult, ErrorContext, refused},
 };
+
+/// How often a write is tried. A running backup updates the status, which causes harmless conflicts.
+const WRITE_ATTEMPTS: usize = 5;
 
 #[derive(Args)]
 pub struct ScheduleArgs {
@@ -147,14 +150,21 @@ fn schedules(client: &Client) -> Api<'_> {
     client.custom_api(["copepod.io", "v1", "BackupSchedule", "backupschedules"], None)
 }
 
-async fn stored_spec(client: &Client, name: &str) -> CliResult<Option<BackupScheduleSpec>> {
+async fn stored_schedule(client: &Client, name: &str) -> CliResult<Option<Value>> {
     match schedules(client).get(name).await? {
         Err(status) if status.code() == 404 => Ok(None),
         Err(status) if status.code() == 403 => Err(super::for_administrators(status)),
-        stored => BackupScheduleSpec::deserialize(&stored?["spec"])
-            .map(Some)
-            .context(format!("backupschedule/{name} is invalid; delete it, which keeps its backups")),
+        stored => Ok(Some(stored?)),
     }
+}
+
+async fn stored_spec(client: &Client, name: &str) -> CliResult<Option<BackupScheduleSpec>> {
+    spec_of(name, stored_schedule(client, name).await?.as_ref())
+}
+
+fn spec_of(name: &str, stored: Option<&Value>) -> CliResult<Option<BackupScheduleSpec>> {
+    let spec = stored.map(|stored| BackupScheduleSpec::deserialize(&stored["spec"]));
+    spec.transpose().context(format!("backupschedule/{name} is invalid; delete it, which keeps its backups"))
 }
 
 /// The variables count only together with a destination. A shell often has somebody's personal credentials, which a change
@@ -215,15 +225,41 @@ async fn store(
     expected: Option<&BackupScheduleSpec>,
 ) -> CliResult {
     let name = &proposal.name;
-    if stored_spec(client, name).await?.as_ref() != expected {
-        return Err(CliError::new(format!("backupschedule/{name} has changed meanwhile")).hint("run the command again"));
+    let spec = BackupScheduleSpec { sealed, ..proposal.spec.clone() };
+    let params = PatchParams::apply("copepod-backup").force();
+
+    for _ in 0..WRITE_ATTEMPTS {
+        let stored = stored_schedule(client, name).await?;
+        let schedule = conditional_patch(name, &spec, stored.as_ref(), expected)?;
+        match schedules(client).patch(name, &params, &Patch::Apply(&schedule)).await? {
+            Ok(_) => return Ok(()),
+            Err(status) if status.code() == 409 => (),
+            Err(status) => return Err(refused(&status)),
+        }
+    }
+    Err(changed_meanwhile(name))
+}
+
+/// Returns a patch that the server refuses if `stored` has changed since it was read.
+fn conditional_patch(
+    name: &str,
+    spec: &BackupScheduleSpec,
+    stored: Option<&Value>,
+    expected: Option<&BackupScheduleSpec>,
+) -> CliResult<Value> {
+    if spec_of(name, stored)?.as_ref() != expected {
+        return Err(changed_meanwhile(name));
     }
 
-    let spec = BackupScheduleSpec { sealed, ..proposal.spec.clone() };
-    let schedule =
-        json!({"apiVersion": "copepod.io/v1", "kind": "BackupSchedule", "metadata": {"name": name}, "spec": spec});
-    schedules(client).patch(name, &PatchParams::apply("copepod-backup").force(), &Patch::Apply(&schedule)).await??;
-    Ok(())
+    let metadata = match stored.map(|stored| &stored["metadata"]) {
+        Some(read) => json!({"name": name, "uid": read["uid"], "resourceVersion": read["resourceVersion"]}),
+        None => json!({"name": name}),
+    };
+    Ok(json!({"apiVersion": "copepod.io/v1", "kind": "BackupSchedule", "metadata": metadata, "spec": spec}))
+}
+
+fn changed_meanwhile(name: &str) -> CliError {
+    CliError::new(format!("backupschedule/{name} has changed meanwhile")).hint("run the command again")
 }
 
 fn print_summary(proposal: &ScheduleProposal, is_update: bool) {
@@ -266,4 +302,25 @@ fn retention(spec: &BackupScheduleSpec) -> String {
     let tiers = tiers(spec).into_iter().zip(["hourly", "daily", "weekly"]).filter(|(count, _)| *count > 0);
     let tiers: String = tiers.map(|(count, name)| format!(", {count} {name}")).collect();
     format!("the newest {}{tiers}", spec.keep)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_update_applies_only_to_the_version_that_was_compared() {
+        let old = BackupScheduleSpec { keep: 7, ..Default::default() };
+        let new = BackupScheduleSpec { keep: 9, ..Default::default() };
+        let stored = json!({"metadata": {"uid": "u", "resourceVersion": "42"}, "spec": old});
+
+        let patch = conditional_patch("b", &new, Some(&stored), Some(&old)).unwrap();
+        assert_eq!(patch["metadata"], json!({"name": "b", "uid": "u", "resourceVersion": "42"}));
+        assert_eq!(patch["spec"]["keep"], 9);
+
+        // Somebody else has changed, created or deleted the schedule.
+        for (stored, expected) in [(Some(&stored), Some(&new)), (Some(&stored), None), (None, Some(&old))] {
+            assert!(conditional_patch("b", &new, stored, expected).unwrap_err().message.contains("changed meanwhile"));
+        }
+    }
 }

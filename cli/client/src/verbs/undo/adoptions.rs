@@ -1,4 +1,4 @@
-//! Waits for the PVCs that an undo gives their former files. The leader does that after the transaction, and may fail.
+//! Waits for the PVCs that an undo gives their previous files. The leader does that after the transaction, and may fail.
 
 use std::time::{Duration, Instant};
 
@@ -18,7 +18,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The pods of a PVC stop first, which takes up to 30 s unless they ask for more.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 
-/// Whether a step of an undo makes a PVC ask for its former files.
+/// Whether a step of an undo makes a PVC ask for its previous files.
 pub fn asks_for_files(step: &Value) -> bool {
     let adds_annotation = |operation: &Value| {
         let path = operation["path"].as_str().unwrap_or_default();
@@ -55,7 +55,7 @@ impl<'a> AwaitedAdoption<'a> {
             match self.look().await {
                 Ok((false, None)) => return Ok(true),
                 Ok((false, Some(failure))) => {
-                    return Err(format!("PVC {name} did not get its former files: {failure}"));
+                    return Err(format!("PVC {name} did not get its previous files: {failure}"));
                 }
                 Ok((true, Some(failure))) => break failure,
                 Ok((true, None)) if began.elapsed() > WAIT_MAX => break "the adoption is still in progress".to_owned(),
@@ -64,7 +64,7 @@ impl<'a> AwaitedAdoption<'a> {
             }
         };
         eprintln!(
-            "warning: PVC {name} may not have its former files yet: {why}; see `copepod describe pvc/{name} -n {namespace}`"
+            "warning: PVC {name} may not have its previous files yet: {why}; see `copepod describe pvc/{name} -n {namespace}`"
         );
         Ok(false)
     }
