@@ -29,9 +29,22 @@ function needsRepair(releases) {
   if (!live) return false;
   if (live.status.phase === "Succeeded" && live.status.changed?.length > 0) return true;
 
-  const isUnwanted = ({ status }) => ["Migrating", "Failed", "RolledBack"].includes(status?.phase);
-  const last = releases.find((own) => isUnwanted(own) || own.spec.cause !== "AutomaticRollback");
-  return Boolean(last) && last !== live && isUnwanted(last) && !isUndone(last);
+  const unwanted = releases.find(({ status }) => status?.phase === "Migrating") ?? problemOf(releases);
+  return Boolean(unwanted) && unwanted !== live;
+}
+
+// Returns the failed release that nobody has followed up with another one.
+function problemOf(releases) {
+  const hasFailed = ({ status }) => ["Failed", "RolledBack"].includes(status?.phase);
+  const last = releases.find((own) => hasFailed(own) || own.spec.cause !== "AutomaticRollback");
+  return last && hasFailed(last) && !isUndone(last) ? last : undefined;
+}
+
+// Returns the release that `copepod rollback` selects. It must agree with `ReleaseHistory::rollback_target`.
+export function rollbackTarget(releases) {
+  const live = liveOf(releases);
+  if (!live || needsRepair(releases)) return live;
+  return releases.find((own) => own.status?.phase === "Succeeded" && !isUndone(own) && origin(own) < origin(live));
 }
 
 // Returns the releases that a rollback can return to.
@@ -45,10 +58,10 @@ function describe({ spec }) {
 
 const shortCommit = (commit = "") => commit.replace(/^([0-9a-f]{7})[0-9a-f]+/, "$1");
 
-// Without `chosen`, it selects the same release as `copepod rollback`.
+// Without `chosen`, it selects the same release as `copepod rollback`, or else the newest that can be restored.
 export function rollBack(releases, chosen = null) {
-  const [targets, live] = [targetsOf(releases), liveOf(releases)];
-  const first = chosen ?? targets.find((own) => own === live || (live && origin(own) < origin(live))) ?? targets[0];
+  const targets = targetsOf(releases);
+  const first = chosen ?? rollbackTarget(releases) ?? targets[0];
   const label = (own) => [own.spec.number, moment(own.metadata.creationTimestamp, false), shortCommit(own.spec.commit), describe(own)].filter(Boolean).join(" · ");
   const choice = h("select", { name: "release" }, ...targets.map((own) => h("option", { value: own.spec.number, selected: own.spec.number === first.spec.number }, label(own))));
   const { project } = first.spec;

@@ -16,6 +16,7 @@ mod entry;
 mod field_subresource;
 mod kinds;
 mod pipeline;
+mod pod_specs;
 mod request_object;
 mod stable_address;
 mod stored_objects;

@@ -28,7 +28,7 @@ pub enum PathEvidence {
     SameRepository,
     /// This checkout has its complete history, and that commit is not in it.
     OtherRepository,
-    /// The project's directory does not exist here, so it may have been renamed.
+    /// The project's directory does not exist here, so it was renamed or is on another machine.
     Gone,
     Unknown,
 }
@@ -71,12 +71,12 @@ impl SetOverlap {
             shared > 0 && missing == 0 && self.objects.shared > self.objects.missing
         };
 
+        // Outside Git, nothing distinguishes a moved directory from another application with the same workloads.
+        let may_be_clone = in_repository(owner.0).is_some()
+            && matches!(evidence, PathEvidence::SameRepository | PathEvidence::Unknown);
         if !continues {
             ProjectMatch::Separate
-        } else if is_similar
-            && derived.is_recursive() == owner.is_recursive()
-            && evidence != PathEvidence::OtherRepository
-        {
+        } else if is_similar && derived.is_recursive() == owner.is_recursive() && may_be_clone {
             ProjectMatch::Complete
         } else {
             ProjectMatch::Part
@@ -120,10 +120,38 @@ pub fn is_manifest(path: &Path) -> bool {
     path.extension().is_some_and(|end| end == "yaml" || end == "yml" || end == "json")
 }
 
+/// Returns the name of a source with these paths. Commas separate them, so a comma within a path is escaped.
+pub fn join_source(paths: &[String]) -> String {
+    let escaped: Vec<String> = paths.iter().map(|path| path.replace('\\', r"\\").replace(',', r"\,")).collect();
+    escaped.join(",")
+}
+
+/// Returns the paths that `join_source` has joined.
+pub fn split_source(source: &str) -> Vec<String> {
+    let mut paths = Vec::new();
+    let mut path = String::new();
+    let mut characters = source.chars();
+    while let Some(character) = characters.next() {
+        match character {
+            ',' => paths.push(std::mem::take(&mut path)),
+            '\\' => path.extend(characters.next()),
+            _ => path.push(character),
+        }
+    }
+
+    paths.push(path);
+    paths
+}
+
+/// Returns the project that is named after a source. For a directory, that is the project of its apply set.
+pub fn project_of_source(source: &str) -> String {
+    ApplySetName(&split_source(source).join(",")).project()
+}
+
 /// Returns whether the name of a source lists all of its files. Standard input and pipes have no path.
 pub fn lists_paths(source: &str) -> bool {
     let may_be_cut = source.len() + size_of::<char>() > SOURCE_BYTES_MAX;
-    !may_be_cut && !source.split(',').any(is_pipe)
+    !may_be_cut && !split_source(source).iter().any(|path| is_pipe(path))
 }
 
 pub fn is_pipe(path: &str) -> bool {
@@ -161,7 +189,9 @@ mod tests {
             ("a copy without -R", "copy/deploy", "shop/deploy/**", [2, 1, 0], SameRepository, Part),
             ("a clone with a renamed workload", "copy/deploy", "shop/deploy", [1, 1, 1], SameRepository, Complete),
             ("another directory of a clone", "copy/wiki", "shop/deploy", [1, 1, 1], SameRepository, Separate),
-            ("a renamed directory", "/srv/store", "/srv/shop", [2, 1, 0], Gone, Complete),
+            ("a renamed directory", "/srv/store", "/srv/shop", [2, 1, 0], Gone, Part),
+            ("a directory on another machine", "wiki/deploy", "/srv/blog/deploy", [2, 1, 0], Gone, Part),
+            ("the same name outside Git", "/srv/wiki/deploy", "/srv/blog/deploy", [2, 1, 0], Unknown, Part),
             ("manifests that moved out", "/srv/workers", "/srv/shop", [2, 1, 0], Unknown, Separate),
             ("no --set", "shop/deploy", "shop", [1, 0, 0], SameRepository, Part),
             ("another repository", "wiki/deploy", "blog/deploy", [2, 1, 0], OtherRepository, Part),
@@ -208,5 +238,13 @@ mod tests {
         assert!(includes("shop", "shop/db.yaml"));
         assert!(!includes("shop", "shop/db"));
         assert!(!includes("shop/**", "shop2/db.yaml"));
+    }
+
+    #[test]
+    fn a_comma_in_a_path_does_not_split_it() {
+        let paths = ["/srv/a,b/web.yaml", r"/srv/c\", "/srv/d,-"].map(str::to_owned);
+        assert_eq!(split_source(&join_source(&paths)), paths);
+        assert!(lists_paths(&join_source(&paths)));
+        assert_eq!(project_of_source(&join_source(&paths[2..])), ApplySetName("/srv/d,-").project());
     }
 }

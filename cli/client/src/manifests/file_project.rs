@@ -16,7 +16,7 @@ use futures::TryStreamExt;
 
 use super::{
     ObjectManifest,
-    continuation::{PathEvidence, in_repository, includes, is_pipe},
+    continuation::{PathEvidence, in_repository, includes, is_pipe, project_of_source, split_source},
     owners::{self, LiveOwner},
 };
 use crate::{client::Client, error::CliResult, releases};
@@ -46,8 +46,10 @@ pub async fn choose(
     // A pipe has no path, so an object gives the name. One that exists may have given it to another application.
     let first_new = live.iter().position(|owner| *owner == LiveOwner::Absent).unwrap_or(0);
     let derived = match examined.get(first_new) {
-        Some(object) if source.split(',').any(is_pipe) => ApplySetName(&format!("stdin/{}", object.name)).project(),
-        _ => ApplySetName(source).project(),
+        Some(object) if split_source(source).iter().any(|path| is_pipe(path)) => {
+            ApplySetName(&format!("stdin/{}", object.name)).project()
+        }
+        _ => project_of_source(source),
     };
 
     if let Some(owner) = continued_owner(&live, source, &is_covered) {
@@ -92,15 +94,17 @@ fn continued_owner<'a>(
 /// Returns whether an owner was applied from all files of `source`.
 fn is_source_of(owner: &ObjectOwner, source: &str) -> bool {
     let applied = applied_paths(owner);
-    source.split(',').all(|path| !is_pipe(path) && applied.iter().any(|outer| includes(*outer, ApplySetName(path))))
+    split_source(source)
+        .iter()
+        .all(|path| !is_pipe(path) && applied.iter().any(|outer| includes(ApplySetName(outer), ApplySetName(path))))
 }
 
 /// Returns the files and directories from which an object was last applied, as far as it records them.
-pub fn applied_paths(owner: &ObjectOwner) -> Vec<ApplySetName<'_>> {
+pub fn applied_paths(owner: &ObjectOwner) -> Vec<String> {
     match owner {
         ObjectOwner::Compose(_) => Vec::new(),
-        ObjectOwner::Set(set) => vec![ApplySetName::parse(set)],
-        ObjectOwner::Files { source, .. } => source.split(',').filter(|it| !is_pipe(it)).map(ApplySetName).collect(),
+        ObjectOwner::Set(set) => vec![ApplySetName::parse(set).0.to_owned()],
+        ObjectOwner::Files { source, .. } => split_source(source).into_iter().filter(|it| !is_pipe(it)).collect(),
     }
 }
 
@@ -111,8 +115,8 @@ async fn of_directory(
     directory: Option<&Path>,
     histories: &BTreeMap<String, ReleaseHistory>,
 ) -> CliResult<Option<String>> {
-    let first = source.split(',').next().unwrap_or_default();
-    let ancestors = Path::new(first).ancestors().skip(1).filter_map(Path::to_str);
+    let first = split_source(source).into_iter().next().unwrap_or_default();
+    let ancestors = Path::new(&first).ancestors().skip(1).filter_map(Path::to_str);
     let by_path: Vec<String> = ancestors.map(|ancestor| ApplySetName(ancestor).project()).collect();
 
     for (project, history) in histories.iter().filter(|(_, history)| !history.is_of_single_files()) {
@@ -131,8 +135,8 @@ async fn of_directory(
 
 /// Does the same as `is_source_of`, but ignores the names of the checkouts.
 fn is_source_in_clone(owner: &ObjectOwner, source: &str) -> bool {
-    let applied: Vec<String> = applied_paths(owner).iter().filter_map(|path| in_repository(path.0)).collect();
-    source.split(',').map(in_repository).all(|path| {
+    let applied: Vec<String> = applied_paths(owner).iter().filter_map(|path| in_repository(path)).collect();
+    split_source(source).iter().map(|path| in_repository(path)).all(|path| {
         path.is_some_and(|path| applied.iter().any(|outer| includes(ApplySetName(outer), ApplySetName(&path))))
     })
 }
@@ -156,6 +160,7 @@ mod tests {
     fn files_continue_the_project_that_they_are_a_part_or_an_extension_of() {
         for (case, source, workloads, is_covered, expected) in [
             ("a file of a directory", "shop/k8s/web.yaml", "new shop/k8s", false, Some("shop-k8s")),
+            ("a directory with a comma", r"/a\,b/web.yaml", r"new web:/a\,b", false, Some("web")),
             ("a file of a clone", "copy/k8s/web.yaml", "shop/k8s", false, Some("shop-k8s")),
             ("one of two files", "/a.yaml", "both:/a.yaml,/b.yaml new", false, Some("both")),
             ("a pipe with a new workload", "-", "new blog:-", true, Some("blog")),

@@ -12,7 +12,7 @@ use copepod_api::projects::RECURSIVE_SUFFIX;
 
 use super::{
     compose::ComposeOptions,
-    continuation::{SOURCE_BYTES_MAX, is_manifest},
+    continuation::{SOURCE_BYTES_MAX, is_manifest, join_source},
     download,
 };
 use crate::{
@@ -61,7 +61,7 @@ impl ManifestSources {
         };
         let files = self.files.iter().flat_map(|it| parts(it)).map(file);
         let names: Vec<String> = files.chain(self.kustomize.iter().filter_map(|it| lasting_name(it))).collect();
-        let mut name = names.join(",").replace(char::is_control, " ");
+        let mut name = join_source(&names).replace(char::is_control, " ");
         name.truncate(name.floor_char_boundary(SOURCE_BYTES_MAX));
         name
     }

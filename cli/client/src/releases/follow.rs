@@ -2,7 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use copepod_api::releases::{Release, ReleaseCause, ReleaseHistory, ReleasePhase, ReleasedObject};
+use copepod_api::{
+    StatusResult,
+    releases::{Release, ReleaseCause, ReleaseHistory, ReleasePhase, ReleasedObject},
+};
 use k8s_openapi::api::apps::v1::Deployment;
 use serde::Deserialize;
 use serde_json::Value;
@@ -82,11 +85,12 @@ impl<'a> ReleaseFollower<'a> {
     }
 
     pub async fn read(&self) -> CliResult<Release> {
+        self.find().await?.ok_or_else(|| CliError::new(format!("{} was deleted", self.title())))
+    }
+
+    async fn find(&self) -> CliResult<Option<Release>> {
         let answer = super::api(self.client, &self.namespace).get(&self.started.name).await;
-        match answer.map_err(|error| error.hint(self.goes_on()))? {
-            Err(status) if status.code() == 404 => Err(CliError::new(format!("{} was deleted", self.title()))),
-            object => Release::deserialize(&object?).context(self.title()),
-        }
+        parse_release(answer.map_err(|error| error.hint(self.goes_on()))?, &self.title())
     }
 
     /// The release as it is now. Fails if it is over without being live.
@@ -136,12 +140,13 @@ impl<'a> ReleaseFollower<'a> {
         Ok(())
     }
 
-    /// Reports a partial release whose own workloads are ready. It fails only if these were rolled back.
-    pub async fn report_outcome(&self) -> CliResult {
+    /// Reports a partial release whose own workloads were ready. It fails if one of them has failed since, or if the
+    /// release was rolled back.
+    pub async fn report_outcome(&self, is_own: impl Fn(&ReleasedObject) -> bool) -> CliResult {
         let began = Instant::now();
 
         // A release is gone once a Job that was its only object has deleted itself.
-        while let Ok(release) = self.read().await {
+        while let Some(release) = self.find().await? {
             match release.status.phase {
                 ReleasePhase::RolledBack => return Err(self.failure(&release).await),
                 ReleasePhase::Succeeded => eprintln!("{} is live", self.title()),
@@ -149,6 +154,9 @@ impl<'a> ReleaseFollower<'a> {
                 _ if began.elapsed() < VERDICT_WAIT => {
                     tokio::time::sleep(POLL_INTERVAL).await;
                     continue;
+                }
+                ReleasePhase::Failed if failed_object(&release).is_some_and(&is_own) => {
+                    return Err(self.failure(&release).await);
                 }
                 ReleasePhase::Failed => {
                     eprintln!("warning: {} has failed: {}", self.title(), plain(&release.status.message));
@@ -268,5 +276,50 @@ impl<'a> ReleaseFollower<'a> {
                 _ => return format!("The rollback to release {number} has not finished: {message}"),
             }
         }
+    }
+}
+
+/// Returns `None` if the release was deleted.
+fn parse_release(answer: StatusResult<Value>, title: &str) -> CliResult<Option<Release>> {
+    match answer {
+        Err(status) if status.code() == 404 => Ok(None),
+        object => Release::deserialize(&object?).context(title).map(Some),
+    }
+}
+
+fn failed_object(release: &Release) -> Option<&ReleasedObject> {
+    let failure = release.status.failure.as_ref()?;
+    release.spec.objects.iter().find(|object| object.label() == failure.object)
+}
+
+#[cfg(test)]
+mod tests {
+    use copepod_api::{Status, releases::ReleaseFailure};
+
+    use super::*;
+
+    #[test]
+    fn only_a_deleted_release_is_no_error() {
+        let refused = |code| parse_release(Err(Status::new(code, "Refused", "refused")), "release 1");
+        assert!(matches!(refused(404), Ok(None)));
+        assert!(refused(403).is_err());
+        assert!(refused(503).is_err());
+        assert!(parse_release(Ok(Value::Null), "release 1").is_err());
+    }
+
+    #[test]
+    fn a_failure_is_attributed_to_its_workload() {
+        let mut release = Release::default();
+        for (plural, name) in [("deployments", "db"), ("services", "web"), ("deployments", "web")] {
+            release.spec.objects.push(ReleasedObject {
+                plural: plural.into(),
+                name: name.into(),
+                ..Default::default()
+            });
+        }
+        assert_eq!(failed_object(&release), None);
+
+        release.status.failure = Some(ReleaseFailure { object: "deployment/web".into(), ..Default::default() });
+        assert_eq!(failed_object(&release), release.spec.objects.last());
     }
 }

@@ -77,15 +77,16 @@ impl ImageRestore<'_> {
     }
 
     fn objects(&self) -> io::Result<Vec<ImageObject>> {
-        let read = |object: &Value| {
-            let [namespace, name] =
-                ["namespace", "name"].map(|field| object["metadata"][field].as_str().unwrap_or_default().to_owned());
-            Ok(ImageObject { namespace, name, spec: PushedImageSpec::deserialize(&object["spec"])? })
-        };
-        let objects: io::Result<Vec<_>> = self.cluster.objects(&PUSHED_IMAGES, None)?.iter().map(read).collect();
-
-        // A name with a digest stands for an image that nodes pull from its registry.
-        Ok(objects?.into_iter().filter(|object| !object.spec.image.contains('@')).collect())
+        let mut objects = Vec::new();
+        for object in self.cluster.objects(&PUSHED_IMAGES, None)? {
+            let image = PushedImage { spec: PushedImageSpec::deserialize(&object["spec"])?, ..PushedImage::default() };
+            if !image.is_pulled() {
+                let namespace = text_at(&object, "metadata.namespace").to_owned();
+                let name = text_at(&object, "metadata.name").to_owned();
+                objects.push(ImageObject { namespace, name, spec: image.spec });
+            }
+        }
+        Ok(objects)
     }
 
     fn is_on_nodes(&self, image: &SavedImage, object: &str) -> io::Result<bool> {

@@ -9,11 +9,12 @@ use axum::{extract::Request, response::Response};
 use bytes::Bytes;
 use copepod_access::{AccessRequest, RequestAttributes};
 use copepod_api::{
-    ClusterLevel, Key, Object, Resource, Status, StatusResult, User,
-    json::{find_text, list_at, map_at, text_at},
+    ClusterLevel, Key, Object, Status, StatusResult, User,
+    json::{find_text, map_at},
+    pod::obstacles::PullFailureKind,
     pulled_images::{self, DigestQuery, ImageChoice, StoredTag, TagFailure},
     pushed_images::ImageContentOperation,
-    resource::{NODES, SECRETS, SERVICE_ACCOUNTS},
+    resource::NODES,
 };
 use copepod_releases::{
     pins::UnlistedDigest,
@@ -21,13 +22,13 @@ use copepod_releases::{
 };
 use copepod_store::View;
 use futures::future::join_all;
-use k8s_openapi::ByteString;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::{
     image_chunks::ask,
-    image_offers::{LOGIN_KEYS, STORE_TIMEOUT, architecture, pull_secret_uids},
+    image_offers::{STORE_TIMEOUT, architecture, pull_secret_uids},
+    pull_secrets::PullSecretLookup,
 };
 use crate::{
     frontend::ApiFrontend,
@@ -83,7 +84,7 @@ pub async fn answer(front: &ApiFrontend, request: Request, user: &User) -> Statu
     Ok(response::value(200, &json!(choices), Encoding::Json))
 }
 
-/// Returns the digests of a rollback that their registries do not supply. The rollback must have been authorized.
+/// Returns the digests of a rollback that their registries report as missing. The rollback must have been authorized.
 pub async fn gone(
     front: &ApiFrontend,
     view: &View,
@@ -144,7 +145,10 @@ impl TagLookup<'_> {
         let stored: Vec<TagOnNode> = stored.into_iter().flatten().collect();
 
         let registry = if need.asks_registry(&stored) {
-            Some(self.resolve(&nodes, &need.image, &need.pod_specs).await)
+            Some(match self.resolve(&nodes, &need.image, &need.pod_specs).await {
+                Some(answer) => answer.map_err(|refusal| TagFailure::Failed(refusal.message().to_owned())),
+                None => Err(TagFailure::NoNode),
+            })
         } else {
             None
         };
@@ -160,7 +164,7 @@ impl TagLookup<'_> {
         let nodes = self.nodes_for(&pod_specs);
         let reference = format!("{}@{}", unlisted.image, unlisted.digest);
         let answer = self.resolve(&nodes, &reference, &pod_specs).await;
-        matches!(answer, Err(TagFailure::Failed(_)))
+        matches!(answer, Some(Err(refusal)) if is_not_found(&refusal))
     }
 
     /// Returns the nodes that the pods select. Those that run pods of the namespace come first, and tainted ones last.
@@ -185,11 +189,14 @@ impl TagLookup<'_> {
         Some(TagOnNode { node: node.key.name().to_owned(), architecture: architecture(node).to_owned(), tag })
     }
 
-    async fn resolve(&self, nodes: &[&Object], image: &str, pod_specs: &[&Value]) -> Result<String, TagFailure> {
-        let secrets = self.pull_secrets(pod_specs);
+    /// Returns the digest or the first node's refusal, and `None` if there is no node to ask.
+    async fn resolve(&self, nodes: &[&Object], image: &str, pod_specs: &[&Value]) -> Option<StatusResult<String>> {
+        let lookup =
+            PullSecretLookup { view: self.view, namespace: &self.query.namespace, applied: &self.query.objects };
+        let secrets = lookup.of_pods(pod_specs);
         let body = Bytes::from(json!(secrets).to_string());
 
-        let mut failure = TagFailure::NoNode;
+        let mut failure = None;
         for (index, node) in nodes.iter().enumerate().take(RESOLVERS_MAX) {
             // At most one node that runs nothing of the namespace gets its logins.
             if index > 0 && !secrets.is_empty() && !self.runs_namespace(node) {
@@ -198,11 +205,11 @@ impl TagLookup<'_> {
 
             let operation = ImageContentOperation::Resolve { image: image.to_owned() };
             let refusal = match self.ask(node, operation, body.clone(), REGISTRY_TIMEOUT).await {
-                Ok(answer) => return serde_json::from_slice(&answer).map_err(|it| TagFailure::Failed(it.to_string())),
+                Ok(answer) => return Some(serde_json::from_slice(&answer).map_err(Status::internal)),
                 Err(refusal) => refusal,
             };
             if index == 0 {
-                failure = TagFailure::Failed(refusal.message().to_owned());
+                failure = Some(refusal.clone());
             }
 
             // The registry is probably as slow for the next node.
@@ -210,7 +217,7 @@ impl TagLookup<'_> {
                 break;
             }
         }
-        Err(failure)
+        failure.map(Err)
     }
 
     async fn ask(
@@ -225,31 +232,6 @@ impl TagLookup<'_> {
         }
         ask(self.tunnels, self.view, &self.query.namespace, node, operation, body, timeout).await
     }
-
-    /// Returns the logins of the pods' own pull Secrets, or else of their ServiceAccount's.
-    fn pull_secrets(&self, pod_specs: &[&Value]) -> Vec<Value> {
-        let mut names = BTreeSet::new();
-        for spec in pod_specs {
-            let account = find_text(spec, "serviceAccountName").or(find_text(spec, "serviceAccount"));
-            let accounts = self.versions("ServiceAccount", SERVICE_ACCOUNTS, account.unwrap_or("default"));
-
-            let mut lists = [*spec].into_iter().chain(accounts).map(|holder| list_at(holder, "imagePullSecrets"));
-            let references = lists.find(|references| !references.is_empty()).unwrap_or_default();
-            names.extend(references.iter().map(|reference| text_at(reference, "name")));
-        }
-        names
-            .into_iter()
-            .filter_map(|name| self.versions("Secret", SECRETS, name).into_iter().find_map(logins))
-            .collect()
-    }
-
-    /// Returns an object as it is about to be applied, and then as it is stored.
-    fn versions(&self, kind: &str, resource: Resource, name: &str) -> Vec<&Value> {
-        let applied =
-            self.query.objects.iter().filter(|it| text_at(it, "kind") == kind && text_at(it, "metadata.name") == name);
-        let stored = self.view.object(&Key::new(resource, self.query.namespace.as_str(), name));
-        applied.chain(stored.map(|stored| stored.value())).collect()
-    }
 }
 
 fn selects(pod_spec: &Value, node: &Object) -> bool {
@@ -257,13 +239,20 @@ fn selects(pod_spec: &Value, node: &Object) -> bool {
         && map_at(pod_spec, "nodeSelector").all(|(label, value)| node.meta.labels.get(label) == value.as_str())
 }
 
-/// Returns a Secret that has only the logins of this one.
-fn logins(secret: &Value) -> Option<Value> {
-    LOGIN_KEYS.into_iter().find_map(|key| {
-        let encoded = match secret.get("stringData").and_then(|data| data.get(key)?.as_str()) {
-            Some(text) => json!(ByteString(text.into())),
-            None => secret.get("data")?.get(key)?.clone(),
-        };
-        Some(json!({"apiVersion": "v1", "kind": "Secret", "metadata": {}, "data": {key: encoded}}))
-    })
+/// Returns whether the registry has answered that it does not have an image. Any other failure may be temporary.
+fn is_not_found(refusal: &Status) -> bool {
+    refusal.reason() == PullFailureKind::NotFound.reason()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slow_or_failing_registry_has_not_lost_the_image() {
+        assert!(is_not_found(&Status::new(422, "ImageNotFound", "manifest unknown")));
+        for reason in ["Timeout", "RegistryUnreachable", "RateLimited", "AccessDenied", "NotFound"] {
+            assert!(!is_not_found(&Status::new(422, reason, "failed")), "{reason}");
+        }
+    }
 }

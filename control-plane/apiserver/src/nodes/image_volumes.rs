@@ -10,15 +10,16 @@ use axum::{extract::Request, response::Response};
 use bytes::Bytes;
 use copepod_access::{AccessRequest, RequestAttributes};
 use copepod_api::{
-    Key, Object, Status, StatusResult, User,
+    Object, Status, StatusResult, User,
+    json::text_at,
     pushed_images::{self, ImageContentOperation, PushedImage},
-    resource::{NODES, PODS, SECRETS, SERVICE_ACCOUNTS},
+    resource::{NODES, PODS},
 };
 use copepod_store::View;
-use k8s_openapi::api::core::v1::{Pod, Secret, ServiceAccount};
-use serde_json::json;
+use k8s_openapi::api::core::v1::Pod;
+use serde_json::{Value, json};
 
-use super::{image_chunks, image_offers::LOGIN_KEYS};
+use super::{image_chunks, pull_secrets::PullSecretLookup};
 use crate::{
     frontend::ApiFrontend,
     objects::read,
@@ -64,7 +65,10 @@ pub async fn answer(front: &ApiFrontend, request: Request, user: &User) -> Statu
 
     let pushed = pushed_images::key_of(namespace, image).and_then(|key| view.object(&key));
     let pushed = pushed.map(|object| PushedImage::of(object)).filter(|pushed| pushed.is_meant_by(image));
-    let secrets = if pushed.is_some() { Vec::new() } else { pull_secrets(&view, namespace) };
+
+    // A pod that specifies nothing gets the pull Secrets of the default ServiceAccount.
+    let lookup = PullSecretLookup { view: &view, namespace, applied: &[] };
+    let secrets = if pushed.is_some() { Vec::new() } else { lookup.of_pods(&[&json!({})]) };
     let entitled = entitled_nodes(&view, namespace, &secrets);
     let manifest = pushed.as_ref().map(|pushed| pushed.spec.manifest.clone());
     let operation = ImageContentOperation::Volumes { image: image.to_owned(), manifest };
@@ -97,7 +101,7 @@ fn nodes_to_ask<'a>(view: &'a View, pushed: Option<&PushedImage>, entitled: &BTr
 }
 
 /// Some of the nodes that may see these pull Secrets.
-fn entitled_nodes<'a>(view: &'a View, namespace: &'a str, secrets: &[Secret]) -> BTreeSet<&'a str> {
+fn entitled_nodes<'a>(view: &'a View, namespace: &'a str, secrets: &[Value]) -> BTreeSet<&'a str> {
     if secrets.is_empty() {
         return BTreeSet::new();
     }
@@ -107,7 +111,7 @@ fn entitled_nodes<'a>(view: &'a View, namespace: &'a str, secrets: &[Secret]) ->
     }
     let uses_all = |pod: &Object| {
         let used = pod.decoded::<Pod>().ok().and_then(|pod| pod.spec?.image_pull_secrets).unwrap_or_default();
-        secrets.iter().all(|secret| used.iter().any(|used| Some(&used.name) == secret.metadata.name.as_ref()))
+        secrets.iter().all(|secret| used.iter().any(|used| used.name == text_at(secret, "metadata.name")))
     };
     let mut entitled = BTreeSet::new();
     for pod in view.objects(&PODS, Some(namespace)) {
@@ -115,17 +119,4 @@ fn entitled_nodes<'a>(view: &'a View, namespace: &'a str, secrets: &[Secret]) ->
         entitled.extend(node.filter(|_| uses_all(pod)));
     }
     entitled
-}
-
-/// Those that pods get from the namespace's default ServiceAccount. Of each, only the logins are passed on.
-fn pull_secrets(view: &View, namespace: &str) -> Vec<Secret> {
-    let account = view.object(&Key::new(SERVICE_ACCOUNTS, namespace, "default"));
-    let names = account.and_then(|account| account.decoded::<ServiceAccount>().ok()?.image_pull_secrets);
-    let logins = |name: String| {
-        let mut secret = view.object(&Key::new(SECRETS, namespace, name))?.decoded::<Secret>().ok()?;
-        secret.data.as_mut()?.retain(|key, _| LOGIN_KEYS.contains(&key.as_str()));
-        secret.metadata.annotations = None;
-        Some(secret)
-    };
-    names.into_iter().flatten().filter_map(|reference| logins(reference.name)).collect()
 }

@@ -19,7 +19,8 @@ use serde_json::Value;
 use super::{AdmissionPlugin, NONE, ObjectWrite};
 use crate::{
     KindEntry,
-    json::{each, find_mut, has, set_field},
+    json::{each, find_mut, set_field},
+    pod_specs::pod_spec_path,
     write_txn::WriteTxn,
 };
 
@@ -28,11 +29,11 @@ pub(super) const PLUGIN: AdmissionPlugin = AdmissionPlugin { mutate, ..NONE };
 fn mutate(txn: &mut WriteTxn<'_>, write: &ObjectWrite<'_>, workload: &mut Value) -> StatusResult<()> {
     // Jobs and CronJobs are pinned only by releases, as the controllers of 0.2.0 would not keep their images.
     if applied_workload(write.entry, write.request).is_some() && write.entry.kind.group == "apps" {
-        change_images(workload, |image| pin(&txn.view, write.namespace(), image));
+        change_images(write.entry, workload, |image| pin(&txn.view, write.namespace(), image));
     } else if let Some(old) = write.old.filter(|_| write.is_of(&JOBS)) {
         // The template of a Job cannot change, whether or not it was pinned, and whatever was pushed since.
         let means_any_push = |image: &str| write.request.options.purpose.is_some() || without_pin(image) == image;
-        change_images(workload, |image| as_written_in(old, image).filter(|_| means_any_push(image)));
+        change_images(write.entry, workload, |image| as_written_in(old, image).filter(|_| means_any_push(image)));
     }
     Ok(())
 }
@@ -41,7 +42,7 @@ fn mutate(txn: &mut WriteTxn<'_>, write: &ObjectWrite<'_>, workload: &mut Value)
 pub(crate) fn before_apply(entry: &KindEntry, request: &Request, stored: Option<&Value>) -> Option<Value> {
     let stated = applied_workload(entry, request)?;
     let mut workload = stored?.clone();
-    change_images(&mut workload, |image| as_written_in(stated, image).or(Some(without_pin(image).to_owned())));
+    change_images(entry, &mut workload, |image| as_written_in(stated, image).or(Some(without_pin(image).to_owned())));
     Some(workload)
 }
 
@@ -66,9 +67,8 @@ fn pin(view: &View, namespace: &str, image: &str) -> Option<String> {
     pushed_images::pinned(image, &pushed.spec.manifest).filter(|_| pushed.is_meant_by(image))
 }
 
-pub(super) fn change_images(workload: &mut Value, change: impl Fn(&str) -> Option<String>) {
-    let is_cron_job = has(workload, "spec.jobTemplate");
-    let path = if is_cron_job { "spec.jobTemplate.spec.template.spec" } else { "spec.template.spec" };
+pub(super) fn change_images(entry: &KindEntry, workload: &mut Value, change: impl Fn(&str) -> Option<String>) {
+    let Some(path) = pod_spec_path(&entry.kind.resource()) else { return };
     let Some(spec) = find_mut(workload, path) else { return };
     for field in CONTAINER_LISTS {
         for container in each(spec, field) {

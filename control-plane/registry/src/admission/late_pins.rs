@@ -27,7 +27,7 @@ fn mutate(txn: &mut WriteTxn<'_>, write: &ObjectWrite<'_>, object: &mut Value) -
             unpin_for_restart(object);
         }
         if !write.request.user.name.starts_with("system:controller:") {
-            change_images(object, |image| edited_tag(old, image));
+            change_images(write.entry, object, |image| edited_tag(old, image));
             remove_stale_pins(old, object);
         }
     }

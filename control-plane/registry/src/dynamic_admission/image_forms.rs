@@ -9,9 +9,10 @@ use copepod_api::{
     json::{at, each, find_mut, list_at, remove, set_field, text_at},
     pod::CONTAINER_LISTS,
     pulled_images::{self, LATE_PIN_PREFIX},
-    resource::{CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, PODS, REPLICA_SETS, STATEFUL_SETS},
 };
 use serde_json::Value;
+
+use crate::pod_specs::pod_spec_path;
 
 /// The annotations from which a pod can get a late pin, in their order of precedence.
 const LATE_PIN_PLACES: [&str; 4] = [
@@ -89,14 +90,4 @@ pub(super) fn copy_pins(resource: &Resource, source: &Value, object: &mut Value)
         }
     }
     is_complete
-}
-
-fn pod_spec_path(resource: &Resource) -> Option<&'static str> {
-    if *resource == PODS {
-        return Some("spec");
-    }
-    if *resource == CRON_JOBS {
-        return Some("spec.jobTemplate.spec.template.spec");
-    }
-    [DEPLOYMENTS, REPLICA_SETS, STATEFUL_SETS, DAEMON_SETS, JOBS].contains(resource).then_some("spec.template.spec")
 }

@@ -9,12 +9,12 @@ use copepod_api::{
     ClusterLevel, Key, Request, apply,
     compose::{PROJECT_LABEL, pod_template},
     json::{self, at, find_text, list_at, map_at, text_at},
-    resource::{CRON_JOBS, SECRETS},
+    resource::SECRETS,
 };
 use serde_json::Value;
 
 use super::managed_fields;
-use crate::{KindEntry, write_txn::WriteTxn};
+use crate::{KindEntry, pod_specs::pod_spec_path, write_txn::WriteTxn};
 
 /// Removes such entries from a merged workload, and returns their paths.
 pub fn remove(
@@ -32,8 +32,7 @@ pub fn remove(
     }
 
     let before = merged.clone();
-    let is_cron_job = entry.kind.resource() == CRON_JOBS;
-    let path = if is_cron_job { "spec.jobTemplate.spec.template.spec" } else { "spec.template.spec" };
+    let Some(path) = pod_spec_path(&entry.kind.resource()) else { return removed };
     let Some(spec) = json::find_mut(merged, path) else { return removed };
 
     for container in json::each(spec, "containers") {

@@ -1,7 +1,11 @@
 //! Finds the digests that a release's workloads run under bare tags. These are workloads from before an upgrade, and
 //! those whose tags could not be resolved when they were applied.
 
-use std::{cmp::Reverse, collections::BTreeMap, sync::Arc};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use copepod_api::{
     Object,
@@ -133,9 +137,29 @@ fn running_digest(view: &View, pod: &Object, container: &str, image: &str) -> Op
 /// Returns whether each architecture has its own image under this tag, so that no one digest would run everywhere.
 fn differs_by_architecture(view: &View, image: &str) -> bool {
     let nodes = view.objects(&NODES, None);
-    let mut listed =
-        nodes.filter_map(|node| Some((node.meta.labels.get("kubernetes.io/arch"), listed_name(node, image)?)));
+    any_pair_differs(
+        nodes.filter_map(|node| Some((node.meta.labels.get("kubernetes.io/arch"), listed_name(node, image)?))),
+    )
+}
 
-    let Some((first_architecture, first_name)) = listed.next() else { return false };
-    listed.any(|(architecture, name)| architecture != first_architecture && name != first_name)
+/// Returns whether any two nodes differ in both their architecture and their image. Such a pair exists whenever there
+/// are several architectures and several images.
+fn any_pair_differs<'a>(listed: impl Iterator<Item = (Option<&'a str>, &'a str)>) -> bool {
+    let (architectures, names): (BTreeSet<_>, BTreeSet<_>) = listed.unzip();
+    architectures.len() > 1 && names.len() > 1
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_pair_of_nodes_is_compared() {
+        let differs = |nodes: &[(&str, &str)]| {
+            any_pair_differs(nodes.iter().map(|(architecture, name)| (Some(*architecture), *name)))
+        };
+        assert!(differs(&[("amd64", "a"), ("amd64", "b"), ("arm64", "a")]));
+        assert!(!differs(&[("amd64", "a"), ("amd64", "b")]));
+        assert!(!differs(&[("amd64", "a"), ("arm64", "a")]));
+    }
 }

@@ -50,7 +50,9 @@ impl<'a> ConfigUse<'a> {
 
 pub fn of_pod(spec: &Value) -> Vec<ConfigUse<'_>> {
     let mut uses = Vec::new();
-    for container in list_at(spec, "initContainers").iter().chain(list_at(spec, "containers")) {
+    // An init container exits before the pod starts, unless it is a sidecar.
+    let init = list_at(spec, "initContainers").iter().map(|it| (it, text_at(it, "restartPolicy") != "Always"));
+    for (container, runs_once) in init.chain(list_at(spec, "containers").iter().map(|it| (it, false))) {
         for (resource, in_env_from, in_env, in_volume) in [
             (CONFIG_MAPS, "configMapRef", "valueFrom.configMapKeyRef", "configMap"),
             (SECRETS, "secretRef", "valueFrom.secretKeyRef", "secret"),
@@ -67,7 +69,7 @@ pub fn of_pod(spec: &Value) -> Vec<ConfigUse<'_>> {
                 let volumes = list_at(spec, "volumes").iter().filter(|it| at(it, "name") == at(mount, "name"));
                 let sources = volumes.flat_map(|volume| list_at(volume, "projected.sources").iter().chain([volume]));
                 for reference in sources.filter_map(|source| find(source, in_volume)) {
-                    uses.push(ConfigUse::new(&resource, reference, keys_in_sub_path(mount, reference)));
+                    uses.push(ConfigUse::new(&resource, reference, keys_read_once(mount, reference, runs_once)));
                 }
             }
         }
@@ -75,18 +77,19 @@ pub fn of_pod(spec: &Value) -> Vec<ConfigUse<'_>> {
     uses
 }
 
-/// Returns the keys that a mount shows through `subPath`. The node updates the files of other mounts.
-fn keys_in_sub_path<'a>(mount: &'a Value, reference: &'a Value) -> Keys<'a> {
+/// Returns the keys that a mount shows through `subPath`, or to a container that runs once. Other containers see the
+/// node's updates of the files.
+fn keys_read_once<'a>(mount: &'a Value, reference: &'a Value, runs_once: bool) -> Keys<'a> {
     // An expression can select any file, and another one in each pod.
     let is_expression = !text_at(mount, "subPathExpr").is_empty();
     let sub_path = components(text_at(mount, "subPath"));
-    if sub_path.is_empty() && !is_expression {
+    if sub_path.is_empty() && !is_expression && !runs_once {
         return Keys::Listed(Vec::new());
     }
 
     let items = list_at(reference, "items");
     if items.is_empty() {
-        return if is_expression { Keys::All } else { Keys::Listed(sub_path) };
+        return if is_expression || sub_path.is_empty() { Keys::All } else { Keys::Listed(sub_path) };
     }
 
     let shown = items.iter().filter(|item| components(text_at(item, "path")).starts_with(&sub_path));
@@ -95,4 +98,27 @@ fn keys_in_sub_path<'a>(mount: &'a Value, reference: &'a Value) -> Keys<'a> {
 
 fn components(path: &str) -> Vec<&str> {
     path.split('/').filter(|name| !["", "."].contains(name)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn an_init_container_reads_its_mounts_once() {
+        for (list, policy, items, expected) in [
+            ("initContainers", "", json!([]), [true, true]),
+            ("initContainers", "", json!([{"key": "a", "path": "file"}]), [true, false]),
+            ("initContainers", "Always", json!([]), [false, false]),
+            ("containers", "", json!([]), [false, false]),
+        ] {
+            let spec = json!({
+                list: [{"restartPolicy": policy, "volumeMounts": [{"name": "config"}]}],
+                "volumes": [{"name": "config", "configMap": {"name": "settings", "items": items}}],
+            });
+            assert_eq!(["a", "b"].map(|key| of_pod(&spec)[0].is_read_once(key)), expected, "{spec}");
+        }
+    }
 }

@@ -97,7 +97,9 @@ pub async fn until_ready(
 
     match (failure, &mut release.or(unfollowed)) {
         (None, None) => Ok(()),
-        (None, Some(release)) if release.is_partial => release.report_outcome().await,
+        (None, Some(release)) if release.is_partial => {
+            release.report_outcome(|object| manifests.iter().any(|manifest| describes(manifest, object))).await
+        }
         (None, Some(release)) => release.until_live(timeout.saturating_sub(began.elapsed()).max(STUCK_MAX)).await,
         (Some(failure), Some(release)) => Err(release.explain(failure).await),
         (Some(failure), None) if is_unchanged => {
@@ -119,7 +121,11 @@ fn has_restarted_pods_for(release: &Release, manifests: &[ObjectManifest]) -> bo
 
 /// What a release has of a manifest.
 fn member<'a>(release: &'a Release, manifest: &ObjectManifest) -> Option<&'a ReleasedObject> {
-    release.spec.objects.iter().find(|it| it.plural == manifest.kind.plural && it.name == manifest.name)
+    release.spec.objects.iter().find(|object| describes(manifest, object))
+}
+
+fn describes(manifest: &ObjectManifest, object: &ReleasedObject) -> bool {
+    object.plural == manifest.kind.plural && object.name == manifest.name
 }
 
 /// Returns the failure of workloads, if they do not become ready.

@@ -3,6 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     io::IsTerminal,
+    path::Path,
 };
 
 use copepod_api::{
@@ -19,7 +20,9 @@ use crate::{
     error::{CliError, CliResult},
     manifests::{
         self, ObjectManifest,
-        continuation::{PathEvidence, in_repository, is_path, lists_paths, overlaps},
+        continuation::{
+            PathEvidence, in_repository, is_manifest, is_path, lists_paths, overlaps, project_of_source, split_source,
+        },
         file_project::{applied_paths, compose_project},
         owners::{LiveOwner, covers, identifying, overlap, recorded_sources, repository_evidence},
         release_order,
@@ -148,21 +151,14 @@ impl DeletedProject {
     ) -> DeletedProject {
         let source = delete.sources.name();
         let sets = delete.sources.apply_sets(scope);
-        let paths = sets.iter().map(|set| ApplySetName::parse(set).0).chain(source.split(','));
-        let stated = ApplySetName(&source).project();
+        let paths = sets.iter().map(|set| ApplySetName::parse(set).0.to_owned()).chain(split_source(&source));
+        let stated = project_of_source(&source);
 
         let mut names = BTreeSet::from_iter(delete.set.as_deref().map(|name| ApplySetName(name).project()));
         names.insert(stated.clone());
 
         let compose_projects = manifests.iter().filter_map(compose_project).collect();
-        DeletedProject {
-            paths: paths.map(str::to_owned).collect(),
-            stated,
-            names,
-            compose_projects,
-            present: BTreeSet::new(),
-            histories,
-        }
+        DeletedProject { paths: paths.collect(), stated, names, compose_projects, present: BTreeSet::new(), histories }
     }
 
     /// Adds the projects that these files were applied to with `--set`.
@@ -186,7 +182,7 @@ impl DeletedProject {
             let mut has_path = sources.is_empty() && is_path(name);
             let mut is_own = false;
             for source in sources {
-                has_path |= lists_paths(&source) && !source.split(',').all(is_temporary);
+                has_path |= lists_paths(&source) && !is_temporary(&source);
                 let files = ObjectOwner::Files { project: project.clone(), source };
                 is_own |=
                     !self.is_foreign(&files) || evidence == PathEvidence::SameRepository && self.has_same_place(&files);
@@ -228,7 +224,7 @@ impl DeletedProject {
                     let live = history.and_then(ReleaseHistory::live);
                     all_exist || is_same_form && live.is_none_or(|live| covers(manifests, live))
                 }
-                ObjectOwner::Files { source, .. } if source.split(',').all(is_temporary) => {
+                ObjectOwner::Files { source, .. } if is_temporary(source) => {
                     all_exist && history.and_then(ReleaseHistory::live).is_some_and(|live| covers(manifests, live))
                 }
                 _ => {
@@ -258,7 +254,7 @@ impl DeletedProject {
     /// Returns whether an object was applied from one of these paths in any checkout.
     fn has_same_place(&self, owner: &ObjectOwner) -> bool {
         let own: Vec<String> = self.paths.iter().filter_map(|path| in_repository(path)).collect();
-        let mut applied = applied_paths(owner).into_iter().filter_map(|path| in_repository(path.0));
+        let mut applied = applied_paths(owner).into_iter().filter_map(|path| in_repository(&path));
         applied.any(|applied| own.iter().any(|own| overlaps(ApplySetName(own), ApplySetName(&applied))))
     }
 
@@ -268,7 +264,8 @@ impl DeletedProject {
         }
 
         let mut applied = applied_paths(owner).into_iter();
-        let is_from_here = applied.any(|applied| self.paths.iter().any(|own| overlaps(ApplySetName(own), applied)));
+        let is_from_here =
+            applied.any(|applied| self.paths.iter().any(|own| overlaps(ApplySetName(own), ApplySetName(&applied))));
         !is_from_here && !self.names.contains(&owner.project())
     }
 
@@ -328,11 +325,18 @@ impl DeletedProject {
     }
 }
 
-/// Returns whether a path says nothing about a project, because a script has rendered a template into it.
-fn is_temporary(path: &str) -> bool {
-    let path = ApplySetName(path).path();
+/// Returns whether a source says nothing about a project, because a script has rendered templates into its paths.
+fn is_temporary(source: &str) -> bool {
     let Ok(directory) = crate::os::canonical(&std::env::temp_dir()) else { return false };
-    path.parent() == Some(directory.as_path()) && !path.is_dir() || path.starts_with(&directory) && !path.exists()
+    split_source(source).iter().all(|path| is_scratch_path(ApplySetName(path).path(), &directory))
+}
+
+/// Recognises a file directly in the temporary directory, and a removed path that `mktemp` has named. Any other
+/// missing path may be a project's directory on another machine.
+fn is_scratch_path(path: &Path, temporary: &Path) -> bool {
+    let Ok(within) = path.strip_prefix(temporary) else { return false };
+    let is_file = path.parent() == Some(temporary) && (path.is_file() || is_manifest(path));
+    is_file || within.to_string_lossy().starts_with("tmp.") && !path.exists()
 }
 
 fn key_of(manifest: &ObjectManifest) -> Key {
@@ -345,4 +349,23 @@ fn warn_kept(manifest: &ObjectManifest, reason: &str) {
     eprintln!(
         "warning: {label} is kept, because it {reason}; to delete it anyway, run `copepod delete {label}{scope}`"
     );
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_missing_directory_is_not_taken_for_a_rendered_template() {
+        let temporary = tempfile::tempdir().unwrap();
+        for (path, expected) in [
+            ("rendered.yaml", true),
+            ("tmp.h3Xk9aQ2Lm", true),
+            ("tmp.h3Xk9aQ2Lm/web.yaml", true),
+            ("blog", false),
+            ("blog/db.yaml", false),
+        ] {
+            assert_eq!(is_scratch_path(&temporary.path().join(path), temporary.path()), expected, "{path}");
+        }
+    }
 }

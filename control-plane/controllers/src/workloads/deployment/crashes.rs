@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
-    k8s_openapi::api::core::v1::{ContainerStatus, Pod},
+    k8s_openapi::api::core::v1::{ContainerStateTerminated, ContainerStatus, Pod},
     pod::status,
     resource::PODS,
 };
@@ -66,6 +66,11 @@ impl CrashRecord {
     }
 }
 
+/// Returns whether a container was lost, for example in a reboot. Its exit code is then not its own.
+pub(super) fn is_lost(end: &ContainerStateTerminated) -> bool {
+    end.reason.as_deref().is_some_and(|reason| reason.ends_with("Unknown"))
+}
+
 /// Returns the numbers of the runs that a status reports as crashed.
 fn crashed_runs(container: &ContainerStatus) -> impl Iterator<Item = i32> {
     // While a container waits for its restart, `lastState` describes the current run.
@@ -73,5 +78,20 @@ fn crashed_runs(container: &ContainerStatus) -> impl Iterator<Item = i32> {
     let last = if status::waiting(container).is_some() { current } else { current.saturating_sub(1) };
 
     let ends = [(current, status::terminated(container)), (last, status::last_terminated(container))];
-    ends.into_iter().filter(|(_, end)| end.is_some_and(|end| end.exit_code != 0)).map(|(run, _)| run)
+    ends.into_iter().filter(|(_, end)| end.is_some_and(|end| end.exit_code != 0 && !is_lost(end))).map(|(run, _)| run)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_reboot_is_no_crash() {
+        for (reason, expected) in [("Unknown", 0), ("ContainerStatusUnknown", 0), ("OOMKilled", 1), ("Error", 1)] {
+            let mut container = ContainerStatus { restart_count: 1, ..Default::default() };
+            let end = ContainerStateTerminated { exit_code: 137, reason: Some(reason.into()), ..Default::default() };
+            container.last_state.get_or_insert_default().terminated = Some(end);
+            assert_eq!(crashed_runs(&container).count(), expected, "{reason}");
+        }
+    }
 }

@@ -10,7 +10,10 @@ use copepod_api::{
 };
 use copepod_store::View;
 
-use crate::{pods, time, workloads::deployment::crashes::CrashRecord};
+use crate::{
+    pods, time,
+    workloads::deployment::crashes::{CrashRecord, is_lost},
+};
 
 /// How long a pod may lack an image, a Secret or a key. Tools write one object after the other.
 const MISSING_SECONDS: i64 = 10;
@@ -114,13 +117,11 @@ fn ends(container: &ContainerStatus) -> Vec<&ContainerStateTerminated> {
 }
 
 fn crash(container: &ContainerStatus, is_init: bool) -> Option<String> {
-    // A container that was lost in a reboot has no exit code of its own.
-    let is_lost = |reason: Option<&str>| reason.is_some_and(|reason| reason.ends_with("Unknown"));
     // Mostly the node has killed it, unless that happens again and again.
     let is_killed = |end: &ContainerStateTerminated| {
         end.exit_code == KILLED && end.reason.as_deref() != Some("OOMKilled") && container.restart_count < 3
     };
-    let is_own = |end: &ContainerStateTerminated| !is_lost(end.reason.as_deref()) && !is_killed(end);
+    let is_own = |end: &ContainerStateTerminated| !is_lost(end) && !is_killed(end);
     let end = ends(container).into_iter().find(|end| is_own(end) && (end.exit_code != 0 || !is_init))?;
     Some(match end.reason.as_deref() {
         Some("OOMKilled") => "ran out of memory".to_owned(),
