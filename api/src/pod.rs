@@ -3,6 +3,7 @@
 pub mod ephemeral_containers;
 pub mod node_affinity;
 pub mod obstacles;
+pub mod pull_policy;
 pub mod resource_requests;
 pub mod status;
 pub mod sysctl;

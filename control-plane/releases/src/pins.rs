@@ -11,7 +11,7 @@ use copepod_api::{
     ClusterLevel, Key, Object,
     compose::{SERVICE_LABEL, pod_template},
     json::{at, each, find_text, list_at, set_field, text_at},
-    pod::CONTAINER_LISTS,
+    pod::{CONTAINER_LISTS, pull_policy::default_pull_policy},
     pulled_images::{self, SHARES_IMAGES},
     pushed_images::{self, complete_name},
     releases::{Release, ReleaseHistory},
@@ -119,10 +119,9 @@ pub(crate) fn tagged_containers(view: &View, key: &Key, manifest: &Value) -> Vec
             continue;
         };
 
-        let policy = match find_text(container, "imagePullPolicy") {
-            Some("Never") => TagPolicy::Never,
-            Some("Always") => TagPolicy::Always,
-            None if complete_name.ends_with(":latest") => TagPolicy::Always,
+        let policy = match find_text(container, "imagePullPolicy").unwrap_or_else(|| default_pull_policy(image)) {
+            "Never" => TagPolicy::Never,
+            "Always" => TagPolicy::Always,
             _ => TagPolicy::IfNotPresent,
         };
         tagged.push(TaggedContainer {

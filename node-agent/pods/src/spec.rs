@@ -3,7 +3,10 @@
 
 use std::borrow::Cow;
 
-use copepod_api::{persistent_volumes, pod::ephemeral_containers::as_container};
+use copepod_api::{
+    persistent_volumes,
+    pod::{ephemeral_containers::as_container, pull_policy::default_pull_policy},
+};
 use k8s_openapi::api::core::v1::{
     Container, ContainerRestartRule, EphemeralContainer, LifecycleHandler, PersistentVolumeClaim, Pod, PodSpec,
     ResourceRequirements,
@@ -174,15 +177,7 @@ pub fn image(container: &Container) -> &str {
 pub fn pull_policy(container: &Container) -> &str {
     match container.image_pull_policy.as_deref() {
         Some(policy) if !policy.is_empty() => policy,
-        _ => {
-            let image = image(container);
-            let last = image.rsplit('/').next().unwrap_or_default();
-            if last.contains('@') || (last.contains(':') && !last.ends_with(":latest")) {
-                "IfNotPresent"
-            } else {
-                "Always"
-            }
-        }
+        _ => default_pull_policy(image(container)),
     }
 }
 

@@ -1,6 +1,6 @@
 //! Defaults of pods and pod templates.
 
-use copepod_api::resource_quota;
+use copepod_api::{pod::pull_policy::default_pull_policy, resource_quota};
 use serde_json::{Value, json};
 
 use crate::{
@@ -28,7 +28,7 @@ pub fn pod_defaults(pod: &mut Value) {
     }
     // Templates get no such default: stored ones lack it, and their sets would no longer count as theirs.
     for source in each(spec, "volumes").filter_map(|volume| volume.get_mut("image")) {
-        default(source, "pullPolicy", pull_policy(text_at(source, "reference")));
+        default(source, "pullPolicy", default_pull_policy(text_at(source, "reference")));
     }
     requests_of_pod(spec);
 }
@@ -88,7 +88,7 @@ fn container(container: &mut Value) {
     default(container, "terminationMessagePath", "/dev/termination-log");
     default(container, "terminationMessagePolicy", "File");
     default(container, "resources", json!({}));
-    default(container, "imagePullPolicy", pull_policy(text_at(container, "image")));
+    default(container, "imagePullPolicy", default_pull_policy(text_at(container, "image")));
     for port in each(container, "ports") {
         default(port, "protocol", "TCP");
     }
@@ -126,36 +126,6 @@ fn http_get(handler: &mut Value) {
         default(get, "path", "/");
         default(get, "scheme", "HTTP");
     }
-}
-
-fn pull_policy(image: &str) -> &'static str {
-    // The pin of a release does not change the default.
-    let image = copepod_api::pulled_images::unpinned(image).map_or(image, |(tag, _)| tag);
-    if is_moving(image) { "Always" } else { "IfNotPresent" }
-}
-
-/// Whether an image's tag may point to another image later: `latest`, or no tag. A digest never changes. What cannot be
-/// the name of an image has no tag, and so no `latest` one.
-fn is_moving(image: &str) -> bool {
-    /// The length of a name with `library/` or a registry before it is limited.
-    const NAME_MAX: usize = 255 - "library/".len();
-    let name = image.strip_suffix(":latest").unwrap_or(image);
-    let path = match name.split_once('/') {
-        Some((host, path)) if host.contains(['.', ':']) || host.contains(char::is_uppercase) => {
-            let is_host = host.starts_with(char::is_alphanumeric) && !host.contains("..");
-            if is_host { path } else { return false }
-        }
-        _ => name,
-    };
-    let is_id = path.len() == 64 && path.bytes().all(|byte| byte.is_ascii_hexdigit());
-    path.len() <= NAME_MAX && !is_id && path.split('/').all(is_image_component)
-}
-
-/// Words of lower case letters and digits, joined by a dot, one or two underscores, or dashes.
-fn is_image_component(text: &str) -> bool {
-    let is_letter = |letter: char| letter.is_ascii_lowercase() || letter.is_ascii_digit();
-    let is_joint = |joint: &str| matches!(joint, "." | "_" | "__") || joint.bytes().all(|byte| byte == b'-');
-    text.starts_with(is_letter) && text.ends_with(is_letter) && text.split(is_letter).all(is_joint)
 }
 
 fn volume(volume: &mut Value) {
