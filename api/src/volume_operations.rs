@@ -40,7 +40,7 @@ pub struct OperationRequest {
 pub struct StartedOperation {
     /// It is empty after a dry run.
     pub name: String,
-    /// The result of a dry run.
+    /// The result of a dry run. The first line is the outcome, and each further line is a note about it.
     pub message: String,
 }
 

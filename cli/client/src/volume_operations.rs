@@ -27,13 +27,12 @@ use crate::{
 /// The progress of a transfer is printed at most this often.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Fails if the leader is of a version without stored operations.
-pub async fn check_supported(client: &Client) -> CliResult {
+/// Fails if the leader is of a version without stored operations. `advice` says what to do instead.
+pub async fn check_supported(client: &Client, advice: &str) -> CliResult {
     if is_supported(client).await? {
         return Ok(());
     }
-    Err(CliError::new("the leader runs an older version of Copepod; nothing was changed")
-        .hint("upgrade the cluster, or use the client of its version; `copepod upgrade status` shows the versions"))
+    Err(CliError::new("the leader runs Copepod 0.3.0 or earlier; nothing was changed").hint(advice))
 }
 
 /// Returns the client for requests about volumes. Servers up to 0.3.0 do not forward them, so it is one for the leader,

@@ -153,7 +153,10 @@ pub async fn run(mut restore: Restore, global: &Global, matches: &ArgMatches) ->
         ))
         .hint("restore the state with --rehearsal first, and use the kubeconfig of that server"));
     }
-    volume_operations::check_supported(&client).await?;
+
+    let advice = "run this command with the client of the leader's version, or upgrade the servers first; \
+                  `copepod version` lists the versions";
+    volume_operations::check_supported(&client, advice).await?;
 
     blocking(move |runtime| {
         let cluster = RemoteCluster::new(&client, runtime);

@@ -75,6 +75,16 @@ pub fn check_free(
     }
 }
 
+/// Returns whether an operation promotes the standby of a claim. A pending one has set no mark, but may have seen the
+/// standby already.
+pub fn has_promotion(view: &View, claim: &Key) -> bool {
+    operations(view, Some(claim.namespace())).any(|operation| {
+        operation.spec.source == OperationSource::Standby
+            && !operation.status.phase.has_ended()
+            && operation.spec.claims.iter().any(|name| name == claim.name())
+    })
+}
+
 fn busy(claim: &str, activity: VolumeActivity) -> OperationError {
     OperationError::Refused(format!("PVC {claim} {activity}; try again when that has ended"))
 }

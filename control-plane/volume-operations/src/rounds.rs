@@ -31,11 +31,15 @@ impl GroupStandbys {
 
     /// The time from before which they have all writes; `None` unless each volume has a standby that can take its place.
     pub fn taken(&self, group: &VolumeGroup) -> Option<Timestamp> {
-        let taken = group.volumes.values().enumerate().map(|(index, volume)| {
+        self.times(group).min().flatten()
+    }
+
+    /// Returns the time of each volume's standby, or `None` for a volume without one that can take its place.
+    pub fn times(&self, group: &VolumeGroup) -> impl Iterator<Item = Option<Timestamp>> {
+        group.volumes.values().enumerate().map(move |(index, volume)| {
             let standby = self.copies.get(index)?.as_ref()?.marker.standby.as_ref()?;
             (!standby.is_damaged && standby.generation >= VolumeRecord::of(volume)?.generation).then_some(standby.taken)
-        });
-        taken.min().flatten()
+        })
     }
 
     /// The generation that supersedes all of them.

@@ -28,6 +28,10 @@ const BACKOFF_MAX: Duration = Duration::from_millis(500);
 /// The limit of the additional pause after a server error, which tends to last longer than a conflict.
 const ERROR_BACKOFF_MAX: Duration = Duration::from_secs(10);
 
+/// How long a task must go without a server error before that pause starts from its minimum again. One accepted
+/// transaction is not enough, because it may only have reported the error.
+const ERROR_BACKOFF_RESET: Duration = Duration::from_secs(30);
+
 /// How long a node may take to notice that the previous leader is gone, and to end its orders.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -60,6 +64,7 @@ struct TaskEntry {
     submitted: Option<(WorkId, Vec<Request>)>,
     backoff: Duration,
     error_backoff: Duration,
+    error_backoff_resets_at: Duration,
     /// The end of the pause that applies if the last transaction is refused.
     paused_until: Duration,
 }
@@ -92,8 +97,8 @@ impl TaskTable {
             if result.as_ref().is_err_and(|refusal| refusal.code() >= 500) {
                 entry.error_backoff = (entry.error_backoff * 2).clamp(BACKOFF_MIN, ERROR_BACKOFF_MAX);
                 entry.paused_until += entry.error_backoff;
+                entry.error_backoff_resets_at = entry.paused_until + ERROR_BACKOFF_RESET;
             } else if result.is_ok() {
-                // `error_backoff` stays, because this transaction may only have reported the error.
                 entry.backoff = Duration::ZERO;
                 entry.paused_until = Duration::ZERO;
                 self.actions.extend(record(events));
@@ -143,6 +148,10 @@ impl Tasks<'_> {
         if requests.is_empty() {
             actions.extend(record(events.requests));
             return;
+        }
+
+        if self.uptime >= entry.error_backoff_resets_at {
+            entry.error_backoff = Duration::ZERO;
         }
 
         let id = ids.advance();
@@ -214,4 +223,41 @@ impl TaskEntry {
 
 fn record(events: Vec<Request>) -> Option<VolumeAction> {
     (!events.is_empty()).then_some(VolumeAction::Record(events))
+}
+
+#[cfg(test)]
+mod tests {
+    use copepod_api::{Revision, volume_operations::StoredOperation};
+
+    use super::*;
+    use crate::requests::delete_operation;
+
+    /// Lets a task submit a transaction with this result, and returns how long the task then pauses.
+    fn pause_after(table: &mut TaskTable, uptime: Duration, result: Result<(), Status>) -> Duration {
+        let view = View::restore(Revision(1), Timestamp::UNIX_EPOCH, []);
+        let mut tasks = table.begin(&view, view.at(), uptime);
+        tasks.run("task", |turn| turn.submit([delete_operation(&StoredOperation::default())]));
+
+        let Some(VolumeAction::Submit { id, .. }) = tasks.end().pop() else { panic!("nothing was submitted") };
+        table.end_transaction(id, result);
+        table.wake_at().unwrap().saturating_sub(uptime)
+    }
+
+    #[test]
+    fn the_pause_after_a_server_error_is_reset_once_the_errors_have_stopped() {
+        let outage = Err(Status::internal("the webhook is down"));
+        let mut table = TaskTable::default();
+        let first = pause_after(&mut table, Duration::ZERO, outage.clone());
+
+        let mut uptime = first;
+        let mut pause = first;
+        for _ in 0..20 {
+            pause = pause_after(&mut table, uptime, outage.clone());
+            uptime += pause;
+            assert_eq!(pause_after(&mut table, uptime, Ok(())), Duration::ZERO);
+        }
+        assert!(pause >= ERROR_BACKOFF_MAX, "{pause:?}");
+
+        assert_eq!(pause_after(&mut table, uptime + ERROR_BACKOFF_RESET, outage), first);
+    }
 }

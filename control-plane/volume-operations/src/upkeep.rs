@@ -47,7 +47,7 @@ impl Upkeep {
 
         self.adoptions.run(tasks);
         self.drains.run(tasks);
-        self.standbys.run(tasks);
+        self.standbys.run(tasks, &self.survey);
         self.survey.run(tasks);
     }
 

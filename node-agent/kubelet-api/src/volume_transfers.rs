@@ -193,7 +193,7 @@ fn carry_out(
         VolumeOperation::MoveOut => return moves::send(transfers, request, link, check),
         VolumeOperation::MoveIn => return moves::receive(transfers, request, link, admit),
         VolumeOperation::StandbyOut => return standbys::send(transfers, &request.namespace, link, check),
-        VolumeOperation::StandbyIn => return standbys::receive(transfers, request, link, check),
+        VolumeOperation::StandbyIn => return standbys::receive(transfers, request, link, check, admit),
         VolumeOperation::Confirm => {
             return storage.existing(handle.unwrap_or_default()).and_then(|_| link.send_document(&greeting));
         }

@@ -47,9 +47,23 @@ pub fn abort(step: &mut OperationStep<'_, '_>, why: String, is_retryable: bool) 
     if is_retryable || step.status.phase == OperationPhase::Switch {
         return format!("{why}; it is tried again");
     }
+    if step.spec.cancel && repeats_switch(step) {
+        return format!("{why}, but an earlier attempt may have switched to the copy already; it is tried again");
+    }
 
     step.edit_claim(&claim, ClaimEdit::new().adopts(None));
     format!("{why}; the PVC goes on without it")
+}
+
+/// Returns whether the leader is repeating an adoption that failed in `Switch`, which is when it gets a generation.
+fn repeats_switch(step: &OperationStep<'_, '_>) -> bool {
+    requesting_claim(step).is_some()
+        && operations(step.view, Some(step.namespace)).any(|earlier| {
+            earlier.spec.source == step.spec.source
+                && earlier.spec.claims == step.spec.claims
+                && earlier.status.phase == OperationPhase::Failed
+                && earlier.status.generation > 0
+        })
 }
 
 /// Returns the claim whose mark has started this operation, if it still has that mark and no adoption has taken it over.
@@ -95,6 +109,8 @@ fn begin(step: &mut OperationStep<'_, '_>, name: &str, id: &str) -> TaskResult<(
         }
         (Some(claim), Some(volume)) if has_copy(&claim, &volume, &copy) => {
             step.edit_claim(&claim, ClaimEdit::new().adopts(None));
+            // The empty edit fails if a promotion has taken the volume elsewhere meanwhile.
+            step.edit_volume(&volume, VolumeEdit::new());
             step.end(OperationPhase::Done, format!("already has copy {id}"));
             return Ok(());
         }
@@ -183,14 +199,16 @@ fn switch(step: &mut OperationStep<'_, '_>, name: &str, id: &str) -> TaskResult<
     let order = step.turn.order_labelled("adopt").unwrap_or_else(|| VolumeOrder::copy(to, adopt));
     step.status.generation = step.turn.require("adopt", order)?;
 
-    // Of two copies of one volume, the one that is passed over stays until somebody deletes it.
+    // The copies of the same volume that are passed over stay until somebody deletes them.
     let is_of_other_volume = record.handle != adopted_from;
     let replaced = (is_of_other_volume && record.node != to).then_some(record.node);
     let mut edit = VolumeEdit::new().operation(None).switch_to(to, step.status.generation);
     if is_of_other_volume {
-        edit = edit.adopted_from(Some(adopted_from));
+        edit = edit.adopted_from(Some(adopted_from)).leftovers_with(&VolumeMarks::of(&volume), to, replaced);
+    } else {
+        edit = edit.leftovers([]);
     }
-    step.edit_volume(&volume, edit.leftovers_with(&VolumeMarks::of(&volume), to, replaced));
+    step.edit_volume(&volume, edit);
     step.edit_claim(&claim, ClaimEdit::new().adopts(None).restore(None));
 
     // If somebody has lifted the hold, a pod on the target may be writing to the directory that was just set aside.

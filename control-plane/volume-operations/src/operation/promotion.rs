@@ -6,7 +6,7 @@ use copepod_api::{
     standby::STANDBY_LEVEL,
     time::rfc3339,
     volume_operations::OperationPhase,
-    volume_state::{ClaimEdit, ClaimMarks, VolumeMarks},
+    volume_state::{ClaimEdit, ClaimMarks},
 };
 use copepod_forecast::VolumeGroup;
 
@@ -53,9 +53,10 @@ pub fn point_volumes(step: &mut OperationStep<'_, '_>) {
     // A plain restore has no agreed time. If its files vanish, no existing standby may take their place.
     let taken = step.status.taken.unwrap_or(step.turn.now);
     for volume in step.volumes() {
-        // The previous node does not become a leftover, whose copy would expire. A cordon must not keep the pods down.
+        // No node remains a leftover, whose copy would expire: the source of a recent move has lost writes too. A cordon
+        // must not keep the pods down.
         let edit = step.mark().switch_to(&to, step.status.generation).begin_promotion_of(&to, taken);
-        step.edit_volume(&volume, edit.leftovers_with(&VolumeMarks::of(&volume), &to, None).returns_to(Some(&to)));
+        step.edit_volume(&volume, edit.leftovers([]).returns_to(Some(&to)));
     }
 
     for name in step.member_claims() {

@@ -10,6 +10,7 @@ use copepod_api::{
 use copepod_store::View;
 
 use crate::{
+    cluster::has_promotion,
     errors::{Halt, TaskResult, refuse},
     inventory::{CopyInventory, CopyUsers, list_copies},
     orders::VolumeOrder,
@@ -70,13 +71,8 @@ fn check_unused(view: &View, users: &CopyUsers, copy: &StoredCopy) -> TaskResult
         return refuse(format!("a PVC is adopting copy {id}"));
     }
 
-    // A pending promotion has set no mark, but may have seen the standby already.
     if let Some(claim) = users.volumes.get(handle).and_then(|volume| persistent_volumes::claim_of_volume(volume))
-        && operations(view, Some(claim.namespace())).any(|operation| {
-            operation.spec.source == OperationSource::Standby
-                && !operation.status.phase.has_ended()
-                && operation.spec.claims.iter().any(|name| name == claim.name())
-        })
+        && has_promotion(view, &claim)
     {
         return refuse(format!("a standby of PV {handle} is being promoted; try again when that has ended"));
     }

@@ -18,7 +18,11 @@ use std::{
 use copepod_api::resource::STORAGE_CLASSES;
 use copepod_forecast::{StandbyTask, StandbyWork};
 
-use self::keeper::{StandbyKeeper, StandbyResources};
+use self::{
+    keeper::{StandbyKeeper, StandbyResources},
+    status::ClaimStandbys,
+};
+use super::survey::CopySurvey;
 use crate::{tasks::Tasks, turn::Turn};
 
 /// The shortest time between two passes over all claims.
@@ -45,13 +49,13 @@ struct RunningStandby {
 }
 
 impl StandbyUpkeep {
-    pub fn run(&mut self, tasks: &mut Tasks<'_>) {
+    pub fn run(&mut self, tasks: &mut Tasks<'_>, survey: &CopySurvey) {
         let mut is_fresh = false;
         tasks.run("standbys", |turn| is_fresh = self.update_tasks(turn));
 
         for (task, RunningStandby { name, keeper, next_report }) in &mut self.running {
             if let Some(keeper) = keeper {
-                tasks.run(name, |turn| keeper.run(turn, &mut self.resources));
+                tasks.run(name, |turn| keeper.run(turn, &mut self.resources, survey));
                 continue;
             }
 
@@ -108,9 +112,12 @@ impl StandbyUpkeep {
 
 /// Says why no round is made, or removes the status. Returns whether the claims had to be changed.
 fn report(turn: &mut Turn<'_>, task: &StandbyTask) -> bool {
-    let StandbyWork::Report { reason, message, interval } = &task.work else { return status::write(turn, task, None) };
+    let StandbyWork::Report { reason, message, interval } = &task.work else {
+        return status::write(turn, task, None, &ClaimStandbys::default());
+    };
     let Some(hindered) = status::hindered(turn, task, *reason, message, *interval) else { return false };
-    if status::write(turn, task, Some(&hindered)) {
+    let standbys = ClaimStandbys::recorded(turn.view, task);
+    if status::write(turn, task, Some(&hindered), &standbys) {
         return true;
     }
 

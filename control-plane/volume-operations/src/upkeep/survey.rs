@@ -65,6 +65,13 @@ impl CopySurvey {
         self.changed_nodes.insert(node);
     }
 
+    /// Returns whether a node has reported a standby of a volume, or has yet to be heard.
+    pub fn may_have_standby(&self, handle: &str) -> bool {
+        self.inventory.0.is_empty()
+            || self.listings.nodes().any(|node| !self.inventory.0.contains_key(node))
+            || self.inventory.copies().any(|copy| copy.handle == handle && copy.marker.standby.is_some())
+    }
+
     fn run_repairs(&mut self, tasks: &mut Tasks<'_>) {
         self.repairs.retain(|name, repair| {
             let task = format!("repair {name}");

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, mem, time::Duration};
 use copepod_api::{
     ClusterLevel, EncodedObject, Key, Object, Patch, Request, RequestAction, Resource, Revision, Timestamp, patch,
     persistent_volumes,
-    resource::{CONFIG_MAPS, NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES},
+    resource::{CONFIG_MAPS, NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS},
     standby::{STANDBY_ANNOTATION, StandbyReason, StandbyStatus},
     volume_copies::{CopyOrder, CopyRole, HAS_VOLUMES_ANNOTATION, StandbyMarker, StoredCopy},
     volume_operations::VOLUME_OPERATIONS,
@@ -32,6 +32,8 @@ struct Scene {
     copies: Vec<StoredCopy>,
     /// How long each round pauses the pods.
     pause: Duration,
+    /// Whether rounds stay unfinished.
+    stalls_rounds: bool,
     table: TaskTable,
     upkeep: Upkeep,
     uptime: Duration,
@@ -97,6 +99,12 @@ impl Scene {
         Some((status.reason, status.interval?.as_secs()))
     }
 
+    fn standby_time(&self, claim: &str) -> (StandbyReason, Option<Timestamp>) {
+        let key = Key::new(PERSISTENT_VOLUME_CLAIMS, "shop", claim);
+        let status = StandbyStatus::of(self.view().object(&key).unwrap()).unwrap();
+        (status.reason, status.taken)
+    }
+
     fn unfinished(&self) -> Vec<&'static str> {
         operations(&self.view(), None).filter(|it| !it.status.phase.has_ended()).map(|it| it.spec.noun()).collect()
     }
@@ -120,7 +128,9 @@ impl Scene {
                 requests.into_iter().for_each(|request| self.apply(request));
                 self.table.end_transaction(id, Ok(()));
             }
-            VolumeAction::Start { id, order } => {
+            VolumeAction::Start { id, order }
+                if !(self.stalls_rounds && matches!(*order, VolumeOrder::Round { .. })) =>
+            {
                 let answer = self.answer(*order);
                 self.table.update_order(id, |given| given.result = Some(Ok(answer)));
             }
@@ -230,6 +240,41 @@ fn a_new_leader_keeps_the_pace_of_a_standby() {
 }
 
 #[test]
+fn a_claim_reports_its_standby_while_another_volume_joins_the_group() {
+    let mut scene = Scene::with_standby("1m");
+    scene.run(5);
+    let taken = scene.copies[1].marker.standby.as_ref().unwrap().taken;
+
+    let mut volume = json!({"spec": {
+        "csi": {"driver": persistent_volumes::LOCAL_PROVISIONER, "volumeHandle": "pv-new"},
+        "claimRef": {"namespace": "shop", "name": "new", "uid": "new"},
+    }});
+    VolumeEdit::new().node("n1").generation(5).created(false).apply(&mut volume);
+    scene.put(PERSISTENT_VOLUMES, "", "pv-new", volume);
+    let claim = json!({"spec": {"volumeName": "pv-new"}, "status": {"phase": "Bound"}});
+    scene.put(PERSISTENT_VOLUME_CLAIMS, "shop", "new", claim);
+    let volumes = ["data", "new"].map(|claim| json!({"name": claim, "persistentVolumeClaim": {"claimName": claim}}));
+    scene.put(PODS, "shop", "web", json!({"spec": {"nodeName": "n1", "containers": [], "volumes": volumes}}));
+    scene.run(5);
+    assert_eq!(scene.standby_time("data"), (StandbyReason::Waiting, Some(taken)));
+    assert_eq!(scene.standby_time("new"), (StandbyReason::Waiting, None));
+
+    scene.stalls_rounds = true;
+    scene.copies.push(copy_on("n1", "pv-new", CopyRole::Live, 5, "shop"));
+    scene.put(PERSISTENT_VOLUMES, "", "pv-new", VolumeEdit::new().created(true).patch());
+    scene.run(5);
+    assert_eq!(scene.standby_time("data"), (StandbyReason::FirstCopy, Some(taken)));
+    assert_eq!(scene.standby_time("new"), (StandbyReason::FirstCopy, None));
+
+    // A new leader finds the standby damaged.
+    scene.copies[1].marker.standby.as_mut().unwrap().is_damaged = true;
+    scene.table = TaskTable::default();
+    scene.upkeep = Upkeep::default();
+    scene.run(5);
+    assert_eq!(scene.standby_time("data"), (StandbyReason::FirstCopy, None));
+}
+
+#[test]
 fn a_standby_that_is_turned_off_leaves_nothing_behind() {
     let mut scene = Scene::with_standby("1m");
     scene.run(5);
@@ -238,6 +283,27 @@ fn a_standby_that_is_turned_off_leaves_nothing_behind() {
     scene.put_claim(json!({"metadata": {"annotations": {STANDBY_ANNOTATION: "off"}}}));
     assert_eq!(scene.run(5), "dropStandby n2");
     assert_eq!((scene.standby(), scene.volume_marks().standby_node, scene.unfinished().len()), (None, None, 0));
+}
+
+#[test]
+fn a_standby_that_is_ahead_of_its_source_is_used_again_when_it_is_turned_on() {
+    let mut scene = Scene::new(VolumeEdit::new());
+    let mut ahead = copy_on("n3", "pv", CopyRole::Standby, 5, "shop");
+    ahead.marker.standby = Some(StandbyMarker {
+        source: "n1".to_owned(),
+        generation: 5,
+        taken: scene.now(),
+        has_files: true,
+        ..StandbyMarker::default()
+    });
+    scene.copies.push(ahead);
+    scene.copies[0].covers_until = Some(Timestamp::UNIX_EPOCH);
+    scene.put(NODES, "", "n3", json!({"metadata": {"annotations": {HAS_VOLUMES_ANNOTATION: "true"}}}));
+    scene.put(NODES, "", "n3", json!({"status": {"conditions": [{"type": "Ready", "status": "True"}]}}));
+    assert_eq!(scene.run(5), "");
+
+    scene.put_claim(json!({"metadata": {"annotations": {STANDBY_ANNOTATION: "1m"}}}));
+    assert_eq!(scene.run(5), "round n3");
 }
 
 #[test]
@@ -251,6 +317,28 @@ fn a_restored_volume_stays_held_until_it_has_its_newest_copy() {
     assert_eq!(outdated.run(10), "");
     assert_eq!(outdated.unfinished(), ["adoption"]);
     assert!(outdated.volume_marks().held.is_some());
+}
+
+#[test]
+fn a_volume_whose_claim_was_deleted_is_held_until_it_has_a_claim_again() {
+    for is_gone in [false, true] {
+        let mut scene = Scene::new(VolumeEdit::new().state_restored(900));
+        let claim = scene.objects[&claim_key()].0.clone();
+        scene.copies.push(copy_on("n2", "pv", CopyRole::Live, 6, "shop"));
+        scene.put_claim(json!({"metadata": {"deletionTimestamp": "1970-01-01T00:00:01Z"}}));
+        if is_gone {
+            scene.objects.remove(&claim_key());
+        }
+
+        assert_eq!(scene.run(10), "");
+        assert!(scene.unfinished().is_empty());
+        assert!(scene.volume_marks().held.is_some_and(|why| why.contains("`copepod volume adopt on-n2`")));
+
+        scene.objects.remove(&claim_key());
+        scene.put_claim(claim);
+        assert_eq!(scene.run(10), "");
+        assert_eq!(scene.unfinished(), ["adoption"]);
+    }
 }
 
 #[test]

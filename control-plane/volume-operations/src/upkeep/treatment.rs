@@ -32,8 +32,8 @@ pub struct VolumeTreatment {
     /// For these nodes.
     pub orders: Vec<(String, CopyOrder)>,
     pub edit: VolumeEdit,
-    /// The copy that the PV is to name, with the claim that it is for.
-    pub switch_to: Option<(StoredCopy, CopyClaim)>,
+    /// The copy that this claim is to adopt.
+    pub switch_to: Option<(StoredCopy, Key)>,
     /// Pods that are on the node of an older copy.
     pub misplaced: Vec<Arc<Object>>,
 }
@@ -98,9 +98,7 @@ impl VolumeCase<'_> {
             }
             // No pod has started on the PV's own copy since the other one became the newest.
             CopyVerdict::Elsewhere(copy) if is_unverified || self.own().is_none() && self.is_newer(copy) => {
-                let claim = self.claim_record().unwrap_or_default();
-                let misplaced = self.bound_pods().filter(|pod| pod.node.as_deref() != Some(&copy.node)).collect();
-                VolumeTreatment { switch_to: Some((copy.clone(), claim)), misplaced, ..VolumeTreatment::default() }
+                self.switch_to(copy)
             }
             CopyVerdict::Elsewhere(copy) | CopyVerdict::Tied(copy) => self.leave_to_person(copy),
             CopyVerdict::Awaited(nodes) if !is_unverified && nodes == [self.record.node] => VolumeTreatment::default(),
@@ -110,6 +108,22 @@ impl VolumeCase<'_> {
                 None => self.without_directory(),
             },
         }
+    }
+
+    /// Asks for the adoption of the newest copy. An adoption would bring a deleted claim back, so the volume of such a
+    /// claim is held until it has a claim again, or a person adopts the copy.
+    fn switch_to(&self, copy: &StoredCopy) -> VolumeTreatment {
+        if let Some(claim) = self.claim.as_ref().filter(|claim| !claim.meta().is_terminating()) {
+            let switch_to = Some((copy.clone(), claim.key().clone()));
+            return VolumeTreatment { switch_to, ..VolumeTreatment::default() };
+        }
+
+        let mut treatment = VolumeTreatment::hold(format!(
+            "its PVC was deleted, and node {} has the newest copy; `copepod volume adopt {}` brings the PVC back",
+            copy.node, copy.id
+        ));
+        treatment.misplaced = self.bound_pods().filter(|pod| pod.node.as_deref() != Some(&copy.node)).collect();
+        treatment
     }
 
     /// The node refuses new pods a volume that is lost, but says nothing of those that run.
@@ -262,8 +276,9 @@ fn way_on(record: &VolumeRecord<'_>, copies: &[&StoredCopy], claim: Option<&Key>
     })
 }
 
-/// Whether a standby of an earlier generation may expire. If its source has no copy, as after a restore in place of a
-/// dead node, or has lost data, it may have writes that exist nowhere else.
+/// Returns whether a standby may expire. If its source has no copy, as after a restore in place of a
+/// dead node, or has lost data, it may have writes that exist nowhere else. A copy of a later generation proves nothing,
+/// because it may have come from a backup or from a disk that had gone back in time.
 pub fn is_covered(copy: &StoredCopy, others: &[&StoredCopy]) -> bool {
     let Some(standby) = copy.marker.standby.as_ref().filter(|it| it.has_files && !it.is_damaged) else { return true };
     if is_ahead_of_source(copy, others) {
@@ -273,7 +288,7 @@ pub fn is_covered(copy: &StoredCopy, others: &[&StoredCopy]) -> bool {
     others.iter().any(|other| {
         other.node == standby.source
             && other.marker.role != CopyRole::Standby
-            && other.marker.generation.unwrap_or(0) >= standby.generation
+            && other.marker.generation.unwrap_or(0) == standby.generation
     })
 }
 
@@ -400,6 +415,7 @@ mod tests {
         let is_dropped = |other: StoredCopy| !surplus_standbys(&[&standby, &restored, &other], 9, None).is_empty();
         assert!(is_dropped(copy_on("n2", CopyRole::Moved, 5)));
         assert!(!is_dropped(copy_on("n2", CopyRole::Moved, 4)));
+        assert!(!is_dropped(copy_on("n2", CopyRole::Live, 9)));
         assert!(!is_dropped(copy_on("n4", CopyRole::Moved, 5)));
     }
 

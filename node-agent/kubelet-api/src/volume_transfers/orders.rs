@@ -2,7 +2,7 @@
 
 use std::io;
 
-use copepod_api::volume_copies::{CopyOrder, ImagePrefetch};
+use copepod_api::volume_copies::{CopyOrder, CopyRole, ImagePrefetch, StoredCopy};
 use copepod_archive::{ProgressCheck, VolumeLink};
 use serde_json::{Value, json};
 use tokio::runtime::Handle;
@@ -50,7 +50,9 @@ fn carry_out(
             json!(generation)
         }
         CopyOrder::Standbys { handles } => {
-            json!(storage.standbys(node, &handles.iter().map(String::as_str).collect::<Vec<_>>())?)
+            let handles = Vec::from_iter(handles.iter().map(String::as_str));
+            transfers.sequence.report_standbys(ticket, &handles);
+            json!(storage.standbys(node, &handles)?)
         }
         CopyOrder::Promote { handle, generation, taken } => {
             let generation = storage.promote(&handle, generation, taken, admit)?;
@@ -58,12 +60,16 @@ fn carry_out(
             json!(generation)
         }
         CopyOrder::DropStandby { handle, taken } => {
+            let admit: ProgressCheck<'_> = &|| transfers.sequence.admit_standby_removal(ticket, &handle);
             storage.drop_standby(&handle, taken, admit).map(|()| Value::Null)?
         }
         CopyOrder::Delete { id } => {
             // A later order may have promoted or adopted the copy.
-            let handle = storage.find(node, &id)?.handle;
-            let admit: ProgressCheck<'_> = &|| transfers.sequence.admit(ticket, &[&handle]);
+            let StoredCopy { handle, marker, .. } = storage.find(node, &id)?;
+            let admit: ProgressCheck<'_> = &|| match marker.role {
+                CopyRole::Standby => transfers.sequence.admit_standby_removal(ticket, &handle),
+                _ => transfers.sequence.admit(ticket, &[&handle]),
+            };
             admit()?;
             tracing::info!(copy = id, volume = handle, "deleting a copy of a volume");
             storage.delete_copy(node, &id, admit).map(|()| Value::Null)?

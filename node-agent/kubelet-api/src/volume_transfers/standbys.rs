@@ -52,8 +52,9 @@ pub fn receive(
     request: &VolumeTransfer,
     link: &mut VolumeLink,
     check: ProgressCheck<'_>,
+    admit: ProgressCheck<'_>,
 ) -> io::Result<()> {
-    match transfers.storage.receive_round(&volumes_of(request)?.1, link, check) {
+    match transfers.storage.receive_round(&volumes_of(request)?.1, link, check, admit) {
         Ok(true) => link.send(&ArchiveRecord::End),
         Ok(false) => Ok(()),
         Err(error) if error.kind() == io::ErrorKind::StorageFull => {

@@ -175,7 +175,7 @@ impl LocalVolumes {
         let (place, copy) = self.locate(node, id)?;
         match place {
             CopyPlace::Live(_) => return self.remove_files(&copy.handle),
-            CopyPlace::Standby(_) => return self.delete_standby(&copy.handle),
+            CopyPlace::Standby(_) => return self.delete_standby(&copy.handle, admit),
             CopyPlace::Old(_) => (),
         }
         let renames = lock(&self.renames);

@@ -120,6 +120,7 @@ impl LocalVolumes {
         if is_vacant(&self.path(name)?)? {
             return Ok(());
         }
+        let covers_until = Some(self.covers_until(name, &marker));
         let kept = format!("replaced-{name}");
         self.delete(&kept)?;
         self.copy((name, &kept), true, &Vec::new, &|| Ok(()))
@@ -127,7 +128,7 @@ impl LocalVolumes {
         let _busy = self.occupy(&[&kept]);
         self.set_aside(&kept, |record| {
             let marker = CopyMarker { role: CopyRole::Replaced, ..marker };
-            *record = CopyRecord { handle: name.to_owned(), marker, ..CopyRecord::default() };
+            *record = CopyRecord { handle: name.to_owned(), marker, covers_until, ..CopyRecord::default() };
         })
     }
 }

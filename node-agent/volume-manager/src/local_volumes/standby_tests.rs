@@ -93,8 +93,12 @@ impl TwoDisks {
     }
 
     fn receive(&self, bytes: &[u8]) -> io::Result<bool> {
-        self.node("n2")
-            .receive_round(&VOLUMES, &mut VolumeLink::new(Cursor::new(bytes.to_vec()), io::sink()), &|| Ok(()))
+        self.node("n2").receive_round(
+            &VOLUMES,
+            &mut VolumeLink::new(Cursor::new(bytes.to_vec()), io::sink()),
+            &|| Ok(()),
+            &|| Ok(()),
+        )
     }
 
     /// Returns the number of bytes that were sent, or why the source has refused.
@@ -193,7 +197,7 @@ fn a_source_that_is_lost_or_emptied_leaves_the_standby_alone_until_its_files_are
     disks.write("initialized once more");
     assert_eq!(disks.round(), Err(StandbyReason::SourceLost));
     assert_eq!(disks.rows(), "initialized anew");
-    VOLUMES.iter().for_each(|name| disks.node("n2").delete_standby(name).unwrap());
+    VOLUMES.iter().for_each(|name| disks.node("n2").delete_standby(name, &|| Ok(())).unwrap());
     disks.round().unwrap();
     disks.round().unwrap();
     assert_eq!(disks.rows(), "initialized once more");
@@ -228,7 +232,7 @@ fn a_source_in_doubt_does_not_replace_a_standby_whose_node_is_away() {
         disks.copy("n1", "n1-yesterday");
         disks.round().unwrap();
         disks.replaced = disks.markers()[0].as_ref().map(|marker| marker.taken);
-        VOLUMES.iter().for_each(|name| disks.node("n2").delete_standby(name).unwrap());
+        VOLUMES.iter().for_each(|name| disks.node("n2").delete_standby(name, &|| Ok(())).unwrap());
         mishap(&disks);
         assert_eq!(disks.round().err(), refusal);
     }
@@ -324,7 +328,8 @@ fn a_source_reports_which_standbys_it_covers_even_after_a_move() {
 
 #[test]
 fn an_order_that_was_overtaken_during_its_wait_changes_nothing() {
-    let disks = TwoDisks::new();
+    let mut disks = TwoDisks::new();
+    let mut round = VolumeLink::new(Cursor::new(disks.send()), io::sink());
     let node = disks.node("n2");
     node.provide("data", 0).unwrap();
     let before = node.list("n2", "", None).unwrap();
@@ -335,6 +340,8 @@ fn an_order_that_was_overtaken_during_its_wait_changes_nothing() {
 
     assert!(node.promote("data", 9, None, &overtaken).is_err());
     assert!(node.drop_standby("data", Some(Timestamp::MAX), &overtaken).is_err());
+    assert!(node.delete_standby("data", &overtaken).is_err());
+    assert!(node.receive_round(&VOLUMES, &mut round, &|| Ok(()), &overtaken).is_err());
     assert!(node.retire("data", None, &overtaken).is_err());
     assert!(node.receive(&["data"], &overtaken, &mut |_| Ok(())).is_err());
     assert!(node.adopt(("n2", &before[0].id), "data", 9, CopyClaim::default(), &overtaken).is_err());

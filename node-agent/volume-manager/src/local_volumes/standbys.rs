@@ -171,7 +171,13 @@ impl LocalVolumes {
 
     /// Takes a round of these volumes from the link, as far as its `End`, and passes the source's messages on. Returns whether the
     /// standbys have it, which they do not if the source has refused.
-    pub fn receive_round(&self, handles: &[&str], link: &mut VolumeLink, check: ProgressCheck<'_>) -> io::Result<bool> {
+    pub fn receive_round(
+        &self,
+        handles: &[&str],
+        link: &mut VolumeLink,
+        check: ProgressCheck<'_>,
+        admit: ProgressCheck<'_>,
+    ) -> io::Result<bool> {
         let work = ScratchDirectory::create(self.work_directory()?)?;
         let mut round = IncomingRound { work, room: self.disk.claim(), trees: BTreeMap::new() };
         let Some(members) = self.await_capture(handles, link, &mut round)? else { return Ok(false) };
@@ -191,6 +197,9 @@ impl LocalVolumes {
         }
         link.keep_alive_during(|| {
             let _busy = self.settled(handles)?;
+            // A later round may have overtaken this one during the transfer.
+            admit()?;
+
             self.commit_round(round.work.path(), parts)?;
             handles.iter().try_for_each(|handle| self.apply_committed(handle)).map(|()| true)
         })
@@ -418,8 +427,10 @@ impl LocalVolumes {
     }
 
     /// It needs no room, and so also ends a round that cannot be applied.
-    pub(super) fn delete_standby(&self, handle: &str) -> io::Result<()> {
+    pub(super) fn delete_standby(&self, handle: &str, admit: ProgressCheck<'_>) -> io::Result<()> {
         let _busy = self.occupy_standbys(&[handle])?;
+        admit()?;
+
         let renames = lock(&self.renames);
         self.doom(&CopyPlace::Standby(handle.to_owned()))?;
         drop(renames);

@@ -19,10 +19,8 @@ pub struct WriteOracle {
     protected: WriteSet,
     /// The writes that must be in some copy.
     existing: WriteSet,
-    /// The writes that the volume's own disk has lost. Until a user decides, a standby that has them must stay.
+    /// The writes that a disk has lost by going back in time. An unused copy may be the last one that has them.
     reverted: WriteSet,
-    /// A disk has gone back in time, and with it the markers that keep given-up writes from expiring.
-    has_lost_markers: bool,
     /// The writes that became part of the volume at each time.
     history: BTreeMap<Timestamp, WriteSet>,
 }
@@ -49,20 +47,19 @@ impl WriteOracle {
     /// Lets the volume continue without these writes.
     pub fn give_up(&mut self, writes: WriteSet) {
         self.required &= !writes;
-        self.give_up_reverted();
     }
 
-    pub fn give_up_reverted(&mut self) {
-        self.reverted = 0;
+    /// Accepts an adopted copy as it is now, if its disk has gone back in time since the user chose it.
+    pub fn accept_reverted(&mut self, writes: WriteSet) {
+        self.give_up(self.reverted & !writes);
     }
 
-    /// Records that a disk has gone back in time. Lasting copies still have `remaining`, and the volume continues
-    /// without `unnoticed`.
-    pub fn revert_disk(&mut self, remaining: WriteSet, unnoticed: WriteSet) {
+    /// Records that a disk has gone back in time and lost `lost`. Lasting copies still have `remaining`, and the
+    /// volume continues without `unnoticed`.
+    pub fn revert_disk(&mut self, lost: WriteSet, remaining: WriteSet, unnoticed: WriteSet) {
+        self.reverted = lost;
         self.destroy(!remaining);
-        self.reverted = self.required & unnoticed;
         self.required &= !unnoticed;
-        self.has_lost_markers = true;
     }
 
     /// Lets the writes of a copy that a user has replaced expire, unless the volume still needs them.
@@ -70,10 +67,9 @@ impl WriteOracle {
         self.protected &= !writes | self.required;
     }
 
-    /// Lets the writes of a copy that a user has deleted vanish, unless the volume still needs them.
+    /// Lets the writes of a copy that a user has deleted vanish, unless the volume's own copy must have them.
     pub fn allow_deletion(&mut self, writes: WriteSet) {
-        self.allow_expiry(writes);
-        self.existing &= !writes | self.required;
+        self.destroy(writes & (!self.required | self.reverted));
     }
 
     /// Records that no copy needs to have these writes. The volume must still not be served without them.
@@ -99,10 +95,6 @@ impl WriteOracle {
     pub fn check_kept<'a>(&self, copies: impl Iterator<Item = &'a SimCopy>) -> Result<(), VolumeViolation> {
         let mut erased = self.existing;
         let mut expiring = self.protected;
-        if self.has_lost_markers {
-            expiring &= self.required | self.reverted;
-        }
-
         for copy in copies {
             erased &= !copy.writes;
             if !copy.marker.role.expires() {

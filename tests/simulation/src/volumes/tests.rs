@@ -7,7 +7,7 @@ use super::{VolumeMutation, simulate_volumes};
 const SEEDS: Range<u64> = 0..300;
 
 /// These seeds have found bugs in longer runs.
-const REGRESSION_SEEDS: [u64; 6] = [1636, 2482, 3281, 4833, 5222, 5527];
+const REGRESSION_SEEDS: [u64; 7] = [1051, 1636, 2482, 3281, 4833, 5222, 5527];
 
 /// A simulation in which one of these never happens would pass without testing it.
 const OUTCOMES: [&str; 17] = [

@@ -68,6 +68,8 @@ pub struct VolumeWorld {
     fault_rate: u64,
     /// When a connection last broke or came back.
     disturbed_at: u64,
+    /// The state or disk that was saved. It becomes `disaster` when it returns.
+    saved: Option<VolumeDisaster>,
     disaster: Option<VolumeDisaster>,
     traces: bool,
     report: VolumeSimReport,
@@ -131,6 +133,7 @@ impl VolumeWorld {
             replaces_early: dice.chance(500),
             fault_rate: [0, 10, 40, 100][dice.below(4) as usize],
             disturbed_at: 0,
+            saved: None,
             disaster: None,
             traces,
             report: VolumeSimReport::default(),

@@ -2,12 +2,14 @@
 
 use std::{
     fs,
+    io::Write,
     os::unix::fs::{FileExt, MetadataExt, chown},
     path::PathBuf,
     process::{Child, Stdio},
 };
 
 use nix::{
+    pty::openpty,
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
@@ -193,11 +195,41 @@ fn volumes_leave_with_a_drain_and_return_from_a_backup() {
     let newest_first = history["transactions"].as_array().into_iter().flatten();
     let mut switches = newest_first.filter(|it| it.to_string().contains("spec.nodeAffinity"));
 
-    for advice in ["`copepod volume adopt ID`", &format!("-n default --to {from}`")] {
+    for advice in ["`copepod volume adopt ID`", &format!("`copepod volume move data -n default --to {from}`")] {
         let switch = switches.next().expect("the restore and the move are recorded");
         let refused = cluster.fails(&["undo", &switch["transaction"].to_string()]);
         assert!(refused.contains("an undo moves no files") && refused.contains(advice), "{refused}");
     }
+}
+
+#[test]
+#[ignore = "needs root, cluster, kubectl"]
+fn an_adoption_that_splits_a_group_asks_on_a_terminal_and_warns_a_script() {
+    let lab = WriterLab::up(1);
+    let cluster = &lab.cluster;
+    let [from, to] = lab.nodes();
+    cluster.ok(&["volume", "move", "data"]);
+    lab.until_one_copy_is_in_use("");
+
+    let report: serde_json::Value = serde_json::from_str(&cluster.ok(&["volume", "list", "-o", "json"])).expect("JSON");
+    let mut copies = report["copies"].as_array().into_iter().flatten();
+    let old = copies.find(|copy| copy["claim"] == "default/data" && copy["node"] == from).expect("the move left it");
+    let id = string(&old["id"]);
+    let adopt = ["volume", "adopt", &id];
+
+    let terminal = openpty(None, None).expect("a terminal");
+    let mut keyboard = fs::File::from(terminal.master);
+    keyboard.write_all(b"n\n").expect("typed");
+    let screen = terminal.slave.try_clone().expect("duplicated");
+    let declined = cluster.command(&adopt).stdin(terminal.slave).stderr(screen).status().expect("it runs");
+    assert_eq!(declined.code(), Some(1));
+    assert_eq!(lab.nodes(), [to, from]);
+
+    let scripted = cluster.try_run(&adopt);
+    let warnings = String::from_utf8_lossy(&scripted.stderr);
+    assert!(scripted.status.success(), "{warnings}");
+    assert!(warnings.contains(&format!("`copepod volume move wal -n default --to {from}`")), "{warnings}");
+    assert_eq!(lab.nodes(), [from, to]);
 }
 
 #[test]

@@ -14,6 +14,7 @@ use copepod_api::{
 use serde_json::json;
 
 use crate::{
+    admin::backups::confirm_on_terminal,
     client::Client,
     error::{CliError, CliResult},
     output::{plain, table},
@@ -46,6 +47,9 @@ pub struct VolumeAdoptArgs {
     /// Print what would happen, without changing anything
     #[arg(long)]
     dry_run: bool,
+    /// Do not ask before leaving the volumes of a pod on different nodes
+    #[arg(long, short)]
+    yes: bool,
 }
 
 #[derive(Args)]
@@ -241,7 +245,23 @@ pub async fn adopt(args: VolumeAdoptArgs, client: &Client, namespace: Option<&st
         println!("{subject} {}", volume_operations::dry_run(client, namespace, &spec).await?);
         return Ok(());
     }
+
+    // Scripts are only warned, because adopting the volumes of a group one after the other splits it for a moment.
+    if !args.yes && std::io::stdin().is_terminal() {
+        confirm_split(client, namespace, &spec, &subject).await?;
+    }
     volume_operations::run(client, namespace, &spec, &subject).await
+}
+
+/// Asks before an adoption that leaves volumes which are mounted together on different nodes.
+async fn confirm_split(client: &Client, namespace: &str, spec: &OperationSpec, subject: &str) -> CliResult {
+    let plan = volume_operations::dry_run(client, namespace, spec).await?;
+    let mut lines = plan.lines();
+    let outcome = lines.next().unwrap_or_default();
+    let warnings: Vec<String> = lines.map(|line| line.trim().to_owned()).collect();
+
+    let heading = format!("cluster {}: {subject} {outcome}", client.cluster().await);
+    if confirm_on_terminal(&heading, &warnings, false)? { Ok(()) } else { Err(CliError::new("nothing was changed")) }
 }
 
 pub async fn delete(args: VolumeDeleteArgs, client: &Client) -> CliResult {

@@ -10,7 +10,7 @@ use copepod_api::{
     Timestamp,
     standby::{RUN_PER_PAUSE, StandbyFailure, StandbyReason, StandbyStatus, format_interval, paced},
     time::rfc3339,
-    volume_copies::PrefetchedImage,
+    volume_copies::{CopyQuery, PrefetchedImage},
     volume_moves::size_for_people,
 };
 use copepod_forecast::{StandbyDuty, StandbyNodeState, StandbyTask, VolumeGroup, standby_node};
@@ -18,17 +18,19 @@ use copepod_store::View;
 
 use super::{
     placement::{self, PromisedRooms, first_volume},
-    record, status,
+    record,
+    status::{self, ClaimStandbys},
 };
 use crate::{
     cluster::{check_free, records},
     images::images_of,
-    inventory::list_copies,
+    inventory::{CopyInventory, list_copies},
     orders::{RoundOutcome, VolumeOrder},
     rounds::GroupStandbys,
     turn::Turn,
     upkeep::{
         queue::{QUEUE_POLL_INTERVAL, TaskQueue},
+        survey::CopySurvey,
         treatment::{drop_standby, is_covered},
     },
 };
@@ -63,6 +65,7 @@ pub struct StandbyKeeper {
     n_stages: u64,
     cycle: KeeperCycle,
     status: StandbyStatus,
+    standbys: ClaimStandbys,
     unwritten: Unwritten,
     interval: Duration,
     retry: Duration,
@@ -134,6 +137,7 @@ impl StandbyKeeper {
             n_stages: 0,
             cycle: KeeperCycle::default(),
             status,
+            standbys: ClaimStandbys::recorded(turn.view, task),
             unwritten: Unwritten::Nothing,
             interval: duty.interval.max(lengthened.unwrap_or_default()),
             retry: RETRY_INTERVAL,
@@ -143,9 +147,9 @@ impl StandbyKeeper {
     }
 
     /// Advances until it has to wait. A new status is stored before the next order is given.
-    pub fn run(&mut self, turn: &mut Turn<'_>, shared: &mut StandbyResources) {
+    pub fn run(&mut self, turn: &mut Turn<'_>, shared: &mut StandbyResources, survey: &CopySurvey) {
         while !self.write_status(turn) {
-            let Some(next) = self.advance(turn, shared) else { return };
+            let Some(next) = self.advance(turn, shared, survey) else { return };
             if !matches!(next, KeeperStage::Round { .. }) {
                 shared.queue.leave(&self.name);
             }
@@ -158,7 +162,7 @@ impl StandbyKeeper {
     fn write_status(&mut self, turn: &mut Turn<'_>) -> bool {
         match self.unwritten {
             Unwritten::Nothing => return false,
-            Unwritten::Claims if status::write(turn, &self.task, Some(&self.status)) => return true,
+            Unwritten::Claims if status::write(turn, &self.task, Some(&self.status), &self.standbys) => return true,
             Unwritten::Operation if turn.refusal().is_some() => {
                 self.unwritten = Unwritten::Nothing;
                 return false;
@@ -173,7 +177,12 @@ impl StandbyKeeper {
     }
 
     /// Returns the next stage, or `None` to wait in this one.
-    fn advance(&mut self, turn: &mut Turn<'_>, shared: &mut StandbyResources) -> Option<KeeperStage> {
+    fn advance(
+        &mut self,
+        turn: &mut Turn<'_>,
+        shared: &mut StandbyResources,
+        survey: &CopySurvey,
+    ) -> Option<KeeperStage> {
         if let KeeperStage::Sleep { until } = self.stage
             && turn.uptime < until
         {
@@ -191,7 +200,7 @@ impl StandbyKeeper {
             KeeperStage::Inspect { node } => self.inspect(turn, &group, node)?,
             KeeperStage::Prepare(target) => self.prepare(turn, &group, target, shared)?,
             KeeperStage::Round { target, began } => self.round(turn, &group, &target, began, shared)?,
-            KeeperStage::Place => self.place(turn, &group, &mut shared.rooms)?,
+            KeeperStage::Place => self.place(turn, &group, &mut shared.rooms, survey)?,
         };
 
         if matches!(next, KeeperStage::Sleep { .. }) && self.status.reason.is_up_to_date() {
@@ -263,6 +272,7 @@ impl StandbyKeeper {
             return Some(KeeperStage::Prepare(target));
         }
 
+        self.standbys = ClaimStandbys::observed(group, &target);
         let before = mem::replace(&mut self.status.taken, target.taken(group));
         let is_failing =
             before.is_none() && matches!(self.status.reason, StandbyReason::NoRoom | StandbyReason::RoundFailed);
@@ -368,7 +378,22 @@ impl StandbyKeeper {
         }
     }
 
-    fn place(&mut self, turn: &mut Turn<'_>, group: &VolumeGroup, rooms: &mut PromisedRooms) -> Option<KeeperStage> {
+    fn place(
+        &mut self,
+        turn: &mut Turn<'_>,
+        group: &VolumeGroup,
+        rooms: &mut PromisedRooms,
+        survey: &CopySurvey,
+    ) -> Option<KeeperStage> {
+        // A round to another node would erase the evidence that the source is older than a standby which it once had.
+        if self.status.taken.is_none() && records(group).any(|record| survey.may_have_standby(record.handle)) {
+            let inventory = CopyInventory::of_all(turn, &CopyQuery::default())?;
+            if let Some(node) = placement::node_ahead_of_source(group, &inventory) {
+                self.begin_first_copy(turn, node);
+                return Some(KeeperStage::Sleep { until: turn.uptime + RETRY_INTERVAL });
+            }
+        }
+
         Some(match placement::choose(turn, &self.label(), group, self.status.node.as_deref(), rooms)? {
             // The status changes the task, and the keeper of the new task makes the copy.
             Ok(node) if self.status.taken.is_none() => {

@@ -8,7 +8,10 @@ use copepod_api::{
 };
 use copepod_forecast::VolumeGroup;
 
-use crate::{cluster::records, errors::OperationError, orders::VolumeOrder, targets::take_room, turn::Turn};
+use crate::{
+    cluster::records, errors::OperationError, inventory::CopyInventory, orders::VolumeOrder, targets::take_room,
+    turn::Turn, upkeep::treatment::is_covered,
+};
 
 /// How many nodes are asked for room.
 const TARGETS_MAX: usize = 20;
@@ -53,6 +56,25 @@ pub fn choose(
         excluded.push(node);
     }
     Some(Err(no_node(StandbyReason::NoRoom, &refusals.join("; "))))
+}
+
+/// Returns the node of the newest standby that may have writes which the volumes have lost in their present generation.
+pub fn node_ahead_of_source<'a>(group: &VolumeGroup, inventory: &'a CopyInventory) -> Option<&'a str> {
+    let by_volume = inventory.by_volume();
+    let mut newest = None;
+    for record in records(group) {
+        let copies = by_volume.of(record.handle);
+        for &copy in copies {
+            if let Some(standby) = &copy.marker.standby
+                && standby.generation == record.generation
+                && copy.node != group.node
+                && !is_covered(copy, copies)
+            {
+                newest = newest.max(Some((standby.taken, copy.node.as_str())));
+            }
+        }
+    }
+    newest.map(|(_, node)| node)
 }
 
 fn no_node(reason: StandbyReason, why: &str) -> StandbyFailure {

@@ -1,19 +1,51 @@
 //! Writes the status of standbys to their claims, and their node to their PVs.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use copepod_api::{
-    Object, Patch, Request, RequestAction,
+    Object, Patch, Request, RequestAction, Timestamp,
     json::{list_at, set_field},
     k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim},
     standby::{STANDBY_CONDITION, StandbyReason, StandbyStatus},
-    volume_state::{ClaimEdit, VolumeEdit},
+    volume_state::{ClaimEdit, VolumeEdit, VolumeMarks},
 };
-use copepod_forecast::{StandbyNodeState, StandbyTask, standby_node};
+use copepod_forecast::{StandbyNodeState, StandbyTask, VolumeGroup, standby_node};
 use copepod_store::View;
 use serde_json::{Value, json};
 
-use crate::{requests::mover, turn::Turn};
+use crate::{requests::mover, rounds::GroupStandbys, turn::Turn};
+
+/// The node and the time of each claim's own standby. When a volume joins a group, the group has no complete standby
+/// until its next round, but the standbys of the other volumes can still be promoted.
+#[derive(Default)]
+pub struct ClaimStandbys(BTreeMap<String, (String, Timestamp)>);
+
+impl ClaimStandbys {
+    /// Returns the standbys that the claims report, and that their PVs do not contradict.
+    pub fn recorded(view: &View, task: &StandbyTask) -> ClaimStandbys {
+        let standbys = task.claim_keys().filter_map(|key| {
+            let status = StandbyStatus::of(view.object(&key)?)?;
+            let volume = view.bound_volume(key.namespace(), key.name())?;
+            let node = status.node.filter(|node| standby_node(&volume) == Some(node.as_str()))?;
+            let generation = VolumeMarks::of(&volume).generation;
+            let taken = status.taken.filter(|taken| taken.as_second().unsigned_abs() >= generation)?;
+            Some((key.name().to_owned(), (node, taken)))
+        });
+        ClaimStandbys(standbys.collect())
+    }
+
+    /// Returns the usable standbys in a node's answer.
+    pub fn observed(group: &VolumeGroup, found: &GroupStandbys) -> ClaimStandbys {
+        let times = group.volumes.keys().zip(found.times(group));
+        ClaimStandbys(times.filter_map(|(claim, taken)| Some((claim.clone(), (found.node.clone(), taken?)))).collect())
+    }
+
+    /// Returns the status of one claim, given that of its group.
+    fn status_of(&self, claim: &str, group: &StandbyStatus) -> StandbyStatus {
+        let own = self.0.get(claim).filter(|(node, _)| group.node.as_ref() == Some(node));
+        StandbyStatus { taken: group.taken.or(own.map(|(_, taken)| *taken)), ..group.clone() }
+    }
+}
 
 /// Returns what all claims say, as far as it is still true.
 pub fn recorded(view: &View, task: &StandbyTask) -> Option<StandbyStatus> {
@@ -51,7 +83,12 @@ pub fn hindered(
 
 /// Stores a status, or removes it for `None`. Returns whether that takes a transaction. Nothing is written once a
 /// volume has changed its node or its generation.
-pub fn write(turn: &mut Turn<'_>, task: &StandbyTask, status: Option<&StandbyStatus>) -> bool {
+pub fn write(
+    turn: &mut Turn<'_>,
+    task: &StandbyTask,
+    status: Option<&StandbyStatus>,
+    standbys: &ClaimStandbys,
+) -> bool {
     let view = turn.view;
     if !task.is_current(view) {
         return false;
@@ -59,7 +96,8 @@ pub fn write(turn: &mut Turn<'_>, task: &StandbyTask, status: Option<&StandbySta
 
     let mut requests = Vec::new();
     for claim in task.claim_keys().filter_map(|key| view.object(&key)) {
-        requests.extend(claim_requests(claim, status));
+        let own = status.map(|status| standbys.status_of(claim.key.name(), status));
+        requests.extend(claim_requests(claim, own.as_ref()));
         if let Some(status) = status.filter(|status| is_new_failure(claim, status.reason)) {
             turn.record(claim, "Warning", "FailedStandby", status.message.clone());
         }

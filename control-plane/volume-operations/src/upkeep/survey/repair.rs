@@ -3,17 +3,14 @@
 use std::collections::BTreeSet;
 
 use copepod_api::{
-    Key, Revision, TypedObject,
-    k8s_openapi::api::core::v1::PersistentVolume,
-    volume_copies::{CopyClaim, CopyOrder, StoredCopy, VolumeRecord},
-    volume_operations::OperationSpec,
-    volume_state::VolumeEdit,
+    Key, Revision, TypedObject, k8s_openapi::api::core::v1::PersistentVolume, volume_copies::StoredCopy,
+    volume_operations::OperationSpec, volume_state::VolumeEdit,
 };
 use copepod_store::View;
 
 use crate::{
-    cluster::{bound_claim, check_free, is_reporting},
-    orders::{OrderFailure, VolumeOrder},
+    cluster::{bound_claim, check_free, has_promotion, is_reporting},
+    orders::VolumeOrder,
     requests::{SURVEY_REQUESTER, create_operation_for, delete_operation, delete_pod, mover, operations},
     turn::Turn,
     upkeep::treatment::VolumeTreatment,
@@ -59,19 +56,12 @@ impl VolumeRepair {
             }
         }
 
-        let mut edit = self.treatment.edit.clone();
-        if let Some((copy, record)) = &self.treatment.switch_to {
-            if let Some(claim) = claim.filter(|claim| !claim.meta().is_terminating()) {
-                start_adoption(turn, &volume, claim.key(), copy);
-                return true;
-            }
-            match adopt_unclaimed(turn, &volume, copy, record) {
-                Some(Ok(generation)) => edit = edit.switch_to(&copy.node, generation),
-                Some(Err(_)) => return true,
-                None => return !is_reporting(view, &copy.node),
-            }
+        if let Some((copy, claim)) = &self.treatment.switch_to {
+            start_adoption(turn, &volume, claim, copy);
+            return true;
         }
 
+        let edit = &self.treatment.edit;
         if edit.changes(&volume) || !self.treatment.misplaced.is_empty() {
             turn.submit([edit.request(&mover(), volume.object())]);
             turn.submit(self.treatment.misplaced.iter().map(|pod| delete_pod(pod)));
@@ -80,10 +70,10 @@ impl VolumeRepair {
     }
 }
 
-/// Returns whether an operation owns the volume's claim, or is giving one of its copies to another claim.
+/// Returns whether an operation owns or promotes the volume's claim, or is giving one of its copies to another claim.
 fn is_in_operation(view: &View, volume: &str, claim: Option<&Key>) -> bool {
     match claim {
-        Some(claim) => check_free(view, claim.namespace(), claim.name(), &[]).is_err(),
+        Some(claim) => check_free(view, claim.namespace(), claim.name(), &[]).is_err() || has_promotion(view, claim),
         None => operations(view, None).any(|it| it.status.adopted_from == volume && !it.status.phase.has_ended()),
     }
 }
@@ -107,19 +97,4 @@ fn start_adoption(turn: &mut Turn<'_>, volume: &TypedObject<PersistentVolume>, c
     // The empty edit makes sure that the PV is still as it was judged.
     turn.submit([VolumeEdit::new().request(&mover(), volume.object())]);
     turn.submit(create_operation_for(view, volume.object(), claim.namespace(), &spec));
-}
-
-/// Gives a new generation to the newest copy of a PV whose claim was deleted. An operation would bring the claim back.
-fn adopt_unclaimed(
-    turn: &mut Turn<'_>,
-    volume: &PersistentVolume,
-    copy: &StoredCopy,
-    claim: &CopyClaim,
-) -> Option<Result<u64, OrderFailure>> {
-    let generation = VolumeRecord::of(volume)?.next_generation(turn.now);
-    // The copy's own record has the UID of its namespace, which the PV does not know.
-    let claim = copy.marker.claim.as_ref().unwrap_or(claim).clone();
-    let adopt = CopyOrder::Adopt { id: copy.id.clone(), handle: copy.handle.clone(), generation, claim };
-    let order = turn.order_labelled("adopt").unwrap_or_else(|| VolumeOrder::copy(&copy.node, adopt));
-    turn.ask("adopt", order)
 }

@@ -2,12 +2,12 @@
 
 use copepod_api::{
     Revision, Timestamp,
-    standby::{PlannedPromotion, STANDBY_ANNOTATION},
+    standby::{PlannedPromotion, STANDBY_ANNOTATION, StandbyReason, StandbyStatus},
     volume_state::{Annotated, VolumeActivity},
 };
 use copepod_volume_operations::operations;
 
-use super::{AMPLE_CAPACITY, FAULTS_END, VolumeWorld, WorldEvent};
+use super::{AMPLE_CAPACITY, FAULTS_END, VolumeWorld, WorldEvent, faults::VolumeDisaster};
 use crate::volumes::{
     VolumeInvariant, VolumeViolation,
     objects::{NODE_NAMES, SimVolume, common_node, node_index, timestamp},
@@ -119,17 +119,25 @@ impl VolumeWorld {
         }
 
         let wants_standby = volumes[0].claim.annotation(STANDBY_ANNOTATION).is_some_and(|interval| interval != "off");
-        let can_have_one = self.disaster.is_none() && self.nodes.iter().all(|node| node.capacity == AMPLE_CAPACITY);
         let newest = (0..NODE_NAMES.len()).filter_map(|node| self.standby_time(node, &volumes)).max();
-        (wants_standby && can_have_one && newest < Some(timestamp(FAULTS_END)))
-            .then(|| "the standby is behind".to_owned())
+        (wants_standby && !self.is_standby_hindered(&volumes[0]) && newest < Some(timestamp(FAULTS_END)))
+            .then(|| format!("the standby is behind: {:?}", StandbyStatus::of(volumes[0].claim.object())))
+    }
+
+    /// Returns whether a claim reports why it has no recent standby, and the run has a cause for that.
+    fn is_standby_hindered(&self, volume: &SimVolume) -> bool {
+        match StandbyStatus::of(volume.claim.object()).map(|status| status.reason) {
+            Some(StandbyReason::NoRoom) => self.nodes.iter().any(|node| node.capacity < AMPLE_CAPACITY),
+            Some(reason) => reason.doubts_source() && self.disaster.is_some(),
+            None => false,
+        }
     }
 
     /// Returns whether a volume has a good reason to wait for a person, and reports that it does.
     fn needs_person(&self, index: usize, volume: &SimVolume) -> bool {
         let state = volume.state();
         if state.activity() == Some(VolumeActivity::Restoring) {
-            return self.users.has_unfinished_restore() || self.disaster.is_some();
+            return self.users.has_unfinished_restore() || matches!(self.disaster, Some(VolumeDisaster::OlderState(_)));
         }
 
         let is_reported = state.volume.held.is_some() || state.volume.missing_on.is_some();

@@ -2,7 +2,7 @@
 
 use copepod_api::{
     NodeReadiness,
-    volume_copies::VolumeRecord,
+    volume_copies::{CopyRole, VolumeRecord},
     volume_operations::VOLUME_OPERATIONS,
     volume_state::{ClaimEdit, ClaimMarks, RestoreHold, VolumeEdit},
 };
@@ -11,7 +11,7 @@ use serde_json::json;
 
 use super::{FAULTS_END, VolumeWorld, WorldEvent, users::SimVolumeCommand};
 use crate::volumes::{
-    objects::{NODE_NAMES, SimVolume, common_node, node_key, timestamp},
+    objects::{NODE_NAMES, SimVolume, common_node, node_index, node_key, timestamp},
     storage::SimStorage,
 };
 
@@ -83,14 +83,17 @@ impl VolumeWorld {
             }
             VolumeFault::Recover(node) => self.recover(node),
             VolumeFault::ExhaustBudget => self.store.budget_until = timestamp(self.now + self.dice.below(10_000)),
-            VolumeFault::SaveState => self.disaster = Some(VolumeDisaster::OlderState(self.store.view.clone())),
+            VolumeFault::SaveState => self.saved = Some(VolumeDisaster::OlderState(self.store.view.clone())),
             VolumeFault::SaveDisk(node) => {
-                self.disaster = Some(VolumeDisaster::OlderDisk(node, self.nodes[node].storage.clone()));
+                self.saved = Some(VolumeDisaster::OlderDisk(node, self.nodes[node].storage.clone()));
             }
-            VolumeFault::Revert => match self.disaster.clone().expect("something was saved") {
-                VolumeDisaster::OlderState(view) => self.restore_state(&view),
-                VolumeDisaster::OlderDisk(node, storage) => self.revert_disk(node, storage),
-            },
+            VolumeFault::Revert => {
+                self.disaster = self.saved.take();
+                match self.disaster.clone().expect("something was saved") {
+                    VolumeDisaster::OlderState(view) => self.restore_state(&view),
+                    VolumeDisaster::OlderDisk(node, storage) => self.revert_disk(node, storage),
+                }
+            }
         }
     }
 
@@ -179,17 +182,24 @@ impl VolumeWorld {
     fn revert_disk(&mut self, node: usize, storage: Vec<SimStorage>) {
         self.power_off(node);
         self.nodes[node].journal = View::default();
-        self.nodes[node].storage = storage;
+        let previous = std::mem::replace(&mut self.nodes[node].storage, storage);
 
         for (index, volume) in SimVolume::all(&self.store.view).iter().enumerate() {
-            let lasting = self.copies(index).filter(|copy| !copy.marker.role.expires());
+            // The target of a failed move is not a lasting copy: its orders are the same whether or not a disk goes back.
+            let state = volume.state();
+            let own = self.nodes[node_index(state.node)].storage[index].live.as_ref();
+            let lasting = self
+                .copies(index)
+                .filter(|copy| !copy.marker.role.expires() && copy.marker.role != CopyRole::Arriving)
+                .chain(own);
             let remaining = lasting.fold(0, |all, copy| all | copy.writes);
 
             // Pods continue with a volume that has gone back in time within its generation, as the manual says.
-            let state = volume.state();
             let admitted = self.nodes[node].storage[index].admit(state.volume.generation);
             let unnoticed = admitted.filter(|_| state.node == NODE_NAMES[node]).map_or(0, |copy| !copy.writes);
-            self.oracles[index].revert_disk(remaining, unnoticed);
+            let had = previous[index].copies().fold(0, |all, copy| all | copy.writes);
+            let lost = had & !admitted.map_or(0, |copy| copy.writes);
+            self.oracles[index].revert_disk(lost, remaining, unnoticed);
         }
     }
 }

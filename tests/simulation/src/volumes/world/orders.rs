@@ -9,7 +9,7 @@ use copepod_api::{
 };
 use copepod_volume_operations::{FoundBackup, OrderAnswer, OrderFailure, VolumeEvent, VolumeOrder, WorkId};
 
-use super::{VolumeWorld, WorldEvent};
+use super::{VolumeNode, VolumeWorld, WorldEvent, faults::VolumeDisaster};
 use crate::volumes::{
     VolumeMutation,
     objects::{HANDLES, NODE_NAMES, node_index, space_of, volume_index},
@@ -196,22 +196,40 @@ impl VolumeWorld {
         }
     }
 
-    /// Models the agent's `OrderSequence`.
+    /// Models the agent's `OrderSequence`. A round holds no lock during its transfer, so it is checked again at its commit.
     fn admit_order(&mut self, ticket: u64, order: &SimOrder) -> NodeResult<()> {
-        let Some((node, mut names)) = order.order.changes().filter(|_| order.stage == OrderStage::Begin) else {
+        let is_round = matches!(order.order, VolumeOrder::Round { .. });
+        let Some(node) = order.nodes.first().filter(|_| order.stage == OrderStage::Begin || is_round) else {
             return Ok(());
         };
+        let VolumeNode { storage, latest_orders, .. } = &mut self.nodes[*node];
 
-        if let VolumeOrder::Copy { order: CopyOrder::Delete { id }, .. } = &order.order {
-            let volume = self.nodes[node_index(node)].storage.iter().position(|storage| storage.find(id).is_some());
-            names.extend(volume.map(|volume| HANDLES[volume]));
+        let (_, changed) = order.order.changes().unwrap_or_default();
+        let mut names = Vec::from_iter(changed.into_iter().map(str::to_owned));
+        match &order.order {
+            VolumeOrder::Copy { order: CopyOrder::Standbys { handles }, .. } => {
+                for handle in handles {
+                    let latest = latest_orders.entry(standby_key(handle)).or_default();
+                    *latest = ticket.max(*latest);
+                }
+            }
+            VolumeOrder::Copy { order: CopyOrder::DropStandby { handle, .. }, .. } => names.push(standby_key(handle)),
+            VolumeOrder::Copy { order: CopyOrder::Delete { id }, .. } => {
+                for (storage, handle) in storage.iter().zip(HANDLES) {
+                    let Some(copy) = storage.find(id) else { continue };
+                    names.push(handle.to_owned());
+                    if copy.marker.standby.is_some() {
+                        names.push(standby_key(handle));
+                    }
+                }
+            }
+            _ => (),
         }
 
-        let latest = &mut self.nodes[node_index(node)].latest_orders;
-        if names.iter().any(|name| latest.get(*name) > Some(&ticket)) {
+        if names.iter().any(|name| latest_orders.get(name) > Some(&ticket)) {
             return Err("a later order has begun");
         }
-        latest.extend(names.into_iter().map(|name| (name.to_owned(), ticket)));
+        latest_orders.extend(names.into_iter().map(|name| (name, ticket)));
         Ok(())
     }
 
@@ -275,6 +293,11 @@ impl VolumeWorld {
             CopyOrder::Adopt { id, generation, claim, .. } => {
                 let replaced = storage.current().filter(|copy| copy.id != *id).map_or(0, |copy| copy.writes);
                 reached = Some(storage.adopt(id, *generation, claim)?);
+                if matches!(self.disaster, Some(VolumeDisaster::OlderDisk(reverted, _)) if reverted == node)
+                    && self.users.has_chosen(id)
+                {
+                    oracle.accept_reverted(storage.existing()?.writes);
+                }
                 oracle.allow_expiry(replaced);
             }
             CopyOrder::Supersede { successor, retire, .. } => {
@@ -321,6 +344,10 @@ impl VolumeWorld {
         let sizes = group.iter().map(|name| (name.clone(), space_of(1))).collect();
         Some(FoundBackup { id: backup.id.clone(), taken: backup.taken, sizes })
     }
+}
+
+fn standby_key(handle: &str) -> String {
+    format!("{handle}/standby")
 }
 
 fn describe(node: usize, volume: usize, copy: &SimCopy) -> StoredCopy {

@@ -52,7 +52,9 @@ impl VolumeWorld {
         let agent = &mut self.nodes[node];
         agent.journal = view.clone();
         if let Some(run) = &mut agent.run {
-            run.is_stopping |= view.object(&run.pod).is_none_or(|pod| pod.meta.is_terminating());
+            // A restored state may have the pod from before it was bound. An agent only receives its own pods.
+            run.is_stopping |=
+                !view.pods_on(NODE_NAMES[node]).any(|pod| pod.key == run.pod && !pod.meta.is_terminating());
         }
 
         match &agent.run {
@@ -131,6 +133,10 @@ impl VolumeWorld {
         self.n_writes += 1;
 
         for (volume, id) in run.mounts.iter().enumerate() {
+            // A user may delete the copy of a node that was given up while its pod is still stopping.
+            if agent.is_given_up && self.users.deleted.contains(id) && agent.storage[volume].find(id).is_none() {
+                continue;
+            }
             agent.storage[volume].write(id, write);
             self.oracles[volume].acknowledge(write, self.store.now, agent.is_given_up);
         }

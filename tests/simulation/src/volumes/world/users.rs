@@ -81,6 +81,11 @@ impl VolumeUsers {
         request.backup.as_ref().ok_or("the client has no backup")
     }
 
+    /// Returns whether a user has asked to adopt this copy.
+    pub fn has_chosen(&self, copy: &str) -> bool {
+        self.requests.values().any(|request| matches!(&request.spec.source, OperationSource::Copy { id } if id == copy))
+    }
+
     pub fn may_discard(&self, operation: &str) -> bool {
         self.requests.get(operation).is_some_and(|request| request.spec.consent.discard_old_files)
     }
@@ -159,9 +164,6 @@ impl VolumeWorld {
             SimVolumeCommand::DeleteCopy => self.delete_copy(volume),
             SimVolumeCommand::BackUp => self.back_up(),
             SimVolumeCommand::SetStandby(interval) => {
-                if interval == "off" {
-                    self.oracles.iter_mut().for_each(|oracle| oracle.give_up_reverted());
-                }
                 self.store.merge(&claim_key(0), &json!({"metadata": {"annotations": {STANDBY_ANNOTATION: interval}}}));
             }
         }
@@ -236,7 +238,10 @@ impl VolumeWorld {
         let skips_silent = overrides_state || matches!(source, OperationSource::Copy { .. });
         for node in &mut self.nodes {
             let was_silent = !node.has_session || node.returned_at > request.at;
-            let has_unknown_pod = node.run.as_ref().is_some_and(|run| self.store.view.object(&run.pod).is_none());
+            let has_unknown_pod = node
+                .run
+                .as_ref()
+                .is_some_and(|run| self.store.view.object(&run.pod).is_none_or(|pod| pod.node.is_none()));
             node.is_given_up |= skips_silent && was_silent || overrides_state && has_unknown_pod;
         }
     }

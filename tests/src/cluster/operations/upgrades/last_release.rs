@@ -30,6 +30,14 @@ fn the_last_release_is_upgraded_rolled_back_upgraded_and_finalized_under_load() 
     let file = new.display().to_string();
     let mut cluster = LabCluster::up_as(&old, 3, 3, &[]);
     settled_status(&cluster);
+
+    // The backup does not exist, so the refusal has to come before the restore begins.
+    for [flag, value] in [["--volumes", "all"], ["--lost-node", "n1"]] {
+        let refusal = cluster.fails(&["restore", "missing.backup", flag, value, "--yes"]);
+        has(&refusal, "nothing was changed");
+        has(&refusal, "the client of the leader's version");
+    }
+
     // This sends the binary, which would take several times as long beside the traffic.
     cluster.ok(&["upgrade", &file, "--dry-run"]);
     let traffic = Traffic::start(&cluster, &NODES);
