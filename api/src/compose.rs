@@ -1,5 +1,12 @@
 //! Labels and annotations by which pods from Compose files ask for what the Kubernetes API has no field for.
 
+pub mod copies;
+pub mod file_transfer;
+pub mod lifecycle;
+pub mod machine;
+pub mod networks;
+pub mod tasks;
+
 use std::collections::BTreeSet;
 
 use serde_json::Value;
@@ -62,14 +69,16 @@ pub fn pod_template(workload: &Value) -> &Value {
 const SYSTEM_PATHS: &str =
     "/dev /etc/localtime /etc/machine-id /etc/timezone /lib/modules /proc /run /sys /var/log /var/run";
 
+/// Returns whether a path of a node may hold the data of a service.
+pub fn is_data_path(path: &str) -> bool {
+    let is_system = SYSTEM_PATHS.split(' ').any(|system| std::path::Path::new(path).starts_with(system));
+    !["/", "/tmp"].contains(&path) && !path.ends_with(".sock") && !is_system
+}
+
 /// The paths of its node in which a pod of a service may keep data.
 pub fn data_paths(pod: &Value) -> Vec<&str> {
-    let is_data = |path: &str| {
-        let is_below = |system: &str| std::path::Path::new(path).starts_with(system);
-        !["/", "/tmp"].contains(&path) && !path.ends_with(".sock") && !SYSTEM_PATHS.split(' ').any(is_below)
-    };
     let path = |volume| match volume {
-        WrittenVolume::HostPath(path) if is_data(path) => Some(path),
+        WrittenVolume::HostPath(path) if is_data_path(path) => Some(path),
         _ => None,
     };
     let is_of_service = pod["metadata"]["labels"][SERVICE_LABEL].is_string();

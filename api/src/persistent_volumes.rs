@@ -37,6 +37,13 @@ pub const QUOTAS_ANNOTATION: &str = "local.copepod.io/quotas";
 /// On a local volume: `true` has its node enforce its size.
 pub const LIMITED_ANNOTATION: &str = "local.copepod.io/limited";
 
+/// On a PVC: the size that it requests only because a PVC must request one. That size is not enforced.
+/// It is a label because a restored or adopted PVC keeps its labels.
+pub const NOMINAL_SIZE_LABEL: &str = "local.copepod.io/nominal-size";
+
+/// The size of a PVC for which the user has chosen none.
+pub const NOMINAL_SIZE: &str = "1Gi";
+
 /// Keeps a claim while a pod uses it.
 pub const PVC_PROTECTION_FINALIZER: &str = "kubernetes.io/pvc-protection";
 

@@ -228,7 +228,13 @@ pub enum ImageContentOperation {
     Read { manifest: String, digest: String, offset: u64 },
     /// The answer is the list of an image's `VOLUME` paths. With `manifest`, it is a sealed image. Otherwise it is the
     /// one that a pod would get from the node or a registry, and the body is a list of pull Secrets.
-    Volumes { image: String, manifest: Option<String> },
+    Volumes {
+        image: String,
+        manifest: Option<String>,
+        /// Asks for `ImageMetadata` instead of the list. Agents of version 0.3.0 ignore this field.
+        #[serde(default)]
+        metadata: bool,
+    },
     /// The body is a list of pull Secrets. The answer is the digest that the registry has for the tag.
     Resolve { image: String },
     /// The answer is the node's `StoredTag`, or `null`. `secrets` are the uids of the namespace's pull Secrets.

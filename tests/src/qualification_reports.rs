@@ -26,3 +26,9 @@ fn only_a_checkout_with_its_sources_stands_for_a_binary() {
 fn only_listed_differences_from_kubernetes_are_excused() {
     passes("qualification.test_twins");
 }
+
+#[test]
+#[ignore = "needs python3"]
+fn only_listed_differences_from_docker_are_excused() {
+    passes("qualification.test_docker");
+}

@@ -13,7 +13,9 @@ use k8s_openapi::api::{
 
 use super::{ROLLED_BACK_CONDITION, min_uptime, uptime_due};
 use crate::{
-    Timestamp, compose, earlier_releases,
+    Timestamp,
+    compose::{self, tasks},
+    earlier_releases,
     pod::{
         obstacles::{self, StartObstacle},
         status,
@@ -25,6 +27,9 @@ pub const DEADLINE_EXCEEDED: &str = "ProgressDeadlineExceeded";
 
 /// After so many restarts, a new container is not expected to recover.
 const CRASHES_MAX: i32 = 3;
+
+/// The same limit for a service whose database may still be initializing. The back-offs add up to about a minute.
+const FIRST_START_CRASHES_MAX: i32 = 6;
 
 /// From best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -190,6 +195,8 @@ pub enum PodDelay<'a> {
     Waiting {
         container: &'a ContainerStatus,
         obstacle: Option<StartObstacle>,
+        /// Whether the container has crashed too often to recover.
+        keeps_crashing: bool,
     },
     NotReady,
 }
@@ -211,7 +218,11 @@ impl<'a> PodDelay<'a> {
             return Some(PodDelay::Unschedulable { message: unscheduled.message.as_deref().unwrap_or_default() });
         }
         Some(match unfinished_containers(pod).find(|container| status::waiting_reason(container).is_some()) {
-            Some(container) => PodDelay::Waiting { container, obstacle: StartObstacle::of(pod, container) },
+            Some(container) => PodDelay::Waiting {
+                container,
+                obstacle: StartObstacle::of(pod, container),
+                keeps_crashing: keeps_crashing(pod, container),
+            },
             None => PodDelay::NotReady,
         })
     }
@@ -236,8 +247,8 @@ impl<'a> PodDelay<'a> {
 
     /// Whether one look at the pod shows that waiting is useless. A volume or the runtime may need some more attempts.
     pub fn needs_a_change(&self) -> bool {
-        let PodDelay::Waiting { container, obstacle } = self else { return false };
-        container.restart_count >= CRASHES_MAX
+        let PodDelay::Waiting { obstacle, keeps_crashing, .. } = self else { return false };
+        *keeps_crashing
             || matches!(obstacle, Some(it @ (StartObstacle::Image(_) | StartObstacle::Config)) if it.is_fault_of_pod())
     }
 }
@@ -252,7 +263,7 @@ impl fmt::Display for PodDelay<'_> {
                  `copepod why pod/{pod} -n {namespace}` says which"
             ),
             PodDelay::Unschedulable { message } => write!(f, "is not scheduled: {message}"),
-            PodDelay::Waiting { container, obstacle } => {
+            PodDelay::Waiting { container, obstacle, .. } => {
                 // `ErrImagePull` and `ImagePullBackOff` alternate for the same failure, which is reported once.
                 let reason = match obstacle {
                     Some(StartObstacle::Image(kind)) => kind.waiting_reason(),
@@ -267,13 +278,22 @@ impl fmt::Display for PodDelay<'_> {
 
 /// The name of a container that has crashed too often to recover.
 pub fn crashing_container(pod: &Pod) -> Option<&str> {
-    unfinished_containers(pod).find(|it| it.restart_count >= CRASHES_MAX).map(|container| container.name.as_str())
+    unfinished_containers(pod).find(|it| keeps_crashing(pod, it)).map(|container| container.name.as_str())
 }
 
-/// All but the init containers that have succeeded.
+fn keeps_crashing(pod: &Pod, container: &ContainerStatus) -> bool {
+    let is_first_start =
+        pod.metadata.annotations.as_ref().is_some_and(|all| all.contains_key(tasks::FIRST_START_ANNOTATION));
+    let limit = if is_first_start { FIRST_START_CRASHES_MAX } else { CRASHES_MAX };
+
+    container.restart_count >= limit || tasks::has_reached_restart_limit(container)
+}
+
+/// All but the init containers and tasks that have succeeded.
 fn unfinished_containers(pod: &Pod) -> impl Iterator<Item = &ContainerStatus> {
     let is_done = |init: &ContainerStatus| status::terminated(init).is_some_and(|end| end.exit_code == 0);
-    status::init_containers(pod).iter().filter(move |init| !is_done(init)).chain(status::containers(pod))
+    let regular = status::containers(pod).iter().filter(move |container| !tasks::has_finished(pod, container));
+    status::init_containers(pod).iter().filter(move |init| !is_done(init)).chain(regular)
 }
 
 #[cfg(test)]
@@ -337,6 +357,7 @@ mod tests {
             ("ContainerCreating", ("volume.copepod.io/v", "FailedMount"), 0, Waits, false),
             ("CrashLoopBackOff", ("Initialized", ""), 1, Waits, false),
             ("CrashLoopBackOff", ("Initialized", ""), 3, Stuck, true),
+            ("RestartLimitReached", ("Initialized", ""), 0, Stuck, true),
         ];
         for (waiting, (type_, reason), n_restarts, outlook, needs_a_change) in table {
             let state = json!({"waiting": {"reason": waiting, "message": "access denied, not found"}});

@@ -1,4 +1,4 @@
-//! The files of a Windows checkout, as a Linux checkout of the same commit has them.
+//! What Git tracks, and the files of a Windows checkout, as a Linux checkout of the same commit has them.
 //!
 //! Windows has no modes, and Git writes CRLF there. Copied as they are, scripts would not run, and a project would
 //! differ from the one that a teammate has applied. Git's index has each file's mode and the hash of what was committed.
@@ -55,6 +55,32 @@ impl Checkout {
         content.starts_with(b"#!") && self.entry(path).is_some_and(|entry| !entry.is_executable())
     }
 
+    /// Returns whether Git tracks a file, or all files of a directory that has more than placeholders.
+    pub fn tracks_all(&self, path: &Path) -> io::Result<bool> {
+        let top = os::canonical(path)?;
+        let mut has_content = false;
+        let mut pending = vec![top.clone()];
+
+        while let Some(path) = pending.pop() {
+            if path.symlink_metadata()?.is_dir() {
+                for entry in path.read_dir()? {
+                    pending.extend(Some(entry?.path()).filter(|child| !child.ends_with(".git")));
+                }
+            } else if path == top || !copepod_compose::is_placeholder(&copepod_compose::with_slashes(&path)) {
+                if self.entry(&path).is_none() {
+                    return Ok(false);
+                }
+                has_content = true;
+            }
+        }
+        Ok(has_content)
+    }
+
+    /// Returns whether Git tracks a file or a link. Its directory must be canonical.
+    pub fn has_entry(&self, path: &Path) -> bool {
+        self.entry(path).is_some()
+    }
+
     fn entry(&self, path: &Path) -> Option<TrackedFile> {
         let (top, index) = self.index_for(path)?;
         index.get(&copepod_compose::with_slashes(path.strip_prefix(top).ok()?)).cloned()
@@ -65,7 +91,10 @@ impl Checkout {
         let mut indexes = self.0.borrow_mut();
         let index = indexes.entry(top.to_owned()).or_insert_with(|| {
             Rc::new(GitIndex::of_checkout(top).unwrap_or_else(|error| {
-                eprintln!("warning: cannot read Git's index in {}: {error}; file modes are guessed", top.display());
+                eprintln!(
+                    "warning: cannot read Git's index in {}: {error}; its files count as untracked",
+                    top.display()
+                );
                 GitIndex::default()
             }))
         });
@@ -125,6 +154,25 @@ mod tests {
         assert_eq!(seen(b"\x7fELF\0\r\n"), (EXECUTABLE, b"\x7fELF\0\r\n".to_vec()));
         for binary in [&b"\x89PNG\r\n\x1a\n"[..], b"a\rb\r\n", b"a\0\r\n\0"] {
             assert_eq!(seen(binary), (PLAIN, binary.to_vec()));
+        }
+    }
+
+    #[test]
+    #[ignore = "needs git"]
+    fn a_directory_is_tracked_if_all_of_its_content_is() {
+        let top = tempfile::tempdir().unwrap();
+        for name in ["conf/a/b", "conf/.DS_Store", "data/.gitkeep", "data/README.md", "mixed/old", "mixed/new"] {
+            let path = top.path().join(name);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, "text").unwrap();
+        }
+        for arguments in ["init", "add conf/a data mixed/old"] {
+            let output = Command::new("git").args(arguments.split(' ')).current_dir(&top).output().unwrap();
+            assert!(output.status.success(), "git {arguments}: {output:?}");
+        }
+
+        for (name, expected) in [("conf", true), ("data", false), ("mixed", false), ("mixed/old", true)] {
+            assert_eq!(Checkout::default().tracks_all(&top.path().join(name)).unwrap(), expected, "{name}");
         }
     }
 

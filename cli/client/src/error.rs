@@ -23,6 +23,8 @@ pub enum FailureCause {
     ProgramNotFound,
     /// Another release is under way, or has come in between.
     ReleaseConflict,
+    /// An object of a Compose project has the name of another project's.
+    NameCollision,
     /// The user has pressed Ctrl-C, so the command must not start anything else.
     Interrupted,
 }

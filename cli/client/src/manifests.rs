@@ -1,13 +1,17 @@
 //! Parses manifests into objects, and keeps each object's position, so that errors can show its line.
 
 mod clones;
+mod collision;
 mod compose;
 pub mod continuation;
 pub mod download;
+mod external_volumes;
 pub mod file_project;
+mod host_names;
 pub mod image_digests;
 mod image_volumes;
 mod input;
+mod mounted_tree;
 pub mod owners;
 mod printed;
 mod project_host;
@@ -23,6 +27,7 @@ use std::{path::Path, rc::Rc};
 
 use copepod_api::{
     Kind, Status,
+    compose::PROJECT_LABEL,
     decode::{self, DecodeError, DecodeLimits},
     json::{self, set_field},
     releases::{ReleaseOrder, VARIABLES_PREFIX},
@@ -35,7 +40,7 @@ pub use self::input::{ManifestInput, ResolvedInput};
 use self::sources::{ManifestSources, ManifestText};
 use crate::{
     client::{Api, Client, rest_mapper::RestMapper},
-    error::{CliError, CliResult},
+    error::{CliError, CliResult, FailureCause},
     foreign_messages,
     output::text,
     targets,
@@ -132,6 +137,14 @@ pub async fn read_to_delete(
 pub async fn read_objects(sources: &ManifestSources) -> CliResult<Vec<Value>> {
     let mut parsed = ManifestInput::read(sources).await?.parse(&[]);
     parsed.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+    for seed in parsed.steps.seeds.iter().filter(|seed| seed.is_required) {
+        let shown = seed.directory.display();
+        eprintln!(
+            "warning: the PVC {} starts empty; only applying the Compose file copies {shown} into it",
+            seed.claim
+        );
+    }
+
     let objects: Vec<_> = parsed.objects.into_iter().map(|(json, source)| (value(&json), source)).collect();
     let strays = objects.iter().filter(|(object, _)| !object["kind"].is_string());
     let what = "this is neither a Compose file with `services` nor a manifest with `kind`";
@@ -189,6 +202,10 @@ async fn resolve(parsed: Parsed, client: &Client, namespace: Option<&str>) -> Cl
 
 /// Combines several errors into one that also says what was applied before.
 pub fn combine_errors(mut failures: Vec<CliError>, n_applied: usize) -> CliResult {
+    // One command resolves all collisions, so only the last one that is shown has the hint.
+    let shown = failures.iter_mut().take(MISTAKES_MAX).rev();
+    shown.filter(|it| it.cause == Some(FailureCause::NameCollision)).skip(1).for_each(|it| it.hint = None);
+
     let state = match n_applied {
         0 => "nothing was changed".to_owned(),
         1 => "the object listed above was applied; the rest were not".to_owned(),
@@ -373,20 +390,27 @@ impl ObjectManifest {
                 failure.hint(format!("create it first: copepod create namespace {}", self.namespace))
             }
             422 if self.source.is_compose() && named == "spec.selector" => {
-                CliError::new(format!("{place}: {} belongs to another project or manifest", self.label()))
-                    .hint("use -n to give each project its own namespace")
+                let message = format!("{place}: {} belongs to another project or manifest", self.label());
+                self.name_collision(CliError::new(message))
             }
-            409 if status.reason() == "OtherProject" => failure.hint(format!(
+            409 if status.reason() == "OtherProject" && self.source.is_compose() => self.name_collision(failure),
+            409 if status.reason() == "OtherProject" => failure.hint(
                 "rename it, or use -n to give each project its own namespace; if these are that project's files, \
-                 pass its name as {}; to take the object from it, pass --force",
-                if self.source.is_compose() { "--project-name" } else { "--set" }
-            )),
+                 pass its name as --set; to take the object from it, pass --force",
+            ),
             409 => failure.hint(
                 "another field manager owns these fields; remove them from the manifest, or take ownership with \
                  --force",
             ),
             _ => failure,
         }
+    }
+
+    fn name_collision(&self, failure: CliError) -> CliError {
+        let object = value(&self.json);
+        let project = text(&json::at(&object, "metadata.labels")[PROJECT_LABEL]);
+        let arguments: Vec<String> = std::env::args_os().skip(1).map(|it| it.to_string_lossy().into_owned()).collect();
+        failure.hint(collision::hint(project, &self.namespace, &arguments)).caused_by(FailureCause::NameCollision)
     }
 }
 

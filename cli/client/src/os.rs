@@ -21,9 +21,9 @@ use copepod_base::{AtomicFile, Durability};
 #[cfg(target_os = "linux")]
 pub use self::sudo::{as_caller, sudo_user};
 pub use self::system::{
-    RawMode, allow_many_connections, canonical, create_directory, file_mode, home_directory, host_name,
-    is_foreign_to_root, is_owned_by_root, prepare_process, read_input, restore_access, stop_on_signal, stream_output,
-    system_zone, terminal_size, window_changes,
+    RawMode, allow_many_connections, canonical, change_time, create_directory, file_mode, file_owner, home_directory,
+    host_name, is_foreign_to_root, is_owned_by_root, prepare_process, read_input, restore_access, stop_on_signal,
+    stream_output, system_zone, terminal_size, user_id, window_changes,
 };
 #[cfg(unix)]
 use self::unix as system;

@@ -222,7 +222,7 @@ async fn submit(
     if !steps.conflicts.is_empty() {
         return Err(CliError::new(steps.conflicts.join("\n")).hint("nothing was changed; delete the old service first"));
     }
-    if let Some(seed) = steps.seeds.first() {
+    if let Some(seed) = steps.seeds.iter().find(|seed| seed.is_required) {
         return Err(CliError::new(format!("the PVC {} has to be filled from a directory", seed.claim))
             .hint("nothing was changed; run `copepod apply` in the directory of the project"));
     }

@@ -9,9 +9,12 @@ mod cron;
 mod dependencies;
 mod environment;
 mod files;
+mod health;
+mod host_name;
 mod image_volumes;
 mod ingress;
 mod leftovers;
+mod machine;
 mod mounts;
 mod networks;
 mod placement;
@@ -20,7 +23,9 @@ mod replacement;
 mod resources;
 mod secret_values;
 mod security;
+mod seed_pods;
 pub mod service_variables;
+mod tmpfs;
 mod words;
 mod workload;
 
@@ -30,7 +35,11 @@ use std::{
 };
 
 use copepod_api::{
-    compose::{NAMES_ANNOTATION, PROJECT_LABEL, SERVICE_LABEL, pod_template},
+    compose::{
+        NAMES_ANNOTATION, PROJECT_LABEL, SERVICE_LABEL,
+        networks::{NETWORKS_ANNOTATION, NetworkMembership},
+        pod_template,
+    },
     json::list,
 };
 use serde_json::{Value, json};
@@ -40,6 +49,7 @@ use crate::{
     Checked, ComposeHost, ComposeMessage, ComposeObject, ComposeProject, ComposeSteps, ConvertedProject,
     load::{ComposeModel, SECTIONS},
     tree::YamlNode,
+    unread_keys,
 };
 
 /// The length of a DNS label, which most names have to be.
@@ -78,9 +88,11 @@ struct Project<'a> {
     binds: Vec<binds::ProjectBind<'a>>,
     /// By Service: names as they were written, which no Service can have.
     written_names: BTreeMap<String, BTreeSet<String>>,
+    /// By Service: the networks in which other namespaces find it.
+    memberships: BTreeMap<String, BTreeSet<NetworkMembership>>,
     /// By Service: the ports that its pods are known to listen on.
     exposed: BTreeMap<String, Value>,
-    /// The Deployments that get new pods even if no `VOLUME` of an image gets a PVC.
+    /// The workloads that get new pods even if no `VOLUME` of an image gets a PVC.
     replaced: BTreeSet<String>,
     steps: ComposeSteps,
 }
@@ -107,7 +119,7 @@ pub fn project(
     host: &dyn ComposeHost,
 ) -> Result<ConvertedProject, Vec<ComposeMessage>> {
     let converted = convert_once(model, options, host, BTreeSet::new())?;
-    let replaced = replacement::replaced_deployments(&converted.objects, options.live);
+    let replaced = replacement::replaced_workloads(&converted.objects, options.live);
     if replaced.is_empty() { Ok(converted) } else { convert_once(model, options, host, replaced) }
 }
 
@@ -129,6 +141,7 @@ fn convert_once(
         options,
         binds,
         written_names,
+        memberships: BTreeMap::new(),
         exposed,
         replaced,
         steps,
@@ -150,7 +163,8 @@ fn convert_once(
         return Err(errors);
     }
     project.complete_services();
-    claims::complete_seeds(&mut project);
+    health::extend_deadlines(&mut project).map_err(|error| vec![error])?;
+    seed_pods::complete(&mut project);
     leftovers::find(&mut project);
     image_volumes::warn_of_unmounted_claims(&mut project);
     image_volumes::warn_of_renamed_services(&mut project);
@@ -197,6 +211,7 @@ impl<'a> Project<'a> {
             configuration: Sha256::new(),
         };
         for member in self.members(service) {
+            unread_keys::refuse_unsupported(member)?;
             container::begin(self, &mut pod, member)?;
             environment::add(self, &mut pod, member)?;
             secret_values::add(self, &mut pod, member)?;
@@ -204,6 +219,8 @@ impl<'a> Project<'a> {
             security::add(self, &mut pod, member)?;
             mounts::add(self, &mut pod, member)?;
             image_volumes::add(self, &mut pod, member)?;
+            machine::add_devices(self, &mut pod, member)?;
+            machine::add_sysctls(self, &mut pod, member)?;
             networks::add_names(self, &mut pod, member)?;
             push(&mut pod.spec["containers"], pod.container.take());
         }
@@ -212,6 +229,9 @@ impl<'a> Project<'a> {
         networks::add(self, &mut pod, &open)?;
         dependencies::add(self, &mut pod)?;
         placement::add(self, &mut pod)?;
+        health::schedule(self, &mut pod)?;
+        host_name::add(self, &mut pod)?;
+        replacement::mark_template(self, &mut pod);
         Ok(Some(pod))
     }
 
@@ -221,9 +241,21 @@ impl<'a> Project<'a> {
             if let Some(names) = self.written_names.remove(name) {
                 made.object["metadata"]["annotations"][NAMES_ANNOTATION] = json!(Vec::from_iter(names).join(","));
             }
+            let memberships = Vec::from_iter(self.memberships.remove(name).unwrap_or_default());
+            if let Some(networks) = NetworkMembership::format_list(&memberships) {
+                made.object["metadata"]["annotations"][NETWORKS_ANNOTATION] = json!(networks);
+            }
             if let Some(ports) = self.exposed.remove(name).filter(|ports| !ports.is_null()) {
                 made.object["spec"]["ports"] = ports;
             }
+        }
+    }
+
+    /// Returns the name of a service's image. The default is the name that `docker compose build` gives.
+    fn image_of(&self, service: &YamlNode) -> String {
+        match service.text_at("image") {
+            Ok(Some(image)) => image.to_owned(),
+            _ => format!("{}-{}", self.model.name, service.key.to_lowercase()),
         }
     }
 

@@ -4,6 +4,7 @@
 //! reads that tree. Each value knows its file and line, and whether it was read. So nothing is dropped in silence:
 //! `unread_keys` names whatever no conversion has asked for.
 
+mod bind_kinds;
 mod convert;
 mod load;
 #[cfg(test)]
@@ -18,9 +19,11 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use copepod_api::ClusterLevel;
+use copepod_api::compose::lifecycle::ImageMetadata;
+use copepod_api::{ClusterLevel, compose::copies::CopyLayout};
 use serde_json::Value;
 
+pub use bind_kinds::{BindKind, ComposeBind, is_placeholder};
 pub use convert::configuration_hash::{pending_salt, salt_of, secret_names};
 pub use convert::service_variables::{
     ResolvedSetting, ServiceVariables, SettingPlace, VariablesByService, env_file_key, service_variables,
@@ -35,6 +38,9 @@ pub use windows_paths::with_slashes;
 /// How much of a project's directory one mount may bring into the cluster, where servers hold it in memory.
 pub const MOUNT_BYTES_MAX: usize = 8 << 20;
 
+/// What one ConfigMap or Secret takes: a little less than the API's limit, which counts the keys too.
+pub const OBJECT_BYTES_MAX: usize = 960 << 10;
+
 /// Each file of a mount is named in the spec of its pods.
 pub const MOUNT_FILES_MAX: usize = 1000;
 
@@ -45,6 +51,26 @@ pub trait ComposeHost {
     fn is_file(&self, path: &Path) -> bool;
     /// A file, or all files below a directory, in order. An error beyond `MOUNT_BYTES_MAX` or `MOUNT_FILES_MAX`.
     fn files(&self, path: &Path) -> Result<Option<Vec<ProjectFile>>, String>;
+
+    /// Returns the symlinks, empty directories and owners that belong to the result of `files`.
+    fn layout(&self, _path: &Path) -> CopyLayout {
+        CopyLayout::default()
+    }
+
+    /// Returns whether Git tracks a file, or all files of a directory that has more than placeholders.
+    fn is_tracked(&self, _path: &Path) -> bool {
+        false
+    }
+
+    /// Returns whether a file or directory is too large for a copy in Secrets.
+    fn is_too_large(&self, _path: &Path) -> bool {
+        false
+    }
+
+    /// Returns whether the files of a running copy may be missing, because the result will not be applied.
+    fn allows_missing_files(&self) -> bool {
+        false
+    }
 
     /// The text of a file with variables.
     fn env_file(&self, path: &Path, _: EnvFileUse) -> Result<Option<String>, String> {
@@ -58,6 +84,14 @@ pub trait ComposeHost {
 
     /// Called for a directory whose place a PVC takes. Once that exists, no conversion needs its files.
     fn note_data(&self, _directory: &Path) {}
+
+    /// Called for a path, relative to a copied directory, that the copy leaves out because a PVC takes its place.
+    fn note_omitted(&self, _directory: &Path, _below: &str) {}
+
+    /// Returns whether a file with this owner was given to that user on purpose. Files of the user who applies were not.
+    fn is_chosen_owner(&self, _uid: u32) -> bool {
+        false
+    }
 
     /// Called for a variable that has neither a value nor a default. The error says why it must not be empty.
     fn allow_unset(&self, _name: &str) -> Result<(), String> {
@@ -96,17 +130,18 @@ pub struct ComposeProject<'a> {
     /// The apply set, if it is pruned. Services that have left the files are then obsolete.
     pub pruned_set: Option<&'a str>,
     /// What the namespace has of `LIVE_KINDS`, each with its `kind`. Volumes that exist stay as they are.
+    /// It also has the running pods of services that do not have a stable host name yet.
     pub live: &'a [Value],
     /// The answers to `ComposeSteps::unknown_images` of an earlier conversion.
-    pub image_volumes: DeclaredVolumePaths,
+    pub image_volumes: MetadataByImage,
     /// Random text for Secrets that have no salt yet. Without it, the hash of a pod's configuration is not salted.
     pub salt: Option<&'a str>,
     /// The level of the cluster, which says what its nodes understand.
     pub level: ClusterLevel,
 }
 
-/// By image: the paths of its `VOLUME`s, parents first, or why they are unknown.
-pub type DeclaredVolumePaths = BTreeMap<String, Result<Vec<String>, String>>;
+/// By image: its `VOLUME`s and `HEALTHCHECK`, or why they are unknown.
+pub type MetadataByImage = BTreeMap<String, Result<ImageMetadata, String>>;
 
 /// The kinds that a conversion wants to know of: API version, kind, plural, and whether those of projects are enough.
 pub const LIVE_KINDS: [(&str, &str, &str, bool); 11] = [
@@ -136,9 +171,10 @@ pub struct ConvertedProject {
 /// What it takes to apply a project, besides its objects.
 #[derive(Default)]
 pub struct ComposeSteps {
+    pub binds: Vec<ComposeBind>,
     pub builds: Vec<ComposeBuild>,
     pub seeds: Vec<ComposeSeed>,
-    /// Images whose `VOLUME`s would get PVCs, if the project were converted again with their `image_volumes`.
+    /// Images whose metadata would be used if the project were converted again with their `image_volumes`.
     pub unknown_images: BTreeSet<String>,
     /// Live objects that services of the project once became, and no longer do.
     pub obsolete: Vec<Value>,
@@ -159,12 +195,45 @@ pub struct ComposeBuild {
     pub architecture: Option<String>,
 }
 
-/// A directory to copy into a new PVC before any service uses it.
+/// Local files to send to a PVC before the services are applied.
+#[derive(Clone, Default)]
 pub struct ComposeSeed {
     pub claim: String,
+    /// The local path, which may be missing.
     pub directory: PathBuf,
+    /// If the path is a single file, its name in the volume.
+    pub file_name: Option<&'static str>,
+    pub kind: SeedKind,
+    /// The PVC does not exist, or its first copy is incomplete.
+    pub is_new: bool,
+    /// The PVC is new, and must not start empty.
+    pub is_required: bool,
+    /// The nodes cannot receive files, so the image's `tar` has to.
+    pub uses_tar: bool,
+    /// The service specifies a user, who has to own even an empty volume.
+    pub has_user: bool,
+    /// The paths in the volume that containers mount individually.
+    pub sub_paths: Vec<String>,
+    /// The paths in the volume over which containers mount something else.
+    pub mount_points: Vec<String>,
+    /// The ConfigMap with the project's machine, if the volume has to be there.
+    pub machine_record: Option<String>,
+    /// The value of `seed_image`.
+    pub image: Option<String>,
     /// A pod that waits, with the PVC at `/seed/CLAIM`.
     pub pod: Value,
+}
+
+/// What applies do after a PVC was filled.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub enum SeedKind {
+    /// They send nothing.
+    #[default]
+    Once,
+    /// They send the local changes that do not conflict with those of containers.
+    Writable,
+    /// They make the volume equal to the local files.
+    Mirror,
 }
 
 /// An object, and the line that it comes from.
@@ -193,6 +262,11 @@ type Checked<T = ()> = Result<T, ComposeMessage>;
 /// The name of a project as its objects have it in their labels.
 pub fn project_label(name: &str) -> String {
     convert::dns_label(&load::normalized_name(name))
+}
+
+/// Returns the name of the PVC that an `external` volume refers to.
+pub fn external_claim_name(volume: &str) -> String {
+    convert::dns_label(volume)
 }
 
 pub fn convert(project: &ComposeProject, host: &dyn ComposeHost) -> Result<ConvertedProject, Vec<ComposeMessage>> {

@@ -1,7 +1,12 @@
 //! Projects as short texts. A line `== NAME` begins another file; those named `override…` are laid over the first.
 
 mod applied;
+mod binds;
+mod lifecycle;
+mod machine;
 mod secrecy;
+mod sharing;
+mod tasks;
 
 use std::collections::BTreeMap;
 
@@ -60,6 +65,7 @@ fn converted_in(live: &[Value], text: &str) -> Value {
                 ("db:3".to_owned(), Ok(Vec::new())),
                 ("db:down".to_owned(), Err("the registry is down".to_owned())),
             ]
+            .map(|(image, paths)| (image, paths.map(|volumes| ImageMetadata { volumes, health_check: None })))
             .into(),
             ..ComposeProject::default()
         },
@@ -202,7 +208,10 @@ services:
     assert_eq!(named(&all, "Service/").len(), 2);
     assert_eq!(
         all["warnings"],
-        json!(["override.yaml:2: volumes: /b is a path of the pod's node (hostPath), and is not in backups"])
+        json!([
+            "override.yaml:2: volumes: /b is a path of the pod's node (hostPath), and is not in backups; use a named volume or a \
+             relative path to include it"
+        ])
     );
 }
 
@@ -257,8 +266,12 @@ fn keys_without_a_counterpart_are_named_with_their_lines() {
         "x-own: 1,\n    ulimits: {nproc: 1},\n    deploy: {replicas: 2, rollback_config: {delay: 1s}}",
         "version: 3",
     );
-    let left_out = |place: &str| format!("compose.yaml:{place}: not supported and ignored");
-    assert_eq!(all["warnings"], json!([left_out("3: ulimits"), left_out("4: rollback_config")]));
+    let warnings = all["warnings"].as_array().unwrap();
+    assert_eq!(warnings.len(), 2, "{all}");
+    for (warning, place) in warnings.iter().zip(["3: ulimits", "4: rollback_config"]) {
+        let start = format!("compose.yaml:{place}: not supported and ignored; ");
+        assert!(warning.as_str().unwrap().starts_with(&start), "{warning}");
+    }
 }
 
 #[test]

@@ -1,6 +1,9 @@
-//! Keys that have no effect: a misspelt one is an error, and one without a counterpart in a cluster a warning.
+//! Keys that have no effect. A misspelt one is an error, and so is one that a service cannot run without. Any other
+//! gets a warning with its alternative, unless ignoring it is harmless.
 
-use crate::{ComposeMessage, tree::YamlNode};
+mod advice;
+
+use crate::{Checked, ComposeMessage, tree::YamlNode};
 
 /// The keys of the Compose specification. `*` stands for each entry of a mapping, `[]` for each item in long syntax.
 const KEYS: &[(&str, &str)] = &[
@@ -13,9 +16,9 @@ const KEYS: &[(&str, &str)] = &[
          entrypoint env_file environment expose extends external_links extra_hosts gpus group_add healthcheck \
          hostname image init ipc isolation label_file labels links logging mac_address mem_limit mem_reservation \
          mem_swappiness memswap_limit models network_mode networks oom_kill_disable oom_score_adj pid pids_limit \
-         platform ports post_start pre_stop privileged profiles provider pull_policy pull_refresh_after read_only \
-         restart runtime scale secrets security_opt shm_size stdin_open stop_grace_period stop_signal storage_opt \
-         sysctls tmpfs tty ulimits use_api_socket user userns_mode uts volumes volumes_from working_dir",
+         platform ports post_start pre_start pre_stop privileged profiles provider pull_policy pull_refresh_after \
+         read_only restart runtime scale secrets security_opt shm_size stdin_open stop_grace_period stop_signal \
+         storage_opt sysctls tmpfs tty ulimits use_api_socket user userns_mode uts volumes volumes_from working_dir",
     ),
     ("services.*.x-copepod", "host port request_buffering schedule timezone"),
     ("services.*.volumes.[].x-copepod", "seed_image size standby"),
@@ -39,14 +42,22 @@ const KEYS: &[(&str, &str)] = &[
     ("secrets.*", "driver driver_opts environment external file labels name template_driver"),
 ];
 
-/// What to do about some keys that are left out.
-const ADVICE: &[(&str, &str)] = &[
-    ("devices", "request devices through a device plugin"),
-    ("init", "add an init process to the image if it needs one"),
-    ("ipam", "pods get IP addresses from the cluster's pod CIDR"),
-    ("ipv4_address", "pod IP addresses change, so use the service name"),
-    ("logging", "nodes store and rotate logs; see `copepod logs`"),
-];
+/// Refuses a service that would not do its job without a key that has no counterpart.
+pub fn refuse_unsupported(service: &YamlNode) -> Checked {
+    if let Some(step) = service.items("pre_start")?.first() {
+        return Err(step.message(
+            "not supported; make each step a service, and list it in `depends_on` with \
+             `condition: service_completed_successfully`",
+        ));
+    }
+
+    match service.peek("provider") {
+        Some(provider) if service.peek("image").is_none() && service.peek("build").is_none() => {
+            Err(provider.message(format!("not supported; {}", advice::PROVIDER)))
+        }
+        _ => Ok(()),
+    }
+}
 
 pub fn refuse_unknown(root: &YamlNode) -> Result<(), Vec<ComposeMessage>> {
     let mut errors = Vec::new();
@@ -88,14 +99,23 @@ fn is_extension(setting: &YamlNode) -> bool {
     setting.key.starts_with("x-")
 }
 
-pub fn warnings(setting: &YamlNode) -> Vec<ComposeMessage> {
-    let of_child = |child: &YamlNode| {
-        if child.is_read.get() {
-            return warnings(child);
-        }
-        let advice = ADVICE.iter().find(|(key, _)| **key == *child.key);
-        let advice = advice.map_or(String::new(), |(_, advice)| format!(": {advice}"));
-        vec![child.message(format!("not supported and ignored{advice}"))]
-    };
-    setting.children().iter().filter(|child| !is_extension(child) && !child.is_null()).flat_map(of_child).collect()
+pub fn warnings(root: &YamlNode) -> Vec<ComposeMessage> {
+    let mut warnings = Vec::new();
+    for section in root.children() {
+        collect_warnings(&section.key, root, section, &mut warnings);
+    }
+    warnings
+}
+
+fn collect_warnings(section: &str, parent: &YamlNode, setting: &YamlNode, warnings: &mut Vec<ComposeMessage>) {
+    if is_extension(setting) || setting.is_null() {
+        return;
+    }
+
+    if setting.is_read.get() {
+        setting.children().iter().for_each(|child| collect_warnings(section, setting, child, warnings));
+    } else if !advice::is_harmless(section, setting) {
+        let advice = advice::alternative(section, parent, setting).map(|text| format!("; {text}"));
+        warnings.push(setting.message(format!("not supported and ignored{}", advice.unwrap_or_default())));
+    }
 }

@@ -11,6 +11,7 @@ use copepod_client::{
     flags::duration,
 };
 use copepod_runtime::{ContainerState, CriClient, EmbeddedRuntime, RuntimeBackend, RuntimeError, SandboxState, State};
+use nix::libc;
 
 use super::AgentRecord;
 use crate::settings::AgentDirs;
@@ -88,7 +89,15 @@ async fn stop(runtime: &dyn RuntimeBackend, sandboxes: Vec<SandboxState>, grace:
 fn hears(container: &ContainerState) -> bool {
     let State::Running { pid, .. } = container.state else { return false };
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-    container.stop_signal.is_some() || takes_sigterm(&status)
+    let syscall = fs::read_to_string(format!("/proc/{pid}/syscall")).unwrap_or_default();
+    container.stop_signal.is_some() || takes_sigterm(&status) || may_await_signal(&syscall)
+}
+
+/// Returns whether a process is in `sigtimedwait`, or may just have left it (proc_pid_syscall(5)). Init processes wait
+/// there, and their status then shows the awaited signals as neither handled nor blocked.
+fn may_await_signal(syscall: &str) -> bool {
+    let number = syscall.split_whitespace().next().unwrap_or_default();
+    number == "running" || number.parse::<libc::c_long>() == Ok(libc::SYS_rt_sigtimedwait)
 }
 
 /// Whether a process handles SIGTERM, or blocks it to read it later (proc_pid_status(5)).
@@ -113,5 +122,12 @@ mod tests {
         assert!(takes_sigterm(&status("0000000000000000", "0000000000004000")));
         assert!(takes_sigterm(&status("0000000000004000", "0000000000000000")));
         assert!(takes_sigterm(""), "what cannot be read is not held against it");
+    }
+
+    #[test]
+    fn an_init_process_gets_its_grace_period() {
+        assert!(may_await_signal(&format!("{} 0x7ffe7c4ace30 0x0 0x0 0x8\n", libc::SYS_rt_sigtimedwait)));
+        assert!(may_await_signal("running\n"));
+        assert!(!may_await_signal(&format!("{} 0x0 0x0\n", libc::SYS_clock_nanosleep)));
     }
 }

@@ -102,6 +102,7 @@ pub const ALL: &[Controller] = &[
     workloads::compose::host_paths::CONTROLLER,
     workloads::configuration::CONTROLLER,
     workloads::releases::CONTROLLER,
+    services::compose_networks::CONTROLLER,
     services::endpointslice::CONTROLLER,
     services::endpointslicemirroring::CONTROLLER,
     services::endpoints::CONTROLLER,

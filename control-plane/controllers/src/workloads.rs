@@ -6,6 +6,7 @@ pub(crate) mod controller_revisions;
 pub mod cronjob;
 pub mod daemonset;
 pub mod deployment;
+pub mod finished_tasks;
 pub mod horizontalpodautoscaler;
 pub mod job;
 #[cfg(test)]

@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use copepod_api::{
-    Object, Timestamp, events,
+    Object, Timestamp,
+    compose::tasks,
+    events,
     k8s_openapi::api::core::v1::{Container, ContainerStateTerminated, ContainerStatus, Event, Pod},
     persistent_volumes,
     pod::{
@@ -79,6 +81,11 @@ impl PodEvidence<'_> {
 
     fn waiting(&self, container: &ContainerStatus) -> Option<Finding> {
         let message = obstacles::waiting_message(container);
+        if let Some(end) = status::last_terminated(container).filter(|_| tasks::has_reached_restart_limit(container)) {
+            let fix = "the service's `restart` allows no further attempt; `copepod rollout restart` runs it again";
+            return Some(self.exit(container, end, ContainerLogChoice::Current).cure(fix));
+        }
+
         let is_crash_looping = status::waiting_reason(container) == Some("CrashLoopBackOff");
         if let Some(end) = status::last_terminated(container).filter(|_| is_crash_looping) {
             return Some(self.exit(container, end, ContainerLogChoice::Current));

@@ -15,7 +15,7 @@ use copepod_api::{
     port_claims::{PORT_CONFLICT, PORTS_REQUESTED, protocol},
     resource::{INGRESSES, NETWORK_POLICIES, NODES, PODS, SERVICES},
 };
-use copepod_controllers::services::endpointslice;
+use copepod_controllers::{services::endpointslice, workloads::finished_tasks};
 use copepod_problems::{Cause, Finding, FindingSubject};
 use copepod_store::View;
 
@@ -86,6 +86,9 @@ pub fn explain<'a>(inquiry: &mut Inquiry<'a>, object: &'a Object) {
         inquiry.list(&PODS, namespace).into_iter().filter(|it| !it.facts().has_ended() && !it.meta.is_terminating());
     let (selected, others): (Vec<&Object>, Vec<&Object>) = living.partition(|pod| selector.matches(&pod.meta.labels));
     if selected.is_empty() {
+        if selects_finished_task(inquiry.view, namespace, &labels) {
+            return;
+        }
         let finding = stopped(inquiry, object, &labels).unwrap_or_else(|| nothing_selected(object, &labels, &others));
         inquiry.findings.push(finding);
         return inquiry.ask_controllers(object, &[endpointslice::CONTROLLER.name]);
@@ -121,6 +124,12 @@ fn cut_off(view: &View, service: &Object, pods: &[&Object]) -> Option<Finding> {
     let message = format!("it has pods on node {node}, and pod traffic between that node and some others fails");
     let cure = format!("an administrator finds the cause with `copepod why node/{node}`");
     Some(Finding::new(Cause::NodeUnhealthy, service, message).cure(cure))
+}
+
+/// Returns whether a Service is only the host name of a Compose task that has finished, and so needs no pod.
+fn selects_finished_task(view: &View, namespace: &str, selector: &BTreeMap<String, String>) -> bool {
+    let workloads = ScalableWorkload::all_in(view, namespace);
+    workloads.iter().any(|it| it.is_selected_by(selector) && finished_tasks::count(view, it.object) > 0)
 }
 
 /// The finding for a Service whose workloads are all scaled to zero.

@@ -13,7 +13,10 @@ use copepod_api::{
     resource::{NODES, PERSISTENT_VOLUME_CLAIMS},
     volume_state::{ClaimMarks, VolumeEdit, VolumeMarks, VolumeState},
 };
-use copepod_controllers::storage::{claim_users, local::tasks::LocalTask};
+use copepod_controllers::{
+    storage::{claim_users, local::tasks::LocalTask},
+    workloads::compose::host_paths,
+};
 use copepod_store::View;
 use serde_json::{Value, json};
 
@@ -170,7 +173,18 @@ impl VolumeGroup {
             };
             Some(format!("PVC {claim} {why}"))
         });
-        self.busy_with(view).or(obstacle)
+        self.busy_with(view).or(obstacle).or_else(|| self.tie_to_node(view))
+    }
+
+    /// Reports a pod of a Compose service that would not follow the volumes.
+    fn tie_to_node(&self, view: &View) -> Option<String> {
+        self.pods.values().find_map(|pod| {
+            let reason = host_paths::reason_to_stay(view, pod)?;
+            Some(format!(
+                "pod {} cannot follow its volumes, because {reason}; to move them regardless, stop its service first",
+                pod.key.name()
+            ))
+        })
     }
 
     /// Why the files may not be, or may not stay, on the node that the PVs name.
@@ -192,7 +206,13 @@ impl VolumeGroup {
         if let Some(pod) = self.pods.values().find(|pod| is_pinned(view, pod)) {
             return Err(format!("the template of pod {} sets spec.nodeName; remove that first", pod.key.name()));
         }
-        let (pods, mut excluded) = (self.successors(), excluded.to_vec());
+        // A search for any node ignores ties, because a tied service still needs a standby, or a restore.
+        if to.is_some()
+            && let Some(tie) = self.tie_to_node(view)
+        {
+            return Err(tie);
+        }
+        let (pods, mut excluded) = (self.successors(view), excluded.to_vec());
         'targets: loop {
             let (mut fork, mut target) = (view.clone(), to.map(str::to_owned));
             for key in self.pods.keys() {
@@ -225,10 +245,11 @@ impl VolumeGroup {
     }
 
     /// The pods that will use the volumes after the move. Without any, a plain one stands for them.
-    fn successors(&self) -> Vec<(Option<&Key>, Value)> {
+    fn successors(&self, view: &View) -> Vec<(Option<&Key>, Value)> {
         let are_all_leaving = self.pods.values().all(|pod| pod.meta.is_terminating());
         let pods = self.pods.iter().filter(|(_, pod)| are_all_leaving || !pod.meta.is_terminating());
-        let mut pods: Vec<(Option<&Key>, Value)> = pods.map(|(key, pod)| (Some(key), pod.value().clone())).collect();
+        let mut pods: Vec<(Option<&Key>, Value)> =
+            pods.map(|(key, pod)| (Some(key), host_paths::without_selector(view, pod))).collect();
         if pods.is_empty() {
             let volume = |claim: &String| json!({"name": claim, "persistentVolumeClaim": {"claimName": claim}});
             let spec = json!({"containers": [], "volumes": self.volumes.keys().map(volume).collect::<Vec<_>>()});

@@ -7,6 +7,7 @@
 mod autoscaler_limits;
 mod claim_resize;
 mod cluster_level;
+mod compose_networks;
 mod confinement;
 mod default_class;
 mod default_toleration_seconds;
@@ -96,6 +97,7 @@ const PLUGINS: &[(&str, AdmissionPlugin)] = named![
     network_limits,
     pod_security,
     confinement,
+    compose_networks,
     pod_resize,
     autoscaler_limits,
     generated_objects,

@@ -78,6 +78,9 @@ impl ReleaseDraft {
         let n_sent = members.len();
         crate::pins::pin_members(view, &namespace, &history, &digests, &mut members);
         steps::assign(view, &namespace, &mut members)?;
+        if steps::is_first_release(view, &namespace, &history, &members) {
+            steps::start_independent_services(&mut members);
+        }
         let cause = if note.is_empty() { ReleaseCause::Apply } else { ReleaseCause::Variables };
         let spec = ReleaseSpec { project, cause, commit, note, partial, ..ReleaseSpec::default() };
         let mut draft = ReleaseDraft { n_sent, ..ReleaseDraft::new(namespace, history, spec, content, members) };

@@ -46,6 +46,7 @@ pub use ownership::{has_ended, other_user_among};
 pub use restarts::{ConfigRestart, FollowedConfig, RestartMethod};
 pub use revert::{revert_rollout, revert_steps};
 pub use start::{ReleaseStart, STOPPED_MIGRATION, check_not_migrating};
+pub use steps::needed_by_first_migrations;
 
 /// Whether more than its manifest goes with such an object.
 pub fn holds_data(resource: &Resource) -> bool {

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use copepod_api::{
-    Object,
+    Object, PodPhase,
     k8s_openapi::api::{apps::v1::Deployment, core::v1::Pod},
     releases::{ReleasePhase, ReleasedObject},
     resource::{CONTROLLER_REVISIONS, DAEMON_SETS, DEPLOYMENTS, PODS, REPLICA_SETS, STATEFUL_SETS},
@@ -27,13 +27,13 @@ pub fn outcome(view: &View, namespace: &str, members: &[ReleasedObject]) -> (Rel
     problems.min_by_key(|(phase, _)| *phase != ReleasePhase::Failed).unwrap_or((ReleasePhase::Succeeded, String::new()))
 }
 
-/// One ready pod shows that a template works. The others may only lack a node.
+/// One ready or finished pod shows that a template works. The others may only lack a node.
 fn problem(view: &View, workload: &Object) -> Option<(ReleasePhase, String)> {
     if let Some(failure) = rollout_failure(workload) {
         return Some((ReleasePhase::Failed, failure.message().to_owned()));
     }
     let pods = pods_of_present_template(view, workload)?;
-    if pods.is_empty() || pods.iter().any(|pod| pod.facts().is_ready) {
+    if pods.is_empty() || pods.iter().any(|pod| pod.facts().is_ready || pod.facts().phase == PodPhase::Succeeded) {
         return None;
     }
     Some(match pods.iter().find_map(|pod| lasting_fault(pod)) {

@@ -2,7 +2,8 @@
 //!
 //! A migration is the Job of a service that another one awaits with `service_completed_successfully`. Until the last
 //! step, nothing is written that only the other services use. Where they share a ConfigMap or a Secret with a
-//! migration, that gets a copy.
+//! migration, that gets a copy. A first release has no running version to protect, so it holds back only the services
+//! that depend on a migration.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,8 +11,8 @@ use copepod_api::{
     Resource, Status, StatusResult,
     compose::{COMPLETED, DEPENDS_ON, PROJECT_LABEL, pod_template},
     json::set_field,
-    releases::{MIGRATION, ReleasedObject},
-    resource::{CONFIG_MAPS, JOBS, NETWORK_POLICIES, PERSISTENT_VOLUME_CLAIMS, SECRETS, SERVICES},
+    releases::{MIGRATION, Release, ReleaseHistory, ReleasedObject},
+    resource::{CONFIG_MAPS, CRON_JOBS, JOBS, NETWORK_POLICIES, PERSISTENT_VOLUME_CLAIMS, SECRETS, SERVICES},
     validation::names,
 };
 use copepod_store::View;
@@ -53,6 +54,56 @@ pub fn assign(view: &View, namespace: &str, members: &mut Vec<Member>) -> Status
         bring_forward_what_it_uses(members, index);
     }
     Ok(())
+}
+
+/// Moves the services of a first release that wait for no migration to the first step. No manifest changes, so a
+/// repeated apply is still the same release.
+pub fn start_independent_services(members: &mut [Member]) {
+    let mut held = BTreeSet::new();
+    for (object, _) in members.iter().filter(|(object, _)| !object.service.is_empty()) {
+        if object.migration || object.resource() == CRON_JOBS {
+            held.insert(object.service.clone());
+        }
+    }
+
+    // Each round adds the services that depend on those of the previous rounds.
+    let mut n_known = 0;
+    while n_known < held.len() {
+        n_known = held.len();
+        for (object, manifest) in members.iter() {
+            if dependencies(manifest).any(|(on, _)| held.contains(on)) {
+                held.insert(object.service.clone());
+            }
+        }
+    }
+
+    let is_independent =
+        |index: &usize| !members[*index].0.service.is_empty() && !held.contains(&members[*index].0.service);
+    let independent: Vec<usize> = (0..members.len()).filter(is_independent).collect();
+    for index in independent {
+        members[index].0.step = Some(0);
+        bring_forward_what_it_uses(members, index);
+    }
+}
+
+/// Returns whether no version of the project has been rolled out, with or without a release.
+pub fn is_first_release(view: &View, namespace: &str, history: &ReleaseHistory, members: &[Member]) -> bool {
+    if history.newest().is_some() {
+        return history.live().is_none();
+    }
+
+    members.iter().all(|(object, _)| object.service.is_empty() || view.object(&object.key(namespace)).is_none())
+}
+
+/// Returns the migrations of a project's first release and the services that they need, or `None` for a later release.
+pub fn needed_by_first_migrations(view: &View, release: &Release) -> Option<BTreeSet<String>> {
+    if crate::history(view, &release.metadata.namespace, &release.spec.project).live().is_some() {
+        return None;
+    }
+
+    let manifests = crate::content(view, release).ok()?.manifests;
+    let members: Vec<Member> = release.spec.objects.iter().cloned().zip(manifests).collect();
+    Some(early_services(&members).ok()?.into_keys().collect())
 }
 
 /// Each service that a workload's pods wait for, with the condition.

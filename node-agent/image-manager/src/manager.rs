@@ -11,7 +11,7 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use copepod_api::{config_copies::ConfigPins, pod::obstacles::PullFailureKind};
+use copepod_api::{compose::lifecycle::ImageMetadata, config_copies::ConfigPins, pod::obstacles::PullFailureKind};
 use copepod_assignments::NodeViewReader;
 use copepod_cluster_client::EventRecorder;
 use copepod_host::pod_ref;
@@ -48,10 +48,10 @@ impl ImageManager {
         &self.pushed
     }
 
-    /// The `VOLUME` paths of the image that a pod with these pull Secrets would get from this node or a registry.
-    pub async fn declared_volumes(&self, reference: &str, secrets: &[Secret]) -> Result<Vec<String>, PullError> {
+    /// Reads the metadata of the image that a pod with these pull Secrets would get from this node or a registry.
+    pub async fn metadata(&self, reference: &str, secrets: &[Secret]) -> Result<ImageMetadata, PullError> {
         let credentials: Vec<_> = secrets.iter().flat_map(pull_credentials::parse).collect();
-        self.backend.volumes(reference, &credentials).await
+        self.backend.metadata(reference, &credentials).await
     }
 
     /// Resolves an image, and pulls it if it is missing. With `ask`, the registry is asked even if there is a local image

@@ -18,6 +18,7 @@
 
 mod access;
 mod layer;
+mod metadata;
 mod pull;
 mod registry;
 mod snapshot;

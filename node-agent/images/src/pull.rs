@@ -12,7 +12,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use copepod_api::{pod::obstacles::PullFailureKind, pulled_images::StoredTag};
+use copepod_api::{compose::lifecycle::ImageMetadata, pod::obstacles::PullFailureKind, pulled_images::StoredTag};
 use copepod_interfaces::PullProgressCallback;
 use futures::{
     FutureExt,
@@ -154,14 +154,18 @@ impl Puller {
         Err(PullError { message, ..error })
     }
 
-    /// The `VOLUME` paths of an image, from the store or else from its registry. No layer is downloaded.
-    pub async fn volumes(&self, reference: &str, credentials: &[RegistryAuthConfig]) -> Result<Vec<String>, PullError> {
+    /// Reads the metadata of an image, from the store or else from its registry. No layer is downloaded.
+    pub async fn metadata(
+        &self,
+        reference: &str,
+        credentials: &[RegistryAuthConfig],
+    ) -> Result<ImageMetadata, PullError> {
         let reference: Reference = reference.parse().map_err(failure::of_store)?;
         let image = match self.shared.local(&reference, credentials, false).await {
             Ok(Some((image, true))) => image,
             _ => self.shared.fetch(&reference, credentials, &FetchGoal::Configuration).await?,
         };
-        Ok(image.config.volumes)
+        crate::metadata::of(image.config).map_err(failure::of_store)
     }
 
     /// Asks the registry for the digest of a tag.

@@ -4,7 +4,7 @@ mod gc_request;
 
 use std::{fmt, path::PathBuf, time::Duration};
 
-use copepod_api::{pod::obstacles::PullFailureKind, pulled_images::StoredTag};
+use copepod_api::{compose::lifecycle::ImageMetadata, pod::obstacles::PullFailureKind, pulled_images::StoredTag};
 
 pub use self::gc_request::ImageGcRequest;
 use crate::{error::BackendError, runtime::PodUserNamespace};
@@ -44,9 +44,13 @@ pub trait ImageBackend: Send + Sync + 'static {
         credentials: &[RegistryAuthConfig],
         tell: PullProgressCallback<'_>,
     ) -> Result<ContainerImageConfig, PullError>;
-    /// The `volumes` that `ensure` would return for an image. No layer is downloaded.
-    async fn volumes(&self, _reference: &str, _credentials: &[RegistryAuthConfig]) -> Result<Vec<String>, PullError> {
-        Ok(Vec::new())
+    /// Reads the metadata of the image that `ensure` would return. No layer is downloaded.
+    async fn metadata(
+        &self,
+        _reference: &str,
+        _credentials: &[RegistryAuthConfig],
+    ) -> Result<ImageMetadata, PullError> {
+        Ok(ImageMetadata::default())
     }
     /// Asks the registry for the digest of a tag. For an image with several platforms, that is the digest of its index.
     async fn resolve(&self, _reference: &str, _credentials: &[RegistryAuthConfig]) -> Result<String, PullError> {

@@ -1,8 +1,9 @@
 //! Answers a server's requests for pushed blobs: chunks of a push, and chunks for other nodes. Also says which
-//! volumes an image declares, and which digest a tag has.
+//! volumes and health check an image declares, and which digest a tag has.
 
 use copepod_api::{
     Status,
+    compose::lifecycle::ImageMetadata,
     decode::BODY_BYTES_MAX,
     pushed_images::{CHUNK_BYTES, ImageContentOperation, ImageContentRequest, PushedBlob},
 };
@@ -44,8 +45,10 @@ pub async fn answer(
     }
     let manifests = images.pushed().manifests_in(&request.namespace);
     let answer = match &request.operation {
-        ImageContentOperation::Volumes { image, manifest: None } => {
-            look_up(node, images.declared_volumes(image, &pull_secrets(&body)?)).await?
+        ImageContentOperation::Volumes { image, manifest: None, metadata } => {
+            let secrets = pull_secrets(&body)?;
+            let lookup = async { images.metadata(image, &secrets).await.map(|found| describe(&found, *metadata)) };
+            look_up(node, lookup).await?
         }
         ImageContentOperation::Resolve { image } => look_up(node, images.resolve(image, &pull_secrets(&body)?)).await?,
         ImageContentOperation::Find { image, secrets } => {
@@ -67,6 +70,11 @@ pub async fn answer(
     }
     let _ = up.send(TunnelData { channel: CLOSE, ..TunnelData::default() }).await;
     Ok(())
+}
+
+/// Returns the answer to `Volumes`. Servers of version 0.3.0 expect only the list of paths.
+fn describe(image: &ImageMetadata, wants_metadata: bool) -> serde_json::Value {
+    if wants_metadata { json!(image) } else { json!(image.volumes) }
 }
 
 fn refusal(node: &str, error: &ImageError) -> Status {
@@ -124,8 +132,8 @@ fn carry_out(
             }
             json!(blobs.seal(namespace, &manifest)?)
         }
-        ImageContentOperation::Volumes { manifest, .. } => {
-            json!(blobs.volumes(namespace, &manifest.unwrap_or_default().parse()?)?)
+        ImageContentOperation::Volumes { manifest, metadata, .. } => {
+            describe(&blobs.metadata(namespace, &manifest.unwrap_or_default().parse()?)?, metadata)
         }
         ImageContentOperation::Read { manifest, digest, offset } => {
             return blobs.read(namespace, &manifest.parse()?, &digest.parse()?, offset, CHUNK_BYTES);

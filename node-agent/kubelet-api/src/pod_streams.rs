@@ -1,6 +1,7 @@
 //! Logs, commands and ports of the pods on this node.
 
 mod exec;
+mod file_transfer;
 mod port_forward;
 
 use std::{io, path::PathBuf, sync::Arc, time::Duration};

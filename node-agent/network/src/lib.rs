@@ -46,5 +46,5 @@ pub use routing::ipv6::kernel_has_ipv6;
 pub use routing::probe::{DEFAULT_MTU, standby_range};
 pub use routing::vxlan::PORT as TUNNEL_PORT;
 pub use services::{
-    ExternalIp, HostPortForward, Protocol, Service, ServiceEndpoint, ServiceHost, ServicePort, Withheld,
+    ExternalIp, HostPortForward, Protocol, Service, ServiceEndpoint, ServiceHost, ServiceNetwork, ServicePort, Withheld,
 };

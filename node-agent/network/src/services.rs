@@ -24,6 +24,8 @@ pub struct Service {
     pub hosts: Vec<ServiceHost>,
     /// Further names in its namespace, which may have dots and underscores.
     pub aliases: Vec<String>,
+    /// The Compose networks in which its names resolve for other namespaces.
+    pub networks: Vec<ServiceNetwork>,
     /// The name that the service is an alias for (type ExternalName).
     pub external_name: Option<String>,
     /// Traffic from outside the cluster stays on the node that it arrived at, and the client's address is preserved
@@ -43,6 +45,16 @@ pub struct Service {
     pub withheld: BTreeMap<(IpAddr, Protocol, u16), Withheld>,
     /// Another program forwards its traffic; only its DNS names are served here.
     pub has_other_proxy: bool,
+}
+
+/// A service's membership in a Compose network.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ServiceNetwork {
+    pub name: String,
+    /// Whether the Compose file spells out the network's name, instead of deriving it from the project's.
+    pub is_explicit: bool,
+    /// When the service was created, in seconds since 1970. The oldest member keeps a contested name.
+    pub created: i64,
 }
 
 impl Service {

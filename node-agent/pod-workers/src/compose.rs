@@ -1,6 +1,8 @@
 //! What containers from Compose files expect of Docker, and takes the files of their image: users and groups by name, and volumes
 //! that begin with the image's content. And that the service's name is an address of the container.
 
+pub mod copies;
+
 use std::path::Path;
 
 use copepod_api::compose::{

@@ -9,6 +9,7 @@ use std::{
 };
 
 use copepod_api::compose::AWAIT_ATTACH_ANNOTATION;
+use copepod_api::compose::machine::device_permissions;
 use copepod_api::quantity::Quantity;
 use copepod_devices::DeviceRunOptions;
 use copepod_host::{NodeInfo, cgroup_parent, container_logs::directories, machine, pod_ref};
@@ -31,7 +32,7 @@ use self::{
     resources::huge_pages,
     user::{requested_user, user},
 };
-use crate::{configuration::PodConfiguration, etc_files, security_context};
+use crate::{compose_start, configuration::PodConfiguration, etc_files, security_context};
 
 pub use self::resources::{initial_oom_score, pod_resources, resources};
 
@@ -153,6 +154,7 @@ pub fn spec(context: &ContainerContext, wanted: &Container, mut env: ContainerEn
         stop_signal: stop_signal(wanted).or_else(|| image.stop_signal.clone()),
         stdin: wanted.stdin == Some(true),
         stdin_once: wanted.stdin_once == Some(true),
+        init: compose_start::wants_init(pod, &wanted.name),
         awaits_attach: pod.metadata.annotations.as_ref().and_then(|all| all.get(AWAIT_ATTACH_ANNOTATION))
             == Some(&wanted.name),
         tty: wanted.tty == Some(true),
@@ -219,6 +221,9 @@ fn mounts(
     let mut mounts = Vec::new();
     let home = context.node.pod_dir(&pod.uid);
     for (index, mount) in wanted.volume_mounts.iter().flatten().enumerate() {
+        if host_device(context, mount).is_some() {
+            continue;
+        }
         let sub_path = match (&mount.sub_path, &mount.sub_path_expr) {
             (_, Some(expression)) if !expression.is_empty() => Some(expand_all(expression, env)?),
             (path, _) => path.clone(),
@@ -277,7 +282,22 @@ fn devices(context: &ContainerContext, wanted: &Container) -> Result<Vec<DeviceF
         target: device.target.clone(),
         access: device.access.clone(),
     });
-    Ok(block_volumes(context.volumes, wanted)?.into_iter().chain(given).collect())
+    let of_host = wanted.volume_mounts.iter().flatten().filter_map(|mount| host_device(context, mount));
+    Ok(block_volumes(context.volumes, wanted)?.into_iter().chain(given).chain(of_host).collect())
+}
+
+/// Returns the device that a mount stands for, if it comes from the `devices` of a Compose service.
+fn host_device(context: &ContainerContext, mount: &VolumeMount) -> Option<DeviceFile> {
+    let access = device_permissions(&mount.name)?;
+
+    // In a volume of any other type, a container could create the device file of a disk, and Pod Security would allow it.
+    let mut volumes = context.pod.spec.as_ref()?.volumes.iter().flatten();
+    if !volumes.any(|volume| volume.name == mount.name && volume.host_path.is_some()) {
+        return None;
+    }
+
+    let source = context.volumes.get(&mount.name)?.path.clone();
+    Some(DeviceFile { source, target: Path::new("/").join(&mount.mount_path), access: access.into() })
 }
 
 /// Block volumes, which the container gets as devices.

@@ -7,6 +7,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use copepod_api::compose::machine::HOST_GATEWAY_ANNOTATION;
 use copepod_host::{NodeInfo, pod_ref};
 use copepod_interfaces::PodRef;
 use copepod_pods::spec;
@@ -61,7 +62,9 @@ pub fn write(node: &NodeInfo, pod: &Pod, ips: &[String], resolv_conf: &str) -> i
     let dir = etc_dir(node, &pod_ref(pod));
     fs::create_dir_all(&dir)?;
     let hostname = hostname(pod, &node.name, &node.domain);
-    make(&dir.join("hosts"), &hosts(pod, ips, &hostname, &node.domain), 0o644)?;
+    let mut hosts = hosts(pod, ips, &hostname, &node.domain);
+    hosts.extend(host_gateway(pod, &node.host_ips));
+    make(&dir.join("hosts"), &hosts, 0o644)?;
     make(&dir.join("resolv.conf"), resolv_conf, 0o644)?;
     make(&dir.join("hostname"), &format!("{hostname}\n"), 0o644)
 }
@@ -118,6 +121,16 @@ fn hosts(pod: &Pod, ips: &[String], hostname: &str, zone: &str) -> String {
         text.push_str(&format!("{}\t{}\n", alias.ip, alias.hostnames.as_deref().unwrap_or_default().join("\t")));
     }
     text
+}
+
+/// Returns the entry of `/etc/hosts` for the names that a Compose service gives its node.
+fn host_gateway(pod: &Pod, host_ips: &[String]) -> Option<String> {
+    let listed = pod.metadata.annotations.as_ref()?.get(HOST_GATEWAY_ANNOTATION)?;
+    let names: Vec<&str> = listed.split(',').filter(|name| name.bytes().all(|byte| byte.is_ascii_graphic())).collect();
+
+    // Every pod has IPv4, but not every pod has IPv6.
+    let address = host_ips.iter().find(|address| !address.contains(':')).or(host_ips.first())?;
+    Some(format!("\n{address}\t{}\n", names.join("\t")))
 }
 
 /// Creates the termination log of a container.

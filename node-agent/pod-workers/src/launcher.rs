@@ -16,8 +16,8 @@ use copepod_volumes::PreparedVolumes;
 use k8s_openapi::api::core::v1::{Container, Pod};
 
 use crate::{
-    compose, configuration::PodConfiguration, container, declared_volumes, device_plugins, etc_files, saved_values,
-    security_context,
+    compose, compose_start, configuration::PodConfiguration, container, declared_volumes, device_plugins, etc_files,
+    saved_values, security_context,
 };
 
 /// The pause before the runtime is asked again how a container ended.
@@ -97,11 +97,13 @@ impl ContainerLauncher {
             device_plugins::check_gpu(&devices, wanted)
                 .map_err(|why| ContainerLaunchError::Runtime(StartError::Create(why)))?;
         }
+        compose_start::renew_tmpfs(pod, wanted, volumes).await.map_err(ContainerLaunchError::Config)?;
         let users = self.runtime.users(sandbox_id);
         let first_id = users.as_ref().map_or(0, |users| users.first);
         let rootfs = self.images.rootfs(&image, id, users).await;
         let rootfs = rootfs
             .map_err(|error| ContainerLaunchError::Runtime(StartError::Create(format!("root file system: {error}"))))?;
+        compose_start::create_dockerenv(pod, &rootfs);
         let prepared = compose::prepare(&self.node, (pod, wanted), (&mut image, &rootfs), volumes, first_id).await;
         let context = container::ContainerContext {
             node: &self.node,
@@ -120,7 +122,9 @@ impl ContainerLauncher {
             let spec = prepared.and_then(|()| container::spec(&context, wanted, env));
             let mut spec = spec.map_err(ContainerLaunchError::Config)?;
             let added = declared_volumes::add_mounts(&self.node, pod, &image, first_id, &mut spec).await;
-            added.map(|()| spec).map_err(|why| ContainerLaunchError::Runtime(StartError::Create(why)))
+            added.map_err(|why| ContainerLaunchError::Runtime(StartError::Create(why)))?;
+            let copied = compose::copies::replace_mounts(&self.node, pod, &image, volumes, first_id, &mut spec).await;
+            copied.map(|()| spec).map_err(|why| ContainerLaunchError::Runtime(StartError::Create(why)))
         };
         let spec = match spec.await {
             Ok(spec) => spec,

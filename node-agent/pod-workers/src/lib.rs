@@ -3,6 +3,7 @@
 mod admission;
 mod checkpoints;
 mod compose;
+mod compose_start;
 mod configuration;
 mod container;
 mod container_metrics;

@@ -16,6 +16,7 @@ use copepod_pods::{
     observed::LifecycleHookState,
     spec,
     status::{ID_SCHEME, RESTARTING_ALL, public_container_id},
+    tasks,
 };
 use k8s_openapi::api::core::v1::{ContainerStateTerminated, ContainerStatus, Pod, PodStatus};
 
@@ -51,6 +52,7 @@ pub async fn observed(
     let Some(newest) = found.iter().max_by_key(|sandbox| sandbox.spec.attempt) else {
         observed.containers =
             reported.map(|reported| containers_before_reboot(pod, reported, Timestamp::now())).unwrap_or_default();
+        tasks::classify_recovered_exits(pod, reported, &mut observed);
         return observed;
     };
     let saved: Option<SandboxCheckpoint> = checkpoints.saved_sandbox(&reference);
@@ -82,6 +84,7 @@ pub async fn observed(
     if let ObservedSandbox::Broken { attempt } = observed.sandbox {
         observed.lose_sandbox(attempt);
     }
+    tasks::classify_recovered_exits(pod, reported, &mut observed);
     observed
 }
 

@@ -103,7 +103,7 @@ impl PodSandboxes {
             hostname: wanted.hostname.clone(),
             cgroup_parent: cgroup_parent(&self.node.cgroup, pod),
             sysctls,
-            allowed_sysctls: self.node.settings.allowed_unsafe_sysctls.clone(),
+            allowed_sysctls: security_context::allowed_sysctls(pod, &self.node.settings.allowed_unsafe_sysctls),
             host_network: spec::is_host_network(pod),
             host_pid: spec.host_pid == Some(true),
             host_ipc: spec.host_ipc == Some(true),

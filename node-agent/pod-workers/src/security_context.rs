@@ -6,7 +6,10 @@ use std::{
     path::{Component, Path},
 };
 
-use copepod_api::pod::sysctl::{self, SysctlAllowlist};
+use copepod_api::{
+    compose::{ONE_OFF_LABEL, SERVICE_LABEL, machine},
+    pod::sysctl::{self, SysctlAllowlist},
+};
 use copepod_assignments::NodeView;
 use copepod_interfaces::{AppArmor, RuntimeBackend, Seccomp, Selinux};
 use copepod_linux::lsm;
@@ -34,9 +37,22 @@ pub fn admission_failure(allowed: &SysctlAllowlist, pod: &Pod) -> Option<PodFail
     }
 }
 
+/// Returns the unsafe sysctls that a pod may set on a node that allows `of_node`.
+///
+/// Anybody can give a pod the labels of a Compose service, but Pod Security checks the sysctls regardless of labels.
+pub fn allowed_sysctls(pod: &Pod, of_node: &SysctlAllowlist) -> SysctlAllowlist {
+    let mut labels = pod.metadata.labels.iter().flatten();
+    if labels.any(|(key, _)| key == SERVICE_LABEL || key == ONE_OFF_LABEL) {
+        machine::with_network_sysctls(of_node.clone())
+    } else {
+        of_node.clone()
+    }
+}
+
 /// The pod's sysctls, if it may set all of them.
 pub fn sysctls(pod: &Pod, allowed: &SysctlAllowlist) -> Result<BTreeMap<String, String>, String> {
     let Some(spec) = &pod.spec else { return Ok(BTreeMap::new()) };
+    let allowed = allowed_sysctls(pod, allowed);
     let (host_network, host_ipc) = (spec::is_host_network(pod), spec.host_ipc == Some(true));
     let requested = spec.security_context.iter().flat_map(|context| context.sysctls.iter().flatten());
     let checked = requested.map(|requested| match allowed.place(&requested.name, host_network, host_ipc) {
@@ -203,6 +219,22 @@ mod tests {
             let why = told(name, host_network).unwrap_err();
             assert!(why.starts_with(&format!("forbidden sysctl: {name:?} not allow")), "{why}");
             assert!(why.contains("spec.securityContext.sysctls"), "{why}");
+        }
+    }
+
+    #[test]
+    fn only_compose_services_set_network_sysctls_and_only_in_their_own_network() {
+        for (name, label, host_network, is_allowed) in [
+            ("net.ipv4.ip_forward", SERVICE_LABEL, false, true),
+            ("net.ipv4.conf.all.src_valid_mark", ONE_OFF_LABEL, false, true),
+            ("net.ipv4.ip_forward", "app", false, false),
+            ("net.ipv4.ip_forward", SERVICE_LABEL, true, false),
+            ("kernel.msgmax", SERVICE_LABEL, false, false),
+        ] {
+            let context = json!({"sysctls": [{"name": name, "value": "1"}]});
+            let mut pod = pod(json!({"hostNetwork": host_network, "securityContext": context, "containers": []}));
+            pod.metadata.labels = Some([(label.to_owned(), "vpn".to_owned())].into());
+            assert_eq!(sysctls(&pod, &SysctlAllowlist::default()).is_ok(), is_allowed, "{name} {label}");
         }
     }
 

@@ -4,7 +4,9 @@
 //! which nothing listens, mount file systems, change the owners of files, and wait forever for an init container. So
 //! they get a copy of the pod that asks for none of this. The object in the cluster stays as it is.
 
-use copepod_api::compose::{GROUPS_ANNOTATION_PREFIX, POPULATE_ANNOTATION, USER_ANNOTATION_PREFIX};
+use copepod_api::compose::{
+    GROUPS_ANNOTATION_PREFIX, POPULATE_ANNOTATION, USER_ANNOTATION_PREFIX, copies::COPY_ANNOTATION_PREFIX,
+};
 use copepod_pods::spec;
 use k8s_openapi::api::core::v1::{Container, EmptyDirVolumeSource, ExecAction, LifecycleHandler, Pod, Probe, Volume};
 
@@ -16,7 +18,8 @@ const KEEPS_RUNNING: &str = "pause";
 pub fn stand_in(pod: &Pod) -> Pod {
     let mut pod = pod.clone();
     if let Some(annotations) = &mut pod.metadata.annotations {
-        let need_image_files = [USER_ANNOTATION_PREFIX, GROUPS_ANNOTATION_PREFIX, POPULATE_ANNOTATION];
+        let need_image_files =
+            [COPY_ANNOTATION_PREFIX, USER_ANNOTATION_PREFIX, GROUPS_ANNOTATION_PREFIX, POPULATE_ANNOTATION];
         annotations.retain(|key, _| !need_image_files.iter().any(|prefix| key.starts_with(prefix)));
     }
 

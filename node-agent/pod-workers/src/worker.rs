@@ -17,7 +17,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use copepod_api::{Timestamp, pod::resource_requests::ResourceAmounts};
+use copepod_api::{Timestamp, compose::tasks, pod::resource_requests::ResourceAmounts};
 use copepod_base::task;
 use copepod_cluster_client::{EventRecorder, PodStatusReport, ReportDelay, StatusManager};
 use copepod_host::{NodeInfo, container_logs::directories, eviction, pod_ref, workload_of};
@@ -447,6 +447,8 @@ impl PodWorker {
             let ended = container.state.as_ref().and_then(|state| state.terminated.as_ref());
             let wanted = ended.zip(spec::container(&self.pod, &container.name));
             wanted.is_some_and(|(ended, wanted)| !next::runs_again(&self.pod, &wanted, false, ended.exit_code))
+                || tasks::has_finished(&self.pod, container)
+                || tasks::has_reached_restart_limit(container)
         };
         let finished = |status: &PodStatus| {
             (is_final(status), status.container_statuses.iter().flatten().filter(is_finished).count())

@@ -7,7 +7,7 @@ use crate::{
     NextActions, ObservedPod, PodAction,
     action::wait_until,
     observed::{LifecycleHookState, ObservedContainer, seen},
-    probe::ProbeKind,
+    probe::{ProbeKind, start_period},
     spec,
 };
 
@@ -28,6 +28,7 @@ pub(crate) fn failed(container: &Container, seen: &ObservedContainer) -> Option<
 }
 
 pub(crate) fn ask(
+    pod: &Pod,
     container: &Container,
     seen: &ObservedContainer,
     kind: ProbeKind,
@@ -37,7 +38,11 @@ pub(crate) fn ask(
     let (Some(probe), Some((_, since))) = (kind.of(container), seen.running()) else { return };
     // If the clock has gone back since the start, the initial delay is over.
     let since = if copepod_api::time::is_future(since, now) { Timestamp::UNIX_EPOCH } else { since };
-    let due = seen.probes.get(&kind).cloned().unwrap_or_default().due(kind, probe, since);
+    let record = seen.probes.get(&kind).cloned().unwrap_or_default();
+    let due = match start_period(pod, container) {
+        Some(period) if kind == ProbeKind::Readiness => record.due_with_start_period(probe, since, period),
+        _ => record.due(kind, probe, since),
+    };
     if wait_until(due, now, actions) {
         actions.push(PodAction::Probe { container: container.name.clone(), kind });
     }
@@ -48,7 +53,7 @@ pub(crate) fn ask(
 pub(crate) fn probe_terminating(pod: &Pod, observed: &ObservedPod, now: Timestamp, actions: &mut NextActions) {
     for container in spec::all_containers(pod) {
         if let Some(seen) = seen(observed, container).filter(|seen| seen.started(container)) {
-            ask(container, seen, ProbeKind::Readiness, now, actions);
+            ask(pod, container, seen, ProbeKind::Readiness, now, actions);
         }
     }
 }

@@ -21,6 +21,7 @@ pub mod qos;
 pub mod resize;
 pub mod spec;
 pub mod status;
+pub mod tasks;
 pub mod termination;
 #[cfg(test)]
 mod tests;

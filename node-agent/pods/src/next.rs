@@ -12,6 +12,7 @@ use crate::{
     probe::ProbeKind,
     resize,
     spec::{self, DesiredPod, RestartDecision},
+    tasks::{self, TaskEnding},
     termination,
     time::later,
 };
@@ -75,8 +76,13 @@ pub fn has_ended(pod: &Pod, observed: &ObservedPod) -> bool {
     !containers.is_empty()
         && containers.iter().all(|container| match ended_code(observed, container) {
             None => false,
-            Some(code) => !runs_again(pod, container, false, code),
+            Some(code) => !runs_again(pod, container, false, code) || is_finished_task(pod, container, observed),
         })
+}
+
+/// Whether the container is a Compose task that has done its work.
+pub(crate) fn is_finished_task(pod: &Pod, container: &Container, observed: &ObservedPod) -> bool {
+    seen(observed, container).and_then(|seen| tasks::ending(pod, &container.name, seen)) == Some(TaskEnding::Finished)
 }
 
 /// Whether some regular container has run in this sandbox.
@@ -261,6 +267,10 @@ fn due(
 ) -> Option<Timestamp> {
     let Some(run) = &seen.run else { return Some(Timestamp::MIN) };
     let ended = seen.ended()?;
+    if tasks::ending(pod, &container.name, seen).is_some() {
+        return None;
+    }
+
     let changed = run.image != spec::image(container) || (!around.held && resize::restarts(pod, container, run));
     let after = spec::restart_decision(pod, container, init, ended.exit_code);
     // The container that caused a restart of all waits for its own back-off. The others did not fail, and start at
@@ -313,7 +323,7 @@ fn run_container(pod: &Pod, container: &Container, init: bool, around: &PodConte
             if !held && resize::differs(pod, container, run) {
                 resize_in_place(container, seen, now, actions);
             }
-            run_hooks_and_probes(container, seen, now, actions);
+            run_hooks_and_probes(pod, container, seen, now, actions);
         }
     } else if due(pod, container, init, seen, around).is_some_and(|due| wait_until(due, now, actions)) {
         start(container, seen, now, ready, actions);
@@ -357,7 +367,13 @@ fn start(container: &Container, seen: &ObservedContainer, now: Timestamp, ready:
 }
 
 /// Runs the postStart hook and the probes of a running container.
-fn run_hooks_and_probes(container: &Container, seen: &ObservedContainer, now: Timestamp, actions: &mut NextActions) {
+fn run_hooks_and_probes(
+    pod: &Pod,
+    container: &Container,
+    seen: &ObservedContainer,
+    now: Timestamp,
+    actions: &mut NextActions,
+) {
     let Some((run, _)) = seen.running() else { return };
     if spec::post_start(container).is_some() && run.post_start == LifecycleHookState::Pending {
         actions.push(PodAction::PostStart { container: container.name.clone() });
@@ -366,7 +382,7 @@ fn run_hooks_and_probes(container: &Container, seen: &ObservedContainer, now: Ti
     // The other probes wait until the startup probe has passed, and then it stops.
     let started = seen.started(container);
     for kind in ProbeKind::ALL.into_iter().filter(|kind| (*kind == ProbeKind::Startup) != started) {
-        ask(container, seen, kind, now, actions);
+        ask(pod, container, seen, kind, now, actions);
     }
 }
 

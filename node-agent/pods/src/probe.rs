@@ -3,9 +3,15 @@
 //! Kubernetes probes once every `periodSeconds`, so a container that is up after 200 ms becomes ready ten seconds
 //! later. Here a container that has not passed yet is probed more often, at intervals that grow with its age up to the
 //! period. These extra probes can only make it ready earlier: failures are counted at most once a period.
+//!
+//! A Compose service that writes to a volume keeps Docker's schedule instead, because its check may pass against a
+//! temporary server that initializes the data.
 
-use copepod_api::time::{SignedDuration, Timestamp};
-use k8s_openapi::api::core::v1::{Container, Probe};
+use copepod_api::{
+    compose::lifecycle::START_PERIOD_ANNOTATION_PREFIX,
+    time::{SignedDuration, Timestamp},
+};
+use k8s_openapi::api::core::v1::{Container, Pod, Probe};
 
 use crate::time::later;
 
@@ -101,6 +107,31 @@ impl ProbeRecord {
             _ => soon,
         }
     }
+
+    /// Returns when to probe next on Docker's schedule, where the initial delay is also the interval of the start period.
+    pub(crate) fn due_with_start_period(
+        &self,
+        probe: &Probe,
+        since: Timestamp,
+        start_period: SignedDuration,
+    ) -> Timestamp {
+        let start_interval = seconds(probe.initial_delay_seconds, 0).max(SignedDuration::from_secs(1));
+        let Some(last) = self.last_at else { return later(since, start_interval) };
+
+        let end = later(since, start_period);
+        if last < end && self.verdict != Some(true) {
+            later(last, start_interval).min(end)
+        } else {
+            later(last, period(probe))
+        }
+    }
+}
+
+/// Returns the start period of a container that is checked on Docker's schedule.
+pub(crate) fn start_period(pod: &Pod, container: &Container) -> Option<SignedDuration> {
+    let text =
+        pod.metadata.annotations.as_ref()?.get(&format!("{START_PERIOD_ANNOTATION_PREFIX}{}", container.name))?;
+    Some(SignedDuration::from_secs(text.parse::<u32>().ok()?.into()))
 }
 
 /// The time limit of one probe.
@@ -118,4 +149,28 @@ fn seconds(value: Option<i32>, default: i64) -> SignedDuration {
 
 fn threshold(value: Option<i32>, default: u32) -> u32 {
     value.and_then(|value| u32::try_from(value).ok()).filter(|value| *value > 0).unwrap_or(default)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the seconds of the first five checks, with an interval of 30 seconds.
+    fn schedule(first_delay: i32, start_period: i64, healthy_at: i64) -> [i64; 5] {
+        let probe = Probe { initial_delay_seconds: Some(first_delay), period_seconds: Some(30), ..Probe::default() };
+        let mut record = ProbeRecord::default();
+        std::array::from_fn(|_| {
+            let now =
+                record.due_with_start_period(&probe, Timestamp::UNIX_EPOCH, SignedDuration::from_secs(start_period));
+            record.record(&probe, now.as_second() >= healthy_at, String::new(), now);
+            now.as_second()
+        })
+    }
+
+    #[test]
+    fn the_start_interval_ends_with_the_start_period_or_the_first_success() {
+        assert_eq!(schedule(30, 0, 1000), [30, 60, 90, 120, 150]);
+        assert_eq!(schedule(5, 15, 1000), [5, 10, 15, 45, 75]);
+        assert_eq!(schedule(5, 300, 7), [5, 10, 40, 70, 100]);
+    }
 }

@@ -2,6 +2,7 @@
 
 use copepod_api::{
     NODE_LOST, Timestamp,
+    compose::tasks::RESTART_LIMIT_REACHED,
     pod::obstacles::{self, StartObstacle},
 };
 use k8s_openapi::{
@@ -14,12 +15,13 @@ use k8s_openapi::{
 
 use crate::{
     ObservedPod, PodFailure, QosClass, backoff,
-    next::{has_begun, has_ended, restarts_all, runs_again},
+    next::{has_begun, has_ended, is_finished_task, restarts_all, runs_again},
     observed::{
         AttemptFailure, ContainerTermination, ImageDownload, ObservedContainer, ObservedImage, ObservedSandbox,
         RunState, VolumeSetup, seen,
     },
     resize, spec,
+    tasks::{self, TaskEnding},
 };
 
 /// The scheme of container ids in the status, like `containerd://`.
@@ -239,7 +241,8 @@ fn container_status(
     let ready = if init && !spec::is_sidecar(container) {
         seen.ended().is_some_and(|ended| ended.exit_code == 0)
     } else {
-        seen.ready(container)
+        // A finished task must not keep traffic from the services that share its pod.
+        seen.ready(container) || is_finished_task(pod, container, observed)
     };
     ContainerStatus {
         name: container.name.clone(),
@@ -288,12 +291,22 @@ fn state(
             }
         }
         RunState::Ended(ended) => {
+            let ending = tasks::ending(pod, &container.name, seen);
             let over = observed.verdict.is_some()
+                || ending == Some(TaskEnding::Finished)
                 || spec::final_phase(pod).is_some()
                 || pod.metadata.deletion_timestamp.is_some()
                 || observed.terminating_since.is_some();
             if over || (!seen.restarts_with_all && !runs_again(pod, container, init, ended.exit_code)) {
                 return ContainerState { terminated: Some(terminated_state(ended)), ..ContainerState::default() };
+            }
+            if ending == Some(TaskEnding::OutOfRetries) {
+                let message = format!(
+                    "the container exited with code {}, and the service's `restart` allows no further attempt; \
+                     `copepod rollout restart` runs it again",
+                    ended.exit_code
+                );
+                return waiting(RESTART_LIMIT_REACHED, Some(message));
             }
             if let Some(state) = trouble_state(container, seen, now) {
                 return state;

@@ -6,4 +6,5 @@ mod leaving;
 mod life;
 mod readiness;
 mod restarts;
+mod tasks;
 mod variables;

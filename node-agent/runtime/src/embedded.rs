@@ -589,6 +589,7 @@ fn rest(
     PostCreateSetup {
         devices: devices.filter(|_| matches!(cgroups, CgroupLayout::V2(_))),
         huge_pages: spec.huge_pages.clone(),
+        init: spec.init,
         shares_mounts: spec.mounts.iter().any(|mount| mount.propagation == crate::Propagation::Bidirectional),
         dev: over
             .map(|mount| DevMount { mount: mount.clone(), kept: usual.into_iter().chain(below.cloned()).collect() }),

@@ -250,9 +250,11 @@ impl LocalVolumes {
                  and how to go on"
             ).into());
         }
-        let limited = match volume.annotation(LIMITED_ANNOTATION) == Some("true") {
-            true => self.provide(handle, persistent_volumes::size(spec).value().unsigned_abs()),
-            false => self.path(handle).and_then(|_| quota::set_limit(&self.dir, handle, 0)),
+        let limited = match volume.annotation(LIMITED_ANNOTATION) {
+            Some("true") => self.provide(handle, persistent_volumes::size(spec).value().unsigned_abs()),
+            // It may get a limit later, and only an empty directory can become a quota project.
+            Some(_) => self.provide(handle, 0),
+            None => self.path(handle).and_then(|_| quota::set_limit(&self.dir, handle, 0)),
         };
         limited.map_err(|error| format!("failed to set the size limit of PVC {name:?}: {error}").into())
     }

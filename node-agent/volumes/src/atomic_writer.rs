@@ -13,7 +13,7 @@ use std::{
 
 use crate::payload::Payload;
 
-const DATA: &str = "..data";
+pub(crate) const DATA: &str = "..data";
 const DATA_NEXT: &str = "..data_tmp";
 
 /// More than a token with its CA, or a certificate with its key.
@@ -155,7 +155,8 @@ fn is_same(shown: &Path, payload: &Payload) -> io::Result<bool> {
     Ok(true)
 }
 
-fn collect(dir: &Path, prefix: &str, found: &mut BTreeSet<String>) -> io::Result<()> {
+/// Adds the paths of all files below a directory to `found`.
+pub(crate) fn collect(dir: &Path, prefix: &str, found: &mut BTreeSet<String>) -> io::Result<()> {
     let entries = match fs::read_dir(dir) {
         Ok(entries) => entries,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),

@@ -6,7 +6,10 @@ use copepod_api::quantity::Quantity;
 use k8s_openapi::api::core::v1::{EmptyDirVolumeSource, Pod};
 use nix::mount::{MsFlags, mount};
 
-use crate::{VolumeError, directories};
+use crate::{
+    VolumeError, directories,
+    tmpfs::{ContainerTmpfs, size_limit},
+};
 
 /// The directory of these volumes, named as by kubelets.
 pub(crate) const PLUGIN: &str = "kubernetes.io~empty-dir";
@@ -21,6 +24,8 @@ pub(crate) fn make(
     let io = |error| directories::io(volume, path, error);
     match source.medium.as_deref().unwrap_or_default() {
         "" => (),
+        // Each start of its container mounts it, with its own owner and mode.
+        "Memory" if ContainerTmpfs::of(pod, volume)?.is_some() => return Ok(()),
         "Memory" => {
             if !directories::is_mount(path).map_err(io)? {
                 let options = memory_options(volume, source)?;
@@ -66,13 +71,8 @@ fn page_size(medium: &str, pod: &Pod) -> Result<i64, String> {
 
 /// The directory is sticky, as a tmpfs is by default, and so in Kubernetes and Docker.
 fn memory_options(volume: &str, source: &EmptyDirVolumeSource) -> Result<String, VolumeError> {
-    let Some(limit) = &source.size_limit else { return Ok("mode=1777".into()) };
-    let bytes = Quantity::parse(&limit.0).map(|quantity| quantity.value()).map_err(|what| VolumeError::Invalid {
-        volume: volume.into(),
-        what: format!("emptyDir.sizeLimit {:?}: {what}", limit.0),
-    })?;
-    // For tmpfs, size zero means no limit.
-    Ok(format!("mode=1777,size={}", bytes.max(1)))
+    let Some(bytes) = size_limit(volume, source)? else { return Ok("mode=1777".into()) };
+    Ok(format!("mode=1777,size={bytes}"))
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use copepod_api::compose::machine::device_permissions;
 use k8s_openapi::api::core::v1::HostPathVolumeSource;
 
 use crate::{VolumeError, directories};
@@ -20,6 +21,11 @@ pub(crate) fn make(volume: &str, source: &HostPathVolumeSource) -> Result<PathBu
     let wanted = source.type_.as_deref().unwrap_or_default();
     let found = fs::metadata(path).ok();
     match (wanted, &found) {
+        // A directory in its place would keep the device from appearing when it is plugged in.
+        ("", None) if device_permissions(volume).is_some() => {
+            let what = format!("the device {} does not exist on this node", source.path);
+            return Err(VolumeError::Missing { volume: volume.into(), what });
+        }
         // Without a type nothing is checked. A container runtime needs something to mount, so a directory is created.
         ("" | "DirectoryOrCreate", None) => {
             fs::create_dir_all(path).map_err(io)?;

@@ -26,10 +26,13 @@ mod nfs;
 mod ownership;
 mod payload;
 mod persistent_volume;
+mod plain_copy;
 mod populate;
+mod received_files;
 mod subpath;
 #[cfg(test)]
 mod tests;
+mod tmpfs;
 
 use std::{
     collections::BTreeMap,
@@ -52,8 +55,11 @@ pub use directories::{is_mount, make_shared, mounts_below};
 pub use disk::{mount as mount_disk, run as run_disk_tool};
 pub use ownership::{FsGroup, change_group};
 pub use persistent_volume::{files as volume_files, own as own_volume};
+pub use plain_copy::PlainCopy;
 pub use populate::{PopulateOptions, populate};
-pub use subpath::{ContainerMountSlot, mount_source, release_sub_paths};
+pub use received_files::receive_files;
+pub use subpath::{ContainerMountSlot, create_mount_point, mount_source, release_sub_paths};
+pub use tmpfs::ContainerTmpfs;
 
 /// Where volumes get their content: objects of the cluster, tokens and facts about the pod.
 ///

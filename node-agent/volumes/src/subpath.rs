@@ -72,6 +72,23 @@ pub fn release_sub_paths(home: &Path) -> io::Result<()> {
     directories::unmount_below(&home.join(PINS))
 }
 
+/// Creates a directory or an empty file in a volume, unless something is at that path.
+pub fn create_mount_point(volume: &Path, relative: &Path, is_directory: bool) -> io::Result<()> {
+    let (Some(parent), Some(name)) = (relative.parent(), relative.file_name()) else { return Ok(()) };
+    let created = open_inside(volume, parent).and_then(|parent| {
+        if is_directory {
+            return mkdirat(&parent, name, Mode::from_bits_truncate(0o755));
+        }
+        openat(&parent, name, OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_CLOEXEC, Mode::S_IRUSR).map(drop)
+    });
+
+    match created {
+        // A symlink that leaves the volume is resolved by the runtime, within the container.
+        Ok(()) | Err(Errno::EEXIST | Errno::EXDEV) => Ok(()),
+        Err(error) => Err(error.into()),
+    }
+}
+
 /// Opens a path inside the volume, and makes the directories that are missing.
 fn open_inside(root: &Path, relative: &Path) -> nix::Result<OwnedFd> {
     let top = open(root, OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC, Mode::empty())?;

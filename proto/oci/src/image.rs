@@ -52,6 +52,8 @@ pub struct ImageRunConfig {
     pub stop_signal: Option<String>,
     /// The paths of `VOLUME`, parents first.
     pub volumes: Vec<String>,
+    /// The `HEALTHCHECK`. It is not parsed here, because an invalid one must not keep the image from running.
+    pub health_check: Option<serde_json::Value>,
 }
 
 pub fn assemble(
@@ -73,6 +75,7 @@ pub fn assemble(
     let run = configuration.config.unwrap_or_default();
     let config = ImageRunConfig {
         volumes: run.volume_paths(),
+        health_check: run.healthcheck,
         entrypoint: run.entrypoint.unwrap_or_default(),
         cmd: run.cmd.unwrap_or_default(),
         env: run.env.unwrap_or_default(),

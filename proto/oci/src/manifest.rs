@@ -113,6 +113,7 @@ pub struct RunConfiguration {
     pub working_dir: Option<String>,
     pub stop_signal: Option<String>,
     pub volumes: Option<BTreeMap<String, serde::de::IgnoredAny>>,
+    pub healthcheck: Option<serde_json::Value>,
 }
 
 impl RunConfiguration {

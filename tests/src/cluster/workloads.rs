@@ -3,6 +3,12 @@
 pub(crate) mod address_pools;
 pub(crate) mod autoscaling;
 pub(crate) mod compose;
+mod compose_copies;
+mod compose_lifecycle;
+mod compose_machine;
+mod compose_sharing;
+mod compose_tasks;
+mod compose_writable_binds;
 pub(crate) mod configuration;
 mod consequences;
 pub(crate) mod daemons;

@@ -1,5 +1,6 @@
 //! Releases: migrations, rollbacks and their records, with the real registry and all controllers.
 
+mod first_start;
 mod late_pins;
 mod model;
 mod moved_pins;
@@ -232,10 +233,10 @@ impl Cluster {
 const FIRST: &str = "db=1 web=1 worker=1 settings=1";
 
 #[test]
-fn a_first_release_starts_its_database_then_migrates_and_then_starts_the_rest() {
+fn a_first_release_holds_back_only_the_services_that_depend_on_its_migration() {
     let mut cluster = cluster();
     cluster.release(project(1, 1)).unwrap();
-    assert_eq!(cluster.versions(), "db=1 migrate=1");
+    assert_eq!(cluster.versions(), "db=1 migrate=1 worker=1 settings=1");
     assert!(!cluster.release(project(1, 1)).unwrap(), "the same apply joins the release");
     cluster.migration_exits(0);
     assert_eq!(cluster.versions(), FIRST);

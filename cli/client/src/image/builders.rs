@@ -102,6 +102,8 @@ impl ImageBuilder {
             Some(BuiltImage::DockerTag(tag))
         } else {
             command.arg("--iidfile").arg(&id_file);
+            // Their default format drops the Dockerfile's `HEALTHCHECK`.
+            command.env("BUILDAH_FORMAT", "docker");
             None
         };
 

@@ -9,12 +9,15 @@ use std::{
 };
 
 use clap::Args;
-use copepod_api::compose::PROJECT_LABEL;
+use copepod_api::compose::{PROJECT_LABEL, copies::CopyLayout};
 use copepod_compose::{ComposeHost, LIVE_KINDS, MOUNT_BYTES_MAX, MOUNT_FILES_MAX, ProjectFile};
 use kube_core::params::ListParams;
 use serde_json::Value;
 
-use super::sources::{self, ManifestText};
+use super::{
+    mounted_tree::{MountedTree, MountedTreeFile},
+    sources::{self, ManifestText},
+};
 use crate::{checkout::Checkout, client::Client, error::CliResult, os};
 
 /// The names that Compose looks for in a directory, in its order.
@@ -131,36 +134,50 @@ impl ComposeHost for Machine<'_> {
         if self.only.is_some() || top.metadata().is_err_and(|error| error.kind() == ErrorKind::NotFound) {
             return Ok(None);
         }
-        let checkout = Checkout::default();
-        let top = os::canonical(top).map_err(|error| format!("{}: {error}", top.display()))?;
-        let (mut files, mut pending, mut room) = (Vec::new(), vec![top.clone()], MOUNT_BYTES_MAX);
-        for _ in 0..=MOUNT_FILES_MAX {
-            let Some(path) = pending.pop() else {
-                files.sort_by(|one: &ProjectFile, other| one.path.cmp(&other.path));
-                return Ok(Some(files));
-            };
-            let failed = |error: std::io::Error| format!("{}: {error}", path.display());
-            let target = os::canonical(&path).map_err(failed)?;
-            if !target.starts_with(&top) {
-                return Err(format!("the symlink {} points outside the directory", path.display()));
-            }
-            let metadata = path.metadata().map_err(failed)?;
-            if metadata.is_dir() {
-                let entries = fs::read_dir(&path).and_then(Iterator::collect::<Result<Vec<_>, _>>).map_err(failed)?;
-                pending.extend(entries.iter().filter(|it| it.file_name() != ".git").map(fs::DirEntry::path));
-                continue;
-            }
-            let below = path.strip_prefix(&top).ok().and_then(Path::to_str).filter(|_| metadata.is_file());
-            let below = below.ok_or_else(|| format!("{} is not a regular file with a UTF-8 name", path.display()))?;
-            let content = read(&path, room)?;
-            room -= content.len();
-            if cfg!(windows) && checkout.is_idle_script(&target, &content) {
-                warn_of_idle_script(&target);
-            }
-            let (mode, content) = checkout.file(&target, &metadata, content).map_err(failed)?;
-            files.push(ProjectFile { path: copepod_compose::with_slashes(Path::new(below)), content, mode });
+        let tree = MountedTree::list(top)?;
+        if tree.is_truncated {
+            return Err(format!("{} has more than {MOUNT_FILES_MAX} files and directories", top.display()));
         }
-        Err(format!("{} has more than {MOUNT_FILES_MAX} files and directories", top.display()))
+
+        let checkout = Checkout::default();
+        let mut files = Vec::new();
+        let mut room = MOUNT_BYTES_MAX;
+        for MountedTreeFile { name, canonical, metadata } in tree.files {
+            let content = read(&canonical, room)?;
+            room -= content.len();
+            if cfg!(windows) && checkout.is_idle_script(&canonical, &content) {
+                warn_of_idle_script(&canonical);
+            }
+
+            let file = checkout.file(&canonical, &metadata, content);
+            let (mode, content) = file.map_err(|error| format!("{}: {error}", canonical.display()))?;
+            files.push(ProjectFile { path: name, content, mode });
+        }
+        Ok(Some(files))
+    }
+
+    fn layout(&self, path: &Path) -> CopyLayout {
+        if self.only.is_some() {
+            return CopyLayout::default();
+        }
+        // Errors are reported by `files`.
+        MountedTree::list(path).unwrap_or_default().layout
+    }
+
+    fn is_tracked(&self, path: &Path) -> bool {
+        thread_local! {
+            /// A conversion asks many times, and each index is read once.
+            static CHECKOUT: Checkout = Checkout::default();
+        }
+        self.only.is_none() && CHECKOUT.with(|checkout| checkout.tracks_all(path).unwrap_or(false))
+    }
+
+    fn is_chosen_owner(&self, uid: u32) -> bool {
+        os::user_id() != Some(uid)
+    }
+
+    fn is_too_large(&self, path: &Path) -> bool {
+        self.only.is_none() && MountedTree::list(path).is_ok_and(|tree| tree.is_too_large())
     }
 }
 
@@ -203,7 +220,10 @@ mod tests {
         #[cfg(unix)]
         {
             std::os::unix::fs::symlink("../key", at("site/link")).unwrap();
-            assert!(names(None).unwrap_err().contains("points outside"));
+            std::os::unix::fs::symlink(".", at("site/loop")).unwrap();
+            assert_eq!(names(None).unwrap(), ["css/a", "index"]);
+            let links = Machine { only: None }.layout(&at("site")).links;
+            assert_eq!(serde_json::json!(links), serde_json::json!({"link": "../key", "loop": "."}));
         }
     }
 }

@@ -3,11 +3,12 @@
 use std::{collections::BTreeMap, path::PathBuf};
 
 use copepod_api::{projects::ObjectOwner, pulled_images::TagRefresh, releases::ReleaseOrder};
-use copepod_compose::{ComposeBuild, ComposeObject, ComposeSteps, ConvertedProject, DeclaredVolumePaths, is_compose};
+use copepod_compose::{ComposeBuild, ComposeObject, ComposeSteps, ConvertedProject, MetadataByImage, is_compose};
 use serde_json::{Value, json};
 
 use super::{
-    ManifestPosition, ObjectManifest, Parsed, combine_errors, compose, deletion_advice, documents,
+    ManifestPosition, ObjectManifest, Parsed, combine_errors, compose, deletion_advice, documents, external_volumes,
+    host_names,
     image_digests::{ImageDigests, NEEDS_RELEASE},
     image_volumes,
     owners::{ContinuedProject, continuation_notice},
@@ -44,7 +45,7 @@ pub struct ManifestInput {
     pub fixed_images: BTreeMap<String, String>,
     pub refresh: TagRefresh,
     is_for_names_only: bool,
-    image_volumes: DeclaredVolumePaths,
+    image_volumes: MetadataByImage,
     salt: Option<String>,
 }
 
@@ -125,10 +126,12 @@ impl ManifestInput {
         let (mut release, of_images) = self.order_of_project(&mut live).unzip();
         let mut images = self.digests_of_projects(client, release.as_ref(), &live).await?;
         images.mark_replaced(&mut live);
+        let pods = host_names::running_pods(client, scope, &live).await?;
+        live.extend(pods);
 
         let mut first = Parsed::default();
         self.convert(&mut first, &live);
-        self.image_volumes = image_volumes::look_up(client, scope, first.steps.unknown_images, &images).await;
+        self.image_volumes = image_volumes::look_up(client, scope, first.steps.unknown_images, &images, &live).await;
         let mut parsed = self.parse(&live);
         let mut warnings = [std::mem::take(&mut parsed.warnings), of_images.unwrap_or_default()].concat();
         let mut steps = std::mem::take(&mut parsed.steps);
@@ -150,6 +153,10 @@ impl ManifestInput {
         steps.obsolete.retain(|old| {
             !manifests.iter().any(|it| old["kind"] == *it.kind.name && old["metadata"]["name"] == it.name)
         });
+
+        if !self.is_for_names_only && !hidden.contains(&"persistentvolumeclaims") {
+            warnings.extend(external_volumes::warnings(&manifests, &live));
+        }
 
         let mut notices: Vec<String> = self.projects.iter().filter_map(ProjectInput::continuation_notice).collect();
         let continued = self.continued_project(client, &manifests).await?;
@@ -277,6 +284,7 @@ impl ManifestInput {
             parsed.warnings.extend(warnings.iter().map(ToString::to_string));
             parsed.variables.extend(report);
             parsed.recordings.push(recording);
+            parsed.steps.binds.extend(steps.binds);
             parsed.steps.builds.extend(steps.builds);
             parsed.steps.seeds.extend(steps.seeds);
             parsed.steps.unknown_images.extend(steps.unknown_images);

@@ -8,6 +8,7 @@ use std::{
     path::Path,
 };
 
+use copepod_api::compose::copies::CopyLayout;
 use copepod_compose::{ComposeHost, EnvFileUse, ProjectFile, env_file_entries, env_file_key, read_env_file};
 
 use super::{
@@ -22,6 +23,10 @@ use crate::os;
 
 /// A variable with one of these words in its name is never meant to be empty by accident.
 const SECRET_WORDS: [&str; 5] = ["SECRET", "PASSWORD", "PASS", "TOKEN", "KEY"];
+
+/// Parts of the names of credentials for outside services. Published files leave those unset to turn a feature off.
+const OUTSIDE_CREDENTIALS: [&str; 7] =
+    ["_API_KEY", "_API_TOKEN", "_ACCESS_KEY", "_CLIENT_SECRET", "LICENSE_KEY", "SMTP_", "MAIL_"];
 
 #[derive(Clone, Copy)]
 pub enum HostPurpose<'a> {
@@ -42,6 +47,8 @@ pub struct ProjectHost<'a> {
     /// The files that a service has all variables of.
     whole_files: RefCell<BTreeSet<String>>,
     data_directories: RefCell<BTreeSet<String>>,
+    /// Copied directories, each with a path in it that the copy leaves out.
+    omitted: RefCell<BTreeSet<(String, String)>>,
     /// The local values that have no effect, by their file.
     ignored: RefCell<BTreeMap<(String, IgnoredBecause), BTreeSet<String>>>,
 }
@@ -68,6 +75,7 @@ impl<'a> ProjectHost<'a> {
             recording: source.restarted().into(),
             whole_files: RefCell::default(),
             data_directories: RefCell::default(),
+            omitted: RefCell::default(),
             ignored: RefCell::default(),
         }
     }
@@ -111,6 +119,9 @@ impl<'a> ProjectHost<'a> {
     pub fn into_recording(self) -> ProjectRecording {
         let mut recording = self.recording.into_inner();
         let whole_files = self.whole_files.into_inner();
+        for (directory, below) in self.omitted.into_inner() {
+            recording.omit(&directory, &below);
+        }
         for directory in self.data_directories.into_inner() {
             let why = format!("a release does not keep the data in {directory}");
             recording.trees.insert(directory, Err(why));
@@ -245,6 +256,14 @@ impl ComposeHost for ProjectHost<'_> {
         self.variables.of_file(&self.stored_name(env_file))
     }
 
+    fn note_omitted(&self, directory: &Path, below: &str) {
+        self.omitted.borrow_mut().insert((self.recording.borrow().key(directory), below.to_owned()));
+    }
+
+    fn is_chosen_owner(&self, uid: u32) -> bool {
+        self.machine.is_chosen_owner(uid)
+    }
+
     fn note_data(&self, directory: &Path) {
         self.data_directories.borrow_mut().insert(self.recording.borrow().key(directory));
     }
@@ -259,7 +278,8 @@ impl ComposeHost for ProjectHost<'_> {
             None => running.is_empty(),
         };
         let is_secret = name.split('_').any(|word| SECRET_WORDS.contains(&word.to_ascii_uppercase().as_str()));
-        if !(is_new && is_secret && self.project.requires_secret_variables) {
+        let is_optional = OUTSIDE_CREDENTIALS.iter().any(|part| name.to_ascii_uppercase().contains(part));
+        if is_optional || !(is_new && is_secret && self.project.requires_secret_variables) {
             return Ok(());
         }
 
@@ -310,6 +330,36 @@ impl ComposeHost for ProjectHost<'_> {
         let key = recording.key(path);
         recording.regular_files.extend(is_file.then_some(key));
         is_file
+    }
+
+    fn is_tracked(&self, path: &Path) -> bool {
+        let is_tracked = self.machine.is_tracked(path);
+        let mut recording = self.recording.borrow_mut();
+        let key = recording.key(path);
+        recording.tracked.extend(is_tracked.then_some(key));
+        is_tracked
+    }
+
+    fn is_too_large(&self, path: &Path) -> bool {
+        let is_too_large = self.machine.is_too_large(path);
+        let mut recording = self.recording.borrow_mut();
+        let key = recording.key(path);
+        recording.too_large.extend(is_too_large.then_some(key));
+        is_too_large
+    }
+
+    fn layout(&self, path: &Path) -> CopyLayout {
+        let layout = self.machine.layout(path);
+        if layout != CopyLayout::default() {
+            let mut recording = self.recording.borrow_mut();
+            let key = recording.key(path);
+            recording.layouts.insert(key, layout.clone());
+        }
+        layout
+    }
+
+    fn allows_missing_files(&self) -> bool {
+        matches!(self.purpose, HostPurpose::Names)
     }
 
     fn files(&self, path: &Path) -> Result<Option<Vec<ProjectFile>>, String> {

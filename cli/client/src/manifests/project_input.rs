@@ -10,8 +10,7 @@ use copepod_api::{
     compose::{PROJECT_LABEL, pod_template},
 };
 use copepod_compose::{
-    ComposeHost, ComposeProject, ConvertedProject, DeclaredVolumePaths, VariablesByService, service_variables,
-    with_slashes,
+    ComposeHost, ComposeProject, ConvertedProject, MetadataByImage, VariablesByService, service_variables, with_slashes,
 };
 use serde_json::Value;
 
@@ -53,7 +52,7 @@ pub struct ConversionSettings<'a> {
     pub builds: bool,
     pub pruned_set: Option<&'a str>,
     pub live: &'a [Value],
-    pub image_volumes: &'a DeclaredVolumePaths,
+    pub image_volumes: &'a MetadataByImage,
     pub salt: Option<&'a str>,
     /// Only the names of the objects are needed.
     pub is_lenient: bool,

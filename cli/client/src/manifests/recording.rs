@@ -6,6 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use copepod_api::compose::copies::CopyLayout;
 use copepod_compose::{ComposeHost, ComposeProject, EnvFileUse, ProjectFile, env_file_entries, with_slashes};
 use k8s_openapi::ByteString;
 use serde::{Deserialize, Serialize};
@@ -33,6 +34,12 @@ pub struct ProjectRecording {
     pub unset: BTreeSet<String>,
     pub texts: BTreeMap<String, String>,
     pub regular_files: BTreeSet<String>,
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub tracked: BTreeSet<String>,
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub too_large: BTreeSet<String>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub layouts: BTreeMap<String, CopyLayout>,
     pub trees: BTreeMap<String, Result<Vec<RecordedFile>, String>>,
 }
 
@@ -52,6 +59,13 @@ impl RecordedFile {
 impl ProjectRecording {
     pub fn key(&self, path: &Path) -> String {
         with_slashes(path.strip_prefix(&self.directory).unwrap_or(path))
+    }
+
+    /// Removes the files at and below a path from a recorded directory.
+    pub fn omit(&mut self, directory: &str, below: &str) {
+        if let Some(Ok(files)) = self.trees.get_mut(directory) {
+            files.retain(|file| !Path::new(&file.path).starts_with(below));
+        }
     }
 
     pub fn described(&self) -> ComposeProject<'_> {
@@ -106,6 +120,18 @@ impl ComposeHost for ProjectRecording {
 
     fn is_file(&self, path: &Path) -> bool {
         self.regular_files.contains(&self.key(path))
+    }
+
+    fn is_tracked(&self, path: &Path) -> bool {
+        self.tracked.contains(&self.key(path))
+    }
+
+    fn is_too_large(&self, path: &Path) -> bool {
+        self.too_large.contains(&self.key(path))
+    }
+
+    fn layout(&self, path: &Path) -> CopyLayout {
+        self.layouts.get(&self.key(path)).cloned().unwrap_or_default()
     }
 
     fn files(&self, path: &Path) -> Result<Option<Vec<ProjectFile>>, String> {

@@ -66,6 +66,20 @@ pub fn file_mode(metadata: &Metadata) -> Option<u32> {
     Some(metadata.mode())
 }
 
+/// Returns when the content or the attributes of a file last changed, in seconds and nanoseconds.
+pub fn change_time(metadata: &Metadata) -> Option<(i64, i64)> {
+    Some((metadata.ctime(), metadata.ctime_nsec()))
+}
+
+pub fn user_id() -> Option<u32> {
+    Some(nix::unistd::geteuid().as_raw())
+}
+
+/// Returns the UID and GID of a file.
+pub fn file_owner(metadata: &Metadata) -> Option<(u32, u32)> {
+    Some((metadata.uid(), metadata.gid()))
+}
+
 /// Returns whether this process is root's, while the path or its nearest existing ancestor belongs to another user.
 pub fn is_foreign_to_root(path: &Path) -> bool {
     nix::unistd::geteuid().is_root()

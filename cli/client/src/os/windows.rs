@@ -95,6 +95,18 @@ pub fn file_mode(_metadata: &Metadata) -> Option<u32> {
     None
 }
 
+pub fn change_time(_metadata: &Metadata) -> Option<(i64, i64)> {
+    None
+}
+
+pub fn user_id() -> Option<u32> {
+    None
+}
+
+pub fn file_owner(_metadata: &Metadata) -> Option<(u32, u32)> {
+    None
+}
+
 pub fn is_foreign_to_root(_path: &Path) -> bool {
     false
 }

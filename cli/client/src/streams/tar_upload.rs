@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// Size of the pieces that are sent.
-const PART_BYTES: usize = 32 << 10;
+pub const PART_BYTES: usize = 32 << 10;
 
 /// `path` is that of the command, and `pack` adds what is in `from` to the archive.
 pub async fn upload(
@@ -110,7 +110,7 @@ pub fn ended(code: i32, errors: &[u8]) -> CliResult {
     }
 }
 
-pub struct StdinWriter(mpsc::Sender<StreamInput>);
+pub struct StdinWriter(pub mpsc::Sender<StreamInput>);
 
 impl Write for StdinWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {

@@ -1,24 +1,26 @@
 //! `copepod apply`: server-side apply of whole directories, as one transaction where the server has them.
 
 mod addresses;
-mod seed;
+pub(super) mod seed;
 mod wait;
 
 use std::time::Duration;
 
 use clap::{ArgGroup, Args};
-use copepod_api::pulled_images::TagRefresh;
+use copepod_api::{compose::SERVICE_LABEL, json::find_number, pulled_images::TagRefresh};
 
 use crate::{
     client::Client,
     error::{CliError, CliResult},
     flags::duration,
     image::builders::{self, ImageBuilder},
-    manifests::{ManifestInput, ResolvedInput, deletion_advice, sources::ManifestSources},
+    manifests::{ManifestInput, ObjectManifest, ResolvedInput, deletion_advice, sources::ManifestSources},
     os::stop_on_signal,
     releases::{self, follow::ReleaseFollower},
     transactions::{AppliedManifests, ApplyOptions, Transactions, one_by_one},
 };
+
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(600);
 
 #[derive(Args)]
 #[command(
@@ -37,6 +39,9 @@ pub struct Apply {
     /// Wait until workloads are ready and Jobs are complete; fail early if they cannot be
     #[arg(long, conflicts_with = "dry_run")]
     wait: bool,
+    /// Create the namespace first if it does not exist
+    #[arg(long, conflicts_with = "dry_run")]
+    create_namespace: bool,
     /// Resolve all image tags again, and release the images that have changed
     #[arg(long)]
     pull: bool,
@@ -46,15 +51,18 @@ pub struct Apply {
     /// Program that builds images [default: the first that works]
     #[arg(long, value_enum, env = "COPEPOD_BUILDER", help_heading = "Compose files")]
     builder: Option<ImageBuilder>,
-    /// Maximum time to wait
-    #[arg(long, value_name = "TIME", value_parser = duration, default_value = "10m", requires = "waits")]
-    timeout: Duration,
+    /// Maximum time to wait [default: 10m, or longer for slow Compose health checks]
+    #[arg(long, value_name = "TIME", value_parser = duration, requires = "waits")]
+    timeout: Option<Duration>,
 }
 
 pub async fn run(apply: Apply, client: &Client, namespace: Option<&str>) -> CliResult {
     let client = &client.keeping_connections();
     let scope = namespace.unwrap_or(client.namespace());
     let mut input = apply.options.read(&apply.sources, scope).await?;
+    if apply.create_namespace {
+        super::create::ensure_namespace(client, scope).await?;
+    }
     if apply.pull {
         input.refresh = TagRefresh::All;
     }
@@ -88,7 +96,8 @@ async fn send_and_wait(apply: &Apply, input: ManifestInput, client: &Client, nam
         }
         Ok((resolved.manifests, follower, applied))
     };
-    let (manifests, mut release, applied) = releases::taking_turns(apply.timeout, attempt).await?;
+    let (manifests, mut release, applied) =
+        releases::taking_turns(apply.timeout.unwrap_or(DEFAULT_TIMEOUT), attempt).await?;
     let deferred = &applied.deferred;
     let waits = apply.wait || apply.build;
     if let Some(release) = &mut release {
@@ -103,8 +112,17 @@ async fn send_and_wait(apply: &Apply, input: ManifestInput, client: &Client, nam
     if !waits {
         return Ok(());
     }
-    wait::until_ready(client, &manifests, release, applied.is_unchanged, apply.timeout).await?;
-    addresses::check(client, &manifests, apply.timeout).await
+    let timeout = apply.timeout.unwrap_or_else(|| default_timeout(&manifests));
+    wait::until_ready(client, &manifests, release, applied.is_unchanged, timeout).await?;
+    addresses::check(client, &manifests, timeout).await
+}
+
+/// Returns how long to wait for these manifests. A Compose service's progress deadline allows for its health checks.
+fn default_timeout(manifests: &[ObjectManifest]) -> Duration {
+    let services = manifests.iter().filter(|it| it.kind.name == "Deployment" && it.json.contains(SERVICE_LABEL));
+    let deadlines =
+        services.filter_map(|it| find_number(&serde_json::from_str(&it.json).ok()?, "spec.progressDeadlineSeconds"));
+    deadlines.map(|seconds| Duration::from_secs(seconds.unsigned_abs())).fold(DEFAULT_TIMEOUT, Duration::max)
 }
 
 async fn send(
@@ -131,11 +149,20 @@ async fn send(
             "warning: this server neither rolls out a new push by itself nor rolls a release back; upgrade it, or use `copepod rollout`"
         );
     }
-    if !apply.dry_run && !steps.seeds.is_empty() {
-        if let Some(transactions) = &transactions {
-            transactions.check().await?;
+    let mut files = seed::SeedPlan::of(client, manifests, &steps.seeds).await?;
+    if apply.dry_run {
+        files.print();
+    } else {
+        if files.has_changes() {
+            let checked = match &transactions {
+                Some(transactions) => transactions.check().await?,
+                None => None,
+            };
+            if checked.is_none() {
+                check_without_transactions(apply)?;
+            }
         }
-        seed::run(client, manifests, &steps.seeds, apply.timeout).await?;
+        files.send(client, manifests, apply.timeout.unwrap_or(DEFAULT_TIMEOUT)).await?;
     }
     let applied = match transactions {
         Some(transactions) if apply.dry_run => transactions.dry_run().await?.then(AppliedManifests::default),
@@ -143,14 +170,22 @@ async fn send(
         None => None,
     };
     if applied.is_none() {
-        if apply.pull {
-            return Err(CliError::new("--pull needs a release, and these manifests cannot be one transaction"));
-        }
-        apply.options.check_without_transactions()?;
+        check_without_transactions(apply)?;
         one_by_one::run(client, manifests, apply.options.force, apply.dry_run).await?;
         for object in &steps.obsolete {
             eprintln!("warning: {}", deletion_advice(object, "is no longer in the Compose file"));
         }
     }
+    if !apply.dry_run {
+        files.record_empty_claims(client).await;
+    }
     Ok(applied.unwrap_or_default())
+}
+
+/// Refuses the flags that need a transaction.
+fn check_without_transactions(apply: &Apply) -> CliResult {
+    if apply.pull {
+        return Err(CliError::new("--pull needs a release, and these manifests cannot be one transaction"));
+    }
+    apply.options.check_without_transactions()
 }

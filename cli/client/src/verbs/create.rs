@@ -9,8 +9,12 @@ use std::{
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use clap::{Args, Subcommand};
-use copepod_api::json::set_field;
-use k8s_openapi::api::core::v1::ServiceAccount;
+use copepod_api::{
+    Quantity,
+    json::set_field,
+    persistent_volumes::{NOMINAL_SIZE, NOMINAL_SIZE_LABEL},
+};
+use k8s_openapi::api::core::v1::{Namespace, ServiceAccount};
 use serde_json::{Map, Value, json};
 
 use crate::{
@@ -57,6 +61,16 @@ enum NewObject {
     /// Create a ConfigMap from files or values
     #[command(alias = "cm", after_help = "Examples:\n  copepod create configmap web --from-file nginx.conf")]
     Configmap(DataArgs),
+    /// Create a PVC, such as for an external volume of a Compose file
+    #[command(alias = "pvc", after_help = "Examples:\n  copepod create volume media --size 20Gi")]
+    Volume {
+        /// Name of the volume; as in Compose files, app_data becomes the PVC app-data
+        #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
+        name: String,
+        /// Size to request [default: 1Gi, which local volumes do not enforce]
+        #[arg(long, value_parser = volume_size)]
+        size: Option<String>,
+    },
     /// Create a ServiceAccount
     #[command(alias = "sa", after_help = "Examples:\n  copepod create serviceaccount ci")]
     Serviceaccount(Named),
@@ -163,6 +177,9 @@ pub async fn run(create: CreateArgs, client: &Client, namespace: Option<&str>) -
     let (kind, name, mut object) = match create.object {
         NewObject::Namespace(Named { name }) => ("namespace", name, json!({})),
         NewObject::Serviceaccount(Named { name }) => ("serviceaccount", name, json!({})),
+        NewObject::Volume { name, size } => {
+            ("persistentvolumeclaim", copepod_compose::external_claim_name(&name), claim(size.as_deref()))
+        }
         NewObject::Configmap(data) => ("configmap", data.name.clone(), config_map(data.read()?)),
         NewObject::Rolebinding(binding) => ("rolebinding", binding.name.clone(), binding.fields()?),
         NewObject::Secret(secret) => {
@@ -182,14 +199,10 @@ pub async fn run(create: CreateArgs, client: &Client, namespace: Option<&str>) -
     };
     let kind = RestMapper::new(client).kind_for(kind).await?;
     (object["apiVersion"], object["kind"]) = (json!(kind.api_version()), json!(kind.name));
-    set_field(
-        &mut object,
-        ["metadata"],
-        match namespace.filter(|_| kind.is_namespaced()) {
-            Some(namespace) => json!({"name": name, "namespace": namespace}),
-            None => json!({"name": name}),
-        },
-    );
+    set_field(&mut object, ["metadata", "name"], json!(name));
+    if let Some(namespace) = namespace.filter(|_| kind.is_namespaced()) {
+        set_field(&mut object, ["metadata", "namespace"], json!(namespace));
+    }
     if dry_run != DryRun::Client {
         object = client.api_of(kind, scope).create(&object, dry_run == DryRun::Server).await??;
     }
@@ -201,6 +214,42 @@ pub async fn run(create: CreateArgs, client: &Client, namespace: Option<&str>) -
         }
     }
     Ok(())
+}
+
+/// Creates a namespace unless it exists. A user who may only read it needs no further permission.
+pub(super) async fn ensure_namespace(client: &Client, name: &str) -> CliResult {
+    let namespaces = client.api::<Namespace>(None);
+    if namespaces.get(name).await?.is_ok() {
+        return Ok(());
+    }
+
+    let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}});
+    match namespaces.create(&namespace, false).await? {
+        Ok(_) => println!("namespace/{name} created"),
+        Err(status) if status.reason() == "AlreadyExists" => (),
+        Err(status) if status.code() == 403 => {
+            return Err(CliError::from(status).hint("ask an administrator for the namespace, and a role in it"));
+        }
+        Err(status) => return Err(status.into()),
+    }
+    Ok(())
+}
+
+/// Checks a size. Less than 1 MiB is a mistake: Docker's `500m` would be half a byte.
+fn volume_size(text: &str) -> Result<String, String> {
+    match Quantity::parse(text) {
+        Ok(size) if size.value() >= 1 << 20 => Ok(text.to_owned()),
+        _ => Err("expected a size of at least 1Mi, such as 500Mi or 20Gi".to_owned()),
+    }
+}
+
+fn claim(size: Option<&str>) -> Value {
+    let requests = json!({"storage": size.unwrap_or(NOMINAL_SIZE)});
+    let mut claim = json!({"spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": requests}}});
+    if size.is_none() {
+        set_field(&mut claim, ["metadata", "labels", NOMINAL_SIZE_LABEL], json!(NOMINAL_SIZE));
+    }
+    claim
 }
 
 type Data = BTreeMap<String, Vec<u8>>;

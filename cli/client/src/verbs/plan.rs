@@ -97,6 +97,14 @@ pub async fn run(plan: PlanArgs, client: &Client, namespace: Option<&str>) -> Cl
     secret_fields::hide(json::each(&mut forecast, "changes"), &manifests);
     set_field(&mut forecast, ["variables"], variables.to_json());
     set_field(&mut forecast, ["images"], json!(images.choices));
+    set_field(&mut forecast, ["bindMounts"], steps.binds.iter().map(|bind| bind.to_json()).collect());
+
+    let files = super::apply::seed::SeedPlan::of(client, &manifests, &steps.seeds).await?;
+    set_field(&mut forecast, ["sentFiles"], files.to_json());
+    if plan.output.is_none() {
+        steps.binds.iter().for_each(|bind| println!("{bind}"));
+        files.print();
+    }
     print(&plan, &cluster, forecast, &volumes, &kinds);
     Ok(())
 }

@@ -240,7 +240,10 @@ impl<'a> Workload<'a> {
         let mut hopeless = None;
         for pod in self.client.api::<Pod>(self.namespace).list(selector).await? {
             let pod: Pod = typed(&pod)?;
-            let Some(delay) = PodDelay::of(&pod) else { continue };
+            let Some(delay) = PodDelay::of(&pod).filter(|_| copepod_api::pod::status::phase(&pod) != "Succeeded")
+            else {
+                continue;
+            };
             let reason = delay.to_string();
             let name = pod.metadata.name.clone().unwrap_or_default();
             if delay.needs_a_change() {

@@ -1,118 +1,55 @@
-//! Binds. The project's directory is not on the nodes: configuration in it is copied, and a place for data becomes a PVC.
-//!
-//! What the cluster has decides first, so that a file that appears in a directory never takes a PVC away from a service.
+//! Bind mounts. The project's directory is not on the nodes, so a path in it becomes a read-only copy or a PVC.
 
-use std::path::{Path, PathBuf};
+mod rule;
 
+use std::path::Path;
+
+use copepod_api::{
+    ClusterLevel,
+    compose::copies::CopyLayout,
+    json::{list_at, text_at},
+};
 use serde_json::{Value, json};
 
+pub(super) use self::rule::ProjectBind;
+use self::rule::{BindStorage, READ_ONLY_ANNOTATION};
 use super::{
-    Pod, Project, claims, files,
+    Pod, Project,
+    claims::{self, BindClaim},
+    dns_label,
+    files::{self, CopiedFiles},
     mounts::{self, ServiceMount},
+    replacement,
 };
-use crate::{Checked, ProjectFile, tree::YamlNode, with_slashes};
+use crate::{BindKind, Checked, ComposeBind, is_placeholder, tree::YamlNode, with_slashes};
 
-/// Files that keep an empty directory in a repository, or that file managers leave behind.
-const PLACEHOLDERS: &[&str] = &[".gitkeep", ".gitignore", ".keep", ".DS_Store", "Thumbs.db", "desktop.ini"];
-
-/// How the names of files end that only a database writes.
-const DATABASE_FILES: &[&str] = &[".sqlite", ".sqlite3", ".db", ".rdb", ".aof", "PG_VERSION", "ibdata1", "WiredTiger"];
-
-/// Names of directories in a container that hold data, besides those that end in `data`.
-const DATA_DIRECTORIES: &[&str] = &["db", "database", "storage", "uploads"];
-
-/// A bind of a path that is on this machine only.
-#[derive(Clone)]
-pub(super) struct ProjectBind<'a> {
-    path: PathBuf,
-    /// Of its PVC or its copy.
-    name: String,
-    is_writable: bool,
-    has_data_name: bool,
-    extension: Option<&'a YamlNode>,
-}
-
-/// Mistakes are reported when each mount is added.
+/// Returns each path that services mount, once. Mistakes are reported when each mount is added.
 pub(super) fn all<'a>(project: &Project<'a>) -> Vec<ProjectBind<'a>> {
-    let items = project.services.iter().copied().flat_map(|service| service.items("volumes").unwrap_or_default());
-    let binds = items.filter_map(|item| mounts::resolve(project, item).ok()).filter(|mount| mount.kind == "bind");
-    binds.filter_map(|mount| of_project(project, &mount).ok()?).collect()
-}
+    let mut binds: Vec<ProjectBind<'a>> = Vec::new();
+    for service in project.services.iter().copied() {
+        let items = service.items("volumes").unwrap_or_default();
+        let mounts = items.iter().filter_map(|item| mounts::resolve(project, item).ok());
+        for mount in mounts.filter(|mount| mount.kind == "bind") {
+            let Ok(Some(mut bind)) = of_project(project, &mount) else { continue };
+            bind.mounts.push((dns_label(&service.key), text_at(&mount.fields, "mountPath").to_owned()));
 
-/// `None` for a path of the node.
-fn of_project<'a>(project: &Project, mount: &ServiceMount<'a>) -> Checked<Option<ProjectBind<'a>>> {
-    let (path, top) = (mount.at.resolve(mount.source, project.host)?, &mount.at.file.directory);
-    // `${PWD}/data` is in the project, too.
-    if mount.source.starts_with('/') && !(path.starts_with(top) && top.parent().is_some()) {
-        return Ok(None);
+            match binds.iter_mut().find(|known| known.key == bind.key) {
+                Some(known) => {
+                    known.mounts.extend(bind.mounts);
+                    known.is_marked_read_only &= bind.is_marked_read_only;
+                    known.is_marked_writable |= bind.is_marked_writable;
+                    known.extension = bind.extension.or(known.extension);
+                }
+                None => binds.push(bind),
+            }
+        }
     }
-    let below = path.strip_prefix(&project.model.directory).ok().and_then(Path::to_str);
-    let name = mounts::name_for_path(project, &with_slashes(Path::new(below.unwrap_or(mount.source))));
-    let target = mount.fields["mountPath"].as_str().unwrap_or_default();
-    let has_data_name =
-        [target, mount.source.trim_end_matches(std::path::is_separator)].iter().any(|path| path.ends_with("data"))
-            || target.starts_with("/var/lib/")
-            || DATA_DIRECTORIES.contains(&target.rsplit('/').next().unwrap_or_default());
-    let is_writable = mount.is_writable();
-    Ok(Some(ProjectBind {
-        path,
-        name,
-        is_writable,
-        has_data_name: has_data_name && is_writable,
-        extension: mount.extension,
-    }))
+    binds
 }
 
-/// A path, as all services together use it.
-fn joined<'a>(project: &Project<'a>, mut bind: ProjectBind<'a>) -> ProjectBind<'a> {
-    for other in project.binds.iter().filter(|other| other.name == bind.name) {
-        bind.is_writable |= other.is_writable;
-        bind.has_data_name |= other.has_data_name;
-        bind.extension = other.extension.or(bind.extension);
-    }
-    bind
-}
-
-fn is_content(file: &ProjectFile, is_writable: bool) -> bool {
-    let name = file.path.rsplit('/').next().unwrap_or_default();
-    !(PLACEHOLDERS.contains(&name) || is_writable && name.to_ascii_uppercase().starts_with("README"))
-}
-
-/// Whether services of the cluster have a read-only copy of the path.
-fn is_copied(project: &Project, name: &str) -> bool {
-    let mut volumes = project.live_workloads().flat_map(|it| super::list(&super::pod_template(it)["spec"]["volumes"]));
-    ["ConfigMap", "Secret"].iter().any(|kind| project.live(kind, name).is_some())
-        && !volumes.any(|volume| volume["persistentVolumeClaim"]["claimName"] == name)
-}
-
-/// The files to copy, or `None` if the path is a place for data.
-fn copy_of(project: &Project, bind: &ProjectBind) -> Result<Option<Vec<ProjectFile>>, String> {
-    let may_be_data = bind.is_writable && !is_copied(project, &bind.name);
-    let is_data = may_be_data && (bind.has_data_name || claims::exists(project, &bind.name));
-    if (is_data || bind.extension.is_some()) && !project.host.is_file(&bind.path) {
-        return Ok(None);
-    }
-    let found = project.host.files(&bind.path)?.unwrap_or_default();
-    let mut content = found.iter().filter(|file| is_content(file, bind.is_writable)).peekable();
-    let is_empty = content.peek().is_none();
-    let is_database = may_be_data && content.any(|file| DATABASE_FILES.iter().any(|end| file.path.ends_with(end)));
-    Ok((!is_empty && !is_database).then_some(found))
-}
-
-/// The outermost bind with a PVC that has this path in it. A path that has a PVC of its own keeps that.
-fn enclosing<'a>(project: &Project<'a>, inner: &ProjectBind) -> Option<ProjectBind<'a>> {
-    if claims::exists(project, &inner.name) || inner.extension.is_some() {
-        return None;
-    }
-    let outer = project.binds.iter().filter(|outer| outer.path != inner.path && inner.path.starts_with(&outer.path));
-    let outer = outer.map(|outer| joined(project, outer.clone()));
-    let outer = outer.filter(|outer| copy_of(project, outer).is_ok_and(|copy| copy.is_none()));
-    outer.min_by_key(|outer| (!claims::exists(project, &outer.name), outer.path.components().count()))
-}
-
-pub(super) fn add(project: &mut Project, pod: &mut Pod, mut mount: ServiceMount) -> Checked {
+pub(super) fn add(project: &mut Project, pod: &mut Pod, mount: ServiceMount) -> Checked {
     let (at, written) = (mount.at, mount.source);
-    let Some(bind) = of_project(project, &mount)? else {
+    let Some(own) = of_project(project, &mount)? else {
         if mount.extension.is_some() {
             return Err(at.message("x-copepod does not apply to a path of the node; use a named volume with `seed`"));
         }
@@ -120,53 +57,201 @@ pub(super) fn add(project: &mut Project, pod: &mut Pod, mut mount: ServiceMount)
         mounts::attach(pod, of_node(project, at, &at.resolve(written, project.host)?), mount.fields);
         return Ok(());
     };
-    let mut bind = joined(project, bind);
-    let as_data = "use a named volume with `x-copepod: {seed: PATH}`";
-    let copy = copy_of(project, &bind).map_err(|why| {
-        at.message(format!("{why}: add it to the image, or for data, {as_data} or an absolute path on the nodes"))
-    })?;
-    if project.host.files(&bind.path).is_ok_and(|found| found.is_none())
-        && !(mount.is_writable() && at.flag("bind.create_host_path", true)?)
-    {
+    let bind = project.binds.iter().find(|bind| bind.key == own.key).cloned().unwrap_or(own);
+
+    let storage = bind.storage(project);
+    let is_created = at.flag("bind.create_host_path", true)? && !matches!(storage, BindStorage::Copy);
+    if !is_created && matches!(project.host.files(&bind.path), Ok(None)) {
         project.warn(at, format!("{written} does not exist"));
     }
-    let outer = enclosing(project, &bind);
-    if let Some(found) = copy {
-        if bind.extension.is_some() {
-            return Err(at.message(format!("x-copepod requires a directory, and {written} is a file")));
+
+    let (kind, claim) = match storage {
+        BindStorage::Copy => (BindKind::Copy, add_copy(project, pod, &mount, &bind)?),
+        BindStorage::Volume | BindStorage::Within(_) => {
+            let owner = if let BindStorage::Within(outer) = &storage { outer } else { &bind };
+            let kind = if mount.is_writable() { BindKind::Writable } else { BindKind::ReadOnlyVolume };
+            let mut fields = mount.fields.clone();
+            if let Some(below) = bind.below(owner) {
+                fields["subPath"] = json!(below);
+            }
+            (kind, Some(add_volume(project, pod, at, owner, fields)?))
         }
-        if claims::exists(project, &bind.name) {
-            project
-                .warn(at, format!("the container gets a copy of {written}, and not the data in the PVC {}", bind.name));
-        } else if mount.is_writable() {
-            let advice = format!("add :ro to silence this warning; if it writes there, {as_data}");
-            project.warn(at, format!("the container gets a read-only copy of {written}; {advice}"));
-        }
-        return files::add_copy(project, pod, at, &bind.name, found, mount.fields);
-    }
-    if let Some(outer) = outer {
-        mount.fields["subPath"] = json!(with_slashes(bind.path.strip_prefix(&outer.path).unwrap_or(&bind.path)));
-        bind = outer;
-    }
-    let has_files =
-        project.host.files(&bind.path).map_or(true, |all| all.iter().flatten().any(|it| is_content(it, true)));
-    let note = match (has_files, claims::exists(project, &bind.name)) {
-        (false, _) => "",
-        (true, false) => "; the files that are there now are copied into it once",
-        (true, true) => "; the files on this machine are not copied again (with :ro, they would be)",
     };
-    project.warn(at, format!("data written to {written} is stored in the cluster, in the PVC {}{note}", bind.name));
-    let source = claims::add(project, at, &bind.name, bind.extension, has_files.then_some(bind.path))?;
-    pod.is_exclusive |= mount.is_writable();
-    mounts::attach(pod, source, mount.fields);
+
+    project.steps.binds.push(ComposeBind {
+        service: text_at(&pod.container, "name").to_owned(),
+        source: written.to_owned(),
+        target: text_at(&mount.fields, "mountPath").to_owned(),
+        kind,
+        claim,
+    });
     Ok(())
 }
 
 pub(super) fn of_node(project: &mut Project, at: &YamlNode, path: &Path) -> Value {
     let shown = with_slashes(path);
-    match path.ends_with("docker.sock") {
-        true => project.warn(at, format!("pods do not run under Docker, so {shown} does not show them")),
-        false => project.warn(at, format!("{shown} is a path of the pod's node (hostPath), and is not in backups")),
+    if path.ends_with("docker.sock") || path.ends_with("podman.sock") {
+        project.warn(
+            at,
+            format!(
+                "pods do not run under Docker, so {shown} cannot list or control them; instead, route requests with \
+                 `x-copepod: {{host: NAME}}`, update images with `copepod apply --pull`, watch services with \
+                 `copepod console`, or start containers on a Docker Engine of your own through DOCKER_HOST"
+            ),
+        );
+    } else if path.starts_with("/var/lib/docker/containers") {
+        project.warn(at, format!("{shown} has no logs of pods; read them with `copepod logs`"));
+    } else if copepod_api::compose::is_data_path(&shown) {
+        let advice = "use a named volume or a relative path to include it";
+        project.warn(at, format!("{shown} is a path of the pod's node (hostPath), and is not in backups; {advice}"));
     }
+
     json!({"hostPath": {"path": shown}})
+}
+
+/// Returns `None` for a path of the node.
+fn of_project<'a>(project: &Project, mount: &ServiceMount<'a>) -> Checked<Option<ProjectBind<'a>>> {
+    let (path, top) = (mount.at.resolve(mount.source, project.host)?, &mount.at.file.directory);
+    // `${PWD}/data` is in the project, too.
+    if mount.source.starts_with('/') && !(path.starts_with(top) && top.parent().is_some()) {
+        return Ok(None);
+    }
+
+    let below = path.strip_prefix(&project.model.directory).ok().and_then(Path::to_str);
+    Ok(Some(ProjectBind {
+        key: with_slashes(Path::new(below.unwrap_or(mount.source))),
+        path,
+        mounts: Vec::new(),
+        is_marked_read_only: !mount.is_writable(),
+        is_marked_writable: mount.is_marked_writable(),
+        extension: mount.extension,
+    }))
+}
+
+/// Mounts the writable PVC of a path, and returns its name.
+fn add_volume(
+    project: &mut Project,
+    pod: &mut Pod,
+    at: &YamlNode,
+    bind: &ProjectBind,
+    mut fields: Value,
+) -> Checked<String> {
+    let name = bind.claim_name(project);
+    let is_file = bind.is_file(project);
+    let claim = BindClaim { name: &name, path: &bind.path, extension: bind.extension, is_file, is_mirror: false };
+    let source = claims::add_bind(project, at, claim)?;
+
+    if is_file {
+        fields["subPath"] = json!(files::CONTENT);
+    }
+    pod.is_exclusive |= fields["readOnly"] != true;
+    Ok(mounts::attach(pod, source, fields))
+}
+
+/// Mounts a read-only copy. Returns the name of its PVC if it is too large for Secrets.
+fn add_copy(project: &mut Project, pod: &mut Pod, mount: &ServiceMount, bind: &ProjectBind) -> Checked<Option<String>> {
+    warn_of_copy(project, mount, bind);
+
+    if files::has_plain_copies(project, pod) {
+        add_inner_volumes(project, pod, mount, bind)?;
+        if bind.is_marked_read_only {
+            pod.annotate(READ_ONLY_ANNOTATION, &bind.secret_name(project));
+        }
+    }
+    if project.options.level >= ClusterLevel::FOUR
+        && (bind.has_live_mirror(project) || project.host.is_too_large(&bind.path))
+    {
+        return add_mirror(project, pod, mount, bind).map(Some);
+    }
+
+    let found = CopiedFiles::read(project, &bind.path).map_err(|why| {
+        mount.at.message(format!("{why}; add the files to the image, or mount an absolute path of the nodes"))
+    })?;
+    if loses_files(project, bind, found.as_ref()) && !project.host.allows_missing_files() {
+        return Err(mount.at.message(format!(
+            "the running service has files from {} that this checkout is missing; add them, or leave a completely \
+             empty directory there to remove them from the service",
+            mount.source
+        )));
+    }
+
+    let mut copy = found.unwrap_or_default();
+    omit_inner_volumes(project, bind, &mut copy);
+
+    let name = bind.secret_name(project);
+    files::add_copy(project, pod, mount.at, &name, copy, mount.fields.clone())?;
+    Ok(None)
+}
+
+/// Leaves the data of the PVCs within a copy out of it. Services share its Secrets, so all have to mount those PVCs.
+fn omit_inner_volumes(project: &Project, outer: &ProjectBind, copy: &mut CopiedFiles) {
+    let mut users = project.services.iter().filter(|service| {
+        service.peek("volumes_from").is_some() || outer.mounts.iter().any(|(name, _)| *name == dns_label(&service.key))
+    });
+    if !users.all(|service| replacement::has_current_template(project, service)) {
+        return;
+    }
+
+    for inner in &project.binds {
+        if let Some(below) = inner.below(outer)
+            && matches!(inner.storage(project), BindStorage::Volume)
+        {
+            copy.omit(&below);
+            project.host.note_omitted(&outer.path, &below);
+        }
+    }
+}
+
+/// Warns where a copy may not be what the user expects.
+fn warn_of_copy(project: &mut Project, mount: &ServiceMount, bind: &ProjectBind) {
+    let written = mount.source;
+    let claim = bind.claim_name(project);
+
+    if claims::exists(project, &claim) {
+        project.warn(mount.at, format!("the container gets a copy of {written}, and not the data in the PVC {claim}"));
+    } else if mount.is_writable() && !project.host.is_tracked(&bind.path) {
+        let advice = "add :rw to make it writable, or :ro to confirm";
+        project.warn(mount.at, format!("{written} stays a read-only copy, as in the running service; {advice}"));
+    }
+}
+
+/// Returns whether a checkout has none of the files of a running copy, as happens when Git ignores them.
+fn loses_files(project: &Project, bind: &ProjectBind, found: Option<&CopiedFiles>) -> bool {
+    let is_missing =
+        found.is_none_or(|copy| !copy.files.is_empty() && copy.files.iter().all(|file| is_placeholder(&file.path)));
+    let mut running = bind.live_copies(project).into_iter().flat_map(|source| list_at(source, "items"));
+    is_missing && running.any(|item| !is_placeholder(text_at(item, "path")))
+}
+
+/// Mounts a PVC that each apply makes equal to the local files, and returns its name.
+fn add_mirror(project: &mut Project, pod: &mut Pod, mount: &ServiceMount, bind: &ProjectBind) -> Checked<String> {
+    let name = bind.mirror_name(project);
+    let is_file = bind.is_file(project);
+    let claim = BindClaim { name: &name, path: &bind.path, extension: None, is_file, is_mirror: true };
+    let source = claims::add_bind(project, mount.at, claim)?;
+
+    let mut fields = mount.fields.clone();
+    fields["readOnly"] = json!(true);
+    if is_file {
+        fields["subPath"] = json!(files::CONTENT);
+    }
+    let volume = mounts::attach(pod, source, fields);
+    files::annotate_copy(pod, &volume, &CopyLayout::default());
+    Ok(volume)
+}
+
+/// Mounts the PVCs of the paths within a copy over it, so that it shows what services write there.
+fn add_inner_volumes(project: &mut Project, pod: &mut Pod, mount: &ServiceMount, outer: &ProjectBind) -> Checked {
+    for inner in project.binds.clone() {
+        let Some(below) = inner.below(outer) else { continue };
+        if !matches!(inner.storage(project), BindStorage::Volume) {
+            continue;
+        }
+
+        let target = format!("{}/{below}", text_at(&mount.fields, "mountPath"));
+        if list_at(&pod.container, "volumeMounts").iter().all(|other| text_at(other, "mountPath") != target) {
+            add_volume(project, pod, mount.at, &inner, json!({"mountPath": target, "readOnly": true}))?;
+        }
+    }
+    Ok(())
 }

@@ -1,24 +1,29 @@
 //! PVCs: their sizes and standbys, and the directories that they begin with.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use copepod_api::{
-    Quantity,
-    compose::USER_ANNOTATION_PREFIX,
+    ClusterLevel, Quantity,
+    persistent_volumes::{NOMINAL_SIZE, NOMINAL_SIZE_LABEL},
     standby::{self, STANDBY_ANNOTATION},
 };
 use serde_json::{Value, json};
 
-use super::{Project, dns_label, list, placement::VOLUMES_LABEL, push, resources};
-use crate::{Checked, ComposeSeed, SEEDING_ANNOTATION, tree::YamlNode};
+use super::{Project, files, resources};
+use crate::{Checked, ComposeSeed, SEEDING_ANNOTATION, SeedKind, is_placeholder, tree::YamlNode};
 
 const KIND: &str = "PersistentVolumeClaim";
 
-/// Claims have to name a size.
-const DEFAULT_SIZE: &str = "1Gi";
-
-/// How long the pod lives through which a PVC is seeded, if nobody deletes it.
-const SEED_SECONDS_MAX: u32 = 24 * 3600;
+/// The PVC of a path in the project.
+pub(super) struct BindClaim<'a> {
+    pub name: &'a str,
+    pub path: &'a Path,
+    /// The mount's `x-copepod`.
+    pub extension: Option<&'a YamlNode>,
+    pub is_file: bool,
+    /// The PVC is a read-only copy.
+    pub is_mirror: bool,
+}
 
 /// Whether the cluster has a PVC, with all that it was to begin with.
 pub(super) fn exists(project: &Project, name: &str) -> bool {
@@ -46,7 +51,7 @@ pub(super) fn add(
     let bytes = |size: &str| Quantity::parse(size).ok();
     let current = project.live(KIND, name).and_then(|claim| claim["spec"]["resources"]["requests"]["storage"].as_str());
     // Applying the size that a PVC has conflicts with nobody who has raised it.
-    let mut size = current.unwrap_or(DEFAULT_SIZE).to_owned();
+    let mut size = current.unwrap_or(NOMINAL_SIZE).to_owned();
     if let Some(stated) = extension.and_then(|it| it.get("size")) {
         let wanted = resources::quantity(resources::bytes(stated, stated.text()?)?);
         match current.filter(|current| bytes(current) > bytes(&wanted)) {
@@ -60,56 +65,73 @@ pub(super) fn add(
         standby::parse_interval(interval.text()?).map_err(|error| interval.message(error.to_string()))?;
         claim["metadata"] = json!({"annotations": {STANDBY_ANNOTATION: interval.text()?}});
     }
+    if let Some(nominal) = nominal_size(project.live(KIND, name), extension) {
+        claim["metadata"]["labels"][NOMINAL_SIZE_LABEL] = json!(nominal);
+    }
     project.add(at, KIND, name, claim)?;
-    let image = extension.map(|it| it.text_at("seed_image")).transpose()?.flatten();
-    seed.iter().for_each(|directory| project.host.note_data(directory));
-    let is_new = !exists(project, name) && project.steps.seeds.iter().all(|other| other.claim != name);
-    if let Some(directory) = seed.filter(|_| is_new) {
-        let pod = json!({"spec": {"containers": [{"image": image}]}});
-        project.steps.seeds.push(ComposeSeed { claim: name.to_owned(), directory, pod });
+
+    let image = seed_image(extension)?;
+    if let Some(directory) = seed {
+        project.host.note_data(&directory);
+        if !exists(project, name) {
+            let claim = name.to_owned();
+            add_seed(
+                project,
+                ComposeSeed { claim, directory, image, is_new: true, is_required: true, ..ComposeSeed::default() },
+            );
+        }
     }
     Ok(json!({"persistentVolumeClaim": {"claimName": name}}))
 }
 
-fn claims_of(template: &Value) -> impl Iterator<Item = &str> {
-    list(&template["spec"]["volumes"]).iter().filter_map(|volume| volume["persistentVolumeClaim"]["claimName"].as_str())
+/// Adds the PVC of a bind mount, and returns its volume.
+pub(super) fn add_bind(project: &mut Project, at: &YamlNode, bind: BindClaim) -> Checked<Value> {
+    let volume = add(project, at, bind.name, bind.extension, None)?;
+    let is_new = !exists(project, bind.name);
+
+    // An error means that there are too many files to list, or that they cannot be read.
+    let found = project.host.files(bind.path);
+    let has_files = found.map_or(true, |all| all.iter().flatten().any(|file| !is_placeholder(&file.path)));
+    if has_files {
+        project.host.note_data(bind.path);
+    }
+
+    let is_required = is_new && has_files;
+    if is_required || project.options.level >= ClusterLevel::FOUR {
+        let seed = ComposeSeed {
+            claim: bind.name.to_owned(),
+            directory: bind.path.to_owned(),
+            file_name: bind.is_file.then_some(files::CONTENT),
+            kind: if bind.is_mirror { SeedKind::Mirror } else { SeedKind::Writable },
+            image: seed_image(bind.extension)?,
+            is_new,
+            is_required,
+            ..ComposeSeed::default()
+        };
+        add_seed(project, seed);
+    } else if has_files {
+        let name = bind.name;
+        project
+            .warn(at, format!("local changes are not sent to the PVC {name} below cluster level 4; use `copepod cp`"));
+    }
+    Ok(volume)
 }
 
-/// Makes the pod of each seed like the first service that uses the PVC: its image, its user and its nodes. It has all PVCs
-/// that have to be on the same node, as each stays where its first pod runs.
-pub(super) fn complete_seeds(project: &mut Project) {
-    let templates: Vec<&Value> = project.objects.values().map(|made| super::pod_template(&made.object)).collect();
-    for seed in &mut project.steps.seeds {
-        let uses = |template: &&&Value| claims_of(template).any(|claim| claim == seed.claim);
-        let Some(first) = templates.iter().find(uses) else { continue };
-        let group = &first["metadata"]["labels"][VOLUMES_LABEL];
-        let is_grouped = |other: &Value| group.is_string() && other["metadata"]["labels"][VOLUMES_LABEL] == *group;
-        let neighbours = templates.iter().filter(|other| uses(other) || is_grouped(other)).flat_map(|it| claims_of(it));
-        let mounts_it = |it: &&Value| list(&it["volumeMounts"]).iter().any(|mount| mount["name"] == seed.claim);
-        let service =
-            list(&first["spec"]["containers"]).iter().find(mounts_it).unwrap_or(&first["spec"]["containers"][0]);
-        let mut container = json!({"command": ["sleep", SEED_SECONDS_MAX.to_string()]});
-        for field in ["name", "image", "imagePullPolicy", "resources", "securityContext"] {
-            container[field] = service[field].clone();
-        }
-        if let image @ Value::String(_) = seed.pod["spec"]["containers"][0]["image"].take() {
-            (container["image"], container["imagePullPolicy"]) = (image, json!("IfNotPresent"));
-        }
-        let mut spec = json!({
-            "restartPolicy": "Never", "terminationGracePeriodSeconds": 1, "automountServiceAccountToken": false,
-            "nodeSelector": first["spec"]["nodeSelector"], "securityContext": first["spec"]["securityContext"],
-            "affinity": {"nodeAffinity": first["spec"]["affinity"]["nodeAffinity"]},
-        });
-        for claim in neighbours {
-            push(&mut spec["volumes"], json!({"name": claim, "persistentVolumeClaim": {"claimName": claim}}));
-            push(&mut container["volumeMounts"], json!({"name": claim, "mountPath": format!("/seed/{claim}")}));
-        }
-        let user = format!("{USER_ANNOTATION_PREFIX}{}", service["name"].as_str().unwrap_or_default());
-        let mut metadata = json!({"name": dns_label(&format!("seed-{}", seed.claim))});
-        if let Some(name) = first["metadata"]["annotations"][&user].as_str() {
-            metadata["annotations"][user] = json!(name);
-        }
-        spec["containers"] = json!([container]);
-        seed.pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec});
+fn seed_image(extension: Option<&YamlNode>) -> Checked<Option<String>> {
+    Ok(extension.map(|it| it.text_at("seed_image")).transpose()?.flatten().map(str::to_owned))
+}
+
+fn add_seed(project: &mut Project, seed: ComposeSeed) {
+    if project.steps.seeds.iter().all(|other| other.claim != seed.claim) {
+        project.steps.seeds.push(ComposeSeed { uses_tar: project.options.level < ClusterLevel::FOUR, ..seed });
     }
+}
+
+/// Returns the value of `NOMINAL_SIZE_LABEL`. It becomes `none` when the file chooses a size, which is then enforced.
+fn nominal_size<'a>(live: Option<&'a Value>, extension: Option<&YamlNode>) -> Option<&'a str> {
+    let is_chosen = extension.is_some_and(|it| it.get("size").is_some());
+    let Some(live) = live else { return (!is_chosen).then_some(NOMINAL_SIZE) };
+
+    let recorded = live["metadata"]["labels"][NOMINAL_SIZE_LABEL].as_str()?;
+    Some(if is_chosen { "none" } else { recorded })
 }

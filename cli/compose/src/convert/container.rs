@@ -1,9 +1,10 @@
-//! What a container runs: its image, command, health check and hooks.
+//! What a container runs: its image, command, init process and hooks.
 
+use copepod_api::{ClusterLevel, compose::lifecycle::INIT_ANNOTATION};
 use serde_json::{Value, json};
 
 use super::{
-    Pod, Project, dns_label,
+    Pod, Project, dns_label, health, replacement,
     words::{CommandWord, split},
 };
 use crate::{
@@ -11,17 +12,8 @@ use crate::{
     tree::{YamlNode, YamlValue},
 };
 
-/// Docker's defaults.
-const CHECK_SECONDS: u64 = 30;
-const CHECK_RETRIES: u32 = 3;
+/// Docker's default.
 const GRACE_SECONDS: u64 = 10;
-
-pub(super) struct ComposeHealthCheck<'a> {
-    command: Vec<CommandWord<'a>>,
-    interval_seconds: u64,
-    timeout_seconds: u64,
-    retries: u32,
-}
 
 pub(super) fn begin(project: &mut Project, pod: &mut Pod, service: &YamlNode) -> Checked {
     let mut container = image(project, service)?;
@@ -41,13 +33,10 @@ pub(super) fn begin(project: &mut Project, pod: &mut Pod, service: &YamlNode) ->
             container[field] = json!(true);
         }
     }
-    if let Some(check) = probe(service)? {
-        let command = pod.secret_values.exec_command(project, service.require("healthcheck")?, &check.command);
-        container["readinessProbe"] = json!({
-            "exec": {"command": command}, "periodSeconds": check.interval_seconds,
-            "timeoutSeconds": check.timeout_seconds, "failureThreshold": check.retries,
-        });
+    if let Some(probe) = health::probe(project, pod, service)? {
+        container["readinessProbe"] = probe;
     }
+    add_init(project, pod, service)?;
     for (key, field) in [("post_start", "postStart"), ("pre_stop", "preStop")] {
         match service.items(key)? {
             [] => (),
@@ -88,7 +77,7 @@ fn image(project: &mut Project, service: &YamlNode) -> Checked<Value> {
     let (image, policy) = match (service.text_at("image")?, service.get("build")) {
         (Some(image), _) => (image.to_owned(), policy),
         // The name that `docker compose build` gives. What a registry has under it is something else.
-        (None, Some(_)) => (format!("{}-{}", project.model.name, service.key.to_lowercase()), "Never"),
+        (None, Some(_)) => (project.image_of(service), "Never"),
         (None, None) => return Err(service.message("image is missing")),
     };
     if !image.bytes().all(|byte| byte.is_ascii_graphic()) || image.ends_with(':') || image.starts_with('/') {
@@ -98,47 +87,19 @@ fn image(project: &mut Project, service: &YamlNode) -> Checked<Value> {
     Ok(json!({"image": image, "imagePullPolicy": policy}))
 }
 
-/// After how many seconds Docker calls a container unhealthy that never passes its check.
-pub(super) fn unhealthy_after(service: &YamlNode) -> Checked<Option<u64>> {
-    // The port of a host name is probed instead.
-    let of_port =
-        service.peek("x-copepod").and_then(|it| it.peek("host")).map(|_| CHECK_SECONDS * u64::from(CHECK_RETRIES));
-    let Some(check) = probe(service)? else { return Ok(of_port) };
-    let start_period = service.seconds_at("healthcheck.start_period")?.unwrap_or(0);
-    Ok(Some(start_period.saturating_add(check.interval_seconds.saturating_mul(check.retries.into()))))
-}
-
-/// A readiness probe and no liveness probe, as Compose does not restart unhealthy containers.
-pub(super) fn probe(service: &YamlNode) -> Checked<Option<ComposeHealthCheck<'_>>> {
-    let Some(check) = service.get("healthcheck") else { return Ok(None) };
-    let test = check.texts("test")?;
-    if check.flag("disable", false)? || test.first() == Some(&"NONE") {
-        check.dismiss();
-        return Ok(None);
-    }
-    let Some(written) = check.get("test") else { return Ok(None) };
-    let items = check.items("test")?;
-    let (shell, arguments): (&[&str], _) = match test[..] {
-        [_] if written.children().is_empty() => (&["/bin/sh", "-c"], items),
-        ["CMD-SHELL", _, ..] => (&["/bin/sh", "-c"], &items[1..]),
-        ["CMD", _, ..] => (&[], &items[1..]),
-        _ => return Err(written.message("the list must be NONE, or CMD or CMD-SHELL followed by the command")),
-    };
-    let mut command: Vec<_> = shell.iter().copied().map(CommandWord::literal).collect();
-    for argument in arguments {
-        command.push(CommandWord::of(argument)?);
+fn add_init(project: &mut Project, pod: &mut Pod, service: &YamlNode) -> Checked {
+    if !service.flag("init", false)? {
+        return Ok(());
     }
 
-    // A container that has never passed is asked often, and its failures have no effect: as in a start period.
-    check.seconds_at("start_period")?;
-    check.seconds_at("start_interval")?;
-    let seconds = |key| Ok(check.seconds_at(key)?.filter(|seconds| *seconds > 0).unwrap_or(CHECK_SECONDS));
-    Ok(Some(ComposeHealthCheck {
-        command,
-        interval_seconds: seconds("interval")?,
-        timeout_seconds: seconds("timeout")?,
-        retries: check.number_at("retries")?.filter(|retries| *retries > 0).unwrap_or(CHECK_RETRIES),
-    }))
+    if project.options.level < ClusterLevel::FOUR {
+        project.warn(service.require("init")?, "takes effect only when the file is applied to a cluster at level 4");
+    } else if replacement::has_current_template(project, service) {
+        pod.annotate(INIT_ANNOTATION, &dns_label(&service.key));
+    } else {
+        project.warn(service.require("init")?, "takes effect with the next update of this service");
+    }
+    Ok(())
 }
 
 fn words<'a>(project: &mut Project, parent: &'a YamlNode, key: &str) -> Checked<Vec<CommandWord<'a>>> {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use copepod_api::compose::{COMPLETED, DEPENDS_ON, HEALTHY, STARTED};
 use serde_json::json;
 
-use super::{Pod, Project, container, dns_label, workload};
+use super::{Pod, Project, dns_label, health, workload};
 use crate::{Checked, tree::YamlNode};
 
 struct Dependency<'a> {
@@ -46,11 +46,10 @@ pub(super) fn add<'a>(project: &mut Project<'a>, pod: &mut Pod<'a>) -> Checked {
             }
             continue;
         }
-        if condition == HEALTHY && container::probe(on)?.is_none() {
+        if condition == HEALTHY && !health::has_check(project, on)? {
             project.warn(
                 at,
-                "this service is treated as healthy once it runs; add a healthcheck, because the image's HEALTHCHECK \
-                 is ignored",
+                "no health check is known for this service, so it counts as healthy once it runs; add a healthcheck",
             );
         }
         if workload::replicas(other)? != Some(0) {

@@ -120,7 +120,9 @@ pub(super) fn annotate(project: &mut Project, metadata: &mut Value, labels: &[Ya
     for label in labels {
         match names::qualified_name(&label.key) {
             Ok(()) => metadata["annotations"][&*label.key] = json!(label.text()?),
-            Err(_) => project.warn(label, "ignored: not a valid annotation key"),
+            // Only programs that use Docker's socket read labels, and that has its own warning.
+            Err(_) if label.key.starts_with("traefik.") || label.key.starts_with("caddy") => (),
+            Err(_) => project.warn(label, "ignored; use at most 63 letters, digits, `-`, `_` and `.` in the key"),
         }
     }
     Ok(())

@@ -3,21 +3,63 @@
 use std::path::Path;
 
 use base64::{Engine, prelude::BASE64_STANDARD};
-use copepod_api::validation::names;
+use copepod_api::{
+    compose::{
+        SERVICE_LABEL,
+        copies::{self, COPY_ANNOTATION_PREFIX, CopyLayout},
+        pod_template,
+    },
+    json::{list_at, text_at},
+    validation::names,
+};
 use serde_json::{Value, json};
 use sha2::Digest;
 
-use super::{Pod, Project, dns_label, is_external, list, mounts, push, short_hash};
-use crate::{Checked, ProjectFile, tree::YamlNode, with_slashes};
-
-/// What one object takes: a little less than the API's limit, which counts the keys too.
-const OBJECT_BYTES_MAX: usize = 960 << 10;
+use super::{Pod, Project, dns_label, is_external, list, mounts, push, replacement, short_hash};
+use crate::{Checked, OBJECT_BYTES_MAX, ProjectFile, tree::YamlNode, with_slashes};
 
 /// The name of a single file in its volume.
-const CONTENT: &str = "content";
+pub(super) const CONTENT: &str = "content";
 
-/// Files belong to root, whoever the container runs as, so all may read them.
+/// The mode of a file that every user may read.
 const READABLE: u32 = 0o444;
+
+/// The content of one mount.
+#[derive(Default)]
+pub(super) struct CopiedFiles {
+    pub files: Vec<ProjectFile>,
+    layout: CopyLayout,
+    /// The mode of all files, if the Compose file specifies one.
+    mode: Option<u32>,
+}
+
+impl CopiedFiles {
+    /// Reads a file or directory. Returns `None` if it does not exist.
+    pub fn read(project: &Project, path: &Path) -> Result<Option<CopiedFiles>, String> {
+        let files = project.host.files(path)?;
+        Ok(files.map(|files| CopiedFiles { files, layout: project.host.layout(path), mode: None }))
+    }
+
+    /// Removes everything at and below a relative path.
+    pub fn omit(&mut self, below: &str) {
+        let is_kept = |name: &str| !Path::new(name).starts_with(below);
+        self.files.retain(|file| is_kept(&file.path));
+        self.layout.links.retain(|name, _| is_kept(name));
+        self.layout.directories.retain(|name| is_kept(name));
+        self.layout.owners.retain(|name, _| is_kept(name));
+    }
+}
+
+/// Returns whether nodes turn the pod's copies into plain files. A service that runs without that gets it when its pod
+/// is replaced anyway.
+pub(super) fn has_plain_copies(project: &Project, pod: &Pod) -> bool {
+    replacement::has_current_template(project, pod.service)
+}
+
+/// Asks nodes to treat a volume as a copy.
+pub(super) fn annotate_copy(pod: &mut Pod, volume: &str, layout: &CopyLayout) {
+    pod.metadata["annotations"][format!("{COPY_ANNOTATION_PREFIX}{volume}")] = json!(json!(layout).to_string());
+}
 
 pub(super) fn add_configs_and_secrets(project: &mut Project, pod: &mut Pod, service: &YamlNode) -> Checked {
     for (section, kind, directory) in [("configs", "ConfigMap", "/"), ("secrets", "Secret", "/run/secrets")] {
@@ -27,24 +69,46 @@ pub(super) fn add_configs_and_secrets(project: &mut Project, pod: &mut Pod, serv
             let name = project.name_of(definition)?;
             let target = Path::new(directory).join(item.text_at("target")?.unwrap_or(source));
             let mut fields = json!({"mountPath": with_slashes(&target)});
-            // Without its owner, a narrow mode would lock the container out. Both are reported as left out.
-            let mode = if item.peek("uid").or(item.peek("gid")).is_none() { mode(item)? } else { None };
+
+            // Without its owner, a narrow mode would lock the container out. Both are then reported as left out.
+            let is_plain = has_plain_copies(project, pod);
+            let mode = if is_plain || item.peek("uid").or(item.peek("gid")).is_none() { mode(item)? } else { None };
+            let (uid, gid) = if is_plain { (item.number_at("uid")?, item.number_at("gid")?) } else { (None, None) };
             if is_external(definition)? {
                 let items = json!([{"key": source, "path": CONTENT, "mode": mode.unwrap_or(READABLE)}]);
                 fields["subPath"] = json!(CONTENT);
-                mounts::attach(pod, json!({"projected": {"sources": [projection(kind, &name, items)]}}), fields);
+                let volume = json!({"projected": {"sources": [projection(kind, &name, items)]}});
+                let volume = mounts::attach(pod, volume, fields);
+                if is_plain {
+                    annotate_copy(pod, &volume, &CopyLayout { uid, gid, ..CopyLayout::default() });
+                }
                 continue;
             }
-            let mut files = content(project, definition)?;
-            files.iter_mut().for_each(|file| file.mode = mode.unwrap_or(shared_mode(file)));
+
+            let mut copy = content(project, definition)?;
+            copy.mode = mode;
+            copy.layout = CopyLayout { uid, gid, ..copy.layout };
+            if mode.or(uid).or(gid).is_some() {
+                copy.layout.owners.clear();
+            }
 
             // The suffix keeps a config apart from a secret of the same name.
             let is_secret_config = section == "configs" && !is_written_out(definition);
             let (kind, name) = if is_secret_config { ("Secret", format!("{name}.config")) } else { (kind, name) };
-            Carrier { at: definition, kind, name: &name }.mount(project, pod, files, fields)?;
+            Carrier { at: definition, kind, name: &name }.mount(project, pod, copy, fields)?;
         }
     }
     Ok(())
+}
+
+/// Returns whether the running service has copies as 0.3.0 made them, with symlinks into `..data`.
+fn runs_with_linked_copies(project: &Project, pod: &Pod) -> bool {
+    let own = project.live_workloads().filter(|workload| workload["metadata"]["labels"][SERVICE_LABEL] == pod.name);
+    own.map(pod_template).any(|template| {
+        let mut annotations = template["metadata"]["annotations"].as_object().into_iter().flatten();
+        list_at(template, "spec.volumes").iter().any(|volume| volume["projected"].is_object())
+            && !annotations.any(|(key, _)| key.starts_with(COPY_ANNOTATION_PREFIX))
+    })
 }
 
 /// Returns whether all of a config's content is written in the Compose file.
@@ -61,14 +125,20 @@ fn mode(item: &YamlNode) -> Checked<Option<u32>> {
     number.ok().filter(|mode| *mode <= 0o777).map(Some).ok_or_else(|| mode.expected("a mode such as 0440"))
 }
 
-fn shared_mode(file: &ProjectFile) -> u32 {
-    if file.mode & 0o100 == 0 { READABLE } else { READABLE | 0o111 }
+/// Returns the mode of a file in the container. Bits that differ with the usual umasks are left out.
+fn copied_mode(local: u32, is_plain: bool) -> u32 {
+    let shared = if local & 0o100 == 0 { READABLE } else { READABLE | 0o111 };
+    match is_plain {
+        true if copies::is_private(local) => local & 0o750,
+        true => shared | (local & 0o200),
+        false => shared,
+    }
 }
 
-fn content(project: &Project, definition: &YamlNode) -> Checked<Vec<ProjectFile>> {
+fn content(project: &Project, definition: &YamlNode) -> Checked<CopiedFiles> {
     let text = if let Some(file) = definition.get("file") {
         let path = file.resolve(file.text()?, project.host)?;
-        let found = project.host.files(&path).map_err(|why| file.message(why))?;
+        let found = CopiedFiles::read(project, &path).map_err(|why| file.message(why))?;
         return found.ok_or_else(|| file.message(format!("file {} not found", path.display())));
     } else if let Some(variable) = definition.get("environment") {
         let name = variable.text()?;
@@ -80,7 +150,8 @@ fn content(project: &Project, definition: &YamlNode) -> Checked<Vec<ProjectFile>
             .text()?
             .to_owned()
     };
-    Ok(vec![ProjectFile { path: String::new(), content: text.into_bytes(), mode: READABLE }])
+    let files = vec![ProjectFile { path: String::new(), content: text.into_bytes(), mode: READABLE }];
+    Ok(CopiedFiles { files, ..CopiedFiles::default() })
 }
 
 /// Mounts a copy of a file or directory, which is stored in Secrets.
@@ -89,11 +160,10 @@ pub(super) fn add_copy(
     pod: &mut Pod,
     at: &YamlNode,
     name: &str,
-    mut files: Vec<ProjectFile>,
+    copy: CopiedFiles,
     fields: Value,
 ) -> Checked {
-    files.iter_mut().for_each(|file| file.mode = shared_mode(file));
-    Carrier { at, kind: "Secret", name }.mount(project, pod, files, fields)
+    Carrier { at, kind: "Secret", name }.mount(project, pod, copy, fields)
 }
 
 /// The objects that hold the files of one mount: as many as their size takes.
@@ -104,24 +174,98 @@ struct Carrier<'a> {
 }
 
 impl Carrier<'_> {
-    fn mount(&self, project: &mut Project, pod: &mut Pod, mut files: Vec<ProjectFile>, mut fields: Value) -> Checked {
+    fn mount(&self, project: &mut Project, pod: &mut Pod, copy: CopiedFiles, mut fields: Value) -> Checked {
+        self.warn_of_form(project, pod, &copy);
+        let CopiedFiles { mut files, mut layout, mode } = copy;
+        let is_plain = has_plain_copies(project, pod);
+        files.iter_mut().for_each(|file| file.mode = mode.unwrap_or(copied_mode(file.mode, is_plain)));
+
         fields["readOnly"] = json!(true);
-        if let [file] = &mut files[..]
-            && file.path.is_empty()
-        {
-            fields["subPath"] = json!(CONTENT);
-            file.path = CONTENT.to_owned();
-            if file.content.len() > OBJECT_BYTES_MAX {
-                return self.mount_joined(project, pod, file, fields);
+        let volume = match &mut files[..] {
+            [file] if file.path.is_empty() => {
+                fields["subPath"] = json!(CONTENT);
+                file.path = CONTENT.to_owned();
+                layout.owners = layout.owners.into_values().map(|owner| (CONTENT.to_owned(), owner)).collect();
+                self.mount_file(project, pod, file, &layout, fields)?
             }
+            files => {
+                let source = self.store(project, pod, files)?;
+                mounts::attach(pod, source, fields)
+            }
+        };
+
+        if is_plain {
+            self.keep_running_owners(project, pod, &mut layout);
+            annotate_copy(pod, &volume, &layout);
         }
-        let volume = self.store(project, pod, &files)?;
-        mounts::attach(pod, volume, fields);
         Ok(())
     }
 
+    /// Gives private files the owners that they have in the running service, because each teammate has another UID.
+    fn keep_running_owners(&self, project: &Project, pod: &Pod, layout: &mut CopyLayout) {
+        let templates = replacement::live_templates(project, pod.service);
+        let Some(running) = templates.into_iter().find_map(|template| self.layout_in(template)) else { return };
+
+        for (name, owner) in &mut layout.owners {
+            if let Some(kept) = running.owners.get(name)
+                && !project.host.is_chosen_owner(owner.0)
+            {
+                *owner = *kept;
+            }
+        }
+    }
+
+    /// Returns the layout with which a pod template mounts these objects.
+    fn layout_in(&self, template: &Value) -> Option<CopyLayout> {
+        let volume = list_at(template, "spec.volumes").iter().find(|volume| {
+            list_at(volume, "projected.sources").iter().any(|source| text_at(source, "secret.name") == self.name)
+        })?;
+        let key = format!("{COPY_ANNOTATION_PREFIX}{}", text_at(volume, "name"));
+        serde_json::from_str(template["metadata"]["annotations"][key].as_str()?).ok()
+    }
+
+    /// Warns of what a copy with symlinks into `..data` cannot have, and of what changes when it becomes plain.
+    fn warn_of_form(&self, project: &mut Project, pod: &Pod, copy: &CopiedFiles) {
+        if !has_plain_copies(project, pod) {
+            for link in copy.layout.links.keys() {
+                if !copy.files.iter().any(|file| Path::new(&file.path).starts_with(link)) {
+                    project
+                        .warn(self.at, format!("the symlink {link} is left out, because it leads to no copied file"));
+                }
+            }
+        } else if !copy.layout.owners.is_empty() && runs_with_linked_copies(project, pod) {
+            let advice = "if the service cannot read them, run `chmod o+r` on them and apply again";
+            project
+                .warn(self.at, format!("private files are no longer readable by all users of the container; {advice}"));
+        }
+    }
+
+    /// Mounts a single file, and returns the name of its volume.
+    fn mount_file(
+        &self,
+        project: &mut Project,
+        pod: &mut Pod,
+        file: &ProjectFile,
+        layout: &CopyLayout,
+        fields: Value,
+    ) -> Checked<String> {
+        if file.content.len() <= OBJECT_BYTES_MAX {
+            let source = self.store(project, pod, std::slice::from_ref(file))?;
+            return Ok(mounts::attach(pod, source, fields));
+        }
+
+        if layout.uid.or(layout.gid).is_some() {
+            let limit = OBJECT_BYTES_MAX >> 10;
+            project.warn(
+                self.at,
+                format!("uid and gid are ignored above {limit} KiB; the container's user owns the file"),
+            );
+        }
+        self.mount_joined(project, pod, file, fields)
+    }
+
     /// A file that no object holds travels in parts, which the container's own image joins before it starts.
-    fn mount_joined(&self, project: &mut Project, pod: &mut Pod, file: &ProjectFile, fields: Value) -> Checked {
+    fn mount_joined(&self, project: &mut Project, pod: &mut Pod, file: &ProjectFile, fields: Value) -> Checked<String> {
         let part =
             |(n, part): (usize, &[u8])| ProjectFile { path: format!("{n:02}"), content: part.to_vec(), mode: READABLE };
         let parts: Vec<ProjectFile> = file.content.chunks(OBJECT_BYTES_MAX).enumerate().map(part).collect();
@@ -138,12 +282,18 @@ impl Carrier<'_> {
             pod.container.get(field).into_iter().for_each(|value| joiner[field] = value.clone());
         }
         push(&mut pod.spec["initContainers"], joiner);
-        Ok(())
+        Ok(whole)
     }
 
     /// Makes the objects, and returns the volume that shows them.
     fn store(&self, project: &mut Project, pod: &mut Pod, mut files: &[ProjectFile]) -> Checked<Value> {
         let mut sources = Vec::new();
+        if files.is_empty() {
+            // The name in the volume shows later applies that the mount is a copy.
+            project.add(self.at, self.kind, self.name, json!({}))?;
+            let field = if self.kind == "Secret" { "secret" } else { "configMap" };
+            sources.push(json!({field: {"name": self.name}}));
+        }
         while let Some(first) = files.first() {
             let mut bytes = 0;
             let fits = |file: &&ProjectFile| {
@@ -192,11 +342,15 @@ fn projection(kind: &str, name: &str, items: Value) -> Value {
     json!({field: {"name": name, "items": items}})
 }
 
-/// No mount point can be made in a read-only copy, so it gets a file for each mount below it.
+/// No mount point can be made in a read-only copy, so it gets a file for each mount below it. Nodes create
+/// those of plain copies.
 pub(super) fn add_mount_points(pod: &mut Pod) {
     let mounts = list(&pod.container["volumeMounts"]);
     let volumes = pod.spec.get_mut("volumes").and_then(Value::as_array_mut).into_iter().flatten();
     for volume in volumes.filter(|volume| volume["projected"].is_object()) {
+        if pod.metadata["annotations"][format!("{COPY_ANNOTATION_PREFIX}{}", text_at(volume, "name"))].is_string() {
+            continue;
+        }
         let Some(outer) = mounts.iter().find(|mount| mount["name"] == volume["name"]) else { continue };
         let above = format!("{}/", outer["mountPath"].as_str().unwrap_or_default());
         let sources = &mut volume["projected"]["sources"];

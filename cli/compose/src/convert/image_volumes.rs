@@ -6,7 +6,10 @@
 
 use std::path::Path;
 
-use copepod_api::{compose::IMAGE_VOLUMES_ANNOTATION_PREFIX, pulled_images};
+use copepod_api::{
+    compose::{IMAGE_VOLUMES_ANNOTATION_PREFIX, lifecycle::ImageMetadata},
+    pulled_images,
+};
 use serde_json::Value;
 
 use super::{Pod, Project, claims, dns_label, list, mounts, replacement::containers, workload};
@@ -141,18 +144,29 @@ fn runs(deployment: &Value, container: &str, image: &str) -> bool {
 }
 
 fn declared(project: &mut Project, service: &YamlNode, image: &str) -> Option<Vec<String>> {
-    let why = match project.options.image_volumes.get(image) {
-        Some(Ok(paths)) if paths.len() <= VOLUMES_MAX => return Some(paths.clone()),
-        Some(Ok(_)) => format!("it has more than {VOLUMES_MAX}"),
+    let paths = &look_up(project, service, image)?.volumes;
+    if paths.len() > VOLUMES_MAX {
+        project
+            .warn(service, format!("the image has more than {VOLUMES_MAX} VOLUMEs; list those with data in `volumes`"));
+        return None;
+    }
+    Some(paths.clone())
+}
+
+/// Returns an image's metadata. If that is unknown, this requests it for the next conversion, or warns of the failure.
+pub(super) fn look_up<'a>(project: &mut Project<'a>, service: &YamlNode, image: &str) -> Option<&'a ImageMetadata> {
+    let options = project.options;
+    match options.image_volumes.get(image) {
+        Some(Ok(metadata)) => return Some(metadata),
         // It may not have been built yet.
-        Some(Err(_)) if service.peek("build").is_some() => return None,
-        Some(Err(why)) => why.clone(),
+        Some(Err(_)) if service.peek("build").is_some() && !options.builds => (),
+        Some(Err(why)) => {
+            let advice = "if the image has a VOLUME with data or a HEALTHCHECK, list it in `volumes` or `healthcheck`";
+            project.warn(service, format!("{advice}; none was looked up: {why}"));
+        }
         None => {
             project.steps.unknown_images.insert(image.to_owned());
-            return None;
         }
-    };
-    project
-        .warn(service, format!("if the image has a VOLUME with data, list it in `volumes`; none was looked up: {why}"));
+    }
     None
 }

@@ -5,7 +5,7 @@ use std::path::Path;
 use copepod_api::compose::POPULATE_ANNOTATION;
 use serde_json::{Value, json};
 
-use super::{Pod, Project, binds, claims, dns_label, files, is_external, list, push, resources, short_hash};
+use super::{Pod, Project, binds, claims, dns_label, files, is_external, list, push, resources, short_hash, tmpfs};
 use crate::{Checked, tree::YamlNode, windows_paths};
 
 /// Options of the short syntax that only matter on desktops, or say what holds anyway.
@@ -39,11 +39,15 @@ pub(super) fn add<'a>(project: &mut Project<'a>, pod: &mut Pod, service: &'a Yam
     }
     for item in service.items("tmpfs")? {
         let (path, options) = item.text()?.split_once(':').unwrap_or((item.text()?, ""));
-        let size = options.split(',').find_map(|option| option.strip_prefix("size="));
-        attach(pod, memory(project, item, size)?, target(item, path)?);
+        let name = attach(pod, tmpfs::source(item, options)?, target(item, path)?);
+        tmpfs::configure(project, pod, item, &name, options)?;
     }
     if let Some(size) = service.get("shm_size") {
-        attach(pod, memory(project, size, Some(size.text()?))?, json!({"mountPath": "/dev/shm"}));
+        attach(
+            pod,
+            tmpfs::source(size, &format!("size={}", resources::bytes(size, size.text()?)?))?,
+            json!({"mountPath": "/dev/shm"}),
+        );
     }
     files::add_configs_and_secrets(project, pod, service)?;
     files::add_mount_points(pod);
@@ -102,6 +106,12 @@ impl ServiceMount<'_> {
         Ok(())
     }
 
+    /// Returns whether the file explicitly asks for write access, with `:rw` or `read_only: false`.
+    pub fn is_marked_writable(&self) -> bool {
+        let options = self.at.text().ok().and_then(|text| text.rsplit(':').next()).unwrap_or_default();
+        self.is_writable() && (self.at.peek("read_only").is_some() || options.split(',').any(|option| option == "rw"))
+    }
+
     pub fn is_writable(&self) -> bool {
         self.fields["readOnly"] != true
     }
@@ -119,13 +129,21 @@ fn add_volume(project: &mut Project, pod: &mut Pod, owner: &YamlNode, mount: Ser
     let at = mount.at;
     let source = match mount.kind {
         "bind" => return binds::add(project, pod, mount),
-        "tmpfs" => memory(project, at, at.text_at("tmpfs.size")?)?,
+        "tmpfs" => tmpfs::source(at, &tmpfs::long_options(at)?)?,
         "image" => json!({"image": {"reference": mount.source}}),
         _ if mount.source.is_empty() => anonymous(project, owner, &mount)?,
         _ => named(project, project.definition("volumes", mount.source, at)?)?,
     };
     pod.is_exclusive |= mount.kind == "volume" && mount.is_writable() && source["emptyDir"].is_null();
+    let is_in_memory = source["emptyDir"]["medium"] == "Memory";
     let name = attach(pod, source, mount.fields);
+    if mount.kind == "tmpfs" {
+        tmpfs::configure(project, pod, at, &name, &tmpfs::long_options(at)?)?;
+    } else if is_in_memory {
+        // Unlike a tmpfs mount, a named volume allows programs by default.
+        let options = project.definition("volumes", mount.source, at)?.text_at("driver_opts.o")?.unwrap_or_default();
+        tmpfs::configure(project, pod, at, &name, &format!("exec,{options}"))?;
+    }
     if mount.kind == "volume" && mount.is_populated {
         pod.annotate(POPULATE_ANNOTATION, &name);
     }
@@ -142,7 +160,8 @@ pub(super) fn add_anonymous(project: &mut Project, pod: &mut Pod, service: &Yaml
 /// Compose hands a volume without a name from a container to its successor, and gives each replica its own.
 fn anonymous(project: &mut Project, owner: &YamlNode, mount: &ServiceMount) -> Checked<Value> {
     if super::workload::replicas(owner)?.is_some_and(|n| n > 1) || owner.text_at("deploy.mode")? == Some("global") {
-        project.warn(mount.at, "with several replicas, an anonymous volume is deleted with its pod");
+        project
+            .warn(mount.at, "with several replicas, an anonymous volume is deleted with its pod; name it to keep it");
         return Ok(json!({"emptyDir": {}}));
     }
     let path = mount.fields["mountPath"].as_str().unwrap_or_default();
@@ -184,7 +203,7 @@ fn named(project: &mut Project, volume: &YamlNode) -> Checked<Value> {
     let device = driver.text_at("device")?.unwrap_or_default();
     match (driver.text_at("type")?, device.split_once(':')) {
         _ if volume.peek("x-copepod").is_some() => Err(volume.message("x-copepod cannot be combined with driver_opts")),
-        (Some("tmpfs"), _) => memory(project, driver, option("size=")),
+        (Some("tmpfs"), _) => tmpfs::source(driver, options),
         (Some("nfs" | "nfs4"), Some((server, path))) => {
             let is_lost = |it: &&str| !["", "ro", "rw"].contains(it) && !it.starts_with("addr=");
             if let lost @ [_, ..] = &options.split(',').filter(is_lost).collect::<Vec<_>>()[..] {
@@ -202,7 +221,9 @@ fn named(project: &mut Project, volume: &YamlNode) -> Checked<Value> {
 }
 
 fn driver_options(volume: &YamlNode) -> Option<&YamlNode> {
-    volume.get("driver_opts").filter(|options| !options.is_map() || !options.children().is_empty())
+    volume
+        .get("driver_opts")
+        .filter(|options| !options.is_map() || options.children().iter().any(|it| it.text() != Ok("")))
 }
 
 /// As `parse`. A named volume that binds a relative path is that bind.
@@ -223,18 +244,6 @@ pub(super) fn resolve<'a>(project: &Project<'a>, at: &'a YamlNode) -> Checked<Se
 /// The hash keeps `./db/data` apart from `./db-data` and from a volume `db_data`.
 pub(super) fn name_for_path(project: &Project, path: &str) -> String {
     project.prefixed(&format!("{}-{}", dns_label(path), &short_hash(path.as_bytes())[..4]))
-}
-
-fn memory(project: &mut Project, at: &YamlNode, size: Option<&str>) -> Checked<Value> {
-    let mut source = json!({"emptyDir": {"medium": "Memory"}});
-    if size.is_some_and(|size| size.ends_with('%')) {
-        project.warn(at, "a size in percent is ignored; the files count towards the service's memory limit");
-        return Ok(source);
-    }
-    if let Some(bytes @ 1..) = size.map(|size| resources::bytes(at, size)).transpose()? {
-        source["emptyDir"]["sizeLimit"] = json!(resources::quantity(bytes));
-    }
-    Ok(source)
 }
 
 /// Gives the pod a volume, and returns its name.

@@ -2,14 +2,20 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
-use copepod_api::{compose::ENDPOINT_MODE_ANNOTATION, validation::names};
+use copepod_api::{
+    ClusterLevel,
+    compose::{
+        ENDPOINT_MODE_ANNOTATION, PROJECT_LABEL,
+        networks::{ENFORCED_LEVEL_LABEL, NETWORKS_MAX, NetworkMembership, NetworkOrigin},
+    },
+    validation::names,
+};
 use serde_json::{Value, json};
 
-use super::{NAME_MAX, Pod, Project, dns_label, is_external, push};
+use super::{NAME_MAX, Pod, Project, dns_label, is_external, machine, push};
 use crate::{Checked, tree::YamlNode};
 
-/// Labels of pods: the networks that they are in, and their further names, which several services may share.
-const NETWORK_LABEL_PREFIX: &str = "network.compose.copepod.io/";
+/// Labels pods with their further names, which several services may share.
 const ALIAS_LABEL_PREFIX: &str = "alias.compose.copepod.io/";
 
 /// The length of a further name, which leaves room for the namespace and the cluster's domain behind it.
@@ -18,10 +24,17 @@ const WRITTEN_NAME_MAX: usize = 128;
 /// The kernel's limit.
 const HOSTNAME_MAX: usize = 64;
 
-struct Network {
-    name: String,
+struct Network<'a> {
+    /// Its key in the Compose file.
+    key: &'a str,
+    membership: NetworkMembership,
     is_internal: bool,
-    is_external: bool,
+}
+
+impl Network<'_> {
+    fn is_external(&self) -> bool {
+        self.membership.origin == NetworkOrigin::External
+    }
 }
 
 /// Each name is a headless Service, so all ports of its pods are reached without being listed, and before they are
@@ -66,7 +79,73 @@ pub(super) fn add_names(project: &mut Project, pod: &mut Pod, service: &YamlNode
         }
         project.add(at, "Service", &name, object)?;
     }
+
+    if project.options.level >= ClusterLevel::FOUR {
+        add_generated_name(project, service)?;
+        join_networks(project, pod, service)?;
+    }
     Ok(())
+}
+
+/// Adds the name that Compose gives to the first container of a service.
+fn add_generated_name(project: &mut Project, service: &YamlNode) -> Checked {
+    let name = format!("{}-{}-1", project.model.name, service.key).to_ascii_lowercase();
+    if service.text_at("container_name")?.is_none() && is_dns_name(&name) {
+        project.written_names.entry(dns_label(&service.key)).or_default().insert(name);
+    }
+    Ok(())
+}
+
+/// Records in which networks other namespaces find each name of a service. An alias counts only in its own network.
+fn join_networks(project: &mut Project, pod: &Pod, service: &YamlNode) -> Checked {
+    if pod.service.text_at("network_mode")? == Some("host") {
+        return Ok(());
+    }
+
+    let networks = networks_of(project, pod.service)?;
+    if networks.len() > NETWORKS_MAX {
+        let advice = "let projects share a network";
+        project.warn(service, format!("names resolve across namespaces in only {NETWORKS_MAX} networks; {advice}"));
+    }
+
+    for network in networks {
+        let mut names = vec![&*service.key];
+        names.extend(service.text_at("container_name")?);
+        names.extend(service.text_at("hostname")?);
+
+        if let Some(attachment) = service.peek("networks").and_then(|all| all.peek(network.key)) {
+            for alias in attachment.texts("aliases")? {
+                if network.is_external() && alias.contains('.') {
+                    let label = dns_label(alias);
+                    project.warn(attachment, format!("other namespaces find the alias {alias} only as {label}"));
+                }
+                names.push(alias);
+            }
+        }
+
+        for name in names {
+            project.memberships.entry(dns_label(name)).or_default().insert(network.membership.clone());
+        }
+    }
+    Ok(())
+}
+
+/// Returns the policy peers for the members of a network in the namespaces that may join it. A copy of this project is
+/// left out, because it has the same networks without sharing them.
+fn foreign_peers(project: &Project, label: &str) -> [Value; 2] {
+    let members = json!({
+        "matchLabels": {label: "true"},
+        "matchExpressions": [
+            {"key": PROJECT_LABEL, "operator": "Exists"},
+            {"key": PROJECT_LABEL, "operator": "NotIn", "values": [dns_label(&project.model.name)]},
+        ],
+    });
+
+    let unconfined = json!({"key": ENFORCED_LEVEL_LABEL, "operator": "NotIn", "values": ["baseline", "restricted"]});
+    [
+        json!({"podSelector": members, "namespaceSelector": {"matchExpressions": [unconfined]}}),
+        json!({"podSelector": members, "namespaceSelector": {"matchLabels": {label: "true"}}}),
+    ]
 }
 
 fn is_dns_name(name: &str) -> bool {
@@ -91,21 +170,25 @@ pub(super) fn add(project: &mut Project, pod: &mut Pod, open: &Value) -> Checked
         return Ok(());
     }
     let own = networks_of(project, service)?;
-    for Network { name, .. } in own.iter().filter(|network| network.is_external) {
-        let advice = "reach a service of another namespace as SERVICE.NAMESPACE";
-        project
-            .warn(service, format!("names in the external network {name} resolve only within one namespace; {advice}"));
+    let mut peers = Vec::new();
+    for network in &own {
+        let label = network.membership.label();
+        pod.metadata["labels"][&label] = json!("true");
+        peers.push(json!({"podSelector": {"matchLabels": {label.as_str(): "true"}}}));
+
+        if project.options.level >= ClusterLevel::FOUR {
+            peers.extend(foreign_peers(project, &label));
+        } else if network.is_external() {
+            let limit = format!("names in the external network {} resolve only within one namespace", network.key);
+            let advice = "reach a service of another namespace as SERVICE.NAMESPACE";
+            project.warn(service, format!("without cluster level 4, {limit}; {advice}"));
+        }
     }
 
-    let mut peers = Vec::new();
-    for label in own.iter().map(|network| format!("{NETWORK_LABEL_PREFIX}{}", network.name)) {
-        pod.metadata["labels"][&label] = json!("true");
-        peers.push(json!({"podSelector": {"matchLabels": {label: "true"}}}));
-    }
     let is_internal = own.iter().all(|network| network.is_internal);
     let has_networks = project.services.iter().any(|other| other.peek("networks").is_some());
     // Who else is in an external network is not known here.
-    if own.iter().any(|network| network.is_external) || !(has_networks || is_internal) {
+    if own.iter().any(Network::is_external) || !(has_networks || is_internal) {
         return Ok(());
     }
     let types = if is_internal { json!(["Ingress", "Egress"]) } else { json!(["Ingress"]) };
@@ -123,25 +206,36 @@ pub(super) fn add(project: &mut Project, pod: &mut Pod, open: &Value) -> Checked
     project.add(service, "NetworkPolicy", &project.prefixed(&pod.name), json!({"spec": spec}))
 }
 
-fn networks_of(project: &Project, service: &YamlNode) -> Checked<Vec<Network>> {
-    let network = |name: &str, at: &YamlNode| match project.definition("networks", name, at) {
-        Err(_) if name == "default" => {
-            Ok(Network { name: project.prefixed(name), is_internal: false, is_external: false })
+fn network<'a>(project: &Project, key: &'a str, at: &YamlNode) -> Checked<Network<'a>> {
+    let definition = match project.definition("networks", key, at) {
+        Err(_) if key == "default" => {
+            let membership = NetworkMembership { network: project.prefixed(key), origin: NetworkOrigin::Project };
+            return Ok(Network { key, membership, is_internal: false });
         }
-        definition => {
-            let definition = definition?;
-            if let Some(driver) = definition.get("driver") {
-                driver.is_read.set(["bridge", "overlay"].contains(&driver.text()?));
-            }
-            definition.flag("attachable", false)?;
-            let (is_internal, is_external) = (definition.flag("internal", false)?, is_external(definition)?);
-            Ok(Network { name: project.name_of(definition)?, is_internal, is_external })
-        }
+        definition => definition?,
     };
+
+    if let Some(driver) = definition.get("driver") {
+        driver.is_read.set(["bridge", "overlay"].contains(&driver.text()?));
+    }
+    definition.flag("attachable", false)?;
+
+    let origin = if is_external(definition)? {
+        NetworkOrigin::External
+    } else if definition.text_at("name")?.is_some() {
+        NetworkOrigin::Named
+    } else {
+        NetworkOrigin::Project
+    };
+    let membership = NetworkMembership { network: project.name_of(definition)?, origin };
+    Ok(Network { key, membership, is_internal: definition.flag("internal", false)? })
+}
+
+fn networks_of<'a>(project: &Project, service: &'a YamlNode) -> Checked<Vec<Network<'a>>> {
     match service.entries("networks")? {
         _ if service.text_at("network_mode")? == Some("none") => Ok(Vec::new()),
-        [] => Ok(vec![network("default", service)?]),
-        named => named.iter().map(|it| network(&it.key, it)).collect(),
+        [] => Ok(vec![network(project, "default", service)?]),
+        named => named.iter().map(|it| network(project, &it.key, it)).collect(),
     }
 }
 
@@ -154,8 +248,11 @@ fn add_resolver(project: &mut Project, pod: &mut Pod) -> Checked {
             pod.spec["hostnameOverride"] = json!(name);
         }
     }
+    if let Some(server) = service.items("dns")?.first() {
+        let advice = "set the name servers in the nodes' /etc/resolv.conf, or list private names in `extra_hosts`";
+        project.warn(server, format!("these servers are used only if cluster DNS does not respond; {advice}"));
+    }
     for server in service.items("dns")? {
-        project.warn(server, "this DNS server is used only if cluster DNS does not respond");
         push(&mut pod.spec["dnsConfig"]["nameservers"], json!(server.text()?));
     }
     for domain in service.texts("dns_search")? {
@@ -170,7 +267,7 @@ fn add_resolver(project: &mut Project, pod: &mut Pod) -> Checked {
         let (name, address) = host.text()?.split_once(['=', ':']).unwrap_or_default();
         match address.trim_matches(['[', ']']).parse() {
             Ok(address) => hosts.entry(address).or_default().push(name),
-            Err(_) if address == "host-gateway" => project.warn(host, "host-gateway is ignored; specify an IP address"),
+            Err(_) if address == "host-gateway" => machine::add_host_gateway(project, pod, host, name)?,
             Err(_) => return Err(host.expected("NAME=ADDRESS")),
         }
     }

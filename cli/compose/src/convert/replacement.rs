@@ -1,25 +1,82 @@
-//! Which Deployments an apply gives new pods.
+//! Which workloads an apply gives new pods.
 //!
 //! The cluster adds defaults to a template, and others may add fields. So a difference counts only if it is certain.
 
 use std::collections::BTreeSet;
 
-use copepod_api::Quantity;
+use copepod_api::{
+    ClusterLevel, Quantity,
+    compose::{SERVICE_LABEL, pod_template},
+    json::text_at,
+    pulled_images, pushed_images,
+};
 use serde_json::{Value, json};
 
-use super::list;
-use crate::ComposeObject;
+use super::{Pod, Project, dns_label, list};
+use crate::{ComposeObject, tree::YamlNode};
 
 /// The cluster rewrites these for a pushed image.
 const PINNED_FIELDS: [&str; 2] = ["image", "imagePullPolicy"];
 
-/// The names of the Deployments whose templates change in something other than an image.
-pub(super) fn replaced_deployments(objects: &[ComposeObject], live: &[Value]) -> BTreeSet<String> {
-    let made = objects.iter().map(|made| &made.object).filter(|made| made["kind"] == "Deployment");
+/// Marks a pod template that has the features of cluster level 4.
+const LEVEL_ANNOTATION: &str = "compose.copepod.io/level";
+
+/// Returns whether a service's pod template gets the features of cluster level 4. An older template gets them only when
+/// its pods are replaced anyway, so that applying an unchanged file restarts nothing.
+pub(super) fn has_current_template(project: &Project, service: &YamlNode) -> bool {
+    let is_marked =
+        live_templates(project, service).iter().any(|it| it["metadata"]["annotations"][LEVEL_ANNOTATION].is_string());
+    project.options.level >= ClusterLevel::FOUR && (is_marked || gets_new_pods(project, service))
+}
+
+/// Records the result of `has_current_template` for later conversions.
+pub(super) fn mark_template(project: &Project, pod: &mut Pod) {
+    if has_current_template(project, pod.service) {
+        pod.annotate(LEVEL_ANNOTATION, "4");
+    }
+}
+
+/// Returns whether a service is new, or whether its pod's template or one of its images changes.
+pub(super) fn gets_new_pods(project: &Project, service: &YamlNode) -> bool {
+    let first = project.pod_of(service).unwrap_or(service);
+    let members = project.members(first);
+    let keeps_images = live_templates(project, first)
+        .iter()
+        .any(|template| members.iter().all(|member| has_image_of(project, template, member)));
+    !keeps_images || project.replaced.contains(&dns_label(&first.key))
+}
+
+/// Returns the templates that the cluster has for a service's pod. A service can have several Jobs.
+pub(super) fn live_templates<'a>(project: &Project<'a>, service: &YamlNode) -> Vec<&'a Value> {
+    let name = dns_label(&project.pod_of(service).unwrap_or(service).key);
+    project.live_workloads().filter(|it| it["metadata"]["labels"][SERVICE_LABEL] == name).map(pod_template).collect()
+}
+
+fn has_image_of(project: &Project, template: &Value, service: &YamlNode) -> bool {
+    let name = dns_label(&service.key);
+    let Some(container) = list(&template["spec"]["containers"]).iter().find(|it| it["name"] == name) else {
+        return false;
+    };
+    let running = text_at(container, "image");
+    let image = project.image_of(service);
+
+    let pushed = pushed_images::key_of("", &image).and_then(|key| project.live("PushedImage", key.name()));
+    let has_new_push = pushed
+        .zip(pushed_images::unpinned(running))
+        .is_some_and(|(pushed, (_, manifest))| text_at(pushed, "spec.manifest") != manifest);
+    running == image || (pulled_images::without_pin(running) == image && !has_new_push)
+}
+
+/// The names of the Deployments, DaemonSets and CronJobs whose templates change in something other than an image.
+pub(super) fn replaced_workloads(objects: &[ComposeObject], live: &[Value]) -> BTreeSet<String> {
+    let made = objects
+        .iter()
+        .map(|made| &made.object)
+        .filter(|made| ["Deployment", "DaemonSet", "CronJob"].contains(&text_at(made, "kind")));
     let is_replaced = |made: &&Value| {
-        let is_it = |it: &&Value| it["kind"] == "Deployment" && it["metadata"]["name"] == made["metadata"]["name"];
+        let is_it = |it: &&Value| it["kind"] == made["kind"] && it["metadata"]["name"] == made["metadata"]["name"];
         live.iter().find(is_it).is_some_and(|live| {
-            !is_within(&made["spec"]["template"], &live["spec"]["template"])
+            !is_within(pod_template(made), pod_template(live))
                 || containers(made).iter().any(|container| loses_a_field(container, live))
         })
     };
@@ -27,7 +84,7 @@ pub(super) fn replaced_deployments(objects: &[ComposeObject], live: &[Value]) ->
 }
 
 pub(super) fn containers(workload: &Value) -> &[Value] {
-    list(&super::pod_template(workload)["spec"]["containers"])
+    list(&pod_template(workload)["spec"]["containers"])
 }
 
 /// Whether the cluster has all that `made` says. It omits empty values, and has its own way to write a quantity.

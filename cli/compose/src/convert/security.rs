@@ -1,9 +1,6 @@
 //! Who a container runs as, what it may do, and what it shares with its node.
 
-use copepod_api::{
-    compose::{GROUPS_ANNOTATION_PREFIX, USER_ANNOTATION_PREFIX},
-    pod::sysctl::SAFE_SYSCTLS,
-};
+use copepod_api::compose::{GROUPS_ANNOTATION_PREFIX, USER_ANNOTATION_PREFIX};
 use serde_json::json;
 
 use super::{Pod, Project, dns_label, push};
@@ -35,12 +32,6 @@ pub(super) fn add(project: &mut Project, pod: &mut Pod, service: &YamlNode) -> C
             }
         };
         pod.container["securityContext"][field] = value;
-    }
-    for sysctl in service.entries("sysctls")? {
-        if !SAFE_SYSCTLS.contains(&&*sysctl.key) {
-            project.warn(sysctl, "the pod runs only on nodes that list this sysctl in allowedUnsafeSysctls");
-        }
-        push(&mut pod.spec["securityContext"]["sysctls"], json!({"name": *sysctl.key, "value": sysctl.text()?}));
     }
     for (key, field) in [("pid", "hostPID"), ("ipc", "hostIPC")] {
         match service.text_at(key)? {

@@ -1,14 +1,18 @@
 //! What keeps a pod running: a Deployment, a DaemonSet, a Job or a CronJob.
 
 use copepod_api::{
-    compose::{NO_ENTRYPOINT_ANNOTATION, SERVICE_LABEL},
+    compose::{
+        NO_ENTRYPOINT_ANNOTATION, SERVICE_LABEL,
+        tasks::{RESTART_ANNOTATION, ServiceRestart},
+    },
     pushed_images,
     rollouts::{AUTO_ROLLBACK, MAX_UNREADY, WATCH_SECONDS},
 };
 use serde_json::{Value, json};
 
 use super::{
-    Pod, Project, configuration_hash, container, cron, dependencies, dns_label, environment, list, short_hash,
+    Pod, Project, configuration_hash, container, cron, dependencies, dns_label, environment, health, list, replacement,
+    short_hash,
 };
 use crate::{Checked, tree::YamlNode};
 
@@ -26,7 +30,7 @@ pub(super) fn add<'a>(project: &mut Project<'a>, mut pod: Pod<'a>) -> Checked {
     environment::annotate(project, &mut metadata, service.entries("deploy.labels")?)?;
     let mode = service.choice("deploy.mode", &["replicated", "global", "replicated-job"])?;
     let restart = restart(service)?;
-    let may_end = restart.filter(|(restart, _)| *restart != Restart::Always);
+    let may_end = restart.filter(|restart| *restart != Restart::Always);
     if container::has_empty_entrypoint(service)? {
         metadata["annotations"][NO_ENTRYPOINT_ANNOTATION] = json!("true");
     }
@@ -36,36 +40,25 @@ pub(super) fn add<'a>(project: &mut Project<'a>, mut pod: Pod<'a>) -> Checked {
     if let Some(schedule) = cron::schedule(service) {
         let name = pod.name.clone();
         cron::check(project, service, &name)?;
-        let spec =
-            cron::spec(project, service, schedule, job(pod, may_end.map_or(Restart::Never, |(restart, _)| restart))?)?;
+        let spec = cron::spec(project, service, schedule, job(pod, may_end.unwrap_or(Restart::Never))?)?;
         return project.add(schedule, "CronJob", &name, json!({"metadata": metadata, "spec": spec}));
     }
     if is_job(project, service)? {
-        if let Some((_, at)) = may_end.filter(|_| !is_declared_job(project, service)) {
-            project.warn(
-                at,
-                "this service runs as a Job, which ends; confirm that with `deploy.mode: replicated-job`, or set \
-                 `restart: always` if it keeps running",
-            );
-        }
         let name = pod.name.clone();
-        let spec = job(pod, restart.map_or(Restart::Never, |(restart, _)| restart))?;
+        let spec = job(pod, restart.unwrap_or(Restart::Never))?;
         // A Job cannot be changed. The cluster deletes it when there is a newer one of its service.
         let identity = spec.to_string() + &pushed_digests(project, &spec["template"]["spec"]);
         let name = dns_label(&format!("{name}-{}", short_hash(identity.as_bytes())));
         return project.add(service, "Job", &name, json!({"metadata": metadata, "spec": spec}));
-    }
-    if let Some((_, at)) = may_end {
-        project.warn(
-            at,
-            "this service is restarted when it exits; set `deploy.mode: replicated-job` to run it to completion",
-        );
     }
     let mut spec = json!({"selector": {"matchLabels": project.selector(&pod.name)}});
     if let Some(seconds) = service.seconds_at("deploy.update_config.delay")? {
         spec["minReadySeconds"] = json!(seconds);
     }
     let is_global = mode == Some("global");
+    if !is_global {
+        annotate_restarts(project, &mut pod)?;
+    }
     failure_action(project, service, is_global, &mut metadata)?;
     spec[if is_global { "updateStrategy" } else { "strategy" }] = strategy(&pod, is_global)?;
     // Without a number, `scale` and autoscalers keep theirs.
@@ -81,14 +74,38 @@ fn is_declared_job(project: &Project, service: &YamlNode) -> bool {
     service.text_at("deploy.mode") == Ok(Some("replicated-job")) || dependencies::is_awaited(project, service)
 }
 
-/// Only a Job can keep a program from running again, as `restart: "no"` asks. `on-failure` says nothing: workers and
-/// databases have it too. But a service that has become a Job for that reason stays one.
-fn is_job<'a>(project: &Project<'a>, service: &'a YamlNode) -> Checked<bool> {
+/// Tells the agent which containers may finish. This alone never replaces a running pod.
+fn annotate_restarts<'a>(project: &Project<'a>, pod: &mut Pod<'a>) -> Checked {
+    let is_annotated = replacement::has_current_template(project, pod.service);
+    for member in project.members(pod.service) {
+        let policy = match restart(member)? {
+            _ if serves_port(member) => ServiceRestart::Always,
+            Some(Restart::Always) => ServiceRestart::Always,
+            Some(Restart::Never) => ServiceRestart::OnFailure { retries: Some(0) },
+            // For Docker, a limit of 0 is no limit.
+            Some(Restart::OnFailure { attempts }) => ServiceRestart::OnFailure { retries: attempts.filter(|n| *n > 0) },
+            None => ServiceRestart::OnFailure { retries: None },
+        };
+        if is_annotated {
+            pod.annotate(RESTART_ANNOTATION, &format!("{}={policy}", dns_label(&member.key)));
+        }
+    }
+
+    Ok(())
+}
+
+fn serves_port(service: &YamlNode) -> bool {
+    ["ports", "expose", "x-copepod"].iter().filter_map(|key| service.peek(key)).any(|it| !it.children().is_empty())
+}
+
+/// Returns whether a service is a Job. `restart: "no"` makes it one, so that `apply --wait` waits for its exit.
+/// `on-failure` does not, because workers and databases have it too, but a service that already is a Job stays one.
+pub(super) fn is_job<'a>(project: &Project<'a>, service: &'a YamlNode) -> Checked<bool> {
     let is_own = |it: &Value| it["kind"] == "Job" && it["metadata"]["labels"][SERVICE_LABEL] == dns_label(&service.key);
     let ends = match restart(service)? {
-        Some((Restart::Never, _)) => true,
-        Some((Restart::OnFailure { .. }, _)) => project.live_workloads().any(is_own),
-        Some((Restart::Always, _)) | None => false,
+        Some(Restart::Never) => true,
+        Some(Restart::OnFailure { .. }) => project.live_workloads().any(is_own),
+        Some(Restart::Always) | None => false,
     };
     let serves = ["ports", "expose", "healthcheck", "x-copepod"].iter().any(|key| service.peek(key).is_some());
     let is_task = ends && !serves && service.text_at("deploy.mode")?.is_none() && project.members(service).len() == 1;
@@ -121,7 +138,7 @@ fn failure_action(project: &mut Project, service: &YamlNode, is_global: bool, me
         }
         Some("rollback") => {
             metadata["annotations"][AUTO_ROLLBACK] = json!("true");
-            if let Some(seconds) = container::unhealthy_after(service)? {
+            if let Some(seconds) = health::unhealthy_after(project, service)? {
                 metadata["annotations"][MAX_UNREADY] = json!(seconds.min(u32::MAX.into()).to_string());
             }
             let key = "deploy.update_config.monitor";
@@ -142,7 +159,7 @@ pub(super) fn replicas(service: &YamlNode) -> Checked<Option<u32>> {
     Ok(service.number_at("deploy.replicas")?.or(service.number_at("scale")?))
 }
 
-fn restart(service: &YamlNode) -> Checked<Option<(Restart, &YamlNode)>> {
+fn restart(service: &YamlNode) -> Checked<Option<Restart>> {
     let Some(at) = service.get("deploy.restart_policy.condition").or(service.get("restart")) else { return Ok(None) };
     let restart = match at.text()? {
         "always" | "unless-stopped" | "any" => Restart::Always,
@@ -153,7 +170,7 @@ fn restart(service: &YamlNode) -> Checked<Option<(Restart, &YamlNode)>> {
             attempts => Restart::OnFailure { attempts },
         },
     };
-    Ok(Some((restart, at)))
+    Ok(Some(restart))
 }
 
 fn job(mut pod: Pod, restart: Restart) -> Checked<Value> {

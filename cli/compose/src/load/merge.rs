@@ -85,7 +85,10 @@ pub fn merge(base: &mut YamlNode, mut over: YamlNode) {
 fn identity(list: &str, item: &YamlNode) -> Option<String> {
     let text = match list {
         "volumes" if !item.is_map() => item.text().ok()?.split(':').take(2).last()?,
-        "volumes" | "configs" | "secrets" => item.peek("target").or(item.peek("source")).unwrap_or(item).text().ok()?,
+        "devices" if !item.is_map() => item.text().ok()?.rsplit(':').find(|part| part.contains('/'))?,
+        "volumes" | "devices" | "configs" | "secrets" => {
+            item.peek("target").or(item.peek("source")).unwrap_or(item).text().ok()?
+        }
         _ => item.text().ok()?,
     };
     Some(text.trim_end_matches('/').to_owned())

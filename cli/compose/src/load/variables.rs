@@ -100,7 +100,10 @@ fn closing_brace(text: &str) -> Option<usize> {
 }
 
 pub fn unset_warning(name: &str) -> String {
-    format!("variable {name} is not set and defaults to an empty string; write $$ for a literal dollar sign")
+    format!(
+        "variable {name} is not set and defaults to an empty string; set it, write ${{{name}:-}} if it may be empty, \
+         or write $$ for a literal dollar sign"
+    )
 }
 
 /// A file of lines `NAME=value`.

@@ -7,7 +7,7 @@ use std::{
 };
 
 use copepod_api::{
-    persistent_volumes::LOCAL_PROVISIONER,
+    persistent_volumes::{LOCAL_PROVISIONER, NOMINAL_SIZE_LABEL},
     validation::names,
     volume_operations::{OperationConsent, OperationSource, OperationSpec, RestoredClaim},
 };
@@ -67,8 +67,8 @@ impl VolumeRestore {
         volume.node = self.node.clone().unwrap_or(volume.node);
         if let Some(name) = self.name.as_ref().filter(|name| **name != saved.name) {
             volume.name.clone_from(name);
-            // With the original's labels, its owners would take the copy for their own, and prune it.
-            volume.labels.clear();
+            // With the original's other labels, its owners would take the copy for their own, and prune it.
+            volume.labels.retain(|key, _| key == NOMINAL_SIZE_LABEL);
         }
         volume
     }

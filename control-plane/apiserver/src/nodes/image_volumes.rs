@@ -1,4 +1,4 @@
-//! `/copepod/v1/image-volumes?namespace&image`: the `VOLUME` paths of an image, for which Compose services get PVCs.
+//! `/copepod/v1/image-volumes?namespace&image`: the `VOLUME` paths and the `HEALTHCHECK` of a Compose service's image.
 //!
 //! A node looks the image up, because only nodes have the mirrors, CAs and logins with which it will be pulled. It
 //! downloads no layer. The caller must be allowed to create Deployments, and so could have a node pull the image anyway.
@@ -11,6 +11,7 @@ use bytes::Bytes;
 use copepod_access::{AccessRequest, RequestAttributes};
 use copepod_api::{
     Object, Status, StatusResult, User,
+    compose::lifecycle::ImageMetadata,
     json::text_at,
     pushed_images::{self, ImageContentOperation, PushedImage},
     resource::{NODES, PODS},
@@ -71,15 +72,19 @@ pub async fn answer(front: &ApiFrontend, request: Request, user: &User) -> Statu
     let secrets = if pushed.is_some() { Vec::new() } else { lookup.of_pods(&[&json!({})]) };
     let entitled = entitled_nodes(&view, namespace, &secrets);
     let manifest = pushed.as_ref().map(|pushed| pushed.spec.manifest.clone());
-    let operation = ImageContentOperation::Volumes { image: image.to_owned(), manifest };
+    let operation = ImageContentOperation::Volumes { image: image.to_owned(), manifest, metadata: true };
     let mut first_failure = None;
     for node in nodes_to_ask(&view, pushed.as_ref(), &entitled) {
         let secrets = if entitled.contains(node.key.name()) { secrets.as_slice() } else { &[] };
         let body = Bytes::from(serde_json::to_vec(secrets).map_err(Status::internal)?);
         match image_chunks::ask(&*front.tunnels, &view, namespace, node, operation.clone(), body, NODE_TIMEOUT).await {
             Ok(answer) => {
-                let volumes: Vec<String> = serde_json::from_slice(&answer).map_err(Status::internal)?;
-                return Ok(response::value(200, &json!({"volumes": volumes}), Encoding::Json));
+                // Agents of version 0.3.0 send only the list of paths.
+                let metadata = match serde_json::from_slice::<Vec<String>>(&answer) {
+                    Ok(volumes) => ImageMetadata { volumes, health_check: None },
+                    Err(_) => serde_json::from_slice(&answer).map_err(Status::internal)?,
+                };
+                return Ok(response::value(200, &json!(metadata), Encoding::Json));
             }
             // The registry is probably as slow for the next node.
             Err(failure) if failure.reason() == "Timeout" => return Err(failure),

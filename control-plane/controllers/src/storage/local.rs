@@ -51,8 +51,10 @@ pub(super) fn new_volume(
 ) -> Request {
     let (name, key) = (volume_name(claim.uid()), claim.key());
     let mut annotations = json!({PROVISIONED_BY_ANNOTATION: LOCAL_PROVISIONER});
-    if has_quotas(view, node) && class.object().value()["parameters"]["enforceSize"] != "false" {
-        set_field(&mut annotations, [LIMITED_ANNOTATION], json!("true"));
+    if has_quotas(view, node)
+        && let Some(limit) = size_limit::initial_limit(view, claim.object(), class.object())
+    {
+        set_field(&mut annotations, [LIMITED_ANNOTATION], json!(limit));
     }
     if let Some(source) = source {
         set_field(&mut annotations, [clones::SOURCE_ANNOTATION], json!(source));

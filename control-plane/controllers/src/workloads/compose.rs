@@ -9,10 +9,11 @@ use std::sync::Arc;
 
 use copepod_api::{
     DeleteOptions, Key, Object, Plan, Resource, Timestamp, User,
-    compose::{self, DEPENDS_ON, PROJECT_LABEL, SERVICE_LABEL},
+    compose::{self, DEPENDS_ON, PROJECT_LABEL, SERVICE_LABEL, tasks::FIRST_START_ANNOTATION},
     json::set_field,
     request::DeletionPropagation,
-    resource::{JOBS, PODS},
+    resource::{DEPLOYMENTS, JOBS, PODS},
+    rollouts::REVISION,
 };
 use copepod_store::{View, WatchEvent, WatchEventKind};
 use serde_json::{Value, json};
@@ -29,14 +30,36 @@ const RECHECK_SECONDS: i64 = 15;
 /// The same for the node that has its data. Waking on nodes' changes would take a look at all pods for each.
 const NODE_RECHECK_SECONDS: i64 = 2;
 
-/// Gates a new pod that writes to a volume. The gate is not in the template, where adding it would restart the service.
+/// Gates a new pod that writes to a volume or is tied to a machine. The gate is not in the template, where adding it would
+/// restart the service.
 pub(super) fn gate_writer(pod: &mut Value) {
     host_paths::prefer_neighbours(pod);
     let mut gates = pod["spec"]["schedulingGates"].as_array().cloned().unwrap_or_default();
     let can_be_gated = pod["spec"]["nodeName"].as_str().is_none_or(str::is_empty);
-    if can_be_gated && compose::stops_before_replacement(pod) && !gates.iter().any(|gate| gate["name"] == DEPENDS_ON) {
+    let needs_gate = compose::stops_before_replacement(pod) || host_paths::is_tied(pod);
+    if can_be_gated && needs_gate && !gates.iter().any(|gate| gate["name"] == DEPENDS_ON) {
         gates.push(json!({"name": DEPENDS_ON}));
         set_field(pod, ["spec", "schedulingGates"], gates.into());
+    }
+}
+
+/// Marks a pod of a service's first revision if it may need another service: it awaits only the start of one, or another
+/// one keeps data. Many applications exit until their database has initialized, so a few crashes are no failure yet.
+pub(super) fn mark_first_start(view: &View, set: &Object, pod: &mut Value) {
+    let labels = &set.meta.labels;
+    if !labels.contains_key(SERVICE_LABEL) || set.meta.annotations.get(REVISION) != Some("1") {
+        return;
+    }
+
+    let has_dependencies =
+        pod["metadata"]["annotations"][DEPENDS_ON].as_str().is_some_and(|list| list.contains(compose::STARTED));
+    let has_database = view.objects(&DEPLOYMENTS, Some(set.key.namespace())).any(|other| {
+        other.meta.labels.get(PROJECT_LABEL) == labels.get(PROJECT_LABEL)
+            && other.meta.labels.get(SERVICE_LABEL) != labels.get(SERVICE_LABEL)
+            && compose::stops_before_replacement(compose::pod_template(other.value()))
+    });
+    if has_dependencies || has_database {
+        set_field(pod, ["metadata", "annotations", FIRST_START_ANNOTATION], json!("true"));
     }
 }
 
@@ -62,7 +85,7 @@ fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {
         return Vec::new();
     }
 
-    let state = |pod: &Object| (pod.facts().phase, pod.facts().is_ready);
+    let state = |pod: &Object| (pod.facts().phase, pod.node.is_some(), pod.facts().is_ready);
     let concerns_others = is_workload
         || event.kind == WatchEventKind::Deleted
         || event.previous.as_ref().is_some_and(|before| state(before) != state(&event.object));
@@ -106,7 +129,7 @@ fn open_gate(view: &View, object: &Object, service: &str, now: Timestamp) -> Pla
     let gates = object.value()["spec"]["schedulingGates"].as_array().into_iter().flatten();
     let (own, others): (Vec<&Value>, Vec<&Value>) = gates.partition(|gate| gate["name"] == DEPENDS_ON);
     if own.is_empty() {
-        return plan;
+        return replace_if_misdirected(view, object, now);
     }
 
     plan.reasons.extend(dependencies::awaited_by(view, object));
@@ -124,6 +147,13 @@ fn open_gate(view: &View, object: &Object, service: &str, now: Timestamp) -> Pla
             .extend(predecessor(view, object, service).map(|pod| format!("waiting for pod {pod} to terminate")));
     }
 
+    if plan.reasons.is_empty()
+        && let Some(reason) = host_paths::awaited_by(view, object)
+    {
+        plan.because(reason);
+        plan.requeue_at(Some(time::after(now, NODE_RECHECK_SECONDS)));
+    }
+
     let mut patch = json!({"spec": {"schedulingGates": others}});
     match host_paths::node_selector(view, object) {
         Ok(selector) => {
@@ -139,6 +169,25 @@ fn open_gate(view: &View, object: &Object, service: &str, now: Timestamp) -> Pla
 
     if plan.reasons.is_empty() {
         plan.push(requests::patch(&user, object, patch));
+    }
+    plan
+}
+
+/// Deletes an unscheduled pod that can no longer run on the node that it got with its gate. A selector cannot be changed.
+fn replace_if_misdirected(view: &View, pod: &Object, now: Timestamp) -> Plan {
+    let mut plan = Plan::nothing();
+    if pod.meta.controller().is_none() {
+        return plan;
+    }
+
+    match host_paths::is_selector_outdated(view, pod) {
+        Some(true) => {
+            plan.push(requests::delete_unchanged(&user(), pod));
+        }
+        Some(false) => {
+            plan.requeue_at(Some(time::after(now, RECHECK_SECONDS)));
+        }
+        None => {}
     }
     plan
 }

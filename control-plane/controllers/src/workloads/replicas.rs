@@ -22,7 +22,7 @@ use crate::{
     controller_refs::{self, ClaimedObjects},
     pods::{self, ReplicaState},
     requests, time,
-    workloads::{pod_creation, pod_moves, replica_failure},
+    workloads::{compose, finished_tasks, pod_creation, pod_moves, replica_failure},
 };
 
 /// A kind whose objects want a number of equal pods.
@@ -50,6 +50,14 @@ pub struct ReplicaCounts {
 }
 
 impl ReplicaCounts {
+    /// Counts finished Compose tasks as available, which is how all clients recognize a complete rollout.
+    fn add_finished(&mut self, n_finished: usize) {
+        self.all += n_finished;
+        self.fully_labeled += n_finished;
+        self.ready += n_finished;
+        self.available += n_finished;
+    }
+
     /// Kubernetes leaves zeros out.
     pub fn nonzero(&self, count: usize) -> Option<i32> {
         (count > 0).then(|| to_i32(count))
@@ -96,7 +104,12 @@ pub fn reconcile<S: ReplicaKind>(view: &View, key: &Key, now: Timestamp) -> Plan
         }
     };
     let user = User::system(S::USER);
-    let wanted = wanted(&set);
+    if let Some(update) = finished_tasks::update_record(view, &user, set.object()) {
+        return update;
+    }
+
+    let n_finished = finished_tasks::count(view, set.object());
+    let wanted = wanted(&set).saturating_sub(n_finished);
     let counted = stored_counts::classify(view, &set, &selector, wanted, now);
     let claims =
         if counted.is_some() { ClaimedObjects::default() } else { ClaimedObjects::of::<Pod, S>(view, &set, &selector) };
@@ -139,6 +152,7 @@ pub fn reconcile<S: ReplicaKind>(view: &View, key: &Key, now: Timestamp) -> Plan
         }
         replica_failure::explain(&mut plan, &conditions);
     }
+    pods.counts.add_finished(n_finished);
     let status = S::status(&set, &pods.counts, conditions);
     if set.last_status() != Some(&status) {
         plan.push(requests::update_status(&user, &set, &status));
@@ -164,7 +178,8 @@ pub fn refused<S: ReplicaKind>(view: &View, key: &Key, why: &Status, now: Timest
     let counted = stored_counts::classify(view, &set, &selector, wanted(&set), now);
     let claims =
         if counted.is_some() { ClaimedObjects::default() } else { ClaimedObjects::of::<Pod, S>(view, &set, &selector) };
-    let pods = counted.unwrap_or_else(|| ClassifiedPods::classify(view, &set, &claims.own, now));
+    let mut pods = counted.unwrap_or_else(|| ClassifiedPods::classify(view, &set, &claims.own, now));
+    pods.counts.add_finished(finished_tasks::count(view, set.object()));
     let words = replica_failure::refusal_message(why);
     let conditions = replica_failure::with_failure(replica_failure::conditions(set.object()), &words, now);
     let status = S::status(&set, &pods.counts, conditions);
@@ -268,7 +283,8 @@ fn create_missing<S: ReplicaKind>(
     // A plan is committed whole or not at all. If pods were refused before, they are created one by one, as many as
     // still fit.
     let burst = if replica_failure::is_refused(set.object()) { 1 } else { pod_creation::burst(set.object().size()) };
-    let object = pod_creation::pod_from_template(set, &set.object().value()["spec"]["template"]);
+    let mut object = pod_creation::pod_from_template(set, &set.object().value()["spec"]["template"]);
+    compose::mark_first_start(view, set.object(), &mut object);
     let names: Vec<String> = pod_creation::names(view, set, set.key().name()).take(missing.min(burst)).collect();
     for name in &names {
         let mut object = object.clone();

@@ -18,7 +18,7 @@ use self::{
     cluster::Cluster,
     workloads::{create, report_health},
 };
-use crate::Forecast;
+use crate::{Forecast, VolumeGroup};
 
 /// The request that a client sends after it has shown this forecast.
 fn announced(plan: &Forecast) -> DrainRequest {
@@ -94,6 +94,34 @@ fn each_workload_moves_as_its_strategy_and_volumes_allow() {
         assert!(told.iter().zip(expected).all(|(line, start)| line.starts_with(start)), "{told:#?}");
     }
     assert_eq!(statuses["n1"].state, DrainState::Drained);
+}
+
+#[test]
+fn a_service_that_is_tied_to_its_machine_is_announced_as_down() {
+    let mut cluster =
+        on_n1("deployment db 1 local=n1 host-network | deployment media 1 host-path=/srv | deployment web 1");
+    let plan = cluster.plan("n1", &DrainRequest::default());
+    let statuses = drain_n1(&mut cluster, &announced(&plan));
+
+    let expected = [
+        "db is down until n1 is back: the local volume of PVC db is there",
+        "media is down until n1 is back: node n1 has the path /srv",
+        "web moves to n2 without downtime",
+    ];
+    assert_eq!(sentences(&plan.drains), expected);
+    assert_eq!(sentences(&statuses), expected);
+}
+
+#[test]
+fn only_files_of_the_machine_keep_the_volume_of_a_service_from_moving() {
+    for (tie, can_move) in [("host-network", true), ("host-path=/srv", false)] {
+        let cluster = on_n1(&format!("deployment db 1 local=n1 {tie}"));
+        let group = VolumeGroup::of(&cluster.view, "db", &["db".to_owned()]).unwrap();
+
+        assert_eq!(group.obstacle(&cluster.view).is_none(), can_move, "{tie}");
+        assert_eq!(group.place(&cluster.view, Some("n2"), &[]).is_ok(), can_move, "{tie}");
+        assert_eq!(group.place(&cluster.view, None, &[]).unwrap().0, "n2", "a standby finds a node");
+    }
 }
 
 #[test]

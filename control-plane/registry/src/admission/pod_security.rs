@@ -1,8 +1,8 @@
 //! PodSecurity: what the pods of a namespace may do to their node, by the level in the namespace's labels.
 //!
 //! `pod-security.kubernetes.io/enforce` rejects pods. `warn` and `audit` let them pass, and `warn` adds a warning.
-//! Objects that create pods (a Deployment, a Job) are never rejected, because their pods will be; they get a warning,
-//! so that users learn of it at once. The levels are the Pod Security Standards (KEP-2579).
+//! Objects that create pods (a Deployment, a Job) only get a warning, because their pods will be rejected. The exception is
+//! a Compose service that needs access to its node. The levels are the Pod Security Standards (KEP-2579).
 
 mod baseline;
 mod restricted;
@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 
 use copepod_api::{
     Kind, RefusalCause, Status, StatusResult,
+    compose::SERVICE_LABEL,
     resource::{NAMESPACES, PODS},
     validation::field::FieldErrors,
 };
@@ -159,9 +160,38 @@ fn validate(txn: &mut WriteTxn<'_>, write: &ObjectWrite<'_>, object: &Value) -> 
         && changed(at)
         && let Some(template) = json::find(object, at)
     {
+        validate_compose_service(txn, write, object, template)?;
         warn(txn, write, template, &["enforce", "warn"]);
     }
     Ok(())
+}
+
+/// Rejects the workload of a Compose service whose pods could never start, before its running pod is stopped for them.
+///
+/// Only the checks of `baseline` count: a mutating webhook may still add what `restricted` requires.
+fn validate_compose_service(
+    txn: &mut WriteTxn<'_>,
+    write: &ObjectWrite<'_>,
+    workload: &Value,
+    template: &Value,
+) -> StatusResult<()> {
+    let metadata = &workload["metadata"];
+    if !metadata["labels"][SERVICE_LABEL].is_string() || metadata["ownerReferences"][0].is_object() {
+        return Ok(());
+    }
+
+    let Some(namespace) = txn.get(&NAMESPACES, "", write.namespace()) else { return Ok(()) };
+    if !is_enforced(namespace.value()) {
+        return Ok(());
+    }
+
+    let Some(why) = violations("baseline", template) else { return Ok(()) };
+    let message = format!(
+        "violates PodSecurity {:?}: {why}; remove these settings from the Compose service, or use a namespace with the \
+         Pod Security level privileged",
+        Policy::of(namespace.value(), "enforce").name()
+    );
+    Err(write.forbidden(workload, message).caused_by(RefusalCause::PodSecurity))
 }
 
 fn validate_pod(txn: &mut WriteTxn<'_>, write: &ObjectWrite<'_>, pod: &Value) -> StatusResult<()> {

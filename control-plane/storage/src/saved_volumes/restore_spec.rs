@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use copepod_api::{
     Status, StatusResult,
     backups::VolumeBackupQuery,
+    persistent_volumes::NOMINAL_SIZE_LABEL,
     validation::names,
     volume_operations::{OperationConsent, OperationSource, OperationSpec, RestoredClaim},
 };
@@ -76,13 +77,16 @@ fn check_parameters(query: &VolumeBackupQuery) -> StatusResult<()> {
 }
 
 fn restored_claim(saved: &SavedVolume, target: &str) -> RestoredClaim {
+    // With the original's other labels, its owners would take a copy for their own, and prune it.
+    let mut labels = saved.labels.clone();
+    labels.retain(|key, _| target == saved.name || key == NOMINAL_SIZE_LABEL);
+
     RestoredClaim {
         namespace: saved.namespace.clone(),
         name: saved.name.clone(),
         size: saved.totals.estimated_space(),
         node: saved.node.clone(),
-        // With the original's labels, its owners would take a copy for their own, and prune it.
-        labels: if target == saved.name { saved.labels.clone() } else { BTreeMap::new() },
+        labels,
         spec: saved.spec.clone(),
     }
 }

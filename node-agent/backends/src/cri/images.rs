@@ -8,7 +8,7 @@ use std::{
     time::Instant,
 };
 
-use copepod_api::{pod::obstacles::PullFailureKind, pulled_images::StoredTag};
+use copepod_api::{compose::lifecycle::ImageMetadata, pod::obstacles::PullFailureKind, pulled_images::StoredTag};
 use copepod_base::{Durability, lock, replace_file};
 use copepod_images::{
     Digest, ImageAccess, ImageAccessPolicy, Puller, Reference, Registries, Store, matching_credentials,
@@ -30,7 +30,7 @@ pub struct CriImageBackend {
     fetched: PathBuf,
     rights: ImageAccessPolicy,
     node_logins: Arc<NodeRegistryLogins>,
-    /// The CRI has no call that resolves a tag without pulling it. The store of this puller stays empty.
+    /// The CRI has no call that resolves a tag without pulling it. This puller downloads no layers.
     resolver: Puller,
     unused: Mutex<UnusedImages>,
 }
@@ -118,6 +118,12 @@ impl ImageBackend for CriImageBackend {
             })?;
         }
         Ok(described(image, &name))
+    }
+
+    /// The CRI does not report health checks, so the registry is asked. The runtime provides the `VOLUME`s itself.
+    async fn metadata(&self, reference: &str, credentials: &[RegistryAuthConfig]) -> Result<ImageMetadata, PullError> {
+        let metadata = self.resolver.metadata(reference, credentials).await?;
+        Ok(ImageMetadata { volumes: Vec::new(), ..metadata })
     }
 
     async fn resolve(&self, reference: &str, credentials: &[RegistryAuthConfig]) -> Result<String, PullError> {

@@ -14,7 +14,7 @@ use std::{
 
 use copepod_api::{
     network_limits::{SERVICE_ENTRIES, service_cost},
-    port_claims::PortSet,
+    port_claims::{PortSet, format_ports},
 };
 use copepod_base::addresses;
 use copepod_interfaces::{
@@ -29,7 +29,10 @@ use super::{
     frontends::{Frontends, Machines},
     gateway_state::GatewayCompiler,
     ipv6_node_ports,
-    machine_ports::requests::{ServicePortRequest, ServicePortRequests, with_offer},
+    machine_ports::{
+        loopback,
+        requests::{ServicePortRequest, ServicePortRequests, with_offer},
+    },
     namespace_costs::NamespaceCosts,
     network_policies::PolicyCompiler,
     proxy_health::ServiceHealthCheck,
@@ -56,6 +59,8 @@ pub struct DataPathCompiler {
     has_new_requests: bool,
     /// The ports of Services that programs of the machine keep.
     yielded: BTreeMap<Arc<str>, PortSet>,
+    /// The ports that programs of the machine use at 127.0.0.1.
+    taken_on_loopback: PortSet,
     costs: NamespaceCosts,
     frontends: Frontends,
     policies: PolicyCompiler,
@@ -83,6 +88,7 @@ impl DataPathCompiler {
             port_requests: BTreeMap::new(),
             has_new_requests: true,
             yielded: BTreeMap::new(),
+            taken_on_loopback: PortSet::new(),
             costs,
             frontends,
             policies,
@@ -100,6 +106,7 @@ impl DataPathCompiler {
         fresh.external_address = self.external_address;
         fresh.policies = self.policies.fresh();
         fresh.yielded.clone_from(&self.yielded);
+        fresh.taken_on_loopback.clone_from(&self.taken_on_loopback);
         let whole = fresh.update(&self.cluster);
         (fresh, whole)
     }
@@ -128,6 +135,13 @@ impl DataPathCompiler {
             changed(&before.services, &now.services).map(|(key, ..)| key.into()).collect();
         if before.zone != now.zone {
             due.extend(now.services.keys().map(|key| key.as_str().into()));
+        }
+        for (name, old, new) in changed(&before.namespaces, &now.namespaces) {
+            if old.is_some_and(loopback::is_allowed_in) != new.is_some_and(loopback::is_allowed_in) {
+                let prefix: Arc<str> = format!("{name}/").into();
+                let keys = self.services.range(prefix.clone()..).map(|(key, _)| key);
+                due.extend(keys.take_while(|key| key.starts_with(&*prefix)).cloned());
+            }
         }
         for (key, old, new) in changed(&before.slices, &now.slices) {
             let [old, new] =
@@ -200,6 +214,12 @@ impl DataPathCompiler {
             if let Some((request, yielded)) = request.as_ref().zip(self.yielded.get(&key)) {
                 request.withhold(&mut service, yielded);
             }
+
+            let on_loopback = self.loopback_ports(object, cluster);
+            if !on_loopback.is_empty() {
+                loopback::serve(&mut service, &(&on_loopback - &self.taken_on_loopback));
+                request.get_or_insert_default().loopback = on_loopback;
+            }
             Arc::new(service)
         });
         self.has_new_requests |= self.port_requests.get(&key) != request.as_ref();
@@ -208,6 +228,18 @@ impl DataPathCompiler {
             put(&mut self.services, &key, service.clone());
             changes.services.insert(key, service);
         }
+    }
+
+    /// Returns the ports that a Service gets at 127.0.0.1 unless a program uses them.
+    fn loopback_ports(&self, service: &v1::Service, cluster: &ClusterNetworkState) -> PortSet {
+        let namespace = service.metadata.namespace.as_ref().and_then(|name| cluster.namespaces.get(name));
+        if !namespace.is_some_and(|namespace| loopback::is_allowed_in(namespace)) {
+            return PortSet::new();
+        }
+
+        let mut ports = loopback::wanted_ports(service);
+        ports.retain(|(protocol, number)| !self.reserves(protocol, *number));
+        ports
     }
 
     /// The ports of this machine that Services ask for.
@@ -227,6 +259,19 @@ impl DataPathCompiler {
         let due: BTreeSet<Arc<str>> = keys.filter(|key| before.get(*key) != self.yielded.get(*key)).cloned().collect();
         let cluster = self.cluster.clone();
         due.into_iter().for_each(|key| self.update_service(key, &cluster, changes));
+    }
+
+    /// Sets the ports that programs of the machine use at 127.0.0.1, and adds what follows to `changes`.
+    pub fn set_taken_on_loopback(&mut self, taken: PortSet, changes: &mut DataPathChanges) {
+        let differing = &taken ^ &self.taken_on_loopback;
+        self.taken_on_loopback = taken;
+
+        let affected = self.port_requests.iter().filter(|(_, request)| !request.loopback.is_disjoint(&differing));
+        let due: Vec<Arc<str>> = affected.map(|(key, _)| key.clone()).collect();
+        let cluster = self.cluster.clone();
+        for key in due {
+            self.update_service(key, &cluster, changes);
+        }
     }
 
     pub fn reserves(&self, protocol: &str, port: u16) -> bool {
@@ -259,7 +304,20 @@ impl DataPathCompiler {
                 DataPathPart::Policy(rules) => closed(&rules.policy, "RulesRejected", why),
             }
         });
-        services.chain(policies).chain(restricted).chain(rejected).flatten().collect()
+        let on_loopback = self.port_requests.iter().map(|(key, request)| {
+            let taken = &request.loopback & &self.taken_on_loopback;
+            if taken.is_empty() {
+                return None;
+            }
+
+            let message = format!(
+                "a program on node {} uses port {} at 127.0.0.1, so the Service does not answer there",
+                self.node,
+                format_ports(&taken)
+            );
+            of_service(key, "LoopbackPortInUse", message)
+        });
+        services.chain(policies).chain(restricted).chain(rejected).chain(on_loopback).flatten().collect()
     }
 
     /// `None` until a server has said what there is to serve.

@@ -9,7 +9,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use copepod_api::{pod::obstacles::PullFailureKind, pulled_images::StoredTag};
+use copepod_api::{compose::lifecycle::ImageMetadata, pod::obstacles::PullFailureKind, pulled_images::StoredTag};
 use copepod_base::{lock, task};
 use copepod_host::MemoryOverflow;
 use copepod_images::{
@@ -91,8 +91,8 @@ impl ImageBackend for EmbeddedImageBackend {
         Ok(copepod_images::container_config(image, &name))
     }
 
-    async fn volumes(&self, reference: &str, credentials: &[RegistryAuthConfig]) -> Result<Vec<String>, PullError> {
-        self.puller.volumes(reference, credentials).await
+    async fn metadata(&self, reference: &str, credentials: &[RegistryAuthConfig]) -> Result<ImageMetadata, PullError> {
+        self.puller.metadata(reference, credentials).await
     }
 
     async fn resolve(&self, reference: &str, credentials: &[RegistryAuthConfig]) -> Result<String, PullError> {

@@ -5,6 +5,7 @@
 
 mod arbiter;
 mod listeners;
+pub mod loopback;
 pub mod requests;
 
 use std::{
@@ -16,7 +17,7 @@ use std::{
 
 use copepod_api::{
     node::ports::{NodePortConflict, PORT_CONFLICTS_MAX},
-    port_claims::{PortSet, protocol},
+    port_claims::{PortSet, format_ports, parse_ports, protocol},
 };
 use copepod_base::{Durability, lock, replace_file, task};
 use copepod_interfaces::HostPort;
@@ -26,16 +27,26 @@ pub use self::arbiter::PortDecision;
 use self::{
     arbiter::PortArbiter,
     listeners::{ListenerScanner, MachineListener},
+    loopback::LoopbackListeners,
     requests::ServicePortRequests,
 };
 
 const FILE: &str = "network/yielded-ports.json";
 const VERSION: u32 = 1;
 
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
 struct YieldedPortsFile {
     version: u32,
     yielded: Vec<NodePortConflict>,
+    /// The ports that are left to programs at 127.0.0.1, as `format_ports` writes them.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    loopback: String,
+}
+
+impl Default for YieldedPortsFile {
+    fn default() -> YieldedPortsFile {
+        YieldedPortsFile { version: VERSION, yielded: Vec::new(), loopback: String::new() }
+    }
 }
 
 pub struct MachinePorts {
@@ -45,10 +56,11 @@ pub struct MachinePorts {
     /// Those of the last scan that worked.
     listeners: Vec<MachineListener>,
     arbiter: PortArbiter,
+    loopback: LoopbackListeners,
     /// Those of the last decision.
     conflicts: Vec<NodePortConflict>,
     /// What the file has.
-    saved: Vec<NodePortConflict>,
+    saved: YieldedPortsFile,
 }
 
 impl MachinePorts {
@@ -56,14 +68,15 @@ impl MachinePorts {
         let file = data_dir.join(FILE);
         let saved = read(&file).unwrap_or_else(|error| {
             tracing::warn!(%error, file = %file.display(), "cannot read which ports were left to programs of the machine; Services may take them");
-            Vec::new()
+            YieldedPortsFile::default()
         });
         MachinePorts {
             node: node.to_owned(),
             file,
             scanner: Arc::default(),
             listeners: Vec::new(),
-            arbiter: PortArbiter::new(&saved, Instant::now()),
+            arbiter: PortArbiter::new(&saved.yielded, Instant::now()),
+            loopback: LoopbackListeners::new(&parse_ports(&saved.loopback), Instant::now()),
             conflicts: Vec::new(),
             saved,
         }
@@ -71,45 +84,48 @@ impl MachinePorts {
 
     pub async fn decide(&mut self, services: &ServicePortRequests, gateway: &PortSet) -> PortDecision {
         let of_services = services.values().flat_map(|request| request.ports.iter().chain(&request.node_ports));
-        match scan(self.scanner.clone(), of_services.chain(gateway).copied().collect()).await {
+        let on_loopback: PortSet = services.values().flat_map(|request| &request.loopback).copied().collect();
+        match scan(self.scanner.clone(), of_services.chain(gateway).chain(&on_loopback).copied().collect()).await {
             Ok(listeners) => self.listeners = listeners,
             Err(error) => {
                 tracing::warn!(%error, "cannot list the listening sockets of the machine; using the last list")
             }
         }
         let mut decision = self.arbiter.decide(services, gateway, &self.listeners, Instant::now());
+        decision.taken_on_loopback = self.loopback.observe(&on_loopback, &self.listeners, Instant::now());
         for conflict in decision.report.conflicts.iter().filter(|conflict| !self.conflicts.contains(conflict)) {
             tracing::warn!(service = conflict.service.as_deref(), "{}", conflict.describe(&self.node));
         }
         self.conflicts.clone_from(&decision.report.conflicts);
-        self.save().await;
+        self.save(&decision.taken_on_loopback).await;
         decision.report.conflicts.truncate(PORT_CONFLICTS_MAX);
         decision
     }
 
     /// A failure is tried again with the next decision.
-    async fn save(&mut self) {
+    async fn save(&mut self, taken_on_loopback: &PortSet) {
         let yielded: Vec<NodePortConflict> = self.conflicts.iter().filter(|it| !it.is_kept).cloned().collect();
-        if yielded == self.saved {
+        let current = YieldedPortsFile { version: VERSION, yielded, loopback: format_ports(taken_on_loopback) };
+        if current == self.saved {
             return;
         }
         let file = self.file.clone();
-        let content = YieldedPortsFile { version: VERSION, yielded: yielded.clone() };
+        let content = current.clone();
         let write = move || replace_file(&file, &serde_json::to_vec(&content)?, Durability::PowerCuts);
         match task::blocking("yielded ports", write).await.map_err(io::Error::other).flatten() {
-            Ok(()) => self.saved = yielded,
+            Ok(()) => self.saved = current,
             Err(error) => tracing::debug!(%error, "cannot save which ports are left to programs of the machine"),
         }
     }
 }
 
-fn read(file: &Path) -> io::Result<Vec<NodePortConflict>> {
+fn read(file: &Path) -> io::Result<YieldedPortsFile> {
     let bytes = match fs::read(file) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(YieldedPortsFile::default()),
         read => read?,
     };
     match serde_json::from_slice(&bytes)? {
-        YieldedPortsFile { version: VERSION, yielded } => Ok(yielded),
+        saved @ YieldedPortsFile { version: VERSION, .. } => Ok(saved),
         YieldedPortsFile { version, .. } => Err(io::Error::other(format!("unknown version {version}"))),
     }
 }

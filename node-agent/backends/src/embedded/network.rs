@@ -504,9 +504,17 @@ fn link(pod: &PodNetworkRequest, host_ports: &[&HostPort], has_ipv6: bool) -> Po
         let protocol = protocol(&port.protocol);
         Some(HostPortForward { protocol, host_ip, host_port: port.host_port, container_port: port.container_port })
     });
-    let search = DnsSearchPath::of(&pod.resolv_conf).with_bare_names(is_of_compose(&pod.object));
+    let search = DnsSearchPath::of(&pod.resolv_conf)
+        .with_bare_names(is_of_compose(&pod.object))
+        .with_networks(compose_networks(&pod.object));
     let settings = PodNetworkSettings { host_ports: host_ports.collect(), search, has_ipv6 };
     PodLink { uid: pod.pod.uid.clone(), settings }
+}
+
+fn compose_networks(pod: &Pod) -> Vec<String> {
+    let labels = pod.metadata.labels.iter().flatten();
+    let networks = labels.filter_map(|(key, _)| key.strip_prefix(compose::networks::NETWORK_LABEL_PREFIX));
+    networks.take(compose::networks::NETWORKS_MAX).map(str::to_owned).collect()
 }
 
 fn is_of_compose(pod: &Pod) -> bool {

@@ -45,6 +45,7 @@ impl PublishedPorts {
         self.report = decision.report;
         let of_services = decision.yielded.into_iter().filter_map(|(key, ports)| Some((key?, ports)));
         compiler.set_yielded(of_services.collect(), changes);
+        compiler.set_taken_on_loopback(decision.taken_on_loopback, changes);
     }
 
     /// Whether the gateway has yet to open a port that is free.

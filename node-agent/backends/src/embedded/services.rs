@@ -7,10 +7,14 @@ use std::{
 };
 
 use copepod_api::cidr::{self, IpNet};
-use copepod_api::compose::{ALL_PORTS_ANNOTATION, NAMES_ANNOTATION};
+use copepod_api::compose::{
+    ALL_PORTS_ANNOTATION, NAMES_ANNOTATION,
+    networks::{JOINED_NETWORKS_ANNOTATION, NetworkMembership, NetworkOrigin},
+};
 use copepod_interfaces::EndpointSliceData;
 use copepod_network::{
-    ExternalIp, NetworkLayout, Protocol, Service, ServiceEndpoint, ServiceHost, ServicePort, TUNNEL_PORT,
+    ExternalIp, NetworkLayout, Protocol, Service, ServiceEndpoint, ServiceHost, ServiceNetwork, ServicePort,
+    TUNNEL_PORT,
 };
 use k8s_openapi::api::core::v1;
 
@@ -79,6 +83,7 @@ pub fn convert_service(service: &v1::Service, slices: &[&EndpointSliceData], zon
         all_ports: all_ports.filter(|it| has_family(it.address)).collect(),
         hosts: slices.iter().filter(|_| is_headless).flat_map(|slice| hosts(slice)).collect(),
         aliases: aliases(service),
+        networks: networks(service),
         external_name: spec.external_name.clone().filter(|_| spec.type_.as_deref() == Some("ExternalName")),
         external_traffic_local: spec.external_traffic_policy.as_deref() == Some("Local"),
         internal_traffic_local: spec.internal_traffic_policy.as_deref() == Some("Local"),
@@ -132,6 +137,16 @@ fn aliases(service: &v1::Service) -> Vec<String> {
     let listed = service.metadata.annotations.as_ref().and_then(|annotations| annotations.get(NAMES_ANNOTATION));
     let names = listed.into_iter().flat_map(|names| names.split(','));
     names.filter(|name| (1..=ALIAS_BYTES_MAX).contains(&name.len())).take(ALIASES_MAX).map(str::to_owned).collect()
+}
+
+fn networks(service: &v1::Service) -> Vec<ServiceNetwork> {
+    let joined = service.metadata.annotations.as_ref().and_then(|all| all.get(JOINED_NETWORKS_ANNOTATION));
+    let created = service.metadata.creation_timestamp.as_ref().map_or(0, |time| time.0.as_second());
+
+    let memberships = joined.into_iter().flat_map(|joined| NetworkMembership::parse_list(joined));
+    memberships
+        .map(|it| ServiceNetwork { name: it.network, is_explicit: it.origin != NetworkOrigin::Project, created })
+        .collect()
 }
 
 fn has_other_proxy(service: &v1::Service) -> bool {

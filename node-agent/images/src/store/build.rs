@@ -57,7 +57,8 @@ impl Store {
         let ingest = write_archive(self.ingest()?, entries)?;
         let size = ingest.bytes();
         let layer = ingest.finish(None)?;
-        let ImageRunConfig { entrypoint, cmd, env, working_dir, user, stop_signal, volumes } = &spec.config;
+        let ImageRunConfig { entrypoint, cmd, env, working_dir, user, stop_signal, volumes, health_check } =
+            &spec.config;
         let exposed: BTreeMap<&str, serde_json::Value> =
             spec.exposed_ports.iter().map(|port| (port.as_str(), json!({}))).collect();
         let mut configuration = json!({
@@ -83,6 +84,9 @@ impl Store {
                 ["config", "Volumes"],
                 volumes.iter().map(|path| (path.clone(), json!({}))).collect(),
             );
+        }
+        if let Some(check) = health_check {
+            set_field(&mut configuration, ["config", "Healthcheck"], check.clone());
         }
         let configuration = configuration.to_string().into_bytes();
         let config = self.put(&configuration)?;

@@ -23,6 +23,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use copepod_api::compose::lifecycle::ImageMetadata;
 use copepod_base::{
     Durability,
     disk::{NotEnoughSpace, default_floor},
@@ -429,12 +430,12 @@ impl PushedBlobs {
         self.has_seal(namespace, manifest) && self.image(namespace, manifest).is_ok()
     }
 
-    /// The `VOLUME` paths of a sealed image.
-    pub fn volumes(&self, namespace: &str, manifest: &Digest) -> Result<Vec<String>, ImageError> {
+    /// Reads the metadata of a sealed image.
+    pub fn metadata(&self, namespace: &str, manifest: &Digest) -> Result<ImageMetadata, ImageError> {
         if !self.has_seal(namespace, manifest) {
             return Err(ImageError::Missing(format!("the image {manifest} is not on this node")));
         }
-        Ok(self.image(namespace, manifest)?.config.volumes)
+        crate::metadata::of(self.image(namespace, manifest)?.config)
     }
 
     /// At most `limit` bytes of a blob of a sealed image, or of its manifest.

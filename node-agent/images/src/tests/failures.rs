@@ -89,7 +89,7 @@ async fn a_stalled_pull_shows_its_progress_and_ends_with_its_last_caller() {
     let (stalling, mut closings) = stalling_proxy(registry.address.clone(), 50_000).await;
     let puller = puller(&world, &[]);
     let name = format!("{stalling}/app:1");
-    assert!(puller.volumes(&name, &[]).await.unwrap().is_empty());
+    assert!(puller.metadata(&name, &[]).await.unwrap().volumes.is_empty());
     assert!(registry.asked().iter().all(|asked| !asked.contains(Digest::of(&layer).hex())), "a lookup needs no layer");
     closings.recv().await.unwrap();
 

@@ -134,6 +134,9 @@ pub struct ContainerSpec {
     /// The program starts when the first client attaches, which so gets all output. A CRI runtime cannot do that.
     #[serde(default)]
     pub awaits_attach: bool,
+    /// The command runs as the child of an init process. A CRI runtime cannot do that.
+    #[serde(default)]
+    pub init: bool,
     #[serde(default)]
     pub tty: bool,
     /// Set if the agent cannot read the image's files: the runtime then looks up what is missing here.

@@ -6,7 +6,7 @@
 use std::{io, time::Duration};
 
 use bytes::Bytes;
-use copepod_api::Status;
+use copepod_api::{Status, compose::file_transfer::RECEIVE_COMMAND};
 use copepod_interfaces::{AttachedProcess, BoxedReader, BoxedWriter, RuntimeError, StdioOptions, TerminalSize};
 use copepod_proto::nodes::{ExecRequest, TunnelData};
 use serde::Deserialize;
@@ -17,7 +17,7 @@ use tokio::{
 };
 use tonic::Streaming;
 
-use super::PodStreams;
+use super::{PodStreams, file_transfer};
 use crate::frames::{CLOSE, DATA, ERROR, TunnelSender};
 
 const STDOUT: u32 = 1;
@@ -63,6 +63,10 @@ impl PodStreams {
                 .map_err(|RuntimeError(why)| Status::internal(format!("error attaching to container: {why}")))?;
             // The exit code of the container is in the pod's status.
             carry(process, up, down).await.map(|_| outcome(0))?
+        } else if let [command, volume] = &request.command[..]
+            && command == RECEIVE_COMMAND
+        {
+            outcome(carry(file_transfer::start(&self.node, &handle, volume)?, up, down).await?)
         } else {
             let process = runtime.run(&run.id, &request.command, wanted).await;
             let process = process.map_err(|RuntimeError(why)| {

@@ -60,6 +60,7 @@ fn service(name: &str, dice: &mut StdRng) -> Service {
             endpoints,
         }],
         aliases: Vec::new(),
+        networks: Vec::new(),
         external_name: dice.random_bool(0.1).then(|| "example.org".into()),
         external_traffic_local: dice.random(),
         affinity: dice.random_bool(0.2).then_some(Duration::from_secs(60)),

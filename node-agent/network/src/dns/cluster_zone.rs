@@ -41,6 +41,12 @@ enum ZoneRecord {
         is_generated: bool,
         target: String,
     },
+    /// A service that has a name in a Compose network. The oldest comes first.
+    Member {
+        created: i64,
+        target: String,
+        is_explicit: bool,
+    },
 }
 
 type Records = Vec<(String, ZoneRecord)>;
@@ -117,6 +123,27 @@ impl ClusterZone {
                 entry => *entry.or_default() += step,
             }
         }
+    }
+
+    /// Returns the full name of the service that has this single label in one of a pod's Compose networks. `home` is the
+    /// domain of the pod's namespace.
+    ///
+    /// One side must have named the network explicitly. Otherwise a project's staging copy would find production.
+    pub fn find_member(&self, label: &str, networks: &[String], home: &str) -> Option<&str> {
+        let mut members = Vec::new();
+        for network in networks {
+            let is_named_here = self.records.contains_key(&(explicit_key(network, home), ZoneRecord::Empty));
+            let key = member_key(label, network);
+            let from = self.records.range((key.clone(), ZoneRecord::Empty)..).map(|(record, _)| record);
+
+            members.extend(from.take_while(|(own, _)| *own == key).find_map(|(_, record)| match record {
+                ZoneRecord::Member { created, target, is_explicit } if *is_explicit || is_named_here => {
+                    Some((*created, target.as_str()))
+                }
+                _ => None,
+            }));
+        }
+        members.into_iter().min().map(|(_, target)| target)
     }
 
     /// `name` is in lower case, without a trailing dot.
@@ -200,7 +227,38 @@ fn aliases(service: &Service, domain: &str) -> Records {
         let name = format!("{alias}.{}.svc.{domain}", service.namespace).to_lowercase();
         hosts().map(ZoneRecord::Address).chain([ZoneRecord::Empty]).map(move |record| (name.clone(), record))
     };
-    service.aliases.iter().flat_map(of_alias).collect()
+    service.aliases.iter().flat_map(of_alias).chain(memberships(service, domain)).collect()
+}
+
+/// Returns the names of a service in its Compose networks. Only single labels count, so no member can answer for a
+/// public name.
+fn memberships(service: &Service, domain: &str) -> Records {
+    let mut records = Records::new();
+    for network in &service.networks {
+        let home = format!("{}.svc.{domain}", service.namespace).to_lowercase();
+        if network.is_explicit {
+            records.push((explicit_key(&network.name, &home), ZoneRecord::Empty));
+        }
+
+        let target = format!("{}.{home}", service.name);
+        let member = ZoneRecord::Member { created: network.created, target, is_explicit: network.is_explicit };
+        for name in service.aliases.iter().chain([&service.name]).map(|name| name.to_lowercase()) {
+            if !name.contains('.') && name != "localhost" {
+                records.push((member_key(&name, &network.name), member.clone()));
+            }
+        }
+    }
+    records
+}
+
+/// Returns the key of a name in a network. No query matches it, because `lookup_key` escapes the `@`.
+fn member_key(label: &str, network: &str) -> String {
+    format!("{label}@{network}@member")
+}
+
+/// Returns the key which records that a namespace names a network explicitly.
+fn explicit_key(network: &str, home: &str) -> String {
+    format!("{home}@{network}@explicit")
 }
 
 /// Names that contain their address: `10-244-0-2.default.pod.cluster.local`. It is not checked whether such a pod

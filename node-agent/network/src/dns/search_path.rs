@@ -15,7 +15,11 @@ use hickory_proto::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::{Reply, lookup_key};
+use super::{
+    Reply,
+    cluster_zone::{ClusterZone, ZoneLookup},
+    lookup_key,
+};
 
 /// What the `/etc/resolv.conf` of a pod says about incomplete names.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,6 +29,9 @@ pub struct DnsSearchPath {
     /// The names of its namespace also resolve without a suffix, as with Docker's DNS server. nginx asks for them so.
     #[serde(default)]
     has_bare_names: bool,
+    /// The Compose networks that the pod is in.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    networks: Vec<String>,
 }
 
 impl DnsSearchPath {
@@ -49,6 +56,24 @@ impl DnsSearchPath {
 
     pub fn with_bare_names(self, has_bare_names: bool) -> DnsSearchPath {
         DnsSearchPath { has_bare_names, ..self }
+    }
+
+    pub fn with_networks(self, networks: Vec<String>) -> DnsSearchPath {
+        DnsSearchPath { networks, ..self }
+    }
+
+    /// Returns the service of another namespace that a name stands for in the pod's Compose networks, unless the pod's
+    /// namespace has that name. The name may have the first suffix: musl would end its search at the second one if a
+    /// namespace has the same name as the service.
+    pub(super) fn network_member<'a>(&self, name: &Name, zone: &'a ClusterZone) -> Option<&'a str> {
+        let home = self.suffixes.first().filter(|_| !self.networks.is_empty())?;
+        let key = lookup_key(name);
+        let (label, suffix) = key.split_once('.').unwrap_or((key.as_str(), home.as_str()));
+        if suffix != home || zone.find(&format!("{label}.{home}"), RecordType::A) != ZoneLookup::Missing {
+            return None;
+        }
+
+        zone.find_member(label, &self.networks, home)
     }
 
     /// The name in the pod's namespace that a name without a suffix may stand for.

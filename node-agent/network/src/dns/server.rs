@@ -270,7 +270,7 @@ impl DnsServer {
     }
 
     async fn fill(&self, answer: &mut Message, query: &Query, from: Asker) -> ResponseCode {
-        let completed = self.in_own_namespace(query.name(), from);
+        let completed = self.in_own_namespace(query.name(), from).or_else(|| self.in_shared_network(query, from));
         let mut reply = self.resolve(completed.as_ref().unwrap_or(query.name()), query.query_type(), from).await;
         for record in reply.answers.iter_mut().filter(|record| completed.as_ref() == Some(&record.name)) {
             record.name = query.name().clone();
@@ -308,6 +308,17 @@ impl DnsServer {
         drop(searches);
         let exists = matches!(self.found(&completed, RecordType::A), ZoneLookup::Records(_) | ZoneLookup::Alias(_));
         (exists && matches!(self.found(name, RecordType::A), ZoneLookup::Elsewhere)).then_some(completed)
+    }
+
+    /// Returns the full name of the Service of another namespace that a pod finds through a Compose network.
+    fn in_shared_network(&self, query: &Query, from: Asker) -> Option<Name> {
+        let (IpAddr::V4(pod), RecordType::A | RecordType::AAAA) = (from.address, query.query_type()) else {
+            return None;
+        };
+
+        let searches = self.searches.read().unwrap_or_else(PoisonError::into_inner);
+        let zone = self.names.read().unwrap_or_else(PoisonError::into_inner);
+        fqdn(searches.get(&pod)?.network_member(query.name(), &zone)?)
     }
 
     fn found(&self, name: &Name, kind: RecordType) -> ZoneLookup {

@@ -340,6 +340,10 @@ fn local_ports(layout: &FamilyLayout) -> Vec<NftRule> {
 /// For external addresses of services. Other ports at such an address may belong to this machine.
 fn outer(layout: &FamilyLayout) -> Vec<NftRule> {
     vec![
+        // A host port that is bound to the loopback takes precedence over a port that is published on all addresses.
+        NftRule::new(layout.family)
+            .within(Destination, Equal, loopback(layout))
+            .dnat(SERVICE_KEY, "host_address_ports"),
         NftRule::new(layout.family).vmap(SERVICE_KEY, "outer_sources"),
         from_outside(layout).vmap(SERVICE_KEY, "outer_kept"),
         NftRule::new(layout.family).vmap(SERVICE_KEY, "outer_services"),

@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use copepod_interfaces::PodRef;
+use copepod_volumes::PreparedVolumes;
 use k8s_openapi::api::core::v1::Pod;
 use tokio::{
     sync::{mpsc, watch},
@@ -50,6 +51,7 @@ pub struct PodView {
     pub runs: BTreeMap<String, RunView>,
     /// Its volumes are prepared, so a container may start at any moment.
     pub has_volumes: bool,
+    pub volumes: PreparedVolumes,
     pub gone: bool,
 }
 
@@ -77,6 +79,7 @@ impl PodWorker {
                 || view.ips != ips
                 || view.gone != gone
                 || view.has_volumes != has_volumes
+                || view.volumes != self.volumes
                 || view.sandbox != sandbox
                 || !Arc::ptr_eq(&view.spec, &self.pod);
             if changed {
@@ -87,6 +90,7 @@ impl PodWorker {
                     sandbox,
                     runs,
                     has_volumes,
+                    volumes: self.volumes.clone(),
                     gone,
                 };
             }

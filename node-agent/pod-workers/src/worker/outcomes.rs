@@ -8,7 +8,7 @@ use copepod_base::task;
 use copepod_interfaces::{ContainerImageConfig, PullError, StartError};
 use copepod_pods::{
     ActionKey, AttemptFailure, ContainerRun, ObservedImage as ImageSeen, ObservedSandbox, ProbeKind, RunResources,
-    RunSetup, RunState, VolumeSetup, next, observed::LifecycleHookState, spec, status::full_name,
+    RunSetup, RunState, VolumeSetup, next, observed::LifecycleHookState, spec, status::full_name, tasks,
 };
 use copepod_volumes::{PreparedVolumes, VolumeError};
 
@@ -17,7 +17,7 @@ use super::{
     message::{ContainerExitReport, PodActionOutcome, WorkerMessage},
 };
 use crate::{
-    container, declared_volumes, launcher::ContainerLaunchError, probes_and_hooks::ContainerProbeResult,
+    compose_start, container, declared_volumes, launcher::ContainerLaunchError, probes_and_hooks::ContainerProbeResult,
     security_context,
 };
 
@@ -248,6 +248,11 @@ impl PodWorker {
                 {
                     self.warn(&name, "VolumeNotKept", warning);
                 }
+                if let Some(image) = self.images.get(&name)
+                    && let Some(warning) = compose_start::missing_init(&self.pod, &name, image)
+                {
+                    self.warn(&name, "InitNotSupported", warning);
+                }
                 if self.parts.node.has_files_in_memory(&self.pod_ref.uid, &id) {
                     let warning = "The node's disk was full, so this container has files in memory, which a reboot \
                                    deletes. Persistent volumes are not affected. Free space, then recreate the pod";
@@ -350,11 +355,13 @@ impl PodWorker {
     pub(super) fn exited(&mut self, exited: ContainerExitReport) {
         let ContainerExitReport { container: name, id, exit, message } = exited;
         let name = name.as_str();
+        let mut ended = container::ended(&id, &exit, message);
+        tasks::classify_exit(&self.pod, name, &self.observed, &mut ended);
+
         let Some(seen) = self.observed.containers.get_mut(name) else { return };
         if seen.running().is_none_or(|(run, _)| run.id != id) {
             return;
         }
-        let ended = container::ended(&id, &exit, message);
         self.parts.runs.ends(&self.pod, name, ended.exit_code, &ended.reason);
         if exit.oom_killed {
             let text = container::out_of_memory(spec::container(&self.pod, name).as_deref(), name);
@@ -363,10 +370,11 @@ impl PodWorker {
         }
         let code = ended.exit_code;
         seen.ended_with(ended);
+        let is_last_run = tasks::ending(&self.pod, name, seen).is_some();
         let is_one_of_many = seen.ends > 1 && self.observed.terminating_since.is_none();
         let init = spec::init_containers(&self.pod).iter().any(|container| container.name == name);
         let wanted = spec::container(&self.pod, name);
-        let runs_again = wanted.is_some_and(|wanted| next::runs_again(&self.pod, &wanted, init, code));
+        let runs_again = !is_last_run && wanted.is_some_and(|wanted| next::runs_again(&self.pod, &wanted, init, code));
         let is_ended_with_pod =
             self.observed.terminating_since.or(self.observed.shutdown_since).is_some() || self.is_over();
         // An emptied script exits with 0.

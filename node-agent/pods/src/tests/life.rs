@@ -268,9 +268,8 @@ impl Life {
 
     fn exit(&mut self, name: &str, exit_code: i32) {
         let now = self.now;
-        let seen = self.observed.containers.get_mut(name).unwrap();
-        let (run, since) = seen.running().unwrap();
-        let ended = ContainerTermination {
+        let (run, since) = self.observed.containers[name].running().unwrap();
+        let mut ended = ContainerTermination {
             container_id: run.id.clone(),
             exit_code,
             signal: None,
@@ -279,7 +278,8 @@ impl Life {
             started_at: Some(since),
             finished_at: now,
         };
-        seen.ended_with(ended);
+        crate::tasks::classify_exit(&self.pod, name, &self.observed, &mut ended);
+        self.observed.containers.get_mut(name).unwrap().ended_with(ended);
     }
 
     pub fn status(&mut self) -> PodStatus {

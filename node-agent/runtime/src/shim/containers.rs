@@ -120,7 +120,7 @@ impl ShimContainer {
         let io = PendingStdio::new(directory, streams).map_err(|error| create(&error))?;
         let told = ShimLogMark::begin(directory);
         let (confinement, bundle) = ProcessConfinement::split_bundle(bundle).map_err(|error| create(&error))?;
-        let (executor, report) = program::reporting_executor(confinement).map_err(|error| create(&error))?;
+        let (executor, report) = program::reporting_executor(confinement, rest.init).map_err(|error| create(&error))?;
         let builder = ContainerBuilder::new(state.id.clone(), SyscallType::default())
             .with_executor(executor)
             .with_root_path(libcontainer_root(directory))

@@ -28,6 +28,7 @@ use nix::{
     unistd::{Gid, Pid, Uid, chdir, execveat, pivot_root, setgroups, setresgid, setresuid},
 };
 
+use super::elf;
 use crate::user_namespace::N_USERS;
 
 /// The user `nobody`, which pause processes of other runtimes use, too.
@@ -118,14 +119,11 @@ fn become_program(directory: &Path, program: &fs::File) -> Result<(), Errno> {
     execveat(program, c"", &[c"/pause"], &[] as &[&std::ffi::CStr], AtFlags::AT_EMPTY_PATH).map(drop)
 }
 
-/// An ELF program that sets its name to `pause` and then waits forever. It has one segment, which includes the headers
-/// (elf(5)).
+/// An ELF program that sets its name to `pause` and then waits forever.
 fn pause_elf() -> Option<Vec<u8>> {
-    const ADDRESS: u64 = 0x40_0000;
-    const HEADERS: u64 = 64 + 56;
     let (machine, code): (u16, &[u8]) = match std::env::consts::ARCH {
         "x86_64" => (
-            62,
+            elf::X86_64,
             &[
                 0xbf, 15, 0, 0, 0, // mov edi, PR_SET_NAME
                 0x48, 0x8d, 0x35, 16, 0, 0, 0, // lea rsi, [name]
@@ -138,7 +136,7 @@ fn pause_elf() -> Option<Vec<u8>> {
             ],
         ),
         "aarch64" => (
-            183,
+            elf::AARCH64,
             &[
                 0xe0, 0x01, 0x80, 0xd2, // mov x0, PR_SET_NAME
                 0x41, 0x01, 0x00, 0x10, // adr x1, name
@@ -156,20 +154,5 @@ fn pause_elf() -> Option<Vec<u8>> {
         ),
         _ => return None,
     };
-    let size = HEADERS + code.len() as u64;
-    let mut file = b"\x7fELF\x02\x01\x01\0\0\0\0\0\0\0\0\0".to_vec();
-    // Each number with its size in bytes.
-    let headers: [&[(usize, u64)]; 3] = [
-        // Type (fixed address), machine, version; entry point; offsets of the program and section headers.
-        &[(2, 2), (2, machine.into()), (4, 1), (8, ADDRESS + HEADERS), (8, 64), (8, 0)],
-        // Flags; sizes and numbers of headers: of the file, of segments, of sections.
-        &[(4, 0), (2, 64), (2, 56), (2, 1), (2, 0), (2, 0), (2, 0)],
-        // The segment: type (load), flags (read and execute), offset, addresses, sizes, alignment.
-        &[(4, 1), (4, 5), (8, 0), (8, ADDRESS), (8, ADDRESS), (8, size), (8, size), (8, 0x1000)],
-    ];
-    for (n_bytes, number) in headers.into_iter().flatten() {
-        file.extend_from_slice(&number.to_le_bytes()[..*n_bytes]);
-    }
-    file.extend_from_slice(code);
-    Some(file)
+    Some(elf::executable(machine, code))
 }

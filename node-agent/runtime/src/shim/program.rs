@@ -27,7 +27,7 @@ use nix::{
     unistd::{execv, pipe2},
 };
 
-use super::confinement::ProcessConfinement;
+use super::{confinement::ProcessConfinement, init};
 
 /// A hook or a CPU limit may delay the program. After this time the container counts as started, and only its log has a failure.
 const EXEC_WAIT_MILLISECONDS: u16 = 5_000;
@@ -57,19 +57,27 @@ const PROCESSORS: [(u64, &str, &str); 8] = [
 pub struct ReportingExecutor {
     report: Arc<File>,
     confinement: ProcessConfinement,
+    has_init: bool,
 }
 
 /// The other end of its pipe, which closes when the program is executed.
 pub struct ExecReport(File);
 
-pub fn reporting_executor(confinement: ProcessConfinement) -> io::Result<(ReportingExecutor, ExecReport)> {
+pub fn reporting_executor(
+    confinement: ProcessConfinement,
+    has_init: bool,
+) -> io::Result<(ReportingExecutor, ExecReport)> {
     let (reader, writer) = pipe2(OFlag::O_CLOEXEC)?;
-    Ok((ReportingExecutor { report: Arc::new(writer.into()), confinement }, ExecReport(reader.into())))
+    Ok((ReportingExecutor { report: Arc::new(writer.into()), confinement, has_init }, ExecReport(reader.into())))
 }
 
 impl Executor for ReportingExecutor {
     fn exec(&self, spec: &Spec) -> Result<(), ExecutorError> {
-        let failure = execute(spec);
+        let forked = if self.has_init { init::fork_command() } else { Ok(()) };
+        let failure = match forked {
+            Ok(()) => execute(spec),
+            Err(error) => format!("starting the init process: {error}"),
+        };
         if (&*self.report).write_all(failure.as_bytes()).is_err() {
             eprintln!("{failure}");
         }

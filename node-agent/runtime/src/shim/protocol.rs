@@ -119,6 +119,9 @@ pub struct PostCreateSetup {
     /// Whether the container may mount something for the machine.
     #[serde(default)]
     pub shares_mounts: bool,
+    /// The command runs as the child of an init process.
+    #[serde(default)]
+    pub init: bool,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

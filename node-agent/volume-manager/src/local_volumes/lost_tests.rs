@@ -32,6 +32,15 @@ fn a_volume_that_has_existed_is_not_created_again() {
 }
 
 #[test]
+fn a_volume_whose_limit_is_deferred_is_created_like_a_limited_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let volumes = LocalVolumes::new(dir.path(), DiskPolicy::default());
+
+    admit(&volumes, json!({LIMITED_ANNOTATION: "deferred"}), false).unwrap();
+    assert!(volumes.existing("v").unwrap().is_dir());
+}
+
+#[test]
 fn a_lost_volume_stays_lost_until_a_restore_succeeds() {
     let dir = tempfile::tempdir().unwrap();
     let volumes = LocalVolumes::new(dir.path(), DiskPolicy::default());

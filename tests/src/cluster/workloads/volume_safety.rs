@@ -15,7 +15,8 @@ services:
     entrypoint: [sh, -c]
     command:
       - |
-        write() { hostname >> /data/writers; sleep 0.05; }
+        read id < /proc/sys/kernel/random/uuid
+        write() { echo $$id >> /data/writers; sleep 0.05; }
         trap 'until rm /data/exit 2>/dev/null; do write; done; exit' TERM
         while :; do write; done
     stop_grace_period: 10m
@@ -80,16 +81,18 @@ fn a_replacement_waits_for_the_old_writer(cluster: &LabCluster, tenant: &str) {
         "delete -f FILE; apply -f FILE",
         "delete pod POD --no-wait; delete pod POD --grace-period 0",
     ] {
-        for (index, command) in commands.replace("POD", &writer).replace("FILE", &file).split("; ").enumerate() {
+        let pods = cluster.items(&["pods"]);
+        let running = pods.iter().find(|pod| pod["metadata"]["deletionTimestamp"].is_null()).expect("a pod writes");
+        let pod = running["metadata"]["name"].as_str().expect("a name");
+        for (index, command) in commands.replace("POD", pod).replace("FILE", &file).split("; ").enumerate() {
             cluster.ok(&command.split(' ').collect::<Vec<_>>());
             if index == 0 {
-                cluster.until("it terminates", || {
-                    cluster.get(&["pod", &writer])["metadata"]["deletionTimestamp"].is_string()
-                });
+                cluster
+                    .until("it terminates", || cluster.get(&["pod", pod])["metadata"]["deletionTimestamp"].is_string());
             }
         }
         if !commands.contains("--grace-period") {
-            let reason = format!("waiting for pod {writer} to exit, which writes to PVC shop-data");
+            let reason = format!("waiting for pod {pod} to exit, which writes to PVC shop-data");
             cluster.until(&reason, || cluster.ok(&["why", "deployment/db"]).contains(&reason));
             cluster
                 .until("tenants learn it too", || output_for(cluster, tenant, "why deployment/db").contains(&reason));

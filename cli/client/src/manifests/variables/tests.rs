@@ -26,12 +26,14 @@ type Printed = Result<String, String>;
 struct TeamProject {
     stored: StoredProject,
     objects: Vec<Value>,
+    /// The warnings about the Compose file in the last release.
+    file_warnings: Vec<String>,
 }
 
 impl TeamProject {
     fn new() -> TeamProject {
         let stored = StoredProject { name: "shop".into(), requires_secret_variables: true, ..Default::default() };
-        TeamProject { stored, objects: Vec::new() }
+        TeamProject { stored, objects: Vec::new(), file_warnings: Vec::new() }
     }
 
     /// Applies from a machine with these env files. The names `shell` and `--env-file` stand for what they say.
@@ -80,6 +82,7 @@ impl TeamProject {
         };
         let (converted, recording, report) = input.convert(&settings).map_err(|errors| errors[0].to_string())?;
 
+        self.file_warnings = converted.warnings.iter().map(ToString::to_string).collect();
         self.objects = converted.objects.into_iter().map(|it| it.object).collect();
         self.objects.extend(input.stored.variables.to_secrets("shop"));
         self.stored.variables = StoredVariables::from_objects("shop", &self.objects).unwrap();
@@ -391,7 +394,8 @@ fn a_role_without_the_second_secret_is_refused_only_what_needs_its_values() {
         let first = &team.stored.variables.to_secrets("shop")[..1];
         assert!(!first[0]["metadata"].to_string().contains("hunter2"));
 
-        let mut limited = TeamProject { stored: team.stored.clone(), objects: team.objects.clone() };
+        let mut limited =
+            TeamProject { stored: team.stored.clone(), objects: team.objects.clone(), ..TeamProject::new() };
         limited.stored.variables = StoredVariables::from_outline("shop", first).unwrap();
         assert_eq!(limited.stored.variables.to_secrets("shop"), first);
         assert_has(limited.store("db.env", "B=1").unwrap_err(), "copepod.variables.shop.files");
@@ -403,4 +407,15 @@ fn a_role_without_the_second_secret_is_refused_only_what_needs_its_values() {
             assert_has(printed.unwrap_err(), "the stored env file db.env needs the Secret");
         }
     }
+}
+
+#[test]
+fn a_key_for_an_outside_service_may_be_unset_but_not_lost() {
+    let mut team = TeamProject::new();
+    let file = "web: {image: web, environment: {MAPS: '${MAPS_API_KEY}'}}";
+    team.apply(file, &[]).unwrap();
+    assert_has(team.file_warnings.concat(), "MAPS_API_KEY is not set and defaults to an empty string; set it");
+
+    team.env("MAPS_API_KEY=one").unwrap();
+    assert_has(team.apply(&file.replace("MAPS_API", "GEO_API"), &[]).unwrap_err(), "GEO_API_KEY");
 }

@@ -47,6 +47,10 @@ const WORKLOADS: [(&str, &str); 5] =
 /// The same with automatic rollback, whose controller has the last word and takes up to ten seconds for it.
 const STUCK_MAX_WITH_ROLLBACK: Duration = Duration::from_secs(12);
 
+/// Explains the wait for a Compose service that its author may not think of as a task.
+const RUNNING_TASK: &str = "it is still running, and --wait waits for a task to exit; a service with `restart: \"no\"` \
+                            and no ports is a task, so set `restart: unless-stopped` if it should keep running";
+
 /// Why a workload is not ready.
 #[derive(Debug)]
 struct Delay {
@@ -160,7 +164,8 @@ async fn until_workloads_are_ready(
                 held.push(manifest);
                 continue;
             }
-            match lists.delay_of(manifest).await? {
+            let is_migration = release.as_ref().and_then(|it| member(it, manifest)).is_some_and(|it| it.migration);
+            match lists.delay_of(manifest, is_migration).await? {
                 Some(delay) => delays.push((manifest, delay)),
                 None if !announced.insert((&manifest.namespace, manifest.label())) => (),
                 None => println!("{} is {}", manifest.label(), lists.final_state(manifest)),
@@ -261,7 +266,7 @@ struct Lists<'a> {
 }
 
 impl Lists<'_> {
-    async fn delay_of(&mut self, manifest: &ObjectManifest) -> CliResult<Option<Delay>> {
+    async fn delay_of(&mut self, manifest: &ObjectManifest, is_migration: bool) -> CliResult<Option<Delay>> {
         let api = manifest.api(self.client);
         let Some(object) = self.by_name(&api).await?.get(&manifest.name).cloned() else {
             // A Job may have itself deleted when it ends.
@@ -274,6 +279,9 @@ impl Lists<'_> {
         }
         let Some(WorkloadDelay { outlook, why }) = own_delay(kind, &object)? else { return Ok(None) };
         let mut delay = Delay::new(outlook, why);
+        if outlook == RolloutOutlook::Waits && !is_migration && is_running_compose_task(&object) {
+            RUNNING_TASK.clone_into(&mut delay.why);
+        }
         if kind == "Deployment" && workloads::rollout_failure(&typed(&object)?).is_some_and(RolloutFailure::is_rollback)
         {
             delay.failed_release = Some(self.newest_set(&manifest.namespace, &object).await?.unwrap_or_default());
@@ -398,6 +406,13 @@ impl Lists<'_> {
     }
 }
 
+/// Returns whether a workload is the running Job of a Compose service that is never restarted.
+fn is_running_compose_task(workload: &Value) -> bool {
+    workload["metadata"]["labels"][PROJECT_LABEL].is_string()
+        && workload["spec"]["backoffLimit"] == 0
+        && workload["status"]["ready"].as_u64() > Some(0)
+}
+
 /// Whether a pod terminates that these may be waiting for: one of them, or one of their Compose project.
 fn is_making_room<'a>(own: &[Value], all: impl Iterator<Item = &'a Value>) -> bool {
     let is_terminating = |pod: &Value| !pod["metadata"]["deletionTimestamp"].is_null();
@@ -436,6 +451,21 @@ mod tests {
         let provisioned = json!({"volume.kubernetes.io/storage-provisioner": "disks.example"});
         assert!(waits(provisioned.clone(), "fast", "Pending") && waits(json!({}), "", "Pending"));
         assert!(!waits(provisioned, "fast", "Bound") && !waits(json!({}), "local", "Pending"));
+    }
+
+    #[test]
+    fn only_a_running_compose_job_without_retries_gets_advice_about_restart() {
+        for (label, retries, ready, expected) in [
+            (PROJECT_LABEL, 0, 1, true),
+            (PROJECT_LABEL, 0, 0, false),
+            (PROJECT_LABEL, 3, 1, false),
+            ("app", 0, 1, false),
+        ] {
+            let job = json!({
+                "metadata": {"labels": {label: "shop"}}, "spec": {"backoffLimit": retries}, "status": {"ready": ready},
+            });
+            assert_eq!(is_running_compose_task(&job), expected, "{job}");
+        }
     }
 
     #[test]

@@ -7,8 +7,8 @@ use std::{collections::BTreeMap, time::Duration};
 
 use copepod_api::{
     compose::{
-        self, AWAIT_ATTACH_ANNOTATION, DEPENDS_ON, HOST_PATHS_SUFFIX, NO_ENTRYPOINT_ANNOTATION, ONE_OFF_LABEL,
-        PROJECT_LABEL, SERVICE_LABEL, pod_template,
+        AWAIT_ATTACH_ANNOTATION, DEPENDS_ON, HOST_PATHS_SUFFIX, NO_ENTRYPOINT_ANNOTATION, ONE_OFF_LABEL, PROJECT_LABEL,
+        SERVICE_LABEL, is_data_path, machine::MachineTie, pod_template, tasks::RESTART_ANNOTATION,
     },
     json::{self, map_at, set_field},
     persistent_volumes::WrittenVolume,
@@ -57,10 +57,17 @@ pub struct OneOff {
     pub read_only_paths: Vec<String>,
 }
 
-/// The name of the ConfigMap that says on which node a service has its data, if it keeps some in paths of its node.
+/// The name of the ConfigMap that says on which node a service runs, if it is tied to a machine.
 pub fn host_paths_record(workload: &Value) -> Option<String> {
     let project = workload["metadata"]["labels"][PROJECT_LABEL].as_str()?;
-    (!compose::data_paths(pod_template(workload)).is_empty()).then(|| format!("{project}{HOST_PATHS_SUFFIX}"))
+    let template = pod_template(workload);
+    let ties = MachineTie::of(template);
+
+    // A service without files on its machine follows its volume, which may have moved since the service last ran.
+    let has_host_data = ties.iter().any(|tie| matches!(tie, MachineTie::Path(path) if is_data_path(path)));
+    let has_claim = json::list_at(template, "spec.volumes").iter().any(|it| it["persistentVolumeClaim"].is_object());
+
+    (has_host_data || !ties.is_empty() && !has_claim).then(|| format!("{project}{HOST_PATHS_SUFFIX}"))
 }
 
 impl OneOff {
@@ -87,6 +94,7 @@ impl OneOff {
         labels.insert(ONE_OFF_LABEL.to_owned(), own_label.clone());
         let mut annotations = labels_at(template, "metadata.annotations");
         annotations.remove(DEPENDS_ON);
+        annotations.remove(RESTART_ANNOTATION);
         annotations.insert(AWAIT_ATTACH_ANNOTATION.to_owned(), name.clone());
         let job = json!({
             "apiVersion": "batch/v1", "kind": "Job",

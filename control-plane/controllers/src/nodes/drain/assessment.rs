@@ -9,7 +9,10 @@ use copepod_api::{
 use copepod_store::View;
 
 use super::workload::{self, Replacer, WorkloadPods};
-use crate::{pods, time, workloads::pod_moves};
+use crate::{
+    pods, time,
+    workloads::{compose::host_paths, pod_moves},
+};
 
 /// How long the rejection of a replacement may be outdated after a pod has exited.
 pub const PLACEMENT_SECONDS: i64 = 2;
@@ -171,11 +174,16 @@ impl<'v> ActiveMove<'v> {
         }
 
         for pod in [self.pods.leaving.clone(), self.pods.terminating.clone()].concat() {
-            match pod_moves::surge_limit(view, pod) {
+            // The replacement of a tied pod would wait for this node, so a surge would never end.
+            let limit = match host_paths::reason_to_stay(view, pod) {
+                Some(reason) => Err(reason),
+                None => pod_moves::surge_limit(view, pod).map_err(|why| why.to_string()),
+            };
+            match limit {
                 Ok(limit) => self.surge_limit = self.surge_limit.min(limit),
                 Err(why) => {
                     self.entry.can_surge = false;
-                    self.fall_back(MoveMethod::StopFirst, why.to_string(), now);
+                    self.fall_back(MoveMethod::StopFirst, why, now);
                     return;
                 }
             }

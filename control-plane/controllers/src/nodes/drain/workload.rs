@@ -16,7 +16,7 @@ use serde::Deserialize;
 use crate::{
     controller_refs::{controller_of, find_workload},
     pods, time,
-    workloads::{compose::host_paths, pod_moves, replica_failure},
+    workloads::{compose::host_paths, finished_tasks, pod_moves, replica_failure},
 };
 
 /// What replaces the pods of a workload.
@@ -80,6 +80,9 @@ pub fn of_pod(view: &View, pod: &Object) -> DrainedWorkload {
 
 /// Whether another node could run a pod like this one if this one were gone. The error says why none could.
 pub fn fits_elsewhere(view: &View, pod: &Object) -> Result<(), String> {
+    if let Some(reason) = host_paths::reason_to_stay(view, pod) {
+        return Err(reason);
+    }
     host_paths::node_selector(view, pod)?;
 
     for claim in pod_moves::single_node_claims(view, pod) {
@@ -161,8 +164,11 @@ impl<'v> WorkloadPods<'v> {
             "Pod" => Replacer::Nobody,
             _ => Replacer::Operator,
         };
+        let n_finished = object.map_or(0, |object| finished_tasks::count(view, object));
         let wanted = match replacer {
-            Replacer::Set if object.is_some_and(|object| !object.meta.is_terminating()) => spec.replicas.unwrap_or(1),
+            Replacer::Set if object.is_some_and(|object| !object.meta.is_terminating()) => {
+                spec.replicas.unwrap_or(1).saturating_sub(n_finished)
+            }
             Replacer::Operator => usize::MAX,
             _ => 0,
         };

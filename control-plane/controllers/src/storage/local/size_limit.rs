@@ -1,10 +1,13 @@
 //! Says on each claim of the local class whether its size is enforced: the condition `SizeEnforced`.
+//!
+//! A nominal size, which nobody chose, is not enforced. The volume gets its limit when somebody chooses a size.
 
 use copepod_api::{
-    Key, Plan, Timestamp,
+    ClusterLevel, Key, Object, Plan, Resource, Timestamp,
+    json::{at, list_at, text_at},
     k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim},
-    persistent_volumes::{self, LIMITED_ANNOTATION, QUOTAS_ANNOTATION},
-    resource::{NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES},
+    persistent_volumes::{self, LIMITED_ANNOTATION, NOMINAL_SIZE_LABEL, QUOTAS_ANNOTATION},
+    resource::{NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, RESOURCE_QUOTAS},
     time,
 };
 use copepod_store::{View, WatchEvent};
@@ -17,6 +20,40 @@ pub const CONTROLLER: Controller =
     Controller { name: "local-size-controller", wakes, all, reconcile, refused: crate::NO_REFUSAL_REPORT };
 
 const CONDITION: &str = "SizeEnforced";
+
+/// The value of `LIMITED_ANNOTATION` while the claim's size is nominal.
+const DEFERRED: &str = "deferred";
+
+/// Returns the `LIMITED_ANNOTATION` of a new volume on a node with project quotas.
+pub(super) fn initial_limit(view: &View, claim: &Object, class: &Object) -> Option<&'static str> {
+    match text_at(class.value(), "parameters.enforceSize") {
+        "false" => None,
+        "true" => Some("true"),
+        // An agent of 0.3.0 would create the volume so that it can never get a limit.
+        _ if view.level() < ClusterLevel::FOUR => Some("true"),
+        _ if is_nominal(claim) == Some(true) && !has_storage_quota(view, claim.key.namespace()) => Some(DEFERRED),
+        _ => Some("true"),
+    }
+}
+
+/// Returns whether a claim still requests its nominal size, or `None` if it records none. An older client removes the
+/// record, and that must not limit a volume that has outgrown the size.
+fn is_nominal(claim: &Object) -> Option<bool> {
+    let nominal = claim.meta.labels.get(NOMINAL_SIZE_LABEL)?;
+    Some(nominal == text_at(claim.value(), "spec.resources.requests.storage"))
+}
+
+/// Returns whether an administrator limits the storage of a namespace, which a nominal size must not bypass.
+fn has_storage_quota(view: &View, namespace: &str) -> bool {
+    let has_quota = view.objects(&RESOURCE_QUOTAS, Some(namespace)).any(|quota| {
+        let limits = at(quota.value(), "spec.hard").as_object();
+        limits.is_some_and(|limits| limits.keys().any(|name| name.ends_with("requests.storage")))
+    });
+    let has_range = view.objects(&Resource::new("", "limitranges"), Some(namespace)).any(|range| {
+        list_at(range.value(), "spec.limits").iter().any(|limit| limit["type"] == "PersistentVolumeClaim")
+    });
+    has_quota || has_range
+}
 
 fn all(view: &View) -> Vec<Key> {
     view.objects(&PERSISTENT_VOLUME_CLAIMS, None).map(|claim| claim.key.clone()).collect()
@@ -43,8 +80,22 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
     let Some(claim) = view.get::<PersistentVolumeClaim>(key.namespace(), key.name()) else { return plan };
     let Some(volume) = view.bound_volume(key.namespace(), key.name()) else { return plan };
     let Some((node, _)) = volume.spec.as_ref().and_then(persistent_volumes::local) else { return plan };
-    let (status, reason, message) = match (has_quotas(view, node), volume.meta().annotations.get(LIMITED_ANNOTATION)) {
+
+    let limit = volume.meta().annotations.get(LIMITED_ANNOTATION);
+    if limit == Some(DEFERRED)
+        && is_nominal(claim.object()) == Some(false)
+        && volume.spec.as_ref().map(persistent_volumes::size) >= Some(persistent_volumes::requested_size(&claim))
+    {
+        let patch = json!({"metadata": {"annotations": {LIMITED_ANNOTATION: "true"}}});
+        plan.requests.push(requests::patch(&user(), volume.object(), patch));
+        return plan;
+    }
+
+    let (status, reason, message) = match (has_quotas(view, node), limit) {
         (true, Some("true")) => ("True", "ProjectQuota", "writes beyond the requested size fail".to_owned()),
+        (true, Some(DEFERRED)) => {
+            ("False", "NotLimited", "no size was chosen, so the volume can fill the node's disk".to_owned())
+        }
         (true, _) => {
             ("False", "NotLimited", "the volume was created without a limit, and can fill the node's disk".to_owned())
         }

@@ -23,7 +23,7 @@ use copepod_releases::{drift, pods_of_present_template};
 use copepod_store::View;
 
 use super::{newest_job, of_service};
-use crate::{controller_refs::controller_of, hash, pods};
+use crate::{controller_refs::controller_of, hash, pods, workloads::finished_tasks};
 
 /// The annotation of a workload with the hash of the last pod template whose dependencies were met.
 pub const STARTED_TEMPLATE: &str = "compose.copepod.io/started-template";
@@ -84,11 +84,21 @@ fn template_hash(workload: &Object) -> String {
 
 /// Returns the pods of a workload's newest template. None is known until its controller has seen that template.
 fn current_pods<'a>(view: &'a View, workload: &Object) -> Vec<&'a Arc<Object>> {
-    if workload.value()["status"]["observedGeneration"].as_i64() < Some(workload.meta.generation) {
+    if !is_observed(workload) {
         return Vec::new();
     }
 
     pods_of_present_template(view, workload).unwrap_or_default()
+}
+
+fn is_observed(workload: &Object) -> bool {
+    workload.value()["status"]["observedGeneration"].as_i64() >= Some(workload.meta.generation)
+}
+
+/// Returns whether a service has finished. A quick task may never be seen running.
+fn is_finished_task(view: &View, dependent: &Object, service: &str) -> bool {
+    let deployments = of_service(view, &DEPLOYMENTS, dependent, service);
+    deployments.iter().any(|deployment| is_observed(deployment) && finished_tasks::count(view, deployment) > 0)
 }
 
 /// Describes each unmet `SERVICE=CONDITION` in a list of dependencies of a pod or workload.
@@ -105,7 +115,8 @@ fn unmet_condition(view: &View, dependent: &Object, dependency: &str) -> Option<
         Some(job) => job.meta.annotations.contains_key(MIGRATION),
         None => is_released_job(view, dependent, service),
     };
-    if is_up_to_release || has_condition(job, "Complete") {
+    if is_up_to_release || has_condition(job, "Complete") || job.is_none() && is_finished_task(view, dependent, service)
+    {
         return None;
     }
 

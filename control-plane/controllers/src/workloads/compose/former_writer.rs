@@ -49,7 +49,7 @@ pub fn awaited_by(view: &View, pod: &Object) -> Option<String> {
     })
 }
 
-fn is_gated(pod: &Object) -> bool {
+pub fn is_gated(pod: &Object) -> bool {
     pod.value()["spec"]["schedulingGates"].as_array().into_iter().flatten().any(|gate| gate["name"] == DEPENDS_ON)
 }
 

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
+    compose::tasks::STOPPED,
     k8s_openapi::api::core::v1::{ContainerStateTerminated, ContainerStatus, Pod},
     pod::status,
     resource::PODS,
@@ -68,7 +69,7 @@ impl CrashRecord {
 
 /// Returns whether a container was lost, for example in a reboot. Its exit code is then not its own.
 pub(super) fn is_lost(end: &ContainerStateTerminated) -> bool {
-    end.reason.as_deref().is_some_and(|reason| reason.ends_with("Unknown"))
+    end.reason.as_deref().is_some_and(|reason| reason.ends_with("Unknown") || reason == STOPPED)
 }
 
 /// Returns the numbers of the runs that a status reports as crashed.

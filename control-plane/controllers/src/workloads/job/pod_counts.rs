@@ -12,6 +12,7 @@ use copepod_api::{
         batch::v1::{Job, JobSpec},
         core::v1::Pod,
     },
+    pod::status,
 };
 
 use super::{
@@ -112,7 +113,7 @@ impl<'a> JobPodCounts<'a> {
                 }
                 _ => {
                     tally.ready += usize::from(pods::is_ready(pod.object()));
-                    tally.restarts = tally.restarts.saturating_add(total_restarts(pod));
+                    tally.restarts = tally.restarts.saturating_add(counted_restarts(pod));
                     tally.occupied_indexes.extend(index);
                     tally.active.push(pod);
                 }
@@ -188,6 +189,17 @@ fn stop_order(pod: &Object) -> (bool, bool, bool, Option<Timestamp>) {
 
 fn index(pod: &TypedObject<Pod>) -> Option<u32> {
     pod.meta().annotations.get(COMPLETION_INDEX)?.parse().ok()
+}
+
+/// Kubernetes fails a Job as soon as its last retry starts. With Compose's `on-failure:N` that retry may still succeed,
+/// so it counts only when it has failed.
+fn counted_restarts(pod: &Pod) -> i32 {
+    let is_of_service = pod.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(SERVICE_LABEL));
+    let may_succeed = status::containers(pod).iter().any(|container| {
+        status::is_running(container) || status::terminated(container).is_some_and(|end| end.exit_code == 0)
+    });
+
+    total_restarts(pod).saturating_sub(i32::from(is_of_service && may_succeed)).max(0)
 }
 
 fn total_restarts(pod: &Pod) -> i32 {

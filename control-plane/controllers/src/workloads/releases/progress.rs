@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use copepod_api::{
     Key, NodeReadiness, Object, Timestamp,
-    compose::PROJECT_LABEL,
+    compose::{PROJECT_LABEL, tasks},
     k8s_openapi::api::{
         apps::v1::{DaemonSet, Deployment},
         core::v1::Pod,
@@ -53,6 +53,11 @@ pub enum Progress {
 pub fn of_steps(view: &View, release: &Release, now: Timestamp) -> Progress {
     let applied = release.spec.objects.iter().filter(|object| object.step.is_some() && !release.holds_back(object));
     let awaited = applied.filter(|object| object.migration || !object.service.is_empty() && is_lasting(object));
+
+    // A first release also starts services that no migration needs. They may crash until the migration is complete.
+    let needed = copepod_releases::needed_by_first_migrations(view, release);
+    let awaited = awaited.filter(|object| needed.as_ref().is_none_or(|needed| needed.contains(&object.service)));
+
     worst(awaited.map(|member| match Workload::find(view, release, member, now) {
         Err(deleted) => deleted,
         Ok(job) if member.migration => job.migration(),
@@ -199,7 +204,9 @@ impl<'a> Workload<'a> {
         // A worker may exit with 0 regularly, in order to be restarted.
         let is_failure = if self.is_live {
             let crashes = CrashRecord::parse(self.replica_set().and_then(|set| set.meta.annotations.get(CRASHES)));
-            status::all_containers(pod).any(|container| crashes.keeps_crashing(name, &container.name))
+            status::all_containers(pod).any(|container| {
+                crashes.keeps_crashing(name, &container.name) || tasks::has_reached_restart_limit(container)
+            })
         } else {
             crashing_container(pod).is_none() || failed_container(pod).is_some() || Some(created) >= self.applied_at
         };

@@ -16,10 +16,12 @@
 //! | `budget=N` | a PodDisruptionBudget with this `minAvailable` |
 //! | `quota=N` | the namespace may have so many pods |
 //! | `pinned=NODE` | the template sets `nodeName` |
+//! | `host-network`, `host-path=PATH` | a Compose service that uses this of its machine |
 //! | `tolerant` | the pods tolerate every taint |
 
 use copepod_api::{
     Patch, Request, RequestAction, RequestTarget, Resource, User, WriteOptions,
+    compose::{PROJECT_LABEL, SERVICE_LABEL},
     k8s_openapi::api::core::v1::Node,
     persistent_volumes::{self, LOCAL_PROVISIONER},
 };
@@ -132,7 +134,11 @@ impl Item<'_> {
 
     fn workload(&self) -> Value {
         let replicas: u32 = self.words[2].parse().unwrap();
-        let template = json!({"metadata": {"labels": {"app": self.name}}, "spec": self.pod_spec()});
+        let mut template = json!({"metadata": {"labels": {"app": self.name}}, "spec": self.pod_spec()});
+        if self.has("host-network") || self.value("host-path").is_some() {
+            template["metadata"]["labels"][PROJECT_LABEL] = json!(self.name);
+            template["metadata"]["labels"][SERVICE_LABEL] = json!(self.name);
+        }
         let mut spec = json!({"replicas": replicas, "selector": self.selector(), "template": template});
         spec["minReadySeconds"] = json!(self.number("min-ready").unwrap_or(0));
 
@@ -173,6 +179,13 @@ impl Item<'_> {
         }
         if let Some(node) = self.value("pinned") {
             spec["nodeName"] = json!(node);
+        }
+        if self.has("host-network") {
+            spec["hostNetwork"] = json!(true);
+        }
+        if let Some(path) = self.value("host-path") {
+            let of_host = json!({"name": "host", "hostPath": {"path": path}});
+            spec["volumes"] = self.volume().into_iter().chain([of_host]).collect();
         }
         if self.has("tolerant") {
             spec["tolerations"] = json!([{"operator": "Exists"}]);

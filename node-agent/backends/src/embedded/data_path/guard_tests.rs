@@ -169,3 +169,44 @@ fn pods_share_a_policy_and_one_beyond_a_limit_closes_them() {
     assert!(closed.allowed.is_empty() && one.allowed.len() == 3 && Arc::ptr_eq(&one, &other));
     assert!(warnings(&compiler)[0].starts_with("huge LimitExceeded: the NetworkPolicy isolates its pods"));
 }
+
+/// Returns the ports of the Service `a/web` that answer at 127.0.0.1.
+fn on_loopback(compiler: &DataPathCompiler) -> Vec<u16> {
+    let service = &compiler.services["a/web"];
+    if !service.outer.iter().any(|outer| outer.address.is_loopback()) {
+        return Vec::new();
+    }
+
+    let closed = withheld(compiler, "a/web", "127.0.0.1", Withheld::Always);
+    service.ports.iter().map(|port| port.port).filter(|port| !closed.contains(port)).collect()
+}
+
+fn put_namespace(cluster: &mut ClusterNetworkState, level: &str) {
+    let namespace = json!({"metadata": {"name": "a", "labels": {"pod-security.kubernetes.io/enforce": level}}});
+    cluster.namespaces.insert("a".into(), serde_json::from_value::<v1::Namespace>(namespace).unwrap().into());
+}
+
+#[test]
+fn the_loopback_serves_only_held_and_free_ports_of_trusted_projects() {
+    let (mut compiler, mut cluster) = cluster();
+    let mut service = balanced(NODE, ClaimScope::Nodes, 8080, &[8080, 9000]);
+    put_namespace(&mut cluster, "privileged");
+    put_service(&mut cluster, "a/web", service.clone());
+    compiler.update(&cluster);
+    assert!(on_loopback(&compiler).is_empty(), "it is not from a Compose file");
+
+    service["metadata"] = json!({"namespace": "a", "name": "web", "labels": {"compose.copepod.io/project": "shop"}});
+    cluster.services.insert("a/web".into(), serde_json::from_value::<v1::Service>(service).unwrap().into());
+    compiler.update(&cluster);
+    assert_eq!(on_loopback(&compiler), [8080]);
+
+    compiler.set_taken_on_loopback([("TCP", 8080)].into(), &mut DataPathChanges::default());
+    assert!(on_loopback(&compiler).is_empty());
+    assert!(warnings(&compiler)[0].starts_with("web LoopbackPortInUse: "));
+    compiler.set_taken_on_loopback(PortSet::new(), &mut DataPathChanges::default());
+    assert_eq!(on_loopback(&compiler), [8080]);
+
+    put_namespace(&mut cluster, "baseline");
+    compiler.update(&cluster);
+    assert!(on_loopback(&compiler).is_empty());
+}

@@ -17,10 +17,10 @@ use super::{
 };
 
 /// How long a port has to be free before the cluster takes it: its program may only be restarting.
-const RESTART_MAX: Duration = Duration::from_secs(10);
+pub const RESTART_MAX: Duration = Duration::from_secs(10);
 
 /// The same after the agent has started. After a reboot, the program may start later than the agent.
-const BOOT_MAX: Duration = Duration::from_secs(120);
+pub const BOOT_MAX: Duration = Duration::from_secs(120);
 
 /// The key of a Service, or `None` for the gateway.
 pub type PortClaimant = Option<Arc<str>>;
@@ -37,6 +37,8 @@ pub struct PortArbiter {
 #[derive(Debug, Default, PartialEq)]
 pub struct PortDecision {
     pub yielded: BTreeMap<PortClaimant, PortSet>,
+    /// The ports that Services want at 127.0.0.1, and that programs use there.
+    pub taken_on_loopback: PortSet,
     pub report: NodePortReport,
 }
 

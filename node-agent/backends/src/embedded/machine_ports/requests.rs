@@ -21,11 +21,13 @@ pub struct ServicePortRequest {
     pub addresses: BTreeSet<IpAddr>,
     pub ports: PortSet,
     pub node_ports: PortSet,
+    /// The ports that it wants at 127.0.0.1.
+    pub loopback: PortSet,
     /// The ports that this node is asked to confirm.
     pub offered: PortSet,
 }
 
-fn named(protocol: Protocol, number: u16) -> ProtocolPort {
+pub fn named(protocol: Protocol, number: u16) -> ProtocolPort {
     match protocol {
         Protocol::Tcp => ("TCP", number),
         Protocol::Udp => ("UDP", number),

@@ -285,3 +285,52 @@ async fn the_refusal_of_many_questions_fits_into_a_datagram() {
     assert!(answer.len() <= 512, "{} bytes", answer.len());
     assert_eq!(Message::from_vec(&answer).unwrap().metadata.response_code, ResponseCode::FormErr);
 }
+
+#[tokio::test]
+async fn members_of_a_compose_network_resolve_across_namespaces() {
+    let members = [
+        (9, "d", "db", "edge", true),
+        (2, "d", "tool", "blog-default", true),
+        (3, "wiki", "db", "edge", true),
+        (4, "wiki", "site", "edge", true),
+        (5, "a-later-one", "site", "edge", true),
+        (6, "blog", "blog", "blog-default", false),
+        (7, "production", "cache", "shop-default", false),
+        (8, "wiki", "private", "back", true),
+    ];
+    let services = members.map(|(number, namespace, name, network, is_explicit)| crate::Service {
+        namespace: namespace.into(),
+        name: name.into(),
+        address: Some(Ipv4Addr::new(10, 96, 1, number).into()),
+        aliases: if number == 4 {
+            ["my_site", "example.org", "localhost"].map(String::from).into()
+        } else {
+            Vec::new()
+        },
+        networks: vec![crate::ServiceNetwork { name: network.into(), is_explicit, created: i64::from(number) }],
+        ..Default::default()
+    });
+
+    let (server, _) = server().await;
+    *server.zone() = ClusterZone::of(&services, &NetworkLayout::default());
+    assert_eq!(ask(&server, "site.", RecordType::A).await, "NXDomain:", "the pod is in no network yet");
+
+    let networks = ["edge", "blog-default", "shop-default"].map(String::from).into();
+    let search = DnsSearchPath::of("search d.svc.cluster.local").with_bare_names(true).with_networks(networks);
+    let searches = [(Ipv4Addr::new(10, 244, 0, 9), Some(search))].into();
+    server.update(DnsUpdate { searches, ..DnsUpdate::default() });
+
+    for (name, address) in [
+        ("db.", "10.96.1.9"),
+        ("site.", "10.96.1.4"),
+        ("site.d.svc.cluster.local.", "10.96.1.4"),
+        ("my_site.", "10.96.1.4"),
+        ("blog.", "10.96.1.6"),
+        ("example.org.", "192.0.2.1"),
+    ] {
+        assert_eq!(ask(&server, name, RecordType::A).await, format!("NoError: {name}={address}"));
+    }
+    for name in ["cache.", "private.", "localhost.", "site.blog.svc.cluster.local."] {
+        assert!(ask(&server, name, RecordType::A).await.starts_with("NXDomain"), "{name}");
+    }
+}

@@ -4,6 +4,7 @@ use std::fmt;
 
 use copepod_api::{
     Object, Plan, Timestamp,
+    compose::tasks,
     k8s_openapi::api::core::v1::{ContainerStateTerminated, ContainerStatus, Node, Pod},
     pod::{obstacles::StartObstacle, status::waiting},
     resource::PODS,
@@ -92,6 +93,9 @@ impl PodInspection<'_> {
         let created = object.meta.creation_timestamp.unwrap_or(self.now);
         let changed = pods::condition(&pod, "Ready").and_then(|ready| time::timestamp(&ready.last_transition_time));
         let fault = |container: &ContainerStatus, is_init: bool| {
+            if tasks::has_finished(&pod, container) {
+                return None;
+            }
             if self.crashes.is_some_and(|crashes| !crashes.keeps_crashing(object.key.name(), &container.name)) {
                 return None;
             }

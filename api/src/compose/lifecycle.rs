@@ -1,0 +1,48 @@
+//! How the containers of Compose services start and are checked: health checks, tmpfs mounts and the init process.
+
+use serde::{Deserialize, Serialize};
+
+/// Followed by a container's name: its start period in seconds. Its readiness probe then never runs early, and runs
+/// every `initialDelaySeconds` during the start period until it passes.
+pub const START_PERIOD_ANNOTATION_PREFIX: &str = "start-period.compose.copepod.io/";
+
+/// Followed by the name of an `emptyDir` in memory: `TmpfsOptions` as JSON. Each start of its container empties it.
+pub const TMPFS_ANNOTATION_PREFIX: &str = "tmpfs.compose.copepod.io/";
+
+/// The names of the containers, with commas, whose command runs as the child of an init process.
+pub const INIT_ANNOTATION: &str = "compose.copepod.io/init";
+
+/// The options of a tmpfs that an `emptyDir` has no field for.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct TmpfsOptions {
+    pub exec: bool,
+    pub uid: u32,
+    pub gid: u32,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub mode: Option<u32>,
+    /// The size as a share of the node's memory. A `sizeLimit` takes precedence.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub size_percent: Option<u8>,
+}
+
+/// The parts of an image's configuration that the conversion of a Compose file needs.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ImageMetadata {
+    /// The paths of its `VOLUME`s, parents first.
+    pub volumes: Vec<String>,
+    pub health_check: Option<ImageHealthCheck>,
+}
+
+/// A `HEALTHCHECK` as images store it. Durations are in nanoseconds, and zero selects the default.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct ImageHealthCheck {
+    pub test: Option<Vec<String>>,
+    pub interval: u64,
+    pub timeout: u64,
+    pub start_period: u64,
+    pub start_interval: u64,
+    pub retries: u32,
+}

@@ -1,0 +1,196 @@
+//! Decides where the cluster keeps a path of the project.
+//!
+//! A path that is mounted only with `:ro`, or is entirely tracked by Git, is a read-only copy. Any other is a writable
+//! volume. Checkouts differ in what they contain and track, so a running mount changes its kind only if the Compose
+//! file does.
+
+use std::path::{Path, PathBuf};
+
+use copepod_api::{
+    compose::pod_template,
+    json::{find_text, list_at, text_at},
+};
+use serde_json::Value;
+
+use crate::{
+    convert::{Project, claims, mounts},
+    is_placeholder,
+    tree::YamlNode,
+    with_slashes,
+};
+
+/// The annotation of a pod with the names of the copies that are read-only because of `:ro`, with commas.
+pub(super) const READ_ONLY_ANNOTATION: &str = "compose.copepod.io/read-only-binds";
+
+/// A path of this machine, with what all of its mounts specify.
+#[derive(Clone, Default)]
+pub(in crate::convert) struct ProjectBind<'a> {
+    pub path: PathBuf,
+    /// The path as every checkout spells it. The names of objects are derived from it.
+    pub key: String,
+    /// The container and the target of each mount.
+    pub mounts: Vec<(String, String)>,
+    /// Whether every mount has `:ro`.
+    pub is_marked_read_only: bool,
+    /// Whether any mount has `:rw`.
+    pub is_marked_writable: bool,
+    pub extension: Option<&'a YamlNode>,
+}
+
+/// Where the files of a bind mount are.
+pub(super) enum BindStorage<'a> {
+    /// In a read-only copy.
+    Copy,
+    /// In a PVC of its own.
+    Volume,
+    /// In the PVC of this directory, which contains it.
+    Within(ProjectBind<'a>),
+}
+
+impl<'a> ProjectBind<'a> {
+    pub(super) fn storage(&self, project: &Project<'a>) -> BindStorage<'a> {
+        if self.extension.is_some() || self.keeps_volume(project) {
+            return BindStorage::Volume;
+        }
+        if let Some(outer) = self.live_enclosing(project) {
+            return BindStorage::Within(outer);
+        }
+        if !self.is_marked_writable && (self.keeps_copy(project) || project.host.is_tracked(&self.path)) {
+            return BindStorage::Copy;
+        }
+
+        // Even with `:ro`, a service has to see what another one writes to a directory above.
+        match self.enclosing(project) {
+            Some(outer) => BindStorage::Within(outer),
+            None if self.is_marked_read_only => BindStorage::Copy,
+            None => BindStorage::Volume,
+        }
+    }
+
+    /// Returns the name of the first Secret of its copy.
+    pub(super) fn secret_name(&self, project: &Project) -> String {
+        mounts::name_for_path(project, &self.key)
+    }
+
+    /// Returns the name of its writable PVC.
+    pub(super) fn claim_name(&self, project: &Project) -> String {
+        self.name_with(project, if self.is_file(project) { ":file" } else { "" })
+    }
+
+    /// Returns the name of the PVC of a large copy. An apply deletes files there, so it is never the writable PVC.
+    pub(super) fn mirror_name(&self, project: &Project) -> String {
+        self.name_with(project, if self.is_file(project) { ":file:copy" } else { ":copy" })
+    }
+
+    /// Returns whether it is a single file. A checkout without the file learns that from the name of the PVC.
+    pub(super) fn is_file(&self, project: &Project) -> bool {
+        project.host.is_file(&self.path)
+            || [":file", ":file:copy"].iter().any(|suffix| claims::exists(project, &self.name_with(project, suffix)))
+    }
+
+    /// Returns whether this machine has anything at the path besides placeholders.
+    pub(super) fn has_content(&self, project: &Project) -> bool {
+        match project.host.files(&self.path) {
+            Ok(files) => files.iter().flatten().any(|file| !is_placeholder(&file.path)),
+            Err(_) => true,
+        }
+    }
+
+    /// Returns its path relative to a directory that contains it.
+    pub(super) fn below(&self, outer: &ProjectBind) -> Option<String> {
+        self.path.strip_prefix(&outer.path).ok().map(with_slashes).filter(|below| !below.is_empty())
+    }
+
+    /// Returns the sources of projected volumes through which running services have a copy of it.
+    pub(super) fn live_copies(&self, project: &Project<'a>) -> Vec<&'a Value> {
+        let name = self.secret_name(project);
+        let volumes = project.live_workloads().flat_map(|workload| list_at(pod_template(workload), "spec.volumes"));
+        let sources = volumes.flat_map(|volume| list_at(volume, "projected.sources"));
+        let objects = sources.filter_map(|source| source.get("secret").or(source.get("configMap")));
+        objects.filter(|object| text_at(object, "name") == name).collect()
+    }
+
+    pub(super) fn has_live_mirror(&self, project: &Project) -> bool {
+        !live_mounts(project, &self.mirror_name(project)).is_empty()
+    }
+
+    fn name_with(&self, project: &Project, suffix: &str) -> String {
+        mounts::name_for_path(project, &format!("{}{suffix}", self.key))
+    }
+
+    fn has_live_copy(&self, project: &Project<'a>) -> bool {
+        !self.live_copies(project).is_empty() || self.has_live_mirror(project)
+    }
+
+    /// Returns whether it has a PVC that stays in use. Only adding `:ro` to its last writer replaces that by a copy.
+    fn keeps_volume(&self, project: &Project<'a>) -> bool {
+        let claim = self.claim_name(project);
+        if !claims::exists(project, &claim) {
+            return false;
+        }
+
+        let mounts = live_mounts(project, &claim);
+        if !self.is_marked_read_only {
+            return self.is_marked_writable || !mounts.is_empty() || !self.keeps_copy(project);
+        }
+        if self.has_live_copy(project) {
+            return false;
+        }
+
+        let writers: Vec<(String, String)> = mounts
+            .iter()
+            .filter(|(_, mount)| mount["readOnly"] != true)
+            .map(|(container, mount)| (container.to_string(), text_at(mount, "mountPath").to_owned()))
+            .collect();
+        let was_marked_now = !writers.is_empty() && writers.iter().all(|writer| self.mounts.contains(writer));
+        !((mounts.is_empty() || was_marked_now) && self.has_content(project))
+    }
+
+    /// Returns whether it has a copy that stays in use. It is decided again if its `:ro` was removed.
+    fn keeps_copy(&self, project: &Project<'a>) -> bool {
+        let name = self.secret_name(project);
+        let was_marked = project.live_workloads().any(|workload| {
+            let marked = pod_template(workload)["metadata"]["annotations"][READ_ONLY_ANNOTATION].as_str();
+            marked.is_some_and(|names| names.split(',').any(|marked| marked == name))
+        });
+        self.has_live_copy(project) && (self.is_marked_read_only || !was_marked)
+    }
+
+    /// Returns the directory in whose PVC a running service has this path, even if no enabled service mounts that.
+    fn live_enclosing(&self, project: &Project<'a>) -> Option<ProjectBind<'a>> {
+        for (path, key) in self.path.ancestors().zip(Path::new(&self.key).ancestors()).skip(1) {
+            let outer = match project.binds.iter().find(|outer| outer.path == path) {
+                Some(outer) => outer.clone(),
+                None => ProjectBind { path: path.to_owned(), key: with_slashes(key), ..ProjectBind::default() },
+            };
+
+            let below = self.below(&outer);
+            let mounts = live_mounts(project, &outer.claim_name(project));
+            if mounts.iter().any(|(_, mount)| find_text(mount, "subPath") == below.as_deref()) {
+                return Some(outer);
+            }
+        }
+        None
+    }
+
+    /// Returns the directory whose PVC has the nearest mounted directory above this path.
+    fn enclosing(&self, project: &Project<'a>) -> Option<ProjectBind<'a>> {
+        let above = project.binds.iter().filter(|outer| self.below(outer).is_some());
+        let nearest = above.max_by_key(|outer| outer.path.components().count())?;
+        match nearest.storage(project) {
+            BindStorage::Copy => None,
+            BindStorage::Volume => Some(nearest.clone()),
+            BindStorage::Within(outer) => Some(outer),
+        }
+    }
+}
+
+/// Returns the mounts of a PVC in running services, each with the name of its container.
+fn live_mounts<'a>(project: &Project<'a>, claim: &str) -> Vec<(&'a str, &'a Value)> {
+    let mut found = Vec::new();
+    for container in project.live_workloads().flat_map(|workload| list_at(pod_template(workload), "spec.containers")) {
+        let mounts = list_at(container, "volumeMounts").iter().filter(|mount| text_at(mount, "name") == claim);
+        found.extend(mounts.map(|mount| (text_at(container, "name"), mount)));
+    }
+    found
+}

@@ -1,0 +1,177 @@
+//! The rule for relative bind mounts, and the form of read-only copies.
+
+use super::*;
+
+/// A checkout with these files. Git tracks those whose text is `tracked`, and those with `private` have mode 0600.
+/// The text of the file `owner` is the UID that owns `key`. People have UIDs from 500 on.
+struct Checkout<'a>(Files<'a>);
+
+impl ComposeHost for Checkout<'_> {
+    fn variable(&self, _: &str) -> Option<String> {
+        None
+    }
+
+    fn text(&self, path: &Path) -> Result<Option<String>, String> {
+        self.0.text(path)
+    }
+
+    fn is_file(&self, path: &Path) -> bool {
+        self.0.is_file(path)
+    }
+
+    fn files(&self, path: &Path) -> Result<Option<Vec<ProjectFile>>, String> {
+        let mut files = self.0.files(path)?;
+        files.iter_mut().flatten().filter(|file| file.content == b"private").for_each(|file| file.mode = 0o600);
+        Ok(files)
+    }
+
+    fn layout(&self, path: &Path) -> CopyLayout {
+        let owner = self.text(Path::new("/shop/owner")).unwrap().filter(|_| path.ends_with("key"));
+        let owners = owner.iter().map(|uid| (String::new(), (uid.parse().unwrap(), 0))).collect();
+        CopyLayout { owners, ..CopyLayout::default() }
+    }
+
+    fn is_chosen_owner(&self, uid: u32) -> bool {
+        uid < 500
+    }
+
+    fn is_tracked(&self, path: &Path) -> bool {
+        self.files(path).unwrap().is_some_and(|files| files.iter().all(|file| file.content == b"tracked"))
+    }
+
+    fn is_too_large(&self, path: &Path) -> bool {
+        self.files(path).unwrap().iter().flatten().any(|file| file.content == b"large")
+    }
+}
+
+/// Converts the service `web` with these keys. `files` are words of the form `PATH=TEXT`.
+fn try_apply(
+    level: ClusterLevel,
+    live: &[Value],
+    keys: &str,
+    files: &str,
+) -> Result<ConvertedProject, Vec<ComposeMessage>> {
+    let text = format!("services: {{web: {{image: web, restart: always, {keys}}}}}\nsecrets: {{key: {{file: key}}}}");
+    let files = files.split_whitespace().map(|file| file.split_once('=').unwrap());
+    let host = Checkout(Files(files.map(|(name, text)| (Path::new("/shop").join(name), text)).collect()));
+
+    let files = vec![("compose.yaml", text.as_str())];
+    convert(&ComposeProject { files, directory: "/shop".into(), live, level, ..ComposeProject::default() }, &host)
+}
+
+fn apply(live: &[Value], volumes: &str, files: &str) -> ConvertedProject {
+    try_apply(ClusterLevel::FOUR, live, &format!("volumes: [{volumes}]"), files).unwrap()
+}
+
+fn objects(project: &ConvertedProject) -> Vec<Value> {
+    project.objects.iter().map(|made| made.object.clone()).collect()
+}
+
+fn template(project: &ConvertedProject) -> &Value {
+    &project.objects.last().unwrap().object["spec"]["template"]
+}
+
+fn kinds(project: &ConvertedProject) -> String {
+    let kinds = project.steps.binds.iter().map(|bind| match (bind.kind, &bind.claim) {
+        (BindKind::Copy, None) => "copy",
+        (BindKind::Copy, Some(_)) => "mirror",
+        (BindKind::Writable, _) => "writable",
+        (BindKind::ReadOnlyVolume, _) => "view",
+    });
+    kinds.collect::<Vec<_>>().join(" ")
+}
+
+#[test]
+fn the_options_and_git_decide_the_kind() {
+    for (volumes, files, expected) in [
+        ("./conf:/conf", "conf/a=new", "writable"),
+        ("./conf:/conf", "", "writable"),
+        ("./conf:/conf:ro", "conf/a=new", "copy"),
+        ("./conf:/conf:ro", "conf/a=large", "mirror"),
+        ("./data:/var/lib/data", "data/app.db=tracked", "copy"),
+        ("./data:/data:rw", "data/a=tracked", "writable"),
+        ("{type: bind, source: ./data, target: /data, read_only: false}", "data/a=tracked", "writable"),
+        ("./app.db:/app.db", "app.db=new", "writable"),
+        ("./html:/a:ro, ./html:/b", "html/a=new", "view writable"),
+        ("./data/media:/media:ro, ./data:/data", "data/media/a=new", "view writable"),
+    ] {
+        let project = apply(&[], volumes, files);
+        assert_eq!((kinds(&project).as_str(), &project.warnings), (expected, &Vec::new()), "{volumes}");
+    }
+}
+
+#[test]
+fn another_checkout_keeps_the_mounts() {
+    for (volumes, first, second) in [
+        ("./a:/a", "a/b=tracked", "a/b=new"),
+        ("./a:/a", "a/b=tracked a/c=new", "a/b=tracked"),
+        ("./a:/a", "a=new", ""),
+        ("./a:/a:ro", "a/b=large", ""),
+        ("./a:/a, ./a/b:/b", "a/b/c=new", "a/b/c=tracked"),
+    ] {
+        let before = apply(&[], volumes, first);
+        let after = apply(&objects(&before), volumes, second);
+        assert_eq!(template(&after)["spec"], template(&before)["spec"], "{volumes} with {first}");
+    }
+}
+
+#[test]
+fn only_a_changed_option_changes_the_kind() {
+    for (before, after, files, expected) in [
+        ("./a:/a", "./a:/a:rw", "a/b=tracked", "writable"),
+        ("./a:/a:ro", "./a:/a", "a/b=new", "writable"),
+        ("./a:/a", "./a:/a:ro", "a/b=new", "copy"),
+        ("./a:/a, ./a:/b:ro", "./a:/b:ro", "a/b=new", "view"),
+        ("./a:/a, ./a/b:/b:ro", "./a/b:/b:ro", "a/b/c=new", "view"),
+    ] {
+        let live = objects(&apply(&[], before, files));
+        assert_eq!(kinds(&apply(&live, after, files)), expected, "{before} to {after}");
+    }
+}
+
+#[test]
+fn a_clone_without_ignored_files_does_not_empty_a_copy() {
+    let live = objects(&apply(&[], "./certs:/certs:ro", "certs/key=new"));
+    for files in ["", "certs/.gitkeep="] {
+        let errors = try_apply(ClusterLevel::FOUR, &live, "volumes: [./certs:/certs:ro]", files).err().unwrap();
+        assert!(errors[0].to_string().contains("this checkout is missing"), "{errors:?}");
+    }
+}
+
+#[test]
+fn a_copy_shows_the_writable_directories_within_it() {
+    let project = apply(&[], "./site:/site:ro, ./site/uploads:/uploads", "site/index=new");
+    assert_eq!(
+        template(&project)["spec"]["containers"][0]["volumeMounts"][0],
+        json!({"name": project.steps.binds[1].claim, "mountPath": "/site/uploads", "readOnly": true})
+    );
+}
+
+#[test]
+fn a_copy_does_not_store_the_writable_directories_within_it() {
+    let volumes = "./site:/site:ro, ./site/uploads:/uploads";
+    let with_data = apply(&[], volumes, "site/index=new site/uploads/photo=new");
+    assert_eq!(objects(&with_data), objects(&apply(&[], volumes, "site/index=new")));
+}
+
+#[test]
+fn only_a_chosen_owner_of_a_private_file_replaces_the_pod() {
+    let before = apply(&[], "./key:/key:ro", "key=private owner=1000");
+    for (files, is_kept) in [("key=private owner=501", true), ("key=private owner=70", false)] {
+        let after = apply(&objects(&before), "./key:/key:ro", files);
+        assert_eq!(template(&after) == template(&before), is_kept, "{files}");
+    }
+}
+
+#[test]
+fn a_running_service_gets_plain_copies_with_its_next_pod() {
+    let keys = "secrets: [{source: key, uid: '70'}]";
+    let old = try_apply(ClusterLevel::THREE, &[], keys, "key=private").unwrap();
+    let unchanged = try_apply(ClusterLevel::FOUR, &objects(&old), keys, "key=private").unwrap();
+    assert_eq!(template(&unchanged), template(&old));
+
+    let changed = try_apply(ClusterLevel::FOUR, &objects(&old), &format!("{keys}, tty: true"), "key=private").unwrap();
+    let changed = template(&changed);
+    assert_eq!(changed["metadata"]["annotations"]["copies.compose.copepod.io/mount-0"], r#"{"uid":70}"#);
+    assert_eq!(changed["spec"]["volumes"][0]["projected"]["sources"][0]["secret"]["items"][0]["mode"], 0o600);
+}

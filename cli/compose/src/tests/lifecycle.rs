@@ -1,0 +1,86 @@
+//! Health checks, host names, tmpfs mounts and `init`.
+
+use copepod_api::json::at;
+
+use super::*;
+
+const PROBE: &str = "/spec/template/spec/containers/0/readinessProbe";
+
+/// Converts the service `web` at level 4, and returns its Deployment. The image `app:1` has a check.
+fn deployment(live: &[Value], keys: &str) -> Value {
+    let check = json!({"Test": ["CMD", "ping"], "Interval": 20_000_000_000_u64, "Retries": 7});
+    let metadata = ImageMetadata { volumes: Vec::new(), health_check: serde_json::from_value(check).unwrap() };
+    let images = [("app:1".to_owned(), Ok(metadata)), ("app:2".to_owned(), Ok(ImageMetadata::default()))];
+    deployment_with(images.into(), live, keys)
+}
+
+fn deployment_with(image_volumes: MetadataByImage, live: &[Value], keys: &str) -> Value {
+    let text = format!("services: {{web: {{{keys}}}}}");
+    let project = ComposeProject {
+        files: vec![("compose.yaml", text.as_str())],
+        directory: "/shop".into(),
+        level: ClusterLevel::FOUR,
+        live,
+        image_volumes,
+        ..ComposeProject::default()
+    };
+
+    let objects = convert(&project, &Files(BTreeMap::new())).unwrap().objects;
+    objects.into_iter().map(|made| made.object).find(|it| it["kind"] == "Deployment").unwrap()
+}
+
+fn probe(keys: &str) -> Value {
+    deployment(&[], &format!("image: 'app:1', {keys}")).pointer(PROBE).cloned().unwrap_or_default()
+}
+
+#[test]
+fn the_file_overrides_the_check_of_the_image_field_by_field() {
+    for (keys, program, interval) in
+        [("disable: false", "ping", 20), ("interval: 3s", "ping", 3), ("test: [CMD, own], interval: 0s", "own", 20)]
+    {
+        let expected = json!({
+            "exec": {"command": [program]}, "periodSeconds": interval, "timeoutSeconds": 30, "failureThreshold": 7,
+        });
+        assert_eq!(probe(&format!("healthcheck: {{{keys}}}")), expected);
+    }
+    assert!(probe("healthcheck: {disable: true}").is_null());
+    assert!(probe("healthcheck: {test: [NONE]}").is_null());
+}
+
+#[test]
+fn a_writer_is_first_checked_after_its_interval() {
+    for (keys, delay) in
+        [("start_interval: 2s", 20), ("start_period: 1m", 5), ("start_period: 1m, start_interval: 2s", 2)]
+    {
+        assert_eq!(probe(&format!("volumes: [/data], healthcheck: {{{keys}}}"))["initialDelaySeconds"], delay);
+    }
+
+    let slow = deployment(&[], "image: 'app:1', volumes: [/data], healthcheck: {interval: 10m}");
+    assert_eq!(slow["spec"]["progressDeadlineSeconds"], 1500);
+}
+
+#[test]
+fn the_check_of_an_image_stays_without_a_lookup_and_leaves_with_the_image() {
+    let live = [deployment(&[], "image: 'app:1'")];
+    assert!(live[0].pointer(PROBE).is_some());
+
+    assert_eq!(deployment_with(BTreeMap::new(), &live, "image: 'app:1'"), live[0]);
+    assert_eq!(deployment(&live, "image: 'app:2'").pointer(PROBE), None);
+}
+
+#[test]
+fn a_running_service_is_not_restarted_and_keeps_its_host_name() {
+    let keys = "image: 'app:1', volumes: [/data], tmpfs: /run, init: true";
+    let old = converted(&format!("services: {{web: {{{keys}}}}}"))["Deployment/web"].clone();
+    let metadata = json!({"name": "web-1-a", "labels": old["spec"]["template"]["metadata"]["labels"]});
+    let live = [old, json!({"kind": "Pod", "metadata": metadata})];
+    assert_eq!(deployment(&live, keys)["spec"], live[0]["spec"]);
+
+    let updated = keys.replace("app:1", "app:2");
+    let live = [deployment(&live, &updated)];
+    assert_eq!(at(&live[0], "spec.template.spec.hostname"), "web-1-a");
+    assert_eq!(deployment(&live, &updated), live[0]);
+
+    assert_eq!(at(&deployment(&[], keys), "spec.template.spec.hostname"), "web");
+    assert!(at(&deployment(&[], "image: 'app:1'"), "spec.template.spec.hostname").is_null());
+}

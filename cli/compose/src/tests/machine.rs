@@ -1,0 +1,83 @@
+//! Devices, `host-gateway` and sysctls.
+
+use copepod_api::compose::machine::MachineTie;
+
+use super::*;
+
+/// Returns the Deployment of a service with these keys, or null, and all warnings or errors.
+fn deployment(level: ClusterLevel, live: &[Value], keys: &str) -> (Value, String) {
+    let text = format!("services: {{web: {{image: web, {keys}}}}}");
+    let files = vec![("compose.yaml", text.as_str())];
+    let project = ComposeProject { files, directory: "/shop".into(), level, live, ..ComposeProject::default() };
+    let (objects, messages) = match convert(&project, &Files(BTreeMap::new())) {
+        Ok(converted) => (converted.objects, converted.warnings),
+        Err(errors) => (Vec::new(), errors),
+    };
+
+    let deployment = objects.into_iter().map(|made| made.object).find(|object| object["kind"] == "Deployment");
+    (deployment.unwrap_or_default(), messages.iter().map(ToString::to_string).collect())
+}
+
+#[test]
+fn a_device_has_a_source_a_target_and_permissions() {
+    for (device, target, permissions) in [
+        ("/dev/dri/", "/dev/dri", "rwm"),
+        ("'/dev/dri:r'", "/dev/dri", "r"),
+        ("'/dev/dri:/dev/gpu:rw'", "/dev/gpu", "rw"),
+        ("{source: /dev/dri, target: /dev/gpu}", "/dev/gpu", "rwm"),
+    ] {
+        let (made, messages) = deployment(ClusterLevel::FOUR, &[], &format!("devices: [{device}]"));
+        let spec = &made["spec"]["template"]["spec"];
+        let name = format!("compose-device-{permissions}-0");
+
+        assert_eq!(messages, "");
+        assert_eq!(spec["volumes"], json!([{"name": name, "hostPath": {"path": "/dev/dri"}}]));
+        assert_eq!(spec["containers"][0]["volumeMounts"], json!([{"name": name, "mountPath": target}]));
+    }
+}
+
+#[test]
+fn what_no_node_could_do_is_refused() {
+    for (keys, expected) in [
+        ("devices: [ttyUSB0]", "absolute paths"),
+        ("devices: ['/dev/a:/dev/b:x']", "r, w and m"),
+        ("sysctls: {vm.max_map_count: 262144}", "/etc/sysctl.d"),
+        ("sysctls: [net.ipv4.ip_forward=1], network_mode: host", "/etc/sysctl.d"),
+        ("extra_hosts: ['a b:host-gateway']", "a host name"),
+    ] {
+        let (made, messages) = deployment(ClusterLevel::FOUR, &[], keys);
+        assert!(made.is_null() && messages.contains(expected), "{keys}: {messages}");
+    }
+}
+
+#[test]
+fn only_what_differs_between_machines_is_a_tie() {
+    for (keys, expected) in [
+        ("volumes: ['/srv/media:/media:ro']", Some(MachineTie::Path("/srv/media"))),
+        ("devices: [/dev/apex_0], privileged: true", Some(MachineTie::Path("/dev"))),
+        ("ports: ['127.0.0.1:80:80']", Some(MachineTie::Ports)),
+        ("network_mode: host", Some(MachineTie::Ports)),
+        ("extra_hosts: ['host.docker.internal:host-gateway']", Some(MachineTie::HostGateway)),
+        ("ports: ['80:80'], volumes: ['/etc/localtime:/etc/localtime'], devices: [/dev/net/tun]", None),
+    ] {
+        let (made, messages) = deployment(ClusterLevel::FOUR, &[], keys);
+        assert!(made.is_object(), "{messages}");
+        assert_eq!(MachineTie::of(&made["spec"]["template"]), Vec::from_iter(expected), "{keys}");
+    }
+}
+
+#[test]
+fn an_upgrade_alone_restarts_no_service_but_a_change_brings_its_devices() {
+    let keys = "devices: [/dev/dri], extra_hosts: ['host:host-gateway']";
+    let old = [deployment(ClusterLevel::default(), &[], keys).0];
+    let (unchanged, messages) = deployment(ClusterLevel::FOUR, &old, keys);
+    assert_eq!(unchanged["spec"], old[0]["spec"]);
+    assert!(messages.contains("next change"), "{messages}");
+
+    let (changed, _) = deployment(ClusterLevel::FOUR, &old, &format!("{keys}, environment: [A=1]"));
+    assert_eq!(MachineTie::of(&changed["spec"]["template"]).len(), 2);
+
+    let new = [deployment(ClusterLevel::FOUR, &[], "").0];
+    let (added, _) = deployment(ClusterLevel::FOUR, &new, keys);
+    assert_eq!(MachineTie::of(&added["spec"]["template"]).len(), 2);
+}
