@@ -153,7 +153,7 @@ impl CopyUsers {
             }
             CopyRole::Live if self.snapshots.contains(&copy.handle) => CopyState::Snapshot,
             CopyRole::Live if is_left_by_move => CopyState::Moved,
-            CopyRole::Arriving if volume.is_some() => CopyState::Arriving,
+            CopyRole::Arriving if volume.is_some() && copy.marker.successor.is_none() => CopyState::Arriving,
             CopyRole::Standby if volume.is_some_and(|volume| !has_passed_over(volume, copy)) => CopyState::Standby,
             CopyRole::Live | CopyRole::Arriving | CopyRole::Abandoned | CopyRole::Standby => CopyState::Unused,
             CopyRole::Moved => CopyState::Moved,

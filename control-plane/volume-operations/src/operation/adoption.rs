@@ -10,7 +10,7 @@ use copepod_api::{
         core::v1::{PersistentVolume, PersistentVolumeClaim},
         storage::v1::StorageClass,
     },
-    persistent_volumes::{LOCAL_PROVISIONER, PVC_PROTECTION_FINALIZER},
+    persistent_volumes::{LOCAL_PROVISIONER, NOMINAL_SIZE_LABEL, PVC_PROTECTION_FINALIZER},
     resource::NAMESPACES,
     volume_copies::{CopyClaim, CopyOrder, CopyQuery, CopyState, StoredCopy, VolumeRecord},
     volume_operations::{OperationMember, OperationPhase, OperationStatus},
@@ -57,7 +57,7 @@ pub fn abort(step: &mut OperationStep<'_, '_>, why: String, is_retryable: bool) 
 
 /// Returns whether the leader is repeating an adoption that failed in `Switch`, which is when it gets a generation.
 fn repeats_switch(step: &OperationStep<'_, '_>) -> bool {
-    requesting_claim(step).is_some()
+    step.spec.requested_by.starts_with(MARK_REQUESTER)
         && operations(step.view, Some(step.namespace)).any(|earlier| {
             earlier.spec.source == step.spec.source
                 && earlier.spec.claims == step.spec.claims
@@ -124,7 +124,8 @@ fn begin(step: &mut OperationStep<'_, '_>, name: &str, id: &str) -> TaskResult<(
             let mut previous = copy.marker.claim.clone().unwrap_or_default();
             // With the labels of another claim, that one's owners would take it for their own, and prune it.
             if previous.namespace != step.namespace || previous.name != name {
-                previous = CopyClaim { spec: previous.spec, ..CopyClaim::default() };
+                previous.labels.retain(|key, _| key == NOMINAL_SIZE_LABEL);
+                previous = CopyClaim { labels: previous.labels, spec: previous.spec, ..CopyClaim::default() };
             }
             step.create_claim(name, &previous, edit, Some(&copy.node));
         }

@@ -6,16 +6,17 @@
 use std::time::Duration;
 
 use copepod_api::{
-    TypedObject,
+    Timestamp, TypedObject,
     k8s_openapi::api::core::v1::PersistentVolume,
-    volume_copies::{CopyOrder, CopySuccessor, VolumeRecord},
+    volume_copies::{CopyOrder, CopyRole, CopySuccessor, StoredCopy, VolumeRecord},
     volume_state::{VolumeActivity, VolumeEdit, VolumeMarks},
 };
 use copepod_store::View;
 
 use crate::{
     cluster::{bound_claim, check_free, is_reporting, node_key},
-    orders::VolumeOrder,
+    inventory::list_copies,
+    orders::{OrderFailure, VolumeOrder},
     promoting,
     requests::{mover, operations},
     turn::Turn,
@@ -61,7 +62,7 @@ fn retire_leftovers(turn: &mut Turn<'_>, volume: &TypedObject<PersistentVolume>)
     let mut remaining = Vec::new();
     for node in VolumeMarks::of(volume).leftovers() {
         let may_have_copy = node != record.node && turn.view.object(&node_key(node)).is_some();
-        if may_have_copy && !retire(turn, &label, &record, node) {
+        if may_have_copy && !retire(turn, &label, &record, node, is_replaced(volume, node)) {
             remaining.push(node);
         }
     }
@@ -74,22 +75,20 @@ fn retire_leftovers(turn: &mut Turn<'_>, volume: &TypedObject<PersistentVolume>)
 
 /// Has `node` set its copy aside, once the PV's own node has confirmed the generation that supersedes it. Returns
 /// whether that is done.
-fn retire(turn: &mut Turn<'_>, label: &str, record: &VolumeRecord<'_>, node: &str) -> bool {
+fn retire(turn: &mut Turn<'_>, label: &str, record: &VolumeRecord<'_>, node: &str, is_replaced: bool) -> bool {
     if !is_reporting(turn.view, record.node) || !is_reporting(turn.view, node) {
         return false;
     }
 
     let VolumeRecord { handle, generation, .. } = *record;
     let label = format!("{label} {node}");
-    let successor = CopySuccessor { node: record.node.to_owned(), generation };
     let stamp = VolumeOrder::copy(record.node, CopyOrder::Stamp { handle: handle.to_owned(), generation, claim: None });
-    let retire = VolumeOrder::copy(node, CopyOrder::Supersede { handle: handle.to_owned(), successor, retire: true });
 
     let mut outcome = turn.ask::<()>(&label, stamp.clone());
     if outcome == Some(Ok(()))
         && let Some(stamped) = turn.given(&label, &stamp).map(|given| given.id)
     {
-        outcome = turn.ask(&format!("after {}", stamped.0), retire);
+        outcome = set_aside(turn, &format!("after {}", stamped.0), record, node, is_replaced);
     }
 
     // The volume may be lost by the next attempt, so each one begins with a new stamp.
@@ -97,4 +96,47 @@ fn retire(turn: &mut Turn<'_>, label: &str, record: &VolumeRecord<'_>, node: &st
         turn.repeat_after(&label, &stamp, RETRY_INTERVAL);
     }
     outcome == Some(Ok(()))
+}
+
+/// Returns whether the volume's present generation began with a move from `node`, or its files are those of another
+/// volume. A generation is the time at which it began.
+fn is_replaced(volume: &TypedObject<PersistentVolume>, node: &str) -> bool {
+    let marks = VolumeMarks::of(volume);
+    let began = i64::try_from(marks.generation).ok().and_then(|second| Timestamp::from_second(second).ok());
+    marks.adopted_from.is_some()
+        || began.is_some_and(|began| !VolumeEdit::new().moved_from(node, began).changes(volume))
+}
+
+/// Retires the copy on a node. One that pods have used may have writes of its own unless it `is_replaced`, so it is
+/// superseded first, which keeps it from expiring.
+fn set_aside(
+    turn: &mut Turn<'_>,
+    label: &str,
+    record: &VolumeRecord<'_>,
+    node: &str,
+    is_replaced: bool,
+) -> Option<Result<(), OrderFailure>> {
+    if !is_replaced {
+        let copies = match list_copies(turn, label, node, false)? {
+            Ok(copies) => copies,
+            Err(OrderFailure::Unsupported(_)) => Vec::new(),
+            Err(failure) => return Some(Err(failure)),
+        };
+        if copies.iter().any(|copy| copy.handle == record.handle && was_used(copy))
+            && let Err(failure) = turn.ask::<()>(label, supersede(record, node, false))?
+        {
+            return Some(Err(failure));
+        }
+    }
+
+    turn.ask(label, supersede(record, node, true))
+}
+
+fn was_used(copy: &StoredCopy) -> bool {
+    copy.marker.role == CopyRole::Live && copy.marker.generation.is_some()
+}
+
+fn supersede(record: &VolumeRecord<'_>, node: &str, retire: bool) -> VolumeOrder {
+    let successor = CopySuccessor { node: record.node.to_owned(), generation: record.generation };
+    VolumeOrder::copy(node, CopyOrder::Supersede { handle: record.handle.to_owned(), successor, retire })
 }

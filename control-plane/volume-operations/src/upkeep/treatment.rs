@@ -185,12 +185,18 @@ impl VolumeCase<'_> {
             } else {
                 let successor = CopySuccessor { node: self.record.node.to_owned(), generation };
                 let is_due = marker.successor.is_none() && !marks.leftovers().any(|it| it == copy.node);
-                is_due.then(|| CopyOrder::Supersede { handle, successor, retire: marker.role == CopyRole::Arriving })
+                is_due.then(|| CopyOrder::Supersede { handle, successor, retire: is_surplus_arrival(copy, generation) })
             };
             treatment.orders.extend(order.map(|order| (copy.node.clone(), order)));
         }
         let named = marks.standby_node;
         treatment.orders.extend(surplus_standbys(self.copies, generation, named).into_iter().map(drop_standby));
+
+        // A state from the middle of a promotion still has the pods on the previous node, where they can never start.
+        if self.record.unverified_since.is_some() {
+            treatment.misplaced =
+                self.bound_pods().filter(|pod| pod.node.as_deref() != Some(self.record.node)).collect();
+        }
         treatment
     }
 
@@ -274,6 +280,13 @@ fn way_on(record: &VolumeRecord<'_>, copies: &[&StoredCopy], claim: Option<&Key>
             best.node, best.id
         ),
     })
+}
+
+/// Returns whether a move has copied this directory from the volume's present generation, so that it may expire. An
+/// earlier one may have writes that a promotion or a restore has lost. A generation is the time at which it began.
+fn is_surplus_arrival(copy: &StoredCopy, generation: u64) -> bool {
+    let created = copy.since.and_then(|since| u64::try_from(since.as_second()).ok());
+    copy.marker.role == CopyRole::Arriving && created.is_some_and(|created| created > generation)
 }
 
 /// Returns whether a standby may expire. If its source has no copy, as after a restore in place of a

@@ -7,7 +7,8 @@ use super::{VolumeMutation, simulate_volumes};
 const SEEDS: Range<u64> = 0..300;
 
 /// These seeds have found bugs in longer runs.
-const REGRESSION_SEEDS: [u64; 7] = [1051, 1636, 2482, 3281, 4833, 5222, 5527];
+const REGRESSION_SEEDS: [u64; 14] =
+    [925, 1051, 1636, 2482, 3216, 3281, 4833, 5222, 5527, 6275, 7662, 11_740, 12_825, 19_881];
 
 /// A simulation in which one of these never happens would pass without testing it.
 const OUTCOMES: [&str; 17] = [

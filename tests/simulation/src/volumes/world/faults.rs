@@ -185,14 +185,28 @@ impl VolumeWorld {
         let previous = std::mem::replace(&mut self.nodes[node].storage, storage);
 
         for (index, volume) in SimVolume::all(&self.store.view).iter().enumerate() {
-            // The target of a failed move is not a lasting copy: its orders are the same whether or not a disk goes back.
+            // The target of a failed move and a standby from before the last switch do not last. The orders that let
+            // them expire may be on their way already.
             let state = volume.state();
             let own = self.nodes[node_index(state.node)].storage[index].live.as_ref();
             let lasting = self
                 .copies(index)
-                .filter(|copy| !copy.marker.role.expires() && copy.marker.role != CopyRole::Arriving)
+                .filter(|copy| match copy.marker.role {
+                    CopyRole::Arriving => false,
+                    CopyRole::Standby => copy.marker.generation >= Some(state.volume.generation),
+                    role => !role.expires(),
+                })
                 .chain(own);
-            let remaining = lasting.fold(0, |all, copy| all | copy.writes);
+
+            // Neither does the source of a move, once its target has confirmed the new generation.
+            let was_confirmed = state.node == NODE_NAMES[node]
+                && previous[index]
+                    .current()
+                    .is_some_and(|copy| copy.marker.generation == Some(state.volume.generation));
+            let sources = state.volume.leftovers().filter(|_| was_confirmed);
+            let retiring =
+                Vec::from_iter(sources.filter_map(|name| self.nodes[node_index(name)].storage[index].current()));
+            let remaining = lasting.filter(|copy| !retiring.contains(copy)).fold(0, |all, copy| all | copy.writes);
 
             // Pods continue with a volume that has gone back in time within its generation, as the manual says.
             let admitted = self.nodes[node].storage[index].admit(state.volume.generation);
