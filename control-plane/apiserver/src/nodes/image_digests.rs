@@ -84,7 +84,7 @@ pub async fn answer(front: &ApiFrontend, request: Request, user: &User) -> Statu
     Ok(response::value(200, &json!(choices), Encoding::Json))
 }
 
-/// Returns the digests of a rollback that their registries report as missing. The rollback must have been authorized.
+/// Returns the digests of a rollback that their registries cannot supply. The rollback must have been authorized.
 pub async fn gone(
     front: &ApiFrontend,
     view: &View,
@@ -164,7 +164,7 @@ impl TagLookup<'_> {
         let nodes = self.nodes_for(&pod_specs);
         let reference = format!("{}@{}", unlisted.image, unlisted.digest);
         let answer = self.resolve(&nodes, &reference, &pod_specs).await;
-        matches!(answer, Some(Err(refusal)) if is_not_found(&refusal))
+        matches!(answer, Some(Err(refusal)) if cannot_be_pulled(&refusal))
     }
 
     /// Returns the nodes that the pods select. Those that run pods of the namespace come first, and tainted ones last.
@@ -239,9 +239,10 @@ fn selects(pod_spec: &Value, node: &Object) -> bool {
         && map_at(pod_spec, "nodeSelector").all(|(label, value)| node.meta.labels.get(label) == value.as_str())
 }
 
-/// Returns whether the registry has answered that it does not have an image. Any other failure may be temporary.
-fn is_not_found(refusal: &Status) -> bool {
-    refusal.reason() == PullFailureKind::NotFound.reason()
+/// Returns whether a pod would wait for this image without an end in sight. The registry in the name of an imported
+/// image may deny access or not exist. A registry that is only slow or busy still has the image.
+fn cannot_be_pulled(refusal: &Status) -> bool {
+    !["Timeout", PullFailureKind::RateLimited.reason()].contains(&refusal.reason())
 }
 
 #[cfg(test)]
@@ -249,10 +250,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slow_or_failing_registry_has_not_lost_the_image() {
-        assert!(is_not_found(&Status::new(422, "ImageNotFound", "manifest unknown")));
-        for reason in ["Timeout", "RegistryUnreachable", "RateLimited", "AccessDenied", "NotFound"] {
-            assert!(!is_not_found(&Status::new(422, reason, "failed")), "{reason}");
+    fn a_slow_or_busy_registry_has_not_lost_the_image() {
+        for (reason, expected) in [
+            ("Timeout", false),
+            ("RateLimited", false),
+            ("ImageNotFound", true),
+            ("AccessDenied", true),
+            ("RegistryUnreachable", true),
+        ] {
+            assert_eq!(cannot_be_pulled(&Status::new(422, reason, "failed")), expected, "{reason}");
         }
     }
 }
