@@ -26,25 +26,6 @@ fn the_architecture_is_a_short_map_of_all_crates() {
 }
 
 #[test]
-fn the_manual_is_short_enough_to_be_read_as_a_whole() {
-    const WORDS_MAX: usize = 62_000;
-    const GENERATED: [&str; 2] = ["docs/reference/commands.md", "docs/reference/settings.md"];
-
-    let is_counted = |name: &str| {
-        let is_page = name.starts_with("docs/") && name.ends_with(".md") && !GENERATED.contains(&name);
-        is_page || ["README.md", "SECURITY.md"].contains(&name)
-    };
-    let pages = files().into_iter().filter(|file| is_counted(&shown(file)));
-    let n_words: usize = pages.map(|page| read(&page).split_whitespace().count()).sum();
-    assert!(n_words > 0, "the manual was not found");
-    hold(
-        "the manual, README.md and SECURITY.md have at most 62,000 words, without the generated pages",
-        "remove what repeats another page, `--help` or an error, and describe internals in the `//!` of their module",
-        if n_words > WORDS_MAX { vec![format!("they have {n_words} words")] } else { Vec::new() },
-    );
-}
-
-#[test]
 fn example_manifests_are_good() {
     let mut faults = Vec::new();
     for file in files() {

@@ -1,0 +1,133 @@
+"""A disposable Docker Engine that shares nothing with one that the machine may already run.
+
+It has its own network, mount and PID namespaces, data root, socket, containerd and cgroup. Its network has no route to
+the outside, so it cannot pull a public image. All of its processes end with its PID namespace.
+"""
+
+import json
+import os
+import shutil
+import subprocess
+import tempfile
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from qualification.lab import Failure, wait_for
+from qualification.part import NotRun
+from qualification.speed.processes import running
+
+PROGRAMS = ("docker", "dockerd", "docker-init", "containerd", "runc", "iptables", "ip")
+CGROUPS = Path("/sys/fs/cgroup")
+
+UNSHARE = ("unshare", "--net", "--mount", "--pid", "--mount-proc", "--kill-child")
+
+# Plugins and containerd's shims have fixed paths in /run, so the engine gets an empty one.
+START = """
+mount -t tmpfs engine /run
+ip link set lo up
+containerd --config "$1/containerd.toml" &
+exec dockerd --config-file "$1/daemon.json"
+"""
+
+CONTAINERD_CONFIG = """
+version = 2
+root = "{directory}/containerd"
+state = "/run/containerd"
+disabled_plugins = ["io.containerd.grpc.v1.cri", "io.containerd.internal.v1.opt"]
+grpc.address = "{directory}/containerd.sock"
+"""
+
+
+@dataclass(frozen=True)
+class Engine:
+    directory: Path
+    # The network namespace in which the engine pulls images and publishes ports.
+    network: Path
+
+    @property
+    def host(self) -> str:
+        return f"unix://{self.directory}/docker.sock"
+
+    @property
+    def environment(self) -> dict[str, str]:
+        """Points `docker` and Compose to this engine, and hides the user's contexts and logins from them."""
+        return {"PATH": os.environ["PATH"], "DOCKER_HOST": self.host, "DOCKER_CONFIG": str(self.directory / "client")}
+
+    def run(self, *arguments: str | Path) -> str:
+        """Returns the output of a command of `docker`, which must succeed."""
+        command = ["docker", "--host", self.host, *arguments]
+        done = subprocess.run(command, input="", env=self.environment, capture_output=True, text=True, timeout=600)
+        if done.returncode != 0:
+            raise Failure(f"docker {' '.join(map(str, arguments))}: {done.stderr.strip()}")
+        return done.stdout
+
+    def version(self) -> str:
+        return self.run("version", "--format", "{{.Server.Version}}").strip().partition("+")[0]
+
+
+def find_compose(suites: Path | None) -> Path:
+    if suites and (suites / "compose/docker-compose").exists():
+        return suites / "compose/docker-compose"
+    if found := shutil.which("docker-compose"):
+        return Path(found).absolute()
+    raise NotRun("it needs docker-compose, in PATH or in compose/ of --suites")
+
+
+def require_programs(*others: str) -> None:
+    if missing := [program for program in (*PROGRAMS, *others) if not shutil.which(program)]:
+        advice = "run `tests/programs unpack docker`, and put `tests/programs run docker` before this command"
+        raise NotRun(f"it needs {', '.join(missing)}; {advice}")
+
+
+@contextmanager
+def engine(log: Path, *http_registries: str) -> Iterator[Engine]:
+    """Starts an engine, and afterwards removes it with all its containers and data."""
+    require_programs()
+
+    with ExitStack() as stack:
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="docker-", dir="/var/tmp")))
+        write_configuration(directory, http_registries)
+        stack.callback(wait_for, "Docker's containers to end", lambda: remove_cgroups(directory.name))
+
+        process = stack.enter_context(running([*UNSHARE, "docker-init", "--", "sh", "-ec", START, "-", directory], log))
+        started = Engine(directory, Path(f"/proc/{process.pid}/ns/net"))
+        wait_for("Docker's socket", lambda: process.poll() is not None or (directory / "docker.sock").exists())
+
+        # The socket exists early, and this request waits until the daemon serves it.
+        try:
+            started.version()
+        except Failure as error:
+            raise Failure(f"Docker did not start; see {log}") from error
+        yield started
+
+
+def write_configuration(directory: Path, http_registries: tuple[str, ...]) -> None:
+    daemon = {
+        "hosts": [f"unix://{directory}/docker.sock"],
+        "group": "root",
+        "data-root": f"{directory}/data",
+        "exec-root": f"{directory}/exec",
+        "pidfile": f"{directory}/docker.pid",
+        "deprecated-key-path": f"{directory}/key.json",
+        "containerd": f"{directory}/containerd.sock",
+        "cgroup-parent": f"/{directory.name}",
+        "exec-opts": ["native.cgroupdriver=cgroupfs"],
+        "insecure-registries": http_registries,
+        # The default pools have room for only about 30 networks.
+        "default-address-pools": [{"base": "172.20.0.0/16", "size": 24}],
+    }
+    (directory / "daemon.json").write_text(json.dumps(daemon))
+    (directory / "containerd.toml").write_text(CONTAINERD_CONFIG.format(directory=directory))
+
+
+def remove_cgroups(name: str) -> bool:
+    """Removes a cgroup and its children from all hierarchies. Returns false while one still has processes."""
+    roots = [CGROUPS / name, *CGROUPS.glob(f"*/{name}")]
+    for root in roots:
+        for cgroup, _, _ in os.walk(root, topdown=False):
+            with suppress(OSError):
+                os.rmdir(cgroup)
+
+    return not any(root.exists() for root in roots)

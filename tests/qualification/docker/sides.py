@@ -1,0 +1,112 @@
+"""The commands with which a user of Docker and a user of Copepod take each step of a scenario."""
+
+import json
+
+from qualification.docker.comparison import Intentional
+from qualification.docker.project import TIMEOUT_SECONDS, Project
+
+SERVICE_LABEL = "compose.copepod.io/service"
+
+
+class DockerProject(Project):
+    def cli(self, *arguments: str) -> str:
+        return self.call(*self.machine.command, *arguments)
+
+    def prepare(self) -> None:
+        """Does nothing, because Compose separates projects by the names of their directories."""
+
+    def up(self, *flags: str, wait: int | None = TIMEOUT_SECONDS, pull: bool = False, prune: bool = False) -> None:
+        if pull:
+            self.cli("pull")
+
+        options = ["--wait", f"--wait-timeout={wait}"] if wait else []
+        if prune:
+            options.append("--remove-orphans")
+        self.cli(*flags, "up", "--detach", *options)
+
+    def down(self, volumes: bool = False) -> None:
+        self.cli("--profile=*", "down", *(["--volumes"] if volumes else []))
+
+    def restart(self, service: str) -> None:
+        self.cli("restart", service)
+
+    def stop(self, service: str) -> None:
+        self.cli("stop", service)
+
+    def start(self, service: str) -> None:
+        self.cli("start", service)
+
+    def exec(self, service: str, script: str) -> str:
+        return self.cli("exec", "-T", service, "sh", "-c", script)
+
+    def one_off(self, service: str, script: str) -> str:
+        return self.cli("run", "--rm", "-T", service, "sh", "-c", script)
+
+    def logs(self, service: str) -> str:
+        return self.cli("logs", "--no-log-prefix", service)
+
+    def running(self) -> str:
+        return " ".join(sorted(self.cli("ps", "--status=running", "--format={{.Service}}").split()))
+
+    def create_volume(self, name: str) -> None:
+        self.call("docker", "--host", self.machine.environment["DOCKER_HOST"], "volume", "create", name)
+
+    def create_network(self, name: str) -> None:
+        self.call("docker", "--host", self.machine.environment["DOCKER_HOST"], "network", "create", name)
+
+    def own_value(self, difference: Intentional) -> str:
+        return difference.docker
+
+
+class CopepodProject(Project):
+    def cli(self, *arguments: str) -> str:
+        return self.call(*self.machine.command, "--namespace", self.name, *arguments)
+
+    def prepare(self) -> None:
+        self.cli("create", "namespace", self.name)
+
+    def up(self, *flags: str, wait: int | None = TIMEOUT_SECONDS, pull: bool = False, prune: bool = False) -> None:
+        options = ["--wait", f"--timeout={wait}s"] if wait else []
+        if pull:
+            options.append("--pull")
+        if prune:
+            options.append("--prune")
+        self.cli("apply", "-f", ".", *flags, *options)
+
+    def down(self, volumes: bool = False) -> None:
+        self.cli("delete", "-f", ".", "--ignore-not-found")
+        if volumes:
+            self.cli("delete", "pvc", "--all")
+
+    def restart(self, service: str) -> None:
+        self.cli("rollout", "restart", f"deployment/{service}")
+        self.cli("rollout", "status", f"deployment/{service}", f"--timeout={TIMEOUT_SECONDS}s")
+
+    def stop(self, service: str) -> None:
+        self.cli("scale", f"deployment/{service}", "--replicas=0")
+
+    def start(self, service: str) -> None:
+        self.cli("scale", f"deployment/{service}", "--replicas=1")
+
+    def exec(self, service: str, script: str) -> str:
+        return self.cli("exec", f"deployment/{service}", f"--container={service}", "--", "sh", "-c", script)
+
+    def one_off(self, service: str, script: str) -> str:
+        return self.cli("run", "-T", service, "--", "sh", "-c", script)
+
+    def logs(self, service: str) -> str:
+        return self.cli("logs", f"deployment/{service}")
+
+    def running(self) -> str:
+        pods = json.loads(self.cli("get", "pods", "-l", SERVICE_LABEL, "-o", "json"))["items"]
+        containers = [container for pod in pods for container in pod["status"].get("containerStatuses", [])]
+        return " ".join(sorted(container["name"] for container in containers if "running" in container["state"]))
+
+    def create_volume(self, name: str) -> None:
+        self.cli("create", "volume", name)
+
+    def create_network(self, name: str) -> None:
+        """Does nothing, because an external network exists as soon as it has a member."""
+
+    def own_value(self, difference: Intentional) -> str:
+        return difference.copepod
