@@ -1,4 +1,6 @@
-//! How the containers of Compose services start and are checked: health checks, tmpfs mounts and the init process.
+//! How the containers of Compose services start and are checked: health checks, tmpfs mounts, ulimits and the init process.
+
+use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
@@ -11,6 +13,34 @@ pub const TMPFS_ANNOTATION_PREFIX: &str = "tmpfs.compose.copepod.io/";
 
 /// The names of the containers, with commas, whose command runs as the child of an init process.
 pub const INIT_ANNOTATION: &str = "compose.copepod.io/init";
+
+/// Followed by a container's name: `Ulimits` as JSON. The node caps them at each start of the container.
+pub const ULIMITS_ANNOTATION_PREFIX: &str = "ulimits.compose.copepod.io/";
+
+/// Resource limits by their names in a Compose file, such as `nofile`.
+pub type Ulimits = BTreeMap<String, Ulimit>;
+
+/// A resource limit in the units of setrlimit(2).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Ulimit {
+    pub soft: u64,
+    pub hard: u64,
+}
+
+impl Ulimit {
+    pub const UNLIMITED: u64 = u64::MAX;
+
+    /// Returns the hard limit that every container gets, unless the agent's is higher. An unknown name has none.
+    pub fn default_hard(name: &str) -> Option<u64> {
+        match name {
+            "nofile" => Some(1 << 20),
+            "memlock" => Some(8 << 20),
+            "core" | "cpu" | "data" | "fsize" | "nproc" | "stack" => Some(Ulimit::UNLIMITED),
+            "locks" | "msgqueue" | "nice" | "rss" | "rtprio" | "rttime" | "sigpending" => Some(0),
+            _ => None,
+        }
+    }
+}
 
 /// The options of a tmpfs that an `emptyDir` has no field for.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -26,6 +26,7 @@ mod security;
 mod seed_pods;
 pub mod service_variables;
 mod tmpfs;
+mod ulimits;
 mod words;
 mod workload;
 

@@ -212,6 +212,8 @@ pub struct ComposeSeed {
     pub uses_tar: bool,
     /// The service specifies a user, who has to own even an empty volume.
     pub has_user: bool,
+    /// The service's host name, if it is stable.
+    pub host_name: Option<String>,
     /// The paths in the volume that containers mount individually.
     pub sub_paths: Vec<String>,
     /// The paths in the volume over which containers mount something else.

@@ -262,13 +262,11 @@ fn a_changed_task_is_another_job() {
 
 #[test]
 fn keys_without_a_counterpart_are_named_with_their_lines() {
-    let all = web(
-        "x-own: 1,\n    ulimits: {nproc: 1},\n    deploy: {replicas: 2, rollback_config: {delay: 1s}}",
-        "version: 3",
-    );
+    let all =
+        web("x-own: 1,\n    pids_limit: 1,\n    deploy: {replicas: 2, rollback_config: {delay: 1s}}", "version: 3");
     let warnings = all["warnings"].as_array().unwrap();
     assert_eq!(warnings.len(), 2, "{all}");
-    for (warning, place) in warnings.iter().zip(["3: ulimits", "4: rollback_config"]) {
+    for (warning, place) in warnings.iter().zip(["3: pids_limit", "4: rollback_config"]) {
         let start = format!("compose.yaml:{place}: not supported and ignored; ");
         assert!(warning.as_str().unwrap().starts_with(&start), "{warning}");
     }

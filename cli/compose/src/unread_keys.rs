@@ -114,7 +114,7 @@ fn collect_warnings(section: &str, parent: &YamlNode, setting: &YamlNode, warnin
 
     if setting.is_read.get() {
         setting.children().iter().for_each(|child| collect_warnings(section, setting, child, warnings));
-    } else if !advice::is_harmless(section, setting) {
+    } else if !advice::is_harmless(section, parent, setting) {
         let advice = advice::alternative(section, parent, setting).map(|text| format!("; {text}"));
         warnings.push(setting.message(format!("not supported and ignored{}", advice.unwrap_or_default())));
     }

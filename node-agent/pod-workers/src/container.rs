@@ -155,6 +155,7 @@ pub fn spec(context: &ContainerContext, wanted: &Container, mut env: ContainerEn
         stdin: wanted.stdin == Some(true),
         stdin_once: wanted.stdin_once == Some(true),
         init: compose_start::wants_init(pod, &wanted.name),
+        ulimits: BTreeMap::new(),
         awaits_attach: pod.metadata.annotations.as_ref().and_then(|all| all.get(AWAIT_ATTACH_ANNOTATION))
             == Some(&wanted.name),
         tty: wanted.tty == Some(true),

@@ -17,7 +17,7 @@ use k8s_openapi::api::core::v1::{Container, Pod};
 
 use crate::{
     compose, compose_start, configuration::PodConfiguration, container, declared_volumes, device_plugins, etc_files,
-    saved_values, security_context,
+    saved_values, security_context, ulimits,
 };
 
 /// The pause before the runtime is asked again how a container ended.
@@ -121,6 +121,8 @@ impl ContainerLauncher {
         let spec = async {
             let spec = prepared.and_then(|()| container::spec(&context, wanted, env));
             let mut spec = spec.map_err(ContainerLaunchError::Config)?;
+            let granted = ulimits::grant(&self.view.current(), pod, &wanted.name, &image);
+            spec.ulimits = granted.map_err(ContainerLaunchError::Config)?.limits;
             let added = declared_volumes::add_mounts(&self.node, pod, &image, first_id, &mut spec).await;
             added.map_err(|why| ContainerLaunchError::Runtime(StartError::Create(why)))?;
             let copied = compose::copies::replace_mounts(&self.node, pod, &image, volumes, first_id, &mut spec).await;
@@ -149,6 +151,11 @@ impl ContainerLauncher {
                 })
             }
         }
+    }
+
+    /// Returns a warning for each of a container's `ulimits` that it does not get.
+    pub fn ulimit_warnings(&self, pod: &Pod, container: &str, image: &ContainerImageConfig) -> Vec<String> {
+        ulimits::grant(&self.view.current(), pod, container, image).unwrap_or_default().warnings
     }
 
     /// Whether the sandbox can be used. If the runtime does not answer, it counts as usable.

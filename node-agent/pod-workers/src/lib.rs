@@ -24,6 +24,7 @@ mod security_context;
 mod simulation;
 mod start_limiter;
 mod static_pods;
+mod ulimits;
 mod unconfirmed;
 mod volumes;
 mod worker;

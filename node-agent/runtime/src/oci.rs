@@ -70,6 +70,7 @@ pub fn config(sandbox: &SandboxSpec, spec: &ContainerSpec, shared: &SandboxConte
             "args": spec.args,
             "env": env,
             "cwd": spec.working_dir,
+            "rlimits": rlimits(spec),
             // Left out unless true: libcontainer then loads the filter before it drops the capability for that.
             "noNewPrivileges": spec.no_new_privileges.then_some(true),
             "apparmorProfile": app_armor(spec)?,
@@ -91,6 +92,14 @@ pub fn masked_paths() -> Vec<String> {
     let counters = processors.map(|entry| entry.path().join("thermal_throttle")).filter(|path| path.exists());
 
     MASKED_PATHS.into_iter().map(str::to_owned).chain(counters.map(|path| path.display().to_string())).collect()
+}
+
+/// Returns the limits that replace those inherited from the shim.
+fn rlimits(spec: &ContainerSpec) -> Vec<Value> {
+    let limits = spec.ulimits.iter().map(|(name, limit)| {
+        json!({"type": format!("RLIMIT_{}", name.to_uppercase()), "soft": limit.soft, "hard": limit.hard})
+    });
+    limits.collect()
 }
 
 /// The AppArmor profile of the container, if it has one.

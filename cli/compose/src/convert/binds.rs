@@ -2,7 +2,7 @@
 
 mod rule;
 
-use std::path::Path;
+use std::{collections::BTreeSet, path::Path};
 
 use copepod_api::{
     ClusterLevel,
@@ -101,12 +101,26 @@ pub(super) fn of_node(project: &mut Project, at: &YamlNode, path: &Path) -> Valu
         );
     } else if path.starts_with("/var/lib/docker/containers") {
         project.warn(at, format!("{shown} has no logs of pods; read them with `copepod logs`"));
+    } else if is_docker_state(path) {
+        project.warn(
+            at,
+            format!(
+                "pods do not run under Docker, so a monitor or backup tool finds no containers or volumes of this \
+                 cluster in {shown}; use `copepod top` or `copepod backup` instead"
+            ),
+        );
     } else if copepod_api::compose::is_data_path(&shown) {
         let advice = "use a named volume or a relative path to include it";
         project.warn(at, format!("{shown} is a path of the pod's node (hostPath), and is not in backups; {advice}"));
     }
 
     json!({"hostPath": {"path": shown}})
+}
+
+/// Returns whether programs read a path to discover Docker's containers or volumes. One volume's directory is just data.
+fn is_docker_state(path: &Path) -> bool {
+    let directories = ["/var/lib/docker", "/var/lib/docker/volumes", "/run/docker", "/var/run/docker"];
+    directories.iter().any(|directory| path == Path::new(directory))
 }
 
 /// Returns `None` for a path of the node.
@@ -176,6 +190,7 @@ fn add_copy(project: &mut Project, pod: &mut Pod, mount: &ServiceMount, bind: &P
     }
 
     let mut copy = found.unwrap_or_default();
+    warn_of_removed_files(project, mount, bind, &copy);
     omit_inner_volumes(project, bind, &mut copy);
 
     let name = bind.secret_name(project);
@@ -213,6 +228,25 @@ fn warn_of_copy(project: &mut Project, mount: &ServiceMount, bind: &ProjectBind)
         let advice = "add :rw to make it writable, or :ro to confirm";
         project.warn(mount.at, format!("{written} stays a read-only copy, as in the running service; {advice}"));
     }
+}
+
+/// Reports the files that a running copy loses. They may exist only in a teammate's checkout, because Git ignores them.
+fn warn_of_removed_files(project: &mut Project, mount: &ServiceMount, bind: &ProjectBind, copy: &CopiedFiles) {
+    let local: BTreeSet<&str> = copy.files.iter().map(|file| file.path.as_str()).collect();
+    let is_single_file = local.contains("");
+    if is_single_file || project.host.allows_missing_files() {
+        return;
+    }
+
+    let running = bind.live_copies(project).into_iter().flat_map(|source| list_at(source, "items"));
+    let mut removed: BTreeSet<&str> = running.map(|item| text_at(item, "path")).collect();
+    removed.retain(|path| !local.contains(path) && !is_placeholder(path));
+    let Some(first) = removed.first() else { return };
+
+    let others = if removed.len() > 1 { format!(" and {} more", removed.len() - 1) } else { String::new() };
+    let written = mount.source;
+    let advice = "if that is not intended, apply from a checkout that has all files";
+    project.warn(mount.at, format!("the service loses files that {written} is missing: {first}{others}; {advice}"));
 }
 
 /// Returns whether a checkout has none of the files of a running copy, as happens when Git ignores them.

@@ -14,6 +14,9 @@ use crate::{Checked, ComposeSeed, SEEDING_ANNOTATION, SeedKind, is_placeholder, 
 
 const KIND: &str = "PersistentVolumeClaim";
 
+/// Marks a PVC that was created with the files of its `seed`.
+const SEEDED_ANNOTATION: &str = "compose.copepod.io/seeded";
+
 /// The PVC of a path in the project.
 pub(super) struct BindClaim<'a> {
     pub name: &'a str,
@@ -30,14 +33,32 @@ pub(super) fn exists(project: &Project, name: &str) -> bool {
     project.live(KIND, name).is_some_and(|claim| claim["metadata"]["annotations"][SEEDING_ANNOTATION].is_null())
 }
 
-/// The directory that `seed` names. It need not be there once the PVC is.
-pub(super) fn seed_directory(project: &Project, claim: &str, seed: &YamlNode) -> Checked<PathBuf> {
+/// Returns the `seed` directory of a named volume. It may be missing once the PVC exists.
+pub(super) fn seed_directory(project: &mut Project, claim: &str, volume: &YamlNode) -> Checked<Option<PathBuf>> {
+    let Some(seed) = volume.get("x-copepod.seed") else {
+        if is_interrupted(project, claim) {
+            let advice = "to start with an empty volume, delete the PVC and its workloads, and apply again";
+            project.warn(volume, format!("the PVC {claim} contains an incomplete copy of its seed; {advice}"));
+        }
+        return Ok(None);
+    };
+
     let path = seed.resolve(seed.text()?, project.host)?;
-    let is_missing = || project.host.is_file(&path) || project.host.files(&path).is_ok_and(|found| found.is_none());
-    match !exists(project, claim) && is_missing() {
-        true => Err(seed.message(format!("directory {} not found", path.display()))),
-        false => Ok(path),
+    let shown = path.display();
+    if !exists(project, claim) {
+        if project.host.is_file(&path) || matches!(project.host.files(&path), Ok(None)) {
+            return Err(seed.message(format!("directory {shown} not found")));
+        }
+    } else if !was_seeded(project, claim) && has_files(project, &path) {
+        project.warn(
+            seed,
+            format!(
+                "{shown} is not copied, because the PVC {claim} already exists; to keep the PVC's data, remove \
+                 `seed`; to replace it, delete the PVC and its workloads, and apply again"
+            ),
+        );
     }
+    Ok(Some(path))
 }
 
 /// Adds a PVC, and returns its volume. `extension` is its `x-copepod`.
@@ -68,6 +89,10 @@ pub(super) fn add(
     if let Some(nominal) = nominal_size(project.live(KIND, name), extension) {
         claim["metadata"]["labels"][NOMINAL_SIZE_LABEL] = json!(nominal);
     }
+    let gets_seed = !exists(project, name) && seed.as_ref().is_some_and(|path| has_files(project, path));
+    if gets_seed || was_seeded(project, name) {
+        claim["metadata"]["annotations"][SEEDED_ANNOTATION] = json!("true");
+    }
     project.add(at, KIND, name, claim)?;
 
     let image = seed_image(extension)?;
@@ -89,15 +114,13 @@ pub(super) fn add_bind(project: &mut Project, at: &YamlNode, bind: BindClaim) ->
     let volume = add(project, at, bind.name, bind.extension, None)?;
     let is_new = !exists(project, bind.name);
 
-    // An error means that there are too many files to list, or that they cannot be read.
-    let found = project.host.files(bind.path);
-    let has_files = found.map_or(true, |all| all.iter().flatten().any(|file| !is_placeholder(&file.path)));
+    let has_files = has_files(project, bind.path);
     if has_files {
         project.host.note_data(bind.path);
     }
 
     let is_required = is_new && has_files;
-    if is_required || project.options.level >= ClusterLevel::FOUR {
+    if is_required || is_interrupted(project, bind.name) || project.options.level >= ClusterLevel::FOUR {
         let seed = ComposeSeed {
             claim: bind.name.to_owned(),
             directory: bind.path.to_owned(),
@@ -115,6 +138,22 @@ pub(super) fn add_bind(project: &mut Project, at: &YamlNode, bind: BindClaim) ->
             .warn(at, format!("local changes are not sent to the PVC {name} below cluster level 4; use `copepod cp`"));
     }
     Ok(volume)
+}
+
+/// Returns whether the first copy into a PVC has begun, and is incomplete.
+fn is_interrupted(project: &Project, name: &str) -> bool {
+    project.live(KIND, name).is_some() && !exists(project, name)
+}
+
+fn was_seeded(project: &Project, name: &str) -> bool {
+    project.live(KIND, name).is_some_and(|claim| claim["metadata"]["annotations"][SEEDED_ANNOTATION].is_string())
+}
+
+/// Returns whether this machine has anything at a path besides placeholders.
+pub(super) fn has_files(project: &Project, path: &Path) -> bool {
+    // An error means that there are too many files to list, or that they cannot be read.
+    let found = project.host.files(path);
+    found.map_or(true, |all| all.iter().flatten().any(|file| !is_placeholder(&file.path)))
 }
 
 fn seed_image(extension: Option<&YamlNode>) -> Checked<Option<String>> {

@@ -4,7 +4,7 @@ use copepod_api::{ClusterLevel, compose::lifecycle::INIT_ANNOTATION};
 use serde_json::{Value, json};
 
 use super::{
-    Pod, Project, dns_label, health, replacement,
+    Pod, Project, dns_label, health, replacement, ulimits,
     words::{CommandWord, split},
 };
 use crate::{
@@ -37,6 +37,7 @@ pub(super) fn begin(project: &mut Project, pod: &mut Pod, service: &YamlNode) ->
         container["readinessProbe"] = probe;
     }
     add_init(project, pod, service)?;
+    ulimits::add(project, pod, service);
     for (key, field) in [("post_start", "postStart"), ("pre_stop", "preStop")] {
         match service.items(key)? {
             [] => (),

@@ -195,7 +195,7 @@ fn named(project: &mut Project, volume: &YamlNode) -> Checked<Value> {
             return Err(volume
                 .message(format!("this volume would share the PVC {name} with {}; rename one of them", other.key)));
         }
-        let seed = volume.get("x-copepod.seed").map(|seed| claims::seed_directory(project, &name, seed)).transpose()?;
+        let seed = claims::seed_directory(project, &name, volume)?;
         return claims::add(project, volume, &name, volume.get("x-copepod"), seed);
     };
     let options = driver.text_at("o")?.unwrap_or_default();

@@ -86,6 +86,46 @@ fn data_is_seeded_once_by_a_pod_like_the_service() {
 }
 
 #[test]
+fn a_seed_that_comes_after_its_claim_is_reported() {
+    let keys = "volumes: ['v:/x']";
+    let seeded = "volumes: {v: {x-copepod: {seed: ./old}}}\n== old/a\nx";
+
+    for (first, is_reported) in [("volumes: {v: }", true), (seeded, false)] {
+        let second = web_in(&web(keys, first), keys, seeded);
+        let third = web_in(&second, keys, seeded);
+        for all in [second, third] {
+            assert_eq!(all["warnings"].to_string().contains("/shop/old is not copied"), is_reported, "{all}");
+        }
+    }
+}
+
+#[test]
+fn an_interrupted_copy_is_noticed_without_its_files() {
+    let interrupted = |keys: &str, rest: &str| {
+        let mut claim = named(&web(keys, rest), "PersistentVolumeClaim/")[0].clone();
+        claim["metadata"]["annotations"][crate::SEEDING_ANNOTATION] = json!("true");
+        json!({"claim": claim})
+    };
+
+    let bind = "volumes: ['./old:/x']";
+    assert_eq!(web_in(&interrupted(bind, "== old/a\nx"), bind, "")["seeds"][0][0], "/shop/old");
+
+    let volume = "volumes: ['v:/x']";
+    let before = interrupted(volume, "volumes: {v: {x-copepod: {seed: ./old}}}\n== old/a\nx");
+    assert!(web_in(&before, volume, "volumes: {v: }")["warnings"].to_string().contains("incomplete copy"));
+}
+
+#[test]
+fn files_that_a_copy_loses_are_reported() {
+    let keys = "volumes: ['./site:/site:ro']";
+    let both = "== site/a\nx\n== site/b\nx";
+    let before = web(keys, both);
+
+    assert!(!web_in(&before, keys, both)["warnings"].to_string().contains("loses files"));
+    assert!(web_in(&before, keys, "== site/a\nx")["warnings"].to_string().contains("./site is missing: b;"));
+}
+
+#[test]
 fn a_directory_within_a_claim_is_part_of_it_unless_it_has_its_own() {
     let (keys, writer) = ("volumes: ['./data/media:/media:ro']", "  app: {image: app, volumes: ['./data:/data']}");
     let all = web(keys, writer);

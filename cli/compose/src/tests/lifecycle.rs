@@ -1,4 +1,4 @@
-//! Health checks, host names, tmpfs mounts and `init`.
+//! Health checks, host names, tmpfs mounts, `ulimits` and `init`.
 
 use copepod_api::json::at;
 
@@ -70,7 +70,7 @@ fn the_check_of_an_image_stays_without_a_lookup_and_leaves_with_the_image() {
 
 #[test]
 fn a_running_service_is_not_restarted_and_keeps_its_host_name() {
-    let keys = "image: 'app:1', volumes: [/data], tmpfs: /run, init: true";
+    let keys = "image: 'app:1', volumes: [/data], tmpfs: /run, init: true, ulimits: {memlock: -1}";
     let old = converted(&format!("services: {{web: {{{keys}}}}}"))["Deployment/web"].clone();
     let metadata = json!({"name": "web-1-a", "labels": old["spec"]["template"]["metadata"]["labels"]});
     let live = [old, json!({"kind": "Pod", "metadata": metadata})];
@@ -83,4 +83,28 @@ fn a_running_service_is_not_restarted_and_keeps_its_host_name() {
 
     assert_eq!(at(&deployment(&[], keys), "spec.template.spec.hostname"), "web");
     assert!(at(&deployment(&[], "image: 'app:1'"), "spec.template.spec.hostname").is_null());
+}
+
+#[test]
+fn ulimits_have_a_short_and_a_long_syntax() {
+    let made = deployment(&[], "image: 'app:1', ulimits: {memlock: -1, core: bad, nofile: {soft: 100, hard: 200}}");
+    let text = at(&made, "spec.template.metadata.annotations")["ulimits.compose.copepod.io/web"].as_str().unwrap();
+    let expected = json!({"memlock": {"soft": u64::MAX, "hard": u64::MAX}, "nofile": {"soft": 100, "hard": 200}});
+    assert_eq!(serde_json::from_str::<Value>(text).unwrap(), expected);
+}
+
+#[test]
+fn ulimits_that_cannot_apply_get_one_warning() {
+    for (limits, expected) in [
+        ("{nofile: {soft: -1, hard: 1}}", "exceeds the hard limit"),
+        ("{nofile: {hard: 1}}", "soft is missing"),
+        ("{nofile: many}", "-1 for no limit"),
+        ("[nofile=1]", "expected a mapping"),
+        ("{files: 1}", "unknown ulimit"),
+        ("{memlock: -1}", "cluster level 4"),
+    ] {
+        let all = web(&format!("ulimits: {limits}"), "");
+        assert_eq!(all["warnings"].as_array().map(Vec::len), Some(1), "{limits}: {all}");
+        assert!(all["warnings"].to_string().contains(expected), "{limits}: {all}");
+    }
 }

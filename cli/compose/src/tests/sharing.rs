@@ -29,7 +29,7 @@ fn an_alias_joins_only_its_network() {
 fn harmless_settings_get_no_warning() {
     for (keys, rest) in [
         ("logging: {driver: json-file, options: {max-size: 10m}}", ""),
-        ("ulimits: {nofile: {soft: 20000, hard: 100000}, nproc: 65535}", ""),
+        ("depends_on: {db: {condition: service_started, restart: false}}", "  db: {image: web}"),
         ("cpu_shares: 90, attach: false, userns_mode: host, external_links: []", ""),
         ("volumes: ['/etc/localtime:/etc/localtime:ro', '/proc:/host/proc:ro']", ""),
         ("volumes: ['a:/a']", "volumes: {a: {labels: {b: c}, driver_opts: {type: '', o: '', device: }}}"),
@@ -45,7 +45,6 @@ fn what_cannot_work_is_reported_with_its_alternative() {
     for (keys, rest, severity, alternative) in [
         ("volumes: ['/var/run/docker.sock:/var/run/docker.sock:ro']", "", "warnings", "x-copepod: {host: NAME}"),
         ("logging: {driver: gelf}", "", "warnings", "copepod logs"),
-        ("ulimits: {memlock: -1}", "", "warnings", "LimitMEMLOCK"),
         ("pids_limit: 100", "", "warnings", "podPidsLimit"),
         ("", "networks: {default: {driver: macvlan}}", "warnings", "network_mode: host"),
         ("", "networks: {default: {ipam: {config: [{subnet: 192.0.2.0/24}]}}}", "warnings", "pod CIDR"),
@@ -54,6 +53,25 @@ fn what_cannot_work_is_reported_with_its_alternative() {
     ] {
         let all = web(keys, rest);
         assert!(all[severity].to_string().contains(alternative), "{keys}: {all}");
+    }
+}
+
+#[test]
+fn one_warning_reports_what_is_lost() {
+    let rest = "  db: {image: web}";
+    for (keys, expected, misleading) in [
+        ("volumes: ['/var/lib/docker/:/docker:ro']", "finds no containers", "named volume"),
+        ("volumes: ['/var/lib/docker/volumes/old/_data:/data']", "not in backups", "finds no containers"),
+        ("depends_on: {db: {condition: service_started, restart: true}}", "rollout restart", "not supported"),
+        ("depends_on: {db: {condition: service_started, restart: always}}", "rollout restart", "not supported"),
+        ("networks: {default: {ipv4_address: 192.0.2.2, ipv6_address: 'fd00::2'}}", "ipv4_address", "ipv6_address"),
+        ("networks: {default: {ipv6_address: 'fd00::2'}}", "ipv6_address", "ipv4_address"),
+    ] {
+        let all = web(keys, rest);
+        assert_eq!(all["warnings"].as_array().map(Vec::len), Some(1), "{keys}: {all}");
+
+        let warning = all["warnings"][0].as_str().unwrap();
+        assert!(warning.contains(expected) && !warning.contains(misleading), "{keys}: {warning}");
     }
 }
 

@@ -8,9 +8,6 @@ pub const PROVIDER: &str = "run the service from an `image`, or pass the address
 const HARMLESS_KEYS: &str = "app_protocol attach cache_from cache_to cpu_count cpu_percent cpu_period cpu_shares \
     develop enable_ipv4 gw_priority isolation labels mem_swappiness oom_score_adj priority provenance sbom";
 
-/// Pods have these soft and hard limits of open files.
-const OPEN_FILES: [(&str, u64); 2] = [("soft", 65_536), ("hard", 1 << 20)];
-
 /// The alternatives by key, or by `PARENT.*` or `SECTION.KEY`. The first match counts.
 const ALTERNATIVES: &[(&str, &str)] = &[
     ("build.*", "build the image with your builder, and upload it with `copepod image push`"),
@@ -26,7 +23,6 @@ const ALTERNATIVES: &[(&str, &str)] = &[
     ("external_links", "put both services into an `external` network, and use `aliases` there"),
     ("domainname uts", "write the complete name in `hostname`"),
     ("logging", "nodes store and rotate logs; use `copepod logs`, or run a collector that reads them on each node"),
-    ("ulimits", "pods have fixed limits; to raise them, set LimitNOFILE or LimitMEMLOCK for the agent's service"),
     ("pids pids_limit", "the node setting podPidsLimit limits the processes of each pod"),
     ("cpu_quota cpuset cpu_rt_period cpu_rt_runtime", "limit the service with `cpus`"),
     ("memswap_limit oom_kill_disable", "use `mem_limit` and `mem_reservation`"),
@@ -50,7 +46,7 @@ const ALTERNATIVES: &[(&str, &str)] = &[
 ];
 
 /// Returns whether a service works, and is as well protected, without this setting.
-pub fn is_harmless(section: &str, setting: &YamlNode) -> bool {
+pub fn is_harmless(section: &str, parent: &YamlNode, setting: &YamlNode) -> bool {
     let text = match &setting.value {
         YamlValue::Text(text) if !text.is_empty() => &**text,
         _ if setting.children().is_empty() => return true,
@@ -59,10 +55,11 @@ pub fn is_harmless(section: &str, setting: &YamlNode) -> bool {
 
     match &*setting.key {
         "logging" => matches!(text_of(setting, "driver"), "" | "json-file" | "local" | "journald"),
-        "ulimits" => setting.children().iter().all(is_limit_met),
         "enable_ipv6" | "oom_kill_disable" | "use_api_socket" => text == "false",
         "pids" | "pids_limit" | "memswap_limit" => text == "-1",
         "ipam" => setting.peek("config").is_none(),
+        // The warning about the IPv4 address covers both.
+        "ipv6_address" => !text_of(parent, "ipv4_address").is_empty(),
         "userns_mode" => text == "host",
         "cgroup" => text == "private",
         "driver" => section == "volumes" && text == "local",
@@ -74,27 +71,14 @@ pub fn is_harmless(section: &str, setting: &YamlNode) -> bool {
     }
 }
 
-pub fn alternative(section: &str, parent: &YamlNode, setting: &YamlNode) -> Option<&'static str> {
+pub fn alternative(section: &str, parent: &YamlNode, setting: &YamlNode) -> Option<String> {
     let key = &*setting.key;
     let matches = |pattern: &str| match pattern.split_once('.') {
         Some((outer, "*")) => outer == &*parent.key,
         Some(place) => place == (section, key),
         None => pattern == key,
     };
-    ALTERNATIVES.iter().find(|(patterns, _)| patterns.split(' ').any(matches)).map(|(_, advice)| *advice)
-}
-
-/// Returns whether an entry of `ulimits` raises a limit to what pods have anyway. A low value is meant as a guard.
-fn is_limit_met(limit: &YamlNode) -> bool {
-    OPEN_FILES.iter().all(|(bound, open_files)| {
-        let text = limit.text().unwrap_or_else(|_| text_of(limit, bound));
-        match (&*limit.key, text.parse::<u64>()) {
-            ("nofile", Ok(number)) => (1024..=*open_files).contains(&number),
-            ("nproc", Ok(number)) => number >= 65_535,
-            ("nproc", Err(_)) => text == "-1",
-            _ => false,
-        }
-    })
+    ALTERNATIVES.iter().find(|(patterns, _)| patterns.split(' ').any(matches)).map(|(_, advice)| (*advice).to_owned())
 }
 
 fn text_of<'a>(mapping: &'a YamlNode, key: &str) -> &'a str {

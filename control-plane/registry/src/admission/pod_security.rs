@@ -11,7 +11,10 @@ use std::collections::BTreeMap;
 
 use copepod_api::{
     Kind, RefusalCause, Status, StatusResult,
-    compose::SERVICE_LABEL,
+    compose::{
+        SERVICE_LABEL,
+        lifecycle::{ULIMITS_ANNOTATION_PREFIX, Ulimit, Ulimits},
+    },
     resource::{NAMESPACES, PODS},
     validation::field::FieldErrors,
 };
@@ -185,13 +188,32 @@ fn validate_compose_service(
         return Ok(());
     }
 
-    let Some(why) = violations("baseline", template) else { return Ok(()) };
+    let Some(why) = violations("baseline", template) else {
+        warn_of_capped_ulimits(txn, template);
+        return Ok(());
+    };
     let message = format!(
         "violates PodSecurity {:?}: {why}; remove these settings from the Compose service, or use a namespace with the \
          Pod Security level privileged",
         Policy::of(namespace.value(), "enforce").name()
     );
     Err(write.forbidden(workload, message).caused_by(RefusalCause::PodSecurity))
+}
+
+/// Warns of hard limits above the default. The node caps them, so they are no reason to reject the service.
+fn warn_of_capped_ulimits(txn: &mut WriteTxn<'_>, template: &Value) {
+    for (key, value) in template["metadata"]["annotations"].as_object().into_iter().flatten() {
+        let Some(service) = key.strip_prefix(ULIMITS_ANNOTATION_PREFIX) else { continue };
+        let limits: Ulimits = serde_json::from_str(value.as_str().unwrap_or_default()).unwrap_or_default();
+        for (name, limit) in limits {
+            if Ulimit::default_hard(&name).is_some_and(|default| limit.hard > default) {
+                txn.warn(format!(
+                    "the ulimit {name} of service {service} is capped at the node's default; a higher limit needs a \
+                     namespace with the Pod Security level privileged"
+                ));
+            }
+        }
+    }
 }
 
 fn validate_pod(txn: &mut WriteTxn<'_>, write: &ObjectWrite<'_>, pod: &Value) -> StatusResult<()> {

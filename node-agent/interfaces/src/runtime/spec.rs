@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, net::IpAddr, path::PathBuf};
 
-use copepod_api::{Timestamp, pod::sysctl::SysctlAllowlist};
+use copepod_api::{Timestamp, compose::lifecycle::Ulimits, pod::sysctl::SysctlAllowlist};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -137,6 +137,9 @@ pub struct ContainerSpec {
     /// The command runs as the child of an init process. A CRI runtime cannot do that.
     #[serde(default)]
     pub init: bool,
+    /// Resource limits of its processes, including commands and probes. A CRI runtime cannot set them.
+    #[serde(default)]
+    pub ulimits: Ulimits,
     #[serde(default)]
     pub tty: bool,
     /// Set if the agent cannot read the image's files: the runtime then looks up what is missing here.

@@ -253,6 +253,11 @@ impl PodWorker {
                 {
                     self.warn(&name, "InitNotSupported", warning);
                 }
+                if let Some(image) = self.images.get(&name) {
+                    for warning in self.parts.containers.ulimit_warnings(&self.pod, &name, image) {
+                        self.warn(&name, "UlimitNotGranted", warning);
+                    }
+                }
                 if self.parts.node.has_files_in_memory(&self.pod_ref.uid, &id) {
                     let warning = "The node's disk was full, so this container has files in memory, which a reboot \
                                    deletes. Persistent volumes are not affected. Free space, then recreate the pod";

@@ -37,3 +37,19 @@ pub fn reset() -> nix::Result<()> {
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use copepod_api::compose::lifecycle::Ulimit;
+
+    use super::*;
+
+    #[test]
+    fn pod_security_caps_ulimits_at_these_defaults() {
+        // Compose has no name for the limit of the address space.
+        for (resource, [.., hard]) in LIMITS.iter().filter(|(resource, _)| *resource != Resource::RLIMIT_AS) {
+            let name = format!("{resource:?}").trim_start_matches("RLIMIT_").to_lowercase();
+            assert_eq!(Ulimit::default_hard(&name), Some(*hard), "{name}");
+        }
+    }
+}

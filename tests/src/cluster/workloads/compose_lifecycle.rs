@@ -1,4 +1,4 @@
-//! What a Compose service keeps and loses when it restarts.
+//! What a Compose service keeps and loses when it restarts, and its `ulimits`.
 
 use std::fs;
 
@@ -14,6 +14,20 @@ services:
     init: true
     tmpfs: ["/pids:mode=750,uid=7,gid=8,size=1m"]
     volumes: [/data]
+"#;
+
+const LIMITED_PROJECT: &str = r#"
+name: search
+services:
+  index:
+    image: $IMAGE
+    entrypoint: [sh, -c, 'ulimit -n > /main; exec sleep 600']
+    healthcheck: {test: 'ulimit -n > /probe', interval: 1s}
+    ulimits: {nofile: {soft: 500, hard: 600}, rtprio: -1}
+  greedy:
+    image: $IMAGE
+    entrypoint: [sleep, '600']
+    ulimits: {nofile: -1}
 "#;
 
 #[test]
@@ -44,4 +58,37 @@ fn a_restart_keeps_the_host_name_and_empties_the_tmpfs() {
 
     cluster.ok(&["rollout", "restart", "deployment/db"]);
     cluster.until("the next pod starts", || output("cat /data/starts") == "db\ndb\ndb");
+}
+
+#[test]
+#[ignore = "needs root, cluster"]
+fn ulimits_reach_every_process_and_are_capped() {
+    let cluster = LabCluster::up(1, 1);
+    let file = cluster.directory().join("compose.yaml").display().to_string();
+    fs::write(&file, LIMITED_PROJECT.replace("$IMAGE", BUSYBOX)).expect("written");
+    let output = |namespace: &str, script: &str| {
+        let result = cluster.try_run(&["exec", "-n", namespace, "deployment/index", "--", "sh", "-c", script]);
+        String::from_utf8_lossy(&result.stdout).trim().to_owned()
+    };
+
+    // No kernel grants an unlimited `nofile`.
+    for (namespace, level, event) in
+        [("open", "privileged", "nofile is capped"), ("team", "baseline", "rtprio is capped at 0; a higher limit")]
+    {
+        cluster.apply(&format!(
+            "{{apiVersion: v1, kind: Namespace, metadata: {{name: {namespace}, \
+             labels: {{pod-security.kubernetes.io/enforce: {level}}}}}}}"
+        ));
+        let applied = cluster.try_run(&["apply", "-n", namespace, "-f", &file]);
+        let warnings = String::from_utf8_lossy(&applied.stderr);
+        assert!(applied.status.success(), "{warnings}");
+        assert_eq!(warnings.contains("rtprio of service index is capped"), level == "baseline", "{warnings}");
+
+        cluster.until("the command and the probe have run", || output(namespace, "cat /main /probe") == "500\n500");
+        assert_eq!(output(namespace, "ulimit -Sn; ulimit -Hn"), "500\n600");
+        cluster.until("the warning event", || {
+            cluster.ok(&["get", "events", "-n", namespace, "-o", "json"]).contains(event)
+        });
+    }
+    assert_eq!(output("team", "ulimit -Hr"), "0");
 }

@@ -55,7 +55,7 @@ fn an_apply_sends_local_changes_and_keeps_those_of_the_container() {
     apply(&cluster, &own);
     assert_eq!(in_app(&cluster, "busybox stat -c %u:%g /data /settings /fresh"), "70:71 70:71 70:71");
 
-    in_app(&cluster, "echo live >/data/both; busybox rm /data/deleted; busybox touch /tmp/same-container");
+    in_app(&cluster, "echo live >/data/both; busybox rm /data/deleted; busybox touch /dev/shm/same-container");
     write(&own, &format!("{FILES} data/added"), "v2");
     assert!(cluster.ok(&["plan", "-f", own.to_str().expect("a plain path")]).contains("added, both, deleted, edited"));
     let warnings = apply(&cluster, &own);
@@ -63,7 +63,7 @@ fn an_apply_sends_local_changes_and_keeps_those_of_the_container() {
         assert!(warnings.contains(conflict), "{warnings}");
     }
     assert_eq!(in_app(&cluster, READ), EXPECTED);
-    in_app(&cluster, "test -e /tmp/same-container");
+    in_app(&cluster, "test -e /dev/shm/same-container");
 
     let teammate = cluster.directory().join("teammate");
     for names in ["", FILES] {

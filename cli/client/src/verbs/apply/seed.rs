@@ -4,6 +4,7 @@
 //! that, containers write to the volume too, and only local changes that conflict with none of theirs are sent.
 
 mod decision;
+mod hazards;
 mod local;
 mod receiver;
 mod record;

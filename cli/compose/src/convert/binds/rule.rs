@@ -14,7 +14,6 @@ use serde_json::Value;
 
 use crate::{
     convert::{Project, claims, mounts},
-    is_placeholder,
     tree::YamlNode,
     with_slashes,
 };
@@ -85,15 +84,14 @@ impl<'a> ProjectBind<'a> {
     /// Returns whether it is a single file. A checkout without the file learns that from the name of the PVC.
     pub(super) fn is_file(&self, project: &Project) -> bool {
         project.host.is_file(&self.path)
-            || [":file", ":file:copy"].iter().any(|suffix| claims::exists(project, &self.name_with(project, suffix)))
+            || [":file", ":file:copy"]
+                .iter()
+                .any(|suffix| project.live("PersistentVolumeClaim", &self.name_with(project, suffix)).is_some())
     }
 
     /// Returns whether this machine has anything at the path besides placeholders.
     pub(super) fn has_content(&self, project: &Project) -> bool {
-        match project.host.files(&self.path) {
-            Ok(files) => files.iter().flatten().any(|file| !is_placeholder(&file.path)),
-            Err(_) => true,
-        }
+        claims::has_files(project, &self.path)
     }
 
     /// Returns its path relative to a directory that contains it.

@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 
 use super::{
     decision::{self, FileConflict, FileHistory, FileVerdict},
+    hazards,
     local::{LocalEntry, LocalTree},
     receiver::{OutgoingRequest, ReceiverPod},
     record::{RECORD_ENTRIES_MAX, RecordKind, SentEntry, SentRecord},
@@ -66,6 +67,12 @@ impl<'a> SeedTransfer<'a> {
         let mut transfer =
             SeedTransfer { seed, secrets, tree, record, changed: Vec::new(), n_removed: 0, conflicts: BTreeMap::new() };
         transfer.check_readable()?;
+        if seed.is_new {
+            for warning in hazards::warnings(&transfer.tree.entries, seed.host_name.as_deref()) {
+                eprintln!("warning: PVC {}: {}", seed.claim, plain(&warning));
+            }
+        }
+
         if !transfer.is_exact() && transfer.tree.entries.len().max(transfer.record.n_entries()) > RECORD_ENTRIES_MAX {
             eprintln!(
                 "warning: changes in {shown} are not sent, because it exceeds {RECORD_ENTRIES_MAX} files; use `copepod cp`"
@@ -170,7 +177,8 @@ impl<'a> SeedTransfer<'a> {
         }
 
         let paths = counted(self.tree.unreadable.len(), "unreadable path");
-        eprintln!("warning: skipped {paths} of the PVC {}, such as {}", self.seed.claim, plain(first));
+        let advice = "make files readable to send them, or move them out of the project if the PVC already has them";
+        eprintln!("warning: skipped {paths} of the PVC {}, such as {}; {advice}", self.seed.claim, plain(first));
         Ok(())
     }
 
