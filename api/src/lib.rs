@@ -4,6 +4,7 @@
 //! agents, the command line, simulations and tests can all use it.
 
 pub mod account_keys;
+pub mod acme;
 pub mod address_pools;
 pub mod apply;
 pub mod audit;

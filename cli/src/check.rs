@@ -116,8 +116,16 @@ pub async fn run(args: CheckArgs, matches: &ArgMatches) -> CliResult {
     }
 }
 
-/// Prints only what is wrong. A server that does not answer yet stops nothing: the services keep trying.
-pub async fn before_install(given: &GivenSettings) -> CliResult {
+/// What an installation does if the server to join does not answer.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum UnreachableServer {
+    /// Install anyway, because unattended machines may boot before their server.
+    KeepTrying,
+    Refuse,
+}
+
+/// Runs the checks, and prints only what is wrong.
+pub async fn before_install(given: &GivenSettings, unreachable: UnreachableServer) -> CliResult {
     let mut roles = given.roles()?;
     if given.server.is_some() && given.agent.is_some() {
         // The agent's server is the one that is about to start.
@@ -125,11 +133,14 @@ pub async fn before_install(given: &GivenSettings) -> CliResult {
     }
     let checks = examine(&roles).await?;
     checks.iter().filter(|check| check.outcome != CheckOutcome::Passed).for_each(|check| eprintln!("{check}"));
-    if checks.iter().any(|check| check.outcome == CheckOutcome::Failed) {
+
+    let has_failed = checks.iter().any(|check| check.outcome == CheckOutcome::Failed);
+    let is_unreachable = checks.iter().any(|check| check.outcome == CheckOutcome::Unreachable);
+    if has_failed || (is_unreachable && unreachable == UnreachableServer::Refuse) {
         return Err(CliError::new("this machine failed its checks; nothing was installed")
             .hint("apply the fixes above and run it again, or pass --skip-checks"));
     }
-    if checks.iter().any(|check| check.outcome == CheckOutcome::Unreachable) {
+    if is_unreachable {
         eprintln!("installing anyway: the services keep trying to reach the server");
     }
     Ok(())

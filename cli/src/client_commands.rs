@@ -2,7 +2,7 @@
 
 use clap::Subcommand;
 use copepod_client::{
-    admin::{audit, ca, encryption, keys, log_level, revoke, token, user},
+    admin::{audit, ca, encryption, keys, letsencrypt, log_level, revoke, token, user},
     client::{Global, connect},
     error::CliResult,
     login, upgrade, verbs,
@@ -41,6 +41,12 @@ pub enum ClientCommand {
     /// Show or replace the cluster's CA
     #[command(subcommand, after_help = "Examples:\n  copepod ca status\n  copepod ca rotate")]
     Ca(ca::CaCommand),
+    /// Turn trusted certificates from Let's Encrypt on or off
+    #[command(
+        subcommand,
+        after_help = "Examples:\n  copepod letsencrypt on ada@example.org\n  copepod letsencrypt status"
+    )]
+    Letsencrypt(letsencrypt::LetsEncryptCommand),
     /// Create join tokens for nodes and servers
     #[command(subcommand, after_help = "Examples:\n  copepod token create")]
     Token(token::TokenCommand),
@@ -83,6 +89,7 @@ pub async fn run(command: ClientCommand, global: &Global, root: fn() -> clap::Co
         ClientCommand::Audit(args) => audit::run(&connect(global).await?, args, global.namespace.as_deref()).await,
         ClientCommand::Encryption(command) => encryption::run(&connect(global).await?, command).await,
         ClientCommand::Ca(command) => ca::run(command, global).await,
+        ClientCommand::Letsencrypt(command) => letsencrypt::run(&connect(global).await?, command).await,
         ClientCommand::Token(token) => token::run(&connect(global).await?, token).await,
         ClientCommand::Login(args) => login::run(args, global).await,
         ClientCommand::User(user) => user::run(&connect(global).await?, user, global.namespace.as_deref()).await,

@@ -4,14 +4,14 @@ use std::{ffi::OsString, process::ExitCode};
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use copepod_client::{
-    admin::{backups, servers},
+    admin::{backups, letsencrypt::LetsEncryptOffer, servers},
     client::{Global, connect},
     contexts,
     error::{CliError, CliResult},
     image::push,
     os::prepare_process,
     remote_install::{InstalledRole, SshArgs},
-    report,
+    remote_uninstall, report,
 };
 
 use crate::{
@@ -28,7 +28,7 @@ const IN_A_VM: &str =
     if cfg!(windows) { "run it in WSL 2, in a VM, or over SSH" } else { "run it in a VM, or over SSH" };
 
 /// Commands that this program lacks, whole or in part, and the way to run them.
-const NEED_LINUX: [(&str, &str); 15] = [
+const NEED_LINUX: [(&str, &str); 14] = [
     ("agent", SET_UP),
     ("backup", "use `copepod backup schedule`, or run it on a server over SSH"),
     ("bench", IN_A_VM),
@@ -42,7 +42,6 @@ const NEED_LINUX: [(&str, &str); 15] = [
     ("restore", "use `copepod volume restore`, or run it on a server over SSH"),
     ("server", SET_UP),
     ("server recover", ON_THE_MACHINE),
-    ("uninstall", ON_THE_MACHINE),
     ("up", IN_A_VM),
 ];
 
@@ -75,8 +74,13 @@ Other flags are passed to `copepod install` on the machine.")]
     Install {
         role: InstalledRole,
         #[command(flatten)]
+        offer: LetsEncryptOffer,
+        #[command(flatten)]
         remote: SshArgs,
     },
+    /// Retire a Linux machine from its cluster, over SSH
+    #[command(after_help = "Examples:\n  copepod uninstall --ssh ada@203.0.113.11 --dry-run")]
+    Uninstall(remote_uninstall::Uninstall),
     /// Manage the cluster's servers
     #[command(subcommand, after_help = "Examples:\n  copepod server list")]
     Server(servers::MemberCommand),
@@ -139,6 +143,7 @@ fn start() -> ExitCode {
 async fn run(ClientCli { global, command }: ClientCli) -> CliResult {
     match command {
         PortableCommand::Install { .. } => needs_linux("install").map_or(Ok(()), Err),
+        PortableCommand::Uninstall(args) => remote_uninstall::run(args, &global).await,
         PortableCommand::Server(command) => servers::run(&connect(&global).await?, command).await,
         PortableCommand::Backup(PortableBackupCommand::List(args)) => backups::list_scheduled(args, &global).await,
         PortableCommand::Backup(PortableBackupCommand::Schedule(command)) => backups::run(command, &global).await,
@@ -208,6 +213,15 @@ mod tests {
         for line in ["-n up get pods", "server -s s1 list", "server --help", "install both -h", "backup", "fly", "help"]
         {
             assert_eq!(refused(&format!("copepod {line}")), None, "{line}");
+        }
+    }
+
+    #[test]
+    fn the_flags_of_a_retirement_need_a_destination() {
+        assert_eq!(refused("copepod uninstall --ssh ada@m1"), None);
+        for flag in ["--dry-run", "--force", "--delete-emptydir-data", "--ssh-option=Port=2222"] {
+            assert!(ClientCli::try_parse_from(["copepod", "uninstall", flag]).is_err(), "{flag}");
+            assert!(ClientCli::try_parse_from(["copepod", "uninstall", flag, "--ssh=ada@m1"]).is_ok(), "{flag}");
         }
     }
 

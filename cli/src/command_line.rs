@@ -90,9 +90,12 @@ pub enum Command {
     /// Collects versions, checks, alerts, logs, routes and rules from all machines that answer. If one does not, root
     /// also gets those of the machine that the command runs on.
     Report(copepod_client::report::ReportArgs),
-    /// Remove Copepod's services and data from this machine
-    #[command(after_help = "Examples:\n  copepod uninstall\n  copepod uninstall --keep-data")]
-    Uninstall(install::Uninstall),
+    /// Remove Copepod's services and data from this machine, or retire another machine over SSH
+    #[command(after_help = "Examples:
+  copepod uninstall --ssh ada@203.0.113.11 --dry-run
+  copepod uninstall
+  copepod uninstall --keep-data")]
+    Uninstall(copepod_client::remote_uninstall::Uninstall),
     /// Choose a context, or check this machine's configuration
     #[command(
         subcommand,

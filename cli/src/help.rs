@@ -21,7 +21,7 @@ pub const GROUPS: [(&str, &[&str]); 9] = [
     ),
     ("Access containers", &["run", "exec", "attach", "port-forward", "cp"]),
     ("History and backup", &["history", "diff", "undo", "audit", "backup", "restore"]),
-    ("Set up a cluster", &["check", "install", "uninstall", "server", "agent", "token", "config"]),
+    ("Set up a cluster", &["check", "install", "uninstall", "server", "agent", "token", "letsencrypt", "config"]),
     (
         "Maintain a cluster",
         &["cordon", "uncordon", "drain", "volume", "keys", "ca", "encryption", "upgrade", "version"],

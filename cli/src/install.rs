@@ -4,6 +4,7 @@
 //! commands read (`settings`). Each file is entered in the list `installed` before it is written, so `uninstall` removes
 //! exactly those. A package brings units and program itself; then only settings are written.
 
+mod addresses;
 mod installed_files;
 mod recovery;
 mod uninstall;
@@ -16,6 +17,7 @@ use std::{
 
 use clap::{ArgMatches, Args, Subcommand};
 use copepod_client::{
+    admin::letsencrypt::{self, LetsEncryptOffer, OfferedCluster},
     client::{Client, is_ready, join_token},
     error::{CliError, CliResult},
     paths::{AGENT_DIR, ETC, RUN_DIR, SERVER_DIR},
@@ -26,12 +28,12 @@ use units::Unit;
 
 use crate::{
     agent::AgentRecord,
-    check::{self, GivenSettings},
+    check::{self, GivenSettings, UnreachableServer},
     settings::{AgentRunArgs, BothRunArgs, DaemonRole, EnvironmentFile, ServerRunArgs, innermost},
 };
 
 pub use recovery::RecoveryInstall;
-pub use uninstall::{Uninstall, uninstall};
+pub use uninstall::uninstall;
 
 /// How long to wait for a service to become ready. After that, the service itself goes on trying.
 const READY_MAX: Duration = Duration::from_secs(60);
@@ -59,6 +61,8 @@ pub struct InstallArgs {
     /// Install without running the checks of `copepod check`
     #[arg(long, global = true)]
     skip_checks: bool,
+    #[command(flatten)]
+    offer: LetsEncryptOffer,
     // With --ssh, `RemoteInstall` reads the command line instead.
     #[command(flatten)]
     remote: SshArgs,
@@ -82,15 +86,43 @@ pub async fn install(args: InstallArgs, matches: &ArgMatches) -> CliResult {
     };
     fits.map_err(CliError::new)?;
     let matches = innermost(matches);
-    let given = match wanted {
+    let mut given = match wanted {
         Install::Server(_) => GivenSettings::of_server(matches),
         Install::Agent(_) => GivenSettings::of_agent(matches),
         Install::Both(_) => GivenSettings::of_both(matches),
     };
+
+    let reached = addresses::reached_by_ssh()?;
+    addresses::complete(&mut given, reached.as_ref()).await?;
+
     if !args.skip_checks {
-        check::before_install(&given).await?;
+        let unreachable = if reached.is_some() { UnreachableServer::Refuse } else { UnreachableServer::KeepTrying };
+        check::before_install(&given, unreachable).await?;
     }
-    start_services(given).await
+
+    let acme = args.offer.decide(offered_cluster(&given)?).await?;
+    start_services(given).await?;
+
+    let Some(setting) = acme else { return Ok(()) };
+    let client = Client::of(&EnvironmentFile::data_dir_of_server().join("admin.kubeconfig"))?;
+    let stored = letsencrypt::turn_on(&client, &setting).await;
+    stored.map_err(|error| error.hint("the cluster is running; fix the cause, and run `copepod letsencrypt on EMAIL`"))
+}
+
+fn offered_cluster(given: &GivenSettings) -> CliResult<OfferedCluster> {
+    let Some(server) = &given.server else { return Ok(OfferedCluster::Joined) };
+    let settings = EnvironmentFile::of(DaemonRole::Server, server)?;
+    let data_dir = Path::new(settings.get("COPEPOD_DATA_DIR").unwrap_or(SERVER_DIR));
+
+    Ok(if settings.get("COPEPOD_JOIN").is_some() {
+        OfferedCluster::Joined
+    } else if settings.get("COPEPOD_ACME_DIRECTORY").is_some() {
+        OfferedCluster::WithAcmeFlags
+    } else if data_dir.join("server.json").exists() {
+        OfferedCluster::Existing
+    } else {
+        OfferedCluster::New
+    })
 }
 
 fn check_root() -> CliResult {

@@ -8,6 +8,7 @@ use copepod_client::{
     client::Global,
     error::CliResult,
     os::{fd_limit, prepare_process, stop_on_signal},
+    remote_uninstall,
 };
 
 use crate::{
@@ -106,6 +107,7 @@ async fn run(cli: Cli, matches: &ArgMatches) -> CliResult {
         Command::Check(args) => check::run(args, matches).await,
         Command::Report(args) => machine_report::run(args, &global).await,
         Command::Install(wanted) => install::install(wanted, matches).await,
+        Command::Uninstall(asked) if asked.ssh.is_some() => remote_uninstall::run(asked, &global).await,
         Command::Uninstall(asked) => install::uninstall(asked).await,
         Command::Bench(bench) => {
             fd_limit::raise_limit();

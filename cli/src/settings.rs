@@ -22,7 +22,10 @@ pub mod setting_names;
 mod upgrades;
 mod values;
 
-use std::path::{Path, PathBuf};
+use std::{
+    net::IpAddr,
+    path::{Path, PathBuf},
+};
 
 use clap::{ArgMatches, Args, Command, ValueEnum, parser::ValueSource};
 
@@ -114,6 +117,9 @@ pub fn innermost(matches: &ArgMatches) -> &ArgMatches {
 pub struct BothRunArgs {
     #[command(flatten)]
     pub server: ServerRunArgs,
+    /// IP address at which other nodes reach this one; a new server also advertises it, unless --advertise is set
+    #[arg(long, env = "COPEPOD_ADDRESS")]
+    address: Option<IpAddr>,
     #[command(flatten)]
     pub node: NodeSettings,
 }
@@ -121,10 +127,11 @@ pub struct BothRunArgs {
 impl BothRunArgs {
     /// The agent's `explicit_settings`: those of a node, and those that it shares with the server.
     pub fn of_agent(matches: &ArgMatches) -> Vec<(String, String)> {
-        let shared = ["COPEPOD_NAME", "COPEPOD_CONFIG", "COPEPOD_REMOTE_UPGRADES", "COPEPOD_UPGRADE_KEY"];
-        let of_server = explicit_settings::<ServerRunArgs>(matches).into_iter();
+        let shared =
+            ["COPEPOD_ADDRESS", "COPEPOD_NAME", "COPEPOD_CONFIG", "COPEPOD_REMOTE_UPGRADES", "COPEPOD_UPGRADE_KEY"];
+        let of_both = explicit_settings::<BothRunArgs>(matches).into_iter();
         let mut settings = explicit_settings::<NodeSettings>(matches);
-        settings.extend(of_server.filter(|(name, _)| shared.contains(&name.as_str())));
+        settings.extend(of_both.filter(|(name, _)| shared.contains(&name.as_str())));
         settings
     }
 }

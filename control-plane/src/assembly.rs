@@ -14,6 +14,7 @@ use copepod_base::{
 };
 use copepod_binaries::BinaryStore;
 use copepod_bootstrap::ClusterNaming;
+use copepod_certificates::commands::CertificateCommands;
 use copepod_loops::{
     plan,
     scheduling::{MemoryPeaks, SCHEDULING_SECONDS},
@@ -47,6 +48,7 @@ use copepod_store::ClusterStore;
 use copepod_upgrader::{ClusterUpgrades, UpgradeCommands, UpgradedServer};
 use copepod_writes::{RaftClusterStore, packing};
 use futures::FutureExt;
+use tokio_util::task::TaskTracker;
 
 use crate::{
     ServerConfig, ServerError, grpc,
@@ -70,6 +72,8 @@ pub struct AssembledServer {
     pub router: ServerRoutes,
     pub store: Arc<RaftClusterStore>,
     pub tasks: Vec<EssentialTask>,
+    /// The connections of administrators that this server relays to other servers.
+    pub relays: TaskTracker,
 }
 
 /// What several parts share.
@@ -81,6 +85,7 @@ struct Assembly<'a> {
     store: Arc<RaftClusterStore>,
     admission: Arc<JoinService>,
     forwarder: Forwarder,
+    relays: TaskTracker,
     hashes: Arc<RecentHashes>,
     clocks: Arc<ServerClocks>,
     oidc: Arc<OidcIssuers>,
@@ -96,7 +101,7 @@ pub fn assemble(config: &ServerConfig, opened: ServerParts) -> Result<AssembledS
     let services = assembly.services();
     let router = assembly.router(&services);
     let tasks = assembly.start_tasks(services);
-    Ok(AssembledServer { router, store: assembly.store, tasks })
+    Ok(AssembledServer { router, store: assembly.store, tasks, relays: assembly.relays })
 }
 
 impl<'a> Assembly<'a> {
@@ -115,6 +120,7 @@ impl<'a> Assembly<'a> {
         Ok(Assembly {
             admission: Arc::new(JoinService::new(authority.clone(), keys.clone(), store.clone(), replica.clone())),
             forwarder: Forwarder::new(authority.credentials.client_config().map_err(MembershipError::from)?),
+            relays: TaskTracker::new(),
             hashes: Arc::default(),
             clocks: Arc::default(),
             memory_peaks: Arc::default(),
@@ -241,7 +247,8 @@ impl<'a> Assembly<'a> {
             authority: self.opened.authority.clone(),
             servers: self.forwarder.clone(),
         };
-        let routes = copepod_membership::admin_api::router(self.opened.replica.clone(), self.opened.authority.clone())
+        let ServerParts { replica, authority, .. } = &self.opened;
+        let routes = copepod_membership::admin_api::router(replica.clone(), authority.clone(), self.relays.clone())
             .merge(key_management::router(keys))
             .merge(copepod_storage::admin_api::router(services.backups.clone()))
             .merge(plan::router(self.store.clone()))
@@ -264,6 +271,10 @@ impl<'a> Assembly<'a> {
             audit: Some(self.opened.audit.clone()),
             deleted_volumes: Some(Arc::new(volume_forecast::answer)),
             diagnostics: Some(services.alerts.clone()),
+            certificates: Some(Arc::new(CertificateCommands {
+                store: self.store.clone(),
+                flags: self.config.acme.clone(),
+            })),
             upgrades: Some(Arc::new(UpgradeCommands(services.upgrades.clone()))),
             volume_backups: Some(Arc::new(SavedVolumeEndpoint::new(
                 services.backups.clone(),

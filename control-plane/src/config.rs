@@ -16,7 +16,7 @@ pub struct ServerConfig {
     pub names: Vec<String>,
     /// The files of the console.
     pub console: Option<StaticFiles>,
-    /// The authority that certificates for applications are ordered from. Without it, the cluster's own signs them.
+    /// The authority that certificates for applications are ordered from. Without it, the cluster's setting applies.
     pub acme: Option<AcmeSettings>,
     pub history: HistoryLimits,
     /// An AuthenticationConfiguration with OIDC issuers.

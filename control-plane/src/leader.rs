@@ -51,7 +51,7 @@ pub struct LeaderContext {
     pub volumes: Arc<VolumeService>,
     pub upgrades: Arc<ClusterUpgrades>,
     pub memory_peaks: Arc<MemoryPeaks>,
-    /// Where certificates for applications are ordered.
+    /// This server's own ACME flags, which override the cluster's setting.
     pub acme: Option<AcmeSettings>,
     /// The network settings for a new cluster.
     pub network: ClusterNetwork,
@@ -103,14 +103,10 @@ fn spawn_leader_tasks(context: &LeaderContext) -> Vec<EssentialTask> {
         network,
         naming,
     } = context;
-    let acme = acme.as_ref().filter(|_| !store.view().is_rehearsal());
     let controllers = copepod_controllers::ALL.iter().map(event_expiry::with_clock_watch);
     let autoscaling = Arc::new(Autoscaling::new(tunnels.clone(), nodes.demand()));
-    let others: [Arc<dyn Reconciler>; 3] = [
-        Arc::new(LocalApiServices),
-        autoscaling.clone(),
-        Arc::new(ApplicationCertificates { directory: acme.map(|acme| acme.directory.clone()) }),
-    ];
+    let others: [Arc<dyn Reconciler>; 3] =
+        [Arc::new(LocalApiServices), autoscaling.clone(), Arc::new(ApplicationCertificates { flags: acme.clone() })];
     let reconcilers =
         controllers.chain(authority_controllers::reconcilers(&authority.now().signer)).chain(others).collect();
     // Before `bootstrap` corrects the endpoints.
@@ -129,15 +125,13 @@ fn spawn_leader_tasks(context: &LeaderContext) -> Vec<EssentialTask> {
         task::essential("backup schedules", backup_schedules::run(backups.clone())),
         task::essential("volume copies", local_copies::run(backups.clone())),
         task::essential("volume operations", volume_driver::run(volumes.clone())),
+        task::essential("ACME", acme::run(store.clone(), nodes.clone(), acme.clone())),
         task::essential("upgrades", copepod_upgrader::run(upgrades.clone())),
         task::essential("nodes", {
             let nodes = nodes.clone();
             async move { nodes.lead(has_moved).await }
         }),
     ];
-    if let Some(acme) = acme {
-        loops.push(task::essential("ACME", acme::run(store.clone(), nodes.clone(), acme.clone())));
-    }
     let _entered = COMPUTING.enter();
     loops.push(task::essential("controllers", controller_manager::run(store.clone(), reconcilers)));
     loops.push(task::essential("scheduler", scheduling::run(store.clone(), memory_peaks.clone())));

@@ -33,6 +33,9 @@ const HANDOVER_MAX: Duration = Duration::from_secs(2);
 /// The level is followed on the main thread, which would otherwise be woken for each write of a ConfigMap.
 const OTHER_CONFIG_MAPS_PAUSE: Duration = Duration::from_millis(50);
 
+/// How long relayed connections may take to end when the server stops.
+const RELAY_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// The host of `host:port` or `[host]:port`.
 fn host(address: &str) -> &str {
     address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']'])
@@ -108,7 +111,7 @@ pub async fn run_and_notify(
         audit: audit.source.clone(),
         binaries: binaries.clone(),
     };
-    let AssembledServer { router, store, tasks } = assemble(&config, parts)?;
+    let AssembledServer { router, store, tasks, relays } = assemble(&config, parts)?;
 
     tracing::info!(name = config.member.name, address = config.member.advertise, "server started");
     is_up();
@@ -128,6 +131,10 @@ pub async fn run_and_notify(
     let ((), ended) = tokio::join!(serving, ending);
     EssentialTask::stop_all(tasks).await;
     replica.shutdown().await;
+
+    // A relay may still carry the leader's response to the removal of this server.
+    relays.close();
+    let _ = tokio::time::timeout(RELAY_DRAIN_TIMEOUT, relays.wait()).await;
     ended
 }
 

@@ -5,6 +5,7 @@ pub mod backups;
 pub mod ca;
 pub mod encryption;
 pub mod keys;
+pub mod letsencrypt;
 pub mod log_level;
 pub mod revoke;
 pub mod servers;

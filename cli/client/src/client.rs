@@ -7,18 +7,21 @@ mod api;
 pub mod cluster_name;
 mod connect;
 mod exec_plugin;
+pub(crate) mod failover;
 pub mod join_token;
+pub mod known_servers;
 mod kubeconfig;
 mod kubeconfig_documents;
 mod kubeconfig_files;
 mod kubeconfig_update;
 pub mod liveness;
+mod relay;
 pub mod rest_mapper;
 mod selection;
 
 use std::{
     path::Path,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex, PoisonError, atomic::AtomicUsize},
     time::Duration,
 };
 
@@ -26,6 +29,7 @@ use bytes::{Bytes, BytesMut};
 use copepod_api::{Status, error_chain};
 use copepod_identity::CaMismatch;
 use copepod_transport::{
+    Stream,
     http1::{self, RequestSender},
     pool::{self, TcpConnector},
     proxy,
@@ -36,10 +40,8 @@ use http_body_util::{BodyExt, Full};
 use kube_core::discovery::v2::{ACCEPT_AGGREGATED_DISCOVERY_V2, APIGroupDiscoveryList};
 use serde_json::Value;
 use socket2::{SockRef, TcpKeepalive};
-use tokio::net::TcpStream;
 use tokio_rustls::{
     TlsConnector,
-    client::TlsStream,
     rustls::pki_types::{PrivateKeyDer, ServerName, pem::PemObject},
 };
 use tokio_tungstenite::{WebSocketStream, tungstenite};
@@ -59,7 +61,7 @@ pub(crate) use self::{
     selection::{context_marker, warn_if_not_preferred},
 };
 use crate::{
-    client::kubeconfig::RestConfig,
+    client::{kubeconfig::RestConfig, relay::ServerLink},
     error::{CliError, CliResult, ErrorContext},
 };
 
@@ -82,8 +84,11 @@ const JSON: &str = "application/json";
 /// Takes invitations, and lists the OIDC issuers.
 pub const LOGIN_PATH: &str = "/copepod/v1/login";
 
+/// Returns the status of the server that answers, and the members that it knows.
+pub const SERVER_STATUS_PATH: &str = "/copepod/v1/server";
+
 /// A WebSocket to the API server.
-pub type ApiWebSocket = WebSocketStream<TlsStream<TcpStream>>;
+pub type ApiWebSocket = WebSocketStream<Box<dyn Stream>>;
 
 #[derive(Clone)]
 pub struct Client {
@@ -93,6 +98,10 @@ pub struct Client {
     agent: &'static str,
     /// Connections that no request uses at the moment, if they are kept.
     idle: Option<Arc<Mutex<Vec<IdleConnection>>>>,
+    /// The address that answered last: 0 is the kubeconfig's server, and the fallbacks follow. Clones share it.
+    active: Arc<AtomicUsize>,
+    /// The name of the server that must answer. Without it, any server may.
+    member: Option<String>,
 }
 
 struct IdleConnection {
@@ -132,12 +141,7 @@ impl Client {
     /// An anonymous client that knows only the fingerprint of the cluster's CA.
     pub fn pinned(server: &str, fingerprint: &str) -> CliResult<Client> {
         let tls = copepod_identity::pinned_client_config(fingerprint).context("TLS")?;
-        Ok(Client {
-            access: Arc::new(any_server(server)?),
-            tls: TlsConnector::from(Arc::new(tls)),
-            agent: AGENT_NAME,
-            idle: None,
-        })
+        Ok(Client::with_tls(any_server(server)?, tls))
     }
 
     fn new(mut access: RestConfig) -> CliResult<Client> {
@@ -146,7 +150,12 @@ impl Client {
             access.client = credential.client_certificate_data.zip(credential.client_key_data);
         }
         let tls = tls_config(&access).context("invalid certificates in the kubeconfig")?;
-        Ok(Client { access: Arc::new(access), tls: TlsConnector::from(Arc::new(tls)), agent: AGENT_NAME, idle: None })
+        Ok(Client::with_tls(access, tls))
+    }
+
+    fn with_tls(access: RestConfig, tls: rustls::ClientConfig) -> Client {
+        let tls = TlsConnector::from(Arc::new(tls));
+        Client { access: Arc::new(access), tls, agent: AGENT_NAME, idle: None, active: Arc::default(), member: None }
     }
 
     /// A client that uses its connections again.
@@ -159,9 +168,9 @@ impl Client {
         Client { agent, ..self.clone() }
     }
 
-    /// A client with the same credentials for another server of the cluster.
+    /// A client with the same credentials for another address of the cluster. It does not fail over.
     pub fn at(&self, address: &str) -> CliResult<Client> {
-        Client::new(RestConfig { address: address.to_owned(), ..(*self.access).clone() })
+        Client::new(RestConfig { address: address.to_owned(), fallbacks: Vec::new(), ..(*self.access).clone() })
     }
 
     pub fn namespace(&self) -> &str {
@@ -175,10 +184,6 @@ impl Client {
     /// The kubeconfig's client certificate, PEM.
     pub fn certificate_pem(&self) -> Option<&str> {
         self.access.client.as_ref().map(|(certificate, _)| certificate.as_str())
-    }
-
-    pub fn address(&self) -> &str {
-        &self.access.address
     }
 
     fn token(&self) -> CliResult<Option<String>> {
@@ -203,8 +208,10 @@ impl Client {
 
     /// Opens TCP connections to the server, through the kubeconfig's proxy if it names one.
     pub fn connector(&self) -> CliResult<TcpConnector> {
-        let Some(url) = &self.access.proxy_url else { return Ok(pool::direct(None)) };
-        proxy::through(url, pool::direct(None))
+        // This limit is for connection pools. `dial_address` has a shorter one.
+        let direct = pool::direct(Some(2 * CONNECT_MAX));
+        let Some(url) = &self.access.proxy_url else { return Ok(direct) };
+        proxy::through(url, direct)
             .ok_or_else(|| CliError::new("the kubeconfig's proxy-url must start with http:// or socks5://"))
     }
 
@@ -263,13 +270,6 @@ impl Client {
         self.open(built(Request::post(path).header(header::CONTENT_TYPE, JSON), Bytes::from(object.to_string()))?).await
     }
 
-    /// A client for the server that leads, which alone has sessions with agents.
-    pub async fn leader(&self) -> CliResult<Client> {
-        let server = self.get("/copepod/v1/server").await??;
-        let leader = server["leader"]["address"].as_str().filter(|_| server["leading"] != true);
-        leader.map_or_else(|| Ok(self.clone()), |address| self.at(address))
-    }
-
     async fn open(&self, request: Request<Bytes>) -> CliResult<Result<ResponseReader, Status>> {
         let response = self.connect().await?.request(request).await?;
         if response.status().is_success() {
@@ -293,18 +293,25 @@ impl Client {
 
     /// Opens a keep-alive connection for consecutive requests.
     pub async fn connect(&self) -> CliResult<KeepAliveConnection> {
-        let tls = self.dial().await?;
-        let (sender, connection) = http1::handshake(tls).await.map_err(|error| self.broken(&error))?;
+        match self.link().await? {
+            ServerLink::Unused(stream) => self.start_http(stream).await,
+            ServerLink::Http(connection) => Ok(connection),
+        }
+    }
+
+    async fn start_http(&self, stream: Box<dyn Stream>) -> CliResult<KeepAliveConnection> {
+        let (sender, connection) = http1::handshake(stream).await.map_err(|error| self.broken(&error))?;
         tokio::spawn(connection);
         Ok(KeepAliveConnection { client: self.clone(), sender })
     }
 
     /// Whether the server completes a TLS handshake.
     pub async fn is_reachable(&self) -> bool {
-        self.dial().await.is_ok()
+        self.link().await.is_ok()
     }
 
-    async fn dial(&self) -> CliResult<TlsStream<TcpStream>> {
+    /// Connects to the first address, without failover.
+    async fn dial_address(&self) -> CliResult<Box<dyn Stream>> {
         let connector = self.connector()?;
         let connect = proxy::dial(&connector, &self.access.address);
         let tcp = match tokio::time::timeout(CONNECT_MAX, connect).await {
@@ -313,10 +320,14 @@ impl Client {
             Err(_) => return Err(self.unreachable(&format_args!("no response within {} s", CONNECT_MAX.as_secs()))),
         };
         SockRef::from(&tcp).set_tcp_keepalive(&KEEPALIVE).ok();
-        let name = ServerName::try_from(self.access.tls_server_name.clone()).context("tls-server-name")?;
+        self.start_tls(Box::new(tcp), &self.access.tls_server_name).await
+    }
+
+    async fn start_tls(&self, stream: Box<dyn Stream>, server_name: &str) -> CliResult<Box<dyn Stream>> {
+        let name = ServerName::try_from(server_name.to_owned()).context("tls-server-name")?;
         // The kernel accepts connections even for a stopped process: only the handshake shows that it runs.
-        match tokio::time::timeout(CONNECT_MAX, self.tls.connect(name, tcp)).await {
-            Ok(Ok(stream)) => Ok(stream),
+        match tokio::time::timeout(CONNECT_MAX, self.tls.connect(name, stream)).await {
+            Ok(Ok(stream)) => Ok(Box::new(stream)),
             Ok(Err(error)) => Err(match tls::TlsFailure::within(&error) {
                 Some(failure) if failure.kind == tls::TlsFailureKind::UnknownAuthority => {
                     self.away(&failure, Some(CaMismatch::UnknownServerCa))
@@ -325,9 +336,8 @@ impl Client {
                     if failure.kind == tls::TlsFailureKind::InvalidCertificate && CaMismatch::of(&error).is_none() =>
                 {
                     self.away(&failure, None).hint(format!(
-                        "the certificate must be valid now for the name {}; check the kubeconfig's server and \
-                         tls-server-name, and this machine's clock",
-                        self.access.tls_server_name
+                        "the certificate must be valid now for the name {server_name}; check the kubeconfig's server \
+                         and tls-server-name, and this machine's clock"
                     ))
                 }
                 Some(failure) => self.away(&failure, CaMismatch::of(&error)),
@@ -341,9 +351,15 @@ impl Client {
 
     /// Upgrades to a WebSocket, if the server agrees.
     pub async fn websocket(&self, path: &str, protocol: &str) -> CliResult<Result<ApiWebSocket, Status>> {
+        let stream = match self.link().await? {
+            ServerLink::Unused(stream) => stream,
+            // The handshake needs an unused stream. If a load balancer chooses another server, that one forwards it.
+            ServerLink::Http(_) => self.dial().await?,
+        };
+
         let request = Request::builder()
-            .uri(format!("wss://{}{path}", self.access.address))
-            .header(header::HOST, &self.access.address)
+            .uri(format!("wss://{}{path}", self.address()))
+            .header(header::HOST, self.address())
             .header(header::USER_AGENT, self.agent)
             .header(header::CONNECTION, "Upgrade")
             .header(header::UPGRADE, "websocket")
@@ -352,7 +368,7 @@ impl Client {
             .header(header::SEC_WEBSOCKET_PROTOCOL, protocol);
         let mut request = built(request, ())?;
         self.prepare(request.headers_mut())?;
-        match tokio_tungstenite::client_async(request, self.dial().await?).await {
+        match tokio_tungstenite::client_async(request, stream).await {
             Ok((socket, _)) => Ok(Ok(socket)),
             Err(tungstenite::Error::Http(response)) => {
                 Ok(Err(status_of(response.status(), response.body().as_deref().unwrap_or_default())))
@@ -374,12 +390,12 @@ impl Client {
         let hint = "check that the server is running, or put another server's address into the kubeconfig; for a local \
                     cluster, `copepod kubeconfig` selects a reachable one. If all servers are lost, recover with \
                     `copepod restore BACKUP --install` on a remaining machine";
-        with_ca_hint(format!("cannot connect to the server {}: {error}", self.access.address), refusal, Some(hint))
+        with_ca_hint(format!("cannot connect to the server {}: {error}", self.peer()), refusal, Some(hint))
     }
 
     fn broken(&self, error: &(dyn std::error::Error + 'static)) -> CliError {
         with_ca_hint(
-            format!("lost the connection to {}: {}", self.access.address, error_chain(error)),
+            format!("lost the connection to {}: {}", self.peer(), error_chain(error)),
             CaMismatch::of(error),
             None,
         )
@@ -406,6 +422,12 @@ pub struct KeepAliveConnection {
 }
 
 impl KeepAliveConnection {
+    /// Sends a request without a body, and decodes the response.
+    pub async fn call(&mut self, method: Method, path: &str) -> CliResult<ObjectResult> {
+        let response = self.request(built(Request::builder().method(method).uri(path), Bytes::new())?).await?;
+        self.client.answer(response).await
+    }
+
     /// Sends a request. Returns status code and body as they are.
     pub async fn exchange(
         &mut self,
@@ -424,10 +446,10 @@ impl KeepAliveConnection {
     }
 
     async fn request(&mut self, mut request: Request<Bytes>) -> CliResult<http::Response<hyper::body::Incoming>> {
-        let (access, headers) = (&self.client.access, request.headers_mut());
+        let headers = request.headers_mut();
         headers.entry(header::ACCEPT).or_insert(HeaderValue::from_static(JSON));
         headers.insert(header::USER_AGENT, HeaderValue::from_static(self.client.agent));
-        headers.insert(header::HOST, access.address.parse().context("invalid server address")?);
+        headers.insert(header::HOST, self.client.address().parse().context("invalid server address")?);
         self.client.prepare(headers)?;
         self.sender.send_request(request.map(Full::new)).await.map_err(|error| self.client.broken(&error))
     }

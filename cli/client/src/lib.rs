@@ -6,7 +6,7 @@
 //! 2. the API `client`
 //! 3. what commands share: `streams`, `workloads`, `targets`, `manifests`, `transactions`, `volume_moves`, `volume_copies`, `image`,
 //!    `release_files`, `quorum`, `reservations`, `local_context`, `volume_backups`, `volume_operations`
-//! 4. the commands: `verbs`, `admin`, `login`, `contexts`, `upgrade`, `remote_install`
+//! 4. the commands: `verbs`, `admin`, `login`, `contexts`, `upgrade`, `remote_install`, `remote_uninstall`
 
 pub mod admin;
 mod checkout;
@@ -34,6 +34,7 @@ pub mod quorum;
 mod release_files;
 pub mod releases;
 pub mod remote_install;
+pub mod remote_uninstall;
 pub mod report;
 mod reservations;
 mod secret_fields;

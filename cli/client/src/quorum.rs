@@ -5,10 +5,14 @@ use std::time::Duration;
 use futures::future::join_all;
 use serde_json::Value;
 
-use crate::{client::Client, error::CliResult, output::list};
+use crate::{
+    client::{Client, SERVER_STATUS_PATH, failover::first_success},
+    error::{CliError, CliResult},
+    output::list,
+};
 
 /// How long a server may take to answer before it counts as unreachable.
-const ANSWER_MAX: Duration = Duration::from_secs(2);
+const ANSWER_MAX: Duration = Duration::from_secs(3);
 
 /// Whether a voting server counts for quorum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,14 +68,14 @@ pub async fn voting_members(client: &Client) -> CliResult<Vec<Value>> {
     Ok(list(&status["members"]).iter().filter(|member| member["learner"] != true).cloned().collect())
 }
 
-/// Asks each member directly for its status, so this works without a majority. The answers have the members' order.
+/// Asks each member for its own status, so this works without a majority. The answers have the members' order.
 pub async fn ask_members(client: &Client, members: &[Value]) -> Vec<Option<Value>> {
     join_all(members.iter().map(|member| ask_member(client, member))).await
 }
 
 /// Returns the status that a server reports of itself.
 pub async fn server_status(client: &Client) -> CliResult<Value> {
-    Ok(client.get("/copepod/v1/server").await??)
+    Ok(client.get(SERVER_STATUS_PATH).await??)
 }
 
 /// Returns in one word why a server is not ready. Version 0.2.0 reports only a full disk.
@@ -79,11 +83,21 @@ pub fn stall(status: &Value) -> Option<&str> {
     status["stall"]["name"].as_str().or_else(|| status["diskFull"].is_string().then_some("disk-full"))
 }
 
+/// Asks through the other known addresses too if necessary, because the first server may be the one that is cut off.
 async fn ask_member(client: &Client, member: &Value) -> Option<Value> {
-    let server = client.at(member["address"].as_str()?).ok()?;
-    let status = tokio::time::timeout(ANSWER_MAX, server_status(&server)).await.ok()?.ok()?;
+    let name = member["name"].as_str()?;
+    let others: Vec<_> = client.fallbacks().into_iter().map(|other| ask_through(other, name)).collect();
+    let status = first_success(ask_through(client.without_failover(), name), others);
 
-    (status["name"] == member["name"]).then_some(status)
+    tokio::time::timeout(ANSWER_MAX, status).await.ok()?.ok()
+}
+
+async fn ask_through(client: Client, name: &str) -> CliResult<Value> {
+    let status = server_status(&client.member(name)).await?;
+    if status["name"] != name {
+        return Err(CliError::new(format!("another server has the address of {name}")));
+    }
+    Ok(status)
 }
 
 fn count_ready(voters: &[VoterState]) -> usize {

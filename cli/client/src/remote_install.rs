@@ -2,29 +2,37 @@
 //!
 //! It opens one root shell there (`shell.rs`), looks at what the machine has (`machine.rs`), brings a binary if it has
 //! none (`binary.rs`), and runs the machine's own `copepod install` with the flags that are not about SSH
-//! (`command_line.rs`). Tokens, passwords and keys travel only in the shell's input and output.
+//! (`command_line.rs`) and the address that SSH reached (`route.rs`). A server is then recorded in the kubeconfig
+//! (`context.rs`). Tokens, passwords and keys travel only in the shell's input and output.
 
 mod binary;
-mod command_line;
-mod machine;
-mod shell;
+pub(crate) mod command_line;
+mod context;
+mod letsencrypt;
+pub(crate) mod machine;
+mod preflight;
+mod route;
+pub(crate) mod shell;
 
 use copepod_api::shell_word;
 use copepod_identity::{JoinTokens, JoiningRole, fingerprints};
 use serde_json::Value;
 
 pub use self::command_line::{InstalledRole, RemoteInstall, SshArgs};
-use self::{machine::RemoteMachine, shell::RootShell};
+pub use self::route::ReachedAddress;
+use self::{context::InstalledServer, machine::RemoteMachine, route::SshRoute, shell::RootShell};
 use crate::{
-    client::{Client, Global, KubeconfigUpdate, NewContext, connect, join_token, warn_if_not_preferred},
+    admin::letsencrypt::OfferedCluster,
+    client::{Client, Global, KubeconfigUpdate, connect, join_token, warn_if_not_preferred},
     error::{CliError, CliResult, ErrorContext},
-    flags::{SERVER_PORT, host_and_port},
     os::stop_on_signal,
     output::{list, plain},
 };
 
 /// The cluster that the machine is to join.
 struct JoinedCluster {
+    /// The address that a running server advertises. It is unknown with `--token`.
+    advertised: Option<String>,
     /// As the machine reaches it.
     server: String,
     fingerprints: Vec<String>,
@@ -77,21 +85,9 @@ async fn install(wanted: &RemoteInstall, global: &Global, progress: &mut Install
     let mut shell = RootShell::open(wanted.destination(), &wanted.ssh.ssh_options).await?;
     let machine = RemoteMachine::examine(&mut shell).await?;
     check_membership(wanted, &machine, cluster.as_ref())?;
-    let program = match &machine.program {
-        Some(program) => {
-            let version = shell.output(&format!("{} --version", shell_word(program))).await?;
-            println!(
-                "{}: keeping {program} ({}); `copepod upgrade` changes the version",
-                shell.destination,
-                plain(&version)
-            );
-            if wanted.ssh.release.is_some() {
-                eprintln!("warning: --release is not used, because {} has a binary", shell.destination);
-            }
-            program.clone()
-        }
-        None => binary::bring(&mut shell, machine.architecture, wanted.ssh.release.as_deref()).await?,
-    };
+    let acme = wanted.offer.decide(offered_cluster(wanted, &machine, cluster.as_ref())).await?;
+    let program = prepare(&mut shell, wanted, &machine, cluster.as_ref()).await?;
+    let route = SshRoute::of(&shell, &wanted.ssh.ssh_options).await;
 
     let mut command = vec![program.clone(), "install".to_owned(), wanted.role.name().to_owned()];
     command.extend(wanted.passed.iter().cloned());
@@ -108,12 +104,20 @@ async fn install(wanted: &RemoteInstall, global: &Global, progress: &mut Install
         None if machine.admin.is_some() => (),
         None => println!("{}: creating a new cluster; with --join, it would join an existing one", shell.destination),
     }
-    run_installer(&mut shell, &command, token.as_deref(), progress).await?;
+    run_installer(&mut shell, &command, token.as_deref(), &route.reached(), progress).await?;
 
     let what = wanted.role.running();
     match cluster {
         Some(cluster) => {
             progress.done(format!("{what} at boot, in the cluster at {}", cluster.server));
+            if let Some(client) = cluster.client().filter(|_| wanted.role != InstalledRole::Agent) {
+                let recording = async {
+                    InstalledServer::examine(&mut shell, &program, &route).await?.record(global, client).await
+                };
+                if let Err(error) = recording.await {
+                    eprintln!("warning: the server was not added to your kubeconfig: {}", error.message);
+                }
+            }
             if wanted.role != InstalledRole::Server {
                 println!("open UDP 8471 to 8473 between the nodes for pod traffic (8473 is WireGuard)");
             }
@@ -121,9 +125,74 @@ async fn install(wanted: &RemoteInstall, global: &Global, progress: &mut Install
         }
         None => {
             progress.done(format!("{what} at boot"));
-            add_context(&mut shell, &program, wanted, global, progress).await
+            let server = InstalledServer::examine(&mut shell, &program, &route).await?;
+            let added = add_context(&server, wanted, global, progress).await;
+
+            // Do this even without a context, because a second run would not ask again.
+            if let Some(setting) = &acme {
+                progress.done(letsencrypt::turn_on(&mut shell, &program, setting).await?);
+            }
+            added
         }
     }
+}
+
+fn offered_cluster(wanted: &RemoteInstall, machine: &RemoteMachine, joined: Option<&JoinedCluster>) -> OfferedCluster {
+    if joined.is_some() {
+        OfferedCluster::Joined
+    } else if wanted.passed_value("--acme-directory").is_some_and(|url| !url.is_empty()) {
+        OfferedCluster::WithAcmeFlags
+    } else if machine.admin.is_some() {
+        OfferedCluster::Existing
+    } else {
+        OfferedCluster::New
+    }
+}
+
+/// Checks that the machine can join its cluster, and returns the path of a binary on the machine.
+async fn prepare(
+    shell: &mut RootShell,
+    wanted: &RemoteInstall,
+    machine: &RemoteMachine,
+    cluster: Option<&JoinedCluster>,
+) -> CliResult<String> {
+    let cluster = cluster.filter(|_| !wanted.passed.iter().any(|word| word == "--skip-checks"));
+    let is_new = machine.admin.is_none() && (machine.node_ca.is_none() || wanted.role != InstalledRole::Agent);
+    if let Some(cluster) = cluster.filter(|_| is_new) {
+        preflight::check_server(shell, &cluster.server).await?;
+
+        if let Some(advertised) = cluster.advertised.as_deref().filter(|address| *address != cluster.server) {
+            preflight::check_advertised(shell, wanted.role, advertised).await?;
+        }
+    }
+
+    let Some(client) = cluster.and_then(JoinedCluster::client) else {
+        return provide_binary(shell, wanted, machine).await;
+    };
+
+    // A configuration file may specify the name, and only a binary on the machine can read it.
+    if wanted.passed_value("--config").is_some() || machine::has_configuration(shell).await? {
+        let program = provide_binary(shell, wanted, machine).await?;
+        preflight::check_names(shell, wanted, machine, Some(&program), client).await?;
+        return Ok(program);
+    }
+
+    preflight::check_names(shell, wanted, machine, machine.program.as_deref(), client).await?;
+    provide_binary(shell, wanted, machine).await
+}
+
+async fn provide_binary(shell: &mut RootShell, wanted: &RemoteInstall, machine: &RemoteMachine) -> CliResult<String> {
+    let Some(program) = &machine.program else {
+        return binary::bring(shell, machine.architecture, wanted.ssh.release.as_deref()).await;
+    };
+
+    let version = shell.output(&format!("{} --version", shell_word(program))).await?;
+    println!("{}: keeping {program} ({}); `copepod upgrade` changes the version", shell.destination, plain(&version));
+    if wanted.ssh.release.is_some() {
+        eprintln!("warning: --release is not used, because {} has a binary", shell.destination);
+    }
+
+    Ok(program.clone())
 }
 
 /// `None` if the machine gets a cluster of its own, or stays in the one that it has.
@@ -134,7 +203,7 @@ async fn cluster_to_join(wanted: &RemoteInstall, global: &Global) -> CliResult<O
         let fingerprints = vec![JoinTokens::parse(token).context("--token")?.fingerprint];
         let server = server.ok_or_else(missing)?;
         let admission = JoinAdmission::Given(token.clone());
-        return Ok(Some(JoinedCluster { server, fingerprints, admission, n_servers: None }));
+        return Ok(Some(JoinedCluster { advertised: None, server, fingerprints, admission, n_servers: None }));
     }
     let client = connect(global).await?;
     let status = client.get("/copepod/v1/server").await?.map_err(|refusal| {
@@ -144,10 +213,11 @@ async fn cluster_to_join(wanted: &RemoteInstall, global: &Global) -> CliResult<O
         ))
     })?;
     // The kubeconfig's address may be a tunnel, or a name that only this machine knows.
-    let server = server.or_else(|| advertised(&status)).unwrap_or_else(|| client.address().to_owned());
+    let advertised = advertised(&status);
+    let server = server.or_else(|| advertised.clone()).unwrap_or_else(|| client.address().to_owned());
     let fingerprints = fingerprints(client.authority_pem());
     let n_servers = Some(list(&status["members"]).len());
-    Ok(Some(JoinedCluster { server, fingerprints, admission: JoinAdmission::CreatedBy(client), n_servers }))
+    Ok(Some(JoinedCluster { advertised, server, fingerprints, admission: JoinAdmission::CreatedBy(client), n_servers }))
 }
 
 /// The address that the server which answers has for other machines.
@@ -157,6 +227,14 @@ fn advertised(status: &Value) -> Option<String> {
 }
 
 impl JoinedCluster {
+    /// Returns the administrator's client. There is none with `--token`.
+    fn client(&self) -> Option<&Client> {
+        match &self.admission {
+            JoinAdmission::Given(_) => None,
+            JoinAdmission::CreatedBy(client) => Some(client),
+        }
+    }
+
     async fn token(&self, role: InstalledRole) -> CliResult<String> {
         let role = if role == InstalledRole::Agent { JoiningRole::Node } else { JoiningRole::Server };
         match &self.admission {
@@ -199,14 +277,17 @@ async fn run_installer(
     shell: &mut RootShell,
     command: &[String],
     token: Option<&str>,
+    reached: &ReachedAddress,
     progress: &mut InstallProgress,
 ) -> CliResult {
     println!("{}: checking the machine and starting its services", shell.destination);
     let before = machine::installed_files(shell).await?;
-    let variable = token.map(|token| format!("COPEPOD_TOKEN={} ", shell_word(token))).unwrap_or_default();
+    let reached = serde_json::to_string(reached).context("the machine's address")?;
+    let mut variables = format!("{}={} ", ReachedAddress::VARIABLE, shell_word(&reached));
+    variables.extend(token.map(|token| format!("COPEPOD_TOKEN={} ", shell_word(token))));
     let command = command.iter().map(|word| shell_word(word)).collect::<Vec<_>>().join(" ");
     progress.steps.push("started `copepod install`, whose result is unknown".to_owned());
-    let has_succeeded = shell.run(&format!("{variable}{command}")).await?.is_some();
+    let has_succeeded = shell.run(&format!("{variables}{command}")).await?.is_some();
     let after = machine::installed_files(shell).await?;
     progress.steps.pop();
     if has_succeeded {
@@ -224,41 +305,26 @@ async fn run_installer(
 }
 
 async fn add_context(
-    shell: &mut RootShell,
-    program: &str,
+    server: &InstalledServer,
     wanted: &RemoteInstall,
     global: &Global,
     progress: &mut InstallProgress,
 ) -> CliResult {
-    let advertised = machine::admin(shell, Some(program)).await?;
-    let advertised = advertised.ok_or_else(|| CliError::new("the server has written no admin.kubeconfig"))?;
-    // A cloud machine often knows only its private address, so the way of SSH comes first.
-    let port = advertised.address().rsplit(':').next().and_then(|port| port.parse().ok()).unwrap_or(SERVER_PORT);
-    let host = shell::host_name(wanted.destination(), &wanted.ssh.ssh_options).await;
-    let as_by_ssh = host.and_then(|host| host_and_port(&host, port).ok()).map(|it| advertised.at(&it)).transpose()?;
-    let candidates: Vec<Client> = as_by_ssh.into_iter().chain([advertised]).collect();
-    let mut reachable = None;
-    for candidate in &candidates {
-        if candidate.is_reachable().await {
-            reachable = Some(candidate);
-            break;
-        }
-    }
-    let client = reachable.ok_or_else(|| {
-        let addresses: Vec<&str> = candidates.iter().map(Client::address).collect();
-        CliError::new(format!("the API cannot be reached at {}, so no context was added", addresses.join(" or at ")))
-            .hint(format!("open TCP port {port} for this machine, and run the same command again"))
-    })?;
-    client.get("/copepod/v1/server").await??;
+    let (context, tunnel) = server.new_context(wanted).await?;
 
     let kubeconfig = KubeconfigUpdate::of_user(global)?;
     let path = kubeconfig.path.clone();
-    let added = kubeconfig.add(&NewContext::of_admin(client, &client.cluster().await)?)?;
+    let added = kubeconfig.add(&context)?;
     progress.done(format!("{} is now the current context of {}", added.name, path.display()));
     if let Some(previous) = added.previous {
         println!("the previous context is still available: --context {}", plain(&previous));
     }
     warn_if_not_preferred(global, &path);
+    if let Some(tunnel) = tunnel {
+        println!("the API cannot be reached directly, so the context works only while this tunnel runs:");
+        println!("  {tunnel}");
+        println!("then, in another terminal:");
+    }
     println!("  copepod get nodes");
     println!("  copepod install agent --ssh USER@HOST            # to add a node");
     println!("  copepod install both --ssh USER@HOST --join      # to add a server that also runs pods");

@@ -135,17 +135,16 @@ impl Report {
     async fn add_machines(&mut self, client: &Client, server: Option<&Value>, nodes: &[String]) {
         let mut machines = Vec::new();
         for member in server.iter().flat_map(|server| list(&server["members"])) {
-            let is_asked = server.is_some_and(|server| server["name"] == member["name"]);
-            let own = if is_asked { Ok(client.clone()) } else { client.at(text(&member["address"])) };
-            machines.push((format!("servers/{}", text(&member["name"])), own, "/copepod/v1/report".to_owned()));
+            let name = text(&member["name"]);
+            machines.push((format!("servers/{name}"), client.member(name), "/copepod/v1/report".to_owned()));
         }
         for node in nodes {
             let path = format!("/api/v1/nodes/{}/proxy/debug/report", encode(node));
-            machines.push((format!("nodes/{node}"), Ok(client.clone()), path));
+            machines.push((format!("nodes/{node}"), client.clone(), path));
         }
         let asked = stream::iter(machines).map(async |(directory, client, path)| {
             let files = async {
-                let answer = client?.get(&path).await?.map_err(|status| refused_by_machine("it", &status))?;
+                let answer = client.get(&path).await?.map_err(|status| refused_by_machine("it", &status))?;
                 serde_json::from_value(answer).context("its answer")
             };
             (directory, in_time::<ReportFiles>(files).await)

@@ -9,7 +9,7 @@ mod cp;
 mod create;
 mod delete;
 mod describe;
-mod drain;
+pub(crate) mod drain;
 mod env;
 mod exec;
 mod get;

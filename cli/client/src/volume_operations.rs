@@ -22,6 +22,7 @@ use crate::{
     client::Client,
     error::{CliError, CliResult, ErrorContext, FailureCause},
     output::{plain, with_progress},
+    quorum::server_status,
 };
 
 /// The progress of a transfer is printed at most this often.
@@ -35,13 +36,18 @@ pub async fn check_supported(client: &Client, advice: &str) -> CliResult {
     Err(CliError::new("the leader runs Copepod 0.3.0 or earlier; nothing was changed").hint(advice))
 }
 
-/// Returns the client for requests about volumes. Servers up to 0.3.0 do not forward them, so it is one for the leader,
-/// unless the user may not ask which server that is.
+/// Returns the client for requests about volumes. Servers up to 0.3.0 neither forward them nor accept forwarded ones.
+/// With such a server, it is a client for the leader, unless the user may not ask which server that is.
 pub async fn server(client: &Client) -> CliResult<Client> {
-    match client.leader().await {
-        Err(error) if error.is_forbidden() => Ok(client.clone()),
-        leader => leader,
+    let status = match server_status(client).await {
+        Err(error) if error.is_forbidden() => return Ok(client.clone()),
+        status => status?,
+    };
+
+    if status["relays"] == true && (status["leading"] == true || is_supported(client).await?) {
+        return Ok(client.clone());
     }
+    client.leader().await
 }
 
 /// Creates an operation, and returns its name.
@@ -61,13 +67,13 @@ pub async fn run(client: &Client, namespace: &str, spec: &OperationSpec, label: 
     // Ctrl-C must not end the process between the creation and the first look at the operation.
     let interruption = Interruption::catch();
     let name = start(client, namespace, spec).await?;
-    follow_until(&interruption, OperationWatch::new(client, namespace, &name).await, label).await
+    follow_until(&interruption, OperationWatch::new(client, namespace, &name), label).await
 }
 
 /// Prints the steps and the outcome of an operation, and fails unless it succeeds.
 pub async fn follow(client: &Client, namespace: &str, name: &str, label: &str) -> CliResult {
     let interruption = Interruption::catch();
-    follow_until(&interruption, OperationWatch::new(client, namespace, name).await, label).await
+    follow_until(&interruption, OperationWatch::new(client, namespace, name), label).await
 }
 
 /// Lists the operations of a namespace that have not ended, except those that keep standbys.

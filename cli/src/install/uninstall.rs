@@ -11,13 +11,12 @@ use std::{
     time::Duration,
 };
 
-use clap::Args;
 use copepod_client::{
     client::Client,
     error::{CliError, CliResult, ErrorContext},
-    flags::duration,
     os::host_name,
     paths,
+    remote_uninstall::Uninstall,
     streams::terminal,
 };
 use copepod_linux::{cgroup_mount, overcommit};
@@ -36,19 +35,6 @@ use crate::{
     },
     settings::{self, DaemonRole, EnvironmentFile},
 };
-
-#[derive(Args)]
-pub struct Uninstall {
-    /// Keep cluster state, images, volumes and configuration, so that a reinstall resumes from them
-    #[arg(long)]
-    keep_data: bool,
-    /// Delete data without asking for confirmation
-    #[arg(long, short)]
-    yes: bool,
-    /// Time to wait for containers to exit before killing them
-    #[arg(long, default_value = "30s", value_name = "TIME", value_parser = duration)]
-    grace: Duration,
-}
 
 pub async fn uninstall(asked: Uninstall) -> CliResult {
     if !nix::unistd::geteuid().is_root() {
@@ -76,10 +62,10 @@ pub async fn uninstall(asked: Uninstall) -> CliResult {
         for directory in data {
             let mounted = copepod_node_agent::mounts_below(directory).context("/proc/self/mountinfo")?;
             match mounted.last() {
-                Some(mount) => {
+                Some(mount) if !directory.is_symlink() => {
                     stay.push(format!("{}: a file system is still mounted at {}", directory.display(), mount.display()))
                 }
-                None => fs::remove_dir_all(directory).context(directory.display())?,
+                _ => node_cleanup::remove_directory(directory)?,
             }
             // The parent directory is shared with local clusters of this machine, so it is removed only when empty.
             let _ = directory.parent().map(fs::remove_dir);
@@ -172,7 +158,9 @@ impl Installation {
             node_cleanup::end_containers(&self.run, cgroup)?;
         }
         let mounts = ["containers", "pods", "mountpoints"].map(|name| self.agent.join(name));
-        node_cleanup::unmount_below(&[&mounts[..], &[self.sandboxes(), self.memory()]].concat())?;
+        for directory in [self.memory(), self.sandboxes()].into_iter().chain(mounts.into_iter().rev()) {
+            copepod_node_agent::unmount_below(&directory).context(directory.display())?;
+        }
         for cgroup in &cgroups {
             node_cleanup::remove_cgroups(cgroup)?;
             node_cleanup::remove_unused_root_cgroup();
@@ -208,9 +196,7 @@ impl Installation {
         let _ = fs::remove_dir(kubelet);
         // What containers have written outside their volumes ends with them.
         for directory in [self.sandboxes(), self.memory(), self.agent.join("containers")] {
-            if directory.exists() {
-                fs::remove_dir_all(&directory).context(directory.display())?;
-            }
+            node_cleanup::remove_directory(&directory)?;
         }
         // Their processes were killed with the containers.
         copepod_node_agent::remove_control_sockets(&self.run);

@@ -98,7 +98,7 @@ async fn remove(lab: &Lab, args: DownArgs) -> CliResult<bool> {
     }
 
     if lab.is_simulated {
-        fs::remove_dir_all(lab.directory()).context(lab.directory().display())?;
+        node_cleanup::remove_directory(&lab.directory())?;
         if let Some(parent) = lab.directory().parent() {
             // It stays while the user has other simulated clusters.
             let _ = fs::remove_dir(parent);
@@ -116,9 +116,9 @@ fn remove_from_machine(lab: &Lab, ledger: &Ledger) -> CliResult {
     for node in &nodes {
         node_cleanup::end_containers(&node.run_directory, &node.cgroup)?;
     }
-    // The kernel lists mounts by paths without links.
-    let directories = [lab.directory(), lab.run_directory()].map(|path| path.canonicalize().unwrap_or(path));
-    node_cleanup::unmount_below(&directories)?;
+    for directory in [lab.run_directory(), lab.directory()] {
+        copepod_node_agent::unmount_below(&directory).context(directory.display())?;
+    }
     for node in &nodes {
         node_cleanup::remove_cgroups(&node.cgroup)?;
     }
@@ -136,9 +136,7 @@ fn remove_from_machine(lab: &Lab, ledger: &Ledger) -> CliResult {
     }
 
     for directory in [lab.run_directory(), lab.directory()] {
-        if directory.exists() {
-            fs::remove_dir_all(&directory).context(directory.display())?;
-        }
+        node_cleanup::remove_directory(&directory)?;
         // The parent directory is shared with real servers of this machine, so it is removed only when empty.
         let _ = directory.parent().filter(|_| is_last).map(fs::remove_dir);
     }

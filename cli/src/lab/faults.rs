@@ -28,7 +28,7 @@ pub fn stop(lab: &Lab, names: &[String]) -> CliResult {
         if member.role == LabRole::Node && !lab.is_simulated {
             node_cleanup::end_containers(&member.run_directory, &member.cgroup)?;
             // A machine that starts has no volume mounted.
-            let _ = std::fs::remove_dir_all(copepod_node_agent::csi_markers(&member.run_directory));
+            let _ = copepod_base::removal::remove_tree(&copepod_node_agent::csi_markers(&member.run_directory));
         }
         ledger.write(lab)?;
         println!("{} is off", member.name);

@@ -1,4 +1,4 @@
-//! Removes what a node leaves on its machine: processes, mounts, cgroups.
+//! Removes what a node leaves on its machine: processes, cgroups and files.
 
 use std::{
     collections::BTreeSet,
@@ -9,11 +9,10 @@ use std::{
     time::{Duration, Instant},
 };
 
+use copepod_base::removal::remove_tree;
 use copepod_client::error::{CliError, CliResult, ErrorContext};
 use copepod_linux::cgroup::{daemons_of, processes_below};
-use copepod_node_agent::mounts_below;
 use nix::{
-    mount::{MntFlags, umount2},
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
@@ -143,13 +142,19 @@ fn remove_cgroup(directory: &Path) -> std::io::Result<()> {
     }
 }
 
-/// Unmounts everything at and below these directories, the last mount first.
-pub fn unmount_below(directories: &[PathBuf]) -> CliResult {
-    for directory in directories.iter().rev() {
-        for target in mounts_below(directory).context("/proc/self/mountinfo")? {
-            umount2(&target, MntFlags::MNT_DETACH).context(format_args!("cannot unmount {}", target.display()))?;
-        }
+/// Deletes a directory, if it exists. If it is a link, the target stays, because it may have other files of the user.
+pub fn remove_directory(directory: &Path) -> CliResult {
+    let target = fs::read_link(directory).and_then(|_| directory.canonicalize());
+    remove_tree(directory).context(format_args!("cannot delete {}", directory.display()))?;
+
+    if let Ok(target) = target {
+        eprintln!(
+            "warning: {} was a link, so its files are still in {}; delete them if you no longer need them",
+            directory.display(),
+            target.display()
+        );
     }
+
     Ok(())
 }
 

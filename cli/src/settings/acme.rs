@@ -19,7 +19,7 @@ const DNS_WAIT_MAX: Duration = Duration::from_secs(300);
 #[derive(Args)]
 pub struct AcmeArgs {
     /// ACME directory URL of the CA that issues Ingress certificates, such as
-    /// https://acme-v02.api.letsencrypt.org/directory for Let's Encrypt [default: the cluster's own CA signs them]
+    /// https://acme-v02.api.letsencrypt.org/directory for Let's Encrypt [default: as set with `copepod letsencrypt`]
     #[arg(long, env = "COPEPOD_ACME_DIRECTORY", value_name = "URL")]
     acme_directory: Option<String>,
     /// Contact email address for the ACME account

@@ -38,6 +38,9 @@ pub struct ServerRunArgs {
     /// Additional hostname or IP address (SAN) for the server's TLS certificate; can be repeated
     #[arg(long = "tls-san", env = "COPEPOD_TLS_SAN", value_delimiter = ',', value_name = "NAME")]
     names: Vec<String>,
+    /// SANs that `install --ssh` has saved. They are separate, so that they do not override `certSANs` in a file
+    #[arg(long, hide = true, env = "COPEPOD_DETECTED_SAN", value_delimiter = ',')]
+    detected_san: Vec<String>,
     /// HOST[:PORT] of an existing server to join, or to find again after addresses have changed; omit it to create a
     /// new cluster
     #[arg(long, env = "COPEPOD_JOIN", value_parser = server_address)]
@@ -160,7 +163,7 @@ impl ServerRunArgs {
             },
             cluster_name: self.cluster_name,
             listen: self.listen,
-            names: self.names,
+            names: [self.names, self.detected_san].concat(),
             authentication_config: self.authentication_config,
             login_config: self.login_config,
             audit: self.audit.settings().map_err(CliError::new)?,

@@ -29,6 +29,7 @@ use crate::{
         tokens,
     },
     callers::{self, StreamAccess},
+    certificates::CertificateCall,
     connections::{cut_off::CutOff, routes::ServerRoutes},
     discovery, extension_proxy,
     extensions::aggregation,
@@ -49,7 +50,7 @@ use crate::{
         response, stalls, timeout, users,
     },
     reviews,
-    route::{ApiRoute, VolumeCommandRoute},
+    route::{AcmeRoute, ApiRoute, VolumeCommandRoute},
     token_request,
     transactions::{self, past_objects},
     upgrades,
@@ -199,6 +200,7 @@ async fn answer(front: &Arc<ApiFrontend>, request: Request, counted: &mut Reques
         route @ (ApiRoute::ImageDigests | ApiRoute::ImageVolumes) => {
             Box::pin(answer_image_query(front, request, &user, &view, route, counted)).await
         }
+        ApiRoute::Acme(route) => Box::pin(answer_acme(front, request, &user, &view, route, counted)).await,
         ApiRoute::Audit => Box::pin(answer_audit(front, request, &user, &authorizer, counted)).await,
         ApiRoute::Upgrade => Box::pin(answer_upgrade(front, request, &user, &authorizer, counted)).await,
         ApiRoute::VolumeBackups(route) => Box::pin(answer_backups(front, request, &user, &view, route, counted)).await,
@@ -255,6 +257,23 @@ async fn answer_image_query(
     } else {
         image_volumes::answer(front, request, user).await
     }
+}
+
+async fn answer_acme(
+    front: &ApiFrontend,
+    request: Request,
+    user: &User,
+    view: &View,
+    route: AcmeRoute,
+    counted: &mut RequestAccounting,
+) -> StatusResult<Response> {
+    let call = match route {
+        AcmeRoute::Site => CertificateCall::about_site(&request)?,
+        AcmeRoute::Setting => CertificateCall::about_setting(&request)?,
+    };
+    let authorizer = front.access.at(view);
+    let _seat = admit(front, view, &authorizer, user, &call.access_request(), counted).await?;
+    call.answer(front, request, user).await
 }
 
 async fn answer_audit(

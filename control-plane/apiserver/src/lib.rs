@@ -8,6 +8,7 @@ mod audit;
 mod audit_query;
 mod auth;
 mod callers;
+mod certificates;
 mod connections;
 mod discovery;
 mod extension_proxy;
@@ -39,6 +40,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use copepod_api::{
     Key, Request, StatusResult,
+    acme::AcmeSetting,
     backups::{VolumeBackupQuery, VolumeBackupRoute},
 };
 use copepod_store::{ClusterStore, View, cluster_store::BoxFuture};
@@ -88,12 +90,26 @@ pub struct ApiServerConfig {
     pub oidc: Arc<OidcIssuers>,
     /// Without it, `/copepod/v1/audit` is not served.
     pub audit: Option<AuditSource>,
+    /// Without it, `/copepod/v1/acme` and `/copepod/v1/site` are not served.
+    pub certificates: Option<Arc<dyn CertificateEndpoint>>,
     /// Without it, `/copepod/v1/upgrade` is not served.
     pub upgrades: Option<Arc<dyn UpgradeEndpoint>>,
     /// Without it, `/copepod/v1/volume-backups` is not served.
     pub volume_backups: Option<Arc<dyn VolumeBackupEndpoint>>,
     /// The handlers of the volume commands. They get authorized requests with a `VolumeCaller`, on the leader.
     pub volume_commands: Option<axum::Router>,
+}
+
+/// Answers authorized calls about the certificates of applications, on the leader.
+pub trait CertificateEndpoint: Send + Sync {
+    /// Returns the `AcmeStatus`.
+    fn status(&self) -> BoxFuture<'_, StatusResult<serde_json::Value>>;
+    /// Stores or removes the cluster's setting, and returns the new `AcmeStatus`.
+    fn change(&self, setting: Option<AcmeSetting>) -> BoxFuture<'_, StatusResult<serde_json::Value>>;
+    /// Returns the `SiteReport` of an Ingress.
+    fn report<'a>(&'a self, namespace: &'a str, name: &'a str) -> BoxFuture<'a, StatusResult<serde_json::Value>>;
+    /// Retries the failed orders of an Ingress.
+    fn retry<'a>(&'a self, namespace: &'a str, name: &'a str) -> BoxFuture<'a, StatusResult<serde_json::Value>>;
 }
 
 /// Answers `copepod upgrade`, for users who are authorized.

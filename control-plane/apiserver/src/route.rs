@@ -54,6 +54,7 @@ pub enum ApiRoute {
     /// Transactions of clients, and their history.
     Transactions(TxnEndpoint),
     Upgrade,
+    Acme(AcmeRoute),
     VolumeBackups(VolumeBackupRoute),
     VolumeCommand(VolumeCommandRoute),
     Login,
@@ -73,6 +74,13 @@ pub enum VolumeCommandRoute {
     Cancel {
         namespace: String,
     },
+}
+
+#[derive(Clone, Copy)]
+pub enum AcmeRoute {
+    Setting,
+    /// The certificates of an Ingress.
+    Site,
 }
 
 impl ApiRoute {
@@ -136,6 +144,8 @@ fn own_route(catalog: &Catalog, path: &[&str]) -> StatusResult<ApiRoute> {
         ["image-volumes"] => return Ok(ApiRoute::ImageVolumes),
         ["usage"] => return Ok(ApiRoute::Transactions(TxnEndpoint::Usage)),
         ["audit"] => return Ok(ApiRoute::Audit),
+        ["acme"] => return Ok(ApiRoute::Acme(AcmeRoute::Setting)),
+        ["site"] => return Ok(ApiRoute::Acme(AcmeRoute::Site)),
         ["upgrade"] => return Ok(ApiRoute::Upgrade),
         ["volume-backups"] => return Ok(ApiRoute::VolumeBackups(VolumeBackupRoute::List)),
         ["volume-backups", "files"] => return Ok(ApiRoute::VolumeBackups(VolumeBackupRoute::Files)),

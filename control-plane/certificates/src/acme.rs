@@ -17,10 +17,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use copepod_api::{Timestamp, resource::SECRETS, time::SignedDuration};
+use copepod_api::{Timestamp, acme::AcmeSetting, resource::SECRETS, time::SignedDuration};
 use copepod_controllers::services::certificates::{self, AcmeDirectory, CertificateOrder};
 use copepod_nodes::NodeService;
-use copepod_store::ClusterStore;
+use copepod_store::{ClusterStore, View};
 use futures::{StreamExt, stream::FuturesUnordered};
 use tokio::sync::Notify;
 
@@ -32,6 +32,7 @@ pub use self::{
     account::ExternalAccount,
     dns::{DnsProvider, DnsSolver},
 };
+use crate::stored_setting;
 
 /// Let's Encrypt's rate limits last up to a week. A later attempt was planned by a clock that was ahead.
 const BACKOFF_MAX: SignedDuration = SignedDuration::from_hours(8 * 24);
@@ -57,7 +58,28 @@ pub struct AcmeSettings {
     pub profile: Option<String>,
 }
 
+impl From<AcmeSetting> for AcmeSettings {
+    fn from(stored: AcmeSetting) -> AcmeSettings {
+        AcmeSettings {
+            directory: AcmeDirectory { url: stored.directory, dns_domains: Vec::new() },
+            dns: None,
+            email: Some(stored.email),
+            authority_pem: stored.ca_pem,
+            external_account: None,
+            profile: None,
+        }
+    }
+}
+
 impl AcmeSettings {
+    /// Returns what a leader with these flags orders with: its flags, or else the cluster's setting.
+    pub(crate) fn in_effect(view: &View, flags: Option<&AcmeSettings>) -> Option<AcmeSettings> {
+        if view.is_rehearsal() {
+            return None;
+        }
+        flags.cloned().or_else(|| stored_setting::read(view).map(AcmeSettings::from))
+    }
+
     /// Whether orders could be placed at all.
     pub fn check(&self) -> Result<(), String> {
         http_client::AcmeHttpClient::new(self.authority_pem.as_deref()).map(drop)
@@ -73,8 +95,25 @@ pub(crate) struct AcmeClient {
     issued: Notify,
 }
 
-/// Places orders and fetches certificates until dropped.
-pub async fn run(store: Arc<dyn ClusterStore>, nodes: NodeService, settings: AcmeSettings) {
+/// Places orders and fetches certificates until dropped, and starts over whenever the cluster's setting changes.
+pub async fn run(store: Arc<dyn ClusterStore>, nodes: NodeService, flags: Option<AcmeSettings>) {
+    loop {
+        let view = store.view();
+        let settings = AcmeSettings::in_effect(&view, flags.as_ref());
+        let changed = stored_setting::until_changed(&*store, stored_setting::read(&view));
+        drop(view);
+
+        match settings {
+            Some(settings) => tokio::select! {
+                () = changed => (),
+                () = run_with(store.clone(), nodes.clone(), settings) => return,
+            },
+            None => changed.await,
+        }
+    }
+}
+
+async fn run_with(store: Arc<dyn ClusterStore>, nodes: NodeService, settings: AcmeSettings) {
     let account = AcmeAccount::new(store.clone(), settings);
     let client = AcmeClient { store, nodes, account, issued: Notify::new() };
     tokio::join!(place_orders(&client), renewal_information::keep(&client));
@@ -89,6 +128,10 @@ async fn place_orders(client: &AcmeClient) {
         let mut due = Vec::new();
         let is_backoff = |rest: &SignedDuration| rest.is_positive() && *rest <= BACKOFF_MAX;
         for (_, order) in CertificateOrder::all(&view) {
+            // The controller is about to replace an order that is for another CA.
+            if order.directory != client.account.settings.directory.url {
+                continue;
+            }
             match order.next_try().map(|at| at.duration_since(now)).filter(is_backoff) {
                 Some(rest) => pause = pause.min(rest.unsigned_abs()),
                 None => due.push(DueOrder { is_renewal: certificates::replaced_chain(&view, &order).is_some(), order }),

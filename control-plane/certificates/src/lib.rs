@@ -2,18 +2,23 @@
 
 pub mod acme;
 pub mod authority_controllers;
+pub mod commands;
+mod stored_setting;
 
 use copepod_api::{Key, Plan, Status, Timestamp, k8s_openapi::api::core::v1::Secret, resource::SECRETS};
 use copepod_controllers::{
     Reconciler,
-    services::certificates::{self, AUTHORITY_NAMESPACE, AUTHORITY_SECRET, AcmeDirectory, CertificateFiles},
+    services::certificates::{self, AUTHORITY_NAMESPACE, AUTHORITY_SECRET, CertificateFiles},
 };
 use copepod_identity::{ApplicationAuthority, IssuedCertificate};
 use copepod_store::{View, WatchEvent};
 
+use crate::acme::AcmeSettings;
+
 /// Makes what is missing, and renews it.
 pub struct ApplicationCertificates {
-    pub directory: Option<AcmeDirectory>,
+    /// This server's own ACME flags.
+    pub flags: Option<AcmeSettings>,
 }
 
 impl Reconciler for ApplicationCertificates {
@@ -22,6 +27,9 @@ impl Reconciler for ApplicationCertificates {
     }
 
     fn wakes(&self, view: &View, event: &WatchEvent) -> Vec<Key> {
+        if event.object.key.resource == SECRETS && event.object.key == stored_setting::key() {
+            return certificates::all(view);
+        }
         certificates::wakes(view, event)
     }
 
@@ -30,7 +38,8 @@ impl Reconciler for ApplicationCertificates {
     }
 
     fn reconcile(&self, view: &View, key: &Key, now: Timestamp) -> Plan {
-        certificates::reconcile(view, key, &|hosts| sign(view, hosts, now), self.directory.as_ref(), now)
+        let directory = AcmeSettings::in_effect(view, self.flags.as_ref()).map(|settings| settings.directory);
+        certificates::reconcile(view, key, &|hosts| sign(view, hosts, now), directory.as_ref(), now)
     }
 
     fn refused(&self, view: &View, key: &Key, why: &Status, now: Timestamp) -> Plan {

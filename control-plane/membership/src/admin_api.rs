@@ -1,5 +1,6 @@
 //! The routes for administrators about servers: their status, changes of the members, and tokens for new servers.
 
+mod relay;
 mod servers;
 mod tokens;
 
@@ -13,6 +14,7 @@ use axum::{
 };
 use copepod_replica::Replica;
 use copepod_rpc::caller_authorization::authorize_caller;
+use tokio_util::task::TaskTracker;
 
 use crate::live_authority::LiveAuthority;
 
@@ -21,17 +23,20 @@ struct MembersApi {
     name: String,
     replica: Replica,
     authority: Arc<LiveAuthority>,
+    relays: TaskTracker,
 }
 
 type MembersApiState = State<Arc<MembersApi>>;
 
-pub fn router(replica: Replica, authority: Arc<LiveAuthority>) -> Router {
+/// Returns the routes. `relays` tracks the connections that they relay to other servers.
+pub fn router(replica: Replica, authority: Arc<LiveAuthority>, relays: TaskTracker) -> Router {
     let name = authority.server.name.clone();
     Router::new()
         .route("/copepod/v1/server", get(servers::server_status))
+        .route("/copepod/v1/servers/{name}/relay", get(relay::open))
         .route("/copepod/v1/servers/{name}/remove", post(servers::remove))
         .route("/copepod/v1/servers/{name}/transfer", post(servers::transfer))
         .route("/copepod/v1/tokens/seal", post(tokens::seal))
         .route_layer(middleware::from_fn(authorize_caller))
-        .with_state(Arc::new(MembersApi { name, replica, authority }))
+        .with_state(Arc::new(MembersApi { name, replica, authority, relays }))
 }

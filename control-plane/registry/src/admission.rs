@@ -4,6 +4,7 @@
 //! To add a plugin, write it in a file here and add a line to `PLUGINS`. The pipeline runs the plugins for writes of
 //! all kinds (`pipeline.rs` draws the order).
 
+mod acme_setting;
 mod autoscaler_limits;
 mod claim_resize;
 mod cluster_level;
@@ -102,6 +103,7 @@ const PLUGINS: &[(&str, AdmissionPlugin)] = named![
     autoscaler_limits,
     generated_objects,
     cluster_level,
+    acme_setting,
     rehearsal,
     release_records,
     volume_operations,

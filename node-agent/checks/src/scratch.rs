@@ -23,7 +23,7 @@ pub fn create(path: &Path) -> io::Result<()> {
 
 pub fn remove(path: &Path) {
     if path.exists()
-        && let Err(error) = fs::remove_dir_all(path)
+        && let Err(error) = copepod_base::removal::remove_tree(path)
     {
         tracing::warn!(directory = %path.display(), %error, "failed to remove the files of a machine check");
     }

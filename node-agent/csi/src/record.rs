@@ -10,7 +10,6 @@ use std::{
 
 use copepod_api::csi::CsiVolumeId;
 use copepod_base::{AtomicFile, Durability};
-use nix::mount::{MntFlags, umount2};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -161,8 +160,9 @@ impl KubeletDirectory {
         for record in read_all(self) {
             for below in [record.target()].into_iter().chain(record.staging()) {
                 let path = self.join(below);
-                for mount in copepod_volumes::mounts_below(&path)? {
-                    umount2(&mount, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW)?;
+                // A driver may have published a link, and what is mounted behind that is not ours.
+                if fs::read_link(&path).is_err() {
+                    copepod_volumes::unmount_below(&path)?;
                 }
                 let _ = remove_entry(&path);
             }

@@ -6,14 +6,10 @@ pub(crate) mod read_ahead;
 pub(crate) mod tar_reader;
 pub(crate) mod unpack;
 
-use std::{fs, io, path::Path};
+use std::path::Path;
 
 use crate::ImageError;
 
 pub(crate) fn remove_tree(path: &Path) -> Result<(), ImageError> {
-    match fs::remove_dir_all(path) {
-        Ok(()) => Ok(()),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        Err(error) => Err(ImageError::io(path.display().to_string())(error)),
-    }
+    copepod_base::removal::remove_tree(path).map_err(ImageError::io(path.display().to_string()))
 }

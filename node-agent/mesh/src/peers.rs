@@ -246,6 +246,10 @@ async fn measure(interface: WireguardInterface, own: Ipv4Net, other: Ipv4Net, re
         result.store(interface.mtu, Ordering::Relaxed);
     }
     let current = result.load(Ordering::Relaxed);
+    if current < interface.mtu {
+        // Another program may have removed the route that has the lower MTU.
+        let _ = wireguard::set_path_mtu(interface, other, Some(current)).await;
+    }
     // Usually one probe settles it. Otherwise the size is tried again below, so a moment of congestion lowers nothing.
     if !is_new && wireguard::answers(own, other, current).await {
         return;

@@ -70,6 +70,8 @@ pub struct PodLink {
 
 pub struct NodeNetwork {
     pub(crate) handle: Handle,
+    /// The port of the socket behind `handle`.
+    netlink_port: u32,
     pub(crate) layout: NetworkLayout,
     pub(crate) tunnel: TunnelMode,
     pub(crate) connects_pods: bool,
@@ -119,7 +121,7 @@ impl NodeNetwork {
         if layout.is_dual_stack() {
             ipv6::enable_forwarding()?;
         }
-        let handle = links::connect()?;
+        let (handle, netlink_port) = links::connect_with_port()?;
         links::add_loopback_address(&handle, layout.dns).await?;
         let mut dns = DnsSupervisor::new(dns, layout.clone());
         if let Err(error) = dns.check().await {
@@ -165,6 +167,7 @@ impl NodeNetwork {
         };
         Ok(NodeNetwork {
             handle,
+            netlink_port,
             layout,
             tunnel,
             connects_pods,

@@ -1,5 +1,6 @@
 //! Links, addresses and routes of the node, and the tunnel to other nodes.
 
+pub(crate) mod events;
 pub(crate) mod ipv6;
 pub(crate) mod links;
 pub(crate) mod probe;

@@ -634,10 +634,7 @@ fn remove_leftovers(directory: &Path, spec: Option<&SandboxSpec>) -> io::Result<
         }
         std::thread::sleep(Duration::from_millis(1));
     }
-    match fs::remove_dir_all(directory) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
+    copepod_base::removal::remove_tree(directory)
 }
 
 /// Process ids are reused. The arguments show whether this is still the same process.

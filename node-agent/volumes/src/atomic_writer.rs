@@ -33,7 +33,7 @@ pub(crate) fn write(dir: &Path, payload: &Payload, group: Option<u32>, version: 
     let fresh = dir.join(&name);
     check_room(dir, payload)?;
     // What a failed attempt leaves would add up with each retry.
-    write_version(&fresh, payload, group).inspect_err(|_| drop(fs::remove_dir_all(&fresh)))?;
+    write_version(&fresh, payload, group).inspect_err(|_| drop(copepod_base::removal::remove_tree(&fresh)))?;
     let next = dir.join(DATA_NEXT);
     let _ = fs::remove_file(&next);
     symlink(&name, &next)?;
@@ -131,7 +131,7 @@ fn remove_old_versions(dir: &Path, current: &str) -> io::Result<()> {
         let name = entry.file_name();
         let Some(name) = name.to_str() else { continue };
         if name.starts_with("..") && name != current && entry.file_type()?.is_dir() {
-            fs::remove_dir_all(entry.path())?;
+            copepod_base::removal::remove_tree(&entry.path())?;
         }
     }
     Ok(())

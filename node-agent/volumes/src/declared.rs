@@ -43,7 +43,7 @@ impl DeclaredVolumes {
             return Err(io::Error::other(format!("there are {}, and may be {VOLUMES_MAX}", self.paths.len())));
         }
         if !self.keeps_files && self.directory.exists() {
-            fs::remove_dir_all(&self.directory)?;
+            copepod_base::removal::remove_tree(&self.directory)?;
         }
         let mut mounts = Vec::new();
         for target in self.targets()? {

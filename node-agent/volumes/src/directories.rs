@@ -1,4 +1,4 @@
-//! The directories of volumes: paths, mounts and removal.
+//! The directories of volumes: paths and mounts.
 
 use std::{
     fs, io,
@@ -7,6 +7,7 @@ use std::{
 };
 
 use nix::{
+    errno::Errno,
     mount::{MntFlags, MsFlags, mount, umount2},
     sys::statvfs::{FsFlags, statvfs},
 };
@@ -53,16 +54,28 @@ pub(crate) fn io(volume: &str, path: &Path, source: io::Error) -> VolumeError {
     VolumeError::Io { volume: volume.into(), path: path.into(), source }
 }
 
-/// Removes a directory with its content, if it exists.
-pub(crate) fn remove(dir: &Path) -> io::Result<()> {
-    match fs::remove_dir_all(dir) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
+/// Returns all mounts at or below `root`, the last one first. Their paths have no links, even if `root` has.
+pub fn mounts_below(root: &Path) -> io::Result<Vec<PathBuf>> {
+    listed_below(&link_target(root).unwrap_or_else(|| resolve_parent(root)))
+}
+
+/// Returns where `path` leads, if it is a link to something that exists.
+fn link_target(path: &Path) -> Option<PathBuf> {
+    fs::read_link(path).and_then(|_| path.canonicalize()).ok()
+}
+
+/// Resolves the links above `path`. The path itself may be the mount of a server that does not answer.
+fn resolve_parent(path: &Path) -> PathBuf {
+    let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
+
+    match (path.parent().map(Path::canonicalize), path.file_name()) {
+        (Some(Ok(parent)), Some(name)) => parent.join(name),
+        _ => path,
     }
 }
 
-/// All mounts at or below `root`, the last one first.
-pub fn mounts_below(root: &Path) -> io::Result<Vec<PathBuf>> {
+/// Reads the mounts at or below `root` from the kernel, which lists them by paths without links.
+fn listed_below(root: &Path) -> io::Result<Vec<PathBuf>> {
     let text = fs::read_to_string("/proc/self/mountinfo")?;
     let mut found: Vec<PathBuf> = text
         .lines()
@@ -76,11 +89,8 @@ pub fn mounts_below(root: &Path) -> io::Result<Vec<PathBuf>> {
 
 /// Whether something is mounted exactly at `path`.
 pub fn is_mount(path: &Path) -> io::Result<bool> {
-    // The kernel lists mounts by paths without links. Only the parent is resolved: the mount itself may be of a server
-    // that does not answer.
-    let parent = path.parent().and_then(|parent| parent.canonicalize().ok());
-    let path = parent.zip(path.file_name()).map_or_else(|| path.to_owned(), |(parent, name)| parent.join(name));
-    Ok(mounts_below(&path)?.contains(&path))
+    let path = resolve_parent(path);
+    Ok(listed_below(&path)?.contains(&path))
 }
 
 /// Makes mounts below a directory propagate between the machine and containers that ask for it. Where the mount that has
@@ -137,18 +147,37 @@ pub(crate) fn remove_places(home: &Path, plugin: &str) -> io::Result<()> {
     places.into_iter().try_for_each(|place| fs::remove_dir(place?.path()))
 }
 
-pub(crate) fn unmount_below(root: &Path) -> io::Result<()> {
-    let root = match root.canonicalize() {
-        Ok(root) => root,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        Err(error) => return Err(error),
-    };
-    for mount in mounts_below(&root)? {
-        // Lazily, so it works even if a process still uses the mount: the pod is gone, and nothing may keep the rest
-        // from being removed.
-        umount2(&mount, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW).map_err(io::Error::from)?;
+/// Unmounts everything at and below `root`, whose path may have links. If `root` itself is a link to a mount point,
+/// that mount is the user's disk, and stays.
+pub fn unmount_below(root: &Path) -> io::Result<()> {
+    // Most pods have no such directory, and the table of mounts is expensive to read.
+    if fs::read_link(root).is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
+        return Ok(());
     }
-    if mounts_below(&root)?.is_empty() { Ok(()) } else { Err(io::Error::other("a file system is still mounted there")) }
+
+    let disk = link_target(root);
+    let mut n_before = usize::MAX;
+    loop {
+        let mut mounts = mounts_below(root)?;
+        mounts.retain(|point| Some(point) != disk.as_ref());
+        let Some(first) = mounts.first() else { return Ok(()) };
+        if mounts.len() >= n_before {
+            return Err(io::Error::other(format!("a file system is still mounted at {}", first.display())));
+        }
+        n_before = mounts.len();
+
+        for point in mounts {
+            // The unmount is lazy, so that a process that still uses the mount does not prevent the removal.
+            match umount2(&point, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW) {
+                // The mount has gone with another one, or another one covers it until the next round.
+                Ok(()) | Err(Errno::EINVAL | Errno::ENOENT) => (),
+                Err(errno) => {
+                    let error = io::Error::from(errno);
+                    return Err(io::Error::new(error.kind(), format!("cannot unmount {}: {error}", point.display())));
+                }
+            }
+        }
+    }
 }
 
 /// In mountinfo, white space and backslashes of paths are octal numbers.
@@ -170,4 +199,31 @@ fn unescape(text: &str) -> String {
         }
     }
     String::from_utf8_lossy(&out).into_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    #[ignore = "needs root"]
+    fn mounts_are_found_through_a_link_and_the_linked_disk_stays() {
+        let home = tempfile::tempdir().unwrap();
+        let [disk, link, volume] = ["disk", "link", "disk/pods/a volume"].map(|name| home.path().join(name));
+        fs::create_dir_all(&volume).unwrap();
+        std::os::unix::fs::symlink(&disk, &link).unwrap();
+        bind(&disk, &disk, MsFlags::empty()).unwrap();
+
+        for root in [link.join("pods"), link] {
+            bind(&volume, &volume, MsFlags::empty()).unwrap();
+            assert!(mounts_below(&root).unwrap().contains(&volume.canonicalize().unwrap()));
+
+            unmount_below(&root).unwrap();
+            assert!(!is_mount(&volume).unwrap());
+            assert!(is_mount(&disk).unwrap());
+        }
+
+        unmount_below(&disk).unwrap();
+        assert!(!is_mount(&disk).unwrap());
+    }
 }

@@ -44,6 +44,7 @@ use copepod_api::{
     persistent_volumes,
     pod::obstacles::{StartObstacle, VolumeFailureKind},
 };
+use copepod_base::removal::remove_tree;
 use k8s_openapi::api::core::v1::{
     ConfigMap, Container, EmptyDirVolumeSource, HostPathVolumeSource, ObjectFieldSelector, PersistentVolume, Pod,
     ResourceFieldSelector, Secret, Volume,
@@ -51,7 +52,7 @@ use k8s_openapi::api::core::v1::{
 
 pub use container_files::read as read_file;
 pub use declared::{DeclaredVolumes, declared_volumes_dir};
-pub use directories::{is_mount, make_shared, mounts_below};
+pub use directories::{is_mount, make_shared, mounts_below, unmount_below};
 pub use disk::{mount as mount_disk, run as run_disk_tool};
 pub use ownership::{FsGroup, change_group};
 pub use persistent_volume::{files as volume_files, own as own_volume};
@@ -180,18 +181,18 @@ pub fn prepare(
 /// `hostPath` volumes are never below them. If a mount cannot be undone, its files are safe: a directory is only
 /// removed when nothing is mounted there any more.
 pub fn tear_down(homes: PodDirectories<'_>) -> io::Result<()> {
-    directories::remove(homes.memory)?;
+    remove_tree(homes.memory)?;
     directories::unmount_below(homes.disk)?;
     [nfs::PLUGIN, persistent_volume::PLUGIN, persistent_volume::DISK_PLUGIN]
         .iter()
         .try_for_each(|plugin| directories::remove_places(homes.disk, plugin))?;
-    directories::remove(homes.disk)
+    remove_tree(homes.disk)
 }
 
 /// Removes volumes that former versions had on disk and that are in memory now. Only call this for a pod without
 /// running containers: they see the old directory, which must still be updated.
 pub fn remove_legacy_volumes(disk: &Path) -> io::Result<()> {
-    payload::IN_MEMORY.iter().try_for_each(|plugin| directories::remove(&disk.join("volumes").join(plugin)))
+    payload::IN_MEMORY.iter().try_for_each(|plugin| remove_tree(&disk.join("volumes").join(plugin)))
 }
 
 /// Whether the pod has any volumes.

@@ -13,7 +13,7 @@ use std::{
 
 use copepod_api::compose::copies::{self, CopyLayout};
 
-use crate::{atomic_writer, directories};
+use crate::atomic_writer;
 
 /// The limit of directories and symlinks, which take the node's memory. The client sends at most 1,000 entries.
 const ENTRIES_MAX: usize = 2000;
@@ -37,7 +37,7 @@ impl PlainCopy<'_> {
         files.retain(|name| !self.layout.links.keys().any(|link| Path::new(name).starts_with(link)));
         let directories = self.directories(&files)?;
 
-        directories::remove(target)?;
+        copepod_base::removal::remove_tree(target)?;
         DirBuilder::new().recursive(true).mode(0o700).create(target)?;
         for directory in directories {
             let path = target.join(directory);

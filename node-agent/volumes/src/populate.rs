@@ -52,7 +52,7 @@ pub fn populate(volume: &Path, rootfs: &Path, mount_path: &str, options: Populat
     lock.map_err(|_| io::Error::other("another container is populating it"))?;
     let aside = path_of(&root).join(ASIDE);
     if aside.symlink_metadata().is_ok() {
-        fs::remove_dir_all(&aside)?;
+        copepod_base::removal::remove_tree(&aside)?;
     }
     fs::create_dir(&aside)?;
     let copy = directory(&aside)?;

@@ -13,6 +13,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use copepod_base::removal::remove_entry;
 use nix::{
     fcntl::{AT_FDCWD, AtFlags, OFlag, openat, renameat},
     sys::stat::{Mode, mkdirat},
@@ -28,7 +29,6 @@ use crate::{
     copy::begin_write_back,
     descriptors::{names, open_directory, open_root, path_of, pin},
     malformed,
-    removal::remove_entry,
     verifier::unpack,
 };
 

@@ -18,7 +18,6 @@ mod machine_disk;
 mod mirror;
 mod ordered_work;
 mod record;
-mod removal;
 mod room;
 mod selection;
 mod sender;
@@ -37,6 +36,7 @@ use std::io;
 pub use checker::{CHUNKS_MAX, ENTRIES_MAX, TreeChecker, TreeTotals};
 pub use consistency::{ConsistencyLevel, VolumeConsistency};
 pub use copepod_api::volume_moves::{DiskSpace, MoveReport, MoveRequest, PlannedMove, size_for_people};
+pub use copepod_base::removal::remove_tree;
 pub use copy::ProgressCheck;
 pub use extract::{TreeExtractor, empty_directory, is_vacant, unfinished_tree};
 pub use framing::{RecordReader, RecordWriter};
@@ -49,7 +49,6 @@ pub use record::{
     ArchiveRecord, ChunkContent, ContentId, FileChunk, FileTime, InodeAttributes, PackId, PackRange, TreeEntry,
     TreeEntryKind,
 };
-pub use removal::remove_tree;
 pub use room::{CopyDisk, FREE_SPACE_ADVICE, RoomClaim, space_difference, space_sum};
 pub use sender::KnownIds;
 pub use sizes::{has_reflinks, space_freed_by, space_of_record};

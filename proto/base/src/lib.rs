@@ -10,6 +10,8 @@ pub mod log_level;
 pub mod machine_report;
 mod mutex;
 pub mod os;
+#[cfg(target_os = "linux")]
+pub mod removal;
 pub mod task;
 #[cfg(target_os = "linux")]
 pub mod tcp;

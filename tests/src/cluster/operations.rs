@@ -10,6 +10,7 @@ mod early_warnings;
 pub(crate) mod installed;
 mod keys;
 mod log_level;
+mod one_address;
 mod rehearsals;
 mod report;
 mod scheduled_restores;

@@ -195,7 +195,7 @@ pub const CRATES: &[CrateRule] = &[
         "checks",
         &["api", "base", "identity", "images", "interfaces", "linux", "network", "runtime", "settings", "transport"],
     ),
-    impure("volumes", &["api"]),
+    impure("volumes", &["api", "base"]),
     impure("csi", &["api", "base", "volumes", "transport"]),
     impure("devices", &["base", "transport"]),
     impure("gateway", &["primitives", "base", "daemons", "routes", "transport"]),

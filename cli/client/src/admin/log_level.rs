@@ -11,7 +11,6 @@ use crate::{
     client::Client,
     error::{CliError, CliResult, refused_by_machine},
     flags::duration,
-    quorum::server_status,
 };
 
 #[derive(Args)]
@@ -51,7 +50,7 @@ pub async fn run(client: &Client, args: LogLevelArgs) -> CliResult {
     let change = LogLevelChange::new(args.level, &args.module, args.lasts);
     let query = change.map_err(|error| CliError::new(error.to_string()))?.to_query();
     let (machine, client, path) = match &args.machine {
-        Daemon::Server(name) => (format!("server/{name}"), server(client, name).await?, "/copepod/v1".to_owned()),
+        Daemon::Server(name) => (format!("server/{name}"), client.member(name), "/copepod/v1".to_owned()),
         Daemon::Agent(name) => {
             let path = format!("/api/v1/nodes/{}/proxy/debug", percent_encoding::encode(name));
             (format!("node/{name}"), client.clone(), path)
@@ -67,16 +66,4 @@ pub async fn run(client: &Client, args: LogLevelArgs) -> CliResult {
         }
     }
     Ok(())
-}
-
-/// A client of the server with this name. It needs no leader.
-async fn server(client: &Client, name: &str) -> CliResult<Client> {
-    let status = server_status(client).await?;
-    if status["name"] == name {
-        return Ok(client.clone());
-    }
-    let mut members = status["members"].as_array().into_iter().flatten();
-    let address = members.find(|member| member["name"] == name).and_then(|member| member["address"].as_str());
-    let missing = || CliError::new(format!("server {name:?} not found")).hint("`copepod server list` shows the names");
-    client.at(address.ok_or_else(missing)?)
 }

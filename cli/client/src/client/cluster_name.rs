@@ -39,7 +39,12 @@ impl ClusterIdentity {
         eprintln!("plan for the cluster {self}");
     }
 
-    fn new(address: &str, config_map: Option<Value>) -> ClusterIdentity {
+    /// Returns the API path of the ConfigMap that `new` takes.
+    pub(crate) fn path() -> String {
+        format!("/api/v1/namespaces/{NAMESPACE}/configmaps/{CONFIG_MAP}")
+    }
+
+    pub(crate) fn new(address: &str, config_map: Option<Value>) -> ClusterIdentity {
         let name = config_map.as_ref().and_then(|object| parse(text_at(object, "data.name")).ok());
         let uid = config_map.as_ref().map(|object| text_at(object, "metadata.uid").to_owned());
 

@@ -93,26 +93,38 @@ pub async fn connect(global: &Global) -> CliResult<Client> {
     let open = || Client::new(global.applied_to(kubeconfig::read(&paths, context.as_deref())?)?);
     let client = open()?;
 
-    // A kubeconfig names one server. For a local cluster, the other servers are known too.
-    let has_local_context = client.access.origin.as_ref().is_some_and(|origin| origin.local_cluster().is_some());
-    let is_local = has_local_context || (client.access.origin.is_none() && paths[0] == paths::lab_kubeconfig());
-    if !is_local || global.server.is_some() || timeout(LOCAL_CONNECT_MAX, client.is_reachable()).await == Ok(true) {
+    if global.server.is_some() {
         return Ok(client);
     }
 
-    if has_local_context {
-        return switch_server(&client, &paths).await;
+    let origin = client.access.origin.clone().unwrap_or_default();
+    let has_local_context = origin.local_cluster().is_some();
+    let is_local = has_local_context || (origin.user.is_empty() && paths[0] == paths::lab_kubeconfig());
+    if !is_local {
+        return Ok(client.with_fallbacks(origin.servers.into_values().collect()));
     }
-    choose_lab_server().await?;
-    open()
+
+    // For a local cluster, the kubeconfig is also rewritten, so that kubectl follows.
+    let client = if timeout(LOCAL_CONNECT_MAX, client.is_reachable()).await == Ok(true) {
+        client
+    } else if has_local_context {
+        switch_server(&client, &paths).await?
+    } else {
+        choose_lab_server().await?;
+        open()?
+    };
+
+    if has_local_context {
+        return Ok(client.with_fallbacks(origin.local_servers));
+    }
+    let servers = lab_kubeconfigs().filter_map(|path| kubeconfig::read(&[path], None).ok());
+    Ok(client.with_fallbacks(servers.map(|server| server.address).collect()))
 }
 
 /// Points the local cluster's own kubeconfig to a server that answers.
 pub async fn choose_lab_server() -> CliResult {
-    let directories = (1..).map(|number| paths::lab_dir().join(format!("s{number}")));
-    let kubeconfigs = directories.take(paths::LAB_SERVERS_MAX.into()).map(|server| server.join("admin.kubeconfig"));
     let (kubeconfigs, clients): (Vec<PathBuf>, Vec<Client>) =
-        kubeconfigs.filter_map(|path| Client::of(&path).ok().map(|client| (path, client))).unzip();
+        lab_kubeconfigs().filter_map(|path| Client::of(&path).ok().map(|client| (path, client))).unzip();
 
     let path = &kubeconfigs[first_ready(&clients).await?];
     let copy = paths::lab_kubeconfig();
@@ -124,6 +136,11 @@ pub async fn choose_lab_server() -> CliResult {
         restore_access(&copy, &previous, false);
     }
     Ok(())
+}
+
+/// Returns the paths at which the servers of the local cluster may have their kubeconfigs.
+fn lab_kubeconfigs() -> impl Iterator<Item = PathBuf> {
+    (1..=paths::LAB_SERVERS_MAX).map(|number| paths::lab_dir().join(format!("s{number}")).join("admin.kubeconfig"))
 }
 
 /// Returns a client for a server of a local context that answers, and stores its address so that kubectl follows.

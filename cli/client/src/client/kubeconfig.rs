@@ -31,6 +31,8 @@ const PLUGIN_EXTENSION: &str = "client.authentication.k8s.io/exec";
 pub struct RestConfig {
     /// `host:port`.
     pub address: String,
+    /// The addresses of other servers, which are tried when `address` does not answer.
+    pub fallbacks: Vec<String>,
     pub tls_server_name: String,
     /// If it is empty, the system's CAs are trusted.
     pub authority_pem: String,

@@ -87,7 +87,7 @@ impl NewContext {
             user: user.to_owned(),
             cluster: cluster.name_or_address().to_owned(),
             uid: cluster.uid.clone(),
-            local_servers: Vec::new(),
+            ..EntryOrigin::default()
         };
         let address = client.address().to_owned();
 
@@ -103,6 +103,12 @@ impl NewContext {
         });
 
         Ok(NewContext::new(client, cluster, ADMIN, credentials))
+    }
+
+    /// Makes the context reach its servers through a proxy.
+    pub fn with_proxy(mut self, url: &str) -> NewContext {
+        copepod_api::json::set_field(&mut self.cluster, ["proxy-url"], json!(url));
+        self
     }
 
     pub fn with_origin(&self, origin: EntryOrigin) -> NewContext {
@@ -142,8 +148,18 @@ impl NewContext {
 
     /// Writes the cluster entry and the user entry, both under `name`.
     pub fn write_entries(&self, config: &mut KubeconfigDocuments, name: &str) {
+        let mut origin = self.origin.clone();
+        if let Some(earlier) = config.get(Clusters, name) {
+            // At an unknown address, this may be a restored copy, which must not fail over to the original.
+            let mut servers = EntryOrigin::of_cluster(earlier).unwrap_or_default().servers;
+            if earlier["server"] == self.cluster["server"] || servers.values().any(|known| *known == self.address) {
+                servers.append(&mut origin.servers);
+                origin.servers = servers;
+            }
+        }
+
         let mut cluster = self.cluster.clone();
-        json::set(&mut cluster, "extensions", self.origin.to_extensions());
+        origin.write_to(&mut cluster);
 
         config.put(Clusters, name, cluster);
         config.put(Users, name, self.credentials.clone());
@@ -151,7 +167,7 @@ impl NewContext {
 
     /// Whether a cluster entry is from an earlier login of the same user to the same cluster.
     fn replaces(&self, name: &str, cluster: &Value) -> bool {
-        let Some(earlier) = EntryOrigin::of_cluster(cluster) else {
+        let Some(earlier) = EntryOrigin::of_cluster(cluster).filter(|origin| !origin.user.is_empty()) else {
             // Versions up to 0.3.0 recorded no origin, and named their entries after the address.
             return name == format!("{}@{}", self.origin.user, self.address);
         };
@@ -241,7 +257,7 @@ mod tests {
             user: words[0].to_owned(),
             cluster: words[1].to_owned(),
             uid: Some(words[2].to_owned()),
-            local_servers: Vec::new(),
+            ..EntryOrigin::default()
         };
 
         NewContext {
@@ -279,6 +295,21 @@ mod tests {
             assert_eq!(KubeconfigList::ALL.map(|list| config.entries(list).len()), [n_entries; 3], "{what}");
             assert_eq!(config.current_context(), Some(expected), "{what}");
             assert_eq!(config.get(Users, expected).unwrap()["token"], second, "{what}");
+        }
+    }
+
+    #[test]
+    fn a_login_keeps_the_known_servers_unless_its_address_is_unknown() {
+        for (address, n_kept) in [("a:6443", 1), ("b:6443", 1), ("restored:6443", 0)] {
+            let mut config = KubeconfigDocuments::of_texts(&["kind: Config"]);
+            let mut first = login("ada prod 1 AAAA a:6443");
+            first.origin.servers.insert("s2".to_owned(), "b:6443".to_owned());
+            first.add_to(&mut config).unwrap();
+
+            login(&format!("ada prod 1 AAAA {address}")).add_to(&mut config).unwrap();
+
+            let origin = EntryOrigin::of_cluster(config.get(Clusters, "ada@prod").unwrap()).unwrap();
+            assert_eq!(origin.servers.len(), n_kept, "{address}");
         }
     }
 

@@ -18,9 +18,8 @@ use crate::{
 const BUILT_IN_URL: Option<&str> = option_env!("COPEPOD_RELEASE_URL");
 const BUILT_IN_KEY: Option<&str> = option_env!("COPEPOD_RELEASE_KEY");
 
-/// The directory goes when the shell ends, also by a broken connection. `/tmp` often forbids programs.
-const CREATE_DIRECTORY: &str = "staging=$(mktemp -d /var/lib/copepod-install.XXXXXX) \
-    && trap 'rm -rf \"$staging\"' EXIT && trap exit HUP INT PIPE TERM && echo \"$staging\"";
+/// Where the temporary copy may go. Hardened machines mount some of these with `noexec`.
+const STAGING_PLACES: [&str; 4] = ["/var/lib", "/root", "/run", "/tmp"];
 
 /// Returns the path of a temporary copy that runs on the machine. `copepod install` gives it its place.
 pub async fn bring(shell: &mut RootShell, architecture: &str, release: Option<&str>) -> CliResult<String> {
@@ -28,7 +27,7 @@ pub async fn bring(shell: &mut RootShell, architecture: &str, release: Option<&s
     let built_in = |value: Option<&str>| value.filter(|value| !value.is_empty()).map(str::to_owned);
     let named = release.map(str::to_owned).or_else(|| variable("COPEPOD_RELEASE_URL"));
     let key = variable("COPEPOD_RELEASE_KEY").or_else(|| built_in(BUILT_IN_KEY));
-    let path = shell.output(CREATE_DIRECTORY).await? + "/copepod";
+    let path = create_staging_directory(shell).await? + "/copepod";
     let mut lack = format!("this build has no binary for Linux on {architecture}, and knows no release");
     if named.is_none()
         && let Some(own) = own_binary(architecture)?
@@ -36,15 +35,42 @@ pub async fn bring(shell: &mut RootShell, architecture: &str, release: Option<&s
         if copy(shell, "this binary", &own, &path).await? {
             return Ok(path);
         }
-        lack = format!("this binary does not run on {}, which may lack its libraries", shell.destination);
+        lack = format!(
+            "this binary does not start on {}; if it is dynamically linked, it may need other libraries",
+            shell.destination
+        );
     }
-    let hint = format!("pass a release's directory, URL or copepod_VERSION_{architecture}.tar.gz with --release");
+    let hint = format!(
+        "build the static binary with `./build {architecture}` in Copepod's source directory on Linux, and pass \
+         `--release target/static/{architecture}/copepod`; --release also takes a release's directory, URL or archive"
+    );
     let place = named.or_else(|| built_in(BUILT_IN_URL)).ok_or_else(|| CliError::new(lack).hint(&hint))?;
     let file = release_files::read_verified(&place, architecture, key.as_deref()).await?;
     match copy(shell, &file.name, &file.bytes, &path).await? {
         true => Ok(path),
         false => Err(CliError::new(format!("{} does not run on {}", file.name, shell.destination)).hint(hint)),
     }
+}
+
+/// Creates a directory in which a binary can run. It is removed when the shell ends, also by a broken connection.
+async fn create_staging_directory(shell: &mut RootShell) -> CliResult<String> {
+    shell.output("staging=; trap 'rm -rf \"$staging\"' EXIT && trap exit HUP INT PIPE TERM").await?;
+
+    for place in STAGING_PLACES {
+        let create = format!("staging=$(mktemp -d {place}/copepod-install.XXXXXX) && echo \"$staging\"");
+        let directory = shell.output(&create).await?;
+        let trial = shell_word(&format!("{directory}/trial"));
+        shell.output(&format!("echo '#!/bin/sh' >{trial} && chmod 700 {trial}")).await?;
+        if shell.run(&format!("{trial} 2>/dev/null")).await?.is_some() {
+            return Ok(directory);
+        }
+
+        shell.output("rm -rf \"$staging\"").await?;
+        eprintln!("warning: {} runs no binaries from {place}, which may be mounted with noexec", shell.destination);
+    }
+
+    Err(CliError::new(format!("{} has no directory in which the binary can run", shell.destination))
+        .hint("mount /var/lib without noexec, or install the Copepod package there first"))
 }
 
 /// `None` if this program is for another system or architecture.

@@ -8,6 +8,7 @@ use std::{ffi::OsString, path::PathBuf};
 use clap::{Args, CommandFactory, Parser, ValueEnum};
 
 use crate::{
+    admin::letsencrypt::LetsEncryptOffer,
     error::{CliError, CliResult},
     flags::server_address,
 };
@@ -60,6 +61,8 @@ pub struct RemoteInstall {
     pub(super) role: InstalledRole,
     #[command(flatten)]
     pub(super) ssh: SshArgs,
+    #[command(flatten)]
+    pub(super) offer: LetsEncryptOffer,
     #[arg(long, value_name = "FILE")]
     pub(super) kubeconfig: Option<PathBuf>,
     #[arg(long)]
@@ -87,11 +90,14 @@ impl RemoteInstall {
             flag == "-s"
                 || command.get_arguments().any(|own| own.get_long().is_some_and(|it| flag == format!("--{it}")))
         };
+        let switches = command.get_arguments().filter(|own| !own.get_action().takes_values());
+        let switches: Vec<&str> = switches.filter_map(clap::Arg::get_long).collect();
         let (mut own, mut passed) = (Vec::new(), Vec::new());
         let mut words = words.into_iter().peekable();
         while let Some(word) = words.next() {
             match word.split_once('=') {
                 Some((flag, _)) if is_own(flag) => own.push(word),
+                None if word.strip_prefix("--").is_some_and(|name| switches.contains(&name)) => own.push(word),
                 None if is_own(word) => own.extend([word].into_iter().chain(words.next_if(|it| !it.starts_with('-')))),
                 _ => passed.push(word),
             }
@@ -107,6 +113,14 @@ impl RemoteInstall {
 
     pub(super) fn destination(&self) -> &str {
         self.ssh.ssh.as_deref().unwrap_or_default()
+    }
+
+    /// Returns the value of a flag that is for the machine.
+    pub(super) fn passed_value(&self, flag: &str) -> Option<&str> {
+        match self.passed.iter().position(|word| word == flag) {
+            Some(place) => self.passed.get(place + 1).map(String::as_str),
+            None => self.passed.iter().find_map(|word| word.strip_prefix(flag)?.strip_prefix('=')),
+        }
     }
 
     /// `Some` if the machine is to join a cluster, with the address of a server if one is given.
@@ -131,7 +145,7 @@ impl RemoteInstall {
 }
 
 /// Whatever ssh takes as a destination, but not as an option.
-fn destination(text: &str) -> Result<String, String> {
+pub fn destination(text: &str) -> Result<String, String> {
     match text.is_empty() || text.starts_with('-') || text.contains(char::is_whitespace) {
         true => Err("expected USER@HOST, a host of ~/.ssh/config, or ssh://USER@HOST:PORT".to_owned()),
         false => Ok(text.to_owned()),
@@ -151,9 +165,16 @@ mod tests {
         let line = "copepod --context c install --skip-checks agent --name both --ssh=u@h --token t --label a=b -s s1";
         let wanted = parse(line).unwrap().unwrap();
         assert_eq!(wanted.passed, ["--skip-checks", "--name", "both", "--label", "a=b"]);
+        assert_eq!([wanted.passed_value("--name"), wanted.passed_value("--config")], [Some("both"), None]);
         assert_eq!(wanted.role, InstalledRole::Agent);
         assert_eq!(wanted.destination(), "u@h");
         assert_eq!(wanted.server_to_join().unwrap(), Some(Some("s1:6443".to_owned())));
+    }
+
+    #[test]
+    fn the_flags_for_lets_encrypt_stay_on_this_side() {
+        let line = "copepod install --agree-tos both --ssh h --letsencrypt a@b.test --letsencrypt-ca-file=ca --name n";
+        assert_eq!(parse(line).unwrap().unwrap().passed, ["--name", "n"]);
     }
 
     #[test]

@@ -51,8 +51,39 @@ impl RemoteMachine {
 
 /// A client with the credentials of the machine's server, for the address that it advertises.
 pub async fn admin(shell: &mut RootShell, program: Option<&str>) -> CliResult<Option<Client>> {
-    let path = data_directory(shell, program, "server", SERVER_DIR).await? + "/admin.kubeconfig";
+    let path = admin_kubeconfig_path(shell, program).await?;
     read(shell, &path).await?.map(|text| Client::of_admin_kubeconfig(&path, &text)).transpose()
+}
+
+/// Reads from the API on the server's machine, so it works where only SSH gets through. `None` if the request fails.
+pub async fn api_get(shell: &mut RootShell, program: &str, path: &str) -> CliResult<Option<Value>> {
+    let kubeconfig = admin_kubeconfig_path(shell, Some(program)).await?;
+    let command = [program, "get", "--raw", path, "--kubeconfig", kubeconfig.as_str()].map(shell_word).join(" ");
+    let answer = shell.run(&format!("{command} 2>/dev/null")).await?;
+
+    answer.map(|text| serde_json::from_str::<Value>(&text).context(path)).transpose()
+}
+
+/// Whether the machine has settings for Copepod.
+pub async fn has_configuration(shell: &mut RootShell) -> CliResult<bool> {
+    Ok(!shell.output(&format!("ls {ETC} 2>/dev/null; :")).await?.is_empty())
+}
+
+/// Returns the name that a new server or agent gets without `--name`. `file` is the value of `--config`.
+pub async fn default_name(
+    shell: &mut RootShell,
+    program: Option<&str>,
+    role: &str,
+    file: Option<&str>,
+) -> CliResult<String> {
+    match setting(shell, program, role, file, "COPEPOD_NAME", "name").await? {
+        Some(name) => Ok(name),
+        None => Ok(shell.output("uname -n").await?.to_lowercase()),
+    }
+}
+
+pub async fn admin_kubeconfig_path(shell: &mut RootShell, program: Option<&str>) -> CliResult<String> {
+    Ok(data_directory(shell, program, "server", SERVER_DIR).await? + "/admin.kubeconfig")
 }
 
 /// The files that `copepod install` has written, each with its inode and time, which change when it is written again.
@@ -78,27 +109,48 @@ fn authority(membership: &str) -> Result<String, String> {
     membership["authority"].as_str().map(str::to_owned).ok_or_else(|| "it has no CA".to_owned())
 }
 
-async fn read(shell: &mut RootShell, path: &str) -> CliResult<Option<String>> {
+pub async fn read(shell: &mut RootShell, path: &str) -> CliResult<Option<String>> {
     match shell.run(&format!("test -e {}", shell_word(path))).await? {
         Some(_) => shell.output(&format!("cat {}", shell_word(path))).await.map(Some),
         None => Ok(None),
     }
 }
 
-/// As the service has it: from its environment file, or else from its configuration file.
-async fn data_directory(shell: &mut RootShell, program: Option<&str>, role: &str, usual: &str) -> CliResult<String> {
+pub async fn data_directory(
+    shell: &mut RootShell,
+    program: Option<&str>,
+    role: &str,
+    usual: &str,
+) -> CliResult<String> {
+    let directory = setting(shell, program, role, None, "COPEPOD_DATA_DIR", "dataDir").await?;
+    Ok(directory.unwrap_or_else(|| usual.to_owned()))
+}
+
+/// Returns a setting as the service has it: from its environment file, or else from its configuration file.
+async fn setting(
+    shell: &mut RootShell,
+    program: Option<&str>,
+    role: &str,
+    file: Option<&str>,
+    variable_name: &str,
+    key: &str,
+) -> CliResult<Option<String>> {
     let environment = read(shell, &format!("{ETC}/{role}.env")).await?.unwrap_or_default();
     let variable = |name: &str| {
         let value = environment.lines().rev().find_map(|line| line.trim().strip_prefix(name)?.strip_prefix('='));
         value.map(|value| value.trim_matches('"')).filter(|value| !value.is_empty())
     };
-    let program = match (variable("COPEPOD_DATA_DIR"), program) {
+    let program = match (variable(variable_name), program) {
         (None, Some(program)) => program,
-        (directory, _) => return Ok(directory.unwrap_or(usual).to_owned()),
+        (value, _) => return Ok(value.map(str::to_owned)),
     };
-    let file = variable("COPEPOD_CONFIG").map(|file| format!(" --config {}", shell_word(file))).unwrap_or_default();
+
+    let file = file.or_else(|| variable("COPEPOD_CONFIG"));
+    let file = file.map(|file| format!(" --config {}", shell_word(file))).unwrap_or_default();
     let settings = shell.output(&format!("{} config show {role}{file}", shell_word(program))).await?;
-    let row = settings.lines().find_map(|line| line.strip_prefix(&format!("{role}.dataDir ")));
-    let directory = row.and_then(|row| row.trim_start().split("  ").next());
-    directory.map(str::to_owned).ok_or_else(|| CliError::new(format!("{program} does not show its data directory")))
+    let row = settings.lines().find_map(|line| line.strip_prefix(&format!("{role}.{key} ")));
+    let value = row.and_then(|row| row.trim_start().split("  ").next());
+    let value = value.ok_or_else(|| CliError::new(format!("{program} does not show the setting {role}.{key}")))?;
+
+    Ok((value != "-").then(|| value.to_owned()))
 }

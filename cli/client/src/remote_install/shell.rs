@@ -34,10 +34,14 @@ const UPLOAD_PART_BYTES: usize = 256 << 10;
 const PASSWORD_ATTEMPTS_MAX: u32 = 3;
 
 /// After the user's own options, which win. A machine that goes away ends the command within a minute.
-const OPTIONS: [&str; 3] = ["ConnectTimeout=30", "ServerAliveInterval=15", "ServerAliveCountMax=4"];
+/// ssh refuses to run our command if its configuration has a `RemoteCommand`.
+const OPTIONS: [&str; 4] =
+    ["RemoteCommand=none", "ConnectTimeout=30", "ServerAliveInterval=15", "ServerAliveCountMax=4"];
 
 pub struct RootShell {
     pub destination: String,
+    /// The login shell's `SSH_CONNECTION`, which sudo does not pass on.
+    pub connection: String,
     /// It ends by itself when its input closes, after the shell has cleaned up.
     _ssh: Child,
     input: ChildStdin,
@@ -52,8 +56,17 @@ fn ssh(options: &[String]) -> Command {
 
 /// The host that ssh connects to, which for an alias is in its configuration.
 pub async fn host_name(destination: &str, options: &[String]) -> Option<String> {
+    configuration(destination, options)
+        .await?
+        .lines()
+        .find_map(|line| line.strip_prefix("hostname "))
+        .map(str::to_owned)
+}
+
+/// Returns the settings that ssh uses for this destination, one per line.
+pub async fn configuration(destination: &str, options: &[String]) -> Option<String> {
     let settings = ssh(options).args(["-G", "--", destination]).stdin(Stdio::null()).output().await.ok()?;
-    String::from_utf8_lossy(&settings.stdout).lines().find_map(|line| line.strip_prefix("hostname ")).map(str::to_owned)
+    Some(String::from_utf8_lossy(&settings.stdout).into_owned())
 }
 
 impl RootShell {
@@ -66,12 +79,18 @@ impl RootShell {
         })?;
         let streams = child.stdin.take().zip(child.stdout.take());
         let (input, output) = streams.ok_or_else(|| CliError::new("cannot speak to ssh"))?;
-        let mut shell =
-            RootShell { destination: destination.to_owned(), _ssh: child, input, output: BufReader::new(output) };
+        let mut shell = RootShell {
+            destination: destination.to_owned(),
+            connection: String::new(),
+            _ssh: child,
+            input,
+            output: BufReader::new(output),
+        };
         shell.run(":").await.map_err(|_| {
             CliError::new(format!("ssh could not start a shell on {destination}"))
                 .hint(format!("make `ssh {destination}` work; --ssh-option passes a port or a key"))
         })?;
+        shell.connection = shell.output("echo \"$SSH_CONNECTION\"").await?;
         if !shell.is_root().await? {
             shell.become_root().await?;
         }
@@ -97,11 +116,18 @@ impl RootShell {
             self.begin("exec sudo -n sh").await?;
         } else {
             let password = self.password().await?.map_err(refused)?;
-            // With -k, sudo reads the password even if it remembers one. Otherwise the shell would take it for a command.
-            self.begin("exec sudo -k -S -p '' sh").await?;
-            self.send(format!("{password}\n").as_bytes()).await?;
+            self.sudo_with(&password).await?;
         }
         if self.is_root().await? { Ok(()) } else { Err(refused("sudo has started a shell of another user")) }
+    }
+
+    /// Replaces the shell with one that sudo starts. sudo-rs reads beyond the password and discards the rest, so this
+    /// waits until the new shell runs.
+    async fn sudo_with(&mut self, password: &str) -> CliResult {
+        // With -k, sudo reads the password even if it remembers one. Otherwise the shell would take it for a command.
+        self.begin(&format!("exec sudo -k -S -p '' sh -c 'echo; echo {END}0; exec sh'")).await?;
+        self.send(format!("{password}\n").as_bytes()).await?;
+        self.outcome().await.map(drop)
     }
 
     /// One that sudo has accepted, or why there is none.
@@ -195,7 +221,7 @@ mod tests {
         let mut child = Command::new("sh").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let input = child.stdin.take().unwrap();
         let output = BufReader::new(child.stdout.take().unwrap());
-        RootShell { destination: "here".to_owned(), _ssh: child, input, output }
+        RootShell { destination: "here".to_owned(), connection: String::new(), _ssh: child, input, output }
     }
 
     #[tokio::test]
@@ -205,6 +231,20 @@ mod tests {
         assert_eq!(shell.output(&format!("printf %s {}", shell_word(word))).await.unwrap(), word);
         assert_eq!(shell.run("cat; false").await.unwrap(), None);
         assert!(shell.run("exit").await.unwrap_err().message.contains("has ended"));
+    }
+
+    #[tokio::test]
+    async fn no_command_is_lost_to_a_sudo_that_reads_ahead() {
+        let directory = tempfile::tempdir().unwrap();
+        let place = shell_word(&directory.path().display().to_string());
+        let sudo =
+            shell_word("#!/bin/sh\n[ \"$(dd bs=4096 count=1 2>/dev/null)\" = sesame ] && shift 4 && exec \"$@\"");
+        let mut shell = local_shell();
+        shell.output(&format!("cd {place} && echo {sudo} >sudo && chmod +x sudo && PATH=$PWD:$PATH")).await.unwrap();
+
+        shell.sudo_with("sesame").await.unwrap();
+
+        assert_eq!(shell.output("echo next").await.unwrap(), "next");
     }
 
     #[tokio::test]

@@ -5,6 +5,7 @@ use std::{collections::BTreeSet, sync::LazyLock};
 use aho_corasick::{AhoCorasick, AhoCorasickKind, MatchKind};
 use base64::{Engine, engine::general_purpose::STANDARD};
 use copepod_api::percent_encoding::encode;
+use copepod_identity::JoinTokens;
 use regex::Regex;
 use serde_json::Value;
 
@@ -49,9 +50,8 @@ impl Redactor {
     pub fn of(secrets: &[Value]) -> CliResult<Redactor> {
         let mut found = BTreeSet::new();
         for secret in secrets {
-            // These two are public, and in every ServiceAccount's token Secret.
             let data = secret["data"].as_object().into_iter().flatten();
-            let data = data.filter(|(key, _)| !["namespace", "ca.crt"].contains(&key.as_str()));
+            let data = data.filter(|(key, _)| !is_public(secret, key));
             for encoded in data.filter_map(|(_, value)| value.as_str()) {
                 let decoded = STANDARD.decode(encoded).context("the data of a Secret")?;
                 if decoded.len() >= VALUE_BYTES_MIN {
@@ -101,6 +101,16 @@ impl Redactor {
     }
 }
 
+/// Whether an entry only describes a credential. Its value is a name, a word or a time that a report needs.
+fn is_public(secret: &Value, key: &str) -> bool {
+    match key {
+        // Every ServiceAccount's token Secret has these two.
+        "namespace" | "ca.crt" => true,
+        "role" | "node" | "expires" => secret["type"] == JoinTokens::SECRET_TYPE,
+        _ => false,
+    }
+}
+
 fn add_with_parts(value: &str, found: &mut BTreeSet<String>) {
     add(value, found);
     value.lines().filter(|line| line.trim().len() >= WORD_BYTES_MIN).for_each(|line| add(line, found));
@@ -147,6 +157,18 @@ mod tests {
             ("the token of pod web has expired at copepod.io/x", "the token of pod web has expired at copepod.io/x"),
         ] {
             assert_eq!(Redactor::default().redact(text), expected);
+        }
+    }
+
+    #[test]
+    fn the_role_and_the_node_of_a_join_token_are_not_secret() {
+        let [role, node, hash] = ["server", "worker-1", "0a1b2c3d"].map(|value| STANDARD.encode(value));
+
+        for (kind, expected) in
+            [(JoinTokens::SECRET_TYPE, "server worker-1 [redacted]"), ("Opaque", "[redacted] [redacted] [redacted]")]
+        {
+            let secret = json!({"type": kind, "data": {"role": role, "node": node, "hash": hash}});
+            assert_eq!(Redactor::of(&[secret]).unwrap().redact("server worker-1 0a1b2c3d"), expected);
         }
     }
 

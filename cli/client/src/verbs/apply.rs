@@ -2,9 +2,10 @@
 
 mod addresses;
 pub(super) mod seed;
+mod sites;
 mod wait;
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clap::{ArgGroup, Args};
 use copepod_api::{compose::SERVICE_LABEL, json::find_number, pulled_images::TagRefresh};
@@ -109,12 +110,22 @@ async fn send_and_wait(apply: &Apply, input: ManifestInput, client: &Client, nam
         }
         release.announce(waits).await;
     }
-    if !waits {
+    if apply.dry_run {
         return Ok(());
     }
+
+    sites::retry_orders(client, &manifests).await;
+    if !waits {
+        sites::report(client, &manifests, Duration::ZERO).await;
+        return Ok(());
+    }
+
+    let began = Instant::now();
     let timeout = apply.timeout.unwrap_or_else(|| default_timeout(&manifests));
     wait::until_ready(client, &manifests, release, applied.is_unchanged, timeout).await?;
-    addresses::check(client, &manifests, timeout).await
+    addresses::check(client, &manifests, timeout).await?;
+    sites::report(client, &manifests, timeout.saturating_sub(began.elapsed())).await;
+    Ok(())
 }
 
 /// Returns how long to wait for these manifests. A Compose service's progress deadline allows for its health checks.

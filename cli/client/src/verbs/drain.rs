@@ -1,6 +1,7 @@
 //! `copepod drain`: shows what a drain would do, asks the leader's drain controller for it, and reports its progress.
 
 mod earlier_servers;
+pub mod evacuation;
 mod exposure;
 mod follow;
 pub mod preview;
@@ -87,11 +88,11 @@ pub struct AcceptedLosses {
     /// Also delete pods that have no controller to recreate them
     #[arg(long, value_name = "BOOL", action = ArgAction::Set, num_args = 0..=1, require_equals = true,
         default_value = "false", default_missing_value = "true", hide_default_value = true)]
-    force: bool,
+    pub force: bool,
     /// Also delete pods with emptyDir volumes on the disk, whose data is lost
     #[arg(long, alias = "delete-local-data", value_name = "BOOL", action = ArgAction::Set, num_args = 0..=1,
         require_equals = true, default_value = "false", default_missing_value = "true", hide_default_value = true)]
-    delete_emptydir_data: bool,
+    pub delete_emptydir_data: bool,
 }
 
 pub async fn run(drain: Drain, client: &Client) -> CliResult {

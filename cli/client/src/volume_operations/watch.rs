@@ -42,14 +42,11 @@ enum WatchRequest {
 }
 
 impl OperationWatch {
-    /// A user who may not list the servers depends on the one in the kubeconfig.
-    pub async fn new(client: &Client, namespace: &str, name: &str) -> OperationWatch {
-        let mut servers = VecDeque::from([client.clone()]);
-        if let Ok(Ok(Ok(status))) = timeout(SILENCE_TIMEOUT, client.get("/copepod/v1/server")).await {
-            let addresses = status["members"].as_array().into_iter().flatten().map(|member| text(&member["address"]));
-            let others = addresses.filter(|address| *address != client.address());
-            servers.extend(others.filter_map(|address| client.at(address).ok()));
-        }
+    pub fn new(client: &Client, namespace: &str, name: &str) -> OperationWatch {
+        // Failover alone would stay with a server that accepts connections but has lost its leader.
+        let mut servers = VecDeque::from([client.without_failover()]);
+        servers.extend(client.fallbacks());
+
         OperationWatch { servers, namespace: namespace.to_owned(), name: name.to_owned() }
     }
 

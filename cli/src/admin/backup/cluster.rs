@@ -41,8 +41,9 @@ impl RemoteCluster {
                 .await?
                 .map_err(|status| refused(&status))
         })?;
-        let mut arriving =
-            CopyingReader { runtime: &self.runtime, client: &self.client, body, rest: Bytes::new(), out };
+        // Probes must go to the server that sends the stream.
+        let sender = self.client.without_failover();
+        let mut arriving = CopyingReader { runtime: &self.runtime, client: &sender, body, rest: Bytes::new(), out };
         copepod_control_plane::check_backup(&mut arriving).map_err(|error| match error {
             BackupError::Io(error) => error,
             error => io::Error::other(format!("the state was received incomplete or damaged: {error}")),
@@ -68,6 +69,8 @@ impl RemoteCluster {
                 _ => CliError::new(status.message()),
             })
         })?;
+        // Probes must go to the server that has the socket.
+        let leader = leader.without_failover();
         let (to_server, from_server) = socket.split();
         let from_server = from_server.filter_map(|message| async {
             match message {

@@ -24,7 +24,7 @@ pub(super) fn run(
     spec: &OperationSpec,
 ) -> io::Result<(TreeTotals, String)> {
     let name = cluster.wait(volume_operations::start(&cluster.client, &target.namespace, spec))?;
-    let mut watch = cluster.runtime.block_on(OperationWatch::new(&cluster.client, &target.namespace, &name));
+    let mut watch = OperationWatch::new(&cluster.client, &target.namespace, &name);
 
     let status = cluster.wait(watch.until(|operation| operation.status.attempt > 0))?.status;
     if status.phase.has_ended() {

@@ -77,6 +77,7 @@ impl TestApiServer {
             deleted_volumes: None,
             diagnostics: None,
             upgrades: None,
+            certificates: None,
             volume_backups: None,
             volume_commands: None,
             audit: None,

@@ -70,7 +70,11 @@ impl AcmeAccount {
         let http = AcmeHttpClient::new(self.settings.authority_pem.as_deref()).map_err(failure)?;
         let builder = Account::builder_with_http(Box::new(http));
         let account = match self.kept() {
-            Some(credentials) => builder.from_credentials(credentials).await?,
+            Some(credentials) => {
+                let account = builder.from_credentials(credentials).await?;
+                self.update_contact(&account).await;
+                account
+            }
             None => {
                 let contact = self.settings.email.iter().map(|email| format!("mailto:{email}")).collect::<Vec<_>>();
                 let contact: Vec<&str> = contact.iter().map(String::as_str).collect();
@@ -102,6 +106,15 @@ impl AcmeAccount {
         let forgotten = Request::delete::<Secret>(&user, NAMESPACE, NAME, copepod_api::DeleteOptions::default());
         if let Err(status) = self.store.submit(vec![forgotten]).await {
             tracing::debug!(%status, "failed to delete the Secret of an unknown ACME account");
+        }
+    }
+
+    /// Sends the email address, which may have changed since the account was created. Orders do not depend on it.
+    async fn update_contact(&self, account: &Account) {
+        let Some(email) = &self.settings.email else { return };
+        let contact = format!("mailto:{email}");
+        if let Err(error) = account.update_contacts(&[contact.as_str()]).await {
+            tracing::warn!(%error, "failed to update the email address of the ACME account");
         }
     }
 

@@ -9,6 +9,7 @@
 mod consumers;
 mod made_certificate;
 mod orders;
+pub mod sites;
 #[cfg(test)]
 mod tests;
 pub mod watch;
@@ -26,7 +27,6 @@ use copepod_api::{
         api::{core::v1::Secret, networking::v1::Ingress},
     },
     resource::{INGRESS_CLASSES, INGRESSES, SECRETS},
-    time::rfc3339,
 };
 use copepod_gateways::{claims::foreign_names, ingress_rules::certificate_hosts};
 use copepod_store::{View, WatchEvent, WatchEventKind};
@@ -191,7 +191,7 @@ impl CertificateNeed {
                         Some(_) => {
                             "wildcard certificates require the DNS-01 challenge; add the domain to --acme-dns-domains"
                         }
-                        None => "set --acme-directory on the servers to get publicly trusted certificates",
+                        None => "an administrator can run `copepod letsencrypt on`",
                     };
                     let message = format!(
                         "the Secret {} has a certificate from the cluster's own CA, which browsers do not trust; {way_out}",
@@ -398,10 +398,7 @@ pub fn reasons(view: &View, ingress: &TypedObject<Ingress>) -> Vec<String> {
     let reason = |name: String| {
         let key = Key::new(SECRETS, namespace, name.as_str());
         if let Some(order) = view.object(&CertificateOrder::key(&key)).and_then(|order| CertificateOrder::read(order)) {
-            let next = order.next_try().filter(|_| !order.is_delayed);
-            return Some(
-                order.state() + &next.map(|at| format!(" (next attempt at {})", rfc3339(at))).unwrap_or_default(),
-            );
+            return Some(order.state_with_next_attempt());
         }
         let Some(secret) = view.object(&key) else {
             let why = CertificateNeed::of(view, &key).err().flatten().map(|why| format!(" ({why})"));

@@ -1,7 +1,8 @@
 //! The servers of a cluster: their status, removal, and transfer of leadership.
 //!
 //! Every server reports its own status, so that those that answer can be listed even when there is no majority. Only
-//! the leader makes changes. Another server answers with the leader's address, and the caller goes there.
+//! the leader makes changes. Another server answers with the leader's address, and the caller asks the leader
+//! through a relay.
 
 use axum::{
     extract::{Path, State},
@@ -30,6 +31,7 @@ pub(super) async fn server_status(State(context): MembersApiState) -> Response {
         "diskFull": context.replica.full_disk(),
         "leader": role.leader.as_ref().map(member_to_json),
         "members": members,
+        "relays": true,
     });
     answer(200, &itself)
 }

@@ -43,11 +43,14 @@ use super::{
     uplink_policy::UplinkSettings,
 };
 
-/// Links that go down take routes with them, and firewalls remove chains, without telling anybody. To look for that
+/// A periodic repair finds what the kernel does not report, such as a chain that a firewall has removed. To look for that
 /// costs as much as there are nodes, so the next look waits this many times as long as the last one took, within limits.
 const REPAIR_PAUSE_FACTOR: u32 = 200;
 const REPAIR_PAUSE_MIN: Duration = Duration::from_secs(1);
 const REPAIR_PAUSE_MAX: Duration = Duration::from_secs(20);
+
+/// The pause after a repair that the kernel's reports have caused. It limits the cost of a program that keeps changing routes.
+const REPORTED_REPAIR_PAUSE: Duration = Duration::from_millis(500);
 
 /// How often the state that changes have built is compared with one that is made from scratch, while nothing changes.
 const VERIFY_INTERVAL: Duration = Duration::from_secs(600);
@@ -93,7 +96,7 @@ struct Known {
     pods: BTreeMap<String, Ipv4Addr>,
     /// About adopted pods that have a reserved hostPort, by uid.
     pod_warnings: BTreeMap<String, ObjectWarning>,
-    /// The routes that the kernel has; `None` after a failure.
+    /// The routes that the kernel should have; `None` until the first state of the cluster has come.
     routes: Option<PodCidrRoutes>,
     repair_at: Instant,
     verify_at: Instant,
@@ -238,12 +241,35 @@ impl EmbeddedNetworkBackend {
         if known.routes.as_ref() == Some(peers) && began < known.repair_at {
             return Ok(());
         }
-        known.routes = None;
-        self.set_nodes(peers).await.and(self.node.repair().await)?;
+
         known.routes = Some(peers.clone());
+        // After a failure, the next call tries again.
+        known.repair_at = began;
+        self.set_nodes(peers).await.and(self.node.repair().await)?;
+
         known.repair_at =
             Instant::now() + (began.elapsed() * REPAIR_PAUSE_FACTOR).clamp(REPAIR_PAUSE_MIN, REPAIR_PAUSE_MAX);
         Ok(())
+    }
+
+    /// Repairs routes, rules and tunnels, including WireGuard's interface, each time `changed` is notified.
+    async fn repair_routing(&self, changed: &tokio::sync::Notify) {
+        loop {
+            changed.notified().await;
+            let mut outcome = self.node.restore_routing().await;
+
+            let mut known = self.known.lock().await;
+            if let Some(peers) = known.routes.take() {
+                outcome = self.route(&mut known, &peers).await.and(outcome);
+            }
+            drop(known);
+
+            // A link that is down reports its return. A fault that lasts becomes the node's condition.
+            if let Err(error) = outcome {
+                tracing::debug!(%error, "cannot repair the routes yet");
+            }
+            tokio::time::sleep(REPORTED_REPAIR_PAUSE).await;
+        }
     }
 
     async fn set_nodes(&self, peers: &PodCidrRoutes) -> Result<(), NetworkError> {
@@ -450,7 +476,11 @@ impl NetworkBackend for EmbeddedNetworkBackend {
                 self.survey.keep(&self.node, leader, || self.mesh.fault()).await;
             }
         };
-        tokio::join!(self.node.keep(), self.announcer.run(), self.watch_ports(), follow, survey);
+
+        let changed = tokio::sync::Notify::new();
+        let reports = self.node.watch_routing(|| changed.notify_one());
+        let repairs = self.repair_routing(&changed);
+        tokio::join!(self.node.keep(), reports, repairs, self.announcer.run(), self.watch_ports(), follow, survey);
     }
 
     async fn gateway_demand(&self) -> Option<String> {

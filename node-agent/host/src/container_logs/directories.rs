@@ -161,10 +161,9 @@ pub fn remove_all(data_dir: &Path, log_root: &Path) -> io::Result<()> {
                 fs::remove_file(link.path())?;
             }
         }
-        match fs::remove_dir_all(&place) {
-            Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
-            _ if log_dir.path().is_symlink() => fs::remove_file(log_dir.path())?,
-            _ => {}
+        copepod_base::removal::remove_tree(&place)?;
+        if log_dir.path().is_symlink() {
+            fs::remove_file(log_dir.path())?;
         }
         // If others have logs there, too, these directories are not empty.
         if let Some(pods) = place.parent() {

@@ -75,7 +75,7 @@ fn ring(pod: &Pod) -> String {
 pub fn retain_logs(data_dir: &Path, pod: &Pod, log_dir: &Path, now: Timestamp) -> io::Result<()> {
     let place = fs::read_link(log_dir).unwrap_or_else(|_| log_dir.to_owned());
     match size(&place) {
-        Ok(0) => fs::remove_dir_all(&place)?,
+        Ok(0) => copepod_base::removal::remove_tree(&place)?,
         Ok(_) => {
             let name = pod_directory_name(&format!("{}_", now.as_second()), &pod_ref(pod));
             let ring = dir(data_dir).join(ring(pod));
@@ -83,8 +83,8 @@ pub fn retain_logs(data_dir: &Path, pod: &Pod, log_dir: &Path, now: Timestamp) -
             match fs::create_dir_all(&ring).and_then(|()| move_directory(&place, &kept)) {
                 // A full disk must not keep a pod from being deleted.
                 Err(error) if error.kind() == io::ErrorKind::StorageFull => {
-                    let _ = fs::remove_dir_all(&kept);
-                    fs::remove_dir_all(&place)?;
+                    let _ = copepod_base::removal::remove_tree(&kept);
+                    copepod_base::removal::remove_tree(&place)?;
                 }
                 Err(error) => return Err(error),
                 Ok(()) => {
@@ -106,7 +106,7 @@ fn move_directory(from: &Path, to: &Path) -> io::Result<()> {
     match fs::rename(from, to) {
         Err(error) if error.kind() == io::ErrorKind::CrossesDevices => {
             copy(from, to)?;
-            fs::remove_dir_all(from)
+            copepod_base::removal::remove_tree(from)
         }
         moved => moved,
     }
@@ -155,7 +155,7 @@ fn enforce_limits(dir: &Path, now: Timestamp, bytes_max: u64) -> io::Result<()> 
 }
 
 fn remove(pod: &RetainedPodLogs) -> io::Result<()> {
-    fs::remove_dir_all(&pod.path)?;
+    copepod_base::removal::remove_tree(&pod.path)?;
     match pod.path.parent().map(fs::remove_dir) {
         // The ring is not empty.
         Some(Err(error)) if error.kind() != io::ErrorKind::DirectoryNotEmpty => Err(error),

@@ -17,7 +17,7 @@ use crate::{
     layout::FamilyLayout,
     netfilter::conntrack_limits,
     node_network::{connectivity_check, reachability::RouteProbeOutcome},
-    routing::probe,
+    routing::{events, probe},
 };
 
 /// The interval between full checks.
@@ -64,6 +64,23 @@ impl NodeNetwork {
     /// Monitors the network until the future is dropped.
     pub async fn keep(&self) {
         tokio::join!(self.keep_kernel(), self.keep_dns());
+    }
+
+    /// Calls `on_change` whenever another program may have damaged routes, rules, addresses or links, until the future
+    /// is dropped. The caller should then call `restore_routing`, and set the nodes again.
+    pub async fn watch_routing(&self, on_change: impl Fn()) {
+        loop {
+            let error = events::watch(self.netlink_port, &on_change).await;
+            tracing::warn!(%error, "cannot follow changes of routes, so repairs may be late; will retry");
+            tokio::time::sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    /// Restores what `set_nodes` does not check: the node's own addresses, the routes to its pods, and direct routes
+    /// to nodes whose link has come back.
+    pub async fn restore_routing(&self) -> Result<(), NetworkError> {
+        let local = if self.connects_pods { self.restore_links().await } else { Ok(()) };
+        self.end_detours().await.and(local)
     }
 
     async fn keep_dns(&self) {
@@ -116,20 +133,12 @@ impl NodeNetwork {
                     // One answer is enough for all neighbours.
                     () = self.new_neighbours.notified(), if seen.route_found.is_none() => break,
                 }
-                if self.is_rerouted().await || self.is_touched().await {
+                // Whoever turned forwarding off may have changed more.
+                if self.restore_forwarding().unwrap_or(false) || self.is_touched().await {
                     break;
                 }
             }
         }
-    }
-
-    /// The repairs that cost little. Returns whether forwarding was off: whoever did that may have changed more.
-    async fn is_rerouted(&self) -> bool {
-        let desired = self.desired.lock().await;
-        if let Err(error) = self.keep_routing_rules(&desired).await {
-            tracing::debug!(%error, "cannot restore the routing rules");
-        }
-        self.restore_forwarding().unwrap_or(false)
     }
 
     /// Returns the condition for what stays broken.

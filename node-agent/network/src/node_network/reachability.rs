@@ -213,6 +213,32 @@ impl NodeNetwork {
         failed.map_or(Ok(()), Err)
     }
 
+    /// Chooses all routes again if a node that was behind a router is on one of our links now. While a machine's second
+    /// card is down, the neighbours on that card appear to be behind the default route.
+    pub(crate) async fn end_detours(&self) -> Result<(), NetworkError> {
+        let mut desired = self.desired.lock().await;
+        let peers = desired.reach.peers.clone();
+
+        let mut has_detour = false;
+        for peer in peers.values() {
+            if !peer.is_on_link {
+                has_detour |= routes::route_to_node(&self.handle, peer.address).await.is_ok_and(|way| way.is_on_link);
+            }
+        }
+        if !has_detour {
+            return Ok(());
+        }
+
+        desired.reach.uplinks.clear();
+        desired.reach.some_by_tunnel = false;
+        let mut outcome = Ok(());
+        for (range, peer) in peers {
+            outcome = outcome.and(self.reach(&mut desired, range, peer.address).await);
+        }
+
+        outcome
+    }
+
     /// Gives this node the addresses of its pod range at which it answers probes.
     async fn take_range(&self, range: Ipv4Net, has_standby: bool) -> Result<(), NetworkError> {
         let address = probe::address(range);

@@ -22,6 +22,7 @@ use rtnetlink::{
         neighbour::{NeighbourFlags, NeighbourState},
         route::RouteScope,
     },
+    sys::AsyncSocket,
 };
 
 use crate::{DNS_ADDRESS, error::NetworkError, routing::ipv6};
@@ -45,9 +46,17 @@ const ACTIVATION_POLL: Duration = Duration::from_millis(1);
 pub const LINK_SETTINGS: [(&str, &str); 3] = [("rp_filter", "2"), ("forwarding", "1"), ("route_localnet", "1")];
 
 pub fn connect() -> Result<Handle, NetworkError> {
-    let (connection, handle, _) = new_connection().map_err(|error| NetworkError::io("netlink", error))?;
+    connect_with_port().map(|(handle, _)| handle)
+}
+
+/// Opens a netlink socket, and also returns its port, which the kernel's reports about its requests carry.
+pub fn connect_with_port() -> Result<(Handle, u32), NetworkError> {
+    let (mut connection, handle, _) = new_connection().map_err(|error| NetworkError::io("netlink", error))?;
+    let bound = connection.socket_mut().socket_mut().bind_auto();
+    let address = bound.map_err(|error| NetworkError::io("netlink", error))?;
+
     task::essential_until_done("netlink", connection);
-    Ok(handle)
+    Ok((handle, address.port_number()))
 }
 
 /// The name of the host's end of a pod's link: at most 15 characters, and always the same for a pod.

@@ -156,7 +156,7 @@ pub async fn route_to_node(handle: &Handle, node: Ipv4Addr) -> Result<NodeRoute,
     Ok(NodeRoute { is_on_link: !route.attributes.iter().any(passes_others), link: output(&route) })
 }
 
-fn output(route: &RouteMessage) -> Option<u32> {
+pub fn output(route: &RouteMessage) -> Option<u32> {
     route.attributes.iter().find_map(|attribute| match attribute {
         RouteAttribute::Oif(index) => Some(*index),
         _ => None,

@@ -2,6 +2,7 @@
 
 use std::{
     net::{Ipv4Addr, UdpSocket},
+    sync::mpsc,
     time::Duration,
 };
 
@@ -153,4 +154,46 @@ fn routing_that_cannot_be_repaired_is_the_condition_of_the_node() {
         one.space.sh(cure);
         assert_eq!(one.check_now().status(), "False");
     }
+}
+
+#[test]
+#[ignore = "needs root, ip, nft"]
+fn the_kernel_reports_damage_and_the_repair_restores_the_routes() {
+    let (one, two, web, _outside) = guarded();
+    let (sender, changes) = mpsc::channel();
+    one.with(async move |network| {
+        tokio::spawn(async move { network.watch_routing(move || sender.send(()).unwrap_or_default()).await });
+    });
+    changes.recv_timeout(PATIENCE).expect("a new subscription asks for a repair");
+    let intact = one.space.sh("ip route show root 10.244.0.0/16");
+
+    for damage in [
+        "ip route del 10.244.2.0/24".to_owned(),
+        format!("ip route del {}", web.address),
+        "ip rule add pref 5270 lookup 52".to_owned(),
+        "ip link set eth0 down && ip link set eth0 up".to_owned(),
+    ] {
+        one.space.sh(&damage);
+        changes.recv_timeout(PATIENCE).expect(&damage);
+
+        one.with(async |network| network.restore_routing().await).unwrap();
+        one.peers(&[&two]);
+        assert_eq!(one.space.sh("ip route show root 10.244.0.0/16").replace("linkdown ", ""), intact, "{damage}");
+    }
+}
+
+#[test]
+#[ignore = "needs root, ip, nft"]
+fn a_neighbour_is_routed_directly_again_when_its_link_comes_back() {
+    let (one, two, _web, _outside) = guarded();
+    one.space.sh("ip link add eth1 type veth peer name router && ip link set eth1 up && ip link set router up");
+    one.space.sh("ip addr add 198.51.100.1/24 dev eth1 && ip route replace default via 198.51.100.254");
+
+    one.space.sh("ip link set eth0 down");
+    one.peers(&[&two]);
+    assert!(one.space.sh("ip route show 10.244.2.0/24").contains("dev cptunnel"));
+
+    one.space.sh("ip link set eth0 up");
+    one.with(async |network| network.restore_routing().await).unwrap();
+    assert!(one.space.sh("ip route show 10.244.2.0/24").contains("via 192.0.2.2 dev eth0"));
 }

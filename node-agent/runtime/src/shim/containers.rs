@@ -401,8 +401,8 @@ fn save(directory: &Path, state: &ContainerState) -> std::io::Result<()> {
 }
 
 fn remove_files(directory: &Path, id: &str) {
-    let _ = fs::remove_dir_all(libcontainer_root(directory).join(id));
-    let _ = fs::remove_dir_all(directory.join("bundles").join(id));
+    let _ = copepod_base::removal::remove_tree(&libcontainer_root(directory).join(id));
+    let _ = copepod_base::removal::remove_tree(&directory.join("bundles").join(id));
     let _ = fs::remove_file(state_path(directory, id));
 }
 

@@ -11,6 +11,7 @@ use std::{
     path::Path,
 };
 
+use copepod_base::removal::remove_entry;
 use nix::{
     fcntl::{AtFlags, OFlag, openat},
     sys::stat::{Mode, fstatat},
@@ -27,9 +28,7 @@ use crate::{
     copy::punch_hole,
     descriptors::{names, open_directory, open_root, path_of, pin},
     extract::make_directory,
-    malformed,
-    removal::remove_entry,
-    space_of_record,
+    malformed, space_of_record,
 };
 
 /// Applies a pass to `root`, from its `first` record to the end of its root, and makes it durable. Documents, which

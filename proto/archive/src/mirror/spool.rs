@@ -15,6 +15,8 @@ use std::{
     path::Path,
 };
 
+use copepod_base::removal::remove_entry;
+
 use super::{
     FileStep,
     receiver::{EntryPrefix, MirrorCopy, replace_attributes},
@@ -26,7 +28,6 @@ use crate::{
     chunks::CHUNK_BYTES_MAX,
     descriptors::{open_directory, open_root, pin},
     malformed,
-    removal::remove_entry,
     walk::{ExtendedAttributes, open_pinned},
 };
 

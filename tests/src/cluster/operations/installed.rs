@@ -264,6 +264,27 @@ fn a_machine_is_server_and_node_by_one_command_and_neither_by_another() {
 
 #[test]
 #[ignore = "needs root, cluster"]
+fn uninstall_with_a_linked_data_directory_leaves_the_files_of_mounts() {
+    let machine = Machine::new();
+    machine.run("mkdir", "-p /var/lib/large /var/lib/site/kept");
+    machine.run("ln", "-s /var/lib/large /var/lib/copepod");
+    let [of_pod, of_user] = ["/var/lib/large/agent/pods/p/volume", "/var/lib/large/agent/storage"];
+    for point in [of_pod, of_user] {
+        machine.run("mkdir", &format!("-p {point}"));
+        machine.run("mount", &format!("--bind /var/lib/site {point}"));
+    }
+
+    let refusal = text(&machine.try_copepod("uninstall --yes"));
+    assert!(refusal.contains(&format!("still mounted at {of_user}")), "{refusal}");
+
+    machine.run("umount", of_user);
+    machine.copepod("uninstall --yes");
+    assert_eq!(machine.run("ls", "-A /var/lib/large"), "");
+    assert_eq!(machine.run("ls", "/var/lib/site"), "kept\n");
+}
+
+#[test]
+#[ignore = "needs root, cluster"]
 fn containers_are_told_when_the_machine_shuts_down() {
     let machine = Machine::new();
     machine.copepod(&format!("install both --name {NODE}"));

@@ -29,13 +29,13 @@ const ORDER: &str = "copepod.io/acme-order";
 struct Authority(Vec<Child>);
 
 impl Authority {
-    fn start(cluster: &LabCluster, http_port: u16) -> Authority {
+    fn start(cluster: &LabCluster, http_port: u16, requires_binding: bool) -> Authority {
         let directory = cluster.directory();
         let config = json!({"pebble": {
             "listenAddress": "127.0.0.1:14000", "managementListenAddress": "127.0.0.1:15000",
             "certificate": own_file("crt"), "privateKey": own_file("key"),
             "httpPort": http_port, "tlsPort": 443, "domainBlocklist": ["blocked.test"],
-            "externalAccountBindingRequired": true, "externalAccountMACKeys": {"customer": EAB_KEY},
+            "externalAccountBindingRequired": requires_binding, "externalAccountMACKeys": {"customer": EAB_KEY},
             "certificateValidityPeriod": LIFETIME,
         }});
         let file = directory.join("pebble.json");
@@ -112,10 +112,8 @@ fn ingress(name: &str, host: &str) -> Value {
 
 /// A cluster that knows the authority, with an application. `http_port` is where the authority looks for proofs by HTTP.
 fn cluster_with_authority(http_port: u16) -> (LabCluster, Authority) {
-    let [certificate, key, tsig, eab, settings] = ["crt", "key", "tsig", "eab", "yaml"].map(own_file);
-    let request = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 2 -subj /CN=acme -addext \
-                   subjectAltName=IP:127.0.0.1";
-    run("openssl", &request.split(' ').chain(["-keyout", &key, "-out", &certificate]).collect::<Vec<_>>());
+    let certificate = create_directory_certificate();
+    let [tsig, eab, settings] = ["tsig", "eab", "yaml"].map(own_file);
     fs::write(&tsig, format!("hmac-sha256:acme:{TSIG_SECRET}\n")).expect("written");
     fs::write(&eab, format!("{EAB_KEY}\r\n")).expect("written");
     let server = json!({
@@ -125,12 +123,26 @@ fn cluster_with_authority(http_port: u16) -> (LabCluster, Authority) {
     });
     fs::write(&settings, json!({ "server": server }).to_string()).expect("written");
     let cluster = LabCluster::up_with(1, 1, &["--config", &settings]);
-    let authority = Authority::start(&cluster, http_port);
+    let authority = Authority::start(&cluster, http_port, true);
+    start_application(&cluster);
+    (cluster, authority)
+}
+
+/// Creates the certificate of the authority's own server, and returns its path.
+fn create_directory_certificate() -> String {
+    let [certificate, key] = ["crt", "key"].map(own_file);
+    let request = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 2 -subj /CN=acme -addext \
+                   subjectAltName=IP:127.0.0.1";
+    run("openssl", &request.split(' ').chain(["-keyout", &key, "-out", &certificate]).collect::<Vec<_>>());
+    certificate
+}
+
+/// Starts an application, and waits for it and for the authority.
+fn start_application(cluster: &LabCluster) {
     cluster.apply(&hello_manifest(1, "hello"));
     cluster.until_ready("hello", 1);
     cluster.until("the name server answers", || records("A", "web.test").contains(&cluster.node_address("n1")));
     cluster.until("the authority answers", || root_certificate().contains("CERTIFICATE"));
-    (cluster, authority)
 }
 
 fn own_file(extension: &str) -> String {
@@ -177,12 +189,7 @@ fn hosts_are_proved_in_the_dns_and_by_tls_where_port_80_is_closed() {
 
     cluster.apply(&ingress("web", "web.test").to_string());
     cluster.until("the proof by HTTP has failed", || cluster.ok(&["why", "ingress/web"]).contains("web.test:81"));
-    let secrets = cluster.items(&["secrets", "-n", "kube-system"]);
-    let secret = secrets.iter().find(|secret| secret["type"] == ORDER).expect("an order");
-    let mut order: Value = serde_json::from_str(&string(&secret["metadata"]["annotations"][ORDER])).expect("JSON");
-    (order["nextTry"], order["refusal"]) = (Value::Null, Value::Null);
-    let name = string(&secret["metadata"]["name"]);
-    cluster.kubectl(&format!("annotate --overwrite -n kube-system secret {name} {ORDER}={order}"));
+    cluster.apply(&ingress("web", "web.test").to_string());
     until_trusted(&cluster, "web.test");
 
     cluster.apply(&ingress("lost", "*.lost.example").to_string());
@@ -195,6 +202,7 @@ fn hosts_are_proved_in_the_dns_and_by_tls_where_port_80_is_closed() {
 #[ignore = "needs root, cluster, knotd, kubectl, openssl, pebble"]
 fn a_certificate_is_ordered_served_and_renewed() {
     let (cluster, _authority) = cluster_with_authority(80);
+    assert!(cluster.fails(&["letsencrypt", "off"]).contains("--acme-directory"));
     cluster.apply(&ingress("web", "web.test").to_string());
     until_trusted(&cluster, "web.test");
     let proofs = || cluster.get(&["configmaps", "acme-challenges", "-n", "kube-system"])["data"].clone();
@@ -227,4 +235,43 @@ fn a_certificate_is_ordered_served_and_renewed() {
     cluster.until("the authority's own words are told", || {
         cluster.ok(&["why", "ingress/blocked"]).contains("forbidden by policy")
     });
+}
+
+#[test]
+#[ignore = "needs root, cluster, knotd, kubectl, openssl, pebble"]
+fn an_administrator_turns_it_on_and_a_user_retries_by_applying() {
+    let certificate = create_directory_certificate();
+    let cluster = LabCluster::up(1, 1);
+    // The first order fails, because nothing listens on port 81. The second one uses port 443.
+    let _authority = Authority::start(&cluster, 81, false);
+    start_application(&cluster);
+
+    let [user, manifest, root] =
+        ["ada", "web.json", "root.crt"].map(|name| cluster.directory().join(name).display().to_string());
+    cluster.ok(&["user", "add", "ada", "--role", "edit", "-n", "default", "--kubeconfig-out", &user]);
+    fs::write(&manifest, ingress("web", "web.test").to_string()).expect("written");
+    fs::write(&root, root_certificate()).expect("written");
+    let apply_says = |expected: &str| {
+        let mut apply = cluster.command(&["apply", "-f", &manifest, "--wait", "--kubeconfig", &user]);
+        let output = apply.env("SSL_CERT_FILE", &root).output().expect("it runs");
+        assert!(output.status.success() && text(&output).contains(expected), "{}", text(&output));
+    };
+    apply_says("web.test has no trusted certificate: the cluster's own CA");
+
+    let mut on = vec!["letsencrypt", "on", "me@example.org", "--directory", DIRECTORY, "--ca-file", &certificate];
+    assert!(cluster.fails(&on).contains("--agree-tos"));
+    on.push("--agree-tos");
+    cluster.ok(&on);
+    assert!(cluster.fails(&["letsencrypt", "off", "--kubeconfig", &user]).contains("Forbidden"));
+    let edit = cluster.try_kubectl(&["annotate", "secret", "copepod-acme", "edited=yes", "-n", "kube-system"]);
+    assert!(text(&edit).contains("only `copepod letsencrypt`"), "{}", text(&edit));
+
+    cluster.until("the first order has failed", || cluster.ok(&["letsencrypt", "status"]).contains("web.test:81"));
+    apply_says("web.test has a trusted certificate");
+    until_trusted(&cluster, "web.test");
+
+    assert!(cluster.ok(&["letsencrypt", "off"]).contains("is off"));
+    apply_says("web.test has a trusted certificate");
+    fs::write(&manifest, ingress("new", "new.test").to_string()).expect("written");
+    apply_says("new.test has no trusted certificate: the cluster's own CA");
 }

@@ -180,7 +180,7 @@ fn access_changes(flags: &RepositoryArgs, place: &str, has_destination: bool) ->
     flags.changes(place, &|_| None)
 }
 
-/// Asks the leader, which takes the backups. If only a load balancer is reachable, the server behind that answers.
+/// Asks the leader, which takes the backups. If it cannot be reached, any server answers.
 async fn propose(client: &Client, proposal: &ScheduleProposal) -> CliResult<ProposalAnswer> {
     let server = match client.leader().await {
         Ok(leader) if leader.connect().await.is_ok() => leader,

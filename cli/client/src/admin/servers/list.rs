@@ -1,4 +1,4 @@
-//! `copepod server list`: asks each server directly, so it works without a majority.
+//! `copepod server list`: asks each server for its own status, so it works without a majority.
 
 use copepod_api::json::set_field;
 use serde_json::Value;
@@ -21,7 +21,19 @@ pub async fn run(client: &Client) -> CliResult {
         set_field(member, ["address"], told["address"].clone());
         told["address"].as_str().unwrap_or_default()
     });
-    print!("{}", table(&members, &quorum::ask_members(client, &members).await));
+
+    let answers = quorum::ask_members(client, &members).await;
+    print!("{}", table(&members, &answers));
+    if answers.contains(&None) && told["relays"] != true {
+        eprintln!("note: servers up to 0.3.0 do not relay, so this machine must reach each ADDRESS itself");
+    } else if answers.contains(&None) && leader(&answers).is_none() {
+        eprintln!(
+            "note: if {} is only cut off from the unreachable servers, they may still have a quorum; check them before \
+             you recover the cluster",
+            output::text(&told["name"])
+        );
+    }
+
     if let Some(address) = moved.filter(|_| told["leader"].is_null() && members.len() > 1) {
         println!("{address} is a new address; if the other servers have moved too, restart them with --join {address}");
     }

@@ -2,10 +2,11 @@
 
 use std::time::{Duration, Instant};
 
+use copepod_api::percent_encoding::encode;
 use http::Method;
 
 use crate::{
-    client::Client,
+    client::{Client, KeepAliveConnection},
     error::{CliError, CliResult},
     quorum::{self, VoterState},
 };
@@ -43,28 +44,36 @@ async fn remaining_voters(client: &Client, removed: &str) -> Option<Vec<VoterSta
     Some(answers.iter().map(|answer| VoterState::of(answer.as_ref())).collect())
 }
 
-/// Sends the request and follows redirects to the leader. A leader that hands over names its successor.
+/// Sends a change to the leader. It is sent again only after a server has answered that it did not complete it.
 async fn change(client: &Client, name: &str, verb: &str) -> CliResult {
-    let path = format!("/copepod/v1/servers/{name}/{verb}");
+    let path = format!("/copepod/v1/servers/{}/{verb}", encode(name));
     let deadline = Instant::now() + TIMEOUT;
-    let mut asked = client.clone();
+
+    // Any server refuses a caller who may not make the change, and records the attempt.
+    let mut connection = client.connect().await;
     loop {
-        let answer = asked.send(Method::POST, &path, "application/json", Default::default()).await;
-        let elsewhere = match answer {
-            Ok(Ok(answer)) if answer.get("elsewhere").is_none() => return Ok(()),
-            Ok(Ok(answer)) => answer["elsewhere"].as_str().map(str::to_owned),
-            Ok(Err(status)) => return Err(status.into()),
-            Err(failure) if Instant::now() > deadline => return Err(failure),
-            Err(_) => None,
+        let failure = match connection {
+            Ok(mut server) => {
+                let answer = server.call(Method::POST, &path).await.map_err(|error| {
+                    error.hint("the change may or may not have been made; check with `copepod server list`")
+                })??;
+                if answer.get("elsewhere").is_none() {
+                    return Ok(());
+                }
+                CliError::new("the cluster has no leader, so its membership cannot change")
+                    .hint("run `copepod server list` to see which servers are reachable")
+            }
+            Err(error) => error,
         };
+
         if Instant::now() > deadline {
-            return Err(CliError::new("the cluster has no leader, so its membership cannot change")
-                .hint("run `copepod server list` to see which servers are reachable"));
-        }
-        match elsewhere {
-            Some(address) => asked = client.at(&address)?,
-            None => asked = client.clone(),
+            return Err(failure);
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
+        connection = connect_to_leader(client).await;
     }
+}
+
+async fn connect_to_leader(client: &Client) -> CliResult<KeepAliveConnection> {
+    client.leader().await?.connect().await
 }

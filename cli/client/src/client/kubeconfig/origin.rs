@@ -1,6 +1,8 @@
 //! The extension by which Copepod recognises the cluster entries that it has written.
 
-use copepod_api::json::list;
+use std::collections::BTreeMap;
+
+use copepod_api::json::{self, list};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -10,6 +12,7 @@ const EXTENSION: &str = "copepod.io/origin";
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct EntryOrigin {
+    /// It is empty if Copepod has only added `servers` to an existing entry.
     pub user: String,
     /// The name of the cluster at that time.
     pub cluster: String,
@@ -18,6 +21,9 @@ pub struct EntryOrigin {
     /// The addresses of all servers, if `copepod up` wrote the entry.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub local_servers: Vec<String>,
+    /// The servers that were installed from this machine: their names, and the `host:port` at which it reaches them.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub servers: BTreeMap<String, String>,
 }
 
 impl EntryOrigin {
@@ -30,8 +36,13 @@ impl EntryOrigin {
         EntryOrigin::deserialize(&named["extension"]).ok()
     }
 
-    pub fn to_extensions(&self) -> Value {
-        json!([{"name": EXTENSION, "extension": self}])
+    /// Stores this in a cluster entry, and keeps the extensions of other programs.
+    pub fn write_to(&self, cluster: &mut Value) {
+        let mut extensions = list(&cluster["extensions"]).to_vec();
+        extensions.retain(|extension| extension["name"] != EXTENSION);
+        extensions.push(json!({"name": EXTENSION, "extension": self}));
+
+        json::set(cluster, "extensions", extensions);
     }
 
     /// Returns the name of the local cluster, if the entry is that of one.

@@ -36,7 +36,6 @@ const UPGRADE_HEADERS: [HeaderName; 5] =
     [CONNECTION, UPGRADE, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_VERSION, SEC_WEBSOCKET_PROTOCOL];
 
 pub struct ApiForwarder {
-    address: String,
     client: Client,
     /// All requests share one connection, if the server speaks HTTP/2.
     requests: PooledClient,
@@ -52,7 +51,6 @@ impl ApiForwarder {
             Ok(builder.with_server_name_resolver(FixedServerNameResolver::new(name)))
         };
         Ok(ApiForwarder {
-            address: client.address().to_owned(),
             client: client.clone(),
             requests: PooledClient::new(connector()?.enable_http1().enable_http2().wrap_connector(client.connector()?)),
             upgrades: PooledClient::new(connector()?.enable_http1().wrap_connector(client.connector()?)),
@@ -91,7 +89,7 @@ impl ApiForwarder {
         let mut request = Request::new(body);
         *request.method_mut() = method;
         // The parts were parsed before, so the whole can be parsed, too.
-        *request.uri_mut() = format!("https://{}{path}", self.address).parse::<Uri>().unwrap_or_default();
+        *request.uri_mut() = format!("https://{}{path}", self.client.address()).parse::<Uri>().unwrap_or_default();
         for name in names {
             request.headers_mut().extend(headers.get_all(name).iter().map(|value| (name.clone(), value.clone())));
         }
@@ -103,8 +101,12 @@ impl ApiForwarder {
     }
 
     fn unreachable(&self, error: &pool::Error) -> ConsoleResponse {
+        // The probe makes the client fail over, so the browser's next request goes to a server that answers.
+        let client = self.client.clone();
+        tokio::spawn(async move { client.is_reachable().await });
+
         let cause = std::error::Error::source(error).map(|cause| format!(": {cause}")).unwrap_or_default();
-        refusal(StatusCode::BAD_GATEWAY, &format!("cannot connect to the server {}{cause}", self.address))
+        refusal(StatusCode::BAD_GATEWAY, &format!("cannot connect to the server {}{cause}", self.client.address()))
     }
 
     /// Connects the browser's WebSocket with one to the server.

@@ -40,7 +40,7 @@ pub async fn run(args: VolumeCancelArgs, client: &Client, namespace: &str) -> Cl
         operations.retain(|operation| operation.can_be_cancelled());
     }
     for operation in operations {
-        let operation = OperationWatch::new(client, namespace, &operation.metadata.name).await.cancel().await?;
+        let operation = OperationWatch::new(client, namespace, &operation.metadata.name).cancel().await?;
         if !matches!(operation.status.phase, OperationPhase::Cancelled | OperationPhase::Failed) {
             return Err(volume_operations::too_late_to_cancel(&operation, &label));
         }

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::{AUTHORITY_NAMESPACE, user};
-use crate::{hash::fnv1a, requests};
+use crate::{hash::fnv1a, requests, time::after};
 
 /// The annotation with it, in JSON.
 const ORDER: &str = "copepod.io/acme-order";
@@ -26,6 +26,14 @@ const AFTER_REFUSAL: Backoff = Backoff::new(Duration::from_secs(60), Duration::f
 
 /// After a fault that says nothing about the order, such as an outage of the CA. Resuming counts against no limit.
 const AFTER_FAULT: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(15 * 60));
+
+/// Let's Encrypt allows a burst of five failed validations for a host, and then one every 12 minutes.
+const REFUSAL_BURST: i64 = 5;
+const REFUSAL_REFILL_SECONDS: i64 = 12 * 60;
+
+/// After so many refusals, users cannot bring an attempt forward. Let's Encrypt pauses a host after 1,152 in a row, which
+/// a pipeline that applies all day would otherwise reach.
+const RETRIED_REFUSALS_MAX: u32 = 500;
 
 /// An authority that certificates are ordered from.
 #[derive(Clone, Debug)]
@@ -72,6 +80,12 @@ pub struct CertificateOrder {
     /// The authority's own words.
     pub refusal: Option<String>,
     pub next_try: Option<String>,
+    /// The earliest time to which a user can bring the next attempt forward.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub earliest_retry: Option<String>,
+    /// When the CA will allow a full burst of failed validations again.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub refilled_at: Option<String>,
 }
 
 impl CertificateOrder {
@@ -110,7 +124,7 @@ impl CertificateOrder {
 
     /// When the authority may be asked again; `None` for now.
     pub fn next_try(&self) -> Option<Timestamp> {
-        self.next_try.as_ref()?.parse().ok()
+        parse_time(self.next_try.as_deref())
     }
 
     pub fn is_for_the_same(&self, other: &CertificateOrder) -> bool {
@@ -137,10 +151,49 @@ impl CertificateOrder {
             let random = fnv1a(&[self.namespace.as_bytes(), self.secret.as_bytes()]) % 1000;
             (AFTER_FAULT.first, AFTER_FAULT.jittered(next.faults, random as f64 / 1000.0))
         };
+        next.limit_retries(refusal, now);
+
         let left = deadline.and_then(|deadline| Duration::try_from(deadline.duration_since(now)).ok());
         let own = left.map_or(own, |left| own.min((left / 3).max(least)));
         let pause = own.max(refusal.retry_after.unwrap_or_default());
         CertificateOrder { next_try: Some(rfc3339(now.checked_add(pause).unwrap_or(Timestamp::MAX))), ..next }
+    }
+
+    /// Returns the order with its next attempt as early as the CA's limits allow, or `None` if that changes nothing.
+    pub fn retried(&self, now: Timestamp) -> Option<CertificateOrder> {
+        let earliest = parse_time(self.earliest_retry.as_deref()).unwrap_or(now).max(now);
+        if self.next_try()? <= earliest || self.refusals >= RETRIED_REFUSALS_MAX {
+            return None;
+        }
+        Some(CertificateOrder { next_try: Some(rfc3339(earliest)), ..self.clone() })
+    }
+
+    /// Returns whether an attempt is running, or starts after the shortest pause.
+    pub fn is_in_progress(&self, now: Timestamp) -> bool {
+        let soon = now.checked_add(AFTER_FAULT.first).unwrap_or(now);
+        !self.is_delayed && self.next_try().is_none_or(|at| at <= soon)
+    }
+
+    /// Counts a failure the way the CA's token bucket does, and records when the CA accepts the next attempt.
+    fn limit_retries(&mut self, refusal: &OrderRefusal, now: Timestamp) {
+        let allowed = if refusal.is_final {
+            let previous = parse_time(self.refilled_at.as_deref()).unwrap_or(now);
+            let refilled = after(previous.max(now), REFUSAL_REFILL_SECONDS);
+            self.refilled_at = Some(rfc3339(refilled));
+            after(refilled, -(REFUSAL_BURST - 1) * REFUSAL_REFILL_SECONDS)
+        } else {
+            now.checked_add(AFTER_FAULT.first).unwrap_or(Timestamp::MAX)
+        };
+
+        let requested = now.checked_add(refusal.retry_after.unwrap_or_default()).unwrap_or(Timestamp::MAX);
+        self.earliest_retry = Some(rfc3339(allowed.max(requested)));
+    }
+
+    pub fn state_with_next_attempt(&self) -> String {
+        match self.next_try().filter(|_| !self.is_delayed) {
+            Some(at) => format!("{} (next attempt at {})", self.state(), rfc3339(at)),
+            None => self.state(),
+        }
     }
 
     /// What people are told of it.
@@ -173,4 +226,8 @@ impl CertificateOrder {
         set_field(&mut value, ["metadata", "namespace"], json!(key.namespace()));
         Request::of::<Secret>(&user(), key.namespace(), key.name(), "", RequestAction::Create { object: value })
     }
+}
+
+fn parse_time(text: Option<&str>) -> Option<Timestamp> {
+    text?.parse().ok()
 }

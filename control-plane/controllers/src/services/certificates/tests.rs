@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use copepod_api::acme::CertificateProgress;
 use insta::assert_snapshot;
 use serde_json::{Value, json};
 
@@ -125,7 +126,7 @@ fn a_missing_secret_is_made_and_belongs_to_its_ingress() {
     assert_snapshot!(look(&mut world, "default/web-tls"), @r"
         create secret web-tls
         patch secret web-tls {metadata:{managedFields:[{apiVersion:v1,fieldsType:FieldsV1,fieldsV1:{f:metadata:{f:annotations:{f:copepod.io/certificate:{}}}},manager:system:controller:certificate-controller,operation:Update}]}}
-        event CertificateIssued: the Secret web-tls has a certificate from the cluster's own CA, which browsers do not trust; set --acme-directory on the servers to get publicly trusted certificates
+        event CertificateIssued: the Secret web-tls has a certificate from the cluster's own CA, which browsers do not trust; an administrator can run `copepod letsencrypt on`
     ");
     assert_eq!(certificate(&world, "default/web-tls"), "a.test b.test since 1000000000");
     let secret = world.value(&world.key("secrets default/web-tls"));
@@ -490,4 +491,60 @@ fn a_certificate_from_a_clock_that_was_ahead_is_replaced() {
     look(&mut world, "default/web-tls");
     let secret = world.view.object(&world.key("secrets default/web-tls")).unwrap();
     assert_eq!(MadeCertificate::read(secret).unwrap().start(), Some(world.now));
+}
+
+/// Retries the order as `apply` does, and returns the seconds until its next attempt.
+fn retry(world: &mut ControllerFixture) -> i64 {
+    let mut plan = Plan::nothing();
+    plan.requests.extend(sites::retry(&world.view, &world.view.get::<Ingress>("default", "web").unwrap(), world.now));
+    world.apply(&plan);
+    order(world).unwrap().next_try().unwrap().duration_since(world.now).as_secs()
+}
+
+#[test]
+fn retries_allow_five_failures_at_once_and_then_one_every_twelve_minutes() {
+    let mut world = ordering();
+    for expected in [0, 0, 0, 0, 720, 720] {
+        fail(&mut world, true, None);
+        assert_eq!(retry(&mut world), expected);
+        world.wait(expected);
+    }
+
+    world.wait(3600);
+    fail(&mut world, true, None);
+    assert_eq!(retry(&mut world), 0);
+}
+
+#[test]
+fn a_retry_honours_retry_after() {
+    for is_final in [true, false] {
+        let mut world = ordering();
+        fail(&mut world, is_final, Some(7200));
+        assert_eq!(retry(&mut world), 7200);
+    }
+}
+
+fn site_progress(world: &ControllerFixture, directory: Option<&str>) -> CertificateProgress {
+    let directory = directory.map(|url| AcmeDirectory { url: url.to_owned(), dns_domains: Vec::new() });
+    let ingress = world.view.get::<Ingress>("default", "web").unwrap();
+    sites::report(&world.view, &ingress, directory.as_ref(), world.now).certificates[0].progress
+}
+
+#[test]
+fn the_report_of_a_site_follows_its_order() {
+    let mut world = world();
+    ingress(&mut world, "default", json!([{"hosts": ["a.test"]}]));
+    assert_eq!(site_progress(&world, None), CertificateProgress::Preparing);
+    look(&mut world, "default/web-tls");
+    assert_eq!(site_progress(&world, None), CertificateProgress::Settled);
+
+    assert_eq!(site_progress(&world, DIRECTORY), CertificateProgress::Preparing);
+    look_knowing(DIRECTORY, &mut world, "default/web-tls");
+    fail(&mut world, true, None);
+    assert_eq!(site_progress(&world, DIRECTORY), CertificateProgress::Failed);
+
+    retry(&mut world);
+    assert_eq!(site_progress(&world, DIRECTORY), CertificateProgress::Ordering);
+    issue(&mut world, None);
+    assert_eq!(site_progress(&world, DIRECTORY), CertificateProgress::Settled);
 }

@@ -1,0 +1,112 @@
+//! `copepod letsencrypt`: shows and changes where the cluster orders certificates.
+
+mod offer;
+mod questions;
+
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use clap::Subcommand;
+use copepod_api::acme::{ACME_PATH, AcmeSetting, AcmeStatus, LETS_ENCRYPT_DIRECTORY};
+use copepod_transport::tls::ServerTrust;
+use http::Method;
+use serde_json::json;
+
+pub use self::offer::{LetsEncryptOffer, OfferedCluster};
+use crate::{
+    client::Client,
+    error::{CliError, CliResult, ErrorContext, refused_by_machine},
+    limited_input,
+    output::say,
+};
+
+#[derive(Subcommand)]
+pub enum LetsEncryptCommand {
+    /// Order trusted certificates for all sites, including existing ones
+    #[command(after_help = "Examples:\n  copepod letsencrypt on ada@example.org --agree-tos")]
+    On {
+        /// Contact email address for the account with the CA
+        email: String,
+        /// Agree to the CA's terms of service without being asked
+        #[arg(long)]
+        agree_tos: bool,
+        /// ACME directory of another CA [default: Let's Encrypt]
+        #[arg(long, value_name = "URL")]
+        directory: Option<String>,
+        /// CA certificate (PEM) for verifying that directory, if the servers do not trust it
+        #[arg(long, value_name = "FILE", requires = "directory")]
+        ca_file: Option<PathBuf>,
+    },
+    /// Show the setting and the open orders
+    #[command(after_help = "Examples:\n  copepod letsencrypt status")]
+    Status,
+    /// Stop ordering and renewing certificates
+    #[command(after_help = "Examples:\n  copepod letsencrypt off")]
+    Off,
+}
+
+pub async fn run(client: &Client, command: LetsEncryptCommand) -> CliResult {
+    match command {
+        LetsEncryptCommand::On { email, agree_tos, directory, ca_file } => {
+            let setting = read_setting(&email, directory.as_deref(), ca_file.as_deref())?;
+            turn_on(client, &questions::require_consent(setting, agree_tos).await?).await
+        }
+        LetsEncryptCommand::Status => {
+            let status = call(client, Method::GET, Bytes::new()).await?;
+            say!("{}", summary(&status));
+            for order in &status.orders {
+                say!("  {order}");
+            }
+            Ok(())
+        }
+        LetsEncryptCommand::Off => {
+            say!("{}", summary(&call(client, Method::DELETE, Bytes::new()).await?));
+            eprintln!("sites keep their certificates until shortly before they expire");
+            Ok(())
+        }
+    }
+}
+
+/// Stores the setting in the cluster, and prints the result.
+pub async fn turn_on(client: &Client, setting: &AcmeSetting) -> CliResult {
+    let status = call(client, Method::POST, json!(setting).to_string().into()).await?;
+    say!("{}", summary(&status));
+    Ok(())
+}
+
+async fn call(client: &Client, method: Method, body: Bytes) -> CliResult<AcmeStatus> {
+    let answer = client.send(method, ACME_PATH, "application/json", body).await?;
+    let answer = answer.map_err(|status| refused_by_machine("the server", &status))?;
+    serde_json::from_value(answer).context("the response")
+}
+
+/// Builds a valid setting from a command line. The user has yet to agree to the terms.
+fn read_setting(email: &str, directory: Option<&str>, ca_file: Option<&Path>) -> CliResult<AcmeSetting> {
+    let setting = AcmeSetting {
+        directory: directory.unwrap_or(LETS_ENCRYPT_DIRECTORY).to_owned(),
+        email: email.to_owned(),
+        terms_agreed: false,
+        ca_pem: ca_file.map(read_ca_file).transpose()?,
+    };
+    setting.check().map_err(CliError::new)?;
+    Ok(setting)
+}
+
+fn read_ca_file(path: &Path) -> CliResult<String> {
+    let pem = limited_input::read_text_file(path).context(path.display())?;
+    ServerTrust::bundle(pem.as_bytes()).map_err(|why| CliError::new(format!("{} {why}", path.display())))?;
+    Ok(pem)
+}
+
+fn summary(status: &AcmeStatus) -> String {
+    if status.is_rehearsal {
+        return "Let's Encrypt is off, because this cluster is a rehearsal".to_owned();
+    }
+    let Some(directory) = &status.directory else {
+        return "Let's Encrypt is off: the cluster's own CA signs new certificates".to_owned();
+    };
+
+    let contact = status.email.as_ref().map(|email| format!(" for {email}")).unwrap_or_default();
+    let source = if status.is_from_flags { ", as set by the leader's --acme-directory" } else { "" };
+    format!("Let's Encrypt is on: certificates are ordered from {directory}{contact}{source}")
+}

@@ -1,0 +1,136 @@
+//! Retries the failed certificate orders of applied Ingresses, and reports whether their certificates are trusted.
+//!
+//! The cluster sends each certificate, and this machine's CAs decide, so a staging CA is never called trusted. Nothing
+//! here fails the command, and all output goes to standard error.
+
+mod dns;
+
+use std::time::Duration;
+
+use copepod_api::{
+    Status,
+    acme::{CertificateProgress, SITE_PATH, SiteCertificate, SiteReport},
+};
+use copepod_transport::tls::ServerTrust;
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::{
+    client::Client,
+    error::{CliError, CliResult, ErrorContext},
+    manifests::ObjectManifest,
+    output::plain,
+};
+
+/// How long `--wait` waits for all orders together.
+const ORDER_WAIT_MAX: Duration = Duration::from_secs(60);
+
+/// How long the cluster gets to give new Ingresses an address and to start on their certificates.
+const SETTLE_MAX: Duration = Duration::from_secs(2);
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+pub async fn retry_orders(client: &Client, manifests: &[ObjectManifest]) {
+    for manifest in manifests.iter().filter(|manifest| is_ingress(manifest)) {
+        if let Err(error) = call(client.post(&path(manifest), &json!({}))).await {
+            eprintln!("warning: cannot retry certificate orders: {}", plain(&error.message));
+            return;
+        }
+    }
+}
+
+/// Reports on certificates and DNS records, after waiting at most `wait` for orders that are in progress.
+pub async fn report(client: &Client, manifests: &[ObjectManifest], wait: Duration) {
+    let began = Instant::now();
+    let mut sites = Vec::new();
+    for manifest in manifests.iter().filter(|manifest| is_ingress(manifest)) {
+        match observe(client, manifest, began, wait.min(ORDER_WAIT_MAX)).await {
+            Ok(site) => sites.push(site),
+            Err(error) => {
+                eprintln!("warning: cannot check the certificates: {}", plain(&error.message));
+                break;
+            }
+        }
+    }
+
+    for certificate in sites.iter().flat_map(|site| &site.certificates) {
+        for host in &certificate.hosts {
+            eprintln!("{}", plain(&verdict(host, certificate, verify(host, certificate))));
+        }
+    }
+    dns::report(&sites).await;
+}
+
+fn is_ingress(manifest: &ObjectManifest) -> bool {
+    &*manifest.kind.group == "networking.k8s.io" && &*manifest.kind.name == "Ingress"
+}
+
+fn path(manifest: &ObjectManifest) -> String {
+    format!("{SITE_PATH}?namespace={}&name={}", manifest.namespace, manifest.name)
+}
+
+/// Returns `None` if the server does not offer the call, or if the Ingress still waits for a migration.
+async fn call(request: impl Future<Output = CliResult<Result<Value, Status>>>) -> CliResult<Option<Value>> {
+    match timeout(REQUEST_TIMEOUT, request).await.map_err(|_| CliError::new("the server did not respond"))?? {
+        Ok(answer) => Ok(Some(answer)),
+        Err(status) if matches!(status.code(), 403..=405) => Ok(None),
+        Err(status) => Err(status.into()),
+    }
+}
+
+async fn observe(client: &Client, manifest: &ObjectManifest, began: Instant, wait: Duration) -> CliResult<SiteReport> {
+    let mut has_announced = false;
+    loop {
+        let Some(answer) = call(client.get(&path(manifest))).await? else { return Ok(SiteReport::default()) };
+        let site: SiteReport = serde_json::from_value(answer).context("the response")?;
+
+        let is_settling = is_new(&site) && began.elapsed() < SETTLE_MAX;
+        let is_waiting = began.elapsed() < wait && site.certificates.iter().any(is_awaited);
+        if !is_settling && !is_waiting {
+            return Ok(site);
+        }
+
+        if !is_settling && !has_announced {
+            eprintln!("waiting for the certificate of {}", manifest.label());
+            has_announced = true;
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+fn is_new(site: &SiteReport) -> bool {
+    let needs_address = !site.hosts.is_empty() && site.addresses.is_empty();
+    needs_address || site.certificates.iter().any(|certificate| certificate.progress == CertificateProgress::Preparing)
+}
+
+/// Returns whether a better certificate is on its way. The renewal of a trusted one is not worth a wait.
+fn is_awaited(certificate: &SiteCertificate) -> bool {
+    matches!(certificate.progress, CertificateProgress::Preparing | CertificateProgress::Ordering)
+        && certificate.hosts.iter().any(|host| verify(host, certificate).is_err())
+}
+
+fn verify(host: &str, certificate: &SiteCertificate) -> Result<(), String> {
+    if certificate.chain.is_empty() {
+        return Err("its Secret is missing or invalid".to_owned());
+    }
+    let chain: Vec<Vec<u8>> = certificate.chain.iter().map(|der| der.0.clone()).collect();
+    let verified = ServerTrust::system().verify_chain(&chain, &dns::concrete_name(host));
+    verified.map_err(|failure| format!("this machine rejects it: {failure}"))
+}
+
+fn verdict(host: &str, certificate: &SiteCertificate, verified: Result<(), String>) -> String {
+    let has_failed = certificate.progress == CertificateProgress::Failed;
+    match (verified, &certificate.reason) {
+        (Ok(()), Some(reason)) if has_failed => {
+            format!("warning: {host} has a trusted certificate, but not its replacement: {reason}")
+        }
+        (Ok(()), _) => format!("{host} has a trusted certificate"),
+        (Err(_), Some(reason)) if has_failed => {
+            format!("warning: {host} has no trusted certificate: {reason}\nhint: fix the cause, and apply again")
+        }
+        (Err(rejection), reason) => {
+            format!("{host} has no trusted certificate: {}", reason.as_ref().unwrap_or(&rejection))
+        }
+    }
+}
