@@ -90,7 +90,7 @@ pub enum Command {
     /// Collects versions, checks, alerts, logs, routes and rules from all machines that answer. If one does not, root
     /// also gets those of the machine that the command runs on.
     Report(copepod_client::report::ReportArgs),
-    /// Remove Copepod's services and data from this machine, or retire another machine over SSH
+    /// Remove Copepod from this machine, or retire another over SSH
     #[command(after_help = "Examples:
   copepod uninstall --ssh ada@203.0.113.11 --dry-run
   copepod uninstall

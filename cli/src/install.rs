@@ -105,7 +105,7 @@ pub async fn install(args: InstallArgs, matches: &ArgMatches) -> CliResult {
 
     let Some(setting) = acme else { return Ok(()) };
     let client = Client::of(&EnvironmentFile::data_dir_of_server().join("admin.kubeconfig"))?;
-    let stored = letsencrypt::turn_on(&client, &setting).await;
+    let stored = letsencrypt::turn_on(&client, &setting, false).await;
     stored.map_err(|error| error.hint("the cluster is running; fix the cause, and run `copepod letsencrypt on EMAIL`"))
 }
 
@@ -141,7 +141,10 @@ async fn start_services(given: GivenSettings) -> CliResult {
     let Some(mut settings) = given.agent else { return Ok(()) };
     if let Some(client) = server {
         settings.push(("COPEPOD_SERVER".to_owned(), client.address().to_owned()));
-        if !copepod_node_agent::has_joined(Path::new(&agent_data_dir()?)) {
+
+        // A retired machine still has the identity of its deleted Node, which needs a token to return.
+        let is_joining = given.server.iter().flatten().any(|(name, _)| name == "COPEPOD_JOIN");
+        if is_joining || !copepod_node_agent::has_joined(Path::new(&agent_data_dir()?)) {
             let token = join_token::for_now(&client, copepod_identity::JoiningRole::Node).await?;
             settings.push(("COPEPOD_TOKEN".to_owned(), token));
         }
@@ -246,9 +249,11 @@ async fn until_ready(unit: Unit, mut is_ready: impl AsyncFnMut() -> bool) -> Cli
             true => "exited".to_owned(),
             false => format!("is not ready after {} s", READY_MAX.as_secs()),
         };
-        return Err(CliError::new(format!("{} {what} and keeps retrying:\n{}", unit.name, unit.last_words())).hint(
-            format!("full log: journalctl -u {0}; configuration: {ETC}; to remove it: copepod uninstall", unit.name),
-        ));
+        return Err(CliError::new(format!("{} {what} and keeps retrying:\n{}", unit.name, unit.last_words(has_ended)))
+            .hint(format!(
+                "full log: journalctl -u {0}; configuration: {ETC}; to remove it: copepod uninstall",
+                unit.name
+            )));
     }
     Ok(())
 }

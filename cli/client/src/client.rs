@@ -377,13 +377,24 @@ impl Client {
         }
     }
 
+    /// Whether the kubeconfig specifies a proxy.
+    pub(crate) fn uses_proxy(&self) -> bool {
+        self.access.proxy_url.is_some()
+    }
+
     /// The error when there is no TCP connection.
     fn unreachable(&self, error: &dyn std::fmt::Display) -> CliError {
         let error = self.away(error, None);
-        match self.access.proxy_url {
-            Some(_) => error.hint("check that the proxy in the kubeconfig's proxy-url runs, and can reach the server"),
-            None => error,
+        let Some(url) = &self.access.proxy_url else { return error };
+
+        let mut hint = "check that the proxy in the kubeconfig's proxy-url runs, and can reach the server".to_owned();
+        if let Ok(url) = url.parse::<http::Uri>()
+            && matches!(url.scheme_str(), Some("socks5" | "socks5h"))
+            && let Some(port) = url.port_u16()
+        {
+            hint += &format!("; if it is an SSH tunnel, start it with `ssh -N -D {port} USER@HOST`");
         }
+        error.hint(hint)
     }
 
     fn away(&self, error: &dyn std::fmt::Display, refusal: Option<CaMismatch>) -> CliError {

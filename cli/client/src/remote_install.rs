@@ -11,6 +11,7 @@ mod context;
 mod letsencrypt;
 pub(crate) mod machine;
 mod preflight;
+mod rejoin;
 mod route;
 pub(crate) mod shell;
 
@@ -20,7 +21,9 @@ use serde_json::Value;
 
 pub use self::command_line::{InstalledRole, RemoteInstall, SshArgs};
 pub use self::route::ReachedAddress;
-use self::{context::InstalledServer, machine::RemoteMachine, route::SshRoute, shell::RootShell};
+use self::{
+    context::InstalledServer, machine::RemoteMachine, rejoin::ServerMembership, route::SshRoute, shell::RootShell,
+};
 use crate::{
     admin::letsencrypt::OfferedCluster,
     client::{Client, Global, KubeconfigUpdate, connect, join_token, warn_if_not_preferred},
@@ -37,8 +40,8 @@ struct JoinedCluster {
     server: String,
     fingerprints: Vec<String>,
     admission: JoinAdmission,
-    /// Not known with `--token`.
-    n_servers: Option<usize>,
+    /// The IDs of its servers. The list is empty with `--token`.
+    member_ids: Vec<u64>,
 }
 
 enum JoinAdmission {
@@ -73,7 +76,9 @@ pub async fn run(wanted: RemoteInstall, global: Global) -> CliResult {
     let mut progress = InstallProgress { destination: wanted.destination().to_owned(), steps: Vec::new() };
     let stop = stop_on_signal();
     let installed = stop.run_until_cancelled(install(&wanted, &global, &mut progress)).await;
-    installed.unwrap_or_else(|| Err(CliError::new("interrupted"))).map_err(|failure| progress.explain(failure))
+    installed
+        .unwrap_or_else(|| Err(CliError::new("interrupted").hint("run the same command again to continue")))
+        .map_err(|failure| progress.explain(failure))
 }
 
 async fn install(wanted: &RemoteInstall, global: &Global, progress: &mut InstallProgress) -> CliResult {
@@ -83,8 +88,14 @@ async fn install(wanted: &RemoteInstall, global: &Global, progress: &mut Install
         KubeconfigUpdate::of_user(global)?;
     }
     let mut shell = RootShell::open(wanted.destination(), &wanted.ssh.ssh_options).await?;
-    let machine = RemoteMachine::examine(&mut shell).await?;
+    let mut machine = RemoteMachine::examine(&mut shell).await?;
     check_membership(wanted, &machine, cluster.as_ref())?;
+    let is_rejoining = is_removed_server(&mut shell, wanted, &machine, cluster.as_ref()).await?;
+    if is_rejoining {
+        // It needs the checks and the token of a new server.
+        machine.admin = None;
+    }
+
     let acme = wanted.offer.decide(offered_cluster(wanted, &machine, cluster.as_ref())).await?;
     let program = prepare(&mut shell, wanted, &machine, cluster.as_ref()).await?;
     let route = SshRoute::of(&shell, &wanted.ssh.ssh_options).await;
@@ -103,6 +114,11 @@ async fn install(wanted: &RemoteInstall, global: &Global, progress: &mut Install
         }
         None if machine.admin.is_some() => (),
         None => println!("{}: creating a new cluster; with --join, it would join an existing one", shell.destination),
+    }
+
+    if is_rejoining {
+        let path = rejoin::set_state_aside(&mut shell, &program).await?;
+        progress.done(format!("moved the state of its removed server to {path}"));
     }
     run_installer(&mut shell, &command, token.as_deref(), &route.reached(), progress).await?;
 
@@ -203,7 +219,7 @@ async fn cluster_to_join(wanted: &RemoteInstall, global: &Global) -> CliResult<O
         let fingerprints = vec![JoinTokens::parse(token).context("--token")?.fingerprint];
         let server = server.ok_or_else(missing)?;
         let admission = JoinAdmission::Given(token.clone());
-        return Ok(Some(JoinedCluster { advertised: None, server, fingerprints, admission, n_servers: None }));
+        return Ok(Some(JoinedCluster { advertised: None, server, fingerprints, admission, member_ids: Vec::new() }));
     }
     let client = connect(global).await?;
     let status = client.get("/copepod/v1/server").await?.map_err(|refusal| {
@@ -216,8 +232,14 @@ async fn cluster_to_join(wanted: &RemoteInstall, global: &Global) -> CliResult<O
     let advertised = advertised(&status);
     let server = server.or_else(|| advertised.clone()).unwrap_or_else(|| client.address().to_owned());
     let fingerprints = fingerprints(client.authority_pem());
-    let n_servers = Some(list(&status["members"]).len());
-    Ok(Some(JoinedCluster { advertised, server, fingerprints, admission: JoinAdmission::CreatedBy(client), n_servers }))
+    let member_ids = list(&status["members"]).iter().filter_map(|member| member["id"].as_u64()).collect();
+    Ok(Some(JoinedCluster {
+        advertised,
+        server,
+        fingerprints,
+        admission: JoinAdmission::CreatedBy(client),
+        member_ids,
+    }))
 }
 
 /// The address that the server which answers has for other machines.
@@ -247,7 +269,10 @@ impl JoinedCluster {
 /// A machine stays in its cluster. Its services would otherwise get the settings of another, or seem to have joined it.
 fn check_membership(wanted: &RemoteInstall, machine: &RemoteMachine, cluster: Option<&JoinedCluster>) -> CliResult {
     let destination = wanted.destination();
-    let leave = "remove it from its cluster, and run `copepod uninstall` on it";
+    let leave = match machine.program {
+        Some(_) => "remove it from its cluster, and run `copepod uninstall` on it",
+        None => "move the data that was kept on it away, by default /var/lib/copepod and /etc/copepod",
+    };
     let Some(cluster) = cluster else {
         return match machine.node_ca.is_some() && machine.admin.is_none() {
             true => Err(CliError::new(format!("{destination} is a node of a cluster, and cannot create another"))
@@ -261,15 +286,30 @@ fn check_membership(wanted: &RemoteInstall, machine: &RemoteMachine, cluster: Op
         return Err(CliError::new(format!("{destination} belongs to another cluster than {}", cluster.server))
             .hint(format!("choose its cluster with --context; or {leave}")));
     }
-    // A forgotten --join has created a cluster there, and made it the current context.
-    if wanted.role != InstalledRole::Agent && machine.admin.is_some() && cluster.n_servers == Some(1) {
+    Ok(())
+}
+
+/// Returns whether the machine is to join as a server that the cluster has removed. Fails for the cluster's only server.
+async fn is_removed_server(
+    shell: &mut RootShell,
+    wanted: &RemoteInstall,
+    machine: &RemoteMachine,
+    cluster: Option<&JoinedCluster>,
+) -> CliResult<bool> {
+    let Some(cluster) = cluster.filter(|_| wanted.role != InstalledRole::Agent) else { return Ok(false) };
+    let membership = ServerMembership::read(shell, machine, &cluster.member_ids).await?;
+
+    // Either the other servers were retired, or a forgotten --join has created a cluster and made it the current context.
+    if membership == Some(ServerMembership::Only) {
+        let destination = wanted.destination();
         let message =
             format!("{destination} is the only server of the cluster at {}, and cannot join it", cluster.server);
         return Err(CliError::new(message).hint(
-            "to join another cluster, run `copepod uninstall` on the machine, and name that cluster with --context",
+            "omit --join to keep this cluster and apply your settings; if you meant another cluster, choose it with \
+             --context",
         ));
     }
-    Ok(())
+    Ok(membership == Some(ServerMembership::Removed))
 }
 
 /// The machine's warnings and errors are shown as they come. Its advice is for somebody who sits at it.

@@ -40,6 +40,7 @@ use crate::{
     remote_install::{command_line::destination, shell::RootShell},
     streams::terminal,
     verbs::drain::{AcceptedLosses, evacuation::NodeEvacuation},
+    volume_operations::interruption::{INTERRUPTED_STATUS, Interruption},
 };
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -55,7 +56,7 @@ const UNREACHABLE_ADVICE: &str = "if the machine is gone for good, run whichever
 
 #[derive(Args)]
 pub struct Uninstall {
-    /// Keep cluster state, images, volumes and configuration, so that a reinstall resumes from them
+    /// Keep cluster state, images, volumes and configuration for a reinstall; a server that was removed from its cluster then needs --join
     #[arg(long)]
     pub keep_data: bool,
     /// Delete data without asking for confirmation
@@ -95,7 +96,20 @@ pub async fn run(args: Uninstall, global: &Global) -> CliResult {
         return Ok(());
     };
 
-    let mut observed = observe(&client, &machine).await.map_err(|error| {
+    let observed = observe(&client, &machine).await;
+    if observed.as_ref().is_err_and(|error| !error.is_forbidden())
+        && machine.is_uninstalled_last_server(&mut shell).await?
+    {
+        let kept = machine.describe_kept_data(destination, true);
+        if !args.keep_data {
+            let message = format!("{destination} is already retired, and its data was not deleted");
+            return Err(CliError::new(message).hint(format!("{kept}; otherwise wipe its disk")));
+        }
+        println!("{destination} is already retired; {}", plain(&kept));
+        return Ok(());
+    }
+
+    let mut observed = observed.map_err(|error| {
         with_advice(error, "this needs an administrator's context; if the cluster is gone, uninstall on the machine")
     })?;
     let backups = machine.inspect_disk(&mut shell, &client, observed.node.is_some()).await?;
@@ -107,22 +121,35 @@ pub async fn run(args: Uninstall, global: &Global) -> CliResult {
             return Err(CliError::new(format!("{destination} has no copepod binary in /usr/bin or /usr/local/bin"))
                 .hint("install the binary there, and run this again"));
         }
-        println!("{destination} is already retired; the data that was kept is still on it");
+        println!("{destination} is already retired; {}", plain(&machine.describe_kept_data(destination, false)));
         return Ok(());
     }
 
     let route = RemainingRoute::find(&client, &machine, &observed.state).await?;
-    let mut retirement = Retirement { args: &args, global, shell, machine, route, evacuation: None };
+    let mut retirement = Retirement { args: &args, global, shell, machine, route, evacuation: None, draining: None };
     retirement.print_plan(&plan, &observed, &backups).await?;
     if args.dry_run {
         println!("{destination} is retired (dry run)");
         return Ok(());
     }
     if !args.yes {
-        confirm(&client, destination).await?;
+        confirm(&retirement.route.client, destination).await?;
     }
 
-    let outcome = retirement.carry_out(observed.node.is_some()).await;
+    let interruption = Interruption::catch();
+    let outcome = tokio::select! {
+        // The drain watches the same token, but its advice does not cover the remaining steps.
+        biased;
+        () = interruption.token().cancelled() => None,
+        outcome = retirement.carry_out(observed.node.is_some()) => Some(outcome),
+    };
+    let Some(outcome) = outcome else {
+        eprintln!("interrupted; run the same command again to finish retiring {destination}");
+        if let Some(node) = &retirement.draining {
+            eprintln!("the drain continues; to end it and keep the machine, run `copepod uncordon {node}`");
+        }
+        std::process::exit(INTERRUPTED_STATUS)
+    };
     outcome.map_err(|error| with_advice(error, "run the same command again to continue"))
 }
 
@@ -134,6 +161,8 @@ struct Retirement<'a> {
     route: RemainingRoute,
     /// The drain that the user was shown, until it has been carried out.
     evacuation: Option<NodeEvacuation>,
+    /// The name of the node while the current step is its drain.
+    draining: Option<String>,
 }
 
 impl Retirement<'_> {
@@ -176,6 +205,7 @@ impl Retirement<'_> {
             }
 
             self.take(&step, &observed).await?;
+            self.draining = None;
             has_node &= step != RetirementStep::DeleteNode;
             if step == RetirementStep::Uninstall {
                 return Ok(());
@@ -218,7 +248,10 @@ impl Retirement<'_> {
 
         match step {
             RetirementStep::Drain => match self.evacuation.take() {
-                Some(evacuation) => evacuation.carry_out(&client).await,
+                Some(evacuation) => {
+                    self.draining = Some(text_at(node, "metadata.name").to_owned());
+                    evacuation.carry_out(&client).await
+                }
                 None => Err(CliError::new("the node was uncordoned or has received a volume since it was drained")),
             },
             RetirementStep::AwaitCopies(copies) => {
@@ -229,17 +262,17 @@ impl Retirement<'_> {
             RetirementStep::DeleteNode => delete_node(&client, node).await,
             RetirementStep::RemoveServer(name) => {
                 self.route.update_kubeconfig(self.global);
-                members::remove(&client, name).await
+                members::remove(&client, name, "it shuts down").await
             }
             RetirementStep::Uninstall => {
                 self.route.update_kubeconfig(self.global);
-                self.uninstall().await
+                self.uninstall(observed.state.is_last_machine()).await
             }
         }
     }
 
     /// Runs the machine's own `uninstall`. Its output is collected there, so it finishes even if the connection breaks.
-    async fn uninstall(&mut self) -> CliResult {
+    async fn uninstall(&mut self, is_last_machine: bool) -> CliResult {
         let program = shell_word(self.machine.program.as_deref().unwrap_or("copepod"));
         let data = if self.args.keep_data { "--keep-data" } else { "--yes" };
         let uninstall = format!("{program} uninstall {data} --grace {}s", self.args.grace.as_secs_f64().ceil());
@@ -251,7 +284,9 @@ impl Retirement<'_> {
         }
 
         println!("{destination} is retired, and Copepod is uninstalled from it");
-        if self.machine.server.is_some() {
+        if self.args.keep_data {
+            eprintln!("{}", plain(&self.machine.describe_kept_data(&destination, is_last_machine)));
+        } else if self.machine.server.is_some() {
             eprintln!("wipe its disk before you give it away, because a server stores the key of the cluster's CA");
         }
         Ok(())

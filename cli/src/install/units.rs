@@ -17,6 +17,12 @@ const PROGRAM: &str = "/usr/bin/copepod";
 const OWN_PROGRAM: &str = "/usr/local/bin/copepod";
 const LASTING: [&str; 3] = ["/usr/", "/opt/", "/bin/"];
 
+/// How many lines of the journal an error shows. After an exit, the last two or three are systemd's.
+const SHOWN_LOG_LINES: usize = 10;
+
+/// What systemd logs between two runs of a service.
+const RESTART_MESSAGE: &str = ".service: Scheduled restart job";
+
 #[derive(Clone, Copy, Debug)]
 pub struct Unit {
     pub name: &'static str,
@@ -81,9 +87,10 @@ impl Unit {
         shown.trim().parse::<u32>().is_ok_and(|restarts| restarts > 0)
     }
 
-    pub fn last_words(self) -> String {
-        let said = Command::new("journalctl").args(["-u", self.name, "-n", "5", "-o", "cat", "--no-pager"]).output();
-        said.map(|output| String::from_utf8_lossy(&output.stdout).trim_end().to_owned()).unwrap_or_default()
+    /// Returns the end of the log of the run that has ended, or else of the current run.
+    pub fn last_words(self, has_ended: bool) -> String {
+        let said = Command::new("journalctl").args(["-u", self.name, "-n", "200", "-o", "cat", "--no-pager"]).output();
+        said.map(|output| end_of_run(&String::from_utf8_lossy(&output.stdout), has_ended)).unwrap_or_default()
     }
 }
 
@@ -94,6 +101,16 @@ pub fn has_systemd() -> bool {
 
 pub fn systemctl(arguments: &[&str]) -> CliResult<String> {
     system("systemctl", arguments, "")
+}
+
+/// Selects the lines to show. An exit is noticed only after the restart, whose lines would displace the cause.
+fn end_of_run(journal: &str, has_ended: bool) -> String {
+    let mut lines: Vec<&str> = journal.lines().collect();
+    if has_ended && let Some(restart) = lines.iter().rposition(|line| line.contains(RESTART_MESSAGE)) {
+        lines.truncate(restart);
+    }
+
+    lines[lines.len().saturating_sub(SHOWN_LOG_LINES)..].join("\n")
 }
 
 /// The program for the units: this one, or a copy if it lies in a build directory or a user's home.
@@ -119,4 +136,19 @@ fn install_file(path: &str, mode: u32, mut content: impl io::Read) -> CliResult 
         fs::set_permissions(file, fs::Permissions::from_mode(mode))
     };
     write().context(path)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_cause_of_an_exit_is_shown_instead_of_the_restart() {
+        let failure = "error: no disk\ncopepod-server.service: Failed with result 'exit-code'.";
+        let restart = "copepod-server.service: Scheduled restart job, restart counter is at 1.";
+        let journal = format!("{failure}\n{restart}\n{}", "starting\n".repeat(20));
+
+        assert_eq!(end_of_run(&journal, true), failure);
+        assert!(end_of_run(&journal, false).ends_with("starting"));
+    }
 }

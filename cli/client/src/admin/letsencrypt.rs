@@ -17,7 +17,8 @@ use crate::{
     client::Client,
     error::{CliError, CliResult, ErrorContext, refused_by_machine},
     limited_input,
-    output::say,
+    output::{plain, say},
+    streams::terminal,
 };
 
 #[derive(Subcommand)]
@@ -36,6 +37,9 @@ pub enum LetsEncryptCommand {
         /// CA certificate (PEM) for verifying that directory, if the servers do not trust it
         #[arg(long, value_name = "FILE", requires = "directory")]
         ca_file: Option<PathBuf>,
+        /// Change to another directory without being asked, which replaces all ordered certificates
+        #[arg(long, short)]
+        yes: bool,
     },
     /// Show the setting and the open orders
     #[command(after_help = "Examples:\n  copepod letsencrypt status")]
@@ -47,9 +51,9 @@ pub enum LetsEncryptCommand {
 
 pub async fn run(client: &Client, command: LetsEncryptCommand) -> CliResult {
     match command {
-        LetsEncryptCommand::On { email, agree_tos, directory, ca_file } => {
+        LetsEncryptCommand::On { email, agree_tos, directory, ca_file, yes } => {
             let setting = read_setting(&email, directory.as_deref(), ca_file.as_deref())?;
-            turn_on(client, &questions::require_consent(setting, agree_tos).await?).await
+            turn_on(client, &questions::require_consent(setting, agree_tos).await?, yes).await
         }
         LetsEncryptCommand::Status => {
             let status = call(client, Method::GET, Bytes::new()).await?;
@@ -67,11 +71,29 @@ pub async fn run(client: &Client, command: LetsEncryptCommand) -> CliResult {
     }
 }
 
-/// Stores the setting in the cluster, and prints the result.
-pub async fn turn_on(client: &Client, setting: &AcmeSetting) -> CliResult {
+/// Stores the setting in the cluster, and prints the result. Without `yes`, it asks on a terminal before changing the CA.
+pub async fn turn_on(client: &Client, setting: &AcmeSetting, yes: bool) -> CliResult {
+    let current = call(client, Method::GET, Bytes::new()).await?;
+    if let Some(previous) = replaced_directory(&current, &setting.directory) {
+        eprintln!(
+            "warning: this replaces all certificates from {} now; browsers will reject your sites unless they trust \
+             the CA at {}",
+            plain(previous),
+            setting.directory
+        );
+        if !yes && questions::is_interactive() && !terminal::confirm(client.cluster().await, "replace them?")? {
+            return Err(CliError::new("the directory was not changed"));
+        }
+    }
+
     let status = call(client, Method::POST, json!(setting).to_string().into()).await?;
     say!("{}", summary(&status));
     Ok(())
+}
+
+/// Returns the directory whose certificates would be replaced. A leader with its own flags refuses the change.
+fn replaced_directory<'a>(current: &'a AcmeStatus, wanted: &str) -> Option<&'a str> {
+    current.directory.as_deref().filter(|directory| *directory != wanted && !current.is_from_flags)
 }
 
 async fn call(client: &Client, method: Method, body: Bytes) -> CliResult<AcmeStatus> {
@@ -109,4 +131,18 @@ fn summary(status: &AcmeStatus) -> String {
     let contact = status.email.as_ref().map(|email| format!(" for {email}")).unwrap_or_default();
     let source = if status.is_from_flags { ", as set by the leader's --acme-directory" } else { "" };
     format!("Let's Encrypt is on: certificates are ordered from {directory}{contact}{source}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_change_of_the_directory_needs_confirmation() {
+        let on = AcmeStatus { directory: Some("https://a.test".to_owned()), ..AcmeStatus::default() };
+
+        assert_eq!(replaced_directory(&on, "https://b.test"), Some("https://a.test"));
+        assert_eq!(replaced_directory(&on, "https://a.test"), None);
+        assert_eq!(replaced_directory(&AcmeStatus::default(), "https://b.test"), None);
+    }
 }

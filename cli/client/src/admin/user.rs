@@ -3,7 +3,7 @@
 mod access_end;
 mod pod_security;
 
-use std::{path::PathBuf, time::Duration};
+use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
 use clap::{Args, Subcommand};
 use copepod_api::{Timestamp, time::rfc3339, validation::names};
@@ -244,9 +244,27 @@ impl NewCredential {
 fn print_invitation(client: &Client, secret: Option<UserToken>) -> CliResult {
     let invitation =
         UserInvitation::new(secret, client.address(), client.authority_pem()).context("the kubeconfig's CA")?;
+    if is_loopback(client.address()) {
+        eprintln!(
+            "note: the invitation has the address {}, which works only on this machine; elsewhere, the user needs the \
+             same tunnel, or must add --server HOST:PORT",
+            client.address()
+        );
+    } else if client.uses_proxy() {
+        eprintln!(
+            "note: you reach {} through a proxy, which is not part of the invitation; the user may have to add \
+             --server HOST:PORT",
+            client.address()
+        );
+    }
+
     eprintln!("on the user's machine:  copepod login <the invitation below>");
     println!("{}", invitation.text());
     Ok(())
+}
+
+fn is_loopback(address: &str) -> bool {
+    address.starts_with("localhost:") || address.parse::<SocketAddr>().is_ok_and(|address| address.ip().is_loopback())
 }
 
 async fn add(client: &Client, user: AddUser, namespace: Option<&str>) -> CliResult {
@@ -411,4 +429,19 @@ async fn remove(client: &Client, name: &str) -> CliResult {
         eprintln!("warning: {binding} still names {name}, and would apply to a new user of that name");
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_local_end_of_a_tunnel_is_recognized() {
+        for address in ["127.0.0.1:7443", "[::1]:7443", "localhost:7443"] {
+            assert!(is_loopback(address), "{address}");
+        }
+        for address in ["10.0.0.1:6443", "localhost.example.org:6443"] {
+            assert!(!is_loopback(address), "{address}");
+        }
+    }
 }

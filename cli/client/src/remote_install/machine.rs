@@ -64,6 +64,12 @@ pub async fn api_get(shell: &mut RootShell, program: &str, path: &str) -> CliRes
     answer.map(|text| serde_json::from_str::<Value>(&text).context(path)).transpose()
 }
 
+/// Whether the machine's server runs, and can read the cluster's state.
+pub async fn is_serving(shell: &mut RootShell, program: Option<&str>) -> CliResult<bool> {
+    let Some(program) = program else { return Ok(false) };
+    Ok(api_get(shell, program, "/api/v1/namespaces/kube-system").await?.is_some())
+}
+
 /// Whether the machine has settings for Copepod.
 pub async fn has_configuration(shell: &mut RootShell) -> CliResult<bool> {
     Ok(!shell.output(&format!("ls {ETC} 2>/dev/null; :")).await?.is_empty())

@@ -1,7 +1,7 @@
 //! Classifies the copies of volumes and the pushed images on a node by what its retirement would do to them.
 
 use copepod_api::{
-    pushed_images::PushedImage,
+    pushed_images::{PushedImage, complete_name, unpinned},
     volume_copies::{CopyReport, CopyState, ListedCopy, VolumeStanding},
 };
 
@@ -63,7 +63,10 @@ impl DataOnMachine {
         }
 
         let list = if can_copy { &mut self.awaited_images } else { &mut self.unique };
-        list.push(format!("the pushed image {} of namespace {namespace}", image.spec.image));
+        let entry = format!("the pushed image {} of namespace {namespace}", image_label(image));
+        if !list.contains(&entry) {
+            list.push(entry);
+        }
     }
 }
 
@@ -71,6 +74,15 @@ impl DataOnMachine {
 pub fn is_available(report: &CopyReport, handle: &str) -> bool {
     report.volumes.get(handle) == Some(&VolumeStanding::Intact)
         && report.copies.iter().any(|copy| is_seen(copy, handle, CopyState::InUse))
+}
+
+/// Returns the name that the user has pushed and a short digest, which are the same for an image and its pinned tag.
+fn image_label(image: &PushedImage) -> String {
+    let reference = format!("{}@{}", image.spec.image, image.spec.manifest);
+    let original = unpinned(&reference).and_then(|(name, _)| complete_name(name));
+    let name = original.as_ref().unwrap_or(&image.spec.image);
+
+    format!("{name} ({:.12})", image.spec.manifest.trim_start_matches("sha256:"))
 }
 
 /// Finds a copy of the same volume on another node.
@@ -143,5 +155,18 @@ mod tests {
             data.add_image("a", "shop", &image, &[ready], can_copy);
             assert_eq!(verdict(&data), expected, "{ready}");
         }
+    }
+
+    #[test]
+    fn an_image_and_its_pinned_tag_are_listed_once() {
+        let manifest = "sha256:0123456789abcdef";
+        let status = json!({"nodes": [{"name": "a", "manifest": manifest}]});
+
+        let mut data = DataOnMachine::default();
+        for name in ["copepod.local/web:1--0123456789ab", "copepod.local/web:1"] {
+            let image = json!({"spec": {"image": name, "manifest": manifest}, "status": status});
+            data.add_image("a", "shop", &from_value::<PushedImage>(image).unwrap(), &[], false);
+        }
+        assert_eq!(data.unique, ["the pushed image copepod.local/web:1 (0123456789ab) of namespace shop"]);
     }
 }

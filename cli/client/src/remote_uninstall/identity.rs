@@ -4,7 +4,12 @@
 
 use std::path::Path;
 
-use copepod_api::{json::text_at, node::restriction::NODE_KEY_ANNOTATION, shell_word, volume_copies::CopyQuery};
+use copepod_api::{
+    json::{list_at, text_at},
+    node::restriction::NODE_KEY_ANNOTATION,
+    shell_word,
+    volume_copies::CopyQuery,
+};
 use copepod_identity::{certified_key, fingerprints, user_of_certificate};
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 use serde_json::Value;
@@ -15,7 +20,7 @@ use crate::{
     error::{CliError, CliResult, ErrorContext},
     paths::{AGENT_DIR, ETC, IMAGES_DIR, RUN_DIR, SERVER_DIR},
     remote_install::{
-        machine::{RemoteMachine, data_directory, read},
+        machine::{RemoteMachine, data_directory, is_serving, read, services},
         shell::{RootShell, host_name},
     },
     volume_copies,
@@ -45,6 +50,8 @@ pub struct ServerOnDisk {
     pub name: String,
     pub address: String,
     id: u64,
+    /// Whether it last knew of no other server.
+    was_alone: bool,
 }
 
 impl RetiringMachine {
@@ -93,6 +100,34 @@ impl RetiringMachine {
         let server = server.map(|file| ServerOnDisk::of(&file).ok_or_else(damaged)).transpose()?;
         let host = host_name(&destination, options).await;
         Ok(Some(RetiringMachine { program, host, node, server, unique_files: Vec::new(), agent_dir, server_dir }))
+    }
+
+    /// Whether the machine was its cluster's only server and is uninstalled, so that no API is left to ask.
+    pub async fn is_uninstalled_last_server(&self, shell: &mut RootShell) -> CliResult<bool> {
+        Ok(self.server.as_ref().is_some_and(|server| server.was_alone)
+            && services(shell).await?.is_empty()
+            && !is_serving(shell, self.program.as_deref()).await?)
+    }
+
+    /// Says where the kept data is, and how to use it again.
+    pub fn describe_kept_data(&self, destination: &str, is_last_machine: bool) -> String {
+        let (role, directories) = match (&self.server, &self.node) {
+            (Some(_), Some(_)) => ("both", format!("{} and {}", self.server_dir, self.agent_dir)),
+            (Some(_), None) => ("server", self.server_dir.clone()),
+            (None, _) => ("agent", self.agent_dir.clone()),
+        };
+        let install = format!("copepod install {role} --ssh {destination}");
+
+        if is_last_machine {
+            format!("it has the only copy of the cluster's data, in {directories}; to resume, run `{install}`")
+        } else if self.server.is_some() {
+            format!(
+                "its data, including the key of the cluster's CA, is kept in {directories}; to add it again, run \
+                 `{install} --join`"
+            )
+        } else {
+            format!("its data is kept in {directories}; to add it again, run `{install}`")
+        }
     }
 
     /// Fills `unique_files`, and returns the backup repositories that `uninstall` leaves on the machine.
@@ -152,10 +187,14 @@ impl ServerOnDisk {
     }
 
     fn of(identity: &Value) -> Option<ServerOnDisk> {
+        // The list may also contain a string, which keeps old versions from reading the file.
+        let mut known_ids = list_at(identity, "contacts").iter().filter_map(|contact| contact["id"].as_u64());
+
         Some(ServerOnDisk {
             name: text_at(identity, "last.name").to_owned(),
             address: text_at(identity, "last.address").to_owned(),
             id: identity["id"].as_u64()?,
+            was_alone: known_ids.all(|id| identity["id"] == id),
         })
     }
 }
@@ -227,5 +266,30 @@ mod tests {
 
         let output = std::process::Command::new("sh").arg("-c").arg(list_volumes(&agent_dir)).output().unwrap();
         assert_eq!(String::from_utf8_lossy(&output.stdout), format!("{agent_dir}/storage/used/\n"));
+    }
+
+    #[test]
+    fn a_server_was_alone_if_it_knew_no_other_member() {
+        for (contacts, expected) in [(json!([{"id": 2}, "a note"]), true), (json!([{"id": 2}, {"id": 3}]), false)] {
+            assert_eq!(ServerOnDisk::of(&json!({"id": 2, "contacts": contacts})).unwrap().was_alone, expected);
+        }
+    }
+
+    #[test]
+    fn the_last_machine_resumes_and_any_other_joins_again() {
+        let machine = RetiringMachine {
+            program: None,
+            host: None,
+            node: None,
+            server: ServerOnDisk::of(&json!({"id": 1})),
+            unique_files: Vec::new(),
+            agent_dir: "/agent".to_owned(),
+            server_dir: "/server".to_owned(),
+        };
+
+        let last = machine.describe_kept_data("m1", true);
+        assert!(last.contains("only copy") && last.contains("/server"), "{last}");
+        assert!(last.ends_with("`copepod install server --ssh m1`"), "{last}");
+        assert!(machine.describe_kept_data("m1", false).ends_with("--join`"));
     }
 }

@@ -115,6 +115,10 @@ impl RetirementObservation {
             self.state.data.add_copies(name, &report, &open);
         }
 
+        if self.node.is_some() && open.is_empty() {
+            self.state.cordoned_targets = ready.iter().copied().map(str::to_owned).collect();
+        }
+
         let can_copy = self.node.is_some() && !open.is_empty();
         for object in client.custom_api(["copepod.io", "v1", "PushedImage", "pushedimages"], None).all().await? {
             let image = PushedImage::deserialize(&object).context(format!("PushedImage {}", named(&object)))?;

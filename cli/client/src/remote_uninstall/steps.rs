@@ -14,6 +14,8 @@ pub struct RetirementState {
     pub node: Option<RetiringNode>,
     pub server: Option<RetiringServer>,
     pub n_other_nodes: usize,
+    /// The other nodes that are ready, if all of them are cordoned.
+    pub cordoned_targets: Vec<String>,
     /// The names of the other servers, including learners.
     pub other_servers: Vec<String>,
     pub other_voters: Vec<VoterState>,
@@ -178,8 +180,16 @@ fn check_data(state: &RetirementState) -> CliResult {
         return Ok(());
     }
 
-    Err(CliError::new(format!("this data may exist only on the machine: {}", unique.join("; ")))
-        .hint("save or delete it first (see `copepod volume list`), or pass --keep-data to leave it on the disk"))
+    let message = format!("this data may exist only on the machine: {}", unique.join("; "));
+    if let Some(node) = state.cordoned_targets.first() {
+        return Err(CliError::new(format!("every other ready node is cordoned, and {message}"))
+            .hint(format!("run `copepod uncordon {node}`, so that pods, volumes and images can move there")));
+    }
+
+    Err(CliError::new(message).hint(
+        "save or delete it first (see `copepod volume list` and `copepod get pushedimages -A`), or pass \
+         --keep-data to leave it on the disk",
+    ))
 }
 
 #[cfg(test)]
@@ -193,6 +203,7 @@ mod tests {
             node: Some(RetiringNode { name: "m1".into(), is_ready: true, drain, has_daemon_pods: false }),
             server: Some(RetiringServer { name: "m1".into(), is_leader: true, vote: Some(Ready) }),
             n_other_nodes: others.len(),
+            cordoned_targets: Vec::new(),
             other_servers: vec!["other".to_owned(); others.len()],
             other_voters: others.to_vec(),
             data: DataOnMachine::default(),
@@ -278,5 +289,14 @@ mod tests {
         state.server = None;
         assert!(refusal(&state).contains("the retained PV old"));
         assert_eq!(remaining(&state, true).unwrap(), [Uninstall]);
+    }
+
+    #[test]
+    fn a_cordon_is_reported_if_it_leaves_data_without_a_target() {
+        let mut state = RetirementState { cordoned_targets: vec!["m2".into()], ..machine(&[Ready]) };
+        assert!(remaining(&state, false).is_ok());
+
+        state.data.unique.push("the pushed image web".into());
+        assert!(remaining(&state, false).unwrap_err().hint.unwrap().contains("copepod uncordon m2"));
     }
 }

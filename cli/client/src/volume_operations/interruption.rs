@@ -15,28 +15,38 @@ pub const INTERRUPTED_STATUS: i32 = 130;
 static RECEIVER: Mutex<Option<CancellationToken>> = Mutex::new(None);
 
 /// While this exists, the first SIGINT or SIGTERM cancels its token instead of ending the process.
-pub struct Interruption(CancellationToken);
+pub struct Interruption {
+    token: CancellationToken,
+    /// Whether it shares the token of an enclosing operation, which continues to catch the signal afterwards.
+    is_nested: bool,
+}
 
 impl Interruption {
     pub fn catch() -> Interruption {
         static LISTENER: Once = Once::new();
+
+        if let Some(token) = receiver().clone() {
+            return Interruption { token, is_nested: true };
+        }
 
         let token = CancellationToken::new();
         *receiver() = Some(token.clone());
         LISTENER.call_once(|| {
             copepod_base::task::isolated("interruption", listen(stop_on_signal()));
         });
-        Interruption(token)
+        Interruption { token, is_nested: false }
     }
 
     pub fn token(&self) -> &CancellationToken {
-        &self.0
+        &self.token
     }
 }
 
 impl Drop for Interruption {
     fn drop(&mut self) {
-        *receiver() = None;
+        if !self.is_nested {
+            *receiver() = None;
+        }
     }
 }
 

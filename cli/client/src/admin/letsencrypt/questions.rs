@@ -47,7 +47,7 @@ pub async fn offer() -> CliResult<Option<AcmeSetting>> {
     Ok(None)
 }
 
-fn is_interactive() -> bool {
+pub fn is_interactive() -> bool {
     io::stdin().is_terminal() && io::stderr().is_terminal()
 }
 

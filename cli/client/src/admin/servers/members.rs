@@ -15,12 +15,13 @@ use crate::{
 const TIMEOUT: Duration = Duration::from_secs(15);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-pub async fn remove(client: &Client, name: &str) -> CliResult {
+/// Removes a server. `consequence` ends the line that reports it.
+pub async fn remove(client: &Client, name: &str, consequence: &str) -> CliResult {
     // This comes first because the client may be connected to the server that it removes.
     let remaining = remaining_voters(client, name).await;
 
     change(client, name, "remove").await?;
-    println!("server/{name} removed; it shuts down, and you can delete its data directory");
+    println!("server/{name} removed; {consequence}");
 
     if let Some(voters) = remaining.filter(|voters| quorum::is_fragile(voters)) {
         eprintln!("warning: {}; repair or add a server", quorum::describe(&voters));

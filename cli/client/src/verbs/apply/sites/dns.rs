@@ -64,11 +64,19 @@ fn start_lookup(host: &str) -> oneshot::Receiver<Vec<IpAddr>> {
     receiver
 }
 
-/// Returns what to change, unless the host leads only to the cluster. `resolved` is `None` after a timeout.
+/// Returns what to change, unless the host leads only to the cluster's public addresses.
+/// `resolved` is `None` after a timeout.
 fn advice(host: &str, cluster: &[IpAddr], resolved: Option<&[IpAddr]>) -> Option<String> {
     let mut advice = match resolved {
         None => format!("the DNS lookup of {host} timed out; check that it has these records:"),
         Some([]) => format!("{host} does not resolve; create these DNS records:"),
+        Some(resolved) if resolved.iter().all(|address| cluster.contains(address)) => {
+            let private = resolved.iter().find(|address| !is_public(address))?;
+            format!(
+                "{host} resolves to the private address {private}, which the internet cannot reach; for a public \
+                 site, replace the DNS records with:"
+            )
+        }
         Some(resolved) => {
             let other = resolved.iter().find(|address| !cluster.contains(address))?;
             format!(
@@ -119,5 +127,12 @@ mod tests {
     fn one_address_of_the_cluster_is_enough_but_a_stale_record_is_reported() {
         assert_eq!(advice_for(Some("203.0.113.10")), None);
         assert!(advice_for(Some("203.0.113.10 2001:db8::9")).unwrap().contains("resolves to 2001:db8::9"));
+    }
+
+    #[test]
+    fn a_private_address_of_the_cluster_is_reported() {
+        for resolved in ["172.31.0.10", "203.0.113.10 172.31.0.10"] {
+            assert!(advice_for(Some(resolved)).unwrap().contains("private address 172.31.0.10"), "{resolved}");
+        }
     }
 }
