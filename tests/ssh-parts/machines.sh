@@ -1,0 +1,79 @@
+# Starts the laptop, three machines, and the router between them.
+# shellcheck shell=sh disable=SC2154 # tests/ssh sets the shared variables.
+set -eu
+
+: > said
+mkdir -p bin home/.kube
+echo "nameserver $laptop_address" > resolv.conf
+
+for namespace in "$laptop" $router; do
+    ip netns add "$namespace"
+    ip -n "$namespace" link set lo up
+done
+ip -n "$router" link add switch up type bridge
+ip -n "$router" address add "$private.2/24" dev switch
+ip -n "$router" link add internet up type veth peer name uplink netns "$laptop"
+ip -n "$router" address add "${laptop_address%.*}.1/24" dev internet
+ip -n "$laptop" address add "$laptop_address/24" dev uplink
+ip -n "$laptop" link set uplink up
+ip -n "$laptop" route add "$public.0/24" via "${laptop_address%.*}.1"
+
+ip netns exec "$router" sysctl -qw net.ipv4.ip_forward=1
+ip netns exec "$router" nft -f - <<END
+table ip cloud {
+    set hidden { type ipv4_addr; }
+    chain inbound {
+        type nat hook prerouting priority dstnat
+        iifname internet dnat to ip daddr map { $public.11 : $private.11, $public.12 : $private.12, $public.13 : "$private.13" }
+    }
+    chain outbound {
+        type nat hook postrouting priority srcnat
+        oifname internet snat to ip saddr map { "$private.11" : $public.11, "$private.12" : $public.12, "$private.13" : $public.13 }
+    }
+    chain firewall {
+        type filter hook forward priority filter
+        iifname internet ct direction original ip daddr @hidden drop
+    }
+}
+END
+
+ssh-keygen -q -t ed25519 -N '' -f key
+ssh-keygen -q -t ed25519 -N '' -f host-key
+echo "* $(cat host-key.pub)" > known-hosts
+cat > ssh-config <<END
+Host m1
+    HostName $public.11
+Host *
+    IdentityFile $work/key
+    UserKnownHostsFile $work/known-hosts
+END
+# ssh finds its configuration by the user's account, and not by HOME.
+printf '#!/bin/sh\nexec /usr/bin/ssh -F %s "$@"\n' "$work/ssh-config" > bin/ssh
+chmod +x bin/ssh
+
+for name in m1 m2 m3; do
+    mkdir -p $name/data $name/log
+    "$tests/systemd-machine" start "$work/$name" $name "$private.1${name#m}" > $name/console 2>&1 &
+    wait_until "$name has a first process" pgrep -P $! -x systemd
+    pgrep -P $! -x systemd > $name/first
+    wait_until "systemd runs on $name" inside $name systemctl is-system-running
+    nsenter -t "$(cat $name/first)" -n ip link set away name to-$name netns "$router"
+    ip -n "$router" link set to-$name master switch up
+    inside $name sh -e <<END
+useradd --create-home --home-dir /var/lib/ada --shell /bin/bash ada
+echo "ada:$password" | chpasswd
+echo 'echo a login script prints this' > /var/lib/ada/.bashrc
+echo "$private.1${name#m} $name" >> /etc/hosts
+rm -f /etc/resolv.conf
+install -m 644 $work/resolv.conf /etc/resolv.conf
+install -m 644 $work/key.pub /etc/ssh/test-keys
+mkdir /run/sshd
+/usr/sbin/sshd -f /dev/null -h $work/host-key -o AuthorizedKeysFile=/etc/ssh/test-keys -o UsePAM=no
+END
+done
+inside m2 sh -c 'echo "ada ALL=(ALL) ALL" > /etc/sudoers.d/ada'
+inside m3 sh -c 'echo "ada ALL=(ALL) NOPASSWD: ALL" > /etc/sudoers.d/ada'
+
+succeeds ssh "root@$public.11" true
+is_refused ssh "root@$private.11" true
+has_said "Network is unreachable"
