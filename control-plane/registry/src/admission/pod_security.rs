@@ -204,7 +204,11 @@ fn validate_compose_service(
 fn warn_of_capped_ulimits(txn: &mut WriteTxn<'_>, template: &Value) {
     for (key, value) in template["metadata"]["annotations"].as_object().into_iter().flatten() {
         let Some(service) = key.strip_prefix(ULIMITS_ANNOTATION_PREFIX) else { continue };
-        let limits: Ulimits = serde_json::from_str(value.as_str().unwrap_or_default()).unwrap_or_default();
+        let Some(Ok(limits)) = value.as_str().map(serde_json::from_str::<Ulimits>) else {
+            txn.warn(format!("the annotation {key} is invalid, so the container cannot start; correct or remove it"));
+            continue;
+        };
+
         for (name, limit) in limits {
             if Ulimit::default_hard(&name).is_some_and(|default| limit.hard > default) {
                 txn.warn(format!(
