@@ -304,7 +304,7 @@ impl PodWorker {
             WorkerMessage::Confirmed => self.observed.is_unconfirmed = false,
             WorkerMessage::Released => self.observed.released = true,
             WorkerMessage::Configuration => {
-                self.observed.reset_backoff();
+                self.observed.reset_backoff(&self.pod);
                 self.refresh_volumes();
             }
             WorkerMessage::RefreshVolumes => {

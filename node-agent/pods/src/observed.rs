@@ -9,6 +9,7 @@ use std::{
 };
 
 use copepod_api::{
+    compose::tasks::ServiceRestart,
     pod::{
         obstacles::{PullFailureKind, StartObstacle},
         resource_requests::ResourceAmounts,
@@ -181,7 +182,7 @@ pub struct ObservedContainer {
     pub restarts_with_all: bool,
     /// How the run before the newest one ended.
     pub previous: Option<ContainerTermination>,
-    /// The number of short runs in a row, which the back-off depends on.
+    /// The number of short runs in a row, which the back-off and the restart limit depend on.
     pub ends: u32,
     pub probes: BTreeMap<ProbeKind, ProbeRecord>,
     pub stop: Option<StopRecord>,
@@ -389,13 +390,17 @@ impl ObservedPod {
     }
 
     /// Configuration that the pod refers to has changed. Ends the waits that this may have cured.
-    pub fn reset_backoff(&mut self) {
+    ///
+    /// A container with a restart limit keeps its count of exits, because a reset would give it additional runs.
+    pub fn reset_backoff(&mut self, pod: &Pod) {
         if matches!(self.volumes, VolumeSetup::Failed(_)) {
             self.volumes = VolumeSetup::Pending;
         }
-        for seen in self.containers.values_mut() {
+        for (name, seen) in &mut self.containers {
             seen.start_failure = None;
-            seen.ends = 0;
+            if !matches!(ServiceRestart::of(pod, name), ServiceRestart::OnFailure { retries: Some(_) }) {
+                seen.ends = 0;
+            }
             if matches!(&seen.image, ObservedImage::Failed(failure) if !failure.is_permanent) {
                 seen.image = ObservedImage::Unknown;
             }

@@ -36,6 +36,26 @@ fn a_limit_of_two_allows_three_runs() {
 }
 
 #[test]
+fn a_configuration_change_adds_no_retries() {
+    let mut life = started(one(), "on-failure:2");
+    for step in ["a exits 1", "until 1s\na exits 1", "until 3s\na exits 1"] {
+        life.tell(step);
+        life.observed.reset_backoff(&life.pod);
+    }
+
+    story(&mut life, "until 99s\nstatus", "Running a=Waiting:RestartLimitReached<1(2)");
+}
+
+#[test]
+fn a_configuration_change_shortens_the_backoff_of_a_service_without_a_limit() {
+    let mut life = started(one(), "on-failure");
+    life.tell("a exits 1\nuntil 1s\na exits 1");
+    life.observed.reset_backoff(&life.pod);
+
+    assert!(life.tell("until 2s").contains("start a 2"));
+}
+
+#[test]
 fn a_finished_task_leaves_a_shared_pod_ready_and_does_not_run_after_a_reboot() {
     let spec = json!({"containers": [{"name": "a", "image": "x:1"}, {"name": "b", "image": "x:1"}]});
     let mut life = started(spec, "on-failure");
