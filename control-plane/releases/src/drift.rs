@@ -17,7 +17,7 @@ use copepod_store::View;
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
-use crate::{images, judged, ownership::ProjectMarks};
+use crate::{host_name, images, judged, ownership::ProjectMarks};
 
 /// The pod template of a workload, without what controllers and restarts write into it.
 pub fn own_template(workload: &Value) -> Value {
@@ -50,6 +50,16 @@ pub fn changed(view: &View, release: &Release) -> Vec<String> {
     let mut differing = release.status.templates.clone();
     differing.retain(|label, hash| tracked.contains(label) && present.get(label) != Some(hash));
 
+    // After a failed migration, the previous release stays live, and its template may have gained a host name.
+    if !differing.is_empty() {
+        for member in workloads(view, namespace, &release.spec) {
+            let original = view.object(&member.key(namespace)).and_then(|it| hash_without_kept_host_name(it));
+            if original.as_ref() == differing.get(&member.label()) {
+                differing.remove(&member.label());
+            }
+        }
+    }
+
     // A workload that another project has taken is no longer part of the release.
     if !differing.is_empty()
         && let Ok(content) = crate::content(view, release)
@@ -70,5 +80,19 @@ fn workloads<'a>(view: &View, namespace: &str, spec: &'a ReleaseSpec) -> impl It
 }
 
 fn hash(workload: &Object) -> String {
-    hex(&Sha256::digest(own_template(workload.value()).to_string())[..6])
+    hash_template(&own_template(workload.value()))
+}
+
+fn hash_without_kept_host_name(workload: &Object) -> Option<String> {
+    let mut template = own_template(workload.value());
+    if !host_name::is_old_writer(&template) {
+        return None;
+    }
+
+    json::remove(find_mut(&mut template, "spec")?, "hostname");
+    Some(hash_template(&template))
+}
+
+fn hash_template(template: &Value) -> String {
+    hex(&Sha256::digest(template.to_string())[..6])
 }

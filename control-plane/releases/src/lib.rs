@@ -13,6 +13,7 @@ mod changes;
 mod config_data;
 mod draft;
 pub mod drift;
+mod host_name;
 mod images;
 pub mod judged;
 mod observed;

@@ -4,13 +4,19 @@ use std::collections::BTreeSet;
 
 use copepod_api::{
     Key,
-    json::at,
+    json::{at, text_at},
     projects::{ApplySetName, ObjectOwner},
     releases::{APPLY_SET, ReleaseHistory},
+    request::managers::CLI_MANAGER,
     resource::NAMESPACES,
 };
 use copepod_store::View;
 use serde_json::Value;
+
+/// Returns whether an entry of `managedFields` belongs to `copepod apply`.
+pub fn is_own_apply(entry: &Value) -> bool {
+    text_at(entry, "manager") == CLI_MANAGER && text_at(entry, "operation") == "Apply"
+}
 
 /// The names under which objects record one project.
 pub struct ProjectMarks {

@@ -8,12 +8,11 @@ use copepod_api::{
     Object,
     compose::ALL_PORTS_ANNOTATION,
     json::{self, at, find_mut, list_at, set_field, text_at},
-    request::managers::CLI_MANAGER,
     resource::{CONFIG_MAPS, SECRETS, SERVICES},
 };
 use serde_json::{Map, Value, json};
 
-use crate::{drift, images};
+use crate::{drift, images, ownership::is_own_apply};
 
 /// An apply takes over the fields of this manager, and removes those that its manifest does not have.
 const CLIENT_SIDE_MANAGER: &str = "kubectl-client-side-apply";
@@ -30,10 +29,6 @@ pub fn is_removed_if_omitted(object: &Value, path: &str, key: &str) -> bool {
     let entries = list_at(object, "metadata.managedFields").iter();
     let mut owners = entries.filter(|entry| at(at(entry, "fieldsV1"), path).get(&field).is_some()).peekable();
     owners.peek().is_some() && owners.all(|it| is_own_apply(it) || text_at(it, "manager") == CLIENT_SIDE_MANAGER)
-}
-
-fn is_own_apply(entry: &Value) -> bool {
-    text_at(entry, "manager") == CLI_MANAGER && text_at(entry, "operation") == "Apply"
 }
 
 /// Takes a snapshot of an object. `next` is the manifest that is about to be applied to it, or null.

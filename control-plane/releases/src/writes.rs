@@ -16,6 +16,7 @@ use copepod_store::View;
 use serde_json::{Value, json};
 
 use crate::{
+    host_name,
     restarts::{self, ConfigRestart, RestartMethod},
     scale,
 };
@@ -76,6 +77,9 @@ impl ReleaseWriter<'_> {
         let mut manifest = manifest.clone();
         if let Some(replicas) = scale::kept_replicas(self.view, &self.spec.project, self.spec.cause, &key, &manifest) {
             set_field(&mut manifest, ["spec", "replicas"], json!(replicas));
+        }
+        if let Some(name) = host_name::kept_host_name(self.view, self.spec.cause, &key, &manifest) {
+            host_name::set(&mut manifest, &name);
         }
 
         self.request(target(key, &object.version), RequestAction::Patch { patch: Patch::Apply(manifest) })

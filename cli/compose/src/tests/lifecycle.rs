@@ -86,6 +86,17 @@ fn a_running_service_is_not_restarted_and_keeps_its_host_name() {
 }
 
 #[test]
+fn an_apply_keeps_the_host_name_that_a_rollback_left_in_an_old_template() {
+    let keys = "image: 'app:1', volumes: [/data]";
+    let mut live = [converted(&format!("services: {{web: {{{keys}}}}}"))["Deployment/web"].clone()];
+    live[0]["spec"]["template"]["spec"]["hostname"] = json!("web-1-a");
+    assert_eq!(deployment(&live, keys)["spec"], live[0]["spec"]);
+
+    let updated = deployment(&live, &keys.replace("app:1", "app:2"));
+    assert_eq!(at(&updated, "spec.template.spec.hostname"), "web-1-a");
+}
+
+#[test]
 fn ulimits_have_a_short_and_a_long_syntax() {
     let made = deployment(&[], "image: 'app:1', ulimits: {memlock: -1, core: bad, nofile: {soft: 100, hard: 200}}");
     let text = at(&made, "spec.template.metadata.annotations")["ulimits.compose.copepod.io/web"].as_str().unwrap();
