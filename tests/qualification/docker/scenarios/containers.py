@@ -67,17 +67,18 @@ def users(project: Project) -> None:
 
 
 def ulimits(project: Project) -> None:
+    # `nofile` has one value, because Docker sometimes raises its soft limit to the hard one in an exec.
     project.deploy("""
         services:
           app:
             image: BOX
             command: [sh, -c, "ulimit -n > /tmp/main; exec serve"]
             healthcheck: {test: "ulimit -n > /tmp/next && mv /tmp/next /tmp/probe", interval: 1s}
-            ulimits: {nofile: {soft: 500, hard: 600}, memlock: 65536, core: -1}
+            ulimits: {nofile: 500, memlock: {soft: 32768, hard: 65536}, core: -1}
           after: {image: BOX, depends_on: {app: {condition: service_healthy}}}
     """)
     project.sees("app", "cat /tmp/main /tmp/probe", "500 500")
-    project.sees("app", "ulimit -Sn; ulimit -Hn; ulimit -Hl; ulimit -c", "500 600 64 unlimited")
+    project.sees("app", "ulimit -Hn; ulimit -Sl; ulimit -Hl; ulimit -c", "500 32 64 unlimited")
 
 
 def privileges(project: Project) -> None:
