@@ -16,6 +16,9 @@ use crate::persistent_volumes::WrittenVolume;
 pub const PROJECT_LABEL: &str = "compose.copepod.io/project";
 pub const SERVICE_LABEL: &str = "compose.copepod.io/service";
 
+/// The annotation of a pod template that has the features of cluster level 4.
+pub const LEVEL_ANNOTATION: &str = "compose.copepod.io/level";
+
 /// A scheduling gate, and the annotation that says what it waits for: `db=service_healthy,cache=service_started`.
 pub const DEPENDS_ON: &str = "compose.copepod.io/depends-on";
 pub const STARTED: &str = "service_started";
@@ -52,6 +55,10 @@ pub const ONE_OFF_LABEL: &str = "compose.copepod.io/one-off";
 /// The annotation of a pod with the name of a container whose program starts only when a client attaches.
 pub const AWAIT_ATTACH_ANNOTATION: &str = "copepod.io/await-attach";
 
+/// The first word of an exec command that runs as another user. `USER[:GROUP]` and the actual command follow. No file
+/// can have this path, so the command fails on servers and agents that do not know it.
+pub const EXEC_AS_COMMAND: &str = "/dev/null/copepod-exec-as";
+
 /// The prefix of the variables that hold secret parts of a container's commands. From cluster level 4 on, nodes also
 /// expand references to them in probes and hooks.
 pub const COMMAND_VALUE_PREFIX: &str = "COMPOSE_VALUE_";
@@ -63,6 +70,12 @@ pub const HOST_PATHS_SUFFIX: &str = ".host-paths";
 pub fn pod_template(workload: &Value) -> &Value {
     let spec = &workload["spec"];
     spec.get("template").unwrap_or(&spec["jobTemplate"]["spec"]["template"])
+}
+
+/// Returns the services that a pod or pod template depends on, each with its condition.
+pub fn dependencies(pod: &Value) -> impl Iterator<Item = (&str, &str)> {
+    let list = pod["metadata"]["annotations"][DEPENDS_ON].as_str().unwrap_or_default();
+    list.split_terminator(',').map(|dependency| dependency.split_once('=').unwrap_or((dependency, STARTED)))
 }
 
 /// Paths that every node has for itself, and that hold no data of a service.

@@ -75,6 +75,12 @@ impl PullFailureKind {
         use PullFailureKind::{AccessDenied, InvalidName, NeverPull, NotFound};
         matches!(self, NotFound | AccessDenied | InvalidName | NeverPull)
     }
+
+    /// Returns whether a later attempt may succeed without anybody changing a setting or the image.
+    pub fn may_be_temporary(self) -> bool {
+        use PullFailureKind::{DamagedImage, DiskFull, Other, RateLimited, RegistryUnreachable};
+        matches!(self, RegistryUnreachable | RateLimited | DiskFull | DamagedImage | Other)
+    }
 }
 
 /// Why a node cannot give a pod one of its volumes.

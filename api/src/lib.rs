@@ -28,6 +28,7 @@ pub mod ingress;
 pub mod json;
 pub mod jsonpath;
 pub mod kind;
+pub mod log_search;
 pub mod network_limits;
 pub mod node;
 pub mod object;
@@ -40,6 +41,8 @@ pub mod projects;
 pub mod pulled_images;
 pub mod pushed_images;
 pub mod quantity;
+pub mod rebalancing;
+pub mod reboots;
 pub mod releases;
 pub mod request;
 pub mod reserved_ports;
@@ -51,6 +54,7 @@ pub mod selector;
 pub mod service_cidrs;
 pub mod sign_in;
 pub mod standby;
+pub mod stops;
 pub mod time;
 pub mod user_extras;
 pub mod validation;
@@ -66,7 +70,7 @@ pub use copepod_primitives::{
     AtomicHistogram, Backoff, MetricsPage, RequestCounts, SampleLabels, cidr, error_chain, oldest_over_fair_shares,
     surplus_over_fair_shares, with_causes,
 };
-pub use copepod_primitives::{hex, shell_word};
+pub use copepod_primitives::{RESPONSE_SECONDS, hex, shell_word};
 pub use json::stored_value;
 pub use k8s_openapi;
 pub use kind::{Kind, Scope, Subresource, SubresourceMode, group_version};

@@ -174,7 +174,14 @@ pub enum TxnPurpose {
     Undo(Revision),
     /// To return to an earlier release: `shop to release 6`.
     Rollback(Arc<str>),
+    /// To delete the objects of one command.
+    Delete,
+    /// To delete objects, and to stop each Compose service among them before those that it depends on.
+    DeleteInOrder,
 }
+
+/// Begins the source of a `TxnPurpose::Apply` that only changes the variables of a project.
+pub const VARIABLES_SOURCE_PREFIX: &str = "(env ";
 
 /// How to treat unknown and duplicate fields.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

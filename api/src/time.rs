@@ -52,12 +52,22 @@ pub fn rfc3339_micro(at: Timestamp) -> String {
     text
 }
 
-/// A duration in a flag: as in kubectl, or a number of seconds.
+/// Parses the duration of any flag: as in kubectl, optionally after a number of days (`1d12h`), or a number of seconds.
 pub fn parse_duration_flag(text: &str) -> Result<std::time::Duration, String> {
     let seconds = text.parse::<u64>().ok().map(|seconds| std::time::Duration::from_secs(seconds.min(u32::MAX.into())));
     seconds
-        .or_else(|| parse_duration(text))
-        .ok_or_else(|| format!("invalid duration {text:?}: use a value such as 90s, 2m or 1h30m"))
+        .or_else(|| parse_duration(&days_as_hours(text)?))
+        .ok_or_else(|| format!("invalid duration {text:?}: use a value such as 90s, 1h30m or 7d"))
+}
+
+/// Rewrites `1d12h` as `24h12h`, because Go's durations have no days.
+fn days_as_hours(text: &str) -> Option<String> {
+    let Some((days, rest)) = text.split_once('d') else { return Some(text.to_owned()) };
+    if !days.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.') {
+        return None;
+    }
+
+    Some(format!("{}h{rest}", days.parse::<f64>().ok()? * 24.0))
 }
 
 #[cfg(test)]

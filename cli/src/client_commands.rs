@@ -5,7 +5,7 @@ use copepod_client::{
     admin::{audit, ca, encryption, keys, letsencrypt, log_level, revoke, token, user},
     client::{Global, connect},
     error::CliResult,
-    login, upgrade, verbs,
+    login, reboot, upgrade, verbs,
 };
 
 use crate::completion;
@@ -23,6 +23,11 @@ pub enum ClientCommand {
     /// Checks the binary on the machines, backs up the cluster state, and restarts the servers and then the agents with
     /// it. A machine whose new binary does not become healthy goes back by itself, and the upgrade stops.
     Upgrade(upgrade::UpgradeArgs),
+    /// Reboot machines one at a time, after draining each
+    ///
+    /// Prints a plan and asks for confirmation. The cluster then drains each node, reboots its machine, uncordons it and
+    /// waits for its workloads. It stops at the first machine that does not return.
+    Reboot(reboot::RebootArgs),
     /// Show the versions of the client, the servers and the nodes
     #[command(after_help = "Examples:\n  copepod version\n  copepod version --client")]
     Version {
@@ -82,6 +87,7 @@ pub enum ClientCommand {
 pub async fn run(command: ClientCommand, global: &Global, root: fn() -> clap::Command) -> CliResult {
     match command {
         ClientCommand::Upgrade(args) => upgrade::run(args, global).await,
+        ClientCommand::Reboot(args) => reboot::run(&connect(global).await?, args).await,
         ClientCommand::Version { client } => {
             upgrade::version(&copepod_binaries::build_of(&STAMP), client, global).await
         }

@@ -16,7 +16,7 @@ use copepod_client::{
 
 use crate::{
     client_commands::{self, ClientCommand},
-    help, process,
+    dispatch, help, process,
 };
 
 /// The first thread of a program on Windows has 1 or 2 MiB, where Linux has this.
@@ -28,12 +28,13 @@ const IN_A_VM: &str =
     if cfg!(windows) { "run it in WSL 2, in a VM, or over SSH" } else { "run it in a VM, or over SSH" };
 
 /// Commands that this program lacks, whole or in part, and the way to run them.
-const NEED_LINUX: [(&str, &str); 14] = [
+const NEED_LINUX: [(&str, &str); 15] = [
     ("agent", SET_UP),
     ("backup", "use `copepod backup schedule`, or run it on a server over SSH"),
     ("bench", IN_A_VM),
     ("check", ON_THE_MACHINE),
-    ("config", ON_THE_MACHINE),
+    ("config check", ON_THE_MACHINE),
+    ("config show", ON_THE_MACHINE),
     ("down", IN_A_VM),
     ("image", "build with Docker or Podman and use `copepod image push`, or run it on a node over SSH"),
     ("install", "pass --ssh USER@HOST to set up a Linux machine from here"),
@@ -53,6 +54,7 @@ const NEED_LINUX: [(&str, &str); 14] = [
   copepod apply -f compose.yaml --wait
 
 Servers, nodes, local clusters, restores of the state and backups to a file need Linux.
+Other kubectl commands are passed to kubectl, if it is installed.
 Run `copepod help COMMAND` for the flags and examples of a command.")]
 struct ClientCli {
     #[command(flatten)]
@@ -134,7 +136,7 @@ fn start() -> ExitCode {
     if let Some(refusal) = refusal(&arguments) {
         return process::exit_code(Err(refusal));
     }
-    let matches = help::grouped(ClientCli::command()).get_matches_from(&arguments);
+    let matches = dispatch::matches_or_exit(help::grouped(ClientCli::command()), &arguments, None);
     let cli = ClientCli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     prepare_process();
     process::run_to_end(tokio::runtime::Builder::new_current_thread(), run(cli))

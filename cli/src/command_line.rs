@@ -11,8 +11,8 @@ use copepod_client::{
 use crate::{
     admin, agent, bench,
     client_commands::ClientCommand,
-    config, help, image, install, lab, pages, server,
-    settings::{ConfigFile, DaemonRole, Setting, files, with_defaults},
+    config, dispatch, help, image, install, lab, pages, server,
+    settings::{ConfigFile, DaemonRole, EnvironmentFile, Setting, files, with_defaults},
 };
 
 #[derive(Parser)]
@@ -22,6 +22,7 @@ use crate::{
   copepod apply -f compose.yaml --wait
   copepod get pods
 
+Other kubectl commands are passed to kubectl, if it is installed.
 Run `copepod help COMMAND` for the flags and examples of a command.")]
 pub struct Cli {
     #[command(flatten)]
@@ -130,7 +131,7 @@ pub struct CommandLine {
 }
 
 /// Parses the command line. For commands about a server or an agent of this machine, the files provide the defaults.
-/// Exits for `--help` and for invalid arguments.
+/// Exits for `--help` and for invalid arguments, and does not return from a command for kubectl.
 pub fn read(arguments: &[OsString]) -> CliResult<CommandLine> {
     let plain = parse(help::grouped(Cli::command()), arguments);
     check_client_flags(&plain.cli)?;
@@ -144,7 +145,7 @@ pub fn read(arguments: &[OsString]) -> CliResult<CommandLine> {
 }
 
 fn parse(command: clap::Command, arguments: &[OsString]) -> CommandLine {
-    let matches = command.get_matches_from(arguments);
+    let matches = dispatch::matches_or_exit(command, arguments, Some(EnvironmentFile::data_dir_of_server));
     match Cli::from_arg_matches(&matches) {
         Ok(mut cli) => {
             // Daemons have flags of these names too, and COPEPOD_TOKEN is a join token.

@@ -198,7 +198,7 @@ impl<'a> PartialCommandLine<'a> {
         let plain = |kind: &str| Some(ObjectCompletion { kind: kind.to_owned(), before: String::new() });
         match self.verb {
             "logs" | "exec" | "attach" | "port-forward" if self.positionals.is_empty() => plain("pods"),
-            "cordon" | "uncordon" | "drain" => plain("nodes"),
+            "cordon" | "uncordon" | "drain" | "reboot" => plain("nodes"),
             "get" | "describe" | "patch" | "delete" | "why" | "scale" | "rollout" => match self.last.split_once('/') {
                 Some((kind, _)) => Some(ObjectCompletion { kind: kind.to_owned(), before: format!("{kind}/") }),
                 None => plain(self.positionals.first().filter(|kind| !kind.contains('/'))?),

@@ -7,7 +7,7 @@ use std::{
 
 use clap::{Command, CommandFactory};
 
-use crate::command_line::Cli;
+use crate::{command_line::Cli, dispatch::is_for_kubectl};
 
 /// Everything that a page shows as a command: lines of blocks, and pieces between backticks.
 fn commands(page: &str) -> Vec<String> {
@@ -32,6 +32,10 @@ fn commands(page: &str) -> Vec<String> {
 fn fault(command: &str) -> Option<String> {
     let mut at: Command = Cli::command();
     at.build();
+    if is_for_kubectl(&mut at, command) {
+        return None;
+    }
+
     let mut is_verb = true;
     let mut words = command.split(' ').skip(1);
     while let Some(word) = words.next() {

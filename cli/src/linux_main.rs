@@ -17,7 +17,7 @@ use crate::{
     command_line::{self, Cli, Command, CommandLine},
     config, image, install, lab,
     logging::log_to_stderr,
-    machine_report, os, pages, process, reference, server,
+    machine_report, os, pages, process, project_change, reference, server,
     settings::{self, EnvironmentFile},
 };
 
@@ -55,6 +55,9 @@ pub fn main() -> ExitCode {
     if arguments.get(1).is_some_and(|first| first == copepod_binaries::WATCHDOG_COMMAND) {
         copepod_binaries::watch(&arguments[2..]);
         return ExitCode::SUCCESS;
+    }
+    if arguments.get(1).is_some_and(|first| first == copepod_control_plane::PROJECT_CHANGE_COMMAND) {
+        return project_change::main(&arguments[2..]);
     }
     let global = Global { server_directory: Some(EnvironmentFile::data_dir_of_server), ..Global::default() };
     if let Some(ending) = process::install_remotely(&arguments, global) {

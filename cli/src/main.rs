@@ -7,6 +7,7 @@ mod client_commands;
 #[cfg(any(test, not(target_os = "linux")))]
 mod client_main;
 mod completion;
+mod dispatch;
 mod help;
 mod process;
 
@@ -42,11 +43,16 @@ mod os;
 #[cfg(target_os = "linux")]
 mod pages;
 #[cfg(target_os = "linux")]
+mod project_change;
+#[cfg(target_os = "linux")]
 mod reference;
 #[cfg(target_os = "linux")]
 mod server;
 #[cfg(target_os = "linux")]
 mod settings;
+#[cfg(target_os = "linux")]
+#[cfg(test)]
+mod time_flags;
 
 fn main() -> std::process::ExitCode {
     #[cfg(target_os = "linux")]

@@ -7,7 +7,9 @@ use std::{
 
 use axum::Router;
 use copepod_api::{ClusterNetwork, Timestamp};
-use copepod_apiserver::{ApiServerConfig, AuditSource, Forwarder, HistorySource, OidcIssuers, ServerRoutes, Webhooks};
+use copepod_apiserver::{
+    ApiServerConfig, AuditSource, Forwarder, HistorySource, OidcIssuers, SelfConnection, ServerRoutes, Webhooks,
+};
 use copepod_base::{
     lock,
     task::{self, EssentialTask},
@@ -33,7 +35,10 @@ use copepod_membership::{
     state_hashes::RecentHashes,
 };
 use copepod_monitoring::{
-    alerting::{ClusterAlerts, DiskWatch, ServerDisk, ServerPanics, StateComparison, WebhookRefusals},
+    alerting::{
+        ClusterAlerts, DiskWatch, LossWatch, ServerDisk, ServerObservations, ServerPanics, StateComparison,
+        WebhookRefusals,
+    },
     log_level, machine_report,
     usage::{self, UsageSink},
 };
@@ -163,6 +168,7 @@ impl<'a> Assembly<'a> {
             volumes: VolumeService::new(backups.clone()),
             backups,
             memory_peaks: self.memory_peaks.clone(),
+            rebalancing_delay: self.config.rebalancing_delay,
             acme: self.config.acme.clone(),
             network: self.opened.network.clone(),
             naming: ClusterNaming {
@@ -175,6 +181,8 @@ impl<'a> Assembly<'a> {
     fn alerts(&self) -> Arc<ClusterAlerts> {
         let name = &self.config.member.name;
         let disk = ServerDisk::new(name, &self.config.member.data_dir, self.forwarder.clone());
+        let memory_peaks = self.memory_peaks.clone();
+        let losses = Arc::new(LossWatch::new(self.opened.replica.clone(), Box::new(move || memory_peaks.current())));
         Arc::new(ClusterAlerts {
             name: name.clone(),
             replica: self.opened.replica.clone(),
@@ -189,14 +197,17 @@ impl<'a> Assembly<'a> {
             panics: ServerPanics::new(name, self.forwarder.clone()),
             disks: DiskWatch::new(disk, self.opened.replica.clone(), self.hub.clone(), self.tunnels.clone()),
             webhook_refusals: self.webhook_refusals.clone(),
+            losses: losses.clone(),
             scheduling_seconds: &SCHEDULING_SECONDS,
-            own: Default::default(),
+            observations: ServerObservations::new(name, self.forwarder.clone(), losses),
             trials: Default::default(),
         })
     }
 
     fn upgrades(&self, backups: Arc<ClusterBackups>) -> Arc<ClusterUpgrades> {
+        let memory_peaks = self.memory_peaks.clone();
         ClusterUpgrades::new(UpgradedServer {
+            measured_memory: Arc::new(move || memory_peaks.current()),
             name: self.config.member.name.clone(),
             backup_path: self.config.member.data_dir.join(UPGRADE_BACKUP),
             back_up: Arc::new(move |view, path| state_backup::write_upgrade_backup(&backups, view, path)),
@@ -234,6 +245,7 @@ impl<'a> Assembly<'a> {
         grpc::router(services.nodes.clone(), peers, self.opened.authority.clone())
             .merge(usage::router(self.usage_sink()))
             .merge(services.alerts.panics.clone().router())
+            .merge(services.alerts.observations.clone().router())
             .merge(services.alerts.disks.this_server.clone().router())
             .merge(copepod_upgrader::router(services.upgrades.clone()))
     }
@@ -260,6 +272,7 @@ impl<'a> Assembly<'a> {
     /// The Kubernetes API, and what every user may ask beside it.
     fn api_routes(&self, services: &LeaderContext) -> ServerRoutes {
         let memory_peaks = self.memory_peaks.clone();
+        let authority = self.opened.authority.clone();
         let config = ApiServerConfig {
             oidc: self.oidc.clone(),
             plan: Some(Arc::new(move |view, requests, may_read, is_awaited| {
@@ -267,6 +280,10 @@ impl<'a> Assembly<'a> {
             })),
             forwarder: Some(self.forwarder.clone()),
             console: self.config.console,
+            self_connection: Some(SelfConnection {
+                listen: self.config.listen,
+                authority_pem: Arc::new(move || authority.now().state.trusted()),
+            }),
             history: self.opened.history.clone(),
             audit: Some(self.opened.audit.clone()),
             deleted_volumes: Some(Arc::new(volume_forecast::answer)),

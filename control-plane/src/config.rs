@@ -1,6 +1,6 @@
 //! The settings of a server.
 
-use std::{net::SocketAddr, path::PathBuf};
+use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
 use copepod_apiserver::StaticFiles;
 use copepod_certificates::acme::AcmeSettings;
@@ -19,6 +19,8 @@ pub struct ServerConfig {
     /// The authority that certificates for applications are ordered from. Without it, the cluster's setting applies.
     pub acme: Option<AcmeSettings>,
     pub history: HistoryLimits,
+    /// How long a node must have been ready before pods are moved to it. `None` turns rebalancing off.
+    pub rebalancing_delay: Option<Duration>,
     /// An AuthenticationConfiguration with OIDC issuers.
     pub authentication_config: Option<PathBuf>,
     /// How people sign in at those issuers.

@@ -3,7 +3,10 @@
 //!
 //! Each loop is a separate task. Status updates of workloads wait while writes are slow.
 
-use std::sync::{Arc, LazyLock};
+use std::{
+    sync::{Arc, LazyLock},
+    time::Duration,
+};
 
 use copepod_api::ClusterNetwork;
 use copepod_apiserver::Tunnels;
@@ -18,7 +21,7 @@ use copepod_controllers::Reconciler;
 use copepod_loops::{
     api_services::{self, LocalApiServices},
     autoscaling::Autoscaling,
-    controller_manager, event_expiry, lease,
+    controller_manager, event_expiry, lease, rebalancing,
     scheduling::{self, MemoryPeaks},
 };
 use copepod_membership::live_authority::LiveAuthority;
@@ -51,6 +54,8 @@ pub struct LeaderContext {
     pub volumes: Arc<VolumeService>,
     pub upgrades: Arc<ClusterUpgrades>,
     pub memory_peaks: Arc<MemoryPeaks>,
+    /// `None` if this server starts no rebalancing moves.
+    pub rebalancing_delay: Option<Duration>,
     /// This server's own ACME flags, which override the cluster's setting.
     pub acme: Option<AcmeSettings>,
     /// The network settings for a new cluster.
@@ -99,6 +104,7 @@ fn spawn_leader_tasks(context: &LeaderContext) -> Vec<EssentialTask> {
         volumes,
         upgrades,
         memory_peaks,
+        rebalancing_delay,
         acme,
         network,
         naming,
@@ -127,12 +133,16 @@ fn spawn_leader_tasks(context: &LeaderContext) -> Vec<EssentialTask> {
         task::essential("volume operations", volume_driver::run(volumes.clone())),
         task::essential("ACME", acme::run(store.clone(), nodes.clone(), acme.clone())),
         task::essential("upgrades", copepod_upgrader::run(upgrades.clone())),
+        task::essential("reboots", copepod_upgrader::run_reboots(upgrades.clone())),
         task::essential("nodes", {
             let nodes = nodes.clone();
             async move { nodes.lead(has_moved).await }
         }),
     ];
     let _entered = COMPUTING.enter();
+    if let Some(delay) = rebalancing_delay {
+        loops.push(task::essential("rebalancing", rebalancing::run(store.clone(), memory_peaks.clone(), *delay)));
+    }
     loops.push(task::essential("controllers", controller_manager::run(store.clone(), reconcilers)));
     loops.push(task::essential("scheduler", scheduling::run(store.clone(), memory_peaks.clone())));
     loops

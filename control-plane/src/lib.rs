@@ -11,10 +11,11 @@ mod readiness;
 mod server;
 
 pub use config::ServerConfig;
-pub use copepod_apiserver::OidcIssuers;
+pub use copepod_apiserver::{OidcIssuers, PROJECT_CHANGE_COMMAND};
 pub use copepod_certificates::acme::{AcmeSettings, DnsProvider, DnsSolver, ExternalAccount};
 pub use copepod_controllers::services::certificates::AcmeDirectory;
 pub use copepod_history::HistoryLimits;
+pub use copepod_loops::rebalancing::DEFAULT_REBALANCING_DELAY;
 pub use copepod_membership::{
     JoinTarget, MemberSettings,
     key_directory::password_of_upgrade_backup,

@@ -34,6 +34,7 @@ use crate::{
     handover,
     machine_watch::MachineWatch,
     node_object::node_object,
+    pending_updates,
     session::{self, ControlPlaneSession, NodeReports, UpdateApplier, UsageSampler},
     shutdown,
 };
@@ -119,6 +120,7 @@ pub async fn run_agent(
         task::exit_on_end("device plugins", optional(plugins.map(|directory| devices.serve(directory)))).boxed(),
         task::exit_on_end("pod resources", optional(pod_resources)).boxed(),
         task::exit_on_end("machine watch", optional(machine.map(MachineWatch::keep))).boxed(),
+        task::exit_on_end("pending updates", pending_updates::keep_reported(config, api)).boxed(),
         task::exit_on_end("panic report", conditions.follow_panics()).boxed(),
         // The final statuses of pods that end with their machine must still reach the control plane.
         async {

@@ -34,6 +34,9 @@ const READING_INTERVAL: Duration = Duration::from_secs(10);
 /// moment later either.
 const CLEANUP_PAUSE: Duration = Duration::from_secs(300);
 
+/// The interval between checks of the age and the total size of retained logs.
+const LOG_EXPIRY_INTERVAL: Duration = Duration::from_secs(300);
+
 pub struct DiskKeeper<'a> {
     node: &'a NodeInfo,
     images_dir: &'a Path,
@@ -70,9 +73,22 @@ impl<'a> DiskKeeper<'a> {
 
     /// Runs for as long as the agent does.
     pub async fn run(&self) {
+        let mut last_expiry = Instant::now();
         loop {
             self.reclaim().await;
+            if last_expiry.elapsed() >= LOG_EXPIRY_INTERVAL {
+                self.expire_logs().await;
+                last_expiry = Instant::now();
+            }
             tokio::time::sleep(READING_INTERVAL).await;
+        }
+    }
+
+    /// Removes the retained logs that are beyond their limits, however much space is free.
+    async fn expire_logs(&self) {
+        let data_dir = self.node.data_dir.clone();
+        if let Ok(Err(error)) = task::blocking("log removal", move || retained::shrink(&data_dir, u64::MAX)).await {
+            tracing::warn!(%error, "failed to remove expired logs");
         }
     }
 

@@ -21,6 +21,7 @@ mod eviction_manager;
 mod handover;
 mod machine_watch;
 mod node_object;
+mod pending_updates;
 mod session;
 mod shutdown;
 mod startup;

@@ -458,6 +458,27 @@ pub struct LogRequest {
     /// In seconds since 1970. A pod that was created earlier was in a former namespace of this name, and is not found.
     #[prost(int64, optional, tag = "12")]
     pub namespace_created: ::core::option::Option<i64>,
+    /// Searches all runs of many pods. Only namespace, container, since_time and namespace_created also apply.
+    #[prost(message, optional, tag = "13")]
+    pub search: ::core::option::Option<LogSearchTerms>,
+}
+/// An empty field selects everything.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LogSearchTerms {
+    #[prost(string, tag = "1")]
+    pub label_selector: ::prost::alloc::string::String,
+    /// Only pods with this name.
+    #[prost(string, tag = "2")]
+    pub pod: ::prost::alloc::string::String,
+    /// Only pods of these workloads, such as CronJob/report.
+    #[prost(string, repeated, tag = "3")]
+    pub owners: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// A regular expression.
+    #[prost(string, tag = "4")]
+    pub pattern: ::prost::alloc::string::String,
+    #[prost(string, optional, tag = "5")]
+    pub until_time: ::core::option::Option<::prost::alloc::string::String>,
 }
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -483,6 +504,9 @@ pub struct ExecRequest {
     /// Attach to the container's own process instead of starting one.
     #[prost(bool, tag = "10")]
     pub attach: bool,
+    /// The server has allowed the command to run as the user that it specifies.
+    #[prost(bool, tag = "11")]
+    pub may_switch_user: bool,
 }
 /// A port of a pod, from inside of it; without a pod, a port of the machine.
 #[allow(clippy::all)]

@@ -54,6 +54,10 @@ has_said notes-data
 runs apply -f notes --wait
 has_said "notes.test has no trusted certificate" "notes.test. A $public.1"
 runs uncordon m1 m2
+runs reboot m3 --dry-run
+has_said "reboot node/m3"
+# The agent notices this marker in time for reboot.sh.
+inside m2 touch /run/reboot-required
 point_name notes.test m1
 runs apply -f notes --wait
 has_said "notes.test has a trusted certificate"
@@ -70,6 +74,10 @@ runs rollout status deployment/notes
 runs rollout history deployment/notes
 runs rollout undo deployment/notes
 runs scale deployment/notes --replicas 1
+runs ps notes
+runs restart notes
+runs stop notes
+runs start notes
 runs rollout status deployment/notes
 
 # Containers
@@ -112,6 +120,7 @@ runs audit secret/database -n team
 has_said create
 
 # Troubleshooting
+runs status
 runs why deployment/notes
 runs events
 has_said notes
@@ -185,12 +194,18 @@ find_copy m3 Moved
 runs volume adopt "$copy" --yes
 find_copy m2 Unused
 runs volume delete "$copy" --yes
+runs label node/m1 disk=ssd
+succeeds env EDITOR='sed -i s/ssd$/nvme/' copepod edit node/m1
+record edit
+has_said edited
+runs taint m1 trial:PreferNoSchedule
+runs taint m1 trial-
 runs cordon m1
-runs patch pvc/notes-data -p '{"metadata": {"annotations": {"copepod.io/standby": "1h"}}}'
+runs annotate pvc/notes-data copepod.io/standby=1h --overwrite
 wait_until "m2 has a standby" prints 'm2 (.* old)' copepod get pvc/notes-data
 runs volume promote notes-data --yes
 wait_until "the promoted volume has the note" prints remember copepod exec deployment/notes -- /busybox cat /data/note
-runs patch pvc/notes-data -p '{"metadata": {"annotations": {"copepod.io/standby": "off"}}}'
+runs annotate pvc/notes-data copepod.io/standby=off --overwrite
 find_copy m3 Unused
 runs volume delete "$copy" --yes
 runs drain m2 --move-volumes --yes

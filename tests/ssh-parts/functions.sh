@@ -5,17 +5,18 @@ set -eu
 clean() {
     set +e
     rm -f watching visiting
-    for first in */first; do [ ! -e "$first" ] || kill -9 "$(cat "$first")"; done
+    for name in m1 m2 m3; do is_off $name || kill -9 "$(cat $name/first)"; done
     ip netns pids "$laptop" | xargs -r kill -9
     wait
     for name in m1 m2 m3; do "$tests/systemd-machine" remove "$work/$name" $name; done
+    umount -l "$work"/m?/machine
     ip netns delete "$laptop"
     ip netns delete "$router"
     rm -rf "$work"
 }
 
 fail() {
-    for name in m1 m2 m3; do [ ! -e $name/first ] || inside $name journalctl --no-pager -n 30 >&2 || :; done
+    for name in m1 m2 m3; do is_off $name || inside $name journalctl --no-pager -n 30 >&2 || :; done
     cat said >&2
     echo "FAILED: $*" >&2
     exit 1
@@ -31,10 +32,32 @@ wait_until() {
     fail "gave up waiting until $what; the last attempt printed: $(cat polled)"
 }
 
+# After a shutdown, the ID of a machine's first process may belong to any process of the real machine.
+is_off() { ! grep -qsw "copepod-$1" "/proc/$(cat "$1/first" 2> /dev/null)/cgroup"; }
+
 inside() {
+    if is_off "$1"; then
+        echo "error: $1 is not running" >&2
+        return 1
+    fi
+
     first=$(cat "$1/first")
     shift
     "$tests/systemd-machine" enter "$first" env -i PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin COPEPOD_LAB=none "$@"
+}
+
+# Boots a machine, and connects it to the router.
+power_on() {
+    "$tests/systemd-machine" start "$work/$1" "$1" "$private.1${1#m}" >> "$1/console" 2>&1 &
+    wait_until "$1 has a first process" pgrep -P $! -x systemd
+    pgrep -P $! -x systemd > "$1/first"
+    nsenter -t "$(cat "$1/first")" -n ip link set away name "to-$1" netns "$router"
+    ip -n "$router" link set "to-$1" master switch up
+}
+
+start_sshd() {
+    inside "$1" mkdir -p /run/sshd
+    inside "$1" /usr/sbin/sshd -f /dev/null -h "$work/host-key" -o AuthorizedKeysFile=/etc/ssh/test-keys -o UsePAM=no
 }
 
 # Runs a command on the laptop, which trusts only Pebble's root and has no directory of Rust in its PATH.

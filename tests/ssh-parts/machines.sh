@@ -10,7 +10,7 @@ for namespace in "$laptop" $router; do
     ip netns add "$namespace"
     ip -n "$namespace" link set lo up
 done
-ip -n "$router" link add switch up type bridge
+ip -n "$router" link add switch address 02:00:00:00:00:02 up type bridge
 ip -n "$router" address add "$private.2/24" dev switch
 ip -n "$router" link add internet up type veth peer name uplink netns "$laptop"
 ip -n "$router" address add "${laptop_address%.*}.1/24" dev internet
@@ -52,13 +52,10 @@ printf '#!/bin/sh\nexec /usr/bin/ssh -F %s "$@"\n' "$work/ssh-config" > bin/ssh
 chmod +x bin/ssh
 
 for name in m1 m2 m3; do
-    mkdir -p $name/data $name/log
-    "$tests/systemd-machine" start "$work/$name" $name "$private.1${name#m}" > $name/console 2>&1 &
-    wait_until "$name has a first process" pgrep -P $! -x systemd
-    pgrep -P $! -x systemd > $name/first
+    mkdir -p $name/data $name/log $name/machine
+    mount -t tmpfs machine $name/machine
+    power_on $name
     wait_until "systemd runs on $name" inside $name systemctl is-system-running
-    nsenter -t "$(cat $name/first)" -n ip link set away name to-$name netns "$router"
-    ip -n "$router" link set to-$name master switch up
     inside $name sh -e <<END
 useradd --create-home --home-dir /var/lib/ada --shell /bin/bash ada
 echo "ada:$password" | chpasswd
@@ -67,9 +64,8 @@ echo "$private.1${name#m} $name" >> /etc/hosts
 rm -f /etc/resolv.conf
 install -m 644 $work/resolv.conf /etc/resolv.conf
 install -m 644 $work/key.pub /etc/ssh/test-keys
-mkdir /run/sshd
-/usr/sbin/sshd -f /dev/null -h $work/host-key -o AuthorizedKeysFile=/etc/ssh/test-keys -o UsePAM=no
 END
+    start_sshd $name
 done
 inside m2 sh -c 'echo "ada ALL=(ALL) ALL" > /etc/sudoers.d/ada'
 inside m3 sh -c 'echo "ada ALL=(ALL) NOPASSWD: ALL" > /etc/sudoers.d/ada'

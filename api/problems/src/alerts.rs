@@ -9,6 +9,12 @@ use crate::{alert_rules::AlertSeverity, finding::FindingSubject};
 
 pub const ALERTS_NAMESPACE: &str = "kube-system";
 
+/// The ConfigMap in which the leader keeps the ledger of alerts.
+pub const LEDGER_CONFIG_MAP: &str = "copepod-alerts";
+
+/// The key of the ledger in its ConfigMap. Another format gets another key.
+pub const LEDGER_KEY: &str = "v1.json";
+
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Alert {
     pub name: String,

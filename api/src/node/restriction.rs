@@ -4,8 +4,6 @@
 //! nothing that only its own writes refer to, and it may not set anything on itself that attracts other users' pods.
 //! The API, the agents' sessions and the agents themselves enforce these rules.
 
-use serde_json::json;
-
 use crate::{Meta, shell_word};
 
 /// The annotation of a mirror pod: a static pod, which the node runs from a file, as it appears in the API.
@@ -58,8 +56,7 @@ pub fn may_node_set_label(label: &str) -> bool {
 
 /// The command by which an administrator sets a label that a node may not set on itself.
 pub fn label_command(node: &str, label: &str, value: &str) -> String {
-    let patch = json!({"metadata": {"labels": {label: value}}});
-    format!("copepod patch node/{node} -p {}", shell_word(&patch.to_string()))
+    format!("copepod label node/{node} {}={} --overwrite", shell_word(label), shell_word(value))
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use serde::{Deserialize, Deserializer};
 
 use crate::{Timestamp, object::string_map::StringMap};
 
-/// With the value `true`, this annotation says that the pod is being moved off its cordoned node.
+/// With the value `true`, this annotation says that the pod is being moved by a drain or by rebalancing.
 pub const REPLACE_ANNOTATION: &str = "copepod.io/replace";
 
 /// The value of that annotation while the pod's node has failed. Version 0.2.0 ignores it, and evicts the pod.

@@ -233,6 +233,9 @@ impl<'a> PodDelay<'a> {
                 RolloutOutlook::Hopeless
             }
             _ if self.needs_a_change() => RolloutOutlook::Stuck,
+            PodDelay::Waiting { obstacle: Some(StartObstacle::Image(kind)), .. } if kind.may_be_temporary() => {
+                RolloutOutlook::Waits
+            }
             PodDelay::Gated { .. }
             | PodDelay::Unschedulable { .. }
             | PodDelay::Waiting { obstacle: Some(StartObstacle::Image(_)), .. } => RolloutOutlook::Stuck,
@@ -263,6 +266,9 @@ impl fmt::Display for PodDelay<'_> {
                  `copepod why pod/{pod} -n {namespace}` says which"
             ),
             PodDelay::Unschedulable { message } => write!(f, "is not scheduled: {message}"),
+            PodDelay::Waiting { container, .. } if status::waiting_reason(container) == Some("CrashLoopBackOff") => {
+                write_crashes(f, container)
+            }
             PodDelay::Waiting { container, obstacle, .. } => {
                 // `ErrImagePull` and `ImagePullBackOff` alternate for the same failure, which is reported once.
                 let reason = match obstacle {
@@ -273,6 +279,32 @@ impl fmt::Display for PodDelay<'_> {
             }
             PodDelay::NotReady => f.write_str("is not ready yet"),
         }
+    }
+}
+
+/// Describes a container that waits for its next restart. The node's own message has only the back-off and a UID.
+fn write_crashes(f: &mut fmt::Formatter<'_>, container: &ContainerStatus) -> fmt::Result {
+    let end = status::last_terminated(container);
+    let verb = match (end.is_some_and(|end| end.exit_code == 0), container.restart_count) {
+        (true, 0) => "has exited",
+        (true, _) => "keeps exiting",
+        (false, 0) => "has crashed",
+        (false, _) => "keeps crashing",
+    };
+    write!(f, "{verb} (container {}", container.name)?;
+
+    if let Some(end) = end {
+        match (end.reason.as_deref(), end.message.as_deref()) {
+            (Some("OOMKilled"), _) => f.write_str(", out of memory")?,
+            (Some("StartError"), Some(why)) => write!(f, ", {why}")?,
+            _ => write!(f, ", exit code {}", end.exit_code)?,
+        }
+    }
+
+    match container.restart_count {
+        0 => f.write_str(")"),
+        1 => f.write_str(", 1 restart)"),
+        count => write!(f, ", {count} restarts)"),
     }
 }
 
@@ -346,11 +378,30 @@ mod tests {
     }
 
     #[test]
+    fn a_crash_is_described_by_its_exit_code() {
+        for (reason, code, restarts, expected) in [
+            ("Error", 3, 3, "keeps crashing (container web, exit code 3, 3 restarts)"),
+            ("OOMKilled", 137, 0, "has crashed (container web, out of memory)"),
+            ("Completed", 0, 1, "keeps exiting (container web, exit code 0, 1 restart)"),
+        ] {
+            let container = json!({
+                "name": "web", "restartCount": restarts,
+                "state": {"waiting": {"reason": "CrashLoopBackOff", "message": "back-off 8s"}},
+                "lastState": {"terminated": {"reason": reason, "exitCode": code}},
+            });
+            let pod = Pod::from_value(&json!({"status": {"containerStatuses": [container]}})).unwrap();
+            assert_eq!(PodDelay::of(&pod).unwrap().to_string(), expected);
+        }
+    }
+
+    #[test]
     fn a_pod_is_given_up_only_if_nothing_can_help() {
         use RolloutOutlook::{Hopeless, Stuck, Waits};
         let table = [
             ("ImagePullBackOff", ("image.copepod.io/c", "ImageNotFound"), 0, Hopeless, true),
-            ("ErrImagePull", ("image.copepod.io/c", "RegistryUnreachable"), 0, Stuck, false),
+            ("ErrImagePull", ("image.copepod.io/c", "RegistryUnreachable"), 0, Waits, false),
+            ("ErrImagePull", ("image.copepod.io/c", "RateLimited"), 0, Waits, false),
+            ("ErrImagePull", ("image.copepod.io/c", "WrongArchitecture"), 0, Stuck, false),
             ("InvalidImageName", ("Initialized", ""), 0, Hopeless, true),
             ("CreateContainerConfigError", ("Initialized", ""), 0, Stuck, true),
             ("ContainerCreating", ("volume.copepod.io/v", "SourceNotFound"), 0, Stuck, false),

@@ -14,6 +14,7 @@ mod kubeconfig;
 mod kubeconfig_documents;
 mod kubeconfig_files;
 mod kubeconfig_update;
+pub(crate) mod kubectl_access;
 pub mod liveness;
 mod relay;
 pub mod rest_mapper;

@@ -27,6 +27,10 @@ pub enum FailureCause {
     NameCollision,
     /// The user has pressed Ctrl-C, so the command must not start anything else.
     Interrupted,
+    /// An argument is not a type of object that the cluster serves.
+    UnknownType,
+    /// A name without a type matches no object.
+    UnknownName,
 }
 
 pub type CliResult<T = ()> = Result<T, CliError>;
@@ -74,8 +78,8 @@ impl<T, E: fmt::Display> ErrorContext<T> for Result<T, E> {
 /// The error of a command that the API refused.
 pub fn refused(status: &Status) -> CliError {
     let reason = status.reason();
-    let message =
-        if reason.is_empty() { status.message().to_owned() } else { format!("{} ({reason})", status.message()) };
+    let message = foreign_messages::without_patch_prefix(status.message());
+    let message = if reason.is_empty() { message } else { format!("{message} ({reason})") };
     CliError::new(message).caused_by((status.code() == 403).then_some(FailureCause::Forbidden))
 }
 

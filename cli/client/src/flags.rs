@@ -10,6 +10,11 @@ pub fn seconds(text: &str) -> Result<u32, String> {
     Ok(duration(text)?.as_nanos().div_ceil(1_000_000_000).try_into().unwrap_or(u32::MAX))
 }
 
+/// Like `seconds`, for a flag where a negative number has its own meaning.
+pub fn signed_seconds(text: &str) -> Result<i64, String> {
+    text.parse::<i64>().or_else(|_| seconds(text).map(i64::from))
+}
+
 /// The default port of servers.
 pub const SERVER_PORT: u16 = 6443;
 
@@ -75,7 +80,9 @@ mod tests {
     fn a_duration_has_units_or_is_seconds() {
         assert_eq!(["90", "90s", "1m30s", "1.5m"].map(duration), [(); 4].map(|()| Ok(Duration::from_secs(90))));
         assert_eq!(["0", "1ms", "2m", "18446744073709551615"].map(seconds), [0, 1, 120, u32::MAX].map(Ok));
-        for wrong in ["", "-1", "-1s", "1 hour", "1d"] {
+        assert_eq!(["7d", "1d12h", "1.5d"].map(seconds), [604_800, 129_600, 129_600].map(Ok));
+        assert_eq!(["-1", "30", "2m"].map(signed_seconds), [-1, 30, 120].map(Ok));
+        for wrong in ["", "-1", "-1s", "1 hour", "d", "-1d", "1d5", "1d1d", "1e3d", "999999d"] {
             assert!(duration(wrong).is_err(), "{wrong}");
         }
     }

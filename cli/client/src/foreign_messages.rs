@@ -26,15 +26,77 @@ pub fn refused_field(refusal: &Status) -> Option<&str> {
     mistyped.or(refusal.message().split('"').nth(1))
 }
 
+/// Returns the message of a refusal, without calling a patch invalid if the message has the invalid field.
+pub fn without_patch_prefix(message: &str) -> String {
+    match message.split_once("patch: Invalid value: ") {
+        Some((object, cause)) if cause.contains("Invalid value") => format!("{object}{cause}"),
+        _ => message.to_owned(),
+    }
+}
+
 /// Whether a runtime has failed to start a command because the container lacks its program.
 pub fn is_program_missing(message: &str) -> bool {
     message.contains("executable") || message.contains("$PATH")
+}
+
+/// Returns whether an agent or a shim has failed a command because it does not know `exec --user`.
+pub fn cannot_switch_user(message: &str) -> bool {
+    let is_of_runtime = message.contains("in the container") || message.starts_with("cannot run the command");
+    is_of_runtime && message.contains(copepod_api::compose::EXEC_AS_COMMAND)
+        || message.contains("unknown variant `RunAs`")
+}
+
+/// Rewrites a runtime's failure to start a command, without the layers that it has passed through.
+pub fn exec_failure(message: &str) -> String {
+    if let Some(program) = missing_program(message) {
+        return format!("{program}: command not found in the container");
+    }
+
+    let layers = ["error in executing process : ", "error executing command in container: "];
+    match layers.iter().find_map(|layer| message.split_once(layer)) {
+        Some((_, cause)) => format!("cannot run the command: {cause}"),
+        None => message.to_owned(),
+    }
+}
+
+/// Reads the name of a missing program from the message of youki or runc.
+fn missing_program(message: &str) -> Option<&str> {
+    if let Some((before, _)) = message.split_once("' not found in $PATH") {
+        return Some(before.split_once("executable '")?.1);
+    }
+    let (before, _) = message.split_once("\": executable file not found")?;
+    Some(before.rsplit_once('"')?.1)
+}
+
+/// Returns whether the scheduler has passed over a node that may only be starting or rebooting.
+pub fn awaits_node(message: &str) -> bool {
+    let signs = ["taint {node.kubernetes.io/", "node(s) were unschedulable", "no nodes available"];
+    signs.iter().any(|sign| message.contains(sign))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::client::rest_mapper::built_in_named;
+
+    #[test]
+    fn a_failed_exec_reports_only_its_cause() {
+        let missing = "nosuch: command not found in the container";
+        for (cause, expected) in [
+            ("error in executing process : executable 'nosuch' not found in $PATH", missing),
+            ("failed to start exec \"1f\": exec: \"nosuch\": executable file not found in $PATH: unknown", missing),
+            ("permission denied", "cannot run the command: permission denied"),
+        ] {
+            let message = format!("Internal error occurred: error executing command in container: {cause}");
+            assert_eq!(exec_failure(&message), expected);
+        }
+    }
+
+    #[test]
+    fn only_a_node_that_may_return_is_awaited() {
+        assert!(awaits_node("1 node(s) had untolerated taint {node.kubernetes.io/unreachable: }."));
+        assert!(!awaits_node("1 node(s) had untolerated taint {gpu: }, 2 Insufficient cpu."));
+    }
 
     #[test]
     fn messages_tell_what_is_missing() {
@@ -49,5 +111,11 @@ mod tests {
         assert!(is_missed("namespaces \"shop\" not found", "namespace", "shop"));
         assert!(is_missed("no PriorityClass with name high was found", "priorityclass", "high"));
         assert!(!is_missed("spec.serviceAccountName: Invalid value: \"web\"", "serviceaccount", "web"));
+    }
+
+    #[test]
+    fn an_invalid_value_in_a_patch_is_reported_once() {
+        let message = "web is invalid: patch: Invalid value: spec.replicas: Invalid value: x";
+        assert_eq!(without_patch_prefix(message), "web is invalid: spec.replicas: Invalid value: x");
     }
 }

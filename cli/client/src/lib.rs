@@ -6,7 +6,7 @@
 //! 2. the API `client`
 //! 3. what commands share: `streams`, `workloads`, `targets`, `manifests`, `transactions`, `volume_moves`, `volume_copies`, `image`,
 //!    `release_files`, `quorum`, `reservations`, `local_context`, `volume_backups`, `volume_operations`
-//! 4. the commands: `verbs`, `admin`, `login`, `contexts`, `upgrade`, `remote_install`, `remote_uninstall`
+//! 4. the commands: `verbs`, `admin`, `login`, `contexts`, `kubectl`, `upgrade`, `remote_install`, `remote_uninstall`
 
 pub mod admin;
 mod checkout;
@@ -19,18 +19,21 @@ pub mod flags;
 mod foreign_messages;
 pub mod formats;
 pub mod image;
+pub mod kubectl;
 pub mod limited_input;
 pub mod local_context;
 pub mod log_excerpt;
 pub mod login;
 pub mod manifests;
 pub mod moments;
+mod node_loss;
 pub mod os;
 pub mod output;
 pub mod paths;
 pub mod projects;
 pub mod promotions;
 pub mod quorum;
+pub mod reboot;
 mod release_files;
 pub mod releases;
 pub mod remote_install;

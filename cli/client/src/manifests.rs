@@ -384,13 +384,14 @@ impl ObjectManifest {
         let field = fields.find(|field| !field.starts_with("requests["));
         let named = field.or_else(|| foreign_messages::refused_field(status).map(str::to_owned)).unwrap_or_default();
         let place = self.source.place(&named);
-        let failure = CliError::new(format!("{place}: {} cannot be applied: {}", self.label(), status.message()));
+        let label = targets::for_stdout(self.label());
+        let failure = CliError::new(format!("{place}: {label} cannot be applied: {}", status.message()));
         match status.code() {
             404 if status.is_not_found_in(&NAMESPACES) => {
                 failure.hint(format!("create it first: copepod create namespace {}", self.namespace))
             }
             422 if self.source.is_compose() && named == "spec.selector" => {
-                let message = format!("{place}: {} belongs to another project or manifest", self.label());
+                let message = format!("{place}: {label} belongs to another project or manifest");
                 self.name_collision(CliError::new(message))
             }
             409 if status.reason() == "OtherProject" && self.source.is_compose() => self.name_collision(failure),
@@ -398,6 +399,9 @@ impl ObjectManifest {
                 "rename it, or use -n to give each project its own namespace; if these are that project's files, \
                  pass its name as --set; to take the object from it, pass --force",
             ),
+            409 if status.reason() == "BeingDeleted" => {
+                failure.hint("repeat `copepod delete -f` to wait for its end, and then apply again")
+            }
             409 => failure.hint(
                 "another field manager owns these fields; remove them from the manifest, or take ownership with \
                  --force",

@@ -1,4 +1,8 @@
-//! Moments as people type them, in the forms that servers take: a duration, an RFC 3339 time or a transaction number.
+//! The parser of the times in all flags. Durations are those of `flags::duration`.
+//!
+//! Servers take fewer forms than people type: a duration without days, an RFC 3339 time or a transaction number.
+
+use std::time::Duration;
 
 use clap::Args;
 use copepod_api::time::{self, SignedDuration, TimeZone, Timestamp};
@@ -7,14 +11,38 @@ use serde_json::Value;
 
 use crate::error::{CliError, CliResult};
 
+/// A time as it was typed. The flag decides whether it is in the past or in the future, and what a number means.
+#[derive(Clone, Copy)]
+pub enum TypedTime {
+    Number(u64),
+    Duration(Duration),
+    Exact(Timestamp),
+    TimeOfDay(civil::Time),
+    Date(civil::Date),
+    Local(civil::DateTime),
+}
+
+impl TypedTime {
+    pub fn parse(text: &str) -> Result<TypedTime, String> {
+        let parsed = text.parse().ok().map(TypedTime::Number);
+        parsed
+            .or_else(|| time::parse_duration_flag(text).ok().map(TypedTime::Duration))
+            .or_else(|| text.parse().ok().map(TypedTime::Exact))
+            .or_else(|| time_of_day(text).map(TypedTime::TimeOfDay))
+            .or_else(|| civil::Date::strptime("%Y-%m-%d", text).ok().map(TypedTime::Date))
+            .or_else(|| text.parse().ok().map(TypedTime::Local))
+            .ok_or_else(|| invalid_time(text))
+    }
+}
+
 /// An interval of the past.
 #[derive(Args)]
 pub struct IntervalArgs {
     /// Start of the interval: a duration ago (10m, 2d), a local time (02:45, "2030-01-31 02:45") or an RFC 3339 time
-    #[arg(long, value_name = "MOMENT")]
+    #[arg(long, value_name = "MOMENT", value_parser = bound)]
     pub since: Option<String>,
     /// End of the interval, in the same forms [default: now]
-    #[arg(long, value_name = "MOMENT", requires = "since")]
+    #[arg(long, value_name = "MOMENT", value_parser = bound, requires = "since")]
     until: Option<String>,
 }
 
@@ -25,6 +53,32 @@ impl IntervalArgs {
         let resolve = |since| interval(since, until, Timestamp::now(), &local_zone()).map_err(CliError::new);
         self.since.as_deref().map(resolve).transpose()
     }
+}
+
+/// The value parser of `--since` and `--until`. It keeps the text, because the two are resolved together.
+pub fn bound(text: &str) -> Result<String, String> {
+    moment(text).map(|_| text.to_owned())
+}
+
+/// Resolves `--since` and `--until` for a server, where either may be missing.
+pub fn period(since: Option<&str>, until: Option<&str>) -> CliResult<[Option<String>; 2]> {
+    if let Some((since, until)) = since.zip(until) {
+        return Ok(interval(since, until, Timestamp::now(), &local_zone()).map_err(CliError::new)?.map(Some));
+    }
+
+    let [since, until] = [since, until].map(|text| text.map(moment).transpose().map_err(CliError::new));
+    Ok([since?, until?])
+}
+
+/// Describes a result of `period` in local time, as the end of a sentence: ` since TIME until TIME`.
+pub fn describe_period(since: Option<&str>, until: Option<&str>) -> String {
+    let mut text = String::new();
+    for (word, bound) in [("since", since), ("until", until)] {
+        if let Some(at) = bound.and_then(|bound| instant_of(bound, Timestamp::now())) {
+            text += &format!(" {word} {}", time::rfc3339_at(at, &local_zone()));
+        }
+    }
+    text
 }
 
 /// The value parser of `--at`.
@@ -45,7 +99,7 @@ pub fn local_time(value: &Value) -> String {
     at.map(|at| time::rfc3339_at(at, &local_zone())).unwrap_or_default()
 }
 
-fn local_zone() -> TimeZone {
+pub fn local_zone() -> TimeZone {
     let of_file = |path: &str| TimeZone::tzif("Local", &std::fs::read(path).ok()?).ok();
     let zone = match std::env::var("TZ") {
         Ok(name) => {
@@ -85,33 +139,28 @@ fn time_of_day(text: &str) -> Option<civil::Time> {
 
 /// A time of day is the last such time before `now`.
 fn resolve(text: &str, now: Timestamp, zone: &TimeZone) -> Result<String, String> {
-    let duration = text.strip_suffix("ago").unwrap_or(text).trim();
-    if text.parse::<u64>().is_ok() || text.parse::<Timestamp>().is_ok() {
-        return Ok(text.to_owned());
-    }
-    if time::parse_duration(duration).is_some() {
-        return Ok(duration.to_owned());
-    }
-    if let Some((days, rest)) = duration.split_once('d')
-        && let Ok(days) = days.parse::<u16>()
-        && (rest.is_empty() || time::parse_duration(rest).is_some())
-    {
-        return Ok(format!("{}h{rest}", u32::from(days) * 24));
-    }
-    let local = match time_of_day(text) {
-        Some(time) => {
+    let bare = text.strip_suffix("ago").unwrap_or(text).trim();
+    let local = match TypedTime::parse(bare)? {
+        TypedTime::Duration(_) if !bare.contains('d') => return Ok(bare.to_owned()),
+        TypedTime::Duration(duration) => return Ok(format!("{}s", duration.as_secs_f64())),
+        _ if bare != text => None,
+        TypedTime::Number(_) | TypedTime::Exact(_) => return Ok(text.to_owned()),
+        TypedTime::TimeOfDay(time) => {
             let now = zone.to_datetime(now);
             let day = if time > now.time() { now.date().yesterday().ok() } else { Some(now.date()) };
             day.map(|day| day.to_datetime(time))
         }
-        None => text.parse::<civil::DateTime>().ok(),
+        TypedTime::Date(date) => Some(date.into()),
+        TypedTime::Local(local) => Some(local),
     };
-    local.and_then(|local| zone.to_timestamp(local).ok()).map(time::rfc3339).ok_or_else(|| {
-        format!(
-            "invalid time {text:?}; use a duration (10m, 2d), a local time (02:45, \"2030-01-31 02:45\") or an RFC 3339 \
-             time"
-        )
-    })
+
+    local.and_then(|local| zone.to_timestamp(local).ok()).map(time::rfc3339).ok_or_else(|| invalid_time(text))
+}
+
+pub fn invalid_time(text: &str) -> String {
+    format!(
+        "invalid time {text:?}; use a duration (10m, 2d), a local time (02:45, \"2030-01-31 02:45\") or an RFC 3339 time"
+    )
 }
 
 #[cfg(test)]
@@ -129,8 +178,8 @@ mod tests {
         for (text, sent) in [
             ("4711", "4711"),
             ("10m ago", "10m"),
-            ("2d", "48h"),
-            ("1d12h", "24h12h"),
+            ("2d", "172800s"),
+            ("1d12h", "129600s"),
             ("02:45", "2030-01-31T01:45:00Z"),
             ("2:45", "2030-01-31T01:45:00Z"),
             ("23:00:30", "2030-01-30T22:00:30Z"),

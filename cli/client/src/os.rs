@@ -21,9 +21,10 @@ use copepod_base::{AtomicFile, Durability};
 #[cfg(target_os = "linux")]
 pub use self::sudo::{as_caller, sudo_user};
 pub use self::system::{
-    RawMode, allow_many_connections, canonical, change_time, create_directory, file_mode, file_owner, home_directory,
-    host_name, is_foreign_to_root, is_owned_by_root, prepare_process, read_input, restore_access, stop_on_signal,
-    stream_output, system_zone, terminal_size, user_id, window_changes,
+    RawMode, allow_many_connections, canonical, change_time, create_directory, editor_command, file_mode, file_owner,
+    home_directory, host_name, is_foreign_to_root, is_owned_by_root, prepare_process, read_at, read_input,
+    redirected_input, replace_process, restore_access, stop_on_signal, stream_output, system_zone, terminal_size,
+    user_id, window_changes,
 };
 #[cfg(unix)]
 use self::unix as system;
@@ -33,6 +34,10 @@ use crate::error::{CliResult, ErrorContext};
 
 /// Whether this system can have a server, a node or a local cluster.
 pub const RUNS_CLUSTERS: bool = cfg!(target_os = "linux");
+
+pub const NULL_DEVICE: &str = if cfg!(windows) { "NUL" } else { "/dev/null" };
+
+pub const DEFAULT_EDITOR: &str = if cfg!(windows) { "notepad" } else { "vi" };
 
 /// Only local clusters need sudo, and these systems have none.
 #[cfg(not(target_os = "linux"))]

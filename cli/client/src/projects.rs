@@ -12,6 +12,7 @@ use copepod_api::{
     validation::names,
 };
 use futures::TryStreamExt;
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::{
@@ -36,6 +37,33 @@ const NOTED_NAMES_MAX: usize = 3;
 
 /// The length of a variable's name, so that the note has room for them.
 const NAME_BYTES_MAX: usize = 128;
+
+/// A change that the console asks for: variables, or a pasted Compose file.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct ProjectChange {
+    namespace: String,
+    project: String,
+    dry_run: bool,
+    compose: Option<String>,
+    /// A null value removes the variable.
+    variables: Option<BTreeMap<String, Option<String>>>,
+}
+
+impl ProjectChange {
+    /// Makes the change. Servers also run this, so it must not read the files or the environment of this machine.
+    pub async fn carry_out(self, client: &Client) -> CliResult<Value> {
+        let ProjectChange { namespace, project, dry_run, compose, variables } = self;
+        match (compose, variables) {
+            (Some(text), None) => apply_text(client, &namespace, &project, &text, dry_run).await,
+            (None, Some(variables)) => {
+                let edit = VariableEdit { variables, ..VariableEdit::default() };
+                change_variables(client, &namespace, &project, &edit, dry_run).await
+            }
+            _ => Err(CliError::new("expected either compose or variables")),
+        }
+    }
+}
 
 /// The project that a command is about: the named one, that of the Compose file here, or the namespace's only one.
 pub async fn choose(client: &Client, namespace: &str, named: Option<&str>) -> CliResult<String> {
@@ -132,28 +160,25 @@ pub async fn change_variables(
     submit(client, namespace, resolved, &options, dry_run).await
 }
 
-pub async fn apply_text(
-    client: &Client,
-    namespace: &str,
-    project: &str,
-    text: &str,
-    dry_run: bool,
-) -> CliResult<Value> {
+async fn apply_text(client: &Client, namespace: &str, project: &str, text: &str, dry_run: bool) -> CliResult<Value> {
     let stored = StoredProject::read(client, namespace, &copepod_compose::project_label(project)).await?;
+    let resolved = ManifestInput::of_project(pasted(project, text, stored)).resolve(client, Some(namespace)).await?;
+    submit(client, namespace, resolved, &ApplyOptions::default(), dry_run).await
+}
+
+/// Returns a project that consists of one text. It has no other files, and only its stored variables.
+fn pasted(project: &str, text: &str, stored: StoredProject) -> ProjectInput {
     let recording = ProjectRecording {
         name: project.to_owned(),
         directory: format!("/{}", stored.name),
         files: vec![("compose.yaml".to_owned(), text.to_owned())],
         ..ProjectRecording::default()
     };
-    let resolved = ManifestInput::of_project(ProjectInput::of_recording(recording, stored))
-        .resolve(client, Some(namespace))
-        .await?;
-    submit(client, namespace, resolved, &ApplyOptions::default(), dry_run).await
+    ProjectInput::of_recording(recording, stored)
 }
 
 /// Returns the Compose project of the working directory, with the name that an apply would use.
-async fn current_checkout(client: &Client, namespace: &str) -> CliResult<Option<ProjectInput>> {
+pub async fn current_checkout(client: &Client, namespace: &str) -> CliResult<Option<ProjectInput>> {
     let Some(mut here) = ProjectInput::in_directory(Path::new(".")) else { return Ok(None) };
     here.continue_original(client, namespace).await?;
     Ok(Some(here))
@@ -203,8 +228,7 @@ async fn only_store(
     let mut answer = client.post(APPLY_PATH, &txn).await?.map_err(|status| refused_release(&status))?;
 
     warnings.push(format!(
-        "no service changes now, because project {name} has no live release with a Compose file in namespace \
-         {namespace}; the variables take effect at the next apply"
+        "the variables take effect when you next apply the Compose file of {name} in namespace {namespace}"
     ));
     set_field(&mut answer, ["warnings"], json!(warnings));
     Ok(answer)
@@ -237,4 +261,46 @@ async fn submit(
     set_field(&mut answer, ["unreached"], json!(variables.unreached));
     set_field(&mut answer, ["warnings"], json!(warnings));
     Ok(answer)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use copepod_compose::{MetadataByImage, with_slashes};
+
+    use super::*;
+    use crate::manifests::project_input::ConversionSettings;
+
+    #[test]
+    fn a_pasted_file_reads_neither_files_nor_the_environment() {
+        let directory = tempfile::tempdir().unwrap();
+        let variables = with_slashes(&directory.path().join("other.env"));
+        let other = with_slashes(&directory.path().join("other.yaml"));
+        fs::write(&variables, "A=1").unwrap();
+        fs::write(&other, "services: {other: {image: other}}").unwrap();
+
+        assert!(converts(&json!({"services": {"web": {"image": "web"}}})));
+        for file in [
+            json!({"services": {"web": {"image": "web", "environment": {"A": "${PATH:?}"}}}}),
+            json!({"services": {"web": {"image": "web", "env_file": variables}}}),
+            json!({"services": {"web": {"image": "web"}}, "include": [other]}),
+            json!({"services": {"web": {"extends": {"file": other, "service": "other"}}}}),
+            json!({"services": {"web": {"image": "web", "secrets": ["key"]}}, "secrets": {"key": {"file": other}}}),
+        ] {
+            assert!(!converts(&file), "{file}");
+        }
+    }
+
+    fn converts(file: &Value) -> bool {
+        let settings = ConversionSettings {
+            builds: false,
+            pruned_set: None,
+            live: &[],
+            image_volumes: &MetadataByImage::default(),
+            salt: None,
+            is_lenient: false,
+        };
+        pasted("shop", &format!("{file:#}"), StoredProject::default()).convert(&settings).is_ok()
+    }
 }

@@ -32,7 +32,7 @@ pub fn print(planned: &PlannedPromotion) {
         Some(PromotionSource { node, taken, backup }) => {
             let data = backup.as_ref().map_or("its standby".to_owned(), |(_, id)| format!("backup {id}"));
             let (time, age) = (rfc3339(*taken), format_age(Some(*taken), Timestamp::now().max(*taken)));
-            format!("would go on from {data} on {node}; writes since {time} ({age} ago) are lost")
+            format!("would continue from {data} on {node}; writes since {time} ({age} ago) are lost")
         }
         None => format!("cannot be promoted: {}", planned.problem.as_deref().unwrap_or_default()),
     };

@@ -134,6 +134,18 @@ pub fn has_commit(directory: &Path, commit: &str) -> Option<bool> {
     is_complete.then_some(false)
 }
 
+/// Returns whether the commit of a release is certainly not in the history of the checkout at `directory`.
+pub fn is_missing_commit(directory: &Path, commit: &str) -> bool {
+    let commit = commit.trim_end_matches("-dirty");
+    if commit.is_empty() || !commit.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        return false;
+    }
+
+    // A shallow clone, as in CI, does not know its ancestors.
+    git(directory, &["merge-base", "--is-ancestor", commit, "HEAD"]).is_none()
+        && git(directory, &["rev-parse", "--is-shallow-repository"]).is_some_and(|answer| answer == "false")
+}
+
 /// Returns the output of a Git command that succeeds.
 pub fn git(directory: &Path, words: &[&str]) -> Option<String> {
     let mut command = Command::new("git");
@@ -167,6 +179,29 @@ mod tests {
     use copepod_api::{Timestamp, releases::ReleasedObject};
 
     use super::*;
+
+    #[test]
+    #[ignore = "needs git"]
+    fn only_a_complete_checkout_is_known_to_miss_a_commit() {
+        let directory = tempfile::tempdir().unwrap();
+        let top = directory.path();
+        let run = |line: &str| git(top, &line.split(' ').collect::<Vec<_>>()).expect(line);
+        run("init");
+        let [old, new] = ["old", "new"].map(|message| {
+            run(&format!("-c user.name=test -c user.email=test@example.com commit --allow-empty -m {message}"));
+            commit(top)
+        });
+        for contained in [old.as_str(), &format!("{new}-dirty"), ""] {
+            assert!(!is_missing_commit(top, contained), "{contained}");
+        }
+
+        run("clone --no-local --depth 1 . shallow");
+        assert!(!is_missing_commit(&top.join("shallow"), &old));
+
+        run(&format!("checkout {old}"));
+        assert!(is_missing_commit(top, &new));
+        assert!(is_missing_commit(top, &"1".repeat(40)), "a commit that was never fetched");
+    }
 
     #[test]
     fn a_service_that_only_stayed_does_not_choose_the_image() {

@@ -1,16 +1,20 @@
 //! The objects that arguments name, and how output names them.
 
+pub mod names;
 pub mod pods;
+
+use std::io::IsTerminal;
 
 use copepod_api::Kind;
 use serde_json::{Value, json};
 
+use self::names::NameUse;
 use crate::{
     client::{
         Client,
-        rest_mapper::{RestMapper, built_in},
+        rest_mapper::{RestMapper, built_in, built_in_named},
     },
-    error::{CliError, CliResult},
+    error::{CliError, CliResult, FailureCause},
     output::printable,
 };
 
@@ -42,12 +46,133 @@ pub async fn parse(client: &Client, words: &[String]) -> CliResult<Vec<(&'static
     Ok(targets)
 }
 
-/// Parses arguments that have to name exactly one object.
-pub async fn one(client: &Client, words: &[String]) -> CliResult<(&'static Kind, String)> {
-    match parse(client, words).await?.as_slice() {
-        [(kind, Some(name))] => Ok((kind, name.clone())),
-        _ => Err(CliError::new("specify exactly one TYPE/NAME")),
+/// Parses arguments as `parse` does, and also accepts names without a type. A word that is a type remains one.
+pub async fn resolve(
+    client: &Client,
+    namespace: &str,
+    words: &[String],
+) -> CliResult<Vec<(&'static Kind, Option<String>)>> {
+    let mut targets = parse_or_find(client, namespace, words, NameUse::Object).await?;
+    for (kind, name) in &mut targets {
+        if let Some(name) = name {
+            *name = names::object_name(kind, name);
+        }
     }
+    Ok(targets)
+}
+
+/// Resolves arguments as `resolve` does. A single name may also be that of deleted workloads that the history has.
+pub async fn resolve_with_deleted(
+    client: &Client,
+    namespace: &str,
+    words: &[String],
+) -> CliResult<Vec<(&'static Kind, Option<String>)>> {
+    let unknown = match resolve(client, namespace, words).await {
+        Err(error) if words.len() == 1 && error.cause == Some(FailureCause::UnknownName) => error,
+        resolved => return resolved,
+    };
+
+    let mut targets = Vec::new();
+    for kind in names::WORKLOADS.into_iter().filter_map(built_in_named) {
+        let name = names::object_name(kind, &words[0]);
+        let question = json!({"objects": [place(kind, namespace, &name)], "all": true, "limit": 1});
+        let answer = client.post("/copepod/v1/history", &question).await?;
+        if answer.is_ok_and(|answer| answer["transactions"][0].is_object()) {
+            targets.push((kind, Some(name)));
+        }
+    }
+    if targets.is_empty() { Err(unknown) } else { Ok(targets) }
+}
+
+/// Resolves the arguments of a deletion. A name without a type must be the only argument, because the first of several
+/// words may be a mistyped type.
+pub async fn for_deletion(
+    client: &Client,
+    namespace: &str,
+    words: &[String],
+) -> CliResult<Vec<(&'static Kind, Option<String>)>> {
+    if words.len() > 1 {
+        return parse(client, words).await;
+    }
+    parse_or_find(client, namespace, words, NameUse::Deletion).await
+}
+
+/// Resolves arguments that must refer to exactly one object.
+pub async fn one(client: &Client, namespace: &str, words: &[String]) -> CliResult<(&'static Kind, String)> {
+    only(client, namespace, words, NameUse::Object).await
+}
+
+/// Resolves arguments as `one` does, except that a name without a type must be a workload's.
+pub async fn one_workload(client: &Client, namespace: &str, words: &[String]) -> CliResult<(&'static Kind, String)> {
+    only(client, namespace, words, NameUse::Workload).await
+}
+
+/// Reads the workload that `NAME` or `TYPE/NAME` refers to.
+pub async fn workload(client: &Client, namespace: &str, word: &str) -> CliResult<(&'static Kind, Value)> {
+    let Some((of, name)) = word.split_once('/') else {
+        let found = names::find(client, namespace, word, NameUse::Workload).await?;
+        return Ok((found.kind, found.object));
+    };
+
+    let kind = RestMapper::new(client).kind_for(of).await?;
+    if !names::is_workload(kind) {
+        return Err(CliError::new(format!("{word} is not a workload"))
+            .hint("specify a Compose service, a Deployment, a StatefulSet, a DaemonSet, a CronJob or a Job"));
+    }
+    let object = client.api_of(kind, namespace).get(&names::object_name(kind, name)).await??;
+    Ok((kind, object))
+}
+
+async fn only(
+    client: &Client,
+    namespace: &str,
+    words: &[String],
+    usage: NameUse,
+) -> CliResult<(&'static Kind, String)> {
+    // A type alone is not an object, so a service may be called `jobs` or `ingress`.
+    if let [word] = words
+        && !word.contains('/')
+    {
+        return match names::find(client, namespace, word, usage).await {
+            Ok(found) => Ok((found.kind, found.name().to_owned())),
+            Err(error) if error.cause == Some(FailureCause::UnknownName) && built_in_named(word).is_some() => {
+                Err(CliError::new(format!("{word} is a type; specify one object, as {word}/NAME")))
+            }
+            Err(error) => Err(error),
+        };
+    }
+
+    match resolve(client, namespace, words).await?.as_slice() {
+        [(kind, Some(name))] => Ok((kind, name.clone())),
+        _ => Err(CliError::new("specify exactly one NAME or TYPE/NAME")),
+    }
+}
+
+async fn parse_or_find(
+    client: &Client,
+    namespace: &str,
+    words: &[String],
+    usage: NameUse,
+) -> CliResult<Vec<(&'static Kind, Option<String>)>> {
+    let may_be_names = !words.iter().any(|word| word.contains(['/', ',']));
+    let unknown_type = match parse(client, words).await {
+        Err(error) if may_be_names && error.cause == Some(FailureCause::UnknownType) => error,
+        parsed => return parsed,
+    };
+
+    let mut targets = Vec::new();
+    for word in words {
+        match names::find(client, namespace, word, usage).await {
+            Ok(found) => targets.push((found.kind, Some(found.name().to_owned()))),
+            Err(error) if targets.is_empty() && error.cause == Some(FailureCause::UnknownName) => {
+                let message =
+                    format!("{}, and namespace {namespace} has no workload of that name", unknown_type.message);
+                return Err(CliError { message, hint: unknown_type.hint.or(error.hint), cause: error.cause });
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(targets)
 }
 
 /// Refuses `-n` with a cluster-scoped kind. It would not limit the command, and by that mistake people have deleted all
@@ -62,10 +187,33 @@ pub fn check_scope(kind: &Kind, namespace: Option<&str>) -> CliResult {
     }
 }
 
+/// Checks `-n` for a deletion. As in kubectl, it is ignored for a named object, unless data may be deleted with that.
+pub fn check_deletion_scope(kind: &Kind, is_named: bool, namespace: Option<&str>) -> CliResult {
+    let is_custom = built_in().all(|known| known.resource() != kind.resource());
+    let has_data = ["namespaces", "nodes", "persistentvolumes", "customresourcedefinitions"].contains(&&*kind.plural);
+    if is_named && !is_custom && !has_data {
+        return Ok(());
+    }
+    check_scope(kind, namespace)
+}
+
 /// The name of an object in output: `deployment.apps/web`.
 pub fn label(kind: &Kind, name: &str) -> String {
     let dot = if kind.group.is_empty() { "" } else { "." };
     format!("{}{dot}{}/{name}", kind.singular, kind.group)
+}
+
+/// Shortens the label of a built-in object for people, as servers also write it: `deployment/web`.
+pub fn shortened(label: &str) -> String {
+    match label.split_once('/').and_then(|(of, name)| Some((built_in_named(of)?, name))) {
+        Some((kind, name)) => format!("{}/{name}", kind.singular),
+        None => label.to_owned(),
+    }
+}
+
+/// Shortens a label on a terminal. Scripts that read standard output get kubectl's form.
+pub fn for_stdout(label: String) -> String {
+    if std::io::stdout().is_terminal() { shortened(&label) } else { label }
 }
 
 /// An object as Copepod's own endpoints name it.

@@ -12,7 +12,10 @@ use copepod_api::{
     json::{self, set_field},
     projects::ApplySetName,
     releases::{NOT_RECORDED, RELEASE_CONFLICT, ReleaseOrder},
-    request::refusals::{TXN_TOO_LARGE, split_refusals},
+    request::{
+        VARIABLES_SOURCE_PREFIX,
+        refusals::{TXN_TOO_LARGE, split_refusals},
+    },
 };
 use http::Method;
 use serde_json::{Value, json};
@@ -29,6 +32,7 @@ use crate::{
         ManifestInput, ObjectManifest, combine_errors, continuation::is_path, owners::ContinuedProject,
         sources::ManifestSources,
     },
+    node_loss,
     output::{field_lines, list, text, with_progress},
     server_limits::ServerLimits,
     targets::{self, label_of},
@@ -180,7 +184,7 @@ impl<'a> Transactions<'a> {
 
     pub fn releasing(self, release: Option<ReleaseOrder>) -> Transactions<'a> {
         let note = release.as_ref().map(|order| &order.note).filter(|note| !note.is_empty());
-        let source = note.map_or(self.source.clone(), |note| format!("(env {note})"));
+        let source = note.map_or(self.source.clone(), |note| format!("{VARIABLES_SOURCE_PREFIX}{note})"));
         Transactions { release: release.into(), source, ..self }
     }
 
@@ -208,6 +212,7 @@ impl<'a> Transactions<'a> {
                 let restarts = all.iter().any(|result| json::has(result, "restartsFor"));
                 let is_unchanged = !all.iter().any(is_change);
                 let deferred = self.print(all, false, |change| change).await;
+                node_loss::print_warnings(&answer);
                 return Ok(Some(AppliedManifests { answer, deferred, is_unchanged, restarts }));
             }
             Err(status) if [TXN_TOO_LARGE, "NotTransactional"].contains(&status.reason()) => (),
@@ -406,9 +411,10 @@ impl<'a> Transactions<'a> {
         let mut deferred = Vec::new();
         for result in results.iter().filter(|result| result["change"] != "kept") {
             let change = text(&result["change"]);
+            let label = targets::for_stdout(label_of(result, &kinds));
             match result["deferred"] == true && change != "unchanged" && !dry_run {
-                true => deferred.push((label_of(result, &kinds), change.to_owned())),
-                false => println!("{} {}", label_of(result, &kinds), told(change)),
+                true => deferred.push((label, change.to_owned())),
+                false => println!("{label} {}", told(change)),
             }
         }
         deferred
@@ -475,11 +481,11 @@ pub fn print_warnings(results: &[Value], kinds: &[&'static Kind]) {
         }
         let causes: Vec<&str> = list(&result["restartsFor"]).iter().map(text).collect();
         if !causes.is_empty() {
-            eprintln!("the change of {} restarts {}", causes.join(", "), label_of(result, kinds));
+            eprintln!("the change of {} restarts {}", causes.join(", "), targets::for_stdout(label_of(result, kinds)));
         }
         if result["change"] == "kept" {
             let scope = result["namespace"].as_str().filter(|it| !it.is_empty()).map(|it| format!(" -n {it}"));
-            let label = label_of(result, kinds);
+            let label = targets::for_stdout(label_of(result, kinds));
             eprintln!(
                 "{label} is kept; `copepod delete {label}{}` deletes it with its data",
                 scope.unwrap_or_default()

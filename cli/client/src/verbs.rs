@@ -10,20 +10,29 @@ mod create;
 mod delete;
 mod describe;
 pub(crate) mod drain;
+mod edit;
 mod env;
 mod exec;
 mod get;
 mod history;
+mod label;
+mod lifecycle;
 mod logs;
 mod node_peers;
+mod object_changes;
+mod owned_pods;
 mod patch;
 mod plan;
 mod port_forward;
+mod ps;
 mod releases;
 mod rollback;
 mod rollout;
 mod run;
 mod scale;
+mod services;
+mod status;
+mod taint;
 mod top;
 mod undo;
 mod volume;
@@ -62,8 +71,10 @@ pub enum OperatorCommand {
     Diff(history::DiffArgs),
     /// Revert a transaction from the history
     Undo(undo::UndoArgs),
+    /// Show machines, applications and problems on one screen
+    Status(status::OverviewArgs),
     /// Explain why an object is not ready, and suggest a fix
-    #[command(after_help = "Examples:\n  copepod why pod/web-0\n  copepod why deployment/web")]
+    #[command(after_help = "Examples:\n  copepod why\n  copepod why pod/web-0\n  copepod why deployment/web")]
     Why(why::Why),
     /// List alerts, and manage their receivers and silences
     #[command(after_help = "Examples:\n  copepod alerts\n  copepod alerts -n shop -o json")]
@@ -84,17 +95,50 @@ pub enum OperatorCommand {
     Describe(describe::Describe),
     /// Delete objects and wait until they are gone
     Delete(delete::Delete),
-    /// Change fields of an object, such as labels, taints or finalizers
+    /// Change an object in your editor
+    ///
+    /// The editor is that of KUBE_EDITOR, EDITOR or VISUAL, or else vi (Notepad on Windows). If the edit cannot be
+    /// stored, its file is kept, and the path is printed.
+    #[command(after_help = "Examples:\n  copepod edit web\n  EDITOR=nano copepod edit configmap/web")]
+    Edit(edit::EditArgs),
+    /// Set or remove labels
+    #[command(after_help = "Examples:
+  copepod label node/n1 disk=ssd
+  copepod label pods -l app=web tier=front --overwrite
+  copepod label node/n1 disk-    # removes it")]
+    Label(label::LabelArgs),
+    /// Set or remove annotations
+    #[command(
+        after_help = "Examples:\n  copepod annotate web owner=ada\n  copepod annotate web owner-    # removes it"
+    )]
+    Annotate(label::LabelArgs),
+    /// Add or remove taints, which keep pods off nodes
+    #[command(
+        after_help = "Examples:\n  copepod taint n1 gpu=true:NoSchedule\n  copepod taint n1 gpu-    # removes it"
+    )]
+    Taint(taint::TaintArgs),
+    /// Change fields of an object with a JSON or YAML patch
     #[command(after_help = r#"Examples:
-  copepod patch node/n1 -p '{"metadata":{"labels":{"disk":"ssd"}}}'
-  copepod patch node/n1 -p '{"metadata":{"labels":{"disk":null}}}'    # removes it
+  copepod patch service/web -p '{"spec":{"type":"NodePort"}}'
   copepod patch configmap/web --type merge -p 'metadata: {finalizers: null}' --dry-run"#)]
     Patch(patch::PatchArgs),
     /// Open the web console in a browser
     #[command(after_help = "Examples:\n  copepod console\n  copepod console --no-browser --port 8001")]
     Console(console::ConsoleArgs),
+    /// List the services of a project and their state
+    #[command(after_help = "Examples:\n  copepod ps\n  copepod ps web db")]
+    Ps(ps::PsArgs),
+    /// Stop services or a project, and keep their data
+    #[command(after_help = "Examples:\n  copepod stop worker\n  copepod stop    # the project in this directory")]
+    Stop(lifecycle::LifecycleArgs),
+    /// Start stopped services with their previous replicas
+    #[command(after_help = "Examples:\n  copepod start worker\n  copepod start --project-name shop")]
+    Start(lifecycle::LifecycleArgs),
+    /// Replace the pods of services or a project, and wait
+    #[command(after_help = "Examples:\n  copepod restart web\n  copepod restart    # the project in this directory")]
+    Restart(lifecycle::LifecycleArgs),
     /// Set the number of replicas of a workload
-    #[command(after_help = "Examples:\n  copepod scale deployment/web --replicas 5")]
+    #[command(after_help = "Examples:\n  copepod scale deployment/web --replicas 5\n  copepod scale web=3 worker=1")]
     Scale(scale::Scale),
     /// Show CPU, memory and disk usage, now or in the last 30 days
     #[command(after_help = "Examples:
@@ -112,14 +156,18 @@ pub enum OperatorCommand {
     Rollout(rollout::RolloutCommand),
     /// Print the logs of a container, or of a whole workload
     #[command(after_help = "Examples:
-  copepod logs deployment/web --all-pods --follow
+  copepod logs web --follow
+  copepod logs web --since 02:45 --until 03:15
   copepod logs -l app=web --since 12h --grep 'status=5'
   copepod logs web-0 --previous --tail 50")]
     Logs(logs::Logs),
     /// Run a one-off command of a service, or a cron job now
     Run(run::RunArgs),
     /// Run a command in a container
-    #[command(after_help = "Examples:\n  copepod exec web-0 -- ls /data\n  copepod exec -it deployment/web -- sh")]
+    #[command(after_help = "Examples:
+  copepod exec web-0 -- ls /data
+  copepod exec -it deployment/web -- sh
+  copepod exec -u www-data web php occ status")]
     Exec(exec::ExecArgs),
     /// Attach to a container's main process
     #[command(after_help = "Examples:\n  copepod attach -it web-0")]
@@ -162,14 +210,23 @@ pub async fn run(verb: OperatorCommand, client: &Client, namespace: Option<&str>
         OperatorCommand::Diff(diff) => history::diff(diff, client, namespace).await,
         OperatorCommand::Undo(undo) => undo::run(undo, client, scope).await,
         OperatorCommand::Alerts(alerts) => alerts::run(alerts, client, namespace).await,
-        OperatorCommand::Why(why) => why::run(why, client, scope).await,
+        OperatorCommand::Why(why) => why::run(why, client, namespace).await,
+        OperatorCommand::Status(args) => status::run(args, client, namespace).await,
         OperatorCommand::Create(create) => create::run(create, client, namespace).await,
         OperatorCommand::Events(events) => get::events(events, client, namespace).await,
         OperatorCommand::Get(get) => get::run(get, client, namespace).await,
         OperatorCommand::Describe(describe) => describe::run(describe, client, namespace).await,
         OperatorCommand::Delete(delete) => delete::run(delete, client, namespace).await,
+        OperatorCommand::Edit(args) => edit::run(args, client, scope).await,
+        OperatorCommand::Label(args) => label::run(args, label::MetadataMap::Labels, client, namespace).await,
+        OperatorCommand::Annotate(args) => label::run(args, label::MetadataMap::Annotations, client, namespace).await,
+        OperatorCommand::Taint(args) => taint::run(args, client, namespace).await,
         OperatorCommand::Patch(args) => patch::run(args, client, namespace).await,
         OperatorCommand::Console(console) => console::run(console, client, namespace).await,
+        OperatorCommand::Ps(args) => ps::run(args, client, scope).await,
+        OperatorCommand::Stop(args) => lifecycle::stop(args, client, scope).await,
+        OperatorCommand::Start(args) => lifecycle::start(args, client, scope).await,
+        OperatorCommand::Restart(args) => lifecycle::restart(args, client, scope).await,
         OperatorCommand::Scale(scale) => scale::run(scale, client, scope).await,
         OperatorCommand::Top(top) => top::run(top, client, scope).await,
         OperatorCommand::Rollout(rollout) => rollout::run(rollout, client, scope).await,

@@ -178,10 +178,17 @@ fn convert_once(
 }
 
 fn enabled_services(model: &ComposeModel) -> Checked<Vec<&YamlNode>> {
+    let mut active: Vec<&str> = model.profiles.iter().map(String::as_str).collect();
+    for service in model.root.entries("services")? {
+        if model.profiles.contains(&crate::profiles_of(&service.key)) {
+            active.extend(service.texts("profiles")?);
+        }
+    }
+
     let mut enabled = Vec::new();
     for service in model.root.entries("services")? {
         let profiles = service.texts("profiles")?;
-        match profiles.is_empty() || model.profiles.iter().any(|it| it == "*" || profiles.contains(&it.as_str())) {
+        match profiles.is_empty() || active.iter().any(|it| *it == "*" || profiles.contains(it)) {
             true => enabled.push(service),
             false => service.dismiss(),
         }

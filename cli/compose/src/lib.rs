@@ -266,6 +266,16 @@ pub fn project_label(name: &str) -> String {
     convert::dns_label(&load::normalized_name(name))
 }
 
+/// Returns a profile that stands for the profiles of a service. The name of a real profile has no colon.
+pub fn profiles_of(service: &str) -> String {
+    format!("service:{}", service_label(service))
+}
+
+/// Returns the name of a service as its objects have it in their labels.
+pub fn service_label(name: &str) -> String {
+    convert::dns_label(name)
+}
+
 /// Returns the name of the PVC that an `external` volume refers to.
 pub fn external_claim_name(volume: &str) -> String {
     convert::dns_label(volume)

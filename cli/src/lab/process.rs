@@ -58,6 +58,7 @@ pub fn start(lab: &Lab, ledger: &mut Ledger, member: &LabMember, ticket: Option<
                 ledger.write(lab)?;
             }
             command.args(["agent", "--name", &member.name, "--data-dir"]).arg(&member.directory);
+            command.env(copepod_api::reboots::SIMULATION_VARIABLE, "true");
             if lab.is_simulated {
                 command.arg("--simulated");
             }

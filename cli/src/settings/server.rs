@@ -14,7 +14,8 @@ use copepod_client::{
     paths::SERVER_DIR,
 };
 use copepod_control_plane::{
-    EncryptionKeySource, Founder, HistoryLimits, JoinTarget, MemberSettings, OidcIssuers, ServerConfig, last_start,
+    DEFAULT_REBALANCING_DELAY, EncryptionKeySource, Founder, HistoryLimits, JoinTarget, MemberSettings, OidcIssuers,
+    ServerConfig, last_start,
 };
 use copepod_identity::JoinTokens;
 use copepod_node_agent::NetworkLayout;
@@ -54,6 +55,10 @@ pub struct ServerRunArgs {
     /// Maximum disk space for history; each namespace has a share [default: 256Mi]
     #[arg(long, env = "COPEPOD_HISTORY_SIZE", value_name = "BYTES", value_parser = history_size)]
     history_size: Option<u64>,
+    /// How long a node must be Ready before pods are moved to it to separate replicas or relieve another node; `never`
+    /// disables rebalancing [default: 5m]
+    #[arg(long, env = "COPEPOD_REBALANCE_AFTER", value_name = "TIME", value_parser = rebalancing_delay)]
+    rebalance_after: Option<RebalancingDelay>,
     /// Kubernetes AuthenticationConfiguration with the OIDC issuers to trust; changes apply without a restart
     #[arg(long, env = "COPEPOD_AUTHENTICATION_CONFIG", value_name = "FILE")]
     authentication_config: Option<PathBuf>,
@@ -68,6 +73,22 @@ pub struct ServerRunArgs {
     audit: super::audit::AuditSettingsArgs,
     #[command(flatten)]
     pub upgrades: super::upgrades::UpgradeSettingsArgs,
+}
+
+/// The value of `--rebalance-after`, which is `None` for `never`.
+#[derive(Clone)]
+struct RebalancingDelay(Option<Duration>);
+
+fn rebalancing_delay(text: &str) -> Result<RebalancingDelay, String> {
+    if text == "never" {
+        return Ok(RebalancingDelay(None));
+    }
+
+    match duration(text) {
+        Ok(delay) if delay >= Duration::from_secs(1) => Ok(RebalancingDelay(Some(delay))),
+        Err(why) => Err(format!("{why}, or `never` to disable rebalancing")),
+        Ok(_) => Err("use a time of at least 1s, such as 5m, or `never` to disable rebalancing".to_owned()),
+    }
 }
 
 fn history_size(text: &str) -> Result<u64, String> {
@@ -161,6 +182,7 @@ impl ServerRunArgs {
                 join: self.join.filter(|join| !join.is_empty()).map(|server| JoinTarget { server, token: self.token }),
                 network: self.network.settings(),
             },
+            rebalancing_delay: self.rebalance_after.map_or(Some(DEFAULT_REBALANCING_DELAY), |delay| delay.0),
             cluster_name: self.cluster_name,
             listen: self.listen,
             names: [self.names, self.detected_san].concat(),

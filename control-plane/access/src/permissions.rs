@@ -80,6 +80,7 @@ const CALLS: &[(&str, RpcCaller)] = &[
     ("/copepod.peers.v1.Peers/Snapshot", RpcCaller::Server),
     ("/copepod/v1/key-order", RpcCaller::Server),
     ("/copepod/v1/machine", RpcCaller::Server),
+    ("/copepod/v1/observations", RpcCaller::Server),
     ("/copepod/v1/panics", RpcCaller::Server),
     ("/copepod/v1/server-disk", RpcCaller::Server),
     ("/copepod/v1/usage-sample", RpcCaller::Server),

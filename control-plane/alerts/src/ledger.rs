@@ -11,14 +11,13 @@ use copepod_api::{
 };
 use copepod_controllers::storage::claim_users;
 use copepod_diagnosis::{Cause, Finding, FindingSubject, diagnose};
-use copepod_problems::{ALERTS_NAMESPACE, Alert, AlertRule, AlertSeverity, AlertSilence, refused_nodes_key};
+use copepod_problems::{
+    ALERTS_NAMESPACE, Alert, AlertRule, AlertSeverity, AlertSilence, LEDGER_CONFIG_MAP, LEDGER_KEY, refused_nodes_key,
+};
 use copepod_store::View;
 use serde::{Deserialize, Serialize};
 
-use crate::{
-    rules::Symptom,
-    settings::{LEDGER_CONFIG_MAP, namespace_of},
-};
+use crate::{rules::Symptom, settings::namespace_of};
 
 /// The ledger has to fit into one ConfigMap of 1 MiB, with two texts of `TEXT_BYTES_MAX` and names for each alert.
 const ALERTS_MAX: usize = 400;
@@ -47,8 +46,6 @@ const MEASURING: i64 = 180;
 /// For how many seconds the end of an alert is kept for a receiver that does not answer.
 const ENDED_MAX: i64 = 24 * 3600;
 
-const ASK_WHY: &str = "run `copepod why` on it";
-
 /// Alerts whose symptoms the leader measures over time, and not by each look at the view.
 const MEASURED: [AlertRule; 7] = [
     AlertRule::WEBHOOK_REFUSING,
@@ -61,7 +58,9 @@ const MEASURED: [AlertRule; 7] = [
 ];
 
 /// Alerts that go on while one cause takes the place of another. Their text follows the present cause.
-const OF_SEVERAL_CAUSES: [AlertRule; 11] = [
+const OF_SEVERAL_CAUSES: [AlertRule; 13] = [
+    AlertRule::REBOOT_STOPPED,
+    AlertRule::CANNOT_LOSE_NODE,
     AlertRule::VOLUME_NOT_BACKED_UP,
     AlertRule::BACKUP_DAMAGED,
     AlertRule::POD_EVICTED,
@@ -143,8 +142,7 @@ pub struct AlertLedger {
 }
 
 impl AlertLedger {
-    /// The key of the ledger in its ConfigMap. Another format gets another key.
-    pub const KEY: &str = "v1.json";
+    pub const KEY: &str = LEDGER_KEY;
 
     /// The ledger that the last leader has stored.
     pub fn load(view: &View, now: Timestamp) -> AlertLedger {
@@ -204,6 +202,11 @@ impl AlertLedger {
             alert.ended.get_or_insert(now);
         }
         self.alerts.retain(|it| it.ended.is_none_or(|at| !it.told.is_empty() && second - at.as_second() < ENDED_MAX));
+    }
+
+    /// Returns since when a symptom has lasted without interruption.
+    pub(crate) fn pending_since(&self, symptom: &Symptom) -> Option<Timestamp> {
+        self.pending.get(&(symptom.rule.name.to_owned(), symptom.object.clone())).copied()
     }
 
     /// Brings an `ESCALATING` alert up to date. Receivers are notified again only if it has become critical.
@@ -307,19 +310,43 @@ fn grace_after_election(name: &str) -> i64 {
     if MEASURED.iter().any(|rule| rule.name == name) { MEASURING } else { KEEP_FIRING }
 }
 
-fn start(view: &View, symptom: &Symptom, since: Timestamp, now: Timestamp) -> Alert {
+/// Returns the message and the fix of a symptom, or `None` if neither it nor its diagnosis has any.
+pub(crate) fn current_text(view: &View, symptom: &Symptom, now: Timestamp) -> Option<(String, String)> {
     // An object that makes its diagnosis panic still gets its alert, and so do all others.
     let cause = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| explain(view, symptom, now)));
     let (message, cure) = match (symptom.text.clone(), cause.unwrap_or(None)) {
         (Some((count, _)), Some((cause, cure))) => (format!("{count}; {cause}"), cure),
-        (Some(text), None) | (None, Some(text)) => text,
-        (None, None) => ("the cause is not known".to_owned(), ASK_WHY.to_owned()),
+        (text, cause) => text.or(cause)?,
     };
-    let [message, cure] = [message, cure].map(|text| {
-        let text = text.split(|it: char| it.is_whitespace() || it.is_control()).filter(|it| !it.is_empty());
-        let text = text.collect::<Vec<_>>().join(" ");
-        text[..text.floor_char_boundary(TEXT_BYTES_MAX)].to_owned()
-    });
+
+    Some((one_line(&message), one_line(&cure)))
+}
+
+/// Returns whether the cause of a symptom comes from a diagnosis. Other symptoms state it in their own text.
+pub(crate) fn needs_diagnosis(symptom: &Symptom) -> bool {
+    let of_sites = [AlertRule::SITE_DOWN, AlertRule::SITE_FAILING, AlertRule::GATEWAY_ERRORS];
+    symptom.text.is_none() || of_sites.contains(&symptom.rule)
+}
+
+pub(crate) fn unknown_cause(symptom: &Symptom) -> (String, String) {
+    ("the cause is not known".to_owned(), ask_why(symptom))
+}
+
+/// Returns the hint for a symptom without a known fix.
+fn ask_why(symptom: &Symptom) -> String {
+    let object = &symptom.object;
+    let scope = if object.namespace.is_empty() { String::new() } else { format!(" -n {}", object.namespace) };
+    format!("run `copepod why {object}{scope}`")
+}
+
+pub(crate) fn one_line(text: &str) -> String {
+    let words = text.split(|it: char| it.is_whitespace() || it.is_control()).filter(|it| !it.is_empty());
+    let text = words.collect::<Vec<_>>().join(" ");
+    text[..text.floor_char_boundary(TEXT_BYTES_MAX)].to_owned()
+}
+
+fn start(view: &View, symptom: &Symptom, since: Timestamp, now: Timestamp) -> Alert {
+    let (message, cure) = current_text(view, symptom, now).unwrap_or_else(|| unknown_cause(symptom));
     let AlertRule { name, severity, .. } = symptom.rule;
     let (object, told) = (symptom.object.clone(), BTreeSet::new());
     Alert { name: name.to_owned(), severity, object, message, cure, since, ended: None, told }
@@ -327,9 +354,7 @@ fn start(view: &View, symptom: &Symptom, since: Timestamp, now: Timestamp) -> Al
 
 /// The message and the cure of an alert, from the diagnosis.
 fn explain(view: &View, symptom: &Symptom, now: Timestamp) -> Option<(String, String)> {
-    // Other symptoms with a text of their own name their cause.
-    let of_sites = [AlertRule::SITE_DOWN, AlertRule::SITE_FAILING, AlertRule::GATEWAY_ERRORS];
-    if symptom.text.is_some() && !of_sites.contains(&symptom.rule) {
+    if !needs_diagnosis(symptom) {
         return None;
     }
     let mut findings = diagnose(view, &symptom.source, &|key| may_quote(key, symptom), now);
@@ -362,8 +387,8 @@ fn explain(view: &View, symptom: &Symptom, now: Timestamp) -> Option<(String, St
     let shown = &findings[..findings.len().min(2)];
     let messages: Vec<String> = shown.iter().map(sentence).collect();
     let cures: Vec<&str> = shown.iter().flat_map(|it| &it.cures).map(String::as_str).collect();
-    let otherwise = symptom.text.as_ref().map_or(ASK_WHY, |(_, cure)| cure.as_str());
-    let cure = if cures.is_empty() { otherwise.to_owned() } else { cures.join("; ") };
+    let otherwise = symptom.text.as_ref().map_or_else(|| ask_why(symptom), |(_, cure)| cure.clone());
+    let cure = if cures.is_empty() { otherwise } else { cures.join("; ") };
     (!messages.is_empty()).then(|| (messages.join("; "), cure))
 }
 

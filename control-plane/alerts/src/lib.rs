@@ -6,29 +6,36 @@
 //! between that record and what fires, so there is no queue, and a new leader that reads the ledger goes on where the
 //! last one stopped. A message may arrive twice, and is never lost while its alert fires.
 //!
+//! People read the same symptoms with their current text (`open_alerts`), grouped by cause (`status`).
+//!
 //! Receivers are Secrets and silences are a ConfigMap (`settings`), so RBAC, backups and `apply` work on them as on
 //! anything else. `monitoring/src/alerting.rs` has the clock and the network.
 
 mod clocks;
 mod disk_trend;
 mod ledger;
+mod open_alerts;
 mod receiver_health;
 mod receiver_networks;
 mod rules;
 mod settings;
 mod sites;
+mod status;
 #[cfg(test)]
 mod tests;
 
 pub use clocks::clock_symptoms;
 pub use copepod_problems::{
     ALERTS_NAMESPACE, Alert, AlertReceiver, AlertRule, AlertSeverity, AlertSilence, ControlPlaneOutage, DiskConsumer,
-    DiskConsumerKind, MachineDisk, MachineDisks, ReceiverFormat, refused_nodes_key,
+    DiskConsumerKind, LEDGER_CONFIG_MAP, MachineDisk, MachineDisks, ReadyCount, ReceiverFormat, StatusOverview,
+    StatusVerdict, refused_nodes_key,
 };
 pub use disk_trend::{DiskForecast, DiskTrend};
 pub use ledger::{AlertLedger, alert_as_finding, alert_for_reader_of_pods};
+pub use open_alerts::{DIAGNOSES_MAX, OpenAlert};
 pub use receiver_health::{alerts_reach_nobody, receiver_symptoms, recovery_probe};
 pub use receiver_networks::{ReceiverNetworks, as_routed};
 pub use rules::{Symptom, certificate_symptoms, symptoms};
-pub use settings::{LEDGER_CONFIG_MAP, namespace_of, receivers, require_namespace_settings, silences};
+pub use settings::{namespace_of, receivers, require_namespace_settings, silences};
 pub use sites::SiteWatch;
+pub use status::StatusQuestion;

@@ -130,6 +130,7 @@ pub fn symptoms(view: &View, now: Timestamp) -> Vec<Symptom> {
     }
     found.extend(living(&CRON_JOBS).filter_map(|cron_job| late_cron_job(view, cron_job, now)));
     found.extend(recent_outage(view, now));
+    found.extend(stopped_reboot(view));
     found.extend(evictions::symptoms(view, now));
     found.extend(releases::symptoms(view, now));
     found.extend(volumes::symptoms(view, now));
@@ -141,6 +142,13 @@ fn late_cron_job(view: &View, cron_job: &Object, now: Timestamp) -> Option<Sympt
     let finding = cron_job_lateness(view, cron_job, now)?;
     let rule = if finding.cause == Cause::JobStuck { AlertRule::CRON_JOB_STUCK } else { AlertRule::CRON_JOB_MISSED };
     Some(Symptom::new(rule, finding.object, finding.message, &finding.cures.join("; ")))
+}
+
+fn stopped_reboot(view: &View) -> Option<Symptom> {
+    let reboot = copepod_controllers::nodes::reboot::stored(view)?;
+    let (message, fix) = reboot.failure()?;
+    let node = FindingSubject::new(&Key::new(NODES, "", reboot.node()), "Node");
+    Some(Symptom::new(AlertRule::REBOOT_STOPPED, node, message, &fix))
 }
 
 fn recent_outage(view: &View, now: Timestamp) -> Option<Symptom> {
@@ -169,7 +177,7 @@ fn has_workloads(view: &View, node: &Object) -> bool {
 }
 
 /// The workload that people know an object by: the Deployment of a pod, or the CronJob of a Job.
-fn top_owner<'a>(view: &'a View, mut object: &'a Object) -> &'a Object {
+pub(crate) fn top_owner<'a>(view: &'a View, mut object: &'a Object) -> &'a Object {
     // Owners may form a cycle.
     for _ in 0..2 {
         let owner = object.meta.controller().and_then(|owner| {

@@ -13,9 +13,6 @@ use copepod_problems::{ALERTS_NAMESPACE, AlertReceiver, AlertSilence};
 use copepod_store::View;
 use serde_json::json;
 
-/// Where the leader keeps the `AlertLedger`.
-pub const LEDGER_CONFIG_MAP: &str = "copepod-alerts";
-
 /// The name of a receiver is stored with each alert that it knows of.
 const NAME_BYTES_MAX: usize = 63;
 

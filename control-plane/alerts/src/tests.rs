@@ -38,16 +38,16 @@ fn with_condition(type_: &str, status: &str, reason: &str, message: &str) -> Val
     json!({"status": {"conditions": [condition]}})
 }
 
-fn node(name: &str, ready: &str) -> Object {
+pub(crate) fn node(name: &str, ready: &str) -> Object {
     object("Node", name, with_condition("Ready", ready, "", ""))
 }
 
-fn owned_by(kind: &str, name: &str, created: i64) -> Value {
+pub(crate) fn owned_by(kind: &str, name: &str, created: i64) -> Value {
     json!({"creationTimestamp": at(created), "ownerReferences": [{"kind": kind, "name": name, "uid": name, "controller": true}]})
 }
 
 /// A pod of the Deployment `web`.
-fn pod(name: &str, node: Option<&str>, mut status: Value) -> Object {
+pub(crate) fn pod(name: &str, node: Option<&str>, mut status: Value) -> Object {
     status["name"] = json!("main");
     let mut pod = with_condition("Ready", if status["ready"] == true { "True" } else { "False" }, "", "");
     pod["status"]["containerStatuses"] = json!([status]);
@@ -56,7 +56,7 @@ fn pod(name: &str, node: Option<&str>, mut status: Value) -> Object {
     object("Pod", name, pod)
 }
 
-fn crashing(name: &str) -> Object {
+pub(crate) fn crashing(name: &str) -> Object {
     pod(
         name,
         Some("n1"),
@@ -104,6 +104,38 @@ impl Night {
 }
 
 const NOTHING: [&str; 0] = [];
+
+#[test]
+fn a_stopped_reboot_is_an_alert_until_it_is_cancelled() {
+    use copepod_api::reboots::{RebootRequest, RollingReboot};
+
+    // The node is drained and off, which is no alert otherwise.
+    fn view_with(reboot: &RollingReboot) -> View {
+        let mut drained = with_condition("Ready", "Unknown", "", "");
+        drained["spec"] = json!({"unschedulable": true});
+
+        let data = json!({RollingReboot::KEY: json!(reboot).to_string()});
+        let stored = json!({"metadata": {"namespace": ClusterLevel::NAMESPACE}, "data": data});
+        view(vec![object("Node", "n2", drained), object("ConfigMap", ClusterLevel::CONFIG_MAP, stored)])
+    }
+
+    let request = RebootRequest { nodes: vec!["n2".to_owned(), "n1".to_owned()], ..RebootRequest::default() };
+    let mut reboot = RollingReboot::new(request, Vec::new(), at(0));
+    let mut night = Night::default();
+    assert_eq!(night.pass(600, &view_with(&reboot)), NOTHING);
+
+    reboot.stop("the machine is not back");
+    assert_eq!(night.pass(120, &view_with(&reboot)), ["[FIRING:1] RebootStopped node/n2"]);
+    let [alert] = &night.ledger.alerts[..] else { panic!("{:?}", night.ledger.alerts) };
+    assert!(alert.message.contains("is not back") && alert.cure.contains("`copepod reboot n1`"), "{alert:?}");
+
+    reboot.stop("the machine came back");
+    night.pass(120, &view_with(&reboot));
+    assert!(night.ledger.alerts[0].message.contains("came back"));
+
+    reboot.cancel();
+    assert_eq!(night.pass(600, &view_with(&reboot)), ["[RESOLVED] RebootStopped node/n2"]);
+}
 
 #[test]
 fn dead_name_servers_are_an_alert_within_seconds() {

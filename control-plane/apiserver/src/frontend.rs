@@ -51,6 +51,8 @@ pub struct ApiFrontend {
     pub large_transactions: TxnTurns,
     pub history_readers: TxnTurns,
     pub forecasts: TxnTurns,
+    pub project_changes: TxnTurns,
+    pub log_searches: permits::SearchLimiter,
 }
 
 impl ApiFrontend {
@@ -83,6 +85,8 @@ impl ApiFrontend {
             large_transactions: TxnTurns::default(),
             history_readers: TxnTurns::default(),
             forecasts: TxnTurns::default(),
+            project_changes: TxnTurns::default(),
+            log_searches: permits::SearchLimiter::default(),
         }
     }
 }

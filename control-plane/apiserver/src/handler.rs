@@ -39,7 +39,7 @@ use crate::{
     monitoring::{component_status, health, metrics::RequestLabels},
     nodes::{image_digests, image_volumes, logs, proxy, resource_metrics, streams},
     objects::{list, read, watch, watch_websocket, write},
-    openapi,
+    openapi, project_changes, reboots,
     request_line::RequestLine,
     requests::{
         body, compression, leader_forwarding,
@@ -188,14 +188,7 @@ async fn answer(front: &Arc<ApiFrontend>, request: Request, counted: &mut Reques
             component_status::answer(&*front.store, &request, &name, &query)
         }
         route @ (ApiRoute::Transactions(_) | ApiRoute::Login) => {
-            let verb = request.method().as_str().to_lowercase();
-            let access = AccessRequest::Path { verb: &verb, path: request.uri().path() };
-            let seat = front.fairness.seat(&view, &user, &access).await?;
-            counted.class = Some(seat.class());
-            let ApiRoute::Transactions(endpoint) = route else {
-                return Box::pin(login::answer(front, request, user, seat)).await;
-            };
-            Box::pin(transactions::answer(front, request, user, endpoint)).await
+            Box::pin(answer_transaction_or_login(front, request, user, &view, route, counted)).await
         }
         route @ (ApiRoute::ImageDigests | ApiRoute::ImageVolumes) => {
             Box::pin(answer_image_query(front, request, &user, &view, route, counted)).await
@@ -203,6 +196,8 @@ async fn answer(front: &Arc<ApiFrontend>, request: Request, counted: &mut Reques
         ApiRoute::Acme(route) => Box::pin(answer_acme(front, request, &user, &view, route, counted)).await,
         ApiRoute::Audit => Box::pin(answer_audit(front, request, &user, &authorizer, counted)).await,
         ApiRoute::Upgrade => Box::pin(answer_upgrade(front, request, &user, &authorizer, counted)).await,
+        ApiRoute::Reboot => Box::pin(answer_reboot(front, request, &user, &view, counted)).await,
+        ApiRoute::ProjectChanges => Box::pin(answer_project(front, request, &user, &view, &query, counted)).await,
         ApiRoute::VolumeBackups(route) => Box::pin(answer_backups(front, request, &user, &view, route, counted)).await,
         ApiRoute::VolumeCommand(route) => Box::pin(answer_volumes(front, request, &user, &view, route, counted)).await,
         ApiRoute::Past(moment, info) => {
@@ -215,6 +210,26 @@ async fn answer(front: &Arc<ApiFrontend>, request: Request, counted: &mut Reques
             Box::pin(answer_non_resource(front, request, &user, &view, route)).await
         }
     }
+}
+
+/// Queues a transaction or a login. Its handler does the authorization.
+async fn answer_transaction_or_login(
+    front: &Arc<ApiFrontend>,
+    request: Request,
+    user: User,
+    view: &View,
+    route: ApiRoute,
+    counted: &mut RequestAccounting,
+) -> StatusResult<Response> {
+    let verb = request.method().as_str().to_lowercase();
+    let access = AccessRequest::Path { verb: &verb, path: request.uri().path() };
+    let seat = front.fairness.seat(view, &user, &access).await?;
+    counted.class = Some(seat.class());
+
+    let ApiRoute::Transactions(endpoint) = route else {
+        return Box::pin(login::answer(front, request, user, seat)).await;
+    };
+    Box::pin(transactions::answer(front, request, user, endpoint)).await
 }
 
 async fn answer_past(
@@ -298,6 +313,34 @@ async fn answer_upgrade(
     let access = upgrades::access_request(request.method());
     let _seat = admit(front, &front.store.view(), authorizer, user, &access, counted).await?;
     upgrades::answer(front, request, user).await
+}
+
+async fn answer_reboot(
+    front: &ApiFrontend,
+    request: Request,
+    user: &User,
+    view: &View,
+    counted: &mut RequestAccounting,
+) -> StatusResult<Response> {
+    let access = reboots::access_request(request.method());
+    let authorizer = front.access.at(view);
+    let _seat = admit(front, view, &authorizer, user, &access, counted).await?;
+    reboots::answer(front, request, user).await
+}
+
+async fn answer_project(
+    front: &ApiFrontend,
+    request: Request,
+    user: &User,
+    view: &View,
+    query: &Query,
+    counted: &mut RequestAccounting,
+) -> StatusResult<Response> {
+    let access = project_changes::access_request(query);
+    let authorizer = front.access.at(view);
+    // The seat is released at once, because the change makes requests that need the same user's seats.
+    drop(admit(front, view, &authorizer, user, &access, counted).await?);
+    project_changes::answer(front, request, user).await
 }
 
 async fn answer_backups(
@@ -475,6 +518,9 @@ async fn answer_resource(
     query: Query,
 ) -> StatusResult<Response> {
     if verb == "get" && &*info.subresource == "log" {
+        if info.name == copepod_api::log_search::ANY_POD {
+            return Box::pin(crate::log_search::answer(front, request, &user, &info, &query)).await;
+        }
         return Box::pin(logs::answer(front, request, &user, &info, &query)).await;
     }
     if proxy::is_proxy(&info) {

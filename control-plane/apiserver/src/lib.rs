@@ -16,11 +16,14 @@ mod extensions;
 mod flow_control;
 mod frontend;
 mod handler;
+mod log_search;
 mod login;
 mod monitoring;
 mod nodes;
 mod objects;
 mod openapi;
+mod project_changes;
+mod reboots;
 mod request_line;
 mod requests;
 mod reviews;
@@ -35,7 +38,7 @@ mod volume_backups;
 mod volume_commands;
 mod watch_event_cache;
 
-use std::sync::Arc;
+use std::{net::SocketAddr, sync::Arc};
 
 use bytes::Bytes;
 use copepod_api::{
@@ -66,11 +69,16 @@ pub use nodes::image_chunks::PushedImageReader;
 pub use requests::leader_forwarding::Forwarder;
 pub use token_request::pod_token;
 pub use transactions::{
-    diagnostics::{DiagnosticsSource, DiskQuestion, ReceiverTrial},
+    diagnostics::{DiagnosticsSource, DiskQuestion, ProblemsForm, ProblemsQuestion, ReceiverTrial},
     history::HistorySource,
 };
-pub use tunnels::{ChannelFrame, ExecQuery, LogQuery, LogStream, PortForwardQuery, TunnelChannels, Tunnels};
+pub use tunnels::{
+    ChannelFrame, ExecQuery, LogQuery, LogSearchQuery, LogStream, PortForwardQuery, TunnelChannels, Tunnels,
+};
 pub use volume_commands::VolumeCaller;
+
+/// The first argument with which a server starts its own binary to change a Compose project.
+pub const PROJECT_CHANGE_COMMAND: &str = "project-change";
 
 /// What the API server needs besides the cluster store.
 #[derive(Clone, Default)]
@@ -79,6 +87,8 @@ pub struct ApiServerConfig {
     pub forwarder: Option<Forwarder>,
     /// The console, at `/console/`.
     pub console: Option<StaticFiles>,
+    /// Without it, `/copepod/v1/project-changes` is not served.
+    pub self_connection: Option<SelfConnection>,
     /// Without it, questions about the past are refused.
     pub history: Option<HistorySource>,
     /// Without it, `/copepod/v1/deleted-volumes` is not served.
@@ -92,12 +102,20 @@ pub struct ApiServerConfig {
     pub audit: Option<AuditSource>,
     /// Without it, `/copepod/v1/acme` and `/copepod/v1/site` are not served.
     pub certificates: Option<Arc<dyn CertificateEndpoint>>,
-    /// Without it, `/copepod/v1/upgrade` is not served.
+    /// Without it, `/copepod/v1/upgrade` and `/copepod/v1/reboot` are not served.
     pub upgrades: Option<Arc<dyn UpgradeEndpoint>>,
     /// Without it, `/copepod/v1/volume-backups` is not served.
     pub volume_backups: Option<Arc<dyn VolumeBackupEndpoint>>,
     /// The handlers of the volume commands. They get authorized requests with a `VolumeCaller`, on the leader.
     pub volume_commands: Option<axum::Router>,
+}
+
+/// How a client on this machine connects to this server.
+#[derive(Clone)]
+pub struct SelfConnection {
+    pub listen: SocketAddr,
+    /// Returns the CA certificates that are trusted at the moment.
+    pub authority_pem: Arc<dyn Fn() -> String + Send + Sync>,
 }
 
 /// Answers authorized calls about the certificates of applications, on the leader.
@@ -112,12 +130,16 @@ pub trait CertificateEndpoint: Send + Sync {
     fn retry<'a>(&'a self, namespace: &'a str, name: &'a str) -> BoxFuture<'a, StatusResult<serde_json::Value>>;
 }
 
-/// Answers `copepod upgrade`, for users who are authorized.
+/// Answers `copepod upgrade` and `copepod reboot`, for users who are authorized.
 pub trait UpgradeEndpoint: Send + Sync {
     /// Called on any server, and with `asks_nodes` on the leader.
     fn status(&self, asks_nodes: bool) -> BoxFuture<'_, serde_json::Value>;
     /// Called on the leader.
     fn command(&self, message: Bytes) -> BoxFuture<'_, StatusResult<serde_json::Value>>;
+    /// Returns the latest reboot. Called on any server.
+    fn reboot_status(&self) -> BoxFuture<'_, StatusResult<serde_json::Value>>;
+    /// Carries out a `RebootCommand`. Called on the leader.
+    fn reboot_command(&self, message: Bytes, user: String) -> BoxFuture<'_, StatusResult<serde_json::Value>>;
 }
 
 /// Answers authorized questions about the backups of PVCs, on the leader.

@@ -54,6 +54,8 @@ pub enum ApiRoute {
     /// Transactions of clients, and their history.
     Transactions(TxnEndpoint),
     Upgrade,
+    Reboot,
+    ProjectChanges,
     Acme(AcmeRoute),
     VolumeBackups(VolumeBackupRoute),
     VolumeCommand(VolumeCommandRoute),
@@ -132,11 +134,13 @@ fn own_route(catalog: &Catalog, path: &[&str]) -> StatusResult<ApiRoute> {
         ["apply"] => return Ok(ApiRoute::Transactions(TxnEndpoint::Apply)),
         ["deleted-volumes"] => return Ok(ApiRoute::Transactions(TxnEndpoint::DeletedVolumes)),
         ["diagnosis"] => return Ok(ApiRoute::Transactions(TxnEndpoint::Diagnostics(DiagnosticsEndpoint::Diagnosis))),
+        ["status"] => return Ok(ApiRoute::Transactions(TxnEndpoint::Diagnostics(DiagnosticsEndpoint::Status))),
         ["alerts"] => return Ok(ApiRoute::Transactions(TxnEndpoint::Diagnostics(DiagnosticsEndpoint::Alerts))),
         ["alerts", "test"] => {
             return Ok(ApiRoute::Transactions(TxnEndpoint::Diagnostics(DiagnosticsEndpoint::AlertsTest)));
         }
         ["disks"] => return Ok(ApiRoute::Transactions(TxnEndpoint::Diagnostics(DiagnosticsEndpoint::Disks))),
+        ["node-loss"] => return Ok(ApiRoute::Transactions(TxnEndpoint::Diagnostics(DiagnosticsEndpoint::NodeLoss))),
         ["history"] => return Ok(ApiRoute::Transactions(TxnEndpoint::History)),
         ["diff"] => return Ok(ApiRoute::Transactions(TxnEndpoint::Diff)),
         ["manifests"] => return Ok(ApiRoute::Transactions(TxnEndpoint::Manifests)),
@@ -146,6 +150,8 @@ fn own_route(catalog: &Catalog, path: &[&str]) -> StatusResult<ApiRoute> {
         ["audit"] => return Ok(ApiRoute::Audit),
         ["acme"] => return Ok(ApiRoute::Acme(AcmeRoute::Setting)),
         ["site"] => return Ok(ApiRoute::Acme(AcmeRoute::Site)),
+        ["project-changes"] => return Ok(ApiRoute::ProjectChanges),
+        ["reboot"] => return Ok(ApiRoute::Reboot),
         ["upgrade"] => return Ok(ApiRoute::Upgrade),
         ["volume-backups"] => return Ok(ApiRoute::VolumeBackups(VolumeBackupRoute::List)),
         ["volume-backups", "files"] => return Ok(ApiRoute::VolumeBackups(VolumeBackupRoute::Files)),

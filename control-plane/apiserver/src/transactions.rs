@@ -5,6 +5,7 @@ mod apply_sets;
 pub(crate) mod diagnostics;
 mod forecasts;
 pub(crate) mod history;
+mod loss_warnings;
 mod manifests;
 mod ownership;
 pub(crate) mod past_objects;
@@ -21,7 +22,8 @@ use copepod_api::{
     ClusterLevel, Key, Request, RequestTarget, Status, StatusResult, Timestamp, User, WriteResponse,
     decode::{self, BODY_BYTES_MAX, DecodeLimits},
     json::set_field,
-    request::refusals::TXN_TOO_LARGE,
+    releases::is_record,
+    request::{TxnPurpose, refusals::TXN_TOO_LARGE},
     resource::PERSISTENT_VOLUME_CLAIMS,
     stored_value,
     volume_copies::VolumeRecord,
@@ -31,6 +33,7 @@ use copepod_history::{FieldChange, changed_fields};
 use copepod_registry::{Catalog, REQUESTS_MAX};
 use copepod_store::View;
 use http::{HeaderMap, Method, header::CONTENT_LENGTH};
+use loss_warnings::LossWarnings;
 use ownership::ForeignWrite;
 use request::{ClientTxn, ClientTxnRequests};
 use serde::de::DeserializeOwned;
@@ -56,6 +59,9 @@ const TXN_BYTES_MAX: usize = 8 << 20;
 /// The same for a release. It has room for the largest mount of a Compose project, which is sent twice in base64: in
 /// the manifests and in the source.
 const RELEASE_BYTES_MAX: usize = 24 << 20;
+
+/// What an undo sends for an object in addition to its content and its name.
+const UNDO_OVERHEAD_BYTES: usize = 512;
 
 /// What a route beside the Kubernetes API is for.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -132,15 +138,19 @@ async fn apply(front: &ApiFrontend, request: HttpRequest, user: User) -> StatusR
     let view = read::view(&*front.store, None).await?;
     let authorizer = front.access.at(&view);
     let judge = authorizer.clone();
+    let diagnostics = front.config.diagnostics.clone();
     let prepare = move || {
         let txn = parsed.map_or_else(|| parse_transaction(&bytes), Ok)?;
         let all = txn.authorized_requests(&user, judge.view(), &judge)?;
+        check_undo_size(judge.view(), &all.requests)?;
         if all.release.is_none() && !all.is_dry_run {
             copepod_releases::check_not_migrating(judge.view(), &all.requests, Timestamp::now())?;
         }
-        Ok(all)
+        let loss_warnings =
+            if all.is_dry_run { None } else { LossWarnings::prepare(diagnostics.as_ref(), &judge, &user, &all) };
+        Ok((all, loss_warnings))
     };
-    let prepared = blocking(prepare).await?;
+    let (prepared, loss_warnings) = blocking(prepare).await?;
     let ClientTxnRequests { requests, kept, release, is_dry_run, foreign } =
         releases::replace_gone_images(front, prepared, authorizer.clone()).await?;
     let keys: Vec<Key> = requests.iter().map(|request| request.target.key()).collect();
@@ -153,8 +163,11 @@ async fn apply(front: &ApiFrontend, request: HttpRequest, user: User) -> StatusR
     };
     warn_of_foreign_writes(&mut results, foreign);
     results.extend(kept.iter().map(|key| with_key(key, json!({"change": "kept"}))));
-    let answer =
+    let mut answer =
         if release.is_null() { json!({"results": results}) } else { json!({"results": results, "release": release}) };
+    if let Some(warnings) = loss_warnings {
+        warnings.add_to(&mut answer).await;
+    }
     Ok(response::value(200, &answer, Encoding::Json))
 }
 
@@ -237,6 +250,20 @@ fn stated_length(headers: &HeaderMap) -> Option<usize> {
 fn check_length(length: usize, limit: usize) -> StatusResult<()> {
     if length > limit {
         let why = format!("the transaction is {length} bytes, which exceeds the limit of {limit}; send fewer objects");
+        return Err(Status::new(413, TXN_TOO_LARGE, why));
+    }
+    Ok(())
+}
+
+/// Refuses a deletion that is too large to undo. The client then deletes the objects separately.
+fn check_undo_size(view: &View, requests: &[Request]) -> StatusResult<()> {
+    let deletions =
+        requests.iter().filter(|it| matches!(it.options.purpose, Some(TxnPurpose::Delete | TxnPurpose::DeleteInOrder)));
+    let objects = deletions.filter_map(|it| view.object(&it.target.key())).filter(|it| !is_record(&it.key));
+    let n_bytes: usize = objects.map(|object| object.size() + object.key.name().len() + UNDO_OVERHEAD_BYTES).sum();
+
+    if n_bytes > TXN_BYTES_MAX {
+        let why = format!("one undo of all objects might exceed the limit of {} MiB", TXN_BYTES_MAX >> 20);
         return Err(Status::new(413, TXN_TOO_LARGE, why));
     }
     Ok(())

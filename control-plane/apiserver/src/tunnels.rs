@@ -63,6 +63,20 @@ pub struct LogQuery {
     pub limit_bytes: Option<i64>,
     /// In seconds since 1970. A pod that was created earlier is not found.
     pub namespace_created: Option<i64>,
+    /// Search all runs of many pods instead of reading one log.
+    pub search: Option<LogSearchQuery>,
+}
+
+/// The pods and lines that a search selects. An empty field selects everything.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LogSearchQuery {
+    pub label_selector: String,
+    pub pod: String,
+    /// Workloads, such as `CronJob/report`.
+    pub owners: Vec<String>,
+    pub pattern: String,
+    /// RFC 3339.
+    pub until_time: Option<String>,
 }
 
 /// Data on one channel. The channels are those of Kubernetes' remote command protocol.
@@ -108,6 +122,8 @@ pub struct ExecQuery {
     pub stderr: bool,
     pub tty: bool,
     pub attach: bool,
+    /// The command specifies another user, and the client is allowed to do that.
+    pub may_switch_user: bool,
 }
 
 /// A port of a pod.

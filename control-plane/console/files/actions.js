@@ -4,6 +4,7 @@
 // there the change is checked by a dry run.
 
 import { ApiError, get, jsonPatch, mergePatch, parsePath, pathOf, pause, post, remove } from "./api.js";
+import { withCode } from "./commands.js";
 import { h } from "./dom.js";
 import { plural, shortDigests, singular, yaml } from "./format.js";
 import { labelOf, place } from "./place.js";
@@ -38,7 +39,8 @@ export function planLines(forecast) {
 async function plan(requests) {
   const objects = requests.map(({ path, ...action }) => ({ ...parsePath(path), ...action }));
   try {
-    return planLines(await post("/copepod/v1/plan", { objects, manager: "copepod-console" }));
+    const forecast = await post("/copepod/v1/plan", { objects, manager: "copepod-console" });
+    return [...planLines(forecast), ...(forecast.lossWarnings ?? []).map(warningLine)];
   } catch (error) {
     // 422: an older server, or a refusal, which the dry run gives in full.
     if (![403, 404, 422].includes(error.code)) throw error;
@@ -79,7 +81,7 @@ const APPLY = "/copepod/v1/apply";
 const isRecord = ({ plural, name }) => plural === "releases" || (plural === "secrets" && name.startsWith("copepod."));
 
 // The lines for the answer to a dry run.
-function resultLines({ results = [], release, warnings = [], variables = [] }) {
+function resultLines({ results = [], release, warnings = [], lossWarnings = [], variables = [] }) {
   const shown = results.filter((result) => !release || (result.change !== "unchanged" && !isRecord(result)));
   const changes = shown.flatMap((result) => {
     const name = `${labelOf(result)}${result.namespace ? ` in ${result.namespace}` : ""}`;
@@ -87,10 +89,10 @@ function resultLines({ results = [], release, warnings = [], variables = [] }) {
     return [h("b", line), ...fieldLines(result.fields), ...(result.warnings ?? []).map(warningLine)];
   });
   const summary = release && (release.isNew ? `this would be release ${release.number}` : `release ${release.number} would stay as it is`);
-  return [summary, ...warnings.map(warningLine), ...variables, ...changes].filter(Boolean);
+  return [summary, ...[...warnings, ...lossWarnings].map(warningLine), ...variables, ...changes].filter(Boolean);
 }
 
-const warningLine = (warning) => h("span.warning", `warning: ${warning}`);
+const warningLine = (warning) => h("span.warning", withCode(`warning: ${warning}`));
 
 // Changes several objects at once, as `copepod apply` and `copepod undo` do. `prepare()` gives the request for `endpoint`, such as
 // {objects, purpose}, or null while `fields` are not filled in.
@@ -140,7 +142,7 @@ export function dialog({ title, text = "", fields = [], plans = null, preview = 
   const form = h("form", { method: "dialog" }, h("h2", title), text && h("p.dim", text), ...fields, h("h3", `Plan for the cluster ${place.cluster}`), outcome, confirmation, h("div.buttons", cancel, go));
   const element = h("dialog", { class: "action", "aria-label": title }, form);
   const say = (lines, isError) => {
-    outcome.replaceChildren(...lines.map((line) => h("li", { class: isError ? "bad" : "" }, line)));
+    outcome.replaceChildren(...lines.map((line) => h("li", { class: isError ? "bad" : "" }, typeof line === "string" ? withCode(line) : line)));
   };
   let turn = 0;
   const refresh = async () => {

@@ -2,9 +2,10 @@
 
 import { dialog } from "./actions.js";
 import { mergePatch, post } from "./api.js";
+import { withCode } from "./commands.js";
 import { h } from "./dom.js";
 import { table } from "./facts.js";
-import { age, moment, shortDigests } from "./format.js";
+import { age, moment } from "./format.js";
 import { alertsIn, check, health, subscribe } from "./health.js";
 import { can, linkTo } from "./place.js";
 
@@ -44,7 +45,7 @@ export function alerts({ namespace, onEnd }) {
     const { name, severity, object, message, cure, since, silencedUntil } = alert;
     const state = silencedUntil ? h("span.dim", `silenced until ${moment(silencedUntil)}`) : homeOf(alert) && h("button", { onclick: () => silence(alert, homeOf(alert)) }, "Silence");
     const title = h("div.title", h("b.tone", { class: severity === "critical" ? "bad" : "moving" }, name), linkTo(object, namespace), h("span.dim", `${severity}, since ${moment(since)} (${age(since).replace(/^\d+s$|(?<=m)\d+s$/, "") || "just now"})`), h("div.buttons", state));
-    return h("li", title, h("p", shortDigests(message)), cure && h("p.dim", cure));
+    return h("li", title, h("p", withCode(message)), cure && h("p.dim", withCode(cure)));
   };
   const draw = () => {
     const [firing, { receivers, isPartial, isServed, currentAt }] = [alertsIn(namespace), health];
@@ -53,7 +54,7 @@ export function alerts({ namespace, onEnd }) {
     shown = key;
     const none = !isServed ? "This server does not have alerts." : currentAt ? `No alert is firing${isPartial ? " on objects that you may read" : ""}.` : "Loading…";
     const rows = (receivers ?? []).map(({ name, format, error }) => [name, format, error ? h("span.bad", error) : "no error"]);
-    const hint = receivers && !rows.length ? h("p.dim", "Nobody is notified. Add a receiver with ", h("code", "copepod alerts add-receiver NAME URL"), ".") : "";
+    const hint = receivers && !rows.length ? h("p.dim", withCode("Nobody is notified. Add a receiver with `copepod alerts add-receiver NAME URL`")) : "";
     element.replaceChildren(firing.length ? h("ul.cards", ...firing.map(item)) : h("p.note", none), table("Receivers", ["Name", "Format", "Last delivery"], rows), hint);
   };
   onEnd(subscribe(draw));

@@ -3,8 +3,7 @@
 import { usageCharts } from "./charts.js";
 import { eachFrame, h, setText } from "./dom.js";
 import { table } from "./facts.js";
-import { age, plural, tone } from "./format.js";
-import { health, subscribe } from "./health.js";
+import { plural } from "./format.js";
 import { historyPanel } from "./history.js";
 import { collection } from "./informer.js";
 import { List } from "./list.js";
@@ -13,16 +12,20 @@ import { logs } from "./logs.js";
 import { isStopped, mayStart, restartApplication, runCronJob, startApplication, stopApplication } from "./operations.js";
 import { can, linkTo } from "./place.js";
 import { RELEASES, releasesOf, releaseTable, rollBack, targetsOf } from "./releases.js";
+import { followStatus, problemList, problemsOf } from "./status.js";
+import { volumeColumns } from "./storage.js";
 import { COMPOSE_PROJECT, followVariables, isProject, variableTables } from "./variables.js";
 import { why } from "./why.js";
-import { images, isPodOf, KINDS, podTemplate, rollout } from "./workloads.js";
+import { images, isPodOf, KINDS, logSearchOf, podTemplate, readiness, rollout } from "./workloads.js";
 
 // What tells that workloads belong together, before the files that they were applied from: Compose, convention, Helm.
 const LABELS = [COMPOSE_PROJECT, "app.kubernetes.io/part-of", "app.kubernetes.io/instance"];
 
 const GATEWAY = "gateway.networking.k8s.io";
 const SOURCES = [...KINDS.map(({ resource }) => resource), { plural: "services" }, { group: "networking.k8s.io", plural: "ingresses" }, { group: GATEWAY, plural: "httproutes" }, { group: GATEWAY, plural: "gateways" }, { plural: "persistentvolumeclaims" }];
-const SCHEDULES = { group: "copepod.io", plural: "backupschedules" };
+
+// The states that `copepod status` gives applications, worst first.
+const STATE_TONES = { critical: "bad", warning: "moving", starting: "moving", ready: "good", stopped: "", idle: "good" };
 
 // Objects of one application that are diagnosed; each is a request.
 const DIAGNOSED_MAX = 20;
@@ -31,15 +34,6 @@ export function applicationName({ name, labels = {}, annotations = {} }) {
   // An apply set is NAMESPACE:PATH or NAMESPACE:NAME. The last part of a path says little if it is "k8s".
   const parts = annotations["copepod.io/apply-set"]?.replace(/^[^:]*:/, "").replace(/(\/\*\*|\.\w+)$/, "").split("/") ?? [];
   return LABELS.map((label) => labels[label]).find(Boolean) ?? parts.findLast((part) => part && !/^(k8s|kubernetes|manifests|deploy|base)$/.test(part)) ?? name;
-}
-
-// Whether labels match a selector such as "tier=db,env in (a, b),!scratch".
-export function matches(selector, labels = {}) {
-  return selector.split(/,(?![^(]*\))/).every((term) => {
-    const [, not, key, operator, values = ""] = /^\s*(!?)\s*([^\s!=]+)\s*(==|!=|=|in\b|notin\b)?\s*\(?([^)]*)/.exec(term) ?? [];
-    if (!operator) return Object.hasOwn(labels, key) === !not;
-    return values.split(",").some((value) => value.trim() === labels[key]) === !["!=", "notin"].includes(operator);
-  });
 }
 
 // `of(plural)` are the objects of one namespace. Each member is {group, plural, namespace, name, object}.
@@ -78,21 +72,28 @@ export function membersOf(workloads, of) {
   return { workloads, services, routes, claims, addresses };
 }
 
-// Pods can be ready while visitors get nothing, so a critical alert comes first.
-function stateOf({ workloads, routes, claims }) {
-  const isAbout = (object) => [...workloads, ...routes, ...claims].some((own) => ["plural", "namespace", "name"].every((field) => own[field] === object[field]));
-  const alert = health.alerts.find(({ severity, object }) => severity === "critical" && isAbout(object));
-  if (alert) return { text: alert.name, tone: "bad" };
-  if (isStopped(workloads)) return { text: "stopped", tone: "moving" };
-  const states = workloads.map(({ object, kind }) => rollout(object, kind));
-  const worst = ["bad", "moving"].map((mood) => states.findIndex((state) => state.tone === mood)).find((i) => i >= 0);
-  return worst === undefined ? { text: "ready", tone: "good" } : { ...states[worst], text: `${workloads.length > 1 ? `${workloads[worst].name}: ` : ""}${states[worst].text}` };
+const keyOf = (object) => `${object.plural}/${object.namespace}/${object.name}`;
+
+// Returns the state that the server reports. Without one, as on a server of 0.3.0, it only counts the ready pods.
+function stateOf(workloads, states) {
+  const worst = Object.keys(STATE_TONES).find((state) => workloads.some((workload) => states.get(keyOf(workload)) === state));
+  if (["critical", "warning"].includes(worst) && isStopped(workloads)) return { text: `stopped, ${worst}`, tone: STATE_TONES[worst] };
+  const hasPods = workloads.some(({ object }) => object.status?.readyReplicas || object.status?.numberReady);
+  if (worst === "stopped" && hasPods) return { text: "partly stopped", tone: "moving" };
+  if (worst) return { text: worst, tone: STATE_TONES[worst] };
+
+  const counts = workloads.filter(({ kind }) => !kind.endsWith("Job")).map(({ object, kind }) => rollout(object, kind));
+  const [ready, wanted] = ["ready", "wanted"].map((field) => counts.reduce((sum, count) => sum + count[field], 0));
+  return { text: counts.length ? `${ready} of ${wanted} ready` : "", tone: "" };
 }
 
 // Calls `draw` with the applications of a namespace, or of all, at each change.
 function watch(namespace, onEnd, draw) {
   const informers = SOURCES.map((resource) => collection({ ...resource, namespace }, { whole: true }));
+  let status = { applications: [], problems: [], unchecked: [] };
+
   const gather = eachFrame(() => {
+    const states = new Map(status.applications.flatMap(({ workloads, state }) => workloads.map((workload) => [keyOf(workload), state])));
     const [all, groups] = [new Map(), new Map()];
     const put = (map, key, value) => map.get(key)?.push(value) ?? map.set(key, [value]);
     informers.forEach(({ rows }, i) => {
@@ -105,24 +106,22 @@ function watch(namespace, onEnd, draw) {
     const found = [...groups].map(([key, workloads]) => {
       const [own, ...name] = key.split("/");
       const members = membersOf(workloads, (kind) => all.get(`${own}/${kind}`) ?? []);
-      return { namespace: own, name: name.join("/"), state: stateOf(members), ...members };
+      return { namespace: own, name: name.join("/"), state: stateOf(workloads, states), status, ...members };
     });
     // Routes and volumes are left out for users who may not list them.
     draw(found, informers.every((own) => own.isComplete || own.error), informers[0].error);
   });
   for (const informer of informers) onEnd(informer.subscribe(gather));
-  let known = JSON.stringify(health.alerts);
-  const onAlerts = () => {
-    if (known !== JSON.stringify(health.alerts)) gather();
-    known = JSON.stringify(health.alerts);
-  };
-  onEnd(subscribe(onAlerts));
+  followStatus(namespace, onEnd, (current) => {
+    status = current;
+    gather();
+  });
 }
 
 const COLUMNS = [
   { ...NAME, width: "1.2fr" },
   NAMESPACE,
-  { title: "State", width: "1.4fr", text: (row) => row.state.text, tone: (row) => row.state.tone },
+  { title: "State", width: "10rem", text: (row) => row.state.text, tone: (row) => row.state.tone },
   { title: "Address", width: "1.8fr", rank: 2, text: (row) => row.addresses.map((own) => own.url ?? own.text).join(", ") },
   { title: "Workloads", width: "1.8fr", rank: 5, text: (row) => row.workloads.map((own) => own.name).join(", ") },
   { title: "Volumes", width: "5rem", rank: 6, class: "number", text: (row) => row.claims.length },
@@ -142,67 +141,37 @@ export function applications({ namespace, onEnd }) {
   return { title: "Applications", element: h("div", h("h1", "Applications"), h("div.filter", search), list.element) };
 }
 
-function standbyOf({ metadata, status }) {
-  const standby = status?.conditions?.find(({ type }) => type === "Standby");
-  if (!standby) return h("span.dim", "none");
-  const state = standby.lastProbeTime ? `on ${metadata.annotations?.["local.copepod.io/standby-node"]}, ${age(standby.lastProbeTime)} old` : "none yet";
-  const mood = standby.status === "True" ? "good" : ["FirstCopy", "Waiting"].includes(standby.reason) ? "moving" : "bad";
-  return h("span.tone", { class: mood, title: standby.message }, standby.reason === "UpToDate" ? state : `${state} (${standby.reason})`);
-}
-
-// `schedules` is null for users who may not list them.
-function backupOf({ metadata }, schedules) {
-  if (!schedules) return h("span.dim", "visible to administrators only");
-  const own = schedules.filter(({ spec }) => spec.volumes && (spec.volumes === "all" || matches(spec.volumes, metadata.labels)));
-  if (!own.length) return h("span.tone.moving", "no schedule saves it");
-  return own.map(({ metadata: { name }, spec, status }) => {
-    const failure = status?.conditions?.find((condition) => condition.type === "BackedUp" && condition.status === "False")?.reason;
-    const isSaved = status?.lastSuccessfulTime >= metadata.creationTimestamp;
-    const text = `${isSaved ? `saved ${age(status.lastSuccessfulTime)} ago` : "not saved yet"}${failure ? `; now ${failure}` : ""}`;
-    return h("div", h("span.tone", { class: failure ? "bad" : isSaved ? "good" : "moving" }, text), " by ", linkTo({ ...SCHEDULES, name }), h("span.dim", ` (${spec.schedule})`));
-  });
-}
-
 function overviewOf(first, onEnd) {
   const { namespace } = first;
   const [top, bottom] = [h("div"), h("div")];
-  let [now, schedules, variables] = [first, null, null];
+  const problems = problemList(namespace);
+  const columns = first.claims.length ? volumeColumns(namespace, onEnd, () => update(now)) : [];
+  let [now, variables] = [first, null];
+
   const update = (application) => {
     now = application;
+    const releases = now.releases.map(({ metadata }) => ({ ...RELEASES, ...metadata }));
+    problems.update({ ...now.status, problems: problemsOf([...membersIn(now), ...releases], now.status.problems) });
+
     const link = (member) => linkTo(member, namespace);
     const addresses = now.addresses.map(({ url, text, route }) => [url && !url.includes("*") ? h("a", { href: url, target: "_blank", rel: "noreferrer" }, url) : (url ?? text), link(route)]);
     const workloads = now.workloads.map((own) => {
       const { text, tone: mood, ready, wanted } = rollout(own.object, own.kind);
-      return [link(own), h("span.tone", { class: mood }, text), `${ready}/${wanted}`, images(own.object), now.mayChange && own.kind === "CronJob" && h("button", { onclick: () => runCronJob(own) }, "Run now")];
+      return [link(own), h("span.tone", { class: mood }, text), readiness(own.kind, { ready, wanted }), images(own.object), now.mayChange && own.kind === "CronJob" && h("button", { onclick: () => runCronJob(own) }, "Run now")];
     });
     const services = now.services.map((own) => [link(own), h("code", `${own.name}.${namespace}`), (own.object.spec.ports ?? []).map(({ port }) => port).join(", ")]);
-    const volumes = now.claims.map((own) => {
-      const { status = {}, spec } = own.object;
-      return [link(own), h("span.tone", { class: tone(status.phase) }, status.phase), status.capacity?.storage ?? spec.resources?.requests?.storage, standbyOf(own.object), backupOf(own.object, schedules)];
-    });
+    const volumes = now.claims.map((claim) => [link(claim), ...columns.map(({ text, tone }) => (tone ? h("span.tone", { class: tone(claim) }, text(claim)) : text(claim)))]);
     top.replaceChildren(table("Addresses", ["Address", "From"], addresses), table("Workloads", ["Name", "State", "Ready", "Images", ""], workloads), releaseTable(now.releases, now.mayChange));
-    bottom.replaceChildren(table("Volumes", ["Name", "State", "Size", "Standby", "Backup"], volumes), table("Services", ["Name", "Address in the cluster", "Ports"], services), ...variableTables(now, now.releases.length ? variables : null, now.mayChange));
+    bottom.replaceChildren(table("Volumes", ["Name", ...columns.map(({ title }) => title)], volumes), table("Services", ["Name", "Address in the cluster", "Ports"], services), ...variableTables(now, now.releases.length ? variables : null, now.mayChange));
   };
   const showVariables = (names) => {
     variables = names;
     update(now);
   };
   if (isProject(first)) onEnd(followVariables(first, showVariables));
-  let end = () => {};
-  onEnd(() => {
-    end();
-    end = null;
-  });
-  can("list", SCHEDULES).then((may) => {
-    if (!may || !end) return;
-    end = collection(SCHEDULES, { whole: true }).subscribe(({ rows, isComplete }) => {
-      schedules = isComplete ? [...rows.values()].map((row) => row.object) : null;
-      update(now);
-    });
-  });
   const measured = [...first.workloads, ...first.routes].map((own) => ["object", `${own.plural}/${own.name}`]);
-  const diagnosis = why([...first.workloads, ...first.routes, ...first.claims].slice(0, DIAGNOSED_MAX), onEnd);
-  return { element: h("div.application", diagnosis, top, usageCharts([["namespace", namespace], ...measured], onEnd), bottom), update };
+  const diagnosis = why([...first.workloads, ...first.routes, ...first.claims].slice(0, DIAGNOSED_MAX), onEnd, true);
+  return { element: h("div.application", problems.element, diagnosis, top, usageCharts([["namespace", namespace], ...measured], onEnd), bottom), update };
 }
 
 const membersIn = ({ workloads, services, routes, claims }) => [...workloads, ...services, ...routes, ...claims].map(({ group, plural: kind, namespace, name }) => ({ group, plural: kind, namespace, name }));
@@ -217,7 +186,7 @@ function configurationOf({ workloads, namespace }) {
 const TABS = {
   Overview: overviewOf,
   Logs: ({ name, namespace, workloads }, onEnd) => ({
-    element: logs({ name, namespace, informer: collection({ plural: "pods", namespace }, { whole: true }), chosen: (pod) => workloads.some(({ object }) => isPodOf(object, pod)), deleted: "" }, onEnd),
+    element: logs({ name, namespace, informer: collection({ plural: "pods", namespace }, { whole: true }), chosen: (pod) => workloads.some(({ object }) => isPodOf(object, pod)), searches: workloads.map(logSearchOf) }, onEnd),
   }),
   History: (own, onEnd) => ({ element: historyPanel({ objects: [...membersIn(own), ...configurationOf(own)] }, { namespace: own.namespace, onEnd }) }),
 };

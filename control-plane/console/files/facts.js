@@ -1,6 +1,7 @@
 // What is to be said of an object, by its kind.
 
 import { bar } from "./charts.js";
+import { withCode } from "./commands.js";
 import { h, setText } from "./dom.js";
 import { age, bytes, cores, shortDigests, tone } from "./format.js";
 import { hrefOf, ownerHref } from "./place.js";
@@ -14,6 +15,7 @@ const LAST_APPLIED = "kubectl.kubernetes.io/last-applied-configuration";
 const DESCRIBERS = {
   "/pods": describePod,
   "/nodes": describeNode,
+  "/events": describeEvent,
   "/services": describeService,
   "/secrets": describeData,
   "/configmaps": describeData,
@@ -61,17 +63,17 @@ export function describe({ resource, object, kind, name }) {
   const conditions = status.conditions ?? [];
   const told = conditions.map((own) => {
     const state = h("span.tone", { class: isGood(own) ? "good" : "moving" }, `${own.type}: ${own.status}`);
-    return h("li", state, h("span.dim", ` for ${age(own.lastTransitionTime)}`), h("p.dim", own.message || own.reason || ""));
+    return h("li", state, h("span.dim", ` for ${age(own.lastTransitionTime)}`), h("p.dim", withCode(own.message || own.reason)));
   });
   const shown = told.length ? [h("h2", "Conditions"), h("ul.conditions", ...told)] : [];
   return [parts.filter(Boolean), [facts([...pairs, ...common]), ...shown]];
 }
 
-const isGood = ({ type, status }) => (/Pressure|Unavailable|Failure|Failed|Suspended|Dangling/.test(type) ? status === "False" : status === "True");
+export const isGood = ({ type, status }) => (/Pressure|Unavailable|Failure|Failed|Suspended|Dangling|Damaged/.test(type) ? status === "False" : status === "True");
 
 export function table(title, head, rows) {
   if (!rows.length) return "";
-  return h("section", title && h("h2", title), h("div.scroll", h("table", h("thead", h("tr", ...head.map((own) => h("th", own)))), h("tbody", ...rows.map((row) => h("tr", ...row.map((own) => h("td", own))))))));
+  return h("section", title && h("h2", title), h("div.scroll", h("table", h("thead", h("tr", ...head.map((own) => h("th", own)))), h("tbody", ...rows.map((row) => h("tr", ...row.map((own, i) => h("td", { "data-title": head[i] }, own === "" ? null : own))))))));
 }
 
 function containerState({ state = {}, ready }) {
@@ -107,7 +109,7 @@ function describeWorkload(object, kind) {
   progress.set(ready, wanted, `${ready} of ${wanted} ready${updated < wanted ? `, ${updated} updated` : ""}`);
   progress.element.classList.add("wide");
   const pairs = [
-    ["Rollout", text],
+    [kind.endsWith("Job") ? "State" : "Rollout", text],
     ["Images", podTemplate(object).spec.containers.map((own) => h("div", { title: own.image }, shortDigests(own.image)))],
     ["Strategy", spec.strategy?.type ?? spec.updateStrategy?.type],
     ["Schedule", spec.schedule],
@@ -135,6 +137,11 @@ function describeNode({ status, spec }, name) {
   return [pairs, [h("div.bars", ...bars)]];
 }
 
+// A list has room for only the start of an event's message.
+function describeEvent({ message, reason, involvedObject }) {
+  return [[["Reason", reason], ["Object", `${involvedObject.kind} ${involvedObject.name}`]], [h("p.message", withCode(message))]];
+}
+
 function describeService({ spec, status }) {
   const rows = (spec.ports ?? []).map((own) => [own.name ?? "", `${own.port}/${own.protocol}`, String(own.targetPort ?? own.port), String(own.nodePort ?? "")]);
   const outside = [...(status.loadBalancer?.ingress ?? []).map((own) => own.ip ?? own.hostname), ...(spec.externalIPs ?? [])];
@@ -144,11 +151,11 @@ function describeService({ spec, status }) {
 
 const link = (plural, name, namespace) => h("a", { href: hrefOf({ plural }, { name, namespace }) }, name);
 
-function describeIngress({ spec, status, metadata: { namespace } }) {
+function describeIngress({ spec, status, metadata: { name, namespace } }) {
   const target = ({ service, resource }) => (service ? [link("services", service.name, namespace), `:${service.port?.name ?? service.port?.number}`] : `${resource.kind} ${resource.name}`);
   const rows = (spec.rules ?? []).flatMap((rule) => (rule.http?.paths ?? []).map((own) => [rule.host ?? "any host", `${own.path ?? "/"} (${own.pathType})`, target(own.backend)]));
   if (spec.defaultBackend) rows.push(["default backend", "", target(spec.defaultBackend)]);
-  const encrypted = (spec.tls ?? []).map((own) => [(own.hosts ?? []).join(", "), own.secretName ? link("secrets", own.secretName, namespace) : ""]);
+  const encrypted = (spec.tls ?? []).map((own) => [(own.hosts ?? []).join(", "), link("secrets", own.secretName || `${name}-tls`, namespace)]);
   const pairs = [["Class", spec.ingressClassName], ["Addresses", (status.loadBalancer?.ingress ?? []).map((own) => own.ip ?? own.hostname).join(", ")]];
   return [pairs, [table("Rules", ["Host", "Path", "Service"], rows), table("TLS", ["Hosts", "Certificate"], encrypted)]];
 }

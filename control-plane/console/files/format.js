@@ -46,6 +46,9 @@ export function moment(time, hasSeconds = true) {
   return `${day}${two(at.getHours())}:${two(at.getMinutes())}${hasSeconds ? `:${two(at.getSeconds())}` : ""}`;
 }
 
+// Returns a time as the value of an input of the type datetime-local.
+export const localText = (time) => (Date.parse(time) ? new Date(Date.parse(time) - new Date(time).getTimezoneOffset() * 60_000).toISOString().slice(0, 16) : "");
+
 // A line without colours and cursor movement, which are for terminals.
 export const plainText = (line) => line.replace(/\x1b\[[0-9;:?]*[ -/]*[@-~]|\x1b\][^\x07\x1b]*(?:\x07|\x1b\\)|[\x00-\x08\x0b-\x1f]/g, "");
 

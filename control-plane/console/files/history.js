@@ -2,8 +2,9 @@
 
 import { fieldLines, transact } from "./actions.js";
 import { post } from "./api.js";
+import { withCode } from "./commands.js";
 import { h, setText } from "./dom.js";
-import { moment, plural } from "./format.js";
+import { localText, moment, plural } from "./format.js";
 import { labelOf, linkTo } from "./place.js";
 
 const PAGE = 100;
@@ -23,7 +24,7 @@ function undo({ transaction, user, at }) {
 function entry(txn, question, namespace) {
   const { transaction, at, user, by, changes } = txn;
   const line = (change) => {
-    const what = change.change === "incident" ? h("span", { class: /^(is ready|joined)/.test(change.message) ? "" : "bad" }, change.message) : h("span", change.change, h("span.dim", change.fields.length ? ` ${change.fields.join(", ")}` : ""));
+    const what = change.change === "incident" ? h("span", { class: /^(is ready|joined|resolved)/.test(change.message) ? "" : "bad" }, withCode(change.message)) : h("span", change.change, h("span.dim", change.fields.length ? ` ${change.fields.join(", ")}` : ""));
     return h("p", linkTo(change, namespace), " ", what);
   };
   const more = changes.length > CHANGES_MAX && h("p.dim", `and ${changes.length - CHANGES_MAX} more`);
@@ -44,9 +45,6 @@ function entry(txn, question, namespace) {
   const buttons = isChange && [h("button", { onclick: toggle, "aria-expanded": "false" }, "Difference"), by && h("button", { onclick: () => undo(txn) }, "Undo")];
   return h("li", h("time.dim", { datetime: at }, moment(at)), h("div", changes.slice(0, CHANGES_MAX).map(line), more), h("div", who), h("div.buttons", buttons), details);
 }
-
-// For an input of the type datetime-local.
-const localText = (time) => (Date.parse(time) ? new Date(Date.parse(time) - new Date(time).getTimezoneOffset() * 60_000).toISOString().slice(0, 16) : "");
 
 // `subject` is {namespace} or {objects}, as the API takes them.
 export function historyPanel(subject, { namespace, query = new URLSearchParams(), onEnd }) {

@@ -1,17 +1,29 @@
 // A list of any length, of which only what is in sight is in the page.
 //
 // Columns: {title, width (of a grid, such as "2fr" or "6rem"), rank (higher ones go first where there is no room),
-// text(row), sort(row), tone(row), href(row), class}.
+// text(row), sort(row), tone(row), href(row), class}. On a phone a row has three lines: the column with `isName` or `isHeadline`
+// beside the one with `isNamespace`, and below them as many others as fit.
 
-import { h, setText, shownOnce } from "./dom.js";
+import { withCode } from "./commands.js";
+import { h, shownOnce } from "./dom.js";
 
 const ROW = 32;
+const STACKED_ROW = 74;
+
+// Rows are stacked in a list that is narrower than this, in units of 1rem.
+const STACKED_BELOW = 45;
 
 // Rows beyond the edges, so that fast scrolling shows no gaps.
 const MARGIN = 8;
 
 // The least room of a column in units of 1rem, for columns whose width is a share.
 const SHARE_MIN = 9;
+
+function stackOrder(column) {
+  if (column.isName || column.isHeadline) return -3;
+  if (column.isNamespace) return -2;
+  return column.rank ?? (column.tone ? -1 : 0);
+}
 
 export class List {
   // Without `sort`, the number of a column, the order is that of the API: what arrives later does not push others away.
@@ -24,6 +36,7 @@ export class List {
     this.shown = [];
     this.pool = [];
     this.active = -1;
+    this.rowHeight = ROW;
     this.head = h("div.head", { role: "row" });
     this.body = h("div.rows", { role: "rowgroup" });
     this.note = h("p.note");
@@ -42,10 +55,12 @@ export class List {
   setRows(rows, note) {
     this.rows = rows;
     this.#sort();
-    setText(this.note, rows.length ? "" : (note ?? this.empty));
+    const message = rows.length ? "" : (note ?? this.empty);
+    if (message !== this.message) this.note.replaceChildren(...withCode(message));
+    this.message = message;
     this.note.hidden = rows.length > 0;
     this.element.setAttribute("aria-rowcount", rows.length);
-    this.body.style.height = `${rows.length * ROW}px`;
+    this.body.style.height = `${rows.length * this.rowHeight}px`;
     this.#draw();
     if (rows.length) shownOnce();
   }
@@ -65,14 +80,19 @@ export class List {
     if (!width || width === this.width) return;
     this.width = width;
     const room = (column) => (column.width.endsWith("fr") ? SHARE_MIN * Math.max(1, parseFloat(column.width)) : parseFloat(column.width));
-    const shown = [...this.columns];
-    while (shown.length > 1 && shown.reduce((sum, column) => sum + room(column) + 1.1, 1) > width) {
+    const isStacked = width < STACKED_BELOW;
+    const rowHeight = isStacked ? STACKED_ROW : ROW;
+    const shown = isStacked ? this.columns.toSorted((a, b) => stackOrder(a) - stackOrder(b)) : [...this.columns];
+    while (!isStacked && shown.length > 1 && shown.reduce((sum, column) => sum + room(column) + 1.1, 1) > width) {
       const rank = Math.max(...shown.map((column) => column.rank ?? 0));
       if (!rank) break;
       shown.splice(shown.findLastIndex((column) => (column.rank ?? 0) === rank), 1);
     }
-    if (shown.length !== this.shown.length) {
+    if (shown.length !== this.shown.length || rowHeight !== this.rowHeight) {
       this.shown = shown;
+      this.rowHeight = rowHeight;
+      this.element.classList.toggle("stacked", isStacked);
+      this.body.style.height = `${this.rows.length * rowHeight}px`;
       this.grid = shown.map((column) => (column.width.endsWith("fr") ? `minmax(0, ${column.width})` : column.width)).join(" ");
       this.pool.forEach((line) => line.element.remove());
       this.pool = [];
@@ -100,8 +120,8 @@ export class List {
   #draw() {
     if (!this.shown.length || !this.element.isConnected) return;
     const top = this.body.getBoundingClientRect().top;
-    const first = Math.max(0, Math.floor(-top / ROW) - MARGIN);
-    const last = Math.min(this.rows.length, Math.ceil((innerHeight - top) / ROW) + MARGIN);
+    const first = Math.max(0, Math.floor(-top / this.rowHeight) - MARGIN);
+    const last = Math.min(this.rows.length, Math.ceil((innerHeight - top) / this.rowHeight) + MARGIN);
     const n = Math.max(0, last - first);
     while (this.pool.length < n) this.pool.push(this.#line());
     // A row keeps its element while it is in sight: what is pointed at or read aloud does not jump.
@@ -115,7 +135,7 @@ export class List {
   #line() {
     const cells = this.shown.map((column) => {
       const text = column.href || column === this.shown.find((own) => own.isName) ? h("a") : h("span");
-      return { text, element: h("div", { role: "gridcell", class: column.class }, text) };
+      return { text, element: h("div", { role: "gridcell", class: column.isNamespace ? "namespace" : column.class, "data-title": column.title }, text) };
     });
     const element = h("div.row", { role: "row" }, ...cells.map((cell) => cell.element));
     element.style.gridTemplateColumns = this.grid;
@@ -133,7 +153,7 @@ export class List {
     line.element.hidden = false;
     if (line.place !== place) {
       line.place = place;
-      line.element.style.transform = `translateY(${place * ROW}px)`;
+      line.element.style.transform = `translateY(${place * this.rowHeight}px)`;
       line.element.setAttribute("aria-rowindex", place + 1);
     }
     line.element.classList.toggle("active", place === this.active);
@@ -163,13 +183,13 @@ export class List {
 
   #key(event) {
     if (event.ctrlKey || event.metaKey || event.altKey) return;
-    const page = Math.floor(innerHeight / ROW) - 4;
+    const page = Math.floor(innerHeight / this.rowHeight) - 4;
     const steps = { ArrowDown: 1, j: 1, ArrowUp: -1, k: -1, PageDown: page, PageUp: -page, Home: -Infinity, End: Infinity };
     if (event.key === "Enter" && event.target === this.element) this.#open(this.active);
     else if (event.key in steps && this.rows.length) {
       this.active = Math.min(this.rows.length - 1, Math.max(0, this.active + steps[event.key]));
-      const top = this.body.getBoundingClientRect().top + this.active * ROW;
-      if (top < 110) scrollBy(0, top - 110);
+      const top = this.body.getBoundingClientRect().top + this.active * this.rowHeight;
+      if (top < 120) scrollBy(0, top - 120);
       else if (top > innerHeight - 80) scrollBy(0, top - innerHeight + 80);
       this.#draw();
     } else return;

@@ -5,6 +5,7 @@ import { eachFrame, h, setText } from "./dom.js";
 import { age, bytes, cores, plural, singular, tone } from "./format.js";
 import { cell, collection } from "./informer.js";
 import { List } from "./list.js";
+import { followLosses, lossSummary } from "./node-loss.js";
 import { hrefOf } from "./place.js";
 import * as usage from "./usage.js";
 
@@ -24,7 +25,7 @@ const named = (name, rank, width, more) => ({
 });
 
 export const NAME = { title: "Name", width: "2.2fr", isName: true, text: (row) => row.name };
-export const NAMESPACE = { title: "Namespace", width: "1fr", rank: 4, text: (row) => row.namespace };
+export const NAMESPACE = { title: "Namespace", width: "1fr", rank: 4, isNamespace: true, text: (row) => row.namespace };
 export const AGE = {
   title: "Age",
   width: "4.5rem",
@@ -60,18 +61,20 @@ export function podColumns(podUse) {
   ];
 }
 
-function nodeColumns(podsOf) {
+function nodeColumns(podsOf, lossOf) {
   const last = (row) => usage.nodes.get(row.name);
   const share = (field, all) => (row) => {
     const use = last(row);
     return use ? `${Math.round((100 * use[field]) / usage.taken(row.object.status.allocatable)[all])} %` : "";
   };
   return [
-    NAME,
+    { ...NAME, width: "1fr" },
     STATUS,
     { title: "Pods", width: "4rem", rank: 2, class: "number", isDown: true, text: (row) => podsOf.get(row.name) ?? 0 },
     { title: "CPU", width: "4rem", rank: 2, class: "number", isDown: true, text: share("cpu", "cpu"), sort: (row) => last(row)?.cpu ?? 0 },
     { title: "Memory", width: "5rem", rank: 2, class: "number", isDown: true, text: share("memory", "memory"), sort: (row) => last(row)?.memory ?? 0 },
+    { title: "Disk", width: "4rem", rank: 2, class: "number", isDown: true, text: ({ name }) => (usage.disks.has(name) ? `${usage.disks.get(name)} %` : ""), sort: ({ name }) => usage.disks.get(name) ?? 0 },
+    { title: "If it fails", width: "1.8fr", rank: 3, text: (row) => lossOf(row).text, tone: (row) => lossOf(row).tone },
     { ...named("Roles", 5, "6rem") },
     named("Internal-IP", 6, "8rem"),
     named("Version", 7, "1.5fr"),
@@ -88,7 +91,7 @@ export function eventsPanel(context, selector = "") {
     { title: "Age", width: "4rem", isDown: true, text: (row) => age(eventTime(row)), sort: eventTime },
     { title: "Reason", width: "11rem", rank: 1, text: (row) => row.object.reason, tone: (row) => (row.object.type === "Warning" ? "bad" : "good") },
     ...(selector ? [] : [{ title: "Object", width: "1.5fr", rank: 2, text: about }, { ...NAMESPACE, width: "7rem" }]),
-    { title: "Message", width: "4fr", text: (row) => row.object.message },
+    { title: "Message", width: "4fr", isHeadline: true, text: (row) => row.object.message?.replaceAll("`", "") },
     { title: "Count", width: "3rem", rank: 5, class: "number", text: (row) => row.object.series?.count ?? row.object.count ?? 1 },
   ];
   return listPanel({ plural: "events" }, { ...context, columns, sort: 0, options: { whole: true, selector }, empty: "No recent events." });
@@ -118,7 +121,7 @@ export function explain(error, what) {
 }
 
 // A list with a filter. `more` has the columns, and options of the informer.
-export function listPanel(resource, { namespace, query, onEnd, columns, options, chosen = () => true, empty, sort }) {
+export function listPanel(resource, { namespace, query, onEnd, columns, options, chosen = () => true, empty, sort, noun = resource.plural }) {
   const informer = collection({ ...resource, namespace }, options);
   const search = h("input", { type: "search", placeholder: "Filter: name, state, node, label=value", "aria-label": "Filter", value: query?.get("q") ?? "" });
   const count = h("span.dim", { role: "status" });
@@ -133,10 +136,10 @@ export function listPanel(resource, { namespace, query, onEnd, columns, options,
     }
     const all = [...informer.rows.values()].filter(chosen);
     const rows = search.value ? all.filter(matcher(search.value)) : all;
-    const size = plural(all.length, singular(resource.plural), resource.plural);
+    const size = plural(all.length, singular(noun), noun);
     const found = rows.length === all.length ? size : `${rows.length} of ${size}`;
     setText(count, informer.error ? explain(informer.error, resource.plural) : informer.isComplete ? found : `${found}, loading more`);
-    list.setRows(rows, informer.error ? "" : all.length ? "Nothing matches the filter." : informer.isComplete ? (empty ?? `There are no ${resource.plural} here.`) : "Loading…");
+    list.setRows(rows, informer.error ? "" : all.length ? "Nothing matches the filter." : informer.isComplete ? (empty ?? `There are no ${noun} here.`) : "Loading…");
   });
   search.addEventListener("input", () => {
     const [path, rest] = location.hash.split("?");
@@ -177,7 +180,15 @@ export function podsPanel(context, more = {}) {
 
 export function nodesPanel(context) {
   const podsOf = new Map();
-  const panel = listPanel({ plural: "nodes", isClusterWide: true }, { ...context, namespace: "", columns: nodeColumns(podsOf), options: { whole: true } });
+  let losses = new Map();
+  const columns = nodeColumns(podsOf, (row) => lossSummary(losses.get(row.name)));
+  const panel = listPanel({ plural: "nodes", isClusterWide: true }, { ...context, namespace: "", columns, options: { whole: true } });
+  followLosses(context.onEnd, (report) => {
+    losses = new Map(report?.nodes.map((loss) => [loss.node, loss]));
+    panel.draw();
+  });
+  usage.followDisks(context.onEnd);
+
   const count = ({ rows }) => {
     podsOf.clear();
     for (const row of rows.values()) podsOf.set(cell(row, "Node"), (podsOf.get(cell(row, "Node")) ?? 0) + 1);

@@ -1,15 +1,20 @@
-// The logs of a pod or of all pods of a workload, merged by time and followed. Only the lines in sight are in the page, so
-// that it may have many thousands. Whatever is left out is said.
+// The logs of a pod or of all pods of a workload, merged by time: followed, or searched in a period. Only the lines in sight are
+// in the page, so that it may have many thousands. Whatever is left out is said.
 
-import { get, lines, pathOf, pause } from "./api.js";
+import { lines, pathOf, pause } from "./api.js";
 import { eachFrame, h, setText } from "./dom.js";
-import { digits, plainText, plural } from "./format.js";
+import { digits, localText, moment, plainText, plural } from "./format.js";
 
 const ROW = 18;
 const TAIL = 2000;
 const LINES_MAX = 100_000;
 const STREAMS_MAX = 40;
 const RETRY_MS = 2000;
+
+// How long somebody may continue typing before a period is searched again.
+const TYPING_MS = 500;
+
+const PERIODS = { "": "Live", "15m": "Last 15 minutes", "1h": "Last hour", "24h": "Last 24 hours", "168h": "Last 7 days", custom: "From … to …" };
 
 // Fractions of seconds come without their last zeros.
 const sortable = (time) => time.replace(/(?:\.(\d+))?Z$/, (_, fraction = "") => `.${fraction.padEnd(9, "0")}Z`);
@@ -79,7 +84,6 @@ async function follow(source, { tail, isPrevious, signal, add, changed }) {
     const isOver = isPrevious || source.isGone || ["Succeeded", "Failed"].includes(source.pod.status?.phase);
     try {
       if (known !== null && restartCount > known.restartCount && !isPrevious) {
-        // Nodes keep the last two runs.
         await read({ previous: "true", earlier: "true" }).catch(() => {});
         if (restartCount > known.restartCount + 1) add({ time: cursor.time, source, text: `[the container restarted ${restartCount - known.restartCount} times; the logs of some runs may be missing here]` });
       }
@@ -98,10 +102,56 @@ async function follow(source, { tail, isPrevious, signal, add, changed }) {
   }
 }
 
-// `informer` has the pods as whole objects, of which `chosen` are read. With `deleted`, a query, those that are gone can be added.
-export function logs({ name, namespace, informer, chosen = () => true, deleted = null }, onEnd) {
+// Reads the result of one search, oldest first, up to `limit` lines. `notice` gets a sentence about each part that is missing.
+async function searchLogs(path, { limit, signal, add, notice, changed }) {
+  const stop = new AbortController();
+  let count = 0;
+  try {
+    for await (const part of lines(path, "*/*", AbortSignal.any([signal, stop.signal]))) {
+      if (signal.aborted) return;
+      for (const line of part) {
+        const [time, origin = ""] = line.split(" ", 2);
+        if (time.startsWith("!")) notice(line.slice(time.length + 1));
+        else if (count++ < limit) add(time, origin, plainText(line.slice(time.length + origin.length + 2)));
+        else return notice(`there are too many lines, so some after ${moment(time)} are missing; use the filter or a shorter period`);
+      }
+      changed();
+    }
+  } catch (error) {
+    if (!signal.aborted) notice([404, 501].includes(error.code) ? "a time range needs servers and nodes of version 0.4.0" : error.message);
+  } finally {
+    stop.abort();
+  }
+}
+
+// Returns the controls for a time range. `terms()` gives its query parameters, or null for the live log.
+function periodPicker() {
+  const choice = h("select", { "aria-label": "Time range" }, Object.entries(PERIODS).map(([value, text]) => h("option", { value }, text)));
+  const since = h("input", { type: "datetime-local", name: "since", value: localText(new Date(Date.now() - 3_600_000).toISOString()) });
+  const until = h("input", { type: "datetime-local", name: "until" });
+  const custom = h("span.period", { hidden: true }, h("label", "From ", since), h("label", "to ", until));
+  choice.addEventListener("change", () => {
+    custom.hidden = choice.value !== "custom";
+  });
+
+  const terms = () => {
+    if (choice.value !== "custom") return choice.value ? { since: choice.value } : null;
+    return Object.fromEntries([since, until].filter(({ value }) => Date.parse(value)).map(({ name, value }) => [name, new Date(value).toISOString()]));
+  };
+  return { element: h("span.period", choice, custom), terms };
+}
+
+// Lines show their time on this machine's clock, as the time range does.
+const localStamp = (time) => `${localText(time).replace("T", " ")}${time.slice(16, 23)}`;
+
+// `informer` has the pods as whole objects, of which `chosen` are followed. For a time range, each of `searches` is a query parameter
+// that selects pods, including deleted ones.
+export function logs({ name, namespace, informer, chosen, searches, isOnePod = false }, onEnd) {
   const box = (more = {}) => h("input", { type: "checkbox", ...more });
-  const [previous, times, wraps, gone] = [box(), box(), box({ checked: innerWidth < 700 }), box()];
+  const [previous, times, wraps] = [box(), box(), box({ checked: innerWidth < 700 })];
+  const previousOption = h("label", { hidden: !isOnePod }, previous, " previous container");
+  const period = periodPicker();
+  const gaps = h("p.warning", { role: "status" });
   const container = h("select", { "aria-label": "Container", hidden: true });
   const search = h("input", { type: "search", placeholder: "Filter lines", "aria-label": "Filter lines" });
   const state = h("span.dim", { role: "status" });
@@ -110,29 +160,35 @@ export function logs({ name, namespace, informer, chosen = () => true, deleted =
   const room = h("div.room", shown, probe);
   const frame = h("div.log", { tabindex: "0", role: "log", "aria-label": `Log of ${name}` }, room);
   const sources = new Map();
-  let [all, rows, gonePods] = [[], [], []];
+  let [all, rows] = [[], []];
+  // This is {isDone, notices} for a time range, and null for the live log.
+  let range = null;
+  let typing = 0;
   let [follows, isDirty, tail, nDropped, nFound, nLeftOut, problem] = [true, true, TAIL, 0, 0, 0, ""];
   let stop = new AbortController();
 
-  const label = ({ source }) => (deleted === null && container.value ? "" : source.label);
+  const label = ({ source }) => (isOnePod && container.value ? "" : source.label);
   const omissions = () => [
     [...sources.values()].some((source) => source.isCut) && `began with the last ${digits(TAIL)} lines${sources.size > 1 ? " of each container" : ""}`,
     nDropped && `${plural(nDropped, "older line")} dropped; copepod logs prints all`,
     nLeftOut && `${plural(nLeftOut, "older container")} not read`,
     problem,
+    ...(range?.notices ?? []),
     ...new Set([...sources.values()].filter((source) => !["followed", "end of log", "previous container", "reading…"].includes(source.state)).map((source) => source.state)),
   ].filter(Boolean);
   const arrange = () => {
     if (sources.size > 1) all.sort((a, b) => (a.time < b.time ? -1 : Number(a.time > b.time)));
     if (all.length > LINES_MAX) nDropped += all.splice(0, all.length - LINES_MAX * 0.9).length;
-    const word = search.value.toLowerCase();
+    const word = range ? "" : search.value.toLowerCase();
     const found = word ? all.filter((line) => `${label(line)} ${line.text}`.toLowerCase().includes(word)) : all;
     // A frame that has left the page has no width.
     const width = wraps.checked ? Math.max(20, Math.floor((100 * (frame.clientWidth - 24)) / (probe.offsetWidth || 750))) : Infinity;
     [rows, nFound, isDirty] = [[], found.length, false];
     for (const line of found) {
-      const head = [times.checked && line.time.slice(0, 23).replace("T", " "), label(line)].filter(Boolean).map((part) => `${part}  `).join("");
-      const room = Math.max(1, width - head.length);
+      if (times.checked) line.stamp ??= localStamp(line.time);
+      const head = [times.checked && line.stamp, label(line)].filter(Boolean).map((part) => `${part}  `).join("");
+      // On a narrow screen, the text starts on a row of its own.
+      const room = head.length > width / 2 ? 0 : width - head.length;
       rows.push([head, line.text.slice(0, room), line.source.colour]);
       for (let at = room; at < line.text.length; at += width) rows.push(["", line.text.slice(at, at + width)]);
     }
@@ -141,7 +197,9 @@ export function logs({ name, namespace, informer, chosen = () => true, deleted =
     if (isDirty) arrange();
     const states = [...sources.values()].map((source) => source.state);
     const now = ["followed", "reading…", "previous container", "end of log"].find((own) => states.includes(own)) ?? (sources.size ? "" : "no container has started");
-    setText(state, [`${search.value ? `${digits(nFound)} of ` : ""}${plural(all.length, "line")}`, now, ...omissions()].filter(Boolean).join(" · "));
+    if (range) setText(state, `${plural(all.length, "line")} · ${range.isDone ? "end of search" : "searching…"}`);
+    else setText(state, [`${search.value ? `${digits(nFound)} of ` : ""}${plural(all.length, "line")}`, now, ...omissions()].filter(Boolean).join(" · "));
+    setText(gaps, range?.notices.size ? `Incomplete: ${[...range.notices].join(" · ")}` : "");
     whole.hidden = ![...sources.values()].some((source) => source.isCut);
     room.style.height = `${rows.length * ROW}px`;
     if (follows) frame.scrollTop = frame.scrollHeight;
@@ -164,8 +222,9 @@ export function logs({ name, namespace, informer, chosen = () => true, deleted =
 
   // Begins to read the containers that are new.
   const attach = () => {
+    if (range) return;
     const live = [...informer.rows.values()].map((row) => row.object).filter(chosen);
-    const pods = [...live, ...gonePods].filter((pod) => pod.spec.nodeName).sort((a, b) => b.metadata.creationTimestamp.localeCompare(a.metadata.creationTimestamp));
+    const pods = live.filter((pod) => pod.spec.nodeName).sort((a, b) => b.metadata.creationTimestamp.localeCompare(a.metadata.creationTimestamp));
     const names = [...new Set(pods.flatMap(containersOf))];
     if (!container.childElementCount && names.length) container.append(h("option", { value: "" }, "all containers"));
     for (const own of names) if (![...container.options].some((option) => option.value === own)) container.append(h("option", own));
@@ -190,20 +249,47 @@ export function logs({ name, namespace, informer, chosen = () => true, deleted =
           nLeftOut++;
           continue;
         }
-        const short = deleted === null ? "" : pod.metadata.name.replace(`${name}-`, "");
+        const short = isOnePod ? "" : pod.metadata.name.replace(`${name}-`, "");
         source.label = [short, !container.value && own].filter(Boolean).join("/");
         sources.set(key, source);
         follow(source, { tail, isPrevious: previous.checked, signal, add, changed }).then(() => Object.assign(source, { isDone: true }) && !signal.aborted && nLeftOut && attach());
       }
     }
-    problem = informer.error?.message ?? gone.problem ?? "";
+    problem = informer.error?.message ?? "";
+    changed();
+  };
+
+  const addFound = (time, origin, text) => {
+    const short = container.value ? origin.split("/")[0] : origin;
+    if (!sources.has(origin)) sources.set(origin, { label: short.replace(`${name}${isOnePod ? "/" : "-"}`, ""), colour: sources.size % 4, state: "end of log" });
+    all.push({ time, text, source: sources.get(origin) });
+  };
+  const searchRange = async (current, signal) => {
+    const query = new URLSearchParams(period.terms());
+    if (!container.hidden && container.value) query.set("container", container.value);
+    if (search.value) query.set("grep", `(?i)${search.value.replace(/[\\.+*?()|[\]{}^$]/g, "\\$&")}`);
+
+    const options = { limit: Math.floor(LINES_MAX / searches.length), signal, add: addFound, notice: (text) => current.notices.add(text), changed };
+    for (const pods of searches) {
+      if (!signal.aborted) await searchLogs(`${pathOf({ plural: "pods", namespace, name: "-" })}/log?${pods}&${query}`, options);
+    }
+    current.isDone = true;
     changed();
   };
   const restart = () => {
     stop.abort();
-    [stop, all, nDropped] = [new AbortController(), [], 0];
+    [stop, all, nDropped, nLeftOut] = [new AbortController(), [], 0, 0];
     sources.clear();
-    attach();
+
+    range = period.terms() && { isDone: false, notices: new Set() };
+    previousOption.hidden = !isOnePod || Boolean(range);
+    if (range) searchRange(range, stop.signal);
+    else attach();
+    changed();
+  };
+  const restartSoon = () => {
+    clearTimeout(typing);
+    typing = setTimeout(restart, TYPING_MS);
   };
 
   const save = () => {
@@ -222,18 +308,19 @@ export function logs({ name, namespace, informer, chosen = () => true, deleted =
     tail = 0;
     restart();
   });
-  gone.addEventListener("change", async () => {
-    const list = gone.checked ? await get(`/copepod/v1/deleted-since/24h${pathOf({ plural: "pods", namespace })}?${deleted}`).catch((error) => error) : {};
-    [gonePods, gone.problem] = [(list.items ?? []).filter(chosen), list.message];
-    restart();
+  search.addEventListener("input", () => range && restartSoon());
+  period.element.addEventListener("change", () => {
+    if (!range) times.checked = true;
+    restartSoon();
   });
   const observer = new ResizeObserver(changed);
   observer.observe(frame);
   onEnd(informer.subscribe(attach));
   onEnd(() => {
     stop.abort();
+    clearTimeout(typing);
     observer.disconnect();
   });
-  const options = [h("label", times, " timestamps"), h("label", wraps, " wrap"), deleted === null ? h("label", previous, " previous container") : h("label", gone, " deleted pods")];
-  return h("section", h("div.filter", container, search, options, h("button", { onclick: save }, "Save"), whole, state), frame);
+  const options = [h("label", times, " timestamps"), h("label", wraps, " wrap"), previousOption];
+  return h("section", h("div.filter", period.element, container, search, options, h("button", { onclick: save }, "Save"), whole, state), gaps, frame);
 }

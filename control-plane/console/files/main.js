@@ -3,6 +3,7 @@
 // An address is that of the object in the API, after "#": #/api/v1/namespaces/shop/pods/cart-0?tab=logs.
 
 import * as api from "./api.js";
+import { withCode } from "./commands.js";
 import { h } from "./dom.js";
 import { alertsIn, banner, check, subscribe } from "./health.js";
 import { collection } from "./informer.js";
@@ -20,6 +21,7 @@ const SECTIONS = [
   { name: "Pods", href: "#/api/v1/pods", key: "p", isOf: (path) => /^\/api\/v1\/(namespaces\/[^/]+\/)?pods/.test(path) },
   { name: "Nodes", href: "#/api/v1/nodes", key: "n", isOf: (path) => path.startsWith("/api/v1/nodes") },
   { name: "Network", href: "#/network", key: "s", isOf: (path) => /^\/network|networking\.k8s\.io|\/services/.test(path) },
+  { name: "Storage", href: "#/storage", key: "v", isOf: (path) => /^\/storage|\/(persistentvolume(claim)?s|backupschedules)(\/|$)/.test(path) },
   { name: "History", href: "#/history", key: "h", isOf: (path) => path === "/history" },
   { name: "Events", href: "#/api/v1/events", key: "e", isOf: (path) => /^\/api\/v1\/(namespaces\/[^/]+\/)?events/.test(path) },
   { name: "All kinds", href: "#/kinds", key: "k", isOf: (path) => path !== "/create" },
@@ -35,6 +37,7 @@ const VIEWS = [
   [/^\/create$/, async () => (await import("./editor.js")).create],
   [/^\/workloads$/, async () => (await import("./workloads.js")).workloads],
   [/^\/network$/, async () => (await import("./network.js")).network],
+  [/^\/storage$/, async () => (await import("./storage.js")).storage],
   [/^\/kinds$/, async () => (await import("./kinds.js")).kinds],
   [/^\/(api|apis\/[^/]+)\/[^/]+\/[^/]+$/, async () => (await import("./lists.js")).list],
   [/^\/(api|apis\/[^/]+)\/[^/]+\/(namespaces\/[^/]+\/)?[^/]+\/[^/]+$/, async () => (await import("./object.js")).object],
@@ -160,7 +163,7 @@ function askForToken(reason) {
     start();
   };
   const how = [h("code", "copepod console"), " opens this page and logs you in with your kubeconfig."];
-  const form = h("form.login", { onsubmit: submit }, h("img", { src: "icon.svg", alt: "", width: 48, height: 48 }), h("h1", "Copepod"), reason && h("p.bad", { role: "alert" }, reason), h("label", { for: "token" }, "Token"), token, h("p.dim", "The token in your kubeconfig, or a ServiceAccount token from ", h("code", "kubectl create token NAME"), ". The token is kept until the console's last tab is closed."), h("button.primary", "Log in"), h("p.dim", ...how));
+  const form = h("form.login", { onsubmit: submit }, h("img", { src: "icon.svg", alt: "", width: 48, height: 48 }), h("h1", "Copepod"), reason && h("p.bad", { role: "alert" }, withCode(reason)), h("label", { for: "token" }, "Token"), token, h("p.dim", "The token in your kubeconfig, or a ServiceAccount token from ", h("code", "kubectl create token NAME"), ". The token is kept until the console's last tab is closed."), h("button.primary", "Log in"), h("p.dim", ...how));
   document.body.replaceChildren(form);
   if (location.protocol === "https:") signInButtons(start).then((buttons) => form.querySelector("label").before(...buttons));
 }
@@ -184,7 +187,7 @@ async function start() {
       api.setToken(null);
       return askForToken(location.protocol === "http:" ? "Open the link that `copepod console` prints." : "The token is invalid or has expired.");
     }
-    document.body.replaceChildren(h("div.login", h("h1", "Copepod"), h("p.bad", { role: "alert" }, error.message), h("button.primary", { onclick: () => location.reload() }, "Try again")));
+    document.body.replaceChildren(h("div.login", h("h1", "Copepod"), h("p.bad", { role: "alert" }, withCode(error.message)), h("button.primary", { onclick: () => location.reload() }, "Try again")));
   }
 }
 

@@ -11,12 +11,13 @@ import { historyPanel } from "./history.js";
 import { collection, owner } from "./informer.js";
 import { eventsPanel, explain, listPanel, podsPanel } from "./lists.js";
 import { logs } from "./logs.js";
+import { lossPanel } from "./node-loss.js";
 import { runCronJob, suspendCronJob } from "./operations.js";
 import { can, hrefOf } from "./place.js";
 import { shell } from "./shell.js";
 import * as usage from "./usage.js";
 import { why } from "./why.js";
-import { images as imagesOf, isPodOf, KINDS } from "./workloads.js";
+import { images as imagesOf, isPodOf, KINDS, logSearchOf, selectorOf } from "./workloads.js";
 
 const TABS = { "": "Overview", logs: "Logs", shell: "Shell", events: "Events", history: "History", yaml: "YAML" };
 
@@ -86,24 +87,15 @@ export function object({ path, query, onEnd }) {
 
 function tabsOf({ resource, object, kind, name, namespace, informer }) {
   const isPod = resource.plural === "pods" && !resource.group;
-  const ofPod = { logs: ({ onEnd }) => logs({ name, namespace, informer, chosen: (pod) => pod.metadata.uid === object.metadata.uid }, onEnd), shell: ({ onEnd }) => shell(object, onEnd) };
+  const ofPod = { logs: ({ onEnd }) => logs({ name, namespace, informer, chosen: (pod) => pod.metadata.uid === object.metadata.uid, searches: [`pod=${name}`], isOnePod: true }, onEnd), shell: ({ onEnd }) => shell(object, onEnd) };
   const ofWorkload = ({ onEnd }) => {
     const selector = kind === "CronJob" ? "labelSelector=job-name" : selectorOf(object.spec.selector);
     const pods = collection({ plural: "pods", namespace }, { whole: true, selector });
-    return logs({ name, namespace, informer: pods, chosen: (pod) => isPodOf({ ...object, kind }, pod), deleted: selector }, onEnd);
+    return logs({ name, namespace, informer: pods, chosen: (pod) => isPodOf({ ...object, kind }, pod), searches: [logSearchOf({ kind, object })] }, onEnd);
   };
   const events = ({ onEnd }) => eventsPanel({ namespace, onEnd }, `fieldSelector=involvedObject.uid%3D${object.metadata.uid}`);
   const history = ({ onEnd }) => historyPanel({ objects: [{ group: resource.group, plural: resource.plural, namespace, name }] }, { namespace, onEnd });
   return { "": overviewOf, ...(isPod ? ofPod : kind ? { logs: ofWorkload } : {}), events, history, yaml: yamlOf };
-}
-
-// A label selector as a query parameter; empty if it selects by nothing.
-function selectorOf({ matchLabels = {}, matchExpressions = [] } = {}) {
-  const terms = Object.entries(matchLabels).map(([name, value]) => `${name}=${value}`);
-  for (const { key, operator, values = [] } of matchExpressions) {
-    terms.push({ In: `${key} in (${values})`, NotIn: `${key} notin (${values})`, Exists: key, DoesNotExist: `!${key}` }[operator]);
-  }
-  return terms.length ? `labelSelector=${encode(terms.join(","))}` : "";
 }
 
 // A button appears if the user may do what it does.
@@ -138,6 +130,7 @@ function overviewOf(context) {
   const { resource, object, namespace, onEnd, kind } = context;
   const [summary, details] = [h("div"), h("aside")];
   const parts = [why([resource], onEnd), summary];
+  if (resource.plural === "nodes") parts.push(lossPanel(onEnd, context.name));
   const pods = (selector, options) => podsPanel({ namespace, onEnd }, { options: { selector }, ...options });
   const selector = selectorOf(resource.plural === "services" ? { matchLabels: object.spec?.selector } : (object.spec?.selector ?? {}));
   // The history counts pods with their workload.

@@ -6,17 +6,23 @@ import { transact } from "./actions.js";
 import { get, pathOf } from "./api.js";
 import { h } from "./dom.js";
 
-// What a stopped workload had before: its replicas, or "active" for a CronJob. Starting leaves all others as they are.
-const STOPPED = "copepod.io/stopped-from";
+// The annotation of `copepod stop`: the previous replicas, or "true". Starting leaves all other workloads as they are.
+const STOPPED = "copepod.io/stopped";
 
-// `copepod console` has the Compose converter, and servers do not.
-const PROJECTS = "/console/projects";
-const hasConverter = location.protocol === "http:";
+// The console of 0.3.0 wrote this annotation instead.
+const OLD_STOPPED = "copepod.io/stopped-from";
+
+// `copepod console` converts Compose files itself, and a server starts a client for that.
+const projectsEndpoint = (namespace) => (location.protocol === "http:" ? "/console/projects" : `/copepod/v1/project-changes?${new URLSearchParams({ namespace })}`);
 
 const placeOf = ({ group = "", plural, namespace, name }) => ({ group, version: "v1", plural, namespace, name });
 const isScalable = ({ kind }) => kind === "Deployment" || kind === "StatefulSet";
 const isIdle = ({ kind, object }) => (kind === "CronJob" ? object.spec.suspend === true : object.spec.replicas === 0);
-const stoppedFrom = (workload) => (isIdle(workload) ? workload.object.metadata.annotations?.[STOPPED] : undefined);
+
+function stoppedFrom(workload) {
+  const { annotations = {} } = workload.object.metadata;
+  return workload.kind === "DaemonSet" || isIdle(workload) ? (annotations[STOPPED] ?? annotations[OLD_STOPPED]) : undefined;
+}
 
 // Whether it was stopped here, or has no pods for another reason.
 export function isStopped(workloads) {
@@ -42,10 +48,10 @@ export function stopApplication({ name, workloads }) {
   const marked = (before, spec) => ({ metadata: { annotations: { [STOPPED]: before } }, spec });
   const patchOf = (own) => {
     if (isIdle(own)) return null;
-    if (own.kind === "CronJob") return marked("active", { suspend: true });
+    if (own.kind === "CronJob") return marked("true", { suspend: true });
     return isScalable(own) && marked(String(own.object.spec.replicas ?? 1), { replicas: 0 });
   };
-  const left = workloads.filter(({ kind }) => kind === "DaemonSet").map((own) => ` The DaemonSet ${own.name} cannot be stopped, and keeps running.`);
+  const left = workloads.filter(({ kind }) => kind === "DaemonSet").map((own) => ` The DaemonSet ${own.name} keeps running; only the command line can stop it.`);
   const text = `Its pods end and its cron jobs are suspended; Jobs that run are finished. Volumes and addresses stay, and visitors get an error.${left.join("")}`;
   patchAll(workloads, patchOf, { title: `Stop ${name}`, text, verb: "Stop", isDangerous: true });
 }
@@ -54,8 +60,8 @@ export function startApplication({ name, workloads }) {
   const wasStoppedHere = workloads.some(stoppedFrom);
   const patchOf = (own) => {
     const before = wasStoppedHere ? stoppedFrom(own) : isScalable(own) && "1";
-    const spec = own.kind === "CronJob" ? { suspend: false } : { replicas: Number(before) || 1 };
-    return before && { metadata: { annotations: { [STOPPED]: null } }, spec };
+    const spec = { CronJob: { suspend: false }, DaemonSet: {} }[own.kind] ?? { replicas: /^\d+$/.test(before) ? Number(before) : 1 };
+    return before && { metadata: { annotations: { [STOPPED]: null, [OLD_STOPPED]: null } }, spec };
   };
   patchAll(workloads, patchOf, { title: `Start ${name}`, verb: "Start" });
 }
@@ -73,6 +79,9 @@ export function runCronJob({ namespace, name }) {
       annotations: { ...spec.jobTemplate.metadata?.annotations, "cronjob.kubernetes.io/instantiate": "manual" },
       ownerReferences: [{ apiVersion: "batch/v1", kind: "CronJob", name, uid: metadata.uid, controller: true }],
     };
+    // The annotation lets a search of the cron job's logs find this run.
+    const { template } = spec.jobTemplate.spec;
+    template.metadata = { ...template.metadata, annotations: { ...template.metadata?.annotations, "copepod.io/cron-job": name } };
     return { objects: [{ ...place, create: { apiVersion: "batch/v1", kind: "Job", metadata: own, spec: spec.jobTemplate.spec } }] };
   };
   const then = ({ objects: [job] }) => {
@@ -86,10 +95,6 @@ export function suspendCronJob(cronJob, suspend) {
   transact({ title: `${verb} ${cronJob.name}`, verb, prepare: async () => ({ objects: [{ ...placeOf(cronJob), mergePatch: { spec: { suspend } } }] }) });
 }
 
-function requireConverter(command) {
-  if (!hasConverter) throw new Error(`Servers do not read Compose files. Open this page with \`copepod console\`, or run \`${command}\`.`);
-}
-
 const field = (label, input) => h("label.entry", h("span", label), input);
 
 // A variable of a Compose project, as `copepod env` changes it. Without a `name`, it asks for one.
@@ -99,14 +104,13 @@ export function changeProjectVariable({ namespace, project, name = "" }) {
   const removes = h("input", { name: "removes", type: "checkbox" });
   const prepare = async () => {
     const variable = key.value.trim();
-    requireConverter(`copepod env ${removes.checked ? `unset ${variable}` : `set ${variable || "NAME"}=VALUE`} --project-name ${project} -n ${namespace}`);
     value.disabled = removes.checked;
     if (!variable || !(value.value || removes.checked)) return null;
     return { namespace, project, variables: { [variable]: removes.checked ? null : value.value } };
   };
   const fields = [field("Name", key), field("New value", value), name ? h("label", removes, " Remove it") : ""];
   const text = "The change is a release: pods that use the variable are replaced. Values are never shown.";
-  transact({ title: name ? `Change ${name}` : "Set a variable", text, verb: "Apply", fields, prepare, endpoint: PROJECTS });
+  transact({ title: name ? `Change ${name}` : "Set a variable", text, verb: "Apply", fields, prepare, endpoint: projectsEndpoint(namespace) });
 }
 
 // A variable that a manifest gives a container. `path` is that of the variable in the workload, for a JSON Patch.
@@ -125,15 +129,12 @@ export const isCompose = (text) => /^["']?services["']?\s*:/m.test(text) && !/^k
 
 export function applyCompose(namespace, compose, done) {
   const name = h("input", { name: "project", value: /^name:\s*["']?([\w-]+)/m.exec(compose)?.[1] ?? "", autofocus: true, autocomplete: "off", spellcheck: "false" });
-  const prepare = async () => {
-    requireConverter(`copepod apply -f compose.yaml -n ${namespace}`);
-    return name.value.trim() ? { namespace, project: name.value.trim(), compose } : null;
-  };
+  const prepare = async () => (name.value.trim() ? { namespace, project: name.value.trim(), compose } : null);
   const then = ({ project }, { release }) => {
     done();
     // The project's name is not always spelled as it was typed.
     location.hash = `#/applications/${namespace}/${encodeURIComponent(release?.name.replace(/-\d+$/, "") ?? project)}`;
   };
   const text = `It goes to the namespace ${namespace}, with the variables that the project has there. A pasted file cannot build images or mount files of your machine.`;
-  transact({ title: "Apply a Compose file", text, verb: "Apply", fields: [field("Project", name)], prepare, then, endpoint: PROJECTS });
+  transact({ title: "Apply a Compose file", text, verb: "Apply", fields: [field("Project", name)], prepare, then, endpoint: projectsEndpoint(namespace) });
 }

@@ -1,9 +1,10 @@
 // The releases of an application, and the way back to one. The server decides what a rollback changes.
 
 import { transact } from "./actions.js";
+import { withCode } from "./commands.js";
 import { h } from "./dom.js";
 import { table } from "./facts.js";
-import { moment, shortDigests } from "./format.js";
+import { moment } from "./format.js";
 import { hrefOf } from "./place.js";
 
 export const RELEASES = { group: "copepod.io", plural: "releases" };
@@ -77,7 +78,7 @@ function stateOf(release, isLive) {
   const log = pod && [" ", h("a", { href: `${hrefOf({ plural: "pods" }, pod)}?tab=logs` }, "log")];
   return [
     h("span.tone", { class: TONES[phase] ?? "" }, isLive && phase === "Succeeded" ? "live" : `${word}${isLive ? ", live" : ""}`),
-    message && phase !== "Succeeded" && h("p.dim", shortDigests(message), log),
+    message && (phase !== "Succeeded" || failure) && h("p.dim", withCode(message), log),
     isLive && changed.length > 0 && h("p.dim", `changed since: ${changed.join(", ")}`),
   ];
 }

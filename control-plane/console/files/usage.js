@@ -2,11 +2,15 @@
 
 import { get } from "./api.js";
 import { quantity } from "./format.js";
+import { poll } from "./polling.js";
 
 const INTERVAL_MS = 10_000;
 
 // By node: {cpu, memory}. A node that does not report has no entry.
 export const nodes = new Map();
+
+// By node: how full its fullest disk is, in percent.
+export const disks = new Map();
 
 const listeners = new Set();
 
@@ -19,6 +23,18 @@ export async function begin() {
   nodes.clear();
   for (const item of list.items) nodes.set(item.metadata.name, taken(item.usage));
   for (const listener of listeners) listener();
+}
+
+// Keeps `disks` up to date while a view is open.
+export function followDisks(onEnd) {
+  poll("/copepod/v1/disks?show=space", INTERVAL_MS, onEnd, (answer) => {
+    disks.clear();
+    for (const { machine, disks: own } of answer?.machines ?? []) {
+      const shares = own.map(({ capacityBytes, availableBytes }) => Math.floor((100 * (capacityBytes - availableBytes)) / (capacityBytes || 1)));
+      if (machine.plural === "nodes" && shares.length) disks.set(machine.name, Math.max(...shares));
+    }
+    for (const listener of listeners) listener();
+  });
 }
 
 export function subscribe(listener) {

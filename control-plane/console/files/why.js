@@ -1,8 +1,9 @@
 // What is wrong with an object and what to do about it, as the server diagnoses it for `copepod why`.
 
 import { get, getText, pathOf } from "./api.js";
+import { withCode } from "./commands.js";
 import { h } from "./dom.js";
-import { moment, plainText, shortDigests } from "./format.js";
+import { moment, plainText } from "./format.js";
 import { linkTo } from "./place.js";
 
 const LAST_LINES = 8;
@@ -17,7 +18,7 @@ function fromStatus({ status }, object) {
   return all.filter((own) => own?.message).map(({ message }) => ({ object, message }));
 }
 
-export async function findingsOf({ group = "", plural, namespace = "", name }) {
+async function findingsOf({ group = "", plural, namespace = "", name }) {
   try {
     return (await get(`/copepod/v1/diagnosis?${new URLSearchParams({ group, plural, namespace, name })}`)).findings;
   } catch (error) {
@@ -37,13 +38,14 @@ async function explain({ cause, object, container, message, details = [], cures 
   const isOther = isOneOfMany || object.name !== about.name || object.plural !== about.plural;
   const query = new URLSearchParams({ container, tailLines: String(LAST_LINES), previous: String(log === "previous") });
   const lines = log ? await getText(`${pathOf(object)}/log?${query}`).catch(() => "") : "";
-  const first = h(cause === "Remark" ? "p.dim" : "p", past && h("span.dim", `${moment(past)}: `), isOther && [linkTo(object, about.namespace), " "], container && h("b", `${container}: `), shortDigests(message));
-  return h("div", first, details.map((line) => h("p", line)), lines.trim() && h("pre", lines.trimEnd().split("\n").map(plainText).join("\n")), cures.map((cure) => h("p.dim", cure)));
+  const first = h(cause === "Remark" ? "p.dim" : "p", past && h("span.dim", `${moment(past)}: `), isOther && [linkTo(object, about.namespace), " "], container && h("b", `${container}: `), withCode(message));
+  return h("div", first, details.map((line) => h("p", withCode(line))), lines.trim() && h("pre", lines.trimEnd().split("\n").map(plainText).join("\n")), cures.map((cure) => h("p.dim", withCode(cure))));
 }
 
-// A panel that is there while something is wrong with one of these objects, or was a moment ago.
-export function why(objects, onEnd) {
-  const element = h("section.why", { hidden: true });
+// A panel that is there while something is wrong with one of these objects, or was a moment ago. On a page that already lists
+// the problems, it `isFolded` and gives no verdict of its own.
+export function why(objects, onEnd, isFolded = false) {
+  const element = h(isFolded ? "details.why" : "section.why", { hidden: true });
   let [timer, shown] = [0, ""];
   const ask = async () => {
     const all = await Promise.all(objects.map((about) => findingsOf(about).then((own) => own.map((finding) => [finding, about]), () => [])));
@@ -51,9 +53,10 @@ export function why(objects, onEnd) {
     const found = [...new Map(all.flat().map((pair) => [JSON.stringify(pair[0]), pair])).values()];
     if (JSON.stringify(found) !== shown) {
       shown = JSON.stringify(found);
-      const isOver = found.every(([finding]) => finding.past);
-      const isWrong = faultAmong(found.map(([finding]) => finding));
-      element.replaceChildren(h("h2", isWrong ? "Why" : isOver ? "Earlier" : "Notes"), ...(await Promise.all(found.map(([finding, about]) => explain(finding, about, objects.length > 1)))));
+      const isOver = !isFolded && found.every(([finding]) => finding.past);
+      const isWrong = !isFolded && faultAmong(found.map(([finding]) => finding));
+      const heading = isFolded ? h("summary", "Diagnosis and notes") : h("h2", isWrong ? "Why" : isOver ? "Earlier" : "Notes");
+      element.replaceChildren(heading, ...(await Promise.all(found.map(([finding, about]) => explain(finding, about, objects.length > 1)))));
       element.classList.toggle("past", isOver);
       element.classList.toggle("notes", !isWrong && !isOver);
       element.hidden = !found.length;

@@ -1,7 +1,7 @@
 // All workloads in one list, with their rollouts.
 
 import { eachFrame, h, setText } from "./dom.js";
-import { plural, shortDigests } from "./format.js";
+import { moment, plural, shortDigests } from "./format.js";
 import { collection, owner } from "./informer.js";
 import { List } from "./list.js";
 import { AGE, explain, NAME, NAMESPACE } from "./lists.js";
@@ -20,10 +20,10 @@ export function rollout({ spec = {}, status = {}, metadata }, kind) {
   const isDaemon = kind === "DaemonSet";
   if (kind === "CronJob") {
     const n = status.active?.length ?? 0;
-    const text = spec.suspend ? "suspended" : n ? `${plural(n, "job")} running` : `schedule ${spec.schedule}`;
+    const text = spec.suspend ? "suspended" : n ? `${plural(n, "job")} running` : lastRun(status);
     // A run that has ended, and not well.
     const hasFailed = !n && !spec.suspend && status.lastScheduleTime > (status.lastSuccessfulTime ?? "");
-    return { wanted: n, updated: n, ready: n, text: hasFailed ? "the last run did not succeed" : text, tone: hasFailed ? "bad" : spec.suspend ? "moving" : "good" };
+    return { wanted: n, updated: n, ready: n, text: hasFailed ? `${lastRun(status)} did not succeed` : text, tone: hasFailed ? "bad" : spec.suspend ? "moving" : "good" };
   }
   if (kind === "Job") {
     const [wanted, ready] = [spec.completions ?? 1, status.succeeded ?? 0];
@@ -44,8 +44,29 @@ export function rollout({ spec = {}, status = {}, metadata }, kind) {
   if (updated < wanted) return told(`${updated} of ${wanted} new replicas created`, "moving");
   if (all > wanted) return told(`${plural(all - wanted, "old replica")} pending termination`, "moving");
   if (ready < wanted) return told(`${ready} of ${wanted} ready`, "moving");
-  return told(wanted ? "rolled out" : "scaled to 0", wanted ? "good" : "moving");
+  return told(wanted ? "rolled out" : metadata.annotations?.["copepod.io/stopped"] ? "stopped" : "scaled to 0", wanted ? "good" : "moving");
 }
+
+// A run that was started by hand has only the time of its success.
+function lastRun({ lastScheduleTime = "", lastSuccessfulTime = "" } = {}) {
+  const time = lastScheduleTime > lastSuccessfulTime ? lastScheduleTime : lastSuccessfulTime;
+  return time ? `last run ${moment(time, false)}` : "has not run yet";
+}
+
+// A CronJob has no number of pods that should be ready.
+export const readiness = (kind, { ready, wanted }) => (kind === "CronJob" ? "" : `${ready}/${wanted}`);
+
+// Returns a label selector as a query parameter, which is empty if it selects by nothing.
+export function selectorOf({ matchLabels = {}, matchExpressions = [] } = {}) {
+  const terms = Object.entries(matchLabels).map(([name, value]) => `${name}=${value}`);
+  for (const { key, operator, values = [] } of matchExpressions) {
+    terms.push({ In: `${key} in (${values})`, NotIn: `${key} notin (${values})`, Exists: key, DoesNotExist: `!${key}` }[operator]);
+  }
+  return terms.length ? `labelSelector=${encodeURIComponent(terms.join(","))}` : "";
+}
+
+// Returns the query parameter with which a search of logs finds all present and earlier pods of a workload.
+export const logSearchOf = ({ kind, object }) => (kind === "CronJob" ? `owner=CronJob/${object.metadata.name}` : selectorOf(object.spec.selector));
 
 export const podTemplate = ({ spec }) => spec.template ?? spec.jobTemplate.spec.template;
 
@@ -62,8 +83,8 @@ const COLUMNS = [
   NAME,
   { title: "Kind", width: "7rem", rank: 5, text: (row) => row.kind },
   NAMESPACE,
-  { title: "Ready", width: "4rem", rank: 1, class: "number", text: ({ rollout: { ready, wanted } }) => `${ready}/${wanted}`, sort: ({ rollout: { ready, wanted } }) => (wanted ? ready / wanted : 2) },
-  { title: "Rollout", width: "1.8fr", rank: 2, text: (row) => row.rollout.text, tone: (row) => row.rollout.tone },
+  { title: "Ready", width: "4rem", rank: 1, class: "number", text: (row) => readiness(row.kind, row.rollout), sort: ({ rollout: { ready, wanted } }) => (wanted ? ready / wanted : 2) },
+  { title: "State", width: "1.8fr", text: (row) => row.rollout.text, tone: (row) => row.rollout.tone },
   { title: "Images", width: "1.8fr", rank: 7, text: (row) => images(row.object) },
   AGE,
 ];

@@ -6,3 +6,4 @@ pub mod event_ttl;
 pub mod garbage_collector;
 pub mod namespace;
 pub mod release_parts;
+pub mod stop_order;

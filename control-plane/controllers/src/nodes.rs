@@ -6,5 +6,7 @@ pub mod image_pins;
 pub mod node_lifecycle;
 pub mod podgc;
 pub mod pulled_images;
+pub mod rebalancing;
+pub mod reboot;
 pub(crate) mod tolerations;
 pub mod well_known;

@@ -148,7 +148,9 @@ fn lost_node_cure(inquiry: &Inquiry<'_>, node: &str) -> String {
     let delete = format!("`copepod delete node {node}`");
     if inquiry.view.list::<PersistentVolume>(None).any(|it| is_on_node(&it)) {
         let commands = restores::lost_node_commands(inquiry, node, &format!("node/{node}"));
-        format!("if it is gone for good, run {commands} to go on with its local volumes, or {delete} to go on without")
+        format!(
+            "if it is gone for good, run {commands} to continue with its local volumes, or {delete} to continue without"
+        )
     } else {
         format!("if it is gone for good, run {delete}")
     }
@@ -178,10 +180,10 @@ fn classify(object: &Object, (kind, type_, reason): (&str, &str, &str)) -> (Caus
             (Cause::RolledBack, "apply a fix, or try again with `copepod rollout restart deployment/NAME`")
         }
         ("Deployment", "Progressing", DEADLINE_EXCEEDED) if is_first_revision => {
-            (Cause::RolloutStuck, "apply a fix; there is no earlier revision to go back to")
+            (Cause::RolloutStuck, "apply a fix; there is no earlier revision to roll back to")
         }
         ("Deployment", "Progressing", DEADLINE_EXCEEDED) => {
-            (Cause::RolloutStuck, "apply a fix, or go back with `copepod rollout undo deployment/NAME`")
+            (Cause::RolloutStuck, "apply a fix, or roll back with `copepod rollout undo deployment/NAME`")
         }
         ("Job", "Failed", "ClusterRestored") => {
             (Cause::JobFailed, "check whether its work was done, then run `copepod delete job NAME`")

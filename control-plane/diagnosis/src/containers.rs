@@ -174,7 +174,7 @@ impl PodEvidence<'_> {
         let namespace = self.object.key.namespace();
         let promotion = self.standbys.get(claim.as_str()).map_or(String::new(), |taken| {
             let time = rfc3339(*taken);
-            format!("- go on with its standby of {time}: `copepod volume promote {claim} -n {namespace}`\n    ")
+            format!("- continue with its standby of {time}: `copepod volume promote {claim} -n {namespace}`\n    ")
         });
         Some(format!(
             "the pod does not start on an empty volume. Do one of these:\n    \

@@ -192,7 +192,7 @@ fn refusal(object: &Object, message: &str, cause: Option<RefusalCause>) -> Findi
         }
         Some(RefusalCause::ServiceAccountNotFound) => "create the ServiceAccount, or change spec.serviceAccountName",
         Some(RefusalCause::PriorityClassNotFound) => "create the PriorityClass, or change spec.priorityClassName",
-        Some(RefusalCause::NotPermitted) | None => "correct what the message names; the controller retries by itself",
+        Some(RefusalCause::NotPermitted) | None => "fix the reported error; the controller retries automatically",
     };
     Finding::new(Cause::Refused, object, format!("the API server refuses what its controller writes: {message}"))
         .cure(cure)

@@ -21,6 +21,7 @@ mod inquiry;
 mod lost_volumes;
 mod pods;
 mod port_conflicts;
+mod reboots;
 mod refused_nodes;
 mod releases;
 mod restores;
@@ -86,6 +87,7 @@ pub fn diagnose(view: &View, key: &Key, may_read: &dyn Fn(&Key) -> bool, now: Ti
         }
         ("", "nodes") => {
             explain_other(&mut inquiry, object);
+            inquiry.findings.extend(reboots::finding(view, object));
             evictions::explain(&mut inquiry, object);
         }
         ("copepod.io", "releases") => releases::explain(&mut inquiry, object),

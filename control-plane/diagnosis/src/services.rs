@@ -139,9 +139,14 @@ fn stopped(inquiry: &Inquiry<'_>, service: &Object, selector: &BTreeMap<String, 
     workloads.retain(|workload| workload.is_selected_by(selector));
     let first = workloads.first().filter(|first| (inquiry.may_read)(&first.object.key))?;
     let workload = FindingSubject::of(first.object);
-    let finding =
-        Finding::new(Cause::Suspended, service, format!("it has no pods, because {workload} is scaled to zero"));
-    let cure = format!("start it with `copepod scale {workload} --replicas 1 -n {namespace}`");
+    let (state, command) = if first.object.meta.annotations.contains_key(copepod_api::stops::STOPPED) {
+        ("stopped", format!("start {workload}"))
+    } else {
+        ("scaled to zero", format!("scale {workload} --replicas 1"))
+    };
+
+    let finding = Finding::new(Cause::Suspended, service, format!("it has no pods, because {workload} is {state}"));
+    let cure = format!("start it with `copepod {command} -n {namespace}`");
     workloads.iter().all(|workload| workload.is_stopped).then(|| finding.cure(cure))
 }
 

@@ -15,7 +15,7 @@ pub fn standby_problem(claim: &Object, now: Timestamp) -> Option<(String, &'stat
         Some((node, taken)) if standby.reason.doubts_source() => {
             format!("its volume may have lost data that its standby of {taken} on {node} still has")
         }
-        Some((node, taken)) => format!("its standby on {node} lacks the writes since {taken}"),
+        Some((node, taken)) => format!("its standby on {node} is missing the writes since {taken}"),
         None => "it has no standby".to_owned(),
     };
     let cure = match standby.reason {

@@ -68,6 +68,27 @@ fn service(selector: &str, target: Value) -> Object {
 }
 
 #[test]
+fn a_node_reports_its_reboot() {
+    use copepod_api::reboots::{RebootRequest, RollingReboot};
+
+    fn messages(node: &str, reboot: &RollingReboot) -> String {
+        let data = json!({"data": {"reboot": json!(reboot).to_string(), "rebootUser": "ada"}});
+        let stored = object("configmaps", "ConfigMap", ClusterLevel::CONFIG_MAP, data);
+        let findings = found_by(&|_| true, vec![object("nodes", "Node", node, json!({})), stored]);
+        findings.into_iter().map(|finding| finding.message).collect()
+    }
+
+    let request = RebootRequest { nodes: vec!["n2".to_owned(), "n3".to_owned()], ..RebootRequest::default() };
+    let mut reboot = RollingReboot::new(request, Vec::new(), NOW.parse().unwrap());
+    assert!(messages("n3", &reboot).contains("ada started the reboot of n2, n3; n2 is next"));
+    assert!(!messages("n4", &reboot).contains("reboot"));
+
+    reboot.stop("the machine is not back");
+    assert!(messages("n2", &reboot).contains("the reboot has stopped at n2"));
+    assert!(!messages("n3", &reboot).contains("reboot"));
+}
+
+#[test]
 fn a_container_is_explained_by_the_cause_and_not_by_what_follows() {
     let waiting = |reason: &str, message: &str, end: Value| json!({"image": "web:1", "state": {"waiting": {"reason": reason, "message": message}}, "lastState": {"terminated": end}});
     let crashed = |end| waiting("CrashLoopBackOff", "back-off", end);
@@ -183,7 +204,7 @@ fn a_stuck_rollout_does_not_get_the_cure_of_a_job() {
     let deployment = object("deployments.apps", "Deployment", "web", json!({"status": {"conditions": [stuck]}}));
     let finding = found_by(&|key| key.resource.plural != "events", vec![deployment]).remove(0);
     assert_eq!(finding.cause, Cause::RolloutStuck);
-    assert_eq!(finding.cures, ["apply a fix, or go back with `copepod rollout undo deployment/web -n shop`"]);
+    assert_eq!(finding.cures, ["apply a fix, or roll back with `copepod rollout undo deployment/web -n shop`"]);
 }
 
 #[test]
@@ -407,7 +428,7 @@ fn a_late_standby_is_a_problem_of_its_claim_and_a_volume_behind_its_standby_of_a
     };
     assert_eq!(mentions("SourceOlder", NOW, "may have lost data"), [1, 1, 1]);
     assert_eq!(mentions("SourceLost", NOW, "may have lost data"), [1, 1, 1]);
-    assert_eq!(mentions("NoRoom", "2027-01-01T11:00:00Z", "standby on n2 lacks the writes"), [1, 0, 0]);
+    assert_eq!(mentions("NoRoom", "2027-01-01T11:00:00Z", "standby on n2 is missing the writes"), [1, 0, 0]);
     assert_eq!(mentions("UpToDate", NOW, "standby"), [0, 0, 0]);
 }
 

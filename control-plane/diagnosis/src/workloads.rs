@@ -52,7 +52,8 @@ impl Workload {
                     status.is_some_and(|it| it.observed_generation.is_some() && it.desired_number_scheduled == 0);
                 workload.idleness = has_no_node.then(|| {
                     Finding::new(Cause::NoEligibleNode, object, "no node is eligible to run its pods").cure(
-                        "label a node to match the nodeSelector and affinity, or add tolerations for the nodes' taints",
+                        "label a node to match the nodeSelector and affinity (`copepod label node/NAME KEY=VALUE`), \
+                         or add tolerations for the nodes' taints",
                     )
                 });
                 workload.template = Some(spec?.template);
@@ -74,6 +75,11 @@ impl Workload {
             "replicasets" => workload.template = inquiry.decode::<ReplicaSet>(object)?.spec?.template,
             _ => workload.template = inquiry.decode::<ReplicationController>(object)?.spec?.template,
         }
+
+        if object.meta.annotations.contains_key(copepod_api::stops::STOPPED) {
+            let cure = format!("start it with `copepod start {}`", target(&object.key));
+            workload.idleness = Some(Finding::new(Cause::Suspended, object, "it is stopped").cure(cure));
+        }
         Some(workload)
     }
 }
@@ -85,6 +91,11 @@ pub fn explain<'a>(inquiry: &mut Inquiry<'a>, object: &'a Object) -> BTreeMap<St
     if !is_complete {
         explain_dependents(inquiry, object);
         conditions::explain(inquiry, object);
+        if idleness.is_none()
+            && let Some(template) = &template
+        {
+            crate::dependencies::explain_stopped(inquiry, object, template);
+        }
         inquiry.findings.extend(idleness);
         inquiry.ask_controllers(object, &[]);
     }

@@ -1,7 +1,7 @@
 //! Plays a drain to its end. The drain controller itself runs on the fork, so its statuses are the forecast.
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 use std::collections::BTreeMap;
 
@@ -60,7 +60,7 @@ pub fn statuses(fork: &Fork<'_>, nodes: &[Key]) -> BTreeMap<String, DrainStatus>
 }
 
 /// A fork cannot call webhooks. They have admitted the pods that run, so they are assumed to admit their replacements.
-fn remove_webhooks(fork: &mut Fork<'_>) {
+pub(crate) fn remove_webhooks(fork: &mut Fork<'_>) {
     for plural in ["mutatingwebhookconfigurations", "validatingwebhookconfigurations"] {
         let resource = Resource::new("admissionregistration.k8s.io", plural);
         let keys: Vec<Key> = fork.view.objects(&resource, None).map(|it| it.key.clone()).collect();

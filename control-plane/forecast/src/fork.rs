@@ -11,10 +11,10 @@ use std::{
 use copepod_api::{
     DeleteOptions, Key, NodeReadiness, Object, Patch, Plan, Request, RequestAction, Status, Timestamp, User,
     k8s_openapi::api::core::v1::Pod,
-    resource::{CRON_JOBS, NODES, PODS},
+    resource::{CRON_JOBS, EVENTS, NODES, PODS},
     time::{self, SignedDuration},
 };
-use copepod_controllers::{ALL, nodes::drain::DrainingNodes, work_queue::is_lasting};
+use copepod_controllers::{ALL, Controller, nodes::drain::DrainingNodes, work_queue::is_lasting};
 use copepod_registry::{TxnEnv, transact};
 use copepod_scheduler::Scheduler;
 use copepod_store::{View, WatchEvent, WatchEventKind};
@@ -35,9 +35,11 @@ pub enum PlayLimit {
     Horizon,
     /// Until no drain is in progress. A drain that stalls fails, so this ends too.
     EndOfDrains,
+    /// Until this time. A later call can continue from there.
+    Until(Timestamp),
 }
 
-/// The position of a controller in `ALL`, and a key.
+/// The position of a controller among those of the fork, and a key.
 type Work = (usize, Key);
 
 pub struct Fork<'a> {
@@ -49,6 +51,8 @@ pub struct Fork<'a> {
     pub preempted: BTreeSet<Key>,
     pub scheduler: Scheduler,
     dice: &'a mut dyn FnMut() -> u64,
+    controllers: &'static [Controller],
+    is_lean: bool,
     /// Events that no controller has seen yet.
     events: Vec<WatchEvent>,
     timers: BTreeSet<(Timestamp, Work)>,
@@ -64,11 +68,19 @@ impl<'a> Fork<'a> {
             before: BTreeMap::new(),
             preempted: BTreeSet::new(),
             dice,
+            controllers: ALL,
+            is_lean: false,
             scheduler: Scheduler::new(),
             events: Vec::new(),
             timers: BTreeSet::new(),
             refused: BTreeSet::new(),
         }
+    }
+
+    /// Makes this a fork that only finds out where pods go. It runs only these controllers, records no Events, starts no
+    /// pods, and does not follow the timers with which gated pods poll.
+    pub fn lean(self, controllers: &'static [Controller]) -> Fork<'a> {
+        Fork { controllers, is_lean: true, ..self }
     }
 
     pub fn touched(&self) -> impl Iterator<Item = &Key> {
@@ -107,9 +119,11 @@ impl<'a> Fork<'a> {
             let Some((at, work)) = self.timers.pop_first() else { return true };
             let is_over = match limit {
                 PlayLimit::Horizon => at > horizon,
+                PlayLimit::Until(end) => at > end,
                 PlayLimit::EndOfDrains => DrainingNodes::of(&self.view).is_empty(),
             };
             if is_over {
+                self.timers.insert((at, work));
                 return true;
             }
             self.now = self.now.max(at);
@@ -131,7 +145,7 @@ impl<'a> Fork<'a> {
     fn run_round(&mut self, mut due: BTreeSet<Work>, goes_on: &dyn Fn() -> bool) {
         let events = std::mem::take(&mut self.events);
         for event in &events {
-            for (place, controller) in ALL.iter().enumerate() {
+            for (place, controller) in self.controllers.iter().enumerate() {
                 due.extend((controller.wakes)(&self.view, event).into_iter().map(|key| (place, key)));
             }
         }
@@ -160,8 +174,12 @@ impl<'a> Fork<'a> {
 
     fn reconcile(&mut self, work: Work) {
         let (place, key) = &work;
-        let controller = &ALL[*place];
-        let plan = (controller.reconcile)(&self.view, key, self.now);
+        let controller: &'static Controller = &self.controllers[*place];
+        let mut plan = (controller.reconcile)(&self.view, key, self.now);
+        if self.is_lean {
+            plan.requests.retain(|request| request.target.resource != EVENTS);
+            plan.requeue_at = plan.requeue_at.filter(|_| key.resource != PODS);
+        }
 
         // The next runs of a CronJob are due to its schedule, not to the change.
         if let Some(at) = plan.requeue_at.filter(|_| key.resource != CRON_JOBS) {
@@ -195,7 +213,7 @@ impl<'a> Fork<'a> {
             let options = DeleteOptions { grace_period_seconds: Some(0), ..DeleteOptions::default() };
             return Some(Request::delete::<Pod>(&user, namespace, name, options));
         }
-        if pod.facts().is_ready || pod.facts().has_ended() {
+        if self.is_lean || pod.facts().is_ready || pod.facts().has_ended() {
             return None;
         }
 

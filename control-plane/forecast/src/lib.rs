@@ -7,7 +7,10 @@ mod claim_sets;
 mod companions;
 mod drains;
 mod fork;
+mod losses;
 mod moves;
+pub mod rebalancing;
+mod reboots;
 mod standbys;
 mod volumes;
 
@@ -28,7 +31,12 @@ use copepod_store::View;
 use self::fork::{Fork, PlayLimit};
 
 pub use companions::{CompanionClaim, companions};
+pub use losses::{
+    LossRehearsal, RehearsedMemory, changes_placement, may_worsen_losses, nodes_of_workload, volumes_by_node,
+    worsened_losses,
+};
 pub use moves::{VolumeGroup, fits_but_for_cordon, local_place};
+pub use reboots::plan_reboot;
 pub use standbys::{StandbyDuty, StandbyNodeState, StandbyTask, StandbyWork, standby_node};
 pub use volumes::{DeletedVolume, VolumeFate, VolumeForecast, deleted_volumes};
 

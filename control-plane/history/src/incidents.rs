@@ -5,12 +5,16 @@ use std::sync::Arc;
 
 use copepod_api::{
     Key, NodeReadiness, Object, PodPhase, Resource,
+    rebalancing::RebalancingMove,
+    reboots::RollingReboot,
     resource::{CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, NODES, PODS, REPLICA_SETS, STATEFUL_SETS},
 };
-use copepod_problems::ControlPlaneOutage;
+use copepod_problems::{ControlPlaneOutage, RebootRecord};
 use copepod_store::{View, WatchEvent, WatchEventKind};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+
+use crate::resolved_alerts::{self, ResolvedAlert, is_alert_ledger};
 
 /// The kinds whose pods are counted together.
 const WORKLOADS: [(&str, Resource); 6] = [
@@ -30,6 +34,9 @@ pub struct PastIncident {
     pub message: String,
     /// See [`workload_of`].
     pub workload: Key,
+    /// The alerts that ended, if the object is the ledger of alerts.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub resolved_alerts: Vec<ResolvedAlert>,
 }
 
 /// The Deployment, CronJob or other workload that a pod belongs to; the pod itself if there is none.
@@ -49,19 +56,42 @@ pub fn incident(view: &View, event: &WatchEvent) -> Option<PastIncident> {
     let message = match (event.kind, &after.key.resource) {
         (WatchEventKind::Added, resource) if *resource == NODES => "joined the cluster".to_owned(),
         (WatchEventKind::Modified, resource) if *resource == NODES => of_node(before?, after)?,
-        (WatchEventKind::Modified, resource) if *resource == PODS => of_pod(before?, after)?,
+        (WatchEventKind::Modified, resource) if *resource == PODS => {
+            of_move(before?, after).or_else(|| of_pod(before?, after))?
+        }
         (WatchEventKind::Added | WatchEventKind::Modified, _) if is_of_outages(&after.key) => {
             of_outages(before, after)?
         }
+        (WatchEventKind::Modified, _) if is_alert_ledger(&after.key) => return of_ledger(before?, after),
+        (WatchEventKind::Modified, _) if is_of_reboots(&after.key) => return of_reboot(before?, after),
         _ => return None,
     };
     let message = message.chars().take(MESSAGE_CHARS_MAX).collect();
-    Some(PastIncident { message, workload: workload_of(view, after).clone() })
+    Some(PastIncident { message, workload: workload_of(view, after).clone(), resolved_alerts: Vec::new() })
 }
 
 /// Whether the incidents of this object are the outages of the control plane, which concern every user.
 pub fn is_of_outages(key: &Key) -> bool {
     ControlPlaneOutage::is_key(key)
+}
+
+/// Whether the incidents of this object are the starts and outcomes of reboots. Their `workload` is a node.
+pub fn is_of_reboots(key: &Key) -> bool {
+    RebootRecord::is_key(key)
+}
+
+fn of_reboot(before: &Object, after: &Object) -> Option<PastIncident> {
+    let record = RebootRecord::stored_in(after)?;
+    let (_, message) = record.news(RollingReboot::stored_in(before).as_ref())?;
+    Some(PastIncident { message, workload: record.node_key(), resolved_alerts: Vec::new() })
+}
+
+fn of_ledger(before: &Object, after: &Object) -> Option<PastIncident> {
+    let resolved_alerts = resolved_alerts::between(before, after);
+    if resolved_alerts.is_empty() {
+        return None;
+    }
+    Some(PastIncident { message: "alerts were resolved".to_owned(), workload: after.key.clone(), resolved_alerts })
 }
 
 fn of_outages(before: Option<&Arc<Object>>, after: &Object) -> Option<String> {
@@ -77,6 +107,12 @@ fn of_node(before: &Arc<Object>, after: &Arc<Object>) -> Option<String> {
         NodeReadiness::Unknown => "stopped responding",
     };
     (health != before.node_facts().health).then(|| message.to_owned())
+}
+
+/// Describes the start or the failure of a rebalancing move.
+fn of_move(before: &Arc<Object>, after: &Object) -> Option<String> {
+    let record = RebalancingMove::of(&after.meta)?;
+    (RebalancingMove::of(&before.meta).as_ref() != Some(&record)).then(|| record.describe())
 }
 
 fn of_pod(before: &Arc<Object>, after: &Arc<Object>) -> Option<String> {

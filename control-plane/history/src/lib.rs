@@ -9,6 +9,7 @@ mod churn;
 mod fields;
 mod incidents;
 mod past;
+mod resolved_alerts;
 mod ring;
 #[cfg(test)]
 mod tests;
@@ -18,8 +19,9 @@ mod usage;
 pub use change_history::{ChangeHistory, HistoryLimits, is_recorded};
 pub use churn::is_churn;
 pub use fields::{APPLY_SET, FieldChange, changed_fields};
-pub use incidents::{PastIncident, is_of_outages, workload_of};
+pub use incidents::{PastIncident, is_of_outages, is_of_reboots, workload_of};
 pub use past::{ObjectState, PastChange, PastPoint, PastReader, PastTxn};
+pub use resolved_alerts::{ResolvedAlert, is_alert_ledger};
 pub use ring::{HistoryHorizon, PastChangeKind, share_of};
 pub use undo::{UndoAction, UndoStep, undo};
 pub use usage::{UsageAnswer, UsageHistory, UsagePoint, UsageQuery, UsageRow, UsageSeries};

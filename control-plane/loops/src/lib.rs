@@ -8,5 +8,6 @@ pub mod event_expiry;
 pub mod lease;
 mod panics;
 pub mod plan;
+pub mod rebalancing;
 pub mod scheduling;
 pub mod volume_forecast;

@@ -10,8 +10,11 @@ mod disks;
 mod internal_errors;
 mod measurements;
 mod metrics;
+mod node_loss;
 mod notifier;
+mod observations;
 mod outages;
+mod overview;
 mod records;
 mod servers;
 mod state_comparison;
@@ -23,7 +26,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use copepod_alerts::{Alert, AlertLedger, AlertRule, LEDGER_CONFIG_MAP, SiteWatch, Symptom, refused_nodes_key};
+use copepod_alerts::{AlertLedger, AlertRule, LEDGER_CONFIG_MAP, OpenAlert, SiteWatch, Symptom, refused_nodes_key};
 use copepod_api::{AtomicHistogram, Key, Timestamp, resource::NODES};
 use copepod_apiserver::Tunnels;
 use copepod_base::{lock, task};
@@ -35,7 +38,10 @@ use copepod_store::ClusterStore;
 pub use disks::{DiskWatch, ServerDisk};
 use internal_errors::PanicReport;
 pub use internal_errors::ServerPanics;
+pub use node_loss::LossWatch;
 use notifier::Notifier;
+pub use observations::ServerObservations;
+use observations::{Evaluation, EvaluationPublisher};
 pub use outages::OutageWatch;
 use servers::server;
 pub use state_comparison::StateComparison;
@@ -60,10 +66,10 @@ pub struct ClusterAlerts {
     pub start_check: Arc<copepod_membership::start_check::StartCheck>,
     pub panics: Arc<ServerPanics>,
     pub disks: DiskWatch,
+    pub losses: Arc<LossWatch>,
     pub webhook_refusals: Arc<Mutex<WebhookRefusals>>,
     pub scheduling_seconds: &'static AtomicHistogram<8>,
-    /// The alerts of this server about itself.
-    pub own: Mutex<Vec<Alert>>,
+    pub observations: Arc<ServerObservations>,
     /// The namespaces whose receivers are being tested.
     pub trials: Arc<Mutex<BTreeSet<String>>>,
 }
@@ -75,6 +81,7 @@ impl ClusterAlerts {
         *lock(&self.webhook_refusals) = WebhookRefusals::default();
         tokio::join!(
             self.disks.run(&*self.store),
+            self.losses.run(&*self.store),
             measured.run(&*self.store, &*self.tunnels),
             self.states.run(&self.replica, &self.name),
             self.evaluate(&measured, renewed)
@@ -84,6 +91,7 @@ impl ClusterAlerts {
     async fn evaluate(&self, measured: &measurements::MeasuredSymptoms, renewed: Option<Timestamp>) {
         let mut notifier = Notifier::new(AlertLedger::load(&self.store.view(), Timestamp::now()), true);
         let mut pause = INTERVAL;
+        let publisher = EvaluationPublisher(&self.observations);
         let last_found = Arc::new(Mutex::new(Vec::new()));
         let sites = Arc::new(Mutex::new(SiteWatch::default()));
         // These are of an earlier term.
@@ -97,8 +105,10 @@ impl ClusterAlerts {
             let (view, began) = (self.store.view(), Instant::now());
             let mut ledger = std::mem::take(&mut notifier.ledger);
             let mut symptoms = servers::seen_by_leader(&self.name, &self.replica.members(), &self.replica.health());
+            let has_measured = measured.has_finished_round();
             symptoms.extend(measured.current());
             symptoms.extend(self.disks.symptoms(&view, &ledger.alerts));
+            symptoms.extend(self.losses.symptoms(&view));
             symptoms.extend(refusing_webhooks);
             symptoms.extend(self.wrong_clocks());
             symptoms.extend(self.states.current());
@@ -117,14 +127,18 @@ impl ClusterAlerts {
                 symptoms.extend(lock(&last_found).iter().cloned());
                 symptoms.extend(copepod_alerts::receiver_symptoms(&copepod_alerts::receivers(&view), &ledger.errors));
                 ledger.observe(&view, &symptoms, Timestamp::now());
-                ledger
+                let alerts = OpenAlert::all(&ledger, &symptoms, Timestamp::now());
+                (ledger, Some(alerts))
             };
             let observed = task::blocking("alert evaluation", observe).await;
-            notifier.ledger = observed.unwrap_or_else(|_| AlertLedger::load(&self.store.view(), Timestamp::now()));
+            let (ledger, alerts) =
+                observed.unwrap_or_else(|_| (AlertLedger::load(&self.store.view(), Timestamp::now()), None));
+            notifier.ledger = ledger;
             pause = INTERVAL.max(began.elapsed() * REST_FACTOR).min(12 * INTERVAL);
             // Whoever is told of an alert looks for it in `copepod alerts`, so it is stored first. But sending does not
             // depend on the write: what keeps that from succeeding may be what has to be reported.
             let _ = tokio::time::timeout(INTERVAL, self.save(&notifier.ledger)).await;
+            publisher.publish(alerts.map(|alerts| Evaluation { alerts, has_measured, machine_loss: None }));
             notifier.send(&self.store.view(), &self.replica);
         }
     }
@@ -177,7 +191,7 @@ impl ClusterAlerts {
             let view = self.store.view();
             notifier.ledger.observe(&view, &symptoms, Timestamp::now());
             notifier.send(&view, &self.replica);
-            lock(&self.own).clone_from(&notifier.ledger.alerts);
+            self.observations.publish_own(OpenAlert::all(&notifier.ledger, &symptoms, Timestamp::now()));
         }
     }
 

@@ -23,6 +23,7 @@ mod network_limits;
 mod pod_resize;
 mod pod_security;
 mod priority;
+mod rebalancing_moves;
 mod rehearsal;
 mod release_records;
 mod resource_quota;
@@ -44,6 +45,7 @@ use serde_json::Value;
 
 use crate::{KindEntry, json::find_text, write_txn::WriteTxn};
 
+pub use pod_security::pod_security_violations;
 pub use priority::SYSTEM_PRIORITIES;
 
 #[cfg(test)]
@@ -104,6 +106,7 @@ const PLUGINS: &[(&str, AdmissionPlugin)] = named![
     generated_objects,
     cluster_level,
     acme_setting,
+    rebalancing_moves,
     rehearsal,
     release_records,
     volume_operations,

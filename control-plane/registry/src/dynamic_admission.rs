@@ -13,6 +13,7 @@ pub(crate) mod expressions;
 mod image_forms;
 mod matching;
 pub(crate) mod mutating_policies;
+mod pod_guards;
 pub(crate) mod policies;
 pub(crate) mod type_checking;
 mod validating_policies;
@@ -28,6 +29,7 @@ use serde_json::Value;
 
 pub(crate) use attributes::{AdmissionAttributes, AdmissionOperation};
 pub use connect::{ConnectRequest, admit_connect};
+pub use pod_guards::pod_guards;
 
 use self::image_forms::ImageForm;
 use crate::{deferred_work, write_txn::WriteTxn};

@@ -32,10 +32,10 @@ use copepod_api::{Resource, Timestamp, Txn, WriteResponse, json};
 use copepod_store::{View, WatchEvent};
 
 pub use admission::AdmissionPanic;
-pub use admission::{SYSTEM_PRIORITIES, disable_admission_plugins};
+pub use admission::{SYSTEM_PRIORITIES, disable_admission_plugins, pod_security_violations};
 pub use catalog::{Catalog, custom_resources::version_priority};
 pub use conversion_webhook::{ConversionCall, ConversionWebhook};
-pub use dynamic_admission::{ConnectRequest, admit_connect};
+pub use dynamic_admission::{ConnectRequest, admit_connect, pod_guards};
 pub use entry::{KindEntry, TableColumn};
 pub use pipeline::in_line::{DeferredWork, LineOutcome, transact_in_line};
 pub use pipeline::{REQUESTS_MAX, transact, transact_with_answers};

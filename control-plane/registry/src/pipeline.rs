@@ -52,6 +52,7 @@ pub(crate) mod own_managers;
 mod patch;
 mod scale;
 mod status_writes;
+mod stopped_workloads;
 mod update;
 
 use std::{borrow::Cow, sync::Arc};

@@ -23,6 +23,7 @@ mod policies;
 mod rbac;
 mod recorded;
 mod stale_endpoints;
+mod stops;
 mod stored_forms;
 mod tables;
 mod transactions;

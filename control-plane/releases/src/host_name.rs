@@ -4,7 +4,7 @@
 
 use copepod_api::{
     ClusterLevel, Key,
-    compose::{pod_template, stops_before_replacement},
+    compose::{LEVEL_ANNOTATION, pod_template, stops_before_replacement},
     json::{at, each, find_mut, find_number, find_text, set_field},
     releases::ReleaseCause,
     resource::DEPLOYMENTS,
@@ -15,9 +15,6 @@ use serde_json::{Value, json};
 use crate::ownership::is_own_apply;
 
 const HOSTNAME: &str = "spec.template.spec.hostname";
-
-/// The Compose converter sets this on a pod template that has the features of cluster level 4.
-const LEVEL_ANNOTATION: &str = "compose.copepod.io/level";
 
 /// Returns the host name to add to the manifest, if any.
 pub fn kept_host_name(view: &View, cause: ReleaseCause, key: &Key, manifest: &Value) -> Option<String> {

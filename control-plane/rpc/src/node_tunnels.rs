@@ -11,7 +11,7 @@ use copepod_api::{
 use copepod_apiserver::{ChannelFrame, ExecQuery, LogQuery, LogStream, PortForwardQuery, TunnelChannels, Tunnels};
 use copepod_archive::VolumeTransfer;
 use copepod_nodes::NodeHub;
-use copepod_proto::nodes::{ExecRequest, LogRequest, PortForwardRequest, TunnelData, open_tunnel};
+use copepod_proto::nodes::{ExecRequest, LogRequest, LogSearchTerms, PortForwardRequest, TunnelData, open_tunnel};
 use copepod_store::cluster_store::BoxFuture;
 use futures::{SinkExt, StreamExt, TryStreamExt};
 use tokio_util::sync::PollSender;
@@ -66,6 +66,13 @@ impl Tunnels for NodeTunnels {
                 since_time: query.since_time,
                 limit_bytes: query.limit_bytes,
                 namespace_created: query.namespace_created,
+                search: query.search.map(|search| LogSearchTerms {
+                    label_selector: search.label_selector,
+                    pod: search.pod,
+                    owners: search.owners,
+                    pattern: search.pattern,
+                    until_time: search.until_time,
+                }),
             };
             let id = format!("{:032x}", rand::random::<u128>());
             self.hub.wait_for_session(&query.node).await;
@@ -109,6 +116,7 @@ impl Tunnels for NodeTunnels {
                 stderr: query.stderr,
                 tty: query.tty,
                 attach: query.attach,
+                may_switch_user: query.may_switch_user,
             };
             self.hub.wait_for_session(&query.node).await;
             self.link(&query.node, open_tunnel::Request::Exec(request)).await

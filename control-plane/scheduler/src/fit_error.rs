@@ -93,6 +93,17 @@ impl FilterReason<'_> {
         plain.to_owned()
     }
 
+    /// Whether the node is cordoned or down. Pods are leaving such a node, so it is never suggested as the nearest.
+    fn is_out_of_service(&self) -> bool {
+        match self {
+            FilterReason::Cordoned => true,
+            FilterReason::Taint { key, .. } => {
+                matches!(key.strip_prefix(CONDITION_TAINTS), Some("unreachable" | "not-ready" | "unschedulable"))
+            }
+            _ => false,
+        }
+    }
+
     /// Whether `detail` can say what this very node lacks.
     fn has_detail(&self) -> bool {
         use FilterReason::{
@@ -152,7 +163,9 @@ impl FilterReason<'_> {
         Some(match self {
             FilterReason::Cordoned => return None,
             FilterReason::Taint { key, .. } if key.starts_with(CONDITION_TAINTS) => return None,
-            FilterReason::NodeAffinity => "label a node, or change nodeSelector or affinity",
+            FilterReason::NodeAffinity => {
+                "label a node with `copepod label node/NAME KEY=VALUE`, or change nodeSelector or affinity"
+            }
             FilterReason::Taint { key, .. } if *key == UNINITIALIZED_TAINT => {
                 "a node waits for the cloud's controller manager; install that, or read its log"
             }
@@ -219,7 +232,9 @@ pub fn fit_error_message<'a>(
         reasons.clear();
         why(row, &mut reasons);
         reasons.iter().for_each(|reason| *counts.entry(*reason).or_insert(0) += 1);
-        if nearest.is_none_or(|(fewest, _)| reasons.len() < fewest) && reasons.iter().all(FilterReason::has_detail) {
+        if nearest.is_none_or(|(fewest, _)| reasons.len() < fewest)
+            && reasons.iter().all(|reason| reason.has_detail() && !reason.is_out_of_service())
+        {
             nearest = Some((reasons.len(), row));
         }
     }

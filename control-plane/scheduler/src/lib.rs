@@ -60,7 +60,7 @@ const CLAIM_RESOURCES: [Resource; 7] = [
 const SET_RESOURCES: [Resource; 2] = [resource::REPLICA_SETS, resource::JOBS];
 
 /// Places pods on nodes.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Scheduler {
     table: NodeTable,
     queue: SchedulingQueue,

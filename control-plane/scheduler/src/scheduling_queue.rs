@@ -44,7 +44,7 @@ pub struct PodClass {
     pub pods: Vec<Arc<Object>>,
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct SchedulingQueue {
     waiting: BTreeMap<NamespacedName, QueuedPod>,
     unschedulable: BTreeMap<NamespacedName, QueuedPod>,

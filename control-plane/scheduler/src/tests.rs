@@ -330,7 +330,7 @@ fn every_refusal_has_a_reason() {
     assert_snapshot!(
         schedule("node n1 cordoned | node n2 taint=gpu:NoSchedule | node n3 disk=hdd | node n4 disk=ssd cpu=1 | node n5 silent \
                   | pods web 1 cpu=2 disk=ssd"),
-        @"web-0: 0/5 nodes are available: 1 Insufficient cpu, 1 node(s) were unschedulable, 3 node(s) didn't match Pod's node affinity/selector. Nearest is n1: it is cordoned.");
+        @"web-0: 0/5 nodes are available: 1 Insufficient cpu, 1 node(s) were unschedulable, 3 node(s) didn't match Pod's node affinity/selector. Nearest is n4: needs 2 cpu, 1 free of 1.");
 }
 
 #[test]

@@ -79,7 +79,7 @@ impl PodWeight {
 }
 
 /// A ReplicaSet or Job that manages pods for another workload, such as a Deployment or CronJob.
-#[derive(PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct OwnedSet {
     /// The uid of that workload.
     workload: String,
@@ -98,7 +98,7 @@ impl OwnedSet {
 }
 
 /// Everything besides the pod itself that its weight depends on.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct PodWeights {
     pub measured: MeasuredMemory,
     /// The sets by their uids.

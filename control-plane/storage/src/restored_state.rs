@@ -4,6 +4,7 @@ use copepod_api::{
     ClusterLevel, EncodedObject, Key, Object, Op, Precondition, Timestamp, Txn,
     json::set_field,
     k8s_openapi::api::core::v1::PersistentVolume,
+    reboots::RollingReboot,
     resource::{CONFIG_MAPS, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES},
     volume_copies::VolumeRecord,
     volume_operations::VOLUME_OPERATIONS,
@@ -14,6 +15,7 @@ use copepod_upgrades::{UpgradePhase, UpgradeState};
 use serde_json::{Value, json};
 
 /// Deletes all volume operations. They may have ended long ago, and repeating one would replace newer data.
+/// Also stops a reboot.
 pub(crate) fn forget_operations(view: View) -> Result<View, TxnError> {
     let mut ops = Vec::from_iter(view.objects(&VOLUME_OPERATIONS, None).map(|operation| delete(operation)));
     for volume in view.objects(&PERSISTENT_VOLUMES, None) {
@@ -33,6 +35,8 @@ pub(crate) fn forget_operations(view: View) -> Result<View, TxnError> {
             ops.push(put(claim, &value));
         }
     }
+
+    ops.extend(stop_reboot(&view));
     amended(view, ops)
 }
 
@@ -54,6 +58,17 @@ pub(crate) fn end_upgrade(view: &View) -> Option<Op> {
     state.rollout = Some(state.running()?.ended(UpgradePhase::Failed, why));
     let mut value = object.value().clone();
     set_field(&mut value, ["data", UpgradeState::KEY], json!(json!(state).to_string()));
+    Some(put(object, &value))
+}
+
+/// Stops a reboot that was active, because its remaining machines must not go down after a restore.
+fn stop_reboot(view: &View) -> Option<Op> {
+    let object = view.object(&Key::new(CONFIG_MAPS, ClusterLevel::NAMESPACE, ClusterLevel::CONFIG_MAP))?;
+    let mut reboot = RollingReboot::stored_in(object).filter(RollingReboot::is_active)?;
+    reboot.stop("the cluster's state was restored from a backup that was taken meanwhile");
+
+    let mut value = object.value().clone();
+    set_field(&mut value, ["data", RollingReboot::KEY], json!(json!(reboot).to_string()));
     Some(put(object, &value))
 }
 
@@ -88,6 +103,21 @@ mod tests {
         let ops = vec![Op::Delete { key: key.clone(), expect: Precondition::Present }];
 
         assert_eq!(amended(View::default(), ops).err(), Some(TxnError::Absent(key)));
+    }
+
+    #[test]
+    fn a_reboot_does_not_continue_in_a_restored_state() {
+        let key = Key::new(CONFIG_MAPS, ClusterLevel::NAMESPACE, ClusterLevel::CONFIG_MAP);
+        let running = RollingReboot::new(Default::default(), Vec::new(), Timestamp::UNIX_EPOCH);
+        let value = json!({
+            "metadata": {"namespace": key.namespace(), "name": key.name(), "uid": "1"},
+            "data": {RollingReboot::KEY: json!(running).to_string()},
+        });
+        let ops = vec![Op::Put { key: key.clone(), body: EncodedObject::encode(&value), expect: Precondition::Absent }];
+
+        let view = forget_operations(amended(View::default(), ops).unwrap()).unwrap();
+
+        assert!(RollingReboot::stored_in(view.object(&key).unwrap()).unwrap().has_stopped());
     }
 
     #[test]

@@ -9,6 +9,7 @@ use copepod_api::{
 };
 use copepod_apiserver::UpgradeEndpoint;
 use copepod_base::task;
+use copepod_controllers::nodes::reboot;
 use copepod_store::cluster_store::BoxFuture;
 use copepod_upgrades::{
     MachineId, MachineOrder, MachineRole, ReleaseBinary, RolloutRequest, UpgradeCommand, UpgradeMachine, UpgradePhase,
@@ -50,15 +51,26 @@ impl UpgradeEndpoint for UpgradeCommands {
     fn command(&self, message: Bytes) -> BoxFuture<'_, StatusResult<Value>> {
         Box::pin(async move { Ok(json!(self.0.command(&message).await?)) })
     }
+
+    fn reboot_status(&self) -> BoxFuture<'_, StatusResult<Value>> {
+        Box::pin(async move {
+            let view = self.0.store.linearizable_view().await?;
+            Ok(json!(reboot::stored(&view)))
+        })
+    }
+
+    fn reboot_command(&self, message: Bytes, user: String) -> BoxFuture<'_, StatusResult<Value>> {
+        Box::pin(async move { self.0.obey_reboot_command(&message, &user).await })
+    }
 }
 
-fn refusal(message: impl Into<String>) -> Status {
+pub(crate) fn refusal(message: impl Into<String>) -> Status {
     Status::new(409, "Conflict", message)
 }
 
 /// Refuses while a volume is being copied. A restart of the leader or of a node would interrupt the transfer, perhaps
 /// after hours.
-fn require_no_transfer(view: &copepod_store::View) -> StatusResult<()> {
+pub(crate) fn require_no_transfer(view: &copepod_store::View) -> StatusResult<()> {
     let mut operations = view.objects(&VOLUME_OPERATIONS, None).filter_map(|object| StoredOperation::of(object));
     let Some(StoredOperation { metadata, spec, .. }) = operations.find(is_transferring) else { return Ok(()) };
 
@@ -77,7 +89,21 @@ fn is_transferring(operation: &StoredOperation) -> bool {
     !has_files_in_place && !operation.spec.repeats && operation.status.phase <= OperationPhase::Switch
 }
 
-fn require_idle(state: &UpgradeState) -> StatusResult<()> {
+pub(crate) fn require_no_reboot(view: &copepod_store::View) -> StatusResult<()> {
+    let Some(active) = reboot::stored(view).filter(|stored| stored.is_active()) else { return Ok(()) };
+    if let Some((message, _)) = active.failure() {
+        return Err(refusal(format!(
+            "{message}; bring that machine back, or run `copepod reboot --cancel` to continue without it"
+        )));
+    }
+
+    Err(refusal(format!(
+        "the reboot of {} has not ended; wait for it, or run `copepod reboot --cancel`",
+        active.node()
+    )))
+}
+
+pub(crate) fn require_idle(state: &UpgradeState) -> StatusResult<()> {
     let Some(running) = state.running() else { return Ok(()) };
     let other_way = if running.is_rollback { "" } else { ", or run `copepod upgrade rollback`" };
     Err(refusal(format!("the {} is in progress; wait for it{other_way}", running.title())))
@@ -146,6 +172,7 @@ impl ClusterUpgrades {
         }
         let mut rollout = new_rollout(&request, &state)?;
         require_no_transfer(&self.store.view())?;
+        require_no_reboot(&self.store.view())?;
         let machines = self.survey_with_nodes(&mut NodeAnswers::new()).await;
         let plan = preflight(&rollout, &machines, level).map_err(refusal)?;
         let mut lines = describe(&rollout, &machines, &plan);
@@ -190,6 +217,7 @@ impl ClusterUpgrades {
 
     async fn record_start(&self, rollout: UpgradeRollout, level: ClusterLevel, holds: bool) -> StatusResult<()> {
         let stored = self.read().await?;
+        require_no_reboot(&self.store.view())?;
         if stored.level != level {
             return Err(Status::unavailable("the cluster level has just changed; try again"));
         }

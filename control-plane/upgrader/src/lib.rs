@@ -1,9 +1,10 @@
 //! A server's part in upgrades: it takes the commands of `copepod upgrade`, and as the leader carries out the steps that
-//! `copepod_upgrades` decides on.
+//! `copepod_upgrades` decides on. It does the same for `copepod reboot`, which never runs during an upgrade.
 
 mod commands;
 mod driver;
 mod machines;
+mod reboots;
 
 use std::{
     io,
@@ -20,6 +21,7 @@ use copepod_binaries::BinaryStore;
 use copepod_nodes::NodeHub;
 use copepod_replica::Replica;
 use copepod_rpc::NodeTunnels;
+use copepod_scheduler::MeasuredMemory;
 use copepod_store::{ClusterStore, View};
 use copepod_upgrades::UpgradeState;
 use serde_json::json;
@@ -28,9 +30,13 @@ use tokio::sync::{Mutex, Notify};
 pub use commands::UpgradeCommands;
 pub use driver::run;
 pub use machines::router;
+pub use reboots::run_reboots;
 
 /// Writes a backup of a state to a file. It blocks.
 pub type StateWriter = Arc<dyn Fn(&View, &Path) -> io::Result<()> + Send + Sync>;
+
+/// Returns the scheduler's measurements, with which a plan chooses the same nodes as the scheduler.
+pub type MeasuredMemorySource = Arc<dyn Fn() -> MeasuredMemory + Send + Sync>;
 
 /// What upgrades need of a server.
 pub struct UpgradedServer {
@@ -43,6 +49,7 @@ pub struct UpgradedServer {
     pub replica: Replica,
     pub hub: Arc<NodeHub>,
     pub servers: Forwarder,
+    pub measured_memory: MeasuredMemorySource,
 }
 
 pub struct ClusterUpgrades {
@@ -57,6 +64,7 @@ pub struct ClusterUpgrades {
     back_up: StateWriter,
     hub: Arc<NodeHub>,
     servers: Forwarder,
+    measured_memory: MeasuredMemorySource,
     /// Wakes the driver after a command.
     changed: Notify,
     starting: Mutex<Option<commands::RolloutStart>>,
@@ -93,6 +101,7 @@ impl ClusterUpgrades {
             back_up: server.back_up,
             hub: server.hub,
             servers: server.servers,
+            measured_memory: server.measured_memory,
             changed: Notify::new(),
             starting: Mutex::default(),
         })

@@ -9,6 +9,8 @@ use copepod_api::Timestamp;
 
 pub use self::{process::*, spec::*};
 
+const NO_OTHER_USER: &str = "this node's runtime cannot run a command as another user; use `su` in the container";
+
 /// The user namespace of a pod.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PodUserNamespace {
@@ -58,6 +60,20 @@ pub trait RuntimeBackend: Send + Sync + 'static {
     async fn exec(&self, id: &str, command: &[String], timeout: Duration) -> Result<ExecOutput, RuntimeError>;
     /// Starts a command in a container, and returns its streams.
     async fn run(&self, id: &str, command: &[String], wanted: StdioOptions) -> Result<AttachedProcess, RuntimeError>;
+    /// Returns the root directory of a running container, in which the user for `run_as` is looked up.
+    fn root_directory(&self, _id: &str) -> Result<PathBuf, RuntimeError> {
+        Err(NO_OTHER_USER.into())
+    }
+    /// Starts a command as `run` does, but as another user.
+    async fn run_as(
+        &self,
+        _id: &str,
+        _command: &[String],
+        _wanted: StdioOptions,
+        _user: CommandUser,
+    ) -> Result<AttachedProcess, RuntimeError> {
+        Err(NO_OTHER_USER.into())
+    }
     /// Attaches to the streams of a container's process.
     async fn attach(&self, id: &str, wanted: StdioOptions) -> Result<AttachedProcess, RuntimeError>;
     /// Why pods cannot have a user namespace, if they cannot.

@@ -5,6 +5,7 @@ mod image_content;
 mod metrics;
 pub mod pod_resources;
 mod pod_streams;
+mod reboots;
 mod server;
 mod tunnels;
 mod volume_transfers;

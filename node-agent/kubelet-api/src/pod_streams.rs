@@ -11,8 +11,10 @@ use copepod_base::task;
 use copepod_host::{
     NodeInfo,
     container_logs::{
+        origin::LogOrigin,
         reader::{FOLLOW_INTERVAL, LogReader},
         retained,
+        search::LogSearch,
     },
 };
 use copepod_interfaces::{ExecOutput, RuntimeBackend};
@@ -21,6 +23,12 @@ use copepod_proto::nodes::LogRequest;
 use tokio::sync::Semaphore;
 
 use crate::frames::{TunnelSender, send};
+
+/// Limits the threads that read logs. With two, one long scan does not hold up all other logs.
+static READ_TURNS: Semaphore = Semaphore::const_new(2);
+
+/// Limits searches to one core. They have their own turns, so that an expensive pattern delays no other log.
+static SEARCH_TURNS: Semaphore = Semaphore::const_new(1);
 
 /// Serves the streams that clients open to pods.
 pub struct PodStreams {
@@ -71,6 +79,13 @@ impl PodStreams {
         nobody_reads: impl Future<Output = ()>,
     ) -> Result<(), Status> {
         self.require_containers()?;
+        if request.search.is_some() {
+            return tokio::select! {
+                outcome = self.search_logs(request.clone(), up) => outcome,
+                () = nobody_reads => Ok(()),
+            };
+        }
+
         let mut nobody_reads = std::pin::pin!(nobody_reads);
         let handle = match self.find(&request.namespace, &request.pod, &request.uid) {
             Ok(handle) => handle,
@@ -126,9 +141,34 @@ impl PodStreams {
         }
     }
 
+    /// Sends the lines that a search finds on this node.
+    async fn search_logs(&self, request: LogRequest, up: &TunnelSender) -> Result<(), Status> {
+        let mut pods = Vec::new();
+        for handle in self.workers.handles() {
+            let view = handle.view.borrow();
+            if view.pod.namespace == request.namespace {
+                pods.push((LogOrigin::of(&view.spec), self.node.log_dir(&view.pod)));
+            }
+        }
+
+        let node = self.node.clone();
+        let mut search =
+            off_thread(&SEARCH_TURNS, move || LogSearch::open(request, &node.name, &node.data_dir, &pods)).await?;
+        loop {
+            let lines;
+            (lines, search) = off_thread(&SEARCH_TURNS, move || Ok((search.step(), search))).await?;
+            let Some(lines) = lines else { return Ok(()) };
+            if !lines.is_empty() && !send(up, lines).await {
+                return Ok(());
+            }
+        }
+    }
+
     /// Sends the log of a deleted pod.
     async fn kept_logs(&self, request: &LogRequest, up: &TunnelSender) -> Result<(), Status> {
-        let found = retained::find(&self.node.data_dir, request).map_err(unreadable)?;
+        let data_dir = self.node.data_dir.clone();
+        let wanted = request.clone();
+        let found = off_thread(&READ_TURNS, move || retained::find(&data_dir, &wanted)).await?;
         let path = found.map_err(|why| Status::new(404, "NotFound", why))?;
         let mut reader = open_log(path, request).await?;
         loop {
@@ -143,18 +183,20 @@ impl PodStreams {
 
 async fn open_log(path: PathBuf, request: &LogRequest) -> Result<LogReader, Status> {
     let request = request.clone();
-    off_thread(move || LogReader::open(&path, &request, Timestamp::now())).await
+    off_thread(&READ_TURNS, move || LogReader::open(&path, &request, Timestamp::now())).await
 }
 
 async fn read_log(mut reader: LogReader) -> Result<(LogReader, Vec<u8>), Status> {
-    off_thread(move || reader.read().map(|data| (reader, data))).await
+    off_thread(&READ_TURNS, move || reader.read().map(|data| (reader, data))).await
 }
 
 /// The agent has one thread, and the logs of all its pods may be asked for at once. Scanning them there would hold up
-/// its heartbeats. Two at a time keep one long scan from holding up all other logs.
-async fn off_thread<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> Result<T, Status> {
-    static TURNS: Semaphore = Semaphore::const_new(2);
-    let turn = TURNS.acquire().await;
+/// its heartbeats.
+async fn off_thread<T: Send + 'static>(
+    turns: &'static Semaphore,
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> Result<T, Status> {
+    let turn = turns.acquire().await;
     let done = task::blocking("log read", move || {
         let _turn = turn;
         work()

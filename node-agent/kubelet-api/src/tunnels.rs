@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use copepod_api::Status;
+use copepod_api::{Status, reboots::RebootOrder};
 use copepod_base::task;
 use copepod_binaries::BinaryStore;
 use copepod_cluster_client::ServerDialer;
@@ -17,6 +17,7 @@ use crate::{
     frames::{self, ERROR, TunnelSender},
     image_content,
     pod_streams::PodStreams,
+    reboots::Rebooter,
     server::{self, KubeletApi},
     volume_transfers::{self, VolumeTransfers},
 };
@@ -27,8 +28,9 @@ const QUEUE: usize = 8;
 /// How long the other side may take to read everything.
 const LINGER: Duration = Duration::from_secs(30);
 
-/// The same for a volume. A backup reads nothing while it waits for its store, which it retries for 15 minutes.
-const VOLUME_LINGER: Duration = Duration::from_secs(20 * 60);
+/// The same for a volume or a log. A backup reads nothing while it waits for its store, which it retries for 15 minutes.
+/// A search reads nothing from one node while the others have earlier lines.
+const BULK_LINGER: Duration = Duration::from_secs(20 * 60);
 
 /// Opens the tunnels that servers request.
 pub struct TunnelOpener {
@@ -39,6 +41,7 @@ pub struct TunnelOpener {
     volumes: Arc<VolumeTransfers>,
     images: Arc<ImageManager>,
     binaries: Option<Arc<BinaryStore>>,
+    rebooter: Rebooter,
 }
 
 impl TunnelOpener {
@@ -51,10 +54,18 @@ impl TunnelOpener {
         images: Arc<ImageManager>,
         binaries: Option<Arc<BinaryStore>>,
     ) -> TunnelOpener {
-        TunnelOpener { node, dialer, streams, kubelet_api, volumes, images, binaries }
+        let rebooter = Rebooter::new(binaries.clone());
+        TunnelOpener { node, dialer, streams, kubelet_api, volumes, images, binaries, rebooter }
     }
 
+    /// Answers an order of `copepod reboot` or `copepod upgrade`, which share a kind of tunnel.
     async fn upgrade(&self, order: Vec<u8>, up: &TunnelSender) -> Result<(), Status> {
+        if let Ok(order) = serde_json::from_slice::<RebootOrder>(&order) {
+            let report = self.rebooter.obey(order).await?;
+            frames::send(up, serde_json::to_vec(&report).map_err(Status::internal)?).await;
+            return Ok(());
+        }
+
         let binaries =
             self.binaries.as_ref().ok_or_else(|| Status::bad_request("this agent has no remote upgrades"))?;
         frames::send(up, serde_json::to_vec(&binaries.obey(order).await?).map_err(Status::internal)?).await;
@@ -68,7 +79,8 @@ impl TunnelOpener {
             // A volume behind a slow store, or a log behind a pager, would fill the window of the session's connection,
             // and hold up its heartbeats.
             let is_volume = matches!(request.request, Some(open_tunnel::Request::VolumeContent(_)));
-            if is_volume || matches!(request.request, Some(open_tunnel::Request::Logs(_))) {
+            let is_bulk = is_volume || matches!(request.request, Some(open_tunnel::Request::Logs(_)));
+            if is_bulk {
                 match self.dialer.dial(&server).await {
                     Ok(own) => channel = own,
                     Err(error) => return tracing::warn!(error, "failed to open a connection for a log or a volume"),
@@ -113,7 +125,7 @@ impl TunnelOpener {
             // Dropping the response resets the stream, and discards data on its way up. So the other side ends it first.
             drop(up);
             let ended = async { while let Ok(Some(_)) = down.message().await {} };
-            let _ = tokio::time::timeout(if is_volume { VOLUME_LINGER } else { LINGER }, ended).await;
+            let _ = tokio::time::timeout(if is_bulk { BULK_LINGER } else { LINGER }, ended).await;
         });
     }
 }

@@ -34,7 +34,10 @@ use self::{
 };
 use crate::{compose_start, configuration::PodConfiguration, etc_files, security_context};
 
-pub use self::resources::{initial_oom_score, pod_resources, resources};
+pub use self::{
+    resources::{initial_oom_score, pod_resources, resources},
+    user::command_user,
+};
 
 /// The exit code of a container whose command could not be run, as in Kubernetes.
 pub const START_ERROR_EXIT: i32 = 128;

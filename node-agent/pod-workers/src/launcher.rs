@@ -4,10 +4,11 @@ use std::{fs, sync::Arc, time::Duration};
 
 use copepod_api::Timestamp;
 use copepod_assignments::{NodeViewReader, references};
+use copepod_base::task;
 use copepod_devices::DeviceManager;
 use copepod_host::{
     AgentBackends, NodeInfo, container_id,
-    container_logs::{directories, reader},
+    container_logs::{directories, reader, retained},
     pod_ref,
 };
 use copepod_interfaces::{ContainerImageConfig, Exit, ImageBackend, PodRef, RuntimeBackend, StartError, State};
@@ -180,16 +181,26 @@ impl ContainerLauncher {
         }
     }
 
-    /// Removes all runs of a container except the current and the previous one.
-    pub async fn clear_older_runs(&self, pod: &PodRef, name: &str, attempt: u32) {
+    /// Removes all runs of a container except the current and the previous one. Their logs are retained.
+    pub async fn clear_older_runs(&self, object: Arc<Pod>, name: &str, attempt: u32) {
+        let pod = &pod_ref(&object);
         // The previous run has ended. Its log is kept.
         let before = container_id(pod, name, attempt - 1);
         let _ = self.runtime.remove_container(&before).await;
         let _ = self.images.release(&before).await;
         if let Some(older) = attempt.checked_sub(2) {
             directories::unlink(&self.node, pod, name, older);
-            let _ = fs::remove_file(self.node.log_path(pod, name, older));
             let _ = fs::remove_file(etc_files::termination_log(&self.node, pod, name, older));
+
+            let data_dir = self.node.data_dir.clone();
+            let log_dir = self.node.log_dir(pod);
+            let container = name.to_owned();
+            let retention = task::blocking("log removal", move || {
+                retained::retain_run(&data_dir, &object, &log_dir, &container, older, Timestamp::now())
+            });
+            if let Ok(Err(error)) = retention.await {
+                tracing::warn!(pod = pod.name, container = name, %error, "failed to retain the log of an earlier run");
+            }
         }
     }
 

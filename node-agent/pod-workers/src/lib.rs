@@ -31,7 +31,7 @@ mod worker;
 
 pub use admission::NodeAdmission;
 pub use checkpoints::PodCheckpoints;
-pub use container::initial_oom_score;
+pub use container::{command_user, initial_oom_score};
 pub use device_plugins::DeviceCheckpoint;
 pub use launcher::ContainerLauncher;
 pub use manager::PodWorkers;

@@ -33,9 +33,9 @@ use tokio::{
 
 use self::shim_binary::ShimBinary;
 use crate::{
-    AttachedProcess, COMMAND_MAX, Cgroup, ContainerSpec, ContainerState, ExecOutput, Exit, PodUserNamespace, Resources,
-    RuntimeBackend, RuntimeError, SandboxNetwork, SandboxSpec, SandboxState, Seccomp, StartError, State, StdioOptions,
-    Usage, UserIds,
+    AttachedProcess, COMMAND_MAX, Cgroup, CommandUser, ContainerSpec, ContainerState, ExecOutput, Exit,
+    PodUserNamespace, Resources, RuntimeBackend, RuntimeError, SandboxNetwork, SandboxSpec, SandboxState, Seccomp,
+    StartError, State, StdioOptions, Usage, UserIds,
     cgroup::{self, CgroupLayout},
     devices::{self, DeviceRule},
     oci::{self, capabilities, cdi, seccomp::compiled},
@@ -520,6 +520,27 @@ impl RuntimeBackend for EmbeddedRuntime {
 
     fn lacks_own_users(&self) -> Option<String> {
         user_namespace::unsupported_reason()
+    }
+
+    fn root_directory(&self, id: &str) -> Result<PathBuf, RuntimeError> {
+        let containers = records::states(&self.directory.join(self.sandbox(id)?))?;
+        match containers.iter().find(|container| container.id == id).map(|container| &container.state) {
+            Some(State::Running { pid, .. }) => Ok(format!("/proc/{pid}/root").into()),
+            _ => Err(format!("container {id} is not running").into()),
+        }
+    }
+
+    async fn run_as(
+        &self,
+        id: &str,
+        command: &[String],
+        wanted: StdioOptions,
+        user: CommandUser,
+    ) -> Result<AttachedProcess, RuntimeError> {
+        let sandbox = self.sandbox(id)?;
+        let StdioOptions { stdin, tty } = wanted;
+        let request = ShimRequest::RunAs { id: id.to_owned(), command: command.to_vec(), stdin, tty, user };
+        self.opened(&sandbox, &request).await
     }
 
     async fn run(&self, id: &str, command: &[String], wanted: StdioOptions) -> Result<AttachedProcess, RuntimeError> {

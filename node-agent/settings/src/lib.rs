@@ -27,7 +27,7 @@ pub struct NodeSettings {
     /// Label of the node; may be given several times
     #[arg(long = "label", env = "COPEPOD_LABELS", value_delimiter = ' ', value_name = "KEY=VALUE", value_parser = pair)]
     pub labels: Vec<(String, String)>,
-    /// Taint to register the node with; may be given several times. Use `copepod patch` to change taints later
+    /// Taint to register the node with; may be given several times. Use `copepod taint` to change taints later
     #[arg(long, env = "COPEPOD_REGISTER_WITH_TAINTS", value_delimiter = ',', value_name = "KEY=VALUE:EFFECT")]
     pub register_with_taints: Vec<Taint>,
     /// Public IPv4 address of a node behind 1:1 NAT. It becomes the Node's ExternalIP, which Ingresses, Gateways and

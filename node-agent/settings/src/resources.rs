@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, fmt, path::Path, str::FromStr, time::Duration};
 
 use clap::Args;
-use copepod_api::Quantity;
+use copepod_api::{Quantity, node::default_memory_reserve};
 use copepod_base::disk::{self, DiskFloor, DiskPolicy};
 
 use crate::{
@@ -112,13 +112,6 @@ impl Default for ResourceSettings {
 
 /// Well above the threads of a large service. Kubelets have no default, so one pod can stop their node.
 const POD_PIDS_DEFAULT: u64 = 16_384;
-
-/// Returns how much memory pods leave to the server, the agent, its daemons and the operating system by default.
-///
-/// It does not reduce the allocatable memory, because requests are rarely used up, and pods that fit must keep fitting.
-fn default_memory_reserve(capacity: u64) -> u64 {
-    ((192 << 20) + capacity / 50).min(512 << 20).min(capacity / 4)
-}
 
 type Amounts = BTreeMap<String, Quantity>;
 

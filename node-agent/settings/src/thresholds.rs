@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, fmt, str::FromStr, time::Duration};
 
-use copepod_api::{Quantity, time::parse_duration};
+use copepod_api::{Quantity, time::parse_duration_flag as duration};
 use copepod_base::disk;
 
 /// The resources that can run out, in the order of their urgency.
@@ -165,10 +165,6 @@ impl fmt::Display for EvictionThresholds {
 /// The grace periods of soft thresholds, for example `memory.available=1m30s`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EvictionGracePeriods(pub BTreeMap<EvictionSignal, Duration>);
-
-fn duration(text: &str) -> Result<Duration, String> {
-    parse_duration(text).ok_or_else(|| format!("invalid duration {text:?}: use a value such as 1m30s"))
-}
 
 impl FromStr for EvictionGracePeriods {
     type Err = String;

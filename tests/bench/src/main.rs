@@ -7,6 +7,8 @@
 mod figures;
 mod goals;
 mod heap;
+mod logs;
+mod node_loss;
 mod nodes;
 mod objects;
 mod replica;
@@ -32,6 +34,8 @@ const ROOMS: &[Room] = &[
     Room { name: "memory", measure: replica::memory },
     Room { name: "snapshots", measure: snapshots::measure },
     Room { name: "scheduler", measure: scheduler::measure },
+    Room { name: "logs", measure: logs::measure },
+    Room { name: "node-loss", measure: node_loss::measure },
     Room { name: "nodes", measure: nodes::measure },
 ];
 

@@ -79,14 +79,13 @@ class CopepodProject(Project):
             self.cli("delete", "pvc", "--all")
 
     def restart(self, service: str) -> None:
-        self.cli("rollout", "restart", f"deployment/{service}")
-        self.cli("rollout", "status", f"deployment/{service}", f"--timeout={TIMEOUT_SECONDS}s")
+        self.cli("restart", service, f"--timeout={TIMEOUT_SECONDS}s")
 
     def stop(self, service: str) -> None:
-        self.cli("scale", f"deployment/{service}", "--replicas=0")
+        self.cli("stop", service)
 
     def start(self, service: str) -> None:
-        self.cli("scale", f"deployment/{service}", "--replicas=1")
+        self.cli("start", service)
 
     def exec(self, service: str, script: str) -> str:
         return self.cli("exec", f"deployment/{service}", f"--container={service}", "--", "sh", "-c", script)

@@ -3,6 +3,7 @@
 mod daily_work;
 pub(crate) mod kube_rs;
 pub(crate) mod kubectl;
+mod kubectl_habits;
 
 use std::{
     fs,

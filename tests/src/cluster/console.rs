@@ -124,6 +124,11 @@ fn people_see_and_change_a_cluster_in_a_browser() {
     cluster.until("usage is recorded", || cluster.ok(&["top", "workloads"]).contains("/hello"));
     browser.open(&console.page("/"));
     browser.until_shown("Memory\npeak ");
+
+    browser.click("nav a", "Storage");
+    browser.click(".tabs a", "Disks");
+    browser.until_shown("node/n1");
+    browser.until_shown(" free\n");
 }
 
 #[test]
@@ -150,6 +155,7 @@ fn people_take_a_rollout_back_and_drain_a_node() {
 
     cluster.apply(&BOX.replace("IMAGE", BUSYBOX).replace("MARKUP", "").replace("spec:", "spec:\n  nodeName: n1"));
     browser.open(&console.page("/api/v1/nodes/n1"));
+    browser.until_shown("Rehearsed at ");
     browser.click("button:not([hidden])", "Drain");
     browser.until_shown("no controller to recreate them: box");
     browser.click("dialog input", "");

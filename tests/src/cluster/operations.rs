@@ -11,6 +11,7 @@ pub(crate) mod installed;
 mod keys;
 mod log_level;
 mod one_address;
+mod rebalancing;
 mod rehearsals;
 mod report;
 mod scheduled_restores;

@@ -3,6 +3,7 @@
 pub(crate) mod address_pools;
 pub(crate) mod autoscaling;
 pub(crate) mod compose;
+mod compose_commands;
 mod compose_copies;
 mod compose_lifecycle;
 mod compose_machine;

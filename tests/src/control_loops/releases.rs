@@ -1,6 +1,7 @@
 //! Releases: migrations, rollbacks and their records, with the real registry and all controllers.
 
 mod first_start;
+mod jobs;
 mod late_pins;
 mod model;
 mod moved_pins;

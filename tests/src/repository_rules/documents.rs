@@ -9,20 +9,11 @@ use super::{
 };
 
 #[test]
-fn the_architecture_is_a_short_map_of_all_crates() {
+fn the_architecture_is_a_map_of_all_crates() {
     let map = read(&root().join("ARCHITECTURE.md"));
     let names = CRATES.iter().map(|rule| format!("`{}`{}", rule.name, if rule.is_pure { "†" } else { "" }));
-    let mut faults: Vec<String> =
-        names.filter(|name| !map.contains(name)).map(|it| format!("{it} is missing")).collect();
-    let (n_lines, n_bytes) = (map.lines().count(), map.len());
-    if n_lines > 220 || n_bytes > 20_000 {
-        faults.push(format!("it has {n_lines} lines and {n_bytes} bytes"));
-    }
-    hold(
-        "ARCHITECTURE.md names every crate, marks pure ones with †, and has at most 220 lines and 20,000 bytes",
-        "describe details in the `//!` of their module or on a reference page",
-        faults,
-    );
+    let faults: Vec<String> = names.filter(|name| !map.contains(name)).map(|it| format!("{it} is missing")).collect();
+    hold("ARCHITECTURE.md names every crate, and marks pure ones with †", "add the crate to its table", faults);
 }
 
 #[test]

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use clap::Args;
 use copepod_api::{
-    Timestamp,
     audit::{ANY_RESOURCE, AuditAnswer, AuditEvent, AuditQuery, COUNT_ANNOTATION, GAP_ANNOTATION, REPORTER_ANNOTATION},
     time,
 };
@@ -13,7 +12,7 @@ use serde_json::{Value, json};
 use crate::{
     client::Client,
     error::{CliError, CliResult, ErrorContext},
-    output, targets,
+    moments, output, targets,
 };
 
 #[derive(Args)]
@@ -37,11 +36,11 @@ pub struct AuditArgs {
     /// Only requests that were refused with 401 or 403
     #[arg(long)]
     refused: bool,
-    /// Only events after a duration ago (1h) or a time (2030-01-31T14:00:00Z)
-    #[arg(long, value_name = "MOMENT", value_parser = moment)]
+    /// Only events after a duration ago (1h, 7d), a local time (02:45, "2030-01-31 02:45") or an RFC 3339 time
+    #[arg(long, value_name = "MOMENT", value_parser = moments::bound)]
     since: Option<String>,
     /// Only events before a duration ago or a time
-    #[arg(long, value_name = "MOMENT", value_parser = moment)]
+    #[arg(long, value_name = "MOMENT", value_parser = moments::bound)]
     until: Option<String>,
     /// Maximum number of recent events to show
     #[arg(long, default_value_t = 100)]
@@ -51,27 +50,27 @@ pub struct AuditArgs {
     output: Option<String>,
 }
 
-fn moment(text: &str) -> Result<String, String> {
-    let ago = || Timestamp::now().checked_sub(time::parse_duration(text)?).ok();
-    let at = text.parse::<Timestamp>().ok().or_else(ago);
-    at.map(time::rfc3339_micro)
-        .ok_or_else(|| "expected a duration such as 1h or a time such as 2030-01-31T14:00:00Z".into())
+/// Formats a bound of the period as the audit log does. A missing bound is empty.
+fn audit_time(bound: Option<String>) -> CliResult<String> {
+    let at = bound.as_deref().map(moments::timestamp).transpose().map_err(CliError::new)?;
+    Ok(at.map(time::rfc3339_micro).unwrap_or_default())
 }
 
 pub async fn run(client: &Client, args: AuditArgs, namespace: Option<&str>) -> CliResult {
+    let [since, until] = moments::period(args.since.as_deref(), args.until.as_deref())?;
     let mut query = AuditQuery {
         user: args.user.unwrap_or_default(),
         verbs: args.verb,
         refused: args.refused,
-        since: args.since.unwrap_or_default(),
-        until: args.until.unwrap_or_default(),
+        since: audit_time(since)?,
+        until: audit_time(until)?,
         limit: args.limit,
         ..AuditQuery::default()
     };
     query.object.namespace = namespace.unwrap_or_default().to_owned();
     query.object.subresource = args.subresource.unwrap_or_default();
     if let Some(what) = args.what {
-        let targets = targets::parse(client, &[what]).await?;
+        let targets = targets::resolve(client, namespace.unwrap_or(client.namespace()), &[what]).await?;
         let [(kind, name)] = &targets[..] else { return Err(CliError::new("name one type or one object")) };
         targets::check_scope(kind, namespace)?;
         (query.object.api_group, query.object.resource) = (kind.group.to_string(), kind.plural.to_string());

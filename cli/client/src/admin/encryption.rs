@@ -51,7 +51,7 @@ pub async fn run(client: &Client, command: EncryptionCommand) -> CliResult {
     let deadline = Instant::now() + REWRITE_MAX;
     while is_rotation && servers.values().any(|server| server.status.is_rewriting) {
         if Instant::now() > deadline {
-            return Err(CliError::new("the servers are still rewriting their files, and go on with it")
+            return Err(CliError::new("the servers are still rewriting their files, and will continue")
                 .hint("follow them with `copepod encryption status`, and see their logs"));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -95,7 +95,7 @@ fn show(servers: BTreeMap<String, ServerAnswer>, is_rotation: bool) -> CliResult
     }
     print!("{}", output::table(&rows));
     if has_unknown_state && is_rotation {
-        cure.get_or_insert("`copepod encryption status` checks the key of each server, and names the fix".to_owned());
+        cure.get_or_insert("`copepod encryption status` checks the key of each server, and suggests a fix".to_owned());
     }
     let failure = CliError::new(failures.join("; "));
     if failures.is_empty() { Ok(()) } else { Err(cure.into_iter().fold(failure, |error, cure| error.hint(cure))) }

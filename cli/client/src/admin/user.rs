@@ -78,7 +78,7 @@ pub struct AddUser {
     /// Add the user to this group; can be repeated
     #[arg(long = "group", value_name = "GROUP")]
     groups: Vec<String>,
-    /// End the user's access after a date (2027-03-31, in UTC), at a time (RFC 3339), after a duration (720h), or `never`
+    /// End the user's access after a date (2027-03-31, in UTC), at a time (18:00, RFC 3339), after a duration (30d), or `never`
     #[arg(long, value_name = "WHEN", value_parser = |text: &str| AccessEnd::parse(text, Timestamp::now()))]
     until: Option<AccessEnd>,
     #[command(flatten)]

@@ -58,6 +58,12 @@ pub struct Global {
 }
 
 impl Global {
+    /// Whether the flags alone specify the cluster and the user.
+    pub(super) fn needs_no_kubeconfig(&self) -> bool {
+        let is_complete = self.server.is_some() && self.token.is_some() && self.certificate_authority.is_some();
+        is_complete && self.kubeconfig.is_none() && self.context.is_none()
+    }
+
     fn applied_to(&self, mut access: RestConfig) -> CliResult<RestConfig> {
         if let Some(server) = &self.server {
             let scheme = if server.contains("://") { "" } else { "https://" };
@@ -82,8 +88,7 @@ impl Global {
 }
 
 pub async fn connect(global: &Global) -> CliResult<Client> {
-    let is_complete = global.server.is_some() && global.token.is_some() && global.certificate_authority.is_some();
-    if is_complete && global.kubeconfig.is_none() && global.context.is_none() {
+    if global.needs_no_kubeconfig() {
         return Client::new(global.applied_to(RestConfig::default())?);
     }
     let KubeconfigSelection { paths, context } = select(global).map_err(|failure| match global.server {

@@ -100,7 +100,7 @@ pub fn of_text(name: &str, text: &str) -> CliResult<RestConfig> {
     access.client = credential("client-certificate")?.zip(credential("client-key")?);
     match access.client.is_some() && !access.authority_pem.is_empty() {
         true => Ok(access),
-        false => Err(CliError::new(format!("{name} lacks its CA, its certificate or its key"))),
+        false => Err(CliError::new(format!("{name} is missing its CA, its certificate or its key"))),
     }
 }
 

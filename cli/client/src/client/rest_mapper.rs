@@ -11,7 +11,7 @@ use tokio::sync::OnceCell;
 
 use super::Client;
 use crate::{
-    error::{CliError, CliResult},
+    error::{CliError, CliResult, FailureCause},
     output::list,
 };
 
@@ -66,7 +66,8 @@ impl<'a> RestMapper<'a> {
         }
         let served = self.served().await?;
         let lower = word.to_lowercase();
-        served.iter().copied().find(|kind| is_named(kind, &lower)).ok_or_else(|| unknown(word, served))
+        let mut kinds = served.iter().copied().chain(std::iter::once_with(|| kept(component_statuses())));
+        kinds.find(|kind| is_named(kind, &lower)).ok_or_else(|| unknown(word, served))
     }
 
     /// The kind of an object, by its apiVersion and kind.
@@ -128,13 +129,16 @@ fn is_named(kind: &Kind, name: &str) -> bool {
 }
 
 fn unknown(word: &str, served: &[&'static Kind]) -> CliError {
-    let plurals = || built_in().chain(served.iter().copied()).map(|kind| kind.plural.as_ref());
-    let failure = CliError::new(format!("unknown resource type {word:?}"));
+    let failure = CliError::new(format!("unknown resource type {word:?}")).caused_by(FailureCause::UnknownType);
     let lower = word.to_lowercase();
     let name = lower.split('.').next().unwrap_or_default();
-    match plurals().min_by_key(|plural| edit_distance(plural, name)).filter(|plural| edit_distance(plural, name) <= 3) {
-        Some(near) => failure.hint(format!("did you mean {near}?")),
-        None => failure.hint(format!("known types: {}", plurals().collect::<Vec<_>>().join(", "))),
+
+    // Any short word is within three edits of some type.
+    let distance_max = (name.len() / 2).min(3);
+    let kinds = built_in().chain(served.iter().copied());
+    match kinds.map(|kind| (edit_distance(&kind.plural, name), &kind.plural)).min_by_key(|(distance, _)| *distance) {
+        Some((distance, near)) if distance <= distance_max => failure.hint(format!("did you mean {near}?")),
+        _ => failure,
     }
 }
 
@@ -173,6 +177,19 @@ fn defined(definition: &Value) -> impl Iterator<Item = Kind> {
         scope: scope(&spec["scope"]),
         ..blank()
     })
+}
+
+/// Returns the kind of `get cs`. It is never stored, so it is not built in, and `/apis` does not list the core group.
+fn component_statuses() -> Kind {
+    Kind {
+        version: "v1".into(),
+        name: "ComponentStatus".into(),
+        plural: "componentstatuses".into(),
+        singular: "componentstatus".into(),
+        short: vec!["cs".into()],
+        scope: Scope::Cluster,
+        ..blank()
+    }
 }
 
 fn blank() -> Kind {
@@ -245,6 +262,12 @@ mod tests {
         let defined: Vec<_> = defined(&definition).map(told).collect();
         assert_eq!(discovered, defined);
         assert_eq!(defined.len(), 1, "what is not served cannot be spoken of");
+    }
+
+    #[test]
+    fn only_a_similar_type_is_suggested() {
+        assert_eq!(unknown("deploymnets", &[]).hint.as_deref(), Some("did you mean deployments?"));
+        assert_eq!(unknown("web", &[]).hint, None);
     }
 
     #[test]

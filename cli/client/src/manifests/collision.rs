@@ -10,7 +10,8 @@ pub(super) fn hint(project: &str, namespace: &str, arguments: &[String]) -> Stri
     let own =
         if project == namespace { copepod_compose::project_label(&format!("{project}-2")) } else { project.into() };
     format!(
-        "if these files replace that project's, pass its name as --project-name, or take its objects with --force. \
+        "this project is named {project}. If both are the same application, set `name:` in the Compose file (or \
+         --project-name) to the other name; --force takes over the objects instead.\n\
          Otherwise give each project its own namespace (existing volumes and variables stay in {namespace}):\n  \
          copepod {} -n {own} --create-namespace",
         apply_arguments(arguments).join(" ")

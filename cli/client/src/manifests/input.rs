@@ -184,7 +184,8 @@ impl ManifestInput {
             return Err(CliError::new(NEEDS_RELEASE));
         }
         if self.projects.len() > 1 || release.is_some() && home.is_none() {
-            warnings.push("no release is recorded, as that takes one Compose project and one namespace".to_owned());
+            warnings
+                .push("no release is recorded, because that requires one Compose project and one namespace".to_owned());
         }
         let directory = self.projects.first().map_or(self.directory.as_deref(), ProjectInput::directory);
         let commit = || directory.filter(|_| !self.is_for_names_only).map(releases::commit).unwrap_or_default();
@@ -194,6 +195,9 @@ impl ManifestInput {
             digests: images.resolved(),
             ..order
         });
+        if let Some((order, directory)) = release.as_ref().zip(directory) {
+            warnings.extend(release_order::older_checkout_warning(client, order, directory).await?);
+        }
         Ok(ResolvedInput { manifests, steps, release, continued, notices, warnings, variables, images })
     }
 

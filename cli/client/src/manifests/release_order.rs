@@ -69,6 +69,26 @@ pub async fn histories(
     }
 }
 
+/// Returns a warning if the checkout in `directory` does not contain the commit of the live release.
+pub async fn older_checkout_warning(
+    client: &Client,
+    order: &ReleaseOrder,
+    directory: &Path,
+) -> CliResult<Option<String>> {
+    if order.commit.is_empty() {
+        return Ok(None);
+    }
+
+    let history = releases::history(client, &order.namespace, &order.project).await?.unwrap_or_default();
+    let Some(live) = history.live().filter(|live| releases::is_missing_commit(directory, &live.spec.commit)) else {
+        return Ok(None);
+    };
+    Ok(Some(format!(
+        "this checkout does not contain commit {:.8} of the live release {}, so applying it may revert newer changes",
+        live.spec.commit, live.spec.number
+    )))
+}
+
 /// Returns the order for manifests without a Compose file, and adds the lines that the user should see to `notices`.
 pub async fn of_manifests(
     client: &Client,

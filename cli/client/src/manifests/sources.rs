@@ -47,6 +47,13 @@ pub struct ManifestText {
 }
 
 impl ManifestSources {
+    /// Returns the Compose project of the working directory, with the profiles of a service enabled.
+    pub fn for_service(service: &str) -> ManifestSources {
+        let compose =
+            ComposeOptions { profiles: vec![copepod_compose::profiles_of(service)], ..ComposeOptions::default() };
+        ManifestSources { files: vec![".".to_owned()], compose, ..ManifestSources::default() }
+    }
+
     pub fn is_empty(&self) -> bool {
         self.files.is_empty() && self.kustomize.is_empty()
     }
@@ -149,6 +156,20 @@ impl ManifestSources {
         }
         Ok(())
     }
+}
+
+/// Returns the first Compose file among values of `-f`. Pipes are not examined, because they can be read only once.
+pub fn find_compose_file(files: &[&str], recursive: bool) -> Option<String> {
+    let sources = ManifestSources { recursive, ..ManifestSources::default() };
+    let mut texts = Vec::new();
+
+    for path in files.iter().copied().flat_map(parts).map(Path::new) {
+        if path.is_file() || path.is_dir() {
+            // The command that uses an unreadable file reports it.
+            let _ = sources.read_path(path, &mut texts);
+        }
+    }
+    texts.into_iter().find(|file| copepod_compose::is_compose(&file.text)).map(|file| file.name)
 }
 
 fn read_file(path: &Path, texts: &mut Vec<ManifestText>) -> CliResult {

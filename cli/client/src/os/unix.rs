@@ -5,9 +5,13 @@ use std::{
     io::{self, IsTerminal, Read, Write},
     os::{
         fd::AsFd,
-        unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, fchown},
+        unix::{
+            fs::{DirBuilderExt, FileExt, FileTypeExt, MetadataExt, OpenOptionsExt, fchown},
+            process::CommandExt,
+        },
     },
     path::{Path, PathBuf},
+    process::Command,
 };
 
 use copepod_base::task;
@@ -41,6 +45,18 @@ pub fn stop_on_signal() -> CancellationToken {
         }
     }
     stop
+}
+
+/// Runs a command in place of this process, with its streams, signals and exit status. Returns only if that fails.
+pub fn replace_process(mut command: Command) -> io::Error {
+    command.exec()
+}
+
+/// Returns the command that opens a file. `editor` is a line for the shell, such as `code --wait`.
+pub fn editor_command(editor: &str, file: &Path) -> Command {
+    let mut command = Command::new("/bin/sh");
+    command.arg("-c").arg(format!("{editor} \"$1\"")).arg("sh").arg(file);
+    command
 }
 
 pub fn host_name() -> CliResult<String> {
@@ -133,6 +149,17 @@ impl Drop for RawMode {
 /// Reads standard input, also in raw mode.
 pub fn read_input(buffer: &mut [u8]) -> io::Result<usize> {
     io::stdin().read(buffer)
+}
+
+/// Returns standard input unless it is a device, such as a terminal or `/dev/null`.
+pub fn redirected_input() -> Option<File> {
+    let file = File::from(io::stdin().as_fd().try_clone_to_owned().ok()?);
+    (!file.metadata().ok()?.file_type().is_char_device()).then_some(file)
+}
+
+/// Reads from a file without moving its offset, which other processes may share.
+pub fn read_at(file: &File, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
+    file.read_at(buffer, offset)
 }
 
 /// Standard output or standard error, for bytes that need not be text.

@@ -3,9 +3,14 @@
 use std::{
     env,
     fs::{File, Metadata},
-    io::{self, IsTerminal, Read, Write},
-    os::windows::io::{AsHandle, AsRawHandle},
+    io::{self, IsTerminal, Read, Seek, SeekFrom, Write},
+    os::windows::{
+        fs::FileExt,
+        io::{AsHandle, AsRawHandle},
+        process::CommandExt,
+    },
     path::{Path, PathBuf},
+    process::Command,
     sync::atomic::{AtomicBool, Ordering},
     time::Duration,
 };
@@ -61,6 +66,23 @@ pub fn stop_on_signal() -> CancellationToken {
         });
     }
     stop
+}
+
+pub fn replace_process(mut command: Command) -> io::Error {
+    // The child gets Ctrl-C too, and decides whether to exit.
+    let _interrupts = ctrl_c();
+
+    match command.status() {
+        Ok(status) => std::process::exit(status.code().unwrap_or(1)),
+        Err(error) => error,
+    }
+}
+
+pub fn editor_command(editor: &str, file: &Path) -> Command {
+    let mut command = Command::new("cmd");
+    // With /S, cmd removes only the outer quotes.
+    command.raw_arg(format!("/S /C \"{editor} \"{}\"\"", file.display()));
+    command
 }
 
 pub fn host_name() -> CliResult<String> {
@@ -162,6 +184,18 @@ fn console_mode(stream: &impl AsRawHandle) -> Option<CONSOLE_MODE> {
 fn set_console_mode(stream: &impl AsRawHandle, mode: CONSOLE_MODE) -> bool {
     // SAFETY: the call fails for a handle that is no console.
     unsafe { SetConsoleMode(stream.as_raw_handle(), mode) != 0 }
+}
+
+/// Returns nothing, because the metadata of a handle does not distinguish a file from a pipe.
+pub fn redirected_input() -> Option<File> {
+    None
+}
+
+pub fn read_at(mut file: &File, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
+    let position = file.stream_position()?;
+    let length = file.seek_read(buffer, offset)?;
+    file.seek(SeekFrom::Start(position))?;
+    Ok(length)
 }
 
 /// The standard library takes Ctrl-Z for the end of the input. In raw mode it is a key like any other.

@@ -46,7 +46,23 @@ pub struct ReleaseFollower<'a> {
     pub deferred: Vec<String>,
     /// Whether the release applies only some files of its project.
     pub is_partial: bool,
-    told: (Instant, String),
+    told: ReportedMessage,
+}
+
+/// The last message of a release that was printed or skipped.
+struct ReportedMessage {
+    at: Instant,
+    text: String,
+}
+
+impl ReportedMessage {
+    fn new(text: &str) -> ReportedMessage {
+        ReportedMessage { at: Instant::now(), text: text.to_owned() }
+    }
+
+    fn is_outdated_by(&self, message: &str, now: Instant) -> bool {
+        message != self.text && !message.is_empty() && now.duration_since(self.at) > TELL_INTERVAL
+    }
 }
 
 impl<'a> ReleaseFollower<'a> {
@@ -60,7 +76,7 @@ impl<'a> ReleaseFollower<'a> {
             started,
             deferred: Vec::new(),
             is_partial: false,
-            told: (Instant::now(), String::new()),
+            told: ReportedMessage::new(""),
         })
     }
 
@@ -113,10 +129,17 @@ impl<'a> ReleaseFollower<'a> {
     /// Says what it waits for, if that is news.
     pub fn tell(&mut self, release: &Release) {
         let message = &release.status.message;
-        if *message != self.told.1 && !message.is_empty() && self.told.0.elapsed() > TELL_INTERVAL {
+        if self.told.is_outdated_by(message, Instant::now()) {
             eprintln!("{}", plain(message));
-            self.told = (Instant::now(), message.clone());
+            self.told = ReportedMessage::new(message);
         }
+    }
+
+    /// Marks the release's message as reported. It lags behind the workloads, which the caller has just seen ready.
+    pub async fn skip_current_message(&mut self) -> CliResult {
+        let message = self.read().await?.status.message;
+        self.told = ReportedMessage::new(&message);
+        Ok(())
     }
 
     pub async fn until_live(&mut self, timeout: Duration) -> CliResult {
@@ -188,7 +211,10 @@ impl<'a> ReleaseFollower<'a> {
     }
 
     fn goes_on(&self) -> String {
-        format!("the cluster goes on with it; see `copepod why release/{} -n {}`", self.started.name, self.namespace)
+        format!(
+            "the release continues in the cluster; see `copepod why release/{} -n {}`",
+            self.started.name, self.namespace
+        )
     }
 
     /// The error for a workload that the client has seen fail. What the cluster makes of it goes first.
@@ -220,7 +246,7 @@ impl<'a> ReleaseFollower<'a> {
         }
 
         let history = self.history().await;
-        let state = if release.status.rolled_out_at.is_some() { "is applied" } else { "goes on waiting" };
+        let state = if release.status.rolled_out_at.is_some() { "is applied" } else { "is still waiting" };
         let way = history.rollback_target().map(|target| {
             let (project, namespace) = (&self.project, &self.namespace);
             format!(", or return to release {} with `copepod rollback {project} -n {namespace}`", target.origin())
@@ -241,7 +267,7 @@ impl<'a> ReleaseFollower<'a> {
         };
         let what = format!("{} failed: {}{log}", self.title(), release.status.message);
         let again = if release.spec.cause == ReleaseCause::Apply { "apply a fix, or apply" } else { "run the command" };
-        let again = format!("{again} again to try again");
+        let again = format!("{again} again to retry");
         if release.status.phase == ReleasePhase::RolledBack {
             let error = CliError::new(format!("{what}\n{}", self.outcome_of_rollback().await));
             return error.hint(again);
@@ -297,6 +323,17 @@ mod tests {
     use copepod_api::{Status, releases::ReleaseFailure};
 
     use super::*;
+
+    #[test]
+    fn a_message_that_lags_behind_ready_workloads_is_not_printed() {
+        let stale = "deployment/web: 0 of 1 new replicas available";
+        let skipped = ReportedMessage::new(stale);
+        let later = skipped.at + TELL_INTERVAL * 2;
+
+        assert!(!skipped.is_outdated_by(stale, later));
+        assert!(!skipped.is_outdated_by("pod web-1 is terminating", skipped.at));
+        assert!(skipped.is_outdated_by("pod web-1 is terminating", later));
+    }
 
     #[test]
     fn only_a_deleted_release_is_no_error() {

@@ -101,7 +101,7 @@ fn outcome(status: &[u8]) -> CliResult<i32> {
     let code = causes.find(|cause| cause.reason == "ExitCode").and_then(|cause| cause.message.parse().ok());
     code.or(status.is_success().then_some(0)).ok_or_else(|| {
         let cause = foreign_messages::is_program_missing(&status.message).then_some(FailureCause::ProgramNotFound);
-        CliError::new(status.message).caused_by(cause)
+        CliError::new(foreign_messages::exec_failure(&status.message)).caused_by(cause)
     })
 }
 

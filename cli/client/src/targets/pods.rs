@@ -1,5 +1,6 @@
-//! Resolves arguments to pods: `web-1`, `pod/web-1`, or `deployment/web` and `service/web` for one of their pods.
+//! Resolves arguments to pods: `web-1`, `pod/web-1`, or `web`, `deployment/web` and `service/web` for one of their pods.
 
+use copepod_api::log_search::{CRON_JOB_ANNOTATION, cron_job_of};
 use k8s_openapi::{
     api::{batch::v1::Job, core::v1::Pod},
     apimachinery::pkg::apis::meta::v1::LabelSelector,
@@ -7,6 +8,7 @@ use k8s_openapi::{
 use kube_core::{Selector, params::ListParams};
 use serde_json::{Value, json};
 
+use super::names::{self, NameUse};
 use crate::{
     client::{
         Client,
@@ -56,15 +58,59 @@ impl PodSelection {
     pub fn has(&self, pod: &Value) -> bool {
         let Some((name, jobs)) = &self.cron_job else { return true };
         let job = text(&pod["metadata"]["labels"][JOB_NAME]);
-        // A scheduled Job is named after its minute since 1970.
-        let is_scheduled =
-            |(prefix, minute): (&str, &str)| prefix == name && minute.len() == 8 && minute.parse::<u32>().is_ok();
-        jobs.iter().any(|own| own == job) || job.rsplit_once('-').is_some_and(is_scheduled)
+        jobs.iter().any(|own| own == job)
+            || cron_job_of(job) == Some(name.as_str())
+            || pod["metadata"]["annotations"][CRON_JOB_ANNOTATION] == *name
+    }
+
+    /// Returns the owners that `has` accepts, as a search of logs takes them. If there are none, it accepts all.
+    pub fn owners(&self) -> Vec<String> {
+        let Some((name, jobs)) = &self.cron_job else { return Vec::new() };
+        let manual = jobs.iter().filter(|job| cron_job_of(job) != Some(name.as_str()));
+        manual.map(|job| format!("Job/{job}")).chain([format!("CronJob/{name}")]).collect()
     }
 }
 
-/// The name of the pod that `what` names, or of one that it selects, preferably a running one.
+/// The pod, or the object with pods, that an argument refers to.
+pub struct PodSource {
+    /// The object, as `TYPE/NAME`.
+    pub what: String,
+    /// The default container, if the argument is a Compose service that runs in another service's pods.
+    pub container: Option<String>,
+}
+
+/// Resolves `NAME` or `TYPE/NAME`. A pod of that name is preferred to a workload.
+pub async fn source(what: &str, client: &Client, namespace: &str) -> CliResult<PodSource> {
+    if let Some((of, name)) = what.split_once('/') {
+        let what = match built_in_named(of) {
+            Some(kind) => format!("{}/{}", kind.singular, names::object_name(kind, name)),
+            None => what.to_owned(),
+        };
+        return Ok(PodSource { what, container: None });
+    }
+
+    // A user who may not read a pod may still be allowed to read its log, or to run a command in it.
+    let pod = client.api::<Pod>(namespace).get(what).await?;
+    if !pod.is_err_and(|status| status.code() == 404) {
+        return Ok(PodSource { what: format!("pod/{what}"), container: None });
+    }
+
+    let found = names::find(client, namespace, what, NameUse::Pods).await?;
+    Ok(PodSource { what: found.reference(), container: found.container })
+}
+
+/// Returns the name of the pod that `what` refers to, or of one that it selects, preferably a running one.
 pub async fn one(what: &str, client: &Client, namespace: &str) -> CliResult<String> {
+    Ok(container(what, client, namespace).await?.0)
+}
+
+/// Returns the same pod as `one`, and the default container of its `PodSource`.
+pub async fn container(what: &str, client: &Client, namespace: &str) -> CliResult<(String, Option<String>)> {
+    let source = source(what, client, namespace).await?;
+    Ok((choose(&source.what, client, namespace).await?, source.container))
+}
+
+async fn choose(what: &str, client: &Client, namespace: &str) -> CliResult<String> {
     let (of, name) = what.split_once('/').unwrap_or(("pod", what));
     if built_in_named(of).is_some_and(|kind| kind.plural == "pods") {
         return Ok(name.to_owned());
@@ -114,5 +160,6 @@ mod tests {
         let own = PodSelection { cron_job: Some(("mail".into(), vec!["manual".into()])), ..PodSelection::labelled("") };
         let has = |job| own.has(&json!({"metadata": {"labels": {JOB_NAME: job}}}));
         assert_eq!(["mail-29970000", "manual", "mail-2", "mail-daily-29970000"].map(has), [true, true, false, false]);
+        assert!(own.has(&json!({"metadata": {"annotations": {CRON_JOB_ANNOTATION: "mail"}}})));
     }
 }

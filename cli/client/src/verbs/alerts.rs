@@ -12,7 +12,7 @@ use serde_json::Value;
 use crate::{
     client::Client,
     error::{CliResult, ErrorContext},
-    output::{list, say, table, text, time},
+    output::{counted, list, say, table, text, time},
 };
 use receivers::{AllowArgs, ReceiverArgs};
 use silences::{SilenceArgs, shorten};
@@ -87,6 +87,9 @@ async fn print(client: &Client, namespace: &str, is_json: bool) -> CliResult {
         println!("{answer:#}");
         return Ok(());
     }
+    if answer["namespaceMissing"] == true {
+        eprintln!("warning: namespace {namespace} does not exist; `copepod get namespaces` lists them");
+    }
     if answer["hasLeader"] == false {
         say!("warning: this server has no leader, so this may be out of date; see `copepod server list`\n");
     }
@@ -100,6 +103,9 @@ async fn print(client: &Client, namespace: &str, is_json: bool) -> CliResult {
     }
     if list(&answer["alerts"]).is_empty() {
         say!("no alerts are firing{}", if answer["partial"] == true { " on objects that you may read" } else { "" });
+    }
+    if let Some(n_pending) = answer["pending"].as_u64().filter(|count| *count > 0) {
+        eprintln!("{} will fire if the cause lasts; see `copepod status`", counted(n_pending, "alert"));
     }
     let print_table = |header: &[&str], rows: Vec<Vec<String>>| {
         let header = vec![header.iter().map(|name| (*name).to_owned()).collect()];

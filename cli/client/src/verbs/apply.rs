@@ -5,7 +5,10 @@ pub(super) mod seed;
 mod sites;
 mod wait;
 
-use std::time::{Duration, Instant};
+use std::{
+    io::IsTerminal,
+    time::{Duration, Instant},
+};
 
 use clap::{ArgGroup, Args};
 use copepod_api::{compose::SERVICE_LABEL, json::find_number, pulled_images::TagRefresh};
@@ -61,6 +64,9 @@ pub async fn run(apply: Apply, client: &Client, namespace: Option<&str>) -> CliR
     let client = &client.keeping_connections();
     let scope = namespace.unwrap_or(client.namespace());
     let mut input = apply.options.read(&apply.sources, scope).await?;
+    if !apply.dry_run && std::io::stderr().is_terminal() {
+        eprintln!("applying to the cluster {}", client.cluster().await);
+    }
     if apply.create_namespace {
         super::create::ensure_namespace(client, scope).await?;
     }
@@ -157,7 +163,7 @@ async fn send(
     let relies = apply.build || manifests.iter().any(|it| it.json.contains(copepod_api::rollouts::AUTO_ROLLBACK));
     if relies && !transactions.as_ref().is_some_and(Transactions::guards_releases) {
         eprintln!(
-            "warning: this server neither rolls out a new push by itself nor rolls a release back; upgrade it, or use `copepod rollout`"
+            "warning: this server neither rolls out a new push automatically nor rolls a release back; upgrade it, or use `copepod rollout`"
         );
     }
     let mut files = seed::SeedPlan::of(client, manifests, &steps.seeds).await?;

@@ -19,6 +19,7 @@ use crate::{
         remote_command::RemoteCommand,
         tar_upload::{self, ScriptLineEnds, ended},
     },
+    targets::pods,
 };
 
 /// Pieces of an archive that may wait to be unpacked.
@@ -26,7 +27,7 @@ const PIECES_MAX: usize = 16;
 
 #[derive(Args)]
 pub struct Cp {
-    /// Source: a local path, POD:PATH or NAMESPACE/POD:PATH
+    /// Source: a local path, NAME:PATH or NAMESPACE/NAME:PATH, with the name of a pod, service or workload
     from: String,
     /// Destination, in the same form
     to: String,
@@ -56,35 +57,36 @@ fn pod_path(text: &str) -> Option<PodPath> {
 }
 
 pub async fn run(cp: Cp, client: &Client, namespace: &str) -> CliResult {
-    let there = |pod_path: &PodPath, command: &[&str], stdin: bool| {
-        let namespace = pod_path.namespace.as_deref().unwrap_or(namespace);
+    let (from, to) = (pod_path(&cp.from), pod_path(&cp.to));
+    let Some(remote) = from.as_ref().xor(to.as_ref()) else {
+        return Err(CliError::new("one argument must be a local path and the other NAME:PATH"));
+    };
+    let namespace = remote.namespace.as_deref().unwrap_or(namespace);
+    let (pod, default_container) = pods::container(&remote.pod, client, namespace).await?;
+    let container = cp.container.or(default_container);
+
+    let exec_path = |command: &[&str], stdin: bool| {
         let mut path =
-            client.api::<Pod>(namespace).path(&pod_path.pod) + &format!("/exec?stdin={stdin}&stdout=true&stderr=true");
+            client.api::<Pod>(namespace).path(&pod) + &format!("/exec?stdin={stdin}&stdout=true&stderr=true");
         path.extend(command.iter().map(|word| format!("&command={}", encode(word))));
-        path.extend(cp.container.iter().map(|container| format!("&container={}", encode(container))));
+        path.extend(container.iter().map(|container| format!("&container={}", encode(container))));
         path
     };
-    match (pod_path(&cp.from), pod_path(&cp.to)) {
-        (None, Some(to)) => {
-            let (directory, name) = parent_and_name(&to.path)?;
-            let is_directory =
-                remote_is_directory(client, &there(&to, &["test", "-d", &to.path], false)).await.map_err(explained)?;
-            let own = Path::new(&cp.from).file_name().map(|name| name.to_string_lossy().into_owned());
-            let (directory, name) = match (is_directory, own) {
-                (true, Some(own)) => (to.path.clone(), own),
-                _ => (directory, name),
-            };
-            upload(client, &there(&to, &["tar", "-xmf", "-", "-C", &directory], true), PathBuf::from(&cp.from), name)
-                .await
-                .map_err(explained)
-        }
-        (Some(from), None) => {
-            let (directory, name) = parent_and_name(&from.path)?;
-            let command = ["tar", "-cf", "-", "-C", &directory, &name];
-            download(client, &there(&from, &command, false), &name, PathBuf::from(&cp.to)).await.map_err(explained)
-        }
-        _ => Err(CliError::new("one argument must be a local path and the other POD:PATH")),
+    let (directory, name) = parent_and_name(&remote.path)?;
+    if from.is_some() {
+        let path = exec_path(&["tar", "-cf", "-", "-C", &directory, &name], false);
+        return download(client, &path, &name, PathBuf::from(&cp.to)).await.map_err(explained);
     }
+
+    let is_directory =
+        remote_is_directory(client, &exec_path(&["test", "-d", &remote.path], false)).await.map_err(explained)?;
+    let own = Path::new(&cp.from).file_name().map(|name| name.to_string_lossy().into_owned());
+    let (directory, name) = match (is_directory, own) {
+        (true, Some(own)) => (remote.path.clone(), own),
+        _ => (directory, name),
+    };
+    let path = exec_path(&["tar", "-xmf", "-", "-C", &directory], true);
+    upload(client, &path, PathBuf::from(&cp.from), name).await.map_err(explained)
 }
 
 /// Many images have no programs besides their own.

@@ -3,19 +3,27 @@
 mod node_pods;
 mod node_volumes;
 mod own_objects;
+mod requests;
 
 use std::time::Duration;
 
 use clap::Args;
-use copepod_api::{Kind, releases::ReleaseOrder};
-use kube_core::params::{DeleteParams, ListParams};
+use copepod_api::{
+    Kind,
+    json::{has, list_at},
+    releases::{RELEASES, ReleaseOrder},
+    stops::STOP_ORDER_FINALIZER,
+};
+use kube_core::params::ListParams;
 use serde_json::{Value, json};
 
+use super::owned_pods::{self, OwnedPods};
 use crate::{
-    client::{Api, Client},
+    client::{Api, Client, rest_mapper::RestMapper},
     error::{CliError, CliResult},
     flags::seconds,
     manifests::sources::ManifestSources,
+    output::with_progress,
     releases,
     targets::{self, label},
     transactions::volumes::DeletedVolumes,
@@ -47,7 +55,7 @@ pub struct Delete {
     /// Succeed if an object does not exist
     #[arg(long)]
     ignore_not_found: bool,
-    /// Do not wait until the objects are gone
+    /// Do not wait until the objects are gone, and stop the services of a project all at once
     #[arg(long)]
     no_wait: bool,
     /// Time that containers get to exit [default: terminationGracePeriodSeconds]
@@ -63,7 +71,8 @@ struct Target {
     kind: &'static Kind,
     namespace: String,
     name: String,
-    uid: Option<String>,
+    /// It is a Release that is deleted with its project.
+    is_record: bool,
 }
 
 impl Target {
@@ -79,11 +88,6 @@ pub async fn run(delete: Delete, client: &Client, namespace: Option<&str>) -> Cl
         eprintln!("nothing to delete");
         return Ok(());
     }
-    let options = DeleteParams {
-        dry_run: delete.dry_run,
-        grace_period_seconds: delete.grace_period,
-        ..DeleteParams::background()
-    };
     for targets in targets.chunks(FORECAST_OBJECTS_MAX) {
         let volumes = DeletedVolumes::of_objects(client, &targets.iter().map(deletion).collect::<Vec<_>>()).await;
         if delete.dry_run { volumes.print() } else { volumes.warn() }
@@ -93,30 +97,36 @@ pub async fn run(delete: Delete, client: &Client, namespace: Option<&str>) -> Cl
     let nodes: Vec<&str> = nodes.map(|node| &*node.name).collect();
     tokio::join!(node_pods::warn(client, &nodes), node_volumes::warn(client, &nodes));
 
+    let waits = !delete.no_wait && !delete.dry_run;
+    let mut pods = Vec::new();
     if let Some(project) = project.filter(|_| !delete.dry_run) {
-        delete_releases(client, &project).await?;
-    }
-    let outcome = if delete.dry_run { "would be deleted" } else { "deleted" };
-    for target in &mut targets {
-        match target.api(client).delete(&target.name, &options).await? {
-            Ok(answer) => {
-                let uid = answer["metadata"]["uid"].as_str().or(answer["details"]["uid"].as_str());
-                target.uid = uid.map(str::to_owned);
-                println!("{} {outcome}", label(target.kind, &target.name));
-            }
-            Err(status) if status.code() == 404 && delete.ignore_not_found => (),
-            Err(status) if status.code() == 404 && !delete.sources.is_empty() => {
-                println!("{} was not there", label(target.kind, &target.name));
-            }
-            Err(status) => return Err(status.into()),
+        if waits {
+            pods = pods_of(client, &project.namespace, &targets).await?;
         }
+        let records = releases_of(client, &project).await?;
+        targets.splice(0..0, records);
     }
-    if !delete.no_wait && !delete.dry_run {
-        for target in &targets {
-            wait_until_gone(client, target).await?;
+
+    requests::send(client, &delete, &targets).await?;
+    if waits {
+        for target in targets.iter().filter(|target| !target.is_record) {
+            let waiting = wait_until_gone(client, target);
+            with_progress(|| format!("waiting until {} is gone", label(target.kind, &target.name)), waiting).await?;
+        }
+        for overdue in owned_pods::until_exited(client, &Vec::from_iter(&pods)).await? {
+            eprintln!("warning: {overdue}");
         }
     }
     Ok(())
+}
+
+/// Returns the pods of the targets, if the user may see them.
+async fn pods_of(client: &Client, namespace: &str, targets: &[Target]) -> CliResult<Vec<Value>> {
+    let all = match OwnedPods::read(client, namespace).await {
+        Err(error) if error.is_forbidden() => return Ok(Vec::new()),
+        all => all?,
+    };
+    Ok(targets.iter().flat_map(|target| all.of(&target.kind.name, &target.name)).cloned().collect())
 }
 
 /// As an object of a transaction.
@@ -127,23 +137,17 @@ fn deletion(target: &Target) -> Value {
     object
 }
 
-/// They go first, so that none brings an object back. The newest goes last: until then, no other counts as live.
-async fn delete_releases(client: &Client, project: &ReleaseOrder) -> CliResult {
+/// Returns the Releases of a project. Without a transaction, they are deleted first, so that none restores an object.
+/// The newest is deleted last, so that no other one counts as live.
+async fn releases_of(client: &Client, project: &ReleaseOrder) -> CliResult<Vec<Target>> {
     let history = releases::history(client, &project.namespace, &project.project).await?.unwrap_or_default();
-    for release in history.all().iter().rev() {
-        match releases::api(client, &project.namespace)
-            .delete(&release.metadata.name, &DeleteParams::background())
-            .await?
-        {
-            Err(status) if status.code() == 403 => {
-                eprintln!("warning: the releases of {} stay: {}", project.project, status.message());
-                break;
-            }
-            Err(status) if status.code() != 404 => return Err(status.into()),
-            _ => (),
-        }
+    if history.all().is_empty() {
+        return Ok(Vec::new());
     }
-    Ok(())
+
+    let kind = RestMapper::new(client).kind_for(&RELEASES.to_string()).await?;
+    let names = history.all().iter().rev().map(|release| release.metadata.name.clone());
+    Ok(names.map(|name| Target { kind, namespace: project.namespace.clone(), name, is_record: true }).collect())
 }
 
 /// With the project whose files `-f` names, if it has releases.
@@ -160,7 +164,12 @@ async fn targets(
         let (manifests, release) = own_objects::read(delete, client, namespace).await?;
         project = release;
         let manifests = manifests.into_iter().rev();
-        targets.extend(manifests.map(|it| Target { kind: it.kind, namespace: it.namespace, name: it.name, uid: None }));
+        targets.extend(manifests.map(|it| Target {
+            kind: it.kind,
+            namespace: it.namespace,
+            name: it.name,
+            is_record: false,
+        }));
     }
     if delete.what.is_empty() {
         if targets.is_empty() {
@@ -168,15 +177,20 @@ async fn targets(
         }
         return Ok((targets, project));
     }
-    for (kind, name) in targets::parse(client, &delete.what).await? {
-        targets::check_scope(kind, namespace)?;
+    let named = if delete.all || delete.labels.is_some() {
+        targets::parse(client, &delete.what).await?
+    } else {
+        targets::for_deletion(client, scope, &delete.what).await?
+    };
+    for (kind, name) in named {
+        targets::check_deletion_scope(kind, name.is_some(), namespace)?;
         match name {
-            Some(name) => targets.push(Target { kind, namespace: scope.to_owned(), name, uid: None }),
+            Some(name) => targets.push(Target { kind, namespace: scope.to_owned(), name, is_record: false }),
             None if delete.all || delete.labels.is_some() => {
                 let selector = ListParams { label_selector: delete.labels.clone(), ..ListParams::default() };
                 for item in client.api_of(kind, scope).list(selector).await? {
                     let text = |field: &str| item["metadata"][field].as_str().unwrap_or_default().to_owned();
-                    targets.push(Target { kind, namespace: text("namespace"), name: text("name"), uid: None });
+                    targets.push(Target { kind, namespace: text("namespace"), name: text("name"), is_record: false });
                 }
             }
             None => {
@@ -195,15 +209,12 @@ async fn wait_until_gone(client: &Client, target: &Target) -> CliResult {
         match target.api(client).get(&target.name).await? {
             Err(status) if status.code() == 404 => return Ok(()),
             Err(status) => return Err(status.into()),
+            Ok(object) if !has(&object, "metadata.deletionTimestamp") => return Ok(()),
             Ok(object) => {
-                let uid = object["metadata"]["uid"].as_str();
-                if target.uid.is_some() && uid != target.uid.as_deref() {
-                    return Ok(());
-                }
-                let finalizers = object["metadata"]["finalizers"].as_array().filter(|list| !list.is_empty());
-                if let (Some(finalizers), false) = (finalizers, told) {
+                let finalizers = list_at(&object, "metadata.finalizers").iter().filter_map(Value::as_str);
+                let names: Vec<&str> = finalizers.filter(|name| *name != STOP_ORDER_FINALIZER).collect();
+                if !names.is_empty() && !told {
                     told = true;
-                    let names: Vec<&str> = finalizers.iter().filter_map(|name| name.as_str()).collect();
                     eprintln!("{} waits for {}", label(target.kind, &target.name), names.join(", "));
                 }
             }

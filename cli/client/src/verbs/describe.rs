@@ -11,7 +11,7 @@ use kube_core::params::ListParams;
 use serde_json::{Value, json};
 
 use crate::{
-    client::Client,
+    client::{Api, Client},
     error::CliResult,
     output::{self, list, say, text, unquoted},
     reservations, targets, volume_backups,
@@ -49,7 +49,7 @@ const MAPS: [&str; 14] = [
 
 #[derive(Args)]
 pub struct Describe {
-    /// TYPE/NAME, TYPE followed by names, or TYPE for all of its objects
+    /// Name of a service or workload, TYPE/NAME, TYPE followed by names, or TYPE for all of its objects
     #[arg(required = true)]
     what: Vec<String>,
     /// Label selector, such as app=web
@@ -60,11 +60,10 @@ pub struct Describe {
 pub async fn run(describe: Describe, client: &Client, namespace: Option<&str>) -> CliResult {
     let (client, scope) = (&client.keeping_connections(), namespace.unwrap_or(client.namespace()));
     let mut n_shown = 0;
-    for (kind, name) in targets::parse(client, &describe.what).await? {
-        targets::check_scope(kind, namespace)?;
+    for (kind, name) in targets::resolve(client, scope, &describe.what).await? {
         let api = client.api_of(kind, scope);
         let objects = match name {
-            Some(name) => vec![api.get(&name).await??],
+            Some(name) => by_name_or_prefix(&api, &name).await?,
             None => api.list(ListParams { label_selector: describe.labels.clone(), ..ListParams::default() }).await?,
         };
         for object in objects {
@@ -82,6 +81,18 @@ pub async fn run(describe: Describe, client: &Client, namespace: Option<&str>) -
         eprintln!("no resources found in namespace {scope}");
     }
     Ok(())
+}
+
+/// Returns the object of this name or, as kubectl does, all objects whose names start with it.
+async fn by_name_or_prefix(api: &Api<'_>, name: &str) -> CliResult<Vec<Value>> {
+    let not_found = match api.get(name).await? {
+        Err(status) if status.code() == 404 => status,
+        response => return Ok(vec![response?]),
+    };
+
+    let mut objects = api.all().await.unwrap_or_default();
+    objects.retain(|object| text(&object["metadata"]["name"]).starts_with(name));
+    if objects.is_empty() { Err(not_found.into()) } else { Ok(objects) }
 }
 
 struct Page {

@@ -2,7 +2,7 @@
 
 mod earlier_servers;
 pub mod evacuation;
-mod exposure;
+pub mod exposure;
 mod follow;
 pub mod preview;
 mod running;
@@ -61,15 +61,15 @@ pub struct Drain {
     /// Move only the pods that match this label selector
     #[arg(long, value_name = "SELECTOR")]
     pod_selector: Option<String>,
-    /// Seconds that each pod gets to terminate; a negative number keeps the pod's own grace period
-    #[arg(long, value_name = "SECONDS", allow_negative_numbers = true)]
+    /// Time that each pod gets to terminate; a negative number keeps the pod's own grace period
+    #[arg(long, value_name = "TIME", value_parser = flags::signed_seconds, allow_negative_numbers = true)]
     grace_period: Option<i64>,
     /// Delete pods instead of evicting them, which ignores PodDisruptionBudgets
     #[arg(long, value_name = "BOOL", action = ArgAction::Set, num_args = 0..=1, require_equals = true,
         default_value = "false", default_missing_value = "true", hide_default_value = true)]
     disable_eviction: bool,
-    /// Stop waiting for a pod this many seconds after it should have terminated, as on a node that is down
-    #[arg(long, value_name = "SECONDS")]
+    /// Stop waiting for a pod this long after it should have terminated, as on a node that is down
+    #[arg(long, value_name = "TIME", value_parser = flags::seconds)]
     skip_wait_for_delete_timeout: Option<u32>,
     /// Leave the pods of DaemonSets on the node; with false, fail if there are any
     #[arg(long, value_name = "BOOL", action = ArgAction::Set, num_args = 0..=1, require_equals = true,

@@ -1,16 +1,20 @@
 //! `copepod exec` and `copepod attach`: connect the operator's terminal to a container.
 
-use std::io::IsTerminal;
+mod input;
+
+use std::{fs::File, io::IsTerminal};
 
 use clap::Args;
-use copepod_api::percent_encoding::encode;
+use copepod_api::{ClusterLevel, compose::EXEC_AS_COMMAND, percent_encoding::encode};
 use k8s_openapi::api::core::v1::Pod;
 use tokio::sync::mpsc;
 
 use crate::{
     client::Client,
-    error::CliResult,
+    error::{CliError, CliResult},
+    foreign_messages,
     os::stream_output,
+    server_limits::ServerLimits,
     streams::{
         remote_command::{QUEUE, RemoteCommand},
         terminal::{self, RawMode},
@@ -20,18 +24,30 @@ use crate::{
 
 #[derive(Args)]
 pub struct ExecArgs {
-    /// Pod name, or deployment/NAME or service/NAME to select one of its pods
+    /// Compose service, pod, or TYPE/NAME of a workload or Service to select one of its pods
     what: String,
     #[command(flatten)]
     streams: StreamArgs,
-    /// Command to run, after `--`
-    #[arg(last = true, required = true)]
+    /// Allocate no terminal for a service, even if standard input and output are one
+    #[arg(long, short = 'T', conflicts_with = "tty")]
+    no_tty: bool,
+    /// Run as this user and group of the container, each a name or a number
+    #[arg(long, short, value_name = "USER[:GROUP]", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    user: Option<String>,
+    /// Not supported; the error shows the alternative
+    #[arg(long, short, hide = true)]
+    env: Vec<String>,
+    /// Not supported; the error shows the alternative
+    #[arg(long, short, hide = true)]
+    workdir: Option<String>,
+    /// Command to run
+    #[arg(trailing_var_arg = true, required = true)]
     command: Vec<String>,
 }
 
 #[derive(Args)]
 pub struct AttachArgs {
-    /// Pod name, or deployment/NAME or service/NAME to select one of its pods
+    /// Compose service, pod, or TYPE/NAME of a workload or Service to select one of its pods
     what: String,
     #[command(flatten)]
     streams: StreamArgs,
@@ -59,10 +75,45 @@ impl StreamArgs {
     }
 }
 
-pub async fn exec(exec: ExecArgs, client: &Client, namespace: &str) -> CliResult {
-    let pod = pods::one(&exec.what, client, namespace).await?;
-    let command: String = exec.command.iter().map(|word| format!("&command={}", encode(word))).collect();
-    let code = connect(client, &(client.api::<Pod>(namespace).path(&pod) + "/exec"), &exec.streams, &command).await?;
+pub async fn exec(mut exec: ExecArgs, client: &Client, namespace: &str) -> CliResult {
+    if !exec.env.is_empty() {
+        return Err(CliError::new("`copepod exec` does not support --env")
+            .hint(format!("use `copepod exec {} -n {namespace} -- env NAME=VALUE COMMAND`", exec.what)));
+    }
+    if exec.workdir.is_some() {
+        return Err(CliError::new("`copepod exec` does not support --workdir")
+            .hint(format!("use `copepod exec {} -n {namespace} -- sh -c 'cd DIRECTORY && COMMAND'`", exec.what)));
+    }
+
+    let (pod, container) = pods::container(&exec.what, client, namespace).await?;
+    exec.streams.container = exec.streams.container.or(container);
+
+    let is_service = !exec.what.contains('/') && exec.what != pod;
+    if is_service {
+        exec.streams.stdin = true;
+        exec.streams.tty |= !exec.no_tty && std::io::stdin().is_terminal() && std::io::stdout().is_terminal();
+    }
+    let file = if exec.streams.stdin { None } else { input::redirected_file() };
+
+    let mut words = Vec::new();
+    if let Some(user) = &exec.user {
+        if ServerLimits::of(client).await?.is_none_or(|limits| limits.level < ClusterLevel::FOUR) {
+            return Err(CliError::new("--user needs a Copepod cluster of level 4")
+                .hint("finish the upgrade of the cluster, or use `su` in the container"));
+        }
+        words.extend([EXEC_AS_COMMAND, user.as_str()]);
+    }
+    words.extend(exec.command.iter().map(String::as_str));
+
+    let command: String = words.iter().map(|word| format!("&command={}", encode(word))).collect();
+    let path = client.api::<Pod>(namespace).path(&pod) + "/exec";
+    let code = connect(client, &path, &exec.streams, &command, file).await.map_err(|error| {
+        if !foreign_messages::cannot_switch_user(&error.message) {
+            return error;
+        }
+        CliError::new(format!("pod {pod} was started by a version of Copepod that does not support --user"))
+            .hint("upgrade its node if necessary, and replace the pod with `copepod restart`")
+    })?;
     if code != 0 {
         if !exec.streams.quiet {
             eprintln!("command terminated with exit code {code}");
@@ -73,19 +124,27 @@ pub async fn exec(exec: ExecArgs, client: &Client, namespace: &str) -> CliResult
     Ok(())
 }
 
-pub async fn attach(attach: AttachArgs, client: &Client, namespace: &str) -> CliResult {
-    let pod = pods::one(&attach.what, client, namespace).await?;
+pub async fn attach(mut attach: AttachArgs, client: &Client, namespace: &str) -> CliResult {
+    let (pod, container) = pods::container(&attach.what, client, namespace).await?;
+    attach.streams.container = attach.streams.container.or(container);
     let path = client.api::<Pod>(namespace).path(&pod) + "/attach";
-    connect(client, &path, &attach.streams, "").await.map(drop)
+    connect(client, &path, &attach.streams, "", None).await.map(drop)
 }
 
-/// Forwards the operator's streams. Returns the exit code of the remote command.
-pub(super) async fn connect(client: &Client, path: &str, streams: &StreamArgs, command: &str) -> CliResult<i32> {
+/// Forwards the operator's streams, or `file` as the input. Returns the exit code of the remote command.
+pub(super) async fn connect(
+    client: &Client,
+    path: &str,
+    streams: &StreamArgs,
+    command: &str,
+    file: Option<File>,
+) -> CliResult<i32> {
     let tty = streams.tty && std::io::stdin().is_terminal();
     if streams.tty && !tty && !streams.quiet {
         eprintln!("standard input is not a terminal; no TTY is allocated");
     }
-    let mut path = format!("{path}?stdin={}&stdout=true&stderr={}&tty={tty}{command}", streams.stdin, !tty);
+    let mut path =
+        format!("{path}?stdin={}&stdout=true&stderr={}&tty={tty}{command}", streams.stdin || file.is_some(), !tty);
     if let Some(container) = &streams.container {
         path.push_str(&format!("&container={}", encode(container)));
     }
@@ -95,7 +154,9 @@ pub(super) async fn connect(client: &Client, path: &str, streams: &StreamArgs, c
     if tty {
         terminal::pass_size(said.clone());
     }
-    if streams.stdin {
+    if let Some(file) = file {
+        input::pass_file(file, said.clone());
+    } else if streams.stdin {
         terminal::pass_stdin(said.clone());
     }
     let code = remote.forward(to_say, stream_output(std::io::stdout()), stream_output(std::io::stderr())).await;

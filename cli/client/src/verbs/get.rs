@@ -67,8 +67,11 @@ struct ListingArgs {
 #[derive(Args)]
 pub struct EventsArgs {
     /// Show only the events of this object
-    #[arg(long = "for", value_name = "TYPE/NAME")]
+    #[arg(long = "for", value_name = "[TYPE/]NAME")]
     about: Option<String>,
+    /// The same as --for
+    #[arg(value_name = "[TYPE/]NAME", conflicts_with = "about")]
+    what: Option<String>,
     /// Show only events of these types
     #[arg(long, value_delimiter = ',', value_parser = ["Normal", "Warning"], ignore_case = true)]
     types: Vec<String>,
@@ -78,8 +81,8 @@ pub struct EventsArgs {
 
 pub async fn events(events: EventsArgs, client: &Client, mut namespace: Option<&str>) -> CliResult {
     let mut fields = Vec::new();
-    if let Some(about) = events.about {
-        let (kind, name) = targets::one(client, &[about]).await?;
+    if let Some(about) = events.about.or(events.what) {
+        let (kind, name) = targets::one(client, namespace.unwrap_or(client.namespace()), &[about]).await?;
         fields.push(format!("involvedObject.kind={},involvedObject.name={name}", kind.name));
         if !kind.is_namespaced() {
             namespace = Some("default");
@@ -101,8 +104,7 @@ pub async fn run(get: Get, client: &Client, namespace: Option<&str>) -> CliResul
     if let Some(path) = &get.raw {
         return print_raw(client, path).await;
     }
-    let targets = targets::parse(client, &get.what).await?;
-    targets.iter().try_for_each(|(kind, _)| targets::check_scope(kind, namespace))?;
+    let targets = targets::resolve(client, namespace.unwrap_or(client.namespace()), &get.what).await?;
     if get.shown.watch && targets.len() > 1 {
         return Err(CliError::new("--watch takes one type or one object"));
     }

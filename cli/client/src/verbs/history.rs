@@ -19,7 +19,7 @@ const CHANGES_SHOWN_MAX: usize = 10;
 /// The objects that a question is about.
 #[derive(Args)]
 struct Subject {
-    /// Objects, such as deployment/web, configmaps or namespace/shop [default: everything in the namespace]
+    /// Objects, such as web, deployment/web, configmaps or namespace/shop [default: everything in the namespace]
     what: Vec<String>,
     #[command(flatten)]
     sources: ManifestSources,
@@ -62,7 +62,7 @@ impl Subject {
         let scope = namespace.unwrap_or(client.namespace());
         let mut objects = Vec::new();
         if !self.what.is_empty() {
-            for (kind, name) in targets::parse(client, &self.what).await? {
+            for (kind, name) in targets::resolve_with_deleted(client, scope, &self.what).await? {
                 targets::check_scope(kind, namespace)?;
                 let is_scoped = kind.is_namespaced() && !(self.all_namespaces && name.is_none());
                 objects.push(targets::place(kind, if is_scoped { scope } else { "" }, &name.unwrap_or_default()));

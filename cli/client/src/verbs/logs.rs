@@ -1,32 +1,41 @@
 //! `copepod logs`: the log of one container, or those of many merged by time.
 //!
 //! For many, `pods` finds the containers, a `reader` for each copies its lines into a `spool`, and `merge` prints them.
+//! A `search` of the past is one request, which the nodes and the server filter and merge.
 
 mod merge;
 mod pods;
 mod reader;
+mod search;
+mod selectors;
 mod spool;
 
-use std::io::Write;
+use std::io::{IsTerminal, Write};
 
 use clap::Args;
+use copepod_api::{compose::PROJECT_LABEL, log_search::compile_pattern};
 use k8s_openapi::api::core::v1::Pod;
 use kube_core::subresource::LogParams;
 use regex::bytes::Regex;
 
 use crate::{
-    client::Client,
-    error::{CliError, CliResult},
+    client::{Client, ResponseReader},
+    error::{CliError, CliResult, FailureCause},
     flags::seconds,
-    targets,
+    moments::{self, TypedTime},
+    projects,
+    targets::{self, pods::PodSelection},
 };
 
 #[derive(Args)]
 pub struct Logs {
-    /// Pod name, or a workload or Service such as deployment/NAME, for one of its pods
-    #[arg(required_unless_present = "labels", conflicts_with = "labels")]
+    /// A pod, or the NAME of a workload for all of its pods; TYPE/NAME is one of them, except in a search [default: the Compose project]
+    #[arg(conflicts_with = "labels")]
     what: Option<String>,
-    /// Merge the logs of all pods of the workload or Service
+    /// More Compose services to merge, or the container of the pod
+    #[arg(value_name = "SERVICE")]
+    others: Vec<String>,
+    /// Merge the logs of all containers of all pods, with prefixes
     #[arg(long)]
     all_pods: bool,
     /// Merge the logs of all pods with these labels, such as app=web
@@ -35,7 +44,7 @@ pub struct Logs {
     /// Merge the logs of all containers of the pod; implied by --all-pods and -l
     #[arg(long, conflicts_with = "container")]
     all_containers: bool,
-    /// Also merge the logs that nodes keep of deleted pods; implies --all-pods
+    /// Include deleted pods and earlier runs, as --since, --until and --grep do; implies --all-pods
     #[arg(long)]
     gone: bool,
     /// Container name, if the pod has several
@@ -50,23 +59,66 @@ pub struct Logs {
     /// Print only this many of each container's most recent lines; -1 prints all
     #[arg(long, allow_negative_numbers = true, value_parser = clap::value_parser!(i64).range(-1..))]
     tail: Option<i64>,
-    /// Print only lines newer than this, such as 10m; merged logs then include pods deleted in that time
-    #[arg(long, alias = "since-seconds", value_name = "TIME", value_parser = seconds)]
-    since: Option<u32>,
+    /// Print only lines after a duration ago (10m, 7d), a local time (02:45, "2030-01-31 02:45") or an RFC 3339 time
+    #[arg(long, alias = "since-seconds", value_name = "MOMENT", value_parser = bound)]
+    since: Option<String>,
+    /// Print only lines before this time, in the same forms
+    #[arg(long, value_name = "MOMENT", value_parser = bound, conflicts_with_all = ["follow", "previous", "tail"])]
+    until: Option<String>,
     /// Print only lines that match this regular expression
-    #[arg(long, value_name = "REGEX")]
+    #[arg(long, value_name = "REGEX", value_parser = compile_pattern)]
     grep: Option<Regex>,
     /// Prefix each line with its timestamp
     #[arg(long)]
     timestamps: bool,
-    /// Prefix each line with its pod and container [default: true for merged logs]
+    /// Prefix each line with its pod and container [default: true for merged logs on a terminal, and with -l, --all-pods, --all-containers or --gone]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     prefix: Option<bool>,
 }
 
 impl Logs {
-    fn is_of_all_pods(&self) -> bool {
-        self.all_pods || self.gone || self.labels.is_some()
+    /// Returns whether a flag asks for all containers.
+    fn asks_for_all(&self) -> bool {
+        self.all_pods || self.all_containers || self.gone || self.labels.is_some()
+    }
+
+    /// Returns the name of the pod, if the argument is one.
+    fn pod(&self) -> Option<&str> {
+        self.what.as_deref()?.strip_prefix("pod/")
+    }
+
+    /// In a pipe, lines get a prefix only if a flag asks for it, so that `logs web | jq` works with any number of pods.
+    fn has_prefix(&self) -> bool {
+        self.prefix.unwrap_or_else(|| self.asks_for_all() || self.pod().is_none() && std::io::stdout().is_terminal())
+    }
+
+    fn is_search(&self) -> bool {
+        let looks_back = self.gone || self.since.is_some() || self.until.is_some() || self.grep.is_some();
+        looks_back && !self.follow && !self.previous && self.params().tail_lines.is_none()
+    }
+
+    /// Returns whether the argument, as typed, stands for one pod of a workload. Scripts rely on that, as with kubectl.
+    fn asks_for_any_pod(&self) -> bool {
+        let has_type = self.what.as_ref().is_some_and(|what| what.contains('/'));
+        has_type && !self.all_pods && !self.gone && !self.is_search()
+    }
+
+    /// Returns a warning if `--grep` looks at less of the past than a search does.
+    fn grep_warning(&self) -> Option<String> {
+        if self.grep.is_none() || self.previous {
+            return None;
+        }
+
+        match self.params().tail_lines {
+            Some(lines @ 1..) => Some(format!(
+                "--grep filters only the lines that --tail selects; for the last matches of all pods and runs, \
+                 replace --tail with `| tail -n {lines}`"
+            )),
+            None if self.follow => {
+                Some("--grep may miss earlier pods and runs; to search them, omit --follow".to_owned())
+            }
+            _ => None,
+        }
     }
 
     fn params(&self) -> LogParams {
@@ -76,21 +128,152 @@ impl Logs {
             previous: self.previous,
             timestamps: self.timestamps,
             tail_lines: self.tail.filter(|lines| *lines >= 0),
-            since_seconds: self.since.map(i64::from),
+            since_seconds: self.since.as_deref().and_then(|since| seconds(since).ok()).map(i64::from),
+            since_time: self.since.as_deref().and_then(|since| since.parse().ok()),
             ..LogParams::default()
         }
     }
 }
 
-pub async fn run(logs: Logs, client: &Client, namespace: &str) -> CliResult {
-    if logs.since == Some(0) {
+pub async fn run(mut logs: Logs, client: &Client, namespace: &str) -> CliResult {
+    [logs.since, logs.until] = moments::period(logs.since.as_deref(), logs.until.as_deref())?;
+    if logs.params().since_seconds == Some(0) {
         return Err(CliError::new("--since must be at least 1s"));
     }
-    if logs.is_of_all_pods() || logs.all_containers || logs.prefix == Some(true) {
-        return pods::print_merged(logs, client, namespace).await;
+
+    resolve_others(&mut logs, client, namespace).await?;
+    if logs.what.is_none() && logs.labels.is_none() {
+        logs.labels = Some(project_selector(client, namespace).await?);
     }
-    let pod = targets::pods::one(logs.what.as_deref().unwrap_or_default(), client, namespace).await?;
-    let mut stream = client.api::<Pod>(namespace).logs(&pod, &logs.params(), &[]).await??;
+
+    if let Some(warning) = logs.grep_warning() {
+        eprintln!("warning: {warning}");
+    }
+    if logs.asks_for_any_pod() {
+        let pod = targets::pods::one(logs.what.as_deref().unwrap_or_default(), client, namespace).await?;
+        logs.what = Some(format!("pod/{pod}"));
+    }
+
+    let mut unknown = resolve_name(&mut logs, client, namespace).await?;
+    let mut selector = logs.labels.clone();
+    if unknown.is_some() && (logs.is_search() || logs.gone) {
+        let name = logs.pod().unwrap_or_default().to_owned();
+        selector = selectors::of_deleted_workload(&name, client, namespace).await;
+        if selector.is_some() {
+            logs.what = Some(name);
+            unknown = None;
+        }
+    }
+
+    let what = logs.what.clone().unwrap_or_default();
+    let selection = match &selector {
+        Some(labels) => PodSelection::labelled(labels),
+        None => PodSelection::of(&what, client, namespace).await?,
+    };
+
+    if logs.is_search() {
+        let Err(why) = search::print(&logs, &selection, &mut unknown, client, namespace).await? else { return Ok(()) };
+        if logs.until.is_some() {
+            return Err(CliError::new(format!("cannot use --until: {why}")));
+        }
+        eprintln!("warning: earlier pods and runs may be missing: {why}");
+    }
+
+    if !is_one_log(&logs, &selection, client, namespace).await? {
+        return pods::print_merged(logs, selection, client, namespace).await;
+    }
+    let pod = targets::pods::one(&what, client, namespace).await?;
+    match client.api::<Pod>(namespace).logs(&pod, &logs.params(), &[]).await? {
+        Ok(stream) => print_one(&logs, stream).await,
+        Err(status) => Err(unknown.filter(|_| status.code() == 404).unwrap_or_else(|| status.into())),
+    }
+}
+
+/// The value parser of `--since` and `--until`. A number counts seconds, because logs have no transactions.
+fn bound(text: &str) -> Result<String, String> {
+    match TypedTime::parse(text) {
+        Ok(TypedTime::Number(_)) => Ok(format!("{}s", seconds(text)?)),
+        _ => moments::bound(text),
+    }
+}
+
+/// Returns the label selector of the current Compose project. The pods of plain manifests have no common label.
+async fn project_selector(client: &Client, namespace: &str) -> CliResult<String> {
+    const HINT: &str = "specify a pod or workload, as in `copepod logs web`, or use -l";
+    let project = projects::choose(client, namespace, None).await.map_err(|error| error.hint(HINT))?;
+    let selector = format!("{PROJECT_LABEL}={project}");
+
+    let params = PodSelection::labelled(&selector).params;
+    if client.api::<Pod>(namespace).list(params.clone()).await?.is_empty()
+        && selectors::deleted_pods(params, client, namespace).await.is_empty()
+    {
+        return Err(CliError::new(format!("project {project} has no pods from a Compose file")).hint(HINT));
+    }
+    Ok(selector)
+}
+
+/// Turns the arguments after the first into a container, as in `logs POD CONTAINER`, or into a selector of services.
+async fn resolve_others(logs: &mut Logs, client: &Client, namespace: &str) -> CliResult {
+    let mut names = std::mem::take(&mut logs.others);
+    let Some(first) = logs.what.clone().filter(|_| !names.is_empty()) else { return Ok(()) };
+
+    let may_be_container = names.len() == 1 && !names[0].contains('/');
+    if may_be_container
+        && (first.contains('/') || targets::pods::source(&first, client, namespace).await?.what.starts_with("pod/"))
+    {
+        if logs.container.is_some() || logs.all_containers {
+            return Err(CliError::new("a container after the pod cannot be combined with -c or --all-containers"));
+        }
+        logs.container = names.pop();
+        return Ok(());
+    }
+
+    names.insert(0, first);
+    logs.labels = Some(selectors::of_services(&names, client, namespace).await?);
+    logs.what = None;
+    Ok(())
+}
+
+/// Rewrites the argument as `TYPE/NAME`. An unknown name may be that of a deleted pod, so its error is returned for the
+/// case that no log is found.
+async fn resolve_name(logs: &mut Logs, client: &Client, namespace: &str) -> CliResult<Option<CliError>> {
+    let Some(what) = logs.what.clone() else { return Ok(None) };
+    match targets::pods::source(&what, client, namespace).await {
+        Ok(source) => {
+            logs.what = Some(source.what);
+            if logs.container.is_none() && !logs.all_containers {
+                logs.container = source.container;
+            }
+            Ok(None)
+        }
+        Err(error) if error.cause == Some(FailureCause::UnknownName) => {
+            logs.what = Some(format!("pod/{what}"));
+            Ok(Some(error))
+        }
+        Err(error) => Err(error),
+    }
+}
+
+/// Returns whether there is nothing to merge, so that the log can be copied byte for byte.
+async fn is_one_log(logs: &Logs, selection: &PodSelection, client: &Client, namespace: &str) -> CliResult<bool> {
+    if logs.asks_for_all() || logs.prefix == Some(true) {
+        return Ok(false);
+    }
+    if logs.pod().is_some() {
+        return Ok(true);
+    }
+    if logs.follow {
+        // Scripts follow a job to wait for its end, and a merged log has none.
+        return Ok(logs.what.as_ref().is_some_and(|what| what.starts_with("job/") || what.starts_with("cronjob/")));
+    }
+
+    let mut found = client.api::<Pod>(namespace).list(selection.params.clone()).await?;
+    found.retain(|pod| selection.has(pod));
+    let [pod] = &found[..] else { return Ok(false) };
+    Ok(logs.since.is_none() && (logs.container.is_some() || pods::default_container(pod).is_some()))
+}
+
+async fn print_one(logs: &Logs, mut stream: ResponseReader) -> CliResult {
     let mut out = std::io::stdout();
     loop {
         let written = match &logs.grep {
@@ -107,6 +290,38 @@ pub async fn run(logs: Logs, client: &Client, namespace: &str) -> CliResult {
             Some(Err(error)) => return Err(CliError::new(format!("failed to write the log: {error}"))),
             None if stream.is_broken => return Err(CliError::new("lost the connection before the end of the log")),
             None => return Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::{Command, FromArgMatches};
+
+    use super::*;
+
+    fn parse(line: &str) -> Logs {
+        let command = Logs::augment_args(Command::new("logs").no_binary_name(true));
+        Logs::from_arg_matches(&command.try_get_matches_from(line.split(' ')).unwrap()).unwrap()
+    }
+
+    #[test]
+    fn a_name_with_a_type_is_one_pod_except_in_a_search() {
+        for line in ["deploy/x", "deploy/x --tail 1", "deploy/x -f --since 1m", "deploy/x --all-containers"] {
+            assert!(parse(line).asks_for_any_pod(), "{line}");
+        }
+        for line in ["x --tail 1", "deploy/x --all-pods", "deploy/x --gone --tail 1", "deploy/x --since 7d", "-l a/b"] {
+            assert!(!parse(line).asks_for_any_pod(), "{line}");
+        }
+    }
+
+    #[test]
+    fn a_pattern_that_skips_earlier_runs_gets_a_warning() {
+        for line in ["x --grep a --tail 5", "x --grep a -f --since 7d"] {
+            assert!(parse(line).grep_warning().is_some(), "{line}");
+        }
+        for line in ["x --grep a", "x --grep a --tail -1", "x --grep a -f --tail 0", "x --tail 5"] {
+            assert_eq!(parse(line).grep_warning(), None, "{line}");
         }
     }
 }

@@ -23,7 +23,7 @@ const QUERY: &str = "fieldValidation=Strict";
 
 #[derive(Args)]
 pub struct PatchArgs {
-    /// TYPE/NAME, or TYPE followed by a name
+    /// Name of a service or workload, TYPE/NAME, or TYPE followed by a name
     #[arg(required = true)]
     what: Vec<String>,
     /// The patch, as JSON or YAML
@@ -65,8 +65,7 @@ fn object_format(text: &str) -> Result<OutputFormat, String> {
 
 pub async fn run(args: PatchArgs, client: &Client, namespace: Option<&str>) -> CliResult {
     let body = as_json(&args.patch, args.format)?;
-    let (kind, name) = targets::one(client, &args.what).await?;
-    targets::check_scope(kind, namespace)?;
+    let (kind, name) = targets::one(client, namespace.unwrap_or(client.namespace()), &args.what).await?;
     let namespace = if kind.is_namespaced() { namespace.unwrap_or(client.namespace()) } else { "" };
     let api = client.api_of(kind, namespace);
     let path = format!("{}?{QUERY}", api.path(&name));
@@ -107,7 +106,7 @@ fn outcome(before: &Value, after: &Value, is_dry_run: bool) -> &'static str {
 }
 
 /// `place` names the object in a transaction.
-async fn deleted_volumes(
+pub(super) async fn deleted_volumes(
     client: &Client,
     kind: &Kind,
     mut place: Value,
@@ -130,8 +129,7 @@ async fn deleted_volumes(
 
 fn as_json(patch: &str, format: PatchFormat) -> CliResult<Bytes> {
     let invalid = |why: String| {
-        CliError::new(format!("--patch: {why}"))
-            .hint(r#"quote it for the shell: -p '{"metadata":{"labels":{"a":"b"}}}'"#)
+        CliError::new(format!("--patch: {why}")).hint(r#"quote it for the shell: -p '{"spec":{"suspend":true}}'"#)
     };
     let documents = decode::documents(patch, &DecodeLimits::default()).map_err(|error| invalid(error.to_string()))?;
     let [document] = documents.as_slice() else { return Err(invalid("it must be one document".to_owned())) };

@@ -1,4 +1,5 @@
-//! `copepod plan`: forecasts the result of applying manifests or of a drain, including the nodes of new pods. Nothing is changed.
+//! `copepod plan`: forecasts the result of applying manifests, of a drain or of a node's failure, including the nodes of
+//! new pods. Nothing is changed.
 
 use std::collections::BTreeMap;
 
@@ -16,6 +17,7 @@ use crate::{
     client::{Client, ClusterIdentity},
     error::{CliResult, refused},
     manifests::{ObjectManifest, ResolvedInput, sources::ManifestSources},
+    node_loss,
     output::{list, plain, text},
     secret_fields,
     transactions::{
@@ -26,7 +28,9 @@ use crate::{
 };
 
 #[derive(Args)]
-#[command(after_help = "Examples:\n  copepod plan -f app/ --prune\n  copepod plan --drain n1 --move-volumes")]
+#[command(
+    after_help = "Examples:\n  copepod plan -f app/ --prune\n  copepod plan --drain n1 --move-volumes\n  copepod plan --lose n1"
+)]
 pub struct PlanArgs {
     #[command(flatten)]
     sources: ManifestSources,
@@ -41,6 +45,10 @@ pub struct PlanArgs {
     /// Forecast a drain that moves local volumes
     #[arg(long, requires = "drain")]
     move_volumes: bool,
+    /// Forecast a failure of this node: what keeps serving, what restarts, and what is down
+    #[arg(long, value_name = "NODE", value_parser = clap::builder::NonEmptyStringValueParser::new(),
+        conflicts_with_all = ["files", "kustomize", "drain", "pull"])]
+    lose: Option<String>,
     /// Output format
     #[arg(long, short, value_parser = ["json"])]
     output: Option<String>,
@@ -50,6 +58,9 @@ pub async fn run(plan: PlanArgs, client: &Client, namespace: Option<&str>) -> Cl
     let cluster = client.cluster().await;
     if plan.output.is_none() {
         cluster.print_plan_heading();
+    }
+    if let Some(node) = &plan.lose {
+        return plan_loss(&plan, client, node).await;
     }
     if !plan.drain.is_empty() {
         return plan_drain(&plan, client, &cluster).await;
@@ -123,7 +134,32 @@ fn print(
     } else {
         forecast::lines(&forecast, kinds).iter().for_each(|line| println!("{line}"));
         volumes.print();
+        node_loss::print_warnings(&forecast);
     }
+}
+
+async fn plan_loss(plan: &PlanArgs, client: &Client, node: &str) -> CliResult {
+    let name = node.strip_prefix("node/").filter(|name| !name.is_empty()).unwrap_or(node);
+    let loss = node_loss::rehearse(client, name).await?;
+    if plan.output.is_some() {
+        println!("{:#}", json!(loss));
+        return Ok(());
+    }
+
+    let lines = loss.lines(Timestamp::now());
+    if lines.is_empty() {
+        println!("if {name} fails, none of your workloads or volumes is affected");
+        return Ok(());
+    }
+
+    println!("if {name} fails:");
+    for line in lines {
+        println!("  {}", plain(&line));
+    }
+    for advice in loss.advice() {
+        println!("hint: {}", plain(&advice));
+    }
+    Ok(())
 }
 
 async fn plan_drain(plan: &PlanArgs, client: &Client, cluster: &ClusterIdentity) -> CliResult {

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use clap::Args;
+use copepod_api::json::text_at;
 use futures::{SinkExt, StreamExt};
 use k8s_openapi::api::core::v1::{Pod, Service};
 use serde_json::Value;
@@ -33,7 +34,7 @@ const PART_BYTES: usize = 16 << 10;
 
 #[derive(Args)]
 pub struct PortForward {
-    /// Pod name, or deployment/NAME or service/NAME to select one of its pods
+    /// Pod, or a service or workload (NAME or TYPE/NAME) to select one of its pods
     what: String,
     /// Ports, as PORT, LOCAL:REMOTE or :REMOTE for a free local port; REMOTE can be a port name
     #[arg(required = true)]
@@ -47,9 +48,11 @@ pub async fn run(forward: PortForward, client: &Client, namespace: &str) -> CliR
     let target = Arc::new(Target {
         client: client.clone(),
         namespace: namespace.to_owned(),
-        what: forward.what,
+        what: pods::source(&forward.what, client, namespace).await?.what,
         pod: Mutex::new(None),
     });
+    target.check_pod().await?;
+
     let mut listening = JoinSet::new();
     for text in &forward.ports {
         let (here, there) = text.split_once(':').unwrap_or((text, text));
@@ -98,6 +101,22 @@ struct Target {
 }
 
 impl Target {
+    /// Fails if there is no pod to forward to. A pod that is still starting is accepted.
+    async fn check_pod(&self) -> CliResult {
+        let name = self.pod(None).await?;
+        let pod = match self.client.api::<Pod>(&*self.namespace).get(&name).await? {
+            // Forwarding does not require the permission to read the pod.
+            Err(status) if status.code() == 403 => return Ok(()),
+            pod => pod?,
+        };
+
+        if matches!(text_at(&pod, "status.phase"), "Succeeded" | "Failed") {
+            return Err(CliError::new(format!("pod {name} has exited"))
+                .hint(format!("see `copepod why pod/{name} -n {}`", self.namespace)));
+        }
+        Ok(())
+    }
+
     /// The pod in use, or a new one if that is `gone`.
     async fn pod(&self, gone: Option<&str>) -> CliResult<String> {
         let mut pod = self.pod.lock().await;

@@ -1,11 +1,11 @@
 //! `copepod releases`: the applies of each project, and how they ended.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use clap::Args;
 use copepod_api::{
     Timestamp, pulled_images, pushed_images,
-    releases::{RELEASE_OF, Release, ReleaseCause, ReleaseHistory, ReleasePhase},
+    releases::{RELEASE_OF, RELEASES, Release, ReleaseCause, ReleaseHistory, ReleasePhase},
     time::format_age,
 };
 use kube_core::params::ListParams;
@@ -13,7 +13,7 @@ use serde_json::json;
 
 use crate::{
     client::Client,
-    error::{CliError, CliResult},
+    error::{CliError, CliResult, ErrorContext},
     output::{plain, table},
     releases,
     server_limits::ServerLimits,
@@ -27,6 +27,9 @@ const DIGITS: usize = 8;
 pub struct ReleasesArgs {
     /// Compose project or apply set [default: all of the namespace]
     project: Option<String>,
+    /// List the releases of all namespaces
+    #[arg(long, short = 'A')]
+    all_namespaces: bool,
     /// Output format
     #[arg(long, short, value_parser = ["json"])]
     output: Option<String>,
@@ -44,24 +47,35 @@ pub async fn require_support(client: &Client) -> CliResult {
 pub async fn run(args: ReleasesArgs, client: &Client, namespace: &str) -> CliResult {
     require_support(client).await?;
     let project = args.project.as_deref().map(copepod_compose::project_label);
+    let scope = (!args.all_namespaces).then_some(namespace);
+    let api = client.custom_api([&RELEASES.group, "v1", "Release", &RELEASES.plural], scope);
+    let label_selector = project.as_ref().map(|project| format!("{RELEASE_OF}={project}"));
+    let mut items = api.list(ListParams { label_selector, ..Default::default() }).await?;
+
     if args.output.is_some() {
-        let label_selector = project.map(|project| format!("{RELEASE_OF}={project}"));
-        let mut items =
-            releases::api(client, namespace).list(ListParams { label_selector, ..Default::default() }).await?;
         items.sort_by_key(|it| (it["spec"]["project"].to_string(), std::cmp::Reverse(it["spec"]["number"].as_u64())));
         println!("{:#}", json!({"apiVersion": "v1", "kind": "List", "items": items}));
         return Ok(());
     }
-    let mut histories = releases::histories(client, namespace).await?;
-    histories.retain(|name, _| project.as_ref().is_none_or(|project| project == name));
-    if histories.is_empty() {
-        eprintln!("namespace {namespace} has no releases{}", project.map(|it| format!(" of {it}")).unwrap_or_default());
+    if items.is_empty() {
+        let place = scope.map_or("the cluster".to_owned(), |namespace| format!("namespace {namespace}"));
+        eprintln!("{place} has no releases{}", project.map(|it| format!(" of {it}")).unwrap_or_default());
         return Ok(());
     }
-    let heading = ["PROJECT", "RELEASE", "STATUS", "AGE", "BY", "COMMIT", "CHANGE"].map(str::to_owned).to_vec();
-    let rows = histories.values().flat_map(|history| history.all().iter().map(move |release| row(history, release)));
-    print!("{}", plain(&table(&[heading].into_iter().chain(rows).collect::<Vec<_>>())));
-    histories.values().flat_map(remarks).for_each(|remark| eprintln!("{}", plain(&remark)));
+
+    let mut projects = BTreeMap::<(String, String), Vec<Release>>::new();
+    for item in items {
+        let release: Release = serde_json::from_value(item).context("failed to read a Release; upgrade this client")?;
+        projects.entry((release.metadata.namespace.clone(), release.spec.project.clone())).or_default().push(release);
+    }
+    let histories: Vec<ReleaseHistory> = projects.into_values().map(ReleaseHistory::new).collect();
+
+    let heading = ["NAMESPACE", "PROJECT", "RELEASE", "STATUS", "AGE", "BY", "COMMIT", "CHANGE"].map(str::to_owned);
+    let mut rows = vec![heading.to_vec()];
+    rows.extend(histories.iter().flat_map(|history| history.all().iter().map(move |release| row(history, release))));
+    let first_column = usize::from(!args.all_namespaces);
+    print!("{}", plain(&table(&rows.iter().map(|row| &row[first_column..]).collect::<Vec<_>>())));
+    histories.iter().flat_map(remarks).for_each(|remark| eprintln!("{}", plain(&remark)));
     Ok(())
 }
 
@@ -70,7 +84,9 @@ fn row(history: &ReleaseHistory, release: &Release) -> Vec<String> {
     let is_live = history.live().is_some_and(|live| live.spec.number == spec.number);
     let state = match status.phase {
         _ if release.is_undone() => "Undone".to_owned(),
-        ReleasePhase::Succeeded if is_live && status.changed.is_empty() => "Live".to_owned(),
+        ReleasePhase::Succeeded if is_live && status.changed.is_empty() => {
+            if status.failure.is_some() { "JobFailed,Live" } else { "Live" }.to_owned()
+        }
         _ if is_live && !status.changed.is_empty() => "Changed".to_owned(),
         phase @ ReleasePhase::Failed if is_live => format!("{phase:?},Live"),
         phase => format!("{phase:?}"),
@@ -79,7 +95,16 @@ fn row(history: &ReleaseHistory, release: &Release) -> Vec<String> {
     let commit = spec.commit.get(..DIGITS).map_or("-".to_owned(), |digits| format!("{digits}{dirty}"));
     let user = if spec.user.is_empty() || spec.cause == ReleaseCause::AutomaticRollback { "-" } else { &spec.user };
     let age = format_age(metadata.creation_timestamp, Timestamp::now());
-    vec![spec.project.clone(), spec.number.to_string(), state, age, user.to_owned(), commit, change(release)]
+    vec![
+        metadata.namespace.clone(),
+        spec.project.clone(),
+        spec.number.to_string(),
+        state,
+        age,
+        user.to_owned(),
+        commit,
+        change(release),
+    ]
 }
 
 fn change(release: &Release) -> String {

@@ -1,6 +1,10 @@
 //! `copepod rollback`: returns a project to an earlier release, after showing what that changes.
 
-use std::{collections::BTreeSet, io::IsTerminal, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io::IsTerminal,
+    time::Duration,
+};
 
 use clap::Args;
 use copepod_api::{
@@ -25,7 +29,7 @@ use crate::{
 #[derive(Args)]
 #[command(after_help = "Examples:\n  copepod rollback\n  copepod rollback shop --to 7 --dry-run")]
 pub struct RollbackArgs {
-    /// Compose project or apply set [default: that of the Compose file here, or the namespace's only one]
+    /// Project, or the number of a release [default: the project of the Compose file here, or the namespace's only one]
     project: Option<String>,
     /// Release to return to [default: the last good one before the newest apply or manual edit]
     #[arg(long, value_name = "NUMBER")]
@@ -50,12 +54,18 @@ pub struct RollbackArgs {
 pub async fn run(args: RollbackArgs, client: &Client, namespace: &str) -> CliResult {
     let client = &client.keeping_connections();
     super::releases::require_support(client).await?;
-    let project = projects::choose(client, namespace, args.project.as_deref()).await?;
-    let history = releases::histories(client, namespace).await?.remove(&project).ok_or_else(|| {
-        CliError::new(format!("project {project} has no releases in namespace {namespace}"))
-            .hint("`copepod releases` lists the projects; pass -n for another namespace")
+    let mut histories = releases::histories(client, namespace).await?;
+
+    let number = release_number(args.project.as_deref(), args.to, &histories);
+    let project = projects::choose(client, namespace, args.project.as_deref().filter(|_| number.is_none())).await?;
+    let history = histories.remove(&project).ok_or_else(|| {
+        let hint = match project.parse::<u64>() {
+            Ok(number) => format!("to return to release {number}, run `copepod rollback --to {number}`"),
+            Err(_) => "`copepod releases` lists the projects; pass -n for another namespace".to_owned(),
+        };
+        CliError::new(format!("project {project} has no releases in namespace {namespace}")).hint(hint)
     })?;
-    let target = target(&history, &project, args.to)?;
+    let target = target(&history, &project, args.to.or(number))?;
     let order = ReleaseOrder {
         namespace: namespace.to_owned(),
         project,
@@ -97,6 +107,11 @@ pub async fn run(args: RollbackArgs, client: &Client, namespace: &str) -> CliRes
         return Ok(());
     }
     release.until_live_and_running(args.timeout).await
+}
+
+/// Returns the release that the operand refers to. `rollback 7` means release 7, unless a project has that name.
+fn release_number(operand: Option<&str>, to: Option<u64>, projects: &BTreeMap<String, ReleaseHistory>) -> Option<u64> {
+    operand.filter(|word| to.is_none() && !projects.contains_key(&copepod_compose::project_label(word)))?.parse().ok()
 }
 
 fn target<'a>(history: &'a ReleaseHistory, project: &str, wanted: Option<u64>) -> CliResult<&'a Release> {
@@ -173,6 +188,16 @@ fn is_written(answer: &Value, label: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_number_is_a_release_unless_it_can_be_a_project() {
+        let projects = BTreeMap::from([("1".to_owned(), ReleaseHistory::default())]);
+
+        assert_eq!(release_number(Some("7"), None, &projects), Some(7));
+        assert_eq!(release_number(Some("1"), None, &projects), None);
+        assert_eq!(release_number(Some("7"), Some(2), &projects), None);
+        assert_eq!(release_number(Some("shop"), None, &projects), None);
+    }
 
     #[test]
     fn a_volume_that_a_rollback_takes_away_is_named() {

@@ -83,6 +83,14 @@ pub struct Undo {
     to_revision: Option<u64>,
 }
 
+/// What to advise if the new pods cannot become ready.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum FailureAdvice {
+    RollBack,
+    /// A start or restart makes no release, so a rollback would revert an unrelated change.
+    Diagnose,
+}
+
 struct Workload<'a> {
     client: &'a Client,
     namespace: &'a str,
@@ -95,7 +103,7 @@ struct Workload<'a> {
 pub async fn run(rollout: RolloutCommand, client: &Client, namespace: &str) -> CliResult {
     let of = |of| Workload::named(of, client, namespace);
     match rollout {
-        RolloutCommand::Status(status) => of(&status.of).await?.status(status.timeout).await,
+        RolloutCommand::Status(status) => of(&status.of).await?.status(status.timeout, FailureAdvice::RollBack).await,
         RolloutCommand::Restart(what) => of(&what).await?.restart().await,
         RolloutCommand::Undo(undo) => of(&undo.of).await?.undo(undo.to_revision).await,
         RolloutCommand::History(what) => of(&what).await?.history().await,
@@ -104,9 +112,31 @@ pub async fn run(rollout: RolloutCommand, client: &Client, namespace: &str) -> C
     }
 }
 
+/// Restarts the workload `TYPE/NAME`, as `rollout restart` does.
+pub(super) async fn restart_workload(client: &Client, namespace: &str, what: String) -> CliResult {
+    Workload::named(&RolloutTarget { what: vec![what] }, client, namespace).await?.restart().await
+}
+
+/// Waits for the workload `TYPE/NAME`, as `rollout status` does.
+pub(super) async fn until_rolled_out(client: &Client, namespace: &str, what: String, timeout: Duration) -> CliResult {
+    Workload::named(&RolloutTarget { what: vec![what] }, client, namespace)
+        .await?
+        .status(timeout, FailureAdvice::Diagnose)
+        .await
+}
+
+/// Fails for a paused Deployment, which replaces no pods.
+pub(super) fn check_not_paused(workload: &Value, label: &str, namespace: &str) -> CliResult {
+    if workload["spec"]["paused"] == true {
+        return Err(CliError::new(format!("{label} is paused"))
+            .hint(format!("resume it with `copepod rollout resume {label} -n {namespace}`")));
+    }
+    Ok(())
+}
+
 impl<'a> Workload<'a> {
     async fn named(of: &RolloutTarget, client: &'a Client, namespace: &'a str) -> CliResult<Workload<'a>> {
-        let (kind, name) = targets::one(client, &of.what).await?;
+        let (kind, name) = targets::one_workload(client, namespace, &of.what).await?;
         if kind.group != "apps" || !["Deployment", "StatefulSet", "DaemonSet"].contains(&&*kind.name) {
             return Err(CliError::new(format!("`copepod rollout` does not support {}", kind.plural))
                 .hint("it supports Deployments, StatefulSets and DaemonSets"));
@@ -162,7 +192,7 @@ impl<'a> Workload<'a> {
         Ok(history.migrating().map(|it| format!("{} waits for its migrations: {}", title(it), it.status.message)))
     }
 
-    async fn status(&self, timeout: Duration) -> CliResult {
+    async fn status(&self, timeout: Duration, advice: FailureAdvice) -> CliResult {
         let began = Instant::now();
         let mut told = String::new();
         let mut awaited = None;
@@ -179,10 +209,7 @@ impl<'a> Workload<'a> {
                 continue;
             }
             let workload = self.read().await?;
-            if workload["spec"]["paused"] == true {
-                return Err(CliError::new(format!("{} is paused", self.label))
-                    .hint(format!("resume it with `copepod rollout resume {}`", self.label)));
-            }
+            check_not_paused(&workload, &self.label, self.namespace)?;
             if workload["spec"]["updateStrategy"]["type"] == "OnDelete" {
                 return Err(CliError::new(format!(
                     "{} has the update strategy OnDelete, and so no rollout",
@@ -205,12 +232,8 @@ impl<'a> Workload<'a> {
                 told = text.clone();
             }
             if let Some(hopeless) = hopeless {
-                let command = match self.project().await {
-                    Some(project) => format!("copepod rollback {project} -n {}", self.namespace),
-                    None => format!("copepod rollout undo {}", self.label),
-                };
                 return Err(CliError::new(format!("{} cannot be rolled out: {hopeless}", self.label))
-                    .hint(format!("roll back with `{command}`")));
+                    .hint(self.failure_hint(advice).await));
             }
             if self.kind == "Deployment"
                 && let Some(failure) = rollout_failure(&typed(&workload)?)
@@ -223,6 +246,18 @@ impl<'a> Workload<'a> {
                 return Err(CliError::new(format!("{} is not rolled out after {timeout} s: {text}", self.label)));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    async fn failure_hint(&self, advice: FailureAdvice) -> String {
+        let Workload { label, namespace, .. } = self;
+        if advice == FailureAdvice::Diagnose {
+            return format!("`copepod why {label} -n {namespace}` shows the cause");
+        }
+
+        match self.project().await {
+            Some(project) => format!("roll back with `copepod rollback {project} -n {namespace}`"),
+            None => format!("roll back with `copepod rollout undo {label} -n {namespace}`"),
         }
     }
 
@@ -283,7 +318,7 @@ impl<'a> Workload<'a> {
         };
         let Some((revision, set)) = wanted else {
             return Err(CliError::new(format!("{} has no such revision", self.label))
-                .hint(format!("`copepod rollout history {}` lists them", self.label)));
+                .hint(format!("`copepod rollout history {} -n {}` lists them", self.label, self.namespace)));
         };
         let mut template = template_of(&set).clone();
         if let Some(fields) = template.as_object_mut() {
@@ -306,7 +341,7 @@ impl<'a> Workload<'a> {
         if let Some(newest) = self.releases().await.as_ref().and_then(ReleaseHistory::newest) {
             let Release { spec, metadata, .. } = newest;
             eprintln!(
-                "warning: the rest of its release stays; to take back all of it, see `copepod releases {} -n {}`, and \
+                "warning: the rest of its release stays; to revert all of it, see `copepod releases {} -n {}`, and \
                  run `copepod rollback` with --to",
                 spec.project, metadata.namespace
             );

@@ -6,6 +6,7 @@
 mod cron_job;
 mod one_off;
 mod progress;
+mod unapplied;
 
 use std::{
     io::IsTerminal,
@@ -39,6 +40,7 @@ use crate::{
     os::stop_on_signal,
     output::{list, text},
     releases,
+    targets::{self, names::service_label},
 };
 
 /// How long the command outlives its client. The servers may be unreachable for nearly as long.
@@ -52,6 +54,7 @@ const INTERRUPTED: i32 = 130;
 #[command(after_help = "Examples:
   copepod run web -- python manage.py createsuperuser
   copepod run db -- pg_dump -h db -U shop shop > shop.sql
+  copepod run -e DEBUG=1 web -- python manage.py check
   copepod run cleanup    # a cron job, now")]
 pub struct RunArgs {
     /// Compose service, or the name of a Deployment, DaemonSet, CronJob or Job
@@ -59,32 +62,63 @@ pub struct RunArgs {
     /// Run this program instead of the entrypoint
     #[arg(long, value_name = "PROGRAM")]
     entrypoint: Option<String>,
+    /// Set a variable, or pass it from your environment without a value; can be repeated
+    #[arg(long, short, value_name = "NAME[=VALUE]", value_parser = variable)]
+    env: Vec<(String, String)>,
     /// Also write to volumes of which the running service is the only writer
     #[arg(long)]
     write_volumes: bool,
     /// Allocate no terminal, even if standard input and output are one
     #[arg(long, short = 'T')]
     no_tty: bool,
+    /// Accepted as in Compose; the pod of a one-off command is always removed
+    #[arg(long = "rm")]
+    _remove: bool,
+    /// Accepted as in Compose; standard input is always passed
+    #[arg(long = "interactive", short = 'i', hide = true)]
+    _interactive: bool,
+    /// Accepted as in Compose; a terminal is allocated by default
+    #[arg(long = "tty", short = 't', hide = true, conflicts_with = "no_tty")]
+    _tty: bool,
     /// Maximum time to wait for the start
     #[arg(long, value_name = "TIME", value_parser = duration, default_value = "5m")]
     timeout: Duration,
-    /// Command to run, after `--` [default: that of the service]
-    #[arg(last = true)]
+    /// Command to run [default: that of the service]
+    #[arg(trailing_var_arg = true)]
     command: Vec<String>,
 }
 
 /// The name of this command in the history.
 pub const RUN_MANAGER: &str = "copepod-run";
 
-pub async fn run(args: RunArgs, client: &Client, namespace: &str) -> CliResult {
+pub async fn run(mut args: RunArgs, client: &Client, namespace: &str) -> CliResult {
     let client = &client.named(RUN_MANAGER);
     let mut workloads = workloads(client, namespace).await?;
+    let mut specified = None;
+    if args.service.contains('/') {
+        let (_, object) = targets::workload(client, namespace, &args.service).await?;
+        specified = Some(object["metadata"]["uid"].clone());
+    }
     let first_job = workloads.partition_point(|workload| workload["kind"] != "Job");
     workloads.splice(first_job..first_job, released_job(client, namespace, &args.service).await?);
-    let workload = find(&workloads, &args.service, namespace)?;
-    let code = match workload["kind"] == "CronJob" && args.command.is_empty() && args.entrypoint.is_none() {
-        true => cron_job::run_now(client, namespace, workload, args.timeout).await?,
-        false => run_one_off(&args, client, namespace, workload, &workloads).await?,
+
+    let specified = specified.and_then(|uid| workloads.iter().find(|workload| workload["metadata"]["uid"] == uid));
+    let code = match specified.map_or_else(|| find(&workloads, &args.service, namespace), Ok) {
+        Ok(workload)
+            if workload["kind"] == "CronJob"
+                && args.command.is_empty()
+                && args.entrypoint.is_none()
+                && args.env.is_empty() =>
+        {
+            cron_job::run_now(client, namespace, workload, args.timeout).await?
+        }
+        Ok(workload) => run_one_off(&args, client, namespace, workload, &workloads).await?,
+        Err(unknown) => {
+            let workload = unapplied::prepare(client, namespace, &args.service, args.timeout).await?.ok_or(unknown)?;
+            // No pod of this service writes to its volumes.
+            args.write_volumes = true;
+            run_one_off(&args, client, namespace, &workload, &workloads).await?
+        }
     };
     if code != 0 {
         std::process::exit(code);
@@ -114,7 +148,7 @@ async fn workloads(client: &Client, namespace: &str) -> CliResult<Vec<Value>> {
 async fn released_job(client: &Client, namespace: &str, written: &str) -> CliResult<Option<Value>> {
     // A server without releases has only the Jobs.
     let Ok(histories) = releases::histories(client, namespace).await else { return Ok(None) };
-    let is_it = |it: &ReleasedObject| it.resource() == JOBS && it.service == as_label(written);
+    let is_it = |it: &ReleasedObject| it.resource() == JOBS && it.service == service_label(written);
     let mut live = histories.values().filter_map(ReleaseHistory::live);
     let Some((live, index)) = live.find_map(|it| Some((it, it.spec.objects.iter().position(is_it)?))) else {
         return Ok(None);
@@ -126,8 +160,16 @@ async fn released_job(client: &Client, namespace: &str, written: &str) -> CliRes
     })
 }
 
-fn as_label(written: &str) -> String {
-    written.to_ascii_lowercase().replace(|letter: char| !letter.is_ascii_alphanumeric(), "-")
+/// Parses the value of `--env`.
+fn variable(text: &str) -> Result<(String, String), String> {
+    match text.split_once('=') {
+        Some(("", _)) => Err("expected NAME=VALUE or NAME".to_owned()),
+        Some((name, value)) => Ok((name.to_owned(), value.to_owned())),
+        None => match std::env::var(text) {
+            Ok(value) => Ok((text.to_owned(), value)),
+            Err(error) => Err(format!("{error}; export it, or pass NAME=VALUE")),
+        },
+    }
 }
 
 fn service_of(workload: &Value) -> &str {
@@ -135,7 +177,7 @@ fn service_of(workload: &Value) -> &str {
 }
 
 fn find<'a>(workloads: &'a [Value], written: &str, namespace: &str) -> CliResult<&'a Value> {
-    let name = as_label(written);
+    let name = service_label(written);
     if let Some(found) = workloads.iter().find(|it| [written, &name].contains(&service_of(it))) {
         return Ok(found);
     }
@@ -176,6 +218,7 @@ async fn run_one_off(
     let options = OneOffOptions {
         name: job_name(service_of(workload)),
         command: &args.command,
+        variables: &args.env,
         entrypoint: args.entrypoint.as_deref(),
         has_tty: !args.no_tty && std::io::stdin().is_terminal() && std::io::stdout().is_terminal(),
         writes_volumes: args.write_volumes,
@@ -184,7 +227,10 @@ async fn run_one_off(
     let surroundings = Surroundings { workloads, services: &services, policies: &policies, host_paths: &host_paths };
     let one_off = OneOff::of(workload, &options, &surroundings)?;
     for path in &one_off.read_only_paths {
-        eprintln!("{path} is read-only, as {} is its only writer; --write-volumes changes that", service_of(workload));
+        eprintln!(
+            "{path} is read-only, because {} is its only writer; --write-volumes changes that",
+            service_of(workload)
+        );
     }
     let work = async {
         create(client, namespace, &one_off).await?;
@@ -261,6 +307,6 @@ async fn attach(
     }
     let path = client.api::<Pod>(namespace).path(&started.pod) + "/attach";
     let streams = StreamArgs::interactive(&one_off.container, options.has_tty);
-    exec::connect(client, &path, &streams, "").await?;
+    exec::connect(client, &path, &streams, "", None).await?;
     progress.exit_code(&started.pod).await
 }

@@ -3,40 +3,67 @@
 mod consequences;
 
 use clap::Args;
+use copepod_api::Kind;
 use serde_json::json;
 
 use self::consequences::Resize;
 use crate::{
     client::Client,
-    error::CliResult,
+    error::{CliError, CliResult},
     targets::{self, label},
     transactions::volumes::DeletedVolumes,
 };
 
+/// The exit status of an invalid command line, which the parser uses too.
+const USAGE_STATUS: i32 = 2;
+
 #[derive(Args)]
 pub struct Scale {
-    /// TYPE/NAME, or TYPE followed by a name
+    /// Name of a service or workload, TYPE/NAME, or TYPE followed by a name; or several NAME=REPLICAS
     #[arg(required = true)]
     what: Vec<String>,
     /// New number of replicas
     #[arg(long)]
-    replicas: u32,
+    replicas: Option<u32>,
 }
 
 pub async fn run(scale: Scale, client: &Client, namespace: &str) -> CliResult {
-    let (kind, name) = targets::one(client, &scale.what).await?;
+    if let Some(replicas) = scale.replicas {
+        let (kind, name) = targets::one_workload(client, namespace, &scale.what).await?;
+        return scale_one(client, namespace, kind, &name, replicas).await;
+    }
+
+    // A mistyped argument must not leave the earlier ones scaled.
+    let mut changes = Vec::new();
+    for word in &scale.what {
+        let Some((what, Ok(replicas))) = word.split_once('=').map(|(what, count)| (what, count.parse::<u32>())) else {
+            let error = CliError::new(format!("{word:?} has no valid number of replicas"))
+                .hint("use `copepod scale NAME=3` or `copepod scale NAME --replicas 3`");
+            eprintln!("{error}");
+            std::process::exit(USAGE_STATUS)
+        };
+        changes.push((targets::one_workload(client, namespace, &[what.to_owned()]).await?, replicas));
+    }
+
+    for ((kind, name), replicas) in changes {
+        scale_one(client, namespace, kind, &name, replicas).await?;
+    }
+    Ok(())
+}
+
+async fn scale_one(client: &Client, namespace: &str, kind: &'static Kind, name: &str, replicas: u32) -> CliResult {
     let api = client.api_of(kind, namespace);
-    let before = api.get_scale(&name).await??;
+    let before = api.get_scale(name).await??;
     let had = before["spec"]["replicas"].as_u64().unwrap_or(0);
 
-    let resize = Resize { kind, namespace, name: &name, from: had, to: scale.replicas.into() };
+    let resize = Resize { kind, namespace, name, from: had, to: replicas.into() };
     if resize.to < resize.from {
         DeletedVolumes::of_objects(client, &[resize.to_txn_object()]).await.warn();
     }
     let warnings = resize.warnings(client).await;
 
-    api.merge_scale(&name, &json!({"spec": {"replicas": scale.replicas}})).await??;
-    println!("{} scaled from {had} to {}", label(kind, &name), scale.replicas);
+    api.merge_scale(name, &json!({"spec": {"replicas": replicas}})).await??;
+    println!("{} scaled from {had} to {replicas}", label(kind, name));
     for warning in warnings {
         eprintln!("warning: {warning}");
     }

@@ -2,13 +2,14 @@
 //! and how full their disks are.
 
 mod disks;
+mod named;
 mod past;
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
 use clap::{Args, ValueEnum};
 use copepod_api::{Quantity, pod::resource_requests::ResourceAmounts};
-use copepod_problems::MachineDisks;
+use copepod_problems::{LossReport, MachineDisks};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube_core::params::ListParams;
 use serde_json::Value;
@@ -18,12 +19,13 @@ use crate::{
     disk_usage,
     error::{CliError, CliResult},
     moments::IntervalArgs,
-    output,
+    node_loss, output,
     reservations::{self, percentage},
+    targets,
 };
 
 /// The columns of `top nodes`. Scripts rely on their positions, so new ones go at the end.
-const NODE_COLUMNS: [&str; 11] = [
+const NODE_COLUMNS: [&str; 12] = [
     "NAME",
     "CPU",
     "CPU%",
@@ -35,13 +37,16 @@ const NODE_COLUMNS: [&str; 11] = [
     "RESERVED-MEMORY%",
     "DISK",
     "DISK%",
+    "IF-LOST",
 ];
 
 #[derive(Args)]
 pub struct Top {
-    /// What to show; workloads and routes come from the history, by default of the last hour
+    /// nodes, pods, disks, workloads, routes, or the name of a service or workload; workloads and routes come from the history, by default of the last hour
     #[arg(default_value = "nodes")]
-    what: What,
+    what: String,
+    /// Show only this node, pod, service or workload
+    name: Option<String>,
     /// Label selector, such as app=web,tier!=cache
     #[arg(long = "selector", short = 'l', conflicts_with = "since")]
     labels: Option<String>,
@@ -52,11 +57,32 @@ pub struct Top {
     interval: IntervalArgs,
 }
 
+impl Top {
+    /// Returns the table to show, and the name that limits it.
+    fn subject(&self) -> CliResult<(What, Option<&str>)> {
+        let (what, name) = match (What::from_str(&self.what, false), self.name.as_deref()) {
+            (Ok(what), name) => (what, name),
+            (Err(_), None) => match self.what.strip_prefix("node/") {
+                Some(node) => (What::Nodes, Some(node)),
+                None => (What::Pods, Some(self.what.as_str())),
+            },
+            (Err(_), Some(_)) => {
+                return Err(CliError::new("specify one name, alone or after nodes, pods or workloads"));
+            }
+        };
+
+        if name.is_some() && (self.all_namespaces || self.labels.is_some()) {
+            return Err(CliError::new("a name cannot be combined with --all-namespaces or --selector"));
+        }
+        Ok((what, name))
+    }
+}
+
 #[derive(Clone, Copy, ValueEnum)]
 enum What {
-    #[value(alias = "node")]
+    #[value(alias = "node", alias = "no")]
     Nodes,
-    #[value(alias = "pod")]
+    #[value(alias = "pod", alias = "po")]
     Pods,
     #[value(alias = "disk")]
     Disks,
@@ -97,7 +123,19 @@ pub async fn run(top: Top, client: &Client, namespace: &str) -> CliResult {
     let selector = || ListParams { label_selector: top.labels.clone(), ..ListParams::default() };
     let metrics = |kind, plural, namespace| client.custom_api(["metrics.k8s.io", "v1beta1", kind, plural], namespace);
     let (interval, scope) = (top.interval.resolve()?, if top.all_namespaces { "" } else { namespace });
-    let lines = match top.what {
+    let (what, name) = top.subject()?;
+    let selected = match (what, name) {
+        (_, None) => None,
+        (What::Nodes, Some(name)) => Some(named::node(client, name).await?),
+        (What::Pods, Some(name)) if interval.is_none() => Some(named::pods(client, namespace, name).await?),
+        (What::Pods | What::Workloads, Some(name)) => {
+            let (kind, name) = targets::one_workload(client, namespace, &[name.to_owned()]).await?;
+            return past::run(client, &[&*kind.plural], scope, Some(name.as_str()), interval).await;
+        }
+        _ => return Err(CliError::new("a name works only with nodes, pods and workloads")),
+    };
+
+    let mut lines = match what {
         What::Workloads | What::Routes if top.labels.is_some() => {
             return Err(CliError::new("--selector works only with nodes, pods and disks: the history has no labels"));
         }
@@ -115,10 +153,10 @@ pub async fn run(top: Top, client: &Client, namespace: &str) -> CliResult {
             print!("{}", disks::render(&machines));
             return Ok(());
         }
-        What::Nodes if interval.is_some() => return past::run(client, past::NODES, "", interval).await,
-        What::Pods if interval.is_some() => return past::run(client, past::WORKLOADS, scope, interval).await,
-        What::Workloads => return past::run(client, past::WORKLOADS, scope, interval).await,
-        What::Routes => return past::run(client, past::ROUTES, scope, interval).await,
+        What::Nodes if interval.is_some() => return past::run(client, past::NODES, "", name, interval).await,
+        What::Pods if interval.is_some() => return past::run(client, past::WORKLOADS, scope, None, interval).await,
+        What::Workloads => return past::run(client, past::WORKLOADS, scope, None, interval).await,
+        What::Routes => return past::run(client, past::ROUTES, scope, None, interval).await,
         What::Nodes => {
             let taken = metrics("NodeMetrics", "nodes", None).list(selector()).await;
             let taken = taken.map_err(|error| match error.is_forbidden() {
@@ -130,15 +168,20 @@ pub async fn run(top: Top, client: &Client, namespace: &str) -> CliResult {
                 eprintln!("warning: cannot show what is reserved: {}", error.message);
             }
 
-            let machines = disk_usage::space_of_machines(client).await;
+            let (machines, losses) = tokio::join!(disk_usage::space_of_machines(client), node_loss::latest(client));
+            let losses = losses.unwrap_or_default();
 
-            nodes(&taken, &client.api::<Node>(None).list(selector()).await?, reserved.ok().as_ref(), &machines)
+            nodes(&taken, &client.api::<Node>(None).list(selector()).await?, reserved.ok().as_ref(), &machines, &losses)
         }
         What::Pods => {
             let api = metrics("PodMetrics", "pods", (!top.all_namespaces).then_some(namespace));
             pods(&api.list(selector()).await?, top.all_namespaces)
         }
     };
+    if let Some(selected) = selected {
+        let rows = lines.split_off(1);
+        lines.extend(rows.into_iter().filter(|row| row.first().is_some_and(|name| selected.contains(name))));
+    }
     if lines.len() == 1 {
         eprintln!("no metrics available yet; try again in a few seconds");
         return Ok(());
@@ -160,6 +203,7 @@ fn nodes(
     nodes: &[Value],
     reserved: Option<&BTreeMap<String, ResourceAmounts>>,
     machines: &[MachineDisks],
+    losses: &LossReport,
 ) -> Vec<Vec<String>> {
     let name = |object: &Value| object["metadata"]["name"].as_str().unwrap_or_default().to_owned();
     let whole: BTreeMap<String, Amounts> =
@@ -179,9 +223,20 @@ fn nodes(
             None => ["?"; 4].map(str::to_owned),
         };
         let disk_cells = disks::node_cells(machines, &name);
+        let if_lost = match losses.nodes.iter().find(|loss| loss.node == name) {
+            Some(loss) if losses.is_current => loss.summary(),
+            Some(loss) => format!("{},stale", loss.summary()),
+            None => "?".to_owned(),
+        };
 
         lines.push(
-            [name].into_iter().chain(usage.with_shares(allocatable)).chain(reserved_cells).chain(disk_cells).collect(),
+            [name]
+                .into_iter()
+                .chain(usage.with_shares(allocatable))
+                .chain(reserved_cells)
+                .chain(disk_cells)
+                .chain([if_lost])
+                .collect(),
         );
     }
 
@@ -210,6 +265,7 @@ fn pods(taken: &[Value], with_namespace: bool) -> Vec<Vec<String>> {
 
 #[cfg(test)]
 mod tests {
+    use copepod_problems::NodeLoss;
     use serde_json::json;
 
     use super::*;
@@ -223,11 +279,16 @@ mod tests {
         let requests = ResourceAmounts { cpu: 1500, memory: 256 << 20, ..ResourceAmounts::default() };
         let reserved = BTreeMap::from([("n2".to_owned(), requests)]);
 
-        let lines = nodes(&usage, std::slice::from_ref(&whole), Some(&reserved), &[]);
-        assert_eq!(lines[1], ["n2", "501m", "25%", "512Mi", "50%", "1500m", "75%", "256Mi", "25%", "?", "?"]);
+        let loss = NodeLoss { node: "n2".to_owned(), ..NodeLoss::default() };
+        let stale = LossReport { nodes: vec![loss], ..LossReport::default() };
+        assert_eq!(nodes(&usage, &[], None, &[], &stale)[1][11], "ok,stale");
+
+        let losses = LossReport { is_current: true, ..stale };
+        let lines = nodes(&usage, std::slice::from_ref(&whole), Some(&reserved), &[], &losses);
+        assert_eq!(lines[1], ["n2", "501m", "25%", "512Mi", "50%", "1500m", "75%", "256Mi", "25%", "?", "?", "ok"]);
         assert_eq!(lines[2][..9], ["n1", "100m", "?", "512Mi", "?", "0m", "?", "0Mi", "?"], "it has just gone");
         assert_eq!(
-            nodes(&usage, &[whole], None, &[])[1][..9],
+            nodes(&usage, &[whole], None, &[], &LossReport::default())[1][..9],
             ["n2", "501m", "25%", "512Mi", "50%", "?", "?", "?", "?"]
         );
 

@@ -167,7 +167,7 @@ fn outcome(object: &Value) -> &'static str {
         (Some(claim), _, true) if ClaimMarks::of(claim).adopts.is_some() => {
             "created, with its previous files if their node still has them (it keeps them for a day)"
         }
-        (Some(_), _, true) => "created, without its former contents",
+        (Some(_), _, true) => "created, without its previous contents",
         (Some(_), _, false) => "created",
         (_, Some(_), true) => "deleted, with all its contents",
         (_, Some(_), false) => "deleted",

@@ -1,13 +1,13 @@
 //! `copepod why`: prints the server's diagnosis of an object, with the last log lines of failing containers.
 
 use clap::Args;
-use copepod_api::{json, percent_encoding::encode, time::rfc3339};
-use copepod_problems::{Cause, ContainerLogChoice, Finding};
+use copepod_api::{Kind, json, percent_encoding::encode, time::rfc3339};
+use copepod_problems::{ApplicationHealth, ApplicationOverview, Cause, ContainerLogChoice, Finding};
 
-use super::node_peers;
+use super::{node_peers, status};
 use crate::{
     client::Client,
-    error::{CliError, CliResult, ErrorContext},
+    error::{CliError, CliResult, ErrorContext, FailureCause},
     log_excerpt,
     output::{list, say, text},
     targets::{self, label},
@@ -15,27 +15,96 @@ use crate::{
 
 #[derive(Args)]
 pub struct Why {
-    /// TYPE/NAME, or TYPE followed by a name
-    #[arg(required = true)]
+    /// Name of a service, workload or application, TYPE/NAME, or TYPE followed by a name [default: list all problems]
     what: Vec<String>,
-    /// Print the findings and their cures as JSON
+    /// Print the findings and their fixes as JSON
     #[arg(short, long, value_parser = ["json"], value_name = "FORMAT")]
     output: Option<String>,
 }
 
-pub async fn run(why: Why, client: &Client, namespace: &str) -> CliResult {
-    let (kind, name) = targets::one(client, &why.what).await?;
+pub async fn run(why: Why, client: &Client, namespace: Option<&str>) -> CliResult {
+    if why.what.is_empty() {
+        return list_problems(client, namespace, why.output.is_some()).await;
+    }
+
+    let scope = namespace.unwrap_or(client.namespace());
+    match targets::one(client, scope, &why.what).await {
+        Ok((kind, name)) => explain_object(&why, client, scope, kind, name).await,
+        Err(error) if error.cause == Some(FailureCause::UnknownName) && why.what.len() == 1 => {
+            let application = find_application(client, namespace, &why.what[0]).await?.ok_or(error)?;
+            explain_application(&why, client, &application).await
+        }
+        Err(error) => Err(error),
+    }
+}
+
+/// Finds an application that `copepod status` lists. One in the default namespace is preferred.
+async fn find_application(
+    client: &Client,
+    namespace: Option<&str>,
+    name: &str,
+) -> CliResult<Option<ApplicationOverview>> {
+    let Ok(Some(overview)) = status::fetch(client, namespace).await else { return Ok(None) };
+    let mut found = overview.applications;
+    found.retain(|application| application.name == name);
+    if let Some(index) = found.iter().position(|application| application.namespace == client.namespace()) {
+        return Ok(Some(found.remove(index)));
+    }
+
+    if found.len() > 1 {
+        let namespaces: Vec<&str> = found.iter().map(|application| application.namespace.as_str()).collect();
+        return Err(CliError::new(format!("{name} is ambiguous"))
+            .hint(format!("pass -n with one of {}", namespaces.join(", "))));
+    }
+    Ok(found.pop())
+}
+
+async fn explain_application(why: &Why, client: &Client, application: &ApplicationOverview) -> CliResult {
+    let namespace = &application.namespace;
+    if why.output.is_none() {
+        say!("application {} in namespace {namespace}: {}", application.name, status::state(application));
+    }
+
+    let mut findings = Vec::new();
+    for workload in &application.workloads {
+        let (kind, name) = targets::one(client, namespace, &[workload.to_string()]).await?;
+        if why.output.is_some() {
+            let answer = client.get(&format!("/copepod/v1/diagnosis?{}", query(kind, namespace, &name))).await??;
+            findings.extend_from_slice(json::list_at(&answer, "findings"));
+        } else {
+            explain_object(why, client, namespace, kind, name).await?;
+        }
+    }
+
+    if why.output.is_some() {
+        println!("{:#}", serde_json::json!({"application": application, "findings": findings}));
+    } else if application.state <= ApplicationHealth::Warning {
+        say!("`copepod why -n {namespace}` also lists the problems of routes and volumes");
+    }
+    Ok(())
+}
+
+fn query(kind: &Kind, namespace: &str, name: &str) -> String {
     let namespace = if kind.is_namespaced() { namespace } else { "" };
-    let query = [("group", &*kind.group), ("plural", &*kind.plural), ("namespace", namespace), ("name", &*name)];
-    let query = query.map(|(key, value)| format!("{key}={}", encode(value))).join("&");
+    let terms = [("group", &*kind.group), ("plural", &*kind.plural), ("namespace", namespace), ("name", name)];
+    terms.map(|(key, value)| format!("{key}={}", encode(value))).join("&")
+}
+
+async fn explain_object(why: &Why, client: &Client, namespace: &str, kind: &Kind, name: String) -> CliResult {
+    let is_namespace = kind.group.is_empty() && &*kind.plural == "namespaces";
+    let overview = if is_namespace { status::fetch(client, Some(&name)).await? } else { None };
+
+    let query = query(kind, namespace, &name);
     let mut answer = match client.get(&format!("/copepod/v1/diagnosis?{query}")).await? {
-        // Only a refusal that concerns the object has its details.
-        Err(status) if matches!(status.code(), 403 | 404) && status.details().is_none_or(|it| it.name.is_none()) => {
+        Err(refusal) if status::is_unknown_path(&refusal) => {
             return print_reasons_of_old_server(client, &query).await;
         }
         answer => answer?,
     };
     if why.output.is_some() {
+        if let Some(overview) = &overview {
+            json::set_field(&mut answer, ["status"], serde_json::json!(overview));
+        }
         say!("{answer:#}");
         return Ok(());
     }
@@ -48,9 +117,14 @@ pub async fn run(why: Why, client: &Client, namespace: &str) -> CliResult {
     let is_node = kind.group.is_empty() && &*kind.plural == "nodes";
     let peers =
         if is_node { node_peers::fetch(client, &name).await.unwrap_or_default() } else { serde_json::Value::Null };
-    if present.iter().all(|finding| finding.cause == Cause::Remark) && peers["problem"].is_null() {
-        say!("{} has no known problem now", label(kind, &name));
+    let is_healthy = present.iter().all(|finding| finding.cause == Cause::Remark) && peers["problem"].is_null();
+    match &overview {
+        Some(overview) if is_healthy || !overview.problems.is_empty() => status::print_problems(overview),
+        None if is_namespace => say!("this server does not check the contents of a namespace; see `copepod alerts`"),
+        None if is_healthy => say!("{} has no known problem now", label(kind, &name)),
+        _ => (),
     }
+
     let mut heading = String::new();
     for finding in present.into_iter().chain(past) {
         let mut own = format!("{} {}", finding.object.kind.to_lowercase(), finding.object.name);
@@ -66,6 +140,16 @@ pub async fn run(why: Why, client: &Client, namespace: &str) -> CliResult {
         finding.cures.iter().for_each(|cure| say!("  hint: {cure}"));
     }
     node_peers::print(&peers);
+    Ok(())
+}
+
+async fn list_problems(client: &Client, namespace: Option<&str>, is_json: bool) -> CliResult {
+    let overview = status::fetch(client, namespace).await?.ok_or_else(status::unsupported)?;
+    if is_json {
+        println!("{:#}", serde_json::json!(overview));
+    } else {
+        status::print_problems(&overview);
+    }
     Ok(())
 }
 

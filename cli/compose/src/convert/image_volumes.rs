@@ -161,8 +161,9 @@ pub(super) fn look_up<'a>(project: &mut Project<'a>, service: &YamlNode, image: 
         // It may not have been built yet.
         Some(Err(_)) if service.peek("build").is_some() && !options.builds => (),
         Some(Err(why)) => {
-            let advice = "if the image has a VOLUME with data or a HEALTHCHECK, list it in `volumes` or `healthcheck`";
-            project.warn(service, format!("{advice}; none was looked up: {why}"));
+            let advice = "If it declares a VOLUME, add that path to `volumes`, or its data will not persist. \
+                          If it declares a HEALTHCHECK, add that as `healthcheck`";
+            project.warn(service, format!("cannot inspect the image: {why}. {advice}"));
         }
         None => {
             project.steps.unknown_images.insert(image.to_owned());

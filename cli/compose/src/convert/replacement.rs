@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use copepod_api::{
     ClusterLevel, Quantity,
-    compose::{SERVICE_LABEL, pod_template},
+    compose::{LEVEL_ANNOTATION, SERVICE_LABEL, pod_template},
     json::text_at,
     pulled_images, pushed_images,
 };
@@ -17,9 +17,6 @@ use crate::{ComposeObject, tree::YamlNode};
 
 /// The cluster rewrites these for a pushed image.
 const PINNED_FIELDS: [&str; 2] = ["image", "imagePullPolicy"];
-
-/// Marks a pod template that has the features of cluster level 4.
-const LEVEL_ANNOTATION: &str = "compose.copepod.io/level";
 
 /// Returns whether a service's pod template gets the features of cluster level 4. An older template gets them only when
 /// its pods are replaced anyway, so that applying an unchanged file restarts nothing.

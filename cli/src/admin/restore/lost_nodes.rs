@@ -324,7 +324,7 @@ fn local_among(volumes: &[Value], claims: &[Value]) -> BTreeMap<String, LostVolu
 
 fn lack_of_backup(label: &str, backup: &OpenedBackup) -> String {
     match backup.elsewhere.iter().find(|(other, _)| other.label() == label) {
-        Some((_, id)) => format!("this backup lacks it; use --id {id}"),
+        Some((_, id)) => format!("it is not in this backup; use --id {id}"),
         None => "no backup has its data; delete the PVC to start empty".to_owned(),
     }
 }

@@ -64,21 +64,23 @@ pub(super) fn restore(
     for job in &stopped.jobs {
         eprintln!("warning: job {job} was running when the backup was taken; it is marked as failed, and not repeated");
     }
-    unmet.iter().for_each(|need| eprintln!("warning: the backup lacks {need}"));
+    unmet.iter().for_each(|need| eprintln!("warning: the backup is missing {need}"));
     Ok(())
 }
 
 fn print_recovery_steps(choice: &BackupChoice, has_data: bool) {
     println!("                 it will act as production; for a test, restore again with --rehearsal");
     println!("  more servers:  copepod token create --role server");
-    println!("  nodes:         reconnect by themselves if they know this server's address");
+    println!("  nodes:         reconnect automatically if they know this server's address");
     println!("  access:        credentials that were withdrawn after the backup work again; repeat");
     println!("                 each `copepod revoke`, `user remove` and `keys drop` since then");
     println!("  images:        imported ones are in no backup; on new nodes, import the same archives,");
     println!("                 or import rebuilt images and release them with `copepod apply`");
     if has_data {
         println!("  data:          {} --volumes all", choice.command());
-        println!("                 brings back the volumes and images that the nodes lack; their pods wait for that.");
+        println!(
+            "                 restores the volumes and images that the nodes are missing; their pods wait for that."
+        );
         println!(
             "                 If the old nodes are gone, join new ones first, and add --yes to give the old ones up"
         );

@@ -39,7 +39,7 @@ pub(super) fn refusal(copy: &ListedCopy) -> String {
     let ListedCopy { node, id, .. } = copy;
     let since = copy.since.map(|since| format!(" of {}", rfc3339(since))).unwrap_or_default();
     format!(
-        "not restored, because node {node} has a newer copy{since}; go on with that by `copepod volume adopt {id}`, or \
+        "not restored, because node {node} has a newer copy{since}; use it with `copepod volume adopt {id}`, or \
          add --overwrite to restore the backup nevertheless"
     )
 }

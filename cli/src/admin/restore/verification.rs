@@ -49,7 +49,7 @@ pub(super) fn check_restore(
     let pods = state.objects.objects(&PODS, None).context("the saved state")?;
     compose::left_out_of_backups(pods.into_iter()).iter().for_each(|line| eprintln!("warning: {line}"));
     let unmet = copepod_backup::unmet_needs(&state.objects, &volumes, &images).context("the saved state")?;
-    unmet.iter().for_each(|need| eprintln!("warning: the backup lacks {need}"));
+    unmet.iter().for_each(|need| eprintln!("warning: the backup is missing {need}"));
     first_error([of_volumes, of_images])?;
     let what = if unmet.is_empty() { "it" } else { "the rest" };
     match copepod_control_plane::check_vacant(data_dir) {
@@ -64,7 +64,7 @@ pub(super) fn check_restore(
     if unmet.is_empty() || state.level < ClusterLevel::THREE {
         return Ok(());
     }
-    Err(CliError::new(format!("the backup lacks {} of the volumes and images that its workloads need", unmet.len()))
+    Err(CliError::new(format!("the backup is missing {} of the volumes and images that its workloads need", unmet.len()))
         .hint("take a backup with --volumes all, or annotate a PVC with copepod.io/backup=not-needed; a schedule from version \
              0.2.0 saves no images until you run `copepod backup schedule` again"))
 }

@@ -91,7 +91,7 @@ pub async fn answer(front: &ApiFrontend, request: Request, user: &User) -> Statu
             Err(failure) => drop(first_failure.get_or_insert(failure)),
         }
     }
-    Err(first_failure.unwrap_or_else(|| Status::unavailable("no node that could look at the image is Ready")))
+    Err(first_failure.unwrap_or_else(|| Status::unavailable("no suitable node is Ready")))
 }
 
 /// The nodes that keep a pushed image. For another image, those that get the pull Secrets come first, and then those

@@ -53,12 +53,8 @@ pub async fn answer(
             (log_query_at(&key, place, container(), query)?, Some(words))
         }
     };
-    // Roles in a namespace say nothing about an earlier one of its name, whose logs the node may still have.
-    let everywhere = RequestAttributes { namespace: "", ..authorization::attributes(info, "get", query) };
-    if pod.is_none() && !front.access.at(&view).decide(user, &AccessRequest::Object(everywhere)).is_allowed {
-        let namespace = view.object(&Key::new(NAMESPACES, "", key.namespace()));
-        let namespace = namespace.ok_or_else(|| Status::not_found(&key.resource, &info.name))?;
-        selected.namespace_created = namespace.meta.creation_timestamp.map(|at| at.as_second());
+    if pod.is_none() {
+        selected.namespace_created = visible_since(front, &view, user, authorization::attributes(info, "get", query))?;
     }
 
     // Only the leader has sessions with agents. A log gets a connection of its own to it: on a shared one, a client that
@@ -83,6 +79,24 @@ pub async fn answer(
     let mut response = response::typed(200, "text/plain", Body::from_stream(lines));
     response::warn(&mut response, gone.iter().map(String::as_str));
     Ok(response)
+}
+
+/// Returns the creation time of the namespace, unless the user may read logs everywhere. Roles in a namespace say nothing
+/// about an earlier one of its name, whose logs the node may still have.
+pub fn visible_since(
+    front: &ApiFrontend,
+    view: &View,
+    user: &User,
+    asked: RequestAttributes<'_>,
+) -> StatusResult<Option<i64>> {
+    let namespace = view.object(&Key::new(NAMESPACES, "", asked.namespace));
+    let not_found = Status::not_found(&PODS, asked.name);
+    let everywhere = RequestAttributes { namespace: "", ..asked };
+    if front.access.at(view).decide(user, &AccessRequest::Object(everywhere)).is_allowed {
+        return Ok(None);
+    }
+
+    Ok(namespace.ok_or(not_found)?.meta.creation_timestamp.map(|at| at.as_second()))
 }
 
 /// A node says of every container that has not run yet that it is being created. The pod's status knows better.
@@ -173,6 +187,7 @@ fn log_query_at(pod: &Key, place: LogLocation, container: String, query: &Query)
         since_time: since_time.map(str::to_owned),
         limit_bytes: not_negative("limitBytes", 1)?,
         namespace_created: None,
+        search: None,
     })
 }
 

@@ -7,6 +7,7 @@
 mod connect_admission;
 pub mod one_way_websocket;
 mod options;
+mod other_user;
 mod port_forward;
 mod remote_command;
 mod websocket;
@@ -64,7 +65,11 @@ pub async fn answer(
     let pod = view.object(&key).ok_or_else(|| Status::not_found(&key.resource, &info.name))?;
     let stream = match &*info.subresource {
         "portforward" => StreamRequest::Forward(target::forward_query(pod)?, options::ports(query)?),
-        subresource => StreamRequest::Exec(options::exec(pod, query, subresource == "attach")?),
+        subresource => {
+            let mut command = options::exec(pod, query, subresource == "attach")?;
+            other_user::admit(&front.access.at(&view), user, pod, &mut command)?;
+            StreamRequest::Exec(command)
+        }
     };
     // Only the leader has sessions with agents.
     let forwarder = front.config.forwarder.as_ref();

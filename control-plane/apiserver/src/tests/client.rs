@@ -80,6 +80,7 @@ impl TestApiServer {
             certificates: None,
             volume_backups: None,
             volume_commands: None,
+            self_connection: None,
             audit: None,
             history: Some(crate::HistorySource {
                 changes: memory.history.clone(),

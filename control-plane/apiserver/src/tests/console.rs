@@ -20,6 +20,20 @@ async fn everybody_gets_the_console_and_nobody_else_its_data() {
 }
 
 #[tokio::test]
+async fn a_project_change_needs_permission_and_a_token() {
+    let server = TestApiServer::start().await;
+    let path = "/copepod/v1/project-changes?namespace=default";
+    for user in [As::Nobody, As::User("ada")] {
+        assert_eq!(server.client(user).send(Method::POST, path, &[], "{}").await.code, 403);
+    }
+
+    // The certificate identifies this user, so the token is never checked and must not be used.
+    let refusal = server.client(As::Admin).send(Method::POST, path, &[("authorization", "Bearer other")], "{}").await;
+    assert_eq!(refusal.code, 400);
+    assert!(refusal.text.contains("log in with a token"), "{}", refusal.text);
+}
+
+#[tokio::test]
 async fn a_certificate_is_for_pages_of_this_server() {
     let server = TestApiServer::start().await;
     let admin = server.client(As::Admin);

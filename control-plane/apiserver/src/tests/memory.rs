@@ -242,7 +242,14 @@ impl UsageSource for Echo {
 impl Tunnels for Echo {
     fn logs(&self, query: LogQuery) -> BoxFuture<'_, Result<LogStream, Status>> {
         Box::pin(async move {
-            let line = format!("{} on {} tail {:?}\n", query.container, query.node, query.tail_lines);
+            if query.node == "unreachable" {
+                return Err(Status::unavailable("it is not connected"));
+            }
+
+            let line = match query.search {
+                Some(_) => format!("{} hides earlier namespaces: {}\n", query.node, query.namespace_created.is_some()),
+                None => format!("{} on {} tail {:?}\n", query.container, query.node, query.tail_lines),
+            };
             let rest = futures::stream::pending().take(query.follow.into());
             let stream: LogStream = Box::pin(futures::stream::iter([Ok(Bytes::from(line))]).chain(rest));
             Ok(stream)

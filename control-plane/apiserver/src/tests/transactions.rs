@@ -195,3 +195,31 @@ async fn no_apply_changes_another_projects_object_unnoticed() {
         assert_eq!(apply_service(&http, origin, selected, force).await, expected, "{origin} {selected}");
     }
 }
+
+#[tokio::test]
+async fn nothing_is_applied_while_a_deleted_project_is_still_stopping() {
+    let (server, http) = cluster().await;
+    let finalizers = [copepod_api::stops::STOP_ORDER_FINALIZER];
+    server.memory.write("configmaps", json!({"metadata": {"name": "db", "finalizers": finalizers}}));
+    http.send(http::Method::DELETE, &format!("{MAPS}/db"), &[], "").await;
+
+    assert_eq!(send(&http, vec![config("web", "1"), config("db", "1")], json!({"force": true})).await, ["1: 409"]);
+}
+
+#[tokio::test]
+async fn a_deletion_is_refused_if_its_undo_would_be_too_large() {
+    let (server, http) = cluster().await;
+    let mut deletions = Vec::new();
+    for number in 0..9 {
+        let name = format!("part{number}");
+        server.memory.write("configmaps", json!({"metadata": {"name": name}, "data": {"key": "x".repeat(1_000_000)}}));
+        deletions
+            .push(json!({"version": "v1", "plural": "configmaps", "namespace": "default", "name": name, "delete": {}}));
+    }
+
+    let refused = send(&http, deletions.clone(), json!({"purpose": "delete"})).await;
+    assert!(refused[0].starts_with("413 TransactionTooLarge"), "{refused:?}");
+
+    deletions.pop();
+    assert_eq!(send(&http, deletions, json!({"purpose": "delete"})).await[0], "part0 deleted");
+}

@@ -1,9 +1,13 @@
-//! `/copepod/v1/diagnosis`, `/copepod/v1/alerts` and `/copepod/v1/disks`: what is wrong now.
+//! `/copepod/v1/status`, `/copepod/v1/diagnosis`, `/copepod/v1/alerts` and `/copepod/v1/disks`: what is wrong now.
+//! `/copepod/v1/node-loss`: what would be wrong after the failure of a node.
 //!
 //! They need no permission of their own: the answer covers only what the user may read anyway. Any server answers, also
-//! without a quorum, which is when people ask. Only the disks are known to the leader alone.
+//! without a quorum, which is when people ask. Only disks and rehearsals are known to the leader alone.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use axum::{
     extract::{Query, Request},
@@ -24,6 +28,7 @@ use super::{
     request::{access_to, may_read},
 };
 use crate::{
+    auth::authorization::Authorizer,
     frontend::ApiFrontend,
     requests::{
         leader_forwarding::{self, ForwardOutcome, LeaderRequest},
@@ -39,8 +44,7 @@ const FRESH_WAIT_MAX: Duration = Duration::from_secs(2);
 pub trait DiagnosticsSource: Send + Sync {
     /// It may block.
     fn diagnose(&self, view: &View, key: &Key, may_read: &dyn Fn(&Key) -> bool) -> Value;
-    /// Of one namespace and of the cluster itself, or of all namespaces if `namespace` is empty.
-    fn alerts(&self, view: &View, namespace: &str, may_read: &dyn Fn(&Key) -> bool) -> Value;
+    fn problems(self: Arc<Self>, view: View, question: ProblemsQuestion) -> BoxFuture<'static, StatusResult<Value>>;
     fn test_receivers<'a>(&'a self, view: &'a View, trial: ReceiverTrial) -> BoxFuture<'a, StatusResult<Value>>;
     /// Asks machines about their disks. This works only on the leader.
     fn disks<'a>(
@@ -50,8 +54,35 @@ pub trait DiagnosticsSource: Send + Sync {
         namespace: &'a str,
         may_read: &'a (dyn Fn(&Key) -> bool + Sync),
     ) -> BoxFuture<'a, Value>;
+    /// Rehearses the failure of a node, or returns the leader's last rehearsal of all if `node` is empty. It may block.
+    fn node_loss(&self, view: &View, node: &str, may_read: &dyn Fn(&Key) -> bool) -> StatusResult<Value>;
+    /// A quick check of whether `loss_warnings` could find anything.
+    fn may_worsen_losses(&self, view: &View, requests: &[copepod_api::Request]) -> bool;
+    /// Describes how these requests make the failure of a node worse, or why that is unknown. It may block until the deadline.
+    fn loss_warnings(
+        &self,
+        view: &View,
+        requests: &[copepod_api::Request],
+        may_read: &dyn Fn(&Key) -> bool,
+        deadline: Instant,
+    ) -> Result<Vec<String>, &'static str>;
     /// Adds what the rest of the server measures to `/metrics`.
     fn write_metrics(&self, view: &View, page: &mut MetricsPage);
+}
+
+/// Asks what is wrong with one namespace and the cluster itself, or with all namespaces if `namespace` is empty.
+pub struct ProblemsQuestion {
+    pub form: ProblemsForm,
+    pub namespace: String,
+    pub may_read: Box<dyn Fn(&Key) -> bool + Send>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum ProblemsForm {
+    /// The alerts that fire, with receivers and silences.
+    Alerts,
+    /// An overview, with the problems grouped by cause.
+    Status,
 }
 
 /// Asks for a test alert to be sent.
@@ -80,9 +111,11 @@ pub enum DiskQuestion {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum DiagnosticsEndpoint {
     Diagnosis,
+    Status,
     Alerts,
     AlertsTest,
     Disks,
+    NodeLoss,
 }
 
 #[derive(Default, Deserialize)]
@@ -110,7 +143,7 @@ pub async fn answer(
     let subject = Query::<Subject>::try_from_uri(request.uri());
     let Subject { group, plural, namespace, name, host, show } =
         subject.map_err(|error| Status::bad_request(error.body_text()))?.0;
-    if endpoint == DiagnosticsEndpoint::Disks {
+    if matches!(endpoint, DiagnosticsEndpoint::Disks | DiagnosticsEndpoint::NodeLoss) {
         let for_leader = LeaderRequest::without_body(&user, &request, users::is_forwarded(&request));
         let forwarder = front.config.forwarder.as_ref();
         let outcome = leader_forwarding::forward_buffered(&*front.store, forwarder, &for_leader).await?;
@@ -122,15 +155,13 @@ pub async fn answer(
     let fresh = tokio::time::timeout(FRESH_WAIT_MAX, front.store.linearizable_view()).await;
     let view = fresh.ok().and_then(Result::ok).unwrap_or_else(|| front.store.view());
     let authorizer = front.access.at(&view);
-    let may = {
-        let (authorizer, user) = (authorizer.clone(), user.clone());
-        move |key: &Key| match key.name().is_empty() {
-            true => authorizer.decide(&user, &AccessRequest::Object(access_to(key, "list"))).is_allowed,
-            false => may_read(&authorizer, &user, access_to(key, "get")),
-        }
-    };
+    let may = readable_by(authorizer.clone(), user.clone());
     let answer = match endpoint {
-        DiagnosticsEndpoint::Alerts => source.alerts(&view, &namespace, &may),
+        DiagnosticsEndpoint::Alerts | DiagnosticsEndpoint::Status => {
+            let form =
+                if endpoint == DiagnosticsEndpoint::Alerts { ProblemsForm::Alerts } else { ProblemsForm::Status };
+            source.problems(view.clone(), ProblemsQuestion { form, namespace, may_read: Box::new(may) }).await?
+        }
         DiagnosticsEndpoint::AlertsTest => {
             let namespace = if namespace.is_empty() { "kube-system".to_owned() } else { namespace };
             let receivers = Key::new(SECRETS, namespace.as_str(), "");
@@ -142,6 +173,14 @@ pub async fn answer(
                 authorizer.check(&user, &AccessRequest::Object(access_to(&Key::new(NODES, "", ""), "list")))?;
             }
             source.disks(&view, show, &namespace, &may).await
+        }
+        DiagnosticsEndpoint::NodeLoss => {
+            let turn = front.forecasts.take(&user).await?;
+            let rehearse = move || {
+                let _turn = turn;
+                source.node_loss(&view, &name, &may)
+            };
+            blocking(rehearse).await?
         }
         DiagnosticsEndpoint::Diagnosis if plural.is_empty() || name.is_empty() => {
             return Err(Status::bad_request("the parameters plural and name are required"));
@@ -161,4 +200,14 @@ pub async fn answer(
         }
     };
     Ok(response::value(200, &answer, Encoding::Json))
+}
+
+/// Returns the function that `DiagnosticsSource` calls `may_read`.
+pub(super) fn readable_by(authorizer: Authorizer, user: User) -> impl Fn(&Key) -> bool {
+    move |key: &Key| {
+        if key.name().is_empty() {
+            return authorizer.decide(&user, &AccessRequest::Object(access_to(key, "list"))).is_allowed;
+        }
+        may_read(&authorizer, &user, access_to(key, "get"))
+    }
 }

@@ -8,6 +8,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     ClientTxn, ClientTxnRequests, TxnEndpoint, blocking,
+    loss_warnings::LossWarnings,
     request::{access_to, authorize_all, may_read},
 };
 use crate::{
@@ -47,12 +48,15 @@ pub async fn answer(
     // This future is dropped when its client leaves.
     let _is_waiting = has_left.clone().drop_guard();
     let notes = AuditNotes::current();
+    let diagnostics = front.config.diagnostics.clone().filter(|_| is_plan);
     let answer = blocking(move || {
         let _turn = turn;
         let txn: ClientTxn = super::parse_at_most(&bytes, MANIFESTS_BYTES_MAX)?;
         txn.note_named_objects(&notes, &view);
         notes.set_incomplete(false);
-        let ClientTxnRequests { mut requests, release, .. } = txn.authorized_requests(&user, &view, &authorizer)?;
+        let authorized = txn.authorized_requests(&user, &view, &authorizer)?;
+        let loss_warnings = LossWarnings::prepare(diagnostics.as_ref(), &authorizer, &user, &authorized);
+        let ClientTxnRequests { mut requests, release, .. } = authorized;
         if let Some(draft) = release {
             // Unlike the dry run, these leave out the Jobs that do not run, and replace those that run again.
             requests = draft.all_steps(&view);
@@ -62,7 +66,12 @@ pub async fn answer(
         // A dry run would leave the fork as it is.
         requests.iter_mut().for_each(|request| request.options.dry_run = false);
         let is_readable = |key: &Key| may_read(&authorizer, &user, access_to(key, "get"));
-        forecast(&view, &requests, &is_readable, &|| !has_left.is_cancelled())
+        Ok((forecast(&view, &requests, &is_readable, &|| !has_left.is_cancelled())?, loss_warnings))
     });
-    Ok(response::value(200, &answer.await?, Encoding::Json))
+
+    let (mut answer, loss_warnings) = answer.await?;
+    if let Some(warnings) = loss_warnings {
+        warnings.add_to(&mut answer).await;
+    }
+    Ok(response::value(200, &answer, Encoding::Json))
 }

@@ -10,12 +10,14 @@ use copepod_access::{AccessRequest, RequestAttributes};
 use copepod_api::{
     Key, Revision, Status, StatusResult, Timestamp, User,
     json::set_field,
+    rebalancing::REBALANCER,
     releases::is_record,
-    resource::{NAMESPACES, NODES, PODS, SECRETS},
+    resource::{DEPLOYMENTS, NAMESPACES, NODES, PODS, SECRETS},
 };
 use copepod_history::{
     APPLY_SET, ChangeHistory, FieldChange, HistoryHorizon, ObjectState, PastChange, PastChangeKind, PastIncident,
-    PastPoint, PastReader, PastTxn, changed_fields, is_of_outages, share_of,
+    PastPoint, PastReader, PastTxn, ResolvedAlert, changed_fields, is_alert_ledger, is_of_outages, is_of_reboots,
+    share_of,
 };
 use copepod_store::View;
 use http::{HeaderMap, Method, Uri, request::Parts};
@@ -107,7 +109,7 @@ pub fn source_for(front: &ApiFrontend, user: &User) -> StatusResult<HistorySourc
 }
 
 impl PastAccess {
-    async fn own(front: &ApiFrontend, user: &User) -> StatusResult<PastAccess> {
+    pub(super) async fn own(front: &ApiFrontend, user: &User) -> StatusResult<PastAccess> {
         let changes = source_for(front, user)?.changes;
         let turn = front.history_readers.take(user).await?;
         let view = read::view(&*front.store, None).await?;
@@ -138,6 +140,19 @@ impl PastAccess {
             }
         }
         PastAccess::own(front, request.user).await.map(PastOutcome::Here)
+    }
+
+    /// Returns whether the user may read an alert's object, and the pods that its text may describe.
+    fn may_read_alert(&self, alert: &ResolvedAlert) -> bool {
+        let own = alert.object.namespace();
+        let home = self.past.view.object(&Key::new(NAMESPACES, "", own));
+        let is_same_namespace = home.is_some_and(|home| home.meta.creation_timestamp <= Some(alert.since));
+        let namespace = if is_same_namespace { own } else { "" };
+
+        let pods = (!own.is_empty()).then(|| Key::new(PODS, own, ""));
+        pods.iter()
+            .chain([&alert.object])
+            .all(|key| may_read(&self.authorizer, &self.user, RequestAttributes { namespace, ..access_to(key, "get") }))
     }
 
     /// Roles in a namespace say nothing about an earlier one of its name.
@@ -237,16 +252,46 @@ impl Selected {
         self.set.is_some() && change.set == self.set || self.names(&change.key)
     }
 
+    /// Returns whether this is a pod that may belong to a selected Deployment, whose history includes its moves.
+    fn may_have_moves_of(&self, pod: &Key) -> bool {
+        pod.resource == PODS
+            && self
+                .keys
+                .iter()
+                .any(|key| key.resource == DEPLOYMENTS && ["", pod.namespace()].contains(&key.namespace()))
+    }
+
+    fn is_everything(&self) -> bool {
+        self.keys.is_empty() && self.set.is_none()
+    }
+
+    /// Returns whether the alerts of an object are asked for. Those of machines concern every namespace.
+    fn has_alerts_of(&self, key: &Key, view: &View) -> bool {
+        let set = view.object(key).and_then(|object| object.meta.annotations.get(APPLY_SET));
+        self.names(key)
+            || set.is_some() && set == self.set.as_deref()
+            || self.is_everything() && key.namespace().is_empty()
+    }
+
     /// What happens to a pod concerns its workload, and what happens to a node concerns every namespace.
     fn has_incident(&self, change: &PastChange, view: &View) -> bool {
         let Some(PastIncident { workload, .. }) = &change.incident else { return false };
         let set = view.object(workload).and_then(|workload| workload.meta.annotations.get(APPLY_SET));
-        let is_everything = self.keys.is_empty() && self.set.is_none();
         self.has(change)
             || self.names(workload)
             || set.is_some() && set == self.set.as_deref()
-            || is_everything && change.key.resource == NODES
+            || self.is_everything() && change.key.resource == NODES
     }
+}
+
+/// Lists the start or the outcome of a reboot under its node, for those who may list the nodes.
+fn reboot_incident(access: &PastAccess, selected: &Selected, change: &PastChange) -> Option<Value> {
+    let PastIncident { workload: node, message, .. } = change.incident.as_ref()?;
+    let is_asked = selected.is_everything() || selected.names(node);
+    let nodes = Key::new(NODES, "", "");
+
+    let is_shown = is_asked && may_read(&access.authorizer, &access.user, access_to(&nodes, "list"));
+    is_shown.then(|| with_key(node, json!({"change": "incident", "fields": [], "message": message})))
 }
 
 fn describe(txn: &PastTxn) -> Value {
@@ -259,8 +304,14 @@ fn transactions(access: &PastAccess, selected: &Selected, question: &Question) -
     let point =
         |text: &Option<String>| text.as_deref().map(|text| PastPoint::parse(text, Timestamp::now())).transpose();
     let (since, until) = (point(&question.since)?, point(&question.until)?);
-    let may_have_incidents =
-        |key: &Key| question.incidents && [PODS, NODES].contains(&key.resource) || is_of_outages(key);
+    let shows_alerts = question.incidents || selected.is_everything();
+    let may_have_incidents = |key: &Key| {
+        question.incidents && [PODS, NODES].contains(&key.resource)
+            || selected.may_have_moves_of(key)
+            || is_of_outages(key)
+            || is_of_reboots(key)
+            || shows_alerts && is_alert_ledger(key)
+    };
     for txn in access.past.transactions(|key| selected.may_have(key) || may_have_incidents(key)) {
         let txn = txn?;
         if since.is_some_and(|since| !since.is_before(&txn)) {
@@ -296,8 +347,18 @@ fn transactions(access: &PastAccess, selected: &Selected, question: &Question) -
             }
             changes.push(told);
         }
-        for change in txn.changes.iter().filter(|change| change.incident.is_some()) {
-            let is_asked = || question.incidents && selected.has_incident(change, &access.past.view);
+        if shows_alerts {
+            changes.extend(resolved_alerts(access, selected, &txn));
+        }
+        for change in txn.changes.iter().filter(|change| change.incident.is_some() && !is_alert_ledger(&change.key)) {
+            if is_of_reboots(&change.key) {
+                changes.extend(reboot_incident(access, selected, change));
+                continue;
+            }
+
+            // A move is a change that the cluster has decided on, so it is listed with the changes of users.
+            let is_listed = question.incidents || &*txn.user == REBALANCER;
+            let is_asked = || is_listed && selected.has_incident(change, &access.past.view);
             // An outage is a hole in the history of every object.
             let is_outage = is_of_outages(&change.key) && (question.incidents || selected.keys.is_empty());
             if is_outage || is_asked() && access.may_read(change) {
@@ -319,6 +380,16 @@ fn transactions(access: &PastAccess, selected: &Selected, question: &Question) -
     }
     let horizon = access.past.horizon(Some(PODS).filter(|_| question.incidents).as_ref());
     Ok(json!({"transactions": found, "more": has_more, "since": horizon}))
+}
+
+/// Returns the alerts that a transaction resolved, as incidents of their objects.
+fn resolved_alerts(access: &PastAccess, selected: &Selected, txn: &PastTxn) -> Vec<Value> {
+    let incidents = txn.changes.iter().filter_map(|change| change.incident.as_ref());
+    incidents
+        .flat_map(|incident| &incident.resolved_alerts)
+        .filter(|alert| selected.has_alerts_of(&alert.object, &access.past.view) && access.may_read_alert(alert))
+        .map(|alert| with_key(&alert.object, json!({"change": "incident", "fields": [], "message": alert.message})))
+        .collect()
 }
 
 fn diff(access: &PastAccess, selected: &Selected, at: &str) -> StatusResult<Value> {

@@ -13,6 +13,7 @@ use copepod_api::{
     projects::{APPLIED_BY, ApplySetName, ObjectOwner},
     releases::{APPLY_SET, VARIABLES_PREFIX},
     resource::{NAMESPACES, SERVICES},
+    stops::STOP_ORDER_FINALIZER,
 };
 use copepod_releases::holds_data;
 use serde_json::{Value, json};
@@ -68,6 +69,11 @@ impl ApplyOrigin<'_> {
 
     /// Judges a manifest that is marked. Returns `None` if it affects no other project.
     pub fn judge(&self, live: &Object, manifest: &Value) -> Option<ForeignWrite> {
+        // The apply would succeed, and the object would disappear afterwards.
+        if live.meta.is_terminating() && live.meta.finalizers().iter().any(|name| name == STOP_ORDER_FINALIZER) {
+            return Some(ForeignWrite::Refused(Status::new(409, "BeingDeleted", "its project is still being deleted")));
+        }
+
         // Projects often share their Namespace.
         if live.key.resource == NAMESPACES {
             return None;

@@ -102,6 +102,18 @@ fn objects_at(
     Ok((objects, Some(warning.to_owned())))
 }
 
+/// Returns the objects of a list that were deleted since a time, and whether this server knows all of them.
+pub async fn recently_deleted(
+    front: &ApiFrontend,
+    user: &User,
+    list: RequestInfo,
+    since: Timestamp,
+) -> StatusResult<(Vec<Arc<Object>>, bool)> {
+    let access = PastAccess::own(front, user).await?;
+    let (objects, warning) = blocking(move || deleted_since(&access, PastPoint::At(since), &list)).await?;
+    Ok((objects, warning.is_none()))
+}
+
 /// As far as the history goes back. The text says so if that is not as far as was asked.
 fn deleted_since(
     access: &PastAccess,

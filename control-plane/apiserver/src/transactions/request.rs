@@ -99,6 +99,8 @@ enum TxnAction {
     JsonPatch(Value),
     Delete {
         uid: Option<String>,
+        #[serde(rename = "gracePeriodSeconds")]
+        grace_period: Option<u32>,
     },
 }
 
@@ -205,9 +207,13 @@ impl ClientTxn {
             };
             Request { user: user.clone(), target, action, options: options.clone() }
         };
-        let deletion = |uid| {
-            let options =
-                DeleteOptions { uid, propagation: Some(DeletionPropagation::Background), ..DeleteOptions::default() };
+        let deletion = |uid, grace_period: Option<u32>| {
+            let options = DeleteOptions {
+                uid,
+                grace_period_seconds: grace_period.map(i64::from),
+                propagation: Some(DeletionPropagation::Background),
+                ..DeleteOptions::default()
+            };
             RequestAction::Delete { options }
         };
         let mut requests = Vec::with_capacity(objects.len());
@@ -218,7 +224,7 @@ impl ClientTxn {
                 TxnAction::Create(object) => RequestAction::Create { object },
                 TxnAction::MergePatch(patch) => RequestAction::Patch { patch: Patch::Merge(patch) },
                 TxnAction::JsonPatch(patch) => RequestAction::Patch { patch: Patch::Json(patch) },
-                TxnAction::Delete { uid } => deletion(uid),
+                TxnAction::Delete { uid, grace_period } => deletion(uid, grace_period),
             };
             requests.push(request(key, &version, action));
         }
@@ -235,7 +241,7 @@ impl ClientTxn {
         let warnings = apply_sets::spare(view, &set, order, &mut pruned, &|key| !named.contains(key) && may_read(key));
         foreign.extend(warnings.into_iter().map(|warning| (0, ForeignWrite::Reported(warning))));
 
-        requests.extend(pruned.iter().map(|it| request(it.key.clone(), "", deletion(Some(it.meta.uid.clone())))));
+        requests.extend(pruned.iter().map(|it| request(it.key.clone(), "", deletion(Some(it.meta.uid.clone()), None))));
         let kept = kept.iter().map(|member| member.key.clone()).collect();
         Ok(ClientTxnRequests { requests, kept, release: None, is_dry_run: dry_run, foreign })
     }

@@ -17,8 +17,8 @@ mod assessment;
 mod earlier_clients;
 mod outcome;
 mod steps;
-mod workload;
-mod writes;
+pub(crate) mod workload;
+pub(super) mod writes;
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -27,6 +27,7 @@ use copepod_api::{
     drain::{self, DrainState, DrainStatus, REQUEST_ANNOTATION, STATUS_ANNOTATION},
     resource::{DEPLOYMENTS, NODES, PODS, REPLICA_SETS, STATEFUL_SETS},
 };
+use copepod_problems::RebootRecord;
 use copepod_store::{CollectionIndex, View, WatchEvent};
 use serde_json::json;
 
@@ -137,6 +138,12 @@ fn refused(view: &View, key: &Key, why: &Status, now: Timestamp) -> Plan {
     plan
 }
 
+/// Whether it is the node's turn in a reboot, which uncordons the node automatically.
+fn is_rebooting(view: &View, node: &Object) -> bool {
+    let record = view.object(&RebootRecord::key()).and_then(|map| RebootRecord::stored_in(map));
+    record.is_some_and(|record| record.reboot.is_active() && record.node_key() == node.key)
+}
+
 /// Ends the moves of a node that was uncordoned, or explains the state of its drain.
 fn reconcile_node(view: &View, node: &Object) -> Plan {
     let mut plan = Plan::nothing();
@@ -160,6 +167,7 @@ fn reconcile_node(view: &View, node: &Object) -> Plan {
                 plan.because(format!("it is being drained: {} {}", entry.workload, entry.message));
             }
         }
+        DrainState::Drained if is_rebooting(view, node) => plan.because("it is drained and cordoned for its reboot"),
         DrainState::Drained => {
             plan.because("it is drained and cordoned, so it gets no new pods");
             plan.advise(format!("when the maintenance is over, run `copepod uncordon {}`", node.key.name()));

@@ -34,9 +34,12 @@ pub(super) use self::timer::tainted;
 use self::{
     eviction::Fate,
     outage::{Outage, OutageDecision},
-    treatment::SpecExcerpt,
+    treatment::{SpecExcerpt, Treatment},
 };
-use crate::{Controller, pods, requests, time, workloads::pod_creation};
+use crate::{
+    Controller, pods, requests, time,
+    workloads::{pod_creation, pod_moves},
+};
 
 pub const CONTROLLER: Controller =
     Controller { name: "node-lifecycle-controller", wakes, all, reconcile, refused: crate::NO_REFUSAL_REPORT };
@@ -48,6 +51,11 @@ const BURST: usize = 256;
 /// the news that they are lost. That saves a write for each, and there is none where the node comes back before.
 /// Endpoints need not wait for it: their controller looks at the node itself.
 const SOON_SECONDS: i64 = 5;
+
+/// Whether the pod's selectors, volumes or template allow no other node, so that a failure does not evict it.
+pub fn is_tied_to_node(view: &View, pod: &Object) -> bool {
+    pod.part::<PodExcerpt>().is_ok_and(|excerpt| treatment::treatment(view, pod, &excerpt.spec) == Treatment::Keep)
+}
 
 fn all(view: &View) -> Vec<Key> {
     view.objects(&resource::NODES, None).map(|node| node.key.clone()).collect()
@@ -237,7 +245,7 @@ impl<'a> NodePods<'a> {
             self.node.node_facts().health == NodeReadiness::Ready
                 && conditions.iter().any(|condition| condition.reason.as_deref() == Some(NODE_LOST))
         };
-        if is_to_be_marked && !pod.meta.is_to_be_replaced() {
+        if is_to_be_marked && (!pod.meta.is_to_be_replaced() || pod_moves::is_rebalancing(pod)) {
             set_field(&mut patch, ["metadata", "annotations", REPLACE_ANNOTATION], json!(REPLACE_FOR_FAILED_NODE));
         } else if !is_to_be_marked && is_marked(pod) && !awaits_report() {
             set_field(&mut patch, ["metadata", "annotations", REPLACE_ANNOTATION], Value::Null);

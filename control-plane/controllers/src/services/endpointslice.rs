@@ -137,7 +137,9 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
     let Some(spec) = service.spec.as_ref().filter(|spec| selector(spec).is_some()) else {
         return plan;
     };
-    if service.meta().is_terminating() || !requests::is_namespace_active(view, key.namespace()) {
+    // The Service of a deleted project is in use until the project's last pod has exited.
+    let is_in_use = service.meta().finalizers().iter().any(|name| name == copepod_api::stops::STOP_ORDER_FINALIZER);
+    if service.meta().is_terminating() && !is_in_use || !requests::is_namespace_active(view, key.namespace()) {
         return plan;
     }
     let live: Vec<TypedObject<EndpointSlice>> = own_slices(view, &service).collect();

@@ -189,7 +189,8 @@ fn size(
     let (least, most) = (spec.min_replicas.unwrap_or(1), spec.max_replicas);
     let (size, now) = (measured.target.replicas, measured.now);
     let stays = DesiredSize { replicas: size, why: String::new() };
-    if size == 0 && least != 0 {
+    let is_stopped = measured.target.object.meta.annotations.contains_key(copepod_api::stops::STOPPED);
+    if size == 0 && (least != 0 || is_stopped) {
         let why = "scaling is disabled since the replica count of the target is zero";
         report.set_condition(SCALING_ACTIVE, false, "ScalingDisabled", why);
         return Some(stays);

@@ -21,6 +21,7 @@ use copepod_api::{
         },
         apimachinery::pkg::apis::meta::v1::Time,
     },
+    log_search::{CRON_JOB_ANNOTATION, cron_job_of},
     request::DeletionPropagation,
     resource,
     selector::LabelSelector,
@@ -382,6 +383,13 @@ fn create(plan: &mut Plan, work: &JobContext<'_>, tally: &JobPodCounts<'_>, want
     let template = &work.job.object().value()["spec"]["template"];
     let mut base = pod_creation::pod_from_template(work.job, template);
     set_field(&mut base, ["metadata", "finalizers"], json!([TRACKING]));
+    if let Some(owner) = work.job.meta().controller()
+        && owner.kind == "CronJob"
+        && cron_job_of(work.job.key().name()) != Some(owner.name.as_str())
+    {
+        set_field(&mut base, ["metadata", "annotations", CRON_JOB_ANNOTATION], json!(owner.name));
+    }
+
     let pods: Vec<(String, Value)> = match is_indexed(work.spec) {
         true => indexed_pods(plan, work, tally, &base, missing),
         false => {

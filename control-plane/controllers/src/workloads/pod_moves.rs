@@ -3,6 +3,8 @@
 //! A pod that is being moved has the annotation `copepod.io/replace: "true"`. The mark counts only while the pod's node
 //! is cordoned, so `uncordon` ends the move. If the pod's workload allows a surge, its set starts a replacement at once.
 //! Otherwise the set creates the replacement only when the pod has exited, whatever happens to the node meanwhile.
+//!
+//! On a node that is not cordoned, the mark counts only together with a `RebalancingMove` that is in progress.
 
 use std::{fmt, sync::Arc};
 
@@ -14,6 +16,7 @@ use copepod_api::{
     },
     object::metadata::REPLACE_ANNOTATION,
     persistent_volumes::WrittenVolume,
+    rebalancing::RebalancingMove,
     resource::{DEPLOYMENTS, NODES, PODS, REPLICA_SETS, REPLICATION_CONTROLLERS},
 };
 use copepod_store::View;
@@ -49,6 +52,11 @@ pub fn is_marked(pod: &Object) -> bool {
 /// Whether the pod has a mark that counts, because its node is cordoned.
 pub fn is_moving(view: &View, pod: &Object) -> bool {
     is_marked(pod) && node_of(view, pod).is_some_and(|node| is_cordoned(node))
+}
+
+/// Whether the pod has a mark that counts, because rebalancing is moving it.
+pub fn is_rebalancing(pod: &Object) -> bool {
+    is_marked(pod) && RebalancingMove::in_progress(&pod.meta).is_some()
 }
 
 pub fn node_of<'v>(view: &'v View, pod: &Object) -> Option<&'v Arc<Object>> {

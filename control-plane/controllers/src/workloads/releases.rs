@@ -225,6 +225,14 @@ impl Project<'_> {
         status.changed = drift::changed(self.view, live);
         status.digests.extend(pins::late_digests(self.view, &live.metadata.namespace, &live.spec));
 
+        if status.phase == ReleasePhase::Succeeded
+            && status.failure.is_none()
+            && let Some((message, failure)) = progress::failed_job(self.view, live, self.now)
+        {
+            status.message = message;
+            status.failure = Some(failure);
+        }
+
         let is_guarded = status.phase == ReleasePhase::Progressing || !self.has_lasted(live, GUARD_SECONDS);
         // Pods that are not those of the release say nothing about it.
         let is_over = status.phase == ReleasePhase::Succeeded && !is_guarded

@@ -145,7 +145,7 @@ pub fn reconcile<S: ReplicaKind>(view: &View, key: &Key, now: Timestamp) -> Plan
             conditions.retain(|condition| !replica_failure::is_failure(condition));
         }
         let mut gone = surge_replacement::deletable(&pods.replaced, pods.kept_available, wanted);
-        gone.retain(|pod| !surge_replacement::is_evicted_by_drain(view, pod));
+        gone.retain(|pod| !surge_replacement::is_evicted_by_move(view, pod));
         plan.requests.extend(gone.iter().map(|pod| requests::delete(&user, pod, DeleteOptions::default())));
         if pods.counts.available < wanted {
             plan.because(format!("{} of {wanted} pods are available", pods.counts.available));

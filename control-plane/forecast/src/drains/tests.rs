@@ -1,8 +1,9 @@
 //! Drains of clusters in memory, with the real registry, controllers and scheduler. `cluster.rs` explains the texts.
 
-mod cluster;
-mod seeded;
-mod workloads;
+pub(crate) mod cluster;
+pub(crate) mod reboots;
+pub(crate) mod seeded;
+pub(crate) mod workloads;
 
 use std::collections::BTreeMap;
 

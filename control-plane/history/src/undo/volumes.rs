@@ -79,7 +79,7 @@ pub(super) fn step(
     if !current["metadata"]["deletionTimestamp"].is_null() {
         return Ok(Some(Err(match can_adopt(past) {
             true => format!(
-                "its pods still use it. Delete them and undo then, as its node keeps the files for a day; or {adopt}, which \
+                "its pods still use it. Delete them and then undo, because its node keeps the files for a day; or {adopt}, which \
                  does both"
             ),
             false => format!("its pods still use it. To keep its files, {adopt}"),

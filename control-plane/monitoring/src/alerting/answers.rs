@@ -1,22 +1,25 @@
 //! Answers the API server's questions about what is wrong, with only what the user may read.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc, time::Instant};
 
-use copepod_alerts::{ALERTS_NAMESPACE, Alert, AlertLedger, AlertReceiver, AlertSeverity, AlertSilence, namespace_of};
+use copepod_alerts::{
+    ALERTS_NAMESPACE, Alert, AlertLedger, AlertReceiver, AlertSeverity, AlertSilence, DIAGNOSES_MAX, OpenAlert,
+    StatusQuestion, namespace_of,
+};
 use copepod_api::{
-    Key, MetricsPage, Status, StatusResult, Timestamp,
+    Key, MetricsPage, Request, Status, StatusResult, Timestamp,
     json::set_field,
     k8s_openapi::api::core::v1::ConfigMap,
     resource::{CONFIG_MAPS, NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS, PODS, SECRETS},
 };
-use copepod_apiserver::{DiagnosticsSource, DiskQuestion, ReceiverTrial};
+use copepod_apiserver::{DiagnosticsSource, DiskQuestion, ProblemsForm, ProblemsQuestion, ReceiverTrial};
 use copepod_base::{lock, task};
-use copepod_diagnosis::{Finding, FindingSubject};
+use copepod_diagnosis::{Cause, Finding, FindingSubject};
 use copepod_store::{LeaderLocation, View, cluster_store::BoxFuture};
 use futures::future::join_all;
 use serde_json::{Value, json};
 
-use super::{ClusterAlerts, delivery::Courier, disks, metrics, servers::server};
+use super::{ClusterAlerts, delivery::Courier, disks, metrics, observations::Survey, overview, servers::server};
 
 impl ClusterAlerts {
     fn has_leader(&self) -> bool {
@@ -25,7 +28,7 @@ impl ClusterAlerts {
 
     /// The stored alerts that fire, and those of this server.
     fn firing(&self, view: &View) -> Vec<Alert> {
-        let mut alerts = lock(&self.own).clone();
+        let mut alerts = self.observations.own_firing();
         alerts.extend(AlertLedger::load(view, Timestamp::now()).alerts);
         alerts.retain(|alert| alert.ended.is_none());
         alerts
@@ -51,6 +54,69 @@ impl ClusterAlerts {
             }
         }
         copepod_alerts::alert_as_finding(&for_reader(alert, may_read))
+    }
+
+    /// Presents the same open alerts either as a list of those that fire, or as the problems of an overview.
+    fn answer_problems(&self, view: &View, question: &ProblemsQuestion, mut survey: Survey) -> StatusResult<Value> {
+        let namespace = question.namespace.as_str();
+        let may_read: &dyn Fn(&Key) -> bool = &*question.may_read;
+
+        // Nodes and servers concern every namespace.
+        survey
+            .alerts
+            .retain(|open| namespace.is_empty() || ["", namespace].contains(&open.alert.object.namespace.as_str()));
+        survey.alerts = survey.alerts.into_iter().filter_map(|open| visible_part(open, view, may_read)).collect();
+
+        if question.form == ProblemsForm::Alerts {
+            return Ok(self.list_alerts(view, namespace, may_read, survey.alerts));
+        }
+        if is_missing(view, namespace, may_read) {
+            return Err(Status::not_found(&NAMESPACES, namespace));
+        }
+
+        let namespace = Some(namespace).filter(|name| !name.is_empty());
+        let question = StatusQuestion { view, namespace, may_read, now: Timestamp::now() };
+        Ok(json!(overview::build(&question, survey, self.replica.progress().stall())))
+    }
+
+    fn list_alerts(
+        &self,
+        view: &View,
+        namespace: &str,
+        may_read: &dyn Fn(&Key) -> bool,
+        open: Vec<OpenAlert>,
+    ) -> Value {
+        let (mut firing, pending): (Vec<OpenAlert>, Vec<OpenAlert>) = open.into_iter().partition(|open| open.is_firing);
+        firing.sort_by_key(|open| (!open.is_critical(), open.alert.since));
+        for open in firing.iter_mut().take(DIAGNOSES_MAX) {
+            open.diagnose(view, Timestamp::now());
+        }
+
+        let silences = copepod_alerts::silences(view, Timestamp::now());
+        let mut alerts = Vec::new();
+        for OpenAlert { alert, .. } in firing {
+            let until = silences.values().filter(|it| alert.is_silenced_by(it)).map(|it| it.until).max();
+            let mut shown = json!(Alert { told: Default::default(), ..alert });
+            if let Some(until) = until {
+                set_field(&mut shown, ["silencedUntil"], json!(until));
+            }
+            alerts.push(shown);
+        }
+
+        let sees_servers = may_read(&Key::new(NODES, "", ""));
+        let mut answer = json!({
+            "alerts": alerts,
+            "pending": pending.len(),
+            "partial": !sees_servers || !may_read(&Key::new(PODS, namespace, "")),
+            "namespaceMissing": is_missing(view, namespace, may_read),
+            "hasLeader": self.has_leader(),
+            "notReady": self.replica.progress().stall().map(|stall| stall.to_string()),
+        });
+        if sees_servers {
+            set_field(&mut answer, ["servers"], self.servers());
+        }
+        add_settings(&mut answer, view, namespace, may_read);
+        answer
     }
 
     fn servers(&self) -> Value {
@@ -86,6 +152,23 @@ impl ClusterAlerts {
             Status::internal(error.to_string())
         })
     }
+}
+
+/// Returns whether a namespace does not exist, if the user may know that.
+fn is_missing(view: &View, namespace: &str, may_read: &dyn Fn(&Key) -> bool) -> bool {
+    let key = Key::new(NAMESPACES, "", namespace);
+    !namespace.is_empty() && view.object(&key).is_none() && may_read(&key)
+}
+
+/// Returns what a user may see of an alert. A text that was reduced for the user is final.
+fn visible_part(open: OpenAlert, view: &View, may_read: &dyn Fn(&Key) -> bool) -> Option<OpenAlert> {
+    let alert = if is_visible(&open.alert, may_read) {
+        for_reader(open.alert.clone(), may_read)
+    } else {
+        copepod_alerts::alert_for_reader_of_pods(open.alert.clone(), view, may_read)?
+    };
+
+    Some(if alert == open.alert { open } else { OpenAlert { is_firing: open.is_firing, ..OpenAlert::stored(alert) } })
 }
 
 fn is_visible(alert: &Alert, may_read: &dyn Fn(&Key) -> bool) -> bool {
@@ -170,39 +253,28 @@ impl DiagnosticsSource for ClusterAlerts {
         let own = firing.iter().filter(|it| it.object.key() == *key && is_visible(it, may_read));
         findings.extend(own.filter(|it| !disks::is_disk_alert(it)).filter_map(copepod_alerts::alert_as_finding));
         findings.extend(self.disk_finding(view, key, &firing, may_read));
+
+        // An alert can outlast its cause, as that of an OOM kill does. `why` must not deny what `status` lists.
+        if let Some(object) = view.object(key)
+            && findings.iter().all(|finding| finding.past.is_some() || finding.cause == Cause::Remark)
+        {
+            findings.extend(self.losses.findings(view, key, may_read));
+            for alert in firing.iter().filter(|it| it.object.key() == *key && is_visible(it, may_read)) {
+                let note = format!("the alert {} still fires; see `copepod alerts`", alert.name);
+                findings.push(Finding::new(Cause::Remark, object, note));
+            }
+        }
         json!({"findings": findings, "hasLeader": self.has_leader()})
     }
 
-    fn alerts(&self, view: &View, namespace: &str, may_read: &dyn Fn(&Key) -> bool) -> Value {
-        let sees_servers = may_read(&Key::new(NODES, "", ""));
-        let silences = copepod_alerts::silences(view, Timestamp::now());
-        let shown = |alert: Alert| {
-            let until = silences.values().filter(|it| alert.is_silenced_by(it)).map(|it| it.until).max();
-            let mut shown = json!(Alert { told: Default::default(), ..alert });
-            if let Some(until) = until {
-                set_field(&mut shown, ["silencedUntil"], json!(until));
-            }
-            shown
-        };
-        // Nodes and servers concern every namespace.
-        let is_asked = |it: &Alert| namespace.is_empty() || ["", namespace].contains(&it.object.namespace.as_str());
-        let visible = |it: Alert| {
-            if is_visible(&it, may_read) {
-                Some(for_reader(it, may_read))
-            } else {
-                copepod_alerts::alert_for_reader_of_pods(it, view, may_read)
-            }
-        };
-        let alerts = self.firing(view).into_iter().filter(is_asked).filter_map(visible);
-        let alerts: Vec<Value> = alerts.map(shown).collect();
-        let is_partial = !sees_servers || !may_read(&Key::new(PODS, namespace, ""));
-        let mut answer = json!({"alerts": alerts, "partial": is_partial, "hasLeader": self.has_leader()});
-        answer["notReady"] = json!(self.replica.progress().stall().map(|stall| stall.to_string()));
-        if sees_servers {
-            answer["servers"] = self.servers();
-        }
-        add_settings(&mut answer, view, namespace, may_read);
-        answer
+    fn problems(self: Arc<Self>, view: View, question: ProblemsQuestion) -> BoxFuture<'static, StatusResult<Value>> {
+        Box::pin(async move {
+            let members = self.replica.members();
+            let survey = self.observations.survey(&members, &view).await;
+
+            let answer = move || self.answer_problems(&view, &question, survey);
+            task::blocking("problems", answer).await.map_err(Status::internal)?
+        })
     }
 
     fn test_receivers<'a>(&'a self, view: &'a View, trial: ReceiverTrial) -> BoxFuture<'a, StatusResult<Value>> {
@@ -225,6 +297,29 @@ impl DiagnosticsSource for ClusterAlerts {
         may_read: &'a (dyn Fn(&Key) -> bool + Sync),
     ) -> BoxFuture<'a, Value> {
         Box::pin(self.disks.answer(view, question, namespace, may_read))
+    }
+
+    fn node_loss(&self, view: &View, node: &str, may_read: &dyn Fn(&Key) -> bool) -> StatusResult<Value> {
+        let report = if node.is_empty() {
+            self.losses.report(view, may_read)
+        } else {
+            self.losses.rehearse(view, node, may_read)?
+        };
+        Ok(report.to_json(Timestamp::now()))
+    }
+
+    fn may_worsen_losses(&self, view: &View, requests: &[Request]) -> bool {
+        copepod_forecast::may_worsen_losses(view, requests)
+    }
+
+    fn loss_warnings(
+        &self,
+        view: &View,
+        requests: &[Request],
+        may_read: &dyn Fn(&Key) -> bool,
+        deadline: Instant,
+    ) -> Result<Vec<String>, &'static str> {
+        self.losses.warnings(view, requests, may_read, deadline)
     }
 
     fn write_metrics(&self, view: &View, page: &mut MetricsPage) {

@@ -3,7 +3,14 @@
 //! The leader reads the metrics of one node after the other, so the load is the same in a cluster of any size, and a
 //! round takes longer in a large one.
 
-use std::{collections::BTreeMap, sync::Mutex, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Mutex,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use copepod_alerts::{AlertRule, Symptom, certificate_symptoms};
 use copepod_api::{
@@ -19,13 +26,20 @@ use copepod_store::ClusterStore;
 const INTERVAL: Duration = Duration::from_secs(60);
 const PAUSE_BETWEEN_NODES: Duration = Duration::from_millis(100);
 
-/// By node; those of certificates have the empty name.
 #[derive(Default)]
-pub struct MeasuredSymptoms(Mutex<BTreeMap<String, Vec<Symptom>>>);
+pub struct MeasuredSymptoms {
+    /// Those of certificates have the empty name.
+    by_node: Mutex<BTreeMap<String, Vec<Symptom>>>,
+    has_finished_round: AtomicBool,
+}
 
 impl MeasuredSymptoms {
+    pub fn has_finished_round(&self) -> bool {
+        self.has_finished_round.load(Ordering::Acquire)
+    }
+
     pub fn current(&self) -> Vec<Symptom> {
-        lock(&self.0).values().flatten().cloned().collect()
+        lock(&self.by_node).values().flatten().cloned().collect()
     }
 
     pub async fn run(&self, store: &dyn ClusterStore, tunnels: &dyn Tunnels) {
@@ -34,13 +48,13 @@ impl MeasuredSymptoms {
         loop {
             rounds.tick().await;
             let view = store.view();
-            lock(&self.0)
+            lock(&self.by_node)
                 .retain(|name, _| name.is_empty() || view.object(&Key::new(NODES, "", name.as_str())).is_some());
             let ready = view.objects(&NODES, None).filter(|node| node.node_facts().health == NodeReadiness::Ready);
             let nodes: Vec<String> = ready.map(|node| node.key.name().to_owned()).collect();
             let look = move || certificate_symptoms(&view, Timestamp::now());
             if let Ok(symptoms) = task::blocking("alert measurement", look).await {
-                lock(&self.0).insert(String::new(), symptoms);
+                lock(&self.by_node).insert(String::new(), symptoms);
             }
             for node in nodes {
                 // A node that does not answer keeps its last result.
@@ -48,10 +62,11 @@ impl MeasuredSymptoms {
                     let mut symptoms = volume_symptoms(&String::from_utf8_lossy(&page));
                     let view = store.view();
                     symptoms.retain(|symptom| view.object(&symptom.source).is_some());
-                    lock(&self.0).insert(node, symptoms);
+                    lock(&self.by_node).insert(node, symptoms);
                 }
                 tokio::time::sleep(PAUSE_BETWEEN_NODES).await;
             }
+            self.has_finished_round.store(true, Ordering::Release);
         }
     }
 }

@@ -621,7 +621,7 @@ mod tests {
         );
         let event = refused_labels_event(&view, "n1", &refused_labels(&view, "n1", &told), "2026-01-01T00:00:00Z");
         let message = event["message"].as_str().unwrap();
-        let how = r#"copepod patch node/n1 -p '{"metadata":{"labels":{"node-restriction.kubernetes.io/team":"a"}}}'"#;
+        let how = "copepod label node/n1 node-restriction.kubernetes.io/team=a --overwrite";
         assert!(message.ends_with(how), "{message}");
     }
 

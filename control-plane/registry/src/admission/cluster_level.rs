@@ -1,4 +1,4 @@
-//! Protects the ConfigMap with the cluster level and the state of an upgrade. Whoever could write it could turn on
+//! Protects the ConfigMap with the cluster level and the state of upgrades and reboots. Whoever could write it could turn on
 //! formats that some servers cannot read, or restart every machine. Also refuses Revocations and end dates of
 //! Users while older servers would ignore them.
 

@@ -36,11 +36,11 @@ fn mutate(txn: &mut WriteTxn<'_>, write: &ObjectWrite<'_>, service: &mut Value) 
 
     for membership in denied.iter().filter(|membership| membership.origin == NetworkOrigin::External) {
         let namespace = write.namespace();
-        let patch = json!({"metadata": {"labels": {membership.label(): "true"}}});
+        let label = membership.label();
         txn.warn(format!(
             "other namespaces do not find these services in the network {}, because the namespace {namespace} has the \
-             Pod Security level baseline or restricted; an administrator can allow it: copepod patch \
-             namespace/{namespace} --patch '{patch}'",
+             Pod Security level baseline or restricted; an administrator can allow it: copepod label \
+             namespace/{namespace} {label}=true --overwrite",
             membership.network
         ));
     }

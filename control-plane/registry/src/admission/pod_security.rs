@@ -58,6 +58,11 @@ pub fn is_enforced(namespace: &Value) -> bool {
     Policy::of(namespace, "enforce").level != LEVELS[0]
 }
 
+/// Describes how a pod violates the level that its namespace enforces now. The pod may be older than that level.
+pub fn pod_security_violations(namespace: &Value, pod: &Value) -> Option<String> {
+    violations(&Policy::of(namespace, "enforce").level, pod)
+}
+
 /// A violation of a level: the control that is violated, and the details.
 struct Violation {
     what: &'static str,

@@ -24,7 +24,7 @@ use crate::{
 };
 
 pub const POLICIES: Resource = Resource::known(GROUP, "mutatingadmissionpolicies");
-const BINDINGS: Resource = Resource::known(GROUP, "mutatingadmissionpolicybindings");
+pub const BINDINGS: Resource = Resource::known(GROUP, "mutatingadmissionpolicybindings");
 
 struct MutatingPolicy {
     policy: AdmissionPolicy,

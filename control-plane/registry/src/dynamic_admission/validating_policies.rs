@@ -18,7 +18,7 @@ use crate::{
 };
 
 pub const POLICIES: Resource = Resource::known(GROUP, "validatingadmissionpolicies");
-const BINDINGS: Resource = Resource::known(GROUP, "validatingadmissionpolicybindings");
+pub const BINDINGS: Resource = Resource::known(GROUP, "validatingadmissionpolicybindings");
 
 /// The size of a message that an expression may produce.
 const MESSAGE_BYTES_MAX: usize = 5 * 1024;

@@ -3,9 +3,11 @@
 use std::sync::Arc;
 
 use copepod_api::{
-    DeleteOptions, Object, Request, Status, StatusResult, Timestamp, WriteResponse,
-    request::DeletionPropagation,
+    ClusterLevel, DeleteOptions, Object, Request, Status, StatusResult, Timestamp, WriteResponse,
+    compose::PROJECT_LABEL,
+    request::{DeletionPropagation, TxnPurpose},
     resource::REPLICATION_CONTROLLERS,
+    stops::{STOP_ORDER_FINALIZER, STOP_ORDER_KINDS},
     time::{self, SignedDuration},
 };
 use serde_json::{Value, json};
@@ -34,7 +36,11 @@ pub fn delete(
     let live = LiveObject::find_partial(txn, entry, &request.target)?;
     node_restriction::check(txn, entry, request, None, Some(live.value()))?;
     dynamic_admission::admit(txn, &AdmissionAttributes::of(entry, request, Some(live.value())), &Value::Null)?;
-    let left = delete_object(txn, entry, &live, options)?;
+    let is_ordered = request.options.purpose == Some(TxnPurpose::DeleteInOrder)
+        && txn.view.level() >= ClusterLevel::FOUR
+        && STOP_ORDER_KINDS.contains(&live.key.resource)
+        && live.meta.labels.contains_key(PROJECT_LABEL);
+    let left = delete_object(txn, entry, &live, options, is_ordered.then_some(STOP_ORDER_FINALIZER))?;
     let gone = txn.view.object(&live.key).is_none();
     if gone && !entry.strategy.returns_deleted {
         let mut status = success_status(None);
@@ -64,14 +70,23 @@ pub(crate) fn delete_object(
     entry: &KindEntry,
     live: &LiveObject,
     options: &DeleteOptions,
+    extra_finalizer: Option<&'static str>,
 ) -> StatusResult<Arc<Object>> {
     check_preconditions(live, options)?;
     (entry.strategy.admit_delete)(txn, live)?;
     let mut object = live.value().clone();
     let terminating = live.meta.is_terminating();
-    if let Some(finalizer) = entry.strategy.deletion_finalizer.filter(|_| !terminating) {
+    for finalizer in entry.strategy.deletion_finalizer.into_iter().chain(extra_finalizer).filter(|_| !terminating) {
         object_meta::add_finalizer(&mut object, finalizer);
     }
+    // Deleting an object again, without asking for the order, ends its wait for dependents.
+    if terminating
+        && extra_finalizer.is_none()
+        && let Some(Value::Array(finalizers)) = json::find_mut(&mut object, "metadata.finalizers")
+    {
+        finalizers.retain(|name| *name != STOP_ORDER_FINALIZER);
+    }
+
     let has_said = live.meta.finalizers().iter().any(|name| name == FOREGROUND || name == ORPHAN);
     // A deletion that names no propagation policy orphans the pods of a ReplicationController, as before there was
     // garbage collection. Kubernetes does the same for jobs; here their pods are deleted too, which is what most people mean.

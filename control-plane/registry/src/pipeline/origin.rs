@@ -23,6 +23,7 @@ pub fn origin(requests: &[Request]) -> Option<TxnOrigin> {
         Some(TxnPurpose::Apply(source)) => (TxnAuthor::Client, format!("apply {source}").trim_end().into()),
         Some(TxnPurpose::Undo(revision)) => (TxnAuthor::Client, format!("undo {revision}").into()),
         Some(TxnPurpose::Rollback(what)) => (TxnAuthor::Client, format!("rollback of {what}").into()),
+        Some(TxnPurpose::Delete | TxnPurpose::DeleteInOrder) => (TxnAuthor::Client, "delete".into()),
         None if is_system => (TxnAuthor::System, Default::default()),
         None => (TxnAuthor::Client, request.options.field_manager.as_str().into()),
     };

@@ -14,6 +14,7 @@ const ANSWERS_MAX: usize = 16;
 /// Rows, and the part of their score that no pod changes.
 pub type Candidates = Arc<[(usize, i64)]>;
 
+#[derive(Clone)]
 struct CachedCandidates {
     shape: PodShape,
     candidates: Candidates,
@@ -21,7 +22,7 @@ struct CachedCandidates {
     touched: BTreeSet<usize>,
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct CandidateCache {
     answers: Vec<CachedCandidates>,
 }

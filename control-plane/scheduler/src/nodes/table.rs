@@ -25,7 +25,7 @@ use crate::{
     weights::{MeasuredMemory, OwnedSet, PodWeight, PodWeights},
 };
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct NodeTable {
     rows: BTreeMap<Arc<str>, usize>,
     free: Vec<usize>,
@@ -68,6 +68,7 @@ pub struct NodeChange {
 }
 
 /// A pod on a node.
+#[derive(Clone)]
 pub struct PlacedPod {
     pub pod: Arc<Object>,
     pub node: Arc<str>,

@@ -7,6 +7,7 @@ use crate::pods::shape::PodShape;
 /// Pods of one shape, leaving or not. The number identifies the shape while any of its pods is placed.
 type Id = (usize, bool);
 
+#[derive(Clone)]
 pub struct PodShapeGroup {
     pub shape: PodShape,
     pub is_leaving: bool,
@@ -21,7 +22,7 @@ impl PodShapeGroup {
     }
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct PodsByShape {
     all: BTreeMap<Id, PodShapeGroup>,
     /// Groups with required anti-affinity, which keep other pods away.

@@ -15,7 +15,7 @@ const KEY_BYTES_MAX: usize = 16 << 20;
 /// How many shapes without pods may be kept in any case. Each rollout and each Job leaves one.
 const UNUSED_MIN: usize = 32;
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct PodShapeCache {
     known: BTreeMap<String, PodShape>,
     key_bytes: usize,

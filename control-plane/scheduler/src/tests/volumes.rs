@@ -113,8 +113,8 @@ fn a_claim_that_suits_no_node_yet_waits_with_its_pods() {
     world.class();
     world.claim("c", "local", "");
     assert_snapshot!(world.schedule(), @r"
-        web-0: 0/1 nodes are available: 1 node(s) were unschedulable. Nearest is n1: it is cordoned.
-        web-1: 0/1 nodes are available: 1 node(s) were unschedulable. Nearest is n1: it is cordoned.
+        web-0: 0/1 nodes are available: 1 node(s) were unschedulable.
+        web-1: 0/1 nodes are available: 1 node(s) were unschedulable.
     ");
     world.add("node n2");
     assert_snapshot!(world.schedule(), @"n2: web-0");

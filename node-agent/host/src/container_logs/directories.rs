@@ -110,7 +110,7 @@ pub fn unlink_all(node: &NodeInfo, pod: &PodRef) {
 }
 
 /// The containers with logs in a pod's directory, and their attempts.
-fn runs(directory: &Path) -> Vec<(String, u32)> {
+pub(super) fn runs(directory: &Path) -> Vec<(String, u32)> {
     let entries = |directory: &Path| fs::read_dir(directory).into_iter().flatten().flatten();
     let mut found = Vec::new();
     for container in entries(directory) {

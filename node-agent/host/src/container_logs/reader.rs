@@ -25,7 +25,7 @@ const LAST_BYTES: usize = 2048;
 pub const FOLLOW_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A longer record is cut. The runtime's records have at most 16 KiB, so something else has written the file.
-const RECORD_MAX_BYTES: u64 = 1 << 20;
+pub(super) const RECORD_MAX_BYTES: u64 = 1 << 20;
 
 /// How much is read at once, so that a long log neither fills memory nor blocks other pods.
 const BATCH_BYTES: usize = 64 << 10;
@@ -45,10 +45,11 @@ pub struct LogReader {
     unfinished: Vec<u8>,
 }
 
-struct Record<'a> {
-    at: &'a str,
-    whole: bool,
-    text: &'a [u8],
+pub(super) struct CriRecord<'a> {
+    pub(super) at: &'a str,
+    pub(super) is_stderr: bool,
+    pub(super) whole: bool,
+    pub(super) text: &'a [u8],
 }
 
 impl LogReader {
@@ -211,17 +212,17 @@ impl LogReader {
 }
 
 /// `2026-11-23T11:02:41.000000123Z stdout F text`
-fn parse(line: &[u8]) -> Option<Record<'_>> {
+pub(super) fn parse(line: &[u8]) -> Option<CriRecord<'_>> {
     let line = line.strip_suffix(b"\n").unwrap_or(line);
     let mut words = line.splitn(4, |byte| *byte == b' ');
     let at = std::str::from_utf8(words.next()?).ok()?;
-    let _stream = words.next()?;
+    let is_stderr = words.next()? == b"stderr";
     let tags = words.next()?;
-    Some(Record { at, whole: !tags.starts_with(b"P"), text: words.next().unwrap_or_default() })
+    Some(CriRecord { at, is_stderr, whole: !tags.starts_with(b"P"), text: words.next().unwrap_or_default() })
 }
 
 /// The rotated files of a log, the oldest first: their names end in times.
-fn rotated(path: &Path) -> io::Result<Vec<PathBuf>> {
+pub(super) fn rotated(path: &Path) -> io::Result<Vec<PathBuf>> {
     let (Some(dir), Some(name)) = (path.parent(), path.file_name().and_then(|name| name.to_str())) else {
         return Ok(Vec::new());
     };

@@ -1,4 +1,4 @@
-//! Keeps the logs of deleted pods.
+//! Keeps the logs of deleted pods, and of runs before the last two of a container.
 //!
 //! Logs are most useful when their pod is gone: after a rollout, an eviction or a scale-down. So they are kept for a
 //! while, in a ring per owner. A set that restarts all the time then only displaces its own logs:
@@ -6,25 +6,29 @@
 //! ```text
 //! kept-logs/<namespace>_<owner>/<seconds>_<pod's log directory>/<container>/<attempt>.log
 //! ```
-//! The seconds are the time of the pod's end, and the directory's modification time is that of its creation. There is no
-//! other record of these logs than the directories. When all rings together are too large, each namespace has a fair
-//! share.
+//! The seconds are the time of the pod's end, and the directory's modification time is that of its creation. An earlier
+//! run has a directory of its own, whose name ends in `.<container>.<attempt>`. When all rings together are too large,
+//! each namespace has a fair share.
 
 use std::{
     fs, io,
+    os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
+    sync::{Mutex, MutexGuard},
 };
 
 use copepod_api::{Timestamp, oldest_over_fair_shares};
+use copepod_base::removal::remove_tree;
 use copepod_interfaces::PodRef;
 use copepod_proto::nodes::LogRequest;
 use k8s_openapi::api::core::v1::Pod;
 
+use super::{origin::LogOrigin, removals::LogRemovals};
 use crate::pod_names::{pod_directory_name, pod_ref};
 
-/// The most pods in the ring of one owner: enough for the last rollout of a small set, or the last few crashes of a
-/// large one.
-const PODS_MAX: usize = 10;
+/// The file with the `LogOrigin`, whose name includes the version of the format. It is in the directory of a container,
+/// because version 0.3.0 takes every entry of the pod's directory for a container.
+const ORIGIN_FILE: &str = "pod.v1.json";
 
 /// How long logs are kept: as long as the events that lead people to them.
 const AGE_MAX_SECONDS: i64 = 7 * 24 * 3600;
@@ -35,8 +39,8 @@ const OWNER_BYTES_MAX: u64 = 64 << 20;
 /// The size limit of all rings on a node.
 const BYTES_MAX: u64 = 1 << 30;
 
-/// The least that a pod counts towards that, which bounds the number of directories.
-const POD_BYTES_MIN: u64 = 256 << 10;
+/// The least that a file or directory counts towards these limits, which bounds the blocks and inodes of tiny logs.
+const ENTRY_BYTES_MIN: u64 = 8 << 10;
 
 /// File names have at most 255 bytes, and the namespace comes first.
 const OWNER_NAME_MAX: usize = 150;
@@ -60,102 +64,199 @@ pub fn dir(data_dir: &Path) -> PathBuf {
     data_dir.join("kept-logs")
 }
 
-/// The owner of a pod's logs: its controller, or the Deployment if that is a ReplicaSet of one.
-fn ring(pod: &Pod) -> String {
-    let metadata = &pod.metadata;
-    let namespace = metadata.namespace.as_deref().unwrap_or_default();
-    let name = crate::pod_names::workload_of(pod).map(|workload| workload.name).or_else(|| metadata.name.clone());
-    let name = name.unwrap_or_default();
-    // The name in an owner reference can be any text.
-    format!("{namespace}_{}", name[..name.floor_char_boundary(OWNER_NAME_MAX)].replace(['/', '\0'], "-"))
+/// Keeps logs from being retained or removed for as long as the guard exists.
+pub(super) fn freeze() -> MutexGuard<'static, ()> {
+    static CHANGES: Mutex<()> = Mutex::new(());
+    copepod_base::lock(&CHANGES)
 }
 
-/// Keeps the logs of a pod that has ended, and removes older ones beyond the limits. Moves `log_dir`, which may be a
-/// link.
+/// Returns the name of the ring of a pod's workload.
+fn ring(pod: &LogOrigin) -> String {
+    let name = pod.owner.split_once('/').map_or("", |(_, name)| name);
+    // The name in an owner reference can be any text.
+    format!("{}_{}", pod.namespace, name[..name.floor_char_boundary(OWNER_NAME_MAX)].replace(['/', '\0'], "-"))
+}
+
+/// Keeps the logs of a pod that has ended, and removes older ones of its workload beyond the limits. Moves `log_dir`,
+/// which may be a link.
 pub fn retain_logs(data_dir: &Path, pod: &Pod, log_dir: &Path, now: Timestamp) -> io::Result<()> {
+    let _exclusive = freeze();
     let place = fs::read_link(log_dir).unwrap_or_else(|_| log_dir.to_owned());
-    match size(&place) {
-        Ok(0) => copepod_base::removal::remove_tree(&place)?,
-        Ok(_) => {
-            let name = pod_directory_name(&format!("{}_", now.as_second()), &pod_ref(pod));
-            let ring = dir(data_dir).join(ring(pod));
-            let kept = ring.join(name);
-            match fs::create_dir_all(&ring).and_then(|()| move_directory(&place, &kept)) {
-                // A full disk must not keep a pod from being deleted.
-                Err(error) if error.kind() == io::ErrorKind::StorageFull => {
-                    let _ = copepod_base::removal::remove_tree(&kept);
-                    copepod_base::removal::remove_tree(&place)?;
-                }
-                Err(error) => return Err(error),
-                Ok(()) => {
-                    if let Some(created) = &pod.metadata.creation_timestamp {
-                        fs::File::open(kept)?.set_modified(created.0.into())?;
-                    }
-                    enforce_limits(&dir(data_dir), now, BYTES_MAX)?;
-                }
-            }
-        }
+    match size(&place, 0) {
+        Ok(0) => (),
+        Ok(_) => keep(data_dir, pod, "", now, |kept| move_path(&place, kept))?,
         Err(error) if error.kind() == io::ErrorKind::NotFound => (),
         Err(error) => return Err(error),
     }
+
+    remove_tree(&place)?;
     if log_dir.is_symlink() { fs::remove_file(log_dir) } else { Ok(()) }
 }
 
-/// Moves a directory, also to another disk.
-fn move_directory(from: &Path, to: &Path) -> io::Result<()> {
-    match fs::rename(from, to) {
-        Err(error) if error.kind() == io::ErrorKind::CrossesDevices => {
-            copy(from, to)?;
-            copepod_base::removal::remove_tree(from)
+/// Moves the log of an earlier run out of `log_dir`, where it would count as the pod's ephemeral storage.
+pub fn retain_run(
+    data_dir: &Path,
+    pod: &Pod,
+    log_dir: &Path,
+    container: &str,
+    attempt: u32,
+    now: Timestamp,
+) -> io::Result<()> {
+    let _exclusive = freeze();
+    let prefix = format!("{attempt}.");
+    let mut files = entries(&log_dir.join(container))?;
+    files.retain(|file| name_of(file).starts_with(&prefix));
+
+    let mut outcome = Ok(());
+    if files.iter().any(|file| file.metadata().is_ok_and(|metadata| metadata.len() > 0)) {
+        outcome = keep(data_dir, pod, &format!(".{container}.{attempt}"), now, |kept| {
+            let target = kept.join(container);
+            fs::create_dir_all(&target)?;
+            files.iter().try_for_each(|file| move_path(file, &target.join(name_of(file))))
+        });
+    }
+
+    files.iter().filter(|file| file.exists()).try_for_each(fs::remove_file)?;
+    outcome
+}
+
+/// Adds a directory, which `fill` creates, to the ring of a pod.
+fn keep(
+    data_dir: &Path,
+    pod: &Pod,
+    suffix: &str,
+    now: Timestamp,
+    fill: impl FnOnce(&Path) -> io::Result<()>,
+) -> io::Result<()> {
+    let origin = LogOrigin::of(pod);
+    let ring = dir(data_dir).join(ring(&origin));
+    let mut reference = pod_ref(pod);
+    reference.uid.push_str(suffix);
+    let kept = ring.join(pod_directory_name(&format!("{}_", now.as_second()), &reference));
+
+    match fs::create_dir_all(&ring).and_then(|()| fill(&kept)).and_then(|()| write_origin(&kept, &origin)) {
+        // A full disk must not keep a pod from being deleted.
+        Err(error) if error.kind() == io::ErrorKind::StorageFull => {
+            let _ = remove_tree(&kept);
+            record_removals(data_dir, vec![(now.as_second(), Some(origin))]);
+            return Ok(());
         }
+        outcome => outcome?,
+    }
+
+    if let Some(created) = &pod.metadata.creation_timestamp {
+        fs::File::open(kept)?.set_modified(created.0.into())?;
+    }
+    enforce_limits(data_dir, &[ring], now, BYTES_MAX)
+}
+
+fn write_origin(kept: &Path, origin: &LogOrigin) -> io::Result<()> {
+    let Some(container) = entries(kept)?.into_iter().find(|path| path.is_dir()) else { return Ok(()) };
+    fs::write(container.join(ORIGIN_FILE), serde_json::to_vec(origin)?)
+}
+
+/// Reads the pod of a directory in a ring. Version 0.3.0 did not record it.
+pub(super) fn origin(kept: &Path) -> Option<LogOrigin> {
+    let bytes = entries(kept).ok()?.iter().find_map(|container| fs::read(container.join(ORIGIN_FILE)).ok())?;
+    serde_json::from_slice(&bytes).ok()
+}
+
+/// Returns what the directory itself says about its pod, which excludes the labels and the owner.
+pub(super) fn origin_by_name(kept: &Path) -> Option<LogOrigin> {
+    let mut words = name_of(kept).splitn(4, '_').skip(1).map(str::to_owned);
+    Some(LogOrigin {
+        namespace: words.next()?,
+        name: words.next()?,
+        uid: words.next()?,
+        created: Some(kept.metadata().ok()?.mtime()),
+        ..LogOrigin::default()
+    })
+}
+
+/// Lists the directories of a namespace whose logs may have lines from `since` or later.
+pub(super) fn ended_since(data_dir: &Path, namespace: &str, since: Timestamp) -> io::Result<Vec<PathBuf>> {
+    let mut found = Vec::new();
+    for ring in entries(&dir(data_dir))? {
+        if name_of(&ring).split('_').next() == Some(namespace) {
+            found.extend(entries(&ring)?.into_iter().filter(|kept| end_of(kept) >= since.as_second()));
+        }
+    }
+    Ok(found)
+}
+
+/// Moves a file or directory. To another disk it is copied, and the caller removes the original.
+fn move_path(from: &Path, to: &Path) -> io::Result<()> {
+    match fs::rename(from, to) {
+        Err(error) if error.kind() == io::ErrorKind::CrossesDevices => copy(from, to),
         moved => moved,
     }
 }
 
 fn copy(from: &Path, to: &Path) -> io::Result<()> {
+    if !from.symlink_metadata()?.is_dir() {
+        return fs::copy(from, to).map(drop);
+    }
+
     fs::create_dir_all(to)?;
     for entry in fs::read_dir(from)? {
         let entry = entry?;
-        let place = to.join(entry.file_name());
-        if entry.file_type()?.is_dir() {
-            copy(&entry.path(), &place)?;
-        } else {
-            fs::copy(entry.path(), place)?;
-        }
+        copy(&entry.path(), &to.join(entry.file_name()))?;
     }
     Ok(())
 }
 
-/// Removes the oldest logs until at most `bytes_max` are left, because the disk is short of space.
+/// Enforces the limits of all rings, and removes the oldest logs until at most `bytes_max` are left.
 pub fn shrink(data_dir: &Path, bytes_max: u64) -> io::Result<()> {
-    enforce_limits(&dir(data_dir), Timestamp::now(), bytes_max.min(BYTES_MAX))
+    let _exclusive = freeze();
+    enforce_limits(data_dir, &entries(&dir(data_dir))?, Timestamp::now(), bytes_max.min(BYTES_MAX))
 }
 
-/// Removes logs beyond the limits.
-fn enforce_limits(dir: &Path, now: Timestamp, bytes_max: u64) -> io::Result<()> {
+/// Removes the logs of these rings that are beyond the limits.
+fn enforce_limits(data_dir: &Path, rings: &[PathBuf], now: Timestamp, bytes_max: u64) -> io::Result<()> {
+    let mut expired = Vec::new();
     let mut left = Vec::new();
-    for ring in entries(dir)? {
-        let mut ring = pods(&ring)?;
+    for ring in rings {
+        let mut ring = pods(ring)?;
         ring.sort();
         let mut n_bytes = 0;
         for (place, pod) in ring.into_iter().rev().enumerate() {
             n_bytes += pod.n_bytes;
             let is_old = now.as_second() - pod.since > AGE_MAX_SECONDS;
             // The newest is kept even if it exceeds the limit alone; log rotation bounds its size.
-            if is_old || place >= PODS_MAX || (place > 0 && n_bytes > OWNER_BYTES_MAX) {
-                remove(&pod)?;
+            if is_old || (place > 0 && n_bytes > OWNER_BYTES_MAX) {
+                expired.push(pod);
             } else {
                 left.push(pod);
             }
         }
     }
+
     left.sort();
-    let surplus = oldest_over_fair_shares(&left, bytes_max, |pod| (pod.namespace(), pod.n_bytes.max(POD_BYTES_MIN)));
-    surplus.into_iter().try_for_each(remove)
+    let mut surplus = oldest_over_fair_shares(&left, bytes_max, |pod| (pod.namespace(), pod.n_bytes));
+    surplus.extend(&expired);
+
+    // The record is written last, because a full disk has no room for it before.
+    let removed = surplus.iter().map(|pod| (pod.since, origin(&pod.path))).collect();
+    let outcome = surplus.into_iter().try_for_each(remove);
+    record_removals(data_dir, removed);
+    outcome
+}
+
+fn record_removals(data_dir: &Path, removed: Vec<(i64, Option<LogOrigin>)>) {
+    let Some(newest) = removed.iter().map(|(ended, _)| *ended).max() else { return };
+    let mut removals =
+        LogRemovals::load(data_dir).unwrap_or(LogRemovals { pods: Vec::new(), unlisted_until: Some(newest) });
+    for (ended, origin) in removed {
+        removals.add(ended, origin);
+    }
+
+    if let Err(error) = removals.save(data_dir) {
+        tracing::warn!(%error, "failed to record the removal of old logs; searches will not report them as gone");
+    }
 }
 
 fn remove(pod: &RetainedPodLogs) -> io::Result<()> {
-    copepod_base::removal::remove_tree(&pod.path)?;
+    remove_tree(&pod.path)?;
     match pod.path.parent().map(fs::remove_dir) {
         // The ring is not empty.
         Some(Err(error)) if error.kind() != io::ErrorKind::DirectoryNotEmpty => Err(error),
@@ -170,10 +271,7 @@ pub fn find(data_dir: &Path, request: &LogRequest) -> io::Result<Result<PathBuf,
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         name.split_inclusive('_').next().is_some_and(|seconds| name == pod_directory_name(seconds, &pod))
     };
-    let mut found = None;
-    for ring in entries(&dir(data_dir))? {
-        found = found.or(entries(&ring)?.into_iter().find(is_of_pod));
-    }
+    let found = ended_since(data_dir, &request.namespace, Timestamp::MIN)?.into_iter().find(is_of_pod);
     let gone = format!("pod {:?} no longer exists, and its node has no retained logs for it", request.pod);
     let Some(found) = found else { return Ok(Err(gone)) };
     if is_of_former_namespace(request, Timestamp::try_from(found.metadata()?.modified()?).ok()) {
@@ -226,21 +324,29 @@ fn entries(dir: &Path) -> io::Result<Vec<PathBuf>> {
     }
 }
 
-fn pods(ring: &Path) -> io::Result<Vec<RetainedPodLogs>> {
-    let pods = entries(ring)?.into_iter().map(|path| {
-        let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-        // A name without a time is not one of ours, and is removed first.
-        let since = name.split('_').next().and_then(|seconds| seconds.parse().ok()).unwrap_or(0);
-        Ok(RetainedPodLogs { since, n_bytes: size(&path)?, path })
-    });
-    pods.collect()
+fn name_of(path: &Path) -> &str {
+    path.file_name().and_then(|name| name.to_str()).unwrap_or_default()
 }
 
-fn size(dir: &Path) -> io::Result<u64> {
-    let mut n_bytes = 0;
+/// Returns the seconds in the name of a directory. A name without a time is not one of ours, and is removed first.
+fn end_of(kept: &Path) -> i64 {
+    name_of(kept).split('_').next().and_then(|seconds| seconds.parse().ok()).unwrap_or(0)
+}
+
+fn pods(ring: &Path) -> io::Result<Vec<RetainedPodLogs>> {
+    let paths = entries(ring)?.into_iter();
+    paths
+        .map(|path| Ok(RetainedPodLogs { since: end_of(&path), n_bytes: size(&path, ENTRY_BYTES_MIN)?, path }))
+        .collect()
+}
+
+/// Returns the size of a tree, in which each file and directory counts as at least `least`.
+fn size(dir: &Path, least: u64) -> io::Result<u64> {
+    let mut n_bytes = least;
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
-        n_bytes += if entry.file_type()?.is_dir() { size(&entry.path())? } else { entry.metadata()?.len() };
+        let is_directory = entry.file_type()?.is_dir();
+        n_bytes += if is_directory { size(&entry.path(), least)? } else { entry.metadata()?.len().max(least) };
     }
     Ok(n_bytes)
 }
@@ -266,6 +372,11 @@ mod tests {
             let pod: Pod = serde_json::from_value(pod).unwrap();
             retain_logs(self.0.path(), &pod, &log_dir, Timestamp::from_second(second).unwrap()).unwrap();
             assert!(!log_dir.exists());
+        }
+
+        fn enforce(&self, second: i64, bytes_max: u64) {
+            let rings = entries(&dir(self.0.path())).unwrap();
+            enforce_limits(self.0.path(), &rings, Timestamp::from_second(second).unwrap(), bytes_max).unwrap();
         }
 
         fn kept(&self) -> Vec<String> {
@@ -307,24 +418,22 @@ mod tests {
     }
 
     #[test]
-    fn a_ring_forgets_its_oldest_and_everything_after_a_week() {
+    fn small_logs_are_kept_for_a_week_however_many_pods_follow() {
         let world = World(tempfile::tempdir().unwrap());
-        world.ends("alone", json!({}), 0, 5);
-        for n in 0..PODS_MAX as i64 + 2 {
-            world.ends(&format!("p{n}"), of("Job", "many", ""), 1000 + n, 5);
+        for n in 0..30 {
+            world.ends(&format!("p{n}"), of("Job", &format!("many-{}", 29_970_000 + n), ""), 1000 + n, 5);
         }
-        let kept = world.kept();
-        assert_eq!(kept.len(), PODS_MAX + 1, "{kept:?}");
-        assert!(!kept.iter().any(|pod| pod.contains("_p0_") || pod.contains("_p1_")), "{kept:?}");
-        world.ends("late", json!({}), AGE_MAX_SECONDS + 1, 5);
-        assert!(!world.kept().iter().any(|pod| pod.contains("alone")), "a week old");
+        assert_eq!(world.kept().len(), 30);
+
+        world.enforce(AGE_MAX_SECONDS + 1029, BYTES_MAX);
+        assert_eq!(world.kept(), ["d_many/1029_d_p29_u"]);
     }
 
     #[test]
     fn a_loud_owner_pushes_out_its_own_logs_only() {
         let world = World(tempfile::tempdir().unwrap());
         world.ends("quiet", json!({}), 1, 5);
-        let much = OWNER_BYTES_MAX as usize / 2;
+        let much = OWNER_BYTES_MAX as usize * 2 / 5;
         for n in 0..3 {
             world.ends(&format!("p{n}"), of("Job", "loud", ""), 10 + n, much);
         }
@@ -338,7 +447,8 @@ mod tests {
         fs::create_dir_all(&quiet).unwrap();
         fs::write(quiet.join("0.log"), "x").unwrap();
         (2..8).for_each(|second| world.ends(&format!("p{second}"), json!({}), second, 5));
-        enforce_limits(&dir(world.0.path()), Timestamp::from_second(9).unwrap(), 3 * POD_BYTES_MIN).unwrap();
+        // The quiet pod has three entries, and each of the others has four.
+        world.enforce(9, 11 * ENTRY_BYTES_MIN);
         assert_eq!(world.kept(), ["d_p6/6_d_p6_u", "d_p7/7_d_p7_u", "quiet_web/1_quiet_web_u"]);
     }
 

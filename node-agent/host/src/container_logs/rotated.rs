@@ -5,19 +5,30 @@ use std::{
     path::{Path, PathBuf},
 };
 
+/// The extension of an empty file that marks a run whose rotated parts were removed.
+const CUT_EXTENSION: &str = "cut";
+
+/// How many rotated parts of a run the runtimes keep. They do not record that they have removed one.
+const PARTS_MAX: usize = 4;
+
+/// Returns whether the start of a log with this many rotated parts may have been removed.
+pub(super) fn may_be_cut(log: &Path, n_rotated: usize) -> bool {
+    n_rotated >= PARTS_MAX || log.with_extension(CUT_EXTENSION).exists()
+}
+
 /// Removes every `POD/CONTAINER/ATTEMPT.log.TIME` below `logs_dir`. The files that containers write to stay.
 pub fn remove_all(logs_dir: &Path) -> io::Result<()> {
     let containers = children(logs_dir).flat_map(|pod| children(&pod));
 
     for path in containers.flat_map(|container| children(&container)) {
-        let is_rotated = path.file_name().is_some_and(|name| name.to_string_lossy().contains(".log."));
-        if !is_rotated {
-            continue;
-        }
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        let Some((attempt, _)) = name.split_once(".log.") else { continue };
         match fs::remove_file(&path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
+        // This fails if the pod has just been deleted, and must not stop the cleanup.
+        let _ = fs::File::create(path.with_file_name(attempt).with_extension(CUT_EXTENSION));
     }
     Ok(())
 }
@@ -44,6 +55,7 @@ mod tests {
 
         let mut left: Vec<PathBuf> = children(&container).collect();
         left.sort();
-        assert_eq!(left, [container.join("0.log"), container.join("1.log")]);
+        assert_eq!(left, ["0.log", "1.cut", "1.log"].map(|name| container.join(name)));
+        assert!(may_be_cut(&container.join("1.log"), 0) && !may_be_cut(&container.join("0.log"), 0));
     }
 }

@@ -168,6 +168,14 @@ pub struct UserIds {
     pub groups: Vec<u32>,
 }
 
+/// The user of a command that does not run as its container's user.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CommandUser {
+    pub ids: UserIds,
+    /// The value of `HOME`, unless the pod sets that variable.
+    pub home: Option<String>,
+}
+
 /// Names without `CAP_`, or `ALL`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Capabilities {

@@ -3,12 +3,18 @@
 //! Nothing is buffered on the way. If the process does not read its input, the data stays in the tunnel, whose window
 //! is bounded. If the client does not read, the output stays in the process' pipe.
 
-use std::{io, time::Duration};
+use std::{io, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use copepod_api::{Status, compose::file_transfer::RECEIVE_COMMAND};
+use copepod_api::{
+    Status,
+    compose::{EXEC_AS_COMMAND, file_transfer::RECEIVE_COMMAND},
+};
+use copepod_base::task;
 use copepod_interfaces::{AttachedProcess, BoxedReader, BoxedWriter, RuntimeError, StdioOptions, TerminalSize};
+use copepod_pod_workers::command_user;
 use copepod_proto::nodes::{ExecRequest, TunnelData};
+use k8s_openapi::api::core::v1::Pod;
 use serde::Deserialize;
 use serde_json::json;
 use tokio::{
@@ -67,6 +73,9 @@ impl PodStreams {
             && command == RECEIVE_COMMAND
         {
             outcome(carry(file_transfer::start(&self.node, &handle, volume)?, up, down).await?)
+        } else if request.command.first().is_some_and(|program| program == EXEC_AS_COMMAND) {
+            let pod = Arc::clone(&handle.view.borrow().spec);
+            outcome(carry(self.run_as(request, pod, &run.id, wanted).await?, up, down).await?)
         } else {
             let process = runtime.run(&run.id, &request.command, wanted).await;
             let process = process.map_err(|RuntimeError(why)| {
@@ -76,6 +85,31 @@ impl PodStreams {
         };
         let _ = up.send(TunnelData { id: String::new(), channel: ERROR, data: last.into() }).await;
         Ok(())
+    }
+
+    /// Starts a command that begins with `EXEC_AS_COMMAND`.
+    async fn run_as(
+        &self,
+        request: &ExecRequest,
+        pod: Arc<Pod>,
+        id: &str,
+        wanted: StdioOptions,
+    ) -> Result<AttachedProcess, Status> {
+        if !request.may_switch_user {
+            return Err(Status::bad_request("the servers need an upgrade to run a command as another user"));
+        }
+        let Some(([_, requested], command @ [_, ..])) = request.command.split_first_chunk::<2>() else {
+            return Err(Status::bad_request("specify a user and a command"));
+        };
+
+        let root = self.runtime.root_directory(id).map_err(|RuntimeError(why)| Status::bad_request(why))?;
+        let container = request.container.clone();
+        let requested = requested.clone();
+        let lookup = task::blocking("user lookup", move || command_user(&root, &pod, &container, &requested));
+        let user = lookup.await.map_err(Status::internal)?.map_err(Status::bad_request)?;
+
+        let process = self.runtime.run_as(id, command, wanted, user).await;
+        process.map_err(|RuntimeError(why)| Status::internal(format!("error executing command in container: {why}")))
     }
 }
 

@@ -81,6 +81,7 @@ pub async fn log(
         since_time: kubelet_request.get("sinceTime").map(str::to_owned),
         limit_bytes: kubelet_request.number("limitBytes", 1)?,
         namespace_created: None,
+        search: None,
     };
     let (up, mut pieces) = mpsc::channel(QUEUE);
 

@@ -1,9 +1,10 @@
 //! The user and the groups that a container runs as, from its spec and the files of its image.
 
-use std::{io::Read, path::Path};
+use std::{io::Read, os::fd::AsRawFd, path::Path};
 
-use copepod_interfaces::{ContainerImageConfig, UserAsked, UserIds};
-use k8s_openapi::api::core::v1::{PodSecurityContext, SecurityContext};
+use copepod_api::compose::GROUPS_ANNOTATION_PREFIX;
+use copepod_interfaces::{CommandUser, ContainerImageConfig, UserAsked, UserIds};
+use k8s_openapi::api::core::v1::{Pod, PodSecurityContext, SecurityContext};
 use nix::{
     fcntl::{OFlag, OpenHow, ResolveFlag, open, openat2},
     sys::stat::Mode,
@@ -11,6 +12,44 @@ use nix::{
 
 /// Files with users are small. A huge one would be an attack.
 const USERS_MAX_BYTES: u64 = 1 << 20;
+
+/// Resolves the `USER[:GROUP]` of `exec --user` in the root directory of a running container, and enforces
+/// `runAsNonRoot`.
+pub fn command_user(root: &Path, pod: &Pod, container: &str, requested: &str) -> Result<CommandUser, String> {
+    let spec = pod.spec.as_ref().ok_or("the pod has no spec")?;
+    let found = spec.containers.iter().chain(spec.init_containers.iter().flatten()).find(|it| it.name == container);
+    let found = found.ok_or("commands in an ephemeral container cannot run as another user")?;
+
+    for (name, file) in requested.splitn(2, ':').zip(["etc/passwd", "etc/group"]) {
+        if name.parse::<u32>().is_err() && !entries(&read_inside(root, file)).any(|entry| entry[0] == name) {
+            return Err(format!("{name:?} is not in the container's /{file}; use another name, or a number"));
+        }
+    }
+
+    let groups =
+        pod.metadata.annotations.as_ref().and_then(|all| all.get(&format!("{GROUPS_ANNOTATION_PREFIX}{container}")));
+    let image = ContainerImageConfig {
+        user: requested.to_owned(),
+        groups: groups.iter().flat_map(|groups| groups.split(',')).map(str::to_owned).collect(),
+        ..ContainerImageConfig::default()
+    };
+    let of_pod = spec.security_context.clone().unwrap_or_default();
+    let non_root = found.security_context.as_ref().and_then(|it| it.run_as_non_root).or(of_pod.run_as_non_root);
+    let only_groups = PodSecurityContext { run_as_user: None, run_as_group: None, run_as_non_root: None, ..of_pod };
+    let (ids, home) = user(root, &image, &SecurityContext::default(), &only_groups)?;
+
+    if ids.uid == 0 && non_root == Some(true) {
+        return Err("the container has runAsNonRoot, so commands cannot run as root".into());
+    }
+    // For the kernel, the largest number means that the ID does not change, which would leave the command root.
+    let id_max = if spec.host_users == Some(false) { u32::from(u16::MAX) } else { i32::MAX.unsigned_abs() };
+    if ids.uid.max(ids.gid) > id_max {
+        return Err(format!("user and group IDs in this pod must be at most {id_max}"));
+    }
+
+    let has_own_home = found.env.iter().flatten().any(|variable| variable.name == "HOME");
+    Ok(CommandUser { ids, home: (!has_own_home).then_some(home) })
+}
 
 /// The user of the container, and its home directory.
 pub(super) fn user(
@@ -130,10 +169,16 @@ fn entries(text: &str) -> impl Iterator<Item = Vec<&str>> {
 fn read_inside(rootfs: &Path, path: &str) -> String {
     let read = || -> Option<String> {
         let root = open(rootfs, OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC, Mode::empty()).ok()?;
-        // Non-blocking, because an image may have a pipe at this path.
+        // Only a regular file is opened, because a container may have put a pipe or a device at this path.
+        let how = OpenHow::new().flags(OFlag::O_PATH | OFlag::O_CLOEXEC).resolve(ResolveFlag::RESOLVE_IN_ROOT);
+        let found = std::fs::File::from(openat2(&root, path, how).ok()?);
+        if !found.metadata().ok()?.is_file() {
+            return None;
+        }
+
         let flags = OFlag::O_RDONLY | OFlag::O_CLOEXEC | OFlag::O_NONBLOCK;
-        let how = OpenHow::new().flags(flags).resolve(ResolveFlag::RESOLVE_IN_ROOT);
-        let file = std::fs::File::from(openat2(&root, path, how).ok()?);
+        let link = format!("/proc/self/fd/{}", found.as_raw_fd());
+        let file = std::fs::File::from(open(link.as_str(), flags, Mode::empty()).ok()?);
         let mut text = String::new();
         file.take(USERS_MAX_BYTES).read_to_string(&mut text).ok()?;
         Some(text)
@@ -146,6 +191,30 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_command_cannot_become_root_in_a_pod_that_forbids_it() {
+        let root = tempfile::tempdir().unwrap();
+        std::fs::create_dir(root.path().join("etc")).unwrap();
+        std::fs::write(root.path().join("etc/passwd"), "admin:x:0:0::/:\nweb:x:33:34::/var/web:\n").unwrap();
+        let security = json!({"runAsNonRoot": true, "runAsUser": 1000, "fsGroup": 7});
+        let pod = json!({"spec": {"securityContext": security, "containers": [{"name": "app"}]}});
+        let pod: Pod = serde_json::from_value(pod).unwrap();
+
+        let web = command_user(root.path(), &pod, "app", "web").unwrap();
+        assert_eq!(web.ids, UserIds { uid: 33, gid: 34, groups: vec![7, 34] });
+        assert_eq!(web.home.as_deref(), Some("/var/web"));
+
+        for (requested, reason) in [
+            ("admin", "runAsNonRoot"),
+            ("00:5", "runAsNonRoot"),
+            ("4294967295", "at most"),
+            ("", "/etc/passwd"),
+            ("web:staff", "/etc/group"),
+        ] {
+            assert!(command_user(root.path(), &pod, "app", requested).unwrap_err().contains(reason), "{requested}");
+        }
+    }
 
     fn who(image_user: &str, security: serde_json::Value, pod: serde_json::Value) -> Result<String, String> {
         let root = tempfile::tempdir().unwrap();

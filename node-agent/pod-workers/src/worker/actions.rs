@@ -294,10 +294,10 @@ impl PodWorker {
 
     pub(super) fn clear_older_runs(&self, name: &str, attempt: u32) {
         if attempt > 0 {
-            let (parts, pod, name) = (self.parts.clone(), self.pod_ref.clone(), name.to_owned());
+            let (parts, name) = (self.parts.clone(), name.to_owned());
             let (wanted, sandbox) = (self.pod.clone(), self.current_sandbox());
             task::isolated("container cleanup", async move {
-                parts.containers.clear_older_runs(&pod, &name, attempt).await;
+                parts.containers.clear_older_runs(wanted.clone(), &name, attempt).await;
                 // With cgroup v1, the pod's CPU limit could not fall below that of the previous run until now.
                 parts.containers.limit_pod(&wanted, &sandbox).await;
             });

@@ -282,7 +282,7 @@ pub fn exec(
         let (output, out) = pipe().map_err(|error| text(&error))?;
         let err = out.try_clone().map_err(|error| text(&error))?;
         let nothing = File::open("/dev/null").map_err(|error| text(&error))?;
-        let (process, builder) = OciProcess::write(directory, of, command, false)?;
+        let (process, builder) = OciProcess::write(directory, of, command, false, None)?;
         let pid = process.run(builder.with_stdin(nothing).with_stdout(out).with_stderr(err))?;
         Ok((pid.as_raw(), output))
     })();

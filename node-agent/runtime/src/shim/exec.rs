@@ -22,7 +22,7 @@ use nix::{
     sys::socket::{ControlMessageOwned, MsgFlags, UnixAddr, recvmsg},
     unistd::pipe2,
 };
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::{
     attach,
@@ -30,7 +30,7 @@ use super::{
     containers::{keep_oom_score, libcontainer_root},
     executor::ConfinedExecutor,
 };
-use crate::{cgroup, oci::DEFAULT_TERM, shim::protocol::StdioRole};
+use crate::{CommandUser, cgroup, oci::DEFAULT_TERM, shim::protocol::StdioRole};
 
 /// A process with a terminal connects before libcontainer reports that it runs, so this limit is only for errors.
 const CONSOLE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -51,8 +51,9 @@ pub fn start(
     command: Vec<String>,
     stdin: bool,
     tty: bool,
+    user: Option<&CommandUser>,
 ) -> Result<(i32, StdioDescriptors), String> {
-    let (process, builder) = OciProcess::write(directory, of, command, tty)?;
+    let (process, builder) = OciProcess::write(directory, of, command, tty, user)?;
     let (builder, mut ends, console) = if tty {
         let console = ConsoleSocket::bind(directory)?;
         (builder.with_console_socket(Some(&console.path)), Vec::new(), Some(console))
@@ -100,11 +101,15 @@ impl OciProcess {
         of: ExecTarget<'_>,
         command: Vec<String>,
         tty: bool,
+        user: Option<&CommandUser>,
     ) -> Result<(OciProcess, ContainerBuilder), String> {
         let bundle = directory.join("bundles").join(of.id);
         let failed = |error: &dyn std::fmt::Display| format!("{}: {error}", bundle.display());
         let text = fs::read(bundle.join("config.json")).map_err(|error| failed(&error))?;
         let mut config: Value = serde_json::from_slice(&text).map_err(|error| failed(&error))?;
+        if let Some(user) = user {
+            set_user(&mut config, user);
+        }
         let confinement = ProcessConfinement::take(&bundle, &mut config).map_err(|error| failed(&error))?;
         let mut process = json::take(&mut config, "process");
         set_field(&mut process, ["args"], command.into());
@@ -131,6 +136,24 @@ impl OciProcess {
         let tenant = tenant.with_sub_cgroup(self.sub_cgroup.clone());
         let (pid, _) = keep_oom_score(|| tenant.build()).map_err(|error| error_chain(&error))?;
         Ok(pid)
+    }
+}
+
+/// Changes an OCI configuration to what the container would have with this user. Its bounding set stays.
+fn set_user(config: &mut Value, user: &CommandUser) {
+    let CommandUser { ids, home } = user;
+    set_field(config, ["process", "user"], json!({"uid": ids.uid, "gid": ids.gid, "additionalGids": ids.groups}));
+
+    let capabilities = if ids.uid == 0 { json::at(config, "process.capabilities.bounding").clone() } else { json!([]) };
+    for set in ["effective", "permitted"] {
+        set_field(config, ["process", "capabilities", set], capabilities.clone());
+    }
+
+    if let Some(home) = home
+        && let Some(Value::Array(env)) = json::find_mut(config, "process.env")
+    {
+        env.retain(|line| !json::text(line).starts_with("HOME="));
+        env.push(format!("HOME={home}").into());
     }
 }
 

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{ContainerState, ExecOutput, Exit, Mount, StartError, devices::DeviceRule};
+use crate::{CommandUser, ContainerState, ExecOutput, Exit, Mount, StartError, devices::DeviceRule};
 
 #[derive(Debug, Serialize, Deserialize)]
 pub enum ShimRequest {
@@ -51,6 +51,14 @@ pub enum ShimRequest {
         command: Vec<String>,
         stdin: bool,
         tty: bool,
+    },
+    /// Start a command like `Run`, as another user. This is no field of `Run`, because older shims would ignore that.
+    RunAs {
+        id: String,
+        command: Vec<String>,
+        stdin: bool,
+        tty: bool,
+        user: CommandUser,
     },
     /// Attach to the streams of a container's process. Answered like `Run`. When the client's input ends, it shuts down
     /// the connection for writing.

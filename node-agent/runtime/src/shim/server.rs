@@ -344,7 +344,10 @@ impl Shim<'_> {
                 let deadline = Instant::now() + Duration::from_millis(timeout_milliseconds);
                 self.exec(&id, command, deadline, stream);
             }
-            ShimRequest::Run { id, command, stdin, tty } => self.exec_streaming(&id, command, stdin, tty, stream),
+            ShimRequest::Run { id, command, stdin, tty } => self.exec_streaming(&id, command, stdin, tty, None, stream),
+            ShimRequest::RunAs { id, command, stdin, tty, user } => {
+                self.exec_streaming(&id, command, stdin, tty, Some(&user), stream);
+            }
             ShimRequest::Attach { id, stdin } => self.attach(&id, stdin, stream),
             ShimRequest::Shutdown => {
                 let answer = self.remove_all();
@@ -381,12 +384,20 @@ impl Shim<'_> {
         }
     }
 
-    fn exec_streaming(&mut self, id: &str, command: Vec<String>, stdin: bool, tty: bool, stream: UnixStream) {
+    fn exec_streaming(
+        &mut self,
+        id: &str,
+        command: Vec<String>,
+        stdin: bool,
+        tty: bool,
+        user: Option<&crate::CommandUser>,
+        stream: UnixStream,
+    ) {
         let first_user = self.sandbox.first_user;
         let Some(of) = self.children.get(id).and_then(|child| child.running(first_user)) else {
             return respond(stream, &not_running(id));
         };
-        match signals::with_sigchld_unblocked(|| exec::start(self.directory, of, command, stdin, tty)) {
+        match signals::with_sigchld_unblocked(|| exec::start(self.directory, of, command, stdin, tty, user)) {
             Ok((pid, ends)) => {
                 send_descriptors(&stream, ends);
                 self.sessions.push(StreamingExec { pid, client: stream });

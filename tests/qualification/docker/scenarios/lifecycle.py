@@ -39,7 +39,7 @@ def up_after_stop(project: Project) -> None:
     project.observe_soon("services", project.running, "other")
 
     project.up()
-    project.observe("services", project.running(), Intentional("app other", "other", "scaled to 0 stays stopped"))
+    project.observe("services", project.running(), "app other")
 
 
 def host_names(project: Project) -> None:
@@ -115,7 +115,7 @@ def order_of_deletion(project: Project) -> None:
     _observe_that_nothing_runs(project)
 
     project.up()
-    project.sees("db", "cat /data/log", Intentional("app db", "db app", "stops all services at once"))
+    project.sees("db", "cat /data/log", "app db")
 
 
 def deletion_with_volumes(project: Project) -> None:

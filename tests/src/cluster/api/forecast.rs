@@ -1,5 +1,7 @@
 //! Forecasts of changes that have not been made yet, and explanations of pending objects.
 
+use std::process::Output;
+
 use serde_json::{Value, json};
 
 use crate::cluster::harness::LabCluster;
@@ -51,4 +53,64 @@ fn a_plan_tells_what_comes_and_changes_nothing() {
             why.contains("0 of 2 nodes fit") && why.contains("n1: needs 500 cpu")
         })
     });
+}
+
+#[test]
+#[ignore = "needs root, cluster"]
+fn replicas_that_cannot_lose_their_node_are_reported() {
+    let cluster = LabCluster::up(1, 2);
+    cluster.ok(&["cordon", "n2"]);
+
+    let file = cluster.directory().join("web.json");
+    std::fs::write(&file, deployment(2, "10m")).unwrap();
+    cluster.until("the plan warns", || {
+        let plan = cluster.try_run(&["plan", "-f", &file.display().to_string()]);
+        String::from_utf8_lossy(&plan.stderr).contains("after this change, if n1 fails, deployment/web")
+    });
+
+    cluster.apply(&deployment(2, "10m"));
+    cluster.until_ready("web", 2);
+    let plan = cluster.ok(&["plan", "--lose", "n1"]);
+    assert!(plan.contains("2 pods have no room") && plan.contains("copepod uncordon n2"), "{plan}");
+    cluster.until("the leader has rehearsed", || cluster.ok(&["top", "nodes"]).contains("no-room,all-replicas"));
+
+    cluster.ok(&["uncordon", "n2"]);
+    cluster.until("the pods have room", || cluster.ok(&["why", "deployment/web"]).contains("2 pods restart on n2"));
+    assert!(!cluster.try_run(&["plan", "--lose", "n9"]).status.success());
+}
+
+#[test]
+#[ignore = "needs root, cluster"]
+fn apply_and_scale_warn_when_they_add_a_risk() {
+    let cluster = LabCluster::up(1, 2);
+    cluster.ok(&["cordon", "n2"]);
+    let warning = "warning: after this change, if n1 fails, deployment/web in default loses all 2 replicas";
+
+    // A warning that is late is left out, so a busy machine may need several attempts.
+    cluster.until("apply warns", || {
+        cluster.apply(&deployment(1, "10m"));
+        cluster.until_ready("web", 1);
+        stderr_of_success(&cluster.try_apply(&deployment(2, "10m"))).contains(warning)
+    });
+    cluster.until_ready("web", 2);
+
+    for n_replicas in [2, 1] {
+        let stderr = stderr_of_success(&cluster.try_apply(&deployment(n_replicas, "10m")));
+        assert!(!stderr.contains("after this change"), "{n_replicas} replicas add no risk: {stderr}");
+    }
+
+    cluster.until("scale warns", || {
+        cluster.ok(&["scale", "deployment/web", "--replicas", "1"]);
+        cluster.until_ready("web", 1);
+        let stderr = stderr_of_success(&cluster.try_run(&["scale", "deployment/web", "--replicas", "2"]));
+        stderr.contains(warning) && stderr.contains("copepod uncordon n2")
+    });
+    cluster.until_ready("web", 2);
+}
+
+#[track_caller]
+fn stderr_of_success(output: &Output) -> String {
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert!(output.status.success(), "{stderr}");
+    stderr
 }

@@ -19,6 +19,7 @@ fn every_apply_is_a_release_of_one_project() {
     the_replicas_of_the_file_count_when_the_autoscaler_is_pruned(&cluster);
     only_its_own_files_delete_a_named_project(&cluster);
     a_clone_continues_a_compose_project_without_a_name(&cluster);
+    an_older_checkout_gets_a_warning(&cluster);
 }
 
 fn a_pipe_is_rolled_back_and_its_project_ends_with_its_objects(cluster: &LabCluster) {
@@ -114,10 +115,7 @@ fn a_clone_continues_a_compose_project_without_a_name(cluster: &LabCluster) {
                    environment: {MODE: '${TILL_MODE:-one}'}}}\n";
     write(cluster, "store/compose.yaml", compose);
     for words in ["init", "add .", "commit -m first", "clone . ../copy"] {
-        let mut git = Command::new("git");
-        git.args(["-c", "user.name=test", "-c", "user.email=test@example.com"]).args(words.split(' '));
-        let output = git.current_dir(path(cluster, "store")).output().unwrap();
-        assert!(output.status.success(), "{output:?}");
+        git(cluster, "store", words);
     }
     cluster.ok(&["apply", "-f", &path(cluster, "store"), "--wait"]);
 
@@ -142,7 +140,7 @@ fn a_clone_continues_a_compose_project_without_a_name(cluster: &LabCluster) {
 
     // The later commands find a live release that was applied from the clone.
     write(cluster, "copy/compose.yaml", &compose.replace("one", "two"));
-    for words in ["plan -f .", "apply -f . --wait", "env set TILL_MODE=three", "rollback --to 2 --yes", "delete -f ."] {
+    for words in ["plan -f .", "apply -f . --wait", "env set TILL_MODE=three", "rollback 2 --yes", "delete -f ."] {
         let words: Vec<&str> = words.split(' ').collect();
         let output = cluster.command(&words).current_dir(path(cluster, "copy")).stdin(Stdio::null()).output().unwrap();
         assert!(output.status.success(), "{words:?}: {output:?}");
@@ -150,6 +148,27 @@ fn a_clone_continues_a_compose_project_without_a_name(cluster: &LabCluster) {
     }
     cluster
         .until("the service is gone", || cluster.kubectl("get deployment till --ignore-not-found -o name").is_empty());
+}
+
+fn an_older_checkout_gets_a_warning(cluster: &LabCluster) {
+    write(cluster, "blog/config.yaml", &config("blog", "one"));
+    for words in ["init", "add .", "commit -m first", "commit --allow-empty -m second"] {
+        git(cluster, "blog", words);
+    }
+    cluster.ok(&["apply", "-f", &path(cluster, "blog")]);
+
+    for (words, is_older) in [("checkout HEAD", false), ("checkout HEAD~", true)] {
+        git(cluster, "blog", words);
+        let output = text(&cluster.try_run(&["plan", "-f", &path(cluster, "blog")]));
+        assert_eq!(output.contains("does not contain commit"), is_older, "{output}");
+    }
+}
+
+fn git(cluster: &LabCluster, directory: &str, words: &str) {
+    let mut git = Command::new("git");
+    git.args(["-c", "user.name=test", "-c", "user.email=test@example.com"]).args(words.split(' '));
+    let output = git.current_dir(path(cluster, directory)).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
 }
 
 #[track_caller]

@@ -94,9 +94,12 @@ fn waiting_ends_with_readiness_or_with_the_reason() {
         (output.status.success(), text(&output))
     };
     let busybox = "copepod.local/busybox:1";
-    for (image, cpu, reason) in [("No Image", "1m", "InvalidImageName"), (busybox, "500", "Insufficient cpu")] {
+    for (image, cpu, verdict, reason) in [
+        ("No Image", "1m", "deployment/web cannot become ready", "InvalidImageName"),
+        (busybox, "500", "deployment/web is stuck", "Insufficient cpu"),
+    ] {
         let (is_ready, said) = apply(image, cpu);
-        assert!(!is_ready && said.contains("web cannot become ready") && said.contains(reason), "{said}");
+        assert!(!is_ready && said.contains(verdict) && said.contains(reason), "{said}");
     }
     let (is_ready, said) = apply(busybox, "1m");
     assert!(is_ready && said.contains("deployment.apps/web is ready"), "{said}");

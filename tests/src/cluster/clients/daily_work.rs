@@ -161,7 +161,12 @@ fn logs_are_merged(ada: &Member) {
         assert!(of_pod(&all, "talk-0").into_iter().eq(1..=LINES));
         assert!(of_pod(&all, "talk-1").into_iter().eq((1..=LINES).chain(1..=LINES)));
     }
-    assert_eq!(ada.ok("logs -l app=talk --grep ^77$ --prefix=false"), "77\n77\n");
+    assert_eq!(ada.ok("logs -l app=talk --grep ^77$ --prefix=false"), "77\n77\n77\n");
+    assert_eq!(ada.ok("logs talk --since 7d --until 0s --grep ^77$"), "77\n77\n77\n");
+    assert!(!ada.ok("logs talk --until 1d").contains("77"));
+    assert_eq!(ada.ok("logs talk --tail 1"), format!("{LINES}\n{LINES}\n"));
+    assert_eq!(ada.run("logs statefulset/talk --tail 1").stdout, format!("{LINES}\n").into_bytes());
+    ada.fails("logs no-such-name --since 7d");
     let timed = ada.ok("logs -l app=talk --gone --timestamps --prefix=false");
     assert!(timed.lines().map(|line| line.split(' ').next()).is_sorted() && timed.lines().count() == 3 * LINES);
     assert!(ada.ok("events --for pod/talk-0").contains("Started"));

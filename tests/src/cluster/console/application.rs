@@ -25,6 +25,21 @@ services:
     x-copepod: {schedule: "0 3 1 1 *"}
 "#;
 
+/// A project with a volume. Its container crashes while `MODE` is `crash`.
+const DATABASE: &str = r#"
+name: wiki
+services:
+  db:
+    image: IMAGE
+    entrypoint: []
+    command: [sh, -c, 'echo "mode ($$MODE)"; test $$MODE != crash && sleep 1000']
+    environment: {MODE: "${MODE:-first}"}
+    restart: always
+    stop_grace_period: 0s
+    volumes: ["data:/data"]
+volumes: {data: {}}
+"#;
+
 /// Confirms the dialog once its plan has this text.
 fn confirm(browser: &Browser, plan: &str, verb: &str) {
     browser.until_shown(plan);
@@ -84,7 +99,8 @@ fn a_team_pastes_changes_rolls_back_stops_and_starts_its_application() {
 
     browser.click(".title button", "Stop");
     confirm(&browser, "2 pods would be terminated", "Stop");
-    browser.until_shown("deployment/web is scaled to zero");
+    browser.until_shown("shop\nstopped");
+    assert_eq!(web()["metadata"]["annotations"]["copepod.io/stopped"], "2", "`copepod start` can start it");
     assert_eq!(cluster.get(&["cronjob", "report", "-n", "team"])["spec"]["suspend"], true);
     browser.click(".title button", "Start");
     confirm(&browser, "2 pods would start on n1", "Start");
@@ -95,4 +111,58 @@ fn a_team_pastes_changes_rolls_back_stops_and_starts_its_application() {
     browser.click("button", "Run now");
     confirm(&browser, "1 pod would start on n1", "Run");
     browser.until_shown("the report is done");
+}
+
+#[test]
+#[ignore = "needs root, cluster, chromium, kubectl"]
+fn a_team_changes_a_variable_and_finds_the_fault_in_the_console_of_a_server() {
+    let cluster = LabCluster::up(1, 1);
+    cluster.kubectl("create serviceaccount ada");
+    cluster.kubectl("create rolebinding ada --clusterrole=edit --serviceaccount=default:ada");
+    let token = cluster.kubectl("create token ada");
+    let server = cluster.kubectl("config view --minify -o jsonpath={.clusters[0].cluster.server}");
+    let browser = Browser::start(cluster.directory().join("browser"));
+    browser.open(&format!("{server}/console/"));
+    browser.write("textarea", token.trim());
+    browser.click("button", "Log in");
+
+    browser.click("header button", "Create");
+    browser.until_shown("Paste a Compose file");
+    browser.run(&format!("document.querySelector('.editor').value = {};", json!(DATABASE.replace("IMAGE", BUSYBOX))));
+    browser.click("button", "Review changes");
+    confirm(&browser, "this would be release 1", "Apply");
+    cluster.until("the release succeeds", || cluster.get(&["release", "wiki-1"])["status"]["phase"] == "Succeeded");
+
+    browser.click("button", "Set a variable");
+    browser.write("dialog [name=variable]", "MODE");
+    browser.write("dialog [name=value]", "crash");
+    confirm(&browser, "this would be release 2", "Apply");
+
+    // The pod of release 1 is gone, and the filter is a text, not a pattern.
+    browser.click(".tabs a", "Logs");
+    browser.until_shown("mode (crash)");
+    browser.click("option", "Last hour");
+    browser.write("input[type=search]", "MODE (f");
+    browser.until_shown("1 line · end of search");
+    browser.until_shown("mode (first)");
+
+    browser.click("nav a", "Overview");
+    browser.until_shown("KubePodCrashLooping");
+    let causes = "return [...document.querySelectorAll('.problem > .title a')].map((link) => link.textContent)
+        .filter((name) => !name.startsWith('persistentvolumeclaim/'));";
+    cluster.until("the crash is one problem", || browser.run(causes) == json!(["deployment/db"]));
+    assert!(!browser.text().contains('`'), "{}", browser.text());
+
+    browser.click("nav a", "Storage");
+    browser.until_shown("wiki-data");
+    browser.click(".tabs a", "Backups");
+    browser.until_shown("No backup of a volume was found.");
+
+    // The server's client has only the user's own permissions, whichever namespace the query specifies.
+    let change = json!({"namespace": "kube-system", "project": "wiki", "dryRun": false, "variables": {"A": "1"}});
+    let refusal = browser.run(&format!(
+        "const api = await import(new URL('api.js', location.href));
+         return api.post('/copepod/v1/project-changes?namespace=default', {change});"
+    ));
+    assert!(refusal.to_string().contains("forbidden"), "{refusal}");
 }

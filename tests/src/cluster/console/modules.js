@@ -1,7 +1,7 @@
 // Tests of the console's modules, run in its page as the body of an async function. Returns what is not as expected.
 
 const load = (name) => import(new URL(`/console/${name}`, location.href).href);
-const [{ Terminal, keyCode }, format, { planLines }, { certificateOf, expiry }, { rollout }, { LogCursor }, { patchBetween }, { applicationName, matches }, { scaleTop }] = await Promise.all(
+const [{ Terminal, keyCode }, format, { planLines }, { certificateOf, expiry }, { rollout }, { LogCursor }, { patchBetween }, { applicationName }, { scaleTop }] = await Promise.all(
   ["terminal.js", "format.js", "actions.js", "x509.js", "workloads.js", "logs.js", "editor.js", "applications.js", "charts.js"].map(load),
 );
 const faults = [];
@@ -59,7 +59,6 @@ const paths = (before, after) => patchBetween(before, after).map(({ op, path }) 
 is("an edit", paths({ l: [{ name: "a", x: 1 }], "a/b": 1 }, { l: [{ name: "a", x: 2 }], constructor: 1 }), ["test /l/0/name", "test /l/0/x", "replace /l/0/x", "test /a~1b", "remove /a~1b", "add /constructor"]);
 const inSet = (set) => applicationName({ name: "web", annotations: set ? { "copepod.io/apply-set": set } : {} });
 is("applications", ["d:shop/k8s/**", "d:/home/ada/blog.yaml", "d:wiki", ""].map(inSet), ["shop", "blog", "wiki", "web"]);
-is("selectors", ["a=1", "a!=1", "a in (2, 1),!b", "a notin (1)", "b", "b!=1,a"].map((selector) => matches(selector, { a: "1" })), [true, false, true, false, false, true]);
 is("scales", [scaleTop(0.07), scaleTop(100), scaleTop(101), scaleTop(3000, 1024)], [0.08, 100, 200, 4096]);
 const changes = [
   { plural: "deployments", name: "web", change: "changed" },
@@ -87,4 +86,35 @@ const releaseOf = (word, index) => ({
 for (const [words, target] of [["ok", null], ["ok ok ok", 2], ["ok undone ok", 1], ["ok ok Failed", 2], ["ok ok Migrating Cancelled", 2]]) {
   is(`the rollback target of ${words}`, rollbackTarget(words.split(" ").map(releaseOf).reverse())?.spec.number ?? null, target);
 }
+
+const { withCode } = await load("commands.js");
+const parts = withCode("set `<b>`, or run `copepod why web`; a ` stays");
+is("code in a message", parts.map((part) => part.textContent ?? part), ["set ", "<b>", ", or run ", "copepod why webCopy", "; a ` stays"]);
+is("a condition without a message", withCode(null), [""]);
+
+const { lossSummary } = await load("node-loss.js");
+is("a stale rehearsal", lossSummary({ summary: "ok", isStale: true }), { text: "no lasting outage (stale)", tone: "" });
+
+const { backupOf, scheduleState } = await load("storage.js");
+const damage = ["BackedUp", "RepositoryDamaged"].map((type) => ({ type, status: "True" }));
+is("a damaged repository", scheduleState({ spec: {}, status: { conditions: damage } }).tone, "bad");
+const saved = { claimUid: "u", taken: new Date(Date.now() - 10 * 3_600_000).toISOString(), hasData: true, isComplete: true };
+for (const [items, warnings, text] of [
+  [[saved], [], "10h ago"],
+  [[{ ...saved, isDamaged: true }, saved], [], "10h ago; a later one failed"],
+  [[{ ...saved, isComplete: false }], [], "none is complete"],
+  [[{ ...saved, claimUid: "deleted" }, { ...saved, isOfOtherCluster: true }], [], "none"],
+  [[], ["the repository is unreachable"], "unknown"],
+]) {
+  is("the last backup", backupOf({ metadata: { uid: "u" } }, { items, warnings }).text, text);
+}
+
+const [{ List }, { NAME, NAMESPACE }] = await Promise.all(["list.js", "lists.js"].map(load));
+const list = new List({ columns: [NAME, NAMESPACE, { title: "State", width: "2fr", rank: 2, text: () => "ready" }], hrefOf: () => "#/" });
+list.element.style.cssText = "position: fixed; top: 0; width: 340px";
+document.documentElement.append(list.element);
+list.setRows([{ name: "web", namespace: "shop" }]);
+while (!list.body.childElementCount) await new Promise(requestAnimationFrame);
+const visible = [...list.body.firstChild.children].filter((cell) => cell.offsetWidth && cell.offsetTop + cell.offsetHeight <= list.body.offsetHeight);
+is("a list on a phone", visible.map((cell) => cell.textContent), ["web", "shop", "ready"]);
 return faults;

@@ -149,6 +149,17 @@ fn an_alert_reaches_its_receivers_and_only_those_who_may_read_its_object() {
     assert!(why("default").contains("exited with code 3") && why("bank").contains("Forbidden"));
     assert!(as_ada("create", "alerts/test").contains("Forbidden"));
 
+    let status = as_ada("get", "status");
+    assert!(status.contains("exited with code 3") && !status.contains("bank"), "{status}");
+    for command in [&["status", "--all"][..], &["why"], &["why", "namespace/bank"]] {
+        let shown = text(&cluster.try_run(command));
+        assert!(shown.contains("job/report in bank (KubeJobFailed)"), "{command:?}: {shown}");
+    }
+    for (verb, succeeds) in [("status", false), ("alerts", true)] {
+        let output = cluster.try_run(&[verb, "-n", "typo"]);
+        assert!(output.status.success() == succeeds && text(&output).contains("typo"), "{}", text(&output));
+    }
+
     // The rules name only metrics that exist. Those of peers and of the gateway need more than this cluster has.
     let pages = cluster.kubectl("get --raw /metrics") + &cluster.kubectl("get --raw /api/v1/nodes/n1/proxy/metrics");
     let names = RULES.split(|it: char| !it.is_ascii_alphanumeric() && it != '_');
@@ -159,6 +170,7 @@ fn an_alert_reaches_its_receivers_and_only_those_who_may_read_its_object() {
     cluster.kubectl("delete jobs --all --all-namespaces");
     inbox.until("resolved KubeJobFailed");
     cluster.until("Alertmanager has none", || managed() == Some(0));
+    assert_eq!(cluster.ok(&["history", "-n", "bank"]).matches("resolved alert KubeJobFailed").count(), 1);
 }
 
 /// On the loopback interface of the first server.

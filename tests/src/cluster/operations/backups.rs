@@ -183,7 +183,7 @@ fn the_hook_of_one_team_holds_up_no_other_schedule_and_its_output_stays_in_its_n
     cluster.until("another schedule completes", || reports(&cluster, "state", "Completed", "0 volumes"));
     assert_eq!(cluster.get(&["backupschedule", "patient"])["status"]["active"], true);
     let refusal = cluster.fails(&["restore", &format!("{}/state/", cluster.directory().display()), "--check"]);
-    assert!(refusal.contains("the backup lacks the data of PVC team/data-db-0"), "{refusal}");
+    assert!(refusal.contains("the backup is missing the data of PVC team/data-db-0"), "{refusal}");
 }
 
 #[test]

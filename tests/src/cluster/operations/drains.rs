@@ -88,6 +88,39 @@ fn a_volume_that_follows_a_plain_drain_has_moved_only_when_its_pod_is_ready() {
     shop.check_rows();
 }
 
+#[test]
+#[ignore = "needs root, cluster, postgresql"]
+fn a_simulated_reboot_of_all_nodes_needs_its_permission_and_survives_its_client_and_its_leader() {
+    let shop = Shop::start(3);
+    let cluster = &shop.cluster;
+
+    cluster.kubectl("create clusterrole nodes --verb=* --resource=nodes,configmaps");
+    cluster.kubectl("create clusterrolebinding nodes --clusterrole=nodes --user=ada");
+    let refusal = text(&cluster.try_kubectl(&["create", "--raw", "/copepod/v1/reboot", "-f", "/dev/null", "--as=ada"]));
+    assert!(refusal.contains("cannot create resource \"reboots\""), "{refusal}");
+
+    let plan = text(&cluster.try_run(&["reboot", "--all", "--dry-run"]));
+    assert!(plan.contains("deployment default/app is down until"), "{plan}");
+    assert_eq!(plan.matches("so only its agent restarts").count(), 3, "{plan}");
+
+    let load = shop.send_requests();
+    let mut reboot = cluster.command(&["reboot", "--all", "--yes"]);
+    let mut client = reboot.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("it starts");
+    cluster.until("the first drain starts", || !shop.drain_status("n1").is_empty());
+    client.kill().and_then(|()| client.wait()).expect("it ends");
+    cluster.ok(&["server", "transfer", if cluster.leader() == "s1" { "s2" } else { "s1" }]);
+
+    assert!(cluster.ok(&["reboot", "--all"]).contains("node/n3 rebooted"));
+    for node in ["n1", "n2", "n3"] {
+        assert_eq!(cluster.log(node).matches("to simulate a reboot").count(), 1, "{node}");
+    }
+    assert!(!cluster.ok(&["get", "nodes"]).contains("SchedulingDisabled"));
+
+    shop.check_rows();
+    let (_, failures) = load.end();
+    assert!(failures.is_empty(), "{failures:?}");
+}
+
 impl Shop {
     fn start(n_servers: u32) -> Shop {
         let cluster = LabCluster::up(n_servers, 3);

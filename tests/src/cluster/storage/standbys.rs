@@ -139,7 +139,7 @@ fn the_newer_of_standby_and_backup_is_taken() {
     });
     let first = lab.node_of_pod();
     cluster.ok(&["lab", "stop", &first]);
-    assert!(cluster.ok(&["volume", "promote", "--node", &first, "--yes"]).contains("would go on from backup"));
+    assert!(cluster.ok(&["volume", "promote", "--node", &first, "--yes"]).contains("would continue from backup"));
     assert_eq!(lab.rows("db"), ["first", "saved"]);
 
     lab.write("db", "unsaved");
@@ -149,7 +149,9 @@ fn the_newer_of_standby_and_backup_is_taken() {
     cluster.ok(&["lab", "stop", &second]);
     lab.until_reason("SourceUnreachable");
     assert!(
-        cluster.ok(&["restore", &repository, "--lost-node", &second, "--yes"]).contains("would go on from its standby")
+        cluster
+            .ok(&["restore", &repository, "--lost-node", &second, "--yes"])
+            .contains("would continue from its standby")
     );
     assert_eq!(lab.rows("db"), ["first", "saved", "unsaved"]);
     assert!(lab.until_reason("NoNode").contains("no other node is ready"));

@@ -61,6 +61,22 @@ fn a_command_gets_its_streams_and_the_networks_of_its_service() {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
+fn commands_accept_the_name_of_a_service() {
+    let cluster = project();
+    assert_eq!(cluster.ok(&["get", "my_db", "-o", "name"]).trim(), "deployment.apps/my-db");
+    for verb in ["describe", "why", "history", "logs", "top"] {
+        cluster.ok(&[verb, "my_db"]);
+    }
+    cluster.ok(&["rollout", "status", "deployment/my_db"]);
+
+    assert!(cluster.fails(&["exec", "my_db", "--", "nosuch"]).contains("nosuch: command not found"));
+    assert!(cluster.fails(&["delete", "my_db"]).contains("deployment/my-db, service/my-db"));
+    assert!(cluster.fails(&["why", "wbe"]).contains("it has my-db, nightly, outsider, web"));
+    assert!(cluster.fails(&["port-forward", "pod/absent", ":80"]).contains("not found"));
+}
+
+#[test]
 #[ignore = "long: waits for the deadline of a command; needs root, cluster"]
 fn a_command_lives_as_long_as_its_client() {
     let cluster = project();

@@ -159,7 +159,7 @@ fn a_pod_that_is_done_is_done() {
         text(&output)
     );
     let failure = cluster.fails(&["logs", "never"]);
-    assert!(failure.contains("pods \"never\" not found"), "{failure}");
+    assert!(failure.contains("pod \"never\" not found"), "{failure}");
 }
 
 #[test]

@@ -78,7 +78,7 @@ fn a_replacement_waits_for_the_old_writer(cluster: &LabCluster, tenant: &str) {
     for commands in [
         "delete pod POD --no-wait",
         "scale deployment/db --replicas 0; scale deployment/db --replicas 1",
-        "delete -f FILE; apply -f FILE",
+        "delete -f FILE --no-wait; apply -f FILE",
         "delete pod POD --no-wait; delete pod POD --grace-period 0",
     ] {
         let pods = cluster.items(&["pods"]);

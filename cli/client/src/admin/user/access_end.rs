@@ -3,12 +3,13 @@
 use std::fmt;
 
 use copepod_api::{Timestamp, time::rfc3339};
-use jiff::{civil::Date, tz::TimeZone};
+use jiff::tz::TimeZone;
 use serde_json::{Value, json};
 
 use crate::{
     client::Api,
     error::{CliError, CliResult},
+    moments::{self, TypedTime},
 };
 
 #[derive(Clone, Copy, Debug)]
@@ -22,15 +23,12 @@ impl AccessEnd {
         if text == "never" {
             return Ok(AccessEnd::Never);
         }
-        let end_of_day = || {
-            let next_day = Date::strptime("%Y-%m-%d", text).ok()?.tomorrow().ok()?;
-            Some(next_day.to_zoned(TimeZone::UTC).ok()?.timestamp())
-        };
-        let after_duration = || now.checked_add(copepod_api::time::parse_duration(text)?).ok();
-        match text.parse().ok().or_else(end_of_day).or_else(after_duration) {
+
+        let typed = TypedTime::parse(text).map_err(|why| format!("{why}, or never"))?;
+        match in_future(typed, now, &moments::local_zone()) {
             Some(end) if now < end => Ok(AccessEnd::At(end)),
             Some(_) => Err("that is in the past; to end access now, use `copepod user remove`".to_owned()),
-            None => Err("use a value such as 2027-03-31, 2027-03-31T18:00:00+02:00, 720h or never".to_owned()),
+            None => Err(moments::invalid_time(text)),
         }
     }
 
@@ -75,6 +73,22 @@ impl fmt::Display for AccessEnd {
     }
 }
 
+/// Reads a time as an end. A date includes its day, in UTC, and a time of day is the next such time.
+fn in_future(typed: TypedTime, now: Timestamp, zone: &TimeZone) -> Option<Timestamp> {
+    match typed {
+        TypedTime::Number(_) => None,
+        TypedTime::Duration(duration) => now.checked_add(duration).ok(),
+        TypedTime::Exact(end) => Some(end),
+        TypedTime::Date(date) => Some(date.tomorrow().ok()?.to_zoned(TimeZone::UTC).ok()?.timestamp()),
+        TypedTime::Local(local) => zone.to_timestamp(local).ok(),
+        TypedTime::TimeOfDay(time) => {
+            let now = zone.to_datetime(now);
+            let day = if time > now.time() { now.date() } else { now.date().tomorrow().ok()? };
+            zone.to_timestamp(day.to_datetime(time)).ok()
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -85,8 +99,9 @@ mod tests {
         assert_eq!(end("2027-01-01").unwrap(), "2027-01-02T00:00:00Z");
         assert_eq!(end("2027-03-31T18:00:00+02:00").unwrap(), "2027-03-31T16:00:00Z");
         assert_eq!(end("36h").unwrap(), "2027-01-03T00:00:00Z");
+        assert_eq!(end("7d").unwrap(), "2027-01-08T12:00:00Z");
         assert_eq!(end("never").unwrap(), Value::Null);
-        for wrong in ["2026-12-31", "0s", "2027-02-30", "2027", "2027-03-31T18:00:00", ""] {
+        for wrong in ["2026-12-31", "0s", "2027-02-30", "2027", "1h ago", ""] {
             assert!(end(wrong).is_err(), "{wrong}");
         }
     }

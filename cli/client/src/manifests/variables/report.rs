@@ -61,8 +61,11 @@ impl VariableReport {
     ) -> CliResult<VariableReport> {
         let intended: Vec<_> = judgement.lost.extract_if(.., |name, _| edited.contains_key(name)).collect();
         if let Some((name, _)) = intended.iter().find(|(name, _)| read.unset.contains(name)) {
-            return Err(CliError::new(format!("the Compose file still needs {name}, and has no default for it"))
-                .hint(format!("nothing was changed; first apply a file without it, or with ${{{name}:-}}")));
+            return Err(CliError::new(format!("the Compose file still needs {name}, and has no default for it")).hint(
+                format!(
+                    "nothing was changed; remove it from the file or write ${{{name}:-}}, apply, and then unset it"
+                ),
+            ));
         }
         refuse_losses(&judgement, project)?;
 

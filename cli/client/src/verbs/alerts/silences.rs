@@ -62,7 +62,7 @@ pub async fn add(args: SilenceArgs, client: &Client, namespace: Option<&str>) ->
         None => (String::new(), namespace.unwrap_or_default()),
         Some(server) if server.starts_with("server/") => (server, ""),
         Some(object) => {
-            let (kind, name) = targets::one(client, &[object]).await?;
+            let (kind, name) = targets::one(client, namespace.unwrap_or(client.namespace()), &[object]).await?;
             let namespace = if kind.is_namespaced() { namespace.unwrap_or(client.namespace()) } else { "" };
             client.api_of(kind, namespace).get(&name).await??;
             (format!("{}/{name}", kind.name.to_lowercase()), namespace)

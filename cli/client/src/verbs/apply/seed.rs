@@ -38,12 +38,19 @@ pub struct SeedPlan<'a> {
     empty: Vec<(&'a ObjectManifest, SeedTransfer<'a>)>,
     /// The PVCs that were created for the transfers, and have not been sent any files.
     unused: Vec<&'a ObjectManifest>,
+    /// Prints what was sent, by default to standard output.
+    pub report: fn(&str),
 }
 
 impl<'a> SeedPlan<'a> {
     /// Reads the local files, and changes nothing.
     pub async fn of(client: &'a Client, manifests: &'a [ObjectManifest], seeds: &'a [ComposeSeed]) -> CliResult<Self> {
-        let mut plan = SeedPlan { transfers: Vec::new(), empty: Vec::new(), unused: Vec::new() };
+        let mut plan = SeedPlan {
+            transfers: Vec::new(),
+            empty: Vec::new(),
+            unused: Vec::new(),
+            report: |line| println!("{line}"),
+        };
         for seed in seeds {
             let Some(claim) = claims(manifests).find(|claim| claim.name == seed.claim) else { continue };
             let Some(transfer) = SeedTransfer::prepare(client, &claim.namespace, seed).await? else { continue };
@@ -118,7 +125,7 @@ impl<'a> SeedPlan<'a> {
                 let message = format!("{doing} failed, and no service was changed: {}", error.message);
                 return Err(CliError { message, ..error });
             }
-            transfer.print_outcome(&claim.label());
+            transfer.print_outcome(&claim.label(), self.report);
         }
         Ok(())
     }

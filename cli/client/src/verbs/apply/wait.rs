@@ -24,9 +24,11 @@ use serde_json::{Value, json};
 use crate::{
     client::{Api, Client},
     error::{CliError, CliResult},
+    foreign_messages::awaits_node,
     manifests::{MISTAKES_MAX, ObjectManifest},
     output::{list, text},
     releases::follow::ReleaseFollower,
+    targets::{for_stdout, shortened},
     workloads::{self, REVISION, is_unseen, own_delay, typed},
 };
 
@@ -104,7 +106,10 @@ pub async fn until_ready(
         (None, Some(release)) if release.is_partial => {
             release.report_outcome(|object| manifests.iter().any(|manifest| describes(manifest, object))).await
         }
-        (None, Some(release)) => release.until_live(timeout.saturating_sub(began.elapsed()).max(STUCK_MAX)).await,
+        (None, Some(release)) => {
+            release.skip_current_message().await?;
+            release.until_live(timeout.saturating_sub(began.elapsed()).max(STUCK_MAX)).await
+        }
         (Some(failure), Some(release)) => Err(release.explain(failure).await),
         (Some(failure), None) if is_unchanged => {
             Err(failure.hint("this apply has changed nothing; `copepod history` lists earlier changes"))
@@ -168,7 +173,7 @@ async fn until_workloads_are_ready(
             match lists.delay_of(manifest, is_migration).await? {
                 Some(delay) => delays.push((manifest, delay)),
                 None if !announced.insert((&manifest.namespace, manifest.label())) => (),
-                None => println!("{} is {}", manifest.label(), lists.final_state(manifest)),
+                None => println!("{} is {}", for_stdout(manifest.label()), lists.final_state(manifest)),
             }
         }
         delays.sort_by_key(|(_, delay)| std::cmp::Reverse(delay.outlook));
@@ -191,7 +196,8 @@ async fn until_workloads_are_ready(
         if worst.outlook == RolloutOutlook::Hopeless || n_stuck >= STUCK_LOOKS_MIN && stuck_since.elapsed() > stuck_max
         {
             let failed = delays.partition_point(|(_, delay)| delay.outlook == worst.outlook);
-            return Ok(Some(failure(client, "cannot become ready", &delays[..failed], follower.is_some()).await));
+            let what = if worst.outlook == RolloutOutlook::Hopeless { "cannot become ready" } else { "is stuck" };
+            return Ok(Some(failure(client, what, &delays[..failed], follower.is_some()).await));
         }
         if began.elapsed() > timeout {
             let what = format!("is not ready after {} s", timeout.as_secs());
@@ -199,7 +205,7 @@ async fn until_workloads_are_ready(
         }
         if told.0.elapsed() > TELL_INTERVAL {
             let more = if delays.len() > 1 { format!(" (and {} more)", delays.len() - 1) } else { String::new() };
-            let text = format!("{}: {}{more}", first.label(), worst.explained(client).await);
+            let text = format!("{}: {}{more}", shortened(&first.label()), worst.explained(client).await);
             if text != told.1 {
                 eprintln!("{}", crate::output::plain(&text));
             }
@@ -238,11 +244,11 @@ async fn failure(client: &Client, what: &str, delays: &[(&ObjectManifest, Delay)
             (None, Some(set)) => workloads::log_of_failed_release(client, &manifest.namespace, set).await,
             (None, None) => String::new(),
         };
-        lines.push(format!("{} {what}: {}{log}", manifest.label(), delay.explained(client).await));
+        lines.push(format!("{} {what}: {}{log}", shortened(&manifest.label()), delay.explained(client).await));
     }
     if !is_release && delays.iter().any(|(_, delay)| delay.failed_release.is_some()) {
         lines.push(
-            "Only its pods and their configuration went back; changed ports, Services and Ingresses did not."
+            "Only its pods and their configuration were rolled back, not changed ports, Services and Ingresses."
                 .to_owned(),
         );
     }
@@ -306,6 +312,7 @@ impl Lists<'_> {
         let outlook = match delay.outlook() {
             // A Job decides by itself how often its pods may fail.
             RolloutOutlook::Stuck if is_of_job && crashing_container(pod).is_some() => RolloutOutlook::Waits,
+            _ if matches!(delay, PodDelay::Unschedulable { message } if awaits_node(message)) => RolloutOutlook::Waits,
             _ if matches!(delay, PodDelay::Unschedulable { .. }) && self.awaits_volume(pod).await? => {
                 RolloutOutlook::Waits
             }

@@ -1,39 +1,20 @@
-//! Changes of a Compose project that the page asks for: a variable, or a pasted file. They need the converter, which
-//! only clients have.
-
-use std::collections::BTreeMap;
+//! Changes of a Compose project that the page asks for: a variable, or a pasted file. They are converted here, so
+//! they also work with a client certificate and with servers of 0.3.0.
 
 use futures::{StreamExt, channel::mpsc};
 use http::{Method, Request, StatusCode};
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
-use serde::Deserialize;
 use serde_json::Value;
 use tokio::sync::oneshot;
 
 use super::{ConsoleResponse, json_response, refusal};
-use crate::{
-    client::Client,
-    error::{CliError, CliResult},
-    manifests::variables::edit::VariableEdit,
-    projects,
-};
+use crate::{client::Client, error::CliResult, projects::ProjectChange};
 
 pub const PATH: &str = "/console/projects";
 
 /// The cluster keeps the file with its release, in objects of about this size.
 const BODY_BYTES_MAX: usize = 1 << 20;
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct ProjectChange {
-    namespace: String,
-    project: String,
-    dry_run: bool,
-    compose: Option<String>,
-    /// Null removes one.
-    variables: Option<BTreeMap<String, Option<String>>>,
-}
 
 type Order = (ProjectChange, oneshot::Sender<CliResult<Value>>);
 
@@ -47,7 +28,7 @@ impl ProjectChanges {
         let work = async move {
             while let Some((change, outcome)) = orders.next().await {
                 // The page may have been closed.
-                let _ = outcome.send(carry_out(change, client).await);
+                let _ = outcome.send(change.carry_out(client).await);
             }
         };
         (ProjectChanges(sender), work)
@@ -74,17 +55,5 @@ impl ProjectChanges {
             }
             Err(_) => refusal(StatusCode::SERVICE_UNAVAILABLE, "`copepod console` is stopping"),
         }
-    }
-}
-
-async fn carry_out(change: ProjectChange, client: &Client) -> CliResult<Value> {
-    let ProjectChange { namespace, project, dry_run, compose, variables } = change;
-    match (compose, variables) {
-        (Some(text), None) => projects::apply_text(client, &namespace, &project, &text, dry_run).await,
-        (None, Some(variables)) => {
-            let edit = VariableEdit { variables, ..VariableEdit::default() };
-            projects::change_variables(client, &namespace, &project, &edit, dry_run).await
-        }
-        _ => Err(CliError::new("expected either compose or variables")),
     }
 }

@@ -17,6 +17,9 @@ const SITES_SHOWN_MAX: usize = 3;
 /// The label that the cluster puts on a node whose machine is also a server.
 const CONTROL_PLANE_LABEL: &str = "node-role.kubernetes.io/control-plane";
 
+const DRAIN_ADVICE: &str =
+    "it keeps serving, but remove it from DNS or from your load balancer before you switch the machine off";
+
 /// Returns the warnings about these nodes. What the user may not read causes none.
 pub async fn warnings(client: &Client, nodes: &[Value]) -> Vec<String> {
     let mut warnings = Vec::new();
@@ -32,6 +35,12 @@ pub async fn warnings(client: &Client, nodes: &[Value]) -> Vec<String> {
         warnings.push(format!("{name} is also a server; check `copepod server list` before you switch it off"));
     }
 
+    warnings.extend(address_warnings(client, nodes, DRAIN_ADVICE).await);
+    warnings
+}
+
+/// Returns a warning for each of these nodes whose address is published for a site. It ends with `advice`.
+pub async fn address_warnings(client: &Client, nodes: &[Value], advice: &str) -> Vec<String> {
     let mut sites = Vec::new();
     for ingress in client.api::<Ingress>(None).all().await.unwrap_or_default() {
         sites.push((format!("ingress {}", named(&ingress)), ingress));
@@ -39,9 +48,7 @@ pub async fn warnings(client: &Client, nodes: &[Value]) -> Vec<String> {
     for service in client.api::<Service>(None).all().await.unwrap_or_default() {
         sites.push((format!("service {}", named(&service)), service));
     }
-    warnings.extend(nodes.iter().filter_map(|node| address_warning(node, &sites)));
-
-    warnings
+    nodes.iter().filter_map(|node| address_warning(node, &sites, advice)).collect()
 }
 
 /// Warns if the quorum would be lost or fragile without the servers on these nodes' machines.
@@ -72,7 +79,7 @@ fn runs_on(member: &Value, node: &Value) -> bool {
 }
 
 /// Warns if the status of an Ingress or Service lists an address of the node. DNS records may then lead to it.
-fn address_warning(node: &Value, sites: &[(String, Value)]) -> Option<String> {
+fn address_warning(node: &Value, sites: &[(String, Value)], advice: &str) -> Option<String> {
     let mut published = None;
     let mut names = Vec::new();
     for (name, site) in sites {
@@ -89,8 +96,7 @@ fn address_warning(node: &Value, sites: &[(String, Value)]) -> Option<String> {
     names.truncate(SITES_SHOWN_MAX);
     let others = if n_others > 0 { format!(" and {n_others} more") } else { String::new() };
     Some(format!(
-        "the address {address} of {} is published for {}{others}; it keeps serving, but remove it from DNS or from \
-         your load balancer before you switch the machine off",
+        "the address {address} of {} is published for {}{others}; {advice}",
         text(&node["metadata"]["name"]),
         names.join(", "),
     ))
@@ -135,9 +141,10 @@ mod tests {
         let mut sites: Vec<(String, Value)> = (1..=5).map(|n| (format!("ingress shop/{n}"), site.clone())).collect();
         sites.push(("service shop/internal".to_owned(), json!({})));
 
-        let warning = address_warning(&node(2), &sites).unwrap();
-        let expected = "10.0.0.2 of n2 is published for ingress shop/1, ingress shop/2, ingress shop/3 and 2 more;";
+        let warning = address_warning(&node(2), &sites, "requests fail").unwrap();
+        let expected =
+            "10.0.0.2 of n2 is published for ingress shop/1, ingress shop/2, ingress shop/3 and 2 more; requests fail";
         assert!(warning.contains(expected), "{warning}");
-        assert_eq!(address_warning(&node(3), &sites), None);
+        assert_eq!(address_warning(&node(3), &sites, "requests fail"), None);
     }
 }

@@ -21,7 +21,7 @@ use crate::{
     client::{Api, Client},
     error::{CliError, CliResult, ErrorContext},
     output::{counted, list, text},
-    targets::pods::{self, PodSelection},
+    targets::pods::PodSelection,
 };
 
 /// Each is a connection to the server, which accepts 4,000 from one address, and one from there to the node.
@@ -30,13 +30,8 @@ const CONTAINERS_MAX: usize = 1_000;
 /// How often, a second apart, the pods are listed in vain before following fails.
 const TRIES_MAX: usize = 60;
 
-pub async fn print_merged(logs: Logs, client: &Client, namespace: &str) -> CliResult {
+pub async fn print_merged(logs: Logs, selection: PodSelection, client: &Client, namespace: &str) -> CliResult {
     crate::os::allow_many_connections();
-    let selection = match (&logs.labels, logs.what.as_deref().unwrap_or_default()) {
-        (Some(labels), _) => PodSelection::labelled(labels),
-        (None, what) if logs.is_of_all_pods() => PodSelection::of(what, client, namespace).await?,
-        (None, what) => PodSelection::named(&pods::one(what, client, namespace).await?),
-    };
     let merge =
         LogMerge { with_timestamps: logs.timestamps, is_plain: std::io::stdout().is_terminal(), ..LogMerge::default() };
     let session = Rc::new(LogSession {
@@ -118,8 +113,8 @@ impl Readers<'_> {
         pods.retain(|pod| self.selection.has(pod));
         pods.iter().try_for_each(|pod| self.see(pod, Found::AtStart))?;
         // Transaction 0 is before everything.
-        let since = logs.since.map(|seconds| format!("{seconds}s")).or(logs.gone.then(|| "0".to_owned()));
-        if let Some(since) = since.filter(|_| logs.is_of_all_pods()) {
+        let since = logs.since.clone().or(logs.gone.then(|| "0".to_owned()));
+        if let Some(since) = since.filter(|_| logs.gone || logs.all_pods || logs.pod().is_none()) {
             let mut gone = match api.clone().past("deleted-since", &since).list(params).await {
                 Ok(gone) => gone,
                 Err(failure) if logs.gone => return Err(failure.hint("--gone requires a server with a history")),
@@ -198,7 +193,9 @@ impl Readers<'_> {
         }
         let (known, mut merge) = (self.known.entry(uid.to_owned()).or_default(), self.merge.borrow_mut());
         let names = containers(pod).map(|container| text(&container["name"]));
-        for container in names.filter(|name| session.logs.container.as_ref().is_none_or(|it| it == name)) {
+        let wanted =
+            session.logs.container.as_deref().or(default_container(pod).filter(|_| !session.logs.asks_for_all()));
+        for container in names.filter(|name| wanted.is_none_or(|it| it == *name)) {
             let status = status_of(pod, container);
             let is_running = status["state"]["running"].is_object();
             let runs = ContainerRuns { n_restarts: status["restartCount"].as_u64().unwrap_or(0), is_running };
@@ -219,8 +216,7 @@ impl Readers<'_> {
                 ))
                 .hint("select fewer with -l or -c"));
             }
-            let prefix =
-                if session.logs.prefix == Some(false) { String::new() } else { format!("[pod/{name}/{container}] ") };
+            let prefix = if session.logs.has_prefix() { format!("[pod/{name}/{container}] ") } else { String::new() };
             let reader = ContainerReader {
                 session: session.clone(),
                 pod: name.to_owned(),
@@ -240,7 +236,17 @@ impl Readers<'_> {
     }
 }
 
-fn containers(pod: &Value) -> impl Iterator<Item = &Value> {
+/// Returns the only container of a pod, or the one that its annotation specifies.
+pub fn default_container(pod: &Value) -> Option<&str> {
+    if let [only] = pod["spec"]["containers"].as_array()?.as_slice() {
+        return only["name"].as_str();
+    }
+
+    let name = pod["metadata"]["annotations"]["kubectl.kubernetes.io/default-container"].as_str()?;
+    containers(pod).any(|container| container["name"] == name).then_some(name)
+}
+
+pub fn containers(pod: &Value) -> impl Iterator<Item = &Value> {
     ["initContainers", "containers", "ephemeralContainers"].into_iter().flat_map(|field| list(&pod["spec"][field]))
 }
 

@@ -200,7 +200,7 @@ impl ContainerReader {
         self.session.has_news.notify_one();
     }
 
-    /// A node serves only the last two runs of a container.
+    /// Only a search reads more than the last two runs of a container.
     fn warn_of_skipped(&self, n_runs: u64) {
         if n_runs > 0 {
             let runs = crate::output::counted(n_runs, "run");

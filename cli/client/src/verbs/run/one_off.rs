@@ -11,6 +11,7 @@ use copepod_api::{
         SERVICE_LABEL, is_data_path, machine::MachineTie, pod_template, tasks::RESTART_ANNOTATION,
     },
     json::{self, map_at, set_field},
+    log_search::CRON_JOB_ANNOTATION,
     persistent_volumes::WrittenVolume,
     selector::LabelSelector,
 };
@@ -34,6 +35,7 @@ pub struct OneOffOptions<'a> {
     pub name: String,
     /// Empty for the service's own.
     pub command: &'a [String],
+    pub variables: &'a [(String, String)],
     pub entrypoint: Option<&'a str>,
     pub has_tty: bool,
     pub writes_volumes: bool,
@@ -96,6 +98,14 @@ impl OneOff {
         annotations.remove(DEPENDS_ON);
         annotations.remove(RESTART_ANNOTATION);
         annotations.insert(AWAIT_ATTACH_ANNOTATION.to_owned(), name.clone());
+
+        // With these annotations, a search of the service's logs includes this pod.
+        let pairs: Vec<String> = before.iter().map(|(key, value)| format!("{key}={value}")).collect();
+        annotations.insert(ONE_OFF_LABEL.to_owned(), pairs.join(","));
+        if workload["kind"] == "CronJob" {
+            annotations.insert(CRON_JOB_ANNOTATION.to_owned(), json::text_at(workload, "metadata.name").to_owned());
+        }
+
         let job = json!({
             "apiVersion": "batch/v1", "kind": "Job",
             "metadata": {"name": options.name, "labels": {ONE_OFF_LABEL: own_label}},
@@ -137,10 +147,23 @@ fn container(workload: &Value, options: &OneOffOptions) -> Value {
             json::remove(&mut container, "args");
         }
     }
+    for (name, value) in options.variables {
+        set_variable(&mut container, json!({"name": name, "value": escaped(value)}));
+    }
     for (field, value) in [("stdin", true), ("stdinOnce", true), ("tty", options.has_tty)] {
         json::set(&mut container, field, value);
     }
     container
+}
+
+/// Replaces a variable where it is, because later ones may refer to it, or adds it.
+fn set_variable(container: &mut Value, variable: Value) {
+    let mut env = json::list_at(container, "env").to_vec();
+    match env.iter_mut().rfind(|other| other["name"] == variable["name"]) {
+        Some(existing) => *existing = variable,
+        None => env.push(variable),
+    }
+    json::set(container, "env", env);
 }
 
 fn pod_spec(template: &Value, container: Value) -> Value {
@@ -241,6 +264,7 @@ mod tests {
         let options = OneOffOptions {
             name: "job".to_owned(),
             command: &["echo".to_owned(), "$(A)".to_owned()],
+            variables: &[],
             entrypoint: None,
             has_tty: false,
             writes_volumes: false,
@@ -282,5 +306,13 @@ mod tests {
         assert_eq!(line(workload.clone()), json!([["entry"], ["echo", "$$(A)"]]));
         workload["metadata"]["annotations"] = json!({NO_ENTRYPOINT_ANNOTATION: "true"});
         assert_eq!(line(workload), json!([["echo", "$$(A)"], null]));
+    }
+
+    #[test]
+    fn a_command_of_a_cron_job_counts_as_its_run_in_the_logs() {
+        let job = workload("report", &[]);
+        let cron_job = json!({"kind": "CronJob", "metadata": job["metadata"], "spec": {"jobTemplate": job}});
+        let made = one_off(&[cron_job], &[], &[]);
+        assert_eq!(pod_template(&made.job)["metadata"]["annotations"][CRON_JOB_ANNOTATION], "report");
     }
 }

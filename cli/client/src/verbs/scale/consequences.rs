@@ -1,6 +1,6 @@
 //! Warns when a new number of replicas will not hold, or puts data at risk.
 //!
-//! Each warning needs a permission that scaling does not. A warning that is refused or late is left out.
+//! Each warning needs a permission that scaling does not. A warning that is refused is left out.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -15,13 +15,21 @@ use tokio::time::timeout;
 
 use crate::{
     client::Client,
+    node_loss,
     output::counted,
     targets::{self, label},
     transactions::{MANAGER, forecast},
 };
 
-/// How long the command waits for its warnings. The forecast of thousands of new pods takes much longer.
-const WARNINGS_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long the command waits for its warnings. This is longer than the server's limit for rehearsing node failures.
+const WARNINGS_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The forecast of more new pods than this gets only `LARGE_STEP_TIMEOUT`, so that it does not hold up the change.
+const LARGE_STEP: u64 = 100;
+const LARGE_STEP_TIMEOUT: Duration = Duration::from_secs(1);
+
+const NOT_CHECKED: &str = "the check whether the new pods have room, also after a node fails, was skipped, because it \
+                           took too long; run `copepod status`";
 
 /// A change of the number of replicas that has not been made yet.
 pub struct Resize<'a> {
@@ -42,9 +50,10 @@ impl Resize<'_> {
     }
 
     pub async fn warnings(&self, client: &Client) -> Vec<String> {
+        let forecast_timeout = if self.to > self.from + LARGE_STEP { LARGE_STEP_TIMEOUT } else { WARNINGS_TIMEOUT };
         let (workload, forecast, autoscalers) = tokio::join!(
             timeout(WARNINGS_TIMEOUT, self.fetch_workload(client)),
-            timeout(WARNINGS_TIMEOUT, self.fetch_forecast(client)),
+            timeout(forecast_timeout, self.fetch_forecast(client)),
             timeout(WARNINGS_TIMEOUT, self.fetch_autoscalers(client)),
         );
 
@@ -52,8 +61,13 @@ impl Resize<'_> {
         if let Ok(Some(workload)) = workload {
             warnings.extend(self.second_writer(&workload));
         }
+        if forecast.is_err() {
+            warnings.push(NOT_CHECKED.to_owned());
+        }
         if let Ok(Some(forecast)) = forecast {
-            warnings.extend(self.missing_room(&forecast));
+            // Pods that have no room today have none after a failure either.
+            let missing_room = self.missing_room(&forecast);
+            warnings.extend(if missing_room.is_empty() { node_loss::warnings(&forecast) } else { missing_room });
         }
         if let Ok(Some(autoscalers)) = autoscalers {
             warnings.extend(autoscalers.iter().filter_map(|autoscaler| self.reverting_autoscaler(autoscaler)));

@@ -2,6 +2,7 @@
 
 use std::cmp::Reverse;
 
+use copepod_api::RESPONSE_SECONDS;
 use serde_json::Value;
 
 use crate::{
@@ -19,7 +20,13 @@ pub const WORKLOADS: &[&str] =
 pub const ROUTES: &[&str] = &["ingresses", "httproutes", "grpcroutes", "tlsroutes", "tcproutes", "udproutes"];
 
 /// An empty namespace stands for all.
-pub async fn run(client: &Client, plurals: &[&str], namespace: &str, interval: Option<[String; 2]>) -> CliResult {
+pub async fn run(
+    client: &Client,
+    plurals: &[&str],
+    namespace: &str,
+    name: Option<&str>,
+    interval: Option<[String; 2]>,
+) -> CliResult {
     let [since, until] = interval.unwrap_or_else(|| ["1h", "0s"].map(str::to_owned)).map(|it| it.replace('+', "%2B"));
     let path = format!(
         "/copepod/v1/usage?points=1&since={since}&until={until}&namespace={namespace}&plural={}",
@@ -29,6 +36,7 @@ pub async fn run(client: &Client, plurals: &[&str], namespace: &str, interval: O
     let (kinds, is_routes) = (other_kinds(client).await, plurals == ROUTES);
     let number = |series: &Value, field: &str| series["points"][0][field].as_u64().unwrap_or(0);
     let mut all: Vec<&Value> = list(&answer["series"]).iter().collect();
+    all.retain(|series| name.is_none_or(|name| series["name"] == name));
     if all.is_empty() {
         eprintln!("no {} recorded in this interval", if is_routes { "requests were" } else { "usage was" });
         return Ok(());
@@ -76,11 +84,26 @@ pub async fn run(client: &Client, plurals: &[&str], namespace: &str, interval: O
     Ok(())
 }
 
+/// Formats the bucket that contains a percentile, because gateways record nothing more precise.
 fn response_time(seconds: f64) -> String {
-    match seconds {
-        // The last bucket has no upper bound.
-        30.0.. => ">30s".to_owned(),
-        1.0.. => format!("{seconds:.1}s"),
-        _ => format!("{}ms", (seconds * 1000.0).ceil()),
+    // The server reports the last bound for everything beyond it.
+    let last = RESPONSE_SECONDS[RESPONSE_SECONDS.len() - 1];
+    if seconds >= last {
+        return format!(">{last}s");
+    }
+
+    let lower = RESPONSE_SECONDS.into_iter().rfind(|bound| *bound < seconds).unwrap_or(0.0);
+    let upper = RESPONSE_SECONDS.into_iter().find(|bound| *bound >= seconds).unwrap_or(last);
+    if upper >= 1.0 { format!("{lower}-{upper}s") } else { format!("{}-{}ms", lower * 1000.0, upper * 1000.0) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_percentile_is_no_more_precise_than_its_bucket() {
+        let shown = [0.0005, 0.002, 0.1, 0.7, 9.75, 30.0].map(response_time);
+        assert_eq!(shown, ["0-1ms", "1-2.5ms", "50-100ms", "0.5-1s", "5-10s", ">30s"]);
     }
 }

@@ -172,7 +172,7 @@ fn named_copy<'a>(report: &'a CopyReport, name: &str, now: Timestamp) -> CliResu
     // The PV's own node may have a newer one.
     if let Some(unseen) = report.copies.iter().find(|it| it.id.is_empty() && it.handle == name) {
         return Err(CliError::new(format!("node {} has PV {name}, and has not listed it", unseen.node))
-            .hint("to go on with an older copy, name its id from `copepod volume list`"));
+            .hint("to use an older copy, specify its id from `copepod volume list`"));
     }
     // The volume went on without this copy. Its later files are lost, or another PV has adopted them.
     let has_gone_on = |it: &ListedCopy| {
@@ -186,14 +186,14 @@ fn named_copy<'a>(report: &'a CopyReport, name: &str, now: Timestamp) -> CliResu
         if let Some(present) = report.copies.iter().find(|it| has_gone_on(it)) {
             let (present, older) = (describe(present), plain(&copy.id));
             return Err(CliError::new(format!("{present} is in use, and is newer than what is left of PV {name}"))
-                .hint(format!("nothing was changed; to go back to the older copy, name its id {older}")));
+                .hint(format!("nothing was changed; to revert to the older copy, specify its id {older}")));
         }
         let age = format_age(copy.since.map(|since| since.min(now)), now);
         return Err(CliError::new(format!(
             "no node that answers has the last files of PV {name}; {} was set aside {age} ago",
             describe(copy)
         ))
-        .hint("if the PVC lacks its data, restore it from a backup, or name the id of this older copy"));
+        .hint("if the PVC is missing its data, restore it from a backup, or specify the id of this older copy"));
     }
     Ok(copy)
 }

@@ -97,7 +97,7 @@ async fn plan(args: &VolumePromoteArgs, client: &Client, namespace: &str) -> Cli
 
 async fn confirm(client: &Client, node: &str) -> CliResult {
     eprintln!(
-        "If {node} is only cut off, its pods go on accepting writes until it reaches a server again. Switch it off first \
+        "If {node} is only cut off, its pods keep accepting writes until it reaches a server again. Switch it off first \
          if clients may still reach it."
     );
     let declined = CliError::new("nothing was changed");

@@ -35,6 +35,7 @@ pub fn exec(pod: &Object, query: &Query, attach: bool) -> StatusResult<ExecQuery
         stderr,
         tty,
         attach,
+        may_switch_user: false,
     })
 }
 

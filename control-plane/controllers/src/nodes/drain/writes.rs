@@ -27,9 +27,10 @@ pub fn set_mark(pod: &Object, is_marked: bool) -> Request {
 }
 
 /// Ends the moves of a node's pods. A terminating pod keeps its mark, which delays its replacement until it has exited.
+/// Rebalancing ends its own moves.
 pub fn remove_marks(view: &View, node: &Object) -> Vec<Request> {
     let marked = view.pods_on(node.key.name()).filter(|pod| pod_moves::is_marked(pod) && !pod.meta.is_terminating());
-    marked.map(|pod| set_mark(pod, false)).collect()
+    marked.filter(|pod| !pod_moves::is_rebalancing(pod)).map(|pod| set_mark(pod, false)).collect()
 }
 
 /// Evicts a pod, or deletes it if the request asks to ignore disruption budgets.

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use copepod_api::{Object, resource};
+use copepod_api::{Object, resource, stops::STOPPED};
 
 use super::{
     DaemonSetContext,
@@ -39,7 +39,8 @@ impl<'a> DaemonNodes<'a> {
                 None => strays.push(pod),
             }
         }
-        let rules = work.template().map(NodeRequirements::of);
+        let is_stopped = work.set.meta().annotations.contains_key(STOPPED);
+        let rules = work.template().filter(|_| !is_stopped).map(NodeRequirements::of);
         let nodes = work.view.objects(&resource::NODES, None).map(|node| {
             let mut pods = pods.remove(node.key.name()).unwrap_or_default();
             pods.sort_by_key(|pod| (pod.meta.creation_timestamp, &pod.key));

@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 pub use copepod_api::rollouts::{FAILED_CONTAINER, FAILURE, REVISION};
-use copepod_api::{StringMap, compose::tasks::FINISHED_PODS_ANNOTATION, k8s_openapi::api::core::v1::PodTemplateSpec};
+use copepod_api::{
+    StringMap, compose::tasks::FINISHED_PODS_ANNOTATION, k8s_openapi::api::core::v1::PodTemplateSpec, stops::STOPPED,
+};
 use serde_json::Value;
 
 use super::crashes::CRASHES;
@@ -21,7 +23,7 @@ const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 pub const COMPLETED_AT: &str = "copepod.io/completed-at";
 
 /// Annotations of the Deployment that have no meaning on a set. `kubectl rollout undo` copies those of a set to it.
-const NOT_COPIED: [&str; 10] = [
+const NOT_COPIED: [&str; 11] = [
     REVISION,
     REVISION_HISTORY,
     DESIRED_REPLICAS,
@@ -32,6 +34,7 @@ const NOT_COPIED: [&str; 10] = [
     FAILED_CONTAINER,
     CRASHES,
     FINISHED_PODS_ANNOTATION,
+    STOPPED,
 ];
 
 /// How many letters of its former numbers a set keeps.

@@ -373,6 +373,18 @@ fn a_target_without_requests_has_no_pod_and_gets_the_first_at_once() {
 }
 
 #[test]
+fn requests_do_not_wake_a_stopped_target_until_it_is_started() {
+    let metrics = [metric("Object", "gateway-requests-per-second", "averageValue")];
+    let mut scaled = Scaled::new(0, json!({"minReplicas": 0, "metrics": metrics}));
+
+    for (annotations, size) in [(json!({(copepod_api::stops::STOPPED): "0"}), 0), (json!({}), 1)] {
+        scaled.world.edit("replicasets.apps default/web", |set| set["metadata"]["annotations"] = annotations);
+        scaled.wait(2);
+        assert_eq!(scaled.size_at(&[10]), size);
+    }
+}
+
+#[test]
 fn the_prometheus_of_another_namespace_is_asked_only_if_it_agrees() {
     let mut scaled = Scaled::new(2, json!({"metrics": [metric("External", "jobs", "averageValue")]}));
     scaled.world.create("", "services", "Service", "other", "prometheus", json!({"spec": {}}));

@@ -50,6 +50,20 @@ fn status(world: &ControllerFixture) -> String {
 }
 
 #[test]
+fn the_pods_of_a_manual_run_name_their_cron_job() {
+    let mut world = world(json!({}));
+    world.edit(KEY, |job| {
+        let owner =
+            json!({"apiVersion": "batch/v1", "kind": "CronJob", "name": "mail", "uid": "u", "controller": true});
+        job["metadata"]["ownerReferences"] = json!([owner]);
+    });
+    look(&mut world);
+
+    let pod = world.view.objects(&PODS, None).next().unwrap();
+    assert_eq!(pod.meta.annotations.get("copepod.io/cron-job"), Some("mail"));
+}
+
+#[test]
 fn refused_pods_are_told_and_as_many_as_fit_run() {
     let mut world = world(json!({}));
     let full = Status::forbidden(&PODS, "j-x2x7k", "exceeded quota: q");

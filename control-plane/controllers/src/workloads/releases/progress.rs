@@ -10,7 +10,7 @@ use copepod_api::{
         core::v1::Pod,
     },
     pod::status,
-    releases::{Release, ReleaseFailure, ReleasePhase, ReleasedObject},
+    releases::{Release, ReleaseCause, ReleaseFailure, ReleasePhase, ReleasedObject},
     resource::{DAEMON_SETS, DEPLOYMENTS, JOBS, NODES, PODS, REPLICA_SETS, STATEFUL_SETS},
     rollouts::{
         AUTO_ROLLBACK, FAILED_CONTAINER, FAILURE, REVISION,
@@ -97,6 +97,26 @@ pub fn of_rollout(view: &View, release: &Release, now: Timestamp) -> Progress {
         Some(pod) => Progress::Waits { message: format!("pod {} is terminating", pod.key.name()), suspect: None },
         None => Progress::Done,
     }
+}
+
+/// Returns the failure of a Job that this apply has created, other than a migration or a Compose task.
+///
+/// Such a Job must not affect the release's phase. Rollbacks return only to a release that has succeeded, so a slow or
+/// failed batch Job would take the way back from the next release.
+pub fn failed_job(view: &View, release: &Release, now: Timestamp) -> Option<(String, ReleaseFailure)> {
+    if release.spec.cause != ReleaseCause::Apply {
+        return None;
+    }
+
+    let mut jobs =
+        release.spec.objects.iter().filter(|it| it.resource() == JOBS && !it.migration && it.service.is_empty());
+    jobs.find_map(|member| {
+        let job = Workload::find(view, release, member, now).ok()?;
+        let delay = WorkloadDelay::of_job(job.object.typed().ok()?)?;
+        let is_new = job.object.meta.creation_timestamp >= job.applied_at;
+        (is_new && delay.outlook == RolloutOutlook::Hopeless)
+            .then(|| (format!("{}: {}", job.label, delay.why), job.place("", "")))
+    })
 }
 
 fn is_lasting(member: &ReleasedObject) -> bool {

@@ -41,6 +41,7 @@ pub struct Cluster {
     pub steps_per_leader: u64,
     seed: u64,
     scheduler: Scheduler,
+    measured_memory: MeasuredMemory,
     unscheduled_events: Vec<WatchEvent>,
     is_scheduler_paused: bool,
     due: BTreeSet<Work>,
@@ -69,6 +70,7 @@ impl Cluster {
             steps_per_leader: u64::MAX,
             seed,
             scheduler: Scheduler::new(),
+            measured_memory: MeasuredMemory::default(),
             unscheduled_events: Vec::new(),
             is_scheduler_paused: false,
             due: BTreeSet::new(),
@@ -93,6 +95,11 @@ impl Cluster {
 
     pub fn submit(&mut self, requests: &[Request]) {
         self.try_submit(requests).unwrap();
+    }
+
+    pub fn set_measured_memory(&mut self, measured_memory: MeasuredMemory) {
+        self.scheduler.set_measured_memory(measured_memory.clone());
+        self.measured_memory = measured_memory;
     }
 
     pub fn patch_node(&mut self, name: &str, patch: Value) {
@@ -206,6 +213,7 @@ impl Cluster {
 
     fn change_leader(&mut self) {
         self.scheduler = Scheduler::new();
+        self.scheduler.set_measured_memory(self.measured_memory.clone());
         self.timers.clear();
         self.due.clear();
         for (place, controller) in ALL.iter().enumerate() {

@@ -17,7 +17,7 @@ struct Case {
     drained: String,
 }
 
-struct Dice(u64);
+pub(crate) struct CaseDice(pub u64);
 
 #[test]
 fn the_plan_equals_the_outcome_for_seeds_0_to_49() {
@@ -59,7 +59,7 @@ fn check_seeds(seeds: Range<u64>) {
 
 /// Returns the final states of the workloads.
 fn check_seed(seed: u64) -> Vec<MoveState> {
-    let case = Case::draw(&mut Dice(seed));
+    let case = Case::draw(&mut CaseDice(seed));
     let text = [case.nodes.join(" | "), case.workloads.join(" | ")].join(" | ");
     let context = format!("seed {seed}: drain {} of {text}", case.drained);
 
@@ -133,7 +133,7 @@ fn places_after(cluster: &Cluster, plan: &Forecast) -> BTreeMap<String, String> 
 }
 
 impl Case {
-    fn draw(dice: &mut Dice) -> Case {
+    fn draw(dice: &mut CaseDice) -> Case {
         let n_nodes = dice.pick(&[1, 2, 2, 3, 3, 3, 4, 5]);
         let nodes = (1..=n_nodes).map(|number| format!("node n{number} cpu={}", dice.pick(&[1000, 2000, 4000])));
         let nodes = nodes.collect();
@@ -150,7 +150,7 @@ impl Case {
     }
 }
 
-fn draw_workload(dice: &mut Dice, number: u64, n_nodes: u64) -> String {
+fn draw_workload(dice: &mut CaseDice, number: u64, n_nodes: u64) -> String {
     let kind = dice.pick(&["deployment", "deployment", "deployment", "statefulset"]);
     let replicas = dice.pick(&[1, 1, 2, 2, 3, 4]);
     let mut words = vec![format!("{kind} app{number} {replicas}")];
@@ -178,18 +178,18 @@ fn draw_workload(dice: &mut Dice, number: u64, n_nodes: u64) -> String {
     words.join(" ")
 }
 
-impl Dice {
+impl CaseDice {
     /// The low bits of the generator have short periods, so the high ones are used.
     fn below(&mut self, limit: u64) -> u64 {
         roll(&mut self.0);
         (roll(&mut self.0) >> 24) % limit
     }
 
-    fn is_one_in(&mut self, odds: u64) -> bool {
+    pub(crate) fn is_one_in(&mut self, odds: u64) -> bool {
         self.below(odds) == 0
     }
 
-    fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
+    pub(crate) fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
         choices[self.below(choices.len() as u64) as usize]
     }
 }

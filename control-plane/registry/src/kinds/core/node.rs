@@ -3,6 +3,7 @@
 use copepod_api::{
     Object, Request, Status, StatusResult, Subresource, Timestamp,
     node::machine_checks::PODS_CANNOT_START,
+    reboots,
     resource::NODES,
     validation::{
         field::{FieldErrors, FieldPath},
@@ -35,6 +36,7 @@ const COLUMNS: &[TableColumn] = &[
     wide_column("OS-Image", "The operating system."),
     wide_column("Kernel-Version", "The kernel version."),
     wide_column("Container-Runtime", "The container runtime and its version."),
+    wide_column("Reboot", "Whether installed updates need a reboot."),
 ];
 
 const ROLE: &str = "node-role.kubernetes.io/";
@@ -166,6 +168,7 @@ fn cells(object: &Object, now: Timestamp) -> Vec<Value> {
         info("osImage", "<unknown>"),
         info("kernelVersion", "<unknown>"),
         info("containerRuntimeVersion", "<unknown>"),
+        json!(if reboots::is_required(node) { "required" } else { "<none>" }),
     ]
 }
 

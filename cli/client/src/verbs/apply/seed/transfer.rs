@@ -125,12 +125,12 @@ impl<'a> SeedTransfer<'a> {
     }
 
     /// Prints what was sent.
-    pub fn print_outcome(&self, label: &str) {
+    pub fn print_outcome(&self, label: &str, report: fn(&str)) {
         let shown = self.seed.directory.display();
         if self.seed.is_new && self.has_files() {
-            println!("{label} seeded from {shown}");
+            report(&format!("{label} seeded from {shown}"));
         } else if let Some(summary) = self.summary() {
-            println!("{label} updated from {shown}: {summary}");
+            report(&format!("{label} updated from {shown}: {summary}"));
         }
         self.print_conflicts();
     }

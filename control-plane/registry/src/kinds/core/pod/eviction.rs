@@ -50,7 +50,7 @@ pub fn evict(txn: &mut WriteTxn<'_>, entry: &KindEntry, request: &Request) -> St
     if counts_for_budgets(&live) {
         ask_budget(txn, &live)?;
     }
-    delete_object(txn, entry, &live, &options)?;
+    delete_object(txn, entry, &live, &options, None)?;
     Ok(txn.reply_value(&success_status(Some(201)), true))
 }
 

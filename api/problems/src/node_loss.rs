@@ -1,0 +1,184 @@
+//! What the failure of each node would lead to, as `/copepod/v1/node-loss` serves it.
+
+mod texts;
+
+use copepod_api::{
+    Key, Timestamp,
+    json::{self, set_field},
+    resource::{NODES, PODS},
+};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::finding::FindingSubject;
+
+/// The result of rehearsing the failure of nodes, one at a time.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct LossReport {
+    /// `None` until the leader has finished its first rehearsal.
+    pub rehearsed_at: Option<Timestamp>,
+    /// Whether placement is unchanged since then.
+    pub is_current: bool,
+    /// The nodes that are Ready. In a very large cluster, only those with the most pods.
+    pub nodes: Vec<NodeLoss>,
+}
+
+/// The consequences of the failure of one node.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct NodeLoss {
+    pub node: String,
+    /// No other node is Ready.
+    pub is_only_node: bool,
+    /// The workloads that lose pods, except Jobs and DaemonSets.
+    pub workloads: Vec<WorkloadLoss>,
+    pub volumes: Vec<VolumeLoss>,
+    /// The nodes that get replacements and do not have the memory for them.
+    pub shortages: Vec<MemoryShortfall>,
+    /// The other Ready nodes that take no replacements because they are cordoned.
+    pub cordoned: Vec<String>,
+    /// Set if the machine also runs a voting server.
+    pub quorum: Option<QuorumAfterLoss>,
+}
+
+/// What happens to one workload.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct WorkloadLoss {
+    pub workload: FindingSubject,
+    /// Its pods on the node, and those that are preempted elsewhere to make room.
+    pub lost: usize,
+    /// Its ready pods that keep serving.
+    pub surviving: usize,
+    /// The node of each replacement that gets one.
+    pub replacements: Vec<String>,
+    /// The time from the detection of the failure to the creation of the last replacement.
+    pub delay_seconds: i64,
+    pub outcome: LossOutcome,
+    /// Why it does not simply restart.
+    pub reason: String,
+    /// It has several replicas, all of them are on this node, and nothing ties them to it.
+    pub is_concentrated: bool,
+}
+
+/// What becomes of the pods that a workload loses.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum LossOutcome {
+    /// A replacement fits on no node.
+    NoRoom,
+    /// A replacement is scheduled, but its node does not have the memory that it was measured to use.
+    ShortOfMemory,
+    /// The pods can run only on this node.
+    Tied,
+    /// The pods are replaced only after a person has acted.
+    Waits,
+    /// The workload's own rules keep its replicas apart, and leave no node for a replacement.
+    Reduced,
+    Restarts,
+    /// A program outside the control plane decides, or a later version has added the outcome.
+    #[default]
+    #[serde(other)]
+    Unknown,
+}
+
+/// A local volume that is down with its node.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct VolumeLoss {
+    pub claim: FindingSubject,
+    /// The time of the data in its newest copy elsewhere, if it has one.
+    pub copy_taken: Option<Timestamp>,
+    /// The node of that copy if it is a standby; `None` for a backup.
+    pub standby_node: Option<String>,
+}
+
+/// A node whose pods would use more memory than it has for them.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct MemoryShortfall {
+    pub node: String,
+    pub needed_bytes: u64,
+    pub available_bytes: u64,
+}
+
+/// The voting servers without those of the lost machine.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct QuorumAfterLoss {
+    pub voters: usize,
+    pub remaining: usize,
+}
+
+impl LossReport {
+    /// Serializes the report, and adds its texts for clients that are not written in Rust.
+    pub fn to_json(&self, now: Timestamp) -> Value {
+        let mut report = serde_json::json!(self);
+        for (node, loss) in json::each(&mut report, "nodes").zip(&self.nodes) {
+            set_field(node, ["isAtRisk"], loss.is_at_risk().into());
+            set_field(node, ["summary"], loss.summary().into());
+            set_field(node, ["lines"], loss.lines(now).into());
+            set_field(node, ["advice"], loss.advice().into());
+        }
+        report
+    }
+}
+
+impl NodeLoss {
+    /// Whether the failure costs more than the user has chosen. This is the condition of `CannotLoseNode`.
+    pub fn is_at_risk(&self) -> bool {
+        self.workloads.iter().any(WorkloadLoss::is_at_risk)
+    }
+
+    pub fn loses_quorum(&self) -> bool {
+        self.quorum.is_some_and(|quorum| quorum.remaining <= quorum.voters / 2)
+    }
+
+    /// Records the quorum. Without one no controller runs, so the replacements of the rehearsal are never created.
+    pub fn set_quorum(&mut self, quorum: Option<QuorumAfterLoss>) {
+        self.quorum = quorum;
+        if !self.loses_quorum() {
+            return;
+        }
+
+        self.shortages.clear();
+        for entry in self.workloads.iter_mut().filter(|entry| entry.outcome != LossOutcome::Tied) {
+            entry.outcome = LossOutcome::Waits;
+            entry.reason = "the servers have no quorum".to_owned();
+            entry.replacements.clear();
+            entry.delay_seconds = 0;
+        }
+    }
+
+    /// Removes what a user may not read, and returns `None` if nothing is left. `may_read` says whether the user may get
+    /// an object, or list a collection if the key has no name.
+    pub fn for_reader(mut self, may_read: &dyn Fn(&Key) -> bool) -> Option<NodeLoss> {
+        let is_visible =
+            |it: &FindingSubject| may_read(&it.key()) && may_read(&Key::new(PODS, it.namespace.as_str(), ""));
+        self.workloads.retain(|entry| is_visible(&entry.workload));
+        self.volumes.retain(|entry| is_visible(&entry.claim));
+        if may_read(&Key::new(NODES, "", "")) {
+            return Some(self);
+        }
+
+        self.shortages.clear();
+        self.cordoned.clear();
+        self.quorum = None;
+        (!self.workloads.is_empty() || !self.volumes.is_empty()).then_some(self)
+    }
+}
+
+impl WorkloadLoss {
+    pub fn is_at_risk(&self) -> bool {
+        self.is_concentrated || self.has_no_room()
+    }
+
+    pub fn has_no_room(&self) -> bool {
+        matches!(self.outcome, LossOutcome::NoRoom | LossOutcome::ShortOfMemory)
+    }
+
+    /// How many of the lost pods get no replacement on a node.
+    pub fn n_unreplaced(&self) -> usize {
+        self.lost.saturating_sub(self.replacements.len())
+    }
+}

@@ -1,0 +1,346 @@
+//! `copepod stop`, `start` and `restart`. Each workload records its own stop, so an interrupted command can be repeated.
+
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use copepod_api::{
+    ClusterLevel,
+    compose::HEALTHY,
+    json::{at, find_number, has, set_field, text_at},
+    stops,
+};
+use serde_json::Value;
+
+use super::{
+    owned_pods::{self, OwnedPods},
+    rollout,
+    services::{self, ServiceSelection, ServiceWorkload},
+};
+use crate::{
+    client::Client,
+    error::{CliError, CliResult},
+    flags::duration,
+    output::with_progress,
+    server_limits::ServerLimits,
+};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// How often a patch is repeated because the workload changed in between.
+const CONFLICTS_MAX: usize = 20;
+
+/// The annotation that the console of version 0.3.0 wrote instead of `stops::STOPPED`.
+const STOPPED_IN_CONSOLE: &str = "copepod.io/stopped-from";
+
+#[derive(Args)]
+pub struct LifecycleArgs {
+    #[command(flatten)]
+    selection: ServiceSelection,
+    /// Change all services at once, and do not wait for their pods
+    #[arg(long)]
+    no_wait: bool,
+    /// Maximum time to wait for each service
+    #[arg(long, value_name = "TIME", value_parser = duration, default_value = "10m")]
+    timeout: Duration,
+}
+
+pub async fn stop(args: LifecycleArgs, client: &Client, namespace: &str) -> CliResult {
+    let client = &client.keeping_connections();
+    if ServerLimits::of(client).await?.is_none_or(|limits| limits.level < ClusterLevel::FOUR) {
+        return Err(CliError::new("`copepod stop` needs a Copepod cluster of level 4")
+            .hint("finish the upgrade of the cluster, or use `copepod scale --replicas 0`"));
+    }
+
+    let command = Lifecycle { args, client, namespace };
+    let workloads = command.select(&["Job"]).await?;
+    workloads.iter().try_for_each(check_keeps_volumes)?;
+
+    let mut overdue = Vec::new();
+    for group in services::start_order(&workloads).iter().rev() {
+        for workload in group {
+            command.stop_one(workload).await?;
+        }
+        if !command.args.no_wait {
+            overdue.extend(command.until_exited(group).await?);
+        }
+    }
+
+    if overdue.is_empty() {
+        return Ok(());
+    }
+    Err(CliError::new(overdue.join("\n")).hint("if a node is down, its pods stop when it returns"))
+}
+
+pub async fn start(args: LifecycleArgs, client: &Client, namespace: &str) -> CliResult {
+    let client = &client.keeping_connections();
+    let command = Lifecycle { args, client, namespace };
+    let selected = command.select(&["Job"]).await?;
+    let named: Vec<String> = selected.iter().filter(|_| command.has_names()).map(ServiceWorkload::label).collect();
+    let workloads = services::with_dependencies(selected, ServiceWorkload::all(client, namespace).await?);
+
+    let mut started = Vec::new();
+    for workload in services::start_order(&workloads).into_iter().flatten() {
+        let is_named = named.contains(&workload.label());
+        if start_patch(&workload.object, is_named).is_some() {
+            command.await_dependencies(workload, &workloads).await?;
+            command.start_one(workload, is_named).await?;
+            started.push(workload);
+        }
+    }
+
+    if started.is_empty() {
+        eprintln!("nothing to start");
+    }
+    command.until_ready(&started).await
+}
+
+pub async fn restart(args: LifecycleArgs, client: &Client, namespace: &str) -> CliResult {
+    let client = &client.keeping_connections();
+    let command = Lifecycle { args, client, namespace };
+    let workloads = command.select(&["Job", "CronJob"]).await?;
+    for workload in &workloads {
+        rollout::check_not_paused(&workload.object, &workload.label(), namespace)?;
+    }
+
+    for group in services::start_order(&workloads) {
+        for workload in &group {
+            if start_patch(&workload.object, command.has_names()).is_some() {
+                command.start_one(workload, command.has_names()).await?;
+            } else if workload.keeps_running() {
+                rollout::restart_workload(client, namespace, workload.label()).await?;
+            }
+        }
+        command.until_ready(&group).await?;
+    }
+    Ok(())
+}
+
+/// Returns no patch for a workload that is stopped, so that its recorded size stays, or for a CronJob that was suspended
+/// in another way, so that starting the project does not resume it.
+fn stop_patch(workload: &Value) -> Option<Value> {
+    let is_stopped = stops::is_stopped(&with_current_annotation(workload));
+    (!is_stopped && *at(workload, "spec.suspend") != true).then(|| stops::stop_patch(workload))
+}
+
+/// Starting a project reverts only its stop. A service that is named also starts if it was scaled to zero or suspended.
+fn start_patch(workload: &Value, is_named: bool) -> Option<Value> {
+    let is_idle = *at(workload, "spec.replicas") == 0 || *at(workload, "spec.suspend") == true;
+    let workload = with_current_annotation(workload);
+    let needs_start = stops::is_stopped(&workload) || is_named && is_idle;
+    if !needs_start {
+        return None;
+    }
+
+    let mut patch = stops::start_patch(&workload, u32::from(is_named));
+    set_field(&mut patch, ["metadata", "annotations", STOPPED_IN_CONSOLE], Value::Null);
+    Some(patch)
+}
+
+/// Returns a workload with its stop recorded in `stops::STOPPED`, even if the old console has stopped it.
+fn with_current_annotation(workload: &Value) -> Value {
+    let annotations = at(workload, "metadata.annotations");
+    let mut current = workload.clone();
+    if let Some(record) = annotations.get(stops::STOPPED).or(annotations.get(STOPPED_IN_CONSOLE)) {
+        set_field(&mut current, ["metadata", "annotations", stops::STOPPED], record.clone());
+    }
+    current
+}
+
+struct Lifecycle<'a> {
+    args: LifecycleArgs,
+    client: &'a Client,
+    namespace: &'a str,
+}
+
+impl Lifecycle<'_> {
+    fn has_names(&self) -> bool {
+        !self.args.selection.names.is_empty()
+    }
+
+    async fn select(&self, unsupported_kinds: &[&str]) -> CliResult<Vec<ServiceWorkload>> {
+        let workloads = self.args.selection.workloads(self.client, self.namespace).await?;
+        if self.has_names()
+            && let Some(job) = workloads.iter().find(|workload| unsupported_kinds.contains(&&*workload.kind.name))
+        {
+            return Err(CliError::new(format!(
+                "{} is a {}, whose pods run until they finish",
+                job.service(),
+                job.kind.name
+            ))
+            .hint(format!(
+                "`copepod run {} -n {}` runs it now; to end a run, delete its Job",
+                job.service(),
+                self.namespace
+            )));
+        }
+        Ok(workloads)
+    }
+
+    async fn stop_one(&self, workload: &ServiceWorkload) -> CliResult {
+        if workload.kind.name != "Job" {
+            let outcome = if self.patch(workload, stop_patch).await? { "stopped" } else { "is already stopped" };
+            println!("{} {outcome}", workload.label());
+        }
+
+        // A Job counts its pods here, and a CronJob lists its Jobs.
+        let active = at(&workload.object, "status.active");
+        if active.as_u64() > Some(0) || active.get(0).is_some() {
+            eprintln!("warning: the current run of {} continues; to end it, delete its Job", workload.label());
+        }
+        Ok(())
+    }
+
+    async fn start_one(&self, workload: &ServiceWorkload, is_named: bool) -> CliResult {
+        if self.patch(workload, |current| start_patch(current, is_named)).await? {
+            println!("{} started", workload.label());
+        }
+        Ok(())
+    }
+
+    /// Patches the current state of a workload, and returns whether a patch was needed.
+    async fn patch(&self, workload: &ServiceWorkload, decide: impl Fn(&Value) -> Option<Value>) -> CliResult<bool> {
+        let api = self.client.api_of(workload.kind, self.namespace);
+        let mut conflicts = 0;
+        loop {
+            let current = self.read(workload).await?;
+            let Some(mut patch) = decide(&current) else { return Ok(false) };
+            set_field(&mut patch, ["metadata", "resourceVersion"], at(&current, "metadata.resourceVersion").clone());
+
+            match api.merge(workload.name(), &patch).await? {
+                Ok(_) => return Ok(true),
+                Err(status) if status.code() == 409 && conflicts < CONFLICTS_MAX => conflicts += 1,
+                Err(status) => return Err(status.into()),
+            }
+        }
+    }
+
+    async fn read(&self, workload: &ServiceWorkload) -> CliResult<Value> {
+        Ok(self.client.api_of(workload.kind, self.namespace).get(workload.name()).await??)
+    }
+
+    async fn until_exited(&self, group: &[&ServiceWorkload]) -> CliResult<Vec<String>> {
+        let all = OwnedPods::read(self.client, self.namespace).await?;
+        let stopped = group.iter().filter(|workload| workload.keeps_running());
+        let pods: Vec<&Value> = stopped.flat_map(|workload| all.of(&workload.kind.name, workload.name())).collect();
+
+        let exited = tokio::time::timeout(self.args.timeout, owned_pods::until_exited(self.client, &pods)).await;
+        exited
+            .map_err(|_| CliError::new("the pods have not exited in time").hint("run the command again to continue"))?
+    }
+
+    /// Waits for the conditions of `depends_on`. A Job does not run again, so its own dependencies take its place.
+    async fn await_dependencies(&self, workload: &ServiceWorkload, all: &[ServiceWorkload]) -> CliResult {
+        if self.args.no_wait {
+            return Ok(());
+        }
+
+        let needed = services::with_dependencies(vec![workload.clone()], all.to_vec());
+        for dependency in needed.iter().skip(1).filter(|dependency| dependency.keeps_running()) {
+            if needed.iter().any(|dependent| dependent.condition_on(dependency) == Some(HEALTHY)) {
+                self.until(dependency, "healthy", |pod| crate::workloads::is_ready(pod) || has_succeeded(pod)).await?;
+            } else {
+                self.until(dependency, "running", |pod| {
+                    text_at(pod, "status.phase") == "Running" || has_succeeded(pod)
+                })
+                .await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn until_ready(&self, workloads: &[&ServiceWorkload]) -> CliResult {
+        for workload in workloads.iter().filter(|workload| !self.args.no_wait && workload.keeps_running()) {
+            // Starting a DaemonSet does not change its generation, so its old status would count as a complete rollout.
+            if workload.kind.name == "DaemonSet" && stops::is_stopped(&workload.object) {
+                self.until(workload, "started", |_| true).await?;
+            }
+            rollout::until_rolled_out(self.client, self.namespace, workload.label(), self.args.timeout).await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until a pod of a workload is in a state, unless the workload is ready or has no replicas.
+    async fn until(&self, workload: &ServiceWorkload, state: &str, is_reached: fn(&Value) -> bool) -> CliResult {
+        let label = workload.label();
+        let began = Instant::now();
+        let waiting = async {
+            while !self.has_pod(workload, is_reached).await? {
+                if began.elapsed() > self.args.timeout {
+                    return Err(CliError::new(format!("{label} is not {state} in time"))
+                        .hint(format!("`copepod why {label} -n {}` shows the cause", self.namespace)));
+                }
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+            Ok(())
+        };
+        with_progress(|| format!("waiting until {label} is {state}"), waiting).await
+    }
+
+    async fn has_pod(&self, workload: &ServiceWorkload, is_wanted: fn(&Value) -> bool) -> CliResult<bool> {
+        let current = self.read(workload).await?;
+        if *at(&current, "spec.replicas") == 0 || find_number(&current, "status.readyReplicas") > Some(0) {
+            return Ok(true);
+        }
+
+        let all = OwnedPods::read(self.client, self.namespace).await?;
+        let pods = all.of(&workload.kind.name, workload.name());
+        Ok(pods.into_iter().any(|pod| !has(pod, "metadata.deletionTimestamp") && is_wanted(pod)))
+    }
+}
+
+fn has_succeeded(pod: &Value) -> bool {
+    text_at(pod, "status.phase") == "Succeeded"
+}
+
+fn check_keeps_volumes(workload: &ServiceWorkload) -> CliResult {
+    if text_at(&workload.object, "spec.persistentVolumeClaimRetentionPolicy.whenScaled") != "Delete" {
+        return Ok(());
+    }
+    Err(CliError::new(format!(
+        "stopping {} would delete its PVCs, because it has `whenScaled: Delete`",
+        workload.label()
+    ))
+    .hint("nothing was stopped; change that policy, or use `copepod scale --replicas 0`"))
+}
+
+#[cfg(test)]
+mod tests {
+    use copepod_api::patch::merge;
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn starting_a_project_restores_what_it_had() {
+        for (kind, spec) in [
+            ("Deployment", json!({"replicas": 3})),
+            ("Deployment", json!({"replicas": 0})),
+            ("CronJob", json!({"suspend": false})),
+            ("DaemonSet", json!({})),
+        ] {
+            let original = json!({"kind": kind, "metadata": {"annotations": {}}, "spec": spec});
+            assert_eq!(start_patch(&original, false), None);
+
+            let stopped = merge(original.clone(), &stop_patch(&original).unwrap());
+            assert_eq!(stop_patch(&stopped), None);
+            assert_eq!(merge(stopped.clone(), &start_patch(&stopped, false).unwrap()), original);
+        }
+    }
+
+    #[test]
+    fn a_service_that_the_old_console_has_stopped_gets_its_replicas_back() {
+        let stopped = json!({"metadata": {"annotations": {STOPPED_IN_CONSOLE: "3"}}, "spec": {"replicas": 0}});
+        assert_eq!(stop_patch(&stopped), None);
+
+        let started = merge(stopped.clone(), &start_patch(&stopped, false).unwrap());
+        assert_eq!(started, json!({"metadata": {"annotations": {}}, "spec": {"replicas": 3}}));
+    }
+
+    #[test]
+    fn a_cron_job_that_was_suspended_starts_only_by_name() {
+        let suspended = json!({"kind": "CronJob", "spec": {"suspend": true}});
+        assert_eq!(stop_patch(&suspended), None);
+        assert_eq!(start_patch(&suspended, false), None);
+        assert_eq!(start_patch(&suspended, true).unwrap()["spec"], json!({"suspend": false}));
+    }
+}

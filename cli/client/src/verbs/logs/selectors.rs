@@ -1,0 +1,88 @@
+//! Makes label selectors for the pods of several services, and for those of a workload that was deleted.
+
+use copepod_api::{
+    compose::SERVICE_LABEL,
+    json::{at, list_at, map_at, text_at},
+};
+use k8s_openapi::api::core::v1::Pod;
+use kube_core::params::ListParams;
+use serde_json::Value;
+
+use crate::{
+    client::Client,
+    error::{CliError, CliResult},
+    output::text,
+    targets::{self, names::service_label},
+};
+
+const TEMPLATE_HASH: &str = "pod-template-hash";
+
+/// The labels that controllers add, and that differ between the pods of one workload.
+const VARYING_LABELS: [&str; 6] = [
+    TEMPLATE_HASH,
+    "controller-revision-hash",
+    "pod-template-generation",
+    "statefulset.kubernetes.io/pod-name",
+    "apps.kubernetes.io/pod-index",
+    "batch.kubernetes.io/job-completion-index",
+];
+
+pub async fn of_services(names: &[String], client: &Client, namespace: &str) -> CliResult<String> {
+    let mut services = Vec::new();
+    for name in names {
+        let (_, workload) = targets::workload(client, namespace, name).await?;
+        let Some(service) = at(&workload, "metadata.labels")[SERVICE_LABEL].as_str() else {
+            return Err(CliError::new(format!("{name} is not a Compose service, so it must be the only name"))
+                .hint("select several workloads with -l, as in -l 'app in (web,db)', or a container with -c"));
+        };
+        services.push(service.to_owned());
+    }
+    Ok(format!("{SERVICE_LABEL} in ({})", services.join(",")))
+}
+
+/// Returns `None` if the history has no pod of such a workload, or has a pod of that name.
+pub async fn of_deleted_workload(name: &str, client: &Client, namespace: &str) -> Option<String> {
+    let pods = deleted_pods(ListParams::default(), client, namespace).await;
+    if pods.iter().any(|pod| text_at(pod, "metadata.name") == name) {
+        return None;
+    }
+    pods.iter().find_map(|pod| of_siblings(pod, name))
+}
+
+/// Lists the deleted pods in the history. The list is empty if the history cannot be read.
+pub async fn deleted_pods(params: ListParams, client: &Client, namespace: &str) -> Vec<Value> {
+    client.api::<Pod>(namespace).past("deleted-since", "0").list(params).await.unwrap_or_default()
+}
+
+/// Returns the selector for all pods of the workload `name`, if this pod is one of them.
+fn of_siblings(pod: &Value, name: &str) -> Option<String> {
+    let labels = at(pod, "metadata.labels");
+    let service = service_label(name);
+    if labels[SERVICE_LABEL] == service {
+        return Some(format!("{SERVICE_LABEL}={service}"));
+    }
+
+    let owner = text_at(list_at(pod, "metadata.ownerReferences").first()?, "name");
+    if owner != name && owner != format!("{name}-{}", text(&labels[TEMPLATE_HASH])) {
+        return None;
+    }
+
+    let common = map_at(pod, "metadata.labels").filter(|(key, _)| !VARYING_LABELS.contains(key));
+    let terms: Vec<String> = common.map(|(key, value)| format!("{key}={}", text(value))).collect();
+    (!terms.is_empty()).then(|| terms.join(","))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_deleted_pod_selects_all_revisions_of_its_own_workload() {
+        let labels = json!({"app": "api", TEMPLATE_HASH: "5f"});
+        let pod = json!({"metadata": {"labels": labels, "ownerReferences": [{"name": "web-api-5f"}]}});
+        assert_eq!(of_siblings(&pod, "web-api").as_deref(), Some("app=api"));
+        assert_eq!(of_siblings(&pod, "web"), None);
+    }
+}

@@ -1,0 +1,168 @@
+//! Prepares `copepod run` for a service that is only in the local Compose file: before the first apply, or with a profile.
+//!
+//! As in Docker Compose, the services that it depends on are started, and they keep running. Nothing that an existing
+//! workload uses is changed.
+
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
+
+use copepod_api::{
+    compose::pod_template,
+    json::{self, at, map_at},
+    rollouts::verdict::RolloutOutlook,
+    stored_value,
+};
+use serde_json::Value;
+
+use crate::{
+    client::Client,
+    error::{CliError, CliResult},
+    manifests::{ObjectManifest, ResolvedInput, sources::ManifestSources},
+    output::with_progress,
+    projects,
+    targets::names::service_label,
+    transactions::{ApplyOptions, Transactions},
+    verbs::{
+        apply::seed::SeedPlan,
+        services::{self, ServiceWorkload, WORKLOAD_KINDS},
+    },
+    workloads::own_delay,
+};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Creates what a service needs, and returns the manifest of its workload. Returns `None` if no local file has it.
+pub async fn prepare(client: &Client, namespace: &str, service: &str, timeout: Duration) -> CliResult<Option<Value>> {
+    if projects::current_checkout(client, namespace).await?.is_none() {
+        return Ok(None);
+    }
+
+    let sources = ManifestSources::for_service(service);
+    let options = ApplyOptions::default();
+    let input = options.read(&sources, namespace).await?.resolve(client, Some(namespace)).await?;
+    let described = workloads_of(&input.manifests);
+    let Some(own) = described.iter().find(|it| it.service() == service_label(service)).cloned() else {
+        return Ok(None);
+    };
+
+    eprintln!("{service} is not applied in namespace {namespace}, so it runs from the Compose file");
+    let ResolvedInput { manifests, steps, warnings, .. } = input;
+    warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+    if !steps.conflicts.is_empty() {
+        return Err(CliError::new(steps.conflicts.join("\n")).hint("nothing was changed; delete the old service first"));
+    }
+
+    let live = ServiceWorkload::all(client, namespace).await?;
+    let mut missing = described;
+    missing.retain(|new| !live.iter().any(|it| it.service() == new.service() && it.project() == new.project()));
+    let new = services::with_dependencies(vec![own.clone()], missing);
+    let manifests = needed_manifests(client, manifests, &new, &live).await?;
+
+    if !manifests.is_empty() {
+        let transactions = Transactions::of(client, &manifests, &sources, &options, Some(namespace)).await?;
+        let transactions = transactions.ok_or_else(|| CliError::new("this server does not support transactions"))?;
+        transactions.send_whole(true).await?;
+
+        // Standard output belongs to the command.
+        let mut files = SeedPlan::of(client, &manifests, &steps.seeds).await?;
+        files.report = |line| eprintln!("{line}");
+        files.send(client, &manifests, timeout).await?;
+        transactions.send_whole(false).await?;
+        files.record_empty_claims(client).await;
+        manifests.iter().for_each(|manifest| eprintln!("{} applied", manifest.label()));
+    }
+
+    for dependency in services::start_order(&new[1..]).into_iter().flatten() {
+        let waiting = until_ready(client, namespace, dependency, timeout);
+        with_progress(|| format!("waiting for {}", dependency.label()), waiting).await?;
+    }
+    Ok(Some(own.object))
+}
+
+fn workloads_of(manifests: &[ObjectManifest]) -> Vec<ServiceWorkload> {
+    let workloads = manifests.iter().filter(|manifest| WORKLOAD_KINDS.contains(&&*manifest.kind.name));
+    workloads.map(|it| ServiceWorkload { kind: it.kind, object: stored_value(it.json.as_bytes()) }).collect()
+}
+
+/// Selects the manifests to apply. The first of the `new` workloads is the service of the command.
+async fn needed_manifests(
+    client: &Client,
+    manifests: Vec<ObjectManifest>,
+    new: &[ServiceWorkload],
+    live: &[ServiceWorkload],
+) -> CliResult<Vec<ObjectManifest>> {
+    let dependencies = &new[1..];
+    let mut needed = Vec::new();
+    for manifest in manifests {
+        let object = stored_value(manifest.json.as_bytes());
+        let is_needed = match &*manifest.kind.name {
+            "ConfigMap" | "Secret" | "PersistentVolumeClaim" => {
+                uses(new, &manifest.name) && !uses(live, &manifest.name)
+            }
+            "Service" => json::has(&object, "spec.selector") && selects(&object, "spec.selector", dependencies),
+            "NetworkPolicy" => needs_policy(client, &manifest, new, live).await?,
+            _ => dependencies.iter().any(|dependency| dependency.label() == manifest.label()),
+        };
+        if is_needed {
+            needed.push(manifest);
+        }
+    }
+    Ok(needed)
+}
+
+async fn needs_policy(
+    client: &Client,
+    manifest: &ObjectManifest,
+    new: &[ServiceWorkload],
+    live: &[ServiceWorkload],
+) -> CliResult<bool> {
+    const SELECTOR: &str = "spec.podSelector.matchLabels";
+    let policy = stored_value(manifest.json.as_bytes());
+    if !selects(&policy, SELECTOR, new) {
+        return Ok(false);
+    }
+    if !selects(&policy, SELECTOR, live) {
+        return Ok(true);
+    }
+
+    match manifest.api(client).get(&manifest.name).await? {
+        Ok(_) => Ok(false),
+        Err(status) if status.code() == 404 => {
+            Err(CliError::new(format!("the service needs {}, which also affects running services", manifest.label()))
+                .hint("apply the project first, with the service's --profile"))
+        }
+        Err(status) => Err(status.into()),
+    }
+}
+
+/// Returns whether a pod spec contains the name of an object.
+fn uses(workloads: &[ServiceWorkload], name: &str) -> bool {
+    let quoted = format!("\"{name}\"");
+    workloads.iter().any(|workload| at(pod_template(&workload.object), "spec").to_string().contains(&quoted))
+}
+
+fn selects(object: &Value, selector: &str, workloads: &[ServiceWorkload]) -> bool {
+    workloads.iter().any(|workload| {
+        let labels: BTreeMap<&str, &Value> = map_at(pod_template(&workload.object), "metadata.labels").collect();
+        map_at(object, selector).all(|(key, value)| labels.get(key) == Some(&value))
+    })
+}
+
+async fn until_ready(client: &Client, namespace: &str, workload: &ServiceWorkload, timeout: Duration) -> CliResult {
+    let api = client.api_of(workload.kind, namespace);
+    let began = Instant::now();
+    while let Some(delay) = own_delay(&workload.kind.name, &api.get(workload.name()).await??)? {
+        if delay.outlook == RolloutOutlook::Hopeless || began.elapsed() > timeout {
+            let label = workload.label();
+            return Err(CliError::new(format!(
+                "the command did not start, because {label} is not ready: {}",
+                delay.why
+            ))
+            .hint(format!("`copepod why {label} -n {namespace}` shows the cause")));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}

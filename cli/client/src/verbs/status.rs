@@ -1,0 +1,118 @@
+//! `copepod status`: shows whether everything is all right. The server decides that, and this command only prints it.
+
+mod screen;
+
+use std::{
+    io::{self, IsTerminal},
+    time::{Duration, Instant},
+};
+
+use clap::Args;
+use copepod_api::{Status, Timestamp, json::set_field, percent_encoding::encode};
+use copepod_problems::{StatusOverview, StatusVerdict};
+use serde_json::json;
+
+use crate::{
+    client::Client,
+    error::{CliError, CliResult, ErrorContext},
+    os,
+    output::say,
+};
+use screen::Screen;
+pub(super) use screen::state;
+
+/// How long to wait for missing checks. A new leader needs one or two evaluations, which are five seconds apart.
+const CHECKS_TIMEOUT: Duration = Duration::from_secs(15);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Args)]
+#[command(after_help = "Examples:\n  copepod status\n  copepod status -n shop --all\n  copepod status -o json")]
+pub struct OverviewArgs {
+    /// List every application and problem in full, even if that takes more than one screen
+    #[arg(long)]
+    all: bool,
+    /// Include all namespaces that you may read, which is the default without --namespace
+    #[arg(long, short = 'A')]
+    all_namespaces: bool,
+    /// Print JSON instead of text
+    #[arg(short, long, value_parser = ["json"], value_name = "FORMAT")]
+    output: Option<String>,
+}
+
+pub async fn run(args: OverviewArgs, client: &Client, namespace: Option<&str>) -> CliResult {
+    let client = &client.keeping_connections();
+    let namespace = namespace.filter(|_| !args.all_namespaces);
+    let (cluster, overview) = tokio::join!(client.cluster(), fetch_checked(client, namespace));
+    let overview = overview?;
+
+    if args.output.is_some() {
+        let mut answer = json!(overview);
+        set_field(&mut answer, ["cluster"], json!({"name": cluster.name, "address": cluster.address}));
+        println!("{answer:#}");
+    } else {
+        let terminal = os::terminal_size().filter(|_| io::stdout().is_terminal());
+        let limit = (!args.all).then(|| Screen::of(terminal));
+        say!("{}", screen::render(&cluster.to_string(), &overview, limit, Timestamp::now()).join("\n"));
+    }
+
+    exit_result(overview.verdict)
+}
+
+/// Returns the result that decides the exit status.
+fn exit_result(verdict: StatusVerdict) -> CliResult {
+    match verdict {
+        StatusVerdict::Ok | StatusVerdict::Warning => Ok(()),
+        StatusVerdict::Critical => Err(CliError::new("the status is critical")),
+        StatusVerdict::Unknown => Err(CliError::new("the status is unknown, because not everything could be checked")),
+    }
+}
+
+/// Asks for the overview until it has a verdict, or `CHECKS_TIMEOUT` has passed.
+async fn fetch_checked(client: &Client, namespace: Option<&str>) -> CliResult<StatusOverview> {
+    let began = Instant::now();
+    let mut overview = fetch(client, namespace).await?.ok_or_else(unsupported)?;
+    if overview.verdict == StatusVerdict::Unknown && io::stderr().is_terminal() {
+        eprintln!("waiting up to {} s for missing checks", CHECKS_TIMEOUT.as_secs());
+    }
+
+    while overview.verdict == StatusVerdict::Unknown && began.elapsed() < CHECKS_TIMEOUT {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        overview = fetch(client, namespace).await?.ok_or_else(unsupported)?;
+    }
+    Ok(overview)
+}
+
+/// Asks for the overview of one namespace, or of all. Returns `None` if the server is older than version 0.4.0.
+pub(super) async fn fetch(client: &Client, namespace: Option<&str>) -> CliResult<Option<StatusOverview>> {
+    match client.get(&format!("/copepod/v1/status?namespace={}", encode(namespace.unwrap_or_default()))).await? {
+        Err(status) if is_unknown_path(&status) => Ok(None),
+        answer => serde_json::from_value(answer?).context("failed to read the status; upgrade this client"),
+    }
+}
+
+/// Returns whether a server refuses an endpoint itself. A refusal that concerns an object has the object's name.
+pub(super) fn is_unknown_path(status: &Status) -> bool {
+    matches!(status.code(), 403 | 404) && status.details().is_none_or(|details| details.name.is_none())
+}
+
+pub(super) fn unsupported() -> CliError {
+    CliError::new("an overview of problems needs servers of Copepod 0.4.0 or later")
+        .hint("until you upgrade, use `copepod alerts` and `copepod get pods -A`")
+}
+
+/// Prints all problems in full, for `copepod why`.
+pub(super) fn print_problems(overview: &StatusOverview) {
+    say!("{}", screen::attention(overview).join("\n"));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_command_fails_if_the_status_is_critical_or_unknown() {
+        for (verdict, succeeds) in [("ok", true), ("warning", true), ("unknown", false), ("critical", false)] {
+            assert_eq!(exit_result(serde_json::from_value(json!(verdict)).unwrap()).is_ok(), succeeds, "{verdict}");
+        }
+    }
+}

@@ -1,0 +1,296 @@
+//! Lays out an overview so that it fits on one screen. Problems get their room first, and applications get the rest.
+
+use copepod_api::{Timestamp, time::format_age};
+use copepod_problems::{
+    AlertSeverity, ApplicationHealth, ApplicationOverview, FindingSubject, ScheduleOverview, StatusOverview,
+    StatusProblem, StatusVerdict,
+};
+
+use crate::output::{counted, plain, table};
+
+/// The rows for two blank lines, an error message and the next prompt.
+const RESERVED_ROWS: usize = 4;
+
+/// The rows that problems leave for the table of applications, if they can.
+const TABLE_ROWS_MIN: usize = 5;
+
+/// The size of a terminal. It wraps long lines, so URLs and commands stay intact but take more rows.
+#[derive(Clone, Copy)]
+pub(super) struct Screen {
+    columns: usize,
+    rows: usize,
+}
+
+impl Screen {
+    /// Takes the columns and rows that a terminal reports. The default is 80 by 24.
+    pub(super) fn of(terminal: Option<(u16, u16)>) -> Screen {
+        let (columns, rows) = terminal.filter(|(columns, rows)| *columns > 0 && *rows > 0).unwrap_or((80, 24));
+        Screen { columns: columns.into(), rows: rows.into() }
+    }
+
+    fn height(self, lines: &[String]) -> usize {
+        lines.iter().map(|line| line.chars().count().div_ceil(self.columns).max(1)).sum()
+    }
+}
+
+/// Returns the lines of `copepod status`. Without a screen, nothing is omitted or shortened.
+pub(super) fn render(cluster: &str, overview: &StatusOverview, screen: Option<Screen>, now: Timestamp) -> Vec<String> {
+    let heading = heading(cluster, overview, now);
+    let all = &overview.applications;
+    let Some(screen) = screen else {
+        return [heading, applications(all, all.len()), attention(overview)].join(&String::new());
+    };
+
+    let room = screen.rows.saturating_sub(RESERVED_ROWS + screen.height(&heading));
+    let table_rows = screen.height(&applications(all, all.len())).min(TABLE_ROWS_MIN);
+    let problems = fitted_attention(overview, screen, room.saturating_sub(table_rows));
+
+    let room = room.saturating_sub(screen.height(&problems));
+    let n_shown = (1..=all.len().min(room)).rfind(|count| screen.height(&applications(all, *count)) <= room);
+    [heading, applications(all, n_shown.unwrap_or(0)), problems].join(&String::new())
+}
+
+/// Returns the verdict, what could not be checked, and all problems in full.
+pub(super) fn attention(overview: &StatusOverview) -> Vec<String> {
+    let mut lines = introduction(overview);
+    lines.extend(overview.problems.iter().flat_map(|problem| details(problem, usize::MAX)));
+    lines
+}
+
+/// Shortens `attention` to `room` rows. The worst problem always has its details, even if that takes more.
+fn fitted_attention(overview: &StatusOverview, screen: Screen, room: usize) -> Vec<String> {
+    let complete = attention(overview);
+    let Some((worst, others)) = overview.problems.split_first() else { return complete };
+    if screen.height(&complete) <= room {
+        return complete;
+    }
+
+    let mut lines = introduction(overview);
+    // The last row says where the rest is.
+    let room = room.saturating_sub(1);
+    let free = room.saturating_sub(screen.height(&lines));
+    let in_full = details(worst, usize::MAX);
+    lines.extend(if screen.height(&in_full) <= free { in_full } else { details(worst, screen.columns) });
+
+    let mut n_listed = 0;
+    for problem in others {
+        let free = room.saturating_sub(screen.height(&lines));
+        if free == 0 {
+            break;
+        }
+
+        // The hint of a warning must leave a row for each later problem.
+        let n_later = others.len() - n_listed - 1;
+        let reserved = if problem.severity == AlertSeverity::Critical { 0 } else { n_later };
+        let in_full = details(problem, usize::MAX);
+        if screen.height(&in_full) + reserved <= free {
+            lines.extend(in_full);
+        } else {
+            let rows = free.saturating_sub(n_later).max(2).min(free);
+            lines.push(shorten(&format!("{}: {}", title(problem), problem.message), rows * screen.columns));
+        }
+        n_listed += 1;
+    }
+    lines.push(match others.len() - n_listed {
+        0 => "`copepod why` has the details".to_owned(),
+        n_omitted => format!("and {n_omitted} more; `copepod why` lists all"),
+    });
+    lines
+}
+
+fn introduction(overview: &StatusOverview) -> Vec<String> {
+    let mut lines = vec![verdict(overview)];
+    lines.extend(overview.unchecked.iter().map(|reason| format!("unknown: {reason}")));
+    lines
+}
+
+fn heading(cluster: &str, overview: &StatusOverview, now: Timestamp) -> Vec<String> {
+    let mut lines = vec![format!("Cluster:   {cluster}")];
+    if let Some((servers, nodes)) = overview.servers.zip(overview.nodes) {
+        let servers = format!("{} of {}", servers.ready, counted(servers.total, "server"));
+        lines.push(format!("Machines:  {servers} and {} of {} ready", nodes.ready, counted(nodes.total, "node")));
+    }
+
+    lines.extend(overview.reboot.iter().map(|progress| format!("Reboot:    {}", plain(progress))));
+    lines.extend(overview.machine_loss.iter().map(|summary| format!("Failover:  {summary}")));
+    lines.extend(overview.backups.iter().map(|schedules| format!("Backup:    {}", last_backup(schedules, now))));
+    lines
+}
+
+fn last_backup(schedules: &[ScheduleOverview], now: Timestamp) -> String {
+    let Some(newest) = schedules.iter().max_by_key(|schedule| schedule.last_successful_time) else {
+        return "none is scheduled; see `copepod backup schedule --help`".to_owned();
+    };
+
+    let age = match newest.last_successful_time {
+        Some(time) => format!("{} ago", format_age(Some(time), now)),
+        None => "none has completed yet".to_owned(),
+    };
+    format!("{age} (schedule {}{})", newest.name, if newest.suspended { ", suspended" } else { "" })
+}
+
+/// Returns a table of the first `n_shown` applications.
+fn applications(all: &[ApplicationOverview], n_shown: usize) -> Vec<String> {
+    if all.is_empty() {
+        return vec!["no applications".to_owned()];
+    }
+
+    let (shown, omitted) = all.split_at(n_shown);
+    let mut rows = vec![["NAMESPACE", "APPLICATION", "RELEASE", "READY", "STATE", "URL"].map(str::to_owned)];
+    rows.extend(shown.iter().map(row));
+
+    let mut lines: Vec<String> = table(&rows).lines().map(str::to_owned).collect();
+    if !omitted.is_empty() {
+        let n_ready = omitted.iter().filter(|application| application.state == ApplicationHealth::Ready).count();
+        lines.push(format!("and {} more ({n_ready} ready); --all lists them", omitted.len()));
+    }
+    lines
+}
+
+fn row(application: &ApplicationOverview) -> [String; 6] {
+    let pods = application.pods;
+    let url = match application.urls.as_slice() {
+        [] => "-".to_owned(),
+        [only] => only.clone(),
+        [first, others @ ..] => format!("{first} and {} more", others.len()),
+    };
+
+    [
+        application.namespace.clone(),
+        application.name.clone(),
+        application.release.map_or("-".to_owned(), |number| number.to_string()),
+        if pods.total == 0 { "-".to_owned() } else { format!("{}/{}", pods.ready, pods.total) },
+        state(application),
+        url,
+    ]
+}
+
+pub(in crate::verbs) fn state(application: &ApplicationOverview) -> String {
+    match application.state {
+        ApplicationHealth::Stopped if application.pods.ready > 0 => "PartlyStopped".to_owned(),
+        state => format!("{state:?}"),
+    }
+}
+
+fn verdict(overview: &StatusOverview) -> String {
+    if !overview.problems.is_empty() {
+        return format!("{}:", counted(overview.problems.len(), "problem"));
+    }
+    if overview.verdict != StatusVerdict::Ok {
+        return "not everything could be checked:".to_owned();
+    }
+
+    let scope = if overview.partial { " among the objects that you may read" } else { "" };
+    match overview.applications.iter().filter(|it| it.state == ApplicationHealth::Starting).count() {
+        0 => format!("no known problem now{scope}"),
+        n_starting => format!("waiting for {} to become ready", counted(n_starting, "application")),
+    }
+}
+
+fn title(problem: &StatusProblem) -> String {
+    let severity = match problem.severity {
+        _ if problem.silenced => "silenced",
+        AlertSeverity::Critical => "critical",
+        AlertSeverity::Warning => "warning",
+    };
+    format!("{severity}: {} ({})", place(&problem.object), problem.name)
+}
+
+/// Describes a problem. Its message and its hint may take two rows each.
+fn details(problem: &StatusProblem, columns: usize) -> Vec<String> {
+    let two_rows = columns.saturating_mul(2);
+    let mut lines = vec![shorten(&title(problem), columns), shorten(&format!("  {}", problem.message), two_rows)];
+    if !problem.related.is_empty() {
+        let related = problem.related.iter().map(|related| format!("{} ({})", place(&related.object), related.name));
+        lines.push(shorten(&format!("  same cause: {}", related.collect::<Vec<_>>().join(", ")), columns));
+    }
+
+    // A shortened hint could end in half a command.
+    let hint = format!("  hint: {}", problem.cure);
+    if hint.chars().count() <= two_rows {
+        lines.push(hint);
+    }
+    lines
+}
+
+fn place(object: &FindingSubject) -> String {
+    if object.namespace.is_empty() { object.to_string() } else { format!("{object} in {}", object.namespace) }
+}
+
+fn shorten(line: &str, length: usize) -> String {
+    if line.chars().count() <= length {
+        return line.to_owned();
+    }
+    line.chars().take(length.saturating_sub(3)).chain("...".chars()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn overview(n_applications: usize, n_problems: usize) -> StatusOverview {
+        let object = json!({"kind": "Deployment", "namespace": "shop", "name": "web"});
+        let problem = json!({
+            "name": "PodPending", "severity": "warning", "object": object, "firing": true, "silenced": false,
+            "message": "long ".repeat(100), "cure": "long ".repeat(100), "since": "2030-01-01T00:00:00Z",
+            "related": [{"name": "SiteDown", "object": object, "message": ""}],
+        });
+        let count = json!({"ready": 3, "total": 3});
+        let urls = ["https://an-address-that-needs-a-second-row.example.org"];
+        let application = json!({"urls": urls, "namespace": "shop", "name": "blog", "state": "ready", "pods": count});
+
+        let overview = json!({
+            "verdict": "unknown", "unchecked": ["the leader is new", "s2 is silent"],
+            "servers": count, "nodes": count, "backups": [], "machineLoss": "any one machine may fail",
+            "applications": vec![application; n_applications], "problems": vec![problem; n_problems],
+        });
+        serde_json::from_value(overview).unwrap()
+    }
+
+    #[test]
+    fn any_number_of_applications_and_problems_fits_on_one_screen() {
+        for n_applications in 0..30 {
+            for n_problems in 0..8 {
+                let screen = Some(Screen::of(None));
+                let lines = render("prod", &overview(n_applications, n_problems), screen, Timestamp::UNIX_EPOCH);
+                let n_rows: usize = lines.iter().map(|line| line.as_bytes().chunks(80).count().max(1)).sum();
+                assert!(n_rows <= 22, "{lines:#?}");
+                assert_eq!(lines.iter().any(|line| line.ends_with("example.org")), n_applications > 0);
+            }
+        }
+    }
+
+    #[test]
+    fn a_larger_terminal_shows_more() {
+        let screen = Some(Screen::of(Some((200, 60))));
+        let text = render("prod", &overview(40, 0), screen, Timestamp::UNIX_EPOCH).join("\n");
+        assert_eq!(text.matches("blog").count(), 40);
+    }
+
+    #[test]
+    fn the_complete_form_omits_nothing() {
+        let text = render("prod", &overview(50, 9), None, Timestamp::UNIX_EPOCH).join("\n");
+        assert_eq!(text.matches("blog").count(), 50);
+        assert_eq!(text.matches("long").count(), 9 * 200);
+    }
+
+    #[test]
+    fn an_incomplete_check_is_not_reported_as_healthy() {
+        let expected = ["not everything could be checked:", "unknown: the leader is new", "unknown: s2 is silent"];
+        assert_eq!(attention(&overview(1, 0)), expected);
+    }
+
+    #[test]
+    fn free_rows_go_to_the_worst_hint_and_to_causes() {
+        let mut overview = overview(1, 2);
+        overview.unchecked.clear();
+        overview.problems[0].message = "it crashes".to_owned();
+        overview.problems[0].cure = format!("{}the fix", "long ".repeat(40));
+        overview.problems[1].message = format!("{}the cause", "long ".repeat(30));
+
+        let text = render("prod", &overview, Some(Screen::of(None)), Timestamp::UNIX_EPOCH).join("\n");
+        assert!(["the fix", "the cause", "has the details"].iter().all(|part| text.contains(part)), "{text}");
+    }
+}

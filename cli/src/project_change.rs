@@ -1,0 +1,72 @@
+//! The client that a server starts to change a Compose project for its console.
+//!
+//! The arguments are the server's address and CA certificates. Standard input has a line with the user's token, and then
+//! the change. Standard output gets the result as JSON, or an error message if the exit status is 1.
+
+use std::{ffi::OsString, fs, io, process::ExitCode};
+
+use copepod_client::{
+    client::Client,
+    error::{CliError, CliResult, ErrorContext},
+    projects::ProjectChange,
+};
+use nix::{
+    sys::{
+        prctl,
+        resource::{Resource, setrlimit},
+    },
+    unistd::{Gid, Uid, geteuid, setgid, setgroups, setuid},
+};
+use serde_json::Value;
+
+/// The ID of `nobody` and `nogroup`.
+const NOBODY: u32 = 65534;
+
+const MEMORY_BYTES_MAX: u64 = 256 << 20;
+const CPU_SECONDS_MAX: u64 = 20;
+
+pub fn main(arguments: &[OsString]) -> ExitCode {
+    match run(arguments) {
+        Ok(answer) => {
+            println!("{answer}");
+            ExitCode::SUCCESS
+        }
+        Err(error) => {
+            println!("{}\n{}", error.message, error.hint.unwrap_or_default());
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn run(arguments: &[OsString]) -> CliResult<Value> {
+    let [address, authority_pem] = arguments else {
+        return Err(CliError::new("only servers run this command").hint("use `copepod env` or `copepod apply`"));
+    };
+    confine().context("failed to restrict the Compose converter")?;
+
+    let input = io::read_to_string(io::stdin()).context("invalid request")?;
+    let (token, change) = input.split_once('\n').unwrap_or_default();
+    let change: ProjectChange = serde_json::from_str(change).context("invalid request")?;
+
+    let client = Client::with_token(&address.to_string_lossy(), &authority_pem.to_string_lossy(), Some(token))?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("cannot start")?;
+    runtime.block_on(change.carry_out(&client.keeping_connections()))
+}
+
+/// Limits this process and gives up root, before it reads anything that a user has written.
+fn confine() -> io::Result<()> {
+    setrlimit(Resource::RLIMIT_DATA, MEMORY_BYTES_MAX, MEMORY_BYTES_MAX)?;
+    setrlimit(Resource::RLIMIT_CPU, CPU_SECONDS_MAX, CPU_SECONDS_MAX)?;
+    // It would otherwise inherit the server's protection from the OOM killer.
+    fs::write("/proc/self/oom_score_adj", "1000")?;
+
+    if geteuid().is_root() {
+        setgroups(&[])?;
+        setgid(Gid::from_raw(NOBODY))?;
+        setuid(Uid::from_raw(NOBODY))?;
+    }
+    prctl::set_no_new_privs()?;
+    // Neither a core dump nor another process of the same user may read the token.
+    prctl::set_dumpable(false)?;
+    Ok(())
+}

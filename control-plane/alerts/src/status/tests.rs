@@ -1,0 +1,163 @@
+//! Overviews of small clusters, from the real rules and a real ledger.
+
+use std::collections::BTreeMap;
+
+use copepod_api::{Key, Object, Revision};
+use copepod_problems::{ApplicationHealth, StatusOverview, StatusVerdict};
+use copepod_store::View;
+use serde_json::json;
+
+use crate::{
+    AlertLedger, OpenAlert, SiteWatch, StatusQuestion, symptoms,
+    tests::{at, crashing, node, object, owned_by, pod},
+};
+
+/// Returns a cluster with the site shop.test, whose Deployment has one pod and no endpoint.
+fn shop(node_readiness: &str, pod: Object) -> View {
+    let labels = json!({"app": "web"});
+    let path = json!({"path": "/", "pathType": "Prefix", "backend": {"service": {"name": "web"}}});
+    let ingress = json!({"tls": [{"hosts": ["*.test"]}], "rules": [{"host": "shop.test", "http": {"paths": [path]}}]});
+    let deployment = json!({"replicas": 1, "template": {"metadata": {"labels": labels}}});
+
+    let objects = [
+        node("n1", node_readiness),
+        object("Deployment.apps", "web", json!({"spec": deployment})),
+        object("ReplicaSet.apps", "web-1", json!({"metadata": owned_by("Deployment", "web", 0)})),
+        object("Service", "web", json!({"spec": {"selector": labels}})),
+        object("Ingress.networking.k8s.io", "site", json!({"spec": ingress})),
+        pod,
+    ];
+    View::restore(Revision(1), at(0), objects)
+}
+
+fn observe(ledger: &mut AlertLedger, view: &View, second: i64) -> Vec<OpenAlert> {
+    let now = at(second);
+    let found = [symptoms(view, now), SiteWatch::default().symptoms(view, &BTreeMap::new(), now)].concat();
+
+    ledger.observe(view, &found, now);
+    OpenAlert::all(ledger, &found, now)
+}
+
+fn overview(view: &View, alerts: Vec<OpenAlert>) -> StatusOverview {
+    StatusQuestion { view, namespace: None, may_read: &|_| true, now: at(200) }.answer(alerts, Vec::new())
+}
+
+fn after(seconds: i64, view: &View) -> StatusOverview {
+    let mut ledger = AlertLedger::default();
+    observe(&mut ledger, view, 0);
+    overview(view, observe(&mut ledger, view, seconds))
+}
+
+fn names(overview: &StatusOverview) -> Vec<Vec<&str>> {
+    let problems = overview.problems.iter().map(|problem| {
+        let related = problem.related.iter().map(|related| related.name.as_str());
+        std::iter::once(problem.name.as_str()).chain(related).collect()
+    });
+    problems.collect()
+}
+
+#[test]
+fn a_crash_and_its_site_are_one_critical_problem_before_any_alert_fires() {
+    let view = shop("True", crashing("a"));
+    assert_eq!(names(&after(5, &view)), [["KubePodCrashLooping"]]);
+
+    let status = after(25, &view);
+    assert_eq!(names(&status), [["KubePodCrashLooping", "SiteDown"]]);
+    assert_eq!(status.verdict, StatusVerdict::Critical);
+    assert!(!status.problems[0].firing);
+    assert_eq!(status.applications[0].state, ApplicationHealth::Critical);
+    assert_eq!(status.applications[0].urls, ["https://shop.test"]);
+}
+
+#[test]
+fn a_crash_loop_without_a_site_is_critical_after_five_minutes_without_a_ready_pod() {
+    for (n_ready, second, expected) in
+        [(0, 290, StatusVerdict::Warning), (0, 300, StatusVerdict::Critical), (1, 300, StatusVerdict::Warning)]
+    {
+        let objects = [
+            node("n1", "True"),
+            object("Deployment.apps", "web", json!({"spec": {"replicas": 2}, "status": {"readyReplicas": n_ready}})),
+            object("ReplicaSet.apps", "web-1", json!({"metadata": owned_by("Deployment", "web", 0)})),
+            crashing("a"),
+        ];
+        let view = View::restore(Revision(1), at(0), objects);
+        let alerts = observe(&mut AlertLedger::default(), &view, 0);
+
+        let question = StatusQuestion { view: &view, namespace: None, may_read: &|_| true, now: at(second) };
+        assert_eq!(question.answer(alerts, Vec::new()).verdict, expected, "{n_ready} ready after {second} s");
+    }
+}
+
+#[test]
+fn a_lost_node_explains_the_sites_of_its_pods() {
+    assert_eq!(
+        names(&after(130, &shop("Unknown", crashing("a")))),
+        [["KubeNodeNotReady", "SiteDown", "ReplicasNotReady"]]
+    );
+}
+
+#[test]
+fn a_workload_without_a_ready_pod_is_a_problem_from_the_first_second() {
+    let status = after(0, &shop("True", pod("a", None, json!({}))));
+
+    assert_eq!(names(&status), [["ReplicasNotReady"]]);
+    assert_eq!(status.verdict, StatusVerdict::Warning);
+    assert_eq!(status.applications[0].state, ApplicationHealth::Warning);
+}
+
+#[test]
+fn a_user_who_cannot_see_the_alert_of_a_lost_node_sees_its_effect() {
+    let view = shop("Unknown", crashing("a"));
+    let may_read = |key: &Key| key.namespace() == "shop";
+    let question = StatusQuestion { view: &view, namespace: Some("shop"), may_read: &may_read, now: at(200) };
+
+    let status = question.answer(Vec::new(), Vec::new());
+    assert_eq!(names(&status), [["ReplicasNotReady"]]);
+    assert_eq!(status.verdict, StatusVerdict::Warning);
+}
+
+#[test]
+fn readers_get_the_current_text_while_the_stored_one_stays() {
+    let mut ledger = AlertLedger::default();
+    for second in [0, 60] {
+        observe(&mut ledger, &shop("True", crashing("a")), second);
+    }
+
+    let state =
+        json!({"state": {"waiting": {"reason": "CrashLoopBackOff"}}, "lastState": {"terminated": {"exitCode": 4}}});
+    let view = shop("True", pod("a", Some("n1"), state));
+    let status = overview(&view, observe(&mut ledger, &view, 65));
+
+    assert!(status.problems[0].message.contains("code 4"), "{status:?}");
+    assert!(ledger.alerts[0].message.contains("code 3"));
+}
+
+#[test]
+fn a_user_sees_only_their_namespace_and_is_never_reassured_without_a_check() {
+    let view = shop("True", crashing("a"));
+    let may_read = |key: &Key| key.namespace() == "bank";
+    let own = StatusQuestion { view: &view, namespace: Some("bank"), may_read: &may_read, now: at(0) };
+
+    let empty = StatusOverview { verdict: StatusVerdict::Ok, partial: true, ..StatusOverview::default() };
+    assert_eq!(own.answer(Vec::new(), Vec::new()), empty);
+    assert_eq!(own.answer(Vec::new(), vec!["the leader is new".to_owned()]).verdict, StatusVerdict::Unknown);
+
+    let foreign = StatusQuestion { namespace: Some("shop"), ..own }.answer(Vec::new(), Vec::new());
+    assert_eq!(foreign.verdict, StatusVerdict::Unknown);
+    assert!(foreign.applications.is_empty());
+}
+
+#[test]
+fn an_application_with_a_stopped_service_is_not_ready() {
+    let labels = json!({"app.kubernetes.io/part-of": "shop"});
+    let stopped = json!({"labels": labels, "annotations": {"copepod.io/stopped": "1"}});
+    let web = json!({"metadata": {"labels": labels}, "spec": {"replicas": 2}, "status": {"readyReplicas": 2}});
+    let objects = [
+        object("Deployment.apps", "db", json!({"metadata": stopped, "spec": {"replicas": 0}})),
+        object("Deployment.apps", "web", web),
+    ];
+
+    let status = overview(&View::restore(Revision(1), at(0), objects), Vec::new());
+    let shop = &status.applications[0];
+    assert_eq!((shop.state, shop.pods.ready, shop.pods.total), (ApplicationHealth::Stopped, 2, 3));
+}

@@ -1,0 +1,20 @@
+//! The reboot that a node is part of.
+
+use copepod_api::Object;
+use copepod_problems::{Cause, Finding, RebootRecord};
+use copepod_store::View;
+
+/// Reports a reboot that has stopped at the node, or that has not finished the node yet.
+pub fn finding(view: &View, node: &Object) -> Option<Finding> {
+    let record = RebootRecord::stored_in(view.object(&RebootRecord::key())?)?;
+    let reboot = &record.reboot;
+    let is_current = reboot.node() == node.key.name();
+
+    if let Some((message, hint)) = reboot.failure() {
+        return is_current.then(|| Finding::new(Cause::Condition, node, message).cure(hint));
+    }
+
+    let mut remaining = reboot.request.nodes.iter().skip(reboot.finished);
+    let is_affected = is_current || reboot.outcome.is_none() && remaining.any(|name| name == node.key.name());
+    record.progress().filter(|_| is_affected).map(|progress| Finding::new(Cause::Remark, node, progress))
+}

@@ -1,0 +1,264 @@
+//! Chooses the next pod to move, so that replicas are separated and nodes that are short of memory are relieved.
+//!
+//! Evicting a badly placed pod and hoping for the best does not work: its replacement may return to the same node, fit
+//! nowhere, or overload the next node. So each candidate is first moved on a fork, by the real scheduler and by the
+//! controller that would carry out the move (`controllers/src/nodes/rebalancing.rs`).
+//!
+//! Rebalancing ends because every move is a strict gain. It gives a workload one more node, or it takes memory off a node
+//! that is short of it. No move leaves a workload with fewer nodes, or its target short of memory.
+
+mod eligibility;
+mod nodes;
+#[cfg(test)]
+mod tests;
+
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use copepod_api::{
+    Object, Plan, Request, Timestamp,
+    k8s_openapi::api::core::v1::Pod,
+    rebalancing::{RebalancingMove, is_exempt},
+    resource::{DEPLOYMENTS, NODES, PODS},
+    time,
+};
+use copepod_controllers::nodes::rebalancing::{can_start_first, start};
+use copepod_scheduler::MeasuredMemory;
+use copepod_store::View;
+
+pub use self::eligibility::{is_paused, wakes};
+use self::nodes::{ActiveNode, MEMORY_PERCENT_MAX};
+use crate::{
+    drains::remove_webhooks,
+    fork::{Fork, PlayLimit},
+};
+
+/// How long a workload is left alone after a move has failed.
+const FAILURE_PAUSE: Duration = Duration::from_secs(24 * 3600);
+
+/// How many nodes the record of a move lists. Those with the fewest pods come first.
+const TARGETS_MAX: usize = 100;
+
+/// The inputs of one decision.
+pub struct Rebalancer<'a> {
+    pub view: &'a View,
+    pub measured_memory: &'a MeasuredMemory,
+    /// How long a target and the pod that moves must have been ready.
+    pub delay: Duration,
+    pub now: Timestamp,
+}
+
+/// What a move would achieve. The most urgent gain sorts first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Gain {
+    /// All replicas share one node, so its failure would be an outage.
+    SecondNode,
+    Memory(Reverse<u64>),
+    FurtherNode,
+}
+
+/// The pods of a Deployment, by the names of their nodes.
+struct Placement<'a> {
+    deployment: &'a Object,
+    by_node: BTreeMap<&'a str, Vec<&'a Object>>,
+    /// The measured memory of one pod.
+    pod_bytes: u64,
+}
+
+struct Candidate<'a> {
+    gain: Gain,
+    placement: &'a Placement<'a>,
+    source: &'a str,
+}
+
+/// Returns the nodes that are short of memory. New measurements call for a new decision only if they change this set.
+pub fn nodes_short_of_memory(view: &View, measured_memory: &MeasuredMemory) -> BTreeSet<String> {
+    let nodes = nodes::survey(view, measured_memory).into_iter();
+    nodes.filter(|(_, node)| !node.has_memory_for(0)).map(|(name, _)| name.to_owned()).collect()
+}
+
+impl Rebalancer<'_> {
+    /// Returns the requests that start one move, or else the time at which a move may become possible without an event.
+    pub fn plan(&self, dice: &mut dyn FnMut() -> u64, goes_on: &dyn Fn() -> bool) -> Plan {
+        let view = self.view;
+        let mut plan = Plan::nothing();
+        if view.count(&NODES) < 2 || is_paused(view) {
+            return plan;
+        }
+
+        let nodes = nodes::survey(view, self.measured_memory);
+        let placements: Vec<Placement<'_>> =
+            view.objects(&DEPLOYMENTS, None).filter_map(|deployment| self.placement(deployment, &mut plan)).collect();
+
+        let mut candidates: Vec<Candidate<'_>> = placements.iter().flat_map(|it| it.candidates(&nodes)).collect();
+        if candidates.is_empty() {
+            return plan;
+        }
+        candidates.sort_by_key(|candidate| candidate.gain);
+
+        let mut targets: Vec<&ActiveNode<'_>> = nodes.values().filter(|node| node.is_healthy()).collect();
+        targets.retain(|node| self.has_elapsed(node.ready_since, self.delay, &mut plan));
+        targets.sort_by_key(|node| node.n_pods);
+
+        let mut rollouts = BTreeMap::new();
+        for candidate in candidates.iter().take_while(|_| goes_on()) {
+            let Some((pod, record)) = self.propose(candidate, &targets, &mut plan) else { continue };
+            let namespace = pod.key.namespace();
+            if *rollouts.entry(namespace).or_insert_with(|| self.awaits_rollout(namespace, &mut plan)) {
+                continue;
+            }
+
+            let requests = start(view, pod, &record);
+            if self.succeeds_on_fork(pod, &requests, dice, goes_on) {
+                return Plan { requests, reasons: vec![record.reason], ..Plan::nothing() };
+            }
+        }
+        plan
+    }
+
+    /// Returns `None` if the Deployment is exempt, has a pod that is not ready, or has recently failed to move.
+    fn placement<'a>(&'a self, deployment: &'a Object, plan: &mut Plan) -> Option<Placement<'a>> {
+        if is_exempt(&deployment.meta) || deployment.meta.is_terminating() {
+            return None;
+        }
+
+        let mut by_node: BTreeMap<&str, Vec<&Object>> = BTreeMap::new();
+        let owned = self.view.dependents(&deployment.meta.uid).flat_map(|set| self.view.dependents(&set.meta.uid));
+        for pod in owned.filter(|pod| pod.key.resource == PODS && nodes::is_active(pod)) {
+            let last_attempt = RebalancingMove::of(&pod.meta).map(|record| record.started);
+            if !pod.facts().is_ready
+                || pod.meta.is_to_be_replaced()
+                || !self.has_elapsed(last_attempt, FAILURE_PAUSE, plan)
+            {
+                return None;
+            }
+            by_node.entry(pod.node.as_deref()?).or_default().push(pod);
+        }
+
+        let pod_bytes = self.measured_memory.of(&deployment.meta.uid).unwrap_or(0);
+        Some(Placement { deployment, by_node, pod_bytes })
+    }
+
+    /// Chooses the pod and the targets of a candidate, unless a rule forbids the move.
+    fn propose<'a>(
+        &self,
+        candidate: &Candidate<'a>,
+        targets: &[&ActiveNode<'_>],
+        plan: &mut Plan,
+    ) -> Option<(&'a Object, RebalancingMove)> {
+        let placement = candidate.placement;
+        let mut gainful = targets.iter().filter(|node| candidate.gains_on(node)).peekable();
+        gainful.peek()?;
+
+        // The youngest pod has the least to lose, such as connections and caches.
+        let replicas = &placement.by_node[candidate.source];
+        let pod = replicas
+            .iter()
+            .copied()
+            .filter(|pod| !is_exempt(&pod.meta) && self.has_elapsed(pod.facts().ready_since, self.delay, plan))
+            .max_by_key(|pod| pod.facts().ready_since)?;
+        let spec = pod.decoded::<Pod>().ok()?.spec?;
+
+        let selected = gainful.filter(|node| node.is_selected_by(&spec)).take(TARGETS_MAX);
+        let targets: Vec<String> = selected.map(|node| node.object.key.name().to_owned()).collect();
+        let may_move = !targets.is_empty()
+            && eligibility::is_portable(&spec)
+            && !eligibility::follows_tag(placement.deployment, &spec)
+            && eligibility::is_complete(placement.deployment, placement.n_pods())
+            && can_start_first(self.view, pod)
+            && (replicas.len() > 1 || !eligibility::attracts_neighbour(self.view, pod, candidate.source));
+        if !may_move {
+            return None;
+        }
+
+        let record = RebalancingMove {
+            uid: pod.meta.uid.clone(),
+            generation: placement.deployment.meta.generation,
+            targets,
+            reason: candidate.reason(),
+            started: self.now,
+            failure: None,
+        };
+        Some((pod, record))
+    }
+
+    /// Plays a move. The controller evicts the pod only if its replacement has become available on a target.
+    fn succeeds_on_fork(
+        &self,
+        pod: &Object,
+        requests: &[Request],
+        dice: &mut dyn FnMut() -> u64,
+        goes_on: &dyn Fn() -> bool,
+    ) -> bool {
+        let mut fork = Fork::of(self.view, self.now, dice);
+        fork.scheduler.set_measured_memory(self.measured_memory.clone());
+        remove_webhooks(&mut fork);
+        if fork.commit(requests).is_err() {
+            return false;
+        }
+
+        fork.run_until_stable(PlayLimit::Horizon, goes_on);
+        fork.preempted.is_empty() && fork.view.object(&pod.key).is_none_or(|pod| pod.meta.is_terminating())
+    }
+
+    fn awaits_rollout(&self, namespace: &str, plan: &mut Plan) -> bool {
+        let pauses = eligibility::rollout_pauses(self.view, namespace);
+        pauses.into_iter().any(|(since, length)| !self.has_elapsed(since, length, plan))
+    }
+
+    /// Returns whether a wait is over. If it is not, the plan asks for another decision at its end.
+    fn has_elapsed(&self, since: Option<Timestamp>, wait: Duration, plan: &mut Plan) -> bool {
+        let Some(since) = since.filter(|since| !time::is_future(*since, self.now)) else { return true };
+
+        let end = since.checked_add(wait).unwrap_or(Timestamp::MAX);
+        if end > self.now {
+            plan.requeue_at(end);
+        }
+        end <= self.now
+    }
+}
+
+impl Placement<'_> {
+    fn n_pods(&self) -> usize {
+        self.by_node.values().map(Vec::len).sum()
+    }
+
+    /// Returns a candidate for the node with the most replicas, and one for each node that a move would relieve.
+    fn candidates(&self, nodes: &BTreeMap<&str, ActiveNode<'_>>) -> Vec<Candidate<'_>> {
+        let mut candidates = Vec::new();
+
+        let shared = self.by_node.iter().filter(|(name, pods)| pods.len() > 1 && nodes.contains_key(**name));
+        if let Some((source, _)) = shared.max_by_key(|(_, pods)| pods.len()) {
+            let gain = if self.by_node.len() == 1 { Gain::SecondNode } else { Gain::FurtherNode };
+            candidates.push(Candidate { gain, placement: self, source });
+        }
+
+        for source in self.by_node.keys() {
+            if nodes.get(*source).is_some_and(|node| node.is_relieved_by(self.pod_bytes)) {
+                candidates.push(Candidate { gain: Gain::Memory(Reverse(self.pod_bytes)), placement: self, source });
+            }
+        }
+        candidates
+    }
+}
+
+impl Candidate<'_> {
+    fn gains_on(&self, target: &ActiveNode<'_>) -> bool {
+        let by_node = &self.placement.by_node;
+        let may_join_replica = matches!(self.gain, Gain::Memory(_)) && by_node[self.source].len() > 1;
+
+        target.has_memory_for(self.placement.pod_bytes)
+            && (may_join_replica || !by_node.contains_key(target.object.key.name()))
+    }
+
+    fn reason(&self) -> String {
+        let source = self.source;
+        if matches!(self.gain, Gain::Memory(_)) {
+            return format!("the pods of node {source} need more than {MEMORY_PERCENT_MAX}% of its memory");
+        }
+        format!("{} of {} replicas share node {source}", self.placement.by_node[source].len(), self.placement.n_pods())
+    }
+}

@@ -1,0 +1,112 @@
+//! Plans a reboot: drains and uncordons the nodes in turn on one fork, so each drain sees the pods that earlier ones
+//! have moved.
+
+use std::collections::BTreeMap;
+
+use copepod_api::{
+    Key, Request, Status, StatusResult, Timestamp, User,
+    drain::{DrainFailure, DrainRequest, DrainState, DrainStatus, MoveMethod, MoveState},
+    k8s_openapi::api::core::v1::Node,
+    reboots::{RebootPlan, RebootRequest},
+    resource::NODES,
+};
+use copepod_controllers::nodes::reboot::release_patch;
+use copepod_scheduler::MeasuredMemory;
+use copepod_store::View;
+
+use crate::{
+    drains,
+    fork::{Fork, PlayLimit},
+};
+
+const ONLY_NODE: &str = "all workloads are down until the machine is back, because it is the only node";
+const STAYS_CORDONED: &str = "the node stays cordoned, so pods that fit only there stay down until you uncordon it";
+const NOT_FORECAST: &str = "the simulation has reached its time limit; the drain waits if a workload finds no room";
+
+/// Forecasts what the reboots do to workloads. Fails if a node cannot be drained.
+pub fn plan_reboot(
+    view: &View,
+    request: RebootRequest,
+    measured_memory: &MeasuredMemory,
+    now: Timestamp,
+    dice: &mut dyn FnMut() -> u64,
+    goes_on: &dyn Fn() -> bool,
+) -> StatusResult<RebootPlan> {
+    let mut request = RebootRequest { announced: BTreeMap::new(), skips_drain: view.count(&NODES) == 1, ..request };
+    let mut fork = Fork::of(view, now, dice);
+    fork.scheduler.set_measured_memory(measured_memory.clone());
+
+    let mut effects = BTreeMap::new();
+    for node in request.nodes.clone() {
+        let n_arrived =
+            fork.view.pods_on(&node).filter(|pod| view.object(&pod.key).is_none_or(|old| old.node != pod.node)).count();
+        let mut lines = if request.skips_drain {
+            vec![ONLY_NODE.to_owned()]
+        } else {
+            play_turn(&mut fork, &node, &mut request, goes_on)?
+        };
+        if n_arrived > 0 {
+            let noun = if n_arrived == 1 { "pod" } else { "pods" };
+            lines.insert(0, format!("by then, the earlier reboots have moved {n_arrived} {noun} to {node}"));
+        }
+        effects.insert(node, lines);
+    }
+
+    let preempted = fork.preempted.iter().filter(|pod| view.object(pod).is_some());
+    let warnings = preempted.map(|pod| format!("pod {} is preempted by a pod with a higher priority", pod.name));
+    Ok(RebootPlan { request, effects, warnings: warnings.collect() })
+}
+
+/// Drains and releases one node. Returns the effects, and announces their methods in the request.
+fn play_turn(
+    fork: &mut Fork<'_>,
+    node: &str,
+    request: &mut RebootRequest,
+    goes_on: &dyn Fn() -> bool,
+) -> StatusResult<Vec<String>> {
+    if !goes_on() {
+        return Ok(vec![NOT_FORECAST.to_owned()]);
+    }
+
+    let user = User::system("system:forecast");
+    let keys = [Key::new(NODES, "", node)];
+    let was_cordoned = fork.view.object(&keys[0]).is_some_and(|node| node.value()["spec"]["unschedulable"] == true);
+    let drain = DrainRequest { announced: None, ..request.drain() };
+    fork.commit(&[Request::merge::<Node>(&user, "", node, drain.to_patch())])?;
+
+    let is_settled = drains::play(fork, &keys, goes_on);
+    let Some(status) = drains::statuses(fork, &keys).remove(node).filter(|_| is_settled) else {
+        return Ok(vec![NOT_FORECAST.to_owned()]);
+    };
+    if status.state != DrainState::Drained {
+        return Err(Status::new(409, "Conflict", format!("node/{node} cannot be drained: {}", obstacle(&status))));
+    }
+
+    let mut lines = Vec::new();
+    for entry in &status.workloads {
+        lines.push(format!("{} {}", entry.workload, entry.message));
+        if entry.method != MoveMethod::StartFirst {
+            let announced = request.announced.entry(entry.workload.id()).or_insert(entry.method);
+            *announced = entry.method.max(*announced);
+        }
+    }
+    if was_cordoned {
+        lines.push(STAYS_CORDONED.to_owned());
+    }
+
+    fork.commit(&[Request::merge::<Node>(&user, "", node, release_patch(was_cordoned))])?;
+    fork.run_until_stable(PlayLimit::EndOfDrains, goes_on);
+    Ok(lines)
+}
+
+/// Why a drain has not succeeded on the fork, and what to do.
+fn obstacle(status: &DrainStatus) -> String {
+    if let DrainState::Failed { cause: DrainFailure::Refused, message, hint } = &status.state {
+        return format!("{message}; {hint}");
+    }
+
+    match status.workloads.iter().find(|entry| entry.state == MoveState::Blocked) {
+        Some(entry) => format!("{} {}; add replicas, or change the PodDisruptionBudget", entry.workload, entry.message),
+        None => "it would wait for the drain of another node, which cannot finish; uncordon that node".to_owned(),
+    }
+}

@@ -1,0 +1,38 @@
+//! Completes the overview of a cluster with what only servers know: their quorum, and the gaps in their checks.
+
+use copepod_alerts::{StatusOverview, StatusQuestion, StatusVerdict};
+use copepod_store::LogStall;
+
+use super::observations::Survey;
+
+/// Builds the overview from a survey that has only the alerts that the user may see. `stall` is that of this server.
+pub(super) fn build(question: &StatusQuestion<'_>, survey: Survey, stall: Option<LogStall>) -> StatusOverview {
+    let sees_machines = question.sees_machines();
+    let has_spare_server = stall.is_none() && survey.has_spare_server();
+    let has_no_leader = matches!(stall, Some(LogStall::NoLeader));
+
+    let mut unchecked = Vec::new();
+    if has_no_leader {
+        unchecked
+            .push("this server has no quorum, so this is the last known state, and nothing can be changed".to_owned());
+    } else if let Some(stall) = stall {
+        unchecked.push(format!("this may be out of date, because this server is not ready: {stall}"));
+    } else {
+        unchecked.extend(survey.gap.map(str::to_owned));
+    }
+    if sees_machines && !survey.unchecked_servers.is_empty() {
+        unchecked.push(format!("no report from {}; see `copepod server list`", survey.unchecked_servers.join(", ")));
+    }
+
+    let mut overview = question.answer(survey.alerts, unchecked);
+    if has_no_leader {
+        overview.verdict = StatusVerdict::Critical;
+    }
+    if sees_machines {
+        overview.servers = Some(survey.servers);
+        let nodes = survey.machine_loss.as_deref().unwrap_or("the loss of nodes is not rehearsed yet");
+        let servers = if has_spare_server { "any one server may fail" } else { "no server may fail" };
+        overview.machine_loss = Some(format!("{servers}; {nodes}"));
+    }
+    overview
+}
