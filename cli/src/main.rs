@@ -52,7 +52,7 @@ mod server;
 mod settings;
 #[cfg(target_os = "linux")]
 #[cfg(test)]
-mod time_flags;
+mod time_flag_tests;
 
 fn main() -> std::process::ExitCode {
     #[cfg(target_os = "linux")]

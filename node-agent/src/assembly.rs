@@ -60,10 +60,8 @@ pub async fn run_agent(
     let address = addresses[0];
     let lower = LowerLayers::open(config, &backends, node_info(config, addresses, authority)?)?;
     let LowerLayers { node, api, statuses, events, conditions, assignments, view, csi, devices, .. } = &lower;
-    let listener = match config.api_port {
-        Some(port) => KubeletListener::open(address, port).await,
-        None => None,
-    };
+    let listener = config.api_port.map(|port| KubeletListener::open(address, port));
+    let listener = OptionFuture::from(listener).await.flatten();
     let mut object = node_object(config, node, &backends.runtime.version());
     if config.api_port.is_some() {
         let port = listener.as_ref().map_or(0, KubeletListener::port);

@@ -180,14 +180,27 @@ impl ObservedMove<'_> {
     /// Returns whether something has changed that the choice of the move depended on.
     fn is_outdated(&self) -> bool {
         let Some(deployment) = self.replicas.object else { return true };
-        let target = self.replacement.and_then(|replacement| pod_moves::node_of(self.view, replacement));
 
         deployment.meta.generation != self.record.generation
             || is_exempt(&deployment.meta)
             || is_exempt(&self.pod.meta)
             || pods::has_ended(self.pod)
             || !DrainingNodes::of(self.view).is_empty()
-            || target.is_some_and(|node| node.node_facts().health != NodeReadiness::Ready)
+            || self.has_lost_target()
+    }
+
+    /// Returns whether the replacement's node has failed. The set may already have replaced that pod again, so every
+    /// target counts unless the replacement is on one of them.
+    fn has_lost_target(&self) -> bool {
+        let is_lost = |name: &str| {
+            let node = self.view.object(&Key::new(NODES, "", name));
+            node.is_none_or(|node| node.node_facts().health != NodeReadiness::Ready)
+        };
+
+        match self.replacement.filter(|replacement| is_on_target(replacement, &self.record)) {
+            Some(replacement) => replacement.node.as_deref().is_some_and(is_lost),
+            None => self.record.targets.iter().any(|target| is_lost(target)),
+        }
     }
 
     fn failure(&self) -> Option<String> {

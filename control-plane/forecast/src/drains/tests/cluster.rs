@@ -267,6 +267,14 @@ impl Cluster {
                 self.plan_report(&event.object.key);
                 self.observe();
             }
+
+            // A node that returns catches up with the changes of its pods.
+            if event.object.key.resource == NODES {
+                let pods: Vec<Key> = self.view.pods_on(event.object.key.name()).map(|pod| pod.key.clone()).collect();
+                for pod in &pods {
+                    self.plan_report(pod);
+                }
+            }
         }
         self.unscheduled_events.extend(done.events);
         Ok(())
