@@ -10,6 +10,7 @@ mod changes;
 mod memory;
 mod outcomes;
 mod owners;
+mod replica_sets;
 #[cfg(test)]
 mod tests;
 mod volumes;
@@ -43,12 +44,13 @@ use crate::{
 
 /// The controllers that decide whether a lost pod is replaced, and whether its replacement can be scheduled.
 const CONTROLLERS: &[Controller] = &[
-    workloads::replicaset::CONTROLLER,
+    replica_sets::CONTROLLER,
     workloads::replicationcontroller::CONTROLLER,
     workloads::statefulset::CONTROLLER,
     workloads::compose::CONTROLLER,
     workloads::compose::host_paths::CONTROLLER,
     nodes::node_lifecycle::CONTROLLER,
+    nodes::podgc::CONTROLLER,
     policy::resourcequota::CONTROLLER,
     storage::persistentvolumeclaim::CONTROLLER,
     storage::persistentvolume::CONTROLLER,
@@ -88,10 +90,7 @@ impl LossRehearsal {
     /// Rehearses the failure of each Ready node, those with the most pods first, for as long as `goes_on` says so. The
     /// result is in the order of their names.
     pub fn lose_each(&self, goes_on: &dyn Fn() -> bool) -> Vec<NodeLoss> {
-        let mut names: Vec<&str> = ready_nodes(&self.view).map(|node| node.key.name()).collect();
-        names.sort_by_cached_key(|name| Reverse(self.view.pods_on(name).count()));
-
-        let names = names.into_iter().take(NODES_MAX).take_while(|_| goes_on());
+        let names = self.nodes().into_iter().take_while(|_| goes_on());
         let mut losses: Vec<NodeLoss> = names.filter_map(|name| self.lose(name, goes_on)).collect();
         losses.sort_by(|one, other| one.node.cmp(&other.node));
         losses
@@ -120,6 +119,14 @@ impl LossRehearsal {
             self.play(&mut loss, goes_on)?;
         }
         Some(loss)
+    }
+
+    /// Returns the nodes to rehearse, those with the most pods first.
+    fn nodes(&self) -> Vec<&str> {
+        let mut names: Vec<&str> = ready_nodes(&self.view).map(|node| node.key.name()).collect();
+        names.sort_by_cached_key(|name| Reverse(self.view.pods_on(name).count()));
+        names.truncate(NODES_MAX);
+        names
     }
 
     fn play(&self, loss: &mut NodeLoss, goes_on: &dyn Fn() -> bool) -> Option<()> {

@@ -130,6 +130,34 @@ fn a_change_is_reported_only_if_it_adds_a_risk() {
 }
 
 #[test]
+fn a_risk_that_moves_to_another_node_is_not_new() {
+    // The taint leaves no room for the pod before the change. After the change, the pod fits only on n2.
+    for (taints, expected) in [(json!([{"key": "large", "effect": "NoSchedule"}]), vec![]), (json!([]), vec!["n2"])] {
+        let mut cluster = Cluster::of("node n1 cpu=2000 | deployment web 1 cpu=1000 | node n2 cpu=4000", 1);
+        cluster.patch_node("n2", json!({"spec": {"taints": taints}}));
+        cluster.wait(1);
+
+        let container = json!({"name": "app", "image": "app:1", "resources": {"requests": {"cpu": "3"}}});
+        let pod = json!({"containers": [container], "tolerations": [{"key": "large", "operator": "Exists"}]});
+        let requests = [patch_web(json!({"template": {"spec": pod}}))];
+        let losses =
+            worsened_losses(&cluster.view, &requests, &MeasuredMemory::default(), cluster.now, &|| true).unwrap();
+
+        assert_eq!(losses.iter().map(|loss| loss.node.as_str()).collect::<Vec<_>>(), expected);
+    }
+}
+
+#[test]
+fn a_new_workload_is_reported_without_the_known_risks_of_others() {
+    let cluster = Cluster::of("node n1 cpu=4000 | deployment web 2 | node n2 cpu=1000", 1);
+    let requests = crate::drains::tests::workloads::requests("deployment large 1 cpu=2000");
+    let losses = worsened_losses(&cluster.view, &requests, &MeasuredMemory::default(), cluster.now, &|| true).unwrap();
+
+    let entries = losses.iter().flat_map(|loss| &loss.workloads);
+    assert_eq!(entries.map(|entry| entry.workload.name.as_str()).collect::<Vec<_>>(), ["large"]);
+}
+
+#[test]
 fn a_replica_that_takes_the_spare_node_is_reported_and_so_is_a_skipped_check() {
     let cluster = Cluster::of("node n1 cpu=2000 | node n2 cpu=2000 | node n3 cpu=2000 | deployment web 2 cpu=1200", 1);
     let scale = |replicas: u32, has_time: bool| {
@@ -190,5 +218,17 @@ fn heartbeats_and_jobs_do_not_change_placement() {
 
         assert!(!events.is_empty(), "{request:?}");
         assert_eq!(events.iter().any(changes_placement), expected, "{request:?}");
+    }
+}
+
+#[test]
+fn a_set_that_its_quota_refuses_at_first_is_rehearsed_to_the_end() {
+    for quota in [3, 4, 6] {
+        let mut cluster = Cluster::of(&format!("node n1 | deployment web 3 quota={quota} | node n2"), 1);
+        let loss = lose(&cluster, "n1", &MeasuredMemory::default());
+
+        cluster.submit(&[report_health("n1", "Unknown")]);
+        cluster.wait(600);
+        assert_eq!(loss.workloads[0].replacements.len(), cluster.n_ready("web"), "quota {quota}: {loss:?}");
     }
 }

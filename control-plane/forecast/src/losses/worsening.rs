@@ -83,20 +83,40 @@ pub fn worsened_losses(
 
     let mut losses = LossRehearsal::new(&fork.view, measured, fork.now).lose_each(goes_on);
     let mut before = BTreeMap::new();
-    if losses.iter().any(NodeLoss::is_at_risk) {
-        before = worst_exposures(&LossRehearsal::new(view, measured, now).lose_each(goes_on));
-    }
-    if !goes_on() {
-        return Err(UNFINISHED);
+    retain_worse(&mut losses, &before);
+
+    // A known risk is usually found on the same node, but a rollout may have moved it from another one.
+    let rehearsal = LossRehearsal::new(view, measured, now);
+    let mut nodes = rehearsal.nodes();
+    nodes.sort_by_key(|node| !losses.iter().any(|loss| loss.node == *node));
+
+    for node in nodes {
+        if !has_existing_workload(&losses, &fork) || !goes_on() {
+            break;
+        }
+        if let Some(loss) = rehearsal.lose(node, goes_on) {
+            record_exposures(&mut before, &loss);
+            retain_worse(&mut losses, &before);
+        }
     }
 
-    for loss in &mut losses {
+    if goes_on() { Ok(losses) } else { Err(UNFINISHED) }
+}
+
+/// Returns whether the losses affect a workload that the change did not create. Only those had risks before.
+fn has_existing_workload(losses: &[NodeLoss], fork: &Fork<'_>) -> bool {
+    let mut entries = losses.iter().flat_map(|loss| &loss.workloads);
+    entries.any(|entry| fork.before.get(&entry.workload.key()).is_none_or(Option::is_some))
+}
+
+/// Keeps only the workloads that are more at risk than before, and the losses that have any.
+fn retain_worse(losses: &mut Vec<NodeLoss>, before: &BTreeMap<FindingSubject, Exposure>) {
+    losses.retain_mut(|loss| {
         let mut workloads = std::mem::take(&mut loss.workloads);
         workloads.retain(|it| Exposure::of(loss, it).exceeds(before.get(&it.workload).copied().unwrap_or_default()));
         loss.workloads = workloads;
-    }
-    losses.retain(NodeLoss::is_at_risk);
-    Ok(losses)
+        loss.is_at_risk()
+    });
 }
 
 /// How many pods the changed workloads ask for.
@@ -123,18 +143,15 @@ fn demand(workload: &Object) -> Vec<&Value> {
     fields
 }
 
-fn worst_exposures(losses: &[NodeLoss]) -> BTreeMap<FindingSubject, Exposure> {
-    let mut all: BTreeMap<FindingSubject, Exposure> = BTreeMap::new();
-    for loss in losses {
-        for entry in &loss.workloads {
-            let own = Exposure::of(loss, entry);
-            let worst = all.entry(entry.workload.clone()).or_default();
-            worst.is_concentrated |= own.is_concentrated;
-            worst.n_without_room = worst.n_without_room.max(own.n_without_room);
-            worst.missing_bytes = worst.missing_bytes.max(own.missing_bytes);
-        }
+/// Raises each workload's worst exposure to that of this loss.
+fn record_exposures(all: &mut BTreeMap<FindingSubject, Exposure>, loss: &NodeLoss) {
+    for entry in &loss.workloads {
+        let own = Exposure::of(loss, entry);
+        let worst = all.entry(entry.workload.clone()).or_default();
+        worst.is_concentrated |= own.is_concentrated;
+        worst.n_without_room = worst.n_without_room.max(own.n_without_room);
+        worst.missing_bytes = worst.missing_bytes.max(own.missing_bytes);
     }
-    all
 }
 
 impl Exposure {
