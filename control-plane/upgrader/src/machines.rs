@@ -42,13 +42,15 @@ const UNKNOWN_ORDER: u16 = 400;
 /// What nodes have answered, by name.
 pub type NodeAnswers = BTreeMap<String, MachineContact>;
 
-/// Where this server takes orders from the others.
+/// Where this server takes orders from the others. An empty message only asks whether it is up to date.
 pub fn router(upgrades: Arc<ClusterUpgrades>) -> Router {
     async fn answer(State(upgrades): State<Arc<ClusterUpgrades>>, message: Bytes) -> Response {
-        match upgrades.obey(message.into()).await {
-            Ok(report) => Json(report).into_response(),
-            Err(status) => (StatusCode::UNPROCESSABLE_ENTITY, Json(status.to_value())).into_response(),
-        }
+        let response = if message.is_empty() {
+            upgrades.store.linearizable_view().await.map(|_| StatusCode::OK.into_response())
+        } else {
+            upgrades.obey(message.into()).await.map(|report| Json(report).into_response())
+        };
+        response.unwrap_or_else(|status| (StatusCode::UNPROCESSABLE_ENTITY, Json(status.to_value())).into_response())
     }
     let authorize = middleware::from_fn(caller_authorization::authorize_caller);
     Router::new().route(PATH, post(answer)).route_layer(authorize).with_state(upgrades)
@@ -59,6 +61,18 @@ impl ClusterUpgrades {
     async fn obey(&self, message: Vec<u8>) -> StatusResult<MachineReport> {
         self.store.linearizable_view().await?;
         self.binaries.obey(message).await
+    }
+
+    /// Returns whether a server responds and is up to date. Unlike a report, this does not wait for the checksum of its
+    /// binary, which can time out on a busy machine. Servers support it from cluster level 4 on.
+    pub(super) async fn is_server_healthy(&self, name: &str) -> bool {
+        let probe = async {
+            if name == self.name {
+                return self.store.linearizable_view().await.is_ok();
+            }
+            self.order_server(name, Vec::new()).await.is_ok()
+        };
+        timeout(REPORT_MAX, probe).await.unwrap_or(false)
     }
 
     /// Errors name the machine. Their code is 500 or more if the order may succeed later.

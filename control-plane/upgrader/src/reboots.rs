@@ -11,7 +11,7 @@ use copepod_api::{
 };
 use copepod_controllers::nodes::reboot::{self, RebootAction, RebootSurvey, SurveyedServer};
 use copepod_store::View;
-use copepod_upgrades::{MachineId, MachineOrder, MachineRole, encode_message};
+use copepod_upgrades::encode_message;
 use futures::future::{join, join_all};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -98,8 +98,7 @@ impl ClusterUpgrades {
     /// Surveys everything except the agent.
     async fn survey_for_reboot(&self) -> RebootSurvey {
         let servers = self.replica.members().into_iter().map(|member| async move {
-            let id = MachineId { role: MachineRole::Server, name: member.name.clone() };
-            let is_healthy = !member.learner && self.order(&id, &MachineOrder::Report, &[]).await.is_ok();
+            let is_healthy = !member.learner && self.is_server_healthy(&member.name).await;
             let is_leader = member.name == self.name;
             SurveyedServer { id: member.id, name: member.name, address: member.address, is_leader, is_healthy }
         });

@@ -116,7 +116,8 @@ fn other_kinds() {
         .unwrap();
     assert_eq!(
         row(&world, "nodes/n1"),
-        "n1 | Ready,SchedulingDisabled | edge | 0s | v1 | 198.18.0.4 | <none> | <unknown> | <unknown> | <unknown>"
+        "n1 | Ready,SchedulingDisabled | edge | 0s | v1 | 198.18.0.4 | <none> | <unknown> | <unknown> | <unknown> \
+         | <none>"
     );
     assert_eq!(row(&world, "namespaces/default"), "default | Active | 0s");
     world.create("configmaps", json!({"metadata": {"name": "c"}, "data": {"a": "1", "b": "2"}})).unwrap();
