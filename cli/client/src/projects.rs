@@ -253,7 +253,14 @@ async fn submit(
     let transactions =
         Transactions::of(client, &manifests, &ManifestSources::default(), options, Some(namespace)).await?;
     let transactions = transactions.ok_or_else(|| CliError::new("this server does not support transactions"))?;
-    let mut answer = transactions.deleting(&steps.obsolete).releasing(release).send_whole(dry_run).await?;
+    let transactions = transactions.deleting(&steps.obsolete).releasing(release);
+    let mut answer = transactions.send_whole(dry_run).await?;
+    if dry_run {
+        match transactions.forecast_whole().await? {
+            Ok(forecast) => set_field(&mut answer, ["downtime"], forecast["downtime"].clone()),
+            Err(status) => warnings.push(format!("the downtime of services is not shown: {}", status.message())),
+        }
+    }
     crate::secret_fields::hide_in_answer(&mut answer, &manifests);
 
     warnings.extend(variables.warnings);

@@ -388,10 +388,15 @@ impl<'a> Transactions<'a> {
 
     /// What the server's controllers would make of it, if it is one transaction and the server tells this user.
     pub async fn forecast(&self, checked: &CheckedParts) -> CliResult<ObjectResult> {
-        let [whole] = checked.parts.as_slice() else {
+        if checked.parts.len() != 1 {
             return Ok(Err(Status::too_large(format!("it takes {} transactions", checked.parts.len()))));
-        };
-        let body = self.body(&self.manifests.iter().collect::<Vec<_>>(), whole, false);
+        }
+        self.forecast_whole().await
+    }
+
+    /// Asks what all manifests would lead to as one transaction.
+    pub async fn forecast_whole(&self) -> CliResult<ObjectResult> {
+        let body = self.body(&self.manifests.iter().collect::<Vec<_>>(), &(0..self.manifests.len()), false);
         forecast::ask(self.client, body).await
     }
 

@@ -20,6 +20,8 @@ use copepod_scheduler::Scheduler;
 use copepod_store::{View, WatchEvent, WatchEventKind};
 use serde_json::json;
 
+use crate::downtime::DowntimeObserver;
+
 /// The number of rounds. What is not stable by then never will be, or is too large to be simulated.
 const ROUNDS_MAX: usize = 2_000;
 
@@ -49,6 +51,8 @@ pub struct Fork<'a> {
     pub before: BTreeMap<Key, Option<Arc<Object>>>,
     /// The pods that the scheduler has deleted to make room for others.
     pub preempted: BTreeSet<Key>,
+    /// Sees every transaction, if it is set.
+    pub downtime: Option<DowntimeObserver>,
     pub scheduler: Scheduler,
     dice: &'a mut dyn FnMut() -> u64,
     controllers: &'static [Controller],
@@ -67,6 +71,7 @@ impl<'a> Fork<'a> {
             now,
             before: BTreeMap::new(),
             preempted: BTreeSet::new(),
+            downtime: None,
             dice,
             controllers: ALL,
             is_lean: false,
@@ -95,6 +100,9 @@ impl<'a> Fork<'a> {
                 _ => event.previous.clone(),
             };
             self.before.entry(event.object.key.clone()).or_insert(before);
+        }
+        if let Some(downtime) = &mut self.downtime {
+            downtime.observe(&self.view, &done.view, &done.events);
         }
         self.view = done.view;
         self.events.extend(done.events);

@@ -5,6 +5,7 @@
 
 mod claim_sets;
 mod companions;
+mod downtime;
 mod drains;
 mod fork;
 mod losses;
@@ -28,7 +29,10 @@ use copepod_api::{
 use copepod_scheduler::MeasuredMemory;
 use copepod_store::View;
 
-use self::fork::{Fork, PlayLimit};
+use self::{
+    downtime::DowntimeObserver,
+    fork::{Fork, PlayLimit},
+};
 
 pub use companions::{CompanionClaim, companions};
 pub use losses::{
@@ -53,6 +57,8 @@ pub struct Forecast {
     pub drains: BTreeMap<String, DrainStatus>,
     /// The existing pods that would be deleted to make room for pods of a higher priority.
     pub preempted: BTreeSet<Key>,
+    /// The workloads that would have no ready pod while their pods are replaced. A drain has those in its status.
+    pub downtime: BTreeSet<Key>,
 }
 
 /// Carries out requests on a fork of `view`, and simulates what follows from them for as long as `goes_on` says so.
@@ -71,11 +77,13 @@ pub fn forecast(
 
     let drained = drains::started_on(&fork);
     let is_settled = if drained.is_empty() {
+        fork.downtime = Some(DowntimeObserver::default());
         fork.run_until_stable(PlayLimit::Horizon, goes_on)
     } else {
         drains::play(&mut fork, &drained, goes_on)
     };
 
+    let downtime = fork.downtime.take().unwrap_or_default().finish(view, &fork.view);
     let after = |key: &Key| fork.view.object(key).cloned();
     let touched = fork
         .before
@@ -83,7 +91,7 @@ pub fn forecast(
         .filter(|(key, _)| !releases::is_record(key) && !is_image_copy(view, key) && !is_image_copy(&fork.view, key));
     let changes = touched.map(|(key, before)| (key.clone(), (before.clone(), after(key)))).collect();
     let preempted = fork.preempted.iter().filter(|key| view.object(key).is_some()).cloned().collect();
-    Ok(Forecast { changes, is_settled, drains: drains::statuses(&fork, &drained), preempted })
+    Ok(Forecast { changes, is_settled, drains: drains::statuses(&fork, &drained), preempted, downtime })
 }
 
 /// Returns whether an object only records which nodes keep a pulled image.
@@ -212,6 +220,39 @@ mod tests {
         let Some(Value::String(why)) = waits else { panic!("nobody waits") };
         assert!(why.starts_with("0/2 nodes are available: 2 Insufficient cpu."), "{why}");
         assert_eq!(gone(&too_large), 0, "what runs goes on");
+    }
+
+    #[test]
+    fn a_rollout_has_a_downtime_only_if_no_pod_stays_ready() {
+        let recreate = json!({"type": "Recreate"});
+        let stop_first = json!({"rollingUpdate": {"maxSurge": 0, "maxUnavailable": 1}});
+        let start_first = json!({"rollingUpdate": {"maxSurge": 1, "maxUnavailable": 0}});
+
+        for (strategy, n_before, n_after, image, is_down) in [
+            (&recreate, 2, 2, "web:2", true),
+            (&recreate, 2, 1, "web:1", false),
+            (&recreate, 2, 0, "web:2", false),
+            (&recreate, 0, 2, "web:2", false),
+            (&stop_first, 1, 1, "web:2", true),
+            (&stop_first, 2, 2, "web:2", false),
+            (&start_first, 1, 1, "web:2", false),
+        ] {
+            let mut requests = [deployment(n_before, "web:1", "1m"), deployment(n_after, image, "1m")];
+            for request in &mut requests {
+                let RequestAction::Patch { patch: Patch::Apply(object) } = &mut request.action else { unreachable!() };
+                object["spec"]["strategy"] = strategy.clone();
+            }
+            let [first, second] = requests;
+
+            let mut seed = 3;
+            let mut dice = || roll(&mut seed);
+            let mut fork = Fork::of(&cluster(), Timestamp::UNIX_EPOCH, &mut dice);
+            fork.commit(&[first]).unwrap();
+            assert!(fork.run_until_stable(PlayLimit::Horizon, &|| true));
+
+            let downtime = play(&fork.view, second).downtime;
+            assert_eq!(downtime.len(), usize::from(is_down), "{strategy} from {n_before} to {n_after} of {image}");
+        }
     }
 
     #[test]

@@ -60,6 +60,11 @@ pub fn plan(
     let shown: Vec<&Value> = changes.iter().filter(|(key, _)| may_read(key)).map(|(_, change)| change).collect();
     let mut answer = json!({"settled": forecast.is_settled, "hidden": changes.len() - shown.len(), "changes": shown});
 
+    let down = forecast.downtime.iter().filter(|key| may_read(key));
+    answer["downtime"] = down
+        .map(|key| json!({"plural": key.resource.plural, "namespace": key.namespace(), "name": key.name()}))
+        .collect();
+
     // The status of a drain is part of its Node, which the requests are allowed to write.
     if !forecast.drains.is_empty() {
         let preempted = forecast

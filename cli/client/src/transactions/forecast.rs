@@ -51,6 +51,7 @@ pub fn pod_lines(forecast: &Value) -> Vec<String> {
         starts.iter().map(|(node, n)| format!("{} would start on {node}", counted(*n, "pod"))).collect();
     lines.extend((ends > 0).then(|| format!("{} would end", counted(ends, "pod"))));
     lines.extend(waits.iter().map(|(why, n)| format!("{} would wait: {why}", counted(*n, "pod"))));
+    lines.extend(downtime_lines(forecast));
     if let Some(n_hidden) = forecast["hidden"].as_u64().filter(|n_hidden| *n_hidden > 0) {
         lines.push(format!("objects that you may not read would change too: {n_hidden}"));
     }
@@ -58,6 +59,16 @@ pub fn pod_lines(forecast: &Value) -> Vec<String> {
         lines.push("and more: the simulation reached its limit before the cluster was stable".to_owned());
     }
     lines
+}
+
+/// Returns a line for each workload that would have no ready pod for a while, in the form of a drain's plan.
+pub fn downtime_lines(forecast: &Value) -> impl Iterator<Item = String> {
+    list(&forecast["downtime"]).iter().map(|workload| {
+        let kind = text(&workload["plural"]).trim_end_matches('s');
+        let namespace = text(&workload["namespace"]);
+        let name = text(&workload["name"]);
+        format!("{kind} {namespace}/{name} is down while its pods are replaced")
+    })
 }
 
 #[cfg(test)]
@@ -74,7 +85,7 @@ mod tests {
                 "fields": [{"path": "spec.replicas", "before": 2, "after": 5}]},
             pod("created", Some("n1"), None), pod("created", Some("n2"), None), pod("created", Some("n1"), None),
             pod("created", None, Some("no room")), pod("deleted", Some("n1"), None),
-        ]});
+        ], "downtime": [{"plural": "statefulsets", "namespace": "shop", "name": "db"}]});
         let told = [
             "deployment.apps/web would be changed",
             "  - spec.replicas: 2",
@@ -83,6 +94,7 @@ mod tests {
             "1 pod would start on n2",
             "1 pod would end",
             "1 pod would wait: no room",
+            "statefulset shop/db is down while its pods are replaced",
         ];
         assert_eq!(lines(&forecast, &[]), told);
         assert_eq!(lines(&json!({"settled": true, "changes": []}), &[]), ["nothing would change"]);

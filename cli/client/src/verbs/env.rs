@@ -15,7 +15,7 @@ use crate::{
     projects,
     releases::{self, follow::ReleaseFollower},
     targets::label_of,
-    transactions::{print_warnings, result_lines},
+    transactions::{forecast::downtime_lines, print_warnings, result_lines},
 };
 
 #[derive(Subcommand)]
@@ -160,6 +160,7 @@ async fn follow(client: &Client, namespace: &str, args: &EnvChangeArgs, answer: 
     print_warnings(list(&answer["results"]), &[]);
     if args.dry_run {
         result_lines(answer, &[]).iter().for_each(|line| say!("{line}"));
+        downtime_lines(answer).for_each(|line| say!("{line}"));
         return Ok(());
     }
     let mut release = ReleaseFollower::of(client, namespace, answer);
