@@ -31,6 +31,7 @@ pub fn run(RecoverArgs { itself, accept_data_loss }: RecoverArgs) -> CliResult {
     println!("  other servers:   their data is obsolete; move their data directories away and join them again");
     println!("  access:          a lost write may have withdrawn a credential; repeat each recent");
     println!("                   `copepod revoke`, `user remove` and `keys drop`");
+    println!("  applications:    a lost write may have been a release; apply your manifests again");
     println!("  previous data:   {}", itself.data_dir.join("raft.before-recovery").display());
     Ok(())
 }

@@ -120,8 +120,8 @@ pub fn silent_node_cure(inquiry: &Inquiry<'_>, node: &str) -> String {
     }
 
     format!(
-        "an administrator can run `copepod why node/{node}`. If the node is gone for good: `copepod delete node {node}`, \
-         or with its local volumes {}",
+        "an administrator can run `copepod why node/{node}`. If the node is gone for good, run {} to continue with \
+         its local volumes, or `copepod delete node {node}` to continue without",
         restores::lost_node_commands(inquiry, node, &format!("node/{node}"))
     )
 }

@@ -243,6 +243,34 @@ fn a_node_whose_probes_are_unanswered_says_so() {
 }
 
 #[test]
+fn the_fix_for_a_pod_of_a_lost_node_that_keeps_its_volumes_comes_first() {
+    let stranded = object("pods", "Pod", "db", json!({"spec": {"nodeName": "n2", "containers": [{"name": "db"}]}}));
+    let hint: String = found_by(&|_| true, vec![stranded]).into_iter().flat_map(|finding| finding.cures).collect();
+
+    let (before, _) = hint.split_once("`copepod delete node n2` to continue without").unwrap();
+    assert!(before.contains("--lost-node n2"), "{hint}");
+}
+
+#[test]
+fn a_broken_pod_that_blocks_the_fix_of_its_stateful_set_is_to_be_deleted() {
+    for (revision, is_advised) in [("web-1", true), ("web-2", false)] {
+        let spec = json!({"replicas": 1, "selector": {"matchLabels": {"app": "web"}}, "template": {}});
+        let set = json!({"spec": spec, "status": {"replicas": 1, "updateRevision": "web-2"}});
+        let owner =
+            json!({"apiVersion": "apps/v1", "kind": "StatefulSet", "name": "web", "uid": "web", "controller": true});
+        let labels = json!({"app": "web", "controller-revision-hash": revision});
+        let metadata = json!({"labels": labels, "ownerReferences": [owner]});
+        let spec = json!({"nodeName": "n1", "containers": [{"name": "main"}]});
+        let stuck = json!({"metadata": metadata, "spec": spec, "status": {"phase": "Pending"}});
+
+        let objects =
+            vec![object("statefulsets.apps", "StatefulSet", "web", set), object("pods", "Pod", "web-0", stuck)];
+        let hints: String = found_by(&|_| true, objects).into_iter().flat_map(|finding| finding.cures).collect();
+        assert_eq!(hints.contains("`copepod delete pods/web-0 -n shop`"), is_advised, "{hints}");
+    }
+}
+
+#[test]
 fn a_cure_names_the_repository_to_those_who_may_read_its_schedule() {
     let cures = |may_read: &dyn Fn(&Key) -> bool| {
         let silent = json!({"status": {"conditions": [{"type": "Ready", "status": "Unknown"}]}});

@@ -119,6 +119,9 @@ fn explain_dependents<'a>(inquiry: &mut Inquiry<'a>, object: &'a Object) {
         // Other workloads have replaced their failed pods long ago.
         dependents.retain(|it| it.key.resource == PODS && (object.key.resource == JOBS || !it.facts().has_ended()));
         pods::explain_all(inquiry, dependents.clone());
+        if object.key.resource == STATEFUL_SETS {
+            advise_on_outdated_pods(inquiry, object, &dependents);
+        }
         crate::deleted_claims::explain(inquiry, &dependents);
         crate::autoscalers::explain(inquiry, object, &dependents);
         // Its successor has the same name, so it waits.
@@ -126,6 +129,31 @@ fn explain_dependents<'a>(inquiry: &mut Inquiry<'a>, object: &'a Object) {
         if let Some(pod) = dependents.iter().find(is_held).filter(|_| object.key.resource == STATEFUL_SETS) {
             let finding = crate::held_finding(inquiry, pod);
             inquiry.findings.extend(finding);
+        }
+    }
+}
+
+/// Adds a hint for each broken pod of an earlier template, because an ordered StatefulSet waits for such a pod
+/// instead of replacing it.
+fn advise_on_outdated_pods(inquiry: &mut Inquiry<'_>, set: &Object, pods: &[&Object]) {
+    let Ok(StatefulSet { spec: Some(spec), status: Some(status), .. }) = set.decoded::<StatefulSet>() else { return };
+    let Some(revision) = status.update_revision else { return };
+    let partition = spec.update_strategy.and_then(|strategy| strategy.rolling_update?.partition).unwrap_or(0);
+    if partition > 0 || spec.pod_management_policy.as_deref() == Some("Parallel") {
+        return;
+    }
+
+    for pod in pods.iter().filter(|pod| !pod.facts().is_ready) {
+        if pod.meta.labels.get("controller-revision-hash") == Some(revision.as_str()) {
+            continue;
+        }
+
+        let finding = inquiry.findings.iter_mut().find(|finding| finding.object.key() == pod.key);
+        if let Some(finding) = finding.filter(|finding| finding.cause != Cause::NodeNotReady) {
+            finding.cures.push(format!(
+                "the pod has an earlier template, and is not updated until it is ready; replace it with `copepod delete {}`",
+                target(&pod.key)
+            ));
         }
     }
 }

@@ -5,12 +5,13 @@ use std::{
     path::{Path, PathBuf},
 };
 
-const REPLACE: &str =
-    "If other servers have quorum, move this server's data directory away and join it again with --join and --token";
+const REPLACE: &str = "If other servers have quorum, move this server's data directory away and join it again with --join \
+    and --token. If they need this server for a quorum, run `copepod server recover` on an intact server";
 
 /// The cure for a key file that is damaged or missing.
 pub(crate) const KEY_FILE_CURE: &str = "Put a copy of that file back. Without one: if other servers have quorum, move this server's data \
-    directory away and join it again; if it is the only server, restore a backup into a new data directory with `copepod restore`";
+    directory away and join it again; if they need this server for a quorum, run `copepod server recover` on an intact server; \
+    if it is the only server, restore a backup into a new data directory with `copepod restore`";
 
 /// A file or directory of a server that cannot be read or written.
 #[derive(Debug, thiserror::Error)]

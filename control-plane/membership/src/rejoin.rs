@@ -119,7 +119,8 @@ fn last_resort(config: &MemberSettings, keys: &KeyDirectory) -> String {
         Ok((_, None)) => "run `copepod server recover` here, which keeps every write in the log".to_owned(),
         Ok((_, Some(loss))) => {
             format!(
-                "{RESTORE}, or, unless the backup is newer, run `copepod server recover --accept-data-loss` here, which {loss}"
+                "unless you have a newer backup, run `copepod server recover --accept-data-loss` here, which {loss}. \
+                 Otherwise, {RESTORE}"
             )
         }
         Err(_) => format!("put the missing or damaged files back, or {RESTORE}"),

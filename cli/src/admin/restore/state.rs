@@ -74,6 +74,7 @@ fn print_recovery_steps(choice: &BackupChoice, has_data: bool) {
     println!("  nodes:         reconnect automatically if they know this server's address");
     println!("  access:        credentials that were withdrawn after the backup work again; repeat");
     println!("                 each `copepod revoke`, `user remove` and `keys drop` since then");
+    println!("  applications:  are as they were at the backup; apply your manifests again for later changes");
     println!("  images:        imported ones are in no backup; on new nodes, import the same archives,");
     println!("                 or import rebuilt images and release them with `copepod apply`");
     if has_data {

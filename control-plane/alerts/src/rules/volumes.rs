@@ -64,7 +64,8 @@ fn unused_copies(node: &Object) -> Option<Symptom> {
     let id = copies.split(' ').next()?;
     let cure = format!(
         "such a copy may have data that exists nowhere else. To look at it, give it to a new PVC with `copepod volume \
-         adopt {id} --claim copy-{id}`; `copepod volume delete {id}` removes it"
+         adopt {id} --claim copy-{id}`; if you do not need its data, permanently delete it with `copepod volume \
+         delete {id}`"
     );
     Some(Symptom::new(AlertRule::VOLUME_COPY_UNUSED, FindingSubject::of(node), message, &cure))
 }

@@ -91,7 +91,8 @@ fn writing_to_reserve(name: &str, reserve: LogReserveLeft) -> Symptom {
          back and `exec` work",
         DiskBytes(reserve.size)
     );
-    let cure = "free space on that disk, for example with `copepod exec` or `copepod volume delete`; nothing is lost";
+    let cure = "free space on that disk, for example with `copepod exec POD` or `copepod volume delete COPY`; \
+                nothing is lost";
     Symptom::new(AlertRule::SERVER_DISK_FULL, server(name), message, cure)
 }
 

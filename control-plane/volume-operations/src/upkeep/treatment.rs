@@ -92,7 +92,7 @@ impl VolumeCase<'_> {
                 let is_later =
                     |copy: &&StoredCopy| copy.marker.standby.as_ref().is_some_and(|it| it.generation > generation);
                 match self.own().filter(|_| is_unverified && self.copies.iter().any(is_later)) {
-                    Some(own) => hold_outdated(own, self.copies, self.now),
+                    Some(own) => hold_outdated(own, self.copies, self.claim_key(), self.now),
                     None => self.confirm(generation),
                 }
             }
@@ -104,7 +104,7 @@ impl VolumeCase<'_> {
             CopyVerdict::Awaited(nodes) if !is_unverified && nodes == [self.record.node] => VolumeTreatment::default(),
             CopyVerdict::Awaited(nodes) => self.wait_for(&nodes),
             CopyVerdict::Lost => match self.own() {
-                Some(own) => hold_outdated(own, self.copies, self.now),
+                Some(own) => hold_outdated(own, self.copies, self.claim_key(), self.now),
                 None => self.without_directory(),
             },
         }
@@ -221,18 +221,24 @@ impl VolumeCase<'_> {
         treatment
     }
 
+    fn claim_key(&self) -> Option<&Key> {
+        Some(self.claim.as_ref()?.key())
+    }
+
     fn wait_for(&self, nodes: &[String]) -> VolumeTreatment {
         let mut named = nodes[..nodes.len().min(NAMED_MAX)].to_vec();
         let is_member = |node: &&String| self.view.object(&node_key(node)).is_some();
         let members: Vec<String> = named.iter().filter(is_member).map(|node| format!("node/{node}")).collect();
         named.extend((nodes.len() > NAMED_MAX).then(|| format!("{} more", nodes.len() - NAMED_MAX)));
         let mut parts = vec![format!("waiting for {} to report, in case a newer copy is there", named.join(", "))];
-        let claim = self.claim.as_ref().map(|claim| claim.key());
-        parts.extend(way_on(&self.record, self.copies, claim));
+        let claim = self.claim_key();
+        let verb = if named.len() == 1 { "is" } else { "are" };
+        let condition = format!("if {} {verb} gone for good", named.join(" and "));
+        parts.extend(way_on(&self.record, self.copies, claim).map(|fix| format!("{condition}: {fix}")));
         if !members.is_empty() {
             parts.push(format!("for a node that is gone for good, run `copepod delete {}`", members.join(" ")));
         } else if parts.len() == 1 {
-            parts.push("if it is gone for good, restore the PVC from a backup with --overwrite".to_owned());
+            parts.push(format!("{condition}, {}", restore_hint(claim)));
         }
         let mut treatment = VolumeTreatment::hold(parts.join("; "));
         // A node that returns starts the pods of its journal. They must be on their way out by then.
@@ -249,6 +255,12 @@ fn mounts(pod: &Pod, claim: &str) -> bool {
         pod.spec.iter().flat_map(|spec| spec.containers.iter().chain(spec.init_containers.iter().flatten()));
     let mut mounted = containers.flat_map(|container| container.volume_mounts.iter().flatten());
     mounted.any(|mount| persistent_volumes::claims(pod).any(|(volume, name, _)| volume == mount.name && name == claim))
+}
+
+/// Returns how to replace a volume with its backup.
+fn restore_hint(claim: Option<&Key>) -> String {
+    let Some(claim) = claim else { return "restore the PVC from a backup with --overwrite".to_owned() };
+    format!("restore the PVC with `copepod volume restore {} -n {} --overwrite`", claim.name(), claim.namespace())
 }
 
 /// How to go on with the newest of the copies that nodes have reported.
@@ -350,7 +362,7 @@ pub fn drop_standby(copy: &StoredCopy) -> (String, CopyOrder) {
 }
 
 /// The newest copy is gone, and `own` is older. Names the newest of those that are left, and keeps it from expiring.
-fn hold_outdated(own: &StoredCopy, copies: &[&StoredCopy], now: Timestamp) -> VolumeTreatment {
+fn hold_outdated(own: &StoredCopy, copies: &[&StoredCopy], claim: Option<&Key>, now: Timestamp) -> VolumeTreatment {
     let is_damaged = |copy: &StoredCopy| copy.marker.standby.as_ref().is_some_and(|standby| standby.is_damaged);
     let later =
         copies.iter().copied().filter(|copy| copy.marker.generation > own.marker.generation && !is_damaged(copy));
@@ -360,10 +372,19 @@ fn hold_outdated(own: &StoredCopy, copies: &[&StoredCopy], now: Timestamp) -> Vo
         (copy.marker.generation, taken.is_none(), taken)
     };
     let best = later.max_by_key(recency).unwrap_or(own);
+
+    // A copy that was never set aside does not record when its writes ended.
+    let written_until = match &best.marker.standby {
+        Some(standby) => Some(standby.taken),
+        None => best.since.filter(|_| best.marker.role.is_set_aside()),
+    };
+    let after = written_until.map(|time| format!(" from after {}", rfc3339(time))).unwrap_or_default();
     let mut treatment = VolumeTreatment::hold(format!(
-        "no node has its newest copy; bring that back, restore the PVC from a backup with --overwrite, or go on with \
-         the newest one that is left, on {}: `copepod volume adopt {}`",
-        best.node, best.id
+        "no node has its newest copy, so try to bring that back. If you have a backup{after}, you can {}. Otherwise, \
+         continue with the newest copy that is left, on {}: `copepod volume adopt {}`",
+        restore_hint(claim),
+        best.node,
+        best.id
     ));
     // Told of the successor again, a node renews the copy that it has set aside, unless it has one that is not.
     let has_live = copies.iter().any(|copy| copy.node == best.node && !copy.marker.role.is_set_aside());
@@ -502,7 +523,7 @@ mod tests {
         let mut damaged = standby_on("n5", 4, 300);
         damaged.marker.standby.as_mut().unwrap().is_damaged = true;
         let names = |copies: &[&StoredCopy], id: &str| {
-            let treatment = hold_outdated(&own, copies, Timestamp::UNIX_EPOCH);
+            let treatment = hold_outdated(&own, copies, None, Timestamp::UNIX_EPOCH);
             hold_of(&treatment).contains(id)
         };
         assert!(names(&[&own, &moved, &recent, &damaged], "id-n2"));
@@ -510,11 +531,22 @@ mod tests {
     }
 
     #[test]
+    fn a_hold_says_which_backup_is_better_than_the_copy_that_is_left() {
+        let claim = Key::new(copepod_api::resource::PERSISTENT_VOLUME_CLAIMS, "shop", "data");
+        let own = copy_on("n1", CopyRole::Live, 2);
+        let standby = standby_on("n3", 3, 120);
+
+        let hint = hold_of(&hold_outdated(&own, &[&own, &standby], Some(&claim), Timestamp::UNIX_EPOCH));
+        assert!(hint.contains("a backup from after 1970-01-01T00:02:00Z"), "{hint}");
+        assert!(hint.contains("`copepod volume restore data -n shop --overwrite`"), "{hint}");
+    }
+
+    #[test]
     fn a_hold_names_and_renews_the_newest_copy_that_is_left() {
         let own = copy_on("n1", CopyRole::Live, 2);
         let [older, newer, newest] = [("n2", 1), ("n3", 3), ("n4", 4)].map(|(on, it)| copy_on(on, CopyRole::Moved, it));
         let treat = |copies: &[&StoredCopy], hour: i64| {
-            let treatment = hold_outdated(&own, copies, Timestamp::from_second(hour * 3600).unwrap());
+            let treatment = hold_outdated(&own, copies, None, Timestamp::from_second(hour * 3600).unwrap());
             let renewed: Vec<String> = treatment.orders.iter().map(|(node, _)| node.clone()).collect();
             (hold_of(&treatment), renewed)
         };

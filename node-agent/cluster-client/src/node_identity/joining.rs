@@ -75,7 +75,12 @@ pub(super) async fn join(
             server = leader.to_owned();
             continue;
         }
-        tracing::warn!(server, reason = status.message(), "failed to join the cluster; will retry");
+        tracing::warn!(
+            server,
+            reason = status.message(),
+            "failed to join the cluster; will retry. If that server is gone for good, restart the agent with --server \
+             and --token for another one (`copepod token create`)"
+        );
         let failed = AgentConnectionState::Joining(format!("{server}: {}", status.message()));
         if *state.borrow() != failed {
             state.send_replace(failed);
