@@ -3,8 +3,10 @@
 import os
 import re
 import secrets
+import shutil
 
-from qualification.part import Context, Result
+from qualification.part import Context, NotRun, Result
+from qualification.stories.report import NOT_EXERCISED
 
 SEEDS = 200
 STORIES = 100
@@ -35,10 +37,18 @@ def seeds(context: Context) -> Result:
 
 def stories(context: Context) -> Result:
     released = context.suite("released", "copepod") / "copepod"
+    if not shutil.which("weed"):
+        raise NotRun("ordinary days need `weed` from conda-forge's seaweedfs in PATH")
+
     first = secrets.randbelow(1 << 32)
     flags = ["--from", str(first), "--seeds", str(STORIES), "--jobs", "4", "--logs", str(context.work)]
-    passed, output = context.run(["./tests/stories", context.copepod, "--released", released, *flags])
-    return Result(passed, f"{STORIES} stories from seed {first}: {'; '.join(output.splitlines()[-2:])}.")
+    passed, output = context.run(["./tests/stories", context.copepod, "--kind", "both", "--released", released, *flags])
+
+    # The report of each kind ends with one line about all its rules.
+    results = re.findall(rf"^rule \d+ (?:passed in|{NOT_EXERCISED}).*", output, re.MULTILINE)
+    summary = "; ".join(results + output.splitlines()[-1:])
+    is_complete = len(results) == 2 and NOT_EXERCISED not in summary
+    return Result(passed and is_complete, f"{STORIES} stories of each kind from seed {first}: {summary}.")
 
 
 def machines(context: Context) -> Result:

@@ -1,21 +1,29 @@
-"""The operator after the faults, who runs only the commands that Copepod names."""
+"""The operator after the faults, who follows what Copepod prints, in the printed order."""
 
 import itertools
 import json
-import math
 import re
 import shlex
 import time
 from collections import Counter
-from dataclasses import dataclass
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Any
 
+from qualification.stories import hints
 from qualification.stories.application import CLAIM
+from qualification.stories.cluster_steps import says_ready
 from qualification.stories.data_steps import is_ready
+from qualification.stories.hints import Inventory, Repair
 from qualification.stories.machines import HOST_DISK_ALERT, Machine
-from qualification.stories.scene import Period, Scene
+from qualification.stories.scene import Scene
+from qualification.stories.tally import Check
 
+FOLLOWED_HINTS = Check(4, "printed fixes that were followed")
+CHECKS = (FOLLOWED_HINTS,)
+
+# The objects that the teams have created.
 ASKED = [
     ("shop", "deployment/web"),
     ("shop", "statefulset/db"),
@@ -26,45 +34,33 @@ ASKED = [
     ("default", "backupschedule/minutely"),
 ]
 
-# Commands whose output may name further ones.
+# Commands whose output may have further hints.
 READING = ("why", "server list", "volume list", "upgrade status", "ca status")
 
-# The commands that the operator will run, those that lose least first. The others give up data or only show something.
-CURES = (
-    "uncordon",
-    "backup resume",
-    "volume adopt",
-    "volume promote",
-    "restore",
-    "delete node",
-    "server remove",
-    "delete pod",
-    "delete job",
-    "rollout restart",
-    "rollout undo",
-    "rollback",
-    "undo",
-    "encryption rotate",
-    "upgrade",
-    "volume delete",
+# Commands that change the cluster through its API. Others, such as `uninstall`, would change the lab's host.
+API_CHANGE = re.compile(
+    r"(annotate|backup resume|delete|encryption|patch|restore .* --(lost-node|volumes)|rollback|rollout"
+    r"|server remove|start|uncordon|undo|upgrade|volume)\b"
 )
 
-# Cures that are for machines that are gone for good. Only the operator knows which are.
-GIVING_UP = re.compile(r"(?:--lost-node|promote.*--node|delete node|server remove)[ /]([sn]\d+)")
-
-# What an agent asks to be deleted when it has missed a change of the CA.
-MEMBERSHIP = "identity/membership.json"
-
-PLACEHOLDER = re.compile(r"\b[A-Z]{2,}\b")
+# A row of `backup list` that has all volumes.
+COMPLETE_BACKUP = r" (\d+)/\1 "
 
 # Without a write for so long, the control plane was away.
 GAP_SECONDS = 10
 
-# A command that has not helped is not tried for ever.
-TRIES_MAX = 3
+# How often a command is tried before the next printed one, and how often in all.
+TRIES_IN_A_ROW = 2
+TRIES_MAX = 4
 
-# An alert ends or changes this long after its cause, so it may still name a command that has done its work.
-ALERT_LAG_SECONDS = 60
+# An alert ends or changes this long after its cause, so it may still have a hint that has done its work.
+ALERT_LAG_SECONDS = 45
+
+# How long a server or an agent gets to start before the operator reads its log.
+START_SECONDS = 8
+
+# The state of a ready server is at most this old.
+READY_SECONDS = 6
 
 # The repository stands for a share, but is a directory of the machine that runs the lab, and is reported as such.
 LOCAL_REPOSITORY = "on the same machine as the cluster"
@@ -74,28 +70,19 @@ LOCAL_REPOSITORY = "on the same machine as the cluster"
 class Statement:
     """What Copepod says of the cluster."""
 
+    problems: list[dict[str, Any]]
     alerts: list[dict[str, Any]]
     diagnoses: list[str]
     has_answered: bool
 
     @property
     def is_all_clear(self) -> bool:
-        return self.has_answered and not self.alerts and all("no known problem" in it for it in self.diagnoses)
+        return self.has_answered and not self.text
 
     @property
     def text(self) -> str:
-        alerts = [f"{it['name']}: {it['message']}; {it['cure']}" for it in self.alerts]
-        return "\n".join(alerts + [it.strip() for it in self.diagnoses if "no known problem" not in it])
-
-
-def commands_in(text: str) -> list[str]:
-    return [" ".join(found.split()) for found in re.findall(r"`copepod ([^`]+)`", text)]
-
-
-def time_of_recovery(advice: str) -> float:
-    """Of the state that a recovery says it would keep. The time has whole seconds."""
-    stated = re.findall(r"keeps the state of (\S+Z)", advice)
-    return datetime.fromisoformat(stated[-1]).timestamp() - 1 if stated else -math.inf
+        lines = dict.fromkeys(f"{it['name']}: {it['message']}; {it['cure']}" for it in self.problems + self.alerts)
+        return "\n".join([*lines, *(it.strip() for it in self.diagnoses if "no known problem" not in it)])
 
 
 class Operator:
@@ -103,128 +90,193 @@ class Operator:
         self.scene = scene
         self.tries: Counter[str] = Counter()
         self.succeeded: dict[str, float] = {}
-        self.mended: dict[str, float] = {}
+        self.failing_since: dict[str, float] = {}
+        self.last_error = ""
+        # The errors from the time of the faults describe a cluster that has changed since.
+        scene.errors.clear()
 
     def alerts(self) -> list[dict[str, Any]] | None:
         outcome = self.scene.look("alerts", "-o", "json")
         if not outcome.ok:
             return None
-        alerts = [it for it in json.loads(outcome.output)["alerts"] if "ended" not in it]
-        alerts = [it for it in alerts if it["name"] != HOST_DISK_ALERT]
-        alerts = [it for it in alerts if it["name"] != "VolumeNotBackedUp" or LOCAL_REPOSITORY not in it["message"]]
-        # This one reports an outage that is over, and the API's writer knows whether there was one.
-        times = [it.ended for it in self.scene.record.objects]
-        had_gap = any(later - earlier > GAP_SECONDS for earlier, later in itertools.pairwise(times))
-        return [it for it in alerts if it["name"] != "ControlPlaneWasDown" or not (had_gap or self.scene.setbacks)]
+        return [it for it in json.loads(outcome.output)["alerts"] if "ended" not in it and not self.is_expected(it)]
+
+    def is_expected(self, alert: dict[str, Any]) -> bool:
+        """Returns whether a healthy lab has this alert too."""
+        if alert["name"] == "ControlPlaneWasDown":
+            # It reports an outage that is over, and the API's writer knows whether there was one.
+            times = [it.ended for it in self.scene.record.objects]
+            had_gap = any(later - earlier > GAP_SECONDS for earlier, later in itertools.pairwise(times))
+            return had_gap or bool(self.scene.setbacks)
+
+        return alert["name"] == HOST_DISK_ALERT or LOCAL_REPOSITORY in alert["message"]
 
     def inquire(self) -> Statement:
         alerts = self.alerts()
         if alerts is None:
-            return Statement([], [self.scene.look("server", "list").text], has_answered=False)
-        unready = [it["metadata"]["name"] for it in self.scene.get("nodes").get("items", []) if not is_ready(it)]
-        asked = ASKED + [("default", f"node/{name}") for name in unready]
-        diagnoses = [self.scene.look("why", name, "-n", namespace).text for namespace, name in asked]
+            return Statement([], [], [self.scene.look("server", "list").text], has_answered=False)
+
+        status = json.loads(self.scene.look("status", "-o", "json").output or "{}")
+        problems = [it for it in status.get("problems", []) if not self.is_expected(it)]
+        diagnoses = [self.scene.look("why", name, "-n", namespace).text for namespace, name in ASKED]
         diagnoses = [it for it in diagnoses if not is_only_about_the_repository(it)]
-        return Statement(alerts, diagnoses, has_answered=True)
+        return Statement(problems, alerts, diagnoses, has_answered=True)
 
-    def follow(self, statement: Statement, has_all_data: bool) -> bool:
-        """Runs one cure. False if there is none."""
+    def follow(self, statement: Statement) -> bool:
+        """Follows the first hint that applies, and returns whether there was one."""
         scene = self.scene
-        if any(self.mend(machine) for machine in scene.machines.all if machine.is_on):
+        if any(self.repair(machine) for machine in self.failing_machines()):
             return True
-        named = commands_in("\n".join([statement.text, scene.look("server", "list").text, *scene.errors]))
+
+        # A command that has failed may ask for another one first.
+        text = "\n".join([self.last_error, statement.text, *scene.errors])
+        self.last_error = ""
         scene.errors.clear()
-        for reading in {it for it in named if it.startswith(READING) and not PLACEHOLDER.search(it)}:
-            named += commands_in(scene.look(*shlex.split(reading)).text)
-        wanted = [it for cure in CURES for it in named if it.startswith(cure) and self.is_wanted(it, has_all_data)]
-        if wanted:
-            scene.shell.note(f"Copepod says:\n{statement.text}")
-            # One that has failed may need another one first.
-            self.run(min(wanted, key=lambda it: self.tries[it]))
-        return bool(wanted)
+        inventory = replace(self.inventory(), newest_backup=self.newest_backup(COMPLETE_BACKUP))
+        fixes = [it for it in self.fixes_in(text, inventory, set()) if self.tries[it] < TRIES_MAX]
+        if not fixes:
+            return False
 
-    def is_wanted(self, command: str, has_all_data: bool) -> bool:
-        members = {machine.name for machine in self.scene.machines.all if machine.is_member}
-        return (
-            self.tries[command] < TRIES_MAX
-            and time.time() > self.succeeded.get(command, 0) + ALERT_LAG_SECONDS
-            and not PLACEHOLDER.search(command)
-            and not members.intersection(GIVING_UP.findall(command))
-            and not command.startswith(("volume adopt", "restore") if has_all_data else "volume delete")
-            and "--claim" not in command
-            and not (command.startswith("volume promote") and "--node" not in command and self.has_all_nodes())
-        )
+        scene.shell.note(f"Copepod says:\n{text.strip()}")
+        self.run(min(fixes, key=lambda it: self.tries[it] // TRIES_IN_A_ROW))
+        return True
 
-    def has_all_nodes(self) -> bool:
-        """No node has lost its data or was given up, so nothing calls for an older copy."""
-        nodes = [machine for machine in self.scene.machines.all if not machine.is_server]
-        return all(node.is_member for node in nodes) and not self.scene.excuses.lost_rows
+    def follow_next_steps(self) -> None:
+        """Applies the manifests if a restore or a recovery has listed that among its next steps."""
+        printed = self.scene.machines.printed
+        lines = [line for text in printed for line in text.splitlines()]
+        printed.clear()
+
+        if any(hints.APPLY in hints.commands_in(line, self.inventory()) for line in lines):
+            self.scene.insist("apply the manifests, as Copepod has asked", self.scene.apply_shop)
+
+    def inventory(self) -> Inventory:
+        machines = self.scene.machines
+        names = frozenset(machine.name for machine in machines.all if machine.is_member)
+        return Inventory(names, tuple(server.endpoint for server in machines.servers()))
+
+    def fixes_in(self, text: str, inventory: Inventory, read: set[str]) -> Iterator[str]:
+        """Yields the fixes in a text. A command that only shows something is replaced by the fixes in its output."""
+        for line in text.splitlines():
+            commands = list(hints.commands_in(line, inventory))
+            # The other commands of the line are alternatives to the one that has just succeeded.
+            if any(time.time() < self.succeeded.get(it, 0) + ALERT_LAG_SECONDS for it in commands):
+                continue
+
+            for command in commands:
+                if command.startswith(READING):
+                    if command not in read:
+                        read.add(command)
+                        yield from self.fixes_in(self.scene.look(*shlex.split(command)).text, inventory, read)
+                elif command == hints.APPLY or API_CHANGE.match(command):
+                    yield command
 
     def run(self, command: str) -> None:
         self.tries[command] += 1
+
+        if command == hints.APPLY:
+            if self.scene.apply_shop():
+                self.record_success(command)
+            return
+
         words = shlex.split(command)
-        began = time.time()
-        # Without a terminal, a command names the flag that answers its question.
         outcome = self.scene.admin(*words, seconds=45)
-        if "--yes" in outcome.errors:
+        # Without a terminal, a command prints the flag that answers its question.
+        if not outcome.ok and "--yes" in outcome.errors:
             outcome = self.scene.admin(*words, "--yes", seconds=45)
-        if "PVC blog/posts: waiting for pod" in outcome.text:
-            # The operator has stopped it, to mend the second team's own volume.
-            nodes = self.scene.machines.nodes()
-            self.scene.excuses.ended_pods += [Period(began, time.time(), node.name) for node in nodes]
+
         if outcome.ok:
-            self.succeeded[command] = time.time()
-
-    def rescue(self) -> None:
-        """Restores what is missing without advice, so that the other rules can still be judged."""
-        scene = self.scene
-        nodes = {it["metadata"]["name"] for it in scene.get("nodes").get("items", [])}
-        for lost in sorted(nodes - {machine.name for machine in scene.machines.nodes()}):
-            scene.admin("restore", scene.repository, "--lost-node", lost, "--yes", seconds=45)
-        scene.admin("restore", scene.repository, "--volumes", "all", seconds=45)
-
-    def mend(self, machine: Machine) -> bool:
-        """Does what a server or agent that cannot work says in its log. The operator knows where the backups are."""
-        scene, machines = self.scene, self.scene.machines
-        last_words = machines.last_words(machine, lines=3)
-        named = commands_in(last_words)
-        if time.time() < self.mended.get(machine.name, 0) + 20:
-            return False
-        endpoints = [server.endpoint for server in machines.servers()]
-        knows_a_server = any(it in last_words for it in endpoints)
-        knows_no_server = "with --server" in last_words and not knows_a_server
-        is_alone = machine.is_server and machine.is_member and len(machines.servers()) < 3
-        recoveries = [it for it in named if it.startswith("server recover")]
-        kept = time_of_recovery(last_words) if "--accept-data-loss" in last_words else time.time() - 6
-        # The manual: restore a backup that is newer than what a recovery keeps.
-        if is_alone and recoveries and kept >= scene.backed_up:
-            machine.is_on = False
-            machines.kill(machine)
-            machines.run_on(machine, *shlex.split(recoveries[0]))
-            scene.go_on_alone(machine, kept if kept < time.time() else -1)
-        elif is_alone and "restore" in named:
-            machines.wipe(machine)
-            machines.run_on(machine, "restore", scene.repository)
-            scene.go_on_alone(machine, scene.backed_up)
-        elif any(it.startswith("token create") for it in named) and (machine.is_member or not machine.is_server):
-            if machine.is_server:
-                machines.wipe(machine)
-            scene.insist(f"join {machine.name}", lambda: scene.join(machine))
-        elif f"delete {MEMBERSHIP}" in last_words and not machine.is_server:
-            (machine.directory / MEMBERSHIP).unlink(missing_ok=True)
-            scene.insist(f"join {machine.name}", lambda: scene.join(machine))
-        elif "failed to join" in last_words and not knows_a_server and machine.is_member and not machine.is_server:
-            # Its server was given up before it had joined.
-            scene.insist(f"join {machine.name}", lambda: scene.join(machine))
-        elif knows_no_server and machine.is_member and not machine.is_server:
-            with machines.lock:
-                machine.ticket = {"COPEPOD_SERVER": endpoints[0]}
-                machines.kill(machine)
-                machines.start(machine)
+            self.record_success(command)
+            self.scene.errors.clear()
         else:
-            return False
-        self.mended[machine.name] = time.time()
-        return True
+            self.last_error = outcome.errors
+
+    def record_success(self, command: str) -> None:
+        if command not in self.succeeded:
+            self.scene.shell.tally.exercise(FOLLOWED_HINTS)
+        self.succeeded[command] = time.time()
+
+    def failing_machines(self) -> list[Machine]:
+        """Returns the machines that are on, and that Copepod has not reported as ready for a while."""
+        machines = self.scene.machines
+        ready = {it["metadata"]["name"] for it in self.scene.get("nodes").get("items", []) if is_ready(it)}
+        ready |= {server.name for server in machines.servers() if says_ready(server)}
+        wanted = [it for it in machines.all if it.is_on and (it.is_member or not it.is_server)]
+        failing = [it for it in wanted if it.name not in ready]
+
+        now = time.time()
+        self.failing_since = {it.name: self.failing_since.get(it.name, now) for it in failing}
+        return [it for it in failing if now > self.failing_since[it.name] + START_SECONDS]
+
+    def repair(self, machine: Machine) -> bool:
+        """Follows the first instruction that applies at the end of a machine's log, if there is one."""
+        scene = self.scene
+        inventory = self.inventory()
+        if machine.is_server:
+            has_quorum = any(map(says_ready, scene.machines.servers()))
+            inventory = replace(inventory, has_quorum=has_quorum, newest_backup=self.newest_backup())
+
+        for line in scene.machines.last_words(machine, lines=3).splitlines():
+            if repair := next(hints.repairs_in(line, inventory), None):
+                scene.shell.note(f"{machine.name} says: {line}")
+                scene.shell.tally.exercise(FOLLOWED_HINTS)
+                self.carry_out(repair, machine)
+                self.failing_since.clear()
+                return True
+        return False
+
+    def newest_backup(self, pattern: str = "") -> float:
+        """Returns the time of the newest backup whose row in `backup list` matches."""
+        listed = self.scene.shell.ask([self.scene.programs.tested, "backup", "list", self.scene.repository]).output
+        times = [row.split()[-1] for row in listed.splitlines()[1:] if re.search(pattern, row)]
+        return max((datetime.fromisoformat(it).timestamp() for it in times), default=0)
+
+    def carry_out(self, repair: Repair, machine: Machine) -> None:
+        scene = self.scene
+        if repair.deleted_file:
+            scene.shell.must("rm", "-f", machine.directory / repair.deleted_file)
+        if repair.empties_directory:
+            scene.machines.wipe(machine)
+
+        if repair.command and repair.is_for_intact_server:
+            self.stop(machine)
+            self.run_on(next(it for it in scene.machines.servers() if it is not machine), repair.command)
+        elif repair.command:
+            self.run_on(machine, repair.command)
+        elif repair.needs_token:
+            scene.insist(f"join {machine.name}", lambda: scene.join(machine))
+        elif repair.needs_address:
+            self.stop(machine)
+            machine.ticket = {"COPEPOD_SERVER": scene.machines.servers()[0].endpoint}
+            scene.machines.start(machine)
+
+    def stop(self, machine: Machine) -> None:
+        with self.scene.machines.lock:
+            machine.is_on = False
+            self.scene.machines.kill(machine)
+
+    def run_on(self, server: Machine, command: str) -> None:
+        """Restores or recovers a server, and starts it."""
+        scene = self.scene
+        words = shlex.split(command)
+        if command == "restore":
+            words.append(scene.repository)
+
+        self.stop(server)
+        if not scene.machines.run_on(server, *words).ok:
+            scene.machines.start(server)
+        elif command == "restore" or "--accept-data-loss" in words:
+            scene.go_on_alone(server, scene.newest_state())
+        else:
+            scene.go_on_alone(server, time.time() - READY_SECONDS)
+
+
+def rescue(scene: Scene) -> None:
+    """Restores what is missing after the advice has failed, so that the other rules can still be judged."""
+    nodes = {it["metadata"]["name"] for it in scene.get("nodes").get("items", [])}
+    for lost in sorted(nodes - {machine.name for machine in scene.machines.nodes()}):
+        scene.admin("restore", scene.repository, "--lost-node", lost, "--yes", seconds=45)
+    scene.admin("restore", scene.repository, "--volumes", "all", seconds=45)
 
 
 def is_only_about_the_repository(diagnosis: str) -> bool:

@@ -31,9 +31,17 @@ SCRIPTS = {
         mkdir -p /tmp/site && echo "$VERSION" > /tmp/site/index.html
         exec httpd -f -p 8080 -h /tmp/site
     """,
+    # The blog's CGI script stores the number in the query, or lists all numbers. A dot marks a complete number.
+    "posts": """
+        echo "Content-Type: text/plain"
+        echo
+        test -n "$QUERY_STRING" || exec cat /data/posts
+        echo " $QUERY_STRING." >> /data/posts && sync /data/posts /data && cat /tmp/site/index.html
+    """,
     # It answers with a mark of its data and a mark of its process.
     "blog": """
-        mkdir -p /data /tmp/site
+        mkdir -p /data /tmp/site/cgi-bin
+        cp /bin/posts /tmp/site/cgi-bin/posts
         test -s /data/mark || { cat /proc/sys/kernel/random/uuid > /data/mark && sync -f /data; }
         cat /data/mark /proc/sys/kernel/random/uuid > /tmp/site/index.html
         exec httpd -f -p 8080 -h /tmp/site

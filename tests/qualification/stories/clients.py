@@ -48,14 +48,14 @@ class Database:
         raise ConnectionError("the database has closed the connection")
 
 
-def page(address: str, port: int, host: str | None = None) -> str | None:
+def page(address: str, port: int, host: str | None = None, path: str = "/") -> str | None:
     """The body of a 200, over HTTPS if there is a host name."""
     connection = http.client.HTTPConnection(address, port, timeout=3)
     try:
         connection.connect()
         if host:
             connection.sock = TLS.wrap_socket(connection.sock, server_hostname=host)
-        connection.request("GET", "/", headers={"Host": host or address})
+        connection.request("GET", path, headers={"Host": host or address})
         response = connection.getresponse()
         return response.read().decode().strip() if response.status == 200 else None
     except UNANSWERED:

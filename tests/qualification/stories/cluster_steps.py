@@ -4,12 +4,9 @@ import time
 from functools import partial
 
 from qualification.stories import clients
-from qualification.stories.data_steps import NEW_BACKUP, require_backup, require_spare_node
+from qualification.stories.data_steps import NEW_BACKUP, maybe_back_up, require_backup, require_spare_node, run_drain
 from qualification.stories.machines import Machine
 from qualification.stories.scene import NotPossible, Scene, StepKind, Turn, within
-
-# More machines than this take the CPU that the story needs.
-MACHINES_MAX = 9
 
 
 def names(machines: list[Machine]) -> list[str]:
@@ -39,7 +36,7 @@ def restore_state(scene: Scene, turn: Turn) -> None:
             scene.machines.wipe(first)
             if not (outcome := scene.machines.run_on(first, "restore", scene.repository)).ok:
                 scene.violate(4, "the state cannot be restored", outcome.errors)
-        scene.go_on_alone(first, scene.backed_up)
+        scene.go_on_alone(first, scene.newest_state())
     # The next step of the manual.
     time.sleep(turn.step.head_start)
     scene.admin("restore", scene.repository, "--volumes", "all", seconds=45)
@@ -48,9 +45,9 @@ def restore_state(scene: Scene, turn: Turn) -> None:
 def recover_quorum(scene: Scene, turn: Turn) -> None:
     """All servers but one fail, and may come back."""
     require_backup(scene)
+    if len(scene.machines.servers()) < 2:
+        require_three_servers(scene)
     servers = scene.machines.servers()
-    if len(servers) < 2:
-        raise NotPossible("there is only one server")
     require_all_servers(scene)
     was_current = time.time() - 6
     survivor = turn.pick(servers)
@@ -64,35 +61,30 @@ def recover_quorum(scene: Scene, turn: Turn) -> None:
         scene.go_on_alone(survivor, was_current)
 
 
-def add(scene: Scene, role: str) -> None:
-    if sum(machine.is_on for machine in scene.machines.all) >= MACHINES_MAX:
-        raise NotPossible("there are enough machines")
-    machine = scene.machines.add(role, scene.program)
-    if not machine.is_server:
-        scene.witnesses.attend(machine)
-    with scene.claim(machine.name):
-        if scene.join(machine) and machine.is_server:
+def require_three_servers(scene: Scene) -> None:
+    """Adds servers up to three, because a cluster of two survives no failure."""
+    with scene.claim("membership"):
+        for _ in range(3 - len(scene.machines.servers())):
+            if not scene.add_machine("servers").is_member:
+                raise NotPossible("no server can join")
             within(30, lambda: all_vote(scene))
 
 
 def add_servers(scene: Scene, turn: Turn) -> None:
-    """Goes on to three, as a cluster of two survives no failure."""
-    with scene.claim("membership"):
-        if len(scene.machines.servers()) >= 3:
-            raise NotPossible("there are enough servers")
-        for _ in range(3 - len(scene.machines.servers())):
-            add(scene, "servers")
+    if len(scene.machines.servers()) >= 3:
+        remove_server(scene, turn)
+    require_three_servers(scene)
 
 
 def add_node(scene: Scene, turn: Turn) -> None:
-    if len(scene.machines.nodes()) >= 4:
+    if len(scene.machines.nodes()) >= 5:
         raise NotPossible("there are enough nodes")
-    add(scene, "nodes")
+    scene.add_machine("nodes")
 
 
 def remove_server(scene: Scene, turn: Turn) -> None:
     if len(scene.machines.servers()) < 2:
-        raise NotPossible("there is only one server")
+        require_three_servers(scene)
     require_all_servers(scene)
     server = turn.pick(scene.machines.servers())
 
@@ -110,8 +102,7 @@ def remove_server(scene: Scene, turn: Turn) -> None:
 
 
 def replace_server(scene: Scene, turn: Turn) -> None:
-    if len(scene.machines.servers()) < 3:
-        raise NotPossible("the others would have no quorum")
+    require_three_servers(scene)
     require_all_servers(scene)
     server = turn.pick(scene.machines.servers())
     with scene.claim("membership", server.name):
@@ -125,7 +116,7 @@ def remove_node(scene: Scene, turn: Turn) -> None:
     require_spare_node(scene)
     node = turn.pick_node()
     with scene.claim(node.name, "database"), scene.explaining(scene.excuses.ended_pods, node):
-        if not scene.admin("drain", node.name, "--move-volumes", "--timeout", "40s", seconds=turn.seconds).ok:
+        if not run_drain(scene, turn, node, "--move-volumes"):
             return
         node.is_member = False
         scene.machines.power_off(node)
@@ -134,11 +125,11 @@ def remove_node(scene: Scene, turn: Turn) -> None:
 
 def replace_node(scene: Scene, turn: Turn) -> None:
     """It is installed anew under its name, and its volumes are gone."""
-    require_backup(scene)
+    maybe_back_up(scene, turn)
     node = turn.pick_node()
     with scene.claim(node.name, "database"), scene.explaining(scene.excuses.ended_pods, node):
         scene.machines.wipe(node)
-        scene.destroyed(node, scene.backed_up)
+        scene.destroyed(node)
         node.program = scene.program
         turn.hold()
         scene.insist(f"join {node.name}", lambda: not node.is_member or scene.join(node))
@@ -162,6 +153,11 @@ def rotate_ca(scene: Scene, turn: Turn) -> None:
         scene.insist(NEW_BACKUP, scene.back_up)
 
 
+def all_kubeconfigs_work(scene: Scene) -> bool:
+    files = [it.directory / "admin.kubeconfig" for it in scene.machines.servers() if it.is_on]
+    return all(scene.shell.ask([scene.programs.tested, "--kubeconfig", it, "get", "nodes"]).ok for it in files)
+
+
 def revoke(scene: Scene, turn: Turn) -> None:
     user = f"guest-{turn.number}"
     kubeconfig = scene.files / f"{user}.kubeconfig"
@@ -173,6 +169,8 @@ def revoke(scene: Scene, turn: Turn) -> None:
         if scene.admin("revoke", "--admin", seconds=turn.seconds).ok:
             use = [str(scene.programs.tested), "--kubeconfig", str(kubeconfig), "get", "nodes"]
             turn.expect("a revoked admin.kubeconfig works", lambda: not scene.shell.ask(use).ok, str(kubeconfig))
+            # Otherwise the next steps would fail with the revoked credential, and test nothing.
+            within(20 * scene.slowness, lambda: not turn.was_alone() or all_kubeconfigs_work(scene))
     elif token := scene.add_user(user, "view"):
         scene.insist(f"remove {user}", partial(scene.remove_user, user, token))
 

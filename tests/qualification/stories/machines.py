@@ -5,10 +5,13 @@ import math
 import os
 import threading
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from qualification.lab import Lab, wait_for
+from qualification.lab import Failure, Lab, wait_for
+from qualification.stories.mounts import NotOwnMount, own_mount
 from qualification.stories.shell import Outcome, Shell
 
 DISK_SIZE = "4G"
@@ -35,6 +38,8 @@ class Machine:
     # The variables that it joins with.
     ticket: dict[str, str] = field(default_factory=dict)
     started: float = -math.inf
+    # The older disk has everything that was synced before this time.
+    copied: float = -math.inf
 
     @property
     def is_server(self) -> bool:
@@ -61,6 +66,8 @@ class Machines:
         self.clock_library = clock_library
         self.all: list[Machine] = []
         self.host_address = ""
+        # The output of successful commands on servers, until the operator has read it.
+        self.printed: list[str] = []
         # The commands of a local cluster share one file.
         self.lock = threading.RLock()
 
@@ -141,7 +148,7 @@ class Machines:
             self.shell.must(self.lab.copepod, "lab", "partition", *(machine.name for machine in machines))
             for machine in machines:
                 # This fails for a disk that has stopped before.
-                self.shell.run(["xfs_io", "-x", "-c", "shutdown", machine.directory])
+                self.shut_down_disk(machine)
             self.shell.must(self.lab.copepod, "lab", "stop", *(machine.name for machine in machines))
             for machine in machines:
                 self.unmount(machine)
@@ -151,8 +158,8 @@ class Machines:
     def forget_rules(self, machine: Machine) -> None:
         """The network namespace outlives a power cut. Its rules would lead a host port to the next pod of an address."""
         for table in self.in_network_of(machine, "nft", "list tables").splitlines():
-            # That table holds the story's own partitions.
-            if table != "table inet story":
+            # These tables hold the story's own partitions.
+            if not table.startswith("table inet story"):
                 self.in_network_of(machine, "nft", f"delete {table}")
 
     def unmount(self, machine: Machine) -> None:
@@ -187,12 +194,28 @@ class Machines:
             self.unmount(machine)
             self.format(machine)
 
+    def shut_down_disk(self, machine: Machine) -> Outcome:
+        """Makes every access fail, and discards what was not synced."""
+        with own_mount(machine.directory, machine.disk) as mount:
+            self.shell.note(f"xfs_io -x -c shutdown {machine.directory}")
+            return self.shell.ask(["xfs_io", "-x", "-c", "shutdown", mount])
+
+    @contextmanager
+    def frozen_disk(self, machine: Machine) -> Iterator[None]:
+        with own_mount(machine.directory, machine.disk) as mount:
+            try:
+                outcome = self.shell.ask(["fsfreeze", "--freeze", mount])
+                if not outcome.ok:
+                    raise Failure(f"the disk of {machine.name} cannot be frozen: {outcome.text.strip()}")
+                yield
+            finally:
+                self.shell.ask(["fsfreeze", "--unfreeze", mount])
+
     def copy_disk(self, machine: Machine) -> None:
-        self.shell.must("fsfreeze", "--freeze", machine.directory)
-        try:
+        self.shell.note(f"fsfreeze {machine.directory} while it is copied")
+        machine.copied = time.time() - 1
+        with self.frozen_disk(machine):
             self.shell.must("cp", "--sparse=always", machine.disk, machine.older_disk)
-        finally:
-            self.shell.must("fsfreeze", "--unfreeze", machine.directory)
 
     def put_older_disk_back(self, machine: Machine) -> None:
         with self.lock:
@@ -205,7 +228,10 @@ class Machines:
         """A command that works on the files of a server."""
         place = {"DATA_DIR": str(machine.directory), "NAME": machine.name, "ADVERTISE": machine.endpoint}
         variables = {f"COPEPOD_{name}": value for name, value in {**place, "CONFIG": os.devnull}.items()}
-        return self.shell.run([machine.program, *arguments], variables, seconds)
+        outcome = self.shell.run([machine.program, *arguments], variables, seconds)
+        if outcome.ok:
+            self.printed.append(outcome.output)
+        return outcome
 
     def in_network_of(self, machine: Machine, *command: str) -> str:
         return self.shell.must("nsenter", f"--net=/run/netns/copepod-{self.lab.name}-{machine.name}", *command)
@@ -214,7 +240,8 @@ class Machines:
         with self.lock:
             for machine in self.all:
                 machine.is_on = False
-                self.shell.ask(["fsfreeze", "--unfreeze", machine.directory])
+                with suppress(NotOwnMount), own_mount(machine.directory, machine.disk) as mount:
+                    self.shell.ask(["fsfreeze", "--unfreeze", mount])
                 self.kill(machine)
             self.shell.must(self.lab.copepod, "down", "--yes")
 

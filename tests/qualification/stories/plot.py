@@ -5,8 +5,14 @@ import random
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 
+BAD_DAYS = "bad"
+ORDINARY_DAYS = "ordinary"
+
 # From below the four seconds after which a node is NotReady, to beyond the 30 after which a server refuses users.
 FAULT_SECONDS = (1, 2, 6, 6, 12, 12, 40)
+
+# A command that is interrupted on purpose runs for at most this long. Timeouts are longer.
+INTERRUPTION_SECONDS_MAX = 2.5
 
 
 @dataclass(frozen=True)
@@ -33,6 +39,12 @@ class Story:
     # The operator does nothing about an outage until an alert arrives.
     waits_for_alert: bool
     steps: tuple[Step, ...]
+    kind: str = BAD_DAYS
+
+    @property
+    def name(self) -> str:
+        """Identifies the story in reports, and is the name of its folder."""
+        return str(self.seed) if self.kind == BAD_DAYS else f"{self.kind}-{self.seed}"
 
     def to_json(self) -> str:
         return json.dumps(asdict(self), indent=2) + "\n"
@@ -61,5 +73,5 @@ def draw_step(name: str, dice: random.Random) -> Step:
         seconds=dice.choice(FAULT_SECONDS),
         outlasts=dice.choice((0, 0, 0, 1, 1, 2, 3)),
         head_start=round(dice.uniform(0.1, 2), 1),
-        interrupted_after=round(dice.uniform(0.1, 2.5), 1) if dice.random() < 0.15 else None,
+        interrupted_after=round(dice.uniform(0.1, INTERRUPTION_SECONDS_MAX), 1) if dice.random() < 0.15 else None,
     )

@@ -3,11 +3,9 @@
 import itertools
 from collections.abc import Iterator
 
-from qualification.stories.scene import Excuses, Period, Violation
+from qualification.stories.history import Period
+from qualification.stories.scene import Excuses, Violation
 from qualification.stories.witnesses import BlogProcess, Record, Write
-
-# The slowest alert about an outage waits three minutes, and is then delivered.
-ALERT_SECONDS = 200
 
 # A pod may end this long after the fault that explains it: a node that is back first stops what it has lost. That needs a
 # server, so only the seconds count in which the API took a write.
@@ -20,29 +18,36 @@ CONTACT_SECONDS = 15
 GLANCE_SECONDS = 8
 
 
-def missing(writes: list[Write], stored: set[int], excused: list[Period]) -> list[Write]:
-    absent = [it for it in writes if it.number not in stored]
+def unexcused(writes: list[Write], excused: list[Period]) -> list[Write]:
     # The kernel of a machine that was switched off may still deliver an acknowledgement when it is on again.
     return [
         it
-        for it in absent
+        for it in writes
         if not any(period.covers(at, it.machine) for period in excused for at in (it.began, it.ended))
     ]
 
 
-def lost_rows(writes: list[Write], stored: set[int], excuses: Excuses) -> list[Write]:
-    owed = [it for it in writes if not (it.is_in_new_database and excuses.new_database)]
-    # A destroyed volume also had the rows of its former nodes. Those count for as long as such a node has its copy.
-    destroyed = [it for it in excuses.lost_rows if it.machine]
-    inherited = [
-        Period(period.begins, min(period.ends, until), node)
-        for period in destroyed
-        for node, until in excuses.emptied.items()
-    ]
-    return missing(owed, stored, excuses.lost_rows + inherited)
+def volume_losses(
+    rule: int, what: str, lost: list[Write], allowed: list[Period], announced: list[Period], began: float
+) -> Iterator[Violation]:
+    """Requires of each lost write that no copy should have had it, and that the operator was warned."""
+    owed = unexcused(lost, allowed)
+    yield from losses(rule, f"acknowledged {what} are lost", owed, began)
+
+    unannounced = [it for it in unexcused(lost, announced) if it not in owed]
+    yield from losses(rule, f"{what} are lost without a warning", unannounced, began)
 
 
-def guaranteed_rows(record: Record, excuses: Excuses) -> list[Write]:
+def gaps(writes: list[Write], stored: set[int]) -> int:
+    """Counts how often a volume continued from an older copy."""
+    return sum(one.number in stored and other.number not in stored for one, other in itertools.pairwise(writes))
+
+
+def handovers(writes: list[Write]) -> int:
+    return sum(one.machine != other.machine for one, other in itertools.pairwise(writes))
+
+
+def guaranteed(writes: list[Write], record: Record, excuses: Excuses) -> list[Write]:
     """All but those of a node that was given up, and was started nevertheless while no server could tell it so."""
 
     def seconds_with_api(begins: float, ends: float) -> int:
@@ -54,16 +59,16 @@ def guaranteed_rows(record: Record, excuses: Excuses) -> list[Write]:
 
     return [
         row
-        for row in list(record.rows)
+        for row in list(writes)
         if not any(node == row.machine and is_unfenced(row, at) for node, at in excuses.returns)
     ]
 
 
-def losses(what: str, lost: list[Write], began: float) -> Iterator[Violation]:
+def losses(rule: int, kind: str, lost: list[Write], began: float) -> Iterator[Violation]:
     if lost:
         machines = ", ".join(sorted({it.machine for it in lost}))
         when = f"from {lost[0].ended - began:.1f} s to {lost[-1].ended - began:.1f} s"
-        yield Violation(1, f"acknowledged {what} are lost", f"{len(lost)}, which {machines} acknowledged {when}")
+        yield Violation(rule, kind, f"{len(lost)}, which {machines} acknowledged {when}")
 
 
 def twins(rows: list[Write], began: float) -> Iterator[Violation]:
@@ -87,17 +92,6 @@ def stale_watches(record: Record, began: float) -> Iterator[Violation]:
         yield Violation(3, "a watch gets bookmarks and misses changes", f"at {server}, from {since - began:.1f} s on")
 
 
-def silent_outages(record: Record, began: float, ended: float) -> Iterator[Violation]:
-    """An outage that lasts is an alert, provided that a server could send one."""
-    signs = {"the page": [at for at, _ in record.visits], "the database": [it.ended for it in record.rows]}
-    for name, times in signs.items():
-        for start, end in itertools.pairwise([*sorted(times), ended]):
-            # The API's writer tries once a second.
-            seconds_with_api = sum(start < it.ended < end for it in record.objects)
-            if seconds_with_api > ALERT_SECONDS and not any(start < at < end for at, _ in record.alerts):
-                yield Violation(3, f"an outage of {name} raises no alert", f"from {start - began:.1f} s on")
-
-
 def second_team(
     record: Record, excuses: Excuses, setbacks: list[float], first_step: float, began: float, ended: float
 ) -> Iterator[Violation]:
@@ -109,7 +103,7 @@ def second_team(
         is_forgotten = process.first_seen > first_step and any(
             is_near(process, Period(at, at), record) for at in setbacks
         )
-        causes = excuses.ended_pods + (excuses.silences if process.name == "front" else [])
+        causes = excuses.ended_pods + (excuses.silences if process.name == "front" else excuses.repairs)
         is_explained = is_forgotten or any(is_near(process, it, record) for it in causes if it.machine == process.node)
         # The replacement of a pod whose node came back first.
         is_spare = any(

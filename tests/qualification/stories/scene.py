@@ -3,22 +3,29 @@
 import json
 import math
 import random
-import re
+import shlex
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from datetime import datetime
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-from qualification.stories import application
+from qualification.stories import application, consent
+from qualification.stories.copies import CONTINUATION_SECONDS, Copies
+from qualification.stories.history import BACKUPS, DATABASE, POSTS, Copy, Destruction, History, Period, Volume
 from qualification.stories.machines import Machine, Machines
-from qualification.stories.plot import Step
+from qualification.stories.plot import INTERRUPTION_SECONDS_MAX, Step
 from qualification.stories.shell import Outcome
-from qualification.stories.witnesses import Revoked, Witnesses
+from qualification.stories.tally import Check
+from qualification.stories.witnesses import Revoked, Witnesses, Work
+
+VERIFIED_SUCCESSES = Check(3, "successful commands whose effect was verified")
+
+# More machines than this take the CPU that the story needs.
+MACHINES_MAX = 9
 
 
 class NotPossible(Exception):
@@ -34,30 +41,18 @@ class Violation:
 
 
 @dataclass
-class Period:
-    begins: float
-    ends: float = math.inf
-    # None for all machines.
-    machine: str | None = None
-
-    def covers(self, at: float, machine: str) -> bool:
-        return self.begins <= at <= self.ends and self.machine in (None, machine)
-
-
-@dataclass
 class Excuses:
     """What the story itself explains."""
 
-    lost_rows: list[Period] = field(default_factory=list)
     lost_objects: list[Period] = field(default_factory=list)
-    # Until when nodes have lost what they had. For ever, if they were given up.
-    emptied: dict[str, float] = field(default_factory=dict)
     # When which node was started although it had been given up.
     returns: list[tuple[str, float]] = field(default_factory=list)
     # The team deleted its PVC, so a new database may have taken rows until the old one was back.
     new_database: bool = False
     # Whatever runs on a node may end.
     ended_pods: list[Period] = field(default_factory=list)
+    # The operator repairs the second team's volume, so its pod may end.
+    repairs: list[Period] = field(default_factory=list)
     # A node is silent, so its stateless pods may be replaced.
     silences: list[Period] = field(default_factory=list)
 
@@ -73,15 +68,27 @@ class Programs:
 
 
 class Scene:
-    def __init__(self, machines: Machines, witnesses: Witnesses, programs: Programs, files: Path) -> None:
+    def __init__(
+        self, machines: Machines, witnesses: Witnesses, programs: Programs, files: Path, slowness: float
+    ) -> None:
         self.machines = machines
         self.shell = machines.shell
         self.witnesses = witnesses
         self.record = witnesses.record
         self.programs = programs
         self.files = files
+        # The factor by which timeouts are lengthened for a busy machine.
+        self.slowness = slowness
         self.repository = f"{files}/backups/"
         self.excuses = Excuses()
+        self.history = History()
+        # The latest suspension of the backup schedule by a restore of the state.
+        self.suspension = Period(-math.inf, -math.inf)
+        # When the team last started the database again, after it had stopped or removed it.
+        self.database_restarted = -math.inf
+        self.has_requested_standby = False
+        # The machines that the story has joined, drained or given up. Only these may be missing or cordoned.
+        self.changed_machines: set[str] = set()
         self.violations: list[Violation] = []
         # The binary for new machines.
         self.program = machines.all[0].program
@@ -90,12 +97,12 @@ class Scene:
         # When the last backup began that is known to be good.
         self.backed_up = -math.inf
         self.backup_id = ""
-        # When the machines' older disks were copied.
-        self.copied = -math.inf
-        # The server that was then the only one.
+        # The server that was the only one when the older disks were copied.
         self.copied_alone: str | None = None
         # The times at which the state went back.
         self.setbacks: list[float] = []
+        # When commands are expected to fail.
+        self.disruptions: list[Period] = []
         self.wrong_clocks: list[Period] = []
         # What the operator has begun, and will repeat until it succeeds.
         self.chores: dict[str, Callable[[], bool]] = {}
@@ -121,8 +128,17 @@ class Scene:
 
     def admin(self, *arguments: str | Path, seconds: float | None = None) -> Outcome:
         began = time.time()
+        running = Period(began)
+        if arguments[0] in consent.OPERATIONS:
+            self.history.operations.append(running)
+        if {"drain", "delete", "promote", "--lost-node"}.intersection(arguments):
+            self.changed_machines.update(it.name for it in self.machines.all if it.name in arguments)
+        if seconds is not None and seconds > INTERRUPTION_SECONDS_MAX:
+            seconds *= self.slowness
+
         outcome = self.shell.run(self.command(arguments), seconds=seconds)
-        self.excuse_announced_loss(arguments, outcome, began)
+        self.record_command([str(it) for it in arguments], outcome, running)
+        self.count_command([str(it) for it in arguments], outcome, began, seconds)
         if not outcome.ok:
             self.errors.append(outcome.errors)
         return outcome
@@ -132,7 +148,7 @@ class Scene:
         return self.admin("--token", self.team_token, "-n", "shop", *arguments, seconds=seconds)
 
     def look(self, *arguments: str | Path) -> Outcome:
-        return self.shell.ask(self.command(arguments), seconds=15)
+        return self.shell.ask(self.command(arguments), seconds=15 * self.slowness)
 
     def get(self, *arguments: str) -> dict[str, Any]:
         """Empty if there is no such object, or no answer."""
@@ -140,28 +156,66 @@ class Scene:
         found: dict[str, Any] = json.loads(outcome.output) if outcome.ok else {}
         return found
 
-    def excuse_announced_loss(self, arguments: Sequence[str | Path], outcome: Outcome, began: float) -> None:
-        """Only a command that needs consent may give rows up, and only those after the time that it names."""
-        if "--yes" not in arguments and "--overwrite" not in arguments:
-            return
-        lines = [line for line in outcome.text.splitlines() if application.CLAIM in line]
-        for text in re.findall(r"\d{4}-\d\d-\d\dT[\d:.]+Z", " ".join(lines)):
-            # The times have whole seconds, and one that a wrong clock has written says only that it was wrong then.
-            stated = datetime.fromisoformat(text).timestamp() - 1
-            stated = stated if stated < time.time() else min((it.begins for it in self.wrong_clocks), default=began)
-            self.excuses.lost_rows.append(Period(stated, time.time()))
+    def count_command(self, words: list[str], outcome: Outcome, began: float, seconds: float | None) -> None:
+        """Counts a command that has just ended. Its failure is unexpected unless the story explains it."""
+        is_killed = outcome.status is None
+        is_interrupted = is_killed and seconds is not None and seconds <= INTERRUPTION_SECONDS_MAX
+        asks_for_consent = not is_killed and "--yes" in outcome.errors and "--yes" not in words
+        is_disrupted = any(it.overlaps(began, time.time()) for it in self.disruptions)
 
-    def destroyed(self, node: Machine, since: float) -> None:
-        """What only this node had, and wrote after that time, is gone."""
-        self.excuses.emptied[node.name] = time.time()
-        # Not only the last row, as a node that was given up may be writing too.
-        if any(row.machine == node.name for row in self.record.rows[-10:]) or self.node_of_database() == node.name:
-            self.excuses.lost_rows.append(Period(since, time.time(), node.name))
+        command = shlex.join(words[2:] if words[0] == "--token" else words)
+        error = "it timed out" if is_killed else outcome.errors
+        is_malformed = "\nUsage: " in outcome.errors
+        may_fail = not is_malformed and (is_interrupted or asks_for_consent or is_disrupted)
+        self.shell.tally.count_command(command, None if outcome.ok else error, may_fail)
+
+    def record_command(self, words: list[str], outcome: Outcome, running: Period) -> None:
+        """Records what a command that has just ended may have done to the volumes."""
+        running.ends = time.time()
+        self.history.consents += consent.consents(words, outcome, running, self.backup_id)
+        if outcome.status is None:
+            running.ends += CONTINUATION_SECONDS
+
+        if outcome.ok and words[:2] == ["backup", "resume"]:
+            self.suspension.ends = min(self.suspension.ends, running.ends)
+
+        if consent.replaces_volumes(words) and POSTS in consent.selected_volumes(words) and self.posts_need_repair():
+            # The repair stops the pod that uses the volume.
+            nodes = self.machines.nodes()
+            self.excuses.repairs += [Period(running.begins, running.ends, node.name) for node in nodes]
+
+    def posts_need_repair(self) -> bool:
+        """Whether the second team's volume was damaged, or a restored state may specify the wrong copy of it."""
+        has_moved = len({it.machine for it in self.record.posts}) > 1
+        return bool(self.copies(POSTS).destructions()) or (has_moved and bool(self.setbacks))
+
+    def copies(self, volume: Volume) -> Copies:
+        return Copies(
+            volume,
+            self.history,
+            writes=list(self.record.rows if volume == DATABASE else self.record.posts),
+            objects=list(self.record.objects),
+            faults=self.excuses.ended_pods + self.excuses.silences,
+            departed={it.name for it in self.machines.all if not it.is_member},
+        )
+
+    def newest_state(self) -> float:
+        """Returns the time of the newest backup that should exist."""
+        return self.copies(DATABASE).newest(BACKUPS, time.time())
+
+    def destroyed(self, node: Machine, snapshot: float | None = None) -> None:
+        self.history.destructions.append(Destruction(node.name, time.time(), snapshot))
 
     def state_went_back(self, to: float) -> None:
         self.excuses.lost_objects.append(Period(to, time.time()))
         self.setbacks.append(time.time())
-        self.chores["apply what Git has"] = self.apply_shop
+        self.history.standby_lapses.append(time.time())
+        if self.suspension.ends < math.inf:
+            self.suspension = Period(time.time())
+            self.history.suspensions.append(self.suspension)
+        if self.database_restarted > to:
+            # Copepod cannot know that the team no longer wants the database to be stopped.
+            self.chores["apply the database"] = self.restart_database
         # The manual: withdraw again every credential that was removed since.
         for revoked in [it for it in self.record.revoked if it.at > to]:
             self.record.revoked.remove(revoked)
@@ -192,11 +246,6 @@ class Scene:
         listed = self.look("user", "list")
         return removed or listed.ok and user not in listed.output.split()
 
-    def node_of_database(self) -> str | None:
-        volume = self.get("pvc", application.CLAIM, "-n", "shop").get("spec", {}).get("volumeName")
-        affinity = self.get("pv", volume).get("spec", {}).get("nodeAffinity") if volume else None
-        return next((it.name for it in self.machines.all if f'"{it.name}"' in json.dumps(affinity)), None)
-
     def compose_file(self, version: str, rolls_back: bool = False) -> Path:
         file = self.files / f"release-{version}{'-guarded' * rolls_back}" / "compose.yaml"
         file.parent.mkdir(exist_ok=True)
@@ -205,6 +254,11 @@ class Scene:
 
     def apply_database(self) -> bool:
         return self.team("apply", "-f", self.files / "shop.yaml", "--set", "data", "--prune", "--force").ok
+
+    def restart_database(self) -> bool:
+        is_applied = self.apply_database()
+        self.database_restarted = time.time()
+        return is_applied
 
     def apply_shop(self) -> bool:
         self.version += 1
@@ -215,11 +269,13 @@ class Scene:
         outcome = self.admin("backup", self.repository, "--volumes", "all", seconds=seconds)
         if outcome.ok:
             self.backed_up = began
+            self.history.manual_backups.append(Copy(began, time.time()))
             self.backup_id = outcome.text.rpartition(" backup ")[2].partition(":")[0]
         return outcome.ok
 
     def join(self, machine: Machine) -> bool:
         """Starts a machine with a new join token."""
+        self.changed_machines.add(machine.name)
         kubeconfig = self.kubeconfig()
         created = self.admin("token", "create", "--role", "server" if machine.is_server else "node")
         if created.ok:
@@ -231,6 +287,18 @@ class Scene:
                 self.machines.kill(machine)
                 self.machines.start(machine)
         return created.ok
+
+    def add_machine(self, role: str) -> Machine:
+        """Starts a new machine, which is a member if it got a join token. `role` is "servers" or "nodes"."""
+        if sum(machine.is_on for machine in self.machines.all) >= MACHINES_MAX:
+            raise NotPossible("there are enough machines")
+
+        machine = self.machines.add(role, self.program)
+        if not machine.is_server:
+            self.witnesses.attend(machine)
+        with self.claim(machine.name):
+            self.join(machine)
+        return machine
 
     def insist(self, what: str, chore: Callable[[], bool]) -> None:
         if not chore():
@@ -248,10 +316,16 @@ class Scene:
             if self.claimed.intersection(names):
                 raise NotPossible(f"another step has {', '.join(sorted(self.claimed.intersection(names)))}")
             self.claimed.update(names)
+
+        servers = {machine.name for machine in self.machines.all if machine.is_server}
+        begun = [Work(name, name in servers, time.time()) for name in names]
+        self.record.work.extend(begun)
         try:
             yield
         finally:
             self.claimed.difference_update(names)
+            for work in begun:
+                work.ended = time.time()
 
     @contextmanager
     def explaining(self, periods: list[Period], *machines: Machine) -> Iterator[None]:
@@ -291,14 +365,15 @@ class Turn:
             raise NotPossible("no machine is free")
         return self.dice.choice(free)
 
-    def pick_node(self) -> Machine:
-        """Half of the time that of the database, where most is at stake."""
+    def pick_node(self, database_chance: float = 0.5) -> Machine:
+        """Prefers the node of the database, where most is at stake."""
         nodes, rows = self.scene.machines.nodes(), self.scene.record.rows
         own = [it for it in nodes if it.name == rows[-1].machine and it.is_on and it.name not in self.scene.claimed]
-        return self.pick(own if self.dice.random() < 0.5 and own else nodes)
+        return self.pick(own if self.dice.random() < database_chance and own else nodes)
 
     def pick_machine(self) -> Machine:
-        return self.pick_node() if self.dice.random() < 0.5 else self.pick(self.scene.machines.servers())
+        servers = [it for it in self.scene.machines.servers() if it.is_on and it.name not in self.scene.claimed]
+        return self.pick_node() if self.dice.random() < 0.5 or not servers else self.pick(servers)
 
     def hold(self) -> None:
         """Lets a fault last, while later steps begin."""
@@ -308,8 +383,10 @@ class Turn:
 
     def expect(self, kind: str, condition: Callable[[], bool], details: str) -> None:
         """What a command that exited with 0 has claimed, unless another step may have changed it."""
-        if not within(20, lambda: not self.was_alone() or condition()):
+        if not within(20 * self.scene.slowness, lambda: not self.was_alone() or condition()):
             self.scene.violate(3, kind, details)
+        if self.was_alone():
+            self.scene.shell.tally.exercise(VERIFIED_SUCCESSES)
 
 
 def within(seconds: float, condition: Callable[[], bool]) -> bool:

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from qualification.lab import Failure
+from qualification.stories.tally import Tally
 
 COMMAND_SECONDS = 90
 
@@ -34,6 +35,7 @@ class Shell:
         self.environment = {name: value for name, value in environment.items() if "proxy" not in name.lower()}
         self.transcript = transcript
         self.began = time.time()
+        self.tally = Tally()
         self.lock = threading.Lock()
 
     def note(self, text: str) -> None:

@@ -2,7 +2,7 @@
 
 import time
 
-from qualification.stories.scene import NotPossible, Scene, StepKind, Turn
+from qualification.stories.scene import Scene, StepKind, Turn
 
 WAIT = ("--force", "--wait", "--timeout", "30s")
 
@@ -43,20 +43,16 @@ def undo(scene: Scene, turn: Turn) -> None:
 
 
 def roll_back_release(scene: Scene, turn: Turn) -> None:
-    if not scene.look("help", "rollback").ok:
-        raise NotPossible("this version has no releases")
+    if scene.version < 2:
+        release(scene, turn)
     go_back(scene, turn, "rollback", "shop", "--yes")
 
 
 def set_variable(scene: Scene, turn: Turn) -> None:
-    if not scene.look("help", "env").ok:
-        raise NotPossible("this version keeps no variables")
     scene.team("env", "set", f"SETTING={turn.step.seed}", "--project-name", "shop", seconds=turn.seconds or 30)
 
 
 def run_once(scene: Scene, turn: Turn) -> None:
-    if not scene.look("help", "run").ok:
-        raise NotPossible("this version has no one-off pods")
     outcome = scene.team("run", "web", "--", "sh", "-c", "echo has run; exit 0", seconds=turn.seconds or 30)
     if outcome.ok and "has run" not in outcome.output:
         scene.violate(3, "a one-off command succeeds without its output", outcome.text)

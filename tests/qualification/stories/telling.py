@@ -1,25 +1,50 @@
 """Runs one story on a local cluster."""
 
-import math
 import shutil
 import tempfile
 import time
-from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
-from dataclasses import dataclass, field
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from pathlib import Path
 
 from qualification.lab import Failure, Lab, wait_for
-from qualification.stories import application, clients, cluster_steps, data_steps, rules, team_steps, world_steps
-from qualification.stories.advice import Operator
+from qualification.stories import (
+    alert_rules,
+    alert_steps,
+    application,
+    cluster_steps,
+    data_steps,
+    losses,
+    rules,
+    team_steps,
+    world_steps,
+)
+from qualification.stories.advice import Operator, rescue
 from qualification.stories.health import Health, backups, outages
+from qualification.stories.history import Period
+from qualification.stories.kinds import Setting, Verdict
 from qualification.stories.machines import Machines
 from qualification.stories.plot import Step, Story
-from qualification.stories.scene import NotPossible, Programs, Scene, Turn, Violation, within
+from qualification.stories.scene import NotPossible, Scene, Turn, within
 from qualification.stories.shell import Shell
 from qualification.stories.witnesses import Witnesses
 
-STEPS = team_steps.STEPS | data_steps.STEPS | cluster_steps.STEPS | world_steps.STEPS
+STEPS = team_steps.STEPS | data_steps.STEPS | cluster_steps.STEPS | world_steps.STEPS | alert_steps.STEPS
+
+# Commands are expected to fail during these steps, and shortly afterwards.
+DISRUPTIVE_STEPS = {
+    *world_steps.STEPS,
+    *alert_steps.STEPS,
+    "bad-release",
+    "delete-claim",
+    "restore-state",
+    "recover-quorum",
+    "replace-server",
+    "replace-node",
+}
+AFTER_DISRUPTION_SECONDS = 15
+
+# How long each stage of the setup may take.
+SETUP_SECONDS = 120
 
 # From the end of the faults until everything works. Then the schedules need their next minute, and alerts end after 30 s.
 RECOVERY_SECONDS = 120
@@ -29,27 +54,11 @@ CALMING_SECONDS = 100
 DISKS = "/dev/shm"
 
 
-@dataclass
-class Telling:
-    story: Story
-    # Its logs, its files and `commands.sh`.
-    directory: Path
-    violations: list[Violation] = field(default_factory=list)
-    # The names of the steps that were possible, in order.
-    taken: list[str] = field(default_factory=list)
-    rows: int = 0
-
-
-def tell(story: Story, programs: Programs, lab_name: str, directory: Path, recovery_seconds: float) -> Telling:
-    lab = Lab(programs.tested, lab_name)
-    if lab.directory.exists():
-        raise Failure(f"the local cluster {lab_name} exists; remove it with `COPEPOD_LAB={lab_name} copepod down`")
-    shutil.rmtree(directory, ignore_errors=True)
-    directory.mkdir(parents=True)
-    (directory / "story.json").write_text(story.to_json())
+def tell(story: Story, setting: Setting) -> Verdict:
+    programs, directory = setting.programs, setting.directory
+    lab = Lab(programs.tested, setting.lab)
     shell = Shell(lab.environment, directory / "commands.sh")
-    shell.write(f"export COPEPOD_LAB={lab_name}\n")
-    telling = Telling(story, directory)
+    shell.write(f"export COPEPOD_LAB={lab.name}\n")
     has_clocks = any(step.name == "wrong-clock" for step in story.steps)
     with tempfile.TemporaryDirectory(dir=DISKS, prefix="story-") as disks:
         machines = Machines(lab, shell, Path(disks), programs.clock_library if has_clocks else None)
@@ -57,18 +66,19 @@ def tell(story: Story, programs: Programs, lab_name: str, directory: Path, recov
             machines.up(story.servers, (story.begins_released and programs.released) or programs.tested)
             witnesses = Witnesses(machines)
             try:
-                play(Scene(machines, witnesses, programs, directory), telling, recovery_seconds)
+                slowness = max(1, setting.recovery_seconds / RECOVERY_SECONDS)
+                scene = Scene(machines, witnesses, programs, directory, slowness)
+                play(scene, story, setting.recovery_seconds)
             finally:
                 witnesses.end()
         finally:
             if (lab.directory / "log").exists():
                 shutil.copytree(lab.directory / "log", directory / "logs")
             machines.down()
-    return telling
+    return Verdict(scene.violations, shell.tally)
 
 
-def play(scene: Scene, telling: Telling, recovery_seconds: float) -> None:
-    story = telling.story
+def play(scene: Scene, story: Story, recovery_seconds: float) -> None:
     set_up(scene)
     began = time.time()
     if story.begins_released:
@@ -76,37 +86,36 @@ def play(scene: Scene, telling: Telling, recovery_seconds: float) -> None:
         scene.insist("upgrade again", lambda: scene.admin("upgrade", scene.program, "--hold", seconds=300).ok)
         scene.insist(data_steps.NEW_BACKUP, scene.back_up)
     if any(step.name == "older-copy" for step in story.steps):
-        scene.copied = time.time() - 1
         scene.copied_alone = "s1" if story.servers == 1 else None
         for machine in scene.machines.all:
             scene.machines.copy_disk(machine)
-    take_steps(scene, story.steps, telling.taken)
+    take_steps(scene, story.steps)
     scene.shell.note("the faults have ended")
-    if story.waits_for_alert:
-        ended = time.time()
-        within(rules.ALERT_SECONDS + 20, lambda: not outages(scene) or any(at > ended for at, _ in scene.record.alerts))
+    faults_ended = time.time()
+    # An outage that the team has caused, and has yet to end, may have no alert.
+    if story.waits_for_alert and not scene.chores and not scene.machines.printed:
+        alert_steps.await_alerts_of_outages(scene)
     recover(scene, recovery_seconds)
     if scene.witnesses.crashes:
         raise scene.witnesses.crashes[0]
-    record, zero, now = scene.record, scene.shell.began, time.time()
+
+    alerts = alert_rules.judge(scene.record, scene.shell.began, time.time())
+    scene.shell.tally.exercise(alert_rules.OWED_ALERTS, alerts.judged)
+    record, zero = scene.record, scene.shell.began
     for violation in (
-        *lost_writes(scene),
-        *rules.twins(rules.guaranteed_rows(record, scene.excuses), zero),
-        *rules.readmissions(record, zero),
+        *losses.judge(scene, began, faults_ended),
         *rules.stale_watches(record, zero),
-        *rules.silent_outages(record, zero, now),
-        *rules.second_team(record, scene.excuses, scene.setbacks, began, zero, now),
+        *alerts.violations,
     ):
         scene.violate(violation.rule, violation.kind, violation.details)
-    telling.violations = scene.violations
-    telling.rows = len(record.rows)
 
 
 def set_up(scene: Scene) -> None:
     def must(*arguments: str | Path) -> str:
         return scene.shell.must(*scene.command(arguments))
 
-    wait_for("the servers", lambda: cluster_steps.all_vote(scene))
+    timeout = SETUP_SECONDS * scene.slowness
+    wait_for("the servers", lambda: cluster_steps.all_vote(scene), timeout)
     must("image", "build", application.IMAGE, "--directory", scene.programs.image_root, "--env", "PATH=/bin")
     for namespace in ("shop", "blog", "robot"):
         must("create", "namespace", namespace)
@@ -122,24 +131,52 @@ def set_up(scene: Scene) -> None:
         raise Failure(f"the shop was not deployed: {scene.errors}")
     scene.witnesses.begin(must("create", "token", "robot", "-n", "robot", "--duration", "8760h"))
     record = scene.record
-    wait_for("the application", lambda: bool(record.rows and record.visits and record.objects) and not outages(scene))
-    wait_for("a backup", scene.back_up)
+    wait_for(
+        "the application",
+        lambda: bool(record.rows and record.posts and record.visits and record.objects) and not outages(scene),
+        timeout,
+    )
+    wait_for("a backup", scene.back_up, timeout)
     must("backup", "schedule", "minutely", scene.repository, "--cron", "* * * * *", "--volumes", "all")
-    wait_for("a scheduled backup", lambda: bool(backups(scene)))
+    wait_for("a scheduled backup", lambda: bool(backups(scene)), timeout)
+    # On a busy machine, a scheduled backup may take any time.
+    if scene.slowness == 1:
+        scene.history.scheduled = time.time()
     scene.errors.clear()
 
 
-def take_steps(scene: Scene, steps: tuple[Step, ...], taken: list[str]) -> None:
+def take_steps(scene: Scene, steps: tuple[Step, ...]) -> None:
+    taken = scene.shell.tally.taken
     running: list[tuple[int, Turn, Future[None]]] = []
+
+    def attempt(turn: Turn) -> None:
+        """Runs a step. If earlier steps are in its way, it lets them end and tries once more."""
+        earlier = [(other, future) for _, other, future in running if other.number < turn.number and not future.done()]
+        try:
+            STEPS[turn.step.name].run(scene, turn)
+        except NotPossible as why:
+            if not earlier:
+                raise
+            scene.shell.note(f"{turn.step.name} waits for the earlier steps: {why}")
+            for other, _ in earlier:
+                other.may_end.set()
+            wait([future for _, future in earlier], timeout=45)
+            STEPS[turn.step.name].run(scene, turn)
 
     def take(turn: Turn) -> None:
         position = len(taken)
         taken.append(turn.step.name)
+        disruption = Period(time.time())
+        if turn.step.name in DISRUPTIVE_STEPS:
+            scene.disruptions.append(disruption)
         try:
-            STEPS[turn.step.name].run(scene, turn)
+            attempt(turn)
+            disruption.ends = time.time() + AFTER_DISRUPTION_SECONDS
         except NotPossible as why:
             scene.shell.note(f"{turn.step.name} is left out: {why}")
+            scene.shell.tally.skipped.append((turn.step.name, str(why)))
             taken[position] = ""
+            disruption.ends = disruption.begins
         finally:
             with scene.lock:
                 scene.steps_running -= 1
@@ -173,51 +210,26 @@ def take_steps(scene: Scene, steps: tuple[Step, ...], taken: list[str]) -> None:
     taken[:] = filter(None, taken)
 
 
-def lost_writes(scene: Scene) -> list[Violation]:
-    """Of the database and the API, as far as they answer."""
-    record, witnesses, zero = scene.record, scene.witnesses, scene.shell.began
-    rows, objects = rules.guaranteed_rows(record, scene.excuses), list(record.objects)
-    scene.excuses.emptied |= {it.name: math.inf for it in scene.machines.all if not it.is_member}
-    lost: list[Violation] = []
-    if (stored := answer_of(witnesses.stored_rows)) is not None:
-        lost += rules.losses("rows", rules.lost_rows(rows, stored, scene.excuses), zero)
-    elif not scene.violations:
-        lost.append(Violation(1, "the rows cannot be read", ""))
-    if (stored := answer_of(witnesses.stored_objects)) is not None:
-        lost += rules.losses("objects", rules.missing(objects, stored, scene.excuses.lost_objects), zero)
-    elif not scene.violations:
-        lost.append(Violation(1, "the objects cannot be read", ""))
-    return lost
-
-
-def answer_of(question: Callable[[], set[int]]) -> set[int] | None:
-    for _ in range(3):
-        try:
-            return question()
-        except clients.UNANSWERED:
-            time.sleep(2)
-    return None
-
-
 def recover(scene: Scene, recovery_seconds: float) -> None:
     """Follows the advice until everything works and no alert fires."""
     health, operator = Health(scene), Operator(scene)
     deadline = time.time() + recovery_seconds
     has_worked = False
     while True:
+        operator.follow_next_steps()
         scene.do_chores()
         present = health.present_troubles()
         troubles = present or health.missed_schedules()
         if not present and not has_worked:
             has_worked = True
-            deadline = max(deadline, time.time() + CALMING_SECONDS)
+            deadline = max(deadline, time.time() + CALMING_SECONDS * scene.slowness)
         if not troubles and operator.alerts() == []:
             return
         statement = operator.inquire()
         if time.time() > deadline:
             break
-        has_acted = operator.follow(statement, has_all_data=not present and not lost_writes(scene))
-        time.sleep(3 if has_acted else 8)
+        has_acted = operator.follow(statement)
+        time.sleep(3 if has_acted else 6)
     scene.shell.run(scene.command(["get", "nodes,pods,pvc,pv,backupschedules", "-A", "-o", "wide"]), seconds=15)
     details = f"{', '.join(troubles)}\n{statement.text}"
     if not troubles:
@@ -228,5 +240,5 @@ def recover(scene: Scene, recovery_seconds: float) -> None:
     else:
         scene.violate(4, f"the advice does not mend {troubles[0]}", details)
     if outages(scene):
-        operator.rescue()
+        rescue(scene)
         within(30, lambda: not outages(scene))

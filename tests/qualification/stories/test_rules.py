@@ -3,8 +3,8 @@
 import unittest
 
 from qualification.stories import plot, report, rules
-from qualification.stories.advice import commands_in
-from qualification.stories.scene import Excuses, Period
+from qualification.stories.history import Period
+from qualification.stories.scene import Excuses
 from qualification.stories.witnesses import BlogProcess, Record, Write
 
 
@@ -13,28 +13,10 @@ def rows(node: str, run: str, seconds: range) -> list[Write]:
 
 
 class Rules(unittest.TestCase):
-    def test_only_announced_rows_may_be_lost(self) -> None:
-        written = rows("n1", "a", range(10))
-        excuses = Excuses(lost_rows=[Period(5, 9), Period(0, 9, "n2")])
-        self.assertEqual([it.number for it in rules.lost_rows(written, {0, 1, 2}, excuses)], [3, 4])
-
-    def test_rows_of_a_new_database_are_owed_unless_the_claim_was_deleted(self) -> None:
-        written = [Write(1, "n1", 0, 1, "a", is_in_new_database=True)]
-        self.assertEqual(rules.lost_rows(written, set(), Excuses()), written)
-        self.assertEqual(rules.lost_rows(written, set(), Excuses(new_database=True)), [])
-
     def test_two_copies_may_write_in_turn_but_not_at_once(self) -> None:
         first = rows("n1", "a", range(10))
         self.assertEqual(list(rules.twins(first + rows("n2", "b", range(10, 20)), 0)), [])
         self.assertEqual([it.rule for it in rules.twins(first + rows("n2", "b", range(8, 20)), 0)], [2])
-
-    def test_a_lasting_outage_needs_an_alert_while_the_api_works(self) -> None:
-        record = Record(rows=rows("n1", "a", range(300)), visits=[(0, "v1")])
-        self.assertEqual(list(rules.silent_outages(record, 0, 300)), [])
-        record.objects = rows("s1", "", range(300))
-        self.assertEqual([it.rule for it in rules.silent_outages(record, 0, 300)], [3])
-        record.alerts = [(100, "SiteDown")]
-        self.assertEqual(list(rules.silent_outages(record, 0, 300)), [])
 
     def test_a_silent_node_explains_only_the_end_of_a_stateless_pod(self) -> None:
         def violations(name: str, excuses: Excuses) -> int:
@@ -54,25 +36,14 @@ class Rules(unittest.TestCase):
 
         self.assertEqual([violations(10), violations(100)], [0, 1])
 
-    def test_rows_of_a_former_node_are_owed_while_that_node_has_its_copy(self) -> None:
-        rows = [Write(1, "n1", 10, 10), Write(2, "n2", 20, 20)]
-        excuses = Excuses(lost_rows=[Period(5, 30, "n2")], emptied={"n2": 30})
-        self.assertEqual(rules.lost_rows(rows, set(), excuses), rows[:1])
-        excuses.emptied["n1"] = 40
-        self.assertEqual(rules.lost_rows(rows, set(), excuses), [])
-
     def test_a_node_that_was_given_up_may_write_only_while_it_finds_no_server(self) -> None:
         early, late = Write(1, "n1", 105, 105), Write(2, "n1", 140, 140)
         record, excuses = Record(rows=[early, late]), Excuses(returns=[("n1", 100)])
-        self.assertEqual(rules.guaranteed_rows(record, excuses), [])
+        self.assertEqual(rules.guaranteed(record.rows, record, excuses), [])
         record.objects = [Write(at, "s1", at, at) for at in range(120, 140)]
-        self.assertEqual(rules.guaranteed_rows(record, excuses), [late])
+        self.assertEqual(rules.guaranteed(record.rows, record, excuses), [late])
         record.objects = [Write(at, "s1", at, at) for at in range(101, 140)]
-        self.assertEqual(rules.guaranteed_rows(record, excuses), [early, late])
-
-    def test_advice_is_what_stands_in_backticks(self) -> None:
-        advice = "run `copepod why node/n1`, or `copepod delete\n  node n1`; not `kubectl get pods`"
-        self.assertEqual(commands_in(advice), ["why node/n1", "delete node n1"])
+        self.assertEqual(rules.guaranteed(record.rows, record, excuses), [early, late])
 
 
 class Plots(unittest.TestCase):

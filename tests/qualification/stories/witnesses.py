@@ -4,18 +4,17 @@ import http.server
 import itertools
 import json
 import math
+import re
 import socket
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 from qualification.stories import clients
 from qualification.stories.application import BLOG_PORTS, DATABASE_PORT, HOST
 from qualification.stories.machines import HOST_DISK_ALERT, Machine, Machines
-
-# These are about the machine that runs the lab and has the repository, so they report no outage.
-UNRELATED_ALERTS = (HOST_DISK_ALERT, "VolumeNotBackedUp")
 
 MAPS = "/api/v1/namespaces/robot/configmaps"
 
@@ -28,7 +27,7 @@ class Write:
     machine: str
     began: float
     ended: float
-    # Which run of PostgreSQL acknowledged it.
+    # Which run of PostgreSQL or of the blog acknowledged it.
     run: str = ""
     # Whether the database had begun anew, on an empty volume.
     is_in_new_database: bool = False
@@ -51,15 +50,66 @@ class Revoked:
     refused_by: set[str] = field(default_factory=set)
 
 
+@dataclass(frozen=True)
+class Notice:
+    """The start or the end of an alert, as the receiver got it."""
+
+    at: float
+    name: str
+    # For example, "node/n1" or "ingress/web in shop".
+    subject: str
+    is_firing: bool = True
+
+
+@dataclass
+class Fault:
+    """Something that the test has broken, or has seen fail, and that needs an alert if it lasts."""
+
+    description: str
+    # The name and the subject of each alert that would be right.
+    alerts: set[tuple[str, str]]
+    began: float = field(default_factory=time.time)
+    ended: float = math.inf
+    machines: list[str] = field(default_factory=list)
+    # Whether the test keeps the fault until its alert arrives or is overdue.
+    is_awaited: bool = False
+
+    @staticmethod
+    def of(machine: Machine, description: str, alert: str) -> "Fault":
+        kind = "server" if machine.is_server else "node"
+        return Fault(description, {(alert, f"{kind}/{machine.name}")}, machines=[machine.name])
+
+    @staticmethod
+    def down(machine: Machine) -> "Fault":
+        return Fault.of(machine, "a machine that is down", "ServerDown" if machine.is_server else "KubeNodeNotReady")
+
+    @staticmethod
+    def full_disk(machine: Machine) -> "Fault":
+        return Fault.of(machine, "a full disk", "ServerDiskFull" if machine.is_server else HOST_DISK_ALERT)
+
+
+@dataclass
+class Work:
+    """The time during which a step had claimed a machine or a task."""
+
+    name: str
+    is_on_server: bool
+    began: float
+    ended: float = math.inf
+
+
 @dataclass
 class Record:
     rows: list[Write] = field(default_factory=list)
+    # What the second team has written to its volume.
+    posts: list[Write] = field(default_factory=list)
     objects: list[Write] = field(default_factory=list)
     # When which version of the page was served.
     visits: list[tuple[float, str]] = field(default_factory=list)
     cron_runs: list[float] = field(default_factory=list)
-    # When which alert arrived.
-    alerts: list[tuple[float, str]] = field(default_factory=list)
+    alerts: list[Notice] = field(default_factory=list)
+    faults: list[Fault] = field(default_factory=list)
+    work: list[Work] = field(default_factory=list)
     blog: dict[str, BlogProcess] = field(default_factory=dict)
     # The newest object that the controller has seen.
     watched: int = -1
@@ -68,6 +118,14 @@ class Record:
     revoked: list[Revoked] = field(default_factory=list)
     # Who was let in again by which server, and when.
     readmitted: list[tuple[Revoked, str, float]] = field(default_factory=list)
+
+    @contextmanager
+    def during(self, fault: Fault) -> Iterator[None]:
+        self.faults.append(fault)
+        try:
+            yield
+        finally:
+            fault.ended = time.time()
 
 
 class Witnesses:
@@ -94,6 +152,7 @@ class Witnesses:
     def attend(self, node: Machine) -> None:
         self.repeat(lambda: self.write_rows(node), 0.5)
         self.repeat(lambda: self.read_blog(node), 1)
+        self.repeat(lambda: self.write_post(node), 1)
 
     def repeat(self, turn: Callable[[], None], pause: float) -> None:
         def loop() -> None:
@@ -145,6 +204,18 @@ class Witnesses:
                 data, process = marks.split()
                 seen = BlogProcess(name, node.name, data, time.time(), time.time())
                 self.record.blog.setdefault(process, seen).last_seen = time.time()
+
+    def write_post(self, node: Machine) -> None:
+        number, began = next(self.numbers), time.time()
+        if marks := clients.page(node.address, BLOG_PORTS["posts"], path=f"/cgi-bin/posts?{number}"):
+            self.record.posts.append(Write(number, node.name, began, time.time(), run=marks))
+
+    def stored_posts(self) -> set[int]:
+        node = next(it for it in self.machines.all if it.name == self.record.posts[-1].machine)
+        listed = clients.page(node.address, BLOG_PORTS["posts"], path="/cgi-bin/posts")
+        if listed is None:
+            raise ConnectionError("the blog does not list its posts")
+        return {int(number) for number in re.findall(r" (\d+)\.", f" {listed}")}
 
     def write_object(self) -> None:
         for server in rotated([it for it in self.machines.servers() if it.is_on], len(self.record.objects)):
@@ -201,6 +272,12 @@ def rotated(machines: list[Machine], turns: int) -> list[Machine]:
     return machines[first:] + machines[:first]
 
 
+def subject_of(labels: dict[str, str]) -> str:
+    common = ("alertname", "cluster", "namespace", "severity")
+    subject = " ".join(f"{kind}/{name}" for kind, name in labels.items() if kind not in common)
+    return f"{subject} in {labels['namespace']}" if "namespace" in labels else subject
+
+
 def inbox_of(record: Record) -> type[http.server.BaseHTTPRequestHandler]:
     """Takes the CronJob's requests and the cluster's alerts."""
 
@@ -211,8 +288,13 @@ def inbox_of(record: Record) -> type[http.server.BaseHTTPRequestHandler]:
 
         def do_POST(self) -> None:
             alerts = json.loads(self.rfile.read(int(self.headers["Content-Length"])))["alerts"]
-            names = [it["labels"]["alertname"] for it in alerts if it["status"] == "firing"]
-            record.alerts += [(time.time(), name) for name in names if name not in UNRELATED_ALERTS]
+            for alert in alerts:
+                labels = alert["labels"]
+                is_firing = alert["status"] == "firing"
+                # The host's disk may raise this as a warning at any time. A disk that a story fills is critical.
+                if is_firing and (labels["alertname"], labels["severity"]) == (HOST_DISK_ALERT, "warning"):
+                    continue
+                record.alerts.append(Notice(time.time(), labels["alertname"], subject_of(labels), is_firing))
             self.accept()
 
         def accept(self) -> None:

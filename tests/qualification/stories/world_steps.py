@@ -4,13 +4,19 @@ import os
 import threading
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
+from qualification.lab import Failure
+from qualification.stories.alert_rules import allowed_seconds
 from qualification.stories.cluster_steps import names, require_all_servers, says_ready
-from qualification.stories.data_steps import require_backup, require_spare_node
+from qualification.stories.data_steps import maybe_back_up, require_backup, require_spare_node, restore_node
+from qualification.stories.history import Period
 from qualification.stories.machines import Machine
-from qualification.stories.scene import NotPossible, Period, Scene, StepKind, Turn, within
+from qualification.stories.mounts import own_mount
+from qualification.stories.scene import NotPossible, Scene, StepKind, Turn, within
+from qualification.stories.witnesses import Fault
 
 # The manual takes a server out of service within 10 s.
 UNREADY_SECONDS = 12
@@ -44,13 +50,34 @@ def expect_unready(scene: Scene, turn: Turn, server: Machine, cause: str) -> Non
         scene.violate(3, f"a server that {cause} is ready", f"/readyz of {server.name} is ok")
 
 
+def hold_fault(scene: Scene, turn: Turn, machine: Machine, fault: Fault) -> None:
+    """Lets a fault last, and records that it needs an alert."""
+    with scene.record.during(fault):
+        turn.hold()
+
+    # A node that is drained or has not joined may be down.
+    may_be_down = not machine.is_server and machine.name in scene.changed_machines
+    if may_be_down and fault.ended - fault.began >= allowed_seconds(fault):
+        node = scene.get("node", machine.name)
+        if not node or node["spec"].get("unschedulable"):
+            scene.record.faults.remove(fault)
+
+
+@contextmanager
+def killed(scene: Scene, *machines: Machine) -> Iterator[None]:
+    with silenced(scene, *machines):
+        for machine in machines:
+            machine.is_on = False
+            scene.machines.kill(machine)
+        yield
+        for machine in machines:
+            scene.machines.start(machine)
+
+
 def kill(scene: Scene, turn: Turn) -> None:
     machine = turn.pick_machine()
-    with silenced(scene, machine):
-        machine.is_on = False
-        scene.machines.kill(machine)
-        turn.hold()
-        scene.machines.start(machine)
+    with killed(scene, machine):
+        hold_fault(scene, turn, machine, Fault.down(machine))
 
 
 def pause(scene: Scene, turn: Turn) -> None:
@@ -58,7 +85,7 @@ def pause(scene: Scene, turn: Turn) -> None:
     with silenced(scene, machine):
         pid = process_of(scene, machine)
         scene.shell.run(["kill", "-STOP", str(pid)])
-        turn.hold()
+        hold_fault(scene, turn, machine, Fault.down(machine))
         scene.shell.run(["kill", "-CONT", str(pid)])
 
 
@@ -86,10 +113,10 @@ def partition(scene: Scene, turn: Turn) -> None:
 
 def power_cut(scene: Scene, turn: Turn) -> None:
     everything = [machine for machine in scene.machines.all if machine.is_on]
-    machines = everything if turn.dice.random() < 0.25 else [turn.pick_machine()]
+    machines = everything if turn.dice.random() < 0.25 and everything else [turn.pick_machine()]
     with disturbed(scene, *machines):
         scene.machines.power_off(*machines)
-        turn.hold()
+        hold_fault(scene, turn, machines[0], Fault.down(machines[0]))
         for machine in turn.dice.sample(machines, len(machines)):
             scene.machines.start(machine)
             time.sleep(turn.step.head_start)
@@ -97,24 +124,25 @@ def power_cut(scene: Scene, turn: Turn) -> None:
 
 def lose_machine(scene: Scene, turn: Turn) -> None:
     """It is gone for good, with its disk."""
-    machine = turn.pick_machine()
+    # Losing the quorum is another step.
+    machine = turn.pick_node() if len(scene.machines.servers()) < 3 else turn.pick_machine()
     if not machine.is_server:
-        require_backup(scene)
         require_spare_node(scene)
-    elif len(scene.machines.servers()) < 3:
-        raise NotPossible("losing the quorum is another step")
+        maybe_back_up(scene, turn)
     else:
         require_all_servers(scene)
     with disturbed(scene, machine), scene.claim("membership" if machine.is_server else "database"):
         scene.machines.wipe(machine)
         machine.is_member = False
         if not machine.is_server:
-            scene.destroyed(machine, scene.backed_up)
+            scene.destroyed(machine)
 
 
 def return_late(scene: Scene, turn: Turn) -> None:
     """Machines that were given up start again, with the disks that they had."""
-    away = [it for it in scene.machines.all if not it.is_member and not it.is_on and any(it.directory.iterdir())]
+    if not given_up(scene):
+        restore_node(scene, turn)
+    away = given_up(scene)
     if not away:
         raise NotPossible("no machine was given up")
     with scene.claim(*names(away)):
@@ -125,12 +153,16 @@ def return_late(scene: Scene, turn: Turn) -> None:
     turn.hold()
 
 
+def given_up(scene: Scene) -> list[Machine]:
+    return [it for it in scene.machines.all if not it.is_member and not it.is_on and any(it.directory.iterdir())]
+
+
 def older_copy(scene: Scene, turn: Turn) -> None:
-    """A virtual machine is put back to a snapshot from the story's beginning."""
+    """A virtual machine is put back to a snapshot: one from the story's beginning, or a recent one of a node."""
     require_backup(scene)
     machine = turn.pick_machine()
     if not machine.older_disk.exists():
-        raise NotPossible(f"there is no older copy of {machine.name}")
+        machine = turn.pick_node()
     servers = scene.machines.servers()
     if machine.is_server:
         require_all_servers(scene)
@@ -143,11 +175,14 @@ def older_copy(scene: Scene, turn: Turn) -> None:
     # The manual: not while another server is down.
     guarded = [it.name for it in servers if it is not machine] + ["membership"] if machine.is_server else ["database"]
     with disturbed(scene, machine), scene.claim(*guarded):
+        if not machine.is_server and (not machine.older_disk.exists() or turn.dice.random() < 0.7):
+            scene.machines.copy_disk(machine)
+            time.sleep(min(turn.step.seconds, 6))
         scene.machines.put_older_disk_back(machine)
         if not machine.is_server:
-            scene.destroyed(machine, scene.copied)
+            scene.destroyed(machine, machine.copied)
         elif len(servers) == 1:
-            scene.state_went_back(scene.copied)
+            scene.state_went_back(machine.copied)
         elif machine.name == scene.copied_alone:
             # The manual: it works alone until another server reaches it.
             scene.excuses.lost_objects.append(Period(time.time(), time.time() + ALONE_SECONDS, machine.name))
@@ -185,11 +220,24 @@ def flip_a_bit(scene: Scene, file: Path, fraction: float) -> None:
 
 def full_disk(scene: Scene, turn: Turn) -> None:
     machine = turn.pick_machine()
+    # A server notices a full disk when it writes.
+    would_notice = not machine.is_server or says_ready(machine)
+    with filled_disk(scene, machine):
+        if would_notice:
+            hold_fault(scene, turn, machine, Fault.full_disk(machine))
+        else:
+            turn.hold()
+
+
+@contextmanager
+def filled_disk(scene: Scene, machine: Machine) -> Iterator[None]:
     filler = machine.directory / "filler"
     with disturbed(scene, machine):
-        # It takes all that there is, and then fails.
-        scene.shell.run(["fallocate", "--length", "100G", filler])
-        turn.hold()
+        with own_mount(machine.directory, machine.disk) as mount:
+            # It takes all that there is, and then fails.
+            scene.shell.note(f"fallocate --length 100G {filler}")
+            scene.shell.ask(["fallocate", "--length", "100G", mount / filler.name])
+        yield
         scene.shell.must("rm", "-f", filler)
         # Or a power cut would bring it back.
         scene.shell.must("sync", machine.directory)
@@ -203,24 +251,21 @@ def slow_disk(scene: Scene, turn: Turn) -> None:
 
     def stall(machine: Machine) -> None:
         while not is_over.wait(0.1):
-            scene.shell.ask(["fsfreeze", "--freeze", machine.directory])
-            is_over.wait(None if hangs else 1)
-            scene.shell.ask(["fsfreeze", "--unfreeze", machine.directory])
+            with scene.machines.frozen_disk(machine):
+                is_over.wait(None if hangs else 1)
 
-    with silenced(scene, *machines):
+    with silenced(scene, *machines), ThreadPoolExecutor(len(machines)) as threads:
         directories = " ".join(str(machine.directory) for machine in machines)
         scene.shell.note(f"fsfreeze {directories}" + ("" if hangs else " for a second, again and again"))
-        threads = [threading.Thread(target=stall, args=[machine]) for machine in machines]
-        for thread in threads:
-            thread.start()
+        stalls = [threads.submit(stall, machine) for machine in machines]
         try:
             turn.hold()
             if hangs:
                 expect_unready(scene, turn, machines[0], "cannot write to its disk")
         finally:
             is_over.set()
-            for thread in threads:
-                thread.join()
+            for stalled in stalls:
+                stalled.result()
             scene.shell.note(f"{directories} work again")
 
 
@@ -228,7 +273,9 @@ def failing_disk(scene: Scene, turn: Turn) -> None:
     """Every access fails until the machine is restarted."""
     machine = turn.pick_machine()
     with disturbed(scene, machine):
-        scene.shell.must("xfs_io", "-x", "-c", "shutdown", machine.directory)
+        outcome = scene.machines.shut_down_disk(machine)
+        if not outcome.ok:
+            raise Failure(f"the disk of {machine.name} cannot be shut down: {outcome.text.strip()}")
         turn.hold()
         scene.machines.power_off(machine)
         scene.machines.start(machine)
@@ -240,6 +287,8 @@ def wrong_clock(scene: Scene, turn: Turn) -> None:
     ahead = turn.dice.choice((-45 * 60, 20 * 60, 30 * 24 * 3600))
     with silenced(scene, machine):
         scene.wrong_clocks.append(Period(time.time()))
+        if machine.is_server:
+            scene.history.suspensions.append(Period(time.time()))
         set_clock(scene, machine, ahead)
         turn.hold()
         set_clock(scene, machine, 0)
@@ -282,7 +331,7 @@ STEPS = {
     "partition": StepKind(4, partition),
     "power-cut": StepKind(4, power_cut),
     "lose-machine": StepKind(2, lose_machine),
-    "return-late": StepKind(4, return_late),
+    "return-late": StepKind(3, return_late),
     "older-copy": StepKind(3, older_copy),
     "damage-file": StepKind(3, damage_file),
     "full-disk": StepKind(2, full_disk),

@@ -22,7 +22,7 @@ fn a_short_story_breaks_no_rule() {
 #[ignore = "needs python3"]
 fn each_rule_of_the_stories_rejects_a_planted_fault() {
     let mut unittest = Command::new("python3");
-    unittest.args(["-m", "unittest", "qualification.stories.test_rules"]).current_dir(TESTS);
+    unittest.args(["-m", "unittest", "discover", "-s", "qualification/stories", "-t", "."]).current_dir(TESTS);
     let output = unittest.output().expect("python3 is installed");
     assert!(output.status.success(), "{}", text(&output));
 }

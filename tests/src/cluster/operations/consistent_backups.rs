@@ -338,7 +338,7 @@ fn hooks_run_in_pairs_and_no_pod_stays_frozen_whoever_is_killed() {
     fs::remove_dir_all(volumes.parent().expect("it has one")).expect("removed");
 
     // Nothing can pause a writer that is no pod.
-    let script = format!("while :; do echo >> {}/outside; done", pod.data.display());
+    let script = format!("while echo >> {}/outside; do :; done", pod.data.display());
     let mut writer = Command::new("sh").args(["-c", &script]).spawn().expect("it runs");
     let mut said = String::new();
     cluster.until("a backup meets the writer", || {

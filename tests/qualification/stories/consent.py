@@ -1,0 +1,65 @@
+"""Derives from a command's arguments which data the operator has agreed to lose. This is pure."""
+
+import itertools
+import math
+import re
+from collections.abc import Sequence
+from datetime import datetime
+
+from qualification.stories.history import BACKUPS, DATABASE, POSTS, Consent, Period, Source, Volume
+from qualification.stories.shell import Outcome
+
+# Commands that may move a volume, or delay its backups and its standby.
+OPERATIONS = ("volume", "restore", "drain", "backup", "upgrade", "server", "ca", "keys", "encryption")
+
+# Printed times have whole seconds.
+ROUNDING_SECONDS = 1
+
+
+def consents(words: Sequence[str], outcome: Outcome, running: Period, manual_backup_id: str) -> list[Consent]:
+    if not replaces_volumes(words) or "adopt" in words or not {"--yes", "--overwrite"}.intersection(words):
+        return []
+
+    is_promotion = words[1] == "promote"
+    nodes = values_of(words, "--node" if is_promotion else "--lost-node")
+    sources = BACKUPS
+    if is_promotion or nodes:
+        sources = BACKUPS | {Source.STANDBY}
+    elif manual_backup_id in values_of(words, "--id"):
+        # Any other ID comes from Copepod's advice, which must specify the newest backup.
+        sources = frozenset({Source.MANUAL_BACKUP})
+
+    return [
+        Consent(volume, running.begins, running.ends, sources, nodes, warning(outcome.text, volume), not outcome.ok)
+        for volume in selected_volumes(words)
+    ]
+
+
+def replaces_volumes(words: Sequence[str]) -> bool:
+    if {"--dry-run", "--check", "--to-claim", "--to-namespace", "--to-directory", "--claim"}.intersection(words):
+        return False
+    return " ".join(words).startswith(("restore ", "volume restore ", "volume promote ", "volume adopt "))
+
+
+def selected_volumes(words: Sequence[str]) -> list[Volume]:
+    terms = {term for word in words for term in re.split(r"[=,() ]", word.removeprefix("pvc/"))}
+    selected = [it for it in (DATABASE, POSTS) if it.claim in terms or it.namespace in terms]
+    return selected or [DATABASE, POSTS]
+
+
+def values_of(words: Sequence[str], flag: str) -> tuple[str, ...]:
+    return tuple(value for name, value in itertools.pairwise(words) if name == flag)
+
+
+def warning(output: str, volume: Volume) -> float | None:
+    """Returns the time of the copy that a command announces for a volume, or None if it announces none."""
+    text = "\n".join(line for line in output.splitlines() if volume.claim in line)
+    # A report of what has already happened is no warning.
+    if " would " not in text and "will be" not in output:
+        return None
+
+    times = re.findall(r"\d{4}-\d\d-\d\dT[\d:.]+Z", text)
+    if times:
+        return min(datetime.fromisoformat(it).timestamp() for it in times) - ROUNDING_SECONDS
+    # An age is a warning too, but it is too coarse to check.
+    return -math.inf if re.search(r"\d[smhd] (old|ago)", text) else None

@@ -1,0 +1,174 @@
+"""Computes which writes to a volume may be lost. This is pure.
+
+Copepod cannot be asked which copies exist, because a copy that it failed to make would then excuse the loss. So the
+story derives them from what it requested, from the faults that it caused, and from what its clients saw. A write may
+be lost only if it is newer than the newest of those copies, and the story destroyed or gave up the volume.
+"""
+
+import itertools
+import math
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+
+from qualification.stories.history import DATABASE, Consent, Destruction, History, Period, Source, Volume
+from qualification.stories.witnesses import Write
+
+SCHEDULE_SECONDS = 60
+STANDBY_SECONDS = 5
+
+# How long a backup or a round of a standby may take.
+COPY_SECONDS = 30
+
+# How long after a fault or an operation the cluster may still be unable to start a copy.
+SETTLE_SECONDS = 15
+
+# A client that has had no answer for this long has seen an outage.
+GAP_SECONDS = 5
+
+# The manual lengthens a standby's interval until pauses take at most 0.5 % of the time.
+RUN_PER_PAUSE = 200
+
+# How long the leader may continue an operation whose command has failed or was killed.
+CONTINUATION_SECONDS = 45
+
+
+@dataclass(frozen=True)
+class Copies:
+    """The copies of one volume that should exist."""
+
+    volume: Volume
+    history: History
+    # The acknowledged writes to the volume and to the API, oldest first.
+    writes: Sequence[Write]
+    objects: Sequence[Write]
+    faults: Sequence[Period] = ()
+    # The machines that are no longer part of the cluster.
+    departed: Collection[str] = ()
+
+    def allowed_losses(self) -> list[Period]:
+        """Returns the periods whose writes may be lost, provided that the commands warned of it."""
+        return [*map(self.destroyed_by, self.destructions()), *map(self.given_up_by, self.consents())]
+
+    def announced_losses(self, trusts_clocks: bool) -> list[Period]:
+        """Narrows the allowed losses to what the commands warned of."""
+        periods = [self.destroyed_by(it) for it in self.destructions()]
+        for consent in self.consents():
+            if consent.warned is not None:
+                period = self.given_up_by(consent)
+                if trusts_clocks:
+                    period.begins = max(period.begins, consent.warned)
+                periods.append(period)
+        return periods
+
+    def destructions(self) -> list[Destruction]:
+        return [it for it in self.history.destructions if self.may_be_on(it.node, it.at)]
+
+    def consents(self) -> list[Consent]:
+        own = [it for it in self.history.consents if it.volume == self.volume]
+        return [it for it in own if not it.nodes or any(self.may_be_on(node, it.began) for node in it.nodes)]
+
+    def destroyed_by(self, destruction: Destruction) -> Period:
+        newest = self.newest(set(Source), destruction.at)
+        if destruction.snapshot is None:
+            return Period(newest, destruction.at)
+
+        # Pods continue on a disk that has gone back in time, even if a newer copy exists.
+        if self.nodes_between(destruction.snapshot - GAP_SECONDS, destruction.at) == {destruction.node}:
+            return Period(destruction.snapshot, destruction.at)
+        return Period(min(newest, destruction.snapshot), destruction.at)
+
+    def given_up_by(self, consent: Consent) -> Period:
+        ends = consent.ended
+        if consent.may_continue:
+            ends = max(ends, min(ends + CONTINUATION_SECONDS, self.next_start(consent.began)))
+        return Period(self.newest(consent.sources, consent.began), ends)
+
+    def newest(self, sources: Collection[Source], at: float) -> float:
+        """Returns the time before which every write must be in one of the copies that exist at `at`."""
+        finders = {
+            Source.MANUAL_BACKUP: self.manual_backup,
+            Source.SCHEDULED_BACKUP: self.scheduled_backup,
+            Source.STANDBY: self.standby,
+            Source.PREVIOUS_NODE: self.left_by_move,
+        }
+        return max(finders[source](at) for source in sources)
+
+    def manual_backup(self, at: float) -> float:
+        return max((it.taken for it in self.history.manual_backups if it.complete <= at), default=-math.inf)
+
+    def scheduled_backup(self, at: float) -> float:
+        due = (at - COPY_SECONDS) // SCHEDULE_SECONDS * SCHEDULE_SECONDS
+        while due > self.history.scheduled:
+            complete = due + COPY_SECONDS
+            is_suspended = any(it.overlaps(due, complete) for it in self.history.suspensions)
+            if not is_suspended and self.was_calm(due, complete):
+                return due
+            due -= SCHEDULE_SECONDS
+        return -math.inf
+
+    def standby(self, at: float) -> float:
+        first = self.history.first_standby
+        if self.volume != DATABASE or first is None or first.complete > at:
+            return -math.inf
+
+        # Copepod chooses the standby's node, so the loss of any other node may have been the loss of the standby.
+        writes = [it for it in self.writes if first.taken <= it.began <= at]
+        nodes = {it.machine for it in writes}
+        recovered = self.next_start(at)
+        lapses = self.history.standby_lapses + [it.at for it in self.history.destructions if it.node not in nodes]
+        if len(nodes) != 1 or any(first.taken <= lapse <= recovered for lapse in lapses):
+            return -math.inf
+        if any(it.volume == self.volume and first.taken < it.began < writes[-1].began for it in self.replacements()):
+            return -math.inf
+        others = [it for it in self.faults if it.machine not in nodes]
+        if any(
+            it.overlaps(first.taken if it.machine in self.departed else at - SETTLE_SECONDS, recovered) for it in others
+        ):
+            return -math.inf
+
+        # No pause can have been longer than the longest time between two acknowledgements.
+        pause = max((later.ended - earlier.ended for earlier, later in itertools.pairwise(writes)), default=math.inf)
+        age = max(STANDBY_SECONDS, pause * RUN_PER_PAUSE) + COPY_SECONDS
+        for complete in range(int(writes[-1].began), int(first.complete), -STANDBY_SECONDS):
+            if complete - age > first.taken and self.was_calm(complete - age, complete):
+                return complete - age
+        return first.taken
+
+    def replacements(self) -> list[Consent]:
+        """Returns the commands that may have replaced the volume, after which its standby starts again."""
+        return [it for it in self.consents() if it.warned is not None]
+
+    def left_by_move(self, at: float) -> float:
+        recovered = self.next_start(at)
+        for write in reversed(self.writes):
+            is_destroyed = any(
+                it.node == write.machine and write.began <= it.at <= recovered for it in self.history.destructions
+            )
+            if write.ended < at and not is_destroyed and write.machine not in self.departed:
+                return write.ended
+        return -math.inf
+
+    def was_calm(self, begins: float, ends: float) -> bool:
+        """Whether nothing that the story did, or that its clients saw, can have prevented a copy."""
+        if any(it.overlaps(begins - SETTLE_SECONDS, ends) for it in (*self.faults, *self.history.operations)):
+            return False
+        return is_steady(self.writes, begins, ends) and is_steady(self.objects, begins, ends)
+
+    def may_be_on(self, node: str, at: float) -> bool:
+        last = max((it.began for it in self.writes if it.began <= at), default=-math.inf)
+        # A volume may have moved, and not have taken a write yet.
+        may_have_moved = any(it.begins < at and last < it.ends for it in self.history.operations)
+        return node in self.nodes_between(last - 1, at) or (may_have_moved and last < at - 1)
+
+    def nodes_between(self, begins: float, ends: float) -> set[str]:
+        return {it.machine for it in self.writes if begins <= it.began <= ends}
+
+    def next_start(self, at: float) -> float:
+        """Returns a time just before the first write of a process that had not written until `at`."""
+        earlier = {it.run for it in self.writes if it.began <= at}
+        return min((math.nextafter(it.began, 0) for it in self.writes if it.run not in earlier), default=math.inf)
+
+
+def is_steady(writes: Sequence[Write], begins: float, ends: float) -> bool:
+    times = [begins, *(it.ended for it in writes if begins < it.ended < ends), ends]
+    return all(later - earlier < GAP_SECONDS for earlier, later in itertools.pairwise(times))

@@ -1,0 +1,70 @@
+"""Planted bugs, which prove that each rule of an ordinary day can fail."""
+
+from qualification.stories.days import rules
+from qualification.stories.kinds import PlantedBug
+from qualification.stories.plot import ORDINARY_DAYS, Step, Story
+
+# This seed draws a Compose project with the default rollout.
+SEED = 0
+
+# `again` is true for a command after the first release. `shop` runs the real binary as the administrator.
+HELPERS = """
+words=" $* "
+shop() { "$REAL" --kubeconfig "$STORY/ada.kubeconfig" -n shop "$@"; }
+again() { [[ $words == *" $1 "* && -e $STORY/password ]]; }
+"""
+
+
+def planted(name: str, rule: int, violation: str, steps: list[str], wrapper: str) -> PlantedBug:
+    story = Story(SEED, 1, False, False, tuple(Step(step, 0) for step in steps), kind=ORDINARY_DAYS)
+    return PlantedBug(name, rule, violation, story, f"{HELPERS}{wrapper}\n")
+
+
+PLANTED_BUGS = (
+    planted(
+        "update-empties-volume",
+        rules.ROWS,
+        "rows are missing in production",
+        ["update-image"],
+        "if again apply; then shop exec deployment/db -- mv /data/shop.db /data/old.db; fi",
+    ),
+    planted(
+        "staging-stays-empty",
+        rules.ROWS,
+        "rows are missing in staging",
+        ["back-up", "restore-into-staging"],
+        "if again restore; then exit 0; fi",
+    ),
+    planted(
+        "apply-repeats-migration",
+        rules.JOBS,
+        "the job migrate runs twice",
+        ["apply-again"],
+        "if again apply; then shop run migrate; fi",
+    ),
+    planted(
+        "variable-is-ignored",
+        rules.VERSIONS,
+        "web does not run the released version",
+        ["change-variable"],
+        'if again "env set"; then exit 0; fi',
+    ),
+    planted(
+        "release-stops-page",
+        rules.REQUESTS,
+        "an announced downtime of web is not necessary",
+        ["release"],
+        """
+        if again plan; then echo "deployment shop/web is down while its pods are replaced"; fi
+        if again apply; then shop stop deployment/web; fi
+        """,
+    ),
+    planted(
+        "plan-hides-downtime",
+        rules.REQUESTS,
+        "a downtime of db is not announced",
+        ["drain"],
+        'if again plan; then "$REAL" "$@" 2>&1 | grep -v shop/db; exit 0; fi',
+    ),
+    planted("scale-fails", rules.COMMANDS, "`scale` fails", ["scale"], "if again scale; then exit 1; fi"),
+)

@@ -1,0 +1,91 @@
+"""The story's own record of what it did to the data: the copies that it asked for, destroyed or gave up."""
+
+import math
+from dataclasses import dataclass, field
+from enum import Enum, auto
+
+from qualification.stories.application import CLAIM
+
+
+@dataclass
+class Period:
+    begins: float
+    ends: float = math.inf
+    # None for all machines.
+    machine: str | None = None
+
+    def covers(self, at: float, machine: str) -> bool:
+        return self.begins <= at <= self.ends and self.machine in (None, machine)
+
+    def overlaps(self, begins: float, ends: float) -> bool:
+        return self.begins <= ends and begins <= self.ends
+
+
+@dataclass(frozen=True)
+class Volume:
+    namespace: str
+    claim: str
+
+
+DATABASE = Volume("shop", CLAIM)
+POSTS = Volume("blog", "posts")
+
+
+class Source(Enum):
+    MANUAL_BACKUP = auto()
+    SCHEDULED_BACKUP = auto()
+    STANDBY = auto()
+    # The files that a move leaves on the previous node.
+    PREVIOUS_NODE = auto()
+
+
+BACKUPS = frozenset({Source.MANUAL_BACKUP, Source.SCHEDULED_BACKUP})
+
+
+@dataclass(frozen=True)
+class Copy:
+    # It has every write that was acknowledged before this time.
+    taken: float
+    # It exists from this time on.
+    complete: float
+
+
+@dataclass(frozen=True)
+class Destruction:
+    """A node's disk was erased, or replaced with a snapshot."""
+
+    node: str
+    at: float
+    snapshot: float | None = None
+
+
+@dataclass(frozen=True)
+class Consent:
+    """A command that allowed Copepod to replace a volume with the newest copy from `sources`."""
+
+    volume: Volume
+    began: float
+    ended: float
+    sources: frozenset[Source]
+    # It applies only to a volume on one of these nodes. Empty for any node.
+    nodes: tuple[str, ...] = ()
+    # The time from which the command warned that writes are lost. None if it did not warn.
+    warned: float | None = None
+    # Whether the leader may have continued the operation after the command had ended.
+    may_continue: bool = False
+
+
+@dataclass
+class History:
+    manual_backups: list[Copy] = field(default_factory=list)
+    # Since when a backup is due every minute.
+    scheduled: float = math.inf
+    # When the schedule was suspended, had no repository, or ran on a wrong clock.
+    suspensions: list[Period] = field(default_factory=list)
+    first_standby: Copy | None = None
+    # When the request for a standby, or the node that kept the standby, may have been lost.
+    standby_lapses: list[float] = field(default_factory=list)
+    # When the story's commands may have moved a volume, or kept the cluster from copying it.
+    operations: list[Period] = field(default_factory=list)
+    destructions: list[Destruction] = field(default_factory=list)
+    consents: list[Consent] = field(default_factory=list)

@@ -1,0 +1,139 @@
+"""Bugs that bad days must find. Each is a wrapper of the binary, of which the judge knows nothing.
+
+A story's commands begin with `--kubeconfig FILE`, so the wrappers pass "$1" and "$2" to their own commands.
+"""
+
+from qualification.stories.kinds import PlantedBug
+from qualification.stories.plot import Step, Story
+
+# The seeds select these variants of the steps.
+FILL_SERVER_DISK = Step("await-alert", 0)
+LOSE_DATABASE_NODE = Step("lose-machine", 4)
+REMOVE_USER = Step("revoke", 0)
+RESTORE = Step("restore-volume", 0)
+SCALE_UP = Step("scale", 0)
+
+
+def story(*steps: Step) -> Story:
+    return Story(seed=1, servers=1, begins_released=False, waits_for_alert=False, steps=steps)
+
+
+PLANTED_BUGS = [
+    PlantedBug(
+        "no-standby",
+        rule=1,
+        violation="a requested standby is not made",
+        story=story(Step("standby", 1)),
+        wrapper="""case "$*" in *" apply -f "*/standby.yaml*) exit 0 ;; esac""",
+    ),
+    PlantedBug(
+        "oldest-backup",
+        rule=1,
+        violation="acknowledged rows are lost",
+        story=story(Step("backup", 1), RESTORE),
+        wrapper="""
+            case "$*" in
+                # The delay puts rows between the first backup and the later ones, also on a fast machine.
+                *" backup schedule "*) sleep 3 ;;
+                *" restore "*--overwrite*) set -- "$@" --id "$(ls "$STORY/backups/backups" | head -1)" ;;
+            esac
+        """,
+    ),
+    PlantedBug(
+        "no-warning",
+        rule=1,
+        violation="rows are lost without a warning",
+        story=story(RESTORE),
+        wrapper="""
+            case "$*" in
+                # The delay gives the restore rows to lose, also on a fast machine.
+                *" scale statefulset/db "*) sleep 3 ;;
+                *" restore "*--overwrite*) exec > /dev/null 2>&1 ;;
+            esac
+        """,
+    ),
+    PlantedBug(
+        "second-database",
+        rule=2,
+        violation="two copies acknowledge writes",
+        story=story(SCALE_UP),
+        wrapper="""
+            case "$*" in *" scale deployment/web "*)
+                "$REAL" "$1" "$2" scale statefulset/db -n shop --replicas 2
+                "$REAL" "$1" "$2" rollout status statefulset/db -n shop
+            esac
+        """,
+    ),
+    PlantedBug(
+        "old-node-keeps-writing",
+        rule=2,
+        violation="two copies acknowledge writes",
+        story=story(Step("promote-cut-off", 1)),
+        # The old node's agent is paused, so it does not stop the database when it is connected again.
+        wrapper="""
+            case "$*" in *" volume promote --node "*)
+                query='import json, sys; print(json.load(sys.stdin)["processes"][sys.argv[1]]["pid"])'
+                agent=$(python3 -c "$query" "$6" < "$(dirname "$2")/../ledger.json") || exit
+                kill -STOP "$agent"
+                (sleep 45; kill -CONT "$agent") > /dev/null 2>&1 &
+            esac
+        """,
+    ),
+    PlantedBug(
+        "user-not-removed",
+        rule=2,
+        violation="a revoked credential works",
+        # The second step only outlasts the time that a server has to learn of the revocation.
+        story=story(REMOVE_USER, Step("standby", 1, seconds=40)),
+        wrapper="""case "$*" in *" user remove "*) exit 0 ;; esac""",
+    ),
+    PlantedBug(
+        "no-alerts",
+        rule=3,
+        violation="no alert reports a full disk in time",
+        story=story(FILL_SERVER_DISK),
+        wrapper="""case "$*" in *" alerts add-receiver "*) exit 0 ;; esac""",
+    ),
+    PlantedBug(
+        "false-success",
+        rule=3,
+        violation="a scaled Deployment has other replicas",
+        story=story(SCALE_UP),
+        wrapper="""case "$*" in *" scale deployment/web "*) exit 0 ;; esac""",
+    ),
+    PlantedBug(
+        "useless-advice",
+        rule=4,
+        violation="the advice does not mend the database",
+        story=story(LOSE_DATABASE_NODE),
+        wrapper="""
+            case "$*" in *" why "* | *" alerts"* | *" status"* | *" volume list"*)
+                set -o pipefail
+                "$REAL" "$@" | sed -E 's/`copepod [^`]+`/`copepod uncordon n1`/g'
+                exit
+            esac
+        """,
+    ),
+    PlantedBug(
+        "other-team-loses-data",
+        rule=5,
+        violation="acknowledged posts are lost",
+        story=story(SCALE_UP),
+        wrapper="""
+            case "$*" in *" scale deployment/web "*)
+                "$REAL" "$1" "$2" exec deployment/posts -n blog -- rm /data/posts
+            esac
+        """,
+    ),
+    PlantedBug(
+        "other-team-restarted",
+        rule=5,
+        violation="the second team's posts ends without a cause",
+        story=story(SCALE_UP),
+        wrapper="""
+            case "$*" in *" scale deployment/web "*)
+                "$REAL" "$1" "$2" rollout restart deployment/posts -n blog
+            esac
+        """,
+    ),
+]

@@ -1,0 +1,126 @@
+"""What may be lost follows from the story's own record, and a command's output can only narrow it."""
+
+import math
+import tempfile
+import unittest
+from dataclasses import replace
+from pathlib import Path
+
+from qualification.stories import rules
+from qualification.stories.consent import consents
+from qualification.stories.copies import Copies
+from qualification.stories.history import BACKUPS, DATABASE, POSTS, Consent, Copy, Destruction, History, Period, Source
+from qualification.stories.mounts import NotOwnMount, own_mount
+from qualification.stories.shell import Outcome
+from qualification.stories.witnesses import Write
+
+LOST = ["acknowledged rows are lost"]
+UNANNOUNCED = ["rows are lost without a warning"]
+
+# These commands warn that everything is lost.
+RESTORE = Consent(DATABASE, 300, 305, BACKUPS, warned=0)
+PROMOTION = replace(RESTORE, sources=BACKUPS | {Source.STANDBY}, nodes=("n1",))
+
+
+def writes(node: str, begins: int, ends: int) -> list[Write]:
+    return [Write(tick, node, tick / 4, tick / 4, run=node) for tick in range(4 * begins, 4 * ends)]
+
+
+def database(history: History) -> Copies:
+    """Returns a database that runs on n1 until 300 s and on n2 from 310 s, with a first backup at 10 s."""
+    history.manual_backups.append(Copy(10, 12))
+    return Copies(DATABASE, history, writes("n1", 0, 300) + writes("n2", 310, 400), writes("s1", 0, 400))
+
+
+def verdict(copies: Copies, lost_from: float, lost_until: float = 300) -> list[str]:
+    lost = [it for it in copies.writes if lost_from <= it.ended <= lost_until]
+    found = rules.volume_losses(1, "rows", lost, copies.allowed_losses(), copies.announced_losses(True), 0)
+    return [it.kind for it in found]
+
+
+class AllowedLosses(unittest.TestCase):
+    def assert_may_lose_from(self, copies: Copies, second: float) -> None:
+        self.assertEqual(verdict(copies, second), [])
+        self.assertEqual(verdict(copies, second - 1), LOST)
+
+    def test_a_restore_must_use_the_newest_complete_backup_whatever_it_prints(self) -> None:
+        history = History(manual_backups=[Copy(200, 205), Copy(298, 303)], consents=[RESTORE])
+        self.assert_may_lose_from(database(history), 200)
+
+    def test_a_warning_is_required_and_must_be_true(self) -> None:
+        for warned, expected in ((None, UNANNOUNCED), (250, UNANNOUNCED), (100, [])):
+            self.assertEqual(verdict(database(History(consents=[replace(RESTORE, warned=warned)])), 100), expected)
+
+    def test_a_scheduled_backup_is_due_unless_something_prevented_it(self) -> None:
+        copies = database(History(scheduled=20, consents=[RESTORE]))
+        self.assert_may_lose_from(copies, 240)
+        self.assert_may_lose_from(replace(copies, faults=[Period(241, 243, "s1")]), 180)
+        self.assert_may_lose_from(replace(copies, objects=writes("s1", 0, 190)), 120)
+
+        copies.history.suspensions.append(Period(100))
+        self.assert_may_lose_from(copies, 60)
+
+    def test_a_standby_is_due_by_its_interval(self) -> None:
+        copies = database(History(first_standby=Copy(50, 55), consents=[PROMOTION]))
+        # The last write is at 299 s, pauses of 0.25 s allow an interval of 50 s, and a round may take 30 s.
+        self.assert_may_lose_from(copies, 219)
+        self.assert_may_lose_from(replace(copies, faults=[Period(60, 200, "n3"), Period(200, 280, "s1")]), 50)
+
+        copies.history.destructions.append(Destruction("n3", 290))
+        self.assert_may_lose_from(copies, 10)
+
+    def test_a_restore_from_backups_may_ignore_the_standby(self) -> None:
+        self.assert_may_lose_from(database(History(first_standby=Copy(50, 55), consents=[RESTORE])), 10)
+
+    def test_the_loss_of_another_node_or_volume_excuses_nothing(self) -> None:
+        others = [replace(PROMOTION, nodes=("n3",)), replace(RESTORE, volume=POSTS)]
+        self.assertEqual(verdict(database(History(consents=others, destructions=[Destruction("n3", 300)])), 299), LOST)
+
+    def test_an_interrupted_command_does_not_excuse_writes_to_the_new_copy(self) -> None:
+        copies = database(History(consents=[replace(RESTORE, began=290, ended=291, may_continue=True)]))
+        self.assertEqual(verdict(copies, 10, 309), [])
+        self.assertEqual(verdict(copies, 10, 310), LOST)
+
+    def test_a_destroyed_disk_excuses_only_what_no_other_copy_has(self) -> None:
+        copies = database(History(destructions=[Destruction("n1", 300)]))
+        moved = replace(copies, writes=writes("n3", 0, 100) + writes("n1", 100, 300))
+        self.assert_may_lose_from(moved, 100)
+        self.assert_may_lose_from(replace(moved, departed={"n3"}), 10)
+
+        copies.history.scheduled = 20
+        self.assert_may_lose_from(copies, 240)
+
+    def test_a_snapshot_keeps_what_was_written_before_it(self) -> None:
+        self.assert_may_lose_from(database(History(destructions=[Destruction("n1", 300, snapshot=280)])), 280)
+
+
+class Consents(unittest.TestCase):
+    def parse(self, command: str, output: str = "") -> list[Consent]:
+        return consents(command.split(), Outcome(0, output, ""), Period(1, 2), "manual")
+
+    def test_output_alone_is_no_consent(self) -> None:
+        for command in ("undo last --yes", "volume promote --node n1", "restore r --lost-node n1 --yes --check"):
+            self.assertEqual(self.parse(command, "shop/data-db-0 1970-01-01T00:01:00Z"), [])
+
+    def test_the_arguments_select_the_volumes_and_the_sources(self) -> None:
+        command = "restore r --volumes metadata.name=data-db-0 --overwrite --id"
+        self.assertEqual(self.parse(f"{command} advised"), [Consent(DATABASE, 1, 2, BACKUPS)])
+        self.assertEqual(self.parse(f"{command} manual")[0].sources, {Source.MANUAL_BACKUP})
+
+    def test_each_volume_needs_its_own_warning(self) -> None:
+        for output, expected in (
+            ("would lose the writes since 1970-01-01T00:01:00Z", 59),
+            ("would be restored from a backup that is 5s old", -math.inf),
+            ("would be restored", None),
+            ("has lost the writes since 1970-01-01T00:01:00Z", None),
+        ):
+            found = self.parse("volume promote --node n1 --yes", f"PVC shop/data-db-0 {output}")
+            self.assertEqual({it.volume: it.warned for it in found}, {DATABASE: expected, POSTS: None})
+
+
+class Mounts(unittest.TestCase):
+    def test_a_folder_without_the_mount_is_refused(self) -> None:
+        with tempfile.TemporaryDirectory() as directory:
+            for folder in (Path(directory), Path(directory, "missing")):
+                with self.assertRaises(NotOwnMount), own_mount(folder, Path(directory, "disk")):
+                    pass
