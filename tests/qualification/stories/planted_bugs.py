@@ -72,10 +72,16 @@ PLANTED_BUGS = [
         # The old node's agent is paused, so it does not stop the database when it is connected again.
         wrapper="""
             case "$*" in *" volume promote --node "*)
-                query='import json, sys; print(json.load(sys.stdin)["processes"][sys.argv[1]]["pid"])'
-                agent=$(python3 -c "$query" "$6" < "$(dirname "$2")/../ledger.json") || exit
-                kill -STOP "$agent"
-                (sleep 45; kill -CONT "$agent") > /dev/null 2>&1 &
+                query='import json, sys; it = json.load(sys.stdin)["processes"][sys.argv[1]]'
+                query+='; print(it["pid"], it["start_ticks"])'
+                read -r agent ticks < <(python3 -c "$query" "$6" < "$(dirname "$2")/../ledger.json") || exit
+
+                # The agent may have ended, so its start time must prove that the PID was not reused.
+                signal_agent() {
+                    [ "$(sed 's/.*) //' "/proc/$agent/stat" | cut -d ' ' -f 20)" = "$ticks" ] && kill "$1" "$agent"
+                }
+                signal_agent -STOP || exit
+                (sleep 45; signal_agent -CONT) > /dev/null 2>&1 &
             esac
         """,
     ),

@@ -1,5 +1,6 @@
 """Draws an ordinary day from a seed, and runs it on a local cluster."""
 
+import os
 import random
 import shutil
 import tempfile
@@ -44,8 +45,10 @@ def draw(seed: int, length: int, has_release: bool) -> Story:
 def tell(story: Story, setting: Setting) -> Verdict:
     find_seaweedfs()
     lab = Lab(setting.programs.tested, setting.lab)
-    # The caller's own S3 settings must not redirect the backups.
-    environment = {name: value for name, value in lab.environment.items() if not name.startswith("AWS_")}
+    # The caller's own settings must not redirect the backups or the commits, or reconfigure SeaweedFS.
+    ignored = ("AWS_", "GIT_", "WEED_")
+    environment = {name: value for name, value in lab.environment.items() if not name.startswith(ignored)}
+    environment |= {"GIT_CONFIG_GLOBAL": os.devnull, "GIT_CONFIG_SYSTEM": os.devnull}
     shell = Shell(environment, setting.directory / "commands.sh")
     shell.write(f"export COPEPOD_LAB={lab.name}\n")
 
@@ -83,6 +86,9 @@ def play(team: Team, story: Story) -> None:
         for position, step in enumerate(story.steps, 1):
             team.shell.note(f"STEP {position}: {step.name}")
             take(team, step)
+
+        # Otherwise a cron job that never runs would pass the rules.
+        team.expect(rules.VERSIONS, "the cron job never runs", lambda: bool(team.customers.answers_since("report", 0)))
     except DayEnded as ended:
         team.violations.append(ended.violation)
 
