@@ -6,34 +6,42 @@
 
 use std::{
     env,
-    io::{BufRead, BufReader, Write},
+    io::{BufRead, BufReader, Read, Write},
     net::{TcpListener, TcpStream},
+    os::{fd::IntoRawFd, unix::net::UnixStream},
     process, thread,
-    sync::atomic::{AtomicBool, AtomicUsize, Ordering},
+    sync::atomic::{AtomicI32, AtomicUsize, Ordering},
     time::Duration,
 };
 
-static STOPPING: AtomicBool = AtomicBool::new(false);
+/// The socket through which the signal handler wakes the thread that ends the process.
+static STOP_SOCKET: AtomicI32 = AtomicI32::new(-1);
 static OPEN: AtomicUsize = AtomicUsize::new(0);
 
 const SIGTERM: i32 = 15;
+const SHUT_WR: i32 = 1;
 
 unsafe extern "C" {
     fn signal(number: i32, handler: usize) -> usize;
+    fn shutdown(socket: i32, how: i32) -> i32;
 }
 
-/// Only sets a flag, which is all that a signal handler may safely do.
 extern "C" fn on_term(_: i32) {
-    STOPPING.store(true, Ordering::SeqCst);
+    // SAFETY: the socket stays open until the process ends.
+    unsafe { shutdown(STOP_SOCKET.load(Ordering::SeqCst), SHUT_WR) };
 }
 
 fn main() {
+    let (mut stop_reader, stop_writer) = UnixStream::pair().expect("cannot create a socket pair");
+    STOP_SOCKET.store(stop_writer.into_raw_fd(), Ordering::SeqCst);
+
     // The first process of a container is sent no signal that it does not handle.
     let handler: extern "C" fn(i32) = on_term;
-    // SAFETY: the handler has the signature that signal(2) asks for, and touches nothing but an atomic flag.
+    // SAFETY: the handler has the signature that signal(2) asks for, and shutdown(2) is async-signal-safe.
     unsafe { signal(SIGTERM, handler as usize) };
-    thread::spawn(|| {
-        while !STOPPING.load(Ordering::SeqCst) || OPEN.load(Ordering::SeqCst) > 0 {
+    thread::spawn(move || {
+        stop_reader.read_to_end(&mut Vec::new()).expect("cannot wait for SIGTERM");
+        while OPEN.load(Ordering::SeqCst) > 0 {
             thread::sleep(Duration::from_millis(5));
         }
         println!("stopped");
