@@ -13,7 +13,7 @@ use std::{
 
 use copepod_primitives::cidr::{self, IpNet, Ipv4Net, Ipv6PodRange};
 
-use crate::validation::names;
+use crate::{CollectMap, validation::names};
 
 /// Ranges with a special meaning on every machine, or on the network between machines.
 const RESERVED_RANGES: [(&str, Ipv4Net); 4] = [
@@ -126,7 +126,7 @@ impl ClusterNetwork {
             self.ipv6_services.map(|services| (Self::IPV6_SERVICES, services.to_string())),
             self.has_ipv6_servers.then(|| (Self::SERVER_FAMILY, "IPv6".to_owned())),
         ];
-        parts.into_iter().chain(ipv6.into_iter().flatten()).map(|(name, text)| (name.to_owned(), text)).collect()
+        parts.into_iter().chain(ipv6.into_iter().flatten()).map(|(name, text)| (name.to_owned(), text)).collect_map()
     }
 
     /// The network with these settings, and the defaults for all others. The error names the setting.

@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, fmt};
 use k8s_openapi::api::core::v1::{Container, Pod, Volume};
 
 use crate::{
-    Resource,
+    CollectMap, Resource,
     resource::{CONFIG_MAPS, SECRETS},
 };
 
@@ -45,7 +45,7 @@ pub struct ConfigPins {
 impl ConfigPins {
     pub fn parse(text: &str) -> ConfigPins {
         let pairs = text.split(',').filter_map(|pair| pair.split_once('='));
-        let mut suffixes: BTreeMap<String, String> = pairs.map(|(key, value)| (key.into(), value.into())).collect();
+        let mut suffixes: BTreeMap<String, String> = pairs.map(|(key, value)| (key.into(), value.into())).collect_map();
         ConfigPins { template: suffixes.remove("template").unwrap_or_default(), suffixes }
     }
 

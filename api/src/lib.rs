@@ -26,6 +26,7 @@ pub mod exposition;
 mod failure_kinds;
 pub mod ingress;
 pub mod json;
+pub mod json_text;
 pub mod jsonpath;
 pub mod kind;
 pub mod log_search;
@@ -70,13 +71,13 @@ pub use copepod_primitives::{
     AtomicHistogram, Backoff, MetricsPage, RequestCounts, SampleLabels, cidr, error_chain, oldest_over_fair_shares,
     surplus_over_fair_shares, with_causes,
 };
-pub use copepod_primitives::{RESPONSE_SECONDS, hex, shell_word};
+pub use copepod_primitives::{CollectMap, RESPONSE_SECONDS, hex, shell_word};
 pub use json::stored_value;
 pub use k8s_openapi;
 pub use kind::{Kind, Scope, Subresource, SubresourceMode, group_version};
 pub use node::resource_usage::UsageSource;
 pub use object::facts::{NODE_LOST, NodeFacts, NodeReadiness, PodFacts, PodPhase};
-pub use object::from_json::{FromJson, deserialize_object};
+pub use object::from_json::{FromJson, from_value_strictly};
 pub use object::key::{Key, NamespacedName, Revision};
 pub use object::metadata::Meta;
 pub use object::packed_text::{CompressionDictionary, DictionaryPacker, ObjectText, PackOutcome};

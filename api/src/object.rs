@@ -17,19 +17,17 @@ pub mod typed;
 use std::{
     any::Any,
     borrow::Cow,
+    ops::Range,
     sync::{Arc, OnceLock},
 };
 
 use bytes::Bytes;
 use kube_core::TypeMeta;
-use serde::{
-    Deserialize, Deserializer, Serialize,
-    de::{DeserializeOwned, IgnoredAny},
-};
+use serde::{Deserialize, Deserializer, Serialize, de::DeserializeOwned};
 use serde_json::Value;
 
 use crate::{
-    Key, Meta, Resource, Revision, TypedResource, json,
+    Key, Meta, Resource, Revision, TypedResource, json, json_text,
     object::{
         facts::{KindFacts, NodeFacts, NodeHead, PartialPod, PodFacts},
         packed_text::{ObjectText, TextCell},
@@ -357,6 +355,13 @@ impl Object {
         }
     }
 
+    /// Returns the JSON of the metadata. It is not read up to the revision, which skips the managed fields.
+    pub fn metadata_bytes(&self) -> Bytes {
+        let text = self.bytes();
+        let range = metadata_range(&text, self.gap as usize).expect("a stored object has metadata");
+        text.slice(range)
+    }
+
     /// Whether the object has cached a decoded form.
     pub fn is_decoded(&self) -> bool {
         self.cache.get().is_some()
@@ -456,17 +461,36 @@ impl Object {
     }
 }
 
+/// Finds the value of `metadata` in canonical JSON.
+fn metadata_range(text: &[u8], gap: usize) -> Option<Range<usize>> {
+    let start = text.len() - json_text::seek_field(text, "metadata")?.len();
+    let end = metadata_end_after_revision(text, gap).or_else(|| json_text::value_end(text, start))?;
+    Some(start..end)
+}
+
+/// Finds the end of the metadata from its revision. The response to a dry run has none.
+fn metadata_end_after_revision(text: &[u8], gap: usize) -> Option<usize> {
+    if !text.get(gap)?.is_ascii_digit() {
+        return None;
+    }
+
+    let mut end = json_text::string_end(text, gap - 1)?;
+    while *text.get(end)? == b',' {
+        let colon = json_text::string_end(text, end + 1)?;
+        end = json_text::value_end(text, colon + 1)?;
+    }
+    (text[end] == b'}').then_some(end + 1)
+}
+
 /// Canonical JSON without `metadata.managedFields`, which take as long to decode as the rest of many objects. `gap`
 /// lies behind them in the same metadata, because field names are sorted.
 fn without_managed_fields(text: &[u8], gap: usize) -> Cow<'_, [u8]> {
     const NAME: &[u8] = b"\"managedFields\":";
     let before = &text[..gap.min(text.len())];
     let Some(from) = memchr::memmem::rfind(before, NAME) else { return Cow::Borrowed(text) };
-    let mut fields = serde_json::Deserializer::from_slice(&before[from + NAME.len()..]).into_iter::<IgnoredAny>();
-    let is_read = fields.next().is_some_and(|read| read.is_ok());
-    let to = from + NAME.len() + fields.byte_offset();
+    let Some(to) = json_text::value_end(before, from + NAME.len()) else { return Cow::Borrowed(text) };
     // A field of the same name elsewhere, as in a template, is followed by the end of the object that contains it.
-    let is_own = is_read && before.get(to) == Some(&b',') && !leaves_object(&before[to..]);
+    let is_own = before.get(to) == Some(&b',') && !leaves_object(&before[to..]);
     if is_own { Cow::Owned([&text[..from], &text[to + 1..]].concat()) } else { Cow::Borrowed(text) }
 }
 
@@ -570,6 +594,19 @@ mod tests {
         for value in [json!({}), json!({"kind": "A"}), json!({"spec": 1}), json!({"metadata": 3, "z": 1})] {
             let text: Value = serde_json::from_slice(&EncodedObject::encode(&value).at(Revision(5))).unwrap();
             assert_eq!(text["metadata"]["resourceVersion"], "5", "{value}");
+        }
+    }
+
+    #[test]
+    fn the_metadata_is_found_with_and_without_a_revision() {
+        for metadata in [json!({}), json!({"name": "}"}), json!({"name": "a", "selfLink": "\",", "uid": "}"})] {
+            let value = json!({"data": {"metadata": {}}, "metadata": metadata, "spec": {"metadata": {}}});
+            let key = Key::new(resource::CONFIG_MAPS, "d", "a");
+            let stored = Object::store(key, &EncodedObject::encode(&value), Revision(17)).unwrap();
+
+            for object in [stored.without_revision(), stored] {
+                assert_eq!(object.metadata_bytes(), object.value()["metadata"].to_string());
+            }
         }
     }
 

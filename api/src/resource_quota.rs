@@ -10,7 +10,7 @@ use serde_json::Value;
 
 pub use crate::pod::resource_requests::{ResourceList, add};
 use crate::{
-    Object, Quantity, Resource, json,
+    CollectMap, Object, Quantity, Resource, json,
     pod::resource_requests::{PodResourceSum, at_least},
     releases,
     resource::{self, RESOURCE_CLAIMS},
@@ -79,7 +79,7 @@ fn of_pod(pod: &Value) -> ResourceList {
 /// never give the old ones back (KEP-1287).
 fn held_amounts(pod: &Value, which: &str) -> ResourceList {
     let statuses = list(&pod["status"]["containerStatuses"]).chain(list(&pod["status"]["initContainerStatuses"]));
-    let statuses: BTreeMap<_, _> = statuses.map(|status| (status["name"].as_str(), status)).collect();
+    let statuses: BTreeMap<_, _> = statuses.map(|status| (status["name"].as_str(), status)).collect_map();
     let held = |container: &Value| {
         let mut amounts = stated(container, which);
         if let Some(status) = statuses.get(&container["name"].as_str()) {
@@ -261,7 +261,7 @@ fn crosses_namespaces(affinity: &Value) -> bool {
 /// The total usage of the objects, for the resources that the quota limits.
 pub fn count<'a>(spec: &Value, objects: impl Iterator<Item = &'a Object>) -> ResourceList {
     let hard = resource_list_from_json(&spec["hard"]);
-    let mut used: ResourceList = hard.into_keys().map(|name| (name, Quantity::default())).collect();
+    let mut used: ResourceList = hard.into_keys().map(|name| (name, Quantity::default())).collect_map();
     let is_for_pods = list(&spec["scopes"]).chain(list(&spec["scopeSelector"]["matchExpressions"])).next().is_some();
     for object in objects.filter(|it| it.key.resource != resource::SECRETS || !releases::is_record(&it.key)) {
         let resource = &object.key.resource;
@@ -288,7 +288,7 @@ pub fn resource_list_to_json(amounts: &ResourceList) -> Value {
 /// Amounts from an object. Values that cannot be parsed are left out: validation reports them.
 pub fn resource_list_from_json(stated: &Value) -> ResourceList {
     let stated = stated.as_object().into_iter().flatten();
-    stated.filter_map(|(name, amount)| Some((name.clone(), Quantity::parse(amount.as_str()?).ok()?))).collect()
+    stated.filter_map(|(name, amount)| Some((name.clone(), Quantity::parse(amount.as_str()?).ok()?))).collect_map()
 }
 
 fn list(value: &Value) -> impl Iterator<Item = &Value> {

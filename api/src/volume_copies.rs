@@ -17,7 +17,7 @@ use k8s_openapi::{
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::{Timestamp, persistent_volumes, volume_state::RestoreHold};
+use crate::{CollectMap, Timestamp, persistent_volumes, volume_state::RestoreHold};
 
 pub use verdict::{CopyVerdict, NodeRoll, VolumeRecord, judge};
 
@@ -186,7 +186,7 @@ fn bounded<'a>(entries: impl Iterator<Item = (&'a String, &'a String)>) -> BTree
     let mut room = CLAIM_TEXT_BYTES_MAX;
     let mut fits = |n_bytes: usize| room.checked_sub(n_bytes).inspect(|left| room = *left).is_some();
     let kept = entries.filter(|(name, value)| fits(name.len() + value.len()));
-    kept.map(|(name, value)| (name.clone(), value.clone())).collect()
+    kept.map(|(name, value)| (name.clone(), value.clone())).collect_map()
 }
 
 /// A directory, as its node reports it.

@@ -30,7 +30,7 @@ use self::{
     report::{BenchReport, rss},
     workloads::{ApiBench, ApiWorkload},
 };
-use crate::{lab::Lab, os::code_pages};
+use crate::{lab::Lab, os::heap};
 
 const LAB: &str = "bench";
 
@@ -40,8 +40,8 @@ const IMAGE: &str = "copepod.local/hello:1";
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// How long to wait before memory is measured: a server packs objects that have not changed for five seconds, and
-/// daemons release unused code pages periodically.
-const RESTED: Duration = code_pages::RELEASE_INTERVAL.saturating_add(Duration::from_secs(2));
+/// returns free memory to the kernel periodically.
+const RESTED: Duration = heap::TRIM_INTERVAL.saturating_add(Duration::from_secs(2));
 
 /// Longer means that something is broken.
 const TIMEOUT: Duration = Duration::from_secs(120);

@@ -34,7 +34,7 @@ pub fn main() -> ExitCode {
     let arguments: Vec<_> = std::env::args_os().collect();
     if arguments.get(1).is_some_and(|first| first == "shim") {
         // This has to happen before any thread starts, as the shim forks containers.
-        return ExitCode::from(copepod_runtime::shim::main(&arguments[2..]) as u8);
+        return ExitCode::from(copepod_runtime::shim::main(&arguments[2..], os::heap::trim) as u8);
     }
     if arguments.get(1).is_some_and(|first| first == "gateway") {
         // Rights are dropped before any thread starts, as each has its own.
@@ -68,17 +68,17 @@ pub fn main() -> ExitCode {
         Ok(line) => line,
         Err(failure) => return process::exit_code(Err(failure)),
     };
-    if !matches!(cli.command, Command::Agent(_) | Command::Server(server::ServerArgs { verb: None, .. })) {
-        prepare_process();
-    }
-    let runtime = match &cli.command {
-        Command::Server(server::ServerArgs { verb: None, .. }) => {
-            let mut runtime = tokio::runtime::Builder::new_multi_thread();
-            runtime.on_thread_park(os::heap::trim_if_due);
-            runtime
-        }
+
+    let mut runtime = match &cli.command {
+        Command::Server(server::ServerArgs { verb: None, .. }) => tokio::runtime::Builder::new_multi_thread(),
         _ => tokio::runtime::Builder::new_current_thread(),
     };
+    if matches!(cli.command, Command::Agent(_) | Command::Server(server::ServerArgs { verb: None, .. })) {
+        runtime.on_thread_park(os::heap::trim_if_due).thread_keep_alive(os::heap::IDLE_THREAD_TIMEOUT);
+    } else {
+        prepare_process();
+    }
+
     process::run_to_end(runtime, run(cli, &matches))
 }
 
@@ -94,7 +94,6 @@ async fn run(cli: Cli, matches: &ArgMatches) -> CliResult {
         Command::Server(server::ServerArgs { verb: None, run }) => {
             log_to_stderr();
             fd_limit::raise_limit();
-            os::code_pages::release_periodically();
             task::exit_on_panic("server", server::run(run, stop_on_signal())).await
         }
         Command::Backup(backup) => admin::backup::run(backup, &global).await,
@@ -104,7 +103,6 @@ async fn run(cli: Cli, matches: &ArgMatches) -> CliResult {
             log_to_stderr();
             // Users in containers have to enter the directories that the agent creates. Private files have their own mode.
             nix::sys::stat::umask(nix::sys::stat::Mode::from_bits_truncate(0o022));
-            os::code_pages::release_periodically();
             task::exit_on_panic("agent", agent::run(run, stop_on_signal())).await
         }
         Command::Check(args) => check::run(args, matches).await,

@@ -1,6 +1,5 @@
 //! Operating system interfaces: processes, limits, signals, memory, systemd, and the host's name and address.
 
-pub(crate) mod code_pages;
 pub(crate) mod heap;
 pub(crate) mod host;
 #[cfg(target_env = "gnu")]

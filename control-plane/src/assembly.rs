@@ -58,6 +58,7 @@ use tokio_util::task::TaskTracker;
 use crate::{
     ServerConfig, ServerError, grpc,
     leader::{self, LeaderContext},
+    lease_readers::LeaseReaders,
     readiness,
 };
 
@@ -228,6 +229,10 @@ impl<'a> Assembly<'a> {
         Some(UsageSink { history, observe: Arc::new(move |sample| memory_peaks.record(&store.view(), sample)) })
     }
 
+    fn lease_readers(&self, services: &LeaderContext) -> LeaseReaders {
+        LeaseReaders { store: self.store.clone(), leases: services.nodes.leases(), servers: self.forwarder.clone() }
+    }
+
     fn router(&self, services: &LeaderContext) -> ServerRoutes {
         let by_certificate = self.machine_routes(services).merge(self.admin_routes(services));
         let by_certificate = copepod_apiserver::deny_revoked_certificates(by_certificate, self.store.clone());
@@ -243,6 +248,7 @@ impl<'a> Assembly<'a> {
             hashes: self.hashes.clone(),
         };
         grpc::router(services.nodes.clone(), peers, self.opened.authority.clone())
+            .merge(self.lease_readers(services).router())
             .merge(usage::router(self.usage_sink()))
             .merge(services.alerts.panics.clone().router())
             .merge(services.alerts.observations.clone().router())
@@ -279,6 +285,7 @@ impl<'a> Assembly<'a> {
                 plan::plan(view, requests, &memory_peaks.current(), may_read, is_awaited)
             })),
             forwarder: Some(self.forwarder.clone()),
+            lease_readers: Some(self.lease_readers(services).hook()),
             console: self.config.console,
             self_connection: Some(SelfConnection {
                 listen: self.config.listen,

@@ -7,6 +7,7 @@ mod error;
 mod grpc;
 mod history;
 mod leader;
+mod lease_readers;
 mod readiness;
 mod server;
 

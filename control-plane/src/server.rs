@@ -14,6 +14,7 @@ use copepod_membership::{
     rejoin::rejoin,
     server_identity::{self, ServerIdentity},
 };
+use copepod_monitoring::alerting::LastQuorum;
 use copepod_replica::{OpenError, RaftHalt, RaftMember, Replica, ReplicaConfig, TxnObserver};
 use copepod_rpc::PeerConnections;
 use copepod_store::{ClusterStore, WatchEvent};
@@ -107,7 +108,7 @@ pub async fn run_and_notify(
         authority: authority.clone(),
         replica: replica.clone(),
         links,
-        history,
+        history: history.clone(),
         audit: audit.source.clone(),
         binaries: binaries.clone(),
     };
@@ -131,11 +132,28 @@ pub async fn run_and_notify(
     let ((), ended) = tokio::join!(serving, ending);
     EssentialTask::stop_all(tasks).await;
     replica.shutdown().await;
+    write_deferred(&config.member.data_dir, history).await;
 
     // A relay may still carry the leader's response to the removal of this server.
     relays.close();
     let _ = tokio::time::timeout(RELAY_DRAIN_TIMEOUT, relays.wait()).await;
     ended
+}
+
+/// Writes what a running server keeps in memory to spare its disk.
+async fn write_deferred(data_dir: &Path, history: Option<HistorySource>) {
+    let last_quorum = LastQuorum::new(data_dir);
+    let written = task::blocking("deferred writes", move || {
+        if let Err(error) = last_quorum.persist() {
+            tracing::warn!(%error, "failed to write the time of the last quorum");
+        }
+        if let Some(history) = history
+            && let Err(error) = history.changes.usage.flush()
+        {
+            tracing::warn!(%error, "failed to write the usage history; it will have a gap on this server");
+        }
+    });
+    let _ = written.await;
 }
 
 /// Returns when the server is to close its port. By then it has handed over leadership, so writes do not pause.

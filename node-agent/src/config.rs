@@ -6,6 +6,7 @@ use std::{
     sync::Arc,
 };
 
+use copepod_api::CollectMap;
 use copepod_backends::embedded::NetworkBackendSettings;
 use copepod_binaries::BinaryStore;
 use copepod_cluster_client::NodeJoinSettings;
@@ -106,8 +107,11 @@ impl AgentConfig {
     /// In the form of a KubeletConfiguration. It contains nothing about how the node joined.
     pub(crate) fn kubelet_configuration(&self) -> Value {
         let thresholds = self.settings.resources.hard();
-        let hard: serde_json::Map<String, Value> =
-            thresholds.0.iter().map(|(signal, amount)| (signal.name().to_owned(), json!(amount.to_string()))).collect();
+        let hard: serde_json::Map<String, Value> = thresholds
+            .0
+            .iter()
+            .map(|(signal, amount)| (signal.name().to_owned(), json!(amount.to_string())))
+            .collect_map();
         json!({"kubeletconfig": {
             "kind": "KubeletConfiguration", "apiVersion": "kubelet.config.k8s.io/v1beta1",
             "address": self.address.as_ref().map(IpAddr::to_string), "port": self.api_port, "readOnlyPort": 0,

@@ -16,7 +16,7 @@ use std::{
     time::Duration,
 };
 
-use copepod_api::{Quantity, Timestamp};
+use copepod_api::{CollectMap, Quantity, Timestamp};
 use copepod_cluster_client::EventRecorder;
 use copepod_host::{
     Host, NodeInfo,
@@ -134,7 +134,7 @@ impl EvictionManager<'_> {
         let running = handles.filter_map(|handle| {
             let view = handle.view.borrow();
             let is_staying = view.sandbox.is_some() && !view.gone && view.spec.metadata.deletion_timestamp.is_none();
-            let containers = view.runs.iter().map(|(name, run)| (name.clone(), run.id.clone())).collect();
+            let containers = view.runs.iter().map(|(name, run)| (name.clone(), run.id.clone())).collect_map();
             let (pod, reference) = (view.spec.clone(), view.pod.clone());
             drop(view);
             is_staying.then_some(EvictablePod { handle, pod, reference, containers })

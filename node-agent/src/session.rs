@@ -36,6 +36,7 @@ use self::{
     connect_backoff::{ConnectBackoff, SessionEnd},
     generation_check::ServerStanding,
     updates::{AppliedPoint, SessionUpdate, UpdateProgress, UpdateQueues},
+    usage::UsagePatcher,
 };
 
 pub use self::{reports::NodeReports, updates::UpdateApplier, usage::UsageSampler};
@@ -47,8 +48,8 @@ const NOBODY: Duration = Duration::from_secs(2);
 const WARN_FIRST: Duration = Duration::from_secs(5);
 const WARN_AGAIN: Duration = Duration::from_secs(60);
 
-/// Status changes within this time are sent together. It is long enough for the pods of one Deployment, and too short
-/// to be noticed.
+/// The shortest interval between two messages with statuses. Changes in between are sent together, and a single change
+/// is sent at once.
 const GATHER: Duration = Duration::from_millis(2);
 
 /// The size limit of a message with statuses; more are sent in the next one. The server keeps a buffer as large as the
@@ -284,6 +285,7 @@ struct OpenSession<'a> {
     channel: &'a Channel,
     heartbeat_interval: Duration,
     heartbeat: Interval,
+    usage: UsagePatcher,
     /// When the session ends unless the server sends something.
     silence_deadline: Instant,
     /// When pending events and acknowledgements are sent by themselves. Any other message before that takes them along.
@@ -314,6 +316,7 @@ impl<'a> OpenSession<'a> {
             channel,
             heartbeat_interval: HEARTBEAT,
             heartbeat: pulse(HEARTBEAT),
+            usage: UsagePatcher::default(),
             silence_deadline: Instant::now() + answer_max,
             flush_at: None,
             is_welcome: false,
@@ -374,6 +377,7 @@ impl<'a> OpenSession<'a> {
             ServerStanding::Current => self.follow(&welcome.servers, !self.is_welcome),
             ServerStanding::Unproven => self.unproven_servers.clone_from(&welcome.servers),
         }
+        self.usage.is_enabled = welcome.accepts_patches;
         self.is_welcome = true;
     }
 
@@ -442,6 +446,7 @@ async fn exchange_messages(
     let mut ports = reports.network.ports();
     // They may have changed since the first message.
     ports.iter_mut().for_each(watch::Receiver::mark_changed);
+    let mut statuses_sent_at = Instant::now();
     loop {
         let next = tokio::select! {
             changed = open.progress.changed() => {
@@ -465,7 +470,10 @@ async fn exchange_messages(
                 None
             }
             () = reports.statuses.changed(), if open.has_assignments => {
-                tokio::time::sleep(GATHER).await;
+                if statuses_sent_at.elapsed() < GATHER {
+                    tokio::time::sleep_until(statuses_sent_at + GATHER).await;
+                }
+                statuses_sent_at = Instant::now();
                 let pods = reports.statuses.take(BATCH_BYTES, Instant::now().into_std());
                 (!pods.is_empty()).then(|| from_node::Message::Statuses(StatusBatch { pods, ..StatusBatch::default() }))
             }
@@ -497,7 +505,9 @@ async fn exchange_messages(
                 None
             }
             () = tokio::time::sleep_until(open.flush_at.unwrap_or(open.silence_deadline)), if open.flush_at.is_some() => None,
-            _ = open.heartbeat.tick(), if open.is_welcome => Some(from_node::Message::Heartbeat(reports.heartbeat().await)),
+            _ = open.heartbeat.tick(), if open.is_welcome => {
+                Some(from_node::Message::Heartbeat(open.usage.shorten(reports.heartbeat().await)))
+            }
         };
         if next.is_none() && open.flush_at.is_none_or(|flush_at| flush_at > Instant::now()) {
             continue;

@@ -1,5 +1,6 @@
 //! The gRPC contracts between agents and servers, and between servers.
 
+pub mod byte_patch;
 pub mod codec;
 #[cfg(test)]
 mod generated;
@@ -19,3 +20,6 @@ pub const AGENT_INSTANCE: &str = "copepod-instance";
 
 /// The metadata entry of a refusal which says that the caller's key has ended with its Node. Only a new key helps.
 pub const NODE_KEY_ENDED: &str = "copepod-node-key-ended";
+
+/// The metadata entry with which the receiver of a Raft stream announces that it accepts patches.
+pub const ACCEPTS_PATCHES: &str = "copepod-accepts-patches";

@@ -167,6 +167,9 @@ pub struct Heartbeat {
     /// What each container takes, as encoded PodUsages: most are never read.
     #[prost(bytes = "bytes", tag = "5")]
     pub pods: ::prost::bytes::Bytes,
+    /// In place of `pods`: a byte patch of those of the session's previous heartbeat. Sent only if the Welcome accepts it.
+    #[prost(bytes = "bytes", optional, tag = "6")]
+    pub pods_patch: ::core::option::Option<::prost::bytes::Bytes>,
     /// The sender's time of day. Zero from version 0.2.0 and earlier.
     #[prost(int64, tag = "40")]
     pub unix_milliseconds: i64,
@@ -272,6 +275,9 @@ pub struct Welcome {
     /// host:port of every server, to try in turn.
     #[prost(string, repeated, tag = "2")]
     pub servers: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Whether heartbeats may have `pods_patch`. False from version 0.3.0 and earlier.
+    #[prost(bool, tag = "3")]
+    pub accepts_patches: bool,
 }
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

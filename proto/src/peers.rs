@@ -57,13 +57,20 @@ pub struct RejoinReply {
     pub members: ::prost::alloc::vec::Vec<Member>,
 }
 #[allow(clippy::all)]
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct StateHashesRequest {}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct StateHashesRequest {
+    /// A digest of each of the caller's own checkpoints, by index. Version 0.3.0 ignores it.
+    #[prost(map = "uint64, fixed32", tag = "1")]
+    pub digests: ::std::collections::HashMap<u64, u32>,
+}
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct StateHashesReply {
     #[prost(message, repeated, tag = "1")]
     pub checkpoints: ::prost::alloc::vec::Vec<CheckpointHash>,
+    /// The indexes of the checkpoints that are left out because they match the caller's digests.
+    #[prost(uint64, repeated, tag = "2")]
+    pub matching: ::prost::alloc::vec::Vec<u64>,
 }
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -93,7 +100,11 @@ pub struct RaftMessage {
     /// One or more eraftpb.Message, encoded. Field 100 of each has the sender's CLUSTER_ID.GENERATION, from version 0.3.0 on.
     #[prost(bytes = "bytes", repeated, tag = "1")]
     pub messages: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
-    /// The sender's time of day. Zero from version 0.2.0 and earlier.
+    /// In place of `messages`: a byte patch of the stream's last batch that was a single message of at most 128 bytes. Sent only
+    /// after a response with the metadata `copepod-accepts-patches`.
+    #[prost(bytes = "bytes", optional, tag = "2")]
+    pub patch: ::core::option::Option<::prost::bytes::Bytes>,
+    /// The sender's time of day. Zero from version 0.2.0 and earlier, and with most patches.
     #[prost(int64, tag = "40")]
     pub unix_milliseconds: i64,
 }
@@ -266,11 +277,15 @@ pub mod peers_client {
                 .insert(GrpcMethod::new("copepod.peers.v1.Peers", "StateHashes"));
             self.inner.unary(req, path, codec).await
         }
-        /// Raft messages, in order, one stream a peer.
+        /// Raft messages, in order, one stream a peer. The response is a stream only so that its metadata arrives at once. It has
+        /// exactly one message, at the end, as version 0.3.0 expects.
         pub async fn raft(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::RaftMessage>,
-        ) -> std::result::Result<tonic::Response<super::RaftClosed>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::RaftClosed>>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
@@ -286,7 +301,7 @@ pub mod peers_client {
             let mut req = request.into_streaming_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("copepod.peers.v1.Peers", "Raft"));
-            self.inner.client_streaming(req, path, codec).await
+            self.inner.streaming(req, path, codec).await
         }
         /// A snapshot in chunks, for a peer whose log entries are compacted.
         pub async fn snapshot(
@@ -343,11 +358,18 @@ pub mod peers_server {
             tonic::Response<super::StateHashesReply>,
             tonic::Status,
         >;
-        /// Raft messages, in order, one stream a peer.
+        /// Server streaming response type for the Raft method.
+        type RaftStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::RaftClosed, tonic::Status>,
+            >
+            + std::marker::Send
+            + 'static;
+        /// Raft messages, in order, one stream a peer. The response is a stream only so that its metadata arrives at once. It has
+        /// exactly one message, at the end, as version 0.3.0 expects.
         async fn raft(
             &self,
             request: tonic::Request<tonic::Streaming<super::RaftMessage>>,
-        ) -> std::result::Result<tonic::Response<super::RaftClosed>, tonic::Status>;
+        ) -> std::result::Result<tonic::Response<Self::RaftStream>, tonic::Status>;
         /// A snapshot in chunks, for a peer whose log entries are compacted.
         async fn snapshot(
             &self,
@@ -562,13 +584,12 @@ pub mod peers_server {
                 "/copepod.peers.v1.Peers/Raft" => {
                     #[allow(non_camel_case_types)]
                     struct RaftSvc<T: Peers>(pub Arc<T>);
-                    impl<
-                        T: Peers,
-                    > tonic::server::ClientStreamingService<super::RaftMessage>
+                    impl<T: Peers> tonic::server::StreamingService<super::RaftMessage>
                     for RaftSvc<T> {
                         type Response = super::RaftClosed;
+                        type ResponseStream = T::RaftStream;
                         type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
+                            tonic::Response<Self::ResponseStream>,
                             tonic::Status,
                         >;
                         fn call(
@@ -599,7 +620,7 @@ pub mod peers_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.client_streaming(method, req).await;
+                        let res = grpc.streaming(method, req).await;
                         Ok(res)
                     };
                     Box::pin(fut)

@@ -30,6 +30,8 @@ macro_rules! decoders {
 
 decoders! {
     List<core::Pod>,
+    core::PodSpec,
+    core::PodStatus,
     core::PodTemplateSpec,
 }
 

@@ -5,6 +5,7 @@
 
 mod backoff;
 pub mod cidr;
+mod collect_map;
 mod error_chain;
 mod fair_share;
 mod hex;
@@ -14,6 +15,7 @@ mod request_counts;
 mod shell_word;
 
 pub use backoff::Backoff;
+pub use collect_map::CollectMap;
 pub use error_chain::{error_chain, with_causes};
 pub use fair_share::{oldest_over_fair_shares, surplus_over_fair_shares};
 pub use hex::hex;

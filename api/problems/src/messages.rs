@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use copepod_api::{Timestamp, json::set_field, time::rfc3339};
+use copepod_api::{CollectMap, Timestamp, json::set_field, time::rfc3339};
 use serde_json::{Value, json};
 
 use crate::{Alert, AlertReceiver, AlertSeverity, ReceiverFormat};
@@ -153,7 +153,7 @@ fn labels(cluster: &str, alert: &Alert) -> BTreeMap<String, Value> {
         [("alertname", &*alert.name), ("cluster", cluster), ("namespace", &*object.namespace), (kind, &*object.name)];
     let texts =
         texts.into_iter().filter(|(_, value)| !value.is_empty()).map(|(name, value)| (name.to_owned(), json!(value)));
-    texts.chain([("severity".to_owned(), json!(alert.severity))]).collect()
+    texts.chain([("severity".to_owned(), json!(alert.severity))]).collect_map()
 }
 
 /// An alert as `POST /api/v2/alerts` of Alertmanager takes it.

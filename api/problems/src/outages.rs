@@ -15,6 +15,9 @@ pub struct ControlPlaneOutage {
     pub until: Timestamp,
     /// The server that led afterwards.
     pub server: String,
+    /// The outage may have begun after `since`, because a power cut has erased the exact time.
+    #[serde(default, rename = "mayBeShorter", skip_serializing_if = "std::ops::Not::not")]
+    pub may_be_shorter: bool,
 }
 
 impl ControlPlaneOutage {
@@ -50,6 +53,13 @@ impl ControlPlaneOutage {
             seconds @ ..10_800 => format!("{} minutes", seconds / 60),
             seconds => format!("{} hours", seconds / 3600),
         };
-        format!("the control plane was down for {length}, from {} to {}", rfc3339(self.since), rfc3339(self.until))
+
+        let [since, until] = [self.since, self.until].map(rfc3339);
+        if self.may_be_shorter {
+            return format!(
+                "the control plane was down for at most {length}, from an unknown time after {since} to {until}"
+            );
+        }
+        format!("the control plane was down for {length}, from {since} to {until}")
     }
 }

@@ -2,7 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::selector::{LabelOperator, LabelSelector};
+use crate::{
+    CollectMap,
+    selector::{LabelOperator, LabelSelector},
+};
 
 const NAME: &str = "metadata.name";
 const NAMESPACE: &str = "metadata.namespace";
@@ -67,7 +70,7 @@ impl ClaimSelector {
     }
 
     pub fn matches<'a>(&self, namespace: &str, name: &str, labels: impl Iterator<Item = (&'a str, &'a str)>) -> bool {
-        let mut labels: BTreeMap<String, String> = labels.map(|(key, value)| (key.into(), value.into())).collect();
+        let mut labels: BTreeMap<String, String> = labels.map(|(key, value)| (key.into(), value.into())).collect_map();
         labels.insert(NAME.to_owned(), name.to_owned());
         labels.insert(NAMESPACE.to_owned(), namespace.to_owned());
         self.labels.matches(&labels)

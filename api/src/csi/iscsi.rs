@@ -4,6 +4,8 @@ use k8s_openapi::api::core::v1::{
     CSIPersistentVolumeSource, ISCSIPersistentVolumeSource, ISCSIVolumeSource, SecretReference,
 };
 
+use crate::CollectMap;
+
 pub const ISCSI_DRIVER: &str = "iscsi.copepod.io";
 
 const USUAL_PORT: u16 = 3260;
@@ -53,7 +55,9 @@ pub(super) fn source(iscsi: &ISCSIPersistentVolumeSource, namespace: &str) -> CS
         volume_handle: format!("{}{port} {} {}", iscsi.target_portal, iscsi.iqn, iscsi.lun),
         fs_type: iscsi.fs_type.clone().filter(|it| !it.is_empty()).or(Some("ext4".to_owned())),
         read_only: iscsi.read_only,
-        volume_attributes: Some(attributes.into_iter().filter_map(|(key, it)| Some((key.to_owned(), it?))).collect()),
+        volume_attributes: Some(
+            attributes.into_iter().filter_map(|(key, it)| Some((key.to_owned(), it?))).collect_map(),
+        ),
         node_stage_secret_ref: secret,
         ..Default::default()
     }

@@ -5,7 +5,6 @@
 //! (`schema/repair.rs`) and decoded again. Other objects pay nothing.
 
 use copepod_kinds::StrictDecoder;
-use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::schema::repair::repaired;
@@ -26,10 +25,9 @@ impl<T: StrictDecoder> FromJson for T {
     }
 }
 
-/// Like `FromJson::from_value`, for callers that save time with a decoder of their own.
-pub fn deserialize_object<T: DeserializeOwned>(object: &Value) -> Result<T, String> {
-    let decoded = T::deserialize(object).or_else(|error| T::deserialize(&repaired(object.clone()).ok_or(error)?));
-    decoded.map_err(|error| error.to_string())
+/// Decodes like `FromJson::from_value`, but repairs nothing, so that validation can reject malformed input.
+pub fn from_value_strictly<T: StrictDecoder>(value: &Value) -> Result<T, String> {
+    T::decode_strictly(value.to_string().as_bytes()).map_err(|error| without_position(&error))
 }
 
 #[cold]

@@ -11,6 +11,8 @@ use serde::{
     de::{MapAccess, Visitor},
 };
 
+use crate::CollectMap;
+
 /// Labels or annotations, ordered by name.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct StringMap {
@@ -40,7 +42,7 @@ impl StringMap {
     }
 
     pub fn to_map(&self) -> BTreeMap<String, String> {
-        self.iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
+        self.iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect_map()
     }
 
     fn raw(&self) -> impl Iterator<Item = (&[u8], &[u8])> {

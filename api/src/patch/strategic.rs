@@ -9,7 +9,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::{Map, Value};
 
 use super::PatchError;
-use crate::schema::{Schema, SchemaCursor, whole};
+use crate::{
+    CollectMap,
+    schema::{Schema, SchemaCursor, whole},
+};
 
 const PATCH: &str = "$patch";
 const RETAIN_KEYS: &str = "$retainKeys";
@@ -241,7 +244,7 @@ fn without_directives(value: &Value) -> Value {
             map.iter()
                 .filter(|(name, value)| !is_directive(name) && !value.is_null())
                 .map(|(name, value)| (name.clone(), without_directives(value)))
-                .collect(),
+                .collect_map(),
         ),
         Value::Array(list) => {
             let is_kept =

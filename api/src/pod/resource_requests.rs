@@ -8,7 +8,7 @@ use k8s_openapi::{
     apimachinery::pkg::api::resource::Quantity as Written,
 };
 
-use crate::quantity::Quantity;
+use crate::{CollectMap, quantity::Quantity};
 
 /// CPU in thousandths of a core, memory in bytes, everything else in whole units.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -85,7 +85,11 @@ pub fn at_least(of: &mut ResourceList, floor: &ResourceList) {
 
 /// Validation accepts only valid quantities.
 pub fn parse_amounts(written: Option<&List>) -> ResourceList {
-    written.into_iter().flatten().filter_map(|(name, it)| Some((name.clone(), Quantity::parse(&it.0).ok()?))).collect()
+    written
+        .into_iter()
+        .flatten()
+        .filter_map(|(name, it)| Some((name.clone(), Quantity::parse(&it.0).ok()?)))
+        .collect_map()
 }
 
 impl ResourceAmounts {
@@ -126,7 +130,8 @@ impl ResourceAmounts {
 
     fn of_spec_and_status(spec: &PodSpec, status: Option<&PodStatus>) -> ResourceAmounts {
         let statuses = status.into_iter().flat_map(|it| [&it.container_statuses, &it.init_container_statuses]);
-        let in_effect: BTreeMap<&str, _> = statuses.flatten().flatten().map(|it| (&*it.name, &it.resources)).collect();
+        let in_effect: BTreeMap<&str, _> =
+            statuses.flatten().flatten().map(|it| (&*it.name, &it.resources)).collect_map();
         let held = |container: &Container| {
             let mut amounts = of_container(container);
             if let Some(resources) = in_effect.get(&*container.name) {

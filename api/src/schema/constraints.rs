@@ -12,7 +12,7 @@ use super::{
     format::StringFormat,
     validate::{SchemaFindings, check_rules},
 };
-use crate::validation::field::FieldPath;
+use crate::{CollectMap, validation::field::FieldPath};
 
 /// How large a compiled pattern may be. Patterns come from users, and every server keeps them in memory.
 const PATTERN_BYTES_MAX: usize = 1 << 20;
@@ -123,7 +123,7 @@ fn check(schema: &Value, depth: usize) -> SubSchema {
     SubSchema {
         sort: schema["type"].as_str().map(Box::from),
         required: required.map(Box::from).collect(),
-        fields: fields.map(|(name, schema)| (name.as_str().into(), check(schema, depth + 1))).collect(),
+        fields: fields.map(|(name, schema)| (name.as_str().into(), check(schema, depth + 1))).collect_map(),
         items: inner("items"),
         values: inner("additionalProperties"),
         rules: rules(schema, depth + 1),

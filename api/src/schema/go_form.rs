@@ -10,7 +10,7 @@ use std::{collections::BTreeMap, sync::LazyLock};
 use serde_json::{Map, Value};
 
 use super::{Node, ObjectNode, Schema, Slot, omitted::is_empty};
-use crate::stored_value;
+use crate::{json_text, stored_value};
 
 /// The head of the file describes its format.
 const ZERO_VALUES: &str = include_str!("../../facts/zero-values.txt");
@@ -230,38 +230,14 @@ impl GoFormWriter<'_> {
     /// Reads a field's name and its colon. Returns where the name is.
     fn name(&mut self) -> Option<std::ops::Range<usize>> {
         let start = self.at + 1;
-        self.skip_string()?;
+        self.at = json_text::string_end(self.text, self.at)?;
         let end = self.at - 1;
         self.take(b':').then_some(start..end)
     }
 
-    fn skip_string(&mut self) -> Option<()> {
-        self.take(b'"').then_some(())?;
-        loop {
-            self.at += memchr::memchr2(b'"', b'\\', self.text.get(self.at..)?)?;
-            if self.take(b'"') {
-                return Some(());
-            }
-            self.at += 2;
-        }
-    }
-
     fn skip(&mut self) -> Option<()> {
-        let start = self.at;
-        let mut depth = 0_usize;
-        loop {
-            match self.peek()? {
-                b'"' => {
-                    self.skip_string()?;
-                    continue;
-                }
-                b',' | b'}' | b']' if depth == 0 => return (self.at > start).then_some(()),
-                b'{' | b'[' => depth += 1,
-                b'}' | b']' => depth -= 1,
-                _ => (),
-            }
-            self.at += 1;
-        }
+        self.at = json_text::value_end(self.text, self.at)?;
+        Some(())
     }
 }
 

@@ -12,7 +12,7 @@ use serde_json::{Map, Value, json};
 use sha2::{Digest, Sha512};
 
 use crate::{
-    Kind,
+    CollectMap, Kind,
     json::set_field,
     schema::definition::{self, Definitions},
 };
@@ -55,7 +55,7 @@ pub fn document(group: &str, version: &str, served: &[ServedKind<'_>]) -> Value 
         add_paths(&mut paths, &mut schemas, &prefix, *served, &definitions.root, &list);
     }
     let schemas: Map<String, Value> =
-        schemas.iter().map(|(name, definition)| (name.clone(), published(name, definition))).collect();
+        schemas.iter().map(|(name, definition)| (name.clone(), published(name, definition))).collect_map();
     let bearer = json!({"type": "apiKey", "description": "Bearer token authentication", "name": "authorization", "in": "header"});
     json!({
         "openapi": "3.0.0",
@@ -71,7 +71,7 @@ pub fn index<'a>(documents: impl IntoIterator<Item = (&'a str, &'a str)>) -> Val
     let paths: Map<String, Value> = documents
         .into_iter()
         .map(|(path, hash)| (path.to_owned(), json!({"serverRelativeURL": location(path, hash)})))
-        .collect();
+        .collect_map();
     json!({"paths": paths})
 }
 
@@ -142,7 +142,7 @@ fn add_paths(
         let mut item: Map<String, Value> = verbs
             .into_iter()
             .map(|verb| (method(verb).to_owned(), operations.operation(verb, object, list, is_everywhere)))
-            .collect();
+            .collect_map();
         item.insert("parameters".to_owned(), path_parameters(&path));
         paths.insert(path, Value::Object(item));
     };
@@ -352,7 +352,7 @@ fn parameters(verb: &str) -> Value {
 }
 
 fn content(types: &[&str], schema: Value) -> Value {
-    types.iter().map(|media_type| (media_type.to_string(), json!({"schema": schema}))).collect::<Map<_, _>>().into()
+    types.iter().map(|media_type| (media_type.to_string(), json!({"schema": schema}))).collect_map::<Map<_, _>>().into()
 }
 
 fn reference(name: &str) -> Value {

@@ -5,7 +5,10 @@ use std::collections::BTreeSet;
 use serde_json::{Map, Value};
 
 use super::{ListType, Node, Schema, Slot};
-use crate::validation::field::{FieldErrors, FieldPath};
+use crate::{
+    CollectMap,
+    validation::field::{FieldErrors, FieldPath},
+};
 
 impl Schema {
     /// Reports duplicates in the sets and keyed lists of a custom resource, except in its metadata.
@@ -49,7 +52,7 @@ fn check_entries(type_: &ListType, list: &[Value], path: &FieldPath<'_>, errors:
             ListType::Map(keys) => {
                 let value = |key: &str, default: &Option<Value>| entry.get(key).or(default.as_ref()).cloned();
                 let keys = keys.iter().filter_map(|(key, default)| Some((key.to_string(), value(key, default)?)));
-                Value::Object(keys.collect::<Map<_, _>>())
+                Value::Object(keys.collect_map::<Map<_, _>>())
             }
         };
         if !seen.insert(same.to_string()) {

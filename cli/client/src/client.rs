@@ -8,6 +8,7 @@ pub mod cluster_name;
 mod connect;
 mod exec_plugin;
 pub(crate) mod failover;
+mod idle_connections;
 pub mod join_token;
 pub mod known_servers;
 mod kubeconfig;
@@ -22,7 +23,7 @@ mod selection;
 
 use std::{
     path::Path,
-    sync::{Arc, Mutex, PoisonError, atomic::AtomicUsize},
+    sync::{Arc, OnceLock, atomic::AtomicUsize},
     time::Duration,
 };
 
@@ -62,7 +63,7 @@ pub(crate) use self::{
     selection::{context_marker, warn_if_not_preferred},
 };
 use crate::{
-    client::{kubeconfig::RestConfig, relay::ServerLink},
+    client::{idle_connections::IdleConnections, kubeconfig::RestConfig, relay::ServerLink},
     error::{CliError, CliResult, ErrorContext},
 };
 
@@ -98,21 +99,14 @@ pub struct Client {
     /// The `User-Agent`. The server names the field manager after it, and the history shows that.
     agent: &'static str,
     /// Connections that no request uses at the moment, if they are kept.
-    idle: Option<Arc<Mutex<Vec<IdleConnection>>>>,
+    idle: Option<Arc<IdleConnections<RequestSender>>>,
+    /// The response that `ServerLimits::of` reuses. Clones share it.
+    pub(crate) known_limits: Arc<OnceLock<Value>>,
     /// The address that answered last: 0 is the kubeconfig's server, and the fallbacks follow. Clones share it.
     active: Arc<AtomicUsize>,
     /// The name of the server that must answer. Without it, any server may.
     member: Option<String>,
 }
-
-struct IdleConnection {
-    sender: RequestSender,
-    since: std::time::Instant,
-}
-
-/// Servers close a connection after 15 s without a request. One that is used just then fails, and nobody knows whether
-/// its request was carried out.
-const IDLE_MAX: Duration = Duration::from_secs(5);
 
 /// A response of the API: an object, or the `Status` of a refusal.
 pub type ObjectResult = Result<Value, Status>;
@@ -156,12 +150,20 @@ impl Client {
 
     fn with_tls(access: RestConfig, tls: rustls::ClientConfig) -> Client {
         let tls = TlsConnector::from(Arc::new(tls));
-        Client { access: Arc::new(access), tls, agent: AGENT_NAME, idle: None, active: Arc::default(), member: None }
+        Client {
+            access: Arc::new(access),
+            tls,
+            agent: AGENT_NAME,
+            idle: None,
+            known_limits: Arc::default(),
+            active: Arc::default(),
+            member: None,
+        }
     }
 
     /// A client that uses its connections again.
     pub fn keeping_connections(&self) -> Client {
-        Client { idle: Some(Arc::default()), ..self.clone() }
+        Client { idle: Some(Arc::new(IdleConnections::new())), ..self.clone() }
     }
 
     /// A client whose changes the history shows under another name.
@@ -242,9 +244,10 @@ impl Client {
     }
 
     async fn execute(&self, request: Request<Bytes>) -> CliResult<ObjectResult> {
-        let idle = || self.idle.as_ref().map(|idle| idle.lock().unwrap_or_else(PoisonError::into_inner));
-        let kept = idle().and_then(|mut idle| idle.pop());
-        let mut kept = kept.filter(|kept| kept.since.elapsed() < IDLE_MAX).map(|kept| kept.sender);
+        let mut kept = match &self.idle {
+            Some(idle) => idle.take().await,
+            None => None,
+        };
         if let Some(sender) = &mut kept
             && sender.ready().await.is_err()
         {
@@ -255,8 +258,8 @@ impl Client {
             None => self.connect().await?,
         };
         let answer = self.answer(connection.request(request).await?).await?;
-        if let Some(mut idle) = idle() {
-            idle.push(IdleConnection { sender: connection.sender, since: std::time::Instant::now() });
+        if let Some(idle) = &self.idle {
+            idle.put(connection.sender);
         }
         Ok(answer)
     }

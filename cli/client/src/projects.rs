@@ -5,7 +5,7 @@
 use std::{collections::BTreeMap, path::Path};
 
 use copepod_api::{
-    ClusterLevel,
+    ClusterLevel, CollectMap,
     json::set_field,
     projects::ObjectOwner,
     releases::{Release, ReleaseHistory},
@@ -136,7 +136,7 @@ pub async fn change_variables(
     let mut resolved = input.resolve(client, Some(namespace)).await?;
     if let Some(order) = &mut resolved.release {
         order.commit = live.spec.commit;
-        order.note = note(&edit.entries().collect());
+        order.note = note(&edit.entries().collect_map());
     }
 
     // A server of 0.3.0 overwrites manual edits only by force, and does not report them. Force must not take an object

@@ -10,7 +10,7 @@ use std::{
 };
 
 use copepod_api::{
-    pushed_images,
+    CollectMap, pushed_images,
     releases::{RELEASE_OF, RELEASES, Release, ReleaseHistory, content::ReleaseContent},
 };
 use k8s_openapi::api::core::v1::Secret;
@@ -45,7 +45,7 @@ async fn list(client: &Client, namespace: &str, selector: ListParams) -> CliResu
         let release = Release::deserialize(&object).context("failed to read a Release; upgrade this client")?;
         projects.entry(release.spec.project.clone()).or_default().push(release);
     }
-    Ok(projects.into_iter().map(|(project, releases)| (project, ReleaseHistory::new(releases))).collect())
+    Ok(projects.into_iter().map(|(project, releases)| (project, ReleaseHistory::new(releases))).collect_map())
 }
 
 /// `None` if the user may not list releases.

@@ -36,10 +36,20 @@ pub struct ServerLimits {
 impl ServerLimits {
     /// `None` if the server has no transactions.
     pub async fn of(client: &Client) -> CliResult<Option<ServerLimits>> {
-        match client.get(APPLY_PATH).await? {
-            Ok(limits) => serde_json::from_value(limits).context("the server's limits"),
-            Err(status) if (400..=405).contains(&status.code()) => Ok(None),
-            Err(status) => Err(status.into()),
+        let answer = match client.known_limits.get() {
+            Some(known) => known.clone(),
+            None => match client.get(APPLY_PATH).await? {
+                Ok(answer) => answer,
+                Err(status) if (400..=405).contains(&status.code()) => return Ok(None),
+                Err(status) => return Err(status.into()),
+            },
+        };
+        let limits = Option::<ServerLimits>::deserialize(&answer).context("the server's limits")?;
+
+        // An apply asks several times. At a lower level, an upgrade or a new leader may change the response.
+        if limits.as_ref().is_some_and(|limits| limits.level >= ClusterLevel::NEWEST) {
+            client.known_limits.get_or_init(|| answer);
         }
+        Ok(limits)
     }
 }

@@ -24,17 +24,26 @@ unsafe extern "C" {
 }
 
 /// How often a thread returns its free memory. A busy server then has to map it again.
-const TRIM_INTERVAL: Duration = Duration::from_secs(10);
+pub const TRIM_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Returns free memory to the kernel, unless this thread has done so recently. mimalloc does that only while it
-/// allocates and frees pages, so an idle server would keep all the memory that a large request has needed.
+/// How long a daemon keeps an idle thread for blocking work. Such a thread returns its free memory only when it ends.
+/// Periodic work goes to each thread in turn, so with Tokio's ten seconds, the threads of a burst would stay forever.
+pub const IDLE_THREAD_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Returns this thread's free memory to the kernel. mimalloc does that only while it allocates and frees pages, so an
+/// idle process would keep all the memory that a large request has needed.
+pub fn trim() {
+    mi_collect(true);
+}
+
+/// Calls `trim`, unless this thread has done so recently.
 pub fn trim_if_due() {
     thread_local! {
         static TRIMMED_AT: Cell<Instant> = Cell::new(Instant::now());
     }
 
     if TRIMMED_AT.get().elapsed() >= TRIM_INTERVAL {
-        mi_collect(true);
+        trim();
         TRIMMED_AT.set(Instant::now());
     }
 }

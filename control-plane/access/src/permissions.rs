@@ -79,6 +79,7 @@ const CALLS: &[(&str, RpcCaller)] = &[
     ("/copepod.peers.v1.Peers/Raft", RpcCaller::Server),
     ("/copepod.peers.v1.Peers/Snapshot", RpcCaller::Server),
     ("/copepod/v1/key-order", RpcCaller::Server),
+    ("/copepod/v1/lease-reader", RpcCaller::Server),
     ("/copepod/v1/machine", RpcCaller::Server),
     ("/copepod/v1/observations", RpcCaller::Server),
     ("/copepod/v1/panics", RpcCaller::Server),

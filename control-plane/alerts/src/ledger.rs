@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
-    Key, Revision, Timestamp,
+    CollectMap, Key, Revision, Timestamp,
     k8s_openapi::api::core::v1::{ConfigMap, Pod},
     pod,
     resource::PODS,
@@ -97,7 +97,7 @@ pub fn alert_for_reader_of_pods(alert: Alert, view: &View, may_read: &dyn Fn(&Ke
     // The last of a namespace is named. One with a PVC is the least likely to have been replaced.
     pods.sort_by_cached_key(|pod| !claim_users::claims_if_named(pod, "claimName").is_empty());
     let by_namespace: BTreeMap<&str, &str> =
-        pods.into_iter().map(|pod| (pod.key.namespace(), pod.key.name())).collect();
+        pods.into_iter().map(|pod| (pod.key.namespace(), pod.key.name())).collect_map();
     let (namespace, pod) = by_namespace.into_iter().find(|(it, _)| may_read(&Key::new(PODS, *it, "")))?;
     let message = format!("not Ready, and it has pods of {namespace}, such as {pod}");
     let cure = format!("see whether they were replaced with `copepod get pods -n {namespace}`; tell an administrator");
@@ -151,7 +151,7 @@ impl AlertLedger {
         let mut ledger: AlertLedger = stored.unwrap_or_default();
         let firing = ledger.alerts.iter().filter(|alert| alert.ended.is_none());
         ledger.fires_until =
-            firing.map(|alert| (id_of(alert), now.as_second() + grace_after_election(&alert.name))).collect();
+            firing.map(|alert| (id_of(alert), now.as_second() + grace_after_election(&alert.name))).collect_map();
         ledger
     }
 
@@ -159,7 +159,7 @@ impl AlertLedger {
     pub fn observe(&mut self, view: &View, symptoms: &[Symptom], now: Timestamp) {
         self.forget_future_times(now);
         let (before, second) = (std::mem::take(&mut self.pending), now.as_second());
-        let mut places: BTreeMap<AlertId, usize> = self.alerts.iter().map(id_of).zip(0..).collect();
+        let mut places: BTreeMap<AlertId, usize> = self.alerts.iter().map(id_of).zip(0..).collect_map();
         let mut n_new = 0;
         let refused_nodes = view.object(&refused_nodes_key()).map(|list| list.revision);
         let have_refusals_changed = std::mem::replace(&mut self.refused_nodes, refused_nodes) != refused_nodes;

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use copepod_api::{Key, NodeReadiness, Timestamp};
+use copepod_api::{CollectMap, Key, NodeReadiness, Timestamp};
 use copepod_problems::{Alert, AlertRule, AlertSeverity, FindingSubject};
 use copepod_store::View;
 use serde::{Deserialize, Serialize};
@@ -56,7 +56,7 @@ impl OpenAlert {
     pub fn all(ledger: &AlertLedger, symptoms: &[Symptom], now: Timestamp) -> Vec<OpenAlert> {
         let firing = ledger.alerts.iter().filter(|alert| alert.ended.is_none());
         let mut open: BTreeMap<(&str, &FindingSubject), OpenAlert> =
-            firing.map(|alert| ((alert.name.as_str(), &alert.object), OpenAlert::stored(alert.clone()))).collect();
+            firing.map(|alert| ((alert.name.as_str(), &alert.object), OpenAlert::stored(alert.clone()))).collect_map();
 
         for symptom in symptoms {
             let id = (symptom.rule.name, &symptom.object);

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use copepod_api::{
-    ClusterLevel, NamespacedName, Object, Timestamp,
+    ClusterLevel, CollectMap, NamespacedName, Object, Timestamp,
     k8s_openapi::api::core::v1::{ConfigMap, Secret},
     resource::{NAMESPACES, SECRETS},
 };
@@ -62,7 +62,7 @@ pub fn receivers(view: &View) -> BTreeMap<String, Result<AlertReceiver, String>>
 fn receiver(secret: &Object) -> Result<AlertReceiver, String> {
     let data = secret.decoded::<Secret>().map_err(|error| format!("invalid Secret: {error}"))?.data.unwrap_or_default();
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim_start_matches('\u{feff}').trim().to_owned();
-    let fields: BTreeMap<&String, String> = data.iter().map(|(key, value)| (key, text(&value.0))).collect();
+    let fields: BTreeMap<&String, String> = data.iter().map(|(key, value)| (key, text(&value.0))).collect_map();
     serde_json::from_value(json!(fields)).map_err(|error| format!("invalid Secret: {error}"))
 }
 

@@ -38,7 +38,7 @@ use crate::{
     login,
     monitoring::{component_status, health, metrics::RequestLabels},
     nodes::{image_digests, image_volumes, logs, proxy, resource_metrics, streams},
-    objects::{list, read, watch, watch_websocket, write},
+    objects::{list, node_leases, read, watch, watch_websocket, write},
     openapi, project_changes, reboots,
     request_line::RequestLine,
     requests::{
@@ -549,6 +549,9 @@ async fn answer_resource(
     let has_protobuf = copepod_protobuf::has_message(&kind.api_version(), &kind.name);
     let wanted =
         ResponseFormat::of(request.headers(), request.uri(), SupportedFormats { has_protobuf, has_shapes: true })?;
+    if reads && let Some(report) = node_leases::hook_for(front.config.lease_readers.as_ref(), &info) {
+        report().await;
+    }
     match verb {
         "get" => read::answer(front, &info, &query, &wanted).await,
         "list" => Box::pin(list::answer(front, &info, &query, &wanted)).await,

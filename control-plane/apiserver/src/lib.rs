@@ -66,6 +66,7 @@ pub use extensions::own_write_reviews::{OwnWrite, OwnWriteReview, WebhookVerdict
 pub use extensions::webhooks::Webhooks;
 pub use flow_control::defaults::all as flow_defaults;
 pub use nodes::image_chunks::PushedImageReader;
+pub use objects::node_leases::LeaseReaderHook;
 pub use requests::leader_forwarding::Forwarder;
 pub use token_request::pod_token;
 pub use transactions::{
@@ -85,6 +86,8 @@ pub const PROJECT_CHANGE_COMMAND: &str = "project-change";
 pub struct ApiServerConfig {
     /// Forwards writes to the leader. Without it (a single server, a test) a follower refuses them.
     pub forwarder: Option<Forwarder>,
+    /// Is called before the Leases of nodes are read, and periodically while they are watched.
+    pub lease_readers: Option<LeaseReaderHook>,
     /// The console, at `/console/`.
     pub console: Option<StaticFiles>,
     /// Without it, `/copepod/v1/project-changes` is not served.

@@ -20,7 +20,7 @@ use std::{
 
 use axum::{body::Body, response::Response};
 use copepod_api::{
-    Status, StatusResult, json,
+    CollectMap, Status, StatusResult, json,
     schema::openapi::{self, ServedKind},
 };
 use copepod_base::task;
@@ -253,7 +253,7 @@ impl DocumentHashes {
 
     fn index(&mut self, catalog: &Catalog) -> Value {
         let all: BTreeMap<String, String> =
-            kinds_by_version(catalog).values().filter_map(|kinds| self.of_kinds(kinds)).collect();
+            kinds_by_version(catalog).values().filter_map(|kinds| self.of_kinds(kinds)).collect_map();
         self.0.retain(|path, _| all.contains_key(path));
         openapi::index(all.iter().map(|(path, hash)| (path.as_str(), hash.as_str())))
     }

@@ -11,6 +11,7 @@ mod compromised_node;
 mod console;
 mod conversion;
 mod encodings;
+mod forecasts;
 mod history;
 mod hostile;
 mod kubectl;

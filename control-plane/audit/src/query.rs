@@ -6,7 +6,7 @@ use std::{
 };
 
 use copepod_api::{
-    Timestamp,
+    CollectMap, Timestamp,
     audit::{ANY_RESOURCE, AuditAnswer, AuditEvent, AuditObjectRef, AuditQuery, had_no_effect},
     releases::content::NAME_PREFIX,
 };
@@ -75,7 +75,7 @@ fn removed_for(query: &AuditQuery, removals: Vec<Removal>) -> BTreeMap<String, S
         removal.until >= query.since && selects(&query.user, &removal.user) && (removal.had_no_effect || !query.refused)
     };
     // Of two entries of a user, the later one stays.
-    removals.into_iter().rev().filter(is_asked).map(|removal| (removal.user, removal.until)).collect()
+    removals.into_iter().rev().filter(is_asked).map(|removal| (removal.user, removal.until)).collect_map()
 }
 
 impl AuditLog {

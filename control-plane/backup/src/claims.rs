@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use copepod_api::{
-    Timestamp, backups::ClaimSelector, json, persistent_volumes::LOCAL_PROVISIONER, volume_state::VolumeMarks,
+    CollectMap, Timestamp, backups::ClaimSelector, json, persistent_volumes::LOCAL_PROVISIONER,
+    volume_state::VolumeMarks,
 };
 use copepod_archive::TreeTotals;
 use serde::{Deserialize, Serialize};
@@ -47,7 +48,7 @@ impl SavedVolume {
             volume_name: json::text(&spec["volumeName"]).to_owned(),
             labels: json::map_at(metadata, "labels")
                 .map(|(key, value)| (key.to_owned(), json::text(value).to_owned()))
-                .collect(),
+                .collect_map(),
             spec: json!({
                 "accessModes": spec["accessModes"], "resources": spec["resources"], "selector": spec["selector"],
                 "storageClassName": spec["storageClassName"], "volumeMode": spec["volumeMode"],

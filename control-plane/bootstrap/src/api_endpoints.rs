@@ -6,7 +6,7 @@
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
 use copepod_api::{
-    Key, Patch, Request, RequestAction, TypedResource, User,
+    CollectMap, Key, Patch, Request, RequestAction, TypedResource, User,
     cidr::IpFamily,
     k8s_openapi::api::{core::v1::Endpoints, discovery::v1::EndpointSlice},
     validation::endpoint_ip,
@@ -48,7 +48,7 @@ impl ServerStates {
             let is_ready = leader == Some(member.id) || measured.unwrap_or_else(|| is_stored_as_ready(view, address.0));
             Some((address, is_ready && !member.learner))
         };
-        members.iter().filter_map(of_member).collect()
+        members.iter().filter_map(of_member).collect_map()
     }
 }
 
@@ -138,7 +138,7 @@ fn ensure_fields<T: TypedResource>(view: &View, user: &User, wanted: Value, fiel
             }
             let own = fields.iter().map(|field| ((*field).to_owned(), wanted[*field].clone()));
             let own = own.chain([("metadata".to_owned(), json!({"labels": labels}))]);
-            RequestAction::Patch { patch: Patch::Merge(Value::Object(own.collect())) }
+            RequestAction::Patch { patch: Patch::Merge(Value::Object(own.collect_map())) }
         }
     };
     Some(Request::of::<T>(user, "default", "kubernetes", "", action))

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use copepod_access::{ROLE_BINDINGS, ROLES};
 use copepod_api::{
-    Key, Request, RequestAction, User,
+    CollectMap, Key, Request, RequestAction, User,
     k8s_openapi::api::{
         core::v1::ConfigMap,
         rbac::v1::{Role, RoleBinding},
@@ -81,7 +81,7 @@ pub(crate) fn requests(view: &View, user: &User, naming: &ClusterNaming, oldest_
 fn config_map(naming: &ClusterNaming, oldest_server: &str) -> Value {
     let is_usable = !oldest_server.is_empty() && names::label_value(oldest_server).is_ok();
     let default = if is_usable { oldest_server } else { FALLBACK_NAME };
-    let applied: BTreeMap<_, _> = naming.setting.iter().map(|setting| (&naming.server, setting)).collect();
+    let applied: BTreeMap<_, _> = naming.setting.iter().map(|setting| (&naming.server, setting)).collect_map();
 
     json!({
         "apiVersion": "v1", "kind": "ConfigMap",

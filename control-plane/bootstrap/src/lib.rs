@@ -41,6 +41,7 @@ use copepod_identity::{AccountKeys, ApplicationAuthority, FrontProxyAuthority};
 use copepod_registry::SYSTEM_PRIORITIES;
 use copepod_replica::Replica;
 use copepod_store::{ClusterStore, View, WatchEvent};
+use futures::future::BoxFuture;
 use serde_json::{Value, json};
 
 use self::api_endpoints::ServerStates;
@@ -56,42 +57,49 @@ const UPGRADE_RETRY: Backoff = Backoff::new(RETRY, Duration::from_secs(300));
 
 /// Creates what is missing, upgrades what is outdated, and keeps the endpoints of `kubernetes` at the servers'
 /// addresses and readiness, while this server leads. `network` has the settings for a new cluster.
-pub async fn run(store: Arc<dyn ClusterStore>, replica: Replica, network: ClusterNetwork, naming: ClusterNaming) {
-    let user = User::system("system:bootstrap");
-    let oldest_server = replica.members().into_iter().min_by_key(|member| member.id).map(|member| member.name);
-    let oldest_server = oldest_server.as_deref().unwrap_or(&naming.server);
-    let name_requests = |view: &View, user: &User| cluster_name::requests(view, user, &naming, oldest_server);
+pub fn run(
+    store: Arc<dyn ClusterStore>,
+    replica: Replica,
+    network: ClusterNetwork,
+    naming: ClusterNaming,
+) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let user = User::system("system:bootstrap");
+        let oldest_server = replica.members().into_iter().min_by_key(|member| member.id).map(|member| member.name);
+        let oldest_server = oldest_server.as_deref().unwrap_or(&naming.server);
+        let name_requests = |view: &View, user: &User| cluster_name::requests(view, user, &naming, oldest_server);
 
-    let mut servers = ServerStates::of(&replica);
-    create_essentials(&*store, &user, &mut servers, &network, name_requests).await;
-    let api_service = [SERVICES, EndpointSlice::resource(), Endpoints::resource()]
-        .map(|resource| Key::new(resource, "default", "kubernetes"));
-    let follow_servers = async {
-        loop {
-            let from = store.view().revision();
-            create_essentials(&*store, &user, &mut servers, &network, name_requests).await;
-            tokio::select! {
-                changed = servers.changed() => if changed.is_err() { return },
-                () = written(&*store, from, &api_service) => (),
+        let mut servers = ServerStates::of(&replica);
+        create_essentials(&*store, &user, &mut servers, &network, name_requests).await;
+        let api_service = [SERVICES, EndpointSlice::resource(), Endpoints::resource()]
+            .map(|resource| Key::new(resource, "default", "kubernetes"));
+        let follow_servers = async {
+            loop {
+                let from = store.view().revision();
+                create_essentials(&*store, &user, &mut servers, &network, name_requests).await;
+                tokio::select! {
+                    changed = servers.changed() => if changed.is_err() { return },
+                    () = written(&*store, from, &api_service) => (),
+                }
             }
-        }
-    };
-    let keep_dns_service = async {
-        loop {
-            let from = store.view().revision();
-            upgrade(&*store, &user, "the Service kube-dns", dns_service::missing).await;
-            written(&*store, from, &[dns_service::key()]).await;
-        }
-    };
-    // Each in a transaction of its own: a policy that rejects one of them must stop nothing else.
-    tokio::join!(
-        follow_servers,
-        keep_dns_service,
-        upgrade(&*store, &user, "the cluster's name", name_requests),
-        upgrade(&*store, &user, "Copepod's CRDs", crds::outdated),
-        upgrade(&*store, &user, "the Gateway API CRDs", gateway_api::missing),
-        upgrade(&*store, &user, "the default FlowSchemas", flow_schemas::outdated),
-    );
+        };
+        let keep_dns_service = async {
+            loop {
+                let from = store.view().revision();
+                upgrade(&*store, &user, "the Service kube-dns", dns_service::missing).await;
+                written(&*store, from, &[dns_service::key()]).await;
+            }
+        };
+        // Each in a transaction of its own: a policy that rejects one of them must stop nothing else.
+        tokio::join!(
+            follow_servers,
+            keep_dns_service,
+            upgrade(&*store, &user, "the cluster's name", name_requests),
+            upgrade(&*store, &user, "Copepod's CRDs", crds::outdated),
+            upgrade(&*store, &user, "the Gateway API CRDs", gateway_api::missing),
+            upgrade(&*store, &user, "the default FlowSchemas", flow_schemas::outdated),
+        );
+    })
 }
 
 /// Returns a moment after somebody has written to one of the objects.

@@ -2,6 +2,8 @@
 
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
+use copepod_api::CollectMap;
+
 /// The maximum number of elements of a list in a request: a request has at most three megabytes, and an element takes
 /// at least three bytes with its comma.
 pub const ELEMENTS_MAX: u64 = 1024 * 1024;
@@ -53,7 +55,7 @@ impl Type {
     }
 
     pub fn object(name: &str, fields: impl IntoIterator<Item = (String, Type)>) -> Type {
-        Type::Object(Arc::new(ObjectType { name: name.to_owned(), fields: fields.into_iter().collect() }))
+        Type::Object(Arc::new(ObjectType { name: name.to_owned(), fields: fields.into_iter().collect_map() }))
     }
 
     /// The maximum number of elements to iterate over.

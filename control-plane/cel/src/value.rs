@@ -9,7 +9,7 @@ pub(crate) mod url;
 use std::{cmp::Ordering, collections::BTreeMap, fmt, net::IpAddr, sync::Arc};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
-use copepod_api::{cidr::IpNet, quantity::Quantity};
+use copepod_api::{CollectMap, cidr::IpNet, quantity::Quantity};
 use jiff::{SignedDuration, Timestamp};
 use semver::Version;
 use url::Url;
@@ -136,7 +136,7 @@ impl CelKey {
 impl CelValue {
     /// A map with these entries.
     pub fn map<'a>(fields: impl IntoIterator<Item = (&'a str, CelValue)>) -> CelValue {
-        CelValue::Map(Arc::new(fields.into_iter().map(|(name, value)| (CelKey::text(name), value)).collect()))
+        CelValue::Map(Arc::new(fields.into_iter().map(|(name, value)| (CelKey::text(name), value)).collect_map()))
     }
 
     /// Decodes bytes from base64.

@@ -21,7 +21,7 @@ use copepod_api::{Timestamp, acme::AcmeSetting, resource::SECRETS, time::SignedD
 use copepod_controllers::services::certificates::{self, AcmeDirectory, CertificateOrder};
 use copepod_nodes::NodeService;
 use copepod_store::{ClusterStore, View};
-use futures::{StreamExt, stream::FuturesUnordered};
+use futures::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use tokio::sync::Notify;
 
 use self::{
@@ -96,21 +96,23 @@ pub(crate) struct AcmeClient {
 }
 
 /// Places orders and fetches certificates until dropped, and starts over whenever the cluster's setting changes.
-pub async fn run(store: Arc<dyn ClusterStore>, nodes: NodeService, flags: Option<AcmeSettings>) {
-    loop {
-        let view = store.view();
-        let settings = AcmeSettings::in_effect(&view, flags.as_ref());
-        let changed = stored_setting::until_changed(&*store, stored_setting::read(&view));
-        drop(view);
+pub fn run(store: Arc<dyn ClusterStore>, nodes: NodeService, flags: Option<AcmeSettings>) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        loop {
+            let view = store.view();
+            let settings = AcmeSettings::in_effect(&view, flags.as_ref());
+            let changed = stored_setting::until_changed(&*store, stored_setting::read(&view));
+            drop(view);
 
-        match settings {
-            Some(settings) => tokio::select! {
-                () = changed => (),
-                () = run_with(store.clone(), nodes.clone(), settings) => return,
-            },
-            None => changed.await,
+            match settings {
+                Some(settings) => tokio::select! {
+                    () = changed => (),
+                    () = run_with(store.clone(), nodes.clone(), settings) => return,
+                },
+                None => changed.await,
+            }
         }
-    }
+    })
 }
 
 async fn run_with(store: Arc<dyn ClusterStore>, nodes: NodeService, settings: AcmeSettings) {

@@ -39,6 +39,10 @@ const LONG: Duration = Duration::from_millis(1);
 const REST: u32 = 2;
 const OWN_REST: u32 = 5;
 
+/// Long calls cause rests only after they have exceeded a sixth of the time by this much. While containers start on the
+/// same machine, a call often seems long because its thread was preempted, and a rest would only delay the rollout.
+const LONG_BURST: Duration = Duration::from_millis(50);
+
 /// A plan that only updates the status of its own object waits until so many times as long has passed as the last such
 /// plan took to commit. Where a write takes a millisecond, nobody notices. Where thousands are under way, each of them
 /// changes the counts of a set, and each count that is written delays all others. The wait is never longer than
@@ -75,6 +79,8 @@ pub struct ReconcileQueue {
     long: BTreeMap<ReconcileItem, Duration>,
     /// Until when no key in `long` is reconciled.
     rest_until: Duration,
+    /// When the recent long calls will amount to no more than a sixth of the time.
+    burst_repaid_at: Duration,
 }
 
 impl ReconcileQueue {
@@ -169,7 +175,7 @@ impl ReconcileQueue {
     /// Records how long the call of `reconcile` took that has just ended.
     pub fn record_duration(&mut self, work: &ReconcileItem, took: Duration, now: Duration) {
         let is_marked = self.unmark(work);
-        if took < LONG {
+        if took < LONG || self.charge_burst(took, now) {
             self.long.remove(work);
         } else {
             self.long.insert(work.clone(), now + took * OWN_REST);
@@ -178,6 +184,16 @@ impl ReconcileQueue {
         if is_marked {
             self.put(work.clone());
         }
+    }
+
+    /// Counts a long call against `LONG_BURST`, and returns whether it fits.
+    fn charge_burst(&mut self, took: Duration, now: Duration) -> bool {
+        let allowed = LONG_BURST * (OWN_REST + 1);
+        let debt = self.burst_repaid_at.saturating_sub(now) + took * (OWN_REST + 1);
+
+        // The debt is limited, so that bursts are allowed again soon after a busy period.
+        self.burst_repaid_at = now + debt.min(2 * allowed);
+        debt <= allowed
     }
 
     /// Records what became of a plan, with the reason if it was refused. Returns how many plans for the key were
@@ -337,12 +353,30 @@ mod tests {
     }
 
     #[test]
+    fn long_calls_cause_rests_only_after_a_burst() {
+        let mut agenda = ReconcileQueue::default();
+
+        // The allowance returns, however much it was exceeded.
+        for now in [START, START + Duration::from_secs(1)] {
+            let mut rests = Vec::new();
+            for _ in 0..100 {
+                agenda.record_duration(&work("a"), Duration::from_millis(20), now);
+                agenda.enqueue(0, vec![work("a").1]);
+                rests.push(agenda.pause(now).unwrap().as_millis());
+            }
+            assert_eq!(rests[..2], [0, 0]);
+            assert_eq!(rests[2..], [100; 98]);
+        }
+    }
+
+    #[test]
     fn looks_that_take_long_share_a_part_of_the_time_and_hold_up_nothing_else() {
         let mut agenda = ReconcileQueue::default();
         let all = || ["a", "b", "c"].map(|name| work(name).1).to_vec();
         agenda.enqueue(0, all());
         assert_eq!(agenda.take(START), ["a", "b", "c"].map(work));
         let (mut now, mut looks) = (START, Vec::new());
+        assert!(agenda.charge_burst(LONG_BURST, now));
         for name in ["a", "b"] {
             agenda.record_duration(&work(name), Duration::from_millis(10), now);
         }

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use copepod_api::{
-    Key, Object, PodPhase, Resource, Timestamp, events,
+    CollectMap, Key, Object, PodPhase, Resource, Timestamp, events,
     k8s_openapi::api::core::v1::{Event, Pod},
     resource::{CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, EVENTS, JOBS, NODES, PODS, REPLICA_SETS, STATEFUL_SETS},
     time::SignedDuration,
@@ -63,7 +63,7 @@ pub fn recent_evictions(
     let of_pods = view.objects(&PODS, namespace).filter_map(|pod| from_pod(view, pod));
 
     // The pod's own record comes last and wins, because it identifies the workload with agents of any version.
-    let by_uid: BTreeMap<String, RecentEviction> = of_events.chain(of_pods).collect();
+    let by_uid: BTreeMap<String, RecentEviction> = of_events.chain(of_pods).collect_map();
 
     let mut evictions: Vec<RecentEviction> = by_uid.into_values().filter(|eviction| is_recent(eviction.at)).collect();
     evictions.sort_by_key(|eviction| std::cmp::Reverse(eviction.at));

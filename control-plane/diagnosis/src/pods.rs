@@ -3,7 +3,7 @@
 use std::{cmp::Reverse, collections::BTreeMap};
 
 use copepod_api::{
-    Key, NodeReadiness, Object, PodPhase, Timestamp,
+    CollectMap, Key, NodeReadiness, Object, PodPhase, Timestamp,
     k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod},
     persistent_volumes,
     pod::status,
@@ -155,7 +155,7 @@ fn standbys_of(inquiry: &Inquiry<'_>, object: &Object, pod: &Pod) -> BTreeMap<St
         let claim = inquiry.read(&Key::new(PERSISTENT_VOLUME_CLAIMS, object.key.namespace(), name.as_str()))?;
         Some((name, restores::promotable_standby(inquiry.view, claim)?))
     };
-    persistent_volumes::claims(pod).filter_map(|(_, name, _)| standby(name)).collect()
+    persistent_volumes::claims(pod).filter_map(|(_, name, _)| standby(name)).collect_map()
 }
 
 fn explain_claims(inquiry: &mut Inquiry<'_>, object: &Object, pod: &Pod) {

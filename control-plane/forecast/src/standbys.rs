@@ -9,7 +9,7 @@ use std::{
 };
 
 use copepod_api::{
-    Key, NodeReadiness, Object,
+    CollectMap, Key, NodeReadiness, Object,
     json::text_at,
     k8s_openapi::api::core::v1::PersistentVolume,
     persistent_volumes::LOCAL_PROVISIONER,
@@ -97,7 +97,7 @@ impl ClassRequests {
             let value = Some(class.value()).filter(|value| value["provisioner"] == LOCAL_PROVISIONER)?;
             Some((class.key.name().to_owned(), value["parameters"][STANDBY_PARAMETER].as_str()?.to_owned()))
         });
-        ClassRequests(asking.collect())
+        ClassRequests(asking.collect_map())
     }
 
     /// The error says what is wrong with the request.
@@ -121,7 +121,7 @@ impl StandbyTask {
         let asked: BTreeMap<&Key, Result<Duration, String>> = claims
             .filter_map(|claim| Some((&claim.key, classes.interval_of(view, claim)?)))
             .filter(|(key, _)| view.bound_volume(key.namespace(), key.name()).is_some())
-            .collect();
+            .collect_map();
         let (groups, mut refused) = groups(view, &asked);
         let mut tasks: Vec<StandbyTask> = groups.iter().map(|group| StandbyTask::of(view, group, &asked)).collect();
         let mut covered: BTreeSet<Key> = tasks.iter().flat_map(StandbyTask::claim_keys).collect();

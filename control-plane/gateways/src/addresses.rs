@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, net::IpAddr};
 
 use copepod_api::{
-    Key,
+    CollectMap, Key,
     k8s_openapi::api::core::v1::Service,
     port_claims::{ClaimScope, PORTS_HELD, PORTS_REQUESTED, PortClaim},
 };
@@ -50,7 +50,7 @@ pub fn own_addresses(view: &View, gateway: &Key) -> GatewayAddresses {
     let datagrams = ports.filter(|port| port.protocol.as_deref() == Some("UDP"));
     let datagram_ports = datagrams
         .filter_map(|port| Some((u16::try_from(port.port).ok()?, u16::try_from(port.node_port?).ok()?)))
-        .collect();
+        .collect_map();
     let address = |text: Option<&String>| text.and_then(|text| text.parse().ok());
     let balancer = service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
     let given = balancer.and_then(|balancer| balancer.ingress.as_deref()).unwrap_or_default();

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, fmt};
 
-use copepod_api::Object;
+use copepod_api::{CollectMap, Object};
 
 /// Written by the registry alone: `NAME=POSITION`, separated by commas.
 pub const CLAIM_ORDER: &str = "copepod.io/claim-order";
@@ -15,7 +15,7 @@ impl ClaimOrder {
     pub fn of(object: &Object) -> ClaimOrder {
         let pairs = object.meta.annotations.get(CLAIM_ORDER).into_iter().flat_map(|text| text.split(','));
         let pairs = pairs.filter_map(|pair| pair.split_once('='));
-        ClaimOrder(pairs.filter_map(|(name, position)| Some((name.to_owned(), position.parse().ok()?))).collect())
+        ClaimOrder(pairs.filter_map(|(name, position)| Some((name.to_owned(), position.parse().ok()?))).collect_map())
     }
 
     pub fn position(&self, name: &str) -> u32 {

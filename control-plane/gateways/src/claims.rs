@@ -13,7 +13,7 @@ use std::{
     sync::Arc,
 };
 
-use copepod_api::{Key, Object, Timestamp, resource::INGRESSES};
+use copepod_api::{CollectMap, Key, Object, Timestamp, resource::INGRESSES};
 use copepod_store::View;
 pub use positions::order_after;
 
@@ -296,5 +296,5 @@ pub fn foreign_names(view: &View, namespace: &str, names: &BTreeSet<String>) -> 
         let other = own.into_iter().chain(below).find(|claim| !claim.is_of(namespace))?;
         Some((name.clone(), other.party.namespace.to_string()))
     });
-    foreign.collect()
+    foreign.collect_map()
 }

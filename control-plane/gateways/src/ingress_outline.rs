@@ -6,7 +6,7 @@ use std::{
 };
 
 use copepod_api::{
-    Object,
+    CollectMap, Object,
     ingress::{self, GATEWAY_CLASS, GATEWAY_CONTROLLER},
     k8s_openapi::api::networking::v1::{HTTPIngressPath, Ingress, IngressBackend, IngressClass},
 };
@@ -39,7 +39,7 @@ impl IngressOutline {
                 ingress::hosts(&ingress).into_iter().chain(tls.flat_map(|tls| tls.hosts.iter().flatten().cloned()));
             let options = IngressOptions::of(object);
             let named = named.chain(options.further_hosts(&ingress).into_keys());
-            let mut hosts: BTreeMap<String, bool> = named.map(|host| (host_pattern(&host), false)).collect();
+            let mut hosts: BTreeMap<String, bool> = named.map(|host| (host_pattern(&host), false)).collect_map();
             let mut paths = written_paths(&ingress);
             hosts.extend(paths.keys().map(|host| (host.clone(), true)));
             paths.retain(|_, _| options.canary.is_none());
@@ -113,7 +113,7 @@ pub(crate) fn written_paths(ingress: &Ingress) -> BTreeMap<String, BTreeSet<(Str
         let (text, is_exact) = (path.path.as_deref().unwrap_or_default(), path.path_type == "Exact");
         (if is_exact { text } else { text.trim_end_matches('/') }.to_owned(), is_exact)
     };
-    paths(ingress).iter().map(|(host, rules)| (host_pattern(host), rules.iter().map(written).collect())).collect()
+    paths(ingress).iter().map(|(host, rules)| (host_pattern(host), rules.iter().map(written).collect())).collect_map()
 }
 
 /// The services that an Ingress leads to, by name.

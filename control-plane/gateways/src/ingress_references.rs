@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use copepod_api::{
-    Key, Object,
+    CollectMap, Key, Object,
     certificates::pem,
     k8s_openapi::{
         api::{
@@ -83,7 +83,7 @@ impl<'a> ResolvedIngress<'a> {
         let bytes = wanted.clone().map(|(key, value)| key.len() + value.0.len()).sum();
         Excess::size(&format!("the Secret {name}"), "it has", bytes, AUTH_FILE_BYTES_MAX)
             .map_err(|it| it.to_string())?;
-        Ok(wanted.map(|(key, value)| (key.clone(), String::from_utf8_lossy(&value.0).into_owned())).collect())
+        Ok(wanted.map(|(key, value)| (key.clone(), String::from_utf8_lossy(&value.0).into_owned())).collect_map())
     }
 
     fn read_users(&mut self) -> Result<(), String> {

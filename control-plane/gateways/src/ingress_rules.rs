@@ -6,7 +6,7 @@ use std::{
 };
 
 use copepod_api::{
-    Key, Object,
+    CollectMap, Key, Object,
     ingress::{self, class_name},
     k8s_openapi::api::networking::v1::{Ingress, IngressBackend},
     resource::SECRETS,
@@ -102,7 +102,7 @@ pub(crate) fn cost(object: &Object) -> Result<ObjectCost, Excess> {
         root_bytes + certificate_rule.map_or(0, limits::json_bytes) + usize::from(has_more) * 4 * BACKEND_BYTES;
     let bare = |name: &str| RouteCost { bytes: 2 * name.len() + 100 + more_bytes, ..RouteCost::default() };
     let mut hosts: BTreeMap<HostKey, RouteCost> =
-        outline.hosts.keys().map(|name| (host_key(name), bare(name))).collect();
+        outline.hosts.keys().map(|name| (host_key(name), bare(name))).collect_map();
     for ((host, rules), matches) in paths.iter().zip(&matches) {
         let actions: BTreeSet<_> = rules.iter().map(|(path, to)| (backend_key(to), reading.treatment(*path))).collect();
         let sizes = actions.iter().map(|(_, treatment)| action_bytes + treatment.bytes());
@@ -176,7 +176,7 @@ pub(crate) fn parts(view: &View, object: &Object, cost: &ObjectCost) -> RoutePar
     let certificate = |host: &str| secured.get(host).or_else(|| secured.get(&format!("*.{}", host.split_once('.')?.1)));
     let with = |secret: &String| HostPart { certificate: Some(secret.clone()), ..HostPart::default() };
     let mut hosts: BTreeMap<String, HostPart> =
-        secured.iter().map(|(host, secret)| (host.clone(), with(secret))).collect();
+        secured.iter().map(|(host, secret)| (host.clone(), with(secret))).collect_map();
     // Paths are read as the cost has counted them, also where a missing Secret has closed the Ingress since.
     let written = IngressOptions::of(object);
     let reading = IngressPaths::new(&written, &IngressOutline::of(object));
@@ -214,7 +214,7 @@ pub(crate) fn parts(view: &View, object: &Object, cost: &ObjectCost) -> RoutePar
         let cost = cost.hosts.get(&key).copied().unwrap_or_default();
         (key, HostShare { content: HostContent::Requests(Arc::new(part)), cost, claim: None })
     });
-    RouteParts { hosts: shares.collect(), ..resolved.parts }
+    RouteParts { hosts: shares.collect_map(), ..resolved.parts }
 }
 
 /// What annotations say of a whole host.

@@ -47,6 +47,8 @@ pub fn read<T: Default + DeserializeOwned + Send + Sync + 'static>(object: &Obje
 }
 
 /// The same, or why the object cannot be decoded.
+// `inline(never)` lets other crates reuse this crate's decoders instead of compiling their own.
+#[inline(never)]
 pub fn decoded<T: DeserializeOwned + Send + Sync + 'static>(object: &Object) -> Result<Arc<T>, String> {
     let decode = |object: &Object| object.part().map(Arc::new).map_err(|error| error.to_string());
     object.derived(decode).map_or_else(|| decode(object), |kept| (*kept).clone())

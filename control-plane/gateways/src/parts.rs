@@ -5,7 +5,7 @@ use std::{
     sync::Arc,
 };
 
-use copepod_api::{Key, Object, Timestamp};
+use copepod_api::{CollectMap, Key, Object, Timestamp};
 use copepod_routes::{
     AuthFile, BackendTarget, ClientCertificateRule, HostAlias, HostKey, PathMatch, RouteAction, RouteEntry,
     RouteEntryKey, RouteMatch, StreamRoute,
@@ -34,7 +34,7 @@ impl RouteParts {
         };
         let files =
             self.auth_files.iter().map(|(name, file)| (format!("auth {name}"), RouteEntry::AuthFile(file.clone())));
-        self.backends.iter().map(backend).chain(files).collect()
+        self.backends.iter().map(backend).chain(files).collect_map()
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use copepod_api::CollectMap;
 use copepod_routes::{PATTERN_BYTES_MAX, PathMatch, RouteMatch, TextMatch, compile_pattern, needs_unicode};
 
 use crate::limits::{Excess, OBJECT_LIMIT, PATTERNS_MAX};
@@ -20,7 +21,8 @@ pub struct ObjectPatterns {
 impl ObjectPatterns {
     /// Stops at the first pattern beyond the limits.
     pub fn compile<'a>(field: &str, patterns: impl Iterator<Item = &'a str>) -> Result<ObjectPatterns, Excess> {
-        let mut known: BTreeMap<String, Result<usize, String>> = patterns.map(|it| (it.to_owned(), Ok(0))).collect();
+        let mut known: BTreeMap<String, Result<usize, String>> =
+            patterns.map(|it| (it.to_owned(), Ok(0))).collect_map();
         Excess::count(field, "regular expressions", known.len(), PATTERNS_MAX)?;
         let mut bytes = 0;
         for (pattern, cost) in &mut known {

@@ -5,7 +5,7 @@ use std::{
     sync::Arc,
 };
 
-use copepod_api::{Key, Object, resource::INGRESSES};
+use copepod_api::{CollectMap, Key, Object, resource::INGRESSES};
 use copepod_routes::HostKey;
 use copepod_store::View;
 
@@ -52,7 +52,7 @@ fn by_host(
     object: &Object,
     cost: &ObjectCost,
 ) -> BTreeMap<HostKey, Vec<(Key, RouteCost)>> {
-    let mut hosts: BTreeMap<HostKey, Vec<_>> = cost.hosts.keys().map(|host| (host.clone(), Vec::new())).collect();
+    let mut hosts: BTreeMap<HostKey, Vec<_>> = cost.hosts.keys().map(|host| (host.clone(), Vec::new())).collect_map();
     let neighbours = neighbours(known.view, object, cost);
     let bounds = neighbours.iter().map(|other| match other.key.resource == INGRESSES {
         true => ingress_bound(known.view, other),

@@ -15,7 +15,7 @@ use std::{
 };
 
 use copepod_api::{
-    ClusterLevel, Key, Object, Resource, Revision, Timestamp,
+    ClusterLevel, CollectMap, Key, Object, Resource, Revision, Timestamp,
     request::txn::{TxnAuthor, TxnOrigin},
     resource::{ENDPOINT_SLICES, ENDPOINTS, EVENTS, LEASES},
     time::SignedDuration,
@@ -161,8 +161,10 @@ impl ChangeHistory {
         queue.applied = HistoryHorizon { revision: after.revision(), at: after.at() };
         let author = origin.as_ref().map(|origin| origin.author);
         let is_report = author == Some(TxnAuthor::Reporter);
-        let incidents: BTreeMap<Key, PastIncident> =
-            events.iter().filter_map(|it| incident(after, it).map(|found| (it.object.key.clone(), found))).collect();
+        let incidents: BTreeMap<Key, PastIncident> = events
+            .iter()
+            .filter_map(|it| incident(after, it).map(|found| (it.object.key.clone(), found)))
+            .collect_map();
         let is_new = after.revision() > self.reports_reached;
         let is_kept = |event: &&WatchEvent| {
             if !is_report || event.kind != WatchEventKind::Modified || incidents.contains_key(&event.object.key) {

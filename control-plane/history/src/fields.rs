@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use copepod_api::projects::APPLIED_BY;
 pub use copepod_api::releases::APPLY_SET;
+use copepod_api::{CollectMap, projects::APPLIED_BY};
 use serde_json::{Map, Value};
 
 /// Annotations in which controllers record how far a workload's rollout is.
@@ -121,7 +121,7 @@ fn revert_at(states: [Option<&Value>; 3], place: &FieldPlace, conflicts: &mut Ve
                 let reverted = revert_at(states.map(|state| state?.get(name)), &place.at(name), conflicts);
                 Some((name.clone(), reverted?))
             };
-            let fields: Map<String, Value> = names.into_iter().filter_map(field).collect();
+            let fields: Map<String, Value> = names.into_iter().filter_map(field).collect_map();
             (before.is_some() || !fields.is_empty()).then_some(Value::Object(fields))
         }
         [Some(Value::Array(before)), Some(Value::Array(after)), Some(Value::Array(current))]

@@ -11,7 +11,7 @@ mod volumes;
 use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
-    Key, Resource, Revision, Status, StatusResult,
+    CollectMap, Key, Resource, Revision, Status, StatusResult,
     config_copies::PINS,
     group_version,
     json::set_field,
@@ -379,7 +379,7 @@ fn managed_fields(states: [&Value; 3]) -> Vec<Value> {
     let states = states.map(|object| {
         let id = |entry: &Value| ["manager", "operation", "subresource"].map(|field| entry[field].to_string());
         let entries = object["metadata"]["managedFields"].as_array().into_iter().flatten();
-        entries.map(|entry| (id(entry), entry)).collect::<BTreeMap<_, _>>()
+        entries.map(|entry| (id(entry), entry)).collect_map::<BTreeMap<_, _>>()
     });
     let ids: BTreeSet<_> = states.iter().flat_map(BTreeMap::keys).collect();
     let entry = |id| {

@@ -25,6 +25,7 @@ use copepod_gateways::autoscaled::{AUTOSCALERS, autoscalers_of};
 use copepod_nodes::GatewayDemand;
 use copepod_registry::Catalog;
 use copepod_store::{ClusterStore, View, WatchEvent};
+use futures::future::BoxFuture;
 
 use self::metric_cache::MetricCache;
 
@@ -44,32 +45,34 @@ impl Autoscaling {
     }
 
     /// Runs an autoscaler out of turn when its service gets a first request, which waits for a pod. Runs until dropped.
-    pub async fn scale_from_zero(self: Arc<Self>, store: Arc<dyn ClusterStore>) {
-        let followers = |service: &str| {
-            let (namespace, name) = service.split_once('/').unwrap_or_default();
-            autoscalers_of(&store.view(), namespace, name)
-        };
-        let mut forget = tokio::time::interval(FORGET_INTERVAL);
-        loop {
-            let risen = tokio::select! {
-                risen = self.demand.risen() => risen,
-                _ = forget.tick() => {
-                    self.demand.retain(|service| !followers(service).is_empty());
-                    self.metrics.forget_unused(FORGET_INTERVAL);
-                    continue;
-                }
+    pub fn scale_from_zero(self: Arc<Self>, store: Arc<dyn ClusterStore>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let followers = |service: &str| {
+                let (namespace, name) = service.split_once('/').unwrap_or_default();
+                autoscalers_of(&store.view(), namespace, name)
             };
-            for key in risen.iter().flat_map(|service| followers(service)).collect::<Vec<_>>() {
-                let plan = || self.reconcile(&store.view(), &key, Timestamp::now());
-                let requests =
-                    crate::controller_manager::contain_key(&store, &*self, &key, plan).unwrap_or_default().requests;
-                if !requests.is_empty()
-                    && let Err(status) = store.submit(requests).await
-                {
-                    tracing::debug!(%key, %status, "failed to scale from zero; retrying at the next evaluation");
+            let mut forget = tokio::time::interval(FORGET_INTERVAL);
+            loop {
+                let risen = tokio::select! {
+                    risen = self.demand.risen() => risen,
+                    _ = forget.tick() => {
+                        self.demand.retain(|service| !followers(service).is_empty());
+                        self.metrics.forget_unused(FORGET_INTERVAL);
+                        continue;
+                    }
+                };
+                for key in risen.iter().flat_map(|service| followers(service)).collect::<Vec<_>>() {
+                    let plan = || self.reconcile(&store.view(), &key, Timestamp::now());
+                    let requests =
+                        crate::controller_manager::contain_key(&store, &*self, &key, plan).unwrap_or_default().requests;
+                    if !requests.is_empty()
+                        && let Err(status) = store.submit(requests).await
+                    {
+                        tracing::debug!(%key, %status, "failed to scale from zero; retrying at the next evaluation");
+                    }
                 }
             }
-        }
+        })
     }
 }
 

@@ -13,14 +13,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use copepod_api::{Key, Plan, Status, Timestamp};
+use copepod_api::{CollectMap, Key, Plan, Status, Timestamp};
 use copepod_base::task;
 use copepod_controllers::{
     Reconciler,
     work_queue::{PANIC_RETRY, ReconcileItem, ReconcileQueue, is_lasting},
 };
 use copepod_store::{ClusterStore, View, WatchEvent};
-use futures::{StreamExt, stream::FuturesUnordered};
+use futures::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
 
 use crate::panics;
 
@@ -40,18 +40,20 @@ struct PlansInFlight {
 }
 
 /// Runs all controllers until dropped.
-pub async fn run(store: Arc<dyn ClusterStore>, reconcilers: Vec<Arc<dyn Reconciler>>) {
-    loop {
-        let Some(compacted) = session(&store, &reconcilers).await else { return };
-        tracing::warn!(%compacted, "the controllers fell behind the event log; resyncing all objects");
-    }
+pub fn run(store: Arc<dyn ClusterStore>, reconcilers: Vec<Arc<dyn Reconciler>>) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        loop {
+            let Some(compacted) = session(&store, &reconcilers).await else { return };
+            tracing::warn!(%compacted, "the controllers fell behind the event log; resyncing all objects");
+        }
+    })
 }
 
 async fn session(store: &Arc<dyn ClusterStore>, reconcilers: &[Arc<dyn Reconciler>]) -> Option<String> {
     let view = store.view();
     let mut cursor = store.watch(None, view.revision());
     let mut agenda = ReconcileQueue::default();
-    let mut resyncs = Resyncs((0..reconcilers.len()).map(|place| (place, Resync::default())).collect());
+    let mut resyncs = Resyncs((0..reconcilers.len()).map(|place| (place, Resync::default())).collect_map());
     resyncs.run_due(&mut agenda, reconcilers, &view, Duration::ZERO);
     drop(view);
     let mut plans = FuturesUnordered::new();

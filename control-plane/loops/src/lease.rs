@@ -10,6 +10,7 @@ use copepod_api::{
 };
 use copepod_replica::Replica;
 use copepod_store::{ClusterStore, View};
+use futures::future::BoxFuture;
 use serde_json::json;
 
 const NAMESPACE: &str = "kube-system";
@@ -26,29 +27,32 @@ pub fn last_renewal(view: &View) -> Option<Timestamp> {
 }
 
 /// Renews the lease while this server leads.
-pub async fn run(store: Arc<dyn ClusterStore>, replica: Replica) {
-    let user = User::system("system:leader");
-    loop {
-        let leader = replica.role().borrow().leader.as_ref().map(|leader| leader.name.clone());
-        let now = rfc3339_micro(Timestamp::now());
-        let spec = json!({"holderIdentity": leader, "renewTime": now, "leaseDurationSeconds": 2 * RENEWAL.as_secs()});
-        let action = match store.view().get::<Lease>(NAMESPACE, NAME) {
-            Some(_) => RequestAction::Patch { patch: Patch::Merge(json!({ "spec": spec })) },
-            None => RequestAction::Create {
-                object: json!({
-                    "apiVersion": "coordination.k8s.io/v1", "kind": "Lease",
-                    "metadata": {"name": NAME, "namespace": NAMESPACE}, "spec": spec,
-                }),
-            },
-        };
-        let request = Request::of::<Lease>(&user, NAMESPACE, NAME, "", action);
-        let pause = match store.submit(vec![request]).await {
-            Ok(_) => RENEWAL,
-            Err(status) => {
-                tracing::debug!(%status, "who leads could not be said yet");
-                RETRY
-            }
-        };
-        tokio::time::sleep(pause).await;
-    }
+pub fn run(store: Arc<dyn ClusterStore>, replica: Replica) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let user = User::system("system:leader");
+        loop {
+            let leader = replica.role().borrow().leader.as_ref().map(|leader| leader.name.clone());
+            let now = rfc3339_micro(Timestamp::now());
+            let spec =
+                json!({"holderIdentity": leader, "renewTime": now, "leaseDurationSeconds": 2 * RENEWAL.as_secs()});
+            let action = match store.view().get::<Lease>(NAMESPACE, NAME) {
+                Some(_) => RequestAction::Patch { patch: Patch::Merge(json!({ "spec": spec })) },
+                None => RequestAction::Create {
+                    object: json!({
+                        "apiVersion": "coordination.k8s.io/v1", "kind": "Lease",
+                        "metadata": {"name": NAME, "namespace": NAMESPACE}, "spec": spec,
+                    }),
+                },
+            };
+            let request = Request::of::<Lease>(&user, NAMESPACE, NAME, "", action);
+            let pause = match store.submit(vec![request]).await {
+                Ok(_) => RENEWAL,
+                Err(status) => {
+                    tracing::debug!(%status, "who leads could not be said yet");
+                    RETRY
+                }
+            };
+            tokio::time::sleep(pause).await;
+        }
+    })
 }

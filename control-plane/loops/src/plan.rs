@@ -15,7 +15,7 @@ use axum::{
     routing::get,
 };
 use copepod_api::{
-    Key, Object, Request, Resource, Status, StatusResult, Timestamp,
+    CollectMap, Key, Object, Request, Resource, Status, StatusResult, Timestamp,
     k8s_openapi::api::core::v1::Pod,
     persistent_volumes::SELECTED_NODE_ANNOTATION,
     resource::{CONTROLLER_REVISIONS, ENDPOINT_SLICES, ENDPOINTS, EVENTS, JOBS, PERSISTENT_VOLUMES, PODS},
@@ -138,7 +138,7 @@ async fn why(State(store): State<Arc<dyn ClusterStore>>, Query(query): Query<Exp
 fn reasons(view: &View, key: &Key, now: Timestamp) -> BTreeMap<&'static str, Vec<String>> {
     let concerned = ALL.iter().filter(|controller| (controller.all)(view).contains(key));
     let mut reasons: BTreeMap<_, _> =
-        concerned.map(|controller| (controller.name, (controller.reconcile)(view, key, now).reasons)).collect();
+        concerned.map(|controller| (controller.name, (controller.reconcile)(view, key, now).reasons)).collect_map();
     if key.resource == PODS
         && let Some(pod) = view.get::<Pod>(key.namespace(), key.name())
     {

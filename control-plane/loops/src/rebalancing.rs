@@ -15,6 +15,7 @@ use copepod_base::task;
 use copepod_forecast::rebalancing::{self, Rebalancer};
 use copepod_scheduler::MeasuredMemory;
 use copepod_store::ClusterStore;
+use futures::future::BoxFuture;
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use tokio_util::sync::CancellationToken;
 
@@ -45,20 +46,22 @@ struct RebalancingLoop {
 }
 
 /// Runs until dropped.
-pub async fn run(store: Arc<dyn ClusterStore>, memory_peaks: Arc<MemoryPeaks>, delay: Duration) {
-    let measured_memory = MeasuredMemory::default();
-    let mut state = RebalancingLoop { store, memory_peaks, delay, measured_memory, short_nodes: BTreeSet::new() };
-    let mut n_failures = 0;
+pub fn run(store: Arc<dyn ClusterStore>, memory_peaks: Arc<MemoryPeaks>, delay: Duration) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let measured_memory = MeasuredMemory::default();
+        let mut state = RebalancingLoop { store, memory_peaks, delay, measured_memory, short_nodes: BTreeSet::new() };
+        let mut n_failures = 0;
 
-    loop {
-        tokio::time::sleep(SETTLE_TIME).await;
-        if state.take_turn().await {
-            n_failures = 0;
-        } else {
-            n_failures += 1;
-            tokio::time::sleep(RETRY.delay(n_failures)).await;
+        loop {
+            tokio::time::sleep(SETTLE_TIME).await;
+            if state.take_turn().await {
+                n_failures = 0;
+            } else {
+                n_failures += 1;
+                tokio::time::sleep(RETRY.delay(n_failures)).await;
+            }
         }
-    }
+    })
 }
 
 impl RebalancingLoop {

@@ -13,7 +13,7 @@ use std::{
 use copepod_api::{AtomicHistogram, Backoff, Request, Status, Timestamp, resource::EVENTS};
 use copepod_scheduler::Scheduler;
 use copepod_store::ClusterStore;
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 
 pub use self::memory_peaks::MemoryPeaks;
 use self::quarantine::{Isolation, Quarantine};
@@ -30,27 +30,29 @@ const RETRY: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_mi
 /// How many of the equal pods that the scheduler has panicked on get an event.
 const EVENTS_MAX: usize = 8;
 
-pub async fn run(store: Arc<dyn ClusterStore>, memory_peaks: Arc<MemoryPeaks>) {
-    let mut quarantine = Quarantine::default();
-    let mut n_unexplained = 0;
-    loop {
-        let isolation = quarantine.isolation();
-        match session(&store, &memory_peaks, &isolation, quarantine.next_release()).await {
-            SchedulingEnd::Compacted(compacted) => {
-                tracing::warn!(%compacted, "the scheduler fell behind the event log; rebuilding its state");
-            }
-            SchedulingEnd::ReleaseDue => quarantine.release_due(Instant::now()),
-            SchedulingEnd::Panicked => {
-                let suspects = isolation.suspects();
-                for suspect in suspects.iter().take(EVENTS_MAX) {
-                    panics::record_event(&store, "the scheduler", &suspect.key);
+pub fn run(store: Arc<dyn ClusterStore>, memory_peaks: Arc<MemoryPeaks>) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let mut quarantine = Quarantine::default();
+        let mut n_unexplained = 0;
+        loop {
+            let isolation = quarantine.isolation();
+            match session(&store, &memory_peaks, &isolation, quarantine.next_release()).await {
+                SchedulingEnd::Compacted(compacted) => {
+                    tracing::warn!(%compacted, "the scheduler fell behind the event log; rebuilding its state");
                 }
-                quarantine.add(&suspects, Instant::now());
-                n_unexplained = if suspects.is_empty() { n_unexplained + 1 } else { 0 };
-                tokio::time::sleep(RETRY.delay(n_unexplained)).await;
+                SchedulingEnd::ReleaseDue => quarantine.release_due(Instant::now()),
+                SchedulingEnd::Panicked => {
+                    let suspects = isolation.suspects();
+                    for suspect in suspects.iter().take(EVENTS_MAX) {
+                        panics::record_event(&store, "the scheduler", &suspect.key);
+                    }
+                    quarantine.add(&suspects, Instant::now());
+                    n_unexplained = if suspects.is_empty() { n_unexplained + 1 } else { 0 };
+                    tokio::time::sleep(RETRY.delay(n_unexplained)).await;
+                }
             }
         }
-    }
+    })
 }
 
 /// Why the scheduler's state has to be built again.

@@ -16,6 +16,7 @@ use copepod_base::task;
 use copepod_encryption::DataKey;
 use copepod_history::ChangeHistory;
 use copepod_replica::{Replica, ReplicaDirectory};
+use futures::future::BoxFuture;
 
 use crate::{
     MemberSettings, MembershipError,
@@ -82,23 +83,25 @@ pub struct ServerEncryption {
 
 impl ServerEncryption {
     /// Runs until it is dropped.
-    pub async fn run(self: Arc<Self>) {
-        let mut settled = DataKey::NONE;
-        loop {
-            let current = self.keys.data_keys.current_id();
-            if current != settled || current == DataKey::NONE && self.replica.view().level() >= ClusterLevel::TWO {
-                let this = self.clone();
-                match task::blocking("data key update", move || this.settle()).await {
-                    Ok(Ok(true)) => settled = current,
-                    Ok(Err(error)) => {
-                        tracing::warn!(%error, "failed to update the data keys; will retry");
-                        tokio::time::sleep(RETRY).await;
+    pub fn run(self: Arc<Self>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let mut settled = DataKey::NONE;
+            loop {
+                let current = self.keys.data_keys.current_id();
+                if current != settled || current == DataKey::NONE && self.replica.view().level() >= ClusterLevel::TWO {
+                    let this = self.clone();
+                    match task::blocking("data key update", move || this.settle()).await {
+                        Ok(Ok(true)) => settled = current,
+                        Ok(Err(error)) => {
+                            tracing::warn!(%error, "failed to update the data keys; will retry");
+                            tokio::time::sleep(RETRY).await;
+                        }
+                        _ => (),
                     }
-                    _ => (),
                 }
+                copepod_base::next_beat(CHECK_INTERVAL).await;
             }
-            copepod_base::next_beat(CHECK_INTERVAL).await;
-        }
+        })
     }
 
     /// Returns whether all files have the current key, and the former keys are gone.

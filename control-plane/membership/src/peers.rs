@@ -3,10 +3,15 @@
 //! One stream per peer carries messages in order. Raft tolerates loss, so a peer that cannot be reached costs a bounded
 //! queue and nothing else. Snapshots travel in chunks beside the stream, from the sender's file into the receiver's.
 
+mod patches;
+
 use std::{
     collections::BTreeMap,
     io::{self, Read},
-    sync::{Arc, Mutex},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -14,16 +19,24 @@ use bytes::Bytes;
 use copepod_api::{Backoff, Timestamp, User};
 use copepod_base::task;
 use copepod_binaries::from_this_build;
-use copepod_proto::peers::{
-    PeerJoinReply, PeerJoinRequest, RaftClosed, RaftMessage, RejoinReply, RejoinRequest, SnapshotChunk, SnapshotReply,
-    StateHashesReply, StateHashesRequest, peers_client::PeersClient, peers_server::Peers,
+use copepod_proto::{
+    ACCEPTS_PATCHES,
+    peers::{
+        PeerJoinReply, PeerJoinRequest, RaftClosed, RaftMessage, RejoinReply, RejoinRequest, SnapshotChunk,
+        SnapshotReply, StateHashesReply, StateHashesRequest, peers_client::PeersClient, peers_server::Peers,
+    },
 };
 use copepod_replica::{RaftMember, Replica, SnapshotDelivery, SnapshotError, Transport};
 use copepod_rpc::PeerConnections;
+use futures::{
+    StreamExt,
+    stream::{self, BoxStream},
+};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Code, Request, Response, Status, Streaming, transport::Channel};
+use tonic::{Code, Request, Response, Status, Streaming, metadata::MetadataValue, transport::Channel};
 
+use self::patches::{BatchDecoder, BatchEncoder};
 use crate::{clocks::ServerClocks, join_service::JoinService, state_hashes::RecentHashes};
 
 /// Batches of messages that may wait for a slow peer. Beyond it they are dropped and Raft sends them again.
@@ -115,10 +128,12 @@ impl Transport for PeerTransport {
 async fn stream_to(links: PeerConnections, to: RaftMember, mut messages: mpsc::Receiver<Vec<Bytes>>) {
     let mut pause = RECONNECT.first;
     while let Some(first) = messages.recv().await {
-        let mut client = client(links.channel(&to.address));
         let (outbox, outbound) = mpsc::channel::<RaftMessage>(16);
-        let call = client.raft(from_this_build(ReceiverStream::new(outbound)));
+        let accepts_patches = AtomicBool::new(false);
+        let call = call_raft(links.channel(&to.address), outbound, &accepts_patches);
         tokio::pin!(call);
+
+        let mut encoder = BatchEncoder::default();
         let mut next = Some(first);
         let mut began = false;
         loop {
@@ -132,7 +147,10 @@ async fn stream_to(links: PeerConnections, to: RaftMember, mut messages: mpsc::R
                     break;
                 }
                 permit = outbox.reserve(), if next.is_some() => match (permit, next.take()) {
-                    (Ok(permit), Some(messages)) => permit.send(RaftMessage { messages, unix_milliseconds: Timestamp::now().as_millisecond() }),
+                    (Ok(permit), Some(messages)) => {
+                        let may_patch = accepts_patches.load(Ordering::Relaxed);
+                        permit.send(encoder.encode(messages, Timestamp::now().as_millisecond(), may_patch));
+                    }
                     _ => break,
                 },
                 batch = messages.recv(), if next.is_none() => {
@@ -145,6 +163,19 @@ async fn stream_to(links: PeerConnections, to: RaftMember, mut messages: mpsc::R
         pause = if began { RECONNECT.first } else { RECONNECT.after(pause) };
         tokio::time::sleep(pause).await;
     }
+}
+
+/// Runs one stream until it ends. Servers up to version 0.3.0 respond only then, and never accept patches.
+async fn call_raft(
+    channel: Channel,
+    outbound: mpsc::Receiver<RaftMessage>,
+    accepts_patches: &AtomicBool,
+) -> Result<(), Status> {
+    let response = client(channel).raft(from_this_build(ReceiverStream::new(outbound))).await?;
+    accepts_patches.store(response.metadata().contains_key(ACCEPTS_PATCHES), Ordering::Relaxed);
+
+    response.into_inner().message().await?;
+    Ok(())
 }
 
 async fn snapshot_to(
@@ -202,6 +233,8 @@ impl PeerService {
 
 #[tonic::async_trait]
 impl Peers for PeerService {
+    type RaftStream = BoxStream<'static, Result<RaftClosed, Status>>;
+
     async fn join(&self, request: Request<PeerJoinRequest>) -> Result<Response<PeerJoinReply>, Status> {
         let request = request.into_inner();
         self.admission.server(request).await.map(Response::new)
@@ -211,18 +244,17 @@ impl Peers for PeerService {
         self.admission.rejoin(request.into_inner()).await.map(Response::new)
     }
 
-    async fn state_hashes(&self, _: Request<StateHashesRequest>) -> Result<Response<StateHashesReply>, Status> {
-        Ok(Response::new(self.hashes.reply()))
+    async fn state_hashes(&self, request: Request<StateHashesRequest>) -> Result<Response<StateHashesReply>, Status> {
+        Ok(Response::new(self.hashes.reply(request.get_ref())))
     }
 
-    async fn raft(&self, request: Request<Streaming<RaftMessage>>) -> Result<Response<RaftClosed>, Status> {
+    async fn raft(&self, request: Request<Streaming<RaftMessage>>) -> Result<Response<Self::RaftStream>, Status> {
         let sender = request.extensions().get::<User>().map(|user| user.name.clone()).unwrap_or_default();
-        let mut messages = request.into_inner();
-        while let Some(batch) = messages.message().await? {
-            self.clocks.note(sender.trim_start_matches("system:server:"), batch.unix_milliseconds);
-            self.replica.receive(batch.messages);
-        }
-        Ok(Response::new(RaftClosed {}))
+        let receiving = receive_batches(request.into_inner(), sender, self.replica.clone(), self.clocks.clone());
+
+        let mut response = Response::new(stream::once(receiving).boxed());
+        response.metadata_mut().insert(ACCEPTS_PATCHES, MetadataValue::from_static("true"));
+        Ok(response)
     }
 
     async fn snapshot(&self, request: Request<Streaming<SnapshotChunk>>) -> Result<Response<SnapshotReply>, Status> {
@@ -242,6 +274,24 @@ impl Peers for PeerService {
         taken?;
         Ok(Response::new(SnapshotReply {}))
     }
+}
+
+/// Passes a peer's messages to the replica until the stream ends.
+async fn receive_batches(
+    mut batches: Streaming<RaftMessage>,
+    sender: Arc<str>,
+    replica: Replica,
+    clocks: Arc<ServerClocks>,
+) -> Result<RaftClosed, Status> {
+    let mut decoder = BatchDecoder::default();
+    while let Some(batch) = batches.message().await? {
+        clocks.note(sender.trim_start_matches("system:server:"), batch.unix_milliseconds);
+        let Ok(messages) = decoder.decode(batch) else {
+            return Err(Status::invalid_argument("a patch does not fit the previous Raft message"));
+        };
+        replica.receive(messages);
+    }
+    Ok(RaftClosed {})
 }
 
 /// The status for the sender, which writes a new snapshot if this one was damaged.

@@ -6,6 +6,7 @@ use std::{sync::Arc, time::Duration};
 use copepod_api::encryption_status::StartProblem;
 use copepod_apiserver::OidcIssuers;
 use copepod_base::task;
+use futures::future::BoxFuture;
 use tokio::{
     sync::{Notify, watch},
     time::Instant,
@@ -44,16 +45,18 @@ impl StartCheck {
     }
 
     /// Runs until it is dropped.
-    pub async fn run(self: Arc<Self>) {
-        loop {
-            let this = self.clone();
-            if let Ok(found) = task::blocking("check of keys and files", move || this.look()).await {
-                self.last.send_replace(found);
+    pub fn run(self: Arc<Self>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            loop {
+                let this = self.clone();
+                if let Ok(found) = task::blocking("check of keys and files", move || this.look()).await {
+                    self.last.send_replace(found);
+                }
+                let StartProblems { key, file, .. } = self.problems();
+                let pause = if key.is_some() || file.is_some() { INTERVAL_WHILE_FAILING } else { INTERVAL };
+                let _ = tokio::time::timeout(pause, self.is_wanted.notified()).await;
             }
-            let StartProblems { key, file, .. } = self.problems();
-            let pause = if key.is_some() || file.is_some() { INTERVAL_WHILE_FAILING } else { INTERVAL };
-            let _ = tokio::time::timeout(pause, self.is_wanted.notified()).await;
-        }
+        })
     }
 
     /// Those of the last check.

@@ -8,6 +8,7 @@ mod answers;
 mod delivery;
 mod disks;
 mod internal_errors;
+mod last_quorum;
 mod measurements;
 mod metrics;
 mod node_loss;
@@ -34,10 +35,12 @@ use copepod_diagnosis::{FindingSubject, REPORT_BUG};
 use copepod_nodes::{NodeHub, TrafficReader};
 use copepod_replica::Replica;
 use copepod_store::ClusterStore;
+use futures::future::BoxFuture;
 
 pub use disks::{DiskWatch, ServerDisk};
 use internal_errors::PanicReport;
 pub use internal_errors::ServerPanics;
+pub use last_quorum::LastQuorum;
 pub use node_loss::LossWatch;
 use notifier::Notifier;
 pub use observations::ServerObservations;
@@ -76,16 +79,18 @@ pub struct ClusterAlerts {
 
 impl ClusterAlerts {
     /// A task of the leader. `renewed` is when the previous leader last renewed its Lease.
-    pub async fn lead(self: Arc<Self>, renewed: Option<Timestamp>) {
-        let measured = measurements::MeasuredSymptoms::default();
-        *lock(&self.webhook_refusals) = WebhookRefusals::default();
-        tokio::join!(
-            self.disks.run(&*self.store),
-            self.losses.run(&*self.store),
-            measured.run(&*self.store, &*self.tunnels),
-            self.states.run(&self.replica, &self.name),
-            self.evaluate(&measured, renewed)
-        );
+    pub fn lead(self: Arc<Self>, renewed: Option<Timestamp>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let measured = measurements::MeasuredSymptoms::default();
+            *lock(&self.webhook_refusals) = WebhookRefusals::default();
+            tokio::join!(
+                self.disks.run(&*self.store),
+                self.losses.run(&*self.store),
+                measured.run(&*self.store, &*self.tunnels),
+                self.states.run(&self.replica, &self.name),
+                self.evaluate(&measured, renewed)
+            );
+        })
     }
 
     async fn evaluate(&self, measured: &measurements::MeasuredSymptoms, renewed: Option<Timestamp>) {
@@ -178,8 +183,10 @@ impl ClusterAlerts {
     }
 
     /// A task of every server.
-    pub async fn watch_this_server(self: Arc<Self>) {
-        tokio::join!(self.outages.run(&self.name, &self.replica), self.report_own_alerts());
+    pub fn watch_this_server(self: Arc<Self>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            tokio::join!(self.outages.run(&self.name, &self.replica), self.report_own_alerts());
+        })
     }
 
     async fn report_own_alerts(&self) {

@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use axum::{Router, extract::State, middleware, routing::post};
 use bytes::Bytes;
 use copepod_api::{
-    Key, RequestCounts, Resource, Timestamp,
+    CollectMap, Key, RequestCounts, Resource, Timestamp,
     node::resource_usage::CpuAndMemory,
     resource::{INGRESSES, NAMESPACES, NODES, PODS},
 };
@@ -16,6 +16,7 @@ use copepod_history::{UsagePoint, UsageRow, UsageSeries, workload_of};
 use copepod_nodes::{NodeHub, TrafficReader};
 use copepod_rpc::caller_authorization;
 use copepod_store::{ClusterStore, LeaderLocation, View};
+use futures::future::BoxFuture;
 use http::StatusCode;
 use tokio::time::{sleep, timeout};
 
@@ -56,27 +57,35 @@ pub fn router(sink: Option<UsageSink>) -> Router {
     Router::new().route(PATH, post(take)).route_layer(authorize).with_state(sink)
 }
 
-pub async fn run(cluster: Arc<dyn ClusterStore>, hub: Arc<NodeHub>, sink: UsageSink, peers: Forwarder) {
-    let mut restarts = None;
-    let mut clock = ClockWatch::default();
-    loop {
-        let is_large = cluster.view().count(&PODS) > PODS_MANY;
-        sleep(if is_large { INTERVAL_WITH_MANY } else { INTERVAL }).await;
-        let before = restarts.take();
-        if clock.has_stepped_ahead_within(PAUSE_AFTER_STEP) || !matches!(cluster.leader(), LeaderLocation::Here) {
-            continue;
+pub fn run(
+    cluster: Arc<dyn ClusterStore>,
+    hub: Arc<NodeHub>,
+    sink: UsageSink,
+    peers: Forwarder,
+) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let mut restarts = None;
+        let mut clock = ClockWatch::default();
+        loop {
+            let is_large = cluster.view().count(&PODS) > PODS_MANY;
+            sleep(if is_large { INTERVAL_WITH_MANY } else { INTERVAL }).await;
+            let before = restarts.take();
+            if clock.has_stepped_ahead_within(PAUSE_AFTER_STEP) || !matches!(cluster.leader(), LeaderLocation::Here) {
+                continue;
+            }
+            let (view, hub) = (cluster.view(), hub.clone());
+            let sampled = task::blocking("usage sample", move || {
+                let (row, restarts) = sample(&view, &hub, before.as_ref());
+                (row.encode(), restarts)
+            });
+            let Ok((Ok(row), counts)) = sampled.await else { continue };
+            restarts = Some(counts);
+            let (row, addresses) = (Bytes::from(row), (sink.history.peers)());
+            let sends: Vec<_> =
+                addresses.iter().map(|to| timeout(SEND_MAX, peers.post(to, PATH, row.clone()))).collect();
+            futures::future::join(store(sink.clone(), row.clone()), futures::future::join_all(sends)).await;
         }
-        let (view, hub) = (cluster.view(), hub.clone());
-        let sampled = task::blocking("usage sample", move || {
-            let (row, restarts) = sample(&view, &hub, before.as_ref());
-            (row.encode(), restarts)
-        });
-        let Ok((Ok(row), counts)) = sampled.await else { continue };
-        restarts = Some(counts);
-        let (row, addresses) = (Bytes::from(row), (sink.history.peers)());
-        let sends: Vec<_> = addresses.iter().map(|to| timeout(SEND_MAX, peers.post(to, PATH, row.clone()))).collect();
-        futures::future::join(store(sink.clone(), row.clone()), futures::future::join_all(sends)).await;
-    }
+    })
 }
 
 async fn store(sink: UsageSink, sample: Bytes) {
@@ -142,7 +151,7 @@ fn point(used: CpuAndMemory, restarts: u64) -> UsagePoint {
 /// The requests of each route since this reader's last call.
 pub(crate) fn route_traffic(hub: &NodeHub, reader: TrafficReader) -> BTreeMap<Key, RequestCounts> {
     let taken = hub.take_route_traffic(reader).into_iter();
-    taken.filter_map(|(route, counts)| Some((route_key(&route)?, counts))).collect()
+    taken.filter_map(|(route, counts)| Some((route_key(&route)?, counts))).collect_map()
 }
 
 /// Gateways call a route `httproute/NAMESPACE/NAME`.

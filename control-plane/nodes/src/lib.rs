@@ -23,6 +23,7 @@ mod sessions;
 
 pub use certificates::join::CredentialIssuer;
 pub use certificates::serving::CallerAddress;
+pub use leases::NodeLeases;
 pub use reports::demand::{GatewayDemand, TrafficReader};
 pub use service::NodeService;
 pub use sessions::hub::NodeHub;

@@ -17,7 +17,7 @@ use copepod_proto::nodes::{
 };
 use copepod_store::{ClusterStore, LeaderLocation};
 use copepod_upgrades::BuildInfo;
-use futures::{Stream, StreamExt};
+use futures::{Stream, StreamExt, future::BoxFuture};
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -34,7 +34,7 @@ use crate::{
         history_mark, references,
     },
     health_monitor::{self, left_behind::LeftBehind},
-    leases,
+    leases::NodeLeases,
     relay::Relay,
     reports::{mesh, ports, seen_at, status},
     sessions::{
@@ -54,32 +54,40 @@ pub struct NodeService {
     hub: Arc<NodeHub>,
     issuer: Arc<dyn CredentialIssuer>,
     relay: Arc<Relay>,
+    leases: Arc<NodeLeases>,
 }
 
 impl NodeService {
     pub fn new(store: Arc<dyn ClusterStore>, hub: Arc<NodeHub>, issuer: Arc<dyn CredentialIssuer>) -> NodeService {
-        NodeService { store, hub, issuer, relay: Arc::default() }
+        let leases = Arc::new(NodeLeases::new(store.clone(), hub.clone()));
+        NodeService { store, hub, issuer, relay: Arc::default(), leases }
     }
 
     /// Does the leader's work for nodes: sends deltas to all sessions, watches the nodes' health, renews their leases,
     /// and writes the events that agents report. Runs until dropped; then call `stop_leading`. `has_moved`: nodes
     /// have not been told of this server's present address.
-    pub async fn lead(&self, has_moved: bool) {
-        let left_behind = if has_moved { LeftBehind::all(&self.store.view()) } else { LeftBehind::default() };
-        health_monitor::assume_alive(&self.hub, &self.store.view());
-        tokio::select! {
-            () = dispatch(self.store.clone(), self.hub.clone(), self.issuer.clone()) => (),
-            () = health_monitor::watch(self.store.clone(), self.hub.clone(), left_behind) => (),
-            () = leases::renew(&*self.store, &self.hub) => (),
-            () = applied_routes::confirm_routes(&*self.store, &self.hub) => (),
-            () = self.hub.count() => (),
-            () = self.hub.news.write(&*self.store) => (),
-        }
+    pub fn lead(&self, has_moved: bool) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let left_behind = if has_moved { LeftBehind::all(&self.store.view()) } else { LeftBehind::default() };
+            health_monitor::assume_alive(&self.hub, &self.store.view());
+            tokio::select! {
+                () = dispatch(self.store.clone(), self.hub.clone(), self.issuer.clone()) => (),
+                () = health_monitor::watch(self.store.clone(), self.hub.clone(), left_behind) => (),
+                () = self.leases.run() => (),
+                () = applied_routes::confirm_routes(&*self.store, &self.hub) => (),
+                () = self.hub.count() => (),
+                () = self.hub.news.write(&*self.store) => (),
+            }
+        })
     }
 
     /// Returns when every living node has said that its data path contains a revision; at once if there is none.
     pub async fn until_programmed(&self, revision: Revision) {
         self.hub.until_programmed(revision).await;
+    }
+
+    pub fn leases(&self) -> Arc<NodeLeases> {
+        self.leases.clone()
     }
 
     pub fn demand(&self) -> Arc<crate::GatewayDemand> {

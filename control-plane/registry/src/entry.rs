@@ -8,6 +8,7 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
+use bytes::Bytes;
 use copepod_api::{
     DeleteOptions, Key, Kind, Object, Request, RequestTarget, Resource, Status, StatusResult, Subresource, Timestamp,
     WriteResponse,
@@ -426,6 +427,13 @@ impl KindEntry {
             Some(stored) => Cow::Borrowed(&stored.api_version),
             None => Cow::Owned(self.kind.api_version()),
         }
+    }
+
+    /// Returns the JSON of what `show` returns, usually without making another `Object`.
+    pub fn show_bytes(&self, object: &Arc<Object>) -> Bytes {
+        let fills = self.definition.as_ref().is_some_and(|definition| definition.fills);
+        let text = object.bytes();
+        if !fills && text.starts_with(&self.head) { text } else { self.show(object).bytes() }
     }
 
     /// The same as `show`, as a value for a caller that only reads it.

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
-    Key, Object, RequestTarget, Status, StatusResult,
+    CollectMap, Key, Object, RequestTarget, Status, StatusResult,
     json::{self, at},
     releases::{
         Release,
@@ -119,7 +119,7 @@ fn with_managers(mut snapshot: Value, object: &Object) -> Value {
 
 fn manifests_by_key(view: &View, release: &Release) -> BTreeMap<Key, Value> {
     let members = members_of(view, release).into_iter();
-    members.map(|(object, manifest)| (object.key(&release.metadata.namespace), manifest)).collect()
+    members.map(|(object, manifest)| (object.key(&release.metadata.namespace), manifest)).collect_map()
 }
 
 fn is_equal(manifest: &Value, snapshot: &Value) -> bool {

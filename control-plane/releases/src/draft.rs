@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
-    ClusterLevel, Key, Patch, Request, RequestAction, RequestTarget, Status, StatusResult,
+    ClusterLevel, CollectMap, Key, Patch, Request, RequestAction, RequestTarget, Status, StatusResult,
     compose::{PROJECT_LABEL, SERVICE_LABEL},
     releases::{
         MIGRATION, NOT_RECORDED, RELEASE_CONFLICT, Release, ReleaseCause, ReleaseHistory, ReleaseOrder, ReleaseSpec,
@@ -111,7 +111,7 @@ impl ReleaseDraft {
     fn follow_earlier_releases(&mut self, view: &View) {
         let ReleaseDraft { namespace, history, spec, content, .. } = self;
         let earlier = history.all().iter().rev().flat_map(|release| &release.spec.objects);
-        let earlier: BTreeMap<Key, bool> = earlier.map(|object| (object.key(namespace), object.predates)).collect();
+        let earlier: BTreeMap<Key, bool> = earlier.map(|object| (object.key(namespace), object.predates)).collect_map();
         let not_run = history.live().into_iter().flat_map(|live| &live.spec.objects);
         let not_run: Vec<_> = not_run.filter(|object| object.resource() == JOBS && object.step.is_none()).collect();
         for object in &mut spec.objects {
@@ -151,7 +151,7 @@ impl ReleaseDraft {
         let deleted = self.content.deletions.iter().map(|(target, _)| (target.key(), &Value::Null));
 
         let targets = applied.chain(deleted);
-        targets.filter(|(key, _)| !is_record(key) && ["", &self.namespace].contains(&key.namespace())).collect()
+        targets.filter(|(key, _)| !is_record(key) && ["", &self.namespace].contains(&key.namespace())).collect_map()
     }
 
     pub(crate) fn lost_image(&self, view: &View) -> Option<&str> {
@@ -185,7 +185,7 @@ impl ReleaseDraft {
                 Some(_) => writes::failed_job(view, &self.namespace, job).map(|_| (key, true)),
             }
         };
-        self.spec.objects.iter().filter(|object| object.resource() == JOBS).filter_map(is_run).collect()
+        self.spec.objects.iter().filter(|object| object.resource() == JOBS).filter_map(is_run).collect_map()
     }
 }
 

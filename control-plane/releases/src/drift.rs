@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
-    Object,
+    CollectMap, Object,
     compose::pod_template,
     config_copies::{PINS, RECONFIGURED},
     hex,
@@ -39,7 +39,7 @@ pub fn own_template(workload: &Value) -> Value {
 pub fn templates(view: &View, namespace: &str, spec: &ReleaseSpec) -> BTreeMap<String, String> {
     workloads(view, namespace, spec)
         .filter_map(|it| Some((it.label(), hash(view.object(&it.key(namespace))?))))
-        .collect()
+        .collect_map()
 }
 
 /// Returns `ReleaseStatus::changed`.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
-    Key, Request, Status, StatusResult, Timestamp, group_version,
+    CollectMap, Key, Request, Status, StatusResult, Timestamp, group_version,
     json::{self, at, text_at},
     releases::{
         Release, ReleaseCause, ReleaseHistory, ReleasePhase, ReleaseSpec, ReleasedObject, content::ReleaseContent,
@@ -72,7 +72,7 @@ pub fn revert_rollout(
     let marks = ProjectMarks::new(&failed.spec.project, &content.manifests);
     let keys = failed.spec.objects.iter().map(|object| object.key(namespace));
     let mut unchanged: BTreeMap<Key, Member> =
-        keys.zip(failed.spec.objects.iter().cloned().zip(content.manifests)).collect();
+        keys.zip(failed.spec.objects.iter().cloned().zip(content.manifests)).collect_map();
     unchanged.retain(|key, _| is_restorable(&key.resource) && !restored.contains_key(key) && !created.contains(key));
     unchanged.retain(|key, _| !marks.is_taken(view, key));
 

@@ -5,7 +5,7 @@
 //! rollback replaces as a whole.
 
 use copepod_api::{
-    Object,
+    CollectMap, Object,
     compose::ALL_PORTS_ANNOTATION,
     json::{self, at, find_mut, list_at, set_field, text_at},
     resource::{CONFIG_MAPS, SECRETS, SERVICES},
@@ -105,7 +105,7 @@ fn select(value: &Value, fields: &Value) -> Value {
         Value::Object(members) => {
             let selected =
                 |(name, member)| Some((String::clone(name), select(member, fields.get(&format!("f:{name}"))?)));
-            Value::Object(members.iter().filter_map(selected).collect())
+            Value::Object(members.iter().filter_map(selected).collect_map())
         }
         Value::Array(items) => items.iter().filter_map(|item| select_item(item, fields)).collect(),
         scalar => scalar.clone(),

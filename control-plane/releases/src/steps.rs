@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
-    Resource, Status, StatusResult,
+    CollectMap, Resource, Status, StatusResult,
     compose::{COMPLETED, DEPENDS_ON, PROJECT_LABEL, pod_template},
     json::set_field,
     releases::{MIGRATION, Release, ReleaseHistory, ReleasedObject},
@@ -115,9 +115,9 @@ fn dependencies(workload: &Value) -> impl Iterator<Item = (&str, &str)> {
 /// The steps of the migrations, and of the services that these need.
 fn early_services(members: &[Member]) -> StatusResult<BTreeMap<String, u32>> {
     let services = members.iter().filter(|(object, _)| !object.service.is_empty());
-    let services: BTreeMap<&str, &Member> = services.map(|member| (member.0.service.as_str(), member)).collect();
+    let services: BTreeMap<&str, &Member> = services.map(|member| (member.0.service.as_str(), member)).collect_map();
     let migrations = services.iter().filter(|(_, (object, _))| object.migration);
-    let mut steps: BTreeMap<String, u32> = migrations.map(|(name, _)| ((*name).to_owned(), 0)).collect();
+    let mut steps: BTreeMap<String, u32> = migrations.map(|(name, _)| ((*name).to_owned(), 0)).collect_map();
     for _ in 0..2 * CHAIN_MAX {
         let before = steps.clone();
         for name in before.keys() {

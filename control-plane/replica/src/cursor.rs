@@ -19,6 +19,11 @@ use crate::{LogReserveLeft, RaftHalt, StateCheckpoint};
 /// Events returned at once; the next call returns more.
 const EVENTS_A_ROUND: usize = 512;
 
+/// Old events are dropped in rounds, at writes. Because an idle cluster writes rarely, a write runs one round for each of
+/// these intervals since the previous write, up to the limit.
+const EXPIRY_INTERVAL_SECONDS: i64 = 10;
+const EXPIRY_ROUNDS_MAX: i64 = 30;
+
 /// What the Raft thread publishes and all other threads read.
 pub struct PublishedState {
     view: ArcSwap<View>,
@@ -81,6 +86,7 @@ impl PublishedState {
     /// of each transaction.
     pub fn publish(&self, view: View, events: Vec<WatchEvent>, times: impl Iterator<Item = (Revision, Timestamp)>) {
         let (revision, now) = (view.revision(), view.at());
+        let idle_seconds = now.duration_since(self.view.load().at()).as_secs();
         self.view.store(Arc::new(view));
         let mut resources = Vec::new();
         for event in &events {
@@ -96,7 +102,9 @@ impl PublishedState {
             for event in events {
                 history.0.push(event);
             }
-            history.0.expire(revision, now);
+            for _ in 0..(idle_seconds / EXPIRY_INTERVAL_SECONDS).clamp(1, EXPIRY_ROUNDS_MAX) {
+                history.0.expire(revision, now);
+            }
             history.1 = revision;
         }
         self.changed.send_replace(revision);
@@ -283,6 +291,17 @@ mod tests {
         assert_eq!([n_ready(), n_ready()], [Poll::Ready(EVENTS_A_ROUND), Poll::Ready(1)]);
         write(&published, PODS, 0);
         assert_eq!([n_ready(), n_ready()], [Poll::Ready(1), Poll::Pending]);
+    }
+
+    #[test]
+    fn the_rare_writes_of_an_idle_cluster_drop_many_old_events() {
+        let published = PublishedState::new(View::default());
+        (0..1000).for_each(|_| write(&published, PODS, 0));
+        write(&published, PODS, 1);
+        assert!(published.watch(None, Revision(900)).take().is_ok());
+
+        write(&published, PODS, 2);
+        assert!(published.watch(None, Revision(900)).take().is_err());
     }
 
     #[test]

@@ -23,12 +23,15 @@ use copepod_base::{
     task,
 };
 use copepod_encryption::DataKeys;
-use nix::fcntl::{FallocateFlags, fallocate};
+use nix::fcntl::{FallocateFlags, OFlag, fallocate};
 
 /// How long the log's fdatasync takes in this process. The bounds are etcd's.
 pub static LOG_FSYNC_SECONDS: copepod_api::AtomicHistogram<14> = copepod_api::AtomicHistogram::new([
     0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128, 0.256, 0.512, 1.024, 2.048, 4.096, 8.192,
 ]);
+
+/// With less free space than this, the next allocation may fail.
+const NEARLY_FULL_BYTES: u64 = 1024 * 1024;
 
 /// Files by name, in one directory. Only the Raft thread uses it, and waits for each call.
 pub trait ReplicaDisk: Send + 'static {
@@ -43,6 +46,19 @@ pub trait ReplicaDisk: Send + 'static {
     /// How long the last `sync` took, once. A disk without a clock does not know.
     fn take_sync_time(&mut self) -> Option<Duration> {
         None
+    }
+    /// Blocks while the file system accepts no writes, as a frozen one does. Nothing is written.
+    fn probe_file_system(&mut self, _name: &str) -> io::Result<()> {
+        Ok(())
+    }
+    /// Reads from the device, bypassing the page cache, and returns how long that took. It fails if the file is no
+    /// longer writable. Nothing is written.
+    fn probe_device(&mut self, _name: &str) -> io::Result<Duration> {
+        Ok(Duration::ZERO)
+    }
+    /// Returns whether the file system reports almost no free space.
+    fn is_nearly_full(&self) -> bool {
+        false
     }
     /// Overwrites a part of a file without waiting for the disk: the kernel makes it durable some time later.
     fn write_at(&mut self, name: &str, offset: u64, bytes: &[u8]) -> io::Result<()>;
@@ -222,6 +238,10 @@ impl ReplicaDirectory {
     }
 }
 
+/// A buffer with the alignment that `O_DIRECT` requires.
+#[repr(align(4096))]
+struct AlignedBlock([u8; 4096]);
+
 impl ReplicaDisk for ReplicaDirectory {
     fn list(&self) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
@@ -274,6 +294,25 @@ impl ReplicaDisk for ReplicaDirectory {
 
     fn take_sync_time(&mut self) -> Option<Duration> {
         self.sync_time.take()
+    }
+
+    fn probe_file_system(&mut self, name: &str) -> io::Result<()> {
+        // Linux waits for a frozen file system before it looks at the length. `write_all_at` would skip the call.
+        self.file(name)?.write_at(&[], 0).map(drop)
+    }
+
+    fn probe_device(&mut self, name: &str) -> io::Result<Duration> {
+        let began = std::time::Instant::now();
+        self.probe_file_system(name)?;
+
+        let flags = OFlag::O_DIRECT | OFlag::O_NOATIME;
+        let file = fs::File::options().read(true).write(true).custom_flags(flags.bits()).open(self.place(name))?;
+        let mut block = AlignedBlock([0; 4096]);
+        file.read_at(&mut block.0, 0).map(|_| began.elapsed())
+    }
+
+    fn is_nearly_full(&self) -> bool {
+        DiskReading::of(&self.path).is_ok_and(|disk| disk.available < NEARLY_FULL_BYTES)
     }
 
     fn write_at(&mut self, name: &str, offset: u64, bytes: &[u8]) -> io::Result<()> {

@@ -13,7 +13,7 @@ mod replay;
 mod reserve;
 pub mod salvage;
 
-use std::{collections::VecDeque, io, path::PathBuf, sync::Arc};
+use std::{collections::VecDeque, io, path::PathBuf, sync::Arc, time::Duration};
 
 use copepod_encryption::{DataKey, DataKeys};
 use prost::Message as _;
@@ -292,15 +292,30 @@ impl<D: ReplicaDisk> DiskLog<D> {
         Ok(())
     }
 
-    /// Writes the synced position again. That changes nothing and waits for no sync, but blocks on a file system that
-    /// hangs. This also refills the reserve, which finds out that the disk is full, or that it has space again.
+    /// Blocks on a file system that hangs. This also refills the reserve, which finds out that the disk is full, or that
+    /// it has space again.
     pub fn probe_disk(&mut self) {
-        if let Ok(synced) = SyncedPosition::read(&self.disk) {
-            self.position_writer.write(&mut self.disk, synced);
+        let Some(last) = self.segments.back() else { return };
+
+        // The next append or `probe_device` reports an error.
+        let _ = self.disk.probe_file_system(&last.name);
+        self.reserve.refill(&mut self.disk, &last.name, last.bytes);
+    }
+
+    /// Checks the device of a log that is not being written to. Returns how long a read took.
+    pub fn probe_device(&mut self) -> io::Result<Duration> {
+        let Some(last) = self.segments.back() else { return Ok(Duration::ZERO) };
+
+        if self.disk.is_nearly_full() {
+            self.reserve.probe(&mut self.disk, &last.name, last.bytes);
         }
-        if let Some(last) = self.segments.back() {
-            self.reserve.refill(&mut self.disk, &last.name, last.bytes);
-        }
+        self.disk.probe_device(&last.name)
+    }
+
+    /// Appends and syncs a frame that only repeats the hard state.
+    pub fn repeat_hard_state(&mut self) -> Result<(), LogError> {
+        let hard_state = self.hard_state.clone();
+        self.append(&mut Vec::new(), Some(&hard_state), true)
     }
 
     /// Returns what remains of the reserve, if the disk is full.

@@ -10,7 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use copepod_api::{ClusterGeneration, Resource, Revision, Timestamp, Txn};
+use copepod_api::{ClusterGeneration, CollectMap, Resource, Revision, Timestamp, Txn};
 use copepod_encryption::DataKeys;
 use copepod_store::{LogProgress, LogStall, View, WatchEvent};
 use tokio::sync::{oneshot, watch};
@@ -343,7 +343,8 @@ impl Replica {
     /// Writes a view as a snapshot, in a stream, and returns its size in bytes. This may take long: call it on a thread
     /// that may block.
     pub fn save(&self, view: &View, out: &mut dyn FnMut(&[u8]) -> io::Result<()>) -> io::Result<u64> {
-        let members: BTreeMap<u64, RaftMember> = self.members().into_iter().map(|member| (member.id, member)).collect();
+        let members: BTreeMap<u64, RaftMember> =
+            self.members().into_iter().map(|member| (member.id, member)).collect_map();
         let last_id = members.keys().next_back().copied().unwrap_or_default();
         let state = SnapshotState {
             view: view.clone(),

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use copepod_api::{
-    DeleteOptions, Key, Object, Patch, Plan, Request, RequestAction, Timestamp, TypedObject, User,
+    DeleteOptions, FromJson, Key, Object, Patch, Plan, Request, RequestAction, Timestamp, TypedObject, User,
     json::set_field,
     k8s_openapi::api::core::v1::{
         Event as CoreEvent, Namespace, PersistentVolume, PersistentVolumeClaim, Pod, PodCondition, PodStatus,
@@ -14,7 +14,7 @@ use copepod_api::{
 };
 use copepod_store::View;
 use serde::Deserialize;
-use serde_json::json;
+use serde_json::{json, value::RawValue};
 
 use crate::{
     NAME,
@@ -149,10 +149,17 @@ impl SchedulingDecisions {
     /// can be large.
     fn condition_update(&self, pod: &Arc<Object>, reason: &str, message: &str, node: Option<&str>) -> Option<Request> {
         #[derive(Deserialize)]
-        struct OnlyStatus {
-            status: Option<PodStatus>,
+        struct OnlyStatus<'a> {
+            #[serde(borrow)]
+            status: Option<&'a RawValue>,
         }
-        let status = serde_json::from_slice::<OnlyStatus>(&pod.bytes()).ok()?.status.unwrap_or_default();
+
+        let text = pod.bytes();
+        let status = match serde_json::from_slice::<OnlyStatus>(&text).ok()?.status {
+            Some(status) => PodStatus::from_json(status.get().as_bytes()).ok()?,
+            None => PodStatus::default(),
+        };
+
         let mut conditions = status.conditions.unwrap_or_default();
         let known = conditions.iter().find(|condition| condition.type_ == "PodScheduled");
         let is_said = known.is_some_and(|known| {

@@ -19,7 +19,7 @@ use copepod_api::{Object, Status, Timestamp, resource::BACKUP_SCHEDULES, time};
 use copepod_base::{lock, task};
 use futures::{
     StreamExt,
-    future::{AbortHandle, abortable},
+    future::{AbortHandle, BoxFuture, abortable},
     stream::FuturesUnordered,
 };
 use serde_json::json;
@@ -45,39 +45,41 @@ const BACKOFF: [Duration; 4] =
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Runs until dropped.
-pub async fn run(backups: Arc<ClusterBackups>) {
-    let elected = Instant::now();
-    let mut steps = FuturesUnordered::new();
-    // The schedules that are in a step, by their uids.
-    let mut busy = BTreeMap::<String, AbortHandle>::new();
-    loop {
-        let view = backups.store.view();
-        let mut changes = backups.store.watch(Some(BACKUP_SCHEDULES), view.revision());
-        let schedules: Vec<Arc<Object>> = view.objects(&BACKUP_SCHEDULES, None).cloned().collect();
-        drop(view);
-        let deleted = busy.iter().filter(|(uid, _)| schedules.iter().all(|schedule| schedule.meta.uid != **uid));
-        deleted.for_each(|(_, step)| step.abort());
-        let mut pause = PAUSE_MAX;
-        for schedule in schedules {
-            let (uid, now) = (schedule.meta.uid.clone(), Timestamp::now());
-            if busy.contains_key(&uid) {
-                continue;
-            }
-            match task::contain("backup schedule", &schedule.key, || timing::next_step(schedule.value(), now)) {
-                Ok(Step::Wait(Some(until))) => pause = pause.min(until.duration_since(now).unsigned_abs()),
-                Ok(Step::Wait(None)) | Err(_) => (),
-                Ok(step) => {
-                    let (work, handle) = abortable(carry_out(&backups, schedule, step, elected));
-                    busy.insert(uid.clone(), handle);
-                    steps.push(async move { (uid, work.await) });
+pub fn run(backups: Arc<ClusterBackups>) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let elected = Instant::now();
+        let mut steps = FuturesUnordered::new();
+        // The schedules that are in a step, by their uids.
+        let mut busy = BTreeMap::<String, AbortHandle>::new();
+        loop {
+            let view = backups.store.view();
+            let mut changes = backups.store.watch(Some(BACKUP_SCHEDULES), view.revision());
+            let schedules: Vec<Arc<Object>> = view.objects(&BACKUP_SCHEDULES, None).cloned().collect();
+            drop(view);
+            let deleted = busy.iter().filter(|(uid, _)| schedules.iter().all(|schedule| schedule.meta.uid != **uid));
+            deleted.for_each(|(_, step)| step.abort());
+            let mut pause = PAUSE_MAX;
+            for schedule in schedules {
+                let (uid, now) = (schedule.meta.uid.clone(), Timestamp::now());
+                if busy.contains_key(&uid) {
+                    continue;
+                }
+                match task::contain("backup schedule", &schedule.key, || timing::next_step(schedule.value(), now)) {
+                    Ok(Step::Wait(Some(until))) => pause = pause.min(until.duration_since(now).unsigned_abs()),
+                    Ok(Step::Wait(None)) | Err(_) => (),
+                    Ok(step) => {
+                        let (work, handle) = abortable(carry_out(&backups, schedule, step, elected));
+                        busy.insert(uid.clone(), handle);
+                        steps.push(async move { (uid, work.await) });
+                    }
                 }
             }
+            tokio::select! {
+                Some((uid, _)) = steps.next() => drop(busy.remove(&uid)),
+                _ = tokio::time::timeout(pause, changes.next()) => (),
+            }
         }
-        tokio::select! {
-            Some((uid, _)) = steps.next() => drop(busy.remove(&uid)),
-            _ = tokio::time::timeout(pause, changes.next()) => (),
-        }
-    }
+    })
 }
 
 async fn carry_out(backups: &Arc<ClusterBackups>, schedule: Arc<Object>, step: Step, elected: Instant) {

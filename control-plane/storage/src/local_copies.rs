@@ -14,7 +14,7 @@ use copepod_controllers::storage::local::{
     snapshots::{SNAPSHOT_CONTENTS, SNAPSHOTS},
     tasks::LocalTask,
 };
-use futures::{StreamExt, stream::FuturesUnordered};
+use futures::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use tokio::{sync::Semaphore, time::Instant};
 
 use crate::backups::ClusterBackups;
@@ -55,29 +55,31 @@ impl CopyQueue {
 }
 
 /// Runs until dropped.
-pub async fn run(backups: Arc<ClusterBackups>) {
-    let (mut under_way, mut busy) = (FuturesUnordered::new(), BTreeSet::<Key>::new());
-    let (mut queue, mut backoffs) = (CopyQueue::default(), BTreeMap::<String, Duration>::new());
-    loop {
-        let view = backups.store.view();
-        let [mut volumes, mut contents, mut snapshots] = [PERSISTENT_VOLUMES, SNAPSHOT_CONTENTS, SNAPSHOTS]
-            .map(|resource| backups.store.watch(Some(resource), view.revision()));
-        let tasks = LocalTask::all(&view);
-        let ids: BTreeSet<String> = tasks.iter().map(id_of).collect();
-        backoffs.retain(|id, _| ids.contains(id));
-        for task in tasks.into_iter().filter(|task| busy.insert(task.object.key.clone())) {
-            let backoff = backoffs.entry(id_of(&task)).and_modify(|it| *it = BACKOFF.after(*it));
-            let (backoff, turn) = (*backoff.or_insert(BACKOFF.first), queue.turn(&namespace_of(&task)));
-            under_way.push(carry_out(backups.clone(), turn, task, backoff));
+pub fn run(backups: Arc<ClusterBackups>) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let (mut under_way, mut busy) = (FuturesUnordered::new(), BTreeSet::<Key>::new());
+        let (mut queue, mut backoffs) = (CopyQueue::default(), BTreeMap::<String, Duration>::new());
+        loop {
+            let view = backups.store.view();
+            let [mut volumes, mut contents, mut snapshots] = [PERSISTENT_VOLUMES, SNAPSHOT_CONTENTS, SNAPSHOTS]
+                .map(|resource| backups.store.watch(Some(resource), view.revision()));
+            let tasks = LocalTask::all(&view);
+            let ids: BTreeSet<String> = tasks.iter().map(id_of).collect();
+            backoffs.retain(|id, _| ids.contains(id));
+            for task in tasks.into_iter().filter(|task| busy.insert(task.object.key.clone())) {
+                let backoff = backoffs.entry(id_of(&task)).and_modify(|it| *it = BACKOFF.after(*it));
+                let (backoff, turn) = (*backoff.or_insert(BACKOFF.first), queue.turn(&namespace_of(&task)));
+                under_way.push(carry_out(backups.clone(), turn, task, backoff));
+            }
+            drop(view);
+            tokio::select! {
+                Some(key) = under_way.next(), if !under_way.is_empty() => drop(busy.take(&key)),
+                _ = volumes.next() => (),
+                _ = contents.next() => (),
+                _ = snapshots.next() => (),
+            }
         }
-        drop(view);
-        tokio::select! {
-            Some(key) = under_way.next(), if !under_way.is_empty() => drop(busy.take(&key)),
-            _ = volumes.next() => (),
-            _ = contents.next() => (),
-            _ = snapshots.next() => (),
-        }
-    }
+    })
 }
 
 /// Tells the removal of a snapshot from its copy.

@@ -19,7 +19,7 @@ use std::{
 
 use bytes::Bytes;
 use copepod_api::{
-    ClusterGeneration, ClusterLevel, EncodedObject, Key, Object, Op, Precondition, Timestamp,
+    ClusterGeneration, ClusterLevel, CollectMap, EncodedObject, Key, Object, Op, Precondition, Timestamp,
     backups::RESTORES_NAMESPACE,
     json::set_field,
     resource::{BACKUP_SCHEDULES, NAMESPACES, PERSISTENT_VOLUME_CLAIMS},
@@ -98,7 +98,7 @@ pub fn write_upgrade_backup(backups: &ClusterBackups, view: &View, path: &Path) 
 /// What precedes the snapshot in a backup that is taken now.
 pub fn backup_beginning(backups: &ClusterBackups) -> io::Result<Vec<u8>> {
     let keys = backups.keys.shared().map_err(io::Error::other)?;
-    let keys = keys.into_iter().map(|(name, text)| (name, String::from_utf8_lossy(&text).into_owned())).collect();
+    let keys = keys.into_iter().map(|(name, text)| (name, String::from_utf8_lossy(&text).into_owned())).collect_map();
     Ok(beginning(&BackupHeader { cluster: backups.replica.cluster_id(), taken: Timestamp::now(), keys })?)
 }
 

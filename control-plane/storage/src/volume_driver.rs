@@ -46,12 +46,14 @@ const QUORUM_RETRY: Duration = Duration::from_millis(200);
 const REMOVAL_RETRY: Duration = Duration::from_secs(2);
 
 /// Runs on the leader until dropped.
-pub async fn run(service: Arc<VolumeService>) {
-    loop {
-        // The panic is logged and raises an alert. A new core continues as a new leader would.
-        VolumeDriver::new(service.clone()).run_until_panic().await;
-        sleep(PANIC_RETRY).await;
-    }
+pub fn run(service: Arc<VolumeService>) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        loop {
+            // The panic is logged and raises an alert. A new core continues as a new leader would.
+            VolumeDriver::new(service.clone()).run_until_panic().await;
+            sleep(PANIC_RETRY).await;
+        }
+    })
 }
 
 struct VolumeDriver {

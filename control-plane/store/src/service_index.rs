@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
 use copepod_api::{
-    NamespacedName, Object, StringMap,
+    CollectMap, NamespacedName, Object, StringMap,
     cidr::IpNet,
     json,
     resource::{ENDPOINT_SLICES, SERVICES},
@@ -77,7 +77,7 @@ impl Spec {
             cluster_ips: Some(addresses.collect()),
             health_check_node_port: port(&service, "spec.healthCheckNodePort"),
             ports: Some(ports.collect()),
-            selector: Some(selector.collect()),
+            selector: Some(selector.collect_map()),
         }
     }
 

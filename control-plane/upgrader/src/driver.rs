@@ -8,7 +8,7 @@ use copepod_upgrades::{
     MachineContact, MachineId, MachineOrder, MachineRole, ReleaseBinary, UpgradeMachine, UpgradePhase, UpgradeRollout,
     UpgradeStep, watch_health,
 };
-use futures::future::{join, join_all, try_join_all};
+use futures::future::{BoxFuture, join, join_all, try_join_all};
 use tokio::time::{sleep, timeout};
 
 use crate::{ClusterUpgrades, StoredUpgrade, machines::NodeAnswers};
@@ -22,36 +22,38 @@ const HEALTH_INTERVAL: Duration = Duration::from_secs(60);
 static AWAIT_TRIAL: MachineOrder = MachineOrder::AwaitTrial;
 
 /// Runs while this server leads.
-pub async fn run(upgrades: Arc<ClusterUpgrades>) {
-    let (mut answers, mut answered_in) = (NodeAnswers::new(), None);
-    let mut excused = None;
-    loop {
-        let stored = StoredUpgrade::read(&upgrades.store.view());
-        let running = stored.state.running().cloned();
-        let batch = running.as_ref().map(|rollout| (rollout.batch.clone(), rollout.deadline()));
-        if batch != excused {
-            upgrades.excuse(running.as_ref());
-            excused = batch;
-        }
-        if answered_in != running.as_ref().map(|rollout| rollout.id) {
-            (answers, answered_in) = (NodeAnswers::new(), running.as_ref().map(|rollout| rollout.id));
-        }
-        let done = match running {
-            Some(rollout) => upgrades.advance(stored, &rollout, &mut answers).await,
-            None if stored.level >= running_build().newest_level => {
-                upgrades.changed.notified().await;
-                Ok(())
+pub fn run(upgrades: Arc<ClusterUpgrades>) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let (mut answers, mut answered_in) = (NodeAnswers::new(), None);
+        let mut excused = None;
+        loop {
+            let stored = StoredUpgrade::read(&upgrades.store.view());
+            let running = stored.state.running().cloned();
+            let batch = running.as_ref().map(|rollout| (rollout.batch.clone(), rollout.deadline()));
+            if batch != excused {
+                upgrades.excuse(running.as_ref());
+                excused = batch;
             }
-            None => match timeout(HEALTH_INTERVAL, upgrades.changed.notified()).await {
-                Ok(()) => Ok(()),
-                Err(_) => upgrades.finalize_if_due().await,
-            },
-        };
-        if let Err(status) = done {
-            tracing::warn!(%status, "a step of the upgrade failed; retrying");
-            sleep(4 * POLL_INTERVAL).await;
+            if answered_in != running.as_ref().map(|rollout| rollout.id) {
+                (answers, answered_in) = (NodeAnswers::new(), running.as_ref().map(|rollout| rollout.id));
+            }
+            let done = match running {
+                Some(rollout) => upgrades.advance(stored, &rollout, &mut answers).await,
+                None if stored.level >= running_build().newest_level => {
+                    upgrades.changed.notified().await;
+                    Ok(())
+                }
+                None => match timeout(HEALTH_INTERVAL, upgrades.changed.notified()).await {
+                    Ok(()) => Ok(()),
+                    Err(_) => upgrades.finalize_if_due().await,
+                },
+            };
+            if let Err(status) = done {
+                tracing::warn!(%status, "a step of the upgrade failed; retrying");
+                sleep(4 * POLL_INTERVAL).await;
+            }
         }
-    }
+    })
 }
 
 impl ClusterUpgrades {

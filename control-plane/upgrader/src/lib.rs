@@ -24,6 +24,7 @@ use copepod_rpc::NodeTunnels;
 use copepod_scheduler::MeasuredMemory;
 use copepod_store::{ClusterStore, View};
 use copepod_upgrades::UpgradeState;
+use futures::future::BoxFuture;
 use serde_json::json;
 use tokio::sync::{Mutex, Notify};
 
@@ -108,9 +109,11 @@ impl ClusterUpgrades {
     }
 
     /// A server's new binary is healthy when it is part of a quorum and has applied the log.
-    pub async fn confirm_binary(self: Arc<Self>) {
-        let store = &self.store;
-        self.binaries.confirm_when_healthy(|| async move { store.linearizable_view().await.is_ok() }).await;
+    pub fn confirm_binary(self: Arc<Self>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let store = &self.store;
+            self.binaries.confirm_when_healthy(|| async move { store.linearizable_view().await.is_ok() }).await;
+        })
     }
 
     async fn read(&self) -> StatusResult<StoredUpgrade> {

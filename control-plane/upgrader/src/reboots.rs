@@ -12,7 +12,7 @@ use copepod_api::{
 use copepod_controllers::nodes::reboot::{self, RebootAction, RebootSurvey, SurveyedServer};
 use copepod_store::View;
 use copepod_upgrades::encode_message;
-use futures::future::{join, join_all};
+use futures::future::{BoxFuture, join, join_all};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{ClusterUpgrades, commands::require_no_transfer};
@@ -26,14 +26,16 @@ const ORDER_TIMEOUT: Duration = Duration::from_secs(10);
 const NEW_LEADER_GRACE: Duration = Duration::from_secs(60);
 
 /// Runs while this server leads.
-pub async fn run_reboots(upgrades: Arc<ClusterUpgrades>) {
-    let elected = Instant::now();
-    loop {
-        if let Err(status) = upgrades.advance_reboot(elected).await {
-            tracing::warn!(%status, "a step of the reboot failed; retrying");
+pub fn run_reboots(upgrades: Arc<ClusterUpgrades>) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let elected = Instant::now();
+        loop {
+            if let Err(status) = upgrades.advance_reboot(elected).await {
+                tracing::warn!(%status, "a step of the reboot failed; retrying");
+            }
+            sleep(STEP_INTERVAL).await;
         }
-        sleep(STEP_INTERVAL).await;
-    }
+    })
 }
 
 impl ClusterUpgrades {

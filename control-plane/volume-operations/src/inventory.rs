@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
-    TypedObject,
+    CollectMap, TypedObject,
     k8s_openapi::api::core::v1::PersistentVolume,
     persistent_volumes,
     resource::NODES,
@@ -68,7 +68,7 @@ impl CopyInventory {
         let (users, by_volume) = (CopyUsers::of(view), self.by_volume());
         let silent =
             self.0.iter().filter_map(|(node, answer)| Some((node.clone(), answer.as_ref().err()?.to_string())));
-        let mut report = CopyReport { silent: silent.collect(), ..CopyReport::default() };
+        let mut report = CopyReport { silent: silent.collect_map(), ..CopyReport::default() };
         for copy in self.copies() {
             let mut listed = users.describe(copy);
             // Version 0.2.0 recorded no claims, but a later copy of the volume knows it.
@@ -140,7 +140,7 @@ impl CopyUsers {
         let volumes = volumes.filter_map(|volume| Some((VolumeRecord::of(&volume)?.handle.to_owned(), volume.clone())));
         let contents = view.objects(&SNAPSHOT_CONTENTS, None);
         let snapshots = contents.filter_map(|content| Some(snapshots::place(content)?.1.to_owned()));
-        CopyUsers { volumes: volumes.collect(), snapshots: snapshots.collect() }
+        CopyUsers { volumes: volumes.collect_map(), snapshots: snapshots.collect() }
     }
 
     pub fn state_of(&self, copy: &StoredCopy) -> CopyState {

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use copepod_api::{
-    Resource, Timestamp,
+    CollectMap, Resource, Timestamp,
     volume_copies::CopyOrder,
     volume_operations::{OperationPhase, OperationSource, StoredOperation},
 };
@@ -105,7 +105,7 @@ impl VolumeCore {
             VolumeOrder::Copy { node, order: CopyOrder::Delete { id } } => Some((id.clone(), node.clone())),
             _ => None,
         });
-        deletions.collect()
+        deletions.collect_map()
     }
 }
 

@@ -21,6 +21,7 @@ use copepod_api::{
     },
 };
 use copepod_store::{ClusterStore, ObjectPacker, WatchEvent, WatchEventKind};
+use futures::future::BoxFuture;
 use tokio::time::{Instant, sleep_until};
 
 const PACKED: [Resource; 3] = [PODS, EVENTS, NODES];
@@ -59,8 +60,10 @@ const BUSY_BACKOFF_FACTOR: u32 = 20;
 const WAITING_MAX: usize = 50_000;
 
 /// Packs objects for as long as the server runs.
-pub async fn run(store: Arc<dyn ClusterStore>) {
-    tokio::join!(pack_idle(&store), pack_replaced(&*store));
+pub fn run(store: Arc<dyn ClusterStore>) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        tokio::join!(pack_idle(&store), pack_replaced(&*store));
+    })
 }
 
 async fn pack_replaced(store: &dyn ClusterStore) {

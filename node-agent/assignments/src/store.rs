@@ -19,7 +19,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use copepod_api::FromJson;
+use copepod_api::{CollectMap, FromJson};
 use copepod_interfaces::{ClusterNetworkState, InvolvedObjectRef, ObjectWarning};
 use copepod_proto::nodes::{Change, Delta};
 use copepod_routes::{ALL_ENTRIES, RouteEntry};
@@ -161,7 +161,7 @@ impl AssignmentStore {
     /// Tries again to store the Secrets that had no room. Call `write` if something has changed.
     pub fn retry_left_out(&mut self, view: &mut NodeView) -> AssignmentChanges {
         let pending = Arc::make_mut(&mut view.left_out).extract_if(.., |_, left| left.pending.is_some());
-        let pending = pending.map(|(place, left)| (place, left.pending)).collect();
+        let pending = pending.map(|(place, left)| (place, left.pending)).collect_map();
         let places = self.replace(view, pending);
         self.changes(view, places, false)
     }

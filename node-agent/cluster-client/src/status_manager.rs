@@ -12,7 +12,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use copepod_api::pod::obstacles::is_obstacle_condition;
+use copepod_api::{CollectMap, pod::obstacles::is_obstacle_condition};
 use copepod_base::lock;
 use copepod_interfaces::PodRef;
 use copepod_proto::nodes;
@@ -112,10 +112,19 @@ pub enum ReportDelay {
     None,
     /// The pod is starting. That is reported only if it takes long enough to be noticed.
     Moment,
+    /// The pod has just started, and a probe that may make it ready is running.
+    FirstProbe,
 }
 
 /// Longer than most starts take, and too short to be noticed. With thousands of nodes, the session sets a longer delay.
 const MOMENT: Duration = Duration::from_millis(200);
+
+/// Pods that arrive together start one after the other, so a status waits this long for each unsent one before it.
+const DELAY_PER_QUEUED_POD: Duration = Duration::from_millis(30);
+const QUEUE_DELAY_MAX: Duration = Duration::from_secs(2);
+
+/// How long the status `Running` waits for the status `Ready`. It is short, because other pods may wait for the start.
+const FIRST_PROBE_DELAY: Duration = Duration::from_millis(30);
 
 impl StatusManager {
     /// Sets how long the statuses of starting pods are delayed.
@@ -127,7 +136,11 @@ impl StatusManager {
         let mut inner = lock(&self.inner);
         let due = match patience {
             ReportDelay::None => now,
-            ReportDelay::Moment => now + inner.moment.max(MOMENT),
+            ReportDelay::Moment => {
+                let queue = DELAY_PER_QUEUED_POD * inner.unsaid.len() as u32;
+                now + inner.moment.max(queue.clamp(MOMENT, QUEUE_DELAY_MAX))
+            }
+            ReportDelay::FirstProbe => now + FIRST_PROBE_DELAY,
         };
         let first = inner.unsaid.values().min().copied();
         // A newer report does not extend the wait.
@@ -177,7 +190,7 @@ impl StatusManager {
     /// Marks everything as unsent, because a new session begins.
     pub fn resend_all(&self, now: Instant) {
         let mut inner = lock(&self.inner);
-        inner.unsaid = inner.latest.keys().map(|uid| (uid.clone(), now)).collect();
+        inner.unsaid = inner.latest.keys().map(|uid| (uid.clone(), now)).collect_map();
         drop(inner);
         self.changed.notify_one();
     }
@@ -324,6 +337,34 @@ mod tests {
         reports.set_start_delay(Duration::ZERO);
         reports.put(report("slow", 21), ReportDelay::Moment, now);
         assert_eq!(reports.due(), Some(now + MOMENT));
+    }
+
+    #[test]
+    fn the_status_of_a_pod_behind_many_others_waits_longer_up_to_a_limit() {
+        let reports = StatusManager::default();
+        let now = Instant::now();
+        for number in 0..100 {
+            reports.put(report(&number.to_string(), 20), ReportDelay::Moment, now);
+        }
+        assert_eq!(reports.take(usize::MAX, now + MOMENT).len(), 7);
+
+        reports.put(report("99", 21), ReportDelay::None, now + MOMENT);
+        assert_eq!(uids(&reports, now + MOMENT), ["99"]);
+        assert_eq!(reports.take(usize::MAX, now + QUEUE_DELAY_MAX).len(), 92);
+    }
+
+    #[test]
+    fn a_pod_that_passes_its_first_probe_is_reported_once() {
+        let reports = StatusManager::default();
+        let now = Instant::now();
+        for uid in ["passes", "fails"] {
+            reports.put(report(uid, 20), ReportDelay::Moment, now);
+            reports.put(report(uid, 21), ReportDelay::FirstProbe, now);
+        }
+        reports.put(report("passes", 22), ReportDelay::None, now);
+
+        assert_eq!(uids(&reports, now), ["passes"]);
+        assert_eq!(uids(&reports, now + FIRST_PROBE_DELAY), ["fails"]);
     }
 
     #[tokio::test]

@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use copepod_api::{Backoff, csi::ISCSI_DRIVER, persistent_volumes::LOCAL_PROVISIONER, validation::names};
+use copepod_api::{Backoff, CollectMap, csi::ISCSI_DRIVER, persistent_volumes::LOCAL_PROVISIONER, validation::names};
 use copepod_base::task;
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 use tokio::{
@@ -55,7 +55,7 @@ impl CsiDrivers {
         let registered = self.registered.borrow();
         let mut by_age: Vec<_> = registered.iter().collect();
         by_age.sort_by_key(|((_, seconds, nanoseconds), _)| (*seconds, *nanoseconds));
-        by_age.into_iter().map(|(_, driver)| (driver.name.clone(), driver.clone())).collect()
+        by_age.into_iter().map(|(_, driver)| (driver.name.clone(), driver.clone())).collect_map()
     }
 
     pub fn get(&self, name: &str) -> Result<Arc<CsiDriverClient>, String> {

@@ -8,7 +8,10 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use copepod_api::csi::{CsiVolumeId, ISCSI_DRIVER};
+use copepod_api::{
+    CollectMap,
+    csi::{CsiVolumeId, ISCSI_DRIVER},
+};
 use copepod_base::{lock, task};
 use copepod_volumes::FsGroup;
 use tonic::Code;
@@ -180,7 +183,7 @@ impl CsiPublications {
             volume_capability: Some(options.capability),
             readonly: options.read_only,
             secrets: options.publish_secrets,
-            volume_context: options.attributes.into_iter().chain(options.pod_attributes).collect(),
+            volume_context: options.attributes.into_iter().chain(options.pod_attributes).collect_map(),
         };
         if let Err(error) = call("NodePublishVolume", driver.client().node_publish_volume(request)).await {
             // A driver that has restarted may have lost what it had staged.

@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use copepod_primitives::RequestCounts;
+use copepod_primitives::{CollectMap, RequestCounts};
 use copepod_routes::{DemandReport, ROUTE_PREFIX, ServiceDemand};
 use tokio::{
     io::{AsyncWrite, AsyncWriteExt},
@@ -70,7 +70,7 @@ impl Proxy {
             };
             (new.requests > 0).then(|| (format!("{ROUTE_PREFIX}{route}"), demand()))
         };
-        before.iter().filter_map(new).collect()
+        before.iter().filter_map(new).collect_map()
     }
 
     /// `before` has how many requests of each service had begun at the last call.
@@ -92,8 +92,8 @@ impl Proxy {
                 ServiceDemand { n_begun: small(n_begun), n_active: small(*n_active), ..Default::default() },
             )
         });
-        let report = demands.filter(|(_, demand)| *demand != ServiceDemand::default()).collect();
-        *before = totals.into_iter().map(|(service, (n_begun, _))| (service, n_begun)).collect();
+        let report = demands.filter(|(_, demand)| *demand != ServiceDemand::default()).collect_map();
+        *before = totals.into_iter().map(|(service, (n_begun, _))| (service, n_begun)).collect_map();
         report
     }
 }

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use copepod_primitives::CollectMap;
 use copepod_routes::{GatewayState, GatewayUpdate};
 use imbl::{OrdMap, ordmap::DiffItem};
 
@@ -32,7 +33,7 @@ fn differing<K: Clone + Ord, T: Clone + Eq>(
         }
         DiffItem::Remove(key, _) => (K::clone(key), None),
     };
-    from.diff(to).map(change).collect()
+    from.diff(to).map(change).collect_map()
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, fs, path::Path};
 
-use copepod_api::quantity::Quantity;
+use copepod_api::{CollectMap, quantity::Quantity};
 
 /// The capacity of the machine.
 pub fn capacity(data_dir: &Path, max_pods: u32) -> BTreeMap<String, Quantity> {
@@ -33,7 +33,7 @@ fn huge_pages(directory: &Path) -> BTreeMap<String, Quantity> {
         let name = format!("{HUGE_PAGES}{}", Quantity::from_bytes(size));
         Some((name, Quantity::from_bytes(size.checked_mul(pages)?)))
     };
-    fs::read_dir(directory).into_iter().flatten().flatten().filter_map(of).collect()
+    fs::read_dir(directory).into_iter().flatten().flatten().filter_map(of).collect_map()
 }
 
 fn disk_bytes(dir: &Path) -> i64 {

@@ -87,7 +87,9 @@ impl NodeMetrics {
             Some(precision) => self.disks.write_usage(precision, &mut page).await,
             None => self.disks.write_space(&mut page).await,
         }
-        page.finish()
+
+        // The leader polls these pages and reads only the samples, which are shorter than their descriptions.
+        page.finish().split_inclusive('\n').filter(|line| !line.starts_with('#')).collect()
     }
 
     pub(crate) async fn peers(&self) -> Value {

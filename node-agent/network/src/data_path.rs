@@ -11,7 +11,7 @@ use std::{
     sync::Arc,
 };
 
-use copepod_primitives::cidr::Ipv4Net;
+use copepod_primitives::{CollectMap, cidr::Ipv4Net};
 
 use crate::{
     DataPathPart, HostPortForward, PeerSetName, PodIsolation, PolicyRules, Service,
@@ -169,7 +169,7 @@ impl DataPath {
         let check_only = |accepted: &[DataPathPart]| {
             let accepted: BTreeSet<&DataPathPart> = accepted.iter().collect();
             let others = parts.iter().filter(|part| !accepted.contains(part));
-            check(&self.rebuilt(others.map(|part| (part.clone(), String::new())).collect()).rules)
+            check(&self.rebuilt(others.map(|part| (part.clone(), String::new())).collect_map()).rules)
         };
         check_only(&[])?;
         let candidates = parts.iter().filter(|part| !self.rejected.contains_key(part)).cloned();

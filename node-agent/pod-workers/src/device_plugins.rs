@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, fs, io, sync::Arc};
 
+use copepod_api::CollectMap;
 use copepod_assignments::Journal;
 use copepod_devices::{ContainerDeviceRequest, DeviceCheckpointStore, DeviceManager, DeviceRunOptions};
 use copepod_pods::{qos::amount, spec};
@@ -34,7 +35,8 @@ pub async fn allocate(devices: &DeviceManager, pod: &Pod, wanted: &Container) ->
     // Resources without a domain are the node's own.
     let limits = limits.into_iter().flatten().filter(|(name, _)| name.contains('/'));
     let number = |name: &str| usize::try_from(amount(wanted.resources.as_ref(), true, name)?.value()).ok();
-    let amounts: BTreeMap<String, usize> = limits.filter_map(|(name, _)| Some((name.clone(), number(name)?))).collect();
+    let amounts: BTreeMap<String, usize> =
+        limits.filter_map(|(name, _)| Some((name.clone(), number(name)?))).collect_map();
     if amounts.is_empty() {
         return Ok(DeviceRunOptions::default());
     }

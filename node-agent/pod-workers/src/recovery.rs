@@ -7,7 +7,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use copepod_api::{Timestamp, pod::status::ENDED_WITH_MACHINE};
+use copepod_api::{CollectMap, Timestamp, pod::status::ENDED_WITH_MACHINE};
 use copepod_host::{NodeInfo, container_id, pod_ref};
 use copepod_interfaces::{ContainerState, PodRef, SandboxState, State};
 use copepod_pods::{
@@ -185,7 +185,7 @@ fn containers_before_reboot(
 ) -> BTreeMap<String, Box<ObservedContainer>> {
     statuses(reported)
         .filter_map(|known| Some((known.name.clone(), Box::new(container_before_reboot(pod, known, now)?))))
-        .collect()
+        .collect_map()
 }
 
 /// `None` for a container that has not run.

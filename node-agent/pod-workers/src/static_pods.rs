@@ -14,7 +14,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use copepod_api::node::restriction::MIRROR_POD_ANNOTATION;
+use copepod_api::{CollectMap, node::restriction::MIRROR_POD_ANNOTATION};
 use copepod_assignments::{AssignedObjectKey, NodeView, NodeViewReader};
 use copepod_cluster_client::{
     ApiClient, ApiError, EventRecorder, PodStatusReport, ReportDelay, StatusManager, collection,
@@ -48,7 +48,7 @@ fn mirrors(view: &NodeView) -> BTreeMap<AssignedObjectKey, MirrorPod> {
         let is_leaving = pod.metadata.deletion_timestamp.is_some();
         Some((place.clone(), MirrorPod { pod: pod_ref(&pod), shows, is_leaving }))
     };
-    view.all().filter_map(read).collect()
+    view.all().filter_map(read).collect_map()
 }
 
 /// The last content of a file.

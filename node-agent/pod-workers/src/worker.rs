@@ -427,7 +427,13 @@ impl PodWorker {
         if self.wanted {
             let report =
                 PodStatusReport { pod: self.pod_ref.clone(), status: status.clone(), gone: self.observed.gone };
-            let patience = if begins { ReportDelay::Moment } else { ReportDelay::None };
+            let patience = if begins {
+                ReportDelay::Moment
+            } else if status::awaits_first_probe(&self.observed) {
+                ReportDelay::FirstProbe
+            } else {
+                ReportDelay::None
+            };
             self.parts.reports.put(report, patience, Instant::now());
         }
         if is_final(&status) && spec::final_phase(&self.pod).is_none() {

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use copepod_api::compose::COMMAND_VALUE_PREFIX;
+use copepod_api::{CollectMap, compose::COMMAND_VALUE_PREFIX};
 use k8s_openapi::api::core::v1::Container;
 
 use crate::env::{self, ContainerEnv};
@@ -23,7 +23,7 @@ impl CommandValues {
     /// Selects the values from a container's resolved environment.
     pub fn of(container: &Container, env: &ContainerEnv) -> CommandValues {
         let values = names(container).filter_map(|name| Some((name.to_owned(), env.get(name)?.to_owned())));
-        CommandValues(values.collect())
+        CommandValues(values.collect_map())
     }
 
     /// Returns the arguments to run for a probe or hook of the container.

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 
 use copepod_api::{
+    CollectMap,
     pod::resource_requests::{PodResourceSum, ResourceAmounts, parse_amounts},
     time::{SignedDuration, Timestamp},
 };
@@ -125,7 +126,8 @@ pub(crate) fn allocated_to_pod(pod: &Pod, observed: &ObservedPod) -> Option<BTre
         sum.add_container(&requests(container));
     }
     let all = sum.of_containers();
-    let mut all: BTreeMap<_, _> = all.into_iter().map(|(name, amount)| (name, Written(amount.to_string()))).collect();
+    let mut all: BTreeMap<_, _> =
+        all.into_iter().map(|(name, amount)| (name, Written(amount.to_string()))).collect_map();
     let whole = if is_pending { of_pod(pod, observed) } else { spec::pod_resources(pod) };
     all.extend(whole.and_then(|whole| whole.requests.clone()).into_iter().flatten());
     (!all.is_empty()).then_some(all)

@@ -14,7 +14,7 @@ use k8s_openapi::{
 };
 
 use crate::{
-    ObservedPod, PodFailure, QosClass, backoff,
+    ActionKey, ObservedPod, PodFailure, ProbeKind, QosClass, backoff,
     next::{has_begun, has_ended, is_finished_task, restarts_all, runs_again},
     observed::{
         AttemptFailure, ContainerTermination, ImageDownload, ObservedContainer, ObservedImage, ObservedSandbox,
@@ -83,6 +83,12 @@ pub fn is_beginning(status: &PodStatus) -> bool {
                     && matches!(waiting.reason.as_deref(), Some("ContainerCreating" | "PodInitializing"))
             }) && container.last_state.as_ref().is_none_or(|last| last.terminated.is_none())
         })
+}
+
+/// Whether the next status is the first since the pod's start, and a running probe may replace it at once.
+pub fn awaits_first_probe(observed: &ObservedPod) -> bool {
+    observed.reported.as_deref().is_some_and(is_beginning)
+        && observed.busy.iter().any(|key| matches!(key, ActionKey::Probe(_, ProbeKind::Readiness)))
 }
 
 /// The status of a pod, from what was observed of it.
@@ -590,6 +596,22 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+
+    #[test]
+    fn only_the_first_readiness_probe_is_awaited() {
+        for (phase, kind, expected) in [
+            ("Pending", ProbeKind::Readiness, true),
+            ("Pending", ProbeKind::Liveness, false),
+            ("Running", ProbeKind::Readiness, false),
+        ] {
+            let observed = ObservedPod {
+                reported: Some(PodStatus { phase: Some(phase.into()), ..PodStatus::default() }.into()),
+                busy: [ActionKey::Probe("web".into(), kind)].into(),
+                ..ObservedPod::default()
+            };
+            assert_eq!(awaits_first_probe(&observed), expected, "{phase}, {kind:?}");
+        }
+    }
 
     #[test]
     fn a_pod_is_taken_for_lost_as_its_condition_says() {

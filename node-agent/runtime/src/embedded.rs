@@ -344,6 +344,7 @@ impl RuntimeBackend for EmbeddedRuntime {
             pids: pid_namespace.as_deref(),
             cgroups,
             devices,
+            loads_seccomp_program: directory.join(compiled::SUPPORT_FILE).exists(),
         };
         let config = oci::config(&sandbox, spec, &shared)?;
         let bundle = directory.join("bundles").join(&spec.id);

@@ -44,6 +44,8 @@ pub struct SandboxContext<'a> {
     pub cgroups: CgroupLayout,
     /// The devices that the container can use; `None` for all.
     pub devices: Option<Vec<DeviceRule>>,
+    /// Whether the pod's shim loads the default seccomp profile as a compiled program.
+    pub loads_seccomp_program: bool,
 }
 
 pub fn config(sandbox: &SandboxSpec, spec: &ContainerSpec, shared: &SandboxContext<'_>) -> Result<Value, StartError> {
@@ -184,6 +186,10 @@ fn linux(
     }
     match &spec.seccomp {
         Seccomp::Unconfined => (),
+        // A file name is not a valid profile, so no process starts if the program is missing.
+        Seccomp::RuntimeDefault if shared.loads_seccomp_program => {
+            linux["seccomp"] = seccomp::compiled::PROGRAM_FILE.into();
+        }
         Seccomp::RuntimeDefault => linux["seccomp"] = seccomp::default(capabilities),
         Seccomp::Localhost(path) => {
             let failed = |error: &dyn std::fmt::Display| {
@@ -311,7 +317,8 @@ mod tests {
     fn made_with(cgroups: CgroupLayout, sandbox: &SandboxSpec, spec: &ContainerSpec) -> Value {
         let (namespaces, shm) = (Path::new("/proc/7/ns"), Path::new("/run/shm"));
         let devices = devices::allowed(spec).unwrap();
-        config(sandbox, spec, &SandboxContext { namespaces, shm, pids: None, cgroups, devices }).unwrap()
+        let shared = SandboxContext { namespaces, shm, pids: None, cgroups, devices, loads_seccomp_program: false };
+        config(sandbox, spec, &shared).unwrap()
     }
 
     fn types(config: &Value) -> Vec<String> {

@@ -34,7 +34,9 @@ pub(crate) use pause::namespaces as shared_namespaces;
 use crate::cgroup;
 
 /// Runs `copepod shim <sandbox directory>`. It must be called first in the program, while there is a single thread.
-pub fn main(arguments: &[OsString]) -> i32 {
+///
+/// `trim_heap` returns the free memory of the binary's allocator to the kernel.
+pub fn main(arguments: &[OsString], trim_heap: fn()) -> i32 {
     let [directory] = arguments else {
         eprintln!("usage: copepod shim DIRECTORY (internal; started by the agent)");
         return 2;
@@ -62,7 +64,7 @@ pub fn main(arguments: &[OsString]) -> i32 {
         cgroup::pods::make(&sandbox.cgroup_parent, &sandbox.resources)
             .and_then(|()| cgroup::pods::limit_pids(&sandbox.cgroup_parent, sandbox.pids_limit))
             .map_err(|error| format!("the cgroup {}: {error}", sandbox.cgroup_parent))?;
-        server::run(&directory, sandbox, first)
+        server::run(&directory, sandbox, first, trim_heap)
     };
     match run() {
         Ok(()) => 0,

@@ -5,6 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use copepod_api::CollectMap;
 use copepod_host::{
     cgroup_parent, disk_usage,
     eviction::{
@@ -97,7 +98,7 @@ impl EvictionManager<'_> {
                 for resource in &starved {
                     tracing::debug!(signal = resource.signal.name(), "no eviction would end the shortage");
                 }
-                let available = starved.iter().map(|resource| (resource.signal, resource.available)).collect();
+                let available = starved.iter().map(|resource| (resource.signal, resource.available)).collect_map();
                 return LastAttempt { at: Instant::now(), took, available };
             };
 

@@ -9,10 +9,14 @@ use std::{
     time::{Duration, Instant},
 };
 
+use bytes::Bytes;
 use copepod_cluster_client::StatusManager;
 use copepod_host::Host;
 use copepod_interfaces::{RuntimeBackend, Usage};
-use copepod_proto::nodes::{Heartbeat, PodUsage, PodUsages};
+use copepod_proto::{
+    byte_patch,
+    nodes::{Heartbeat, PodUsage, PodUsages},
+};
 use prost::Message;
 use tokio::sync::{Notify, watch};
 
@@ -63,7 +67,10 @@ impl UsageSampler {
         }
     }
 
-    fn publish(&self, containers: Vec<Usage>) {
+    fn publish(&self, mut containers: Vec<Usage>) {
+        // A fixed order keeps the patches short.
+        containers.sort_unstable_by(|a, b| (&a.pod_uid, &a.container).cmp(&(&b.pod_uid, &b.container)));
+
         let machine = self.host.usage();
         let pods = containers.into_iter().map(|usage| PodUsage {
             uid: self.statuses.reported_uid(usage.pod_uid),
@@ -78,5 +85,43 @@ impl UsageSampler {
             clock_nanoseconds: u64::try_from(self.began.elapsed().as_nanos()).unwrap_or(u64::MAX),
             ..Heartbeat::default()
         });
+    }
+}
+
+/// Replaces the usage of the pods in each heartbeat of one session by its difference from the previous heartbeat.
+#[derive(Default)]
+pub(super) struct UsagePatcher {
+    /// Whether the server accepts patches. Those up to version 0.3.0 do not.
+    pub is_enabled: bool,
+    previous: Bytes,
+}
+
+impl UsagePatcher {
+    pub fn shorten(&mut self, mut heartbeat: Heartbeat) -> Heartbeat {
+        let previous = std::mem::replace(&mut self.previous, heartbeat.pods.clone());
+        if self.is_enabled
+            && let Some(patch) = byte_patch::diff(&previous, &heartbeat.pods)
+        {
+            heartbeat.pods = Bytes::new();
+            heartbeat.pods_patch = Some(patch.into());
+        }
+        heartbeat
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn usage_is_patched_after_the_first_heartbeat_if_the_server_accepts_that() {
+        let full = Heartbeat { pods: Bytes::from_static(b"usage"), ..Heartbeat::default() };
+        let unchanged = Heartbeat { pods_patch: Some(Bytes::new()), ..Heartbeat::default() };
+
+        for (is_enabled, second) in [(false, &full), (true, &unchanged)] {
+            let mut patcher = UsagePatcher { is_enabled, ..UsagePatcher::default() };
+            assert_eq!(patcher.shorten(full.clone()), full);
+            assert_eq!(patcher.shorten(full.clone()), *second);
+        }
     }
 }

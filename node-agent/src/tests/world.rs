@@ -377,7 +377,7 @@ impl Nodes for Front {
             return Ok(Response::new(Box::pin(tokio_stream::once(Ok(message)))));
         }
         let (down, outbound) = mpsc::channel(16);
-        let welcome = Welcome { heartbeat_milliseconds: 100, servers: Vec::new() };
+        let welcome = Welcome { heartbeat_milliseconds: 100, ..Welcome::default() };
         down.send(Ok(ToNode { message: Some(to_node::Message::Welcome(welcome)) })).await.unwrap();
         let (sender, up) = mpsc::unbounded_channel();
         tokio::spawn(async move {
@@ -453,7 +453,7 @@ impl TestServerSession {
 
     /// Sets a long heartbeat interval, as in a large cluster. What can wait then does so for longer than any test.
     pub async fn grow(&self) {
-        let welcome = Welcome { heartbeat_milliseconds: 3_600_000, servers: Vec::new() };
+        let welcome = Welcome { heartbeat_milliseconds: 3_600_000, ..Welcome::default() };
         self.say(to_node::Message::Welcome(welcome)).await;
     }
 

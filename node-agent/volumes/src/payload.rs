@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use copepod_api::CollectMap;
 use k8s_openapi::api::core::v1::{
     ConfigMap, DownwardAPIVolumeFile, KeyToPath, Secret, ServiceAccountTokenProjection, Volume, VolumeProjection,
 };
@@ -163,7 +164,7 @@ impl PayloadBuilder<'_> {
         let Some(map) = map else { return self.absent(optional, || format!("configmap {name:?} not found")) };
         let text = map.data.into_iter().flatten().map(|(key, value)| (key, value.into_bytes()));
         let binary = map.binary_data.into_iter().flatten().map(|(key, value)| (key, value.0));
-        self.keys(text.chain(binary).collect(), &format!("configmap {name:?}"), items, optional)
+        self.keys(text.chain(binary).collect_map(), &format!("configmap {name:?}"), items, optional)
     }
 
     fn secret(
@@ -176,7 +177,7 @@ impl PayloadBuilder<'_> {
         let Some(Secret { data, .. }) = sources.secret(name) else {
             return self.absent(optional, || format!("secret {name:?} not found"));
         };
-        let data = data.into_iter().flatten().map(|(key, value)| (key, value.0)).collect();
+        let data = data.into_iter().flatten().map(|(key, value)| (key, value.0)).collect_map();
         self.keys(data, &format!("secret {name:?}"), items, optional)
     }
 

@@ -87,9 +87,13 @@ impl<R: Read> RecordReader<R> {
         if length > RECORD_BYTES_MAX {
             return Err(malformed("a record is too long"));
         }
-        self.frame.resize(length + 4, 0);
-        self.source.read_exact(&mut self.frame)?;
-        let (record, checksum) = self.frame.split_at(length);
+
+        // The buffer never shrinks, because growing it again would fill it with zeros for every chunk.
+        self.frame.resize(self.frame.len().max(length + 4), 0);
+        let frame = &mut self.frame[..length + 4];
+        self.source.read_exact(frame)?;
+
+        let (record, checksum) = frame.split_at(length);
         self.checksum = crc32c::crc32c_append(crc32c::crc32c_append(self.checksum, &head), record);
         if checksum != self.checksum.to_le_bytes() {
             return Err(malformed("the checksum does not match"));

@@ -38,16 +38,20 @@ type FedCopy = Arc<Mutex<Weak<ClaimedRoom>>>;
 
 pub struct VolumeLink {
     pub reader: RecordReader<BufReader<Box<dyn Read + Send>>>,
-    writer: RecordWriter<BufWriter<Box<dyn Write + Send>>>,
+    writer: RecordWriter<Box<dyn Write + Send>>,
     flushed: Instant,
     fed: FedCopy,
 }
 
 impl VolumeLink {
     pub fn new(from: impl Read + Send + 'static, to: impl Write + Send + 'static) -> VolumeLink {
+        VolumeLink::with_buffered_writer(Box::new(from), Box::new(BufWriter::with_capacity(MESSAGE_BYTES, to)))
+    }
+
+    fn with_buffered_writer(from: Box<dyn Read + Send>, to: Box<dyn Write + Send>) -> VolumeLink {
         VolumeLink {
-            reader: RecordReader::new(BufReader::new(Box::new(from)), 0),
-            writer: RecordWriter::new(BufWriter::with_capacity(MESSAGE_BYTES, Box::new(to))),
+            reader: RecordReader::new(BufReader::new(from), 0),
+            writer: RecordWriter::new(to),
             flushed: Instant::now(),
             fed: FedCopy::default(),
         }
@@ -62,8 +66,8 @@ impl VolumeLink {
         let fed = FedCopy::default();
         let reader =
             MessageReader { runtime: runtime.clone(), messages: Box::pin(from), rest: Bytes::new(), fed: fed.clone() };
-        let writer = MessageWriter { runtime, messages: Box::pin(to), has_failed: false };
-        VolumeLink { fed, ..VolumeLink::new(reader, writer) }
+        let writer = MessageWriter { runtime, messages: Box::pin(to), unsent: Vec::new(), has_failed: false };
+        VolumeLink { fed, ..VolumeLink::with_buffered_writer(Box::new(reader), Box::new(writer)) }
     }
 
     /// Makes a read that waits for a silent sender fail when this copy has to free its files.
@@ -156,25 +160,77 @@ impl Read for MessageReader {
     }
 }
 
+/// Fills each message before it sends it, unless it is flushed.
 struct MessageWriter {
     runtime: Handle,
     messages: Pin<Box<dyn Sink<Bytes, Error = io::Error> + Send>>,
-    /// A sink may panic if it is used after an error, and the buffer before this writes again when it is dropped.
+    unsent: Vec<u8>,
+    /// A sink may panic if it is used after an error.
     has_failed: bool,
 }
 
 impl Write for MessageWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if self.has_failed {
-            return Err(io::Error::new(io::ErrorKind::BrokenPipe, "the connection broke"));
+        let room = MESSAGE_BYTES - self.unsent.len();
+        let length = bytes.len().min(room);
+        self.unsent.reserve_exact(room);
+        self.unsent.extend_from_slice(&bytes[..length]);
+
+        if length == room {
+            self.flush()?;
         }
-        let length = bytes.len().min(MESSAGE_BYTES);
-        let sent = in_time(&self.runtime, self.messages.send(Bytes::copy_from_slice(&bytes[..length])));
-        self.has_failed = sent.is_err();
-        sent.map(|()| length)
+        Ok(length)
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        Ok(())
+        let mut message = std::mem::take(&mut self.unsent);
+        if self.has_failed {
+            return Err(io::Error::new(io::ErrorKind::BrokenPipe, "the connection broke"));
+        }
+        if message.is_empty() {
+            return Ok(());
+        }
+
+        message.shrink_to_fit();
+        let sent = in_time(&self.runtime, self.messages.send(Bytes::from(message)));
+        self.has_failed = sent.is_err();
+        sent
+    }
+}
+
+impl Drop for MessageWriter {
+    fn drop(&mut self) {
+        // A caller that needs the outcome has flushed already.
+        let _ = self.flush();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::{channel::mpsc::unbounded, stream};
+
+    use super::*;
+
+    #[test]
+    fn all_messages_but_the_last_are_full() {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
+        let (sender, receiver) = unbounded::<Bytes>();
+        let mut link =
+            VolumeLink::over_messages(runtime.handle().clone(), stream::empty(), sender.sink_map_err(io::Error::other));
+
+        let records = [10, 2 * MESSAGE_BYTES, 20].map(|length| ArchiveRecord::Piece(vec![7; length]));
+        for record in &records {
+            link.writer.write(record).unwrap();
+        }
+        drop(link);
+
+        let messages: Vec<Bytes> = runtime.block_on(receiver.collect());
+        assert_eq!(messages.len(), 3);
+        assert!(messages[..2].iter().all(|message| message.len() == MESSAGE_BYTES));
+
+        let mut reader = RecordReader::new(io::Cursor::new(messages.concat()), 0);
+        for record in &records {
+            assert_eq!(reader.read().unwrap(), *record);
+        }
     }
 }

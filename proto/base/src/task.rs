@@ -16,6 +16,9 @@
 //! [`exit_on_end`] and [`exit_on_panic`] give the first two meanings to a future that has no task of its own. To start a
 //! task on another runtime, enter that runtime first. Scoped threads need nothing from here, as their panics reach the
 //! thread that waits for them.
+//!
+//! Work is boxed before it is spawned, so that tokio's task code is compiled once for each result type and not for each
+//! caller.
 
 mod boundary;
 mod injection;
@@ -30,7 +33,7 @@ use std::{
     thread,
 };
 
-use futures::FutureExt;
+use futures::{FutureExt, future::BoxFuture};
 use tokio::task::{AbortHandle, JoinHandle, JoinSet};
 
 pub use self::{
@@ -79,6 +82,10 @@ impl Drop for EssentialTask {
 
 /// Starts a loop that never ends by itself. If it returns or panics, the process exits.
 pub fn essential(name: &'static str, work: impl Future<Output = ()> + Send + 'static) -> EssentialTask {
+    spawn_essential(name, work.boxed())
+}
+
+fn spawn_essential(name: &'static str, work: BoxFuture<'static, ()>) -> EssentialTask {
     let is_stopped = Arc::new(AtomicBool::new(false));
     let was_stopped = is_stopped.clone();
     let task = tokio::spawn(exit_on_panic(name, work).map(move |()| {
@@ -94,7 +101,7 @@ pub fn essential_until_done<T: Send + 'static>(
     name: &'static str,
     work: impl Future<Output = T> + Send + 'static,
 ) -> JoinHandle<T> {
-    tokio::spawn(exit_on_panic(name, work))
+    tokio::spawn(exit_on_panic(name, work.boxed()))
 }
 
 /// Starts a thread that returns when its work is done or its owner is gone. If it panics, the process exits.
@@ -129,7 +136,7 @@ pub fn isolated<T: Send + 'static>(
     name: &'static str,
     work: impl Future<Output = T> + Send + 'static,
 ) -> JoinHandle<T> {
-    tokio::spawn(recorded(name, work))
+    tokio::spawn(recorded(name, work.boxed()))
 }
 
 /// The same, for a task that ends when `set` is dropped.
@@ -138,7 +145,7 @@ pub fn isolated_in<T: Send + 'static>(
     name: &'static str,
     work: impl Future<Output = T> + Send + 'static,
 ) -> AbortHandle {
-    set.spawn(recorded(name, work))
+    set.spawn(recorded(name, work.boxed()))
 }
 
 /// Starts a short-lived thread whose failure is its own.
@@ -151,6 +158,10 @@ pub fn isolated_thread<T: Send + 'static>(
 
 /// Runs work that blocks or computes on the runtime's pool of threads. Its handle reports a panic as usual.
 pub fn blocking<T: Send + 'static>(name: &'static str, work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
+    spawn_blocking(name, Box::new(work))
+}
+
+fn spawn_blocking<T: Send + 'static>(name: &'static str, work: Box<dyn FnOnce() -> T + Send>) -> JoinHandle<T> {
     tokio::task::spawn_blocking(move || contain(name, "", work).unwrap_or_else(pass_on))
 }
 

@@ -12,7 +12,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use base64::{Engine, prelude::BASE64_STANDARD};
-use copepod_api::Timestamp;
+use copepod_api::{CollectMap, Timestamp};
 use rcgen::{CertificateParams, ExtendedKeyUsagePurpose};
 use serde_json::{Value, json};
 
@@ -63,7 +63,7 @@ impl FrontProxyAuthority {
         let text = |entry: &Value| String::from_utf8(BASE64_STANDARD.decode(entry.as_str()?).ok()?).ok();
         let entries = secret["data"].as_object().into_iter().flatten();
         let entries: BTreeMap<&str, String> =
-            entries.filter_map(|(name, entry)| Some((name.as_str(), text(entry)?))).collect();
+            entries.filter_map(|(name, entry)| Some((name.as_str(), text(entry)?))).collect_map();
         let part = |ending: &str| {
             let name = format!("{active}{ending}");
             let missing = || {

@@ -15,7 +15,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use base64::{Engine, prelude::BASE64_STANDARD};
-use copepod_api::{Timestamp, certificates::SigningRequest, time::rfc3339};
+use copepod_api::{CollectMap, Timestamp, certificates::SigningRequest, time::rfc3339};
 use rand::Rng;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
@@ -138,7 +138,7 @@ impl JoinTokens {
 
     /// The seal of a Secret with these entries.
     pub fn seal(authority: &CertificateAuthority, secret_name: &str, data: &BTreeMap<String, String>) -> String {
-        let rest: BTreeMap<_, _> = data.iter().filter(|(entry, _)| *entry != JoinTokens::SEAL).collect();
+        let rest: BTreeMap<_, _> = data.iter().filter(|(entry, _)| *entry != JoinTokens::SEAL).collect_map();
         authority.seal(json!(["join token", secret_name, rest]).to_string().as_bytes())
     }
 

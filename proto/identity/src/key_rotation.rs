@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use copepod_api::{
-    Timestamp,
+    CollectMap, Timestamp,
     account_keys::{ISSUER, RSA_PREFIX},
     json::{self, set_field},
     time,
@@ -60,7 +60,7 @@ impl KeyRotation {
             Some(since) => SigningKeyState::Retired(since.clone()),
             None => SigningKeyState::Published,
         };
-        names.map(|name| (name.clone(), standing(name))).collect()
+        names.map(|name| (name.clone(), standing(name))).collect_map()
     }
 
     /// Adds a key that does not sign yet, and returns its name.
@@ -149,7 +149,7 @@ impl KeyRotation {
             "" => BTreeMap::new(),
             record => serde_json::from_str(record).unwrap_or_else(|_| {
                 let others = json::map_at(&self.secret, "data").filter(|(name, _)| *name != self.active());
-                others.map(|(name, _)| (name.to_owned(), "an unknown time".to_owned())).collect()
+                others.map(|(name, _)| (name.to_owned(), "an unknown time".to_owned())).collect_map()
             }),
         }
     }

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use copepod_api::{Timestamp, User};
+use copepod_api::{CollectMap, Timestamp, User};
 use rustls::{
     ClientConfig, DigitallySignedStruct, DistinguishedName, Error, RootCertStore, ServerConfig, SignatureScheme,
     client::{
@@ -167,7 +167,7 @@ pub fn user_of_certificate(certificate: &CertificateDer<'_>) -> Option<User> {
     let mut units = parsed.subject().iter_organizational_unit().filter_map(|unit| unit.as_str().ok());
     let after = units.find_map(|unit| unit.strip_prefix(ISSUED_AFTER_PREFIX));
     let after = after.map(|uids| (crate::CERTIFICATE_ISSUED_AFTER.into(), uids.split(' ').map(Into::into).collect()));
-    let extra = extra.into_iter().map(|(key, value)| (key.into(), vec![value.into()])).chain(after).collect();
+    let extra = extra.into_iter().map(|(key, value)| (key.into(), vec![value.into()])).chain(after).collect_map();
     Some(User { name: name.into(), groups: groups.into(), uid: None, extra: Arc::new(extra) })
 }
 

@@ -26,7 +26,7 @@ const SEED: u64 = 1;
 /// The default number of rounds writes each kind once.
 const OBJECTS_PER_ROUND: usize = 6;
 
-/// The peak resident memory of each process in MiB, unoptimised.
+/// The peak resident memory of each process in MiB, without its code, unoptimised.
 const SERVER_MIB_MAX: u64 = 1024;
 const AGENT_MIB_MAX: u64 = 512;
 const GATEWAY_MIB_MAX: u64 = 256;
@@ -123,8 +123,13 @@ fn kill_beyond(name: &'static str, pid: i32, mib: u64) {
     });
 }
 
+/// Estimates the peak of a process's anonymous memory. The kernel records only a peak that includes mapped code.
 fn peak_mib(pid: i32) -> Option<u64> {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"))?;
-    Some(line.trim().strip_suffix(" kB")?.parse::<u64>().ok()? >> 10)
+    Some(status_kib(&status, "VmHWM:")?.saturating_sub(status_kib(&status, "RssFile:")?) >> 10)
+}
+
+fn status_kib(status: &str, label: &str) -> Option<u64> {
+    let line = status.lines().find_map(|line| line.strip_prefix(label))?;
+    line.trim().strip_suffix(" kB")?.parse().ok()
 }

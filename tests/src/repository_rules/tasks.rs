@@ -18,7 +18,6 @@ const DAEMONS: &[&str] = &[
     "cli/src/agent",
     "cli/src/main.rs",
     "cli/src/logging.rs",
-    "cli/src/os/code_pages.rs",
     "cli/src/os/sd_notify.rs",
     "cli/src/server.rs",
 ];

@@ -4,7 +4,10 @@
 
 use std::collections::BTreeMap;
 
-use copepod_api::json::{self, list, text};
+use copepod_api::{
+    CollectMap,
+    json::{self, list, text},
+};
 use serde_json::{Value, json};
 
 use super::EntryOrigin;
@@ -59,7 +62,7 @@ impl KubeconfigDocuments {
     pub fn entries(&self, kind: KubeconfigList) -> BTreeMap<&str, &Value> {
         // An earlier file replaces the entry of a later one.
         let items = self.documents.iter().rev().flat_map(|document| list(&document[kind.field()]));
-        items.map(|item| (text(&item["name"]), &item[kind.entry_field()])).collect()
+        items.map(|item| (text(&item["name"]), &item[kind.entry_field()])).collect_map()
     }
 
     pub fn get(&self, kind: KubeconfigList, name: &str) -> Option<&Value> {

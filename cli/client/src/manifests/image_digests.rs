@@ -5,7 +5,7 @@ mod job_names;
 use std::collections::BTreeMap;
 
 use copepod_api::{
-    ClusterLevel,
+    ClusterLevel, CollectMap,
     compose::pod_template,
     json::{at, copy_field, each, find_mut, list_at, set_field, text_at},
     pod::CONTAINER_LISTS,
@@ -71,7 +71,7 @@ impl ImageDigests {
 
     /// Returns `ReleaseOrder::digests`.
     pub fn resolved(&self) -> BTreeMap<String, String> {
-        self.choices.iter().filter_map(|choice| Some((choice.image.clone(), choice.resolved.clone()?))).collect()
+        self.choices.iter().filter_map(|choice| Some((choice.image.clone(), choice.resolved.clone()?))).collect_map()
     }
 
     /// Returns the reference that pods will get for an image, if it is pinned.

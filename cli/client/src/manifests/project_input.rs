@@ -6,7 +6,7 @@ use std::{
 };
 
 use copepod_api::{
-    ClusterLevel,
+    ClusterLevel, CollectMap,
     compose::{PROJECT_LABEL, pod_template},
 };
 use copepod_compose::{
@@ -103,7 +103,7 @@ impl ProjectInput {
         let running = released_services(&stored, false);
         let mut input = ProjectInput::of_recording(stored.recording.clone().unwrap_or_default(), stored);
         let edited: EditedVariables =
-            edit.entries().map(|(name, value)| (name.into(), value.map(Into::into))).collect();
+            edit.entries().map(|(name, value)| (name.into(), value.map(Into::into))).collect_map();
 
         // A Compose file may be readable only with the variables that are being set.
         let mut complete = input.stored.clone();

@@ -6,7 +6,7 @@ use std::{
 };
 
 use copepod_api::{
-    ClusterLevel,
+    ClusterLevel, CollectMap,
     json::set_field,
     projects::ApplySetName,
     pushed_images::PIN_OF,
@@ -28,7 +28,7 @@ pub fn choose_images(
     let mut tags: Vec<&mut Value> = live.iter_mut().filter(is_tag).collect();
     let pushed =
         tags.iter().map(|it| (text(&it["spec"]["image"]).to_owned(), text(&it["spec"]["manifest"]).to_owned()));
-    let mut chosen: BTreeMap<String, String> = pushed.collect();
+    let mut chosen: BTreeMap<String, String> = pushed.collect_map();
     let avoided = releases::avoid_withdrawn(history, &mut chosen);
     chosen.extend(fixed.clone());
     for tag in &mut tags {

@@ -6,12 +6,17 @@ use copepod_api::{
     StatusResult,
     releases::{Release, ReleaseCause, ReleaseHistory, ReleasePhase, ReleasedObject},
 };
+use futures::{
+    FutureExt,
+    future::{Fuse, LocalBoxFuture},
+};
 use k8s_openapi::api::apps::v1::Deployment;
+use kube_core::params::ListParams;
 use serde::Deserialize;
 use serde_json::Value;
 
 use crate::{
-    client::Client,
+    client::{Api, Client},
     error::{CliError, CliResult, ErrorContext},
     output::plain,
     workloads,
@@ -47,6 +52,8 @@ pub struct ReleaseFollower<'a> {
     /// Whether the release applies only some files of its project.
     pub is_partial: bool,
     told: ReportedMessage,
+    /// Ends one pause early. It is kept between pauses, because opening its watch may take longer than one of them.
+    success: Fuse<LocalBoxFuture<'a, ()>>,
 }
 
 /// The last message of a release that was printed or skipped.
@@ -73,6 +80,7 @@ impl<'a> ReleaseFollower<'a> {
             client,
             namespace: namespace.to_owned(),
             project: started.name.rsplit_once('-')?.0.to_owned(),
+            success: watch_for_success(super::api(client, namespace), started.name.clone()).boxed_local().fuse(),
             started,
             deferred: Vec::new(),
             is_partial: false,
@@ -126,6 +134,11 @@ impl<'a> ReleaseFollower<'a> {
         }
     }
 
+    /// Waits before the next look, but not beyond the moment at which the release succeeds.
+    pub async fn pause(&mut self, interval: Duration) {
+        tokio::time::timeout(interval, &mut self.success).await.ok();
+    }
+
     /// Says what it waits for, if that is news.
     pub fn tell(&mut self, release: &Release) {
         let message = &release.status.message;
@@ -157,7 +170,7 @@ impl<'a> ReleaseFollower<'a> {
                 _ => not_failed_at = Instant::now(),
             }
             self.tell(&release);
-            tokio::time::sleep(POLL_INTERVAL).await;
+            self.pause(POLL_INTERVAL).await;
         }
         eprintln!("{} is live", self.title());
         Ok(())
@@ -165,7 +178,7 @@ impl<'a> ReleaseFollower<'a> {
 
     /// Reports a partial release whose own workloads were ready. It fails if one of them has failed since, or if the
     /// release was rolled back.
-    pub async fn report_outcome(&self, is_own: impl Fn(&ReleasedObject) -> bool) -> CliResult {
+    pub async fn report_outcome(&mut self, is_own: impl Fn(&ReleasedObject) -> bool) -> CliResult {
         let began = Instant::now();
 
         // A release is gone once a Job that was its only object has deleted itself.
@@ -175,7 +188,7 @@ impl<'a> ReleaseFollower<'a> {
                 ReleasePhase::Succeeded => eprintln!("{} is live", self.title()),
                 ReleasePhase::Superseded => (),
                 _ if began.elapsed() < VERDICT_WAIT => {
-                    tokio::time::sleep(POLL_INTERVAL).await;
+                    self.pause(POLL_INTERVAL).await;
                     continue;
                 }
                 ReleasePhase::Failed if failed_object(&release).is_some_and(&is_own) => {
@@ -301,6 +314,18 @@ impl<'a> ReleaseFollower<'a> {
                 ReleasePhase::Failed => return format!("The rollback to release {number} has failed too: {message}"),
                 _ => return format!("The rollback to release {number} has not finished: {message}"),
             }
+        }
+    }
+}
+
+/// Returns when a release has succeeded or cannot be watched. The caller polls too, and so reports any error.
+async fn watch_for_success(api: Api<'_>, name: String) {
+    // A watch from version 0 begins with the current state.
+    let mut watch = api.watch(&ListParams::default().fields(&format!("metadata.name={name}")), "0");
+
+    while let Ok((object, _)) = watch.next().await {
+        if Release::deserialize(&object).is_ok_and(|release| release.status.phase == ReleasePhase::Succeeded) {
+            return;
         }
     }
 }

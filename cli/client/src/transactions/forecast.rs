@@ -7,16 +7,35 @@ use http::Method;
 use serde_json::Value;
 
 use crate::{
-    client::{Client, ObjectResult},
+    client::{Client, ObjectResult, ResponseReader},
     error::CliResult,
     output::{counted, field_lines, list, text, with_progress},
     targets::label_of,
 };
 
+const PROGRESS: &str = "the server is simulating the change";
+
+/// A forecast that the server is computing. Its starting state is fixed, so the change itself can be made meanwhile.
+pub struct PendingForecast(ResponseReader);
+
+impl PendingForecast {
+    /// Returns `None` if the request fails. Servers up to 0.3.0 respond only when the forecast is complete.
+    pub async fn start(client: &Client, txn: &Value) -> Option<PendingForecast> {
+        let asked = client.post_stream("/copepod/v1/plan?earlyHeaders=true", txn);
+        with_progress(|| PROGRESS.to_owned(), asked).await.ok()?.ok().map(PendingForecast)
+    }
+
+    /// Returns `None` if the simulation fails.
+    pub async fn finish(mut self) -> Option<Value> {
+        let body = with_progress(|| PROGRESS.to_owned(), self.0.line()).await?;
+        serde_json::from_slice::<Value>(&body).ok().filter(|forecast| forecast["kind"] != "Status")
+    }
+}
+
 /// Asks the server what a transaction would lead to.
 pub async fn ask(client: &Client, txn: String) -> CliResult<ObjectResult> {
     let asked = client.send(Method::POST, "/copepod/v1/plan", "application/json", txn.into());
-    with_progress(|| "the server is simulating the change".to_owned(), asked).await
+    with_progress(|| PROGRESS.to_owned(), asked).await
 }
 
 /// Pods are counted where the forecast knows what becomes of them.

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use copepod_api::{Kind, Status};
+use copepod_api::{CollectMap, Kind, Status};
 use futures::{StreamExt, TryStreamExt, stream};
 use kube_core::params::{Patch, PatchParams};
 use serde_json::{json, value::RawValue};
@@ -57,7 +57,7 @@ pub async fn run(client: &Client, manifests: &[ObjectManifest], force: bool, dry
             combine_errors(failures, n_applied)?;
         }
         let kinds: BTreeMap<_, &Kind> =
-            waiting.iter().map(|it| ((it.kind.resource(), &it.kind.version), it.kind)).collect();
+            waiting.iter().map(|it| ((it.kind.resource(), &it.kind.version), it.kind)).collect_map();
         for (definition, _) in ready.iter().filter(|(manifest, _)| manifest.kind.name == "CustomResourceDefinition") {
             let kinds: Vec<&Kind> = kinds.values().copied().filter(|kind| definition.defines(kind)).collect();
             until_served(client, definition, &kinds).await?;

@@ -10,7 +10,7 @@ use std::{
 use base64::{Engine, prelude::BASE64_STANDARD};
 use clap::{Args, Subcommand};
 use copepod_api::{
-    Quantity,
+    CollectMap, Quantity,
     json::set_field,
     persistent_volumes::{NOMINAL_SIZE, NOMINAL_SIZE_LABEL},
 };
@@ -278,7 +278,7 @@ impl NewSecret {
             }
         };
         let data: Map<_, _> =
-            data.into_iter().map(|(key, bytes)| (key, BASE64_STANDARD.encode(bytes).into())).collect();
+            data.into_iter().map(|(key, bytes)| (key, BASE64_STANDARD.encode(bytes).into())).collect_map();
         Ok((name, json!({"type": kind, "data": data})))
     }
 }

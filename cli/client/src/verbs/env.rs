@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
 use clap::{Args, Subcommand};
+use copepod_api::CollectMap;
 use serde_json::Value;
 
 use crate::{
@@ -79,7 +80,7 @@ pub async fn run(command: EnvCommand, client: &Client, namespace: &str) -> CliRe
     match command {
         EnvCommand::Set(set) => change(client, namespace, &set.change, &read(&set)?).await,
         EnvCommand::Unset(unset) => {
-            let variables = unset.names.into_iter().map(|name| (name, None)).collect();
+            let variables = unset.names.into_iter().map(|name| (name, None)).collect_map();
             change(client, namespace, &unset.change, &VariableEdit { variables, ..VariableEdit::default() }).await
         }
         EnvCommand::List(of) => {
@@ -128,7 +129,8 @@ fn read(set: &EnvSetArgs) -> CliResult<VariableEdit> {
         })?]);
     }
 
-    let edit = VariableEdit { files, variables: all.into_iter().map(|(name, value)| (name, Some(value))).collect() };
+    let edit =
+        VariableEdit { files, variables: all.into_iter().map(|(name, value)| (name, Some(value))).collect_map() };
     if edit.entries().next().is_none() {
         return Err(CliError::new("the input contains no variables"));
     }

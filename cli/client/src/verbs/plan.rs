@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use clap::Args;
 use copepod_api::{
-    Kind, Timestamp,
+    CollectMap, Kind, Timestamp,
     drain::{DrainRequest, EvictionLoss},
     json::{self, set_field},
     pulled_images::TagRefresh,
@@ -224,7 +224,7 @@ fn deletion(pod: &Value) -> Value {
 /// Adds what only the dry run knows: the changed fields, and what is pruned as opposed to what follows from that.
 fn with_results(mut forecast: Value, checked: &CheckedParts) -> Value {
     let place = |change: &Value| ["group", "plural", "namespace", "name"].map(|field| change[field].to_string());
-    let results: BTreeMap<_, _> = checked.results.iter().map(|result| (place(result), result)).collect();
+    let results: BTreeMap<_, _> = checked.results.iter().map(|result| (place(result), result)).collect_map();
     for change in json::find_mut(&mut forecast, "changes").and_then(Value::as_array_mut).into_iter().flatten() {
         match results.get(&place(change)) {
             Some(result) if result["change"] == "deleted" => set_field(change, ["pruned"], true.into()),

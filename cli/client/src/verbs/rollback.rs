@@ -23,7 +23,12 @@ use crate::{
     server_limits::APPLY_PATH,
     streams::terminal,
     targets::label_of,
-    transactions::{MANAGER, forecast, print_warnings, refused_release, result_lines, volumes::DeletedVolumes},
+    transactions::{
+        MANAGER,
+        forecast::{self, PendingForecast},
+        print_warnings, refused_release, result_lines,
+        volumes::DeletedVolumes,
+    },
 };
 
 #[derive(Args)]
@@ -75,9 +80,21 @@ pub async fn run(args: RollbackArgs, client: &Client, namespace: &str) -> CliRes
     let txn = |dry_run: bool| json!({"manager": MANAGER, "objects": [], "release": order, "dryRun": dry_run});
     let send = async |dry_run| client.post(APPLY_PATH, &txn(dry_run)).await?.map_err(|status| refused_release(&status));
     let mut answer = send(true).await?;
+
+    let asks = !args.yes && std::io::stdin().is_terminal();
+    let mut pending = None;
     if args.output.is_none() {
-        print_plan(client, &history, target, &answer, &txn(true)).await;
+        print_plan(client, &history, target, &answer).await;
+        let volumes = DeletedVolumes::of(client, txn(true).to_string(), false).await;
+
+        // The rollback waits for the forecast only if the user decides by it.
+        pending = PendingForecast::start(client, &txn(true)).await;
+        if asks || args.dry_run {
+            print_pods(pending.take()).await;
+        }
+        volumes.print();
     }
+
     warn_of_losses(client, &history, &answer).await?;
     print_warnings(list(&answer["results"]), &[]);
     for warning in list(&answer["release"]["warnings"]) {
@@ -89,11 +106,12 @@ pub async fn run(args: RollbackArgs, client: &Client, namespace: &str) -> CliRes
         );
     }
     if !args.dry_run {
-        if !args.yes && std::io::stdin().is_terminal() && !terminal::confirm(client.cluster().await, "roll back?")? {
+        if asks && !terminal::confirm(client.cluster().await, "roll back?")? {
             return Err(CliError::new("nothing was changed"));
         }
         let started = releases::taking_turns(args.timeout, async || send(false).await).await?;
         set_field(&mut answer, ["release"], started["release"].clone());
+        print_pods(pending).await;
     }
     if args.output.is_some() {
         set_field(&mut answer, ["restores"], json!(target.origin()));
@@ -157,7 +175,7 @@ fn unmounted_claims(fields: &Value) -> BTreeSet<&str> {
     &named("before") - &named("after")
 }
 
-async fn print_plan(client: &Client, history: &ReleaseHistory, target: &Release, answer: &Value, txn: &Value) {
+async fn print_plan(client: &Client, history: &ReleaseHistory, target: &Release, answer: &Value) {
     client.cluster().await.print_plan_heading();
     let spec = &target.spec;
     let commit = if spec.commit.is_empty() { String::new() } else { format!(" (commit {})", spec.commit) };
@@ -173,10 +191,14 @@ async fn print_plan(client: &Client, history: &ReleaseHistory, target: &Release,
         say!("release {} would be cancelled, and its migration stopped", migrating.spec.number);
     }
     result_lines(answer, &other_kinds(client).await).iter().for_each(|line| say!("{line}"));
-    if let Ok(Ok(forecast)) = forecast::ask(client, txn.to_string()).await {
+}
+
+async fn print_pods(pending: Option<PendingForecast>) {
+    if let Some(pending) = pending
+        && let Some(forecast) = pending.finish().await
+    {
         forecast::pod_lines(&forecast).iter().for_each(|line| say!("{line}"));
     }
-    DeletedVolumes::of(client, txn.to_string(), false).await.print();
 }
 
 /// Returns whether the rollback changes a workload such as `deployment/web`.

@@ -28,6 +28,7 @@ pub struct Scale {
 }
 
 pub async fn run(scale: Scale, client: &Client, namespace: &str) -> CliResult {
+    let client = &client.keeping_connections();
     if let Some(replicas) = scale.replicas {
         let (kind, name) = targets::one_workload(client, namespace, &scale.what).await?;
         return scale_one(client, namespace, kind, &name, replicas).await;
@@ -60,11 +61,11 @@ async fn scale_one(client: &Client, namespace: &str, kind: &'static Kind, name: 
     if resize.to < resize.from {
         DeletedVolumes::of_objects(client, &[resize.to_txn_object()]).await.warn();
     }
-    let warnings = resize.warnings(client).await;
+    let forecast = resize.start_forecast(client).await;
 
     api.merge_scale(name, &json!({"spec": {"replicas": replicas}})).await??;
     println!("{} scaled from {had} to {replicas}", label(kind, name));
-    for warning in warnings {
+    for warning in resize.warnings(client, forecast).await {
         eprintln!("warning: {warning}");
     }
 

@@ -8,7 +8,7 @@ mod past;
 use std::{cmp::Reverse, collections::BTreeMap};
 
 use clap::{Args, ValueEnum};
-use copepod_api::{Quantity, pod::resource_requests::ResourceAmounts};
+use copepod_api::{CollectMap, Quantity, pod::resource_requests::ResourceAmounts};
 use copepod_problems::{LossReport, MachineDisks};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube_core::params::ListParams;
@@ -207,7 +207,7 @@ fn nodes(
 ) -> Vec<Vec<String>> {
     let name = |object: &Value| object["metadata"]["name"].as_str().unwrap_or_default().to_owned();
     let whole: BTreeMap<String, Amounts> =
-        nodes.iter().map(|node| (name(node), Amounts::read(&node["status"]["allocatable"]))).collect();
+        nodes.iter().map(|node| (name(node), Amounts::read(&node["status"]["allocatable"]))).collect_map();
     let mut taken: Vec<(String, Amounts)> =
         taken.iter().map(|node| (name(node), Amounts::read(&node["usage"]))).collect();
     taken.sort_by_key(|(name, amounts)| (Reverse(amounts.cpu), name.clone()));

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use copepod_api::{
+    CollectMap,
     compose::{
         SERVICE_LABEL,
         copies::{self, COPY_ANNOTATION_PREFIX, CopyLayout},
@@ -185,7 +186,7 @@ impl Carrier<'_> {
             [file] if file.path.is_empty() => {
                 fields["subPath"] = json!(CONTENT);
                 file.path = CONTENT.to_owned();
-                layout.owners = layout.owners.into_values().map(|owner| (CONTENT.to_owned(), owner)).collect();
+                layout.owners = layout.owners.into_values().map(|owner| (CONTENT.to_owned(), owner)).collect_map();
                 self.mount_file(project, pod, file, &layout, fields)?
             }
             files => {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use copepod_api::{
-    Key, LabelSelector, Object, Timestamp,
+    CollectMap, Key, LabelSelector, Object, Timestamp,
     json::{find_number, find_text, list_at},
     k8s_openapi::api::{
         core::v1::Service,
@@ -70,7 +70,7 @@ impl<'a> BackendReader<'a> {
             let state = self.state(&service);
             (service, state)
         });
-        Some(Site { name: host.unwrap_or_else(|| "the site".to_owned()), backends: backends.collect() })
+        Some(Site { name: host.unwrap_or_else(|| "the site".to_owned()), backends: backends.collect_map() })
     }
 
     pub fn workload_of(&mut self, service: &Key) -> Option<FindingSubject> {

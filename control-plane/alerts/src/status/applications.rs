@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use copepod_api::{
-    Key,
+    CollectMap, Key,
     compose::PROJECT_LABEL,
     releases::{RELEASES, Release, ReleaseHistory},
 };
@@ -89,7 +89,7 @@ fn histories(question: &StatusQuestion<'_>) -> BTreeMap<ApplicationId, ReleaseHi
         projects.entry((release.metadata.namespace.clone(), release.spec.project.clone())).or_default().push(release);
     }
 
-    projects.into_iter().map(|(id, releases)| (id, ReleaseHistory::new(releases))).collect()
+    projects.into_iter().map(|(id, releases)| (id, ReleaseHistory::new(releases))).collect_map()
 }
 
 /// Returns the project of each Release, and of each object in a current release.

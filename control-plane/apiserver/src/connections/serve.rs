@@ -12,7 +12,11 @@ use axum::{body::Body, response::Response};
 use copepod_api::{Status, Timestamp};
 use copepod_base::task;
 use copepod_transport::watched_socket::WatchedSocket;
-use futures::{FutureExt, StreamExt, future::OptionFuture, stream::FuturesUnordered};
+use futures::{
+    FutureExt, StreamExt,
+    future::{BoxFuture, OptionFuture},
+    stream::FuturesUnordered,
+};
 use http::Request;
 use hyper::{body::Incoming, service::service_fn};
 use hyper_util::{
@@ -132,45 +136,48 @@ pub struct ConnectionLimits {
     pub strangers: Arc<UnauthenticatedClients>,
 }
 
-/// `serve` with other limits.
-pub async fn serve_with_limits(
+/// `serve` with other limits. The future is boxed so that the HTTP server is compiled in this crate, which is optimised
+/// for speed, and not in the crate that awaits it.
+pub fn serve_with_limits(
     listener: TcpListener,
     tls: Arc<ArcSwap<ServerConfig>>,
     routes: ServerRoutes,
     stop: CancellationToken,
     limits: ConnectionLimits,
-) {
-    let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-    let connections = TaskTracker::new();
-    let closing = CancellationToken::new();
-    loop {
-        let accepted = tokio::select! {
-            () = stop.cancelled() => break,
-            accepted = accept(&listener, &permits) => accepted,
-        };
-        let (stream, peer, permit) = accepted;
-        let acceptor = TlsAcceptor::from(tls.load_full());
-        let address_slot = limits.crowd.enter(peer.ip());
-        let routes =
-            if address_slot.is_over_limit { address_limit::too_many_connections().into() } else { routes.clone() };
-        let (stop, closing, limits) = (stop.clone(), closing.clone(), limits.clone());
-        let connection = connections.track_future(async move {
-            tokio::select! {
-                biased;
-                () = polled_when_woken(closing.cancelled()) => {}
-                () = tokio::time::sleep(address_limit::REFUSAL_MAX), if address_slot.is_over_limit => {}
-                () = serve_connection(stream, peer, acceptor, routes, limits, stop) => {}
-            }
-            drop((permit, address_slot));
-        });
-        task::isolated("API connection", connection);
-    }
-    drop(listener);
-    connections.close();
-    if tokio::time::timeout(STOP_MAX, connections.wait()).await.is_err() {
-        closing.cancel();
-        connections.wait().await;
-    }
+) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+        let connections = TaskTracker::new();
+        let closing = CancellationToken::new();
+        loop {
+            let accepted = tokio::select! {
+                () = stop.cancelled() => break,
+                accepted = accept(&listener, &permits) => accepted,
+            };
+            let (stream, peer, permit) = accepted;
+            let acceptor = TlsAcceptor::from(tls.load_full());
+            let address_slot = limits.crowd.enter(peer.ip());
+            let routes =
+                if address_slot.is_over_limit { address_limit::too_many_connections().into() } else { routes.clone() };
+            let (stop, closing, limits) = (stop.clone(), closing.clone(), limits.clone());
+            let connection = connections.track_future(async move {
+                tokio::select! {
+                    biased;
+                    () = polled_when_woken(closing.cancelled()) => {}
+                    () = tokio::time::sleep(address_limit::REFUSAL_MAX), if address_slot.is_over_limit => {}
+                    () = serve_connection(stream, peer, acceptor, routes, limits, stop) => {}
+                }
+                drop((permit, address_slot));
+            });
+            task::isolated("API connection", connection);
+        }
+        drop(listener);
+        connections.close();
+        if tokio::time::timeout(STOP_MAX, connections.wait()).await.is_err() {
+            closing.cancel();
+            connections.wait().await;
+        }
+    })
 }
 
 /// Accepts the next connection once the total is below the limit.

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use copepod_access::{AccessRequest, SERVICE_ACCOUNT_PREFIX};
 use copepod_api::{
-    User,
+    CollectMap, User,
     k8s_openapi::api::flowcontrol::v1::{
         FlowSchema, FlowSchemaSpec, NonResourcePolicyRule, PolicyRulesWithSubjects, PriorityLevelConfiguration,
         ResourcePolicyRule, Subject,
@@ -63,7 +63,7 @@ impl FlowControlConfig {
                 let limits = limits(level, nominal);
                 (level.metadata.name.as_deref().unwrap_or_default().into(), ConfiguredLevel { uid, limits })
             })
-            .collect();
+            .collect_map();
         schemas.sort_by_key(|schema| {
             let precedence = schema.spec.as_ref().and_then(|spec| spec.matching_precedence).unwrap_or(1_000);
             (precedence, schema.metadata.name.clone())
@@ -85,7 +85,7 @@ impl FlowControlConfig {
     }
 
     pub fn limits(&self) -> BTreeMap<Arc<str>, PriorityLevelLimits> {
-        self.levels.iter().map(|(name, stated)| (name.clone(), stated.limits.clone())).collect()
+        self.levels.iter().map(|(name, stated)| (name.clone(), stated.limits.clone())).collect_map()
     }
 
     /// The first schema that matches; otherwise the last one, which is `catch-all`.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use axum::{extract::Request, response::Response};
 use copepod_access::{AccessRequest, RequestAttributes};
 use copepod_api::{
-    Key, Object, Quantity, Resource, Status, StatusResult, Timestamp, UsageSource, User,
+    CollectMap, Key, Object, Quantity, Resource, Status, StatusResult, Timestamp, UsageSource, User,
     json::set_field,
     node::resource_usage::{CpuAndMemory, UsageSample},
     resource::{NODES, PODS},
@@ -128,7 +128,7 @@ fn history(tunnels: &dyn Tunnels, node: &str) -> Value {
 
 fn metrics_document<T>(object: &Object, kind: &str, usage: &UsageSample<T>, (field, taken): (&str, Value)) -> Value {
     let labels: serde_json::Map<String, Value> =
-        object.meta.labels.iter().map(|(name, value)| (name.to_owned(), json!(value))).collect();
+        object.meta.labels.iter().map(|(name, value)| (name.to_owned(), json!(value))).collect_map();
     let mut metadata = json!({"name": object.key.name(), "creationTimestamp": rfc3339(Timestamp::now())});
     if !object.key.namespace().is_empty() {
         metadata["namespace"] = json!(object.key.namespace());

@@ -194,7 +194,7 @@ impl Items {
         })
     }
 
-    fn write(&self, out: &mut Vec<u8>, object: &Object) {
+    fn write(&self, out: &mut Vec<u8>, object: &Arc<Object>) {
         let value = || {
             let mut json = Vec::new();
             self.write_json(&mut json, object);
@@ -217,17 +217,19 @@ impl Items {
         }
     }
 
-    fn write_json(&self, out: &mut Vec<u8>, object: &Object) {
+    fn write_json(&self, out: &mut Vec<u8>, object: &Arc<Object>) {
         match self.shape {
-            ObjectShape::Whole if self.is_typed => shape::write_whole(out, &self.entry, &object.bytes(), self.form),
+            ObjectShape::Whole if self.is_typed => {
+                shape::write_whole(out, &self.entry, &self.entry.show_bytes(object), self.form)
+            }
             ObjectShape::Whole => {
                 let mut untyped = Vec::with_capacity(object.size());
-                shape::write_untyped(&mut untyped, &object.bytes());
+                shape::write_untyped(&mut untyped, &self.entry.show_bytes(object));
                 shape::write_whole(out, &self.entry, &untyped, self.form);
             }
-            ObjectShape::Metadata(meta) => shape::write_metadata(out, &object.bytes(), meta),
+            ObjectShape::Metadata(meta) => shape::write_metadata(out, &self.entry.show(object), meta),
             ObjectShape::Table(include, meta) => {
-                shape::write_row(out, &self.entry, object, (include, meta, self.form), self.now)
+                shape::write_row(out, &self.entry, &self.entry.show(object), (include, meta, self.form), self.now)
             }
         }
     }
@@ -240,7 +242,7 @@ impl Iterator for Items {
         self.objects.get(self.next)?;
         let mut out = Vec::with_capacity(PIECE_BYTES + PIECE_BYTES / 4);
         while let Some(object) = self.objects.get(self.next).filter(|_| out.len() < PIECE_BYTES) {
-            self.write(&mut out, &self.entry.show(object));
+            self.write(&mut out, object);
             self.next += 1;
         }
         Some(offset_from_page_start(out))

@@ -6,11 +6,11 @@
 use copepod_api::{
     Object, Timestamp,
     config_copies::PINS,
+    json_text,
     resource::{DAEMON_SETS, DEPLOYMENTS, STATEFUL_SETS},
 };
 use copepod_registry::KindEntry;
-use serde::{Deserialize, de::IgnoredAny};
-use serde_json::{json, value::RawValue};
+use serde_json::json;
 
 use crate::requests::negotiation::{ClientKind, IncludeObject, MetaVersion, ObjectForm, ObjectShape, ResponseFormat};
 
@@ -44,7 +44,7 @@ pub fn write(
 ) {
     match shape {
         ObjectShape::Whole => write_whole(out, entry, &object.bytes(), form),
-        ObjectShape::Metadata(meta) => write_metadata(out, &object.bytes(), meta),
+        ObjectShape::Metadata(meta) => write_metadata(out, object, meta),
         ObjectShape::Table(include, meta) => {
             let metadata = format!(r#"{{"resourceVersion":"{}"}}"#, object.revision);
             write_table_head(out, entry, meta, &metadata, with_columns);
@@ -99,32 +99,24 @@ pub fn write_row(
     out.extend_from_slice(br#","object":"#);
     match include {
         IncludeObject::Nothing => out.extend_from_slice(b"null"),
-        IncludeObject::Metadata => write_metadata(out, &object.bytes(), meta),
+        IncludeObject::Metadata => write_metadata(out, object, meta),
         IncludeObject::Object => write_whole(out, entry, &object.bytes(), form),
     }
     out.push(b'}');
 }
 
 /// Writes a `PartialObjectMetadata` with the metadata copied from the object's bytes.
-pub fn write_metadata(out: &mut Vec<u8>, object: &[u8], meta: MetaVersion) {
-    #[derive(Deserialize)]
-    struct Head<'a> {
-        #[serde(borrow)]
-        metadata: &'a RawValue,
-    }
-    let metadata = serde_json::from_slice::<Head<'_>>(object).expect("a stored object has metadata").metadata.get();
+pub fn write_metadata(out: &mut Vec<u8>, object: &Object, meta: MetaVersion) {
     write_type(out, "PartialObjectMetadata", meta);
-    out.extend_from_slice(metadata.as_bytes());
+    out.extend_from_slice(&object.metadata_bytes());
     out.push(b'}');
 }
 
 /// Writes canonical JSON without `apiVersion` and `kind`. Fields are sorted, so only those up to `kind` are read.
 pub fn write_untyped(out: &mut Vec<u8>, object: &[u8]) {
     let field_length = |text: &[u8]| {
-        let colon = text.iter().position(|byte| *byte == b':')?;
-        let mut value = serde_json::Deserializer::from_slice(&text[colon + 1..]).into_iter::<IgnoredAny>();
-        value.next()?.ok()?;
-        Some(colon + 1 + value.byte_offset() + 1).filter(|length| *length < text.len())
+        let colon = json_text::string_end(text, 0)?;
+        Some(json_text::value_end(text, colon + 1)? + 1).filter(|length| *length < text.len())
     };
     let (brace, mut rest) = object.split_at(object.len().min(1));
     out.extend_from_slice(brace);

@@ -25,7 +25,7 @@ use crate::{
     extensions::conversion::VersionConverter,
     frontend::ApiFrontend,
     monitoring::metrics::{LongRunningRequest, RequestLabels},
-    objects::{list_options, page_offset, read, selection::Selection, shape, watch_encoder::WatchEncoder},
+    objects::{list_options, node_leases, page_offset, read, selection::Selection, shape, watch_encoder::WatchEncoder},
     requests::{
         negotiation::{IncludeObject, MetaVersion, ObjectForm, ObjectShape, ResponseFormat},
         query::Query,
@@ -80,6 +80,7 @@ pub async fn answer(
     let now = Instant::now();
     let counted = front.metrics.running(RequestLabels::of(&info, "watch", false, false));
     let content_type = frames.content_type();
+    let lease_hook = node_leases::hook_for(front.config.lease_readers.as_ref(), &info);
     let watch = Watch {
         store: front.store.clone(),
         versions: front.versions.clone(),
@@ -108,6 +109,7 @@ pub async fn answer(
     let store = front.store.clone();
     // A clean end, so that the client resumes from its last revision and need not list again.
     let stream = stream.take_until(async move { stalls::until_stalled(&*store).await });
+    let stream = stream.take_until(node_leases::report_watch(lease_hook));
     Ok(response::typed(200, content_type, Body::from_stream(stream)))
 }
 

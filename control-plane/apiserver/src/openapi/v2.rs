@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
+    CollectMap,
     json::{self, set_field},
     stored_value,
 };
@@ -132,7 +133,7 @@ fn schema(value: Value) -> Value {
             ("nullable" | "not", _) => {}
             ("properties", Value::Object(fields)) => {
                 let fields: Map<String, Value> =
-                    fields.into_iter().map(|(name, field)| (name, schema(field))).collect();
+                    fields.into_iter().map(|(name, field)| (name, schema(field))).collect_map();
                 out.insert(key, Value::Object(fields));
             }
             ("items" | "additionalProperties", value) => drop(out.insert(key, schema(value))),
@@ -152,7 +153,7 @@ fn path_item(item: Value) -> Value {
         "parameters" => (name, parameters(value)),
         _ => (name, operation(value)),
     });
-    Value::Object(entries.collect())
+    Value::Object(entries.collect_map())
 }
 
 /// In v2 a parameter contains its type directly instead of a schema.

@@ -1,7 +1,7 @@
 //! SelfSubjectAccessReview, SubjectAccessReview, LocalSubjectAccessReview and SelfSubjectRulesReview.
 
 use copepod_access::{AccessRequest, Decision, PolicyRule, RequestAttributes};
-use copepod_api::{Status, StatusResult, User, validation::field::FieldErrors};
+use copepod_api::{CollectMap, Status, StatusResult, User, validation::field::FieldErrors};
 use k8s_openapi::api::authorization::v1::{
     NonResourceAttributes, ResourceAttributes, SelfSubjectAccessReviewSpec, SelfSubjectRulesReviewSpec,
     SubjectAccessReviewSpec,
@@ -55,7 +55,7 @@ fn review_named_user(context: &ReviewContext<'_>, sent: &Value, kind: &str) -> S
         uid: spec.uid.as_deref().map(Into::into),
         groups: groups.into(),
         extra: std::sync::Arc::new(
-            extra.map(|(k, v)| (k.as_str().into(), v.iter().map(|v| v.as_str().into()).collect())).collect(),
+            extra.map(|(k, v)| (k.as_str().into(), v.iter().map(|v| v.as_str().into()).collect())).collect_map(),
         ),
     };
     let status = access_decision(context, &user, &access);

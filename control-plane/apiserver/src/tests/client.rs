@@ -71,7 +71,8 @@ impl TestApiServer {
         let own = Some((&*issued.certificate_pem, &*issued.key_pem));
         let forwarder = Forwarder::new(client_config(authority.certificate_pem(), own).unwrap());
         let config = ApiServerConfig {
-            plan: None,
+            plan: Some(forecaster()),
+            lease_readers: None,
             oidc: Arc::default(),
             forwarder: Some(forwarder),
             deleted_volumes: None,
@@ -311,4 +312,18 @@ impl TestWatch {
             _ => format!("{kind} {}", object["metadata"]["name"].as_str().unwrap_or("?")),
         }
     }
+}
+
+/// Forecasts wait while a test holds this lock.
+pub static FORECAST_GATE: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+
+/// Returns a simulation that fails if one of the objects exists in its view.
+fn forecaster() -> crate::Forecaster {
+    Arc::new(|view, requests, _, _| {
+        drop(FORECAST_GATE.blocking_lock());
+        if requests.iter().any(|request| view.object(&request.target.key()).is_some()) {
+            return Err(copepod_api::Status::bad_request("the object exists"));
+        }
+        Ok(serde_json::json!({"settled": true}))
+    })
 }

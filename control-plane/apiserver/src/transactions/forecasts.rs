@@ -1,9 +1,16 @@
 //! `/copepod/v1/plan` and `deleted-volumes`: what a transaction would lead to, and the volumes whose files it would
 //! delete. They change nothing, need the permissions that the transaction needs, and name only objects that the user
 //! may read. Any server answers.
+//!
+//! With `?earlyHeaders=true`, the headers are sent as soon as the request is authorized and its view is fixed. The
+//! client can then make the change while the simulation runs. If the simulation fails, the body is a `Status`.
 
-use axum::{extract::Request, response::Response};
+use std::convert::Infallible;
+
+use axum::{body::Body, extract::Request, response::Response};
 use copepod_api::{Key, Status, StatusResult, User};
+use copepod_base::task;
+use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
 use super::{
@@ -16,7 +23,7 @@ use crate::{
     flow_control::permits::LARGE_WAIT_MAX,
     frontend::ApiFrontend,
     objects::read,
-    requests::{negotiation::Encoding, response},
+    requests::{negotiation::Encoding, query::Query, response},
 };
 
 /// The size of the manifests of one plan: a large directory, written out. It may take several transactions to apply.
@@ -32,8 +39,9 @@ pub async fn answer(
     let forecast = if is_plan { &front.config.plan } else { &front.config.deleted_volumes };
     let forecast = forecast.clone().ok_or_else(Status::no_such_path)?;
     let (parts, body) = request.into_parts();
+    let sends_headers_early = Query::of(&parts.uri)?.flag("earlyHeaders");
     let is_large = super::stated_length(&parts.headers).is_some_and(|length| length > super::BODY_BYTES_MAX);
-    let (bytes, _large, _memory) = if is_large {
+    let (bytes, large, memory) = if is_large {
         let turn = front.large_transactions.take(&user).await?;
         let read = tokio::time::timeout(LARGE_WAIT_MAX, axum::body::to_bytes(body, MANIFESTS_BYTES_MAX)).await;
         let why = format!("the manifests exceed {} MiB or did not arrive in time", MANIFESTS_BYTES_MAX >> 20);
@@ -42,15 +50,13 @@ pub async fn answer(
         let body = front.bodies.read(&user, &parts.headers, body).await?;
         (body.bytes.clone(), None, Some(body))
     };
+
     let turn = front.forecasts.take(&user).await?;
     let view = if is_plan { front.store.view() } else { read::view(&*front.store, None).await? };
-    let (authorizer, has_left) = (front.access.at(&view), CancellationToken::new());
-    // This future is dropped when its client leaves.
-    let _is_waiting = has_left.clone().drop_guard();
+    let authorizer = front.access.at(&view);
     let notes = AuditNotes::current();
     let diagnostics = front.config.diagnostics.clone().filter(|_| is_plan);
-    let answer = blocking(move || {
-        let _turn = turn;
+    let prepared = blocking(move || {
         let txn: ClientTxn = super::parse_at_most(&bytes, MANIFESTS_BYTES_MAX)?;
         txn.note_named_objects(&notes, &view);
         notes.set_incomplete(false);
@@ -65,13 +71,35 @@ pub async fn answer(
         notes.objects(&view, requests.iter().map(|request| request.target.key()));
         // A dry run would leave the fork as it is.
         requests.iter_mut().for_each(|request| request.options.dry_run = false);
-        let is_readable = |key: &Key| may_read(&authorizer, &user, access_to(key, "get"));
-        Ok((forecast(&view, &requests, &is_readable, &|| !has_left.is_cancelled())?, loss_warnings))
-    });
 
-    let (mut answer, loss_warnings) = answer.await?;
-    if let Some(warnings) = loss_warnings {
-        warnings.add_to(&mut answer).await;
+        let simulate = move |has_left: CancellationToken| {
+            let _permits = (turn, large, memory);
+            let is_readable = |key: &Key| may_read(&authorizer, &user, access_to(key, "get"));
+            forecast(&view, &requests, &is_readable, &|| !has_left.is_cancelled())
+        };
+        Ok((simulate, loss_warnings))
+    });
+    let (simulate, loss_warnings) = prepared.await?;
+
+    // The simulation starts here, so that a client that reads no body cannot keep its permits.
+    let has_left = CancellationToken::new();
+    let is_waiting = has_left.clone().drop_guard();
+    let simulation = task::blocking("transaction", move || simulate(has_left));
+    let outcome = async move {
+        // This future is dropped when its client leaves.
+        let _is_waiting = is_waiting;
+        let mut answer = simulation.await.map_err(Status::internal)??;
+        if let Some(warnings) = loss_warnings {
+            warnings.add_to(&mut answer).await;
+        }
+        Ok::<Value, Status>(answer)
+    };
+    if !sends_headers_early {
+        return Ok(response::value(200, &outcome.await?, Encoding::Json));
     }
-    Ok(response::value(200, &answer, Encoding::Json))
+
+    let body = futures::stream::once(async move {
+        Ok::<_, Infallible>(outcome.await.unwrap_or_else(|status| status.to_value()).to_string())
+    });
+    Ok(response::typed(200, "application/json", Body::from_stream(body)))
 }

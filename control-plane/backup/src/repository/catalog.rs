@@ -10,7 +10,7 @@ use std::{
     io,
 };
 
-use copepod_api::Timestamp;
+use copepod_api::{CollectMap, Timestamp};
 use copepod_archive::TreeTotals;
 
 use super::{BackupManifest, BackupRepository, BackupRetention, ClusterLineage, StoredVolume};
@@ -288,7 +288,8 @@ fn kept_in_tiers<'a>(
     series: &[&'a BackupManifest],
     retention: BackupRetention,
 ) -> BTreeSet<&'a str> {
-    let mut of_claims: BTreeMap<&str, Vec<&BackupManifest>> = own.volumes().map(|it| (&*it.uid, Vec::new())).collect();
+    let mut of_claims: BTreeMap<&str, Vec<&BackupManifest>> =
+        own.volumes().map(|it| (&*it.uid, Vec::new())).collect_map();
     for copy in series.iter().flat_map(|backup| backup.copies()).filter(ClaimCopy::is_good) {
         of_claims.entry(&copy.volume().uid).and_modify(|backups| backups.push(copy.backup));
     }

@@ -5,7 +5,7 @@
 
 use std::{cell::Cell, collections::BTreeMap};
 
-use copepod_api::Timestamp;
+use copepod_api::{CollectMap, Timestamp};
 use copepod_archive::PackRange;
 use rand::seq::SliceRandom;
 
@@ -40,7 +40,7 @@ impl VerificationBudget {
             *size = n_unassigned.min(*size);
             n_unassigned -= *size;
         }
-        VerificationBudget { shares: sizes.into_iter().collect(), n_left: Cell::new(n_bytes) }
+        VerificationBudget { shares: sizes.into_iter().collect_map(), n_left: Cell::new(n_bytes) }
     }
 
     pub fn n_left(&self) -> u64 {

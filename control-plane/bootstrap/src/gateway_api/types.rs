@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use copepod_api::CollectMap;
 use serde_json::{Map, Value, json};
 
 const TEXT: &str = include_str!("types.txt");
@@ -12,7 +13,7 @@ pub struct Types<'t>(BTreeMap<&'t str, Vec<&'t str>>);
 impl Types<'_> {
     pub fn read() -> Types<'static> {
         let blocks = TEXT.split("\n\n").map(|block| block.lines().collect::<Vec<_>>());
-        Types(blocks.filter_map(|lines| Some((lines.first()?.split(' ').next()?, lines))).collect())
+        Types(blocks.filter_map(|lines| Some((lines.first()?.split(' ').next()?, lines))).collect_map())
     }
 
     /// The schema of a type; `None` if something in it is not of the form.

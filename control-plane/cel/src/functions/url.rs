@@ -2,6 +2,8 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use copepod_api::CollectMap;
+
 use super::CallResult;
 use crate::{
     Budget, CelValue, EvalError,
@@ -33,5 +35,5 @@ fn query(text: &str) -> CelValue {
     for (name, value) in form_urlencoded::parse(text.as_bytes()) {
         found.entry(CelKey::text(&name)).or_default().push(value.into_owned().into());
     }
-    CelValue::Map(Arc::new(found.into_iter().map(|(name, values)| (name, values.into())).collect()))
+    CelValue::Map(Arc::new(found.into_iter().map(|(name, values)| (name, values.into())).collect_map()))
 }

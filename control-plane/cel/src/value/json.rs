@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use base64::{Engine, engine::general_purpose::STANDARD};
+use copepod_api::CollectMap;
 use serde_json::{Map, Value as Json};
 
 use crate::{
@@ -55,7 +56,7 @@ fn json(value: &CelValue) -> Json {
                 };
                 (name, json(value))
             };
-            Json::Object(fields.iter().map(named).collect())
+            Json::Object(fields.iter().map(named).collect_map())
         }
         CelValue::Structure(structure) => structure_to_json(structure),
         other => Json::String(super::text_of(other).unwrap_or_default()),
@@ -63,5 +64,5 @@ fn json(value: &CelValue) -> Json {
 }
 
 fn structure_to_json(structure: &Structure) -> Json {
-    Json::Object(structure.fields.iter().map(|(name, value)| (name.clone(), json(value))).collect::<Map<_, _>>())
+    Json::Object(structure.fields.iter().map(|(name, value)| (name.clone(), json(value))).collect_map::<Map<_, _>>())
 }

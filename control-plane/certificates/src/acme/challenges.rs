@@ -3,7 +3,9 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use copepod_api::{Key, Request, RequestAction, User, k8s_openapi::api::core::v1::ConfigMap, resource::CONFIG_MAPS};
+use copepod_api::{
+    CollectMap, Key, Request, RequestAction, User, k8s_openapi::api::core::v1::ConfigMap, resource::CONFIG_MAPS,
+};
 use copepod_store::View;
 use serde_json::{Value, json};
 
@@ -37,7 +39,7 @@ pub async fn publish(client: &AcmeClient, answers: &BTreeMap<String, String>) ->
 
 /// The request that takes the answers back.
 pub fn withdrawal<'a>(tokens: impl Iterator<Item = &'a String>) -> Request {
-    merge(tokens.map(|token| (token.clone(), Value::Null)).collect::<serde_json::Map<_, _>>().into())
+    merge(tokens.map(|token| (token.clone(), Value::Null)).collect_map::<serde_json::Map<_, _>>().into())
 }
 
 /// The request that takes back what an earlier leader has left.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
-    DeleteOptions, Key, Object, Plan, Request, RequestAction, User,
+    CollectMap, DeleteOptions, Key, Object, Plan, Request, RequestAction, User,
     json::set_field,
     k8s_openapi::api::{core::v1::Service, discovery::v1::EndpointSlice},
     resource::{ENDPOINT_SLICES, SERVICES},
@@ -158,7 +158,7 @@ fn slices(plan: &mut Plan, view: &View, user: &User, service: &Object, ports: &B
     }
     let is_own = |slice: &&std::sync::Arc<Object>| slice.key.resource == ENDPOINT_SLICES;
     let held: BTreeMap<&str, &Object> =
-        view.dependents(&service.meta.uid).filter(is_own).map(|slice| (slice.key.name(), &**slice)).collect();
+        view.dependents(&service.meta.uid).filter(is_own).map(|slice| (slice.key.name(), &**slice)).collect_map();
     for (_, slice) in held.iter().filter(|(name, _)| !wanted.contains_key(**name)) {
         plan.push(requests::delete(user, slice, DeleteOptions::default()));
     }

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
-    DeleteOptions, Key, Object, Plan, Timestamp, User,
+    CollectMap, DeleteOptions, Key, Object, Plan, Timestamp, User,
     resource::{INGRESS_CLASSES, INGRESSES, NODES, SERVICES},
     validation::names,
 };
@@ -44,7 +44,7 @@ fn asked_by_settings(view: &View) -> BTreeMap<String, String> {
     let settings = GatewaySettings::of(view);
     let keys = [("address-pool", POOL), ("load-balancer-ip", ADDRESSES_ANNOTATION)].into_iter();
     let asked = keys.filter_map(|(key, name)| Some((name.to_owned(), settings.get(key)?.to_owned())));
-    asked.filter(|(_, value)| value != "nodes").collect()
+    asked.filter(|(_, value)| value != "nodes").collect_map()
 }
 
 /// The Service whose addresses an Ingress has; `None` for those of nodes.
@@ -86,7 +86,7 @@ fn reconcile(view: &View, key: &Key, _: Timestamp) -> Plan {
             .objects(&INGRESSES, Some(key.namespace()))
             .filter(|it| asked_by(it).is_some() && is_served_object(view, it));
         let asked = served.filter_map(|ingress| asked_by(ingress)).find(|(own, _)| own == key);
-        asked.map(|(_, pool)| (POOL.to_owned(), pool.to_owned())).into_iter().collect()
+        asked.map(|(_, pool)| (POOL.to_owned(), pool.to_owned())).into_iter().collect_map()
     };
     if annotations.is_empty() {
         if let Some(service) = view.object(key).filter(|service| is_own(service) && !service.meta.is_terminating()) {

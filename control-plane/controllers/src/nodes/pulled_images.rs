@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
-    ClusterLevel, Key, Object, Plan, Request, RequestAction, RequestTarget, Timestamp, User, WriteOptions,
+    ClusterLevel, CollectMap, Key, Object, Plan, Request, RequestAction, RequestTarget, Timestamp, User, WriteOptions,
     json::text_at,
     pulled_images,
     pushed_images::{PIN_OF, PUSHED_IMAGES, PushedImage},
@@ -115,7 +115,7 @@ fn images_of<'a>(view: &'a View, release: &'a Release) -> impl Iterator<Item = &
 
 fn update_objects(view: &View, namespace: &str, references: &BTreeSet<String>) -> Vec<Request> {
     let wanted = references.iter().filter_map(|image| Some((pulled_images::key_of(namespace, image)?, image)));
-    let wanted: BTreeMap<Key, &String> = wanted.collect();
+    let wanted: BTreeMap<Key, &String> = wanted.collect_map();
 
     let missing = wanted.iter().filter(|(key, _)| view.object(key).is_none());
     let mut requests: Vec<Request> = missing.filter_map(|(key, image)| create(key, image)).collect();

@@ -6,7 +6,7 @@ use std::{
 };
 
 use copepod_api::{
-    Key, Object, Plan, Resource, Timestamp, TypedObject, User,
+    CollectMap, Key, Object, Plan, Resource, Timestamp, TypedObject, User,
     k8s_openapi::{
         api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetStatus},
         apimachinery::pkg::{
@@ -134,7 +134,7 @@ fn granted(budget: &PodDisruptionBudget, pods: &[&Arc<Object>], now: Timestamp) 
     let known = budget.status.as_ref().and_then(|status| status.disrupted_pods.clone()).unwrap_or_default();
     let seen: BTreeSet<&str> = pods.iter().filter(|pod| !pod.meta.is_terminating()).map(|pod| pod.key.name()).collect();
     let counts = |name: &str, at: &Time| seen.contains(name) && time::end_of_wait(at.0, GRANTED_SECONDS, now) > now;
-    known.into_iter().filter(|(name, at)| counts(name, at)).collect()
+    known.into_iter().filter(|(name, at)| counts(name, at)).collect_map()
 }
 
 /// Whether the budget refers to a share of the pods that there should be, not to a number of existing pods.

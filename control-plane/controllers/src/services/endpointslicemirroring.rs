@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use copepod_api::{
-    DeleteOptions, Key, Object, Plan, Request, RequestAction, Timestamp, TypedObject, TypedResource, User,
+    CollectMap, DeleteOptions, Key, Object, Plan, Request, RequestAction, Timestamp, TypedObject, TypedResource, User,
     json::set_field,
     k8s_openapi::api::{
         core::v1::{EndpointAddress, EndpointSubset, Endpoints, Service},
@@ -94,7 +94,7 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
         view.slices_of(key.namespace(), key.name()).filter(|slice| slice.meta.labels.get(MANAGED_BY) == Some(MANAGER));
     let known = known.filter_map(|slice| TypedObject::<EndpointSlice>::new(slice.clone()).ok());
     let known: BTreeMap<String, TypedObject<EndpointSlice>> =
-        known.map(|slice| (slice.key().name().to_owned(), slice)).collect();
+        known.map(|slice| (slice.key().name().to_owned(), slice)).collect_map();
     for (name, slice) in &known {
         if !wanted.contains_key(name) && !slice.meta().is_terminating() {
             plan.push(requests::delete(&user, slice.object(), DeleteOptions::default()));
@@ -153,7 +153,7 @@ fn wanted(view: &View, key: &Key) -> BTreeMap<String, Value> {
             }
             let parts = [endpoints.uid().as_bytes(), &place.to_be_bytes(), family.as_bytes()];
             let name = format!("{}-{}", key.name(), hash::encode(hash::fnv1a(&parts), 5));
-            let mut labels: BTreeMap<&str, &str> = meta.labels.iter().collect();
+            let mut labels: BTreeMap<&str, &str> = meta.labels.iter().collect_map();
             labels.extend([(SERVICE_NAME, key.name()), (MANAGED_BY, MANAGER)]);
             let slice = json!({
                 "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice",

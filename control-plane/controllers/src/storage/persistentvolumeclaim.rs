@@ -8,7 +8,7 @@
 //! the pod can run, and reserves one for the claim.
 
 use copepod_api::{
-    Key, Object, Patch, Plan, Quantity, Request, RequestAction, Timestamp, TypedObject, User,
+    CollectMap, Key, Object, Patch, Plan, Quantity, Request, RequestAction, Timestamp, TypedObject, User,
     json::set_field,
     k8s_openapi::api::{
         core::v1::{PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimStatus, Pod},
@@ -131,7 +131,7 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
         Ok(BindingStep::AskProvisioner(provisioner)) => {
             let asked =
                 persistent_volumes::STORAGE_PROVISIONER_ANNOTATIONS.map(|name| (name.to_owned(), json!(provisioner)));
-            let annotations: serde_json::Map<String, Value> = asked.into_iter().collect();
+            let annotations: serde_json::Map<String, Value> = asked.into_iter().collect_map();
             plan.push(requests::patch(&user, claim.object(), json!({"metadata": {"annotations": annotations}})));
         }
         Err(PendingReason { phase, reason, message }) => {

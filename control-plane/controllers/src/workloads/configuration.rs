@@ -17,7 +17,7 @@ use std::{
 };
 
 use copepod_api::{
-    FromJson, Key, Object, Plan, Request, RequestAction, Resource, Status, Timestamp, User,
+    CollectMap, FromJson, Key, Object, Plan, Request, RequestAction, Resource, Status, Timestamp, User,
     config_copies::{self, COPY_OF, ConfigPins, PINS, ROLL_ON_CHANGE},
     json::set_field,
     k8s_openapi::api::core::v1::{ConfigMap, PodTemplateSpec, Secret},
@@ -115,7 +115,7 @@ fn originals(followed: &FollowedConfig<'_>, namespace: &str, template: &Value) -
     let used = containers.flat_map(config_copies::in_environment).chain(in_volumes);
     let used =
         used.map(|(resource, name)| (config_copies::label(&resource, name), Key::new(resource, namespace, name)));
-    used.filter(|(label, _)| followed.includes(label)).collect()
+    used.filter(|(label, _)| followed.includes(label)).collect_map()
 }
 
 /// Returns whether this controller has yet to start a rollout for changed configuration. Until then, the status of the
@@ -159,7 +159,7 @@ fn template_hash(template: &Value) -> String {
         let fields = fields.iter().filter(|(name, value)| *name != PINS && (*name != "divisor" || *value != "0"));
         let fields =
             fields.map(|(name, value)| (name.clone(), pruned(value))).filter(|(_, value)| !empty.contains(value));
-        Value::Object(fields.collect::<BTreeMap<_, _>>().into_iter().collect())
+        Value::Object(fields.collect_map::<BTreeMap<_, _>>().into_iter().collect_map())
     }
     hash::encode(hash::fnv1a(&[pruned(template).to_string().as_bytes()]), 10)
 }
@@ -189,7 +189,7 @@ fn content(object: &Object) -> Value {
     let mut object = decode(object);
     let fields = ["data", "binaryData"]
         .map(|field| (field.to_owned(), object.get_mut(field).map(Value::take).unwrap_or_default()));
-    Value::Object(fields.into_iter().filter(|(_, it)| it.as_object().is_some_and(|it| !it.is_empty())).collect())
+    Value::Object(fields.into_iter().filter(|(_, it)| it.as_object().is_some_and(|it| !it.is_empty())).collect_map())
 }
 
 /// The copies of a workload, against the originals as they are now.

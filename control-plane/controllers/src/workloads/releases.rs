@@ -13,7 +13,7 @@ use copepod_api::{
     projects::ObjectOwner,
     releases::{RELEASE_OF, RELEASES, Release, ReleaseCause, ReleaseHistory, ReleasePhase, ReleaseStatus},
     request::DeletionPropagation,
-    resource::{CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, REPLICA_SETS, STATEFUL_SETS},
+    resource::{CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, PODS, REPLICA_SETS, STATEFUL_SETS},
     rollouts::WATCH_SECONDS,
 };
 use copepod_releases::{
@@ -68,6 +68,11 @@ fn is_relevant(event: &WatchEvent) -> bool {
     let key = &event.object.key;
     let has_crashes = key.resource == REPLICA_SETS && event.object.meta.annotations.contains_key(CRASHES);
     if has_crashes || [RELEASES, DEPLOYMENTS, STATEFUL_SETS, DAEMON_SETS, JOBS, CRON_JOBS].contains(&key.resource) {
+        return true;
+    }
+
+    // A rollback ends with its last old pod, and only the pods of Compose services specify their project.
+    if key.resource == PODS && event.kind == WatchEventKind::Deleted && event.object.meta.controller().is_some() {
         return true;
     }
 
@@ -329,4 +334,21 @@ fn refused(view: &View, key: &Key, refusal: &Status, now: Timestamp) -> Plan {
         _ => Vec::new(),
     };
     Plan { requests, ..Plan::nothing() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixture::ControllerFixture;
+
+    #[test]
+    fn a_pod_of_a_workload_wakes_releases_only_when_it_is_deleted() {
+        let world = ControllerFixture::read("node n1 | replicaset web 1 | pod web-a web ready on=n1");
+        let pod = world.view.object(&Key::new(PODS, "default", "web-a")).unwrap();
+
+        for (kind, expected) in [(WatchEventKind::Modified, false), (WatchEventKind::Deleted, true)] {
+            let event = WatchEvent { revision: pod.revision, kind, object: pod.clone(), previous: None };
+            assert_eq!(is_relevant(&event), expected, "{kind:?}");
+        }
+    }
 }

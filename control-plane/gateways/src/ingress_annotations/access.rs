@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use copepod_api::validation::names;
+use copepod_api::{CollectMap, validation::names};
 use copepod_routes::{AccessRules, BasicAuth, ClientCertificateRule, ClientRateLimit, ForwardAuth};
 
 use super::{
@@ -103,7 +103,7 @@ impl IngressOptions {
             request_headers: AUTH_HEADERS
                 .iter()
                 .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
-                .collect(),
+                .collect_map(),
             always_sets_cookies: reader.is_true("auth-always-set-cookie"),
             ..ForwardAuth::default()
         };

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use copepod_api::{StringMap, cidr::ClientRange};
+use copepod_api::{CollectMap, StringMap, cidr::ClientRange};
 use copepod_routes::check_template;
 
 use crate::access_rules::PREFIX;
@@ -23,7 +23,7 @@ pub type Parsed<T> = Result<T, String>;
 impl<'a> AnnotationReader<'a> {
     pub fn new(all: &'a StringMap, defaults: &'a BTreeMap<String, String>) -> AnnotationReader<'a> {
         let own = all.iter().filter_map(|(name, value)| Some((name.strip_prefix(PREFIX)?, value.trim())));
-        let left = own.filter(|(_, value)| !value.is_empty()).collect();
+        let left = own.filter(|(_, value)| !value.is_empty()).collect_map();
         AnnotationReader { left, notices: Vec::new(), closure: None, defaults }
     }
 

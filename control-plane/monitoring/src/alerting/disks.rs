@@ -19,7 +19,7 @@ use std::{
 
 use copepod_alerts::{ALERTS_NAMESPACE, Alert, AlertLedger, DiskConsumerKind, DiskTrend, MachineDisks, Symptom};
 use copepod_api::{
-    Key, Timestamp,
+    CollectMap, Key, Timestamp,
     k8s_openapi::api::core::v1::ConfigMap,
     resource::{NODES, PERSISTENT_VOLUME_CLAIMS},
 };
@@ -255,7 +255,7 @@ impl DiskWatch {
         let questions: Vec<_> = questions.collect();
 
         let answers = stream::iter(questions).buffer_unordered(QUESTIONS_AT_ONCE).take_until(sleep(QUESTION_TIMEOUT));
-        answers.collect::<Vec<_>>().await.into_iter().flatten().collect()
+        answers.collect::<Vec<_>>().await.into_iter().flatten().collect_map()
     }
 
     /// Returns `None` if the machine does not answer. `page` matters only for a node.
@@ -290,7 +290,7 @@ impl DiskWatch {
             sleep(TRENDS_INTERVAL).await;
             let text = {
                 let records = lock(&self.records);
-                json!(records.trends.iter().take(STORED_TRENDS_MAX).collect::<BTreeMap<_, _>>()).to_string()
+                json!(records.trends.iter().take(STORED_TRENDS_MAX).collect_map::<BTreeMap<_, _>>()).to_string()
             };
 
             let data = BTreeMap::from([(TRENDS_KEY.to_owned(), text)]);

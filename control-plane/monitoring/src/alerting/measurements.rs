@@ -14,7 +14,7 @@ use std::{
 
 use copepod_alerts::{AlertRule, Symptom, certificate_symptoms};
 use copepod_api::{
-    Key, NodeReadiness, Timestamp,
+    CollectMap, Key, NodeReadiness, Timestamp,
     exposition::samples,
     resource::{NODES, PERSISTENT_VOLUME_CLAIMS},
 };
@@ -72,7 +72,7 @@ impl MeasuredSymptoms {
 }
 
 fn volume_symptoms(page: &str) -> Vec<Symptom> {
-    let by_labels = |name: &str| samples(page, name).collect::<BTreeMap<_, _>>();
+    let by_labels = |name: &str| samples(page, name).collect_map::<BTreeMap<_, _>>();
     let percent = |free: f64, size: f64| (100.0 * (size - free) / size).floor();
     let mut symptoms = Vec::new();
     let disk_sizes = by_labels("copepod_node_filesystem_size_bytes");

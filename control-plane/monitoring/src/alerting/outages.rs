@@ -4,9 +4,7 @@
 //! a file. A server that was away and returns as a follower has missed no outage: others have led.
 
 use std::{
-    fs::File,
-    os::unix::fs::FileExt,
-    path::{Path, PathBuf},
+    path::Path,
     sync::Mutex,
     time::{Duration, Instant},
 };
@@ -20,8 +18,7 @@ use copepod_replica::Replica;
 use copepod_store::ClusterStore;
 use serde_json::json;
 
-/// In the data directory. It has a format's version and the seconds since 1970.
-const FILE: &str = "last-quorum";
+use super::last_quorum::{LastQuorum, QuorumTime};
 
 const INTERVAL: Duration = Duration::from_secs(5);
 
@@ -29,20 +26,20 @@ const INTERVAL: Duration = Duration::from_secs(5);
 const OUTAGE_MIN: SignedDuration = SignedDuration::from_secs(30);
 
 pub struct OutageWatch {
-    path: PathBuf,
+    last_quorum: LastQuorum,
     /// The outage that has ended with this server as the leader, until it is recorded.
     unrecorded: Mutex<Option<ControlPlaneOutage>>,
 }
 
 impl OutageWatch {
     pub fn new(data_dir: &Path) -> OutageWatch {
-        OutageWatch { path: data_dir.join(FILE), unrecorded: Mutex::new(None) }
+        OutageWatch { last_quorum: LastQuorum::new(data_dir), unrecorded: Mutex::new(None) }
     }
 
     /// Runs on every server.
     pub(super) async fn run(&self, name: &str, replica: &Replica) {
-        let path = self.path.clone();
-        let mut before_start = task::blocking("last quorum", move || read(&path)).await.ok().flatten();
+        let last_quorum = self.last_quorum.clone();
+        let mut before_start = task::blocking("last quorum", move || last_quorum.read()).await.ok().flatten();
         // A step of the clock is no outage.
         let mut last_seen: Option<Instant> = None;
         let (mut role, mut writing) = (replica.role(), None::<tokio::task::JoinHandle<()>>);
@@ -51,15 +48,18 @@ impl OutageWatch {
             let is_following = role.borrow().leader.as_ref().is_some_and(|leader| leader.name != name);
             if is_following || is_leading && replica.progress().is_ready() {
                 let now = Timestamp::now();
-                let since = last_seen.and_then(|at| now.checked_sub(at.elapsed()).ok()).or(before_start.take());
-                if let Some(since) = since.filter(|since| is_leading && now.duration_since(*since) >= OUTAGE_MIN) {
-                    let [since, until] = [since, now].map(|at| Timestamp::from_second(at.as_second()).unwrap_or(at));
-                    *lock(&self.unrecorded) = Some(ControlPlaneOutage { since, until, server: name.to_owned() });
+                let seen_at = last_seen.and_then(|at| now.checked_sub(at.elapsed()).ok());
+                let last = seen_at.map(|at| QuorumTime { at, is_lower_bound: false }).or(before_start.take());
+                if let Some(last) = last.filter(|last| is_leading && now.duration_since(last.at) >= OUTAGE_MIN) {
+                    let [since, until] = [last.at, now].map(|at| Timestamp::from_second(at.as_second()).unwrap_or(at));
+                    let may_be_shorter = last.is_lower_bound;
+                    *lock(&self.unrecorded) =
+                        Some(ControlPlaneOutage { since, until, server: name.to_owned(), may_be_shorter });
                 }
                 last_seen = Some(Instant::now());
                 if writing.as_ref().is_none_or(|write| write.is_finished()) {
-                    let path = self.path.clone();
-                    writing = Some(task::blocking("last quorum", move || write(&path, now)));
+                    let last_quorum = self.last_quorum.clone();
+                    writing = Some(task::blocking("last quorum", move || record_quorum(&last_quorum, now)));
                 }
             }
             if let Ok(Err(_)) = tokio::time::timeout(INTERVAL, role.changed()).await {
@@ -69,8 +69,8 @@ impl OutageWatch {
         }
     }
 
-    /// `renewed` is when the previous leader last renewed its Lease. It is later than the file if that one was of a
-    /// version that does not write it.
+    /// `renewed` is when the previous leader last renewed its Lease. It is later than the file after a power cut,
+    /// or if that leader was of a version that does not write the file.
     pub(super) async fn record(&self, store: &dyn ClusterStore, renewed: Option<Timestamp>) {
         let Some(mut outage) = lock(&self.unrecorded).clone() else { return };
         outage.since = outage.since.max(renewed.unwrap_or(outage.since));
@@ -93,16 +93,8 @@ impl OutageWatch {
     }
 }
 
-fn read(path: &Path) -> Option<Timestamp> {
-    let text = std::fs::read_to_string(path).ok()?;
-    Timestamp::from_second(text.strip_prefix("1 ")?.trim().parse().ok()?).ok()
-}
-
-/// In place, as it is written all the time. Without the sync, a power cut of seconds would seem an outage of minutes.
-fn write(path: &Path, now: Timestamp) {
-    let file = File::options().write(true).create(true).truncate(false).open(path);
-    let line = format!("1 {:20}\n", now.as_second());
-    if let Err(error) = file.and_then(|file| file.write_all_at(line.as_bytes(), 0).and_then(|()| file.sync_data())) {
+fn record_quorum(last_quorum: &LastQuorum, now: Timestamp) {
+    if let Err(error) = last_quorum.record(now) {
         tracing::debug!(%error, "failed to note the time of the last quorum");
     }
 }

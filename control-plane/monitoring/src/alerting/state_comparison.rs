@@ -7,10 +7,11 @@ use std::{
 };
 
 use copepod_alerts::{AlertRule, Symptom};
+use copepod_api::CollectMap;
 use copepod_base::lock;
 use copepod_binaries::from_this_build;
 use copepod_membership::state_hashes::RecentHashes;
-use copepod_proto::peers::{CheckpointHash, StateHashesRequest, peers_client::PeersClient};
+use copepod_proto::peers::{CheckpointHash, peers_client::PeersClient};
 use copepod_replica::{RaftMember, Replica};
 use copepod_rpc::PeerConnections;
 use futures::future::join_all;
@@ -40,7 +41,7 @@ impl StateComparison {
         loop {
             let members = replica.members();
             let answers = join_all(members.iter().map(|member| self.hashes_of(member, own_name))).await;
-            let hashes = members.iter().map(|member| member.name.as_str()).zip(answers).collect();
+            let hashes = members.iter().map(|member| member.name.as_str()).zip(answers).collect_map();
             *lock(&self.symptoms) = compare(&hashes);
             tokio::time::sleep(INTERVAL).await;
         }
@@ -48,12 +49,14 @@ impl StateComparison {
 
     /// Empty for a server that does not answer, or is of a release without hashes.
     async fn hashes_of(&self, member: &RaftMember, own_name: &str) -> Vec<CheckpointHash> {
+        let query = self.own.query();
         if member.name == own_name {
-            return self.own.reply().checkpoints;
+            return query.own;
         }
+
         let mut client = PeersClient::new(self.peers.channel(&member.address));
-        match tokio::time::timeout(ANSWER_MAX, client.state_hashes(from_this_build(StateHashesRequest {}))).await {
-            Ok(Ok(reply)) => reply.into_inner().checkpoints,
+        match tokio::time::timeout(ANSWER_MAX, client.state_hashes(from_this_build(query.request.clone()))).await {
+            Ok(Ok(reply)) => query.checkpoints_in(reply.into_inner()),
             Ok(Err(_)) | Err(_) => Vec::new(),
         }
     }

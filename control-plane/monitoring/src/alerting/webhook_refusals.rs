@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use copepod_alerts::{AlertRule, AlertSeverity, Symptom};
-use copepod_api::{Key, Revision, Timestamp};
+use copepod_api::{CollectMap, Key, Revision, Timestamp};
 use copepod_apiserver::{OwnWrite, OwnWriteReview, WebhookVerdict};
 use copepod_diagnosis::FindingSubject;
 use copepod_store::View;
@@ -117,7 +117,7 @@ impl WebhookRefusals {
         let nodes = self.nodes.iter().filter_map(|(node, refusal)| {
             Some((node.clone(), FindingSubject::of(view.object(&refusal.configuration)?).to_string()))
         });
-        nodes.collect()
+        nodes.collect_map()
     }
 
     fn record_node(&mut self, review: &OwnWriteReview, now: i64) {

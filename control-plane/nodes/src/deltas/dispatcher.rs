@@ -322,7 +322,11 @@ impl Dispatcher {
 
 /// The list of servers, so that an agent knows where to go when this one is gone, and the heartbeat interval.
 pub fn welcome(hub: &NodeHub, issuer: &dyn CredentialIssuer) -> Welcome {
-    Welcome { heartbeat_milliseconds: hub.heartbeat().as_millis() as u32, servers: issuer.servers() }
+    Welcome {
+        heartbeat_milliseconds: hub.heartbeat().as_millis() as u32,
+        servers: issuer.servers(),
+        accepts_patches: true,
+    }
 }
 
 /// Whether an event changes the list of servers. They are the endpoints of the Service `kubernetes`, which follow the

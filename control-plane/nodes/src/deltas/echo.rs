@@ -5,7 +5,7 @@
 
 use std::{borrow::Cow, collections::BTreeMap};
 
-use copepod_api::NODE_LOST;
+use copepod_api::{CollectMap, NODE_LOST};
 use copepod_store::{WatchEvent, WatchEventKind};
 use serde::Deserialize;
 use serde_json::value::RawValue;
@@ -106,7 +106,7 @@ fn foreign_fields(pod: &[u8]) -> Option<ForeignFields<'_>> {
 
 fn without<'a>(fields: Fields<'a>, left_out: &[&str]) -> BTreeMap<Cow<'a, str>, &'a str> {
     let told = fields.into_iter().filter(|(field, _)| !left_out.contains(&&**field));
-    told.map(|(field, value)| (field, value.get())).collect()
+    told.map(|(field, value)| (field, value.get())).collect_map()
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use std::{
 };
 
 use copepod_api::{
-    ClusterLevel, DeleteOptions, Key, Object, Patch, Request, RequestAction, User,
+    ClusterLevel, CollectMap, DeleteOptions, Key, Object, Patch, Request, RequestAction, User,
     json::{self, set_field},
     k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod},
     node::cloud_provider::{PROVIDED_NODE_IP, has_cloud_provider},
@@ -128,7 +128,7 @@ pub fn refused_labels(view: &View, name: &str, reported_node: &Value) -> BTreeMa
     let node = view.object(&Key::new(NODES, "", name));
     let has = |key: &str, value: &str| node.is_some_and(|node| node.meta.labels.get(key) == Some(value));
     let refused = labels(reported_node).filter(|(key, value)| !may_node_set_label(key) && !has(key, value));
-    refused.map(|(key, value)| (key.to_owned(), value.to_owned())).collect()
+    refused.map(|(key, value)| (key.to_owned(), value.to_owned())).collect_map()
 }
 
 /// The event that reports these labels, for people who look at the node and not into its log.
@@ -179,7 +179,7 @@ pub fn node_registration(view: &View, user: &User, name: &str, reported_node: &V
 fn requests(view: &View, user: &User, name: &str, reported_node: &Value, ready: Option<Value>) -> Vec<Request> {
     let mut requests = Vec::new();
     let reported_labels = labels(reported_node).filter(|(key, _)| may_node_set_label(key));
-    let labels = Value::Object(reported_labels.map(|(key, value)| (key.to_owned(), value.into())).collect());
+    let labels = Value::Object(reported_labels.map(|(key, value)| (key.to_owned(), value.into())).collect_map());
     let mut annotations = reported_node.pointer("/metadata/annotations").cloned().unwrap_or_else(|| json!({}));
     let current = view.object(&Key::new(NODES, "", name));
     let had_cloud_provider = current.is_some_and(|node| has_cloud_provider(&node.meta));
@@ -369,7 +369,7 @@ fn replacing(current: &Map<String, Value>, wanted: Map<String, Value>) -> Option
         return None;
     }
     let gone = current.keys().filter(|field| !wanted.contains_key(*field)).map(|field| (field.clone(), Value::Null));
-    let mut patch: Map<String, Value> = gone.collect();
+    let mut patch: Map<String, Value> = gone.collect_map();
     patch.extend(wanted.into_iter().filter(|(field, value)| current.get(field) != Some(value)));
     Some(Value::Object(patch))
 }

@@ -12,7 +12,10 @@ use copepod_api::{
     Timestamp,
     node::resource_usage::{CpuAndMemory, UsageByContainer, UsageSample},
 };
-use copepod_proto::nodes::{Heartbeat, PodUsage, PodUsages};
+use copepod_proto::{
+    byte_patch::{self, InvalidBytePatch},
+    nodes::{Heartbeat, PodUsage, PodUsages},
+};
 use prost::Message;
 
 /// Processor usage is the average over at least this time. A shorter window would take each request for a rise in load.
@@ -58,6 +61,15 @@ pub(crate) struct HeartbeatWindow {
 }
 
 impl HeartbeatWindow {
+    /// Restores the usage of the pods, if the heartbeat has only its difference from the previous one.
+    pub fn apply_patch(&self, beat: &mut Heartbeat) -> Result<(), InvalidBytePatch> {
+        if let Some(patch) = beat.pods_patch.take() {
+            let previous = self.beats.back().ok_or(InvalidBytePatch)?;
+            beat.pods = byte_patch::apply(&previous.pods, &patch)?.into();
+        }
+        Ok(())
+    }
+
     pub fn add(&mut self, beat: Heartbeat, now: Timestamp) {
         let clock = beat.clock_nanoseconds;
         // An agent that is held up repeats its last measurement.
@@ -180,6 +192,7 @@ mod tests {
         };
         Heartbeat {
             unix_milliseconds: 0,
+            pods_patch: None,
             pods: PodUsages { pods: cpu.iter().map(pod).collect() }.encode_to_vec().into(),
             node_memory_bytes: 9,
             node_cpu_nanoseconds: CORE * seconds * 2,
@@ -234,6 +247,18 @@ mod tests {
         assert_eq!(node.cpu_nanocores, 2 * CORE);
         assert_eq!(pods["u1"], CpuAndMemory { cpu_nanocores: CORE / 2, memory_bytes: 14 });
         assert_eq!(told.take(), None, "a silent node has a gap");
+    }
+
+    #[test]
+    fn a_patch_applies_to_the_newest_heartbeat() {
+        let previous = beat(1, &[("a", CORE * 2), ("b", CORE)]);
+        let next = beat(2, &[("a", CORE * 2), ("b", CORE * 3)]);
+        let patch = byte_patch::diff(&previous.pods, &next.pods).unwrap();
+        let mut sent = Heartbeat { pods_patch: Some(patch.into()), ..beat(2, &[]) };
+        assert_eq!(HeartbeatWindow::default().apply_patch(&mut sent.clone()), Err(InvalidBytePatch));
+
+        heard([beat(0, &[("a", CORE), ("b", CORE)]), previous]).apply_patch(&mut sent).unwrap();
+        assert_eq!(sent, next);
     }
 
     #[test]

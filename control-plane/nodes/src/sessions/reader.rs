@@ -75,7 +75,12 @@ pub async fn read_session(
             Some(from_node::Message::Statuses(batch)) => backlog.add(batch),
             Some(from_node::Message::Event(event)) => hub.news.add(user.clone(), event),
             Some(from_node::Message::Demand(report)) => hub.demand.add(&session.node, &report, Timestamp::now()),
-            Some(from_node::Message::Heartbeat(beat)) => {
+            Some(from_node::Message::Heartbeat(mut beat)) => {
+                if session.usage().apply_patch(&mut beat).is_err() {
+                    tracing::warn!(node = %session.node, "a heartbeat has an invalid patch; ending the session");
+                    break false;
+                }
+
                 let now = Timestamp::now();
                 session.note_clock(beat.unix_milliseconds, now);
                 session.usage().add(beat, now);

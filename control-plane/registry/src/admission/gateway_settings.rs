@@ -1,6 +1,6 @@
 //! Rejects settings that the gateway would not apply.
 
-use copepod_api::{Key, Status, StatusResult, resource::CONFIG_MAPS, validation::field::FieldErrors};
+use copepod_api::{CollectMap, Key, Status, StatusResult, resource::CONFIG_MAPS, validation::field::FieldErrors};
 use copepod_gateways::settings::GatewaySettings;
 use serde_json::Value;
 
@@ -20,7 +20,7 @@ fn validate(_: &mut WriteTxn<'_>, write: &ObjectWrite<'_>, object: &Value) -> St
     }
     let data =
         map_at(object, "data").map(|(key, value)| (key.to_owned(), value.as_str().unwrap_or_default().to_owned()));
-    let (_, faults) = GatewaySettings::read(data.collect());
+    let (_, faults) = GatewaySettings::read(data.collect_map());
     let mut errors = FieldErrors::default();
     for (key, why) in &faults {
         errors.invalid(format!("data[{key}]"), &object["data"][key], why);

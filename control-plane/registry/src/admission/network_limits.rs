@@ -7,7 +7,7 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use copepod_api::{
-    Status, StatusResult,
+    FromJson, Status, StatusResult, from_value_strictly,
     k8s_openapi::api::{core::v1::Service, discovery::v1::EndpointSlice, networking::v1::NetworkPolicy},
     network_limits::{POLICY_LIMITS, SERVICE_ENTRIES, policy_cost, service_cost},
     port_claims::{balanced_ports, service_ports},
@@ -15,7 +15,6 @@ use copepod_api::{
     validation::field::FieldErrors,
 };
 use copepod_store::{SERVICE_NAME, View};
-use serde::Deserialize;
 use serde_json::Value;
 
 use super::{AdmissionPlugin, NONE, ObjectWrite};
@@ -45,8 +44,7 @@ fn validate(txn: &mut WriteTxn<'_>, write: &ObjectWrite<'_>, object: &Value) -> 
 }
 
 fn policy(view: &View, write: &ObjectWrite<'_>, object: &Value) -> Option<Fault> {
-    let cost =
-        |policy: &Value| copepod_api::deserialize_object::<NetworkPolicy>(policy).map(|policy| policy_cost(&policy));
+    let cost = |policy: &Value| NetworkPolicy::from_value(policy).map(|policy| policy_cost(&policy));
     let new = match cost(object) {
         Ok(new) => new,
         Err(why) => return Some(("spec".to_owned(), format!("its size cannot be checked: {why}"))),
@@ -67,7 +65,8 @@ fn policy(view: &View, write: &ObjectWrite<'_>, object: &Value) -> Option<Fault>
 }
 
 fn service(view: &View, write: &ObjectWrite<'_>, object: &Value) -> Option<Fault> {
-    let (new, old) = (Service::deserialize(object).ok()?, write.old.and_then(|old| Service::deserialize(old).ok()));
+    let new: Service = from_value_strictly(object).ok()?;
+    let old: Option<Service> = write.old.and_then(|old| from_value_strictly(old).ok());
     let name = text_at(object, "metadata.name");
     let n_endpoints = count_endpoints(view, write.namespace(), name);
     let costs = [old.as_ref().map_or(0, |old| service_cost(old, n_endpoints)), service_cost(&new, n_endpoints)];

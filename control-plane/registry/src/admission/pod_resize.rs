@@ -1,13 +1,12 @@
 //! PodResizeValidator: rejects a resize that could never fit on the pod's node.
 
 use copepod_api::{
-    Status, StatusResult,
+    FromJson, Status, StatusResult,
     pod::resource_requests::ResourceAmounts,
     resource::{NODES, PODS},
     resource_quota::resource_list_from_json,
 };
 use k8s_openapi::api::core::v1::PodSpec;
-use serde::Deserialize;
 use serde_json::Value;
 
 use super::{AdmissionPlugin, NONE, ObjectWrite};
@@ -27,7 +26,7 @@ fn validate(txn: &mut WriteTxn<'_>, write: &ObjectWrite<'_>, pod: &Value) -> Sta
     let node = txn.get(&NODES, "", name).ok_or_else(|| write.forbidden(pod, format!("node {name:?} not found")))?;
     let allocatable = resource_list_from_json(at(node.value(), "status.allocatable"));
     let allocatable = ResourceAmounts::of_quantities(allocatable.iter().map(|(name, amount)| (name, *amount)));
-    let requested = ResourceAmounts::of_pod(&PodSpec::deserialize(&pod["spec"]).map_err(Status::internal)?);
+    let requested = ResourceAmounts::of_pod(&PodSpec::from_value(&pod["spec"]).map_err(Status::internal)?);
     let exceeded = |name| {
         let (requested, allocatable) = (requested.of(name), allocatable.of(name));
         (requested > allocatable).then(|| format!("{name}, requested: {requested}, allocatable: {allocatable}"))

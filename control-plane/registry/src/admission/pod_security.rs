@@ -10,7 +10,7 @@ mod restricted;
 use std::collections::BTreeMap;
 
 use copepod_api::{
-    Kind, RefusalCause, Status, StatusResult,
+    CollectMap, Kind, RefusalCause, Status, StatusResult,
     compose::{
         SERVICE_LABEL,
         lifecycle::{ULIMITS_ANNOTATION_PREFIX, Ulimit, Ulimits},
@@ -244,7 +244,7 @@ fn warn(txn: &mut WriteTxn<'_>, write: &ObjectWrite<'_>, pod: &Value, modes: &[&
         .iter()
         .map(|mode| Policy::of(namespace.value(), mode))
         .map(|policy| (policy.name(), policy.level))
-        .collect();
+        .collect_map();
     for (name, level) in policies {
         if let Some(why) = violations(&level, pod) {
             txn.warn(format!("would violate PodSecurity {name:?}: {why}"));

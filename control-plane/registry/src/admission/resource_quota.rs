@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use copepod_api::{
-    Object, RefusalCause, Resource, StatusResult,
+    CollectMap, Object, RefusalCause, Resource, StatusResult,
     releases::RELEASES,
     resource::{PERSISTENT_VOLUME_CLAIMS, PODS},
     resource_quota::{self, ResourceList},
@@ -65,7 +65,7 @@ fn charge(txn: &mut WriteTxn<'_>, write: &ObjectWrite<'_>, object: &Value) -> St
             .filter(|(name, _)| hard.contains_key(*name))
             .map(|(name, amount)| (name.clone(), *amount - before.get(name).copied().unwrap_or_default()))
             .filter(|(_, more)| !more.is_zero())
-            .collect();
+            .collect_map();
         if more.is_empty() {
             continue;
         }
@@ -121,7 +121,7 @@ fn used_amounts(txn: &WriteTxn<'_>, namespace: &str, own: &Object, hard: &Resour
     let stored = own.value();
     let known = resource_quota::resource_list_from_json(&stored["status"]["used"]);
     if hard.keys().all(|name| known.contains_key(name)) {
-        return known.into_iter().filter(|(name, _)| hard.contains_key(name)).collect();
+        return known.into_iter().filter(|(name, _)| hard.contains_key(name)).collect_map();
     }
     let all = txn.view.resources().flat_map(|resource| txn.view.objects(resource, Some(namespace)));
     resource_quota::count(&stored["spec"], all.map(|object| &**object))

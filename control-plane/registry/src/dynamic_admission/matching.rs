@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use copepod_api::{resource::NAMESPACES, selector::LabelSelector};
+use copepod_api::{CollectMap, resource::NAMESPACES, selector::LabelSelector};
 use serde_json::Value;
 
 use super::attributes::{AdmissionAttributes, AdmissionOperation};
@@ -141,7 +141,7 @@ impl MatchedVersion {
 
 fn labels(object: &Value) -> std::collections::BTreeMap<String, String> {
     let labels = crate::json::map_at(object, "metadata.labels");
-    labels.filter_map(|(key, value)| Some((key.to_owned(), value.as_str()?.to_owned()))).collect()
+    labels.filter_map(|(key, value)| Some((key.to_owned(), value.as_str()?.to_owned()))).collect_map()
 }
 
 /// An absent selector selects everything. One that cannot be read would not have been stored.

@@ -9,7 +9,7 @@ mod statefulset;
 use std::collections::BTreeMap;
 
 use copepod_api::{
-    pulled_images,
+    CollectMap, pulled_images,
     selector::LabelSelector,
     validation::field::{FieldErrors, FieldPath},
 };
@@ -67,7 +67,7 @@ fn validate_selector(
     }
     let labels = map_at(template, "metadata.labels");
     let labels: BTreeMap<String, String> =
-        labels.map(|(key, value)| (key.to_owned(), value.as_str().unwrap_or_default().to_owned())).collect();
+        labels.map(|(key, value)| (key.to_owned(), value.as_str().unwrap_or_default().to_owned())).collect_map();
     let typed = label_selector::typed_selector(value).ok_or("it is not a label selector")?;
     let path = path.at("template");
     let selector = LabelSelector::from_typed(&typed)?;

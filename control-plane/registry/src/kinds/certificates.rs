@@ -5,7 +5,7 @@
 
 use copepod_access::{AccessRequest, RbacIndex, RequestAttributes, permissions::ExtraPermission};
 use copepod_api::{
-    Request, Status, StatusResult, Subresource,
+    CollectMap, Request, Status, StatusResult, Subresource,
     certificates::{FORBIDDEN_GROUPS, ORGANIZATION, SigningRequest, check_der, pem},
     time,
     validation::{field::FieldErrors, names},
@@ -129,7 +129,7 @@ fn note_requester(txn: &WriteTxn<'_>, request: &Request, object: &mut Value) {
                 None => json::remove(spec, "uid"),
             }
             let extra: serde_json::Map<String, Value> =
-                user.extra.iter().map(|(key, values)| (key.to_string(), json!(values))).collect();
+                user.extra.iter().map(|(key, values)| (key.to_string(), json!(values))).collect_map();
             if extra.is_empty() {
                 json::remove(spec, "extra");
             } else {

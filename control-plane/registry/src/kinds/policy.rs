@@ -1,7 +1,7 @@
 //! Disruption budgets: `policy/v1`.
 
 use copepod_api::{
-    Object, Timestamp,
+    FromJson, Object, Timestamp,
     validation::{
         field::{FieldErrors, FieldPath},
         names,
@@ -34,7 +34,7 @@ fn pod_disruption_budget() -> KindEntry {
         kind::<PodDisruptionBudget>(&[STATUS]),
         Strategy {
             validate_typed: |object, errors| {
-                validate(&copepod_api::deserialize_object(object)?, errors);
+                validate(&PodDisruptionBudget::from_value(object)?, errors);
                 label_selector::validate(at(object, "spec.selector"), &FieldPath::root("spec.selector"), errors);
 
                 Ok(())

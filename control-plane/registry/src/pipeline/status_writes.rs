@@ -1,7 +1,7 @@
 //! Writes to the subresource `status`. They are most writes of a cluster, so the rest of the object is not checked
 //! again.
 
-use copepod_api::{Request, StatusResult};
+use copepod_api::{CollectMap, Request, StatusResult};
 use serde_json::Value;
 
 use crate::{KindEntry, json, request_object, write_txn::WriteTxn};
@@ -32,7 +32,7 @@ pub fn protected_metadata(entry: &KindEntry, request: &Request) -> impl Iterator
 /// The fields of a document that a request for the status may contain.
 pub fn select_allowed_fields(document: &Value) -> Value {
     let fields = document.as_object().into_iter().flatten().filter(|(field, _)| is_allowed_field(field));
-    Value::Object(fields.map(|(field, value)| (field.clone(), value.clone())).collect())
+    Value::Object(fields.map(|(field, value)| (field.clone(), value.clone())).collect_map())
 }
 
 /// The same for an owned document, without copies.

@@ -122,6 +122,9 @@ fn other_kinds() {
     assert_eq!(row(&world, "namespaces/default"), "default | Active | 0s");
     world.create("configmaps", json!({"metadata": {"name": "c"}, "data": {"a": "1", "b": "2"}})).unwrap();
     assert_eq!(row(&world, "configmaps/c"), "c | 2 | 0s");
+    let mixed = json!({"metadata": {"name": "mixed"}, "binaryData": {"a": "AA=="}, "data": {"b": "\",\"c\":"}});
+    world.create("configmaps", mixed).unwrap();
+    assert_eq!(row(&world, "configmaps/mixed"), "mixed | 2 | 0s");
 }
 
 #[test]

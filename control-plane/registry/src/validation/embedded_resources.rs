@@ -1,6 +1,9 @@
 //! Validates whole objects inside a custom resource, where its schema says `x-kubernetes-embedded-resource`.
 
-use copepod_api::validation::field::{FieldErrors, FieldPath};
+use copepod_api::{
+    CollectMap,
+    validation::field::{FieldErrors, FieldPath},
+};
 use serde_json::{Map, Value};
 
 use crate::{
@@ -16,8 +19,9 @@ pub const MARK: &str = "x-kubernetes-embedded-resource";
 /// The schema without the parts that lead to no embedded resource; `None` if it has none.
 pub fn paths_in(schema: &Value) -> Option<Value> {
     let mut kept = Map::new();
-    let properties: Map<String, Value> =
-        map_at(schema, "properties").filter_map(|(name, inner)| Some((name.to_owned(), paths_in(inner)?))).collect();
+    let properties: Map<String, Value> = map_at(schema, "properties")
+        .filter_map(|(name, inner)| Some((name.to_owned(), paths_in(inner)?)))
+        .collect_map();
     if !properties.is_empty() {
         kept.insert("properties".to_owned(), properties.into());
     }

@@ -8,7 +8,7 @@ use std::{
 };
 
 use copepod_api::{
-    Object,
+    CollectMap, Object,
     json::{list_at, text_at},
     k8s_openapi::api::core::v1::Pod,
     pod::status,
@@ -60,7 +60,7 @@ pub fn late_pins<'a>(view: &'a View, namespace: &str, spec: &ReleaseSpec) -> Vec
 pub fn late_digests(view: &View, namespace: &str, spec: &ReleaseSpec) -> BTreeMap<String, String> {
     let mut pins = late_pins(view, namespace, spec);
     pins.sort_by_key(|pin| ![JOBS, CRON_JOBS].contains(&pin.workload.key.resource));
-    pins.into_iter().map(|pin| (pin.image.to_owned(), pin.digest)).collect()
+    pins.into_iter().map(|pin| (pin.image.to_owned(), pin.digest)).collect_map()
 }
 
 /// Returns the pods that were created from the current template of a workload of any kind.

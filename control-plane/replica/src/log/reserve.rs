@@ -30,12 +30,14 @@ pub(super) struct LogReserve {
     size: u64,
     /// The offset up to which the segment is known to be allocated.
     allocated: u64,
+    /// The offset up to which `probe` has asked for space.
+    probed: u64,
     is_disk_full: bool,
 }
 
 impl LogReserve {
     pub fn new(size: u64) -> LogReserve {
-        LogReserve { size, allocated: 0, is_disk_full: false }
+        LogReserve { size, allocated: 0, probed: 0, is_disk_full: false }
     }
 
     pub fn size(&self) -> u64 {
@@ -55,6 +57,7 @@ impl LogReserve {
     /// Notes that the last segment is another file, or was truncated.
     pub fn forget(&mut self) {
         self.allocated = 0;
+        self.probed = 0;
     }
 
     /// Refills the reserve if a frame that ends at `end` would reach into it.
@@ -69,6 +72,13 @@ impl LogReserve {
         self.allocate(disk, name, length, length + self.size + self.step());
     }
 
+    /// Allocates one more block, so that a log that does not grow finds out whether the disk is full. Repeated calls at
+    /// most double the reserve.
+    pub fn probe(&mut self, disk: &mut impl ReplicaDisk, name: &str, length: u64) {
+        self.probed = (self.allocated + BLOCK_BYTES).min(length + 2 * self.size);
+        self.refill(disk, name, length);
+    }
+
     fn step(&self) -> u64 {
         (self.size / N_STEPS).next_multiple_of(BLOCK_BYTES)
     }
@@ -80,7 +90,7 @@ impl LogReserve {
             return;
         }
 
-        let target = target.next_multiple_of(BLOCK_BYTES);
+        let target = target.max(self.probed).next_multiple_of(BLOCK_BYTES);
         self.allocated = self.allocated.max(length);
         while self.allocated < target {
             let n_bytes = self.step().min(target - self.allocated);

@@ -216,3 +216,46 @@ fn the_reserve_moves_to_a_new_segment_only_when_the_disk_has_room_for_it() {
     assert_eq!(disk.with(|disk| Vec::from_iter(disk.allocated.keys().cloned())), [segment_name(2)]);
     assert_eq!(all(&open(&disk)).len(), 4);
 }
+
+#[test]
+fn an_idle_log_finds_out_that_the_disk_is_full_and_that_it_has_space_again() {
+    let disk = disk_with_reserve();
+    let mut log = open(&disk);
+    append(&mut log, [entry(1, 1, 10)]);
+
+    disk.with(|disk| disk.full = true);
+    log.probe_device().unwrap();
+    log.probe_disk();
+    assert_eq!(mib_left(&log), Some(8));
+
+    disk.with(|disk| disk.full = false);
+    log.probe_disk();
+    assert_eq!(mib_left(&log), None);
+}
+
+#[test]
+fn probes_of_a_healthy_disk_write_nothing() {
+    let disk = disk_with_reserve();
+    let mut log = open(&disk);
+    append(&mut log, [entry(1, 1, 10)]);
+    let state = || disk.with(|disk| (disk.files.clone(), disk.allocated.clone(), disk.n_syncs));
+    let before = state();
+
+    log.probe_disk();
+    log.probe_device().unwrap();
+
+    assert_eq!(state(), before);
+}
+
+#[test]
+fn a_test_write_keeps_the_entries_and_fails_on_a_broken_disk() {
+    let disk = FakeDisk::default();
+    let mut log = open(&disk);
+    append(&mut log, [entry(1, 1, 10)]);
+    log.repeat_hard_state().unwrap();
+    append(&mut log, [entry(2, 1, 10)]);
+    assert_eq!(all(&open(&disk.tear(0))), [(1, 1, 10), (2, 1, 10)]);
+
+    disk.with(|disk| disk.broken = true);
+    assert!(log.repeat_hard_state().is_err());
+}

@@ -9,7 +9,8 @@ use std::{
     time::Duration,
 };
 
-use copepod_store::LogProgress;
+use copepod_api::resource::LEASES;
+use copepod_store::{LogProgress, WatchEvent};
 use raft::{
     StateRole,
     eraftpb::Vitals,
@@ -17,24 +18,39 @@ use raft::{
 };
 
 use super::RaftNode;
-use crate::{RaftPeerHealth, disk::ReplicaDisk};
+use crate::{RaftPeerHealth, StateCheckpoint, disk::ReplicaDisk, log::LogError};
 
 /// One per tick at most, so they reach back further than `LogProgress::READY_AGE_MAX`.
 const COMMITS_MAX: usize = 160;
 
-/// How often the disk is written to although there is nothing to write. Otherwise an idle server would not notice that
-/// its file system hangs.
+/// How often the file system is probed. Otherwise an idle server would not notice that it hangs.
 const DISK_PROBE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The device is probed when the log has not used it for this long.
+const DEVICE_PROBE_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 pub struct ProgressMeter {
     now: Duration,
     disk_probed_at: Duration,
+    /// When the last sync or probe of the device ended.
+    device_used_at: Duration,
+    /// When the last transaction was applied, or the last checkpoint was taken without one.
+    idle_since: Duration,
+    /// The commit index on the disk may not cover the last change of an object other than a Lease.
+    has_unwritten_commit: bool,
     leadership: Option<Leadership>,
     /// The leader says that this server was current at that moment. It counts once this index is applied.
     told: Option<(Duration, u64)>,
     /// The highest commit index in any message of a leader.
     leader_commit: u64,
+}
+
+impl ProgressMeter {
+    pub(super) fn note_transaction(&mut self, events: &[WatchEvent]) {
+        self.idle_since = self.now;
+        self.has_unwritten_commit |= events.iter().any(|event| event.object.key.resource != LEASES);
+    }
 }
 
 /// What a leader has measured in its term.
@@ -101,6 +117,41 @@ impl<D: ReplicaDisk> RaftNode<D> {
             self.meter.disk_probed_at = now;
             self.shared.borrow_mut().log.probe_disk();
             self.publish_reserve();
+            self.publish_idle_checkpoint();
+        }
+    }
+
+    /// Has the state hashed although nothing is written, because bad memory changes it anyway.
+    fn publish_idle_checkpoint(&mut self) {
+        let idle = self.meter.now.saturating_sub(self.meter.idle_since);
+        if self.membership.members.len() > 1 && StateCheckpoint::is_due_when_idle(&self.view, idle) {
+            self.meter.idle_since = self.meter.now;
+            let checkpoint = StateCheckpoint { index: self.applied.0, view: self.view.clone() };
+            self.published.checkpoint.send_replace(Some(checkpoint));
+        }
+    }
+
+    /// Finds out whether the device of an idle log hangs, is slow or has failed. A read causes no wear, so it comes first.
+    /// If it leaves a doubt, a real write decides: that raises and ends `ServerDiskSlow`, or stops the server.
+    pub(super) fn probe_idle_device(&mut self) -> Result<(), LogError> {
+        if self.meter.now < self.meter.device_used_at + DEVICE_PROBE_INTERVAL {
+            return Ok(());
+        }
+        self.meter.device_used_at = self.meter.now;
+
+        // A server that restarts without a quorum applies its log only up to the commit index on its disk.
+        let needs_commit = std::mem::take(&mut self.meter.has_unwritten_commit) && self.membership.members.len() > 1;
+        let read = self.shared.borrow_mut().log.probe_device();
+        if !needs_commit && read.as_ref().is_ok_and(|took| self.syncs.is_disk_fast(*took)) {
+            return Ok(());
+        }
+
+        tracing::debug!(?read, needs_commit, "writing to the idle log");
+        let written = self.shared.borrow_mut().log.repeat_hard_state();
+        self.note_sync_time();
+        match written {
+            Err(error) if error.is_full() => Ok(()),
+            written => written,
         }
     }
 
@@ -125,6 +176,7 @@ impl<D: ReplicaDisk> RaftNode<D> {
 
     pub(super) fn note_sync_time(&mut self) {
         if let Some(took) = self.shared.borrow_mut().log.disk().take_sync_time() {
+            self.meter.device_used_at = self.meter.now + took;
             self.syncs.note_own(took, self.n_ticks, self.meter.now);
         }
     }

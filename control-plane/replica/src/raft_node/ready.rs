@@ -53,6 +53,7 @@ impl<D: ReplicaDisk> RaftNode<D> {
         self.fail_lost_proposals();
         self.publish_role();
         self.published.full_disk.send_if_modified(|why| why.take().is_some());
+        self.probe_idle_device()?;
         Ok(ReadyOutcome::Done)
     }
 

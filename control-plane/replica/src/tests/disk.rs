@@ -101,6 +101,10 @@ impl ReplicaDisk for FakeDisk {
         self.with(|disk| disk.sync_time.take())
     }
 
+    fn is_nearly_full(&self) -> bool {
+        self.with(|disk| disk.full)
+    }
+
     fn write_at(&mut self, name: &str, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let end = offset as usize + bytes.len();
         self.with(|disk| {

@@ -77,6 +77,43 @@ fn neither_a_lost_quorum_nor_past_slowness_delays_an_election() {
 }
 
 #[test]
+fn an_idle_server_measures_a_slow_disk_until_it_is_fast_again() {
+    let mut cluster = TimedCluster::of(1, 0);
+    cluster.set_sync_time(&[1], SECOND);
+    cluster.time_to_write();
+    cluster.run(40 * SECOND);
+    assert_eq!(cluster.replica(1).health().slow_sync, Some(SECOND));
+
+    cluster.set_sync_time(&[1], Duration::ZERO);
+    cluster.run(15 * SECOND);
+    assert_eq!(cluster.replica(1).health().slow_sync, None);
+}
+
+#[test]
+fn idle_servers_sync_once_more_for_the_commit_index_of_the_last_change() {
+    let mut cluster = TimedCluster::of(3, 0);
+    cluster.time_to_write();
+    cluster.run(SECOND);
+    let before = ALL.map(|id| cluster.disk(id).with(|disk| disk.n_syncs));
+
+    cluster.run(45 * SECOND);
+
+    assert_eq!(ALL.map(|id| cluster.disk(id).with(|disk| disk.n_syncs)), before.map(|n_syncs| n_syncs + 1));
+}
+
+#[test]
+fn idle_servers_repeat_a_checkpoint_at_their_last_entry() {
+    let mut cluster = TimedCluster::of(3, 0);
+    cluster.time_to_write();
+
+    for _ in 0..2 {
+        cluster.run(35 * SECOND);
+        let indexes = ALL.map(|id| cluster.replica(id).published.checkpoint.send_replace(None).map(|it| it.index));
+        assert_eq!(indexes, [Some(cluster.replica(1).health().committed); 3]);
+    }
+}
+
+#[test]
 fn fast_followers_replace_a_slow_leader() {
     let mut cluster = TimedCluster::of(3, 0);
     cluster.set_sync_time(&[1], 3 * SECOND);

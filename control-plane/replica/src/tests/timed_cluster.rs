@@ -83,6 +83,7 @@ impl RaftEffects for Wire {
 
 struct TimedNode {
     node: RaftNode<FakeDisk>,
+    disk: FakeDisk,
     queue: mpsc::Receiver<RaftInput>,
     replica: Replica,
     clock: Arc<Mutex<NodeClock>>,
@@ -153,11 +154,15 @@ impl TimedCluster {
             clock.sync_time
         };
         disk.with(|disk| disk.on_sync = Some(Box::new(on_sync)));
-        self.nodes.push(TimedNode { node, queue, replica, clock, ticked: self.now + STEP * id as u32 });
+        self.nodes.push(TimedNode { node, disk, queue, replica, clock, ticked: self.now + STEP * id as u32 });
     }
 
     pub fn replica(&self, id: u64) -> &Replica {
         &self.nodes[id as usize - 1].replica
+    }
+
+    pub fn disk(&self, id: u64) -> &FakeDisk {
+        &self.nodes[id as usize - 1].disk
     }
 
     pub fn set_sync_time(&mut self, ids: &[u64], sync_time: Duration) {

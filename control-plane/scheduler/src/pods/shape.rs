@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use copepod_api::{
+    CollectMap,
     k8s_openapi::api::core::v1::{
         NodeAffinity, Pod, PodAffinityTerm, Toleration, TopologySpreadConstraint, WeightedPodAffinityTerm,
     },
@@ -203,7 +204,7 @@ pub fn term_weight(weight: i32) -> i64 {
 fn device_claims(pod: &Pod) -> Vec<DeviceClaim> {
     let made = pod.status.iter().flat_map(|status| status.resource_claim_statuses.iter().flatten());
     let made: BTreeMap<&str, Option<&String>> =
-        made.map(|made| (made.name.as_str(), made.resource_claim_name.as_ref())).collect();
+        made.map(|made| (made.name.as_str(), made.resource_claim_name.as_ref())).collect_map();
     let asked = pod.spec.iter().flat_map(|spec| spec.resource_claims.iter().flatten());
     asked
         .filter_map(|asked| {

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use copepod_api::{Key, resource::PERSISTENT_VOLUMES, volume_operations::OperationSource};
+use copepod_api::{CollectMap, Key, resource::PERSISTENT_VOLUMES, volume_operations::OperationSource};
 use copepod_archive::{ArchiveRecord, DiskSpace, RecordSource, VolumeLink, size_for_people};
 use copepod_backup::{BackupManifest, BackupRepository, ClaimCopy};
 use copepod_store::View;
@@ -147,7 +147,7 @@ fn group_in(view: &View, backup: &BackupManifest, volumes: &[String]) -> Option<
     Some(FoundBackup {
         id: backup.id.clone(),
         taken: copies.iter().map(ClaimCopy::taken).min()?,
-        sizes: volumes.iter().cloned().zip(sizes).collect(),
+        sizes: volumes.iter().cloned().zip(sizes).collect_map(),
     })
 }
 

@@ -13,6 +13,7 @@ use std::{
 };
 
 use copepod_api::{
+    CollectMap,
     network_limits::{SERVICE_ENTRIES, service_cost},
     port_claims::{PortSet, format_ports},
 };
@@ -339,7 +340,7 @@ impl DataPathCompiler {
     }
 
     pub fn health_checks(&self) -> BTreeMap<u16, ServiceHealthCheck> {
-        self.health_checks.values().cloned().collect()
+        self.health_checks.values().cloned().collect_map()
     }
 
     /// The addresses of services that the leader has this node announce.

@@ -11,6 +11,7 @@ use std::{
 };
 
 use copepod_api::{
+    CollectMap,
     port_claims::{self, ClaimScope, PORTS_HELD, PortClaim, PortSet},
     reserved_ports::is_reserved_port,
 };
@@ -212,7 +213,10 @@ impl Frontends {
             }
         }
         let ipv4 = |address| if let IpAddr::V4(address) = address { Some(address) } else { None };
-        inside.into_iter().map(|(port, addresses)| (port, addresses.into_iter().filter_map(ipv4).collect())).collect()
+        inside
+            .into_iter()
+            .map(|(port, addresses)| (port, addresses.into_iter().filter_map(ipv4).collect()))
+            .collect_map()
     }
 
     pub fn restrictions(&self) -> &BTreeMap<Arc<str>, Restrictions> {

@@ -10,6 +10,7 @@ use std::{
 };
 
 use copepod_api::{
+    CollectMap,
     cidr::Ipv4Net,
     node::mesh::{NodeMeshInfo, PodEncryption, falls_back, is_encrypted},
 };
@@ -192,7 +193,7 @@ impl MeshManager {
         let status = self.status.borrow();
         let Some(Ok(Some(config))) = &status.served else { return (Vec::new(), MeshReport::default()) };
         let encryption = if config.node.interface.is_kernel { "WireGuard" } else { "WireGuard (userspace)" };
-        let reported: BTreeMap<&str, _> = report.peers.iter().map(|peer| (peer.name.as_str(), peer)).collect();
+        let reported: BTreeMap<&str, _> = report.peers.iter().map(|peer| (peer.name.as_str(), peer)).collect_map();
         let peers = config.peers.iter().map(|wanted| {
             let peer = reported.get(wanted.name.as_str());
             let path = match peer.map(|peer| &peer.path) {

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use copepod_api::{node::ports::NodePortReport, port_claims::PortSet};
+use copepod_api::{CollectMap, node::ports::NodePortReport, port_claims::PortSet};
 use copepod_network::DataPathChanges;
 
 use super::{
@@ -44,7 +44,7 @@ impl PublishedPorts {
         self.yielded_by_gateway = decision.yielded.remove(&None).unwrap_or_default();
         self.report = decision.report;
         let of_services = decision.yielded.into_iter().filter_map(|(key, ports)| Some((key?, ports)));
-        compiler.set_yielded(of_services.collect(), changes);
+        compiler.set_yielded(of_services.collect_map(), changes);
         compiler.set_taken_on_loopback(decision.taken_on_loopback, changes);
     }
 

@@ -16,6 +16,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use copepod_api::CollectMap;
+
 use super::EvictionCandidate;
 
 /// A history that reaches this length keeps every other sample, and doubles its interval.
@@ -163,7 +165,7 @@ impl PodHistory {
         PodHistory {
             workload: workload.to_owned(),
             containers: BTreeMap::new(),
-            inherited: containers.map(|(name, history)| (name, history.median())).collect(),
+            inherited: containers.map(|(name, history)| (name, history.median())).collect_map(),
             spared_until: replaces_evicted.then(|| now + SPARED_FOR),
             is_evicted: false,
         }

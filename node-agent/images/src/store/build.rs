@@ -11,7 +11,7 @@ use std::{
     path::{Component, Path, PathBuf},
 };
 
-use copepod_api::json::set_field;
+use copepod_api::{CollectMap, json::set_field};
 use copepod_oci::{
     blob_store::Ingest,
     manifest::{OCI_CONFIG, OCI_LAYER_TAR, OCI_MANIFEST},
@@ -60,7 +60,7 @@ impl Store {
         let ImageRunConfig { entrypoint, cmd, env, working_dir, user, stop_signal, volumes, health_check } =
             &spec.config;
         let exposed: BTreeMap<&str, serde_json::Value> =
-            spec.exposed_ports.iter().map(|port| (port.as_str(), json!({}))).collect();
+            spec.exposed_ports.iter().map(|port| (port.as_str(), json!({}))).collect_map();
         let mut configuration = json!({
             "architecture": Platform::here().architecture,
             "os": "linux",

@@ -8,7 +8,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use copepod_api::json::{self, set_field};
+use copepod_api::{
+    CollectMap,
+    json::{self, set_field},
+};
 use copepod_base::task;
 use copepod_host::{NodeInfo, disk_usage::used, eviction::DirectoryUsage};
 use serde_json::{Value, json};
@@ -54,7 +57,8 @@ pub struct PodEphemeralStorage {
 
 impl EphemeralStorageScanner {
     pub async fn of(&self, node: &NodeInfo, scene: &NodeStatsSnapshot) -> Found {
-        let places = scene.pods.iter().map(|pod| (pod.pod.uid.clone(), PodStorageDirectories::of(node, pod))).collect();
+        let places =
+            scene.pods.iter().map(|pod| (pod.pod.uid.clone(), PodStorageDirectories::of(node, pod))).collect_map();
         let walks = self.clone();
         let walk = task::isolated("ephemeral storage usage", async move { walks.walk(places).await });
         let found = tokio::time::timeout(WAIT_MAX, walk).await.ok().and_then(Result::ok);
@@ -67,7 +71,7 @@ impl EphemeralStorageScanner {
             return last.found.clone();
         }
         let begin = Instant::now();
-        let count = move || places.into_iter().map(|(uid, places)| (uid, places.count())).collect();
+        let count = move || places.into_iter().map(|(uid, places)| (uid, places.count())).collect_map();
         let found: Found = Arc::new(task::blocking("ephemeral storage usage", count).await.unwrap_or_default());
         self.found.send_replace(found.clone());
         *last = Some(LastScan { ended: Instant::now(), took: begin.elapsed(), found: found.clone() });
@@ -83,7 +87,7 @@ impl PodStorageDirectories {
             (container.name.clone(), [root, logs.join(&container.name)])
         });
         let volumes = copepod_volumes::on_disk(&node.pod_dir(&pod.pod.uid), &pod.spec);
-        PodStorageDirectories { containers: containers.collect(), volumes }
+        PodStorageDirectories { containers: containers.collect_map(), volumes }
     }
 
     fn count(self) -> PodEphemeralStorage {
@@ -91,7 +95,7 @@ impl PodStorageDirectories {
         let known = |path: PathBuf| path.is_dir().then(|| used(&path));
         let containers = self.containers.into_iter().map(|(name, places)| (name, places.map(known)));
         let volumes = self.volumes.into_iter().filter_map(|(name, path)| Some((name, known(path)?)));
-        PodEphemeralStorage { containers: containers.collect(), volumes: volumes.collect() }
+        PodEphemeralStorage { containers: containers.collect_map(), volumes: volumes.collect_map() }
     }
 }
 

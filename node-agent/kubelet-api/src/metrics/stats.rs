@@ -6,7 +6,7 @@ use std::{
     sync::Arc,
 };
 
-use copepod_api::Timestamp;
+use copepod_api::{CollectMap, Timestamp};
 use copepod_base::task;
 use copepod_host::machine::MachineUsage;
 use copepod_interfaces::{Cgroup, PodRef, Usage};
@@ -56,7 +56,7 @@ impl NodeStatsSnapshot {
         let runtime = &metrics.runtime;
         // Absolute paths, as in the metrics.
         let named = |it: Cgroup| ((it.pod_uid, it.container), format!("/{}", it.path.trim_start_matches('/')));
-        let cgroups: BTreeMap<(String, String), String> = runtime.cgroups().await.into_iter().map(named).collect();
+        let cgroups: BTreeMap<(String, String), String> = runtime.cgroups().await.into_iter().map(named).collect_map();
         // Without cgroups, the usage comes from the runtime.
         let usages = if cgroups.is_empty() { runtime.usage().await } else { Vec::new() };
         let machine = metrics.host.usage();

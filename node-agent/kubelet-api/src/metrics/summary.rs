@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, fs, sync::Mutex, time::Duration};
 
 use copepod_api::{
-    MetricsPage, Timestamp,
+    CollectMap, MetricsPage, Timestamp,
     json::set_field,
     time::{SignedDuration, rfc3339},
 };
@@ -44,7 +44,7 @@ impl CpuRates {
                     let used = time.checked_sub(*last.times.get(name)?)?;
                     Some((name.clone(), (used as f64 / span) as u64))
                 };
-                times.iter().filter_map(of).collect()
+                times.iter().filter_map(of).collect_map()
             }
             None => BTreeMap::new(),
         };

@@ -10,7 +10,7 @@ use std::{
 };
 
 use copepod_api::{
-    Status, User,
+    CollectMap, Status, User,
     audit::{KUBELET_CLIENT_ANNOTATION, KUBELET_URI_ANNOTATION},
 };
 use copepod_base::lock;
@@ -175,7 +175,7 @@ fn user(status: &Value) -> User {
         name: status["username"].as_str().unwrap_or_default().into(),
         uid: status["uid"].as_str().map(Arc::from),
         groups: texts(&status["groups"]).into(),
-        extra: Arc::new(extra.map(|(name, values)| (name.as_str().into(), texts(values))).collect()),
+        extra: Arc::new(extra.map(|(name, values)| (name.as_str().into(), texts(values))).collect_map()),
     }
 }
 

@@ -27,6 +27,10 @@ const CONTROLLERS: [&str; 3] = ["cpu", "memory", "pids"];
 /// The file with a cgroup's CPU weight in each version, its default, and its maximum.
 const WEIGHTS: [(&str, u64, u64); 2] = [("cpu.shares", 1024, 262_144), ("cpu.weight", 100, 10_000)];
 
+/// The class of pods without requests, and the CPU shares of each of them.
+const BEST_EFFORT: &str = "besteffort";
+const BEST_EFFORT_SHARES: u64 = 2;
+
 /// Creates the cgroup of a pod, `copepod/<node>/<class>/pod<uid>`. It may exist already.
 pub fn make(path: &str, bounds: &Resources) -> io::Result<()> {
     make_in(Path::new(ROOT), path, bounds)?;
@@ -130,12 +134,23 @@ fn update_qos_weight(pods: &[PathBuf]) -> io::Result<()> {
             // Pods come and go concurrently. With the lock, the last one to count sees what all others wrote.
             let alone = fs::File::open(class)?;
             alone.lock()?;
-            let weight = |pod: &PathBuf| read_weight(&alone, &Path::new(pod.file_name()?).join(file));
-            let sum: u64 = children(class).iter().filter_map(weight).sum();
-            put(class, file, sum.clamp(2, most).to_string())?;
+            put(class, file, sum_of_weights(class, &alone, file).clamp(2, most).to_string())?;
         }
     }
     Ok(())
+}
+
+/// Adds up the weights of the pods in a class, whose open directory is `opened`.
+fn sum_of_weights(class: &Path, opened: &fs::File, file: &str) -> u64 {
+    let pods = children(class);
+
+    // Pods without requests have the same weight, so counting them is enough.
+    if class.ends_with(BEST_EFFORT) {
+        let each = if file == "cpu.weight" { super::weight(BEST_EFFORT_SHARES) } else { BEST_EFFORT_SHARES };
+        return each * pods.len() as u64;
+    }
+
+    pods.iter().filter_map(|pod| read_weight(opened, &Path::new(pod.file_name()?).join(file))).sum()
 }
 
 /// Each start of a pod reads that of all others. So this walks no long path, and reads once.
@@ -208,6 +223,21 @@ mod tests {
                 fs::read_to_string(top.join(file)).unwrap()
             };
             assert_eq!([1, 8, 512].map(written), expected);
+        }
+    }
+
+    #[test]
+    fn pods_without_requests_are_counted() {
+        for (file, expected) in [("cpu.shares", "6"), ("cpu.weight", "3")] {
+            let root = tempfile::tempdir().unwrap();
+            let class = root.path().join("besteffort");
+            with_files(&class, &[file]);
+            for pod in ["pod1", "pod2", "pod3"] {
+                with_files(&class.join(pod), &[]);
+            }
+
+            update_qos_weight(&[class.join("pod1")]).unwrap();
+            assert_eq!(fs::read_to_string(class.join(file)).unwrap(), expected);
         }
     }
 

@@ -5,6 +5,7 @@ use std::{
     net::IpAddr,
 };
 
+use copepod_primitives::CollectMap;
 use hickory_proto::rr::{
     Name, RData, RecordType,
     rdata::{A, AAAA, PTR, SRV, TXT},
@@ -103,7 +104,7 @@ fn with_parents(mut records: Records, domain: &str) -> Records {
 impl ClusterZone {
     pub fn new(layout: &NetworkLayout) -> ClusterZone {
         let server = vec![(format!("ns.dns.{}", layout.domain), ZoneRecord::Address(layout.dns.into()))];
-        let records = with_parents(server, &layout.domain).into_iter().map(|record| (record, 1)).collect();
+        let records = with_parents(server, &layout.domain).into_iter().map(|record| (record, 1)).collect_map();
         ClusterZone { domain: layout.domain.clone(), records }
     }
 

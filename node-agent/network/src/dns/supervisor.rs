@@ -14,6 +14,7 @@ use std::{
 };
 
 use copepod_daemons::ControlLink;
+use copepod_primitives::CollectMap;
 use tokio::process::Command;
 
 use super::{
@@ -186,8 +187,8 @@ impl DnsSupervisor {
     fn whole(&self) -> DnsUpdate {
         let mut update = DnsUpdate { is_whole: true, ..DnsUpdate::default() };
         self.services.values().for_each(|service| update.names.replace(None, Some(service), &self.layout.domain));
-        update.searches = self.searches.iter().map(|(pod, search)| (*pod, Some(search.clone()))).collect();
-        update.confined = self.confined.iter().map(|pod| (*pod, true)).collect();
+        update.searches = self.searches.iter().map(|(pod, search)| (*pod, Some(search.clone()))).collect_map();
+        update.confined = self.confined.iter().map(|pod| (*pod, true)).collect_map();
         update
     }
 

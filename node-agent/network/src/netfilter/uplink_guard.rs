@@ -6,6 +6,8 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
+use copepod_primitives::CollectMap;
+
 use crate::{
     layout::FamilyLayout,
     netfilter::{
@@ -50,7 +52,7 @@ pub fn chains(params: &BaseChainParams) -> Vec<NftChain> {
 
 pub fn host_rules(hosts: &BTreeSet<IpAddr>) -> DynamicRuleset {
     let members = hosts.iter().map(|host| (vec![KeyPart::Address(*host)], ElementValue::Member));
-    DynamicRuleset { elements: [(HOSTS, members.collect())].into(), ..DynamicRuleset::default() }
+    DynamicRuleset { elements: [(HOSTS, members.collect_map())].into(), ..DynamicRuleset::default() }
 }
 
 /// For packets from an uplink with the source address of a pod. Addresses that no node has are routed nowhere.

@@ -10,7 +10,7 @@ use std::{
 };
 
 use copepod_base::task;
-use copepod_primitives::cidr::IpNet;
+use copepod_primitives::{CollectMap, cidr::IpNet};
 use futures::TryStreamExt;
 use nix::sched::{CloneFlags, setns};
 use rtnetlink::{
@@ -290,7 +290,7 @@ pub async fn indexes(handle: &Handle) -> Result<BTreeMap<String, u32>, NetworkEr
             _ => None,
         })
     };
-    Ok(all.map_err(|error| NetworkError::netlink("listing links", error))?.into_iter().filter_map(named).collect())
+    Ok(all.map_err(|error| NetworkError::netlink("listing links", error))?.into_iter().filter_map(named).collect_map())
 }
 
 /// Removes all links of pods.

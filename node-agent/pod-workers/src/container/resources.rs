@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use copepod_api::quantity::Quantity;
+use copepod_api::{CollectMap, quantity::Quantity};
 use copepod_host::{NodeInfo, machine};
 use copepod_interfaces::Resources;
 use copepod_pods::{QosClass, qos::amount, spec};
@@ -33,7 +33,7 @@ pub(super) fn huge_pages(allocatable: &BTreeMap<String, Quantity>, wanted: &Cont
         let size = Quantity::parse(name.strip_prefix(machine::HUGE_PAGES)?).ok()?;
         Some((bytes(size), amount(wanted.resources.as_ref(), true, name).map_or(0, bytes)))
     });
-    there.collect()
+    there.collect_map()
 }
 
 /// The resources of the pod as a whole: its own, or the sum over its containers if each of them has a limit. The

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use copepod_api::CollectMap;
 use copepod_interfaces::PodRef;
 use copepod_volumes::PreparedVolumes;
 use k8s_openapi::api::core::v1::Pod;
@@ -69,7 +70,7 @@ impl PodWorker {
             let running = seen.running().is_some();
             Some((name.clone(), RunView { id: run.id.clone(), attempt: run.attempt, running }))
         });
-        let runs: BTreeMap<String, RunView> = runs.collect();
+        let runs: BTreeMap<String, RunView> = runs.collect_map();
         let ips = self.ips();
         let gone = self.observed.gone;
         let has_volumes = matches!(self.observed.volumes, copepod_pods::VolumeSetup::Done);

@@ -3,5 +3,5 @@
 fn main() {
     let arguments: Vec<_> = std::env::args_os().collect();
     // As with the real program, the first argument is the subcommand.
-    std::process::exit(copepod_runtime::shim::main(arguments.get(2..).unwrap_or_default()));
+    std::process::exit(copepod_runtime::shim::main(arguments.get(2..).unwrap_or_default(), || ()));
 }

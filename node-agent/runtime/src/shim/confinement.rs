@@ -63,10 +63,10 @@ impl ProcessConfinement {
         let profile = json::take(config, "linux.seccomp");
         let filter = match fs::read(bundle.join(PROGRAM_FILE)) {
             Ok(program) => Some(Filter::Compiled(program)),
-            Err(error) if error.kind() == ErrorKind::NotFound => {
+            Err(error) if error.kind() == ErrorKind::NotFound && !profile.is_string() => {
                 serde_json::from_value::<Option<LinuxSeccomp>>(profile)?.map(Filter::Profile)
             }
-            Err(error) => return Err(error),
+            Err(error) => return Err(failed("reading the seccomp filter", &error)),
         };
 
         Ok(ProcessConfinement {

@@ -16,13 +16,17 @@ use nix::{
 };
 
 use super::pause::{self, PauseOptions};
-use crate::SandboxSpec;
+use crate::{SandboxSpec, oci::seccomp::compiled};
 
 /// Returns the pod's spec and its first process, if it needs one.
 pub fn make(directory: &Path) -> Result<(SandboxSpec, Option<Pid>), String> {
     let path = directory.join("sandbox.json");
     let text = fs::read(&path).map_err(|error| format!("{}: {error}", path.display()))?;
     let spec: SandboxSpec = serde_json::from_slice(&text).map_err(|error| format!("{}: {error}", path.display()))?;
+
+    let support = directory.join(compiled::SUPPORT_FILE);
+    fs::write(&support, "").map_err(|error| format!("{}: {error}", support.display()))?;
+
     // In a new session, so that the end of the agent's terminal does not affect the shim.
     let _ = setsid();
     let name = c"copepod-shim";

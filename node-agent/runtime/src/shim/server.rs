@@ -53,7 +53,7 @@ struct Shim<'a> {
     has_ended: bool,
 }
 
-pub fn run(directory: &Path, sandbox: SandboxSpec, first: Option<Pid>) -> Result<(), String> {
+pub fn run(directory: &Path, sandbox: SandboxSpec, first: Option<Pid>, trim_heap: fn()) -> Result<(), String> {
     let signals = SigSet::from(Signal::SIGCHLD);
     signals.thread_block().map_err(|error| format!("signals: {error}"))?;
     let ended = SignalFd::with_flags(&signals, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)
@@ -91,11 +91,17 @@ pub fn run(directory: &Path, sandbox: SandboxSpec, first: Option<Pid>) -> Result
         if ready.asked
             && let Ok((stream, _)) = listener.accept()
         {
+            let n_containers = shim.children.len();
             if shim.answer(stream) {
                 return Ok(());
             }
             // While a process is created, SIGCHLD is not handled, so this looks for exits.
             shim.reap_and_notify();
+
+            // Starting a container takes much more memory than watching it.
+            if shim.children.len() > n_containers {
+                trim_heap();
+            }
         }
     }
     // An agent that finds no shim creates the sandbox again.

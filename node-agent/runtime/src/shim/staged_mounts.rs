@@ -80,12 +80,14 @@ pub fn stage(directory: &Path, bundle: &Path, setup: &PostCreateSetup) -> io::Re
     unshare(CloneFlags::CLONE_NEWNS)?;
     // All copies are made while this namespace shares the machine's mounts, and before the directory is covered: files
     // of the container may come from there.
-    let mut trees = copy_mounts(&mut told, setup.users.as_ref())?;
+    let mut trees = Vec::new();
     if is_alone {
+        // `/sys` comes first, because libcontainer parses the table only as far as the cgroup that it looks for.
         for path in OF_KERNEL.iter().map(Path::new).chain([directory]) {
             trees.push(StagedTree::of(path, path.to_owned(), MsFlags::MS_PRIVATE)?);
         }
     }
+    trees.extend(copy_mounts(&mut told, setup.users.as_ref())?);
     // From here on, nothing that is mounted or unmounted reaches the machine.
     mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_SLAVE, None::<&str>)?;
     mount(Some("stage"), STAGE, Some("tmpfs"), MsFlags::empty(), Some("mode=711"))?;

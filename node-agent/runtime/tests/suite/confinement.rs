@@ -94,14 +94,22 @@ async fn every_form_of_the_default_profile_denies_dangerous_and_unknown_calls() 
         assert_eq!(own[name], "ENOSYS", "{name}");
     }
 
-    world.runtime.start(&ContainerSpec { mounts: vec![probe], ..world.container("main", "sleep 600") }).await.unwrap();
+    let main = ContainerSpec { mounts: vec![probe.clone()], ..world.container("main", "sleep 600") };
+    world.runtime.start(&main).await.unwrap();
     let command = words("/probe");
     let compiled = world.runtime.exec("main", &command, Duration::from_secs(60)).await.unwrap();
     assert_eq!(parse(&compiled.output), own);
 
-    // Shims of earlier releases ignore this file, and compile the profile in the config.
-    fs::remove_file(world.directory.path().join("run/sandboxes/pod-0/bundles/main/seccomp.bpf")).unwrap();
-    let from_config = world.runtime.exec("main", &command, Duration::from_secs(60)).await.unwrap();
+    let sandbox = world.directory.path().join("run/sandboxes/pod-0");
+    fs::remove_file(sandbox.join("bundles/main/seccomp.bpf")).unwrap();
+    let refused = world.runtime.exec("main", &words("true"), Duration::from_secs(60)).await.unwrap_err();
+    assert!(refused.0.contains("reading the seccomp filter"), "{refused}");
+
+    // Shims of earlier releases know neither of these files, and compile the profile in the config.
+    fs::remove_file(sandbox.join("loads-seccomp-bpf")).unwrap();
+    world.runtime.start(&ContainerSpec { mounts: vec![probe], ..world.container("old", "sleep 600") }).await.unwrap();
+    fs::remove_file(sandbox.join("bundles/old/seccomp.bpf")).unwrap();
+    let from_config = world.runtime.exec("old", &command, Duration::from_secs(60)).await.unwrap();
     assert_eq!(parse(&from_config.output), own);
     world.end().await;
 }

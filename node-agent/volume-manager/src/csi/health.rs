@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Mutex, time::Duration};
 
-use copepod_api::csi::CsiVolumeId;
+use copepod_api::{CollectMap, csi::CsiVolumeId};
 use copepod_base::lock;
 use copepod_csi::proto::{NodeGetVolumeStatsResponse, NodeRpcType};
 use copepod_interfaces::PodRef;
@@ -50,6 +50,6 @@ async fn measure(csi: &NodeCsi, pod_by_uid: &impl Fn(&str) -> Option<PodRef>) {
         }
         Some((record.id, stats))
     });
-    let measured = join_all(answers).await.into_iter().flatten().collect();
+    let measured = join_all(answers).await.into_iter().flatten().collect_map();
     *lock(&csi.stats.by_volume) = measured;
 }

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use copepod_api::{Backoff, node::restriction::may_node_set_label};
+use copepod_api::{Backoff, CollectMap, node::restriction::may_node_set_label};
 use copepod_cluster_client::{ApiError, collection};
 use copepod_csi::CsiDriverClient;
 use k8s_openapi::api::{core::v1::Node, storage::v1::CSINode};
@@ -123,7 +123,8 @@ fn node_metadata(csi: &NodeCsi, drivers: &BTreeMap<String, Arc<CsiDriverClient>>
             }
         }
     }
-    let ids: BTreeMap<&String, &String> = drivers.iter().map(|(name, driver)| (name, &driver.node.node_id)).collect();
+    let ids: BTreeMap<&String, &String> =
+        drivers.iter().map(|(name, driver)| (name, &driver.node.node_id)).collect_map();
     json!({"labels": labels, "annotations": {NODE_IDS: (!ids.is_empty()).then(|| json!(ids).to_string())}})
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use copepod_api::{config_copies::ConfigPins, time::rfc3339};
+use copepod_api::{CollectMap, config_copies::ConfigPins, time::rfc3339};
 use copepod_csi::{
     CsiDriverClient, PublishOptions,
     proto::{MountVolume, NoFields, NodeRpcType, VolumeAccess, VolumeAccessMode, VolumeCapability},
@@ -111,7 +111,7 @@ fn pod_info(pod: &Pod, is_inline: bool) -> BTreeMap<String, String> {
         ("serviceAccount.name", account),
         ("ephemeral", is_inline.to_string()),
     ];
-    facts.into_iter().map(|(key, value)| (format!("csi.storage.k8s.io/{key}"), value)).collect()
+    facts.into_iter().map(|(key, value)| (format!("csi.storage.k8s.io/{key}"), value)).collect_map()
 }
 
 /// The tokens of the pod's service account that the driver asks for, as JSON by audience.

@@ -125,6 +125,22 @@ fn a_node_is_read_like_any_node_of_kubernetes() {
     cluster.until("its logs are not shown any more", || !link.is_symlink() && !target.exists());
 }
 
+#[test]
+#[ignore = "long: a watch outlasts the renewals that one read causes; needs root, cluster, kubectl"]
+fn leases_are_renewed_for_the_clients_of_a_follower() {
+    let cluster = LabCluster::up(3, 1);
+    let follower = if cluster.leader() == "s1" { "s2" } else { "s1" };
+    let server = format!("https://{}:6443", cluster.node_address_of_file(follower));
+    let path = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
+
+    let listed = cluster.kubectl(&format!("--server {server} get --raw {path}?resourceVersion=0"));
+    assert!(listed.contains("renewTime"), "{listed}");
+
+    // The start of the watch alone causes at most three renewals.
+    let events = cluster.kubectl(&format!("--server {server} get --raw {path}?watch=true&timeoutSeconds=65"));
+    assert!(events.matches("MODIFIED").count() > 3, "{events}");
+}
+
 fn by_its_lease(cluster: &LabCluster) {
     let leases = || cluster.items(&["leases", "-n", "kube-node-lease"]);
     cluster.until("the node has a lease", || !leases().is_empty());

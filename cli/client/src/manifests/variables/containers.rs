@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use copepod_api::{
+    CollectMap,
     compose::{PROJECT_LABEL, pod_template},
     json::list,
 };
@@ -37,7 +38,7 @@ pub fn containers(project: &str, objects: &[Value]) -> ContainersByService {
 
             let secret = container["envFrom"][0]["secretRef"]["name"].as_str();
             let secret = secret.and_then(|name| decode(find_secret(objects, name)?).ok()).unwrap_or_default();
-            let env = list(&container["env"]).iter().filter_map(env_entry).collect();
+            let env = list(&container["env"]).iter().filter_map(env_entry).collect_map();
             all.insert(service.to_owned(), ContainerVariables { workload: workload.clone(), env, secret });
         }
     }

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use copepod_api::CollectMap;
 use copepod_compose::{ResolvedSetting, ServiceVariables, SettingPlace, VariablesByService};
 use serde::Serialize;
 use serde_json::Value;
@@ -83,7 +84,7 @@ pub fn judge(
 /// Returns the variables that are part of an image name, with their values.
 pub fn image_variables(services: &VariablesByService) -> BTreeMap<&str, &str> {
     let images = services.values().filter_map(|service| service.settings.get(&SettingPlace::Image));
-    images.flat_map(set_references).collect()
+    images.flat_map(set_references).collect_map()
 }
 
 impl VariableJudgement {
@@ -115,7 +116,7 @@ impl RunningVariables {
 
         let long_running =
             others.iter().filter(|(_, it)| it.workload.is_some()).map(|(name, _)| name.clone()).collect();
-        let unrecorded = others.into_iter().map(|(service, container)| (service, container.secret)).collect();
+        let unrecorded = others.into_iter().map(|(service, container)| (service, container.secret)).collect_map();
         RunningVariables { released, unrecorded, long_running }
     }
 
@@ -251,7 +252,7 @@ fn value_at<'a>(service: &'a ServiceVariables, place: &SettingPlace) -> Option<&
 
 /// Returns the variables that a service refers to, and that are set.
 pub fn references(service: &ServiceVariables) -> BTreeMap<&str, &str> {
-    service.settings.values().flat_map(set_references).collect()
+    service.settings.values().flat_map(set_references).collect_map()
 }
 
 fn set_references(setting: &ResolvedSetting) -> impl Iterator<Item = (&str, &str)> {

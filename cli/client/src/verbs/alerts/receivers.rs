@@ -5,6 +5,7 @@ use std::{collections::BTreeSet, net::IpAddr, path::PathBuf};
 use base64::{Engine, prelude::BASE64_STANDARD};
 use clap::Args;
 use copepod_api::{
+    CollectMap,
     cidr::{self, IpNet},
     percent_encoding::encode,
     validation::names,
@@ -135,7 +136,7 @@ pub async fn add(args: ReceiverArgs, client: &Client, namespace: Option<&str>) -
     let fields = json!(receiver);
     let filled = fields.as_object().into_iter().flatten().filter(|(_, value)| !text(value).is_empty());
     let data: Map<String, Value> =
-        filled.map(|(key, it)| (key.clone(), BASE64_STANDARD.encode(text(it)).into())).collect();
+        filled.map(|(key, it)| (key.clone(), BASE64_STANDARD.encode(text(it)).into())).collect_map();
     let (secrets, secret) = (client.api::<Secret>(home), secret_name(&name));
     let object = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": secret}, "data": data});
     let change = match secrets.create(&object, false).await? {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use copepod_api::{Timestamp, json, time::rfc3339};
+use copepod_api::{CollectMap, Timestamp, json, time::rfc3339};
 use copepod_problems::{ALERTS_NAMESPACE, Alert, AlertRule, AlertSilence};
 use k8s_openapi::api::core::v1::ConfigMap;
 use serde_json::{Map, Value, json};
@@ -132,7 +132,7 @@ async fn edit(client: &Client, home: &str, name: &str, value: Value) -> CliResul
         let why = format!("a namespace has at most {} silences", AlertSilence::OF_NAMESPACE_MAX);
         return Err(CliError::new(why).hint("end one with `copepod alerts unsilence`"));
     }
-    let mut data: Map<String, Value> = expired.into_iter().map(|(name, _)| (name.clone(), Value::Null)).collect();
+    let mut data: Map<String, Value> = expired.into_iter().map(|(name, _)| (name.clone(), Value::Null)).collect_map();
     data.insert(name.to_owned(), value);
     client.api::<ConfigMap>(home).merge(AlertSilence::CONFIG_MAP, &json!({ "data": data })).await??;
     Ok(())

@@ -6,6 +6,7 @@ use std::{
 };
 
 use copepod_api::{
+    CollectMap,
     compose::PROJECT_LABEL,
     persistent_volumes::{self, STORAGE_PROVISIONER_ANNOTATIONS},
     pod::status,
@@ -181,8 +182,9 @@ async fn until_workloads_are_ready(
             match follower.as_ref().zip(release).filter(|_| !held.is_empty()) {
                 None => return Ok(None),
                 Some((follower, release)) if began.elapsed() > timeout => return Err(follower.timed_out(&release)),
-                Some(_) => tokio::time::sleep(POLL_INTERVAL).await,
+                Some(_) => (),
             }
+            pause(follower, POLL_INTERVAL).await;
             n_stuck = 0;
             left =
                 held.into_iter().filter(|it| !it.json.contains(AUTO_ROLLBACK)).chain(guarded.iter().copied()).collect();
@@ -214,7 +216,14 @@ async fn until_workloads_are_ready(
         let waiting = delays.into_iter().map(|(manifest, _)| manifest).chain(held);
         left = waiting.filter(|it| !it.json.contains(AUTO_ROLLBACK)).collect();
         left.extend(&guarded);
-        tokio::time::sleep(POLL_INTERVAL.max(asked.elapsed())).await;
+        pause(follower, POLL_INTERVAL.max(asked.elapsed())).await;
+    }
+}
+
+async fn pause(follower: &mut Option<ReleaseFollower<'_>>, interval: Duration) {
+    match follower {
+        Some(follower) => follower.pause(interval).await,
+        None => tokio::time::sleep(interval).await,
     }
 }
 
@@ -347,7 +356,7 @@ impl Lists<'_> {
         let path = api.collection();
         if !self.listed.contains_key(path) {
             let named = api.all().await?.into_iter().map(|it| (text(&it["metadata"]["name"]).to_owned(), it));
-            self.listed.insert(path.to_owned(), named.collect());
+            self.listed.insert(path.to_owned(), named.collect_map());
         }
         Ok(&self.listed[path])
     }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use copepod_api::{
+    CollectMap,
     drain::{DrainFailure, DrainRequest, DrainState, DrainStatus, MoveMethod, MoveState, WorkloadMove},
     persistent_volumes,
     volume_moves::{MoveRequest, PlannedMove},
@@ -250,6 +251,6 @@ impl DrainForecast {
     /// The moves of all nodes, by the ids of their workloads.
     pub fn moves(&self) -> BTreeMap<String, &WorkloadMove> {
         let entries = self.drains.values().flat_map(|status| &status.workloads);
-        entries.map(|entry| (entry.workload.id(), entry)).collect()
+        entries.map(|entry| (entry.workload.id(), entry)).collect_map()
     }
 }

@@ -6,6 +6,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use copepod_api::{
+    CollectMap,
     compose::{
         AWAIT_ATTACH_ANNOTATION, DEPENDS_ON, HOST_PATHS_SUFFIX, NO_ENTRYPOINT_ANNOTATION, ONE_OFF_LABEL, PROJECT_LABEL,
         SERVICE_LABEL, is_data_path, machine::MachineTie, pod_template, tasks::RESTART_ANNOTATION,
@@ -120,7 +121,7 @@ impl OneOff {
 }
 
 fn labels_at(object: &Value, path: &str) -> Labels {
-    map_at(object, path).map(|(key, value)| (key.to_owned(), text(value).to_owned())).collect()
+    map_at(object, path).map(|(key, value)| (key.to_owned(), text(value).to_owned())).collect_map()
 }
 
 /// As with `docker compose run`, the command follows the entrypoint. Outside Compose, `command` is mostly all of it.

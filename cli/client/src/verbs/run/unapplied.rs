@@ -9,6 +9,7 @@ use std::{
 };
 
 use copepod_api::{
+    CollectMap,
     compose::pod_template,
     json::{self, at, map_at},
     rollouts::verdict::RolloutOutlook,
@@ -145,7 +146,7 @@ fn uses(workloads: &[ServiceWorkload], name: &str) -> bool {
 
 fn selects(object: &Value, selector: &str, workloads: &[ServiceWorkload]) -> bool {
     workloads.iter().any(|workload| {
-        let labels: BTreeMap<&str, &Value> = map_at(pod_template(&workload.object), "metadata.labels").collect();
+        let labels: BTreeMap<&str, &Value> = map_at(pod_template(&workload.object), "metadata.labels").collect_map();
         map_at(object, selector).all(|(key, value)| labels.get(key) == Some(&value))
     })
 }

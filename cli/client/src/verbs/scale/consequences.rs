@@ -11,27 +11,27 @@ use copepod_api::{
 };
 use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
 use serde_json::{Value, json};
-use tokio::time::timeout;
+use tokio::time::{error::Elapsed, timeout};
 
 use crate::{
     client::Client,
     node_loss,
     output::counted,
     targets::{self, label},
-    transactions::{MANAGER, forecast},
+    transactions::{MANAGER, forecast::PendingForecast},
 };
 
 /// How long the command waits for its warnings. This is longer than the server's limit for rehearsing node failures.
 const WARNINGS_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The forecast of more new pods than this gets only `LARGE_STEP_TIMEOUT`, so that it does not hold up the change.
+/// The forecast of more new pods than this gets only `LARGE_STEP_TIMEOUT`, so that it does not hold up the command.
 const LARGE_STEP: u64 = 100;
 const LARGE_STEP_TIMEOUT: Duration = Duration::from_secs(1);
 
 const NOT_CHECKED: &str = "the check whether the new pods have room, also after a node fails, was skipped, because it \
                            took too long; run `copepod status`";
 
-/// A change of the number of replicas that has not been made yet.
+/// A change of the number of replicas.
 pub struct Resize<'a> {
     pub kind: &'a Kind,
     pub namespace: &'a str,
@@ -49,11 +49,20 @@ impl Resize<'_> {
         object
     }
 
-    pub async fn warnings(&self, client: &Client) -> Vec<String> {
-        let forecast_timeout = if self.to > self.from + LARGE_STEP { LARGE_STEP_TIMEOUT } else { WARNINGS_TIMEOUT };
+    /// Requests the forecast of new pods. Call this before the change, and `warnings` after it.
+    pub async fn start_forecast(&self, client: &Client) -> Result<Option<PendingForecast>, Elapsed> {
+        if self.to <= self.from {
+            return Ok(None);
+        }
+
+        let txn = json!({"manager": MANAGER, "objects": [self.to_txn_object()]});
+        timeout(self.forecast_timeout(), PendingForecast::start(client, &txn)).await
+    }
+
+    pub async fn warnings(&self, client: &Client, started: Result<Option<PendingForecast>, Elapsed>) -> Vec<String> {
         let (workload, forecast, autoscalers) = tokio::join!(
             timeout(WARNINGS_TIMEOUT, self.fetch_workload(client)),
-            timeout(forecast_timeout, self.fetch_forecast(client)),
+            self.finish_forecast(started),
             timeout(WARNINGS_TIMEOUT, self.fetch_autoscalers(client)),
         );
 
@@ -80,13 +89,16 @@ impl Resize<'_> {
         client.api_of(self.kind, self.namespace).get(self.name).await.ok()?.ok()
     }
 
-    async fn fetch_forecast(&self, client: &Client) -> Option<Value> {
-        if self.to <= self.from {
-            return None;
-        }
+    async fn finish_forecast(
+        &self,
+        started: Result<Option<PendingForecast>, Elapsed>,
+    ) -> Result<Option<Value>, Elapsed> {
+        let Some(pending) = started? else { return Ok(None) };
+        timeout(self.forecast_timeout(), pending.finish()).await
+    }
 
-        let txn = json!({"manager": MANAGER, "objects": [self.to_txn_object()]});
-        forecast::ask(client, txn.to_string()).await.ok()?.ok()
+    fn forecast_timeout(&self) -> Duration {
+        if self.to > self.from + LARGE_STEP { LARGE_STEP_TIMEOUT } else { WARNINGS_TIMEOUT }
     }
 
     async fn fetch_autoscalers(&self, client: &Client) -> Option<Vec<Value>> {

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use copepod_api::{
+    CollectMap,
     percent_encoding::encode,
     sign_in::{DEVICE_CODE_GRANT, SignInProvider},
 };
@@ -175,7 +176,7 @@ impl LoginSettings {
         }
         let scope = self.scope(discovery);
         let mut fields: BTreeMap<&str, &str> =
-            passed.iter().filter_map(|name| Some((*name, form.get(*name)?.as_str()?))).collect();
+            passed.iter().filter_map(|name| Some((*name, form.get(*name)?.as_str()?))).collect_map();
         match grant {
             Some(grant) => fields.extend([("grant_type", grant)]),
             None => {

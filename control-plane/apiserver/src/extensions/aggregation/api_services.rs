@@ -2,7 +2,7 @@
 
 use std::{cmp::Reverse, collections::BTreeMap, sync::Arc};
 
-use copepod_api::{Object, Resource};
+use copepod_api::{CollectMap, Object, Resource};
 use copepod_registry::version_priority;
 use copepod_store::View;
 use serde_json::Value;
@@ -40,7 +40,7 @@ impl ApiServiceRegistrations {
     /// Computed once for each state of the APIServices.
     pub fn of(view: &View) -> Arc<ApiServiceRegistrations> {
         let make = |objects: &mut dyn Iterator<Item = &Arc<Object>>| ApiServiceRegistrations {
-            known: objects.filter_map(read).collect(),
+            known: objects.filter_map(read).collect_map(),
         };
         view.derived(&API_SERVICES, make).unwrap_or_default()
     }

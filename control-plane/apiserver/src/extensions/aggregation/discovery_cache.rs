@@ -8,6 +8,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use copepod_api::CollectMap;
 use copepod_store::View;
 use futures::future::join_all;
 use kube_core::discovery::v2::APIVersionDiscovery;
@@ -77,7 +78,7 @@ pub async fn discover_versions(cache: &DiscoveryCache, view: &View) -> Discovere
         let entry = entry(cache, view, &key, &remote).await;
         (key, entry)
     });
-    join_all(entries).await.into_iter().collect()
+    join_all(entries).await.into_iter().collect_map()
 }
 
 async fn entry(

@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use copepod_api::CollectMap;
 use copepod_store::View;
 use futures::future::join_all;
 use serde_json::{Map, Value};
@@ -24,7 +25,7 @@ pub async fn v3_index_entries(cache: &DiscoveryCache, view: &View) -> Map<String
         let path = format!("apis/{group}/{version}");
         index["paths"].get(&path).cloned().map(|entry| (path, entry))
     };
-    indexes.into_iter().filter_map(entry).collect()
+    indexes.into_iter().filter_map(entry).collect_map()
 }
 
 /// The v2 documents of extension API servers, each with the path prefix of its group and version.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use copepod_api::{
-    Object, Op, Precondition, Timestamp,
+    FromJson, Object, Op, Precondition, Timestamp,
     drain::DrainedWorkload,
     k8s_openapi::api::core::v1::{Pod, PodCondition, PodTemplateSpec},
     persistent_volumes,
@@ -11,7 +11,8 @@ use copepod_api::{
     rollouts,
 };
 use copepod_store::View;
-use serde::Deserialize;
+use serde::{Deserialize, Deserializer, de::Error};
+use serde_json::Value;
 
 use crate::{
     controller_refs::{controller_of, find_workload},
@@ -59,7 +60,13 @@ pub struct WorkloadPods<'v> {
 struct WorkloadSpec {
     replicas: Option<usize>,
     min_ready_seconds: i32,
+    #[serde(deserialize_with = "decode_template")]
     template: PodTemplateSpec,
+}
+
+/// Calls the shared decoder, because the derived code would compile a second decoder of pods.
+fn decode_template<'de, D: Deserializer<'de>>(template: D) -> Result<PodTemplateSpec, D::Error> {
+    PodTemplateSpec::from_value(&Value::deserialize(template)?).map_err(Error::custom)
 }
 
 /// The workload that a pod belongs to.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
-    Key, Object, Plan, Resource, Timestamp,
+    CollectMap, Key, Object, Plan, Resource, Timestamp,
     certificates::{ServerCertificate, key_pair},
     k8s_openapi::api::{core::v1::Secret, networking::v1::Ingress},
     resource::{INGRESS_CLASSES, INGRESSES, SECRETS},
@@ -89,11 +89,11 @@ fn served(view: &View, key: &Key) -> Option<BTreeMap<Key, BTreeSet<String>>> {
         let ingress = view.get::<Ingress>(key.namespace(), key.name()).filter(|ingress| is_served(view, ingress))?;
         let named = certificate_hosts(&ingress).into_iter();
         let named = named.map(|(name, hosts)| (Key::new(SECRETS, key.namespace(), name), hosts));
-        return Some(named.collect::<BTreeMap<_, _>>()).filter(|named| !named.is_empty());
+        return Some(named.collect_map::<BTreeMap<_, _>>()).filter(|named| !named.is_empty());
     }
     let gateway = KnownListeners::new(view).of(key)?;
     let listeners = gateway.listeners.iter().filter(|listener| listener.owner == *key);
-    Some(listeners.flat_map(|listener| &listener.certificates).map(|key| (key.clone(), BTreeSet::new())).collect())
+    Some(listeners.flat_map(|listener| &listener.certificates).map(|key| (key.clone(), BTreeSet::new())).collect_map())
 }
 
 fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {

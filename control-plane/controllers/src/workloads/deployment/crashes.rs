@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
+    CollectMap,
     compose::tasks::STOPPED,
     k8s_openapi::api::core::v1::{ContainerStateTerminated, ContainerStatus, Pod},
     pod::status,
@@ -59,7 +60,7 @@ impl CrashRecord {
         }
 
         crashed.sort();
-        CrashRecord(crashed.into_iter().rev().take(CONTAINERS_MAX).map(|(_, name, runs)| (name, runs)).collect())
+        CrashRecord(crashed.into_iter().rev().take(CONTAINERS_MAX).map(|(_, name, runs)| (name, runs)).collect_map())
     }
 
     pub fn keeps_crashing(&self, pod: &str, container: &str) -> bool {

@@ -15,7 +15,7 @@
 use std::{cmp::Reverse, collections::BTreeMap, sync::Arc};
 
 use copepod_api::{
-    Key, Object, PodPhase, Timestamp, TypedObject,
+    CollectMap, Key, Object, PodPhase, Timestamp, TypedObject,
     resource::{NODES, PODS},
 };
 use copepod_store::View;
@@ -130,7 +130,7 @@ fn zones<'a, S: ReplicaKind>(
 
     // Pods without a node are listed under the empty name. A node with pods of sibling sets alone counts for its zone.
     let mut by_node: BTreeMap<&str, Vec<&'a Arc<Object>>> =
-        related_pods.keys().map(|node| (*node, Vec::new())).collect();
+        related_pods.keys().map(|node| (*node, Vec::new())).collect_map();
     for pod in pods {
         by_node.entry(pod.node.as_deref().unwrap_or_default()).or_default().push(pod);
     }

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use copepod_api::{
-    Kind,
+    CollectMap, Kind,
     kind::{SchemaSource, Scope},
     schema::Schema,
     validation::field::FieldErrors,
@@ -38,7 +38,7 @@ pub fn validate(schema: &LocatedValue<'_>, errors: &mut FieldErrors) {
     }
     // All defaults become the fields of one object, so that one schema is compiled for them.
     let named = |value: fn(&Value) -> &Value| -> Map<String, Value> {
-        found.iter().enumerate().map(|(index, (_, schema))| (index.to_string(), value(schema).clone())).collect()
+        found.iter().enumerate().map(|(index, (_, schema))| (index.to_string(), value(schema).clone())).collect_map()
     };
     let compiled = Schema::of(&kind_with(json!({"type": "object", "properties": named(|schema| schema)})));
     let mut defaults = Value::Object(named(|schema| &schema["default"]));

@@ -1,6 +1,7 @@
 //! DaemonSets.
 
 use copepod_api::{
+    CollectMap,
     selector::LabelSelector,
     validation::field::{FieldErrors, FieldPath},
 };
@@ -62,7 +63,7 @@ pub fn entry() -> KindEntry {
                 let count = |field: &str| json!(find_number(set, &format!("status.{field}")).unwrap_or(0));
                 let nodes = map_at(set, "spec.template.spec.nodeSelector");
                 let nodes = nodes.map(|(key, value)| (key.to_owned(), value.as_str().unwrap_or_default().to_owned()));
-                let nodes = LabelSelector::from_map(&nodes.collect()).to_string();
+                let nodes = LabelSelector::from_map(&nodes.collect_map()).to_string();
                 let mut cells = vec![
                     entry::name(object),
                     count("desiredNumberScheduled"),

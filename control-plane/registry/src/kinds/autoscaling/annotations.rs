@@ -2,8 +2,8 @@
 //!
 //! They hold JSON with Kubernetes' own names, in its order: clients compare the text. The names of `autoscaling/v2` are read, too.
 
+use copepod_api::{CollectMap, from_value_strictly};
 use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
-use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::METRICS;
@@ -21,7 +21,9 @@ impl CarriedField {
     /// `None` if the field could not hold it: typed clients could not read any list with such an autoscaler.
     pub fn value_of(&self, annotation: &Value) -> Option<Value> {
         let value = (self.read)(serde_json::from_str(annotation.as_str()?).ok()?);
-        HorizontalPodAutoscaler::deserialize(&json!({self.part: {self.field: value}})).is_ok().then_some(value)
+        from_value_strictly::<HorizontalPodAutoscaler>(&json!({self.part: {self.field: value}}))
+            .is_ok()
+            .then_some(value)
     }
 }
 
@@ -212,7 +214,7 @@ fn with_small_initials(value: Value) -> Value {
                 name.get_mut(..1).into_iter().for_each(str::make_ascii_lowercase);
                 (name, with_small_initials(value))
             };
-            Value::Object(fields.into_iter().filter(|(_, value)| !value.is_null()).map(renamed).collect())
+            Value::Object(fields.into_iter().filter(|(_, value)| !value.is_null()).map(renamed).collect_map())
         }
         other => other,
     }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
-    Object, StatusResult, Timestamp,
+    CollectMap, Object, StatusResult, Timestamp,
     k8s_openapi::apimachinery::pkg::apis::meta::v1 as meta,
     selector::LabelSelector,
     time,
@@ -164,7 +164,7 @@ fn validate_selector(job: &Value, errors: &mut FieldErrors) {
     let Some(typed) = label_selector::typed_selector(value) else { return };
     let labels = map_at(job, "spec.template.metadata.labels");
     let labels: BTreeMap<String, String> =
-        labels.map(|(key, value)| (key.to_owned(), value.as_str().unwrap_or_default().to_owned())).collect();
+        labels.map(|(key, value)| (key.to_owned(), value.as_str().unwrap_or_default().to_owned())).collect_map();
     // The error in the selector has been reported already.
     let Ok(parsed) = LabelSelector::from_typed(&typed) else { return };
     if typed == meta::LabelSelector::default() || !parsed.matches(&labels) {

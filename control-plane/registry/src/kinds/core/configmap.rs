@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use copepod_api::{
-    ClusterLevel, ClusterNetwork, Object, Status,
+    ClusterLevel, ClusterNetwork, Object, Status, json_text,
     validation::{
         field::{FieldErrors, FieldPath},
         names,
@@ -55,9 +55,14 @@ fn permanent_content(object: &Object) -> Option<&'static str> {
     }
 }
 
+/// Counts the keys without decoding their values. Fields are sorted, so the search ends before the metadata.
 fn entries(object: &Object) -> usize {
-    let count = |field: &str| object.value().get(field).and_then(Value::as_object).map_or(0, serde_json::Map::len);
-    count("data") + count("binaryData")
+    let text = object.bytes();
+    json_text::fields(&text)
+        .take_while(|(name, _)| *name <= b"data".as_slice())
+        .filter(|(name, _)| matches!(*name, b"binaryData" | b"data"))
+        .map(|(_, map)| json_text::fields(map).count())
+        .sum()
 }
 
 fn validate(map: &ConfigMap, errors: &mut FieldErrors) {

@@ -2,11 +2,10 @@
 //! deletes its objects and removes its finalizer through `/finalize`, and it is gone.
 
 use copepod_api::{
-    Request, RequestAction, Status, StatusResult, Subresource, User, WriteResponse,
+    Request, RequestAction, Status, StatusResult, Subresource, User, WriteResponse, from_value_strictly,
     validation::{field::FieldPath, names},
 };
 use k8s_openapi::api::core::v1::{Namespace, ServiceAccount};
-use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::{
@@ -53,7 +52,7 @@ pub fn entry() -> KindEntry {
             }
             Ok(())
         },
-        validate_typed: |object, _| Namespace::deserialize(object).map(|_| ()).map_err(|error| error.to_string()),
+        validate_typed: |object, _| from_value_strictly::<Namespace>(object).map(|_| ()),
         validate_new: |object, errors| {
             let path = FieldPath::root("spec");
             let path = path.at("finalizers");

@@ -1,7 +1,7 @@
 //! Nodes.
 
 use copepod_api::{
-    Object, Request, Status, StatusResult, Subresource, Timestamp,
+    Object, Request, Status, StatusResult, Subresource, Timestamp, from_value_strictly,
     node::machine_checks::PODS_CANNOT_START,
     reboots,
     resource::NODES,
@@ -11,7 +11,6 @@ use copepod_api::{
     },
 };
 use k8s_openapi::api::core::v1::Node;
-use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::allocate;
@@ -48,7 +47,7 @@ pub fn entry() -> KindEntry {
             prepare: follow_extended_capacity,
             admit,
             validate_typed: |object, errors| {
-                validate(&Node::deserialize(object).map_err(|error| error.to_string())?, errors);
+                validate(&from_value_strictly::<Node>(object)?, errors);
                 Ok(())
             },
             validate_update: |new, old, errors| {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
-    Kind, Object, Status, StatusResult, Subresource, Timestamp, cidr,
+    CollectMap, FromJson, Kind, Object, Status, StatusResult, Subresource, Timestamp, cidr,
     compose::{ALL_PORTS_ANNOTATION, PROJECT_LABEL},
     node::cloud_provider::has_cloud_provider,
     resource::NODES,
@@ -69,7 +69,7 @@ pub fn entry() -> KindEntry {
                 allocate(txn, object, Some(old.value()))
             },
             validate_typed: |object, errors| {
-                validate(&copepod_api::deserialize_object(object)?, errors);
+                validate(&Service::from_value(object)?, errors);
                 Ok(())
             },
             validate_update,
@@ -274,7 +274,7 @@ fn allocate(txn: &mut WriteTxn<'_>, object: &mut Value, old: Option<&Value>) -> 
         .collect();
     let numbers =
         |port: &Value| Some((find_number(port, "port")?, find_number(port, "nodePort").filter(|port| *port != 0)?));
-    let mut by_port: BTreeMap<i64, i64> = list_at(spec, "ports").iter().filter_map(numbers).collect();
+    let mut by_port: BTreeMap<i64, i64> = list_at(spec, "ports").iter().filter_map(numbers).collect_map();
     for (index, port) in json::each(spec, "ports").enumerate().filter(|_| needs_ports) {
         let ports = path.at("ports");
         let path = ports.index(index);

@@ -1,8 +1,7 @@
 //! ServiceAccounts.
 
-use copepod_api::Subresource;
+use copepod_api::{Subresource, from_value_strictly};
 use k8s_openapi::api::core::v1::ServiceAccount;
-use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::{
@@ -26,9 +25,7 @@ pub fn entry() -> KindEntry {
                     secret.retain(|field, _| field == "name");
                 }
             },
-            validate_typed: |object, _| {
-                ServiceAccount::deserialize(object).map(|_| ()).map_err(|error| error.to_string())
-            },
+            validate_typed: |object, _| from_value_strictly::<ServiceAccount>(object).map(|_| ()),
             columns: COLUMNS,
             cells: |object, now| {
                 vec![entry::name(object), json!(list_at(object.value(), "secrets").len()), entry::age(object, now)]

@@ -2,7 +2,7 @@
 
 use copepod_access::escalation::check_role;
 use copepod_api::{
-    Object, Timestamp,
+    Object, Timestamp, from_value_strictly,
     selector::LabelSelector,
     validation::field::{FieldErrors, FieldPath},
 };
@@ -50,7 +50,7 @@ pub fn cluster_entry() -> KindEntry {
         kind::<ClusterRole>(&[]),
         Strategy {
             validate_typed: |object, errors| {
-                let role = ClusterRole::deserialize(object).map_err(|error| error.to_string())?;
+                let role: ClusterRole = from_value_strictly(object)?;
                 rules(role.rules.as_deref().unwrap_or_default(), false, errors);
                 role.aggregation_rule.iter().for_each(|rule| aggregation(rule, errors));
                 LocatedValue::whole(object).each("aggregationRule.clusterRoleSelectors", |selector| {

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use copepod_api::CollectMap;
 use copepod_cel::{CelListType, CelValue, Declarations, List, Program, Type};
 use serde_json::Value;
 
@@ -192,7 +193,7 @@ fn shape(schema: &Value, depth: usize) -> CelShape {
         "object" => {
             let fields: BTreeMap<String, ValidationTree> = map_at(schema, "properties")
                 .map(|(name, field)| (name.to_owned(), ValidationTree::at(field, depth + 1, false)))
-                .collect();
+                .collect_map();
             let is_open = at(schema, "x-kubernetes-preserve-unknown-fields") == true;
             if fields.is_empty() && is_open { CelShape::Free } else { CelShape::Object(fields) }
         }

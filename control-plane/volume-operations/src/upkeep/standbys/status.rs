@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use copepod_api::{
-    Object, Patch, Request, RequestAction, Timestamp,
+    CollectMap, Object, Patch, Request, RequestAction, Timestamp,
     json::{list_at, set_field},
     k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim},
     standby::{STANDBY_CONDITION, StandbyReason, StandbyStatus},
@@ -31,13 +31,15 @@ impl ClaimStandbys {
             let taken = status.taken.filter(|taken| taken.as_second().unsigned_abs() >= generation)?;
             Some((key.name().to_owned(), (node, taken)))
         });
-        ClaimStandbys(standbys.collect())
+        ClaimStandbys(standbys.collect_map())
     }
 
     /// Returns the usable standbys in a node's answer.
     pub fn observed(group: &VolumeGroup, found: &GroupStandbys) -> ClaimStandbys {
         let times = group.volumes.keys().zip(found.times(group));
-        ClaimStandbys(times.filter_map(|(claim, taken)| Some((claim.clone(), (found.node.clone(), taken?)))).collect())
+        ClaimStandbys(
+            times.filter_map(|(claim, taken)| Some((claim.clone(), (found.node.clone(), taken?)))).collect_map(),
+        )
     }
 
     /// Returns the status of one claim, given that of its group.

@@ -11,6 +11,7 @@ use std::{
 };
 
 use copepod_api::{
+    CollectMap,
     compose::PROJECT_LABEL,
     port_claims::{ClaimScope, PORTS_HELD, PortClaim, PortSet, ProtocolPort, service_ports},
 };
@@ -36,7 +37,7 @@ pub struct LoopbackListeners {
 impl LoopbackListeners {
     /// Starts with the ports that the previous agent left to programs.
     pub fn new(taken: &PortSet, now: Instant) -> LoopbackListeners {
-        LoopbackListeners { free_at: taken.iter().map(|port| (*port, now + BOOT_MAX)).collect() }
+        LoopbackListeners { free_at: taken.iter().map(|port| (*port, now + BOOT_MAX)).collect_map() }
     }
 
     /// Records a scan of the machine's sockets, and returns which of the `wanted` ports are taken.

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use copepod_api::{cidr, selector::LabelSelector};
+use copepod_api::{CollectMap, cidr, selector::LabelSelector};
 use copepod_interfaces::PolicyPod;
 use copepod_network::{AllowedTraffic, PeerSetName, PolicyPeers, PolicyPorts};
 use k8s_openapi::{
@@ -76,7 +76,7 @@ pub fn allowed(
 pub fn allows_dns(spec: &NetworkPolicySpec) -> bool {
     const PORT: i32 = 53;
     let labels = |pairs: &[(&str, &str)]| -> BTreeMap<String, String> {
-        pairs.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
+        pairs.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect_map()
     };
     let namespace = labels(&[("kubernetes.io/metadata.name", "kube-system"), ("name", "kube-system")]);
     let pod = labels(&[("k8s-app", "kube-dns")]);

@@ -13,6 +13,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use copepod_api::CollectMap;
 use copepod_base::{
     disk::{DiskReading, default_floor},
     lock, task,
@@ -175,7 +176,7 @@ fn measure_due(state: &Mutex<ScanState>, mut targets: Vec<ScanTarget>, precision
     let walks = {
         let mut state = lock(state);
         let mut earlier = std::mem::take(&mut state.walks);
-        state.walks = targets.iter().filter_map(|target| earlier.remove_entry(&target.owner.id)).collect();
+        state.walks = targets.iter().filter_map(|target| earlier.remove_entry(&target.owner.id)).collect_map();
         state.targets = targets.clone();
         state.walks.clone()
     };

@@ -24,6 +24,10 @@ use super::{Argument, Rule, architectures, rules};
 /// The name of the program's file in a bundle.
 pub const PROGRAM_FILE: &str = "seccomp.bpf";
 
+/// The file in a sandbox's directory with which its shim declares that it loads programs. A shim of an earlier release
+/// creates no such file, and needs the whole profile in each container's config.
+pub const SUPPORT_FILE: &str = "loads-seccomp-bpf";
+
 /// How many programs are kept. Containers need different ones only if certain capabilities differ.
 const PROGRAMS_MAX: usize = 16;
 

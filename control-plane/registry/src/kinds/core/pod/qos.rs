@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use copepod_api::quantity::Quantity;
+use copepod_api::{CollectMap, quantity::Quantity};
 use serde_json::Value;
 
 use crate::json::list_at;
@@ -36,5 +36,5 @@ fn amounts(container: &Value, which: &str) -> BTreeMap<&'static str, i64> {
             let milli = Quantity::parse(text).ok()?.milli();
             (milli > 0).then_some((*name, milli))
         })
-        .collect()
+        .collect_map()
 }

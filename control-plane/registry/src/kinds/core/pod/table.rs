@@ -1,6 +1,6 @@
 //! The table columns of pods.
 
-use copepod_api::{NODE_LOST, Object, Timestamp, pod::obstacles, time};
+use copepod_api::{NODE_LOST, Object, Timestamp, pod::obstacles, stored_value, time};
 use serde_json::{Value, json};
 
 use crate::{
@@ -21,7 +21,7 @@ pub const COLUMNS: &[TableColumn] = &[
 ];
 
 pub fn cells(object: &Object, now: Timestamp) -> Vec<Value> {
-    let pod = object.value();
+    let pod = &stored_value(&object.bytes_without_managed_fields());
     let state = state(pod, object.meta.is_terminating());
     let restarts = match state.last_restart.filter(|_| state.restarts > 0) {
         Some(at) => format!("{} ({} ago)", state.restarts, time::format_age(Some(at), now)),

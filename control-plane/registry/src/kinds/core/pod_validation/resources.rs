@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
-    Quantity, resource_quota,
+    CollectMap, Quantity, resource_quota,
     validation::{
         field::{FieldErrors, FieldPath},
         names,
@@ -102,7 +102,9 @@ pub fn of_pod(spec: &Value, claims: &BTreeSet<&str>, path: &FieldPath<'_>, error
     }
     validate(whole, for_pods, &path, errors);
     let stated = |part: &Value, field: &str| -> BTreeMap<String, Quantity> {
-        map_at(part, field).filter_map(|(name, amount)| Some((name.to_owned(), parse_quantity(amount).ok()?))).collect()
+        map_at(part, field)
+            .filter_map(|(name, amount)| Some((name.to_owned(), parse_quantity(amount).ok()?)))
+            .collect_map()
     };
     let (requests, limits) = (stated(whole, "requests"), stated(whole, "limits"));
     for (name, sum) in resource_quota::container_amounts(spec, "requests") {

@@ -4,7 +4,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use copepod_api::validation::field::{FieldErrors, FieldPath};
+use copepod_api::{
+    CollectMap,
+    validation::field::{FieldErrors, FieldPath},
+};
 use serde_json::Value;
 
 use super::{containers::PodReferences, volumes::relative_path};
@@ -15,7 +18,7 @@ const RECURSIVE: &[&str] = &["Disabled", "Enabled", "IfPossible"];
 
 pub fn validate(container: &Value, scene: &PodReferences<'_>, path: &FieldPath<'_>, errors: &mut FieldErrors) {
     let places = |list: &str, field: &str| -> BTreeMap<&str, &str> {
-        list_at(container, list).iter().map(|one| (text_at(one, "name"), text_at(one, field))).collect()
+        list_at(container, list).iter().map(|one| (text_at(one, "name"), text_at(one, field))).collect_map()
     };
     let (mounted, devices) = (places("volumeMounts", "mountPath"), places("volumeDevices", "devicePath"));
     let privileged = at(container, "securityContext.privileged") == true;

@@ -1,0 +1,170 @@
+//! Remembers across restarts when this server last saw a quorum.
+//!
+//! The time changes every few seconds, and syncing it that often wears out an SD card. So a running server keeps it
+//! below `/run`, which is in memory and survives a crash of the process, and moves it to the data directory when it stops.
+//! Meanwhile the file in the data directory is marked as a lower bound, which is all that remains after a power cut.
+
+use std::{
+    fs::{self, File},
+    io,
+    os::unix::fs::{FileExt, MetadataExt},
+    path::{Path, PathBuf},
+};
+
+use copepod_api::Timestamp;
+use nix::sys::statfs::{TMPFS_MAGIC, statfs};
+
+/// The file has one of the two formats and the seconds since 1970.
+const FILE: &str = "last-quorum";
+const EXACT_FORMAT: &str = "1";
+/// Version 0.3.0 ignores a file of this format.
+const LOWER_BOUND_FORMAT: &str = "2";
+
+const DATA_ROOT: &str = "/var/lib/copepod";
+const RUN_ROOT: &str = "/run/copepod";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct QuorumTime {
+    pub at: Timestamp,
+    /// The server may have seen a quorum later too.
+    pub is_lower_bound: bool,
+}
+
+/// The two files of a server. All methods block.
+#[derive(Clone)]
+pub struct LastQuorum {
+    durable: PathBuf,
+    volatile: PathBuf,
+}
+
+impl LastQuorum {
+    pub fn new(data_dir: &Path) -> LastQuorum {
+        // A local cluster has a directory of the same name in both roots, and `copepod down` removes both.
+        let directory = match data_dir.strip_prefix(DATA_ROOT) {
+            Ok(server) => server.to_owned(),
+            Err(_) => {
+                let (device, inode) = fs::metadata(data_dir).map(|it| (it.dev(), it.ino())).unwrap_or_default();
+                PathBuf::from(format!("server-{device}-{inode}"))
+            }
+        };
+        LastQuorum { durable: data_dir.join(FILE), volatile: Path::new(RUN_ROOT).join(directory).join(FILE) }
+    }
+
+    /// Moves the time to the data directory. A server calls this when it stops.
+    pub fn persist(&self) -> io::Result<()> {
+        if let Some(time) = self.read() {
+            write(&self.durable, time)?.sync_data()?;
+        }
+
+        // It is ignored from now on, and may never have existed.
+        let _ = fs::remove_file(&self.volatile);
+        Ok(())
+    }
+
+    pub(super) fn read(&self) -> Option<QuorumTime> {
+        let durable = read(&self.durable)?;
+        if durable.is_lower_bound { read(&self.volatile).or(Some(durable)) } else { Some(durable) }
+    }
+
+    /// Records a quorum. A server that cannot write below `/run` syncs the time to its data directory instead.
+    pub(super) fn record(&self, at: Timestamp) -> io::Result<()> {
+        let is_in_memory = self.write_volatile(at).is_ok();
+        if is_in_memory && read(&self.durable).is_some_and(|time| time.is_lower_bound) {
+            return Ok(());
+        }
+
+        write(&self.durable, QuorumTime { at, is_lower_bound: is_in_memory })?.sync_data()
+    }
+
+    fn write_volatile(&self, at: Timestamp) -> io::Result<()> {
+        if let Some(directory) = self.volatile.parent().filter(|directory| !directory.is_dir()) {
+            create_in_memory(directory)?;
+        }
+        write(&self.volatile, QuorumTime { at, is_lower_bound: false }).map(drop)
+    }
+}
+
+/// Creates a directory, but only on a tmpfs. Elsewhere, a file in it would keep the agent from mounting one.
+fn create_in_memory(directory: &Path) -> io::Result<()> {
+    let file_system = directory.ancestors().find_map(|ancestor| statfs(ancestor).ok());
+    if file_system.is_none_or(|it| it.filesystem_type() != TMPFS_MAGIC) {
+        return Err(io::ErrorKind::Unsupported.into());
+    }
+    fs::create_dir_all(directory)
+}
+
+fn read(path: &Path) -> Option<QuorumTime> {
+    let text = fs::read_to_string(path).ok()?;
+    let (format, seconds) = text.split_once(' ')?;
+    let is_lower_bound = match format {
+        EXACT_FORMAT => false,
+        LOWER_BOUND_FORMAT => true,
+        _ => return None,
+    };
+
+    let at = Timestamp::from_second(seconds.trim().parse().ok()?).ok()?;
+    Some(QuorumTime { at, is_lower_bound })
+}
+
+/// Overwrites the file in place, which also works on a full disk.
+fn write(path: &Path, time: QuorumTime) -> io::Result<File> {
+    let format = if time.is_lower_bound { LOWER_BOUND_FORMAT } else { EXACT_FORMAT };
+    let file = File::options().write(true).create(true).truncate(false).open(path)?;
+    file.write_all_at(format!("{format} {:20}\n", time.at.as_second()).as_bytes(), 0)?;
+    Ok(file)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the files of a server that has seen a quorum at seconds 10 and 20.
+    fn running_server(root: &Path) -> LastQuorum {
+        fs::create_dir_all(root.join("run")).unwrap();
+        let files = LastQuorum { durable: root.join(FILE), volatile: root.join("run").join(FILE) };
+        for second in [10, 20] {
+            files.record(Timestamp::from_second(second).unwrap()).unwrap();
+        }
+        files
+    }
+
+    fn time(second: i64, is_lower_bound: bool) -> Option<QuorumTime> {
+        Some(QuorumTime { at: Timestamp::from_second(second).unwrap(), is_lower_bound })
+    }
+
+    #[test]
+    fn a_crash_keeps_the_exact_time_and_a_power_cut_a_lower_bound() {
+        let root = tempfile::tempdir().unwrap();
+        let files = running_server(root.path());
+        assert_eq!(files.read(), time(20, false));
+
+        fs::remove_file(&files.volatile).unwrap();
+        assert_eq!(files.read(), time(10, true));
+    }
+
+    #[test]
+    fn a_stop_leaves_the_exact_time_in_the_format_of_earlier_versions() {
+        let root = tempfile::tempdir().unwrap();
+        let files = running_server(root.path());
+
+        files.persist().unwrap();
+
+        assert_eq!(fs::read_to_string(&files.durable).unwrap(), format!("1 {:20}\n", 20));
+        assert!(!files.volatile.exists());
+    }
+
+    #[test]
+    fn the_time_that_an_earlier_version_wrote_after_a_rollback_counts() {
+        let root = tempfile::tempdir().unwrap();
+        let files = running_server(root.path());
+        fs::write(&files.durable, format!("1 {:20}\n", 90)).unwrap();
+        assert_eq!(files.read(), time(90, false));
+    }
+
+    #[test]
+    fn a_time_that_cannot_be_kept_in_memory_is_written_to_the_disk() {
+        let root = tempfile::tempdir().unwrap();
+        fs::create_dir_all(root.path().join("run").join(FILE)).unwrap();
+        assert_eq!(running_server(root.path()).read(), time(20, false));
+    }
+}
