@@ -16,6 +16,8 @@ const TYPING_MS = 200;
 
 const DRAIN_REFRESH_MS = 1000;
 
+const downtimeLine = ({ plural: kind, namespace, name }) => `${singular(kind)} ${namespace}/${name} is down while its pods are replaced`;
+
 // A forecast as lines, as `copepod plan` prints it.
 export function planLines(forecast) {
   const lines = [];
@@ -31,6 +33,7 @@ export function planLines(forecast) {
   for (const [node, n] of [...starts].sort()) lines.push(`${plural(n, "pod")} would start on ${node}`);
   if (ends) lines.push(`${plural(ends, "pod")} would be terminated`);
   for (const [why, n] of waits) lines.push(`${plural(n, "pod")} would stay Pending: ${why}`);
+  lines.push(...(forecast.downtime ?? []).map(downtimeLine));
   if (!lines.length) lines.push("nothing would change");
   if (!forecast.settled) lines.push("more changes may follow: the simulation did not finish");
   return lines;
@@ -81,7 +84,7 @@ const APPLY = "/copepod/v1/apply";
 const isRecord = ({ plural, name }) => plural === "releases" || (plural === "secrets" && name.startsWith("copepod."));
 
 // The lines for the answer to a dry run.
-function resultLines({ results = [], release, warnings = [], lossWarnings = [], variables = [] }) {
+function resultLines({ results = [], release, warnings = [], lossWarnings = [], variables = [], downtime = [] }) {
   const shown = results.filter((result) => !release || (result.change !== "unchanged" && !isRecord(result)));
   const changes = shown.flatMap((result) => {
     const name = `${labelOf(result)}${result.namespace ? ` in ${result.namespace}` : ""}`;
@@ -89,7 +92,7 @@ function resultLines({ results = [], release, warnings = [], lossWarnings = [], 
     return [h("b", line), ...fieldLines(result.fields), ...(result.warnings ?? []).map(warningLine)];
   });
   const summary = release && (release.isNew ? `this would be release ${release.number}` : `release ${release.number} would stay as it is`);
-  return [summary, ...[...warnings, ...lossWarnings].map(warningLine), ...variables, ...changes].filter(Boolean);
+  return [summary, ...[...warnings, ...lossWarnings].map(warningLine), ...variables, ...changes, ...downtime.map(downtimeLine)].filter(Boolean);
 }
 
 const warningLine = (warning) => h("span.warning", withCode(`warning: ${warning}`));

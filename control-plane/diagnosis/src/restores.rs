@@ -27,11 +27,7 @@ fn command(inquiry: &Inquiry<'_>, arguments: &str, subject: &str) -> String {
 
 /// The command that restores one PVC. `flags` is empty, or begins with a space.
 pub fn claim_command(inquiry: &Inquiry<'_>, namespace: &str, claim: &str, flags: &str) -> String {
-    let restore = if repositories::latest_with_volumes(inquiry.view, &|_| true).is_some() {
-        format!("`copepod volume restore {claim} -n {namespace}{flags}`")
-    } else {
-        format!("`copepod restore BACKUP -n {namespace} --volumes metadata.name={claim}{flags}`")
-    };
+    let restore = format!("`{}{flags}`", repositories::restore_command(inquiry.view, namespace, claim));
 
     // The claim does not record which backup an unfinished restore was reading.
     let stored = inquiry.read(&Key::new(PERSISTENT_VOLUME_CLAIMS, namespace, claim));

@@ -10,6 +10,15 @@ pub fn latest_with_volumes(view: &View, may_read: &dyn Fn(&Key) -> bool) -> Opti
     Some(repository)
 }
 
+/// Returns the command that restores one PVC. `copepod volume restore` only reads the repositories of schedules.
+pub fn restore_command(view: &View, namespace: &str, claim: &str) -> String {
+    if latest_with_volumes(view, &|_| true).is_some() {
+        format!("copepod volume restore {claim} -n {namespace}")
+    } else {
+        format!("copepod restore BACKUP -n {namespace} --volumes metadata.name={claim}")
+    }
+}
+
 /// With the time of its last complete backup.
 fn repository_of(schedule: &Object) -> Option<(Option<Timestamp>, String)> {
     let value = schedule.to_value();

@@ -13,7 +13,7 @@ use copepod_api::{
     },
     volume_state::{VolumeEdit, VolumeMarks, VolumeState},
 };
-use copepod_controllers::storage::claim_users;
+use copepod_controllers::storage::{claim_users, repositories};
 use copepod_store::View;
 
 use crate::{
@@ -92,7 +92,7 @@ impl VolumeCase<'_> {
                 let is_later =
                     |copy: &&StoredCopy| copy.marker.standby.as_ref().is_some_and(|it| it.generation > generation);
                 match self.own().filter(|_| is_unverified && self.copies.iter().any(is_later)) {
-                    Some(own) => hold_outdated(own, self.copies, self.claim_key(), self.now),
+                    Some(own) => hold_outdated(self.view, own, self.copies, self.claim_key(), self.now),
                     None => self.confirm(generation),
                 }
             }
@@ -104,7 +104,7 @@ impl VolumeCase<'_> {
             CopyVerdict::Awaited(nodes) if !is_unverified && nodes == [self.record.node] => VolumeTreatment::default(),
             CopyVerdict::Awaited(nodes) => self.wait_for(&nodes),
             CopyVerdict::Lost => match self.own() {
-                Some(own) => hold_outdated(own, self.copies, self.claim_key(), self.now),
+                Some(own) => hold_outdated(self.view, own, self.copies, self.claim_key(), self.now),
                 None => self.without_directory(),
             },
         }
@@ -238,7 +238,7 @@ impl VolumeCase<'_> {
         if !members.is_empty() {
             parts.push(format!("for a node that is gone for good, run `copepod delete {}`", members.join(" ")));
         } else if parts.len() == 1 {
-            parts.push(format!("{condition}, {}", restore_hint(claim)));
+            parts.push(format!("{condition}, {}", restore_hint(self.view, claim)));
         }
         let mut treatment = VolumeTreatment::hold(parts.join("; "));
         // A node that returns starts the pods of its journal. They must be on their way out by then.
@@ -258,9 +258,10 @@ fn mounts(pod: &Pod, claim: &str) -> bool {
 }
 
 /// Returns how to replace a volume with its backup.
-fn restore_hint(claim: Option<&Key>) -> String {
+fn restore_hint(view: &View, claim: Option<&Key>) -> String {
     let Some(claim) = claim else { return "restore the PVC from a backup with --overwrite".to_owned() };
-    format!("restore the PVC with `copepod volume restore {} -n {} --overwrite`", claim.name(), claim.namespace())
+    let command = repositories::restore_command(view, claim.namespace(), claim.name());
+    format!("restore the PVC with `{command} --overwrite`")
 }
 
 /// How to go on with the newest of the copies that nodes have reported.
@@ -362,7 +363,13 @@ pub fn drop_standby(copy: &StoredCopy) -> (String, CopyOrder) {
 }
 
 /// The newest copy is gone, and `own` is older. Names the newest of those that are left, and keeps it from expiring.
-fn hold_outdated(own: &StoredCopy, copies: &[&StoredCopy], claim: Option<&Key>, now: Timestamp) -> VolumeTreatment {
+fn hold_outdated(
+    view: &View,
+    own: &StoredCopy,
+    copies: &[&StoredCopy],
+    claim: Option<&Key>,
+    now: Timestamp,
+) -> VolumeTreatment {
     let is_damaged = |copy: &StoredCopy| copy.marker.standby.as_ref().is_some_and(|standby| standby.is_damaged);
     let later =
         copies.iter().copied().filter(|copy| copy.marker.generation > own.marker.generation && !is_damaged(copy));
@@ -382,7 +389,7 @@ fn hold_outdated(own: &StoredCopy, copies: &[&StoredCopy], claim: Option<&Key>, 
     let mut treatment = VolumeTreatment::hold(format!(
         "no node has its newest copy, so try to bring that back. If you have a backup{after}, you can {}. Otherwise, \
          continue with the newest copy that is left, on {}: `copepod volume adopt {}`",
-        restore_hint(claim),
+        restore_hint(view, claim),
         best.node,
         best.id
     ));
@@ -523,7 +530,7 @@ mod tests {
         let mut damaged = standby_on("n5", 4, 300);
         damaged.marker.standby.as_mut().unwrap().is_damaged = true;
         let names = |copies: &[&StoredCopy], id: &str| {
-            let treatment = hold_outdated(&own, copies, None, Timestamp::UNIX_EPOCH);
+            let treatment = hold_outdated(&View::default(), &own, copies, None, Timestamp::UNIX_EPOCH);
             hold_of(&treatment).contains(id)
         };
         assert!(names(&[&own, &moved, &recent, &damaged], "id-n2"));
@@ -536,9 +543,11 @@ mod tests {
         let own = copy_on("n1", CopyRole::Live, 2);
         let standby = standby_on("n3", 3, 120);
 
-        let hint = hold_of(&hold_outdated(&own, &[&own, &standby], Some(&claim), Timestamp::UNIX_EPOCH));
+        let hint =
+            hold_of(&hold_outdated(&View::default(), &own, &[&own, &standby], Some(&claim), Timestamp::UNIX_EPOCH));
         assert!(hint.contains("a backup from after 1970-01-01T00:02:00Z"), "{hint}");
-        assert!(hint.contains("`copepod volume restore data -n shop --overwrite`"), "{hint}");
+        // This cluster has no schedule, so `volume restore` would find no repository.
+        assert!(hint.contains("`copepod restore BACKUP -n shop --volumes metadata.name=data --overwrite`"), "{hint}");
     }
 
     #[test]
@@ -546,7 +555,8 @@ mod tests {
         let own = copy_on("n1", CopyRole::Live, 2);
         let [older, newer, newest] = [("n2", 1), ("n3", 3), ("n4", 4)].map(|(on, it)| copy_on(on, CopyRole::Moved, it));
         let treat = |copies: &[&StoredCopy], hour: i64| {
-            let treatment = hold_outdated(&own, copies, None, Timestamp::from_second(hour * 3600).unwrap());
+            let treatment =
+                hold_outdated(&View::default(), &own, copies, None, Timestamp::from_second(hour * 3600).unwrap());
             let renewed: Vec<String> = treatment.orders.iter().map(|(node, _)| node.clone()).collect();
             (hold_of(&treatment), renewed)
         };

@@ -23,7 +23,7 @@ impl LocalVolumes {
         }
         Err(io::Error::other(format!(
             "{} is another copy of the volume, and may have data that exists nowhere else; `copepod volume list` shows \
-             it, and `copepod volume delete` removes it",
+             its ID, and `copepod volume delete COPY` removes it",
             path.display()
         )))
     }
