@@ -99,7 +99,7 @@ def crashing_database(scene: Scene, turn: Turn) -> None:
     # As in Kubernetes, a StatefulSet does not replace a pod that never became ready.
     scene.insist("fix the database", lambda: scene.apply_database() and scene.team("delete", "pod/db-0").ok)
     fixed = time.time()
-    within(20, lambda: scene.record.rows[-1].began > fixed)
+    within(20 * scene.slowness, lambda: scene.record.rows[-1].began > fixed)
 
 
 def missing_service(scene: Scene, turn: Turn) -> None:

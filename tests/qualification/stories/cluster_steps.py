@@ -19,7 +19,9 @@ def all_vote(scene: Scene) -> bool:
 
 
 def require_all_servers(scene: Scene) -> None:
-    if scene.claimed.intersection(names(scene.machines.servers())) or not within(10, lambda: all_vote(scene)):
+    if scene.claimed.intersection(names(scene.machines.servers())) or not within(
+        10 * scene.slowness, lambda: all_vote(scene)
+    ):
         raise NotPossible("not all servers are up")
 
 
@@ -67,7 +69,7 @@ def require_three_servers(scene: Scene) -> None:
         for _ in range(3 - len(scene.machines.servers())):
             if not scene.add_machine("servers").is_member:
                 raise NotPossible("no server can join")
-            within(30, lambda: all_vote(scene))
+            within(30 * scene.slowness, lambda: all_vote(scene))
 
 
 def add_servers(scene: Scene, turn: Turn) -> None:

@@ -33,7 +33,7 @@ def require_spare_node(scene: Scene) -> None:
         return
 
     node = scene.add_machine("nodes")
-    if not node.is_member or not within(15, lambda: is_ready(scene.get("node", node.name))):
+    if not node.is_member or not within(15 * scene.slowness, lambda: is_ready(scene.get("node", node.name))):
         raise NotPossible("too few nodes would be left")
 
 
@@ -78,7 +78,7 @@ def delete_claim(scene: Scene, turn: Turn) -> None:
                     is_destroyed and overwrite_database(scene, 45, *restore_command(scene), "--id", scene.backup_id)
                 ):
                     return False
-            if not within(10, is_back):
+            if not within(10 * scene.slowness, is_back):
                 return False
             deletion.ends = time.time()
             return scene.back_up()
@@ -168,7 +168,7 @@ def restore_command(scene: Scene) -> tuple[str, ...]:
 def overwrite_database(scene: Scene, seconds: float, *command: str) -> bool:
     is_restored = False
     scene.team("scale", "statefulset/db", "--replicas", "0")
-    if within(15, lambda: not scene.get("pod/db-0", "-n", "shop")):
+    if within(15 * scene.slowness, lambda: not scene.get("pod/db-0", "-n", "shop")):
         is_restored = scene.admin(*command, "-n", "shop", "--overwrite", seconds=seconds).ok
     scene.insist("apply the database", scene.restart_database)
     return is_restored
@@ -192,7 +192,7 @@ def give_up(scene: Scene, turn: Turn, *command: str) -> None:
         if node.is_member:
             scene.machines.power_off(node)
             node.is_member = False
-        within(15, lambda: not is_ready(scene.get("node", node.name)))
+        within(15 * scene.slowness, lambda: not is_ready(scene.get("node", node.name)))
         scene.admin(*command, node.name, "--yes", seconds=turn.seconds or 45)
 
 
@@ -229,7 +229,7 @@ def promote_cut_off(scene: Scene, turn: Turn) -> None:
         # The manual: make sure that clients cannot reach the node.
         fences.enter_context(blocked(scene, node, "story_clients", scene.machines.host_address))
         with blocked(scene, node, "story_machines", "0.0.0.0/0"):
-            within(20, lambda: not is_ready(scene.get("node", node.name)))
+            within(20 * scene.slowness, lambda: not is_ready(scene.get("node", node.name)))
             promoted = scene.admin("volume", "promote", "--node", node.name, "--yes", seconds=turn.seconds or 45).ok
 
         if not has_found_server(scene):

@@ -18,7 +18,7 @@ from qualification.stories.copies import CONTINUATION_SECONDS, Copies
 from qualification.stories.history import BACKUPS, DATABASE, POSTS, Copy, Destruction, History, Period, Volume
 from qualification.stories.machines import Machine, Machines
 from qualification.stories.plot import INTERRUPTION_SECONDS_MAX, Step
-from qualification.stories.shell import Outcome
+from qualification.stories.shell import COMMAND_SECONDS, Outcome
 from qualification.stories.tally import Check
 from qualification.stories.witnesses import Revoked, Witnesses, Work
 
@@ -133,8 +133,8 @@ class Scene:
             self.history.operations.append(running)
         if {"drain", "delete", "promote", "--lost-node"}.intersection(arguments):
             self.changed_machines.update(it.name for it in self.machines.all if it.name in arguments)
-        if seconds is not None and seconds > INTERRUPTION_SECONDS_MAX:
-            seconds *= self.slowness
+        if seconds is None or seconds > INTERRUPTION_SECONDS_MAX:
+            seconds = (seconds or COMMAND_SECONDS) * self.slowness
 
         outcome = self.shell.run(self.command(arguments), seconds=seconds)
         self.record_command([str(it) for it in arguments], outcome, running)

@@ -241,4 +241,4 @@ def recover(scene: Scene, recovery_seconds: float) -> None:
         scene.violate(4, f"the advice does not mend {troubles[0]}", details)
     if outages(scene):
         rescue(scene)
-        within(30, lambda: not outages(scene))
+        within(30 * scene.slowness, lambda: not outages(scene))

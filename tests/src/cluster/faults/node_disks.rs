@@ -31,11 +31,29 @@ impl NodeDisk<'_> {
     fn image(&self) -> String {
         self.files.path().join("disk").display().to_string()
     }
+
+    /// Returns whether the directory is a mount of this disk. If it is not, `fsfreeze` acts on the host's file system.
+    fn is_mounted(&self) -> bool {
+        let printed = |program: &str, arguments: &[&str]| {
+            let output = Command::new(program).arg("--noheadings").args(arguments).output();
+            output.map(|output| output.stdout.trim_ascii().to_vec()).unwrap_or_default()
+        };
+        let device = printed("losetup", &["--list", "--output", "NAME", "--associated", &self.image()]);
+        !device.is_empty()
+            && device == printed("findmnt", &["--uniq", "--output", "SOURCE", "--mountpoint", &self.mounted])
+    }
+
+    fn fsfreeze(&self, flag: &str) {
+        assert!(self.is_mounted(), "{} is not a mount of {}", self.mounted, self.image());
+        run("fsfreeze", &[flag, &self.mounted]);
+    }
 }
 
 impl Drop for NodeDisk<'_> {
     fn drop(&mut self) {
-        let _ = Command::new("fsfreeze").args(["--unfreeze", &self.mounted]).output();
+        if self.is_mounted() {
+            let _ = Command::new("fsfreeze").args(["--unfreeze", &self.mounted]).output();
+        }
         self.cluster.try_run(&["lab", "stop", "n1"]);
         let _ = Command::new("umount").args(["--recursive", "--lazy", &self.mounted]).output();
     }
@@ -60,7 +78,7 @@ fn a_node_with_a_frozen_disk_stays_ready_answers_dns_and_says_so() {
     };
     let ready = condition("Ready");
 
-    run("fsfreeze", &["--freeze", &disk.mounted]);
+    disk.fsfreeze("--freeze");
     cluster.kubectl("scale deployment hello --replicas 2");
     cluster.until("the node names its disk", || condition("SlowDisk")["status"] == "True");
     // An open session may be silent for ten seconds.
@@ -72,7 +90,7 @@ fn a_node_with_a_frozen_disk_stays_ready_answers_dns_and_says_so() {
     cluster.until("the node says that it hangs", || condition("NetworkUnavailable")["reason"] == "AgentNotResponding");
     assert_eq!(condition("Ready"), ready);
 
-    run("fsfreeze", &["--unfreeze", &disk.mounted]);
+    disk.fsfreeze("--unfreeze");
     cluster.until_ready("hello", 2);
     cluster.until("the condition ends", || condition("NetworkUnavailable")["status"] == "False");
     assert!(cluster.log("n1").contains("slow write"), "{}", cluster.log("n1"));
