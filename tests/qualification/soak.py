@@ -21,15 +21,18 @@ MINUTES = 150
 # Far below the defaults, so that the soak reaches them.
 SETTINGS = "server:\n  auditLogSize: 16Mi\n  historySize: 16Mi\n"
 
-# Memory (RSS) and disk are in MiB.
-BOUNDS = {
-    ("server", "memory"): 192,
+# Memory and disk are in MiB. RSS is only reported, because it includes code, which the kernel maps and reclaims at will.
+BOUNDS: dict[tuple[str, str], int | None] = {
+    ("server", "RSS"): None,
+    ("server", "anonymous memory"): 192,
     ("server", "descriptors"): 256,
     ("server", "disk"): 128,
-    ("agent", "memory"): 64,
+    ("agent", "RSS"): None,
+    ("agent", "anonymous memory"): 64,
     ("agent", "descriptors"): 64,
     ("agent", "disk"): 16,
-    ("gateway", "memory"): 24,
+    ("gateway", "RSS"): None,
+    ("gateway", "anonymous memory"): 24,
     ("gateway", "descriptors"): 64,
 }
 
@@ -130,7 +133,8 @@ def sample(lab: Lab) -> Sample:
     """What each process uses now, by `MACHINE ROLE`. The disk is that of its data directory."""
     found = {}
     for process in lab.processes():
-        used = {"pid": process.pid, "memory": process.kib("VmRSS") / 1024, "anonymous": process.kib("RssAnon") / 1024}
+        used = {"pid": process.pid, "RSS": process.kib("VmRSS") / 1024}
+        used["anonymous memory"] = process.kib("RssAnon") / 1024
         used["descriptors"] = len(os.listdir(f"/proc/{process.pid}/fd"))
         if process.role in ("server", "agent"):
             # It complains of files that are deleted meanwhile, and still prints the sum.
@@ -172,12 +176,13 @@ def judge(samples: list[Sample]) -> tuple[list[list[str]], list[str]]:
         # Whoever leads uses most, so the processes of a role are taken together.
         peaks = [max(used[resource] for name, used in sample.items() if name.endswith(role)) for sample in samples]
         before, last = max(peaks[:-quarter]), max(peaks[-quarter:])
-        if max(peaks) > bound:
+        if bound and max(peaks) > bound:
             problems.append(f"{role} {resource}: {max(peaks):.0f} is above the bound")
-        if last > before * (1 + GROWTH_MAX) + 1:
+        if bound and last > before * (1 + GROWTH_MAX) + 1:
             problems.append(f"{role} {resource}: still grows, from {before:.0f} to {last:.0f}")
         unit = "" if resource == "descriptors" else ", MiB"
-        rows.append([f"{role} {resource}{unit}", *(f"{value:.0f}" for value in (peaks[0], before, last, bound))])
+        figures = [f"{value:.0f}" for value in (peaks[0], before, last)]
+        rows.append([f"{role} {resource}{unit}", *figures, str(bound or "none")])
     return rows, problems
 
 

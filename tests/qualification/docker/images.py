@@ -49,20 +49,20 @@ class Registry:
         self.blobs: dict[str, bytes] = {}
         self.tags: dict[str, str] = {}
 
-    def push(self, name: str, settings: Mapping[str, object]) -> None:
-        """Points `NAME:latest` to busybox with these fields in its image configuration."""
-        layer, diff_id = busybox_layer()
+    def push(self, name: str, settings: Mapping[str, object], *archives: bytes) -> None:
+        """Points `NAME:latest` to busybox with these fields in its image configuration, and a layer per archive."""
+        layers = [busybox_layer(), *((gzip.compress(archive, mtime=0), digest_of(archive)) for archive in archives)]
         config = {
             "architecture": {"x86_64": "amd64", "aarch64": "arm64"}[os.uname().machine],
             "os": "linux",
             "config": {"Cmd": ["serve"], **settings},
-            "rootfs": {"type": "layers", "diff_ids": [diff_id]},
+            "rootfs": {"type": "layers", "diff_ids": [diff_id for _, diff_id in layers]},
         }
         manifest = {
             "schemaVersion": 2,
             "mediaType": MANIFEST_TYPE,
             "config": self.store(json.dumps(config).encode(), "application/vnd.docker.container.image.v1+json"),
-            "layers": [self.store(layer, "application/vnd.docker.image.rootfs.diff.tar.gzip")],
+            "layers": [self.store(layer, "application/vnd.docker.image.rootfs.diff.tar.gzip") for layer, _ in layers],
         }
 
         descriptor = self.store(json.dumps(manifest).encode(), MANIFEST_TYPE)
