@@ -153,7 +153,9 @@ class Operator:
     def inventory(self) -> Inventory:
         machines = self.scene.machines
         names = frozenset(machine.name for machine in machines.all if machine.is_member)
-        return Inventory(names, tuple(server.endpoint for server in machines.servers()))
+        return Inventory(
+            names, tuple(server.endpoint for server in machines.servers()), repository=self.scene.repository
+        )
 
     def fixes_in(self, text: str, inventory: Inventory, read: set[str]) -> Iterator[str]:
         """Yields the fixes in a text. A command that only shows something is replaced by the fixes in its output."""

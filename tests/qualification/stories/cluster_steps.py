@@ -68,7 +68,7 @@ def require_three_servers(scene: Scene) -> None:
     with scene.claim("membership"):
         for _ in range(3 - len(scene.machines.servers())):
             if not scene.add_machine("servers").is_member:
-                raise NotPossible("no server can join")
+                raise NotPossible("no join token for a server was created")
             within(30 * scene.slowness, lambda: all_vote(scene))
 
 

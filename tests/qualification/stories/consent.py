@@ -9,8 +9,11 @@ from datetime import datetime
 from qualification.stories.history import BACKUPS, DATABASE, POSTS, Consent, Period, Source, Volume
 from qualification.stories.shell import Outcome
 
-# Commands that may move a volume, or delay its backups and its standby.
-OPERATIONS = ("volume", "restore", "drain", "backup", "upgrade", "server", "ca", "keys", "encryption")
+# Commands that may move a volume.
+MOVES = ("volume", "restore", "drain")
+
+# Commands that may delay a volume's backups and its standby.
+OPERATIONS = (*MOVES, "backup", "upgrade", "server", "ca", "keys", "encryption")
 
 # Printed times have whole seconds.
 ROUNDING_SECONDS = 1
@@ -45,6 +48,14 @@ def selected_volumes(words: Sequence[str]) -> list[Volume]:
     terms = {term for word in words for term in re.split(r"[=,() ]", word.removeprefix("pvc/"))}
     selected = [it for it in (DATABASE, POSTS) if it.claim in terms or it.namespace in terms]
     return selected or [DATABASE, POSTS]
+
+
+def saved_despite_failure(output: str) -> list[Volume]:
+    """Returns the volumes that a failed backup claims to have saved."""
+    report, is_written, failures = output.partition("the backup was written, but")
+    names = {f"{it.namespace}/{it.claim}": it for it in (DATABASE, POSTS)}
+    saved = re.findall(r"^(\S+): \d+ files", report, re.MULTILINE) if is_written else []
+    return [volume for name, volume in names.items() if name in saved and name not in failures]
 
 
 def values_of(words: Sequence[str], flag: str) -> tuple[str, ...]:

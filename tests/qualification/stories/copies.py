@@ -8,9 +8,19 @@ be lost only if it is newer than the newest of those copies, and the story destr
 import itertools
 import math
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
-from qualification.stories.history import DATABASE, Consent, Destruction, History, Period, Source, Volume
+from qualification.stories.history import (
+    BACKUPS,
+    DATABASE,
+    AllowedLoss,
+    Consent,
+    Destruction,
+    History,
+    Period,
+    Source,
+    Volume,
+)
 from qualification.stories.witnesses import Write
 
 SCHEDULE_SECONDS = 60
@@ -45,11 +55,11 @@ class Copies:
     # The machines that are no longer part of the cluster.
     departed: Collection[str] = ()
 
-    def allowed_losses(self) -> list[Period]:
+    def allowed_losses(self) -> list[AllowedLoss]:
         """Returns the periods whose writes may be lost, provided that the commands warned of it."""
         return [*map(self.destroyed_by, self.destructions()), *map(self.given_up_by, self.consents())]
 
-    def announced_losses(self, trusts_clocks: bool) -> list[Period]:
+    def announced_losses(self, trusts_clocks: bool) -> list[AllowedLoss]:
         """Narrows the allowed losses to what the commands warned of."""
         periods = [self.destroyed_by(it) for it in self.destructions()]
         for consent in self.consents():
@@ -67,26 +77,34 @@ class Copies:
         own = [it for it in self.history.consents if it.volume == self.volume]
         return [it for it in own if not it.nodes or any(self.may_be_on(node, it.began) for node in it.nodes)]
 
-    def destroyed_by(self, destruction: Destruction) -> Period:
-        newest = self.newest(set(Source), destruction.at)
-        if destruction.snapshot is None:
-            return Period(newest, destruction.at)
+    def destroyed_by(self, destruction: Destruction) -> AllowedLoss:
+        node, at, snapshot = destruction.node, destruction.at, destruction.snapshot
+        cause = f"the disk of {node} was {'erased' if snapshot is None else 'rolled back'}"
+        loss = self.loss_since_newest(set(Source), cause, at, at)
+        if snapshot is None or not self.may_have_been_on(node, snapshot + GAP_SECONDS):
+            return loss
 
         # Pods continue on a disk that has gone back in time, even if a newer copy exists.
-        if self.nodes_between(destruction.snapshot - GAP_SECONDS, destruction.at) == {destruction.node}:
-            return Period(destruction.snapshot, destruction.at)
-        return Period(min(newest, destruction.snapshot), destruction.at)
+        if snapshot < loss.begins or self.has_stayed_on(node, snapshot - GAP_SECONDS, at):
+            return replace(loss, begins=snapshot, copy="the disk's snapshot")
+        return loss
 
-    def given_up_by(self, consent: Consent) -> Period:
+    def given_up_by(self, consent: Consent) -> AllowedLoss:
         ends = consent.ended
         if consent.may_continue:
             ends = max(ends, min(ends + CONTINUATION_SECONDS, self.next_start(consent.began)))
-        return Period(self.newest(consent.sources, consent.began), ends)
+        cause = f"{', '.join(consent.nodes)} was given up" if consent.nodes else "the volume was replaced"
+        return self.loss_since_newest(consent.sources, cause, consent.began, ends)
+
+    def loss_since_newest(self, sources: Collection[Source], cause: str, at: float, ends: float) -> AllowedLoss:
+        taken, copy = max((self.newest([source], at), source.value) for source in sources)
+        return AllowedLoss(taken, ends, cause=cause, caused_at=at, copy=copy)
 
     def newest(self, sources: Collection[Source], at: float) -> float:
         """Returns the time before which every write must be in one of the copies that exist at `at`."""
         finders = {
             Source.MANUAL_BACKUP: self.manual_backup,
+            Source.PARTIAL_BACKUP: self.partial_backup,
             Source.SCHEDULED_BACKUP: self.scheduled_backup,
             Source.STANDBY: self.standby,
             Source.PREVIOUS_NODE: self.left_by_move,
@@ -95,6 +113,10 @@ class Copies:
 
     def manual_backup(self, at: float) -> float:
         return max((it.taken for it in self.history.manual_backups if it.complete <= at), default=-math.inf)
+
+    def partial_backup(self, at: float) -> float:
+        own = [copy for volume, copy in self.history.partial_backups if volume == self.volume]
+        return max((it.taken for it in own if it.complete <= at), default=-math.inf)
 
     def scheduled_backup(self, at: float) -> float:
         due = (at - COPY_SECONDS) // SCHEDULE_SECONDS * SCHEDULE_SECONDS
@@ -155,10 +177,33 @@ class Copies:
         return is_steady(self.writes, begins, ends) and is_steady(self.objects, begins, ends)
 
     def may_be_on(self, node: str, at: float) -> bool:
-        last = max((it.began for it in self.writes if it.began <= at), default=-math.inf)
+        last = self.last_write(at)
         # A volume may have moved, and not have taken a write yet.
-        may_have_moved = any(it.begins < at and last < it.ends for it in self.history.operations)
-        return node in self.nodes_between(last - 1, at) or (may_have_moved and last < at - 1)
+        return node in self.nodes_between(last - 1, at) or (self.may_have_moved(last, at) and last < at - 1)
+
+    def may_have_been_on(self, node: str, until: float) -> bool:
+        return node in self.nodes_between(-math.inf, until) or self.may_be_on(node, until)
+
+    def has_stayed_on(self, node: str, begins: float, ends: float) -> bool:
+        if nodes := self.nodes_between(begins, ends):
+            return nodes == {node}
+
+        last = self.last_write(begins)
+        return self.nodes_between(last, ends) == {node} and not self.may_have_moved(last, ends)
+
+    def may_have_moved(self, begins: float, ends: float) -> bool:
+        return any(it.begins < ends and begins < it.ends for it in self.history.moves)
+
+    def last_write(self, at: float) -> float:
+        return max((it.began for it in self.writes if it.began <= at), default=-math.inf)
+
+    def writes_without_backup(self, at: float) -> int:
+        taken = self.newest(BACKUPS, at)
+        return sum(taken < it.ended <= at for it in self.writes)
+
+    def has_recent_scheduled_backup(self, at: float) -> bool:
+        """Whether the newest backup that should exist is the last one of the schedule."""
+        return self.scheduled_backup(at) > max(self.manual_backup(at), at - SCHEDULE_SECONDS)
 
     def nodes_between(self, begins: float, ends: float) -> set[str]:
         return {it.machine for it in self.writes if begins <= it.began <= ends}

@@ -8,7 +8,13 @@ from contextlib import ExitStack, contextmanager
 
 from qualification.stories import application
 from qualification.stories.application import CLAIM
-from qualification.stories.copies import CONTINUATION_SECONDS, COPY_SECONDS, SETTLE_SECONDS, STANDBY_SECONDS
+from qualification.stories.copies import (
+    CONTINUATION_SECONDS,
+    COPY_SECONDS,
+    SCHEDULE_SECONDS,
+    SETTLE_SECONDS,
+    STANDBY_SECONDS,
+)
 from qualification.stories.history import DATABASE, Copy, Period
 from qualification.stories.machines import Machine
 from qualification.stories.rules import CONTACT_SECONDS
@@ -20,6 +26,9 @@ LIVE_PROMOTIONS = Check(2, "promotions while the old database still ran")
 
 # Until this chore is done, the newest backup may lack the database or the present CA.
 NEW_BACKUP = "take a new backup"
+
+# A step risks the database only if at most this many rows are in no backup. The client writes up to five a second.
+EXPOSED_ROWS_MAX = 5 * SCHEDULE_SECONDS
 
 
 def require_backup(scene: Scene) -> None:
@@ -34,14 +43,18 @@ def require_spare_node(scene: Scene) -> None:
 
     node = scene.add_machine("nodes")
     if not node.is_member or not within(15 * scene.slowness, lambda: is_ready(scene.get("node", node.name))):
-        raise NotPossible("too few nodes would be left")
+        raise NotPossible(f"too few nodes would be left, because {node.name} has not joined")
 
 
 def maybe_back_up(scene: Scene, turn: Turn) -> None:
-    """Usually takes a backup before a loss, so that few rows may be lost and an older backup is noticed."""
+    """Takes a backup before a loss unless a recent one should exist, so that few rows may be lost."""
     require_backup(scene)
-    if turn.dice.random() < 0.75 and time.time() > scene.backed_up + 10:
+    relies_on_schedule = turn.dice.random() < 0.5 and scene.copies(DATABASE).has_recent_scheduled_backup(time.time())
+    if not relies_on_schedule and time.time() > scene.backed_up + 10:
         scene.back_up(20)
+
+    if scene.copies(DATABASE).writes_without_backup(time.time()) > EXPOSED_ROWS_MAX:
+        raise NotPossible("the backup has failed, so a loss would excuse too many rows")
 
 
 def expect_writes(turn: Turn, command: str, node: str | None = None) -> None:
@@ -63,6 +76,7 @@ def delete_claim(scene: Scene, turn: Turn) -> None:
         scene.history.standby_lapses.append(time.time())
         deletion = Period(time.time())
         scene.history.operations.append(deletion)
+        scene.history.moves.append(deletion)
 
         def is_back() -> bool:
             claim, row = scene.get("pvc", CLAIM, "-n", "shop"), scene.record.rows[-1]
@@ -206,6 +220,8 @@ def prepare_promotion(scene: Scene, turn: Turn) -> None:
     """Makes a recent copy: usually a standby for the first promotion, and a backup for later ones."""
     require_backup(scene)
     if not scene.has_requested_standby and turn.dice.random() < 0.85:
+        # A later fault may take the standby, and must not excuse all rows.
+        maybe_back_up(scene, turn)
         request_standby(scene)
     elif not scene.history.first_standby or time.time() > scene.history.first_standby.complete + COPY_SECONDS:
         maybe_back_up(scene, turn)

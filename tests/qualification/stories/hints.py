@@ -5,7 +5,8 @@ condition that the reader cannot answer from `Inventory` is not followed.
 """
 
 import re
-from collections.abc import Iterator
+import shlex
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from datetime import datetime
 
@@ -15,6 +16,7 @@ APPLY = "apply the manifests"
 INSTRUCTION = re.compile(r"`copepod ([^`]+)`|\bapply (?:a fix|again|your manifests)")
 CONDITION = re.compile(r"(?:\bif |\bunless |\bas the only |\bfor a node that )(?:[^,:`]|:\d)+:?", re.IGNORECASE)
 MACHINE = re.compile(r"\b[sn]\d+\b")
+UNREACHABLE = re.compile(r"\b([sn]\d+),? (?:which )?is not (?:connected|ready)", re.IGNORECASE)
 PLACEHOLDER = re.compile(r"\b[A-Z]{2,}\b")
 
 # The operator wants to keep all data, and declines a choice that says that it discards some.
@@ -32,6 +34,8 @@ class Inventory:
     newest_backup: float = 0
     # Whether any server reports that it is ready.
     has_quorum: bool = True
+    # Where the backups are. Without a schedule, Copepod prints BACKUP instead.
+    repository: str | None = None
 
 
 @dataclass(frozen=True)
@@ -47,17 +51,18 @@ class Repair:
 
 
 def commands_in(line: str, inventory: Inventory) -> Iterator[str]:
-    """Yields the commands that apply and can be run as printed."""
+    """Yields the commands that apply and can be run as printed, apart from the location of the backups."""
     for inherited, clause in clauses(line):
         for found in INSTRUCTION.finditer(clause):
             command = found[1] or APPLY
             before = clause[: found.start()]
             after = clause[found.end() :]
-            if PLACEHOLDER.search(command) or DISCARDS_DATA.search(before) or DISCARDS_DATA.match(after):
+            unknown = set(PLACEHOLDER.findall(command)) - ({"BACKUP"} if inventory.repository else set())
+            if unknown or DISCARDS_DATA.search(before) or DISCARDS_DATA.match(after):
                 continue
 
             if all(is_met(it, command, line, inventory) for it in inherited + CONDITION.findall(before)):
-                yield command
+                yield command.replace("BACKUP", shlex.quote(inventory.repository)) if inventory.repository else command
 
 
 def repairs_in(line: str, inventory: Inventory) -> Iterator[Repair]:
@@ -77,6 +82,13 @@ def repairs_in(line: str, inventory: Inventory) -> Iterator[Repair]:
         conditions = inherited + CONDITION.findall(clause[: command.start()] if command else clause)
         if repair != Repair() and all(is_met(it, "", line, inventory) for it in conditions):
             yield repair
+
+
+def blames_only(errors: str, machines: Collection[str]) -> bool:
+    """Whether each cause in a command's error is that one of the machines cannot be reached."""
+    error = errors.partition("error: ")[2].partition("\nhint: ")[0]
+    causes = [UNREACHABLE.search(line) for line in error.splitlines() if not line.endswith(":")]
+    return bool(causes) and all(cause and cause[1] in machines for cause in causes)
 
 
 def clauses(line: str) -> Iterator[tuple[list[str], str]]:

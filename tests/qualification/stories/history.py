@@ -2,7 +2,7 @@
 
 import math
 from dataclasses import dataclass, field
-from enum import Enum, auto
+from enum import Enum
 
 from qualification.stories.application import CLAIM
 
@@ -21,6 +21,16 @@ class Period:
         return self.begins <= ends and begins <= self.ends
 
 
+@dataclass(kw_only=True)
+class AllowedLoss(Period):
+    """A period whose writes may be lost because of something that the story did."""
+
+    cause: str
+    caused_at: float
+    # The copy that must have the earlier writes.
+    copy: str
+
+
 @dataclass(frozen=True)
 class Volume:
     namespace: str
@@ -32,14 +42,15 @@ POSTS = Volume("blog", "posts")
 
 
 class Source(Enum):
-    MANUAL_BACKUP = auto()
-    SCHEDULED_BACKUP = auto()
-    STANDBY = auto()
+    MANUAL_BACKUP = "a manual backup"
+    PARTIAL_BACKUP = "a manual backup that failed for another volume"
+    SCHEDULED_BACKUP = "a scheduled backup"
+    STANDBY = "the standby"
     # The files that a move leaves on the previous node.
-    PREVIOUS_NODE = auto()
+    PREVIOUS_NODE = "the copy on the previous node"
 
 
-BACKUPS = frozenset({Source.MANUAL_BACKUP, Source.SCHEDULED_BACKUP})
+BACKUPS = frozenset({Source.MANUAL_BACKUP, Source.PARTIAL_BACKUP, Source.SCHEDULED_BACKUP})
 
 
 @dataclass(frozen=True)
@@ -78,6 +89,8 @@ class Consent:
 @dataclass
 class History:
     manual_backups: list[Copy] = field(default_factory=list)
+    # The volumes that a failed backup reported as saved. Such a report can only reduce what may be lost.
+    partial_backups: list[tuple[Volume, Copy]] = field(default_factory=list)
     # Since when a backup is due every minute.
     scheduled: float = math.inf
     # When the schedule was suspended, had no repository, or ran on a wrong clock.
@@ -85,7 +98,9 @@ class History:
     first_standby: Copy | None = None
     # When the request for a standby, or the node that kept the standby, may have been lost.
     standby_lapses: list[float] = field(default_factory=list)
-    # When the story's commands may have moved a volume, or kept the cluster from copying it.
+    # When the story's commands may have kept the cluster from copying a volume.
     operations: list[Period] = field(default_factory=list)
+    # The operations that may have put a volume on another node.
+    moves: list[Period] = field(default_factory=list)
     destructions: list[Destruction] = field(default_factory=list)
     consents: list[Consent] = field(default_factory=list)

@@ -54,8 +54,8 @@ def judge(scene: Scene, first_step: float, faults_ended: float) -> Iterator[Viol
 
 
 def judge_rows(scene: Scene, faults_ended: float) -> Iterator[Violation]:
-    rows = rules.guaranteed(scene.record.rows, scene.record, scene.excuses)
-    rows = [it for it in rows if not (it.is_in_new_database and scene.excuses.new_database)]
+    guaranteed = rules.guaranteed(scene.record.rows, scene.record, scene.excuses)
+    rows = [it for it in guaranteed if not (it.is_in_new_database and scene.excuses.new_database)]
     stored = answer_of(scene.witnesses.stored_rows)
     if stored is None:
         yield from unreadable(scene, 1, "rows")
@@ -68,6 +68,7 @@ def judge_rows(scene: Scene, faults_ended: float) -> Iterator[Violation]:
     for period in announced:
         scene.shell.note(f"rows from {period.begins - zero:.1f} s to {period.ends - zero:.1f} s may be lost")
     yield from rules.volume_losses(1, "rows", [it for it in rows if it.number not in stored], allowed, announced, zero)
+    yield from rules.early_losses(rows, stored, scene.record.readings, allowed, zero)
 
     tally = scene.shell.tally
     at_risk = [it for it in scene.record.rows if it.ended < faults_ended]
@@ -77,6 +78,12 @@ def judge_rows(scene: Scene, faults_ended: float) -> Iterator[Violation]:
     tally.lost_rows = sum(it.number not in stored for it in at_risk)
     tally.exercise(OWED_ROWS, owed)
     tally.exercise(RECOVERIES, rules.gaps(rows, stored))
+
+    tally.excuses += rules.explain_excuses([it for it in rows if it.ended < faults_ended], stored, announced, zero)
+    if unfenced := set(at_risk).difference(guaranteed):
+        tally.excuses.append(f"{len(unfenced)} rows: a node that was given up returned, and found no server")
+    if in_new_database := set(at_risk).intersection(guaranteed).difference(rows):
+        tally.excuses.append(f"{len(in_new_database)} rows: they were in the empty volume that replaced a deleted PVC")
 
 
 def judge_posts(scene: Scene, faults_ended: float) -> Iterator[Violation]:

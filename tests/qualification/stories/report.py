@@ -36,6 +36,7 @@ def of_story(heading: str, kind: Kind, verdict: Verdict) -> str:
     tally = verdict.tally
     lines = [f"rule {it.rule}: {it.kind}: {it.details}" for it in verdict.violations]
     lines += totals([tally])
+    lines += [f"excusable: {excuse}" for excuse in tally.excuses]
     lines += [f"skipped {name}: {reason}" for name, reason in tally.skipped]
     lines += [f"failed unexpectedly: {failure}" for failure in tally.unexpected_failures]
     lines.append("cases: " + ", ".join(f"{tally.cases_of(rule)} of rule {rule}" for rule in kind.rules))

@@ -1,11 +1,11 @@
 """Judges what the witnesses saw. This is pure."""
 
 import itertools
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
-from qualification.stories.history import Period
+from qualification.stories.history import AllowedLoss, Period
 from qualification.stories.scene import Excuses, Violation
-from qualification.stories.witnesses import BlogProcess, Record, Write
+from qualification.stories.witnesses import BlogProcess, Reading, Record, Write
 
 # A pod may end this long after the fault that explains it: a node that is back first stops what it has lost. That needs a
 # server, so only the seconds count in which the API took a write.
@@ -18,7 +18,7 @@ CONTACT_SECONDS = 15
 GLANCE_SECONDS = 8
 
 
-def unexcused(writes: list[Write], excused: list[Period]) -> list[Write]:
+def unexcused(writes: list[Write], excused: Sequence[Period]) -> list[Write]:
     # The kernel of a machine that was switched off may still deliver an acknowledgement when it is on again.
     return [
         it
@@ -28,7 +28,7 @@ def unexcused(writes: list[Write], excused: list[Period]) -> list[Write]:
 
 
 def volume_losses(
-    rule: int, what: str, lost: list[Write], allowed: list[Period], announced: list[Period], began: float
+    rule: int, what: str, lost: list[Write], allowed: Sequence[Period], announced: Sequence[Period], began: float
 ) -> Iterator[Violation]:
     """Requires of each lost write that no copy should have had it, and that the operator was warned."""
     owed = unexcused(lost, allowed)
@@ -36,6 +36,32 @@ def volume_losses(
 
     unannounced = [it for it in unexcused(lost, announced) if it not in owed]
     yield from losses(rule, f"{what} are lost without a warning", unannounced, began)
+
+
+def early_losses(
+    rows: list[Write], stored: set[int], readings: list[Reading], allowed: list[AllowedLoss], began: float
+) -> Iterator[Violation]:
+    """Finds lost rows that were already missing before the fault or the command that would excuse them."""
+    excused = [it for it in rows if it.number not in stored and not unexcused([it], allowed)]
+    runs = {it.run for it in rows}
+    for reading in (it for it in readings if it.run in runs):
+        missing = [it for it in excused if it.ended < reading.began and it.number not in reading.stored]
+        if owed := unexcused(missing, [it for it in allowed if it.caused_at <= reading.began]):
+            yield from losses(1, "rows are lost before the fault that would excuse it", owed, began)
+            return
+
+
+def explain_excuses(rows: list[Write], stored: set[int], allowed: list[AllowedLoss], began: float) -> Iterator[str]:
+    """Says what made rows excusable. A row counts for the earliest cause."""
+    for loss in sorted(allowed, key=lambda it: it.caused_at):
+        owed = unexcused(rows, [loss])
+        if excused := set(rows).difference(owed):
+            lost = sum(it.number not in stored for it in excused)
+            yield (
+                f"{len(excused)} rows ({lost} lost) since {loss.begins - began:.0f} s: "
+                f"{loss.cause} at {loss.caused_at - began:.0f} s, and they are newer than {loss.copy}"
+            )
+        rows = owed
 
 
 def gaps(writes: list[Write], stored: set[int]) -> int:

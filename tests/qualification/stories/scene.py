@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from qualification.stories import application, consent
+from qualification.stories import application, consent, hints
 from qualification.stories.copies import CONTINUATION_SECONDS, Copies
 from qualification.stories.history import BACKUPS, DATABASE, POSTS, Copy, Destruction, History, Period, Volume
 from qualification.stories.machines import Machine, Machines
@@ -131,6 +131,8 @@ class Scene:
         running = Period(began)
         if arguments[0] in consent.OPERATIONS:
             self.history.operations.append(running)
+        if arguments[0] in consent.MOVES:
+            self.history.moves.append(running)
         if {"drain", "delete", "promote", "--lost-node"}.intersection(arguments):
             self.changed_machines.update(it.name for it in self.machines.all if it.name in arguments)
         if seconds is None or seconds > INTERRUPTION_SECONDS_MAX:
@@ -162,11 +164,14 @@ class Scene:
         is_interrupted = is_killed and seconds is not None and seconds <= INTERRUPTION_SECONDS_MAX
         asks_for_consent = not is_killed and "--yes" in outcome.errors and "--yes" not in words
         is_disrupted = any(it.overlaps(began, time.time()) for it in self.disruptions)
+        # A machine that is lost or given up stays away after its step has ended.
+        absent = {it.name for it in self.machines.all if not it.is_on or not it.is_member}
+        needs_absent_node = hints.blames_only(outcome.errors, absent)
 
         command = shlex.join(words[2:] if words[0] == "--token" else words)
         error = "it timed out" if is_killed else outcome.errors
         is_malformed = "\nUsage: " in outcome.errors
-        may_fail = not is_malformed and (is_interrupted or asks_for_consent or is_disrupted)
+        may_fail = not is_malformed and (is_interrupted or asks_for_consent or is_disrupted or needs_absent_node)
         self.shell.tally.count_command(command, None if outcome.ok else error, may_fail)
 
     def record_command(self, words: list[str], outcome: Outcome, running: Period) -> None:
@@ -271,6 +276,8 @@ class Scene:
             self.backed_up = began
             self.history.manual_backups.append(Copy(began, time.time()))
             self.backup_id = outcome.text.rpartition(" backup ")[2].partition(":")[0]
+        for volume in consent.saved_despite_failure(outcome.text):
+            self.history.partial_backups.append((volume, Copy(began, time.time())))
         return outcome.ok
 
     def join(self, machine: Machine) -> bool:
@@ -292,6 +299,11 @@ class Scene:
         """Starts a new machine, which is a member if it got a join token. `role` is "servers" or "nodes"."""
         if sum(machine.is_on for machine in self.machines.all) >= MACHINES_MAX:
             raise NotPossible("there are enough machines")
+
+        # A server that an earlier step has just started cannot create a token yet.
+        asked = time.time()
+        if not within(15 * self.slowness, lambda: self.record.objects[-1].began > asked):
+            raise NotPossible("no machine can join, because the API takes no writes")
 
         machine = self.machines.add(role, self.program)
         if not machine.is_server:

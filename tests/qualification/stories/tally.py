@@ -20,6 +20,8 @@ class Tally:
     rows: int = 0
     excusable_rows: int = 0
     lost_rows: int = 0
+    # What made rows excusable, with one line for each cause.
+    excuses: list[str] = field(default_factory=list)
     # The names of the steps that ran, in order.
     taken: list[str] = field(default_factory=list)
     # The name of each step that was not possible, and the reason.

@@ -1,5 +1,6 @@
 """Runs one story on a local cluster."""
 
+import math
 import shutil
 import tempfile
 import time
@@ -49,6 +50,11 @@ SETUP_SECONDS = 120
 # From the end of the faults until everything works. Then the schedules need their next minute, and alerts end after 30 s.
 RECOVERY_SECONDS = 120
 CALMING_SECONDS = 100
+
+# Steps check little while the database is down. After this many steps and seconds without a row, the operator repairs it.
+OUTAGE_STEPS = 4
+OUTAGE_SECONDS = 20
+REPAIR_SECONDS = 40
 
 # Disks are files in memory, so that the machine's own disk does not slow them.
 DISKS = "/dev/shm"
@@ -161,6 +167,9 @@ def take_steps(scene: Scene, steps: tuple[Step, ...]) -> None:
             for other, _ in earlier:
                 other.may_end.set()
             wait([future for _, future in earlier], timeout=45)
+            # The earlier steps may have only just started their machines.
+            ended = time.time()
+            within(10 * scene.slowness, lambda: is_serving_since(scene, ended))
             STEPS[turn.step.name].run(scene, turn)
 
     def take(turn: Turn) -> None:
@@ -182,7 +191,7 @@ def take_steps(scene: Scene, steps: tuple[Step, ...]) -> None:
                 scene.steps_running -= 1
             turn.is_holding.set()
 
-    def end_those_before(position: int) -> None:
+    def end_those_before(position: float) -> None:
         due = [it for it in running if it[0] < position]
         for _, turn, _ in due:
             turn.may_end.set()
@@ -190,10 +199,17 @@ def take_steps(scene: Scene, steps: tuple[Step, ...]) -> None:
             entry[2].result()
             running.remove(entry)
 
+    step_starts: list[float] = []
     with ThreadPoolExecutor(len(steps) + 1) as threads:
         try:
             for position, step in enumerate(steps):
                 end_those_before(position)
+                if is_long_outage(scene.record.rows[-1].ended, step_starts, time.time()):
+                    end_those_before(math.inf)
+                    repair_database(scene)
+                    step_starts.clear()
+                step_starts.append(time.time())
+
                 if not running:
                     scene.do_chores()
                 scene.shell.note(f"STEP {position + 1}: {step.name}")
@@ -206,8 +222,33 @@ def take_steps(scene: Scene, steps: tuple[Step, ...]) -> None:
         finally:
             for _, turn, _ in running:
                 turn.may_end.set()
-        end_those_before(2 * len(steps) + 4)
+        end_those_before(math.inf)
     taken[:] = filter(None, taken)
+
+
+def is_serving_since(scene: Scene, since: float) -> bool:
+    """Whether the API has taken a write, and all nodes that are on are ready."""
+    if scene.record.objects[-1].began <= since:
+        return False
+
+    ready = {it["metadata"]["name"] for it in scene.get("nodes").get("items", []) if data_steps.is_ready(it)}
+    return all(node.name in ready for node in scene.machines.nodes() if node.is_on)
+
+
+def is_long_outage(last_row: float, step_starts: list[float], now: float) -> bool:
+    return now > last_row + OUTAGE_SECONDS and sum(it > last_row for it in step_starts) >= OUTAGE_STEPS
+
+
+def repair_database(scene: Scene) -> None:
+    """Follows the advice between two steps. If that does not help, the story continues and `recover` judges it."""
+    scene.shell.note("the operator repairs the database before the next step")
+    operator = Operator(scene)
+    began = time.time()
+    deadline = began + REPAIR_SECONDS * scene.slowness
+    while not within(4, lambda: scene.record.rows[-1].began > began) and time.time() < deadline:
+        operator.follow_next_steps()
+        scene.do_chores()
+        operator.follow(operator.inquire())
 
 
 def recover(scene: Scene, recovery_seconds: float) -> None:

@@ -7,12 +7,12 @@ from dataclasses import replace
 from pathlib import Path
 
 from qualification.stories import rules
-from qualification.stories.consent import consents
+from qualification.stories.consent import consents, saved_despite_failure
 from qualification.stories.copies import Copies
 from qualification.stories.history import BACKUPS, DATABASE, POSTS, Consent, Copy, Destruction, History, Period, Source
 from qualification.stories.mounts import NotOwnMount, own_mount
 from qualification.stories.shell import Outcome
-from qualification.stories.witnesses import Write
+from qualification.stories.witnesses import Reading, Write
 
 LOST = ["acknowledged rows are lost"]
 UNANNOUNCED = ["rows are lost without a warning"]
@@ -92,6 +92,55 @@ class AllowedLosses(unittest.TestCase):
 
     def test_a_snapshot_keeps_what_was_written_before_it(self) -> None:
         self.assert_may_lose_from(database(History(destructions=[Destruction("n1", 300, snapshot=280)])), 280)
+
+    def test_a_snapshot_from_before_the_volume_arrived_counts_as_an_erased_disk(self) -> None:
+        copies = database(History(manual_backups=[Copy(250, 255)], destructions=[Destruction("n1", 300, snapshot=20)]))
+        self.assert_may_lose_from(replace(copies, writes=writes("n3", 0, 100) + writes("n1", 100, 300)), 250)
+
+    def test_a_snapshot_of_a_stopped_database_excuses_nothing(self) -> None:
+        copies = database(History(destructions=[Destruction("n1", 309, snapshot=308)]))
+        self.assertEqual(verdict(copies, 299), LOST)
+
+    def test_only_a_move_can_put_a_stopped_database_on_another_node(self) -> None:
+        copies = database(History(operations=[Period(301, 302)], destructions=[Destruction("n3", 305)]))
+        copies = replace(copies, departed={"n1"})
+        self.assertEqual(verdict(copies, 299), LOST)
+
+        copies.history.moves.append(Period(301, 302))
+        self.assert_may_lose_from(copies, 10)
+
+    def test_a_failed_backup_counts_for_the_volumes_that_it_saved(self) -> None:
+        report = "shop/data-db-0: 9 files, 1 MiB\nblog/posts: not saved\n"
+        self.assertEqual(saved_despite_failure(f"{report}error: the backup was written, but:\nblog/posts"), [DATABASE])
+        self.assertEqual(saved_despite_failure(f"{report}error: the disk is full"), [])
+
+        saved = [(DATABASE, Copy(200, 205)), (POSTS, Copy(250, 255))]
+        copies = database(History(partial_backups=saved, consents=[RESTORE]))
+        self.assert_may_lose_from(copies, 200)
+        self.assertEqual(copies.writes_without_backup(210), 40)
+
+    def test_a_step_relies_on_the_schedule_only_if_its_last_backup_is_due(self) -> None:
+        copies = database(History(scheduled=20))
+        self.assertTrue(copies.has_recent_scheduled_backup(280))
+        self.assertFalse(replace(copies, faults=[Period(241, 243, "s1")]).has_recent_scheduled_backup(280))
+
+    def test_a_restore_does_not_excuse_rows_that_were_already_missing(self) -> None:
+        copies = database(History(consents=[RESTORE]))
+        rows = list(copies.writes)
+        stored = {it.number for it in rows if not 100 <= it.ended <= 300}
+        for run, at, expected in (("n1", 99, 0), ("n1", 150, 1), ("n2", 310, 0), ("an empty database", 150, 0)):
+            found = rules.early_losses(rows, stored, [Reading(run, at, frozenset(stored))], copies.allowed_losses(), 0)
+            self.assertEqual(len(list(found)), expected, (run, at))
+
+    def test_each_excusable_row_is_reported_once_with_its_cause(self) -> None:
+        copies = database(History(destructions=[Destruction("n1", 200, snapshot=190)], consents=[PROMOTION]))
+        stored = {it.number for it in copies.writes if it.ended < 299}
+        expected = [
+            "41 rows (0 lost) since 190 s: the disk of n1 was rolled back at 200 s, "
+            "and they are newer than the disk's snapshot",
+            "1119 rows (4 lost) since 10 s: n1 was given up at 300 s, and they are newer than a manual backup",
+        ]
+        self.assertEqual(list(rules.explain_excuses(list(copies.writes), stored, copies.allowed_losses(), 0)), expected)
 
 
 class Consents(unittest.TestCase):

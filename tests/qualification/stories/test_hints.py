@@ -3,7 +3,7 @@
 import unittest
 from dataclasses import replace
 
-from qualification.stories.hints import APPLY, Inventory, Repair, commands_in, repairs_in
+from qualification.stories.hints import APPLY, Inventory, Repair, blames_only, commands_in, repairs_in
 
 ONE_SERVER = Inventory(frozenset({"s1", "n1"}), ("10.0.0.2:6443",))
 
@@ -31,6 +31,19 @@ class Hints(unittest.TestCase):
             "or `copepod delete node n2` to continue without",
         ):
             self.assertEqual(commands(line), [], line)
+
+    def test_the_operator_fills_in_only_the_location_of_the_backups(self) -> None:
+        line = "run `copepod restore BACKUP --id ID` or `copepod restore BACKUP --volumes all`"
+        owner = replace(ONE_SERVER, repository="/my NAS/")
+        self.assertEqual(list(commands_in(line, owner)), ["restore '/my NAS/' --volumes all"])
+        self.assertEqual(commands(line), [])
+
+    def test_an_absent_node_explains_only_its_own_errors(self) -> None:
+        error = "error: the backup was written, but:\n  a was not saved: node n1 is not connected\n"
+        self.assertTrue(blames_only(f"{error}hint: the rest can be restored", {"n1"}))
+        self.assertFalse(blames_only(error, {"n2"}))
+        self.assertFalse(blames_only(f"{error}  b was not saved: the disk is full", {"n1"}))
+        self.assertFalse(blames_only("", {"n1"}))
 
     def test_a_printed_time_is_compared_with_the_newest_backup(self) -> None:
         line = "If you have a backup from after 1970-01-01T00:01:00Z, run `copepod a`. Otherwise: `copepod b`"

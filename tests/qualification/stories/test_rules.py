@@ -2,7 +2,7 @@
 
 import unittest
 
-from qualification.stories import plot, report, rules
+from qualification.stories import plot, report, rules, telling
 from qualification.stories.history import Period
 from qualification.stories.scene import Excuses
 from qualification.stories.witnesses import BlogProcess, Record, Write
@@ -53,6 +53,11 @@ class Plots(unittest.TestCase):
         story = plot.draw(7, self.WEIGHTS, 20, True)
         self.assertEqual(plot.Story.from_json(story.to_json()), plot.draw(7, self.WEIGHTS, 20, True))
         self.assertNotEqual(story.steps, plot.draw(8, self.WEIGHTS, 20, True).steps)
+
+    def test_the_database_is_repaired_after_enough_steps_and_seconds_without_a_row(self) -> None:
+        self.assertTrue(telling.is_long_outage(10, [11, 12, 13, 14], now=31))
+        self.assertFalse(telling.is_long_outage(10, [11, 12, 13, 14], now=29))
+        self.assertFalse(telling.is_long_outage(10, [9, 12, 13, 14], now=100))
 
     def test_a_story_is_reduced_to_the_steps_that_matter(self) -> None:
         story = plot.draw(7, self.WEIGHTS, 20, True)

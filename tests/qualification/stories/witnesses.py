@@ -33,6 +33,15 @@ class Write:
     is_in_new_database: bool = False
 
 
+@dataclass(frozen=True)
+class Reading:
+    """The rows that a run of PostgreSQL had when a client connected."""
+
+    run: str
+    began: float
+    stored: frozenset[int]
+
+
 @dataclass
 class BlogProcess:
     name: str
@@ -101,6 +110,7 @@ class Work:
 @dataclass
 class Record:
     rows: list[Write] = field(default_factory=list)
+    readings: list[Reading] = field(default_factory=list)
     # What the second team has written to its volume.
     posts: list[Write] = field(default_factory=list)
     objects: list[Write] = field(default_factory=list)
@@ -179,7 +189,9 @@ class Witnesses:
             run = node.name + database.query("select pg_postmaster_start_time()")[0]
             database.query("create table if not exists rows (n bigint primary key)")
             first = self.record.rows[0].number if self.record.rows else None
-            is_new = first is not None and not database.query(f"select n from rows where n = {first}")
+            reading = Reading(run, time.time(), frozenset(map(int, database.query("select n from rows"))))
+            self.record.readings.append(reading)
+            is_new = first is not None and first not in reading.stored
             while not self.stopped.wait(0.2):
                 number, began = next(self.numbers), time.time()
                 database.query(f"insert into rows values ({number})")

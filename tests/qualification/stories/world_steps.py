@@ -11,8 +11,9 @@ from pathlib import Path
 from qualification.lab import Failure
 from qualification.stories.alert_rules import allowed_seconds
 from qualification.stories.cluster_steps import names, require_all_servers, says_ready
+from qualification.stories.copies import GAP_SECONDS
 from qualification.stories.data_steps import maybe_back_up, require_backup, require_spare_node, restore_node
-from qualification.stories.history import Period
+from qualification.stories.history import DATABASE, Period
 from qualification.stories.machines import Machine
 from qualification.stories.mounts import own_mount
 from qualification.stories.scene import NotPossible, Scene, StepKind, Turn, within
@@ -175,9 +176,8 @@ def older_copy(scene: Scene, turn: Turn) -> None:
     # The manual: not while another server is down.
     guarded = [it.name for it in servers if it is not machine] + ["membership"] if machine.is_server else ["database"]
     with disturbed(scene, machine), scene.claim(*guarded):
-        if not machine.is_server and (not machine.older_disk.exists() or turn.dice.random() < 0.7):
-            scene.machines.copy_disk(machine)
-            time.sleep(min(turn.step.seconds, 6))
+        if not machine.is_server:
+            prepare_snapshot(scene, turn, machine)
         scene.machines.put_older_disk_back(machine)
         if not machine.is_server:
             scene.destroyed(machine, machine.copied)
@@ -189,6 +189,18 @@ def older_copy(scene: Scene, turn: Turn) -> None:
             scene.setbacks.append(time.time())
         scene.machines.start(machine)
         time.sleep(5)
+
+
+def prepare_snapshot(scene: Scene, turn: Turn, node: Machine) -> None:
+    """Usually takes a new snapshot. An old one is never used if it would excuse all rows that were written since."""
+    copies = scene.copies(DATABASE)
+    has_database = copies.may_be_on(node.name, time.time())
+    excuses_rows = has_database and copies.may_have_been_on(node.name, node.copied + GAP_SECONDS)
+    if not node.older_disk.exists() or turn.dice.random() < 0.7 or excuses_rows:
+        scene.machines.copy_disk(node)
+        time.sleep(min(turn.step.seconds, 6))
+    elif has_database:
+        maybe_back_up(scene, turn)
 
 
 def damage_file(scene: Scene, turn: Turn) -> None:
