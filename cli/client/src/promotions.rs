@@ -16,8 +16,7 @@ use crate::{
 };
 
 pub async fn plan(client: &Client, request: &PromotionRequest) -> CliResult<Vec<PlannedPromotion>> {
-    let (leader, request) = (volume_operations::server(client).await?, json!(request));
-    let asked = leader.post("/copepod/v1/volume-promotions/plan", &request);
+    let asked = volume_operations::query(client, "/copepod/v1/volume-promotions/plan", json!(request));
     match with_progress(|| "looking for standbys and backups".to_owned(), asked).await? {
         Ok(plans) => serde_json::from_value(plans).context("the server's plan"),
         Err(status) if status.code() == 404 => Err(CliError::new("the leader cannot promote volumes; upgrade it")),

@@ -12,8 +12,7 @@ use crate::{
 
 /// `None` if the leader's version knows no copies.
 pub async fn report(client: &Client, query: &CopyQuery) -> CliResult<Option<CopyReport>> {
-    let (leader, query) = (volume_operations::server(client).await?, json!(query));
-    let asked = leader.post("/copepod/v1/volume-copies", &query);
+    let asked = volume_operations::query(client, "/copepod/v1/volume-copies", json!(query));
     match with_progress(|| "the nodes are listing their volumes".to_owned(), asked).await? {
         Ok(report) => serde_json::from_value(report).context("the server's list of copies"),
         Err(status) if status.code() == 404 => Ok(None),

@@ -20,8 +20,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 const SILENCE_MAX: Duration = Duration::from_secs(20);
 
 pub async fn plan(client: &Client, request: &MoveRequest) -> CliResult<Vec<PlannedMove>> {
-    let (leader, request) = (volume_operations::server(client).await?, json!(request));
-    let asked = leader.post("/copepod/v1/volume-moves/plan", &request);
+    let asked = volume_operations::query(client, "/copepod/v1/volume-moves/plan", json!(request));
     let moves = with_progress(|| "the nodes are measuring the volumes".to_owned(), asked).await?.map_err(refusal)?;
     serde_json::from_value(moves).context("the server's plan")
 }

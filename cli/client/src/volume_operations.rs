@@ -19,8 +19,9 @@ use serde_json::{Value, json};
 use self::interruption::Interruption;
 pub use self::watch::{OperationWatch, is_supported};
 use crate::{
-    client::Client,
+    client::{Client, ObjectResult},
     error::{CliError, CliResult, ErrorContext, FailureCause},
+    leader_retry::repeat_query,
     output::{plain, with_progress},
     quorum::server_status,
 };
@@ -48,6 +49,11 @@ pub async fn server(client: &Client) -> CliResult<Client> {
         return Ok(client.clone());
     }
     client.leader().await
+}
+
+/// Sends the leader a request about volumes that changes nothing. If the leader changes, the new one is asked.
+pub async fn query(client: &Client, path: &str, request: Value) -> CliResult<ObjectResult> {
+    repeat_query(|| post(client, path, &request)).await
 }
 
 /// Creates an operation, and returns its name.
@@ -100,8 +106,16 @@ pub fn too_late_to_cancel(operation: &StoredOperation, label: &str) -> CliError 
 
 async fn submit(client: &Client, namespace: &str, spec: &OperationSpec, dry_run: bool) -> CliResult<StartedOperation> {
     let request = OperationRequest { namespace: namespace.to_owned(), spec: spec.clone(), dry_run };
-    let answer = server(client).await?.post(START_OPERATION_PATH, &json!(request)).await?.map_err(refusal)?;
-    serde_json::from_value(answer).context("the server's response")
+    let response = if dry_run {
+        query(client, START_OPERATION_PATH, json!(request)).await?
+    } else {
+        post(client, START_OPERATION_PATH, &json!(request)).await?
+    };
+    serde_json::from_value(response.map_err(refusal)?).context("the server's response")
+}
+
+async fn post(client: &Client, path: &str, request: &Value) -> CliResult<ObjectResult> {
+    server(client).await?.post(path, request).await
 }
 
 fn refusal(status: Status) -> CliError {
