@@ -130,6 +130,9 @@ pub struct AlertLedger {
     /// Since when each symptom has lasted.
     #[serde(skip)]
     pending: BTreeMap<AlertId, Timestamp>,
+    /// The firing alerts whose symptoms this leader has seen. The others are inherited from the previous leader.
+    #[serde(skip)]
+    confirmed: BTreeSet<AlertId>,
     /// The second until which an alert fires without a symptom.
     #[serde(skip)]
     fires_until: BTreeMap<AlertId, i64>,
@@ -194,9 +197,11 @@ impl AlertLedger {
                 }
                 _ => continue,
             }
+            self.confirmed.insert(id.clone());
             self.fires_until.insert(id, second + symptom.rule.wait.min(KEEP_FIRING));
         }
         self.fires_until.retain(|id, until| *until > second || self.pending.contains_key(id));
+        self.confirmed.retain(|id| self.fires_until.contains_key(id));
         self.updated_at.retain(|id, _| self.fires_until.contains_key(id));
         for alert in self.alerts.iter_mut().filter(|alert| !self.fires_until.contains_key(&id_of(alert))) {
             alert.ended.get_or_insert(now);
@@ -207,6 +212,13 @@ impl AlertLedger {
     /// Returns since when a symptom has lasted without interruption.
     pub(crate) fn pending_since(&self, symptom: &Symptom) -> Option<Timestamp> {
         self.pending.get(&(symptom.rule.name.to_owned(), symptom.object.clone())).copied()
+    }
+
+    /// Returns whether the latest evaluation looked for the symptom of a firing alert, and did not find it. That is not
+    /// known of an inherited alert, because its symptom may come from a background task that has not reported yet.
+    pub(crate) fn is_ending(&self, alert: &Alert) -> bool {
+        let id = id_of(alert);
+        self.confirmed.contains(&id) && !self.pending.contains_key(&id)
     }
 
     /// Brings an `ESCALATING` alert up to date. Receivers are notified again only if it has become critical.

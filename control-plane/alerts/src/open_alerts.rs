@@ -32,6 +32,9 @@ const NEVER_NORMAL: [AlertRule; 6] = [
 pub(crate) const REPLICAS_NOT_READY: AlertRule =
     AlertRule { name: "ReplicasNotReady", severity: AlertSeverity::Warning, wait: 0 };
 
+/// Replaces the fix of an alert that outlasts its symptom. The stored fix may fail by now, or give up a healthy node.
+const ENDING_HINT: &str = "wait: the latest check did not find this problem, and the alert ends unless it returns";
+
 /// How many texts of one response get a new diagnosis.
 pub const DIAGNOSES_MAX: usize = 20;
 
@@ -57,6 +60,10 @@ impl OpenAlert {
         let firing = ledger.alerts.iter().filter(|alert| alert.ended.is_none());
         let mut open: BTreeMap<(&str, &FindingSubject), OpenAlert> =
             firing.map(|alert| ((alert.name.as_str(), &alert.object), OpenAlert::stored(alert.clone()))).collect_map();
+
+        for entry in open.values_mut().filter(|entry| ledger.is_ending(&entry.alert)) {
+            ENDING_HINT.clone_into(&mut entry.alert.cure);
+        }
 
         for symptom in symptoms {
             let id = (symptom.rule.name, &symptom.object);

@@ -106,6 +106,18 @@ impl Night {
 const NOTHING: [&str; 0] = [];
 
 #[test]
+fn adopting_an_unused_copy_is_advised_only_while_its_node_reports() {
+    for (readiness, advises_adoption) in [("True", true), ("False", true), ("Unknown", false)] {
+        let mut holder = with_condition("Ready", readiness, "", "");
+        holder["metadata"] = json!({"annotations": {"local.copepod.io/unused-copies": "7da0b25de6 (PV data)"}});
+
+        let found = symptoms(&view(vec![object("Node", "n2", holder)]), at(0));
+        let (_, fix) = found.into_iter().find(|it| it.rule.name == "VolumeCopyUnused").unwrap().text.unwrap();
+        assert_eq!(fix.contains("volume adopt 7da0b25de6"), advises_adoption, "{fix}");
+    }
+}
+
+#[test]
 fn a_stopped_reboot_is_an_alert_until_it_is_cancelled() {
     use copepod_api::reboots::{RebootRequest, RollingReboot};
 

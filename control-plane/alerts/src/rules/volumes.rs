@@ -1,7 +1,7 @@
 //! The symptoms of volumes whose data is at stake.
 
 use copepod_api::{
-    Object, Timestamp,
+    NodeReadiness, Object, Timestamp,
     persistent_volumes::PVC_PROTECTION_FINALIZER,
     resource::{NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS},
     volume_copies::UNUSED_COPIES_ANNOTATION,
@@ -61,6 +61,14 @@ fn standby_behind(claim: &Object, now: Timestamp) -> Option<Symptom> {
 fn unused_copies(node: &Object) -> Option<Symptom> {
     let copies = node.meta.annotations.get(UNUSED_COPIES_ANNOTATION)?;
     let message = format!("it has copies of volumes that no PV uses: {copies}");
+    if node.node_facts().health == NodeReadiness::Unknown {
+        let name = node.key.name();
+        let cure = format!(
+            "the copies cannot be adopted or deleted while the node is not reporting; run `copepod why node/{name}`"
+        );
+        return Some(Symptom::new(AlertRule::VOLUME_COPY_UNUSED, FindingSubject::of(node), message, &cure));
+    }
+
     let id = copies.split(' ').next()?;
     let cure = format!(
         "such a copy may have data that exists nowhere else. To look at it, give it to a new PVC with `copepod volume \

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use copepod_api::{Key, Object, Revision};
-use copepod_problems::{ApplicationHealth, StatusOverview, StatusVerdict};
+use copepod_problems::{ApplicationHealth, LEDGER_CONFIG_MAP, StatusOverview, StatusVerdict};
 use copepod_store::View;
 use serde_json::json;
 
@@ -130,6 +130,39 @@ fn readers_get_the_current_text_while_the_stored_one_stays() {
 
     assert!(status.problems[0].message.contains("code 4"), "{status:?}");
     assert!(ledger.alerts[0].message.contains("code 3"));
+}
+
+#[test]
+fn an_alert_gives_its_fix_only_while_the_symptom_is_present() {
+    let mut ledger = AlertLedger::default();
+    observe(&mut ledger, &shop("Unknown", crashing("a")), 0);
+
+    for (second, readiness, is_ending) in [(130, "Unknown", false), (135, "True", true), (140, "Unknown", false)] {
+        let alerts = observe(&mut ledger, &shop(readiness, crashing("a")), second);
+        let open = alerts.iter().find(|open| open.alert.name == "KubeNodeNotReady").unwrap();
+
+        assert!(open.is_firing);
+        assert_eq!(open.alert.cure.contains("did not find this problem"), is_ending, "{open:?}");
+    }
+}
+
+#[test]
+fn an_inherited_alert_keeps_its_fix_until_the_new_leader_has_seen_its_symptom() {
+    let mut previous = AlertLedger::default();
+    for second in [0, 130] {
+        observe(&mut previous, &shop("Unknown", crashing("a")), second);
+    }
+
+    let data = json!({AlertLedger::KEY: serde_json::to_string(&previous).unwrap()});
+    let stored = object("ConfigMap", LEDGER_CONFIG_MAP, json!({"data": data}));
+    let mut ledger = AlertLedger::load(&View::restore(Revision(1), at(0), [stored]), at(131));
+
+    for (second, readiness, is_ending) in [(132, "True", false), (135, "Unknown", false), (140, "True", true)] {
+        let alerts = observe(&mut ledger, &shop(readiness, crashing("a")), second);
+        let open = alerts.iter().find(|open| open.alert.name == "KubeNodeNotReady").unwrap();
+
+        assert_eq!(open.alert.cure.contains("did not find this problem"), is_ending, "{open:?}");
+    }
 }
 
 #[test]
