@@ -110,8 +110,8 @@ impl GroupStandbys {
         let claim = group.volumes.keys().next().map_or("", String::as_str);
         let ids: Vec<&str> = self.copies.iter().flatten().map(|copy| copy.id.as_str()).collect();
         format!(
-            "the standby on {} stays as it is. An administrator can go back to it with `copepod volume promote {claim} -n \
-             {}`, or keep the volume as it is with `copepod volume delete {}`",
+            "the standby on {} stays as it is. An administrator can go back to the newest good copy with \
+             `copepod volume promote {claim} -n {}`, or keep the volume as it is with `copepod volume delete {}`",
             self.node,
             group.namespace,
             ids.join(" ")

@@ -11,13 +11,13 @@ use copepod_api::{
     persistent_volumes::claim_of_volume,
     resource::BACKUP_SCHEDULES,
     standby::{PlannedPromotion, PromotionRequest, PromotionSource, STANDBY_LEVEL, StandbyStatus},
-    volume_copies::{CopyOrder, CopyQuery, CopyRole, CopyVerdict, VolumeRecord},
+    volume_copies::{CopyOrder, CopyQuery, CopyRole, CopyVerdict, NodeRoll, StoredCopy, VolumeRecord, judge},
     volume_state::VolumeActivity,
 };
 use copepod_forecast::{VolumeGroup, local_place};
 use copepod_store::View;
 
-use self::warnings::{is_in_doubt, lack_of_data, newer_former_copy, warnings};
+use self::warnings::{doubts_backup, is_in_doubt, lack_of_data, newer_former_copy, warnings};
 use crate::{
     cluster::{check_free, is_reporting, node_key, records, volume_names},
     errors::{Halt, OperationError, TaskResult, refuse, settled},
@@ -30,6 +30,10 @@ use crate::{
 
 /// How long the volumes' node may take to show that it runs. A node that has just died still counts as Ready.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long to search a repository whose schedule reports no newer backup. It may have a manual one, but it may also
+/// have been lost with the node.
+const EXTRA_SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub fn plan_promotions(turn: &mut Turn<'_>, request: &PromotionRequest) -> TaskResult<Vec<PlannedPromotion>> {
     let view = turn.view;
@@ -66,6 +70,12 @@ pub fn plan_promotions(turn: &mut Turn<'_>, request: &PromotionRequest) -> TaskR
     }
     let mut plans = Vec::from_iter(groups.iter().map(|group| from_standby(view, group, &copies)));
     if !request.standbys_only {
+        for (group, plan) in groups.iter().zip(&mut plans).filter(|(_, plan)| plan.problem.is_none()) {
+            if let Some(copy) = records(group).find_map(|record| known_newer_copy(&record, copies.of(record.handle))) {
+                plan.source = None;
+                plan.problem = Some(advise_adoption(copy));
+            }
+        }
         prefer_newer_backups(turn, &groups, &mut plans)?;
     }
     for (group, plan) in groups.iter().zip(&mut plans).filter(|(_, plan)| is_running && plan.problem.is_none()) {
@@ -163,10 +173,7 @@ fn from_standby(view: &View, group: &VolumeGroup, copies: &VolumeCopies<'_>) -> 
     let records: Vec<VolumeRecord<'_>> = records(group).collect();
     for record in &records {
         match copies.verdict(view, record, slice::from_ref(&group.node)) {
-            CopyVerdict::Elsewhere(copy) | CopyVerdict::Tied(copy) => {
-                plan.problem =
-                    Some(format!("node {} has a newer copy; run `copepod volume adopt {}`", copy.node, copy.id));
-            }
+            CopyVerdict::Elsewhere(copy) | CopyVerdict::Tied(copy) => plan.problem = Some(advise_adoption(copy)),
             CopyVerdict::Awaited(nodes) => plan.warnings.push(format!("{} may have a newer copy", nodes.join(" or "))),
             CopyVerdict::Current { .. } | CopyVerdict::Lost => (),
         }
@@ -186,15 +193,39 @@ fn from_standby(view: &View, group: &VolumeGroup, copies: &VolumeCopies<'_>) -> 
     plan
 }
 
+/// Returns the copy that the volume has continued with since the state's backup, unless a standby is of an even later
+/// generation. The usual verdict hides that copy for as long as any other node is silent.
+fn known_newer_copy<'a>(record: &VolumeRecord<'_>, copies: &[&'a StoredCopy]) -> Option<&'a StoredCopy> {
+    let verdict = judge(record, copies, NodeRoll { silent: &[], is_unknown: &|_| false });
+    let CopyVerdict::Elsewhere(newest) = verdict else { return None };
+    let generation = newest.marker.generation.filter(|generation| *generation > record.generation)?;
+
+    let mut standbys = copies.iter().filter_map(|copy| copy.marker.standby.as_ref());
+    standbys.all(|standby| standby.generation <= generation).then_some(newest)
+}
+
+fn advise_adoption(copy: &StoredCopy) -> String {
+    format!("node {} has a newer copy; run `copepod volume adopt {}`", copy.node, copy.id)
+}
+
 fn prefer_newer_backups(turn: &mut Turn<'_>, groups: &[VolumeGroup], plans: &mut [PlannedPromotion]) -> TaskResult<()> {
     let view = turn.view;
     let oldest = plans.iter().map(time_of).min().flatten();
     let mut catalogs = Vec::new();
-    for schedule in view.objects(&BACKUP_SCHEDULES, None).filter(|schedule| may_be_newer(schedule, oldest)) {
+    for schedule in view.objects(&BACKUP_SCHEDULES, None).filter(|it| !text_at(it.value(), "spec.volumes").is_empty()) {
+        let is_required = may_be_newer(schedule, oldest);
         let schedule = schedule.key.name();
         let groups = groups.iter().map(volume_names).collect();
         let order = VolumeOrder::FindBackups { schedule: schedule.to_owned(), id: None, groups };
-        match turn.ask::<Vec<Option<FoundBackup>>>("backups", order).ok_or(Halt::Waiting)? {
+        let answer = match turn.ask::<Vec<Option<FoundBackup>>>("backups", order) {
+            Some(answer) => answer.map_err(|failure| failure.to_string()),
+            None if !is_required && turn.has_lasted(&format!("search {schedule}"), EXTRA_SEARCH_TIMEOUT) => {
+                Err("it is not responding".to_owned())
+            }
+            None => return Err(Halt::Waiting),
+        };
+
+        match answer {
             Ok(found) => catalogs.push((schedule, found)),
             Err(why) => {
                 let warning = format!("cannot read the backups of schedule {schedule}: {why}");
@@ -207,13 +238,24 @@ fn prefer_newer_backups(turn: &mut Turn<'_>, groups: &[VolumeGroup], plans: &mut
     for (index, (group, plan)) in groups.iter().zip(plans).enumerate() {
         let found = catalogs.iter().filter_map(|(schedule, found)| Some((*schedule, found.get(index)?.as_ref()?)));
         let Some((schedule, saved)) = found.max_by_key(|(_, saved)| saved.taken) else { continue };
-        let is_better = time_of(plan).is_none_or(|standby| saved.taken > standby && !is_in_doubt(view, group));
-        if plan.problem.is_some() || !is_better {
+        if plan.problem.is_some() || time_of(plan) >= Some(saved.taken) {
+            continue;
+        }
+        if plan.source.is_some() && doubts_backup(view, group, saved.taken) {
+            plan.warnings.push(format!("backup {} is newer, but may be from after the volume lost data", saved.id));
             continue;
         }
 
         match settled(planner.choose(turn, group, total_size(saved.sizes.values())))? {
             Ok(node) => {
+                if plan.source.is_some() && is_in_doubt(view, group) {
+                    plan.warnings.push(format!(
+                        "if the volume had already lost data before backup {}, adopt its older standby instead; \
+                         `copepod volume list` shows it",
+                        saved.id
+                    ));
+                }
+
                 let backup = Some((schedule.to_owned(), saved.id.clone()));
                 plan.source = Some(PromotionSource { node, taken: saved.taken, backup });
             }
@@ -251,5 +293,28 @@ fn may_be_newer(schedule: &Object, taken: Option<Timestamp>) -> bool {
     // Earlier versions report only the start of a backup.
     let times = ["status.lastScheduleTime", "status.lastDataTime"].into_iter();
     let last = times.filter_map(|field| text_at(schedule.value(), field).parse::<Timestamp>().ok()).max();
-    !text_at(schedule.value(), "spec.volumes").is_empty() && last > taken
+    last > taken
+}
+
+#[cfg(test)]
+mod tests {
+    use copepod_api::volume_copies::{CopyMarker, StandbyMarker};
+
+    use super::*;
+
+    #[test]
+    fn a_later_generation_prevents_a_promotion_unless_a_standby_is_even_later() {
+        let record = VolumeRecord { node: "n1", handle: "pv", generation: 5, unverified_since: Some(9) };
+
+        for (of_copy, of_standby, is_newer) in [(6, 5, true), (6, 6, true), (6, 7, false), (5, 5, false)] {
+            let marker = CopyMarker { generation: Some(of_copy), ..CopyMarker::default() };
+            let live = StoredCopy { node: "n2".to_owned(), marker, ..StoredCopy::default() };
+
+            let round = StandbyMarker { generation: of_standby, ..StandbyMarker::default() };
+            let marker = CopyMarker { role: CopyRole::Standby, standby: Some(round), ..CopyMarker::default() };
+            let standby = StoredCopy { node: "n3".to_owned(), marker, ..StoredCopy::default() };
+
+            assert_eq!(known_newer_copy(&record, &[&live, &standby]), is_newer.then_some(&live));
+        }
+    }
 }

@@ -14,7 +14,7 @@ use copepod_api::{
     volume_operations::{OperationMember, OperationPhase, OperationSource, OperationSpec},
     volume_state::{ClaimEdit, ClaimMarks, RestoreHold, VolumeActivity, VolumeEdit, VolumeMarks},
 };
-use copepod_forecast::companions;
+use copepod_forecast::{StandbyNodeState, companions};
 
 use super::{promotion, splits, step::OperationStep};
 use crate::{
@@ -210,7 +210,8 @@ fn provision(step: &mut OperationStep<'_, '_>, member: &OperationMember) -> Task
         return refuse(format!("PVC {} has no volume any more; run the command again", member.claim));
     }
 
-    let node = has_local_class(step, &member.claim).then(|| required_node(step, &member.claim).unwrap_or(saved.node));
+    let node = has_local_class(step, &member.claim)
+        .then(|| required_node(step, &member.claim).unwrap_or_else(|| origin_node(step, &saved.node)));
     if let Some(node) = &node {
         if step.view.object(&node_key(node)).is_none() {
             return refuse(format!("node {node} does not exist: choose another with --node"));
@@ -260,6 +261,28 @@ fn required_node(step: &OperationStep<'_, '_>, claim: &str) -> Option<String> {
     let mut planned = step.spec.claims.clone();
     planned.retain(|name| has_local_class(step, name));
     companions(step.view, step.namespace, claim, &planned).into_iter().next().map(|companion| companion.node)
+}
+
+/// Returns the node that the data came from. If that node is gone, cordoned or silent, and the original volumes have
+/// moved since the backup, it returns their current node. Volumes that were saved on one node stay together.
+fn origin_node(step: &OperationStep<'_, '_>, saved_on: &str) -> String {
+    if is_fit(step, saved_on) {
+        return saved_on.to_owned();
+    }
+
+    for saved in step.spec.restored.values().filter(|saved| saved.node == saved_on) {
+        if let Some(original) = step.view.bound_volume(&saved.namespace, &saved.name)
+            && let Some(record) = VolumeRecord::of(&original)
+            && is_fit(step, record.node)
+        {
+            return record.node.to_owned();
+        }
+    }
+    saved_on.to_owned()
+}
+
+fn is_fit(step: &OperationStep<'_, '_>, node: &str) -> bool {
+    StandbyNodeState::of(step.view, node) == Some(StandbyNodeState::Fit)
 }
 
 /// Waits for new volumes, and chooses a generation above all that the targets know. A later leader can then tell by a

@@ -6,7 +6,10 @@ use copepod_api::{
     ClusterLevel, EncodedObject, Key, Object, Patch, Request, RequestAction, Resource, Revision, Status, Timestamp,
     json::text_at,
     patch, persistent_volumes,
-    resource::{CONFIG_MAPS, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS, STORAGE_CLASSES},
+    resource::{
+        BACKUP_SCHEDULES, CONFIG_MAPS, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS, STORAGE_CLASSES,
+    },
+    standby::{PlannedPromotion, PromotionRequest},
     volume_copies::{CopyMarker, CopyOrder, CopyRole, StandbyMarker, StoredCopy},
     volume_moves::DiskSpace,
     volume_operations::{
@@ -21,9 +24,9 @@ use serde_json::{Value, json};
 
 use super::arrival::{PodArrival, judge};
 use crate::{
-    actions::{VolumeAction, VolumeEvent, VolumeQuery, WorkId},
+    actions::{VolumeAction, VolumeEvent, VolumeQuery, VolumeReply, WorkId},
     inherited,
-    orders::{OrderAnswer, OrderFailure, RestoreReceipt, VolumeOrder},
+    orders::{FoundBackup, OrderAnswer, OrderFailure, RestoreReceipt, VolumeOrder},
     requests::{SURVEY_REQUESTER, cancel_operation, mover, operations},
     tasks::TaskTable,
     turn::{TaskMemory, Turn},
@@ -384,6 +387,96 @@ fn a_move_repeats_a_refused_eviction_only_for_an_exhausted_budget() {
     }
 }
 
+/// Plans a promotion. The schedule has never run, but its repository has a manual backup that is newer than the standby.
+/// The backup is from second 10, and the standby has had its reason from second `since`.
+fn plan_promotion(
+    standby_reason: &str,
+    since: i64,
+    missing_on: Option<&str>,
+    repository_responds: bool,
+) -> PlannedPromotion {
+    let mut scene = Scene::new("promotion");
+    scene.objects.remove(&Key::new(VOLUME_OPERATIONS, "shop", "op"));
+    scene.add(BACKUP_SCHEDULES, "", "nightly", json!({"spec": {"volumes": "all"}}));
+
+    let since = Timestamp::from_second(since).unwrap();
+    let condition = json!({"type": "Standby", "reason": standby_reason, "lastTransitionTime": since});
+    let claim = json!({
+        "metadata": {"annotations": {"local.copepod.io/standby-interval": "5m"}},
+        "status": {"conditions": [condition]},
+    });
+    let node = json!({
+        "metadata": {"labels": {"kubernetes.io/hostname": "n2"}},
+        "status": {"allocatable": {"cpu": "1", "memory": "1Gi", "pods": "10"}},
+    });
+    for (key, change) in [
+        (Key::new(PERSISTENT_VOLUME_CLAIMS, "shop", "data"), claim),
+        (Key::new(PERSISTENT_VOLUMES, "", "pv"), VolumeEdit::new().missing_on(missing_on).patch()),
+        (Key::new(NODES, "", "n2"), node),
+    ] {
+        let object = scene.objects.get_mut(&key).unwrap();
+        *object = patch::merge(object.take(), &change);
+    }
+
+    let mut core = VolumeCore::default();
+    let claims = vec!["data".to_owned()];
+    core.query(VolumeQuery::Promotions(PromotionRequest {
+        namespace: "shop".to_owned(),
+        claims,
+        ..Default::default()
+    }));
+    for second in 0..30 {
+        scene.uptime = Duration::from_secs(second);
+        for action in scene.run_core(&mut core) {
+            let (id, order) = match action {
+                VolumeAction::Reply { reply: Ok(VolumeReply::Promotions(mut plans)), .. } => return plans.remove(0),
+                VolumeAction::Start { id, order } => (id, order),
+                _ => continue,
+            };
+            let answer = match *order {
+                VolumeOrder::FindBackups { .. } if repository_responds => {
+                    let taken = Timestamp::from_second(10).unwrap();
+                    let backup = FoundBackup { id: "manual".to_owned(), taken, sizes: BTreeMap::new() };
+                    OrderAnswer::Backups(vec![Some(backup)])
+                }
+                VolumeOrder::Room { .. } => OrderAnswer::Space(DiskSpace::default()),
+                VolumeOrder::ConfirmAbsent { .. } => OrderAnswer::Done,
+                _ => continue,
+            };
+            core.observe(VolumeEvent::Ended { id, result: Ok(answer) });
+        }
+    }
+    panic!("the core has made no plan");
+}
+
+#[test]
+fn a_promotion_uses_a_newer_backup_unless_that_may_be_from_after_the_loss() {
+    for (reason, since, missing_on, uses_backup) in [
+        ("SourceUnreachable", 5, None, true),
+        ("SourceLost", 20, Some("n1"), true),
+        ("SourceLost", 5, Some("n1"), false),
+        ("SourceLost", 20, None, false),
+        ("SourceOlder", 20, None, false),
+        ("SourceOlder", 20, Some("n1"), false),
+    ] {
+        let plan = plan_promotion(reason, since, missing_on, true);
+        assert_eq!(
+            plan.source.map(|source| source.backup.is_some()),
+            Some(uses_backup),
+            "{reason}: {:?}",
+            plan.warnings
+        );
+    }
+}
+
+#[test]
+fn a_silent_repository_does_not_prevent_the_promotion_of_a_standby() {
+    let plan = plan_promotion("SourceUnreachable", 5, None, false);
+
+    assert!(plan.source.is_some_and(|source| source.backup.is_none()));
+    assert!(plan.warnings.iter().any(|warning| warning.contains("not responding")), "{:?}", plan.warnings);
+}
+
 #[test]
 fn a_standby_is_not_deleted_while_its_promotion_is_pending() {
     let mut core = VolumeCore::default();
@@ -519,6 +612,41 @@ fn new_volumes_are_restored_on_the_node_of_their_group() {
 
         let status = scene.operation().status;
         assert_eq!((status.to.as_str(), status.notes.len()), (expected, n_warnings), "{status:?}");
+    }
+}
+
+#[test]
+fn new_volumes_follow_an_original_that_has_left_an_unusable_node() {
+    for (saved_on, original, chosen, expected) in [
+        ("n2", "data", None, (Fill, "n2")),
+        ("retired", "data", None, (Fill, "n1")),
+        ("cordoned", "data", None, (Fill, "n1")),
+        ("silent", "data", None, (Fill, "n1")),
+        ("retired", "data", Some("n2"), (Fill, "n2")),
+        ("n2", "data", Some("retired"), (Failed, "")),
+        ("cordoned", "deleted", None, (Fill, "cordoned")),
+        ("retired", "deleted", None, (Failed, "")),
+    ] {
+        let mut scene = Scene::new("restore");
+        scene.add(STORAGE_CLASSES, "", "local", json!({"provisioner": "local.copepod.io"}));
+        for (node, ready) in [("cordoned", "True"), ("silent", "Unknown")] {
+            let status = json!({"conditions": [{"type": "Ready", "status": ready}]});
+            scene.add(NODES, "", node, json!({"spec": {"unschedulable": node == "cordoned"}, "status": status}));
+        }
+        for claim in ["copy", "logs"] {
+            scene.add(PERSISTENT_VOLUME_CLAIMS, "shop", claim, json!({"spec": {"storageClassName": "local"}}));
+        }
+
+        let restored = json!({
+            "copy": {"namespace": "shop", "name": original, "node": saved_on},
+            "logs": {"namespace": "shop", "name": "logs", "node": saved_on},
+        });
+        let spec = json!({"claims": ["copy", "logs"], "node": chosen, "restored": restored});
+        scene.add(VOLUME_OPERATIONS, "shop", "op", json!({"spec": patch::merge(spec_of("restore"), &spec)}));
+        scene.run_until(Fill);
+
+        let status = scene.operation().status;
+        assert_eq!((status.phase, status.to.as_str()), expected, "{original} from {saved_on}: {status:?}");
     }
 }
 

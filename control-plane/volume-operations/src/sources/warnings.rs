@@ -4,7 +4,7 @@ use copepod_api::{
     Key, Timestamp,
     resource::PERSISTENT_VOLUME_CLAIMS,
     shell_word,
-    standby::{PromotionSource, StandbyStatus},
+    standby::{PromotionSource, StandbyReason, StandbyStatus},
     time::rfc3339,
     volume_copies::{CopyRole, StoredCopy, VolumeRecord},
     volume_state::VolumeMarks,
@@ -13,7 +13,16 @@ use copepod_controllers::storage::repositories;
 use copepod_forecast::{StandbyNodeState, VolumeGroup, standby_node};
 use copepod_store::View;
 
-/// A backup that was taken of a volume in doubt is newer than its standby, and worse.
+/// Returns whether a backup may have been taken after a volume lost data. It is then newer than the standby, and worse.
+/// A missing directory cannot be backed up, but it may have been emptied first, so the backup must also be from before
+/// a round noticed the loss.
+pub fn doubts_backup(view: &View, group: &VolumeGroup, taken: Timestamp) -> bool {
+    let is_missing = group.volumes.values().all(|it| VolumeMarks::of(it).missing_on == Some(group.node.as_str()));
+    let mut doubts = statuses(view, group).filter(|status| status.reason.doubts_source());
+    doubts.any(|status| !is_missing || status.reason == StandbyReason::SourceOlder || taken >= status.since)
+}
+
+/// Returns whether a standby may have data that its volume has lost.
 pub fn is_in_doubt(view: &View, group: &VolumeGroup) -> bool {
     statuses(view, group).any(|status| status.reason.doubts_source())
 }

@@ -133,6 +133,8 @@ fn claim_requests(claim: &Object, status: Option<&StandbyStatus>) -> Vec<Request
     let mut requests = Vec::new();
     let lasting = |status: &StandbyStatus| {
         let before = StandbyStatus::of(claim).filter(|it| it.reason.is_up_to_date() == status.reason.is_up_to_date());
+        // A new doubt about the source gets its own time, which a promotion compares with that of a backup.
+        let before = before.filter(|it| it.reason.doubts_source() || !status.reason.doubts_source());
         StandbyStatus { since: before.map_or(status.since, |before| before.since), ..status.clone() }.condition()
     };
     let wanted = status.map(lasting);

@@ -6,6 +6,7 @@ use copepod_api::{
     Request,
     k8s_openapi::api::core::v1::Node,
     volume_copies::{CopyState, StoredCopy, UNUSED_COPIES_ANNOTATION},
+    volume_state::VolumeMarks,
 };
 use serde_json::json;
 
@@ -79,6 +80,11 @@ pub fn drop_standbys(turn: &mut Turn<'_>, users: &CopyUsers, inventory: &CopyInv
 fn describe_unused(users: &CopyUsers, copies: &[StoredCopy]) -> Option<String> {
     let mut entries = Vec::new();
     for copy in copies.iter().filter(|copy| !copy.is_empty && users.state_of(copy) == CopyState::Unused) {
+        // A held volume may yet continue with this copy, so no alert must suggest deleting it or giving it away.
+        if users.volumes.get(&copy.handle).is_some_and(|volume| VolumeMarks::of(volume).held.is_some()) {
+            continue;
+        }
+
         entries.push(match users.describe(copy).claim {
             Some(claim) => format!("{} (PV {}, PVC {claim})", copy.id, copy.handle),
             None => format!("{} (PV {})", copy.id, copy.handle),
@@ -91,4 +97,33 @@ fn describe_unused(users: &CopyUsers, copies: &[StoredCopy]) -> Option<String> {
         entries.push(format!("and {n_more} more"));
     }
     (!entries.is_empty()).then(|| entries.join(", "))
+}
+
+#[cfg(test)]
+mod tests {
+    use copepod_api::{
+        EncodedObject, Key, Object, Revision, Timestamp, persistent_volumes, resource::PERSISTENT_VOLUMES,
+    };
+    use copepod_store::View;
+
+    use super::*;
+
+    #[test]
+    fn the_copies_of_a_held_volume_are_not_reported_as_unused() {
+        for (annotations, is_reported) in [(json!({}), true), (json!({"local.copepod.io/held": "waiting"}), false)] {
+            let volume = json!({
+                "metadata": {"name": "pv", "uid": "pv", "annotations": annotations},
+                "spec": {
+                    "csi": {"driver": "local.copepod.io", "volumeHandle": "pv"},
+                    "nodeAffinity": persistent_volumes::affinity_to("n1"),
+                },
+            });
+            let key = Key::new(PERSISTENT_VOLUMES, "", "pv");
+            let object = Object::store(key, &EncodedObject::encode(&volume), Revision(1)).unwrap();
+            let users = CopyUsers::of(&View::restore(Revision(1), Timestamp::UNIX_EPOCH, [object]));
+
+            let copy = StoredCopy { node: "n2".to_owned(), handle: "pv".to_owned(), ..StoredCopy::default() };
+            assert_eq!(describe_unused(&users, &[copy]).is_some(), is_reported);
+        }
+    }
 }
