@@ -191,7 +191,8 @@ class Operator:
             self.record_success(command)
             self.scene.errors.clear()
         else:
-            self.last_error = outcome.errors
+            # A refused plan has its reasons and their fixes on standard output.
+            self.last_error = outcome.text
 
     def record_success(self, command: str) -> None:
         if command not in self.succeeded:

@@ -185,6 +185,12 @@ def upgrade(scene: Scene, turn: Turn) -> None:
 
 def roll_back_upgrade(scene: Scene, turn: Turn) -> None:
     with scene.claim("upgrade"):
+        if scene.program != scene.programs.upgraded:
+            # Even an upgrade that fails halfway leaves something to roll back.
+            outcome = scene.admin("upgrade", scene.programs.upgraded, "--hold", seconds=180)
+            if outcome.ok:
+                scene.program = scene.programs.upgraded
+
         scene.admin("upgrade", "rollback", seconds=turn.seconds or 120)
         # The last release has faults of its own, so the cluster does not stay there.
         if any(machine.program == scene.programs.released for machine in scene.machines.all):

@@ -153,8 +153,10 @@ class Witnesses:
 
     def begin(self, token: str) -> None:
         self.token = token
-        for turn in (self.visit, self.write_object, self.watch, self.try_revoked):
+        for turn in (self.visit, self.write_object, self.try_revoked):
             self.repeat(turn, 1)
+        # A silent watch ends with its server, and opens no further connection.
+        self.repeat(self.watch, 1, is_awaited=False)
         self.repeat(self.machines.restart_what_has_exited, 0.5)
         for machine in self.machines.nodes():
             self.attend(machine)
@@ -164,7 +166,7 @@ class Witnesses:
         self.repeat(lambda: self.read_blog(node), 1)
         self.repeat(lambda: self.write_post(node), 1)
 
-    def repeat(self, turn: Callable[[], None], pause: float) -> None:
+    def repeat(self, turn: Callable[[], None], pause: float, is_awaited: bool = True) -> None:
         def loop() -> None:
             while not self.stopped.wait(pause):
                 try:
@@ -175,11 +177,17 @@ class Witnesses:
                     self.crashes.append(error)
                     raise
 
-        self.threads.append(threading.Thread(target=loop, daemon=True))
-        self.threads[-1].start()
+        thread = threading.Thread(target=loop, daemon=True)
+        thread.start()
+        if is_awaited:
+            self.threads.append(thread)
 
     def end(self) -> None:
+        """Waits for the clients, because requests to a cluster that has been removed would leave this machine."""
         self.stopped.set()
+        for thread in self.threads:
+            thread.join()
+
         self.inbox.shutdown()
         self.inbox.server_close()
 

@@ -99,7 +99,8 @@ def partition(scene: Scene, turn: Turn) -> None:
     matches = {"input": f'iifname "eth0" ip saddr {others}', "output": f'oifname "eth0" ip daddr {others}'}
     chains = [f"chain {it} {{ type filter hook {it} priority -5; {matches[it]} drop; }};" for it in directions]
     with silenced(scene, *machines), ExitStack() as cuts:
-        if machines == scene.machines.servers():
+        is_only_server = machines == scene.machines.servers()
+        if is_only_server:
             # For the only server, this is the same as if all nodes were cut off.
             cuts.enter_context(scene.explaining(scene.excuses.silences, *scene.machines.nodes()))
         for machine in machines:
@@ -108,7 +109,8 @@ def partition(scene: Scene, turn: Turn) -> None:
             # They come back one after the other, as when a switch restarts.
             cuts.callback(time.sleep, turn.step.head_start)
         turn.hold()
-        if len(scene.machines.servers()) > 1:
+        # The only server remains a quorum, because servers that are started during the partition cannot join it.
+        if not is_only_server and len(scene.machines.servers()) > 1:
             expect_unready(scene, turn, machines[0], "is cut off")
 
 
