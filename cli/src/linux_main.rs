@@ -74,6 +74,7 @@ pub fn main() -> ExitCode {
         _ => tokio::runtime::Builder::new_current_thread(),
     };
     if matches!(cli.command, Command::Agent(_) | Command::Server(server::ServerArgs { verb: None, .. })) {
+        os::descriptor_table::reserve();
         runtime.on_thread_park(os::heap::trim_if_due).thread_keep_alive(os::heap::IDLE_THREAD_TIMEOUT);
     } else {
         prepare_process();

@@ -1,5 +1,6 @@
 //! Operating system interfaces: processes, limits, signals, memory, systemd, and the host's name and address.
 
+pub(crate) mod descriptor_table;
 pub(crate) mod heap;
 pub(crate) mod host;
 #[cfg(target_env = "gnu")]

@@ -211,7 +211,7 @@ impl NodeNetwork {
         let kept = desired.pods.keep(&pod.uid, &pod.settings);
         kept.map_err(|error| NetworkError::io("storing the pod's network settings", error))?;
         match set_host_ports(&mut desired.families, &self.layout, &pod.uid, Some((address, &pod.settings))) {
-            true => desired.apply_to_kernel(),
+            true => desired.apply_to_kernel().await,
             false => Ok(()),
         }
     }
@@ -221,7 +221,7 @@ impl NodeNetwork {
         {
             let mut desired = self.desired.lock().await;
             if set_host_ports(&mut desired.families, &self.layout, uid, None) {
-                desired.apply_to_kernel()?;
+                desired.apply_to_kernel().await?;
             }
             desired.pods.forget(uid).map_err(|error| NetworkError::io("removing the pod's network settings", error))?;
         }
@@ -301,7 +301,7 @@ impl NodeNetwork {
         let mtu = self.mtu().await.unwrap_or(probe::DEFAULT_MTU).saturating_sub(wireguard::OVERHEAD);
         let mut desired = self.desired.lock().await;
         if !std::mem::replace(&mut desired.has_wireguard, true) {
-            desired.apply_to_kernel()?;
+            desired.apply_to_kernel().await?;
         }
         wireguard::open(&self.handle, (own.0, reachability::is_ipv6_only(own)), &self.layout, mtu).await
     }
@@ -313,7 +313,7 @@ impl NodeNetwork {
         }
         wireguard::remove(&self.handle).await?;
         desired.has_wireguard = false;
-        desired.apply_to_kernel()
+        desired.apply_to_kernel().await
     }
 
     /// The pod ranges that are reached in plain text: whether through VXLAN, and with which MTU.
@@ -334,14 +334,14 @@ impl NodeNetwork {
         if !changes.is_empty() || desired.families.iter().any(|(_, table)| !table.is_known()) {
             desired.families.iter_mut().for_each(|(path, _)| path.change(&changes));
             desired.has_services = true;
-            desired.apply_to_kernel()?;
+            desired.apply_to_kernel().await?;
         }
         desired.enable_route_localnet(&self.handle).await.and(told)
     }
 
     /// Makes the rules again if another program has removed some.
     pub async fn repair(&self) -> Result<(), NetworkError> {
-        self.desired.lock().await.apply_to_kernel()
+        self.desired.lock().await.apply_to_kernel().await
     }
 
     /// Compares what all changes so far have built with `whole`, the same state as one change. Returns false if they
@@ -360,7 +360,7 @@ impl NodeNetwork {
                 table.forget();
             }
         }
-        desired.apply_to_kernel().map(|()| agrees)
+        desired.apply_to_kernel().await.map(|()| agrees)
     }
 
     /// What is left out because the kernel rejects its rules, with the error.
@@ -443,7 +443,16 @@ impl DesiredNetwork {
         }
     }
 
-    pub(crate) fn apply_to_kernel(&mut self) -> Result<(), NetworkError> {
+    /// Writes the rules. When it returns, no tracked datagram is still led to a removed endpoint.
+    pub(crate) async fn apply_to_kernel(&mut self) -> Result<(), NetworkError> {
+        let written = self.write_tables();
+        for (path, table) in &mut self.families {
+            table.forget_datagrams(&path.rules).await;
+        }
+        written
+    }
+
+    fn write_tables(&mut self) -> Result<(), NetworkError> {
         let has_tunnel = self.reach.has_tunnel();
         let uplinks = self.uplink_params();
         for (_, table) in &mut self.families {

@@ -19,8 +19,7 @@ use crate::time::later;
 /// milliseconds after their start.
 const EAGER_MIN: SignedDuration = SignedDuration::from_millis(20);
 
-/// The same for exec probes, each of which is a process in the container. Their first intervals double from
-/// `EAGER_MIN` up to this, because the first probe may run just before the server listens.
+/// The same for exec probes, each of which is a process in the container.
 const EAGER_EXEC_MIN: SignedDuration = SignedDuration::from_millis(100);
 
 /// A result may come this much earlier than a whole period and still count: timers are not exact.
@@ -100,9 +99,8 @@ impl ProbeRecord {
         if !eager {
             return later(last, period(probe));
         }
-        let age = last.duration_since(first);
-        let min = if probe.exec.is_some() { age.clamp(EAGER_MIN, EAGER_EXEC_MIN) } else { EAGER_MIN };
-        let soon = later(last, (age / 2).clamp(min, period(probe)));
+        let min = if probe.exec.is_some() { EAGER_EXEC_MIN } else { EAGER_MIN };
+        let soon = later(last, (last.duration_since(first) / 2).clamp(min, period(probe)));
         // The results that count come at the same times as without the extra probes.
         match self.counted_at.map(|at| later(at, period(probe))) {
             Some(counting) if counting > last => soon.min(counting),

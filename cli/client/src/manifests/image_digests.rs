@@ -93,7 +93,9 @@ impl ImageDigests {
     }
 
     /// Makes a moved tag look like another image to the Compose conversion, which then checks its `VOLUME`s again.
-    pub(super) fn mark_replaced(&self, live: &mut [Value]) {
+    /// Returns whether that has changed a workload.
+    pub(super) fn mark_replaced(&self, live: &mut [Value]) -> bool {
+        let mut has_changed = false;
         let specs = live.iter_mut().filter_map(|workload| find_mut(workload, "spec.template.spec"));
         for container in specs.flat_map(|spec| each(spec, "containers")) {
             let choice = self.choice(pulled_images::without_pin(text_at(container, "image")));
@@ -101,8 +103,10 @@ impl ImageDigests {
                 && current != resolved
             {
                 set_field(container, ["image"], format!("{image}@{current}").into());
+                has_changed = true;
             }
         }
+        has_changed
     }
 
     fn check(&self) -> CliResult {

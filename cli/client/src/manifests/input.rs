@@ -1,10 +1,15 @@
 //! From the texts of all sources to the objects to apply, with what else that takes: builds, seeds, deletions, a release.
 
-use std::{collections::BTreeMap, path::PathBuf};
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+};
 
 use copepod_api::{projects::ObjectOwner, pulled_images::TagRefresh, releases::ReleaseOrder};
+use copepod_base::task;
 use copepod_compose::{ComposeBuild, ComposeObject, ComposeSteps, ConvertedProject, MetadataByImage, is_compose};
 use serde_json::{Value, json};
+use tokio::task::JoinHandle;
 
 use super::{
     ManifestPosition, ObjectManifest, Parsed, combine_errors, compose, deletion_advice, documents, external_volumes,
@@ -20,7 +25,7 @@ use super::{
 };
 use crate::{
     client::Client,
-    error::{CliError, CliResult},
+    error::{CliError, CliResult, ErrorContext},
     releases,
 };
 
@@ -121,18 +126,12 @@ impl ManifestInput {
 
     pub async fn resolve(mut self, client: &Client, namespace: Option<&str>) -> CliResult<ResolvedInput> {
         let scope = namespace.unwrap_or(client.namespace());
+        let commit = self.start_reading_commit();
         let (mut live, hidden) = self.read_cluster(client, scope).await?;
         self.salt = salts::prepare(client, &self.projects, &mut live, &hidden).await?;
         let (mut release, of_images) = self.order_of_project(&mut live).unzip();
-        let mut images = self.digests_of_projects(client, release.as_ref(), &live).await?;
-        images.mark_replaced(&mut live);
-        let pods = host_names::running_pods(client, scope, &live).await?;
-        live.extend(pods);
+        let (mut parsed, mut images) = self.parse_with_images(client, scope, release.as_ref(), &mut live).await?;
 
-        let mut first = Parsed::default();
-        self.convert(&mut first, &live);
-        self.image_volumes = image_volumes::look_up(client, scope, first.steps.unknown_images, &images, &live).await;
-        let mut parsed = self.parse(&live);
         let mut warnings = [std::mem::take(&mut parsed.warnings), of_images.unwrap_or_default()].concat();
         let mut steps = std::mem::take(&mut parsed.steps);
         // Without all workloads, nobody knows what the others still use.
@@ -187,37 +186,66 @@ impl ManifestInput {
             warnings
                 .push("no release is recorded, because that requires one Compose project and one namespace".to_owned());
         }
-        let directory = self.projects.first().map_or(self.directory.as_deref(), ProjectInput::directory);
-        let commit = || directory.filter(|_| !self.is_for_names_only).map(releases::commit).unwrap_or_default();
+
+        let commit = match commit {
+            Some(reading) => reading.await.context("failed to read the Git commit")?,
+            None => String::new(),
+        };
         let release = release.filter(|_| home.is_some()).map(|order| ReleaseOrder {
             source,
-            commit: commit(),
+            commit,
             digests: images.resolved(),
             ..order
         });
-        if let Some((order, directory)) = release.as_ref().zip(directory) {
+        if let Some((order, directory)) = release.as_ref().zip(self.checkout()) {
             warnings.extend(release_order::older_checkout_warning(client, order, directory).await?);
         }
         Ok(ResolvedInput { manifests, steps, release, continued, notices, warnings, variables, images })
     }
 
-    /// The objects of a Compose project depend on its digests, so those are looked up for a preliminary conversion.
-    async fn digests_of_projects(
-        &self,
+    /// Parses the input, and looks up the images of its Compose projects. Only a conversion shows which images those
+    /// are, and the objects depend on the responses. So the conversion is repeated whenever its input has changed.
+    async fn parse_with_images(
+        &mut self,
         client: &Client,
+        namespace: &str,
         order: Option<&ReleaseOrder>,
-        live: &[Value],
-    ) -> CliResult<ImageDigests> {
-        if self.projects.is_empty() || self.is_for_names_only {
-            return Ok(ImageDigests::default());
+        live: &mut Vec<Value>,
+    ) -> CliResult<(Parsed, ImageDigests)> {
+        let mut images = ImageDigests::default();
+        if self.projects.is_empty() {
+            return Ok((self.parse(live), images));
         }
 
-        // The final conversion reports the errors.
-        let parsed = self.clone().parse(live);
-        if !parsed.failures.is_empty() {
-            return Ok(ImageDigests::default());
+        let pods = host_names::running_pods(client, namespace, live).await?;
+        live.extend(pods);
+
+        let mut parsed = self.clone().parse(live);
+        if parsed.failures.is_empty() && !self.is_for_names_only {
+            let objects = parsed.objects.iter().map(|(json, _)| value(json));
+            images = ImageDigests::look_up(client, order, self.refresh, objects).await?;
         }
-        ImageDigests::look_up(client, order, self.refresh, parsed.objects.iter().map(|(json, _)| value(json))).await
+        if images.mark_replaced(live) {
+            parsed = self.clone().parse(live);
+        }
+
+        let unknown = parsed.steps.unknown_images.clone();
+        self.image_volumes = image_volumes::look_up(client, namespace, unknown, &images, live).await;
+        if !self.image_volumes.is_empty() {
+            parsed = self.parse(live);
+        }
+        Ok((parsed, images))
+    }
+
+    /// Returns the directory of the files, if they are on this machine.
+    fn checkout(&self) -> Option<&Path> {
+        self.projects.first().map_or(self.directory.as_deref(), ProjectInput::directory)
+    }
+
+    /// Starts Git, so that it runs while the cluster is being read.
+    fn start_reading_commit(&self) -> Option<JoinHandle<String>> {
+        let directory = self.checkout().filter(|_| !self.is_for_names_only)?.to_owned();
+        Some(task::blocking("git commit", move || releases::commit(&directory)))
     }
 
     async fn continued_project(

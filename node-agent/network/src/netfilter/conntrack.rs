@@ -6,6 +6,9 @@
 
 use std::{io, net::SocketAddr};
 
+use copepod_base::task;
+use tokio::sync::mpsc;
+
 use crate::{
     error::NetworkError,
     layout::FamilyLayout,
@@ -20,6 +23,9 @@ use crate::{
 
 const ENOENT: i32 = 2;
 
+/// How many entries the scan may read ahead.
+const QUEUED_ENTRIES_MAX: usize = 1024;
+
 /// The addresses of an entry, in both directions.
 #[derive(Debug, PartialEq)]
 struct Flow {
@@ -29,35 +35,75 @@ struct Flow {
     answers_to: SocketAddr,
 }
 
+struct UdpEntry {
+    flow: Flow,
+    /// The attributes that select the entry for deletion.
+    key: Vec<u8>,
+}
+
 /// Deletes the entries that would send datagrams to removed endpoints.
-pub fn forget_datagrams(rules: &ComposedRuleset, layout: &FamilyLayout) -> Result<(), NetworkError> {
+pub async fn forget_datagrams(rules: &ComposedRuleset, layout: &FamilyLayout) -> Result<(), NetworkError> {
     forget(nfproto(layout.family), |flow| is_stale(flow, rules, layout))
+        .await
         .map_err(|error| NetworkError::io("deleting UDP conntrack entries", error))
 }
 
-fn forget(family: u8, is_stale: impl Fn(&Flow) -> bool) -> io::Result<()> {
-    let mut socket = NetfilterSocket::open()?;
+async fn forget(family: u8, is_stale: impl Fn(&Flow) -> bool) -> io::Result<()> {
+    let mut entries = scan(family)?;
     let mut stale = Vec::new();
-    socket.dump(family, CONNECTIONS | IPCTNL_MSG_CT_GET, &[], |attributes| {
-        if flow(attributes).is_some_and(|flow| is_stale(&flow)) {
-            let mut this = Vec::new();
-            if let Some(tuple) = find(attributes, CTA_TUPLE_ORIG) {
-                nested(&mut this, CTA_TUPLE_ORIG, tuple);
-            }
-            // With its id, so that a newer entry with the same addresses is not deleted.
-            if let Some(id) = find(attributes, CTA_ID) {
-                attribute(&mut this, CTA_ID, id);
-            }
-            stale.push(this);
+    while let Some(entry) = entries.recv().await.transpose()? {
+        if is_stale(&entry.flow) {
+            stale.push(entry.key);
         }
-    })?;
-    for this in stale {
-        match socket.ask(family, CONNECTIONS | IPCTNL_MSG_CT_DELETE, &this, |_| ()) {
+    }
+    if stale.is_empty() {
+        return Ok(());
+    }
+
+    let mut socket = NetfilterSocket::open()?;
+    for key in stale {
+        match socket.ask(family, CONNECTIONS | IPCTNL_MSG_CT_DELETE, &key, |_| ()) {
             Err(error) if error.raw_os_error() != Some(ENOENT) => return Err(error),
             _ => {}
         }
     }
     Ok(())
+}
+
+/// Lists the UDP entries on another thread. The kernel visits every bucket of its table, even if that is empty, and
+/// during a rollout the agent has the next pod to start meanwhile.
+fn scan(family: u8) -> io::Result<mpsc::Receiver<io::Result<UdpEntry>>> {
+    // The socket is opened here, so that it belongs to the caller's network namespace.
+    let mut socket = NetfilterSocket::open()?;
+    let (sender, receiver) = mpsc::channel(QUEUED_ENTRIES_MAX);
+
+    task::blocking("conntrack scan", move || {
+        let listed = socket.dump(family, CONNECTIONS | IPCTNL_MSG_CT_GET, &[], |attributes| {
+            if let Some(flow) = flow(attributes) {
+                let _ = sender.blocking_send(Ok(UdpEntry { flow, key: deletion_key(attributes) }));
+            }
+        });
+        if let Err(error) = listed {
+            let _ = sender.blocking_send(Err(error));
+        }
+
+        // The channel is closed first, because closing the socket waits until nftables has freed deleted elements.
+        drop(sender);
+    });
+    Ok(receiver)
+}
+
+fn deletion_key(attributes: &[u8]) -> Vec<u8> {
+    let mut key = Vec::new();
+    if let Some(tuple) = find(attributes, CTA_TUPLE_ORIG) {
+        nested(&mut key, CTA_TUPLE_ORIG, tuple);
+    }
+
+    // With its id, so that a newer entry with the same addresses is not deleted.
+    if let Some(id) = find(attributes, CTA_ID) {
+        attribute(&mut key, CTA_ID, id);
+    }
+    key
 }
 
 /// `None` for other protocols than UDP.

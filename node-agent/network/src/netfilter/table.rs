@@ -53,11 +53,13 @@ pub struct NftTable {
     verified: Option<u32>,
     /// Kept from one change to the next while nothing fails: to open it costs more than a change of an endpoint.
     socket: Option<NetfilterSocket>,
+    /// Whether a change may have left stale UDP entries in connection tracking.
+    has_stale_datagrams: bool,
 }
 
 impl NftTable {
     pub fn new(params: BaseChainParams) -> NftTable {
-        NftTable { params, is_known: false, generation: None, verified: None, socket: None }
+        NftTable { params, is_known: false, generation: None, verified: None, socket: None, has_stale_datagrams: false }
     }
 
     /// Changes the parameters of the base chains. They take effect with the next `apply`.
@@ -76,8 +78,8 @@ impl NftTable {
         self.is_known = false;
     }
 
-    /// Makes the kernel's table equal to `wanted`. When it returns, the change is in effect, and no tracked datagram
-    /// and no client with session affinity is still led to a removed endpoint. Returns the number of transactions.
+    /// Makes the kernel's table equal to `wanted`. When it returns, the change is in effect, and no client with session
+    /// affinity is still led to a removed endpoint. Call `forget_datagrams` next. Returns the number of transactions.
     pub fn apply(&mut self, wanted: &mut ComposedRuleset) -> Result<u32, NetworkError> {
         let failed = |error| NetworkError::io("nftables", error);
         let mut socket = self.socket.take().map_or_else(NetfilterSocket::open, Ok).map_err(failed)?;
@@ -89,13 +91,11 @@ impl NftTable {
             true => forget_clients(self.params.layout.family, wanted, &mut n_commits),
             false => Ok(()),
         };
-        let datagrams = match !was_known || concerns_datagrams(&changed) {
-            true => conntrack::forget_datagrams(wanted, &self.params.layout),
-            false => Ok(()),
-        };
-        if let Err(error) = affinity.and(datagrams) {
-            tracing::warn!(%error, "cannot clear session affinity or conntrack entries; some clients may still be routed to removed endpoints");
+        if let Err(error) = affinity {
+            tracing::warn!(%error, "cannot clear session affinity; some clients may still be routed to removed endpoints");
         }
+        self.has_stale_datagrams |= !was_known || concerns_datagrams(&changed);
+
         // A transaction that went through does not show that the rest of the table is still there.
         let is_verified = is_untouched || n_commits == 0 || !was_known;
         self.verified = generation.filter(|_| is_verified).map(|generation| generation_after(generation, n_commits));
@@ -104,6 +104,18 @@ impl NftTable {
             self.generation = generation.map(|generation| generation_after(generation, n_commits));
         }
         Ok(n_commits)
+    }
+
+    /// Deletes the conntrack entries that `apply` has made stale. If this call is cancelled, the next one does that.
+    pub async fn forget_datagrams(&mut self, applied: &ComposedRuleset) {
+        if !self.has_stale_datagrams || !self.is_known {
+            return;
+        }
+
+        if let Err(error) = conntrack::forget_datagrams(applied, &self.params.layout).await {
+            tracing::warn!(%error, "cannot clear conntrack entries; some clients may still be routed to removed endpoints");
+        }
+        self.has_stale_datagrams = false;
     }
 
     /// Counts the transactions on our other table, since all tables have one generation.
@@ -179,8 +191,20 @@ fn concerns_affinity(changed: &RulesetChange, wanted: &ComposedRuleset) -> bool 
 
 fn concerns_datagrams(changed: &RulesetChange) -> bool {
     let udp = KeyPart::Protocol(Protocol::Udp);
-    changed.held.elements.contains_key(ALL_PORTS_ENDPOINTS)
+    !all_ports_endpoints(&changed.held).is_subset(&all_ports_endpoints(&changed.wanted))
         || changed.elements().any(|(_, key, value)| matches!(value, ElementValue::DnatTo(_)) && key.contains(&udp))
+}
+
+/// Returns the pairs of cluster IP and endpoint that are reached on all ports. Indexes are left out, because a new
+/// endpoint shifts those of the others, whose datagrams still arrive.
+fn all_ports_endpoints(rules: &DynamicRuleset) -> BTreeSet<(KeyPart, SocketAddr)> {
+    let mut pairs = BTreeSet::new();
+    for (key, value) in rules.elements.get(ALL_PORTS_ENDPOINTS).into_iter().flatten() {
+        if let (Some(address), ElementValue::DnatTo(endpoint)) = (key.first(), value) {
+            pairs.insert((*address, *endpoint));
+        }
+    }
+    pairs
 }
 
 /// The generation of nftables after this many transactions, if no other program makes any. It is never zero.
@@ -542,6 +566,31 @@ mod tests {
     #[test]
     fn generations_are_counted_as_the_kernel_does() {
         assert_eq!([generation_after(7, 0), generation_after(7, 2), generation_after(u32::MAX, 1)], [7, 9, 1]);
+    }
+
+    /// Returns the elements that lead 10.96.0.`service` to these pods of 10.244.0.0/24 on all ports.
+    fn on_all_ports(service: u8, pods: &[u8]) -> DynamicRuleset {
+        let mut rules = DynamicRuleset::default();
+        for (index, pod) in (0..).zip(pods) {
+            let key = vec![KeyPart::Address([10, 96, 0, service].into()), KeyPart::Index(index)];
+            let endpoint = ElementValue::DnatTo(SocketAddr::from(([10, 244, 0, *pod], 0)));
+            rules.elements.entry(ALL_PORTS_ENDPOINTS).or_default().insert(key, endpoint);
+        }
+        rules
+    }
+
+    #[test]
+    fn datagrams_to_unlisted_ports_become_stale_only_if_their_service_loses_an_endpoint() {
+        for (wanted, expected) in [
+            (on_all_ports(5, &[2, 3, 4]), false),
+            (on_all_ports(5, &[4]), true),
+            (on_all_ports(5, &[2, 3, 5]), true),
+            (on_all_ports(5, &[]), true),
+            (on_all_ports(6, &[3, 4]), true),
+        ] {
+            let changed = RulesetChange { held: on_all_ports(5, &[3, 4]), wanted };
+            assert_eq!(concerns_datagrams(&changed), expected, "{changed:?}");
+        }
     }
 
     #[test]

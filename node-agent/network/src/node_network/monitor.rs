@@ -97,7 +97,7 @@ impl NodeNetwork {
             }
             let mut desired = self.desired.lock().await;
             let has_new_port = self.follow_dns_port(&mut desired).await;
-            let checked = checked.and(if has_new_port { desired.apply_to_kernel() } else { Ok(()) });
+            let checked = checked.and(if has_new_port { desired.apply_to_kernel().await } else { Ok(()) });
             drop(desired);
             pause = match checked {
                 Ok(()) => DNS_RETRY.first,
@@ -171,7 +171,7 @@ impl NodeNetwork {
             return false;
         }
         desired.has_seen(generation);
-        if let Err(error) = desired.apply_to_kernel() {
+        if let Err(error) = desired.apply_to_kernel().await {
             tracing::warn!(%error, "cannot restore the nftables rules after another process changed them");
         }
         true

@@ -207,7 +207,7 @@ impl NodeNetwork {
             failed.get_or_insert(error);
         }
         if desired.ipv4().set_nodes(wanted) || !had_tunnel && desired.reach.has_tunnel() {
-            desired.apply_to_kernel()?;
+            desired.apply_to_kernel().await?;
         }
         desired.enable_route_localnet(&self.handle).await?;
         failed.map_or(Ok(()), Err)
@@ -386,7 +386,7 @@ impl NodeNetwork {
         for (range, address) in others {
             self.reach(&mut desired, range, address).await?;
         }
-        desired.apply_to_kernel()?;
+        desired.apply_to_kernel().await?;
         desired.enable_route_localnet(&self.handle).await
     }
 }

@@ -30,6 +30,9 @@ use crate::{DNS_ADDRESS, error::NetworkError, routing::ipv6};
 /// The gateway of pods. No interface has this address: its neighbour entry is created with the link.
 const NEXT_HOP: Ipv4Addr = Ipv4Addr::new(169, 254, 1, 1);
 
+/// The index that the kernel gives the loopback interface in every network namespace.
+const LOOPBACK_INDEX: u32 = 1;
+
 /// The label that marks our addresses on the loopback interface.
 const ADDRESS_LABEL: &str = "lo:cpd";
 
@@ -94,11 +97,16 @@ pub async fn attach(
             return Err(NetworkError::Other(format!("the peer of veth {name} is missing")));
         }
     }
-    let index = expect(handle, &name).await?;
     enable_ipv6()?;
-    let up = LinkUnspec::new_with_index(index).address(HOST_MAC.to_vec()).up().build();
-    handle.link().set(up).execute().await.map_err(failed("bringing a link up"))?;
-    until_active(handle, &name).await?;
+
+    // A new link is up and has its address, but an existing one may have been changed.
+    if is_whole {
+        let index = expect(handle, &name).await?;
+        let up = LinkUnspec::new_with_index(index).address(HOST_MAC.to_vec()).up().build();
+        handle.link().set(up).execute().await.map_err(failed("bringing a link up"))?;
+    }
+
+    let index = until_active(handle, &name).await?;
     for (setting, value) in LINK_SETTINGS {
         sysctl(&format!("conf/{name}/{setting}"), value)?;
     }
@@ -129,14 +137,16 @@ pub async fn bring_up(handle: &Handle, index: u32) -> Result<(), NetworkError> {
 }
 
 /// The end of a veth pair that was up first drops what it should send, until the kernel's link watch has noticed the
-/// carrier and made its state `UP`. Newer kernels do that when the link is queried.
-async fn until_active(handle: &Handle, name: &str) -> Result<(), NetworkError> {
-    let is_active = |link: LinkMessage| link.attributes.contains(&LinkAttribute::OperState(State::Up));
+/// carrier and made its state `UP`. Newer kernels do that when the link is queried. Returns the link's index.
+async fn until_active(handle: &Handle, name: &str) -> Result<u32, NetworkError> {
     let waiting = async {
-        while !is_active(find(handle, name).await?.ok_or_else(|| not_found(name))?) {
+        loop {
+            let link = find(handle, name).await?.ok_or_else(|| not_found(name))?;
+            if link.attributes.contains(&LinkAttribute::OperState(State::Up)) {
+                return Ok(link.header.index);
+            }
             tokio::time::sleep(ACTIVATION_POLL).await;
         }
-        Ok(())
     };
     let timed_out = |_| NetworkError::Other(format!("network interface {name} has no carrier"));
     tokio::time::timeout(ACTIVATION_MAX, waiting).await.map_err(timed_out)?
@@ -172,11 +182,10 @@ async fn inside(namespace: &File, address: Ipv4Addr, ipv6_address: Option<Ipv6Ad
             let handle = connect()?;
             let failed = |what: &'static str| move |error: rtnetlink::Error| NetworkError::netlink(what, error);
             let Some(index) = index_of(&handle, "eth0").await? else { return Ok(false) };
-            let loopback = expect(&handle, "lo").await?;
             if ipv6_address.is_some() {
                 ipv6::enable_at("eth0")?;
             }
-            for index in [loopback, index] {
+            for index in [LOOPBACK_INDEX, index] {
                 let up = LinkUnspec::new_with_index(index).up().build();
                 handle.link().set(up).execute().await.map_err(failed("bringing eth0 up"))?;
             }

@@ -45,7 +45,7 @@ fn a_leaving_pod_is_asked_whether_it_takes_requests_and_nothing_else() {
 }
 
 #[test]
-fn a_starting_server_is_probed_again_soon_but_less_often_with_a_command() {
+fn a_server_that_just_begins_is_asked_again_soon_and_no_process_is_started_for_that() {
     let asked = |probe: serde_json::Value| {
         let (probe, since) = (serde_json::from_value(probe).unwrap(), Timestamp::UNIX_EPOCH);
         let mut record = ProbeRecord::default();
@@ -54,10 +54,10 @@ fn a_starting_server_is_probed_again_soon_but_less_often_with_a_command() {
             record.record(&probe, false, String::new(), at);
             at.as_millisecond()
         };
-        [due(), due(), due(), due(), due(), due()]
+        [due(), due(), due(), due()]
     };
-    assert_eq!(asked(json!({"httpGet": {"port": 80}})), [0, 20, 40, 60, 90, 135]);
-    assert_eq!(asked(json!({"exec": {"command": ["true"]}})), [0, 20, 40, 80, 160, 260]);
+    assert_eq!(asked(json!({"httpGet": {"port": 80}})), [0, 20, 40, 60]);
+    assert_eq!(asked(json!({"exec": {"command": ["true"]}})), [0, 100, 200, 300]);
 }
 
 #[test]

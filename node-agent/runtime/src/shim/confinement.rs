@@ -54,7 +54,7 @@ impl ProcessConfinement {
 
         let rest = bundle.join("libcontainer");
         fs::create_dir_all(&rest)?;
-        fs::write(rest.join("config.json"), serde_json::to_vec(&config)?)?;
+        fs::write(rest.join("config.json"), config.to_string())?;
         Ok((confinement, rest))
     }
 

@@ -100,7 +100,7 @@ pub fn stage(directory: &Path, bundle: &Path, setup: &PostCreateSetup) -> io::Re
         umount2(".", MntFlags::MNT_DETACH)?;
         chdir("/")?;
     }
-    fs::write(&staged.config, serde_json::to_vec(&told)?)?;
+    fs::write(&staged.config, told.to_string())?;
     Ok(Some(staged))
 }
 
