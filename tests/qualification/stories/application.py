@@ -92,7 +92,13 @@ def make_root(root: Path) -> None:
 def compile_clock(work: Path) -> Path:
     library = work / "clock.so"
     flags = ["--edition", "2024", "-O", "--crate-type", "cdylib"]
-    subprocess.run(["rustc", *flags, "-o", library, ROOT / "tests/clock/lib.rs"], check=True)
+    try:
+        subprocess.run(["rustc", *flags, "-o", library, ROOT / "tests/clock/lib.rs"], check=True)
+    except (OSError, subprocess.CalledProcessError) as error:
+        problem = f"cannot be run ({error.strerror})" if isinstance(error, OSError) else "failed"
+        raise Failure(
+            f"rustc {problem}; stories compile tests/clock/lib.rs, so add a working Rust toolchain to root's PATH"
+        ) from error
     return library
 
 

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from qualification.lab import Failure, Lab, wait_for
+from qualification.stories import interruption
 from qualification.stories.mounts import NotOwnMount, own_mount
 from qualification.stories.shell import Outcome, Shell
 
@@ -119,6 +120,7 @@ class Machines:
         log = self.lab.directory / "log" / f"{machine.name}.log"
         return "\n".join(log.read_text(errors="replace").splitlines()[-lines:]) if log.exists() else ""
 
+    @interruption.deferred()
     def start(self, machine: Machine) -> None:
         with self.lock:
             clock = {"LD_PRELOAD": str(self.clock_library), "COPEPOD_TEST_CLOCK": str(machine.clock)}
@@ -209,7 +211,8 @@ class Machines:
                     raise Failure(f"the disk of {machine.name} cannot be frozen: {outcome.text.strip()}")
                 yield
             finally:
-                self.shell.ask(["fsfreeze", "--unfreeze", mount])
+                with interruption.deferred():
+                    self.shell.ask(["fsfreeze", "--unfreeze", mount])
 
     def copy_disk(self, machine: Machine) -> None:
         self.shell.note(f"fsfreeze {machine.directory} while it is copied")
@@ -236,6 +239,7 @@ class Machines:
     def in_network_of(self, machine: Machine, *command: str) -> str:
         return self.shell.must("nsenter", f"--net=/run/netns/copepod-{self.lab.name}-{machine.name}", *command)
 
+    @interruption.deferred()
     def down(self) -> None:
         with self.lock:
             for machine in self.all:

@@ -90,11 +90,12 @@ def meetings(stories: Sequence[Sequence[str]]) -> Counter[tuple[str, str]]:
 
 
 def table_of_pairs(names: Sequence[str], stories: Sequence[Sequence[str]]) -> str:
-    """A row for the earlier step, and a column for the later one. `+` is more than nine times."""
+    """Shows how often each ordered pair of steps has met."""
     met = meetings(stories)
     numbers = [f"{number:2}" for number in range(1, len(names) + 1)]
     width = max(map(len, names))
-    lines = [" " * (width + 4) + "".join(number[digit] for number in numbers) for digit in (0, 1)]
+    lines = [f"how often the column's step followed the row's within {MEETING_STEPS} steps (. never, + 10 or more)"]
+    lines += [" " * (width + 4) + "".join(number[digit] for number in numbers) for digit in (0, 1)]
     for number, first in zip(numbers, names, strict=True):
         cells = "".join(".123456789+"[min(met[first, second], 10)] for second in names)
         lines.append(f"{number} {first:{width}} {cells}")

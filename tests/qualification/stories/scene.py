@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from qualification.stories import application, consent, hints
+from qualification.stories import application, consent, hints, interruption
 from qualification.stories.copies import CONTINUATION_SECONDS, Copies
 from qualification.stories.history import BACKUPS, DATABASE, POSTS, Copy, Destruction, History, Period, Volume
 from qualification.stories.machines import Machine, Machines
@@ -390,7 +390,7 @@ class Turn:
     def hold(self) -> None:
         """Lets a fault last, while later steps begin."""
         self.is_holding.set()
-        time.sleep(self.step.seconds)
+        interruption.check(wait_seconds=self.step.seconds)
         self.may_end.wait()
 
     def expect(self, kind: str, condition: Callable[[], bool], details: str) -> None:
@@ -406,7 +406,7 @@ def within(seconds: float, condition: Callable[[], bool]) -> bool:
     while not condition():
         if time.monotonic() > deadline:
             return False
-        time.sleep(0.5)
+        interruption.check(wait_seconds=0.5)
     return True
 
 

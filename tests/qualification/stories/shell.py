@@ -1,14 +1,18 @@
 """Runs commands, and writes them down as a person would type them."""
 
+import os
 import shlex
+import signal
 import subprocess
 import threading
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 from qualification.lab import Failure
+from qualification.stories import interruption
 from qualification.stories.tally import Tally
 
 COMMAND_SECONDS = 90
@@ -49,6 +53,7 @@ class Shell:
         self, command: Sequence[str | Path], variables: Mapping[str, str] | None = None, seconds: float | None = None
     ) -> Outcome:
         """Runs a command without writing it down."""
+        interruption.check()
         with subprocess.Popen(
             command,
             env={**self.environment, **(variables or {})},
@@ -57,13 +62,22 @@ class Shell:
             stderr=subprocess.PIPE,
             text=True,
             errors="replace",
+            # Ctrl-C must not reach the command, which may be part of the cleanup.
+            start_new_session=True,
         ) as process:
+            deadline = time.monotonic() + (seconds or COMMAND_SECONDS)
             try:
-                output, errors = process.communicate(timeout=seconds or COMMAND_SECONDS)
-                return Outcome(process.returncode, output, errors)
-            except subprocess.TimeoutExpired:
-                process.kill()
-                return Outcome(None, *process.communicate())
+                while (remaining := deadline - time.monotonic()) > 0:
+                    with suppress(subprocess.TimeoutExpired):
+                        output, errors = process.communicate(timeout=min(remaining, 0.5))
+                        return Outcome(process.returncode, output, errors)
+                    interruption.check()
+            except interruption.Interrupted:
+                os.killpg(process.pid, signal.SIGKILL)
+                raise
+
+            process.kill()
+            return Outcome(None, *process.communicate())
 
     def run(
         self, command: Sequence[str | Path], variables: Mapping[str, str] | None = None, seconds: float | None = None
@@ -80,6 +94,7 @@ class Shell:
             self.note(f"the command of {began:.1f} s {status}{lines}")
         return outcome
 
+    @interruption.deferred()
     def must(self, *command: str | Path) -> str:
         """For what the test itself needs: its failure is no finding about Copepod."""
         outcome = self.run(command)

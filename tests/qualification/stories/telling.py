@@ -14,6 +14,7 @@ from qualification.stories import (
     application,
     cluster_steps,
     data_steps,
+    interruption,
     losses,
     rules,
     team_steps,
@@ -203,6 +204,7 @@ def take_steps(scene: Scene, steps: tuple[Step, ...]) -> None:
     with ThreadPoolExecutor(len(steps) + 1) as threads:
         try:
             for position, step in enumerate(steps):
+                interruption.check()
                 end_those_before(position)
                 if is_long_outage(scene.record.rows[-1].ended, step_starts, time.time()):
                     end_those_before(math.inf)
