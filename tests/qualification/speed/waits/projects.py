@@ -38,7 +38,7 @@ class Project:
 def compile_layer(work: Path) -> bytes:
     """Returns an archive with the server `hello` and its client `visitor`."""
     flags = ["--edition", "2024", "-O", "-C", "target-feature=+crt-static", "-C", "strip=symbols"]
-    subprocess.run(["rustc", *flags, "-o", work / "visitor", Path(__file__).with_name("visitor.rs")], check=True)
+    subprocess.run(["rustc", *flags, "-o", work / "visitor", Path(__file__).parent / "visitor/main.rs"], check=True)
 
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w") as archive:
