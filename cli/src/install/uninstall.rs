@@ -55,6 +55,8 @@ pub async fn uninstall(asked: Uninstall) -> CliResult {
         daemons(role, directory, &usual_data_dir(role)?).iter().for_each(TrackedProcess::terminate);
     }
     here.end_node(asked.grace).await?;
+    // A server creates this directory even without an agent. It stays if local clusters use it.
+    let _ = fs::remove_dir(paths::RUN_DIR);
 
     let mut stay = Vec::new();
     if !asked.keep_data {

@@ -58,6 +58,7 @@ impl LastQuorum {
 
         // It is ignored from now on, and may never have existed.
         let _ = fs::remove_file(&self.volatile);
+        let _ = self.volatile.parent().map(fs::remove_dir);
         Ok(())
     }
 
