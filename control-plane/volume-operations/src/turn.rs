@@ -203,6 +203,20 @@ impl<'a> Turn<'a> {
         record_repeated_event(&mut self.output.events, self.view, &mover(), object, event, self.now);
     }
 
+    /// Records a failed adoption in the turn's own transaction. `copepod undo` reports success if it finds neither the
+    /// claim's adoption mark nor this Event, so the Event must not appear later than the mark disappears.
+    pub fn record_failed_adoption(&mut self, claim: &Object, why: &str) {
+        let message = format!("failed to adopt a copy: {why}");
+        let event = ControllerEvent { kind: "Warning", reason: "FailedAdoption", message };
+
+        // An Event that is rejected, for example by a quota, must not keep the claim's pods waiting.
+        let was_rejected = self.refusal().is_some_and(|refusal| matches!(refusal.code(), 400 | 403 | 422));
+        let mut own = Plan::default();
+        let plan = if was_rejected { &mut self.output.events } else { &mut own };
+        record_repeated_event(plan, self.view, &mover(), claim, event, self.now);
+        self.submit(own.requests);
+    }
+
     fn position(&self, label: &str, order: &VolumeOrder) -> Option<usize> {
         self.memory.orders.iter().position(|given| given.label == label && given.order == *order)
     }

@@ -220,7 +220,10 @@ impl<'s, 'a> OperationStep<'s, 'a> {
             (OperationPhase::Done, _) => ("Normal", "Restored", format!("the volume was {text}")),
             (_, OperationSource::Live) => ("Warning", "FailedMove", format!("failed to move the volume: {text}")),
             (_, OperationSource::Copy { .. }) => {
-                ("Warning", "FailedAdoption", format!("failed to adopt a copy: {text}"))
+                if let Some(claim) = self.spec.claims.first().and_then(|name| self.claim(name)) {
+                    self.turn.record_failed_adoption(claim.object(), text);
+                }
+                return;
             }
             _ if self.spec.is_promotion() => {
                 ("Warning", "FailedPromotion", format!("failed to promote a copy: {text}"))

@@ -208,7 +208,7 @@ fn revision_of(operation: &StoredOperation) -> u64 {
 /// Records why there is no copy, and lets the claim's pods start if that is final.
 fn report_failure(turn: &mut Turn<'_>, claim: &Object, error: &OperationError) {
     let next = if error.is_retryable() { "it is tried again" } else { "the PVC goes on without it" };
-    turn.record(claim, "Warning", "FailedAdoption", format!("failed to adopt a copy: {error}; {next}"));
+    turn.record_failed_adoption(claim, &format!("{error}; {next}"));
     if !error.is_retryable() {
         turn.submit([ClaimEdit::new().adopts(None).request(&mover(), claim)]);
     }
