@@ -104,7 +104,7 @@ impl TaskTable {
                 self.actions.extend(record(events));
             }
             entry.is_woken = true;
-            entry.memory.refusal = result.err();
+            entry.memory.end_transaction(result);
             return;
         }
     }

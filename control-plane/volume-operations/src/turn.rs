@@ -33,6 +33,21 @@ pub struct TaskMemory {
     pub takes_over_until: Duration,
     pub wake_at: Option<Duration>,
     pub watched: Vec<Resource>,
+    /// The transaction in flight contains an Event.
+    has_submitted_event: bool,
+    /// Such a transaction was refused, and none has succeeded since.
+    was_event_refused: bool,
+}
+
+impl TaskMemory {
+    pub fn end_transaction(&mut self, result: Result<(), Status>) {
+        let had_event = std::mem::take(&mut self.has_submitted_event);
+        match &result {
+            Ok(()) => self.was_event_refused = false,
+            Err(refusal) => self.was_event_refused |= had_event && refusal.code() != 409,
+        }
+        self.refusal = result.err();
+    }
 }
 
 pub struct GivenOrder {
@@ -210,10 +225,10 @@ impl<'a> Turn<'a> {
         let event = ControllerEvent { kind: "Warning", reason: "FailedAdoption", message };
 
         // An Event that is rejected, for example by a quota, must not keep the claim's pods waiting.
-        let was_rejected = self.refusal().is_some_and(|refusal| matches!(refusal.code(), 400 | 403 | 422));
         let mut own = Plan::default();
-        let plan = if was_rejected { &mut self.output.events } else { &mut own };
+        let plan = if self.memory.was_event_refused { &mut self.output.events } else { &mut own };
         record_repeated_event(plan, self.view, &mover(), claim, event, self.now);
+        self.memory.has_submitted_event = !own.requests.is_empty();
         self.submit(own.requests);
     }
 

@@ -7,7 +7,8 @@ use copepod_api::{
     json::text_at,
     patch, persistent_volumes,
     resource::{
-        BACKUP_SCHEDULES, CONFIG_MAPS, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS, STORAGE_CLASSES,
+        BACKUP_SCHEDULES, CONFIG_MAPS, NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS,
+        STORAGE_CLASSES,
     },
     standby::{PlannedPromotion, PromotionRequest},
     volume_copies::{CopyMarker, CopyOrder, CopyRole, StandbyMarker, StoredCopy},
@@ -669,4 +670,20 @@ fn an_adoption_that_splits_a_group_says_how_to_join_it() {
         assert_eq!(status.phase, phase);
         assert!(status.notes.concat().contains("`copepod volume move up -n shop --to n2`"), "{status:?}");
     }
+}
+
+#[test]
+fn a_failed_adoption_records_its_event_in_the_transaction_that_releases_the_claim() {
+    let mut scene = Scene::new("adoption");
+    scene.add(NAMESPACES, "", "shop", json!({}));
+    scene.run_until(Hold);
+    scene.apply(cancel_operation(&scene.operation()));
+
+    let Some(VolumeAction::Submit { requests, .. }) = scene.decide().pop() else { panic!("nothing was submitted") };
+    let has_event = requests.iter().any(|request| match &request.action {
+        RequestAction::Create { object } => text_at(object, "reason") == "FailedAdoption",
+        _ => false,
+    });
+    assert!(has_event, "{requests:?}");
+    assert!(requests.iter().any(|request| request.target.resource == PERSISTENT_VOLUME_CLAIMS), "{requests:?}");
 }
