@@ -35,17 +35,15 @@ pub struct TaskMemory {
     pub watched: Vec<Resource>,
     /// The transaction in flight contains an Event.
     has_submitted_event: bool,
-    /// Such a transaction was refused, and none has succeeded since.
+    /// Such a transaction was refused for a reason that may last.
     was_event_refused: bool,
 }
 
 impl TaskMemory {
     pub fn end_transaction(&mut self, result: Result<(), Status>) {
         let had_event = std::mem::take(&mut self.has_submitted_event);
-        match &result {
-            Ok(()) => self.was_event_refused = false,
-            Err(refusal) => self.was_event_refused |= had_event && refusal.code() != 409,
-        }
+        let is_lasting = result.as_ref().is_err_and(|refusal| !matches!(refusal.code(), 409 | 429 | 503 | 504));
+        self.was_event_refused |= had_event && is_lasting;
         self.refusal = result.err();
     }
 }
