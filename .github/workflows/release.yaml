@@ -1,4 +1,4 @@
-# Publishes the files that .ci/release makes, for a tag such as v0.3.0.
+# Publishes the files that .ci/release makes, for a tag such as v0.4.0.
 # The secret COPEPOD_SIGNING_KEY holds a minisign secret key without a password (`minisign -G -W`).
 name: Release
 
