@@ -136,7 +136,8 @@ spec:
             - {name: shm, mountPath: /dev/shm}
       volumes:
         - {name: config, configMap: {name: postgres-patroni}}
-        - {name: tmp, emptyDir: {}}
+        # The socket and the password file are small, and an emptyDir on disk would block a drain.
+        - {name: tmp, emptyDir: {medium: Memory}}
         - {name: shm, emptyDir: {medium: Memory}}
   volumeClaimTemplates:
     - metadata:
