@@ -31,6 +31,8 @@ pub enum FailureCause {
     UnknownType,
     /// A name without a type matches no object.
     UnknownName,
+    /// A workload or Service exists, but currently has no pods.
+    NoPods,
 }
 
 pub type CliResult<T = ()> = Result<T, CliError>;

@@ -14,7 +14,7 @@ use crate::{
         Client,
         rest_mapper::{RestMapper, built_in_named},
     },
-    error::{CliError, CliResult},
+    error::{CliError, CliResult, FailureCause},
     output::text,
     workloads::is_owned_by,
 };
@@ -126,7 +126,7 @@ async fn choose(what: &str, client: &Client, namespace: &str) -> CliResult<Strin
     let staying = running().find(|pod| pod["metadata"]["deletionTimestamp"].is_null());
     let chosen = staying.or(running().next()).or(pods.first());
     let name = chosen.and_then(|pod| pod["metadata"]["name"].as_str());
-    let name = name.ok_or_else(|| CliError::new(format!("{what} has no pods")))?;
+    let name = name.ok_or_else(|| CliError::new(format!("{what} has no pods")).caused_by(FailureCause::NoPods))?;
     if pods.len() > 1 {
         eprintln!("{what} has {} pods; using {name}", pods.len());
     }
