@@ -7,6 +7,7 @@
 
 pub(crate) mod facts;
 pub(crate) mod from_json;
+pub(crate) mod json_writer;
 pub mod key;
 pub mod metadata;
 pub(crate) mod packed_text;
@@ -23,13 +24,14 @@ use std::{
 
 use bytes::Bytes;
 use kube_core::TypeMeta;
-use serde::{Deserialize, Deserializer, Serialize, de::DeserializeOwned};
+use serde::{Deserialize, Deserializer, de::DeserializeOwned};
 use serde_json::Value;
 
 use crate::{
     Key, Meta, Resource, Revision, TypedResource, json, json_text,
     object::{
         facts::{KindFacts, NodeFacts, NodeHead, PartialPod, PodFacts},
+        json_writer::{separate, write_json, write_string},
         packed_text::{ObjectText, TextCell},
         typed::ObjectDecodeError,
     },
@@ -140,7 +142,7 @@ impl EncodedObject {
             }
             if name != "metadata" {
                 separate(&mut out, &mut first);
-                write_json(&mut out, name);
+                write_string(&mut out, name);
                 out.push(b':');
                 write(&mut out, name, value);
             }
@@ -181,7 +183,7 @@ fn write_metadata(out: &mut Vec<u8>, metadata: &serde_json::Map<String, Value>, 
         }
         if name != "resourceVersion" {
             separate(out, &mut first);
-            write_json(out, name);
+            write_string(out, name);
             out.push(b':');
             write_json(out, value);
         }
@@ -196,7 +198,7 @@ fn write_metadata(out: &mut Vec<u8>, metadata: &serde_json::Map<String, Value>, 
 
 fn write_owners(out: &mut Vec<u8>, first: &mut bool, owners: &str) {
     separate(out, first);
-    write_json(out, MANAGED_FIELDS);
+    write_string(out, MANAGED_FIELDS);
     out.push(b':');
     out.extend_from_slice(owners.as_bytes());
 }
@@ -207,16 +209,6 @@ fn write_gap(out: &mut Vec<u8>, first: &mut bool) -> u32 {
     let gap = out.len() as u32;
     out.push(b'"');
     gap
-}
-
-pub(crate) fn separate(out: &mut Vec<u8>, first: &mut bool) {
-    if !std::mem::replace(first, false) {
-        out.push(b',');
-    }
-}
-
-pub(crate) fn write_json(out: &mut Vec<u8>, value: &(impl Serialize + ?Sized)) {
-    serde_json::to_writer(out, value).expect("JSON values and strings always encode into memory");
 }
 
 /// One object at one revision. Immutable; shared by every view that contains it.

@@ -6,7 +6,7 @@ use serde_json::{Map, Value};
 
 use super::field_set::{FieldSet, MEMBER, PathElement, field, write_path_element};
 use crate::{
-    object::{separate, write_json},
+    object::json_writer::{separate, write_json, write_string},
     schema::{ListType, SchemaCursor},
 };
 
@@ -103,7 +103,7 @@ fn write_place(
     }
     let (before, was_first) = (out.len(), *first);
     separate(out, first);
-    write_json(out, step);
+    write_string(out, step);
     out.extend_from_slice(b":{");
     let (empty, is_member) = (out.len(), !but.members.contains(step));
     if is_member {
@@ -214,7 +214,7 @@ pub fn list_path_element(place: SchemaCursor<'_>, entry: &Value) -> Result<PathE
             let (mut step, mut first) = (b"k:{".to_vec(), true);
             for (name, value) in key {
                 separate(&mut step, &mut first);
-                write_json(&mut step, name);
+                write_string(&mut step, name);
                 step.push(b':');
                 write_json(&mut step, value);
             }

@@ -16,7 +16,7 @@ use serde::{
 use serde_json::{Map, Value};
 
 use crate::{
-    object::{separate, write_json},
+    object::json_writer::{separate, write_string},
     schema::SchemaCursor,
 };
 
@@ -197,7 +197,7 @@ impl FieldSet {
         while let Some(step) = members.peek().copied().into_iter().chain(children.peek().map(|(step, _)| *step)).min() {
             let is_member = members.next_if_eq(&step).is_some();
             separate(out, &mut first);
-            write_json(out, step);
+            write_string(out, step);
             out.push(b':');
             match children.next_if(|(child, _)| *child == step) {
                 Some((_, child)) => child.write_below(out, is_member),

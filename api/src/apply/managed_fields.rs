@@ -9,7 +9,7 @@ use serde_json::{Map, Value, value::RawValue};
 use super::{Conflict, FieldManager, YIELDING_MANAGER, field_set::FieldSet};
 use crate::{
     Timestamp,
-    object::{separate, write_json},
+    object::json_writer::{separate, write_json, write_string},
     time,
 };
 
@@ -305,7 +305,7 @@ impl ManagedFields {
         // Field names are sorted, as in all stored objects.
         fn say(out: &mut Vec<u8>, field: &str, value: &str) {
             out.extend_from_slice(field.as_bytes());
-            write_json(out, value);
+            write_string(out, value);
         }
         let mut out = Vec::with_capacity(512);
         out.push(b'[');

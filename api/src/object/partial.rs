@@ -15,7 +15,10 @@ use serde_json::{Map, Value, value::RawValue};
 
 use crate::{
     EncodedObject, Object,
-    object::{MANAGED_FIELDS, facts, separate, write_json},
+    object::{
+        MANAGED_FIELDS, facts,
+        json_writer::{separate, write_json, write_string},
+    },
 };
 
 const SPEC: &str = "spec";
@@ -89,7 +92,7 @@ impl PartialObject {
             }
             left_out.next_if(|(left, _)| self.text[left.clone()] == *name.as_bytes());
             separate(out, &mut first);
-            write_json(out, name);
+            write_string(out, name);
             out.push(b':');
             write_json(out, value);
         }
