@@ -36,8 +36,8 @@ use self::{
 
 pub use companions::{CompanionClaim, companions};
 pub use losses::{
-    LossRehearsal, RehearsedMemory, changes_placement, may_worsen_losses, nodes_of_workload, volumes_by_node,
-    worsened_losses,
+    LossRehearsal, RehearsedMemory, affects_placement, changes_placement, may_worsen_losses, nodes_of_workload,
+    volumes_by_node, worsened_losses,
 };
 pub use moves::{VolumeGroup, fits_but_for_cordon, local_place};
 pub use reboots::plan_reboot;

@@ -31,7 +31,7 @@ use copepod_store::View;
 use serde_json::json;
 
 pub use self::{
-    changes::changes_placement,
+    changes::{affects_placement, changes_placement},
     memory::RehearsedMemory,
     owners::nodes_of_workload,
     volumes::volumes_by_node,

@@ -29,7 +29,7 @@ use copepod_controllers::nodes::rebalancing::{can_start_first, start};
 use copepod_scheduler::MeasuredMemory;
 use copepod_store::View;
 
-pub use self::eligibility::{is_paused, wakes};
+pub use self::eligibility::{is_paused, is_watched, wakes};
 use self::nodes::{ActiveNode, MEMORY_PERCENT_MAX};
 use crate::{
     drains::remove_webhooks,

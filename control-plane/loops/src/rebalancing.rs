@@ -106,7 +106,7 @@ impl RebalancingLoop {
     }
 
     async fn wait_for_change(&mut self, revision: Revision, due: Option<Timestamp>) {
-        let mut cursor = self.store.watch(None, revision);
+        let mut cursor = self.store.watch_keys(rebalancing::is_watched, revision);
         let pause = match due {
             Some(due) => Duration::try_from(due.duration_since(Timestamp::now())).unwrap_or_default(),
             None => Duration::MAX,

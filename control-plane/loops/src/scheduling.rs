@@ -10,7 +10,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use copepod_api::{AtomicHistogram, Backoff, Request, Status, Timestamp, resource::EVENTS};
+use copepod_api::{
+    AtomicHistogram, Backoff, Request, Status, Timestamp,
+    resource::{CONFIG_MAPS, EVENTS, SECRETS},
+};
 use copepod_scheduler::Scheduler;
 use copepod_store::ClusterStore;
 use futures::future::{BoxFuture, join_all};
@@ -71,7 +74,8 @@ async fn session(
 ) -> SchedulingEnd {
     let mut scheduler = Scheduler::with_isolation(isolation.clone());
     let view = store.view();
-    let mut cursor = store.watch(None, view.revision());
+    // The scheduler reads no configuration.
+    let mut cursor = store.watch_keys(|key| key.resource != CONFIG_MAPS && key.resource != SECRETS, view.revision());
     let mut events = Vec::new();
     let mut n_refusals = 0;
     // Whether the last round was rejected for a reason that a newer view does not remove.

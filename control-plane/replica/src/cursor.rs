@@ -9,12 +9,15 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
-use copepod_api::{Resource, Revision, Timestamp};
+use copepod_api::{Key, Resource, Revision, Timestamp};
 use copepod_base::lock;
 use copepod_store::{CompactedError, Cursor, EventLog, View, WatchEvent, cluster_store::BoxFuture};
 use tokio::sync::watch;
 
-use crate::{LogReserveLeft, RaftHalt, StateCheckpoint};
+use crate::{
+    LogReserveLeft, RaftHalt, StateCheckpoint,
+    key_watches::{KeyWatch, KeyWatches},
+};
 
 /// Events returned at once; the next call returns more.
 const EVENTS_A_ROUND: usize = 512;
@@ -32,6 +35,7 @@ pub struct PublishedState {
     changed: watch::Sender<Revision>,
     /// The same for the resources that have cursors, so that a write wakes only those that it concerns.
     changed_resources: Mutex<BTreeMap<Resource, watch::Sender<Revision>>>,
+    key_watches: KeyWatches,
     /// This server is the only member and leads, so its view contains every acknowledged write.
     is_sole: AtomicBool,
     /// While the log cannot grow: the message for clients.
@@ -58,6 +62,7 @@ impl PublishedState {
             view: ArcSwap::from_pointee(view),
             changed: watch::Sender::new(revision),
             changed_resources: Mutex::default(),
+            key_watches: KeyWatches::default(),
             is_sole: AtomicBool::new(false),
             full_disk: watch::Sender::new(None),
             reserve_left: Mutex::default(),
@@ -86,8 +91,11 @@ impl PublishedState {
     /// of each transaction.
     pub fn publish(&self, view: View, events: Vec<WatchEvent>, times: impl Iterator<Item = (Revision, Timestamp)>) {
         let (revision, now) = (view.revision(), view.at());
+        let previous = self.view.load().revision();
         let idle_seconds = now.duration_since(self.view.load().at()).as_secs();
         self.view.store(Arc::new(view));
+        self.key_watches.skip_unwanted(&events, previous, revision);
+
         let mut resources = Vec::new();
         for event in &events {
             if !resources.contains(&event.object.key.resource) {
@@ -108,6 +116,7 @@ impl PublishedState {
             history.1 = revision;
         }
         self.changed.send_replace(revision);
+        self.key_watches.wake_behind(revision);
         let senders = lock(&self.changed_resources);
         for sender in resources.iter().filter_map(|resource| senders.get(resource)) {
             sender.send_replace(revision);
@@ -122,6 +131,7 @@ impl PublishedState {
         self.view.store(Arc::new(view));
         let ended = std::mem::replace(&mut *self.history.write().unwrap_or_else(PoisonError::into_inner), beginning);
         self.changed.send_replace(revision);
+        self.key_watches.wake_behind(revision);
         for sender in lock(&self.changed_resources).values() {
             sender.send_replace(revision);
         }
@@ -139,6 +149,10 @@ impl PublishedState {
     pub fn watch(self: &Arc<Self>, resource: Option<Resource>, from: Revision) -> ReplicaCursor {
         let changes = resource.as_ref().map_or_else(|| self.changes(), |resource| self.changes_of(resource));
         ReplicaCursor { published: self.clone(), resource, position: from, has_read: false, is_at_end: false, changes }
+    }
+
+    pub fn watch_keys(self: &Arc<Self>, filter: fn(&Key) -> bool, from: Revision) -> Box<dyn Cursor> {
+        Box::new(KeyCursor { published: self.clone(), watch: self.key_watches.add(filter, from) })
     }
 
     fn changes_of(&self, resource: &Resource) -> watch::Receiver<Revision> {
@@ -225,6 +239,45 @@ impl Cursor for ReplicaCursor {
     }
 }
 
+/// A cursor of all resources that skips the writes in which no key passes its filter.
+struct KeyCursor {
+    published: Arc<PublishedState>,
+    watch: Arc<KeyWatch>,
+}
+
+impl KeyCursor {
+    fn read(&self) -> Result<Vec<WatchEvent>, CompactedError> {
+        let history = self.published.history.read().unwrap_or_else(PoisonError::into_inner);
+        let events = history.0.after_any(self.watch.position(), EVENTS_A_ROUND)?;
+        self.watch.advance(events.last().map_or(history.1, |event| event.revision));
+        Ok(events)
+    }
+}
+
+impl Cursor for KeyCursor {
+    fn next(&mut self) -> BoxFuture<'_, Result<Vec<WatchEvent>, CompactedError>> {
+        Box::pin(async move {
+            loop {
+                let events = self.read()?;
+                if !events.is_empty() {
+                    return Ok(events);
+                }
+                self.watch.behind.notified().await;
+            }
+        })
+    }
+
+    fn position(&self) -> Revision {
+        self.watch.position()
+    }
+}
+
+impl Drop for KeyCursor {
+    fn drop(&mut self) {
+        self.published.key_watches.remove(&self.watch);
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::{
@@ -233,7 +286,7 @@ mod tests {
     };
 
     use copepod_api::{
-        EncodedObject, Key, Op, Precondition, Txn,
+        EncodedObject, Op, Precondition, Txn,
         resource::{CONFIG_MAPS, PODS},
     };
 
@@ -279,6 +332,34 @@ mod tests {
         assert!(cursor.position() < Revision(7), "but not beyond an event that was not returned");
         (4..8).for_each(|hour| write(&published, CONFIG_MAPS, hour));
         assert!(cursor.take().is_err(), "that event was dropped");
+    }
+
+    #[test]
+    fn a_cursor_sleeps_through_other_keys_and_misses_nothing() {
+        let published = PublishedState::new(View::default());
+        let wakes = Arc::new(Wakes::default());
+        let waker = Waker::from(wakes.clone());
+        let context = &mut Context::from_waker(&waker);
+        let mut cursor = published.watch_keys(|key| key.resource == PODS, Revision::ZERO);
+
+        let mut next = cursor.next();
+        assert!(next.as_mut().poll(context).is_pending());
+        (0..4).for_each(|hour| write(&published, CONFIG_MAPS, hour));
+        assert_eq!(wakes.0.load(Ordering::Relaxed), 0);
+        assert!(published.watch(None, Revision::ZERO).take().is_err(), "the log has dropped its start");
+
+        // Neither a later write nor a dropped future loses an unread event.
+        write(&published, PODS, 3);
+        assert_eq!(wakes.0.load(Ordering::Relaxed), 1);
+        write(&published, CONFIG_MAPS, 3);
+        drop(next);
+        let polled = cursor.next().as_mut().poll(context);
+        assert!(matches!(polled, Poll::Ready(Ok(events)) if events[0].revision == Revision(5)));
+
+        let mut next = cursor.next();
+        assert!(next.as_mut().poll(context).is_pending());
+        published.restart(View::default().skip_to(Revision(9)));
+        assert!(matches!(next.as_mut().poll(context), Poll::Ready(Err(_))));
     }
 
     #[test]

@@ -12,6 +12,7 @@ mod encrypted_files;
 mod errors;
 mod halt;
 mod interface;
+mod key_watches;
 mod local_replicas;
 mod log;
 mod membership;

@@ -10,9 +10,9 @@ use std::{
 };
 
 use bytes::Bytes;
-use copepod_api::{ClusterGeneration, CollectMap, Resource, Revision, Timestamp, Txn};
+use copepod_api::{ClusterGeneration, CollectMap, Key, Resource, Revision, Timestamp, Txn};
 use copepod_encryption::DataKeys;
-use copepod_store::{LogProgress, LogStall, View, WatchEvent};
+use copepod_store::{Cursor, LogProgress, LogStall, View, WatchEvent};
 use tokio::sync::{oneshot, watch};
 
 use crate::{
@@ -273,6 +273,11 @@ impl Replica {
 
     pub fn watch(&self, resource: Option<Resource>, from: Revision) -> ReplicaCursor {
         self.published.watch(resource, from)
+    }
+
+    /// Implements `ClusterStore::watch_keys`.
+    pub fn watch_keys(&self, filter: fn(&Key) -> bool, from: Revision) -> Box<dyn Cursor> {
+        self.published.watch_keys(filter, from)
     }
 
     /// Takes messages of other members.

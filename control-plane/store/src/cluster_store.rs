@@ -5,7 +5,7 @@
 
 use std::{future::Future, pin::Pin};
 
-use copepod_api::{Request, Resource, Revision, Status, Timestamp, WriteResponse};
+use copepod_api::{Key, Request, Resource, Revision, Status, Timestamp, WriteResponse};
 
 use crate::{CompactedError, LogProgress, View, WatchEvent};
 
@@ -29,6 +29,12 @@ pub trait ClusterStore: Send + Sync + 'static {
 
     /// The events of a resource after `from`, as they happen. `None`: the events of all resources.
     fn watch(&self, resource: Option<Resource>, from: Revision) -> Box<dyn Cursor>;
+
+    /// Watches the objects whose keys pass a filter, so that other writes need not wake the reader. The cursor may
+    /// return other events too. The filter runs on the Raft thread for every event, so it must be cheap and never panic.
+    fn watch_keys(&self, _filter: fn(&Key) -> bool, from: Revision) -> Box<dyn Cursor> {
+        self.watch(None, from)
+    }
 
     /// The time of the transaction that led to a revision, as far back as `watch` reaches.
     fn time_of(&self, _revision: Revision) -> Option<Timestamp> {

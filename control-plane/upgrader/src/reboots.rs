@@ -5,7 +5,7 @@ mod commands;
 use std::{sync::Arc, time::Duration};
 
 use copepod_api::{
-    ClusterLevel, Status, StatusResult, Timestamp,
+    ClusterLevel, Key, Status, StatusResult, Timestamp,
     reboots::{BootReport, REFUSED, RebootOrder, RebootPhase, RollingReboot},
     resource::CONFIG_MAPS,
 };
@@ -86,12 +86,12 @@ impl ClusterUpgrades {
 
     /// Returns when the ConfigMap with the reboot may have changed since this view.
     async fn await_reboot(&self, view: View) {
-        let mut changes = self.store.watch(Some(CONFIG_MAPS), view.revision());
+        let mut changes = self.store.watch_keys(stores_reboot, view.revision());
 
         // A view that is kept would keep its objects in memory.
         drop(view);
         while let Ok(events) = changes.next().await {
-            if events.iter().any(|event| event.object.key.name() == ClusterLevel::CONFIG_MAP) {
+            if events.iter().any(|event| stores_reboot(&event.object.key)) {
                 return;
             }
         }
@@ -125,4 +125,8 @@ impl ClusterUpgrades {
             result => result.map(drop),
         }
     }
+}
+
+fn stores_reboot(key: &Key) -> bool {
+    key.resource == CONFIG_MAPS && key.name() == ClusterLevel::CONFIG_MAP
 }

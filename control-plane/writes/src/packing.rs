@@ -108,7 +108,7 @@ async fn pack_idle(store: &Arc<dyn ClusterStore>) {
 /// Packs objects until this task falls behind the event log.
 async fn session(store: &Arc<dyn ClusterStore>, resting: &mut ObjectPacker) {
     let view = store.view();
-    let mut events = store.watch(None, view.revision());
+    let mut events = store.watch_keys(|key| PACKED.contains(&key.resource), view.revision());
     for resource in &PACKED {
         let objects: Vec<_> = view.objects(resource, None).map(Arc::downgrade).collect();
         for turn in objects.chunks(BATCH_SIZE) {

@@ -21,7 +21,7 @@ use std::{
     time::Duration,
 };
 
-use copepod_api::{Request, Resource, Revision, Status, Timestamp, WriteResponse, time};
+use copepod_api::{Key, Request, Resource, Revision, Status, Timestamp, WriteResponse, time};
 use copepod_apiserver::Webhooks;
 use copepod_base::task;
 use copepod_registry::{DeferredWork, LineOutcome, PreparedTxn, TransactError, TxnEnv, WebhookAnswers};
@@ -259,6 +259,10 @@ impl ClusterStore for RaftClusterStore {
 
     fn watch(&self, resource: Option<Resource>, from: Revision) -> Box<dyn Cursor> {
         Box::new(self.replica.watch(resource, from))
+    }
+
+    fn watch_keys(&self, filter: fn(&Key) -> bool, from: Revision) -> Box<dyn Cursor> {
+        self.replica.watch_keys(filter, from)
     }
 
     fn time_of(&self, revision: Revision) -> Option<Timestamp> {

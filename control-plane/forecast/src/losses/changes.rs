@@ -1,7 +1,7 @@
 //! Tells the events that outdate a rehearsal from those that an idle cluster has all the time.
 
 use copepod_api::{
-    Object, Resource,
+    Key, Object, Resource,
     node::mesh::OFFLINE_GRACE_ANNOTATION,
     resource::{
         DEPLOYMENTS, NODES, PERSISTENT_VOLUMES, PODS, REPLICA_SETS, REPLICATION_CONTROLLERS, RESOURCE_QUOTAS,
@@ -15,9 +15,18 @@ use super::{memory::NodeSizeExcerpt, owners};
 /// The workloads whose pods the control plane replaces on other nodes.
 pub const REPLICATED: [Resource; 4] = [DEPLOYMENTS, REPLICA_SETS, REPLICATION_CONTROLLERS, STATEFUL_SETS];
 
+/// Returns whether any event of this object can pass `changes_placement`.
+pub fn affects_placement(key: &Key) -> bool {
+    [PODS, NODES, RESOURCE_QUOTAS, PERSISTENT_VOLUMES].contains(&key.resource) || REPLICATED.contains(&key.resource)
+}
+
 /// Whether an event may change what the loss of a node leads to.
 pub fn changes_placement(event: &WatchEvent) -> bool {
     let object = &*event.object;
+    if !affects_placement(&object.key) {
+        return false;
+    }
+
     let previous = event.previous.as_deref().filter(|_| event.kind == WatchEventKind::Modified);
 
     match &object.key.resource {

@@ -36,13 +36,19 @@ pub fn is_paused(view: &View) -> bool {
         || view.objects(&PODS, None).any(|pod| RebalancingMove::in_progress(&pod.meta).is_some())
 }
 
+/// Returns whether any event of this object can pass `wakes`.
+pub fn is_watched(key: &Key) -> bool {
+    if key.resource == CONFIG_MAPS {
+        return key.namespace() == ClusterLevel::NAMESPACE && key.name() == ClusterLevel::CONFIG_MAP;
+    }
+    [PODS, NODES, DEPLOYMENTS, RELEASES, RESOURCE_QUOTAS, POD_DISRUPTION_BUDGETS].contains(&key.resource)
+}
+
 /// Returns whether an event may have made a move possible. The periodic writes of an idle cluster do not.
 pub fn wakes(event: &WatchEvent) -> bool {
     let object = &event.object;
-    let resource = &object.key.resource;
-    if ![PODS, NODES].contains(resource) {
-        return [DEPLOYMENTS, RELEASES, RESOURCE_QUOTAS, POD_DISRUPTION_BUDGETS].contains(resource)
-            || *resource == CONFIG_MAPS && object.key == upgrade_key();
+    if ![PODS, NODES].contains(&object.key.resource) {
+        return is_watched(&object.key);
     }
 
     let Some(before) = event.previous.as_ref().filter(|_| event.kind == WatchEventKind::Modified) else { return true };

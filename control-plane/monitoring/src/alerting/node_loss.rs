@@ -17,7 +17,8 @@ use copepod_alerts::Symptom;
 use copepod_api::{Key, NodeReadiness, Request, Status, StatusResult, Timestamp, resource::NODES};
 use copepod_base::{lock, task};
 use copepod_forecast::{
-    LossRehearsal, RehearsedMemory, changes_placement, nodes_of_workload, volumes_by_node, worsened_losses,
+    LossRehearsal, RehearsedMemory, affects_placement, changes_placement, nodes_of_workload, volumes_by_node,
+    worsened_losses,
 };
 use copepod_problems::{Finding, LossReport, NodeLoss};
 use copepod_replica::Replica;
@@ -54,7 +55,7 @@ impl LossWatch {
     /// Rehearses whenever placement has changed and settled, while this server leads.
     pub(super) async fn run(&self, store: &dyn ClusterStore) {
         let _guard = ReportGuard(&self.latest);
-        let mut cursor = store.watch(None, store.view().revision());
+        let mut cursor = store.watch_keys(affects_placement, store.view().revision());
         let mut memory = RehearsedMemory::default();
         let mut memory_checks = tokio::time::interval(MEMORY_INTERVAL);
         let mut timing = RehearsalTiming::new(Instant::now());
@@ -65,7 +66,7 @@ impl LossWatch {
                 events = cursor.next() => match events {
                     Ok(events) => events.iter().any(changes_placement),
                     Err(_) => {
-                        cursor = store.watch(None, store.view().revision());
+                        cursor = store.watch_keys(affects_placement, store.view().revision());
                         true
                     }
                 },
@@ -73,7 +74,7 @@ impl LossWatch {
                 () = tokio::time::sleep_until(due.unwrap_or_else(Instant::now).into()), if due.is_some() => {
                     let began = Instant::now();
                     let view = store.view();
-                    cursor = store.watch(None, view.revision());
+                    cursor = store.watch_keys(affects_placement, view.revision());
                     memory = self.rehearse_all(view).await;
                     timing.note_rehearsal(began, Instant::now(), began.elapsed() >= REHEARSAL_TIMEOUT);
                     false
