@@ -130,14 +130,14 @@ impl OverloadGate {
         timeout(WAIT_TIMEOUT, admitted).await.is_ok()
     }
 
-    pub fn watch<'a>(&'a self, client: IpAddr, body: &'a ClientBody) -> PendingResponse<'a> {
-        PendingResponse { gate: self, client, body, since: Instant::now(), is_finished: false }
+    pub fn watch<'a>(&'a self, client: IpAddr, body: &'a ClientBody, since: Instant) -> PendingResponse<'a> {
+        PendingResponse { gate: self, client, body, since, is_finished: false }
     }
 
     fn note_response(&self, sent: Instant, now: Instant) {
         // Reading first keeps busy threads from writing to the same cache line for every request.
         let milliseconds = (sent - self.created).as_millis() as u64;
-        if now - sent < SLOW && milliseconds > self.fast_request_milliseconds.load(Ordering::Relaxed) {
+        if milliseconds > self.fast_request_milliseconds.load(Ordering::Relaxed) && now < sent + SLOW {
             self.fast_request_milliseconds.fetch_max(milliseconds, Ordering::Relaxed);
         }
 
@@ -346,7 +346,7 @@ mod tests {
         assert!(requests.iter_mut().all(|request| request.as_mut().poll(&mut cx).is_pending()));
 
         requests.truncate(2);
-        gate.watch(client(1), &ClientBody::new(IncomingBody::default(), 0, false)).finish();
+        gate.watch(client(1), &ClientBody::new(IncomingBody::default(), 0, false), Instant::now()).finish();
         assert!(requests[0].as_mut().poll(&mut cx).is_pending());
         assert!(requests[1].as_mut().poll(&mut cx).is_ready());
     }

@@ -71,10 +71,11 @@ pub async fn send(
         }
 
         let asked = {
+            let begun = Instant::now();
             // With HTTP/2 a pod is notified when a request is cancelled.
-            let pending = (!backend.speaks_http2()).then(|| endpoint.gate.watch(request.client, body));
+            let pending = (!backend.speaks_http2()).then(|| endpoint.gate.watch(request.client, body, begun));
             let asking = std::pin::pin!(ask(backend, &endpoint, request, body.reader(), is_upgrade));
-            let asked = within(try_deadline, unless_stalled(action.pod_timeouts, body, asking)).await.flatten();
+            let asked = within(try_deadline, unless_stalled(action.pod_timeouts, body, begun, asking)).await.flatten();
             if let Some(pending) = pending
                 && asked.is_some()
             {
@@ -154,11 +155,11 @@ async fn within<T>(deadline: Option<Instant>, future: impl Future<Output = T>) -
 async fn unless_stalled<F: Future + Unpin>(
     timeouts: Option<PodTimeouts>,
     body: &ClientBody,
+    begun: Instant,
     mut future: F,
 ) -> Option<F::Output> {
     let Some(timeouts) = timeouts else { return Some(future.await) };
     let [send, read] = [timeouts.send, timeouts.read].map(|seconds| Duration::from_secs(seconds.into()));
-    let begun = Instant::now();
     let mut next_look = begun + if body.is_empty() { read } else { send.min(read) };
     loop {
         if let Some(done) = lent_timer::until(next_look, &mut future).await {

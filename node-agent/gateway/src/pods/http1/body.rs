@@ -100,6 +100,7 @@ impl Http1Body {
 }
 
 /// Takes the next data of a body from `read`, if there is any. The body is complete when zero bytes are `left`.
+#[inline]
 pub fn decode_body(
     read: &mut BytesMut,
     left: &mut BodyLength,
