@@ -80,26 +80,31 @@ async fn read_message(request: Request, max: Duration) -> Result<Request, Status
 
 #[cfg(test)]
 mod tests {
+    use axum::body::Bytes;
     use copepod_api::Timestamp;
     use copepod_apiserver::Webhooks;
     use copepod_identity::CertificateAuthority;
     use copepod_membership::{join_service::JoinService, key_directory::KeyDirectory, pinned_connection};
     use copepod_nodes::NodeHub;
     use copepod_proto::{
+        ACCEPTS_PATCHES,
         nodes::{JoinRequest, RenewRequest, nodes_client::NodesClient},
-        peers::{PeerJoinRequest, peers_client::PeersClient},
+        peers::{PeerJoinRequest, RaftClosed, RaftMessage, peers_client::PeersClient},
     };
     use copepod_replica::{LocalReplicas, Replica, ReplicaConfig, ReplicaStart};
     use copepod_rpc::NodeTunnels;
     use copepod_writes::RaftClusterStore;
     use tokio::net::TcpListener;
     use tokio_util::sync::CancellationToken;
-    use tonic::Code;
+    use tonic::{Code, transport::Channel};
 
     use super::*;
 
-    #[tokio::test]
-    async fn who_has_no_certificate_is_heard_out_only_if_that_is_short() {
+    /// Serves `routes` on a loopback port, and runs `test` with a connection that has no client certificate.
+    async fn with_server(
+        routes: fn(NodeService, PeerService, Arc<LiveAuthority>) -> Router,
+        test: impl AsyncFnOnce(Channel),
+    ) {
         let dir = tempfile::tempdir().unwrap();
         let authority = Arc::new(CertificateAuthority::create(Timestamp::now()).unwrap());
         let (name, address) = ("s1".to_owned(), "s1:1".to_owned());
@@ -113,7 +118,7 @@ mod tests {
         keys.keep_authority(&authority.to_pem().0, &authority.to_pem().1).unwrap();
         let live = LiveAuthority::open(&keys, Default::default()).unwrap();
         let admission = Arc::new(JoinService::new(live.clone(), keys, store.clone(), replica.clone()));
-        let router = router(
+        let router = routes(
             NodeService::new(store, hub, admission.clone()),
             PeerService { replica: replica.clone(), admission, clocks: Arc::default(), hashes: Arc::default() },
             live.clone(),
@@ -130,20 +135,61 @@ mod tests {
         ));
 
         let channel = pinned_connection::connect_pinned(&address, &authority.fingerprint()).await.unwrap();
-        let (mut nodes, mut peers) = (NodesClient::new(channel.clone()), PeersClient::new(channel));
-        for (length, code) in [(4_000, Code::Unauthenticated), (1 << 20, Code::ResourceExhausted)] {
-            let text = "x".repeat(length);
-            let as_node = JoinRequest { token: text.clone(), ..JoinRequest::default() };
-            let as_server = PeerJoinRequest { token: text.clone(), ..PeerJoinRequest::default() };
-            let joining = [nodes.join(as_node).await.unwrap_err(), peers.join(as_server).await.unwrap_err()];
-            assert_eq!(joining.map(|status| status.code()), [code; 2], "{length} bytes");
-            let renewal =
-                nodes.renew(RenewRequest { certificate_request: text, ..RenewRequest::default() }).await.unwrap_err();
-            assert_eq!(renewal.code(), Code::Unauthenticated, "that needs a certificate");
-        }
+        test(channel).await;
+
         stop.cancel();
         serving.await.unwrap();
         replica.shutdown().await;
+    }
+
+    #[tokio::test]
+    async fn who_has_no_certificate_is_heard_out_only_if_that_is_short() {
+        with_server(router, async |channel: Channel| {
+            let (mut nodes, mut peers) = (NodesClient::new(channel.clone()), PeersClient::new(channel));
+            for (length, code) in [(4_000, Code::Unauthenticated), (1 << 20, Code::ResourceExhausted)] {
+                let text = "x".repeat(length);
+                let as_node = JoinRequest { token: text.clone(), ..JoinRequest::default() };
+                let as_server = PeerJoinRequest { token: text.clone(), ..PeerJoinRequest::default() };
+                let joining = [nodes.join(as_node).await.unwrap_err(), peers.join(as_server).await.unwrap_err()];
+                assert_eq!(joining.map(|status| status.code()), [code; 2], "{length} bytes");
+                let renewal = nodes
+                    .renew(RenewRequest { certificate_request: text, ..RenewRequest::default() })
+                    .await
+                    .unwrap_err();
+                assert_eq!(renewal.code(), Code::Unauthenticated, "that needs a certificate");
+            }
+        })
+        .await;
+    }
+
+    #[tokio::test]
+    async fn a_server_offers_patches_while_the_raft_stream_is_open_and_then_decodes_them() {
+        fn without_authorization(_: NodeService, peers: PeerService, _: Arc<LiveAuthority>) -> Router {
+            Routes::new(peers.service()).prepare().into_axum_router()
+        }
+
+        with_server(without_authorization, async |channel: Channel| {
+            let mut peers = PeersClient::new(channel);
+            let base = RaftMessage { messages: vec![Bytes::from_static(b"not Raft")], ..RaftMessage::default() };
+            let patch = RaftMessage { patch: Some(Bytes::new()), ..RaftMessage::default() };
+            let cases =
+                [(vec![base, patch.clone()], Ok(Some(RaftClosed {}))), (vec![patch], Err(Code::InvalidArgument))];
+
+            for (batches, expected) in cases {
+                let (outbox, outbound) = futures::channel::mpsc::unbounded::<RaftMessage>();
+                let response = peers.raft(outbound).await.unwrap();
+                assert!(response.metadata().contains_key(ACCEPTS_PATCHES));
+
+                for batch in batches {
+                    outbox.unbounded_send(batch).unwrap();
+                }
+                drop(outbox);
+
+                let end = response.into_inner().message().await;
+                assert_eq!(end.map_err(|status| status.code()), expected);
+            }
+        })
+        .await;
     }
 
     #[tokio::test]
