@@ -64,7 +64,7 @@ pub struct StandbyStatus {
     pub interval: Option<Duration>,
     pub reason: StandbyReason,
     pub message: String,
-    /// Since when it has been up to date, or has not.
+    /// When the standby last became up to date, stopped being up to date, or began to doubt its source.
     pub since: Timestamp,
 }
 
