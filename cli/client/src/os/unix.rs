@@ -17,7 +17,10 @@ use std::{
 use copepod_base::task;
 use futures::{Stream, stream};
 use jiff::tz::TimeZone;
-use nix::sys::termios::{SetArg, Termios, cfmakeraw, tcgetattr, tcsetattr};
+use nix::sys::{
+    signal::{SigHandler, Signal, raise},
+    termios::{SetArg, Termios, cfmakeraw, tcgetattr, tcsetattr},
+};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
@@ -45,6 +48,35 @@ pub fn stop_on_signal() -> CancellationToken {
         }
     }
     stop
+}
+
+/// Prints a notice when Ctrl-C ends the process.
+///
+/// The process still dies of the signal, because a shell continues its script after a command that only exits with 130.
+pub fn print_on_interrupt(notice: String) {
+    if !has_default_action(Signal::SIGINT) {
+        return;
+    }
+    let Ok(mut interrupts) = signal(SignalKind::interrupt()) else { return };
+
+    task::essential_until_done("interrupt notice", async move {
+        if interrupts.recv().await.is_some() {
+            let _ = writeln!(io::stderr(), "{notice}");
+            // SAFETY: the default action runs no code in this process.
+            let _ = unsafe { nix::sys::signal::signal(Signal::SIGINT, SigHandler::SigDfl) };
+            let _ = raise(Signal::SIGINT);
+        }
+    });
+}
+
+/// Returns false if a signal is handled or ignored. A script's background commands ignore SIGINT.
+fn has_default_action(kind: Signal) -> bool {
+    // SAFETY: all zeros are a valid `sigaction`, and without a new action the call only reads the current one.
+    unsafe {
+        let mut action: nix::libc::sigaction = std::mem::zeroed();
+        nix::libc::sigaction(kind as i32, std::ptr::null(), &raw mut action) == 0
+            && action.sa_sigaction == nix::libc::SIG_DFL
+    }
 }
 
 /// Runs a command in place of this process, with its streams, signals and exit status. Returns only if that fails.

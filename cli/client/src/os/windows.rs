@@ -68,6 +68,19 @@ pub fn stop_on_signal() -> CancellationToken {
     stop
 }
 
+pub fn print_on_interrupt(notice: String) {
+    /// The exit status of a process that does not handle Ctrl-C.
+    const STATUS_CONTROL_C_EXIT: u32 = 0xC000_013A;
+
+    let Ok(mut interrupts) = ctrl_c() else { return };
+    task::essential_until_done("interrupt notice", async move {
+        if interrupts.recv().await.is_some() {
+            eprintln!("{notice}");
+            std::process::exit(STATUS_CONTROL_C_EXIT.cast_signed());
+        }
+    });
+}
+
 pub fn replace_process(mut command: Command) -> io::Error {
     // The child gets Ctrl-C too, and decides whether to exit.
     let _interrupts = ctrl_c();
