@@ -47,10 +47,12 @@ pub fn min_uptime(template: &PodTemplateSpec) -> u32 {
     stated.unwrap_or(if has_probes { 0 } else { MIN_UPTIME_SECONDS })
 }
 
-/// When containers that run since then reach an uptime; `None` if they have.
+/// Returns when containers have certainly run for `seconds`, or `None` if they already have.
+///
+/// A start time is rounded down to a whole second, so the uptime counts from the end of that second.
 pub fn uptime_due(running_since: Option<Timestamp>, seconds: u32, now: Timestamp) -> Option<Timestamp> {
     let since = running_since.filter(|since| seconds > 0 && !time::is_future(*since, now))?;
-    since.checked_add(SignedDuration::from_secs(seconds.into())).ok().filter(|due| *due > now)
+    since.checked_add(SignedDuration::from_secs(i64::from(seconds) + 1)).ok().filter(|due| *due > now)
 }
 
 #[cfg(test)]
@@ -61,6 +63,16 @@ mod tests {
     fn a_clock_that_is_far_ahead_holds_nothing_up() {
         let at = |second: i64| Timestamp::from_second(second).ok();
         let due = |since: i64| uptime_due(at(since), 5, at(100).unwrap());
-        assert_eq!([95, 96, 103, 4000].map(due), [None, at(101), at(108), None]);
+        assert_eq!([94, 95, 103, 4000].map(due), [None, at(101), at(109), None]);
+    }
+
+    #[test]
+    fn a_container_that_started_late_in_a_second_is_watched_for_the_full_time() {
+        let recorded = Timestamp::from_second(100).ok();
+        let started = Timestamp::from_millisecond(100_999).unwrap();
+
+        let due = uptime_due(recorded, 5, started).unwrap();
+        assert!(due.duration_since(started) >= SignedDuration::from_secs(5));
+        assert_eq!(uptime_due(recorded, 0, started), None);
     }
 }

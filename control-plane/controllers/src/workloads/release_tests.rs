@@ -57,7 +57,7 @@ fn guarded(words: &str) -> ControllerFixture {
         web["spec"]["revisionHistoryLimit"] = json!(0);
     });
     world.release(WEB, "timed:1");
-    world.pass(5);
+    world.pass(6);
     world
 }
 
@@ -74,9 +74,9 @@ fn no_second_pod_goes_before_the_first_new_one_has_run_for_a_while() {
         let status = world.value(&world.key(key))["status"].take();
         assert!(status["availableReplicas"].as_u64().or(status["numberAvailable"].as_u64()) < Some(1), "{status}");
         world.release(key, "timed:2");
-        world.pass(4);
+        world.pass(5);
         assert_eq!(world.summary_of("pods"), during, "{fixture}");
-        world.pass(6);
+        world.pass(7);
         assert_eq!(world.summary_of("pods"), "2 × pod of timed:2", "{fixture}");
     }
 }
@@ -91,7 +91,7 @@ fn a_release_that_crashes_gets_no_traffic_and_stays_rolled_back() {
     assert_eq!((ready.len(), ready.filter(|is_ready| *is_ready).count()), (3, 2));
     world.crash("timed:2", "Error");
     world.edit(WEB, |web| web["spec"]["replicas"] = json!(3));
-    world.pass(10);
+    world.pass(12);
     assert_eq!(world.summary_of("pods"), "3 × pod of timed:1");
     let told = world.progress();
     assert!(told.starts_with("ProgressDeadlineExceeded Revision 2 failed: container c exited with code 3"), "{told}");
@@ -100,7 +100,7 @@ fn a_release_that_crashes_gets_no_traffic_and_stays_rolled_back() {
     world.bounds("web", 3, 4);
     world.release(WEB, "timed:3");
     assert!(!world.progress().contains("Exceeded"));
-    world.pass(15);
+    world.pass(18);
     assert_eq!(world.summary_of("pods"), "3 × pod of timed:3");
 }
 
@@ -116,12 +116,12 @@ fn after_the_rollout_only_repeated_crashes_count_while_the_release_is_watched() 
     ] {
         let mut world = guarded(words);
         world.release(WEB, "timed:2");
-        world.pass(10);
+        world.pass(12);
         assert_eq!(world.summary_of("pods"), "2 × pod of timed:2");
         world.wait(wait.into());
         world.restart("timed:2", reason, code, n_restarts);
         assert!(world.summary_of("pods").contains(runs), "at once");
-        world.pass(10);
+        world.pass(12);
         assert_eq!(
             world.summary_of("pods"),
             format!("2 × pod of {runs}"),
@@ -135,7 +135,7 @@ fn a_node_that_restarts_fails_no_release() {
     let runs_after = |happen: fn(&mut ControllerFixture)| {
         let mut world = guarded("1");
         world.release(WEB, "timed:2");
-        world.pass(10);
+        world.pass(12);
         happen(&mut world);
         world.summary_of("pods")
     };
@@ -155,7 +155,7 @@ fn a_node_that_restarts_fails_no_release() {
 #[test]
 fn what_may_pass_gets_time() {
     let waiting = |reason: &str, message: &str| json!({"name": "c", "state": {"waiting": {"reason": reason, "message": message}}});
-    let running = json!({"name": "c", "state": {"running": {"startedAt": "2001-09-09T01:46:45Z"}}});
+    let running = json!({"name": "c", "state": {"running": {"startedAt": "2001-09-09T01:46:46Z"}}});
     for (container, seconds) in [
         (waiting("CreateContainerConfigError", "secret a not found"), 10),
         (waiting("ErrImagePull", "it does not exist"), 10),
@@ -217,6 +217,6 @@ fn the_good_template_ends_a_rollback_and_the_bad_one_is_then_tried_again() {
     world.release(WEB, "timed:1");
     assert!(world.progress().starts_with("NewReplicaSetAvailable"));
     world.release(WEB, "timed:2");
-    world.pass(5);
+    world.pass(6);
     assert_eq!(world.summary_of("pods"), "pod of timed:2");
 }

@@ -21,9 +21,9 @@ const QUOTAS: Resource = Resource::known("", "resourcequotas");
 /// are being bound, as often as the slowest rollout needs.
 const RETRY_AFTER: u64 = 15 * SECOND;
 const RETRIES_MAX: u32 = SLOWEST_ROLLOUT.div_ceil(RETRY_AFTER) as u32;
-/// Each new pod of the largest Deployment has to reach its minimum uptime, and it takes up to two seconds to stop the
-/// old pod and start the new one.
-const SLOWEST_ROLLOUT: u64 = NODES_MAX * REPLICAS_PER_NODE_MAX * (MIN_UPTIME_SECONDS as u64 + 2) * SECOND;
+/// Each new pod of the largest Deployment has to reach its minimum uptime, which rounding extends by up to a second.
+/// It takes up to two more seconds to stop the old pod and start the new one.
+const SLOWEST_ROLLOUT: u64 = NODES_MAX * REPLICAS_PER_NODE_MAX * (MIN_UPTIME_SECONDS as u64 + 3) * SECOND;
 
 impl SimWorld {
     pub(super) fn judge_cluster(&mut self, n_retries: u32, n_bound_before: u64) {
