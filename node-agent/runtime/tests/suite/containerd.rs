@@ -20,13 +20,16 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::{
     contract,
-    world::{IMAGE, RuntimeFixture, TestedRuntime, processes_of, words},
+    world::{IMAGE, RuntimeFixture, TestedRuntime, children_of, kill_all, processes_of, words},
 };
 
 const PAUSE: &str = "localhost/pause:test";
 
 /// The first process of the namespaces restarts containerd when it ends, as an init system would.
 const SUPERVISE: &str = "ip link set lo up; while true; do containerd --config \"$0\" >> \"$1\" 2>&1; done";
+
+const START_TIMEOUT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub struct Daemon {
     directory: PathBuf,
@@ -36,15 +39,18 @@ pub struct Daemon {
 impl Drop for Daemon {
     fn drop(&mut self) {
         // The kernel kills all processes of a PID namespace with its first one, whose parent ends after that.
-        let own = self.process.id();
-        let first = fs::read_to_string(format!("/proc/{own}/task/{own}/children")).unwrap_or_default();
-        let _ = Command::new("kill").arg("-9").args(first.split_whitespace()).status();
+        let first = children_of(self.process.id());
+        if first.is_empty() {
+            // `unshare` has ended or has not forked yet. `--kill-child` covers a fork in the meantime.
+            let _ = self.process.kill();
+        }
+        kill_all(&first);
         let _ = self.process.wait();
     }
 }
 
 impl Daemon {
-    fn start(directory: &Path, root: &Path) -> Daemon {
+    async fn start(directory: &Path, root: &Path) -> Daemon {
         let of = |name: &str| directory.join(name).display().to_string();
         fs::create_dir_all(of("cni")).unwrap();
         fs::write(of("cni/10-test.conflist"), network(&of("addresses"))).unwrap();
@@ -58,7 +64,11 @@ impl Daemon {
             .spawn()
             .expect("unshare and containerd are installed");
         let daemon = Daemon { directory: directory.into(), process };
-        daemon.import(root);
+
+        if tokio::time::timeout(START_TIMEOUT, daemon.import(root)).await.is_err() {
+            let log = fs::read_to_string(of("containerd.log")).unwrap_or_default();
+            panic!("containerd does not serve the test images through CRI: {log}");
+        }
         daemon
     }
 
@@ -66,23 +76,35 @@ impl Daemon {
         self.directory.join("containerd/c.sock")
     }
 
-    /// Imports both images, as soon as it answers.
-    fn import(&self, root: &Path) {
+    /// Imports both images, and waits until CRI has them. The CRI plugin learns of an import from an event, which
+    /// arrives later and can be missed while the plugin starts.
+    async fn import(&self, root: &Path) {
         let archive = self.directory.join("images.tar");
         write_images(&archive, root);
-        for _ in 0..400 {
-            let ctr = command("ctr")
-                .args(["--address", &self.socket().display().to_string(), "--namespace", "k8s.io", "images", "import"])
-                .arg(&archive)
-                .output()
-                .expect("ctr is installed");
-            if ctr.status.success() {
-                return;
+        let cri = self.until_serving().await;
+
+        let ctr = command("ctr")
+            .args(["--address", &self.socket().display().to_string(), "--namespace", "k8s.io", "images", "import"])
+            .arg(&archive)
+            .output()
+            .expect("ctr is installed");
+        assert!(ctr.status.success(), "{}", String::from_utf8_lossy(&ctr.stderr));
+
+        for name in [PAUSE, IMAGE] {
+            while cri.image(name).await.unwrap().is_none() {
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
-            std::thread::sleep(Duration::from_millis(50));
         }
-        let log = fs::read_to_string(self.directory.join("containerd.log")).unwrap_or_default();
-        panic!("containerd does not start: {log}");
+    }
+
+    /// Waits until the CRI plugin has initialized. It refuses all calls before that.
+    async fn until_serving(&self) -> CriClient {
+        loop {
+            if let Ok(cri) = CriClient::connect(&self.socket(), "fixture").await {
+                return cri;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
     }
 
     /// Kills containerd. Its shims and containers live on, and the supervisor starts it again.
@@ -193,7 +215,7 @@ impl ContainerdSubject {
 
 impl TestedRuntime for ContainerdSubject {
     async fn new(directory: &Path, node: &str, root: &Path) -> ContainerdSubject {
-        ContainerdSubject::open(Arc::new(Daemon::start(directory, root)), node).await
+        ContainerdSubject::open(Arc::new(Daemon::start(directory, root).await), node).await
     }
 
     async fn again(&self) -> ContainerdSubject {

@@ -57,12 +57,27 @@ struct Orphans {
 impl Drop for Orphans {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            let shims = Command::new("pgrep").arg("-f").arg(&self.directory).output().unwrap();
-            let shims = String::from_utf8_lossy(&shims.stdout).into_owned();
-            let _ =
-                Command::new("kill").arg("-9").args(shims.split_whitespace()).args(processes_of(&self.node)).status();
+            let shims = pgrep("-f", &self.directory.display().to_string());
+            kill_all(&[shims, processes_of(&self.node)].concat());
         }
     }
+}
+
+/// Kills these processes, if there are any.
+pub fn kill_all(pids: &[String]) {
+    if !pids.is_empty() {
+        let _ = Command::new("kill").arg("-9").args(pids).status();
+    }
+}
+
+/// Returns the children of a process. Not every kernel lists them in `/proc/PID/task/PID/children`.
+pub fn children_of(pid: u32) -> Vec<String> {
+    pgrep("-P", &pid.to_string())
+}
+
+fn pgrep(option: &str, value: &str) -> Vec<String> {
+    let found = Command::new("pgrep").args([option, value]).output().expect("pgrep is installed");
+    String::from_utf8_lossy(&found.stdout).split_whitespace().map(str::to_owned).collect()
 }
 
 /// The processes in the cgroups of a node's pods.
