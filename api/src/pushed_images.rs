@@ -11,6 +11,9 @@ use sha2::{Digest, Sha256};
 
 use crate::{Key, NodeReadiness, Object, Resource, json};
 
+/// The host in the names of the example images. No registry serves it, so such an image has to be pushed.
+pub const PLACEHOLDER_REGISTRY: &str = "copepod.local";
+
 /// The group and the resource that a CustomResourceDefinition defines in every cluster.
 pub const PUSHED_IMAGES: Resource = Resource::known("copepod.io", "pushedimages");
 

@@ -6,11 +6,11 @@ use copepod_api::{
     CollectMap, Key, Revision, Timestamp,
     k8s_openapi::api::core::v1::{ConfigMap, Pod},
     pod,
-    resource::PODS,
+    resource::{BACKUP_SCHEDULES, PODS},
     time,
 };
 use copepod_controllers::storage::claim_users;
-use copepod_diagnosis::{Cause, Finding, FindingSubject, diagnose};
+use copepod_diagnosis::{Cause, Finding, FindingSubject, diagnose, is_backed_up_only_locally};
 use copepod_problems::{
     ALERTS_NAMESPACE, Alert, AlertRule, AlertSeverity, AlertSilence, LEDGER_CONFIG_MAP, LEDGER_KEY, refused_nodes_key,
 };
@@ -102,6 +102,12 @@ pub fn alert_for_reader_of_pods(alert: Alert, view: &View, may_read: &dyn Fn(&Ke
     let message = format!("not Ready, and it has pods of {namespace}, such as {pod}");
     let cure = format!("see whether they were replaced with `copepod get pods -n {namespace}`; tell an administrator");
     Some(Alert { message, cure, ..alert })
+}
+
+/// Returns whether the diagnosis of a PVC already reports the missing backup that this alert is about.
+pub fn repeats_diagnosis(alert: &Alert, view: &View) -> bool {
+    alert.name == AlertRule::VOLUME_NOT_BACKED_UP.name
+        && view.object(&alert.object.key()).is_some_and(|claim| is_backed_up_only_locally(view, claim))
 }
 
 /// The alert as a finding, if a diagnosis cannot see its symptom.
@@ -323,15 +329,21 @@ fn grace_after_election(name: &str) -> i64 {
 }
 
 /// Returns the message and the fix of a symptom, or `None` if neither it nor its diagnosis has any.
-pub(crate) fn current_text(view: &View, symptom: &Symptom, now: Timestamp) -> Option<(String, String)> {
+/// The fix is complete, and includes the repository of a backup schedule only if `may_read` permits that.
+pub(crate) fn current_text(
+    view: &View,
+    symptom: &Symptom,
+    may_read: &dyn Fn(&Key) -> bool,
+    now: Timestamp,
+) -> Option<(String, String)> {
     // An object that makes its diagnosis panic still gets its alert, and so do all others.
-    let cause = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| explain(view, symptom, now)));
+    let cause = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| explain(view, symptom, may_read, now)));
     let (message, cure) = match (symptom.text.clone(), cause.unwrap_or(None)) {
         (Some((count, _)), Some((cause, cure))) => (format!("{count}; {cause}"), cure),
         (text, cause) => text.or(cause)?,
     };
 
-    Some((one_line(&message), one_line(&cure)))
+    Some((short_line(&message), one_line(&cure)))
 }
 
 /// Returns whether the cause of a symptom comes from a diagnosis. Other symptoms state it in their own text.
@@ -353,23 +365,36 @@ fn ask_why(symptom: &Symptom) -> String {
 
 pub(crate) fn one_line(text: &str) -> String {
     let words = text.split(|it: char| it.is_whitespace() || it.is_control()).filter(|it| !it.is_empty());
-    let text = words.collect::<Vec<_>>().join(" ");
+    words.collect::<Vec<_>>().join(" ")
+}
+
+/// Returns the text as one line that fits into the ledger.
+pub(crate) fn short_line(text: &str) -> String {
+    let text = one_line(text);
     text[..text.floor_char_boundary(TEXT_BYTES_MAX)].to_owned()
 }
 
 fn start(view: &View, symptom: &Symptom, since: Timestamp, now: Timestamp) -> Alert {
-    let (message, cure) = current_text(view, symptom, now).unwrap_or_else(|| unknown_cause(symptom));
+    let (message, cure) = current_text(view, symptom, &|_| false, now).unwrap_or_else(|| unknown_cause(symptom));
+    let cure = short_line(&cure);
     let AlertRule { name, severity, .. } = symptom.rule;
     let (object, told) = (symptom.object.clone(), BTreeSet::new());
     Alert { name: name.to_owned(), severity, object, message, cure, since, ended: None, told }
 }
 
 /// The message and the cure of an alert, from the diagnosis.
-fn explain(view: &View, symptom: &Symptom, now: Timestamp) -> Option<(String, String)> {
+fn explain(
+    view: &View,
+    symptom: &Symptom,
+    may_read: &dyn Fn(&Key) -> bool,
+    now: Timestamp,
+) -> Option<(String, String)> {
     if !needs_diagnosis(symptom) {
         return None;
     }
-    let mut findings = diagnose(view, &symptom.source, &|key| may_quote(key, symptom), now);
+
+    let is_readable = |key: &Key| may_quote(key, symptom) || key.resource == BACKUP_SCHEDULES && may_read(key);
+    let mut findings = diagnose(view, &symptom.source, &is_readable, now);
     // Only an OOM kill is an alert when it is over.
     let is_oom = symptom.rule == AlertRule::OOM_KILLED;
     let is_cause = |cause: Cause| ![Cause::Hidden, Cause::Remark].contains(&cause);

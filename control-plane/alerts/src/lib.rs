@@ -31,7 +31,7 @@ pub use copepod_problems::{
     StatusVerdict, refused_nodes_key,
 };
 pub use disk_trend::{DiskForecast, DiskTrend};
-pub use ledger::{AlertLedger, alert_as_finding, alert_for_reader_of_pods};
+pub use ledger::{AlertLedger, alert_as_finding, alert_for_reader_of_pods, repeats_diagnosis};
 pub use open_alerts::{DIAGNOSES_MAX, OpenAlert};
 pub use receiver_health::{alerts_reach_nobody, receiver_symptoms, recovery_probe};
 pub use receiver_networks::{ReceiverNetworks, as_routed};

@@ -79,7 +79,7 @@ impl OpenAlert {
             if let Some((message, cure)) = &symptom.text
                 && !ledger::needs_diagnosis(symptom)
             {
-                entry.alert.message = ledger::one_line(message);
+                entry.alert.message = ledger::short_line(message);
                 entry.alert.cure = ledger::one_line(cure);
             }
         }
@@ -87,14 +87,14 @@ impl OpenAlert {
     }
 
     /// Replaces the text with that of a new diagnosis, if the alert needs one and it finds a cause.
-    pub fn diagnose(&mut self, view: &View, now: Timestamp) {
+    pub fn diagnose(&mut self, view: &View, may_read: &dyn Fn(&Key) -> bool, now: Timestamp) {
         let Some(source) = self.source.clone() else { return };
         let mut rules = AlertRule::ALL.iter().copied().chain([REPLICAS_NOT_READY]);
         let Some(rule) = rules.find(|rule| rule.name == self.alert.name) else { return };
         let symptom = Symptom { rule, object: self.alert.object.clone(), text: self.text.clone(), source };
 
         if ledger::needs_diagnosis(&symptom)
-            && let Some((message, cure)) = ledger::current_text(view, &symptom, now)
+            && let Some((message, cure)) = ledger::current_text(view, &symptom, may_read, now)
         {
             self.alert.message = message;
             self.alert.cure = cure;
@@ -128,7 +128,7 @@ impl OpenAlert {
             name: symptom.rule.name.to_owned(),
             severity: symptom.rule.severity,
             object: symptom.object.clone(),
-            message: ledger::one_line(&message),
+            message: ledger::short_line(&message),
             cure: ledger::one_line(&cure),
             since,
             ended: None,

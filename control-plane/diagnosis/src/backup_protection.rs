@@ -7,21 +7,27 @@ use copepod_api::{
     resource::BACKUP_SCHEDULES,
 };
 use copepod_problems::{Cause, Finding};
+use copepod_store::View;
 use serde_json::Value;
 
 use crate::inquiry::Inquiry;
 
 /// Reports a PVC whose only backups are on the cluster's own machines. It reveals no schedule or destination.
 pub fn explain(inquiry: &mut Inquiry<'_>, claim: &Object) {
-    let schedules = inquiry.view.objects(&BACKUP_SCHEDULES, None).map(|schedule| schedule.value());
-    let own: Vec<&Value> = schedules.filter(|schedule| saves(schedule, claim)).collect();
-    if !has_only_local_backups(&own) || !needs_backup(&claim.to_value()) {
+    if !is_backed_up_only_locally(inquiry.view, claim) {
         return;
     }
 
     let message = "its backups are on the same machine as the cluster, and would be lost with it";
     let cure = format!("an administrator can run `copepod backup schedule offsite {SUGGESTED_DESTINATION}`");
     inquiry.findings.push(Finding::new(Cause::Condition, claim, message).cure(cure));
+}
+
+/// Returns whether a PVC needs a backup, and has backups only on the cluster's own machines.
+pub fn is_backed_up_only_locally(view: &View, claim: &Object) -> bool {
+    let schedules = view.objects(&BACKUP_SCHEDULES, None).map(|schedule| schedule.value());
+    let own: Vec<&Value> = schedules.filter(|schedule| saves(schedule, claim)).collect();
+    has_only_local_backups(&own) && needs_backup(&claim.to_value())
 }
 
 fn saves(schedule: &Value, claim: &Object) -> bool {

@@ -12,6 +12,7 @@ use copepod_api::{
         obstacles::{self, PullFailureKind, StartObstacle, VolumeFailureKind},
         status,
     },
+    pushed_images::PLACEHOLDER_REGISTRY,
     time::{SignedDuration, rfc3339},
 };
 use copepod_problems::{Cause, ContainerLogChoice, Finding};
@@ -114,12 +115,13 @@ impl PodEvidence<'_> {
 
     fn pull_cure(&self, kind: PullFailureKind, image: &str) -> String {
         let node = self.node();
+        let push = format!("run `copepod image push {image} -n {}`", self.object.key.namespace());
+        let has_no_registry = image.split_once('/').is_some_and(|(host, _)| host == PLACEHOLDER_REGISTRY);
+
         match kind {
+            PullFailureKind::NeverPull | PullFailureKind::RegistryUnreachable if has_no_registry => push,
             PullFailureKind::InvalidName => "use an image name of the form registry/name:tag".to_owned(),
-            PullFailureKind::NeverPull => {
-                let namespace = self.object.key.namespace();
-                format!("run `copepod image push {image} -n {namespace}`, or set imagePullPolicy to IfNotPresent")
-            }
+            PullFailureKind::NeverPull => format!("{push}, or set imagePullPolicy to IfNotPresent"),
             PullFailureKind::NotFound => "check the image name and tag, or push the image to its registry".to_owned(),
             PullFailureKind::AccessDenied => {
                 "check the image name; a private registry requires imagePullSecrets with valid credentials".to_owned()

@@ -43,6 +43,7 @@ use copepod_api::{
 use copepod_store::View;
 use serde_json::json;
 
+pub use backup_protection::is_backed_up_only_locally;
 pub use commands::patch_command;
 pub use conditions::{NAME_SERVERS_DOWN, PODS_UNREACHABLE, is_unhealthy};
 pub use copepod_problems::{Cause, ContainerLogChoice, Finding, FindingSubject};

@@ -4,7 +4,6 @@ use copepod_api::{
     Key, NodeReadiness, Object, Timestamp,
     pushed_images::PushedImage,
     resource::{NODES, PERSISTENT_VOLUME_CLAIMS},
-    shell_word,
     standby::{STANDBY_LEVEL, StandbyStatus},
     volume_state::ClaimMarks,
 };
@@ -13,15 +12,14 @@ use copepod_store::View;
 
 use crate::inquiry::Inquiry;
 
-/// A restore from the schedule that has saved volumes last. Alerts, and readers who may not read that schedule, must not
-/// learn its repository. They are sent to the diagnosis of `subject`, which has the same cure.
+/// A restore from the schedule that has saved volumes last. Notifications, and readers who may not read that schedule,
+/// must not learn its repository. They are sent to the diagnosis of `subject`, which has the same cure.
 fn command(inquiry: &Inquiry<'_>, arguments: &str, subject: &str) -> String {
     match repositories::latest_with_volumes(inquiry.view, inquiry.may_read) {
-        Some(repository) => format!("`copepod restore {} {arguments}`", shell_word(&repository)),
         None if repositories::latest_with_volumes(inquiry.view, &|_| true).is_some() => {
             format!("the restore command from an administrator's `copepod why {subject}`")
         }
-        None => format!("`copepod restore BACKUP {arguments}`"),
+        repository => repositories::restore_hint(repository.as_deref(), arguments),
     }
 }
 

@@ -530,7 +530,7 @@ fn an_image_that_no_node_serves_names_its_restore() {
         object("backupschedules.copepod.io", "BackupSchedule", "nightly", schedule),
     ];
     let cures = found_by(&|_| true, objects).remove(0).cures.concat();
-    assert!(cures.ends_with("`copepod restore /b/ -n shop --volumes all`"), "{cures}");
+    assert!(cures.contains("`copepod restore /b/ -n shop --volumes all`"), "{cures}");
 }
 
 #[test]
@@ -627,4 +627,18 @@ fn a_pod_with_volumes_on_two_nodes_is_advised_to_move_one() {
     let finding = found_by(&|_| true, objects).into_iter().find(|it| it.cause == Cause::Unschedulable).unwrap();
     assert_eq!(finding.details, ["PVC data is on n1", "PVC rep is on n1", "PVC up is on n2"]);
     assert!(finding.cures.concat().contains("`copepod volume move up -n shop --to n1`"), "{finding:?}");
+}
+
+#[test]
+fn an_image_without_a_registry_has_to_be_pushed() {
+    for (image, hint) in
+        [("copepod.local/web:1", "`copepod image push copepod.local/web:1 -n shop`"), ("registry.test/web:1", "DNS")]
+    {
+        let mut waiting = pod(json!({"image": image, "state": {"waiting": {"reason": "ErrImagePull"}}})).to_value();
+        waiting["status"]["conditions"] =
+            json!([{"type": "image.copepod.io/main", "status": "False", "reason": "RegistryUnreachable"}]);
+
+        let findings = found_by(&|_| true, vec![object("pods", "Pod", "web", waiting)]);
+        assert!(findings.iter().flat_map(|it| &it.cures).any(|cure| cure.contains(hint)), "{findings:?}");
+    }
 }

@@ -46,7 +46,7 @@ fn held(view: &View, claim: &Object) -> Option<Symptom> {
 fn lost(view: &View, claim: &Object) -> Option<Symptom> {
     let message = format!("its volume is lost: the directory is missing on node {}", node_without_volume(view, claim)?);
     let cure = format!(
-        "an administrator gets the commands that bring the data back from `copepod why pvc/{} -n {}`",
+        "`copepod why pvc/{} -n {}` lists the commands that bring the data back",
         claim.key.name(),
         claim.key.namespace()
     );

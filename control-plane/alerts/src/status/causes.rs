@@ -80,7 +80,7 @@ pub(super) fn problems(
     let mut groups = group(alerts, &dependencies);
     groups.sort_by_cached_key(|group| (group.is_silenced(&silences), !group.is_critical(&silences)));
     for group in groups.iter_mut().take(DIAGNOSES_MAX) {
-        group.cause.diagnose(view, question.now);
+        group.cause.diagnose(view, question.may_read, question.now);
     }
 
     groups.into_iter().map(|group| group.into_problem(&silences)).collect()

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use copepod_api::{Key, Object, Revision};
+use copepod_api::{Key, Object, Revision, persistent_volumes, resource::BACKUP_SCHEDULES};
 use copepod_problems::{ApplicationHealth, LEDGER_CONFIG_MAP, StatusOverview, StatusVerdict};
 use copepod_store::View;
 use serde_json::json;
 
 use crate::{
-    AlertLedger, OpenAlert, SiteWatch, StatusQuestion, symptoms,
+    AlertLedger, OpenAlert, SiteWatch, StatusQuestion, repeats_diagnosis, symptoms,
     tests::{at, crashing, node, object, owned_by, pod},
 };
 
@@ -193,4 +193,52 @@ fn an_application_with_a_stopped_service_is_not_ready() {
     let status = overview(&View::restore(Revision(1), at(0), objects), Vec::new());
     let shop = &status.applications[0];
     assert_eq!((shop.state, shop.pods.ready, shop.pods.total), (ApplicationHealth::Stopped, 2, 3));
+}
+
+#[test]
+fn a_reader_of_the_schedule_gets_the_complete_restore_command() {
+    let repository = "/private".repeat(100);
+    let local = json!({"driver": persistent_volumes::LOCAL_PROVISIONER, "volumeHandle": "data"});
+    let volume = json!({"csi": local, "nodeAffinity": persistent_volumes::affinity_to("n1")});
+    let objects = [
+        node("n1", "Unknown"),
+        object("PersistentVolume", "data", json!({"metadata": {"namespace": ""}, "spec": volume})),
+        object("BackupSchedule.copepod.io", "nightly", json!({"spec": {"destination": repository, "volumes": "all"}})),
+    ];
+    let view = View::restore(Revision(1), at(0), objects);
+
+    let mut ledger = AlertLedger::default();
+    observe(&mut ledger, &view, 0);
+    let alerts = observe(&mut ledger, &view, 130);
+    assert!(!ledger.alerts.is_empty() && ledger.alerts.iter().all(|alert| !alert.cure.contains("/private")));
+
+    for is_administrator in [true, false] {
+        let may_read = |key: &Key| is_administrator || key.resource != BACKUP_SCHEDULES;
+        let question = StatusQuestion { view: &view, namespace: None, may_read: &may_read, now: at(200) };
+        let hints: String =
+            question.answer(alerts.clone(), Vec::new()).problems.into_iter().map(|it| it.cure).collect();
+
+        assert_eq!(hints.contains(&repository), is_administrator, "{hints}");
+        assert_eq!(hints.contains("an administrator's"), !is_administrator, "{hints}");
+        assert!(hints.contains("`copepod delete node n1`"), "{hints}");
+    }
+}
+
+#[test]
+fn a_missing_backup_is_reported_by_either_the_diagnosis_or_the_alert() {
+    for (volumes, is_diagnosed) in [("all", true), ("app=other", false)] {
+        let status = json!({"conditions": [{"type": "OffMachine", "status": "False"}]});
+        let schedule = json!({"spec": {"destination": "/backups", "volumes": volumes}, "status": status});
+        let claim = json!({"spec": {"volumeName": "data"}, "status": {"phase": "Bound"}});
+        let objects =
+            [object("PersistentVolumeClaim", "data", claim), object("BackupSchedule.copepod.io", "nightly", schedule)];
+        let view = View::restore(Revision(1), at(0), objects);
+
+        let alerts = observe(&mut AlertLedger::default(), &view, 0);
+        let alert = &alerts.iter().find(|open| open.alert.name == "VolumeNotBackedUp").unwrap().alert;
+        let findings = copepod_diagnosis::diagnose(&view, &alert.object.key(), &|_| true, at(0));
+
+        assert_eq!(findings.iter().any(|it| it.message.contains("same machine")), is_diagnosed, "{findings:?}");
+        assert_eq!(repeats_diagnosis(alert, &view), is_diagnosed);
+    }
 }

@@ -1,6 +1,6 @@
 //! The backup repository that cures name.
 
-use copepod_api::{Key, Object, Timestamp, json::text_at, resource::BACKUP_SCHEDULES};
+use copepod_api::{Key, Object, Timestamp, backups::S3_SCHEME, json::text_at, resource::BACKUP_SCHEDULES, shell_word};
 use copepod_store::View;
 
 /// That of the schedule that has saved volumes last, among those that the reader may read.
@@ -16,6 +16,18 @@ pub fn restore_command(view: &View, namespace: &str, claim: &str) -> String {
         format!("copepod volume restore {claim} -n {namespace}")
     } else {
         format!("copepod restore BACKUP -n {namespace} --volumes metadata.name={claim}")
+    }
+}
+
+/// Returns a quoted `copepod restore` command for a hint. Without a schedule, only the user knows the repository.
+///
+/// A repository in S3 always has a password. Whether a directory has one is sealed in its schedule.
+pub fn restore_hint(repository: Option<&str>, arguments: &str) -> String {
+    let place = repository.map_or_else(|| "BACKUP".to_owned(), shell_word);
+    if repository.is_some_and(|it| it.starts_with(S3_SCHEME)) {
+        format!("`copepod restore {place} --password-file FILE {arguments}`")
+    } else {
+        format!("`copepod restore {place} {arguments}` (with --password-file for an encrypted backup)")
     }
 }
 

@@ -89,7 +89,7 @@ impl ClusterAlerts {
         let (mut firing, pending): (Vec<OpenAlert>, Vec<OpenAlert>) = open.into_iter().partition(|open| open.is_firing);
         firing.sort_by_key(|open| (!open.is_critical(), open.alert.since));
         for open in firing.iter_mut().take(DIAGNOSES_MAX) {
-            open.diagnose(view, Timestamp::now());
+            open.diagnose(view, may_read, Timestamp::now());
         }
 
         let silences = copepod_alerts::silences(view, Timestamp::now());
@@ -251,7 +251,8 @@ impl DiagnosticsSource for ClusterAlerts {
         let mut findings = copepod_diagnosis::diagnose(view, key, may_read, Timestamp::now());
         let firing = self.firing(view);
         let own = firing.iter().filter(|it| it.object.key() == *key && is_visible(it, may_read));
-        findings.extend(own.filter(|it| !disks::is_disk_alert(it)).filter_map(copepod_alerts::alert_as_finding));
+        let unreported = own.filter(|it| !disks::is_disk_alert(it) && !copepod_alerts::repeats_diagnosis(it, view));
+        findings.extend(unreported.filter_map(copepod_alerts::alert_as_finding));
         findings.extend(self.disk_finding(view, key, &firing, may_read));
 
         // An alert can outlast its cause, as that of an OOM kill does. `why` must not deny what `status` lists.

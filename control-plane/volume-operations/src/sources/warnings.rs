@@ -3,7 +3,6 @@
 use copepod_api::{
     Key, Timestamp,
     resource::PERSISTENT_VOLUME_CLAIMS,
-    shell_word,
     standby::{PromotionSource, StandbyReason, StandbyStatus},
     time::rfc3339,
     volume_copies::{CopyRole, StoredCopy, VolumeRecord},
@@ -103,13 +102,14 @@ fn statuses(view: &View, group: &VolumeGroup) -> impl Iterator<Item = StandbySta
     group.volumes.keys().filter_map(move |claim| StandbyStatus::of(view.object(&key(claim))?))
 }
 
-/// `--lost-node` refuses a node that is running. Without a schedule, only the user knows where backups are.
+/// `--lost-node` refuses a node that is running.
 fn restore_commands(repository: Option<&str>, lost_node: Option<&str>, namespace: &str, claims: &[&str]) -> String {
-    let place = repository.map_or_else(|| "BACKUP".to_owned(), shell_word);
     if let Some(node) = lost_node {
-        return format!("`copepod restore {place} --lost-node {node}`");
+        return repositories::restore_hint(repository, &format!("--lost-node {node}"));
     }
-    let command = |claim: &&str| format!("`copepod restore {place} -n {namespace} --volumes metadata.name={claim}`");
+    let command = |claim: &&str| {
+        repositories::restore_hint(repository, &format!("-n {namespace} --volumes metadata.name={claim}"))
+    };
     claims.iter().map(command).collect::<Vec<_>>().join(" and ")
 }
 
@@ -146,7 +146,16 @@ mod tests {
     #[test]
     fn the_restore_names_the_repository_and_gives_up_only_a_node_that_is_down() {
         let command = |lost_node| restore_commands(Some("/my backups/"), lost_node, "shop", &["data"]);
-        assert_eq!(command(Some("n1")), "`copepod restore '/my backups/' --lost-node n1`");
-        assert_eq!(command(None), "`copepod restore '/my backups/' -n shop --volumes metadata.name=data`");
+        assert!(command(Some("n1")).starts_with("`copepod restore '/my backups/' --lost-node n1`"));
+        assert!(command(None).starts_with("`copepod restore '/my backups/' -n shop --volumes metadata.name=data`"));
+    }
+
+    #[test]
+    fn the_restore_asks_for_the_password() {
+        let in_s3 = restore_commands(Some("s3://backups"), Some("n1"), "shop", &[]);
+        assert!(in_s3.ends_with(" --password-file FILE --lost-node n1`"), "{in_s3}");
+
+        let in_directory = restore_commands(Some("/backups"), Some("n1"), "shop", &[]);
+        assert!(in_directory.ends_with("` (with --password-file for an encrypted backup)"), "{in_directory}");
     }
 }

@@ -5,7 +5,7 @@
 
 use std::{io::ErrorKind, path::Path};
 
-use copepod_api::pod::obstacles::PullFailureKind;
+use copepod_api::{pod::obstacles::PullFailureKind, pushed_images::PLACEHOLDER_REGISTRY};
 
 use crate::{ImageError, Platform, PullError, Reference, registry::RegistryError};
 
@@ -49,6 +49,9 @@ pub(crate) fn with_cure(error: PullError, reference: &Reference, settings: &Path
     let cure = match error.kind {
         PullFailureKind::NotFound => "check the name and the tag".to_owned(),
         PullFailureKind::AccessDenied => format!("check the name, or add imagePullSecrets with a login for {registry}"),
+        PullFailureKind::RegistryUnreachable if registry == PLACEHOLDER_REGISTRY => {
+            format!("{registry} is not a registry, so run `copepod image push {reference}` in the pod's namespace")
+        }
         PullFailureKind::RegistryUnreachable => "check the registry, and the node's DNS and HTTPS_PROXY".to_owned(),
         PullFailureKind::RateLimited => {
             format!(
@@ -72,4 +75,18 @@ pub(crate) fn with_cure(error: PullError, reference: &Reference, settings: &Path
         }
     };
     PullError::new(error.kind, format!("failed to pull {reference}: {error}; {cure}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_image_without_a_registry_has_to_be_pushed() {
+        let reference: Reference = "copepod.local/web:1".parse().unwrap();
+        let error = PullError::new(PullFailureKind::RegistryUnreachable, "no address");
+
+        let message = with_cure(error, &reference, Path::new("/settings")).message;
+        assert!(message.contains("`copepod image push copepod.local/web:1`") && !message.contains("DNS"), "{message}");
+    }
 }
