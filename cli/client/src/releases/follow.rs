@@ -223,7 +223,8 @@ impl<'a> ReleaseFollower<'a> {
             .hint(self.goes_on())
     }
 
-    fn goes_on(&self) -> String {
+    /// Returns the hint for a command that stops following the release.
+    pub fn goes_on(&self) -> String {
         format!(
             "the release continues in the cluster; see `copepod why release/{} -n {}`",
             self.started.name, self.namespace

@@ -7,6 +7,7 @@ mod wait;
 
 use std::{
     io::IsTerminal,
+    sync::OnceLock,
     time::{Duration, Instant},
 };
 
@@ -19,7 +20,7 @@ use crate::{
     flags::duration,
     image::builders::{self, ImageBuilder},
     manifests::{ManifestInput, ObjectManifest, ResolvedInput, deletion_advice, sources::ManifestSources},
-    os::stop_on_signal,
+    os::{print_on_interrupt, stop_on_signal},
     releases::{self, follow::ReleaseFollower},
     transactions::{AppliedManifests, ApplyOptions, Transactions, one_by_one},
 };
@@ -36,23 +37,23 @@ pub struct Apply {
     sources: ManifestSources,
     #[command(flatten)]
     options: ApplyOptions,
-    /// Validate on the server and print the result, without changing anything
+    /// Validate on the server and print the result without changing anything
     #[arg(long, value_name = "WHERE", action = clap::ArgAction::Set, num_args = 0..=1, require_equals = true,
         default_value = "none", default_missing_value = "server", value_parser = crate::flags::is_dry_run())]
     dry_run: bool,
-    /// Wait until workloads are ready and Jobs are complete; fail early if they cannot be
+    /// Wait until workloads are ready and Jobs are complete. Fails early if they cannot succeed
     #[arg(long, conflicts_with = "dry_run")]
     wait: bool,
     /// Create the namespace first if it does not exist
     #[arg(long, conflicts_with = "dry_run")]
     create_namespace: bool,
-    /// Resolve all image tags again, and release the images that have changed
+    /// Resolve all image tags again and deploy the images that have changed
     #[arg(long)]
     pull: bool,
-    /// Build and push the images of a Compose file first, and then wait
+    /// Build and push the Compose file's images before applying it (implies --wait)
     #[arg(long, conflicts_with = "dry_run", help_heading = "Compose files")]
     build: bool,
-    /// Program that builds images [default: the first that works]
+    /// Image builder to use [default: the first one available]
     #[arg(long, value_enum, env = "COPEPOD_BUILDER", help_heading = "Compose files")]
     builder: Option<ImageBuilder>,
     /// Maximum time to wait [default: 10m, or longer for slow Compose health checks]
@@ -74,19 +75,29 @@ pub async fn run(apply: Apply, client: &Client, namespace: Option<&str>) -> CliR
         input.refresh = TagRefresh::All;
     }
     if !apply.build {
-        return send_and_wait(&apply, input, client, namespace).await;
+        return send_and_wait(&apply, input, client, namespace, print_on_interrupt).await;
     }
+
     input.builds = true;
+    let hint = OnceLock::new();
     let work = async {
         let builds = input.images(client, scope).await?;
         input.fixed_images = builders::build_and_push(client, scope, &builds, apply.builder).await?;
-        send_and_wait(&apply, input, client, namespace).await
+        send_and_wait(&apply, input, client, namespace, |notice| drop(hint.set(notice))).await
     };
     // A push handles signals, which from then on end nothing by themselves.
-    stop_on_signal().run_until_cancelled(work).await.unwrap_or_else(|| Err(CliError::new("interrupted")))
+    let outcome = stop_on_signal().run_until_cancelled(work).await;
+    outcome.unwrap_or_else(|| Err(CliError { hint: hint.get().cloned(), ..CliError::new("interrupted") }))
 }
 
-async fn send_and_wait(apply: &Apply, input: ManifestInput, client: &Client, namespace: Option<&str>) -> CliResult {
+/// Applies the manifests. Before any wait, it calls `on_wait` with the notice for a user who interrupts the wait.
+async fn send_and_wait(
+    apply: &Apply,
+    input: ManifestInput,
+    client: &Client,
+    namespace: Option<&str>,
+    on_wait: impl FnOnce(String),
+) -> CliResult {
     let mut has_warned = false;
     let attempt = async || {
         let resolved = input.clone().resolve(client, namespace).await?;
@@ -128,6 +139,12 @@ async fn send_and_wait(apply: &Apply, input: ManifestInput, client: &Client, nam
 
     let began = Instant::now();
     let timeout = apply.timeout.unwrap_or_else(|| default_timeout(&manifests));
+    let notice = match &release {
+        Some(release) => release.goes_on(),
+        None => "the manifests are applied, and their rollout continues in the cluster".to_owned(),
+    };
+    on_wait(notice);
+
     wait::until_ready(client, &manifests, release, applied.is_unchanged, timeout).await?;
     addresses::check(client, &manifests, timeout).await?;
     sites::report(client, &manifests, timeout.saturating_sub(began.elapsed())).await;

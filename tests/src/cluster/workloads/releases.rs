@@ -1,7 +1,17 @@
 //! From a folder to HTTPS and back, with Buildah, as a user who has one namespace.
 
-use std::{fs, process::Command, time::Instant};
+use std::{
+    fs,
+    io::{BufRead, BufReader},
+    os::unix::process::ExitStatusExt,
+    process::{Command, Stdio},
+    time::Instant,
+};
 
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
 use serde_json::{Value, json};
 
 use crate::cluster::harness::{BUSYBOX, HttpLoad, LabCluster, busybox_root, fetch, run, text};
@@ -263,4 +273,27 @@ fn the_plans_and_hints_after_a_failed_release_are_true() {
     let planned = cluster.ok(&["plan", "-f", &file]);
     let is_migration = |line: &str| line.starts_with("job.batch/migrate-") && line.ends_with(" would be created");
     assert!(planned.lines().any(is_migration) && planned.contains("1 pod would start"), "{planned}");
+}
+
+#[test]
+#[ignore = "needs root, cluster"]
+fn an_interrupted_wait_says_that_the_release_continues() {
+    let cluster = LabCluster::up(1, 1);
+    let check = json!({"test": ["CMD", "sh", "-c", "exit 1"], "start_period": "10m"});
+    let service = json!({"image": BUSYBOX, "pull_policy": "never", "command": "sleep 3600", "healthcheck": check});
+    let file = cluster.directory().join("compose.yaml");
+    fs::write(&file, format!("name: shop\nservices:\n  slow: {service}\n")).expect("written");
+
+    let arguments = ["apply", "--wait", "--timeout", "60s", "-f", file.to_str().expect("a plain path")];
+    for signal in [Signal::SIGINT, Signal::SIGTERM] {
+        let mut apply = cluster.command(&arguments).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("runs");
+        let mut lines = BufReader::new(apply.stderr.take().expect("piped")).lines().map_while(Result::ok);
+        let is_waiting = lines.any(|line| line.starts_with("deployment") && line.contains("/slow: "));
+        kill(Pid::from_raw(apply.id().cast_signed()), signal).expect("interrupted");
+
+        let rest: String = lines.collect();
+        assert_eq!(apply.wait().expect("ends").signal(), Some(signal as i32), "{rest}");
+        assert!(is_waiting, "{signal}");
+        assert_eq!(rest.contains("the release continues in the cluster"), signal == Signal::SIGINT, "{rest}");
+    }
 }
