@@ -3,6 +3,7 @@
 mod choice;
 mod data;
 mod deleted;
+mod direct;
 mod images;
 mod lost_nodes;
 mod outcomes;
@@ -62,43 +63,51 @@ const EXAMPLES: &str = "Examples:
 #[derive(Args)]
 #[command(after_help = EXAMPLES, group = ArgGroup::new("data").args(["volumes", "lost_node"]))]
 pub struct Restore {
-    /// Read all data that a restore would, and print what would happen and what the backup lacks, without changing anything
+    /// Read the backup and report what would be restored and what is missing, without changing anything
     #[arg(long)]
     check: bool,
-    /// Restore the state as an isolated copy, without CronJobs, alert delivery, backup schedules, ACME orders or pod egress; with --volumes, refuse any other cluster
+    /// Restore the cluster state as an isolated test cluster, with CronJobs, alert delivery, backup schedules, ACME
+    /// orders and pod egress disabled. With --volumes, fail unless the target is such a cluster
     #[arg(long, conflicts_with = "to_directory")]
     rehearsal: bool,
-    /// After restoring the state, run its server on this machine and connect this machine's node to it, as `copepod install both` does
+    /// After restoring the cluster state, install and start a server and an agent on this machine, like `copepod
+    /// install both`
     #[arg(long, conflicts_with_all = ["check", "rehearsal", "data"])]
     install: bool,
-    /// Restore data into the running cluster, instead of the state: all for the volumes and pushed images that it lacks, or a label selector of PVCs
+    /// Restore volume data into the running cluster instead of restoring the cluster state. Specify `all` for all
+    /// missing volumes and pushed images, or select PVCs with a label selector
     #[arg(long, value_name = "SELECTOR")]
     volumes: Option<String>,
-    /// Delete this node, which is gone for good, and restore its volumes and images on other nodes, or promote newer standbys; may be repeated
+    /// Delete a permanently lost node and restore its volumes and images on other nodes; can be repeated. If a volume
+    /// has a standby copy that is newer than the backup, the standby is promoted instead
     #[arg(long, value_name = "NODE", conflicts_with_all = ["in_use", "to_namespace", "to_claim", "to_directory"])]
     lost_node: Vec<String>,
-    /// Do not ask before overwriting volumes, reading a restored cluster's backups, or giving up nodes: those of --lost-node, or with --volumes all those that have not connected since the state was restored
+    /// Do not ask for confirmation before overwriting volumes, using backups made by a restored cluster, or deleting
+    /// lost nodes. With `--volumes all` for the entire cluster, every node that has not connected since the cluster
+    /// state was restored counts as lost
     #[arg(long)]
     yes: bool,
-    /// Replace the files of a volume that is not empty; a local volume keeps the old ones for a day
+    /// Overwrite volumes that are not empty. The previous files of a local volume are kept for up to a day
     #[arg(long, requires = "data")]
     overwrite: bool,
-    /// Verify the backup, then permanently delete the volume's old files before writing the new ones; for a disk without room for both
+    /// Verify the backup, then permanently delete the volume's existing files before restoring it. Use this if the disk
+    /// is too small for both copies
     #[arg(long, requires = "overwrite", conflicts_with_all = ["lost_node", "to_directory"])]
     discard_old_files: bool,
-    /// Restore while a pod has the volume mounted; NFS and CSI volumes require this
+    /// Allow restoring a volume that is mounted by a pod. Required for NFS and CSI volumes
     #[arg(long, requires = "volumes")]
     in_use: bool,
-    /// The node for new local volumes [default: that of the workload's other volumes, or else the one that the data came from; with --lost-node, the scheduler's choice]
+    /// Node on which to create local volumes [default: the node with the workload's other volumes, otherwise the
+    /// original node; with --lost-node, the node chosen by the scheduler]
     #[arg(long, requires = "data")]
     node: Option<String>,
-    /// Restore into this namespace, which is created if it is missing
+    /// Restore into this namespace, creating it if necessary
     #[arg(long, requires = "volumes", value_name = "NAMESPACE")]
     to_namespace: Option<String>,
-    /// Restore into a PVC of this name; the selector must match exactly one
+    /// Restore into a PVC with this name. The selector must match exactly one PVC
     #[arg(long, requires = "volumes", value_name = "NAME")]
     to_claim: Option<String>,
-    /// Write the files to DIRECTORY/NAMESPACE/CLAIM on this machine; needs no cluster
+    /// Extract the files to DIRECTORY/NAMESPACE/CLAIM on this machine, without connecting to a cluster
     #[arg(long, requires = "volumes", value_name = "DIRECTORY", conflicts_with_all = ["check", "in_use", "node", "to_namespace", "to_claim"])]
     to_directory: Option<PathBuf>,
     #[command(flatten)]
@@ -154,14 +163,16 @@ pub async fn run(mut restore: Restore, global: &Global, matches: &ArgMatches) ->
         .hint("restore the state with --rehearsal first, and use the kubeconfig of that server"));
     }
 
-    let advice = "run this command with the client of the leader's version, or upgrade the servers first; \
-                  `copepod version` lists the versions";
-    volume_operations::check_supported(&client, advice).await?;
+    if discard_old_files {
+        volume_operations::check_supported(&client, "omit --discard-old-files, or upgrade the cluster first").await?;
+    }
+    let has_operations = volume_operations::is_supported(&client).await?;
 
     blocking(move |runtime| {
         let cluster = RemoteCluster::new(&client, runtime);
         let volumes = VolumeRestore {
             cluster,
+            has_operations,
             options,
             node,
             namespace: to_namespace,
@@ -202,7 +213,6 @@ fn extract_all(
     backup.check_has_claims(selector)?;
     let is_chosen = |volume: &SavedVolume| volume.is_selected_by(selector);
 
-    overwrites::check_unambiguous(selector, &backup.all_claims())?;
     if options.overwrite {
         let mut replaced = Vec::new();
         for saved in backup.reader.claims().iter().filter(|saved| is_chosen(saved) && saved.failure.is_none()) {

@@ -30,7 +30,7 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use kube_core::params::DeleteParams;
 use serde_json::Value;
 
-use super::{choice::OpenedBackup, volumes::VolumeRestore};
+use super::{choice::OpenedBackup, direct::DirectRestore, volumes::VolumeRestore};
 
 /// For so long after a restored server has started, a node that is well may still be looking for it.
 const RECONNECT_MAX: Duration = Duration::from_secs(10);
@@ -269,6 +269,11 @@ impl LostNodes {
             return Ok((copepod_backup::check_volume(backup)?, format!("would be restored on node {}", volume.node)));
         }
 
+        if !restore.has_operations {
+            DirectRestore { restore, target: saved }.relocate(&volume.name, &volume.lost_node, &volume.node)?;
+            return restore.restore(backup, saved);
+        }
+
         let mut spec = restore.spec(saved)?;
         spec.node = Some(volume.node.clone());
         spec.consent.volumes = vec![volume.name.clone()];
@@ -303,8 +308,8 @@ fn local_volumes(restore: &VolumeRestore) -> CliResult<BTreeMap<String, LostVolu
     Ok(local_among(&volumes, &claims))
 }
 
-/// A client of 0.3.0 pointed a PV to its new node first, and marked it with the lost one. That mark counts only while the
-/// PVC waits: another restore or an adoption may have left it on a volume that is in use again.
+/// With a client or leader of 0.3.0, a PV gets its new node first, and a mark with the lost one. That mark counts only while
+/// the PVC waits: another restore or an adoption may have left it on a volume that is in use again.
 fn local_among(volumes: &[Value], claims: &[Value]) -> BTreeMap<String, LostVolume> {
     let is_waiting = |claim: &&Value| ClaimMarks::of(*claim).is_restoring();
     let awaited: BTreeSet<&str> =

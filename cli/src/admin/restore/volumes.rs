@@ -28,11 +28,13 @@ use k8s_openapi::api::{
 use kube_core::Resource;
 use serde_json::{Value, json};
 
-use super::{sizes::VolumeSizes, upload};
+use super::{direct::DirectRestore, sizes::VolumeSizes, upload};
 use crate::admin::backup::cluster::RemoteCluster;
 
 pub struct VolumeRestore {
     pub cluster: RemoteCluster,
+    /// Whether the leader carries out stored operations. Those up to version 0.3.0 do not.
+    pub has_operations: bool,
     pub options: RestoreOptions,
     pub node: Option<String>,
     /// In place of the claims' own.
@@ -152,8 +154,13 @@ impl VolumeRestore {
         let renamed = if target.label() == saved.label() { String::new() } else { format!(" as {}", target.label()) };
 
         loop {
-            let restored =
-                if self.options.check { self.check(backup, &target, spec) } else { self.write(backup, &target, spec) };
+            let restored = if !self.has_operations {
+                DirectRestore { restore: self, target: &target }.run(backup)
+            } else if self.options.check {
+                self.check(backup, &target, spec)
+            } else {
+                self.write(backup, &target, spec)
+            };
             if restored.is_ok() || !backup.rewind_after_outage() {
                 return restored.map(|(totals, outcome)| (totals, outcome + &renamed));
             }
@@ -263,7 +270,7 @@ impl VolumeRestore {
         Ok(outcome)
     }
 
-    fn is_local(&self, claim_spec: &Value) -> io::Result<bool> {
+    pub fn is_local(&self, claim_spec: &Value) -> io::Result<bool> {
         let Some(name) = claim_spec["storageClassName"].as_str().filter(|name| !name.is_empty()) else {
             return Ok(false);
         };
@@ -275,7 +282,11 @@ impl VolumeRestore {
         self.cluster.wait(async { Ok(api.create(object, true).await??) }).map(drop)
     }
 
-    fn find<K: Resource<DynamicType = ()>>(&self, namespace: Option<&str>, name: &str) -> io::Result<Option<Value>> {
+    pub fn find<K: Resource<DynamicType = ()>>(
+        &self,
+        namespace: Option<&str>,
+        name: &str,
+    ) -> io::Result<Option<Value>> {
         match self.cluster.wait(self.cluster.client.api::<K>(namespace).get(name))? {
             Err(status) if status.code() == 404 => Ok(None),
             found => found.map(Some).map_err(|status| io::Error::other(refused(&status).message)),
