@@ -11,9 +11,12 @@ from qualification.stories.report import NOT_EXERCISED
 SEEDS = 200
 STORIES = 100
 
+# The tests named after a version compile that older release first, so they belong to `long-tests`.
+UPGRADE_TESTS = "test(cluster::operations::upgrades::) & not test(version_0_)"
 
-def run_tests(context: Context, selection: str) -> Result:
-    environment = {**os.environ, "COPEPOD_PROGRAM": str(context.copepod)}
+
+def run_tests(context: Context, selection: str, **variables: str) -> Result:
+    environment = {**os.environ, **variables, "COPEPOD_PROGRAM": str(context.copepod)}
     command = ["./tests/run", "--long", "--no-skips", "--color=never", "-E", selection]
     passed, output = context.run(command, environment)
     summary = re.search(r"Summary \[.*?\] (.*)", output)
@@ -21,11 +24,16 @@ def run_tests(context: Context, selection: str) -> Result:
 
 
 def long_tests(context: Context) -> Result:
-    return run_tests(context, "not test(cluster::operations::upgrades::)")
+    return run_tests(context, f"not ({UPGRADE_TESTS})")
 
 
 def upgrade(context: Context) -> Result:
-    return run_tests(context, "test(cluster::operations::upgrades::)")
+    if context.suites is None:
+        # The tests build the last release from its commit.
+        return run_tests(context, UPGRADE_TESTS)
+
+    released = context.suite("released", "copepod") / "copepod"
+    return run_tests(context, UPGRADE_TESTS, COPEPOD_RELEASED=str(released.resolve()))
 
 
 def seeds(context: Context) -> Result:

@@ -1,7 +1,7 @@
 //! Volumes of CSI drivers, with a driver that takes note of every call out of order (`driver.rs`), and moves of local ones.
 
 mod attacher;
-mod copies;
+pub(crate) mod copies;
 mod crashes;
 mod driver;
 mod moves;

@@ -1,10 +1,11 @@
-//! Upgrades: with `copepod upgrade` between two builds and from the last release, and by hand from the released binary of version 0.1.0.
+//! Upgrades: with `copepod upgrade` between two builds and from versions 0.3.0 and 0.2.0, and by hand from version 0.1.0.
 //!
 //! "Another build" is the binary under test with another stamp, or a C program that behaves badly.
 
 mod last_release;
 mod lookups;
 mod traffic;
+mod volumes;
 
 use std::{
     fs,
@@ -221,6 +222,15 @@ fn released(variable: &str, commit: &str) -> PathBuf {
         assert!(built.status.success(), "{}", text(&built));
     }
     program
+}
+
+/// Returns the binary of version 0.3.0.
+fn last_released() -> PathBuf {
+    released("COPEPOD_RELEASED", "e29effba")
+}
+
+fn version_0_2_0() -> PathBuf {
+    released("COPEPOD_RELEASED_0_2_0", "3c364b4b")
 }
 
 fn version_0_1_0() -> PathBuf {

@@ -33,7 +33,7 @@ fn stateful_set(name: &str, command: &str) -> Value {
 }
 
 /// Two nodes, and databases that are a file with a row a line.
-pub(super) struct RowLab {
+pub(crate) struct RowLab {
     pub cluster: LabCluster,
 }
 

@@ -1,16 +1,15 @@
-//! The way of every user: `copepod upgrade` from the binary of the last release, which is 0.2.0.
+//! `copepod upgrade` under load, from the binary of the last release and from that of the release before it.
 
 use std::{fs, path::Path};
 
 use super::{
-    NODES, SERVERS, has,
+    NODES, SERVERS, has, last_released,
     lookups::Lookups,
-    released, settled_status, snapshot_and_change_leader,
+    settled_status, snapshot_and_change_leader,
     traffic::{Traffic, WebSocket},
+    version_0_2_0,
 };
 use crate::cluster::harness::{LabCluster, program};
-
-const COMMIT: &str = "3c364b4b";
 
 /// Each machine runs a copy of the binary.
 #[track_caller]
@@ -25,18 +24,25 @@ fn assert_all_run(cluster: &LabCluster, program: &Path) {
 #[test]
 #[ignore = "long: builds the last release, and restarts six machines three times; needs root, cluster, git"]
 fn the_last_release_is_upgraded_rolled_back_upgraded_and_finalized_under_load() {
-    let old = released("COPEPOD_RELEASED", COMMIT);
-    let new = program();
-    let file = new.display().to_string();
-    let mut cluster = LabCluster::up_as(&old, 3, 3, &[]);
-    settled_status(&cluster);
+    upgrade_roll_back_and_finalize(&last_released(), 3);
+}
 
-    // The backup does not exist, so the refusal has to come before the restore begins.
-    for [flag, value] in [["--volumes", "all"], ["--lost-node", "n1"]] {
-        let refusal = cluster.fails(&["restore", "missing.backup", flag, value, "--yes"]);
-        has(&refusal, "nothing was changed");
-        has(&refusal, "the client of the leader's version");
-    }
+#[test]
+#[ignore = "long: builds version 0.2.0, and restarts six machines three times; needs root, cluster, git"]
+fn version_0_2_0_is_upgraded_rolled_back_upgraded_and_finalized_under_load() {
+    upgrade_roll_back_and_finalize(&version_0_2_0(), 2);
+}
+
+/// Asserts that no write is lost, no request fails and no container restarts. `old` creates clusters at `old_level`.
+fn upgrade_roll_back_and_finalize(old: &Path, old_level: u32) {
+    let tested = program();
+    let new = tested.as_path();
+    let file = new.display().to_string();
+    let level = format!("cluster level: {old_level}");
+
+    let mut cluster = LabCluster::up_as(old, 3, 3, &[]);
+    settled_status(&cluster);
+    has(&cluster.ok(&["version"]), &level);
 
     // This sends the binary, which would take several times as long beside the traffic.
     cluster.ok(&["upgrade", &file, "--dry-run"]);
@@ -44,13 +50,13 @@ fn the_last_release_is_upgraded_rolled_back_upgraded_and_finalized_under_load() 
     let mut socket = WebSocket::open(&cluster, "n1");
 
     // The installed command stays the old one until its user replaces it.
-    for (client, argument, outcome) in [(&old, &*file, &new), (&old, "rollback", &old), (&new, &*file, &new)] {
+    for (client, argument, outcome) in [(old, &*file, new), (old, "rollback", old), (new, &*file, new)] {
         let lookups = Lookups::start(&cluster, &NODES);
-        cluster.copepod.clone_from(client);
+        client.clone_into(&mut cluster.copepod);
         println!("{}", cluster.ok(&["upgrade", argument]));
-        cluster.copepod.clone_from(&new);
+        new.clone_into(&mut cluster.copepod);
         assert_all_run(&cluster, outcome);
-        has(&cluster.ok(&["version"]), "cluster level: 2");
+        has(&cluster.ok(&["version"]), &level);
         // The next binary has to read a snapshot of this one.
         snapshot_and_change_leader(&cluster);
         // The next command needs all nodes, which are still looking for the new leader.
