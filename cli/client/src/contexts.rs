@@ -26,7 +26,7 @@ pub enum ContextCommand {
     /// Print the name of the current context
     #[command(after_help = "Examples:\n  copepod config current-context")]
     CurrentContext,
-    /// Make a context the current one
+    /// Set the current context
     #[command(visible_alias = "use", after_help = "Examples:\n  copepod config use-context admin@prod")]
     UseContext {
         /// Name of the context
@@ -35,7 +35,7 @@ pub enum ContextCommand {
     /// Create a context, or change its cluster, user or namespace
     #[command(after_help = "Examples:
   copepod config set-context --current --namespace shop
-  copepod config set-context shop --cluster ada@prod --user ada@prod -n shop")]
+  copepod config set-context shop --cluster admin@prod --user admin@prod -n shop")]
     SetContext(SetContextArgs),
 }
 
@@ -44,10 +44,10 @@ pub struct GetContextsArgs {
     /// Contexts to list [default: all]
     #[arg(value_name = "NAME")]
     names: Vec<String>,
-    /// Omit the header line
+    /// Do not print column headers
     #[arg(long)]
     no_headers: bool,
-    /// Output format; the only one is `name`
+    /// Output format (only `name` is supported)
     #[arg(long, short, value_name = "FORMAT")]
     output: Option<String>,
 }
@@ -56,7 +56,7 @@ pub struct GetContextsArgs {
 pub struct SetContextArgs {
     /// Name of the context
     name: Vec<String>,
-    /// Change the current context
+    /// Modify the current context
     #[arg(long)]
     current: bool,
     /// Name of a cluster entry in the kubeconfig

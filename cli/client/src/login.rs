@@ -23,7 +23,7 @@ use crate::{
   copepod login INVITATION --kubeconfig shop.kubeconfig --server api.example.org:6443
   copepod login - < invitation.txt")]
 pub struct LoginArgs {
-    /// The invitation from `copepod user add` or `copepod user invite`; - reads it from standard input
+    /// Invitation from `copepod user add` or `copepod user invite`, or - to read it from standard input
     #[arg(required_unless_present = "exec_credential")]
     invitation: Option<String>,
     /// Name of this device in `copepod user list` [default: the hostname]

@@ -38,10 +38,11 @@ impl TypedTime {
 /// An interval of the past.
 #[derive(Args)]
 pub struct IntervalArgs {
-    /// Start of the interval: a duration ago (10m, 2d), a local time (02:45, "2030-01-31 02:45") or an RFC 3339 time
+    /// Start of the time range. Accepts a relative duration (10m, 7d), a local time (02:45, "2030-01-31 02:45") or an
+    /// RFC 3339 timestamp
     #[arg(long, value_name = "MOMENT", value_parser = bound)]
     pub since: Option<String>,
-    /// End of the interval, in the same forms [default: now]
+    /// End of the time range. Accepts the same formats as --since [default: now]
     #[arg(long, value_name = "MOMENT", value_parser = bound, requires = "since")]
     until: Option<String>,
 }

@@ -42,22 +42,22 @@ const TIMEOUT_SECONDS_MIN: u32 = 30;
   copepod reboot n1 n2
   copepod reboot --cancel")]
 pub struct RebootArgs {
-    /// Node names, in the order of their reboots
+    /// Nodes to reboot, in order
     #[arg(required_unless_present_any = ["all", "cancel"], conflicts_with_all = ["all", "cancel"])]
     nodes: Vec<String>,
-    /// Reboot all nodes, and the leader's machine last
+    /// Reboot all nodes. The leader's machine is rebooted last
     #[arg(long)]
     all: bool,
-    /// End the reboot that is in progress, or clear the alert of one that has stopped
+    /// Cancel the reboot in progress, or clear the alert for a reboot that has stopped
     #[arg(long, conflicts_with_all = ["all", "dry_run"])]
     cancel: bool,
-    /// Print the plan, without changing anything
+    /// Print the plan without changing anything
     #[arg(long)]
     dry_run: bool,
     /// Do not ask for confirmation
     #[arg(long, short)]
     yes: bool,
-    /// How long a machine may take to return, and then its workloads to become available
+    /// Time to wait for each machine to come back online, and then for its workloads to become available
     #[arg(long, value_name = "TIME", default_value = "15m", value_parser = timeout_seconds)]
     timeout: u32,
     #[command(flatten)]

@@ -56,7 +56,8 @@ const UNREACHABLE_ADVICE: &str = "if the machine is gone for good, run whichever
 
 #[derive(Args)]
 pub struct Uninstall {
-    /// Keep cluster state, images, volumes and configuration for a reinstall; a server that was removed from its cluster then needs --join
+    /// Keep cluster state, images, volumes and configuration for a reinstall. A server that was removed from its
+    /// cluster must be reinstalled with --join
     #[arg(long)]
     pub keep_data: bool,
     /// Delete data without asking for confirmation
@@ -65,7 +66,8 @@ pub struct Uninstall {
     /// Time to wait for containers to exit before killing them
     #[arg(long, default_value = "30s", value_name = "TIME", value_parser = duration)]
     pub grace: Duration,
-    /// Retire this machine from the cluster of the current context: move its pods and volumes, remove its node and server, and uninstall
+    /// Uninstall a remote machine over SSH. First moves its pods and volumes, and removes its node and server from the
+    /// current context's cluster
     #[arg(long, value_name = "USER@HOST", value_parser = destination)]
     pub ssh: Option<String>,
     /// Option for ssh, such as Port=2222 or IdentityFile=key.pem; can be repeated
@@ -77,7 +79,7 @@ pub struct Uninstall {
     /// With --ssh, also delete pods that have no controller to recreate them
     #[arg(long, requires = "ssh")]
     force: bool,
-    /// With --ssh, also delete pods with emptyDir volumes on the disk, whose data is lost
+    /// With --ssh, also delete pods that use disk-backed emptyDir volumes. The data in those volumes is lost
     #[arg(long, requires = "ssh")]
     delete_emptydir_data: bool,
 }

@@ -40,7 +40,7 @@ pub struct ReportArgs {
     /// File to create [default: copepod-report-DATE-TIME.tar.gz]
     #[arg(short, long, value_name = "FILE")]
     output: Option<PathBuf>,
-    /// Ask only this node, besides the servers; may be given several times
+    /// Collect data only from this node and the servers; can be repeated
     #[arg(long = "node", value_name = "NAME")]
     nodes: Vec<String>,
 }

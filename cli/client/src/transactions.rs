@@ -43,13 +43,14 @@ pub const MANAGER: &str = copepod_api::request::managers::CLI_MANAGER;
 
 #[derive(Args, Default)]
 pub struct ApplyOptions {
-    /// Take over objects of another project or deployment tool
+    /// Take ownership of objects that belong to another project or deployment tool
     #[arg(long, alias = "force-conflicts")]
     pub force: bool,
-    /// Delete objects of the apply set that are no longer in the manifests
+    /// Delete objects that belong to the apply set but are no longer in the manifests
     #[arg(long)]
     prune: bool,
-    /// Name of the apply set [default: the path of the directory]
+    /// Name of the apply set, the group of objects that are applied and pruned together [default: derived from the path
+    /// of the manifests]
     #[arg(long, value_name = "NAME", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     set: Option<String>,
 }

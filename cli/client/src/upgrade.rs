@@ -34,8 +34,8 @@ const TIMEOUT_SECONDS_MIN: u32 = 10;
 #[derive(Args)]
 #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
 #[command(after_help = "Examples:
-  copepod upgrade copepod_0.3.0_amd64.tar.gz --dry-run
-  copepod upgrade copepod_0.3.0_amd64.tar.gz copepod_0.3.0_arm64.tar.gz
+  copepod upgrade copepod_0.4.0_amd64.tar.gz --dry-run
+  copepod upgrade copepod_0.4.0_amd64.tar.gz copepod_0.4.0_arm64.tar.gz
   copepod upgrade --hold /usr/bin/copepod")]
 pub struct UpgradeArgs {
     #[command(subcommand)]
@@ -43,7 +43,7 @@ pub struct UpgradeArgs {
     /// Release archive or binary, one for each architecture in the cluster
     #[arg(required = true, value_name = "FILE|URL")]
     files: Vec<String>,
-    /// Expected checksum; repeat it for each file [default: from SHA256SUMS beside the file]
+    /// Expected SHA-256 checksum; repeat for each file [default: read from SHA256SUMS in the file's directory]
     #[arg(long, value_name = "HEX")]
     sha256: Vec<String>,
     /// Do not finalize automatically after 24 hours
@@ -55,26 +55,30 @@ pub struct UpgradeArgs {
 
 #[derive(Args)]
 struct RolloutArgs {
-    /// Run all checks and show the plan, but restart nothing
+    /// Run all checks and print the plan without restarting anything
     #[arg(long)]
     dry_run: bool,
-    /// How long a restarted server or agent may take to become healthy before it goes back
+    /// Time to wait for a restarted server or agent to become healthy before reverting it to its previous binary
     #[arg(long, value_name = "TIME", default_value = "60s", value_parser = timeout_seconds)]
     timeout: u32,
 }
 
 #[derive(Subcommand)]
 enum UpgradeVerb {
-    /// Show the last upgrade, and whether it can be finalized
+    /// Show the last upgrade and whether it can be finalized
     #[command(after_help = "Examples:\n  copepod upgrade status")]
     Status,
-    /// Return all machines to the binaries they ran before the last upgrade
+    /// Roll back all machines to their previous binaries
     #[command(after_help = "Examples:\n  copepod upgrade rollback")]
     Rollback(RolloutArgs),
-    /// Raise the cluster level, which enables new features and rules out a rollback
+    /// Raise the cluster level to enable new features
+    ///
+    /// An upgrade cannot be rolled back after it is finalized.
     #[command(after_help = "Examples:\n  copepod upgrade finalize")]
     Finalize,
-    /// Keep the cluster level until `copepod upgrade finalize`
+    /// Prevent an upgrade from being finalized automatically
+    ///
+    /// The cluster stays at its current level until you run `copepod upgrade finalize`.
     #[command(after_help = "Examples:\n  copepod upgrade hold")]
     Hold,
 }

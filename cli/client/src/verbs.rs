@@ -46,37 +46,37 @@ use crate::{client::Client, error::CliResult};
 pub enum OperatorCommand {
     /// Create or update objects from manifests or a Compose file
     Apply(apply::Apply),
-    /// Preview the effects of an apply or a drain
+    /// Preview the effects of an apply, a drain or a node failure
     Plan(plan::PlanArgs),
     /// List the releases of Compose projects and apply sets
     Releases(releases::ReleasesArgs),
-    /// Return a project to an earlier release
+    /// Roll back a project to an earlier release
     Rollback(rollback::RollbackArgs),
-    /// Keep the variables of a Compose project in the cluster
+    /// Manage a Compose project's variables in the cluster
     #[command(subcommand, after_help = "Examples:\n  copepod env set --from-file .env\n  copepod env list")]
     Env(env::EnvCommand),
-    /// Create a namespace, Secret, ConfigMap, account or token
+    /// Create a namespace, Secret, ConfigMap or other object
     #[command(after_help = "Examples:
   copepod create namespace shop
   copepod create secret generic db --from-literal user=shop --from-file password -n shop")]
     Create(create::CreateArgs),
-    /// Show who changed which objects, and what else happened
+    /// Show the history of changes and incidents
     #[command(after_help = "Examples:
   copepod history
   copepod history deployment/web --all
-  copepod history -A --since 02:45 --until 03:15    # also crashes, OOM kills and lost nodes")]
+  copepod history -A --since 02:45 --until 03:15    # includes crashes, OOM kills and lost nodes")]
     History(history::HistoryArgs),
     /// Compare objects with their state at an earlier time
     #[command(after_help = "Examples:\n  copepod diff --at 10m\n  copepod diff deployment/web --at 1h")]
     Diff(history::DiffArgs),
     /// Revert a transaction from the history
     Undo(undo::UndoArgs),
-    /// Show machines, applications and problems on one screen
+    /// Show an overview of machines, applications and problems
     Status(status::OverviewArgs),
-    /// Explain why an object is not ready, and suggest a fix
+    /// Explain why an object is not ready and suggest a fix
     #[command(after_help = "Examples:\n  copepod why\n  copepod why pod/web-0\n  copepod why deployment/web")]
     Why(why::Why),
-    /// List alerts, and manage their receivers and silences
+    /// List alerts and manage receivers and silences
     #[command(after_help = "Examples:\n  copepod alerts\n  copepod alerts -n shop -o json")]
     Alerts(alerts::AlertsArgs),
     /// List objects
@@ -87,37 +87,41 @@ pub enum OperatorCommand {
   copepod get secret db -o 'jsonpath={.data.user}'
   copepod get configmaps --at 10m")]
     Get(get::Get),
-    /// List events, the newest last
+    /// List events, oldest first
     #[command(after_help = "Examples:\n  copepod events --types Warning\n  copepod events --for pod/web-0 --watch")]
     Events(get::EventsArgs),
-    /// Describe objects in words, with their conditions and events
+    /// Show details of objects, including conditions and events
     #[command(after_help = "Examples:\n  copepod describe pod/web-0")]
     Describe(describe::Describe),
-    /// Delete objects and wait until they are gone
+    /// Delete objects and wait for their removal
     Delete(delete::Delete),
-    /// Change an object in your editor
+    /// Edit objects in a text editor
     ///
-    /// The editor is that of KUBE_EDITOR, EDITOR or VISUAL, or else vi (Notepad on Windows). If the edit cannot be
-    /// stored, its file is kept, and the path is printed.
+    /// Uses the editor set in KUBE_EDITOR, EDITOR or VISUAL, and falls back to vi (Notepad on Windows). If the update
+    /// fails, your changes are kept in a file and its path is printed.
     #[command(after_help = "Examples:\n  copepod edit web\n  EDITOR=nano copepod edit configmap/web")]
     Edit(edit::EditArgs),
     /// Set or remove labels
     #[command(after_help = "Examples:
   copepod label node/n1 disk=ssd
   copepod label pods -l app=web tier=front --overwrite
-  copepod label node/n1 disk-    # removes it")]
+  copepod label node/n1 disk-    # remove the label")]
     Label(label::LabelArgs),
     /// Set or remove annotations
     #[command(
-        after_help = "Examples:\n  copepod annotate web owner=ada\n  copepod annotate web owner-    # removes it"
+        after_help = "Examples:\n  copepod annotate web owner=ops\n  copepod annotate web owner-    # remove the annotation"
     )]
     Annotate(label::LabelArgs),
-    /// Add or remove taints, which keep pods off nodes
+    /// Add or remove taints on nodes
+    ///
+    /// A taint keeps pods off a node unless they have a matching toleration. It has a key, an optional value and an
+    /// effect. NoSchedule prevents new pods from being scheduled on the node, PreferNoSchedule avoids the node where
+    /// possible, and NoExecute also evicts running pods.
     #[command(
-        after_help = "Examples:\n  copepod taint n1 gpu=true:NoSchedule\n  copepod taint n1 gpu-    # removes it"
+        after_help = "Examples:\n  copepod taint n1 gpu=true:NoSchedule\n  copepod taint n1 gpu-    # remove the taint"
     )]
     Taint(taint::TaintArgs),
-    /// Change fields of an object with a JSON or YAML patch
+    /// Update fields of an object with a JSON or YAML patch
     #[command(after_help = r#"Examples:
   copepod patch service/web -p '{"spec":{"type":"NodePort"}}'
   copepod patch configmap/web --type merge -p 'metadata: {finalizers: null}' --dry-run"#)]
@@ -126,21 +130,26 @@ pub enum OperatorCommand {
     #[command(after_help = "Examples:\n  copepod console\n  copepod console --no-browser --port 8001")]
     Console(console::ConsoleArgs),
     /// List the services of a project and their state
+    ///
+    /// Without a Compose file in the current directory or --project-name, all workloads in the namespace are listed.
     #[command(after_help = "Examples:\n  copepod ps\n  copepod ps web db")]
     Ps(ps::PsArgs),
-    /// Stop services or a project, and keep their data
+    /// Stop services or a project without deleting data
     #[command(after_help = "Examples:\n  copepod stop worker\n  copepod stop    # the project in this directory")]
     Stop(lifecycle::LifecycleArgs),
-    /// Start stopped services with their previous replicas
+    /// Start stopped services with their previous replica counts
     #[command(after_help = "Examples:\n  copepod start worker\n  copepod start --project-name shop")]
     Start(lifecycle::LifecycleArgs),
-    /// Replace the pods of services or a project, and wait
+    /// Restart services or a project by replacing their pods
     #[command(after_help = "Examples:\n  copepod restart web\n  copepod restart    # the project in this directory")]
     Restart(lifecycle::LifecycleArgs),
     /// Set the number of replicas of a workload
     #[command(after_help = "Examples:\n  copepod scale deployment/web --replicas 5\n  copepod scale web=3 worker=1")]
     Scale(scale::Scale),
-    /// Show CPU, memory and disk usage, now or in the last 30 days
+    /// Show current or past resource usage
+    ///
+    /// Usage history is kept for 30 days. Workloads and routes show the last hour unless you set --since. Disk usage
+    /// has no history.
     #[command(after_help = "Examples:
   copepod top nodes
   copepod top pods -A
@@ -148,20 +157,27 @@ pub enum OperatorCommand {
   copepod top workloads --since 02:45 --until 03:15
   copepod top routes --since 7d")]
     Top(top::Top),
-    /// Watch, restart, pause or roll back a workload
+    /// Manage the rollout of a workload
     #[command(
         subcommand,
         after_help = "Examples:\n  copepod rollout status deployment/web\n  copepod rollout undo deployment/web"
     )]
     Rollout(rollout::RolloutCommand),
-    /// Print the logs of a container, or of a whole workload
+    /// Print the logs of a pod, workload or Compose project
+    ///
+    /// A service or workload name, such as web, merges the logs of all its pods. TYPE/NAME, such as deployment/web,
+    /// selects one pod, as in kubectl, unless you add --all-pods.
+    ///
+    /// The flags --since, --until and --grep search all pods of the workload, including deleted pods and previous
+    /// container runs. When combined with --follow, --previous or --tail, the flags --since and --grep may miss earlier
+    /// pods and runs.
     #[command(after_help = "Examples:
   copepod logs web --follow
   copepod logs web --since 02:45 --until 03:15
   copepod logs -l app=web --since 12h --grep 'status=5'
   copepod logs web-0 --previous --tail 50")]
     Logs(logs::Logs),
-    /// Run a one-off command of a service, or a cron job now
+    /// Run a one-off command for a service, or trigger a cron job
     Run(run::RunArgs),
     /// Run a command in a container
     #[command(after_help = "Examples:
@@ -185,7 +201,7 @@ pub enum OperatorCommand {
     /// Mark nodes as unschedulable
     #[command(after_help = "Examples:\n  copepod cordon n1")]
     Cordon(cordon::CordonArgs),
-    /// Mark nodes as schedulable, which also ends their drains
+    /// Mark nodes as schedulable and cancel their drains
     #[command(after_help = "Examples:\n  copepod uncordon n1")]
     Uncordon(cordon::CordonArgs),
     /// Move pods off nodes, without downtime where possible

@@ -28,13 +28,14 @@ const SUMMARY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The flags that select one backup.
 #[derive(Args)]
 pub struct BackupSelectionArgs {
-    /// Use the newest good backup taken at or before this time: a duration ago (2h, 3d), a local time (02:45, "2030-01-31 02:45") or an RFC 3339 time [default: the newest good backup]
+    /// Use the latest good backup taken at or before this time. Accepts a relative duration (10m, 7d), a local time
+    /// (02:45, "2030-01-31 02:45") or an RFC 3339 timestamp [default: the latest good backup]
     #[arg(long, value_name = "TIME", value_parser = moments::timestamp, conflicts_with = "id")]
     at: Option<Timestamp>,
-    /// Use this backup, as `backup list` prints it
+    /// ID of the backup to use, as shown by `copepod backup list`
     #[arg(long)]
     id: Option<String>,
-    /// Search only the repository of this schedule [default: all that save the namespace's volumes]
+    /// Search only this schedule's repository [default: all schedules that back up the namespace's volumes]
     #[arg(long, value_name = "NAME")]
     schedule: Option<String>,
 }

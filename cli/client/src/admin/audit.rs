@@ -19,27 +19,29 @@ use crate::{
 #[command(after_help = "Examples:
   copepod audit secret/db -n shop
   copepod audit --subresource exec --since 24h
-  copepod audit --user ann --refused -o json")]
+  copepod audit --user developer --refused -o json")]
 pub struct AuditArgs {
-    /// A type or an object, such as secrets or secret/db; without -n, in any namespace [default: all requests]
+    /// Resource type or object, such as secrets or secret/db. Without -n, all namespaces are searched [default: all
+    /// requests]
     #[arg(value_name = "TYPE[/NAME]")]
     what: Option<String>,
-    /// Only requests for this subresource, such as exec, attach, portforward, log or token
+    /// Show only requests for this subresource, such as exec, attach, portforward, log or token
     #[arg(long)]
     subresource: Option<String>,
-    /// Only requests by this user, or by somebody who impersonates them
+    /// Show only requests made by this user, including requests that impersonate the user
     #[arg(long)]
     user: Option<String>,
-    /// Only requests with one of these verbs, such as get,list,watch
+    /// Show only requests with one of these verbs, such as get,list,watch
     #[arg(long, value_delimiter = ',')]
     verb: Vec<String>,
-    /// Only requests that were refused with 401 or 403
+    /// Show only requests that were denied with status 401 or 403
     #[arg(long)]
     refused: bool,
-    /// Only events after a duration ago (1h, 7d), a local time (02:45, "2030-01-31 02:45") or an RFC 3339 time
+    /// Show only events after this time. Accepts a relative duration (10m, 7d), a local time (02:45, "2030-01-31
+    /// 02:45") or an RFC 3339 timestamp
     #[arg(long, value_name = "MOMENT", value_parser = moments::bound)]
     since: Option<String>,
-    /// Only events before a duration ago or a time
+    /// Show only events before this time. Accepts the same formats as --since
     #[arg(long, value_name = "MOMENT", value_parser = moments::bound)]
     until: Option<String>,
     /// Maximum number of recent events to show

@@ -24,15 +24,20 @@ use crate::{
 
 #[derive(Subcommand)]
 pub enum ScheduleCommand {
-    /// Create a schedule, which by default saves all volumes and the pushed images in use, or change only the given settings of one
+    /// Create or update a backup schedule
+    ///
+    /// By default, a new schedule backs up the cluster state, all volumes and the pushed images that are in use. An
+    /// update changes only the settings that you specify.
     #[command(
         after_help = "Examples:\n  copepod backup schedule nightly s3://backups/prod --password-file password --cron '0 3 * * *'\n  copepod backup schedule nightly --keep-weekly 52"
     )]
     Schedule(Box<schedule::ScheduleArgs>),
-    /// Resume a schedule that is suspended, as all are after a restore
+    /// Resume a suspended backup schedule
+    ///
+    /// Restoring a cluster suspends all of its schedules.
     #[command(after_help = "Examples:\n  copepod backup resume nightly")]
     Resume {
-        /// The name of the BackupSchedule
+        /// Name of the backup schedule
         name: String,
     },
     /// List the files of a PVC in a scheduled backup

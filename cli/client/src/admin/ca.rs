@@ -30,13 +30,16 @@ const NAMES_SHOWN_MAX: usize = 10;
 
 #[derive(Subcommand)]
 pub enum CaCommand {
-    /// Show the CA, and what a rotation still waits for
+    /// Show the CA's fingerprint and the progress of a rotation
     #[command(after_help = "Examples:\n  copepod ca status")]
     Status,
     /// Print the CA certificates that clients must trust
     #[command(after_help = "Examples:\n  copepod ca bundle > ca.crt")]
     Bundle,
-    /// Add a new CA; with --finish, retire the old one
+    /// Start or finish a CA rotation
+    ///
+    /// A rotation has two steps. Run this command to add a new CA. When all clients have the new CA and new
+    /// certificates, run it again with --finish to retire the old CA.
     #[command(
         after_help = "Examples:\n  copepod ca rotate\n  copepod ca rotate --finish\n  copepod ca rotate --compromised"
     )]
@@ -45,13 +48,13 @@ pub enum CaCommand {
 
 #[derive(Args)]
 pub struct CaRotateArgs {
-    /// Retire the old CA: its certificates stop working, and clients must trust the new one
+    /// Retire the old CA. Certificates that it issued stop working, and clients must trust the new CA
     #[arg(long)]
     finish: bool,
-    /// Finish although pods with a ServiceAccount of their own are older than the new CA
+    /// Finish even if pods with a non-default ServiceAccount were started before the new CA was added
     #[arg(long, requires = "finish")]
     ignore_old_pods: bool,
-    /// The CA's key has leaked: do both steps at once, replace the token signing keys, and delete all join tokens
+    /// Replace a leaked CA: run both steps at once, replace the token signing keys and delete all join tokens
     #[arg(long, conflicts_with = "finish")]
     compromised: bool,
 }

@@ -24,10 +24,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Subcommand)]
 pub enum EncryptionCommand {
-    /// Show each server's data key and what protects it
+    /// Show each server's data key and how it is protected
     #[command(after_help = "Examples:\n  copepod encryption status")]
     Status,
-    /// Give each server a new data key, and wait until its files are rewritten
+    /// Rotate each server's data key and wait for re-encryption
     #[command(after_help = "Examples:\n  copepod encryption rotate")]
     Rotate,
 }

@@ -20,25 +20,27 @@ pub enum KeysCommand {
     /// List the signing keys and show which one is active
     #[command(after_help = "Examples:\n  copepod keys list")]
     List,
-    /// Switch to a new signing key; existing tokens stay valid
+    /// Rotate the signing key without invalidating existing tokens
     #[command(
         after_help = "Examples:\n  copepod keys rotate\n  copepod keys rotate --publish\n  copepod keys rotate --key-file rsa.pem"
     )]
     Rotate(Rotate),
-    /// Delete a key, which invalidates all tokens that it signed
+    /// Delete a key and invalidate all tokens that it signed
     #[command(after_help = "Examples:\n  copepod keys drop KEY")]
     Drop(Drop),
-    /// Show or set the issuer of new tokens; existing tokens stay valid
+    /// Show or set the issuer of new tokens
+    ///
+    /// Existing tokens remain valid when the issuer changes.
     #[command(after_help = "Examples:\n  copepod keys issuer\n  copepod keys issuer https://oidc.example.com/cluster")]
     Issuer(Issuer),
 }
 
 #[derive(Args)]
 pub struct Issuer {
-    /// HTTPS URL under which external verifiers find the discovery document and the public keys
+    /// HTTPS URL from which external verifiers fetch the discovery document and public keys
     #[arg(value_parser = parse_issuer)]
     url: Option<String>,
-    /// Go back to the default issuer, the API's name in the cluster
+    /// Reset the issuer to the default, the API server's in-cluster URL
     #[arg(long, conflicts_with = "url")]
     reset: bool,
 }
@@ -54,13 +56,14 @@ fn parse_issuer(url: &str) -> Result<String, &'static str> {
 
 #[derive(Args)]
 pub struct Rotate {
-    /// Only publish a new key, so that external token verifiers can fetch it; the next rotation activates it
+    /// Publish a new key without activating it, so that external verifiers can fetch it first. The next rotation
+    /// activates the key
     #[arg(long)]
     publish: bool,
-    /// Use this private key (PEM) instead of a generated one; with an RSA key, tokens are signed with RS256
+    /// Use this private key (PEM) instead of generating one. An RSA key signs tokens with RS256
     #[arg(long, value_name = "FILE")]
     key_file: Option<PathBuf>,
-    /// Generate an ES256 key although the active key is an RSA key
+    /// Generate an ES256 key even if the active key is an RSA key
     #[arg(long, conflicts_with = "key_file")]
     es256: bool,
 }

@@ -23,25 +23,25 @@ use crate::{
 
 #[derive(Subcommand)]
 pub enum LetsEncryptCommand {
-    /// Order trusted certificates for all sites, including existing ones
-    #[command(after_help = "Examples:\n  copepod letsencrypt on ada@example.org --agree-tos")]
+    /// Enable trusted certificates for all new and existing sites
+    #[command(after_help = "Examples:\n  copepod letsencrypt on admin@example.org --agree-tos")]
     On {
-        /// Contact email address for the account with the CA
+        /// Contact email address for the ACME account
         email: String,
-        /// Agree to the CA's terms of service without being asked
+        /// Accept the CA's terms of service without prompting
         #[arg(long)]
         agree_tos: bool,
-        /// ACME directory of another CA [default: Let's Encrypt]
+        /// ACME directory URL of the CA [default: Let's Encrypt]
         #[arg(long, value_name = "URL")]
         directory: Option<String>,
-        /// CA certificate (PEM) for verifying that directory, if the servers do not trust it
+        /// CA certificate (PEM) for verifying the ACME server, if the cluster's servers do not already trust it
         #[arg(long, value_name = "FILE", requires = "directory")]
         ca_file: Option<PathBuf>,
-        /// Change to another directory without being asked, which replaces all ordered certificates
+        /// Do not ask for confirmation when changing the ACME directory, which replaces all certificates ordered so far
         #[arg(long, short)]
         yes: bool,
     },
-    /// Show the setting and the open orders
+    /// Show the configuration and pending certificate orders
     #[command(after_help = "Examples:\n  copepod letsencrypt status")]
     Status,
     /// Stop ordering and renewing certificates

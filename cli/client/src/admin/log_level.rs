@@ -19,15 +19,15 @@ use crate::{
   copepod log-level node/n1 trace --module copepod_network --for 2m
   copepod log-level node/n1 default")]
 pub struct LogLevelArgs {
-    /// server/NAME or node/NAME
+    /// Server or node agent, as server/NAME or node/NAME
     #[arg(value_parser = daemon)]
     machine: Daemon,
-    /// debug, trace, or default to end a raise
+    /// Log level: `debug`, `trace`, or `default` to reset the level
     level: LogLevel,
-    /// Raise only this module, as named in log lines
+    /// Change the level of this module only. Use the module name shown in the log
     #[arg(long, default_value = ALL_MODULES)]
     module: String,
-    /// How long until the level is back to its default
+    /// Time until the level is reset to its default
     #[arg(long = "for", value_name = "TIME", default_value = "15m", value_parser = duration)]
     lasts: Duration,
 }

@@ -22,15 +22,15 @@ use crate::{
 #[command(group(ArgGroup::new("what").required(true)), after_help = "Examples:
   copepod revoke --admin
   copepod revoke --certificate lost.kubeconfig
-  copepod revoke --user oidc:ada@example.org")]
+  copepod revoke --user oidc:developer@example.org")]
 pub struct RevokeArgs {
-    /// Revoke every admin.kubeconfig written so far; each server writes a new one
+    /// Revoke all existing admin.kubeconfig files. Each server then writes a new one
     #[arg(long, group = "what")]
     admin: bool,
     /// Revoke the key of this client certificate (PEM or kubeconfig)
     #[arg(long, group = "what", value_name = "FILE")]
     certificate: Option<PathBuf>,
-    /// Deny this user name, whatever its credential, until the Revocation is deleted
+    /// Deny all requests from this user, with any credential, until the Revocation object is deleted
     #[arg(long, group = "what", value_name = "NAME")]
     user: Option<String>,
 }

@@ -9,7 +9,7 @@ use crate::{client::Client, error::CliResult};
 
 #[derive(Subcommand)]
 pub enum MemberCommand {
-    /// List the servers with their role and replication lag, and show quorum status
+    /// List servers with their roles, replication lag and quorum status
     #[command(after_help = "Examples:\n  copepod server list")]
     List,
     /// Remove a server from the cluster

@@ -23,19 +23,19 @@ pub enum TokenCommand {
 
 #[derive(Args)]
 pub struct Create {
-    /// Role of the machine that joins
+    /// Role of the joining machine
     #[arg(long, value_enum, default_value_t = JoinRoleArg::Node)]
     role: JoinRoleArg,
     /// Time until the token expires, at most 8760h
     #[arg(long, value_name = "TIME", default_value = "24h", value_parser = ttl)]
     ttl: Duration,
-    /// The same as --ttl, in hours
+    /// Number of hours until the token expires (alternative to --ttl)
     #[arg(long, conflicts_with = "ttl", value_parser = clap::value_parser!(u64).range(1..=8760))]
     hours: Option<u64>,
-    /// Allow only the node with this name to join
+    /// Allow only the node with this name to join (node tokens only)
     #[arg(long, value_name = "NAME")]
     node: Option<String>,
-    /// Allow only one machine to join with the token
+    /// Allow only one machine to join with the token (node tokens only)
     #[arg(long)]
     once: bool,
 }

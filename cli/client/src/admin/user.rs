@@ -28,22 +28,25 @@ const INVITATION_TTL: Duration = Duration::from_secs(72 * 3600);
 
 #[derive(Subcommand)]
 pub enum UserCommand {
-    /// Create a user and print an invitation, or give an existing user more roles or an end date
+    /// Create or update a user
+    ///
+    /// For a new user, this command prints an invitation to use with `copepod login`. For an existing user, it adds
+    /// roles or groups, or changes when access expires.
     #[command(after_help = "Examples:
-  copepod user add ada --role edit -n shop --pod-security baseline
+  copepod user add developer --role edit -n shop --pod-security baseline
   copepod user add ci --role edit,image-pusher -n shop --pod-security baseline --kubeconfig-out ci.kubeconfig
-  copepod user add lin --role view -n shop --until 2027-03-31
-  copepod user add grace --role cluster-admin --all-namespaces")]
+  copepod user add contractor --role view -n shop --until 30d
+  copepod user add operator --role cluster-admin --all-namespaces")]
     Add(AddUser),
-    /// Print an invitation for another device of a user, or for signing in with OIDC
+    /// Print an invitation for another device or for OIDC sign-in
     #[command(
-        after_help = "Examples:\n  copepod user invite ada -n shop --pod-security baseline\n  copepod user invite --oidc"
+        after_help = "Examples:\n  copepod user invite developer -n shop --pod-security baseline\n  copepod user invite --oidc"
     )]
     Invite {
         /// Name of the user
         #[arg(required_unless_present = "oidc")]
         name: Option<String>,
-        /// Print the invitation for all users of the OIDC provider; it holds no secret
+        /// Print the shared invitation for all users of the OIDC provider. It contains no secret
         #[arg(long, conflicts_with_all = ["name", "kubeconfig_out", "ttl"])]
         oidc: bool,
         #[command(flatten)]
@@ -54,12 +57,14 @@ pub enum UserCommand {
     /// List users with their roles, devices and last use
     #[command(after_help = "Examples:\n  copepod user list")]
     List,
-    /// Remove a user or one of their devices, and end their open connections
-    #[command(after_help = "Examples:\n  copepod user remove ada\n  copepod user remove ada --id 3fa85f6457")]
+    /// Remove a user or device and close its open connections
+    #[command(
+        after_help = "Examples:\n  copepod user remove developer\n  copepod user remove developer --id 3fa85f6457"
+    )]
     Remove {
         /// Name of the user
         name: String,
-        /// Remove only this token or invitation, by its ID in `copepod user list`
+        /// Remove only the token or invitation with this ID, as shown by `copepod user list`
         #[arg(long)]
         id: Option<String>,
     },
@@ -69,16 +74,18 @@ pub enum UserCommand {
 pub struct AddUser {
     /// Name of the user: lowercase letters, digits, '-' and '.'
     name: String,
-    /// Role or ClusterRole to grant in the namespace: view, edit, admin, image-pusher, or your own
+    /// Roles or ClusterRoles to grant in the namespace, comma-separated: view, edit, admin, image-pusher or a custom
+    /// role
     #[arg(long = "role", value_delimiter = ',', value_name = "ROLE")]
     roles: Vec<String>,
-    /// Grant the roles in the whole cluster
+    /// Grant the roles cluster-wide
     #[arg(long, short = 'A', requires = "roles")]
     all_namespaces: bool,
     /// Add the user to this group; can be repeated
     #[arg(long = "group", value_name = "GROUP")]
     groups: Vec<String>,
-    /// End the user's access after a date (2027-03-31, in UTC), at a time (18:00, RFC 3339), after a duration (30d), or `never`
+    /// When the user's access expires. Accepts a duration from now (30d), a date (2030-01-31, valid to the end of that
+    /// day in UTC), a local time (18:00, "2030-01-31 18:00"), an RFC 3339 timestamp, or `never` to remove the expiry
     #[arg(long, value_name = "WHEN", value_parser = |text: &str| AccessEnd::parse(text, Timestamp::now()))]
     until: Option<AccessEnd>,
     #[command(flatten)]

@@ -34,19 +34,20 @@ const READY_TIMEOUT: Duration = Duration::from_secs(1);
 /// The flags of all commands.
 #[derive(clap::Args, Default)]
 pub struct Global {
-    /// Path to the kubeconfig [default: KUBECONFIG, then this machine's server, ~/.kube/config]
+    /// Path to the kubeconfig file [default: KUBECONFIG, then the selected local cluster, this machine's server, or
+    /// ~/.kube/config]
     #[arg(long, global = true, value_name = "FILE")]
     pub kubeconfig: Option<PathBuf>,
     /// Kubeconfig context to use
     #[arg(long, global = true)]
     pub context: Option<String>,
-    /// URL of the API server, instead of the kubeconfig's
+    /// URL of the API server (overrides the kubeconfig)
     #[arg(long, short, global = true, value_name = "URL")]
     pub server: Option<String>,
-    /// Bearer token, instead of the kubeconfig's credentials
+    /// Bearer token for authentication (overrides the kubeconfig)
     #[arg(long, global = true)]
     pub token: Option<String>,
-    /// CA certificate of the cluster; with --server and --token, no kubeconfig is needed
+    /// Path to the cluster's CA certificate. With --server and --token, no kubeconfig is needed
     #[arg(long, global = true, value_name = "FILE")]
     pub certificate_authority: Option<PathBuf>,
     /// Namespace to use [default: the context's namespace, or "default"]

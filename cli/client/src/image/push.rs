@@ -42,8 +42,8 @@ const COPY_POLL: Duration = Duration::from_millis(100);
 
 #[derive(Args)]
 pub struct ImagePushArgs {
-    /// Image name in Docker, Podman, Buildah or this machine's store; a Docker or OCI archive; an OCI directory; or - for
-    /// standard input
+    /// Image to push: an image name in Docker, Podman, Buildah or the local store, a Docker or OCI archive, an OCI
+    /// directory, or - for standard input
     image: String,
     /// Name that pods use for the image [default: its current name]
     #[arg(long)]
@@ -51,7 +51,7 @@ pub struct ImagePushArgs {
     /// Where to look up the image name [default: the first source that has it]
     #[arg(long, value_enum)]
     from: Option<ImageSource>,
-    /// CPU architecture to push: amd64 or arm64 [default: that of the receiving node]
+    /// CPU architecture to push: amd64 or arm64 [default: the receiving node's architecture]
     #[arg(long)]
     arch: Option<String>,
 }

@@ -24,13 +24,13 @@ use crate::{
 
 #[derive(Args)]
 pub struct OidcLoginArgs {
-    /// OIDC: the issuer's URL, if the cluster trusts several
+    /// URL of the OIDC issuer, if the cluster trusts more than one
     #[arg(long, value_name = "URL")]
     issuer: Option<String>,
-    /// OIDC: how to sign in [default: device, if the provider allows it]
+    /// OIDC sign-in flow [default: device if the provider allows it, otherwise browser]
     #[arg(long, value_enum)]
     flow: Option<SignInFlow>,
-    /// OIDC: port of the browser flow's redirect URI, http://localhost:PORT
+    /// Port of the redirect URI (http://localhost:PORT) in the OIDC browser flow
     #[arg(long, default_value_t = 8000)]
     port: u16,
 }

@@ -31,7 +31,7 @@ pub struct ComposeOptions {
     /// Read Compose variables from this file instead of .env; can be repeated
     #[arg(long = "env-file", value_name = "FILE", help_heading = "Compose files")]
     pub(super) env_files: Vec<PathBuf>,
-    /// Compose project name [default: the file's `name`, or its directory name]
+    /// Compose project name [default: COMPOSE_PROJECT_NAME, the file's `name`, or its directory name]
     #[arg(long, value_name = "NAME", help_heading = "Compose files")]
     pub(super) project_name: Option<String>,
 }

@@ -25,14 +25,14 @@ const BUILDERS: [&[&str]; 2] = [&["kustomize", "build"], &["kubectl", "kustomize
 
 #[derive(Args, Default)]
 pub struct ManifestSources {
-    /// Manifest or Compose file, directory (its .yaml, .yml and .json files), HTTP(S) URL, or - for standard input;
-    /// comma-separated or repeated
+    /// Manifest, Compose file, directory of .yaml, .yml and .json files, HTTP(S) URL, or - for standard input; can be
+    /// repeated or comma-separated
     #[arg(long = "filename", short = 'f', value_name = "FILE")]
     files: Vec<String>,
     /// Read directories recursively
     #[arg(long, short = 'R')]
     recursive: bool,
-    /// Directory with a kustomization.yaml; requires kustomize or kubectl on this machine
+    /// Kustomization directory to build. Requires kustomize or kubectl on this machine
     #[arg(long, short = 'k', value_name = "DIRECTORY")]
     kustomize: Vec<PathBuf>,
     #[command(flatten)]

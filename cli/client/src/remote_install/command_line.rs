@@ -16,13 +16,15 @@ use crate::{
 #[derive(Args)]
 #[command(next_help_heading = "Another machine")]
 pub struct SshArgs {
-    /// Install on this machine, with the system's ssh and its sudo. An agent joins the cluster of the current context, and so does a server with --join, which then needs no address and no token. A new cluster gets a context in your kubeconfig
+    /// Install on a remote machine using ssh and sudo. An agent, or a server with --join, joins the current context's
+    /// cluster without needing an address or token. A new cluster is added to your kubeconfig as a context
     #[arg(long, global = true, value_name = "USER@HOST", value_parser = destination)]
     pub ssh: Option<String>,
     /// Option for ssh, such as Port=2222 or IdentityFile=key.pem; can be repeated
     #[arg(long = "ssh-option", global = true, value_name = "KEY=VALUE", requires = "ssh")]
     pub ssh_options: Vec<String>,
-    /// Where the Linux binary comes from: the directory or URL of a release, its archive, or a binary [default: COPEPOD_RELEASE_URL, this binary if it fits, or its release]
+    /// Source of the Linux binary: a release directory or URL, a release archive, or a binary
+    /// [default: COPEPOD_RELEASE_URL, this binary if it is compatible, or the published release of this version]
     #[arg(long, global = true, value_name = "PATH|URL", requires = "ssh")]
     pub release: Option<String>,
 }
@@ -33,7 +35,7 @@ pub enum InstalledRole {
     Server,
     /// A node agent
     Agent,
-    /// A server and an agent, such as for a single-node cluster
+    /// A server and an agent on the same machine
     Both,
 }
 

@@ -21,50 +21,53 @@ use silences::{SilenceArgs, shorten};
 pub struct AlertsArgs {
     #[command(subcommand)]
     command: Option<AlertsCommand>,
-    /// Print JSON instead of text
+    /// Output format
     #[arg(short, long, value_parser = ["json"], value_name = "FORMAT")]
     output: Option<String>,
 }
 
 #[derive(Subcommand)]
 enum AlertsCommand {
-    /// Send alerts to a webhook, ntfy, Slack, mail or Alertmanager, or heartbeats to a URL
+    /// Add or replace an alert receiver
     ///
-    /// With --namespace, or for a user with one namespace, the receiver gets only the alerts of that namespace.
+    /// A receiver sends alerts to a webhook, ntfy, Slack, email or Alertmanager, or sends heartbeats to a URL. If you
+    /// set --namespace, or have access to only one namespace, the receiver gets only that namespace's alerts.
     #[command(after_help = "Examples:
   copepod alerts add-receiver phone https://ntfy.example.org/alerts --format ntfy
   copepod alerts add-receiver ops smtp://mail.example.org --from copepod@example.org --to ops@example.org
   copepod alerts add-receiver watchdog https://ping.example.org/1234 --format heartbeat
   copepod alerts add-receiver team https://chat.example.org/hooks/1234 -n shop")]
     AddReceiver(Box<ReceiverArgs>),
-    /// Stop sending to a receiver
+    /// Remove an alert receiver
     #[command(after_help = "Examples:\n  copepod alerts remove-receiver phone")]
     RemoveReceiver {
-        /// The name of the receiver
+        /// Name of the receiver
         name: String,
     },
     /// Send a test alert
     #[command(after_help = "Examples:\n  copepod alerts test\n  copepod alerts test phone")]
     Test {
-        /// The receiver; all of them by default
+        /// Name of the receiver [default: all receivers]
         name: Option<String>,
     },
-    /// Let the receivers of a namespace, or of all namespaces, reach addresses that are not public
+    /// Allow namespace receivers to reach private addresses
+    ///
+    /// Applies to all namespaces unless you set --namespace.
     #[command(after_help = "Examples:
   copepod alerts allow 10.0.5.7 -n shop
   copepod alerts allow 192.168.20.0/24
   copepod alerts allow 10.0.5.7 -n shop --remove")]
     Allow(AllowArgs),
-    /// Send no messages about some alerts for a while
+    /// Temporarily mute notifications for matching alerts
     #[command(after_help = "Examples:
   copepod alerts silence KubeNodeNotReady --object node/n2 --for 8h
   copepod alerts silence -n staging --for 24h --comment 'load test'
   copepod alerts silence --all --for 30m")]
     Silence(SilenceArgs),
-    /// End a silence
+    /// Remove a silence
     #[command(after_help = "Examples:\n  copepod alerts unsilence 3f9a1c")]
     Unsilence {
-        /// The id that `copepod alerts` shows
+        /// ID of the silence, as shown by `copepod alerts`
         id: String,
     },
 }

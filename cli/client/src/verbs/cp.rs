@@ -27,9 +27,9 @@ const PIECES_MAX: usize = 16;
 
 #[derive(Args)]
 pub struct Cp {
-    /// Source: a local path, NAME:PATH or NAMESPACE/NAME:PATH, with the name of a pod, service or workload
+    /// Source: a local path, NAME:PATH or NAMESPACE/NAME:PATH, where NAME is a pod, service or workload
     from: String,
-    /// Destination, in the same form
+    /// Destination, in the same format as the source
     to: String,
     /// Container name, if the pod has several
     #[arg(long, short)]

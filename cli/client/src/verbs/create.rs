@@ -36,10 +36,10 @@ const RBAC: &str = "rbac.authorization.k8s.io";
 pub struct CreateArgs {
     #[command(subcommand)]
     object: NewObject,
-    /// Create nothing; with `server`, have the server validate the object
+    /// Do not create the object. With --dry-run=server, validate it on the server
     #[arg(long, global = true, value_name = "WHERE", num_args = 0..=1, require_equals = true, default_missing_value = "client")]
     dry_run: Option<DryRun>,
-    /// Print the object, in a format of `copepod get`
+    /// Output format, as for `copepod get`
     #[arg(long, short, global = true, value_parser = OutputFormat::parse)]
     output: Option<OutputFormat>,
 }
@@ -58,28 +58,28 @@ enum NewObject {
     /// Create a Secret
     #[command(subcommand, after_help = "Examples:\n  copepod create secret generic db --from-file password")]
     Secret(NewSecret),
-    /// Create a ConfigMap from files or values
+    /// Create a ConfigMap from files or literal values
     #[command(alias = "cm", after_help = "Examples:\n  copepod create configmap web --from-file nginx.conf")]
     Configmap(DataArgs),
-    /// Create a PVC, such as for an external volume of a Compose file
+    /// Create a PVC, for example for an external Compose volume
     #[command(alias = "pvc", after_help = "Examples:\n  copepod create volume media --size 20Gi")]
     Volume {
-        /// Name of the volume; as in Compose files, app_data becomes the PVC app-data
+        /// Name of the volume. Names are converted as in Compose files, so app_data becomes the PVC app-data
         #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
         name: String,
-        /// Size to request [default: 1Gi, which local volumes do not enforce]
+        /// Storage size to request [default: 1Gi, which local volumes do not enforce]
         #[arg(long, value_parser = volume_size)]
         size: Option<String>,
     },
     /// Create a ServiceAccount
     #[command(alias = "sa", after_help = "Examples:\n  copepod create serviceaccount ci")]
     Serviceaccount(Named),
-    /// Grant the permissions of a role in a namespace
+    /// Create a RoleBinding to grant a role in a namespace
     #[command(
         after_help = "Examples:\n  copepod create rolebinding ci --clusterrole edit --serviceaccount shop:ci -n shop"
     )]
     Rolebinding(BindingArgs),
-    /// Print a new token of a ServiceAccount
+    /// Create and print a ServiceAccount token
     #[command(after_help = "Examples:\n  copepod create token ci --duration 720h")]
     Token {
         /// Name of the ServiceAccount
@@ -92,7 +92,7 @@ enum NewObject {
 
 #[derive(Subcommand)]
 enum NewSecret {
-    /// Create a Secret from files or values
+    /// Create a Secret from files or literal values
     #[command(after_help = "Examples:
   copepod create secret generic db --from-literal user=shop --from-file password
   copepod create secret generic web --from-env-file .env --dry-run=client -o yaml")]
@@ -115,9 +115,9 @@ enum NewSecret {
         #[arg(long, value_name = "FILE")]
         key: PathBuf,
     },
-    /// Create a Secret for imagePullSecrets
+    /// Create a Secret with registry credentials for imagePullSecrets
     #[command(after_help = "Examples:
-  copepod create secret docker-registry pull --docker-server ghcr.io --docker-username ci --docker-password TOKEN")]
+  copepod create secret docker-registry pull --docker-server registry.example.org --docker-username ci --docker-password TOKEN")]
     DockerRegistry {
         #[command(flatten)]
         named: Named,
@@ -139,13 +139,13 @@ enum NewSecret {
 struct DataArgs {
     /// Name of the object
     name: String,
-    /// A key and its value; can be repeated
+    /// Add a key with a literal value; can be repeated
     #[arg(long, value_name = "KEY=VALUE")]
     from_literal: Vec<String>,
-    /// A file, or each file of a directory; the key defaults to the file's name; can be repeated
+    /// Add a file, or every file in a directory, with the file name as the default key; can be repeated
     #[arg(long, value_name = "[KEY=]PATH")]
     from_file: Vec<String>,
-    /// A file with a KEY=VALUE on each line; can be repeated
+    /// Read KEY=VALUE lines from this file; can be repeated
     #[arg(long, value_name = "FILE")]
     from_env_file: Vec<PathBuf>,
 }
@@ -160,13 +160,13 @@ struct BindingArgs {
     /// Role to grant
     #[arg(long)]
     role: Option<String>,
-    /// User to grant it to; can be repeated
+    /// User to bind to the role; can be repeated
     #[arg(long)]
     user: Vec<String>,
-    /// Group to grant it to; can be repeated
+    /// Group to bind to the role; can be repeated
     #[arg(long)]
     group: Vec<String>,
-    /// ServiceAccount to grant it to; can be repeated
+    /// ServiceAccount to bind to the role; can be repeated
     #[arg(long, value_name = "NAMESPACE:NAME")]
     serviceaccount: Vec<String>,
 }

@@ -39,26 +39,26 @@ const FORECAST_OBJECTS_MAX: usize = 5_000;
     after_help = "Examples:\n  copepod delete pod/web-1\n  copepod delete -f compose.yaml\n  copepod delete namespace shop --dry-run"
 )]
 pub struct Delete {
-    /// The objects, as TYPE/NAME... or TYPE NAME...
+    /// Objects to delete, as TYPE/NAME... or TYPE NAME...
     what: Vec<String>,
     #[command(flatten)]
     sources: ManifestSources,
     /// Delete the objects that match this label selector
     #[arg(long = "selector", short = 'l')]
     labels: Option<String>,
-    /// Project whose objects -f may delete, if they were applied from another path
+    /// Project that owns the objects given with -f, if they were applied from a different path
     #[arg(long, value_name = "NAME", conflicts_with = "what")]
     set: Option<String>,
     /// Delete all objects of the type in the namespace
     #[arg(long)]
     all: bool,
-    /// Succeed if an object does not exist
+    /// Do not fail if an object does not exist
     #[arg(long)]
     ignore_not_found: bool,
-    /// Do not wait until the objects are gone, and stop the services of a project all at once
+    /// Do not wait for the objects to be removed. A project's services stop together instead of in dependency order
     #[arg(long)]
     no_wait: bool,
-    /// Time that containers get to exit [default: terminationGracePeriodSeconds]
+    /// Time to allow containers to exit gracefully [default: the pod's terminationGracePeriodSeconds]
     #[arg(long, value_name = "TIME", value_parser = seconds)]
     grace_period: Option<u32>,
     /// Print the objects and volumes that would be deleted, without deleting them

@@ -49,7 +49,7 @@ const MAPS: [&str; 14] = [
 
 #[derive(Args)]
 pub struct Describe {
-    /// Name of a service or workload, TYPE/NAME, TYPE followed by names, or TYPE for all of its objects
+    /// Objects to describe: a service or workload name, TYPE/NAME, TYPE NAME..., or TYPE for all objects of that type
     #[arg(required = true)]
     what: Vec<String>,
     /// Label selector, such as app=web

@@ -48,37 +48,37 @@ pub struct Drain {
     /// Move local volumes to other nodes first, so that their pods restart there
     #[arg(long)]
     move_volumes: bool,
-    /// Give up after this time; 0 waits forever [default: give up after 10 minutes without progress]
+    /// Time to wait before giving up, or 0 to wait indefinitely [default: give up after 10 minutes without progress]
     #[arg(long, value_name = "TIME", value_parser = flags::seconds)]
     timeout: Option<u32>,
-    /// Do not ask for confirmation if a workload will be down
+    /// Do not ask for confirmation if the drain causes downtime
     #[arg(long, short)]
     yes: bool,
-    /// Print what the drain would do, without changing anything
+    /// Print the plan without changing anything
     #[arg(long, value_name = "WHERE", action = ArgAction::Set, num_args = 0..=1, require_equals = true,
         default_value = "none", default_missing_value = "server", value_parser = flags::is_dry_run())]
     dry_run: bool,
     /// Move only the pods that match this label selector
     #[arg(long, value_name = "SELECTOR")]
     pod_selector: Option<String>,
-    /// Time that each pod gets to terminate; a negative number keeps the pod's own grace period
+    /// Time to allow each pod to terminate gracefully. If negative, the pod's own grace period is used
     #[arg(long, value_name = "TIME", value_parser = flags::signed_seconds, allow_negative_numbers = true)]
     grace_period: Option<i64>,
-    /// Delete pods instead of evicting them, which ignores PodDisruptionBudgets
+    /// Delete pods instead of evicting them, bypassing PodDisruptionBudgets
     #[arg(long, value_name = "BOOL", action = ArgAction::Set, num_args = 0..=1, require_equals = true,
         default_value = "false", default_missing_value = "true", hide_default_value = true)]
     disable_eviction: bool,
-    /// Stop waiting for a pod this long after it should have terminated, as on a node that is down
+    /// Stop waiting for a pod whose termination is overdue by this much, for example because its node is down
     #[arg(long, value_name = "TIME", value_parser = flags::seconds)]
     skip_wait_for_delete_timeout: Option<u32>,
-    /// Leave the pods of DaemonSets on the node; with false, fail if there are any
+    /// Leave DaemonSet pods on the node. If false, the drain fails when the node has any
     #[arg(long, value_name = "BOOL", action = ArgAction::Set, num_args = 0..=1, require_equals = true,
         default_value = "true", default_missing_value = "true")]
     ignore_daemonsets: bool,
-    /// Replacements start first without this flag. With it, the drain fails if one of those could not start first.
+    /// Fail if a replacement pod cannot start before the old pod stops. Replacements start first even without this flag
     #[arg(long, hide = true)]
     surge: bool,
-    /// Accepted because kubectl has it. Lists are always read in pages.
+    /// Ignored; accepted for compatibility with kubectl
     #[arg(long, hide = true)]
     chunk_size: Option<u64>,
 }
@@ -89,7 +89,7 @@ pub struct AcceptedLosses {
     #[arg(long, value_name = "BOOL", action = ArgAction::Set, num_args = 0..=1, require_equals = true,
         default_value = "false", default_missing_value = "true", hide_default_value = true)]
     pub force: bool,
-    /// Also delete pods with emptyDir volumes on the disk, whose data is lost
+    /// Also delete pods that use disk-backed emptyDir volumes. The data in those volumes is lost
     #[arg(long, alias = "delete-local-data", value_name = "BOOL", action = ArgAction::Set, num_args = 0..=1,
         require_equals = true, default_value = "false", default_missing_value = "true", hide_default_value = true)]
     pub delete_emptydir_data: bool,

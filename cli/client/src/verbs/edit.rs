@@ -31,7 +31,7 @@ const NOTE_PREFIX: &str = "#> ";
 
 #[derive(Args)]
 pub struct EditArgs {
-    /// The objects, as NAME, TYPE/NAME... or TYPE NAME...; they are opened one after the other
+    /// Objects to edit, one at a time, as NAME, TYPE/NAME... or TYPE NAME...
     #[arg(required = true)]
     what: Vec<String>,
 }

@@ -21,20 +21,20 @@ use crate::{
 
 #[derive(Subcommand)]
 pub enum EnvCommand {
-    /// Set variables, and release the running images with them
+    /// Set variables and redeploy the project with its current images
     #[command(after_help = "Examples:\n  copepod env set DEBUG=0 WORKERS=4\n  copepod env set --from-file .env")]
     Set(EnvSetArgs),
-    /// Remove variables, and release the running images without them
+    /// Unset variables and redeploy the project with its current images
     #[command(after_help = "Examples:\n  copepod env unset DEBUG")]
     Unset(EnvUnsetArgs),
-    /// List the names of the variables
+    /// List variable names
     #[command(after_help = "Examples:\n  copepod env list")]
     List(EnvProjectArgs),
 }
 
 #[derive(Args)]
 pub struct EnvProjectArgs {
-    /// Compose project [default: that of the Compose file here, or the namespace's only one]
+    /// Compose project name [default: the project in the current directory, or the only project in the namespace]
     #[arg(long, value_name = "NAME")]
     project_name: Option<String>,
 }
@@ -46,7 +46,7 @@ pub struct EnvChangeArgs {
     /// Print the plan without changing anything
     #[arg(long)]
     dry_run: bool,
-    /// Do not wait for the release
+    /// Do not wait for the release to finish
     #[arg(long)]
     no_wait: bool,
     /// Maximum time to wait
@@ -56,7 +56,7 @@ pub struct EnvChangeArgs {
 
 #[derive(Args)]
 pub struct EnvSetArgs {
-    /// NAME=VALUE, or NAME for its value in this shell
+    /// Variables to set, as NAME=VALUE. NAME alone uses the value from your local environment
     #[arg(required_unless_present = "from_file")]
     variables: Vec<String>,
     /// Read variables from an env file, or - for standard input; can be repeated
@@ -68,7 +68,7 @@ pub struct EnvSetArgs {
 
 #[derive(Args)]
 pub struct EnvUnsetArgs {
-    /// Names of variables
+    /// Names of the variables to remove
     #[arg(required = true)]
     names: Vec<String>,
     #[command(flatten)]

@@ -24,14 +24,14 @@ use crate::{
 
 #[derive(Args)]
 pub struct ExecArgs {
-    /// Compose service, pod, or TYPE/NAME of a workload or Service to select one of its pods
+    /// Pod, Compose service, or TYPE/NAME of a workload or Service. If there are several pods, one is selected
     what: String,
     #[command(flatten)]
     streams: StreamArgs,
-    /// Allocate no terminal for a service, even if standard input and output are one
+    /// Do not allocate a TTY. By default, a TTY is allocated if you specify a service name and run in a terminal
     #[arg(long, short = 'T', conflicts_with = "tty")]
     no_tty: bool,
-    /// Run as this user and group of the container, each a name or a number
+    /// User and optional group to run as in the container, by name or numeric ID
     #[arg(long, short, value_name = "USER[:GROUP]", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     user: Option<String>,
     /// Not supported; the error shows the alternative
@@ -47,7 +47,7 @@ pub struct ExecArgs {
 
 #[derive(Args)]
 pub struct AttachArgs {
-    /// Compose service, pod, or TYPE/NAME of a workload or Service to select one of its pods
+    /// Pod, Compose service, or TYPE/NAME of a workload or Service. If there are several pods, one is selected
     what: String,
     #[command(flatten)]
     streams: StreamArgs,

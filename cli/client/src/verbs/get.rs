@@ -22,7 +22,7 @@ pub struct Get {
     /// Types and names, such as `pods`, `pod/web-1`, `deploy,svc` or `nodes n1 n2`
     #[arg(required_unless_present = "raw")]
     what: Vec<String>,
-    /// Print what the API has at this path, such as /openid/v1/jwks
+    /// Print the raw response from this API path, such as /openid/v1/jwks
     #[arg(long, value_name = "PATH", conflicts_with_all = [
         "what", "ListingArgs", "labels", "field_selector", "sort_by", "show_labels", "ignore_not_found", "at"])]
     raw: Option<String>,
@@ -40,10 +40,11 @@ pub struct Get {
     /// Add a column with all labels
     #[arg(long)]
     show_labels: bool,
-    /// Print nothing for objects that do not exist, and succeed
+    /// Ignore objects that do not exist instead of failing
     #[arg(long)]
     ignore_not_found: bool,
-    /// Show past state: a duration ago (10m), a time (03:00, 2030-01-31T14:00:00Z) or a transaction number
+    /// Show objects as they were at this time. Accepts a relative duration (10m), a local time (03:00), an RFC 3339
+    /// timestamp or a transaction number
     #[arg(long, value_name = "MOMENT", value_parser = crate::moments::moment, conflicts_with = "watch")]
     at: Option<String>,
 }
@@ -56,20 +57,20 @@ struct ListingArgs {
     /// List objects in all namespaces
     #[arg(long, short = 'A')]
     all_namespaces: bool,
-    /// Keep watching for changes
+    /// Watch for changes after listing
     #[arg(long, short)]
     watch: bool,
-    /// Omit the table header
+    /// Do not print column headers
     #[arg(long)]
     no_headers: bool,
 }
 
 #[derive(Args)]
 pub struct EventsArgs {
-    /// Show only the events of this object
+    /// Show only events for this object
     #[arg(long = "for", value_name = "[TYPE/]NAME")]
     about: Option<String>,
-    /// The same as --for
+    /// Object to show events for (same as --for)
     #[arg(value_name = "[TYPE/]NAME", conflicts_with = "about")]
     what: Option<String>,
     /// Show only events of these types

@@ -52,7 +52,8 @@ pub struct HistoryArgs {
 pub struct DiffArgs {
     #[command(flatten)]
     subject: Subject,
-    /// Past state to compare with: a duration ago (10m), a time (03:00, 2030-01-31T14:00:00Z) or a transaction number
+    /// Time to compare with (required). Accepts a relative duration (10m), a local time (03:00), an RFC 3339 timestamp
+    /// or a transaction number
     #[arg(long, value_name = "MOMENT", value_parser = moments::moment)]
     at: Option<String>,
 }

@@ -11,7 +11,7 @@ use crate::{
 
 #[derive(Args)]
 pub struct LabelArgs {
-    /// The objects, as NAME, TYPE/NAME... or TYPE NAME..., and then KEY=VALUE to set a key or KEY- to remove it
+    /// Objects (NAME, TYPE/NAME... or TYPE NAME...), followed by the changes. KEY=VALUE sets a key, and KEY- removes it
     #[arg(required = true)]
     what: Vec<String>,
     #[command(flatten)]

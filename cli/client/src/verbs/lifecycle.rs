@@ -36,7 +36,7 @@ const STOPPED_IN_CONSOLE: &str = "copepod.io/stopped-from";
 pub struct LifecycleArgs {
     #[command(flatten)]
     selection: ServiceSelection,
-    /// Change all services at once, and do not wait for their pods
+    /// Update all services at once without waiting for their pods
     #[arg(long)]
     no_wait: bool,
     /// Maximum time to wait for each service

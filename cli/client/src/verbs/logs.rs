@@ -29,40 +29,41 @@ use crate::{
 
 #[derive(Args)]
 pub struct Logs {
-    /// A pod, or the NAME of a workload for all of its pods; TYPE/NAME is one of them, except in a search [default: the Compose project]
+    /// Pod, Compose service or workload, as NAME or TYPE/NAME [default: all services of the Compose project]
     #[arg(conflicts_with = "labels")]
     what: Option<String>,
-    /// More Compose services to merge, or the container of the pod
+    /// Additional Compose services, or a container name if the first argument is a pod or TYPE/NAME
     #[arg(value_name = "SERVICE")]
     others: Vec<String>,
-    /// Merge the logs of all containers of all pods, with prefixes
+    /// Print the logs of all containers in all pods of the workload
     #[arg(long)]
     all_pods: bool,
-    /// Merge the logs of all pods with these labels, such as app=web
+    /// Print the logs of all pods that match this label selector, such as app=web
     #[arg(long = "selector", short = 'l')]
     labels: Option<String>,
-    /// Merge the logs of all containers of the pod; implied by --all-pods and -l
+    /// Print the logs of all containers in the pod (implied by --all-pods and -l)
     #[arg(long, conflicts_with = "container")]
     all_containers: bool,
-    /// Include deleted pods and earlier runs, as --since, --until and --grep do; implies --all-pods
+    /// Include deleted pods and previous container runs (implies --all-pods)
     #[arg(long)]
     gone: bool,
     /// Container name, if the pod has several
     #[arg(long, short)]
     container: Option<String>,
-    /// Stream new log lines; merged logs take up new pods and restarted containers
+    /// Stream new log lines. Merged logs also follow new pods and restarted containers
     #[arg(long, short)]
     follow: bool,
-    /// Print the log of the run that ended last, such as the last crash
+    /// Print the logs of the container's last terminated run, for example after a crash
     #[arg(long, short)]
     previous: bool,
-    /// Print only this many of each container's most recent lines; -1 prints all
+    /// Number of recent lines to print for each container, or -1 for all lines [default: all]
     #[arg(long, allow_negative_numbers = true, value_parser = clap::value_parser!(i64).range(-1..))]
     tail: Option<i64>,
-    /// Print only lines after a duration ago (10m, 7d), a local time (02:45, "2030-01-31 02:45") or an RFC 3339 time
+    /// Print only lines after this time. Accepts a relative duration (10m, 7d), a local time (02:45, "2030-01-31
+    /// 02:45") or an RFC 3339 timestamp
     #[arg(long, alias = "since-seconds", value_name = "MOMENT", value_parser = bound)]
     since: Option<String>,
-    /// Print only lines before this time, in the same forms
+    /// Print only lines before this time. Accepts the same formats as --since
     #[arg(long, value_name = "MOMENT", value_parser = bound, conflicts_with_all = ["follow", "previous", "tail"])]
     until: Option<String>,
     /// Print only lines that match this regular expression

@@ -22,17 +22,17 @@ const ATTEMPTS_MAX: usize = 10;
 
 #[derive(Args)]
 pub struct ObjectChangeFlags {
-    /// Change the objects that match this label selector
+    /// Update the objects that match this label selector
     #[arg(long, short = 'l')]
     selector: Option<String>,
-    /// Change all objects of the type
+    /// Update all objects of the type
     #[arg(long, conflicts_with = "selector")]
     all: bool,
-    /// Replace existing values
+    /// Allow existing values to be overwritten
     #[arg(long, value_name = "BOOL", action = clap::ArgAction::Set, num_args = 0..=1, require_equals = true,
         default_value = "false", default_missing_value = "true")]
     pub overwrite: bool,
-    /// Check the change, without making it
+    /// Validate the change without applying it
     #[arg(long, value_name = "WHERE", action = clap::ArgAction::Set, num_args = 0..=1, require_equals = true,
         default_value = "none", default_missing_value = "server", value_parser = flags::is_dry_run())]
     dry_run: bool,

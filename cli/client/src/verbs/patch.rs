@@ -23,16 +23,17 @@ const QUERY: &str = "fieldValidation=Strict";
 
 #[derive(Args)]
 pub struct PatchArgs {
-    /// Name of a service or workload, TYPE/NAME, or TYPE followed by a name
+    /// Object to patch: a service or workload name, TYPE/NAME or TYPE NAME
     #[arg(required = true)]
     what: Vec<String>,
-    /// The patch, as JSON or YAML
+    /// Patch to apply, as JSON or YAML
     #[arg(long, short)]
     patch: String,
-    /// Format of the patch; strategic adds to lists such as containers and finalizers, and merge replaces them
+    /// Patch type. A strategic patch merges lists such as containers and finalizers, whereas a merge patch replaces
+    /// them
     #[arg(long = "type", value_name = "TYPE", default_value = "strategic")]
     format: PatchFormat,
-    /// Check the patch, without changing the object
+    /// Validate the patch without applying it
     #[arg(long, value_name = "WHERE", action = clap::ArgAction::Set, num_args = 0..=1, require_equals = true,
         default_value = "none", default_missing_value = "server", value_parser = flags::is_dry_run())]
     dry_run: bool,

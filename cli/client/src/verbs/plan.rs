@@ -36,16 +36,16 @@ pub struct PlanArgs {
     sources: ManifestSources,
     #[command(flatten)]
     options: ApplyOptions,
-    /// Resolve all image tags again, and show which images have updates
+    /// Resolve all image tags again and show which images have updates
     #[arg(long, conflicts_with = "drain")]
     pull: bool,
-    /// Forecast a drain of these nodes: what happens to each workload, and which volumes stay behind
+    /// Preview a drain of these nodes, including the effect on each workload and the volumes left behind
     #[arg(long, value_name = "NODE", value_delimiter = ',', conflicts_with_all = ["files", "kustomize"])]
     drain: Vec<String>,
-    /// Forecast a drain that moves local volumes
+    /// With --drain, also preview moving local volumes
     #[arg(long, requires = "drain")]
     move_volumes: bool,
-    /// Forecast a failure of this node: what keeps serving, what restarts, and what is down
+    /// Preview a failure of this node, showing which workloads would stay available, restart or go down
     #[arg(long, value_name = "NODE", value_parser = clap::builder::NonEmptyStringValueParser::new(),
         conflicts_with_all = ["files", "kustomize", "drain", "pull"])]
     lose: Option<String>,

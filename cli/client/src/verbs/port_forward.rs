@@ -20,7 +20,7 @@ use tokio_tungstenite::tungstenite::Message;
 
 use crate::{
     client::{ApiWebSocket, Client, rest_mapper},
-    error::{CliError, CliResult, ErrorContext},
+    error::{CliError, CliResult, ErrorContext, FailureCause},
     targets::pods,
 };
 
@@ -34,9 +34,9 @@ const PART_BYTES: usize = 16 << 10;
 
 #[derive(Args)]
 pub struct PortForward {
-    /// Pod, or a service or workload (NAME or TYPE/NAME) to select one of its pods
+    /// Pod, service or workload, as NAME or TYPE/NAME. If there are several pods, one is selected
     what: String,
-    /// Ports, as PORT, LOCAL:REMOTE or :REMOTE for a free local port; REMOTE can be a port name
+    /// Ports to forward, as PORT, LOCAL:REMOTE, or :REMOTE to use a free local port. REMOTE can be a port name
     #[arg(required = true)]
     ports: Vec<String>,
     /// Local addresses to listen on, comma-separated
@@ -101,9 +101,16 @@ struct Target {
 }
 
 impl Target {
-    /// Fails if there is no pod to forward to. A pod that is still starting is accepted.
+    /// Fails if the target does not exist or has exited. A workload without pods is accepted, because scripts start
+    /// forwarding directly after an apply.
     async fn check_pod(&self) -> CliResult {
-        let name = self.pod(None).await?;
+        let name = match self.pod(None).await {
+            Err(error) if error.cause == Some(FailureCause::NoPods) => {
+                eprintln!("warning: {}; connections fail until one is running", error.message);
+                return Ok(());
+            }
+            name => name?,
+        };
         let pod = match self.client.api::<Pod>(&*self.namespace).get(&name).await? {
             // Forwarding does not require the permission to read the pod.
             Err(status) if status.code() == 403 => return Ok(()),

@@ -27,10 +27,10 @@ use crate::{
 pub struct PsArgs {
     #[command(flatten)]
     selection: ServiceSelection,
-    /// Accepted as in Compose; stopped services are always listed
+    /// Accepted for compatibility with Docker Compose. Stopped services are always listed
     #[arg(long = "all", short = 'a')]
     _all: bool,
-    /// Print JSON instead of text
+    /// Output format
     #[arg(short, long, alias = "format", value_parser = ["json"], value_name = "FORMAT")]
     output: Option<String>,
 }

@@ -25,9 +25,9 @@ const DIGITS: usize = 8;
 #[derive(Args)]
 #[command(after_help = "Examples:\n  copepod releases\n  copepod releases shop -o json")]
 pub struct ReleasesArgs {
-    /// Compose project or apply set [default: all of the namespace]
+    /// Compose project or apply set [default: all projects in the namespace]
     project: Option<String>,
-    /// List the releases of all namespaces
+    /// List releases in all namespaces
     #[arg(long, short = 'A')]
     all_namespaces: bool,
     /// Output format

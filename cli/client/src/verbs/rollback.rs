@@ -34,18 +34,19 @@ use crate::{
 #[derive(Args)]
 #[command(after_help = "Examples:\n  copepod rollback\n  copepod rollback shop --to 7 --dry-run")]
 pub struct RollbackArgs {
-    /// Project, or the number of a release [default: the project of the Compose file here, or the namespace's only one]
+    /// Project name or release number [default: the project in the current directory, or the only project in the
+    /// namespace]
     project: Option<String>,
-    /// Release to return to [default: the last good one before the newest apply or manual edit]
+    /// Release to roll back to [default: the last successful release before the latest apply or manual edit]
     #[arg(long, value_name = "NUMBER")]
     to: Option<u64>,
-    /// Do not ask for confirmation on a terminal
+    /// Do not ask for confirmation
     #[arg(long, short)]
     yes: bool,
     /// Print the plan without changing anything
     #[arg(long, conflicts_with = "yes")]
     dry_run: bool,
-    /// Do not wait until only the pods of that release run
+    /// Do not wait for the rollback to finish
     #[arg(long)]
     no_wait: bool,
     /// Maximum time to wait

@@ -39,7 +39,9 @@ pub enum RolloutCommand {
     /// Wait for a rollout to finish and show its progress
     #[command(after_help = "Examples:\n  copepod rollout status deployment/web")]
     Status(RolloutStatusArgs),
-    /// Restart all pods with a rolling update, and update images whose pull policy is Always
+    /// Restart a workload's pods
+    ///
+    /// Pods are replaced according to the workload's update strategy. Images with the pull policy Always are updated.
     #[command(after_help = "Examples:\n  copepod rollout restart deployment/web")]
     Restart(RolloutTarget),
     /// Roll back to an earlier revision
@@ -50,17 +52,17 @@ pub enum RolloutCommand {
     /// List the revisions available for rollback
     #[command(after_help = "Examples:\n  copepod rollout history deployment/web")]
     History(RolloutTarget),
-    /// Pause a rollout
+    /// Pause the rollout of a Deployment
     #[command(after_help = "Examples:\n  copepod rollout pause deployment/web")]
     Pause(RolloutTarget),
-    /// Resume a paused rollout
+    /// Resume the rollout of a paused Deployment
     #[command(after_help = "Examples:\n  copepod rollout resume deployment/web")]
     Resume(RolloutTarget),
 }
 
 #[derive(Args)]
 pub struct RolloutTarget {
-    /// A Deployment, StatefulSet or DaemonSet, as TYPE/NAME or TYPE NAME
+    /// Deployment, StatefulSet or DaemonSet, as NAME, TYPE/NAME or TYPE NAME
     #[arg(required = true)]
     what: Vec<String>,
 }
@@ -69,7 +71,7 @@ pub struct RolloutTarget {
 pub struct RolloutStatusArgs {
     #[command(flatten)]
     of: RolloutTarget,
-    /// Time to wait before giving up; 0 waits until the progress deadline
+    /// Time to wait before giving up, or 0 for no limit. A Deployment's progress deadline still applies
     #[arg(long, value_name = "TIME", default_value = "0", value_parser = duration)]
     timeout: Duration,
 }
@@ -78,7 +80,7 @@ pub struct RolloutStatusArgs {
 pub struct Undo {
     #[command(flatten)]
     of: RolloutTarget,
-    /// Revision to roll back to [default: the previous one that has not failed]
+    /// Revision to roll back to [default: the most recent earlier revision that did not fail]
     #[arg(long)]
     to_revision: Option<u64>,
 }

@@ -55,35 +55,36 @@ const INTERRUPTED: i32 = 130;
   copepod run web -- python manage.py createsuperuser
   copepod run db -- pg_dump -h db -U shop shop > shop.sql
   copepod run -e DEBUG=1 web -- python manage.py check
-  copepod run cleanup    # a cron job, now")]
+  copepod run cleanup    # trigger a cron job")]
 pub struct RunArgs {
     /// Compose service, or the name of a Deployment, DaemonSet, CronJob or Job
     service: String,
-    /// Run this program instead of the entrypoint
+    /// Override the container's entrypoint
     #[arg(long, value_name = "PROGRAM")]
     entrypoint: Option<String>,
-    /// Set a variable, or pass it from your environment without a value; can be repeated
+    /// Set an environment variable in the container; can be repeated. NAME alone uses the value from your local
+    /// environment
     #[arg(long, short, value_name = "NAME[=VALUE]", value_parser = variable)]
     env: Vec<(String, String)>,
-    /// Also write to volumes of which the running service is the only writer
+    /// Allow writes to volumes for which the running service is the only writer. By default, they are mounted read-only
     #[arg(long)]
     write_volumes: bool,
-    /// Allocate no terminal, even if standard input and output are one
+    /// Do not allocate a TTY. By default, a TTY is allocated if standard input and output are terminals
     #[arg(long, short = 'T')]
     no_tty: bool,
-    /// Accepted as in Compose; the pod of a one-off command is always removed
+    /// Accepted for compatibility with Docker Compose. The pod of a one-off command is always removed
     #[arg(long = "rm")]
     _remove: bool,
-    /// Accepted as in Compose; standard input is always passed
+    /// Accepted for compatibility with Docker Compose. Standard input is always attached
     #[arg(long = "interactive", short = 'i', hide = true)]
     _interactive: bool,
-    /// Accepted as in Compose; a terminal is allocated by default
+    /// Accepted for compatibility with Docker Compose. A TTY is allocated by default
     #[arg(long = "tty", short = 't', hide = true, conflicts_with = "no_tty")]
     _tty: bool,
-    /// Maximum time to wait for the start
+    /// Maximum time to wait for the command to start
     #[arg(long, value_name = "TIME", value_parser = duration, default_value = "5m")]
     timeout: Duration,
-    /// Command to run [default: that of the service]
+    /// Command to run [default: the service's command]
     #[arg(trailing_var_arg = true)]
     command: Vec<String>,
 }

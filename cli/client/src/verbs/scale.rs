@@ -19,7 +19,7 @@ const USAGE_STATUS: i32 = 2;
 
 #[derive(Args)]
 pub struct Scale {
-    /// Name of a service or workload, TYPE/NAME, or TYPE followed by a name; or several NAME=REPLICAS
+    /// Service or workload to scale (NAME, TYPE/NAME or TYPE NAME), or one or more NAME=REPLICAS pairs
     #[arg(required = true)]
     what: Vec<String>,
     /// New number of replicas

@@ -19,10 +19,10 @@ pub const WORKLOAD_KINDS: [&str; 5] = ["Deployment", "StatefulSet", "DaemonSet",
 
 #[derive(Args)]
 pub struct ServiceSelection {
-    /// Compose services, or workloads as NAME or TYPE/NAME [default: all of the project]
+    /// Compose services, or workloads as NAME or TYPE/NAME [default: all services of the project]
     #[arg(value_name = "SERVICE")]
     pub names: Vec<String>,
-    /// Project [default: that of the Compose file in this directory]
+    /// Project name [default: the Compose project in the current directory]
     #[arg(long, short = 'p', value_name = "NAME")]
     project_name: Option<String>,
 }

@@ -28,13 +28,13 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Args)]
 #[command(after_help = "Examples:\n  copepod status\n  copepod status -n shop --all\n  copepod status -o json")]
 pub struct OverviewArgs {
-    /// List every application and problem in full, even if that takes more than one screen
+    /// Show all applications and problems in full instead of fitting the output to one screen
     #[arg(long)]
     all: bool,
-    /// Include all namespaces that you may read, which is the default without --namespace
+    /// Include all namespaces that you can read. This is the default unless --namespace is set
     #[arg(long, short = 'A')]
     all_namespaces: bool,
-    /// Print JSON instead of text
+    /// Output format
     #[arg(short, long, value_parser = ["json"], value_name = "FORMAT")]
     output: Option<String>,
 }

@@ -14,7 +14,8 @@ const EFFECTS: [&str; 3] = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
 
 #[derive(Args)]
 pub struct TaintArgs {
-    /// The nodes, and then KEY=VALUE:EFFECT or KEY:EFFECT to add a taint, or KEY:EFFECT- or KEY- to remove it
+    /// Node names, followed by the taints. KEY=VALUE:EFFECT or KEY:EFFECT adds a taint, KEY:EFFECT- removes it, and
+    /// KEY- removes all taints with that key
     #[arg(required = true)]
     what: Vec<String>,
     #[command(flatten)]

@@ -42,7 +42,7 @@ const NODE_COLUMNS: [&str; 12] = [
 
 #[derive(Args)]
 pub struct Top {
-    /// nodes, pods, disks, workloads, routes, or the name of a service or workload; workloads and routes come from the history, by default of the last hour
+    /// Resource to show: nodes, pods, disks, workloads, routes, or the name of a service or workload
     #[arg(default_value = "nodes")]
     what: String,
     /// Show only this node, pod, service or workload
@@ -50,7 +50,7 @@ pub struct Top {
     /// Label selector, such as app=web,tier!=cache
     #[arg(long = "selector", short = 'l', conflicts_with = "since")]
     labels: Option<String>,
-    /// Show all namespaces
+    /// Show usage in all namespaces
     #[arg(long, short = 'A')]
     all_namespaces: bool,
     #[command(flatten)]

@@ -26,7 +26,8 @@ use crate::{
     after_help = "Examples:\n  copepod history deployment/web\n  copepod undo 1234 --dry-run\n  copepod undo last"
 )]
 pub struct UndoArgs {
-    /// Transaction number, from `copepod history`, or `last` for your newest change in the namespace that is not undone
+    /// Transaction number from `copepod history`, or `last` for your most recent change in the namespace that has not
+    /// been undone
     #[arg(value_parser = number_or_last)]
     transaction: UndoTarget,
     /// Do not ask for confirmation

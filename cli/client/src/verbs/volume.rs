@@ -17,55 +17,59 @@ use crate::{client::Client, error::CliResult, volume_moves, volume_operations};
 
 #[derive(Subcommand)]
 pub enum VolumeCommand {
-    /// List every copy of a local volume that the nodes have, in use or not
+    /// List all copies of local volumes, including unused ones
     #[command(after_help = "Examples:
   copepod volume list
   copepod volume list -n shop --no-sizes")]
     List(copies::VolumeListArgs),
-    /// Give a copy to a PVC, or bring a deleted PVC back with its files
+    /// Attach a volume copy to a PVC, or recover a deleted PVC
     ///
-    /// The PVC's pods are deleted, and their replacements start on the copy's node. The files that the PVC had before are
-    /// kept as another copy.
+    /// The PVC's pods are deleted and recreated on the node that stores the copy. The PVC's previous files are kept as
+    /// another copy.
     #[command(after_help = "Examples:
   copepod volume adopt 3f9c01ab7e
-  copepod volume adopt 3f9c01ab7e --claim data-of-yesterday -n shop")]
+  copepod volume adopt 3f9c01ab7e --claim data-recovered -n shop")]
     Adopt(copies::VolumeAdoptArgs),
-    /// Delete copies that nothing uses, for good
+    /// Permanently delete unused volume copies
     #[command(after_help = "Examples:
   copepod volume delete 3f9c01ab7e")]
     Delete(copies::VolumeDeleteArgs),
-    /// Move local volumes to another node, and their pods with them
+    /// Move local volumes and their pods to another node
     ///
-    /// The files are copied while the pods run. Then the pods are evicted, within their PodDisruptionBudgets, and the
-    /// rest is copied. Other local volumes of those pods move too. The move succeeds when the pods are ready on the
-    /// target; if they cannot start there, the volumes move back. Ctrl-C cancels the move. If the terminal closes, the move
-    /// continues, and the same command follows it again.
+    /// Files are copied while the pods are running. The pods are then evicted, respecting PodDisruptionBudgets, and the
+    /// remaining changes are copied. Other local volumes of these pods also move. If the pods cannot start on the
+    /// target node, the volumes move back.
+    ///
+    /// The command waits until the pods are ready. Press Ctrl-C to cancel the move. If the terminal closes, the move
+    /// continues, and you can run the same command again to watch it.
     #[command(after_help = "Examples:
   copepod volume move data-db-0 --to n2
   copepod volume move data-db-0 -n shop --dry-run")]
     Move(VolumeMoveArgs),
-    /// Start pods on the standbys of their volumes, and give up the writes that those lack
+    /// Fail over volumes to their standby copies
     ///
-    /// For a node that is down. It prints the time from which writes are lost, and asks. A backup of a schedule is used
-    /// if it is newer than the standby, or if there is no standby. The former node keeps its copy until you delete it.
-    /// Do not promote one member of a replicated database.
+    /// Use this command to restart pods elsewhere when their node is down. Writes that have not reached the standby are
+    /// lost. The command shows the time after which writes are lost and asks for confirmation.
+    ///
+    /// A scheduled backup is used if it is newer than the standby, or if there is no standby. The old node keeps its
+    /// copy until you delete the copy. Do not promote a single member of a replicated database.
     #[command(after_help = "Examples:
   copepod volume promote data-db-0 -n shop
   copepod volume promote --node n2 --dry-run")]
     Promote(promote::VolumePromoteArgs),
-    /// Restore PVCs or single files from a scheduled backup
+    /// Restore PVCs or individual files from a scheduled backup
     ///
-    /// The cluster reads the schedule's repository, so no password is needed. Stop the pods of a PVC before you overwrite
-    /// it. With --to-directory or --tar, the files are downloaded instead, and the volume is unchanged.
+    /// The cluster reads the schedule's repository, so you do not need its password. Stop a PVC's pods before you
+    /// overwrite the PVC. To download files without changing the volume, use --to-directory or --tar.
     #[command(after_help = "Examples:
   copepod volume restore data-db-0 --at 02:45 --overwrite
-  copepod volume restore data-db-0 --at 3d --to-claim data-of-tuesday
+  copepod volume restore data-db-0 --at 3d --to-claim data-restored
   copepod volume restore uploads --path photos/cat.jpg --to-directory .")]
     Restore(Box<restore::VolumeRestoreArgs>),
     /// Cancel the move, promotion, adoption or restore of a volume
     ///
-    /// The volume keeps its node and its files. An operation that has reached its switch cannot be cancelled.
-    /// `copepod get volumeoperations` lists the operations.
+    /// The volume stays on its node with its current files. An operation cannot be cancelled once it starts switching
+    /// to the new copy. To list operations, run `copepod get volumeoperations`.
     #[command(after_help = "Examples:
   copepod volume cancel data-db-0 -n shop")]
     Cancel(cancel::VolumeCancelArgs),
@@ -73,13 +77,13 @@ pub enum VolumeCommand {
 
 #[derive(Args)]
 pub struct VolumeMoveArgs {
-    /// PVC names; all go to one node
+    /// PVCs to move to the same node
     #[arg(required = true, value_name = "CLAIM")]
     claims: Vec<String>,
-    /// The target node [default: the scheduler's choice among the nodes with room]
+    /// Target node [default: a node with enough free space, chosen by the scheduler]
     #[arg(long, value_name = "NODE")]
     to: Option<String>,
-    /// Print what would move where, without changing anything
+    /// Print the plan without changing anything
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]

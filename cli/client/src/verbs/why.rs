@@ -15,9 +15,9 @@ use crate::{
 
 #[derive(Args)]
 pub struct Why {
-    /// Name of a service, workload or application, TYPE/NAME, or TYPE followed by a name [default: list all problems]
+    /// Object to diagnose: a service, workload or application name, TYPE/NAME or TYPE NAME [default: list all problems]
     what: Vec<String>,
-    /// Print the findings and their fixes as JSON
+    /// Output format
     #[arg(short, long, value_parser = ["json"], value_name = "FORMAT")]
     output: Option<String>,
 }

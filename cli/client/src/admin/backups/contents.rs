@@ -23,10 +23,10 @@ pub struct ScheduledBackupsArgs {
     /// List only the backups of this PVC
     #[arg(long, value_name = "NAME")]
     pvc: Option<String>,
-    /// Read only the repository of this schedule [default: all that save the namespace's volumes]
+    /// Search only this schedule's repository [default: all schedules that back up the namespace's volumes]
     #[arg(long, value_name = "NAME")]
     schedule: Option<String>,
-    /// List the PVCs of all namespaces
+    /// List the backups of PVCs in all namespaces
     #[arg(long, short = 'A')]
     all_namespaces: bool,
     /// Output format
@@ -36,11 +36,11 @@ pub struct ScheduledBackupsArgs {
 
 #[derive(Args)]
 pub struct BackupFilesArgs {
-    /// The name of the PVC
+    /// Name of the PVC
     claim: String,
-    /// A file or directory, relative to the volume's root [default: the root]
+    /// File or directory to list, relative to the volume's root [default: the root]
     path: Option<String>,
-    /// Also list the contents of subdirectories
+    /// List subdirectories recursively
     #[arg(long, short = 'R')]
     recursive: bool,
     #[command(flatten)]

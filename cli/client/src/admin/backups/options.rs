@@ -16,22 +16,22 @@ const HOOK_TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3600);
 
 #[derive(Args, Default)]
 pub struct BackupOptionArgs {
-    /// Also keep the newest backup of each of the last N hours that have one
+    /// Also keep N hourly backups: the latest of each hour, skipping hours without a backup
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(0..=100_000))]
     pub keep_hourly: Option<u32>,
-    /// Also keep the newest backup of each of the last N days that have one
+    /// Also keep N daily backups: the latest of each day, skipping days without a backup
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(0..=100_000))]
     pub keep_daily: Option<u32>,
-    /// Also keep the newest backup of each of the last N weeks that have one
+    /// Also keep N weekly backups: the latest of each week, skipping weeks without a backup
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(0..=100_000))]
     pub keep_weekly: Option<u32>,
-    /// Save no pushed images with the volumes
+    /// Do not back up pushed images with the volumes
     #[arg(long)]
     pub no_images: bool,
-    /// How long all backup hooks of one namespace may take in one backup [default: 10m for a schedule, else no limit]
+    /// Total time limit for a namespace's backup hooks in each backup [default: 10m for a schedule, otherwise no limit]
     #[arg(long, value_name = "DURATION", value_parser = hook_timeout)]
     pub hook_timeout: Option<Duration>,
-    /// Do not ask before backups expire or a suspended schedule is resumed
+    /// Do not ask for confirmation before deleting expired backups or resuming a suspended schedule
     #[arg(long)]
     pub yes: bool,
 }

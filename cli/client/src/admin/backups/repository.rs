@@ -16,19 +16,22 @@ use crate::{
 #[derive(Args)]
 #[command(next_help_heading = "Repositories")]
 pub struct RepositoryArgs {
-    /// A file whose first line is the password of the repository or the backup file; required for S3
+    /// Read the password of the repository or backup file from the first line of this file. S3 repositories require a
+    /// password
     #[arg(long, value_name = "FILE")]
     password_file: Option<PathBuf>,
-    /// The S3 endpoint; credentials come from AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_SESSION_TOKEN [default: AWS_ENDPOINT_URL_S3, AWS_ENDPOINT_URL, or Amazon's if a region is set]
+    /// URL of the S3 endpoint. Credentials are read from AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_SESSION_TOKEN
+    /// [default: AWS_ENDPOINT_URL_S3, AWS_ENDPOINT_URL, or Amazon S3 if a region is set]
     #[arg(long, value_name = "URL")]
     s3_endpoint: Option<String>,
-    /// The bucket's region [default: AWS_REGION, AWS_DEFAULT_REGION, or us-east-1]
+    /// Region of the bucket [default: AWS_REGION, AWS_DEFAULT_REGION, or us-east-1]
     #[arg(long, value_name = "REGION")]
     s3_region: Option<String>,
-    /// Where the bucket's name goes: path, virtual (in the host name), or auto (virtual for Amazon only) [default: auto]
+    /// Bucket addressing style: path, virtual (bucket in the host name), or auto (virtual for Amazon S3, otherwise
+    /// path) [default: auto]
     #[arg(long, value_name = "STYLE")]
     s3_addressing_style: Option<S3AddressingStyle>,
-    /// The CA certificates of the endpoint [default: AWS_CA_BUNDLE, or the system's]
+    /// CA certificates (PEM) for verifying the endpoint [default: AWS_CA_BUNDLE, or the system's CAs]
     #[arg(long, value_name = "FILE")]
     s3_authority: Option<PathBuf>,
 }

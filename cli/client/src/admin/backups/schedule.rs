@@ -25,7 +25,7 @@ const WRITE_ATTEMPTS: usize = 5;
 
 #[derive(Args)]
 pub struct ScheduleArgs {
-    /// The name of the BackupSchedule
+    /// Name of the backup schedule
     name: String,
     #[command(flatten)]
     spec: ScheduleSpecArgs,

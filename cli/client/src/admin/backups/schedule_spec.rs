@@ -11,7 +11,7 @@ use crate::error::{CliError, CliResult};
 
 const KEEP_DEFAULT: u32 = 14;
 
-/// Hourly, daily and weekly. However often a schedule runs, it reaches back about two months with at most 53 backups.
+/// Hourly, daily and weekly. However often a schedule runs, it reaches back six to seven weeks with at most 53 backups.
 const TIERS_DEFAULT: [u32; 3] = [24, 7, 8];
 
 /// Enough to dump a database of some gigabytes.
@@ -19,23 +19,26 @@ const HOOK_TIMEOUT_SECONDS_DEFAULT: u32 = 600;
 
 #[derive(Args)]
 pub(super) struct ScheduleSpecArgs {
-    /// s3://BUCKET/PREFIX, or a network share that every server has mounted; if an update omits it, the AWS_* variables are not read and a suspended schedule is not resumed
+    /// Backup repository: s3://BUCKET/PREFIX, or a network share mounted on every server. Required for a new schedule.
+    /// If you omit it in an update, the AWS_* variables are ignored and a suspended schedule stays suspended
     pub destination: Option<String>,
-    /// When to take backups, in CronJob syntax; the first is taken at once [default: @daily]
+    /// Schedule in cron format. The first backup starts immediately [default: @daily]
     #[arg(long)]
     cron: Option<String>,
-    /// The time zone of --cron [default: UTC]
+    /// Time zone for --cron [default: UTC]
     #[arg(long, value_name = "ZONE")]
     time_zone: Option<String>,
-    /// The PVCs whose data is saved: all, a label selector such as app=db or metadata.name=data, or none for the state alone [default: all]
+    /// PVCs to back up: `all`, a selector such as app=db or metadata.name=data, or `none` to back up only the cluster
+    /// state [default: all]
     #[arg(long, value_name = "SELECTOR")]
     volumes: Option<String>,
-    /// How many of the newest backups to keep, besides the last good copy of every PVC; 0 keeps all [default for a new schedule without any --keep flag: 14, and 24 hourly, 7 daily and 8 weekly]
+    /// Number of recent backups to keep, or 0 to keep all. The last good backup of each PVC is also kept [default for a
+    /// new schedule: 14, plus 24 hourly, 7 daily and 8 weekly backups; 1 if another --keep flag is set]
     #[arg(long, value_name = "N")]
     keep: Option<u32>,
     #[command(flatten)]
     pub options: BackupOptionArgs,
-    /// Save pushed images again, after --no-images
+    /// Back up pushed images, reversing an earlier --no-images
     #[arg(long, conflicts_with = "no_images")]
     images: bool,
 }

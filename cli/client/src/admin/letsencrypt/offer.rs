@@ -11,19 +11,19 @@ use crate::error::{CliError, CliResult};
 #[derive(Args, Default)]
 #[command(next_help_heading = "Let's Encrypt")]
 pub struct LetsEncryptOffer {
-    /// Turn on Let's Encrypt for a new cluster, with this contact address [default: ask on a terminal]
+    /// Enable Let's Encrypt for a new cluster, with this contact address [default: prompt if run in a terminal]
     #[arg(long, global = true, value_name = "EMAIL")]
     letsencrypt: Option<String>,
-    /// Agree to the CA's terms of service without being asked
+    /// Accept the CA's terms of service without prompting
     #[arg(long, global = true)]
     agree_tos: bool,
-    /// ACME directory of another CA
+    /// ACME directory URL of the CA [default: Let's Encrypt]
     #[arg(long, global = true, value_name = "URL")]
     letsencrypt_directory: Option<String>,
-    /// CA certificate (PEM) for verifying that directory; with --ssh, a file on your own machine
+    /// CA certificate (PEM) for verifying the ACME server. With --ssh, this is a path on your local machine
     #[arg(long, global = true, value_name = "FILE")]
     letsencrypt_ca_file: Option<PathBuf>,
-    /// Do not ask about Let's Encrypt
+    /// Do not offer to enable Let's Encrypt
     #[arg(long, global = true)]
     no_letsencrypt: bool,
 }

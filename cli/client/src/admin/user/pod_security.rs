@@ -40,7 +40,8 @@ const POD_RESOURCES: &[&str] = &[
 
 #[derive(Args)]
 pub struct PodSecurityArgs {
-    /// Set the namespace's Pod Security level; with none or `privileged`, whoever runs pods there can become root on the nodes
+    /// Set the namespace's Pod Security level. If the level is unset or `privileged`, anyone who can run pods in the
+    /// namespace can become root on the nodes
     #[arg(long, value_enum, value_name = "LEVEL")]
     pod_security: Option<Level>,
 }

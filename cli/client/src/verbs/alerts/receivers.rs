@@ -25,36 +25,37 @@ use crate::{
 
 #[derive(Args)]
 pub struct ReceiverArgs {
-    /// A name for the receiver; an existing one is replaced
+    /// Name of the receiver. An existing receiver with this name is replaced
     name: String,
-    /// Where to send, with USER:PASSWORD@ if needed; `-` reads it from standard input
+    /// Destination URL, optionally with USER:PASSWORD@, or - to read it from standard input
     url: String,
-    /// By default mail for smtp:// and smtps://, slack for hooks.slack.com, ntfy for ntfy.sh, and otherwise webhook
+    /// Notification format [default: mail for smtp:// and smtps://, slack for hooks.slack.com, ntfy for ntfy.sh,
+    /// otherwise webhook]
     #[arg(long, value_parser = ["webhook", "alertmanager", "ntfy", "slack", "mail", "heartbeat"])]
     format: Option<String>,
-    /// A file with a bearer token
+    /// Read a bearer token from this file
     #[arg(long, value_name = "FILE")]
     token_file: Option<PathBuf>,
-    /// A file with the CAs to trust instead of the system's
+    /// CA certificates (PEM) to trust instead of the system's CAs
     #[arg(long, value_name = "FILE")]
     ca_file: Option<PathBuf>,
-    /// The name of this cluster in messages; by default the address of its API
+    /// Cluster name to show in notifications [default: the API server's address]
     #[arg(long, value_name = "NAME")]
     cluster_name: Option<String>,
-    /// The sender of mail
+    /// Sender address (required for email)
     #[arg(long, value_name = "ADDRESS")]
     from: Option<String>,
-    /// A recipient of mail; may be repeated
+    /// Recipient address (required for email); can be repeated
     #[arg(long, value_name = "ADDRESS")]
     to: Vec<String>,
 }
 
 #[derive(Args)]
 pub struct AllowArgs {
-    /// Addresses or CIDRs
+    /// IP addresses or CIDR ranges
     #[arg(required = true, value_parser = network, value_name = "CIDR")]
     networks: Vec<IpNet>,
-    /// Take them off the list
+    /// Remove the addresses from the allowlist
     #[arg(long)]
     remove: bool,
 }

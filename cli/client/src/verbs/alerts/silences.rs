@@ -25,18 +25,18 @@ const TEXT_CHARS_MAX: usize = 256;
 
 #[derive(Args)]
 pub struct SilenceArgs {
-    /// Only alerts of this name
+    /// Silence only alerts with this name
     alert: Option<String>,
-    /// Only alerts about this object
+    /// Silence only alerts about this object
     #[arg(long, value_name = "TYPE/NAME")]
     object: Option<String>,
-    /// All alerts
+    /// Silence all alerts
     #[arg(long, conflicts_with_all = ["alert", "object"])]
     all: bool,
-    /// How long the silence lasts
+    /// Duration of the silence
     #[arg(long = "for", value_parser = flags::duration, default_value = "2h", value_name = "DURATION")]
     duration: Duration,
-    /// A note for others
+    /// Reason for the silence
     #[arg(long)]
     comment: Option<String>,
 }

@@ -14,7 +14,7 @@ use crate::{
 
 #[derive(Args)]
 pub struct VolumeCancelArgs {
-    /// The name of any PVC that the operation works on
+    /// Name of any PVC involved in the operation
     claim: String,
 }
 

@@ -24,7 +24,7 @@ use crate::{
 
 #[derive(Args)]
 pub struct VolumeListArgs {
-    /// Do not measure the copies, which takes a walk over all their files
+    /// Skip calculating sizes, which requires scanning every file
     #[arg(long)]
     no_sizes: bool,
     /// Output format
@@ -39,22 +39,22 @@ pub(super) enum CopyListFormat {
 
 #[derive(Args)]
 pub struct VolumeAdoptArgs {
-    /// An id from `copepod volume list`, or the name of a PV for its newest copy
+    /// Copy ID from `copepod volume list`, or a PV name to select its latest copy
     copy: String,
-    /// The PVC that gets the copy; it is created if it is missing [default: the copy's own]
+    /// PVC to attach the copy to, created if it does not exist [default: the copy's original PVC]
     #[arg(long, value_name = "NAME")]
     claim: Option<String>,
-    /// Print what would happen, without changing anything
+    /// Print the plan without changing anything
     #[arg(long)]
     dry_run: bool,
-    /// Do not ask before leaving the volumes of a pod on different nodes
+    /// Do not ask for confirmation if a pod's volumes would end up on different nodes
     #[arg(long, short)]
     yes: bool,
 }
 
 #[derive(Args)]
 pub struct VolumeDeleteArgs {
-    /// Ids from `copepod volume list`
+    /// Copy IDs, as shown by `copepod volume list`
     #[arg(required = true, value_name = "COPY")]
     copies: Vec<String>,
     /// Do not ask for confirmation

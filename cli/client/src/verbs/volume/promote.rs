@@ -17,19 +17,19 @@ use crate::{
 #[derive(Args)]
 #[command(group = ArgGroup::new("volumes").args(["claims", "node"]).required(true))]
 pub struct VolumePromoteArgs {
-    /// PVC names; the other local volumes of their pods are promoted too
+    /// PVCs to promote. Other local volumes of their pods are also promoted
     #[arg(value_name = "CLAIM")]
     claims: Vec<String>,
-    /// Promote all volumes of this node, in all namespaces
+    /// Promote all volumes on this node, in all namespaces
     #[arg(long, value_name = "NODE")]
     node: Option<String>,
     /// Do not ask for confirmation
     #[arg(long, short)]
     yes: bool,
-    /// Print what would be lost, without changing anything
+    /// Print the plan and the expected data loss without changing anything
     #[arg(long)]
     dry_run: bool,
-    /// Output format of --dry-run
+    /// Output format for --dry-run
     #[arg(long, short, value_enum, value_name = "FORMAT", requires = "dry_run")]
     output: Option<CopyListFormat>,
 }

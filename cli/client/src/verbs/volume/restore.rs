@@ -22,42 +22,44 @@ use crate::{
 #[derive(Args)]
 #[command(group = ArgGroup::new("download").args(["to_directory", "tar"]).conflicts_with_all(CLUSTER_FLAGS))]
 pub struct VolumeRestoreArgs {
-    /// PVC names; all are restored from the same backup
+    /// PVCs to restore from the same backup
     #[arg(required = true, value_name = "CLAIM")]
     claims: Vec<String>,
     #[command(flatten)]
     backup: BackupSelectionArgs,
-    /// Replace the files of a volume that is not empty; a local volume keeps the old ones for a day
+    /// Replace the files in a non-empty volume. For a local volume, the old files are kept for up to a day
     #[arg(long)]
     overwrite: bool,
-    /// Verify the backup, then permanently delete the volume's old files before writing the new ones; for a disk without room for both
+    /// Verify the backup, then permanently delete the volume's old files before restoring. Use this if the disk does
+    /// not have space for both the old and the restored files
     #[arg(long, requires = "overwrite")]
     discard_old_files: bool,
-    /// Restore while a pod has the volume mounted; NFS and CSI volumes require this
+    /// Restore while a pod has the volume mounted (required for NFS and CSI volumes)
     #[arg(long)]
     in_use: bool,
-    /// Restore into a PVC of this name, which is created if it is missing
+    /// Restore into this PVC, creating it if it does not exist
     #[arg(long, value_name = "NAME")]
     to_claim: Option<String>,
-    /// Restore into this namespace, which is created if it is missing
+    /// Restore into this namespace, creating it if it does not exist
     #[arg(long, value_name = "NAMESPACE")]
     to_namespace: Option<String>,
-    /// The node for new local volumes [default: that of the workload's other volumes, or else the one that the data came from]
+    /// Node on which to create local volumes [default: the node with the workload's other volumes, otherwise the
+    /// original node]
     #[arg(long)]
     node: Option<String>,
-    /// Print what would happen, without changing anything
+    /// Print the plan without changing anything
     #[arg(long)]
     dry_run: bool,
-    /// Do not ask before overwriting volumes
+    /// Do not ask for confirmation before overwriting volumes
     #[arg(long)]
     yes: bool,
-    /// Download only this file or directory, relative to the volume's root; needs --to-directory or --tar
+    /// Download only this file or directory, relative to the volume's root. Requires --to-directory or --tar
     #[arg(long)]
     path: Option<String>,
-    /// Download the files into this directory, and leave the volume unchanged
+    /// Download the files to this directory without changing the volume
     #[arg(long, value_name = "DIRECTORY")]
     to_directory: Option<PathBuf>,
-    /// Write the files to standard output as a tar archive, with owners and symlinks, and leave the volume unchanged
+    /// Write the files to standard output as a tar archive, preserving owners and symlinks, without changing the volume
     #[arg(long)]
     tar: bool,
 }
