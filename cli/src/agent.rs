@@ -38,9 +38,9 @@ pub enum AgentCommand {
     /// Show whether this node is connected to its cluster
     #[command(after_help = "Examples:\n  copepod agent status")]
     Status(AgentDirs),
-    /// Stop all containers of this node
+    /// Stop all containers on this node
     ///
-    /// Stop the agent first. It starts the containers again when it next runs.
+    /// Stop the agent before you run this command. The containers are restarted when the agent next starts.
     #[command(after_help = "Examples:\n  copepod agent stop-pods")]
     StopPods(StopPods),
 }

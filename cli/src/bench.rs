@@ -51,20 +51,21 @@ pub struct Bench {
     /// Path to the static binary built from manifests/hello (see manifests/demo)
     #[arg(long, required_unless_present = "against")]
     hello: Option<PathBuf>,
-    /// Benchmark the API of the existing cluster in this kubeconfig instead; the test objects are not deleted
+    /// Benchmark the API of an existing cluster, using this kubeconfig. The test objects are not deleted afterwards
     #[arg(long, value_name = "KUBECONFIG", conflicts_with_all = ["hello", "growth"])]
     against: Option<PathBuf>,
     /// With --against, run only these workloads, in this order
     #[arg(long, value_name = "WORKLOAD", value_delimiter = ',', requires = "against", conflicts_with = "hello")]
     only: Vec<ApiWorkload>,
-    /// With --against, also report the CPU time per operation of this local process; repeat it for their sum
+    /// With --against, also report this local process's CPU time per operation. Repeat the flag to report the total for
+    /// several processes
     #[arg(long, value_name = "PID", requires = "against", conflicts_with = "hello")]
     #[arg(value_parser = clap::value_parser!(i32).range(1..1 << 22))]
     server_pid: Vec<i32>,
     /// Number of pods to start one at a time
     #[arg(long, default_value_t = 20)]
     pods: usize,
-    /// Measure how costs grow with load instead
+    /// Measure how performance scales with load, instead of running the standard benchmarks
     #[arg(long, value_name = "PART", num_args = 0..=1, default_missing_value = "all")]
     growth: Option<GrowthPart>,
     /// Print one line of JSON per result

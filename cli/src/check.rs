@@ -31,13 +31,17 @@ impl CheckArgs {
 
 #[derive(Subcommand)]
 enum CheckedRole {
-    /// Check the machine for a server; accepts the flags of `copepod server`
+    /// Check that this machine can run a server
+    ///
+    /// Accepts the same flags as `copepod server`.
     #[command(after_help = "Examples:\n  copepod check server --join s1.example.org:6443")]
     Server(Box<ServerRunArgs>),
-    /// Check the machine for an agent; accepts the flags of `copepod agent`
+    /// Check that this machine can run an agent
+    ///
+    /// Accepts the same flags as `copepod agent`.
     #[command(after_help = "Examples:\n  copepod check agent --server s1.example.org:6443")]
     Agent(Box<AgentRunArgs>),
-    /// Check the machine for a server and an agent
+    /// Check that this machine can run a server and an agent
     #[command(after_help = "Examples:\n  copepod check both")]
     Both(Box<BothRunArgs>),
 }

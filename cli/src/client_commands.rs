@@ -20,13 +20,13 @@ pub static STAMP: [u8; copepod_binaries::STAMP_BYTES] = copepod_binaries::stamp(
 pub enum ClientCommand {
     /// Upgrade all servers and nodes while pods keep running
     ///
-    /// Checks the binary on the machines, backs up the cluster state, and restarts the servers and then the agents with
-    /// it. A machine whose new binary does not become healthy goes back by itself, and the upgrade stops.
+    /// Checks the new binary on the machines, backs up the cluster state, and restarts the servers and then the agents.
+    /// If a machine does not become healthy with the new binary, it is rolled back automatically and the upgrade stops.
     Upgrade(upgrade::UpgradeArgs),
-    /// Reboot machines one at a time, after draining each
+    /// Drain and reboot machines one at a time
     ///
-    /// Prints a plan and asks for confirmation. The cluster then drains each node, reboots its machine, uncordons it and
-    /// waits for its workloads. It stops at the first machine that does not return.
+    /// Prints a plan and asks for confirmation. The cluster then drains, reboots and uncordons each node, and waits for
+    /// its workloads. If a machine does not come back online, no further machines are rebooted.
     Reboot(reboot::RebootArgs),
     /// Show the versions of the client, the servers and the nodes
     #[command(after_help = "Examples:\n  copepod version\n  copepod version --client")]
@@ -38,34 +38,34 @@ pub enum ClientCommand {
     /// Manage ServiceAccount token signing keys
     #[command(subcommand, after_help = "Examples:\n  copepod keys list\n  copepod keys rotate")]
     Keys(keys::KeysCommand),
-    /// Show who read or changed what, from the audit log
+    /// Search the audit log
     Audit(audit::AuditArgs),
-    /// Show or rotate the keys of encryption at rest
+    /// Show or rotate the keys used for encryption at rest
     #[command(subcommand, after_help = "Examples:\n  copepod encryption status\n  copepod encryption rotate")]
     Encryption(encryption::EncryptionCommand),
-    /// Show or replace the cluster's CA
+    /// Show or rotate the cluster's certificate authority (CA)
     #[command(subcommand, after_help = "Examples:\n  copepod ca status\n  copepod ca rotate")]
     Ca(ca::CaCommand),
-    /// Turn trusted certificates from Let's Encrypt on or off
+    /// Enable or disable TLS certificates from Let's Encrypt
     #[command(
         subcommand,
-        after_help = "Examples:\n  copepod letsencrypt on ada@example.org\n  copepod letsencrypt status"
+        after_help = "Examples:\n  copepod letsencrypt on admin@example.org\n  copepod letsencrypt status"
     )]
     Letsencrypt(letsencrypt::LetsEncryptCommand),
     /// Create join tokens for nodes and servers
     #[command(subcommand, after_help = "Examples:\n  copepod token create")]
     Token(token::TokenCommand),
-    /// Log in with an invitation, and write your kubeconfig
+    /// Log in with an invitation and update your kubeconfig
     Login(login::LoginArgs),
     /// Add, list and remove users
     #[command(
         subcommand,
-        after_help = "Examples:\n  copepod user add ada --role edit -n shop --pod-security baseline\n  copepod user list"
+        after_help = "Examples:\n  copepod user add developer --role edit -n shop --pod-security baseline\n  copepod user list"
     )]
     User(user::UserCommand),
-    /// Deny a certificate, a user or every admin.kubeconfig at once
+    /// Revoke a certificate, a user or all admin kubeconfigs
     Revoke(revoke::RevokeArgs),
-    /// Raise the log level of a running server or agent for a while
+    /// Temporarily raise the log level of a server or agent
     LogLevel(log_level::LogLevelArgs),
     /// Print a shell completion script
     #[command(after_help = "Examples:

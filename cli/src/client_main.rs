@@ -49,11 +49,11 @@ const NEED_LINUX: [(&str, &str); 15] = [
 #[derive(Parser)]
 #[command(name = "copepod", bin_name = "copepod", version, about = help::ABOUT)]
 #[command(after_help = "Examples:
-  copepod install both --ssh ada@203.0.113.10
+  copepod install both --ssh admin@203.0.113.10
   copepod login INVITATION
   copepod apply -f compose.yaml --wait
 
-Servers, nodes, local clusters, restores of the state and backups to a file need Linux.
+Linux is required to run servers, nodes and local clusters, to restore the cluster state, and to back up to a file.
 Other kubectl commands are passed to kubectl, if it is installed.
 Run `copepod help COMMAND` for the flags and examples of a command.")]
 struct ClientCli {
@@ -66,13 +66,13 @@ struct ClientCli {
 #[derive(Subcommand)]
 #[allow(clippy::large_enum_variant, reason = "a process has one")]
 enum PortableCommand {
-    /// Set up a Linux machine as a server, a node or both, over SSH
+    /// Install a server, an agent or both on a Linux machine over SSH
     #[command(after_help = "Examples:
-  copepod install both --ssh ada@203.0.113.10
-  copepod install agent --ssh ada@203.0.113.11 --label zone=b
-  copepod install server --ssh ada@203.0.113.12 --join
+  copepod install both --ssh admin@203.0.113.10
+  copepod install agent --ssh admin@203.0.113.11 --label zone=b
+  copepod install server --ssh admin@203.0.113.12 --join
 
-Other flags are passed to `copepod install` on the machine.")]
+Other flags are passed to `copepod install` on the remote machine.")]
     Install {
         role: InstalledRole,
         #[command(flatten)]
@@ -80,8 +80,8 @@ Other flags are passed to `copepod install` on the machine.")]
         #[command(flatten)]
         remote: SshArgs,
     },
-    /// Retire a Linux machine from its cluster, over SSH
-    #[command(after_help = "Examples:\n  copepod uninstall --ssh ada@203.0.113.11 --dry-run")]
+    /// Remove a Linux machine from its cluster over SSH
+    #[command(after_help = "Examples:\n  copepod uninstall --ssh admin@203.0.113.11 --dry-run")]
     Uninstall(remote_uninstall::Uninstall),
     /// Manage the cluster's servers
     #[command(subcommand, after_help = "Examples:\n  copepod server list")]
@@ -98,7 +98,7 @@ Other flags are passed to `copepod install` on the machine.")]
     /// Push container images
     #[command(subcommand, after_help = "Examples:\n  copepod image push web:1")]
     Image(PushCommand),
-    /// Write an archive for a bug report, without Secrets
+    /// Collect diagnostics for a bug report, excluding Secrets
     Report(report::ReportArgs),
     #[command(flatten)]
     Client(ClientCommand),
@@ -115,7 +115,7 @@ enum PortableBackupCommand {
 
 #[derive(Subcommand)]
 enum PushCommand {
-    /// Push an image to one namespace of the cluster, without a registry
+    /// Push an image to a cluster namespace without using a registry
     #[command(after_help = "Examples:\n  docker build -t web:1 .\n  copepod image push web:1")]
     Push(push::ImagePushArgs),
 }

@@ -36,11 +36,12 @@ pub struct Cli {
 pub enum Command {
     /// Start a local multi-node cluster on this machine
     ///
-    /// Each server and node runs in its own network namespace. That needs root, so the command calls sudo, unless the
-    /// cluster is simulated. If the cluster exists, this starts what is not running. For several local clusters, give
-    /// each a name in the variable COPEPOD_LAB, which all commands read.
+    /// Each server and node runs in its own network namespace. This requires root, so the command uses sudo unless you
+    /// pass --simulated. If the cluster already exists, any stopped servers and nodes are started.
     ///
-    /// The cluster becomes the current context of your kubeconfig, unless KUBECONFIG is /dev/null.
+    /// The cluster becomes the current context in your kubeconfig, unless KUBECONFIG is /dev/null. To run several local
+    /// clusters, set the COPEPOD_LAB environment variable to a different name for each. All commands read this
+    /// variable.
     #[command(after_help = "Examples:
   copepod up
   copepod up --servers 1 --nodes 2
@@ -72,32 +73,33 @@ pub enum Command {
     Agent(agent::AgentArgs),
     /// Install a server, an agent or both as systemd services
     ///
-    /// Runs the checks of `copepod check` first, and changes nothing if one fails. With --ssh, it sets up another machine,
-    /// also from macOS and Windows.
+    /// Runs `copepod check` first, and makes no changes if a check fails. Use --ssh to install on a remote Linux
+    /// machine from Linux, macOS or Windows.
     #[command(after_help = "Examples:
   copepod install both
-  copepod install both --ssh ada@203.0.113.10
-  copepod install agent --ssh ada@203.0.113.11
+  copepod install both --ssh admin@203.0.113.10
+  copepod install agent --ssh admin@203.0.113.11
   copepod install agent --server s1.example.org:6443 --token TOKEN")]
     Install(install::InstallArgs),
     /// Check that this machine can run a server and pods
     ///
-    /// Runs a trial container, and examines the kernel, disks, ports, CIDRs, firewalls, the clock and the way to the
-    /// servers. It leaves nothing behind, and exits with 1 if a check fails. Without a role, it checks for what is
-    /// installed, or else for both. Requires root.
-    Check(crate::check::CheckArgs),
-    /// Write an archive for a bug report, without Secrets
+    /// Starts a temporary container and checks the kernel, disks, ports, CIDRs, firewalls, clock and connectivity to
+    /// the servers. Requires root, makes no permanent changes, and exits with status 1 if a check fails.
     ///
-    /// Collects versions, checks, alerts, logs, routes and rules from all machines that answer. If one does not, root
-    /// also gets those of the machine that the command runs on.
+    /// Without a subcommand, checks the installed roles, or both roles if neither is installed.
+    Check(crate::check::CheckArgs),
+    /// Collect diagnostics for a bug report, excluding Secrets
+    ///
+    /// Writes an archive of versions, check results, alerts, logs, routes and firewall rules from all reachable
+    /// machines. If a machine is unreachable, run the command as root on that machine to include its diagnostics.
     Report(copepod_client::report::ReportArgs),
-    /// Remove Copepod from this machine, or retire another over SSH
+    /// Remove Copepod from this machine, or from another over SSH
     #[command(after_help = "Examples:
-  copepod uninstall --ssh ada@203.0.113.11 --dry-run
+  copepod uninstall --ssh admin@203.0.113.11 --dry-run
   copepod uninstall
   copepod uninstall --keep-data")]
     Uninstall(copepod_client::remote_uninstall::Uninstall),
-    /// Choose a context, or check this machine's configuration
+    /// Manage contexts, or check this machine's configuration
     #[command(
         subcommand,
         after_help = "Examples:

@@ -34,7 +34,7 @@ enum ImageCommand {
     /// Import images from an OCI or Docker archive (docker save), or an OCI directory
     #[command(after_help = "Examples:\n  copepod image import web.tar")]
     Import(Import),
-    /// Push an image to one namespace of the cluster, without a registry
+    /// Push an image to a cluster namespace without using a registry
     #[command(after_help = "Examples:
   docker build -t web:1 .
   copepod image push web:1
@@ -43,7 +43,7 @@ enum ImageCommand {
     /// List the images in this machine's store
     #[command(after_help = "Examples:\n  copepod image list")]
     List,
-    /// Remove an image name from this machine's store
+    /// Remove an image from this machine's store and prune unused data
     #[command(after_help = "Examples:\n  copepod image remove web:1")]
     Remove {
         /// Name of the image
@@ -64,7 +64,7 @@ struct Build {
     /// Directory to use as the root file system
     #[arg(long)]
     directory: Option<PathBuf>,
-    /// Entrypoint executable, then its arguments; can be repeated
+    /// Entrypoint executable. Repeat the flag to add arguments
     #[arg(long)]
     entrypoint: Vec<String>,
     /// Default argument, used when the pod sets none; can be repeated
@@ -76,7 +76,7 @@ struct Build {
     /// User that the container runs as
     #[arg(long, default_value = "")]
     user: String,
-    /// A path that containers get as a volume, like VOLUME in a Dockerfile; can be repeated
+    /// Path to declare as a volume, like VOLUME in a Dockerfile; can be repeated
     #[arg(long = "volume", value_name = "PATH")]
     volumes: Vec<String>,
     /// Working directory of the container
@@ -88,7 +88,7 @@ struct Build {
 struct Import {
     /// Archive or OCI directory
     path: PathBuf,
-    /// Name for an image that has none in the archive
+    /// Image name to use if the archive does not specify one
     #[arg(long)]
     name: Option<String>,
 }

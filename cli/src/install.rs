@@ -41,15 +41,19 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Subcommand)]
 pub enum Install {
-    /// Install a control plane server; accepts the flags of `copepod server`
+    /// Install a control plane server
+    ///
+    /// Accepts the same flags as `copepod server`.
     #[command(after_help = "Examples:
   copepod install server
   copepod install server --join s1.example.org:6443 --token TOKEN")]
     Server(Box<ServerRunArgs>),
-    /// Install a node agent; accepts the flags of `copepod agent`
+    /// Install a node agent
+    ///
+    /// Accepts the same flags as `copepod agent`.
     #[command(after_help = "Examples:\n  copepod install agent --server s1.example.org:6443 --token TOKEN")]
     Agent(Box<AgentRunArgs>),
-    /// Install a server and an agent, such as for a single-node cluster
+    /// Install a server and an agent on the same machine
     #[command(after_help = "Examples:\n  copepod install both\n  copepod install both --tls-san api.example.org")]
     Both(Box<BothRunArgs>),
 }
@@ -58,7 +62,7 @@ pub enum Install {
 pub struct InstallArgs {
     #[command(subcommand)]
     pub role: Install,
-    /// Install without running the checks of `copepod check`
+    /// Skip the preflight checks (see `copepod check`)
     #[arg(long, global = true)]
     skip_checks: bool,
     #[command(flatten)]

@@ -50,37 +50,38 @@ const RESERVED_NAMES: [&str; 4] = ["agent", "images", "memory", "server"];
 
 #[derive(Args, Default, PartialEq)]
 pub struct UpArgs {
-    /// Number of control plane servers; use an odd number [default: 3, or as many as the cluster has]
+    /// Number of control plane servers. An odd number is recommended [default: 3, or the current number in an existing
+    /// cluster]
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=paths::LAB_SERVERS_MAX as i64))]
     servers: Option<u8>,
-    /// Number of nodes [default: 3, or as many as the cluster has]
+    /// Number of nodes [default: 3, or the current number in an existing cluster]
     #[arg(long, value_parser = clap::value_parser!(u8).range(0..=NODES_MAX as i64))]
     nodes: Option<u8>,
-    /// Run real servers and agents without privileges, but no containers
+    /// Run real servers and agents, but simulate the containers. Does not require root
     #[arg(long)]
     simulated: bool,
     /// Registry mirror for all nodes, such as docker.io=http://198.18.0.1:5000; can be repeated
     #[arg(long = "mirror", value_name = "REGISTRY=URL")]
     mirrors: Vec<String>,
-    /// Configuration file for all servers and nodes; a local cluster ignores /etc/copepod/config.yaml
+    /// Configuration file for all servers and nodes. A local cluster does not read /etc/copepod/config.yaml
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Give each node its own image store, as on separate machines; distribute images with `copepod image push`
+    /// Give each node its own image store, like separate machines. Use `copepod image push` to distribute images
     #[arg(long)]
     separate_images: bool,
-    /// Put each of the last COUNT new nodes behind a NAT router of its own, as in a home network
+    /// Place each of the last COUNT new nodes behind its own NAT router, to simulate home networks
     #[arg(long, value_name = "COUNT", default_value_t = 0)]
     nat: u8,
-    /// Give the machines of a new cluster IPv6 addresses, and make it dual-stack
+    /// Create a dual-stack cluster whose machines have IPv6 addresses
     #[arg(long, value_name = "MODE", num_args = 0..=1, default_missing_value = "dual")]
     ipv6: Option<LabIpv6>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 pub enum LabIpv6 {
-    /// Machines have both families
+    /// Machines have both IPv4 and IPv6 addresses
     Dual,
-    /// Machines have no IPv4 address
+    /// Machines have only IPv6 addresses
     Only,
 }
 
@@ -92,7 +93,7 @@ fn ipv6_of(address: Ipv4Addr) -> Ipv6Addr {
 
 #[derive(Subcommand)]
 pub enum LabCommand {
-    /// Power off servers or nodes: kill their processes and disconnect them
+    /// Simulate a power failure by killing and disconnecting servers or nodes
     #[command(after_help = "Examples:\n  copepod lab stop s1 n2")]
     Stop {
         /// Names of servers and nodes, as shown by `copepod lab status`
@@ -104,7 +105,7 @@ pub enum LabCommand {
         /// Names of servers and nodes, as shown by `copepod lab status`
         names: Vec<String>,
     },
-    /// Restart and reconnect servers or nodes [default: all of them]
+    /// Restart and reconnect servers or nodes (all by default)
     #[command(after_help = "Examples:\n  copepod lab heal\n  copepod lab heal n2")]
     Heal {
         /// Names of servers and nodes, as shown by `copepod lab status`

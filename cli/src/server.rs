@@ -37,7 +37,9 @@ pub struct ServerArgs {
 pub enum ServerCommand {
     #[command(flatten)]
     Member(MemberCommand),
-    /// Recover from permanent quorum loss, or from a damaged log, by making this server the only member
+    /// Recover from permanent quorum loss or a damaged Raft log
+    ///
+    /// Makes this server the only server in the cluster. Stop the server before you run this command.
     #[command(after_help = "Examples:\n  systemctl stop copepod-server\n  copepod server recover")]
     Recover(recover::RecoverArgs),
 }

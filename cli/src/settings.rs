@@ -67,7 +67,7 @@ impl DaemonRole {
 
 #[derive(Args)]
 pub struct ConfigFile {
-    /// Configuration file for the server and agent; files in the directory FILE.d are also read
+    /// Configuration file for the server and agent. YAML files in the directory FILE.d override it
     #[arg(long, env = "COPEPOD_CONFIG", value_name = "FILE", default_value = FILE)]
     config: PathBuf,
 }
@@ -117,7 +117,8 @@ pub fn innermost(matches: &ArgMatches) -> &ArgMatches {
 pub struct BothRunArgs {
     #[command(flatten)]
     pub server: ServerRunArgs,
-    /// IP address at which other nodes reach this one; a new server also advertises it, unless --advertise is set
+    /// IP address that other nodes use to reach this node. A new server also advertises this address, unless
+    /// --advertise is set
     #[arg(long, env = "COPEPOD_ADDRESS")]
     address: Option<IpAddr>,
     #[command(flatten)]

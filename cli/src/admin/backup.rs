@@ -45,13 +45,17 @@ const EXAMPLES: &str = "Examples:
 pub struct Backup {
     #[command(subcommand)]
     pub verb: Option<BackupCommand>,
-    /// A file, - for standard output, or a repository: DIRECTORY/ or s3://BUCKET/PREFIX. A backup holds the CA key: whoever can read it is an administrator
+    /// File to write, - for standard output, or a repository (DIRECTORY/ or s3://BUCKET/PREFIX). A backup contains the
+    /// cluster's CA key, so anyone who can read it can gain administrator access
     #[arg(required = true, value_name = "DESTINATION")]
     file: Option<PathBuf>,
-    /// Also save the pushed images in use, and the data of these PVCs: all, or a label selector such as app=db or metadata.name=data
+    /// Also back up volume data and the pushed images in use. Specify `all`, or select PVCs with a label selector such
+    /// as app=db or metadata.name=data
     #[arg(long, value_name = "SELECTOR")]
     volumes: Option<String>,
-    /// After a complete backup, keep the newest N complete ones with this selector, and the last good copy of every PVC
+    /// After a successful backup to a repository, keep the newest N complete backups with the same selector, and delete
+    /// older ones that no other --keep flag retains. The last good copy of each PVC is always kept [default: keep all;
+    /// 1 if another --keep flag is set]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     keep: Option<u32>,
     #[command(flatten)]
@@ -65,12 +69,12 @@ pub struct Backup {
 
 #[derive(Subcommand)]
 pub enum BackupCommand {
-    /// Check every object and file of one backup
+    /// Verify every object and file in a backup
     #[command(
         after_help = "Examples:\n  copepod backup verify cluster.backup\n  copepod backup verify s3://backups/prod --password-file password"
     )]
     Verify(restore::BackupChoice),
-    /// List the scheduled backups of a namespace's PVCs, or all backups of a repository
+    /// List a namespace's scheduled backups, or all backups in a repository
     #[command(
         after_help = "Examples:\n  copepod backup list -n shop\n  copepod backup list s3://backups/prod --password-file password\n  copepod backup list s3://backups/prod --password-file password --claims"
     )]
@@ -80,10 +84,10 @@ pub enum BackupCommand {
         after_help = "Examples:\n  copepod backup delete s3://backups/prod --password-file password 20261127T001437.120Z-9f3c"
     )]
     Delete(catalog::BackupDeleteArgs),
-    /// Recover the deleted backups that a versioned bucket still has
+    /// Recover deleted backups from a versioned bucket
     #[command(after_help = "Examples:\n  copepod backup undelete s3://backups/prod --password-file password")]
     Undelete(catalog::BackupUndeleteArgs),
-    /// Change the password of a repository, and of the schedules that write to it
+    /// Change a repository's password and update its backup schedules
     #[command(
         after_help = "Examples:\n  copepod backup change-password s3://backups/prod --password-file old --new-password-file new"
     )]

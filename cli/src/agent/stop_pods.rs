@@ -18,10 +18,10 @@ use crate::settings::AgentDirs;
 
 #[derive(Args)]
 pub struct StopPods {
-    /// Grace period before containers are killed
+    /// Time to wait for containers to stop before killing them
     #[arg(long, default_value = "30s", value_name = "TIME", value_parser = duration)]
     grace: Duration,
-    /// Do nothing unless systemd is shutting this machine down
+    /// Stop the containers only if systemd is shutting down this machine
     #[arg(long)]
     at_shutdown: bool,
     #[command(flatten)]

@@ -29,15 +29,15 @@ const TIME_LIMIT: Duration = Duration::from_secs(90);
 pub enum ApiWorkload {
     /// Create ConfigMaps
     Create,
-    /// Get and list the ConfigMaps of `create`
+    /// Get and list the ConfigMaps created by `create`
     Read,
     /// Deliver writes to many watchers
     Watch,
     /// Create nodes, and pods that are bound to them
     Bind,
-    /// Create one large Deployment on the nodes of `bind`
+    /// Create one large Deployment on the nodes created by `bind`
     Deployment,
-    /// Create many small Deployments on the nodes of `bind`
+    /// Create many small Deployments on the nodes created by `bind`
     Deployments,
 }
 

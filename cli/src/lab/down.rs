@@ -30,7 +30,7 @@ const ANSWER_MAX: Duration = Duration::from_secs(1);
 #[derive(Args)]
 #[command(after_help = "Examples:\n  copepod down\n  COPEPOD_LAB=test copepod down --yes")]
 pub struct DownArgs {
-    /// Do not ask before deleting volumes
+    /// Do not ask for confirmation before deleting volumes
     #[arg(long, short)]
     yes: bool,
 }

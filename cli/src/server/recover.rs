@@ -10,7 +10,8 @@ use crate::settings::ServerIdentityArgs;
 pub struct RecoverArgs {
     #[command(flatten)]
     pub itself: ServerIdentityArgs,
-    /// If the Raft log is damaged, go on from its last good record; without this, print what that loses and change nothing
+    /// If the Raft log is damaged, discard everything after its last valid record. Without this flag, the command only
+    /// reports what would be lost
     #[arg(long)]
     accept_data_loss: bool,
 }

@@ -18,14 +18,15 @@ const DNS_WAIT_MAX: Duration = Duration::from_secs(300);
 /// Where certificates for applications are ordered: the same on all servers, since the leader does it.
 #[derive(Args)]
 pub struct AcmeArgs {
-    /// ACME directory URL of the CA that issues Ingress certificates, such as
-    /// https://acme-v02.api.letsencrypt.org/directory for Let's Encrypt [default: as set with `copepod letsencrypt`]
+    /// Order TLS certificates for applications from the CA at this ACME directory URL, such as
+    /// https://acme-v02.api.letsencrypt.org/directory. Overrides `copepod letsencrypt`, which is sufficient for most
+    /// clusters. The other ACME flags take effect only if this flag is set. Use the same values on every server
     #[arg(long, env = "COPEPOD_ACME_DIRECTORY", value_name = "URL")]
     acme_directory: Option<String>,
     /// Contact email address for the ACME account
     #[arg(long, env = "COPEPOD_ACME_EMAIL", value_name = "ADDRESS")]
     acme_email: Option<String>,
-    /// Agree to the ACME CA's terms of service (true or false); required with --acme-directory
+    /// Agree to the ACME CA's terms of service. Required with --acme-directory
     #[arg(
         long, env = "COPEPOD_ACME_AGREE_TOS", value_name = "BOOL", num_args = 0..=1, require_equals = true,
         default_missing_value = "true"
@@ -37,14 +38,14 @@ pub struct AcmeArgs {
     /// Key ID for external account binding (EAB), which CAs such as ZeroSSL and Google require
     #[arg(long, env = "COPEPOD_ACME_EAB_KEY_ID", value_name = "ID")]
     acme_eab_key_id: Option<String>,
-    /// File with the HMAC key for external account binding, in base64url
+    /// File that contains the base64url-encoded HMAC key for external account binding
     #[arg(long, env = "COPEPOD_ACME_EAB_KEY_FILE", value_name = "FILE")]
     acme_eab_key_file: Option<PathBuf>,
-    /// Certificate profile to order, such as shortlived at Let's Encrypt [default: the CA's default]
+    /// Certificate profile to request, such as Let's Encrypt's shortlived profile [default: chosen by the CA]
     #[arg(long, env = "COPEPOD_ACME_PROFILE", value_name = "NAME")]
     acme_profile: Option<String>,
-    /// Domains to validate with the DNS-01 challenge, which wildcard certificates require; any namespace can get
-    /// certificates in them
+    /// Domains to validate with the DNS-01 challenge, which is required for wildcard certificates. Any namespace can
+    /// obtain certificates for names in these domains
     #[arg(long, env = "COPEPOD_ACME_DNS_DOMAINS", value_delimiter = ',', value_name = "DOMAINS")]
     acme_dns_domains: Vec<String>,
     /// DNS server that accepts DNS-01 records as dynamic updates (RFC 2136)
@@ -53,7 +54,7 @@ pub struct AcmeArgs {
     /// URL of a webhook that creates DNS-01 records, instead of --acme-dns-server
     #[arg(long, env = "COPEPOD_ACME_DNS_WEBHOOK", value_name = "URL")]
     acme_dns_webhook: Option<String>,
-    /// File with the DNS server's TSIG key, or USER:PASSWORD for the webhook
+    /// File that contains the DNS server's TSIG key, or USER:PASSWORD for the webhook
     #[arg(long, env = "COPEPOD_ACME_DNS_KEY_FILE", value_name = "FILE")]
     acme_dns_key_file: Option<PathBuf>,
     /// Time to wait for a DNS-01 record to propagate, at most 5m [default: 1m]

@@ -20,7 +20,7 @@ use super::{ConfigFile, NodeSettings};
 pub struct AgentDirs {
     #[command(flatten)]
     pub config: ConfigFile,
-    /// Directory for assignments, volumes, logs and container state
+    /// Directory for pod assignments, volumes, logs and container state
     #[arg(long, env = "COPEPOD_DATA_DIR", default_value = AGENT_DIR)]
     pub data_dir: PathBuf,
     /// Directory for sandbox state and sockets
@@ -30,18 +30,19 @@ pub struct AgentDirs {
 
 #[derive(Args)]
 pub struct AgentRunArgs {
-    /// Name of the node; fixed when it joins [default: the hostname]
+    /// Name of the node. Cannot be changed after the node joins [default: the hostname]
     #[arg(long, env = "COPEPOD_NAME")]
     name: Option<String>,
-    /// HOST[:PORT] of any server; required on the first start, and after all servers have changed their addresses
+    /// Address of any server in the cluster, as HOST[:PORT]. Required on the first start, or if the addresses of all
+    /// servers have changed
     #[arg(long, env = "COPEPOD_SERVER", value_parser = server_address)]
     server: Option<String>,
-    /// Join token from `copepod token create`; required on the first start
+    /// Join token from `copepod token create`. Required on the first start
     #[arg(long, env = "COPEPOD_TOKEN", hide_env_values = true)]
     token: Option<String>,
     #[command(flatten)]
     pub place: AgentDirs,
-    /// Directory of the image store; agents on one machine may share it
+    /// Directory for the image store. Agents on the same machine can share it
     #[arg(long, env = "COPEPOD_IMAGES_DIR", default_value = IMAGES_DIR)]
     images_dir: PathBuf,
     /// Name of the cgroup of its containers [default: the node's name]
@@ -53,7 +54,7 @@ pub struct AgentRunArgs {
     /// Directory in which log collectors look for container logs
     #[arg(long, hide = true, default_value = LOG_DIR)]
     log_dir: PathBuf,
-    /// IP address at which other nodes reach this one [default: its source address towards the servers]
+    /// IP address that other nodes use to reach this node [default: the source address of the route to the servers]
     #[arg(long, env = "COPEPOD_ADDRESS")]
     address: Option<IpAddr>,
     /// Port of the kubelet API

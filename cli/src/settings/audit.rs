@@ -10,19 +10,20 @@ use http::Uri;
 
 #[derive(Args)]
 pub struct AuditSettingsArgs {
-    /// An audit.k8s.io/v1 Policy [default: metadata of people's requests, writes, Secrets, shells and refusals]
+    /// Audit policy file (an audit.k8s.io/v1 Policy) [default: log the metadata of user requests, writes, access to
+    /// Secrets and containers, and denied requests]
     #[arg(long, env = "COPEPOD_AUDIT_POLICY_FILE", value_name = "FILE")]
     audit_policy_file: Option<PathBuf>,
-    /// Maximum disk space for the audit log; each user has a share; 0 disables it [default: 256Mi]
+    /// Maximum disk space for the audit log, divided among users. Use 0 to disable the log [default: 256Mi]
     #[arg(long, env = "COPEPOD_AUDIT_LOG_SIZE", value_name = "BYTES", value_parser = size)]
     audit_log_size: Option<u64>,
-    /// Also send audit events to this URL, as EventLists
+    /// URL of a webhook that also receives audit events, as EventList objects
     #[arg(long, env = "COPEPOD_AUDIT_WEBHOOK_URL", value_name = "URL", value_parser = url)]
     audit_webhook_url: Option<Uri>,
-    /// CA certificates of the audit webhook [default: the system's]
+    /// CA certificates for verifying the audit webhook [default: the system's trusted CAs]
     #[arg(long, env = "COPEPOD_AUDIT_WEBHOOK_CA_FILE", value_name = "FILE")]
     audit_webhook_ca_file: Option<PathBuf>,
-    /// A file with a bearer token for the audit webhook
+    /// File that contains a bearer token for the audit webhook
     #[arg(long, env = "COPEPOD_AUDIT_WEBHOOK_TOKEN_FILE", value_name = "FILE")]
     audit_webhook_token_file: Option<PathBuf>,
 }

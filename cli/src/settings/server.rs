@@ -29,11 +29,11 @@ const LISTEN: &str = "[::]:6443";
 pub struct ServerRunArgs {
     #[command(flatten)]
     pub itself: ServerIdentityArgs,
-    /// Name of the cluster in contexts, plans and prompts; a new value renames the cluster when this server next leads
-    /// [default: the name of the first server]
+    /// Cluster name shown in kubeconfig contexts, plans and prompts. A new name takes effect when this server next
+    /// becomes the leader [default: the name of the first server]
     #[arg(long, env = "COPEPOD_CLUSTER_NAME", value_name = "NAME", value_parser = cluster_name::parse)]
     cluster_name: Option<String>,
-    /// Address and port to listen on for clients, nodes and other servers; [::] is both IPv4 and IPv6
+    /// Address and port to listen on for clients, nodes and other servers. Use [::] for all IPv4 and IPv6 addresses
     #[arg(long, env = "COPEPOD_LISTEN", default_value = LISTEN)]
     listen: SocketAddr,
     /// Additional hostname or IP address (SAN) for the server's TLS certificate; can be repeated
@@ -42,27 +42,29 @@ pub struct ServerRunArgs {
     /// SANs that `install --ssh` has saved. They are separate, so that they do not override `certSANs` in a file
     #[arg(long, hide = true, env = "COPEPOD_DETECTED_SAN", value_delimiter = ',')]
     detected_san: Vec<String>,
-    /// HOST[:PORT] of an existing server to join, or to find again after addresses have changed; omit it to create a
-    /// new cluster
+    /// Address of an existing server, as HOST[:PORT]. Use it to join a cluster, or to reconnect after server addresses
+    /// have changed. Omit it to create a new cluster
     #[arg(long, env = "COPEPOD_JOIN", value_parser = server_address)]
     join: Option<String>,
     /// Server join token, from `copepod token create --role server`
     #[arg(long, env = "COPEPOD_TOKEN", hide_env_values = true)]
     token: Option<String>,
-    /// How long to keep changes for `history`, `--at` and `undo`; 0 disables history [default: 24h]
+    /// How long to keep changes for `history`, `--at` and `undo`. Use 0 to disable history [default: 24h]
     #[arg(long, env = "COPEPOD_HISTORY_RETENTION", value_name = "TIME", value_parser = duration)]
     history_retention: Option<Duration>,
-    /// Maximum disk space for history; each namespace has a share [default: 256Mi]
+    /// Maximum disk space for history, divided among namespaces. Must be at least 1Mi [default: 256Mi]
     #[arg(long, env = "COPEPOD_HISTORY_SIZE", value_name = "BYTES", value_parser = history_size)]
     history_size: Option<u64>,
-    /// How long a node must be Ready before pods are moved to it to separate replicas or relieve another node; `never`
-    /// disables rebalancing [default: 5m]
+    /// How long a node must be Ready before pods are moved to it to spread replicas or reduce the load on another node.
+    /// Use `never` to disable rebalancing [default: 5m]
     #[arg(long, env = "COPEPOD_REBALANCE_AFTER", value_name = "TIME", value_parser = rebalancing_delay)]
     rebalance_after: Option<RebalancingDelay>,
-    /// Kubernetes AuthenticationConfiguration with the OIDC issuers to trust; changes apply without a restart
+    /// Kubernetes AuthenticationConfiguration file that lists the trusted OIDC issuers. Changes to the file take effect
+    /// without a restart
     #[arg(long, env = "COPEPOD_AUTHENTICATION_CONFIG", value_name = "FILE")]
     authentication_config: Option<PathBuf>,
-    /// File with the flow, scopes, client secret and parameters for signing in at those issuers; changes apply without a restart
+    /// File that configures the login flow, scopes, client secret and parameters for the OIDC issuers. Changes to the
+    /// file take effect without a restart
     #[arg(long, env = "COPEPOD_LOGIN_CONFIG", value_name = "FILE")]
     login_config: Option<PathBuf>,
     #[command(flatten)]
@@ -99,19 +101,22 @@ fn history_size(text: &str) -> Result<u64, String> {
 /// What the network of a new cluster is to be like. It never changes.
 #[derive(Args)]
 struct ClusterNetworkArgs {
-    /// Pod CIDRs, comma-separated, of which one may be IPv6; fixed when the cluster is created [default: 10.244.0.0/16,240.0.0.0/8]
+    /// Comma-separated CIDR ranges for pods, including at most one IPv6 range. Cannot be changed after the cluster is
+    /// created [default: 10.244.0.0/16,240.0.0.0/8]
     #[arg(long, env = "COPEPOD_CLUSTER_CIDR", value_name = "RANGES")]
     cluster_cidr: Option<String>,
-    /// Prefix length of each node's pod subnet (24 allows 253 pods); fixed when the cluster is created [default: 24]
+    /// Prefix length of each node's pod subnet (24 allows 253 pods). Cannot be changed after the cluster is created
+    /// [default: 24]
     #[arg(long, env = "COPEPOD_NODE_CIDR_MASK_SIZE", value_name = "BITS")]
     node_cidr_mask_size: Option<String>,
-    /// Service CIDR of a new cluster; a second one that is IPv6 makes it dual-stack [default: 10.96.0.0/16]
+    /// CIDR range for Services in a new cluster. For a dual-stack cluster, add an IPv6 range after a comma
+    /// [default: 10.96.0.0/16]
     #[arg(long, env = "COPEPOD_SERVICE_CIDR", value_name = "RANGES")]
     service_cidr: Option<String>,
-    /// Port range for NodePort Services; fixed when the cluster is created [default: 30000-32767]
+    /// Port range for NodePort Services. Cannot be changed after the cluster is created [default: 30000-32767]
     #[arg(long, env = "COPEPOD_SERVICE_NODE_PORT_RANGE", value_name = "FIRST-LAST")]
     service_node_port_range: Option<String>,
-    /// Cluster DNS domain; fixed when the cluster is created [default: cluster.local]
+    /// Cluster DNS domain. Cannot be changed after the cluster is created [default: cluster.local]
     #[arg(long, env = "COPEPOD_CLUSTER_DOMAIN", value_name = "DOMAIN")]
     cluster_domain: Option<String>,
 }
@@ -237,15 +242,15 @@ pub struct ServerIdentityArgs {
     /// Directory for the Raft log, snapshots and keys
     #[arg(long, env = "COPEPOD_DATA_DIR", default_value = SERVER_DIR)]
     pub data_dir: PathBuf,
-    /// Unique name of this server; fixed at its first start [default: the hostname]
+    /// Unique name of this server. Cannot be changed after the first start [default: the hostname]
     #[arg(long, env = "COPEPOD_NAME")]
     name: Option<String>,
-    /// HOST:PORT that nodes and other servers use to reach this server [default: the source IP address of the default
-    /// route, and the listen port]
+    /// Address that nodes and other servers use to reach this server, as HOST[:PORT] [default: the listen address and
+    /// port, with a wildcard address replaced by the source address of the default route]
     #[arg(long, env = "COPEPOD_ADVERTISE")]
     advertise: Option<String>,
-    /// What protects the data keys and the CA key on disk: file:/PATH, credential:NAME, kms:/SOCKET or none; to change it,
-    /// list NEW,OLD [default: that of the last start, or none]
+    /// Source of the key that encrypts the data keys and the CA key on disk: file:/PATH, credential:NAME, kms:/SOCKET
+    /// or none. To change the key, specify NEW,OLD [default: the source used at the previous start, otherwise none]
     #[arg(long, env = "COPEPOD_ENCRYPTION_KEY", value_delimiter = ',', value_name = "SOURCE")]
     pub encryption_key: Vec<EncryptionKeySource>,
 }

@@ -20,10 +20,11 @@ use super::{FILE, files};
 
 #[derive(Args)]
 pub struct UpgradeSettingsArgs {
-    /// Whether `copepod upgrade` may replace the binary
+    /// Allow `copepod upgrade` to replace the binary on this machine
     #[arg(long, env = "COPEPOD_REMOTE_UPGRADES", value_name = "BOOL", action = ArgAction::Set, default_value_t = true)]
     remote_upgrades: bool,
-    /// minisign public key; if one is set, `copepod upgrade` needs a binary signed with it; can be repeated
+    /// Trusted minisign public key; can be repeated. If set, `copepod upgrade` accepts only binaries signed with a
+    /// trusted key
     #[arg(long, env = "COPEPOD_UPGRADE_KEY", value_name = "KEY", value_delimiter = ',', value_parser = parse_key)]
     upgrade_key: Vec<String>,
     /// Exit once the settings have been read: `copepod_binaries::CHECK_FLAG`

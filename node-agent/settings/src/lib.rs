@@ -24,30 +24,30 @@ pub use taint::Taint;
 
 #[derive(Args, Clone, Debug)]
 pub struct NodeSettings {
-    /// Label of the node; may be given several times
+    /// Label to add to the node; can be repeated
     #[arg(long = "label", env = "COPEPOD_LABELS", value_delimiter = ' ', value_name = "KEY=VALUE", value_parser = pair)]
     pub labels: Vec<(String, String)>,
-    /// Taint to register the node with; may be given several times. Use `copepod taint` to change taints later
+    /// Taint to add when the node registers; can be repeated. Use `copepod taint` to change taints later
     #[arg(long, env = "COPEPOD_REGISTER_WITH_TAINTS", value_delimiter = ',', value_name = "KEY=VALUE:EFFECT")]
     pub register_with_taints: Vec<Taint>,
-    /// Public IPv4 address of a node behind 1:1 NAT. It becomes the Node's ExternalIP, which Ingresses, Gateways and
-    /// LoadBalancer Services publish
+    /// Public IPv4 address of a node behind 1:1 NAT. It is published as the node's ExternalIP and as an address of
+    /// Ingresses, Gateways and LoadBalancer Services
     #[arg(long, env = "COPEPOD_EXTERNAL_ADDRESS", value_name = "ADDRESS", value_parser = external_address)]
     pub external_address: Option<Ipv4Addr>,
-    /// `external` leaves the node's addresses and LoadBalancer Services to a cloud controller manager. The node registers
-    /// with a taint, which that controller removes
+    /// Set to `external` to let a cloud controller manager manage node addresses and LoadBalancer Services. The node is
+    /// tainted until that controller initialises it
     #[arg(long, env = "COPEPOD_CLOUD_PROVIDER", value_name = "KIND", hide_possible_values = true)]
     pub cloud_provider: Option<CloudProvider>,
-    /// Whether containers that name no AppArmor profile get the default one, where AppArmor is on [default: true; false in
-    /// clusters created with 0.2.0 or earlier]
+    /// Apply the default AppArmor profile to containers that do not specify one, if AppArmor is enabled. Has no effect
+    /// with --runtime-socket [default: true; false in local clusters and in clusters created before 0.3.0]
     #[arg(long, env = "COPEPOD_DEFAULT_APP_ARMOR_PROFILE", value_name = "BOOL")]
     pub default_app_armor_profile: Option<bool>,
-    /// Directory with manifests of static pods, which run even without a server
+    /// Directory of static pod manifests. Static pods run even when no server is reachable
     #[arg(long, env = "COPEPOD_STATIC_POD_PATH", value_name = "PATH")]
     pub static_pod_path: Option<PathBuf>,
     #[command(flatten)]
     pub resources: ResourceSettings,
-    /// Time for pods to terminate when the machine shuts down
+    /// Total time allowed for pods to terminate when the machine shuts down
     #[arg(long, env = "COPEPOD_SHUTDOWN_GRACE_PERIOD", value_name = "TIME", default_value = "30s", value_parser = duration)]
     pub shutdown_grace_period: Duration,
     /// Part of the shutdown grace period reserved for pods with priority system-cluster-critical or higher
@@ -57,14 +57,15 @@ pub struct NodeSettings {
     /// Socket of a CRI runtime to use instead of the embedded one, such as /run/containerd/containerd.sock
     #[arg(long, env = "COPEPOD_RUNTIME_SOCKET", value_name = "PATH", value_parser = socket)]
     pub runtime_socket: Option<PathBuf>,
-    /// RuntimeClass handlers that the embedded runtime serves besides runc, such as nvidia; they add no isolation
+    /// Additional RuntimeClass handler names for the embedded runtime, such as nvidia. They are aliases of runc and add
+    /// no isolation
     #[arg(long, env = "COPEPOD_RUNTIME_HANDLER_ALIASES", value_delimiter = ',', value_name = "NAMES", value_parser = handler)]
     pub runtime_handler_aliases: Vec<String>,
-    /// Longest restart backoff of a container in CrashLoopBackOff, from 1s to 5m
+    /// Maximum delay between restarts of a container in CrashLoopBackOff, from 1s to 5m
     #[arg(long, env = "COPEPOD_MAX_CONTAINER_RESTART_PERIOD", value_name = "TIME", default_value = "1m",
         value_parser = restart_period)]
     pub max_container_restart_period: Duration,
-    /// Mirror of a registry: docker.io=http://10.0.0.5:5000; may be given several times
+    /// Registry mirror, such as docker.io=http://10.0.0.5:5000; can be repeated
     #[arg(
         long = "mirror", env = "COPEPOD_MIRRORS", value_delimiter = ' ', value_name = "REGISTRY=URL", value_parser = mirror
     )]
@@ -75,19 +76,22 @@ pub struct NodeSettings {
     #[arg(long, env = "COPEPOD_ALLOWED_UNSAFE_SYSCTLS", value_name = "PATTERNS", default_value = "", hide_default_value = true,
         value_parser = sysctls)]
     pub allowed_unsafe_sysctls: SysctlAllowlist,
-    /// When to encapsulate pod traffic between nodes in VXLAN: auto (where the network needs it), always, or between-links
-    /// (only across routers)
+    /// When to encapsulate pod traffic between nodes in VXLAN: auto (across routers, or if the network drops packets
+    /// with pod addresses), always, or between-links (only across routers)
     #[arg(long, env = "COPEPOD_TUNNEL", value_name = "WHEN", default_value = "auto")]
     pub tunnel: TunnelMode,
-    /// When to encrypt pod traffic to other nodes with WireGuard: between-links (unless both are in one subnet), always, or never;
-    /// the stricter setting of two nodes applies [default: between-links; never on nodes upgraded from 0.1.0]
+    /// When to encrypt pod traffic between nodes with WireGuard: between-links (only between different subnets),
+    /// always, or never. If two nodes have different settings, the stricter one applies [default: between-links; never
+    /// on nodes upgraded from 0.1.0]
     #[arg(long, env = "COPEPOD_ENCRYPTION", value_name = "WHEN")]
     pub encryption: Option<PodEncryption>,
-    /// Forward from other machines only answers, published ports and the traffic of other nodes; set it to false to route to pod
-    /// or Service addresses through this node [default: true; false in clusters from before 0.3.0 without `encryption: always`]
+    /// Forward packets from other machines only if they are replies, are sent to a published port, or come from another
+    /// node. Set to false to route external traffic to pod or Service addresses through this node [default: true; false
+    /// in clusters created before 0.3.0, unless a node has `encryption: always`]
     #[arg(long, env = "COPEPOD_UPLINK_FILTER", value_name = "BOOL")]
     pub uplink_filter: Option<bool>,
-    /// Time for which the node keeps its pods after it has become unreachable, such as 5m on a home connection
+    /// Minimum time that this node must be unreachable before its pods are evicted. Use a value such as 5m on an
+    /// unreliable connection
     #[arg(long, env = "COPEPOD_OFFLINE_GRACE_PERIOD", value_name = "TIME", default_value = "0s", value_parser = duration)]
     pub offline_grace_period: Duration,
 }

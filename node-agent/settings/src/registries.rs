@@ -11,8 +11,8 @@ use crate::flags::declared_defaults;
 // The files that these settings name are read whenever they are needed, so a change to them needs no restart.
 #[derive(Args, Clone, Debug, PartialEq, Eq)]
 pub struct Registries {
-    /// Directory with CAs, client certificates and mirrors for each registry, like containerd's config_path and Docker's
-    /// certs.d. Separate several with colons; the first that has the registry takes precedence
+    /// Colon-separated directories of per-registry CA certificates, client certificates and mirrors, like containerd's
+    /// config_path and Docker's certs.d. The first directory with an entry for the registry is used
     #[arg(
         id = "registry_config_path",
         long = "registry-config-path",
@@ -22,7 +22,7 @@ pub struct Registries {
         default_value = "/etc/copepod/registries"
     )]
     pub config_path: Vec<PathBuf>,
-    /// Registry credentials for all pods of the node, in the format of `docker login`
+    /// Docker config.json file with registry credentials for all pods on this node
     #[arg(
         long,
         env = "COPEPOD_DOCKER_CONFIG",
@@ -30,7 +30,7 @@ pub struct Registries {
         default_value = "/etc/copepod/registries/config.json"
     )]
     pub docker_config: PathBuf,
-    /// Configuration file of the kubelet's image credential providers
+    /// Configuration file for kubelet image credential provider plugins
     #[arg(
         long,
         env = "COPEPOD_IMAGE_CREDENTIAL_PROVIDER_CONFIG",
@@ -38,7 +38,7 @@ pub struct Registries {
         default_value = "/etc/copepod/credential-providers.yaml"
     )]
     pub image_credential_provider_config: PathBuf,
-    /// Directory with the binaries of the image credential providers
+    /// Directory that contains the image credential provider plugins
     #[arg(
         long,
         env = "COPEPOD_IMAGE_CREDENTIAL_PROVIDER_BIN_DIR",
@@ -46,12 +46,13 @@ pub struct Registries {
         default_value = "/usr/local/bin"
     )]
     pub image_credential_provider_bin_dir: PathBuf,
-    /// Which cached images pods may use without verifying their credentials: NeverVerify, NeverVerifyPreloadedImages,
-    /// NeverVerifyAllowlistedImages or AlwaysVerify
+    /// Policy for verifying a pod's registry credentials when its image is already on the node: NeverVerify,
+    /// NeverVerifyPreloadedImages, NeverVerifyAllowlistedImages or AlwaysVerify
     #[arg(long, env = "COPEPOD_IMAGE_PULL_CREDENTIALS_VERIFICATION_POLICY", value_name = "POLICY",
         default_value = "NeverVerifyPreloadedImages", value_parser = verification)]
     pub image_pull_credentials_verification_policy: CredentialVerification,
-    /// Repositories for NeverVerifyAllowlistedImages: registry.example.com/team/app, or all below a path with /* at its end
+    /// Repositories whose preloaded images are exempt from verification under NeverVerifyAllowlistedImages, such as
+    /// registry.example.com/team/app. A trailing /* matches all repositories under a path
     #[arg(
         long,
         env = "COPEPOD_PRELOADED_IMAGES_VERIFICATION_ALLOWLIST",

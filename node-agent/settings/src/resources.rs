@@ -18,15 +18,15 @@ pub const HUGE_PAGES: &str = "hugepages-";
 // Names are those of the kubelet.
 #[derive(Args, Clone, Debug, PartialEq, Eq)]
 pub struct ResourceSettings {
-    /// Maximum number of pods; the node's pod CIDR must have enough addresses
+    /// Maximum number of pods on this node. The node's pod CIDR must have enough addresses for them
     #[arg(long, env = "COPEPOD_MAX_PODS", value_name = "NUMBER", default_value_t = 110)]
     pub max_pods: u32,
-    /// Maximum number of processes and threads in each new pod; -1 for no limit [default: 16384, at most a quarter of the
-    /// machine's PIDs]
+    /// Maximum number of processes and threads in each new pod, or -1 for no limit [default: 16384 or a quarter of the
+    /// machine's PID limit, whichever is lower]
     #[arg(long, env = "COPEPOD_POD_MAX_PIDS", value_name = "NUMBER", allow_negative_numbers = true,
         value_parser = clap::value_parser!(i64).range(-1..))]
     pub pod_max_pids: Option<i64>,
-    /// Resources reserved for system processes: cpu=500m,memory=1Gi,ephemeral-storage=10Gi
+    /// Resources reserved for system processes, such as cpu=500m,memory=1Gi,ephemeral-storage=10Gi
     #[arg(
         long,
         env = "COPEPOD_SYSTEM_RESERVED",
@@ -35,7 +35,7 @@ pub struct ResourceSettings {
         hide_default_value = true
     )]
     pub system_reserved: ReservedResources,
-    /// Resources reserved for the agent and its shims
+    /// Resources reserved for the agent and its container shims, in the same format as --system-reserved
     #[arg(
         long,
         env = "COPEPOD_KUBE_RESERVED",
@@ -44,8 +44,8 @@ pub struct ResourceSettings {
         hide_default_value = true
     )]
     pub kube_reserved: ReservedResources,
-    /// Thresholds for immediate eviction: memory.available<100Mi,nodefs.available<10%. Other signals keep their defaults;
-    /// 0% disables a threshold
+    /// Thresholds that trigger immediate pod eviction, such as memory.available<100Mi,nodefs.available<10%. Omitted
+    /// signals keep their defaults. Use 0% to disable a threshold
     #[arg(
         long,
         env = "COPEPOD_EVICTION_HARD",
@@ -54,7 +54,8 @@ pub struct ResourceSettings {
         hide_default_value = true
     )]
     pub eviction_hard: EvictionThresholds,
-    /// Thresholds for eviction after --eviction-soft-grace-period
+    /// Thresholds that trigger pod eviction after a grace period. Each requires an entry in
+    /// --eviction-soft-grace-period
     #[arg(
         long,
         env = "COPEPOD_EVICTION_SOFT",
@@ -63,7 +64,7 @@ pub struct ResourceSettings {
         hide_default_value = true
     )]
     pub eviction_soft: EvictionThresholds,
-    /// How long a soft threshold may be exceeded: memory.available=1m30s
+    /// How long a soft threshold must be exceeded before pods are evicted, such as memory.available=1m30s
     #[arg(
         long,
         env = "COPEPOD_EVICTION_SOFT_GRACE_PERIOD",
@@ -72,7 +73,7 @@ pub struct ResourceSettings {
         hide_default_value = true
     )]
     pub eviction_soft_grace_period: EvictionGracePeriods,
-    /// Amount to reclaim beyond a threshold when evicting: nodefs.available=500Mi
+    /// Minimum amount to reclaim beyond the threshold during eviction, such as nodefs.available=500Mi
     #[arg(
         long,
         env = "COPEPOD_EVICTION_MINIMUM_RECLAIM",
@@ -81,25 +82,25 @@ pub struct ResourceSettings {
         hide_default_value = true
     )]
     pub eviction_minimum_reclaim: EvictionThresholds,
-    /// How long a pressure condition stays after the pressure has ended
+    /// Time to wait after resource pressure ends before clearing the node's pressure condition
     #[arg(long, env = "COPEPOD_EVICTION_PRESSURE_TRANSITION_PERIOD", value_name = "TIME", default_value = "10s",
         value_parser = duration)]
     pub eviction_pressure_transition_period: Duration,
     /// Maximum termination grace period for soft evictions
     #[arg(long, env = "COPEPOD_EVICTION_MAX_POD_GRACE_PERIOD", value_name = "TIME", value_parser = duration)]
     pub eviction_max_pod_grace_period: Option<Duration>,
-    /// Disk usage at which unused images are removed; with 100, only at the eviction threshold [default: 90, or
-    /// when 10 GiB are free on a larger disk]
+    /// Disk usage that triggers the removal of unused images. Set to 100 to keep them until an eviction threshold is
+    /// reached [default: 90, or 10 GiB free on disks over 100 GiB; 85 if the low threshold is set]
     #[arg(long, env = "COPEPOD_IMAGE_GC_HIGH_THRESHOLD_PERCENT", value_name = "PERCENT")]
     pub image_gc_high_threshold_percent: Option<u8>,
-    /// Disk usage down to which unused images are removed. If you set only one threshold, the high one is 85 or the
-    /// low one 80
+    /// Disk usage at which the removal of unused images stops [default: 80 if the high threshold is set]
     #[arg(long, env = "COPEPOD_IMAGE_GC_LOW_THRESHOLD_PERCENT", value_name = "PERCENT")]
     pub image_gc_low_threshold_percent: Option<u8>,
-    /// Images used within this time are not removed
+    /// Minimum time that an image must be unused before it is removed. The default is ignored if the node would
+    /// otherwise have to delete an old copy of a volume
     #[arg(long, env = "COPEPOD_IMAGE_MINIMUM_GC_AGE", value_name = "TIME", default_value = "2m", value_parser = duration)]
     pub image_minimum_gc_age: Duration,
-    /// Images unused for this long are removed regardless of disk usage; 0s disables this
+    /// Remove images that have been unused for this long, regardless of disk usage. Use 0s for no age limit
     #[arg(long, env = "COPEPOD_IMAGE_MAXIMUM_GC_AGE", value_name = "TIME", default_value = "0s", value_parser = duration)]
     pub image_maximum_gc_age: Duration,
 }

@@ -23,10 +23,11 @@ const NAMES_MAX: usize = 4;
 
 #[derive(Args)]
 pub struct BackupListArgs {
-    /// DIRECTORY or s3://BUCKET/PREFIX [default: ask the cluster for the namespace's scheduled backups]
+    /// Repository to list (DIRECTORY or s3://BUCKET/PREFIX). If omitted, list the scheduled backups of the namespace's
+    /// PVCs
     #[arg(value_name = "REPOSITORY", conflicts_with = "ScheduledBackupsArgs")]
     pub place: Option<PathBuf>,
-    /// Print one row per PVC, with the backup that restore would use
+    /// Print one row per PVC, showing the backup that `copepod restore` would use
     #[arg(long)]
     claims: bool,
     #[command(flatten)]
@@ -44,13 +45,13 @@ impl BackupListArgs {
 
 #[derive(Args)]
 pub struct BackupDeleteArgs {
-    /// DIRECTORY or s3://BUCKET/PREFIX
+    /// Repository to delete from (DIRECTORY or s3://BUCKET/PREFIX)
     #[arg(value_name = "REPOSITORY")]
     place: PathBuf,
-    /// The backups to delete, as `backup list` prints them
+    /// IDs of the backups to delete, as shown by `copepod backup list`
     #[arg(value_name = "ID", required = true)]
     ids: Vec<String>,
-    /// Delete them even if they have the last copy of a PVC
+    /// Delete the backups even if they contain the last copy of a PVC
     #[arg(long)]
     force: bool,
     /// Do not ask for confirmation
@@ -62,7 +63,7 @@ pub struct BackupDeleteArgs {
 
 #[derive(Args)]
 pub struct BackupUndeleteArgs {
-    /// s3://BUCKET/PREFIX
+    /// Repository in a versioned bucket (s3://BUCKET/PREFIX)
     #[arg(value_name = "REPOSITORY")]
     place: String,
     #[command(flatten)]

@@ -24,16 +24,17 @@ const CLUSTER_HINT: &str =
 
 #[derive(Args)]
 pub struct PasswordChangeArgs {
-    /// DIRECTORY or s3://BUCKET/PREFIX
+    /// Repository to update (DIRECTORY or s3://BUCKET/PREFIX)
     #[arg(value_name = "REPOSITORY")]
     place: String,
-    /// A file whose first line is the new password
+    /// Read the new password from the first line of this file
     #[arg(long, value_name = "FILE", requires = "password_file")]
     new_password_file: PathBuf,
-    /// Contact no cluster, and so update no schedule
+    /// Do not connect to a cluster or update its backup schedules
     #[arg(long)]
     no_cluster: bool,
-    /// Do not ask before updating schedules, which then take a backup and delete expired ones
+    /// Update backup schedules without asking for confirmation. Each updated schedule takes a backup and deletes
+    /// expired backups
     #[arg(long)]
     yes: bool,
     #[command(flatten)]

@@ -25,10 +25,11 @@ use crate::admin::backup::location::{self, is_repository};
 
 #[derive(Args)]
 pub struct BackupChoice {
-    /// A file, - for standard input, or a repository: DIRECTORY or s3://BUCKET/PREFIX
+    /// Backup file, - for standard input, or a repository (DIRECTORY or s3://BUCKET/PREFIX)
     #[arg(value_name = "BACKUP")]
     pub(super) file: PathBuf,
-    /// Read only this backup of the repository [default: the newest; restore takes each PVC from the newest that has a good copy]
+    /// ID of the backup to read from the repository [default: the newest backup; each PVC is restored from its newest
+    /// good copy]
     #[arg(long)]
     pub(super) id: Option<String>,
     #[command(flatten)]
