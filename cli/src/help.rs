@@ -67,6 +67,13 @@ pub fn about(command: &Command) -> String {
     command.get_about().map(ToString::to_string).unwrap_or_default()
 }
 
+/// Returns the paragraphs of a command's full description, each ending with a period.
+#[cfg(target_os = "linux")]
+pub fn paragraphs(command: &Command) -> Vec<String> {
+    let text = command.get_long_about().map_or_else(|| about(command), ToString::to_string);
+    text.split("\n\n").map(|paragraph| format!("{}.", paragraph.trim_end_matches('.'))).collect()
+}
+
 /// The subcommands that users see.
 #[cfg(target_os = "linux")]
 pub fn subcommands(command: &Command) -> impl Iterator<Item = &Command> {

@@ -43,6 +43,10 @@ fn page(command: &Command, path: &[&str]) -> String {
         plain(&about),
         usage.join("\n.br\n"),
     );
+
+    let paragraphs: Vec<_> = help::paragraphs(command).iter().map(|text| plain(text)).collect();
+    page.push_str(&format!(".SH DESCRIPTION\n{}\n", paragraphs.join("\n.PP\n")));
+
     let shown = |arg: &&Arg| !arg.is_hide_set();
     let arguments = command.get_positionals().filter(shown).chain(command.get_opts().filter(shown));
     let flags =
@@ -119,6 +123,7 @@ mod tests {
         assert!(agent.contains("\\fB\\-\\-data\\-dir\\fR \\fIDATA_DIR\\fR\n"), "{agent}");
         assert!(agent.contains("[default: /var/lib/copepod/agent] [env: COPEPOD_DATA_DIR]"), "{agent}");
         assert!(page("copepod-agent-stop-pods").contains("SYNOPSIS\ncopepod agent stop\\-pods"));
+        assert!(page("copepod-taint").contains("DESCRIPTION\nAdd or remove taints on nodes.\n.PP\nA taint keeps"));
         assert!(page("copepod-cordon").contains("EXAMPLES\n.nf\ncopepod cordon n1\n.fi"));
         assert!(pages.iter().all(|(name, _)| !name.contains("complete")), "only the shell asks for it");
     }

@@ -19,8 +19,7 @@ pub fn commands(mut root: Command) -> String {
 
 /// The section of a command, followed by those of its subcommands.
 fn section(root: &Command, command: &Command, path: &str) -> String {
-    let about = command.get_long_about().map_or_else(|| help::about(command), ToString::to_string);
-    let paragraphs: Vec<_> = about.split("\n\n").map(|text| format!("{}.", text.trim_end_matches('.'))).collect();
+    let paragraphs = help::paragraphs(command);
     let usage = command.clone().render_usage().to_string();
     let usage: Vec<_> = usage.trim_start_matches("Usage:").lines().map(str::trim).collect();
     let mut text =
