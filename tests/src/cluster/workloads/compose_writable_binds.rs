@@ -82,4 +82,18 @@ fn an_apply_sends_local_changes_and_keeps_those_of_the_container() {
     write(&own, "data/edited data/deleted data/later", "v3");
     apply(&cluster, &own);
     assert_eq!(in_app(&cluster, "cd /data; cat edited deleted later"), "v3 v3 v3");
+
+    // A quota that has no room for the temporary pod postpones the upload, and does not fail the apply.
+    let quota = cluster.directory().join("quota.yaml");
+    let manifest = "apiVersion: v1\nkind: ResourceQuota\nmetadata: {name: full}\nspec: {hard: {pods: '1'}}\n";
+    fs::write(&quota, manifest).expect("written");
+    cluster.ok(&["apply", "-f", quota.to_str().expect("a plain path")]);
+    cluster.until("the quota is full", || cluster.items(&["resourcequotas"])[0]["status"]["used"]["pods"] == "1");
+    write(&own, "data/edited settings", "v4");
+    assert!(apply(&cluster, &own).contains("warning: skipped copying"));
+    assert_eq!(in_app(&cluster, "cat /data/edited /settings"), "v3 v2");
+
+    cluster.ok(&["delete", "resourcequota", "full"]);
+    apply(&cluster, &own);
+    assert_eq!(in_app(&cluster, "cat /data/edited /settings"), "v4 v4");
 }

@@ -122,6 +122,11 @@ impl<'a> SeedPlan<'a> {
             let doing = format!("copying {} into the PVC {}", transfer.seed.directory.display(), claim.name);
             let sending = send_one(client, pod, claim, transfer, &mut self.unused);
             if let Err(error) = with_progress(|| doing.clone(), sending).await {
+                if error.is_forbidden() && transfer.is_optional() {
+                    eprintln!("warning: skipped {doing}: {}", plain(&error.message));
+                    continue;
+                }
+
                 let message = format!("{doing} failed, and no service was changed: {}", error.message);
                 return Err(CliError { message, ..error });
             }

@@ -71,9 +71,13 @@ impl<'a> ReceiverPod<'a> {
         }
         self.remove().await?;
         self.manifest = manifest.clone();
-        // An interrupted apply may have left its pod behind.
-        self.remove().await?;
-        self.pods.create(&self.placed(seed).await?, false).await??;
+        if let Err(error) = self.create(seed).await {
+            if error.is_forbidden() {
+                // There is no pod to reuse or to remove.
+                self.manifest = Value::Null;
+            }
+            return Err(error);
+        }
 
         let name = text(&manifest["metadata"]["name"]);
         let began = Instant::now();
@@ -165,6 +169,13 @@ impl<'a> ReceiverPod<'a> {
         });
         let hint = "if the image is missing tar, specify another with `x-copepod: {seed_image: IMAGE}`";
         upload.await.map_err(|error| error.hint(hint))
+    }
+
+    async fn create(&self, seed: &ComposeSeed) -> CliResult {
+        // An interrupted apply may have left its pod behind.
+        self.remove().await?;
+        self.pods.create(&self.placed(seed).await?, false).await??;
+        Ok(())
     }
 
     /// Returns the manifest of the pod, with a preference for the machine that its service is tied to. A new volume stays

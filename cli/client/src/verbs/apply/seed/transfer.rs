@@ -87,6 +87,13 @@ impl<'a> SeedTransfer<'a> {
         !self.tree.entries.is_empty()
     }
 
+    /// Returns whether the apply can continue if a role, quota or policy forbids this transfer. Version 0.3.0 applied
+    /// these mounts without a pod.
+    pub fn is_optional(&self) -> bool {
+        let is_first_copy = self.seed.is_new && self.has_files();
+        self.seed.kind == SeedKind::Writable && !is_first_copy
+    }
+
     pub fn needs_pod(&self) -> bool {
         let needs_owner = self.seed.is_new && self.seed.has_user && !self.seed.uses_tar;
         needs_owner || !self.changed.is_empty() || self.n_removed > 0
