@@ -16,6 +16,7 @@ from pathlib import Path
 from qualification.lab import ROOT, Failure, Lab, cluster, compile_hello
 from qualification.part import Context, NotRun, Result, table
 
+# The log of watch events can grow for two hours, so a shorter run cannot show that usage levels off.
 MINUTES = 150
 
 # Far below the defaults, so that the soak reaches them.
@@ -178,7 +179,7 @@ def judge(samples: list[Sample]) -> tuple[list[list[str]], list[str]]:
         before, last = max(peaks[:-quarter]), max(peaks[-quarter:])
         if bound and max(peaks) > bound:
             problems.append(f"{role} {resource}: {max(peaks):.0f} is above the bound")
-        if bound and last > before * (1 + GROWTH_MAX) + 1:
+        if bound and len(samples) >= MINUTES and last > before * (1 + GROWTH_MAX) + 1:
             problems.append(f"{role} {resource}: still grows, from {before:.0f} to {last:.0f}")
         unit = "" if resource == "descriptors" else ", MiB"
         figures = [f"{value:.0f}" for value in (peaks[0], before, last)]
@@ -190,11 +191,13 @@ def soak(context: Context) -> Result:
     if not shutil.which("busybox"):
         raise NotRun("it needs the package busybox-static")
     # A sample for each quarter.
-    minutes = max(4, context.effort.scaled(MINUTES))
+    minutes = max(4, context.effort.scaled(int(os.environ.get("COPEPOD_SOAK_MINUTES", MINUTES))))
     samples, activity = measure(context.copepod, context.effort.lab("qsoak"), context.work, minutes)
     rows, problems = judge(samples)
     problems += [f"no {name}" for name in ("alert messages", "kept backups") if activity.counts[name] < 1]
     done = ", ".join(f"{count:,} {name}" for name, count in activity.counts.items())
     head = ["Highest of all processes", "First minute", "First three quarters", "Last quarter", "Bound"]
     lines = [f"{minutes} minutes: {done}; {len(activity.errors)} errors.", "", table(head, rows), ""]
+    if minutes < MINUTES:
+        lines += ["This run is too short to show whether usage levels off, so growth was not checked.", ""]
     return Result(not problems and not activity.errors, "\n".join(lines + [f"- {it}" for it in problems]).strip())

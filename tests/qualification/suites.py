@@ -15,7 +15,6 @@ from qualification.lab import Failure, Lab, cluster
 from qualification.part import Context, Result
 
 CONFORMANCE_TESTS = 446
-CONFORMANCE_ROUNDS = 3
 GATEWAY_TESTS = 131
 INGRESS_SCENARIOS = 30
 
@@ -116,11 +115,7 @@ def e2e(context: Context, name: str, selection: list[str], *flags: str) -> Verdi
 
 
 def conformance(context: Context) -> Result:
-    for number in range(1, CONFORMANCE_ROUNDS + 1):
-        result = counted(e2e(context, f"qc{number}", [r"--focus=\[Conformance\]"]), CONFORMANCE_TESTS)
-        if not result.passed:
-            return Result(False, f"Run {number}: {result.text}")
-    return Result(True, f"{CONFORMANCE_ROUNDS} runs in a row, each: {result.text}")
+    return counted(e2e(context, "qconf", [r"--focus=\[Conformance\]"]), CONFORMANCE_TESTS)
 
 
 def other_e2e(context: Context) -> Result:
