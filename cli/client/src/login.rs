@@ -9,7 +9,7 @@ use copepod_identity::UserInvitation;
 use serde_json::{Value, json};
 
 use crate::{
-    client::{Client, Global, KubeconfigUpdate, LOGIN_PATH, NewContext, warn_if_not_preferred},
+    client::{Client, Global, KubeconfigUpdate, LOGIN_PATH, NewContext, known_servers, warn_if_not_preferred},
     error::{CliError, CliResult, ErrorContext},
     limited_input,
     os::host_name,
@@ -69,12 +69,14 @@ pub async fn run(args: LoginArgs, global: &Global) -> CliResult {
             (name, user, token, Value::Null)
         }
     };
-    let cluster = Client::with_token(server, client.authority_pem(), Some(&token))?.cluster_for_new_token().await;
+    let authenticated = Client::with_token(server, client.authority_pem(), Some(&token))?;
+    let cluster = authenticated.cluster_for_new_token().await;
     let namespace = global.namespace.as_deref().or(namespace.as_str()).unwrap_or("default");
 
     let mut context = NewContext::new(&client, &cluster, &name, user);
     context.name.clone_from(&global.context);
     context.namespace = Some(namespace.to_owned());
+    context.origin.servers = known_servers::discover(&authenticated).await;
     let added = kubeconfig.add(&context)?;
 
     println!("logged in as {}, in the namespace {namespace} of the cluster {cluster}", printable(&json!(name)));

@@ -2,14 +2,18 @@
 //!
 //! | request | response |
 //! |---|---|
-//! | GET | the CA bundle, the OIDC issuers, and the default namespace of a User's token |
+//! | GET | the CA bundle, the OIDC issuers, the default namespace of a User's token, and for authenticated callers the servers' addresses |
 //! | POST `{invitation, device}` | a token, once |
 //! | POST `{issuer, form}`, and `formerToken` for a renewal | the response of the issuer's token or device authorization endpoint |
 
-use std::time::Duration;
+use std::{net::SocketAddr, time::Duration};
 
 use axum::{extract::Request, response::Response};
-use copepod_api::{Key, Patch, Status, StatusResult, User, resource::CONFIG_MAPS};
+use copepod_api::{
+    Key, Patch, Status, StatusResult, User,
+    json::{list, text},
+    resource::{CONFIG_MAPS, ENDPOINT_SLICES},
+};
 use copepod_identity::UserToken;
 use http::Method;
 use serde::Deserialize;
@@ -56,7 +60,7 @@ pub async fn answer(front: &ApiFrontend, request: Request, user: User, seat: imp
     let (parts, body) = request.into_parts();
     if parts.method == Method::GET {
         let token = authentication::bearer(&parts.headers).and_then(UserToken::parse);
-        return Ok(response::value(200, &describe(front, token).await, Encoding::Json));
+        return Ok(response::value(200, &describe(front, &user, token).await, Encoding::Json));
     } else if parts.method != Method::POST {
         return Err(Status::method_not_allowed("only GET and POST are supported here"));
     }
@@ -92,15 +96,32 @@ pub async fn answer(front: &ApiFrontend, request: Request, user: User, seat: imp
     Ok(response::value(200, &answer, Encoding::Json))
 }
 
-async fn describe(front: &ApiFrontend, token: Option<UserToken>) -> Value {
+async fn describe(front: &ApiFrontend, user: &User, token: Option<UserToken>) -> Value {
     let issuers = front.config.oidc.offers().await;
     let view = front.store.view();
     let bundle = view.object(&Key::new(CONFIG_MAPS, "kube-system", "kube-root-ca.crt"));
     let credential = token.and_then(|token| tokens::user::find(&view, &token));
+    let is_authenticated = &*user.name != users::ANONYMOUS;
+    let servers = view.object(&Key::new(ENDPOINT_SLICES, "default", "kubernetes")).filter(|_| is_authenticated);
+
     json!({
         "ca": bundle.map(|bundle| &bundle.value()["data"]["ca.crt"]), "issuers": issuers,
         "namespace": credential.map(|(_, credential)| &credential["namespace"]),
+        "servers": servers.map(|slice| server_addresses(slice.value())),
     })
+}
+
+/// Returns the `host:port` of each server in the EndpointSlice of the Service `kubernetes`.
+fn server_addresses(slice: &Value) -> Vec<String> {
+    let Some(port) = slice["ports"][0]["port"].as_u64().and_then(|port| u16::try_from(port).ok()) else {
+        return Vec::new();
+    };
+
+    list(&slice["endpoints"])
+        .iter()
+        .filter_map(|endpoint| text(&endpoint["addresses"][0]).parse().ok())
+        .map(|address| SocketAddr::new(address, port).to_string())
+        .collect()
 }
 
 /// Replaces the invitation in its User with a new token.

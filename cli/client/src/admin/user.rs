@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use self::{access_end::AccessEnd, pod_security::PodSecurityArgs};
 use super::revoke;
 use crate::{
-    client::{Api, Client, KubeconfigUpdate, LOGIN_PATH, NewContext, ObjectResult},
+    client::{Api, Client, KubeconfigUpdate, LOGIN_PATH, NewContext, ObjectResult, known_servers},
     error::{CliError, CliResult, ErrorContext},
     flags::duration,
     output::{list, printable, table, text, time},
@@ -239,6 +239,7 @@ impl NewCredential {
         let path = kubeconfig.path.clone();
         let mut context = NewContext::new(client, &client.cluster().await, &self.token.user, user);
         context.namespace = self.entry["namespace"].as_str().map(str::to_owned);
+        context.origin.servers = known_servers::discover(client).await;
         let added = kubeconfig.add(&context)?;
         eprintln!("wrote the context {} to {}", added.name, path.display());
         if let Some(previous) = &added.previous {

@@ -1,16 +1,33 @@
 //! Edits the kubeconfig's list of servers to fail over to. The list is in an extension, which kubectl ignores.
 
-use copepod_api::json::{self, text};
+use std::{collections::BTreeMap, time::Duration};
+
+use copepod_api::json::{self, list, text};
 use copepod_identity::SERVER_NAME;
 use serde_json::Value;
 
 use super::{
-    EntryOrigin, Global, KubeconfigFiles,
+    Client, EntryOrigin, Global, KubeconfigFiles,
     KubeconfigList::{Clusters, Contexts},
-    kubeconfig,
+    LOGIN_PATH, kubeconfig,
     selection::{KubeconfigSelection, select},
 };
 use crate::error::{CliError, CliResult};
+
+/// How long to wait for the cluster's list of servers.
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Returns the servers for a new context: those that `client` knows, and those that the cluster advertises. Each is
+/// named after its address. A failure is only a warning, because the context's credential has already been issued.
+pub async fn discover(client: &Client) -> BTreeMap<String, String> {
+    let mut addresses = client.fallback_addresses();
+    match tokio::time::timeout(DISCOVERY_TIMEOUT, client.get(LOGIN_PATH)).await {
+        Ok(Ok(Ok(offer))) => addresses.extend(list(&offer["servers"]).iter().map(|address| text(address).to_owned())),
+        _ => eprintln!("warning: failed to list the cluster's servers, so the new context may not fail over"),
+    }
+
+    addresses.into_iter().map(|address| (address.clone(), address)).collect()
+}
 
 /// Records that this machine reaches a server of the command's cluster at `host:port`.
 pub fn add(global: &Global, name: &str, address: &str) -> CliResult {

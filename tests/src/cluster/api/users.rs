@@ -174,3 +174,24 @@ fn allowed_alert_networks_are_deleted_with_their_namespace() {
     cluster.until("the permission is removed", || !cluster.ok(&get).contains("198.51.100.7"));
     assert!(cluster.ok(&get).contains("198.51.100.8"));
 }
+
+#[test]
+#[ignore = "needs root, cluster"]
+fn the_kubeconfigs_of_users_fail_over() {
+    let cluster = LabCluster::up(3, 1);
+    let directory = tempfile::tempdir().unwrap();
+    let invited = directory.path().join("invited").display().to_string();
+    let issued = directory.path().join("issued").display().to_string();
+    let admin = cluster.directory().join("s1/admin.kubeconfig").display().to_string();
+
+    let invitation = cluster.ok(&words(&format!("--kubeconfig {admin} user add dev --role admin -n default")));
+    cluster.ok(&["--kubeconfig", &invited, "login", invitation.trim()]);
+    cluster.ok(&["--kubeconfig", &admin, "user", "invite", "dev", "--kubeconfig-out", &issued]);
+    cluster.ok(&["lab", "stop", "s1"]);
+
+    for kubeconfig in [invited, issued] {
+        cluster.until(&format!("{kubeconfig} reaches another server"), || {
+            cluster.command(&["--kubeconfig", &kubeconfig, "get", "pods"]).output().unwrap().status.success()
+        });
+    }
+}

@@ -21,7 +21,7 @@ pub struct EntryOrigin {
     /// The addresses of all servers, if `copepod up` wrote the entry.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub local_servers: Vec<String>,
-    /// The servers that were installed from this machine: their names, and the `host:port` at which it reaches them.
+    /// The `host:port` of each server to fail over to. The key is the server's name if known, and otherwise the address.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub servers: BTreeMap<String, String>,
 }
