@@ -19,7 +19,7 @@ use copepod_api::{
 use copepod_backup::{BackupReader, ClusterLineage, ObjectSource, SavedVolume};
 use copepod_client::{
     error::{CliError, CliResult, ErrorContext},
-    volume_copies,
+    volume_copies, volume_operations,
 };
 use serde_json::Value;
 
@@ -84,6 +84,7 @@ impl DataRestore {
         self.read_sizes(&mut backup)?;
         let deleted = self.deleted_claims(&mut backup, &lineage)?;
         self.confirm_overwrites(&backup, &deleted)?;
+        self.check_none_busy(&selected, &deleted)?;
         let (lost, consent) = self.give_up_nodes(&mut backup, &deleted)?;
         // Pods whose volumes come back should find their images, but a file has those last.
         let images_first = backup.is_repository.then(|| self.restore_images(&mut backup));
@@ -138,6 +139,26 @@ impl DataRestore {
             claims.extend(self.list(&PERSISTENT_VOLUME_CLAIMS)?.values().map(SavedVolume::of));
         }
         overwrites::check_unambiguous(&self.selector, &claims)
+    }
+
+    /// Fails if a PVC that would be overwritten is busy. Overwriting only the others would mix data of different times.
+    fn check_none_busy(&self, selected: &[SavedVolume], deleted: &BTreeMap<String, &str>) -> CliResult {
+        let VolumeRestore { cluster, options, .. } = &self.volumes;
+        if !self.volumes.has_operations || !options.overwrite || options.check || !self.lost_nodes.is_empty() {
+            return Ok(());
+        }
+
+        let mut targets = BTreeMap::<String, Vec<String>>::new();
+        for saved in selected.iter().filter(|saved| saved.failure.is_none() && !deleted.contains_key(&saved.label())) {
+            let target = self.volumes.target(saved);
+            targets.entry(target.namespace).or_default().push(target.name);
+        }
+
+        for (namespace, claims) in &targets {
+            let operations = cluster.runtime.block_on(volume_operations::unfinished(&cluster.client, namespace))?;
+            overwrites::check_free(namespace, claims, &operations)?;
+        }
+        Ok(())
     }
 
     /// Lists the volumes whose files will be replaced, and asks. Lost nodes have their own list and question.
