@@ -296,7 +296,10 @@ fn restore(
     };
     if keeps_files {
         totals.n_notes += 1;
-        totals.notes.push("its previous files are kept for a day; `copepod volume list` shows them".to_owned());
+        totals.notes.push(
+            "its previous files are kept for a day; a cluster administrator can find them with `copepod volume list`"
+                .to_owned(),
+        );
     }
     drop(lock);
     tracing::info!(namespace = request.namespace, claim = request.claim, totals.n_bytes, "restored a volume");
