@@ -89,6 +89,8 @@ pub struct Transactions<'a> {
     may_prune: bool,
     /// Deletions that go with the last manifests.
     deletions: Vec<Value>,
+    /// The places of the objects that this command has created before the transaction.
+    created: Vec<Value>,
     /// Given up if the server cannot record it.
     release: RefCell<Option<ReleaseOrder>>,
     /// Whether that is an error instead, because only a release can carry out `--pull`.
@@ -150,6 +152,7 @@ impl<'a> Transactions<'a> {
             set_source,
             may_prune: true,
             deletions: Vec::new(),
+            created: Vec::new(),
             release: RefCell::default(),
             requires_release: false,
             loss: RefCell::default(),
@@ -181,6 +184,11 @@ impl<'a> Transactions<'a> {
             Some(deletion)
         };
         Transactions { deletions: objects.iter().filter_map(deletion).collect(), ..self }
+    }
+
+    /// Reports these objects as created, although the transaction finds that they exist.
+    pub fn having_created(self, manifests: &[&ObjectManifest]) -> Transactions<'a> {
+        Transactions { created: manifests.iter().map(|manifest| manifest.place()).collect(), ..self }
     }
 
     pub fn releasing(self, release: Option<ReleaseOrder>) -> Transactions<'a> {
@@ -418,6 +426,11 @@ impl<'a> Transactions<'a> {
         for result in results.iter().filter(|result| result["change"] != "kept") {
             let change = text(&result["change"]);
             let label = targets::for_stdout(label_of(result, &kinds));
+            if self.created.iter().any(|place| is_result_of(result, place)) {
+                println!("{label} created");
+                continue;
+            }
+
             match result["deferred"] == true && change != "unchanged" && !dry_run {
                 true => deferred.push((label, change.to_owned())),
                 false => println!("{label} {}", told(change)),
@@ -425,6 +438,10 @@ impl<'a> Transactions<'a> {
         }
         deferred
     }
+}
+
+fn is_result_of(result: &Value, place: &Value) -> bool {
+    ["group", "plural", "namespace", "name"].into_iter().all(|field| text(&result[field]) == text(&place[field]))
 }
 
 fn is_change(result: &Value) -> bool {

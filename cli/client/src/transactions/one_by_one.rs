@@ -31,8 +31,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Some manifests can only be applied once others exist: a pod after its service account, a custom resource after its
 /// definition. So this works in rounds, usually one. Each round checks all remaining manifests and applies those that
-/// need no others.
-pub async fn run(client: &Client, manifests: &[ObjectManifest], force: bool, dry_run: bool) -> CliResult {
+/// need no others. `created` lists the manifests whose objects this command has already created.
+pub async fn run(
+    client: &Client,
+    manifests: &[ObjectManifest],
+    created: &[&ObjectManifest],
+    force: bool,
+    dry_run: bool,
+) -> CliResult {
     let mut left: Vec<&ObjectManifest> = manifests.iter().collect();
     let mut n_applied = 0;
     while !left.is_empty() {
@@ -49,6 +55,9 @@ pub async fn run(client: &Client, manifests: &[ObjectManifest], force: bool, dry
             let (done, mut failures) = (batch.iter().map(|it| apply_one(client, *it, force)), Vec::new());
             for ((manifest, _), done) in batch.iter().zip(futures::future::join_all(done).await) {
                 match done.and_then(|done| done.map_err(|status| manifest.refused(&status))) {
+                    Ok(_) if created.iter().any(|it| it.place() == manifest.place()) => {
+                        println!("{} created", manifest.label());
+                    }
                     Ok(done) => println!("{} {done}", manifest.label()),
                     Err(failure) => failures.push(failure),
                 }

@@ -200,12 +200,12 @@ async fn send(
     }
     let applied = match transactions {
         Some(transactions) if apply.dry_run => transactions.dry_run().await?.then(AppliedManifests::default),
-        Some(transactions) => transactions.apply().await?,
+        Some(transactions) => transactions.having_created(&files.created).apply().await?,
         None => None,
     };
     if applied.is_none() {
         check_without_transactions(apply)?;
-        one_by_one::run(client, manifests, apply.options.force, apply.dry_run).await?;
+        one_by_one::run(client, manifests, &files.created, apply.options.force, apply.dry_run).await?;
         for object in &steps.obsolete {
             eprintln!("warning: {}", deletion_advice(object, "is no longer in the Compose file"));
         }

@@ -52,7 +52,8 @@ fn an_apply_sends_local_changes_and_keeps_those_of_the_container() {
     cluster.until("the unused PVCs are deleted", || cluster.items(&["pvc"]).is_empty());
 
     write(&own, FILES, "v1");
-    apply(&cluster, &own);
+    let first = cluster.ok(&["apply", "-f", own.to_str().expect("a plain path"), "--wait"]);
+    assert!(first.contains(" seeded from ") && !first.contains(" unchanged"), "{first}");
     assert_eq!(in_app(&cluster, "busybox stat -c %u:%g /data /settings /fresh"), "70:71 70:71 70:71");
 
     in_app(&cluster, "echo live >/data/both; busybox rm /data/deleted; busybox touch /dev/shm/same-container");

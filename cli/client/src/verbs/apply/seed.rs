@@ -38,6 +38,8 @@ pub struct SeedPlan<'a> {
     empty: Vec<(&'a ObjectManifest, SeedTransfer<'a>)>,
     /// The PVCs that were created for the transfers, and have not been sent any files.
     unused: Vec<&'a ObjectManifest>,
+    /// The PVCs and the Namespace that `send` has created ahead of the other objects.
+    pub created: Vec<&'a ObjectManifest>,
     /// Prints what was sent, by default to standard output.
     pub report: fn(&str),
 }
@@ -49,6 +51,7 @@ impl<'a> SeedPlan<'a> {
             transfers: Vec::new(),
             empty: Vec::new(),
             unused: Vec::new(),
+            created: Vec::new(),
             report: |line| println!("{line}"),
         };
         for seed in seeds {
@@ -144,6 +147,7 @@ impl<'a> SeedPlan<'a> {
         for manifest in manifests.iter().filter(|it| it.kind.name == "Namespace" && it.name == namespace) {
             if get(client, manifest).await?.is_none() {
                 apply(client, manifest, None).await?;
+                self.created.push(manifest);
             }
         }
 
@@ -164,6 +168,7 @@ impl<'a> SeedPlan<'a> {
             }
             if live.is_none() {
                 self.unused.push(claim);
+                self.created.push(claim);
             }
         }
         Ok(())
