@@ -709,7 +709,7 @@ fn a_lost_volume_is_an_alert_that_leads_to_its_cure() {
     let mut night = Night::default();
     night.pass(70, &view(objects));
     let alert = night.ledger.alerts.iter().find(|it| it.name == "VolumeHeld").unwrap();
-    assert!(alert.cure.ends_with("`copepod why pvc/data -n shop`"), "{alert:?}");
+    assert!(alert.cure.starts_with("`copepod why pvc/data -n shop`"), "{alert:?}");
 }
 
 #[test]
