@@ -42,7 +42,8 @@ fn table<'a>(args: impl Iterator<Item = &'a Arg>) -> String {
     let row = |arg: &Arg| {
         let short = arg.get_short().map(|letter| format!("-{letter}, ")).unwrap_or_default();
         let variable = arg.get_env().map(|name| format!(" [env: `{}`]", name.to_string_lossy())).unwrap_or_default();
-        format!("| `{short}{arg}` | {}{variable} |\n", description(arg))
+        let usage = arg.to_string().replace('|', "\\|");
+        format!("| `{short}{usage}` | {}{variable} |\n", description(arg))
     };
     format!("| Argument | Description |\n|---|---|\n{}", args.map(row).collect::<String>())
 }
