@@ -9,10 +9,16 @@ use std::{
     os::{fd::AsRawFd, unix::fs::FileTypeExt},
 };
 
-use nix::{errno::Errno, libc, unistd::setgroups};
+use nix::{
+    errno::Errno,
+    libc,
+    unistd::{chdir, setgroups},
+};
 
 /// Resets what the shim has inherited from the agent. It must run before the first container is created.
 pub fn reset() -> io::Result<()> {
+    chdir("/").map_err(|error| io::Error::other(format!("leaving the agent's working directory: {error}")))?;
+
     // libcontainer sets the supplementary groups only if a container has some.
     setgroups(&[]).map_err(|error| io::Error::other(format!("dropping the agent's groups: {error}")))?;
     join_new_keyring().map_err(|error| io::Error::other(format!("creating the pod's session keyring: {error}")))?;
