@@ -1,6 +1,6 @@
 //! The program on Linux: starts the processes of a machine, and runs every command.
 
-use std::process::ExitCode;
+use std::{ffi::OsString, process::ExitCode};
 
 use clap::{ArgMatches, CommandFactory};
 use copepod_base::task;
@@ -52,6 +52,16 @@ pub fn main() -> ExitCode {
         fd_limit::raise_limit();
         return ExitCode::from(copepod_mesh::main(&arguments[2..]));
     }
+
+    run_command(&arguments)
+}
+
+/// Runs everything except the small processes that stay beside an agent.
+///
+/// The commands' futures need a large stack frame, and stack probes touch every page of a frame. If this were inlined
+/// into `main`, those pages would stay resident in every shim.
+#[inline(never)]
+fn run_command(arguments: &[OsString]) -> ExitCode {
     if arguments.get(1).is_some_and(|first| first == copepod_binaries::WATCHDOG_COMMAND) {
         copepod_binaries::watch(&arguments[2..]);
         return ExitCode::SUCCESS;
@@ -60,11 +70,11 @@ pub fn main() -> ExitCode {
         return project_change::main(&arguments[2..]);
     }
     let global = Global { server_directory: Some(EnvironmentFile::data_dir_of_server), ..Global::default() };
-    if let Some(ending) = process::install_remotely(&arguments, global) {
+    if let Some(ending) = process::install_remotely(arguments, global) {
         return ending;
     }
-    settings::launch_selected_binary(&arguments);
-    let CommandLine { cli, matches } = match command_line::read(&arguments) {
+    settings::launch_selected_binary(arguments);
+    let CommandLine { cli, matches } = match command_line::read(arguments) {
         Ok(line) => line,
         Err(failure) => return process::exit_code(Err(failure)),
     };

@@ -240,7 +240,9 @@ impl RuntimeBackend for EmbeddedRuntime {
         let binary = self.shim_binary.path.display();
         let mut command =
             self.shim_binary.command().map_err(|error| format!("mounting {binary} read-only: {error}"))?;
-        command.arg("shim").arg(&directory).current_dir("/").env_clear();
+        // The shim changes its own working directory. In a static binary, `current_dir` would replace posix_spawn(3)
+        // with fork(2), which copies the page tables of the agent.
+        command.arg("shim").arg(&directory);
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(errors).kill_on_drop(false);
         let mut shim = command.spawn().map_err(|error| format!("{binary}: {error}"))?;
         if let Some(pid) = shim.id() {

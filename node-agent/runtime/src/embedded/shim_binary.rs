@@ -11,6 +11,10 @@ use tokio::process::Command;
 
 use crate::shim::DetachedMount;
 
+/// How much address space a shim's allocator reserves at a time. mimalloc initializes bitmaps for the whole reservation,
+/// and those for its default of 1 GiB take more memory than the shim's own data.
+const ARENA_SIZE: &str = "32M";
+
 /// The binary that is started as `BINARY shim DIRECTORY`.
 pub struct ShimBinary {
     pub path: PathBuf,
@@ -23,10 +27,12 @@ impl ShimBinary {
         ShimBinary { path, read_only: OnceLock::new() }
     }
 
-    /// Returns a command that runs the binary. It must be spawned before `self` is dropped.
+    /// Returns a command that runs the binary without the agent's environment. It must be spawned before `self` is
+    /// dropped.
     pub fn command(&self) -> io::Result<Command> {
         let mut command = Command::new(format!("/proc/self/fd/{}", self.open()?.as_raw_fd()));
         command.arg0(&self.path);
+        command.env_clear().env("MIMALLOC_ARENA_RESERVE", ARENA_SIZE);
         Ok(command)
     }
 

@@ -63,6 +63,13 @@ fn compile(rules: &[Rule]) -> io::Result<Arc<[u8]>> {
     let mut file = File::from(memfd_create(c"seccomp", MFdFlags::MFD_CLOEXEC)?);
     filter(rules).and_then(|filter| filter.export_bpf(&file)).map_err(io::Error::other)?;
 
+    // libseccomp has freed its working memory to glibc's allocator, where Rust's allocations cannot reuse it.
+    // SAFETY: `malloc_trim` is thread-safe, and releases only free memory.
+    #[cfg(target_env = "gnu")]
+    unsafe {
+        nix::libc::malloc_trim(0);
+    }
+
     let mut program = Vec::new();
     file.rewind()?;
     file.read_to_end(&mut program)?;
