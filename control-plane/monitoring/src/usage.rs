@@ -93,7 +93,11 @@ async fn store(sink: UsageSink, sample: Bytes) {
         let Some(row) = UsageRow::decode(&sample, &|_| true) else { return Ok(()) };
 
         (sink.observe)(&row);
-        sink.history.changes.usage.add(&row)
+        let usage = &sink.history.changes.usage;
+        usage.add(&row)?;
+
+        // Only a single server defers steady samples. The others write to their disks every few seconds anyway.
+        if (sink.history.peers)().is_empty() { Ok(()) } else { usage.flush() }
     });
 
     if let Ok(Err(error)) = written.await {

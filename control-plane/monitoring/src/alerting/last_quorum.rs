@@ -1,8 +1,9 @@
 //! Remembers across restarts when this server last saw a quorum.
 //!
-//! The time changes every few seconds, and syncing it that often wears out an SD card. So a running server keeps it
+//! The time changes every few seconds, and syncing it that often wears out an SD card. So a single server keeps it
 //! below `/run`, which is in memory and survives a crash of the process, and moves it to the data directory when it stops.
 //! Meanwhile the file in the data directory is marked as a lower bound, which is all that remains after a power cut.
+//! A server with peers syncs the exact time.
 
 use std::{
     fs::{self, File},
@@ -67,9 +68,9 @@ impl LastQuorum {
         if durable.is_lower_bound { read(&self.volatile).or(Some(durable)) } else { Some(durable) }
     }
 
-    /// Records a quorum. A server that cannot write below `/run` syncs the time to its data directory instead.
-    pub(super) fn record(&self, at: Timestamp) -> io::Result<()> {
-        let is_in_memory = self.write_volatile(at).is_ok();
+    /// Records a quorum. A server that has peers, or cannot write below `/run`, syncs the time to its data directory.
+    pub(super) fn record(&self, at: Timestamp, n_servers: usize) -> io::Result<()> {
+        let is_in_memory = n_servers == 1 && self.write_volatile(at).is_ok();
         if is_in_memory && read(&self.durable).is_some_and(|time| time.is_lower_bound) {
             return Ok(());
         }
@@ -119,12 +120,12 @@ fn write(path: &Path, time: QuorumTime) -> io::Result<File> {
 mod tests {
     use super::*;
 
-    /// Returns the files of a server that has seen a quorum at seconds 10 and 20.
+    /// Returns the files of a single server that has seen a quorum at seconds 10 and 20.
     fn running_server(root: &Path) -> LastQuorum {
         fs::create_dir_all(root.join("run")).unwrap();
         let files = LastQuorum { durable: root.join(FILE), volatile: root.join("run").join(FILE) };
         for second in [10, 20] {
-            files.record(Timestamp::from_second(second).unwrap()).unwrap();
+            files.record(Timestamp::from_second(second).unwrap(), 1).unwrap();
         }
         files
     }
@@ -141,6 +142,19 @@ mod tests {
 
         fs::remove_file(&files.volatile).unwrap();
         assert_eq!(files.read(), time(10, true));
+    }
+
+    #[test]
+    fn a_power_cut_keeps_the_exact_time_while_a_server_has_peers() {
+        let root = tempfile::tempdir().unwrap();
+        let files = running_server(root.path());
+
+        for (second, n_servers, is_lower_bound) in [(30, 2, false), (40, 3, false), (50, 1, true)] {
+            files.record(Timestamp::from_second(second).unwrap(), n_servers).unwrap();
+
+            assert_eq!(files.read(), time(second, false));
+            assert_eq!(read(&files.durable), time(second, is_lower_bound));
+        }
     }
 
     #[test]

@@ -59,7 +59,8 @@ impl OutageWatch {
                 last_seen = Some(Instant::now());
                 if writing.as_ref().is_none_or(|write| write.is_finished()) {
                     let last_quorum = self.last_quorum.clone();
-                    writing = Some(task::blocking("last quorum", move || record_quorum(&last_quorum, now)));
+                    let n_servers = replica.members().len();
+                    writing = Some(task::blocking("last quorum", move || record_quorum(&last_quorum, now, n_servers)));
                 }
             }
             if let Ok(Err(_)) = tokio::time::timeout(INTERVAL, role.changed()).await {
@@ -93,8 +94,8 @@ impl OutageWatch {
     }
 }
 
-fn record_quorum(last_quorum: &LastQuorum, now: Timestamp) {
-    if let Err(error) = last_quorum.record(now) {
+fn record_quorum(last_quorum: &LastQuorum, now: Timestamp, n_servers: usize) {
+    if let Err(error) = last_quorum.record(now, n_servers) {
         tracing::debug!(%error, "failed to note the time of the last quorum");
     }
 }

@@ -74,7 +74,7 @@ impl<D: ReplicaDisk> RaftNode<D> {
         if self.membership.members.len() > 1 && StateCheckpoint::is_due(&self.view, &view) {
             self.published.checkpoint.send_replace(Some(StateCheckpoint { index: self.applied.0, view: view.clone() }));
         }
-        self.meter.note_transaction(&events);
+        self.meter.note_transaction();
         self.times.push((view.revision(), view.at()));
         self.view = view;
         self.events.extend(events);

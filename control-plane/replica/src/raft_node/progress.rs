@@ -9,8 +9,7 @@ use std::{
     time::Duration,
 };
 
-use copepod_api::resource::LEASES;
-use copepod_store::{LogProgress, WatchEvent};
+use copepod_store::LogProgress;
 use raft::{
     StateRole,
     eraftpb::Vitals,
@@ -37,8 +36,6 @@ pub struct ProgressMeter {
     device_used_at: Duration,
     /// When the last transaction was applied, or the last checkpoint was taken without one.
     idle_since: Duration,
-    /// The commit index on the disk may not cover the last change of an object other than a Lease.
-    has_unwritten_commit: bool,
     leadership: Option<Leadership>,
     /// The leader says that this server was current at that moment. It counts once this index is applied.
     told: Option<(Duration, u64)>,
@@ -47,9 +44,8 @@ pub struct ProgressMeter {
 }
 
 impl ProgressMeter {
-    pub(super) fn note_transaction(&mut self, events: &[WatchEvent]) {
+    pub(super) fn note_transaction(&mut self) {
         self.idle_since = self.now;
-        self.has_unwritten_commit |= events.iter().any(|event| event.object.key.resource != LEASES);
     }
 }
 
@@ -131,22 +127,21 @@ impl<D: ReplicaDisk> RaftNode<D> {
         }
     }
 
-    /// Finds out whether the device of an idle log hangs, is slow or has failed. A read causes no wear, so it comes first.
-    /// If it leaves a doubt, a real write decides: that raises and ends `ServerDiskSlow`, or stops the server.
+    /// Finds out whether the device of an idle log hangs, is slow or has failed. Only a write raises and ends
+    /// `ServerDiskSlow`, or stops the server.
     pub(super) fn probe_idle_device(&mut self) -> Result<(), LogError> {
         if self.meter.now < self.meter.device_used_at + DEVICE_PROBE_INTERVAL {
             return Ok(());
         }
         self.meter.device_used_at = self.meter.now;
 
-        // A server that restarts without a quorum applies its log only up to the commit index on its disk.
-        let needs_commit = std::mem::take(&mut self.meter.has_unwritten_commit) && self.membership.members.len() > 1;
         let read = self.shared.borrow_mut().log.probe_device();
-        if !needs_commit && read.as_ref().is_ok_and(|took| self.syncs.is_disk_fast(*took)) {
+        let is_disk_fast = read.as_ref().is_ok_and(|took| self.syncs.is_disk_fast(*took));
+        if !needs_test_write(self.membership.members.len(), is_disk_fast) {
             return Ok(());
         }
 
-        tracing::debug!(?read, needs_commit, "writing to the idle log");
+        tracing::debug!(?read, "writing to the idle log");
         let written = self.shared.borrow_mut().log.repeat_hard_state();
         self.note_sync_time();
         match written {
@@ -294,5 +289,25 @@ impl<D: ReplicaDisk> RaftNode<D> {
             health.leader_term = raft.term;
             health.n_leaders += 1;
         }
+    }
+}
+
+/// Decides whether an idle server writes to its log after it has read from the device.
+///
+/// A disk can hang only for writes, so a server that another one could replace always writes. That also saves the commit
+/// index, up to which it applies its log if it restarts without a quorum. A single server avoids the wear, unless its disk
+/// seems slow or broken.
+fn needs_test_write(n_servers: usize, is_disk_fast: bool) -> bool {
+    n_servers > 1 || !is_disk_fast
+}
+
+#[cfg(test)]
+mod tests {
+    use super::needs_test_write;
+
+    #[test]
+    fn only_a_single_server_with_a_fast_disk_skips_the_test_write() {
+        assert_eq!([1, 2, 3].map(|n_servers| needs_test_write(n_servers, true)), [false, true, true]);
+        assert_eq!([1, 2, 3].map(|n_servers| needs_test_write(n_servers, false)), [true; 3]);
     }
 }

@@ -90,7 +90,19 @@ fn an_idle_server_measures_a_slow_disk_until_it_is_fast_again() {
 }
 
 #[test]
-fn idle_servers_sync_once_more_for_the_commit_index_of_the_last_change() {
+fn a_single_idle_server_does_not_sync() {
+    let mut cluster = TimedCluster::of(1, 0);
+    cluster.time_to_write();
+    cluster.run(SECOND);
+    let before = cluster.disk(1).with(|disk| disk.n_syncs);
+
+    cluster.run(45 * SECOND);
+
+    assert_eq!(cluster.disk(1).with(|disk| disk.n_syncs), before);
+}
+
+#[test]
+fn idle_servers_with_peers_sync_every_ten_seconds() {
     let mut cluster = TimedCluster::of(3, 0);
     cluster.time_to_write();
     cluster.run(SECOND);
@@ -98,7 +110,7 @@ fn idle_servers_sync_once_more_for_the_commit_index_of_the_last_change() {
 
     cluster.run(45 * SECOND);
 
-    assert_eq!(ALL.map(|id| cluster.disk(id).with(|disk| disk.n_syncs)), before.map(|n_syncs| n_syncs + 1));
+    assert_eq!(ALL.map(|id| cluster.disk(id).with(|disk| disk.n_syncs)), before.map(|n_syncs| n_syncs + 4));
 }
 
 #[test]
