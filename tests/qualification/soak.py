@@ -29,11 +29,11 @@ BOUNDS: dict[tuple[str, str], int | None] = {
     ("server", "descriptors"): 256,
     ("server", "disk"): 128,
     ("agent", "RSS"): None,
-    ("agent", "anonymous memory"): 64,
+    ("agent", "anonymous memory"): 20,
     ("agent", "descriptors"): 64,
     ("agent", "disk"): 16,
     ("gateway", "RSS"): None,
-    ("gateway", "anonymous memory"): 24,
+    ("gateway", "anonymous memory"): 8,
     ("gateway", "descriptors"): 64,
 }
 

@@ -20,8 +20,6 @@ const YARDSTICKS: &[(&str, Goal)] = &[
     ("500 Deployments of 10, created → all bound", AtMost(2.0)), // not measured
     ("server RSS after all that", AtMost(150.0)),           // 1,330 MB
     ("up: 3 servers + 3 nodes, with a Deployment of 3 Ready", AtMost(2.0)), // not measured
-    ("agent RSS, one pod", AtMost(20.0)),                   // 121 MiB with containerd
-    ("agent RSS, 30 pods", AtMost(25.0)),                   // 155 MiB with containerd
     ("shim PSS, mean of 30", AtMost(1.0)),                  // 3.3 MiB
     ("node off → its pods Ready elsewhere", AtMost(10.0)),  // 340 s
     ("leader off → next write accepted", AtMost(1.0)),      // etcd 1 s, controllers 15 s
