@@ -55,12 +55,37 @@ pub fn string_end(text: &[u8], start: usize) -> Option<usize> {
 
     let mut at = start + 1;
     loop {
-        at += memchr::memchr2(b'"', b'\\', text.get(at..)?)?;
+        at += find_quote_or_backslash(text.get(at..)?)?;
         if text[at] == b'"' {
             return Some(at + 1);
         }
         at += 2;
     }
+}
+
+/// Returns the offset of the first quote or backslash. Most strings are so short that a call of `memchr2` costs more
+/// than the search, so the first three words are searched inline.
+#[inline]
+fn find_quote_or_backslash(text: &[u8]) -> Option<usize> {
+    let mut at = 0;
+    for word in text.as_chunks::<8>().0.iter().take(3) {
+        let word = u64::from_le_bytes(*word);
+        let marks = mark_first(word, b'"') | mark_first(word, b'\\');
+        if marks != 0 {
+            return Some(at + marks.trailing_zeros() as usize / 8);
+        }
+        at += 8;
+    }
+
+    Some(at + memchr::memchr2(b'"', b'\\', &text[at..])?)
+}
+
+/// Returns a word whose lowest set bit is in the lowest byte of `word` that equals `byte`, or 0 if there is none.
+#[inline]
+fn mark_first(word: u64, byte: u8) -> u64 {
+    const ONES: u64 = u64::from_le_bytes([1; 8]);
+    let difference = word ^ (ONES * u64::from(byte));
+    difference.wrapping_sub(ONES) & !difference & (ONES << 7)
 }
 
 #[cfg(test)]
@@ -72,9 +97,11 @@ mod tests {
     #[test]
     fn a_string_ends_at_its_own_quote_wherever_its_escapes_are() {
         for content in ["", "plain", "\"", "\\", "a\\\"]", "é\n"] {
-            let string = json!(content).to_string();
-            let text = format!(r#"[{string},"another string"]"#);
-            assert_eq!(string_end(text.as_bytes(), 1), Some(1 + string.len()), "{text}");
+            for padding in 0..40 {
+                let string = json!("#".repeat(padding) + content).to_string();
+                let text = format!(r#"[{string},"another string"]"#);
+                assert_eq!(string_end(text.as_bytes(), 1), Some(1 + string.len()), "{text}");
+            }
         }
     }
 

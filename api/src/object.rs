@@ -275,6 +275,21 @@ impl Object {
         self.held.text(self.size())
     }
 
+    /// Calls `read` with the canonical JSON. This is cheaper than `bytes`, whose reference count costs a cache miss.
+    /// The text is locked meanwhile, so `read` must not use any `Object`.
+    pub fn with_text<T>(&self, read: impl FnOnce(&[u8]) -> T) -> T {
+        self.held.with_text(self.size(), read)
+    }
+
+    /// Loads the names and texts of a few objects into the processor's cache. Objects are scattered over the heap, so
+    /// a list would wait for each cache miss in turn. In a tight loop the misses overlap.
+    pub fn preload(objects: &[Arc<Object>]) {
+        for object in objects {
+            std::hint::black_box(object.key.name().bytes().next());
+        }
+        TextCell::preload(objects.iter().map(|object| &object.held));
+    }
+
     /// The length of the canonical JSON in bytes, whether packed or not.
     pub fn size(&self) -> usize {
         self.size as usize
@@ -297,10 +312,10 @@ impl Object {
 
     /// The object with its text unpacked: itself, or a copy if it is packed.
     pub fn unpacked(self: &Arc<Object>) -> Arc<Object> {
-        match self.held.plain() {
-            Some(_) => self.clone(),
-            None => Arc::new(Object { held: TextCell::new(self.bytes()), ..self.uncached() }),
+        if matches!(*self.held.form(), ObjectText::Plain(_)) {
+            return self.clone();
         }
+        Arc::new(Object { held: TextCell::new(self.bytes()), ..self.uncached() })
     }
 
     /// The encoding without its revision: objects are equal if their bodies are.
@@ -347,11 +362,12 @@ impl Object {
         }
     }
 
-    /// Returns the JSON of the metadata. It is not read up to the revision, which skips the managed fields.
-    pub fn metadata_bytes(&self) -> Bytes {
-        let text = self.bytes();
-        let range = metadata_range(&text, self.gap as usize).expect("a stored object has metadata");
-        text.slice(range)
+    /// Appends the JSON of the metadata. It is not parsed up to the revision, which skips the managed fields.
+    pub fn copy_metadata(&self, out: &mut Vec<u8>) {
+        self.with_text(|text| {
+            let range = metadata_range(text, self.gap as usize).expect("a stored object has metadata");
+            out.extend_from_slice(&text[range]);
+        });
     }
 
     /// Whether the object has cached a decoded form.
@@ -597,7 +613,9 @@ mod tests {
             let stored = Object::store(key, &EncodedObject::encode(&value), Revision(17)).unwrap();
 
             for object in [stored.without_revision(), stored] {
-                assert_eq!(object.metadata_bytes(), object.value()["metadata"].to_string());
+                let mut copied = Vec::new();
+                object.copy_metadata(&mut copied);
+                assert_eq!(String::from_utf8(copied).unwrap(), object.value()["metadata"].to_string());
             }
         }
     }

@@ -24,6 +24,11 @@ const SIZE_MAX: u64 = 64 * 1024 * 1024;
 /// An object is packed only if that saves at least one byte in this many.
 const GAIN_MIN: usize = 4;
 
+const CACHE_LINE_BYTES: usize = 64;
+
+/// How many cache lines of a text are preloaded. The processor reads ahead in longer texts automatically.
+const PRELOADED_LINES: usize = 32;
+
 thread_local! {
     static UNPACKER: RefCell<DCtx<'static>> = RefCell::new(DCtx::create());
 }
@@ -139,6 +144,32 @@ impl TextCell {
                 unpacked(frame, size, dictionary).expect("a frame that was read when it was made is read again")
             }
         }
+    }
+
+    /// Calls `read` with the plain text, under the lock unless the text is packed.
+    pub fn with_text<T>(&self, size: usize, read: impl FnOnce(&[u8]) -> T) -> T {
+        if let ObjectText::Plain(text) = &*self.form() {
+            return read(text);
+        }
+        read(&self.text(size))
+    }
+
+    /// Loads the beginning of each text into the processor's cache. Cells that are in use are skipped.
+    pub fn preload<'a>(cells: impl Iterator<Item = &'a TextCell>) {
+        // Locking waits for all earlier loads, so the locks are taken first.
+        let forms: Vec<_> = cells.filter_map(|cell| cell.0.try_lock().ok()).collect();
+
+        let mut checksum = 0;
+        for form in &forms {
+            let bytes: &[u8] = match &**form {
+                ObjectText::Plain(text) => text,
+                ObjectText::Packed { frame, .. } => frame,
+            };
+            for byte in bytes.iter().step_by(CACHE_LINE_BYTES).take(PRELOADED_LINES) {
+                checksum ^= *byte;
+            }
+        }
+        std::hint::black_box(checksum);
     }
 
     /// How many bytes the text takes in memory.
@@ -283,6 +314,8 @@ mod tests {
             let text = pod.bytes();
             let packing = DictionaryPacker::new(&samples).pack(&pod);
             prop_assert_eq!(pod.held_size() == pod.size(), packing == PackOutcome::Incompressible);
+            Object::preload(&[pod.clone(), pod.clone()]);
+            prop_assert_eq!(pod.with_text(<[u8]>::to_vec), text.to_vec());
             prop_assert_eq!(pod.bytes(), text);
         }
     }

@@ -8,7 +8,6 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-use bytes::Bytes;
 use copepod_api::{
     DeleteOptions, Key, Kind, Object, Request, RequestTarget, Resource, Status, StatusResult, Subresource, Timestamp,
     WriteResponse,
@@ -151,6 +150,8 @@ pub(crate) struct Strategy {
     pub fields: &'static [(&'static str, FieldGetter)],
     pub columns: &'static [TableColumn],
     pub cells: fn(&Object, Timestamp) -> Vec<Value>,
+    /// Whether `cells` may cache a decoded form in the object, as `Object::value` and `Object::typed` do.
+    pub cells_decode: bool,
     /// Whether a new object has a `metadata.generation`.
     pub generation: bool,
     /// Whether a change from the second object to the first raises it. By default, that of the desired state does
@@ -207,6 +208,7 @@ impl Strategy {
         fields: &[],
         columns: &[NAME, AGE],
         cells: |object, now| vec![name(object), age(object, now)],
+        cells_decode: true,
         generation: false,
         raises_generation: None,
         returns_deleted: false,
@@ -266,7 +268,7 @@ pub fn created_at(object: &Object) -> Value {
 }
 
 pub fn age(object: &Object, now: Timestamp) -> Value {
-    json!(time::format_age(object.meta.creation_timestamp, now))
+    Value::from(time::format_age(object.meta.creation_timestamp, now))
 }
 
 /// The `Kind` whose objects are a `T`.
@@ -367,9 +369,9 @@ impl KindEntry {
     pub fn show(&self, object: &Arc<Object>) -> Arc<Object> {
         let fills = self.definition.as_ref().is_some_and(|definition| definition.fills);
         // Unpacked once, because it is read here and again by the caller.
-        let object = &object.unpacked();
-        if !fills && object.bytes().starts_with(&self.head) {
-            return object.clone();
+        let object = object.unpacked();
+        if !fills && object.with_text(|text| text.starts_with(&self.head)) {
+            return object;
         }
         let mut value = object.to_value();
         let own = self.kind.api_version();
@@ -429,11 +431,22 @@ impl KindEntry {
         }
     }
 
-    /// Returns the JSON of what `show` returns, usually without making another `Object`.
-    pub fn show_bytes(&self, object: &Arc<Object>) -> Bytes {
+    /// Calls `read` once with the JSON of what `show` returns, usually without making another `Object`. As with
+    /// `Object::with_text`, `read` must not use any `Object`.
+    pub fn with_shown_text(&self, object: &Arc<Object>, mut read: impl FnMut(&[u8])) {
         let fills = self.definition.as_ref().is_some_and(|definition| definition.fills);
-        let text = object.bytes();
-        if !fills && text.starts_with(&self.head) { text } else { self.show(object).bytes() }
+        let was_read = !fills
+            && object.with_text(|text| {
+                let is_own_version = text.starts_with(&self.head);
+                if is_own_version {
+                    read(text);
+                }
+                is_own_version
+            });
+
+        if !was_read {
+            self.show(object).with_text(read);
+        }
     }
 
     /// The same as `show`, as a value for a caller that only reads it.
@@ -477,6 +490,10 @@ impl KindEntry {
 
     /// One cell for each column.
     pub fn table_row(&self, object: &Object, now: Timestamp) -> Vec<Value> {
+        if self.definition.is_none() && !self.strategy.cells_decode {
+            return (self.strategy.cells)(object, now);
+        }
+
         // A copy, so that a table does not leave every object of its list decoded in memory.
         let object = object.uncached();
         match &self.definition {

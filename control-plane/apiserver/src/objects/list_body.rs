@@ -19,7 +19,7 @@ use serde_json::Value;
 use tokio::sync::Semaphore;
 
 use crate::{
-    objects::{page_offset::offset_from_page_start, shape},
+    objects::{page_offset::write_piece, shape},
     requests::{
         negotiation::{Encoding, ObjectForm, ObjectShape, ResponseFormat},
         response,
@@ -28,6 +28,9 @@ use crate::{
 
 /// Lists are sent in pieces of about this size: what a client that does not read costs.
 const PIECE_BYTES: usize = 128 * 1024;
+
+/// How many objects are loaded into the processor's cache together.
+const PRELOADED_OBJECTS: usize = 32;
 
 /// A list in protobuf begins with its length. Lists that fit into this memory together are encoded once and kept until
 /// they are sent. All others are encoded twice: to be measured, and to be sent.
@@ -194,17 +197,18 @@ impl Items {
         })
     }
 
-    fn write(&self, out: &mut Vec<u8>, object: &Arc<Object>) {
-        let value = || {
+    /// Appends one item. `scratch` is a buffer that the items of a piece share.
+    fn write(&self, out: &mut Vec<u8>, scratch: &mut Vec<u8>, object: &Arc<Object>) {
+        let mut value = || {
             let mut json = Vec::new();
-            self.write_json(&mut json, object);
+            self.write_json(&mut json, scratch, object);
             stored_value(&json)
         };
         if self.next > 0 && matches!(self.format, ItemFormat::Json | ItemFormat::Pretty) {
             out.push(b',');
         }
         match &self.format {
-            ItemFormat::Json => self.write_json(out, object),
+            ItemFormat::Json => self.write_json(out, scratch, object),
             ItemFormat::Pretty => {
                 out.extend_from_slice(format!("\n{:#}", value()).replace('\n', PRETTY_LINE).as_bytes())
             }
@@ -217,15 +221,15 @@ impl Items {
         }
     }
 
-    fn write_json(&self, out: &mut Vec<u8>, object: &Arc<Object>) {
+    fn write_json(&self, out: &mut Vec<u8>, scratch: &mut Vec<u8>, object: &Arc<Object>) {
         match self.shape {
             ObjectShape::Whole if self.is_typed => {
-                shape::write_whole(out, &self.entry, &self.entry.show_bytes(object), self.form)
+                self.entry.with_shown_text(object, |text| shape::write_whole(out, &self.entry, text, self.form))
             }
             ObjectShape::Whole => {
-                let mut untyped = Vec::with_capacity(object.size());
-                shape::write_untyped(&mut untyped, &self.entry.show_bytes(object));
-                shape::write_whole(out, &self.entry, &untyped, self.form);
+                scratch.clear();
+                self.entry.with_shown_text(object, |text| shape::write_untyped(scratch, text));
+                shape::write_whole(out, &self.entry, scratch, self.form);
             }
             ObjectShape::Metadata(meta) => shape::write_metadata(out, &self.entry.show(object), meta),
             ObjectShape::Table(include, meta) => {
@@ -240,11 +244,18 @@ impl Iterator for Items {
 
     fn next(&mut self) -> Option<Bytes> {
         self.objects.get(self.next)?;
-        let mut out = Vec::with_capacity(PIECE_BYTES + PIECE_BYTES / 4);
-        while let Some(object) = self.objects.get(self.next).filter(|_| out.len() < PIECE_BYTES) {
-            self.write(&mut out, object);
-            self.next += 1;
-        }
-        Some(offset_from_page_start(out))
+
+        let mut scratch = Vec::new();
+        let piece = write_piece(PIECE_BYTES + PIECE_BYTES / 4, |out| {
+            while let Some(object) = self.objects.get(self.next).filter(|_| out.len() < PIECE_BYTES) {
+                if self.next.is_multiple_of(PRELOADED_OBJECTS) {
+                    let end = self.objects.len().min(self.next + PRELOADED_OBJECTS);
+                    Object::preload(&self.objects[self.next..end]);
+                }
+                self.write(out, &mut scratch, object);
+                self.next += 1;
+            }
+        });
+        Some(piece)
     }
 }

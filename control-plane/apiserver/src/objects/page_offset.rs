@@ -18,15 +18,16 @@ const LONG: usize = 2048;
 pub fn offset_from_page_start(piece: Vec<u8>) -> Bytes {
     match piece.len() < LONG {
         true => piece.into(),
-        false => Bytes::from(later(&piece)).slice(LEAD..),
+        false => write_piece(piece.len(), |out| out.extend_from_slice(&piece)),
     }
 }
 
-fn later(piece: &[u8]) -> Vec<u8> {
-    let mut later = Vec::with_capacity(LEAD + piece.len());
-    later.extend_from_slice(&[0; LEAD]);
-    later.extend_from_slice(piece);
-    later
+/// Returns the bytes that `append` adds to a buffer, placed like those of `offset_from_page_start` but without a copy.
+pub fn write_piece(capacity: usize, append: impl FnOnce(&mut Vec<u8>)) -> Bytes {
+    let mut buffer = Vec::with_capacity(LEAD + capacity);
+    buffer.extend_from_slice(&[0; LEAD]);
+    append(&mut buffer);
+    Bytes::from(buffer).slice(LEAD..)
 }
 
 #[cfg(test)]
@@ -37,7 +38,7 @@ mod tests {
     fn pieces_stay_what_they_are_and_begin_later() {
         for length in [0, 1, LONG - 1, LONG, 4096, 128 * 1024, 1 << 20] {
             let piece: Vec<u8> = (0..length).map(|number| number as u8).collect();
-            assert_eq!(later(&piece)[LEAD..], piece);
+            assert_eq!(write_piece(0, |out| out.extend_from_slice(&piece)), piece);
             assert_eq!(offset_from_page_start(piece.clone()), piece);
         }
     }

@@ -108,7 +108,7 @@ pub fn write_row(
 /// Writes a `PartialObjectMetadata` with the metadata copied from the object's bytes.
 pub fn write_metadata(out: &mut Vec<u8>, object: &Object, meta: MetaVersion) {
     write_type(out, "PartialObjectMetadata", meta);
-    out.extend_from_slice(&object.metadata_bytes());
+    object.copy_metadata(out);
     out.push(b'}');
 }
 

@@ -17,13 +17,16 @@ use http::{
     HeaderMap, HeaderValue,
     header::{ACCEPT_ENCODING, CONTENT_ENCODING, CONTENT_LENGTH, VARY},
 };
-use http_body::Body as _;
+use http_body::{Body as _, Frame};
 
 /// Shorter responses are sent uncompressed.
 const COMPRESSED_BYTES_MIN: u64 = 128 * 1024;
 
 /// The fastest level: higher ones cost several times the processor time and save a few hundredths.
 const LEVEL: Compression = Compression::new(1);
+
+/// Compressed output is collected up to this size, because each frame costs a system call and a TLS record.
+const FRAME_BYTES: usize = 64 * 1024;
 
 /// An extension of responses whose length is not known beforehand: it marks them as long, and as finite.
 #[derive(Clone, Copy)]
@@ -49,7 +52,7 @@ pub fn compress_if_long(mut response: Response) -> Response {
     response.headers_mut().insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
     response.headers_mut().append(VARY, HeaderValue::from_static("Accept-Encoding"));
     response.headers_mut().remove(CONTENT_LENGTH);
-    response.map(|body| Body::from_stream(GzipStream::new(body.into_data_stream())))
+    response.map(|body| Body::new(GzipStream::new(body.into_data_stream())))
 }
 
 /// A gzip stream, compressed while it is read.
@@ -65,26 +68,60 @@ impl<S> GzipStream<S> {
     }
 }
 
-impl<S: Stream<Item = Result<Bytes, axum::Error>> + Unpin> Stream for GzipStream<S> {
-    type Item = Result<Bytes, axum::Error>;
+impl<S: Stream<Item = Result<Bytes, axum::Error>> + Unpin> http_body::Body for GzipStream<S> {
+    type Data = Bytes;
+    type Error = axum::Error;
 
-    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        loop {
-            let this = &mut *self;
-            let Some(encoder) = &mut this.encoder else { return Poll::Ready(None) };
-            let piece = match ready!(Pin::new(&mut this.plain).poll_next(context)) {
-                Some(Ok(piece)) => encoder.write_all(&piece).map(|()| std::mem::take(encoder.get_mut())),
-                Some(Err(error)) => return Poll::Ready(Some(Err(error))),
-                None => match this.encoder.take() {
-                    Some(encoder) => encoder.finish(),
-                    None => return Poll::Ready(None),
-                },
-            };
-            match piece {
-                Ok(piece) if piece.is_empty() => {}
-                Ok(piece) => return Poll::Ready(Some(Ok(piece.into()))),
-                Err(error) => return Poll::Ready(Some(Err(axum::Error::new(error)))),
+    fn poll_frame(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+        let this = self.get_mut();
+        let Some(encoder) = &mut this.encoder else { return Poll::Ready(None) };
+
+        let mut is_last = false;
+        while !is_last && encoder.get_ref().len() < FRAME_BYTES {
+            match ready!(Pin::new(&mut this.plain).poll_next(context)) {
+                Some(piece) => encoder.write_all(&piece?).map_err(axum::Error::new)?,
+                None => {
+                    encoder.try_finish().map_err(axum::Error::new)?;
+                    is_last = true;
+                }
             }
+        }
+
+        let compressed = std::mem::take(encoder.get_mut());
+        if is_last {
+            this.encoder = None;
+        }
+        Poll::Ready(Some(Ok(Frame::data(compressed.into()))))
+    }
+
+    /// Lets HTTP/2 end the stream with the last data instead of an empty frame.
+    fn is_end_stream(&self) -> bool {
+        self.encoder.is_none()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use flate2::read::GzDecoder;
+
+    use super::*;
+
+    #[test]
+    fn only_the_last_frame_is_short_and_it_ends_the_stream() {
+        for count in [0, 1_000, 100_000] {
+            let pieces: Vec<_> = (0..count).map(|number| format!("{number},")).collect();
+            let plain = futures::stream::iter(pieces.iter().map(|piece| Ok(Bytes::from(piece.clone()))));
+            let mut body = GzipStream::new(plain);
+
+            let mut context = Context::from_waker(std::task::Waker::noop());
+            let mut compressed = Vec::new();
+            while let Poll::Ready(Some(frame)) = Pin::new(&mut body).poll_frame(&mut context) {
+                let data = frame.unwrap().into_data().unwrap();
+                assert!(data.len() >= FRAME_BYTES || body.is_end_stream());
+                compressed.extend_from_slice(&data);
+            }
+
+            assert_eq!(std::io::read_to_string(GzDecoder::new(&*compressed)).unwrap(), pieces.concat());
         }
     }
 }

@@ -10,7 +10,9 @@ fn row(world: &Fixture, target: &str) -> String {
     let row = crate::entry(&resource(plural), "").unwrap();
     let namespace = if row.kind.is_namespaced() { "default" } else { "" };
     let object = world.view.object(&copepod_api::Key::new(row.kind.resource(), namespace, name)).unwrap();
-    let cells = row.table_row(object, world.now);
+    let object = object.uncached();
+    let cells = row.table_row(&object, world.now);
+    assert!(!object.is_decoded(), "the table left {target} decoded in memory");
     assert_eq!(cells.len(), row.table_columns().len());
     let cell = |cell: &Value| cell.as_str().map_or_else(|| cell.to_string(), str::to_owned);
     cells.iter().map(cell).collect::<Vec<_>>().join(" | ")

@@ -40,7 +40,8 @@ pub fn entry() -> KindEntry {
                 None => Ok(()),
             },
             columns: COLUMNS,
-            cells: |object, now| vec![entry::name(object), json!(entries(object)), entry::age(object, now)],
+            cells: |object, now| vec![entry::name(object), json!(object.with_text(entries)), entry::age(object, now)],
+            cells_decode: false,
             ..Strategy::DEFAULT
         },
     )
@@ -56,9 +57,8 @@ fn permanent_content(object: &Object) -> Option<&'static str> {
 }
 
 /// Counts the keys without decoding their values. Fields are sorted, so the search ends before the metadata.
-fn entries(object: &Object) -> usize {
-    let text = object.bytes();
-    json_text::fields(&text)
+fn entries(text: &[u8]) -> usize {
+    json_text::fields(text)
         .take_while(|(name, _)| *name <= b"data".as_slice())
         .filter(|(name, _)| matches!(*name, b"binaryData" | b"data"))
         .map(|(_, map)| json_text::fields(map).count())

@@ -73,6 +73,7 @@ pub fn entry() -> KindEntry {
             ],
             columns: table::COLUMNS,
             cells: table::cells,
+            cells_decode: false,
             generation: true,
             returns_deleted: true,
             ..Strategy::DEFAULT
