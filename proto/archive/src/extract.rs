@@ -4,21 +4,18 @@
 //! durable. That works where the directory is a mount point, and where a pod has it mounted.
 
 use std::{
-    collections::VecDeque,
     fs::{self, File},
     io,
-    ops::Range,
     os::{
         fd::{AsFd, OwnedFd},
         unix::fs::FileExt,
     },
     path::{Path, PathBuf},
-    sync::Arc,
 };
 
 use copepod_base::removal::remove_entry;
 use nix::{
-    fcntl::{AT_FDCWD, AtFlags, OFlag, PosixFadviseAdvice, openat, posix_fadvise, renameat},
+    fcntl::{AT_FDCWD, AtFlags, OFlag, openat, renameat},
     sys::stat::{Mode, mkdirat},
     unistd::{linkat, mkfifoat, symlinkat, syncfs},
 };
@@ -41,9 +38,6 @@ const WRITE_BACK_BYTES: u64 = 8 << 20;
 
 /// A shorter rest of a file waits for `commit`, where the kernel joins the writes of many files.
 const WRITE_BACK_BYTES_MIN: u64 = 256 << 10;
-
-/// How many steps stay in the page cache. The disk has usually written those before them.
-const CACHED_STEPS_MAX: usize = 8;
 
 /// Whether a directory has nothing that somebody put there.
 pub fn is_vacant(root: &Path) -> io::Result<bool> {
@@ -71,38 +65,9 @@ pub fn unfinished_tree(root: &Path) -> PathBuf {
     root.join(STAGING)
 }
 
-/// The ranges that the disk was last asked to write, the oldest first.
-///
-/// Earlier ranges are dropped from the page cache. A restore then reuses the same memory, which takes less CPU time and
-/// does not evict the cached files of running pods.
-#[derive(Default)]
-struct WriteBackQueue {
-    steps: VecDeque<(Arc<File>, Range<u64>)>,
-}
-
-impl WriteBackQueue {
-    fn push(&mut self, file: Arc<File>, range: Range<u64>) {
-        begin_write_back(&file, range.clone());
-        self.steps.push_back((file, range));
-
-        if self.steps.len() > CACHED_STEPS_MAX
-            && let Some((file, range)) = self.steps.pop_front()
-        {
-            // This is only advice. The kernel keeps the pages that it has not written yet.
-            let length = range.end - range.start;
-            let _ = posix_fadvise(&file, range.start as i64, length as i64, PosixFadviseAdvice::POSIX_FADV_DONTNEED);
-        }
-    }
-
-    /// Closes the files. While they are open, they cannot be executed, and NFS cannot remove their directories.
-    fn close_files(&mut self) {
-        self.steps.clear();
-    }
-}
-
 /// The file that chunks belong to.
 struct OpenFile {
-    file: Arc<File>,
+    file: File,
     attributes: InodeAttributes,
     size: u64,
     /// Where the last chunk ended. It is `None` for a file that came with its data.
@@ -112,22 +77,22 @@ struct OpenFile {
 }
 
 impl OpenFile {
-    fn write(&mut self, data: &[u8], offset: u64, queue: &mut WriteBackQueue) -> io::Result<()> {
+    fn write(&mut self, data: &[u8], offset: u64) -> io::Result<()> {
         self.file.write_all_at(data, offset)?;
         self.written = Some(offset + data.len() as u64);
-        self.write_back(WRITE_BACK_BYTES, queue);
+        self.write_back(WRITE_BACK_BYTES);
         Ok(())
     }
 
-    fn write_back(&mut self, n_bytes_min: u64, queue: &mut WriteBackQueue) {
+    fn write_back(&mut self, n_bytes_min: u64) {
         if let Some(written) = self.written.filter(|written| written - self.written_back >= n_bytes_min) {
-            queue.push(self.file.clone(), self.written_back..written);
+            begin_write_back(&self.file, self.written_back..written);
             self.written_back = written;
         }
     }
 
-    fn finish(&mut self, queue: &mut WriteBackQueue) -> io::Result<()> {
-        self.write_back(WRITE_BACK_BYTES_MIN, queue);
+    fn finish(&mut self) -> io::Result<()> {
+        self.write_back(WRITE_BACK_BYTES_MIN);
         if self.written == Some(self.size) { Ok(()) } else { self.file.set_len(self.size) }
     }
 }
@@ -142,7 +107,6 @@ pub struct TreeExtractor {
     directories: Vec<(OwnedFd, InodeAttributes)>,
     root_attributes: InodeAttributes,
     file: Option<OpenFile>,
-    write_back: WriteBackQueue,
     /// The file that becomes the next entry.
     adopted: Option<PathBuf>,
     checker: TreeChecker,
@@ -165,7 +129,6 @@ impl TreeExtractor {
             directories: Vec::new(),
             root_attributes: InodeAttributes::default(),
             file: None,
-            write_back: WriteBackQueue::default(),
             adopted: None,
             checker: TreeChecker::default(),
             refused: TreeTotals::default(),
@@ -199,15 +162,13 @@ impl TreeExtractor {
         if matches!(record, ArchiveRecord::Entry(_) | ArchiveRecord::Up)
             && let Some(mut open) = self.file.take()
         {
-            open.finish(&mut self.write_back).map_err(|error| about(self.checker.path())(error))?;
+            open.finish().map_err(|error| about(self.checker.path())(error))?;
             set_file_attributes(&open.file, &open.attributes, &mut |what, error| self.note_refusal(what, &error));
         }
         let goes_on = self.checker.check(record)?;
         let written = match (record, &mut self.file) {
             (ArchiveRecord::Entry(entry), _) => self.create(entry),
-            (ArchiveRecord::Chunk(chunk), Some(open)) => {
-                data.and_then(|data| open.write(&data, chunk.offset, &mut self.write_back))
-            }
+            (ArchiveRecord::Chunk(chunk), Some(open)) => data.and_then(|data| open.write(&data, chunk.offset)),
             (ArchiveRecord::Up, _) => {
                 match self.directories.pop() {
                     Some((_, attributes)) if self.directories.is_empty() => self.root_attributes = attributes,
@@ -247,7 +208,7 @@ impl TreeExtractor {
                     Some(file) => renameat(AT_FDCWD, &file, parent, name)?,
                     None => flags |= OFlag::O_CREAT | OFlag::O_EXCL,
                 }
-                let file = Arc::new(File::from(openat(parent, name, flags, private)?));
+                let file = File::from(openat(parent, name, flags, private)?);
                 self.file = Some(OpenFile { file, attributes, size: *size, written, written_back: 0 });
             }
             TreeEntryKind::Symlink(target) => symlinkat(&target[..], parent, name)?,
@@ -277,7 +238,6 @@ impl TreeExtractor {
         if self.checker.check(&ArchiveRecord::End)? {
             return Err(malformed("the directory tree is incomplete"));
         }
-        self.write_back.close_files();
         syncfs(&self.staging)?;
         let (new, old) = (open_directory(&self.staging, b"new")?, make_directory(&self.staging, b"old")?);
         self.holds_old_files = true;
@@ -301,7 +261,6 @@ impl TreeExtractor {
 
 impl Drop for TreeExtractor {
     fn drop(&mut self) {
-        self.write_back.close_files();
         if !self.holds_old_files {
             // What stays is removed by the next restore.
             let _ = remove_entry(self.root.as_fd(), STAGING.as_bytes());
@@ -318,26 +277,4 @@ fn move_entries(from: &OwnedFd, to: &OwnedFd) -> io::Result<()> {
     let names = names(from)?.collect::<io::Result<Vec<_>>>()?;
     let mut moved = names.iter().filter(|name| *name != STAGING.as_bytes());
     moved.try_for_each(|name| Ok(renameat(from, &name[..], to, &name[..])?))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::tests::noise;
-
-    #[test]
-    fn files_that_leave_the_write_back_queue_are_released_and_keep_their_data() {
-        let data = noise(WRITE_BACK_BYTES_MIN as usize);
-        let files: Vec<_> = (0..CACHED_STEPS_MAX + 2).map(|_| Arc::new(tempfile::tempfile().unwrap())).collect();
-        let mut queue = WriteBackQueue::default();
-        for file in &files {
-            file.write_all_at(&data, 0).unwrap();
-            queue.push(file.clone(), 0..WRITE_BACK_BYTES_MIN);
-        }
-
-        for (index, file) in files.iter().enumerate() {
-            assert_eq!(Arc::strong_count(file) == 1, index < 2, "{index}");
-            assert!(fs::read(path_of(file)).unwrap() == data, "{index}");
-        }
-    }
 }
