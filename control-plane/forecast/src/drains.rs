@@ -7,12 +7,13 @@ use std::collections::BTreeMap;
 
 use copepod_api::{
     Key, Object, Op, Precondition, Request, Resource, Timestamp, User,
-    drain::{self, DrainFailure, DrainState, DrainStatus, MoveState},
+    drain::{self, DrainFailure, DrainRequest, DrainState, DrainStatus, MoveState},
     k8s_openapi::api::core::v1::{Node, Pod},
     resource::{NODES, PODS},
     time::SignedDuration,
 };
 use copepod_controllers::nodes::drain::DrainingNodes;
+use serde_json::json;
 
 use crate::fork::{Fork, PlayLimit};
 
@@ -37,6 +38,7 @@ pub fn started_on(fork: &Fork<'_>) -> Vec<Key> {
 /// Runs the fork until the drains of these nodes have ended. Returns whether they did before `goes_on` stopped it.
 pub fn play(fork: &mut Fork<'_>, nodes: &[Key], goes_on: &dyn Fn() -> bool) -> bool {
     remove_webhooks(fork);
+    limit_running_drains(fork);
     finish_changing_pods(fork, goes_on);
     finish_volume_moves(fork);
 
@@ -69,6 +71,31 @@ pub(crate) fn remove_webhooks(fork: &mut Fork<'_>) {
             let _ = fork.view.apply_op(&Op::Delete { key, expect: Precondition::Any }, fork.now);
         }
     }
+}
+
+/// Makes running drains without a time limit fail when they stall. Otherwise, a blocked one would never let the fork end.
+fn limit_running_drains(fork: &mut Fork<'_>) {
+    let mut requests = Vec::new();
+    for node in DrainingNodes::of(&fork.view).cordoned(&fork.view) {
+        let Some(mut status) = DrainStatus::current(&node.meta) else { continue };
+        let Ok(mut request) = serde_json::from_str::<DrainRequest>(&status.request) else { continue };
+        if request.timeout_seconds != Some(0) {
+            continue;
+        }
+
+        request.timeout_seconds = None;
+        status.request = json!(request).to_string();
+        for entry in &mut status.workloads {
+            entry.progressed = fork.now;
+        }
+
+        let mut patch = status.to_patch();
+        patch["metadata"]["annotations"][drain::REQUEST_ANNOTATION] = json!(status.request);
+        requests.push(Request::merge::<Node>(&User::system("system:forecast"), "", node.key.name(), patch));
+    }
+
+    // If this fails, the drain does not end on the fork, which its forecast shows.
+    let _ = fork.commit(&requests);
 }
 
 /// Lets pods that are starting or terminating finish, so that a disruption budget which waits for them does not look as

@@ -48,7 +48,8 @@ pub struct Drain {
     /// Move local volumes to other nodes first, so that their pods restart there
     #[arg(long)]
     move_volumes: bool,
-    /// Time to wait before giving up, or 0 to wait indefinitely [default: give up after 10 minutes without progress]
+    /// Time to wait before giving up, or 0 to wait indefinitely [default: 10 minutes without progress on a terminal,
+    /// otherwise 0]
     #[arg(long, value_name = "TIME", value_parser = flags::seconds)]
     timeout: Option<u32>,
     /// Do not ask for confirmation if the drain causes downtime
@@ -148,6 +149,10 @@ pub async fn run(drain: Drain, client: &Client) -> CliResult {
         return Ok(());
     }
 
+    // Scripts rely on a drain that waits as long as it takes, for example while a database rebuilds a replica.
+    if !std::io::stdin().is_terminal() {
+        request.timeout_seconds.get_or_insert(0);
+    }
     request.announced = Some(forecast.methods());
     start(client, &scope, &request).await?;
     follow::until_drained(client, &scope.names(), &request, forecast.moves()).await

@@ -267,6 +267,19 @@ fn a_long_wait_for_the_volumes_of_another_node_is_not_a_stall() {
 }
 
 #[test]
+fn a_drain_without_a_time_limit_keeps_waiting_and_does_not_block_forecasts() {
+    let mut cluster = on_n1("deployment db 1 recreate budget=1");
+    cluster.start_drain("n1", &DrainRequest { timeout_seconds: Some(0), ..DrainRequest::default() });
+    cluster.wait(1_200);
+    assert!(drain::is_in_progress(&cluster.view.object(&Key::new(NODES, "", "n1")).unwrap().meta));
+
+    cluster.add("node n3");
+    let plan = cluster.plan("n3", &DrainRequest::default());
+    assert!(plan.is_settled);
+    assert_eq!(verdicts(&plan.drains), ["n3 Drained"]);
+}
+
+#[test]
 fn a_replacement_that_never_starts_fails_the_drain_and_stops_nothing() {
     let mut cluster = on_n1("deployment db 1 local=n1 | deployment web 1");
     cluster.broken_nodes.insert("n2".to_owned());
