@@ -145,4 +145,16 @@ fn a_clone_continues_its_project_and_another_project_cannot_delete_it() {
 
     cluster.ok(&["delete", "-f", &checkout("part", &["db"]), "--set", "wiki/deploy"]);
     assert_eq!(["db", "wiki"].map(exists), [false, true]);
+
+    // A script may delete with a copy of the files, but not with other files that use the same names.
+    let original = checkout("blog", &["posts"]);
+    cluster.ok(&["apply", "-f", &original]);
+    let unpacked = checkout("unpacked", &["posts"]);
+    let delete = || cluster.command(&["delete", "-f", &unpacked]).stdin(std::process::Stdio::null()).output().unwrap();
+    assert!(!delete().status.success() && exists("posts"));
+
+    fs::copy(format!("{original}/all.yaml"), format!("{unpacked}/all.yaml")).unwrap();
+    let output = delete();
+    assert!(output.status.success() && !exists("posts"), "{}", text(&output));
+    assert!(text(&output).contains("applied from another path"));
 }

@@ -9,15 +9,17 @@ use std::{
 use copepod_api::{
     Key,
     projects::{ApplySetName, ObjectOwner},
+    pulled_images::without_pin,
     releases::{ReleaseHistory, ReleaseOrder},
     resource::NAMESPACES,
 };
 use futures::TryStreamExt;
+use serde_json::Value;
 
 use super::Delete;
 use crate::{
     client::{Client, rest_mapper},
-    error::{CliError, CliResult},
+    error::{CliError, CliResult, ErrorContext},
     manifests::{
         self, ObjectManifest,
         continuation::{
@@ -50,7 +52,8 @@ pub async fn read(
         project.recognise_named_sets(delete, client, &manifests, &owners).await?;
     }
     if let Some(guessed) = project.recognise(delete, &manifests, &owners) {
-        confirm_project(client, guessed).await?;
+        let is_copy = is_matching_copy(delete, client, &manifests, project.histories.get(&guessed.project())).await?;
+        confirm_project(client, guessed, is_copy).await?;
         project.names.insert(guessed.project());
     }
 
@@ -112,14 +115,55 @@ pub async fn read(
     Ok((own, release))
 }
 
-/// Asks about a project that was recognised only by the names of its objects. A script has to specify it.
-async fn confirm_project(client: &Client, owner: &ObjectOwner) -> CliResult {
+/// Returns whether the manifests have all objects that identify a project, with the settings of the live objects.
+async fn is_matching_copy(
+    delete: &Delete,
+    client: &Client,
+    manifests: &[ObjectManifest],
+    history: Option<&ReleaseHistory>,
+) -> CliResult<bool> {
+    let evidence = repository_evidence(delete.sources.directory().as_deref(), history);
+    let is_part = history.and_then(ReleaseHistory::live).is_some_and(|live| !covers(manifests, live));
+    if is_part || evidence == PathEvidence::OtherRepository {
+        return Ok(false);
+    }
+
+    let compared = identifying(manifests, |manifest| &manifest.kind.plural);
+    for manifest in compared {
+        let written = serde_json::from_str::<Value>(&manifest.json).context("the manifest")?;
+        let live = manifest.api(client).get(&manifest.name).await??;
+        if !has_settings(&live, &written) {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// Returns whether a live value has every written setting. Defaults, metadata, scale and pinned digests are ignored.
+fn has_settings(live: &Value, written: &Value) -> bool {
+    match (live, written) {
+        (_, Value::Null) => true,
+        (_, Value::Object(fields)) => fields.iter().all(|(name, value)| {
+            matches!(name.as_str(), "metadata" | "replicas" | "status") || has_settings(&live[name.as_str()], value)
+        }),
+        (_, Value::Array(items)) => items.iter().enumerate().all(|(index, item)| has_settings(&live[index], item)),
+        (Value::String(live), Value::String(written)) => live == written || without_pin(live) == written,
+        _ => live == written,
+    }
+}
+
+/// Asks about a project that was recognised only by its objects. A script has to specify it, unless it has a copy of
+/// the project's files.
+async fn confirm_project(client: &Client, owner: &ObjectOwner, is_copy: bool) -> CliResult {
     let problem = format!("these objects belong to {owner}, which was applied from another path");
     if std::io::stdin().is_terminal() {
         eprintln!("warning: {problem}");
         if terminal::confirm(client.cluster().await, "is that your project?")? {
             return Ok(());
         }
+    } else if is_copy {
+        eprintln!("warning: {problem}; deleting them, because they match these files");
+        return Ok(());
     }
 
     Err(CliError::new(format!("nothing was deleted, because {problem}")).hint(format!(
@@ -353,7 +397,23 @@ fn warn_kept(manifest: &ObjectManifest, reason: &str) {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
+
+    #[test]
+    fn a_copy_may_differ_only_in_what_the_cluster_changes() {
+        let image = copepod_api::pulled_images::pinned("blog:1", &format!("sha256:{}", "a".repeat(64))).unwrap();
+        let live = json!({"replicas": 3, "containers": [{"name": "web", "image": image, "tty": false}]});
+        for (written, expected) in [
+            (json!({"replicas": 1, "containers": [{"name": "web", "image": "blog:1"}]}), true),
+            (json!({"containers": [{"name": "web", "image": "wiki:1"}]}), false),
+            (json!({"containers": [{"name": "web", "args": ["wiki"]}]}), false),
+            (json!({"containers": [{"name": "web"}, {"name": "proxy"}]}), false),
+        ] {
+            assert_eq!(has_settings(&live, &written), expected, "{written}");
+        }
+    }
 
     #[test]
     fn a_missing_directory_is_not_taken_for_a_rendered_template() {
