@@ -203,6 +203,29 @@ fn a_scheduled_backup_is_retried_if_the_node_disconnects_during_it() {
     assert!(has_event(&cluster, "BackupFailed", "lost the connection to the node"), "the PVC is told why");
 }
 
+#[test]
+#[ignore = "needs root, cluster"]
+fn a_pvc_name_from_two_namespaces_can_be_restored_to_a_directory() {
+    let cluster = LabCluster::up(1, 1);
+    let path = |name: &str| cluster.directory().join(name).display().to_string();
+    fs::write(path("db.json"), database()).expect("written");
+    for namespace in ["shop", "staging"] {
+        cluster.ok(&["create", "namespace", namespace]);
+        cluster.ok(&["apply", "-n", namespace, "-f", &path("db.json"), "--wait"]);
+        cluster.ok(&["exec", "-n", namespace, "db-0", "--", "touch", &format!("/data/{namespace}")]);
+    }
+    let backup = path("both.backup");
+    cluster.ok(&["backup", &backup, "--volumes", "all"]);
+
+    let selector = "metadata.name=data-db-0";
+    assert!(cluster.fails(&["restore", &backup, "--volumes", selector]).contains("is ambiguous"));
+
+    cluster.ok(&["restore", &backup, "--volumes", selector, "--to-directory", &path("extracted")]);
+    for namespace in ["shop", "staging"] {
+        assert!(cluster.directory().join(format!("extracted/{namespace}/data-db-0/{namespace}")).exists());
+    }
+}
+
 /// `cluster` was restored from the repository, which has one backup of its original that no schedule took.
 fn is_copied_and_pruned(cluster: &LabCluster, repository: &str) {
     let copy = ["restore", repository, "--volumes", "app=db", "--to-namespace", "new", "--to-claim", "copy"];

@@ -1,6 +1,11 @@
 //! `copepod run`: one-off commands and cron jobs of a Compose project.
 
-use std::{fs, io::Write, process::Stdio, time::Duration};
+use std::{
+    fs,
+    io::{BufRead, BufReader, Write},
+    process::Stdio,
+    time::Duration,
+};
 
 use crate::cluster::harness::{BUSYBOX, LabCluster, text, within};
 
@@ -74,6 +79,17 @@ fn commands_accept_the_name_of_a_service() {
     assert!(cluster.fails(&["delete", "my_db"]).contains("deployment/my-db, service/my-db"));
     assert!(cluster.fails(&["why", "wbe"]).contains("it has my-db, nightly, outsider, web"));
     assert!(cluster.fails(&["port-forward", "pod/absent", ":80"]).contains("not found"));
+
+    // Scripts start forwarding before a workload has pods.
+    let mut command = cluster.command(&["port-forward", "deployment/web", ":80"]);
+    let mut forward = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let mut stdout = BufReader::new(forward.stdout.take().unwrap());
+    let mut line = String::new();
+    stdout.read_line(&mut line).unwrap();
+    forward.kill().unwrap();
+
+    let warning = text(&forward.wait_with_output().unwrap());
+    assert!(line.starts_with("Forwarding from") && warning.contains("has no pods"), "{line}{warning}");
 }
 
 #[test]
