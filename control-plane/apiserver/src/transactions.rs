@@ -151,14 +151,16 @@ async fn apply(front: &ApiFrontend, request: HttpRequest, user: User) -> StatusR
         Ok((all, loss_warnings))
     };
     let (prepared, loss_warnings) = blocking(prepare).await?;
-    let ClientTxnRequests { requests, kept, release, is_dry_run, foreign } =
+    let ClientTxnRequests { requests, kept, release, is_dry_run, mut foreign } =
         releases::replace_gone_images(front, prepared, authorizer.clone()).await?;
     let keys: Vec<Key> = requests.iter().map(|request| request.target.key()).collect();
     notes.objects(&view, keys.iter().cloned());
     notes.set_incomplete(false);
     let mut results = submit(front, &view, requests, is_dry_run).await?;
     let release = match release {
-        Some(draft) => releases::start(front, draft, authorizer, (&keys, &mut results), is_dry_run).await?,
+        Some(draft) => {
+            releases::start(front, draft, authorizer, (&keys, &mut results), &mut foreign, is_dry_run).await?
+        }
         None => Value::Null,
     };
     warn_of_foreign_writes(&mut results, foreign);

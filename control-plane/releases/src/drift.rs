@@ -1,23 +1,24 @@
-//! Tells which workloads are no longer as their release left them: after `rollout undo`, an edit, or an apply that made
-//! no release. A restart and a change of size do not count.
+//! Tells which objects are no longer as their release left them: after `rollout undo`, an edit, or an apply that made
+//! no release.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
-    CollectMap, Object,
+    CollectMap, Key, Object, Quantity,
     compose::pod_template,
     config_copies::{PINS, RECONFIGURED},
     hex,
     json::{self, find_mut},
+    projects::OWNER_ANNOTATIONS,
     pulled_images::RESTARTED_AT,
     releases::{Release, ReleaseSpec, ReleasedObject},
-    resource::JOBS,
+    resource::{CONFIG_MAPS, JOBS, SECRETS},
 };
 use copepod_store::View;
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
-use crate::{host_name, images, judged, ownership::ProjectMarks};
+use crate::{config_data, host_name, images, is_restorable, judged, ownership::ProjectMarks};
 
 /// The pod template of a workload, without what controllers and restarts write into it.
 pub fn own_template(workload: &Value) -> Value {
@@ -42,7 +43,7 @@ pub fn templates(view: &View, namespace: &str, spec: &ReleaseSpec) -> BTreeMap<S
         .collect_map()
 }
 
-/// Returns `ReleaseStatus::changed`.
+/// Returns `ReleaseStatus::changed`, which lists only workloads. A restart and a change of size do not count.
 pub fn changed(view: &View, release: &Release) -> Vec<String> {
     let namespace = &release.metadata.namespace;
     let present = templates(view, namespace, &release.spec);
@@ -70,6 +71,66 @@ pub fn changed(view: &View, release: &Release) -> Vec<String> {
         }
     }
     differing.into_keys().collect()
+}
+
+/// Returns whether a rollback to the release might change one of these objects.
+pub(crate) fn is_any_edited(view: &View, release: &Release, keys: &BTreeSet<Key>) -> bool {
+    let Ok(content) = crate::content(view, release) else { return true };
+    let edited_workloads = changed(view, release);
+
+    release.spec.objects.iter().zip(content.manifests).any(|(member, manifest)| {
+        let key = member.key(&release.metadata.namespace);
+        if !keys.contains(&key) || !is_restorable(&key.resource) {
+            return false;
+        }
+        edited_workloads.contains(&member.label()) || view.object(&key).is_none_or(|it| !matches_manifest(it, manifest))
+    })
+}
+
+fn matches_manifest(object: &Object, mut manifest: Value) -> bool {
+    let live = object.to_value();
+    let resource = &object.key.resource;
+
+    if [CONFIG_MAPS, SECRETS].contains(resource) {
+        if config_data::entries(resource, &live) != config_data::entries(resource, &manifest) {
+            return false;
+        }
+        json::remove(&mut manifest, "data");
+        json::remove(&mut manifest, "stringData");
+    }
+
+    json::remove(&mut manifest, "status");
+    if let Some(annotations) = find_mut(&mut manifest, "metadata.annotations") {
+        for name in OWNER_ANNOTATIONS {
+            json::remove(annotations, name);
+        }
+    }
+    has_values(&live, &manifest, false)
+}
+
+/// Returns whether `live` has every value of `wanted`. The server adds defaults, omits empty values, and normalises the
+/// quantities under `resources`.
+fn has_values(live: &Value, wanted: &Value, is_quantity: bool) -> bool {
+    match wanted {
+        Value::Null => true,
+        Value::Object(fields) => {
+            fields.iter().all(|(name, value)| has_values(&live[name], value, is_quantity || name == "resources"))
+        }
+        Value::Array(items) => {
+            let live = json::list(live);
+            live.len() == items.len() && live.iter().zip(items).all(|(live, item)| has_values(live, item, false))
+        }
+        _ if live.is_null() => [Value::from(""), Value::from(0), Value::from(false)].contains(wanted),
+        _ => live == wanted || is_quantity && quantity(live).is_some_and(|live| quantity(wanted) == Some(live)),
+    }
+}
+
+fn quantity(value: &Value) -> Option<Quantity> {
+    match value {
+        Value::String(text) => Quantity::parse(text).ok(),
+        Value::Number(number) => Quantity::parse(&number.to_string()).ok(),
+        _ => None,
+    }
 }
 
 /// Returns the workloads that a release is judged by, except Jobs and leftovers that are no longer in its files.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
     Key, Patch, PodPhase, Request, RequestAction, Status, StatusResult, Timestamp, json,
-    projects::OWNER_ANNOTATIONS,
+    projects::{OWNER_ANNOTATIONS, ObjectOwner},
     releases::{NOT_RECORDED, RELEASE_CONFLICT, Release, ReleasePhase, ReleaseStatus, ReleasedObject},
     request::TxnPurpose,
     resource::PODS,
@@ -22,12 +22,14 @@ const TURN_SECONDS: i64 = 30;
 /// What the message of a cancelled release says if its migration was not over.
 pub const STOPPED_MIGRATION: &str = "its migration was stopped, and may be half done";
 
+#[derive(Default)]
 pub struct ReleaseStart {
     /// For the objects, in the user's name.
     pub writes: Vec<Request>,
     /// To be committed behind them, in the same transaction.
     pub records: Vec<Request>,
-    pub number: u64,
+    /// `None` if the apply needs no release and writes nothing.
+    pub number: Option<u64>,
     /// Otherwise `number` is of a release that has these manifests already.
     pub is_new: bool,
     /// The objects that the release controller will apply or delete.
@@ -45,6 +47,10 @@ impl ReleaseDraft {
         if let Some(start) = self.as_earlier_release(view, changed, now) {
             return Ok(start);
         }
+        if self.is_redundant(view, changed) {
+            return Ok(ReleaseStart::default());
+        }
+
         let mut records = Vec::new();
         let mut stops = Vec::new();
         if let Some(migrating) = self.history.migrating() {
@@ -82,7 +88,7 @@ impl ReleaseDraft {
             rolled_out_at: step.is_none().then_some(now),
             ..ReleaseStatus::default()
         };
-        let number = self.spec.number;
+        let number = Some(self.spec.number);
         let deferred = self.deferred(step);
 
         recorder.add(self.spec.clone(), &status, &self.content)?;
@@ -126,7 +132,7 @@ impl ReleaseDraft {
         let start = |release: &Release, writes| ReleaseStart {
             writes,
             records: Vec::new(),
-            number: release.spec.number,
+            number: Some(release.spec.number),
             is_new: false,
             restarts: BTreeMap::new(),
             warnings: Vec::new(),
@@ -137,16 +143,39 @@ impl ReleaseDraft {
             return joins.then(|| start(migrating, Vec::new()));
         }
         let live = self.history.live()?;
-        // Whoever returns to the live release closes the matter of the one that failed.
-        // So does an apply after an edit of the failed one, whose verdict is about pods that are gone.
-        let ends_problem = self.history.problem().is_some_and(|failed| {
-            self.is_rollback() || failed.spec.number != live.spec.number || !drift::changed(view, live).is_empty()
-        });
+        let ends_problem = self.ends_problem(view, live);
         // The verdict of the live release may be old. A new one looks at the pods that run now.
         let needs_new_verdict = self.is_rollback() && !self.works_as_released(view, live);
         let is_same = changed.is_empty() && !ends_problem && !needs_new_verdict && self.repeats(view, live);
         // The objects may still join another apply set.
         is_same.then(|| start(live, self.all_steps(view)))
+    }
+
+    /// Returns whether a partial apply has nothing to change or to record, however its manifests are written. A release
+    /// would take objects from their projects, and the next rollback would revert nothing.
+    fn is_redundant(&self, view: &View, changed: &BTreeSet<Key>) -> bool {
+        if !self.spec.partial || self.is_rollback() || !changed.is_empty() || self.history.migrating().is_some() {
+            return false;
+        }
+
+        // If none of the objects has a project, the release adopts them.
+        let keys: BTreeSet<Key> = self.targets().into_keys().collect();
+        if keys.iter().filter_map(|key| view.object(key)).all(|object| ObjectOwner::of(object).is_none()) {
+            return false;
+        }
+
+        // A manual edit that the manifests confirm is recorded, or the rollback of a later release would revert it.
+        self.history
+            .live()
+            .is_none_or(|live| !self.ends_problem(view, live) && !drift::is_any_edited(view, live, &keys))
+    }
+
+    /// Returns whether this follows up a failed release. A return to the live release does. So does an apply after an
+    /// edit of the failed one, whose verdict is about pods that are gone.
+    fn ends_problem(&self, view: &View, live: &Release) -> bool {
+        self.history.problem().is_some_and(|failed| {
+            self.is_rollback() || failed.spec.number != live.spec.number || !drift::changed(view, live).is_empty()
+        })
     }
 
     fn works_as_released(&self, view: &View, live: &Release) -> bool {

@@ -16,6 +16,7 @@ use serde_json::{Value, json};
 
 use super::{
     blocking,
+    ownership::ForeignWrite,
     request::{ClientTxnRequests, access_to, authorize_all},
     with_key,
 };
@@ -68,6 +69,7 @@ pub async fn start(
     draft: ReleaseDraft,
     authorizer: Authorizer,
     (keys, results): (&[Key], &mut Vec<Value>),
+    foreign: &mut Vec<(usize, ForeignWrite)>,
     is_dry_run: bool,
 ) -> StatusResult<Value> {
     let jobs = draft.jobs(authorizer.view());
@@ -102,6 +104,12 @@ pub async fn start(
     else {
         return Ok(Value::Null);
     };
+    let Some(number) = number else {
+        // Nothing is written, so no object moves to another project.
+        foreign.clear();
+        return Ok(Value::Null);
+    };
+
     for (_, result) in keys.iter().zip(results.iter_mut()).filter(|(key, _)| deferred.contains(key)) {
         set_field(result, ["deferred"], json!(true));
     }

@@ -20,6 +20,7 @@ fn every_apply_is_a_release_of_one_project() {
     only_its_own_files_delete_a_named_project(&cluster);
     a_clone_continues_a_compose_project_without_a_name(&cluster);
     an_older_checkout_gets_a_warning(&cluster);
+    unchanged_objects_stay_in_their_projects(&cluster);
 }
 
 fn a_pipe_is_rolled_back_and_its_project_ends_with_its_objects(cluster: &LabCluster) {
@@ -30,6 +31,19 @@ fn a_pipe_is_rolled_back_and_its_project_ends_with_its_objects(cluster: &LabClus
 
     cluster.ok(&["delete", "configmap/piped"]);
     cluster.until("its releases are gone", || cluster.kubectl("get releases -o name").is_empty());
+}
+
+fn unchanged_objects_stay_in_their_projects(cluster: &LabCluster) {
+    for name in ["left", "right"] {
+        cluster.ok(&["apply", "-f", &write(cluster, &format!("{name}/app.yaml"), &config(name, "one"))]);
+    }
+
+    let get = ["get", "configmap", "left", "right", "-o", "yaml"];
+    let printed = cluster.ok(&get);
+    let output = text(&cluster.try_run(&["apply", "-f", &write(cluster, "printed/all.yaml", &printed)]));
+    assert!(output.contains("configmap/left unchanged"), "{output}");
+    assert!(!output.contains("moves from") && !output.contains("has started"), "{output}");
+    assert_eq!(cluster.ok(&get), printed);
 }
 
 fn one_file_changes_only_its_objects(cluster: &LabCluster) {
