@@ -1,5 +1,6 @@
 //! What happens to pods and nodes without anybody asking for it: containers that end, pods that fail, nodes that come
-//! and go, and outages of the control plane. Events tell of these too, but only for an hour, and repeated ones lose their times.
+//! and go, and outages of the control plane. Events report these too, but are kept for at most a week, and repeated
+//! ones lose their times.
 
 use std::sync::Arc;
 
