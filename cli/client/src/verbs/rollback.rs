@@ -9,7 +9,7 @@ use std::{
 use clap::Args;
 use copepod_api::{
     json::set_field,
-    releases::{Release, ReleaseHistory, ReleaseOrder, VARIABLES_PREFIX},
+    releases::{Release, ReleaseCause, ReleaseHistory, ReleaseOrder, ReleasePhase, VARIABLES_PREFIX},
 };
 use serde_json::{Value, json};
 
@@ -17,6 +17,7 @@ use crate::{
     client::{Client, rest_mapper::other_kinds},
     error::{CliError, CliResult},
     flags::duration,
+    os::print_on_interrupt,
     output::{list, plain, say, text},
     projects,
     releases::{self, follow::ReleaseFollower},
@@ -30,6 +31,9 @@ use crate::{
         volumes::DeletedVolumes,
     },
 };
+
+/// Follows the notice on Ctrl-C, because repeating a rollback does not resume it, unlike repeating an apply.
+const REPEAT_NOTICE: &str = "another `copepod rollback` without a release number would restore an even earlier release";
 
 #[derive(Args)]
 #[command(after_help = "Examples:\n  copepod rollback\n  copepod rollback shop --to 7 --dry-run")]
@@ -71,7 +75,8 @@ pub async fn run(args: RollbackArgs, client: &Client, namespace: &str) -> CliRes
         };
         CliError::new(format!("project {project} has no releases in namespace {namespace}")).hint(hint)
     })?;
-    let target = target(&history, &project, args.to.or(number))?;
+    let wanted = args.to.or(number);
+    let target = target(&history, &project, wanted)?;
     let order = ReleaseOrder {
         namespace: namespace.to_owned(),
         project,
@@ -106,21 +111,31 @@ pub async fn run(args: RollbackArgs, client: &Client, namespace: &str) -> CliRes
             "warning: this server keeps manually added fields and resets replicas; upgrade it for exact rollbacks"
         );
     }
+    if wanted.is_none()
+        && let Some(warning) = unfinished_rollback_warning(&history, target)
+    {
+        eprintln!("warning: {warning}");
+    }
+
+    let mut follower = None;
     if !args.dry_run {
         if asks && !terminal::confirm(client.cluster().await, "roll back?")? {
             return Err(CliError::new("nothing was changed"));
         }
         let started = releases::taking_turns(args.timeout, async || send(false).await).await?;
         set_field(&mut answer, ["release"], started["release"].clone());
+        follower = ReleaseFollower::of(client, namespace, &answer);
+        if let Some(release) = &follower {
+            print_on_interrupt(format!("{}\n{REPEAT_NOTICE}", release.goes_on()));
+        }
         print_pods(pending).await;
     }
     if args.output.is_some() {
         set_field(&mut answer, ["restores"], json!(target.origin()));
         println!("{answer:#}");
     }
-    let Some(mut release) = ReleaseFollower::of(client, namespace, &answer).filter(|_| !args.dry_run) else {
-        return Ok(());
-    };
+
+    let Some(mut release) = follower else { return Ok(()) };
     release.announce(!args.no_wait).await;
     if args.no_wait {
         return Ok(());
@@ -147,6 +162,23 @@ fn target<'a>(history: &'a ReleaseHistory, project: &str, wanted: Option<u64>) -
         None => CliError::new(format!("no release of {project} has run yet"))
             .hint("apply a fix, or use `copepod delete -f`"),
     })
+}
+
+/// Returns a warning if the target is older than that of a rollback in progress. This is not an error, because a script
+/// may roll back twice on purpose.
+fn unfinished_rollback_warning(history: &ReleaseHistory, target: &Release) -> Option<String> {
+    let live = history.live()?;
+    let is_rolling_back = live.spec.cause == ReleaseCause::Rollback && live.status.phase == ReleasePhase::Progressing;
+    if !is_rolling_back || target.origin() >= live.origin() {
+        return None;
+    }
+
+    Some(format!(
+        "a rollback to release {} is still in progress; this command does not resume it, but rolls back further, to \
+         release {}",
+        live.origin(),
+        target.origin()
+    ))
 }
 
 async fn warn_of_losses(client: &Client, history: &ReleaseHistory, answer: &Value) -> CliResult {
@@ -210,7 +242,32 @@ fn is_written(answer: &Value, label: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use copepod_api::Timestamp;
+
     use super::*;
+
+    fn rolled_out(number: u64, phase: ReleasePhase) -> Release {
+        let mut release = Release::default();
+        release.spec.number = number;
+        release.status.phase = phase;
+        release.status.rolled_out_at = Some(Timestamp::UNIX_EPOCH);
+        release
+    }
+
+    #[test]
+    fn a_second_rollback_warns_only_while_the_first_is_in_progress() {
+        for (phase, warns) in [(ReleasePhase::Progressing, true), (ReleasePhase::Succeeded, false)] {
+            let mut first = rolled_out(4, phase);
+            first.spec.cause = ReleaseCause::Rollback;
+            first.spec.restores = Some(2);
+            let applies = (1..=3).map(|number| rolled_out(number, ReleasePhase::Succeeded));
+            let history = ReleaseHistory::new(applies.chain([first]).collect());
+
+            let second = history.rollback_target().unwrap();
+            assert_eq!(second.origin(), 1);
+            assert_eq!(unfinished_rollback_warning(&history, second).is_some(), warns, "{phase:?}");
+        }
+    }
 
     #[test]
     fn a_number_is_a_release_unless_it_can_be_a_project() {
