@@ -259,6 +259,14 @@ impl<'a> ReleaseFollower<'a> {
             );
         }
 
+        if release.status.phase == ReleasePhase::Succeeded && !self.started.is_new {
+            return format!(
+                "{} succeeded earlier and is unchanged; run `copepod why -n {}` to find the cause",
+                self.title(),
+                self.namespace
+            );
+        }
+
         let history = self.history().await;
         let state = if release.status.rolled_out_at.is_some() { "is applied" } else { "is still waiting" };
         let way = history.rollback_target().map(|target| {
