@@ -63,14 +63,15 @@ pub(super) fn each_volume(
     }
     match n_failed {
         0 => Ok(()),
-        _ => Err(CliError::new(format!("{n_failed} of {n_chosen} volumes failed, or their copy is not a good one"))),
+        _ => Err(CliError::new(format!("{n_failed} of {n_chosen} volumes failed, or are incomplete or inconsistent"))),
     }
 }
 
 /// Reads the present volume and verifies it.
 pub(super) fn verified(reader: &mut dyn BackupReader, volume: &SavedVolume) -> io::Result<VolumeOutcome> {
     let totals = copepod_backup::check_volume(reader)?;
-    let verdict = if totals.problem(&volume.name).is_none() { "all well" } else { "readable, but not a good copy" };
+    let verdict =
+        if totals.problem(&volume.name).is_none() { "all well" } else { "readable, but incomplete or inconsistent" };
     Ok(VolumeOutcome::Read(totals, verdict.to_owned()))
 }
 
