@@ -151,9 +151,12 @@ fn update_progressing(
     if done_before {
         return;
     }
+
+    // A template must not inherit the timeout of the previous one, or the release that corrects it would fail at once.
+    let is_timeout_outdated = matches!(RolloutFailure::of(known), Some(RolloutFailure::TimedOut(message)) if message != rollout.timeout_message());
     if is_complete(rollout, status) {
         conditions.set(PROGRESSING, "True", DONE, &format!("{subject} has successfully progressed."));
-    } else if has_progressed(known, status, rollouts::min_uptime(&rollout.spec.template) == 0) {
+    } else if is_timeout_outdated || has_progressed(known, status, rollouts::min_uptime(&rollout.spec.template) == 0) {
         conditions.replace(PROGRESSING, "True", "ReplicaSetUpdated", &format!("{subject} is progressing."));
     } else if reason != DONE && is_past_deadline(conditions, deadline_seconds) {
         conditions.set(PROGRESSING, "False", DEADLINE_EXCEEDED, &rollout.timeout_message());

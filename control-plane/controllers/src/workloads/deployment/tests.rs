@@ -91,6 +91,23 @@ fn a_broken_image_stops_the_rollout_and_old_pods_stay() {
 }
 
 #[test]
+fn a_new_template_does_not_inherit_a_timeout() {
+    let mut world = ControllerFixture::read("node n1 | deployment web 1");
+    world.edit(KEY, |object| {
+        object["spec"]["strategy"] = json!({"type": "Recreate"});
+        object["spec"]["template"]["spec"]["containers"][0]["image"] = "broken:1".into();
+    });
+    world.run_until_stable();
+    world.wait(700);
+    world.run_until_stable();
+    assert!(world.summary().contains("ProgressDeadlineExceeded"), "{}", world.summary());
+
+    world.edit(KEY, |object| object["spec"]["template"]["spec"]["containers"][0]["image"] = "web:2".into());
+    world.apply(&world.plan(&super::CONTROLLER, KEY));
+    assert!(!world.summary().contains("ProgressDeadlineExceeded"), "{}", world.summary());
+}
+
+#[test]
 fn pods_that_serve_are_not_taken_for_broken_when_the_clock_is_set_back() {
     let mut world = ControllerFixture::read("node n1 | deployment web 10");
     world.edit(KEY, |object| object["spec"]["minReadySeconds"] = 1.into());
