@@ -55,6 +55,21 @@ fn lasting_fault(object: &Object) -> Option<String> {
     }
 }
 
+/// Returns the ReplicaSet of the newest template that a Deployment's controller has observed, if it exists yet.
+pub fn present_replica_set<'a>(view: &'a View, deployment: &Object) -> Option<&'a Arc<Object>> {
+    let revision = deployment.meta.annotations.get(REVISION);
+    let set = view
+        .dependents(&deployment.meta.uid)
+        .filter(|it| it.key.resource == REPLICA_SETS && it.key.namespace() == deployment.key.namespace())
+        .find(|set| !set.meta.is_terminating() && set.meta.annotations.get(REVISION) == revision)?;
+
+    // A Deployment keeps its revision until the new set is created. `Recreate` stops the old pods before that, and a new
+    // replica count is applied first too. Meanwhile, the pods of that revision are not counted as updated.
+    let count = |object: &Object, field: &str| object.value()["status"][field].as_i64().unwrap_or(0);
+    let is_outdated = count(set, "replicas") > 0 && count(deployment, "updatedReplicas") == 0;
+    (!is_outdated).then_some(set)
+}
+
 /// Returns the pods of a workload's newest template, or `None` if the object keeps no pods running. A stuck rollout also
 /// has ready pods of an earlier template.
 pub fn pods_of_present_template<'a>(view: &'a View, workload: &Object) -> Option<Vec<&'a Arc<Object>>> {
@@ -67,10 +82,7 @@ pub fn pods_of_present_template<'a>(view: &'a View, workload: &Object) -> Option
     };
     Some(match &workload.key.resource {
         own if *own == DEPLOYMENTS => {
-            let revision = workload.meta.annotations.get(REVISION);
-            let sets = owned(workload, REPLICA_SETS);
-            let present = sets.iter().find(|set| set.meta.annotations.get(REVISION) == revision);
-            present.map(|set| owned(set, PODS)).unwrap_or_default()
+            present_replica_set(view, workload).map(|set| owned(set, PODS)).unwrap_or_default()
         }
         own if *own == STATEFUL_SETS => with_hash(workload.value()["status"]["updateRevision"].as_str()),
         own if *own == DAEMON_SETS => {

@@ -26,7 +26,7 @@ use copepod_api::{
     },
     releases::{RELEASE_CONFLICT, RELEASES, ReleaseCause, ReleaseHistory, ReleaseOrder, ReleasePhase},
     request::TxnPurpose,
-    resource::{JOBS, PERSISTENT_VOLUME_CLAIMS, PODS, SECRETS},
+    resource::{DEPLOYMENTS, JOBS, PERSISTENT_VOLUME_CLAIMS, PODS, SECRETS},
     rollouts::{AUTO_ROLLBACK, MIN_UPTIME},
 };
 use copepod_registry::{TxnEnv, transact};
@@ -476,6 +476,27 @@ fn depends_on_orders_a_change_of_both_services_and_the_way_back() {
         deploy(cluster, front_and_search("1", "broken"));
         assert_eq!(cluster.versions(), "front=2 search=2");
     });
+}
+
+#[test]
+fn depends_on_ignores_old_pods_until_the_new_replica_set_exists() {
+    let recreated = json!({"strategy": {"type": "Recreate", "rollingUpdate": null}});
+    for spec in [recreated, json!({"replicas": 2})] {
+        let mut cluster = cluster();
+        cluster.release(front_and_search("1", "1")).unwrap();
+        cluster.submit(&front_and_search("2", "broken"));
+        cluster.patch::<Deployment>("search", json!({"spec": spec}));
+
+        for (controller, name) in [("deployment-controller", "search"), ("compose-controller", "front")] {
+            let controller = copepod_controllers::ALL.iter().find(|it| it.name == controller).unwrap();
+            let key = Key::new(DEPLOYMENTS, "default", name);
+            let plan = (controller.reconcile)(&cluster.view, &key, cluster.now);
+            cluster.carry_out(&plan);
+        }
+        cluster.wait(2);
+
+        assert_eq!(cluster.versions().replace(" search=1", ""), "front=1", "{spec}");
+    }
 }
 
 #[test]

@@ -14,8 +14,8 @@ use copepod_api::{
     k8s_openapi::api::core::v1::Pod,
     pod::status,
     resource::{DEPLOYMENTS, PODS, REPLICA_SETS},
-    rollouts::REVISION,
 };
+use copepod_releases::present_replica_set;
 use copepod_store::View;
 use serde_json::json;
 
@@ -27,10 +27,7 @@ pub fn count(view: &View, workload: &Object) -> usize {
         return names(view, workload).len();
     }
 
-    let revision = workload.meta.annotations.get(REVISION);
-    let mut sets = view.dependents(&workload.meta.uid).filter(|it| it.key.namespace() == workload.key.namespace());
-    let current = sets.find(|it| it.key.resource == REPLICA_SETS && it.meta.annotations.get(REVISION) == revision);
-    current.map_or(0, |set| names(view, set).len())
+    present_replica_set(view, workload).map_or(0, |set| names(view, set).len())
 }
 
 /// Returns the plan that updates a set's record and deletes its surplus finished pods, if either is necessary.

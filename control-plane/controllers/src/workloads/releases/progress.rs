@@ -13,11 +13,11 @@ use copepod_api::{
     releases::{Release, ReleaseCause, ReleaseFailure, ReleasePhase, ReleasedObject},
     resource::{DAEMON_SETS, DEPLOYMENTS, JOBS, NODES, PODS, REPLICA_SETS, STATEFUL_SETS},
     rollouts::{
-        AUTO_ROLLBACK, FAILED_CONTAINER, FAILURE, REVISION,
+        AUTO_ROLLBACK, FAILED_CONTAINER, FAILURE,
         verdict::{PodDelay, RolloutFailure, RolloutOutlook, WorkloadDelay, crashing_container},
     },
 };
-use copepod_releases::judged;
+use copepod_releases::{judged, present_replica_set};
 use copepod_store::View;
 
 use crate::{
@@ -189,9 +189,7 @@ impl<'a> Workload<'a> {
     }
 
     fn replica_set(&self) -> Option<&'a Arc<Object>> {
-        let revision = self.object.meta.annotations.get(REVISION);
-        let mut sets = self.dependents(self.object).filter(|it| it.key.resource == REPLICA_SETS);
-        sets.find(|set| set.meta.annotations.get(REVISION) == revision)
+        present_replica_set(self.view, self.object)
     }
 
     /// The pods of its present template that are not ready. Those of before may be broken: that is often why it came.
