@@ -138,7 +138,11 @@ pub fn reconcile<S: ReplicaKind>(view: &View, key: &Key, now: Timestamp) -> Plan
                 pods.counts.all += n_created;
                 pods.counts.fully_labeled += n_created;
             }
-            Ordering::Greater => delete_surplus(&mut plan, view, &user, &set, &pods, wanted, now),
+            Ordering::Greater => {
+                delete_surplus(&mut plan, view, &user, &set, &pods, wanted, now);
+                // A rollout that reads this status must not stop old pods in reliance on the deleted ones.
+                pods.counts.available -= pods.kept_available.saturating_sub(wanted);
+            }
             Ordering::Equal => {}
         }
         if pods.n_kept >= wanted {

@@ -40,6 +40,18 @@ fn a_rollout_replaces_every_pod_within_its_bounds() {
 }
 
 #[test]
+fn a_set_does_not_report_the_pods_that_it_deletes_as_available() {
+    let mut world = ControllerFixture::read("node n1 | deployment web 3");
+    world.run_until_stable();
+    let set = "replicasets.apps default/web-qlmbsgw527";
+
+    world.edit(set, |object| object["spec"]["replicas"] = 2.into());
+    world.apply(&world.plan(&crate::workloads::replicaset::CONTROLLER, set));
+
+    assert_eq!(world.value(&world.key(set))["status"]["availableReplicas"], 2);
+}
+
+#[test]
 fn who_tidies_a_manifest_replaces_no_pods() {
     let mut world = ControllerFixture::read("node n1 | deployment web 2");
     world.run_until_stable();
