@@ -139,9 +139,9 @@ pub fn reconcile<S: ReplicaKind>(view: &View, key: &Key, now: Timestamp) -> Plan
                 pods.counts.fully_labeled += n_created;
             }
             Ordering::Greater => {
-                delete_surplus(&mut plan, view, &user, &set, &pods, wanted, now);
+                let deleted = delete_surplus(&mut plan, view, &user, &set, &pods, wanted, now);
                 // A rollout that reads this status must not stop old pods in reliance on the deleted ones.
-                pods.counts.available -= pods.kept_available.saturating_sub(wanted);
+                pods.counts.available -= ClassifiedPods::classify(view, &set, &deleted, now).counts.available;
             }
             Ordering::Equal => {}
         }
@@ -304,6 +304,7 @@ fn create_missing<S: ReplicaKind>(
     names.len()
 }
 
+/// Deletes surplus pods, and returns them.
 fn delete_surplus<S: ReplicaKind>(
     plan: &mut Plan,
     view: &View,
@@ -312,9 +313,9 @@ fn delete_surplus<S: ReplicaKind>(
     pods: &ClassifiedPods<'_>,
     wanted: usize,
     now: Timestamp,
-) {
+) -> Vec<Arc<Object>> {
     let n_surplus = (pods.kept.len() - wanted).min(pod_creation::burst(set.object().size()));
-    let terminating: Vec<_> = deletion_order::victims(view, set, &pods.kept, now).take(n_surplus).collect();
+    let terminating: Vec<_> = deletion_order::victims(view, set, &pods.kept, now).take(n_surplus).cloned().collect();
     let names: Vec<String> = terminating.iter().map(|pod| pod.key.name().to_owned()).collect();
     plan.requests.extend(terminating.iter().map(|pod| requests::delete(user, pod, DeleteOptions::default())));
     let news = requests::ControllerEvent {
@@ -323,4 +324,5 @@ fn delete_surplus<S: ReplicaKind>(
         message: pod_creation::event_message("Deleted", &names),
     };
     requests::record_event(plan, view, user, set.object(), news, now);
+    terminating
 }

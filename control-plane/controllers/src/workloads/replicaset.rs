@@ -121,7 +121,7 @@ mod tests {
             @r"
             delete pod web-b
             event SuccessfulDelete: Deleted pod: web-b
-            status replicaset web {availableReplicas:3,conditions:null,fullyLabeledReplicas:3,observedGeneration:1,readyReplicas:3,replicas:3,terminatingReplicas:0}
+            status replicaset web {availableReplicas:2,conditions:null,fullyLabeledReplicas:3,observedGeneration:1,readyReplicas:3,replicas:3,terminatingReplicas:0}
         ");
     }
 

@@ -41,14 +41,18 @@ fn a_rollout_replaces_every_pod_within_its_bounds() {
 
 #[test]
 fn a_set_does_not_report_the_pods_that_it_deletes_as_available() {
-    let mut world = ControllerFixture::read("node n1 | deployment web 3");
-    world.run_until_stable();
-    let set = "replicasets.apps default/web-qlmbsgw527";
+    let mut world = ControllerFixture::read(
+        "replicaset web 1 | pod web-old web ready on=n1 | pod web-young web ready started on=n1",
+    );
+    let set = "replicasets.apps default/web";
+    world.edit("pods default/web-old", |pod| {
+        pod["metadata"]["annotations"] = json!({"controller.kubernetes.io/pod-deletion-cost": "-1"});
+    });
 
-    world.edit(set, |object| object["spec"]["replicas"] = 2.into());
     world.apply(&world.plan(&crate::workloads::replicaset::CONTROLLER, set));
 
-    assert_eq!(world.value(&world.key(set))["status"]["availableReplicas"], 2);
+    assert_eq!(world.value(&world.key(set))["status"]["readyReplicas"], 2);
+    assert_eq!(world.value(&world.key(set))["status"]["availableReplicas"].as_i64().unwrap_or(0), 0);
 }
 
 #[test]
