@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use copepod_api::{
     Key, Object, Op, Precondition, Request, Resource, Timestamp, User,
     drain::{self, DrainFailure, DrainRequest, DrainState, DrainStatus, MoveState},
+    json::set_field,
     k8s_openapi::api::core::v1::{Node, Pod},
     resource::{NODES, PODS},
     time::SignedDuration,
@@ -90,7 +91,7 @@ fn limit_running_drains(fork: &mut Fork<'_>) {
         }
 
         let mut patch = status.to_patch();
-        patch["metadata"]["annotations"][drain::REQUEST_ANNOTATION] = json!(status.request);
+        set_field(&mut patch, ["metadata", "annotations", drain::REQUEST_ANNOTATION], json!(status.request));
         requests.push(Request::merge::<Node>(&User::system("system:forecast"), "", node.key.name(), patch));
     }
 
