@@ -24,8 +24,10 @@ impl ClusterLevel {
     pub const THREE: ClusterLevel = ClusterLevel(3);
     /// Version 0.4.0.
     pub const FOUR: ClusterLevel = ClusterLevel(4);
+    /// Version 0.5.0.
+    pub const FIVE: ClusterLevel = ClusterLevel(5);
     /// The level of a new cluster.
-    pub const NEWEST: ClusterLevel = ClusterLevel::FOUR;
+    pub const NEWEST: ClusterLevel = ClusterLevel::FIVE;
 
     /// The level is a key of an ordinary ConfigMap, so that servers of version 0.1.0 replicate it.
     pub const NAMESPACE: &str = "kube-system";

@@ -29,7 +29,7 @@ const NODES: [&str; 3] = ["n1", "n2", "n3"];
 
 /// Writes the binary under test with the stamp of a later release. Returns its path.
 pub(super) fn stamped(cluster: &LabCluster) -> String {
-    let stamp = format!("copepod 9.0.0 next {} 4-5\0", running_build().architecture);
+    let stamp = format!("copepod 9.0.0 next {} 5-6\0", running_build().architecture);
     let path = cluster.directory().join("next").display().to_string();
     run("strip", &["-o", &path, &program().display().to_string()]);
     let mut file = fs::File::options().read(true).write(true).open(&path).unwrap();
@@ -96,16 +96,16 @@ fn leader(cluster: &LabCluster) -> &'static str {
 fn bad_binaries_are_refused_or_taken_back_and_a_good_one_is_final() {
     let cluster = LabCluster::up(1, 1);
     settled_status(&cluster);
-    has(&cluster.ok(&["version"]), "cluster level: 4");
+    has(&cluster.ok(&["version"]), "cluster level: 5");
 
     let cut = cluster.directory().join("cut").display().to_string();
-    fs::write(&cut, &fs::read(broken(&cluster, None, "1-4", "")).unwrap()[..4096]).unwrap();
+    fs::write(&cut, &fs::read(broken(&cluster, None, "1-5", "")).unwrap()[..4096]).unwrap();
     has(&cluster.fails(&["upgrade", &cut]), "is truncated");
     has(&cluster.fails(&["upgrade", "/bin/true"]), "is not Copepod");
-    has(&cluster.fails(&["upgrade", &broken(&cluster, Some("riscv64"), "1-4", "")]), "server s1 needs a binary for");
-    has(&cluster.fails(&["upgrade", &broken(&cluster, None, "5-6", "")]), "supports only level 5-6");
+    has(&cluster.fails(&["upgrade", &broken(&cluster, Some("riscv64"), "1-5", "")]), "server s1 needs a binary for");
+    has(&cluster.fails(&["upgrade", &broken(&cluster, None, "6-7", "")]), "supports only level 6-7");
     has(&cluster.fails(&["upgrade", "rollback"]), "has not upgraded this cluster");
-    let exits = broken(&cluster, None, "1-4", "return 1");
+    let exits = broken(&cluster, None, "1-5", "return 1");
     has(&cluster.ok(&["upgrade", &exits, "--dry-run"]), "1 server and 1 node to restart");
     only_its_own_permission_allows_an_upgrade(&cluster, &exits);
 
@@ -121,12 +121,12 @@ fn bad_binaries_are_refused_or_taken_back_and_a_good_one_is_final() {
     assert_eq!(n_upgraded(&cluster), 2);
     let (status, checksum) = (settled_status(&cluster), sha256(fs::File::open(&next).unwrap()).unwrap());
     assert_eq!(status.matches(&checksum[..12]).count(), 3, "of the upgrade, the server and the node:\n{status}");
-    has(&status, "raises it to 5 and rules out a rollback; automatic finalization is held");
-    has(&cluster.ok(&["upgrade", "finalize"]), "now at level 5");
+    has(&status, "raises it to 6 and rules out a rollback; automatic finalization is held");
+    has(&cluster.ok(&["upgrade", "finalize"]), "now at level 6");
     has(&cluster.fails(&["upgrade", "rollback"]), "cannot be rolled back, because the upgrade was finalized");
 
     // The server goes back to the binary that the upgrade selected, not to the installed one.
-    let failure = cluster.fails(&["upgrade", &broken(&cluster, None, "4-5", "return 1")]);
+    let failure = cluster.fails(&["upgrade", &broken(&cluster, None, "5-6", "return 1")]);
     has(&failure, "server s1: 6.6.6 (broken) exited before it became healthy");
     has(&failure, "last words");
     restart(&cluster, "s1", &program());
@@ -312,7 +312,7 @@ fn version_0_1_0_goes_forward_back_and_forward_and_is_refused_after_finalize() {
         }
         replace(member, &new);
     }
-    cluster.until("it is finalized", || text(&cluster.try_run(&["upgrade", "finalize"])).contains("now at level 4"));
+    cluster.until("it is finalized", || text(&cluster.try_run(&["upgrade", "finalize"])).contains("now at level 5"));
     sockets.iter_mut().for_each(WebSocket::check);
     let n_encrypted = || text(&cluster.try_run(&["encryption", "status"])).matches("  encrypted ").count();
     cluster.until("all servers encrypt", || n_encrypted() == 3);
@@ -320,7 +320,7 @@ fn version_0_1_0_goes_forward_back_and_forward_and_is_refused_after_finalize() {
     println!("{}", traffic.end(&cluster));
 
     restart(&cluster, "s3", &old);
-    cluster.until("the old server says why it exits", || cluster.log("s3").contains("at level 4; install Copepod"));
+    cluster.until("the old server says why it exits", || cluster.log("s3").contains("at level 5; install Copepod"));
     restart(&cluster, "n3", &old);
     let record = Path::new("/run/copepod").join(cluster.directory().file_name().unwrap()).join("n3/agent.json");
     let standing = || fs::read_to_string(&record).unwrap_or_default();
@@ -360,13 +360,13 @@ fn an_upgrade_survives_its_client_its_leader_and_a_power_cut_and_can_be_rolled_b
     assert_eq!(n_upgraded(&cluster), 4);
     faults_stop_an_upgrade(&cluster);
     assert_eq!(n_upgraded(&cluster), 4);
-    has(&cluster.ok(&["upgrade", "finalize"]), "now at level 5");
+    has(&cluster.ok(&["upgrade", "finalize"]), "now at level 6");
     socket.check();
     println!("{}", traffic.end(&cluster));
 }
 
 fn faults_stop_an_upgrade(cluster: &LabCluster) {
-    let hangs = broken(cluster, None, "4-5", "pause()");
+    let hangs = broken(cluster, None, "5-6", "pause()");
     cluster.ok(&["server", "transfer", "s1"]);
     cluster.ok(&["lab", "stop", "s3"]);
     has(&cluster.fails(&["upgrade", &hangs]), "server s3 does not respond");

@@ -66,7 +66,7 @@ fn upgrade_roll_back_and_finalize(old: &Path, old_level: u32) {
     }
 
     let lookups = Lookups::start(&cluster, &NODES);
-    has(&cluster.ok(&["upgrade", "finalize"]), "now at level 4");
+    has(&cluster.ok(&["upgrade", "finalize"]), "now at level 5");
     has(&cluster.fails(&["upgrade", "rollback"]), "cannot be rolled back, because the upgrade was finalized");
     snapshot_and_change_leader(&cluster);
     socket.check();
