@@ -32,6 +32,7 @@ fn index_of(manifest: &Digest) -> String {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_private_image_is_offered_and_unpacked_only_for_its_secret_and_survives_collection() {
     let node = ImageFixture::new();
     let rights = ImageAccessPolicy::default();
