@@ -1,4 +1,4 @@
-//! Checks that the command lines of version 0.3.0 are still accepted, because scripts depend on them.
+//! Checks that the command lines of versions 0.3.0 and 0.4.0 are still accepted, because scripts depend on them.
 
 use std::ffi::OsString;
 
@@ -7,11 +7,13 @@ use copepod_client::{kubectl, remote_install::RemoteInstall};
 
 use crate::command_line::Cli;
 
-const EXAMPLES: &str = include_str!("released_commands/examples-0.3.0.txt");
-const FLAGS: &str = include_str!("released_commands/flags-0.3.0.txt");
+const EXAMPLES: [&str; 2] =
+    [include_str!("released_commands/examples-0.3.0.txt"), include_str!("released_commands/examples-0.4.0.txt")];
+const FLAGS: [&str; 2] =
+    [include_str!("released_commands/flags-0.3.0.txt"), include_str!("released_commands/flags-0.4.0.txt")];
 
-fn command_lines(file: &str) -> Vec<&str> {
-    file.lines().filter(|line| !line.is_empty() && !line.starts_with('#')).collect()
+fn command_lines(files: [&str; 2]) -> Vec<&str> {
+    files.into_iter().flat_map(str::lines).filter(|line| !line.is_empty() && !line.starts_with('#')).collect()
 }
 
 /// Splits a line at its spaces. Text between single quotes is one word.
@@ -29,7 +31,7 @@ fn split_words(line: &str) -> Vec<String> {
     words
 }
 
-/// Returns the reason why Copepod would not run a line itself. Version 0.3.0 passed nothing to kubectl.
+/// Returns the reason why Copepod would not run a line itself. The examples include none for kubectl.
 fn refusal(root: &mut Command, line: &str) -> Option<String> {
     let words = split_words(line);
     let arguments: Vec<OsString> = words.iter().map(OsString::from).collect();
@@ -57,10 +59,10 @@ fn flags_of(command: &Command) -> Vec<String> {
 }
 
 #[test]
-fn the_examples_of_0_3_0_still_parse() {
+fn the_examples_of_earlier_releases_still_parse() {
     let mut root = Cli::command();
     let examples = command_lines(EXAMPLES);
-    assert!(examples.len() > 300, "{}", examples.len());
+    assert!(examples.len() > 450, "{}", examples.len());
 
     let refusals: Vec<String> = examples.into_iter().filter_map(|line| refusal(&mut root, line)).collect();
     assert!(refusals.is_empty(), "{}", refusals.join("\n"));
@@ -71,7 +73,7 @@ fn the_examples_of_0_3_0_still_parse() {
 }
 
 #[test]
-fn the_commands_and_flags_of_0_3_0_still_exist() {
+fn the_commands_and_flags_of_earlier_releases_still_exist() {
     let mut root = Cli::command();
     root.build();
 

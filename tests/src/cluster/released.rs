@@ -13,6 +13,10 @@
 //! `released/e29effba/` has the same of version 0.3.0, with two nodes, and the output of `copepod releases` and
 //! `copepod volume list`. Its project has two releases, the second of which set a variable. One volume was moved, one
 //! was deleted, and one has a standby.
+//!
+//! `released/5bcdab11/` has the same of version 0.4.0. Its project also has a stopped service, and a service with a
+//! writable and a read-only bind mount. The manifests of the namespace `default` have releases too, with copies of
+//! their configuration, and the move and the standby are stored as VolumeOperations.
 
 mod compose_project;
 mod volume_copies;
@@ -28,6 +32,7 @@ use std::{
 use serde_json::{Value, json};
 
 use super::harness::{LAB, LabCluster, PATIENCE, beside_program, busybox_root, program, run, string, text, within};
+use volume_copies::{OF_5BCDAB11, OF_E29EFFBA};
 
 const ADDRESS: &str = "127.0.0.1:16443";
 const RELEASED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/cluster/released");
@@ -244,7 +249,7 @@ fn the_server_and_the_backups_of_3c364b4b_open_whole() {
     let check = |server: &Server| {
         assert_has_the_released_objects(server, "3c364b4b", &format!("{KINDS} {KINDS_OF_3C364B4B}"));
         fs::write(server.data_dir.join("deployer.kubeconfig"), &deployer).expect("written");
-        assert_the_released_user_edits_its_project(server, "3c364b4b");
+        assert_the_released_user_edits_its_project(server, "3c364b4b", &["migrate-d5be5e2e"]);
     };
     let server = Server::start(&directory.join("s1"), ADDRESS);
     check(&server);
@@ -270,10 +275,10 @@ fn the_server_and_the_backups_of_e29effba_open_whole() {
             "e29effba",
             &format!("{KINDS} {KINDS_OF_3C364B4B} {KINDS_OF_E29EFFBA}"),
         );
-        assert_lists_the_releases_of_the_project(server);
+        assert_lists_the_releases_of_the_project(server, "e29effba");
 
         fs::write(server.data_dir.join("deployer.kubeconfig"), &deployer).expect("written");
-        assert_the_released_user_edits_its_project(server, "e29effba");
+        assert_the_released_user_edits_its_project(server, "e29effba", &["migrate-d5be5e2e"]);
     };
 
     let server = Server::start(&directory.join("s1"), ADDRESS);
@@ -285,6 +290,41 @@ fn the_server_and_the_backups_of_e29effba_open_whole() {
 
     restore_the_backups("e29effba", &directory, ADDRESS, check);
     assert_restored_the_file_of_the_project(&directory);
+}
+
+#[test]
+#[ignore = "needs root, cluster, zstd"]
+fn the_server_and_the_backups_of_5bcdab11_open_whole() {
+    const ADDRESS: &str = "127.0.0.1:16447";
+    let directory = empty_directory("released-5bcdab11");
+    extract("5bcdab11/server.tar.zst", &directory);
+    let deployer = fs::read(directory.join("s1/deployer.kubeconfig")).expect("in the archive");
+
+    let check = |server: &Server| {
+        let kinds = format!("{KINDS} {KINDS_OF_3C364B4B} {KINDS_OF_E29EFFBA}");
+        assert_has_the_released_objects(server, "5bcdab11", &kinds);
+        assert_lists_the_releases_of_the_project(server, "5bcdab11");
+        assert_eq!(server.get("deployment paused -n shop")["metadata"]["annotations"]["copepod.io/stopped"], "1");
+
+        fs::write(server.data_dir.join("deployer.kubeconfig"), &deployer).expect("written");
+        let unchanged = ["migrate-af7f772e", "deployment.apps/notes", "shop-settings-conf-ac11"];
+        assert_the_released_user_edits_its_project(server, "5bcdab11", &unchanged);
+    };
+
+    let server = Server::start(&directory.join("s1"), ADDRESS);
+    check(&server);
+    // The schedule is younger than the backups, and a restore deletes all operations.
+    assert_has_the_released_objects(&server, "5bcdab11", "BackupSchedule VolumeOperation");
+    assert_has_the_released_history(&server, "5bcdab11", 228, 319);
+    drop(server);
+
+    restore_the_backups("5bcdab11", &directory, ADDRESS, check);
+    assert_restored_the_file_of_the_project(&directory);
+    for files in ["files0", "files1"] {
+        let notes = directory.join(files).join("shop/shop-notes-ab5a");
+        assert_eq!(fs::read_to_string(notes.join("by-client")).expect("an uploaded file"), "uploaded\n");
+        assert_eq!(fs::read_to_string(notes.join("by-container")).expect("a written file"), "written\n");
+    }
 }
 
 /// The values of these columns in each row of a table that the client printed, sorted by row.
@@ -302,10 +342,10 @@ fn columns(table: &str, names: &[&str]) -> Vec<Vec<String>> {
     selected
 }
 
-/// `copepod releases` shows what 0.3.0 showed, apart from the ages.
-fn assert_lists_the_releases_of_the_project(server: &Server) {
+/// `copepod releases` shows what the release showed, apart from the ages.
+fn assert_lists_the_releases_of_the_project(server: &Server, commit: &str) {
     let names = ["PROJECT", "RELEASE", "STATUS", "BY", "COMMIT", "CHANGE"];
-    let released = fs::read_to_string(format!("{RELEASED}/e29effba/releases.txt")).expect("read");
+    let released = fs::read_to_string(format!("{RELEASED}/{commit}/releases.txt")).expect("read");
 
     assert_eq!(columns(&server.ok("releases -n shop"), &names), columns(&released, &names));
 }
@@ -319,11 +359,13 @@ fn assert_restored_the_file_of_the_project(directory: &Path) {
 }
 
 /// The user's token is valid, its permissions are the same, and applying the Compose project again restarts nothing.
-fn assert_the_released_user_edits_its_project(server: &Server, commit: &str) {
+/// `own_objects` are those that the projects of other releases do not have.
+fn assert_the_released_user_edits_its_project(server: &Server, commit: &str, own_objects: &[&str]) {
     let applied = server.run_as("deployer", &format!("apply -f {RELEASED}/{commit}/compose.yaml"));
     assert!(applied.status.success(), "{}", text(&applied));
     let applied = String::from_utf8_lossy(&applied.stdout);
-    for object in ["shop-uploads", "service/migrate", "service/site", "migrate-d5be5e2e", "deployment.apps/site"] {
+    for object in ["shop-uploads", "service/migrate", "service/site", "deployment.apps/site"].iter().chain(own_objects)
+    {
         assert!(applied.lines().any(|line| line.contains(object) && line.contains(" unchanged")), "{applied}");
     }
     let refused = text(&server.run_as("deployer", "get secrets -n default"));
@@ -368,50 +410,75 @@ fn the_node_of_3c364b4b_starts_its_pods_on_their_volumes_and_its_project_takes_r
 #[ignore = "needs root, cluster, zstd"]
 fn the_standby_the_moved_volume_and_the_deleted_volume_of_e29effba_are_usable() {
     let nodes = ["n1", "n2"];
-    let cluster = start_the_released_nodes("e29effba", &nodes, volume_copies::MOVED);
+    let cluster = start_the_released_nodes("e29effba", &nodes, OF_E29EFFBA.moved);
     compose_project::bring_back_its_server(&cluster, "e29effba", &nodes);
-    volume_copies::assert_all_are_kept(&cluster);
+    OF_E29EFFBA.assert_all_are_kept(&cluster);
 
-    volume_copies::promote_the_standby(&cluster);
-    volume_copies::move_the_moved_volume_back(&cluster);
-    volume_copies::adopt_the_deleted_volume(&cluster);
+    OF_E29EFFBA.promote_the_standby(&cluster);
+    OF_E29EFFBA.move_the_moved_volume_back(&cluster);
+    OF_E29EFFBA.adopt_the_deleted_volume(&cluster);
 }
 
 #[test]
 #[ignore = "needs root, cluster, zstd"]
 fn the_nodes_of_e29effba_keep_every_copy_of_their_volumes_and_its_project_takes_releases() {
     let nodes = ["n1", "n2"];
-    let cluster = start_the_released_nodes("e29effba", &nodes, volume_copies::MOVED);
+    let cluster = start_the_released_nodes("e29effba", &nodes, OF_E29EFFBA.moved);
 
     // A pod whose volume has a standby waits for a server, because the standby may have been promoted.
     compose_project::bring_back_its_server(&cluster, "e29effba", &nodes);
-    let kept = cluster.directory().join("n2/storage").join(volume_copies::WITH_STANDBY);
+    let kept = cluster.directory().join("n2/storage").join(OF_E29EFFBA.with_standby);
     assert_the_site_runs_on(&cluster, "n2", &kept);
 
-    volume_copies::assert_all_are_kept(&cluster);
-    volume_copies::assert_the_standby_is_protected_and_can_be_renewed(&cluster);
+    OF_E29EFFBA.assert_all_are_kept(&cluster);
+    OF_E29EFFBA.assert_the_standby_is_protected_and_can_be_renewed(&cluster);
 
     compose_project::release_and_roll_back(&cluster, "e29effba", &kept);
     compose_project::roll_back_to_the_first_release(&cluster);
 }
 
-/// The web server of the Compose project runs on this node, and has this directory as its volume.
-fn assert_the_site_runs_on(cluster: &LabCluster, node: &str, volume: &Path) {
-    let site = process_on(cluster, node, "busybox\0httpd\0-f\0-p\x008000\0");
-    let inode = |volume: &Path| fs::metadata(volume.join("index.html")).expect("a file").ino();
+#[test]
+#[ignore = "needs root, cluster, zstd"]
+fn the_nodes_of_5bcdab11_keep_their_volumes_and_bind_mounts_and_its_projects_take_releases() {
+    let nodes = ["n2", "n1"];
+    let cluster = start_the_released_nodes("5bcdab11", &nodes, OF_5BCDAB11.moved);
+    compose_project::bring_back_its_server(&cluster, "5bcdab11", &nodes);
+    OF_5BCDAB11.assert_all_are_kept(&cluster);
+    compose_project::start_the_stopped_service(&cluster);
+    compose_project::roll_back_the_manifests(&cluster);
 
-    assert_eq!(inode(&site.join("root/uploads")), inode(volume));
+    OF_5BCDAB11.promote_the_standby(&cluster);
+    OF_5BCDAB11.move_the_moved_volume_back(&cluster);
+    OF_5BCDAB11.adopt_the_deleted_volume(&cluster);
+
+    let promoted = string(&cluster.get(&["pvc", "shop-uploads", "-n", "shop"])["spec"]["volumeName"]);
+    let promoted = cluster.directory().join("n1/storage").join(promoted);
+    compose_project::with_its_bind_mounts(&cluster, || {
+        compose_project::release_and_roll_back(&cluster, "5bcdab11", &promoted);
+    });
+    compose_project::roll_back_to_the_first_release(&cluster);
 }
 
-/// Waits for a process in a pod whose command line begins so. Returns its directory in /proc.
-fn process_on(cluster: &LabCluster, node: &str, command: &str) -> PathBuf {
+/// The web server of the Compose project runs on this node, and has this directory as its volume.
+fn assert_the_site_runs_on(cluster: &LabCluster, node: &str, volume: &Path) {
+    let uploads = mounted_on(cluster, node, "busybox\0httpd\0-f\0-p\x008000\0", "uploads");
+    let inode = |volume: &Path| fs::metadata(volume.join("index.html")).expect("a file").ino();
+
+    assert_eq!(inode(&uploads), inode(volume));
+}
+
+/// Waits for a process in a pod whose command line begins so, and that has a directory. Returns the directory's path.
+fn mounted_on(cluster: &LabCluster, node: &str, command: &str, directory: &str) -> PathBuf {
+    let directory = Path::new("root").join(directory);
     let is_meant = |process: &PathBuf| {
         let read = |file: &str| fs::read_to_string(process.join(file)).unwrap_or_default();
-        read("cgroup").contains(&format!("/{LAB}-{node}/")) && read("cmdline").starts_with(command)
+        read("cgroup").contains(&format!("/{LAB}-{node}/"))
+            && read("cmdline").starts_with(command)
+            && process.join(&directory).exists()
     };
     let process = || fs::read_dir("/proc").expect("mounted").flatten().map(|it| it.path()).find(is_meant);
     cluster.until(&format!("{command:?} runs"), || process().is_some());
-    process().expect("it runs")
+    process().expect("it runs").join(&directory)
 }
 
 /// Starts the nodes as after a reboot during which the binary was upgraded, and before any server is reachable. The
@@ -438,7 +505,7 @@ fn start_the_released_nodes(commit: &str, nodes: &[&str], volume_of_database: &s
         cluster.try_run(&["lab", "heal", node]);
     }
 
-    let volume = process_on(&cluster, node_of_database, "busybox\0sleep\0").join("root/data");
+    let volume = mounted_on(&cluster, node_of_database, "busybox\0sleep\0", "data");
     assert_has_the_released_files(&volume);
     // On an empty volume the pod would have written the same files again.
     assert_eq!(fs::metadata(volume.join("numbers")).expect("a file").ino(), inode);

@@ -1,4 +1,4 @@
-//! Upgrades: with `copepod upgrade` between two builds and from versions 0.3.0 and 0.2.0, and by hand from version 0.1.0.
+//! Upgrades: with `copepod upgrade` between two builds and from versions 0.2.0 to 0.4.0, and by hand from version 0.1.0.
 //!
 //! "Another build" is the binary under test with another stamp, or a C program that behaves badly.
 
@@ -224,9 +224,13 @@ fn released(variable: &str, commit: &str) -> PathBuf {
     program
 }
 
-/// Returns the binary of version 0.3.0.
+/// Returns the binary of version 0.4.0.
 fn last_released() -> PathBuf {
-    released("COPEPOD_RELEASED", "e29effba")
+    released("COPEPOD_RELEASED", "5bcdab11")
+}
+
+fn version_0_3_0() -> PathBuf {
+    released("COPEPOD_RELEASED_0_3_0", "e29effba")
 }
 
 fn version_0_2_0() -> PathBuf {

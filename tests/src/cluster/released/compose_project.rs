@@ -57,6 +57,7 @@ pub fn release_and_roll_back(cluster: &LabCluster, commit: &str, volume: &Path) 
     // Each pod writes `index.html` anew, so only another file shows that the volume is the same.
     fs::write(volume.join("upload"), "kept").expect("written");
 
+    let claims = cluster.items(&["pvc", "-n", "shop"]).len();
     let project = fs::read_to_string(format!("{RELEASED}/{commit}/compose.yaml")).expect("read");
     let next = cluster.directory().join("compose.yaml").display().to_string();
     fs::write(&next, project.replace("echo up", "echo next")).expect("written");
@@ -69,10 +70,10 @@ pub fn release_and_roll_back(cluster: &LabCluster, commit: &str, volume: &Path) 
     assert_eq!(address(), stable);
     until_served(&stable, "index.html", "up\n");
     until_served(&stable, "upload", "kept");
-    assert_eq!(cluster.items(&["pvc", "-n", "shop"]).len(), 1);
+    assert_eq!(cluster.items(&["pvc", "-n", "shop"]).len(), claims);
 }
 
-/// Rolls back to the first release that 0.3.0 stored, in which the variable `GREETING` was not set yet.
+/// Rolls back to the first release that the released version stored, in which the variable `GREETING` was not set yet.
 pub fn roll_back_to_the_first_release(cluster: &LabCluster) {
     let greeting =
         || text(&cluster.try_run(&["exec", "-n", "shop", "deployment/site", "--", "sh", "-c", "echo $GREETING"]));
@@ -81,4 +82,41 @@ pub fn roll_back_to_the_first_release(cluster: &LabCluster) {
 
     cluster.ok(&["rollback", "-n", "shop", "--to", "1", "--yes"]);
     cluster.until("the site has the default greeting", || greeting().trim() == "none");
+}
+
+/// The service that 0.4.0 stopped has stayed stopped, and starts with the number of replicas that it had.
+pub fn start_the_stopped_service(cluster: &LabCluster) {
+    let paused = || cluster.get(&["deployment", "paused", "-n", "shop"]);
+    assert_eq!(paused()["spec"]["replicas"], 0);
+
+    cluster.ok(&["start", "deployment/paused", "-n", "shop"]);
+    assert_eq!(paused()["spec"]["replicas"], 1);
+}
+
+/// Rolls back the release of manifests that 0.4.0 stored. The pods get the ConfigMap's first value again.
+pub fn roll_back_the_manifests(cluster: &LabCluster) {
+    let greeting = || text(&cluster.try_run(&["exec", "deployment/web", "--", "busybox", "cat", "/www/greeting"]));
+    cluster.until("the page has the second greeting", || greeting() == "two");
+
+    cluster.ok(&["rollback", "app", "--yes"]);
+    cluster.until("the page has the first greeting", || greeting() == "one");
+}
+
+/// Puts the bind mounts of 0.4.0's project beside the Compose file of `release`. The release must leave their service alone.
+pub fn with_its_bind_mounts(cluster: &LabCluster, release: impl FnOnce()) {
+    for name in ["notes", "settings.conf"] {
+        succeeds(Command::new("cp").arg("-r").arg(format!("{RELEASED}/5bcdab11/{name}")).arg(cluster.directory()));
+    }
+
+    let files = || {
+        let command =
+            "exec deployment/notes -n shop -- busybox cat /etc/settings.conf /notes/by-client /notes/by-container";
+        text(&cluster.try_run(&command.split(' ').collect::<Vec<_>>()))
+    };
+    // The container appends a line at each start: once under 0.4.0, and once under this version.
+    let expected = "colour=blue\nuploaded\nwritten\nwritten\n";
+    assert_eq!(files(), expected);
+
+    release();
+    assert_eq!(files(), expected);
 }

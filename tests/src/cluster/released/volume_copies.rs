@@ -1,4 +1,4 @@
-//! The copies of volumes that 0.3.0 left on two nodes keep their roles and their files, and can be used.
+//! The copies of volumes that a release left on two nodes keep their roles and their files, and can be used.
 
 use std::{
     fs,
@@ -9,83 +9,109 @@ use std::{
 use super::{RELEASED, assert_has_the_released_files, columns};
 use crate::cluster::harness::{LabCluster, PATIENCE, string, text, within};
 
-/// The volume of `db-0`. It was moved from `n1` to `n2`.
-pub const MOVED: &str = "pvc-dc457fd3-1472-4c9a-b831-ecdb7f261bc7";
+/// The volumes of a released cluster.
+pub struct ReleasedVolumes {
+    commit: &'static str,
+    /// The volume of `db-0`.
+    pub moved: &'static str,
+    moved_from: &'static str,
+    moved_to: &'static str,
+    /// The volume of the Compose project. It is on `n2`, and has a standby on `n1`.
+    pub with_standby: &'static str,
+    /// The volume of `db-1`, whose PVC was deleted. It is on the node `moved_from`.
+    deleted: &'static str,
+}
 
-/// The volume of the Compose project. It is on `n2`, and has a standby on `n1`.
-pub const WITH_STANDBY: &str = "pvc-69b5fa61-4533-4a9e-87f8-94805e705fb7";
+pub const OF_E29EFFBA: ReleasedVolumes = ReleasedVolumes {
+    commit: "e29effba",
+    moved: "pvc-dc457fd3-1472-4c9a-b831-ecdb7f261bc7",
+    moved_from: "n1",
+    moved_to: "n2",
+    with_standby: "pvc-69b5fa61-4533-4a9e-87f8-94805e705fb7",
+    deleted: "pvc-09ee2257-0cb8-4db9-a441-9c88175a4f5c",
+};
 
-/// The volume of `db-1`, whose PVC was deleted.
-const DELETED: &str = "pvc-09ee2257-0cb8-4db9-a441-9c88175a4f5c";
+pub const OF_5BCDAB11: ReleasedVolumes = ReleasedVolumes {
+    commit: "5bcdab11",
+    moved: "pvc-3e49715d-e02d-41f1-b10e-8c670a394a52",
+    moved_from: "n2",
+    moved_to: "n1",
+    with_standby: "pvc-ea77913d-16f8-4f00-9228-7be542bf4ef3",
+    deleted: "pvc-0f6fd39c-fe7d-4e4b-9faf-c50b4217845d",
+};
 
 /// The columns of `copepod volume list` that depend neither on the time nor on the file system.
 const STABLE_COLUMNS: [&str; 5] = ["PVC", "NODE", "STATE", "GENERATION", "PV"];
 
-/// `copepod volume list` shows the copies that the release showed, and those that are set aside still have their files.
-pub fn assert_all_are_kept(cluster: &LabCluster) {
-    let released = fs::read_to_string(format!("{RELEASED}/e29effba/volumes.txt")).expect("read");
-    let expected = columns(&released, &STABLE_COLUMNS);
+impl ReleasedVolumes {
+    /// `copepod volume list` shows the copies that the release showed, and those that are set aside still have their files.
+    pub fn assert_all_are_kept(&self, cluster: &LabCluster) {
+        let released = fs::read_to_string(format!("{RELEASED}/{}/volumes.txt", self.commit)).expect("read");
+        let expected = columns(&released, &STABLE_COLUMNS);
 
-    let mut listed = String::new();
-    let is_complete = within(PATIENCE, || {
-        let output = cluster.try_run(&["volume", "list"]);
-        listed = text(&output);
-        output.status.success() && columns(&String::from_utf8_lossy(&output.stdout), &STABLE_COLUMNS) == expected
-    });
-    assert!(is_complete, "the release listed\n{released}\nand this version lists\n{listed}");
+        let mut listed = String::new();
+        let is_complete = within(PATIENCE, || {
+            let output = cluster.try_run(&["volume", "list"]);
+            listed = text(&output);
+            output.status.success() && columns(&String::from_utf8_lossy(&output.stdout), &STABLE_COLUMNS) == expected
+        });
+        assert!(is_complete, "the release listed\n{released}\nand this version lists\n{listed}");
 
-    for volume in [MOVED, DELETED] {
-        assert_has_the_released_files(&storage(cluster, "n1").join(".old").join(volume));
+        for volume in [self.moved, self.deleted] {
+            assert_has_the_released_files(&storage(cluster, self.moved_from).join(".old").join(volume));
+        }
     }
-}
 
-/// The source's record of what it sent to the standby is read, and the project's volume gets a working standby again.
-///
-/// The record identifies files by their inodes, and extracting the archive changes all of those. So the volume looks as
-/// if its files were replaced, and the standby is protected until an administrator deletes it.
-pub fn assert_the_standby_is_protected_and_can_be_renewed(cluster: &LabCluster) {
-    until_the_source_is_doubted(cluster);
-    let standby = storage(cluster, "n1").join(".standby").join(WITH_STANDBY);
-    assert_eq!(fs::read_to_string(standby.join("index.html")).expect("a file"), "up\n");
+    /// The source's record of what it sent to the standby is read, and the project's volume gets a working standby again.
+    ///
+    /// The record identifies files by their inodes, and extracting the archive changes all of those. So the volume looks as
+    /// if its files were replaced, and the standby is protected until an administrator deletes it.
+    pub fn assert_the_standby_is_protected_and_can_be_renewed(&self, cluster: &LabCluster) {
+        until_the_source_is_doubted(cluster);
+        let standby = storage(cluster, "n1").join(".standby").join(self.with_standby);
+        assert_eq!(fs::read_to_string(standby.join("index.html")).expect("a file"), "up\n");
 
-    let copies = columns(&cluster.ok(&["volume", "list"]), &["ID", "STATE"]);
-    let id = &copies.iter().find(|copy| copy[1] == "Standby").expect("a standby")[0];
-    cluster.until("the standby is deleted", || cluster.try_run(&["volume", "delete", id, "--yes"]).status.success());
+        let copies = columns(&cluster.ok(&["volume", "list"]), &["ID", "STATE"]);
+        let id = &copies.iter().find(|copy| copy[1] == "Standby").expect("a standby")[0];
+        cluster
+            .until("the standby is deleted", || cluster.try_run(&["volume", "delete", id, "--yes"]).status.success());
 
-    fs::write(storage(cluster, "n2").join(WITH_STANDBY).join("later"), "copied").expect("written");
-    cluster.until("the standby has the new file", || fs::read(standby.join("later")).is_ok_and(|it| it == b"copied"));
-}
+        fs::write(storage(cluster, "n2").join(self.with_standby).join("later"), "copied").expect("written");
+        cluster
+            .until("the standby has the new file", || fs::read(standby.join("later")).is_ok_and(|it| it == b"copied"));
+    }
 
-/// Promotes the standby that 0.3.0 wrote, and checks that the site gets its files.
-pub fn promote_the_standby(cluster: &LabCluster) {
-    until_the_source_is_doubted(cluster);
-    let page = inode(&storage(cluster, "n1").join(".standby").join(WITH_STANDBY).join("index.html"));
+    /// Promotes the standby that the release wrote, and checks that the site gets its files.
+    pub fn promote_the_standby(&self, cluster: &LabCluster) {
+        until_the_source_is_doubted(cluster);
+        let page = inode(&storage(cluster, "n1").join(".standby").join(self.with_standby).join("index.html"));
 
-    cluster.ok(&["volume", "promote", "shop-uploads", "-n", "shop", "--yes"]);
-    until_pod_has_file(cluster, "deployment/site -n shop", "/uploads/index.html", page);
-}
+        cluster.ok(&["volume", "promote", "shop-uploads", "-n", "shop", "--yes"]);
+        until_pod_has_file(cluster, "deployment/site -n shop", "/uploads/index.html", page);
+    }
 
-/// Moves the database back to the node that still has its old copy. A later write must arrive there.
-pub fn move_the_moved_volume_back(cluster: &LabCluster) {
-    fs::write(storage(cluster, "n2").join(MOVED).join("later"), "moved").expect("written");
-    cluster.ok(&["volume", "move", "data-db-0", "--to", "n1"]);
+    /// Moves the database back to the node that still has its old copy. A later write must arrive there.
+    pub fn move_the_moved_volume_back(&self, cluster: &LabCluster) {
+        fs::write(storage(cluster, self.moved_to).join(self.moved).join("later"), "moved").expect("written");
+        cluster.ok(&["volume", "move", "data-db-0", "--to", self.moved_from]);
 
-    let volume = storage(cluster, "n1").join(MOVED);
-    assert_has_the_released_files(&volume);
-    assert_eq!(fs::read_to_string(volume.join("later")).expect("a file"), "moved");
-    until_pod_has_file(cluster, "db-0", "/data/later", inode(&volume.join("later")));
-}
+        let volume = storage(cluster, self.moved_from).join(self.moved);
+        assert_has_the_released_files(&volume);
+        assert_eq!(fs::read_to_string(volume.join("later")).expect("a file"), "moved");
+        until_pod_has_file(cluster, "db-0", "/data/later", inode(&volume.join("later")));
+    }
 
-/// Brings the deleted PVC back from what its marker records, and starts its pod.
-pub fn adopt_the_deleted_volume(cluster: &LabCluster) {
-    let numbers = inode(&storage(cluster, "n1").join(".old").join(DELETED).join("numbers"));
-    cluster.ok(&["volume", "adopt", DELETED]);
+    /// Brings the deleted PVC back from what its marker records, and starts its pod.
+    pub fn adopt_the_deleted_volume(&self, cluster: &LabCluster) {
+        let numbers = inode(&storage(cluster, self.moved_from).join(".old").join(self.deleted).join("numbers"));
+        cluster.ok(&["volume", "adopt", self.deleted]);
 
-    let volume = string(&cluster.get(&["pvc", "data-db-1"])["spec"]["volumeName"]);
-    assert_has_the_released_files(&storage(cluster, "n1").join(volume));
+        let volume = string(&cluster.get(&["pvc", "data-db-1"])["spec"]["volumeName"]);
+        assert_has_the_released_files(&storage(cluster, self.moved_from).join(volume));
 
-    cluster.ok(&["scale", "statefulset/db", "--replicas", "2"]);
-    until_pod_has_file(cluster, "db-1", "/data/numbers", numbers);
+        cluster.ok(&["scale", "statefulset/db", "--replicas", "2"]);
+        until_pod_has_file(cluster, "db-1", "/data/numbers", numbers);
+    }
 }
 
 fn until_the_source_is_doubted(cluster: &LabCluster) {

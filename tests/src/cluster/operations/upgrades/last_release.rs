@@ -1,4 +1,4 @@
-//! `copepod upgrade` under load, from the binary of the last release and from that of the release before it.
+//! `copepod upgrade` under load, from the binary of the last release and from those of earlier releases.
 
 use std::{fs, path::Path};
 
@@ -7,7 +7,7 @@ use super::{
     lookups::Lookups,
     settled_status, snapshot_and_change_leader,
     traffic::{Traffic, WebSocket},
-    version_0_2_0,
+    version_0_2_0, version_0_3_0,
 };
 use crate::cluster::harness::{LabCluster, program};
 
@@ -24,7 +24,13 @@ fn assert_all_run(cluster: &LabCluster, program: &Path) {
 #[test]
 #[ignore = "long: builds the last release, and restarts six machines three times; needs root, cluster, git"]
 fn the_last_release_is_upgraded_rolled_back_upgraded_and_finalized_under_load() {
-    upgrade_roll_back_and_finalize(&last_released(), 3);
+    upgrade_roll_back_and_finalize(&last_released(), 4);
+}
+
+#[test]
+#[ignore = "long: builds version 0.3.0, and restarts six machines three times; needs root, cluster, git"]
+fn version_0_3_0_is_upgraded_rolled_back_upgraded_and_finalized_under_load() {
+    upgrade_roll_back_and_finalize(&version_0_3_0(), 3);
 }
 
 #[test]
