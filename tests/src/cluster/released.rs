@@ -481,12 +481,28 @@ fn mounted_on(cluster: &LabCluster, node: &str, command: &str, directory: &str) 
     process().expect("it runs").join(&directory)
 }
 
+/// The pods of 0.4.0 are pinned to a digest, but the archives have no images. So the image store records that digest
+/// as the index of the image that the test has built, and a reference with it means that image.
+fn give_the_image_its_released_digest(cluster: &LabCluster) {
+    for entry in fs::read_dir(cluster.directory().join("images/references")).expect("an image store") {
+        let file = entry.expect("listed").path();
+        let mut record: Value = serde_json::from_slice(&fs::read(&file).expect("read")).expect("JSON");
+        if record["reference"] == "example.org/bb:1" {
+            record["index"] = json!("sha256:79fcbc847a77ee9893c84214eb0aeb5d0bf43875a2bf4b4cefbe1f24f60803e7");
+            fs::write(file, record.to_string()).expect("written");
+        }
+    }
+}
+
 /// Starts the nodes as after a reboot during which the binary was upgraded, and before any server is reachable. The
 /// database runs on the last of them.
 fn start_the_released_nodes(commit: &str, nodes: &[&str], volume_of_database: &str) -> LabCluster {
     let cluster = LabCluster::up(1, nodes.len() as u32);
     let root = busybox_root().display().to_string();
     cluster.ok(&["image", "build", "example.org/bb:1", "--directory", &root, "--entrypoint", "/bin/sh"]);
+    if commit == "5bcdab11" {
+        give_the_image_its_released_digest(&cluster);
+    }
 
     for node in nodes {
         cluster.ok(&["lab", "stop", node]);
