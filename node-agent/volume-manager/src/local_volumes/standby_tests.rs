@@ -204,6 +204,22 @@ fn a_source_that_is_lost_or_emptied_leaves_the_standby_alone_until_its_files_are
 }
 
 #[test]
+fn a_source_that_was_copied_without_the_fractions_of_its_times_still_updates_its_standby() {
+    let mut disks = TwoDisks::new();
+    let [old, new] = ["old-disk", "n1"].map(|path| disks.path(path));
+    fs::rename(&new, &old).unwrap();
+    fs::create_dir(&new).unwrap();
+    let mut copy = Command::new("sh");
+    copy.args(["-c", r#"tar -C "$0" --format=ustar -cf - . | tar -C "$1" -xf -"#]).arg(&old).arg(&new);
+    assert!(copy.status().unwrap().success());
+
+    disks.round().unwrap();
+    disks.write("second");
+    disks.round().unwrap();
+    assert_eq!(disks.rows(), "second");
+}
+
+#[test]
 fn yesterdays_disk_is_brought_up_to_date_as_a_standby_and_refused_as_a_source() {
     let mut disks = TwoDisks::new();
     disks.copy("n1", "n1-yesterday");

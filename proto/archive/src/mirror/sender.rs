@@ -85,11 +85,12 @@ impl TreeMirror {
         Ok(known)
     }
 
-    /// Whether the tree has a file with the path, the size and the time that one had in the last pass.
+    /// Whether the tree has a file with the path, the size and the time that one had in the last pass. Times are
+    /// compared in whole seconds, because `tar` and some file systems keep no more.
     pub fn shares_a_file(&self) -> io::Result<bool> {
         let (mut old, mut paths, mut is_shared) = (self.last_pass()?, WalkPaths::default(), false);
         let size_and_time = |entry: &TreeEntry| match entry.kind {
-            TreeEntryKind::File { size, .. } => Some((size, entry.attributes.modified)),
+            TreeEntryKind::File { size, .. } => Some((size, entry.attributes.modified.seconds)),
             _ => None,
         };
         walk(&self.root, i64::MIN, &mut |record, _| {
