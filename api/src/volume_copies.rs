@@ -55,6 +55,9 @@ pub struct CopyMarker {
     pub successor: Option<CopySuccessor>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub standby: Option<StandbyMarker>,
+    /// The generation of the restore or the adoption that has set this copy aside. Version 0.4.0 did not record this.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub replaced_by: Option<u64>,
 }
 
 /// What a standby holds, as its node records it.
@@ -238,6 +241,20 @@ pub enum CopyOrder {
         generation: u64,
         claim: CopyClaim,
     },
+    /// Makes the files that an operation has staged the directory of a volume, unless that has this generation
+    /// already. The node answers with the generation.
+    InstallStaged {
+        handle: String,
+        operation: String,
+        generation: u64,
+        namespace: String,
+        claim: String,
+    },
+    /// Deletes the files that an operation has staged, if there are any.
+    DropStaged {
+        handle: String,
+        operation: String,
+    },
     Delete {
         id: String,
     },
@@ -265,11 +282,12 @@ impl CopyOrder {
     /// Returns the handle of the volume whose copies the order changes. For a deletion, it is the id of the copy.
     pub fn changed(&self) -> Option<&str> {
         match self {
-            CopyOrder::List { .. } | CopyOrder::Standbys { .. } => None,
+            CopyOrder::List { .. } | CopyOrder::Standbys { .. } | CopyOrder::DropStaged { .. } => None,
             CopyOrder::Delete { id } => Some(id),
             CopyOrder::Stamp { handle, .. }
             | CopyOrder::Supersede { handle, .. }
             | CopyOrder::Adopt { handle, .. }
+            | CopyOrder::InstallStaged { handle, .. }
             | CopyOrder::Promote { handle, .. }
             | CopyOrder::DropStandby { handle, .. } => Some(handle),
         }
@@ -302,6 +320,8 @@ pub struct CopyQuery {
     pub sizes: bool,
     /// Nodes that count as gone for good.
     pub without: Vec<String>,
+    /// The claims whose groups the report lists, by their namespaces. They need not exist.
+    pub grouped: BTreeMap<String, Vec<String>>,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -312,6 +332,10 @@ pub struct CopyReport {
     pub volumes: BTreeMap<String, VolumeStanding>,
     /// The nodes that have not listed their copies, and why.
     pub silent: BTreeMap<String, String>,
+    /// The sets of the query's claims that pods mount together, as `NAMESPACE/NAME`. There are none below cluster level
+    /// 5, at which a client's restore takes only one claim.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub groups: Vec<Vec<String>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -42,6 +42,10 @@ pub struct StartedOperation {
     pub name: String,
     /// The result of a dry run. The first line is the outcome, and each further line is a note about it.
     pub message: String,
+    /// After a dry run: the running pods that a restore would restart.
+    pub pods: Vec<String>,
+    /// After a dry run: the notes that the user should read before agreeing.
+    pub warnings: Vec<String>,
 }
 
 /// An object of the kind VolumeOperation.
@@ -65,7 +69,7 @@ pub struct OperationMetadata {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct OperationSpec {
-    /// A move adds the other claims of their group.
+    /// A move and an adoption add the other claims of their group. A client sends the data of the first claim first.
     pub claims: Vec<String>,
     pub source: OperationSource,
     /// The target. Without it, a move chooses a node, and a restore uses that of the volume, its group or the backup.
@@ -112,7 +116,7 @@ pub struct OperationConsent {
     pub volumes: Vec<String>,
     /// A restore may replace files.
     pub overwrite: bool,
-    /// A restore may write while pods use the volume.
+    /// A restore may restart the pods that use the volumes. A volume of NFS or CSI is instead written through its pod.
     pub in_use: bool,
     /// A restore deletes the old files first, and so cannot be cancelled.
     pub discard_old_files: bool,
@@ -198,11 +202,13 @@ pub struct OperationStatus {
     pub stopping: Option<Vec<String>>,
     /// The uids of the pods without a controller that the user was warned of.
     pub bare_pods: Vec<String>,
-    /// How many pods have to become ready after a move.
+    /// The manifests of the pods without a controller that a restore has deleted, and has yet to create again.
+    pub recreated_pods: Vec<Value>,
+    /// How many pods have to become ready after a move or a restore.
     pub n_expected_pods: usize,
     /// Why a move is taking the volumes back to their previous node.
     pub returns_because: Option<String>,
-    /// The PV that an adopted copy belonged to.
+    /// The PV that the copy of the spec belonged to.
     pub adopted_from: String,
 }
 
@@ -218,6 +224,22 @@ pub struct OperationMember {
     /// Whether its pods were waiting for a restore before, in any case or only if the volume is lost.
     pub was_held: bool,
     pub was_held_if_lost: bool,
+    /// The restore has created the claim.
+    pub is_new: bool,
+    /// The node that keeps the restored files aside until the switch. Without one, the switch ends their transfer.
+    pub staged_on: Option<String>,
+    /// That node has all of the files.
+    pub is_filled: bool,
+    /// The copy that the claim adopts along with that of the spec.
+    pub sibling: Option<SiblingCopy>,
+}
+
+/// A copy from the same moment as the one that an adoption was requested for.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SiblingCopy {
+    pub id: String,
+    /// The PV that it belonged to.
+    pub handle: String,
 }
 
 impl StoredOperation {
@@ -235,6 +257,27 @@ impl StoredOperation {
         !self.spec.repeats
             && (OperationPhase::Fill..=OperationPhase::Switch).contains(&self.status.phase)
             && self.status.members.iter().any(|member| member.claim == claim)
+    }
+
+    /// Lists the claims of an adoption, each with the ID of its copy.
+    pub fn adoptions(&self) -> impl Iterator<Item = (&str, &str)> {
+        let requested = match (&self.spec.source, self.spec.claims.first()) {
+            (OperationSource::Copy { id }, Some(claim)) => Some((claim.as_str(), id.as_str())),
+            _ => None,
+        };
+        let members = self.status.members.iter();
+        let siblings = members.filter_map(|member| Some((member.claim.as_str(), member.sibling.as_ref()?.id.as_str())));
+        requested.into_iter().chain(siblings)
+    }
+
+    /// Returns the ID of the copy that this operation gives to a claim of its namespace.
+    pub fn copy_for(&self, claim: &str) -> Option<&str> {
+        self.adoptions().find(|(own, _)| *own == claim).map(|(_, id)| id)
+    }
+
+    /// Returns whether this operation gives the copy to any claim.
+    pub fn adopts(&self, copy: &str) -> bool {
+        self.adoptions().any(|(_, id)| id == copy)
     }
 
     pub fn can_be_cancelled(&self) -> bool {

@@ -3,6 +3,7 @@
 //! The leader carries an operation out whether or not a command follows it. Ctrl-C cancels it; a closed terminal does not.
 
 pub(crate) mod interruption;
+pub mod restarts;
 mod watch;
 
 use std::time::{Duration, Instant};
@@ -62,10 +63,10 @@ pub async fn start(client: &Client, namespace: &str, spec: &OperationSpec) -> Cl
 }
 
 /// Returns what an operation would do, or fails as it would.
-pub async fn dry_run(client: &Client, namespace: &str, spec: &OperationSpec) -> CliResult<String> {
+pub async fn dry_run(client: &Client, namespace: &str, spec: &OperationSpec) -> CliResult<StartedOperation> {
     let doing = || format!("the leader is planning the {}", spec.noun());
-    let answer = with_progress(doing, submit(client, namespace, spec, true)).await?;
-    Ok(plain(&answer.message))
+    let plan = with_progress(doing, submit(client, namespace, spec, true)).await?;
+    Ok(StartedOperation { message: plain(&plan.message), ..plan })
 }
 
 /// Creates an operation, and follows it to its end. `label` begins each line that is printed.
@@ -83,7 +84,7 @@ pub async fn follow(client: &Client, namespace: &str, name: &str, label: &str) -
 }
 
 /// Lists the operations of a namespace that have not ended, except those that keep standbys.
-pub async fn unfinished(client: &Client, namespace: &str) -> CliResult<Vec<StoredOperation>> {
+pub(crate) async fn unfinished(client: &Client, namespace: &str) -> CliResult<Vec<StoredOperation>> {
     let objects = watch::operations(client, namespace).all().await?;
     let mut operations: Vec<StoredOperation> =
         serde_json::from_value(Value::Array(objects)).context("the server's volume operations")?;
@@ -92,7 +93,7 @@ pub async fn unfinished(client: &Client, namespace: &str) -> CliResult<Vec<Store
 }
 
 /// Returns whether an operation was requested for a claim, or takes it along.
-pub fn involves(operation: &StoredOperation, claim: &str) -> bool {
+pub(crate) fn involves(operation: &StoredOperation, claim: &str) -> bool {
     operation.spec.claims.iter().any(|name| name == claim)
         || operation.status.members.iter().any(|member| member.claim == claim)
 }

@@ -1,5 +1,6 @@
 //! `copepod restore`: the state of a backup into the directory of a new server, and then its data to the nodes.
 
+mod batch;
 mod choice;
 mod data;
 mod deleted;
@@ -94,7 +95,8 @@ pub struct Restore {
     /// is too small for both copies
     #[arg(long, requires = "overwrite", conflicts_with_all = ["lost_node", "to_directory"])]
     discard_old_files: bool,
-    /// Allow restoring a volume that is mounted by a pod. Required for NFS and CSI volumes
+    /// Restore while pods use the volume, and restart them once the files have arrived. An NFS or CSI volume requires
+    /// this flag and an idle pod that mounts it, which is not restarted
     #[arg(long, requires = "volumes")]
     in_use: bool,
     /// Node on which to create local volumes [default: the node with the workload's other volumes, otherwise the
@@ -165,6 +167,9 @@ pub async fn run(mut restore: Restore, global: &Global, matches: &ArgMatches) ->
 
     if discard_old_files {
         volume_operations::check_supported(&client, "omit --discard-old-files, or upgrade the cluster first").await?;
+    }
+    if in_use && !check {
+        volume_operations::restarts::confirm_old_leader(&client, yes).await?;
     }
     let has_operations = volume_operations::is_supported(&client).await?;
 

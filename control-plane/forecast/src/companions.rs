@@ -19,6 +19,12 @@ pub struct CompanionClaim {
 /// Lists the companions of a claim, the direct ones first. The claim need not exist. The claims in `planned` are about
 /// to get local volumes, so they connect others too.
 pub fn companions(view: &View, namespace: &str, claim: &str, planned: &[String]) -> Vec<CompanionClaim> {
+    let names = mounted_with(view, namespace, claim, planned).into_iter();
+    names.filter_map(|name| Some(CompanionClaim { node: node_of(view, namespace, &name)?, name })).collect()
+}
+
+/// Lists the names of a claim's companions, and of the claims in `planned` that are mounted with it and have no volume.
+pub fn mounted_with(view: &View, namespace: &str, claim: &str, planned: &[String]) -> Vec<String> {
     let templates = ClaimSets::of(view, namespace);
     let mut seen = BTreeSet::from([claim.to_owned()]);
     let mut unvisited = VecDeque::from([claim.to_owned()]);
@@ -34,15 +40,36 @@ pub fn companions(view: &View, namespace: &str, claim: &str, planned: &[String])
             if !seen.insert(name.clone()) || is_ephemeral(view, namespace, &name) {
                 continue;
             }
-            if let Some(volume) = view.bound_volume(namespace, &name)
-                && let Some((node, _)) = local_place(&volume)
-            {
-                found.push(CompanionClaim { name: name.clone(), node: node.to_owned() });
-                unvisited.push_back(name);
-            } else if planned.contains(&name) {
+            let is_planned = planned.contains(&name) && view.bound_volume(namespace, &name).is_none();
+            if is_planned || node_of(view, namespace, &name).is_some() {
+                found.push(name.clone());
                 unvisited.push_back(name);
             }
         }
     }
     found
+}
+
+/// Returns the sets of two or more of these claims that are mounted together. A claim with a volume that is not local
+/// is in none, because such a volume is often shared by unrelated workloads.
+pub fn groups_among(view: &View, namespace: &str, claims: &[String]) -> Vec<Vec<String>> {
+    let mut groups: Vec<Vec<String>> = Vec::new();
+    for claim in claims {
+        let is_shared = view.bound_volume(namespace, claim).is_some_and(|volume| local_place(&volume).is_none());
+        if is_shared || groups.iter().flatten().any(|grouped| grouped == claim) {
+            continue;
+        }
+
+        let mut group = vec![claim.clone()];
+        group.extend(mounted_with(view, namespace, claim, claims).into_iter().filter(|name| claims.contains(name)));
+        if group.len() > 1 {
+            groups.push(group);
+        }
+    }
+    groups
+}
+
+fn node_of(view: &View, namespace: &str, claim: &str) -> Option<String> {
+    let volume = view.bound_volume(namespace, claim)?;
+    local_place(&volume).map(|(node, _)| node.to_owned())
 }

@@ -34,7 +34,7 @@ use self::{
     fork::{Fork, PlayLimit},
 };
 
-pub use companions::{CompanionClaim, companions};
+pub use companions::{CompanionClaim, companions, groups_among, mounted_with};
 pub use losses::{
     LossRehearsal, RehearsedMemory, affects_placement, changes_placement, may_worsen_losses, nodes_of_workload,
     volumes_by_node, worsened_losses,

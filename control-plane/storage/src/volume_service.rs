@@ -8,7 +8,7 @@ use std::{
 
 use axum::extract::ws::WebSocket;
 use copepod_api::{
-    Key, Status, StatusResult,
+    ClusterLevel, Key, Status, StatusResult,
     resource::NAMESPACES,
     volume_operations::{
         OperationPhase, OperationRequest, OperationSource, OperationStatus, StartedOperation, StoredOperation,
@@ -32,8 +32,8 @@ pub struct VolumeService {
     pub(crate) backups: Arc<ClusterBackups>,
     /// It is missing or closed while this server does not lead.
     driver: Mutex<Option<mpsc::Sender<PendingQuery>>>,
-    /// The restores that wait for the connection of their client, by the keys of their operations.
-    awaiting_clients: watch::Sender<BTreeMap<Key, oneshot::Sender<WebSocket>>>,
+    /// The restores that wait for the connection of their client, by the keys of their operations and by their claims.
+    awaiting_clients: watch::Sender<BTreeMap<(Key, String), oneshot::Sender<WebSocket>>>,
 }
 
 pub(crate) type ReplySender = oneshot::Sender<Result<VolumeReply, OperationError>>;
@@ -50,12 +50,12 @@ impl VolumeService {
 
     /// Creates an operation for a user who is authorized for it, or says what it would do.
     pub(crate) async fn start(&self, user: &str, request: OperationRequest) -> StatusResult<StartedOperation> {
-        check_request(&request)?;
+        check_request(&request, self.backups.store.view().level())?;
         let OperationRequest { namespace, mut spec, dry_run } = request;
         spec.requested_by = user.to_owned();
         if dry_run {
             return match self.ask(VolumeQuery::DryRun { namespace, spec: Box::new(spec) }).await? {
-                VolumeReply::DryRun(message) => Ok(StartedOperation { name: String::new(), message }),
+                VolumeReply::DryRun(plan) => Ok(plan),
                 other => Err(Status::internal(format!("unexpected reply to a dry run: {other:?}"))),
             };
         }
@@ -74,7 +74,7 @@ impl VolumeService {
         }
 
         tracing::info!(user, namespace, name, claims = ?spec.claims, source = ?spec.source, "created a volume operation");
-        Ok(StartedOperation { name, message: String::new() })
+        Ok(StartedOperation { name, ..StartedOperation::default() })
     }
 
     /// Reads an operation with all acknowledged changes.
@@ -137,22 +137,23 @@ impl VolumeService {
     }
 
     /// Announces that a restore is ready for the connection of its client.
-    pub(crate) fn expect_client(&self, operation: Key) -> oneshot::Receiver<WebSocket> {
+    pub(crate) fn expect_client(&self, operation: Key, claim: &str) -> oneshot::Receiver<WebSocket> {
         let (sender, client) = oneshot::channel();
         self.awaiting_clients.send_modify(|restores| {
             restores.retain(|_, restore| !restore.is_closed());
-            restores.insert(operation, sender);
+            restores.insert((operation, claim.to_owned()), sender);
         });
         client
     }
 
     /// Waits until a restore expects its client, and returns where the connection goes. Only one client gets that.
-    pub(crate) async fn attach_client(&self, operation: &Key) -> oneshot::Sender<WebSocket> {
+    pub(crate) async fn attach_client(&self, operation: &Key, claim: &str) -> oneshot::Sender<WebSocket> {
+        let key = (operation.clone(), claim.to_owned());
         let mut changes = self.awaiting_clients.subscribe();
         loop {
             let mut found = None;
             self.awaiting_clients.send_if_modified(|restores| {
-                found = restores.remove(operation).filter(|restore| !restore.is_closed());
+                found = restores.remove(&key).filter(|restore| !restore.is_closed());
                 false
             });
             if let Some(restore) = found {
@@ -165,15 +166,16 @@ impl VolumeService {
     }
 }
 
-fn check_request(request: &OperationRequest) -> StatusResult<()> {
+fn check_request(request: &OperationRequest, level: ClusterLevel) -> StatusResult<()> {
     let spec = &request.spec;
-    let is_for_one_claim = matches!(spec.source, OperationSource::Client | OperationSource::Copy { .. });
-
     if request.namespace.is_empty() || spec.claims.is_empty() {
         return Err(Status::bad_request("a namespace and at least one PVC are required"));
     }
-    if is_for_one_claim && spec.claims.len() > 1 {
-        return Err(Status::bad_request(format!("this {} takes exactly one PVC", spec.noun())));
+    if matches!(spec.source, OperationSource::Copy { .. }) && spec.claims.len() > 1 {
+        return Err(Status::bad_request("this adoption takes exactly one PVC"));
+    }
+    if spec.source == OperationSource::Client && spec.claims.len() > 1 {
+        level.require(ClusterLevel::FIVE, "restoring several PVCs from a client").map_err(Status::bad_request)?;
     }
     if spec.repeats {
         return Err(Status::bad_request("only the leader creates standbys; annotate the PVC to ask for one"));

@@ -5,7 +5,7 @@ use copepod_api::{
     standby::{PlannedPromotion, PromotionRequest},
     volume_copies::{CopyQuery, CopyReport},
     volume_moves::{MoveRequest, PlannedMove},
-    volume_operations::OperationSpec,
+    volume_operations::{OperationSpec, StartedOperation},
 };
 
 use crate::{
@@ -79,7 +79,7 @@ pub enum VolumeQuery {
 pub enum VolumeReply {
     Moves(Vec<PlannedMove>),
     Promotions(Vec<PlannedPromotion>),
-    DryRun(String),
+    DryRun(StartedOperation),
     Copies(CopyReport),
     Deleted,
 }

@@ -6,7 +6,7 @@ use copepod_api::{
     persistent_volumes,
     resource::NODES,
     volume_copies::VolumeRecord,
-    volume_operations::OperationSource,
+    volume_operations::{OperationSource, StoredOperation},
     volume_state::{VolumeActivity, VolumeState},
 };
 use copepod_forecast::VolumeGroup;
@@ -60,7 +60,7 @@ pub fn check_free(
                 _ if other.spec.is_promotion() => VolumeActivity::Promoting,
                 _ => VolumeActivity::Restoring,
             }
-        } else if volume.as_ref().is_some_and(|volume| volume.key().name() == other.status.adopted_from) {
+        } else if volume.as_ref().is_some_and(|volume| takes_copy_of(&other, volume.key().name())) {
             VolumeActivity::Reserved
         } else {
             continue;
@@ -83,6 +83,11 @@ pub fn has_promotion(view: &View, claim: &Key) -> bool {
             && !operation.status.phase.has_ended()
             && operation.spec.claims.iter().any(|name| name == claim.name())
     })
+}
+
+fn takes_copy_of(operation: &StoredOperation, volume: &str) -> bool {
+    let mut siblings = operation.status.members.iter().filter_map(|member| member.sibling.as_ref());
+    operation.status.adopted_from == volume || siblings.any(|sibling| sibling.handle == volume)
 }
 
 fn busy(claim: &str, activity: VolumeActivity) -> OperationError {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
-    CollectMap, TypedObject,
+    ClusterLevel, CollectMap, TypedObject,
     k8s_openapi::api::core::v1::PersistentVolume,
     persistent_volumes,
     resource::NODES,
@@ -13,6 +13,7 @@ use copepod_api::{
     volume_state::VolumeMarks,
 };
 use copepod_controllers::storage::local::snapshots::{self, SNAPSHOT_CONTENTS};
+use copepod_forecast::groups_among;
 use copepod_store::View;
 
 use crate::{
@@ -64,7 +65,7 @@ impl CopyInventory {
         VolumeCopies { copies, silent: self.silent() }
     }
 
-    pub fn report(&self, view: &View, without: &[String]) -> CopyReport {
+    pub fn report(&self, view: &View, query: &CopyQuery) -> CopyReport {
         let (users, by_volume) = (CopyUsers::of(view), self.by_volume());
         let silent =
             self.0.iter().filter_map(|(node, answer)| Some((node.clone(), answer.as_ref().err()?.to_string())));
@@ -78,12 +79,18 @@ impl CopyInventory {
         }
         for volume in users.volumes.values() {
             let Some(record) = VolumeRecord::of(volume) else { continue };
-            let standing = by_volume.verdict(view, &record, without).standing();
+            let standing = by_volume.verdict(view, &record, &query.without).standing();
             report.volumes.insert(volume.key().name().to_owned(), standing);
             if report.silent.contains_key(record.node) {
                 let (node, handle) = (record.node.to_owned(), record.handle.to_owned());
                 let unseen = users.describe(&StoredCopy { node, handle, ..StoredCopy::default() });
                 report.copies.push(ListedCopy { generation: record.generation, ..unseen });
+            }
+        }
+
+        for (namespace, claims) in query.grouped.iter().filter(|_| view.level() >= ClusterLevel::FIVE) {
+            for group in groups_among(view, namespace, claims) {
+                report.groups.push(group.iter().map(|claim| format!("{namespace}/{claim}")).collect());
             }
         }
         report

@@ -4,8 +4,8 @@
 //! |---|---|---|---|---|---|
 //! | live | passes while the pods run | evict the pods | the last pass | point the PVs, retire the source | watch the pods |
 //! | standby | | | | point the PVs, end the pods, promote | |
-//! | copy | | delete the pods | | adopt, point the PV | |
-//! | backup | send all but the end | | | send the end, point the PVs | |
+//! | copy | | delete the pods | | adopt, point the PVs | |
+//! | backup | stage the files while the pods run | delete the pods | | install the files, point the PVs | watch the pods |
 //!
 //! Three rules keep the data safe:
 //!
@@ -18,10 +18,11 @@
 
 mod adoption;
 mod arrival;
+mod groups;
 mod moving;
+mod pods;
 mod promotion;
 mod restore;
-mod splits;
 mod step;
 #[cfg(test)]
 mod tests;
@@ -30,7 +31,9 @@ use std::time::Duration;
 
 use copepod_api::{
     resource::PODS,
-    volume_operations::{OperationMetadata, OperationPhase, OperationSource, OperationSpec, StoredOperation},
+    volume_operations::{
+        OperationMetadata, OperationPhase, OperationSource, OperationSpec, StartedOperation, StoredOperation,
+    },
 };
 
 use self::step::OperationStep;
@@ -48,7 +51,11 @@ const PENDING_TIMEOUT: Duration = Duration::from_hours(1);
 
 /// Decides the next step of an operation.
 pub fn next(turn: &mut Turn<'_>, operation: &StoredOperation) {
+    if pods::recreate(turn, operation) {
+        return;
+    }
     if operation.status.phase.has_ended() {
+        restore::drop_staged(turn, operation);
         if turn.has_lasted("retention", RETENTION) {
             turn.submit([delete_operation(operation)]);
         }
@@ -67,17 +74,18 @@ pub fn next(turn: &mut Turn<'_>, operation: &StoredOperation) {
 }
 
 /// Decides the first step of an operation that is not stored, and describes it instead of committing it.
-pub fn dry_run(turn: &mut Turn<'_>, namespace: &str, spec: &OperationSpec) -> TaskResult<String> {
+pub fn dry_run(turn: &mut Turn<'_>, namespace: &str, spec: &OperationSpec) -> TaskResult<StartedOperation> {
     let metadata = OperationMetadata { namespace: namespace.to_owned(), ..OperationMetadata::default() };
     let operation = StoredOperation { metadata, spec: spec.clone(), ..StoredOperation::default() };
     let mut step = OperationStep::new(turn, &operation);
     advance(&mut step)?;
 
+    let pods = restore::restarted_pods(&step);
     let status = step.status;
     let outcome = match &spec.source {
         _ if status.phase.has_ended() => status.message,
         OperationSource::Live => format!("would be moved from {} to {}", status.from, status.to),
-        OperationSource::Copy { id } => format!("would adopt copy {id} on {}", status.to),
+        OperationSource::Copy { id } => format!("would adopt {}", adoption::outcome(id, &status)),
         _ if spec.is_promotion() => format!("would be promoted on {}", status.to),
         _ if status.to.is_empty() => "would be restored once its PVC is bound".to_owned(),
         _ if status.members.iter().all(|member| member.volume.is_empty()) => {
@@ -85,7 +93,11 @@ pub fn dry_run(turn: &mut Turn<'_>, namespace: &str, spec: &OperationSpec) -> Ta
         }
         _ => format!("would be {}", restore::outcome(spec, &status.to)),
     };
-    Ok([vec![outcome], status.notes].concat().join("\n  "))
+
+    let condition = if spec.consent.in_use { "" } else { ", which requires --in-use or a confirmation" };
+    let restarts = pods.iter().map(|pod| format!("pod {pod} would be restarted{condition}")).collect();
+    let message = [vec![outcome], restarts, status.notes.clone()].concat().join("\n  ");
+    Ok(StartedOperation { name: String::new(), message, pods, warnings: status.notes })
 }
 
 fn advance(step: &mut OperationStep<'_, '_>) -> TaskResult<()> {

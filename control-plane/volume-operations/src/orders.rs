@@ -15,7 +15,8 @@ use copepod_forecast::{VolumeGroup, local_place};
 pub enum VolumeOrder {
     /// Lists all copies of a node. The answer is `Copies`.
     List { node: String, sizes: bool },
-    /// The answer is `Generation` for `Stamp`, `Adopt` and `Promote`, `Standbys` for `Standbys`, and otherwise `Done`.
+    /// The answer is `Generation` for `Stamp`, `Adopt`, `InstallStaged` and `Promote`, `Standbys` for `Standbys`, and
+    /// otherwise `Done`.
     Copy { node: String, order: CopyOrder },
     /// Measures volumes. The answer is `Space` with their sum.
     Measure { node: String, handles: Vec<String> },
@@ -31,7 +32,8 @@ pub enum VolumeOrder {
     /// Updates standbys once. The answer is `Round`, also if the round fails after it has begun.
     Round { route: TransferRoute, members: Vec<StandbyMember>, is_first: bool, is_last: bool },
     /// Sends a backup to a node, and reports `Filled`. Only after `Finish` does the node replace the volume's files. The
-    /// answer is `Restored`. With `discards`, it reports `Filled` before it sends anything.
+    /// answer is `Restored`. With `discards`, it reports `Filled` before it sends anything. With `stages`, it ends
+    /// without `Finish`, and the volume stays as it is.
     Restore(RestoreOrder),
     /// Finds, for each group of PV names, the newest backup with a good copy of all of them; or only the backup `id`. The
     /// answer is `Backups`, in the order of the groups.
@@ -67,6 +69,10 @@ pub struct RestoreOrder {
     pub overwrite: bool,
     pub in_use: bool,
     pub discards: bool,
+    /// The node keeps the files aside for `CopyOrder::InstallStaged`. In a check, the node says whether it can.
+    pub stages: bool,
+    /// The client sends other claims first, and says when it has reached this one.
+    pub is_queued: bool,
     /// The node only says whether it would accept the restore. No data is read, and the answer comes without `Finish`.
     pub check: bool,
 }
@@ -97,6 +103,8 @@ pub struct RoundOutcome {
 pub struct RestoreReceipt {
     pub node: String,
     pub notes: Vec<String>,
+    /// Whether the node has staged the files, or would.
+    pub stages: bool,
 }
 
 /// A backup with a good copy of each volume of a group.
@@ -180,6 +188,13 @@ impl TransferRoute {
 }
 
 impl OrderFailure {
+    /// Adds to the message which claim has failed.
+    pub fn of_claim(mut self, claim: &str) -> OrderFailure {
+        let (Self::Unreachable(why) | Self::Interrupted(why) | Self::Unsupported(why) | Self::Refused(why)) = &mut self;
+        *why = format!("PVC {claim}: {why}");
+        self
+    }
+
     /// Returns whether the node has not answered, so that it is worth asking again.
     pub fn is_transient(&self) -> bool {
         matches!(self, OrderFailure::Unreachable(_) | OrderFailure::Interrupted(_))

@@ -46,7 +46,7 @@ pub fn plan_promotions(turn: &mut Turn<'_>, request: &PromotionRequest) -> TaskR
         }
     };
 
-    let inventory = CopyInventory::of_all(turn, &CopyQuery { sizes: false, without: vec![from.clone()] });
+    let inventory = CopyInventory::of_all(turn, &CopyQuery { without: vec![from.clone()], ..CopyQuery::default() });
     let (is_running, inventory) = answers(turn, &from).zip(inventory).ok_or(Halt::Waiting)?;
     if request.node.is_some() && !request.standbys_only {
         groups.extend(groups_gone_to(view, &from, &inventory));

@@ -126,7 +126,7 @@ fn answer(turn: &mut Turn<'_>, query: &VolumeQuery) -> TaskResult<VolumeReply> {
         VolumeQuery::DryRun { namespace, spec } => operation::dry_run(turn, namespace, spec).map(VolumeReply::DryRun),
         VolumeQuery::Copies(query) => {
             let inventory = CopyInventory::of_all(turn, query).ok_or(Halt::Waiting)?;
-            Ok(VolumeReply::Copies(inventory.report(turn.view, &query.without)))
+            Ok(VolumeReply::Copies(inventory.report(turn.view, query)))
         }
         VolumeQuery::DeleteCopy(id) => upkeep::delete_copy(turn, id).map(|()| VolumeReply::Deleted),
     }

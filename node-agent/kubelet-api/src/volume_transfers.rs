@@ -4,13 +4,14 @@ mod backup;
 mod hooks;
 mod moves;
 mod orders;
+mod restore;
 mod restore_room;
 mod sequence;
 mod standbys;
 
 use std::{
     io,
-    path::{Path, PathBuf},
+    path::PathBuf,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -18,8 +19,8 @@ use std::{
 use bytes::Bytes;
 use copepod_api::{Status, persistent_volumes};
 use copepod_archive::{
-    ArchiveRecord, FREE_SPACE_ADVICE, NodeGreeting, NodeRoom, ProgressCheck, RestoreGreeting, RestoreOptions,
-    TreeExtractor, VolumeLink, VolumeOperation, VolumePlace, VolumeTransfer,
+    ArchiveRecord, FREE_SPACE_ADVICE, NodeGreeting, NodeRoom, ProgressCheck, VolumeLink, VolumeOperation, VolumePlace,
+    VolumeTransfer,
 };
 use copepod_base::task;
 use copepod_cluster_client::EventRecorder;
@@ -37,7 +38,6 @@ use tonic::Streaming;
 
 use self::{
     backup::VolumeBackup,
-    restore_room::RestoreRoom,
     sequence::{OrderSequence, OrderTicket},
 };
 use crate::frames::TunnelSender;
@@ -213,7 +213,7 @@ fn carry_out(
         wait_for_claim(transfers, &request.namespace, &request.claim, check)?;
         admit()?;
     }
-    restore(transfers, request, options, link, admit)
+    restore::receive(transfers, request, options, link, admit)
 }
 
 /// Waits for a limited time until a claim is not locked. When a leader repeats an order, the first attempt may not have
@@ -230,80 +230,6 @@ fn wait_for_claim(
         check()?;
     }
     Ok(())
-}
-
-fn restore(
-    transfers: &VolumeTransfers,
-    request: &VolumeTransfer,
-    options: &RestoreOptions,
-    link: &mut VolumeLink,
-    admit: ProgressCheck<'_>,
-) -> io::Result<()> {
-    let storage = &transfers.storage;
-    let handle = if let VolumePlace::Local { handle } = &request.place { Some(handle.as_str()) } else { None };
-    let asked = options;
-
-    // An obsolete copy is set aside whole, and is no reason to refuse. It may have writes that exist nowhere else.
-    let is_obsolete = handle.is_some_and(|handle| storage.is_superseded(handle));
-    let discards = asked.discards && asked.overwrite && !is_obsolete;
-    let options = &RestoreOptions { overwrite: asked.overwrite || is_obsolete, discards, ..asked.clone() };
-    let root = root_of(transfers, &request.place)?;
-    let lock = (!options.check).then(|| transfers.storage.lock(&request.namespace, &request.claim)).transpose()?;
-    check_restore(transfers, request, options, &root)?;
-
-    let room = RestoreRoom::measure(transfers, handle, &root, options)?;
-    room.check(asked.overwrite && !is_obsolete)?;
-    let greeting =
-        RestoreGreeting { node: transfers.node.name.clone(), discards: asked.discards, growth: room.growth() };
-    if options.check {
-        return link.send_document(&greeting);
-    }
-    let claim = room.claim()?;
-    link.send_document(&greeting)?;
-
-    let mut write = |directory: &Path| {
-        // A later order may have begun during the wait for the directory.
-        admit()?;
-
-        // The client sends the first record only after it has marked the PVC, so that its pods wait.
-        let extractor = copepod_archive::receive_tree(link, &claim, || {
-            std::fs::create_dir_all(directory)?;
-            if discards {
-                check_restore(transfers, request, options, &root)?;
-                tracing::warn!(
-                    namespace = request.namespace,
-                    claim = request.claim,
-                    "discarding the files of a volume"
-                );
-                match handle.filter(|_| directory != root) {
-                    Some(handle) => storage.discard(handle)?,
-                    None => copepod_archive::empty_directory(&root)?,
-                }
-            }
-            TreeExtractor::begin(directory)
-        })?;
-        // A pod that had the volume before the lock was taken may have started meanwhile.
-        check_restore(transfers, request, options, &root)?;
-        extractor.commit()
-    };
-    let keeps_files = handle.is_some()
-        && !is_obsolete
-        && !discards
-        && copepod_archive::is_vacant(&root).is_ok_and(|is_vacant| !is_vacant);
-    let mut totals = match handle {
-        Some(handle) => storage.restore_into(handle, options, write)?,
-        None => write(&root)?,
-    };
-    if keeps_files {
-        totals.n_notes += 1;
-        totals.notes.push(
-            "its previous files are kept for a day; a cluster administrator can find them with `copepod volume list`"
-                .to_owned(),
-        );
-    }
-    drop(lock);
-    tracing::info!(namespace = request.namespace, claim = request.claim, totals.n_bytes, "restored a volume");
-    link.send_document(&totals)
 }
 
 fn root_of(transfers: &VolumeTransfers, place: &VolumePlace) -> io::Result<PathBuf> {
@@ -326,43 +252,6 @@ fn root_of(transfers: &VolumeTransfers, place: &VolumePlace) -> io::Result<PathB
     }
 }
 
-fn check_restore(
-    transfers: &VolumeTransfers,
-    request: &VolumeTransfer,
-    options: &RestoreOptions,
-    root: &Path,
-) -> io::Result<()> {
-    // A pod that has run before a reboot, and now waits for its lost or outdated volume, must not block the restore.
-    let is_using = |user: &&PodView| user.has_volumes && root.exists() || user.runs.values().any(|run| run.running);
-    let users = users_of(transfers, &request.namespace, &[&request.claim]);
-    let is_local = matches!(request.place, VolumePlace::Local { .. });
-    if let Some(user) = users.iter().find(is_using) {
-        check_beside_pod(&request.namespace, &user.pod.name, options, is_local && !root.exists())?;
-    }
-    if let Ok(root) = root.canonicalize() {
-        if transfers.node.data_dir.canonicalize()?.starts_with(&root) {
-            return Err(io::Error::other(format!("{} contains the agent's data directory", root.display())));
-        }
-        if let Some(mount) = copepod_volumes::mounts_below(&root)?.iter().find(|mount| **mount != root) {
-            return Err(io::Error::other(format!("something is mounted at {}; unmount it first", mount.display())));
-        }
-    }
-    copepod_archive::check_overwrite(root, options)
-}
-
-/// Whether a volume may be restored while this pod uses it.
-fn check_beside_pod(namespace: &str, pod: &str, options: &RestoreOptions, is_lost: bool) -> io::Result<()> {
-    // A pod keeps the directory that it has lost, and would not see the restored one.
-    if options.in_use && (options.check || !is_lost) {
-        return Ok(());
-    }
-    let way_out = match is_lost {
-        true => format!("run `copepod delete pod {pod} -n {namespace}`, and restore again"),
-        false => "stop the pod first, or pass --in-use if it does not touch the files".to_owned(),
-    };
-    Err(io::Error::other(format!("pod {pod} is using it: {way_out}")))
-}
-
 /// The pods of which a container runs, or has run and may run again. One that waits for its volumes is none.
 fn users_of(transfers: &VolumeTransfers, namespace: &str, claims: &[&str]) -> Vec<PodView> {
     let is_user = |view: &PodView| {
@@ -376,22 +265,4 @@ fn users_of(transfers: &VolumeTransfers, namespace: &str, claims: &[&str]) -> Ve
 
 fn cgroups_of(transfers: &VolumeTransfers, pods: &[PodView]) -> Vec<String> {
     pods.iter().map(|view| cgroup_parent(&transfers.node.cgroup, &view.spec)).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_volume_is_restored_under_its_pod_only_on_request_and_only_if_the_pod_would_see_the_files() {
-        let refusal = |in_use: bool, is_lost: bool| {
-            let options = RestoreOptions { in_use, ..RestoreOptions::default() };
-            check_beside_pod("shop", "db-0", &options, is_lost).err().map(|error| error.to_string())
-        };
-        assert_eq!(refusal(true, false), None);
-        assert!(refusal(false, false).unwrap().contains("pass --in-use"));
-        for in_use in [false, true] {
-            assert!(refusal(in_use, true).unwrap().contains("`copepod delete pod db-0 -n shop`"));
-        }
-    }
 }

@@ -11,6 +11,7 @@ pub mod quota;
 mod restores;
 pub mod rounds;
 mod sent_passes;
+mod staged;
 mod standbys;
 
 use std::{

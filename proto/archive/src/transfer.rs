@@ -89,6 +89,9 @@ pub struct RestoreGreeting {
     /// Whether the node will do what `RestoreOptions::discards` asks. Older agents and leaders drop that field.
     #[serde(default)]
     pub discards: bool,
+    /// Whether the node will do what `RestoreOptions::staged_for` asks.
+    #[serde(default)]
+    pub stages: bool,
     /// How much more of the node's own disk is in use after the restore. `None` for a volume on another file system.
     #[serde(default)]
     pub growth: Option<DiskSpace>,
@@ -207,6 +210,10 @@ pub struct RestoreOptions {
     /// The generation of the restored copy of a local volume. The server sets it.
     #[serde(default)]
     pub generation: u64,
+    /// The name of an operation. If the node can, it leaves the volume alone, and keeps the files aside until that
+    /// operation has them installed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub staged_for: Option<String>,
 }
 
 impl RestoreOptions {

@@ -27,6 +27,12 @@ pub enum VolumeInvariant {
     LastCopyKept,
     /// No order fills a disk beyond its eviction threshold.
     RoomKept,
+    /// A pod gets all of its volumes from the same moment, unless a user was warned that an operation leaves one out.
+    SameMoment,
+    /// No restore replaces the files of a running pod.
+    NoSwitchUnderPod,
+    /// A restore that can stage its files transfers nothing after it has stopped the pods.
+    ShortDowntime,
     /// Once the faults end, every operation ends, and the workload runs unless it waits for a person.
     Liveness,
 }
@@ -46,6 +52,12 @@ pub enum VolumeMutation {
     MeasureNothing,
     /// Transfers are never told to finish.
     ForgetFinish,
+    /// A restore gives the second volume its new generation, but leaves its files.
+    SkipSecondVolume,
+    /// The leader removes pods without waiting, and a restore does not look for them on the node.
+    OverlookPods,
+    /// Nodes claim that they cannot stage files.
+    NeverStage,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -78,13 +90,16 @@ impl VolumeInvariant {
 
 impl VolumeMutation {
     /// Each bug, with the invariant that has to find it.
-    pub const ALL: [(VolumeMutation, VolumeInvariant); 6] = [
+    pub const ALL: [(VolumeMutation, VolumeInvariant); 9] = [
         (VolumeMutation::ForceDeletion, VolumeInvariant::OneWriter),
         (VolumeMutation::SkipLastPass, VolumeInvariant::NoLostWrite),
         (VolumeMutation::OldestBackup, VolumeInvariant::NewestSource),
         (VolumeMutation::RetireAll, VolumeInvariant::LastCopyKept),
         (VolumeMutation::MeasureNothing, VolumeInvariant::RoomKept),
         (VolumeMutation::ForgetFinish, VolumeInvariant::Liveness),
+        (VolumeMutation::SkipSecondVolume, VolumeInvariant::SameMoment),
+        (VolumeMutation::OverlookPods, VolumeInvariant::NoSwitchUnderPod),
+        (VolumeMutation::NeverStage, VolumeInvariant::ShortDowntime),
     ];
 }
 

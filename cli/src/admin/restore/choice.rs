@@ -125,6 +125,7 @@ impl OpenedBackup {
 }
 
 pub(super) struct ClaimSource {
+    pub id: String,
     /// Its id and time.
     pub backup: String,
     pub taken: Timestamp,
@@ -285,7 +286,7 @@ impl ClaimSource {
             notes.push(format!("an earlier PVC had this name; for its data use --id {}", predecessor.backup.id));
         }
         let backup = format!("backup {}, taken {}", chosen.backup.id, rfc3339(chosen.taken()));
-        ClaimSource { backup, taken: chosen.taken(), mark: chosen.mark(), notes, earlier }
+        ClaimSource { id: chosen.backup.id.clone(), backup, taken: chosen.taken(), mark: chosen.mark(), notes, earlier }
     }
 }
 

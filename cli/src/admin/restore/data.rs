@@ -16,19 +16,20 @@ use copepod_api::{
     volume_copies::{CopyQuery, CopyReport, CopyState, ListedCopy, VolumeStanding},
     volume_state::{ClaimMarks, VolumeMarks},
 };
-use copepod_backup::{BackupReader, ClusterLineage, ObjectSource, SavedVolume};
+use copepod_backup::{ClusterLineage, ObjectSource, SavedVolume};
 use copepod_client::{
     error::{CliError, CliResult, ErrorContext},
-    volume_copies, volume_operations,
+    volume_copies,
 };
 use serde_json::Value;
 
 use super::{
+    batch::{RestoreBatch, VolumePlan},
     choice::{BackupChoice, OpenedBackup, RestoreScope},
     deleted::{self, FormerClaim},
     images::ImageRestore,
     lost_nodes::{self, LostNodes},
-    outcomes::{VolumeOutcome, each_volume, first_error},
+    outcomes::{check_saved, first_error},
     overwrites,
     sizes::VolumeSizes,
     survivors, terminating,
@@ -84,42 +85,14 @@ impl DataRestore {
         self.read_sizes(&mut backup)?;
         let deleted = self.deleted_claims(&mut backup, &lineage)?;
         self.confirm_overwrites(&backup, &deleted)?;
-        self.check_none_busy(&selected, &deleted)?;
         let (lost, consent) = self.give_up_nodes(&mut backup, &deleted)?;
         // Pods whose volumes come back should find their images, but a file has those last.
         let images_first = backup.is_repository.then(|| self.restore_images(&mut backup));
-        let storage = self.storage()?;
-        let is_chosen = |saved: &SavedVolume| {
-            let label = saved.label();
-            let is_named = self.lost_nodes.is_empty() && saved.is_selected_by(&self.selector);
-            let is_gone = saved.failure.is_some() && deleted.contains_key(&label);
-            lost.has(&label) || is_named && !lost.has_settled(&label) && !is_gone
-        };
-        let newer = deleted::newer_copies(&storage.spare_copies, &backup.sources);
-        let taken: BTreeMap<String, Timestamp> =
-            backup.sources.iter().map(|(label, source)| (label.clone(), source.taken)).collect();
-        let mut restored = Vec::new();
-        let volumes = each_volume(&mut backup, &is_chosen, &mut |reader, saved| {
-            let newer = newer.get(&saved.label());
-            if let Some(why) = deleted.get(&saved.label()) {
-                let adoption = newer.map(|newer| format!("\n  {newer}")).unwrap_or_default();
-                return Ok(VolumeOutcome::Skipped(format!("{why}; {}{adoption}", self.way_back(saved))));
-            }
-            if let Some(taken) = taken.get(&saved.label()).filter(|_| !lost.has(&saved.label())) {
-                self.check_no_survivor(saved, *taken, &storage)?;
-            }
-            if let Some(newer) = newer {
-                eprintln!("warning: {}: {newer}", saved.label());
-            }
-            let outcome = match lost.has(&saved.label()) {
-                true => lost.restore(&self.volumes, reader, saved).map(was_restored)?,
-                false => self.restore_volume(reader, saved, &storage)?,
-            };
-            if matches!(outcome, VolumeOutcome::Restored(..)) {
-                restored.push(self.volumes.target(saved).label());
-            }
-            Ok(outcome)
-        });
+        let storage = self.storage(&selected)?;
+        let planned = self.plan_volumes(&backup, &storage, &lost, &deleted);
+        let mut batch = RestoreBatch::new(&self.volumes, planned, &storage.copies.groups);
+        batch.confirm(&backup, self.is_confirmed)?;
+        let volumes = batch.run(&mut backup);
         let images = images_first.unwrap_or_else(|| self.restore_images(&mut backup));
         let found = match &images {
             Ok(0) if self.lost_nodes.is_empty() && lost.is_empty() => backup.check_has_claims(&self.selector),
@@ -128,7 +101,7 @@ impl DataRestore {
         let is_saved = |label: &str| !deleted.contains_key(label) && selected.iter().any(|it| it.label() == label);
         let unsaved = self.check_unsaved(&storage, &|label| is_saved(label) || lost.has_settled(label));
         self.print_next_steps(&storage)?;
-        let kept = self.check_kept(&restored, &storage);
+        let kept = self.check_kept(&batch.restored, &storage);
         first_error([consent.and_then(|()| lost.check_none_left()), volumes, kept, images.map(drop), unsaved, found])
     }
 
@@ -141,24 +114,44 @@ impl DataRestore {
         overwrites::check_unambiguous(&self.selector, &claims)
     }
 
-    /// Fails if a PVC that would be overwritten is busy. Overwriting only the others would mix data of different times.
-    fn check_none_busy(&self, selected: &[SavedVolume], deleted: &BTreeMap<String, &str>) -> CliResult {
-        let VolumeRestore { cluster, options, .. } = &self.volumes;
-        if !self.volumes.has_operations || !options.overwrite || options.check || !self.lost_nodes.is_empty() {
-            return Ok(());
-        }
+    /// Decides about each chosen volume before any is restored, because those of a group share one operation.
+    fn plan_volumes(
+        &self,
+        backup: &OpenedBackup,
+        storage: &ClusterStorage,
+        lost: &LostNodes,
+        deleted: &BTreeMap<String, &str>,
+    ) -> Vec<(SavedVolume, VolumePlan)> {
+        let newer = deleted::newer_copies(&storage.spare_copies, &backup.sources);
+        let failure_of = |saved: &SavedVolume| {
+            saved.failure.clone().or_else(|| self.volumes.sizes.get()?.failures.get(&saved.label()).cloned())
+        };
+        let plan = |saved: &SavedVolume| {
+            let label = saved.label();
+            check_saved(failure_of(saved).as_ref())?;
 
-        let mut targets = BTreeMap::<String, Vec<String>>::new();
-        for saved in selected.iter().filter(|saved| saved.failure.is_none() && !deleted.contains_key(&saved.label())) {
-            let target = self.volumes.target(saved);
-            targets.entry(target.namespace).or_default().push(target.name);
-        }
+            let newer = newer.get(&label);
+            if let Some(why) = deleted.get(&label) {
+                let adoption = newer.map(|newer| format!("\n  {newer}")).unwrap_or_default();
+                return Ok(VolumePlan::Skip(format!("{why}; {}{adoption}", self.way_back(saved))));
+            }
+            if let Some(source) = backup.sources.get(&label).filter(|_| !lost.has(&label)) {
+                self.check_no_survivor(saved, source.taken, storage)?;
+            }
+            if let Some(newer) = newer {
+                eprintln!("warning: {label}: {newer}");
+            }
+            if lost.has(&label) { lost.plan_volume(&self.volumes, saved) } else { self.plan_volume(saved, storage) }
+        };
 
-        for (namespace, claims) in &targets {
-            let operations = cluster.runtime.block_on(volume_operations::unfinished(&cluster.client, namespace))?;
-            overwrites::check_free(namespace, claims, &operations)?;
-        }
-        Ok(())
+        let is_chosen = |saved: &SavedVolume| {
+            let label = saved.label();
+            let is_named = self.lost_nodes.is_empty() && saved.is_selected_by(&self.selector);
+            let is_gone = failure_of(saved).is_some() && deleted.contains_key(&label);
+            lost.has(&label) || is_named && !lost.has_settled(&label) && !is_gone
+        };
+        let chosen = backup.reader.claims().into_iter().filter(is_chosen);
+        chosen.map(|saved| (saved.clone(), plan(&saved).unwrap_or_else(VolumePlan::Refuse))).collect()
     }
 
     /// Lists the volumes whose files will be replaced, and asks. Lost nodes have their own list and question.
@@ -252,9 +245,14 @@ impl DataRestore {
         Ok(objects.into_iter().map(|object| (label(&object), object)).collect())
     }
 
-    fn storage(&self) -> CliResult<ClusterStorage> {
+    fn storage(&self, selected: &[SavedVolume]) -> CliResult<ClusterStorage> {
+        let mut query = CopyQuery::default();
+        for target in selected.iter().map(|saved| self.volumes.target(saved)) {
+            query.grouped.entry(target.namespace).or_default().push(target.name);
+        }
+
         let cluster = &self.volumes.cluster;
-        let copies = cluster.runtime.block_on(volume_copies::report(&cluster.client, &CopyQuery::default()))?;
+        let copies = cluster.runtime.block_on(volume_copies::report(&cluster.client, &query))?;
         let copies = copies.unwrap_or_default();
         let spare = copies.copies.iter().filter(|copy| !copy.is_empty).filter(|copy| match copy.state {
             CopyState::Deleted => true,
@@ -351,24 +349,20 @@ impl DataRestore {
         if self.is_by_need() { images.restore_all(&mut *backup.reader, &self.selector) } else { Ok(0) }
     }
 
-    fn restore_volume(
-        &self,
-        reader: &mut dyn BackupReader,
-        saved: &SavedVolume,
-        storage: &ClusterStorage,
-    ) -> io::Result<VolumeOutcome> {
+    fn plan_volume(&self, saved: &SavedVolume, storage: &ClusterStorage) -> io::Result<VolumePlan> {
+        let restore = || Ok(VolumePlan::Restore(Box::new(self.volumes.spec(saved)?)));
         let claim = storage.claims.get(&saved.label()).filter(|claim| {
             self.is_by_need()
                 && !self.volumes.options.overwrite
                 && claim["status"]["phase"] == "Bound"
                 && !ClaimMarks::of(*claim).is_restoring()
         });
-        let Some(claim) = claim else { return self.volumes.restore(reader, saved).map(was_restored) };
+        let Some(claim) = claim else { return restore() };
         let spec = &storage.volume_of(claim)["spec"];
         let is_on_node =
             spec["csi"]["driver"] == LOCAL_PROVISIONER || spec["hostPath"].is_object() || spec["local"].is_object();
         let why = match storage.standing_of(claim) {
-            Some(VolumeStanding::Lost) => return self.volumes.restore(reader, saved).map(was_restored),
+            Some(VolumeStanding::Lost) => return restore(),
             Some(VolumeStanding::Awaited { nodes }) => return Err(io::Error::other(lost_nodes::awaited(nodes))),
             Some(VolumeStanding::Elsewhere { node, .. }) => format!("node {node} has a newer copy"),
             _ if !is_on_node && !self.volumes.options.in_use => {
@@ -376,14 +370,13 @@ impl DataRestore {
             }
             _ if self.volumes.has_files(saved, claim)? => "its volume is intact".to_owned(),
             _ => match self.volumes.check_accepts(saved, claim) {
-                Ok(()) => return self.volumes.restore(reader, saved).map(was_restored),
-                Err(refusal) if copepod_backup::check_volume(reader)?.n_entries > 0 => return Err(refusal),
-                Err(_) => return Ok(VolumeOutcome::Skipped("it is empty, and so is its backup".to_owned())),
+                Err(refusal) if saved.totals.n_entries == 0 => return Ok(VolumePlan::RefuseUnlessEmpty(refusal)),
+                _ => return restore(),
             },
         };
         match self.volumes.options.check {
-            true => Ok(VolumeOutcome::Read(copepod_backup::check_volume(reader)?, format!("would be skipped: {why}"))),
-            false => Ok(VolumeOutcome::Skipped(why)),
+            true => Ok(VolumePlan::Verify(format!("would be skipped: {why}"))),
+            false => Ok(VolumePlan::Skip(why)),
         }
     }
 
@@ -430,8 +423,4 @@ impl DataRestore {
         }
         Ok(())
     }
-}
-
-fn was_restored((totals, outcome): (copepod_archive::TreeTotals, String)) -> VolumeOutcome {
-    VolumeOutcome::Restored(totals, outcome)
 }

@@ -17,8 +17,8 @@ use copepod_api::{
     volume_copies::{CopyQuery, CopyReport, CopyState, VolumeStanding},
     volume_state::{ClaimMarks, VolumeMarks},
 };
-use copepod_archive::{MoveRequest, TreeTotals};
-use copepod_backup::{BackupReader, SavedVolume};
+use copepod_archive::MoveRequest;
+use copepod_backup::SavedVolume;
 use copepod_client::{
     error::{CliError, CliResult},
     output::plain,
@@ -30,7 +30,7 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use kube_core::params::DeleteParams;
 use serde_json::Value;
 
-use super::{choice::OpenedBackup, direct::DirectRestore, volumes::VolumeRestore};
+use super::{batch::VolumePlan, choice::OpenedBackup, direct::DirectRestore, volumes::VolumeRestore};
 
 /// For so long after a restored server has started, a node that is well may still be looking for it.
 const RECONNECT_MAX: Duration = Duration::from_secs(10);
@@ -142,7 +142,7 @@ impl LostNodes {
         let claims = backup.reader.claims().into_iter().filter(|saved| saved.failure.is_none());
         let saved: BTreeMap<String, SavedVolume> = claims.map(|saved| (saved.label(), saved)).collect();
         let taken = if backup.is_repository { None } else { Some(backup.state()?.summary.taken) };
-        let query = CopyQuery { sizes: false, without: self.names.clone() };
+        let query = CopyQuery { without: self.names.clone(), ..CopyQuery::default() };
         let copies = runtime.block_on(volume_copies::report(client, &query))?.unwrap_or_default();
         let lost = Some(saved.iter().map(|(label, saved)| (label.clone(), restore.size_of(saved))).collect());
         let request =
@@ -258,20 +258,14 @@ impl LostNodes {
         self.settled.contains(label)
     }
 
-    pub fn restore(
-        &self,
-        restore: &VolumeRestore,
-        backup: &mut dyn BackupReader,
-        saved: &SavedVolume,
-    ) -> io::Result<(TreeTotals, String)> {
+    /// Returns how to restore a PVC that `has` accepts. With a leader of 0.3.0, this also points its PV to the new node.
+    pub fn plan_volume(&self, restore: &VolumeRestore, saved: &SavedVolume) -> io::Result<VolumePlan> {
         let volume = &self.volumes[&saved.label()];
         if restore.options.check {
-            return Ok((copepod_backup::check_volume(backup)?, format!("would be restored on node {}", volume.node)));
+            return Ok(VolumePlan::Verify(format!("would be restored on node {}", volume.node)));
         }
-
         if !restore.has_operations {
             DirectRestore { restore, target: saved }.relocate(&volume.name, &volume.lost_node, &volume.node)?;
-            return restore.restore(backup, saved);
         }
 
         let mut spec = restore.spec(saved)?;
@@ -280,7 +274,7 @@ impl LostNodes {
         if volume.current_node != volume.node {
             spec.consent.gives_up_node = Some(volume.current_node.clone());
         }
-        restore.run(backup, saved, &spec)
+        Ok(VolumePlan::Restore(Box::new(spec)))
     }
 
     pub fn check_none_left(&self) -> CliResult {

@@ -13,12 +13,15 @@ use copepod_backup::{BackupReader, SavedVolume};
 #[derive(Default)]
 pub struct VolumeSizes {
     found: BTreeMap<String, io::Result<DiskSpace>>,
+    /// Why the backup has no data of a PVC. A file's list of claims does not say that.
+    pub failures: BTreeMap<String, String>,
 }
 
 impl VolumeSizes {
     /// Reads the selected volumes. With `verifies`, a volume has a size only if it is a good copy.
     pub fn read(backup: &mut dyn BackupReader, selector: &ClaimSelector, verifies: bool) -> VolumeSizes {
         let mut found = BTreeMap::new();
+        let mut failures = BTreeMap::new();
         let mut n_left = backup.claims().iter().filter(|saved| saved.is_selected_by(selector)).count();
 
         // If the backup is damaged between two volumes, the restore reports that when it gets there.
@@ -29,10 +32,11 @@ impl VolumeSizes {
                 continue;
             }
             n_left -= 1;
+            failures.extend(saved.failure.clone().map(|why| (saved.label(), why)));
             let size = if verifies { verified_size(backup) } else { copepod_backup::measure_volume(backup) };
             found.insert(saved.label(), size);
         }
-        VolumeSizes { found }
+        VolumeSizes { found, failures }
     }
 
     /// Returns the size of a volume as far as it is known.

@@ -46,7 +46,6 @@ pub(super) fn refusal(copy: &ListedCopy) -> String {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
 
     use super::*;
 
@@ -79,7 +78,7 @@ mod tests {
                 copy("given-up", CopyState::Replaced, 300),
                 ListedCopy { handle: "other".to_owned(), ..copy("other", CopyState::Moved, 300) },
             ];
-            let report = CopyReport { copies, volumes: [("pv".to_owned(), standing)].into(), silent: BTreeMap::new() };
+            let report = CopyReport { copies, volumes: [("pv".to_owned(), standing)].into(), ..CopyReport::default() };
             newer_survivor(&report, "shop/data", "pv", at(taken)).map(|copy| copy.id.clone())
         };
         assert_eq!(survivor(VolumeStanding::Lost, 50).as_deref(), Some("moved"));

@@ -1,11 +1,11 @@
 //! Supplies the data of a restore operation from a backup that only this command can read.
 //!
-//! The leader holds the claim's pods, creates a missing claim and switches the volume. The connection that carries the
-//! data is this command's lease: if it closes early, the leader ends the operation.
+//! The leader creates missing claims, stops the pods and switches the volumes. Each claim has a connection for its data,
+//! and all are opened at the start. They are this command's lease: if one closes early, the leader ends the operation.
 
-use std::io;
+use std::{collections::BTreeMap, io};
 
-use copepod_api::volume_operations::{OperationPhase, OperationSpec};
+use copepod_api::volume_operations::{OperationPhase, OperationSpec, OperationStatus};
 use copepod_archive::{ArchiveRecord, RestoreGreeting, RestoreOptions, TreeTotals, VolumeLink, VolumeOperation};
 use copepod_backup::{BackupReader, SavedVolume};
 use copepod_client::{
@@ -16,65 +16,83 @@ use copepod_control_plane::VolumeRequest;
 
 use crate::admin::backup::cluster::RemoteCluster;
 
-/// Restores the backup's current volume into the claim `target`. Returns what was sent, and the operation's outcome.
-pub(super) fn run(
-    cluster: &RemoteCluster,
-    backup: &mut dyn BackupReader,
-    target: &SavedVolume,
-    spec: &OperationSpec,
-) -> io::Result<(TreeTotals, String)> {
-    let name = cluster.wait(volume_operations::start(&cluster.client, &target.namespace, spec))?;
-    let mut watch = OperationWatch::new(&cluster.client, &target.namespace, &name);
+/// An operation that is waiting for its data.
+pub(super) struct RestoreUpload<'a> {
+    cluster: &'a RemoteCluster,
+    watch: OperationWatch,
+    /// By the names of the claims.
+    links: BTreeMap<String, VolumeLink>,
+    has_sent: bool,
+}
 
-    let status = cluster.wait(watch.until(|operation| operation.status.attempt > 0))?.status;
-    if status.phase.has_ended() {
-        return Err(io::Error::other(plain(&status.message)));
-    }
-
-    let mut link = connect(cluster, target, &name).map_err(|error| abandon(cluster, &mut watch, &error))?;
-    let mut totals = match copepod_backup::send_volume(backup, &mut link) {
-        Ok(totals) => totals,
-        Err(error) => {
-            drop(link);
-            return Err(abandon(cluster, &mut watch, &error));
+impl<'a> RestoreUpload<'a> {
+    pub fn start(cluster: &'a RemoteCluster, namespace: &str, spec: &OperationSpec) -> io::Result<RestoreUpload<'a>> {
+        let name = cluster.wait(volume_operations::start(&cluster.client, namespace, spec))?;
+        let mut watch = OperationWatch::new(&cluster.client, namespace, &name);
+        let status = cluster.wait(watch.until(|operation| operation.status.attempt > 0))?.status;
+        if status.phase.has_ended() {
+            return Err(io::Error::other(plain(&status.message)));
         }
-    };
 
-    // If the connection breaks now, the node may still have replaced the files. Only the operation knows.
-    let receipt = link.send(&ArchiveRecord::End).and_then(|()| link.reader.read_document::<TreeTotals>());
-    drop(link);
-    let status = cluster.wait(watch.until(|_| false))?.status;
-    if status.phase != OperationPhase::Done {
-        return Err(io::Error::other(plain(&status.message)));
+        let mut upload = RestoreUpload { cluster, watch, links: BTreeMap::new(), has_sent: false };
+        for claim in &spec.claims {
+            // The leader takes the node and the options from the operation.
+            let target = SavedVolume { namespace: namespace.to_owned(), name: claim.clone(), ..SavedVolume::default() };
+            let request = VolumeRequest::of(&target, None, VolumeOperation::Restore(RestoreOptions::default()));
+            match cluster.open_upload(&request, &name) {
+                Ok(link) => upload.links.insert(claim.clone(), link),
+                Err(error) => return Err(upload.abandon(&error)),
+            };
+        }
+        Ok(upload)
     }
 
-    totals.notes = status.notes.iter().map(|note| note.replace(char::is_control, "?")).collect();
-    totals.n_notes = receipt.map_or(0, |written| written.n_notes);
-    Ok((totals, plain(&status.message)))
-}
+    /// Sends the backup's current volume for a claim. The first claim of the spec has to be sent first.
+    pub fn send(&mut self, backup: &mut dyn BackupReader, claim: &str) -> io::Result<TreeTotals> {
+        let link = self.links.get_mut(claim).ok_or_else(|| io::Error::other("the operation does not restore it"))?;
+        if std::mem::replace(&mut self.has_sent, true) {
+            link.send(&ArchiveRecord::Checkpoint)?;
+        }
 
-/// Opens the connection for the operation's data, and waits until the node is ready for it.
-fn connect(cluster: &RemoteCluster, target: &SavedVolume, operation: &str) -> io::Result<VolumeLink> {
-    // The leader takes the node and the options from the operation.
-    let request = VolumeRequest::of(target, None, VolumeOperation::Restore(RestoreOptions::default()));
-    let mut link = cluster.open_upload(&request, operation)?;
-    link.reader.read_document::<RestoreGreeting>()?;
-    Ok(link)
-}
+        link.reader.read_document::<RestoreGreeting>()?;
+        let totals = copepod_backup::send_volume(backup, link)?;
 
-/// Ends the operation after a failure, and adds to the error where that leaves the volume.
-fn abandon(cluster: &RemoteCluster, watch: &mut OperationWatch, error: &io::Error) -> io::Error {
-    let ended = cluster.wait(async {
-        watch.cancel().await?;
-        watch.until(|_| false).await
-    });
-    let outcome = match ended {
-        Ok(operation) => operation.status.message,
-        Err(unknown) => unknown.to_string(),
-    };
+        // If the connection breaks now, the node may still get all files. Only the operation knows.
+        let _ = link.send(&ArchiveRecord::End);
+        Ok(totals)
+    }
 
-    // Both sides report a node's refusal.
-    let cause = error.to_string();
-    let message = if outcome.contains(&cause) { outcome } else { format!("{cause}; {outcome}") };
-    io::Error::new(error.kind(), plain(&message))
+    /// Waits for the end of an operation that has all its data, and fails unless it has succeeded.
+    pub fn finish(mut self) -> io::Result<OperationStatus> {
+        // Only the restart of pods takes long enough to be reported.
+        let mut n_seen = 0;
+        let ended = self.watch.until(|operation| {
+            let status = &operation.status;
+            let has_pods = status.stopping.as_ref().is_some_and(|pods| !pods.is_empty());
+            if has_pods && status.n_steps > n_seen && !status.phase.has_ended() {
+                eprintln!("{}: {}", operation.metadata.namespace, plain(&status.message));
+            }
+            n_seen = status.n_steps;
+            false
+        });
+
+        let status = self.cluster.wait(ended)?.status;
+        if status.phase == OperationPhase::Done { Ok(status) } else { Err(io::Error::other(plain(&status.message))) }
+    }
+
+    /// Ends the operation after a failure, and adds to the error where that leaves the volumes.
+    pub fn abandon(mut self, error: &io::Error) -> io::Error {
+        // A cancellation has no effect in `Switch`, where only the end of the connections ends the operation.
+        let cancelled = self.cluster.wait(self.watch.cancel());
+        self.links.clear();
+        let outcome = match cancelled.and_then(|_| self.cluster.wait(self.watch.until(|_| false))) {
+            Ok(operation) => operation.status.message,
+            Err(unknown) => unknown.to_string(),
+        };
+
+        // Both sides report a node's refusal.
+        let cause = error.to_string();
+        let message = if outcome.contains(&cause) { outcome } else { format!("{cause}; {outcome}") };
+        io::Error::new(error.kind(), plain(&message))
+    }
 }

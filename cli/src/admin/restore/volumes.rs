@@ -1,4 +1,4 @@
-//! Turns a saved claim and the command's flags into a restore operation, and runs or checks it.
+//! Turns a saved claim and the command's flags into a restore operation, and starts or checks it.
 
 use std::{
     cell::{OnceCell, RefCell},
@@ -9,7 +9,7 @@ use std::{
 use copepod_api::{
     persistent_volumes::{LOCAL_PROVISIONER, NOMINAL_SIZE_LABEL},
     validation::names,
-    volume_operations::{OperationConsent, OperationSource, OperationSpec, RestoredClaim},
+    volume_operations::{OperationConsent, OperationSource, OperationSpec, RestoredClaim, StartedOperation},
 };
 use copepod_archive::{
     DiskSpace, NodeGreeting, RestoreGreeting, RestoreOptions, TreeTotals, VolumeOperation, space_sum,
@@ -28,7 +28,7 @@ use k8s_openapi::api::{
 use kube_core::Resource;
 use serde_json::{Value, json};
 
-use super::{direct::DirectRestore, sizes::VolumeSizes, upload};
+use super::{direct::DirectRestore, sizes::VolumeSizes, upload::RestoreUpload};
 use crate::admin::backup::cluster::RemoteCluster;
 
 pub struct VolumeRestore {
@@ -104,10 +104,6 @@ impl VolumeRestore {
         self.ask_node(saved, claim, self.options.overwrite, self.options.in_use)
     }
 
-    pub fn restore(&self, backup: &mut dyn BackupReader, saved: &SavedVolume) -> io::Result<(TreeTotals, String)> {
-        self.run(backup, saved, &self.spec(saved)?)
-    }
-
     /// Returns the operation that restores a saved claim as the flags ask.
     pub fn spec(&self, saved: &SavedVolume) -> io::Result<OperationSpec> {
         let size = if self.options.discards {
@@ -143,90 +139,68 @@ impl VolumeRestore {
         })
     }
 
-    /// Runs or checks an operation, and starts it again after an outage of the repository.
-    pub fn run(
-        &self,
-        backup: &mut dyn BackupReader,
-        saved: &SavedVolume,
-        spec: &OperationSpec,
-    ) -> io::Result<(TreeTotals, String)> {
-        let target = self.target(saved);
-        let renamed = if target.label() == saved.label() { String::new() } else { format!(" as {}", target.label()) };
-
-        loop {
-            let restored = if !self.has_operations {
-                DirectRestore { restore: self, target: &target }.run(backup)
-            } else if self.options.check {
-                self.check(backup, &target, spec)
-            } else {
-                self.write(backup, &target, spec)
-            };
-            if restored.is_ok() || !backup.rewind_after_outage() {
-                return restored.map(|(totals, outcome)| (totals, outcome + &renamed));
-            }
-            eprintln!("{}: the connection was lost; restoring it again", saved.label());
-        }
-    }
-
-    fn write(
-        &self,
-        backup: &mut dyn BackupReader,
-        target: &SavedVolume,
-        spec: &OperationSpec,
-    ) -> io::Result<(TreeTotals, String)> {
-        if self.find::<Namespace>(None, &target.namespace)?.is_some() {
-            return upload::run(&self.cluster, backup, target, spec);
+    /// Starts an operation, which then waits for its data.
+    pub fn start(&self, namespace: &str, spec: &OperationSpec) -> io::Result<RestoreUpload<'_>> {
+        if self.find::<Namespace>(None, namespace)?.is_some() {
+            return RestoreUpload::start(&self.cluster, namespace, spec);
         }
 
         // The namespace is created with the operation, and would outlast a refusal.
-        self.dry_run(target, spec)?;
-        let restored = upload::run(&self.cluster, backup, target, spec)?;
-        eprintln!("namespace/{} created", target.namespace);
-        Ok(restored)
+        self.dry_run(namespace, spec)?;
+        let upload = RestoreUpload::start(&self.cluster, namespace, spec)?;
+        eprintln!("namespace/{namespace} created");
+        Ok(upload)
     }
 
-    /// Asks the leader whether it would accept the operation, and reads the volume.
-    fn check(
+    /// Checks one volume of the operation `group`, or restores it with a leader that has no operations.
+    pub fn run_alone(
         &self,
         backup: &mut dyn BackupReader,
-        target: &SavedVolume,
-        spec: &OperationSpec,
+        saved: &SavedVolume,
+        group: &OperationSpec,
     ) -> io::Result<(TreeTotals, String)> {
+        let target = self.target(saved);
+        if !self.has_operations {
+            return DirectRestore { restore: self, target: &target }.run(backup);
+        }
+
         match self.find::<PersistentVolumeClaim>(Some(&target.namespace), &target.name)? {
             Some(claim) if claim["status"]["phase"] != "Pending" => {
-                let outcome = self.dry_run(target, spec)?;
+                let plan = self.dry_run(&target.namespace, group)?;
                 let uid = claim["metadata"]["uid"].as_str().unwrap_or_default().to_owned();
-                Ok((self.rehearse(backup, &SavedVolume { uid, ..target.clone() })?, outcome))
+                let in_use = self.options.in_use || !plan.pods.is_empty();
+                Ok((self.rehearse(backup, &SavedVolume { uid, ..target }, in_use)?, plan.message))
             }
             claim => {
-                let outcome = self.check_new_volume(target, claim.as_ref(), spec.clone())?;
+                let outcome = self.check_new_volume(&target, claim.as_ref(), group.clone())?;
                 Ok((copepod_backup::check_volume(backup)?, outcome))
             }
         }
     }
 
-    fn dry_run(&self, target: &SavedVolume, spec: &OperationSpec) -> io::Result<String> {
-        self.cluster.wait(volume_operations::dry_run(&self.cluster.client, &target.namespace, spec))
+    pub fn dry_run(&self, namespace: &str, spec: &OperationSpec) -> io::Result<StartedOperation> {
+        self.cluster.wait(volume_operations::dry_run(&self.cluster.client, namespace, spec))
     }
 
     /// Asks the node of a bound PVC whether it would accept data of this size.
-    fn ask_for_room(&self, volume: &SavedVolume, size: DiskSpace) -> io::Result<RestoreGreeting> {
-        let options = RestoreOptions { check: true, ..self.options.clone() }.with_size(size);
+    fn ask_for_room(&self, volume: &SavedVolume, size: DiskSpace, in_use: bool) -> io::Result<RestoreGreeting> {
+        let staged_for = Some("check".to_owned());
+        let options = RestoreOptions { check: true, in_use, staged_for, ..self.options.clone() }.with_size(size);
         let request = VolumeRequest::of(volume, Some(volume.node.clone()), VolumeOperation::Restore(options));
         self.cluster.open_volume(&request)?.reader.read_document()
     }
 
     /// Asks the node whether the volume would fit after those that were checked before it, and reads the volume.
-    fn rehearse(&self, backup: &mut dyn BackupReader, volume: &SavedVolume) -> io::Result<TreeTotals> {
+    fn rehearse(&self, backup: &mut dyn BackupReader, volume: &SavedVolume, in_use: bool) -> io::Result<TreeTotals> {
         let (totals, measured) = copepod_backup::check_and_measure_volume(backup)?;
         let size =
             if volume.totals.n_entries > 0 && !self.options.discards { totals.estimated_space() } else { measured };
 
-        let greeting = self.ask_for_room(volume, size)?;
+        let greeting = self.ask_for_room(volume, size, in_use)?;
         let mut checked = self.checked.borrow_mut();
         let taken = checked.entry(greeting.node.clone()).or_default();
         let earlier = if greeting.growth.is_some() { *taken } else { DiskSpace::default() };
-        let together = self.ask_for_room(volume, space_sum(earlier, size))?;
+        let together = self.ask_for_room(volume, space_sum(earlier, size), in_use)?;
         if let Some(growth) = together.growth {
             *taken = growth;
         }
@@ -243,15 +217,15 @@ impl VolumeRestore {
         let outcome = if self.is_local(claim.map_or(&target.spec, |claim| &claim["spec"]))? {
             // The node must also have room for the volumes that were checked before.
             let mut together = self.checked.borrow().get(&target.node).copied().unwrap_or_default();
-            for restored in spec.restored.values_mut() {
+            if let Some(restored) = spec.restored.get_mut(&target.name) {
                 together = space_sum(together, restored.size);
                 restored.size = together;
             }
-            let outcome = self.dry_run(target, &spec)?;
+            let outcome = self.dry_run(&target.namespace, &spec)?.message;
             self.checked.borrow_mut().insert(target.node.clone(), together);
             outcome
         } else {
-            self.dry_run(target, &spec)?
+            self.dry_run(&target.namespace, &spec)?.message
         };
 
         let client = &self.cluster.client;

@@ -12,6 +12,8 @@ pub(crate) enum SavedVolumeError {
     NoSchedule(String),
     #[error("cannot read the repository of the backup schedule {schedule}")]
     Repository { schedule: String, cause: io::Error },
+    #[error("its data in backup {id} is {damage}; `copepod backup list` shows the other backups, which --id selects")]
+    Damaged { id: String, damage: &'static str },
     #[error("backup {id} does not exist, or has no data of PVC {claim}; `copepod backup list` shows the backups")]
     NoCopy { id: String, claim: String },
     #[error("backup {id} has no file or directory {path:?}; paths are relative to the volume's root")]
@@ -23,6 +25,17 @@ impl SavedVolumeError {
     pub(super) fn repository(schedule: &str, cause: io::Error) -> SavedVolumeError {
         tracing::warn!(schedule, %cause, "failed to read a backup repository");
         SavedVolumeError::Repository { schedule: schedule.to_owned(), cause }
+    }
+
+    /// Like `repository`, for an error in reading the data of a volume from a backup.
+    pub(super) fn reading(schedule: &str, id: &str, cause: io::Error) -> SavedVolumeError {
+        let damage = match cause.kind() {
+            ErrorKind::NotFound => "missing from the repository",
+            _ if is_damage(&cause) => "damaged in the repository",
+            _ => return SavedVolumeError::repository(schedule, cause),
+        };
+        tracing::warn!(schedule, id, %cause, "a backup is damaged");
+        SavedVolumeError::Damaged { id: id.to_owned(), damage }
     }
 
     /// Returns the message, with its cause if the reader has access to the backups of all namespaces.

@@ -94,7 +94,8 @@ impl BackupFill {
         consume: impl FnOnce(RecordSource<'_>) -> io::Result<T>,
     ) -> Result<T, OrderFailure> {
         let mut reader = self.repository.reader(self.manifest.clone());
-        let saved = reader.next_volume().map_err(|cause| SavedVolumeError::repository(&self.schedule, cause))?;
+        let unreadable = |cause| SavedVolumeError::reading(&self.schedule, &self.manifest.id, cause);
+        let saved = reader.next_volume().map_err(unreadable)?;
         let total = size_for_people(saved.map_or(0, |saved| saved.totals.n_bytes));
 
         let mut n_bytes = 0;
@@ -117,7 +118,7 @@ impl BackupFill {
         });
 
         consumed.map_err(|error| match error.kind() {
-            _ if has_repository_failed => SavedVolumeError::repository(&self.schedule, error).into(),
+            _ if has_repository_failed => unreadable(error).into(),
             ErrorKind::ConnectionAborted | ErrorKind::BrokenPipe | ErrorKind::TimedOut | ErrorKind::UnexpectedEof => {
                 OrderFailure::Interrupted(error.to_string())
             }

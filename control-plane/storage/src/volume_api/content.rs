@@ -70,9 +70,10 @@ async fn join_operation(
         return Err(Status::bad_request(format!("operation {name} does not restore PVC {claim} from a client")));
     }
 
+    let claim = request.claim.clone();
     Ok(upgrade.on_upgrade(|mut socket| async move {
         tokio::select! {
-            restore = service.attach_client(&key) => drop(restore.send(socket)),
+            restore = service.attach_client(&key, &claim) => drop(restore.send(socket)),
             ended = service.follow(&key, |_| ()) => {
                 let why = ended.map_or_else(|refusal| refusal.message().to_owned(), |status| status.message);
                 let mut record = Vec::new();

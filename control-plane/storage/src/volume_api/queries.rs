@@ -24,7 +24,7 @@ fn content(reply: VolumeReply) -> Value {
         VolumeReply::Moves(moves) => json!(moves),
         VolumeReply::Promotions(promotions) => json!(promotions),
         VolumeReply::Copies(report) => json!(report),
-        VolumeReply::DryRun(message) => json!(message),
+        VolumeReply::DryRun(plan) => json!(plan.message),
         VolumeReply::Deleted => Value::Null,
     }
 }

@@ -69,9 +69,13 @@ impl NodeCalls<'_> {
                 self.confirm(node, handle, VolumeOperation::Retire).await?;
                 Ok(OrderAnswer::Done)
             }
-            (CopyOrder::Stamp { .. } | CopyOrder::Adopt { .. } | CopyOrder::Promote { .. }, answer) => {
-                decode(node, answer?).map(OrderAnswer::Generation)
-            }
+            (
+                CopyOrder::Stamp { .. }
+                | CopyOrder::Adopt { .. }
+                | CopyOrder::InstallStaged { .. }
+                | CopyOrder::Promote { .. },
+                answer,
+            ) => decode(node, answer?).map(OrderAnswer::Generation),
             (CopyOrder::Standbys { .. }, answer) => decode(node, answer?).map(OrderAnswer::Standbys),
             (_, answer) => answer.map(|_| OrderAnswer::Done),
         }

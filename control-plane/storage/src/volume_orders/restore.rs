@@ -1,10 +1,12 @@
 //! Sends a node the files of a volume, from a schedule's repository or from a client.
 //!
 //! A node replaces the volume's files when it receives `End`, and discards them, if asked to, on the first record. The
-//! record that does the damage is withheld until the operation has stored its switch and says `Finish`.
+//! record that does the damage is withheld until the operation has stored its switch and says `Finish`. A node that
+//! only stages the files changes nothing, and gets the entire stream at once.
 
 use std::{io, sync::Arc, time::Duration};
 
+use axum::extract::ws::Message;
 use copepod_api::{
     Key,
     resource::PERSISTENT_VOLUME_CLAIMS,
@@ -58,7 +60,7 @@ async fn check(backups: &ClusterBackups, order: &RestoreOrder, control: &OrderCo
     }
 
     let restore = NodeRestore::open(backups, order, order.size, control).await?;
-    Ok(RestoreReceipt { node: restore.greeting.node, notes: Vec::new() })
+    Ok(restore.receipt(Vec::new()))
 }
 
 async fn from_repository(
@@ -78,7 +80,7 @@ async fn from_repository(
     let control = control.clone();
     on_thread("volume restore", move || {
         let totals = restore.transfer(|node, _| fill.send(node, &mut |text| control.report_progress(text)))?;
-        Ok(RestoreReceipt { node: restore.greeting.node, notes: totals.notes })
+        Ok(restore.receipt(totals.notes))
     })
     .await
 }
@@ -88,15 +90,22 @@ async fn from_client(
     order: RestoreOrder,
     control: &OrderControl,
 ) -> OrderResult<RestoreReceipt> {
-    // The node comes first. If it cannot be reached, the client is still there for the next attempt.
-    let mut restore = NodeRestore::open(&service.backups, &order, order.size, control).await?;
     let operation = Key::new(VOLUME_OPERATIONS, order.namespace.as_str(), order.operation.as_str());
-    let Ok(Ok(socket)) = tokio::time::timeout(CLIENT_TIMEOUT, service.expect_client(operation)).await else {
+    let connection = service.expect_client(operation, &order.claim);
+    let Ok(Ok(mut socket)) = tokio::time::timeout(CLIENT_TIMEOUT, connection).await else {
         return Err(OrderFailure::Refused("the client that has the backup is not connected".to_owned()));
     };
+    // The client connects for all claims at once, and sends a message when it has reached this one.
+    if order.is_queued && !matches!(socket.recv().await, Some(Ok(Message::Binary(_)))) {
+        return Err(client_failure(io::ErrorKind::ConnectionAborted.into()));
+    }
+
     let mut client = OrderConnection::of_client(socket).into_link(control);
+    let opened = NodeRestore::open(&service.backups, &order, order.size, control).await;
 
     on_thread("volume restore", move || {
+        let mut restore =
+            opened.inspect_err(|failure| drop(client.send(&ArchiveRecord::Failed(failure.to_string()))))?;
         let mut has_all_data = false;
         let outcome =
             restore.transfer(|node, greeting| forward(&mut client, node, greeting).inspect(|()| has_all_data = true));
@@ -107,7 +116,7 @@ async fn from_client(
             Err(failure) => client.send(&ArchiveRecord::Failed(failure.to_string())),
         };
         match outcome {
-            Ok(totals) => Ok(RestoreReceipt { node: restore.greeting.node, notes: totals.notes }),
+            Ok(totals) => Ok(restore.receipt(totals.notes)),
             // Another attempt would only wait for a client that cannot send its data again.
             Err(OrderFailure::Interrupted(why)) if !has_all_data => Err(OrderFailure::Refused(why)),
             Err(failure) => Err(failure),
@@ -143,16 +152,25 @@ impl NodeRestore {
             let why = format!("node {node} is too old for --discard-old-files, so nothing was changed; upgrade it");
             return Err(OrderFailure::Unsupported(why));
         }
+        if restore.greeting.stages != order.stages && !order.check {
+            return Err(OrderFailure::Refused(format!("the volume's directory on node {node} has changed; try again")));
+        }
         Ok(restore)
     }
 
-    /// Has the node replace the volume's files. `send_tree` sends all records except `End`.
+    fn receipt(self, notes: Vec<String>) -> RestoreReceipt {
+        RestoreReceipt { node: self.greeting.node, notes, stages: self.greeting.stages }
+    }
+
+    /// Has the node stage or replace the volume's files. `send_tree` sends all records except `End`.
     fn transfer(
         &mut self,
         send_tree: impl FnOnce(&mut VolumeLink, &RestoreGreeting) -> OrderResult<()>,
     ) -> OrderResult<TreeTotals> {
         let NodeRestore { link, greeting, control } = self;
-        if greeting.discards {
+        if greeting.stages {
+            send_tree(link, greeting)?;
+        } else if greeting.discards {
             control.wait_for_finish(KEEPALIVE_INTERVAL, || Ok(())).map_err(link_failure)?;
             send_tree(link, greeting)?;
         } else {
@@ -168,7 +186,9 @@ impl NodeRestore {
 /// Returns the node that has the volume's files, and the request to it.
 fn transfer_of(view: &View, order: &RestoreOrder, size: DiskSpace) -> OrderResult<(String, VolumeTransfer)> {
     let RestoreOrder { overwrite, in_use, check, discards, generation, .. } = *order;
-    let options = RestoreOptions { overwrite, in_use, check, discards, generation, ..RestoreOptions::default() };
+    let staged_for = order.stages.then(|| order.operation.clone());
+    let options =
+        RestoreOptions { overwrite, in_use, check, discards, generation, staged_for, ..RestoreOptions::default() };
     let claim = view.object(&Key::new(PERSISTENT_VOLUME_CLAIMS, order.namespace.as_str(), order.claim.as_str()));
     let request = VolumeRequest {
         namespace: order.namespace.clone(),
@@ -214,7 +234,8 @@ fn checkpoint(node: &mut VolumeLink) -> io::Result<()> {
 }
 
 fn client_failure(error: io::Error) -> OrderFailure {
-    OrderFailure::Refused(format!("lost the client that has the backup ({error})"))
+    tracing::info!(%error, "the client of a restore has left");
+    OrderFailure::Refused("lost the connection to the client that has the backup".to_owned())
 }
 
 #[cfg(test)]
@@ -236,7 +257,7 @@ mod tests {
         let (leader, node) = UnixStream::pair().unwrap();
         let (reporter, mut reports) = mpsc::channel(1);
         let (running, control) = OrderControl::new(WorkId(1), reporter);
-        let greeting = RestoreGreeting { node: "n1".to_owned(), discards, growth: None };
+        let greeting = RestoreGreeting { node: "n1".to_owned(), discards, stages: false, growth: None };
         let mut restore = NodeRestore { link: link_over(leader), greeting, control };
         let transfer = task::blocking("test transfer", move || {
             restore.transfer(|node, _| node.send(&tree()).map_err(link_failure))

@@ -1,49 +1,55 @@
-//! Gives a copy to a claim, which is created if it is missing.
+//! Gives a copy to a claim, which is created if it is missing. The claims that are mounted with it get their copies
+//! from the same moment.
 //!
-//! The claim has its adoption mark from the first step to the last, which holds its pods.
+//! Each claim has its adoption mark from the first step to the last, which holds its pods.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use copepod_api::{
-    DeleteOptions, Key, Object, Request, TypedObject,
+    ClusterLevel, DeleteOptions, Key, Request, TypedObject,
     k8s_openapi::api::{
         core::v1::{PersistentVolume, PersistentVolumeClaim},
         storage::v1::StorageClass,
     },
     persistent_volumes::{LOCAL_PROVISIONER, NOMINAL_SIZE_LABEL, PVC_PROTECTION_FINALIZER},
     resource::NAMESPACES,
-    volume_copies::{CopyClaim, CopyOrder, CopyQuery, CopyState, StoredCopy, VolumeRecord},
-    volume_operations::{OperationMember, OperationPhase, OperationStatus},
+    volume_copies::{CopyClaim, CopyOrder, CopyQuery, CopyRole, CopyState, StoredCopy, VolumeRecord},
+    volume_operations::{OperationMember, OperationPhase, OperationStatus, SiblingCopy},
     volume_state::{ClaimEdit, ClaimMarks, VolumeActivity, VolumeEdit, VolumeMarks},
 };
-use copepod_controllers::storage::claim_users;
+use copepod_forecast::mounted_with;
 use serde_json::json;
 
-use super::{splits, step::OperationStep};
+use super::{groups, pods, step::OperationStep};
 use crate::{
-    cluster::{bound_claim, check_free, check_reporting, is_reporting},
+    cluster::{bound_claim, check_free, check_reporting},
     errors::{Halt, OperationError, TaskResult, refuse, settled},
     inventory::{CopyInventory, CopyUsers, may_be_last_files},
     orders::VolumeOrder,
     requests::{MARK_REQUESTER, SURVEY_REQUESTER, delete_pod, mover, operations},
 };
 
-/// How long pods may take to stop, and controllers to replace the claim's volume.
-const HOLD_TIMEOUT: Duration = Duration::from_mins(10);
+/// An adoption takes the place of these if no operation continues them.
+const REPLACES: [VolumeActivity; 3] = [VolumeActivity::Adopting, VolumeActivity::Restoring, VolumeActivity::Promoting];
 
 pub fn advance(step: &mut OperationStep<'_, '_>, id: &str) -> TaskResult<()> {
     let [name] = step.spec.claims.as_slice() else { return refuse("only one PVC can adopt a copy") };
     match step.status.phase {
         OperationPhase::Pending => begin(step, name, id),
-        OperationPhase::Hold => hold(step, name, id),
-        _ => switch(step, name, id),
+        OperationPhase::Hold => hold(step, id),
+        _ => switch(step, id),
     }
 }
 
-/// Lets the claim's pods start again, unless the node may have adopted the copy or may still do so.
+/// Lets the claims' pods start again, unless the node may have adopted a copy or may still do so.
 pub fn abort(step: &mut OperationStep<'_, '_>, why: String, is_retryable: bool) -> String {
-    let owned = step.status.members.first().and_then(|member| step.claim(&member.claim));
-    let Some(claim) = owned.or_else(|| requesting_claim(step)) else { return why };
+    let mut claims = Vec::from_iter(step.status.members.iter().filter_map(|member| step.claim(&member.claim)));
+    if claims.is_empty() {
+        claims.extend(requesting_claim(step));
+    }
+    if claims.is_empty() {
+        return why;
+    }
     if is_retryable || step.status.phase == OperationPhase::Switch {
         return format!("{why}; it is tried again");
     }
@@ -51,16 +57,28 @@ pub fn abort(step: &mut OperationStep<'_, '_>, why: String, is_retryable: bool) 
         return format!("{why}, but an earlier attempt may have switched to the copy already; it is tried again");
     }
 
-    step.edit_claim(&claim, ClaimEdit::new().adopts(None));
+    for claim in &claims {
+        step.edit_claim(claim, ClaimEdit::new().adopts(None));
+    }
     format!("{why}; the PVC goes on without it")
+}
+
+/// Describes what is adopted: `copy 1a2b on n1, together with copy 3c4d for PVC wal`.
+pub fn outcome(id: &str, status: &OperationStatus) -> String {
+    let mut outcome = format!("copy {id} on {}", status.to);
+    for member in &status.members {
+        if let Some(sibling) = &member.sibling {
+            outcome.push_str(&format!(", together with copy {} for PVC {}", sibling.id, member.claim));
+        }
+    }
+    outcome
 }
 
 /// Returns whether the leader is repeating an adoption that failed in `Switch`, which is when it gets a generation.
 fn repeats_switch(step: &OperationStep<'_, '_>) -> bool {
     step.spec.requested_by.starts_with(MARK_REQUESTER)
         && operations(step.view, Some(step.namespace)).any(|earlier| {
-            earlier.spec.source == step.spec.source
-                && earlier.spec.claims == step.spec.claims
+            step.operation.adoptions().any(|(claim, id)| earlier.copy_for(claim) == Some(id))
                 && earlier.status.phase == OperationPhase::Failed
                 && earlier.status.generation > 0
         })
@@ -69,10 +87,8 @@ fn repeats_switch(step: &OperationStep<'_, '_>) -> bool {
 /// Returns the claim whose mark has started this operation, if it still has that mark and no adoption has taken it over.
 fn requesting_claim(step: &OperationStep<'_, '_>) -> Option<TypedObject<PersistentVolumeClaim>> {
     let wanted = step.spec.requested_by.strip_prefix(MARK_REQUESTER)?;
-    let name = step.spec.claims.first()?;
-    if operations(step.view, Some(step.namespace))
-        .any(|other| other.owns(name) && other.spec.source == step.spec.source)
-    {
+    let (name, id) = step.operation.adoptions().next()?;
+    if operations(step.view, Some(step.namespace)).any(|other| other.owns(name) && other.copy_for(name) == Some(id)) {
         return None;
     }
     step.claim(name).filter(|claim| !claim.meta().is_terminating() && ClaimMarks::of(claim).adopts == Some(wanted))
@@ -82,9 +98,7 @@ fn begin(step: &mut OperationStep<'_, '_>, name: &str, id: &str) -> TaskResult<(
     if step.spec.requested_by.starts_with(MARK_REQUESTER) && requesting_claim(step).is_none() {
         return Err(OperationError::Cancelled.into());
     }
-
-    let replaces = [VolumeActivity::Adopting, VolumeActivity::Restoring, VolumeActivity::Promoting];
-    check_free(step.view, step.namespace, name, &replaces)?;
+    check_free(step.view, step.namespace, name, &REPLACES)?;
 
     let copy = find_copy(step, id)?;
     if step.spec.consent.only_last_files && !may_be_last_files(&copy) {
@@ -100,19 +114,103 @@ fn begin(step: &mut OperationStep<'_, '_>, name: &str, id: &str) -> TaskResult<(
     check_claim(step, name, &copy)?;
     check_copy(step, name, &copy)?;
 
-    let edit = ClaimEdit::new().adopts(Some(id));
+    if let Some((claim, volume)) = in_use_by(step, name, &copy) {
+        step.edit_claim(&claim, ClaimEdit::new().adopts(None));
+        // The empty edit fails if a promotion has taken the volume elsewhere meanwhile.
+        step.edit_volume(&volume, VolumeEdit::new());
+        step.end(OperationPhase::Done, format!("already has copy {id}"));
+        return Ok(());
+    }
+
+    let (in_use, siblings): (Vec<_>, Vec<_>) =
+        find_siblings(step, name, &copy)?.into_iter().partition(|(claim, copy)| in_use_by(step, claim, copy).is_some());
+    for (claim, sibling) in &siblings {
+        check_free(step.view, step.namespace, claim, &REPLACES)?;
+        check_claim(step, claim, sibling)?;
+        check_copy(step, claim, sibling)?;
+    }
+
+    step.status.members = vec![acquire(step, name, &copy)];
+    for (claim, copy) in siblings {
+        let member = acquire(step, &claim, &copy);
+        step.report(format!(
+            "PVC {claim} is mounted together with it, and adopts copy {} from the same moment",
+            copy.id
+        ));
+        step.status
+            .members
+            .push(OperationMember { sibling: Some(SiblingCopy { id: copy.id, handle: copy.handle }), ..member });
+    }
+
+    let covered = [step.member_claims(), in_use.into_iter().map(|(claim, _)| claim).collect()].concat();
+    let advice = "`copepod volume list` shows its other copies";
+    groups::warn_of_rest(step, name, &covered, &copy.node, advice);
+
+    step.status.to = copy.node;
+    step.status.adopted_from = copy.handle;
+    step.enter(OperationPhase::Hold);
+    Ok(())
+}
+
+/// Lists the claims that are mounted with `name` and have a copy to adopt on the node of `chosen`, each with that copy.
+fn find_siblings(
+    step: &mut OperationStep<'_, '_>,
+    name: &str,
+    chosen: &StoredCopy,
+) -> TaskResult<Vec<(String, StoredCopy)>> {
+    // The survey finds the newest copy of each volume.
+    if step.view.level() < ClusterLevel::FIVE || step.spec.requested_by == SURVEY_REQUESTER {
+        return Ok(Vec::new());
+    }
+
+    let copies = copies_on(step, "search", &chosen.node)?;
+    let copies_of = |claim: &str| {
+        let volume = step.view.bound_volume(step.namespace, claim);
+        let handle = volume.as_ref().and_then(|volume| VolumeRecord::of(volume)).map(|record| record.handle);
+        let is_own = |owner: &CopyClaim| owner.namespace == step.namespace && owner.name == claim;
+        Vec::from_iter(
+            copies.iter().filter(|copy| handle == Some(&copy.handle) || copy.marker.claim.as_ref().is_some_and(is_own)),
+        )
+    };
+    let rivals = copies_of(name);
+    if !rivals.iter().any(|copy| copy.id == chosen.id) {
+        return Ok(Vec::new());
+    }
+
+    let owners = copies.iter().filter_map(|copy| copy.marker.claim.as_ref());
+    let known = Vec::from_iter(owners.filter(|it| it.namespace == step.namespace).map(|it| it.name.clone()));
+    let mut siblings = Vec::new();
+    for claim in mounted_with(step.view, step.namespace, name, &known) {
+        let candidates = copies_of(&claim);
+        let found = if step.spec.requested_by.starts_with(MARK_REQUESTER) {
+            candidates.into_iter().find(|copy| is_repeated_with(step, &claim, copy, chosen))
+        } else {
+            groups::sibling(chosen, &rivals, &candidates)
+        };
+        siblings.extend(found.map(|copy| (claim, copy.clone())));
+    }
+    Ok(siblings)
+}
+
+/// Returns whether a failed adoption has left its mark for this copy on the claim too, so that both are repeated
+/// together. A tenant can set such a mark, which therefore gives no more than it does in the upkeep.
+fn is_repeated_with(step: &OperationStep<'_, '_>, claim: &str, copy: &StoredCopy, chosen: &StoredCopy) -> bool {
+    let volume = step.view.bound_volume(step.namespace, claim);
+    step.claim(claim)
+        .is_some_and(|claim| !claim.meta().is_terminating() && ClaimMarks::of(&claim).adopts == Some(&copy.id))
+        && volume.is_some_and(|volume| volume.key().name() == copy.handle)
+        && (copy.marker.role != CopyRole::Standby || chosen.marker.role == CopyRole::Standby)
+        && check_free(step.view, step.namespace, claim, &REPLACES).is_ok()
+}
+
+/// Marks or creates a claim that is to adopt a copy.
+fn acquire(step: &mut OperationStep<'_, '_>, name: &str, copy: &StoredCopy) -> OperationMember {
+    let edit = ClaimEdit::new().adopts(Some(&copy.id));
     let mut member = OperationMember { claim: name.to_owned(), ..OperationMember::default() };
     match (step.claim(name), step.view.bound_volume(step.namespace, name)) {
         (Some(deleted), volume) if deleted.meta().is_terminating() => {
-            remove_claim(step, &deleted, volume.filter(|volume| names_copy(volume, &copy)));
+            remove_claim(step, &deleted, volume.filter(|volume| names_copy(volume, copy)));
             step.create_claim(name, &CopyClaim::of(&deleted), edit, Some(&copy.node));
-        }
-        (Some(claim), Some(volume)) if has_copy(&claim, &volume, &copy) => {
-            step.edit_claim(&claim, ClaimEdit::new().adopts(None));
-            // The empty edit fails if a promotion has taken the volume elsewhere meanwhile.
-            step.edit_volume(&volume, VolumeEdit::new());
-            step.end(OperationPhase::Done, format!("already has copy {id}"));
-            return Ok(());
         }
         (Some(claim), Some(volume)) => {
             member.volume = volume.key().name().to_owned();
@@ -130,58 +228,99 @@ fn begin(step: &mut OperationStep<'_, '_>, name: &str, id: &str) -> TaskResult<(
             step.create_claim(name, &previous, edit, Some(&copy.node));
         }
     }
-
-    step.status.notes = splits::warnings(step, name, &copy.node);
-    for warning in step.status.notes.clone() {
-        step.report(warning);
-    }
-
-    step.status.members = vec![member];
-    step.status.to = copy.node;
-    step.status.adopted_from = copy.handle;
-    step.enter(OperationPhase::Hold);
-    Ok(())
+    member
 }
 
-fn hold(step: &mut OperationStep<'_, '_>, name: &str, id: &str) -> TaskResult<()> {
-    let node = &step.operation.status.to;
-    let Some(claim) = step.claim(name) else { return refuse("the PVC was deleted") };
-    if ClaimMarks::of(&claim).adopts.is_none() {
-        return Err(OperationError::Cancelled.into());
+/// Returns the ID of a member's copy. `requested` is that of the spec.
+fn copy_id<'a>(member: &'a OperationMember, requested: &'a str) -> &'a str {
+    member.sibling.as_ref().map_or(requested, |sibling| &sibling.id)
+}
+
+fn hold(step: &mut OperationStep<'_, '_>, requested: &str) -> TaskResult<()> {
+    let OperationStatus { to, members, .. } = &step.operation.status;
+    let mut claims = Vec::new();
+    for member in members {
+        let Some(claim) = step.claim(&member.claim) else { return refuse(format!("PVC {} was deleted", member.claim)) };
+        if ClaimMarks::of(&claim).adopts.is_none() {
+            return Err(OperationError::Cancelled.into());
+        }
+        claims.push(claim);
     }
-    if step.turn.has_lasted("hold", HOLD_TIMEOUT) {
-        let why = format!("still {} after {} minutes", step.status.message, HOLD_TIMEOUT.as_secs() / 60);
-        return Err(OperationError::Unavailable(why).into());
+    pods::check_timeout(step)?;
+    pods::stop(step, &step.member_claims())?;
+
+    let mut volumes = Vec::new();
+    let mut generation = 0;
+    for (member, claim) in members.iter().zip(&claims) {
+        let copy = copy_on(step, "stopped", to, copy_id(member, requested))?;
+        check_copy(step, &member.claim, &copy)?;
+        remove_previous_volume(step, claim, &copy)?;
+
+        let Some(volume) = step.view.bound_volume(step.namespace, &member.claim) else {
+            return step.wait_for("the PVC to get a volume");
+        };
+        let Some(record) = VolumeRecord::of(&volume) else { return refuse("the PVC's volume is not a local one") };
+        if VolumeMarks::of(&volume).operation.is_some() && !step.has_marked(&volume) {
+            return step.wait_for("another operation on the volume to end");
+        }
+        generation = generation.max(record.next_generation(step.turn.now));
+        if member.sibling.is_none() {
+            step.status.from = record.node.to_owned();
+        }
+        volumes.push(volume);
     }
 
-    stop_pods(step, name)?;
-    let copy = copy_on(step, "stopped", node, id)?;
-    check_copy(step, name, &copy)?;
-    remove_previous_volume(step, &claim, &copy)?;
-
-    let Some(volume) = step.view.bound_volume(step.namespace, name) else {
-        return step.wait_for("the PVC to get a volume");
-    };
-    let Some(record) = VolumeRecord::of(&volume) else { return refuse("the PVC's volume is not a local one") };
-    if VolumeMarks::of(&volume).operation.is_some() && !step.has_marked(&volume) {
-        return step.wait_for("another operation on the volume to end");
+    for (index, (claim, volume)) in claims.iter().zip(&volumes).enumerate() {
+        step.status.members[index].volume = volume.key().name().to_owned();
+        step.edit_claim(claim, ClaimEdit::new().adopts(Some(copy_id(&members[index], requested))));
+        step.edit_volume(volume, step.mark());
     }
-
-    let volume_name = volume.key().name().to_owned();
-    step.status.members =
-        vec![OperationMember { claim: name.to_owned(), volume: volume_name, ..OperationMember::default() }];
-    step.status.from = record.node.to_owned();
-    step.status.generation = record.next_generation(step.turn.now);
-    step.edit_claim(&claim, ClaimEdit::new().adopts(Some(id)));
-    step.edit_volume(&volume, step.mark());
-    step.report(format!("switching to the copy on {node}"));
+    step.status.generation = generation;
+    step.report(format!("switching to the copy on {to}"));
     step.enter(OperationPhase::Switch);
     Ok(())
 }
 
-fn switch(step: &mut OperationStep<'_, '_>, name: &str, id: &str) -> TaskResult<()> {
-    let OperationStatus { to, generation, adopted_from, members, .. } = &step.operation.status;
-    let Some(member) = members.first() else { return refuse("no PVC is named") };
+fn switch(step: &mut OperationStep<'_, '_>, requested: &str) -> TaskResult<()> {
+    let OperationStatus { to, adopted_from, members, .. } = &step.operation.status;
+
+    // Every order is mentioned before any is waited for.
+    let results = Vec::from_iter(members.iter().map(|member| adopt(step, member, copy_id(member, requested))));
+    let generations = results.into_iter().collect::<TaskResult<Vec<u64>>>()?;
+
+    let mut has_lost_hold = false;
+    for (member, generation) in members.iter().zip(generations) {
+        let (claim, volume) = step.owned(member)?;
+        let Some(record) = VolumeRecord::of(&volume) else { return refuse("the PVC's volume is not a local one") };
+        let previous = member.sibling.as_ref().map_or(adopted_from, |sibling| &sibling.handle);
+
+        // The copies of the same volume that are passed over stay until somebody deletes them.
+        let mut edit = VolumeEdit::new().operation(None).switch_to(to, generation);
+        if record.handle == previous {
+            edit = edit.leftovers([]);
+        } else {
+            let replaced = (record.node != to).then_some(record.node);
+            edit = edit.adopted_from(Some(previous)).leftovers_with(&VolumeMarks::of(&volume), to, replaced);
+        }
+        step.edit_volume(&volume, edit);
+        step.edit_claim(&claim, ClaimEdit::new().adopts(None).restore(None));
+        step.status.generation = step.status.generation.max(generation);
+        has_lost_hold |= ClaimMarks::of(&claim).adopts.is_none();
+    }
+
+    // If somebody has lifted the hold, a pod on the target may be writing to the directory that was just set aside.
+    for pod in pods::bound(step, &step.member_claims()) {
+        if (has_lost_hold || pod.node.as_deref() != Some(to.as_str())) && !pod.meta.is_terminating() {
+            step.requests.push(delete_pod(&pod));
+        }
+    }
+    step.end(OperationPhase::Done, format!("has adopted {}", outcome(requested, &step.status)));
+    Ok(())
+}
+
+/// Has the node make a copy the directory of a member's volume, and returns its generation.
+fn adopt(step: &mut OperationStep<'_, '_>, member: &OperationMember, id: &str) -> TaskResult<u64> {
+    let OperationStatus { to, generation, .. } = &step.operation.status;
     let (claim, volume) = step.owned(member)?;
     let Some(record) = VolumeRecord::of(&volume) else { return refuse("the PVC's volume is not a local one") };
     // A leader of version 0.3.0 may have finished the adoption, and pods may have written to another copy since.
@@ -197,31 +336,9 @@ fn switch(step: &mut OperationStep<'_, '_>, name: &str, id: &str) -> TaskResult<
         generation: *generation,
         claim: CopyClaim::of(&claim).in_namespace(namespace.map(Arc::as_ref)),
     };
-    let order = step.turn.order_labelled("adopt").unwrap_or_else(|| VolumeOrder::copy(to, adopt));
-    step.status.generation = step.turn.require("adopt", order)?;
-
-    // The copies of the same volume that are passed over stay until somebody deletes them.
-    let is_of_other_volume = record.handle != adopted_from;
-    let replaced = (is_of_other_volume && record.node != to).then_some(record.node);
-    let mut edit = VolumeEdit::new().operation(None).switch_to(to, step.status.generation);
-    if is_of_other_volume {
-        edit = edit.adopted_from(Some(adopted_from)).leftovers_with(&VolumeMarks::of(&volume), to, replaced);
-    } else {
-        edit = edit.leftovers([]);
-    }
-    step.edit_volume(&volume, edit);
-    step.edit_claim(&claim, ClaimEdit::new().adopts(None).restore(None));
-
-    // If somebody has lifted the hold, a pod on the target may be writing to the directory that was just set aside.
-    let has_lost_hold = ClaimMarks::of(&claim).adopts.is_none();
-    for pod in bound_pods(step, name) {
-        if (has_lost_hold || pod.node.as_deref() != Some(to.as_str())) && !pod.meta.is_terminating() {
-            step.requests.push(delete_pod(&pod));
-        }
-    }
-    step.status.notes = splits::warnings(step, name, to);
-    step.end(OperationPhase::Done, format!("has adopted copy {id} on {to}"));
-    Ok(())
+    let label = format!("adopt {id}");
+    let order = step.turn.order_labelled(&label).unwrap_or_else(|| VolumeOrder::copy(to, adopt));
+    step.turn.require(&label, order)
 }
 
 fn find_copy(step: &mut OperationStep<'_, '_>, id: &str) -> TaskResult<StoredCopy> {
@@ -242,11 +359,13 @@ fn find_copy(step: &mut OperationStep<'_, '_>, id: &str) -> TaskResult<StoredCop
     Ok(found?)
 }
 
-fn copy_on(step: &mut OperationStep<'_, '_>, label: &str, node: &str, id: &str) -> TaskResult<StoredCopy> {
+fn copies_on(step: &mut OperationStep<'_, '_>, label: &str, node: &str) -> TaskResult<Vec<StoredCopy>> {
     check_reporting(step.view, node)?;
-    let copies: Vec<StoredCopy> =
-        step.turn.require(label, VolumeOrder::List { node: node.to_owned(), sizes: false })?;
-    match copies.into_iter().find(|copy| copy.id == id && !id.is_empty()) {
+    step.turn.require(label, VolumeOrder::List { node: node.to_owned(), sizes: false })
+}
+
+fn copy_on(step: &mut OperationStep<'_, '_>, label: &str, node: &str, id: &str) -> TaskResult<StoredCopy> {
+    match copies_on(step, label, node)?.into_iter().find(|copy| copy.id == id && !id.is_empty()) {
         Some(copy) => Ok(copy),
         None => refuse(format!("node {node} has no copy {id}")),
     }
@@ -295,7 +414,7 @@ fn check_copy(step: &OperationStep<'_, '_>, name: &str, copy: &StoredCopy) -> Ta
 
     // Of two adoptions of one copy, the one that is further continues. Their keys break a tie.
     let rank = (step.status.phase, step.operation.key());
-    for other in operations(step.view, None).filter(|other| other.spec.source == step.spec.source) {
+    for other in operations(step.view, None).filter(|other| other.adopts(id)) {
         let phase = other.status.phase;
         if matches!(phase, OperationPhase::Hold | OperationPhase::Switch) && (phase, other.key()) > rank {
             return refuse(format!("another PVC is adopting copy {id}"));
@@ -317,11 +436,18 @@ fn check_copy(step: &OperationStep<'_, '_>, name: &str, copy: &StoredCopy) -> Ta
     Ok(())
 }
 
-/// Returns whether the claim's pods get this copy as things are. An interrupted restore keeps them from it.
-fn has_copy(claim: &PersistentVolumeClaim, volume: &PersistentVolume, copy: &StoredCopy) -> bool {
-    let marks = VolumeMarks::of(volume);
-    let is_held = marks.held.is_some() || marks.unverified_since.is_some() || ClaimMarks::of(claim).is_restoring();
-    !is_held && names_copy(volume, copy) && !copy.marker.is_outdated(marks.generation)
+/// Returns the claim and its PV if their pods get this copy as things are. An interrupted restore keeps them from it.
+fn in_use_by(
+    step: &OperationStep<'_, '_>,
+    name: &str,
+    copy: &StoredCopy,
+) -> Option<(TypedObject<PersistentVolumeClaim>, TypedObject<PersistentVolume>)> {
+    let claim = step.claim(name).filter(|claim| !claim.meta().is_terminating())?;
+    let volume = step.view.bound_volume(step.namespace, name)?;
+    let marks = VolumeMarks::of(&volume);
+    let is_held = marks.held.is_some() || marks.unverified_since.is_some() || ClaimMarks::of(&claim).is_restoring();
+    let has_copy = !is_held && names_copy(&volume, copy) && !copy.marker.is_outdated(marks.generation);
+    has_copy.then_some((claim, volume))
 }
 
 fn names_copy(volume: &PersistentVolume, copy: &StoredCopy) -> bool {
@@ -348,32 +474,6 @@ fn remove_claim(
     step.requests.push(Request::merge::<PersistentVolumeClaim>(&mover(), step.namespace, claim.key().name(), release));
 }
 
-/// Deletes the pods that may have the volume, and waits for those whose nodes report. Later pods are held.
-fn stop_pods(step: &mut OperationStep<'_, '_>, name: &str) -> TaskResult<()> {
-    let pods = bound_pods(step, name);
-    if let Some(stopping) = &step.operation.status.stopping {
-        let mut remaining = pods.iter().filter(|pod| stopping.contains(&pod.meta.uid));
-        return match remaining.find(|pod| is_reporting(step.view, pod.node.as_deref().unwrap_or_default())) {
-            Some(pod) => step.wait_for(format!("pod {} to stop", pod.key.name())),
-            None => Ok(()),
-        };
-    }
-
-    for pod in &pods {
-        if !pod.meta.is_terminating() {
-            step.requests.push(delete_pod(pod));
-        }
-        if let Some(node) = pod.node.as_deref().filter(|node| !is_reporting(step.view, node)) {
-            let pod = pod.key.name();
-            step.report(format!(
-                "pod {pod} stays Terminating until {node} returns, or you run `copepod delete node/{node}`"
-            ));
-        }
-    }
-    step.status.stopping = Some(pods.iter().map(|pod| pod.meta.uid.clone()).collect());
-    Err(Halt::Waiting)
-}
-
 /// Deletes the PV of a claim that is gone. If it still named the directory, it would release that later.
 fn remove_previous_volume(
     step: &mut OperationStep<'_, '_>,
@@ -390,10 +490,6 @@ fn remove_previous_volume(
         step.requests.push(delete_volume(&previous));
     }
     step.wait_for("its previous PV to be deleted")
-}
-
-fn bound_pods(step: &OperationStep<'_, '_>, name: &str) -> Vec<Arc<Object>> {
-    claim_users::pods_of(step.view, step.namespace, name).filter(|pod| pod.node.is_some()).cloned().collect()
 }
 
 fn delete_volume(volume: &TypedObject<PersistentVolume>) -> Request {

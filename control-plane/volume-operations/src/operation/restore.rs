@@ -1,37 +1,52 @@
 //! Fills claims from a backup, on their own nodes or in place of a node that is given up.
 //!
-//! A node replaces a volume's files when it receives the end of the stream. That end is sent only in `Switch`, after
-//! all claims have their data. A restore that fails or is cancelled earlier therefore changes none of them. If the
-//! old files are discarded, which the first record causes, the whole stream is sent in `Switch`.
+//! In `Fill`, the node *stages* the files of a local volume: it keeps them beside the volume, which pods may still use.
+//! Only when all claims have their data do the pods stop, and `Switch` then takes a rename for each. A restore that
+//! ends earlier changes no claim, and a new leader repeats only unfinished transfers.
+//!
+//! Some files cannot be staged: those of a volume that is not a plain local directory, those that need the room of the
+//! old files, and all below cluster level 5. The node then replaces the files when it receives the end of the stream,
+//! which is sent only in `Switch`. If the old files are discarded, which the first record causes, the whole stream is.
+
+mod orders;
+mod plan;
 
 use std::{collections::BTreeSet, time::Duration};
 
 use copepod_api::{
-    TypedObject,
-    k8s_openapi::api::{core::v1::PersistentVolume, storage::v1::StorageClass},
-    persistent_volumes::LOCAL_PROVISIONER,
-    volume_copies::{CopyClaim, CopyRole, StoredCopy, VolumeRecord},
-    volume_operations::{OperationMember, OperationPhase, OperationSource, OperationSpec},
-    volume_state::{ClaimEdit, ClaimMarks, RestoreHold, VolumeActivity, VolumeEdit, VolumeMarks},
+    DeleteOptions, Object, Request,
+    json::list_at,
+    k8s_openapi::api::core::v1::PersistentVolumeClaim,
+    volume_copies::{CopyOrder, CopyRole, VolumeRecord},
+    volume_moves::DiskSpace,
+    volume_operations::{OperationMember, OperationPhase, OperationSource, OperationSpec, StoredOperation},
+    volume_state::{ClaimEdit, ClaimMarks, RestoreHold, VolumeEdit, VolumeMarks},
 };
-use copepod_forecast::{StandbyNodeState, companions};
+use copepod_forecast::VolumeGroup;
 
-use super::{promotion, splits, step::OperationStep};
+use self::orders::{attempt_label, copies_on_target, failure_of, held_order, is_on_node, require, restarts_pods};
+use super::{
+    arrival::{self, PodArrival},
+    pods, promotion,
+    step::OperationStep,
+};
 use crate::{
-    cluster::{check_free, check_reporting, node_key, volume_names},
+    cluster::{is_reporting, records},
     errors::{Halt, OperationError, TaskResult, refuse},
-    orders::{FoundBackup, RestoreOrder, RestoreReceipt, VolumeOrder},
-    targets::{take_room, total_size},
+    orders::{OrderFailure, RestoreOrder, RestoreReceipt, VolumeOrder},
+    requests::{delete_pod, mover},
+    turn::Turn,
 };
-
-/// How long a claim may take to get its volume. One of the local class takes a transaction.
-const BINDING_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// How often a transfer is begun if its connection keeps breaking.
 const ATTEMPTS_MAX: u32 = 3;
 
 /// The pause before another attempt. A node refuses it while it is still completing or cleaning up the previous one.
 const ATTEMPT_PAUSE: Duration = Duration::from_secs(5);
+
+/// How long a pod may take to exit after it has left the API, as after a forced deletion, and how often to check.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(60);
+const EXIT_INTERVAL: Duration = Duration::from_millis(200);
 
 pub fn advance(step: &mut OperationStep<'_, '_>) -> TaskResult<()> {
     let label = attempt_label(step);
@@ -40,18 +55,22 @@ pub fn advance(step: &mut OperationStep<'_, '_>) -> TaskResult<()> {
     }
 
     let decision = match step.status.phase {
-        OperationPhase::Pending => return begin(step),
-        OperationPhase::Fill if step.status.attempt == 0 => return prepare(step),
+        OperationPhase::Pending => return plan::begin(step),
+        OperationPhase::Fill if step.status.attempt == 0 => return plan::prepare(step),
         OperationPhase::Fill => fill(step),
+        OperationPhase::Hold => hold(step),
+        OperationPhase::Arrive => return arrive(step),
         _ => switch(step),
     };
 
     let Err(Halt::Failed(OperationError::Order(failure))) = &decision else { return decision };
 
-    // A client cannot send its data again. In `Switch`, an earlier transfer may turn out to have succeeded.
+    // A client cannot send its data again. In `Switch`, an earlier order may turn out to have succeeded.
     let is_switching = step.status.phase == OperationPhase::Switch;
     let can_repeat = match step.spec.source {
-        OperationSource::Client => failure.is_transient() && is_switching,
+        OperationSource::Client if !step.status.members.iter().all(|member| member.is_filled) => {
+            failure.is_transient() && is_switching
+        }
         _ => failure.is_transient() || is_switching,
     };
     if !can_repeat || step.status.attempt >= ATTEMPTS_MAX {
@@ -63,30 +82,58 @@ pub fn advance(step: &mut OperationStep<'_, '_>) -> TaskResult<()> {
     Ok(())
 }
 
-/// Reverts the holds of the claims, unless their files may have changed.
+/// Reverts the holds of the claims and deletes those that it has created, unless their files may have changed.
 pub fn abort(step: &mut OperationStep<'_, '_>, why: String) -> String {
     const HELD: &str = "its pods wait until a restore succeeds";
     match step.status.phase {
-        OperationPhase::Pending => return why,
-        OperationPhase::Fill => (),
+        OperationPhase::Pending | OperationPhase::Arrive => return why,
+        OperationPhase::Fill | OperationPhase::Hold => (),
         _ if step.spec.consent.discard_old_files => return format!("{why}; its old files may be gone, and {HELD}"),
         _ => return format!("{why}; {HELD}"),
     }
 
-    let members = &step.operation.status.members;
-    for member in members.iter().filter(|member| !member.was_held) {
+    // A claim of another class may have failed because it needs a pod, and stays for the next attempt.
+    let (new, kept): (Vec<_>, Vec<_>) = (step.operation.status.members.iter())
+        .partition(|member| member.is_new && (step.spec.cancel || plan::has_local_class(step, &member.claim)));
+    delete_new_claims(step, &new);
+    for member in kept.iter().filter(|member| !member.was_held) {
         if let Ok((claim, _)) = step.owned(member) {
             step.edit_claim(&claim, ClaimEdit::new().restore(member.was_held_if_lost.then_some(RestoreHold::IfLost)));
         }
     }
 
-    if members.iter().any(|member| member.was_held) {
+    if kept.is_empty() {
+        format!("{why}; no PVC was created")
+    } else if kept.iter().any(|member| member.was_held) {
         format!("{why}; {HELD}")
-    } else if members.iter().any(|member| member.was_held_if_lost) {
+    } else if kept.iter().any(|member| member.was_held_if_lost) {
         format!("{why}; if the volume has no data, {HELD}")
     } else {
         format!("{why}; its files are unchanged")
     }
+}
+
+/// Has the nodes delete what an operation that has ended early has staged.
+pub fn drop_staged(turn: &mut Turn<'_>, operation: &StoredOperation) {
+    if operation.status.phase == OperationPhase::Done {
+        return;
+    }
+
+    for member in operation.status.members.iter().filter(|member| !member.volume.is_empty()) {
+        if let Some(node) = member.staged_on.as_deref().filter(|node| is_reporting(turn.view, node)) {
+            let order =
+                CopyOrder::DropStaged { handle: member.volume.clone(), operation: operation.metadata.name.clone() };
+            turn.ask_patiently::<()>("drop", VolumeOrder::copy(node, order));
+        }
+    }
+}
+
+/// Lists the running pods that a planned restore has to restart.
+pub fn restarted_pods(step: &OperationStep<'_, '_>) -> Vec<String> {
+    if step.spec.restored.is_empty() || step.spec.consent.gives_up_node.is_some() {
+        return Vec::new();
+    }
+    running_pods(step, &claims_on_nodes(step))
 }
 
 pub fn outcome(spec: &OperationSpec, node: &str) -> String {
@@ -94,262 +141,134 @@ pub fn outcome(spec: &OperationSpec, node: &str) -> String {
     format!("restored on node {node}{discarded}")
 }
 
-/// Checks all claims, and only then holds or creates them.
-fn begin(step: &mut OperationStep<'_, '_>) -> TaskResult<()> {
-    let planned = plan(step);
-    if planned.is_err() {
-        step.requests.clear();
-        step.status = step.operation.status.clone();
-    }
-    planned
-}
-
-fn plan(step: &mut OperationStep<'_, '_>) -> TaskResult<()> {
-    let mut members = match &step.spec.source {
-        OperationSource::Backup { schedule, id } if step.spec.is_promotion() => promoted_members(step, schedule, id)?,
-        _ => named_members(step)?,
+/// Lists the pods of these claims that have started a container. Any other pod still waits for its volumes.
+fn running_pods(step: &OperationStep<'_, '_>, claims: &[String]) -> Vec<String> {
+    let has_started = |pod: &Object| {
+        let lists = ["status.initContainerStatuses", "status.containerStatuses"];
+        let mut containers = lists.into_iter().flat_map(|path| list_at(pod.value(), path));
+        pod.facts().restarts > 0 || containers.any(|it| it["state"].is_object() && it["state"]["waiting"].is_null())
     };
-
-    let mut nodes = BTreeSet::new();
-    for member in &mut members {
-        let claim = step.claim(&member.claim);
-        let hold = claim.as_ref().and_then(|claim| ClaimMarks::of(claim).restore);
-        member.was_held = hold == Some(RestoreHold::UntilDone);
-        member.was_held_if_lost = hold == Some(RestoreHold::IfLost);
-
-        let Some((claim, volume)) = claim.zip(step.view.bound_volume(step.namespace, &member.claim)) else {
-            member.was_held_if_lost = true;
-            nodes.extend(provision(step, member)?);
-            continue;
-        };
-        nodes.insert(check_volume(step, member, &volume)?);
-        member.volume = volume.key().name().to_owned();
-        step.edit_claim(&claim, ClaimEdit::new().restore(Some(RestoreHold::UntilDone)));
-        step.edit_volume(&volume, step.mark());
-    }
-
-    step.status.size = total_size(members.iter().map(|member| &member.size));
-    step.status.members = members;
-    step.status.from = step.spec.consent.gives_up_node.clone().unwrap_or_default();
-    step.status.to = Vec::from_iter(nodes).join(", ");
-    step.enter(OperationPhase::Fill);
-    Ok(())
+    let pods = pods::bound(step, claims).into_iter().filter(|pod| has_started(pod));
+    pods.map(|pod| pod.key.name().to_owned()).collect()
 }
 
-fn named_members(step: &OperationStep<'_, '_>) -> TaskResult<Vec<OperationMember>> {
-    let mut members = Vec::new();
-    for claim in BTreeSet::from_iter(&step.spec.claims) {
-        check_free(step.view, step.namespace, claim, &[VolumeActivity::Restoring, VolumeActivity::Promoting])?;
-        let Some(saved) = step.spec.restored.get(claim) else {
-            return refuse(format!("the operation does not say which data PVC {claim} gets"));
-        };
-        members.push(OperationMember { claim: claim.clone(), size: saved.size, ..OperationMember::default() });
-    }
-    Ok(members)
+/// Lists the members' claims whose volumes can be written without their pods.
+fn claims_on_nodes(step: &OperationStep<'_, '_>) -> Vec<String> {
+    let mut claims = step.member_claims();
+    claims.retain(|claim| step.view.bound_volume(step.namespace, claim).is_some_and(|volume| is_on_node(&volume)));
+    claims
 }
 
-fn promoted_members(step: &mut OperationStep<'_, '_>, schedule: &str, id: &str) -> TaskResult<Vec<OperationMember>> {
-    let (group, _) = promotion::agreed_group(step)?;
-    let groups = vec![volume_names(&group)];
-    let order = VolumeOrder::FindBackups { schedule: schedule.to_owned(), id: Some(id.to_owned()), groups };
-    let Some(found) = step.turn.require::<Vec<Option<FoundBackup>>>("backup", order)?.pop().flatten() else {
-        return refuse(format!("backup {id} is gone"));
-    };
-
-    step.status.taken = Some(found.taken);
-    if step.status.taken < step.spec.consent.loses_writes_since {
-        return refuse(format!("backup {id} is older than the plan says; run the command again"));
-    }
-
-    let members = group.volumes.iter().map(|(claim, volume)| OperationMember {
-        claim: claim.clone(),
-        size: found.sizes.get(volume.key().name()).copied().unwrap_or_default(),
-        ..OperationMember::default()
-    });
-    Ok(members.collect())
-}
-
-/// Fails unless the restore of an existing volume would be accepted. Returns the node that gets the data.
-fn check_volume(
-    step: &mut OperationStep<'_, '_>,
-    member: &OperationMember,
-    volume: &TypedObject<PersistentVolume>,
-) -> TaskResult<String> {
-    let consent = &step.spec.consent;
-    let claim = &member.claim;
-    if !consent.volumes.is_empty() && !consent.volumes.iter().any(|name| name == volume.key().name()) {
-        return refuse(format!("PVC {claim} has another volume now; run the command again"));
-    }
-
-    let order = RestoreOrder { check: true, ..order_for(step, member, volume)? };
-    if let Some(lost) = &consent.gives_up_node {
-        match VolumeRecord::of(volume) {
-            Some(record) if record.node == order.node => (),
-            Some(record) if record.node == lost => {
-                let handle = record.handle.to_owned();
-                step.turn.require::<()>("vacant", VolumeOrder::ConfirmAbsent { node: order.node.clone(), handle })?;
-            }
-            _ => return refuse(format!("PVC {claim} is no longer on {lost}; run the command again")),
-        }
-    } else if let Some(why) = VolumeMarks::of(volume).held
-        && !consent.overwrite
-        && step.spec.source != OperationSource::Client
-    {
-        // Another node may have newer files. A client with its own backup has compared the copies.
-        return refuse(format!("PVC {claim} is held: {why}. To restore it anyway, pass --overwrite"));
-    }
-
-    Ok(step.turn.require::<RestoreReceipt>("check", VolumeOrder::Restore(order))?.node)
-}
-
-/// Has a volume made for a claim that is missing or pending. Returns its node if its class is local.
-fn provision(step: &mut OperationStep<'_, '_>, member: &OperationMember) -> TaskResult<Option<String>> {
-    let saved = step.spec.restored.get(&member.claim).cloned().unwrap_or_default();
-    let claim = step.claim(&member.claim);
-    if step.spec.consent.gives_up_node.is_some() {
-        return refuse(format!("PVC {} has no volume any more; run the command again", member.claim));
-    }
-
-    let node = has_local_class(step, &member.claim)
-        .then(|| required_node(step, &member.claim).unwrap_or_else(|| origin_node(step, &saved.node)));
-    if let Some(node) = &node {
-        if step.view.object(&node_key(node)).is_none() {
-            return refuse(format!("node {node} does not exist: choose another with --node"));
-        }
-        check_reporting(step.view, node)?;
-
-        let warnings = splits::warnings(step, &member.claim, node);
-        step.status.notes.extend(warnings);
-
-        let mut room = step.turn.require("room", VolumeOrder::Room { node: node.clone() })?;
-        if let Err(shortage) = take_room(node, &mut room, member.size) {
-            return refuse(format!(
-                "not enough disk space on node {node}: {shortage}. Choose another node with --node"
-            ));
-        }
-    }
-
-    // A volume of another class may need a pod before it is bound, so the hold applies only if the volume is lost.
-    let edit = ClaimEdit::new().restore(Some(RestoreHold::IfLost));
-    match claim {
-        Some(claim) => step.provision_claim(&claim, edit, node.as_deref()),
-        None => {
-            let previous = CopyClaim { labels: saved.labels, spec: saved.spec, ..CopyClaim::default() };
-            step.create_claim(&member.claim, &previous, edit, node.as_deref());
-        }
-    }
-    Ok(node)
-}
-
-/// Returns whether a claim is of a local class, or will be once it is created from the backup.
-fn has_local_class(step: &OperationStep<'_, '_>, name: &str) -> bool {
-    let claim = step.claim(name);
-    let class = match &claim {
-        Some(claim) => claim.spec.as_ref().and_then(|spec| spec.storage_class_name.as_deref()),
-        None => step.spec.restored.get(name).and_then(|saved| saved.spec["storageClassName"].as_str()),
-    };
-    let class = step.view.get::<StorageClass>("", class.unwrap_or_default());
-    class.is_some_and(|class| class.provisioner == LOCAL_PROVISIONER)
-}
-
-/// Returns the node that the user has chosen for a new volume, or else that of the volumes that it is mounted with.
-fn required_node(step: &OperationStep<'_, '_>, claim: &str) -> Option<String> {
-    if step.spec.node.is_some() {
-        return step.spec.node.clone();
-    }
-
-    let mut planned = step.spec.claims.clone();
-    planned.retain(|name| has_local_class(step, name));
-    companions(step.view, step.namespace, claim, &planned).into_iter().next().map(|companion| companion.node)
-}
-
-/// Returns the node that the data came from. If that node is gone, cordoned or silent, and the original volumes have
-/// moved since the backup, it returns their current node. Volumes that were saved on one node stay together.
-fn origin_node(step: &OperationStep<'_, '_>, saved_on: &str) -> String {
-    if is_fit(step, saved_on) {
-        return saved_on.to_owned();
-    }
-
-    for saved in step.spec.restored.values().filter(|saved| saved.node == saved_on) {
-        if let Some(original) = step.view.bound_volume(&saved.namespace, &saved.name)
-            && let Some(record) = VolumeRecord::of(&original)
-            && is_fit(step, record.node)
-        {
-            return record.node.to_owned();
-        }
-    }
-    saved_on.to_owned()
-}
-
-fn is_fit(step: &OperationStep<'_, '_>, node: &str) -> bool {
-    StandbyNodeState::of(step.view, node) == Some(StandbyNodeState::Fit)
-}
-
-/// Waits for new volumes, and chooses a generation above all that the targets know. A later leader can then tell by a
-/// copy's generation whether this restore has written it.
-fn prepare(step: &mut OperationStep<'_, '_>) -> TaskResult<()> {
-    let members = &step.operation.status.members;
-    if let Some(index) = members.iter().position(|member| member.volume.is_empty()) {
-        return bind(step, index);
-    }
-
-    let mut generation = 0;
+/// Deletes claims that never had data. A pod that waits for one on a node would keep it `Terminating`.
+fn delete_new_claims(step: &mut OperationStep<'_, '_>, members: &[&OperationMember]) {
+    let mut deleted = Vec::new();
     for member in members {
-        let (_, volume) = step.owned(member)?;
-        let Some(record) = VolumeRecord::of(&volume) else { continue };
-        generation = generation.max(record.next_generation(step.turn.now));
-
-        let order = order_for(step, member, &volume)?;
-        for copy in copies_on_target(step, &order)? {
-            let known = copy.marker.generation.max(copy.marker.successor.map(|successor| successor.generation));
-            generation = generation.max(known.unwrap_or(0).saturating_add(1));
+        // Whoever has removed the hold wants the claim without the data.
+        if let Some(claim) = step.claim(&member.claim).filter(|claim| ClaimMarks::of(claim).restore.is_some()) {
+            let options = DeleteOptions { revision: Some(claim.object().revision), ..DeleteOptions::default() };
+            step.requests.push(Request::delete::<PersistentVolumeClaim>(
+                &mover(),
+                step.namespace,
+                &member.claim,
+                options,
+            ));
+            deleted.push(member.claim.clone());
         }
     }
 
-    step.status.generation = generation;
-    step.status.attempt = 1;
-    step.report(match &step.spec.source {
-        OperationSource::Backup { id, .. } if step.status.to.is_empty() => format!("restoring backup {id}"),
-        OperationSource::Backup { id, .. } => format!("restoring backup {id} on {}", step.status.to),
-        _ => "receiving the files from the client".to_owned(),
-    });
-    Ok(())
-}
-
-/// Marks the volume of a member once its claim is bound.
-fn bind(step: &mut OperationStep<'_, '_>, index: usize) -> TaskResult<()> {
-    let name = &step.operation.status.members[index].claim;
-    let Some((claim, volume)) = step.claim(name).zip(step.view.bound_volume(step.namespace, name)) else {
-        if step.turn.has_lasted("binding", BINDING_TIMEOUT) {
-            return refuse("its PVC is still Pending; restore again once it is bound, which may require a pod");
-        }
-        return step.wait_for(format!("PVC {name} to get a volume"));
-    };
-    if VolumeMarks::of(&volume).operation.is_some() {
-        return refuse(format!("PVC {name} {}", VolumeActivity::Reserved));
+    for pod in pods::bound(step, &deleted).iter().filter(|pod| !pod.meta.is_terminating()) {
+        pods::remember_if_bare(step, pod);
+        step.requests.push(delete_pod(pod));
     }
-
-    step.status.members[index].volume = volume.key().name().to_owned();
-    step.edit_claim(&claim, ClaimEdit::new().restore(Some(RestoreHold::UntilDone)));
-    step.edit_volume(&volume, step.mark());
-    Ok(())
 }
 
 fn fill(step: &mut OperationStep<'_, '_>) -> TaskResult<()> {
+    if transfer(step)? {
+        // A volume of NFS or CSI is written through a pod, which therefore stops only in `Switch`.
+        let can_hold = restarts_pods(step.spec) && claims_on_nodes(step).len() == step.status.members.len();
+        step.enter(if can_hold { OperationPhase::Hold } else { OperationPhase::Switch });
+    }
+    Ok(())
+}
+
+/// Keeps the transfers going, and returns whether all have gone as far as they can before the switch.
+fn transfer(step: &mut OperationStep<'_, '_>) -> TaskResult<bool> {
     let label = attempt_label(step);
     let mut are_all_filled = true;
-    for member in &step.operation.status.members {
-        let order = VolumeOrder::Restore(held_order(step, member)?);
-        if let Some(Err(failure)) = step.turn.ask_patiently::<()>(&label, order.clone()) {
-            return Err(failure.into());
+    for (index, member) in step.operation.status.members.iter().enumerate() {
+        let restore = held_order(step, member)?;
+        if member.is_filled {
+            continue;
         }
-        are_all_filled &= step.turn.given(&label, &order).is_some_and(|given| given.is_filled);
-    }
 
+        // The client gets to such a claim only after it has sent an earlier one, which is in `Switch`.
+        let waits_for_switch = restore.is_queued && restore.discards;
+        let order = VolumeOrder::Restore(restore);
+        match step.turn.ask_patiently::<RestoreReceipt>(&label, order.clone()) {
+            Some(Err(failure)) => return Err(failure_of(step, member, failure)),
+            Some(Ok(receipt)) => {
+                step.status.members[index].is_filled = true;
+                add_notes(step, member, &receipt);
+            }
+            None => {
+                are_all_filled &= waits_for_switch || step.turn.given(&label, &order).is_some_and(|it| it.is_filled)
+            }
+        }
+    }
+    Ok(are_all_filled)
+}
+
+fn hold(step: &mut OperationStep<'_, '_>) -> TaskResult<()> {
+    let are_all_filled = transfer(step)?;
+    stop_pods(step)?;
     if are_all_filled {
         step.enter(OperationPhase::Switch);
     }
     Ok(())
+}
+
+/// Holds the claims and deletes their pods in one transaction. Returns `Ok` once their nodes confirm that none runs.
+fn stop_pods(step: &mut OperationStep<'_, '_>) -> TaskResult<()> {
+    let claims = claims_on_nodes(step);
+    let members = Vec::from_iter(step.operation.status.members.iter().filter(|member| claims.contains(&member.claim)));
+    if step.status.stopping.is_none() {
+        let bound = pods::bound(step, &claims);
+        for member in &members {
+            let (claim, volume) = step.owned(member)?;
+            step.edit_claim(&claim, ClaimEdit::new().restore(Some(RestoreHold::UntilDone)));
+            // A cordon must not keep the pods down.
+            if let Some(record) = VolumeRecord::of(&volume).filter(|_| !bound.is_empty()) {
+                step.edit_volume(&volume, VolumeEdit::new().returns_to(Some(record.node)));
+            }
+        }
+        for pod in &bound {
+            let is_job = pod.meta.controller().is_some_and(|owner| owner.kind == "Job");
+            step.status.n_expected_pods += usize::from(pod.facts().is_ready && !pod.meta.is_terminating() && !is_job);
+            pods::remember_if_bare(step, pod);
+        }
+    }
+    pods::check_timeout(step)?;
+    pods::stop(step, &claims)?;
+
+    // Every node is asked before any is waited for.
+    Vec::from_iter(members.into_iter().map(|member| confirm_unused(step, member))).into_iter().collect()
+}
+
+/// Waits until the node of a member would accept a restore without `in_use`.
+fn confirm_unused(step: &mut OperationStep<'_, '_>, member: &OperationMember) -> TaskResult<()> {
+    let size = DiskSpace::default();
+    let check = RestoreOrder { check: true, in_use: false, discards: false, size, ..held_order(step, member)? };
+    let order = VolumeOrder::Restore(check);
+    let label = format!("unused {}", step.status.attempt);
+
+    let is_overdue = step.turn.has_lasted("exit", EXIT_TIMEOUT);
+    match require::<()>(step, member, &label, order.clone()) {
+        Err(Halt::Failed(OperationError::Order(OrderFailure::Refused(_)))) if !is_overdue => {
+            step.turn.repeat_after(&label, &order, EXIT_INTERVAL);
+            Err(Halt::Waiting)
+        }
+        answer => answer,
+    }
 }
 
 fn switch(step: &mut OperationStep<'_, '_>) -> TaskResult<()> {
@@ -365,14 +284,9 @@ fn switch(step: &mut OperationStep<'_, '_>) -> TaskResult<()> {
         return Ok(());
     }
 
-    // Every transfer is mentioned before any is waited for.
-    let results = Vec::from_iter(members.iter().map(|member| install(step, member)));
-    let receipts = results.into_iter().collect::<TaskResult<Vec<_>>>()?;
-    let nodes = BTreeSet::from_iter(receipts.iter().map(|receipt| receipt.node.as_str()));
-    let message = outcome(step.spec, &Vec::from_iter(nodes).join(", "));
-    for (member, receipt) in members.iter().zip(&receipts) {
-        let prefix = if members.len() > 1 { format!("PVC {}: ", member.claim) } else { String::new() };
-        step.status.notes.extend(receipt.notes.iter().map(|note| format!("{prefix}{note}")));
+    let receipts = install_all(step)?;
+    for (member, receipt) in &receipts {
+        add_notes(step, member, receipt);
     }
     if changes_node {
         promotion::point_volumes(step);
@@ -390,14 +304,50 @@ fn switch(step: &mut OperationStep<'_, '_>) -> TaskResult<()> {
             step.edit_volume(&volume, VolumeEdit::new().operation(None).switch_to(record.node, step.status.generation));
         }
     }
-    step.end(OperationPhase::Done, message);
+
+    let nodes = BTreeSet::from_iter(receipts.iter().map(|(_, receipt)| receipt.node.as_str()));
+    step.status.to = Vec::from_iter(nodes).join(", ");
+    if step.status.n_expected_pods == 0 {
+        step.end(OperationPhase::Done, outcome(step.spec, &step.status.to));
+    } else {
+        step.release();
+        step.enter(OperationPhase::Arrive);
+    }
     Ok(())
 }
 
-/// Has the node replace the files of one volume. If the transfer is gone, it is repeated unless it had succeeded.
+/// Replaces the files of all members. Those that are written through a pod come first, because that pod may have to stop.
+fn install_all<'s>(step: &mut OperationStep<'s, '_>) -> TaskResult<Vec<(&'s OperationMember, RestoreReceipt)>> {
+    let claims = claims_on_nodes(step);
+    let (on_nodes, through_pods): (Vec<_>, Vec<_>) =
+        step.operation.status.members.iter().partition(|member| claims.contains(&member.claim));
+
+    // Every transfer is mentioned before any is waited for.
+    let install_each = |step: &mut OperationStep<'s, '_>, members: &[&'s OperationMember]| {
+        let results = Vec::from_iter(members.iter().map(|member| Ok((*member, install(step, member)?))));
+        results.into_iter().collect::<TaskResult<Vec<_>>>()
+    };
+
+    let mut receipts = install_each(step, &through_pods).inspect_err(|_| step.turn.keep_orders())?;
+    if restarts_pods(step.spec) && !through_pods.is_empty() && !on_nodes.is_empty() {
+        stop_pods(step).inspect_err(|_| step.turn.keep_orders())?;
+    }
+    receipts.extend(install_each(step, &on_nodes)?);
+    Ok(receipts)
+}
+
+/// Has the node replace the files of one volume. If a transfer is gone, it is repeated unless it had succeeded.
 fn install(step: &mut OperationStep<'_, '_>, member: &OperationMember) -> TaskResult<RestoreReceipt> {
     let label = attempt_label(step);
     let restore = held_order(step, member)?;
+    let receipt = RestoreReceipt { node: restore.node.clone(), ..RestoreReceipt::default() };
+    if member.is_filled {
+        let RestoreOrder { node, handle, operation, generation, namespace, claim, .. } = restore;
+        let order =
+            CopyOrder::InstallStaged { handle: handle.unwrap_or_default(), operation, generation, namespace, claim };
+        return require::<()>(step, member, &label, VolumeOrder::copy(&node, order)).map(|()| receipt);
+    }
+
     let order = VolumeOrder::Restore(restore.clone());
     if step.turn.given(&label, &order).is_none() {
         let copies = copies_on_target(step, &restore)?;
@@ -405,72 +355,35 @@ fn install(step: &mut OperationStep<'_, '_>, member: &OperationMember) -> TaskRe
             .iter()
             .any(|copy| copy.marker.role == CopyRole::Live && copy.marker.generation >= Some(restore.generation))
         {
-            return Ok(RestoreReceipt { node: restore.node, notes: Vec::new() });
+            return Ok(receipt);
         }
     }
 
     step.turn.finish(&label, &order);
-    step.turn.require(&label, order)
+    require(step, member, &label, order)
 }
 
-/// Lists the target's copies of a local volume.
-fn copies_on_target(step: &mut OperationStep<'_, '_>, order: &RestoreOrder) -> TaskResult<Vec<StoredCopy>> {
-    let Some(handle) = &order.handle else { return Ok(Vec::new()) };
-    let list = VolumeOrder::List { node: order.node.clone(), sizes: false };
-    let mut copies: Vec<StoredCopy> = step.turn.require(&attempt_label(step), list)?;
-    copies.retain(|copy| copy.handle == *handle);
-    Ok(copies)
-}
+/// Waits for the pods that were ready before. The volumes keep the restored files whatever becomes of them.
+fn arrive(step: &mut OperationStep<'_, '_>) -> TaskResult<()> {
+    let done = outcome(step.spec, &step.status.to);
 
-/// Returns the order for a member, and fails if somebody has lifted its hold: pods may have written to it since.
-fn held_order(step: &OperationStep<'_, '_>, member: &OperationMember) -> TaskResult<RestoreOrder> {
-    let (claim, volume) = step.owned(member)?;
-    if !ClaimMarks::of(&claim).is_restoring() {
-        return refuse(format!(
-            "the annotation {} was removed from PVC {}",
-            RestoreHold::annotation_name(),
-            member.claim
-        ));
+    // A later operation is responsible for the pods from its start.
+    let group = VolumeGroup::exactly(step.view, step.namespace, &claims_on_nodes(step)).ok().filter(|group| {
+        group.busy_with(step.view).is_none() && records(group).all(|record| record.generation == step.status.generation)
+    });
+    match group.map(|group| arrival::judge(step.turn, &group, step.status.n_expected_pods)) {
+        Some(PodArrival::Waiting(what)) => step.report(what),
+        Some(PodArrival::Broken(why)) => return refuse(format!("the files were {done}, but {why}")),
+        Some(PodArrival::Unknown(why)) => {
+            step.status.notes.push(format!("warning: {why}"));
+            step.end(OperationPhase::Done, done);
+        }
+        Some(PodArrival::Ready) | None => step.end(OperationPhase::Done, done),
     }
-    order_for(step, member, &volume)
+    Ok(())
 }
 
-/// Returns the order for a member, and fails if the node of a local volume cannot take it.
-fn order_for(
-    step: &OperationStep<'_, '_>,
-    member: &OperationMember,
-    volume: &PersistentVolume,
-) -> TaskResult<RestoreOrder> {
-    let OperationSpec { source, node, consent, restored, .. } = step.spec;
-    let saved = restored.get(&member.claim);
-    let record = VolumeRecord::of(volume);
-    let node = match (record, node) {
-        (Some(record), _) if consent.gives_up_node.is_none() => record.node,
-        (_, Some(node)) => node.as_str(),
-        (Some(_), None) => return refuse("a restore in place of a lost node needs a target"),
-        (None, None) => saved.map_or("", |saved| saved.node.as_str()),
-    };
-    if record.is_some() {
-        check_reporting(step.view, node)?;
-    }
-
-    Ok(RestoreOrder {
-        namespace: step.namespace.to_owned(),
-        operation: step.operation.metadata.name.clone(),
-        claim: member.claim.clone(),
-        source: source.clone(),
-        saved_as: saved.map(|saved| (saved.namespace.clone(), saved.name.clone())),
-        node: node.to_owned(),
-        handle: record.map(|record| record.handle.to_owned()),
-        generation: step.status.generation,
-        size: member.size,
-        overwrite: consent.overwrite,
-        in_use: consent.in_use,
-        discards: consent.discard_old_files,
-        check: false,
-    })
-}
-
-fn attempt_label(step: &OperationStep<'_, '_>) -> String {
-    format!("attempt {}", step.status.attempt)
+fn add_notes(step: &mut OperationStep<'_, '_>, member: &OperationMember, receipt: &RestoreReceipt) {
+    let prefix = if step.status.members.len() > 1 { format!("PVC {}: ", member.claim) } else { String::new() };
+    step.status.notes.extend(receipt.notes.iter().map(|note| format!("{prefix}{note}")));
 }

@@ -55,6 +55,11 @@ impl<'s, 'a> OperationStep<'s, 'a> {
         }
     }
 
+    /// Returns whether the operation is not stored, so that this step is only described.
+    pub fn is_dry_run(&self) -> bool {
+        self.operation.metadata.name.is_empty()
+    }
+
     pub fn enter(&mut self, phase: OperationPhase) {
         self.status.phase = phase;
         self.status.since = Some(self.turn.now);
@@ -73,6 +78,12 @@ impl<'s, 'a> OperationStep<'s, 'a> {
         self.status.steps.push(message.clone());
         self.status.n_steps += 1;
         self.status.message = message;
+    }
+
+    /// Reports a warning now, and again with the outcome.
+    pub fn warn(&mut self, warning: String) {
+        self.report(warning.as_str());
+        self.status.notes.push(warning);
     }
 
     pub fn wait_for<T>(&mut self, what: impl AsRef<str>) -> TaskResult<T> {

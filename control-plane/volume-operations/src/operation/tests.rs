@@ -91,6 +91,13 @@ impl Scene {
             return;
         }
 
+        if let RequestAction::Create { object } = &request.action {
+            let key = request.target.key();
+            let uid = json!({"metadata": {"uid": format!("new {}", key.name())}});
+            self.objects.insert(key, patch::merge(object.clone(), &uid));
+            return;
+        }
+
         let RequestAction::Patch { patch: Patch::Merge(change) } = &request.action else { panic!("{request:?}") };
         let object = self.objects.get_mut(&request.target.key()).unwrap();
         *object = patch::merge(patch::merge(object.take(), change), &json!({"metadata": {"resourceVersion": null}}));
@@ -144,8 +151,8 @@ impl Scene {
         }
 
         let answer = match order {
-            VolumeOrder::Restore(order) if order.check => {
-                OrderAnswer::Restored(RestoreReceipt { node: order.node, notes: Vec::new() })
+            VolumeOrder::Restore(order) if order.check || order.stages => {
+                OrderAnswer::Restored(RestoreReceipt { node: order.node, notes: Vec::new(), stages: order.stages })
             }
             VolumeOrder::Restore(_) | VolumeOrder::Mirror { .. } => {
                 return self.table.update_order(id, |given| given.is_filled = true);
@@ -226,6 +233,7 @@ fn spec_of(kind: &str) -> Value {
         "adoption by the survey" => json!({"source": {"type": "Copy", "id": "on-n2"}, "requestedBy": SURVEY_REQUESTER}),
         "adoption of its own copy" => json!({"source": {"type": "Copy", "id": "on-n1"}, "node": "n1"}),
         "restore" => json!({"source": backup, "restored": {"data": {}}}),
+        "restore in use" => json!({"source": backup, "restored": {"data": {}}, "consent": {"inUse": true}}),
         "restore elsewhere" => json!({"source": backup, "restored": {"data": {}}, "consent": {"givesUpNode": "n1"}}),
         _ => panic!("{kind} is not defined"),
     }
@@ -652,24 +660,87 @@ fn new_volumes_follow_an_original_that_has_left_an_unusable_node() {
 }
 
 #[test]
-fn an_adoption_that_splits_a_group_says_how_to_join_it() {
-    let mut scene = Scene::new("adoption");
-    let volume = json!({"spec": {
-        "csi": {"driver": "local.copepod.io", "volumeHandle": "pv-up"},
-        "nodeAffinity": persistent_volumes::affinity_to("n1"),
-        "claimRef": {"namespace": "shop", "name": "up", "uid": "up"},
-    }});
-    scene.add(PERSISTENT_VOLUMES, "", "pv-up", volume);
-    let claim = json!({"spec": {"volumeName": "pv-up"}, "status": {"phase": "Bound"}});
-    scene.add(PERSISTENT_VOLUME_CLAIMS, "shop", "up", claim);
-    add_pod_with(&mut scene, ["data", "up"]);
+fn an_operation_on_a_part_of_a_group_names_the_rest() {
+    for (kind, is_split) in [("adoption", true), ("restore", false)] {
+        let mut scene = Scene::new(kind);
+        let volume = json!({"spec": {
+            "csi": {"driver": "local.copepod.io", "volumeHandle": "pv-up"},
+            "nodeAffinity": persistent_volumes::affinity_to("n1"),
+            "claimRef": {"namespace": "shop", "name": "up", "uid": "up"},
+        }});
+        scene.add(PERSISTENT_VOLUMES, "", "pv-up", volume);
+        let claim = json!({"spec": {"volumeName": "pv-up"}, "status": {"phase": "Bound"}});
+        scene.add(PERSISTENT_VOLUME_CLAIMS, "shop", "up", claim);
+        add_pod_with(&mut scene, ["data", "up"]);
 
-    for phase in [Hold, Done] {
-        scene.run_until(phase);
+        scene.run_until(Done);
         let status = scene.operation().status;
-        assert_eq!(status.phase, phase);
-        assert!(status.notes.concat().contains("`copepod volume move up -n shop --to n2`"), "{status:?}");
+        for text in [status.steps.concat(), status.notes.concat()] {
+            assert!(text.contains("PVC up is mounted together with data"), "{status:?}");
+            assert_eq!(text.contains("`copepod volume move up -n shop --to n2`"), is_split, "{status:?}");
+        }
     }
+}
+
+fn scene_at_level(kind: &str, level: &str) -> Scene {
+    let mut scene = Scene::new(kind);
+    scene.add(CONFIG_MAPS, ClusterLevel::NAMESPACE, ClusterLevel::CONFIG_MAP, json!({"data": {"level": level}}));
+    scene
+}
+
+/// Adds a running pod without a controller, and returns its key.
+fn add_running_pod(scene: &mut Scene) -> Key {
+    let volumes = json!([{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}]);
+    let spec = json!({"nodeName": "n1", "containers": [], "volumes": volumes});
+    let status = json!({"phase": "Running", "containerStatuses": [{"name": "main", "state": {"running": {}}}]});
+    scene.add(PODS, "shop", "db", json!({"spec": spec, "status": status}));
+    Key::new(PODS, "shop", "db")
+}
+
+#[test]
+fn a_restore_in_use_stops_the_pod_between_transfer_and_switch_and_creates_it_again() {
+    for (level, cancels, phase, log) in [
+        ("5", false, Done, "fill n1, installStaged n1"),
+        ("5", true, Cancelled, "fill n1"),
+        ("4", false, Done, "fill n1, finish"),
+    ] {
+        let mut scene = scene_at_level("restore in use", level);
+        let pod = add_running_pod(&mut scene);
+        scene.run_until(Hold);
+        assert_eq!(scene.log, ["fill n1"]);
+        assert_eq!(scene.objects[&pod]["metadata"]["uid"], "db");
+
+        scene.decide().into_iter().for_each(|action| scene.execute(action));
+        assert!(!scene.objects.contains_key(&pod));
+        if cancels {
+            scene.apply(cancel_operation(&scene.operation()));
+        }
+
+        scene.assert_end(phase, "n1", None, log);
+        assert_eq!(scene.objects[&pod]["metadata"]["uid"], "new db");
+        assert_eq!(scene.objects[&pod]["spec"]["nodeName"], "n1");
+    }
+}
+
+#[test]
+fn a_cancelled_restore_deletes_only_the_claims_that_it_has_created() {
+    let mut scene = scene_at_level("restore", "5");
+    scene.add(STORAGE_CLASSES, "", "local", json!({"provisioner": "local.copepod.io"}));
+    let saved = json!({"spec": {"storageClassName": "local"}});
+    scene.add(PERSISTENT_VOLUME_CLAIMS, "shop", "pending", saved.clone());
+    let spec =
+        json!({"claims": ["data", "look", "pending"], "node": "n1", "restored": {"look": saved, "pending": saved}});
+    scene.add(VOLUME_OPERATIONS, "shop", "op", json!({"spec": patch::merge(spec_of("restore"), &spec)}));
+    let claims = |scene: &Scene| {
+        let view = scene.view();
+        Vec::from_iter(view.objects(&PERSISTENT_VOLUME_CLAIMS, None).map(|claim| claim.key.name().to_owned()))
+    };
+
+    scene.run_until(Fill);
+    assert_eq!(claims(&scene), ["data", "look", "pending"]);
+    scene.apply(cancel_operation(&scene.operation()));
+    scene.assert_end(Cancelled, "n1", None, "");
+    assert_eq!(claims(&scene), ["data", "pending"]);
 }
 
 #[test]

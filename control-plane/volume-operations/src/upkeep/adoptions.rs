@@ -11,7 +11,7 @@ use copepod_api::{
     persistent_volumes,
     resource::{NAMESPACES, PERSISTENT_VOLUME_CLAIMS},
     volume_copies::{CopyQuery, CopyRole, StoredCopy},
-    volume_operations::{OperationPhase, OperationSource, OperationSpec, StoredOperation},
+    volume_operations::{OperationPhase, OperationSpec, StoredOperation},
     volume_state::{ClaimEdit, ClaimMarks},
 };
 use copepod_store::View;
@@ -102,12 +102,13 @@ impl AdoptionRequest {
         }
         self.is_resting = false;
 
-        let source = OperationSource::Copy { id: self.wanted.clone() };
         let latest = attempts.iter().max_by_key(|attempt| revision_of(attempt));
-        let Some(failed) = latest.filter(|it| it.status.is_retryable && it.spec.source == source) else { return true };
+        let repeatable =
+            latest.filter(|it| it.status.is_retryable && it.copy_for(self.claim.name()) == Some(&self.wanted));
+        let Some(failed) = repeatable else { return true };
 
         let node = failed.spec.node.as_ref().unwrap_or(&failed.status.to);
-        if turn.view.object(&node_key(node)).is_none() || is_overtaken(turn.view, failed) {
+        if turn.view.object(&node_key(node)).is_none() || is_overtaken(turn.view, failed, &self.wanted) {
             return true;
         }
 
@@ -171,8 +172,10 @@ impl AdoptionRequest {
     fn start(&self, turn: &mut Turn<'_>, id: &str, node: &str) {
         let view = turn.view;
         let Some(claim) = view.object(&self.claim) else { return };
-        for attempt in self.attempts(view).iter().filter(|it| it.spec.requested_by.starts_with(MARK_REQUESTER)) {
-            turn.submit([delete_operation(attempt)]);
+        for attempt in self.attempts(view) {
+            if attempt.spec.requested_by.starts_with(MARK_REQUESTER) && attempt.spec.claims == [self.claim.name()] {
+                turn.submit([delete_operation(&attempt)]);
+            }
         }
 
         let spec = OperationSpec {
@@ -188,16 +191,15 @@ impl AdoptionRequest {
     /// Lists the adoptions of the claim, whoever has started them.
     fn attempts(&self, view: &View) -> Vec<Arc<StoredOperation>> {
         operations(view, Some(self.claim.namespace()))
-            .filter(|operation| matches!(operation.spec.source, OperationSource::Copy { .. }))
-            .filter(|operation| operation.spec.claims == [self.claim.name()])
+            .filter(|operation| operation.copy_for(self.claim.name()).is_some())
             .collect()
     }
 }
 
 /// Returns whether another adoption has got the copy since an attempt failed. The copy may then have other people's data.
-fn is_overtaken(view: &View, failed: &StoredOperation) -> bool {
+fn is_overtaken(view: &View, failed: &StoredOperation, copy: &str) -> bool {
     operations(view, None)
-        .filter(|other| other.spec.source == failed.spec.source && other.status.phase == OperationPhase::Done)
+        .filter(|other| other.adopts(copy) && other.status.phase == OperationPhase::Done)
         .any(|other| revision_of(&other) > revision_of(failed))
 }
 

@@ -4,7 +4,6 @@ use copepod_api::{
     k8s_openapi::api::core::v1::PersistentVolume,
     persistent_volumes,
     volume_copies::{CopyOrder, CopyQuery, CopyState, StoredCopy, VolumeRecord},
-    volume_operations::OperationSource,
     volume_state::{VolumeEdit, VolumeMarks},
 };
 use copepod_store::View;
@@ -66,8 +65,7 @@ fn check_unused(view: &View, users: &CopyUsers, copy: &StoredCopy) -> TaskResult
         _ => (),
     }
 
-    let source = OperationSource::Copy { id: id.clone() };
-    if operations(view, None).any(|operation| operation.spec.source == source && !operation.status.phase.has_ended()) {
+    if operations(view, None).any(|operation| operation.adopts(id) && !operation.status.phase.has_ended()) {
         return refuse(format!("a PVC is adopting copy {id}"));
     }
 

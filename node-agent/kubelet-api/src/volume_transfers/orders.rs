@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
-use super::{VolumeTransfers, check_connection, moves::until_unused, sequence::OrderTicket, wait_for_claim};
+use super::{VolumeTransfers, check_connection, moves::until_unused, restore, sequence::OrderTicket, wait_for_claim};
 
 pub fn answer(
     transfers: &VolumeTransfers,
@@ -48,6 +48,13 @@ fn carry_out(
             let generation = storage.adopt((node, &id), &handle, generation, claim, admit)?;
             tracing::info!(copy = id, volume = handle, generation, "a volume has adopted a copy");
             json!(generation)
+        }
+        CopyOrder::InstallStaged { handle, operation, generation, namespace, claim } => {
+            wait_for_claim(transfers, &namespace, &claim, check)?;
+            json!(restore::install_staged(transfers, (&namespace, &claim), &handle, &operation, generation, admit)?)
+        }
+        CopyOrder::DropStaged { handle, operation } => {
+            storage.drop_staged(&handle, &operation).map(|()| Value::Null)?
         }
         CopyOrder::Standbys { handles } => {
             let handles = Vec::from_iter(handles.iter().map(String::as_str));

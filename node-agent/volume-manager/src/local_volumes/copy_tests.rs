@@ -92,6 +92,46 @@ fn every_restore_raises_the_generation_and_keeps_what_it_replaces() {
 }
 
 #[test]
+fn staged_files_change_nothing_until_their_own_operation_installs_them() {
+    let disk = Disk::new();
+    let stage = |operation: &str| disk.volumes.stage("v", operation, |root| fs::write(root.join("file"), operation));
+    let install =
+        |operation: &str, generation: u64| disk.volumes.install_staged("v", operation, generation, &|| Ok(()));
+    disk.restore("present", 5, false);
+
+    stage("first").unwrap();
+    stage("second").unwrap();
+    assert_eq!((disk.summary().as_str(), disk.read("v").as_deref()), ("Live:5", Some("present")));
+    assert!(install("first", 7).is_err());
+    disk.volumes.drop_staged("v", "first").unwrap();
+
+    for _ in 0..2 {
+        assert_eq!(install("second", 7).unwrap(), 7);
+        assert_eq!((disk.summary().as_str(), disk.read("v").as_deref()), ("Replaced:5 Live:7", Some("second")));
+    }
+    assert_eq!(disk.copies()[0].marker.replaced_by, Some(7));
+    assert!(stage("../v").is_err());
+}
+
+#[test]
+fn staged_files_are_deleted_on_request_or_after_a_day() {
+    let disk = Disk::new();
+    let now = Timestamp::now().as_second();
+    for is_dropped in [true, false] {
+        disk.volumes.stage("v", "op", |root| fs::write(root.join("file"), "staged")).unwrap();
+        disk.volumes.expire_old_copies(Some(now + OLD_COPY_SECONDS - 600)).unwrap();
+        assert_eq!(disk.read(".staged/v/op").as_deref(), Some("staged"));
+
+        if is_dropped {
+            disk.volumes.drop_staged("v", "op").unwrap();
+        } else {
+            disk.volumes.expire_old_copies(Some(now + OLD_COPY_SECONDS + 600)).unwrap();
+        }
+        assert_eq!(disk.read(".staged/v/op"), None);
+    }
+}
+
+#[test]
 fn a_restore_leaves_the_copy_that_a_move_has_left_on_its_node() {
     let disk = Disk::new();
     disk.restore("newer than the backup", 5, false);

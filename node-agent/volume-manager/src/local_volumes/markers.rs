@@ -157,7 +157,7 @@ impl CopyPlace {
     }
 }
 
-fn directory_names(parent: &Path) -> io::Result<Vec<String>> {
+pub(super) fn directory_names(parent: &Path) -> io::Result<Vec<String>> {
     let entries = match fs::read_dir(parent) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries?.collect::<io::Result<Vec<_>>>()?,

@@ -99,7 +99,7 @@ impl LocalVolumes {
     pub(super) fn install(&self, id: DirectoryIdentity, name: &str, marker: CopyMarker) -> io::Result<()> {
         let live = CopyPlace::Live(name.to_owned());
         if DirectoryIdentity::of(&self.path(name)?).ok() != Some(id) {
-            self.displace(name)?;
+            self.displace(name, marker.generation)?;
         }
         let _renames = lock(&self.renames);
         // Setting the other one aside may have renamed it.
@@ -123,12 +123,14 @@ impl LocalVolumes {
         }
     }
 
-    fn displace(&self, name: &str) -> io::Result<()> {
+    /// Frees the name of a volume for a copy with this generation.
+    pub(super) fn displace(&self, name: &str, generation: Option<u64>) -> io::Result<()> {
         if copepod_archive::is_vacant(&self.path(name)?).unwrap_or(false) {
             return self.remove_files(name);
         }
         self.set_aside(name, |CopyRecord { marker, .. }| {
             marker.role = if marker.successor.is_some() { CopyRole::Abandoned } else { CopyRole::Replaced };
+            marker.replaced_by = generation;
         })
     }
 
@@ -147,7 +149,8 @@ impl LocalVolumes {
     /// Removes the copies that have expired by `now`, in seconds since 1970. `None` stands for a clock that cannot
     /// be trusted.
     pub fn expire_old_copies(&self, now: Option<i64>) -> io::Result<()> {
-        self.remove_old_copies(now, &|| false)
+        self.remove_old_copies(now, &|| false)?;
+        now.map_or(Ok(()), |now| self.expire_staged(now))
     }
 
     /// Returns whether `reclaim_old_copies` would remove a copy. On a disk that is short of space, it first finishes

@@ -40,14 +40,10 @@ impl LocalVolumes {
             return self.restore_in_place(name, marker, restore);
         }
 
-        let (incoming, mut restored) = (incoming_name(name), None);
+        let incoming = incoming_name(name);
         let busy = self.occupy(&[name, &incoming]);
         let mut restore = Some(restore);
-        let created = self.create_with(&incoming, true, |new| {
-            fs::set_permissions(new, Permissions::from_mode(0o777))?;
-            restored = restore.take().map(|restore| restore(new)).transpose()?;
-            Ok(())
-        });
+        let created = self.fill_incoming(name, |new| restore.take().map(|restore| restore(new)).transpose());
 
         // On a full disk not even the new directory fits before the old files are gone.
         let is_full = created.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::StorageFull);
@@ -55,10 +51,23 @@ impl LocalVolumes {
             drop(busy);
             return self.restore_in_place(name, marker, restore);
         }
-        created?;
+        let restored = created?;
 
         let installed = DirectoryIdentity::of(&self.path(&incoming)?).and_then(|id| self.install(id, name, marker));
         installed.inspect_err(|_| drop(self.remove_files(&incoming)))?;
+        restored.ok_or_else(|| io::Error::other("the restore did not run"))
+    }
+
+    /// Has `restore` write a new directory under the volume's `incoming_name`, which the caller occupies.
+    pub(super) fn fill_incoming<T>(&self, name: &str, restore: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
+        self.remove_staged(name)?;
+
+        let mut restored = None;
+        self.create_with(&incoming_name(name), true, |new| {
+            fs::set_permissions(new, Permissions::from_mode(0o777))?;
+            restored = Some(restore(new)?);
+            Ok(())
+        })?;
         restored.ok_or_else(|| io::Error::other("the restore did not run"))
     }
 
@@ -96,7 +105,8 @@ impl LocalVolumes {
         self.remove_doomed()?;
 
         let incoming = incoming_name(name);
-        Ok(space_sum(space_freed_by(&self.path(&incoming)?)?, space_freed_by(&self.staging(&incoming))?))
+        let places = [self.path(&incoming)?, self.staging(&incoming), self.staged_parent(name)?];
+        places.iter().try_fold(DiskSpace::default(), |sum, place| Ok(space_sum(sum, space_freed_by(place)?)))
     }
 
     /// Returns whether a restore would first copy the present files of a volume.
@@ -106,11 +116,11 @@ impl LocalVolumes {
     }
 
     fn restores_in_place(&self, path: &Path, options: &RestoreOptions) -> bool {
-        options.in_use || !self.can_rename(path)
+        (options.in_use && options.staged_for.is_none()) || !self.can_rename(path)
     }
 
     /// Somebody may have mounted another disk at the directory, or have put a link in its place.
-    fn can_rename(&self, path: &Path) -> bool {
+    pub(super) fn can_rename(&self, path: &Path) -> bool {
         let found = fs::symlink_metadata(path).ok().zip(fs::metadata(&self.dir).ok());
         found.is_some_and(|(own, parent)| own.is_dir() && own.dev() == parent.dev())
     }
@@ -134,6 +144,6 @@ impl LocalVolumes {
 }
 
 /// Returns the name under which the new directory of a volume is written.
-fn incoming_name(name: &str) -> String {
+pub(super) fn incoming_name(name: &str) -> String {
     format!("restored-{name}")
 }

@@ -289,8 +289,8 @@ impl LocalVolumes {
             role: CopyRole::Standby,
             generation: Some(next.generation),
             claim: Some(member.claim.clone()),
-            successor: None,
             standby: Some(next),
+            ..CopyMarker::default()
         };
         let record = CopyRecord { handle: handle.to_owned(), marker, project, left_at, ..CopyRecord::default() };
         Ok(RoundPart { base, record })
@@ -416,7 +416,7 @@ impl LocalVolumes {
         record.marker = match next.filter(|next| whole.is_some_and(|own| own.generation < next.generation)) {
             Some(next) => {
                 let successor = Some(as_successor(next));
-                CopyMarker { role: CopyRole::Abandoned, generation, claim, successor, standby: None }
+                CopyMarker { role: CopyRole::Abandoned, generation, claim, successor, ..CopyMarker::default() }
             }
             None => {
                 let successor = standby.as_ref().map(as_successor);

@@ -29,6 +29,8 @@ pub struct SimStorage {
     /// The directory that has the volume's name.
     pub live: Option<SimCopy>,
     pub standby: Option<SimCopy>,
+    /// The files of a restore, with the name of its operation. They are no copy until they are installed.
+    pub staged: Option<(String, SimCopy)>,
     /// The copies that were set aside, the newest last.
     old: Vec<SimCopy>,
     /// The generation of the last round that was sent, and the latest time that was stated in that generation.
@@ -132,8 +134,15 @@ impl SimStorage {
     }
 
     pub fn install(&mut self, copy: SimCopy, marker: CopyMarker) {
+        if let Some(replaced) = &mut self.live {
+            replaced.marker.replaced_by = marker.generation;
+        }
         self.displace(CopyRole::Replaced);
         self.live = Some(SimCopy { marker, ..copy });
+    }
+
+    pub fn take_staged(&mut self, operation: &str) -> Option<SimCopy> {
+        self.staged.take_if(|(own, _)| own == operation).map(|(_, copy)| copy)
     }
 
     pub fn delete_copy(&mut self, id: &str) -> Option<SimCopy> {

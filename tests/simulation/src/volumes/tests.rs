@@ -2,7 +2,9 @@
 
 use std::{collections::BTreeSet, ops::Range};
 
-use super::{VolumeMutation, simulate_volumes};
+use copepod_api::volume_operations::OperationPhase::{Arrive, Fill, Hold, Pending, Switch};
+
+use super::{VolumeMutation, simulate_volumes, world::VolumeWorld};
 
 const SEEDS: Range<u64> = 0..300;
 
@@ -11,7 +13,7 @@ const REGRESSION_SEEDS: [u64; 14] =
     [925, 1051, 1636, 2482, 3216, 3281, 4833, 5222, 5527, 6275, 7662, 11_740, 12_825, 19_881];
 
 /// A simulation in which one of these never happens would pass without testing it.
-const OUTCOMES: [&str; 17] = [
+const OUTCOMES: [&str; 22] = [
     "move: Done",
     "move: Cancelled",
     "move: Failed",
@@ -22,6 +24,11 @@ const OUTCOMES: [&str; 17] = [
     "adoption: Done",
     "adoption: Cancelled",
     "adoption by the leader: Done",
+    "adoption of a group: Done",
+    "restore in use: Arrive",
+    "restore in use: Cancelled",
+    "restore in use: Done",
+    "restore from a client in use: Done",
     "restore: Done",
     "restore: Cancelled",
     "restore from a client: Done",
@@ -52,6 +59,24 @@ fn each_invariant_finds_its_planted_bug() {
                 && simulate_volumes(seed, None, false).violation.is_none()
         });
         assert!(is_found, "{invariant:?} does not find {mutation:?}");
+    }
+}
+
+/// The invariants check the data and the downtime. A client cannot send its data twice, so its restore may fail in `Fill`.
+#[test]
+fn a_restore_under_writes_outlives_its_leader_in_every_phase() {
+    for (kind, is_from_client) in [("restore in use", false), ("restore from a client in use", true)] {
+        for phase in [Pending, Fill, Hold, Switch, Arrive] {
+            for seed in 0..10 {
+                let report = VolumeWorld::restore_with_new_leader(seed, phase, is_from_client);
+                let has = |outcome: String| report.outcomes.contains(&outcome);
+                let has_failed_cleanly = is_from_client && phase <= Fill && !has(format!("{kind}: Hold"));
+
+                assert_eq!(report.violation, None, "{kind} in {phase:?}, seed {seed}");
+                assert!(has(format!("new leader in {phase:?}")), "{report:?}");
+                assert!(has(format!("{kind}: Done")) || has_failed_cleanly, "{phase:?}, seed {seed}: {report:?}");
+            }
+        }
     }
 }
 

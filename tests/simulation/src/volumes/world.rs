@@ -5,15 +5,17 @@ mod faults;
 mod leader;
 mod orders;
 mod pods;
+mod restores;
 mod transfers;
 mod users;
 
 use std::{collections::BTreeMap, fmt, mem};
 
 use copepod_api::{
+    ClusterLevel,
     resource::{NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS},
     volume_copies::CopyMarker,
-    volume_operations::VOLUME_OPERATIONS,
+    volume_operations::{OperationPhase, VOLUME_OPERATIONS},
 };
 use copepod_store::View;
 use copepod_volume_operations::WorkId;
@@ -71,6 +73,10 @@ pub struct VolumeWorld {
     /// The state or disk that was saved. It becomes `disaster` when it returns.
     saved: Option<VolumeDisaster>,
     disaster: Option<VolumeDisaster>,
+    /// A violation that a node has noticed while it executed an order.
+    noticed: Option<VolumeViolation>,
+    /// The phase of an operation in which the leader fails, once.
+    deposes_in: Option<OperationPhase>,
     traces: bool,
     report: VolumeSimReport,
 }
@@ -117,7 +123,18 @@ enum WorldEvent {
 impl VolumeWorld {
     pub fn new(seed: u64, mutation: Option<VolumeMutation>, traces: bool) -> VolumeWorld {
         let mut dice = SimRng::of(seed, 0);
-        let n_volumes = if dice.chance(300) { 2 } else { 1 };
+        let n_volumes = if dice.chance(500) { 2 } else { 1 };
+        let level = if dice.chance(200) { ClusterLevel::FOUR } else { ClusterLevel::FIVE };
+        VolumeWorld::with(dice, n_volumes, level, mutation, traces)
+    }
+
+    fn with(
+        mut dice: SimRng,
+        n_volumes: usize,
+        level: ClusterLevel,
+        mutation: Option<VolumeMutation>,
+        traces: bool,
+    ) -> VolumeWorld {
         let mut world = VolumeWorld {
             now: 0,
             mutation,
@@ -135,13 +152,15 @@ impl VolumeWorld {
             disturbed_at: 0,
             saved: None,
             disaster: None,
+            noticed: None,
+            deposes_in: None,
             traces,
             report: VolumeSimReport::default(),
             dice,
         };
 
         world.store.now = timestamp(0);
-        for (key, object) in initial_objects(n_volumes) {
+        for (key, object) in initial_objects(n_volumes, level) {
             world.store.create(&key, object);
         }
         for node in &mut world.nodes {
@@ -158,9 +177,6 @@ impl VolumeWorld {
     }
 
     pub fn run(mut self) -> VolumeSimReport {
-        self.schedule(0, WorldEvent::Elect);
-        self.schedule(0, WorldEvent::Write);
-        self.schedule(FAULTS_END, WorldEvent::CheckSettled);
         self.plan_faults();
         self.plan_commands();
 
@@ -168,7 +184,29 @@ impl VolumeWorld {
         self.report
     }
 
+    /// Restores both volumes of a running pod. The only fault is that the leader fails in `phase`.
+    #[cfg(test)]
+    pub fn restore_with_new_leader(seed: u64, phase: OperationPhase, is_from_client: bool) -> VolumeSimReport {
+        let mut world = VolumeWorld::with(SimRng::of(seed, 0), 2, ClusterLevel::FIVE, None, false);
+        world.fault_rate = 0;
+        world.deposes_in = Some(phase);
+        for node in &mut world.nodes {
+            node.capacity = AMPLE_CAPACITY;
+            node.crashes_pods = false;
+        }
+
+        world.schedule(5000, WorldEvent::Command(SimVolumeCommand::BackUp));
+        let choice = restores::RestoreChoice { is_from_client, in_use: true, ..Default::default() };
+        world.schedule(15_000, WorldEvent::Command(SimVolumeCommand::Restore(choice)));
+        world.report.violation = world.play().err();
+        world.report
+    }
+
     fn play(&mut self) -> Result<(), VolumeViolation> {
+        self.schedule(0, WorldEvent::Elect);
+        self.schedule(0, WorldEvent::Write);
+        self.schedule(FAULTS_END, WorldEvent::CheckSettled);
+
         while let Some(((at, _), event)) = self.queue.pop_first() {
             self.now = at;
             self.store.now = timestamp(at);
@@ -290,6 +328,6 @@ impl VolumeWorld {
 
 impl VolumeNode {
     fn n_copies(&self) -> u64 {
-        self.storage.iter().flat_map(SimStorage::copies).count() as u64
+        self.storage.iter().map(|storage| storage.copies().count() as u64 + u64::from(storage.staged.is_some())).sum()
     }
 }

@@ -80,14 +80,16 @@ fn a_team_restores_its_own_backups_by_time_and_by_path() {
 
     let restore = format!("volume restore data-db-0 --at {before} --overwrite");
     team.is_refused(&restore, "pod db-0 is using it");
-    cluster.kubectl("delete -n shop statefulset db --cascade=foreground");
-    // Without a grace period, the pod leaves the API before its container has stopped.
-    let dry_run = format!("{restore} --dry-run");
-    cluster.until("the volume is free", || cluster.try_run(&team.arguments(&dry_run)).status.success());
+    assert!(team.ok(&format!("{restore} --dry-run")).contains("pod db-0 would be restarted"));
     assert_eq!(fs::read_to_string(&orders).unwrap(), "spoilt");
-    team.ok(&restore);
+    let pod = || string(&cluster.get(&["pod", "db-0", "-n", "shop"])["metadata"]["uid"]);
+    let stopped = pod();
+    team.ok(&format!("{restore} --in-use"));
     assert_eq!(fs::read_to_string(&orders).unwrap(), "good");
+    cluster.until("the pod is replaced", || cluster.items(&["pods", "-n", "shop"]).len() == 1);
+    assert_ne!(pod(), stopped);
 
+    cluster.kubectl("delete -n shop statefulset db --cascade=foreground");
     cluster.kubectl("delete -n shop pvc data-db-0");
     team.ok("volume restore data-db-0 --to-claim copy");
     assert_eq!(fs::read_to_string(file(&cluster, "copy", "orders")).unwrap(), "spoilt");

@@ -207,17 +207,25 @@ fn volumes_leave_with_a_drain_and_return_from_a_backup() {
 
 #[test]
 #[ignore = "needs root, cluster, kubectl"]
-fn an_adoption_that_splits_a_group_asks_on_a_terminal_and_warns_a_script() {
+fn an_adoption_takes_the_sibling_copy_and_asks_on_a_terminal_if_there_is_none() {
     let lab = WriterLab::up(1);
     let cluster = &lab.cluster;
     let [from, to] = lab.nodes();
     cluster.ok(&["volume", "move", "data"]);
     lab.until_one_copy_is_in_use("");
 
-    let report: serde_json::Value = serde_json::from_str(&cluster.ok(&["volume", "list", "-o", "json"])).expect("JSON");
-    let mut copies = report["copies"].as_array().into_iter().flatten();
-    let old = copies.find(|copy| copy["claim"] == "default/data" && copy["node"] == from).expect("the move left it");
-    let id = string(&old["id"]);
+    let copy_of = |claim: &str, node: &str| {
+        let report: serde_json::Value =
+            serde_json::from_str(&cluster.ok(&["volume", "list", "-o", "json"])).expect("JSON");
+        let mut copies = report["copies"].as_array().into_iter().flatten();
+        string(&copies.find(|copy| copy["claim"] == claim && copy["node"] == node).expect("it has a copy")["id"])
+    };
+    let adopted = cluster.ok(&["volume", "adopt", &copy_of("default/data", from)]);
+    assert!(adopted.contains(&format!("copy {} for PVC wal", copy_of("default/wal", from))), "{adopted}");
+    assert_eq!(lab.nodes(), [from, to]);
+
+    cluster.ok(&["volume", "delete", &copy_of("default/wal", to), "--yes"]);
+    let id = copy_of("default/data", to);
     let adopt = ["volume", "adopt", &id];
 
     let terminal = openpty(None, None).expect("a terminal");
@@ -226,13 +234,13 @@ fn an_adoption_that_splits_a_group_asks_on_a_terminal_and_warns_a_script() {
     let screen = terminal.slave.try_clone().expect("duplicated");
     let declined = cluster.command(&adopt).stdin(terminal.slave).stderr(screen).status().expect("it runs");
     assert_eq!(declined.code(), Some(1));
-    assert_eq!(lab.nodes(), [to, from]);
+    assert_eq!(lab.nodes(), [from, to]);
 
     let scripted = cluster.try_run(&adopt);
     let warnings = String::from_utf8_lossy(&scripted.stderr);
     assert!(scripted.status.success(), "{warnings}");
-    assert!(warnings.contains(&format!("`copepod volume move wal -n default --to {from}`")), "{warnings}");
-    assert_eq!(lab.nodes(), [from, to]);
+    assert!(warnings.contains(&format!("`copepod volume move wal -n default --to {to}`")), "{warnings}");
+    assert_eq!(lab.nodes(), [to, from]);
 }
 
 #[test]

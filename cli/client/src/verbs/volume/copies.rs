@@ -19,7 +19,8 @@ use crate::{
     error::{CliError, CliResult},
     output::{plain, table},
     streams::terminal,
-    volume_copies, volume_moves, volume_operations,
+    volume_copies, volume_moves,
+    volume_operations::{self, restarts},
 };
 
 #[derive(Args)]
@@ -47,7 +48,7 @@ pub struct VolumeAdoptArgs {
     /// Print the plan without changing anything
     #[arg(long)]
     dry_run: bool,
-    /// Do not ask for confirmation if a pod's volumes would end up on different nodes
+    /// Do not ask for confirmation if a pod has another volume without a copy from the same moment
     #[arg(long, short)]
     yes: bool,
 }
@@ -242,26 +243,19 @@ pub async fn adopt(args: VolumeAdoptArgs, client: &Client, namespace: Option<&st
     spec.node = Some(copy.node.clone());
     spec.consent.only_last_files = is_doubtful;
     if args.dry_run {
-        println!("{subject} {}", volume_operations::dry_run(client, namespace, &spec).await?);
+        println!("{subject} {}", volume_operations::dry_run(client, namespace, &spec).await?.message);
         return Ok(());
     }
 
-    // Scripts are only warned, because adopting the volumes of a group one after the other splits it for a moment.
-    if !args.yes && std::io::stdin().is_terminal() {
-        confirm_split(client, namespace, &spec, &subject).await?;
+    if restarts::can_ask(args.yes) {
+        let plan = volume_operations::dry_run(client, namespace, &spec).await?.message;
+        let mut lines = plan.lines().map(|line| line.trim().to_owned());
+        let heading = format!("cluster {}: {subject} {}", client.cluster().await, lines.next().unwrap_or_default());
+        if !confirm_on_terminal(&heading, &Vec::from_iter(lines), false)? {
+            return Err(CliError::new("nothing was changed"));
+        }
     }
     volume_operations::run(client, namespace, &spec, &subject).await
-}
-
-/// Asks before an adoption that leaves volumes which are mounted together on different nodes.
-async fn confirm_split(client: &Client, namespace: &str, spec: &OperationSpec, subject: &str) -> CliResult {
-    let plan = volume_operations::dry_run(client, namespace, spec).await?;
-    let mut lines = plan.lines();
-    let outcome = lines.next().unwrap_or_default();
-    let warnings: Vec<String> = lines.map(|line| line.trim().to_owned()).collect();
-
-    let heading = format!("cluster {}: {subject} {outcome}", client.cluster().await);
-    if confirm_on_terminal(&heading, &warnings, false)? { Ok(()) } else { Err(CliError::new("nothing was changed")) }
 }
 
 pub async fn delete(args: VolumeDeleteArgs, client: &Client) -> CliResult {

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{ArgGroup, Args};
 use copepod_api::{
-    backups::{ClaimBackup, VolumeBackupRoute, VolumeRestoreParameters},
+    backups::{ClaimBackup, VolumeBackupQuery, VolumeBackupRoute, VolumeRestoreParameters},
     volume_operations::StartedOperation,
 };
 use serde_json::json;
@@ -16,13 +16,13 @@ use crate::{
     error::{CliError, CliResult, ErrorContext},
     output::{say, with_progress},
     volume_backups::{self, BackupSelectionArgs},
-    volume_operations,
+    volume_operations::{self, restarts},
 };
 
 #[derive(Args)]
 #[command(group = ArgGroup::new("download").args(["to_directory", "tar"]).conflicts_with_all(CLUSTER_FLAGS))]
 pub struct VolumeRestoreArgs {
-    /// PVCs to restore from the same backup
+    /// PVCs to restore from the same backup. Either all of them are restored or none
     #[arg(required = true, value_name = "CLAIM")]
     claims: Vec<String>,
     #[command(flatten)]
@@ -34,7 +34,8 @@ pub struct VolumeRestoreArgs {
     /// not have space for both the old and the restored files
     #[arg(long, requires = "overwrite")]
     discard_old_files: bool,
-    /// Restore while a pod has the volume mounted (required for NFS and CSI volumes)
+    /// Restore while pods use the volume, and restart them once the files have arrived. An NFS or CSI volume requires
+    /// this flag and an idle pod that mounts it, which is not restarted
     #[arg(long)]
     in_use: bool,
     /// Restore into this PVC, creating it if it does not exist
@@ -50,7 +51,7 @@ pub struct VolumeRestoreArgs {
     /// Print the plan without changing anything
     #[arg(long)]
     dry_run: bool,
-    /// Do not ask for confirmation before overwriting volumes
+    /// Do not ask for confirmation before overwriting volumes. Restarting pods then requires --in-use
     #[arg(long)]
     yes: bool,
     /// Download only this file or directory, relative to the volume's root. Requires --to-directory or --tar
@@ -115,24 +116,41 @@ async fn restore(args: VolumeRestoreArgs, client: &Client, copy: &ClaimBackup, c
         dry_run: args.dry_run,
     };
 
-    let namespace = query.target_namespace();
+    let namespace = query.target_namespace().to_owned();
     let targets = claims.iter().map(|claim| query.restore.to_claim.as_ref().unwrap_or(claim));
     let targets: Vec<String> = targets.map(|claim| format!("{namespace}/{claim}")).collect();
+    let label = format!("PVC {}", targets.join(", "));
+    if args.dry_run {
+        say!("{label} {}", submit(client, &query).await?.message);
+        return Ok(());
+    }
+
+    if args.in_use {
+        restarts::confirm_old_leader(client, args.yes).await?;
+    }
+    let mut consequences = Vec::new();
+    if restarts::can_ask(args.yes) {
+        query.restore.dry_run = true;
+        let plan = submit(client, &query).await?;
+        query.restore.dry_run = false;
+        query.restore.in_use |= !plan.pods.is_empty();
+        consequences = restarts::consequences(&namespace, &plan);
+    }
+
     let fate = if args.discard_old_files { "permanently deleted" } else { "overwritten" };
     let heading = format!("the files of these PVCs will be {fate}");
-    if args.overwrite && !args.dry_run && !confirm_on_terminal(&heading, &targets, args.yes)? {
+    let needs_consent = args.overwrite || !consequences.is_empty();
+    if needs_consent && !confirm_on_terminal(&heading, &[targets, consequences].concat(), args.yes)? {
         return Err(CliError::new("nothing was changed"));
     }
 
+    let started = submit(client, &query).await?;
+    volume_operations::follow(client, &namespace, &started.name, &label).await
+}
+
+async fn submit(client: &Client, query: &VolumeBackupQuery) -> CliResult<StartedOperation> {
     let url = query.url(VolumeBackupRoute::Restore);
     let answer =
         with_progress(|| "the leader is planning the restore".to_owned(), client.post(&url, &json!({}))).await??;
-    let started: StartedOperation = serde_json::from_value(answer).context("the server's answer about the restore")?;
-
-    let label = format!("PVC {}", targets.join(", "));
-    if args.dry_run {
-        say!("{label} {}", started.message);
-        return Ok(());
-    }
-    volume_operations::follow(client, namespace, &started.name, &label).await
+    serde_json::from_value(answer).context("the server's answer about the restore")
 }

@@ -23,6 +23,7 @@ pub(super) struct PromotionOffer {
 
 impl VolumeWorld {
     pub(super) fn check_data(&self) -> Result<(), VolumeViolation> {
+        self.noticed.clone().map_or(Ok(()), Err)?;
         for (volume, oracle) in self.oracles.iter().enumerate() {
             let serving = self.nodes.iter().filter(|node| !node.is_given_up);
             let mounted =
@@ -31,10 +32,23 @@ impl VolumeWorld {
             oracle.check_kept(self.copies(volume))?;
         }
 
+        self.check_same_moment()?;
         match self.nodes.iter().position(|node| node.n_copies() > node.capacity) {
             Some(node) => VolumeInvariant::RoomKept.violated(format!("the disk of n{node} is too full")),
             None => Ok(()),
         }
+    }
+
+    /// A pod makes every write to all of its volumes, so those from one moment have the same writes.
+    fn check_same_moment(&self) -> Result<(), VolumeViolation> {
+        for node in self.nodes.iter().filter(|node| !node.is_given_up && !self.users.has_accepted_mix) {
+            let mounts = node.run.iter().flat_map(|run| run.mounts.iter().zip(&node.storage));
+            let copies = Vec::from_iter(mounts.filter_map(|(id, storage)| storage.find(id)));
+            if copies.iter().any(|copy| copy.writes != copies[0].writes) {
+                return VolumeInvariant::SameMoment.violated(format!("a pod has mounted {copies:?}"));
+            }
+        }
+        Ok(())
     }
 
     pub(super) fn offer(&self) -> PromotionOffer {

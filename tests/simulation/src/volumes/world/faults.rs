@@ -9,7 +9,7 @@ use copepod_api::{
 use copepod_store::View;
 use serde_json::json;
 
-use super::{FAULTS_END, VolumeWorld, WorldEvent, users::SimVolumeCommand};
+use super::{FAULTS_END, VolumeWorld, WorldEvent, restores::RestoreChoice, users::SimVolumeCommand};
 use crate::volumes::{
     objects::{NODE_NAMES, SimVolume, common_node, node_index, node_key, timestamp},
     storage::SimStorage,
@@ -77,8 +77,9 @@ impl VolumeWorld {
                 let fault = if self.dice.chance(500) { VolumeFault::PowerOff(node) } else { VolumeFault::CutOff(node) };
                 self.inject(fault);
 
+                let restore = RestoreChoice { lost: Some(node), ..self.random_restore() };
                 let command =
-                    if self.dice.chance(750) { SimVolumeCommand::Promote } else { SimVolumeCommand::RestoreLost(node) };
+                    if self.dice.chance(750) { SimVolumeCommand::Promote } else { SimVolumeCommand::Restore(restore) };
                 self.schedule_once(500, 8000, WorldEvent::Command(command));
             }
             VolumeFault::Recover(node) => self.recover(node),

@@ -81,7 +81,8 @@ impl VolumeWorld {
     }
 
     pub(super) fn transact(&mut self, requests: &[Request]) -> Result<(), Status> {
-        let result = self.store.transact(requests, self.mutation == Some(VolumeMutation::ForceDeletion));
+        let forces = matches!(self.mutation, Some(VolumeMutation::ForceDeletion | VolumeMutation::OverlookPods));
+        let result = self.store.transact(requests, forces);
         if let Err(refusal) = &result {
             self.trace(format_args!("a transaction is refused: {}", refusal.message()));
         } else if self.traces {

@@ -7,7 +7,9 @@ use copepod_api::{
     time::SignedDuration,
     volume_copies::{CopyOrder, StoredCopy},
 };
-use copepod_volume_operations::{FoundBackup, OrderAnswer, OrderFailure, VolumeEvent, VolumeOrder, WorkId};
+use copepod_volume_operations::{
+    FoundBackup, OrderAnswer, OrderFailure, RestoreOrder, VolumeEvent, VolumeOrder, WorkId,
+};
 
 use super::{VolumeNode, VolumeWorld, WorldEvent, faults::VolumeDisaster};
 use crate::volumes::{
@@ -147,7 +149,18 @@ impl VolumeWorld {
     pub(super) fn occupant(&self, node: usize, volume: usize) -> Option<&VolumeOrder> {
         let incoming = self.orders.values().filter(|order| order.nodes.first() == Some(&node));
         let writing = incoming.filter(|order| order.staged.copies.iter().any(|(own, _)| *own == volume));
-        writing.map(|order| &order.order).find(|order| !matches!(order, VolumeOrder::Round { .. }))
+        writing.map(|order| &order.order).find(|order| {
+            !matches!(order, VolumeOrder::Round { .. } | VolumeOrder::Restore(RestoreOrder { stages: true, .. }))
+        })
+    }
+
+    /// Returns whether a restore is writing files that it will stage. Only other restores wait for that.
+    pub(super) fn is_staging(&self, node: usize, volume: usize) -> bool {
+        self.orders.values().any(|order| {
+            matches!(&order.order, VolumeOrder::Restore(restore) if restore.stages)
+                && order.nodes.first() == Some(&node)
+                && order.staged.copies.iter().any(|(own, _)| *own == volume)
+        })
     }
 
     pub(super) fn check_not_restoring(&self, node: usize, volume: usize) -> NodeResult<()> {
@@ -278,10 +291,16 @@ impl VolumeWorld {
             CopyOrder::Delete { id } => {
                 all.iter().position(|it| it.find(id).is_some()).ok_or("there is no such copy")?
             }
+            CopyOrder::DropStaged { handle, .. } => volume_index(handle),
             _ => volume_index(order.changed().expect("the core lists copies with another order")),
         };
         if self.has_to_wait(node, volume, order)? {
             return Ok(OrderProgress::Blocked);
+        }
+
+        if let CopyOrder::InstallStaged { operation, generation, .. } = order {
+            let reached = self.install_staged(node, volume, operation, *generation)?;
+            return Ok(OrderProgress::Ended(OrderAnswer::Generation(reached)));
         }
 
         let storage = &mut self.nodes[node].storage[volume];
@@ -308,7 +327,8 @@ impl VolumeWorld {
                 let deleted = storage.delete_copy(id).filter(|_| self.users.deleted.contains(id));
                 oracle.allow_deletion(deleted.map_or(0, |copy| copy.writes));
             }
-            CopyOrder::List { .. } | CopyOrder::Standbys { .. } => (),
+            CopyOrder::DropStaged { operation, .. } => drop(storage.take_staged(operation)),
+            CopyOrder::List { .. } | CopyOrder::Standbys { .. } | CopyOrder::InstallStaged { .. } => (),
         }
         Ok(OrderProgress::Ended(reached.map_or(OrderAnswer::Done, OrderAnswer::Generation)))
     }
@@ -320,6 +340,8 @@ impl VolumeWorld {
                 self.check_not_restoring(node, volume)?;
                 is_occupied || self.nodes[node].run.is_some()
             }
+            CopyOrder::InstallStaged { .. } => is_occupied || self.is_staging(node, volume),
+            CopyOrder::DropStaged { .. } => self.is_staging(node, volume),
             CopyOrder::Supersede { retire: true, .. } | CopyOrder::Promote { .. } | CopyOrder::Delete { .. } => {
                 is_occupied
             }

@@ -1,4 +1,4 @@
-//! The orders that copy data, stage by stage. A transfer can end between any two stages.
+//! The orders that copy data between nodes, stage by stage. A transfer can end between any two stages.
 //!
 //! A target reserves the size that the leader states. A real agent also checks its room while it writes, which would
 //! hide a wrong size here.
@@ -11,7 +11,7 @@ use copepod_api::{
     volume_copies::{CopyMarker, CopyRole, StandbyMarker},
     volume_moves::DiskSpace,
 };
-use copepod_volume_operations::{OrderAnswer, RestoreOrder, RestoreReceipt, RoundOutcome, TransferRoute};
+use copepod_volume_operations::{OrderAnswer, RoundOutcome, TransferRoute};
 
 use super::{
     VolumeWorld,
@@ -67,60 +67,6 @@ impl VolumeWorld {
         }
     }
 
-    pub(super) fn restore(
-        &mut self,
-        order: &RestoreOrder,
-        stage: OrderStage,
-        staged: &mut StagedCopies,
-    ) -> NodeResult<OrderProgress> {
-        let node = node_index(&order.node);
-        let volume = volume_index(order.handle.as_deref().expect("the volume is local"));
-        let present = self.nodes[node].storage[volume].current().map(|copy| copy.writes);
-        if self.nodes[node].run.is_some() {
-            return Err("a pod is using the volume");
-        }
-        if present.is_some() && !order.overwrite {
-            return Err("the volume has files");
-        }
-
-        let discarded = present.filter(|_| order.discards);
-        let n_needed = (order.size.n_bytes / COPY_BYTES).saturating_sub(u64::from(discarded.is_some()));
-        match stage {
-            OrderStage::Begin if order.check => {
-                self.reserve(node, n_needed)?;
-            }
-            OrderStage::Begin => {
-                self.check_not_restoring(node, volume)?;
-                if self.occupant(node, volume).is_some() {
-                    return Ok(OrderProgress::Blocked);
-                }
-
-                staged.n_reserved = self.reserve(node, n_needed)?;
-                let writes = self.users.open_backup(order)?.writes[volume];
-                let marker = self.nodes[node].storage[volume].restored_marker(order.generation);
-                staged.copies.push((volume, self.new_copy(marker, writes)));
-                return Ok(OrderProgress::Next(OrderStage::Filled));
-            }
-            OrderStage::LastPass => {
-                if let Some(writes) = discarded {
-                    self.nodes[node].storage[volume].live = None;
-                    staged.n_reserved += 1;
-                    if self.users.may_discard(&order.operation) {
-                        self.oracles[volume].destroy(writes);
-                    }
-                }
-                return Ok(OrderProgress::Next(OrderStage::Install));
-            }
-            _ => {
-                let (_, copy) = staged.copies.remove(0);
-                let marker = copy.marker.clone();
-                self.nodes[node].storage[volume].install(copy, marker);
-                self.oracles[volume].allow_expiry(present.unwrap_or(0));
-            }
-        }
-        Ok(OrderProgress::Ended(OrderAnswer::Restored(RestoreReceipt { node: order.node.clone(), notes: Vec::new() })))
-    }
-
     pub(super) fn round(
         &mut self,
         route: &TransferRoute,
@@ -170,6 +116,7 @@ impl VolumeWorld {
                 generation: Some(generation),
                 claim: Some(member.claim.clone()),
                 successor: None,
+                replaced_by: None,
                 standby: Some(StandbyMarker { source, generation, pass, taken, has_files: true, is_damaged: false }),
             };
             let writes = self.nodes[from].storage[volume].existing().map_err(|_| StandbyReason::SourceLost)?.writes;
@@ -200,7 +147,7 @@ impl VolumeWorld {
         taken.ok_or("the round has no volume")
     }
 
-    fn reserve(&self, node: usize, n_copies: u64) -> NodeResult<u64> {
+    pub(super) fn reserve(&self, node: usize, n_copies: u64) -> NodeResult<u64> {
         if self.room(node) < n_copies { Err("not enough disk space") } else { Ok(n_copies) }
     }
 }

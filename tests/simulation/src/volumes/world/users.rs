@@ -6,16 +6,15 @@ use copepod_api::{
     Timestamp,
     standby::{PlannedPromotion, PromotionRequest, STANDBY_ANNOTATION},
     time::rfc3339,
-    volume_operations::{OperationPhase, OperationSource, OperationSpec, RestoredClaim, StoredOperation},
+    volume_operations::{OperationPhase, OperationSource, OperationSpec, StoredOperation},
 };
 use copepod_volume_operations::{RestoreOrder, VolumeQuery, cancel_operation, create_operation, operations};
 use serde_json::json;
 
-use super::{FAULTS_END, VolumeWorld, WorldEvent};
+use super::{FAULTS_END, VolumeWorld, WorldEvent, faults::VolumeFault, restores::RestoreChoice};
 use crate::volumes::{
     objects::{
-        CLAIMS, NAMESPACE, NODE_NAMES, SCHEDULE, SimVolume, capture_time, claim_key, common_node, node_index,
-        schedule_key, space_of,
+        CLAIMS, NAMESPACE, NODE_NAMES, SimVolume, capture_time, claim_key, common_node, node_index, schedule_key,
     },
     storage::{NodeResult, WriteSet},
 };
@@ -29,9 +28,8 @@ pub(super) enum SimVolumeCommand {
     Adopt,
     /// Stops the workload for a restore.
     ScaleDown,
-    Restore,
+    Restore(RestoreChoice),
     ScaleUp,
-    RestoreLost(usize),
     Cancel,
     DeleteCopy,
     BackUp,
@@ -44,6 +42,10 @@ pub(super) struct VolumeUsers {
     /// The IDs of the copies that users have asked to delete.
     pub deleted: BTreeSet<String>,
     pub is_scaled_down: bool,
+    /// Whether faults and commands are added at random.
+    interferes: bool,
+    /// An operation has switched one volume after a warning that it leaves the other out.
+    pub has_accepted_mix: bool,
     /// By the names of the operations. A request is removed when it is done, or cancelled in time.
     requests: BTreeMap<String, UserRequest>,
     /// The last phase of each operation, by its UID.
@@ -63,7 +65,10 @@ pub(super) struct SimBackup {
 struct UserRequest {
     spec: OperationSpec,
     backup: Option<SimBackup>,
-    has_sent_data: bool,
+    /// The claims whose data the client has sent.
+    sent: BTreeSet<String>,
+    /// For an adoption: the copies that it has announced and not finished, by their claims.
+    copies: BTreeMap<String, String>,
     at: u64,
     /// The user did not wait until the leader had verified a restored state.
     is_unverified: bool,
@@ -75,15 +80,16 @@ impl VolumeUsers {
             return self.backups.iter().find(|backup| backup.id == *id).ok_or("there is no such backup");
         }
 
-        let request =
-            self.requests.get_mut(&order.operation).filter(|it| !it.has_sent_data).ok_or("the client is gone")?;
-        request.has_sent_data = true;
+        let request = self.requests.get_mut(&order.operation).ok_or("the client is gone")?;
+        if !request.sent.insert(order.claim.clone()) {
+            return Err("the client is gone");
+        }
         request.backup.as_ref().ok_or("the client has no backup")
     }
 
     /// Returns whether a user has asked to adopt this copy.
     pub fn has_chosen(&self, copy: &str) -> bool {
-        self.requests.values().any(|request| matches!(&request.spec.source, OperationSource::Copy { id } if id == copy))
+        self.requests.values().any(|request| request.copies.values().any(|id| id == copy))
     }
 
     pub fn may_discard(&self, operation: &str) -> bool {
@@ -98,8 +104,7 @@ impl VolumeUsers {
 
     /// Returns the request that an operation serves. The leader repeats an interrupted adoption under another name.
     fn request_of(&self, operation: &StoredOperation) -> Option<(String, UserRequest)> {
-        let is_adoption = matches!(operation.spec.source, OperationSource::Copy { .. });
-        let repeated = self.requests.iter().find(|(_, it)| is_adoption && it.spec.source == operation.spec.source);
+        let repeated = self.requests.iter().find(|(_, it)| it.copies.values().any(|id| operation.adopts(id)));
         let (name, request) = self.requests.get_key_value(&operation.metadata.name).or(repeated)?;
         Some((name.clone(), request.clone()))
     }
@@ -107,6 +112,7 @@ impl VolumeUsers {
 
 impl VolumeWorld {
     pub(super) fn plan_commands(&mut self) {
+        self.users.interferes = true;
         if self.dice.chance(600) {
             self.schedule(1000, WorldEvent::Command(SimVolumeCommand::SetStandby("15s")));
         }
@@ -151,15 +157,15 @@ impl VolumeWorld {
             SimVolumeCommand::ScaleDown => {
                 self.users.is_scaled_down = true;
                 self.reconcile_pods();
-                self.schedule_once(1500, 4000, WorldEvent::Command(SimVolumeCommand::Restore));
+                let restore = SimVolumeCommand::Restore(self.random_restore());
+                self.schedule_once(1500, 4000, WorldEvent::Command(restore));
                 self.schedule_once(3000, 8000, WorldEvent::Command(SimVolumeCommand::ScaleUp));
             }
             SimVolumeCommand::ScaleUp => {
                 self.users.is_scaled_down = false;
                 self.reconcile_pods();
             }
-            SimVolumeCommand::Restore => self.request_restore(volume, None),
-            SimVolumeCommand::RestoreLost(node) => self.request_restore(volume, Some(node)),
+            SimVolumeCommand::Restore(choice) => self.request_restore(choice),
             SimVolumeCommand::Cancel => self.cancel(),
             SimVolumeCommand::DeleteCopy => self.delete_copy(volume),
             SimVolumeCommand::BackUp => self.back_up(),
@@ -179,18 +185,34 @@ impl VolumeWorld {
                 continue;
             }
 
+            if let Some(request) = self.users.requests.get_mut(&operation.metadata.name).filter(|_| !phase.has_ended())
+            {
+                request.copies.extend(operation.adoptions().map(|(claim, id)| (claim.to_owned(), id.to_owned())));
+            }
+            let is_warned = operation.status.notes.iter().any(|note| note.contains("keeps its current files"));
+            self.users.has_accepted_mix |= is_warned && phase == OperationPhase::Switch;
+
             let request = self.users.request_of(&operation);
             let outcome = format!("{}: {phase:?}", kind_of(&operation));
             self.trace(format_args!("{} {outcome}: {}", operation.metadata.name, operation.status.message));
             self.report.outcomes.insert(outcome);
-            if let Some((name, request)) = request {
-                self.apply_consent(&request, phase);
+            if let Some((name, mut request)) = request {
+                self.apply_consent(&request, &operation);
                 let has_failed_early = phase.has_ended() && previous < Some(OperationPhase::Switch);
                 if phase == OperationPhase::Done || has_failed_early && operation.spec.noun() != "adoption" {
                     self.users.requests.remove(&name);
+                    // The leader may repeat the copies of a failed adoption one by one.
+                    request.copies.retain(|claim, _| operation.copy_for(claim).is_none());
+                    self.users.requests.extend((!request.copies.is_empty()).then_some((name, request)));
                 }
             }
-            if !phase.has_ended() {
+
+            if self.deposes_in.take_if(|wanted| *wanted == phase).is_some() {
+                // Half of the runs leave no time for anything else to happen in this phase.
+                let latest = if self.dice.chance(500) { 0 } else { 300 };
+                self.schedule_once(0, latest, WorldEvent::Fault(VolumeFault::NewLeader));
+                self.report.outcomes.insert(format!("new leader in {phase:?}"));
+            } else if !phase.has_ended() && self.users.interferes {
                 self.interfere();
             }
         }
@@ -209,18 +231,26 @@ impl VolumeWorld {
     }
 
     /// Tells the oracles what a request gives up at its switch, and what it has brought back when it is done.
-    fn apply_consent(&mut self, request: &UserRequest, phase: OperationPhase) {
+    fn apply_consent(&mut self, request: &UserRequest, operation: &StoredOperation) {
         let OperationSpec { claims, source, consent, .. } = &request.spec;
-        for volume in claims.iter().filter_map(|claim| CLAIMS.iter().position(|name| name == claim)) {
-            let chosen = match source {
-                OperationSource::Copy { id } => self.copies(volume).find(|it| it.id == *id).map(|it| it.writes),
-                _ => request.backup.as_ref().map(|backup| backup.writes[volume]),
+        let phase = operation.status.phase;
+        for (volume, claim) in self.all_claims().iter().enumerate() {
+            let chosen = match (source, request.copies.get(claim)) {
+                (OperationSource::Copy { .. }, Some(id)) if operation.adopts(id) => {
+                    self.copies(volume).find(|it| it.id == *id).map(|it| it.writes)
+                }
+                _ if claims.contains(claim) => request.backup.as_ref().map(|backup| backup.writes[volume]),
+                _ => continue,
             };
             let oracle = &mut self.oracles[volume];
             match (phase, chosen, consent.loses_writes_since) {
                 (OperationPhase::Switch, Some(writes), _) => oracle.give_up(!writes),
                 (OperationPhase::Switch, None, Some(time)) => oracle.give_up(oracle.writes_since(time)),
-                (OperationPhase::Done, Some(writes), _) => oracle.require(writes, self.store.now),
+                // A restore is complete before its pods arrive, and a later operation may begin meanwhile.
+                (OperationPhase::Done, ..) if operation.status.n_expected_pods > 0 => (),
+                (OperationPhase::Arrive | OperationPhase::Done, Some(writes), _) => {
+                    oracle.require(writes, self.store.now)
+                }
                 _ => (),
             }
         }
@@ -250,48 +280,32 @@ impl VolumeWorld {
         match self.dice.below(16) {
             0..6 => SimVolumeCommand::Move,
             6..9 => SimVolumeCommand::Adopt,
-            9..12 => SimVolumeCommand::ScaleDown,
+            9 => SimVolumeCommand::ScaleDown,
+            10..12 => SimVolumeCommand::Restore(RestoreChoice { in_use: true, ..self.random_restore() }),
             12..14 => SimVolumeCommand::Promote,
             14 => SimVolumeCommand::DeleteCopy,
             _ => SimVolumeCommand::SetStandby(if self.dice.chance(500) { "off" } else { "10s" }),
         }
     }
 
-    fn request(&mut self, mut spec: OperationSpec, backup: Option<SimBackup>) {
+    pub(super) fn request(&mut self, mut spec: OperationSpec, backup: Option<SimBackup>) {
         let name = format!("op-{}", self.next_id());
         spec.requested_by = "user".to_owned();
         self.transact(&create_operation(&self.store.view, NAMESPACE, &name, &spec)).expect("the name is new");
 
-        let request =
-            UserRequest { spec, backup, has_sent_data: false, at: self.now, is_unverified: self.is_unverified() };
+        let mut copies = BTreeMap::new();
+        if let OperationSource::Copy { id } = &spec.source {
+            copies.insert(spec.claims[0].clone(), id.clone());
+        }
+        let request = UserRequest {
+            spec,
+            backup,
+            sent: BTreeSet::new(),
+            copies,
+            at: self.now,
+            is_unverified: self.is_unverified(),
+        };
         self.users.requests.insert(name, request);
-    }
-
-    fn request_restore(&mut self, volume: usize, lost: Option<usize>) {
-        let index = self.pick(self.users.backups.len());
-        let Some(backup) = self.users.backups.get(index).cloned() else { return };
-        let mut spec = OperationSpec::default();
-        if self.dice.chance(300) {
-            spec.source = OperationSource::Client;
-            spec.claims = vec![CLAIMS[volume].to_owned()];
-        } else {
-            spec.source = OperationSource::Backup { schedule: SCHEDULE.to_owned(), id: backup.id.clone() };
-            spec.claims = self.all_claims();
-        }
-
-        for name in &spec.claims {
-            let namespace = NAMESPACE.to_owned();
-            let saved = RestoredClaim { namespace, name: name.clone(), size: space_of(1), ..Default::default() };
-            spec.restored.insert(name.clone(), saved);
-        }
-        if let Some(lost) = lost {
-            spec.consent.gives_up_node = Some(NODE_NAMES[lost].to_owned());
-            spec.node = Some(NODE_NAMES[(lost + 1 + self.pick(2)) % NODE_NAMES.len()].to_owned());
-        } else {
-            spec.consent.overwrite = true;
-            spec.consent.discard_old_files = self.dice.chance(250);
-        }
-        self.request(spec, Some(backup));
     }
 
     fn plan_promotion(&mut self) {
@@ -348,7 +362,7 @@ impl VolumeWorld {
         self.copies(volume).nth(index).map(|copy| copy.id.clone())
     }
 
-    fn all_claims(&self) -> Vec<String> {
+    pub(super) fn all_claims(&self) -> Vec<String> {
         CLAIMS[..self.oracles.len()].iter().map(|name| (*name).to_owned()).collect()
     }
 }
@@ -358,9 +372,12 @@ fn kind_of(StoredOperation { spec, status, .. }: &StoredOperation) -> &'static s
         OperationSource::Live if status.returns_because.is_some() => "move back",
         OperationSource::Live if status.uses_standby => "move to a standby",
         OperationSource::Copy { .. } if spec.requested_by != "user" => "adoption by the leader",
+        OperationSource::Copy { .. } if status.members.len() > 1 => "adoption of a group",
         OperationSource::Backup { .. } if spec.is_promotion() => "promotion of a backup",
         OperationSource::Backup { .. } if spec.consent.gives_up_node.is_some() => "restore of a lost node",
+        OperationSource::Client if spec.consent.in_use => "restore from a client in use",
         OperationSource::Client => "restore from a client",
+        OperationSource::Backup { .. } if spec.consent.in_use => "restore in use",
         _ => spec.noun(),
     }
 }

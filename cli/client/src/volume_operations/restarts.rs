@@ -1,0 +1,40 @@
+//! Obtains the user's consent to restart the pods of a restore.
+
+use std::io::{self, IsTerminal};
+
+use copepod_api::{ClusterLevel, volume_operations::StartedOperation};
+
+use crate::{
+    admin::backups::confirm_on_terminal,
+    client::Client,
+    error::{CliError, CliResult},
+    output::plain,
+    server_limits::ServerLimits,
+};
+
+/// Returns whether a question would be answered by a person. Only that answer or `--in-use` restarts a pod.
+pub fn can_ask(yes: bool) -> bool {
+    !yes && io::stdin().is_terminal() && io::stderr().is_terminal()
+}
+
+/// Lists what the user agrees to besides the new files: the restarts and the warnings of a dry run.
+pub fn consequences(namespace: &str, plan: &StartedOperation) -> Vec<String> {
+    let restarts =
+        plan.pods.iter().map(|pod| format!("pod {namespace}/{pod} will be restarted once the files have arrived"));
+    restarts.chain(plan.warnings.iter().cloned()).map(|line| plain(&line)).collect()
+}
+
+/// Warns before a restore with `--in-use` if the leader may be of a version that does not stop the pods.
+pub async fn confirm_old_leader(client: &Client, yes: bool) -> CliResult {
+    if ServerLimits::of(client).await?.is_some_and(|limits| limits.level >= ClusterLevel::FIVE) {
+        return Ok(());
+    }
+
+    let heading = "warning: the cluster has not been upgraded to 0.5.0, or the upgrade is not finalized";
+    let risk = "with --in-use, an older leader replaces the files under running pods, which corrupts a database";
+    if confirm_on_terminal(heading, &[risk.to_owned()], yes)? {
+        Ok(())
+    } else {
+        Err(CliError::new("nothing was changed"))
+    }
+}

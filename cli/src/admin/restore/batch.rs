@@ -1,0 +1,274 @@
+//! Restores the chosen volumes of a backup, with one operation for each group of PVCs that are mounted together.
+//!
+//! A backup is read once from start to end, and the volumes of a group need not be adjacent in it. So a group's operation
+//! starts with its first volume and ends with its last, and several can be under way. A group that fails changes none
+//! of its PVCs, and does not keep the other groups from being restored.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io, mem,
+};
+
+use copepod_api::volume_operations::OperationSpec;
+use copepod_archive::TreeTotals;
+use copepod_backup::{BackupReader, SavedVolume};
+use copepod_client::{error::CliResult, output::plain, volume_operations::restarts};
+
+use super::{
+    choice::OpenedBackup,
+    outcomes::{OutcomePrinter, VolumeOutcome, check_saved, next_volume},
+    overwrites,
+    upload::RestoreUpload,
+    volumes::VolumeRestore,
+};
+
+/// What to do with a saved volume.
+pub(super) enum VolumePlan {
+    /// Says why it is not restored.
+    Skip(String),
+    /// Reads it for a check, which has this outcome.
+    Verify(String),
+    Refuse(io::Error),
+    /// Its PVC has no files and cannot be restored, which matters only if the backup has some.
+    RefuseUnlessEmpty(io::Error),
+    /// The operation for this volume alone.
+    Restore(Box<OperationSpec>),
+}
+
+pub(super) struct RestoreBatch<'a> {
+    restore: &'a VolumeRestore,
+    /// The plans of the volumes that are in no group, by the labels of the saved PVCs.
+    plans: BTreeMap<String, VolumePlan>,
+    groups: Vec<RestoreGroup<'a>>,
+    /// The labels of the PVCs that were restored, or would be.
+    pub restored: Vec<String>,
+}
+
+/// The volumes of one operation.
+struct RestoreGroup<'a> {
+    namespace: String,
+    spec: OperationSpec,
+    /// The labels of the saved PVCs.
+    labels: Vec<String>,
+    upload: Option<RestoreUpload<'a>>,
+    sent: Vec<(SavedVolume, TreeTotals)>,
+    /// The label of the volume because of which the others are not restored.
+    failed: Option<String>,
+}
+
+/// The outcomes that have become known.
+type GroupOutcomes = Vec<(SavedVolume, io::Result<(TreeTotals, String)>)>;
+
+impl<'a> RestoreBatch<'a> {
+    /// `mounted_together` are sets of labels of the PVCs that get the data.
+    pub fn new(
+        restore: &'a VolumeRestore,
+        planned: Vec<(SavedVolume, VolumePlan)>,
+        mounted_together: &[Vec<String>],
+    ) -> RestoreBatch<'a> {
+        let mut batch = RestoreBatch { restore, plans: BTreeMap::new(), groups: Vec::new(), restored: Vec::new() };
+        let mut sets = Vec::new();
+        let mut refused = BTreeMap::new();
+        for (saved, plan) in planned {
+            let target = restore.target(&saved);
+            let set = mounted_together.iter().position(|set| set.contains(&target.label()));
+            let VolumePlan::Restore(spec) = plan else {
+                // Without --overwrite, the others have no files that could be from another moment.
+                if matches!(plan, VolumePlan::Refuse(_)) && restore.options.overwrite {
+                    refused.extend(set.map(|set| (set, saved.label())));
+                }
+                batch.plans.insert(saved.label(), plan);
+                continue;
+            };
+
+            // An operation has one target, and gives up one node.
+            let key = set.map(|set| (set, spec.node.clone(), spec.consent.gives_up_node.clone()));
+            match sets.iter().position(|known| *known == key && key.is_some()) {
+                Some(index) => batch.groups[index].add(saved.label(), *spec),
+                None => {
+                    batch.groups.push(RestoreGroup::new(target.namespace, saved.label(), *spec));
+                    sets.push(key);
+                }
+            }
+        }
+
+        for (group, key) in batch.groups.iter_mut().zip(sets) {
+            group.failed = key.and_then(|(set, ..)| refused.get(&set).cloned());
+        }
+        batch
+    }
+
+    /// Asks on a terminal before pods are restarted, or get volumes from different moments.
+    pub fn confirm(&mut self, backup: &OpenedBackup, yes: bool) -> CliResult {
+        let VolumeRestore { cluster, has_operations, options, .. } = self.restore;
+        let mut consequences = Vec::new();
+        for group in self.groups.iter_mut().filter(|group| group.failed.is_none()) {
+            let sources = group.labels.iter().filter_map(|label| backup.sources.get(label));
+            if BTreeSet::from_iter(sources.map(|source| &source.id)).len() > 1 {
+                consequences.push(format!(
+                    "warning: {} are mounted together, but their newest good copies are in different backups; --id \
+                     selects one backup",
+                    group.labels.join(" and ")
+                ));
+            }
+
+            // The restore itself reports a refusal.
+            if *has_operations
+                && !options.check
+                && restarts::can_ask(yes)
+                && let Ok(plan) = self.restore.dry_run(&group.namespace, &group.spec)
+            {
+                group.spec.consent.in_use |= !plan.pods.is_empty();
+                consequences.extend(restarts::consequences(&group.namespace, &plan));
+            }
+        }
+
+        if consequences.is_empty() {
+            return Ok(());
+        }
+        let heading = format!("cluster {}", cluster.runtime.block_on(cluster.client.cluster()));
+        overwrites::confirm(&heading, &consequences, yes || options.check)
+    }
+
+    /// A copy that is not good is restored too, because it may be all there is, and fails the command.
+    pub fn run(&mut self, backup: &mut OpenedBackup) -> CliResult {
+        let OpenedBackup { reader, sources, .. } = backup;
+        let n_chosen = self.plans.len() + self.groups.iter().map(|group| group.labels.len()).sum::<usize>();
+        let mut printer = OutcomePrinter::new(sources, n_chosen);
+        let read = self.read_volumes(&mut **reader, &mut printer);
+
+        for group in &mut self.groups {
+            let cause = io::Error::other("the backup ends before a PVC that is mounted together with it");
+            if let Some(error) = group.upload.take().map(|upload| upload.abandon(&cause)) {
+                group.sent.iter().for_each(|(saved, _)| printer.print(saved, Err(io::Error::other(error.to_string()))));
+            }
+        }
+        read.and_then(|()| printer.finish())
+    }
+
+    fn read_volumes(&mut self, reader: &mut dyn BackupReader, printer: &mut OutcomePrinter<'_>) -> CliResult {
+        while let Some(saved) = next_volume(reader)? {
+            if let Some(plan) = self.plans.remove(&saved.label()) {
+                printer.print(&saved, check_saved(saved.failure.as_ref()).and_then(|()| leave(plan, reader)));
+            }
+
+            let Some(group) = self.groups.iter_mut().find(|group| group.labels.contains(&saved.label())) else {
+                continue;
+            };
+            for (saved, done) in group.take(self.restore, reader, saved) {
+                let target = self.restore.target(&saved).label();
+                let renamed = if target == saved.label() { String::new() } else { format!(" as {target}") };
+                self.restored.extend(done.is_ok().then_some(target));
+                printer.print(&saved, done.map(|(totals, outcome)| VolumeOutcome::Read(totals, outcome + &renamed)));
+            }
+        }
+        Ok(())
+    }
+}
+
+impl<'a> RestoreGroup<'a> {
+    fn new(namespace: String, label: String, spec: OperationSpec) -> RestoreGroup<'a> {
+        RestoreGroup { namespace, spec, labels: vec![label], upload: None, sent: Vec::new(), failed: None }
+    }
+
+    fn add(&mut self, label: String, spec: OperationSpec) {
+        self.labels.push(label);
+        self.spec.claims.extend(spec.claims);
+        self.spec.restored.extend(spec.restored);
+        self.spec.consent.volumes.extend(spec.consent.volumes);
+    }
+
+    /// Restores or checks the backup's current volume.
+    fn take(&mut self, restore: &'a VolumeRestore, reader: &mut dyn BackupReader, saved: SavedVolume) -> GroupOutcomes {
+        if let Some(failed) = &self.failed {
+            return vec![(saved, Err(left_out(failed)))];
+        }
+
+        // A file records the node only with each volume's data. A group was on one node.
+        let target = restore.target(&saved);
+        for restored in self.spec.restored.values_mut().filter(|restored| restored.node.is_empty()) {
+            restored.node.clone_from(&target.node);
+        }
+
+        loop {
+            let done = check_saved(saved.failure.as_ref()).and_then(|()| self.attempt(restore, reader, &saved));
+            let error = match done {
+                Ok(outcomes) => return outcomes,
+                Err(error) => match self.upload.take() {
+                    Some(upload) => upload.abandon(&error),
+                    None => error,
+                },
+            };
+
+            // Only the current volume can be read again.
+            if self.sent.is_empty() && reader.rewind_after_outage() {
+                eprintln!("{}: the connection was lost; restoring it again", saved.label());
+                continue;
+            }
+
+            let label = self.failed.insert(saved.label());
+            let others = self.sent.drain(..).map(|(other, _)| (other, Err(left_out(label))));
+            return [(saved, Err(error))].into_iter().chain(others).collect();
+        }
+    }
+
+    fn attempt(
+        &mut self,
+        restore: &'a VolumeRestore,
+        reader: &mut dyn BackupReader,
+        saved: &SavedVolume,
+    ) -> io::Result<GroupOutcomes> {
+        if !restore.has_operations || restore.options.check {
+            return Ok(vec![(saved.clone(), Ok(restore.run_alone(reader, saved, &self.spec)?))]);
+        }
+
+        let claim = restore.target(saved).name;
+        let upload = match &mut self.upload {
+            Some(upload) => upload,
+            None => {
+                self.spec.claims.sort_by_key(|name| *name != claim);
+                self.upload.insert(restore.start(&self.namespace, &self.spec)?)
+            }
+        };
+        let totals = upload.send(reader, &claim)?;
+
+        let is_last = self.sent.len() + 1 == self.labels.len();
+        let Some(upload) = self.upload.take_if(|_| is_last) else {
+            self.sent.push((saved.clone(), totals));
+            return Ok(Vec::new());
+        };
+
+        // A failure from here on is that of all volumes, and may be after the switch. The notes are printed once.
+        let ended = upload.finish();
+        self.sent.push((saved.clone(), totals));
+        let mut outcomes = GroupOutcomes::new();
+        for (saved, mut totals) in mem::take(&mut self.sent) {
+            let done = ended.as_ref().map_err(|error| io::Error::other(error.to_string())).map(|status| {
+                let is_last = outcomes.len() + 1 == self.labels.len();
+                totals.notes =
+                    status.notes.iter().filter(|_| is_last).map(|note| note.replace(char::is_control, "?")).collect();
+                totals.n_notes = 0;
+                (totals, plain(&status.message))
+            });
+            outcomes.push((saved, done));
+        }
+        Ok(outcomes)
+    }
+}
+
+/// Carries out a plan that restores nothing.
+fn leave(plan: VolumePlan, reader: &mut dyn BackupReader) -> io::Result<VolumeOutcome> {
+    match plan {
+        VolumePlan::Skip(why) => Ok(VolumeOutcome::Skipped(why)),
+        VolumePlan::Verify(outcome) => Ok(VolumeOutcome::Read(copepod_backup::check_volume(reader)?, outcome)),
+        VolumePlan::RefuseUnlessEmpty(_) if copepod_backup::check_volume(reader)?.n_entries == 0 => {
+            Ok(VolumeOutcome::Skipped("it is empty, and so is its backup".to_owned()))
+        }
+        VolumePlan::Refuse(refusal) | VolumePlan::RefuseUnlessEmpty(refusal) => Err(refusal),
+        VolumePlan::Restore(_) => Err(io::Error::other("it is in no operation")),
+    }
+}
+
+fn left_out(failed: &str) -> io::Error {
+    io::Error::other(format!("not restored, because it is mounted together with {failed}, which has failed"))
+}

@@ -1,0 +1,113 @@
+//! Stops the pods of an adoption or a restore, and creates those of a restore again that have no controller.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use copepod_api::{
+    Key, Object, Request, RequestAction,
+    json::{remove, text_at},
+    k8s_openapi::api::core::v1::Pod,
+    resource::PODS,
+    volume_operations::StoredOperation,
+};
+use copepod_controllers::storage::claim_users;
+use serde_json::json;
+
+use super::step::OperationStep;
+use crate::{
+    cluster::is_reporting,
+    errors::{Halt, OperationError, TaskResult},
+    requests::{delete_pod, mover, write_status},
+    turn::Turn,
+};
+
+/// How long pods may take to stop, and controllers to replace a claim's volume.
+const HOLD_TIMEOUT: Duration = Duration::from_mins(10);
+
+/// Lists the pods that use one of these claims, have a node and have not ended.
+pub fn bound(step: &OperationStep<'_, '_>, claims: &[String]) -> Vec<Arc<Object>> {
+    let pods = claims.iter().flat_map(|claim| claim_users::pods_of(step.view, step.namespace, claim));
+    let by_key = BTreeMap::from_iter(pods.filter(|pod| pod.node.is_some()).map(|pod| (&pod.key, pod)));
+    by_key.into_values().cloned().collect()
+}
+
+/// Fails if the operation has been waiting for too long with its pods held.
+pub fn check_timeout(step: &mut OperationStep<'_, '_>) -> TaskResult<()> {
+    if !step.turn.has_lasted("hold", HOLD_TIMEOUT) {
+        return Ok(());
+    }
+    let why = format!("still {} after {} minutes", step.status.message, HOLD_TIMEOUT.as_secs() / 60);
+    Err(OperationError::Unavailable(why).into())
+}
+
+/// Deletes the pods that may have the volumes, and waits for those whose nodes report. Later pods must be held.
+pub fn stop(step: &mut OperationStep<'_, '_>, claims: &[String]) -> TaskResult<()> {
+    let pods = bound(step, claims);
+    if let Some(stopping) = &step.operation.status.stopping {
+        let mut remaining = pods.iter().filter(|pod| stopping.contains(&pod.meta.uid));
+        return match remaining.find(|pod| is_reporting(step.view, pod.node.as_deref().unwrap_or_default())) {
+            Some(pod) => step.wait_for(format!("pod {} to stop", pod.key.name())),
+            None => Ok(()),
+        };
+    }
+
+    for pod in &pods {
+        if !pod.meta.is_terminating() {
+            step.requests.push(delete_pod(pod));
+        }
+        if let Some(node) = pod.node.as_deref().filter(|node| !is_reporting(step.view, node)) {
+            let pod = pod.key.name();
+            step.report(format!(
+                "pod {pod} stays Terminating until {node} returns, or you run `copepod delete node/{node}`"
+            ));
+        }
+    }
+    step.status.stopping = Some(pods.iter().map(|pod| pod.meta.uid.clone()).collect());
+    Err(Halt::Waiting)
+}
+
+/// Records a pod that this step deletes for `recreate`, unless a controller replaces it or a user has deleted it.
+pub fn remember_if_bare(step: &mut OperationStep<'_, '_>, pod: &Object) {
+    if pod.meta.controller().is_some() || pod.meta.is_terminating() {
+        return;
+    }
+
+    let mut metadata = pod.value()["metadata"].clone();
+    for field in ["resourceVersion", "creationTimestamp", "generation", "managedFields"] {
+        remove(&mut metadata, field);
+    }
+    let mut spec = pod.value()["spec"].clone();
+    remove(&mut spec, "ephemeralContainers");
+    step.status.recreated_pods.push(json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec}));
+}
+
+/// Creates a remembered pod again once its name is free, whatever has become of the operation. Returns whether that has
+/// taken the turn.
+pub fn recreate(turn: &mut Turn<'_>, operation: &StoredOperation) -> bool {
+    let namespace = operation.metadata.namespace.as_str();
+    for (index, manifest) in operation.status.recreated_pods.iter().enumerate() {
+        turn.watch(PODS);
+        let name = text_at(manifest, "metadata.name");
+        let present = turn.view.object(&Key::new(PODS, namespace, name));
+        if present.is_some_and(|pod| pod.meta.uid == text_at(manifest, "metadata.uid")) {
+            continue;
+        }
+
+        let mut status = operation.status.clone();
+        let mut object = status.recreated_pods.remove(index);
+        if let Some(metadata) = object.get_mut("metadata") {
+            remove(metadata, "uid");
+        }
+
+        let mut creation = None;
+        if let Some(refusal) = turn.refusal().filter(|refusal| matches!(refusal.code(), 400 | 403 | 404 | 422)) {
+            status.notes.push(format!("warning: failed to create pod {name} again: {}", refusal.message()));
+        } else if present.is_none() {
+            creation = Some(Request::of::<Pod>(&mover(), namespace, name, "", RequestAction::Create { object }));
+        }
+        turn.submit([write_status(operation, &status)]);
+        turn.submit(creation);
+        turn.keep_orders();
+        return true;
+    }
+    false
+}
