@@ -7,7 +7,7 @@
 
 use std::collections::BTreeSet;
 
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Pod, PodSpec};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -87,12 +87,14 @@ pub fn is_named_by(pod: &Object, key: &Key) -> bool {
     let namespace = pod.key.namespace();
 
     let containers = spec.init_containers.iter().flatten().chain(&spec.containers);
-    let late_pins = containers.filter_map(|it| pod.meta.annotations.get(&late_pin_key(&it.name)));
-    let pulled = pushed_images::named_by(&spec).chain(late_pins).filter_map(|image| key_of(namespace, image));
-    pushed_images::named_by(&spec)
-        .filter_map(|image| pushed_images::key_of(namespace, image))
-        .chain(pulled)
-        .any(|named| named == *key)
+    let mut late_pins = containers.filter_map(|it| pod.meta.annotations.get(&late_pin_key(&it.name)));
+    is_in_spec(namespace, &spec, key) || late_pins.any(|pin| key_of(namespace, pin).as_ref() == Some(key))
+}
+
+/// Returns whether a pod spec uses the PushedImage with this key, as a pulled or as a pushed image.
+pub fn is_in_spec(namespace: &str, spec: &PodSpec, key: &Key) -> bool {
+    let keys_of = |image| [key_of(namespace, image), pushed_images::key_of(namespace, image)];
+    pushed_images::named_by(spec).flat_map(keys_of).any(|named| named.as_ref() == Some(key))
 }
 
 /// Returns whether a node can be asked for the digest of a tag.

@@ -244,6 +244,9 @@ pub enum ImageContentOperation {
     Find { image: String, secrets: BTreeSet<String> },
     /// Seals a pulled image for the namespace, if one of these Secrets permits that. The answer is an `ImageOffer`.
     Offer { image: String, secrets: BTreeSet<String> },
+    /// Gets the `PrefetchedImage` in the body, from cluster level 5 on. Each part of the answer is one byte with the
+    /// percentage that has arrived.
+    Prefetch,
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! What Copepod adds to the rollouts of Kubernetes: a minimum uptime for containers without probes, the annotations of
 //! automatic rollback, and a verdict on how a rollout goes.
 
+pub mod next_images;
 pub mod verdict;
 
 use k8s_openapi::api::core::v1::{Container, PodTemplateSpec};
@@ -37,6 +38,10 @@ pub const FAILED_CONTAINER: &str = "copepod.io/failed-container";
 /// The type of a condition that a Deployment has while it is rolled back, from cluster level 3 on. `Progressing` cannot
 /// say so: it has the one reason that kubectl, Helm and Flux take for a failure.
 pub const ROLLED_BACK_CONDITION: &str = "copepod.io/RolledBack";
+
+/// The type of a condition that a workload has, from cluster level 5 on, while it keeps old pods because their
+/// replacements cannot start yet. Its reason is that of a `PullFailureKind` if a download has failed.
+pub const HELD_CONDITION: &str = "copepod.io/RolloutHeld";
 
 /// How many seconds the containers of such a pod must have run before it is available. Without a probe, a container is
 /// ready as soon as it starts, even if it exits a millisecond later.

@@ -21,7 +21,7 @@ use copepod_controllers::Reconciler;
 use copepod_loops::{
     api_services::{self, LocalApiServices},
     autoscaling::Autoscaling,
-    controller_manager, event_expiry, lease, rebalancing,
+    controller_manager, event_expiry, image_prefetch, lease, rebalancing,
     scheduling::{self, MemoryPeaks},
 };
 use copepod_membership::live_authority::LiveAuthority;
@@ -128,6 +128,7 @@ fn spawn_leader_tasks(context: &LeaderContext) -> Vec<EssentialTask> {
         task::essential("scale from zero", autoscaling.scale_from_zero(store.clone())),
         task::essential("cluster alerts", alerts.clone().lead(renewed)),
         task::essential("API services", api_services::run(store.clone(), tunnels.clone())),
+        task::essential("image prefetches", image_prefetch::run(store.clone(), tunnels.clone())),
         task::essential("backup schedules", backup_schedules::run(backups.clone())),
         task::essential("volume copies", local_copies::run(backups.clone())),
         task::essential("volume operations", volume_driver::run(volumes.clone())),

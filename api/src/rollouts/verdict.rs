@@ -11,13 +11,13 @@ use k8s_openapi::api::{
     core::v1::{ContainerStatus, Pod, PodTemplateSpec},
 };
 
-use super::{ROLLED_BACK_CONDITION, min_uptime, uptime_due};
+use super::{HELD_CONDITION, ROLLED_BACK_CONDITION, min_uptime, uptime_due};
 use crate::{
     Timestamp,
     compose::{self, tasks},
     earlier_releases,
     pod::{
-        obstacles::{self, StartObstacle},
+        obstacles::{self, PullFailureKind, StartObstacle},
         status,
     },
 };
@@ -38,6 +38,16 @@ pub enum RolloutOutlook {
     /// Only something else can help, perhaps another workload: a Job that makes a Secret.
     Stuck,
     Hopeless,
+}
+
+impl RolloutOutlook {
+    pub fn of_pull(failure: PullFailureKind) -> RolloutOutlook {
+        match failure {
+            _ if failure.is_fault_of_pod() => RolloutOutlook::Hopeless,
+            _ if failure.may_be_temporary() => RolloutOutlook::Waits,
+            _ => RolloutOutlook::Stuck,
+        }
+    }
 }
 
 /// How the controller of a Deployment has given up a rollout. Each has the controller's message.
@@ -91,6 +101,13 @@ impl WorkloadDelay {
         WorkloadDelay::waits("waiting for the change to be seen")
     }
 
+    /// Returns the delay that a `HELD_CONDITION` with this reason and message reports.
+    fn held(reason: &Option<String>, message: &Option<String>) -> WorkloadDelay {
+        // A reason that is not a failure counts as `Other`, which waits.
+        let failure = PullFailureKind::from_reason(reason.as_deref().unwrap_or_default());
+        WorkloadDelay::new(RolloutOutlook::of_pull(failure), message.as_deref().unwrap_or_default())
+    }
+
     pub fn of_deployment(deployment: &Deployment) -> Option<WorkloadDelay> {
         let seen = deployment.status.as_ref().filter(|it| it.observed_generation >= deployment.metadata.generation);
         let Some((spec, status)) = deployment.spec.as_ref().zip(seen) else { return Some(WorkloadDelay::unseen()) };
@@ -106,6 +123,8 @@ impl WorkloadDelay {
             Some(WorkloadDelay::new(RolloutOutlook::Hopeless, failure.message()))
         } else if let Some(refusal) = refusal {
             Some(WorkloadDelay::new(RolloutOutlook::Stuck, refusal.message.as_deref().unwrap_or_default()))
+        } else if let Some(held) = status.conditions.iter().flatten().find(|it| it.type_ == HELD_CONDITION) {
+            Some(WorkloadDelay::held(&held.reason, &held.message))
         } else {
             shortage.map(WorkloadDelay::waits)
         }
@@ -114,6 +133,10 @@ impl WorkloadDelay {
     pub fn of_stateful_set(set: &StatefulSet) -> Option<WorkloadDelay> {
         let seen = set.status.as_ref().filter(|it| it.observed_generation >= set.metadata.generation);
         let Some((spec, status)) = set.spec.as_ref().zip(seen) else { return Some(WorkloadDelay::unseen()) };
+        if let Some(held) = status.conditions.iter().flatten().find(|it| it.type_ == HELD_CONDITION) {
+            return Some(WorkloadDelay::held(&held.reason, &held.message));
+        }
+
         let strategy = spec.update_strategy.as_ref();
         let is_rolled = strategy.is_none_or(|it| it.type_.as_deref() != Some("OnDelete"));
         let held = strategy.and_then(|it| it.rolling_update.as_ref()?.partition).unwrap_or(0);
@@ -125,6 +148,10 @@ impl WorkloadDelay {
     pub fn of_daemon_set(set: &DaemonSet) -> Option<WorkloadDelay> {
         let seen = set.status.as_ref().filter(|it| it.observed_generation >= set.metadata.generation);
         let Some((spec, status)) = set.spec.as_ref().zip(seen) else { return Some(WorkloadDelay::unseen()) };
+        if let Some(held) = status.conditions.iter().flatten().find(|it| it.type_ == HELD_CONDITION) {
+            return Some(WorkloadDelay::held(&held.reason, &held.message));
+        }
+
         let is_rolled = spec.update_strategy.as_ref().is_none_or(|it| it.type_.as_deref() != Some("OnDelete"));
         let wanted = status.desired_number_scheduled;
         let updated = short_of(wanted, status.updated_number_scheduled, "updated").filter(|_| is_rolled);
@@ -229,16 +256,13 @@ impl<'a> PodDelay<'a> {
 
     pub fn outlook(&self) -> RolloutOutlook {
         match self {
-            PodDelay::Waiting { obstacle: Some(StartObstacle::Image(kind)), .. } if kind.is_fault_of_pod() => {
-                RolloutOutlook::Hopeless
+            PodDelay::Waiting { obstacle: Some(StartObstacle::Image(kind)), keeps_crashing, .. }
+                if kind.is_fault_of_pod() || !keeps_crashing =>
+            {
+                RolloutOutlook::of_pull(*kind)
             }
             _ if self.needs_a_change() => RolloutOutlook::Stuck,
-            PodDelay::Waiting { obstacle: Some(StartObstacle::Image(kind)), .. } if kind.may_be_temporary() => {
-                RolloutOutlook::Waits
-            }
-            PodDelay::Gated { .. }
-            | PodDelay::Unschedulable { .. }
-            | PodDelay::Waiting { obstacle: Some(StartObstacle::Image(_)), .. } => RolloutOutlook::Stuck,
+            PodDelay::Gated { .. } | PodDelay::Unschedulable { .. } => RolloutOutlook::Stuck,
             PodDelay::Waiting { obstacle: Some(volume @ StartObstacle::Volume { .. }), .. }
                 if volume.is_fault_of_pod() =>
             {

@@ -9,13 +9,14 @@
 use std::sync::{Arc, LazyLock};
 
 use copepod_api::{
-    Key, Object, User,
+    FromJson, Key, Object, User,
+    compose::pod_template,
     csi::VOLUME_ATTACHMENTS,
-    k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim},
+    k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, PodTemplateSpec},
     node::{LEASES_NAMESPACE, restriction::is_mirror_pod},
     persistent_volumes, pulled_images,
     pushed_images::{PUSHED_IMAGES, PushedImage},
-    resource::PODS,
+    resource::{DAEMON_SETS, DEPLOYMENTS, PODS, REPLICA_SETS, STATEFUL_SETS},
     volume_state::VolumeMarks,
 };
 use copepod_store::View;
@@ -167,13 +168,29 @@ fn claims_device(view: &View, node: &str, wish: &RequestAttributes<'_>) -> bool 
     })
 }
 
-/// Whether the node keeps a pushed image, or has a pod that names it.
+/// Whether the node keeps a pushed image, or has a pod that names it or whose replacement does.
 fn needs_image(view: &View, node: &str, wish: &RequestAttributes<'_>) -> bool {
     let key = Key::new(PUSHED_IMAGES, wish.namespace, wish.name);
     let mut pods = assigned_pods(view, node).filter(|pod| pod.key.namespace() == wish.namespace);
     view.object(&key).is_some_and(|image| PushedImage::of(image).keeper(node).is_some())
-        || wish.verb == "get" && pods.any(|pod| pulled_images::is_named_by(pod, &key))
+        || wish.verb == "get" && pods.any(|pod| pulled_images::is_named_by(pod, &key) || is_next_image(view, pod, &key))
         || wish.verb == "get" && awaits_pod_with_image(view, node, &key)
+}
+
+/// Whether the current template of a pod's workload names the image.
+fn is_next_image(view: &View, pod: &Object, image: &Key) -> bool {
+    let namespace = pod.key.namespace();
+    let owner_of = |object: &Object| {
+        let owner = object.meta.controller()?;
+        let keys = [REPLICA_SETS, DEPLOYMENTS, STATEFUL_SETS, DAEMON_SETS]
+            .map(|resource| Key::new(resource, namespace, owner.name.as_str()));
+        keys.iter().filter_map(|key| view.object(key)).find(|found| found.meta.uid == owner.uid)
+    };
+
+    let Some(owner) = owner_of(pod) else { return false };
+    let workload = owner_of(owner).unwrap_or(owner);
+    let template = PodTemplateSpec::from_value(pod_template(workload.value())).unwrap_or_default();
+    template.spec.is_some_and(|spec| pulled_images::is_in_spec(namespace, &spec, image))
 }
 
 /// Whether a volume is being moved to the node whose pod names the image.

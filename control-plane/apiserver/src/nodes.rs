@@ -8,7 +8,7 @@ mod image_offers;
 pub(crate) mod image_volumes;
 pub(crate) mod logs;
 pub(crate) mod proxy;
-mod pull_secrets;
+pub(crate) mod pull_secrets;
 pub(crate) mod resource_metrics;
 pub(crate) mod spdy;
 pub(crate) mod streams;

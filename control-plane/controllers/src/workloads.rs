@@ -13,7 +13,6 @@ pub mod job;
 mod large_workloads_tests;
 pub(crate) mod pod_creation;
 pub(crate) mod pod_moves;
-pub(crate) mod pod_template;
 #[cfg(test)]
 mod release_tests;
 pub mod releases;
@@ -21,5 +20,6 @@ pub(crate) mod replica_failure;
 pub(crate) mod replicas;
 pub mod replicaset;
 pub mod replicationcontroller;
+pub mod rollout_hold;
 pub(crate) mod set_context;
 pub mod statefulset;

@@ -1,7 +1,7 @@
 //! A copy of the cluster on which the registry, the controllers and the scheduler run without I/O.
 //!
-//! Its nodes do everything at once: a bound pod is ready, and a terminating pod is gone. A node that is unreachable does
-//! nothing.
+//! Its nodes do everything at once: a bound pod is ready, a terminating pod is gone, and a requested image is there. A
+//! node that is unreachable does nothing.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,9 +12,12 @@ use copepod_api::{
     DeleteOptions, Key, NodeReadiness, Object, Patch, Plan, Request, RequestAction, Status, Timestamp, User,
     k8s_openapi::api::core::v1::Pod,
     resource::{CRON_JOBS, EVENTS, NODES, PODS},
+    rollouts::next_images::{NextImages, PrefetchState},
     time::{self, SignedDuration},
 };
-use copepod_controllers::{ALL, Controller, nodes::drain::DrainingNodes, work_queue::is_lasting};
+use copepod_controllers::{
+    ALL, Controller, nodes::drain::DrainingNodes, work_queue::is_lasting, workloads::rollout_hold,
+};
 use copepod_registry::{TxnEnv, transact};
 use copepod_scheduler::Scheduler;
 use copepod_store::{View, WatchEvent, WatchEventKind};
@@ -220,6 +223,9 @@ impl<'a> Fork<'a> {
         if pod.meta.is_terminating() {
             let options = DeleteOptions { grace_period_seconds: Some(0), ..DeleteOptions::default() };
             return Some(Request::delete::<Pod>(&user, namespace, name, options));
+        }
+        if let Some(next) = NextImages::of(pod).filter(|next| next.state != PrefetchState::Pulled) {
+            return Some(rollout_hold::record(pod, Some(&NextImages { state: PrefetchState::Pulled, ..next })));
         }
         if self.is_lean || pod.facts().is_ready || pod.facts().has_ended() {
             return None;

@@ -5,6 +5,7 @@ pub mod api_services;
 pub mod autoscaling;
 pub mod controller_manager;
 pub mod event_expiry;
+pub mod image_prefetch;
 pub mod lease;
 mod panics;
 pub mod plan;

@@ -19,8 +19,10 @@ pub mod judged;
 mod observed;
 mod ownership;
 pub mod pins;
+pub mod pod_template;
 pub mod records;
 mod removed_fields;
+pub mod replacements;
 mod restarts;
 mod revert;
 mod rollback;
@@ -42,6 +44,7 @@ use copepod_api::{
 };
 use copepod_store::View;
 pub use draft::ReleaseDraft;
+pub use images::has_template;
 pub use observed::{pods_of_present_template, present_replica_set};
 pub use ownership::{has_ended, other_user_among};
 pub use restarts::{ConfigRestart, FollowedConfig, RestartMethod};

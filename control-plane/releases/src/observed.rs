@@ -6,11 +6,13 @@ use std::sync::Arc;
 
 use copepod_api::{
     Object, PodPhase,
+    json::{list_at, text_at},
     k8s_openapi::api::{apps::v1::Deployment, core::v1::Pod},
+    pod::obstacles::PullFailureKind,
     releases::{ReleasePhase, ReleasedObject},
     resource::{CONTROLLER_REVISIONS, DAEMON_SETS, DEPLOYMENTS, PODS, REPLICA_SETS, STATEFUL_SETS},
     rollouts::{
-        REVISION,
+        HELD_CONDITION, REVISION,
         verdict::{PodDelay, RolloutFailure, crashing_container},
     },
 };
@@ -32,6 +34,12 @@ fn problem(view: &View, workload: &Object) -> Option<(ReleasePhase, String)> {
     if let Some(failure) = rollout_failure(workload) {
         return Some((ReleasePhase::Failed, failure.message().to_owned()));
     }
+    if let Some(held) = list_at(workload.value(), "status.conditions").iter().find(|it| it["type"] == HELD_CONDITION) {
+        let has_failed = PullFailureKind::from_reason(text_at(held, "reason")).is_fault_of_pod();
+        let phase = if has_failed { ReleasePhase::Failed } else { ReleasePhase::Superseded };
+        return Some((phase, text_at(held, "message").to_owned()));
+    }
+
     let pods = pods_of_present_template(view, workload)?;
     if pods.is_empty() || pods.iter().any(|pod| pod.facts().is_ready || pod.facts().phase == PodPhase::Succeeded) {
         return None;

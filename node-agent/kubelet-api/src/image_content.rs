@@ -1,5 +1,5 @@
 //! Answers a server's requests for pushed blobs: chunks of a push, and chunks for other nodes. Also says which
-//! volumes and health check an image declares, and which digest a tag has.
+//! volumes and health check an image declares and which digest a tag has, and downloads images for future pods.
 
 use copepod_api::{
     Status,
@@ -8,7 +8,7 @@ use copepod_api::{
     pushed_images::{CHUNK_BYTES, ImageContentOperation, ImageContentRequest, PushedBlob},
 };
 use copepod_image_manager::ImageManager;
-use copepod_images::{Digest, ImageError, PullError, PushedBlobs, SizedBlob};
+use copepod_images::{Digest, ImageError, PullError, PullProgress, PushedBlobs, SizedBlob};
 use copepod_proto::nodes::TunnelData;
 use k8s_openapi::api::core::v1::Secret;
 use serde_json::json;
@@ -58,6 +58,14 @@ pub async fn answer(
             let offer = images.offer(&request.namespace, image, secrets).await;
             json!(offer.map_err(|error| refusal(node, &error))?).to_string().into_bytes()
         }
+        ImageContentOperation::Prefetch => {
+            tokio::select! {
+                fetched = prefetch(images, &request.namespace, &body, up) => fetched?,
+                // The server closes the tunnel when the image is no longer needed.
+                _ = down.message() => return Ok(()),
+            }
+            Vec::new()
+        }
         _ => {
             let answer = images.pushed().with_blobs(move |blobs| carry_out(blobs, request, &manifests, &body)).await;
             answer.map_err(|error| refusal(node, &error))?
@@ -70,6 +78,20 @@ pub async fn answer(
     }
     let _ = up.send(TunnelData { channel: CLOSE, ..TunnelData::default() }).await;
     Ok(())
+}
+
+async fn prefetch(images: &ImageManager, namespace: &str, body: &[u8], up: &TunnelSender) -> Result<(), Status> {
+    let image = serde_json::from_slice(body).map_err(|error| Status::bad_request(error.to_string()))?;
+    let report = |progress: PullProgress| {
+        if let PullProgress::Received { bytes, total } = progress {
+            let percent = u8::try_from(bytes.saturating_mul(100) / total.max(1)).unwrap_or(100);
+            // A report that does not fit is dropped, because the next one replaces it.
+            let _ = up.try_send(TunnelData { data: vec![percent].into(), ..TunnelData::default() });
+        }
+    };
+
+    let fetched = Box::pin(images.prefetch(namespace, &image, &report)).await;
+    fetched.map_err(|error| Status::new(422, error.kind.reason(), error.message))
 }
 
 /// Returns the answer to `Volumes`. Servers of version 0.3.0 expect only the list of paths.
@@ -140,7 +162,8 @@ fn carry_out(
         }
         ImageContentOperation::Resolve { .. }
         | ImageContentOperation::Find { .. }
-        | ImageContentOperation::Offer { .. } => {
+        | ImageContentOperation::Offer { .. }
+        | ImageContentOperation::Prefetch => {
             return Err(ImageError::Malformed("the request is not about pushed blobs".into()));
         }
     };

@@ -11,7 +11,7 @@ use copepod_api::{
 use copepod_store::View;
 use futures::{SinkExt, StreamExt};
 
-use crate::tunnels::{ChannelFrame, ENDS, ERROR, STDIN, Tunnels};
+use crate::tunnels::{ChannelFrame, ENDS, ERROR, STDIN, TunnelChannels, Tunnels};
 
 /// How many nodes are asked for a chunk.
 pub(super) const SOURCES_MAX: usize = 16;
@@ -97,33 +97,62 @@ pub(super) async fn ask(
     namespace: &str,
     node: &Object,
     operation: ImageContentOperation,
-    mut body: Bytes,
+    body: Bytes,
     patience: Duration,
 ) -> StatusResult<Bytes> {
     let node = node.key.name();
-    let namespace = namespace.to_owned();
-    let namespace_uid = view.object(&Key::new(NAMESPACES, "", &*namespace)).map(|it| it.meta.uid.clone());
-    let request = ImageContentRequest { namespace, namespace_uid, operation };
     let exchange = async {
+        let mut response = ImageResponse::request(tunnels, view, namespace, node, operation, body).await?;
+        let mut answer = Vec::new();
+        while let Some(part) = response.next_part().await? {
+            answer.extend_from_slice(&part);
+            if answer.len() > pushed_images::CHUNK_BYTES {
+                return Err(Status::unavailable(format!("the response from node {node} is too large")));
+            }
+        }
+        Ok(answer.into())
+    };
+    let answer = tokio::time::timeout(patience, exchange).await;
+    answer.unwrap_or_else(|_| Err(Status::timeout(format!("node {node} is not responding"))))
+}
+
+/// A node's response to an `ImageContentOperation`. Dropping it closes the tunnel.
+pub struct ImageResponse {
+    node: String,
+    tunnel: TunnelChannels,
+}
+
+impl ImageResponse {
+    pub async fn request(
+        tunnels: &dyn Tunnels,
+        view: &View,
+        namespace: &str,
+        node: &str,
+        operation: ImageContentOperation,
+        mut body: Bytes,
+    ) -> StatusResult<ImageResponse> {
+        let namespace_uid = view.object(&Key::new(NAMESPACES, "", namespace)).map(|it| it.meta.uid.clone());
+        let request = ImageContentRequest { namespace: namespace.to_owned(), namespace_uid, operation };
+
         let mut tunnel = tunnels.image_content(node.to_owned(), request).await?;
         while !body.is_empty() {
             let data = body.split_to(body.len().min(PART_BYTES));
             tunnel.to_node.send(ChannelFrame { channel: STDIN, data }).await?;
         }
         tunnel.to_node.send(ChannelFrame { channel: ENDS, data: Bytes::new() }).await?;
-        let mut answer = Vec::new();
-        while let Some(frame) = tunnel.from_node.next().await.filter(|_| answer.len() <= pushed_images::CHUNK_BYTES) {
-            match frame? {
-                ChannelFrame { channel: ENDS, .. } => return Ok(answer.into()),
-                ChannelFrame { channel: ERROR, data } => {
-                    let refusal = serde_json::from_slice(&data).ok().and_then(Status::from_value);
-                    return Err(refusal.unwrap_or_else(|| Status::internal(String::from_utf8_lossy(&data))));
-                }
-                frame => answer.extend_from_slice(&frame.data),
+        Ok(ImageResponse { node: node.to_owned(), tunnel })
+    }
+
+    /// Returns `None` at the end of a complete response.
+    pub async fn next_part(&mut self) -> StatusResult<Option<Bytes>> {
+        match self.tunnel.from_node.next().await.transpose()? {
+            Some(ChannelFrame { channel: ENDS, .. }) => Ok(None),
+            Some(ChannelFrame { channel: ERROR, data }) => {
+                let refusal = serde_json::from_slice(&data).ok().and_then(Status::from_value);
+                Err(refusal.unwrap_or_else(|| Status::internal(String::from_utf8_lossy(&data))))
             }
+            Some(frame) => Ok(Some(frame.data)),
+            None => Err(Status::unavailable(format!("the response from node {} was interrupted", self.node))),
         }
-        Err(Status::unavailable(format!("the response from node {node} was interrupted")))
-    };
-    let answer = tokio::time::timeout(patience, exchange).await;
-    answer.unwrap_or_else(|_| Err(Status::timeout(format!("node {node} is not responding"))))
+    }
 }

@@ -28,7 +28,7 @@ use tokio::time::Instant;
 use super::{
     image_chunks::ask,
     image_offers::{STORE_TIMEOUT, architecture, pull_secret_uids},
-    pull_secrets::PullSecretLookup,
+    pull_secrets::{PullSecretLookup, runs_namespace},
 };
 use crate::{
     frontend::ApiFrontend,
@@ -172,13 +172,11 @@ impl TagLookup<'_> {
         let ready = self.view.objects(&NODES, None).map(|node| &**node).filter(|node| pulled_images::resolves(node));
         let mut nodes: Vec<&Object> = ready.filter(|node| pod_specs.iter().any(|it| selects(it, node))).collect();
 
-        nodes.sort_by_cached_key(|node| (!self.runs_namespace(node), !node.node_facts().taints.is_empty()));
+        nodes.sort_by_cached_key(|node| {
+            (!runs_namespace(self.view, node, &self.query.namespace), !node.node_facts().taints.is_empty())
+        });
         nodes.truncate(STORES_MAX);
         nodes
-    }
-
-    fn runs_namespace(&self, node: &Object) -> bool {
-        self.view.pods_on(node.key.name()).any(|pod| pod.key.namespace() == self.query.namespace)
     }
 
     async fn find(&self, node: &Object, need: &TagNeed<'_>) -> Option<TagOnNode> {
@@ -199,7 +197,7 @@ impl TagLookup<'_> {
         let mut failure = None;
         for (index, node) in nodes.iter().enumerate().take(RESOLVERS_MAX) {
             // At most one node that runs nothing of the namespace gets its logins.
-            if index > 0 && !secrets.is_empty() && !self.runs_namespace(node) {
+            if index > 0 && !secrets.is_empty() && !runs_namespace(self.view, node, &self.query.namespace) {
                 break;
             }
 

@@ -2,9 +2,8 @@
 //!
 //! A node looks the image up, because only nodes have the mirrors, CAs and logins with which it will be pulled. It
 //! downloads no layer. The caller must be allowed to create Deployments, and so could have a node pull the image anyway.
-//! The namespace's pull Secrets go only to nodes that have them already, or to the only node of a cluster.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::time::Duration;
 
 use axum::{extract::Request, response::Response};
 use bytes::Bytes;
@@ -12,15 +11,17 @@ use copepod_access::{AccessRequest, RequestAttributes};
 use copepod_api::{
     Object, Status, StatusResult, User,
     compose::lifecycle::ImageMetadata,
-    json::text_at,
+    pod::obstacles::PullFailureKind,
     pushed_images::{self, ImageContentOperation, PushedImage},
-    resource::{NODES, PODS},
+    resource::NODES,
 };
 use copepod_store::View;
-use k8s_openapi::api::core::v1::Pod;
-use serde_json::{Value, json};
+use serde_json::json;
 
-use super::{image_chunks, pull_secrets::PullSecretLookup};
+use super::{
+    image_chunks,
+    pull_secrets::{PullSecretLookup, runs_namespace},
+};
 use crate::{
     frontend::ApiFrontend,
     objects::read,
@@ -70,12 +71,11 @@ pub async fn answer(front: &ApiFrontend, request: Request, user: &User) -> Statu
     // A pod that specifies nothing gets the pull Secrets of the default ServiceAccount.
     let lookup = PullSecretLookup { view: &view, namespace, applied: &[] };
     let secrets = if pushed.is_some() { Vec::new() } else { lookup.of_pods(&[&json!({})]) };
-    let entitled = entitled_nodes(&view, namespace, &secrets);
     let manifest = pushed.as_ref().map(|pushed| pushed.spec.manifest.clone());
     let operation = ImageContentOperation::Volumes { image: image.to_owned(), manifest, metadata: true };
     let mut first_failure = None;
-    for node in nodes_to_ask(&view, pushed.as_ref(), &entitled) {
-        let secrets = if entitled.contains(node.key.name()) { secrets.as_slice() } else { &[] };
+    for (index, node) in nodes_to_ask(&view, namespace, pushed.as_ref()).into_iter().enumerate() {
+        let secrets = if index == 0 || runs_namespace(&view, node, namespace) { secrets.as_slice() } else { &[] };
         let body = Bytes::from(serde_json::to_vec(secrets).map_err(Status::internal)?);
         match image_chunks::ask(&*front.tunnels, &view, namespace, node, operation.clone(), body, NODE_TIMEOUT).await {
             Ok(answer) => {
@@ -91,37 +91,24 @@ pub async fn answer(front: &ApiFrontend, request: Request, user: &User) -> Statu
             Err(failure) => drop(first_failure.get_or_insert(failure)),
         }
     }
-    Err(first_failure.unwrap_or_else(|| Status::unavailable("no suitable node is Ready")))
+
+    Err(match first_failure {
+        // Clients take `NotFound` for a server without this path.
+        Some(failure) if failure.code() == 404 => {
+            Status::new(422, PullFailureKind::NotFound.reason(), failure.message())
+        }
+        Some(failure) => failure,
+        None => Status::unavailable("no suitable node is Ready"),
+    })
 }
 
-/// The nodes that keep a pushed image. For another image, those that get the pull Secrets come first, and then those
-/// on which any pod may run.
-fn nodes_to_ask<'a>(view: &'a View, pushed: Option<&PushedImage>, entitled: &BTreeSet<&str>) -> Vec<&'a Object> {
+/// The nodes that keep a pushed image. For another image, those that run pods of the namespace come first, and then
+/// those on which any pod may run.
+fn nodes_to_ask<'a>(view: &'a View, namespace: &str, pushed: Option<&PushedImage>) -> Vec<&'a Object> {
     let may_have_it = |node: &&Object| pushed.is_none_or(|pushed| pushed.keeper(node.key.name()).is_some());
     let ready = view.objects(&NODES, None).map(|node| &**node).filter(|node| pushed_images::serves(node));
     let mut nodes: Vec<&Object> = ready.filter(may_have_it).collect();
-    nodes.sort_by_key(|node| (!entitled.contains(node.key.name()), !node.node_facts().taints.is_empty()));
+    nodes.sort_by_cached_key(|node| (!runs_namespace(view, node, namespace), !node.node_facts().taints.is_empty()));
     nodes.truncate(NODES_MAX);
     nodes
-}
-
-/// Some of the nodes that may see these pull Secrets.
-fn entitled_nodes<'a>(view: &'a View, namespace: &'a str, secrets: &[Value]) -> BTreeSet<&'a str> {
-    if secrets.is_empty() {
-        return BTreeSet::new();
-    }
-    let first_nodes: Vec<&str> = view.objects(&NODES, None).take(2).map(|node| node.key.name()).collect();
-    if let [only] = first_nodes[..] {
-        return [only].into();
-    }
-    let uses_all = |pod: &Object| {
-        let used = pod.decoded::<Pod>().ok().and_then(|pod| pod.spec?.image_pull_secrets).unwrap_or_default();
-        secrets.iter().all(|secret| used.iter().any(|used| used.name == text_at(secret, "metadata.name")))
-    };
-    let mut entitled = BTreeSet::new();
-    for pod in view.objects(&PODS, Some(namespace)) {
-        let node = pod.node.as_deref().filter(|node| entitled.len() < NODES_MAX && !entitled.contains(node));
-        entitled.extend(node.filter(|_| uses_all(pod)));
-    }
-    entitled
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use copepod_api::{
-    Key, Resource,
+    Key, Object, Resource,
     json::{find_text, list_at, text_at},
     resource::{SECRETS, SERVICE_ACCOUNTS},
 };
@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use super::image_offers::LOGIN_KEYS;
 
-pub(super) struct PullSecretLookup<'a> {
+pub struct PullSecretLookup<'a> {
     pub view: &'a View,
     pub namespace: &'a str,
     /// The manifests that are about to be applied.
@@ -49,6 +49,11 @@ impl PullSecretLookup<'_> {
         let stored = self.view.object(&Key::new(resource, self.namespace, name));
         applied.chain(stored.map(|stored| stored.value())).collect()
     }
+}
+
+/// Returns whether a node has a pod of the namespace. In one lookup, at most one other node gets the namespace's logins.
+pub(super) fn runs_namespace(view: &View, node: &Object, namespace: &str) -> bool {
+    view.pods_on(node.key.name()).any(|pod| pod.key.namespace() == namespace)
 }
 
 /// Returns a Secret with this UID that has only the name and the logins of this one.

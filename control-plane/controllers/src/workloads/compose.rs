@@ -19,6 +19,7 @@ use copepod_store::{View, WatchEvent, WatchEventKind};
 use serde_json::{Value, json};
 
 use self::dependencies::WORKLOADS;
+pub(super) use self::dependencies::unstarted_dependency;
 use crate::{Controller, pods, requests, time};
 
 pub const CONTROLLER: Controller =

@@ -11,10 +11,11 @@ use copepod_api::{
     json::set_field,
     k8s_openapi::api::{apps::v1::ControllerRevision, core::v1::PodTemplateSpec},
 };
+use copepod_releases::pod_template;
 use copepod_store::View;
 use serde_json::{Value, json};
 
-use crate::{controller_refs, hash, requests, workloads::pod_template};
+use crate::{controller_refs, hash, requests};
 
 /// How many unused revisions are kept if the set does not say.
 const LIMIT: i32 = 10;

@@ -4,7 +4,7 @@
 //! then its template gets a revision; then pods are created and deleted (`pod_changes`).
 
 mod daemon_nodes;
-mod node_eligibility;
+pub(crate) mod node_eligibility;
 mod pod;
 mod pod_changes;
 #[cfg(test)]
@@ -34,6 +34,7 @@ use crate::{
         controller_revisions::{TemplateRevision, TemplateRevisions},
         pod_creation, replica_failure,
         replicas::{self, to_i32},
+        rollout_hold::RolloutHold,
         set_context::SetContext,
     },
 };
@@ -110,7 +111,7 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
     let history = work.revisions(&revisions.own);
     if set.meta().is_terminating() || !requests::is_namespace_active(view, key.namespace()) {
         // The garbage collector deletes what the set has; only the status is kept up to date.
-        write_status(&mut plan, &work, &posts, &history);
+        write_status(&mut plan, &work, &posts, &history, &RolloutHold::default());
         return plan;
     }
     plan.requests.extend(pods.adopt_and_release(&user, &set));
@@ -120,7 +121,7 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
     }
     if let Some(request) = history.request.clone() {
         plan.push(request);
-        write_status(&mut plan, &work, &posts, &history);
+        write_status(&mut plan, &work, &posts, &history, &RolloutHold::default());
         return plan;
     }
     let is_refused = replica_failure::is_refused(set.object());
@@ -129,7 +130,8 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
     delete(&mut plan, &work, &draft);
     let used: BTreeSet<&str> = pods.own.iter().filter_map(|pod| pod.meta.labels.get(pod::HASH)).collect();
     plan.requests.extend(history.truncate_history(&user, used, spec.revision_history_limit));
-    write_status(&mut plan, &work, &posts, &history);
+    write_status(&mut plan, &work, &posts, &history, &draft.hold);
+    draft.hold.write(&mut plan, now);
     plan.requeue_at(draft.requeue_at);
     plan
 }
@@ -171,12 +173,19 @@ fn delete(plan: &mut Plan, work: &DaemonSetContext<'_>, draft: &DaemonPodChanges
 }
 
 /// Updates the status, and requeues the set for the time when the status changes by itself.
-fn write_status(plan: &mut Plan, work: &DaemonSetContext<'_>, posts: &DaemonNodes<'_>, history: &TemplateRevisions) {
+fn write_status(
+    plan: &mut Plan,
+    work: &DaemonSetContext<'_>,
+    posts: &DaemonNodes<'_>,
+    history: &TemplateRevisions,
+    hold: &RolloutHold,
+) {
     let mut conditions = replica_failure::conditions(work.set.object());
     if posts.wanted().all(|post| !post.pods.is_empty()) {
         conditions.retain(|condition| !replica_failure::is_failure(condition));
     }
     replica_failure::explain(plan, &conditions);
+    hold.update_conditions(&mut conditions, work.now);
     let status = status(work, posts, history, conditions);
     if work.set.status.as_ref() != Some(&status) {
         plan.push(requests::update_status(work.user, work.set, &status));

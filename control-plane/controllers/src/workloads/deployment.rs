@@ -17,16 +17,18 @@ use copepod_api::{
     Key, Plan, Timestamp, User,
     k8s_openapi::api::apps::v1::{Deployment, ReplicaSet},
     resource,
-    rollouts::AUTO_ROLLBACK,
+    rollouts::{AUTO_ROLLBACK, next_images::NEXT_IMAGES},
     selector::LabelSelector,
 };
 use copepod_store::{View, WatchEvent, WatchEventKind};
 
 use self::rollout::DeploymentRollout;
+pub(super) use self::rollout::stop_first::prefer_prefetching_node;
 use crate::{
     Controller,
     controller_refs::{self, ClaimedObjects},
     pods, requests, time,
+    workloads::rollout_hold::RolloutHold,
 };
 
 pub const CONTROLLER: Controller = Controller {
@@ -65,12 +67,14 @@ fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {
             }
         }
     } else if key.resource == resource::PODS && event.kind != WatchEventKind::Added {
-        // `Recreate` waits for the last old pod, which its set does not count any more.
-        let gone = event.kind == WatchEventKind::Deleted || pods::has_ended(&event.object);
+        // A stop-first rollout waits for the last old pod, which its set does not count any more, and for its images.
+        let is_awaited = event.kind == WatchEventKind::Deleted
+            || pods::has_ended(&event.object)
+            || event.object.meta.annotations.contains_key(NEXT_IMAGES);
         let may_fail = !pods::is_ready(&event.object) || event.object.facts().restarts > 0;
-        let set = event.object.meta.controller().filter(|owner| (gone || may_fail) && owner.kind == "ReplicaSet");
+        let set = event.object.meta.controller().filter(|owner| (is_awaited || may_fail) && owner.kind == "ReplicaSet");
         let set = set.and_then(|owner| view.object(&Key::new(resource::REPLICA_SETS, key.namespace(), &*owner.name)));
-        let set = set.filter(|set| gone || set.meta.annotations.get(AUTO_ROLLBACK) == Some("true"));
+        let set = set.filter(|set| is_awaited || set.meta.annotations.get(AUTO_ROLLBACK) == Some("true"));
         if let Some(owner) = set.and_then(|set| set.meta.controller()) {
             woken.push(Key::new(resource::DEPLOYMENTS, key.name.namespace.clone(), owner.name.as_str()));
         }
@@ -106,8 +110,13 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
 
     let is_deleted = deployment.meta().is_terminating() || !requests::is_namespace_active(view, key.namespace());
     let changes_owners = !claims.adopt.is_empty() || !claims.release.is_empty();
+    let mut hold = RolloutHold::default();
     if !is_deleted && !changes_owners {
-        rollout.review_release(&mut plan, view, &user, now);
+        hold = rollout.hold(view);
+        rollout.review_release(&mut plan, view, &user, &hold, now);
+        if rollout.is_rolled_back() || rollout.is_paused() {
+            hold = RolloutHold::default();
+        }
     }
     if is_deleted {
         // The garbage collector deletes its sets; only the status is kept up to date.
@@ -120,23 +129,36 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
         if rollout.is_paused() {
             rollout.clean_up_old_sets();
         }
-    } else if rollout.is_recreate() {
-        if !rollout.stop_old_pods(view) {
-            rollout.ensure_new_set(view);
-            rollout.scale_up_new_set();
-        }
     } else {
-        rollout.ensure_new_set(view);
-        rollout.scale_up_new_set();
-        rollout.scale_down_old_sets();
+        advance(&mut rollout, view, &hold);
+        hold.write(&mut plan, now);
     }
     if rollout.is_complete() {
         rollout.clean_up_old_sets();
     }
 
     rollout.write(&mut plan, view, &user, now);
-    status::write(&mut plan, &user, &rollout, view.level(), now);
+    status::write(&mut plan, &user, &rollout, &hold, view.level(), now);
     plan
+}
+
+/// Takes the next step from the old sets to the new one.
+fn advance(rollout: &mut DeploymentRollout<'_>, view: &View, hold: &RolloutHold) {
+    let to_stop = rollout.sets_to_stop(view);
+    if hold.is_holding() {
+        // The set exists from now on, so that a failed download is the failure of its revision.
+        rollout.ensure_new_set(view);
+        if to_stop.is_empty() {
+            rollout.scale_up_new_set();
+        }
+    } else if !rollout.stop_sets(view, &to_stop) {
+        rollout.ensure_new_set(view);
+        rollout.scale_up_new_set();
+        if !rollout.is_recreate() {
+            rollout.scale_down_old_sets();
+        }
+    }
+    rollout.note_prefetch(hold);
 }
 
 fn selector(deployment: &Deployment) -> Result<LabelSelector, String> {

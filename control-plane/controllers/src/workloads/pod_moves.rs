@@ -19,6 +19,7 @@ use copepod_api::{
     rebalancing::RebalancingMove,
     resource::{DEPLOYMENTS, NODES, PODS, REPLICA_SETS, REPLICATION_CONTROLLERS},
 };
+use copepod_releases::replacements::exclusive_volume;
 use copepod_store::View;
 use serde::Deserialize;
 
@@ -135,28 +136,16 @@ pub fn single_node_claims<'p>(view: &View, pod: &'p Object) -> Vec<&'p str> {
     names
 }
 
-/// Describes a volume that the pod cannot share with its replacement. Replicas that already write to a volume together
-/// have shown that one more writer is harmless.
+/// Describes a volume that the pod cannot share with its replacement on another node.
 fn unshareable_volume(view: &View, pod: &Object, set: &Object) -> Option<String> {
     if let Some(claim) = single_node_claims(view, pod).first() {
         return Some(format!("PVC {claim}"));
     }
 
-    let spec = pod.typed::<Pod>().ok()?.spec.as_ref()?;
-    let mut devices = spec.containers.iter().flat_map(|container| container.volume_devices.iter().flatten());
-    let mut disks = spec.volumes.iter().flatten().filter(|volume| volume.iscsi.is_some() || volume.fc.is_some());
-    if let Some(name) = devices.next().map(|device| &device.name).or(disks.next().map(|disk| &disk.name)) {
-        return Some(format!("the block device {name}"));
-    }
-
-    let written = WrittenVolume::of(pod.value()).into_iter().next()?;
     let siblings = view.dependents(&set.meta.uid).filter(|other| other.key.resource == PODS);
     let has_two_writers = siblings.filter(|other| other.node.is_some() && !pods::has_ended(other)).nth(1).is_some();
     let wants_two = set.value()["spec"]["replicas"].as_u64() > Some(1);
-    if has_two_writers && wants_two && !compose::stops_before_replacement(pod.value()) {
-        return None;
-    }
-    Some(written.to_string())
+    exclusive_volume(pod.value(), has_two_writers && wants_two && !compose::stops_before_replacement(pod.value()))
 }
 
 impl fmt::Display for NoSurge {

@@ -134,6 +134,7 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
     plan.requests.extend(history.truncate_history(&work, members.all()));
     write_status(&mut plan, &work, &members, &names, &draft);
     plan.requeue_at(members.next_change());
+    draft.hold.write(&mut plan, now);
     plan.reasons.extend(draft.waits);
     plan
 }
@@ -256,8 +257,10 @@ fn status(
     members: &OrdinalPods<'_>,
     names: &StatusRevisions,
     draft: &StatefulPodChanges<'_>,
-    conditions: Vec<Value>,
+    mut conditions: Vec<Value>,
 ) -> StatefulSetStatus {
+    draft.hold.update_conditions(&mut conditions, work.now);
+
     // A pod that this plan deletes is gone or terminating when the next one is made.
     let doomed: BTreeSet<&str> = draft.delete.iter().map(|pod| pod.meta.uid.as_str()).collect();
     let counts = |pod: &Object| !pod.meta.is_terminating() && !doomed.contains(pod.meta.uid.as_str());

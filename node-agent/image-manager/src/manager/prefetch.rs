@@ -7,19 +7,37 @@ use copepod_api::{
     pushed_images::{self, PushedImage},
     volume_copies::PrefetchedImage,
 };
-use copepod_interfaces::{ContainerPullPolicy, PullError, pull_credentials};
+use copepod_interfaces::{ContainerPullPolicy, PullError, PullProgressCallback, pull_credentials};
 use k8s_openapi::api::core::v1::Secret;
 use serde::Deserialize;
 
 use super::ImageManager;
 
 impl ImageManager {
-    pub async fn prefetch(&self, namespace: &str, image: &PrefetchedImage) -> Result<(), PullError> {
+    pub async fn prefetch(
+        &self,
+        namespace: &str,
+        image: &PrefetchedImage,
+        on_progress: PullProgressCallback<'_>,
+    ) -> Result<(), PullError> {
+        let fetched = self.fetch(namespace, image, on_progress).await;
+        if fetched.as_ref().is_err_and(|error| error.kind == PullFailureKind::DiskFull) {
+            self.make_room().await;
+        }
+        fetched
+    }
+
+    async fn fetch(
+        &self,
+        namespace: &str,
+        image: &PrefetchedImage,
+        on_progress: PullProgressCallback<'_>,
+    ) -> Result<(), PullError> {
         let invalid =
             |error: &dyn std::fmt::Display| PullError::new(PullFailureKind::Other, format!("invalid request: {error}"));
         if let Some((pushed, key)) = image.pushed.as_ref().zip(pushed_images::key_of(namespace, &image.reference)) {
             let pushed = PushedImage::deserialize(pushed).map_err(|error| invalid(&error))?;
-            return Box::pin(self.pushed.ensure(&key, &pushed, &|_| ())).await.map(drop);
+            return Box::pin(self.pushed.ensure(&key, &pushed, on_progress)).await.map(drop);
         }
         let policy = match image.pull_policy.as_str() {
             "Always" => ContainerPullPolicy::Always,
@@ -30,6 +48,6 @@ impl ImageManager {
         for secret in &image.pull_secrets {
             credentials.extend(pull_credentials::parse(&Secret::from_value(secret).map_err(|error| invalid(&error))?));
         }
-        self.pull(namespace, &image.reference, policy, &credentials, &|_| ()).await.map(drop)
+        self.pull(namespace, &image.reference, policy, &credentials, on_progress).await.map(drop)
     }
 }

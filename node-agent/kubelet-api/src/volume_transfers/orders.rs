@@ -87,7 +87,7 @@ fn carry_out(
 pub fn pull_images(transfers: &VolumeTransfers, link: &mut VolumeLink) -> io::Result<()> {
     let (ImagePrefetch { namespace, images }, runtime) = (link.reader.read_document()?, Handle::current());
     for image in &images {
-        let pulled = link.keep_alive_during(|| runtime.block_on(transfers.images.prefetch(&namespace, image)));
+        let pulled = link.keep_alive_during(|| runtime.block_on(transfers.images.prefetch(&namespace, image, &|_| ())));
         pulled.map_err(|error| io::Error::other(format!("failed to get image {}: {error}", image.reference)))?;
     }
     link.send_document(&Value::Null)

@@ -12,12 +12,12 @@ use std::sync::Arc;
 
 use copepod_api::{
     Object, PodPhase, Resource,
-    compose::{COMPLETED, DEPENDS_ON, HEALTHY, PROJECT_LABEL, STARTED, STARTED_TEMPLATE, pod_template},
+    compose::{self, COMPLETED, DEPENDS_ON, HEALTHY, PROJECT_LABEL, STARTED, STARTED_TEMPLATE, pod_template},
     json,
     k8s_openapi::api::apps::v1::Deployment,
     releases::MIGRATION,
     resource::{CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, PODS, STATEFUL_SETS},
-    rollouts::verdict::{RolloutOutlook, WorkloadDelay},
+    rollouts::verdict::{PodDelay, RolloutOutlook, WorkloadDelay},
 };
 use copepod_releases::{drift, pods_of_present_template};
 use copepod_store::View;
@@ -35,6 +35,21 @@ pub fn awaited_by(view: &View, pod: &Object) -> Vec<String> {
     }
 
     unmet(view, pod, pod.meta.annotations.get(DEPENDS_ON).unwrap_or_default())
+}
+
+/// Describes a service that has yet to start before a workload's new template can. One whose pod finds no node does not
+/// count, because it may need the port or the memory of the workload's old pod.
+pub fn unstarted_dependency(view: &View, workload: &Object) -> Option<String> {
+    let is_unschedulable = |pod: &&Arc<Object>| {
+        pod.typed().is_ok_and(|pod| matches!(PodDelay::of(pod), Some(PodDelay::Unschedulable { .. })))
+    };
+
+    let mut services = compose::dependencies(pod_template(workload.value())).map(|(service, _)| service);
+    services.find_map(|service| {
+        let is_awaited =
+            !has_started(workload) && !pods_of_dependency(view, workload, service).iter().any(is_unschedulable);
+        unmet_condition(view, workload, service).filter(|_| is_awaited)
+    })
 }
 
 /// Returns the value that `STARTED_TEMPLATE` must be changed to, if the workload's template has newly started.

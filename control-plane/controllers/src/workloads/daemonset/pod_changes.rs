@@ -19,7 +19,7 @@ use crate::{
     int_or_percent::{self, Round},
     pods::{self, ReplicaState},
     time,
-    workloads::{controller_revisions::TemplateRevision, pod_creation},
+    workloads::{controller_revisions::TemplateRevision, pod_creation, rollout_hold::RolloutHold},
 };
 
 /// A pod that fails as soon as it starts is replaced no more often than that, in seconds.
@@ -33,6 +33,7 @@ pub struct DaemonPodChanges<'a> {
     /// Those in `delete` that have failed.
     pub failed: Vec<&'a Arc<Object>>,
     pub requeue_at: Option<Timestamp>,
+    pub hold: RolloutHold,
 }
 
 impl DaemonPodChanges<'_> {
@@ -153,19 +154,23 @@ fn replace<'a>(
     max_unavailable: usize,
 ) {
     let mut n_unavailable = 0;
+    let mut outdated = Vec::new();
     let mut working = Vec::new();
     for post in posts.wanted() {
         match versions(post, newest) {
             (None, Some(old)) if work.is_available(old) => working.push(old),
             (None, Some(old)) => {
-                draft.delete.push(old);
+                outdated.push(old);
                 n_unavailable += 1;
             }
             (Some(new), None) if work.is_proven(new) => {}
             _ => n_unavailable += 1,
         }
     }
-    draft.delete.extend(working.into_iter().take(max_unavailable.saturating_sub(n_unavailable)));
+    outdated.extend(working.into_iter().take(max_unavailable.saturating_sub(n_unavailable)));
+
+    draft.hold = RolloutHold::of(work.view, work.set.object(), outdated.iter().copied());
+    draft.delete.extend(outdated.into_iter().filter(|pod| !draft.hold.keeps(pod)));
 }
 
 /// Rolls out with surge: new pods are created before old ones are deleted, first where the old one does not work.

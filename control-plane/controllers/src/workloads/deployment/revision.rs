@@ -22,8 +22,11 @@ const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 /// With automatic rollback: when all pods of a set were available for the first time.
 pub const COMPLETED_AT: &str = "copepod.io/completed-at";
 
+/// The node that has downloaded the images of a set's only pod, until that pod is available.
+pub const PREFETCHED_ON: &str = "copepod.io/prefetched-on";
+
 /// Annotations of the Deployment that have no meaning on a set. `kubectl rollout undo` copies those of a set to it.
-const NOT_COPIED: [&str; 11] = [
+const NOT_COPIED: [&str; 12] = [
     REVISION,
     REVISION_HISTORY,
     DESIRED_REPLICAS,
@@ -35,6 +38,7 @@ const NOT_COPIED: [&str; 11] = [
     CRASHES,
     FINISHED_PODS_ANNOTATION,
     STOPPED,
+    PREFETCHED_ON,
 ];
 
 /// How many letters of its former numbers a set keeps.

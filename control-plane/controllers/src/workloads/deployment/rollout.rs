@@ -2,6 +2,7 @@
 
 mod pod_faults;
 mod rollback;
+pub mod stop_first;
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -11,6 +12,7 @@ use copepod_api::{
     k8s_openapi::api::apps::v1::{Deployment, DeploymentSpec, ReplicaSet},
     resource,
 };
+use copepod_releases::pod_template;
 use copepod_store::View;
 use serde_json::{Value, json};
 
@@ -18,7 +20,7 @@ use super::{
     revision,
     rolling_update::{self, RollingUpdateLimits},
 };
-use crate::{controller_refs, pods, requests, workloads::pod_template};
+use crate::{controller_refs, requests};
 
 /// One set, as it is and as it should be.
 pub struct ReplicaSetDraft {
@@ -147,6 +149,11 @@ impl<'a> DeploymentRollout<'a> {
     /// The set of the current template.
     pub fn new_set(&self) -> Option<&ReplicaSetDraft> {
         self.failed.or(self.new).map(|new| &self.sets[new])
+    }
+
+    /// The set of the current template has failed, and the last good one runs instead.
+    pub fn is_rolled_back(&self) -> bool {
+        self.failed.is_some()
     }
 
     pub fn sets(&self) -> &[ReplicaSetDraft] {
@@ -304,20 +311,6 @@ impl<'a> DeploymentRollout<'a> {
             self.resize(old, self.sets[old].replicas - gone);
             spare -= gone;
         }
-    }
-
-    /// `Recreate`: stops all old pods first. True while any old pod is left.
-    pub fn stop_old_pods(&mut self, view: &View) -> bool {
-        self.annotate_revision();
-        let mut stopping = false;
-        for old in self.old() {
-            stopping |= self.sets[old].replicas > 0;
-            self.resize(old, 0);
-            let uid = self.sets[old].live.as_ref().map_or("", |live| live.uid());
-            stopping |=
-                view.dependents(uid).any(|object| object.key.resource == resource::PODS && !pods::has_ended(object));
-        }
-        stopping
     }
 
     /// Gives every set its share of a change of `spec.replicas`. Called after such a change, and while the Deployment

@@ -7,13 +7,13 @@ use copepod_api::{
         apimachinery::pkg::apis::meta::v1::Time,
     },
     rollouts::{
-        self, ROLLED_BACK_CONDITION,
+        self, HELD_CONDITION, ROLLED_BACK_CONDITION,
         verdict::{DEADLINE_EXCEEDED, RolloutFailure},
     },
 };
 
 use super::rollout::{DeploymentRollout, ReplicaSetDraft};
-use crate::{requests as request, time};
+use crate::{requests as request, time, workloads::rollout_hold::RolloutHold};
 
 const AVAILABLE: &str = "Available";
 const PROGRESSING: &str = "Progressing";
@@ -26,7 +26,14 @@ const PAUSED: &str = "DeploymentPaused";
 /// The API's value for "no deadline".
 const NO_DEADLINE: i32 = i32::MAX;
 
-pub fn write(plan: &mut Plan, user: &User, rollout: &DeploymentRollout<'_>, level: ClusterLevel, now: Timestamp) {
+pub fn write(
+    plan: &mut Plan,
+    user: &User,
+    rollout: &DeploymentRollout<'_>,
+    hold: &RolloutHold,
+    level: ClusterLevel,
+    now: Timestamp,
+) {
     let known = rollout.deployment.status.clone().unwrap_or_default();
     let mut status = count(rollout, &known);
     let mut conditions = Conditions { list: known.conditions.clone().unwrap_or_default(), now };
@@ -50,6 +57,7 @@ pub fn write(plan: &mut Plan, user: &User, rollout: &DeploymentRollout<'_>, leve
         Some(_) => {}
     }
     copy_failure(&mut conditions, rollout);
+    report_hold(&mut conditions, hold);
 
     if status.updated_replicas.unwrap_or(0) < rollout.sizes.replicas || !enough {
         plan.because(format!(
@@ -214,6 +222,15 @@ fn copy_failure(conditions: &mut Conditions, rollout: &DeploymentRollout<'_>) {
             failure.message.as_deref().unwrap_or_default(),
         ),
         None => conditions.remove(REPLICA_FAILURE),
+    }
+}
+
+fn report_hold(conditions: &mut Conditions, hold: &RolloutHold) {
+    let known = conditions.get(HELD_CONDITION).and_then(|known| known.reason.as_deref().zip(known.message.as_deref()));
+    match hold.condition() {
+        wanted if wanted == known => {}
+        Some((reason, message)) => conditions.replace(HELD_CONDITION, "True", reason, message),
+        None => conditions.remove(HELD_CONDITION),
     }
 }
 

@@ -19,7 +19,7 @@ use super::{StatefulSetContext, identity, ordinal_pods::OrdinalPods, volume_clai
 use crate::{
     int_or_percent::{self, Round},
     pods::ReplicaState,
-    workloads::pod_creation,
+    workloads::{pod_creation, rollout_hold::RolloutHold},
 };
 
 /// How many pods one plan deletes, so that it does not delay other writes for long.
@@ -32,6 +32,7 @@ pub struct StatefulPodChanges<'a> {
     pub create: Vec<i64>,
     pub delete: Vec<&'a Arc<Object>>,
     pub waits: Vec<String>,
+    pub hold: RolloutHold,
 }
 
 impl StatefulPodChanges<'_> {
@@ -171,6 +172,9 @@ fn roll<'a>(
         doomed.push(pod);
     }
     doomed.truncate(room);
+
+    draft.hold = RolloutHold::of(work.view, work.set.object(), doomed.iter().copied());
+    doomed.retain(|pod| !draft.hold.keeps(pod));
     draft.delete.extend(doomed);
 }
 

@@ -20,7 +20,10 @@ use super::{
 use crate::{
     requests::{self, ControllerEvent},
     time,
-    workloads::deployment::crashes::{CRASHES, CrashRecord},
+    workloads::{
+        deployment::crashes::{CRASHES, CrashRecord},
+        rollout_hold::RolloutHold,
+    },
 };
 
 impl ReplicaSetDraft {
@@ -42,7 +45,7 @@ impl ReplicaSetDraft {
 
 impl DeploymentRollout<'_> {
     /// Decides whether the current release has failed, and if so, makes the last good set the one to scale up.
-    pub fn review_release(&mut self, plan: &mut Plan, view: &View, user: &User, now: Timestamp) {
+    pub fn review_release(&mut self, plan: &mut Plan, view: &View, user: &User, hold: &RolloutHold, now: Timestamp) {
         let annotations = &self.deployment.meta().annotations;
         if annotations.get(AUTO_ROLLBACK) != Some("true") {
             for set in &mut self.sets {
@@ -85,9 +88,8 @@ impl DeploymentRollout<'_> {
                 return;
             }
 
-            let Some(cause) = fault.as_ref().map(PodFault::to_string).or_else(|| self.missed_deadline()) else {
-                return;
-            };
+            let cause = fault.as_ref().map(PodFault::to_string).or(hold.lasting_failure().map(str::to_owned));
+            let Some(cause) = cause.or_else(|| self.missed_deadline()) else { return };
             let marks = &mut self.sets[new].annotations;
             marks.insert(FAILURE.to_owned(), cause);
             match fault {

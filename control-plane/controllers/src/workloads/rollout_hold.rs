@@ -1,0 +1,225 @@
+//! Keeps the working pods of a release until their replacements can start.
+//!
+//! A rollout that stops a pod first would be down for the whole download of its new image, and for good if the image
+//! does not exist. So the controller first annotates the pod with `NextImages`. The leader has the pod's node download
+//! them, and records the outcome there (`loops/src/image_prefetch.rs`). A Compose service also waits until the services
+//! that it depends on have started, because their downloads would delay its new pod just as much.
+//!
+//! Workloads that `copepod apply` has not applied keep the rollouts of Kubernetes.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use copepod_api::{
+    ClusterLevel, FromJson, Object, Plan, Request, Timestamp, User,
+    compose::pod_template,
+    k8s_openapi::api::core::v1::{Pod, PodSpec, PodTemplateSpec},
+    pod::obstacles::{PULLING, PullFailureKind},
+    projects::ObjectOwner,
+    pulled_images::{self, without_pin},
+    pushed_images::{self, PushedImage},
+    rollouts::{
+        HELD_CONDITION,
+        next_images::{NEXT_IMAGES, NextImages, PrefetchState},
+    },
+    time::rfc3339,
+    volume_copies::PrefetchedImage,
+};
+use copepod_store::View;
+use serde_json::{Value, json};
+
+use super::{
+    compose,
+    daemonset::node_eligibility::{NodeEligibility, NodeRequirements},
+    pod_moves::node_of,
+};
+use crate::{requests, time};
+
+/// How often a held rollout is checked. A finished download wakes it at once; other services and nodes do not.
+const RECHECK_SECONDS: i64 = 1;
+
+/// The reason of the condition while a service waits for another one.
+const AWAITS_SERVICE: &str = "WaitingForService";
+
+/// What a rollout waits for before it stops pods. The default waits for nothing.
+#[derive(Default)]
+pub(super) struct RolloutHold {
+    requests: Vec<Request>,
+    cause: Option<HoldCause>,
+    /// The nodes that are asked for images.
+    pub nodes: Vec<String>,
+}
+
+struct HoldCause {
+    failure: Option<PullFailureKind>,
+    reason: &'static str,
+    message: String,
+}
+
+impl RolloutHold {
+    /// `outdated` are the pods that the workload's strategy would stop now, before they have a replacement.
+    pub fn of<'a>(view: &View, workload: &Object, outdated: impl Iterator<Item = &'a Arc<Object>>) -> RolloutHold {
+        let mut hold = RolloutHold::default();
+        if view.level() < ClusterLevel::FIVE || ObjectOwner::of(workload).is_none() {
+            return hold;
+        }
+
+        // One download serves all pods of a node.
+        let mut by_node: BTreeMap<&str, &Object> = BTreeMap::new();
+        for pod in outdated.filter(|pod| is_working(pod)) {
+            let Some(node) = pod.node.as_deref() else { continue };
+            if pod.meta.annotations.contains_key(NEXT_IMAGES) || !by_node.contains_key(node) {
+                by_node.insert(node, pod);
+            }
+        }
+        if by_node.is_empty() {
+            return hold;
+        }
+
+        let template = template_spec(workload);
+        let requirements = NodeRequirements::of(&template);
+        for (name, pod) in by_node {
+            let node = node_of(view, pod).filter(|node| pulled_images::resolves(node));
+            if node.is_some_and(|node| requirements.fit(node) != NodeEligibility::Ineligible) {
+                hold.await_images(name, pod, &template);
+            }
+        }
+
+        if hold.cause.is_none()
+            && let Some(message) = compose::unstarted_dependency(view, workload)
+        {
+            hold.cause = Some(HoldCause { failure: None, reason: AWAITS_SERVICE, message });
+        }
+        hold
+    }
+
+    pub fn is_holding(&self) -> bool {
+        self.cause.is_some()
+    }
+
+    /// Returns whether an outdated pod has to keep running for now.
+    pub fn keeps(&self, pod: &Object) -> bool {
+        self.is_holding() && is_working(pod)
+    }
+
+    /// Describes a download that no node could complete, such as that of a tag that does not exist.
+    pub fn lasting_failure(&self) -> Option<&str> {
+        let cause = self.cause.as_ref().filter(|cause| cause.failure.is_some_and(PullFailureKind::is_fault_of_pod))?;
+        Some(&cause.message)
+    }
+
+    pub fn write(&self, plan: &mut Plan, now: Timestamp) {
+        let Some(cause) = &self.cause else { return };
+
+        plan.requests.extend(self.requests.iter().cloned());
+        plan.because(format!("its old pods keep running: {}", cause.message));
+        plan.requeue_at(time::after(now, RECHECK_SECONDS));
+    }
+
+    /// Returns the reason and the message of `HELD_CONDITION`, if the workload should have it.
+    pub fn condition(&self) -> Option<(&str, &str)> {
+        self.cause.as_ref().map(|cause| (cause.reason, cause.message.as_str()))
+    }
+
+    /// Adds, updates or removes `HELD_CONDITION` among the conditions of a StatefulSet or DaemonSet.
+    pub fn update_conditions(&self, conditions: &mut Vec<Value>, now: Timestamp) {
+        let known = conditions.extract_if(.., |condition| condition["type"] == HELD_CONDITION).last();
+        if let Some((reason, message)) = self.condition() {
+            let since = known.map_or(json!(rfc3339(now)), |known| known["lastTransitionTime"].clone());
+            conditions.push(json!({
+                "type": HELD_CONDITION, "status": "True", "reason": reason, "message": message,
+                "lastTransitionTime": since,
+            }));
+        }
+    }
+
+    fn await_images(&mut self, node: &str, pod: &Object, template: &PodSpec) {
+        let images = missing_images(template, pod);
+        let Some(first) = images.first().map(|image| without_pin(image).to_owned()) else { return };
+        self.nodes.push(node.to_owned());
+
+        let known = NextImages::of(pod).filter(|known| known.images == images);
+        if known.is_none() {
+            self.requests.push(record(pod, Some(&NextImages { images, state: PrefetchState::Requested })));
+        }
+
+        let (failure, message) = match known.map_or(PrefetchState::Requested, |known| known.state) {
+            PrefetchState::Pulled => return,
+            PrefetchState::Requested => (None, format!("node {node} is pulling the image {first}")),
+            PrefetchState::Pulling { image, percent } => {
+                (None, format!("node {node} is pulling the image {image} ({percent}%)"))
+            }
+            PrefetchState::Failed { image, reason, message } => (
+                Some(PullFailureKind::from_reason(&reason)),
+                format!("node {node} cannot pull the image {image}: {message}"),
+            ),
+        };
+
+        // A failure is more important than another node's progress.
+        if self.cause.as_ref().is_none_or(|known| known.failure.is_none() && failure.is_some()) {
+            self.cause = Some(HoldCause { failure, reason: failure.map_or(PULLING, PullFailureKind::reason), message });
+        }
+    }
+}
+
+/// Returns the spec of a workload's pod template. It is empty if the template cannot be decoded.
+pub fn template_spec(workload: &Object) -> PodSpec {
+    PodTemplateSpec::from_value(pod_template(workload.value())).unwrap_or_default().spec.unwrap_or_default()
+}
+
+/// Returns the images of a template that a pod does not have.
+pub fn missing_images(template: &PodSpec, pod: &Object) -> Vec<String> {
+    let running = pod.decoded::<Pod>().ok().and_then(|pod| pod.spec).unwrap_or_default();
+
+    let mut images: Vec<String> = pushed_images::named_by(template).map(str::to_owned).collect();
+    images.retain(|image| pushed_images::named_by(&running).all(|own| own != image));
+    images.sort();
+    images.dedup();
+    images
+}
+
+/// Returns the request that sets or removes a pod's `NextImages`. It fails if the pod has changed since it was read.
+pub fn record(pod: &Object, next: Option<&NextImages>) -> Request {
+    let annotations = json!({NEXT_IMAGES: next.map(|next| json!(next).to_string())});
+    let user = User::system("system:controller:image-prefetcher");
+
+    // Webhooks and policies for pods rarely cover their status, and a refusal would block the rollout.
+    let mut request = requests::patch(&user, pod, json!({"metadata": {"annotations": annotations}}));
+    request.target.subresource = "status".into();
+    request
+}
+
+/// Returns what a node needs to get the images of a pod that it does not have yet. `resolve` replaces a reference by
+/// its late pin.
+pub fn prefetched_images<'a>(
+    view: &View,
+    namespace: &str,
+    spec: &'a PodSpec,
+    pull_secrets: &[Value],
+    resolve: impl Fn(&'a str) -> &'a str,
+) -> Vec<PrefetchedImage> {
+    let containers = spec.init_containers.iter().flatten().chain(&spec.containers);
+    let volumes = spec.volumes.iter().flatten().filter_map(|volume| volume.image.as_ref());
+    let named = containers
+        .map(|container| (&container.image, &container.image_pull_policy))
+        .chain(volumes.map(|volume| (&volume.reference, &volume.pull_policy)));
+
+    let mut images = Vec::new();
+    for (reference, policy) in named {
+        let Some(reference) = reference.as_deref().map(&resolve) else { continue };
+        let stored = pushed_images::key_of(namespace, reference).and_then(|key| view.object(&key));
+        let pushed = stored.map(|stored| PushedImage::of(stored)).filter(|pushed| pushed.is_meant_by(reference));
+        images.push(PrefetchedImage {
+            reference: reference.to_owned(),
+            pull_policy: policy.clone().unwrap_or_default(),
+            pushed: pushed.map(|pushed| json!({"spec": pushed.spec})),
+            pull_secrets: pull_secrets.to_vec(),
+        });
+    }
+    images
+}
+
+/// A pod that is not ready may still serve: the single writer of a Compose service gets traffic before its first check.
+fn is_working(pod: &Object) -> bool {
+    let facts = pod.facts();
+    !pod.meta.is_terminating() && !facts.has_ended() && (facts.is_ready || facts.running_since.is_some())
+}
