@@ -40,6 +40,16 @@ pub const GROUPS_ANNOTATION_PREFIX: &str = "groups.compose.copepod.io/";
 /// Followed by the name of a container: the paths, with commas, at which it has a PVC because its image has a `VOLUME`.
 pub const IMAGE_VOLUMES_ANNOTATION_PREFIX: &str = "volumes.compose.copepod.io/";
 
+/// Followed by the name of a container: the annotation of a pod whose image could not be inspected when it was applied.
+/// Each apply inspects such an image again. The value is `AWAITS_VOLUMES` or `"true"`.
+pub const UNINSPECTED_ANNOTATION_PREFIX: &str = "uninspected.compose.copepod.io/";
+
+/// With this value, the node does not start the container if a `VOLUME` of its image has no mount.
+pub const AWAITS_VOLUMES: &str = "awaits-volumes";
+
+/// The annotation of a PVC: the paths, with commas, at which services write to it.
+pub const WRITTEN_AT_ANNOTATION: &str = "compose.copepod.io/written-at";
+
 /// The annotation of a Service: further names in its namespace that no Service could have, with commas.
 pub const NAMES_ANNOTATION: &str = "compose.copepod.io/names";
 

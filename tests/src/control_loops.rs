@@ -41,6 +41,8 @@ struct Cluster {
     dirty: BTreeSet<(usize, Key)>,
     alarms: BTreeMap<(usize, Key), Timestamp>,
     transactions: usize,
+    /// The largest number of pods that have existed at once.
+    most_pods: usize,
 }
 
 /// The copy has a new scheduler, as after a change of the leader.
@@ -71,6 +73,7 @@ impl Cluster {
             dirty: BTreeSet::new(),
             alarms: BTreeMap::new(),
             transactions: 0,
+            most_pods: 0,
         };
         let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "default"}});
         cluster.create::<copepod_api::k8s_openapi::api::core::v1::Namespace>("", namespace);
@@ -119,6 +122,7 @@ impl Cluster {
         self.dice = state;
         self.transactions += 1;
         self.view = done.view;
+        self.most_pods = self.most_pods.max(self.view.count(&resource::PODS));
         for event in &done.events {
             for (index, controller) in controllers::ALL.iter().enumerate() {
                 self.dirty.extend((controller.wakes)(&self.view, event).into_iter().map(|key| (index, key)));

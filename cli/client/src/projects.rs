@@ -254,6 +254,9 @@ async fn submit(
         Transactions::of(client, &manifests, &ManifestSources::default(), options, Some(namespace)).await?;
     let transactions = transactions.ok_or_else(|| CliError::new("this server does not support transactions"))?;
     let transactions = transactions.deleting(&steps.obsolete).releasing(release);
+    if !dry_run {
+        transactions.confirm_remounts().await?;
+    }
     let mut answer = transactions.send_whole(dry_run).await?;
     if dry_run {
         match transactions.forecast_whole().await? {

@@ -4,7 +4,12 @@ pub mod forecast;
 pub mod one_by_one;
 pub mod volumes;
 
-use std::{cell::RefCell, collections::BTreeSet, ops::Range};
+use std::{
+    cell::{Cell, RefCell},
+    collections::BTreeSet,
+    io::{IsTerminal, stderr, stdin},
+    ops::Range,
+};
 
 use clap::Args;
 use copepod_api::{
@@ -17,6 +22,7 @@ use copepod_api::{
         refusals::{TXN_TOO_LARGE, split_refusals},
     },
 };
+use copepod_base::task;
 use http::Method;
 use serde_json::{Value, json};
 
@@ -27,14 +33,15 @@ use crate::{
         Client, ObjectResult,
         rest_mapper::{self, RestMapper},
     },
-    error::{CliError, CliResult, FailureCause, refused},
+    error::{CliError, CliResult, ErrorContext, FailureCause, refused},
     manifests::{
         ManifestInput, ObjectManifest, combine_errors, continuation::is_path, owners::ContinuedProject,
         sources::ManifestSources,
     },
     node_loss,
-    output::{field_lines, list, text, with_progress},
+    output::{field_lines, list, plain, text, with_progress},
     server_limits::ServerLimits,
+    streams::terminal,
     targets::{self, label_of},
 };
 
@@ -97,6 +104,7 @@ pub struct Transactions<'a> {
     requires_release: bool,
     /// The warning about what was given up. It is printed once the server has accepted the manifests.
     loss: RefCell<Option<String>>,
+    has_confirmed_remounts: Cell<bool>,
 }
 
 /// What an apply has begun.
@@ -156,6 +164,7 @@ impl<'a> Transactions<'a> {
             release: RefCell::default(),
             requires_release: false,
             loss: RefCell::default(),
+            has_confirmed_remounts: Cell::default(),
         }))
     }
 
@@ -199,6 +208,28 @@ impl<'a> Transactions<'a> {
 
     pub fn requiring_release(self, requires_release: bool) -> Transactions<'a> {
         Transactions { requires_release, ..self }
+    }
+
+    /// On a terminal, asks before a mount is taken from the PVC that has its data. Scripts get a warning with the results.
+    pub async fn confirm_remounts(&self) -> CliResult {
+        if !stdin().is_terminal() || !stderr().is_terminal() {
+            return Ok(());
+        }
+
+        let Some(checked) = self.check().await? else { return Ok(()) };
+        let remounts: Vec<&Value> = checked.results.iter().flat_map(|result| list(&result["remounts"])).collect();
+        if remounts.is_empty() {
+            return Ok(());
+        }
+
+        remounts.iter().for_each(|remount| eprintln!("warning: {}", plain(text(remount))));
+        let cluster = self.client.cluster().await.to_string();
+        let question = task::blocking("question", move || terminal::confirm(cluster, "continue without that data?"));
+        if !question.await.context("failed to read the answer")?? {
+            return Err(CliError::new("nothing was changed"));
+        }
+        self.has_confirmed_remounts.set(true);
+        Ok(())
     }
 
     /// Sends all manifests as one transaction, and returns the answer.
@@ -316,7 +347,10 @@ impl<'a> Transactions<'a> {
     /// no error, because these manifests could be applied before there were releases.
     async fn send(&self, sent: &[&ObjectManifest], part: &Range<usize>, dry_run: bool) -> CliResult<ObjectResult> {
         loop {
-            let answer = self.send_once(sent, part, dry_run).await?;
+            let mut answer = self.send_once(sent, part, dry_run).await?;
+            if let Some(answer) = answer.as_mut().ok().filter(|_| self.has_confirmed_remounts.get()) {
+                json::each(answer, "results").for_each(|result| json::remove(result, "remounts"));
+            }
             let refusal = answer.as_ref().err().filter(|it| [TXN_TOO_LARGE, NOT_RECORDED].contains(&it.reason()));
 
             let mut release = self.release.borrow_mut();
@@ -498,7 +532,7 @@ pub fn results(mut answer: Value) -> Vec<Value> {
 pub fn print_warnings(results: &[Value], kinds: &[&'static Kind]) {
     let mut seen = BTreeSet::new();
     for result in results {
-        let warnings = result["warnings"].as_array().into_iter().flatten().filter_map(Value::as_str);
+        let warnings = list(&result["warnings"]).iter().chain(list(&result["remounts"])).filter_map(Value::as_str);
         for warning in warnings.filter(|warning| seen.insert(*warning)) {
             eprintln!("warning: {warning}");
         }

@@ -24,13 +24,14 @@ use copepod_api::{
     json::set_field,
     releases::is_record,
     request::{TxnPurpose, refusals::TXN_TOO_LARGE},
-    resource::PERSISTENT_VOLUME_CLAIMS,
+    resource::{DEPLOYMENTS, PERSISTENT_VOLUME_CLAIMS},
     stored_value,
     volume_copies::VolumeRecord,
 };
 use copepod_base::task;
 use copepod_history::{FieldChange, changed_fields};
 use copepod_registry::{Catalog, REQUESTS_MAX};
+use copepod_releases::{remounts::WorkloadWrites, replacements::second_writer_warning};
 use copepod_store::View;
 use http::{HeaderMap, Method, header::CONTENT_LENGTH};
 use loss_warnings::LossWarnings;
@@ -210,6 +211,7 @@ async fn submit(
         requests.iter().map(|it| (it.target.clone(), request::is_deletion(it))).collect();
     let replies = if requests.is_empty() { Vec::new() } else { write::submit(&*front.store, requests).await? };
     let mut results = Vec::with_capacity(targets.len());
+    let mut workloads = WorkloadWrites::default();
     for ((target, is_deletion), reply) in targets.iter().zip(replies) {
         let (change, fields) =
             if *is_deletion { ("deleted", Vec::new()) } else { change(front, view, target, &reply).await };
@@ -220,11 +222,29 @@ async fn submit(
         }
         let mut warnings = reply.warnings.clone();
         warnings.extend(deletion_warning(view, &key).filter(|_| !*is_deletion));
+        if *is_deletion {
+            workloads.deleted.insert(key.clone());
+        } else if copepod_releases::has_template(&key.resource) {
+            let workload = stored_value(&reply.body);
+            let stored = view.object(&key).filter(|_| key.resource == DEPLOYMENTS && change != "unchanged");
+            warnings.extend(stored.and_then(|stored| second_writer_warning(stored.value(), &workload)));
+            workloads.applied.insert(key.clone(), workload);
+        }
+
         let mut result = json!({"change": change, "warnings": warnings});
         if shows_fields && !fields.is_empty() {
             result["fields"] = history::shown_fields(&target.key(), fields);
         }
         results.push(with_key(&key, result));
+        tokio::task::consume_budget().await;
+    }
+
+    for ((target, _), result) in targets.iter().zip(&mut results).filter(|(_, result)| result["change"] != "unchanged")
+    {
+        let remounts = workloads.remounts(view, &target.key());
+        if !remounts.is_empty() {
+            set_field(result, ["remounts"], remounts.into());
+        }
         tokio::task::consume_budget().await;
     }
     Ok(results)

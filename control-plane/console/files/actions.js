@@ -89,7 +89,7 @@ function resultLines({ results = [], release, warnings = [], lossWarnings = [], 
   const changes = shown.flatMap((result) => {
     const name = `${labelOf(result)}${result.namespace ? ` in ${result.namespace}` : ""}`;
     const line = result.change === "unchanged" ? `${name} is unchanged` : `${name} would be ${result.change.replace("configured", "changed")}`;
-    return [h("b", line), ...fieldLines(result.fields), ...(result.warnings ?? []).map(warningLine)];
+    return [h("b", line), ...fieldLines(result.fields), ...[...(result.warnings ?? []), ...(result.remounts ?? [])].map(warningLine)];
   });
   const summary = release && (release.isNew ? `this would be release ${release.number}` : `release ${release.number} would stay as it is`);
   return [summary, ...[...warnings, ...lossWarnings].map(warningLine), ...variables, ...changes, ...downtime.map(downtimeLine)].filter(Boolean);

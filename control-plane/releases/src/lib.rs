@@ -21,6 +21,7 @@ mod ownership;
 pub mod pins;
 pub mod pod_template;
 pub mod records;
+pub mod remounts;
 mod removed_fields;
 pub mod replacements;
 mod restarts;

@@ -5,6 +5,7 @@ mod jobs;
 mod late_pins;
 mod model;
 mod moved_pins;
+mod replacements;
 mod restarts;
 mod rollbacks;
 mod single_files;

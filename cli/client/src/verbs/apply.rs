@@ -187,6 +187,9 @@ async fn send(
     if apply.dry_run {
         files.print();
     } else {
+        if let Some(transactions) = &transactions {
+            transactions.confirm_remounts().await?;
+        }
         if files.has_changes() {
             let checked = match &transactions {
                 Some(transactions) => transactions.check().await?,

@@ -1,10 +1,6 @@
 //! `copepod rollback`: returns a project to an earlier release, after showing what that changes.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    io::IsTerminal,
-    time::Duration,
-};
+use std::{collections::BTreeMap, io::IsTerminal, time::Duration};
 
 use clap::Args;
 use copepod_api::{
@@ -183,11 +179,6 @@ fn unfinished_rollback_warning(history: &ReleaseHistory, target: &Release) -> Op
 
 async fn warn_of_losses(client: &Client, history: &ReleaseHistory, answer: &Value) -> CliResult {
     let results = list(&answer["results"]);
-    for result in results {
-        for claim in unmounted_claims(&result["fields"]) {
-            eprintln!("warning: {} would no longer mount the PVC {claim}, which keeps its data", label_of(result, &[]));
-        }
-    }
     let changes_variables = |it: &Value| text(&it["name"]).starts_with(VARIABLES_PREFIX) && it["change"] != "unchanged";
     let Some(live) = history.live().filter(|_| results.iter().any(changes_variables)) else { return Ok(()) };
     let names = projects::unreleased_variables(client, live).await?.join(", ");
@@ -195,17 +186,6 @@ async fn warn_of_losses(client: &Client, history: &ReleaseHistory, answer: &Valu
         eprintln!("warning: no release has the values of {names}, so they would be lost; set them again afterwards");
     }
     Ok(())
-}
-
-/// The PVCs that changed fields name before the change, and not after it.
-fn unmounted_claims(fields: &Value) -> BTreeSet<&str> {
-    let named = |side: &str| -> BTreeSet<&str> {
-        let volumes = list(fields).iter().flat_map(|field| list(&field[side]));
-        let renamed = list(fields).iter().filter(|field| text(&field["path"]).ends_with(".claimName"));
-        let names = volumes.map(|volume| &volume["persistentVolumeClaim"]["claimName"]);
-        names.chain(renamed.map(|field| &field[side])).filter_map(Value::as_str).collect()
-    };
-    &named("before") - &named("after")
 }
 
 async fn print_plan(client: &Client, history: &ReleaseHistory, target: &Release, answer: &Value) {
@@ -277,14 +257,5 @@ mod tests {
         assert_eq!(release_number(Some("1"), None, &projects), None);
         assert_eq!(release_number(Some("7"), Some(2), &projects), None);
         assert_eq!(release_number(Some("shop"), None, &projects), None);
-    }
-
-    #[test]
-    fn a_volume_that_a_rollback_takes_away_is_named() {
-        let volume = |claim: &str| json!({"persistentVolumeClaim": {"claimName": claim}});
-        let fields = json!([
-            {"path": "spec.template.spec.volumes", "before": [volume("kept"), volume("new")], "after": [volume("kept")]},
-        ]);
-        assert_eq!(unmounted_claims(&fields), BTreeSet::from(["new"]));
     }
 }

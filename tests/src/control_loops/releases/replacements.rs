@@ -1,0 +1,255 @@
+//! A release neither gives a volume a second writer nor stops a pod whose replacement cannot start.
+
+use copepod_api::{
+    config_copies::ROLL_ON_CHANGE,
+    k8s_openapi::api::{core::v1::Node, storage::v1::StorageClass},
+    persistent_volumes::LOCAL_PROVISIONER,
+    pod::obstacles::PullFailureKind,
+    pulled_images::{self, SHARES_IMAGES},
+    pushed_images::KEEPS_IMAGES,
+    rollouts::next_images::{NextImages, PrefetchState},
+};
+use copepod_controllers::workloads::rollout_hold;
+use copepod_releases::remounts::WorkloadWrites;
+
+use super::*;
+
+/// Returns a cluster whose nodes can download images in advance.
+fn prepared() -> Cluster {
+    let mut cluster = cluster_at(ClusterLevel::FIVE);
+    let class = json!({
+        "apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "provisioner": LOCAL_PROVISIONER,
+        "metadata": {"name": "local", "annotations": {"storageclass.kubernetes.io/is-default-class": "true"}},
+    });
+    cluster.create::<StorageClass>("", class);
+
+    let annotations = json!({"metadata": {"annotations": {KEEPS_IMAGES: "true", SHARES_IMAGES: "false"}}});
+    cluster.submit(&[Request::merge::<Node>(&Cluster::admin(), "", "n1", annotations)]);
+    cluster
+}
+
+fn claim(name: &str) -> Request {
+    let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
+    apply::<PersistentVolumeClaim>(name, json!({"spec": spec}))
+}
+
+/// Returns a workload with the default strategy that writes to the PVC `data` and reads the ConfigMap `settings`.
+fn database(image: &str) -> Value {
+    let container = json!({
+        "name": "c", "image": image, "envFrom": [{"configMapRef": {"name": "settings"}}],
+        "volumeMounts": [{"name": "d", "mountPath": "/data"}],
+    });
+    let template = json!({
+        "metadata": {"labels": {"app": "db"}, "annotations": {MIN_UPTIME: "0"}},
+        "spec": {"containers": [container], "volumes": [{"name": "d", "persistentVolumeClaim": {"claimName": "data"}}]},
+    });
+    json!({"spec": {"selector": {"matchLabels": {"app": "db"}}, "template": template}})
+}
+
+fn files<T: TypedResource>(workload: Value, level: &str) -> Vec<Request> {
+    vec![apply::<ConfigMap>("settings", json!({"data": {"LOG": level}})), claim("data"), apply::<T>("db", workload)]
+}
+
+fn pinned(digit: &str) -> String {
+    pulled_images::pinned("db:latest", &format!("sha256:{}", digit.repeat(64))).unwrap()
+}
+
+fn not_found() -> PrefetchState {
+    let reason = PullFailureKind::NotFound.reason().to_owned();
+    PrefetchState::Failed { image: "db:typo".to_owned(), reason, message: "manifest unknown".to_owned() }
+}
+
+impl Cluster {
+    /// Reports this state for all images that were requested in advance.
+    fn downloads_are(&mut self, state: &PrefetchState) {
+        let report = |pod: &Arc<Object>| {
+            let next = NextImages { state: state.clone(), ..NextImages::of(pod)? };
+            Some(rollout_hold::record(pod, Some(&next)))
+        };
+        let reports: Vec<Request> = self.view.objects(&PODS, None).filter_map(report).collect();
+        self.submit(&reports);
+        for _ in 0..3 {
+            self.wait(2);
+        }
+    }
+
+    fn pod_uids(&self) -> Vec<String> {
+        self.view.objects(&PODS, None).map(|pod| pod.meta.uid.clone()).collect()
+    }
+
+    fn newest_phase(&self) -> ReleasePhase {
+        self.history().newest().unwrap().status.phase
+    }
+}
+
+#[test]
+fn a_change_that_the_user_did_not_write_and_its_rollback_never_run_two_writers() {
+    for (annotations, image, level) in [
+        (json!({}), "1", "debug"),
+        (json!({ROLL_ON_CHANGE: "true"}), "1", "debug"),
+        (json!({AUTO_ROLLBACK: "true"}), "2", "debug"),
+        (json!({}), "2", "info"),
+    ] {
+        let version = |digit: &str, level: &str| {
+            let mut workload = database(&pinned(digit));
+            workload["metadata"]["annotations"] = annotations.clone();
+            files::<Deployment>(workload, level)
+        };
+        let mut cluster = prepared();
+        cluster.release(version("1", "info")).unwrap();
+
+        for is_rollback in [false, true] {
+            let before = cluster.pod_uids();
+            if is_rollback {
+                cluster.roll_back();
+            } else {
+                cluster.release(version(image, level)).unwrap();
+            }
+            cluster.downloads_are(&PrefetchState::Pulled);
+
+            assert_ne!(cluster.pod_uids(), before, "{annotations} {image} {level}");
+            assert_eq!((cluster.most_pods, cluster.newest_phase()), (1, ReleasePhase::Succeeded), "{annotations}");
+        }
+    }
+}
+
+#[test]
+fn an_edit_or_a_volume_without_a_single_writer_keeps_the_strategy() {
+    let mut reader = database("db:1");
+    reader["spec"]["template"]["spec"]["containers"][0]["volumeMounts"][0]["readOnly"] = json!(true);
+    let mut pair = database("db:1");
+    pair["spec"]["replicas"] = json!(2);
+
+    for (first, second, most_pods) in
+        [(database("db:1"), database("db:2"), 2), (reader.clone(), reader, 2), (pair.clone(), pair, 3)]
+    {
+        let mut cluster = prepared();
+        cluster.release(files::<Deployment>(first, "info")).unwrap();
+        cluster.release(files::<Deployment>(second, "debug")).unwrap();
+        assert!(cluster.most_pods >= most_pods && cluster.newest_phase() == ReleasePhase::Succeeded);
+    }
+}
+
+#[test]
+fn a_pod_that_stops_first_runs_until_its_node_has_the_next_image() {
+    fn check<T: TypedResource>(strategy: &Value) {
+        let version = |image: &str| {
+            let mut workload = database(image);
+            if !strategy.is_null() {
+                workload["spec"]["strategy"] = strategy.clone();
+            }
+            files::<T>(workload, "info")
+        };
+        let mut cluster = prepared();
+        cluster.release(version("db:1")).unwrap();
+        let first = cluster.pod_uids();
+
+        cluster.release(version("db:typo")).unwrap();
+        cluster.downloads_are(&not_found());
+        assert_eq!((cluster.newest_phase(), &cluster.pod_uids()), (ReleasePhase::Failed, &first), "{}", T::KIND);
+        assert!(cluster.history().newest().unwrap().status.message.contains("db:typo: manifest unknown"));
+
+        cluster.release(version("db:2")).unwrap();
+        cluster.downloads_are(&PrefetchState::Pulling { image: "db:2".to_owned(), percent: 40 });
+        assert_eq!((cluster.newest_phase(), &cluster.pod_uids()), (ReleasePhase::Progressing, &first), "{}", T::KIND);
+
+        cluster.downloads_are(&PrefetchState::Pulled);
+        assert_eq!(cluster.newest_phase(), ReleasePhase::Succeeded, "{}", T::KIND);
+        assert_ne!(cluster.pod_uids(), first);
+    }
+
+    check::<Deployment>(&json!({"type": "Recreate"}));
+    check::<Deployment>(&json!({"rollingUpdate": {"maxSurge": 0, "maxUnavailable": 1}}));
+    check::<StatefulSet>(&Value::Null);
+    check::<DaemonSet>(&Value::Null);
+}
+
+#[test]
+fn a_missing_image_is_rolled_back_without_a_restart() {
+    let version = |image: &str| {
+        let mut workload = database(image);
+        workload["metadata"]["annotations"] = json!({AUTO_ROLLBACK: "true"});
+        workload["spec"]["strategy"] = json!({"type": "Recreate"});
+        files::<Deployment>(workload, "info")
+    };
+    let mut cluster = prepared();
+    cluster.release(version("db:1")).unwrap();
+    let first = cluster.pod_uids();
+
+    cluster.release(version("db:typo")).unwrap();
+    cluster.downloads_are(&not_found());
+    assert_eq!(cluster.phases(), [ReleasePhase::Succeeded, ReleasePhase::RolledBack, ReleasePhase::Succeeded]);
+    assert_eq!(cluster.pod_uids(), first);
+}
+
+#[test]
+fn a_workload_from_kubectl_stops_at_once() {
+    let mut cluster = prepared();
+    cluster.deploy(1);
+    cluster.patch::<Deployment>("web", json!({"spec": {"strategy": {"type": "Recreate", "rollingUpdate": null}}}));
+    cluster.wait(10);
+    let first = cluster.pod_uids();
+
+    let pod = json!({"containers": [{"name": "c", "image": "web:2"}]});
+    cluster.patch::<Deployment>("web", json!({"spec": {"template": {"spec": pod}}}));
+    cluster.settle();
+    assert_ne!(cluster.pod_uids(), first);
+}
+
+#[test]
+fn a_service_that_stops_first_runs_while_its_dependency_downloads() {
+    let version = |database: &str, setting: &str| {
+        let services = [("db", database, String::new()), ("app", "app:1", format!("db={STARTED}"))];
+        let services = services.map(|(name, image, awaited)| {
+            let mut object = workload(name, image, &awaited);
+            object["spec"]["selector"] = json!({"matchLabels": object["metadata"]["labels"]});
+            object["spec"]["strategy"] = json!({"type": "Recreate"});
+            object["spec"]["template"]["metadata"]["annotations"]["setting"] = json!(setting);
+            apply::<Deployment>(name, object)
+        });
+        services.to_vec()
+    };
+    let mut cluster = prepared();
+    cluster.release(version("db:1", "a")).unwrap();
+    let first = cluster.pod_uids();
+
+    cluster.release(version("db:2", "b")).unwrap();
+    assert_eq!(cluster.pod_uids(), first);
+
+    cluster.downloads_are(&PrefetchState::Pulled);
+    assert_eq!(cluster.newest_phase(), ReleasePhase::Succeeded);
+    assert!(cluster.pod_uids().iter().all(|uid| !first.contains(uid)));
+}
+
+#[test]
+fn a_mount_that_leaves_the_pvc_with_its_data_is_reported() {
+    let mut cluster = prepared();
+    cluster.release(files::<Deployment>(database("db:1"), "info")).unwrap();
+
+    let remounts = |name: &str, edit: fn(&mut Value)| {
+        let mut workload = database("db:1");
+        workload["metadata"]["labels"] = json!({PROJECT_LABEL: "shop"});
+        edit(&mut workload["spec"]["template"]["spec"]);
+
+        let key = Key::new(DEPLOYMENTS, "default", name);
+        let writes = WorkloadWrites { applied: [(key.clone(), workload)].into(), ..WorkloadWrites::default() };
+        writes.remounts(&cluster.view, &key).concat()
+    };
+    let other_claim = |pod: &mut Value| pod["volumes"][0]["persistentVolumeClaim"]["claimName"] = json!("moved");
+
+    assert_eq!(
+        remounts("db", other_claim),
+        "deployment/db mounts the PVC moved at /data, but its data is in the PVC data"
+    );
+    assert_eq!(
+        remounts("db", |pod| pod["volumes"][0] = json!({"name": "d", "emptyDir": {}})),
+        "deployment/db no longer mounts the PVC data, which has its data of /data"
+    );
+    assert_eq!(
+        remounts("renamed", other_claim),
+        "deployment/renamed starts with a new PVC at /data, but the PVC data has data of that path"
+    );
+    assert_eq!(remounts("db", |_| ()), "");
+    assert_eq!(remounts("renamed", |_| ()), "");
+    assert_eq!(remounts("db", |pod| pod["containers"][0]["volumeMounts"][0]["mountPath"] = json!("/moved")), "");
+}
