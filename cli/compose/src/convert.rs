@@ -155,7 +155,7 @@ fn convert_once(
             Err(error) => errors.push(error),
         }
     }
-    placement::keep_volumes_together(&project, &mut pods);
+    let claim_groups = placement::keep_volumes_together(&project, &mut pods);
     errors.extend(dependencies::refuse_circles(&project).err());
     errors.extend(pods.into_iter().filter_map(|pod| workload::add(&mut project, pod).err()));
     if !errors.is_empty() {
@@ -165,10 +165,9 @@ fn convert_once(
     }
     project.complete_services();
     health::extend_deadlines(&mut project).map_err(|error| vec![error])?;
-    seed_pods::complete(&mut project);
+    seed_pods::complete(&mut project, &claim_groups);
     leftovers::find(&mut project);
-    image_volumes::warn_of_unmounted_claims(&mut project);
-    image_volumes::warn_of_renamed_services(&mut project);
+    claims::record_written_paths(&mut project);
     // What no service uses has no effect with Compose either.
     let definitions = SECTIONS.iter().filter_map(|section| model.root.get(section)).flat_map(YamlNode::children);
     definitions.filter(|it| !it.is_read.get()).for_each(YamlNode::dismiss);
@@ -227,6 +226,7 @@ impl<'a> Project<'a> {
             security::add(self, &mut pod, member)?;
             mounts::add(self, &mut pod, member)?;
             image_volumes::add(self, &mut pod, member)?;
+            image_volumes::mark_uninspected(self, &mut pod, member)?;
             machine::add_devices(self, &mut pod, member)?;
             machine::add_sysctls(self, &mut pod, member)?;
             networks::add_names(self, &mut pod, member)?;

@@ -5,13 +5,13 @@
 
 use std::path::Path;
 
-use copepod_api::compose::SERVICE_LABEL;
+use copepod_api::compose::{AWAITS_VOLUMES, SERVICE_LABEL, UNINSPECTED_ANNOTATION_PREFIX};
 use copepod_base::task;
 use copepod_host::NodeInfo;
 use copepod_interfaces::{ContainerImageConfig, ContainerSpec, Mount};
 use copepod_pods::spec;
 use copepod_volumes::{DeclaredVolumes, declared_volumes_dir};
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Container, Pod};
 
 fn is_of_compose(pod: &Pod) -> bool {
     pod.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(SERVICE_LABEL))
@@ -45,13 +45,33 @@ pub async fn add_mounts(
     Ok(())
 }
 
+/// Refuses to start a new Compose service without the PVCs that `apply` would have created if it had known the image.
+pub fn check_kept(pod: &Pod, container: &Container, image: &ContainerImageConfig) -> Result<(), String> {
+    let annotation = format!("{UNINSPECTED_ANNOTATION_PREFIX}{}", container.name);
+    let mark = pod.metadata.annotations.as_ref().and_then(|annotations| annotations.get(&annotation));
+    let paths = unmounted_paths(container, image);
+    if paths.is_empty() || mark.is_none_or(|mark| mark != AWAITS_VOLUMES) {
+        return Ok(());
+    }
+
+    Err(format!(
+        "the image's VOLUME {} has no PVC, because the image could not be inspected when the service was applied; \
+         run `copepod apply` again",
+        paths.join(", ")
+    ))
+}
+
 /// The warning for a Compose service that would keep a volume with Docker, and loses it with this pod.
 pub fn not_kept(pod: &Pod, container: &str, image: &ContainerImageConfig) -> Option<String> {
     let is_task = pod.metadata.owner_references.iter().flatten().any(|owner| owner.kind == "Job");
     let container = spec::container(pod, container).filter(|_| is_of_compose(pod) && !is_task)?;
-    let mounts = container.volume_mounts.as_deref().unwrap_or_default();
-    let is_unmounted = |path: &&str| !mounts.iter().any(|mount| Path::new(path).starts_with(&mount.mount_path));
-    let paths: Vec<&str> = image.volumes.iter().map(String::as_str).filter(is_unmounted).collect();
+    let paths = unmounted_paths(&container, image);
     let cure = "to keep its files, copy them out and name a volume for it in the Compose file";
     (!paths.is_empty()).then(|| format!("The image's VOLUME {} is deleted with this pod; {cure}", paths.join(", ")))
+}
+
+fn unmounted_paths<'a>(container: &Container, image: &'a ContainerImageConfig) -> Vec<&'a str> {
+    let mounts = container.volume_mounts.as_deref().unwrap_or_default();
+    let is_unmounted = |path: &&str| !mounts.iter().any(|mount| Path::new(path).starts_with(&mount.mount_path));
+    image.volumes.iter().map(String::as_str).filter(is_unmounted).collect()
 }

@@ -78,6 +78,7 @@ impl ContainerLauncher {
         security_context::check_user_namespaces(&*self.runtime, pod).map_err(ContainerLaunchError::Config)?;
         references::check_configuration(&self.view.current(), &self.node.name, pod)
             .map_err(ContainerLaunchError::Config)?;
+        declared_volumes::check_kept(pod, wanted, &image).map_err(ContainerLaunchError::Config)?;
         let devices =
             device_plugins::allocate(&self.devices, pod, wanted).await.map_err(ContainerLaunchError::Config)?;
         let env = {

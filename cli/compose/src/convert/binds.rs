@@ -217,14 +217,10 @@ fn omit_inner_volumes(project: &Project, outer: &ProjectBind, copy: &mut CopiedF
     }
 }
 
-/// Warns where a copy may not be what the user expects.
+/// Warns if a mount that would be writable in a new project stays a copy.
 fn warn_of_copy(project: &mut Project, mount: &ServiceMount, bind: &ProjectBind) {
     let written = mount.source;
-    let claim = bind.claim_name(project);
-
-    if claims::exists(project, &claim) {
-        project.warn(mount.at, format!("the container gets a copy of {written}, and not the data in the PVC {claim}"));
-    } else if mount.is_writable() && !project.host.is_tracked(&bind.path) {
+    if mount.is_writable() && !project.host.is_tracked(&bind.path) {
         let advice = "add :rw to make it writable, or :ro to confirm";
         project.warn(mount.at, format!("{written} stays a read-only copy, as in the running service; {advice}"));
     }

@@ -1,15 +1,20 @@
 //! PVCs: their sizes and standbys, and the directories that they begin with.
 
-use std::path::{Path, PathBuf};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::{Path, PathBuf},
+};
 
 use copepod_api::{
     ClusterLevel, Quantity,
+    compose::WRITTEN_AT_ANNOTATION,
+    json::{list_at, text_at},
     persistent_volumes::{NOMINAL_SIZE, NOMINAL_SIZE_LABEL},
     standby::{self, STANDBY_ANNOTATION},
 };
 use serde_json::{Value, json};
 
-use super::{Project, files, resources};
+use super::{Project, files, replacement, resources};
 use crate::{Checked, ComposeSeed, SEEDING_ANNOTATION, SeedKind, is_placeholder, tree::YamlNode};
 
 const KIND: &str = "PersistentVolumeClaim";
@@ -173,4 +178,28 @@ fn nominal_size<'a>(live: Option<&'a Value>, extension: Option<&YamlNode>) -> Op
 
     let recorded = live["metadata"]["labels"][NOMINAL_SIZE_LABEL].as_str()?;
     Some(if is_chosen { "none" } else { recorded })
+}
+
+/// Records in each new PVC where services write to it. If the project is deleted and applied again with other PVCs at
+/// those paths, only this shows where its data was. PVCs of earlier versions stay unchanged.
+pub(super) fn record_written_paths(project: &mut Project) {
+    let mut written: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+    for container in project.objects.values().flat_map(|made| replacement::containers(&made.object)) {
+        for mount in list_at(container, "volumeMounts").iter().filter(|mount| mount["readOnly"] != true) {
+            written
+                .entry(text_at(mount, "name").to_owned())
+                .or_default()
+                .insert(text_at(mount, "mountPath").to_owned());
+        }
+    }
+    written.retain(|name, _| {
+        let live = project.live(KIND, name);
+        live.is_none_or(|live| live["metadata"]["annotations"][WRITTEN_AT_ANNOTATION].is_string())
+    });
+
+    for ((_, name), made) in project.objects.iter_mut().filter(|(_, it)| it.object["kind"] == KIND) {
+        if let Some(paths) = written.remove(name) {
+            made.object["metadata"]["annotations"][WRITTEN_AT_ANNOTATION] = json!(Vec::from_iter(paths).join(","));
+        }
+    }
 }

@@ -17,7 +17,7 @@ use copepod_api::{
 };
 use serde_json::{Value, json};
 
-use super::{Pod, Project, cron, dns_label, image_volumes, replacement, words::CommandWord, workload};
+use super::{Pod, Project, dns_label, image_volumes, replacement, words::CommandWord, workload};
 use crate::{Checked, tree::YamlNode};
 
 /// Followed by a container's name: the check of its image, as JSON.
@@ -46,7 +46,7 @@ struct MergedCheck<'a> {
 
 /// Returns the readiness probe of a service, and records its image's check in the pod.
 pub(super) fn probe(project: &mut Project, pod: &mut Pod, service: &YamlNode) -> Checked<Option<Value>> {
-    if uses_image_check(project, service)? && replacement::gets_new_pods(project, service) {
+    if uses_image_check(project, service)? && is_check_outdated(project, service) {
         let image = project.image_of(service);
         image_volumes::look_up(project, service, &image);
     }
@@ -163,12 +163,15 @@ fn publish_while_unready(project: &mut Project, pod: &str) {
     }
 }
 
-/// Returns whether the image's check applies. A Job is judged by its exit, and must not run again because of a lookup.
+/// Returns whether the image's check applies. A Job is judged by its exit.
 fn uses_image_check(project: &Project, service: &YamlNode) -> Checked<bool> {
     let first = project.pod_of(service)?;
-    Ok(replacement::has_current_template(project, first)
-        && cron::schedule(first).is_none()
-        && !workload::is_job(project, first)?)
+    Ok(replacement::has_current_template(project, first) && image_volumes::is_lasting(project, first)?)
+}
+
+/// Returns whether the running pods may not have the check of the service's image.
+fn is_check_outdated(project: &Project, service: &YamlNode) -> bool {
+    replacement::gets_new_pods(project, service) || image_volumes::live_mark(project, service).is_some()
 }
 
 fn image_check_key(service: &YamlNode) -> String {
@@ -181,7 +184,7 @@ fn image_check(project: &Project, service: &YamlNode) -> Checked<Option<ImageHea
         return Ok(None);
     }
     if let Some(Ok(image)) = project.options.image_volumes.get(&project.image_of(service))
-        && replacement::gets_new_pods(project, service)
+        && is_check_outdated(project, service)
     {
         return Ok(image.health_check.clone());
     }

@@ -2,17 +2,24 @@
 //! the file listed it as an anonymous volume.
 //!
 //! A service gets further PVCs only if it is new, or its pod is replaced anyway. A service that runs without them has its
-//! files in its pod, and adding one would replace that pod.
+//! files in its pod, and adding one would replace that pod. The exception is an image that could not be inspected: it is
+//! marked in the template, and each apply looks again.
 
 use std::path::Path;
 
 use copepod_api::{
-    compose::{IMAGE_VOLUMES_ANNOTATION_PREFIX, lifecycle::ImageMetadata},
+    compose::{
+        AWAITS_VOLUMES, IMAGE_VOLUMES_ANNOTATION_PREFIX, UNINSPECTED_ANNOTATION_PREFIX, lifecycle::ImageMetadata,
+    },
     pulled_images,
 };
 use serde_json::Value;
 
-use super::{Pod, Project, claims, dns_label, list, mounts, replacement::containers, workload};
+use super::{
+    Pod, Project, claims, cron, dns_label, list, mounts,
+    replacement::{self, containers},
+    workload,
+};
 use crate::{Checked, tree::YamlNode};
 
 /// Each is a PVC. The images that we know have up to a dozen.
@@ -30,23 +37,75 @@ pub(super) fn add<'a>(project: &mut Project<'a>, pod: &mut Pod<'a>, service: &Ya
     let before: Vec<String> = recorded.into_iter().flat_map(|paths| paths.split(',')).map(str::to_owned).collect();
     let image = pod.container["image"].as_str().unwrap_or_default().to_owned();
     let catches_up = recorded.is_none() && project.replaced.contains(&pod.name);
-    let is_settled = live.is_some_and(|live| {
-        (runs(live, &container, &image) && !catches_up) || live["spec"]["replicas"].as_u64() > Some(1)
-    });
-    let declared = if is_settled { None } else { declared(project, service, &image) };
+    let is_known = live.is_some_and(|live| runs(live, &container, &image)) && live_mark(project, service).is_none();
+    let is_scaled = live.is_some_and(|live| live["spec"]["replicas"].as_u64() > Some(1));
+    let declared = if is_known && !catches_up || is_scaled { None } else { declared(project, service, &image) };
     for path in declared.as_ref().unwrap_or(&before) {
-        let mounted = list(&pod.container["volumeMounts"]).iter().filter_map(|mount| mount["mountPath"].as_str());
         // The annotation is a list with commas.
-        if path.contains(',') || mounted.into_iter().any(|above| Path::new(path).starts_with(above)) {
+        if path.contains(',') || is_mounted(pod, path) {
             continue;
         }
-        if live.is_some() && !before.contains(path) {
+        if live.is_some() && !before.contains(path) && !is_unstarted(project, service) {
             warn_of_new_claim(project, service, path);
         }
         mounts::add_anonymous(project, pod, service, path)?;
         pod.annotate(&annotation, path);
     }
     Ok(())
+}
+
+/// Marks a container whose image could not be inspected, so that the next apply looks again. A new service does not
+/// start until then if its image has a `VOLUME`. This comes after all mounts.
+pub(super) fn mark_uninspected<'a>(project: &Project<'a>, pod: &mut Pod<'a>, service: &'a YamlNode) -> Checked {
+    if !is_lasting(project, pod.service)? {
+        return Ok(());
+    }
+
+    let previous = live_mark(project, service);
+    let mark = match project.options.image_volumes.get(&project.image_of(service)) {
+        None => previous,
+        // Removing the mark would restart the pod, so it stays for as long as it has no effect.
+        Some(Ok(image)) => previous.filter(|_| {
+            !replacement::gets_new_pods(project, service) && image.volumes.iter().all(|path| is_mounted(pod, path))
+        }),
+        Some(Err(_)) if !replacement::gets_new_pods(project, service) => previous,
+        Some(Err(_)) if is_unstarted(project, service) && workload::has_one_writer(project, pod.service)? => {
+            Some(AWAITS_VOLUMES)
+        }
+        Some(Err(_)) => Some("true"),
+    };
+    if let Some(mark) = mark {
+        pod.annotate(&mark_key(service), mark);
+    }
+    Ok(())
+}
+
+/// Returns the mark that the cluster has for a service's container.
+pub(super) fn live_mark<'a>(project: &Project<'a>, service: &YamlNode) -> Option<&'a str> {
+    let templates = replacement::live_templates(project, service);
+    templates.iter().find_map(|template| template["metadata"]["annotations"][mark_key(service)].as_str())
+}
+
+/// Returns whether a service runs continuously. A Job must not run again because of a lookup.
+pub(super) fn is_lasting<'a>(project: &Project<'a>, service: &'a YamlNode) -> Checked<bool> {
+    Ok(cron::schedule(service).is_none() && !workload::is_job(project, service)?)
+}
+
+fn mark_key(service: &YamlNode) -> String {
+    format!("{UNINSPECTED_ANNOTATION_PREFIX}{}", dns_label(&service.key))
+}
+
+/// Returns whether a service cannot have written to a `VOLUME` of its image yet.
+fn is_unstarted(project: &Project, service: &YamlNode) -> bool {
+    let live = project.live("Deployment", &dns_label(&project.pod_of(service).unwrap_or(service).key));
+    let is_held = live_mark(project, service) == Some(AWAITS_VOLUMES)
+        && live.is_none_or(|live| live["status"]["readyReplicas"].is_null());
+    is_held || replacement::live_templates(project, service).is_empty()
+}
+
+fn is_mounted(pod: &Pod, path: &str) -> bool {
+    let mut mounted = list(&pod.container["volumeMounts"]).iter().filter_map(|mount| mount["mountPath"].as_str());
+    mounted.any(|above| Path::new(path).starts_with(above))
 }
 
 fn warn_of_new_claim(project: &mut Project, service: &YamlNode, path: &str) {
@@ -58,84 +117,6 @@ fn warn_of_new_claim(project: &mut Project, service: &YamlNode, path: &str) {
     let consequence = "so the service stays on one node, and stops before each release starts";
     let opt_out = "if it holds no data, list it in `tmpfs`";
     project.warn(service, format!("the image's VOLUME {path} gets a PVC, {consequence}; {content}; {opt_out}"));
-}
-
-/// After all workloads are made. The file does not name the PVC of a `VOLUME` or of an anonymous volume, so nothing in it
-/// shows that a change takes that PVC from its service.
-pub(super) fn warn_of_unmounted_claims(project: &mut Project) {
-    for service in project.services.clone() {
-        let container = dns_label(&service.key);
-        for mount in project.live_workloads().flat_map(|live| mounts_of(live, &container)) {
-            let path = mount["mountPath"].as_str().unwrap_or_default();
-            let claim = mounts::anonymous_claim(project, service, path);
-            if mount["name"] != claim || !claims::exists(project, &claim) {
-                continue;
-            }
-            let made = project.objects.values().flat_map(|made| mounts_of(&made.object, &container));
-            if made.into_iter().any(|mount| mount["name"] == claim) {
-                continue;
-            }
-            let has_one_writer =
-                project.pod_of(service).and_then(|first| workload::has_one_writer(project, first)).unwrap_or(true);
-            let caution = if has_one_writer { "" } else { "; pods that run at once then write to the same files" };
-            project.warn(
-                service,
-                format!(
-                    "the service no longer mounts the PVC {claim}, so it starts without its data in {path}; the PVC \
-                     stays; to keep using it, list `{claim}:{path}` as the service's only volume at that path, and add \
-                     `{claim}: {{external: true}}` to the top-level `volumes`{caution}"
-                ),
-            );
-        }
-    }
-}
-
-/// After all workloads are made. Such a PVC is named after its service, so a renamed service gets a new one.
-pub(super) fn warn_of_renamed_services(project: &mut Project) {
-    let is_claim = |it: &&Value| it["kind"] == "PersistentVolumeClaim" && it["metadata"]["deletionTimestamp"].is_null();
-    let live = project.options.live.iter().filter(is_claim).filter_map(|claim| claim["metadata"]["name"].as_str());
-    let written = project.model.root.peek("services").map(YamlNode::children).unwrap_or_default();
-    let mounted = project.objects.values().flat_map(|made| containers(&made.object));
-    let mounted: Vec<&Value> = mounted.flat_map(|it| list(&it["volumeMounts"])).map(|it| &it["name"]).collect();
-    let unused: Vec<&str> = live.filter(|claim| mounted.iter().all(|name| name != claim)).collect();
-    let mut warnings = Vec::new();
-    for service in &project.services {
-        let container = dns_label(&service.key);
-        for mount in project.objects.values().flat_map(|made| mounts_of(&made.object, &container)) {
-            let path = mount["mountPath"].as_str().unwrap_or_default();
-            let claim = mounts::anonymous_claim(project, service, path);
-            if mount["name"] != claim || claims::exists(project, &claim) {
-                continue;
-            }
-            let has_left = |old: &&&str| {
-                is_claim_for(project, old, path)
-                    && written.iter().all(|other| mounts::anonymous_claim(project, other, path) != **old)
-            };
-            warnings.extend(unused.iter().filter(has_left).map(|old| {
-                service.message(format!(
-                    "the service starts with an empty PVC in {path}, while a service that has left the file has its \
-                     data for that path in the PVC {old}; if it was renamed, list `{old}:{path}` in its `volumes`, \
-                     and add `{old}: {{external: true}}` to the top-level `volumes`"
-                ))
-            }));
-        }
-    }
-    project.warnings.extend(warnings);
-}
-
-/// Whether a PVC is that of some service for this path: by a workload that mounts it, or else by its name.
-fn is_claim_for(project: &Project, claim: &str, path: &str) -> bool {
-    let mut mounts = project.live_workloads().flat_map(containers).flat_map(|it| list(&it["volumeMounts"]));
-    let Some((stem, hash)) = claim.rsplit_once('-') else { return false };
-    let is_generated = [4, 8].contains(&hash.len()) && hash.bytes().all(|byte| byte.is_ascii_hexdigit());
-    let service = stem.strip_prefix(&format!("{}-", dns_label(&project.model.name)));
-    let has_name = service.is_some_and(|service| service.ends_with(&format!("-{}", dns_label(path))));
-    is_generated && (has_name || mounts.any(|mount| mount["name"] == claim && mount["mountPath"] == path))
-}
-
-fn mounts_of<'a>(workload: &'a Value, container: &str) -> &'a [Value] {
-    let found = containers(workload).iter().find(|it| it["name"] == container);
-    found.map(|it| list(&it["volumeMounts"])).unwrap_or_default()
 }
 
 fn runs(deployment: &Value, container: &str, image: &str) -> bool {
@@ -161,9 +142,8 @@ pub(super) fn look_up<'a>(project: &mut Project<'a>, service: &YamlNode, image: 
         // It may not have been built yet.
         Some(Err(_)) if service.peek("build").is_some() && !options.builds => (),
         Some(Err(why)) => {
-            let advice = "If it declares a VOLUME, add that path to `volumes`, or its data will not persist. \
-                          If it declares a HEALTHCHECK, add that as `healthcheck`";
-            project.warn(service, format!("cannot inspect the image: {why}. {advice}"));
+            let advice = "its VOLUMEs and its HEALTHCHECK take effect with the first apply that can";
+            project.warn(service, format!("cannot inspect the image: {why}; {advice}"));
         }
         None => {
             project.steps.unknown_images.insert(image.to_owned());

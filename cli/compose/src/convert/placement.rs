@@ -2,17 +2,21 @@
 
 use std::collections::BTreeSet;
 
+use copepod_api::{
+    compose::SERVICE_LABEL,
+    json::{at, has},
+};
 use serde_json::{Value, json};
 
-use super::{Pod, Project, list, push};
+use super::{Pod, Project, list, push, replacement};
 use crate::{Checked, tree::YamlNode};
 
 const HOSTNAME: &str = "kubernetes.io/hostname";
 const ARCHITECTURE: &str = "kubernetes.io/arch";
 const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
 
-/// The label of pods that are connected by the claims that they share.
-pub(super) const VOLUMES_LABEL: &str = "compose.copepod.io/volumes";
+/// The label to which the pod affinity of templates from version 0.4.0 and earlier refers.
+const VOLUMES_LABEL: &str = "compose.copepod.io/volumes";
 
 pub(super) fn add(project: &mut Project, pod: &mut Pod) -> Checked {
     let service = pod.service;
@@ -84,15 +88,19 @@ fn go_architecture(name: &str) -> &str {
     }
 }
 
-/// A claim stays on the node of its first pod. If two pods took theirs to two nodes, a third that needs both could run
-/// nowhere.
-pub(super) fn keep_volumes_together(project: &Project, pods: &mut [Pod]) {
+/// Keeps new PVCs on the node of those that services mount with them, and returns these groups of PVCs.
+///
+/// A PVC stays on the node of its first pod. If two pods took theirs to two nodes, a third that needs both could run
+/// nowhere. Only a pod that will choose a node gets an affinity, so a new service restarts no other.
+pub(super) fn keep_volumes_together(project: &Project, pods: &mut [Pod]) -> Vec<BTreeSet<String>> {
+    for pod in pods.iter_mut().filter(|pod| !replacement::gets_new_pods(project, pod.service)) {
+        keep_live_affinity(project, pod);
+    }
+
     let mut groups: Vec<(BTreeSet<String>, Vec<&mut Pod>)> = Vec::new();
     for pod in pods {
-        let claims =
-            list(&pod.spec["volumes"]).iter().filter_map(|it| it["persistentVolumeClaim"]["claimName"].as_str());
         let is_own = |claim: &&str| project.objects.keys().any(|(_, name)| name == claim);
-        let own: BTreeSet<String> = claims.filter(is_own).map(str::to_owned).collect();
+        let own: BTreeSet<String> = claims_of(pod).filter(is_own).map(str::to_owned).collect();
         let mut group = (own.clone(), vec![pod]);
         for (claims, members) in groups.extract_if(.., |(claims, _)| !claims.is_disjoint(&own)) {
             group.0.extend(claims);
@@ -100,12 +108,40 @@ pub(super) fn keep_volumes_together(project: &Project, pods: &mut [Pod]) {
         }
         groups.push(group);
     }
-    for (claims, members) in groups.into_iter().filter(|(claims, members)| claims.len() > 1 && members.len() > 2) {
-        for pod in members {
-            pod.metadata["labels"][VOLUMES_LABEL] = json!(claims.first());
-            let term =
-                json!({"topologyKey": HOSTNAME, "labelSelector": {"matchLabels": {VOLUMES_LABEL: claims.first()}}});
-            pod.spec["affinity"]["podAffinity"][REQUIRED] = json!([term]);
+    groups.retain(|(claims, members)| claims.len() > 1 && members.len() > 2);
+
+    for (_, members) in &mut groups {
+        let names: BTreeSet<&str> = members.iter().map(|pod| pod.name.as_str()).collect();
+        let selector = json!({
+            "matchLabels": project.labels(),
+            "matchExpressions": [{"key": SERVICE_LABEL, "operator": "In", "values": names}],
+        });
+        for pod in members.iter_mut().filter(|pod| chooses_node(project, pod)) {
+            pod.spec["affinity"]["podAffinity"][REQUIRED] =
+                json!([{"topologyKey": HOSTNAME, "labelSelector": selector}]);
         }
     }
+    groups.into_iter().map(|(claims, _)| claims).collect()
+}
+
+/// Returns whether a service gets a new pod that none of its PVCs ties to a node.
+fn chooses_node(project: &Project, pod: &Pod) -> bool {
+    let is_bound = |name| project.live("PersistentVolumeClaim", name).is_some_and(|it| has(it, "spec.volumeName"));
+    replacement::gets_new_pods(project, pod.service) && !claims_of(pod).any(is_bound)
+}
+
+/// Copies the affinity of a running service, because removing it would restart the service.
+fn keep_live_affinity(project: &Project, pod: &mut Pod) {
+    let Some(live) = replacement::live_templates(project, pod.service).pop() else { return };
+
+    if let Some(terms) = at(live, "spec.affinity.podAffinity").get(REQUIRED) {
+        pod.spec["affinity"]["podAffinity"][REQUIRED] = terms.clone();
+    }
+    if let Some(group) = at(live, "metadata.labels").get(VOLUMES_LABEL) {
+        pod.metadata["labels"][VOLUMES_LABEL] = group.clone();
+    }
+}
+
+fn claims_of<'a>(pod: &'a Pod) -> impl Iterator<Item = &'a str> {
+    list(&pod.spec["volumes"]).iter().filter_map(|volume| volume["persistentVolumeClaim"]["claimName"].as_str())
 }

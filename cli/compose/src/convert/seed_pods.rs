@@ -3,6 +3,8 @@
 //! Each is like a service that uses the PVC: it has its image, its user and its nodes. It mounts all PVCs that have to
 //! be on the same node, because each stays where its first pod runs.
 
+use std::collections::BTreeSet;
+
 use copepod_api::{
     compose::{
         AWAIT_ATTACH_ANNOTATION, HOST_PATHS_SUFFIX, PROJECT_LABEL, USER_ANNOTATION_PREFIX,
@@ -12,7 +14,7 @@ use copepod_api::{
 };
 use serde_json::{Value, json};
 
-use super::{Project, dns_label, placement::VOLUMES_LABEL, push};
+use super::{Project, dns_label, push};
 use crate::ComposeSeed;
 
 /// How long the pod lives if nobody deletes it.
@@ -48,8 +50,8 @@ impl ClaimUser<'_> {
     }
 }
 
-/// Adds to each seed what depends on the services that use it.
-pub(super) fn complete(project: &mut Project) {
+/// Adds to each seed what depends on the services that use it. The PVCs of each group have to be on one node.
+pub(super) fn complete(project: &mut Project, claim_groups: &[BTreeSet<String>]) {
     let templates: Vec<&Value> = project.objects.values().map(|made| pod_template(&made.object)).collect();
 
     project.steps.seeds.retain_mut(|seed| {
@@ -60,12 +62,10 @@ pub(super) fn complete(project: &mut Project) {
             .min_by_key(|it| (it.mount["readOnly"] == true, it.mount["subPath"].is_string(), !it.has_user()));
         let Some(main) = main else { return false };
 
-        let group = &main.template["metadata"]["labels"][VOLUMES_LABEL];
+        let group = claim_groups.iter().find(|group| group.contains(&seed.claim));
+        let is_related = |claim: &str| claim == seed.claim || group.is_some_and(|group| group.contains(claim));
         let mut neighbours = templates.clone();
-        neighbours.retain(|other| {
-            claims_of(other).any(|claim| claim == seed.claim)
-                || group.is_string() && other["metadata"]["labels"][VOLUMES_LABEL] == *group
-        });
+        neighbours.retain(|other| claims_of(other).any(is_related));
 
         let tied = neighbours.iter().find(|template| !MachineTie::of(template).is_empty());
         let tied_project = tied.and_then(|template| template["metadata"]["labels"][PROJECT_LABEL].as_str());

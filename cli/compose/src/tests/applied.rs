@@ -282,31 +282,81 @@ fn a_running_service_gets_that_claim_when_its_pod_is_replaced_anyway() {
 }
 
 #[test]
-fn a_service_that_leaves_that_claim_is_told_how_to_keep_it() {
-    let first = db(&[], "1", "");
-    let claim = pod(&first)["volumes"][0]["name"].as_str().unwrap();
-    let next = |tag: &str, keys: &str, volumes: &str| {
-        let text = format!("services:\n  web: {{image: 'db:{tag}', {keys}}}\nvolumes: {{{volumes}}}");
-        converted_in(&applied(&first), &text)
+fn an_image_that_could_not_be_inspected_is_inspected_by_the_next_apply() {
+    let mark = |all: &Value| {
+        all["Deployment/web"]["spec"]["template"]["metadata"]["annotations"]["uninspected.compose.copepod.io/web"]
+            .clone()
     };
-    let mount = format!("{claim}:/data");
-    let definition = format!("{claim}: {{external: true}}");
-    for (tag, keys) in [
-        ("1", "scale: 2"),
-        ("1", "restart: 'no'"),
-        ("1", "deploy: {mode: global}"),
-        ("1", "volumes: ['named:/data']"),
-        ("1", "tmpfs: /data"),
-        ("3", ""),
+    // The registry is back, and has this image under the same name.
+    let recovered = |before: &Value, tag: &str| {
+        let text = json!(applied(before)).to_string().replace("db:down", &format!("db:{tag}"));
+        serde_json::from_str::<Vec<Value>>(&text).unwrap()
+    };
+
+    let failed = db(&[], "down", "");
+    assert_eq!(mark(&failed), "awaits-volumes");
+    assert_eq!(db(&applied(&failed), "down", "")["Deployment/web"], failed["Deployment/web"]);
+
+    let second = db(&recovered(&failed, "2"), "2", "");
+    assert!(is_claim(&second) && mark(&second).is_null() && second["warnings"] == json!([]), "{second}");
+
+    // Without a VOLUME, the pod has started, and stays.
+    let running = recovered(&failed, "3");
+    assert!(running.iter().any(|live| live["spec"] == db(&running, "3", "")["Deployment/web"]["spec"]));
+
+    // A service that ran before is not kept from starting.
+    let update = db(&applied(&db(&[], "3", "")), "down", "");
+    assert_eq!(mark(&update), "true");
+    let third = db(&recovered(&update, "2"), "2", "");
+    assert!(is_claim(&third) && third["warnings"].to_string().contains("are not copied"), "{third}");
+
+    assert_eq!(mark(&db(&[], "down", "scale: 2")), "true");
+    assert!(!db(&[], "down", "restart: 'no'").to_string().contains("uninspected"));
+}
+
+#[test]
+fn a_service_that_reads_the_volumes_of_others_restarts_none_of_them() {
+    let project = |more: &str| {
+        format!(
+            "services:\n  db: {{image: a, volumes: ['db:/db', './logs:/logs']}}\n  app: {{image: a, volumes: ['files:/f']}}\n\
+             {more}\nvolumes: {{db: , files: , new: }}\nnetworks: {{other: }}"
+        )
+    };
+    let bound = |all: &Value| {
+        let mut live = applied(all);
+        let claims = live.iter_mut().filter(|it| it["kind"] == "PersistentVolumeClaim");
+        claims.for_each(|claim| claim["spec"]["volumeName"] = json!("pv"));
+        live
+    };
+    let templates = |all: &Value| ["Deployment/db", "Deployment/app"].map(|key| all[key]["spec"]["template"].clone());
+    let has_affinity = |all: &Value, key: &str| all[key]["spec"]["template"]["spec"]["affinity"].is_object();
+
+    let first = converted(&project(""));
+    for backup in [
+        "volumes: ['db:/a:ro', 'files:/b:ro']",
+        "volumes: ['db:/a', 'files:/b', './logs:/c', 'new:/d'], depends_on: [db]",
+        "volumes_from: ['db:ro', 'app:ro'], networks: [other]",
+        "volumes: ['db:/a:ro', 'files:/b:ro'], x-copepod: {schedule: '@daily'}",
     ] {
-        let told = next(tag, keys, "named: {}")["warnings"].to_string();
-        assert!(told.contains(&mount) && told.contains(&definition), "{tag} {keys}: {told}");
+        let text = project(&format!("  backup: {{image: b, {backup}}}"));
+        let added = converted_in(&bound(&first), &text);
+        assert_eq!(templates(&added), templates(&first), "{backup}: {}", added["errors"]);
+
+        // A first apply keeps the PVCs together, and later ones change nothing, with or without the service.
+        let together = converted(&text);
+        assert!(has_affinity(&together, "Deployment/db") && has_affinity(&together, "Deployment/app"), "{backup}");
+        for next in [text, project("")] {
+            assert_eq!(templates(&converted_in(&bound(&together), &next)), templates(&together), "{backup}");
+        }
     }
-    for (tag, keys) in [("1", "scale: 2"), ("1", ""), ("3", "")] {
-        let cured = next(tag, &format!("volumes: ['{mount}'], {keys}"), &definition);
-        assert_eq!((&pod(&cured)["volumes"], &cured["warnings"]), (&pod(&first)["volumes"], &json!([])));
-    }
-    assert_eq!(next("2", "", "named: {}")["warnings"], json!([]));
+
+    let text =
+        project("  cache: {image: c, volumes: ['new:/n']}\n  backup: {image: b, volumes: ['db:/a:ro', 'new:/b:ro']}");
+    let added = converted_in(&bound(&first), &text);
+    assert_eq!(
+        ["db", "cache", "backup"].map(|it| has_affinity(&added, &format!("Deployment/{it}"))),
+        [false, true, false]
+    );
 }
 
 #[test]
@@ -341,20 +391,5 @@ fn a_schedule_makes_a_cron_job_that_follows_its_service() {
         ("x-copepod: {schedule: '@daily'}", "  b: {image: b, depends_on: [web]}", "no service can depend on it"),
     ] {
         assert!(web(keys, rest)["errors"][0].as_str().is_some_and(|told| told.contains(error)), "{keys}");
-    }
-}
-
-#[test]
-fn a_renamed_service_is_told_where_its_data_is() {
-    for keys in ["image: 'db:2'", "image: a, volumes: [/data]"] {
-        let before = converted(&format!("services: {{db: {{{keys}}}}}"));
-        let claim = named(&before, "PersistentVolumeClaim/")[0].clone();
-        let cure = format!("`{}:/data`", claim["metadata"]["name"].as_str().unwrap());
-        let warns = |live: &[Value], services: &str| {
-            converted_in(live, &format!("services: {{{services}}}"))["warnings"].to_string().contains(&cure)
-        };
-        let renamed = format!("pg: {{{keys}}}");
-        assert!(warns(&applied(&before), &renamed) && warns(std::slice::from_ref(&claim), &renamed), "{keys}");
-        assert!(!warns(&applied(&before), &format!("{renamed}, db: {{{keys}}}")), "{keys}");
     }
 }

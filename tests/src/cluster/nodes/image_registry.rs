@@ -1,6 +1,7 @@
 //! An image registry that is down for a while.
 
 mod pins;
+mod updates;
 
 use std::{
     fs,
@@ -82,6 +83,11 @@ impl Registry {
 
     /// Pushes an image that consists of one program.
     fn push(&self, program: &Path, tag: &str) {
+        self.push_with(program, tag, &[]);
+    }
+
+    /// `settings` are further flags of `umoci config`.
+    fn push_with(&self, program: &Path, tag: &str, settings: &[&str]) {
         let layout = self.directory.join("layout").display().to_string();
         let image = format!("{layout}:{tag}");
         if !Path::new(&layout).exists() {
@@ -90,10 +96,9 @@ impl Registry {
         run("umoci", &["new", "--image", &image]);
         run("umoci", &["insert", "--image", &image, &program.display().to_string(), "/hello"]);
         // Without this, two images of the same program would be identical.
-        run(
-            "umoci",
-            &["config", "--image", &image, "--config.entrypoint", "/hello", "--config.label", &format!("tag={tag}")],
-        );
+        let label = format!("tag={tag}");
+        let config = ["config", "--image", &image, "--config.entrypoint", "/hello", "--config.label", &label];
+        run("umoci", &[&config, settings].concat());
         let policy = self.directory.join("policy.json");
         fs::write(&policy, r#"{"default":[{"type":"insecureAcceptAnything"}]}"#).expect("written");
         let (policy, to) = (policy.display().to_string(), format!("docker://{}/hello:{tag}", self.address));
