@@ -1,6 +1,7 @@
 //! What clients and servers share of backups: the spec of a BackupSchedule, and which PVCs need a backup.
 
 mod access;
+mod coverage;
 mod listing;
 mod proposal;
 mod restores;
@@ -13,6 +14,7 @@ use serde_json::Value;
 
 pub use self::{
     access::{RepositoryAccess, S3_SCHEME, S3AddressingStyle, S3Settings, amazon_endpoint},
+    coverage::BackupCoverage,
     listing::{
         BackupFileEntry, BackupFileKind, BackupFileList, ClaimBackup, VolumeBackupList, VolumeBackupQuery,
         VolumeBackupRoute, VolumeRestoreParameters,
