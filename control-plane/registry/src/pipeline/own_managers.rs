@@ -9,6 +9,7 @@ use copepod_api::{
     Timestamp,
     apply::{self, ApplyError, Conflict, FieldManager},
     request::managers::{CLI_MANAGER, ROLLBACK_MANAGER},
+    resource::PERSISTENT_VOLUME_CLAIMS,
 };
 use serde_json::{Value, json};
 
@@ -17,6 +18,9 @@ use crate::{
     KindEntry,
     json::{self, list_at, set_field, text_at},
 };
+
+/// The fields that chose a PVC's volume and its first data. They can never change.
+const CLAIM_ORIGIN_FIELDS: [&str; 5] = ["dataSource", "dataSourceRef", "selector", "storageClassName", "volumeName"];
 
 /// Returns the merged object, and the paths of the edited fields that the manifest overwrites.
 pub fn apply(
@@ -30,6 +34,9 @@ pub fn apply(
     let adopted = with_replaced_managers_as_applied(live, manager);
     let base = adopted.as_ref().unwrap_or(live);
     let (mut merged, conflicts) = merge(entry, base, stated, manager, now)?;
+    if entry.kind.resource() == PERSISTENT_VOLUME_CLAIMS {
+        keep_origin(live, &mut merged);
+    }
 
     let entries = list_at(live, "metadata.managedFields");
     if !force && !entries.iter().any(is_own_apply) {
@@ -96,6 +103,16 @@ fn merge(
         Err(ApplyError::Invalid(_)) => (),
     }
     Ok((forced, conflicts))
+}
+
+/// Keeps the origin of a PVC if the manifest omits it, for example because the PVC was recreated from a snapshot.
+fn keep_origin(live: &Value, merged: &mut Value) {
+    let Some(spec) = json::find_mut(merged, "spec") else { return };
+    for field in CLAIM_ORIGIN_FIELDS {
+        if spec.get(field).is_none() {
+            json::copy_field(spec, field, &live["spec"]);
+        }
+    }
 }
 
 fn is_own_apply(entry: &Value) -> bool {
@@ -225,6 +242,38 @@ mod tests {
         let refusal = fixture::refusal(apply("2Gi"));
         assert!(refusal.contains("volumeClaimTemplates") && !refusal.contains("fieldRef"), "{refusal}");
         assert_eq!(apply("1Gi").unwrap()["spec"], created["spec"]);
+    }
+
+    #[test]
+    fn a_manifest_that_omits_the_origin_of_a_claim_keeps_it() {
+        let claim = |more: Value| {
+            let mut spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
+            spec.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+            json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "data"}, "spec": spec})
+        };
+        let apply = |manifest: Value| {
+            let patch = Patch::Apply(manifest);
+            let mut request = fixture::request("persistentvolumeclaims/data", RequestAction::Patch { patch });
+            request.options.field_manager = CLI_MANAGER.to_owned();
+            request
+        };
+        let snapshot = json!({"apiGroup": "snapshot.storage.k8s.io", "kind": "VolumeSnapshot", "name": "before"});
+        let recreated = claim(json!({"dataSource": snapshot, "storageClassName": "fast", "volumeName": "pv"}));
+
+        let mut by_kubectl =
+            fixture::request("persistentvolumeclaims", RequestAction::Create { object: recreated.clone() });
+        by_kubectl.options.field_manager = "kubectl-client-side-apply".to_owned();
+
+        for creation in [by_kubectl, apply(recreated)] {
+            let mut cluster = Fixture::new();
+            let created = fixture::body(&cluster.one(creation).unwrap());
+
+            let applied = fixture::body(&cluster.one(apply(claim(json!({})))).unwrap());
+            assert_eq!(applied["spec"], created["spec"]);
+
+            let changed = cluster.one(apply(claim(json!({"storageClassName": "slow"}))));
+            assert!(fixture::refusal(changed.map(|reply| fixture::body(&reply))).contains("immutable"));
+        }
     }
 
     #[test]
