@@ -1,6 +1,6 @@
 //! What nodes have said about their copies, and what uses each copy.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use copepod_api::{
     ClusterLevel, CollectMap, TypedObject,
@@ -138,7 +138,8 @@ impl<'a> VolumeCopies<'a> {
 pub struct CopyUsers {
     /// By their handles.
     pub volumes: BTreeMap<String, TypedObject<PersistentVolume>>,
-    snapshots: BTreeSet<String>,
+    /// The PVC of each snapshot, by its handle.
+    snapshots: BTreeMap<String, Option<String>>,
 }
 
 impl CopyUsers {
@@ -146,8 +147,10 @@ impl CopyUsers {
         let volumes = view.list::<PersistentVolume>(None);
         let volumes = volumes.filter_map(|volume| Some((VolumeRecord::of(&volume)?.handle.to_owned(), volume.clone())));
         let contents = view.objects(&SNAPSHOT_CONTENTS, None);
-        let snapshots = contents.filter_map(|content| Some(snapshots::place(content)?.1.to_owned()));
-        CopyUsers { volumes: volumes.collect_map(), snapshots: snapshots.collect() }
+        let snapshots = contents.filter_map(|content| {
+            Some((snapshots::place(content)?.1.to_owned(), snapshots::claim_label(view, content)))
+        });
+        CopyUsers { volumes: volumes.collect_map(), snapshots: snapshots.collect_map() }
     }
 
     pub fn state_of(&self, copy: &StoredCopy) -> CopyState {
@@ -158,7 +161,7 @@ impl CopyUsers {
             _ if volume.and_then(|it| VolumeRecord::of(it)).is_some_and(|record| record.names(copy)) => {
                 CopyState::InUse
             }
-            CopyRole::Live if self.snapshots.contains(&copy.handle) => CopyState::Snapshot,
+            CopyRole::Live if self.snapshots.contains_key(&copy.handle) => CopyState::Snapshot,
             CopyRole::Live if is_left_by_move => CopyState::Moved,
             CopyRole::Arriving if volume.is_some() && copy.marker.successor.is_none() => CopyState::Arriving,
             CopyRole::Standby if volume.is_some_and(|volume| !has_passed_over(volume, copy)) => CopyState::Standby,
@@ -172,11 +175,12 @@ impl CopyUsers {
     pub fn describe(&self, copy: &StoredCopy) -> ListedCopy {
         let of_volume = self.volumes.get(&copy.handle).and_then(|it| persistent_volumes::claim_of_volume(it));
         let of_volume = of_volume.map(|claim| format!("{}/{}", claim.namespace(), claim.name()));
+        let of_snapshot = self.snapshots.get(&copy.handle).cloned().flatten();
         ListedCopy {
             id: copy.id.clone(),
             node: copy.node.clone(),
             handle: copy.handle.clone(),
-            claim: of_volume.or_else(|| Some(copy.marker.claim.as_ref()?.label())),
+            claim: of_volume.or(of_snapshot).or_else(|| Some(copy.marker.claim.as_ref()?.label())),
             generation: copy.marker.generation.unwrap_or(0),
             state: self.state_of(copy),
             since: copy.since,

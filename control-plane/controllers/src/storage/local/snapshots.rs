@@ -87,6 +87,13 @@ pub fn place(content: &Object) -> Option<(&str, &str)> {
         .filter(|(_, handle)| handle.starts_with("snapshot-"))
 }
 
+/// Returns the PVC that a content is a snapshot of, as `NAMESPACE/NAME`, while its VolumeSnapshot exists.
+pub fn claim_label(view: &View, content: &Object) -> Option<String> {
+    let snapshot = view.object(&snapshot_key(content)).filter(|snapshot| is_bound(snapshot, content))?;
+    let claim = source_claim(snapshot);
+    (!claim.is_empty()).then(|| format!("{}/{claim}", snapshot.key.namespace()))
+}
+
 /// Whether the snapshot of a content is there, and stays.
 pub(super) fn has_snapshot(view: &View, content: &Object) -> bool {
     view.object(&snapshot_key(content)).is_some_and(|it| is_bound(it, content) && !it.meta.is_terminating())
