@@ -33,9 +33,9 @@ impl OrderConnection {
         let incoming = incoming.filter_map(|message| match message {
             Ok(Message::Binary(data)) => ready(Some(Ok(data))),
             Ok(_) => ready(None),
-            Err(error) => ready(Some(Err(io::Error::other(error)))),
+            Err(error) => ready(Some(Err(client_lost(error)))),
         });
-        let outgoing = outgoing.sink_map_err(io::Error::other).with(|data| ready(Ok(Message::Binary(data))));
+        let outgoing = outgoing.sink_map_err(client_lost).with(|data| ready(Ok(Message::Binary(data))));
         OrderConnection { incoming: incoming.boxed(), outgoing: Box::pin(outgoing) }
     }
 
@@ -58,6 +58,12 @@ pub(super) fn link_failure(error: io::Error) -> OrderFailure {
         }
         _ => OrderFailure::Refused(error.to_string()),
     }
+}
+
+/// A client that cannot read its backup drops the connection, and the TLS library's words for that mislead.
+fn client_lost(error: axum::Error) -> io::Error {
+    tracing::debug!(%error, "the connection of a restore's client has ended");
+    io::Error::other("the client stopped sending the backup")
 }
 
 fn tunnel_failure(status: Status) -> OrderFailure {
