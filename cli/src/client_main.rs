@@ -30,7 +30,7 @@ const IN_A_VM: &str =
 /// Commands that this program lacks, whole or in part, and the way to run them.
 const NEED_LINUX: [(&str, &str); 15] = [
     ("agent", SET_UP),
-    ("backup", "use `copepod backup schedule`, or run it on a server over SSH"),
+    ("backup", "use `copepod backup schedule` and `copepod backup run`, or run it on a server over SSH"),
     ("bench", IN_A_VM),
     ("check", ON_THE_MACHINE),
     ("config check", ON_THE_MACHINE),
@@ -86,7 +86,7 @@ Other flags are passed to `copepod install` on the remote machine.")]
     /// Manage the cluster's servers
     #[command(subcommand, after_help = "Examples:\n  copepod server list")]
     Server(servers::MemberCommand),
-    /// Schedule and list backups of the cluster state and volume data
+    /// Schedule, run and list backups of the cluster state and volume data
     #[command(
         subcommand,
         after_help = "Examples:\n  copepod backup schedule nightly s3://backups/prod --password-file password"
@@ -212,8 +212,16 @@ mod tests {
             let said = refused(&format!("copepod {line}")).unwrap_or_default();
             assert!(said.contains("needs Linux") && !said.contains('\n'), "{line}: {said}");
         }
-        for line in ["-n up get pods", "server -s s1 list", "server --help", "install both -h", "backup", "fly", "help"]
-        {
+        for line in [
+            "-n up get pods",
+            "server -s s1 list",
+            "server --help",
+            "install both -h",
+            "backup",
+            "backup run nightly",
+            "fly",
+            "help",
+        ] {
             assert_eq!(refused(&format!("copepod {line}")), None, "{line}");
         }
     }

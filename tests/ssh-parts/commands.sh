@@ -164,6 +164,8 @@ has_said "2 of 2 volumes"
 runs restore saved/ --volumes metadata.name=notes-data -n default --to-namespace team --node m2
 runs backup schedule yearly "$work/scheduled/" --cron '0 3 1 1 *' --password-file old-password
 wait_until "the first scheduled backup is complete" prints 'reason: Completed' copepod get backupschedule/yearly -o yaml
+runs backup run yearly
+has_said "CA key"
 runs backup list
 has_said notes-data
 runs backup change-password "$work/scheduled/" --password-file old-password --new-password-file new-password --yes

@@ -15,7 +15,7 @@ use std::{
 use clap::{Args, Subcommand};
 use copepod_api::{
     Timestamp,
-    backups::{BackupScheduleOptions, RESTORES_NAMESPACE},
+    backups::{BackupCoverage, BackupScheduleOptions, RESTORES_NAMESPACE},
     compose,
 };
 use copepod_archive::{CopyDisk, machine_disk};
@@ -35,6 +35,7 @@ use self::{cluster::RemoteCluster, location::is_repository};
 use super::{local_room::BoundedWriter, restore};
 
 const EXAMPLES: &str = "Examples:
+  copepod backup run nightly
   copepod backup cluster.backup
   copepod backup cluster.backup --password-file password
   copepod backup s3://backups/prod --password-file password --volumes all --keep 14
@@ -110,16 +111,15 @@ pub async fn run(mut backup: Backup, global: &Global) -> CliResult {
         Some(BackupCommand::Schedule(command)) => backups::run(command, global).await,
         None => {
             let selector = selector(backup.volumes.as_deref(), global.namespace.as_deref())?;
+            if let Some(file) = backup.file.as_deref().filter(|path| !is_repository(path)) {
+                backups::confirm_file_name(file, backup.options.yes)?;
+            }
+
             let client = connect(global).await?;
             let hook_timeout = backup.options.hook_timeout;
             if hook_timeout.is_some() {
                 let level = cluster_level(&client).await?;
                 level.require(BackupScheduleOptions::LEVEL, "--hook-timeout").map_err(CliError::new)?;
-            }
-            if selector.is_some() {
-                let of_compose = ListParams::default().labels(compose::SERVICE_LABEL);
-                let pods = client.api::<Pod>(global.namespace.as_deref()).list(of_compose).await.unwrap_or_default();
-                compose::left_out_of_backups(pods.into_iter()).iter().for_each(|line| eprintln!("warning: {line}"));
             }
             let scope = BackupScope { volumes: selector, has_images: !backup.options.no_images, hook_timeout };
             blocking(move |runtime| back_up(&RemoteCluster::new(&client, runtime), &backup, &scope)).await
@@ -156,6 +156,7 @@ fn back_up(cluster: &RemoteCluster, backup: &Backup, scope: &BackupScope) -> Cli
         let (summary, _) =
             to_file(path, &CopyDisk::dedicated(path), password.as_deref(), |out| cluster.copy_state(out), |_| true)?;
         eprintln!("{}: {}, all well", path.display(), describe(&summary));
+        print_coverage(cluster, scope, &BackupReport::default(), password.is_some());
         warn_of_site(cluster, backup, path);
         return Ok(());
     }
@@ -165,8 +166,10 @@ fn back_up(cluster: &RemoteCluster, backup: &Backup, scope: &BackupScope) -> Cli
     if written != *path {
         eprintln!("{} is unchanged, because this backup is incomplete", path.display());
     }
+    let concluded = conclude(&written.display().to_string(), &report);
+    print_coverage(cluster, scope, &report, password.is_some());
     warn_of_site(cluster, backup, path);
-    conclude(&written.display().to_string(), &report)
+    concluded
 }
 
 /// The file gets its name only once it is durable, and replaces an earlier one only if it `is_good`. Returns that name.
@@ -205,9 +208,7 @@ fn to_repository(cluster: &RemoteCluster, backup: &Backup, path: &Path, scope: &
         location::open_or_create(&backup.repository, path, cluster.runtime.clone())?.with_lineage(lineage(cluster)?);
     let (id, report) = repository.save(cluster, scope, "", backup.full).map_err(|error| not_written(path, &error))?;
     let concluded = conclude(&format!("{} backup {id}", path.display()), &report);
-    if backup.volumes.is_none() {
-        eprintln!("note: this backup has no volume data; add --volumes all to save it");
-    }
+    print_coverage(cluster, scope, &report, repository.is_encrypted());
     warn_of_site(cluster, backup, path);
 
     let pruned = prune(&repository, backup, path, &id);
@@ -239,6 +240,15 @@ fn prune(repository: &BackupRepository, backup: &Backup, path: &Path, id: &str) 
     Ok(())
 }
 
+/// Prints what the backup has left out, and whether its CA key is encrypted.
+fn print_coverage(cluster: &RemoteCluster, scope: &BackupScope, report: &BackupReport, encrypted: bool) {
+    let of_compose = ListParams::default().labels(compose::SERVICE_LABEL);
+    let pods = cluster.wait(cluster.client.api::<Pod>(None).list(of_compose));
+
+    let coverage = BackupCoverage { left_out: copepod_backup::left_out(cluster, scope, report, pods), encrypted };
+    coverage.lines().iter().for_each(|line| eprintln!("{line}"));
+}
+
 /// Warns if the backup would be lost together with a machine of the cluster.
 fn warn_of_site(cluster: &RemoteCluster, backup: &Backup, path: &Path) {
     let place = path.to_string_lossy();
@@ -257,7 +267,6 @@ fn not_written(path: &Path, error: &io::Error) -> CliError {
 
 /// A backup that lacks something is kept, and the command fails all the same, so that scripts notice.
 fn conclude(name: &str, report: &BackupReport) -> CliResult {
-    report.pending.iter().for_each(|claim| eprintln!("{claim}: has no volume yet"));
     for image in report.images.iter().filter(|image| image.failure.is_none()) {
         eprintln!("{}: {}", image.label(), copepod_backup::size_for_people(image.n_bytes()));
     }

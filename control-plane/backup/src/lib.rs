@@ -11,6 +11,7 @@ mod claims;
 mod destination;
 mod encrypted_file;
 mod images;
+mod left_out;
 mod needs;
 mod objects;
 mod password;
@@ -26,6 +27,7 @@ pub use claims::SavedVolume;
 pub use destination::BackupDestination;
 pub use encrypted_file::{ENCRYPTED_BEGINNING, decrypt_backup_file, write_backup_file};
 pub use images::{SavedImage, check_image, images_in_use};
+pub use left_out::left_out;
 pub use needs::unmet_needs;
 pub use objects::ObjectSource;
 pub use repository::{

@@ -51,7 +51,8 @@ fn schema() -> Value {
                     "keepWeekly": count("For how many weeks the newest backup of each is kept too."),
                     "images": {"type": "boolean", "description": "Whether the pushed images that are in use are saved."},
                     "hookTimeoutSeconds": count("How long the hooks of one namespace may take in one backup. Without it, there is no limit."),
-                    "suspend": {"type": "boolean", "description": "Stops backups. This is the only field that you can edit directly."},
+                    "suspend": {"type": "boolean", "description": "Stops backups. You can edit this field directly."},
+                    "runRequested": text("Changing this value starts a backup. `copepod backup run` sets it to the current time."),
                     "sealed": text("The password and the S3 credentials, encrypted and bound to the other fields."),
                 },
             },
@@ -64,6 +65,13 @@ fn schema() -> Value {
                     "lastSuccessfulTime": time("When the last complete backup started."),
                     "lastDataTime": time("When the last backup captured its last volume."),
                     "lastBackup": text("The id of the last backup that was written, complete or not."),
+                    "coverage": {
+                        "type": "object", "description": "What the backup of the last run does not protect. Absent if that run wrote none.",
+                        "properties": {
+                            "leftOut": {"type": "array", "items": {"type": "string"}, "description": "The data that it does not contain."},
+                            "encrypted": {"type": "boolean", "description": "Whether it is encrypted. Every backup contains the CA key."},
+                        },
+                    },
                     "repository": text("The destination, once a backup was written to it. If its repository vanishes, backups fail."),
                     "saving": text("What a running backup is busy with, from its tenth second on."),
                     "retryTime": time("When a backup that failed for a transient reason is retried."),

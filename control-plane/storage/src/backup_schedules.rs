@@ -138,6 +138,7 @@ async fn back_up(backups: &Arc<ClusterBackups>, schedule: &Object, elected: Inst
     };
 
     let captured = taken.iter().flat_map(|taken| &taken.volumes).filter_map(|volume| volume.taken).max();
+    let coverage = taken.as_ref().ok().map(|taken| json!(taken.coverage));
     let (mut status, reason, mut message, may_pass) = match taken {
         Ok(TakenBackup { id, summary, problems, .. }) if problems.is_empty() => {
             let status = json!({"lastBackup": id, "repository": destination, "lastSuccessfulTime": began});
@@ -150,6 +151,9 @@ async fn back_up(backups: &Arc<ClusterBackups>, schedule: &Object, elected: Inst
         }
         Err(error) => (json!({}), FAILED, format!("no backup was written: {error}"), is_transient(&error)),
     };
+    if let Some(coverage) = coverage {
+        set_field(&mut status, ["coverage"], coverage);
+    }
     if let Some(captured) = captured {
         set_field(&mut status, ["lastDataTime"], json!(time::rfc3339(captured)));
     }

@@ -4,6 +4,7 @@ mod confirmation;
 mod contents;
 mod options;
 mod repository;
+mod run;
 mod schedule;
 mod schedule_spec;
 
@@ -11,7 +12,7 @@ use clap::Subcommand;
 use copepod_api::{Status, backups::ClaimSelector};
 
 pub use self::{
-    confirmation::{confirm_deletion, confirm_on_terminal},
+    confirmation::{confirm_deletion, confirm_file_name, confirm_on_terminal},
     contents::{ScheduledBackupsArgs, list_scheduled},
     options::{BackupOptionArgs, cluster_level},
     repository::RepositoryArgs,
@@ -32,6 +33,16 @@ pub enum ScheduleCommand {
         after_help = "Examples:\n  copepod backup schedule nightly s3://backups/prod --password-file password --cron '0 3 * * *'\n  copepod backup schedule nightly --keep-weekly 52"
     )]
     Schedule(Box<schedule::ScheduleArgs>),
+    /// Run a backup schedule now, and wait for its backup
+    ///
+    /// The cluster takes the backup with the schedule's settings, including its retention. The command fails unless the
+    /// backup is complete. If you interrupt the command, the backup continues.
+    #[command(after_help = "Examples:\n  copepod backup run nightly")]
+    Run {
+        /// Name of the backup schedule
+        #[arg(value_name = "SCHEDULE")]
+        name: String,
+    },
     /// Resume a suspended backup schedule
     ///
     /// Restoring a cluster suspends all of its schedules.
@@ -50,6 +61,7 @@ pub enum ScheduleCommand {
 pub async fn run(command: ScheduleCommand, global: &Global) -> CliResult {
     match command {
         ScheduleCommand::Schedule(wanted) => schedule::run(*wanted, global).await,
+        ScheduleCommand::Run { name } => run::run(&name, global).await,
         ScheduleCommand::Resume { name } => schedule::resume(&name, global).await,
         ScheduleCommand::Files(args) => contents::list_files(args, global).await,
     }

@@ -168,6 +168,10 @@ impl RepositoryKeys {
 }
 
 impl BackupRepository {
+    pub fn is_encrypted(&self) -> bool {
+        !self.keys.secrets.is_empty()
+    }
+
     /// Makes this the repository's password. Version 0.3.0 cannot read the repository afterwards.
     pub fn change_password(&self, password: &str) -> io::Result<BackupRepository> {
         if self.keys.secrets.is_empty() {

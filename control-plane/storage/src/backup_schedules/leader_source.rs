@@ -11,7 +11,7 @@ use std::{
 
 use copepod_api::{
     Key, Resource, Status, Timestamp,
-    backups::{BackupScheduleSpec, RepositoryAccess},
+    backups::{BackupCoverage, BackupScheduleSpec, RepositoryAccess},
     compose,
     pushed_images::PUSHED_IMAGES,
     resource::PODS,
@@ -53,6 +53,7 @@ pub(super) struct TakenBackup {
     pub id: String,
     pub summary: String,
     pub problems: Vec<String>,
+    pub coverage: BackupCoverage,
     pub volumes: Vec<SavedVolume>,
     /// Something was not saved because its node was unreachable.
     pub has_met_outage: bool,
@@ -110,14 +111,20 @@ impl LeaderSource {
             Some(Err(error)) => problems.push(format!("old backups could not be deleted: {error}")),
             None => (),
         }
-        summary.extend(report.pending.iter().map(|claim| format!("{claim} has no volume yet")));
-        let view = self.backups.store.view();
-        let pods = view
-            .objects(&PODS, None)
-            .filter(|pod| scope.volumes.is_some() && pod.meta.labels.contains_key(compose::SERVICE_LABEL));
-        summary.extend(compose::left_out_of_backups(pods.filter_map(|pod| serde_json::from_slice(&pod.bytes()).ok())));
-        let has_met_outage = self.has_met_outage.load(Ordering::Relaxed);
-        Ok(TakenBackup { id, summary: abridged(&summary), problems, volumes: report.volumes, has_met_outage })
+
+        let cluster = ViewObjects(self.backups.store.view());
+        let pods = cluster.0.objects(&PODS, None).filter(|pod| pod.meta.labels.contains_key(compose::SERVICE_LABEL));
+        let pods = pods.map(|pod| pod.to_value()).collect();
+        let left_out = copepod_backup::left_out(&cluster, &scope, &report, Ok(pods));
+
+        Ok(TakenBackup {
+            id,
+            summary: abridged(&summary),
+            problems,
+            coverage: BackupCoverage { left_out, encrypted: repository.is_encrypted() },
+            volumes: report.volumes,
+            has_met_outage: self.has_met_outage.load(Ordering::Relaxed),
+        })
     }
 
     /// A repository that was there is never created again: its share may not be mounted, and the new one would be on

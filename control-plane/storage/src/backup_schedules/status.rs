@@ -122,6 +122,10 @@ pub(super) async fn report(
     };
     set_field(&mut status, ["active"], json!(false));
     set_field(&mut status, ["saving"], Value::Null);
+    if status["coverage"].is_null() {
+        // The null removes the coverage of the previous run.
+        set_field(&mut status, ["coverage"], Value::Null);
+    }
     set_field(&mut status, ["conditions"], json!(conditions));
     update(backups, schedule, status).await?;
     let subject =

@@ -23,7 +23,8 @@ pub(super) fn spec_of(schedule: &Value) -> Result<BackupScheduleSpec, String> {
     serde_json::from_value(schedule["spec"].clone()).map_err(|error| format!("its spec is invalid: {error}"))
 }
 
-/// A new or changed schedule is due at once, so that a wrong password shows now and not at night.
+/// A new or changed schedule is due at once, so that a wrong password shows now and not at night. `copepod backup run`
+/// relies on this too: it changes only `spec.runRequested`.
 pub(super) fn next_step(schedule: &Value, now: Timestamp) -> Step {
     let status = &schedule["status"];
     let reason = &status["conditions"][0]["reason"];

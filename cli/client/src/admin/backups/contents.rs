@@ -119,8 +119,12 @@ fn backup_row(copy: &ClaimBackup, shows_namespace: bool) -> [String; 7] {
         state.push_str(", of a deleted namespace");
     }
 
+    let schedule = match copy.taken_by.as_deref().unwrap_or(&copy.schedule) {
+        "" => "-",
+        name => name,
+    };
     let size = size_for_people(copy.n_bytes);
-    [claim, copy.id.clone(), copy.schedule.clone(), rfc3339(copy.taken), copy.n_files.to_string(), size, state]
+    [claim, copy.id.clone(), schedule.to_owned(), rfc3339(copy.taken), copy.n_files.to_string(), size, state]
 }
 
 fn file_row(file: &BackupFileEntry) -> [String; 5] {

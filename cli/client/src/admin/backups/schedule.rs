@@ -2,7 +2,7 @@
 
 use clap::Args;
 use copepod_api::backups::{
-    BackupScheduleOptions, BackupScheduleSpec, CheckedSchedule, INVALID_SEAL_REASON, RepositoryAccess,
+    BackupCoverage, BackupScheduleOptions, BackupScheduleSpec, CheckedSchedule, INVALID_SEAL_REASON, RepositoryAccess,
     RepositoryAccessChanges, S3_SCHEME, SCHEDULE_CHECK_PATH, ScheduleProposal,
 };
 use kube_core::params::{Patch, PatchParams};
@@ -97,6 +97,10 @@ pub async fn run(wanted: ScheduleArgs, global: &Global) -> CliResult {
         );
     }
     print_summary(&proposal, stored.is_some());
+    if stored.is_none() {
+        let coverage = BackupCoverage { encrypted: proposal.access.password.is_some(), ..BackupCoverage::default() };
+        coverage.lines().iter().for_each(|line| eprintln!("{line}"));
+    }
     Ok(())
 }
 
@@ -146,11 +150,11 @@ impl ProposalAnswer {
     }
 }
 
-fn schedules(client: &Client) -> Api<'_> {
+pub(super) fn schedules(client: &Client) -> Api<'_> {
     client.custom_api(["copepod.io", "v1", "BackupSchedule", "backupschedules"], None)
 }
 
-async fn stored_schedule(client: &Client, name: &str) -> CliResult<Option<Value>> {
+pub(super) async fn stored_schedule(client: &Client, name: &str) -> CliResult<Option<Value>> {
     match schedules(client).get(name).await? {
         Err(status) if status.code() == 404 => Ok(None),
         Err(status) if status.code() == 403 => Err(super::for_administrators(status)),
