@@ -5,6 +5,7 @@ mod choice;
 mod data;
 mod deleted;
 mod direct;
+mod directory;
 mod images;
 mod lost_nodes;
 mod outcomes;
@@ -20,36 +21,24 @@ mod writers;
 
 use std::{
     cell::{OnceCell, RefCell},
-    fs, io,
-    os::unix::fs::DirBuilderExt,
-    path::{Path, PathBuf},
+    path::PathBuf,
 };
 
 use clap::{ArgGroup, ArgMatches, Args};
 use copepod_api::backups::{ClaimSelector, REHEARSAL_ANNOTATION, RESTORES_NAMESPACE};
 use copepod_archive::RestoreOptions;
-use copepod_backup::{BackupReader, SavedVolume};
 use copepod_client::{
     admin::backups::selector,
     client::{Global, connect},
-    error::{CliError, CliResult},
+    error::{CliError, CliResult, ErrorContext},
     volume_operations,
 };
 use copepod_control_plane::RestorePurpose;
 use k8s_openapi::api::core::v1::Namespace;
-use tokio::runtime::Handle;
 
 pub use self::{choice::BackupChoice, verification::verify};
-use self::{
-    choice::RestoreScope,
-    data::DataRestore,
-    outcomes::{VolumeOutcome, each_volume},
-    volumes::VolumeRestore,
-};
-use super::{
-    backup::{blocking, cluster::RemoteCluster},
-    local_room,
-};
+use self::{data::DataRestore, directory::DirectoryRestore, volumes::VolumeRestore};
+use super::backup::{blocking, cluster::RemoteCluster};
 use crate::{install::RecoveryInstall, settings::ServerIdentityArgs};
 
 const EXAMPLES: &str = "Examples:
@@ -59,10 +48,12 @@ const EXAMPLES: &str = "Examples:
   copepod restore s3://backups/prod --password-file password --rehearsal
   copepod restore s3://backups/prod --password-file password --volumes all
   copepod restore s3://backups/prod --password-file password --lost-node n2
+  copepod restore s3://backups/prod --password-file password -n shop --to-directory restored
   copepod restore s3://backups/prod --password-file password --volumes metadata.name=data -n shop --to-claim data-copy";
 
 #[derive(Args)]
 #[command(after_help = EXAMPLES, group = ArgGroup::new("data").args(["volumes", "lost_node"]))]
+#[command(group = ArgGroup::new("overwritable").args(["volumes", "lost_node", "to_directory"]).multiple(true))]
 pub struct Restore {
     /// Read the backup and report what would be restored and what is missing, without changing anything
     #[arg(long)]
@@ -89,7 +80,7 @@ pub struct Restore {
     #[arg(long)]
     yes: bool,
     /// Overwrite volumes that are not empty. The previous files of a local volume are kept for up to a day
-    #[arg(long, requires = "data")]
+    #[arg(long, requires = "overwritable")]
     overwrite: bool,
     /// Verify the backup, then permanently delete the volume's existing files before restoring it. Use this if the disk
     /// is too small for both copies
@@ -109,8 +100,9 @@ pub struct Restore {
     /// Restore into a PVC with this name. The selector must match exactly one PVC
     #[arg(long, requires = "volumes", value_name = "NAME")]
     to_claim: Option<String>,
-    /// Extract the files to DIRECTORY/NAMESPACE/CLAIM on this machine, without connecting to a cluster
-    #[arg(long, requires = "volumes", value_name = "DIRECTORY", conflicts_with_all = ["check", "in_use", "node", "to_namespace", "to_claim"])]
+    /// Write the objects of the selected namespaces, including Secrets, to DIRECTORY/.objects/NAMESPACE.yaml, without
+    /// connecting to a cluster. With --volumes, also extract the files to DIRECTORY/NAMESPACE/CLAIM
+    #[arg(long, value_name = "DIRECTORY", conflicts_with_all = ["check", "install", "in_use", "node", "to_namespace", "to_claim"])]
     to_directory: Option<PathBuf>,
     #[command(flatten)]
     pub itself: ServerIdentityArgs,
@@ -123,6 +115,9 @@ pub async fn run(mut restore: Restore, global: &Global, matches: &ArgMatches) ->
 
     if !restore.lost_node.is_empty() && global.namespace.is_some() {
         return Err(CliError::new("--lost-node restores the volumes of all namespaces").hint("omit --namespace"));
+    }
+    if let Some(directory) = restore.to_directory.take() {
+        return restore_to_directory(restore, directory, global.namespace.as_deref()).await;
     }
     let wanted = if restore.lost_node.is_empty() { restore.volumes.as_deref() } else { Some("all") };
     if wanted == Some("none") {
@@ -142,14 +137,10 @@ pub async fn run(mut restore: Restore, global: &Global, matches: &ArgMatches) ->
         node,
         to_namespace,
         to_claim,
-        to_directory,
         backup,
         ..
     } = restore;
     let options = RestoreOptions { overwrite, in_use, check, discards: discard_old_files, ..RestoreOptions::default() };
-    if let Some(directory) = to_directory {
-        return blocking(move |runtime| extract_all(&backup, &selector, &directory, &options, yes, runtime)).await;
-    }
 
     let client = connect(global).await?;
     let namespace = client.api::<Namespace>(None).get(RESTORES_NAMESPACE).await?.map_err(|refusal| {
@@ -190,6 +181,19 @@ pub async fn run(mut restore: Restore, global: &Global, matches: &ArgMatches) ->
     .await
 }
 
+async fn restore_to_directory(restore: Restore, directory: PathBuf, namespace: Option<&str>) -> CliResult {
+    let Restore { volumes, overwrite, yes, backup, .. } = restore;
+    let volumes = selector(volumes.as_deref(), namespace)?;
+    let has_volumes = volumes.is_some();
+    let selector = match volumes {
+        Some(selector) => selector,
+        None => ClaimSelector::parse("all", namespace).context("--namespace")?,
+    };
+
+    let restore = DirectoryRestore { choice: backup, directory, selector, has_volumes, overwrite, is_confirmed: yes };
+    blocking(move |runtime| restore.run(runtime)).await
+}
+
 async fn restore_state(restore: Restore, matches: &ArgMatches) -> CliResult {
     let Restore { check, rehearsal, install, itself, backup, .. } = restore;
     let purpose = if rehearsal { RestorePurpose::Rehearsal } else { RestorePurpose::Recovery };
@@ -203,51 +207,4 @@ async fn restore_state(restore: Restore, matches: &ArgMatches) -> CliResult {
         Some(services) => services.start().await,
         None => Ok(()),
     }
-}
-
-fn extract_all(
-    choice: &BackupChoice,
-    selector: &ClaimSelector,
-    directory: &Path,
-    options: &RestoreOptions,
-    yes: bool,
-    runtime: Handle,
-) -> CliResult {
-    let mut backup = choice.open(RestoreScope::Claims(selector, None), runtime)?;
-    backup.print_elsewhere();
-    backup.check_has_claims(selector)?;
-    let is_chosen = |volume: &SavedVolume| volume.is_selected_by(selector);
-
-    if options.overwrite {
-        let mut replaced = Vec::new();
-        for saved in backup.reader.claims().iter().filter(|saved| is_chosen(saved) && saved.failure.is_none()) {
-            let root = directory.join(saved.label());
-            if fs::read_dir(&root).is_ok_and(|mut entries| entries.next().is_some()) {
-                replaced.push(overwrites::describe(&root.display().to_string(), saved, &backup));
-            }
-        }
-        overwrites::confirm("the files in these directories will be overwritten", &replaced, yes)?;
-    }
-
-    each_volume(&mut backup, &is_chosen, &mut |reader, volume| extract(reader, volume, directory, options))
-}
-
-fn extract(
-    backup: &mut dyn BackupReader,
-    volume: &SavedVolume,
-    directory: &Path,
-    options: &RestoreOptions,
-) -> io::Result<VolumeOutcome> {
-    if [&volume.namespace, &volume.name]
-        .iter()
-        .any(|name| name.is_empty() || name.starts_with('.') || name.contains('/'))
-    {
-        return Err(copepod_archive::malformed("invalid PVC name"));
-    }
-    // Closed to other users: the files keep their owners and modes, set-user-id included.
-    let root = directory.join(&volume.namespace).join(&volume.name);
-    copepod_archive::check_overwrite(&root, options)?;
-    local_room::check(&root, volume.totals.estimated_space())?;
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(&root)?;
-    Ok(VolumeOutcome::Read(copepod_backup::extract_volume(backup, &root)?, format!("written to {}", root.display())))
 }

@@ -13,6 +13,7 @@ mod changes;
 mod config_data;
 mod draft;
 pub mod drift;
+mod export;
 mod host_name;
 mod images;
 pub mod judged;
@@ -45,6 +46,7 @@ use copepod_api::{
 };
 use copepod_store::View;
 pub use draft::ReleaseDraft;
+pub use export::namespace_manifests;
 pub use images::has_template;
 pub use observed::{pods_of_present_template, present_replica_set};
 pub use ownership::{has_ended, other_user_among};

@@ -16,7 +16,7 @@ use crate::{drift, images, ownership::is_own_apply};
 
 /// An apply takes over the fields of this manager, and removes those that its manifest does not have.
 const CLIENT_SIDE_MANAGER: &str = "kubectl-client-side-apply";
-const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
+pub(crate) const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
 /// Returns the fields that `copepod apply` owns, in the format `FieldsV1`.
 pub fn applied_fields(object: &Value) -> Option<&Value> {
@@ -72,7 +72,7 @@ pub fn take(object: &Object, next: &Value) -> Value {
 }
 
 /// Adds those of `owned` to `fields` that the manifest sets. Both are in the format `FieldsV1`.
-fn add_overwritten(fields: &mut Value, owned: &Value, manifest: &Value) {
+pub(crate) fn add_overwritten(fields: &mut Value, owned: &Value, manifest: &Value) {
     for (name, below) in owned.as_object().into_iter().flatten() {
         let Some(part) = part_named(manifest, name) else { continue };
         let mut added = fields.get(name).cloned().unwrap_or_else(|| json!({}));
@@ -99,7 +99,7 @@ fn part_named<'a>(manifest: &'a Value, name: &str) -> Option<&'a Value> {
 }
 
 /// The part of a value that a set of fields in the format `FieldsV1` names.
-fn select(value: &Value, fields: &Value) -> Value {
+pub(crate) fn select(value: &Value, fields: &Value) -> Value {
     let Some(fields) = fields.as_object().filter(|fields| !fields.is_empty()) else { return value.clone() };
     match value {
         Value::Object(members) => {

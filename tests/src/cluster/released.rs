@@ -223,6 +223,8 @@ fn restore_the_backups(commit: &str, directory: &Path, address: &str, check: imp
         assert!(copepod(format!("restore {backup} --check")).contains("all well"));
         copepod(format!("restore {backup} --volumes all --to-directory files{n}"));
         assert_has_the_released_files(&directory.join(format!("files{n}/default/data-db-0")));
+        let objects = fs::read_to_string(directory.join(format!("files{n}/.objects/default.yaml"))).expect("read");
+        assert!(objects.contains("kind: StatefulSet"), "{objects}");
         copepod(format!("restore {backup} --data-dir restored{n} --name s1 --advertise {address}"));
         check(&Server::start(&directory.join(format!("restored{n}")), address));
     }

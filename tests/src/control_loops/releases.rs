@@ -1,5 +1,6 @@
 //! Releases: migrations, rollbacks and their records, with the real registry and all controllers.
 
+mod export;
 mod first_start;
 mod jobs;
 mod late_pins;

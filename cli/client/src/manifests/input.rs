@@ -17,7 +17,7 @@ use super::{
     image_digests::{ImageDigests, NEEDS_RELEASE},
     image_volumes,
     owners::{ContinuedProject, continuation_notice},
-    printed_pins,
+    printed, printed_pins,
     project_input::{ConversionSettings, ProjectInput},
     release_order, salts,
     sources::{ManifestSources, ManifestText},
@@ -148,6 +148,7 @@ impl ManifestInput {
         let source = json!(parsed.recordings.pop());
         let mut manifests = super::resolve(parsed, client, namespace).await?;
         if !self.is_for_names_only {
+            printed::skip_release_records(&mut manifests, &mut warnings)?;
             printed_pins::remove_unknown(client, &mut manifests, self.refresh).await?;
         }
         if let Some(history) = self.projects.first().and_then(|project| project.stored.history.as_ref()) {

@@ -1,12 +1,19 @@
 //! Makes a manifest of an object that `get -o yaml` has printed, so that it applies whether or not the object exists.
 
 use copepod_api::{
+    Key,
     compose::STARTED_TEMPLATE,
     persistent_volumes::{PV_PROTECTION_FINALIZER, PVC_PROTECTION_FINALIZER},
+    releases::is_record,
 };
 use serde_json::Value;
 
-use crate::{output::list, workloads::REVISION};
+use super::ObjectManifest;
+use crate::{
+    error::{CliError, CliResult},
+    output::{counted, list},
+    workloads::REVISION,
+};
 
 const SERVER_METADATA: [&str; 8] = [
     "managedFields",
@@ -24,6 +31,22 @@ pub fn is_printed(object: &Value) -> bool {
     let metadata = &object["metadata"];
     let has_identity = metadata["uid"].is_string() && metadata["creationTimestamp"].is_string();
     has_identity || !list(&metadata["managedFields"]).is_empty()
+}
+
+/// Removes Releases and the Secrets with their content, which `get` lists but only servers may write.
+pub fn skip_release_records(manifests: &mut Vec<ObjectManifest>, warnings: &mut Vec<String>) -> CliResult {
+    let n_all = manifests.len();
+    manifests.retain(|it| !is_record(&Key::new(it.kind.resource(), it.namespace.as_str(), it.name.as_str())));
+
+    if manifests.is_empty() {
+        return Err(CliError::new("the input contains only Copepod's own release records, which cannot be applied")
+            .hint("to return to an earlier release, use `copepod rollback`"));
+    }
+    if manifests.len() < n_all {
+        let records = counted::<usize>(n_all - manifests.len(), "release record");
+        warnings.push(format!("skipped {records}, which only Copepod writes"));
+    }
+    Ok(())
 }
 
 /// Removes what the cluster has set and would reject or conflict with. A manifest that somebody wrote stays as it is: a

@@ -16,7 +16,7 @@ use copepod_api::{
     volume_copies::{CopyQuery, CopyReport, CopyState, ListedCopy, VolumeStanding},
     volume_state::{ClaimMarks, VolumeMarks},
 };
-use copepod_backup::{ClusterLineage, ObjectSource, SavedVolume};
+use copepod_backup::{ClusterLineage, ObjectSource, SavedImage, SavedVolume};
 use copepod_client::{
     error::{CliError, CliResult, ErrorContext},
     volume_copies,
@@ -27,7 +27,7 @@ use super::{
     batch::{RestoreBatch, VolumePlan},
     choice::{BackupChoice, OpenedBackup, RestoreScope},
     deleted::{self, FormerClaim},
-    images::ImageRestore,
+    images::{self, ImageRestore},
     lost_nodes::{self, LostNodes},
     outcomes::{check_saved, first_error},
     overwrites,
@@ -86,14 +86,15 @@ impl DataRestore {
         let deleted = self.deleted_claims(&mut backup, &lineage)?;
         self.confirm_overwrites(&backup, &deleted)?;
         let (lost, consent) = self.give_up_nodes(&mut backup, &deleted)?;
+        let wanted = images::of_named_namespaces(&mut backup, &self.selector);
         // Pods whose volumes come back should find their images, but a file has those last.
-        let images_first = backup.is_repository.then(|| self.restore_images(&mut backup));
+        let images_first = backup.is_repository.then(|| self.restore_images(&mut backup, &wanted));
         let storage = self.storage(&selected)?;
         let planned = self.plan_volumes(&backup, &storage, &lost, &deleted);
         let mut batch = RestoreBatch::new(&self.volumes, planned, &storage.copies.groups);
         batch.confirm(&backup, self.is_confirmed)?;
         let volumes = batch.run(&mut backup);
-        let images = images_first.unwrap_or_else(|| self.restore_images(&mut backup));
+        let images = images_first.unwrap_or_else(|| self.restore_images(&mut backup, &wanted));
         let found = match &images {
             Ok(0) if self.lost_nodes.is_empty() && lost.is_empty() => backup.check_has_claims(&self.selector),
             _ => Ok(()),
@@ -344,8 +345,8 @@ impl DataRestore {
     }
 
     /// Returns how many of the cluster's images the backup has.
-    fn restore_images(&self, backup: &mut OpenedBackup) -> CliResult<usize> {
-        let images = ImageRestore { cluster: &self.volumes.cluster, is_check: self.volumes.options.check };
+    fn restore_images(&self, backup: &mut OpenedBackup, wanted: &[SavedImage]) -> CliResult<usize> {
+        let images = ImageRestore { cluster: &self.volumes.cluster, is_check: self.volumes.options.check, wanted };
         if self.is_by_need() { images.restore_all(&mut *backup.reader, &self.selector) } else { Ok(0) }
     }
 

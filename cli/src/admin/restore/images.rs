@@ -1,25 +1,33 @@
-//! Pushes those images of a backup again that the cluster has as objects, and no node has any more.
+//! Pushes the images of a backup again: those that the cluster has as objects and no node has any more, and those that
+//! were deleted from a namespace which the user names.
 
 use std::io::{self, Read};
 
 use copepod_api::{
+    Resource,
     backups::ClaimSelector,
-    json::text_at,
-    pushed_images::{CHUNK_BYTES, PUSHED_IMAGES, PushedBlob, PushedImage, PushedImageSpec},
+    json::{has, text_at},
+    pushed_images::{self, CHUNK_BYTES, PUSHED_IMAGES, PushedBlob, PushedImage, PushedImageSpec},
+    releases::RELEASES,
+    resource::PODS,
 };
 use copepod_backup::{BackupReader, ObjectSource, SavedImage, size_for_people};
 use copepod_client::{
     error::{CliError, CliResult, ErrorContext},
     image::push::ImageUpload,
 };
+use k8s_openapi::api::core::v1::Namespace;
 use serde::Deserialize;
-use serde_json::Value;
+use serde_json::{Value, json};
 
+use super::choice::OpenedBackup;
 use crate::admin::backup::cluster::RemoteCluster;
 
 pub(super) struct ImageRestore<'a> {
     pub cluster: &'a RemoteCluster,
     pub is_check: bool,
+    /// The images to push even if the cluster has no object for them.
+    pub wanted: &'a [SavedImage],
 }
 
 /// A PushedImage of the cluster.
@@ -27,6 +35,36 @@ struct ImageObject {
     namespace: String,
     name: String,
     spec: PushedImageSpec,
+}
+
+/// A saved state without its history: earlier releases, and the pods of earlier revisions.
+struct CurrentWorkloads<'a>(&'a dyn ObjectSource);
+
+impl ObjectSource for CurrentWorkloads<'_> {
+    fn objects(&self, resource: &Resource, namespace: Option<&str>) -> io::Result<Vec<Value>> {
+        let mut objects = self.0.objects(resource, namespace)?;
+        objects
+            .retain(|object| *resource != RELEASES && !(*resource == PODS && has(object, "metadata.ownerReferences")));
+        Ok(objects)
+    }
+}
+
+/// Returns the images that the saved workloads run, if the selector names whole namespaces. Of a file, this must be
+/// read before the first volume.
+pub(super) fn of_named_namespaces(backup: &mut OpenedBackup, selector: &ClaimSelector) -> Vec<SavedImage> {
+    if !selector.names_namespaces() || !selector.takes_whole_namespaces() {
+        return Vec::new();
+    }
+
+    let images = backup.state().and_then(|state| {
+        let workloads = CurrentWorkloads(&state.objects);
+        copepod_backup::images_in_use(&workloads, &|namespace| selector.covers(namespace)).context("the saved state")
+    });
+    images.unwrap_or_else(|error| {
+        // The volumes do not need the state.
+        eprintln!("warning: deleted images cannot be restored: {}", error.message);
+        Vec::new()
+    })
 }
 
 impl ImageRestore<'_> {
@@ -38,7 +76,8 @@ impl ImageRestore<'_> {
         let (mut n_found, mut n_failed) = (0, 0);
         while let Some(image) = reader.next_image().context("failed to read the rest of the backup")? {
             let has_it = |it: &&ImageObject| it.namespace == image.namespace && it.spec.manifest == image.manifest;
-            let objects: Vec<&ImageObject> = objects.iter().filter(has_it).collect();
+            let deleted = self.deleted_tag(&image, &objects);
+            let objects: Vec<&ImageObject> = objects.iter().filter(has_it).chain(&deleted).collect();
             if objects.is_empty() || image.failure.is_some() || !selector.covers(&image.namespace) {
                 continue;
             }
@@ -89,6 +128,30 @@ impl ImageRestore<'_> {
         Ok(objects)
     }
 
+    /// Returns the object that a push of this image would create, if the image is wanted and its tag is free.
+    fn deleted_tag(&self, image: &SavedImage, objects: &[ImageObject]) -> Option<ImageObject> {
+        let tag = &self.wanted.iter().find(|wanted| wanted.is_same_as(image))?.image;
+        let name = pushed_images::key_of(&image.namespace, tag)?.name().to_owned();
+        if objects.iter().any(|object| object.namespace == image.namespace && object.name == name) {
+            return None;
+        }
+
+        let spec = PushedImageSpec { image: tag.clone(), manifest: image.manifest.clone(), size: image.n_bytes() };
+        Some(ImageObject { namespace: image.namespace.clone(), name, spec })
+    }
+
+    fn ensure_namespace(&self, name: &str) -> io::Result<()> {
+        let namespaces = self.cluster.client.api::<Namespace>(None);
+        if self.cluster.wait(namespaces.get(name))?.is_ok() {
+            return Ok(());
+        }
+
+        let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}});
+        self.cluster.wait(async { Ok(namespaces.create(&namespace, false).await??) })?;
+        eprintln!("namespace/{name} created");
+        Ok(())
+    }
+
     fn is_on_nodes(&self, image: &SavedImage, object: &str) -> io::Result<bool> {
         let content = ImageUpload::of_object(&self.cluster.client, &image.namespace, object);
         match self.cluster.wait(content.read(&image.manifest, &image.manifest, 0))? {
@@ -116,6 +179,7 @@ impl ImageRestore<'_> {
         if self.is_check {
             return Ok(format!("{size}, would be restored"));
         }
+        self.ensure_namespace(&image.namespace)?;
         let first = upload(first);
         let begun = self.cluster.wait(first.begin(&image.blobs))?;
         for (blob, offset) in image.blobs.iter().zip(begun["offsets"].as_array().into_iter().flatten()) {

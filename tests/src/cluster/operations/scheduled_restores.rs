@@ -58,7 +58,8 @@ fn a_team_restores_its_own_backups_by_time_and_by_path() {
     fs::write(&orders, "spoilt").unwrap();
     cluster.ok(&["backup", &repository, "--volumes", "all"]);
 
-    assert_eq!(team.ok("backup list").matches("data-db-0").count(), 2);
+    let list = team.ok("backup list");
+    assert_eq!((list.matches("data-db-0").count(), list.matches("nightly").count()), (2, 1), "{list}");
     assert!(team.ok("describe pvc data-db-0").contains("2; the newest is backup"));
     assert!(team.ok("backup files data-db-0").contains("orders"));
     team.is_refused("backup files data-db-0 missing", "no file or directory");
@@ -94,6 +95,31 @@ fn a_team_restores_its_own_backups_by_time_and_by_path() {
     team.ok("volume restore data-db-0 --to-claim copy");
     assert_eq!(fs::read_to_string(file(&cluster, "copy", "orders")).unwrap(), "spoilt");
     a_new_namespace_inherits_no_backups(&cluster, &id);
+    a_deleted_namespace_comes_back(&cluster, &repository);
+}
+
+/// Follows the manual, with a backup that the schedule takes on request.
+fn a_deleted_namespace_comes_back(cluster: &LabCluster, repository: &str) {
+    cluster.apply(&database().replace(r#"{"name":"db"}"#, r#"{"name":"db","namespace":"shop"}"#));
+    cluster.kubectl("create secret generic mail -n shop --from-literal key=abc");
+    fs::write(file(cluster, "data-db-0", "orders"), "newest").unwrap();
+    let said = text(&cluster.try_run(&["backup", "run", "nightly"]));
+    assert!(said.contains("has the state and 2 volumes") && said.contains("not encrypted"), "{said}");
+
+    cluster.kubectl("delete namespace shop");
+
+    let out = cluster.directory().join("restored");
+    cluster.ok(&["restore", repository, "-n", "shop", "--volumes", "all"]);
+    cluster.ok(&["restore", repository, "-n", "shop", "--to-directory", &out.display().to_string()]);
+    cluster.ok(&["apply", "-f", &out.join(".objects/shop.yaml").display().to_string(), "--wait"]);
+    assert_eq!(cluster.ok(&["exec", "-n", "shop", "db-0", "--", "cat", "/data/orders"]), "newest");
+    assert_eq!(cluster.get(&["secret", "mail", "-n", "shop"])["data"]["key"], "YWJj");
+
+    // The apply has recorded a release, so this list contains its Secrets.
+    let printed = cluster.directory().join("secrets.yaml");
+    fs::write(&printed, cluster.ok(&["get", "secrets", "-n", "shop", "-o", "yaml"])).unwrap();
+    let applied = cluster.try_run(&["apply", "-f", &printed.display().to_string()]);
+    assert!(applied.status.success() && text(&applied).contains("release record"), "{}", text(&applied));
 }
 
 fn a_new_namespace_inherits_no_backups(cluster: &LabCluster, id: &str) {
