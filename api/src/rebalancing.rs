@@ -1,4 +1,4 @@
-//! The record of a move that the cluster has started to separate replicas or to relieve a node.
+//! The record of a move that the cluster has started to separate replicas.
 //!
 //! It is an annotation of the pod that is being replaced, so it disappears when the move succeeds.
 

@@ -55,8 +55,8 @@ pub struct ServerRunArgs {
     /// Maximum disk space for history, divided among namespaces. Must be at least 1Mi [default: 256Mi]
     #[arg(long, env = "COPEPOD_HISTORY_SIZE", value_name = "BYTES", value_parser = history_size)]
     history_size: Option<u64>,
-    /// How long a node must be Ready before pods are moved to it to spread replicas or reduce the load on another node.
-    /// Use `never` to disable rebalancing [default: 5m]
+    /// How long a node must be Ready before pods are moved to it to spread replicas. Use `never` to disable
+    /// rebalancing [default: 5m]
     #[arg(long, env = "COPEPOD_REBALANCE_AFTER", value_name = "TIME", value_parser = rebalancing_delay)]
     rebalance_after: Option<RebalancingDelay>,
     /// Kubernetes AuthenticationConfiguration file that lists the trusted OIDC issuers. Changes to the file take effect

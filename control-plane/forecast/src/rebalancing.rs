@@ -1,22 +1,17 @@
-//! Chooses the next pod to move, so that replicas are separated and nodes that are short of memory are relieved.
+//! Chooses the next pod to move, so that replicas that share a node are separated.
 //!
 //! Evicting a badly placed pod and hoping for the best does not work: its replacement may return to the same node, fit
 //! nowhere, or overload the next node. So each candidate is first moved on a fork, by the real scheduler and by the
 //! controller that would carry out the move (`controllers/src/nodes/rebalancing.rs`).
 //!
-//! Rebalancing ends because every move is a strict gain. It gives a workload one more node, or it takes memory off a node
-//! that is short of it. No move leaves a workload with fewer nodes, or its target short of memory.
+//! Rebalancing ends because every move gives a workload one more node. No move leaves its target short of memory.
 
 mod eligibility;
 mod nodes;
 #[cfg(test)]
 mod tests;
 
-use std::{
-    cmp::Reverse,
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::{collections::BTreeMap, time::Duration};
 
 use copepod_api::{
     Object, Plan, Request, Timestamp,
@@ -30,7 +25,7 @@ use copepod_scheduler::MeasuredMemory;
 use copepod_store::View;
 
 pub use self::eligibility::{is_paused, is_watched, wakes};
-use self::nodes::{ActiveNode, MEMORY_PERCENT_MAX};
+use self::nodes::ActiveNode;
 use crate::{
     drains::remove_webhooks,
     fork::{Fork, PlayLimit},
@@ -51,15 +46,6 @@ pub struct Rebalancer<'a> {
     pub now: Timestamp,
 }
 
-/// What a move would achieve. The most urgent gain sorts first.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Gain {
-    /// All replicas share one node, so its failure would be an outage.
-    SecondNode,
-    Memory(Reverse<u64>),
-    FurtherNode,
-}
-
 /// The pods of a Deployment, by the names of their nodes.
 struct Placement<'a> {
     deployment: &'a Object,
@@ -69,15 +55,9 @@ struct Placement<'a> {
 }
 
 struct Candidate<'a> {
-    gain: Gain,
     placement: &'a Placement<'a>,
+    /// The node that has the most replicas.
     source: &'a str,
-}
-
-/// Returns the nodes that are short of memory. New measurements call for a new decision only if they change this set.
-pub fn nodes_short_of_memory(view: &View, measured_memory: &MeasuredMemory) -> BTreeSet<String> {
-    let nodes = nodes::survey(view, measured_memory).into_iter();
-    nodes.filter(|(_, node)| !node.has_memory_for(0)).map(|(name, _)| name.to_owned()).collect()
 }
 
 impl Rebalancer<'_> {
@@ -93,11 +73,13 @@ impl Rebalancer<'_> {
         let placements: Vec<Placement<'_>> =
             view.objects(&DEPLOYMENTS, None).filter_map(|deployment| self.placement(deployment, &mut plan)).collect();
 
-        let mut candidates: Vec<Candidate<'_>> = placements.iter().flat_map(|it| it.candidates(&nodes)).collect();
+        let mut candidates: Vec<Candidate<'_>> = placements.iter().filter_map(|it| it.candidate(&nodes)).collect();
         if candidates.is_empty() {
             return plan;
         }
-        candidates.sort_by_key(|candidate| candidate.gain);
+
+        // Workloads with all replicas on one node come first, because its failure would be an outage.
+        candidates.sort_by_key(|candidate| candidate.placement.by_node.len() > 1);
 
         let mut targets: Vec<&ActiveNode<'_>> = nodes.values().filter(|node| node.is_healthy()).collect();
         targets.retain(|node| self.has_elapsed(node.ready_since, self.delay, &mut plan));
@@ -168,8 +150,7 @@ impl Rebalancer<'_> {
             && eligibility::is_portable(&spec)
             && !eligibility::follows_tag(placement.deployment, &spec)
             && eligibility::is_complete(placement.deployment, placement.n_pods())
-            && can_start_first(self.view, pod)
-            && (replicas.len() > 1 || !eligibility::attracts_neighbour(self.view, pod, candidate.source));
+            && can_start_first(self.view, pod);
         if !may_move {
             return None;
         }
@@ -226,39 +207,22 @@ impl Placement<'_> {
         self.by_node.values().map(Vec::len).sum()
     }
 
-    /// Returns a candidate for the node with the most replicas, and one for each node that a move would relieve.
-    fn candidates(&self, nodes: &BTreeMap<&str, ActiveNode<'_>>) -> Vec<Candidate<'_>> {
-        let mut candidates = Vec::new();
-
+    /// Returns `None` if no replicas share a node.
+    fn candidate(&self, nodes: &BTreeMap<&str, ActiveNode<'_>>) -> Option<Candidate<'_>> {
         let shared = self.by_node.iter().filter(|(name, pods)| pods.len() > 1 && nodes.contains_key(**name));
-        if let Some((source, _)) = shared.max_by_key(|(_, pods)| pods.len()) {
-            let gain = if self.by_node.len() == 1 { Gain::SecondNode } else { Gain::FurtherNode };
-            candidates.push(Candidate { gain, placement: self, source });
-        }
-
-        for source in self.by_node.keys() {
-            if nodes.get(*source).is_some_and(|node| node.is_relieved_by(self.pod_bytes)) {
-                candidates.push(Candidate { gain: Gain::Memory(Reverse(self.pod_bytes)), placement: self, source });
-            }
-        }
-        candidates
+        let (source, _) = shared.max_by_key(|(_, pods)| pods.len())?;
+        Some(Candidate { placement: self, source })
     }
 }
 
 impl Candidate<'_> {
     fn gains_on(&self, target: &ActiveNode<'_>) -> bool {
-        let by_node = &self.placement.by_node;
-        let may_join_replica = matches!(self.gain, Gain::Memory(_)) && by_node[self.source].len() > 1;
-
-        target.has_memory_for(self.placement.pod_bytes)
-            && (may_join_replica || !by_node.contains_key(target.object.key.name()))
+        let has_replica = self.placement.by_node.contains_key(target.object.key.name());
+        !has_replica && target.has_memory_for(self.placement.pod_bytes)
     }
 
     fn reason(&self) -> String {
         let source = self.source;
-        if matches!(self.gain, Gain::Memory(_)) {
-            return format!("the pods of node {source} need more than {MEMORY_PERCENT_MAX}% of its memory");
-        }
         format!("{} of {} replicas share node {source}", self.placement.by_node[source].len(), self.placement.n_pods())
     }
 }

@@ -4,8 +4,6 @@
 //! started is stored, and a controller finishes it.
 
 use std::{
-    collections::BTreeSet,
-    pin::pin,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -13,7 +11,6 @@ use std::{
 use copepod_api::{Backoff, Plan, Revision, Timestamp};
 use copepod_base::task;
 use copepod_forecast::rebalancing::{self, Rebalancer};
-use copepod_scheduler::MeasuredMemory;
 use copepod_store::ClusterStore;
 use futures::future::BoxFuture;
 use rand::{Rng, SeedableRng, rngs::StdRng};
@@ -30,9 +27,6 @@ const REST_FACTOR: u32 = 50;
 /// How long events are collected before a decision. The end of a move is several transactions.
 const SETTLE_TIME: Duration = Duration::from_millis(200);
 
-/// How often the measurements are compared with the previous ones.
-const MEASUREMENT_INTERVAL: Duration = Duration::from_secs(60);
-
 /// The pause after a decision has panicked, or its move was refused.
 const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(300));
 
@@ -40,16 +34,12 @@ struct RebalancingLoop {
     store: Arc<dyn ClusterStore>,
     memory_peaks: Arc<MemoryPeaks>,
     delay: Duration,
-    /// The measurements that `short_nodes` was computed from.
-    measured_memory: MeasuredMemory,
-    short_nodes: BTreeSet<String>,
 }
 
 /// Runs until dropped.
 pub fn run(store: Arc<dyn ClusterStore>, memory_peaks: Arc<MemoryPeaks>, delay: Duration) -> BoxFuture<'static, ()> {
     Box::pin(async move {
-        let measured_memory = MeasuredMemory::default();
-        let mut state = RebalancingLoop { store, memory_peaks, delay, measured_memory, short_nodes: BTreeSet::new() };
+        let state = RebalancingLoop { store, memory_peaks, delay };
         let mut n_failures = 0;
 
         loop {
@@ -66,7 +56,7 @@ pub fn run(store: Arc<dyn ClusterStore>, memory_peaks: Arc<MemoryPeaks>, delay: 
 
 impl RebalancingLoop {
     /// Starts a move, or waits until one may have become possible. Returns `false` after a failure.
-    async fn take_turn(&mut self) -> bool {
+    async fn take_turn(&self) -> bool {
         let began = Instant::now();
         let revision = self.store.view().revision();
         let Some(plan) = self.decide().await else { return false };
@@ -105,45 +95,20 @@ impl RebalancingLoop {
         decision.await.ok()
     }
 
-    async fn wait_for_change(&mut self, revision: Revision, due: Option<Timestamp>) {
+    async fn wait_for_change(&self, revision: Revision, due: Option<Timestamp>) {
         let mut cursor = self.store.watch_keys(rebalancing::is_watched, revision);
         let pause = match due {
             Some(due) => Duration::try_from(due.duration_since(Timestamp::now())).unwrap_or_default(),
             None => Duration::MAX,
         };
-        let mut timer = pin!(tokio::time::sleep(pause));
-        let first_check = tokio::time::Instant::now() + MEASUREMENT_INTERVAL;
-        let mut checks = tokio::time::interval_at(first_check, MEASUREMENT_INTERVAL);
 
-        loop {
-            let has_changed = tokio::select! {
-                arrived = cursor.next() => match arrived {
-                    Ok(events) => events.iter().any(rebalancing::wakes),
-                    Err(_) => true,
-                },
-                _ = checks.tick() => self.update_short_nodes().await,
-                () = &mut timer => true,
-            };
-            if has_changed {
-                return;
+        let change = async {
+            while let Ok(events) = cursor.next().await {
+                if events.iter().any(rebalancing::wakes) {
+                    return;
+                }
             }
-        }
-    }
-
-    /// Returns whether new measurements have changed which nodes are short of memory.
-    async fn update_short_nodes(&mut self) -> bool {
-        let measured_memory = self.memory_peaks.current();
-        if measured_memory == self.measured_memory {
-            return false;
-        }
-        self.measured_memory = measured_memory.clone();
-
-        let view = self.store.view();
-        let survey = task::blocking("rebalancing", move || rebalancing::nodes_short_of_memory(&view, &measured_memory));
-        let short_nodes = survey.await.unwrap_or_default();
-
-        let has_changed = short_nodes != self.short_nodes;
-        self.short_nodes = short_nodes;
-        has_changed
+        };
+        let _ = tokio::time::timeout(pause, change).await;
     }
 }

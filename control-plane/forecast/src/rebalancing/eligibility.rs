@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use copepod_api::{
-    ClusterLevel, Key, LabelSelector, Object, Timestamp,
+    ClusterLevel, Key, Object, Timestamp,
     k8s_openapi::api::{
         apps::v1::Deployment,
-        core::v1::{ConfigMap, Pod, PodAffinityTerm, PodSpec, Volume},
+        core::v1::{ConfigMap, PodSpec, Volume},
     },
     pulled_images::{is_pin_of, late_pin_key},
     rebalancing::RebalancingMove,
@@ -16,8 +16,6 @@ use copepod_api::{
 use copepod_controllers::nodes::{drain::DrainingNodes, reboot};
 use copepod_store::{View, WatchEvent, WatchEventKind};
 use copepod_upgrades::UpgradeState;
-
-use super::nodes::is_active;
 
 /// How long a rollout without progress pauses its namespace. Some rollouts have no deadline, and never fail.
 const ROLLOUT_PAUSE: Duration = Duration::from_secs(3600);
@@ -107,25 +105,6 @@ pub fn is_portable(pod: &PodSpec) -> bool {
     pod.host_network != Some(true)
         && ports.all(|port| port.host_port.unwrap_or(0) == 0)
         && pod.volumes.iter().flatten().all(is_without_data)
-}
-
-/// Returns whether another pod on the node has an affinity to this one, which the scheduler checks only when it places
-/// that other pod.
-pub fn attracts_neighbour(view: &View, pod: &Object, node: &str) -> bool {
-    let neighbours = view.pods_on(node).filter(|other| other.key != pod.key && is_active(other));
-    neighbours
-        .flat_map(|other| affinity_terms(other))
-        .filter_map(|term| LabelSelector::from_typed(&term.label_selector?).ok())
-        .any(|selector| selector.matches(&pod.meta.labels))
-}
-
-fn affinity_terms(pod: &Object) -> Vec<PodAffinityTerm> {
-    let affinity = pod.decoded::<Pod>().ok().and_then(|pod| pod.spec?.affinity?.pod_affinity).unwrap_or_default();
-
-    let mut terms = affinity.required_during_scheduling_ignored_during_execution.unwrap_or_default();
-    let preferred = affinity.preferred_during_scheduling_ignored_during_execution.unwrap_or_default();
-    terms.extend(preferred.into_iter().map(|weighted| weighted.pod_affinity_term));
-    terms
 }
 
 fn is_without_data(volume: &Volume) -> bool {

@@ -11,11 +11,8 @@ use copepod_controllers::nodes::rebalancing::top_owner;
 use copepod_scheduler::MeasuredMemory;
 use copepod_store::View;
 
-/// A node is short of memory if its pods need more than this share of its allocatable memory.
-pub const MEMORY_PERCENT_MAX: u64 = 80;
-
-/// A pod that needs less than this share of its node's memory is not worth moving to relieve the node.
-const RELIEF_PERCENT_MIN: u64 = 1;
+/// A node gets no pod if its pods would then need more than this share of its allocatable memory.
+const MEMORY_PERCENT_MAX: u64 = 80;
 
 /// The prefix of the taints that report a node's conditions, such as disk pressure.
 const CONDITION_TAINT_PREFIX: &str = "node.kubernetes.io/";
@@ -57,10 +54,6 @@ impl<'v> ActiveNode<'v> {
 
     pub fn has_memory_for(&self, bytes: u64) -> bool {
         self.measured_bytes.saturating_add(bytes) <= self.allocatable_bytes / 100 * MEMORY_PERCENT_MAX
-    }
-
-    pub fn is_relieved_by(&self, bytes: u64) -> bool {
-        !self.has_memory_for(0) && bytes > self.allocatable_bytes / 100 * RELIEF_PERCENT_MIN
     }
 
     /// Checks the `nodeSelector` of a running pod. A webhook may have added it, which a fork would not repeat.

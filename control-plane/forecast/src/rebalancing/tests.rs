@@ -19,7 +19,7 @@ use copepod_registry::{TxnEnv, transact};
 use copepod_scheduler::MeasuredMemory;
 use serde_json::{Value, json};
 
-use super::{Rebalancer, is_paused, nodes_short_of_memory, wakes};
+use super::{Rebalancer, is_paused, wakes};
 use crate::{
     drains::tests::{cluster::Cluster, workloads::create},
     tests::roll,
@@ -265,14 +265,21 @@ fn a_move_fails_if_the_target_has_another_image_under_the_tag() {
 }
 
 #[test]
-fn memory_moves_only_until_the_node_is_relieved_and_never_overloads_the_target() {
+fn a_node_that_is_short_of_memory_causes_no_move() {
     // Each node has 8 GiB.
-    for (gibs, n_moves, stays_short) in [([3, 2, 2], 1, false), ([2, 2, 2], 0, false), ([7, 0, 0], 0, true)] {
-        let mut scene = Scene::of("node n1 | deployment a 1 | deployment b 1 | deployment c 1 | node n2", 1);
-        scene.measure(gibs.map(|gib| gib * GIB));
+    let mut scene = Scene::of("node n1 | deployment a 1 | deployment b 1 | deployment c 1 | node n2", 1);
+    scene.measure([3 * GIB, 2 * GIB, 2 * GIB]);
 
-        assert_eq!(scene.run(HOUR), n_moves, "{gibs:?}");
-        assert_eq!(nodes_short_of_memory(&scene.cluster.view, &scene.measured_memory).len(), usize::from(stays_short));
+    assert_eq!(scene.run(HOUR), 0);
+}
+
+#[test]
+fn replicas_are_separated_only_if_the_target_has_the_memory() {
+    for (gibs_on_target, n_moves) in [(4, 1), (5, 0)] {
+        let mut scene = Scene::of("node n1 | deployment a 2 | node n2 | deployment b 1 pinned=n2", 1);
+        scene.measure([2 * GIB, gibs_on_target * GIB]);
+
+        assert_eq!(scene.run(HOUR), n_moves, "{gibs_on_target} GiB");
     }
 }
 
