@@ -192,6 +192,9 @@ pub struct PodUsage {
     /// Since the container started.
     #[prost(uint64, tag = "4")]
     pub cpu_nanoseconds: u64,
+    /// The part of memory_bytes that eviction does not count, which is mostly page cache. Agents before 0.5.0 omit it.
+    #[prost(uint64, tag = "5")]
+    pub cache_bytes: u64,
 }
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]

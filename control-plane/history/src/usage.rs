@@ -57,6 +57,9 @@ pub struct UsagePoint {
     pub cpu_microcores_max: u64,
     pub memory_bytes: u64,
     pub memory_bytes_max: u64,
+    /// The part of `memory_bytes` that eviction does not count. A sample has it, but the history does not keep it.
+    #[serde(skip)]
+    pub cache_bytes: u64,
     pub restarts: u64,
     #[serde(flatten, serialize_with = "serialize_traffic")]
     pub traffic: RequestCounts,
@@ -83,7 +86,8 @@ impl UsagePoint {
         sums.iter_mut().zip(other.numbers()).for_each(|(sum, number)| *sum = sum.saturating_add(number));
         let mut traffic = self.traffic;
         traffic.add(&other.traffic);
-        *self = UsagePoint { samples: self.samples.max(other.samples), ..UsagePoint::of(sums, traffic) };
+        let cache_bytes = self.cache_bytes.saturating_add(other.cache_bytes);
+        *self = UsagePoint { samples: self.samples.max(other.samples), cache_bytes, ..UsagePoint::of(sums, traffic) };
     }
 
     /// Extends the interval by another one.
@@ -97,6 +101,7 @@ impl UsagePoint {
         self.memory_bytes = mean(earlier.memory_bytes, later.memory_bytes);
         self.cpu_microcores_max = earlier.cpu_microcores_max.max(later.cpu_microcores_max);
         self.memory_bytes_max = earlier.memory_bytes_max.max(later.memory_bytes_max);
+        self.cache_bytes = 0;
     }
 
     /// Those of resources as they are stored, with memory in KiB.
@@ -109,13 +114,23 @@ impl UsagePoint {
     fn of(numbers: [u64; 6], traffic: RequestCounts) -> UsagePoint {
         let [samples, cpu_microcores, cpu_microcores_max, memory, memory_max, restarts] = numbers;
         let [memory_bytes, memory_bytes_max] = [memory, memory_max].map(|kib| kib.saturating_mul(1024));
-        UsagePoint { samples, cpu_microcores, cpu_microcores_max, memory_bytes, memory_bytes_max, restarts, traffic }
+        UsagePoint {
+            samples,
+            cpu_microcores,
+            cpu_microcores_max,
+            memory_bytes,
+            memory_bytes_max,
+            cache_bytes: 0,
+            restarts,
+            traffic,
+        }
     }
 
     /// Zeros at the end are left out. Version 0.2.0 reads the numbers up to the errors, and skips the rest.
     fn write(&self, line: &mut String) {
         let RequestCounts { requests, errors, abandoned, by_duration } = self.traffic;
-        let all = [&self.numbers()[..], &[requests, errors, abandoned], &by_duration].concat();
+        let all =
+            [&self.numbers()[..], &[requests, errors, abandoned], &by_duration, &[self.cache_bytes >> 10]].concat();
         let length = all.iter().rposition(|number| *number > 0).map_or(0, |last| last + 1);
         all[..length].iter().for_each(|number| _ = write!(line, " {number}"));
     }
@@ -124,7 +139,9 @@ impl UsagePoint {
         let mut next = |_| words.next().and_then(|word| word.parse().ok()).unwrap_or(0);
         let numbers = std::array::from_fn(&mut next);
         let [requests, errors, abandoned] = std::array::from_fn(&mut next);
-        UsagePoint::of(numbers, RequestCounts { requests, errors, abandoned, by_duration: std::array::from_fn(next) })
+        let traffic = RequestCounts { requests, errors, abandoned, by_duration: std::array::from_fn(&mut next) };
+        let [cache_kib] = std::array::from_fn(next);
+        UsagePoint { cache_bytes: cache_kib.saturating_mul(1024), ..UsagePoint::of(numbers, traffic) }
     }
 }
 

@@ -13,7 +13,7 @@ use copepod_api::{
 use copepod_apiserver::{Forwarder, HistorySource};
 use copepod_base::{ClockWatch, task};
 use copepod_history::{UsagePoint, UsageRow, UsageSeries, workload_of};
-use copepod_nodes::{NodeHub, TrafficReader};
+use copepod_nodes::{NodeHub, PodUsageSum, TrafficReader};
 use copepod_rpc::caller_authorization;
 use copepod_store::{ClusterStore, LeaderLocation, View};
 use futures::future::BoxFuture;
@@ -116,7 +116,9 @@ fn sample(view: &View, hub: &NodeHub, before: Option<&RestartCounts>) -> (UsageR
             let restarts = u64::try_from(count.saturating_sub(known)).unwrap_or(0);
             let used = of_pods.as_ref().and_then(|pods| pods.get(uid)).copied();
             if used.is_some() || restarts > 0 {
-                points.entry(workload_of(view, pod)).or_default().add(&point(used.unwrap_or_default(), restarts));
+                let PodUsageSum { used, cache_bytes } = used.unwrap_or_default();
+                let of_pod = UsagePoint { cache_bytes, ..point(used, restarts) };
+                points.entry(workload_of(view, pod)).or_default().add(&of_pod);
                 node_restarts += restarts;
             }
         }

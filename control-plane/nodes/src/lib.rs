@@ -25,6 +25,7 @@ pub use certificates::join::CredentialIssuer;
 pub use certificates::serving::CallerAddress;
 pub use leases::NodeLeases;
 pub use reports::demand::{GatewayDemand, TrafficReader};
+pub use reports::usage::PodUsageSum;
 pub use service::NodeService;
 pub use sessions::hub::NodeHub;
 pub use sessions::tunnel::Tunnel;

@@ -135,7 +135,7 @@ pub fn page_size(bytes: u64) -> String {
 
 fn check_memory_limit(path: &str, resources: &Resources) -> io::Result<()> {
     let Some(limit) = resources.memory_limit_bytes else { return Ok(()) };
-    let (used, _) = usage(path);
+    let used = usage(path).memory_bytes;
     if u64::try_from(limit).is_ok_and(|limit| limit < used) {
         // Worded as by the kubelet.
         return Err(io::Error::other(format!("cannot set the memory limit ({limit}) below current usage ({used})")));
@@ -184,20 +184,30 @@ pub fn oom_kills(path: &str) -> u64 {
     count("memory.events").or_else(|| count("memory.oom_control")).unwrap_or(0)
 }
 
-/// The working set in bytes (memory in use without what the kernel can drop at once), and the CPU time in nanoseconds.
-pub fn usage(path: &str) -> (u64, u64) {
+/// What the processes of a cgroup use.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct CgroupUsage {
+    /// The working set, which is the memory in use without what the kernel can drop at once.
+    pub memory_bytes: u64,
+    /// The part of the working set that [`memory::held_bytes`] leaves out.
+    pub cache_bytes: u64,
+    pub cpu_nanoseconds: u64,
+}
+
+pub fn usage(path: &str) -> CgroupUsage {
     usage_in(Path::new(ROOT), path)
 }
 
 /// Called for every container every second, so it opens no file that does not exist.
-fn usage_in(root: &Path, path: &str) -> (u64, u64) {
+fn usage_in(root: &Path, path: &str) -> CgroupUsage {
     let path = path.trim_start_matches('/');
     let read = |file: PathBuf| fs::read_to_string(file).ok();
     let number = |text: String| text.trim().parse::<u64>().ok();
     let used = |directory: &Path, used: &str, droppable: &str| {
         let used = read(directory.join(used)).and_then(number)?;
         let stat = read(directory.join("memory.stat")).unwrap_or_default();
-        Some(used.saturating_sub(field(&stat, droppable).unwrap_or(0)))
+        let working_set = used.saturating_sub(field(&stat, droppable).unwrap_or(0));
+        Some((working_set, working_set.saturating_sub(memory::held_bytes_of(&stat).unwrap_or(working_set))))
     };
     let (memory, cpu) = if root.join("cgroup.controllers").exists() {
         let directory = root.join(path);
@@ -207,7 +217,8 @@ fn usage_in(root: &Path, path: &str) -> (u64, u64) {
         let memory = used(&root.join("memory").join(path), "memory.usage_in_bytes", "total_inactive_file");
         (memory, read(root.join("cpuacct").join(path).join("cpuacct.usage")).and_then(number))
     };
-    (memory.unwrap_or(0), cpu.unwrap_or(0))
+    let (memory_bytes, cache_bytes) = memory.unwrap_or_default();
+    CgroupUsage { memory_bytes, cache_bytes, cpu_nanoseconds: cpu.unwrap_or(0) }
 }
 
 /// The number with a name, in a file of lines with a name and a number.
@@ -336,14 +347,21 @@ mod tests {
             fs::write(path, text).unwrap();
         };
         put("memory/p/memory.usage_in_bytes", "900\n");
-        put("memory/p/memory.stat", "inactive_file 1\ntotal_inactive_file 200\n");
+        put("memory/p/memory.stat", "inactive_file 1\ntotal_inactive_file 200\ntotal_rss 150\ntotal_shmem 50\n");
         put("cpuacct/p/cpuacct.usage", "77\n");
-        assert_eq!([usage_in(root.path(), "/p"), usage_in(root.path(), "q")], [(700, 77), (0, 0)]);
+        assert_eq!(
+            usage_in(root.path(), "/p"),
+            CgroupUsage { memory_bytes: 700, cache_bytes: 500, cpu_nanoseconds: 77 }
+        );
+        assert_eq!(usage_in(root.path(), "q"), CgroupUsage::default());
         put("cgroup.controllers", "cpu memory");
         put("p/memory.current", "500\n");
         put("p/memory.stat", "anon 3\ninactive_file 100\n");
         put("p/cpu.stat", "usage_usec 5\nuser_usec 3\n");
-        assert_eq!(usage_in(root.path(), "/p"), (400, 5_000));
+        assert_eq!(
+            usage_in(root.path(), "/p"),
+            CgroupUsage { memory_bytes: 400, cache_bytes: 397, cpu_nanoseconds: 5_000 }
+        );
     }
 
     #[test]

@@ -281,6 +281,7 @@ impl RuntimeBackend for CriClient {
                 pod_uid: attributes.labels.get("io.kubernetes.pod.uid")?.clone(),
                 container: attributes.metadata?.name,
                 memory_bytes: value(stats.memory?.working_set_bytes),
+                cache_bytes: 0,
                 cpu_nanoseconds: value(stats.cpu?.usage_core_nano_seconds),
             })
         };

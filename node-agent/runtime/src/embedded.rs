@@ -511,8 +511,8 @@ impl RuntimeBackend for EmbeddedRuntime {
     /// The usage of the running containers. Reads a few small files in `/sys` for each.
     async fn usage(&self) -> Vec<Usage> {
         let used = self.cgroups().await.into_iter().map(|Cgroup { pod_uid, container, path }| {
-            let (memory_bytes, cpu_nanoseconds) = cgroup::usage(&path);
-            Usage { pod_uid, container, memory_bytes, cpu_nanoseconds }
+            let cgroup::CgroupUsage { memory_bytes, cache_bytes, cpu_nanoseconds } = cgroup::usage(&path);
+            Usage { pod_uid, container, memory_bytes, cache_bytes, cpu_nanoseconds }
         });
         used.collect()
     }

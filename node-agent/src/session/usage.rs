@@ -76,6 +76,7 @@ impl UsageSampler {
             uid: self.statuses.reported_uid(usage.pod_uid),
             container: usage.container,
             memory_bytes: usage.memory_bytes,
+            cache_bytes: usage.cache_bytes,
             cpu_nanoseconds: usage.cpu_nanoseconds,
         });
         self.latest.send_replace(Heartbeat {

@@ -1,4 +1,5 @@
 //! The most memory that a pod of each workload has used within the last day, which is its weight for the scheduler.
+//! As in eviction, page cache does not count, because the kernel drops it when another pod needs the memory.
 //!
 //! Every server receives the leader's usage samples, and keeps these peaks in memory. So a new leader knows them when
 //! it replaces the pods of the machine that failed, and `plan` gives the same answer on each server. A server that has
@@ -60,14 +61,15 @@ impl MemoryPeaks {
 
         for (series, point) in &sample.points {
             let Some((workload, n_pods)) = view.object(&series.key).zip(pod_counts.get(&series.key)) else { continue };
-            if point.memory_bytes_max == 0 {
+            let held_bytes = point.memory_bytes_max.saturating_sub(point.cache_bytes);
+            if held_bytes == 0 {
                 continue;
             }
 
             let peaks = workloads.entry(series.key.clone()).or_default();
             peaks.uid.clone_from(&workload.meta.uid);
 
-            let per_pod = point.memory_bytes_max / peaks.n_pods.max(*n_pods);
+            let per_pod = held_bytes / peaks.n_pods.max(*n_pods);
             let peak = peaks.by_hour.entry(hour).or_default();
             *peak = per_pod.max(*peak);
         }
@@ -150,6 +152,20 @@ mod tests {
         let view = cluster("u", &["n1", "n1", "dead", ""]);
 
         assert_eq!(record(&MemoryPeaks::default(), &view, 0, 600), Some(300));
+    }
+
+    #[test]
+    fn the_page_cache_in_a_received_sample_does_not_count() {
+        let series = UsageSeries { key: Key::new(STATEFUL_SETS, "shop", "db"), namespace_uid: "n".to_owned() };
+        let of_pod =
+            UsagePoint { samples: 1, memory_bytes_max: 250 << 20, cache_bytes: 200 << 20, ..UsagePoint::default() };
+        let mut sum = of_pod;
+        sum.add(&of_pod);
+        let sent = UsageRow { at: 0, is_partial: false, points: vec![(series, sum)] }.encode().unwrap();
+
+        let peaks = MemoryPeaks::default();
+        peaks.record(&cluster("u", &["n1", "n1"]), &UsageRow::decode(&sent, &|_| true).unwrap());
+        assert_eq!(peaks.current().of("u"), Some(50 << 20));
     }
 
     #[test]

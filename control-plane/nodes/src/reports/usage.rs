@@ -26,6 +26,14 @@ const WINDOW_MIN: Duration = Duration::from_secs(5);
 const HISTORY_INTERVAL: Duration = Duration::from_secs(60);
 const HISTORY_MAX: usize = 61;
 
+/// What the containers of a pod have used together.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct PodUsageSum {
+    pub used: CpuAndMemory,
+    /// The part of the memory that eviction does not count.
+    pub cache_bytes: u64,
+}
+
 /// What a node had used until a heartbeat of the history.
 struct HistoryMark {
     at: Timestamp,
@@ -129,20 +137,21 @@ impl HeartbeatWindow {
     }
 
     /// What the node and each pod, by uid, have used since the last call. `None` without a heartbeat since.
-    pub(crate) fn take(&mut self) -> Option<(CpuAndMemory, BTreeMap<String, CpuAndMemory>)> {
+    pub(crate) fn take(&mut self) -> Option<(CpuAndMemory, BTreeMap<String, PodUsageSum>)> {
         let newest = self.beats.back()?;
         let before = self.taken.replace(newest.clone()).or_else(|| self.beats.front().cloned())?;
         let window = Some(since(&before, newest.clock_nanoseconds)).filter(|window| !window.is_zero())?;
         let known: BTreeMap<_, _> =
             before.pods().into_iter().map(|pod| ((pod.uid, pod.container), pod.cpu_nanoseconds)).collect();
-        let mut pods = BTreeMap::<String, CpuAndMemory>::new();
-        for PodUsage { uid, container, memory_bytes, cpu_nanoseconds } in newest.pods() {
+        let mut pods = BTreeMap::<String, PodUsageSum>::new();
+        for PodUsage { uid, container, memory_bytes, cache_bytes, cpu_nanoseconds } in newest.pods() {
             // A restarted container counts from zero again. Of a new one it is not known since when it counts.
             let cpu = known.get(&(uid.clone(), container));
             let cpu = cpu.map_or(0, |known| cpu_nanoseconds.checked_sub(*known).unwrap_or(cpu_nanoseconds));
             let sum = pods.entry(uid).or_default();
-            sum.cpu_nanocores = sum.cpu_nanocores.saturating_add(rate(cpu, window));
-            sum.memory_bytes = sum.memory_bytes.saturating_add(memory_bytes);
+            sum.used.cpu_nanocores = sum.used.cpu_nanocores.saturating_add(rate(cpu, window));
+            sum.used.memory_bytes = sum.used.memory_bytes.saturating_add(memory_bytes);
+            sum.cache_bytes = sum.cache_bytes.saturating_add(cache_bytes);
         }
         let cpu_nanocores = rate(newest.node_cpu_nanoseconds.saturating_sub(before.node_cpu_nanoseconds), window);
         Some((CpuAndMemory { cpu_nanocores, memory_bytes: newest.node_memory_bytes }, pods))
@@ -188,6 +197,7 @@ mod tests {
             uid: "u1".into(),
             container: (*container).into(),
             memory_bytes: 7,
+            cache_bytes: 2,
             cpu_nanoseconds: *cpu_nanoseconds,
         };
         Heartbeat {
@@ -245,7 +255,8 @@ mod tests {
         (1..=20).for_each(|second| told.add(beat(second, &[("a", CORE * 8), ("b", CORE * 2)]), Timestamp::UNIX_EPOCH));
         let (node, pods) = told.take().unwrap();
         assert_eq!(node.cpu_nanocores, 2 * CORE);
-        assert_eq!(pods["u1"], CpuAndMemory { cpu_nanocores: CORE / 2, memory_bytes: 14 });
+        assert_eq!(pods["u1"].used, CpuAndMemory { cpu_nanocores: CORE / 2, memory_bytes: 14 });
+        assert_eq!(pods["u1"].cache_bytes, 4);
         assert_eq!(told.take(), None, "a silent node has a gap");
     }
 

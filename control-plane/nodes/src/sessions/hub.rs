@@ -22,6 +22,7 @@ use crate::{
         heartbeats::{self, HEARTBEAT_MIN, SILENCE_MAX},
         lag::{Acknowledgements, Lag, lag_max},
     },
+    reports::usage::PodUsageSum,
     reports::{events::NodeEventQueue, usage::HeartbeatWindow},
     sessions::tunnel::PendingTunnels,
 };
@@ -455,7 +456,7 @@ pub(crate) struct SessionQueueFull;
 
 impl NodeHub {
     /// What a node and each of its pods, by uid, have used since the last call.
-    pub fn take_usage(&self, node: &str) -> Option<(CpuAndMemory, BTreeMap<String, CpuAndMemory>)> {
+    pub fn take_usage(&self, node: &str) -> Option<(CpuAndMemory, BTreeMap<String, PodUsageSum>)> {
         self.session(node)?.usage().take()
     }
 

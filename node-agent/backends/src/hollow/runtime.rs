@@ -275,6 +275,7 @@ impl RuntimeBackend for HollowRuntime {
                     pod_uid: sandbox.spec.pod.uid.clone(),
                     container: container.name.clone(),
                     memory_bytes,
+                    cache_bytes: 0,
                     cpu_nanoseconds,
                 })
             }));

@@ -311,6 +311,8 @@ pub struct Usage {
     pub pod_uid: String,
     pub container: String,
     pub memory_bytes: u64,
+    /// The part of `memory_bytes` that eviction does not count. It is 0 if the runtime cannot tell.
+    pub cache_bytes: u64,
     pub cpu_nanoseconds: u64,
 }
 

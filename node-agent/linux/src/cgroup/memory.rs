@@ -38,7 +38,8 @@ pub fn protect_daemons(node: &str) -> io::Result<()> {
 /// The kernel scores each process on its own. So `adjustment` is called for each, with the thousandths of the cgroup's
 /// memory that the process accounts for.
 pub fn set_oom_score_adj(path: &str, adjustment: impl Fn(u64) -> i32) {
-    let Some((anonymous, shared)) = anonymous_and_shared(Path::new(ROOT), path) else { return };
+    let stat = read_stat(Path::new(ROOT), path).unwrap_or_default();
+    let Some((anonymous, shared)) = anonymous_and_shared(&stat) else { return };
 
     for pid in processes_below(&controller_directory(Path::new(ROOT), "memory", path)) {
         // The process may have exited meanwhile.
@@ -63,13 +64,21 @@ fn resident_bytes(pid: i32) -> Option<u64> {
 }
 
 fn held_bytes_in(root: &Path, path: &str) -> Option<u64> {
-    anonymous_and_shared(root, path).map(|(anonymous, shared)| anonymous.saturating_add(shared))
+    held_bytes_of(&read_stat(root, path)?)
 }
 
-fn anonymous_and_shared(root: &Path, path: &str) -> Option<(u64, u64)> {
-    let stat = fs::read_to_string(controller_directory(root, "memory", path).join("memory.stat")).ok()?;
-    let anonymous = field(&stat, "total_rss").or_else(|| field(&stat, "anon"))?;
-    let shared = field(&stat, "total_shmem").or_else(|| field(&stat, "shmem")).unwrap_or(0);
+/// Computes [`held_bytes`] from the text of `memory.stat`.
+pub(super) fn held_bytes_of(stat: &str) -> Option<u64> {
+    anonymous_and_shared(stat).map(|(anonymous, shared)| anonymous.saturating_add(shared))
+}
+
+fn read_stat(root: &Path, path: &str) -> Option<String> {
+    fs::read_to_string(controller_directory(root, "memory", path).join("memory.stat")).ok()
+}
+
+fn anonymous_and_shared(stat: &str) -> Option<(u64, u64)> {
+    let anonymous = field(stat, "total_rss").or_else(|| field(stat, "anon"))?;
+    let shared = field(stat, "total_shmem").or_else(|| field(stat, "shmem")).unwrap_or(0);
 
     Some((anonymous, shared))
 }
