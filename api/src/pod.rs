@@ -7,6 +7,7 @@ pub mod pull_policy;
 pub mod resource_requests;
 pub mod status;
 pub mod sysctl;
+pub mod volumes;
 
 /// The fields of a pod spec that list its containers, except the ephemeral ones.
 pub const CONTAINER_LISTS: [&str; 2] = ["initContainers", "containers"];

@@ -449,7 +449,7 @@ async fn a_pod_shows_its_token_and_keeps_it_while_no_server_answers() {
     let mut cluster = world.session().await;
     let sources = json!([{"serviceAccountToken": {"path": "token", "audience": "vault", "expirationSeconds": 3600}}]);
     let spec = json!({
-        "containers": [{"name": "a", "image": "x:1"}],
+        "containers": [{"name": "a", "image": "x:1", "volumeMounts": [{"name": "t", "mountPath": "/t"}]}],
         "volumes": [{"name": "t", "projected": {"sources": sources}}],
     });
     cluster.tell(1, true, &[world.pod("p", "u1", spec)]).await;
@@ -473,4 +473,25 @@ async fn a_pod_shows_its_token_and_keeps_it_while_no_server_answers() {
     world.heal();
     world.runtime.until_running("u1-a-2").await;
     assert_eq!(token(), "token of p for \"vault\"");
+}
+
+#[tokio::test]
+async fn a_volume_is_prepared_only_when_a_container_uses_it() {
+    let mut world = AgentTestWorld::new().await;
+    let mut cluster = world.session().await;
+    let mut spec = json!({
+        "containers": [{"name": "a", "image": "x:1"}],
+        "volumes": [{"name": "leftover", "secret": {"secretName": "absent"}}, {"name": "scratch", "emptyDir": {}}],
+    });
+    let scratch = world.path("pods/u1/volumes/kubernetes.io~empty-dir/scratch");
+
+    cluster.tell(1, true, &[world.pod("p", "u1", spec.clone())]).await;
+    cluster.until("u1", world::is_ready).await;
+    assert!(!scratch.exists());
+
+    let mounts = json!([{"name": "scratch", "mountPath": "/scratch"}]);
+    spec["ephemeralContainers"] = json!([{"name": "debug", "image": "x:1", "volumeMounts": mounts}]);
+    cluster.tell(2, false, &[world.pod("p", "u1", spec)]).await;
+    cluster.until("u1", |status| status["ephemeralContainerStatuses"][0]["state"]["running"].is_object()).await;
+    assert!(scratch.exists());
 }

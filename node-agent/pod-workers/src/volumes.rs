@@ -6,7 +6,7 @@ use std::{
     sync::Arc,
 };
 
-use copepod_api::{Timestamp, persistent_volumes, volume_state::VolumeMarks};
+use copepod_api::{Timestamp, persistent_volumes, pod::volumes::without_unused, volume_state::VolumeMarks};
 use copepod_assignments::{NodeView, NodeViewReader};
 use copepod_base::task;
 use copepod_cluster_client::ServiceAccountTokens;
@@ -70,13 +70,14 @@ impl PodVolumes {
         !self.csi.mounts_of(uid).is_empty()
     }
 
-    /// `abandoned` ends the pulls of image volumes.
+    /// Prepares the volumes that the pod's containers use. `abandoned` ends the pulls of image volumes.
     pub async fn prepare(
         self: Arc<Self>,
         pod: Arc<Pod>,
         ips: Vec<String>,
         abandoned: &CancellationToken,
     ) -> Result<PreparedVolumes, VolumeError> {
+        let pod = without_unused(&pod);
         if self.view.current().network().is_rehearsal() {
             rehearsal::check_inline_volumes(&pod)?;
         }

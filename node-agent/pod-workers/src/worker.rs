@@ -17,7 +17,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use copepod_api::{Timestamp, compose::tasks, pod::resource_requests::ResourceAmounts};
+use copepod_api::{
+    Timestamp,
+    compose::tasks,
+    pod::{resource_requests::ResourceAmounts, volumes},
+};
 use copepod_base::task;
 use copepod_cluster_client::{EventRecorder, PodStatusReport, ReportDelay, StatusManager};
 use copepod_host::{NodeInfo, container_logs::directories, eviction, pod_ref, workload_of};
@@ -359,6 +363,15 @@ impl PodWorker {
         }
         if changed {
             self.refresh_volumes();
+        }
+        self.notice_missing_volumes();
+    }
+
+    /// Prepares the volumes again if a new ephemeral container is the first to use one.
+    fn notice_missing_volumes(&mut self) {
+        let is_complete = volumes::used_names(&self.pod).all(|name| self.volumes.contains_key(name));
+        if self.observed.volumes == VolumeSetup::Done && !is_complete {
+            self.observed.volumes = VolumeSetup::Pending;
         }
     }
 

@@ -6,6 +6,7 @@ use copepod_api::{
     Object, TypedObject,
     k8s_openapi::api::core::v1::{PersistentVolume, Pod},
     persistent_volumes,
+    pod::volumes::is_used,
     resource::PODS,
 };
 use copepod_store::View;
@@ -27,6 +28,12 @@ pub fn pods_of<'v>(view: &'v View, namespace: &'v str, claim: &'v str) -> impl I
 
 pub fn uses(pod: &Object, claim: &str) -> bool {
     claims_if_named(pod, claim).iter().any(|name| name == claim)
+}
+
+/// Whether a container of the pod uses the claim. Otherwise the pod's node does not prepare its volume.
+pub fn mounts(pod: &Object, claim: &str) -> bool {
+    let Some(pod) = uses(pod, claim).then(|| pod.decoded::<Pod>().ok()).flatten() else { return false };
+    persistent_volumes::claims(&pod).any(|(volume, name, _)| name == claim && is_used(&pod, volume))
 }
 
 /// The volumes that a pod's claims are bound to; none once it has ended.

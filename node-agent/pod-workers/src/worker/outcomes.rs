@@ -130,6 +130,7 @@ impl PodWorker {
             Ok(volumes) => {
                 self.volumes = volumes;
                 self.observed.volumes = VolumeSetup::Done;
+                self.notice_missing_volumes();
             }
             Err(error) => {
                 let failure =

@@ -10,6 +10,7 @@ fn the_cause_is_told_with_the_last_words() {
     let cluster = LabCluster::up(1, 1);
     let pod = |name: &str, more: Value| {
         let mut container = json!({"name": "main", "image": BUSYBOX, "command": ["sh", "-c", "sleep 3600"]});
+        container["volumeMounts"] = json!([{"name": "settings", "mountPath": "/settings"}]);
         container.as_object_mut().unwrap().extend(more.as_object().cloned().unwrap_or_default());
         let volumes = json!([{"name": "settings", "configMap": {"name": name, "optional": name != "bare"}}]);
         let spec = json!({"terminationGracePeriodSeconds": 0, "containers": [container], "volumes": volumes});

@@ -18,6 +18,9 @@ fn pod_with(name: &str, secrets: &[&str]) -> String {
     let volumes: Vec<Value> = secrets.iter().enumerate().map(volume).collect();
     let mut pod: Value = serde_json::from_str(&pod("app", &json!({"volumes": volumes}))).expect("a pod");
     pod["metadata"]["name"] = json!(name);
+
+    let mount = |number| json!({"name": format!("v{number}"), "mountPath": format!("/v{number}")});
+    pod["spec"]["containers"][0]["volumeMounts"] = (0..secrets.len()).map(mount).collect();
     pod.to_string()
 }
 

@@ -164,11 +164,13 @@ fn apply_ways_out(cluster: &LabCluster) {
     let containers = json!([{"name": "main", "image": "copepod.local/busybox:1", "command": ["sleep", "3600"]}]);
     let job = json!({"spec": {"template": {"spec": {"restartPolicy": "Never", "containers": containers}}}});
     let share = json!([{"name": "share", "nfs": {"server": "127.0.0.1", "path": "/"}}]);
+    let mut mounting = containers.clone();
+    mounting[0]["volumeMounts"] = json!([{"name": "share", "mountPath": "/share"}]);
 
     for (version, kind, name, spec) in [
         ("batch/v1", "CronJob", "invoices", json!({"schedule": "@every 1s", "jobTemplate": job})),
         ("v1", "Pod", "host", json!({"hostNetwork": true, "containers": containers})),
-        ("v1", "Pod", "share", json!({"volumes": share, "containers": containers})),
+        ("v1", "Pod", "share", json!({"volumes": share, "containers": mounting})),
     ] {
         cluster
             .apply(&json!({"apiVersion": version, "kind": kind, "metadata": {"name": name}, "spec": spec}).to_string());

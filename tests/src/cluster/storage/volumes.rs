@@ -45,6 +45,7 @@ fn a_driver_is_told_of_pod_and_volume_and_the_pod_gets_files_and_devices() {
     app["spec"]["containers"][0]["volumeDevices"] = json!([{"name": "device", "devicePath": "/dev/disk0"}]);
     let mounts = app["spec"]["containers"][0]["volumeMounts"].as_array_mut().expect("a list");
     mounts.push(json!({"name": "data", "mountPath": "/part", "subPath": "a/b"}));
+    mounts.push(json!({"name": "inline", "mountPath": "/inline"}));
     let device = claim("device", |spec| spec["volumeMode"] = json!("Block"));
     cluster.apply(&format!("{}{files}{device}{app}", csi_driver(DRIVER, asks)));
     cluster.until_pod_runs("app");

@@ -67,7 +67,7 @@ fn is_created(view: &View, volume: &TypedObject<PersistentVolume>) -> bool {
     }
     let users = claim.into_iter().flat_map(|claim| {
         let pods = view.objects(&PODS, Some(claim.key.namespace()));
-        pods.filter(|pod| pod.node.is_some() && claim_users::uses(pod, claim.key.name()))
+        pods.filter(|pod| pod.node.is_some() && claim_users::mounts(pod, claim.key.name()))
     });
     let users: Vec<&Arc<Object>> = users.collect();
     // Pods that have ended say nothing of a directory that another pod is still waiting for.
@@ -108,7 +108,8 @@ mod tests {
     fn world(record: Option<&str>) -> ControllerFixture {
         let mut world = ControllerFixture::read("node n1");
         let volumes = json!([{"name": "data", "persistentVolumeClaim": {"claimName": "c"}}]);
-        let spec = json!({"nodeName": "n1", "containers": [], "volumes": volumes});
+        let container = json!({"name": "c", "volumeMounts": [{"name": "data", "mountPath": "/data"}]});
+        let spec = json!({"nodeName": "n1", "containers": [container], "volumes": volumes});
         world.create("", "pods", "Pod", "default", "p", json!({"spec": spec, "status": {"phase": "Pending"}}));
         let claim = json!({"spec": {"volumeName": "v"}, "status": {"phase": "Bound"}});
         world.create("", "persistentvolumeclaims", "PersistentVolumeClaim", "default", "c", claim);
@@ -148,6 +149,16 @@ mod tests {
             world.delete("pods default/p");
             assert!(is_recorded(&mut world));
         }
+    }
+
+    #[test]
+    fn a_pod_that_does_not_mount_the_volume_makes_no_record() {
+        let mut world = world(Some("false"));
+        world.edit("pods default/p", |pod| {
+            pod["spec"]["containers"] = json!([{"name": "c"}]);
+            pod["status"]["containerStatuses"] = json!([{"state": {"running": {}}}]);
+        });
+        assert!(!is_recorded(&mut world));
     }
 
     #[test]
