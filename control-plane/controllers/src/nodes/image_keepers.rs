@@ -1,19 +1,26 @@
 //! Keeps each pushed image, and each pulled image of a running release, on two nodes.
 //!
+//! A pulled image goes only to nodes that could run it. A pushed one goes to any node, because no registry has it.
+//!
 //! A node in the status fetches the image and says when it has it. A node that is away is replaced, but leaves the list
 //! only when the copies are complete without it: until then it may have the only one.
 
 use std::sync::Arc;
 
 use copepod_api::{
-    Key, Object, Plan, PodPhase, Timestamp, User, pulled_images,
+    Key, Object, Plan, PodPhase, Timestamp, User,
+    k8s_openapi::api::core::v1::{Pod, PodSpec},
+    pulled_images,
     pushed_images::{self, COPIES, ImageKeeper, KEEPERS_MAX, PUSHED_IMAGES, PushedImage},
     resource::{NODES, PODS},
 };
 use copepod_store::{View, WatchEvent, WatchEventKind};
 
-use super::pulled_images::changes_use_of_images;
-use crate::{Controller, requests};
+use super::{pulled_images::changes_use_of_images, rebalancing::top_owner};
+use crate::{
+    Controller, requests,
+    workloads::daemonset::node_eligibility::{NodeEligibility, NodeRequirements},
+};
 
 pub const CONTROLLER: Controller =
     Controller { name: "image-keeper-controller", wakes, all, reconcile, refused: crate::NO_REFUSAL_REPORT };
@@ -34,7 +41,13 @@ fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {
 
     let state =
         |node: &Object| (pulled_images::shares(node), pushed_images::serves(node), pushed_images::may_keep(node));
-    let is_same = || event.previous.as_ref().is_some_and(|before| state(before) == state(&event.object));
+    let is_same = || {
+        event.previous.as_ref().is_some_and(|before| {
+            state(before) == state(&event.object)
+                && before.meta.labels == event.object.meta.labels
+                && before.node_facts().taints == event.object.node_facts().taints
+        })
+    };
     if key.resource == NODES && (event.kind == WatchEventKind::Deleted || !is_same()) { all(view) } else { Vec::new() }
 }
 
@@ -74,8 +87,20 @@ fn reconcile(view: &View, key: &Key, _: Timestamp) -> Plan {
     plan
 }
 
-/// Narrows down the candidates for a pulled image. Nodes that run it come first, and the others need the architecture of
-/// such a node.
+/// Returns whether a node's labels and taints admit a replacement for one of the pods. A cordon and the taints of a
+/// node's conditions do not count, because they are temporary.
+fn could_run(view: &View, pods: &[&Arc<Object>], node: &Object) -> bool {
+    let admits = |pod: &Object| {
+        let Some(spec) = pod.decoded::<Pod>().ok().and_then(|pod| pod.spec) else { return false };
+        let bound_to = top_owner(view, pod).value()["spec"]["template"]["spec"]["nodeName"].as_str();
+        let replacement = PodSpec { node_name: bound_to.map(str::to_owned), ..spec };
+        NodeRequirements::of(&replacement).fit(node) == NodeEligibility::ShouldRun
+    };
+    pods.iter().any(|pod| admits(pod))
+}
+
+/// Narrows down the candidates for a pulled image. Nodes that run it come first. The others need the architecture of
+/// such a node, and must admit one of its pods.
 fn keepers_of_pulled<'a>(view: &View, image: &Key, mut candidates: Vec<&'a Arc<Object>>) -> Vec<&'a Arc<Object>> {
     const ARCHITECTURE: &str = "kubernetes.io/arch";
 
@@ -84,16 +109,17 @@ fn keepers_of_pulled<'a>(view: &View, image: &Key, mut candidates: Vec<&'a Arc<O
         return Vec::new();
     }
 
-    let started = view.objects(&PODS, Some(image.namespace())).filter(|pod| pod.facts().phase != PodPhase::Pending);
-    let users = started.filter(|pod| pulled_images::is_named_by(pod, image));
-    let nodes = users.filter_map(|pod| view.object(&Key::new(NODES, "", pod.node.clone()?)));
+    let pods = view.objects(&PODS, Some(image.namespace()));
+    let users: Vec<&Arc<Object>> = pods.filter(|pod| pulled_images::is_named_by(pod, image)).collect();
+    let started = users.iter().filter(|pod| pod.facts().phase != PodPhase::Pending);
+    let nodes = started.filter_map(|pod| view.object(&Key::new(NODES, "", pod.node.clone()?)));
     let sources: Vec<_> = nodes.filter(|node| pulled_images::shares(node)).take(KEEPERS_MAX).collect();
 
     candidates
         .retain(|node| sources.iter().any(|it| it.meta.labels.get(ARCHITECTURE) == node.meta.labels.get(ARCHITECTURE)));
     let (running, others): (Vec<_>, Vec<_>) =
         candidates.into_iter().partition(|node| sources.iter().any(|source| source.key == node.key));
-    if running.is_empty() { others } else { running }
+    if running.is_empty() { others.into_iter().filter(|node| could_run(view, &users, node)).collect() } else { running }
 }
 
 #[cfg(test)]
@@ -113,7 +139,7 @@ mod tests {
 
     /// The keepers after a round, each with a mark if it has the image; then they all get it.
     fn round(world: &mut ControllerFixture) -> (String, usize) {
-        let key = Key::new(PUSHED_IMAGES, "default", "web");
+        let key = world.view.objects(&PUSHED_IMAGES, None).next().unwrap().key.clone();
         world.apply(&reconcile(&world.view, &key, world.now));
         assert!(reconcile(&world.view, &key, world.now).requests.is_empty());
         let object = world.view.object(&key).unwrap().clone();
@@ -123,6 +149,38 @@ mod tests {
         let confirmed = requests::set_status_fields(&User::system("node"), &object, &json!({"nodes": nodes}));
         world.apply(&Plan { requests: confirmed.into_iter().collect(), ..Plan::nothing() });
         (shown.join(" "), status.copies)
+    }
+
+    #[test]
+    fn a_pulled_image_is_kept_only_on_nodes_that_could_run_it() {
+        let mut world = ControllerFixture::read("node old");
+        for name in ["a", "b"] {
+            add_node(&mut world, name);
+            world.edit(&format!("nodes {name}"), |node| {
+                node["metadata"]["annotations"][pulled_images::SHARES_IMAGES] = json!("true");
+            });
+        }
+
+        let reference = format!("example.org/model@sha256:{}", "a".repeat(64));
+        let key = pulled_images::key_of("default", &reference).unwrap();
+        let image = json!({"spec": {"image": reference, "manifest": "+"}});
+        world.create("copepod.io", "pushedimages", "PushedImage", "default", key.name(), image);
+        let spec =
+            json!({"nodeName": "a", "nodeSelector": {"gpu": "yes"}, "containers": [{"name": "c", "image": reference}]});
+        world.create("", "pods", "Pod", "default", "model", json!({"spec": spec, "status": {"phase": "Running"}}));
+        assert_eq!(round(&mut world).0, "a");
+
+        assert_eq!(round(&mut world).0, "a+");
+
+        let taint = |key: &str| json!({"taints": [{"key": key, "effect": "NoSchedule"}]});
+        world.edit("nodes b", |node| node["spec"] = taint("dedicated"));
+        let woken = world.woken(&CONTROLLER, "nodes b", |node| node["metadata"]["labels"] = json!({"gpu": "yes"}));
+        assert_eq!(woken, [key]);
+        assert_eq!(round(&mut world).0, "a+");
+
+        let cordon = taint("node.kubernetes.io/unschedulable");
+        assert_eq!(world.woken(&CONTROLLER, "nodes b", |node| node["spec"] = cordon).len(), 1);
+        assert_eq!(round(&mut world).0, "a+ b");
     }
 
     #[test]
