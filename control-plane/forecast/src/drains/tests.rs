@@ -370,6 +370,23 @@ fn what_an_operator_decides_is_unknown_and_does_not_hide_the_rest_of_the_forecas
 }
 
 #[test]
+fn a_pod_that_another_pod_controls_is_reported_under_its_own_name() {
+    let mut cluster = Cluster::of("node n1 | node n2 | pod driver 1 pinned=n2", 7);
+    let uid = &cluster.pods("driver").next().unwrap().meta.uid;
+    let owner = json!({"apiVersion": "v1", "kind": "Pod", "name": "driver", "uid": uid, "controller": true});
+    cluster.submit(&[create(json!({
+        "apiVersion": "v1",
+        "kind": "Pod",
+        "metadata": {"name": "executor", "namespace": "driver", "ownerReferences": [owner]},
+        "spec": {"nodeName": "n1", "automountServiceAccountToken": false, "containers": [{"name": "a", "image": "a:1"}]},
+    }))]);
+
+    let statuses = drain_n1(&mut cluster, &DrainRequest::default());
+    assert_eq!(sentences(&statuses), ["executor is deleted, and its owner, pod driver, decides what follows"]);
+    assert_eq!(cluster.places("driver"), "n2");
+}
+
+#[test]
 fn a_webhook_for_pods_does_not_fail_the_forecast() {
     let mut cluster = on_n1("deployment web 1");
     let rule = json!({"apiGroups": [""], "apiVersions": ["v1"], "operations": ["CREATE"], "resources": ["pods"]});

@@ -170,7 +170,12 @@ impl<'v> ActiveMove<'v> {
     /// Applies what the workload declares about the replacement of its pods.
     fn follow_strategy(&mut self, view: &View, now: Timestamp) {
         if self.pods.replacer == Replacer::Nobody {
-            self.fall_back(MoveMethod::Stop, "it has no controller".to_owned(), now);
+            let owner = self.pods.leaving.iter().chain(&self.pods.terminating).find_map(|pod| pod.meta.controller());
+            let reason = match owner {
+                Some(owner) => format!("its owner, pod {}, decides what follows", owner.name),
+                None => "no controller recreates it".to_owned(),
+            };
+            self.fall_back(MoveMethod::Stop, reason, now);
         }
 
         for pod in [self.pods.leaving.clone(), self.pods.terminating.clone()].concat() {

@@ -30,7 +30,7 @@ pub fn describe(view: &View, active: &ActiveMove<'_>) -> (MoveState, String) {
     }
 
     match active.pods.replacer {
-        Replacer::Nobody => return (MoveState::Lost, "is deleted, and no controller recreates it".to_owned()),
+        Replacer::Nobody => return (MoveState::Lost, format!("is deleted, and {}", entry.reason)),
         Replacer::Job if has_failed(active) => {
             return (MoveState::Lost, "is interrupted and fails, because it has no attempts left".to_owned());
         }

@@ -29,7 +29,7 @@ pub enum Replacer {
     Job,
     /// A program outside the control plane may or may not create a replacement.
     Operator,
-    /// The pod has no controller.
+    /// The pod has no controller, or its controller is another pod.
     Nobody,
 }
 
@@ -69,10 +69,11 @@ fn decode_template<'de, D: Deserializer<'de>>(template: D) -> Result<PodTemplate
     PodTemplateSpec::from_value(&Value::deserialize(template)?).map_err(Error::custom)
 }
 
-/// The workload that a pod belongs to.
+/// The workload that a pod belongs to. A pod that another pod controls is its own workload, because the drain does not
+/// affect that other pod.
 pub fn of_pod(view: &View, pod: &Object) -> DrainedWorkload {
     let namespace = pod.key.namespace().to_owned();
-    let Some(mut owner) = pod.meta.controller() else {
+    let Some(mut owner) = pod.meta.controller().filter(|owner| owner.kind != "Pod") else {
         let name = pod.key.name().to_owned();
         return DrainedWorkload { namespace, name, kind: "Pod".to_owned(), uid: pod.meta.uid.clone() };
     };
