@@ -8,13 +8,16 @@ use std::{collections::BTreeMap, fmt};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::{Meta, Timestamp};
+use crate::{Meta, Timestamp, time::format_seconds};
 
 /// The annotation that holds a `DrainRequest` as JSON.
 pub const REQUEST_ANNOTATION: &str = "copepod.io/drain";
 
 /// The annotation that holds a `DrainStatus` as JSON.
 pub const STATUS_ANNOTATION: &str = "copepod.io/drain-status";
+
+/// The longest time that a drain or reboot waits for running Jobs.
+pub const JOB_WAIT_SECONDS_MAX: u32 = 600;
 
 /// What a client asks of a drain. Unknown fields are refused, because a later version may use one as a guard.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -66,6 +69,28 @@ pub struct DrainStatus {
     pub volumes: DrainedVolumes,
     #[serde(default)]
     pub workloads: Vec<WorkloadMove>,
+    #[serde(default)]
+    pub jobs: JobWait,
+}
+
+/// A drain's wait for running Jobs. It is not a `DrainState`, because clients of version 0.4.0 could not read one.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct JobWait {
+    pub phase: JobWaitPhase,
+    /// The Jobs that the drain has waited for. If there are many, it lists only the first ones.
+    pub awaited: Vec<DrainedWorkload>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum JobWaitPhase {
+    /// No Job is in the way, but the drain would still wait for one.
+    #[default]
+    Possible,
+    /// The drain moves neither pods nor volumes.
+    Waiting,
+    /// The time is up, or the drain has begun to stop workloads.
+    Over,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -138,6 +163,9 @@ pub struct WorkloadMove {
     /// How many replacements have found no node.
     pub stranded: usize,
     pub refusal: Option<MoveRefusal>,
+    /// Whether the drain has evicted any of its pods. A Job's pod may also leave by ending.
+    #[serde(default)]
+    pub is_evicted: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -189,6 +217,12 @@ impl DrainRequest {
         })
     }
 
+    /// How long the drain may wait for Jobs. Half of a timeout is left for moving the pods.
+    pub fn job_wait_seconds(&self) -> u32 {
+        let half = self.timeout_seconds.filter(|seconds| *seconds > 0).and_then(|it| u32::try_from(it / 2).ok());
+        half.map_or(JOB_WAIT_SECONDS_MAX, |half| half.min(JOB_WAIT_SECONDS_MAX))
+    }
+
     pub fn allows(&self, loss: EvictionLoss) -> bool {
         match loss {
             EvictionLoss::Pod => self.force,
@@ -214,6 +248,10 @@ impl DrainStatus {
         json!({"metadata": {"annotations": {STATUS_ANNOTATION: json!(self).to_string()}}})
     }
 
+    pub fn is_waiting_for_jobs(&self) -> bool {
+        self.jobs.phase == JobWaitPhase::Waiting && !self.has_ended()
+    }
+
     pub fn has_ended(&self) -> bool {
         matches!(self.state, DrainState::Drained | DrainState::Failed { .. })
     }
@@ -227,6 +265,16 @@ pub fn is_in_progress(node: &Meta) -> bool {
 /// Whether a node has a drain request, whatever has become of it.
 pub fn is_requested(node: &Meta) -> bool {
     node.annotations.contains_key(REQUEST_ANNOTATION)
+}
+
+/// What a plan says about a Job that may run for so many seconds. `interruption` is its move in the forecast, if it has
+/// one. A forecast cannot know when a Job ends, so its move is the case in which the time runs out.
+pub fn describe_job_wait(seconds: u32, interruption: Option<&WorkloadMove>) -> String {
+    let wait = format!("gets up to {} to finish first", format_seconds(seconds.into()));
+    match interruption.filter(|entry| entry.is_finished() && entry.state != MoveState::Moved) {
+        Some(entry) => format!("{wait}; otherwise it {}", entry.message),
+        None => wait,
+    }
 }
 
 impl DrainedWorkload {

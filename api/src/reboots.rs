@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use crate::{
     Object, Timestamp,
-    drain::{DrainRequest, DrainedWorkload, MoveMethod},
+    drain::{DrainRequest, DrainedWorkload, JOB_WAIT_SECONDS_MAX, MoveMethod},
     json::text_at,
 };
 
@@ -48,7 +48,7 @@ pub struct RebootRequest {
     pub nodes: Vec<String>,
     pub force: bool,
     pub delete_empty_dir_data: bool,
-    /// How long each phase other than the drain may take.
+    /// How long each phase other than the drain may take. It also limits the wait for Jobs.
     pub timeout_seconds: u32,
     /// The most harmful method that the plan has shown for each workload, as in `DrainRequest`.
     pub announced: BTreeMap<String, MoveMethod>,
@@ -92,6 +92,7 @@ pub struct RollingReboot {
 pub enum RebootPhase {
     /// Waits until the cluster can do without the machine.
     Checking,
+    /// A node that is not drained only waits for its Jobs in this phase.
     Draining,
     /// Checks again, and moves the leadership off the machine.
     Drained,
@@ -142,6 +143,11 @@ pub enum RebootAbility {
 }
 
 impl RebootRequest {
+    /// How long each node's turn may wait for Jobs.
+    pub fn job_wait_seconds(&self) -> u32 {
+        self.timeout_seconds.min(JOB_WAIT_SECONDS_MAX)
+    }
+
     /// The drain that precedes the reboot of each node.
     pub fn drain(&self) -> DrainRequest {
         DrainRequest {

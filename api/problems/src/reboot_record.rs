@@ -64,6 +64,7 @@ impl RebootRecord {
             _ if self.reboot.has_stopped() => return None,
             RebootPhase::Ending | RebootPhase::Ended => return None,
             RebootPhase::Checking => "is next",
+            RebootPhase::Draining if self.reboot.request.skips_drain => "is waiting for running Jobs",
             RebootPhase::Draining => "is being drained",
             RebootPhase::Drained => "is about to reboot",
             RebootPhase::Rebooting { .. } => "is rebooting",

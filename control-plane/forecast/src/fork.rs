@@ -57,6 +57,8 @@ pub struct Fork<'a> {
     /// Sees every transaction, if it is set.
     pub downtime: Option<DowntimeObserver>,
     pub scheduler: Scheduler,
+    /// The time at which the fork was made.
+    began: Timestamp,
     dice: &'a mut dyn FnMut() -> u64,
     controllers: &'static [Controller],
     is_lean: bool,
@@ -75,6 +77,7 @@ impl<'a> Fork<'a> {
             before: BTreeMap::new(),
             preempted: BTreeSet::new(),
             downtime: None,
+            began: now,
             dice,
             controllers: ALL,
             is_lean: false,
@@ -186,14 +189,16 @@ impl<'a> Fork<'a> {
     fn reconcile(&mut self, work: Work) {
         let (place, key) = &work;
         let controller: &'static Controller = &self.controllers[*place];
-        let mut plan = (controller.reconcile)(&self.view, key, self.now);
+
+        // The next runs of a CronJob are due to its schedule, not to the change, so no time passes for it.
+        let is_cron_job = key.resource == CRON_JOBS;
+        let mut plan = (controller.reconcile)(&self.view, key, if is_cron_job { self.began } else { self.now });
         if self.is_lean {
             plan.requests.retain(|request| request.target.resource != EVENTS);
             plan.requeue_at = plan.requeue_at.filter(|_| key.resource != PODS);
         }
 
-        // The next runs of a CronJob are due to its schedule, not to the change.
-        if let Some(at) = plan.requeue_at.filter(|_| key.resource != CRON_JOBS) {
+        if let Some(at) = plan.requeue_at.filter(|_| !is_cron_job) {
             self.timers.insert((at, work.clone()));
         }
         if plan.requests.is_empty() {
@@ -220,7 +225,16 @@ impl<'a> Fork<'a> {
         let user = User::system("system:forecast");
         let namespace = pod.key.namespace();
         let name = pod.key.name();
+        let report = |status| {
+            let patch = Patch::Merge(json!({"status": status}));
+            Some(Request::of::<Pod>(&user, namespace, name, "status", RequestAction::Patch { patch }))
+        };
+
         if pod.meta.is_terminating() {
+            // A Job keeps its finalizer on a pod until the pod has ended.
+            if !pod.meta.finalizers().is_empty() && !pod.facts().has_ended() {
+                return report(json!({"phase": "Failed"}));
+            }
             let options = DeleteOptions { grace_period_seconds: Some(0), ..DeleteOptions::default() };
             return Some(Request::delete::<Pod>(&user, namespace, name, options));
         }
@@ -234,7 +248,6 @@ impl<'a> Fork<'a> {
         let at = time::rfc3339(self.now);
         let conditions = ["Initialized", "ContainersReady", "Ready", "PodScheduled"]
             .map(|kind| json!({"type": kind, "status": "True", "lastTransitionTime": at}));
-        let status = json!({"status": {"phase": "Running", "startTime": at, "conditions": conditions}});
-        Some(Request::of::<Pod>(&user, namespace, name, "status", RequestAction::Patch { patch: Patch::Merge(status) }))
+        report(json!({"phase": "Running", "startTime": at, "conditions": conditions}))
     }
 }

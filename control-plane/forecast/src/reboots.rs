@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 
 use copepod_api::{
     Key, Request, Status, StatusResult, Timestamp, User,
-    drain::{DrainFailure, DrainRequest, DrainState, DrainStatus, MoveMethod, MoveState},
+    drain::{DrainFailure, DrainRequest, DrainState, DrainStatus, MoveMethod, MoveState, describe_job_wait},
     k8s_openapi::api::core::v1::Node,
     reboots::{RebootPlan, RebootRequest},
     resource::NODES,
 };
-use copepod_controllers::nodes::reboot::release_patch;
+use copepod_controllers::nodes::{drain::jobs, reboot::release_patch};
 use copepod_scheduler::MeasuredMemory;
 use copepod_store::View;
 
@@ -41,7 +41,8 @@ pub fn plan_reboot(
         let n_arrived =
             fork.view.pods_on(&node).filter(|pod| view.object(&pod.key).is_none_or(|old| old.node != pod.node)).count();
         let mut lines = if request.skips_drain {
-            vec![ONLY_NODE.to_owned()]
+            let wait = describe_job_wait(request.job_wait_seconds(), None);
+            jobs::running(view).iter().map(|job| format!("{job} {wait}")).chain([ONLY_NODE.to_owned()]).collect()
         } else {
             play_turn(&mut fork, &node, &mut request, goes_on)?
         };
@@ -83,8 +84,14 @@ fn play_turn(
     }
 
     let mut lines = Vec::new();
+    for job in &status.jobs.awaited {
+        let interruption = status.workloads.iter().find(|entry| entry.workload == *job);
+        lines.push(format!("{job} {}", describe_job_wait(request.job_wait_seconds(), interruption)));
+    }
     for entry in &status.workloads {
-        lines.push(format!("{} {}", entry.workload, entry.message));
+        if !status.jobs.awaited.contains(&entry.workload) {
+            lines.push(format!("{} {}", entry.workload, entry.message));
+        }
         if entry.method != MoveMethod::StartFirst {
             let announced = request.announced.entry(entry.workload.id()).or_insert(entry.method);
             *announced = entry.method.max(*announced);

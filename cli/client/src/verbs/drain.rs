@@ -128,7 +128,7 @@ pub async fn run(drain: Drain, client: &Client) -> CliResult {
     };
 
     client.cluster().await.print_plan_heading();
-    for line in scope.moves.iter().map(volume_moves::describe).chain(forecast.lines()) {
+    for line in scope.moves.iter().map(volume_moves::describe).chain(forecast.lines(&request)) {
         eprintln!("{line}");
     }
     forecast.check()?;

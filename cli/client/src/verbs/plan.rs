@@ -192,7 +192,7 @@ async fn plan_drain(plan: &PlanArgs, client: &Client, cluster: &ClusterIdentity)
     set_field(&mut forecast, ["volumeMoves"], json!(moves));
 
     if plan.output.is_none() {
-        drain.iter().flat_map(DrainForecast::lines).for_each(|line| println!("{line}"));
+        drain.iter().flat_map(|drain| drain.lines(&request)).for_each(|line| println!("{line}"));
         for line in moves.iter().map(volume_moves::describe) {
             println!("{}{line}", if plan.move_volumes { "" } else { "with --move-volumes, " });
         }

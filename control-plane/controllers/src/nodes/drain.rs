@@ -3,6 +3,8 @@
 //! A drain is a request on a cordoned Node (`api/src/drain.rs`). All drains share one key, because nodes that are
 //! drained together share workloads and compete for the same room.
 //!
+//! A drain first lets running Jobs finish (`jobs.rs`).
+//!
 //! Workloads move in three stages, one for each `MoveMethod`. Those that can surge go first, while the databases that
 //! their replacements may need to become ready are still up. Those that can run nowhere else stop last, and not at all
 //! if the drain fails before. Whether there is room for a surge is not predicted: the controller starts a replacement,
@@ -15,6 +17,7 @@
 mod active;
 mod assessment;
 mod earlier_clients;
+pub mod jobs;
 mod outcome;
 mod steps;
 pub(crate) mod workload;
@@ -25,7 +28,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use copepod_api::{
     Key, Object, Plan, Status, Timestamp,
     drain::{self, DrainState, DrainStatus, REQUEST_ANNOTATION, STATUS_ANNOTATION},
-    resource::{DEPLOYMENTS, NODES, PODS, REPLICA_SETS, STATEFUL_SETS},
+    resource::{DEPLOYMENTS, JOBS, NODES, PODS, REPLICA_SETS, STATEFUL_SETS},
 };
 use copepod_problems::RebootRecord;
 use copepod_store::{CollectionIndex, View, WatchEvent};
@@ -86,7 +89,7 @@ fn all(view: &View) -> Vec<Key> {
 
 fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {
     let key = &event.object.key;
-    if ![PODS, NODES, REPLICA_SETS, DEPLOYMENTS, STATEFUL_SETS].contains(&key.resource) {
+    if ![PODS, NODES, REPLICA_SETS, DEPLOYMENTS, STATEFUL_SETS, JOBS].contains(&key.resource) {
         return Vec::new();
     }
 
@@ -161,8 +164,10 @@ fn reconcile_node(view: &View, node: &Object) -> Plan {
 
     let Some(status) = status else { return plan };
     match &status.state {
-        DrainState::MovingVolumes => plan.because(format!("its drain is moving volumes: {}", status.volumes.progress)),
-        DrainState::MovingPods => {
+        DrainState::MovingVolumes if !status.is_waiting_for_jobs() => {
+            plan.because(format!("its drain is moving volumes: {}", status.volumes.progress));
+        }
+        DrainState::MovingVolumes | DrainState::MovingPods => {
             for entry in status.workloads.iter().filter(|entry| !entry.is_finished()) {
                 plan.because(format!("it is being drained: {} {}", entry.workload, entry.message));
             }

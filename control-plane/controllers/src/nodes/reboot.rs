@@ -18,7 +18,7 @@ use copepod_store::View;
 use serde_json::{Value, json};
 
 use super::drain::{
-    DrainingNodes,
+    DrainingNodes, jobs,
     workload::{self, Replacer, WorkloadPods},
 };
 use crate::{
@@ -33,6 +33,8 @@ const OLD_RUNS_KEY: &str = "rebootOldRuns";
 
 /// How long a returned agent gets to replace the statuses of pods that started between the order and the shutdown.
 const STATUS_DELAY_SECONDS: i64 = 5;
+
+const WAITING_FOR_JOBS: &str = "waiting for running Jobs to finish";
 
 const CONTROLLER_USER: &str = "system:controller:reboot-controller";
 
@@ -234,6 +236,7 @@ impl Turn<'_> {
                 self.reboot.stop(why);
             }
             RebootPhase::Checking => self.begin(),
+            RebootPhase::Draining if self.reboot.request.skips_drain => self.await_jobs(),
             RebootPhase::Draining => self.follow_drain(),
             RebootPhase::Drained => self.prepare_order(),
             RebootPhase::Rebooting { boot_id } => self.await_return(boot_id),
@@ -256,18 +259,30 @@ impl Turn<'_> {
         self.reboot.was_cordoned = pod_moves::is_cordoned(self.node);
         self.reboot.ready_before = self.ready_workloads();
         if self.reboot.request.skips_drain {
-            return self.enter(RebootPhase::Drained, "preparing to reboot");
+            self.reboot.since = self.now;
+            return self.await_jobs();
         }
 
         self.patch_node(self.reboot.request.drain().to_patch());
         self.enter(RebootPhase::Draining, "draining");
     }
 
+    /// Lets Jobs finish on a node that is not drained.
+    fn await_jobs(&mut self) {
+        let deadline = time::end_of_wait(self.reboot.since, self.reboot.request.job_wait_seconds().into(), self.now);
+        if self.now < deadline && !jobs::running(self.view).is_empty() {
+            return self.enter(RebootPhase::Draining, WAITING_FOR_JOBS);
+        }
+        self.enter(RebootPhase::Drained, "preparing to reboot");
+    }
+
     fn follow_drain(&mut self) {
-        match DrainStatus::current(&self.node.meta).map(|status| status.state) {
-            Some(DrainState::Drained) => self.enter(RebootPhase::Drained, "preparing to reboot"),
-            Some(DrainState::Failed { message, .. }) => self.reboot.stop(format!("its drain has failed: {message}")),
-            _ => {}
+        let Some(status) = DrainStatus::current(&self.node.meta) else { return };
+        match &status.state {
+            DrainState::Drained => self.enter(RebootPhase::Drained, "preparing to reboot"),
+            DrainState::Failed { message, .. } => self.reboot.stop(format!("its drain has failed: {message}")),
+            _ if status.is_waiting_for_jobs() => self.enter(RebootPhase::Draining, WAITING_FOR_JOBS),
+            _ => self.enter(RebootPhase::Draining, "draining"),
         }
     }
 

@@ -152,7 +152,7 @@ fn reconcile_job(view: &View, key: &Key, refusal: Option<&Status>, now: Timestam
     plan
 }
 
-fn is_finished(status: &JobStatus) -> bool {
+pub(crate) fn is_finished(status: &JobStatus) -> bool {
     ["Complete", "Failed"].iter().any(|type_| outcome::condition(status, type_).is_some())
 }
 

@@ -1,6 +1,7 @@
 //! Drains of clusters in memory, with the real registry, controllers and scheduler. `cluster.rs` explains the texts.
 
 pub(crate) mod cluster;
+mod jobs;
 pub(crate) mod reboots;
 pub(crate) mod seeded;
 pub(crate) mod workloads;

@@ -116,6 +116,10 @@ impl DrainMoves {
 impl<'a> VolumeDrain<'a> {
     fn of(node: &'a Arc<Object>) -> Option<VolumeDrain<'a>> {
         let status = DrainStatus::current(&node.meta).filter(|status| status.state == DrainState::MovingVolumes)?;
+        if status.is_waiting_for_jobs() {
+            return None;
+        }
+
         let budgets = match serde_json::from_str(&status.request).ok()? {
             DrainRequest { disable_eviction: true, .. } => BudgetPolicy::DeletePods,
             DrainRequest { timeout_seconds: None, .. } => BudgetPolicy::TimeOut,

@@ -72,7 +72,7 @@ impl NodeEvacuation {
                 n_pods => format!("{line}; {} will be down while the last writes are copied", counted(n_pods, "pod")),
             });
         }
-        lines.extend(forecast.lines());
+        lines.extend(forecast.lines(&self.request));
         lines
     }
 

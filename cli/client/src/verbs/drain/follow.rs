@@ -188,8 +188,9 @@ impl Follower<'_> {
             let id = entry.workload.id();
             let is_as_planned = self.planned.get(&id).is_none_or(|planned| planned.message == entry.message);
             let news = match entry.state {
+                _ if entry.workload.kind == "Job" => &entry.message,
                 MoveState::Moved if is_as_planned => "has moved",
-                MoveState::Restarted if is_as_planned && entry.workload.kind != "Job" => "has restarted",
+                MoveState::Restarted if is_as_planned => "has restarted",
                 _ => &entry.message,
             };
             let line = plain(&format!("{} {news}", entry.workload));

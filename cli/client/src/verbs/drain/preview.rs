@@ -1,10 +1,12 @@
 //! What a drain would do, as `copepod drain` and `copepod plan --drain` both find it out.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
     CollectMap,
-    drain::{DrainFailure, DrainRequest, DrainState, DrainStatus, MoveMethod, MoveState, WorkloadMove},
+    drain::{
+        DrainFailure, DrainRequest, DrainState, DrainStatus, MoveMethod, MoveState, WorkloadMove, describe_job_wait,
+    },
     persistent_volumes,
     volume_moves::{MoveRequest, PlannedMove},
 };
@@ -159,13 +161,19 @@ impl DrainForecast {
         DrainForecast::deserialize(forecast).context("the server's forecast").map(Some)
     }
 
-    /// One line for each workload, with the most harmful outcomes last. If the drain would fail, only the workloads
-    /// that have finished or are to blame have a known outcome.
-    pub fn lines(&self) -> Vec<String> {
-        let mut moves: Vec<&WorkloadMove> = self.moves().into_values().collect();
-        moves.sort_by_key(|entry| (entry.is_outage(), entry.method));
-
+    /// One line for each workload. The Jobs that the drain waits for are first, and the most harmful outcomes last. If
+    /// the drain would fail, only the workloads that have finished or are to blame have a known outcome.
+    pub fn lines(&self, request: &DrainRequest) -> Vec<String> {
+        let mut moves = self.moves();
         let mut rows = Vec::new();
+
+        let jobs: BTreeSet<_> = self.drains.values().flat_map(|status| &status.jobs.awaited).collect();
+        for job in jobs {
+            rows.push([job.to_string(), describe_job_wait(request.job_wait_seconds(), moves.remove(&job.id()))]);
+        }
+
+        let mut moves: Vec<&WorkloadMove> = moves.into_values().collect();
+        moves.sort_by_key(|entry| (entry.is_outage(), entry.method));
         for entry in moves {
             let is_known = entry.is_finished() || entry.state == MoveState::Blocked;
             let outcome = match (is_known, self.settled) {

@@ -5,8 +5,8 @@ use std::{collections::BTreeMap, sync::Arc};
 use copepod_api::{
     NodeReadiness, Object, Plan, Timestamp,
     drain::{
-        DrainFailure, DrainRequest, DrainState, DrainStatus, DrainedVolumes, DrainedWorkload, EvictionLoss, MoveMethod,
-        MoveState, REQUEST_ANNOTATION, WorkloadMove,
+        DrainFailure, DrainRequest, DrainState, DrainStatus, DrainedVolumes, DrainedWorkload, EvictionLoss, JobWait,
+        MoveMethod, MoveState, REQUEST_ANNOTATION, WorkloadMove,
     },
     selector::LabelSelector,
 };
@@ -202,6 +202,7 @@ impl<'v> NodeDrain<'v> {
             state: if request.move_volumes { DrainState::MovingVolumes } else { DrainState::MovingPods },
             volumes: DrainedVolumes::default(),
             workloads: unfinished_moves(node, now),
+            jobs: JobWait::default(),
         };
         let mut drain = NodeDrain { node, request, status, selector };
 

@@ -68,6 +68,7 @@ pub fn first_entry(workload: DrainedWorkload, pods: &WorkloadPods<'_>, now: Time
         remaining: 0,
         stranded: 0,
         refusal: None,
+        is_evicted: false,
     }
 }
 

@@ -31,6 +31,9 @@ pub fn describe(view: &View, active: &ActiveMove<'_>) -> (MoveState, String) {
 
     match active.pods.replacer {
         Replacer::Nobody => return (MoveState::Lost, format!("is deleted, and {}", entry.reason)),
+        Replacer::Job if !entry.is_evicted => {
+            return (MoveState::Moved, format!("has ended its run on {drained} without interruption"));
+        }
         Replacer::Job if has_failed(active) => {
             return (MoveState::Lost, "is interrupted and fails, because it has no attempts left".to_owned());
         }

@@ -4,14 +4,14 @@ use std::{cmp::Reverse, sync::Arc};
 
 use copepod_api::{
     Object, Plan, Status, Timestamp,
-    drain::{MoveMethod, MoveRefusal, MoveState},
+    drain::{JobWaitPhase, MoveMethod, MoveRefusal, MoveState},
 };
 use copepod_store::View;
 
 use super::{
     active::ActiveDrains,
     assessment::{ActiveMove, Need, PLACEMENT_SECONDS, QUEUED},
-    outcome,
+    jobs, outcome,
     workload::{self, Replacer},
     writes,
 };
@@ -24,8 +24,8 @@ const QUICK_RETRIES: u32 = 3;
 /// Later tries pause for one more second each time, up to this limit. Other workloads may move meanwhile.
 const RETRY_SECONDS_MAX: u32 = 30;
 
-/// How often a move that waits for the volumes of another node records that it has not stalled.
-const VOLUME_WAIT_SECONDS: i64 = 60;
+/// How often a move that waits for Jobs or for the volumes of another node records that it has not stalled.
+const HOLD_SECONDS: i64 = 60;
 
 /// A step of the move at position `index` in `ActiveDrains::moves`.
 pub struct DrainStep<'v> {
@@ -43,16 +43,27 @@ enum Action<'v> {
 
 /// Updates the state of every move, and returns the next step if one can be taken now.
 pub fn choose<'v>(drains: &mut ActiveDrains<'v>, plan: &mut Plan) -> Option<DrainStep<'v>> {
-    if let Some(node) = drains.moving_volumes() {
-        for active in drains.moves.iter_mut().filter(|active| !active.nodes.contains(&node)) {
-            active.entry.state = MoveState::Waiting;
-            active.entry.message = format!("is waiting until the volumes of {node} have moved");
+    if let Some(job) = jobs::update_waits(drains, plan) {
+        for active in &mut drains.moves {
+            let message = if active.entry.workload == job {
+                "is running, and the drain is waiting for it to finish".to_owned()
+            } else {
+                format!("is waiting for {job} to finish")
+            };
+            hold(active, message, drains.now, plan);
+        }
+        drains.expire(plan);
+        return None;
+    }
 
-            // This wait is not a stall, however long the copy takes.
-            if time::end_of_wait(active.entry.progressed, VOLUME_WAIT_SECONDS, drains.now) <= drains.now {
-                active.entry.progressed = drains.now;
+    if let Some(node) = drains.moving_volumes() {
+        for active in &mut drains.moves {
+            if active.nodes.contains(&node) {
+                active.entry.state = MoveState::Queued;
+                active.entry.message = QUEUED.to_owned();
+            } else {
+                hold(active, format!("is waiting until the volumes of {node} have moved"), drains.now, plan);
             }
-            plan.requeue_at(time::end_of_wait(active.entry.progressed, VOLUME_WAIT_SECONDS, drains.now));
         }
         drains.expire(plan);
         return None;
@@ -83,6 +94,12 @@ pub fn take<'v>(drains: &mut ActiveDrains<'v>, step: DrainStep<'v>, plan: &mut P
             }
             plan.requests.extend(drains.request_for(pod).map(|request| writes::evict(pod, request)));
             record_event(drains, step.index, format!("Evicting pod {}", pod.key.name()), pod, plan);
+
+            let active = &mut drains.moves[step.index];
+            active.entry.is_evicted = true;
+            if active.entry.method != MoveMethod::StartFirst {
+                drains.nodes.iter_mut().for_each(|drain| drain.status.jobs.phase = JobWaitPhase::Over);
+            }
         }
         Action::FallBack(method, reason) => {
             let active = &mut drains.moves[step.index];
@@ -104,6 +121,17 @@ pub fn record_refusal(drains: &mut ActiveDrains<'_>, step: &DrainStep<'_>, why: 
     let entry = &mut drains.moves[step.index].entry;
     let count = entry.refusal.as_ref().map_or(0, |refusal| refusal.count).saturating_add(1);
     entry.refusal = Some(MoveRefusal { message, at: drains.now, count });
+}
+
+/// Keeps a move waiting for something else. That is not a stall, however long it takes.
+fn hold(active: &mut ActiveMove<'_>, message: String, now: Timestamp, plan: &mut Plan) {
+    active.entry.state = MoveState::Waiting;
+    active.entry.message = message;
+
+    if time::end_of_wait(active.entry.progressed, HOLD_SECONDS, now) <= now {
+        active.entry.progressed = now;
+    }
+    plan.requeue_at(time::end_of_wait(active.entry.progressed, HOLD_SECONDS, now));
 }
 
 fn find_step<'v>(drains: &mut ActiveDrains<'v>, needs: &[Need<'v>], plan: &mut Plan) -> Option<DrainStep<'v>> {

@@ -106,6 +106,12 @@ impl Cluster {
         self.submit(&[Request::merge::<Node>(&User::system("admin"), "", name, patch)]);
     }
 
+    /// Lets the pods of a Job exit successfully.
+    pub fn finish_job(&mut self, name: &str) {
+        let pods: Vec<Request> = self.pods(name).map(|pod| report_phase(&pod.key, "Succeeded")).collect();
+        self.submit(&pods);
+    }
+
     /// The forecast of a drain.
     pub fn plan(&self, nodes: &str, request: &DrainRequest) -> Forecast {
         let mut seed = 1;
@@ -244,7 +250,9 @@ impl Cluster {
         let Some(pod) = self.view.object(key).filter(|pod| self.live_node(pod).is_some()) else { return };
         let user = User::system("admin");
 
-        let request = if pod.meta.is_terminating() {
+        let request = if pod.meta.is_terminating() && !pod.meta.finalizers().is_empty() && !pod.facts().has_ended() {
+            report_phase(key, "Failed")
+        } else if pod.meta.is_terminating() {
             let options = DeleteOptions { grace_period_seconds: Some(0), ..DeleteOptions::default() };
             Request::delete::<Pod>(&user, key.namespace(), key.name(), options)
         } else {
@@ -285,7 +293,7 @@ impl Cluster {
         let Some(pod) = self.view.object(key) else { return };
         let Some(node) = self.live_node(pod) else { return };
 
-        let starts = !pod.facts().is_ready && !self.broken_nodes.contains(node);
+        let starts = !pod.facts().is_ready && !pod.facts().has_ended() && !self.broken_nodes.contains(node);
         if starts || pod.meta.is_terminating() {
             let delay = SignedDuration::from_millis((roll(&mut self.seed) % (POD_SECONDS_MAX * 1000)) as i64);
             self.reports.entry(key.clone()).or_insert(self.now + delay);
@@ -312,6 +320,11 @@ impl Cluster {
             seen.most_running = seen.most_running.max(n_running);
         }
     }
+}
+
+fn report_phase(pod: &Key, phase: &str) -> Request {
+    let action = RequestAction::Patch { patch: Patch::Merge(json!({"status": {"phase": phase}})) };
+    Request::of::<Pod>(&User::system("admin"), pod.namespace(), pod.name(), "status", action)
 }
 
 fn drain_requests(nodes: &str, request: &DrainRequest) -> Vec<Request> {

@@ -124,6 +124,27 @@ fn a_single_machine_reboots_without_a_drain() {
 }
 
 #[test]
+fn a_reboot_waits_for_a_job_until_it_finishes_or_the_timeout_is_over() {
+    for text in ["node n1 | job mail 1", "node n1 | job mail 1 | node n2"] {
+        for finishes in [true, false] {
+            let mut fleet = Fleet::rebooting(text, 1);
+            let effects = plan(&fleet.cluster).unwrap().effects;
+            assert!(effects["n1"][0].starts_with("job mail/mail gets up to 5m to finish first"), "{effects:?}");
+
+            let began = fleet.cluster.now;
+            fleet.run_until(|reboot| reboot.message == "waiting for running Jobs to finish");
+            if finishes {
+                fleet.cluster.finish_job("mail");
+            }
+
+            fleet.run_until(|reboot| reboot.phase == RebootPhase::Drained);
+            let waited = fleet.cluster.now.duration_since(began).as_secs();
+            assert!(if finishes { waited < 100 } else { (300..400).contains(&waited) }, "{text}: {waited} s");
+        }
+    }
+}
+
+#[test]
 fn a_ready_status_from_before_the_reboot_does_not_complete_it() {
     for has_restarted in [false, true] {
         let mut fleet = Fleet::rebooting("node n1 | deployment web 1", 1);

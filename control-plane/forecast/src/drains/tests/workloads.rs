@@ -9,6 +9,7 @@
 //! | `cpu=N` | each pod requests so many millicores |
 //! | `min-ready=N` | `minReadySeconds` |
 //! | `retries=N` | a Job's `backoffLimit` |
+//! | `ignores-evictions` | a Job's `podFailurePolicy` does not count them, as in Compose |
 //! | `apart` | a required anti-affinity keeps the replicas on different nodes |
 //! | `local=NODE` | all pods write to one local volume on that node |
 //! | `nfs` | all pods write to one volume that every node can mount |
@@ -155,6 +156,10 @@ impl Item<'_> {
             "job" => {
                 let mut spec = json!({"backoffLimit": self.number("retries").unwrap_or(6), "template": template});
                 spec["template"]["spec"]["restartPolicy"] = json!("Never");
+                if self.has("ignores-evictions") {
+                    let evicted = json!([{"type": "DisruptionTarget", "status": "True"}]);
+                    spec["podFailurePolicy"] = json!({"rules": [{"action": "Ignore", "onPodConditions": evicted}]});
+                }
                 self.object("batch/v1", "Job", spec)
             }
             "pod" => self.object("v1", "Pod", self.pod_spec()),
