@@ -120,6 +120,7 @@ pub const ALL: &[Controller] = &[
     gateways::backend_tls_policy::CONTROLLER,
     nodes::node_lifecycle::CONTROLLER,
     nodes::drain::CONTROLLER,
+    nodes::planned_outages::CONTROLLER,
     nodes::rebalancing::CONTROLLER,
     nodes::podgc::CONTROLLER,
     nodes::well_known::CONTROLLER,

@@ -6,7 +6,7 @@ use copepod_api::{
 };
 use serde_json::{Value, json};
 
-use crate::fixture::ControllerFixture;
+use crate::{fixture::ControllerFixture, nodes::planned_outages::OUTAGE_ANNOTATION};
 
 const WEB: &str = "deployments.apps default/web";
 
@@ -41,6 +41,32 @@ impl ControllerFixture {
         for count in 1..=n_restarts {
             self.report(image, json!({"name": "c", "restartCount": count, "state": state, "lastState": last}));
         }
+    }
+
+    /// Reports crashes of runs that have just started.
+    fn crash_three_times(&mut self, image: &str, n_earlier: i32) {
+        let now = copepod_api::time::rfc3339(self.now);
+        let state = json!({"running": {"startedAt": now}});
+        let last = json!({"terminated": {"exitCode": 1, "reason": "Error", "startedAt": now}});
+        for count in n_earlier + 1..=n_earlier + 3 {
+            if !self.progress().contains("Rolled back") {
+                self.report(image, json!({"name": "c", "restartCount": count, "state": state, "lastState": last}));
+            }
+        }
+    }
+
+    /// Adds a drained node whose database does not return, so that its outage lasts until its time limit.
+    fn end_outage_in(&mut self, seconds: i64) {
+        self.add("node drained cordoned | deployment db 1");
+        let db = "deployments.apps default/db";
+        self.release(db, "broken:db");
+
+        let uid = self.value(&self.key(db))["metadata"]["uid"].take();
+        let workload = json!({"namespace": "default", "name": "db", "kind": "Deployment", "uid": uid});
+        let record = json!({"until": crate::time::after(self.now, seconds), "workloads": [[workload, 1]]});
+        self.edit("nodes drained", |node| {
+            node["metadata"]["annotations"] = json!({OUTAGE_ANNOTATION: record.to_string()})
+        });
     }
 
     fn progress(&self) -> String {
@@ -127,6 +153,36 @@ fn after_the_rollout_only_repeated_crashes_count_while_the_release_is_watched() 
             format!("2 × pod of {runs}"),
             "{words} {wait} {reason} {code} {n_restarts}"
         );
+    }
+}
+
+#[test]
+fn crashes_during_a_planned_outage_fail_no_release_but_later_ones_do() {
+    for seconds_of_rollout in [0, 12] {
+        let mut world = guarded("1");
+        world.release(WEB, "timed:2");
+        world.pass(seconds_of_rollout);
+        world.end_outage_in(60);
+
+        world.crash_three_times("timed:2", 0);
+        world.pass(100);
+        assert!(!world.progress().contains("Rolled back"), "{seconds_of_rollout} s: {}", world.progress());
+
+        world.crash_three_times("timed:2", 3);
+        assert!(world.progress().contains("Rolled back"), "{seconds_of_rollout} s: {}", world.progress());
+    }
+}
+
+#[test]
+fn the_progress_deadline_starts_again_after_a_planned_outage() {
+    let mut world = guarded("1");
+    world.release(WEB, "broken:1");
+    world.end_outage_in(300);
+
+    for (seconds, is_rolled_back) in [(900, false), (60, true)] {
+        world.wait(seconds);
+        world.run_until_stable();
+        assert_eq!(world.progress().contains("Rolled back"), is_rolled_back, "{}", world.progress());
     }
 }
 

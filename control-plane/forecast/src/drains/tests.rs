@@ -2,6 +2,7 @@
 
 pub(crate) mod cluster;
 mod jobs;
+mod outages;
 pub(crate) mod reboots;
 pub(crate) mod seeded;
 pub(crate) mod workloads;

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
-    CollectMap,
+    CollectMap, Timestamp,
     compose::tasks::STOPPED,
     k8s_openapi::api::core::v1::{ContainerStateTerminated, ContainerStatus, Pod},
     pod::status,
@@ -15,7 +15,7 @@ use copepod_api::{
 use copepod_store::View;
 use serde_json::json;
 
-use crate::pods;
+use crate::{nodes::planned_outages::PlannedOutage, pods};
 
 /// The annotation of a ReplicaSet that has its `CrashRecord`.
 pub const CRASHES: &str = "copepod.io/crashes";
@@ -40,8 +40,8 @@ impl CrashRecord {
         (!self.0.is_empty()).then(|| json!(self.0).to_string())
     }
 
-    /// Adds the crashes that the pods of a set report now, and forgets deleted pods.
-    pub fn updated(mut self, view: &View, set_uid: &str) -> CrashRecord {
+    /// Adds the crashes that the pods of a set report now, unless a planned outage explains them. Forgets deleted pods.
+    pub fn updated(mut self, view: &View, set_uid: &str, outage: PlannedOutage, now: Timestamp) -> CrashRecord {
         let own = view.dependents(set_uid).filter(|it| it.key.resource == PODS && !it.meta.is_terminating());
 
         let mut crashed = Vec::new();
@@ -51,7 +51,8 @@ impl CrashRecord {
                 let name = format!("{}/{}", object.key.name(), container.name);
                 let mut runs = self.0.remove(&name).unwrap_or_default();
                 if runs.len() < REPEATED_CRASHES {
-                    runs.extend(crashed_runs(container));
+                    let unexplained = crashed_runs(container).filter(|(_, end)| !outage.explains_exit(end, now));
+                    runs.extend(unexplained.map(|(run, _)| run));
                 }
                 if !runs.is_empty() {
                     crashed.push((container.restart_count, name, runs));
@@ -73,14 +74,14 @@ pub(super) fn is_lost(end: &ContainerStateTerminated) -> bool {
     end.reason.as_deref().is_some_and(|reason| reason.ends_with("Unknown") || reason == STOPPED)
 }
 
-/// Returns the numbers of the runs that a status reports as crashed.
-fn crashed_runs(container: &ContainerStatus) -> impl Iterator<Item = i32> {
+/// Returns the number and the end of each run that a status reports as crashed.
+fn crashed_runs(container: &ContainerStatus) -> impl Iterator<Item = (i32, &ContainerStateTerminated)> {
     // While a container waits for its restart, `lastState` describes the current run.
     let current = container.restart_count;
     let last = if status::waiting(container).is_some() { current } else { current.saturating_sub(1) };
 
     let ends = [(current, status::terminated(container)), (last, status::last_terminated(container))];
-    ends.into_iter().filter(|(_, end)| end.is_some_and(|end| end.exit_code != 0 && !is_lost(end))).map(|(run, _)| run)
+    ends.into_iter().filter_map(|(run, end)| Some((run, end?))).filter(|(_, end)| end.exit_code != 0 && !is_lost(end))
 }
 
 #[cfg(test)]

@@ -21,6 +21,7 @@ use copepod_releases::{judged, present_replica_set};
 use copepod_store::View;
 
 use crate::{
+    nodes::planned_outages::PlannedOutage,
     pods, time,
     workloads::{
         compose, configuration,
@@ -228,7 +229,11 @@ impl<'a> Workload<'a> {
         } else {
             crashing_container(pod).is_none() || failed_container(pod).is_some() || Some(created) >= self.applied_at
         };
-        Some((format!("pod {name} {delay}"), is_old && is_failure && delay.needs_a_change()))
+        let is_planned = || {
+            let is_guarded = self.object.meta.annotations.get(AUTO_ROLLBACK) == Some("true");
+            is_guarded && PlannedOutage::latest(self.view).explains_crashes(pod, self.now)
+        };
+        Some((format!("pod {name} {delay}"), is_old && is_failure && delay.needs_a_change() && !is_planned()))
     }
 
     fn migration(&self) -> Progress {
@@ -280,6 +285,13 @@ impl<'a> Workload<'a> {
             let (pod, container) = failed.unwrap_or_default();
             let why = marks.and_then(|marks| marks.get(FAILURE)).unwrap_or(&delay.why);
             let has_gone_back = failure.is_some_and(RolloutFailure::is_rollback);
+            let deadline = deployment.and_then(|it| it.spec.as_ref()?.progress_deadline_seconds);
+            if is_guarded
+                && matches!(failure, Some(RolloutFailure::TimedOut(_)))
+                && PlannedOutage::latest(self.view).explains_missed_deadline(deadline, self.now)
+            {
+                return self.waits(why, None);
+            }
             return self.fails(why, self.place(pod, container), has_gone_back || asks_for_rollback && !self.is_live);
         }
         let pods = self.unready_pods();

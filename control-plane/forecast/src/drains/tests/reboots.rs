@@ -13,6 +13,7 @@ use serde_json::json;
 
 use super::{
     cluster::Cluster,
+    outages::is_planned,
     workloads::{create, report_health},
 };
 use crate::{plan_reboot, tests::roll};
@@ -141,6 +142,19 @@ fn a_reboot_waits_for_a_job_until_it_finishes_or_the_timeout_is_over() {
             let waited = fleet.cluster.now.duration_since(began).as_secs();
             assert!(if finishes { waited < 100 } else { (300..400).contains(&waited) }, "{text}: {waited} s");
         }
+    }
+}
+
+#[test]
+fn a_reboot_is_a_planned_outage_until_its_workloads_are_back() {
+    for text in ["node n1 | deployment db 1 local=n1", SHOP] {
+        let mut fleet = Fleet::rebooting(text, 1);
+        fleet.run_until(|reboot| reboot.phase == RebootPhase::Recovering);
+        assert!(is_planned(&fleet.cluster), "{text}");
+
+        fleet.finish();
+        fleet.cluster.wait(40);
+        assert!(!is_planned(&fleet.cluster), "{text}");
     }
 }
 

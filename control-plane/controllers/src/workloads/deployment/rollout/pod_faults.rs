@@ -12,6 +12,7 @@ use copepod_api::{
 use copepod_store::View;
 
 use crate::{
+    nodes::planned_outages::PlannedOutage,
     pods, time,
     workloads::deployment::crashes::{CrashRecord, is_lost},
 };
@@ -43,6 +44,7 @@ pub struct PodInspection<'a> {
     pub max_unready: Option<u32>,
     /// This is set once the rollout of the set is complete. From then on, only repeated crashes are faults.
     pub crashes: Option<&'a CrashRecord>,
+    pub outage: PlannedOutage,
     pub now: Timestamp,
 }
 
@@ -103,35 +105,41 @@ impl PodInspection<'_> {
             let unready = || {
                 let started = time::timestamp(&container.state.as_ref()?.running.as_ref()?.started_at);
                 let seconds = self.max_unready.filter(|_| !container.ready && !is_init)?;
-                Some((time::after(started.max(changed)?, seconds.into()), format!("was not ready for {seconds} s")))
+                Some((
+                    time::after(started.max(changed)?.max(self.outage.until.unwrap_or(Timestamp::MIN)), seconds.into()),
+                    format!("was not ready for {seconds} s"),
+                ))
             };
             let stuck =
                 || obstacle(&pod, container).map(|why| (time::end_of_wait(created, MISSING_SECONDS, self.now), why));
-            let (due, what) = crash(container, is_init).map(|how| (self.now, how)).or_else(stuck).or_else(unready)?;
+            let (due, what) =
+                self.crash(container, is_init).map(|how| (self.now, how)).or_else(stuck).or_else(unready)?;
             Some((due, PodFault { pod: object.key.name().to_owned(), container: container.name.clone(), what }))
         };
         let status = pod.status.clone().unwrap_or_default();
         let init = status.init_container_statuses.iter().flatten().filter_map(|it| fault(it, true));
         init.chain(status.container_statuses.iter().flatten().filter_map(|it| fault(it, false))).collect()
     }
+
+    fn crash(&self, container: &ContainerStatus, is_init: bool) -> Option<String> {
+        // Mostly the node has killed it, unless that happens again and again.
+        let is_killed = |end: &ContainerStateTerminated| {
+            end.exit_code == KILLED && end.reason.as_deref() != Some("OOMKilled") && container.restart_count < 3
+        };
+        let is_own = |end: &ContainerStateTerminated| {
+            !is_lost(end) && !is_killed(end) && !self.outage.explains_exit(end, self.now)
+        };
+        let end = ends(container).into_iter().find(|end| is_own(end) && (end.exit_code != 0 || !is_init))?;
+        Some(match end.reason.as_deref() {
+            Some("OOMKilled") => "ran out of memory".to_owned(),
+            Some("StartError") => format!("failed to start ({})", short(end.message.as_deref())),
+            _ => format!("exited with code {}", end.exit_code),
+        })
+    }
 }
 
 fn ends(container: &ContainerStatus) -> Vec<&ContainerStateTerminated> {
     [&container.state, &container.last_state].into_iter().flatten().filter_map(|it| it.terminated.as_ref()).collect()
-}
-
-fn crash(container: &ContainerStatus, is_init: bool) -> Option<String> {
-    // Mostly the node has killed it, unless that happens again and again.
-    let is_killed = |end: &ContainerStateTerminated| {
-        end.exit_code == KILLED && end.reason.as_deref() != Some("OOMKilled") && container.restart_count < 3
-    };
-    let is_own = |end: &ContainerStateTerminated| !is_lost(end) && !is_killed(end);
-    let end = ends(container).into_iter().find(|end| is_own(end) && (end.exit_code != 0 || !is_init))?;
-    Some(match end.reason.as_deref() {
-        Some("OOMKilled") => "ran out of memory".to_owned(),
-        Some("StartError") => format!("failed to start ({})", short(end.message.as_deref())),
-        _ => format!("exited with code {}", end.exit_code),
-    })
 }
 
 fn obstacle(pod: &Pod, container: &ContainerStatus) -> Option<String> {

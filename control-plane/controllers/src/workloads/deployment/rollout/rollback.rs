@@ -18,6 +18,7 @@ use super::{
     revision::{self, COMPLETED_AT, FAILED_CONTAINER, FAILURE},
 };
 use crate::{
+    nodes::planned_outages::{PlannedOutage, RECHECK_SECONDS},
     requests::{self, ControllerEvent},
     time,
     workloads::{
@@ -56,7 +57,8 @@ impl DeploymentRollout<'_> {
             return;
         }
         self.update_marks(now);
-        let crashes = self.record_crashes(view, now);
+        let outage = PlannedOutage::latest(view);
+        let crashes = self.record_crashes(view, outage, now);
 
         let good = self.old().filter(|set| self.sets[*set].is_good());
         let Some(fallback) = good.max_by_key(|set| revision::number(&self.sets[*set].annotations)) else { return };
@@ -73,7 +75,7 @@ impl DeploymentRollout<'_> {
             );
         };
         let max_unready = annotations.get(MAX_UNREADY).and_then(|seconds| seconds.parse().ok());
-        let pods = PodInspection { view, max_unready, crashes: None, now };
+        let pods = PodInspection { view, max_unready, crashes: None, outage, now };
         let has_failed = self.new_set().is_some_and(|set| set.annotations.contains_key(FAILURE));
         if !has_failed {
             let old = &self.sets[fallback];
@@ -89,6 +91,12 @@ impl DeploymentRollout<'_> {
             }
 
             let cause = fault.as_ref().map(PodFault::to_string).or(hold.lasting_failure().map(str::to_owned));
+            if cause.is_none() && outage.explains_missed_deadline(self.spec.progress_deadline_seconds, now) {
+                // No event reports the end of the outage.
+                plan.requeue_at(time::after(now, RECHECK_SECONDS));
+                return;
+            }
+
             let Some(cause) = cause.or_else(|| self.missed_deadline()) else { return };
             let marks = &mut self.sets[new].annotations;
             marks.insert(FAILURE.to_owned(), cause);
@@ -113,14 +121,14 @@ impl DeploymentRollout<'_> {
     }
 
     /// Updates the crash record of the new set. A set has one only while it is watched after its rollout.
-    fn record_crashes(&mut self, view: &View, now: Timestamp) -> Option<CrashRecord> {
+    fn record_crashes(&mut self, view: &View, outage: PlannedOutage, now: Timestamp) -> Option<CrashRecord> {
         let set = &mut self.sets[self.new?];
         let recorded = set.annotations.remove(CRASHES);
         if !set.annotations.contains_key(COMPLETED_AT) || !set.is_watched(now) {
             return None;
         }
 
-        let crashes = CrashRecord::parse(recorded.as_deref()).updated(view, set.uid());
+        let crashes = CrashRecord::parse(recorded.as_deref()).updated(view, set.uid(), outage, now);
         set.annotations.extend(crashes.to_annotation().map(|text| (CRASHES.to_owned(), text)));
         Some(crashes)
     }
