@@ -10,8 +10,9 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use copepod_api::{
-    ClusterLevel, FromJson, Object, Plan, Request, Timestamp, User,
+    ClusterLevel, FromJson, Key, Object, Plan, Request, Timestamp, User,
     compose::pod_template,
+    json::{list_at, text_at},
     k8s_openapi::api::core::v1::{Pod, PodSpec, PodTemplateSpec},
     pod::obstacles::{PULLING, PullFailureKind},
     projects::ObjectOwner,
@@ -49,45 +50,48 @@ pub(super) struct RolloutHold {
     pub nodes: Vec<String>,
 }
 
+/// The reason and the message of `HELD_CONDITION`.
 struct HoldCause {
-    failure: Option<PullFailureKind>,
-    reason: &'static str,
+    reason: String,
     message: String,
 }
 
 impl RolloutHold {
-    /// `outdated` are the pods that the workload's strategy would stop now, before they have a replacement.
+    /// Decides for a workload that is about to stop pods before they have a replacement. `outdated` are those pods.
+    ///
+    /// Only a working pod starts a hold. But a hold outlasts a crash, a reboot or a drain of that pod, because a release
+    /// with a missing image may stay in the cluster for days.
     pub fn of<'a>(view: &View, workload: &Object, outdated: impl Iterator<Item = &'a Arc<Object>>) -> RolloutHold {
         let mut hold = RolloutHold::default();
         if view.level() < ClusterLevel::FIVE || ObjectOwner::of(workload).is_none() {
             return hold;
         }
+        let previous = HoldCause::stored(workload);
 
         // One download serves all pods of a node.
-        let mut by_node: BTreeMap<&str, &Object> = BTreeMap::new();
-        for pod in outdated.filter(|pod| is_working(pod)) {
-            let Some(node) = pod.node.as_deref() else { continue };
-            if pod.meta.annotations.contains_key(NEXT_IMAGES) || !by_node.contains_key(node) {
-                by_node.insert(node, pod);
+        let mut by_node: BTreeMap<&Key, (&Object, &Object)> = BTreeMap::new();
+        for pod in outdated.filter(|pod| is_alive(pod) && (previous.is_some() || is_working(pod))) {
+            let Some(node) = node_of(view, pod).filter(|node| pulled_images::resolves(node)) else { continue };
+            if pod.meta.annotations.contains_key(NEXT_IMAGES) || !by_node.contains_key(&node.key) {
+                by_node.insert(&node.key, (node, pod));
             }
         }
         if by_node.is_empty() {
-            return hold;
+            return RolloutHold { cause: previous, ..hold };
         }
 
         let template = template_spec(workload);
         let requirements = NodeRequirements::of(&template);
-        for (name, pod) in by_node {
-            let node = node_of(view, pod).filter(|node| pulled_images::resolves(node));
-            if node.is_some_and(|node| requirements.fit(node) != NodeEligibility::Ineligible) {
-                hold.await_images(name, pod, &template);
+        for (node, pod) in by_node.into_values() {
+            if requirements.fit(node) != NodeEligibility::Ineligible {
+                hold.await_images(node.key.name(), pod, &template);
             }
         }
 
         if hold.cause.is_none()
             && let Some(message) = compose::unstarted_dependency(view, workload)
         {
-            hold.cause = Some(HoldCause { failure: None, reason: AWAITS_SERVICE, message });
+            hold.cause = Some(HoldCause { reason: AWAITS_SERVICE.to_owned(), message });
         }
         hold
     }
@@ -96,14 +100,9 @@ impl RolloutHold {
         self.cause.is_some()
     }
 
-    /// Returns whether an outdated pod has to keep running for now.
-    pub fn keeps(&self, pod: &Object) -> bool {
-        self.is_holding() && is_working(pod)
-    }
-
     /// Describes a download that no node could complete, such as that of a tag that does not exist.
     pub fn lasting_failure(&self) -> Option<&str> {
-        let cause = self.cause.as_ref().filter(|cause| cause.failure.is_some_and(PullFailureKind::is_fault_of_pod))?;
+        let cause = self.cause.as_ref().filter(|cause| cause.is_lasting())?;
         Some(&cause.message)
     }
 
@@ -117,7 +116,7 @@ impl RolloutHold {
 
     /// Returns the reason and the message of `HELD_CONDITION`, if the workload should have it.
     pub fn condition(&self) -> Option<(&str, &str)> {
-        self.cause.as_ref().map(|cause| (cause.reason, cause.message.as_str()))
+        self.cause.as_ref().map(|cause| (cause.reason.as_str(), cause.message.as_str()))
     }
 
     /// Adds, updates or removes `HELD_CONDITION` among the conditions of a StatefulSet or DaemonSet.
@@ -142,22 +141,36 @@ impl RolloutHold {
             self.requests.push(record(pod, Some(&NextImages { images, state: PrefetchState::Requested })));
         }
 
-        let (failure, message) = match known.map_or(PrefetchState::Requested, |known| known.state) {
+        let (reason, message) = match known.map_or(PrefetchState::Requested, |known| known.state) {
             PrefetchState::Pulled => return,
-            PrefetchState::Requested => (None, format!("node {node} is pulling the image {first}")),
+            PrefetchState::Requested => (PULLING, format!("node {node} is pulling the image {first}")),
             PrefetchState::Pulling { image, percent } => {
-                (None, format!("node {node} is pulling the image {image} ({percent}%)"))
+                (PULLING, format!("node {node} is pulling the image {image} ({percent}%)"))
             }
             PrefetchState::Failed { image, reason, message } => (
-                Some(PullFailureKind::from_reason(&reason)),
+                PullFailureKind::from_reason(&reason).reason(),
                 format!("node {node} cannot pull the image {image}: {message}"),
             ),
         };
 
         // A failure is more important than another node's progress.
-        if self.cause.as_ref().is_none_or(|known| known.failure.is_none() && failure.is_some()) {
-            self.cause = Some(HoldCause { failure, reason: failure.map_or(PULLING, PullFailureKind::reason), message });
+        if self.cause.as_ref().is_none_or(|known| known.reason == PULLING && reason != PULLING) {
+            self.cause = Some(HoldCause { reason: reason.to_owned(), message });
         }
+    }
+}
+
+impl HoldCause {
+    /// Returns the cause in a workload's status, unless the workload has changed since.
+    fn stored(workload: &Object) -> Option<HoldCause> {
+        let status = &workload.value()["status"];
+        let condition = list_at(status, "conditions").iter().find(|condition| condition["type"] == HELD_CONDITION)?;
+        let [reason, message] = ["reason", "message"].map(|field| text_at(condition, field).to_owned());
+        (status["observedGeneration"] == workload.meta.generation).then_some(HoldCause { reason, message })
+    }
+
+    fn is_lasting(&self) -> bool {
+        PullFailureKind::from_reason(&self.reason).is_fault_of_pod()
     }
 }
 
@@ -218,8 +231,11 @@ pub fn prefetched_images<'a>(
     images
 }
 
+fn is_alive(pod: &Object) -> bool {
+    !pod.meta.is_terminating() && !pod.facts().has_ended()
+}
+
 /// A pod that is not ready may still serve: the single writer of a Compose service gets traffic before its first check.
 fn is_working(pod: &Object) -> bool {
-    let facts = pod.facts();
-    !pod.meta.is_terminating() && !facts.has_ended() && (facts.is_ready || facts.running_since.is_some())
+    pod.facts().is_ready || pod.facts().running_since.is_some()
 }

@@ -183,6 +183,31 @@ fn a_missing_image_is_rolled_back_without_a_restart() {
 }
 
 #[test]
+fn the_old_version_returns_if_its_pod_is_lost_while_the_next_image_is_missing() {
+    let version = |image: &str| {
+        let mut workload = database(image);
+        workload["spec"]["strategy"] = json!({"type": "Recreate"});
+        files::<Deployment>(workload, "info")
+    };
+    let mut cluster = prepared();
+    cluster.release(version("db:1")).unwrap();
+    cluster.release(version("db:typo")).unwrap();
+    cluster.downloads_are(&not_found());
+
+    for ready in ["Unknown", "True"] {
+        cluster.node_says("n1", ready);
+        cluster.wait(2);
+    }
+    let name = cluster.view.objects(&PODS, None).next().unwrap().key.name().to_owned();
+    cluster.submit(&[Request::delete::<Pod>(&Cluster::admin(), "default", &name, Default::default())]);
+    cluster.wait(2);
+
+    let pods: Vec<_> = cluster.view.objects(&PODS, None).collect();
+    assert!(pods.len() == 1 && pods[0].facts().is_ready && pods[0].key.name() != name);
+    assert_eq!(pods[0].value()["spec"]["containers"][0]["image"], "db:1");
+}
+
+#[test]
 fn a_workload_from_kubectl_stops_at_once() {
     let mut cluster = prepared();
     cluster.deploy(1);

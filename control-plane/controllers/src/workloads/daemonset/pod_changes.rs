@@ -169,8 +169,12 @@ fn replace<'a>(
     }
     outdated.extend(working.into_iter().take(max_unavailable.saturating_sub(n_unavailable)));
 
-    draft.hold = RolloutHold::of(work.view, work.set.object(), outdated.iter().copied());
-    draft.delete.extend(outdated.into_iter().filter(|pod| !draft.hold.keeps(pod)));
+    if !outdated.is_empty() {
+        draft.hold = RolloutHold::of(work.view, work.set.object(), outdated.iter().copied());
+    }
+    if !draft.hold.is_holding() {
+        draft.delete.extend(outdated);
+    }
 }
 
 /// Rolls out with surge: new pods are created before old ones are deleted, first where the old one does not work.

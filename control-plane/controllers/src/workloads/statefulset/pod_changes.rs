@@ -173,9 +173,12 @@ fn roll<'a>(
     }
     doomed.truncate(room);
 
-    draft.hold = RolloutHold::of(work.view, work.set.object(), doomed.iter().copied());
-    doomed.retain(|pod| !draft.hold.keeps(pod));
-    draft.delete.extend(doomed);
+    if !doomed.is_empty() {
+        draft.hold = RolloutHold::of(work.view, work.set.object(), doomed.iter().copied());
+    }
+    if !draft.hold.is_holding() {
+        draft.delete.extend(doomed);
+    }
 }
 
 /// The number of ordinals, from the first, that keep the revision they have.

@@ -40,10 +40,13 @@ impl DeploymentRollout<'_> {
         let sets =
             if self.sizes.max_unavailable > 0 && is_unproven { self.old().collect() } else { self.sets_to_stop(view) };
 
-        let sets = sets.into_iter().map(|index| &self.sets[index]).filter(|set| set.replicas > 0);
-        let owned = sets.filter_map(|set| set.live.as_ref()).flat_map(|live| view.dependents(live.uid()));
-        let outdated = owned.filter(|object| object.key.resource == PODS && self.sizes.replicas > 0);
-        RolloutHold::of(view, self.deployment.object(), outdated)
+        let sets: Vec<_> = sets.into_iter().map(|index| &self.sets[index]).filter(|set| set.replicas > 0).collect();
+        if sets.is_empty() || self.sizes.replicas == 0 {
+            return RolloutHold::default();
+        }
+
+        let owned = sets.iter().filter_map(|set| set.live.as_ref()).flat_map(|live| view.dependents(live.uid()));
+        RolloutHold::of(view, self.deployment.object(), owned.filter(|object| object.key.resource == PODS))
     }
 
     /// Records on the set of a single new pod which node gets its images, until that pod is available.
