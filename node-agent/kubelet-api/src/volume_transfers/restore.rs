@@ -76,7 +76,7 @@ pub fn receive(
         && !discards
         && copepod_archive::is_vacant(&root).is_ok_and(|is_vacant| !is_vacant);
     let mut totals = match (staging, handle) {
-        (Some((handle, operation)), _) => storage.stage(handle, operation, write)?,
+        (Some((handle, operation)), _) => storage.stage(handle, operation, admit, write)?,
         (None, Some(handle)) => storage.restore_into(handle, options, write)?,
         (None, None) => write(&root)?,
     };

@@ -94,7 +94,9 @@ fn every_restore_raises_the_generation_and_keeps_what_it_replaces() {
 #[test]
 fn staged_files_change_nothing_until_their_own_operation_installs_them() {
     let disk = Disk::new();
-    let stage = |operation: &str| disk.volumes.stage("v", operation, |root| fs::write(root.join("file"), operation));
+    let stage = |operation: &str| {
+        disk.volumes.stage("v", operation, &|| Ok(()), |root| fs::write(root.join("file"), operation))
+    };
     let install =
         |operation: &str, generation: u64| disk.volumes.install_staged("v", operation, generation, &|| Ok(()));
     disk.restore("present", 5, false);
@@ -118,7 +120,7 @@ fn staged_files_are_deleted_on_request_or_after_a_day() {
     let disk = Disk::new();
     let now = Timestamp::now().as_second();
     for is_dropped in [true, false] {
-        disk.volumes.stage("v", "op", |root| fs::write(root.join("file"), "staged")).unwrap();
+        disk.volumes.stage("v", "op", &|| Ok(()), |root| fs::write(root.join("file"), "staged")).unwrap();
         disk.volumes.expire_old_copies(Some(now + OLD_COPY_SECONDS - 600)).unwrap();
         assert_eq!(disk.read(".staged/v/op").as_deref(), Some("staged"));
 

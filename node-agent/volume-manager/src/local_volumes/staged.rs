@@ -30,10 +30,17 @@ impl LocalVolumes {
     }
 
     /// Has `restore` write the future files of a volume. They replace any that were staged before.
-    pub fn stage<T>(&self, name: &str, operation: &str, restore: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
+    pub fn stage<T>(
+        &self,
+        name: &str,
+        operation: &str,
+        admit: ProgressCheck<'_>,
+        restore: impl FnOnce(&Path) -> io::Result<T>,
+    ) -> io::Result<T> {
         let staged = self.staged_path(name, operation)?;
         let incoming = incoming_name(name);
         let _busy = self.occupy(&[&incoming]);
+        admit()?;
 
         let restored = self.fill_incoming(name, restore)?;
         create_directories(&self.staged_parent(name)?, 0o700)
