@@ -15,7 +15,7 @@ use copepod_api::{
     releases::is_record,
     resource::{
         CONFIG_MAPS, EVENTS, JOBS, LEASES, NAMESPACES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS, SECRETS,
-        SERVICES,
+        SERVICE_ACCOUNTS, SERVICES,
     },
     volume_operations::VOLUME_OPERATIONS,
 };
@@ -61,8 +61,10 @@ fn is_exported(object: &Object, stored: &Value) -> bool {
         return false;
     }
 
+    // An object that has only a name records no manager. The cluster creates one such object in every namespace.
+    let is_default_account = *resource == SERVICE_ACCOUNTS && object.key.name() == "default";
     let has_managers = !list_at(stored, "metadata.managedFields").is_empty();
-    if has_managers && client_entries(stored).next().is_none() {
+    if (has_managers || is_default_account) && client_entries(stored).next().is_none() {
         return false;
     }
 

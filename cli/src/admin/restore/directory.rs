@@ -73,7 +73,7 @@ impl DirectoryRestore {
 
         // Scripts that were written for the volumes alone must not fail because of the objects.
         if let Err(error) = state.and_then(|state| self.write_namespaces(&state, &namespaces)) {
-            eprintln!("warning: {error}");
+            eprintln!("warning: {}", error.message);
         }
         volumes
     }
@@ -136,7 +136,9 @@ impl DirectoryRestore {
         for namespace in namespaces {
             match self.write_namespace(state, &namespace) {
                 Ok(outcome) => eprintln!("namespace {namespace}: {outcome}"),
-                Err(error) => failures.push(format!("the objects of namespace {namespace} were not written: {error}")),
+                Err(error) => {
+                    failures.push(format!("the objects of namespace {namespace} were not written: {}", error.message));
+                }
             }
         }
         if failures.is_empty() { Ok(()) } else { Err(CliError::new(failures.join("\n"))) }
@@ -146,7 +148,7 @@ impl DirectoryRestore {
         let manifests = copepod_releases::namespace_manifests(&state.objects.0, namespace);
         let manifests = manifests
             .filter(|_| is_file_name(namespace))
-            .ok_or_else(|| CliError::new("it did not exist when this backup was taken").hint(EARLIER_BACKUP_HINT))?;
+            .ok_or_else(|| CliError::new(format!("this backup does not have it; {EARLIER_BACKUP_HINT}")))?;
 
         let path = self.directory.join(OBJECTS_DIRECTORY).join(format!("{namespace}.yaml"));
         let documents: Vec<String> = manifests.iter().map(to_yaml).collect();
