@@ -84,7 +84,7 @@ pub async fn follow(client: &Client, namespace: &str, name: &str, label: &str) -
 }
 
 /// Lists the operations of a namespace that have not ended, except those that keep standbys.
-pub(crate) async fn unfinished(client: &Client, namespace: &str) -> CliResult<Vec<StoredOperation>> {
+pub async fn unfinished(client: &Client, namespace: &str) -> CliResult<Vec<StoredOperation>> {
     let objects = watch::operations(client, namespace).all().await?;
     let mut operations: Vec<StoredOperation> =
         serde_json::from_value(Value::Array(objects)).context("the server's volume operations")?;
@@ -93,7 +93,7 @@ pub(crate) async fn unfinished(client: &Client, namespace: &str) -> CliResult<Ve
 }
 
 /// Returns whether an operation was requested for a claim, or takes it along.
-pub(crate) fn involves(operation: &StoredOperation, claim: &str) -> bool {
+pub fn involves(operation: &StoredOperation, claim: &str) -> bool {
     operation.spec.claims.iter().any(|name| name == claim)
         || operation.status.members.iter().any(|member| member.claim == claim)
 }

@@ -6,8 +6,8 @@ use copepod_api::{
     persistent_volumes,
     resource::NODES,
     volume_copies::VolumeRecord,
-    volume_operations::{OperationSource, StoredOperation},
-    volume_state::{VolumeActivity, VolumeState},
+    volume_operations::{OperationPhase, OperationSource, StoredOperation},
+    volume_state::{ClaimEdit, RestoreHold, VolumeActivity, VolumeMarks, VolumeState},
 };
 use copepod_forecast::VolumeGroup;
 use copepod_store::View;
@@ -83,6 +83,27 @@ pub fn has_promotion(view: &View, claim: &Key) -> bool {
             && !operation.status.phase.has_ended()
             && operation.spec.claims.iter().any(|name| name == claim.name())
     })
+}
+
+/// Returns the edit that ends a claim's adoption without its copy, and what that means for its pods. They stay held if
+/// an earlier attempt may have switched another volume of the group.
+pub fn give_up_adoption(view: &View, claim: &Key) -> (ClaimEdit, &'static str) {
+    let volume = view.bound_volume(claim.namespace(), claim.name());
+    let generation = volume.as_ref().map_or(0, |volume| VolumeMarks::of(volume).generation);
+    let is_left_behind = operations(view, Some(claim.namespace())).any(|earlier| {
+        earlier.status.phase == OperationPhase::Failed
+            && earlier.status.members.len() > 1
+            && earlier.status.generation > generation
+            && earlier.copy_for(claim.name()).is_some()
+    });
+
+    let edit = ClaimEdit::new().adopts(None);
+    if is_left_behind {
+        let consequence = "another volume of its pods may have switched, so they wait until you restore the PVC or \
+                           adopt a copy";
+        return (edit.restore(Some(RestoreHold::UntilDone)), consequence);
+    }
+    (edit, "the PVC goes on without it")
 }
 
 fn takes_copy_of(operation: &StoredOperation, volume: &str) -> bool {

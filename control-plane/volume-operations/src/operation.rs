@@ -85,7 +85,7 @@ pub fn dry_run(turn: &mut Turn<'_>, namespace: &str, spec: &OperationSpec) -> Ta
     let outcome = match &spec.source {
         _ if status.phase.has_ended() => status.message,
         OperationSource::Live => format!("would be moved from {} to {}", status.from, status.to),
-        OperationSource::Copy { id } => format!("would adopt {}", adoption::outcome(id, &status)),
+        OperationSource::Copy { id } => format!("would adopt copy {id} on {}", status.to),
         _ if spec.is_promotion() => format!("would be promoted on {}", status.to),
         _ if status.to.is_empty() => "would be restored once its PVC is bound".to_owned(),
         _ if status.members.iter().all(|member| member.volume.is_empty()) => {
@@ -96,7 +96,10 @@ pub fn dry_run(turn: &mut Turn<'_>, namespace: &str, spec: &OperationSpec) -> Ta
 
     let condition = if spec.consent.in_use { "" } else { ", which requires --in-use or a confirmation" };
     let restarts = pods.iter().map(|pod| format!("pod {pod} would be restarted{condition}")).collect();
-    let message = [vec![outcome], restarts, status.notes.clone()].concat().join("\n  ");
+    let siblings = status.members.iter().filter_map(|member| {
+        Some(format!("PVC {} would adopt copy {} from the same moment", member.claim, member.sibling.as_ref()?.id))
+    });
+    let message = [vec![outcome], siblings.collect(), restarts, status.notes.clone()].concat().join("\n  ");
     Ok(StartedOperation { name: String::new(), message, pods, warnings: status.notes })
 }
 

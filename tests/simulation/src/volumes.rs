@@ -27,7 +27,7 @@ pub enum VolumeInvariant {
     LastCopyKept,
     /// No order fills a disk beyond its eviction threshold.
     RoomKept,
-    /// A pod gets all of its volumes from the same moment, unless a user was warned that an operation leaves one out.
+    /// A pod gets all of its volumes from the same moment, unless a user has asked for something else.
     SameMoment,
     /// No restore replaces the files of a running pod.
     NoSwitchUnderPod,

@@ -24,9 +24,14 @@ pub fn consequences(namespace: &str, plan: &StartedOperation) -> Vec<String> {
     restarts.chain(plan.warnings.iter().cloned()).map(|line| plain(&line)).collect()
 }
 
+/// Returns whether every possible leader restarts the pods of a restore, and restores a client's PVCs in groups.
+pub async fn is_upgraded(client: &Client) -> CliResult<bool> {
+    Ok(ServerLimits::of(client).await?.is_some_and(|limits| limits.level >= ClusterLevel::FIVE))
+}
+
 /// Warns before a restore with `--in-use` if the leader may be of a version that does not stop the pods.
 pub async fn confirm_old_leader(client: &Client, yes: bool) -> CliResult {
-    if ServerLimits::of(client).await?.is_some_and(|limits| limits.level >= ClusterLevel::FIVE) {
+    if is_upgraded(client).await? {
         return Ok(());
     }
 

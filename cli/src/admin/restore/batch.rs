@@ -12,12 +12,16 @@ use std::{
 use copepod_api::volume_operations::OperationSpec;
 use copepod_archive::TreeTotals;
 use copepod_backup::{BackupReader, SavedVolume};
-use copepod_client::{error::CliResult, output::plain, volume_operations::restarts};
+use copepod_client::{
+    admin::backups::confirm_on_terminal,
+    error::{CliError, CliResult},
+    output::plain,
+    volume_operations::restarts,
+};
 
 use super::{
     choice::OpenedBackup,
     outcomes::{OutcomePrinter, VolumeOutcome, check_saved, next_volume},
-    overwrites,
     upload::RestoreUpload,
     volumes::VolumeRestore,
 };
@@ -102,6 +106,15 @@ impl<'a> RestoreBatch<'a> {
     pub fn confirm(&mut self, backup: &OpenedBackup, yes: bool) -> CliResult {
         let VolumeRestore { cluster, has_operations, options, .. } = self.restore;
         let mut consequences = Vec::new();
+        if options.overwrite
+            && self.groups.len() > 1
+            && !cluster.runtime.block_on(restarts::is_upgraded(&cluster.client))?
+        {
+            let warning = "warning: until the upgrade to 0.5.0 is finalized, the PVCs are restored one at a time; stop \
+                           any pod that mounts several of them";
+            consequences.push(warning.to_owned());
+        }
+
         for group in self.groups.iter_mut().filter(|group| group.failed.is_none()) {
             let sources = group.labels.iter().filter_map(|label| backup.sources.get(label));
             if BTreeSet::from_iter(sources.map(|source| &source.id)).len() > 1 {
@@ -127,7 +140,10 @@ impl<'a> RestoreBatch<'a> {
             return Ok(());
         }
         let heading = format!("cluster {}", cluster.runtime.block_on(cluster.client.cluster()));
-        overwrites::confirm(&heading, &consequences, yes || options.check)
+        if confirm_on_terminal(&heading, &consequences, yes || options.check)? {
+            return Ok(());
+        }
+        Err(CliError::new("no volume was restored from the backup"))
     }
 
     /// A copy that is not good is restored too, because it may be all there is, and fails the command.

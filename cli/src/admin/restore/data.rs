@@ -19,7 +19,7 @@ use copepod_api::{
 use copepod_backup::{ClusterLineage, ObjectSource, SavedImage, SavedVolume};
 use copepod_client::{
     error::{CliError, CliResult, ErrorContext},
-    volume_copies,
+    volume_copies, volume_operations,
 };
 use serde_json::Value;
 
@@ -85,6 +85,7 @@ impl DataRestore {
         self.read_sizes(&mut backup)?;
         let deleted = self.deleted_claims(&mut backup, &lineage)?;
         self.confirm_overwrites(&backup, &deleted)?;
+        self.check_none_busy(&selected, &deleted)?;
         let (lost, consent) = self.give_up_nodes(&mut backup, &deleted)?;
         let wanted = images::of_named_namespaces(&mut backup, &self.selector);
         // Pods whose volumes come back should find their images, but a file has those last.
@@ -153,6 +154,26 @@ impl DataRestore {
         };
         let chosen = backup.reader.claims().into_iter().filter(is_chosen);
         chosen.map(|saved| (saved.clone(), plan(&saved).unwrap_or_else(VolumePlan::Refuse))).collect()
+    }
+
+    /// Fails if a PVC that would be overwritten is busy. Overwriting only the others would mix data of different times.
+    fn check_none_busy(&self, selected: &[SavedVolume], deleted: &BTreeMap<String, &str>) -> CliResult {
+        let VolumeRestore { cluster, options, .. } = &self.volumes;
+        if !self.volumes.has_operations || !options.overwrite || options.check || !self.lost_nodes.is_empty() {
+            return Ok(());
+        }
+
+        let mut targets = BTreeMap::<String, Vec<String>>::new();
+        for saved in selected.iter().filter(|saved| saved.failure.is_none() && !deleted.contains_key(&saved.label())) {
+            let target = self.volumes.target(saved);
+            targets.entry(target.namespace).or_default().push(target.name);
+        }
+
+        for (namespace, claims) in &targets {
+            let operations = cluster.runtime.block_on(volume_operations::unfinished(&cluster.client, namespace))?;
+            overwrites::check_free(namespace, claims, &operations)?;
+        }
+        Ok(())
     }
 
     /// Lists the volumes whose files will be replaced, and asks. Lost nodes have their own list and question.

@@ -2,11 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use copepod_api::{backups::ClaimSelector, time::rfc3339};
+use copepod_api::{backups::ClaimSelector, time::rfc3339, volume_operations::StoredOperation};
 use copepod_backup::SavedVolume;
 use copepod_client::{
     admin::backups::confirm_on_terminal,
     error::{CliError, CliResult},
+    volume_operations::involves,
 };
 
 use super::choice::OpenedBackup;
@@ -30,6 +31,23 @@ pub(super) fn check_unambiguous(selector: &ClaimSelector, claims: &[SavedVolume]
         .hint("nothing was changed; choose one with -n NAMESPACE"))
 }
 
+/// Fails if one of a namespace's unfinished operations owns one of these PVCs, or is about to.
+pub(super) fn check_free(namespace: &str, claims: &[String], operations: &[StoredOperation]) -> CliResult {
+    for claim in claims {
+        let owner = operations.iter().find(|it| it.owns(claim) || (it.can_be_cancelled() && involves(it, claim)));
+        if let Some(owner) = owner {
+            let noun = owner.spec.noun();
+            let hint = format!(
+                "nothing was changed; try again when that has ended, or run `copepod volume cancel {claim} -n {namespace}`"
+            );
+            return Err(
+                CliError::new(format!("an earlier {noun} of PVC {namespace}/{claim} is in progress")).hint(hint)
+            );
+        }
+    }
+    Ok(())
+}
+
 /// Returns the line that says what replaces the files of `target`.
 pub(super) fn describe(target: &str, saved: &SavedVolume, backup: &OpenedBackup) -> String {
     match (backup.sources.get(&saved.label()), saved.taken) {
@@ -49,6 +67,17 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn one_busy_pvc_refuses_the_whole_restore() {
+        let claims = ["data".to_owned(), "logs".to_owned()];
+
+        for (busy, is_free) in [("data", false), ("logs", false), ("other", true)] {
+            let mut operation = StoredOperation::default();
+            operation.spec.claims.push(busy.to_owned());
+            assert_eq!(check_free("shop", &claims, &[operation]).is_ok(), is_free, "{busy}");
+        }
+    }
 
     #[test]
     fn a_pvc_name_in_two_namespaces_is_ambiguous_without_a_namespace() {

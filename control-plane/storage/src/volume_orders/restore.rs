@@ -6,7 +6,6 @@
 
 use std::{io, sync::Arc, time::Duration};
 
-use axum::extract::ws::Message;
 use copepod_api::{
     Key,
     resource::PERSISTENT_VOLUME_CLAIMS,
@@ -18,6 +17,7 @@ use copepod_archive::{
 };
 use copepod_store::View;
 use copepod_volume_operations::{OrderFailure, RestoreOrder, RestoreReceipt};
+use futures::{StreamExt, stream};
 
 use super::{
     connection::{OrderConnection, link_failure},
@@ -92,20 +92,29 @@ async fn from_client(
 ) -> OrderResult<RestoreReceipt> {
     let operation = Key::new(VOLUME_OPERATIONS, order.namespace.as_str(), order.operation.as_str());
     let connection = service.expect_client(operation, &order.claim);
-    let Ok(Ok(mut socket)) = tokio::time::timeout(CLIENT_TIMEOUT, connection).await else {
+    let Ok(Ok(socket)) = tokio::time::timeout(CLIENT_TIMEOUT, connection).await else {
         return Err(OrderFailure::Refused("the client that has the backup is not connected".to_owned()));
     };
-    // The client connects for all claims at once, and sends a message when it has reached this one.
-    if order.is_queued && !matches!(socket.recv().await, Some(Ok(Message::Binary(_)))) {
-        return Err(client_failure(io::ErrorKind::ConnectionAborted.into()));
+    let mut connection = OrderConnection::of_client(socket);
+
+    // The client connects for all claims at once, and sends a record when it has reached this one. That may take longer
+    // than a link would wait. The link must still read the record, because its checksum covers all records.
+    let is_queued = order.is_queued;
+    if is_queued {
+        let first = connection.incoming.next().await.unwrap_or_else(|| Err(io::ErrorKind::ConnectionAborted.into()));
+        connection.incoming = stream::iter([Ok(first.map_err(client_failure)?)]).chain(connection.incoming).boxed();
     }
 
-    let mut client = OrderConnection::of_client(socket).into_link(control);
+    let mut client = connection.into_link(control);
     let opened = NodeRestore::open(&service.backups, &order, order.size, control).await;
 
     on_thread("volume restore", move || {
         let mut restore =
             opened.inspect_err(|failure| drop(client.send(&ArchiveRecord::Failed(failure.to_string()))))?;
+        if is_queued {
+            client.reader.read().map_err(client_failure)?;
+        }
+
         let mut has_all_data = false;
         let outcome =
             restore.transfer(|node, greeting| forward(&mut client, node, greeting).inspect(|()| has_all_data = true));

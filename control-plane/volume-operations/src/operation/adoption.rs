@@ -22,7 +22,7 @@ use serde_json::json;
 
 use super::{groups, pods, step::OperationStep};
 use crate::{
-    cluster::{bound_claim, check_free, check_reporting},
+    cluster::{bound_claim, check_free, check_reporting, give_up_adoption},
     errors::{Halt, OperationError, TaskResult, refuse, settled},
     inventory::{CopyInventory, CopyUsers, may_be_last_files},
     orders::VolumeOrder,
@@ -57,14 +57,17 @@ pub fn abort(step: &mut OperationStep<'_, '_>, why: String, is_retryable: bool) 
         return format!("{why}, but an earlier attempt may have switched to the copy already; it is tried again");
     }
 
+    let mut consequence = "";
     for claim in &claims {
-        step.edit_claim(claim, ClaimEdit::new().adopts(None));
+        let edit;
+        (edit, consequence) = give_up_adoption(step.view, claim.key());
+        step.edit_claim(claim, edit);
     }
-    format!("{why}; the PVC goes on without it")
+    format!("{why}; {consequence}")
 }
 
 /// Describes what is adopted: `copy 1a2b on n1, together with copy 3c4d for PVC wal`.
-pub fn outcome(id: &str, status: &OperationStatus) -> String {
+fn outcome(id: &str, status: &OperationStatus) -> String {
     let mut outcome = format!("copy {id} on {}", status.to);
     for member in &status.members {
         if let Some(sibling) = &member.sibling {
@@ -144,7 +147,7 @@ fn begin(step: &mut OperationStep<'_, '_>, name: &str, id: &str) -> TaskResult<(
 
     let covered = [step.member_claims(), in_use.into_iter().map(|(claim, _)| claim).collect()].concat();
     let advice = "`copepod volume list` shows its other copies";
-    groups::warn_of_rest(step, name, &covered, &copy.node, advice);
+    groups::warn_of_rest(step, &[(name.to_owned(), copy.node.clone())], &covered, advice);
 
     step.status.to = copy.node;
     step.status.adopted_from = copy.handle;
@@ -181,7 +184,8 @@ fn find_siblings(
     let known = Vec::from_iter(owners.filter(|it| it.namespace == step.namespace).map(|it| it.name.clone()));
     let mut siblings = Vec::new();
     for claim in mounted_with(step.view, step.namespace, name, &known) {
-        let candidates = copies_of(&claim);
+        let mut candidates = copies_of(&claim);
+        candidates.retain(|copy| may_replace(step, &claim, copy, chosen));
         let found = if step.spec.requested_by.starts_with(MARK_REQUESTER) {
             candidates.into_iter().find(|copy| is_repeated_with(step, &claim, copy, chosen))
         } else {
@@ -190,6 +194,22 @@ fn find_siblings(
         siblings.extend(found.map(|copy| (claim, copy.clone())));
     }
     Ok(siblings)
+}
+
+/// Returns whether a claim may get this copy without being named. Nothing records when the use of a deleted volume has
+/// ended, so the copy of a previous volume goes only to a claim without files, and only within one namespace's life.
+fn may_replace(step: &OperationStep<'_, '_>, claim: &str, copy: &StoredCopy, chosen: &StoredCopy) -> bool {
+    let volume = step.view.bound_volume(step.namespace, claim);
+    if volume.as_ref().is_some_and(|volume| volume.key().name() == copy.handle) {
+        return true;
+    }
+
+    let namespace_uid = |copy: &StoredCopy| copy.marker.claim.as_ref().and_then(|claim| claim.namespace_uid.clone());
+    let has_same_owner = match step.view.object(&Key::new(NAMESPACES, "", step.namespace)) {
+        Some(namespace) => copy.belongs_to(namespace) == chosen.belongs_to(namespace),
+        None => namespace_uid(copy) == namespace_uid(chosen),
+    };
+    has_same_owner && volume.is_none_or(|volume| VolumeMarks::of(&volume).created == Some(false))
 }
 
 /// Returns whether a failed adoption has left its mark for this copy on the claim too, so that both are repeated

@@ -1,29 +1,36 @@
 //! Keeps the volumes that pods mount together at one moment: finds the copies that belong together, and names the
 //! volumes that an operation leaves out.
 
+use std::collections::BTreeSet;
+
 use copepod_api::volume_copies::{CopyRole, StoredCopy};
 use copepod_forecast::{CompanionClaim, companions};
 
 use super::step::OperationStep;
 
-/// Warns of each volume that is mounted with `claim` and is not among the `covered` ones. `node` is where the claim's
-/// data goes, and `advice` says how to get matching files.
-pub fn warn_of_rest(step: &mut OperationStep<'_, '_>, claim: &str, covered: &[String], node: &str, advice: &str) {
-    for CompanionClaim { name, node: own_node } in companions(step.view, step.namespace, claim, covered) {
-        let subject = format!("warning: PVC {name} is mounted together with");
-        if covered.contains(&name) || step.status.notes.iter().any(|note| note.starts_with(&subject)) {
-            continue;
-        }
+/// Warns of each volume that is mounted with one of the `switched` claims and is not among the `covered` ones. Each of
+/// the former comes with the node that its data goes to. `advice` says how to get matching files.
+pub fn warn_of_rest(step: &mut OperationStep<'_, '_>, switched: &[(String, String)], covered: &[String], advice: &str) {
+    let mut seen = BTreeSet::from_iter(covered.iter().cloned());
+    for (claim, node) in switched {
+        for CompanionClaim { name, node: own_node } in companions(step.view, step.namespace, claim, covered) {
+            if !seen.insert(name.clone()) {
+                continue;
+            }
 
-        let mut warning = format!("{subject} {claim} but keeps its current files, which may not match; {advice}");
-        if own_node != node {
-            warning.push_str(&format!(
-                ". It is on {own_node}, so their pods cannot start until you run `copepod volume move {name} -n {} \
-                 --to {node}`",
-                step.namespace
-            ));
+            let mut warning = format!(
+                "warning: PVC {name} is mounted together with {claim} but keeps its current files, which may not \
+                 match; {advice}"
+            );
+            if own_node != *node {
+                warning.push_str(&format!(
+                    ". It is on {own_node}, so their pods cannot start until you run `copepod volume move {name} -n \
+                     {} --to {node}`",
+                    step.namespace
+                ));
+            }
+            step.warn(warning);
         }
-        step.warn(warning);
     }
 }
 

@@ -7,7 +7,7 @@ use copepod_api::{
     json::{remove, text_at},
     k8s_openapi::api::core::v1::Pod,
     resource::PODS,
-    volume_operations::StoredOperation,
+    volume_operations::{OperationPhase, StoredOperation},
 };
 use copepod_controllers::storage::claim_users;
 use serde_json::json;
@@ -22,6 +22,9 @@ use crate::{
 
 /// How long pods may take to stop, and controllers to replace a claim's volume.
 const HOLD_TIMEOUT: Duration = Duration::from_mins(10);
+
+/// The pause after a server error has kept a pod from being created.
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Lists the pods that use one of these claims, have a node and have not ended.
 pub fn bound(step: &OperationStep<'_, '_>, claims: &[String]) -> Vec<Arc<Object>> {
@@ -65,10 +68,19 @@ pub fn stop(step: &mut OperationStep<'_, '_>, claims: &[String]) -> TaskResult<(
     Err(Halt::Waiting)
 }
 
-/// Records a pod that this step deletes for `recreate`, unless a controller replaces it or a user has deleted it.
-pub fn remember_if_bare(step: &mut OperationStep<'_, '_>, pod: &Object) {
-    if pod.meta.controller().is_some() || pod.meta.is_terminating() {
-        return;
+/// Records a pod that this step deletes for `recreate`, if it has no controller and is meant to keep running. Returns
+/// whether a pod will take its place and keep running.
+pub fn plan_replacement(step: &mut OperationStep<'_, '_>, pod: &Object) -> bool {
+    if pod.meta.is_terminating() {
+        return false;
+    }
+    if let Some(owner) = pod.meta.controller() {
+        return owner.kind != "Job";
+    }
+    // A task that ran again would repeat its changes on the restored data.
+    if matches!(text_at(pod.value(), "spec.restartPolicy"), "Never" | "OnFailure") {
+        step.warn(format!("warning: pod {} runs only once, and is deleted without a replacement", pod.key.name()));
+        return false;
     }
 
     let mut metadata = pod.value()["metadata"].clone();
@@ -78,11 +90,21 @@ pub fn remember_if_bare(step: &mut OperationStep<'_, '_>, pod: &Object) {
     let mut spec = pod.value()["spec"].clone();
     remove(&mut spec, "ephemeralContainers");
     step.status.recreated_pods.push(json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec}));
+    true
 }
 
-/// Creates a remembered pod again once its name is free, whatever has become of the operation. Returns whether that has
-/// taken the turn.
+/// Creates a remembered pod again once the operation has released its claims and the name is free. Returns whether that
+/// has taken the turn.
 pub fn recreate(turn: &mut Turn<'_>, operation: &StoredOperation) -> bool {
+    if operation.status.phase < OperationPhase::Arrive || operation.status.recreated_pods.is_empty() {
+        return false;
+    }
+    // The operation reports a server error, such as that of a webhook, and continues meanwhile.
+    if turn.refusal().is_some_and(|refusal| refusal.code() >= 500) {
+        turn.wake_after(RETRY_INTERVAL);
+        return false;
+    }
+
     let namespace = operation.metadata.namespace.as_str();
     for (index, manifest) in operation.status.recreated_pods.iter().enumerate() {
         turn.watch(PODS);

@@ -14,7 +14,7 @@ mod plan;
 use std::{collections::BTreeSet, time::Duration};
 
 use copepod_api::{
-    DeleteOptions, Object, Request,
+    ClusterLevel, DeleteOptions, Object, Request,
     json::list_at,
     k8s_openapi::api::core::v1::PersistentVolumeClaim,
     volume_copies::{CopyOrder, CopyRole, VolumeRecord},
@@ -22,6 +22,7 @@ use copepod_api::{
     volume_operations::{OperationMember, OperationPhase, OperationSource, OperationSpec, StoredOperation},
     volume_state::{ClaimEdit, ClaimMarks, RestoreHold, VolumeEdit, VolumeMarks},
 };
+use copepod_controllers::storage::claim_users;
 use copepod_forecast::VolumeGroup;
 
 use self::orders::{attempt_label, copies_on_target, failure_of, held_order, is_on_node, require, restarts_pods};
@@ -34,7 +35,7 @@ use crate::{
     cluster::{is_reporting, records},
     errors::{Halt, OperationError, TaskResult, refuse},
     orders::{OrderFailure, RestoreOrder, RestoreReceipt, VolumeOrder},
-    requests::{delete_pod, mover},
+    requests::mover,
     turn::Turn,
 };
 
@@ -92,10 +93,12 @@ pub fn abort(step: &mut OperationStep<'_, '_>, why: String) -> String {
         _ => return format!("{why}; {HELD}"),
     }
 
-    // A claim of another class may have failed because it needs a pod, and stays for the next attempt.
-    let (new, kept): (Vec<_>, Vec<_>) = (step.operation.status.members.iter())
-        .partition(|member| member.is_new && (step.spec.cancel || plan::has_local_class(step, &member.claim)));
-    delete_new_claims(step, &new);
+    let mut kept = Vec::new();
+    for member in &step.operation.status.members {
+        if !delete_if_new(step, member) {
+            kept.push(member);
+        }
+    }
     for member in kept.iter().filter(|member| !member.was_held) {
         if let Ok((claim, _)) = step.owned(member) {
             step.edit_claim(&claim, ClaimEdit::new().restore(member.was_held_if_lost.then_some(RestoreHold::IfLost)));
@@ -159,33 +162,32 @@ fn claims_on_nodes(step: &OperationStep<'_, '_>) -> Vec<String> {
     claims
 }
 
-/// Deletes claims that never had data. A pod that waits for one on a node would keep it `Terminating`.
-fn delete_new_claims(step: &mut OperationStep<'_, '_>, members: &[&OperationMember]) {
-    let mut deleted = Vec::new();
-    for member in members {
-        // Whoever has removed the hold wants the claim without the data.
-        if let Some(claim) = step.claim(&member.claim).filter(|claim| ClaimMarks::of(claim).restore.is_some()) {
-            let options = DeleteOptions { revision: Some(claim.object().revision), ..DeleteOptions::default() };
-            step.requests.push(Request::delete::<PersistentVolumeClaim>(
-                &mover(),
-                step.namespace,
-                &member.claim,
-                options,
-            ));
-            deleted.push(member.claim.clone());
-        }
+/// Deletes a claim that the restore has created, unless it is still needed. Returns whether it did.
+fn delete_if_new(step: &mut OperationStep<'_, '_>, member: &OperationMember) -> bool {
+    let name = member.claim.as_str();
+    // Whoever has removed the hold wants the claim without the data.
+    let held = step.claim(name).filter(|claim| member.is_new && ClaimMarks::of(claim).restore.is_some());
+    let Some(claim) = held else { return false };
+
+    // A pod must keep waiting, because its StatefulSet would replace the claim with an empty one. A claim of another
+    // class may have failed because it needs a pod, and stays for the next attempt.
+    let has_pod = claim_users::pods_of(step.view, step.namespace, name).next().is_some();
+    if has_pod || !(step.spec.cancel || plan::has_local_class(step, name)) {
+        return false;
     }
 
-    for pod in pods::bound(step, &deleted).iter().filter(|pod| !pod.meta.is_terminating()) {
-        pods::remember_if_bare(step, pod);
-        step.requests.push(delete_pod(pod));
-    }
+    let options = DeleteOptions { revision: Some(claim.object().revision), ..DeleteOptions::default() };
+    step.requests.push(Request::delete::<PersistentVolumeClaim>(&mover(), step.namespace, name, options));
+    true
 }
 
 fn fill(step: &mut OperationStep<'_, '_>) -> TaskResult<()> {
     if transfer(step)? {
-        // A volume of NFS or CSI is written through a pod, which therefore stops only in `Switch`.
-        let can_hold = restarts_pods(step.spec) && claims_on_nodes(step).len() == step.status.members.len();
+        // A volume of NFS or CSI is written through a pod, which therefore stops only in `Switch`. So do all
+        // pods while a leader of version 0.4.0 could take over, because its restores have no `Hold`.
+        let can_hold = restarts_pods(step.spec)
+            && step.view.level() >= ClusterLevel::FIVE
+            && claims_on_nodes(step).len() == step.status.members.len();
         step.enter(if can_hold { OperationPhase::Hold } else { OperationPhase::Switch });
     }
     Ok(())
@@ -242,13 +244,13 @@ fn stop_pods(step: &mut OperationStep<'_, '_>) -> TaskResult<()> {
             }
         }
         for pod in &bound {
-            let is_job = pod.meta.controller().is_some_and(|owner| owner.kind == "Job");
-            step.status.n_expected_pods += usize::from(pod.facts().is_ready && !pod.meta.is_terminating() && !is_job);
-            pods::remember_if_bare(step, pod);
+            let is_expected = pods::plan_replacement(step, pod) && pod.facts().is_ready;
+            step.status.n_expected_pods += usize::from(is_expected && step.view.level() >= ClusterLevel::FIVE);
         }
     }
-    pods::check_timeout(step)?;
-    pods::stop(step, &claims)?;
+    if let Err(halt) = pods::stop(step, &claims) {
+        return pods::check_timeout(step).and(Err(halt));
+    }
 
     // Every node is asked before any is waited for.
     Vec::from_iter(members.into_iter().map(|member| confirm_unused(step, member))).into_iter().collect()
@@ -257,7 +259,10 @@ fn stop_pods(step: &mut OperationStep<'_, '_>) -> TaskResult<()> {
 /// Waits until the node of a member would accept a restore without `in_use`.
 fn confirm_unused(step: &mut OperationStep<'_, '_>, member: &OperationMember) -> TaskResult<()> {
     let size = DiskSpace::default();
-    let check = RestoreOrder { check: true, in_use: false, discards: false, size, ..held_order(step, member)? };
+    // In `Switch`, the volume may have the restored files already.
+    let overwrite = step.spec.consent.overwrite || step.status.phase == OperationPhase::Switch;
+    let check =
+        RestoreOrder { check: true, in_use: false, discards: false, size, overwrite, ..held_order(step, member)? };
     let order = VolumeOrder::Restore(check);
     let label = format!("unused {}", step.status.attempt);
 
@@ -329,7 +334,7 @@ fn install_all<'s>(step: &mut OperationStep<'s, '_>) -> TaskResult<Vec<(&'s Oper
     };
 
     let mut receipts = install_each(step, &through_pods).inspect_err(|_| step.turn.keep_orders())?;
-    if restarts_pods(step.spec) && !through_pods.is_empty() && !on_nodes.is_empty() {
+    if restarts_pods(step.spec) && !on_nodes.is_empty() {
         stop_pods(step).inspect_err(|_| step.turn.keep_orders())?;
     }
     receipts.extend(install_each(step, &on_nodes)?);

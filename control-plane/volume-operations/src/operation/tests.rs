@@ -699,13 +699,14 @@ fn add_running_pod(scene: &mut Scene) -> Key {
 
 #[test]
 fn a_restore_in_use_stops_the_pod_between_transfer_and_switch_and_creates_it_again() {
-    for (level, cancels, phase, log) in [
-        ("5", false, Done, "fill n1, installStaged n1"),
-        ("5", true, Cancelled, "fill n1"),
-        ("4", false, Done, "fill n1, finish"),
+    for (policy, cancels, phase, log) in [
+        ("Always", false, Done, "fill n1, installStaged n1"),
+        ("Always", true, Cancelled, "fill n1"),
+        ("Never", false, Done, "fill n1, installStaged n1"),
     ] {
-        let mut scene = scene_at_level("restore in use", level);
+        let mut scene = scene_at_level("restore in use", "5");
         let pod = add_running_pod(&mut scene);
+        scene.objects.get_mut(&pod).unwrap()["spec"]["restartPolicy"] = json!(policy);
         scene.run_until(Hold);
         assert_eq!(scene.log, ["fill n1"]);
         assert_eq!(scene.objects[&pod]["metadata"]["uid"], "db");
@@ -717,19 +718,38 @@ fn a_restore_in_use_stops_the_pod_between_transfer_and_switch_and_creates_it_aga
         }
 
         scene.assert_end(phase, "n1", None, log);
-        assert_eq!(scene.objects[&pod]["metadata"]["uid"], "new db");
-        assert_eq!(scene.objects[&pod]["spec"]["nodeName"], "n1");
+        scene.decide().into_iter().for_each(|action| scene.execute(action));
+        let uid = scene.objects.get(&pod).map(|pod| text_at(pod, "metadata.uid"));
+        assert_eq!(uid, (policy == "Always").then_some("new db"));
     }
 }
 
 #[test]
-fn a_cancelled_restore_deletes_only_the_claims_that_it_has_created() {
+fn below_level_five_a_restore_stops_pods_in_its_switch_and_only_if_they_have_a_controller() {
+    let mut scene = scene_at_level("restore in use", "4");
+    add_running_pod(&mut scene);
+    scene.assert_end(Failed, "n1", None, "");
+
+    let mut scene = scene_at_level("restore in use", "4");
+    let pod = add_running_pod(&mut scene);
+    let owner = json!({"apiVersion": "apps/v1", "kind": "StatefulSet", "name": "db", "uid": "set", "controller": true});
+    scene.objects.get_mut(&pod).unwrap()["metadata"]["ownerReferences"] = json!([owner]);
+    scene.run_until(Hold);
+    assert_eq!(scene.operation().status.phase, Switch);
+
+    scene.decide().into_iter().for_each(|action| scene.execute(action));
+    assert!(!scene.objects.contains_key(&pod));
+    assert_eq!(scene.log, ["fill n1"]);
+    scene.assert_end(Done, "n1", None, "fill n1, finish");
+}
+
+#[test]
+fn a_cancelled_restore_deletes_only_the_unused_claims_that_it_has_created() {
     let mut scene = scene_at_level("restore", "5");
     scene.add(STORAGE_CLASSES, "", "local", json!({"provisioner": "local.copepod.io"}));
     let saved = json!({"spec": {"storageClassName": "local"}});
     scene.add(PERSISTENT_VOLUME_CLAIMS, "shop", "pending", saved.clone());
-    let spec =
-        json!({"claims": ["data", "look", "pending"], "node": "n1", "restored": {"look": saved, "pending": saved}});
+    let spec = json!({"claims": ["data", "look", "pending", "used"], "node": "n1", "restored": {"look": saved, "pending": saved, "used": saved}});
     scene.add(VOLUME_OPERATIONS, "shop", "op", json!({"spec": patch::merge(spec_of("restore"), &spec)}));
     let claims = |scene: &Scene| {
         let view = scene.view();
@@ -737,10 +757,11 @@ fn a_cancelled_restore_deletes_only_the_claims_that_it_has_created() {
     };
 
     scene.run_until(Fill);
-    assert_eq!(claims(&scene), ["data", "look", "pending"]);
+    assert_eq!(claims(&scene), ["data", "look", "pending", "used"]);
+    add_pod_with(&mut scene, ["used", "other"]);
     scene.apply(cancel_operation(&scene.operation()));
     scene.assert_end(Cancelled, "n1", None, "");
-    assert_eq!(claims(&scene), ["data", "pending"]);
+    assert_eq!(claims(&scene), ["data", "pending", "used"]);
 }
 
 #[test]

@@ -18,7 +18,7 @@ use copepod_store::View;
 
 use super::queue::{QUEUE_POLL_INTERVAL, TaskQueue};
 use crate::{
-    cluster::{bound_claim, is_reporting, node_key},
+    cluster::{bound_claim, give_up_adoption, is_reporting, node_key},
     errors::OperationError,
     inventory::{CopyInventory, may_be_last_files},
     requests::{MARK_REQUESTER, create_operation_for, delete_operation, mover, operations},
@@ -207,11 +207,12 @@ fn revision_of(operation: &StoredOperation) -> u64 {
     operation.metadata.resource_version.parse().unwrap_or(0)
 }
 
-/// Records why there is no copy, and lets the claim's pods start if that is final.
+/// Records why there is no copy, and ends the adoption if that is final.
 fn report_failure(turn: &mut Turn<'_>, claim: &Object, error: &OperationError) {
-    let next = if error.is_retryable() { "it is tried again" } else { "the PVC goes on without it" };
+    let (edit, consequence) = give_up_adoption(turn.view, &claim.key);
+    let next = if error.is_retryable() { "it is tried again" } else { consequence };
     turn.record_failed_adoption(claim, &format!("{error}; {next}"));
     if !error.is_retryable() {
-        turn.submit([ClaimEdit::new().adopts(None).request(&mover(), claim)]);
+        turn.submit([edit.request(&mover(), claim)]);
     }
 }

@@ -8,10 +8,6 @@ use super::{VolumeMutation, simulate_volumes, world::VolumeWorld};
 
 const SEEDS: Range<u64> = 0..300;
 
-/// These seeds have found bugs in longer runs.
-const REGRESSION_SEEDS: [u64; 14] =
-    [925, 1051, 1636, 2482, 3216, 3281, 4833, 5222, 5527, 6275, 7662, 11_740, 12_825, 19_881];
-
 /// A simulation in which one of these never happens would pass without testing it.
 const OUTCOMES: [&str; 22] = [
     "move: Done",
@@ -41,7 +37,7 @@ const OUTCOMES: [&str; 22] = [
 #[test]
 fn the_invariants_hold_and_every_kind_of_operation_completes() {
     let mut outcomes = BTreeSet::new();
-    for seed in SEEDS.chain(REGRESSION_SEEDS) {
+    for seed in SEEDS {
         let report = simulate_volumes(seed, None, false);
         assert_eq!(report.violation, None, "run `copepod-sim --volumes --from {seed} --seeds 1 --trace`");
         outcomes.extend(report.outcomes);

@@ -48,7 +48,7 @@ pub struct VolumeAdoptArgs {
     /// Print the plan without changing anything
     #[arg(long)]
     dry_run: bool,
-    /// Do not ask for confirmation if a pod has another volume without a copy from the same moment
+    /// Do not ask for confirmation if the PVC is mounted together with others
     #[arg(long, short)]
     yes: bool,
 }

@@ -13,13 +13,13 @@ use copepod_api::{
 use copepod_forecast::{StandbyNodeState, companions};
 
 use super::{
-    orders::{copies_on_target, is_held_late, is_on_node, order_for, require},
+    orders::{copies_on_target, is_held_late, is_on_node, order_for, require, restarts_pods},
     running_pods,
 };
 use crate::{
     cluster::{check_free, check_reporting, node_key, volume_names},
     errors::{TaskResult, refuse},
-    operation::{groups, promotion, step::OperationStep},
+    operation::{groups, pods, promotion, step::OperationStep},
     orders::{FoundBackup, RestoreOrder, RestoreReceipt, VolumeOrder},
     targets::{take_room, total_size},
 };
@@ -44,10 +44,10 @@ fn plan(step: &mut OperationStep<'_, '_>) -> TaskResult<()> {
     };
 
     let claims = Vec::from_iter(members.iter().map(|member| member.claim.clone()));
-    let advice = "to restore both from one backup, select both";
     let can_stage = step.view.level() >= ClusterLevel::FIVE;
 
     let mut nodes = BTreeSet::new();
+    let mut local = Vec::new();
     for member in &mut members {
         let claim = step.claim(&member.claim);
         let hold = claim.as_ref().and_then(|claim| ClaimMarks::of(claim).restore);
@@ -58,7 +58,7 @@ fn plan(step: &mut OperationStep<'_, '_>) -> TaskResult<()> {
             member.was_held_if_lost = true;
             member.is_new = step.claim(&member.claim).is_none();
             if let Some(node) = provision(step, member)? {
-                groups::warn_of_rest(step, &member.claim, &claims, &node, advice);
+                local.push((member.claim.clone(), node.clone()));
                 member.staged_on = (can_stage && !step.spec.consent.discard_old_files).then(|| node.clone());
                 nodes.insert(node);
             }
@@ -67,7 +67,7 @@ fn plan(step: &mut OperationStep<'_, '_>) -> TaskResult<()> {
 
         let RestoreReceipt { node, stages, .. } = check_volume(step, member, &volume, can_stage)?;
         if VolumeRecord::of(&volume).is_some() {
-            groups::warn_of_rest(step, &member.claim, &claims, &node, advice);
+            local.push((member.claim.clone(), node.clone()));
         }
         member.volume = volume.key().name().to_owned();
         member.staged_on = stages.then(|| node.clone());
@@ -82,6 +82,7 @@ fn plan(step: &mut OperationStep<'_, '_>) -> TaskResult<()> {
         step.edit_volume(&volume, step.mark());
     }
 
+    groups::warn_of_rest(step, &local, &claims, "restore both from the same backup");
     step.status.size = total_size(members.iter().map(|member| &member.size));
     step.status.members = members;
     step.status.from = step.spec.consent.gives_up_node.clone().unwrap_or_default();
@@ -134,6 +135,15 @@ fn check_volume(
     let claim = &member.claim;
     if !consent.volumes.is_empty() && !consent.volumes.iter().any(|name| name == volume.key().name()) {
         return refuse(format!("PVC {claim} has another volume now; run the command again"));
+    }
+
+    // A leader of version 0.4.0 would not create such a pod again.
+    if restarts_pods(step.spec) && is_on_node(volume) && step.view.level() < ClusterLevel::FIVE {
+        let bound = pods::bound(step, std::slice::from_ref(claim));
+        if let Some(pod) = bound.iter().find(|pod| pod.meta.controller().is_none() && !pod.meta.is_terminating()) {
+            let pod = pod.key.name();
+            return refuse(format!("pod {pod} has no controller to recreate it; delete it, or finalize the upgrade"));
+        }
     }
 
     // A dry run reports the pods instead of failing, so that the user can be asked about them.

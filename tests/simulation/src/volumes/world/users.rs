@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
-    Timestamp,
+    ClusterLevel, Timestamp,
     standby::{PlannedPromotion, PromotionRequest, STANDBY_ANNOTATION},
     time::rfc3339,
+    volume_copies::CopyRole,
     volume_operations::{OperationPhase, OperationSource, OperationSpec, StoredOperation},
 };
 use copepod_volume_operations::{RestoreOrder, VolumeQuery, cancel_operation, create_operation, operations};
@@ -44,7 +45,7 @@ pub(super) struct VolumeUsers {
     pub is_scaled_down: bool,
     /// Whether faults and commands are added at random.
     interferes: bool,
-    /// An operation has switched one volume after a warning that it leaves the other out.
+    /// A user has asked to restore only one of two volumes, or to adopt a copy that has no clear counterpart.
     pub has_accepted_mix: bool,
     /// By the names of the operations. A request is removed when it is done, or cancelled in time.
     requests: BTreeMap<String, UserRequest>,
@@ -96,10 +97,11 @@ impl VolumeUsers {
         self.requests.get(operation).is_some_and(|request| request.spec.consent.discard_old_files)
     }
 
-    /// Returns whether a restore has failed after its switch, which leaves its claims held until a user repeats it.
+    /// Returns whether a restore or the adoption of a group has failed after its switch, which leaves claims held.
     pub fn has_unfinished_restore(&self) -> bool {
         let mut sources = self.requests.values().map(|request| &request.spec.source);
         sources.any(|source| matches!(source, OperationSource::Backup { .. } | OperationSource::Client))
+            || self.requests.values().any(|request| request.copies.keys().any(|it| !request.spec.claims.contains(it)))
     }
 
     /// Returns the request that an operation serves. The leader repeats an interrupted adoption under another name.
@@ -189,8 +191,6 @@ impl VolumeWorld {
             {
                 request.copies.extend(operation.adoptions().map(|(claim, id)| (claim.to_owned(), id.to_owned())));
             }
-            let is_warned = operation.status.notes.iter().any(|note| note.contains("keeps its current files"));
-            self.users.has_accepted_mix |= is_warned && phase == OperationPhase::Switch;
 
             let request = self.users.request_of(&operation);
             let outcome = format!("{}: {phase:?}", kind_of(&operation));
@@ -255,6 +255,12 @@ impl VolumeWorld {
             }
         }
 
+        self.users.has_accepted_mix |= match source {
+            OperationSource::Copy { id } => phase == OperationPhase::Hold && !self.has_counterparts(id),
+            OperationSource::Live => false,
+            _ => phase == OperationPhase::Switch && claims.len() < self.oracles.len(),
+        };
+
         if phase != OperationPhase::Switch {
             return;
         }
@@ -274,6 +280,23 @@ impl VolumeWorld {
                 .is_some_and(|run| self.store.view.object(&run.pod).is_none_or(|pod| pod.node.is_none()));
             node.is_given_up |= skips_silent && was_silent || overrides_state && has_unknown_pod;
         }
+    }
+
+    /// Returns whether an adoption must find the other volume's copy: the node has one copy of each volume with this
+    /// copy's role, and they have the same writes.
+    fn has_counterparts(&self, id: &str) -> bool {
+        let is_moved = |role: CopyRole| matches!(role, CopyRole::Live | CopyRole::Moved);
+        self.store.view.level() >= ClusterLevel::FIVE
+            && self.nodes.iter().any(|node| {
+                let Some(chosen) = node.storage.iter().find_map(|storage| storage.find(id)) else { return false };
+                let role = chosen.marker.role;
+                node.storage.iter().all(|storage| {
+                    let alike = storage
+                        .copies()
+                        .filter(|it| it.marker.role == role || is_moved(it.marker.role) && is_moved(role));
+                    alike.map(|copy| copy.writes).eq([chosen.writes])
+                })
+            })
     }
 
     fn random_command(&mut self) -> SimVolumeCommand {
