@@ -50,15 +50,25 @@ pub struct ProjectChange {
     variables: Option<BTreeMap<String, Option<String>>>,
 }
 
+#[derive(Clone, Copy, PartialEq)]
+pub enum ChangeMode {
+    DryRun,
+    /// The change comes from a browser, so a question on this process's terminal would not reach its author.
+    Unattended,
+    /// The change comes from the command line, and may ask.
+    Attended,
+}
+
 impl ProjectChange {
     /// Makes the change. Servers also run this, so it must not read the files or the environment of this machine.
     pub async fn carry_out(self, client: &Client) -> CliResult<Value> {
         let ProjectChange { namespace, project, dry_run, compose, variables } = self;
+        let mode = if dry_run { ChangeMode::DryRun } else { ChangeMode::Unattended };
         match (compose, variables) {
-            (Some(text), None) => apply_text(client, &namespace, &project, &text, dry_run).await,
+            (Some(text), None) => apply_text(client, &namespace, &project, &text, mode).await,
             (None, Some(variables)) => {
                 let edit = VariableEdit { variables, ..VariableEdit::default() };
-                change_variables(client, &namespace, &project, &edit, dry_run).await
+                change_variables(client, &namespace, &project, &edit, mode).await
             }
             _ => Err(CliError::new("expected either compose or variables")),
         }
@@ -113,7 +123,7 @@ pub async fn change_variables(
     namespace: &str,
     project: &str,
     edit: &VariableEdit,
-    dry_run: bool,
+    mode: ChangeMode,
 ) -> CliResult<Value> {
     for (name, value) in edit.entries() {
         check_name(name)?;
@@ -127,7 +137,7 @@ pub async fn change_variables(
     let checkout = checkout.filter(|checkout| checkout.label() == project);
     let (edited, mut warnings) = ProjectInput::edited(stored, edit, checkout.as_ref())?;
     let (Some(live), Some(_)) = (edited.stored.live().cloned(), &edited.stored.recording) else {
-        return only_store(client, &edited.stored, warnings, dry_run).await;
+        return only_store(client, &edited.stored, warnings, mode == ChangeMode::DryRun).await;
     };
 
     let unreported_edits = if edited.stored.level < ClusterLevel::FOUR { &live.status.changed[..] } else { &[] };
@@ -157,13 +167,13 @@ pub async fn change_variables(
 
     // The warnings about the Compose file are those of the last apply, which has shown them.
     resolved.warnings = warnings;
-    submit(client, namespace, resolved, &options, dry_run).await
+    submit(client, namespace, resolved, &options, mode).await
 }
 
-async fn apply_text(client: &Client, namespace: &str, project: &str, text: &str, dry_run: bool) -> CliResult<Value> {
+async fn apply_text(client: &Client, namespace: &str, project: &str, text: &str, mode: ChangeMode) -> CliResult<Value> {
     let stored = StoredProject::read(client, namespace, &copepod_compose::project_label(project)).await?;
     let resolved = ManifestInput::of_project(pasted(project, text, stored)).resolve(client, Some(namespace)).await?;
-    submit(client, namespace, resolved, &ApplyOptions::default(), dry_run).await
+    submit(client, namespace, resolved, &ApplyOptions::default(), mode).await
 }
 
 /// Returns a project that consists of one text. It has no other files, and only its stored variables.
@@ -239,7 +249,7 @@ async fn submit(
     namespace: &str,
     resolved: ResolvedInput,
     options: &ApplyOptions,
-    dry_run: bool,
+    mode: ChangeMode,
 ) -> CliResult<Value> {
     let ResolvedInput { manifests, steps, release, mut warnings, variables, images, .. } = resolved;
     images.print();
@@ -254,9 +264,10 @@ async fn submit(
         Transactions::of(client, &manifests, &ManifestSources::default(), options, Some(namespace)).await?;
     let transactions = transactions.ok_or_else(|| CliError::new("this server does not support transactions"))?;
     let transactions = transactions.deleting(&steps.obsolete).releasing(release);
-    if !dry_run {
+    if mode == ChangeMode::Attended {
         transactions.confirm_remounts().await?;
     }
+    let dry_run = mode == ChangeMode::DryRun;
     let mut answer = transactions.send_whole(dry_run).await?;
     if dry_run {
         match transactions.forecast_whole().await? {

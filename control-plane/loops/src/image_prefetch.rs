@@ -25,7 +25,7 @@ use copepod_apiserver::{ImageResponse, PullSecretLookup, Tunnels};
 use copepod_base::task;
 use copepod_controllers::{
     nodes::rebalancing::top_owner,
-    workloads::rollout_hold::{missing_images, prefetched_images, record, template_spec},
+    workloads::rollout_hold::{held_condition, missing_images, prefetched_images, record, template_spec},
 };
 use copepod_store::{ClusterStore, View};
 use futures::future::BoxFuture;
@@ -126,10 +126,13 @@ impl Prefetcher {
 }
 
 fn need_of(view: &View, pod: &Object) -> PrefetchNeed {
-    let template = template_spec(top_owner(view, pod));
+    let workload = top_owner(view, pod);
+    let template = template_spec(workload);
     match NextImages::of(pod).filter(|next| next.images == missing_images(&template, pod)) {
         None => PrefetchNeed::Withdrawal,
         Some(next) if next.state == PrefetchState::Pulled || pod.meta.is_terminating() => PrefetchNeed::Nothing,
+        // A node can annotate its own pods, but it gets the new template's pull Secrets only if the workload waits.
+        Some(_) if held_condition(workload).is_none() => PrefetchNeed::Nothing,
         Some(_) => PrefetchNeed::Download(images_for(view, pod, &template)),
     }
 }
@@ -166,9 +169,20 @@ impl PodDownload {
                 let message = status.message().chars().take(MESSAGE_MAX).collect();
                 self.report(PrefetchState::Failed { image, reason: status.reason().to_owned(), message }).await;
             }
-            tokio::time::sleep(RETRY.delay(n_failures)).await;
+            let _ = tokio::time::timeout(RETRY.delay(n_failures), self.renewed()).await;
         }
         self.report(PrefetchState::Pulled).await;
+    }
+
+    /// Returns when the controller has asked again, which it does after a change of the workload.
+    async fn renewed(&self) {
+        loop {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            let next = self.store.view().object(&self.pod.key).and_then(|pod| NextImages::of(pod));
+            if next.is_some_and(|next| next.state == PrefetchState::Requested) {
+                return;
+            }
+        }
     }
 
     /// Returns the image that has failed, and why.

@@ -55,9 +55,13 @@ impl WorkloadWrites {
         }
         for old in others.iter().filter(|old| has_data(old.claim) && is_abandoned(old)) {
             let ClaimMount { path, claim, .. } = *old;
-            if let Some(new) = mounts.iter().find(|new| new.path == path && !has_data(new.claim)) {
-                let change = format!("starts with a new PVC at {path}, but the PVC {claim} has data of that path");
-                changes.entry((claim, new.path)).or_insert(change);
+            let is_empty = match mounts.iter().find(|new| new.path == path) {
+                Some(new) => !has_data(new.claim),
+                None => has_mount_at(workload, path),
+            };
+            if is_empty {
+                let change = format!("starts with a new volume at {path}, but the PVC {claim} has data of that path");
+                changes.entry((claim, path)).or_insert(change);
             }
         }
 
@@ -120,6 +124,11 @@ impl ClaimMount<'_> {
 
 fn label<'a>(workload: &'a Value, name: &str) -> Option<&'a str> {
     at(workload, "metadata.labels").get(name)?.as_str()
+}
+
+fn has_mount_at(workload: &Value, path: &str) -> bool {
+    let mut mounts = containers(workload).flat_map(|container| list_at(container, "volumeMounts"));
+    mounts.any(|mount| text_at(mount, "mountPath").trim_end_matches('/') == path)
 }
 
 fn claim_mounts(workload: &Value) -> Vec<ClaimMount<'_>> {

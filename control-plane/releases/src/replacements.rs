@@ -45,7 +45,8 @@ pub fn overlaps_its_only_pod(deployment: &Value) -> bool {
 /// Returns a warning if the user's edit of a running Deployment gives a volume two writers during the rollout.
 pub fn second_writer_warning(old: &Value, new: &Value) -> Option<String> {
     let is_edited = !is_equivalent(pod_template(old), pod_template(new)) && !is_unwritten(old, new);
-    if !is_edited || old["status"]["replicas"] != 1 || !overlaps_its_only_pod(new) {
+    let runs_one_pod = old["spec"]["replicas"] == 1 && old["status"]["replicas"].as_u64() >= Some(1);
+    if !is_edited || !runs_one_pod || !overlaps_its_only_pod(new) {
         return None;
     }
 

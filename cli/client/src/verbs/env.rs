@@ -143,7 +143,8 @@ fn read(set: &EnvSetArgs) -> CliResult<VariableEdit> {
 
 async fn change(client: &Client, namespace: &str, args: &EnvChangeArgs, edit: &VariableEdit) -> CliResult {
     let project = projects::choose(client, namespace, args.project.project_name.as_deref()).await?;
-    let attempt = async || projects::change_variables(client, namespace, &project, edit, args.dry_run).await;
+    let mode = if args.dry_run { projects::ChangeMode::DryRun } else { projects::ChangeMode::Attended };
+    let attempt = async || projects::change_variables(client, namespace, &project, edit, mode).await;
     let answer = releases::taking_turns(args.timeout, attempt).await?;
     follow(client, namespace, args, &answer).await?;
 

@@ -65,8 +65,9 @@ pub(super) fn mark_uninspected<'a>(project: &Project<'a>, pod: &mut Pod<'a>, ser
     let mark = match project.options.image_volumes.get(&project.image_of(service)) {
         None => previous,
         // Removing the mark would restart the pod, so it stays for as long as it has no effect.
-        Some(Ok(image)) => previous.filter(|_| {
-            !replacement::gets_new_pods(project, service) && image.volumes.iter().all(|path| is_mounted(pod, path))
+        Some(Ok(image)) => previous.filter(|mark| {
+            let holds_pod = *mark == AWAITS_VOLUMES && !image.volumes.iter().all(|path| is_mounted(pod, path));
+            !holds_pod && !replacement::gets_new_pods(project, service)
         }),
         Some(Err(_)) if !replacement::gets_new_pods(project, service) => previous,
         Some(Err(_)) if is_unstarted(project, service) && workload::has_one_writer(project, pod.service)? => {
@@ -142,7 +143,8 @@ pub(super) fn look_up<'a>(project: &mut Project<'a>, service: &YamlNode, image: 
         // It may not have been built yet.
         Some(Err(_)) if service.peek("build").is_some() && !options.builds => (),
         Some(Err(why)) => {
-            let advice = "its VOLUMEs and its HEALTHCHECK take effect with the first apply that can";
+            let advice = "apply again when it is available, so that its VOLUMEs and its HEALTHCHECK take effect; \
+                          until then, a new service does not start if its image has a VOLUME";
             project.warn(service, format!("cannot inspect the image: {why}; {advice}"));
         }
         None => {

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use copepod_api::{
     DeleteOptions, Key, Object, Plan, Resource, Timestamp, User,
     compose::{self, DEPENDS_ON, PROJECT_LABEL, SERVICE_LABEL, STARTED_TEMPLATE, tasks::FIRST_START_ANNOTATION},
-    json::set_field,
+    json::{self, find_text, list_at, set_field},
     request::DeletionPropagation,
     resource::{DEPLOYMENTS, JOBS, PODS},
     rollouts::REVISION,
@@ -61,6 +61,22 @@ pub(super) fn mark_first_start(view: &View, set: &Object, pod: &mut Value) {
     });
     if has_dependencies || has_database {
         set_field(pod, ["metadata", "annotations", FIRST_START_ANNOTATION], json!("true"));
+    }
+}
+
+/// Removes the affinity with which a service's first pod joined the services that share its volumes. Once one of its
+/// PVCs has a node, that decides, and the affinity would keep the pod from following a volume that has moved.
+pub(super) fn drop_joining_affinity(view: &View, set: &Object, pod: &mut Value) {
+    let terms = list_at(pod, "spec.affinity.podAffinity.requiredDuringSchedulingIgnoredDuringExecution");
+    let is_joining = matches!(terms, [term] if term["labelSelector"]["matchExpressions"][0]["key"] == SERVICE_LABEL);
+    let mut claims =
+        list_at(pod, "spec.volumes").iter().filter_map(|it| find_text(it, "persistentVolumeClaim.claimName"));
+
+    if is_joining
+        && set.meta.labels.contains_key(SERVICE_LABEL)
+        && claims.any(|claim| view.bound_volume(set.key.namespace(), claim).is_some())
+    {
+        json::remove(&mut pod["spec"]["affinity"], "podAffinity");
     }
 }
 

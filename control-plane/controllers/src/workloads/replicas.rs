@@ -291,6 +291,7 @@ fn create_missing<S: ReplicaKind>(
     let burst = if replica_failure::is_refused(set.object()) { 1 } else { pod_creation::burst(set.object().size()) };
     let mut object = pod_creation::pod_from_template(set, &set.object().value()["spec"]["template"]);
     compose::mark_first_start(view, set.object(), &mut object);
+    compose::drop_joining_affinity(view, set.object(), &mut object);
     super::deployment::prefer_prefetching_node(set.object(), &mut object);
     let names: Vec<String> = pod_creation::names(view, set, set.key().name()).take(missing.min(burst)).collect();
     for name in &names {

@@ -84,7 +84,7 @@ impl RolloutHold {
         let requirements = NodeRequirements::of(&template);
         for (node, pod) in by_node.into_values() {
             if requirements.fit(node) != NodeEligibility::Ineligible {
-                hold.await_images(node.key.name(), pod, &template);
+                hold.await_images(node.key.name(), pod, &template, is_observed(workload));
             }
         }
 
@@ -131,12 +131,14 @@ impl RolloutHold {
         }
     }
 
-    fn await_images(&mut self, node: &str, pod: &Object, template: &PodSpec) {
+    /// A failure from before the workload's last change does not count, because the user may have removed its cause.
+    fn await_images(&mut self, node: &str, pod: &Object, template: &PodSpec, trusts_failure: bool) {
         let images = missing_images(template, pod);
         let Some(first) = images.first().map(|image| without_pin(image).to_owned()) else { return };
         self.nodes.push(node.to_owned());
 
-        let known = NextImages::of(pod).filter(|known| known.images == images);
+        let is_valid = |state: &PrefetchState| trusts_failure || !matches!(state, PrefetchState::Failed { .. });
+        let known = NextImages::of(pod).filter(|known| known.images == images && is_valid(&known.state));
         if known.is_none() {
             self.requests.push(record(pod, Some(&NextImages { images, state: PrefetchState::Requested })));
         }
@@ -163,15 +165,22 @@ impl RolloutHold {
 impl HoldCause {
     /// Returns the cause in a workload's status, unless the workload has changed since.
     fn stored(workload: &Object) -> Option<HoldCause> {
-        let status = &workload.value()["status"];
-        let condition = list_at(status, "conditions").iter().find(|condition| condition["type"] == HELD_CONDITION)?;
+        let condition = held_condition(workload)?;
         let [reason, message] = ["reason", "message"].map(|field| text_at(condition, field).to_owned());
-        (status["observedGeneration"] == workload.meta.generation).then_some(HoldCause { reason, message })
+        is_observed(workload).then_some(HoldCause { reason, message })
     }
 
     fn is_lasting(&self) -> bool {
         PullFailureKind::from_reason(&self.reason).is_fault_of_pod()
     }
+}
+
+pub fn held_condition(workload: &Object) -> Option<&Value> {
+    list_at(workload.value(), "status.conditions").iter().find(|condition| condition["type"] == HELD_CONDITION)
+}
+
+fn is_observed(workload: &Object) -> bool {
+    workload.value()["status"]["observedGeneration"] == workload.meta.generation
 }
 
 /// Returns the spec of a workload's pod template. It is empty if the template cannot be decoded.

@@ -165,6 +165,44 @@ fn a_pod_that_stops_first_runs_until_its_node_has_the_next_image() {
 }
 
 #[test]
+fn a_release_does_not_fail_with_the_download_of_the_previous_one() {
+    let version = |image: &str, level: &str| {
+        let mut workload = database(image);
+        workload["spec"]["strategy"] = json!({"type": "Recreate"});
+        files::<Deployment>(workload, level)
+    };
+    let mut cluster = prepared();
+    cluster.release(version("db:1", "info")).unwrap();
+    cluster.release(version("db:typo", "info")).unwrap();
+    cluster.downloads_are(&not_found());
+
+    cluster.release(version("db:typo", "debug")).unwrap();
+    assert_eq!(cluster.newest_phase(), ReleasePhase::Progressing);
+
+    cluster.downloads_are(&PrefetchState::Pulled);
+    assert_eq!(cluster.newest_phase(), ReleasePhase::Succeeded);
+}
+
+#[test]
+fn a_service_with_a_bound_volume_does_not_wait_for_the_services_that_share_it() {
+    let mut service = database("db:1");
+    let labels = json!({"app": "db", PROJECT_LABEL: "shop", SERVICE_LABEL: "db"});
+    let selector = json!({"matchExpressions": [{"key": SERVICE_LABEL, "operator": "In", "values": ["db", "app"]}]});
+    let terms = json!([{"topologyKey": "kubernetes.io/hostname", "labelSelector": selector}]);
+
+    let mut cluster = prepared();
+    cluster.release(files::<Deployment>(service.clone(), "info")).unwrap();
+    service["spec"]["template"]["metadata"]["labels"] = labels;
+    service["spec"]["template"]["spec"]["affinity"] =
+        json!({"podAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": terms}});
+    cluster.release(files::<Deployment>(service, "info")).unwrap();
+
+    let pods: Vec<_> = cluster.view.objects(&PODS, None).collect();
+    assert!(pods.len() == 1 && pods[0].meta.labels.contains_key(SERVICE_LABEL));
+    assert!(pods[0].value()["spec"]["affinity"]["podAffinity"].is_null());
+}
+
+#[test]
 fn a_missing_image_is_rolled_back_without_a_restart() {
     let version = |image: &str| {
         let mut workload = database(image);
@@ -272,7 +310,11 @@ fn a_mount_that_leaves_the_pvc_with_its_data_is_reported() {
     );
     assert_eq!(
         remounts("renamed", other_claim),
-        "deployment/renamed starts with a new PVC at /data, but the PVC data has data of that path"
+        "deployment/renamed starts with a new volume at /data, but the PVC data has data of that path"
+    );
+    assert_eq!(
+        remounts("renamed", |pod| pod["volumes"][0] = json!({"name": "d", "emptyDir": {}})),
+        "deployment/renamed starts with a new volume at /data, but the PVC data has data of that path"
     );
     assert_eq!(remounts("db", |_| ()), "");
     assert_eq!(remounts("renamed", |_| ()), "");

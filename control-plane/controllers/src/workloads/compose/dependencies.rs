@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use copepod_api::{
     Object, PodPhase, Resource,
-    compose::{self, COMPLETED, DEPENDS_ON, HEALTHY, PROJECT_LABEL, STARTED, STARTED_TEMPLATE, pod_template},
+    compose::{COMPLETED, DEPENDS_ON, HEALTHY, PROJECT_LABEL, STARTED, STARTED_TEMPLATE, pod_template},
     json,
     k8s_openapi::api::apps::v1::Deployment,
     releases::MIGRATION,
@@ -37,19 +37,20 @@ pub fn awaited_by(view: &View, pod: &Object) -> Vec<String> {
     unmet(view, pod, pod.meta.annotations.get(DEPENDS_ON).unwrap_or_default())
 }
 
-/// Describes a service that has yet to start before a workload's new template can. One whose pod finds no node does not
-/// count, because it may need the port or the memory of the workload's old pod.
+/// Describes a service that has yet to start before a workload's new template can. Nothing is awaited while a pod of the
+/// project finds no node, because it may need the port or the memory of the workload's old pod.
 pub fn unstarted_dependency(view: &View, workload: &Object) -> Option<String> {
-    let is_unschedulable = |pod: &&Arc<Object>| {
-        pod.typed().is_ok_and(|pod| matches!(PodDelay::of(pod), Some(PodDelay::Unschedulable { .. })))
-    };
+    let dependencies = pod_template(workload.value())["metadata"]["annotations"][DEPENDS_ON].as_str()?;
+    let awaited = unmet(view, workload, dependencies).into_iter().next().filter(|_| !has_started(workload))?;
 
-    let mut services = compose::dependencies(pod_template(workload.value())).map(|(service, _)| service);
-    services.find_map(|service| {
-        let is_awaited =
-            !has_started(workload) && !pods_of_dependency(view, workload, service).iter().any(is_unschedulable);
-        unmet_condition(view, workload, service).filter(|_| is_awaited)
-    })
+    let project = workload.meta.labels.get(PROJECT_LABEL);
+    let mut pods = view.objects(&PODS, Some(workload.key.namespace()));
+    let is_stuck = pods.any(|pod| {
+        pod.node.is_none()
+            && pod.meta.labels.get(PROJECT_LABEL) == project
+            && pod.typed().is_ok_and(|pod| matches!(PodDelay::of(pod), Some(PodDelay::Unschedulable { .. })))
+    });
+    (!is_stuck).then_some(awaited)
 }
 
 /// Returns the value that `STARTED_TEMPLATE` must be changed to, if the workload's template has newly started.
