@@ -67,7 +67,9 @@ pub(super) fn mark_first_start(view: &View, set: &Object, pod: &mut Value) {
 /// Removes the affinity with which a service's first pod joined the services that share its volumes. Once one of its
 /// PVCs has a node, that decides, and the affinity would keep the pod from following a volume that has moved.
 pub(super) fn drop_joining_affinity(view: &View, set: &Object, pod: &mut Value) {
-    let terms = list_at(pod, "spec.affinity.podAffinity.requiredDuringSchedulingIgnoredDuringExecution");
+    const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
+
+    let terms = list_at(&pod["spec"]["affinity"]["podAffinity"], REQUIRED);
     let is_joining = matches!(terms, [term] if term["labelSelector"]["matchExpressions"][0]["key"] == SERVICE_LABEL);
     let mut claims =
         list_at(pod, "spec.volumes").iter().filter_map(|it| find_text(it, "persistentVolumeClaim.claimName"));
@@ -76,7 +78,7 @@ pub(super) fn drop_joining_affinity(view: &View, set: &Object, pod: &mut Value) 
         && set.meta.labels.contains_key(SERVICE_LABEL)
         && claims.any(|claim| view.bound_volume(set.key.namespace(), claim).is_some())
     {
-        json::remove(&mut pod["spec"]["affinity"], "podAffinity");
+        json::remove(&mut pod["spec"]["affinity"]["podAffinity"], REQUIRED);
     }
 }
 

@@ -84,7 +84,7 @@ impl RolloutHold {
         let requirements = NodeRequirements::of(&template);
         for (node, pod) in by_node.into_values() {
             if requirements.fit(node) != NodeEligibility::Ineligible {
-                hold.await_images(node.key.name(), pod, &template, is_observed(workload));
+                hold.await_images(node.key.name(), pod, &template, previous.is_some());
             }
         }
 
@@ -94,6 +94,12 @@ impl RolloutHold {
             hold.cause = Some(HoldCause { reason: AWAITS_SERVICE.to_owned(), message });
         }
         hold
+    }
+
+    /// Returns the hold in a workload's status if no node could complete its download. It applies while the controller
+    /// has no pod to decide about.
+    pub fn after_lasting_failure(workload: &Object) -> RolloutHold {
+        RolloutHold { cause: HoldCause::stored(workload).filter(HoldCause::is_lasting), ..RolloutHold::default() }
     }
 
     pub fn is_holding(&self) -> bool {
@@ -167,7 +173,8 @@ impl HoldCause {
     fn stored(workload: &Object) -> Option<HoldCause> {
         let condition = held_condition(workload)?;
         let [reason, message] = ["reason", "message"].map(|field| text_at(condition, field).to_owned());
-        is_observed(workload).then_some(HoldCause { reason, message })
+        let is_observed = workload.value()["status"]["observedGeneration"] == workload.meta.generation;
+        is_observed.then_some(HoldCause { reason, message })
     }
 
     fn is_lasting(&self) -> bool {
@@ -177,10 +184,6 @@ impl HoldCause {
 
 pub fn held_condition(workload: &Object) -> Option<&Value> {
     list_at(workload.value(), "status.conditions").iter().find(|condition| condition["type"] == HELD_CONDITION)
-}
-
-fn is_observed(workload: &Object) -> bool {
-    workload.value()["status"]["observedGeneration"] == workload.meta.generation
 }
 
 /// Returns the spec of a workload's pod template. It is empty if the template cannot be decoded.

@@ -184,7 +184,8 @@ fn create(
             claims.push(format!("create Claim {} Pod {name} in StatefulSet {set} success", claim.target.name));
             plan.push(claim);
         }
-        let revision = history.of(work, *ordinal, members.range.start);
+        let is_held = draft.hold.is_holding() && work.replicas() == 1;
+        let revision = if is_held { &history.current } else { history.of(work, *ordinal, members.range.start) };
         let object = identity::pod(work.set, *ordinal, &revision.template, &revision.name);
         plan.push(Request::of::<Pod>(work.user, namespace, &name, "", RequestAction::Create { object }));
         names.push(name);

@@ -115,7 +115,7 @@ pub fn with_its_bind_mounts(cluster: &LabCluster, release: impl FnOnce()) {
     };
     // The container appends a line at each start: once under 0.4.0, and once under this version.
     let expected = "colour=blue\nuploaded\nwritten\nwritten\n";
-    assert_eq!(files(), expected);
+    cluster.until("the service has its files", || files() == expected);
 
     release();
     assert_eq!(files(), expected);

@@ -50,6 +50,14 @@ fn files<T: TypedResource>(workload: Value, level: &str) -> Vec<Request> {
     vec![apply::<ConfigMap>("settings", json!({"data": {"LOG": level}})), claim("data"), apply::<T>("db", workload)]
 }
 
+fn stopping_first<T: TypedResource>(image: &str, level: &str) -> Vec<Request> {
+    let mut workload = database(image);
+    if T::KIND == "Deployment" {
+        workload["spec"]["strategy"] = json!({"type": "Recreate"});
+    }
+    files::<T>(workload, level)
+}
+
 fn pinned(digit: &str) -> String {
     pulled_images::pinned("db:latest", &format!("sha256:{}", digit.repeat(64))).unwrap()
 }
@@ -166,25 +174,28 @@ fn a_pod_that_stops_first_runs_until_its_node_has_the_next_image() {
 
 #[test]
 fn a_release_does_not_fail_with_the_download_of_the_previous_one() {
-    let version = |image: &str, level: &str| {
-        let mut workload = database(image);
-        workload["spec"]["strategy"] = json!({"type": "Recreate"});
-        files::<Deployment>(workload, level)
-    };
-    let mut cluster = prepared();
-    cluster.release(version("db:1", "info")).unwrap();
-    cluster.release(version("db:typo", "info")).unwrap();
-    cluster.downloads_are(&not_found());
+    fn check<T: TypedResource>() {
+        let mut cluster = prepared();
+        cluster.release(stopping_first::<T>("db:1", "info")).unwrap();
+        cluster.release(stopping_first::<T>("db:typo", "info")).unwrap();
+        cluster.downloads_are(&not_found());
 
-    cluster.release(version("db:typo", "debug")).unwrap();
-    assert_eq!(cluster.newest_phase(), ReleasePhase::Progressing);
+        cluster.release(stopping_first::<T>("db:typo", "debug")).unwrap();
+        assert_eq!(cluster.newest_phase(), ReleasePhase::Progressing, "{}", T::KIND);
 
-    cluster.downloads_are(&PrefetchState::Pulled);
-    assert_eq!(cluster.newest_phase(), ReleasePhase::Succeeded);
+        cluster.downloads_are(&PrefetchState::Pulled);
+        assert_eq!(cluster.newest_phase(), ReleasePhase::Succeeded, "{}", T::KIND);
+    }
+
+    check::<Deployment>();
+    check::<StatefulSet>();
+    check::<DaemonSet>();
 }
 
 #[test]
 fn a_service_with_a_bound_volume_does_not_wait_for_the_services_that_share_it() {
+    const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
+
     let mut service = database("db:1");
     let labels = json!({"app": "db", PROJECT_LABEL: "shop", SERVICE_LABEL: "db"});
     let selector = json!({"matchExpressions": [{"key": SERVICE_LABEL, "operator": "In", "values": ["db", "app"]}]});
@@ -193,13 +204,12 @@ fn a_service_with_a_bound_volume_does_not_wait_for_the_services_that_share_it() 
     let mut cluster = prepared();
     cluster.release(files::<Deployment>(service.clone(), "info")).unwrap();
     service["spec"]["template"]["metadata"]["labels"] = labels;
-    service["spec"]["template"]["spec"]["affinity"] =
-        json!({"podAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": terms}});
+    service["spec"]["template"]["spec"]["affinity"] = json!({"podAffinity": {REQUIRED: terms}});
     cluster.release(files::<Deployment>(service, "info")).unwrap();
 
     let pods: Vec<_> = cluster.view.objects(&PODS, None).collect();
     assert!(pods.len() == 1 && pods[0].meta.labels.contains_key(SERVICE_LABEL));
-    assert!(pods[0].value()["spec"]["affinity"]["podAffinity"].is_null());
+    assert!(pods[0].value()["spec"]["affinity"]["podAffinity"][REQUIRED].is_null());
 }
 
 #[test]
@@ -222,27 +232,28 @@ fn a_missing_image_is_rolled_back_without_a_restart() {
 
 #[test]
 fn the_old_version_returns_if_its_pod_is_lost_while_the_next_image_is_missing() {
-    let version = |image: &str| {
-        let mut workload = database(image);
-        workload["spec"]["strategy"] = json!({"type": "Recreate"});
-        files::<Deployment>(workload, "info")
-    };
-    let mut cluster = prepared();
-    cluster.release(version("db:1")).unwrap();
-    cluster.release(version("db:typo")).unwrap();
-    cluster.downloads_are(&not_found());
+    fn check<T: TypedResource>() {
+        let mut cluster = prepared();
+        cluster.release(stopping_first::<T>("db:1", "info")).unwrap();
+        cluster.release(stopping_first::<T>("db:typo", "info")).unwrap();
+        cluster.downloads_are(&not_found());
+        let first = cluster.pod_uids();
 
-    for ready in ["Unknown", "True"] {
-        cluster.node_says("n1", ready);
+        for ready in ["Unknown", "True"] {
+            cluster.node_says("n1", ready);
+            cluster.wait(2);
+        }
+        let name = cluster.view.objects(&PODS, None).next().unwrap().key.name().to_owned();
+        cluster.submit(&[Request::delete::<Pod>(&Cluster::admin(), "default", &name, Default::default())]);
         cluster.wait(2);
-    }
-    let name = cluster.view.objects(&PODS, None).next().unwrap().key.name().to_owned();
-    cluster.submit(&[Request::delete::<Pod>(&Cluster::admin(), "default", &name, Default::default())]);
-    cluster.wait(2);
 
-    let pods: Vec<_> = cluster.view.objects(&PODS, None).collect();
-    assert!(pods.len() == 1 && pods[0].facts().is_ready && pods[0].key.name() != name);
-    assert_eq!(pods[0].value()["spec"]["containers"][0]["image"], "db:1");
+        let pods: Vec<_> = cluster.view.objects(&PODS, None).collect();
+        assert!(pods.len() == 1 && pods[0].facts().is_ready && cluster.pod_uids() != first, "{}", T::KIND);
+        assert_eq!(pods[0].value()["spec"]["containers"][0]["image"], "db:1", "{}", T::KIND);
+    }
+
+    check::<Deployment>();
+    check::<StatefulSet>();
 }
 
 #[test]

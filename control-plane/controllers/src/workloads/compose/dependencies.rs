@@ -8,11 +8,11 @@
 //! with the hash of the template. A Deployment copies its annotations to its current ReplicaSet, which keeps them when
 //! the next template arrives. The previous release therefore stays live during a rollout, and a rollback is ordered again.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use copepod_api::{
     Object, PodPhase, Resource,
-    compose::{COMPLETED, DEPENDS_ON, HEALTHY, PROJECT_LABEL, STARTED, STARTED_TEMPLATE, pod_template},
+    compose::{self, COMPLETED, DEPENDS_ON, HEALTHY, PROJECT_LABEL, STARTED, STARTED_TEMPLATE, pod_template},
     json,
     k8s_openapi::api::apps::v1::Deployment,
     releases::MIGRATION,
@@ -37,20 +37,31 @@ pub fn awaited_by(view: &View, pod: &Object) -> Vec<String> {
     unmet(view, pod, pod.meta.annotations.get(DEPENDS_ON).unwrap_or_default())
 }
 
-/// Describes a service that has yet to start before a workload's new template can. Nothing is awaited while a pod of the
-/// project finds no node, because it may need the port or the memory of the workload's old pod.
+/// Describes a service that has yet to start before a workload's new template can.
 pub fn unstarted_dependency(view: &View, workload: &Object) -> Option<String> {
     let dependencies = pod_template(workload.value())["metadata"]["annotations"][DEPENDS_ON].as_str()?;
-    let awaited = unmet(view, workload, dependencies).into_iter().next().filter(|_| !has_started(workload))?;
+    let awaited = unmet(view, workload, dependencies).into_iter().next()?;
 
-    let project = workload.meta.labels.get(PROJECT_LABEL);
-    let mut pods = view.objects(&PODS, Some(workload.key.namespace()));
-    let is_stuck = pods.any(|pod| {
-        pod.node.is_none()
-            && pod.meta.labels.get(PROJECT_LABEL) == project
-            && pod.typed().is_ok_and(|pod| matches!(PodDelay::of(pod), Some(PodDelay::Unschedulable { .. })))
-    });
-    (!is_stuck).then_some(awaited)
+    // A pod that finds no node may need the port or the memory of the workload's old pod.
+    (!has_started(workload) && !has_unschedulable_dependency(view, workload)).then_some(awaited)
+}
+
+/// Includes the dependencies of dependencies.
+fn has_unschedulable_dependency(view: &View, workload: &Object) -> bool {
+    let mut seen = BTreeSet::new();
+    let mut dependents = vec![pod_template(workload.value())];
+
+    while let Some(dependent) = dependents.pop() {
+        for (service, _) in compose::dependencies(dependent).filter(|(service, _)| seen.insert(*service)) {
+            for pod in pods_of_dependency(view, workload, service) {
+                if pod.typed().is_ok_and(|pod| matches!(PodDelay::of(pod), Some(PodDelay::Unschedulable { .. }))) {
+                    return true;
+                }
+                dependents.push(pod.value());
+            }
+        }
+    }
+    false
 }
 
 /// Returns the value that `STARTED_TEMPLATE` must be changed to, if the workload's template has newly started.

@@ -49,6 +49,11 @@ pub fn draft<'a>(
     is_refused: bool,
 ) -> StatefulPodChanges<'a> {
     let mut draft = StatefulPodChanges::default();
+    // One of several pods may have run the new version already, and its data must not go back to the old one.
+    if work.replicas() == 1 {
+        draft.hold = RolloutHold::after_lasting_failure(work.set.object());
+    }
+
     // Each pod comes with its PVCs.
     let n_objects = 1 + work.spec.volume_claim_templates.as_ref().map_or(0, Vec::len);
     let burst = if is_refused { 1 } else { pod_creation::burst(n_objects * work.set.object().size()) };
