@@ -19,8 +19,12 @@ const SUGGESTED: &str = "add add-receiver agent alerts annotate apply attach aud
 
 /// Returns the matches of one of Copepod's commands. Otherwise the process becomes kubectl, or exits with the help or
 /// an error. `server_directory` finds the data directory of this machine's server.
-pub fn matches_or_exit(root: Command, arguments: &[OsString], server_directory: Option<fn() -> PathBuf>) -> ArgMatches {
-    let parsed = root.try_get_matches_from(arguments);
+pub fn matches_or_exit(
+    mut root: Command,
+    arguments: &[OsString],
+    server_directory: Option<fn() -> PathBuf>,
+) -> ArgMatches {
+    let parsed = parse(&mut root, arguments);
     let words: Option<Vec<String>> = arguments.iter().skip(1).map(|word| word.to_str().map(str::to_owned)).collect();
 
     let words = words.unwrap_or_default();
@@ -34,6 +38,18 @@ pub fn matches_or_exit(root: Command, arguments: &[OsString], server_directory: 
     }
 
     parsed.unwrap_or_else(|error| with_safe_suggestions(error).exit())
+}
+
+/// Without a schedule, `copepod backup run` writes a file with that name, as it did before it was a subcommand.
+fn parse(root: &mut Command, arguments: &[OsString]) -> Result<ArgMatches, clap::Error> {
+    root.try_get_matches_from_mut(arguments).or_else(|error| {
+        let Some(index) = arguments.windows(2).position(|pair| pair == ["backup", "run"]) else { return Err(error) };
+
+        let mut with_file = arguments.to_vec();
+        let name = with_file.remove(index + 1);
+        with_file.extend(["--".into(), name]);
+        root.try_get_matches_from_mut(with_file).map_err(|_| error)
+    })
 }
 
 /// Whether a line without quotes, such as `copepod expose pod web`, is passed to kubectl.
@@ -173,6 +189,17 @@ mod tests {
         assert!(tips(&mut root, "copepod descibe").contains("'describe'"));
         for (word, expected) in [("restat", true), ("restor", false), ("star", false)] {
             assert_eq!(tips(&mut root, &format!("copepod {word}")).contains("'restart'"), expected, "{word}");
+        }
+    }
+
+    #[test]
+    fn backup_run_without_a_schedule_names_a_file() {
+        for (line, is_file) in [("run", true), ("run --volumes all", true), ("run nightly", false)] {
+            let words: Vec<OsString> = format!("copepod backup {line}").split(' ').map(OsString::from).collect();
+            let matches = parse(&mut Cli::command(), &words).unwrap();
+
+            let file = matches.subcommand_matches("backup").unwrap().get_one::<PathBuf>("file").cloned();
+            assert_eq!(file, is_file.then(|| PathBuf::from("run")), "{line}");
         }
     }
 

@@ -33,8 +33,8 @@ pub fn confirm_file_name(file: &Path, yes: bool) -> CliResult {
     let Some(word) = bare_word(file) else { return Ok(()) };
 
     eprintln!(
-        "warning: `{word}` is not a subcommand, so it is taken as the file ./{word}, which will contain the cluster's \
-         CA key; to run a schedule, use `copepod backup run SCHEDULE`"
+        "warning: `{word}` is taken as the file ./{word}, which will contain the cluster's CA key; \
+         to run a schedule, use `copepod backup run SCHEDULE`"
     );
     if ask(&format!("Write a backup to ./{word}?"), yes)? {
         return Ok(());
