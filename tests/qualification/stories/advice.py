@@ -182,10 +182,10 @@ class Operator:
             return
 
         words = shlex.split(command)
-        outcome = self.scene.admin(*words, seconds=45)
+        outcome = self.scene.admin(*words, seconds=45, is_advised=True)
         # Without a terminal, a command prints the flag that answers its question.
         if not outcome.ok and "--yes" in outcome.errors:
-            outcome = self.scene.admin(*words, "--yes", seconds=45)
+            outcome = self.scene.admin(*words, "--yes", seconds=45, is_advised=True)
 
         if outcome.ok:
             self.record_success(command)

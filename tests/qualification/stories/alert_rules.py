@@ -5,7 +5,7 @@ import math
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from qualification.stories.application import CLAIM
+from qualification.stories.application import CLAIM, LOG_CLAIM
 from qualification.stories.scene import Violation
 from qualification.stories.tally import Check
 from qualification.stories.witnesses import Fault, Record
@@ -109,7 +109,7 @@ def observed_outages(record: Record, now: float) -> Iterator[Fault]:
     nodes = {row.ended: row.machine for row in list(record.rows)}
     for began, ended in gaps([*nodes, now]):
         alerts = {("KubePodCrashLooping", DATABASE), ("PodPending", DATABASE)}
-        alerts.add(("VolumeHeld", f"persistentvolumeclaim/{CLAIM} in shop"))
+        alerts |= {("VolumeHeld", f"persistentvolumeclaim/{claim} in shop") for claim in (CLAIM, LOG_CLAIM)}
         # A lost node hides the alerts of its pods.
         alerts |= {("KubeNodeNotReady", f"node/{nodes[at]}") for at in (began, ended) if at in nodes}
         yield Fault("an outage of the database", alerts, began, ended)

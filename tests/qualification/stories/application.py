@@ -13,6 +13,10 @@ IMAGE = "copepod.local/story:1"
 HOST = "shop.test"
 CLAIM = "data-db-0"
 
+# In some stories, the database's pod also has this volume, with a file that lists each row after it was committed.
+LOG_CLAIM = "log-db-0"
+LOG_FILE = "/log/rows"
+
 # Host ports reach every copy that runs, also one that the cluster has given up.
 DATABASE_PORT = 5432
 BLOG_PORTS = {"posts": 8081, "front": 8082}
@@ -136,12 +140,15 @@ def workload(name: str, command: str, port: int, host_port: int, has_data: bool)
 CLAIM_SPEC = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "100Mi"}}}
 
 
-def database() -> dict[str, Any]:
+def database(has_two_volumes: bool) -> dict[str, Any]:
     spec = workload("db", "database", DATABASE_PORT, DATABASE_PORT, has_data=True)
     pod = spec["template"]["spec"]
     pod["securityContext"] = {"runAsUser": 999, "runAsGroup": 999}
     pod["containers"][0]["readinessProbe"] = {"tcpSocket": {"port": DATABASE_PORT}, "periodSeconds": 2}
-    claims = [{"metadata": {"name": "data"}, "spec": CLAIM_SPEC}]
+    mounts = pod["containers"][0]["volumeMounts"]
+    if has_two_volumes:
+        mounts.append({"name": "log", "mountPath": "/log"})
+    claims = [{"metadata": {"name": mount["name"]}, "spec": CLAIM_SPEC} for mount in mounts]
     spec |= {"replicas": 1, "serviceName": "db", "volumeClaimTemplates": claims}
     return manifest("apps/v1", "StatefulSet", "db", spec=spec)
 

@@ -21,7 +21,8 @@ def draw(seed: int, length: int, has_release: bool) -> plot.Story:
     story = plot.draw(seed, weights, length, has_release)
 
     # Random faults are mostly too short for an alert, so every story begins with one that lasts.
-    return replace(story, steps=(plot.Step("await-alert", seed), *story.steps))
+    steps = (plot.Step("await-alert", seed), *story.steps)
+    return replace(story, steps=steps, has_two_volumes=seed % 2 == 1)
 
 
 KIND = Kind(

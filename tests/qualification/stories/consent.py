@@ -6,6 +6,7 @@ import re
 from collections.abc import Sequence
 from datetime import datetime
 
+from qualification.stories.application import LOG_CLAIM
 from qualification.stories.history import BACKUPS, DATABASE, POSTS, Consent, Period, Source, Volume
 from qualification.stories.shell import Outcome
 
@@ -55,6 +56,9 @@ def saved_despite_failure(output: str) -> list[Volume]:
     report, is_written, failures = output.partition("the backup was written, but")
     names = {f"{it.namespace}/{it.claim}": it for it in (DATABASE, POSTS)}
     saved = re.findall(r"^(\S+): \d+ files", report, re.MULTILINE) if is_written else []
+    if LOG_CLAIM in failures:
+        # The database cannot be restored from one of its two volumes.
+        del names[f"{DATABASE.namespace}/{DATABASE.claim}"]
     return [volume for name, volume in names.items() if name in saved and name not in failures]
 
 

@@ -3,6 +3,9 @@
 Copepod cannot be asked which copies exist, because a copy that it failed to make would then excuse the loss. So the
 story derives them from what it requested, from the faults that it caused, and from what its clients saw. A write may
 be lost only if it is newer than the newest of those copies, and the story destroyed or gave up the volume.
+
+Following Copepod's advice is not the story's decision, or wrong advice would excuse itself. So an advised command may
+discard writes only if the story had destroyed or abandoned their node.
 """
 
 import itertools
@@ -74,6 +77,20 @@ class Copies:
         return [it for it in self.history.destructions if self.may_be_on(it.node, it.at)]
 
     def consents(self) -> list[Consent]:
+        return [it for it in self.commands() if not it.is_advised or self.has_lost_its_node(it.began)]
+
+    def has_lost_its_node(self, at: float) -> bool:
+        """Whether the story had destroyed or abandoned the node that the volume is on."""
+        lost = {it.node for it in self.history.abandonments if it.at <= at}
+        for destruction in self.history.destructions:
+            # Pods continue on a snapshot. A write after an erasure shows that the volume was recovered.
+            is_recovered = destruction.snapshot is None and self.last_write(at) > destruction.at
+            if destruction.at <= at and not is_recovered:
+                lost.add(destruction.node)
+        return any(self.may_be_on(node, at) for node in lost)
+
+    def commands(self) -> list[Consent]:
+        """Returns the commands that allowed Copepod to replace the volume, whoever asked for them."""
         own = [it for it in self.history.consents if it.volume == self.volume]
         return [it for it in own if not it.nodes or any(self.may_be_on(node, it.began) for node in it.nodes)]
 
@@ -148,17 +165,26 @@ class Copies:
         ):
             return -math.inf
 
-        # No pause can have been longer than the longest time between two acknowledgements.
-        pause = max((later.ended - earlier.ended for earlier, later in itertools.pairwise(writes)), default=math.inf)
-        age = max(STANDBY_SECONDS, pause * RUN_PER_PAUSE) + COPY_SECONDS
+        age = max(STANDBY_SECONDS, longest_gap(writes) * RUN_PER_PAUSE) + COPY_SECONDS
         for complete in range(int(writes[-1].began), int(first.complete), -STANDBY_SECONDS):
             if complete - age > first.taken and self.was_calm(complete - age, complete):
                 return complete - age
         return first.taken
 
+    def next_standby_update(self, updated: float) -> float:
+        """Returns the time by which a standby that has the writes until `updated` must have later ones."""
+        first = self.history.first_standby
+        if first is None:
+            return math.inf
+
+        # The pause of any update so far may have lengthened the interval.
+        pause = longest_gap([it for it in self.writes if first.taken <= it.ended and it.began <= updated + GAP_SECONDS])
+        # The interval is lengthened by doubling it, so it may be twice as long as necessary.
+        return updated + max(STANDBY_SECONDS, 2 * pause * RUN_PER_PAUSE) + COPY_SECONDS
+
     def replacements(self) -> list[Consent]:
         """Returns the commands that may have replaced the volume, after which its standby starts again."""
-        return [it for it in self.consents() if it.warned is not None]
+        return [it for it in self.commands() if it.warned is not None]
 
     def left_by_move(self, at: float) -> float:
         recovered = self.next_start(at)
@@ -212,6 +238,11 @@ class Copies:
         """Returns a time just before the first write of a process that had not written until `at`."""
         earlier = {it.run for it in self.writes if it.began <= at}
         return min((math.nextafter(it.began, 0) for it in self.writes if it.run not in earlier), default=math.inf)
+
+
+def longest_gap(writes: Sequence[Write]) -> float:
+    """Returns the longest time between two acknowledgements. No pause of the pod can have been longer."""
+    return max((later.ended - earlier.ended for earlier, later in itertools.pairwise(writes)), default=math.inf)
 
 
 def is_steady(writes: Sequence[Write], begins: float, ends: float) -> bool:

@@ -1,13 +1,15 @@
 """What an operator does with volumes and backups."""
 
+import math
 import os
 import re
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
 
 from qualification.stories import application
-from qualification.stories.application import CLAIM
+from qualification.stories.application import CLAIM, LOG_CLAIM
 from qualification.stories.copies import (
     CONTINUATION_SECONDS,
     COPY_SECONDS,
@@ -22,6 +24,7 @@ from qualification.stories.scene import NotPossible, Scene, StepKind, Turn, with
 from qualification.stories.tally import Check
 
 STANDBYS = Check(1, "requested standbys that were looked for on the disks")
+STANDBY_UPDATES = Check(1, "updates of a standby that were awaited on the disks")
 LIVE_PROMOTIONS = Check(2, "promotions while the old database still ran")
 
 # Until this chore is done, the newest backup may lack the database or the present CA.
@@ -29,6 +32,9 @@ NEW_BACKUP = "take a new backup"
 
 # A step risks the database only if at most this many rows are in no backup. The client writes up to five a second.
 EXPOSED_ROWS_MAX = 5 * SCHEDULE_SECONDS
+
+# A step waits at most this long for the update of a standby. One that is due later is not checked.
+STANDBY_WAIT_SECONDS = 300
 
 
 def require_backup(scene: Scene) -> None:
@@ -77,6 +83,7 @@ def delete_claim(scene: Scene, turn: Turn) -> None:
         deletion = Period(time.time())
         scene.history.operations.append(deletion)
         scene.history.moves.append(deletion)
+        scene.history.deletions.append(deletion)
 
         def is_back() -> bool:
             claim, row = scene.get("pvc", CLAIM, "-n", "shop"), scene.record.rows[-1]
@@ -167,7 +174,7 @@ def restore_volume(scene: Scene, turn: Turn) -> None:
     command = restore_command(scene)
     if turn.dice.random() < 0.5:
         # The leader carries this one out, from the schedule's repository.
-        command = ("volume", "restore", CLAIM)
+        command = ("volume", "restore", *database_claims(scene))
 
     with scene.claim("database"):
         maybe_back_up(scene, turn)
@@ -175,17 +182,18 @@ def restore_volume(scene: Scene, turn: Turn) -> None:
             expect_writes(turn, "restore")
 
 
+def database_claims(scene: Scene) -> tuple[str, ...]:
+    return (CLAIM, LOG_CLAIM) if scene.witnesses.has_two_volumes else (CLAIM,)
+
+
 def restore_command(scene: Scene) -> tuple[str, ...]:
-    return "restore", scene.repository, "--volumes", f"metadata.name={CLAIM}"
+    selector = "app=db" if scene.witnesses.has_two_volumes else f"metadata.name={CLAIM}"
+    return "restore", scene.repository, "--volumes", selector
 
 
 def overwrite_database(scene: Scene, seconds: float, *command: str) -> bool:
-    is_restored = False
-    scene.team("scale", "statefulset/db", "--replicas", "0")
-    if within(15 * scene.slowness, lambda: not scene.get("pod/db-0", "-n", "shop")):
-        is_restored = scene.admin(*command, "-n", "shop", "--overwrite", seconds=seconds).ok
-    scene.insist("apply the database", scene.restart_database)
-    return is_restored
+    """The command stops and starts the database itself."""
+    return scene.admin(*command, "-n", "shop", "--overwrite", "--in-use", seconds=seconds).ok
 
 
 def lost_node(scene: Scene) -> Machine | None:
@@ -206,6 +214,7 @@ def give_up(scene: Scene, turn: Turn, *command: str) -> None:
         if node.is_member:
             scene.machines.power_off(node)
             node.is_member = False
+        scene.abandoned(node)
         within(15 * scene.slowness, lambda: not is_ready(scene.get("node", node.name)))
         scene.admin(*command, node.name, "--yes", seconds=turn.seconds or 45)
 
@@ -246,6 +255,7 @@ def promote_cut_off(scene: Scene, turn: Turn) -> None:
         fences.enter_context(blocked(scene, node, "story_clients", scene.machines.host_address))
         with blocked(scene, node, "story_machines", "0.0.0.0/0"):
             within(20 * scene.slowness, lambda: not is_ready(scene.get("node", node.name)))
+            scene.abandoned(node)
             promoted = scene.admin("volume", "promote", "--node", node.name, "--yes", seconds=turn.seconds or 45).ok
 
         if not has_found_server(scene):
@@ -283,6 +293,7 @@ def blocked(scene: Scene, node: Machine, table: str, addresses: str) -> Iterator
 
 def ask_for_standby(scene: Scene, turn: Turn) -> None:
     request_standby(scene)
+    await_standby_update(scene)
     turn.hold()
 
 
@@ -320,6 +331,46 @@ def request_standby(scene: Scene) -> None:
         scene.shell.tally.exercise(STANDBYS)
         if len(nodes) < 2:
             scene.violate(1, "a requested standby is not made", f"the database's files are only on {', '.join(nodes)}")
+
+
+def await_standby_update(scene: Scene) -> None:
+    """Waits until the standby's files on the disks change, unless something happens that may prevent an update."""
+    began = time.time()
+    updated = standby_time(scene)
+    if updated is None:
+        return
+
+    def is_owed() -> bool:
+        copies, now = scene.copies(DATABASE), time.time()
+        is_calm = now < began + SETTLE_SECONDS or copies.was_calm(began + SETTLE_SECONDS, now)
+        return is_calm and copies.standby(now) > -math.inf
+
+    def is_updated() -> bool:
+        return (standby_time(scene) or updated) > updated
+
+    def is_overdue() -> bool:
+        due = scene.copies(DATABASE).next_standby_update(updated)
+        return time.time() > max(due, began + SETTLE_SECONDS + COPY_SECONDS)
+
+    within(STANDBY_WAIT_SECONDS * scene.slowness, lambda: is_updated() or is_overdue() or not is_owed())
+    if is_owed() and (is_updated() or is_overdue()):
+        scene.shell.tally.exercise(STANDBY_UPDATES)
+        if not is_updated():
+            details = f"its newest write is from {updated - scene.shell.began:.1f} s"
+            scene.violate(1, "a standby is not updated", details)
+
+
+def standby_time(scene: Scene) -> float | None:
+    """Returns the time of the last write that has reached another node. Copies keep the modification times of files."""
+    others = [it for it in scene.machines.nodes() if it.name != scene.record.rows[-1].machine]
+    times = []
+    for node in others:
+        for folder, _, files in os.walk(node.directory / "storage" / ".standby"):
+            if folder.endswith("/pg/pg_wal"):
+                # An update may replace the files meanwhile.
+                with suppress(OSError):
+                    times += [Path(folder, name).stat().st_mtime for name in files]
+    return max(times, default=None)
 
 
 def has_database_files(node: Machine) -> bool:

@@ -71,6 +71,14 @@ class Destruction:
 
 
 @dataclass(frozen=True)
+class Abandonment:
+    """A step decided that the cluster continues without a node."""
+
+    node: str
+    at: float
+
+
+@dataclass(frozen=True)
 class Consent:
     """A command that allowed Copepod to replace a volume with the newest copy from `sources`."""
 
@@ -84,6 +92,8 @@ class Consent:
     warned: float | None = None
     # Whether the leader may have continued the operation after the command had ended.
     may_continue: bool = False
+    # Whether Copepod's advice asked for the command. Otherwise a step of the story chose it.
+    is_advised: bool = False
 
 
 @dataclass
@@ -103,4 +113,7 @@ class History:
     # The operations that may have put a volume on another node.
     moves: list[Period] = field(default_factory=list)
     destructions: list[Destruction] = field(default_factory=list)
+    abandonments: list[Abandonment] = field(default_factory=list)
+    # From each deletion of the database's PVC until it was back.
+    deletions: list[Period] = field(default_factory=list)
     consents: list[Consent] = field(default_factory=list)

@@ -4,7 +4,7 @@ import time
 from collections.abc import Callable, Iterator
 
 from qualification.stories import clients, rules
-from qualification.stories.data_steps import LIVE_PROMOTIONS, STANDBYS
+from qualification.stories.data_steps import LIVE_PROMOTIONS, STANDBY_UPDATES, STANDBYS
 from qualification.stories.history import DATABASE, POSTS
 from qualification.stories.scene import Scene, Violation
 from qualification.stories.tally import Check
@@ -15,6 +15,7 @@ READ_ATTEMPTS = 10
 OWED_ROWS = Check(1, "rows that had to survive")
 OWED_OBJECTS = Check(1, "objects that had to survive")
 RECOVERIES = Check(1, "recoveries of the database from a copy")
+VOLUME_PAIRS = Check(1, "restarts of the database at which its two volumes were compared")
 HANDOVERS = Check(2, "changes of a volume's node")
 REVOCATIONS = Check(2, "revoked credentials that were tried")
 OWED_POSTS = Check(5, "posts of the second team that had to survive")
@@ -24,7 +25,9 @@ CHECKS = (
     OWED_ROWS,
     OWED_OBJECTS,
     RECOVERIES,
+    VOLUME_PAIRS,
     STANDBYS,
+    STANDBY_UPDATES,
     HANDOVERS,
     LIVE_PROMOTIONS,
     REVOCATIONS,
@@ -41,6 +44,7 @@ def judge(scene: Scene, first_step: float, faults_ended: float) -> Iterator[Viol
     tally.exercise(BLOG_PROCESSES, len(record.blog))
 
     yield from judge_rows(scene, faults_ended)
+    yield from judge_volume_pairs(scene)
     yield from judge_posts(scene, faults_ended)
     yield from judge_objects(scene, faults_ended)
 
@@ -84,6 +88,20 @@ def judge_rows(scene: Scene, faults_ended: float) -> Iterator[Violation]:
         tally.excuses.append(f"{len(unfenced)} rows: a node that was given up returned, and found no server")
     if in_new_database := set(at_risk).intersection(guaranteed).difference(rows):
         tally.excuses.append(f"{len(in_new_database)} rows: they were in the empty volume that replaced a deleted PVC")
+
+
+def judge_volume_pairs(scene: Scene) -> Iterator[Violation]:
+    compared = set()
+    for reading in (it for it in list(scene.record.readings) if it.logged is not None):
+        rows = rules.comparable_rows(list(scene.record.rows), reading, scene.history.deletions)
+        if rows and rows[-1].run != reading.run:
+            compared.add(reading.run)
+
+        # All later readings would report the same rows.
+        if violations := list(rules.mixed_volumes(rows, reading, scene.shell.began)):
+            yield from violations
+            break
+    scene.shell.tally.exercise(VOLUME_PAIRS, len(compared))
 
 
 def judge_posts(scene: Scene, faults_ended: float) -> Iterator[Violation]:

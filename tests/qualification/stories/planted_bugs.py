@@ -11,11 +11,12 @@ FILL_SERVER_DISK = Step("await-alert", 0)
 LOSE_DATABASE_NODE = Step("lose-machine", 4)
 REMOVE_USER = Step("revoke", 0)
 RESTORE = Step("restore-volume", 0)
+RESTORE_FROM_SCHEDULE = Step("restore-volume", 1)
 SCALE_UP = Step("scale", 0)
 
 
-def story(*steps: Step) -> Story:
-    return Story(seed=1, servers=1, begins_released=False, waits_for_alert=False, steps=steps)
+def story(*steps: Step, has_two_volumes: bool = False) -> Story:
+    return Story(1, 1, begins_released=False, waits_for_alert=False, steps=steps, has_two_volumes=has_two_volumes)
 
 
 PLANTED_BUGS = [
@@ -25,6 +26,47 @@ PLANTED_BUGS = [
         violation="a requested standby is not made",
         story=story(Step("standby", 1)),
         wrapper="""case "$*" in *" apply -f "*/standby.yaml*) exit 0 ;; esac""",
+    ),
+    PlantedBug(
+        "stale-standby",
+        rule=1,
+        violation="a standby is not updated",
+        story=story(Step("standby", 1)),
+        # The standby gets its first copy, and then no update while the story lasts.
+        wrapper="""case "$*" in *" apply -f "*/standby.yaml*) sed -i 's/"5s"/"1h"/' "$STORY/standby.yaml" ;; esac""",
+    ),
+    PlantedBug(
+        "half-a-restore",
+        rule=1,
+        violation="a pod's volumes are from different moments",
+        story=story(RESTORE_FROM_SCHEDULE, has_two_volumes=True),
+        # The second volume ends up with what it had before the restore.
+        wrapper="""
+            case "$*" in *" restore "*--overwrite*)
+                # The delay gives the restore rows to lose, also on a fast machine.
+                sleep 3
+                log=$("$REAL" "$1" "$2" exec db-0 -n shop -- cat /log/rows)
+                "$REAL" "$@" || exit
+                "$REAL" "$1" "$2" exec db-0 -n shop -- sh -c 'echo "$0" >> /log/rows' "$log"
+                # The rows are read again when the database restarts.
+                exec "$REAL" "$1" "$2" delete pod db-0 -n shop
+            esac
+        """,
+    ),
+    PlantedBug(
+        "harmful-advice",
+        rule=1,
+        violation="acknowledged rows are lost",
+        story=story(SCALE_UP),
+        # Although the database is healthy, the advice is to restore it. The command has a true warning.
+        wrapper="""
+            restore="restore $STORY/backups/ --volumes metadata.name=data-db-0 -n shop --overwrite --in-use"
+            hint='hint: run `copepod '$restore'`'
+            case "$*" in
+                *" why statefulset/db "*) [ -e "$STORY/restored" ] || exec echo "$hint" ;;
+                *" $restore"*) touch "$STORY/restored"; sleep 3 ;;
+            esac
+        """,
     ),
     PlantedBug(
         "oldest-backup",
@@ -47,8 +89,7 @@ PLANTED_BUGS = [
         wrapper="""
             case "$*" in
                 # The delay gives the restore rows to lose, also on a fast machine.
-                *" scale statefulset/db "*) sleep 3 ;;
-                *" restore "*--overwrite*) exec > /dev/null 2>&1 ;;
+                *" restore "*--overwrite*) sleep 3; exec > /dev/null 2>&1 ;;
             esac
         """,
     ),

@@ -40,6 +40,8 @@ class Story:
     waits_for_alert: bool
     steps: tuple[Step, ...]
     kind: str = BAD_DAYS
+    # The database's pod has a second volume.
+    has_two_volumes: bool = False
 
     @property
     def name(self) -> str:

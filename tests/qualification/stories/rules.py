@@ -1,6 +1,7 @@
 """Judges what the witnesses saw. This is pure."""
 
 import itertools
+import math
 from collections.abc import Iterator, Sequence
 
 from qualification.stories.history import AllowedLoss, Period
@@ -49,6 +50,36 @@ def early_losses(
         if owed := unexcused(missing, [it for it in allowed if it.caused_at <= reading.began]):
             yield from losses(1, "rows are lost before the fault that would excuse it", owed, began)
             return
+
+
+def comparable_rows(rows: list[Write], reading: Reading, deletions: Sequence[Period]) -> list[Write]:
+    """Returns the rows that both volumes of a reading must agree on. A deleted PVC separates them until it is back."""
+    joined = max((it.ends for it in deletions if it.begins < reading.began), default=-math.inf)
+    return [it for it in rows if joined < it.began and it.ended < reading.began]
+
+
+def mixed_volumes(rows: list[Write], reading: Reading, began: float) -> Iterator[Violation]:
+    """Requires that a pod's two volumes are from the same moment, whichever rows that moment has.
+
+    A row is committed first and logged then. So the log never has a row that the table is missing, and the table has
+    one that the log is missing only if the copy was taken between the two, before the same run wrote its next row.
+    """
+    if reading.logged is None:
+        return
+
+    only_logged = [it for it in rows if it.number in reading.logged and it.number not in reading.stored]
+    only_stored = [
+        row
+        for row, following in itertools.pairwise(rows)
+        if row.run == following.run and {row.number, following.number} <= reading.stored
+        if row.number not in reading.logged
+    ]
+    if differing := sorted(only_logged + only_stored, key=lambda it: it.ended):
+        details = (
+            f"at {reading.began - began:.1f} s, {len(only_stored)} rows are only in the table and {len(only_logged)} "
+            f"only in the log; they are from {differing[0].ended - began:.1f} s to {differing[-1].ended - began:.1f} s"
+        )
+        yield Violation(1, "a pod's volumes are from different moments", details)
 
 
 def explain_excuses(rows: list[Write], stored: set[int], allowed: list[AllowedLoss], began: float) -> Iterator[str]:

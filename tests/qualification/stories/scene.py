@@ -8,14 +8,24 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from qualification.stories import application, consent, hints, interruption
 from qualification.stories.copies import CONTINUATION_SECONDS, Copies
-from qualification.stories.history import BACKUPS, DATABASE, POSTS, Copy, Destruction, History, Period, Volume
+from qualification.stories.history import (
+    BACKUPS,
+    DATABASE,
+    POSTS,
+    Abandonment,
+    Copy,
+    Destruction,
+    History,
+    Period,
+    Volume,
+)
 from qualification.stories.machines import Machine, Machines
 from qualification.stories.plot import INTERRUPTION_SECONDS_MAX, Step
 from qualification.stories.shell import COMMAND_SECONDS, Outcome
@@ -84,7 +94,7 @@ class Scene:
         self.history = History()
         # The latest suspension of the backup schedule by a restore of the state.
         self.suspension = Period(-math.inf, -math.inf)
-        # When the team last started the database again, after it had stopped or removed it.
+        # When the team last started the database again, after it had removed it.
         self.database_restarted = -math.inf
         self.has_requested_standby = False
         # The machines that the story has joined, drained or given up. Only these may be missing or cordoned.
@@ -126,7 +136,7 @@ class Scene:
     def command(self, arguments: Sequence[str | Path]) -> list[str | Path]:
         return [self.programs.tested, "--kubeconfig", self.kubeconfig(), *arguments]
 
-    def admin(self, *arguments: str | Path, seconds: float | None = None) -> Outcome:
+    def admin(self, *arguments: str | Path, seconds: float | None = None, is_advised: bool = False) -> Outcome:
         began = time.time()
         running = Period(began)
         if arguments[0] in consent.OPERATIONS:
@@ -139,7 +149,7 @@ class Scene:
             seconds = (seconds or COMMAND_SECONDS) * self.slowness
 
         outcome = self.shell.run(self.command(arguments), seconds=seconds)
-        self.record_command([str(it) for it in arguments], outcome, running)
+        self.record_command([str(it) for it in arguments], outcome, running, is_advised)
         self.count_command([str(it) for it in arguments], outcome, began, seconds)
         if not outcome.ok:
             self.errors.append(outcome.errors)
@@ -174,10 +184,11 @@ class Scene:
         may_fail = not is_malformed and (is_interrupted or asks_for_consent or is_disrupted or needs_absent_node)
         self.shell.tally.count_command(command, None if outcome.ok else error, may_fail)
 
-    def record_command(self, words: list[str], outcome: Outcome, running: Period) -> None:
+    def record_command(self, words: list[str], outcome: Outcome, running: Period, is_advised: bool) -> None:
         """Records what a command that has just ended may have done to the volumes."""
         running.ends = time.time()
-        self.history.consents += consent.consents(words, outcome, running, self.backup_id)
+        given = consent.consents(words, outcome, running, self.backup_id)
+        self.history.consents += [replace(it, is_advised=is_advised) for it in given]
         if outcome.status is None:
             running.ends += CONTINUATION_SECONDS
 
@@ -211,6 +222,9 @@ class Scene:
     def destroyed(self, node: Machine, snapshot: float | None = None) -> None:
         self.history.destructions.append(Destruction(node.name, time.time(), snapshot))
 
+    def abandoned(self, node: Machine) -> None:
+        self.history.abandonments.append(Abandonment(node.name, time.time()))
+
     def state_went_back(self, to: float) -> None:
         self.excuses.lost_objects.append(Period(to, time.time()))
         self.setbacks.append(time.time())
@@ -219,7 +233,7 @@ class Scene:
             self.suspension = Period(time.time())
             self.history.suspensions.append(self.suspension)
         if self.database_restarted > to:
-            # Copepod cannot know that the team no longer wants the database to be stopped.
+            # Copepod cannot know that the team wants the database back.
             self.chores["apply the database"] = self.restart_database
         # The manual: withdraw again every credential that was removed since.
         for revoked in [it for it in self.record.revoked if it.at > to]:

@@ -71,7 +71,7 @@ def tell(story: Story, setting: Setting) -> Verdict:
         machines = Machines(lab, shell, Path(disks), programs.clock_library if has_clocks else None)
         try:
             machines.up(story.servers, (story.begins_released and programs.released) or programs.tested)
-            witnesses = Witnesses(machines)
+            witnesses = Witnesses(machines, story.has_two_volumes)
             try:
                 slowness = max(1, setting.recovery_seconds / RECOVERY_SECONDS)
                 scene = Scene(machines, witnesses, programs, directory, slowness)
@@ -130,9 +130,8 @@ def set_up(scene: Scene) -> None:
     must("create", "rolebinding", "robot", "--clusterrole", "edit", "--serviceaccount", "robot:robot", "-n", "robot")
     must("alerts", "add-receiver", "inbox", f"{scene.witnesses.url}/alerts", "--format", "webhook")
     must("apply", "-n", "blog", "-f", application.write_manifests(scene.files / "blog.yaml", application.blog()))
-    application.write_manifests(
-        scene.files / "shop.yaml", [application.database(), application.cron_job(scene.witnesses.url)]
-    )
+    database = application.database(scene.witnesses.has_two_volumes)
+    application.write_manifests(scene.files / "shop.yaml", [database, application.cron_job(scene.witnesses.url)])
     scene.team_token = scene.add_user("ada", "edit") or ""
     if not scene.team_token or not scene.apply_shop():
         raise Failure(f"the shop was not deployed: {scene.errors}")

@@ -9,7 +9,18 @@ from pathlib import Path
 from qualification.stories import rules
 from qualification.stories.consent import consents, saved_despite_failure
 from qualification.stories.copies import Copies
-from qualification.stories.history import BACKUPS, DATABASE, POSTS, Consent, Copy, Destruction, History, Period, Source
+from qualification.stories.history import (
+    BACKUPS,
+    DATABASE,
+    POSTS,
+    Abandonment,
+    Consent,
+    Copy,
+    Destruction,
+    History,
+    Period,
+    Source,
+)
 from qualification.stories.mounts import NotOwnMount, own_mount
 from qualification.stories.shell import Outcome
 from qualification.stories.witnesses import Reading, Write
@@ -76,6 +87,27 @@ class AllowedLosses(unittest.TestCase):
         others = [replace(PROMOTION, nodes=("n3",)), replace(RESTORE, volume=POSTS)]
         self.assertEqual(verdict(database(History(consents=others, destructions=[Destruction("n3", 300)])), 299), LOST)
 
+    def test_advice_may_discard_rows_only_if_the_story_lost_their_node(self) -> None:
+        for losses, expected in (
+            (History(), LOST),
+            (History(abandonments=[Abandonment("n1", 299)]), []),
+            (History(abandonments=[Abandonment("n1", 320)]), LOST),
+            (History(abandonments=[Abandonment("n3", 299)]), LOST),
+            (History(destructions=[Destruction("n1", 295, snapshot=294)]), []),
+            (History(destructions=[Destruction("n3", 295, snapshot=294)]), LOST),
+            # The volume was recovered, and has taken writes since.
+            (History(destructions=[Destruction("n1", 50)]), LOST),
+        ):
+            for command in (RESTORE, PROMOTION):
+                history = replace(losses, manual_backups=[], consents=[replace(command, is_advised=True)])
+                self.assertEqual(verdict(database(history), 100), expected, losses)
+
+    def test_only_an_earlier_gap_delays_the_next_update_of_a_standby(self) -> None:
+        copies = database(History(first_standby=Copy(50, 55)))
+        copies = replace(copies, writes=writes("n1", 0, 100) + writes("n1", 101, 300))
+        self.assertEqual(copies.next_standby_update(60), 60 + 0.25 * 400 + 30)
+        self.assertEqual(copies.next_standby_update(99.75), 99.75 + 1.25 * 400 + 30)
+
     def test_an_interrupted_command_does_not_excuse_writes_to_the_new_copy(self) -> None:
         copies = database(History(consents=[replace(RESTORE, began=290, ended=291, may_continue=True)]))
         self.assertEqual(verdict(copies, 10, 309), [])
@@ -113,6 +145,8 @@ class AllowedLosses(unittest.TestCase):
         report = "shop/data-db-0: 9 files, 1 MiB\nblog/posts: not saved\n"
         self.assertEqual(saved_despite_failure(f"{report}error: the backup was written, but:\nblog/posts"), [DATABASE])
         self.assertEqual(saved_despite_failure(f"{report}error: the disk is full"), [])
+
+        self.assertEqual(saved_despite_failure(f"{report}error: the backup was written, but:\nshop/log-db-0"), [])
 
         saved = [(DATABASE, Copy(200, 205)), (POSTS, Copy(250, 255))]
         copies = database(History(partial_backups=saved, consents=[RESTORE]))

@@ -5,7 +5,7 @@ import unittest
 from qualification.stories import plot, report, rules, telling
 from qualification.stories.history import Period
 from qualification.stories.scene import Excuses
-from qualification.stories.witnesses import BlogProcess, Record, Write
+from qualification.stories.witnesses import BlogProcess, Reading, Record, Write
 
 
 def rows(node: str, run: str, seconds: range) -> list[Write]:
@@ -17,6 +17,19 @@ class Rules(unittest.TestCase):
         first = rows("n1", "a", range(10))
         self.assertEqual(list(rules.twins(first + rows("n2", "b", range(10, 20)), 0)), [])
         self.assertEqual([it.rule for it in rules.twins(first + rows("n2", "b", range(8, 20)), 0)], [2])
+
+    def test_two_volumes_may_differ_only_by_the_row_that_was_being_written(self) -> None:
+        written = rows("n1", "a", range(10)) + rows("n1", "b", range(20, 30))
+        later = frozenset(range(20, 30))
+        for stored, logged, is_mixed in ((5, 5, False), (5, 4, False), (10, 9, False), (5, 3, True), (5, 6, True)):
+            reading = Reading("c", 40, later.union(range(stored)), later.union(range(logged)))
+            self.assertEqual(len(list(rules.mixed_volumes(written, reading, 0))), is_mixed, (stored, logged))
+
+    def test_a_deleted_pvc_separates_the_volumes_only_until_it_is_back(self) -> None:
+        written = rows("n1", "a", range(30))
+        for read_at, expected in ((5, range(5)), (12, range(0)), (25, range(21, 25))):
+            compared = rules.comparable_rows(written, Reading("a", read_at, frozenset()), [Period(10, 20)])
+            self.assertEqual([it.number for it in compared], list(expected))
 
     def test_a_silent_node_explains_only_the_end_of_a_stateless_pod(self) -> None:
         def violations(name: str, excuses: Excuses) -> int:

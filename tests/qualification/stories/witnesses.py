@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 from qualification.stories import clients
-from qualification.stories.application import BLOG_PORTS, DATABASE_PORT, HOST
+from qualification.stories.application import BLOG_PORTS, DATABASE_PORT, HOST, LOG_FILE
 from qualification.stories.machines import HOST_DISK_ALERT, Machine, Machines
 
 MAPS = "/api/v1/namespaces/robot/configmaps"
@@ -40,6 +40,8 @@ class Reading:
     run: str
     began: float
     stored: frozenset[int]
+    # The rows that the file on the second volume listed, or None if the pod has no second volume.
+    logged: frozenset[int] | None = None
 
 
 @dataclass
@@ -139,8 +141,9 @@ class Record:
 
 
 class Witnesses:
-    def __init__(self, machines: Machines) -> None:
+    def __init__(self, machines: Machines, has_two_volumes: bool) -> None:
         self.machines = machines
+        self.has_two_volumes = has_two_volumes
         self.record = Record()
         self.stopped = threading.Event()
         self.numbers = itertools.count(1)
@@ -197,12 +200,16 @@ class Witnesses:
             run = node.name + database.query("select pg_postmaster_start_time()")[0]
             database.query("create table if not exists rows (n bigint primary key)")
             first = self.record.rows[0].number if self.record.rows else None
-            reading = Reading(run, time.time(), frozenset(map(int, database.query("select n from rows"))))
+            began = time.time()
+            stored = frozenset(map(int, database.query("select n from rows")))
+            reading = Reading(run, began, stored, logged_rows(database) if self.has_two_volumes else None)
             self.record.readings.append(reading)
             is_new = first is not None and first not in reading.stored
             while not self.stopped.wait(0.2):
                 number, began = next(self.numbers), time.time()
                 database.query(f"insert into rows values ({number})")
+                if self.has_two_volumes:
+                    log_row(database, number)
                 self.record.rows.append(Write(number, node.name, began, time.time(), run, is_new))
 
     def stored_rows(self) -> set[int]:
@@ -280,6 +287,17 @@ class Witnesses:
             # A server that is cut off learns nothing, and refuses all users after 30 s.
             elif status == 200 and (server.name in revoked.refused_by or time.time() > revoked.at + 35):
                 self.record.readmitted.append((revoked, server.name, time.time()))
+
+
+def log_row(database: clients.Database, number: int) -> None:
+    """Appends a row's number to the file on the second volume. A dot marks a complete number."""
+    database.query(f"copy (select ' {number}.') to program 'cat >> {LOG_FILE} && sync {LOG_FILE} /log'")
+
+
+def logged_rows(database: clients.Database) -> frozenset[int]:
+    # A missing file counts as empty, and a power cut may leave bytes that are not text.
+    content = database.query(f"select encode(pg_read_binary_file('{LOG_FILE}', 0, 100000000, true), 'escape')")[0]
+    return frozenset(map(int, re.findall(r" (\d+)\.", content)))
 
 
 def number_of(item: dict[str, dict[str, str]]) -> int:

@@ -3,15 +3,20 @@
 import json
 import secrets
 import shutil
-from collections.abc import Callable, Sequence, Set
+import time
+from collections.abc import Callable, Iterator, Sequence, Set
+from contextlib import contextmanager
 from dataclasses import replace
 from random import Random
 
-from qualification.stories.days import customers, rules
+from qualification.stories.application import write_manifests
+from qualification.stories.days import customers, images, ledger_activities, rules
+from qualification.stories.days.ledger import EXPORTS, LEDGER, export_job
 from qualification.stories.days.shop import (
     FIRST_VERSION,
     PRODUCTION,
     STAGING,
+    Document,
     Versions,
     production_files,
     staging_files,
@@ -37,6 +42,8 @@ def open_shop(team: Team) -> None:
     if team.shop.is_compose:
         team.run(BEN, "env", "set", f"GREETING={FIRST_VERSION}", *PROJECT)
     apply(team, CI, Versions())
+    ledger_activities.open_ledger(team)
+    team.registry.publish(EXPORTS, images.own_layers(FIRST_VERSION))
 
     for node in team.site.nodes():
         wait_for_address(team, node)
@@ -53,7 +60,7 @@ def add_users(team: Team) -> None:
     shutil.copy(team.site.lab.directory / "kubeconfig", team.kubeconfig(ADA))
     for user in EVERYBODY:
         (team.files / user).mkdir()
-    for namespace in (PRODUCTION, STAGING):
+    for namespace in (PRODUCTION, STAGING, EXPORTS):
         team.run(ADA, "create", "namespace", namespace)
 
     for user, roles in ((BEN, "admin,image-pusher"), (CI, "edit,image-pusher")):
@@ -163,8 +170,7 @@ def restore_into_staging(team: Team, dice: Random) -> None:
     shop = team.shop
     target = [*IN_PRODUCTION, "--to-namespace", STAGING]
     if team.has_staging:
-        team.run(BEN, "stop", shop.database, *IN_STAGING)
-        target += ["--overwrite", "--yes"]
+        target += ["--overwrite", "--in-use", "--yes"]
     if dice.random() < 0.5:
         team.run(BEN, "volume", "restore", shop.claim, *target)
     else:
@@ -210,9 +216,13 @@ def has_joined(team: Team, node: Machine) -> bool:
     return f"{count} of {count} voting servers are reachable" in servers and "Ready" in status
 
 
+def pods_in(team: Team, namespace: str) -> list[Document]:
+    return list(json.loads(team.run(ADA, "get", "pods", "-o", "json", "-n", namespace, is_quiet=True).output)["items"])
+
+
 def placements(team: Team) -> set[tuple[str, str]]:
-    """Returns the service and the node of each pod in production that is not being deleted."""
-    pods = json.loads(team.run(ADA, "get", "pods", "-o", "json", *IN_PRODUCTION, is_quiet=True).output)["items"]
+    """Returns the service and the node of each pod in production and in the ledger that is not being deleted."""
+    pods = pods_in(team, PRODUCTION) + pods_in(team, LEDGER)
     staying = [pod for pod in pods if "deletionTimestamp" not in pod["metadata"]]
     return {(pod["metadata"]["name"].partition("-")[0], pod["spec"].get("nodeName", "")) for pod in staying}
 
@@ -232,9 +242,35 @@ def necessary_downtime(team: Team, nodes: Sequence[Machine]) -> Set[str]:
     return rules.necessary_for_drain(present, team.shop.rollout, team.replicas, len(team.site.nodes()))
 
 
+@contextmanager
+def maintenance(team: Team, nodes: Sequence[Machine], *plan_command: str) -> Iterator[None]:
+    """Records the drain or reboot in its body as one change. A Job is running on the first node when it begins."""
+    name = f"export-{next(team.new_versions)}"
+    job = write_manifests(team.files / f"{name}.yaml", [export_job(name, nodes[0].name, team.customers.url)])
+
+    def reports(event: str) -> list[rules.Answer]:
+        return [answer for answer in team.customers.answers_since(event, 0) if answer.version == name]
+
+    team.run(ADA, "apply", "-f", job, "-n", EXPORTS)
+    team.expect(rules.VERSIONS, "a released job does not run", lambda: bool(reports("export")))
+    pod_name = reports("export")[0].process
+    job_node = next(pod["spec"]["nodeName"] for pod in pods_in(team, EXPORTS) if pod["metadata"]["name"] == pod_name)
+
+    plan = team.run(ADA, *plan_command).text
+    with team.changing(plan, necessary_downtime(team, nodes), {}):
+        began = time.time()
+        yield
+
+    team.expect(rules.JOBS, "a running job does not finish", lambda: bool(reports("exported")))
+
+    # The only machine of a local cluster keeps its pods during a reboot, so that case does not count.
+    is_evacuated = "--drain" in plan_command or len(team.site.nodes()) > 1
+    if is_evacuated and job_node == nodes[0].name and began < reports("exported")[0].ended:
+        team.shell.tally.exercise(rules.RUNNING_JOBS)
+
+
 def drain_with_volumes(team: Team, node: Machine) -> None:
-    plan = team.run(ADA, "plan", "--drain", node.name, "--move-volumes").text
-    with team.changing(plan, necessary_downtime(team, [node]), {}):
+    with maintenance(team, [node], "plan", "--drain", node.name, "--move-volumes"):
         team.run(ADA, "drain", node.name, "--move-volumes")
 
 
@@ -245,12 +281,12 @@ def drain(team: Team, dice: Random) -> None:
         team.run(ADA, "uncordon", node.name)
         return
 
-    plan = team.run(ADA, "plan", "--drain", node.name).text
-    with team.changing(plan, necessary_downtime(team, [node]), {}):
+    with maintenance(team, [node], "plan", "--drain", node.name):
         team.run(ADA, "drain", node.name, "--yes")
         team.run(ADA, "uncordon", node.name)
         for workload in (team.shop.database, team.shop.web, "deployment/beat"):
             team.run(ADA, "rollout", "status", workload, *IN_PRODUCTION)
+        team.run(ADA, "rollout", "status", f"deployment/{LEDGER}", "-n", LEDGER)
 
 
 def reboot(team: Team, dice: Random) -> None:
@@ -258,8 +294,7 @@ def reboot(team: Team, dice: Random) -> None:
     nodes = team.site.nodes() if dice.random() < 0.25 else [pick_node(team, dice)]
     target = "--all" if len(nodes) > 1 else nodes[0].name
 
-    plan = team.run(ADA, "reboot", target, "--dry-run").text
-    with team.changing(plan, necessary_downtime(team, nodes), {}):
+    with maintenance(team, nodes, "reboot", target, "--dry-run"):
         team.run(ADA, "reboot", target, "--yes")
 
 
@@ -288,6 +323,9 @@ ACTIVITIES: dict[str, Callable[[Team, Random], None]] = {
     "update-image": update_image,
     "hot-fix": hot_fix,
     "scale": scale,
+    "change-configuration": ledger_activities.change_configuration,
+    "move-tag": ledger_activities.move_tag,
+    "remove-pin": ledger_activities.remove_pin,
     "back-up": back_up,
     "restore-into-staging": restore_into_staging,
     "add-machine": add_machine,

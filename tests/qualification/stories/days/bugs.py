@@ -7,10 +7,12 @@ from qualification.stories.plot import ORDINARY_DAYS, Step, Story
 # This seed draws a Compose project with the default rollout.
 SEED = 0
 
-# `again` is true for a command after the first release. `shop` runs the real binary as the administrator.
+# `again` is true for a command after the first release. The others run the real binary as the administrator.
 HELPERS = """
 words=" $* "
-shop() { "$REAL" --kubeconfig "$STORY/ada.kubeconfig" -n shop "$@"; }
+admin() { "$REAL" --kubeconfig "$STORY/ada.kubeconfig" "$@"; }
+shop() { admin -n shop "$@"; }
+ledger() { admin -n ledger "$@"; }
 again() { [[ $words == *" $1 "* && -e $STORY/password ]]; }
 """
 
@@ -36,6 +38,40 @@ PLANTED_BUGS = (
         "if again restore; then exit 0; fi",
     ),
     planted(
+        "restart-empties-ledger",
+        rules.ROWS,
+        "rows are missing in the ledger",
+        ["change-configuration"],
+        "if again apply; then ledger exec deployment/ledger -- mv /data/pg /data/old; fi",
+    ),
+    planted(
+        "restart-overlaps",
+        rules.ROWS,
+        "two servers use the ledger's volume at once",
+        ["change-configuration"],
+        # A second pod runs for a while, as in a rolling update.
+        """
+        if again apply; then
+            ledger scale deployment/ledger --replicas 2 && ledger rollout status deployment/ledger && sleep 10
+            ledger scale deployment/ledger --replicas 1
+        fi
+        """,
+    ),
+    planted(
+        "reboot-repeats-job",
+        rules.JOBS,
+        "the job export runs twice",
+        ["reboot"],
+        "if again --yes; then admin -n exports delete pods --all; fi",
+    ),
+    planted(
+        "reboot-ends-job",
+        rules.JOBS,
+        "a running job does not finish",
+        ["reboot"],
+        "if again --yes; then admin -n exports delete jobs --all; fi",
+    ),
+    planted(
         "apply-repeats-migration",
         rules.JOBS,
         "the job migrate runs twice",
@@ -48,6 +84,20 @@ PLANTED_BUGS = (
         "web does not run the released version",
         ["change-variable"],
         'if again "env set"; then exit 0; fi',
+    ),
+    planted(
+        "rollback-is-ignored",
+        rules.VERSIONS,
+        "the ledger does not run the released version",
+        ["change-configuration"],
+        "if again rollback; then exit 0; fi",
+    ),
+    planted(
+        "stop-before-download",
+        rules.REQUESTS,
+        "ledger stops before its new image has arrived",
+        ["move-tag"],
+        "if again apply; then ledger delete pods --all; fi",
     ),
     planted(
         "release-stops-page",

@@ -1,10 +1,11 @@
-"""Sends requests to the shop and receives the reports of its jobs. No request is retried, and each is recorded."""
+"""Sends requests to the applications and receives the reports of jobs. No request is retried, and each is recorded."""
 
 import hashlib
 import http.client
 import http.server
 import itertools
 import secrets
+import socket
 import threading
 import time
 from collections.abc import Callable
@@ -12,7 +13,8 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing
 
 from qualification.stories import clients
-from qualification.stories.application import HOST
+from qualification.stories.application import DATABASE_PORT, HOST
+from qualification.stories.days.ledger import LEDGER
 from qualification.stories.days.rules import SERVICES, Answer, FailedRequest, Record, scheduled_minute
 from qualification.stories.days.shop import PAGE_PORT, PRODUCTION, PUBLISHED_PORTS
 from qualification.stories.machines import Machine
@@ -41,6 +43,7 @@ class Customers:
         self.loops.append(self.threads.submit(self.repeat, "web", visit, 0.4))
         self.loops.append(self.threads.submit(self.repeat, "web", visit_published_port, 0.2))
         self.loops.append(self.threads.submit(self.repeat, "db", self.write_row, 0.4))
+        self.loops.append(self.threads.submit(self.repeat, LEDGER, self.write_entry, 0.2))
 
     def close(self) -> None:
         self.stopped.set()
@@ -71,6 +74,14 @@ class Customers:
         version, _ = query(node, PRODUCTION, f"insert into rows values ({values})")
         self.record.rows.append(number)
         return version, "db"
+
+    def write_entry(self, node: Machine) -> tuple[str, str]:
+        """Returns the version of the ledger, and the time at which its server started."""
+        number = next(self.numbers)
+        server = "pg_read_file('/tmp/version') || pg_postmaster_start_time()"
+        version, started = ask_ledger(node, f"insert into rows values ({number}) returning {server}")[0].split("\n")
+        self.record.ledger_rows.append(number)
+        return version, started
 
     def answers_since(self, service: str, since: float) -> list[Answer]:
         return [answer for answer in self.record.answers if answer.service == service and answer.began > since]
@@ -123,12 +134,25 @@ def intact_rows(node: Machine, namespace: str) -> set[int]:
     return set(map(int, numbers))
 
 
+def ask_ledger(node: Machine, sql: str) -> list[str]:
+    with socket.create_connection((node.address, DATABASE_PORT), timeout=REQUEST_SECONDS) as connection:
+        database = clients.Database(connection)
+        # Like the shop's database, the ledger does not notice that its volume is new.
+        database.query("create table if not exists rows (n bigint primary key)")
+        return database.query(sql)
+
+
+def ledger_rows(node: Machine) -> set[int]:
+    return set(map(int, ask_ledger(node, "select n from rows")))
+
+
 def is_serving(node: Machine, namespace: str = PRODUCTION) -> bool:
     """Tries an address before customers get it."""
     try:
         query(node, namespace, "select count(*) from rows")
         visit(node)
         visit_published_port(node)
+        ask_ledger(node, "select 1")
     except clients.UNANSWERED:
         return False
     return True

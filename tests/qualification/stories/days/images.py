@@ -1,18 +1,20 @@
-"""Builds the shop's images as archives, in the format of `docker save`. Each has its version in `/version`."""
+"""Builds the layers of images, and archives in the format of `docker save`. An image has its version in `/version`."""
 
 import hashlib
 import io
 import json
+import os
 import platform
 import re
 import shutil
 import subprocess
 import tarfile
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import cache
 from pathlib import Path
 
 from qualification.lab import Failure
+from qualification.stories.days.shop import Document
 
 SCRIPTS = {
     # On SIGTERM it stops listening at once, and completes the requests that it has accepted.
@@ -34,6 +36,18 @@ SCRIPTS = {
         url=$1/beat/$(cat /version)/$(cat /proc/sys/kernel/random/uuid)
         while true; do wget -qO- "$url"; sleep 1; done
     """,
+    "long-job": """
+        trap 'exit 1' INT TERM
+        wget -qO- "$1/export/$2/$(hostname)"
+        sleep "$3" &
+        wait
+        exec wget -qO- "$1/exported/$2/$(hostname)"
+    """,
+    # `database` is the script with which bad days start PostgreSQL.
+    "ledger": """
+        echo "$(cat /version)/$LOG_LEVEL" > /tmp/version
+        exec database
+    """,
 }
 
 # The database takes SQL in the body of a request. Like most applications, it does not notice that its volume is new.
@@ -53,19 +67,35 @@ ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
 def write_archive(file: Path, reference: str, version: str, has_database: bool) -> None:
     """Writes an image with BusyBox and the scripts, and optionally with SQLite."""
     layers = [database_layer()] if has_database else []
-    layers += [scripts_layer(), archive_of({"version": version.encode()})]
+    layers += own_layers(version)
     digests = [hashlib.sha256(layer).hexdigest() for layer in layers]
     files = {f"{digest}.tar": layer for digest, layer in zip(digests, layers, strict=True)}
 
-    config = {
-        "architecture": ARCHITECTURES[platform.machine()],
-        "os": "linux",
-        "config": {"Env": ["PATH=/bin"]},
-        "rootfs": {"type": "layers", "diff_ids": [f"sha256:{digest}" for digest in digests]},
-    }
+    config = configuration([f"sha256:{digest}" for digest in digests])
     index = [{"Config": "config.json", "RepoTags": [reference], "Layers": list(files)}]
     files |= {"config.json": json.dumps(config).encode(), "manifest.json": json.dumps(index).encode()}
     file.write_bytes(archive_of(files))
+
+
+def configuration(layer_digests: Sequence[str]) -> Document:
+    return {
+        "architecture": ARCHITECTURES[platform.machine()],
+        "os": "linux",
+        "config": {"Env": ["PATH=/bin"]},
+        "rootfs": {"type": "layers", "diff_ids": layer_digests},
+    }
+
+
+def own_layers(version: str) -> list[bytes]:
+    """Returns the layers that every image has. Only the last one differs between versions."""
+    return [scripts_layer(), archive_of({"version": version.encode()})]
+
+
+@cache
+def directory_layer(root: Path) -> bytes:
+    return subprocess.check_output(
+        ["tar", "--create", "--numeric-owner", "--directory", root, *sorted(os.listdir(root))]
+    )
 
 
 @cache

@@ -5,7 +5,9 @@ import random
 import shutil
 import tempfile
 import time
+from collections.abc import Callable
 from contextlib import ExitStack, closing
+from functools import partial
 from pathlib import Path
 
 from qualification.lab import Lab
@@ -13,13 +15,16 @@ from qualification.stories import clients
 from qualification.stories.days import rules, shop
 from qualification.stories.days.activities import ACTIVITIES, open_shop
 from qualification.stories.days.bugs import PLANTED_BUGS
-from qualification.stories.days.customers import Customers, intact_rows
+from qualification.stories.days.customers import Customers, intact_rows, ledger_rows
+from qualification.stories.days.registry import Registry
 from qualification.stories.days.site import Site, find_seaweedfs, s3_store
 from qualification.stories.days.team import ADA, DayEnded, Team
 from qualification.stories.kinds import Kind, Setting, Verdict
+from qualification.stories.machines import Machine
 from qualification.stories.plot import ORDINARY_DAYS, Step, Story
 from qualification.stories.scene import NotPossible, Violation
 from qualification.stories.shell import Shell
+from qualification.stories.tally import Check
 
 # Disks are files in memory, so that the machine's own disk does not slow them.
 DISKS = "/dev/shm"
@@ -62,7 +67,8 @@ def tell(story: Story, setting: Setting) -> Verdict:
         store = s3_store(shell, site.host_address, disks / "s3", setting.directory / "s3.log")
         shell.environment |= stack.enter_context(store)
         customers = stack.enter_context(closing(Customers(site.host_address, site.nodes())))
-        team = Team(shop.draw(story.seed), site, customers, setting)
+        registry = stack.enter_context(closing(Registry(site.host_address, site.registry_settings)))
+        team = Team(shop.draw(story.seed), site, registry, customers, setting)
         play(team, story)
 
     for check, times in rules.exercised(team.record).items():
@@ -93,7 +99,9 @@ def play(team: Team, story: Story) -> None:
         team.violations.append(ended.violation)
 
     if team.record.rows:
-        check_rows(team)
+        production = partial(intact_rows, namespace=shop.PRODUCTION)
+        check_rows(team, "production", rules.KEPT_ROWS, list(team.record.rows), production)
+        check_rows(team, "the ledger", rules.LEDGER_ROWS, list(team.record.ledger_rows), ledger_rows)
     if team.violations or rules.judge(team.record, team.shell.began):
         team.shell.run(team.command(ADA, "get", "nodes,pods,jobs,pvc,pushedimages", "-A", "-o", "wide"))
         team.shell.run(team.command(ADA, "events", "-A"))
@@ -126,19 +134,18 @@ def wait_for_every_process(team: Team) -> None:
     team.expect(rules.VERSIONS, "a released job does not run", lambda: jobs <= rules.job_runs(team.record).keys())
 
 
-def check_rows(team: Team) -> None:
+def check_rows(team: Team, place: str, check: Check, owed: list[int], read: Callable[[Machine], set[int]]) -> None:
     tally = team.shell.tally
-    owed = list(team.record.rows)
-    tally.rows = len(owed)
+    tally.rows += len(owed)
     try:
-        stored = intact_rows(team.customers.nodes[0], shop.PRODUCTION)
+        stored = read(team.customers.nodes[0])
     except clients.UNANSWERED as error:
-        team.violations.append(Violation(rules.ROWS, "the rows cannot be read", repr(error)))
+        team.violations.append(Violation(rules.ROWS, f"the rows in {place} cannot be read", repr(error)))
         return
 
-    tally.lost_rows = len(set(owed) - stored)
-    tally.exercise(rules.KEPT_ROWS, len(owed))
-    team.violations += rules.lost_rows("production", owed, stored)
+    tally.lost_rows += len(set(owed) - stored)
+    tally.exercise(check, len(owed))
+    team.violations += rules.lost_rows(place, owed, stored)
 
 
 KIND = Kind(ORDINARY_DAYS, rules.TITLES, rules.CHECKS, list(ACTIVITIES), len(ACTIVITIES), draw, tell, PLANTED_BUGS)

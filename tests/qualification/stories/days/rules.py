@@ -11,6 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, field
 from itertools import groupby
 
+from qualification.stories.days.ledger import LEDGER
 from qualification.stories.days.shop import PRODUCTION, Rollout
 from qualification.stories.scene import Violation
 from qualification.stories.tally import Check
@@ -18,7 +19,7 @@ from qualification.stories.tally import Check
 ROWS, JOBS, VERSIONS, REQUESTS, COMMANDS = range(6, 11)
 TITLES = {
     ROWS: "no row is lost",
-    JOBS: "no job runs twice",
+    JOBS: "no job runs twice or is cut short",
     VERSIONS: "the running version is the released one",
     REQUESTS: "requests fail only in an announced and necessary downtime",
     COMMANDS: "every command succeeds",
@@ -26,18 +27,43 @@ TITLES = {
 
 KEPT_ROWS = Check(ROWS, "rows that production had to keep")
 RESTORED_ROWS = Check(ROWS, "rows that a restore into staging had to contain")
+LEDGER_ROWS = Check(ROWS, "rows that the ledger had to keep")
+LEDGER_HANDOVERS = Check(ROWS, "replacements of the ledger's server that could not overlap")
 JOB_RUNS = Check(JOBS, "jobs that could run only once")
+RUNNING_JOBS = Check(JOBS, "jobs that were running on a node when its drain or reboot began")
 HANDOVERS = Check(JOBS, "replacements of a scheduler that could not overlap")
 VERSIONED_ANSWERS = Check(VERSIONS, "responses and job runs after a change that had only one valid version")
 OWED_REQUESTS = Check(REQUESTS, "requests that had to succeed")
 DOWNTIMES = Check(REQUESTS, "downtimes that had to be announced and necessary")
+DOWNLOAD_REQUESTS = Check(REQUESTS, "requests that had to succeed while a new image was downloaded")
 OWED_COMMANDS = Check(COMMANDS, "commands that had to succeed")
-CHECKS = (KEPT_ROWS, RESTORED_ROWS, JOB_RUNS, HANDOVERS, VERSIONED_ANSWERS, OWED_REQUESTS, DOWNTIMES, OWED_COMMANDS)
+CHECKS = (
+    KEPT_ROWS,
+    RESTORED_ROWS,
+    LEDGER_ROWS,
+    LEDGER_HANDOVERS,
+    JOB_RUNS,
+    RUNNING_JOBS,
+    HANDOVERS,
+    VERSIONED_ANSWERS,
+    OWED_REQUESTS,
+    DOWNTIMES,
+    DOWNLOAD_REQUESTS,
+    OWED_COMMANDS,
+)
 
 # The services that get requests.
-SERVICES = frozenset({"web", "db"})
+SERVICES = frozenset({"web", "db", LEDGER})
 
-ANNOUNCEMENT = re.compile(rf"\b{PRODUCTION}/(web|db) +(?:is down|restarts on(?!.*one replica at a time))")
+# The services with one pod on a local volume, which every replacement interrupts.
+DATABASES = frozenset({"db", LEDGER})
+
+# The activities check the ledger's version. An export reports its start and its end, with its name as the version.
+UNVERSIONED = frozenset({LEDGER, "export", "exported"})
+
+ANNOUNCEMENT = re.compile(
+    rf"\b(?:{PRODUCTION}|{LEDGER})/(web|db|{LEDGER}) +(?:is down|restarts on(?!.*one replica at a time))"
+)
 
 
 @dataclass(frozen=True)
@@ -84,12 +110,26 @@ class Change:
 
 
 @dataclass
+class Download:
+    """The time from the publication of a service's new image until the earliest moment at which a node can have it."""
+
+    service: str
+    began: float
+    ended: float = math.inf
+
+    def covers(self, request: Answer | FailedRequest) -> bool:
+        return request.service == self.service and self.began <= request.began and request.ended < self.ended
+
+
+@dataclass
 class Record:
     # The numbers of the acknowledged rows.
     rows: list[int] = field(default_factory=list)
+    ledger_rows: list[int] = field(default_factory=list)
     answers: list[Answer] = field(default_factory=list)
     failures: list[FailedRequest] = field(default_factory=list)
     changes: list[Change] = field(default_factory=list)
+    downloads: list[Download] = field(default_factory=list)
 
 
 def announced_downtime(plan: str) -> Set[str]:
@@ -102,14 +142,14 @@ def necessary_for_release(changed: Set[str], rollout: Rollout, replicas: int) ->
     """Returns the services that cannot serve while those in `changed` get new pods."""
     if rollout is Rollout.RECREATE or stops_its_only_pod(rollout, replicas):
         return changed & SERVICES
-    return changed & {"db"}
+    return changed & DATABASES
 
 
 def necessary_for_drain(present: Set[str], rollout: Rollout, replicas: int, machines: int) -> Set[str]:
     """Returns the services that cannot serve while a node with pods of those in `present` is drained."""
     if machines == 1 or stops_its_only_pod(rollout, replicas):
         return present & SERVICES
-    return present & {"db"}
+    return present & DATABASES
 
 
 def stops_its_only_pod(rollout: Rollout, replicas: int) -> bool:
@@ -128,20 +168,36 @@ def scheduled_minute(pod: str) -> int:
 
 
 def job_runs(record: Record) -> Counter[tuple[str, str]]:
-    """Counts the runs of each job for each occasion, which is a minute or a version."""
+    """Counts the runs of each job for each occasion, which is a minute, a version or the name of an export."""
     runs: Counter[tuple[str, str]] = Counter()
     for answer in record.answers:
         if answer.service == "report":
             runs[answer.service, f"minute {scheduled_minute(answer.process)}"] += 1
-        elif answer.service in ("migrate", "welcome"):
+        elif answer.service in ("migrate", "welcome", "export"):
             runs[answer.service, answer.version] += 1
     return runs
 
 
-def scheduler_turns(record: Record) -> list[Answer]:
-    """Returns each report of the scheduler that came from another process than the report before it."""
-    beats = (answer for answer in record.answers if answer.service == "beat")
-    return [next(turn) for _, turn in groupby(beats, lambda answer: answer.process)]
+def turns(record: Record, service: str) -> list[Answer]:
+    """Returns each answer of a service that came from another process than the answer before it."""
+    answers = (answer for answer in record.answers if answer.service == service)
+    return [next(turn) for _, turn in groupby(answers, lambda answer: answer.process)]
+
+
+def first_overlap(record: Record, service: str) -> Answer | None:
+    """Returns the first answer of a process that still ran after another one had answered."""
+    seen = set()
+    for turn in turns(record, service):
+        if turn.process in seen:
+            return turn
+        seen.add(turn.process)
+    return None
+
+
+def second_writers(record: Record, zero: float) -> Iterator[Violation]:
+    """Two servers on one directory do not lose rows every time, so the overlap itself is the violation."""
+    if overlap := first_overlap(record, LEDGER):
+        yield Violation(ROWS, "two servers use the ledger's volume at once", f"at {overlap.ended - zero:.1f} s")
 
 
 def repeated_jobs(record: Record, zero: float) -> Iterator[Violation]:
@@ -149,12 +205,8 @@ def repeated_jobs(record: Record, zero: float) -> Iterator[Violation]:
         if runs > 1:
             yield Violation(JOBS, f"the job {job} runs twice", f"{runs} runs for {occasion}")
 
-    seen = set()
-    for turn in scheduler_turns(record):
-        if turn.process in seen:
-            yield Violation(JOBS, "two schedulers run at once", f"at {turn.ended - zero:.1f} s")
-            return
-        seen.add(turn.process)
+    if overlap := first_overlap(record, "beat"):
+        yield Violation(JOBS, "two schedulers run at once", f"at {overlap.ended - zero:.1f} s")
 
 
 def valid_versions(changes: Sequence[Change], answer: Answer) -> set[str]:
@@ -171,7 +223,7 @@ def valid_versions(changes: Sequence[Change], answer: Answer) -> set[str]:
 def wrong_versions(record: Record, zero: float) -> Iterator[Violation]:
     wrong = defaultdict(list)
     for answer in record.answers:
-        if answer.version not in valid_versions(record.changes, answer):
+        if answer.service not in UNVERSIONED and answer.version not in valid_versions(record.changes, answer):
             wrong[answer.service].append(answer)
 
     for service, answers in wrong.items():
@@ -199,13 +251,27 @@ def failed_requests(record: Record, zero: float) -> Iterator[Violation]:
         yield Violation(REQUESTS, kind, f"during {name}, {span(failed, zero)}: {failed[0].error}")
 
 
+def early_stops(record: Record, zero: float) -> Iterator[Violation]:
+    """No plan can announce a downtime that begins before the new pod is able to start."""
+    for download in record.downloads:
+        if failed := [failure for failure in record.failures if download.covers(failure)]:
+            details = f"{span(failed, zero)}, and the image arrived at {download.ended - zero:.1f} s: {failed[0].error}"
+            yield Violation(REQUESTS, f"{download.service} stops before its new image has arrived", details)
+
+
 def span(requests: Sequence[Answer | FailedRequest], zero: float) -> str:
     return f"{len(requests)} times from {requests[0].began - zero:.1f} s to {requests[-1].ended - zero:.1f} s"
 
 
 def judge(record: Record, zero: float) -> list[Violation]:
-    """Judges jobs, versions and requests. Times are reported in seconds since `zero`."""
-    return [*repeated_jobs(record, zero), *wrong_versions(record, zero), *failed_requests(record, zero)]
+    """Judges all but the stored rows. Times are reported in seconds since `zero`."""
+    return [
+        *second_writers(record, zero),
+        *repeated_jobs(record, zero),
+        *wrong_versions(record, zero),
+        *failed_requests(record, zero),
+        *early_stops(record, zero),
+    ]
 
 
 def exercised(record: Record) -> dict[Check, int]:
@@ -218,7 +284,9 @@ def exercised(record: Record) -> dict[Check, int]:
     updated = [answer for answer in record.answers if valid_versions(changes[1:], answer)]
     return {
         JOB_RUNS: len(job_runs(record)),
-        HANDOVERS: len(scheduler_turns(record)[1:]),
+        HANDOVERS: len(turns(record, "beat")[1:]),
+        LEDGER_HANDOVERS: len(turns(record, LEDGER)[1:]),
+        DOWNLOAD_REQUESTS: sum(any(download.covers(it) for download in record.downloads) for it in requests),
         VERSIONED_ANSWERS: sum(len(valid_versions(changes, answer)) == 1 for answer in updated),
         OWED_REQUESTS: sum(not any(change.permits_failure(it) for change in changes) for it in requests),
         DOWNTIMES: sum(any(map(change.overlaps, record.failures)) for change in changes),

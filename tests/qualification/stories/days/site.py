@@ -1,7 +1,7 @@
 """The machines of an ordinary day, and the S3 store beside them.
 
-A machine is the server and the node of a local cluster that have the same number. They run with default settings, and
-share one small disk for the cluster's state, the images, the logs and the volumes.
+A machine is the server and the node of a local cluster that have the same number. They run with default settings, apart
+from the registry's address, and share one small disk for the cluster's state, the images, the logs and the volumes.
 """
 
 import json
@@ -22,10 +22,18 @@ S3_PORT = 8333
 
 
 class Site(Machines):
+    @property
+    def registry_settings(self) -> Path:
+        return self.disks / "registries"
+
     def up(self, servers: int, program: Path) -> None:
         for number in range(1, servers + 1):
             self.all += [self.with_new_disk(f"{role}{number}", "", program) for role in "sn"]
-        self.shell.must(program, "up", "--servers", str(servers), "--nodes", str(servers), "--separate-images")
+
+        config = self.disks / "config.yaml"
+        config.write_text(json.dumps({"agent": {"registryConfigPath": [str(self.registry_settings)]}}))
+        size = ("--servers", str(servers), "--nodes", str(servers))
+        self.shell.must(program, "up", *size, "--separate-images", "--config", config)
 
         addresses = self.lab.addresses()
         self.host_address = self.lab.host_address

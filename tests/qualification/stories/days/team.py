@@ -10,6 +10,7 @@ from pathlib import Path
 from qualification.stories.application import write_manifests
 from qualification.stories.days import images, rules
 from qualification.stories.days.customers import Customers
+from qualification.stories.days.registry import Registry
 from qualification.stories.days.shop import PRODUCTION, Document, Shop, Versions
 from qualification.stories.days.site import BUCKET, Site
 from qualification.stories.kinds import Setting
@@ -38,10 +39,11 @@ class DayEnded(Exception):
 
 
 class Team:
-    def __init__(self, shop: Shop, site: Site, customers: Customers, setting: Setting) -> None:
+    def __init__(self, shop: Shop, site: Site, registry: Registry, customers: Customers, setting: Setting) -> None:
         self.shop = shop
         self.site = site
         self.shell = site.shell
+        self.registry = registry
         self.customers = customers
         self.record = customers.record
         self.setting = setting
@@ -106,9 +108,12 @@ class Team:
         return clone / folder
 
     @contextmanager
-    def changing(self, plan: str, necessary: Set[str], versions: Mapping[str, str]) -> Iterator[None]:
-        """Records the commands in its body as one change, and waits until the shop serves again."""
-        announced = rules.announced_downtime(plan)
+    def changing(self, plan: str | None, necessary: Set[str], versions: Mapping[str, str]) -> Iterator[None]:
+        """Records the commands in its body as one change, and waits until the shop serves again.
+
+        `plan` is None if the command has no plan, and the user accepts the necessary downtime without one.
+        """
+        announced = necessary if plan is None else rules.announced_downtime(plan)
         self.shell.note(f"downtime is announced for {sorted(announced)}, and necessary for {sorted(necessary)}")
         change = rules.Change(self.activity, time.time(), versions=versions, announced=announced, necessary=necessary)
         self.record.changes.append(change)

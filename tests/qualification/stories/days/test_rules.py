@@ -3,7 +3,7 @@
 import unittest
 
 from qualification.stories.days import kind, rules, shop
-from qualification.stories.days.rules import Answer, Change, FailedRequest, Record
+from qualification.stories.days.rules import Answer, Change, Download, FailedRequest, Record
 from qualification.stories.days.shop import Rollout
 
 FIRST = Change("set-up", 0, 1, dict.fromkeys(("web", "beat", "report", "migrate"), "v0"), reopened=1)
@@ -30,6 +30,22 @@ class Rules(unittest.TestCase):
     def test_schedulers_do_not_overlap(self) -> None:
         self.assertEqual(kinds(reports("beat", "a", "a", "b", "b")), [])
         self.assertEqual(kinds(reports("beat", "a", "b", "a", "b")), ["two schedulers run at once"])
+
+    def test_an_export_starts_once(self) -> None:
+        self.assertEqual(kinds(reports("export", "a")), [])
+        self.assertEqual(kinds(reports("export", "a", "b")), ["the job export runs twice"])
+
+    def test_servers_of_the_ledger_do_not_overlap(self) -> None:
+        self.assertEqual(kinds(reports("ledger", "a", "a", "b", "b")), [])
+        self.assertEqual(kinds(reports("ledger", "a", "b", "a")), ["two servers use the ledger's volume at once"])
+
+    def test_an_announced_downtime_begins_only_after_the_download(self) -> None:
+        change = Change("move-tag", 10, 40, announced={"ledger"}, necessary={"ledger"}, reopened=40)
+        for at, expected in ((15, ["ledger stops before its new image has arrived"]), (31, [])):
+            failure = FailedRequest("ledger", at, at, "refused")
+            record = Record(failures=[failure], changes=[change], downloads=[Download("ledger", 9, 30)])
+            self.assertEqual(kinds(record), expected)
+            self.assertEqual(rules.exercised(record)[rules.DOWNLOAD_REQUESTS], len(expected))
 
     def test_two_versions_are_valid_only_during_a_release(self) -> None:
         changes = [FIRST, Change("release", 10, 20, {"web": "v1"}), Change("drain", 30, 40)]
@@ -75,6 +91,7 @@ class Rules(unittest.TestCase):
             ("deployment shop/web restarts on n2, one replica at a time, because its strategy is Recreate", set()),
             ("deployment shop/web moves to n1 without downtime", set()),
             ("deployment staging/db is down until n3 is back", set()),
+            ("deployment ledger/ledger is down while its pods are replaced", {"ledger"}),
             ("1 pod would end", set()),
         ):
             self.assertEqual(rules.announced_downtime(line), announced, line)
