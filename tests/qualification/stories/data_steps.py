@@ -299,15 +299,16 @@ def ask_for_standby(scene: Scene, turn: Turn) -> None:
 
 def request_standby(scene: Scene) -> None:
     """Asks for a standby. After the first request, it waits until the standby is due and looks for its files."""
-    is_first = not scene.has_requested_standby
-    scene.has_requested_standby = True
     claim = application.manifest("v1", "PersistentVolumeClaim", CLAIM)
     claim["metadata"]["annotations"] = {"copepod.io/standby": f"{STANDBY_SECONDS}s"}
     file = application.write_manifests(scene.files / "standby.yaml", [claim])
 
     began = time.time()
-    if not scene.team("apply", "-f", file).ok or not is_first:
-        return
+    with scene.claim("standby request"):
+        is_first = not scene.has_requested_standby
+        scene.has_requested_standby = True
+        if not scene.team("apply", "-f", file).ok or not is_first:
+            return
 
     def is_reported() -> bool:
         return bool(re.search(r"\(\w+ old\b", scene.look("get", "pvc", CLAIM, "-n", "shop").output))

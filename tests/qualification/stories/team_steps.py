@@ -35,8 +35,8 @@ def go_back(scene: Scene, turn: Turn, *command: str) -> None:
 
 
 def undo(scene: Scene, turn: Turn) -> None:
-    # Undoing the database's creation would delete it, which is another step.
-    with scene.claim("database"):
+    # Undoing the database's creation would delete it, which is another step. Nor may it undo a standby's request.
+    with scene.claim("database", "standby request"):
         scene.version += 1
         if scene.team("apply", "-f", scene.compose_file(f"v{scene.version}"), "--force").ok:
             go_back(scene, turn, "undo", "last", "--yes")
