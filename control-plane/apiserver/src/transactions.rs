@@ -31,7 +31,10 @@ use copepod_api::{
 use copepod_base::task;
 use copepod_history::{FieldChange, changed_fields};
 use copepod_registry::{Catalog, REQUESTS_MAX};
-use copepod_releases::{remounts::WorkloadWrites, replacements::second_writer_warning};
+use copepod_releases::{
+    remounts::WorkloadWrites,
+    replacements::{running_sets, second_writer_warning},
+};
 use copepod_store::View;
 use http::{HeaderMap, Method, header::CONTENT_LENGTH};
 use loss_warnings::LossWarnings;
@@ -227,7 +230,8 @@ async fn submit(
         } else if copepod_releases::has_template(&key.resource) {
             let workload = stored_value(&reply.body);
             let stored = view.object(&key).filter(|_| key.resource == DEPLOYMENTS && change != "unchanged");
-            warnings.extend(stored.and_then(|stored| second_writer_warning(stored.value(), &workload)));
+            let running = stored.into_iter().flat_map(|stored| running_sets(view, stored));
+            warnings.extend(running.filter_map(|set| second_writer_warning(set, &workload)).take(1));
             workloads.applied.insert(key.clone(), workload);
         }
 

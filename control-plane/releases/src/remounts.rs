@@ -16,7 +16,7 @@ use copepod_api::{
 use copepod_store::View;
 use serde_json::Value;
 
-use crate::pins::containers;
+use crate::{pins::containers, replacements::running_sets};
 
 /// The workloads of a transaction.
 #[derive(Default)]
@@ -47,7 +47,9 @@ impl WorkloadWrites {
         for old in own.iter().filter(|old| !old.is_among(&mounts) && has_data(old.claim)) {
             let ClaimMount { path, claim, .. } = *old;
             let change = match mounts.iter().find(|new| new.path == path && !new.is_among(&own)) {
-                Some(new) => format!("mounts the PVC {} at {path}, but its data is in the PVC {claim}", new.claim),
+                Some(new) => {
+                    format!("mounts the PVC {} at {path}, but its data so far is in the PVC {claim}", new.claim)
+                }
                 None if is_abandoned(old) => format!("no longer mounts the PVC {claim}, which has its data of {path}"),
                 None => continue,
             };
@@ -85,7 +87,8 @@ impl WorkloadWrites {
     ) -> (Vec<ClaimMount<'a>>, Vec<ClaimMount<'a>>) {
         let (mut own, mut others) = (Vec::new(), Vec::new());
         if let Some(stored) = view.object(key) {
-            return (claim_mounts(stored.value()), others);
+            own.extend(running_sets(view, stored).flat_map(claim_mounts));
+            return (if own.is_empty() { claim_mounts(stored.value()) } else { own }, others);
         }
 
         let has_same = |other: &Object, name: &str| {

@@ -4,14 +4,19 @@
 //! as nobody edits it. Copepod also changes templates, to restart pods for new configuration and to pin images. The
 //! user has not chosen a strategy for those changes, so they must not give a volume a second writer.
 
+use std::sync::Arc;
+
 use copepod_api::{
+    Object,
     compose::{self, SERVICE_LABEL, pod_template},
     config_copies::{PINS, RECONFIGURED},
     json::{self, at, each, find_mut, find_text, list_at, set_field, text_at},
     persistent_volumes::WrittenVolume,
     pod::CONTAINER_LISTS,
     pulled_images::without_pin,
+    resource::{PODS, REPLICA_SETS},
 };
+use copepod_store::View;
 use serde_json::Value;
 
 use crate::{drift::own_template, pins::containers, pod_template::is_equivalent};
@@ -42,11 +47,20 @@ pub fn overlaps_its_only_pod(deployment: &Value) -> bool {
         && at(deployment, "metadata.labels").get(SERVICE_LABEL).is_none()
 }
 
-/// Returns a warning if the user's edit of a running Deployment gives a volume two writers during the rollout.
+/// Returns the ReplicaSets of a Deployment that have a running pod. After a failed release, these have another template
+/// than the Deployment.
+pub fn running_sets<'a>(view: &'a View, deployment: &'a Object) -> impl Iterator<Item = &'a Value> {
+    let is_running =
+        |pod: &Arc<Object>| pod.key.resource == PODS && (pod.facts().is_ready || pod.facts().running_since.is_some());
+    let sets = view.dependents(&deployment.meta.uid).filter(|set| set.key.resource == REPLICA_SETS);
+    sets.filter(move |set| view.dependents(&set.meta.uid).any(is_running)).map(|set| set.value())
+}
+
+/// Returns a warning if the user's edit of a Deployment gives a volume two writers during the rollout. `old` is one of
+/// its `running_sets`.
 pub fn second_writer_warning(old: &Value, new: &Value) -> Option<String> {
-    let is_edited = !is_equivalent(pod_template(old), pod_template(new)) && !is_unwritten(old, new);
-    let runs_one_pod = old["spec"]["replicas"] == 1 && old["status"]["replicas"].as_u64() >= Some(1);
-    if !is_edited || !runs_one_pod || !overlaps_its_only_pod(new) {
+    let is_same = is_equivalent(&without_hash(pod_template(old).clone()), pod_template(new));
+    if is_same || is_unwritten(old, new) || old["spec"]["replicas"] != 1 || !overlaps_its_only_pod(new) {
         return None;
     }
 
@@ -75,11 +89,7 @@ fn additions(workload: &Value) -> Vec<&Value> {
 
 /// Returns a template as its user wrote it. The default pull policy depends on the pin, so the policy is left out.
 fn written_template(workload: &Value) -> Value {
-    let mut template = own_template(workload);
-    if let Some(labels) = find_mut(&mut template, "metadata.labels") {
-        json::remove(labels, "pod-template-hash");
-    }
-
+    let mut template = without_hash(own_template(workload));
     if let Some(spec) = find_mut(&mut template, "spec") {
         for field in CONTAINER_LISTS {
             for container in each(spec, field) {
@@ -92,6 +102,13 @@ fn written_template(workload: &Value) -> Value {
     template
 }
 
+fn without_hash(mut template: Value) -> Value {
+    if let Some(labels) = find_mut(&mut template, "metadata.labels") {
+        json::remove(labels, "pod-template-hash");
+    }
+    template
+}
+
 #[cfg(test)]
 mod tests {
     use copepod_api::{pulled_images, pushed_images};
@@ -100,7 +117,7 @@ mod tests {
     use super::*;
 
     fn database(edit: impl FnOnce(&mut Value)) -> Value {
-        let mut deployment = json!({"metadata": {"name": "db"}, "status": {"replicas": 1}, "spec": {
+        let mut deployment = json!({"metadata": {"name": "db"}, "spec": {
             "replicas": 1,
             "template": {"metadata": {}, "spec": {
                 "containers": [{"name": "db", "image": "db:16", "volumeMounts": [{"name": "d", "mountPath": "/d"}]}],

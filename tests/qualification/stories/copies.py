@@ -165,7 +165,7 @@ class Copies:
         ):
             return -math.inf
 
-        age = max(STANDBY_SECONDS, longest_gap(writes) * RUN_PER_PAUSE) + COPY_SECONDS
+        age = max(STANDBY_SECONDS, 2 * longest_gap(writes) * RUN_PER_PAUSE) + COPY_SECONDS
         for complete in range(int(writes[-1].began), int(first.complete), -STANDBY_SECONDS):
             if complete - age > first.taken and self.was_calm(complete - age, complete):
                 return complete - age

@@ -59,10 +59,10 @@ pub enum VolumeCommand {
     Promote(promote::VolumePromoteArgs),
     /// Restore PVCs or individual files from a scheduled backup
     ///
-    /// The cluster reads the schedule's repository, so you do not need its password. Stop a PVC's pods before you
-    /// overwrite the PVC. To download files without changing the volume, use --to-directory or --tar.
+    /// The cluster reads the schedule's repository, so you do not need its password. Pass --in-use to restore a PVC
+    /// that pods use. To download files without changing the volume, use --to-directory or --tar.
     #[command(after_help = "Examples:
-  copepod volume restore data-db-0 --at 02:45 --overwrite
+  copepod volume restore data-db-0 --at 02:45 --overwrite --in-use
   copepod volume restore data-db-0 --at 3d --to-claim data-restored
   copepod volume restore uploads --path photos/cat.jpg --to-directory .")]
     Restore(Box<restore::VolumeRestoreArgs>),

@@ -23,7 +23,7 @@ use copepod_api::{
         next_images::{NEXT_IMAGES, NextImages, PrefetchState},
     },
     time::rfc3339,
-    volume_copies::PrefetchedImage,
+    volume_copies::{PrefetchedImage, VolumeRecord},
 };
 use copepod_store::View;
 use serde_json::{Value, json};
@@ -40,6 +40,9 @@ const RECHECK_SECONDS: i64 = 1;
 
 /// The reason of the condition while a service waits for another one.
 const AWAITS_SERVICE: &str = "WaitingForService";
+
+/// The reason while the only node that could run the new pod accepts none.
+const AWAITS_NODE: &str = "NodeCordoned";
 
 /// What a rollout waits for before it stops pods. The default waits for nothing.
 #[derive(Default)]
@@ -83,6 +86,11 @@ impl RolloutHold {
         let template = template_spec(workload);
         let requirements = NodeRequirements::of(&template);
         for (node, pod) in by_node.into_values() {
+            if hold.cause.is_none() && is_tied_to_cordoned_node(view, node, pod, &template) {
+                let name = node.key.name();
+                let message = format!("node {name} has its volume and is cordoned; run `copepod uncordon {name}`");
+                hold.cause = Some(HoldCause { reason: AWAITS_NODE.to_owned(), message });
+            }
             if requirements.fit(node) != NodeEligibility::Ineligible {
                 hold.await_images(node.key.name(), pod, &template, previous.is_some());
             }
@@ -96,10 +104,16 @@ impl RolloutHold {
         hold
     }
 
-    /// Returns the hold in a workload's status if no node could complete its download. It applies while the controller
-    /// has no pod to decide about.
-    pub fn after_lasting_failure(workload: &Object) -> RolloutHold {
-        RolloutHold { cause: HoldCause::stored(workload).filter(HoldCause::is_lasting), ..RolloutHold::default() }
+    /// Continues a hold whose download no node could complete, even if the controller would stop no pod now.
+    pub fn after_lasting_failure<'a>(
+        view: &View,
+        workload: &Object,
+        pods: impl Iterator<Item = &'a Arc<Object>>,
+    ) -> RolloutHold {
+        match HoldCause::stored(workload) {
+            Some(cause) if cause.is_lasting() => RolloutHold::of(view, workload, pods),
+            _ => RolloutHold::default(),
+        }
     }
 
     pub fn is_holding(&self) -> bool {
@@ -241,6 +255,20 @@ pub fn prefetched_images<'a>(
         });
     }
     images
+}
+
+/// Returns whether the replacement of a pod would wait for its node, which is cordoned and has one of its volumes.
+fn is_tied_to_cordoned_node(view: &View, node: &Object, pod: &Object, replacement: &PodSpec) -> bool {
+    let mut tolerated = replacement.tolerations.iter().flatten().map(|it| it.key.as_deref().unwrap_or_default());
+    let ignores_cordon = tolerated.any(|key| matches!(key, "" | "node.kubernetes.io/unschedulable"))
+        || replacement.node_name.is_some()
+        || pod.meta.controller().is_some_and(|owner| owner.kind == "DaemonSet");
+
+    let claims = list_at(pod.value(), "spec.volumes").iter().map(|it| text_at(it, "persistentVolumeClaim.claimName"));
+    let mut volumes = claims.filter_map(|claim| view.bound_volume(pod.key.namespace(), claim));
+    node.value()["spec"]["unschedulable"] == true
+        && !ignores_cordon
+        && volumes.any(|volume| VolumeRecord::of(&volume).is_some())
 }
 
 fn is_alive(pod: &Object) -> bool {

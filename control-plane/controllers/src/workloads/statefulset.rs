@@ -276,7 +276,10 @@ fn status(
     let is_over = strategy != Some("OnDelete")
         && [replicas, updated, ready] == [work.replicas(); 3]
         && !members.all().any(|pod| members.is_young(pod));
-    let current = if is_over { &names.update } else { &names.current };
+    // A single pod that is held comes back with the revision that it has, even if its rollout never finished.
+    let held = members.all().find(|_| draft.hold.is_holding() && work.replicas() == 1);
+    let unfinished = held.and_then(|pod| identity::revision(pod)).unwrap_or(&names.current);
+    let current = if is_over { &names.update } else { unfinished };
     StatefulSetStatus {
         replicas,
         ready_replicas: some(ready),

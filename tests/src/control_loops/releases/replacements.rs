@@ -313,7 +313,7 @@ fn a_mount_that_leaves_the_pvc_with_its_data_is_reported() {
 
     assert_eq!(
         remounts("db", other_claim),
-        "deployment/db mounts the PVC moved at /data, but its data is in the PVC data"
+        "deployment/db mounts the PVC moved at /data, but its data so far is in the PVC data"
     );
     assert_eq!(
         remounts("db", |pod| pod["volumes"][0] = json!({"name": "d", "emptyDir": {}})),
@@ -330,4 +330,43 @@ fn a_mount_that_leaves_the_pvc_with_its_data_is_reported() {
     assert_eq!(remounts("db", |_| ()), "");
     assert_eq!(remounts("renamed", |_| ()), "");
     assert_eq!(remounts("db", |pod| pod["containers"][0]["volumeMounts"][0]["mountPath"] = json!("/moved")), "");
+}
+
+#[test]
+fn the_apply_after_a_failed_release_is_compared_with_the_pod_that_still_runs() {
+    let version = |image: &str, claim: &str| {
+        let mut workload = database(image);
+        workload["spec"]["strategy"] = json!({"type": "Recreate"});
+        workload["spec"]["template"]["spec"]["volumes"][0]["persistentVolumeClaim"]["claimName"] = json!(claim);
+        workload
+    };
+    let mut cluster = prepared();
+    cluster.release(files::<Deployment>(version("db:1", "data"), "info")).unwrap();
+    cluster.release(files::<Deployment>(version("db:typo", "moved"), "info")).unwrap();
+    cluster.downloads_are(&not_found());
+
+    let key = Key::new(DEPLOYMENTS, "default", "db");
+    let remounts = |workload: Value| {
+        let writes = WorkloadWrites { applied: [(key.clone(), workload)].into(), ..WorkloadWrites::default() };
+        writes.remounts(&cluster.view, &key).concat()
+    };
+    assert!(remounts(version("db:2", "moved")).ends_with("is in the PVC data"));
+    assert_eq!(remounts(version("db:2", "data")), "");
+}
+
+#[test]
+fn a_pod_does_not_stop_while_the_node_of_its_volume_is_cordoned() {
+    let mut cluster = prepared();
+    cluster.release(stopping_first::<Deployment>("db:1", "info")).unwrap();
+    let first = cluster.pod_uids();
+    let cordon =
+        |is_on: bool| Request::merge::<Node>(&Cluster::admin(), "", "n1", json!({"spec": {"unschedulable": is_on}}));
+
+    cluster.submit(&[cordon(true)]);
+    cluster.release(stopping_first::<Deployment>("db:1", "debug")).unwrap();
+    assert_eq!((cluster.newest_phase(), &cluster.pod_uids()), (ReleasePhase::Progressing, &first));
+
+    cluster.submit(&[cordon(false)]);
+    cluster.downloads_are(&PrefetchState::Pulled);
+    assert_eq!(cluster.newest_phase(), ReleasePhase::Succeeded);
 }

@@ -51,7 +51,7 @@ pub fn draft<'a>(
     let mut draft = StatefulPodChanges::default();
     // One of several pods may have run the new version already, and its data must not go back to the old one.
     if work.replicas() == 1 {
-        draft.hold = RolloutHold::after_lasting_failure(work.set.object());
+        draft.hold = RolloutHold::after_lasting_failure(work.view, work.set.object(), members.all());
     }
 
     // Each pod comes with its PVCs.

@@ -50,7 +50,7 @@ fn a_service_starts_with_the_volume_of_its_image_and_stops_only_for_an_image_tha
     write("two", "'other:/data'");
     let plan = text(&cluster.try_run(&["plan", "-f", &file]));
     assert!(
-        plan.contains(&format!("mounts the PVC shop-other at /data, but its data is in the PVC {claim}")),
+        plan.contains(&format!("mounts the PVC shop-other at /data, but its data so far is in the PVC {claim}")),
         "{plan}"
     );
 }
