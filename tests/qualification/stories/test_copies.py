@@ -73,8 +73,8 @@ class AllowedLosses(unittest.TestCase):
 
     def test_a_standby_is_due_by_its_interval(self) -> None:
         copies = database(History(first_standby=Copy(50, 55), consents=[PROMOTION]))
-        # The last write is at 299 s, pauses of 0.25 s allow an interval of 50 s, and a round may take 30 s.
-        self.assert_may_lose_from(copies, 219)
+        # The last write is at 299 s, pauses of 0.25 s allow an interval of 100 s, and a round may take 30 s.
+        self.assert_may_lose_from(copies, 169)
         self.assert_may_lose_from(replace(copies, faults=[Period(60, 200, "n3"), Period(200, 280, "s1")]), 50)
 
         copies.history.destructions.append(Destruction("n3", 290))

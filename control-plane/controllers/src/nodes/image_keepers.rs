@@ -178,8 +178,8 @@ mod tests {
         assert_eq!(woken, [key]);
         assert_eq!(round(&mut world).0, "a+");
 
-        let cordon = taint("node.kubernetes.io/unschedulable");
-        assert_eq!(world.woken(&CONTROLLER, "nodes b", |node| node["spec"] = cordon).len(), 1);
+        let pressure = taint("node.kubernetes.io/memory-pressure");
+        assert_eq!(world.woken(&CONTROLLER, "nodes b", |node| node["spec"] = pressure).len(), 1);
         assert_eq!(round(&mut world).0, "a+ b");
     }
 
