@@ -2,7 +2,7 @@
 //!
 //! The leader carries an operation out whether or not a command follows it. Ctrl-C cancels it; a closed terminal does not.
 
-pub(crate) mod interruption;
+pub mod interruption;
 pub mod restarts;
 mod watch;
 
@@ -132,7 +132,11 @@ async fn follow_until(interruption: &Interruption, mut watch: OperationWatch, la
     if let Some(operation) = interruption.token().run_until_cancelled(ended).await {
         return report_outcome(&operation?, label);
     }
+    Err(cancel_interrupted(&mut watch, label).await)
+}
 
+/// Cancels an operation after Ctrl-C, and returns the error that says what has become of it.
+pub async fn cancel_interrupted(watch: &mut OperationWatch, label: &str) -> CliError {
     eprintln!("{label}: cancelling; press Ctrl-C again to exit without waiting");
     let error = match watch.cancel().await {
         Ok(operation) if operation.status.phase.has_ended() => {
@@ -141,7 +145,7 @@ async fn follow_until(interruption: &Interruption, mut watch: OperationWatch, la
         Ok(operation) => too_late_to_cancel(&operation, label),
         Err(error) => error,
     };
-    Err(error.caused_by(FailureCause::Interrupted))
+    error.caused_by(FailureCause::Interrupted)
 }
 
 fn report_outcome(operation: &StoredOperation, label: &str) -> CliResult {

@@ -10,7 +10,10 @@ use copepod_archive::{ArchiveRecord, RestoreGreeting, RestoreOptions, TreeTotals
 use copepod_backup::{BackupReader, SavedVolume};
 use copepod_client::{
     output::plain,
-    volume_operations::{self, OperationWatch},
+    volume_operations::{
+        self, OperationWatch,
+        interruption::{INTERRUPTED_STATUS, Interruption},
+    },
 };
 use copepod_control_plane::VolumeRequest;
 
@@ -63,20 +66,31 @@ impl<'a> RestoreUpload<'a> {
     }
 
     /// Waits for the end of an operation that has all its data, and fails unless it has succeeded.
+    ///
+    /// The operation no longer needs this command, so Ctrl-C has to cancel it before the process exits.
     pub fn finish(mut self) -> io::Result<OperationStatus> {
+        let runtime = &self.cluster.runtime;
+        let interruption = runtime.block_on(async { Interruption::catch() });
+        let label = format!("PVC {}", Vec::from_iter(self.links.keys().map(String::as_str)).join(", "));
+
         // Only the restart of pods takes long enough to be reported.
         let mut n_seen = 0;
         let ended = self.watch.until(|operation| {
             let status = &operation.status;
             let has_pods = status.stopping.as_ref().is_some_and(|pods| !pods.is_empty());
             if has_pods && status.n_steps > n_seen && !status.phase.has_ended() {
-                eprintln!("{}: {}", operation.metadata.namespace, plain(&status.message));
+                eprintln!("{label}: {}", plain(&status.message));
             }
             n_seen = status.n_steps;
             false
         });
 
-        let status = self.cluster.wait(ended)?.status;
+        let Some(ended) = runtime.block_on(interruption.token().run_until_cancelled(ended)) else {
+            eprintln!("{}", runtime.block_on(volume_operations::cancel_interrupted(&mut self.watch, &label)));
+            std::process::exit(INTERRUPTED_STATUS)
+        };
+
+        let status = ended.map_err(|error| io::Error::other(error.message))?.status;
         if status.phase == OperationPhase::Done { Ok(status) } else { Err(io::Error::other(plain(&status.message))) }
     }
 
