@@ -26,7 +26,7 @@ const OUTCOMES: [&str; 22] = [
     "restore in use: Done",
     "restore from a client in use: Done",
     "restore: Done",
-    "restore: Cancelled",
+    "restore from a client: Cancelled",
     "restore from a client: Done",
     "restore of a lost node: Done",
     "standby updated",
