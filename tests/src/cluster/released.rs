@@ -413,6 +413,7 @@ fn the_node_of_3c364b4b_starts_its_pods_on_their_volumes_and_its_project_takes_r
 fn the_standby_the_moved_volume_and_the_deleted_volume_of_e29effba_are_usable() {
     let nodes = ["n1", "n2"];
     let cluster = start_the_released_nodes("e29effba", &nodes, OF_E29EFFBA.moved);
+    OF_E29EFFBA.touch_the_source(&cluster);
     compose_project::bring_back_its_server(&cluster, "e29effba", &nodes);
     OF_E29EFFBA.assert_all_are_kept(&cluster);
 
@@ -426,6 +427,7 @@ fn the_standby_the_moved_volume_and_the_deleted_volume_of_e29effba_are_usable() 
 fn the_nodes_of_e29effba_keep_every_copy_of_their_volumes_and_its_project_takes_releases() {
     let nodes = ["n1", "n2"];
     let cluster = start_the_released_nodes("e29effba", &nodes, OF_E29EFFBA.moved);
+    OF_E29EFFBA.touch_the_source(&cluster);
 
     // A pod whose volume has a standby waits for a server, because the standby may have been promoted.
     compose_project::bring_back_its_server(&cluster, "e29effba", &nodes);
@@ -444,6 +446,7 @@ fn the_nodes_of_e29effba_keep_every_copy_of_their_volumes_and_its_project_takes_
 fn the_nodes_of_5bcdab11_keep_their_volumes_and_bind_mounts_and_its_projects_take_releases() {
     let nodes = ["n2", "n1"];
     let cluster = start_the_released_nodes("5bcdab11", &nodes, OF_5BCDAB11.moved);
+    OF_5BCDAB11.touch_the_source(&cluster);
     compose_project::bring_back_its_server(&cluster, "5bcdab11", &nodes);
     OF_5BCDAB11.assert_all_are_kept(&cluster);
     compose_project::start_the_stopped_service(&cluster);

@@ -11,7 +11,7 @@ use crate::cluster::{
 };
 
 #[track_caller]
-fn succeeds(command: &mut Command) {
+pub(super) fn succeeds(command: &mut Command) {
     let output = command.output().expect("it runs");
     assert!(output.status.success(), "{command:?}: {}", text(&output));
 }

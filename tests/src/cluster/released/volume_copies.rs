@@ -4,9 +4,10 @@ use std::{
     fs,
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
+    process::Command,
 };
 
-use super::{RELEASED, assert_has_the_released_files, columns};
+use super::{RELEASED, assert_has_the_released_files, columns, compose_project::succeeds};
 use crate::cluster::harness::{LabCluster, PATIENCE, string, text, within};
 
 /// The volumes of a released cluster.
@@ -62,10 +63,15 @@ impl ReleasedVolumes {
         }
     }
 
-    /// The source's record of what it sent to the standby is read, and the project's volume gets a working standby again.
-    ///
-    /// The record identifies files by their inodes, and extracting the archive changes all of those. So the volume looks as
-    /// if its files were replaced, and the standby is protected until an administrator deletes it.
+    /// Makes the project's volume look as if its files were replaced. Its standby then stays as the release wrote it,
+    /// instead of being renewed as soon as a server is back.
+    pub fn touch_the_source(&self, cluster: &LabCluster) {
+        let source = storage(cluster, "n2").join(self.with_standby);
+        succeeds(Command::new("find").arg(source).args(["-type", "f", "-exec", "touch", "{}", "+"]));
+    }
+
+    /// The source's record of what it sent to the standby is read. After `touch_the_source`, the standby is protected until
+    /// an administrator deletes it, and the project's volume then gets a working standby again.
     pub fn assert_the_standby_is_protected_and_can_be_renewed(&self, cluster: &LabCluster) {
         until_the_source_is_doubted(cluster);
         let standby = storage(cluster, "n1").join(".standby").join(self.with_standby);
