@@ -16,6 +16,7 @@ mod int_or_percent;
 mod node_addresses;
 mod node_ports;
 pub mod nodes;
+pub mod planned_outages;
 mod pods;
 pub mod policy;
 mod reconciler;
@@ -120,7 +121,7 @@ pub const ALL: &[Controller] = &[
     gateways::backend_tls_policy::CONTROLLER,
     nodes::node_lifecycle::CONTROLLER,
     nodes::drain::CONTROLLER,
-    nodes::planned_outages::CONTROLLER,
+    nodes::outage_records::CONTROLLER,
     nodes::rebalancing::CONTROLLER,
     nodes::podgc::CONTROLLER,
     nodes::well_known::CONTROLLER,

@@ -4,7 +4,7 @@ pub mod drain;
 pub mod image_keepers;
 pub mod image_pins;
 pub mod node_lifecycle;
-pub mod planned_outages;
+pub mod outage_records;
 pub mod podgc;
 pub mod pulled_images;
 pub mod rebalancing;

@@ -6,7 +6,7 @@ use copepod_api::{
 };
 use serde_json::{Value, json};
 
-use crate::{fixture::ControllerFixture, nodes::planned_outages::OUTAGE_ANNOTATION};
+use crate::{fixture::ControllerFixture, planned_outages::OUTAGE_ANNOTATION};
 
 const WEB: &str = "deployments.apps default/web";
 

@@ -15,7 +15,7 @@ use copepod_api::{
 use copepod_store::View;
 use serde_json::json;
 
-use crate::{nodes::planned_outages::PlannedOutage, pods};
+use crate::{planned_outages::PlannedOutage, pods};
 
 /// The annotation of a ReplicaSet that has its `CrashRecord`.
 pub const CRASHES: &str = "copepod.io/crashes";

@@ -21,7 +21,7 @@ use copepod_releases::{judged, present_replica_set};
 use copepod_store::View;
 
 use crate::{
-    nodes::planned_outages::PlannedOutage,
+    planned_outages::PlannedOutage,
     pods, time,
     workloads::{
         compose, configuration,

@@ -1,7 +1,7 @@
 //! How long the outage of a drain counts as planned.
 
 use copepod_api::{Key, drain::DrainRequest, resource::NODES};
-use copepod_controllers::nodes::planned_outages::{OUTAGE_ANNOTATION, PlannedOutage};
+use copepod_controllers::planned_outages::{OUTAGE_ANNOTATION, PlannedOutage};
 
 use super::{Cluster, drain_n1, on_n1, uncordon_n1};
 

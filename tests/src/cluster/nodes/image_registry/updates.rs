@@ -39,8 +39,11 @@ fn a_service_starts_with_the_volume_of_its_image_and_stops_only_for_an_image_tha
     let first = uids();
 
     write("typo", "");
-    let failure = cluster.fails(&["apply", "-f", &file, "--wait"]);
-    assert!(failure.contains(&format!("node n2 cannot pull the image {NAME}/hello:typo")), "{failure}");
+    cluster.ok(&["apply", "-f", &file]);
+    cluster.until("the download has failed", || {
+        let status = cluster.get(&["deployment", "db"])["status"].to_string();
+        status.contains(&format!("node n2 cannot pull the image {NAME}/hello:typo"))
+    });
     assert_eq!(uids(), first);
 
     write("two", "");

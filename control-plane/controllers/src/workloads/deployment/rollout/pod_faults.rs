@@ -12,7 +12,7 @@ use copepod_api::{
 use copepod_store::View;
 
 use crate::{
-    nodes::planned_outages::PlannedOutage,
+    planned_outages::PlannedOutage,
     pods, time,
     workloads::deployment::crashes::{CrashRecord, is_lost},
 };

@@ -18,7 +18,7 @@ use super::{
     revision::{self, COMPLETED_AT, FAILED_CONTAINER, FAILURE},
 };
 use crate::{
-    nodes::planned_outages::{PlannedOutage, RECHECK_SECONDS},
+    planned_outages::{PlannedOutage, RECHECK_SECONDS},
     requests::{self, ControllerEvent},
     time,
     workloads::{
