@@ -491,7 +491,9 @@ async fn a_volume_is_prepared_only_when_a_container_uses_it() {
 
     let mounts = json!([{"name": "scratch", "mountPath": "/scratch"}]);
     spec["ephemeralContainers"] = json!([{"name": "debug", "image": "x:1", "volumeMounts": mounts}]);
-    cluster.tell(2, false, &[world.pod("p", "u1", spec)]).await;
+    let mut changed = world.pod("p", "u1", spec);
+    changed["metadata"]["resourceVersion"] = json!("2");
+    cluster.tell(2, false, &[changed]).await;
     cluster.until("u1", |status| status["ephemeralContainerStatuses"][0]["state"]["running"].is_object()).await;
     assert!(scratch.exists());
 }

@@ -189,7 +189,7 @@ fn is_next_image(view: &View, pod: &Object, image: &Key) -> bool {
 
     let Some(owner) = owner_of(pod) else { return false };
     let workload = owner_of(owner).unwrap_or(owner);
-    let template = PodTemplateSpec::from_value(pod_template(workload.value())).unwrap_or_default();
+    let Ok(template) = PodTemplateSpec::from_value(pod_template(workload.value())) else { return false };
     template.spec.is_some_and(|spec| pulled_images::is_in_spec(namespace, &spec, image))
 }
 

@@ -127,7 +127,7 @@ impl Prefetcher {
 
 fn need_of(view: &View, pod: &Object) -> PrefetchNeed {
     let workload = top_owner(view, pod);
-    let template = template_spec(workload);
+    let Some(template) = template_spec(workload) else { return PrefetchNeed::Withdrawal };
     match NextImages::of(pod).filter(|next| next.images == missing_images(&template, pod)) {
         None => PrefetchNeed::Withdrawal,
         Some(next) if next.state == PrefetchState::Pulled || pod.meta.is_terminating() => PrefetchNeed::Nothing,
@@ -189,8 +189,8 @@ impl PodDownload {
     async fn attempt(&self) -> Result<(), (String, Status)> {
         let view = self.store.view();
         let workload = top_owner(&view, &self.pod);
-        let replacement = self.admitted_spec(workload).await.unwrap_or_else(|| template_spec(workload));
-        let images = images_for(&view, &self.pod, &replacement);
+        let replacement = self.admitted_spec(workload).await.or_else(|| template_spec(workload));
+        let images = replacement.map(|spec| images_for(&view, &self.pod, &spec)).unwrap_or_default();
         drop(view);
 
         for image in images {

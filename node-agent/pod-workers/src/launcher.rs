@@ -61,6 +61,13 @@ impl ContainerLauncher {
         self.devices.free(uid);
     }
 
+    /// Refuses a container that would run without something that its pod asks for.
+    fn check_startable(&self, pod: &Pod, container: &Container, image: &ContainerImageConfig) -> Result<(), String> {
+        security_context::check_user_namespaces(&*self.runtime, pod)?;
+        references::check_configuration(&self.view.current(), &self.node.name, pod)?;
+        declared_volumes::check_kept(pod, container, image)
+    }
+
     /// Creates and starts a container.
     #[expect(clippy::too_many_arguments, reason = "all of what a container is made of, gathered once")]
     pub async fn start(
@@ -75,10 +82,7 @@ impl ContainerLauncher {
         volumes: &PreparedVolumes,
         ips: &[String],
     ) -> Result<(Timestamp, RunSetup), ContainerLaunchError> {
-        security_context::check_user_namespaces(&*self.runtime, pod).map_err(ContainerLaunchError::Config)?;
-        references::check_configuration(&self.view.current(), &self.node.name, pod)
-            .map_err(ContainerLaunchError::Config)?;
-        declared_volumes::check_kept(pod, wanted, &image).map_err(ContainerLaunchError::Config)?;
+        self.check_startable(pod, wanted, &image).map_err(ContainerLaunchError::Config)?;
         let devices =
             device_plugins::allocate(&self.devices, pod, wanted).await.map_err(ContainerLaunchError::Config)?;
         let env = {

@@ -77,8 +77,9 @@ pub(super) fn drop_joining_affinity(view: &View, set: &Object, pod: &mut Value) 
     if is_joining
         && set.meta.labels.contains_key(SERVICE_LABEL)
         && claims.any(|claim| view.bound_volume(set.key.namespace(), claim).is_some())
+        && let Some(affinity) = json::find_mut(pod, "spec.affinity.podAffinity")
     {
-        json::remove(&mut pod["spec"]["affinity"]["podAffinity"], REQUIRED);
+        json::remove(affinity, REQUIRED);
     }
 }
 

@@ -83,7 +83,7 @@ impl RolloutHold {
             return RolloutHold { cause: previous, ..hold };
         }
 
-        let template = template_spec(workload);
+        let Some(template) = template_spec(workload) else { return hold };
         let requirements = NodeRequirements::of(&template);
         for (node, pod) in by_node.into_values() {
             if hold.cause.is_none() && is_tied_to_cordoned_node(view, node, pod, &template) {
@@ -200,9 +200,9 @@ pub fn held_condition(workload: &Object) -> Option<&Value> {
     list_at(workload.value(), "status.conditions").iter().find(|condition| condition["type"] == HELD_CONDITION)
 }
 
-/// Returns the spec of a workload's pod template. It is empty if the template cannot be decoded.
-pub fn template_spec(workload: &Object) -> PodSpec {
-    PodTemplateSpec::from_value(pod_template(workload.value())).unwrap_or_default().spec.unwrap_or_default()
+/// Returns the spec of a workload's pod template, if it has a valid one.
+pub fn template_spec(workload: &Object) -> Option<PodSpec> {
+    PodTemplateSpec::from_value(pod_template(workload.value())).ok()?.spec
 }
 
 /// Returns the images of a template that a pod does not have.

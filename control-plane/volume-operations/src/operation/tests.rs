@@ -604,7 +604,7 @@ fn add_pod_with(scene: &mut Scene, claims: [&str; 2]) {
 #[test]
 fn new_volumes_are_restored_on_the_node_of_their_group() {
     for (companion, chosen, expected, n_warnings) in
-        [("data", None, "n1", 0), ("data", Some("n2"), "n2", 1), ("missing", None, "n2", 0)]
+        [("data", None, "n1", 1), ("data", Some("n2"), "n2", 1), ("missing", None, "n2", 0)]
     {
         let mut scene = Scene::new("restore");
         scene.add(STORAGE_CLASSES, "", "local", json!({"provisioner": "local.copepod.io"}));
