@@ -86,13 +86,14 @@ impl RolloutHold {
         let Some(template) = template_spec(workload) else { return hold };
         let requirements = NodeRequirements::of(&template);
         for (node, pod) in by_node.into_values() {
-            if hold.cause.is_none() && is_tied_to_cordoned_node(view, node, pod, &template) {
+            if requirements.fit(node) != NodeEligibility::Ineligible {
+                hold.await_images(node.key.name(), pod, &template, previous.is_some());
+            }
+            // A missing image must stay the cause, because that keeps the old version when a drain evicts the pod.
+            if hold.lasting_failure().is_none() && is_tied_to_cordoned_node(view, node, pod, &template) {
                 let name = node.key.name();
                 let message = format!("node {name} has its volume and is cordoned; run `copepod uncordon {name}`");
                 hold.cause = Some(HoldCause { reason: AWAITS_NODE.to_owned(), message });
-            }
-            if requirements.fit(node) != NodeEligibility::Ineligible {
-                hold.await_images(node.key.name(), pod, &template, previous.is_some());
             }
         }
 

@@ -62,6 +62,10 @@ fn pinned(digit: &str) -> String {
     pulled_images::pinned("db:latest", &format!("sha256:{}", digit.repeat(64))).unwrap()
 }
 
+fn cordon(is_on: bool) -> Request {
+    Request::merge::<Node>(&Cluster::admin(), "", "n1", json!({"spec": {"unschedulable": is_on}}))
+}
+
 fn not_found() -> PrefetchState {
     let reason = PullFailureKind::NotFound.reason().to_owned();
     PrefetchState::Failed { image: "db:typo".to_owned(), reason, message: "manifest unknown".to_owned() }
@@ -244,8 +248,11 @@ fn the_old_version_returns_if_its_pod_is_lost_while_the_next_image_is_missing() 
             cluster.wait(2);
         }
         let name = cluster.view.objects(&PODS, None).next().unwrap().key.name().to_owned();
-        cluster.submit(&[Request::delete::<Pod>(&Cluster::admin(), "default", &name, Default::default())]);
-        cluster.wait(2);
+        let eviction = Request::delete::<Pod>(&Cluster::admin(), "default", &name, Default::default());
+        for request in [cordon(true), eviction, cordon(false)] {
+            cluster.submit(&[request]);
+            cluster.wait(2);
+        }
 
         let pods: Vec<_> = cluster.view.objects(&PODS, None).collect();
         assert!(pods.len() == 1 && pods[0].facts().is_ready && cluster.pod_uids() != first, "{}", T::KIND);
@@ -359,8 +366,6 @@ fn a_pod_does_not_stop_while_the_node_of_its_volume_is_cordoned() {
     let mut cluster = prepared();
     cluster.release(stopping_first::<Deployment>("db:1", "info")).unwrap();
     let first = cluster.pod_uids();
-    let cordon =
-        |is_on: bool| Request::merge::<Node>(&Cluster::admin(), "", "n1", json!({"spec": {"unschedulable": is_on}}));
 
     cluster.submit(&[cordon(true)]);
     cluster.release(stopping_first::<Deployment>("db:1", "debug")).unwrap();
