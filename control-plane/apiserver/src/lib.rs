@@ -73,6 +73,7 @@ pub use token_request::pod_token;
 pub use transactions::{
     diagnostics::{DiagnosticsSource, DiskQuestion, ProblemsForm, ProblemsQuestion, ReceiverTrial},
     history::HistorySource,
+    ownership::FROM_BACKUP_ANNOTATION,
 };
 pub use tunnels::{
     ChannelFrame, ExecQuery, LogQuery, LogSearchQuery, LogStream, PortForwardQuery, TunnelChannels, Tunnels,

@@ -7,7 +7,7 @@ mod forecasts;
 pub(crate) mod history;
 mod loss_warnings;
 mod manifests;
-mod ownership;
+pub(crate) mod ownership;
 pub(crate) mod past_objects;
 mod relay;
 mod releases;

@@ -22,7 +22,7 @@ use copepod_api::{
 use copepod_store::View;
 use serde_json::{Value, json};
 
-use crate::{drift, images, snapshot};
+use crate::{drift, images, ownership::is_own_apply, snapshot};
 
 /// The names of the cluster's own field managers begin with this.
 const SYSTEM_MANAGER_PREFIX: &str = "system:";
@@ -125,7 +125,7 @@ fn manifest(view: &View, object: &Object, stored: &Value) -> Value {
         }
     }
 
-    let metadata = metadata(object, at(&manifest, "metadata"));
+    let metadata = metadata(object, at(&manifest, "metadata"), client_entries(stored).any(is_own_apply));
     set_field(&mut manifest, ["metadata"], metadata);
     manifest
 }
@@ -145,10 +145,11 @@ fn written_by_clients(stored: &Value) -> Value {
 }
 
 /// Keeps only the name, labels and annotations. With owners that no longer exist, the object would be deleted again.
-fn metadata(object: &Object, written: &Value) -> Value {
+/// Unless it `was_applied`, the annotations of a project were only copied from another object.
+fn metadata(object: &Object, written: &Value, was_applied: bool) -> Value {
     let is_claim = object.key.resource == PERSISTENT_VOLUME_CLAIMS;
     let is_stale = |name: &str| {
-        OWNER_ANNOTATIONS.contains(&name)
+        !was_applied && OWNER_ANNOTATIONS.contains(&name)
             || [ALL_PORTS_ANNOTATION, snapshot::LAST_APPLIED].contains(&name)
             || is_claim && BINDING_ANNOTATIONS.iter().any(|prefix| name.starts_with(prefix))
     };

@@ -13,6 +13,8 @@ use std::{
 use copepod_api::{
     backups::ClaimSelector,
     decode::to_yaml,
+    json::set_field,
+    projects::ObjectOwner,
     resource::{NAMESPACES, PERSISTENT_VOLUME_CLAIMS},
 };
 use copepod_archive::RestoreOptions;
@@ -22,7 +24,7 @@ use copepod_client::{
     error::{CliError, CliResult, ErrorContext},
     output::counted,
 };
-use copepod_control_plane::SavedState;
+use copepod_control_plane::{FROM_BACKUP_ANNOTATION, SavedState};
 use tokio::runtime::Handle;
 
 use super::{
@@ -146,9 +148,12 @@ impl DirectoryRestore {
 
     fn write_namespace(&self, state: &SavedState, namespace: &str) -> CliResult<String> {
         let manifests = copepod_releases::namespace_manifests(&state.objects.0, namespace);
-        let manifests = manifests
+        let mut manifests = manifests
             .filter(|_| is_file_name(namespace))
             .ok_or_else(|| CliError::new(format!("this backup does not have it; {EARLIER_BACKUP_HINT}")))?;
+        for manifest in manifests.iter_mut().filter(|manifest| ObjectOwner::of_manifest(manifest).is_some()) {
+            set_field(manifest, ["metadata", "annotations", FROM_BACKUP_ANNOTATION], "true".into());
+        }
 
         let path = self.directory.join(OBJECTS_DIRECTORY).join(format!("{namespace}.yaml"));
         let documents: Vec<String> = manifests.iter().map(to_yaml).collect();

@@ -4,21 +4,25 @@
 //! another project uses, or a directory's Service that would lead to other pods, is usually a collision, and requires
 //! `force`.
 
-use std::path::Path;
+use std::{collections::BTreeSet, path::Path};
 
 use copepod_api::{
-    Key, Object, Status,
+    Key, Object, Status, StatusResult,
     compose::PROJECT_LABEL,
     json::{at, text_at},
     projects::{APPLIED_BY, ApplySetName, ObjectOwner},
-    releases::{APPLY_SET, VARIABLES_PREFIX},
+    releases::{APPLY_SET, NOT_RECORDED, VARIABLES_PREFIX},
     resource::{NAMESPACES, SERVICES},
     stops::STOP_ORDER_FINALIZER,
 };
-use copepod_releases::holds_data;
+use copepod_releases::{has_template, holds_data};
 use serde_json::{Value, json};
 
 use super::apply_sets;
+
+/// Marks a manifest from a backup, which returns to the project that it states. Other manifests cannot choose their
+/// project, because people copy the output of `get` to create new objects. The annotation is not stored.
+pub const FROM_BACKUP_ANNOTATION: &str = "copepod.io/from-backup";
 
 /// Describes the owner of an object that records no project.
 const NO_PROJECT: &str = "a separate manifest";
@@ -47,6 +51,12 @@ pub struct ApplyOrigin<'a> {
 impl ApplyOrigin<'_> {
     /// Records the object's project in its manifest. An object leaves its apply set only for another one.
     pub fn mark(&self, key: &Key, manifest: &mut Value, live: Option<&Object>) {
+        let keeps_owner = self.set.is_none() && owner_in_backup(manifest).is_some();
+        annotate(manifest, FROM_BACKUP_ANNOTATION, None);
+        if keeps_owner {
+            return;
+        }
+
         // Variables are not in the files, so whoever prunes by those would delete them.
         let is_variables = key.name().starts_with(VARIABLES_PREFIX);
         let set = self.set.filter(|_| !is_variables).or_else(|| apply_sets::set_of(live?));
@@ -137,6 +147,29 @@ impl ApplyOrigin<'_> {
             ObjectOwner::Compose(_) => false,
         }
     }
+}
+
+/// Returns the project that manifests from a backup return to. Fails if they include another application, because a
+/// rollback of their release would change both. The client then applies them without a release.
+pub fn restored_project<'a>(manifests: impl Iterator<Item = (Key, &'a Value)>) -> StatusResult<Option<String>> {
+    let mut projects = BTreeSet::new();
+    for (key, manifest) in manifests {
+        let project = owner_in_backup(manifest).map(|owner| owner.project());
+        if project.is_some() || has_template(&key.resource) {
+            projects.insert(project);
+        }
+    }
+
+    if projects.len() > 1 {
+        let why = "the objects return to several projects, whose next applies record their releases";
+        return Err(Status::new(403, NOT_RECORDED, why));
+    }
+    Ok(projects.pop_first().flatten())
+}
+
+fn owner_in_backup(manifest: &Value) -> Option<ObjectOwner> {
+    at(manifest, "metadata.annotations").get(FROM_BACKUP_ANNOTATION)?;
+    ObjectOwner::of_manifest(manifest)
 }
 
 /// Removes the folder of the checkout, with which a relative path begins.

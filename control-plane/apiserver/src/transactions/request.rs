@@ -22,7 +22,7 @@ use serde_json::Value;
 
 use super::{
     apply_sets,
-    ownership::{ApplyOrigin, ForeignWrite},
+    ownership::{ApplyOrigin, ForeignWrite, restored_project},
     releases,
 };
 use crate::{audit::AuditNotes, auth::authorization::Authorizer, extensions::aggregation::ApiServiceRegistrations};
@@ -88,6 +88,13 @@ struct TxnObject {
     action: TxnAction,
 }
 
+impl TxnObject {
+    fn manifest(&self) -> Option<(Key, &Value)> {
+        let TxnAction::Object(manifest) = &self.action else { return None };
+        Some((self.place.clone().key(), manifest))
+    }
+}
+
 /// The field that an object has besides its place.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -145,7 +152,13 @@ impl ClientTxn {
         authorizer: &Authorizer,
     ) -> StatusResult<ClientTxnRequests> {
         self.purpose.get_or_insert_with(|| TxnPurpose::Apply("".into()));
-        let order = self.release.take();
+        let mut order = self.release.take();
+        if let Some(order) = order.as_mut().filter(|order| order.partial)
+            && let Some(project) = restored_project(self.objects.iter().filter_map(TxnObject::manifest))?
+        {
+            order.project = project;
+        }
+
         let mut all =
             self.requests(user, view, order.as_ref(), &|key| may_read(authorizer, user, access_to(key, "get")))?;
         if let Some(order) = order {
