@@ -2,6 +2,8 @@
 
 use copepod_api::{
     Key, NodeReadiness, Object, Timestamp,
+    backups::NOT_CONNECTED_SINCE_RESTORE,
+    json::{list_at, text_at},
     pushed_images::PushedImage,
     resource::{NODES, PERSISTENT_VOLUME_CLAIMS},
     standby::{STANDBY_LEVEL, StandbyStatus},
@@ -39,7 +41,12 @@ pub fn claim_command(inquiry: &Inquiry<'_>, namespace: &str, claim: &str, flags:
 /// if the Node was deleted.
 pub fn lost_node_commands(inquiry: &Inquiry<'_>, node: &str, subject: &str) -> String {
     let restore = command(inquiry, &format!("--lost-node {node}"), subject);
-    if inquiry.view.level() >= STANDBY_LEVEL {
+
+    // A restored cluster may have neither the standbys nor a schedule. The restore uses a standby if there is one.
+    let is_absent_since_restore = inquiry.view.object(&Key::new(NODES, "", node)).is_some_and(|node| {
+        list_at(node.value(), "status.conditions").iter().any(|it| text_at(it, "reason") == NOT_CONNECTED_SINCE_RESTORE)
+    });
+    if inquiry.view.level() >= STANDBY_LEVEL && !is_absent_since_restore {
         format!("`copepod volume promote --node {node}` or {restore}")
     } else {
         restore

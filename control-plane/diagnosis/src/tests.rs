@@ -252,6 +252,25 @@ fn the_fix_for_a_pod_of_a_lost_node_that_keeps_its_volumes_comes_first() {
 }
 
 #[test]
+fn no_promotion_is_advised_for_a_node_that_is_absent_since_a_restore() {
+    let local = json!({"driver": persistent_volumes::LOCAL_PROVISIONER, "volumeHandle": "data"});
+    let volume = json!({"spec": {"csi": local, "nodeAffinity": persistent_volumes::affinity_to("n2")}});
+
+    for (reason, is_advised) in [("NodeStatusUnknown", true), ("NotConnectedSinceRestore", false)] {
+        let silent = json!({"status": {"conditions": [{"type": "Ready", "status": "Unknown", "reason": reason}]}});
+        let objects = vec![
+            object("nodes", "Node", "n2", silent),
+            object("configmaps", "ConfigMap", ClusterLevel::CONFIG_MAP, json!({"data": {ClusterLevel::KEY: "5"}})),
+            object("persistentvolumes", "PersistentVolume", "data", volume.clone()),
+        ];
+
+        let hint: String = found_by(&|_| true, objects).into_iter().flat_map(|finding| finding.cures).collect();
+        assert!(hint.contains("--lost-node n2"), "{hint}");
+        assert_eq!(hint.contains("volume promote"), is_advised, "{hint}");
+    }
+}
+
+#[test]
 fn a_broken_pod_that_blocks_the_fix_of_its_stateful_set_is_to_be_deleted() {
     for (revision, is_advised) in [("web-1", true), ("web-2", false)] {
         let spec = json!({"replicas": 1, "selector": {"matchLabels": {"app": "web"}}, "template": {}});
