@@ -65,7 +65,8 @@ impl From<OrderFailure> for Halt {
 
 impl From<OperationError> for Status {
     fn from(error: OperationError) -> Status {
-        if error.is_retryable() {
+        // A node that refuses an order is available.
+        if error.is_retryable() && !matches!(error, OperationError::Order(OrderFailure::Refused(_))) {
             Status::unavailable(error.to_string())
         } else {
             Status::new(409, "Conflict", error.to_string())

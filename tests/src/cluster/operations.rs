@@ -5,6 +5,7 @@ mod audit;
 pub(crate) mod backups;
 pub(crate) mod certificates;
 mod consistent_backups;
+mod deleted_namespaces;
 mod drains;
 mod early_warnings;
 pub(crate) mod installed;

@@ -360,6 +360,7 @@ pub const CRATES: &[CrateRule] = &[
             "archive",
             "audit",
             "backup",
+            "forecast",
             "releases",
             "transport",
             "client",

@@ -55,7 +55,8 @@ struct RestoreGroup<'a> {
     /// The labels of the saved PVCs.
     labels: Vec<String>,
     upload: Option<RestoreUpload<'a>>,
-    sent: Vec<(SavedVolume, TreeTotals)>,
+    /// The volumes that have been read. A check also has the outcome of each.
+    sent: Vec<(SavedVolume, TreeTotals, String)>,
     /// The label of the volume because of which the others are not restored.
     failed: Option<String>,
 }
@@ -64,11 +65,12 @@ struct RestoreGroup<'a> {
 type GroupOutcomes = Vec<(SavedVolume, io::Result<(TreeTotals, String)>)>;
 
 impl<'a> RestoreBatch<'a> {
-    /// `mounted_together` are sets of labels of the PVCs that get the data.
+    /// `mounted_together` are sets of labels of the PVCs that get the data. A PVC is in the first set that has it.
     pub fn new(
         restore: &'a VolumeRestore,
         planned: Vec<(SavedVolume, VolumePlan)>,
         mounted_together: &[Vec<String>],
+        exists: &dyn Fn(&str) -> bool,
     ) -> RestoreBatch<'a> {
         let mut batch = RestoreBatch { restore, plans: BTreeMap::new(), groups: Vec::new(), restored: Vec::new() };
         let mut sets = Vec::new();
@@ -77,8 +79,9 @@ impl<'a> RestoreBatch<'a> {
             let target = restore.target(&saved);
             let set = mounted_together.iter().position(|set| set.contains(&target.label()));
             let VolumePlan::Restore(spec) = plan else {
-                // Without --overwrite, the others have no files that could be from another moment.
-                if matches!(plan, VolumePlan::Refuse(_)) && restore.options.overwrite {
+                // Without --overwrite, the others have no files that could be from another moment. But if this PVC
+                // is missing, nothing would keep their pod from starting with an empty one.
+                if matches!(plan, VolumePlan::Refuse(_)) && (restore.options.overwrite || !exists(&target.label())) {
                     refused.extend(set.map(|set| (set, saved.label())));
                 }
                 batch.plans.insert(saved.label(), plan);
@@ -156,7 +159,10 @@ impl<'a> RestoreBatch<'a> {
         for group in &mut self.groups {
             let cause = io::Error::other("the backup ends before a PVC that is mounted together with it");
             if let Some(error) = group.upload.take().map(|upload| upload.abandon(&cause)) {
-                group.sent.iter().for_each(|(saved, _)| printer.print(saved, Err(io::Error::other(error.to_string()))));
+                group
+                    .sent
+                    .iter()
+                    .for_each(|(saved, ..)| printer.print(saved, Err(io::Error::other(error.to_string()))));
             }
         }
         read.and_then(|()| printer.finish())
@@ -174,6 +180,10 @@ impl<'a> RestoreBatch<'a> {
             for (saved, done) in group.take(self.restore, reader, saved) {
                 let target = self.restore.target(&saved).label();
                 let renamed = if target == saved.label() { String::new() } else { format!(" as {target}") };
+                let done = done.map_err(|error| match renamed.is_empty() {
+                    true => error,
+                    false => copepod_archive::about(format!("its target {target}"))(error),
+                });
                 self.restored.extend(done.is_ok().then_some(target));
                 printer.print(&saved, done.map(|(totals, outcome)| VolumeOutcome::Read(totals, outcome + &renamed)));
             }
@@ -223,7 +233,7 @@ impl<'a> RestoreGroup<'a> {
             }
 
             let label = self.failed.insert(saved.label());
-            let others = self.sent.drain(..).map(|(other, _)| (other, Err(left_out(label))));
+            let others = self.sent.drain(..).map(|(other, ..)| (other, Err(left_out(label))));
             return [(saved, Err(error))].into_iter().chain(others).collect();
         }
     }
@@ -234,8 +244,12 @@ impl<'a> RestoreGroup<'a> {
         reader: &mut dyn BackupReader,
         saved: &SavedVolume,
     ) -> io::Result<GroupOutcomes> {
+        let is_last = self.sent.len() + 1 == self.labels.len();
         if !restore.has_operations || restore.options.check {
-            return Ok(vec![(saved.clone(), Ok(restore.run_alone(reader, saved, &self.spec)?))]);
+            let (totals, outcome) = restore.run_alone(reader, saved, &self.spec)?;
+            self.sent.push((saved.clone(), totals, outcome));
+            let known = if is_last { mem::take(&mut self.sent) } else { Vec::new() };
+            return Ok(known.into_iter().map(|(saved, totals, outcome)| (saved, Ok((totals, outcome)))).collect());
         }
 
         let claim = restore.target(saved).name;
@@ -246,19 +260,13 @@ impl<'a> RestoreGroup<'a> {
                 self.upload.insert(restore.start(&self.namespace, &self.spec)?)
             }
         };
-        let totals = upload.send(reader, &claim)?;
-
-        let is_last = self.sent.len() + 1 == self.labels.len();
-        let Some(upload) = self.upload.take_if(|_| is_last) else {
-            self.sent.push((saved.clone(), totals));
-            return Ok(Vec::new());
-        };
+        self.sent.push((saved.clone(), upload.send(reader, &claim)?, String::new()));
+        let Some(upload) = self.upload.take_if(|_| is_last) else { return Ok(Vec::new()) };
 
         // A failure from here on is that of all volumes, and may be after the switch. The notes are printed once.
         let ended = upload.finish();
-        self.sent.push((saved.clone(), totals));
         let mut outcomes = GroupOutcomes::new();
-        for (saved, mut totals) in mem::take(&mut self.sent) {
+        for (saved, mut totals, _) in mem::take(&mut self.sent) {
             let done = ended.as_ref().map_err(|error| io::Error::other(error.to_string())).map(|status| {
                 let is_last = outcomes.len() + 1 == self.labels.len();
                 totals.notes =

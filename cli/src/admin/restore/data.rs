@@ -13,13 +13,15 @@ use copepod_api::{
     backups::{ClaimSelector, REHEARSAL_NOTICE, RESTORES_NAMESPACE, needs_backup},
     persistent_volumes::LOCAL_PROVISIONER,
     resource::{BACKUP_SCHEDULES, NAMESPACES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES},
+    shell_word,
     volume_copies::{CopyQuery, CopyReport, CopyState, ListedCopy, VolumeStanding},
     volume_state::{ClaimMarks, VolumeMarks},
 };
 use copepod_backup::{ClusterLineage, ObjectSource, SavedImage, SavedVolume};
 use copepod_client::{
     error::{CliError, CliResult, ErrorContext},
-    volume_copies, volume_operations,
+    volume_copies,
+    volume_operations::{self, restarts},
 };
 use serde_json::Value;
 
@@ -84,6 +86,7 @@ impl DataRestore {
         }
         self.read_sizes(&mut backup)?;
         let deleted = self.deleted_claims(&mut backup, &lineage)?;
+        let saved_groups = self.saved_groups(&mut backup, &selected)?;
         self.confirm_overwrites(&backup, &deleted)?;
         self.check_none_busy(&selected, &deleted)?;
         let (lost, consent) = self.give_up_nodes(&mut backup, &deleted)?;
@@ -92,7 +95,8 @@ impl DataRestore {
         let images_first = backup.is_repository.then(|| self.restore_images(&mut backup, &wanted));
         let storage = self.storage(&selected)?;
         let planned = self.plan_volumes(&backup, &storage, &lost, &deleted);
-        let mut batch = RestoreBatch::new(&self.volumes, planned, &storage.copies.groups);
+        let groups = [storage.copies.groups.clone(), saved_groups].concat();
+        let mut batch = RestoreBatch::new(&self.volumes, planned, &groups, &|label| storage.claims.contains_key(label));
         batch.confirm(&backup, self.is_confirmed)?;
         let volumes = batch.run(&mut backup);
         let images = images_first.unwrap_or_else(|| self.restore_images(&mut backup, &wanted));
@@ -102,6 +106,9 @@ impl DataRestore {
         };
         let is_saved = |label: &str| !deleted.contains_key(label) && selected.iter().any(|it| it.label() == label);
         let unsaved = self.check_unsaved(&storage, &|label| is_saved(label) || lost.has_settled(label));
+        if volumes.is_ok() && batch.restored.is_empty() && lost.is_empty() && self.lost_nodes.is_empty() {
+            self.print_all_skipped(&backup, &storage, &deleted);
+        }
         self.print_next_steps(&storage)?;
         let kept = self.check_kept(&batch.restored, &storage);
         first_error([consent.and_then(|()| lost.check_none_left()), volumes, kept, images.map(drop), unsaved, found])
@@ -114,6 +121,35 @@ impl DataRestore {
             claims.extend(self.list(&PERSISTENT_VOLUME_CLAIMS)?.values().map(SavedVolume::of));
         }
         overwrites::check_unambiguous(&self.selector, &claims)
+    }
+
+    /// Returns the labels of the targets that the backup's workloads mount together. A deleted or new namespace has no
+    /// workloads that could show this. Of a file, it must be read before the first volume.
+    fn saved_groups(&self, backup: &mut OpenedBackup, selected: &[SavedVolume]) -> CliResult<Vec<Vec<String>>> {
+        let cluster = &self.volumes.cluster;
+        if selected.len() < 2 || !cluster.runtime.block_on(restarts::is_upgraded(&cluster.client))? {
+            return Ok(Vec::new());
+        }
+        let Ok(state) = backup.state() else {
+            eprintln!(
+                "warning: the backup's workloads are unreadable, so PVCs that they share may be restored separately"
+            );
+            return Ok(Vec::new());
+        };
+
+        let mut claims = BTreeMap::<&str, Vec<String>>::new();
+        for saved in selected {
+            claims.entry(&saved.namespace).or_default().push(saved.name.clone());
+        }
+
+        let mut groups = Vec::new();
+        for (namespace, names) in claims {
+            let target = self.volumes.namespace.as_deref().unwrap_or(namespace);
+            for group in copepod_forecast::groups_among(&state.objects.0, namespace, &names) {
+                groups.push(group.iter().map(|name| format!("{target}/{name}")).collect());
+            }
+        }
+        Ok(groups)
     }
 
     /// Decides about each chosen volume before any is restored, because those of a group share one operation.
@@ -184,11 +220,13 @@ impl DataRestore {
         }
 
         let claims = self.list(&PERSISTENT_VOLUME_CLAIMS)?;
+        let may_restart = options.in_use || restarts::can_ask(self.is_confirmed);
         let mut replaced = Vec::new();
         for saved in self.selected(backup) {
             let target = self.volumes.target(&saved).label();
-            let is_bound = claims.get(&target).is_some_and(|claim| claim["status"]["phase"] == "Bound");
-            if is_bound && saved.failure.is_none() && !deleted.contains_key(&saved.label()) {
+            let Some(claim) = claims.get(&target).filter(|claim| claim["status"]["phase"] == "Bound") else { continue };
+            let is_refused = !may_restart && self.volumes.check_accepts(&saved, claim).is_err();
+            if !is_refused && saved.failure.is_none() && !deleted.contains_key(&saved.label()) {
                 replaced.push(overwrites::describe(&target, &saved, backup));
             }
         }
@@ -416,6 +454,41 @@ impl DataRestore {
             labels if labels.is_empty() || !self.lost_nodes.is_empty() => Ok(()),
             labels => Err(CliError::new(format!("no node has the data of {labels}, and neither has this backup"))
                 .hint("use another backup, or delete such a PVC to start empty")),
+        }
+    }
+
+    /// Prints the commands that restore the skipped volumes. This is no failure, because scripts repeat a restore.
+    fn print_all_skipped(&self, backup: &OpenedBackup, storage: &ClusterStorage, deleted: &BTreeMap<String, &str>) {
+        let mut existing = BTreeSet::new();
+        // For each namespace, the last backup from before the deletion.
+        let mut missing = BTreeMap::new();
+        for saved in self.selected(backup) {
+            let label = saved.label();
+            if !deleted.contains_key(&label) {
+                existing.insert(saved.namespace);
+            } else if !storage.claims.contains_key(&self.volumes.target(&saved).label()) {
+                let id = backup.sources.get(&label).map(|source| &source.id).filter(|_| self.choice.id.is_none());
+                let newest = missing.entry(saved.namespace).or_insert(id);
+                *newest = id.max(*newest);
+            }
+        }
+
+        let selector = if self.selector.takes_whole_namespaces() { "all" } else { self.selector.as_str() };
+        let target = self.volumes.namespace.as_ref().map(|name| format!(" --to-namespace {name}")).unwrap_or_default();
+        let command = |namespace: &str| {
+            format!("{} -n {namespace} --volumes {}{target}", self.choice.command(), shell_word(selector))
+        };
+
+        eprintln!("note: no volume {} restored", if self.volumes.options.check { "would be" } else { "was" });
+        for (namespace, id) in missing {
+            let id = id.map(|id| format!(" --id {id}")).unwrap_or_default();
+            eprintln!("  to bring back the deleted PVCs: {}{id}", command(&namespace));
+        }
+        for namespace in existing {
+            eprintln!(
+                "  to replace the current files and restart their pods: {} --overwrite --in-use",
+                command(&namespace)
+            );
         }
     }
 

@@ -37,6 +37,8 @@ impl<'a> RestoreUpload<'a> {
             return Err(io::Error::other(plain(&status.message)));
         }
 
+        status.notes.iter().for_each(|warning| eprintln!("{}", plain(warning)));
+
         let mut upload = RestoreUpload { cluster, watch, links: BTreeMap::new(), has_sent: false };
         for claim in &spec.claims {
             // The leader takes the node and the options from the operation.

@@ -133,6 +133,11 @@ fn begin(step: &mut OperationStep<'_, '_>, name: &str, id: &str) -> TaskResult<(
         check_copy(step, claim, sibling)?;
     }
 
+    if siblings.is_empty() && step.claim(name).is_none() {
+        let copies = copies_on(step, "search", &copy.node)?;
+        groups::warn_of_kept(step, &copy, &copies);
+    }
+
     step.status.members = vec![acquire(step, name, &copy)];
     for (claim, copy) in siblings {
         let member = acquire(step, &claim, &copy);

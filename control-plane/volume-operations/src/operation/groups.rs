@@ -3,10 +3,11 @@
 
 use std::collections::BTreeSet;
 
-use copepod_api::volume_copies::{CopyRole, StoredCopy};
+use copepod_api::volume_copies::{CopyRole, CopyState, StoredCopy};
 use copepod_forecast::{CompanionClaim, companions};
 
 use super::step::OperationStep;
+use crate::inventory::CopyUsers;
 
 /// Warns of each volume that is mounted with one of the `switched` claims and is not among the `covered` ones. Each of
 /// the former comes with the node that its data goes to. `advice` says how to get matching files.
@@ -31,6 +32,34 @@ pub fn warn_of_rest(step: &mut OperationStep<'_, '_>, switched: &[(String, Strin
             }
             step.warn(warning);
         }
+    }
+}
+
+/// Names the `copies` that other deleted claims of the chosen copy's namespace have left. If their workloads are gone
+/// too, only the user knows which of them belong together.
+pub fn warn_of_kept(step: &mut OperationStep<'_, '_>, chosen: &StoredCopy, copies: &[StoredCopy]) {
+    let Some(own) = &chosen.marker.claim else { return };
+    let users = CopyUsers::of(step.view);
+
+    let mut kept = Vec::new();
+    for copy in copies.iter().filter(|copy| matches!(users.state_of(copy), CopyState::Deleted | CopyState::Unused)) {
+        if let Some(claim) = &copy.marker.claim
+            && (&claim.namespace, &claim.namespace_uid) == (&own.namespace, &own.namespace_uid)
+            && claim.name != own.name
+            && step.claim(&claim.name).is_none()
+        {
+            kept.push(format!("copy {} of PVC {}", copy.id, claim.name));
+        }
+    }
+
+    if !kept.is_empty() {
+        step.warn(format!(
+            "warning: node {} also keeps {}; before you start a pod, adopt each copy that it mounts with `copepod \
+             volume adopt ID -n {}`",
+            chosen.node,
+            kept.join(", "),
+            step.namespace
+        ));
     }
 }
 

@@ -126,7 +126,12 @@ fn check_restore(
     if let Some(pod) = pod_using(transfers, &request.namespace, &request.claim, root) {
         let is_lost = matches!(request.place, VolumePlace::Local { .. }) && !root.exists();
         let is_restarted = options.staged_for.is_some() && !matches!(request.place, VolumePlace::Mounted { .. });
-        check_beside_pod(&request.namespace, &pod, options, is_lost, is_restarted)?;
+        check_beside_pod(&request.namespace, &pod, options, is_lost, is_restarted).map_err(|in_use| {
+            match copepod_archive::check_overwrite(root, options) {
+                Ok(()) => in_use,
+                Err(has_files) => io::Error::other(format!("{in_use}. Also, {has_files}")),
+            }
+        })?;
     }
     if let Ok(root) = root.canonicalize() {
         if transfers.node.data_dir.canonicalize()?.starts_with(&root) {

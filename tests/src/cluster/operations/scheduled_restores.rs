@@ -81,6 +81,8 @@ fn a_team_restores_its_own_backups_by_time_and_by_path() {
 
     let restore = format!("volume restore data-db-0 --at {before} --overwrite");
     team.is_refused(&restore, "pod db-0 is using it");
+    assert!(!cluster.fails(&team.arguments(&restore)).contains("will be overwritten"));
+    team.is_refused("volume restore data-db-0 --dry-run", "--overwrite replaces them (Conflict)");
     assert!(team.ok(&format!("{restore} --dry-run")).contains("pod db-0 would be restarted"));
     assert_eq!(fs::read_to_string(&orders).unwrap(), "spoilt");
     let pod = || string(&cluster.get(&["pod", "db-0", "-n", "shop"])["metadata"]["uid"]);

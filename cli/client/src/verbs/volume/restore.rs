@@ -129,23 +129,31 @@ async fn restore(args: VolumeRestoreArgs, client: &Client, copy: &ClaimBackup, c
         restarts::confirm_old_leader(client, args.yes).await?;
     }
     let mut consequences = Vec::new();
+    let mut is_refused = false;
     if restarts::can_ask(args.yes) {
-        query.restore.dry_run = true;
-        let plan = submit(client, &query).await?;
-        query.restore.dry_run = false;
+        let plan = dry_run(client, &query).await?;
         query.restore.in_use |= !plan.pods.is_empty();
         consequences = restarts::consequences(&namespace, &plan);
+    } else if args.overwrite && !args.in_use {
+        // The restore itself reports the refusal.
+        is_refused = dry_run(client, &query).await.is_ok_and(|plan| !plan.pods.is_empty());
     }
 
     let fate = if args.discard_old_files { "permanently deleted" } else { "overwritten" };
     let heading = format!("the files of these PVCs will be {fate}");
-    let needs_consent = args.overwrite || !consequences.is_empty();
+    let needs_consent = args.overwrite && !is_refused || !consequences.is_empty();
     if needs_consent && !confirm_on_terminal(&heading, &[targets, consequences].concat(), args.yes)? {
         return Err(CliError::new("nothing was changed"));
     }
 
     let started = submit(client, &query).await?;
     volume_operations::follow(client, &namespace, &started.name, &label).await
+}
+
+async fn dry_run(client: &Client, query: &VolumeBackupQuery) -> CliResult<StartedOperation> {
+    let mut query = query.clone();
+    query.restore.dry_run = true;
+    submit(client, &query).await
 }
 
 async fn submit(client: &Client, query: &VolumeBackupQuery) -> CliResult<StartedOperation> {

@@ -1,0 +1,107 @@
+//! A deleted namespace comes back with the groups of its volumes, and with each of its projects.
+
+use std::fs;
+
+use serde_json::json;
+
+use crate::cluster::harness::{LabCluster, string, text};
+
+#[test]
+#[ignore = "needs root, cluster, kubectl"]
+fn volumes_stay_together_without_their_workload() {
+    let cluster = LabCluster::up(1, 1);
+    let run = |line: &str| cluster.try_run(&Vec::from_iter(line.split(' ')));
+    let claims = |namespace: &str| cluster.items(&["pvc", "-n", namespace]).len();
+    let repository = cluster.directory().join("backups/").display().to_string();
+    cluster.kubectl("create namespace shop");
+    cluster.apply(&database());
+    cluster.kubectl("-n shop rollout status statefulset/db --timeout=120s");
+    cluster.ok(&["exec", "-n", "shop", "db-0", "--", "touch", "/data/rows", "/wal/log"]);
+    cluster.ok(&["backup", &repository, "--volumes", "all"]);
+
+    let restore = format!("restore {repository} -n shop --volumes all");
+    let skipped = run(&restore);
+    assert!(skipped.status.success() && text(&skipped).contains("no volume was restored"), "{}", text(&skipped));
+    assert!(text(&skipped).contains(&format!("copepod {restore} --overwrite --in-use")), "{}", text(&skipped));
+
+    let refusal = text(&run(&format!("{restore} --overwrite")));
+    assert!(refusal.contains("--in-use") && !refusal.contains("will be overwritten"), "{refusal}");
+    let refusal = text(&run(&format!("restore {repository} -n shop --volumes app=db")));
+    assert!(refusal.contains("--in-use") && refusal.contains("--overwrite"), "{refusal}");
+
+    // The second PVC exists and has files, so the first one must not be created.
+    let copy = format!("restore {repository} -n shop --to-namespace copy --volumes");
+    assert!(run(&format!("{copy} metadata.name=wal-db-0")).status.success());
+    let refusal = text(&run(&format!("{copy} all")));
+    assert!(refusal.contains("its target copy/wal-db-0") && claims("copy") == 1, "{refusal}");
+
+    let volume = string(&cluster.get(&["pvc", "data-db-0", "-n", "shop"])["spec"]["volumeName"]);
+    cluster.kubectl("delete namespace shop");
+    cluster.until("an adoption names the other copy", || {
+        text(&run(&format!("volume adopt {volume} --dry-run"))).contains("of PVC wal-db-0")
+    });
+
+    cluster.ok(&["backup", &repository, "--volumes", "all"]);
+    let skipped = text(&run(&restore));
+    let (_, advice) = skipped.split_once("to bring back the deleted PVCs: copepod ").expect(&skipped);
+    assert!(run(advice.lines().next().unwrap()).status.success());
+    assert_eq!(claims("shop"), 2);
+}
+
+#[test]
+#[ignore = "needs root, cluster, kubectl"]
+fn each_object_returns_to_its_project() {
+    let cluster = LabCluster::up(1, 0);
+    let path = |name: &str| cluster.directory().join(name).display().to_string();
+    let apply = |name: &str| {
+        let output = cluster.try_run(&["apply", "-n", "shop", "-f", &path(name)]);
+        assert!(output.status.success(), "{}", text(&output));
+        text(&output)
+    };
+    let owners = || {
+        let annotations = |name| cluster.get(&["configmap", name, "-n", "shop"])["metadata"]["annotations"].clone();
+        ["blog", "wiki"].map(annotations)
+    };
+
+    cluster.kubectl("create namespace shop");
+    for name in ["blog", "wiki"] {
+        let config = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": {"a": "b"}});
+        fs::create_dir_all(path(&format!("{name}/.git"))).unwrap();
+        fs::write(path(&format!("{name}/config.yaml")), config.to_string()).unwrap();
+        apply(name);
+        cluster.ok(&["backup", &path(&format!("{name}.backup"))]);
+    }
+    let before = owners();
+
+    // The first backup has only one project, which can have a release at once.
+    for (backup, projects) in [("blog", "blog"), ("wiki", "")] {
+        cluster.kubectl("delete namespace shop");
+        let directory = format!("restored-{backup}");
+        cluster.ok(&["restore", &path(&format!("{backup}.backup")), "-n", "shop", "--to-directory", &path(&directory)]);
+        apply(&format!("{directory}/.objects/shop.yaml"));
+        assert_eq!(cluster.kubectl("get releases -n shop -o jsonpath={.items[*].spec.project}").trim(), projects);
+    }
+
+    assert_eq!(owners(), before);
+    for name in ["blog", "wiki"] {
+        let output = apply(name);
+        assert!(!output.contains("moves from") && !output.contains("continuing"), "{output}");
+    }
+}
+
+/// Returns a StatefulSet in the namespace `shop` whose pod mounts two volumes.
+fn database() -> String {
+    let claim = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
+    let claims = ["data", "wal"].map(|name| json!({"metadata": {"name": name}, "spec": claim}));
+    let mounts = ["data", "wal"].map(|name| json!({"name": name, "mountPath": format!("/{name}")}));
+    let container = json!({
+        "name": "main", "image": "copepod.local/busybox:1", "command": ["sleep", "3600"], "volumeMounts": mounts,
+    });
+    let pod = json!({"terminationGracePeriodSeconds": 0, "containers": [container]});
+    let spec = json!({
+        "serviceName": "db", "selector": {"matchLabels": {"app": "db"}}, "volumeClaimTemplates": claims,
+        "template": {"metadata": {"labels": {"app": "db"}}, "spec": pod},
+    });
+    let metadata = json!({"name": "db", "namespace": "shop"});
+    json!({"apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": metadata, "spec": spec}).to_string()
+}
