@@ -182,7 +182,7 @@ impl<'a> RestoreBatch<'a> {
                 let renamed = if target == saved.label() { String::new() } else { format!(" as {target}") };
                 let done = done.map_err(|error| match renamed.is_empty() {
                     true => error,
-                    false => copepod_archive::about(format!("its target {target}"))(error),
+                    false => copepod_archive::about(format!("restoring into {target}"))(error),
                 });
                 self.restored.extend(done.is_ok().then_some(target));
                 printer.print(&saved, done.map(|(totals, outcome)| VolumeOutcome::Read(totals, outcome + &renamed)));

@@ -33,7 +33,7 @@ fn volumes_stay_together_without_their_workload() {
     let copy = format!("restore {repository} -n shop --to-namespace copy --volumes");
     assert!(run(&format!("{copy} metadata.name=wal-db-0")).status.success());
     let refusal = text(&run(&format!("{copy} all")));
-    assert!(refusal.contains("its target copy/wal-db-0") && claims("copy") == 1, "{refusal}");
+    assert!(refusal.contains("restoring into copy/wal-db-0") && claims("copy") == 1, "{refusal}");
 
     let volume = string(&cluster.get(&["pvc", "data-db-0", "-n", "shop"])["spec"]["volumeName"]);
     cluster.kubectl("delete namespace shop");
