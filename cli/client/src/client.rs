@@ -22,6 +22,7 @@ pub mod rest_mapper;
 mod selection;
 
 use std::{
+    io,
     path::Path,
     sync::{Arc, OnceLock, atomic::AtomicUsize},
     time::Duration,
@@ -64,7 +65,7 @@ pub(crate) use self::{
 };
 use crate::{
     client::{idle_connections::IdleConnections, kubeconfig::RestConfig, relay::ServerLink},
-    error::{CliError, CliResult, ErrorContext},
+    error::{CliError, CliResult, ErrorContext, FailureCause},
 };
 
 /// A server that does not accept a connection within this time counts as unreachable.
@@ -405,20 +406,21 @@ impl Client {
         let hint = "check that the server is running, or put another server's address into the kubeconfig; for a local \
                     cluster, `copepod kubeconfig` selects a reachable one. If all servers are lost, recover with \
                     `copepod restore BACKUP --install` on a remaining machine";
-        with_ca_hint(format!("cannot connect to the server {}: {error}", self.peer()), refusal, Some(hint))
+        connection_error(format!("cannot connect to the server {}: {error}", self.peer()), refusal, Some(hint))
     }
 
     fn broken(&self, error: &(dyn std::error::Error + 'static)) -> CliError {
-        with_ca_hint(
-            format!("lost the connection to {}: {}", self.peer(), error_chain(error)),
-            CaMismatch::of(error),
-            None,
-        )
+        // For a connection that ends without a TLS alert, rustls' message is a link to its manual.
+        let mut causes = std::iter::successors(Some(error), |&cause| cause.source());
+        let is_closed = causes
+            .any(|cause| cause.downcast_ref::<io::Error>().is_some_and(|it| it.kind() == io::ErrorKind::UnexpectedEof));
+        let why = if is_closed { "the server has closed it".to_owned() } else { error_chain(error) };
+        connection_error(format!("lost the connection to {}: {why}", self.peer()), CaMismatch::of(error), None)
     }
 }
 
-/// Explains a TLS error about an unknown CA on either side. Other errors get the hint `otherwise`.
-fn with_ca_hint(message: String, refusal: Option<CaMismatch>, otherwise: Option<&str>) -> CliError {
+/// The hint explains a TLS error about an unknown CA on either side. Other errors get the hint `otherwise`.
+fn connection_error(message: String, refusal: Option<CaMismatch>, otherwise: Option<&str>) -> CliError {
     let hint = match refusal {
         Some(CaMismatch::OtherCluster) => Some("if the cluster's CA was replaced, ask for a new invitation"),
         Some(CaMismatch::UnknownServerCa | CaMismatch::UnknownClientCa) => Some(
@@ -427,7 +429,7 @@ fn with_ca_hint(message: String, refusal: Option<CaMismatch>, otherwise: Option<
         ),
         None => otherwise,
     };
-    hint.into_iter().fold(CliError::new(message), |error, hint| error.hint(hint))
+    CliError { message, hint: hint.map(str::to_owned), cause: Some(FailureCause::Unavailable) }
 }
 
 /// A keep-alive connection to the API.

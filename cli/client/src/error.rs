@@ -19,6 +19,8 @@ pub struct CliError {
 pub enum FailureCause {
     /// The API server has answered 403.
     Forbidden,
+    /// No server has responded, or one has answered 429 or 5xx. A later attempt may succeed.
+    Unavailable,
     /// A container lacks the program that was to run in it.
     ProgramNotFound,
     /// Another release is under way, or has come in between.
@@ -48,6 +50,10 @@ impl CliError {
 
     pub fn is_forbidden(&self) -> bool {
         self.cause == Some(FailureCause::Forbidden)
+    }
+
+    pub fn is_unavailable(&self) -> bool {
+        self.cause == Some(FailureCause::Unavailable)
     }
 
     pub fn hint(mut self, hint: impl Into<String>) -> CliError {
@@ -82,7 +88,11 @@ pub fn refused(status: &Status) -> CliError {
     let reason = status.reason();
     let message = foreign_messages::without_patch_prefix(status.message());
     let message = if reason.is_empty() { message } else { format!("{message} ({reason})") };
-    CliError::new(message).caused_by((status.code() == 403).then_some(FailureCause::Forbidden))
+    CliError::new(message).caused_by(match status.code() {
+        403 => Some(FailureCause::Forbidden),
+        429 | 500.. => Some(FailureCause::Unavailable),
+        _ => None,
+    })
 }
 
 impl From<Status> for CliError {

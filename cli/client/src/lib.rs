@@ -3,7 +3,7 @@
 //! Each module imports only from the layers before its own:
 //!
 //! 1. `output`, `error`, `flags`, `file_lock`, `limited_input`, `os`, `paths`, `checkout`, `formats`
-//! 2. the API `client`
+//! 2. the API `client`, and `follow`, which waits for the cluster
 //! 3. what commands share: `streams`, `workloads`, `targets`, `manifests`, `transactions`, `volume_moves`, `volume_copies`, `image`,
 //!    `release_files`, `quorum`, `reservations`, `local_context`, `volume_backups`, `volume_operations`
 //! 4. the commands: `verbs`, `admin`, `login`, `contexts`, `kubectl`, `upgrade`, `remote_install`, `remote_uninstall`
@@ -16,6 +16,7 @@ mod disk_usage;
 pub mod error;
 pub mod file_lock;
 pub mod flags;
+pub mod follow;
 mod foreign_messages;
 pub mod formats;
 pub mod image;

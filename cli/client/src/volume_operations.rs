@@ -6,8 +6,6 @@ pub mod interruption;
 pub mod restarts;
 mod watch;
 
-use std::time::{Duration, Instant};
-
 use copepod_api::{
     Status,
     volume_operations::{
@@ -22,13 +20,11 @@ pub use self::watch::{OperationWatch, is_supported};
 use crate::{
     client::{Client, ObjectResult},
     error::{CliError, CliResult, ErrorContext, FailureCause},
+    follow::ProgressLine,
     leader_retry::repeat_query,
     output::{plain, with_progress},
     quorum::server_status,
 };
-
-/// The progress of a transfer is printed at most this often.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Fails if the leader is of a version without stored operations. `advice` says what to do instead.
 pub async fn check_supported(client: &Client, advice: &str) -> CliResult {
@@ -124,7 +120,7 @@ fn refusal(status: Status) -> CliError {
 }
 
 async fn follow_until(interruption: &Interruption, mut watch: OperationWatch, label: &str) -> CliResult {
-    let mut printer = StepPrinter { label, n_seen: 0, last_line: Instant::now() };
+    let mut printer = StepPrinter { label, n_seen: 0, line: ProgressLine::default() };
     let ended = watch.until(|operation| {
         printer.print(operation);
         false
@@ -178,24 +174,19 @@ fn verb(spec: &OperationSpec) -> String {
 struct StepPrinter<'a> {
     label: &'a str,
     n_seen: usize,
-    last_line: Instant,
+    line: ProgressLine,
 }
 
 impl StepPrinter<'_> {
     fn print(&mut self, operation: &StoredOperation) {
         let status = &operation.status;
         for step in status.steps_after(self.n_seen) {
-            self.print_line(step);
+            self.line.print(&format!("{}: {step}", self.label));
         }
         self.n_seen = self.n_seen.max(status.n_steps);
 
-        if !status.progress.is_empty() && !status.phase.has_ended() && self.last_line.elapsed() >= PROGRESS_INTERVAL {
-            self.print_line(&status.progress);
+        if !status.progress.is_empty() && !status.phase.has_ended() {
+            self.line.report(&format!("{}: {}", self.label, status.progress));
         }
-    }
-
-    fn print_line(&mut self, line: &str) {
-        eprintln!("{}: {}", self.label, plain(line));
-        self.last_line = Instant::now();
     }
 }

@@ -1,6 +1,9 @@
 //! The objects of one kind, in one namespace or in all. kube-core builds the requests.
 
-use std::time::{Duration, Instant};
+use std::{
+    borrow::Cow,
+    time::{Duration, Instant},
+};
 
 use bytes::Bytes;
 use copepod_api::{Kind, Status, json, percent_encoding::encode_except};
@@ -31,7 +34,7 @@ type Built = Result<http::Request<Vec<u8>>, kube_core::request::Error>;
 
 #[derive(Clone)]
 pub struct Api<'a> {
-    client: &'a Client,
+    client: Cow<'a, Client>,
     collection: Request,
     accept: &'static str,
     /// Parameters of every request, which kube-core has no field for.
@@ -57,7 +60,7 @@ impl Client {
     }
 
     fn api_at(&self, path: String) -> Api<'_> {
-        Api { client: self, collection: Request::new(path), accept: JSON, query: &[] }
+        Api { client: Cow::Borrowed(self), collection: Request::new(path), accept: JSON, query: &[] }
     }
 }
 
@@ -71,6 +74,12 @@ impl<'a> Api<'a> {
     /// Reads return what the history has: the state `at` a moment, or the objects `deleted-since` then.
     pub fn past(self, view: &str, moment: &str) -> Api<'a> {
         Api { collection: Request::new(format!("/copepod/v1/{view}/{}{}", segment(moment), self.collection())), ..self }
+    }
+
+    /// The same objects, through the client for another server.
+    pub fn at(&self, server: &Client) -> Api<'static> {
+        let client = Cow::Owned(server.clone());
+        Api { client, collection: self.collection.clone(), accept: self.accept, query: self.query }
     }
 
     pub fn collection(&self) -> &str {
