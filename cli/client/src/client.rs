@@ -3,6 +3,8 @@
 //!
 //! Objects are reached through [`Api`]; the methods that take a path are for Copepod's own endpoints.
 
+#![allow(clippy::disallowed_methods, reason = "connections are probed and reopened below the level of a wait")]
+
 mod api;
 pub mod cluster_name;
 mod connect;

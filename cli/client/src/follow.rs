@@ -41,11 +41,12 @@ const SILENCE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a command keeps trying to reach a server. An election takes seconds, and a restart less than a minute.
 const OUTAGE_TIMEOUT: Duration = Duration::from_secs(60);
-const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+const RETRY_INTERVAL_MAX: Duration = Duration::from_millis(500);
 
 /// Polling begins with the shorter interval, because most waits are short.
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(100);
-const POLL_INTERVAL_MAX: Duration = Duration::from_millis(250);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(200);
+const SLOW_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How often the caller decides again while nothing changes. This sends no request.
 const TICK_INTERVAL: Duration = Duration::from_millis(250);
@@ -55,16 +56,21 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// One wait of a command.
 pub struct Wait {
-    /// What is awaited, for the messages about an outage.
-    subject: String,
+    outages: OutagePolicy,
     hint: Option<String>,
     /// The first one is in use, and moves to the end when it fails.
     servers: VecDeque<Client>,
     began: Instant,
     timeout: Option<Duration>,
-    outage_timeout: Duration,
     has_polled: bool,
     progress: ProgressLine,
+}
+
+enum OutagePolicy {
+    /// The user is warned. The subject is what the command waits for.
+    Unexpected { subject: String },
+    /// See [`Wait::retrying`].
+    Expected { patience: Duration },
 }
 
 /// Why [`Wait::next`] has returned.
@@ -80,30 +86,18 @@ pub enum Wakeup {
 
 impl Wait {
     pub fn new(client: &Client, subject: impl Into<String>) -> Wait {
-        // Failover alone would stay with a server that accepts connections but has lost its leader.
-        let mut servers = VecDeque::from([client.clone()]);
-        servers.extend(client.fallbacks());
+        Wait::with_policy(client, OutagePolicy::Unexpected { subject: subject.into() })
+    }
 
-        Wait {
-            subject: subject.into(),
-            hint: None,
-            servers,
-            began: Instant::now(),
-            timeout: None,
-            outage_timeout: OUTAGE_TIMEOUT,
-            has_polled: false,
-            progress: ProgressLine::default(),
-        }
+    /// Returns a wait for a command that expects failures, for example because it restarts the servers. It prints no
+    /// warning, does not limit the time of a response, and returns the last error once failures outlast `patience`.
+    pub fn retrying(client: &Client, patience: Duration) -> Wait {
+        Wait::with_policy(client, OutagePolicy::Expected { patience })
     }
 
     /// Sets the time after which the wait [is late](Wait::is_late). An outage is not tolerated beyond it.
     pub fn timeout(self, timeout: impl Into<Option<Duration>>) -> Wait {
         Wait { timeout: timeout.into(), ..self }
-    }
-
-    /// Sets how long the servers may be unavailable, if that is not the usual minute.
-    pub fn tolerating(self, outage_timeout: Duration) -> Wait {
-        Wait { outage_timeout, ..self }
     }
 
     /// Sets the hint of the error for an outage that lasts too long.
@@ -148,9 +142,14 @@ impl Wait {
 
         for source in watched.iter_mut().filter(|source| source.next_read(interval) <= Instant::now()) {
             wakeup = if source.changes.is_some() { Wakeup::Silence } else { Wakeup::Change };
-            self.request(async |server| source.read(server).await).await?;
+            self.read(source).await?;
         }
         Ok(wakeup)
+    }
+
+    /// Reads objects now. Two watches are not in step, so this is for a decision that needs the newest state of both.
+    pub async fn read(&mut self, watched: &mut Watched<'_>) -> CliResult {
+        self.request(async |server| watched.read(server).await).await
     }
 
     /// Sends requests whose results cannot be watched. Each call but the first begins with a pause.
@@ -159,7 +158,59 @@ impl Wait {
     }
 
     /// Like [`Wait::poll`], for requests that cost the server more, or are repeated for minutes.
-    pub async fn poll_every<T>(
+    pub async fn poll_slowly<T>(&mut self, send: impl AsyncFnMut(&Client) -> CliResult<T>) -> CliResult<T> {
+        self.poll_every(SLOW_POLL_INTERVAL, send).await
+    }
+
+    /// Returns once the wait has lasted for this long.
+    pub async fn until_elapsed(&self, duration: Duration) {
+        sleep_until(self.began + duration).await;
+    }
+
+    /// Sends requests that are safe to repeat, and tries one server after the other while they are unavailable.
+    pub async fn request<T>(&mut self, mut send: impl AsyncFnMut(&Client) -> CliResult<T>) -> CliResult<T> {
+        let mut first_failure: Option<Instant> = None;
+        loop {
+            let (response_timeout, patience) = match self.outages {
+                OutagePolicy::Expected { patience } => (Duration::MAX, patience),
+                // Later attempts get more time, so that a server that is only slow can respond.
+                OutagePolicy::Unexpected { .. } => {
+                    (SILENCE_TIMEOUT + first_failure.map_or(Duration::ZERO, |at| at.elapsed()), OUTAGE_TIMEOUT)
+                }
+            };
+            let mut error = match timeout(response_timeout, send(&self.servers[0])).await {
+                Ok(Err(error)) if error.is_unavailable() => error,
+                Ok(outcome) => return outcome,
+                Err(_) => CliError::new("the server does not answer").caused_by(FailureCause::Unavailable),
+            };
+
+            let is_first = first_failure.is_none();
+            let outage = first_failure.get_or_insert_with(Instant::now).elapsed();
+            if outage >= patience || self.is_late() {
+                if let OutagePolicy::Unexpected { subject } = &self.outages {
+                    error.message = format!("lost track of {subject}: {}", error.message);
+                }
+                return Err(CliError { hint: self.hint.clone().or(error.hint), ..error });
+            }
+            if is_first && let OutagePolicy::Unexpected { subject } = &self.outages {
+                eprintln!("warning: {subject}: {}; retrying", plain(&error.message));
+            }
+
+            self.servers.rotate_left(1);
+            sleep(outage.clamp(POLL_INTERVAL_MIN, RETRY_INTERVAL_MAX)).await;
+        }
+    }
+
+    fn with_policy(client: &Client, outages: OutagePolicy) -> Wait {
+        // Failover alone would stay with a server that accepts connections but has lost its leader.
+        let mut servers = VecDeque::from([client.clone()]);
+        servers.extend(client.fallbacks());
+
+        let progress = ProgressLine::default();
+        Wait { outages, hint: None, servers, began: Instant::now(), timeout: None, has_polled: false, progress }
+    }
+
+    async fn poll_every<T>(
         &mut self,
         interval: Duration,
         send: impl AsyncFnMut(&Client) -> CliResult<T>,
@@ -170,38 +221,8 @@ impl Wait {
         self.request(send).await
     }
 
-    /// Returns once the wait has lasted for this long.
-    pub async fn until_elapsed(&self, duration: Duration) {
-        sleep_until(self.began + duration).await;
-    }
-
-    /// Sends requests that are safe to repeat, and tries one server after the other while they are unavailable.
-    pub async fn request<T>(&mut self, mut send: impl AsyncFnMut(&Client) -> CliResult<T>) -> CliResult<T> {
-        let first_try = Instant::now();
-        let mut has_warned = false;
-        loop {
-            // Later attempts get more time, so that a server that is only slow can respond.
-            let why = match timeout(SILENCE_TIMEOUT + first_try.elapsed(), send(&self.servers[0])).await {
-                Ok(Err(error)) if error.is_unavailable() => error.message,
-                Ok(outcome) => return outcome,
-                Err(_) => "the server does not answer".to_owned(),
-            };
-
-            if first_try.elapsed() >= self.outage_timeout || self.is_late() {
-                let message = format!("lost track of {}: {why}", self.subject);
-                return Err(CliError { message, hint: self.hint.clone(), cause: Some(FailureCause::Unavailable) });
-            }
-            if !has_warned {
-                eprintln!("warning: {}: {}; retrying", self.subject, plain(&why));
-                has_warned = true;
-            }
-            self.servers.rotate_left(1);
-            sleep(RETRY_INTERVAL).await;
-        }
-    }
-
     fn poll_interval(&self) -> Duration {
-        (self.elapsed() / 10).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX)
+        (self.elapsed() / 50).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX)
     }
 }
 

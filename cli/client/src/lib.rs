@@ -21,7 +21,6 @@ mod foreign_messages;
 pub mod formats;
 pub mod image;
 pub mod kubectl;
-mod leader_retry;
 pub mod limited_input;
 pub mod local_context;
 pub mod log_excerpt;

@@ -1,10 +1,6 @@
 //! `copepod reboot`. The leader carries out a reboot; this shows its plan, starts it and reports its progress.
 
-use std::{
-    collections::BTreeSet,
-    io::IsTerminal,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeSet, io::IsTerminal, time::Duration};
 
 use clap::Args;
 use copepod_api::{
@@ -14,18 +10,17 @@ use copepod_api::{
 use k8s_openapi::api::core::v1::Node;
 use serde::de::DeserializeOwned;
 use serde_json::json;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use crate::{
     client::Client,
-    error::{CliError, CliResult, ErrorContext},
+    error::{CliError, CliResult, ErrorContext, FailureCause},
     flags,
+    follow::Wait,
     output::{plain, text},
     streams::terminal,
     verbs::drain::{AcceptedLosses, exposure},
 };
-
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long a server may take to respond. A machine that goes down may not close its connections.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(40);
@@ -70,7 +65,7 @@ pub async fn run(client: &Client, args: RebootArgs) -> CliResult {
     }
 
     let request = args.request();
-    let latest: Option<RollingReboot> = call(client, None, Duration::ZERO).await?;
+    let latest: Option<RollingReboot> = send(client, None).await?;
     if let Some(running) = latest.filter(|latest| latest.outcome.is_none() && !args.dry_run)
         && wanted_nodes(client, &request).await?.is_subset(&running.request.nodes.iter().cloned().collect())
     {
@@ -78,7 +73,7 @@ pub async fn run(client: &Client, args: RebootArgs) -> CliResult {
         return follow(client, running).await;
     }
 
-    let plan: RebootPlan = call(client, Some(RebootCommand::Plan(request)), RETRY_TIME).await?;
+    let plan: RebootPlan = call(client, RebootCommand::Plan(request)).await?;
     print_plan(client, &plan).await;
     if args.dry_run {
         plan.request.nodes.iter().for_each(|name| println!("node/{name} rebooted (dry run)"));
@@ -94,7 +89,7 @@ pub async fn run(client: &Client, args: RebootArgs) -> CliResult {
         }
     }
 
-    let started = call(client, Some(RebootCommand::Start(plan.request)), RETRY_TIME).await?;
+    let started = call(client, RebootCommand::Start(plan.request)).await?;
     eprintln!("the reboot continues if you interrupt this command; `copepod reboot --cancel` ends it");
     follow(client, started).await
 }
@@ -153,7 +148,7 @@ async fn print_plan(client: &Client, plan: &RebootPlan) {
 }
 
 async fn cancel(client: &Client) -> CliResult {
-    let cancelled: Option<RollingReboot> = call(client, Some(RebootCommand::Cancel), RETRY_TIME).await?;
+    let cancelled: Option<RollingReboot> = call(client, RebootCommand::Cancel).await?;
     let Some(cancelled) = cancelled else {
         println!("no reboot is in progress");
         return Ok(());
@@ -182,7 +177,7 @@ async fn follow(client: &Client, started: RollingReboot) -> CliResult {
 
 async fn await_end(client: &Client, mut reboot: RollingReboot) -> CliResult<RollingReboot> {
     // The API may be down for as long as the machine.
-    let patience = Duration::from_secs(reboot.request.timeout_seconds.into());
+    let mut wait = Wait::retrying(client, Duration::from_secs(reboot.request.timeout_seconds.into()));
     let mut shown = String::new();
 
     while reboot.is_active() && !reboot.has_stopped() {
@@ -191,9 +186,9 @@ async fn await_end(client: &Client, mut reboot: RollingReboot) -> CliResult<Roll
             eprintln!("{line}");
             shown = line;
         }
-        sleep(POLL_INTERVAL).await;
 
-        let latest: Option<RollingReboot> = call(client, None, patience).await.map_err(|error| {
+        let latest = wait.poll_slowly(async |server| send(server, None).await).await;
+        let latest: Option<RollingReboot> = latest.map_err(|error| {
             error.hint(format!("the reboot continues without this command; check the machine {}", reboot.node()))
         })?;
         let Some(latest) = latest.filter(|latest| latest.request.id == reboot.request.id) else {
@@ -208,37 +203,24 @@ async fn await_end(client: &Client, mut reboot: RollingReboot) -> CliResult<Roll
     Ok(reboot)
 }
 
-/// Sends a command, or reads the latest reboot. Failures that may pass are retried for as long as `patience`.
-async fn call<T: DeserializeOwned>(
-    client: &Client,
-    command: Option<RebootCommand>,
-    patience: Duration,
-) -> CliResult<T> {
-    let began = Instant::now();
-    loop {
-        let response = match &command {
-            Some(command) => timeout(RESPONSE_TIMEOUT, client.post(PATH, &json!(command))).await,
-            None => timeout(RESPONSE_TIMEOUT, client.get(PATH)).await,
-        };
+/// Sends a command, and repeats it after a failure that may pass.
+async fn call<T: DeserializeOwned>(client: &Client, command: RebootCommand) -> CliResult<T> {
+    Wait::retrying(client, RETRY_TIME).request(async |server| send(server, Some(&command)).await).await
+}
 
-        let error = match response {
-            Ok(Ok(Ok(answer))) => return serde_json::from_value(answer).context("the server's response"),
-            Ok(Ok(Err(status))) => match status.code() {
-                404 => {
-                    let error = CliError::new("`copepod reboot` needs servers of version 0.4.0 or later");
-                    return Err(error.hint("upgrade the cluster with `copepod upgrade`"));
-                }
-                409 => return Err(CliError::new(plain(status.message())).hint("nothing was changed")),
-                429 | 500.. => CliError::from(status),
-                _ => return Err(status.into()),
-            },
-            Ok(Err(error)) => error,
-            Err(_) => CliError::new("the server does not respond"),
-        };
+/// Sends a command, or reads the latest reboot.
+async fn send<T: DeserializeOwned>(client: &Client, command: Option<&RebootCommand>) -> CliResult<T> {
+    let response = match command {
+        Some(command) => timeout(RESPONSE_TIMEOUT, client.post(PATH, &json!(command))).await,
+        None => timeout(RESPONSE_TIMEOUT, client.get(PATH)).await,
+    };
 
-        if began.elapsed() >= patience {
-            return Err(error);
+    match response.map_err(|_| CliError::new("the server does not respond").caused_by(FailureCause::Unavailable))?? {
+        Err(status) if status.code() == 404 => {
+            let error = CliError::new("`copepod reboot` needs servers of version 0.4.0 or later");
+            Err(error.hint("upgrade the cluster with `copepod upgrade`"))
         }
-        sleep(POLL_INTERVAL).await;
+        Err(status) if status.code() == 409 => Err(CliError::new(plain(status.message())).hint("nothing was changed")),
+        answer => serde_json::from_value(answer?).context("the server's response"),
     }
 }

@@ -11,10 +11,7 @@ mod route;
 mod steps;
 mod warnings;
 
-use std::{
-    io::IsTerminal,
-    time::{Duration, Instant},
-};
+use std::{io::IsTerminal, time::Duration};
 
 use clap::Args;
 use copepod_api::{
@@ -34,16 +31,15 @@ use self::{
 use crate::{
     admin::servers::members,
     client::{Client, Global, connect},
-    error::{CliError, CliResult},
+    error::{CliError, CliResult, FailureCause},
     flags::duration,
+    follow::Wait,
     output::plain,
     remote_install::{command_line::destination, shell::RootShell},
     streams::terminal,
     verbs::drain::{AcceptedLosses, evacuation::NodeEvacuation},
     volume_operations::interruption::{INTERRUPTED_STATUS, Interruption},
 };
-
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long the cluster may take to show the effect of a step, or to answer again after a change of leader.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -223,18 +219,18 @@ impl Retirement<'_> {
         previous: Option<&RetirementStep>,
     ) -> CliResult<(RetirementStep, RetirementObservation)> {
         let is_slow = matches!(previous, Some(RetirementStep::AwaitCopies(_) | RetirementStep::StopDaemonPods));
-        let deadline = Instant::now() + if is_slow { PROGRESS_TIMEOUT } else { SETTLE_TIMEOUT };
-        let mut last_success = Instant::now();
+        let timeout = if is_slow { PROGRESS_TIMEOUT } else { SETTLE_TIMEOUT };
+        let look = async |_: &Client| self.next_step().await.map_err(|it| it.caused_by(FailureCause::Unavailable));
 
+        let mut wait = Wait::retrying(&self.route.client, SETTLE_TIMEOUT);
         loop {
-            match self.next_step().await {
-                Ok((step, observed)) if Some(&step) != previous => return Ok((step, observed)),
-                Ok((step, observed)) if Instant::now() > deadline => return Err(step.timeout(&observed.state)),
-                Ok(_) => last_success = Instant::now(),
-                Err(error) if last_success.elapsed() > SETTLE_TIMEOUT => return Err(error),
-                Err(error) => tracing::debug!(%error, "the retirement cannot continue yet"),
+            let (step, observed) = wait.poll_slowly(&look).await?;
+            if Some(&step) != previous {
+                return Ok((step, observed));
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
+            if wait.elapsed() > timeout {
+                return Err(step.timeout(&observed.state));
+            }
         }
     }
 
@@ -308,11 +304,11 @@ async fn confirm(client: &Client, destination: &str) -> CliResult {
 /// Makes the pods of DaemonSets leave their Services and exit while the other nodes still have routes to them.
 async fn taint(client: &Client, name: &str) -> CliResult {
     let nodes = client.api::<Node>(None);
-    let deadline = Instant::now() + SETTLE_TIMEOUT;
+    let mut wait = Wait::new(client, format!("node/{name}")).timeout(SETTLE_TIMEOUT);
     eprintln!("stopping the pods of DaemonSets on node/{name}");
 
     loop {
-        let node = nodes.get(name).await??;
+        let node = wait.poll(async |server| Ok(nodes.at(server).get(name).await??)).await?;
         let mut taints = list_at(&node, "spec.taints").to_vec();
         taints.retain(|taint| taint["key"] != RETIRING_TAINT);
         taints.push(json!({"key": RETIRING_TAINT, "effect": "NoExecute"}));
@@ -321,7 +317,7 @@ async fn taint(client: &Client, name: &str) -> CliResult {
         let patch = json!({"metadata": {"resourceVersion": version}, "spec": {"taints": taints}});
         match nodes.merge(name, &patch).await? {
             Ok(_) => return Ok(()),
-            Err(status) if status.code() == 409 && Instant::now() < deadline => tokio::time::sleep(POLL_INTERVAL).await,
+            Err(status) if status.code() == 409 && !wait.is_late() => (),
             Err(status) => return Err(status.into()),
         }
     }

@@ -2,7 +2,7 @@
 
 mod status;
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use copepod_api::Timestamp;
@@ -10,20 +10,18 @@ use copepod_upgrades::{
     BinaryChunk, CHUNK_BYTES, ReleaseBinary, RolloutRequest, UpgradeCommand, UpgradePhase, UpgradeReply, encode_message,
 };
 use http::Method;
-use tokio::time::sleep;
 
 pub use status::version;
 
 use crate::{
     client::{Client, Global, connect},
-    error::{CliError, CliResult},
+    error::{CliError, CliResult, FailureCause},
     flags,
+    follow::Wait,
     output::with_progress,
     release_files::{self, ReleaseFile},
 };
 use status::RequestFailure;
-
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How often a command is repeated after a failure that may pass, such as a change of leader.
 const ATTEMPTS_MAX: u32 = 5;
@@ -165,38 +163,40 @@ async fn send(client: &Client, command: &UpgradeCommand, bytes: &[u8]) -> Result
     status::answer(client.send(Method::POST, status::PATH, "application/octet-stream", message)).await
 }
 
+#[allow(clippy::disallowed_methods, reason = "attempts are counted, because one upload may outlast any patience")]
 async fn with_retries<T>(attempt: impl AsyncFn() -> Result<T, RequestFailure>) -> CliResult<T> {
     for _ in 1..ATTEMPTS_MAX {
         match attempt().await {
             Err(failure) if failure.may_pass => eprintln!("warning: {}; trying again", failure.error.message),
             done => return done.map_err(|failure| failure.error),
         }
-        sleep(2 * POLL_INTERVAL).await;
+        tokio::time::sleep(Duration::from_secs(1)).await;
     }
     attempt().await.map_err(|failure| failure.error)
 }
 
 /// Prints the progress of a rollout until it ends. The server that is asked restarts too, and may be away for `patience`.
 async fn follow(client: &Client, id: u64, patience: Duration) -> CliResult {
-    let (mut shown, mut seen) = (String::new(), None::<Instant>);
-    let began = Instant::now();
+    let continues = "the cluster continues without this command; see `copepod upgrade status`";
+    let read = async |server: &Client| {
+        status::get(server).await.map_err(|failure| failure.error.caused_by(FailureCause::Unavailable))
+    };
+
+    let mut wait = Wait::retrying(client, patience).hint(continues);
+    let mut shown = String::new();
+    let mut seen: Option<Duration> = None;
     loop {
-        let continues = "the cluster continues without this command; see `copepod upgrade status`";
-        let is_late = seen.unwrap_or(began).elapsed() > patience;
-        let status = match status::get(client).await {
-            Ok(status) => Some(status),
-            Err(failure) if is_late => return Err(failure.error.hint(continues)),
-            Err(_) => None,
-        };
-        match status.as_ref().and_then(|status| Some((status, status.state.rollout.as_ref()?))) {
-            Some((status, rollout)) if rollout.id == id => match rollout.phase {
+        let status = &wait.poll_slowly(read).await?;
+        let is_late = wait.elapsed() - seen.unwrap_or_default() > patience;
+        match &status.state.rollout {
+            Some(rollout) if rollout.id == id => match rollout.phase {
                 UpgradePhase::Running => {
                     let line = status::printable(&rollout.message) + &status::awaited(rollout, status);
                     if !shown.starts_with(&line) {
                         println!("{line}");
                         shown = line;
                     }
-                    seen = Some(Instant::now());
+                    seen = Some(wait.elapsed());
                 }
                 UpgradePhase::Complete => {
                     println!("{}\n{}", status::describe(rollout), status::describe_level(status));
@@ -213,11 +213,10 @@ async fn follow(client: &Client, id: u64, patience: Duration) -> CliResult {
                 }
             },
             // A server that is catching up shows an earlier rollout.
-            Some((_, other)) if is_late || (seen.is_some() && other.id > id) => {
+            Some(other) if is_late || (seen.is_some() && other.id > id) => {
                 return Err(CliError::new(format!("the {} has taken its place", other.title())).hint(continues));
             }
             _ => (),
         }
-        sleep(POLL_INTERVAL).await;
     }
 }

@@ -6,6 +6,8 @@ pub mod interruption;
 pub mod restarts;
 mod watch;
 
+use std::time::Duration;
+
 use copepod_api::{
     Status,
     volume_operations::{
@@ -20,11 +22,13 @@ pub use self::watch::{OperationWatch, is_supported};
 use crate::{
     client::{Client, ObjectResult},
     error::{CliError, CliResult, ErrorContext, FailureCause},
-    follow::ProgressLine,
-    leader_retry::repeat_query,
+    follow::{ProgressLine, Wait},
     output::{plain, with_progress},
     quorum::server_status,
 };
+
+/// How long a failed query is repeated. It covers an election and the start of the leader's tasks.
+const QUERY_PATIENCE: Duration = Duration::from_secs(10);
 
 /// Fails if the leader is of a version without stored operations. `advice` says what to do instead.
 pub async fn check_supported(client: &Client, advice: &str) -> CliResult {
@@ -50,7 +54,11 @@ pub async fn server(client: &Client) -> CliResult<Client> {
 
 /// Sends the leader a request about volumes that changes nothing. If the leader changes, the new one is asked.
 pub async fn query(client: &Client, path: &str, request: Value) -> CliResult<ObjectResult> {
-    repeat_query(|| post(client, path, &request)).await
+    let attempt = async |server: &Client| match post(server, path, &request).await? {
+        Err(status) if matches!(status.code(), 503 | 504) => Err(status.into()),
+        response => Ok(response),
+    };
+    Wait::retrying(client, QUERY_PATIENCE).request(attempt).await
 }
 
 /// Creates an operation, and returns its name.

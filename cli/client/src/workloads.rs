@@ -82,12 +82,15 @@ pub async fn log_of_failed_release(client: &Client, namespace: &str, replica_set
 /// The end of the log of a container that has failed, on lines of its own.
 pub async fn log_of_failure(client: &Client, namespace: &str, pod: &str, container: &str) -> String {
     // The container may have restarted and written nothing yet, and its pod is being deleted meanwhile.
-    for previous in [true, false].repeat(RELEASE_LOG_TRIES) {
-        let words = log_tail(client, namespace, pod, container, previous).await;
-        if !words.is_empty() {
-            return words;
+    let mut tries = tokio::time::interval(std::time::Duration::from_millis(250));
+    for _ in 0..RELEASE_LOG_TRIES {
+        tries.tick().await;
+        for previous in [true, false] {
+            let words = log_tail(client, namespace, pod, container, previous).await;
+            if !words.is_empty() {
+                return words;
+            }
         }
-        tokio::time::sleep(std::time::Duration::from_millis(if previous { 0 } else { 250 })).await;
     }
     String::new()
 }

@@ -1,6 +1,6 @@
 //! `copepod ca`: shows and replaces the cluster's CA. The servers take the steps, and this waits for them.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use copepod_api::Timestamp;
@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 use crate::{
     client::{Client, Global, connect},
     error::{CliError, CliResult, ErrorContext},
+    follow::Wait,
     local_context,
     output::text,
     paths,
@@ -24,7 +25,6 @@ const PATH: &str = "/copepod/v1/ca";
 
 /// Nodes reconnect within a second or two, and thousands of them within a minute.
 const NODES_MAX: Duration = Duration::from_secs(90);
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 const NAMES_SHOWN_MAX: usize = 10;
 
@@ -91,17 +91,16 @@ async fn advance(client: &Client, goal: RotationGoal) -> CliResult<AuthorityStat
 }
 
 async fn until_nodes_follow(client: &Client) -> CliResult<AuthorityStatus> {
-    let deadline = Instant::now() + NODES_MAX;
+    let mut wait = Wait::new(client, "the rotation").timeout(NODES_MAX);
     loop {
-        let status = status(client).await?;
+        let status = wait.poll(status).await?;
         if status.waiting_nodes.is_empty() {
             return Ok(status);
         }
-        if Instant::now() > deadline {
+        if wait.is_late() {
             return Err(CliError::new(format!("these nodes have not followed: {}", some(&status.waiting_nodes)))
                 .hint("restart their agents or delete the Nodes, and run this command again"));
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

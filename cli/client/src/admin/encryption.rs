@@ -1,9 +1,6 @@
 //! `copepod encryption`: the data keys with which servers encrypt their files.
 
-use std::{
-    collections::BTreeMap,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeMap, time::Duration};
 
 use clap::Subcommand;
 use copepod_api::encryption_status::EncryptionStatus;
@@ -13,6 +10,7 @@ use serde_json::{Value, json};
 use crate::{
     client::Client,
     error::{CliError, CliResult, ErrorContext},
+    follow::Wait,
     output::{self, printable},
 };
 
@@ -20,7 +18,6 @@ const PATH: &str = "/copepod/v1/encryption";
 
 /// Enough to write a snapshot of many gigabytes.
 const REWRITE_MAX: Duration = Duration::from_secs(300);
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Subcommand)]
 pub enum EncryptionCommand {
@@ -48,14 +45,13 @@ pub async fn run(client: &Client, command: EncryptionCommand) -> CliResult {
         true => client.post(&format!("{PATH}/rotate"), &json!({})).await??,
         false => client.get(PATH).await??,
     })?;
-    let deadline = Instant::now() + REWRITE_MAX;
+    let mut wait = Wait::new(client, "the rotation").timeout(REWRITE_MAX);
     while is_rotation && servers.values().any(|server| server.status.is_rewriting) {
-        if Instant::now() > deadline {
+        if wait.is_late() {
             return Err(CliError::new("the servers are still rewriting their files, and will continue")
                 .hint("follow them with `copepod encryption status`, and see their logs"));
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
-        let mut now = by_server(client.get(PATH).await??)?;
+        let mut now = wait.poll(async |server| by_server(server.get(PATH).await??)).await?;
         // A server that missed the order has not rotated, even if it answers now.
         for (name, server) in servers.iter_mut().filter(|(_, server)| server.error.is_none()) {
             let removed = || ServerAnswer { error: Some("it was removed".to_owned()), ..ServerAnswer::default() };

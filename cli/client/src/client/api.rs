@@ -82,6 +82,10 @@ impl<'a> Api<'a> {
         Api { client, collection: self.collection.clone(), accept: self.accept, query: self.query }
     }
 
+    pub fn client(&self) -> &Client {
+        &self.client
+    }
+
     pub fn collection(&self) -> &str {
         &self.collection.url_path
     }

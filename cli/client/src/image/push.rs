@@ -4,7 +4,7 @@ use std::{
     fs::File,
     io::{Read, Seek, SeekFrom},
     path::Path,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -16,21 +16,22 @@ use copepod_api::{
 use copepod_oci::{BlobStore, Reference, StoredImage};
 use futures::{StreamExt, TryStreamExt};
 use http::Method;
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::source::{ImageLookup, ImageSource, ImageStagingDirectory, LocalImages};
 use crate::{
-    client::Client,
-    error::{CliError, CliResult, ErrorContext, refused},
+    client::{Api, Client},
+    error::{CliError, CliResult, ErrorContext, FailureCause, refused},
+    follow::{Wait, Watched},
     foreign_messages,
 };
 
 /// How many blobs are sent at once. Each waits for the answer to one chunk before it sends the next.
 const BLOBS_AT_ONCE: usize = 4;
 
-/// How often a request is made while a server or the node is away: a new leader has its nodes within seconds.
-const ATTEMPTS_MAX: u32 = 8;
-const RETRY: Duration = Duration::from_secs(1);
+/// How long a request is repeated while a server or the node is away: a new leader has its nodes within seconds.
+const RETRY_TIME: Duration = Duration::from_secs(7);
 
 /// How long an answer may take. The last chunk of a blob waits until the node has hashed all of it.
 const ANSWER_MAX: Duration = Duration::from_secs(600);
@@ -38,7 +39,6 @@ const ANSWER_MAX: Duration = Duration::from_secs(600);
 /// How long the second copy may take: this, and the time of its bytes at the speed below.
 const COPY_MIN: Duration = Duration::from_secs(30);
 const COPY_BYTES_A_SECOND: u64 = 5_000_000;
-const COPY_POLL: Duration = Duration::from_millis(100);
 
 #[derive(Args)]
 pub struct ImagePushArgs {
@@ -146,8 +146,9 @@ async fn push(client: &Client, namespace: &str, store: &BlobStore, name: &Refere
 /// The requests for one name.
 pub struct ImageUpload<'a> {
     client: &'a Client,
-    /// Of the object.
-    path: String,
+    images: Api<'a>,
+    /// The name of the PushedImage.
+    object: String,
 }
 
 impl<'a> ImageUpload<'a> {
@@ -162,7 +163,7 @@ impl<'a> ImageUpload<'a> {
     /// For the PushedImage with this name.
     pub fn of_object(client: &'a Client, namespace: &str, object: &str) -> ImageUpload<'a> {
         let images = client.custom_api(["copepod.io", "v1", "PushedImage", "pushedimages"], Some(namespace));
-        ImageUpload { client, path: images.path(object) }
+        ImageUpload { client, images, object: object.to_owned() }
     }
 
     /// The answer names the receiving node, and has the `offsets` at which the blobs go on there.
@@ -184,7 +185,8 @@ impl<'a> ImageUpload<'a> {
 
     /// A chunk of a blob, from any node that has the image.
     pub async fn read(&self, manifest: &str, digest: &str, offset: u64) -> CliResult<Result<Vec<u8>, Status>> {
-        let path = format!("{}/{CONTENT}?manifest={manifest}&digest={digest}&offset={offset}", self.path);
+        let path =
+            format!("{}/{CONTENT}?manifest={manifest}&digest={digest}&offset={offset}", self.images.path(&self.object));
         let read = async {
             let mut body = match self.client.stream(&path, "*/*").await? {
                 Ok(body) => body,
@@ -214,47 +216,47 @@ impl<'a> ImageUpload<'a> {
 
     /// Every request of a push may be made twice.
     async fn request(&self, method: Method, query: &str, body: Bytes) -> CliResult<Value> {
-        let path = format!("{}/{CONTENT}{query}", self.path);
-        let mut attempt = 1;
-        loop {
-            let sent = self.client.send(method.clone(), &path, "application/octet-stream", body.clone());
+        let path = format!("{}/{CONTENT}{query}", self.images.path(&self.object));
+        let attempt = async |server: &Client| {
+            let sent = server.send(method.clone(), &path, "application/octet-stream", body.clone());
             let why = match tokio::time::timeout(ANSWER_MAX, sent).await {
                 Ok(Ok(Ok(answer))) => return Ok(answer),
                 Ok(Ok(Err(status))) if [429, 503, 504].contains(&status.code()) => status.message().to_owned(),
+                Ok(Ok(Err(status))) if status.code() >= 500 => return Err(explained(&status).caused_by(None)),
                 Ok(Ok(Err(status))) => return Err(explained(&status)),
                 Ok(Err(error)) => error.message,
                 Err(_) => return Err(broke_off("the server is not responding")),
             };
-            if attempt == ATTEMPTS_MAX {
-                return Err(broke_off(&why));
-            }
-            attempt += 1;
-            tokio::time::sleep(RETRY).await;
-        }
+            Err(broke_off(&why).caused_by(FailureCause::Unavailable))
+        };
+        Wait::retrying(self.client, RETRY_TIME).request(attempt).await
     }
 
     /// Waits until as many nodes have the image as the answer to its commit says, and returns those that do.
     async fn keepers(&self, image: &StoredImage, committed: &Value) -> Vec<String> {
         let copies = committed["copies"].as_u64().unwrap_or(1);
         let is_away = |node: &String| committed["away"].as_array().into_iter().flatten().any(|away| away == node);
-        let give_up = Instant::now() + COPY_MIN + Duration::from_secs(image.size() / COPY_BYTES_A_SECOND);
+        let timeout = COPY_MIN + Duration::from_secs(image.size() / COPY_BYTES_A_SECOND);
+        let mut wait = Wait::new(self.client, "the copies of the image").timeout(timeout);
         let manifest = image.manifest.to_string();
+        let mut watched = Watched::object(self.images.clone(), &self.object);
         loop {
-            let Ok(Ok(object)) = self.client.get(&self.path).await else { return Vec::new() };
-            let Ok(PushedImage { spec, status }) = serde_json::from_value(object) else { return Vec::new() };
+            let object = wait.next([&mut watched]).await.ok().and(watched.find());
+            let Some(Ok(PushedImage { spec, status })) = object.map(PushedImage::deserialize) else {
+                return Vec::new();
+            };
             let keepers = status.nodes.into_iter().filter(|keeper| keeper.manifest == manifest);
             let nodes: Vec<String> = keepers.map(|keeper| keeper.name).filter(|node| !is_away(node)).collect();
             if nodes.len() as u64 >= copies || spec.manifest != manifest {
                 return nodes;
             }
-            if Instant::now() > give_up {
+            if wait.is_late() {
                 eprintln!(
                     "warning: only one node has the image so far; `copepod get pushedimages` shows the number of \
                      copies"
                 );
                 return nodes;
             }
-            tokio::time::sleep(COPY_POLL).await;
         }
     }
 }

@@ -1,6 +1,8 @@
 //! Signs in at an OIDC provider, in a browser or by the device flow. A server of the cluster relays the calls to the
 //! provider.
 
+#![allow(clippy::disallowed_methods, reason = "the provider and the server set the pace of a login")]
+
 mod browser_flow;
 mod device_flow;
 mod exchange;

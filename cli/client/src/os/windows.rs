@@ -261,6 +261,7 @@ pub fn terminal_size() -> Option<(u16, u16)> {
 
 pub fn window_changes() -> impl Stream<Item = ()> {
     stream::unfold((), |()| async {
+        #[allow(clippy::disallowed_methods, reason = "this polls the terminal, not the cluster")]
         tokio::time::sleep(SIZE_POLL_INTERVAL).await;
         Some(((), ()))
     })

@@ -16,6 +16,7 @@ use super::{MANAGER, body_of};
 use crate::{
     client::{Client, ObjectResult, rest_mapper::discovered},
     error::{CliError, CliResult, ErrorContext},
+    follow::Wait,
     foreign_messages::{misses_object, names_in},
     manifests::{MISTAKES_MAX, ObjectManifest, combine_errors},
     output::with_progress,
@@ -27,7 +28,6 @@ const IN_FLIGHT_MAX: usize = 16;
 
 /// How long a cluster may take to serve the kinds of a new definition. Kubernetes takes about a second.
 const SERVED_MAX: Duration = Duration::from_secs(30);
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Some manifests can only be applied once others exist: a pod after its service account, a custom resource after its
 /// definition. So this works in rounds, usually one. Each round checks all remaining manifests and applies those that
@@ -193,20 +193,17 @@ async fn until_served(client: &Client, definition: &ObjectManifest, kinds: &[&Ki
         return Ok(());
     }
     let name = |kind: &Kind| (kind.resource(), kind.version.clone());
-    let look = async {
-        loop {
-            let object = definition.api(client).get(&definition.name).await??;
-            if let Some(refusal) = condition(&object, "NamesAccepted").filter(|it| it["status"] == "False") {
-                let message = refusal["message"].as_str().unwrap_or_default();
-                return Err(CliError::new(format!("{} is not served: {message}", definition.label())));
-            }
-            let served: Vec<_> = discovered(client.discovery().await?).map(|kind| name(&kind)).collect();
-            if kinds.iter().all(|kind| served.contains(&name(kind))) {
-                return Ok(());
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
+    let mut wait = Wait::new(client, definition.label()).timeout(SERVED_MAX);
+    while !wait.is_late() {
+        let object = wait.poll(async |server| Ok(definition.api(server).get(&definition.name).await??)).await?;
+        if let Some(refusal) = condition(&object, "NamesAccepted").filter(|it| it["status"] == "False") {
+            let message = refusal["message"].as_str().unwrap_or_default();
+            return Err(CliError::new(format!("{} is not served: {message}", definition.label())));
         }
-    };
-    let late = |_| CliError::new(format!("{} is not served after {} s", definition.label(), SERVED_MAX.as_secs()));
-    tokio::time::timeout(SERVED_MAX, look).await.map_err(late)?
+        let served: Vec<_> = discovered(wait.request(Client::discovery).await?).map(|kind| name(&kind)).collect();
+        if kinds.iter().all(|kind| served.contains(&name(kind))) {
+            return Ok(());
+        }
+    }
+    Err(CliError::new(format!("{} is not served after {} s", definition.label(), SERVED_MAX.as_secs())))
 }

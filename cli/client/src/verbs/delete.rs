@@ -5,8 +5,6 @@ mod node_volumes;
 mod own_objects;
 mod requests;
 
-use std::time::Duration;
-
 use clap::Args;
 use copepod_api::{
     Kind,
@@ -22,14 +20,13 @@ use crate::{
     client::{Api, Client, rest_mapper::RestMapper},
     error::{CliError, CliResult},
     flags::seconds,
+    follow::{Wait, Watched},
     manifests::sources::ManifestSources,
     output::with_progress,
     releases,
     targets::{self, label},
     transactions::volumes::DeletedVolumes,
 };
-
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Objects of one forecast, which has the limits of a transaction.
 const FORECAST_OBJECTS_MAX: usize = 5_000;
@@ -204,21 +201,19 @@ async fn targets(
 
 /// Waits until the object is gone, or another one has its name.
 async fn wait_until_gone(client: &Client, target: &Target) -> CliResult {
+    let label = label(target.kind, &target.name);
+    let mut wait = Wait::new(client, &label);
+    let mut watched = Watched::object(target.api(client), &target.name);
     let mut told = false;
     loop {
-        match target.api(client).get(&target.name).await? {
-            Err(status) if status.code() == 404 => return Ok(()),
-            Err(status) => return Err(status.into()),
-            Ok(object) if !has(&object, "metadata.deletionTimestamp") => return Ok(()),
-            Ok(object) => {
-                let finalizers = list_at(&object, "metadata.finalizers").iter().filter_map(Value::as_str);
-                let names: Vec<&str> = finalizers.filter(|name| *name != STOP_ORDER_FINALIZER).collect();
-                if !names.is_empty() && !told {
-                    told = true;
-                    eprintln!("{} waits for {}", label(target.kind, &target.name), names.join(", "));
-                }
-            }
+        wait.next([&mut watched]).await?;
+        let Some(object) = watched.find().filter(|it| has(it, "metadata.deletionTimestamp")) else { return Ok(()) };
+
+        let finalizers = list_at(object, "metadata.finalizers").iter().filter_map(Value::as_str);
+        let names: Vec<&str> = finalizers.filter(|name| *name != STOP_ORDER_FINALIZER).collect();
+        if !names.is_empty() && !told {
+            told = true;
+            eprintln!("{label} waits for {}", names.join(", "));
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

@@ -1,6 +1,6 @@
 //! `copepod stop`, `start` and `restart`. Each workload records its own stop, so an interrupted command can be repeated.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use clap::Args;
 use copepod_api::{
@@ -9,6 +9,8 @@ use copepod_api::{
     json::{at, find_number, has, set_field, text_at},
     stops,
 };
+use k8s_openapi::api::{apps::v1::ReplicaSet, core::v1::Pod};
+use kube_core::params::ListParams;
 use serde_json::Value;
 
 use super::{
@@ -20,11 +22,10 @@ use crate::{
     client::Client,
     error::{CliError, CliResult},
     flags::duration,
+    follow::{Wait, Watched},
     output::with_progress,
     server_limits::ServerLimits,
 };
-
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How often a patch is repeated because the workload changed in between.
 const CONFLICTS_MAX: usize = 20;
@@ -262,29 +263,29 @@ impl Lifecycle<'_> {
     /// Waits until a pod of a workload is in a state, unless the workload is ready or has no replicas.
     async fn until(&self, workload: &ServiceWorkload, state: &str, is_reached: fn(&Value) -> bool) -> CliResult {
         let label = workload.label();
-        let began = Instant::now();
+        let mut wait = Wait::new(self.client, &label).timeout(self.args.timeout);
+        let mut current = Watched::object(self.client.api_of(workload.kind, self.namespace), workload.name());
+        let mut pods = Watched::list(self.client.api::<Pod>(self.namespace), ListParams::default());
+        let mut sets = Watched::list(self.client.api::<ReplicaSet>(self.namespace), ListParams::default());
+
         let waiting = async {
-            while !self.has_pod(workload, is_reached).await? {
-                if began.elapsed() > self.args.timeout {
+            loop {
+                wait.next([&mut current, &mut pods, &mut sets]).await?;
+                let current = current.get()?;
+                let is_settled =
+                    *at(current, "spec.replicas") == 0 || find_number(current, "status.readyReplicas") > Some(0);
+                let is_wanted = |pod: &Value| !has(pod, "metadata.deletionTimestamp") && is_reached(pod);
+                let all = OwnedPods::watched(&pods, &sets);
+                if is_settled || all.of(&workload.kind.name, workload.name()).into_iter().any(is_wanted) {
+                    return Ok(());
+                }
+                if wait.is_late() {
                     return Err(CliError::new(format!("{label} is not {state} in time"))
                         .hint(format!("`copepod why {label} -n {}` shows the cause", self.namespace)));
                 }
-                tokio::time::sleep(POLL_INTERVAL).await;
             }
-            Ok(())
         };
         with_progress(|| format!("waiting until {label} is {state}"), waiting).await
-    }
-
-    async fn has_pod(&self, workload: &ServiceWorkload, is_wanted: fn(&Value) -> bool) -> CliResult<bool> {
-        let current = self.read(workload).await?;
-        if *at(&current, "spec.replicas") == 0 || find_number(&current, "status.readyReplicas") > Some(0) {
-            return Ok(true);
-        }
-
-        let all = OwnedPods::read(self.client, self.namespace).await?;
-        let pods = all.of(&workload.kind.name, workload.name());
-        Ok(pods.into_iter().any(|pod| !has(pod, "metadata.deletionTimestamp") && is_wanted(pod)))
     }
 }
 

@@ -10,9 +10,13 @@ use copepod_api::{
 use k8s_openapi::api::{apps::v1::ReplicaSet, batch::v1::Job, core::v1::Pod};
 use serde_json::Value;
 
-use crate::{client::Client, error::CliResult, output::with_progress, workloads::is_owned_by};
-
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+use crate::{
+    client::Client,
+    error::CliResult,
+    follow::{Wait, Watched},
+    output::with_progress,
+    workloads::is_owned_by,
+};
 
 /// The pods of a namespace, and the objects between them and their workloads.
 pub struct OwnedPods {
@@ -26,6 +30,10 @@ impl OwnedPods {
         let mut sets_and_jobs = client.api::<ReplicaSet>(namespace).all().await?;
         sets_and_jobs.extend(client.api::<Job>(namespace).all().await?);
         Ok(OwnedPods { pods, sets_and_jobs })
+    }
+
+    pub fn watched(pods: &Watched, sets: &Watched) -> OwnedPods {
+        OwnedPods { pods: pods.objects().cloned().collect(), sets_and_jobs: sets.objects().cloned().collect() }
     }
 
     pub fn of(&self, kind: &str, name: &str) -> Vec<&Value> {
@@ -55,20 +63,20 @@ pub async fn until_exited(client: &Client, pods: &[&Value]) -> CliResult<Vec<Str
 }
 
 async fn exits(client: &Client, pod: &Value, began: Instant, turns: u64) -> CliResult<bool> {
-    let api = client.api::<Pod>(text_at(pod, "metadata.namespace"));
     let grace = find_number(pod, "spec.terminationGracePeriodSeconds").unwrap_or_default();
     let limit = Duration::from_secs(grace.saturating_add(EXIT_MARGIN_SECONDS).unsigned_abs().saturating_mul(turns));
 
+    let name = text_at(pod, "metadata.name");
+    let mut wait = Wait::new(client, format!("pod {name}"));
+    let mut watched = Watched::object(client.api::<Pod>(text_at(pod, "metadata.namespace")), name);
     loop {
-        let current = match api.get(text_at(pod, "metadata.name")).await? {
-            Err(status) if status.code() == 404 => return Ok(true),
-            current => current?,
-        };
+        wait.next([&mut watched]).await?;
+        let Some(current) = watched.find() else { return Ok(true) };
 
         // A pod that ended earlier may be kept for its status.
-        let end_of_grace = text_at(&current, "metadata.deletionTimestamp").parse::<Timestamp>().ok();
-        let has_ended = ["Succeeded", "Failed"].contains(&text_at(&current, "status.phase"));
-        if at(&current, "metadata.uid") != at(pod, "metadata.uid") || has_ended && end_of_grace.is_none() {
+        let end_of_grace = text_at(current, "metadata.deletionTimestamp").parse::<Timestamp>().ok();
+        let has_ended = ["Succeeded", "Failed"].contains(&text_at(current, "status.phase"));
+        if at(current, "metadata.uid") != at(pod, "metadata.uid") || has_ended && end_of_grace.is_none() {
             return Ok(true);
         }
 
@@ -77,7 +85,6 @@ async fn exits(client: &Client, pod: &Value, began: Instant, turns: u64) -> CliR
         if is_late || began.elapsed() > limit {
             return Ok(has_ended);
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

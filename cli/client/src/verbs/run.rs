@@ -277,6 +277,7 @@ async fn remove(client: &Client, namespace: &str, one_off: &OneOff) -> CliResult
 
 /// Extends the deadline of a Job until this process ends. That has a thread of its own, since a slow reader of the
 /// command's output blocks the main one.
+#[allow(clippy::disallowed_methods, reason = "this renews a lease, and waits for nothing")]
 fn keep_alive(client: Client, namespace: String, job: String) -> CliResult {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("starting a thread")?;
     let began = Instant::now();

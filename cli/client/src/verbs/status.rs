@@ -4,7 +4,7 @@ mod screen;
 
 use std::{
     io::{self, IsTerminal},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use clap::Args;
@@ -15,6 +15,7 @@ use serde_json::json;
 use crate::{
     client::Client,
     error::{CliError, CliResult, ErrorContext},
+    follow::Wait,
     os,
     output::say,
 };
@@ -23,7 +24,6 @@ pub(super) use screen::state;
 
 /// How long to wait for missing checks. A new leader needs one or two evaluations, which are five seconds apart.
 const CHECKS_TIMEOUT: Duration = Duration::from_secs(15);
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Args)]
 #[command(after_help = "Examples:\n  copepod status\n  copepod status -n shop --all\n  copepod status -o json")]
@@ -69,15 +69,14 @@ fn exit_result(verdict: StatusVerdict) -> CliResult {
 
 /// Asks for the overview until it has a verdict, or `CHECKS_TIMEOUT` has passed.
 async fn fetch_checked(client: &Client, namespace: Option<&str>) -> CliResult<StatusOverview> {
-    let began = Instant::now();
+    let mut wait = Wait::new(client, "the status").timeout(CHECKS_TIMEOUT);
     let mut overview = fetch(client, namespace).await?.ok_or_else(unsupported)?;
     if overview.verdict == StatusVerdict::Unknown && io::stderr().is_terminal() {
         eprintln!("waiting up to {} s for missing checks", CHECKS_TIMEOUT.as_secs());
     }
 
-    while overview.verdict == StatusVerdict::Unknown && began.elapsed() < CHECKS_TIMEOUT {
-        tokio::time::sleep(POLL_INTERVAL).await;
-        overview = fetch(client, namespace).await?.ok_or_else(unsupported)?;
+    while overview.verdict == StatusVerdict::Unknown && !wait.is_late() {
+        overview = wait.poll_slowly(async |server| fetch(server, namespace).await).await?.ok_or_else(unsupported)?;
     }
     Ok(overview)
 }

@@ -4,28 +4,18 @@
 //! backs up every generation that it has not backed up yet. So the request survives this command and the leader, and a
 //! backup that was already running does not count as its result.
 
-use std::time::{Duration, Instant};
-
 use copepod_api::{Timestamp, backups::BackupCoverage};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use tokio::time::{sleep, timeout};
 
 use super::schedule::schedules;
 use crate::{
     client::{Client, Global, connect},
     error::{CliError, CliResult, ErrorContext},
+    follow::{Wait, Watched},
     os::print_on_interrupt,
     output::plain,
 };
-
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
-
-/// How long one request may take. A server that has lost power closes no connection.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// How long the command keeps trying to reach a server. An election takes seconds, and a restart less than a minute.
-const OUTAGE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The parts of a BackupSchedule that show the progress of a run.
 #[derive(Default, Deserialize)]
@@ -80,9 +70,11 @@ pub(super) async fn run(name: &str, global: &Global) -> CliResult {
     print_on_interrupt(advice.clone());
     eprintln!("backupschedule/{name}: waiting for its backup");
 
-    let mut shown = String::new();
+    let mut wait = Wait::new(&client, format!("backupschedule/{name}")).hint(advice);
+    let mut schedule = Watched::object(schedules(&client), name);
     loop {
-        let WatchedSchedule { metadata, status, .. } = read(&client, name, &advice).await?;
+        wait.next([&mut schedule]).await?;
+        let WatchedSchedule { metadata, status, .. } = parse(name, schedule.find().ok_or_else(|| deleted(name))?)?;
         if metadata.uid != requested.uid {
             return Err(deleted(name));
         }
@@ -90,11 +82,9 @@ pub(super) async fn run(name: &str, global: &Global) -> CliResult {
             return conclude(name, outcome, status.coverage.as_ref());
         }
 
-        if !status.saving.is_empty() && status.saving != shown {
-            eprintln!("backupschedule/{name}: saving {}", plain(&status.saving));
-            shown = status.saving;
+        if !status.saving.is_empty() {
+            wait.report(&format!("backupschedule/{name}: saving {}", status.saving));
         }
-        sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -114,7 +104,7 @@ async fn request(client: &Client, name: &str) -> CliResult<WatchedMetadata> {
         CliError::new(format!("backupschedule/{name} does not exist"))
             .hint("`copepod get backupschedules` lists the schedules, and `copepod backup schedule` creates one")
     })?;
-    let stored = parse(name, stored)?;
+    let stored = parse(name, &stored)?;
     if stored.spec.suspend {
         return Err(CliError::new(format!("backupschedule/{name} is suspended, so no backup was started"))
             .hint(format!("resume it with `copepod backup resume {name}`")));
@@ -122,7 +112,7 @@ async fn request(client: &Client, name: &str) -> CliResult<WatchedMetadata> {
 
     let now = Timestamp::now().to_string();
     let patch = json!({"metadata": {"uid": stored.metadata.uid}, "spec": {"runRequested": now}});
-    let patched = parse(name, schedules(client).merge(name, &patch).await??)?;
+    let patched = parse(name, &schedules(client).merge(name, &patch).await??)?;
 
     // The schema of version 0.4.0 and earlier drops the field.
     if patched.spec.run_requested != now {
@@ -132,30 +122,6 @@ async fn request(client: &Client, name: &str) -> CliResult<WatchedMetadata> {
             )));
     }
     Ok(patched.metadata)
-}
-
-/// Reads the schedule, and tries one server after the other while they are unavailable.
-async fn read(client: &Client, name: &str, advice: &str) -> CliResult<WatchedSchedule> {
-    let first_try = Instant::now();
-    let mut servers = vec![client.clone()];
-    servers.extend(client.fallbacks());
-
-    loop {
-        let why = match timeout(REQUEST_TIMEOUT, schedules(&servers[0]).get(name)).await {
-            Ok(Ok(Ok(schedule))) => return parse(name, schedule),
-            Ok(Ok(Err(status))) if status.code() == 404 => return Err(deleted(name)),
-            Ok(Ok(Err(status))) if status.code() < 500 && status.code() != 429 => return Err(status.into()),
-            Ok(Ok(Err(status))) => status.message().to_owned(),
-            Ok(Err(error)) => error.message,
-            Err(_) => "the server does not answer".to_owned(),
-        };
-
-        if first_try.elapsed() > OUTAGE_TIMEOUT {
-            return Err(CliError::new(format!("lost track of backupschedule/{name}: {why}")).hint(advice));
-        }
-        servers.rotate_left(1);
-        sleep(POLL_INTERVAL).await;
-    }
 }
 
 fn conclude(name: &str, outcome: &WatchedCondition, coverage: Option<&BackupCoverage>) -> CliResult {
@@ -170,8 +136,8 @@ fn conclude(name: &str, outcome: &WatchedCondition, coverage: Option<&BackupCove
     if is_complete { Ok(()) } else { Err(CliError::new(message)) }
 }
 
-fn parse(name: &str, schedule: Value) -> CliResult<WatchedSchedule> {
-    serde_json::from_value(schedule).context(format!("backupschedule/{name}"))
+fn parse(name: &str, schedule: &Value) -> CliResult<WatchedSchedule> {
+    WatchedSchedule::deserialize(schedule).context(format!("backupschedule/{name}"))
 }
 
 fn deleted(name: &str) -> CliError {

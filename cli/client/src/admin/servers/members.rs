@@ -1,19 +1,19 @@
 //! `copepod server remove` and `copepod server transfer`.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use copepod_api::percent_encoding::encode;
 use http::Method;
 
 use crate::{
     client::{Client, KeepAliveConnection},
-    error::{CliError, CliResult},
+    error::{CliError, CliResult, FailureCause, refused},
+    follow::Wait,
     quorum::{self, VoterState},
 };
 
 /// How long a change waits for a leader.
 const TIMEOUT: Duration = Duration::from_secs(15);
-const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Removes a server. `consequence` ends the line that reports it.
 pub async fn remove(client: &Client, name: &str, consequence: &str) -> CliResult {
@@ -48,31 +48,25 @@ async fn remaining_voters(client: &Client, removed: &str) -> Option<Vec<VoterSta
 /// Sends a change to the leader. It is sent again only after a server has answered that it did not complete it.
 async fn change(client: &Client, name: &str, verb: &str) -> CliResult {
     let path = format!("/copepod/v1/servers/{}/{verb}", encode(name));
-    let deadline = Instant::now() + TIMEOUT;
 
     // Any server refuses a caller who may not make the change, and records the attempt.
-    let mut connection = client.connect().await;
-    loop {
-        let failure = match connection {
-            Ok(mut server) => {
-                let answer = server.call(Method::POST, &path).await.map_err(|error| {
-                    error.hint("the change may or may not have been made; check with `copepod server list`")
-                })??;
-                if answer.get("elsewhere").is_none() {
-                    return Ok(());
-                }
-                CliError::new("the cluster has no leader, so its membership cannot change")
-                    .hint("run `copepod server list` to see which servers are reachable")
-            }
-            Err(error) => error,
-        };
+    let mut is_first = true;
+    let attempt = async |_: &Client| {
+        let connection =
+            if std::mem::take(&mut is_first) { client.connect().await } else { connect_to_leader(client).await };
+        let mut server = connection.map_err(|error| error.caused_by(FailureCause::Unavailable))?;
 
-        if Instant::now() > deadline {
-            return Err(failure);
+        let unknown = "the change may or may not have been made; check with `copepod server list`";
+        match server.call(Method::POST, &path).await {
+            Err(error) => Err(error.hint(unknown).caused_by(None)),
+            Ok(Err(status)) => Err(refused(&status).caused_by(None)),
+            Ok(Ok(answer)) if answer.get("elsewhere").is_none() => Ok(()),
+            Ok(Ok(_)) => Err(CliError::new("the cluster has no leader, so its membership cannot change")
+                .hint("run `copepod server list` to see which servers are reachable")
+                .caused_by(FailureCause::Unavailable)),
         }
-        tokio::time::sleep(RETRY_INTERVAL).await;
-        connection = connect_to_leader(client).await;
-    }
+    };
+    Wait::retrying(client, TIMEOUT).request(attempt).await
 }
 
 async fn connect_to_leader(client: &Client) -> CliResult<KeepAliveConnection> {

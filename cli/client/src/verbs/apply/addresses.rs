@@ -17,6 +17,7 @@ use serde_json::Value;
 use crate::{
     client::Client,
     error::{CliError, CliResult},
+    follow::{Wait, Watched},
     manifests::ObjectManifest,
     output::{list, printable, text},
     simulation, workloads,
@@ -26,7 +27,6 @@ use crate::{
 const WAIT_MAX: Duration = Duration::from_secs(5);
 /// How long nodes get to report a taken node port.
 const OBJECTION_MAX: Duration = Duration::from_secs(1);
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 fn address(object: &Value) -> Option<&str> {
     object["status"]["loadBalancer"]["ingress"][0]["ip"].as_str()
@@ -93,8 +93,9 @@ async fn obstacles(client: &Client, manifest: &ObjectManifest) -> Obstacles {
 
 /// Waits until an Ingress or a Gateway has an address or an obstacle. One of a Compose project must be served.
 async fn check_entry(client: &Client, manifest: &ObjectManifest, began: Instant) -> CliResult {
+    let mut wait = Wait::new(client, manifest.label());
     let (has_address, found) = loop {
-        let object = manifest.api(client).get(&manifest.name).await??;
+        let object = wait.poll(async |server| Ok(manifest.api(server).get(&manifest.name).await??)).await?;
         let has_address =
             !object["status"]["loadBalancer"]["ingress"][0].is_null() || !object["status"]["addresses"][0].is_null();
         let found = obstacles(client, manifest).await;
@@ -102,7 +103,6 @@ async fn check_entry(client: &Client, manifest: &ObjectManifest, began: Instant)
         if has_address || found.not_served.is_some() || began.elapsed() > WAIT_MAX {
             break (has_address, found);
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
     };
     let label = manifest.label();
     match found.not_served.or_else(|| found.port_conflict.clone().filter(|_| !has_address)) {
@@ -120,10 +120,11 @@ async fn check_node_ports(client: &Client, manifest: &ObjectManifest, object: &V
     let label = manifest.label();
     let is_declined = offer_outcome(object) == Some(OfferOutcome::Declined);
     let mut conflict = obstacles(client, manifest).await.port_conflict;
-    if is_declined && conflict.is_none() {
-        // Another controller writes the cause.
-        tokio::time::sleep(OBJECTION_MAX).await;
-        conflict = obstacles(client, manifest).await.port_conflict;
+
+    // Another controller writes the cause.
+    let mut wait = Wait::new(client, &label).timeout(OBJECTION_MAX);
+    while is_declined && conflict.is_none() && !wait.is_late() {
+        conflict = wait.poll(async |server| Ok(obstacles(server, manifest).await)).await?.port_conflict;
     }
     if is_declined {
         let why = conflict.unwrap_or_else(|| "programs on the nodes listen on its ports".to_owned());
@@ -136,6 +137,7 @@ async fn check_node_ports(client: &Client, manifest: &ObjectManifest, object: &V
 
 pub async fn check(client: &Client, manifests: &[ObjectManifest], timeout: Duration) -> CliResult {
     let began = Instant::now();
+    let objections = Wait::new(client, "the node ports");
     let is_entry = |it: &&ObjectManifest| {
         matches!(
             (&*it.kind.group, &*it.kind.name),
@@ -153,22 +155,22 @@ pub async fn check(client: &Client, manifests: &[ObjectManifest], timeout: Durat
     let has_node_ports = |it: &ObjectManifest| it.json.contains("\"nodePort\"") || it.json.contains("\"externalIPs\"");
     for manifest in manifests.iter().filter(|it| is_service(it) && !is_public(it) && has_node_ports(it)) {
         // Nodes confirm no such port: they only object.
-        tokio::time::sleep(OBJECTION_MAX.saturating_sub(began.elapsed())).await;
+        objections.until_elapsed(OBJECTION_MAX).await;
         check_node_ports(client, manifest, &Value::Null).await?;
     }
-    let began = Instant::now();
+    let mut wait = Wait::new(client, "the addresses").timeout(timeout.max(WAIT_MAX));
     for manifest in manifests.iter().filter(is_public) {
+        let mut watched = Watched::object(manifest.api(client), &manifest.name);
         let object = loop {
-            match manifest.api(client).get(&manifest.name).await?? {
-                object if is_served(&object) || offer_outcome(&object) == Some(OfferOutcome::Declined) => break object,
-                object if began.elapsed() > WAIT_MAX && (!is_undecided(&object) || address(&object).is_some()) => {
-                    break object;
-                }
-                _ if began.elapsed() > timeout.max(WAIT_MAX) => {
-                    let failure = CliError::new(format!("timed out waiting for an address of {}", manifest.label()));
-                    return Err(failure.hint("the manifests are applied; wait longer with --timeout"));
-                }
-                _ => tokio::time::sleep(POLL_INTERVAL).await,
+            wait.next([&mut watched]).await?;
+            let object = watched.get()?;
+            let is_overdue = wait.elapsed() > WAIT_MAX && (!is_undecided(object) || address(object).is_some());
+            if is_served(object) || offer_outcome(object) == Some(OfferOutcome::Declined) || is_overdue {
+                break object.clone();
+            }
+            if wait.is_late() {
+                let failure = CliError::new(format!("timed out waiting for an address of {}", manifest.label()));
+                return Err(failure.hint("the manifests are applied; wait longer with --timeout"));
             }
         };
         let (label, spec) = (manifest.label(), &object["spec"]);

@@ -13,11 +13,12 @@ use copepod_api::{
 };
 use copepod_transport::tls::ServerTrust;
 use serde_json::{Value, json};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 use crate::{
     client::Client,
     error::{CliError, CliResult, ErrorContext},
+    follow::Wait,
     manifests::ObjectManifest,
     output::plain,
 };
@@ -29,7 +30,6 @@ const ORDER_WAIT_MAX: Duration = Duration::from_secs(60);
 const SETTLE_MAX: Duration = Duration::from_secs(2);
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub async fn retry_orders(client: &Client, manifests: &[ObjectManifest]) {
     for manifest in manifests.iter().filter(|manifest| is_ingress(manifest)) {
@@ -81,8 +81,10 @@ async fn call(request: impl Future<Output = CliResult<Result<Value, Status>>>) -
 
 async fn observe(client: &Client, manifest: &ObjectManifest, began: Instant, wait: Duration) -> CliResult<SiteReport> {
     let mut has_announced = false;
+    let mut requests = Wait::retrying(client, wait.saturating_sub(began.elapsed()));
     loop {
-        let Some(answer) = call(client.get(&path(manifest))).await? else { return Ok(SiteReport::default()) };
+        let answer = requests.poll(async |server| call(server.get(&path(manifest))).await).await?;
+        let Some(answer) = answer else { return Ok(SiteReport::default()) };
         let site: SiteReport = serde_json::from_value(answer).context("the response")?;
 
         let is_settling = is_new(&site) && began.elapsed() < SETTLE_MAX;
@@ -95,7 +97,6 @@ async fn observe(client: &Client, manifest: &ObjectManifest, began: Instant, wai
             eprintln!("waiting for the certificate of {}", manifest.label());
             has_announced = true;
         }
-        sleep(POLL_INTERVAL).await;
     }
 }
 

@@ -17,13 +17,11 @@ use super::{
 use crate::{
     client::Client,
     error::{CliError, CliResult},
+    follow::Wait,
     output::{list, plain, text},
     verbs::cordon,
     volume_moves,
 };
-
-/// The pause before evictions that a disruption budget has refused are tried again.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub async fn drain(client: &Client, drain: &Drain, scope: &DrainScope) -> CliResult {
     let request = drain.request()?;
@@ -71,8 +69,12 @@ async fn cordon_and_evict(
 
     let pods_only = DrainRequest { move_volumes: false, ..request.clone() };
     let mut reported = Vec::new();
+    let mut wait = Wait::new(client, "the drain");
     loop {
-        let pods = DrainScope::read(client, scope.nodes.clone(), &pods_only).await?.pods;
+        let pods = wait
+            .poll_slowly(async |server| DrainScope::read(server, scope.nodes.clone(), &pods_only).await)
+            .await?
+            .pods;
         if pods.is_empty() {
             break;
         }
@@ -88,7 +90,6 @@ async fn cordon_and_evict(
                 reported.push(line);
             }
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
     }
 
     scope.names().iter().for_each(|node| println!("node/{node} drained"));

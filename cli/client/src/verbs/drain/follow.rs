@@ -2,7 +2,6 @@
 
 use std::{
     collections::BTreeMap,
-    convert::Infallible,
     sync::{Mutex, PoisonError},
     time::{Duration, Instant},
 };
@@ -13,7 +12,6 @@ use copepod_api::{
 };
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::Node;
-use kube_core::params::ListParams;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -21,17 +19,10 @@ use super::has_drain_controller;
 use crate::{
     client::Client,
     error::{CliError, CliResult, ErrorContext},
-    output::{plain, say, text},
+    follow::{Wait, Wakeup, Watched},
+    output::{plain, say},
     volume_operations::interruption::{INTERRUPTED_STATUS, Interruption},
 };
-
-/// How long a request or a watch may be silent before it is made again. A server that has lost power closes no
-/// connection.
-const SILENCE_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// How long the command keeps trying to reach a server. An election takes seconds, and a restart less than a minute.
-const OUTAGE_TIMEOUT: Duration = Duration::from_secs(60);
-const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long a workload has to wait for one thing before that is printed. Most waits are over at once.
 const NOTABLE_WAIT: Duration = Duration::from_secs(2);
@@ -42,7 +33,6 @@ struct Follower<'a> {
     request: &'a DrainRequest,
     /// What the forecast has said, by the ids of the workloads.
     planned: BTreeMap<String, &'a WorkloadMove>,
-    began: Instant,
     /// The last line that was printed about each subject. Nodes that share a workload report it only once.
     printed: Mutex<BTreeMap<String, String>>,
     /// The line about each workload that is waiting, and since when it has been true.
@@ -56,11 +46,9 @@ pub async fn until_drained(
     planned: BTreeMap<String, &WorkloadMove>,
 ) -> CliResult {
     let interruption = Interruption::catch();
-    let began = Instant::now();
-    let follower = Follower { client, request, planned, began, printed: Mutex::default(), waits: Mutex::default() };
+    let follower = Follower { client, request, planned, printed: Mutex::default(), waits: Mutex::default() };
     let outcomes = tokio::select! {
         outcomes = join_all(nodes.iter().map(|node| follower.follow(node))) => outcomes,
-        never = follower.print_waits() => match never {},
         () = interruption.token().cancelled() => {
             let names = nodes.join(" ");
             eprintln!("the drain continues; `copepod drain {names}` follows it, and `copepod uncordon {names}` ends it");
@@ -78,62 +66,22 @@ pub async fn until_drained(
 
 impl Follower<'_> {
     async fn follow(&self, name: &str) -> CliResult {
-        let nodes = self.client.api::<Node>(None);
-        let selectors = ListParams::default().fields(&format!("metadata.name={name}"));
+        let timeout = self.request.timeout_seconds.filter(|seconds| *seconds > 0).map(Duration::from_secs);
+        let hint = format!("the drain continues while a server leads; run `copepod drain {name}` again to follow it");
+        let mut wait = Wait::new(self.client, format!("the drain of node/{name}")).timeout(timeout).hint(hint);
+        let mut node = Watched::object(self.client.api::<Node>(None), name);
         loop {
-            let mut node = self.read(name).await?;
-            let mut changes = nodes.watch(&selectors, text(&node["metadata"]["resourceVersion"]));
-
-            loop {
-                if self.report(name, &node)? {
-                    return Ok(());
-                }
-                match tokio::time::timeout(SILENCE_TIMEOUT, changes.next()).await {
-                    Ok(Ok((changed, true))) => node = changed,
-                    Ok(_) => break tokio::time::sleep(RETRY_INTERVAL).await,
-                    Err(_) => break self.check_leader().await?,
-                }
+            let wakeup = wait.next([&mut node]).await?;
+            if wakeup != Wakeup::Tick && self.report(name, node.get()?)? {
+                return Ok(());
             }
-        }
-    }
+            self.print_waits();
 
-    /// Reads the node, and keeps trying while the servers are unavailable.
-    async fn read(&self, name: &str) -> CliResult<Value> {
-        let nodes = self.client.api::<Node>(None);
-        let first_try = Instant::now();
-        let mut has_warned = false;
-        loop {
-            let why = match tokio::time::timeout(SILENCE_TIMEOUT, nodes.get(name)).await {
-                Ok(Ok(Ok(node))) => return Ok(node),
-                Ok(Ok(Err(status))) if status.code() < 500 && status.code() != 429 => return Err(status.into()),
-                Ok(Ok(Err(status))) => status.message().to_owned(),
-                Ok(Err(error)) => error.message,
-                Err(_) => "the server does not answer".to_owned(),
-            };
-
-            let timeout = self.request.timeout_seconds.filter(|seconds| *seconds > 0).map(Duration::from_secs);
-            if first_try.elapsed() > OUTAGE_TIMEOUT || timeout.is_some_and(|timeout| self.began.elapsed() > timeout) {
-                let message = format!("failed to follow the drain of node/{name}: {why}");
-                return Err(CliError::new(message).hint(format!(
-                    "the drain continues while a server leads; run `copepod drain {name}` again to follow it"
-                )));
+            // A server of an earlier version may become the leader during an upgrade.
+            if wakeup == Wakeup::Silence && matches!(wait.request(has_drain_controller).await, Ok(false)) {
+                return Err(CliError::new("the new leader runs an older version, and does not continue the drain")
+                    .hint("run the command again"));
             }
-            if !has_warned {
-                eprintln!("warning: failed to read node/{name}: {}; retrying", plain(&why));
-                has_warned = true;
-            }
-            tokio::time::sleep(RETRY_INTERVAL).await;
-        }
-    }
-
-    /// Fails if a server of an earlier version has become the leader, as it may during an upgrade.
-    async fn check_leader(&self) -> CliResult {
-        match tokio::time::timeout(SILENCE_TIMEOUT, has_drain_controller(self.client)).await {
-            Ok(Ok(false)) => {
-                Err(CliError::new("the new leader runs an older version, and does not continue the drain")
-                    .hint("run the command again"))
-            }
-            _ => Ok(()),
         }
     }
 
@@ -205,13 +153,10 @@ impl Follower<'_> {
     }
 
     /// Prints each wait that lasts.
-    async fn print_waits(&self) -> Infallible {
-        loop {
-            tokio::time::sleep(NOTABLE_WAIT / 4).await;
-            for (id, (line, since)) in self.waits.lock().unwrap_or_else(PoisonError::into_inner).iter() {
-                if since.elapsed() >= NOTABLE_WAIT && self.is_new(id, line) {
-                    eprintln!("{line}");
-                }
+    fn print_waits(&self) {
+        for (id, (line, since)) in self.waits.lock().unwrap_or_else(PoisonError::into_inner).iter() {
+            if since.elapsed() >= NOTABLE_WAIT && self.is_new(id, line) {
+                eprintln!("{line}");
             }
         }
     }

@@ -5,7 +5,7 @@ use std::{
     collections::BTreeMap,
     io::{IsTerminal, Write},
     rc::Rc,
-    time::{Duration, Instant},
+    time::Instant,
 };
 
 use k8s_openapi::api::core::v1::Pod;
@@ -20,15 +20,13 @@ use super::{
 use crate::{
     client::{Api, Client},
     error::{CliError, CliResult, ErrorContext},
+    follow::Wait,
     output::{counted, list, text},
     targets::pods::PodSelection,
 };
 
 /// Each is a connection to the server, which accepts 4,000 from one address, and one from there to the node.
 const CONTAINERS_MAX: usize = 1_000;
-
-/// How often, a second apart, the pods are listed in vain before following fails.
-const TRIES_MAX: usize = 60;
 
 pub async fn print_merged(logs: Logs, selection: PodSelection, client: &Client, namespace: &str) -> CliResult {
     crate::os::allow_many_connections();
@@ -151,8 +149,9 @@ impl Readers<'_> {
     /// Ends only if the pods cannot be followed any more.
     async fn follow(&mut self, api: &Api<'_>, mut version: String) -> CliError {
         let params = self.selection.params.clone();
+        let mut wait = Wait::new(api.client(), "the pods");
         loop {
-            let mut changes = api.watch(&params, &version);
+            let mut changes = api.at(wait.server()).watch(&params, &version);
             while let Ok((pod, exists)) = changes.next().await {
                 if let Err(failure) = self.see(&pod, Found::Later) {
                     return failure;
@@ -161,23 +160,12 @@ impl Readers<'_> {
                     self.known.remove(text(&pod["metadata"]["uid"]));
                 }
             }
-            let mut n_tries = 0;
             let pods;
-            (pods, version) = loop {
-                tokio::time::sleep(Duration::from_secs(1)).await;
-                n_tries += 1;
-                // Access that was withdrawn does not come back by waiting.
-                if let Ok(Err(refusal)) = api.page(&params.clone().limit(1)).await
-                    && matches!(refusal.code(), 401 | 403)
-                {
-                    return refusal.into();
-                }
-                match api.list_with_version(params.clone()).await {
-                    Ok(listed) => break listed,
-                    Err(failure) if n_tries == TRIES_MAX => return failure,
-                    Err(_) => (),
-                }
-            };
+            (pods, version) =
+                match wait.poll_slowly(async |server| api.at(server).list_with_version(params.clone()).await).await {
+                    Ok(listed) => listed,
+                    Err(failure) => return failure,
+                };
             self.known.retain(|uid, _| pods.iter().any(|pod| pod["metadata"]["uid"] == *uid));
             if let Err(failure) = pods.iter().try_for_each(|pod| self.see(pod, Found::Later)) {
                 return failure;

@@ -1,5 +1,7 @@
 //! Reads the log of one container into its spool, across broken connections and restarts, each line once.
 
+#![allow(clippy::disallowed_methods, reason = "a log is a stream that continues at its cursor, without a time limit")]
+
 use std::{
     cell::{Cell, RefCell},
     collections::BTreeMap,

@@ -10,11 +10,10 @@ use super::progress::{self, JobProgress};
 use crate::{
     client::Client,
     error::{CliError, CliResult},
+    follow::{Wait, Watched},
     output::text,
     workloads::{condition, is_owned_by},
 };
-
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 fn is_complete(job: &Value) -> bool {
     condition(job, "Complete").is_some_and(|it| it["status"] == "True")
@@ -40,16 +39,18 @@ pub async fn run_now(client: &Client, namespace: &str, cron_job: &Value, timeout
     let progress = JobProgress { client, namespace, job: &name, container };
     let pod = progress.until_started(timeout).await?.pod;
     progress.print_log(&pod).await?;
+
+    let mut wait = Wait::new(client, format!("job/{name}"));
+    let mut job = Watched::object(jobs, &name);
     loop {
-        let job = jobs.get(&name).await??;
-        if is_complete(&job) {
+        wait.next([&mut job]).await?;
+        if is_complete(job.get()?) {
             return Ok(0);
         }
-        if let Some(failure) = progress::failure(&job) {
+        if let Some(failure) = progress::failure(job.get()?) {
             let code = progress.exit_code(&pod).await.ok().filter(|code| *code != 0);
             return code.ok_or_else(|| CliError::new(format!("job/{name} has failed: {failure}")));
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

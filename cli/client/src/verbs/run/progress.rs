@@ -1,9 +1,6 @@
 //! Follows the pod of a Job that `copepod run` has created, from its start to its exit status.
 
-use std::{
-    io::Write,
-    time::{Duration, Instant},
-};
+use std::{io::Write, time::Duration};
 
 use copepod_api::{pod::status, rollouts::verdict::PodDelay};
 use k8s_openapi::api::{
@@ -16,11 +13,10 @@ use serde_json::Value;
 use crate::{
     client::Client,
     error::{CliError, CliResult, ErrorContext},
-    output::{plain, text},
+    follow::{Wait, Watched},
+    output::text,
     workloads::{self, typed},
 };
-
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A start that takes longer than this says what it waits for.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
@@ -42,29 +38,34 @@ pub struct StartedPod {
 
 impl JobProgress<'_> {
     pub async fn until_started(&self, timeout: Duration) -> CliResult<StartedPod> {
-        let began = Instant::now();
-        let mut told = String::new();
+        let selector = ListParams::default().labels(&format!("batch.kubernetes.io/job-name={}", self.job));
+        let mut wait = Wait::new(self.client, format!("job/{}", self.job)).timeout(timeout);
+        let mut job = Watched::object(self.client.api::<Job>(self.namespace), self.job);
+        let mut pods = Watched::list(self.client.api::<Pod>(self.namespace), selector);
         loop {
-            let job = self.client.api::<Job>(self.namespace).get(self.job).await??;
-            let selector = ListParams::default().labels(&format!("batch.kubernetes.io/job-name={}", self.job));
-            let why = match self.client.api::<Pod>(self.namespace).list(selector).await?.first() {
+            wait.next([&mut job, &mut pods]).await?;
+            let job = job.get()?;
+            if failure(job).is_some() {
+                // The command may have run and failed, which the other watch has not reported yet.
+                wait.read(&mut pods).await?;
+            }
+
+            let why = match pods.find() {
                 Some(pod) => match self.start_of(&typed(pod)?)? {
                     Ok(started) => return Ok(started),
                     Err(why) => why,
                 },
-                None => self.why_no_pod(&job).await?,
+                None => wait.request(async |_| self.why_no_pod(job).await).await?,
             };
-            if let Some(failure) = failure(&job) {
+            if let Some(failure) = failure(job) {
                 return Err(CliError::new(format!("the command did not start: {failure}")));
             }
-            if began.elapsed() > timeout {
+            if wait.is_late() {
                 return Err(CliError::new(format!("the command did not start in {} s: {why}", timeout.as_secs())));
             }
-            if began.elapsed() > SILENCE_MAX && why != told {
-                eprintln!("{}", plain(&why));
-                told = why;
+            if wait.elapsed() > SILENCE_MAX {
+                wait.report(&why);
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -109,12 +110,12 @@ impl JobProgress<'_> {
     }
 
     pub async fn exit_code(&self, pod: &str) -> CliResult<i32> {
-        let began = Instant::now();
-        while began.elapsed() < STATUS_MAX {
-            let found: Pod = match self.client.api::<Pod>(self.namespace).get(pod).await? {
-                Err(status) if status.code() == 404 => break,
-                found => typed(&found?)?,
-            };
+        let mut wait = Wait::new(self.client, format!("pod {pod}")).timeout(STATUS_MAX);
+        let mut watched = Watched::object(self.client.api::<Pod>(self.namespace), pod);
+        while !wait.is_late() {
+            wait.next([&mut watched]).await?;
+            let Some(found) = watched.find() else { break };
+            let found: Pod = typed(found)?;
             if found.metadata.deletion_timestamp.is_some() {
                 break;
             }
@@ -124,7 +125,6 @@ impl JobProgress<'_> {
                 }
                 return Ok(end.exit_code);
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Err(CliError::new(format!(
             "the command's exit status is unknown: pod {pod} was stopped, or has not reported one"

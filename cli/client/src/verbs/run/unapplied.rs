@@ -3,10 +3,7 @@
 //! As in Docker Compose, the services that it depends on are started, and they keep running. Nothing that an existing
 //! workload uses is changed.
 
-use std::{
-    collections::BTreeMap,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeMap, time::Duration};
 
 use copepod_api::{
     CollectMap,
@@ -20,6 +17,7 @@ use serde_json::Value;
 use crate::{
     client::Client,
     error::{CliError, CliResult},
+    follow::{Wait, Watched},
     manifests::{ObjectManifest, ResolvedInput, sources::ManifestSources},
     output::with_progress,
     projects,
@@ -31,8 +29,6 @@ use crate::{
     },
     workloads::own_delay,
 };
-
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Creates what a service needs, and returns the manifest of its workload. Returns `None` if no local file has it.
 pub async fn prepare(client: &Client, namespace: &str, service: &str, timeout: Duration) -> CliResult<Option<Value>> {
@@ -152,18 +148,18 @@ fn selects(object: &Value, selector: &str, workloads: &[ServiceWorkload]) -> boo
 }
 
 async fn until_ready(client: &Client, namespace: &str, workload: &ServiceWorkload, timeout: Duration) -> CliResult {
-    let api = client.api_of(workload.kind, namespace);
-    let began = Instant::now();
-    while let Some(delay) = own_delay(&workload.kind.name, &api.get(workload.name()).await??)? {
-        if delay.outlook == RolloutOutlook::Hopeless || began.elapsed() > timeout {
-            let label = workload.label();
+    let label = workload.label();
+    let mut wait = Wait::new(client, &label).timeout(timeout);
+    let mut watched = Watched::object(client.api_of(workload.kind, namespace), workload.name());
+    loop {
+        wait.next([&mut watched]).await?;
+        let Some(delay) = own_delay(&workload.kind.name, watched.get()?)? else { return Ok(()) };
+        if delay.outlook == RolloutOutlook::Hopeless || wait.is_late() {
             return Err(CliError::new(format!(
                 "the command did not start, because {label} is not ready: {}",
                 delay.why
             ))
             .hint(format!("`copepod why {label} -n {namespace}` shows the cause")));
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
     }
-    Ok(())
 }

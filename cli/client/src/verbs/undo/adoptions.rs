@@ -10,10 +10,9 @@ use serde_json::Value;
 use crate::{
     client::Client,
     error::CliResult,
+    follow::Wait,
     output::{list, printable, text},
 };
-
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The pods of a PVC stop first, which takes up to 30 s unless they ask for more.
 const WAIT_MAX: Duration = Duration::from_secs(60);
@@ -51,15 +50,16 @@ impl<'a> AwaitedAdoption<'a> {
     /// Returns whether the PVC has its files, and warns if that is still open. Fails if the leader has given up.
     pub async fn until_done(&self, began: Instant) -> Result<bool, String> {
         let AwaitedAdoption { namespace, name, .. } = self;
+        let mut wait = Wait::new(self.client, format!("PVC {name}"));
         let why = loop {
-            match self.look().await {
+            match wait.poll(async |_| self.look().await).await {
                 Ok((false, None)) => return Ok(true),
                 Ok((false, Some(failure))) => {
                     return Err(format!("PVC {name} did not get its previous files: {failure}"));
                 }
                 Ok((true, Some(failure))) => break failure,
                 Ok((true, None)) if began.elapsed() > WAIT_MAX => break "the adoption is still in progress".to_owned(),
-                Ok((true, None)) => tokio::time::sleep(POLL_INTERVAL).await,
+                Ok((true, None)) => (),
                 Err(_) => break "it or its events cannot be read".to_owned(),
             }
         };

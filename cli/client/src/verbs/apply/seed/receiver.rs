@@ -3,7 +3,7 @@
 use std::{
     fs::{self, File},
     io::{self, BufWriter, Read, Write},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use copepod_api::{
@@ -23,6 +23,7 @@ use super::local::LocalEntry;
 use crate::{
     client::{Api, Client},
     error::{CliError, CliResult, ErrorContext},
+    follow::{Wait, Watched},
     os,
     output::text,
     streams::{
@@ -31,8 +32,6 @@ use crate::{
     },
     workloads,
 };
-
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A request, with the entry whose content follows it.
 pub type OutgoingRequest = (FileRequest, Option<Box<LocalEntry>>);
@@ -80,9 +79,11 @@ impl<'a> ReceiverPod<'a> {
         }
 
         let name = text(&manifest["metadata"]["name"]);
-        let began = Instant::now();
+        let mut wait = Wait::new(self.client, format!("pod {name}")).timeout(self.timeout);
+        let mut watched = Watched::object(self.pods.clone(), name);
         loop {
-            let pod: Pod = workloads::typed(&self.pods.get(name).await??)?;
+            wait.next([&mut watched]).await?;
+            let pod: Pod = workloads::typed(watched.get()?)?;
             if let Some(end) = status::containers(&pod).iter().find_map(status::terminated) {
                 let [reason, message] = [&end.reason, &end.message].map(|text| text.as_deref().unwrap_or_default());
                 return Err(CliError::new(format!("pod {name} has ended: {reason} {message}"))
@@ -95,22 +96,26 @@ impl<'a> ReceiverPod<'a> {
                 }
                 return Ok(());
             };
-            if delay.needs_a_change() || began.elapsed() > self.timeout {
+            if delay.needs_a_change() || wait.is_late() {
                 return Err(CliError::new(format!("pod {name} {delay}")));
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Deletes the pod, and waits until its resources are free for the service.
     pub async fn remove(&self) -> CliResult {
         let Some(name) = self.manifest["metadata"]["name"].as_str() else { return Ok(()) };
-        let began = Instant::now();
-        while began.elapsed() <= self.timeout {
-            match self.pods.delete(name, &DeleteParams::default()).await? {
-                Err(status) if status.code() == 404 => return Ok(()),
-                Err(status) => return Err(status.into()),
-                Ok(_) => tokio::time::sleep(POLL_INTERVAL).await,
+        match self.pods.delete(name, &DeleteParams::default()).await? {
+            Err(status) if status.code() == 404 => return Ok(()),
+            deleted => deleted?,
+        };
+
+        let mut wait = Wait::new(self.client, format!("pod {name}")).timeout(self.timeout);
+        let mut pod = Watched::object(self.pods.clone(), name);
+        while !wait.is_late() {
+            wait.next([&mut pod]).await?;
+            if pod.find().is_none() {
+                return Ok(());
             }
         }
         Err(CliError::new(format!("pod {name} does not terminate")))
