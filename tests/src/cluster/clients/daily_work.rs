@@ -212,3 +212,39 @@ fn the_last_crash_is_shown_without_escape_codes(ada: &Member) {
         waits && last.starts_with(b"\x1b[2Jrun ") && last == previous && why.contains("    run ")
     });
 }
+
+#[test]
+#[ignore = "needs root, cluster"]
+fn a_wait_survives_a_restart_of_the_only_server() {
+    let cluster = LabCluster::up(1, 1);
+    let admin = Member { cluster: &cluster, flags: Vec::new() };
+    admin.ok("create serviceaccount ada");
+    cluster.kubectl("create role unwatching --verb get,delete --resource configmaps");
+    admin.ok("create rolebinding ada --role unwatching --serviceaccount default:ada");
+    let token = admin.ok("create token ada");
+    let ada = Member { cluster: &cluster, flags: vec!["--token".to_owned(), token.trim().to_owned()] };
+
+    // The administrator watches, and Ada has to poll.
+    let said = |name: &str| fs::read_to_string(cluster.directory().join(name)).unwrap();
+    let mut deletions = Vec::new();
+    for (name, member) in [("watched", &admin), ("polled", &ada)] {
+        admin.ok(&format!("create configmap {name}"));
+        admin.ok(&format!(r#"patch configmap {name} -p {{"metadata":{{"finalizers":["example.com/hold"]}}}}"#));
+
+        let words = format!("delete configmap/{name}");
+        let log = fs::File::create(cluster.directory().join(name)).unwrap();
+        deletions.push((name, cluster.command(&member.arguments(&words)).stderr(log).spawn().unwrap()));
+        cluster.until("the command waits", || said(name).contains("waits for example.com/hold"));
+    }
+
+    cluster.ok(&["lab", "stop", "s1"]);
+    cluster.until("both notice the outage", || deletions.iter().all(|(name, _)| said(name).contains("; retrying")));
+    cluster.ok(&["lab", "heal", "s1"]);
+
+    for (name, mut deletion) in deletions {
+        let release = format!(r#"patch configmap {name} -p {{"metadata":{{"finalizers":null}}}}"#);
+        cluster.until("the finalizer is removed", || admin.run(&release).status.success());
+        assert!(deletion.wait().unwrap().success(), "{}", said(name));
+        assert!(!said(name).contains("rustls"), "{}", said(name));
+    }
+}
