@@ -5,14 +5,17 @@
 
 pub mod content;
 mod history;
+mod patience;
 
 use std::collections::BTreeMap;
 
 pub use history::ReleaseHistory;
+pub use patience::patience;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::{Key, Object, Resource, Timestamp, resource::SECRETS};
+pub use crate::rollouts::MIGRATION;
+use crate::{Key, Object, Resource, Timestamp, resource::SECRETS, rollouts::workloads::WorkloadVerdict};
 
 /// The group and the resource that a CustomResourceDefinition defines in every cluster.
 pub const RELEASES: Resource = Resource::known("copepod.io", "releases");
@@ -25,9 +28,6 @@ pub const APPLY_SET: &str = "copepod.io/apply-set";
 
 /// Followed by the number of a transaction: the annotation of a Release whose transaction was undone.
 pub const UNDONE_PREFIX: &str = "undone.copepod.io/";
-
-/// The annotation of a Job that a release waits for. Pods do not wait for it.
-pub const MIGRATION: &str = "copepod.io/migration";
 
 /// Followed by the name of a project: the Secret with its variables.
 pub const VARIABLES_PREFIX: &str = "copepod.variables.";
@@ -152,6 +152,16 @@ pub struct ReleaseStatus {
     /// By image that has no pin in the manifests: the digest that its pods ran while the release was live.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub digests: BTreeMap<String, String>,
+    /// The workloads that are not ready, while the release is under way, or is live and has failed. Servers up to 0.4.0
+    /// do not write this field and the next two.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub workloads: Option<Vec<WorkloadVerdict>>,
+    /// In the project's newest release: the number of `ReleaseHistory::live`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub live_release: Option<u64>,
+    /// In the project's newest release: the number of `ReleaseHistory::rollback_target`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rollback_target: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -217,6 +227,15 @@ impl Release {
         Key::new(RELEASES, self.metadata.namespace.as_str(), self.metadata.name.as_str())
     }
 
+    /// Returns its name for people, such as "release 7 of shop".
+    pub fn title(&self) -> String {
+        format!("release {} of {}", self.spec.number, self.spec.project)
+    }
+
+    pub fn is_under_way(&self) -> bool {
+        matches!(self.status.phase, ReleasePhase::Migrating | ReleasePhase::Progressing)
+    }
+
     pub fn is_undone(&self) -> bool {
         self.metadata.annotations.keys().any(|key| key.starts_with(UNDONE_PREFIX))
     }
@@ -260,6 +279,11 @@ impl ReleasedObject {
 
     pub fn key(&self, namespace: &str) -> Key {
         Key::new(self.resource(), if self.cluster_scoped { "" } else { namespace }, self.name.as_str())
+    }
+
+    /// Returns whether its release applies or restarts it.
+    pub fn is_written(&self) -> bool {
+        self.step.is_some() || self.reconfigured
     }
 
     /// Of a workload: `deployment/web`.

@@ -3,6 +3,7 @@
 
 pub mod next_images;
 pub mod verdict;
+pub mod workloads;
 
 use k8s_openapi::api::core::v1::{Container, PodTemplateSpec};
 
@@ -22,6 +23,9 @@ pub const AUTO_ROLLBACK: &str = "copepod.io/auto-rollback";
 
 /// The annotation of a Deployment that says how many seconds a running pod of a new release may be not ready.
 pub const MAX_UNREADY: &str = "copepod.io/max-unready-seconds";
+
+/// The annotation of a Job that a release waits for. Pods do not wait for it.
+pub const MIGRATION: &str = "copepod.io/migration";
 
 /// For how long after its rollout a crash still fails a release.
 pub const WATCH_SECONDS: u32 = 300;

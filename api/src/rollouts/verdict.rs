@@ -1,6 +1,6 @@
 //! How a rollout goes, by the status of a workload and of its pods.
 //!
-//! `apply --wait`, `rollout status`, diagnoses, alerts and automatic rollback all judge by this module and by
+//! The verdict on a workload (`workloads`), diagnoses, alerts and automatic rollback all judge by this module and by
 //! `StartObstacle`, so they agree.
 
 use std::fmt;
@@ -10,16 +10,18 @@ use k8s_openapi::api::{
     batch::v1::Job,
     core::v1::{ContainerStatus, Pod, PodTemplateSpec},
 };
+use serde::{Deserialize, Serialize};
 
 use super::{HELD_CONDITION, ROLLED_BACK_CONDITION, min_uptime, uptime_due};
 use crate::{
-    Timestamp,
+    Object, Timestamp,
     compose::{self, tasks},
     earlier_releases,
     pod::{
         obstacles::{self, PullFailureKind, StartObstacle},
         status,
     },
+    resource::{DAEMON_SETS, DEPLOYMENTS, JOBS, STATEFUL_SETS},
 };
 
 /// The reason of the condition `Progressing` of a Deployment whose rollout has failed, whatever the cause.
@@ -32,11 +34,14 @@ const CRASHES_MAX: i32 = 3;
 const FIRST_START_CRASHES_MAX: i32 = 6;
 
 /// From best to worst.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum RolloutOutlook {
+    #[default]
+    #[serde(rename = "Waiting")]
     Waits,
     /// Only something else can help, perhaps another workload: a Job that makes a Secret.
     Stuck,
+    #[serde(rename = "Failed")]
     Hopeless,
 }
 
@@ -106,6 +111,18 @@ impl WorkloadDelay {
         // A reason that is not a failure counts as `Other`, which waits.
         let failure = PullFailureKind::from_reason(reason.as_deref().unwrap_or_default());
         WorkloadDelay::new(RolloutOutlook::of_pull(failure), message.as_deref().unwrap_or_default())
+    }
+
+    /// For a Deployment, StatefulSet, DaemonSet, Job or pod.
+    pub fn of(workload: &Object, now: Timestamp) -> Option<WorkloadDelay> {
+        let delay = match &workload.key.resource {
+            own if *own == DEPLOYMENTS => workload.typed().map(WorkloadDelay::of_deployment),
+            own if *own == STATEFUL_SETS => workload.typed().map(WorkloadDelay::of_stateful_set),
+            own if *own == DAEMON_SETS => workload.typed().map(WorkloadDelay::of_daemon_set),
+            own if *own == JOBS => workload.typed().map(WorkloadDelay::of_job),
+            _ => workload.typed().map(|pod| WorkloadDelay::of_pod(pod, now)),
+        };
+        delay.unwrap_or_else(|error| Some(WorkloadDelay::waits(error.to_string())))
     }
 
     pub fn of_deployment(deployment: &Deployment) -> Option<WorkloadDelay> {

@@ -68,12 +68,6 @@ fn missing_program(message: &str) -> Option<&str> {
     Some(before.rsplit_once('"')?.1)
 }
 
-/// Returns whether the scheduler has passed over a node that may only be starting or rebooting.
-pub fn awaits_node(message: &str) -> bool {
-    let signs = ["taint {node.kubernetes.io/", "node(s) were unschedulable", "no nodes available"];
-    signs.iter().any(|sign| message.contains(sign))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -90,12 +84,6 @@ mod tests {
             let message = format!("Internal error occurred: error executing command in container: {cause}");
             assert_eq!(exec_failure(&message), expected);
         }
-    }
-
-    #[test]
-    fn only_a_node_that_may_return_is_awaited() {
-        assert!(awaits_node("1 node(s) had untolerated taint {node.kubernetes.io/unreachable: }."));
-        assert!(!awaits_node("1 node(s) had untolerated taint {gpu: }, 2 Insufficient cpu."));
     }
 
     #[test]

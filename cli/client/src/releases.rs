@@ -1,12 +1,14 @@
 //! What the client reads of releases, and what it asks for when it makes one.
 
 pub mod follow;
+pub mod lists;
+pub mod rollout;
+pub mod turns;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::Path,
     process::{Command, Stdio},
-    time::{Duration, Instant},
 };
 
 use copepod_api::{
@@ -16,22 +18,23 @@ use copepod_api::{
 use k8s_openapi::api::core::v1::Secret;
 use kube_core::params::ListParams;
 use serde::Deserialize;
+use serde_json::Value;
 
 use crate::{
     client::{Api, Client},
-    error::{CliResult, ErrorContext, FailureCause},
-    output::plain,
+    error::{CliResult, ErrorContext},
     workloads::typed,
 };
 
 /// A release with many files has hundreds of parts, and a round trip for each would take seconds.
 const CONCURRENT_READS: usize = 16;
 
-/// How long an apply pauses while another release has its turn.
-const TURN_POLL: Duration = Duration::from_secs(1);
-
 pub fn api<'a>(client: &'a Client, namespace: &str) -> Api<'a> {
     client.custom_api([&RELEASES.group, "v1", "Release", &RELEASES.plural], Some(namespace))
+}
+
+pub fn parse(object: &Value) -> CliResult<Release> {
+    Release::deserialize(object).context("failed to read a Release; upgrade this client")
 }
 
 /// By project. Fails if the server has no releases, or the user may not list them.
@@ -42,7 +45,7 @@ pub async fn histories(client: &Client, namespace: &str) -> CliResult<BTreeMap<S
 async fn list(client: &Client, namespace: &str, selector: ListParams) -> CliResult<BTreeMap<String, ReleaseHistory>> {
     let mut projects: BTreeMap<String, Vec<Release>> = BTreeMap::new();
     for object in api(client, namespace).list(selector).await? {
-        let release = Release::deserialize(&object).context("failed to read a Release; upgrade this client")?;
+        let release = parse(&object)?;
         projects.entry(release.spec.project.clone()).or_default().push(release);
     }
     Ok(projects.into_iter().map(|(project, releases)| (project, ReleaseHistory::new(releases))).collect_map())
@@ -154,24 +157,6 @@ pub fn git(directory: &Path, words: &[&str]) -> Option<String> {
 
     let output = command.output().ok().filter(|output| output.status.success())?;
     Some(String::from_utf8_lossy(&output.stdout).trim().to_owned())
-}
-
-/// Makes an attempt again for as long as another release is in its way.
-pub async fn taking_turns<T>(timeout: Duration, mut attempt: impl AsyncFnMut() -> CliResult<T>) -> CliResult<T> {
-    let began = Instant::now();
-    let mut told = String::new();
-    loop {
-        match attempt().await {
-            Err(error) if error.cause == Some(FailureCause::ReleaseConflict) && began.elapsed() < timeout => {
-                if error.message != told {
-                    eprintln!("waiting: {}", plain(&error.message));
-                    told = error.message;
-                }
-                tokio::time::sleep(TURN_POLL).await;
-            }
-            outcome => return outcome,
-        }
-    }
 }
 
 #[cfg(test)]

@@ -79,6 +79,14 @@ fn spec() -> Value {
 }
 
 fn status() -> Value {
+    let verdict = json!({"type": "object", "properties": {
+        "object": text("The workload."),
+        "outlook": text("Waiting, Stuck if only something else can help, or Failed."),
+        "reason": text("Why it is not ready."),
+        "pod": text("The pod that the reason is about."),
+        "container": text("The container of that pod that crashes."),
+        "rollback": text("Possible if the workload asks for automatic rollback, or Done."),
+    }});
     json!({"type": "object", "properties": {
         "phase": text("Migrating, Progressing, Succeeded, Failed, RolledBack, Superseded or Cancelled."),
         "message": text("What it waits for, or why it has failed."),
@@ -92,5 +100,8 @@ fn status() -> Value {
         "templates": texts_by_name("By workload: a hash of the pod template that the rollout left."),
         "changed": texts("The workloads that were changed or deleted since, without a release."),
         "digests": texts_by_name("By image from a registry: the digest that its pods ran when it succeeded."),
+        "workloads": {"type": "array", "items": verdict, "description": "The workloads that are not ready."},
+        "liveRelease": field("integer", "In the newest release: the release whose manifests the objects have."),
+        "rollbackTarget": field("integer", "In the newest release: the default target of a rollback."),
     }})
 }

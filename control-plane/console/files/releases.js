@@ -1,4 +1,5 @@
-// The releases of an application, and the way back to one. The server decides what a rollback changes.
+// The releases of an application, and the way back to one. The server says which release is live, which one a
+// rollback selects, and what that changes.
 
 import { transact } from "./actions.js";
 import { withCode } from "./commands.js";
@@ -12,7 +13,6 @@ export const RELEASES = { group: "copepod.io", plural: "releases" };
 const TONES = { Succeeded: "good", Migrating: "moving", Progressing: "moving", Failed: "bad", RolledBack: "bad" };
 
 const isUndone = ({ metadata }) => Object.keys(metadata.annotations ?? {}).some((key) => key.startsWith("undone.copepod.io/"));
-const origin = ({ spec }) => spec.restores ?? spec.number;
 
 // Of all releases of a namespace, those of the project that has these workloads. The newest is first.
 export function releasesOf({ name, workloads }, all) {
@@ -22,34 +22,19 @@ export function releasesOf({ name, workloads }, all) {
   return newestFirst.filter(({ spec }) => spec.project === project);
 }
 
-const liveOf = (releases) => releases.find((release) => release.status?.rolledOutAt && !isUndone(release));
-
-// Returns whether a rollback to the live release has an effect: it reverts edits, cancels a migration or ends an alert.
-function needsRepair(releases) {
-  const live = liveOf(releases);
-  if (!live) return false;
-  if (live.status.phase === "Succeeded" && live.status.changed?.length > 0) return true;
-
-  const unwanted = releases.find(({ status }) => status?.phase === "Migrating") ?? problemOf(releases);
-  return Boolean(unwanted) && unwanted !== live;
+// Returns the release that a field of the newest status refers to. A release that has just started has no such fields yet.
+function published(releases, field) {
+  const number = releases.find(({ status }) => status?.liveRelease)?.status[field];
+  return releases.find(({ spec }) => spec.number === number);
 }
 
-// Returns the failed release that nobody has followed up with another one.
-function problemOf(releases) {
-  const hasFailed = ({ status }) => ["Failed", "RolledBack"].includes(status?.phase);
-  const last = releases.find((own) => hasFailed(own) || own.spec.cause !== "AutomaticRollback");
-  return last && hasFailed(last) && !isUndone(last) ? last : undefined;
-}
+const liveOf = (releases) => published(releases, "liveRelease");
 
-// Returns the release that `copepod rollback` selects. It must agree with `ReleaseHistory::rollback_target`.
-export function rollbackTarget(releases) {
-  const live = liveOf(releases);
-  if (!live || needsRepair(releases)) return live;
-  return releases.find((own) => own.status?.phase === "Succeeded" && !isUndone(own) && origin(own) < origin(live));
-}
+// Returns the release that `copepod rollback` selects.
+export const rollbackTarget = (releases) => published(releases, "rollbackTarget");
 
-// Returns the releases that a rollback can return to.
-export const targetsOf = (releases) => releases.filter((own) => (own === liveOf(releases) ? needsRepair(releases) : own.status?.phase === "Succeeded"));
+// Returns the releases that a rollback can return to. The live one is among them only if that would repair something.
+export const targetsOf = (releases) => releases.filter((own) => (own === liveOf(releases) ? own === rollbackTarget(releases) : own.status?.phase === "Succeeded"));
 
 function describe({ spec }) {
   const back = `to ${spec.restores}`;
@@ -72,13 +57,17 @@ export function rollBack(releases, chosen = null) {
 }
 
 function stateOf(release, isLive) {
-  const { phase, message, failure, changed = [] } = release.status ?? {};
+  const { phase, message, failure, changed = [], workloads = [] } = release.status ?? {};
   const word = isUndone(release) ? "undone" : (phase?.replace(/(?<=.)[A-Z]/g, " $&").toLowerCase() ?? "");
   const pod = failure?.pod && { namespace: release.metadata.namespace, name: failure.pod };
   const log = pod && [" ", h("a", { href: `${hrefOf({ plural: "pods" }, pod)}?tab=logs` }, "log")];
+
+  // The message of a release in progress usually repeats one of its verdicts.
+  const verdicts = TONES[phase] === "moving" ? workloads : [];
   return [
     h("span.tone", { class: TONES[phase] ?? "" }, isLive && phase === "Succeeded" ? "live" : `${word}${isLive ? ", live" : ""}`),
-    message && (phase !== "Succeeded" || failure) && h("p.dim", withCode(message), log),
+    ...verdicts.map(({ object, outlook, reason }) => h("p.dim", withCode(`${object} (${outlook.toLowerCase()}): ${reason}`))),
+    message && !verdicts.some(({ object, reason }) => message === `${object}: ${reason}`) && (phase !== "Succeeded" || failure) && h("p.dim", withCode(message), log),
     isLive && changed.length > 0 && h("p.dim", `changed since: ${changed.join(", ")}`),
   ];
 }

@@ -35,7 +35,7 @@ pub fn adopt(
     }
     members.iter().find(|object| images::has_template(&object.resource()) && object.step.is_some())?;
 
-    let (phase, message) = observed::outcome(view, &draft.namespace, &members);
+    let (phase, message) = observed::outcome(view, &draft.namespace, &members, now);
     let spec = ReleaseSpec {
         project: draft.spec.project.clone(),
         number: draft.history.next_number(),

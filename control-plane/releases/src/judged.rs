@@ -48,5 +48,5 @@ pub fn is_untested(release: &Release) -> bool {
 }
 
 fn written(namespace: &str, spec: &ReleaseSpec) -> impl Iterator<Item = Key> {
-    spec.objects.iter().filter(|it| it.step.is_some() || it.reconfigured).map(move |it| it.key(namespace))
+    spec.objects.iter().filter(|it| it.is_written()).map(move |it| it.key(namespace))
 }

@@ -48,7 +48,6 @@ use copepod_store::View;
 pub use draft::ReleaseDraft;
 pub use export::namespace_manifests;
 pub use images::has_template;
-pub use observed::{pods_of_present_template, present_replica_set};
 pub use ownership::{has_ended, other_user_among};
 pub use restarts::{ConfigRestart, FollowedConfig, RestartMethod};
 pub use revert::{revert_rollout, revert_steps};

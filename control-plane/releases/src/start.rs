@@ -145,7 +145,7 @@ impl ReleaseDraft {
         let live = self.history.live()?;
         let ends_problem = self.ends_problem(view, live);
         // The verdict of the live release may be old. A new one looks at the pods that run now.
-        let needs_new_verdict = self.is_rollback() && !self.works_as_released(view, live);
+        let needs_new_verdict = self.is_rollback() && !self.works_as_released(view, live, now);
         let is_same = changed.is_empty() && !ends_problem && !needs_new_verdict && self.repeats(view, live);
         // The objects may still join another apply set.
         is_same.then(|| start(live, self.all_steps(view)))
@@ -178,8 +178,8 @@ impl ReleaseDraft {
         })
     }
 
-    fn works_as_released(&self, view: &View, live: &Release) -> bool {
-        let (phase, _) = observed::outcome(view, &self.namespace, &live.spec.objects);
+    fn works_as_released(&self, view: &View, live: &Release, now: Timestamp) -> bool {
+        let (phase, _) = observed::outcome(view, &self.namespace, &live.spec.objects, now);
         phase == ReleasePhase::Succeeded && drift::changed(view, live).is_empty()
     }
 

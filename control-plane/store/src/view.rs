@@ -9,6 +9,7 @@ use copepod_api::{
     cidr::{AddedRanges, IpNet},
     persistent_volumes,
     resource::{ENDPOINT_SLICES, NAMESPACES, PODS},
+    rollouts::workloads::WorkloadObjects,
     selector::LabelSelector,
     service_cidrs::added_ranges,
 };
@@ -309,6 +310,20 @@ impl View {
             .into_iter()
             .flatten()
             .filter_map(move |name| pods.and_then(|pods| pods.objects.get(name)))
+    }
+}
+
+impl WorkloadObjects for View {
+    fn find(&self, key: &Key) -> Option<&Arc<Object>> {
+        self.object(key)
+    }
+
+    fn owned_by(&self, uid: &str) -> Vec<&Arc<Object>> {
+        self.dependents(uid).collect()
+    }
+
+    fn pods<'a>(&'a self, namespace: &'a str) -> Vec<&'a Arc<Object>> {
+        self.objects(&PODS, Some(namespace)).collect()
     }
 }
 

@@ -29,7 +29,7 @@ use copepod_api::{
     releases::{RELEASE_CONFLICT, RELEASES, ReleaseCause, ReleaseHistory, ReleaseOrder, ReleasePhase},
     request::TxnPurpose,
     resource::{DEPLOYMENTS, JOBS, PERSISTENT_VOLUME_CLAIMS, PODS, SECRETS},
-    rollouts::{AUTO_ROLLBACK, MIN_UPTIME},
+    rollouts::{AUTO_ROLLBACK, MIN_UPTIME, verdict::RolloutOutlook},
 };
 use copepod_registry::{TxnEnv, transact};
 use copepod_releases::ReleaseDraft;
@@ -432,6 +432,27 @@ fn front_and_search(front: &str, search: &str) -> Vec<Request> {
 
     let front = deployment("front", &format!("front:{front}"), &format!("search={HEALTHY}"));
     vec![front, apply::<Deployment>("search", object)]
+}
+
+#[test]
+fn the_newest_release_has_the_verdicts_the_live_release_and_the_target_of_a_rollback() {
+    let mut cluster = cluster();
+    let published = |cluster: &Cluster| -> Vec<_> {
+        cluster.history().all().iter().map(|it| (it.status.live_release, it.status.rollback_target)).collect()
+    };
+    cluster.release(front_and_search("1", "1")).unwrap();
+    assert_eq!(published(&cluster), [(Some(1), None)]);
+
+    cluster.release(front_and_search("1", "broken")).unwrap();
+    assert_eq!(published(&cluster), [(Some(2), Some(1)), (None, None)]);
+    let verdicts = cluster.history().get(2).unwrap().status.workloads.clone().unwrap();
+    let [search] = verdicts.as_slice() else { panic!("{verdicts:?}") };
+    assert_eq!((search.object.as_str(), search.outlook), ("deployment/search", RolloutOutlook::Stuck));
+    assert!(search.pod.starts_with("search-"), "{search:?}");
+
+    cluster.release(front_and_search("1", "2")).unwrap();
+    assert_eq!(published(&cluster), [(Some(3), Some(1)), (None, None), (None, None)]);
+    assert!(cluster.history().all().iter().all(|release| release.status.workloads.is_none()));
 }
 
 /// Runs a test on a project that is applied as releases, and on one that an older client applies without them.

@@ -19,6 +19,7 @@ const READERS_OF_MESSAGES: &[(&str, &str)] = &[
     ("cli/client/src/foreign_messages.rs", "Kubernetes and container runtimes"),
     ("node-agent/backends/src/cri/pull_failure.rs", "containerd and CRI-O"),
     ("node-agent/backends/src/node_credentials.rs", "Docker's credential helpers"),
+    ("api/src/rollouts/workloads.rs", "the scheduler's sentences, for which a pod's status has no other field"),
     ("api/src/port_claims.rs", "a released list of ports, for which a condition has no other field"),
     (
         "control-plane/diagnosis/src/evictions.rs",

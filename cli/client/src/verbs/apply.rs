@@ -21,7 +21,7 @@ use crate::{
     image::builders::{self, ImageBuilder},
     manifests::{ManifestInput, ObjectManifest, ResolvedInput, deletion_advice, sources::ManifestSources},
     os::{print_on_interrupt, stop_on_signal},
-    releases::{self, follow::ReleaseFollower},
+    releases::{follow::ReleaseFollower, turns},
     transactions::{AppliedManifests, ApplyOptions, Transactions, one_by_one},
 };
 
@@ -98,9 +98,16 @@ async fn send_and_wait(
     namespace: Option<&str>,
     on_wait: impl FnOnce(String),
 ) -> CliResult {
+    let waits = apply.wait || apply.build;
+    let turn_timeout = apply.timeout.unwrap_or(DEFAULT_TIMEOUT);
     let mut has_warned = false;
     let attempt = async || {
-        let resolved = input.clone().resolve(client, namespace).await?;
+        let mut resolved = input.clone().resolve(client, namespace).await?;
+        while let Some(order) = resolved.release.as_ref().filter(|_| waits)
+            && turns::await_previous(client, &order.namespace, &order.project, turn_timeout).await?
+        {
+            resolved = input.clone().resolve(client, namespace).await?;
+        }
         if !std::mem::replace(&mut has_warned, true) {
             resolved.warn();
         }
@@ -115,9 +122,8 @@ async fn send_and_wait(
         Ok((resolved.manifests, follower, applied))
     };
     let (manifests, mut release, applied) =
-        releases::taking_turns(apply.timeout.unwrap_or(DEFAULT_TIMEOUT), attempt).await?;
+        turns::retrying(client, namespace.unwrap_or(client.namespace()), turn_timeout, attempt).await?;
     let deferred = &applied.deferred;
-    let waits = apply.wait || apply.build;
     if let Some(release) = &mut release {
         match waits {
             true => release.deferred = deferred.iter().map(|(label, change)| format!("{label} {change}")).collect(),

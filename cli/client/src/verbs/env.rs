@@ -14,7 +14,7 @@ use crate::{
     manifests::{sources, stored_project::read_variables, variables::edit::VariableEdit},
     output::{list, say, text},
     projects,
-    releases::{self, follow::ReleaseFollower},
+    releases::{follow::ReleaseFollower, rollout::Rollout, turns},
     targets::label_of,
     transactions::{forecast::downtime_lines, print_warnings, result_lines},
 };
@@ -144,8 +144,13 @@ fn read(set: &EnvSetArgs) -> CliResult<VariableEdit> {
 async fn change(client: &Client, namespace: &str, args: &EnvChangeArgs, edit: &VariableEdit) -> CliResult {
     let project = projects::choose(client, namespace, args.project.project_name.as_deref()).await?;
     let mode = if args.dry_run { projects::ChangeMode::DryRun } else { projects::ChangeMode::Attended };
-    let attempt = async || projects::change_variables(client, namespace, &project, edit, mode).await;
-    let answer = releases::taking_turns(args.timeout, attempt).await?;
+    let attempt = async || {
+        if !args.dry_run && !args.no_wait {
+            turns::await_previous(client, namespace, &project, args.timeout).await?;
+        }
+        projects::change_variables(client, namespace, &project, edit, mode).await
+    };
+    let answer = turns::retrying(client, namespace, args.timeout, attempt).await?;
     follow(client, namespace, args, &answer).await?;
 
     let unreached: Vec<&str> = list(&answer["unreached"]).iter().map(text).collect();
@@ -181,12 +186,12 @@ async fn follow(client: &Client, namespace: &str, args: &EnvChangeArgs, answer: 
             _ => say!("{label} {change}"),
         }
     }
-    let Some(mut release) = release else { return Ok(()) };
+    let Some(release) = release else { return Ok(()) };
     release.announce(!args.no_wait).await;
     if args.no_wait {
         return Ok(());
     }
-    release.until_live_and_running(args.timeout).await
+    Rollout::of_release(client, release).until_ready(args.timeout).await
 }
 
 #[cfg(test)]

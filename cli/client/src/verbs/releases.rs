@@ -13,7 +13,7 @@ use serde_json::json;
 
 use crate::{
     client::Client,
-    error::{CliError, CliResult, ErrorContext},
+    error::{CliError, CliResult},
     output::{plain, table},
     releases,
     server_limits::ServerLimits,
@@ -65,7 +65,7 @@ pub async fn run(args: ReleasesArgs, client: &Client, namespace: &str) -> CliRes
 
     let mut projects = BTreeMap::<(String, String), Vec<Release>>::new();
     for item in items {
-        let release: Release = serde_json::from_value(item).context("failed to read a Release; upgrade this client")?;
+        let release = releases::parse(&item)?;
         projects.entry((release.metadata.namespace.clone(), release.spec.project.clone())).or_default().push(release);
     }
     let histories: Vec<ReleaseHistory> = projects.into_values().map(ReleaseHistory::new).collect();
@@ -130,10 +130,9 @@ fn change(release: &Release) -> String {
 }
 
 fn remarks(history: &ReleaseHistory) -> Vec<String> {
-    let title = |release: &Release| format!("release {} of {}", release.spec.number, release.spec.project);
     let told = history.problem().or(history.newest()).filter(|release| !release.status.message.is_empty());
     let changed = history.live().filter(|live| !live.status.changed.is_empty());
     let changed = changed
-        .map(|live| format!("changed without a release since {}: {}", title(live), live.status.changed.join(", ")));
-    told.map(|release| format!("{}: {}", title(release), release.status.message)).into_iter().chain(changed).collect()
+        .map(|live| format!("changed without a release since {}: {}", live.title(), live.status.changed.join(", ")));
+    told.map(|release| format!("{}: {}", release.title(), release.status.message)).into_iter().chain(changed).collect()
 }

@@ -16,7 +16,7 @@ use crate::{
     os::print_on_interrupt,
     output::{list, plain, say, text},
     projects,
-    releases::{self, follow::ReleaseFollower},
+    releases::{self, follow::ReleaseFollower, rollout::Rollout, turns},
     server_limits::APPLY_PATH,
     streams::terminal,
     targets::label_of,
@@ -118,7 +118,7 @@ pub async fn run(args: RollbackArgs, client: &Client, namespace: &str) -> CliRes
         if asks && !terminal::confirm(client.cluster().await, "roll back?")? {
             return Err(CliError::new("nothing was changed"));
         }
-        let started = releases::taking_turns(args.timeout, async || send(false).await).await?;
+        let started = turns::retrying(client, namespace, args.timeout, async || send(false).await).await?;
         set_field(&mut answer, ["release"], started["release"].clone());
         follower = ReleaseFollower::of(client, namespace, &answer);
         if let Some(release) = &follower {
@@ -131,12 +131,12 @@ pub async fn run(args: RollbackArgs, client: &Client, namespace: &str) -> CliRes
         println!("{answer:#}");
     }
 
-    let Some(mut release) = follower else { return Ok(()) };
+    let Some(release) = follower else { return Ok(()) };
     release.announce(!args.no_wait).await;
     if args.no_wait {
         return Ok(());
     }
-    release.until_live_and_running(args.timeout).await
+    Rollout::of_release(client, release).until_ready(args.timeout).await
 }
 
 /// Returns the release that the operand refers to. `rollback 7` means release 7, unless a project has that name.

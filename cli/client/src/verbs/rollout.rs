@@ -1,23 +1,18 @@
-//! `copepod rollout`: reports what a rollout waits for, and fails at once if it cannot succeed.
+//! `copepod rollout`: follows, restarts and reverts the rollout of one workload.
 
 mod restart;
+mod status;
 
-use std::{
-    collections::BTreeMap,
-    time::{Duration, Instant},
-};
+use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use copepod_api::{
+    Key,
     config_copies::{COMPOSE_HASH, PINS},
     releases::{Release, ReleaseHistory},
-    rollouts::{FAILURE, verdict::PodDelay},
+    rollouts::FAILURE,
 };
-use k8s_openapi::api::{
-    apps::v1::{ControllerRevision, ReplicaSet},
-    core::v1::Pod,
-};
-use kube_core::params::ListParams;
+use k8s_openapi::api::apps::v1::{ControllerRevision, ReplicaSet};
 use serde_json::{Value, json};
 
 use crate::{
@@ -25,12 +20,10 @@ use crate::{
     error::{CliError, CliResult},
     flags::duration,
     output::{self, text},
-    releases,
+    releases::{self, rollout::Rollout},
     targets::{self, label},
-    workloads::{REVISION, is_owned_by, is_unseen, log_of_crash, own_delay, rollout_failure, typed},
+    workloads::{REVISION, is_owned_by},
 };
-
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 const CHANGE_CAUSE: &str = "kubernetes.io/change-cause";
 
@@ -85,19 +78,12 @@ pub struct Undo {
     to_revision: Option<u64>,
 }
 
-/// What to advise if the new pods cannot become ready.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum FailureAdvice {
-    RollBack,
-    /// A start or restart makes no release, so a rollback would revert an unrelated change.
-    Diagnose,
-}
-
 struct Workload<'a> {
     client: &'a Client,
     namespace: &'a str,
     kind: &'a str,
     api: Api<'a>,
+    key: Key,
     name: String,
     label: String,
 }
@@ -105,7 +91,7 @@ struct Workload<'a> {
 pub async fn run(rollout: RolloutCommand, client: &Client, namespace: &str) -> CliResult {
     let of = |of| Workload::named(of, client, namespace);
     match rollout {
-        RolloutCommand::Status(status) => of(&status.of).await?.status(status.timeout, FailureAdvice::RollBack).await,
+        RolloutCommand::Status(status) => of(&status.of).await?.status(status.timeout).await,
         RolloutCommand::Restart(what) => of(&what).await?.restart().await,
         RolloutCommand::Undo(undo) => of(&undo.of).await?.undo(undo.to_revision).await,
         RolloutCommand::History(what) => of(&what).await?.history().await,
@@ -119,12 +105,15 @@ pub(super) async fn restart_workload(client: &Client, namespace: &str, what: Str
     Workload::named(&RolloutTarget { what: vec![what] }, client, namespace).await?.restart().await
 }
 
-/// Waits for the workload `TYPE/NAME`, as `rollout status` does.
+/// Waits for the workload `TYPE/NAME`, as `apply --wait` does.
 pub(super) async fn until_rolled_out(client: &Client, namespace: &str, what: String, timeout: Duration) -> CliResult {
-    Workload::named(&RolloutTarget { what: vec![what] }, client, namespace)
-        .await?
-        .status(timeout, FailureAdvice::Diagnose)
-        .await
+    let workload = Workload::named(&RolloutTarget { what: vec![what] }, client, namespace).await?;
+    workload.check_has_rollouts(&workload.read().await?)?;
+
+    // A start or restart makes no release, so a rollback would revert an unrelated change.
+    let hint = format!("`copepod why {} -n {namespace}` shows the cause", workload.label);
+    let rollout = Rollout::of_objects(client, [workload.key].into(), None);
+    rollout.until_ready(Some(timeout).filter(|it| !it.is_zero())).await.map_err(|error| error.hint(hint))
 }
 
 /// Fails for a paused Deployment, which replaces no pods.
@@ -144,7 +133,8 @@ impl<'a> Workload<'a> {
                 .hint("it supports Deployments, StatefulSets and DaemonSets"));
         }
         let (api, label) = (client.api_of(kind, namespace), label(kind, &name));
-        Ok(Workload { client, namespace, kind: &kind.name, api, name, label })
+        let key = Key::new(kind.resource(), namespace, name.as_str());
+        Ok(Workload { client, namespace, kind: &kind.name, api, key, name, label })
     }
 
     async fn read(&self) -> CliResult<Value> {
@@ -171,133 +161,14 @@ impl<'a> Workload<'a> {
     }
 
     async fn releases(&self) -> Option<ReleaseHistory> {
-        releases::history_with(self.client, self.namespace, &format!("{}s", self.kind.to_lowercase()), &self.name).await
+        releases::history_with(self.client, self.namespace, &self.key.resource.plural, &self.name).await
     }
 
-    /// What the release that has yet to apply the workload waits for. Fails if the release that was under way, whose
-    /// number `awaited` keeps, has failed before its rollout or was rolled back: the workload itself does not show that.
-    async fn release_delay(&self, awaited: &mut Option<u64>) -> CliResult<Option<String>> {
-        let Some(history) = self.releases().await else { return Ok(None) };
-        let title = |it: &Release| format!("release {} of {}", it.spec.number, it.spec.project);
-        let taken_back =
-            history.problem().filter(|it| history.live().is_none_or(|live| live.spec.number != it.spec.number));
-        if let Some(failed) = taken_back {
-            let why = format!("{} failed: {}", title(failed), failed.status.message);
-            match awaited.replace(0) {
-                Some(number) if number == failed.spec.number => return Err(CliError::new(why)),
-                None => eprintln!("warning: {}", output::plain(&why)),
-                Some(_) => (),
-            }
-            return Ok(None);
+    fn check_has_rollouts(&self, workload: &Value) -> CliResult {
+        if workload["spec"]["updateStrategy"]["type"] == "OnDelete" {
+            return Err(CliError::new(format!("{} has the update strategy OnDelete, and so no rollout", self.label)));
         }
-        *awaited = history.newest().map(|newest| newest.spec.number);
-        Ok(history.migrating().map(|it| format!("{} waits for its migrations: {}", title(it), it.status.message)))
-    }
-
-    async fn status(&self, timeout: Duration, advice: FailureAdvice) -> CliResult {
-        let began = Instant::now();
-        let mut told = String::new();
-        let mut awaited = None;
-        loop {
-            if let Some(waits) = self.release_delay(&mut awaited).await? {
-                if waits != told {
-                    eprintln!("{}", output::plain(&waits));
-                }
-                if !timeout.is_zero() && began.elapsed() > timeout {
-                    return Err(CliError::new(format!("{} is not rolled out in time: {waits}", self.label)));
-                }
-                told = waits;
-                tokio::time::sleep(POLL_INTERVAL).await;
-                continue;
-            }
-            let workload = self.read().await?;
-            check_not_paused(&workload, &self.label, self.namespace)?;
-            if workload["spec"]["updateStrategy"]["type"] == "OnDelete" {
-                return Err(CliError::new(format!(
-                    "{} has the update strategy OnDelete, and so no rollout",
-                    self.label
-                )));
-            }
-            let waits = match own_delay(self.kind, &workload)? {
-                None => {
-                    // Its pods may be those that a rollback has brought back this moment.
-                    self.release_delay(&mut awaited).await?;
-                    println!("{} is rolled out", self.label);
-                    return Ok(());
-                }
-                Some(delay) => delay.why,
-            };
-            let (pods, hopeless) = self.new_pods(&workload).await?;
-            let text = std::iter::once(waits).chain(pods).collect::<Vec<_>>().join("; ");
-            if text != told {
-                eprintln!("{}", output::plain(&text));
-                told = text.clone();
-            }
-            if let Some(hopeless) = hopeless {
-                return Err(CliError::new(format!("{} cannot be rolled out: {hopeless}", self.label))
-                    .hint(self.failure_hint(advice).await));
-            }
-            if self.kind == "Deployment"
-                && let Some(failure) = rollout_failure(&typed(&workload)?)
-            {
-                let message = failure.message();
-                return Err(CliError::new(format!("{} exceeded its progress deadline: {message}", self.label)));
-            }
-            if !timeout.is_zero() && began.elapsed() > timeout {
-                let timeout = timeout.as_secs_f64();
-                return Err(CliError::new(format!("{} is not rolled out after {timeout} s: {text}", self.label)));
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-    }
-
-    async fn failure_hint(&self, advice: FailureAdvice) -> String {
-        let Workload { label, namespace, .. } = self;
-        if advice == FailureAdvice::Diagnose {
-            return format!("`copepod why {label} -n {namespace}` shows the cause");
-        }
-
-        match self.project().await {
-            Some(project) => format!("roll back with `copepod rollback {project} -n {namespace}`"),
-            None => format!("roll back with `copepod rollout undo {label} -n {namespace}`"),
-        }
-    }
-
-    /// What the pods of the newest revision wait for, and the reason if one of them can never become ready.
-    async fn new_pods(&self, workload: &Value) -> CliResult<(Vec<String>, Option<String>)> {
-        // Until the controller has seen the change, the newest revision may be the broken one before it.
-        let newest = self.revisions(workload).await?.pop().filter(|_| !is_unseen(workload));
-        let Some((_, newest)) = newest else { return Ok((Vec::new(), None)) };
-        let key = if self.kind == "Deployment" { "pod-template-hash" } else { "controller-revision-hash" };
-        let (metadata, is_stateful) = (&newest["metadata"], self.kind == "StatefulSet");
-        let hash = text(if is_stateful { &metadata["name"] } else { &metadata["labels"][key] });
-        let selector = ListParams::default().labels(&format!("{key}={hash}"));
-        // Pods grouped by reason, so the output has one line for each reason.
-        let mut reasons: BTreeMap<String, Vec<String>> = BTreeMap::new();
-        let mut hopeless = None;
-        for pod in self.client.api::<Pod>(self.namespace).list(selector).await? {
-            let pod: Pod = typed(&pod)?;
-            let Some(delay) = PodDelay::of(&pod).filter(|_| copepod_api::pod::status::phase(&pod) != "Succeeded")
-            else {
-                continue;
-            };
-            let reason = delay.to_string();
-            let name = pod.metadata.name.clone().unwrap_or_default();
-            if delay.needs_a_change() {
-                hopeless = Some((format!("pod {name} {reason}"), pod));
-            }
-            reasons.entry(reason).or_default().push(name);
-        }
-        let reasons = reasons.into_iter().map(|(reason, pods)| match pods.as_slice() {
-            [one] => format!("pod {one} {reason}"),
-            [one, rest @ ..] => format!("pod {one} and {} more: {reason}", rest.len()),
-            [] => reason,
-        });
-        let hopeless = match hopeless {
-            Some((why, pod)) => Some(why + &log_of_crash(self.client, self.namespace, &pod).await),
-            None => None,
-        };
-        Ok((reasons.collect(), hopeless))
+        Ok(())
     }
 
     /// Returns the name of the project whose releases have this workload.

@@ -14,8 +14,8 @@ use copepod_api::{
     k8s_openapi::api::core::v1::Pod,
     pod::status,
     resource::{DEPLOYMENTS, PODS, REPLICA_SETS},
+    rollouts::workloads::present_replica_set,
 };
-use copepod_releases::present_replica_set;
 use copepod_store::View;
 use serde_json::json;
 

@@ -13,7 +13,9 @@ use copepod_api::{
     projects::ObjectOwner,
     releases::{RELEASE_OF, RELEASES, Release, ReleaseCause, ReleaseHistory, ReleasePhase, ReleaseStatus},
     request::DeletionPropagation,
-    resource::{CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, PODS, REPLICA_SETS, STATEFUL_SETS},
+    resource::{
+        CRON_JOBS, CUSTOM_RESOURCE_DEFINITIONS, DAEMON_SETS, DEPLOYMENTS, JOBS, PODS, REPLICA_SETS, STATEFUL_SETS,
+    },
     rollouts::WATCH_SECONDS,
 };
 use copepod_releases::{
@@ -71,6 +73,11 @@ fn is_relevant(event: &WatchEvent) -> bool {
         return true;
     }
 
+    // Until a new leader has upgraded the schema of Releases, it drops the newer fields of a status.
+    if key.resource == CUSTOM_RESOURCE_DEFINITIONS {
+        return key.name() == format!("{}.{}", RELEASES.plural, RELEASES.group);
+    }
+
     // A rollback ends with its last old pod, and only the pods of Compose services specify their project.
     if key.resource == PODS && event.kind == WatchEventKind::Deleted && event.object.meta.controller().is_some() {
         return true;
@@ -102,8 +109,7 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
     if plan.requests.is_empty() {
         plan.requests = project.tidy(&history.expired().map(Release::key).collect());
     }
-    let is_under_way = |it: &&Release| matches!(it.status.phase, ReleasePhase::Migrating | ReleasePhase::Progressing);
-    if let Some(under_way) = history.all().iter().find(is_under_way) {
+    if let Some(under_way) = history.all().iter().find(|it| it.is_under_way()) {
         let is_slow = project.has_lasted(under_way, SLOW_AFTER_SECONDS);
         plan.requeue_at(time::after(now, if is_slow { SLOW_RECHECK_SECONDS } else { RECHECK_SECONDS }));
     }
@@ -126,8 +132,27 @@ impl Project<'_> {
         ReleaseStatus { phase, message, since, ..release.status.clone() }
     }
 
+    /// Writes a status. That of the newest release also says which release is live, and the target of a rollback.
     fn report(&self, release: &Release, status: &ReleaseStatus) -> Vec<Request> {
-        records::set_status(self.view, release, status).into_iter().collect()
+        let mut status = ReleaseStatus { live_release: None, rollback_target: None, ..status.clone() };
+        if let [newest, older @ ..] = self.history.all()
+            && newest.spec.number == release.spec.number
+        {
+            let newest = Release { status: status.clone(), ..newest.clone() };
+            let history = ReleaseHistory::new([&[newest], older].concat());
+            status.live_release = history.live().map(|live| live.spec.number);
+            status.rollback_target = history.rollback_target().map(|target| target.spec.number);
+        }
+        records::set_status(self.view, release, &status).into_iter().collect()
+    }
+
+    /// Returns a status with the present verdicts on the workloads, unless the release has succeeded.
+    fn judged(&self, release: &Release, status: ReleaseStatus) -> ReleaseStatus {
+        let has_succeeded = status.phase == ReleasePhase::Succeeded;
+        ReleaseStatus {
+            workloads: (!has_succeeded).then(|| progress::verdicts(self.view, release, self.now)),
+            ..status
+        }
     }
 
     /// For a release before its rollout.
@@ -142,7 +167,10 @@ impl Project<'_> {
         match progress::of_steps(self.view, release, self.now) {
             Progress::Waits { message, suspect } => {
                 let failure = suspect.or(release.status.failure.clone());
-                self.report(release, &ReleaseStatus { message, failure, ..release.status.clone() })
+                self.report(
+                    release,
+                    &self.judged(release, ReleaseStatus { message, failure, ..release.status.clone() }),
+                )
             }
             Progress::Fails { message, failure, .. } => {
                 // A Job deletes the pod whose container it has restarted too often.
@@ -243,13 +271,13 @@ impl Project<'_> {
         let is_over = status.phase == ReleasePhase::Succeeded && !is_guarded
             || status.phase != ReleasePhase::Progressing && !status.changed.is_empty();
         if is_over || live.spec.cause == ReleaseCause::Adopted || status.phase == ReleasePhase::RolledBack {
-            return self.report(live, &status);
+            return self.report(live, &ReleaseStatus { workloads: None, ..status });
         }
         let observed = Release { status, ..live.clone() };
         let status = match progress::of_rollout(self.view, live, self.now) {
             Progress::Fails { message, failure, asks_for_rollback: true } if is_guarded => {
                 let failed = self.in_phase(&observed, ReleasePhase::Failed, message);
-                return self.roll_back(live, ReleaseStatus { failure: Some(failure), ..failed });
+                return self.roll_back(live, self.judged(live, ReleaseStatus { failure: Some(failure), ..failed }));
             }
             _ if live.status.phase == ReleasePhase::Succeeded => observed.status,
             Progress::Done => {
@@ -262,7 +290,7 @@ impl Project<'_> {
                 ReleaseStatus { failure: Some(failure), ..self.in_phase(&observed, ReleasePhase::Failed, message) }
             }
         };
-        self.report(live, &status)
+        self.report(live, &self.judged(live, status))
     }
 
     fn roll_back(&self, live: &Release, failed: ReleaseStatus) -> Vec<Request> {
@@ -289,9 +317,11 @@ impl Project<'_> {
         }
     }
 
-    /// Ends releases that were overtaken, deletes those that are no longer kept, and ties content to its release.
+    /// Ends releases that were overtaken, deletes those that are no longer kept, ties content to its release, and removes
+    /// what is out of date from a status.
     fn tidy(&self, expired: &BTreeSet<Key>) -> Vec<Request> {
         let live = self.history.live().map(|live| live.spec.number);
+        let current = self.history.migrating().map(|migrating| migrating.spec.number).or(live);
         let mut requests = Vec::new();
         for release in self.history.all() {
             let unowned = records::own_content(self.view, release);
@@ -305,6 +335,9 @@ impl Project<'_> {
                 let message = if release.is_undone() { "it was undone" } else { "the next release came" };
                 let message = format!("{message} before its pods were ready");
                 requests.extend(self.report(release, &self.in_phase(release, ReleasePhase::Superseded, message)));
+            } else {
+                let workloads = release.status.workloads.clone().filter(|_| Some(release.spec.number) == current);
+                requests.extend(self.report(release, &ReleaseStatus { workloads, ..release.status.clone() }));
             }
         }
         requests

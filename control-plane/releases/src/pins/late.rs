@@ -16,11 +16,12 @@ use copepod_api::{
     pushed_images::complete_name,
     releases::ReleaseSpec,
     resource::{CRON_JOBS, JOBS, NODES, PODS},
+    rollouts::workloads::pods_of_present_template,
 };
 use copepod_store::View;
 
 use super::{containers, is_pulled_tag};
-use crate::{images, pods_of_present_template};
+use crate::images;
 
 /// How many pods of a workload are searched for a digest.
 const PODS_MAX: usize = 8;

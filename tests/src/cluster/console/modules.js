@@ -77,14 +77,17 @@ is("faults", [fault("Remark"), fault("Remark", "Waiting"), fault("Waiting", "Sus
 is("Compose files", ["name: a\nservices:\n  web: {}", "kind: ConfigMap\ndata:\n  a: |\n    services: 1"].map(isCompose), [true, false]);
 is("digests", format.shortDigests(`web@sha256:${"0123456789abcdef".repeat(4)}, db:1`), "web@sha256:0123456789ab, db:1");
 is("no certificate", [certificateOf(btoa("text")), expiry(null).text], [null, "no certificate"]);
-const { rollbackTarget } = await load("releases.js");
-const releaseOf = (word, index) => ({
-  metadata: { annotations: word === "undone" ? { "undone.copepod.io/7": "" } : {} },
-  spec: { number: index + 1, cause: "Apply" },
-  status: ["ok", "undone"].includes(word) ? { phase: "Succeeded", rolledOutAt: "2030-01-31T14:00:00Z" } : { phase: word },
-});
-for (const [words, target] of [["ok", null], ["ok ok ok", 2], ["ok undone ok", 1], ["ok ok Failed", 2], ["ok ok Migrating Cancelled", 2]]) {
-  is(`the rollback target of ${words}`, rollbackTarget(words.split(" ").map(releaseOf).reverse())?.spec.number ?? null, target);
+const { rollbackTarget, targetsOf } = await load("releases.js");
+const good = { phase: "Succeeded" };
+for (const [statuses, target, targets] of [
+  [[{ ...good, liveRelease: 1 }], null, []],
+  [[good, good, { ...good, liveRelease: 3, rollbackTarget: 2 }], 2, [2, 1]],
+  [[good, good, { phase: "Failed", liveRelease: 2, rollbackTarget: 2 }], 2, [2, 1]],
+  [[good, { ...good, liveRelease: 2, rollbackTarget: 1 }, { phase: "Progressing" }], 1, [1]],
+]) {
+  const releases = statuses.map((status, index) => ({ spec: { number: index + 1 }, status })).reverse();
+  is("the default target of a rollback", rollbackTarget(releases)?.spec.number ?? null, target);
+  is("the targets of a rollback", targetsOf(releases).map(({ spec }) => spec.number), targets);
 }
 
 const { withCode } = await load("commands.js");

@@ -6,10 +6,9 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use copepod_api::{
-    CollectMap,
+    CollectMap, Key,
     compose::pod_template,
     json::{self, at, map_at},
-    rollouts::verdict::RolloutOutlook,
     stored_value,
 };
 use serde_json::Value;
@@ -17,17 +16,17 @@ use serde_json::Value;
 use crate::{
     client::Client,
     error::{CliError, CliResult},
-    follow::{Wait, Watched},
+    follow::Wait,
     manifests::{ObjectManifest, ResolvedInput, sources::ManifestSources},
     output::with_progress,
     projects,
+    releases::lists::WorkloadLists,
     targets::names::service_label,
     transactions::{ApplyOptions, Transactions},
     verbs::{
         apply::seed::SeedPlan,
         services::{self, ServiceWorkload, WORKLOAD_KINDS},
     },
-    workloads::own_delay,
 };
 
 /// Creates what a service needs, and returns the manifest of its workload. Returns `None` if no local file has it.
@@ -150,16 +149,16 @@ fn selects(object: &Value, selector: &str, workloads: &[ServiceWorkload]) -> boo
 async fn until_ready(client: &Client, namespace: &str, workload: &ServiceWorkload, timeout: Duration) -> CliResult {
     let label = workload.label();
     let mut wait = Wait::new(client, &label).timeout(timeout);
-    let mut watched = Watched::object(client.api_of(workload.kind, namespace), workload.name());
-    loop {
-        wait.next([&mut watched]).await?;
-        let Some(delay) = own_delay(&workload.kind.name, watched.get()?)? else { return Ok(()) };
-        if delay.outlook == RolloutOutlook::Hopeless || wait.is_late() {
-            return Err(CliError::new(format!(
-                "the command did not start, because {label} is not ready: {}",
-                delay.why
-            ))
-            .hint(format!("`copepod why {label} -n {namespace}` shows the cause")));
+    let key = Key::new(workload.kind.resource(), namespace, workload.name());
+    let mut lists = WorkloadLists::new(client);
+    lists.include(&mut wait, std::slice::from_ref(&key)).await?;
+
+    while let Some(verdict) = lists.judge(&mut wait, &key).await? {
+        if verdict.has_failed() || wait.is_late() {
+            let why = format!("the command did not start, because {label} is not ready: {}", verdict.reason);
+            return Err(CliError::new(why).hint(format!("`copepod why {label} -n {namespace}` shows the cause")));
         }
+        lists.next(&mut wait, None).await?;
     }
+    Ok(())
 }

@@ -18,8 +18,9 @@ use copepod_api::{
     releases::MIGRATION,
     resource::{CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, PODS, STATEFUL_SETS},
     rollouts::verdict::{PodDelay, RolloutOutlook, WorkloadDelay},
+    rollouts::workloads::{is_observed, pods_of_present_template},
 };
-use copepod_releases::{drift, pods_of_present_template};
+use copepod_releases::drift;
 use copepod_store::View;
 
 use super::{newest_job, of_service};
@@ -113,10 +114,6 @@ fn current_pods<'a>(view: &'a View, workload: &Object) -> Vec<&'a Arc<Object>> {
     }
 
     pods_of_present_template(view, workload).unwrap_or_default()
-}
-
-fn is_observed(workload: &Object) -> bool {
-    workload.value()["status"]["observedGeneration"].as_i64() >= Some(workload.meta.generation)
 }
 
 /// Returns whether a service has finished. A quick task may never be seen running.

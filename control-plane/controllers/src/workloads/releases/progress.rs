@@ -1,28 +1,29 @@
-//! How far the workloads of a release are, by their status and that of their pods.
+//! How far the workloads of a release are.
+//!
+//! A verdict says why a workload is not ready. This module adds when that fails the release, which takes more evidence:
+//! a failed release raises an alert, and may be rolled back.
 
 use std::sync::Arc;
 
 use copepod_api::{
     Key, NodeReadiness, Object, Timestamp,
     compose::{PROJECT_LABEL, tasks},
-    k8s_openapi::api::{
-        apps::v1::{DaemonSet, Deployment},
-        core::v1::Pod,
-    },
+    k8s_openapi::api::core::v1::Pod,
     pod::status,
     releases::{Release, ReleaseCause, ReleaseFailure, ReleasePhase, ReleasedObject},
     resource::{DAEMON_SETS, DEPLOYMENTS, JOBS, NODES, PODS, REPLICA_SETS, STATEFUL_SETS},
     rollouts::{
-        AUTO_ROLLBACK, FAILED_CONTAINER, FAILURE,
+        AUTO_ROLLBACK, FAILURE,
         verdict::{PodDelay, RolloutFailure, RolloutOutlook, WorkloadDelay, crashing_container},
+        workloads::{self, WORKLOADS, WorkloadVerdict, present_replica_set, unready_pods},
     },
 };
-use copepod_releases::{judged, present_replica_set};
+use copepod_releases::judged;
 use copepod_store::View;
 
 use crate::{
     planned_outages::PlannedOutage,
-    pods, time,
+    time,
     workloads::{
         compose, configuration,
         deployment::crashes::{CRASHES, CrashRecord},
@@ -31,9 +32,6 @@ use crate::{
 
 /// How long a pod may lack an image, a Secret or a key. Its node may learn of those a moment after the pod.
 const MISSING_SECONDS: i64 = 10;
-
-/// How many pods of a workload are looked at. The others usually have the same problems.
-const EXAMINED_MAX: usize = 20;
 
 pub enum Progress {
     Done,
@@ -47,6 +45,14 @@ pub enum Progress {
         failure: ReleaseFailure,
         asks_for_rollback: bool,
     },
+}
+
+/// Returns the verdicts on the workloads that a release has applied so far, and that are not ready.
+pub fn verdicts(view: &View, release: &Release, now: Timestamp) -> Vec<WorkloadVerdict> {
+    let namespace = &release.metadata.namespace;
+    let members = judged::objects(view, namespace, &release.spec).into_iter().map(|it| it.member);
+    let applied = members.filter(|member| WORKLOADS.contains(&member.resource()) && !release.holds_back(member));
+    applied.filter_map(|member| verdict(view, &member.key(namespace), now)).collect()
 }
 
 /// Whether the steps that were applied allow the next one: migrations are complete, and no service has old pods left.
@@ -120,6 +126,21 @@ pub fn failed_job(view: &View, release: &Release, now: Timestamp) -> Option<(Str
     })
 }
 
+/// Adds to the shared verdict what only other controllers know.
+fn verdict(view: &View, key: &Key, now: Timestamp) -> Option<WorkloadVerdict> {
+    let is_rolled = ![JOBS, PODS].contains(&key.resource);
+    if is_rolled && view.object(key).is_some_and(|workload| configuration::has_pending_change(view, workload)) {
+        return Some(WorkloadVerdict::new(key, RolloutOutlook::Waits, "its new configuration is not rolled out yet"));
+    }
+
+    let mut verdict = workloads::judge(view, key, now)?;
+    let pod = Key::new(PODS, key.namespace(), verdict.pod.as_str());
+    if let Some(reason) = (compose::CONTROLLER.reconcile)(view, &pod, now).reasons.first() {
+        verdict.reason = format!("pod {} is {reason}", verdict.pod);
+    }
+    Some(verdict)
+}
+
 fn is_lasting(member: &ReleasedObject) -> bool {
     [DEPLOYMENTS, STATEFUL_SETS, DAEMON_SETS].contains(&member.resource())
 }
@@ -143,7 +164,7 @@ fn worst(all: impl Iterator<Item = Progress>) -> Progress {
 
 struct Workload<'a> {
     view: &'a View,
-    object: &'a Object,
+    object: &'a Arc<Object>,
     label: String,
     /// When it got its template at the latest.
     applied_at: Option<Timestamp>,
@@ -184,39 +205,14 @@ impl<'a> Workload<'a> {
         Progress::Waits { message: format!("{}: {why}", self.label), suspect }
     }
 
-    fn dependents(&self, owner: &Object) -> impl Iterator<Item = &'a Arc<Object>> + use<'a> {
-        let namespace = self.object.key.namespace();
-        self.view.dependents(&owner.meta.uid).filter(move |it| it.key.namespace() == namespace)
-    }
-
     fn replica_set(&self) -> Option<&'a Arc<Object>> {
         present_replica_set(self.view, self.object)
     }
 
-    /// The pods of its present template that are not ready. Those of before may be broken: that is often why it came.
-    fn unready_pods(&self) -> Vec<(&'a Object, Pod)> {
-        let resource = &self.object.key.resource;
-        let is_seen = self.object.value()["status"]["observedGeneration"].as_i64() >= Some(self.object.meta.generation);
-        let owner = if *resource == DEPLOYMENTS {
-            self.replica_set().filter(|_| is_seen).map(|it| &**it)
-        } else {
-            Some(self.object)
-        };
-        let is_new =
-            |pod: &Object| [DEPLOYMENTS, JOBS].contains(resource) || pod.meta.creation_timestamp >= self.applied_at;
-        let pods = owner.into_iter().flat_map(|owner| self.dependents(owner)).filter(|it| it.key.resource == PODS);
-        let unready = pods.filter(|pod| !pod.meta.is_terminating() && !pods::is_ready(pod) && is_new(pod));
-        unready.take(EXAMINED_MAX).filter_map(|pod| Some((&**pod, pod.decoded().ok()?))).collect()
-    }
-
-    /// What a pod waits for, and whether that is of no use.
-    fn obstacle(&self, object: &Object, pod: &Pod) -> Option<(String, bool)> {
-        let delay = PodDelay::of(pod).filter(|_| !pods::has_ended(object))?;
+    /// Returns why a pod is not ready, if waiting for it is of no use.
+    fn lasting_obstacle(&self, object: &Object, pod: &Pod) -> Option<String> {
+        let delay = PodDelay::of(pod).filter(|delay| delay.needs_a_change() && !object.facts().has_ended())?;
         let name = object.key.name();
-        if let PodDelay::Gated { .. } = delay {
-            let reasons = (compose::CONTROLLER.reconcile)(self.view, &object.key, self.now).reasons;
-            return reasons.first().map(|reason| (format!("pod {name} is {reason}"), false));
-        }
         let created = object.meta.creation_timestamp.unwrap_or(self.now);
         let is_old = time::end_of_wait(created, MISSING_SECONDS, self.now) <= self.now;
 
@@ -233,13 +229,13 @@ impl<'a> Workload<'a> {
             let is_guarded = self.object.meta.annotations.get(AUTO_ROLLBACK) == Some("true");
             is_guarded && PlannedOutage::latest(self.view).explains_crashes(pod, self.now)
         };
-        Some((format!("pod {name} {delay}"), is_old && is_failure && delay.needs_a_change() && !is_planned()))
+        (is_old && is_failure && !is_planned()).then(|| format!("pod {name} {delay}"))
     }
 
     fn migration(&self) -> Progress {
-        let Ok(job) = self.object.typed() else { return self.waits("it cannot be read", None) };
-        let Some(delay) = WorkloadDelay::of_job(job) else { return Progress::Done };
-        let pods = self.unready_pods();
+        let Some(verdict) = verdict(self.view, &self.object.key, self.now) else { return Progress::Done };
+        let Some(delay) = WorkloadDelay::of(self.object, self.now) else { return Progress::Done };
+        let pods = unready_pods(self.view, self.object);
         let last = pods.iter().filter_map(|(object, pod)| Some((object, failed_container(pod)?)));
         let last = last.max_by_key(|(object, _)| object.meta.creation_timestamp);
         let suspect = last.as_ref().map(|(pod, (container, _))| self.place(pod.key.name(), container));
@@ -247,77 +243,63 @@ impl<'a> Workload<'a> {
             let why = last.map_or(delay.why, |(_, (_, how))| format!("the migration {how}"));
             return self.fails(&why, suspect.unwrap_or_else(|| self.place("", "")), false);
         }
-        match pods.iter().find_map(|(object, pod)| Some((self.obstacle(object, pod)?, pod))) {
-            // A Job decides by itself how often its pods may fail.
-            Some(((why, true), pod)) if crashing_container(pod).is_none() => {
-                self.fails(&why, self.place("", ""), false)
-            }
-            Some(((why, _), _)) => self.waits(&why, suspect),
-            None => self.waits("the migration is not complete yet", suspect),
-        }
-    }
 
-    fn delay(&self) -> Option<WorkloadDelay> {
-        match &self.object.key.resource {
-            own if *own == DEPLOYMENTS => WorkloadDelay::of_deployment(self.object.typed().ok()?),
-            own if *own == STATEFUL_SETS => WorkloadDelay::of_stateful_set(self.object.typed().ok()?),
-            _ => WorkloadDelay::of_daemon_set(self.object.typed().ok()?),
+        // A Job decides how often its pods may fail.
+        let mut blocked = pods.iter().filter(|(_, pod)| crashing_container(pod).is_none());
+        match blocked.find_map(|(object, pod)| self.lasting_obstacle(object, pod)) {
+            Some(why) => self.fails(&why, self.place("", ""), false),
+            None if verdict.pod.is_empty() => self.waits("the migration is not complete yet", suspect),
+            None => self.waits(&verdict.reason, suspect),
         }
     }
 
     fn rollout(&self) -> Progress {
-        if configuration::has_pending_change(self.view, self.object) {
-            return self.waits("its new configuration is not rolled out yet", None);
+        let Some(verdict) = verdict(self.view, &self.object.key, self.now) else { return Progress::Done };
+        if verdict.outlook == RolloutOutlook::Waits && verdict.pod.is_empty() {
+            return self.waits(&verdict.reason, None);
         }
 
-        let Some(delay) = self.delay() else { return Progress::Done };
-        let deployment =
-            (self.object.key.resource == DEPLOYMENTS).then(|| self.object.typed::<Deployment>().ok()).flatten();
-        let is_guarded = self.object.meta.annotations.get(AUTO_ROLLBACK) == Some("true");
-        let n_sets = self.dependents(self.object).filter(|it| it.key.resource == REPLICA_SETS).count();
         // With an earlier revision, the Deployment's controller judges: it also knows whether that one works.
+        let is_guarded = self.object.meta.annotations.get(AUTO_ROLLBACK) == Some("true");
+        let n_sets = self.view.dependents(&self.object.meta.uid).filter(|it| it.key.resource == REPLICA_SETS).count();
         let asks_for_rollback = is_guarded && n_sets <= 1;
-        let is_paused = deployment.and_then(|it| it.spec.as_ref()?.paused) == Some(true);
-        if delay.outlook == RolloutOutlook::Hopeless && !is_paused {
-            let failure = deployment.and_then(|it| RolloutFailure::of(it.status.as_ref()?));
-            let marks = self.replica_set().map(|set| &set.meta.annotations);
-            let failed = marks.and_then(|marks| marks.get(FAILED_CONTAINER)?.split_once('/'));
-            let (pod, container) = failed.unwrap_or_default();
-            let why = marks.and_then(|marks| marks.get(FAILURE)).unwrap_or(&delay.why);
-            let has_gone_back = failure.is_some_and(RolloutFailure::is_rollback);
-            let deadline = deployment.and_then(|it| it.spec.as_ref()?.progress_deadline_seconds);
+
+        let spec = &self.object.value()["spec"];
+        if verdict.has_failed()
+            && spec["paused"] != true
+            && let Some(delay) = WorkloadDelay::of(self.object, self.now).filter(|it| it.outlook == verdict.outlook)
+        {
+            let failure = workloads::rollout_failure(self.object);
+            let why = self.replica_set().and_then(|set| set.meta.annotations.get(FAILURE)).unwrap_or(&delay.why);
+            let deadline = spec["progressDeadlineSeconds"].as_i64().and_then(|seconds| seconds.try_into().ok());
             if is_guarded
                 && matches!(failure, Some(RolloutFailure::TimedOut(_)))
                 && PlannedOutage::latest(self.view).explains_missed_deadline(deadline, self.now)
             {
                 return self.waits(why, None);
             }
+
+            let (pod, container) = workloads::failed_container(self.view, self.object).unwrap_or_default();
+            let has_gone_back = failure.is_some_and(RolloutFailure::is_rollback);
             return self.fails(why, self.place(pod, container), has_gone_back || asks_for_rollback && !self.is_live);
         }
-        let pods = self.unready_pods();
-        let obstacles = pods.iter().filter_map(|(object, pod)| Some((self.obstacle(object, pod)?, object, pod)));
-        match obstacles.min_by_key(|((_, is_lasting), ..)| !is_lasting) {
-            Some(((why, true), object, pod)) => {
-                let failure = crashing_container(pod).map(|container| self.place(object.key.name(), container));
-                self.fails(&why, failure.unwrap_or_else(|| self.place("", "")), asks_for_rollback)
+
+        for (object, pod) in unready_pods(self.view, self.object) {
+            if let Some(why) = self.lasting_obstacle(object, &pod) {
+                let failure = crashing_container(&pod).map(|container| self.place(object.key.name(), container));
+                return self.fails(&why, failure.unwrap_or_else(|| self.place("", "")), asks_for_rollback);
             }
-            Some(((why, false), ..)) => self.waits(&why, None),
-            None => self.waits(&delay.why, None),
         }
+        self.waits(&verdict.reason, None)
     }
 
     fn has_only_new_pods(&self) -> bool {
-        let generation = Some(self.object.meta.generation);
-        if self.object.key.resource == DAEMON_SETS {
-            let status = self.object.typed::<DaemonSet>().ok().and_then(|set| set.status.as_ref());
-            return status.is_some_and(|it| {
-                it.observed_generation >= generation
-                    && it.updated_number_scheduled.unwrap_or(0) >= it.desired_number_scheduled
-            });
-        }
-        let status = &self.object.value()["status"];
-        let count = |field: &str| status[field].as_i64().unwrap_or(0);
-        status["observedGeneration"].as_i64() >= generation && count("updatedReplicas") >= count("replicas").max(1)
+        let count = |field: &str| self.object.value()["status"][field].as_i64().unwrap_or(0);
+        let has_only_new_pods = match self.object.key.resource == DAEMON_SETS {
+            true => count("updatedNumberScheduled") >= count("desiredNumberScheduled"),
+            false => count("updatedReplicas") >= count("replicas").max(1),
+        };
+        workloads::is_observed(self.object) && has_only_new_pods
     }
 }
 
