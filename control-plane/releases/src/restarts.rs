@@ -1,4 +1,4 @@
-//! Finds the workloads of a release that must restart, because their pods cannot see new configuration otherwise.
+//! Finds the workloads that a release must restart, because their pods cannot see new configuration otherwise.
 //!
 //! A hash of the configuration in each template would restart all pods when it is first added, and would let the role
 //! `view` test guesses of a password. So each write of a release is compared with the stored object instead. That works
@@ -9,10 +9,12 @@ mod uses;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use copepod_access::{AccessRequest, RbacIndex, RequestAttributes};
 use copepod_api::{
-    ClusterLevel, Key, Object, Patch, Request, RequestAction,
+    ClusterLevel, Key, Object, Patch, Request, RequestAction, User,
     config_copies::{self, COMPOSE_HASH, ROLL_ON_CHANGE},
     json::{at, has},
+    projects::ObjectOwner,
     releases::{ReleaseCause, ReleaseSpec, content::ReleaseContent},
     resource::{CONFIG_MAPS, DAEMON_SETS, DEPLOYMENTS, SECRETS, STATEFUL_SETS},
     rollouts::AUTO_ROLLBACK,
@@ -38,6 +40,8 @@ pub enum RestartMethod {
     Controller,
     /// New pods could not start without the keys that this object loses. The workload's own file may be applied next.
     Withheld(String),
+    /// The workload belongs to another project, and the release's user may not change it.
+    Forbidden,
 }
 
 /// Which of its ConfigMaps and Secrets a workload follows, according to `ROLL_ON_CHANGE`.
@@ -73,7 +77,7 @@ impl FollowedConfig<'_> {
     }
 }
 
-/// Returns the members of a release that restart because of these requests.
+/// Returns the workloads that restart because of these requests.
 pub fn find(
     view: &View,
     namespace: &str,
@@ -118,7 +122,49 @@ pub fn find(
             restarts.insert(key, restart);
         }
     }
+
+    for workload in workloads_of_other_projects(view, namespace, spec) {
+        let Some(mut restart) = restart_of(workload, None, &changes) else { continue };
+        if restart.method == RestartMethod::Patch && !may_patch(view, &content.user, &workload.key) {
+            restart.method = RestartMethod::Forbidden;
+        }
+        restarts.insert(workload.key.clone(), restart);
+    }
     restarts
+}
+
+/// Returns the workloads outside a release that follow its configuration. Files that are applied one by one become
+/// separate projects although they are one application, so only a project of single files has any.
+fn workloads_of_other_projects<'a>(view: &'a View, namespace: &'a str, spec: &ReleaseSpec) -> Vec<&'a Object> {
+    let history = crate::history(view, namespace, &spec.project);
+    let was_of_single_files = history.newest().is_none() || history.is_of_single_files();
+    if !was_of_single_files || !spec.partial && spec.restores.is_none() {
+        return Vec::new();
+    }
+
+    let members: BTreeSet<Key> = spec.objects.iter().map(|member| member.key(namespace)).collect();
+    let mut workloads = Vec::new();
+    for resource in [DEPLOYMENTS, STATEFUL_SETS, DAEMON_SETS] {
+        for workload in view.objects(&resource, Some(namespace)) {
+            let is_applied = ObjectOwner::of(workload).is_some() && workload.meta.controller().is_none();
+            if is_applied && !workload.meta.is_terminating() && !members.contains(&workload.key) {
+                workloads.push(&**workload);
+            }
+        }
+    }
+    workloads
+}
+
+fn may_patch(view: &View, user: &User, key: &Key) -> bool {
+    let attributes = RequestAttributes {
+        verb: "patch",
+        group: &key.resource.group,
+        resource: &key.resource.plural,
+        namespace: key.namespace(),
+        name: key.name(),
+        ..RequestAttributes::default()
+    };
+    RbacIndex::of(view).allows(user, &AccessRequest::Object(attributes))
 }
 
 /// Returns the live release's manifests of the ConfigMaps and Secrets whose data has changed since, both in the cluster

@@ -136,12 +136,16 @@ pub async fn start(
 /// Marks the workloads that restart as changed, and adds a result for each one that the client did not send.
 fn report_restarts(keys: &[Key], results: &mut Vec<Value>, restarts: BTreeMap<Key, ConfigRestart>) {
     for (key, restart) in restarts {
-        if let RestartMethod::Withheld(source) = &restart.method {
-            let why = format!(
-                "{} is not restarted, because its new pods cannot start without a key that {source} no longer has; \
-                 apply the workload's file too, or restore the key",
-                label(&key.resource, key.name())
-            );
+        let obstacle = match &restart.method {
+            RestartMethod::Patch | RestartMethod::Controller => None,
+            RestartMethod::Withheld(source) => Some(format!(
+                "its new pods cannot start without a key that {source} no longer has; apply the workload's file too, \
+                 or restore the key"
+            )),
+            RestartMethod::Forbidden => Some("you may not patch it; its pods keep the old configuration".to_owned()),
+        };
+        if let Some(obstacle) = obstacle {
+            let why = format!("{} is not restarted, because {obstacle}", label(&key.resource, key.name()));
             results.push(with_key(&key, json!({"change": "unchanged", "warnings": [why]})));
             continue;
         }

@@ -169,3 +169,52 @@ fn a_release_of_only_the_configuration_waits_for_the_restarted_pods() {
         assert_eq!(cluster.view.list::<ReplicaSet>(None).count(), 2, "{annotation:?}");
     }
 }
+
+/// Applies one object as a single file, which is a project of its own.
+fn apply_as_project(cluster: &mut Cluster, project: &str, mut request: Request) {
+    if let RequestAction::Patch { patch: Patch::Apply(manifest) } = &mut request.action {
+        manifest["metadata"]["labels"][PROJECT_LABEL] = json!(project);
+    }
+    let order =
+        ReleaseOrder { namespace: "default".into(), project: project.into(), partial: true, ..ReleaseOrder::default() };
+    cluster.begin(ReleaseDraft::of_apply(&cluster.view, order, vec![request]).unwrap()).unwrap();
+}
+
+fn roll_back_project(cluster: &mut Cluster, project: &str) {
+    let history = copepod_releases::history(&cluster.view, "default", project);
+    let number = history.rollback_target().unwrap().spec.number;
+    cluster.begin(ReleaseDraft::of_rollback(&cluster.view, &history, number, &ada()).unwrap()).unwrap();
+}
+
+/// Returns a cluster in which the project `shop` reads the objects of the projects `settings` and `password`.
+fn applied_file_by_file() -> Cluster {
+    let mut cluster = cluster_at(ClusterLevel::FOUR);
+    apply_as_project(&mut cluster, "settings", config_map(&json!({"a": "1", "b": "1"})));
+    apply_as_project(&mut cluster, "password", secret("1"));
+    applying(&mut cluster, files(&Value::Null).split_off(2));
+    cluster
+}
+
+#[test]
+fn configuration_from_its_own_file_restarts_the_workloads_of_other_projects() {
+    let mut cluster = applied_file_by_file();
+    let changed = config_map(&json!({"a": "2", "b": "1"}));
+
+    assert_eq!(restarted(&mut cluster, |it| apply_as_project(it, "settings", changed.clone())), "all env-a file-a");
+    assert_eq!(restarted(&mut cluster, |it| apply_as_project(it, "settings", changed)), "");
+    assert_eq!(restarted(&mut cluster, |it| apply_as_project(it, "password", secret("2"))), "password");
+    assert_eq!(restarted(&mut cluster, |it| roll_back_project(it, "settings")), "all env-a file-a");
+
+    // The restarts are neither releases nor edits of the workloads' project.
+    assert_eq!(applying(&mut cluster, files(&Value::Null).split_off(2)), "");
+    assert_eq!(cluster.phases(), [ReleasePhase::Succeeded]);
+}
+
+#[test]
+fn a_user_who_may_not_patch_another_project_still_applies_the_configuration() {
+    let mut cluster = applied_file_by_file();
+    let rule = json!({"apiGroups": ["", "copepod.io"], "resources": ["*"], "verbs": ["*"]});
+    cluster.submit(&[Request::merge::<Role>(&Cluster::admin(), "default", "all", json!({"rules": [rule]}))]);
+
+    assert_eq!(restarted(&mut cluster, |it| apply_as_project(it, "password", secret("2"))), "");
+}
