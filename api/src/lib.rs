@@ -24,6 +24,7 @@ pub mod encryption_status;
 pub mod events;
 pub mod exposition;
 mod failure_kinds;
+pub mod images;
 pub mod ingress;
 pub mod json;
 pub mod json_text;

@@ -5,9 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
     Key, Resource,
-    compose::pod_template,
-    json::{each, find_mut, list, set_field},
-    pod::CONTAINER_LISTS,
+    images::{change_images, images_of},
+    json::find_mut,
     pushed_images::{self, PushedImage},
     resource::{CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, STATEFUL_SETS},
 };
@@ -23,10 +22,13 @@ pub fn template_mut(workload: &mut Value) -> Option<&mut Value> {
     find_mut(workload, if is_cron_job { "spec.jobTemplate.spec.template" } else { "spec.template" })
 }
 
+pub fn spec_mut(workload: &mut Value) -> Option<&mut Value> {
+    template_mut(workload)?.get_mut("spec")
+}
+
 /// Each once.
 pub fn of(workload: &Value) -> Vec<String> {
-    let containers = CONTAINER_LISTS.iter().flat_map(|field| list(&pod_template(workload)["spec"][field]));
-    let images: BTreeSet<&str> = containers.filter_map(|container| container["image"].as_str()).collect();
+    let images: BTreeSet<&str> = images_of(workload).collect();
     images.into_iter().map(str::to_owned).collect()
 }
 
@@ -39,14 +41,7 @@ pub fn pin(view: &View, namespace: &str, chosen: &BTreeMap<String, String>, work
             pushed_images::pinned(image, &pushed.spec.manifest).filter(|_| pushed.is_meant_by(image))
         }
     };
-    let Some(spec) = template_mut(workload).and_then(|template| template.get_mut("spec")) else { return };
-    for field in CONTAINER_LISTS {
-        for container in each(spec, field) {
-            if let Some(image) = container["image"].as_str().and_then(pinned) {
-                set_field(container, ["image"], image.into());
-            }
-        }
-    }
+    change_images(spec_mut(workload), |_, image| pinned(image));
 }
 
 fn pushed(view: &View, key: &Key) -> Option<PushedImage> {

@@ -9,9 +9,10 @@ use std::collections::BTreeMap;
 
 use copepod_api::{
     ClusterLevel, Key, Object,
-    compose::{SERVICE_LABEL, pod_template},
-    json::{at, each, find_text, list_at, set_field, text_at},
-    pod::{CONTAINER_LISTS, pull_policy::default_pull_policy},
+    compose::SERVICE_LABEL,
+    images::{change_images, containers},
+    json::{at, find_text, set_field, text_at},
+    pod::pull_policy::default_pull_policy,
     pulled_images::{self, SHARES_IMAGES},
     pushed_images::{self, complete_name},
     releases::{Release, ReleaseHistory},
@@ -87,13 +88,7 @@ pub(crate) fn follow_moved_pins(view: &View, key: &Key, history: &ReleaseHistory
     }
 
     let mut with_tags = member.1.clone();
-    let Some(spec) = images::template_mut(&mut with_tags).and_then(|template| template.get_mut("spec")) else { return };
-    for field in CONTAINER_LISTS {
-        for container in each(spec, field) {
-            let tag = pulled_images::without_pin(text_at(container, "image")).to_owned();
-            set_field(container, ["image"], tag.into());
-        }
-    }
+    change_images(images::spec_mut(&mut with_tags), |_, image| Some(pulled_images::without_pin(image).to_owned()));
 
     for container in tagged_containers(view, key, &with_tags) {
         if let Some(StoredPin { digest, is_late: false }) = &container.stored
@@ -135,12 +130,6 @@ pub(crate) fn tagged_containers(view: &View, key: &Key, manifest: &Value) -> Vec
         });
     }
     tagged
-}
-
-/// Returns the init containers and the containers of a workload.
-pub fn containers(workload: &Value) -> impl Iterator<Item = &Value> {
-    let template = pod_template(workload);
-    list_at(template, "spec.initContainers").iter().chain(list_at(template, "spec.containers"))
 }
 
 /// Returns the oldest release that has pinned a digest.
@@ -206,12 +195,7 @@ impl TaggedContainer {
             return;
         }
 
-        let Some(spec) = images::template_mut(manifest).and_then(|template| template.get_mut("spec")) else { return };
-        for field in CONTAINER_LISTS {
-            for container in each(spec, field).filter(|container| text_at(container, "name") == self.name) {
-                set_field(container, ["image"], pin.as_str().into());
-            }
-        }
+        change_images(images::spec_mut(manifest), |name, _| (name == self.name).then(|| pin.clone()));
         object.images = images::of(manifest);
     }
 }

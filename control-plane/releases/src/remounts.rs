@@ -10,13 +10,14 @@ use copepod_api::{
     Key, Object,
     compose::{PROJECT_LABEL, SERVICE_LABEL, WRITTEN_AT_ANNOTATION, pod_template},
     config_copies,
+    images::containers,
     json::{at, find_text, list_at, text_at},
     resource::{CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, PERSISTENT_VOLUME_CLAIMS, STATEFUL_SETS},
 };
 use copepod_store::View;
 use serde_json::Value;
 
-use crate::{pins::containers, replacements::running_sets};
+use crate::replacements::running_sets;
 
 /// The workloads of a transaction.
 #[derive(Default)]

@@ -10,6 +10,7 @@ use copepod_api::{
     Object,
     compose::{self, SERVICE_LABEL, pod_template},
     config_copies::{PINS, RECONFIGURED},
+    images::containers,
     json::{self, at, each, find_mut, find_text, list_at, set_field, text_at},
     persistent_volumes::WrittenVolume,
     pod::CONTAINER_LISTS,
@@ -19,7 +20,7 @@ use copepod_api::{
 use copepod_store::View;
 use serde_json::Value;
 
-use crate::{drift::own_template, pins::containers, pod_template::is_equivalent};
+use crate::{drift::own_template, pod_template::is_equivalent};
 
 /// Returns whether the templates of two workloads differ only because Copepod has changed one of them.
 pub fn is_unwritten(old: &Value, new: &Value) -> bool {

@@ -5,6 +5,7 @@
 
 use copepod_api::{
     Key, Object, Patch, Plan, RequestAction, Resource, Status, Timestamp, User,
+    images::images_of,
     pushed_images::{self, PIN_OF, PUSHED_IMAGES, PushedImage, PushedImageSpec},
     releases::{RELEASES, Release},
     resource::{CONTROLLER_REVISIONS, CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, PODS, REPLICA_SETS, STATEFUL_SETS},
@@ -64,9 +65,7 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
             create_pin(&mut plan, view, key.namespace(), reference);
         }
     } else if key.resource != PUSHED_IMAGES {
-        let workload = object.to_value();
-        let containers = ["initContainers", "containers"].map(|it| workload["spec"]["template"]["spec"][it].as_array());
-        for reference in containers.into_iter().flatten().flatten().filter_map(|it| it["image"].as_str()) {
+        for reference in images_of(&object.to_value()) {
             create_pin(&mut plan, view, key.namespace(), reference);
         }
     } else if object.meta.annotations.contains_key(PIN_OF) && !PushedImage::of(object).is_pulled() {

@@ -8,8 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
     ClusterLevel, CollectMap, Key, Object, Plan, Request, RequestAction, RequestTarget, Timestamp, User, WriteOptions,
-    json::text_at,
-    pulled_images,
+    images, pulled_images,
     pushed_images::{PIN_OF, PUSHED_IMAGES, PushedImage},
     releases::{RELEASES, Release},
     resource::{CONFIG_MAPS, CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, NAMESPACES, PODS, STATEFUL_SETS},
@@ -107,7 +106,7 @@ fn images_of<'a>(view: &'a View, release: &'a Release) -> impl Iterator<Item = &
     let pending = members.clone().filter(|member| release.holds_back(member)).flat_map(|member| &member.images);
 
     let workloads = members.filter_map(|member| view.object(&member.key(&release.metadata.namespace)));
-    let stored = workloads.flat_map(|workload| pins::containers(workload.value())).map(|it| text_at(it, "image"));
+    let stored = workloads.flat_map(|workload| images::images_of(workload.value()));
     stored
         .filter(|image| pulled_images::unpinned(image).is_some() || release.spec.images().any(|own| own == *image))
         .chain(pending.map(String::as_str))

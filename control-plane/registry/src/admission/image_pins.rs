@@ -6,8 +6,7 @@
 use copepod_api::{
     Patch, Request, RequestAction, StatusResult,
     compose::pod_template,
-    json::list,
-    pod::CONTAINER_LISTS,
+    images,
     pulled_images::without_pin,
     pushed_images::{self, PushedImage},
     request::TxnPurpose,
@@ -17,12 +16,7 @@ use copepod_store::View;
 use serde_json::Value;
 
 use super::{AdmissionPlugin, NONE, ObjectWrite};
-use crate::{
-    KindEntry,
-    json::{each, find_mut, set_field},
-    pod_specs::pod_spec_path,
-    write_txn::WriteTxn,
-};
+use crate::{KindEntry, json::find_mut, pod_specs::pod_spec_path, write_txn::WriteTxn};
 
 pub(super) const PLUGIN: AdmissionPlugin = AdmissionPlugin { mutate, ..NONE };
 
@@ -48,8 +42,7 @@ pub(crate) fn before_apply(entry: &KindEntry, request: &Request, stored: Option<
 
 /// The reference by which a workload names this image, with whatever pin.
 fn as_written_in(workload: &Value, image: &str) -> Option<String> {
-    let containers = CONTAINER_LISTS.iter().flat_map(|field| list(&pod_template(workload)["spec"][field]));
-    let images = containers.filter_map(|container| container["image"].as_str());
+    let images = images::images_of(workload);
     images.filter(|own| without_pin(own) == without_pin(image)).min_by_key(|own| *own != image).map(str::to_owned)
 }
 
@@ -69,12 +62,5 @@ fn pin(view: &View, namespace: &str, image: &str) -> Option<String> {
 
 pub(super) fn change_images(entry: &KindEntry, workload: &mut Value, change: impl Fn(&str) -> Option<String>) {
     let Some(path) = pod_spec_path(&entry.kind.resource()) else { return };
-    let Some(spec) = find_mut(workload, path) else { return };
-    for field in CONTAINER_LISTS {
-        for container in each(spec, field) {
-            if let Some(image) = container["image"].as_str().and_then(&change) {
-                set_field(container, ["image"], image.into());
-            }
-        }
-    }
+    images::change_images(find_mut(workload, path), |_, image| change(image));
 }

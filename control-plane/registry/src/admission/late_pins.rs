@@ -3,6 +3,7 @@
 use copepod_api::{
     Key, Object, StatusResult,
     compose::pod_template,
+    images,
     json::{at, each, find_mut, list_at, remove, set_field, text_at},
     pod::CONTAINER_LISTS,
     pulled_images::{self, LATE_PIN_PREFIX, RESOLVED_AT, RESTARTED_AT},
@@ -42,13 +43,9 @@ fn inherit(view: &View, namespace: &str, pod: &mut Value) -> Option<()> {
 
     let annotations = [owner].into_iter().chain(above).flat_map(|workload| workload.meta.annotations.iter());
     for (name, pin) in annotations.filter_map(|(key, pin)| Some((key.strip_prefix(LATE_PIN_PREFIX)?, pin))) {
-        for field in CONTAINER_LISTS {
-            for container in each(pod.get_mut("spec")?, field) {
-                if text_at(container, "name") == name && pulled_images::is_pin_of(pin, text_at(container, "image")) {
-                    set_field(container, ["image"], pin.into());
-                }
-            }
-        }
+        images::change_images(pod.get_mut("spec"), |container, image| {
+            (container == name && pulled_images::is_pin_of(pin, image)).then(|| pin.to_owned())
+        });
     }
     Some(())
 }
@@ -101,8 +98,7 @@ fn remove_stale_pins(old: &Value, new: &mut Value) {
 
 /// Returns the name and the image of each container.
 fn images(workload: &Value) -> impl Iterator<Item = (&str, &str)> {
-    let containers = CONTAINER_LISTS.iter().flat_map(|field| list_at(at(pod_template(workload), "spec"), field));
-    containers.map(|container| (text_at(container, "name"), text_at(container, "image")))
+    images::containers(workload).map(|container| (text_at(container, "name"), text_at(container, "image")))
 }
 
 /// The new pods pull the tags whose policy is Always. The workload then gets late pins for what they run.

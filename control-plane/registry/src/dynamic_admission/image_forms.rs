@@ -6,6 +6,7 @@
 
 use copepod_api::{
     Resource,
+    images::change_images,
     json::{at, each, find_mut, list_at, remove, set_field, text_at},
     pod::CONTAINER_LISTS,
     pulled_images::{self, LATE_PIN_PREFIX},
@@ -33,24 +34,15 @@ impl ImageForm {
     pub fn of(self, resource: &Resource, object: &Value) -> Option<Value> {
         let path = pod_spec_path(resource)?;
         let mut changed = object.clone();
-        let spec = find_mut(&mut changed, path)?;
-
-        for field in CONTAINER_LISTS {
-            for container in each(spec, field) {
-                if let Some(image) = self.image(object, container).map(Value::from) {
-                    set_field(container, ["image"], image);
-                }
-            }
-        }
+        change_images(find_mut(&mut changed, path), |name, image| self.image(object, name, image).map(str::to_owned));
         (changed != *object).then_some(changed)
     }
 
-    fn image<'a>(self, object: &'a Value, container: &'a Value) -> Option<&'a str> {
-        let image = text_at(container, "image");
+    fn image<'a>(self, object: &'a Value, container: &str, image: &'a str) -> Option<&'a str> {
         match self {
             ImageForm::Tag => pulled_images::unpinned(image).map(|(tag, _)| tag),
             ImageForm::Pin => {
-                let key = pulled_images::late_pin_key(text_at(container, "name"));
+                let key = pulled_images::late_pin_key(container);
                 let mut pins = LATE_PIN_PLACES.iter().filter_map(|place| at(object, place).get(&key)?.as_str());
                 pins.find(|pin| pulled_images::is_pin_of(pin, image))
             }

@@ -9,6 +9,7 @@ use std::{
 
 use copepod_api::{
     CollectMap, Object,
+    images::containers,
     json::{list_at, text_at},
     k8s_openapi::api::core::v1::Pod,
     pod::status,
@@ -20,7 +21,7 @@ use copepod_api::{
 };
 use copepod_store::View;
 
-use super::{containers, is_pulled_tag};
+use super::is_pulled_tag;
 use crate::images;
 
 /// How many pods of a workload are searched for a digest.
