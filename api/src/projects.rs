@@ -44,15 +44,20 @@ impl<'a> ApplySetName<'a> {
 
     /// Returns the name of the set's project. A path that is no valid name gets a hash, so that two paths stay apart.
     pub fn project(self) -> String {
-        let name = self.stem();
-        let joined = name.replacen('/', "-", 1);
-        if names::dns_label(&joined).is_ok() {
-            return joined;
+        if let Some(project) = self.plain_project() {
+            return project;
         }
 
+        let name = self.stem();
         let last = name.rsplit('/').next().unwrap_or_default().to_ascii_lowercase();
         let letters: String = last.chars().filter(char::is_ascii_alphanumeric).take(NAME_LETTERS_MAX).collect();
         format!("{letters}-{}", hex(&Sha256::digest(name)[..3])).trim_start_matches('-').to_owned()
+    }
+
+    /// Returns the name of the set's project if it needs no hash.
+    pub fn plain_project(self) -> Option<String> {
+        let joined = self.stem().replacen('/', "-", 1);
+        names::dns_label(&joined).is_ok().then_some(joined)
     }
 
     fn stem(self) -> &'a str {
@@ -110,7 +115,11 @@ impl fmt::Display for ObjectOwner {
         match self {
             ObjectOwner::Compose(project) => write!(formatter, "the Compose project {project}"),
             ObjectOwner::Set(set) => write!(formatter, "the project {}", ApplySetName::parse(set).stem()),
-            ObjectOwner::Files { project, .. } => write!(formatter, "the project {project}"),
+            // The name of such a project has a hash, so its first file says more. Standard input has no file.
+            ObjectOwner::Files { project, source } => match source.split(',').next() {
+                None | Some("" | "-") => write!(formatter, "the project {project}"),
+                Some(file) => write!(formatter, "the project of {file}"),
+            },
         }
     }
 }

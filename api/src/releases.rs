@@ -63,6 +63,9 @@ pub struct ReleaseMetadata {
 #[serde(default, rename_all = "camelCase")]
 pub struct ReleaseSpec {
     pub project: String,
+    /// What people see instead of `project` if nobody chose that name. Servers up to 0.4.0 do not set it.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub title: String,
     pub number: u64,
     pub cause: ReleaseCause,
     /// For a rollback: the release that first had these manifests.
@@ -254,6 +257,11 @@ impl Release {
 impl ReleaseSpec {
     pub fn name(&self) -> String {
         format!("{}-{}", self.project, self.number)
+    }
+
+    /// Returns the name of the project as people see it.
+    pub fn shown_name(&self) -> &str {
+        if self.title.is_empty() { &self.project } else { &self.title }
     }
 
     pub fn images(&self) -> impl Iterator<Item = &str> {

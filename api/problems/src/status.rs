@@ -58,13 +58,24 @@ pub struct ScheduleOverview {
 #[serde(default)]
 pub struct ApplicationOverview {
     pub namespace: String,
+    /// The stored name of its project, or else the name that its labels or its only workload give it.
     pub name: String,
+    /// What people see instead of `name` if nobody has named the project.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub title: String,
     /// The number of the live release.
     pub release: Option<u64>,
     pub pods: ReadyCount,
     pub state: ApplicationHealth,
     pub urls: Vec<String>,
     pub workloads: Vec<FindingSubject>,
+}
+
+impl ApplicationOverview {
+    /// Returns the name of the application as people see it.
+    pub fn shown_name(&self) -> &str {
+        if self.title.is_empty() { &self.name } else { &self.title }
+    }
 }
 
 /// The states of an application, in the order in which they are listed.

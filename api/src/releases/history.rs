@@ -26,6 +26,11 @@ impl ReleaseHistory {
         self.0.first()
     }
 
+    /// Returns the name of the project as people see it. It is empty if there are no releases.
+    pub fn shown_name(&self) -> &str {
+        self.newest().map_or("", |newest| newest.spec.shown_name())
+    }
+
     pub fn get(&self, number: u64) -> Option<&Release> {
         self.0.iter().find(|release| release.spec.number == number)
     }

@@ -65,6 +65,7 @@ fn spec() -> Value {
     }});
     json!({"type": "object", "properties": {
         "project": text("The name of the project."),
+        "title": text("The name shown for an unnamed project, usually that of its first workload."),
         "number": field("integer", "Counts the releases of the project."),
         "cause": text("Apply, Variables, Rollback, AutomaticRollback, or Adopted for what ran without a release."),
         "restores": field("integer", "For a rollback: the release that first had these manifests."),

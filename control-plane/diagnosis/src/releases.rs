@@ -61,6 +61,7 @@ pub fn explain_for_workload(inquiry: &mut Inquiry<'_>, workload: &Object) {
 
 fn finding(object: &Object, release: &Release, history: &ReleaseHistory) -> Option<Finding> {
     let Release { spec, status, metadata } = release;
+    // The command has the stored name, because clients up to 0.4.0 print it too and know no titles.
     let rollback = format!("`copepod rollback {} -n {}`", spec.project, metadata.namespace);
     let running = history.live().filter(|live| live.spec.number != spec.number);
     let (cause, state, cure) = match status.phase {
@@ -85,7 +86,7 @@ fn finding(object: &Object, release: &Release, history: &ReleaseHistory) -> Opti
         ReleasePhase::Failed => (Cause::RolloutStuck, "has failed", format!("apply a fix, or run {rollback}")),
     };
     let colon = if status.message.is_empty() { "" } else { ": " };
-    let message = format!("release {} of {} {state}{colon}{}", spec.number, spec.project, status.message);
+    let message = format!("release {} of {} {state}{colon}{}", spec.number, spec.shown_name(), status.message);
     let mut finding = Finding::new(cause, object, message);
     let is_current = history.newest().into_iter().chain(history.problem()).any(|it| it.spec.number == spec.number);
     if !is_current {
@@ -102,7 +103,8 @@ fn edits(object: &Object, release: &Release, history: &ReleaseHistory) -> Option
         return None;
     }
     let changed = status.changed.join(", ");
-    let message = format!("{changed} changed since release {} of {}, without a release", spec.number, spec.project);
+    let message =
+        format!("{changed} changed since release {} of {}, without a release", spec.number, spec.shown_name());
     let cure = format!(
         "find the changes with `copepod history -n {0}`; revert them with `copepod rollback {1} -n {0}`, or put them \
          into the manifests and apply again",

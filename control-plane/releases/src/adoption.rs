@@ -38,6 +38,7 @@ pub fn adopt(
     let (phase, message) = observed::outcome(view, &draft.namespace, &members, now);
     let spec = ReleaseSpec {
         project: draft.spec.project.clone(),
+        title: draft.spec.title.clone(),
         number: draft.history.next_number(),
         cause: ReleaseCause::Adopted,
         objects: members,

@@ -33,6 +33,7 @@ mod snapshot;
 mod start;
 mod steps;
 pub mod tags;
+mod title;
 pub mod writes;
 
 use std::collections::BTreeMap;

@@ -49,7 +49,7 @@ impl ProjectMarks {
     }
 }
 
-/// Returns another project that has this object in its files, and still has a workload that may need it.
+/// Returns the shown name of another project that has this object in its files, and a workload that may need it.
 pub fn other_user_among(view: &View, histories: &[ReleaseHistory], project: &str, key: &Key) -> Option<String> {
     for history in histories {
         let Some(live) = history.live().filter(|live| live.spec.project != project && history.shares(key)) else {
@@ -59,7 +59,7 @@ pub fn other_user_among(view: &View, histories: &[ReleaseHistory], project: &str
         let mut workloads = live.spec.objects.iter().filter(|object| !object.images.is_empty());
         if workloads.any(|it| project_of(view, &it.key(&live.metadata.namespace)).as_ref() == Some(&live.spec.project))
         {
-            return Some(live.spec.project.clone());
+            return Some(history.shown_name().to_owned());
         }
     }
     None

@@ -103,7 +103,8 @@ impl<'a> Recorder<'a> {
 
         let mut warnings = Vec::new();
         for release in displaced {
-            let ReleaseSpec { number, project, .. } = &release.spec;
+            let number = release.spec.number;
+            let project = release.spec.shown_name();
             warnings.push(format!("release {number} of {project} is no longer kept, because {full}"));
             self.requests.push(request(release.key(), RequestAction::Delete { options: DeleteOptions::default() }));
         }

@@ -146,7 +146,8 @@ impl ReleaseDraft {
 
 /// Returns the options of a rollback's writes. Their purpose makes the registry restore templates and data exactly.
 pub fn options(options: WriteOptions, target: &Release) -> WriteOptions {
-    let purpose = TxnPurpose::Rollback(format!("{} to release {}", target.spec.project, target.spec.number).into());
+    let purpose =
+        TxnPurpose::Rollback(format!("{} to release {}", target.spec.shown_name(), target.spec.number).into());
     WriteOptions { force: true, purpose: Some(purpose), ..options }
 }
 

@@ -59,6 +59,7 @@ impl ReleaseDraft {
             stops = writes::unfinished_migrations(view, &self.namespace, &migrating.spec);
         }
         self.spec.number = self.history.next_number();
+        self.spec.title = crate::title::choose(view, &self);
         let mut recorder = records::Recorder::new(view, &self.namespace, &self.history);
         if !changed.is_empty()
             && self.history.newest().is_none()
@@ -282,7 +283,11 @@ fn migration_conflict(migrating: &Release) -> Status {
     let Release { spec, metadata, .. } = migrating;
     let why = format!(
         "release {} of {} by {} is running its migrations; `copepod rollback {} -n {}` cancels it",
-        spec.number, spec.project, spec.user, spec.project, metadata.namespace
+        spec.number,
+        spec.shown_name(),
+        spec.user,
+        spec.project,
+        metadata.namespace
     );
     Status::new(409, RELEASE_CONFLICT, why)
 }

@@ -19,7 +19,7 @@ use crate::{
     client::Client,
     error::CliResult,
     output::{table, unquoted},
-    targets,
+    releases, targets,
     workloads::{condition, is_ready},
 };
 
@@ -52,6 +52,11 @@ pub async fn run(args: PsArgs, client: &Client, namespace: &str) -> CliResult {
 
     let all_pods = OwnedPods::read(client, namespace).await?;
     let services = client.api::<Service>(namespace).all().await?;
+
+    // A user who may not list releases sees the stored names.
+    let histories = releases::histories(client, namespace).await.unwrap_or_default();
+    let shown_name = |project: String| histories.get(&project).map_or(project, |it| it.shown_name().to_owned());
+
     let mut rows = vec![["SERVICE", "PROJECT", "STATE", "READY", "RESTARTS", "IMAGE", "PORTS"].map(str::to_owned)];
     let mut items = Vec::new();
     for workload in &workloads {
@@ -72,7 +77,7 @@ pub async fn run(args: PsArgs, client: &Client, namespace: &str) -> CliResult {
         let is_ambiguous = workloads.iter().filter(|other| other.service() == workload.service()).count() > 1;
         let cells = [
             if is_ambiguous { targets::shortened(&workload.label()) } else { workload.service().to_owned() },
-            workload.project().unwrap_or_default(),
+            workload.project().map(shown_name).unwrap_or_default(),
             state(&workload.object, &pods).to_owned(),
             desired(&workload.object).map(|desired| format!("{}/{desired}", ready(&pods))).unwrap_or_default(),
             restarts.to_string(),

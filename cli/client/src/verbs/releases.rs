@@ -97,7 +97,7 @@ fn row(history: &ReleaseHistory, release: &Release) -> Vec<String> {
     let age = format_age(metadata.creation_timestamp, Timestamp::now());
     vec![
         metadata.namespace.clone(),
-        spec.project.clone(),
+        history.shown_name().to_owned(),
         spec.number.to_string(),
         state,
         age,

@@ -62,7 +62,7 @@ async fn find_application(
 async fn explain_application(why: &Why, client: &Client, application: &ApplicationOverview) -> CliResult {
     let namespace = &application.namespace;
     if why.output.is_none() {
-        say!("application {} in namespace {namespace}: {}", application.name, status::state(application));
+        say!("application {} in namespace {namespace}: {}", application.shown_name(), status::state(application));
     }
 
     let mut findings = Vec::new();

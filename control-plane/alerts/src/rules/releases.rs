@@ -47,7 +47,7 @@ fn stuck(history: &ReleaseHistory, now: Timestamp) -> Option<Symptom> {
 
 fn symptom(rule: AlertRule, release: &Release, what: &str) -> Symptom {
     let object = FindingSubject::new(&release.key(), "Release");
-    let message = format!("release {} of {} {what}", release.spec.number, release.spec.project);
+    let message = format!("release {} of {} {what}", release.spec.number, release.spec.shown_name());
     let cure = format!("see the cause with `copepod why {object} -n {}`, and apply a fix", object.namespace);
     Symptom::new(rule, object, message, &cure)
 }

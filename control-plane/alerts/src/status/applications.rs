@@ -5,9 +5,11 @@ use std::collections::BTreeMap;
 use copepod_api::{
     CollectMap, Key,
     compose::PROJECT_LABEL,
+    projects::ObjectOwner,
     releases::{RELEASES, Release, ReleaseHistory},
 };
 use copepod_problems::{AlertSeverity, ApplicationHealth, ApplicationOverview, StatusProblem};
+use copepod_store::View;
 
 use super::{StatusQuestion, entrances::Entrance, workloads::Workload};
 
@@ -23,7 +25,7 @@ pub(super) fn all(
     problems: &[StatusProblem],
 ) -> Vec<ApplicationOverview> {
     let histories = histories(question);
-    let mut owners = released_objects(&histories);
+    let mut owners = released_objects(question.view, &histories);
     let mut applications = BTreeMap::<ApplicationId, ApplicationOverview>::new();
 
     for workload in workloads {
@@ -31,6 +33,7 @@ pub(super) fn all(
         let application = applications.entry(id.clone()).or_insert_with(|| ApplicationOverview {
             namespace: id.0.clone(),
             name: id.1.clone(),
+            title: histories.get(id).and_then(ReleaseHistory::newest).map_or(String::new(), |it| it.spec.title.clone()),
             release: histories.get(id).and_then(ReleaseHistory::live).map(|live| live.spec.number),
             state: ApplicationHealth::Idle,
             ..ApplicationOverview::default()
@@ -75,6 +78,7 @@ pub(super) fn all(
     }
 
     let mut applications: Vec<ApplicationOverview> = applications.into_values().collect();
+    applications.sort_by(|a, b| (&a.namespace, a.shown_name()).cmp(&(&b.namespace, b.shown_name())));
     applications.sort_by_key(|application| match application.state {
         // A partly stopped application is listed before the ready ones.
         ApplicationHealth::Stopped if application.pods.ready > 0 => ApplicationHealth::Starting,
@@ -93,16 +97,25 @@ fn histories(question: &StatusQuestion<'_>) -> BTreeMap<ApplicationId, ReleaseHi
 }
 
 /// Returns the project of each Release, and of each object in a current release.
-fn released_objects(histories: &BTreeMap<ApplicationId, ReleaseHistory>) -> BTreeMap<Key, ApplicationId> {
-    let mut owners = BTreeMap::new();
+fn released_objects(view: &View, histories: &BTreeMap<ApplicationId, ReleaseHistory>) -> BTreeMap<Key, ApplicationId> {
+    let mut owners = BTreeMap::<Key, ApplicationId>::new();
     for (id, history) in histories {
         owners.extend(history.all().iter().map(|release| (release.key(), id.clone())));
 
         let current = history.live().into_iter().chain(history.newest());
         let keys = current.flat_map(|release| &release.spec.objects).map(|object| object.key(&id.0));
-        owners.extend(keys.filter(|key| key.namespace() == id.0).map(|key| (key, id.clone())));
+        for key in keys.filter(|key| key.namespace() == id.0) {
+            // The project from which an object has moved lists it until its next release.
+            if owners.get(&key).is_none_or(|other| other != id && records_project(view, &key, &id.1)) {
+                owners.insert(key, id.clone());
+            }
+        }
     }
     owners
+}
+
+fn records_project(view: &View, key: &Key, project: &str) -> bool {
+    view.object(key).and_then(|object| ObjectOwner::of(object)).is_some_and(|owner| owner.project() == project)
 }
 
 fn id_by_labels(workload: &Workload<'_>) -> ApplicationId {

@@ -196,6 +196,27 @@ fn an_application_with_a_stopped_service_is_not_ready() {
 }
 
 #[test]
+fn a_workload_that_several_projects_list_is_shown_under_the_title_of_its_owner() {
+    let release = |project: &str, title: &str| {
+        let web = json!({"group": "apps", "plural": "deployments", "name": "web"});
+        let spec = json!({"project": project, "title": title, "number": 1, "objects": [web]});
+        let status = json!({"phase": "Succeeded", "rolledOutAt": at(0)});
+        object("Release.copepod.io", &format!("{project}-1"), json!({"spec": spec, "status": status}))
+    };
+    let metadata = json!({"annotations": {"copepod.io/applied-by": "myaml-1a2b3c:/m.yaml"}});
+    let objects = [
+        object("Deployment.apps", "web", json!({"metadata": metadata, "spec": {"replicas": 1}})),
+        release("archive", ""),
+        release("myaml-1a2b3c", "web"),
+        release("wiki", ""),
+    ];
+
+    let status = overview(&View::restore(Revision(1), at(0), objects), Vec::new());
+    let names: Vec<_> = status.applications.iter().map(|it| (it.name.as_str(), it.shown_name())).collect();
+    assert_eq!(names, [("myaml-1a2b3c", "web")]);
+}
+
+#[test]
 fn a_reader_of_the_schedule_gets_the_complete_restore_command() {
     let repository = "/private".repeat(100);
     let local = json!({"driver": persistent_volumes::LOCAL_PROVISIONER, "volumeHandle": "data"});

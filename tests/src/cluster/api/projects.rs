@@ -26,6 +26,7 @@ fn every_apply_is_a_release_of_one_project() {
 fn a_pipe_is_rolled_back_and_its_project_ends_with_its_objects(cluster: &LabCluster) {
     assert_eq!(cluster.apply(&config("piped", "one")), "configmap/piped created\n");
     assert_eq!(cluster.apply(&config("piped", "two")), "configmap/piped configured\n");
+    assert!(cluster.ok(&["releases"]).contains("configmap/piped "), "the CRD keeps the title");
     cluster.ok(&["rollback", "stdin-piped", "--to", "1", "--yes"]);
     assert_eq!(value(cluster, "piped"), "one");
 

@@ -1,14 +1,15 @@
-//! Applies of single files: when they wait for a migration, and when they need no release.
+//! Applies of single files: when they wait for a migration, when they need no release, and how their project is shown.
 
 use copepod_api::{
     ClusterLevel, Patch, Request, RequestAction, StatusResult,
-    releases::{NOT_RECORDED, RELEASE_CONFLICT, ReleaseOrder},
+    projects::{APPLIED_BY, ApplySetName},
+    releases::{APPLY_SET, NOT_RECORDED, RELEASE_CONFLICT, ReleaseOrder},
 };
 use copepod_releases::ReleaseDraft;
-use k8s_openapi::api::{apps::v1::Deployment, core::v1::ConfigMap};
-use serde_json::json;
+use k8s_openapi::api::{apps::v1::Deployment, batch::v1::Job, core::v1::ConfigMap};
+use serde_json::{Value, json};
 
-use super::{Cluster, apply, cluster_at, deployment, project};
+use super::{Cluster, ada, apply, cluster_at, deployment, project};
 
 #[test]
 fn a_file_waits_only_if_the_migrating_release_would_overwrite_it() {
@@ -53,6 +54,92 @@ fn a_file_that_confirms_a_manual_edit_is_recorded() {
     let edit = json!({"data": {"v": "2"}});
     cluster.patch::<ConfigMap>("settings", edit.clone());
     assert!(apply_file(&mut cluster, apply::<ConfigMap>("settings", edit)).unwrap());
+}
+
+#[test]
+fn an_unnamed_project_is_shown_by_its_first_workload() {
+    let mut cluster = cluster_at(ClusterLevel::FOUR);
+    assert!(apply_files(&mut cluster, "app-1a2b3c", vec![apply::<ConfigMap>("settings", json!({}))]));
+    assert_eq!(shown_name(&cluster, "app-1a2b3c"), "configmap/settings");
+
+    let files = || vec![plain_job("seed"), plain_deployment("web"), plain_deployment("db")];
+    assert!(apply_files(&mut cluster, "app-1a2b3c", files()));
+    assert_eq!(shown_name(&cluster, "app-1a2b3c"), "web");
+    assert!(!apply_files(&mut cluster, "app-1a2b3c", files()), "the title is no change");
+
+    assert!(apply_files(&mut cluster, "app-1a2b3c", vec![plain_deployment("cache")]));
+    assert_eq!(shown_name(&cluster, "app-1a2b3c"), "web");
+
+    let history = copepod_releases::history(&cluster.view, "default", "app-1a2b3c");
+    let rollback = ReleaseDraft::of_rollback(&cluster.view, &history, 2, &ada()).unwrap();
+    assert!(cluster.begin(rollback).unwrap());
+    assert_eq!(shown_name(&cluster, "app-1a2b3c"), "web");
+}
+
+#[test]
+fn a_title_is_not_the_name_of_another_project() {
+    let mut cluster = cluster_at(ClusterLevel::FOUR);
+    cluster.release(vec![database("db:1", "0.1")]).unwrap();
+    apply_files(&mut cluster, "a-1a2b3c", vec![plain_deployment("shop")]);
+    apply_files(&mut cluster, "b-1a2b3c", vec![plain_deployment("seed")]);
+    apply_files(&mut cluster, "c-1a2b3c", vec![plain_job("seed")]);
+
+    let shown = ["shop", "a-1a2b3c", "b-1a2b3c", "c-1a2b3c"].map(|project| shown_name(&cluster, project));
+    assert_eq!(shown, ["shop", "deployment/shop", "seed", "job/seed"]);
+}
+
+#[test]
+fn a_directory_gets_a_title_only_if_its_name_needs_a_hash() {
+    for (set, expected) in [("blog/k8s", "blog-k8s"), ("blog-1a2b3c", "blog-1a2b3c"), ("/srv/blog", "web")] {
+        let mut cluster = cluster_at(ClusterLevel::FOUR);
+
+        // The directory takes over the only object of this project, and with it the title.
+        apply_files(&mut cluster, "webyaml-1a2b3c", vec![plain_deployment("web")]);
+
+        let project = ApplySetName(set).project();
+        let order = ReleaseOrder { namespace: "default".into(), project: project.clone(), ..ReleaseOrder::default() };
+        let web = owned_by(plain_deployment("web"), APPLY_SET, &format!("default:{set}"));
+        let draft = ReleaseDraft::of_apply(&cluster.view, order, vec![web]).unwrap();
+        assert!(cluster.begin(draft).unwrap());
+        assert_eq!(shown_name(&cluster, &project), expected);
+    }
+}
+
+fn shown_name(cluster: &Cluster, project: &str) -> String {
+    copepod_releases::history(&cluster.view, "default", project).shown_name().to_owned()
+}
+
+fn plain_template(name: &str, restart_policy: &str) -> Value {
+    let spec = json!({"restartPolicy": restart_policy, "containers": [{"name": "c", "image": "app:1"}]});
+    json!({"metadata": {"labels": {"app": name}}, "spec": spec})
+}
+
+fn plain_deployment(name: &str) -> Request {
+    let spec = json!({"selector": {"matchLabels": {"app": name}}, "template": plain_template(name, "Always")});
+    apply::<Deployment>(name, json!({"spec": spec}))
+}
+
+fn plain_job(name: &str) -> Request {
+    apply::<Job>(name, json!({"spec": {"template": plain_template("job", "Never")}}))
+}
+
+/// Replaces the Compose label of a manifest with an annotation that records its project.
+fn owned_by(mut request: Request, annotation: &str, owner: &str) -> Request {
+    if let RequestAction::Patch { patch: Patch::Apply(manifest) } = &mut request.action {
+        manifest["metadata"] = json!({"name": manifest["metadata"]["name"], "annotations": {annotation: owner}});
+    }
+    request
+}
+
+/// Applies single files to a project without a name. Returns whether a release was made.
+fn apply_files(cluster: &mut Cluster, project: &str, requests: Vec<Request>) -> bool {
+    let owner = format!("{project}:/srv/app.yaml");
+    let requests = requests.into_iter().map(|request| owned_by(request, APPLIED_BY, &owner)).collect();
+    let order =
+        ReleaseOrder { namespace: "default".into(), project: project.into(), partial: true, ..ReleaseOrder::default() };
+
+    let draft = ReleaseDraft::of_apply(&cluster.view, order, requests).unwrap();
+    cluster.begin(draft).unwrap()
 }
 
 fn database(image: &str, cpu: &str) -> Request {

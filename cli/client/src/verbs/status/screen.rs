@@ -157,7 +157,7 @@ fn row(application: &ApplicationOverview) -> [String; 6] {
 
     [
         application.namespace.clone(),
-        application.name.clone(),
+        application.shown_name().to_owned(),
         application.release.map_or("-".to_owned(), |number| number.to_string()),
         if pods.total == 0 { "-".to_owned() } else { format!("{}/{}", pods.ready, pods.total) },
         state(application),
