@@ -18,9 +18,6 @@ import { COMPOSE_PROJECT, followVariables, isProject, variableTables } from "./v
 import { why } from "./why.js";
 import { images, isPodOf, KINDS, logSearchOf, podTemplate, readiness, rollout } from "./workloads.js";
 
-// What tells that workloads belong together, before the files that they were applied from: Compose, convention, Helm.
-const LABELS = [COMPOSE_PROJECT, "app.kubernetes.io/part-of", "app.kubernetes.io/instance"];
-
 const GATEWAY = "gateway.networking.k8s.io";
 const SOURCES = [...KINDS.map(({ resource }) => resource), { plural: "services" }, { group: "networking.k8s.io", plural: "ingresses" }, { group: GATEWAY, plural: "httproutes" }, { group: GATEWAY, plural: "gateways" }, { plural: "persistentvolumeclaims" }];
 
@@ -29,12 +26,6 @@ const STATE_TONES = { critical: "bad", warning: "moving", starting: "moving", re
 
 // Objects of one application that are diagnosed; each is a request.
 const DIAGNOSED_MAX = 20;
-
-export function applicationName({ name, labels = {}, annotations = {} }) {
-  // An apply set is NAMESPACE:PATH or NAMESPACE:NAME. The last part of a path says little if it is "k8s".
-  const parts = annotations["copepod.io/apply-set"]?.replace(/^[^:]*:/, "").replace(/(\/\*\*|\.\w+)$/, "").split("/") ?? [];
-  return LABELS.map((label) => labels[label]).find(Boolean) ?? parts.findLast((part) => part && !/^(k8s|kubernetes|manifests|deploy|base)$/.test(part)) ?? name;
-}
 
 // `of(plural)` are the objects of one namespace. Each member is {group, plural, namespace, name, object}.
 export function membersOf(workloads, of) {
@@ -74,6 +65,13 @@ export function membersOf(workloads, of) {
 
 const keyOf = (object) => `${object.plural}/${object.namespace}/${object.name}`;
 
+// Returns the stored `name` of a workload's application, and the `title` that people see. `listed` are the applications of
+// the status, by workload. It does not have a new workload yet, and is empty on a server of 0.3.0.
+export function applicationOf(workload, listed) {
+  const { name, title = name } = listed.get(keyOf(workload)) ?? { name: workload.object.metadata.labels?.[COMPOSE_PROJECT] ?? workload.name };
+  return { name, title };
+}
+
 // Returns the state that the server reports. Without one, as on a server of 0.3.0, it only counts the ready pods.
 function stateOf(workloads, states) {
   const worst = Object.keys(STATE_TONES).find((state) => workloads.some((workload) => states.get(keyOf(workload)) === state));
@@ -91,6 +89,8 @@ function stateOf(workloads, states) {
 function watch(namespace, onEnd, draw) {
   const informers = SOURCES.map((resource) => collection({ ...resource, namespace }, { whole: true }));
   let status = { applications: [], problems: [], unchecked: [] };
+  // It keeps its entries while the status cannot be read, so that applications do not fall apart.
+  const listed = new Map();
 
   const gather = eachFrame(() => {
     const states = new Map(status.applications.flatMap(({ workloads, state }) => workloads.map((workload) => [keyOf(workload), state])));
@@ -100,26 +100,27 @@ function watch(namespace, onEnd, draw) {
       for (const row of rows.values()) {
         const member = { ...SOURCES[i], kind: KINDS[i]?.kind, namespace: row.namespace, name: row.name, object: row.object };
         if (!member.kind) put(all, `${row.namespace}/${member.plural}`, member);
-        else if (member.kind !== "Job" || !row.meta.ownerReferences) put(groups, `${row.namespace}/${applicationName(row.meta)}`, member);
+        else if (member.kind !== "Job" || !row.meta.ownerReferences) put(groups, `${row.namespace}/${applicationOf(member, listed).name}`, member);
       }
     });
-    const found = [...groups].map(([key, workloads]) => {
-      const [own, ...name] = key.split("/");
+    const found = [...groups.values()].map((workloads) => {
+      const own = workloads[0].namespace;
       const members = membersOf(workloads, (kind) => all.get(`${own}/${kind}`) ?? []);
-      return { namespace: own, name: name.join("/"), state: stateOf(workloads, states), status, ...members };
+      return { namespace: own, ...applicationOf(workloads[0], listed), state: stateOf(workloads, states), status, ...members };
     });
     // Routes and volumes are left out for users who may not list them.
-    draw(found, informers.every((own) => own.isComplete || own.error), informers[0].error);
+    draw(found, Boolean(status.verdict) && informers.every((own) => own.isComplete || own.error), informers[0].error);
   });
   for (const informer of informers) onEnd(informer.subscribe(gather));
   followStatus(namespace, onEnd, (current) => {
     status = current;
+    for (const own of status.applications) for (const workload of own.workloads) listed.set(keyOf(workload), own);
     gather();
   });
 }
 
 const COLUMNS = [
-  { ...NAME, width: "1.2fr" },
+  { ...NAME, width: "1.2fr", text: (row) => row.title },
   NAMESPACE,
   { title: "State", width: "10rem", text: (row) => row.state.text, tone: (row) => row.state.tone },
   { title: "Address", width: "1.8fr", rank: 2, text: (row) => row.addresses.map((own) => own.url ?? own.text).join(", ") },
@@ -185,8 +186,8 @@ function configurationOf({ workloads, namespace }) {
 
 const TABS = {
   Overview: overviewOf,
-  Logs: ({ name, namespace, workloads }, onEnd) => ({
-    element: logs({ name, namespace, informer: collection({ plural: "pods", namespace }, { whole: true }), chosen: (pod) => workloads.some(({ object }) => isPodOf(object, pod)), searches: workloads.map(logSearchOf) }, onEnd),
+  Logs: ({ title, namespace, workloads }, onEnd) => ({
+    element: logs({ name: title, namespace, informer: collection({ plural: "pods", namespace }, { whole: true }), chosen: (pod) => workloads.some(({ object }) => isPodOf(object, pod)), searches: workloads.map(logSearchOf) }, onEnd),
   }),
   History: (own, onEnd) => ({ element: historyPanel({ objects: [...membersIn(own), ...configurationOf(own)] }, { namespace: own.namespace, onEnd }) }),
 };
@@ -208,7 +209,7 @@ export function application({ path, query, onEnd }) {
   const [namespace, name] = path.split("/").slice(2).map(decodeURIComponent);
   const tab = Object.keys(TABS).find((own) => own === query.get("tab")) ?? "Overview";
   const tabs = Object.keys(TABS).map((own) => h("a", { href: `#${path}?tab=${own}`, "aria-current": own === tab }, own));
-  const [state, count, panel] = [h("span.state"), h("span.dim"), h("div", h("p.note", "Loading…"))];
+  const [heading, state, count, panel] = [h("h1"), h("span.state"), h("span.dim"), h("div", h("p.note", "Loading…"))];
   const ends = [];
   const leave = () => {
     for (const end of ends.splice(0)) end();
@@ -230,12 +231,16 @@ export function application({ path, query, onEnd }) {
       panel.replaceChildren(shown.element);
     }
     shown.update?.(own);
+    setText(heading, own?.title ?? name);
+    document.title = `${heading.textContent} · Copepod`;
     setText(state, own?.state.text ?? "");
     setText(count, own ? plural(own.workloads.length, "workload") : "");
     state.className = `state tone ${own?.state.tone}`;
   };
   watch(namespace, onEnd, (all, isComplete, error) => {
-    if (isComplete) watched = { found: all.find((it) => it.name === name), error };
+    // A link has the name of a workload if the status did not list that workload yet.
+    const found = all.find((it) => it.name === name) ?? all.find((it) => it.workloads.some((workload) => workload.name === name));
+    if (isComplete) watched = { found, error };
     draw();
   });
   onEnd(releases.subscribe(draw));
@@ -247,5 +252,5 @@ export function application({ path, query, onEnd }) {
     isOpen = false;
     leave();
   });
-  return { title: name, element: h("article", h("p.crumbs", h("a", { href: "#/applications" }, "applications"), ` in ${namespace}`), h("div.title", h("h1", name), state, count, buttons), h("div.tabs", ...tabs), panel) };
+  return { title: name, element: h("article", h("p.crumbs", h("a", { href: "#/applications" }, "applications"), ` in ${namespace}`), h("div.title", heading, state, count, buttons), h("div.tabs", ...tabs), panel) };
 }

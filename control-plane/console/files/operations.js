@@ -38,13 +38,13 @@ function patchAll(workloads, patchOf, options) {
   transact({ ...options, prepare: async () => ({ objects }) });
 }
 
-export function restartApplication({ name, workloads }) {
+export function restartApplication({ title, workloads }) {
   const annotations = { "kubectl.kubernetes.io/restartedAt": new Date().toISOString().replace(/\.\d+/, "") };
   const patchOf = (own) => (isScalable(own) || own.kind === "DaemonSet") && { spec: { template: { metadata: { annotations } } } };
-  patchAll(workloads, patchOf, { title: `Restart ${name}`, text: "All pods are replaced, also those of databases. The code stays the same.", verb: "Restart" });
+  patchAll(workloads, patchOf, { title: `Restart ${title}`, text: "All pods are replaced, also those of databases. The code stays the same.", verb: "Restart" });
 }
 
-export function stopApplication({ name, workloads }) {
+export function stopApplication({ title, workloads }) {
   const marked = (before, spec) => ({ metadata: { annotations: { [STOPPED]: before } }, spec });
   const patchOf = (own) => {
     if (isIdle(own)) return null;
@@ -53,17 +53,17 @@ export function stopApplication({ name, workloads }) {
   };
   const left = workloads.filter(({ kind }) => kind === "DaemonSet").map((own) => ` The DaemonSet ${own.name} keeps running; only the command line can stop it.`);
   const text = `Its pods end and its cron jobs are suspended; Jobs that run are finished. Volumes and addresses stay, and visitors get an error.${left.join("")}`;
-  patchAll(workloads, patchOf, { title: `Stop ${name}`, text, verb: "Stop", isDangerous: true });
+  patchAll(workloads, patchOf, { title: `Stop ${title}`, text, verb: "Stop", isDangerous: true });
 }
 
-export function startApplication({ name, workloads }) {
+export function startApplication({ title, workloads }) {
   const wasStoppedHere = workloads.some(stoppedFrom);
   const patchOf = (own) => {
     const before = wasStoppedHere ? stoppedFrom(own) : isScalable(own) && "1";
     const spec = { CronJob: { suspend: false }, DaemonSet: {} }[own.kind] ?? { replicas: /^\d+$/.test(before) ? Number(before) : 1 };
     return before && { metadata: { annotations: { [STOPPED]: null, [OLD_STOPPED]: null } }, spec };
   };
-  patchAll(workloads, patchOf, { title: `Start ${name}`, verb: "Start" });
+  patchAll(workloads, patchOf, { title: `Start ${title}`, verb: "Start" });
 }
 
 // The Job is the one that `kubectl create job --from` makes.

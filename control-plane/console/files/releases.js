@@ -53,7 +53,7 @@ export function rollBack(releases, chosen = null) {
   const { project } = first.spec;
   const prepare = async () => ({ manager: "copepod", objects: [], release: { namespace: first.metadata.namespace, project, rollbackTo: Number(choice.value) } });
   const text = "Workloads, cron jobs and variables go back together. Data does not, and no migration runs.";
-  transact({ title: `Roll back ${project}`, text, verb: "Roll back", fields: [h("label.entry", h("span", "To release"), choice)], prepare });
+  transact({ title: `Roll back ${releases[0].spec.title ?? project}`, text, verb: "Roll back", fields: [h("label.entry", h("span", "To release"), choice)], prepare });
 }
 
 function stateOf(release, isLive) {

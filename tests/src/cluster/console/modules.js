@@ -1,7 +1,7 @@
 // Tests of the console's modules, run in its page as the body of an async function. Returns what is not as expected.
 
 const load = (name) => import(new URL(`/console/${name}`, location.href).href);
-const [{ Terminal, keyCode }, format, { planLines }, { certificateOf, expiry }, { rollout }, { LogCursor }, { patchBetween }, { applicationName }, { scaleTop, usageCharts }] = await Promise.all(
+const [{ Terminal, keyCode }, format, { planLines }, { certificateOf, expiry }, { rollout }, { LogCursor }, { patchBetween }, { applicationOf }, { scaleTop, usageCharts }] = await Promise.all(
   ["terminal.js", "format.js", "actions.js", "x509.js", "workloads.js", "logs.js", "editor.js", "applications.js", "charts.js"].map(load),
 );
 const faults = [];
@@ -57,8 +57,10 @@ cursor.resume();
 is("log lines after a broken connection", taken("112223"), "23");
 const paths = (before, after) => patchBetween(before, after).map(({ op, path }) => `${op} ${path}`);
 is("an edit", paths({ l: [{ name: "a", x: 1 }], "a/b": 1 }, { l: [{ name: "a", x: 2 }], constructor: 1 }), ["test /l/0/name", "test /l/0/x", "replace /l/0/x", "test /a~1b", "remove /a~1b", "add /constructor"]);
-const inSet = (set) => applicationName({ name: "web", annotations: set ? { "copepod.io/apply-set": set } : {} });
-is("applications", ["d:shop/k8s/**", "d:/home/ada/blog.yaml", "d:wiki", ""].map(inSet), ["shop", "blog", "wiki", "web"]);
+const listed = new Map([["deployments/d/blog", { name: "blogyaml-1a2b3c", title: "blog" }], ["deployments/d/db", { name: "wiki" }]]);
+const namesOf = (name, labels) => Object.values(applicationOf({ plural: "deployments", namespace: "d", name, object: { metadata: { labels } } }, listed));
+is("applications that the status lists", [namesOf("blog"), namesOf("db")], [["blogyaml-1a2b3c", "blog"], ["wiki", "wiki"]]);
+is("other workloads", [namesOf("web", { "compose.copepod.io/project": "shop" }), namesOf("web")], [["shop", "shop"], ["web", "web"]]);
 is("scales", [scaleTop(0.07), scaleTop(100), scaleTop(101), scaleTop(3000, 1024)], [0.08, 100, 200, 4096]);
 const changes = [
   { plural: "deployments", name: "web", change: "changed" },
