@@ -58,6 +58,7 @@ pub mod sign_in;
 pub mod standby;
 pub mod stops;
 pub mod time;
+pub mod transactions;
 pub mod user_extras;
 pub mod validation;
 pub mod volume_copies;

@@ -232,7 +232,7 @@ impl Release {
 
     /// Returns its name for people, such as "release 7 of shop".
     pub fn title(&self) -> String {
-        format!("release {} of {}", self.spec.number, self.spec.project)
+        format!("release {} of {}", self.spec.number, self.spec.shown_name())
     }
 
     pub fn is_under_way(&self) -> bool {

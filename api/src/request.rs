@@ -162,6 +162,9 @@ pub struct WriteOptions {
     /// Set on each request of a transaction that a client has put together.
     #[serde(default)]
     pub purpose: Option<TxnPurpose>,
+    /// The apply only changes the variables of a project, so a stopped workload stays stopped.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub changes_variables: bool,
 }
 
 /// Why a client sends several requests as one transaction.
@@ -179,9 +182,6 @@ pub enum TxnPurpose {
     /// To delete objects, and to stop each Compose service among them before those that it depends on.
     DeleteInOrder,
 }
-
-/// Begins the source of a `TxnPurpose::Apply` that only changes the variables of a project.
-pub const VARIABLES_SOURCE_PREFIX: &str = "(env ";
 
 /// How to treat unknown and duplicate fields.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -7,8 +7,8 @@ use std::{ffi::OsString, fs, io, process::ExitCode};
 
 use copepod_client::{
     client::Client,
+    deploy::changes::ProjectChange,
     error::{CliError, CliResult, ErrorContext},
-    projects::ProjectChange,
 };
 use nix::{
     sys::{

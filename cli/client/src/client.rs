@@ -22,6 +22,7 @@ pub mod liveness;
 mod relay;
 pub mod rest_mapper;
 mod selection;
+pub mod transactions;
 
 use std::{
     io,
@@ -103,7 +104,7 @@ pub struct Client {
     agent: &'static str,
     /// Connections that no request uses at the moment, if they are kept.
     idle: Option<Arc<IdleConnections<RequestSender>>>,
-    /// The response that `ServerLimits::of` reuses. Clones share it.
+    /// The response that `Client::limits` reuses. Clones share it.
     pub(crate) known_limits: Arc<OnceLock<Value>>,
     /// The address that answered last: 0 is the kubeconfig's server, and the fallbacks follow. Clones share it.
     active: Arc<AtomicUsize>,
@@ -423,7 +424,7 @@ impl Client {
 
 /// The hint explains a TLS error about an unknown CA on either side. Other errors get the hint `otherwise`.
 fn connection_error(message: String, refusal: Option<CaMismatch>, otherwise: Option<&str>) -> CliError {
-    let hint = match refusal {
+    let hint = match &refusal {
         Some(CaMismatch::OtherCluster) => Some("if the cluster's CA was replaced, ask for a new invitation"),
         Some(CaMismatch::UnknownServerCa | CaMismatch::UnknownClientCa) => Some(
             "the kubeconfig is of another cluster, or older than a CA rotation; copy admin.kubeconfig from a server \
@@ -431,7 +432,9 @@ fn connection_error(message: String, refusal: Option<CaMismatch>, otherwise: Opt
         ),
         None => otherwise,
     };
-    CliError { message, hint: hint.map(str::to_owned), cause: Some(FailureCause::Unavailable) }
+    // Another attempt would meet the same certificates.
+    let cause = refusal.is_none().then_some(FailureCause::Unavailable);
+    CliError { message, hint: hint.map(str::to_owned), cause }
 }
 
 /// A keep-alive connection to the API.

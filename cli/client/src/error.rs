@@ -3,8 +3,12 @@
 use std::fmt;
 
 use copepod_api::Status;
+use copepod_project::{ProjectError, Undecided};
 
 use crate::{foreign_messages, output::plain};
+
+/// Reading ends at this many mistakes. Nobody reads more, and each costs a search for its line.
+pub const MISTAKES_MAX: usize = copepod_api::request::refusals::REFUSALS_MAX;
 
 /// The error that a command ends with.
 #[derive(Debug)]
@@ -98,6 +102,49 @@ pub fn refused(status: &Status) -> CliError {
 impl From<Status> for CliError {
     fn from(status: Status) -> CliError {
         refused(&status)
+    }
+}
+
+impl From<ProjectError> for CliError {
+    fn from(error: ProjectError) -> CliError {
+        CliError { message: error.message, hint: error.hint, cause: None }
+    }
+}
+
+impl From<Undecided> for CliError {
+    fn from(undecided: Undecided) -> CliError {
+        let mistakes = match undecided {
+            Undecided::Api(status) => return status.into(),
+            Undecided::Refused(mistakes) => mistakes.into_iter().map(CliError::from).collect(),
+            Undecided::Needs => Vec::new(),
+        };
+        combine_errors(mistakes, 0).err().unwrap_or_else(|| CliError::new("this command needs a cluster"))
+    }
+}
+
+/// Combines several errors into one that also says what was applied before.
+pub fn combine_errors(mut failures: Vec<CliError>, n_applied: usize) -> CliResult {
+    // One command resolves all collisions, so only the last one that is shown has the hint.
+    let shown = failures.iter_mut().take(MISTAKES_MAX).rev();
+    shown.filter(|it| it.cause == Some(FailureCause::NameCollision)).skip(1).for_each(|it| it.hint = None);
+
+    let state = match n_applied {
+        0 => "nothing was changed".to_owned(),
+        1 => "the object listed above was applied; the rest were not".to_owned(),
+        n => format!("the {n} objects listed above were applied; the rest were not"),
+    };
+    match failures.len() {
+        0 => Ok(()),
+        1 if n_applied == 0 => Err(failures.remove(0)),
+        n => {
+            let texts: Vec<String> = failures.iter().take(MISTAKES_MAX).map(|failure| failure.to_string()).collect();
+            let mistakes = match n {
+                1 => "1 mistake".to_owned(),
+                MISTAKES_MAX.. => format!("{MISTAKES_MAX} or more errors"),
+                n => format!("{n} errors"),
+            };
+            Err(CliError::new(format!("{mistakes}, {state}:\n{}", texts.join("\n"))))
+        }
     }
 }
 

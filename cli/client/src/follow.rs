@@ -39,6 +39,12 @@ use crate::{
 /// connection.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// How long a request may take although the time of its wait is over.
+const LAST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How often a request is sent at least, because one slow failure can use up all of the patience.
+const ATTEMPTS_MIN: usize = 4;
+
 /// How long a command keeps trying to reach a server. An election takes seconds, and a restart less than a minute.
 const OUTAGE_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL_MAX: Duration = Duration::from_millis(500);
@@ -170,12 +176,16 @@ impl Wait {
     /// Sends requests that are safe to repeat, and tries one server after the other while they are unavailable.
     pub async fn request<T>(&mut self, mut send: impl AsyncFnMut(&Client) -> CliResult<T>) -> CliResult<T> {
         let mut first_failure: Option<Instant> = None;
+        let mut n_attempts = 0;
         loop {
+            n_attempts += 1;
             let (response_timeout, patience) = match self.outages {
                 OutagePolicy::Expected { patience } => (Duration::MAX, patience),
                 // Later attempts get more time, so that a server that is only slow can respond.
                 OutagePolicy::Unexpected { .. } => {
-                    (SILENCE_TIMEOUT + first_failure.map_or(Duration::ZERO, |at| at.elapsed()), OUTAGE_TIMEOUT)
+                    let silence = SILENCE_TIMEOUT + first_failure.map_or(Duration::ZERO, |at| at.elapsed());
+                    let time_left = self.timeout.map_or(Duration::MAX, |it| it.saturating_sub(self.elapsed()));
+                    (silence.min(time_left.max(LAST_RESPONSE_TIMEOUT)), OUTAGE_TIMEOUT)
                 }
             };
             let mut error = match timeout(response_timeout, send(&self.servers[0])).await {
@@ -186,7 +196,7 @@ impl Wait {
 
             let is_first = first_failure.is_none();
             let outage = first_failure.get_or_insert_with(Instant::now).elapsed();
-            if outage >= patience || self.is_late() {
+            if outage >= patience && n_attempts >= ATTEMPTS_MIN || self.is_late() {
                 if let OutagePolicy::Unexpected { subject } = &self.outages {
                     error.message = format!("lost track of {subject}: {}", error.message);
                 }

@@ -8,29 +8,38 @@ use std::collections::BTreeSet;
 use copepod_api::{
     config_copies::COMPOSE_HASH,
     json::{self, text_at},
+    transactions::ApplyResult,
     validation::names,
 };
+use copepod_project::manifest::ObjectManifest;
 use serde_json::Value;
-
-use crate::manifests::ObjectManifest;
 
 const HIDDEN: &str = "(hidden)";
 
 /// Hides values in the server's response to a transaction with these manifests.
-pub fn hide_in_answer(answer: &mut Value, manifests: &[ObjectManifest]) {
-    hide(json::each(answer, "results"), manifests);
-}
-
-/// Hides values in the results that belong to objects from a Compose file.
-pub fn hide<'a>(results: impl Iterator<Item = &'a mut Value>, manifests: &[ObjectManifest]) {
-    let converted = manifests.iter().filter(|manifest| manifest.is_of_compose());
-    let converted: BTreeSet<[&str; 3]> = converted.map(|it| [&*it.kind.plural, &*it.namespace, &*it.name]).collect();
-
-    for result in results {
-        if converted.contains(&["plural", "namespace", "name"].map(|field| text_at(result, field))) {
-            json::each(result, "fields").for_each(hide_field);
+pub fn hide_in_results(results: &mut [ApplyResult], manifests: &[ObjectManifest]) {
+    let converted = converted(manifests);
+    for ApplyResult { place, fields, .. } in results {
+        if converted.contains(&[&*place.plural, &*place.namespace, &*place.name]) {
+            fields.as_array_mut().into_iter().flatten().for_each(hide_field);
         }
     }
+}
+
+/// Does the same for the changes of a forecast.
+pub fn hide<'a>(changes: impl Iterator<Item = &'a mut Value>, manifests: &[ObjectManifest]) {
+    let converted = converted(manifests);
+    for change in changes {
+        if converted.contains(&["plural", "namespace", "name"].map(|field| text_at(change, field))) {
+            json::each(change, "fields").for_each(hide_field);
+        }
+    }
+}
+
+/// Returns the plural, namespace and name of each object from a Compose file.
+fn converted(manifests: &[ObjectManifest]) -> BTreeSet<[&str; 3]> {
+    let converted = manifests.iter().filter(|manifest| manifest.is_of_compose());
+    converted.map(|it| [&*it.kind.plural, &*it.namespace, &*it.name]).collect()
 }
 
 fn hide_field(field: &mut Value) {

@@ -6,6 +6,8 @@ pub mod pods;
 use std::io::IsTerminal;
 
 use copepod_api::Kind;
+use copepod_api::transactions::ObjectPlace;
+pub use copepod_project::manifest::label;
 use serde_json::{Value, json};
 
 use self::names::NameUse;
@@ -197,12 +199,6 @@ pub fn check_deletion_scope(kind: &Kind, is_named: bool, namespace: Option<&str>
     check_scope(kind, namespace)
 }
 
-/// The name of an object in output: `deployment.apps/web`.
-pub fn label(kind: &Kind, name: &str) -> String {
-    let dot = if kind.group.is_empty() { "" } else { "." };
-    format!("{}{dot}{}/{name}", kind.singular, kind.group)
-}
-
 /// Shortens the label of a built-in object for people, as servers also write it: `deployment/web`.
 pub fn shortened(label: &str) -> String {
     match label.split_once('/').and_then(|(of, name)| Some((built_in_named(of)?, name))) {
@@ -226,6 +222,10 @@ pub fn label_of(place: &Value, kinds: &[&'static Kind]) -> String {
     let [group, plural, name] = ["group", "plural", "name"].map(|field| place[field].as_str().unwrap_or_default());
     let kind = built_in().chain(kinds.iter().copied()).find(|kind| kind.plural == plural && kind.group == group);
     kind.map_or_else(|| format!("{plural}/{name}"), |kind| label(kind, name))
+}
+
+pub fn label_at(place: &ObjectPlace, kinds: &[&'static Kind]) -> String {
+    label_of(&json!(place), kinds)
 }
 
 /// With the namespace, unless that goes without saying.

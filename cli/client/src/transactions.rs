@@ -11,93 +11,40 @@ use std::{
     ops::Range,
 };
 
-use clap::Args;
 use copepod_api::{
-    ClusterLevel, Kind, Status,
-    json::{self, set_field},
-    projects::ApplySetName,
+    Kind, Status, StatusResult,
+    compose::pod_template,
+    json::{at, list_at},
+    pulled_images::TagRefresh,
     releases::{NOT_RECORDED, RELEASE_CONFLICT, ReleaseOrder},
-    request::{
-        VARIABLES_SOURCE_PREFIX,
-        refusals::{TXN_TOO_LARGE, split_refusals},
-    },
+    request::refusals::{TXN_TOO_LARGE, split_refusals},
+    transactions::{AppliedChange, ApplyRequest, ApplyResponse, ApplyResult, ObjectPlace, ServerLimits},
 };
 use copepod_base::task;
-use http::Method;
-use serde_json::{Value, json};
+use copepod_project::{manifest::ObjectManifest, plan::DeployPlan};
+use serde_json::Value;
 
 use self::{one_by_one::needs, volumes::DeletedVolumes};
-pub use crate::server_limits::APPLY_PATH;
 use crate::{
-    client::{
-        Client, ObjectResult,
-        rest_mapper::{self, RestMapper},
-    },
-    error::{CliError, CliResult, ErrorContext, FailureCause, refused},
-    manifests::{
-        ManifestInput, ObjectManifest, combine_errors, continuation::is_path, owners::ContinuedProject,
-        sources::ManifestSources,
-    },
-    node_loss,
-    output::{field_lines, list, plain, text, with_progress},
-    server_limits::ServerLimits,
+    client::{Client, ObjectResult, rest_mapper::RestMapper, transactions::encode},
+    error::{CliError, CliResult, ErrorContext, FailureCause, combine_errors, refused},
+    manifests::refusal_of,
+    output::{field_lines, plain, with_progress},
     streams::terminal,
-    targets::{self, label_of},
+    targets::{self, label_at},
 };
 
 /// The field manager of everything that Copepod applies.
 pub const MANAGER: &str = copepod_api::request::managers::CLI_MANAGER;
 
-#[derive(Args, Default)]
-pub struct ApplyOptions {
-    /// Take ownership of objects that belong to another project or deployment tool
-    #[arg(long, alias = "force-conflicts")]
-    pub force: bool,
-    /// Delete objects that belong to the apply set but are no longer in the manifests
-    #[arg(long)]
-    prune: bool,
-    /// Name of the apply set, the group of objects that are applied and pruned together [default: derived from the path
-    /// of the manifests]
-    #[arg(long, value_name = "NAME", value_parser = clap::builder::NonEmptyStringValueParser::new())]
-    set: Option<String>,
-}
-
-impl ApplyOptions {
-    pub async fn read(&self, sources: &ManifestSources, namespace: &str) -> CliResult<ManifestInput> {
-        let mut input = ManifestInput::read(sources).await?;
-        input.set = sources.apply_set(self.set.as_deref(), self.prune, namespace);
-        input.is_set_named = self.set.is_some();
-        input.prunes = self.prune;
-        Ok(input)
-    }
-
-    pub fn check_without_transactions(&self) -> CliResult {
-        match self.prune || self.set.is_some() {
-            true => Err(CliError::new(
-                "--prune and --set require a transaction, which this server does not support for these objects",
-            )
-            .hint(
-                "Kubernetes, older versions of Copepod and aggregated APIs have no transactions; nothing was changed",
-            )),
-            false => Ok(()),
-        }
-    }
-}
-
 pub struct Transactions<'a> {
     client: &'a Client,
     manifests: &'a [ObjectManifest],
-    options: &'a ApplyOptions,
+    /// The planned request, without the manifests.
+    request: &'a ApplyRequest<ObjectManifest>,
     limits: ServerLimits,
-    source: String,
-    set: Option<String>,
-    /// The paths of the files, if the name of the set does not show them.
-    set_source: Option<String>,
-    may_prune: bool,
-    /// Deletions that go with the last manifests.
-    deletions: Vec<Value>,
     /// The places of the objects that this command has created before the transaction.
-    created: Vec<Value>,
+    created: Vec<ObjectPlace>,
     /// Given up if the server cannot record it.
     release: RefCell<Option<ReleaseOrder>>,
     /// Whether that is an error instead, because only a release can carry out `--pull`.
@@ -110,59 +57,33 @@ pub struct Transactions<'a> {
 /// What an apply has begun.
 #[derive(Default)]
 pub struct AppliedManifests {
-    /// The server's answer without its results, if it was one transaction.
-    pub answer: Value,
+    /// This is empty unless it was one transaction.
+    pub response: ApplyResponse,
     /// For the objects that come after a migration: each with what will become of it.
     pub deferred: Vec<(String, String)>,
     /// It was one transaction, and no object has changed.
     pub is_unchanged: bool,
-    /// Its release restarts workloads for their new configuration.
-    pub restarts: bool,
 }
 
 /// What a dry run has found.
 pub struct CheckedParts {
     /// The manifests of each transaction. An empty one only prunes.
     parts: Vec<Range<usize>>,
-    pub results: Vec<Value>,
+    pub results: Vec<ApplyResult>,
 }
 
 impl<'a> Transactions<'a> {
     /// `None` if the server has no transactions.
-    pub async fn of(
-        client: &'a Client,
-        manifests: &'a [ObjectManifest],
-        sources: &ManifestSources,
-        options: &'a ApplyOptions,
-        namespace: Option<&str>,
-    ) -> CliResult<Option<Transactions<'a>>> {
-        let set = sources.apply_set(options.set.as_deref(), options.prune, namespace.unwrap_or(client.namespace()));
-        if options.prune && set.is_none() {
-            return Err(CliError::new(
-                "--prune requires an apply set name, because the manifests are not one directory or file",
-            )
-            .hint("pass --set NAME, with the same name each time"));
-        }
-        let Some(limits) = ServerLimits::of(client).await? else { return Ok(None) };
-        let source = options.set.clone().unwrap_or_else(|| sources.name());
-
-        // The set of a repository's top directory looks like a name from `--set`.
-        let is_name = options.set.is_some() || set.as_deref().is_some_and(|set| !is_path(ApplySetName::parse(set)));
-        let set_source = (is_name && limits.level >= ClusterLevel::FOUR).then(|| sources.name_with_depth());
-
+    pub async fn of(client: &'a Client, plan: &'a DeployPlan) -> CliResult<Option<Transactions<'a>>> {
+        let Some(limits) = client.limits().await? else { return Ok(None) };
         Ok(Some(Transactions {
             client,
-            manifests,
-            options,
+            manifests: &plan.manifests,
+            request: &plan.request,
             limits,
-            source,
-            set,
-            set_source,
-            may_prune: true,
-            deletions: Vec::new(),
             created: Vec::new(),
-            release: RefCell::default(),
-            requires_release: false,
+            release: plan.request.release.clone().into(),
+            requires_release: plan.images.refresh == TagRefresh::All,
             loss: RefCell::default(),
             has_confirmed_remounts: Cell::default(),
         }))
@@ -174,40 +95,12 @@ impl<'a> Transactions<'a> {
     }
 
     fn prunes(&self) -> bool {
-        self.options.prune && self.may_prune
-    }
-
-    /// Applies the manifests to this project instead of the one of their path.
-    pub fn continuing(self, project: Option<&ContinuedProject>) -> Transactions<'a> {
-        let Some(project) = project else { return self };
-        Transactions { set: Some(project.set.clone()), set_source: None, may_prune: project.may_prune, ..self }
-    }
-
-    /// Also deletes these live objects.
-    pub fn deleting(self, objects: &[Value]) -> Transactions<'a> {
-        let deletion = |object: &Value| {
-            let (kind, metadata) =
-                (rest_mapper::built_in().find(|kind| object["kind"] == *kind.name)?, &object["metadata"]);
-            let mut deletion = targets::place(kind, metadata["namespace"].as_str()?, metadata["name"].as_str()?);
-            (deletion["version"], deletion["delete"]) = (json!(kind.version), json!({"uid": metadata["uid"]}));
-            Some(deletion)
-        };
-        Transactions { deletions: objects.iter().filter_map(deletion).collect(), ..self }
+        self.request.prune.is_some()
     }
 
     /// Reports these objects as created, although the transaction finds that they exist.
     pub fn having_created(self, manifests: &[&ObjectManifest]) -> Transactions<'a> {
         Transactions { created: manifests.iter().map(|manifest| manifest.place()).collect(), ..self }
-    }
-
-    pub fn releasing(self, release: Option<ReleaseOrder>) -> Transactions<'a> {
-        let note = release.as_ref().map(|order| &order.note).filter(|note| !note.is_empty());
-        let source = note.map_or(self.source.clone(), |note| format!("{VARIABLES_SOURCE_PREFIX}{note})"));
-        Transactions { release: release.into(), source, ..self }
-    }
-
-    pub fn requiring_release(self, requires_release: bool) -> Transactions<'a> {
-        Transactions { requires_release, ..self }
     }
 
     /// On a terminal, asks before a mount is taken from the PVC that has its data. Scripts get a warning with the results.
@@ -217,12 +110,12 @@ impl<'a> Transactions<'a> {
         }
 
         let Some(checked) = self.check().await? else { return Ok(()) };
-        let remounts: Vec<&Value> = checked.results.iter().flat_map(|result| list(&result["remounts"])).collect();
+        let remounts: Vec<&String> = checked.results.iter().flat_map(|result| &result.remounts).collect();
         if remounts.is_empty() {
             return Ok(());
         }
 
-        remounts.iter().for_each(|remount| eprintln!("warning: {}", plain(text(remount))));
+        remounts.iter().for_each(|remount| eprintln!("warning: {}", plain(remount)));
         let cluster = self.client.cluster().await.to_string();
         let question = task::blocking("question", move || terminal::confirm(cluster, "continue without that data?"));
         if !question.await.context("failed to read the answer")?? {
@@ -233,11 +126,11 @@ impl<'a> Transactions<'a> {
     }
 
     /// Sends all manifests as one transaction, and returns the answer.
-    pub async fn send_whole(&self, dry_run: bool) -> CliResult<Value> {
+    pub async fn send_whole(&self, dry_run: bool) -> CliResult<ApplyResponse> {
         let all: Vec<&ObjectManifest> = self.manifests.iter().collect();
         match self.send(&all, &(0..all.len()), dry_run).await? {
             Ok(answer) => Ok(answer),
-            Err(status) => combine_errors(mistakes(&status, &all), 0).map(|()| Value::Null),
+            Err(status) => combine_errors(mistakes(&status, &all), 0).map(|()| ApplyResponse::default()),
         }
     }
 
@@ -247,13 +140,11 @@ impl<'a> Transactions<'a> {
         let whole = 0..self.manifests.len();
         let all: Vec<&ObjectManifest> = self.manifests.iter().collect();
         match self.send(&all, &whole, false).await? {
-            Ok(mut answer) => {
-                let all = results(json!({"results": json::take(&mut answer, "results")}));
-                let restarts = all.iter().any(|result| json::has(result, "restartsFor"));
-                let is_unchanged = !all.iter().any(is_change);
-                let deferred = self.print(all, false, |change| change).await;
-                node_loss::print_warnings(&answer);
-                return Ok(Some(AppliedManifests { answer, deferred, is_unchanged, restarts }));
+            Ok(response) => {
+                let is_unchanged = !response.results.iter().any(ApplyResult::is_change);
+                let deferred = self.print(&response.results, false).await;
+                response.loss_warnings.iter().for_each(|warning| eprintln!("warning: {}", plain(warning)));
+                return Ok(Some(AppliedManifests { response, deferred, is_unchanged }));
             }
             Err(status) if [TXN_TOO_LARGE, "NotTransactional"].contains(&status.reason()) => (),
             Err(status) => return combine_errors(mistakes(&status, &all), 0).map(|()| None),
@@ -265,7 +156,7 @@ impl<'a> Transactions<'a> {
         );
         for part in parts {
             match self.send(&all[part.clone()], &part, false).await? {
-                Ok(answer) => drop(self.print(results(answer), false, |change| change).await),
+                Ok(answer) => drop(self.print(&answer.results, false).await),
                 Err(status) => combine_errors(mistakes(&status, &all[part.clone()]), part.start)?,
             }
         }
@@ -274,28 +165,20 @@ impl<'a> Transactions<'a> {
 
     pub async fn dry_run(&self) -> CliResult<bool> {
         let Some(checked) = self.check().await? else { return Ok(false) };
-        self.print(
-            checked.results,
-            true,
-            |change| if change == "deleted" { "would be deleted" } else { "can be applied" },
-        )
-        .await;
+        self.print(&checked.results, true).await;
         self.deleted_volumes().await.print();
         Ok(true)
     }
 
     /// Sends only the manifests that can lead to the deletion of files, so that it takes one request at any size.
     pub async fn deleted_volumes(&self) -> DeletedVolumes {
-        let can_delete = |it: &&ObjectManifest| {
-            ["StatefulSet", "PersistentVolume"].contains(&&*it.kind.name) || it.json.contains("\"ephemeral\"")
-        };
-        let sent: Vec<&ObjectManifest> = self.manifests.iter().filter(can_delete).collect();
+        let sent: Vec<&ObjectManifest> = self.manifests.iter().filter(|it| can_delete_files(it)).collect();
         if sent.is_empty() && !self.prunes() {
             return DeletedVolumes::none();
         }
         let n_all = self.manifests.len();
-        let is_likely = self.prunes() || sent.iter().any(|it| it.json.contains("\"Delete\""));
-        DeletedVolumes::of(self.client, self.body(&sent, &(n_all..n_all), false), is_likely).await
+        let is_likely = self.prunes() || sent.iter().any(|it| has_delete_policy(&it.value()));
+        DeletedVolumes::of(self.client, &self.part_request(&sent, &(n_all..n_all), false), is_likely).await
     }
 
     /// Has the server try everything, in as few transactions as it takes. `None` as `apply` returns false.
@@ -308,7 +191,7 @@ impl<'a> Transactions<'a> {
             let n_needed = sent.len();
             sent.extend(&self.manifests[part.clone()]);
             match self.send(&sent, &part, true).await? {
-                Ok(answer) => checked.results.extend(results(answer).into_iter().skip(n_needed)),
+                Ok(answer) => checked.results.extend(answer.results.into_iter().skip(n_needed)),
                 Err(status) if status.reason() == "NotTransactional" => return Ok(None),
                 Err(status) if status.reason() == TXN_TOO_LARGE && part.len() > 1 => {
                     let middle = part.start + part.len() / 2;
@@ -345,11 +228,16 @@ impl<'a> Transactions<'a> {
 
     /// Sends a transaction. If the server cannot record all of its release, a warning says what will not work. That is
     /// no error, because these manifests could be applied before there were releases.
-    async fn send(&self, sent: &[&ObjectManifest], part: &Range<usize>, dry_run: bool) -> CliResult<ObjectResult> {
+    async fn send(
+        &self,
+        sent: &[&ObjectManifest],
+        part: &Range<usize>,
+        dry_run: bool,
+    ) -> CliResult<StatusResult<ApplyResponse>> {
         loop {
             let mut answer = self.send_once(sent, part, dry_run).await?;
             if let Some(answer) = answer.as_mut().ok().filter(|_| self.has_confirmed_remounts.get()) {
-                json::each(answer, "results").for_each(|result| json::remove(result, "remounts"));
+                answer.results.iter_mut().for_each(|result| result.remounts.clear());
             }
             let refusal = answer.as_ref().err().filter(|it| [TXN_TOO_LARGE, NOT_RECORDED].contains(&it.reason()));
 
@@ -388,7 +276,12 @@ impl<'a> Transactions<'a> {
         }
     }
 
-    async fn send_once(&self, sent: &[&ObjectManifest], part: &Range<usize>, dry_run: bool) -> CliResult<ObjectResult> {
+    async fn send_once(
+        &self,
+        sent: &[&ObjectManifest],
+        part: &Range<usize>,
+        dry_run: bool,
+    ) -> CliResult<StatusResult<ApplyResponse>> {
         let objects_max = self.limits.objects_max;
         let release_bytes_max = self.limits.release_bytes_max.filter(|_| self.release.borrow().is_some());
         let bytes_max = release_bytes_max.unwrap_or(self.limits.bytes_max);
@@ -397,36 +290,40 @@ impl<'a> Transactions<'a> {
             Ok(Err(Status::new(413, TXN_TOO_LARGE, why)))
         };
 
-        if sent.len() > objects_max || sent.iter().map(|it| it.json.len()).sum::<usize>() > bytes_max {
+        if sent.len() > objects_max || sent.iter().map(|it| it.size()).sum::<usize>() > bytes_max {
             return too_large();
         }
-        let body = self.body(sent, part, dry_run);
+        let body = encode(&self.part_request(sent, part, dry_run))?;
         if body.len() > bytes_max {
             return too_large();
         }
 
         let (doing, n_all) = (if dry_run { "checking" } else { "applying" }, self.manifests.len());
         let doing = || format!("{doing} objects {} to {} of {n_all}", n_all.min(part.start + 1), part.end);
-        with_progress(doing, self.client.send(Method::POST, APPLY_PATH, "application/json", body.into())).await
+        with_progress(doing, self.client.transact_encoded(body)).await
     }
 
-    fn body(&self, sent: &[&ObjectManifest], part: &Range<usize>, dry_run: bool) -> String {
-        let mut fields = json!({
-            "manager": MANAGER, "force": self.options.force, "dryRun": dry_run, "purpose": {"apply": self.source},
-            "set": self.set,
-        });
-        if let Some(source) = &self.set_source {
-            set_field(&mut fields, ["setSource"], json!(source));
+    /// Returns the request for one part. An empty part only prunes, and the deletions go with the last manifests.
+    fn part_request(
+        &self,
+        sent: &[&ObjectManifest],
+        part: &Range<usize>,
+        dry_run: bool,
+    ) -> ApplyRequest<ObjectManifest> {
+        let is_whole = part.len() == self.manifests.len();
+        let mut request = ApplyRequest { dry_run, ..self.request.clone() };
+        request.release = self.release.borrow().clone().filter(|_| is_whole);
+
+        request.prune.take_if(|_| !is_whole && !part.is_empty());
+        if let Some(prune) = &mut request.prune {
+            prune.keep = self.manifests[..part.start].iter().map(ObjectManifest::place).collect();
         }
-        if self.prunes() && (part.is_empty() || part.len() == self.manifests.len()) {
-            let keep: Vec<Value> = self.manifests[..part.start].iter().map(ObjectManifest::place).collect();
-            fields["prune"] = json!({"keep": keep, "all": self.options.set.is_some()});
+
+        if part.is_empty() || part.end < self.manifests.len() {
+            request.objects.clear();
         }
-        if let Some(release) = self.release.borrow().as_ref().filter(|_| part.len() == self.manifests.len()) {
-            fields["release"] = json!(release);
-        }
-        let is_last = !part.is_empty() && part.end == self.manifests.len();
-        body_with(sent, if is_last { &self.deletions } else { &[] }, &fields)
+        request.objects.splice(0..0, sent.iter().map(|manifest| manifest.to_apply()));
+        request
     }
 
     /// What the server's controllers would make of it, if it is one transaction and the server tells this user.
@@ -439,8 +336,8 @@ impl<'a> Transactions<'a> {
 
     /// Asks what all manifests would lead to as one transaction.
     pub async fn forecast_whole(&self) -> CliResult<ObjectResult> {
-        let body = self.body(&self.manifests.iter().collect::<Vec<_>>(), &(0..self.manifests.len()), false);
-        forecast::ask(self.client, body).await
+        let all: Vec<&ObjectManifest> = self.manifests.iter().collect();
+        forecast::ask(self.client, encode(&self.part_request(&all, &(0..all.len()), false))?).await
     }
 
     /// The kinds that results may be of, besides the built-in ones.
@@ -453,43 +350,53 @@ impl<'a> Transactions<'a> {
     }
 
     /// Returns what comes after a migration, instead of printing it.
-    async fn print(&self, results: Vec<Value>, dry_run: bool, told: fn(&str) -> &str) -> Vec<(String, String)> {
+    async fn print(&self, results: &[ApplyResult], dry_run: bool) -> Vec<(String, String)> {
         let kinds = self.kinds().await;
-        print_warnings(&results, &kinds);
-        let mut deferred = Vec::new();
-        for result in results.iter().filter(|result| result["change"] != "kept") {
-            let change = text(&result["change"]);
-            let label = targets::for_stdout(label_of(result, &kinds));
-            if self.created.iter().any(|place| is_result_of(result, place)) {
-                println!("{label} created");
-                continue;
-            }
+        print_warnings(results, &kinds);
 
-            match result["deferred"] == true && change != "unchanged" && !dry_run {
-                true => deferred.push((label, change.to_owned())),
-                false => println!("{label} {}", told(change)),
+        let mut deferred = Vec::new();
+        for result in results {
+            let label = targets::for_stdout(label_at(&result.place, &kinds));
+            match result.change {
+                AppliedChange::Kept => (),
+                _ if self.created.contains(&result.place) => println!("{label} created"),
+                AppliedChange::Deleted if dry_run => println!("{label} would be deleted"),
+                _ if dry_run => println!("{label} can be applied"),
+                change if result.deferred && result.is_change() => deferred.push((label, change.to_string())),
+                change => println!("{label} {change}"),
             }
         }
         deferred
     }
 }
 
-fn is_result_of(result: &Value, place: &Value) -> bool {
-    ["group", "plural", "namespace", "name"].into_iter().all(|field| text(&result[field]) == text(&place[field]))
+/// Returns whether applying a manifest can lead to the deletion of a volume's files.
+fn can_delete_files(manifest: &ObjectManifest) -> bool {
+    if ["StatefulSet", "PersistentVolume"].contains(&&*manifest.kind.name) {
+        return true;
+    }
+
+    let object = manifest.value();
+    let mut volumes = [&object, pod_template(&object)].into_iter().flat_map(|pod| list_at(pod, "spec.volumes"));
+    volumes.any(|volume| volume.get("ephemeral").is_some())
 }
 
-fn is_change(result: &Value) -> bool {
-    result["change"] != "unchanged" && result["change"] != "kept"
+fn has_delete_policy(object: &Value) -> bool {
+    let policies = [
+        "spec.persistentVolumeReclaimPolicy",
+        "spec.persistentVolumeClaimRetentionPolicy.whenDeleted",
+        "spec.persistentVolumeClaimRetentionPolicy.whenScaled",
+    ];
+    policies.into_iter().any(|path| at(object, path) == "Delete")
 }
 
 /// What a dry run would change, for people.
-pub fn result_lines(answer: &Value, kinds: &[&'static Kind]) -> Vec<String> {
-    let changes = list(&answer["results"]).iter().filter(|result| is_change(result));
-    let lines = |result: &Value| {
-        let change = if result["change"] == "configured" { "changed" } else { text(&result["change"]) };
-        [format!("{} would be {change}", label_of(result, kinds))].into_iter().chain(field_lines(&result["fields"]))
+pub fn result_lines(results: &[ApplyResult], kinds: &[&'static Kind]) -> Vec<String> {
+    let lines = |result: &ApplyResult| {
+        let change = if result.change == AppliedChange::Configured { "changed" } else { &result.change.to_string() };
+        [format!("{} would be {change}", label_at(&result.place, kinds))].into_iter().chain(field_lines(&result.fields))
     };
-    let lines: Vec<String> = changes.flat_map(lines).collect();
+    let lines: Vec<String> = results.iter().filter(|result| result.is_change()).flat_map(lines).collect();
     if lines.is_empty() { vec!["no object would change".to_owned()] } else { lines }
 }
 
@@ -501,52 +408,28 @@ pub fn refused_release(status: &Status) -> CliError {
     }
 }
 
-/// The JSON of a transaction with these other fields. Manifests are copied as text.
-pub fn body_of(manifests: &[&ObjectManifest], fields: &Value) -> String {
-    body_with(manifests, &[], fields)
-}
-
-/// The same with further objects behind the manifests, of which there is at least one.
-fn body_with(manifests: &[&ObjectManifest], further: &[Value], fields: &Value) -> String {
-    let mut body = String::from("{\"objects\":[");
-    for (index, manifest) in manifests.iter().enumerate() {
-        let mut place = manifest.place();
-        set_field(&mut place, ["version"], json!(manifest.kind.version));
-        body.extend([if index == 0 { "" } else { "," }, "{\"object\":", &manifest.json, ",", &place.to_string()[1..]]);
-    }
-    body.extend(further.iter().map(|object| format!(",{object}")));
-    body + "]," + &fields.to_string()[1..]
-}
-
 /// Each kind once.
 pub fn kinds_of(manifests: &[ObjectManifest]) -> Vec<&'static Kind> {
     let mut seen = BTreeSet::new();
     manifests.iter().map(|manifest| manifest.kind).filter(|kind| seen.insert((&kind.group, &kind.plural))).collect()
 }
 
-pub fn results(mut answer: Value) -> Vec<Value> {
-    if let Value::Array(results) = json::take(&mut answer, "results") { results } else { Vec::new() }
-}
-
 /// The server's warnings, each once, what it restarts, and what it does not prune.
-pub fn print_warnings(results: &[Value], kinds: &[&'static Kind]) {
+pub fn print_warnings(results: &[ApplyResult], kinds: &[&'static Kind]) {
     let mut seen = BTreeSet::new();
     for result in results {
-        let warnings = list(&result["warnings"]).iter().chain(list(&result["remounts"])).filter_map(Value::as_str);
-        for warning in warnings.filter(|warning| seen.insert(*warning)) {
+        for warning in result.warnings.iter().chain(&result.remounts).filter(|warning| seen.insert(*warning)) {
             eprintln!("warning: {warning}");
         }
-        let causes: Vec<&str> = list(&result["restartsFor"]).iter().map(text).collect();
-        if !causes.is_empty() {
-            eprintln!("the change of {} restarts {}", causes.join(", "), targets::for_stdout(label_of(result, kinds)));
+
+        let label = || targets::for_stdout(label_at(&result.place, kinds));
+        if !result.restarts_for.is_empty() {
+            eprintln!("the change of {} restarts {}", result.restarts_for.join(", "), label());
         }
-        if result["change"] == "kept" {
-            let scope = result["namespace"].as_str().filter(|it| !it.is_empty()).map(|it| format!(" -n {it}"));
-            let label = targets::for_stdout(label_of(result, kinds));
-            eprintln!(
-                "{label} is kept; `copepod delete {label}{}` deletes it with its data",
-                scope.unwrap_or_default()
-            );
+        if result.change == AppliedChange::Kept {
+            let namespace = &result.place.namespace;
+            let scope = if namespace.is_empty() { String::new() } else { format!(" -n {namespace}") };
+            eprintln!("{0} is kept; `copepod delete {0}{scope}` deletes it with its data", label());
         }
     }
 }
@@ -568,7 +451,7 @@ fn mistakes(status: &Status, sent: &[&ObjectManifest]) -> Vec<CliError> {
             return Some(CliError::new(format!("an object cannot be pruned: {}", refusal.message())));
         };
         let follows = refusals[..place].iter().any(|(other, _)| needs(manifest, refusal, sent[*other]));
-        (!follows).then(|| manifest.refused(refusal))
+        (!follows).then(|| refusal_of(manifest, refusal))
     };
     refusals.iter().enumerate().filter_map(mistake).collect()
 }

@@ -54,9 +54,10 @@ pub async fn server(client: &Client) -> CliResult<Client> {
 
 /// Sends the leader a request about volumes that changes nothing. If the leader changes, the new one is asked.
 pub async fn query(client: &Client, path: &str, request: Value) -> CliResult<ObjectResult> {
-    let attempt = async |server: &Client| match post(server, path, &request).await? {
-        Err(status) if matches!(status.code(), 503 | 504) => Err(status.into()),
-        response => Ok(response),
+    let attempt = async |server: &Client| match post(server, path, &request).await {
+        Ok(Err(status)) if matches!(status.code(), 503 | 504) => Err(status.into()),
+        // Without a connection to any server, there is no election to wait for.
+        response => response.map_err(|error| error.caused_by(None)),
     };
     Wait::retrying(client, QUERY_PATIENCE).request(attempt).await
 }

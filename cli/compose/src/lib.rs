@@ -67,6 +67,11 @@ pub trait ComposeHost {
         false
     }
 
+    /// Returns whether two paths lead to one file.
+    fn is_same_file(&self, one: &Path, other: &Path) -> bool {
+        one == other
+    }
+
     /// Returns whether the files of a running copy may be missing, because the result will not be applied.
     fn allows_missing_files(&self) -> bool {
         false

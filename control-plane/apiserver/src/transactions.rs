@@ -26,6 +26,7 @@ use copepod_api::{
     request::{TxnPurpose, refusals::TXN_TOO_LARGE},
     resource::{DEPLOYMENTS, PERSISTENT_VOLUME_CLAIMS},
     stored_value,
+    transactions::{AppliedChange, ApplyResponse, ApplyResult, ServerLimits},
     volume_copies::VolumeRecord,
 };
 use copepod_base::task;
@@ -136,7 +137,7 @@ async fn apply(front: &ApiFrontend, request: HttpRequest, user: User) -> StatusR
         ForwardOutcome::Here => (),
     }
     if method == Method::GET {
-        return Ok(response::value(200, &limits(&front.store.view()), Encoding::Json));
+        return Ok(response::value(200, &json!(limits(&front.store.view())), Encoding::Json));
     }
 
     let view = read::view(&*front.store, None).await?;
@@ -165,42 +166,40 @@ async fn apply(front: &ApiFrontend, request: HttpRequest, user: User) -> StatusR
         Some(draft) => {
             releases::start(front, draft, authorizer, (&keys, &mut results), &mut foreign, is_dry_run).await?
         }
-        None => Value::Null,
+        None => None,
     };
     warn_of_foreign_writes(&mut results, foreign);
-    results.extend(kept.iter().map(|key| with_key(key, json!({"change": "kept"}))));
-    let mut answer =
-        if release.is_null() { json!({"results": results}) } else { json!({"results": results, "release": release}) };
-    if let Some(warnings) = loss_warnings {
-        warnings.add_to(&mut answer).await;
-    }
-    Ok(response::value(200, &answer, Encoding::Json))
+    results.extend(kept.iter().map(|key| ApplyResult::new(key, AppliedChange::Kept)));
+    let loss_warnings = match loss_warnings {
+        Some(warnings) => warnings.collect().await,
+        None => Vec::new(),
+    };
+    Ok(response::value(200, &json!(ApplyResponse { results, release, loss_warnings }), Encoding::Json))
 }
 
-fn warn_of_foreign_writes(results: &mut [Value], foreign: Vec<(usize, ForeignWrite)>) {
+fn warn_of_foreign_writes(results: &mut [ApplyResult], foreign: Vec<(usize, ForeignWrite)>) {
     for (index, write) in foreign {
         let Some(result) = results.get_mut(index) else { continue };
-        let warning = match write {
-            ForeignWrite::Reported(warning) => warning,
-            ForeignWrite::Edited(warning) if result["change"] != "unchanged" => warning,
-            _ => continue,
-        };
-
-        if let Some(Value::Array(warnings)) = result.get_mut("warnings") {
-            warnings.push(warning.into());
+        match write {
+            ForeignWrite::Reported(warning) => result.warnings.push(warning),
+            ForeignWrite::Edited(warning) if result.is_change() => result.warnings.push(warning),
+            _ => (),
         }
     }
 }
 
-fn limits(view: &View) -> Value {
-    json!({
-        "bytesMax": TXN_BYTES_MAX, "objectsMax": REQUESTS_MAX, "guardsReleases": true, "drainsNodes": true,
+fn limits(view: &View) -> ServerLimits {
+    ServerLimits {
+        bytes_max: TXN_BYTES_MAX,
         // A follower of 0.3.0 would not forward a larger request.
-        "releaseBytesMax": if view.level() >= ClusterLevel::FOUR { RELEASE_BYTES_MAX } else { TXN_BYTES_MAX },
-        "level": view.level(),
-        "keepsReleases": view.level() >= ClusterLevel::THREE,
-        "requiresSecretVariables": view.founding_level() >= Some(ClusterLevel::THREE),
-    })
+        release_bytes_max: Some(if view.level() >= ClusterLevel::FOUR { RELEASE_BYTES_MAX } else { TXN_BYTES_MAX }),
+        objects_max: REQUESTS_MAX,
+        guards_releases: true,
+        keeps_releases: view.level() >= ClusterLevel::THREE,
+        requires_secret_variables: view.founding_level() >= Some(ClusterLevel::THREE),
+        drains_nodes: true,
+        level: view.level(),
+    }
 }
 
 /// Returns a result for each request.
@@ -209,7 +208,7 @@ async fn submit(
     view: &View,
     requests: Vec<Request>,
     shows_fields: bool,
-) -> StatusResult<Vec<Value>> {
+) -> StatusResult<Vec<ApplyResult>> {
     let targets: Vec<(RequestTarget, bool)> =
         requests.iter().map(|it| (it.target.clone(), request::is_deletion(it))).collect();
     let replies = if requests.is_empty() { Vec::new() } else { write::submit(&*front.store, requests).await? };
@@ -217,7 +216,7 @@ async fn submit(
     let mut workloads = WorkloadWrites::default();
     for ((target, is_deletion), reply) in targets.iter().zip(replies) {
         let (change, fields) =
-            if *is_deletion { ("deleted", Vec::new()) } else { change(front, view, target, &reply).await };
+            if *is_deletion { (AppliedChange::Deleted, Vec::new()) } else { change(front, view, target, &reply).await };
         // The server may have generated the name.
         let key = reply.object.as_ref().filter(|_| target.name.is_empty()).map_or(target.key(), |it| it.key.clone());
         if target.name.is_empty() {
@@ -229,26 +228,23 @@ async fn submit(
             workloads.deleted.insert(key.clone());
         } else if copepod_releases::has_template(&key.resource) {
             let workload = stored_value(&reply.body);
-            let stored = view.object(&key).filter(|_| key.resource == DEPLOYMENTS && change != "unchanged");
+            let stored =
+                view.object(&key).filter(|_| key.resource == DEPLOYMENTS && change != AppliedChange::Unchanged);
             let running = stored.into_iter().flat_map(|stored| running_sets(view, stored));
             warnings.extend(running.filter_map(|set| second_writer_warning(set, &workload)).take(1));
             workloads.applied.insert(key.clone(), workload);
         }
 
-        let mut result = json!({"change": change, "warnings": warnings});
+        let mut result = ApplyResult { warnings, ..ApplyResult::new(&key, change) };
         if shows_fields && !fields.is_empty() {
-            result["fields"] = history::shown_fields(&target.key(), fields);
+            result.fields = history::shown_fields(&target.key(), fields);
         }
-        results.push(with_key(&key, result));
+        results.push(result);
         tokio::task::consume_budget().await;
     }
 
-    for ((target, _), result) in targets.iter().zip(&mut results).filter(|(_, result)| result["change"] != "unchanged")
-    {
-        let remounts = workloads.remounts(view, &target.key());
-        if !remounts.is_empty() {
-            set_field(result, ["remounts"], remounts.into());
-        }
+    for ((target, _), result) in targets.iter().zip(&mut results).filter(|(_, result)| result.is_change()) {
+        result.remounts = workloads.remounts(view, &target.key());
         tokio::task::consume_budget().await;
     }
     Ok(results)
@@ -297,7 +293,7 @@ fn check_undo_size(view: &View, requests: &[Request]) -> StatusResult<()> {
 
 fn parse_transaction(bytes: &[u8]) -> StatusResult<ClientTxn> {
     let txn: ClientTxn = parse_at_most(bytes, RELEASE_BYTES_MAX)?;
-    if txn.release.is_none() {
+    if txn.0.release.is_none() {
         check_length(bytes.len(), TXN_BYTES_MAX)?;
     }
     Ok(txn)
@@ -339,24 +335,26 @@ async fn change(
     view: &View,
     target: &RequestTarget,
     reply: &WriteResponse,
-) -> (&'static str, Vec<FieldChange>) {
+) -> (AppliedChange, Vec<FieldChange>) {
     if reply.created {
-        return ("created", Vec::new());
+        return (AppliedChange::Created, Vec::new());
     }
     let catalog = Catalog::of(view);
-    let Some(entry) = catalog.entry(&target.resource, &target.version) else { return ("configured", Vec::new()) };
+    let Some(entry) = catalog.entry(&target.resource, &target.version) else {
+        return (AppliedChange::Configured, Vec::new());
+    };
     let key = Key::new(entry.resource(), Arc::clone(&target.namespace), Arc::clone(&target.name));
-    let Some(stored) = view.object(&key) else { return ("configured", Vec::new()) };
+    let Some(stored) = view.object(&key) else { return (AppliedChange::Configured, Vec::new()) };
     let Ok(before) = front.versions.one(view, entry, stored).await.map(|before| before.bytes()) else {
-        return ("configured", Vec::new());
+        return (AppliedChange::Configured, Vec::new());
     };
     if before == reply.body {
-        return ("unchanged", Vec::new());
+        return (AppliedChange::Unchanged, Vec::new());
     }
     let [before, after] = [&before, &reply.body].map(|text| stored_value(text));
     let is_status_kept = entry.kind.subresource("status").is_some() || before["status"] == after["status"];
     let fields = changed_fields(Some(before), Some(after));
-    (if is_status_kept && fields.is_empty() { "unchanged" } else { "configured" }, fields)
+    (if is_status_kept && fields.is_empty() { AppliedChange::Unchanged } else { AppliedChange::Configured }, fields)
 }
 
 /// Adds the fields by which all answers here name an object.

@@ -81,7 +81,7 @@ impl ReleaseDraft {
         if steps::is_first_release(view, &namespace, &history, &members) {
             steps::start_independent_services(&mut members);
         }
-        let cause = if note.is_empty() { ReleaseCause::Apply } else { ReleaseCause::Variables };
+        let cause = if content.options.changes_variables { ReleaseCause::Variables } else { ReleaseCause::Apply };
         let spec = ReleaseSpec { project, cause, commit, note, partial, ..ReleaseSpec::default() };
         let mut draft = ReleaseDraft { n_sent, ..ReleaseDraft::new(namespace, history, spec, content, members) };
         draft.follow_earlier_releases(view);

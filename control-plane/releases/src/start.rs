@@ -30,6 +30,8 @@ pub struct ReleaseStart {
     pub records: Vec<Request>,
     /// `None` if the apply needs no release and writes nothing.
     pub number: Option<u64>,
+    /// As `ReleaseSpec::title`.
+    pub title: String,
     /// Otherwise `number` is of a release that has these manifests already.
     pub is_new: bool,
     /// The objects that the release controller will apply or delete.
@@ -95,7 +97,7 @@ impl ReleaseDraft {
         recorder.add(self.spec.clone(), &status, &self.content)?;
         let (created, warnings) = recorder.finish(self.is_rollback())?;
         records.extend(created);
-        Ok(ReleaseStart { writes, records, number, is_new: true, restarts, warnings, deferred })
+        Ok(ReleaseStart { writes, records, number, title: self.spec.title, is_new: true, restarts, warnings, deferred })
     }
 
     pub fn project(&self) -> &str {
@@ -134,6 +136,7 @@ impl ReleaseDraft {
             writes,
             records: Vec::new(),
             number: Some(release.spec.number),
+            title: release.spec.title.clone(),
             is_new: false,
             restarts: BTreeMap::new(),
             warnings: Vec::new(),

@@ -5,9 +5,10 @@ use std::{collections::BTreeMap, ops::RangeInclusive, sync::Arc};
 use copepod_access::{AccessRequest, RbacIndex, RequestAttributes, identities::current_user};
 use copepod_api::{
     DeleteOptions, Key, Object, Patch, Request, RequestAction, RequestTarget, Status, StatusResult, Timestamp,
+    WriteOptions,
     config_copies::RECONFIGURED,
     json::set_field,
-    releases::{MIGRATION, ReleaseSpec, ReleasedObject, content::ReleaseContent},
+    releases::{MIGRATION, ReleaseCause, ReleaseSpec, ReleasedObject, content::ReleaseContent},
     request::DeletionPropagation,
     resource::{JOBS, NAMESPACES},
     rollouts::verdict::{RolloutOutlook, WorkloadDelay},
@@ -100,7 +101,9 @@ impl ReleaseWriter<'_> {
     }
 
     fn request(&self, target: RequestTarget, action: RequestAction) -> Request {
-        Request { user: self.content.user.clone(), target, action, options: self.content.options.clone() }
+        let changes_variables = self.spec.cause == ReleaseCause::Variables;
+        let options = WriteOptions { changes_variables, ..self.content.options.clone() };
+        Request { user: self.content.user.clone(), target, action, options }
     }
 }
 

@@ -323,6 +323,7 @@ pub const CRATES: &[CrateRule] = &[
     ),
     // Binary and tests.
     pure("compose", &["api"]),
+    pure("project", &["api", "compose"]),
     impure(
         "client",
         &[
@@ -338,6 +339,7 @@ pub const CRATES: &[CrateRule] = &[
             "gateways",
             "console",
             "compose",
+            "project",
         ],
     ),
     impure(

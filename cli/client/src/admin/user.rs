@@ -6,7 +6,7 @@ mod pod_security;
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
 use clap::{Args, Subcommand};
-use copepod_api::{Timestamp, time::rfc3339, validation::names};
+use copepod_api::{Timestamp, time::rfc3339, transactions::APPLY_PATH, validation::names};
 use copepod_identity::{UserInvitation, UserToken};
 use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding, Role, RoleBinding};
 use serde_json::{Value, json};
@@ -18,7 +18,6 @@ use crate::{
     error::{CliError, CliResult, ErrorContext},
     flags::duration,
     output::{list, printable, table, text, time},
-    transactions::APPLY_PATH,
 };
 
 const RBAC: &str = "rbac.authorization.k8s.io";

@@ -7,6 +7,7 @@ use std::{
 
 use bytes::Bytes;
 use copepod_api::{Kind, Status, json, percent_encoding::encode_except};
+use copepod_project::manifest::ObjectManifest;
 use http::{HeaderValue, header};
 use kube_core::{
     ApiResource, DynamicObject, GroupVersionKind, Request, Resource, WatchEvent,
@@ -51,6 +52,10 @@ impl Client {
     pub fn api_of<'n>(&self, kind: &Kind, namespace: impl Into<Option<&'n str>>) -> Api<'_> {
         let names = [&*kind.group, &kind.version, &kind.name, &kind.plural];
         self.custom_api(names, namespace.into().filter(|_| kind.is_namespaced()))
+    }
+
+    pub fn api_for(&self, manifest: &ObjectManifest) -> Api<'_> {
+        self.api_of(manifest.kind, &*manifest.namespace)
     }
 
     /// For another kind, by its group, version, name and plural.

@@ -5,20 +5,28 @@ use std::{
     fs,
     io::{ErrorKind, Read},
     path::{Path, PathBuf},
+    rc::Rc,
     sync::Mutex,
 };
 
 use clap::Args;
-use copepod_api::compose::{PROJECT_LABEL, copies::CopyLayout};
-use copepod_compose::{ComposeHost, LIVE_KINDS, MOUNT_BYTES_MAX, MOUNT_FILES_MAX, ProjectFile};
-use kube_core::params::ListParams;
-use serde_json::Value;
+use copepod_api::compose::copies::CopyLayout;
+use copepod_compose::{ComposeHost, ComposeProject, MOUNT_BYTES_MAX, MOUNT_FILES_MAX, ProjectFile, with_slashes};
+use copepod_project::{
+    compose::{ComposeOrigin, ProjectInput, recording::ProjectRecording},
+    manifest::ManifestText,
+};
 
 use super::{
+    download,
     mounted_tree::{MountedTree, MountedTreeFile},
-    sources::{self, ManifestText},
+    sources,
 };
-use crate::{checkout::Checkout, client::Client, error::CliResult, os};
+use crate::{
+    checkout::Checkout,
+    error::{CliResult, ErrorContext},
+    limited_input, os,
+};
 
 /// The names that Compose looks for in a directory, in its order.
 const MAIN_FILES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
@@ -48,29 +56,28 @@ fn files_of(directory: &Path) -> Vec<PathBuf> {
     [main].into_iter().chain(first(MAIN_FILES.map(|name| name.replace(".y", ".override.y")))).collect()
 }
 
-/// What a namespace has that matters to a conversion, and the plurals of what this user may not list.
-pub async fn live_objects(client: &Client, namespace: &str) -> CliResult<(Vec<Value>, Vec<&'static str>)> {
-    let list = |(version, kind, plural, of_projects): (&'static str, &'static str, &'static str, bool)| async move {
-        let (group, version) = version.split_once('/').unwrap_or(("", version));
-        let params = if of_projects { ListParams::default().labels(PROJECT_LABEL) } else { ListParams::default() };
-        client.custom_api([group, version, kind, plural], Some(namespace)).list(params).await
+/// Returns the Compose project of a directory, if it has one whose name can be read.
+pub fn project_in(directory: &Path) -> Option<ProjectInput> {
+    let options = ComposeOptions::default();
+    let read = |path: &PathBuf| {
+        let bytes = limited_input::read_file(path, limited_input::MANIFEST_BYTES_MAX).ok()?;
+        sources::text(&path.display().to_string(), bytes).ok()
     };
-    let (mut live, mut hidden) = (Vec::new(), Vec::new());
-    for ((version, kind, plural, _), listed) in
-        LIVE_KINDS.into_iter().zip(futures::future::join_all(LIVE_KINDS.map(list)).await)
-    {
-        match listed {
-            Ok(objects) => live.extend(objects.into_iter().map(|mut object| {
-                (object["apiVersion"], object["kind"]) = (version.into(), kind.into());
-                object
-            })),
-            // Only Copepod has them.
-            Err(_) if kind == "PushedImage" => (),
-            Err(error) if error.is_forbidden() => hidden.push(plural),
-            Err(error) => return Err(error),
-        }
+
+    let texts: Vec<ManifestText> = options.files_of(directory).iter().map(read).collect::<Option<_>>()?;
+    if texts.is_empty() {
+        return None;
     }
-    Ok((live, hidden))
+    options.project_of(&texts).ok().filter(ProjectInput::has_name)
+}
+
+/// Returns the label of a file's project, if it is a Compose file.
+pub fn project_of_file(path: &Path) -> Option<String> {
+    let text = limited_input::read_text_file(path).ok().filter(|text| copepod_compose::is_compose(text))?;
+    let directory = path.parent()?.to_owned();
+    let project = ComposeProject { files: vec![("", text.as_str())], directory, ..ComposeProject::default() };
+    let name = copepod_compose::project_name(&project, &Machine { only: None })?;
+    Some(copepod_compose::project_label(&name))
 }
 
 /// Files override those before them, until the main file of another directory begins a project of its own.
@@ -82,36 +89,61 @@ pub fn projects(texts: &[ManifestText]) -> impl Iterator<Item = &[ManifestText]>
 }
 
 impl ComposeOptions {
+    /// Returns the project of these Compose files, of which there is at least one.
+    pub(super) fn project_of(&self, texts: &[ManifestText]) -> CliResult<ProjectInput> {
+        let first = Path::new(&texts[0].name);
+        let directory = first.parent().filter(|_| first.is_file()).unwrap_or(Path::new(""));
+        let recording = ProjectRecording {
+            name: self.project_name.clone().unwrap_or_default(),
+            directory: with_slashes(&os::canonical(&Path::new(".").join(directory)).context(directory.display())?),
+            files: texts.iter().map(|text| (text.name.clone(), text.text.clone())).collect(),
+            profiles: self.profiles.clone(),
+            env_file_flags: self.env_files.iter().map(|path| with_slashes(path)).collect(),
+            ..ProjectRecording::default()
+        };
+
+        let origin = if texts.iter().any(|text| download::is_address(&text.name)) {
+            ComposeOrigin::Download
+        } else if first.is_file() {
+            ComposeOrigin::File
+        } else {
+            ComposeOrigin::Pipe
+        };
+        let only = (origin == ComposeOrigin::Download).then(|| recording.described().env_files);
+        Ok(ProjectInput::of_files(recording, Rc::new(Machine { only }), origin))
+    }
+
     /// The files of the project in a directory; nothing if it has none.
     pub fn files_of(&self, directory: &Path) -> Vec<PathBuf> {
         let usual = files_of(directory);
         let listed =
             copepod_compose::listed_files(directory, &self.env_files, !usual.is_empty(), &Machine { only: None });
-        let files = if listed.is_empty() { usual } else { listed };
-        let entries = fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
-        for path in
-            entries.filter(|it| !files.is_empty() && it.extension().is_some_and(|end| end == "yaml" || end == "yml"))
-        {
-            let text = (Machine { only: None }).text(&path).ok().flatten().unwrap_or_default();
-            if ["apiVersion:", "kind:", "metadata:"].iter().all(|key| text.lines().any(|line| line.starts_with(key))) {
-                eprintln!("warning: {} is not part of the Compose project; name it with another -f", path.display());
-            }
-        }
-        files
+        if listed.is_empty() { usual } else { listed }
     }
 }
 
-pub(super) struct Machine<'a> {
-    /// A file from the web could hand this machine's keys to its containers. So it gets these files, and nothing else.
-    pub only: Option<&'a [PathBuf]>,
+/// Warns of the manifests in the directory of a Compose project, which an apply of that directory does not read.
+pub fn warn_of_manifests(directory: &Path) {
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
+    for path in entries.filter(|it| it.extension().is_some_and(|end| end == "yaml" || end == "yml")) {
+        let text = (Machine { only: None }).text(&path).ok().flatten().unwrap_or_default();
+        if ["apiVersion:", "kind:", "metadata:"].iter().all(|key| text.lines().any(|line| line.starts_with(key))) {
+            eprintln!("warning: {} is not part of the Compose project; name it with another -f", path.display());
+        }
+    }
 }
 
-impl ComposeHost for Machine<'_> {
+struct Machine {
+    /// A file from the web could hand this machine's keys to its containers. So it gets these files, and nothing else.
+    only: Option<Vec<PathBuf>>,
+}
+
+impl ComposeHost for Machine {
     fn variable(&self, name: &str) -> Option<String> {
         // Unix shells set these two, and those of Windows do not.
         let of_shell = || match name {
             "HOME" if cfg!(windows) => os::home_directory()?.to_str().map(str::to_owned),
-            "PWD" if cfg!(windows) => Some(copepod_compose::with_slashes(&os::canonical(Path::new(".")).ok()?)),
+            "PWD" if cfg!(windows) => Some(with_slashes(&os::canonical(Path::new(".")).ok()?)),
             _ => None,
         };
         std::env::var(name).ok().or_else(of_shell).filter(|_| self.only.is_none())
@@ -119,7 +151,7 @@ impl ComposeHost for Machine<'_> {
 
     fn text(&self, path: &Path) -> Result<Option<String>, String> {
         // `.env` is also a usual name for Python's virtual environments.
-        if self.only.is_some_and(|only| !only.iter().any(|it| it == path)) || !path.exists() || path.is_dir() {
+        if self.only.as_ref().is_some_and(|only| !only.iter().any(|it| it == path)) || !path.exists() || path.is_dir() {
             return Ok(None);
         }
         let text = sources::text(&path.display().to_string(), read(path, MOUNT_BYTES_MAX)?);
@@ -172,6 +204,13 @@ impl ComposeHost for Machine<'_> {
         self.only.is_none() && CHECKOUT.with(|checkout| checkout.tracks_all(path).unwrap_or(false))
     }
 
+    fn is_same_file(&self, one: &Path, other: &Path) -> bool {
+        match (os::canonical(one), os::canonical(other)) {
+            (Ok(one), Ok(other)) => one == other,
+            _ => one == other,
+        }
+    }
+
     fn is_chosen_owner(&self, uid: u32) -> bool {
         os::user_id() != Some(uid)
     }
@@ -216,7 +255,7 @@ mod tests {
             Ok::<Vec<String>, String>(files.into_iter().flatten().map(|file| file.path).collect())
         };
         assert_eq!(names(None).unwrap(), ["css/a", "index"]);
-        assert!(names(Some(&[])).unwrap().is_empty(), "a file from the web");
+        assert!(names(Some(Vec::new())).unwrap().is_empty(), "a file from the web");
         #[cfg(unix)]
         {
             std::os::unix::fs::symlink("../key", at("site/link")).unwrap();

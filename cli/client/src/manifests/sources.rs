@@ -8,11 +8,13 @@ use std::{
 };
 
 use clap::Args;
-use copepod_api::projects::RECURSIVE_SUFFIX;
+use copepod_project::{
+    manifest::{ManifestText, short},
+    paths::{SourcePath, SourcePaths, is_manifest},
+};
 
 use super::{
-    compose::ComposeOptions,
-    continuation::{SOURCE_BYTES_MAX, is_manifest, join_source},
+    compose::{self, ComposeOptions},
     download,
 };
 use crate::{
@@ -39,80 +41,33 @@ pub struct ManifestSources {
     pub compose: ComposeOptions,
 }
 
-/// The text of a source, with its name for messages.
-#[derive(Clone)]
-pub struct ManifestText {
-    pub name: String,
-    pub text: String,
-}
-
 impl ManifestSources {
+    pub fn working_directory() -> ManifestSources {
+        ManifestSources { files: vec![".".to_owned()], ..ManifestSources::default() }
+    }
+
     /// Returns the Compose project of the working directory, with the profiles of a service enabled.
     pub fn for_service(service: &str) -> ManifestSources {
         let compose =
             ComposeOptions { profiles: vec![copepod_compose::profiles_of(service)], ..ComposeOptions::default() };
-        ManifestSources { files: vec![".".to_owned()], compose, ..ManifestSources::default() }
+        ManifestSources { compose, ..ManifestSources::working_directory() }
     }
 
     pub fn is_empty(&self) -> bool {
         self.files.is_empty() && self.kustomize.is_empty()
     }
 
-    /// What the history calls these sources. An address may have a password or a token in it, which is left out.
-    pub fn name(&self) -> String {
-        let file = |file: &str| match file.split_once("://") {
-            Some((_, address)) => {
-                address.split(['?', '#']).next().and_then(|it| it.rsplit('@').next()).unwrap_or_default().to_owned()
-            }
-            None => lasting_name(Path::new(file)).unwrap_or_else(|| file.to_owned()),
-        };
-        let files = self.files.iter().flat_map(|it| parts(it)).map(file);
-        let names: Vec<String> = files.chain(self.kustomize.iter().filter_map(|it| lasting_name(it))).collect();
-        let mut name = join_source(&names).replace(char::is_control, " ");
-        name.truncate(name.floor_char_boundary(SOURCE_BYTES_MAX));
-        name
-    }
-
-    /// Returns the `name`, in which a last directory that is read recursively is marked as in an apply set.
-    pub fn name_with_depth(&self) -> String {
-        let mut name = self.name();
-        if self.recursive && self.paths().last().is_some_and(Path::is_dir) {
-            name.push_str(RECURSIVE_SUFFIX);
-        }
-        name
-    }
-
-    /// The apply set of these manifests: the named one, or that of their one directory. A single file is often one of a
-    /// directory, and its objects stay in that set unless `also_file`.
-    pub fn apply_set(&self, named: Option<&str>, also_file: bool, namespace: &str) -> Option<String> {
-        if let Some(name) = named {
-            return Some(format!("{namespace}:{name}"));
-        }
-        let paths: Vec<&Path> = self.paths().collect();
-        let [path] = paths[..] else { return None };
-        self.set_of_path(path, namespace).filter(|_| path.is_dir() || also_file)
-    }
-
-    /// Returns the apply set that each local file or directory would have if it were the only source.
-    pub fn apply_sets(&self, namespace: &str) -> Vec<String> {
-        self.paths().filter_map(|path| self.set_of_path(path, namespace)).collect()
-    }
-
-    fn paths(&self) -> impl Iterator<Item = &Path> {
+    pub fn paths(&self) -> SourcePaths {
         let files = self.files.iter().flat_map(|it| parts(it)).map(Path::new);
-        files.chain(self.kustomize.iter().map(PathBuf::as_path))
-    }
+        let all: Vec<&Path> = files.chain(self.kustomize.iter().map(PathBuf::as_path)).collect();
 
-    fn set_of_path(&self, path: &Path, namespace: &str) -> Option<String> {
-        let name = lasting_name(path).filter(|_| path.is_dir() || path.is_file())?;
-        // Otherwise a forgotten -R would prune everything below the directory.
-        Some(format!("{namespace}:{name}{}", if self.recursive && path.is_dir() { RECURSIVE_SUFFIX } else { "" }))
-    }
-
-    /// The directory of the first source that is on this machine.
-    pub fn directory(&self) -> Option<PathBuf> {
-        let path = self.paths().find(|path| path.exists())?;
-        Some(Path::new(".").join(if path.is_dir() { path } else { path.parent()? }))
+        let local = all.iter().copied().find(|path| path.exists());
+        let directory = local.and_then(|path| if path.is_dir() { Some(path) } else { path.parent() });
+        SourcePaths {
+            paths: all.into_iter().map(source_path).collect(),
+            is_recursive: self.recursive,
+            directory: directory.map(|directory| Path::new(".").join(directory)),
+        }
     }
 
     pub async fn read(&self) -> CliResult<Vec<ManifestText>> {
@@ -141,6 +96,7 @@ impl ManifestSources {
         // What else lies in a Compose project belongs to its programs.
         let project = self.compose.files_of(path);
         if !project.is_empty() {
+            compose::warn_of_manifests(path);
             return project.iter().try_for_each(|file| read_file(file, texts));
         }
         let entries = fs::read_dir(path).context(path.display())?;
@@ -176,6 +132,21 @@ fn read_file(path: &Path, texts: &mut Vec<ManifestText>) -> CliResult {
     let bytes = limited_input::read_file(path, limited_input::MANIFEST_BYTES_MAX).context(path.display())?;
     texts.push(text(&path.display().to_string(), bytes)?);
     Ok(())
+}
+
+fn source_path(path: &Path) -> SourcePath {
+    let written = path.to_string_lossy();
+    if let Some((_, address)) = written.split_once("://") {
+        // An address may have a password or a token in it.
+        let without_query = address.split(['?', '#']).next().unwrap_or_default();
+        return SourcePath::Other(without_query.rsplit('@').next().unwrap_or_default().to_owned());
+    }
+
+    match lasting_name(path) {
+        Some(name) if path.is_dir() => SourcePath::Directory(name),
+        Some(name) if path.is_file() => SourcePath::File(name),
+        name => SourcePath::Other(name.unwrap_or_else(|| written.into_owned())),
+    }
 }
 
 /// A path that is the same in each checkout of a Git repository: from the repository's own directory on.
@@ -236,7 +207,7 @@ fn other_encoding(name: &str, bytes: &[u8], bad: usize) -> CliError {
     let line = bytes[..bad].iter().filter(|byte| **byte == b'\n').count();
     let shown = bytes.split(|byte| *byte == b'\n').nth(line).unwrap_or_default();
     let shown = String::from_utf8_lossy(shown);
-    CliError::new(format!("{name}:{}: invalid UTF-8: {:?}", line + 1, super::short(shown.trim())))
+    CliError::new(format!("{name}:{}: invalid UTF-8: {:?}", line + 1, short(shown.trim())))
         .hint(format!("save the file as UTF-8, or convert it: iconv -f WINDOWS-1252 -t UTF-8 {name}"))
 }
 
@@ -279,6 +250,7 @@ mod tests {
         let set = |path: &str, recursive, also_file| {
             let files = vec![top.path().join(path).display().to_string()];
             ManifestSources { files, recursive, ..ManifestSources::default() }
+                .paths()
                 .apply_set(None, also_file, "prod")
                 .unwrap_or_default()
         };
@@ -289,7 +261,7 @@ mod tests {
             ["", "prod:shop/k8s/web.yaml"]
         );
         let files = vec!["https://ada:secret@example.org/a.yaml?token=secret".to_owned()];
-        assert_eq!(ManifestSources { files, ..ManifestSources::default() }.name(), "example.org/a.yaml");
+        assert_eq!(ManifestSources { files, ..ManifestSources::default() }.paths().name(), "example.org/a.yaml");
     }
 
     #[test]

@@ -1,10 +1,12 @@
 //! Follows a release that the cluster carries through, and says how it ends.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
-use copepod_api::releases::{Release, ReleaseCause, ReleaseHistory, ReleasePhase};
-use serde::Deserialize;
-use serde_json::Value;
+use copepod_api::{
+    Key,
+    releases::{Release, ReleaseCause, ReleaseHistory, ReleasePhase},
+    transactions::{ApplyResponse, StartedRelease},
+};
 
 use crate::{
     client::Client,
@@ -17,20 +19,13 @@ use crate::{
 /// How long a failed command stays to see an automatic rollback through.
 const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// What the answer to a transaction says of its release.
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct StartedRelease {
-    name: String,
-    number: u64,
-    is_new: bool,
-}
-
 pub struct ReleaseFollower<'a> {
     client: &'a Client,
     namespace: String,
     project: String,
     started: StartedRelease,
+    /// The workloads that restart for its configuration. They may belong to other projects.
+    pub restarted: BTreeSet<Key>,
     /// Lines to print when it is rolled out.
     pub deferred: Vec<String>,
     /// Whether the release applies only some files of its project.
@@ -38,14 +33,16 @@ pub struct ReleaseFollower<'a> {
 }
 
 impl<'a> ReleaseFollower<'a> {
-    /// `None` if the answer is of a transaction that is no release.
-    pub fn of(client: &'a Client, namespace: &str, answer: &Value) -> Option<ReleaseFollower<'a>> {
-        let started = StartedRelease::deserialize(&answer["release"]).ok()?;
+    /// Returns `None` if the transaction was no release.
+    pub fn of(client: &'a Client, namespace: &str, response: &ApplyResponse) -> Option<ReleaseFollower<'a>> {
+        let started = response.release.clone()?;
+        let restarted = response.results.iter().filter(|result| !result.restarts_for.is_empty());
         Some(ReleaseFollower {
             client,
             namespace: namespace.to_owned(),
             project: started.name.rsplit_once('-')?.0.to_owned(),
             started,
+            restarted: restarted.map(|result| result.place.clone().key()).collect(),
             deferred: Vec::new(),
             is_partial: false,
         })
@@ -57,7 +54,11 @@ impl<'a> ReleaseFollower<'a> {
     }
 
     fn title(&self) -> String {
-        format!("release {} of {}", self.started.number, self.project)
+        format!("release {} of {}", self.started.number, self.shown_name())
+    }
+
+    fn shown_name(&self) -> &str {
+        if self.started.title.is_empty() { &self.project } else { &self.started.title }
     }
 
     /// "Unchanged" is about the manifests, and must not be taken for "works". A command that `waits` reports a failure
@@ -129,7 +130,7 @@ impl<'a> ReleaseFollower<'a> {
                  otherwise apply a fix",
                 changed.join(", "),
                 self.title(),
-                self.project,
+                self.shown_name(),
                 self.namespace,
                 self.started.number
             );
@@ -146,7 +147,7 @@ impl<'a> ReleaseFollower<'a> {
         let history = self.history().await;
         let state = if release.status.rolled_out_at.is_some() { "is applied" } else { "is still waiting" };
         let way = history.rollback_target().map(|target| {
-            let (project, namespace) = (&self.project, &self.namespace);
+            let (project, namespace) = (self.shown_name(), &self.namespace);
             format!(", or return to release {} with `copepod rollback {project} -n {namespace}`", target.origin())
         });
         format!("{} {state}; apply a fix{}", self.title(), way.unwrap_or_default())

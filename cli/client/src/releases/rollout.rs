@@ -55,6 +55,7 @@ impl<'a> Rollout<'a> {
 
     /// Waits until the workloads are ready and the release is live. An error has a hint only if there is a release.
     pub async fn until_ready(mut self, timeout: impl Into<Option<Duration>>) -> CliResult {
+        let timeout = timeout.into();
         let mut wait = Wait::new(self.client, "the rollout").timeout(timeout);
         let mut record = self.follower.as_ref().map(ReleaseFollower::watched);
         if let Some((follower, record)) = self.follower.as_ref().zip(record.as_mut()) {
@@ -84,6 +85,8 @@ impl<'a> Rollout<'a> {
                 self.lists.include(&mut wait, &awaited).await?;
                 self.announce(&awaited, unready)?;
                 if self.is_finished(release, unready) {
+                    let time_left = timeout.map(|timeout| timeout.saturating_sub(wait.elapsed()));
+                    self.await_other_projects(release, time_left).await?;
                     release.into_iter().for_each(report_outcome);
                     return Ok(());
                 }
@@ -107,6 +110,21 @@ impl<'a> Rollout<'a> {
                 [(_, worst), others @ ..] => format!("{worst} (and {} more)", others.len()),
             });
             self.lists.next(&mut wait, record.as_mut()).await?;
+        }
+    }
+
+    /// Waits for the workloads that the release has restarted, but does not judge because they are not its members.
+    async fn await_other_projects(&self, release: Option<&Release>, timeout: Option<Duration>) -> CliResult {
+        let Some((follower, release)) = self.follower.as_ref().zip(release) else { return Ok(()) };
+        let mut others = follower.restarted.clone();
+        others.retain(|key| release.spec.objects.iter().all(|member| member.key(key.namespace()) != *key));
+        if others.is_empty() {
+            return Ok(());
+        }
+
+        match Box::pin(Rollout::of_objects(self.client, others, None).until_ready(timeout)).await {
+            Err(failure) if failure.hint.is_none() => Err(failure.hint(follower.way_back(release).await)),
+            outcome => outcome,
         }
     }
 

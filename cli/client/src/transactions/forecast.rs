@@ -70,7 +70,7 @@ pub fn pod_lines(forecast: &Value) -> Vec<String> {
         starts.iter().map(|(node, n)| format!("{} would start on {node}", counted(*n, "pod"))).collect();
     lines.extend((ends > 0).then(|| format!("{} would end", counted(ends, "pod"))));
     lines.extend(waits.iter().map(|(why, n)| format!("{} would wait: {why}", counted(*n, "pod"))));
-    lines.extend(downtime_lines(forecast));
+    lines.extend(downtime_lines(&forecast["downtime"]));
     if let Some(n_hidden) = forecast["hidden"].as_u64().filter(|n_hidden| *n_hidden > 0) {
         lines.push(format!("objects that you may not read would change too: {n_hidden}"));
     }
@@ -81,8 +81,8 @@ pub fn pod_lines(forecast: &Value) -> Vec<String> {
 }
 
 /// Returns a line for each workload that would have no ready pod for a while, in the form of a drain's plan.
-pub fn downtime_lines(forecast: &Value) -> impl Iterator<Item = String> {
-    list(&forecast["downtime"]).iter().map(|workload| {
+pub fn downtime_lines(workloads: &Value) -> impl Iterator<Item = String> {
+    list(workloads).iter().map(|workload| {
         let kind = text(&workload["plural"]).trim_end_matches('s');
         let namespace = text(&workload["namespace"]);
         let name = text(&workload["name"]);

@@ -7,18 +7,18 @@ use std::{
     time::Duration,
 };
 
-use copepod_api::{CollectMap, Kind, Status};
+use copepod_api::{CollectMap, Kind, Status, transactions::ApplyRequest};
+use copepod_project::manifest::ObjectManifest;
 use futures::{StreamExt, TryStreamExt, stream};
 use kube_core::params::{Patch, PatchParams};
-use serde_json::{json, value::RawValue};
 
-use super::{MANAGER, body_of};
+use super::MANAGER;
 use crate::{
-    client::{Client, ObjectResult, rest_mapper::discovered},
-    error::{CliError, CliResult, ErrorContext},
+    client::{Client, ObjectResult, rest_mapper::discovered, transactions::encode},
+    error::{CliError, CliResult, MISTAKES_MAX, combine_errors},
     follow::Wait,
     foreign_messages::{misses_object, names_in},
-    manifests::{MISTAKES_MAX, ObjectManifest, combine_errors},
+    manifests::refusal_of,
     output::with_progress,
     workloads::condition,
 };
@@ -54,7 +54,7 @@ pub async fn run(
         for batch in batches(&ready) {
             let (done, mut failures) = (batch.iter().map(|it| apply_one(client, *it, force)), Vec::new());
             for ((manifest, _), done) in batch.iter().zip(futures::future::join_all(done).await) {
-                match done.and_then(|done| done.map_err(|status| manifest.refused(&status))) {
+                match done.and_then(|done| done.map_err(|status| refusal_of(manifest, &status))) {
                     Ok(_) if created.iter().any(|it| it.place() == manifest.place()) => {
                         println!("{} created", manifest.label());
                     }
@@ -105,7 +105,7 @@ async fn forecast_all(
         // forecasts do not call webhooks.
         Ok(Err(status)) => {
             match copepod_api::request::refusals::failed_request(&status).filter(|index| *index >= ready.len()) {
-                Some(index) => all.get(index).map_or(Ok(false), |manifest| Err(manifest.refused(&status))),
+                Some(index) => all.get(index).map_or(Ok(false), |manifest| Err(refusal_of(manifest, &status))),
                 None => Ok(false),
             }
         }
@@ -115,7 +115,8 @@ async fn forecast_all(
 
 /// Asks for a forecast in the words that every version of Copepod knows.
 pub async fn forecast(client: &Client, manifests: &[&ObjectManifest], force: bool) -> CliResult<ObjectResult> {
-    super::forecast::ask(client, body_of(manifests, &json!({"force": force, "manager": MANAGER}))).await
+    let objects = manifests.iter().map(|manifest| manifest.to_apply()).collect();
+    super::forecast::ask(client, encode(&ApplyRequest { objects, force, ..ApplyRequest::default() })?).await
 }
 
 /// Applies one manifest, and says whether it was created, configured or unchanged.
@@ -124,7 +125,7 @@ async fn apply_one(
     (manifest, exists): Ready<'_>,
     force: bool,
 ) -> CliResult<Result<&'static str, Status>> {
-    let before = if exists { manifest.api(client).get(&manifest.name).await?.ok() } else { None };
+    let before = if exists { client.api_for(manifest).get(&manifest.name).await?.ok() } else { None };
     let after = apply(client, manifest, force, false).await?;
     Ok(after.map(|after| match before {
         None if !exists => "created",
@@ -135,8 +136,7 @@ async fn apply_one(
 
 async fn apply(client: &Client, manifest: &ObjectManifest, force: bool, dry_run: bool) -> CliResult<ObjectResult> {
     let params = PatchParams { force, dry_run, ..PatchParams::apply(MANAGER).validation_strict() };
-    let object: &RawValue = serde_json::from_str(&manifest.json).context(manifest.label())?;
-    manifest.api(client).patch(&manifest.name, &params, &Patch::Apply(object)).await
+    client.api_for(manifest).patch(&manifest.name, &params, &Patch::Apply(manifest)).await
 }
 
 /// Reports all mistakes of all manifests at once. Returns the manifests that can be applied, and those that need others
@@ -174,7 +174,7 @@ async fn check<'a>(
         match answer {
             Ok(exists) => ready.push((manifest, exists)),
             Err(status) if waits(manifest, &status) => waiting.push(manifest),
-            Err(status) if failures.len() < MISTAKES_MAX => failures.push(manifest.refused(&status)),
+            Err(status) if failures.len() < MISTAKES_MAX => failures.push(refusal_of(manifest, &status)),
             Err(_) => break,
         }
     }
@@ -195,7 +195,7 @@ async fn until_served(client: &Client, definition: &ObjectManifest, kinds: &[&Ki
     let name = |kind: &Kind| (kind.resource(), kind.version.clone());
     let mut wait = Wait::new(client, definition.label()).timeout(SERVED_MAX);
     while !wait.is_late() {
-        let object = wait.poll(async |server| Ok(definition.api(server).get(&definition.name).await??)).await?;
+        let object = wait.poll(async |server| Ok(server.api_for(definition).get(&definition.name).await??)).await?;
         if let Some(refusal) = condition(&object, "NamesAccepted").filter(|it| it["status"] == "False") {
             let message = refusal["message"].as_str().unwrap_or_default();
             return Err(CliError::new(format!("{} is not served: {message}", definition.label())));

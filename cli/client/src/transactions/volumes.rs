@@ -1,6 +1,7 @@
 //! Names the volumes whose files a command deletes, before it does so.
 
 use http::Method;
+use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::MANAGER;
@@ -23,11 +24,15 @@ impl DeletedVolumes {
     /// For objects in the form of a transaction.
     pub async fn of_objects(client: &Client, objects: &[Value]) -> DeletedVolumes {
         let holds_data = objects.iter().any(|object| DATA_HOLDERS.iter().any(|plural| object["plural"] == *plural));
-        DeletedVolumes::of(client, json!({"manager": MANAGER, "objects": objects}).to_string(), holds_data).await
+        DeletedVolumes::of(client, &json!({"manager": MANAGER, "objects": objects}), holds_data).await
     }
 
     /// A failure does not stop the command; with `is_likely`, it is reported.
-    pub async fn of(client: &Client, txn: String, is_likely: bool) -> DeletedVolumes {
+    pub async fn of(client: &Client, txn: &impl Serialize, is_likely: bool) -> DeletedVolumes {
+        let txn = match serde_json::to_string(txn) {
+            Ok(txn) => txn,
+            Err(error) => return DeletedVolumes(Err(error.to_string())),
+        };
         let asked = client.send(Method::POST, "/copepod/v1/deleted-volumes", "application/json", txn.into());
         let why = match with_progress(|| "checking which volumes this deletes".to_owned(), asked).await {
             Ok(Ok(forecast)) => return DeletedVolumes(Ok(forecast)),

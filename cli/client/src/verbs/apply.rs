@@ -12,17 +12,27 @@ use std::{
 };
 
 use clap::{ArgGroup, Args};
-use copepod_api::{compose::SERVICE_LABEL, json::find_number, pulled_images::TagRefresh};
+use copepod_api::{
+    json::{at, find_number},
+    pulled_images::TagRefresh,
+    rollouts::AUTO_ROLLBACK,
+};
+use copepod_project::{
+    checkout::ProjectCheckout,
+    manifest::ObjectManifest,
+    plan::{self, DeployIntent, DeployPlan, deletion_advice},
+};
 
 use crate::{
     client::Client,
+    deploy::{self, ApplyOptions, gather},
     error::{CliError, CliResult},
     flags::duration,
     image::builders::{self, ImageBuilder},
-    manifests::{ManifestInput, ObjectManifest, ResolvedInput, deletion_advice, sources::ManifestSources},
+    manifests::{self, sources::ManifestSources},
     os::{print_on_interrupt, stop_on_signal},
     releases::{follow::ReleaseFollower, turns},
-    transactions::{AppliedManifests, ApplyOptions, Transactions, one_by_one},
+    transactions::{AppliedManifests, Transactions, one_by_one},
 };
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(600);
@@ -64,7 +74,8 @@ pub struct Apply {
 pub async fn run(apply: Apply, client: &Client, namespace: Option<&str>) -> CliResult {
     let client = &client.keeping_connections();
     let scope = namespace.unwrap_or(client.namespace());
-    let mut input = apply.options.read(&apply.sources, scope).await?;
+    let checkout = manifests::read(&apply.sources, client, namespace).await?;
+    let mut intent = apply.options.intent(scope);
     if !apply.dry_run && std::io::stderr().is_terminal() {
         eprintln!("applying to the cluster {}", client.cluster().await);
     }
@@ -72,18 +83,18 @@ pub async fn run(apply: Apply, client: &Client, namespace: Option<&str>) -> CliR
         super::create::ensure_namespace(client, scope).await?;
     }
     if apply.pull {
-        input.refresh = TagRefresh::All;
+        intent.refresh = TagRefresh::All;
     }
     if !apply.build {
-        return send_and_wait(&apply, input, client, namespace, print_on_interrupt).await;
+        return send_and_wait(&apply, &intent, &checkout, client, print_on_interrupt).await;
     }
 
-    input.builds = true;
+    intent.builds = true;
     let hint = OnceLock::new();
     let work = async {
-        let builds = input.images(client, scope).await?;
-        input.fixed_images = builders::build_and_push(client, scope, &builds, apply.builder).await?;
-        send_and_wait(&apply, input, client, namespace, |notice| drop(hint.set(notice))).await
+        let builds = gather::decide(client, |facts| plan::builds(&intent, &checkout, facts)).await?;
+        intent.fixed_images = builders::build_and_push(client, scope, &builds, apply.builder).await?;
+        send_and_wait(&apply, &intent, &checkout, client, |notice| drop(hint.set(notice))).await
     };
     // A push handles signals, which from then on end nothing by themselves.
     let outcome = stop_on_signal().run_until_cancelled(work).await;
@@ -93,36 +104,37 @@ pub async fn run(apply: Apply, client: &Client, namespace: Option<&str>) -> CliR
 /// Applies the manifests. Before any wait, it calls `on_wait` with the notice for a user who interrupts the wait.
 async fn send_and_wait(
     apply: &Apply,
-    input: ManifestInput,
+    intent: &DeployIntent,
+    checkout: &ProjectCheckout,
     client: &Client,
-    namespace: Option<&str>,
     on_wait: impl FnOnce(String),
 ) -> CliResult {
     let waits = apply.wait || apply.build;
     let turn_timeout = apply.timeout.unwrap_or(DEFAULT_TIMEOUT);
     let mut has_warned = false;
+    let decide = async || gather::decide(client, |facts| plan::plan(intent, checkout, facts)).await;
     let attempt = async || {
-        let mut resolved = input.clone().resolve(client, namespace).await?;
-        while let Some(order) = resolved.release.as_ref().filter(|_| waits)
+        let mut plan = decide().await?;
+        while let Some(order) = plan.request.release.as_ref().filter(|_| waits)
             && turns::await_previous(client, &order.namespace, &order.project, turn_timeout).await?
         {
-            resolved = input.clone().resolve(client, namespace).await?;
+            plan = decide().await?;
         }
         if !std::mem::replace(&mut has_warned, true) {
-            resolved.warn();
+            deploy::warn(&plan);
         }
-        let home = resolved.release.as_ref().map(|order| order.namespace.clone()).unwrap_or_default();
-        let applied = send(apply, &resolved, client, namespace).await?;
+        let home = plan.request.release.as_ref().map(|order| order.namespace.clone()).unwrap_or_default();
+        let applied = send(apply, &plan, client).await?;
 
-        let mut follower = ReleaseFollower::of(client, &home, &applied.answer);
+        let mut follower = ReleaseFollower::of(client, &home, &applied.response);
         if let Some(follower) = &mut follower {
             // Restarted workloads may not be in these files, so only the release can report on them.
-            follower.is_partial = !applied.restarts && resolved.release.as_ref().is_some_and(|order| order.partial);
+            follower.is_partial =
+                follower.restarted.is_empty() && plan.request.release.as_ref().is_some_and(|order| order.partial);
         }
-        Ok((resolved.manifests, follower, applied))
+        Ok((plan.manifests, follower, applied))
     };
-    let (manifests, mut release, applied) =
-        turns::retrying(client, namespace.unwrap_or(client.namespace()), turn_timeout, attempt).await?;
+    let (manifests, mut release, applied) = turns::retrying(client, &intent.namespace, turn_timeout, attempt).await?;
     let deferred = &applied.deferred;
     if let Some(release) = &mut release {
         match waits {
@@ -159,32 +171,22 @@ async fn send_and_wait(
 
 /// Returns how long to wait for these manifests. A Compose service's progress deadline allows for its health checks.
 fn default_timeout(manifests: &[ObjectManifest]) -> Duration {
-    let services = manifests.iter().filter(|it| it.kind.name == "Deployment" && it.json.contains(SERVICE_LABEL));
-    let deadlines =
-        services.filter_map(|it| find_number(&serde_json::from_str(&it.json).ok()?, "spec.progressDeadlineSeconds"));
+    let services = manifests.iter().filter(|it| it.kind.name == "Deployment" && it.compose_project.is_some());
+    let deadlines = services.filter_map(|it| find_number(&it.value(), "spec.progressDeadlineSeconds"));
     deadlines.map(|seconds| Duration::from_secs(seconds.unsigned_abs())).fold(DEFAULT_TIMEOUT, Duration::max)
 }
 
-async fn send(
-    apply: &Apply,
-    input: &ResolvedInput,
-    client: &Client,
-    namespace: Option<&str>,
-) -> CliResult<AppliedManifests> {
-    let ResolvedInput { manifests, steps, release, .. } = input;
+async fn send(apply: &Apply, plan: &DeployPlan, client: &Client) -> CliResult<AppliedManifests> {
+    let DeployPlan { manifests, steps, .. } = plan;
     if !steps.conflicts.is_empty() {
         return Err(CliError::new(steps.conflicts.join("\n"))
             .hint("nothing was changed; pass --prune, or delete the old service first"));
     }
-    let transactions = Transactions::of(client, manifests, &apply.sources, &apply.options, namespace).await?;
-    let transactions = transactions.map(|it| {
-        it.continuing(input.continued.as_ref())
-            .deleting(&steps.obsolete)
-            .releasing(release.clone())
-            .requiring_release(apply.pull)
-    });
-    let relies = apply.build || manifests.iter().any(|it| it.json.contains(copepod_api::rollouts::AUTO_ROLLBACK));
-    if relies && !transactions.as_ref().is_some_and(Transactions::guards_releases) {
+    let transactions = Transactions::of(client, plan).await?;
+    let rolls_back = |it: &ObjectManifest| at(&it.value(), "metadata.annotations")[AUTO_ROLLBACK] == "true";
+    if !transactions.as_ref().is_some_and(Transactions::guards_releases)
+        && (apply.build || manifests.iter().any(rolls_back))
+    {
         eprintln!(
             "warning: this server neither rolls out a new push automatically nor rolls a release back; upgrade it, or use `copepod rollout`"
         );

@@ -15,6 +15,7 @@ use copepod_api::{
     Timestamp,
     drain::{DrainRequest, EvictionLoss},
     selector::LabelSelector,
+    transactions::APPLY_PATH,
 };
 use k8s_openapi::api::core::v1::Node;
 use kube_core::params::ListParams;
@@ -29,7 +30,6 @@ use crate::{
     error::{CliError, CliResult},
     flags,
     output::text,
-    server_limits::{APPLY_PATH, ServerLimits},
     streams::terminal,
     transactions::MANAGER,
     volume_moves,
@@ -163,7 +163,7 @@ fn effective_timeout(seconds: Option<u64>, is_terminal: bool) -> Option<u64> {
 
 /// Whether the leader carries out drain requests. Versions before 0.4.0 ignore them.
 async fn has_drain_controller(client: &Client) -> CliResult<bool> {
-    Ok(ServerLimits::of(client).await?.is_some_and(|limits| limits.drains_nodes))
+    Ok(client.limits().await?.is_some_and(|limits| limits.drains_nodes))
 }
 
 /// Cordons all nodes and starts their drains in one transaction, so that no pod moves from one of them to another.

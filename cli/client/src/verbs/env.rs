@@ -4,18 +4,25 @@ use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
 use clap::{Args, Subcommand};
 use copepod_api::CollectMap;
-use serde_json::Value;
+use copepod_project::{
+    compose::{stored::read_variables, variables::edit::VariableEdit},
+    identity::ProjectUse,
+};
 
 use crate::{
     client::Client,
+    deploy::{
+        self,
+        changes::{ChangeMode, ChangeOutcome, change_variables},
+        gather,
+    },
     error::{CliError, CliResult, ErrorContext},
     flags::duration,
     limited_input,
-    manifests::{sources, stored_project::read_variables, variables::edit::VariableEdit},
-    output::{list, say, text},
-    projects,
+    manifests::sources,
+    output::say,
     releases::{follow::ReleaseFollower, rollout::Rollout, turns},
-    targets::label_of,
+    targets::label_at,
     transactions::{forecast::downtime_lines, print_warnings, result_lines},
 };
 
@@ -84,8 +91,8 @@ pub async fn run(command: EnvCommand, client: &Client, namespace: &str) -> CliRe
             change(client, namespace, &unset.change, &VariableEdit { variables, ..VariableEdit::default() }).await
         }
         EnvCommand::List(of) => {
-            let project = projects::choose(client, namespace, of.project_name.as_deref()).await?;
-            let variables = read_variables(client, namespace, &project).await?;
+            let project = deploy::project(client, namespace, of.project_name.as_deref(), ProjectUse::Existing).await?;
+            let variables = gather::decide(client, |facts| read_variables(namespace, &project, facts)).await?;
             let names = variables.names();
             if names.is_empty() {
                 eprintln!("project {project} has no variables in namespace {namespace}");
@@ -142,47 +149,45 @@ fn read(set: &EnvSetArgs) -> CliResult<VariableEdit> {
 }
 
 async fn change(client: &Client, namespace: &str, args: &EnvChangeArgs, edit: &VariableEdit) -> CliResult {
-    let project = projects::choose(client, namespace, args.project.project_name.as_deref()).await?;
-    let mode = if args.dry_run { projects::ChangeMode::DryRun } else { projects::ChangeMode::Attended };
+    let sets_any = edit.entries().any(|(_, value)| value.is_some());
+    let usage = if sets_any { ProjectUse::SetVariables } else { ProjectUse::Existing };
+    let project = deploy::project(client, namespace, args.project.project_name.as_deref(), usage).await?;
+    let mode = if args.dry_run { ChangeMode::DryRun } else { ChangeMode::Attended };
     let attempt = async || {
         if !args.dry_run && !args.no_wait {
             turns::await_previous(client, namespace, &project, args.timeout).await?;
         }
-        projects::change_variables(client, namespace, &project, edit, mode).await
+        change_variables(client, namespace, &project, edit, mode).await
     };
-    let answer = turns::retrying(client, namespace, args.timeout, attempt).await?;
-    follow(client, namespace, args, &answer).await?;
+    let outcome = turns::retrying(client, namespace, args.timeout, attempt).await?;
+    follow(client, namespace, args, &outcome).await?;
 
-    let unreached: Vec<&str> = list(&answer["unreached"]).iter().map(text).collect();
-    if !unreached.is_empty() {
-        return Err(CliError::new(format!("the change does not reach {}", unreached.join(", ")))
+    if !outcome.unreached.is_empty() {
+        return Err(CliError::new(format!("the change does not reach {}", outcome.unreached.join(", ")))
             .hint("the warnings above say what to do for each service"));
     }
     Ok(())
 }
 
 /// Prints the result of a change, and waits for its release.
-async fn follow(client: &Client, namespace: &str, args: &EnvChangeArgs, answer: &Value) -> CliResult {
-    list(&answer["warnings"]).iter().for_each(|warning| eprintln!("warning: {}", text(warning)));
-    list(&answer["variables"]).iter().for_each(|line| eprintln!("{}", text(line)));
-    print_warnings(list(&answer["results"]), &[]);
+async fn follow(client: &Client, namespace: &str, args: &EnvChangeArgs, outcome: &ChangeOutcome) -> CliResult {
+    let results = &outcome.response.results;
+    outcome.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+    outcome.variables.iter().for_each(|line| eprintln!("{line}"));
+    print_warnings(results, &[]);
     if args.dry_run {
-        result_lines(answer, &[]).iter().for_each(|line| say!("{line}"));
-        downtime_lines(answer).for_each(|line| say!("{line}"));
+        result_lines(results, &[]).iter().for_each(|line| say!("{line}"));
+        downtime_lines(&outcome.downtime).for_each(|line| say!("{line}"));
         return Ok(());
     }
-    let mut release = ReleaseFollower::of(client, namespace, answer);
-    for result in list(&answer["results"])
-        .iter()
-        .filter(|it| it["change"] != "unchanged" || release.is_none())
-        .collect::<Vec<_>>()
-    {
-        let (label, change) = (label_of(result, &[]), text(&result["change"]));
+
+    let mut release = ReleaseFollower::of(client, namespace, &outcome.response);
+    for result in results {
+        let (label, change) = (label_at(&result.place, &[]), result.change);
         match &mut release {
-            Some(_) if result["deferred"] == true && args.no_wait => {
-                say!("{label} will be {change} after the migration")
-            }
-            Some(release) if result["deferred"] == true => release.deferred.push(format!("{label} {change}")),
+            Some(_) if !result.is_change() => (),
+            Some(_) if result.deferred && args.no_wait => say!("{label} will be {change} after the migration"),
+            Some(release) if result.deferred => release.deferred.push(format!("{label} {change}")),
             _ => say!("{label} {change}"),
         }
     }

@@ -14,7 +14,6 @@ use crate::{
     error::{CliError, CliResult},
     foreign_messages,
     os::stream_output,
-    server_limits::ServerLimits,
     streams::{
         remote_command::{QUEUE, RemoteCommand},
         terminal::{self, RawMode},
@@ -97,7 +96,7 @@ pub async fn exec(mut exec: ExecArgs, client: &Client, namespace: &str) -> CliRe
 
     let mut words = Vec::new();
     if let Some(user) = &exec.user {
-        if ServerLimits::of(client).await?.is_none_or(|limits| limits.level < ClusterLevel::FOUR) {
+        if client.limits().await?.is_none_or(|limits| limits.level < ClusterLevel::FOUR) {
             return Err(CliError::new("--user needs a Copepod cluster of level 4")
                 .hint("finish the upgrade of the cluster, or use `su` in the container"));
         }

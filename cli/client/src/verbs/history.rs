@@ -2,12 +2,17 @@
 
 use clap::Args;
 use copepod_api::json::set_field;
+use copepod_project::{
+    manifest::short,
+    plan::{DeployIntent, plan},
+};
 use serde_json::{Value, json};
 
 use crate::{
     client::{Client, rest_mapper::other_kinds},
+    deploy::{self, gather},
     error::{CliError, CliResult, unanswered},
-    manifests::{self, ObjectManifest, short, sources::ManifestSources},
+    manifests::{self, sources::ManifestSources},
     moments::{self, IntervalArgs, local_time},
     output::{self, field_lines, list, printable, time},
     targets::{self, label_in},
@@ -76,9 +81,14 @@ impl Subject {
             return Ok(json!({"namespace": only["name"]}));
         }
         if !self.sources.is_empty() {
-            objects.extend(manifests::read(&self.sources, client, namespace).await?.iter().map(ObjectManifest::place));
+            let scope = namespace.unwrap_or(client.namespace()).to_owned();
+            let intent = DeployIntent { namespace: scope, is_for_names_only: true, ..DeployIntent::default() };
+            let checkout = manifests::read(&self.sources, client, namespace).await?;
+            let plan = gather::decide(client, |facts| plan(&intent, &checkout, facts)).await?;
+            deploy::warn(&plan);
+            objects.extend(plan.manifests.iter().map(|manifest| json!(manifest.place())));
         }
-        let set = self.sources.apply_set(self.set.as_deref(), true, scope);
+        let set = self.sources.paths().apply_set(self.set.as_deref(), true, scope);
         Ok(json!({"objects": objects, "set": set, "namespace": (!self.all_namespaces).then_some(scope)}))
     }
 

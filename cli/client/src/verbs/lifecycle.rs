@@ -24,7 +24,6 @@ use crate::{
     flags::duration,
     follow::{Wait, Watched},
     output::with_progress,
-    server_limits::ServerLimits,
 };
 
 /// How often a patch is repeated because the workload changed in between.
@@ -47,7 +46,7 @@ pub struct LifecycleArgs {
 
 pub async fn stop(args: LifecycleArgs, client: &Client, namespace: &str) -> CliResult {
     let client = &client.keeping_connections();
-    if ServerLimits::of(client).await?.is_none_or(|limits| limits.level < ClusterLevel::FOUR) {
+    if client.limits().await?.is_none_or(|limits| limits.level < ClusterLevel::FOUR) {
         return Err(CliError::new("`copepod stop` needs a Copepod cluster of level 4")
             .hint("finish the upgrade of the cluster, or use `copepod scale --replicas 0`"));
     }

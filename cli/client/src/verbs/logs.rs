@@ -14,16 +14,17 @@ use std::io::{IsTerminal, Write};
 
 use clap::Args;
 use copepod_api::{compose::PROJECT_LABEL, log_search::compile_pattern};
+use copepod_project::identity::ProjectUse;
 use k8s_openapi::api::core::v1::Pod;
 use kube_core::subresource::LogParams;
 use regex::bytes::Regex;
 
 use crate::{
     client::{Client, ResponseReader},
+    deploy,
     error::{CliError, CliResult, FailureCause},
     flags::seconds,
     moments::{self, TypedTime},
-    projects,
     targets::{self, pods::PodSelection},
 };
 
@@ -201,7 +202,8 @@ fn bound(text: &str) -> Result<String, String> {
 /// Returns the label selector of the current Compose project. The pods of plain manifests have no common label.
 async fn project_selector(client: &Client, namespace: &str) -> CliResult<String> {
     const HINT: &str = "specify a pod or workload, as in `copepod logs web`, or use -l";
-    let project = projects::choose(client, namespace, None).await.map_err(|error| error.hint(HINT))?;
+    let project =
+        deploy::project(client, namespace, None, ProjectUse::Existing).await.map_err(|error| error.hint(HINT))?;
     let selector = format!("{PROJECT_LABEL}={project}");
 
     let params = PodSelection::labelled(&selector).params;

@@ -9,20 +9,23 @@ use copepod_api::{
     drain::{DrainRequest, EvictionLoss},
     json::{self, set_field},
     pulled_images::TagRefresh,
+    transactions::{AppliedChange, ObjectPlace},
 };
+use copepod_project::{manifest::ObjectManifest, plan::DeployPlan};
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::drain::preview::{self, DrainForecast, DrainScope};
 use crate::{
     client::{Client, ClusterIdentity},
+    deploy::{self, ApplyOptions, gather},
     error::{CliResult, refused},
-    manifests::{ObjectManifest, ResolvedInput, sources::ManifestSources},
+    manifests::{self, refusal_of, sources::ManifestSources},
     node_loss,
     output::{list, plain, text},
     secret_fields,
     transactions::{
-        ApplyOptions, CheckedParts, MANAGER, Transactions, forecast, kinds_of, one_by_one, print_warnings,
-        volumes::DeletedVolumes,
+        CheckedParts, MANAGER, Transactions, forecast, kinds_of, one_by_one, print_warnings, volumes::DeletedVolumes,
     },
     volume_moves,
 };
@@ -65,17 +68,17 @@ pub async fn run(plan: PlanArgs, client: &Client, namespace: Option<&str>) -> Cl
     if !plan.drain.is_empty() {
         return plan_drain(&plan, client, &cluster).await;
     }
-    let mut input = plan.options.read(&plan.sources, namespace.unwrap_or(client.namespace())).await?;
+    let checkout = manifests::read(&plan.sources, client, namespace).await?;
+    let mut intent = plan.options.intent(namespace.unwrap_or(client.namespace()));
     if plan.pull {
-        input.refresh = TagRefresh::All;
+        intent.refresh = TagRefresh::All;
     }
-    let resolved = input.resolve(client, namespace).await?;
-    resolved.warn();
-    let ResolvedInput { manifests, steps, release, continued, variables, images, .. } = resolved;
+    let planned = gather::decide(client, |facts| copepod_project::plan::plan(&intent, &checkout, facts)).await?;
+    deploy::warn(&planned);
+
+    let DeployPlan { manifests, steps, variables, images, .. } = &planned;
     steps.conflicts.iter().for_each(|conflict| eprintln!("warning: apply would fail: {conflict}"));
-    let transactions = Transactions::of(client, &manifests, &plan.sources, &plan.options, namespace).await?;
-    let transactions =
-        transactions.map(|it| it.continuing(continued.as_ref()).deleting(&steps.obsolete).releasing(release));
+    let transactions = Transactions::of(client, &planned).await?;
     let checked = match &transactions {
         Some(transactions) => transactions.check().await?,
         None => None,
@@ -100,17 +103,17 @@ pub async fn run(plan: PlanArgs, client: &Client, namespace: Option<&str>) -> Cl
             let all: Vec<&ObjectManifest> = manifests.iter().collect();
             let forecast = one_by_one::forecast(client, &all, plan.options.force).await?.map_err(|status| {
                 let manifest = copepod_api::request::refusals::failed_request(&status).and_then(|index| all.get(index));
-                manifest.map_or_else(|| refused(&status), |manifest| manifest.refused(&status))
+                manifest.map_or_else(|| refused(&status), |manifest| refusal_of(manifest, &status))
             })?;
-            (forecast, kinds_of(&manifests))
+            (forecast, kinds_of(manifests))
         }
     };
-    secret_fields::hide(json::each(&mut forecast, "changes"), &manifests);
+    secret_fields::hide(json::each(&mut forecast, "changes"), manifests);
     set_field(&mut forecast, ["variables"], variables.to_json());
     set_field(&mut forecast, ["images"], json!(images.choices));
     set_field(&mut forecast, ["bindMounts"], steps.binds.iter().map(|bind| bind.to_json()).collect());
 
-    let files = super::apply::seed::SeedPlan::of(client, &manifests, &steps.seeds).await?;
+    let files = super::apply::seed::SeedPlan::of(client, manifests, &steps.seeds).await?;
     set_field(&mut forecast, ["sentFiles"], files.to_json());
     if plan.output.is_none() {
         steps.binds.iter().for_each(|bind| println!("{bind}"));
@@ -223,12 +226,11 @@ fn deletion(pod: &Value) -> Value {
 
 /// Adds what only the dry run knows: the changed fields, and what is pruned as opposed to what follows from that.
 fn with_results(mut forecast: Value, checked: &CheckedParts) -> Value {
-    let place = |change: &Value| ["group", "plural", "namespace", "name"].map(|field| change[field].to_string());
-    let results: BTreeMap<_, _> = checked.results.iter().map(|result| (place(result), result)).collect_map();
-    for change in json::find_mut(&mut forecast, "changes").and_then(Value::as_array_mut).into_iter().flatten() {
-        match results.get(&place(change)) {
-            Some(result) if result["change"] == "deleted" => set_field(change, ["pruned"], true.into()),
-            Some(result) if result["fields"].is_array() => set_field(change, ["fields"], result["fields"].clone()),
+    let results: BTreeMap<_, _> = checked.results.iter().map(|result| (&result.place, result)).collect_map();
+    for change in json::each(&mut forecast, "changes") {
+        match ObjectPlace::deserialize(&*change).ok().and_then(|place| results.get(&place).copied()) {
+            Some(result) if result.change == AppliedChange::Deleted => set_field(change, ["pruned"], true.into()),
+            Some(result) if result.fields.is_array() => set_field(change, ["fields"], result.fields.clone()),
             _ => (),
         }
     }
@@ -237,8 +239,7 @@ fn with_results(mut forecast: Value, checked: &CheckedParts) -> Value {
 
 /// The results of a dry run, in the form of a forecast.
 fn direct_changes(checked: CheckedParts) -> Value {
-    let mut changes = checked.results;
-    changes.retain(|change| change["change"] != "unchanged" && change["change"] != "kept");
+    let mut changes: Vec<Value> = checked.results.iter().filter(|it| it.is_change()).map(|it| json!(it)).collect();
     changes
         .iter_mut()
         .filter(|change| change["change"] == "configured")

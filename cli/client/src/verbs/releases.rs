@@ -8,15 +8,19 @@ use copepod_api::{
     releases::{RELEASE_OF, RELEASES, Release, ReleaseCause, ReleaseHistory, ReleasePhase},
     time::format_age,
 };
+use copepod_project::{
+    identity::{ProjectUse, moved_projects},
+    images::pushes,
+};
 use kube_core::params::ListParams;
 use serde_json::json;
 
 use crate::{
     client::Client,
+    deploy::{self, gather},
     error::{CliError, CliResult},
     output::{plain, table},
     releases,
-    server_limits::ServerLimits,
 };
 
 /// How much of a commit or a digest is shown.
@@ -25,7 +29,7 @@ const DIGITS: usize = 8;
 #[derive(Args)]
 #[command(after_help = "Examples:\n  copepod releases\n  copepod releases shop -o json")]
 pub struct ReleasesArgs {
-    /// Compose project or apply set [default: all projects in the namespace]
+    /// Project, or one of its workloads [default: all projects in the namespace]
     project: Option<String>,
     /// List releases in all namespaces
     #[arg(long, short = 'A')]
@@ -36,7 +40,7 @@ pub struct ReleasesArgs {
 }
 
 pub async fn require_support(client: &Client) -> CliResult {
-    match ServerLimits::of(client).await?.is_some_and(|limits| limits.keeps_releases) {
+    match client.limits().await?.is_some_and(|limits| limits.keeps_releases) {
         true => Ok(()),
         false => Err(CliError::new("this cluster keeps no releases, which need cluster level 3").hint(
             "upgrade it and run `copepod upgrade finalize`; until then, use `copepod history` and `copepod undo`",
@@ -45,8 +49,13 @@ pub async fn require_support(client: &Client) -> CliResult {
 }
 
 pub async fn run(args: ReleasesArgs, client: &Client, namespace: &str) -> CliResult {
+    let client = &client.keeping_connections();
     require_support(client).await?;
-    let project = args.project.as_deref().map(copepod_compose::project_label);
+    let project = match args.project.as_deref() {
+        Some(name) if args.all_namespaces => Some(copepod_compose::project_label(name)),
+        Some(name) => Some(deploy::project(client, namespace, Some(name), ProjectUse::Releases).await?),
+        None => None,
+    };
     let scope = (!args.all_namespaces).then_some(namespace);
     let api = client.custom_api([&RELEASES.group, "v1", "Release", &RELEASES.plural], scope);
     let label_selector = project.as_ref().map(|project| format!("{RELEASE_OF}={project}"));
@@ -68,22 +77,28 @@ pub async fn run(args: ReleasesArgs, client: &Client, namespace: &str) -> CliRes
         let release = releases::parse(&item)?;
         projects.entry((release.metadata.namespace.clone(), release.spec.project.clone())).or_default().push(release);
     }
-    let histories: Vec<ReleaseHistory> = projects.into_values().map(ReleaseHistory::new).collect();
+    let namespaces: BTreeSet<&str> = projects.keys().map(|(namespace, _)| namespace.as_str()).collect();
+    let moved = gather::decide(client, |facts| moved_projects(&namespaces, facts)).await?;
+    let histories: Vec<_> =
+        projects.into_iter().map(|(id, all)| (ReleaseHistory::new(all), moved.contains(&id))).collect();
 
     let heading = ["NAMESPACE", "PROJECT", "RELEASE", "STATUS", "AGE", "BY", "COMMIT", "CHANGE"].map(str::to_owned);
     let mut rows = vec![heading.to_vec()];
-    rows.extend(histories.iter().flat_map(|history| history.all().iter().map(move |release| row(history, release))));
+    for (history, has_moved) in &histories {
+        rows.extend(history.all().iter().map(|release| row(history, release, *has_moved)));
+    }
     let first_column = usize::from(!args.all_namespaces);
     print!("{}", plain(&table(&rows.iter().map(|row| &row[first_column..]).collect::<Vec<_>>())));
-    histories.iter().flat_map(remarks).for_each(|remark| eprintln!("{}", plain(&remark)));
+    histories.iter().flat_map(|(history, _)| remarks(history)).for_each(|remark| eprintln!("{}", plain(&remark)));
     Ok(())
 }
 
-fn row(history: &ReleaseHistory, release: &Release) -> Vec<String> {
+fn row(history: &ReleaseHistory, release: &Release, has_moved: bool) -> Vec<String> {
     let Release { metadata, spec, status } = release;
     let is_live = history.live().is_some_and(|live| live.spec.number == spec.number);
     let state = match status.phase {
         _ if release.is_undone() => "Undone".to_owned(),
+        _ if is_live && has_moved => "Moved".to_owned(),
         ReleasePhase::Succeeded if is_live && status.changed.is_empty() => {
             if status.failure.is_some() { "JobFailed,Live" } else { "Live" }.to_owned()
         }
@@ -117,7 +132,7 @@ fn change(release: &Release) -> String {
     let pulled = spec.images().filter_map(pulled_images::unpinned);
 
     // Workloads that were applied separately may run different digests of one tag.
-    let mut pins: BTreeSet<(String, String)> = releases::pins(pinned).into_iter().collect();
+    let mut pins: BTreeSet<(String, String)> = pushes::pins(pinned).into_iter().collect();
     pins.extend(pulled.map(|(image, digest)| (image.to_owned(), digest.to_owned())));
     let images: String = pins.into_iter().map(short).collect();
     match spec.cause {

@@ -6,22 +6,22 @@ use clap::Args;
 use copepod_api::{
     json::set_field,
     releases::{Release, ReleaseCause, ReleaseHistory, ReleaseOrder, ReleasePhase, VARIABLES_PREFIX},
+    transactions::{ApplyRequest, ApplyResult},
 };
-use serde_json::{Value, json};
+use copepod_project::{compose::stored::unreleased_variables, identity::ProjectUse};
+use serde_json::json;
 
 use crate::{
     client::{Client, rest_mapper::other_kinds},
+    deploy::{self, gather},
     error::{CliError, CliResult},
     flags::duration,
     os::print_on_interrupt,
-    output::{list, plain, say, text},
-    projects,
+    output::{plain, say},
     releases::{self, follow::ReleaseFollower, rollout::Rollout, turns},
-    server_limits::APPLY_PATH,
     streams::terminal,
-    targets::label_of,
+    targets::{self, label_at},
     transactions::{
-        MANAGER,
         forecast::{self, PendingForecast},
         print_warnings, refused_release, result_lines,
         volumes::DeletedVolumes,
@@ -34,8 +34,8 @@ const REPEAT_NOTICE: &str = "another `copepod rollback` without a release number
 #[derive(Args)]
 #[command(after_help = "Examples:\n  copepod rollback\n  copepod rollback shop --to 7 --dry-run")]
 pub struct RollbackArgs {
-    /// Project name or release number [default: the project in the current directory, or the only project in the
-    /// namespace]
+    /// Project, one of its workloads, or a release number [default: the project in the current directory, or the only
+    /// project in the namespace]
     project: Option<String>,
     /// Release to roll back to [default: the last successful release before the latest apply or manual edit]
     #[arg(long, value_name = "NUMBER")]
@@ -63,7 +63,8 @@ pub async fn run(args: RollbackArgs, client: &Client, namespace: &str) -> CliRes
     let mut histories = releases::histories(client, namespace).await?;
 
     let number = release_number(args.project.as_deref(), args.to, &histories);
-    let project = projects::choose(client, namespace, args.project.as_deref().filter(|_| number.is_none())).await?;
+    let name = args.project.as_deref().filter(|_| number.is_none());
+    let project = deploy::project(client, namespace, name, ProjectUse::Releases).await?;
     let history = histories.remove(&project).ok_or_else(|| {
         let hint = match project.parse::<u64>() {
             Ok(number) => format!("to return to release {number}, run `copepod rollback --to {number}`"),
@@ -72,40 +73,40 @@ pub async fn run(args: RollbackArgs, client: &Client, namespace: &str) -> CliRes
         CliError::new(format!("project {project} has no releases in namespace {namespace}")).hint(hint)
     })?;
     let wanted = args.to.or(number);
-    let target = target(&history, &project, wanted)?;
+    let target = target(&history, wanted)?;
     let order = ReleaseOrder {
         namespace: namespace.to_owned(),
         project,
         rollback_to: Some(target.spec.number),
         ..ReleaseOrder::default()
     };
-    let txn = |dry_run: bool| json!({"manager": MANAGER, "objects": [], "release": order, "dryRun": dry_run});
-    let send = async |dry_run| client.post(APPLY_PATH, &txn(dry_run)).await?.map_err(|status| refused_release(&status));
+    let txn =
+        |dry_run| -> ApplyRequest { ApplyRequest { dry_run, release: Some(order.clone()), ..Default::default() } };
+    let send = async |dry_run| client.transact(&txn(dry_run)).await?.map_err(|status| refused_release(&status));
     let mut answer = send(true).await?;
 
     let asks = !args.yes && std::io::stdin().is_terminal();
     let mut pending = None;
     if args.output.is_none() {
-        print_plan(client, &history, target, &answer).await;
-        let volumes = DeletedVolumes::of(client, txn(true).to_string(), false).await;
+        print_plan(client, &history, target, &answer.results).await;
+        let volumes = DeletedVolumes::of(client, &txn(true), false).await;
 
         // The rollback waits for the forecast only if the user decides by it.
-        pending = PendingForecast::start(client, &txn(true)).await;
+        pending = PendingForecast::start(client, &json!(txn(true))).await;
         if asks || args.dry_run {
             print_pods(pending.take()).await;
         }
         volumes.print();
     }
 
-    warn_of_losses(client, &history, &answer).await?;
-    print_warnings(list(&answer["results"]), &[]);
-    for warning in list(&answer["release"]["warnings"]) {
-        eprintln!("warning: {}", plain(text(warning)));
-    }
-    if answer["release"].is_object() && answer["release"]["warnings"].is_null() {
-        eprintln!(
+    warn_of_losses(client, &history, &answer.results).await?;
+    print_warnings(&answer.results, &[]);
+    match answer.release.as_ref().map(|release| &release.warnings) {
+        Some(Some(warnings)) => warnings.iter().for_each(|warning| eprintln!("warning: {}", plain(warning))),
+        Some(None) => eprintln!(
             "warning: this server keeps manually added fields and resets replicas; upgrade it for exact rollbacks"
-        );
+        ),
+        None => (),
     }
     if wanted.is_none()
         && let Some(warning) = unfinished_rollback_warning(&history, target)
@@ -119,7 +120,7 @@ pub async fn run(args: RollbackArgs, client: &Client, namespace: &str) -> CliRes
             return Err(CliError::new("nothing was changed"));
         }
         let started = turns::retrying(client, namespace, args.timeout, async || send(false).await).await?;
-        set_field(&mut answer, ["release"], started["release"].clone());
+        answer.release = started.release;
         follower = ReleaseFollower::of(client, namespace, &answer);
         if let Some(release) = &follower {
             print_on_interrupt(format!("{}\n{REPEAT_NOTICE}", release.goes_on()));
@@ -127,8 +128,9 @@ pub async fn run(args: RollbackArgs, client: &Client, namespace: &str) -> CliRes
         print_pods(pending).await;
     }
     if args.output.is_some() {
-        set_field(&mut answer, ["restores"], json!(target.origin()));
-        println!("{answer:#}");
+        let mut printed = json!(answer);
+        set_field(&mut printed, ["restores"], json!(target.origin()));
+        println!("{printed:#}");
     }
 
     let Some(release) = follower else { return Ok(()) };
@@ -144,7 +146,8 @@ fn release_number(operand: Option<&str>, to: Option<u64>, projects: &BTreeMap<St
     operand.filter(|word| to.is_none() && !projects.contains_key(&copepod_compose::project_label(word)))?.parse().ok()
 }
 
-fn target<'a>(history: &'a ReleaseHistory, project: &str, wanted: Option<u64>) -> CliResult<&'a Release> {
+fn target(history: &ReleaseHistory, wanted: Option<u64>) -> CliResult<&Release> {
+    let project = history.shown_name();
     let choose = "`copepod releases` lists those that are kept; choose one with --to";
     if let Some(number) = wanted {
         return history
@@ -177,24 +180,27 @@ fn unfinished_rollback_warning(history: &ReleaseHistory, target: &Release) -> Op
     ))
 }
 
-async fn warn_of_losses(client: &Client, history: &ReleaseHistory, answer: &Value) -> CliResult {
-    let results = list(&answer["results"]);
-    let changes_variables = |it: &Value| text(&it["name"]).starts_with(VARIABLES_PREFIX) && it["change"] != "unchanged";
+async fn warn_of_losses(client: &Client, history: &ReleaseHistory, results: &[ApplyResult]) -> CliResult {
+    let changes_variables = |it: &ApplyResult| it.place.name.starts_with(VARIABLES_PREFIX) && it.is_change();
     let Some(live) = history.live().filter(|_| results.iter().any(changes_variables)) else { return Ok(()) };
-    let names = projects::unreleased_variables(client, live).await?.join(", ");
+    let names = gather::decide(client, |facts| unreleased_variables(live, facts)).await?.join(", ");
     if !names.is_empty() {
         eprintln!("warning: no release has the values of {names}, so they would be lost; set them again afterwards");
     }
     Ok(())
 }
 
-async fn print_plan(client: &Client, history: &ReleaseHistory, target: &Release, answer: &Value) {
+async fn print_plan(client: &Client, history: &ReleaseHistory, target: &Release, results: &[ApplyResult]) {
     client.cluster().await.print_plan_heading();
     let spec = &target.spec;
     let commit = if spec.commit.is_empty() { String::new() } else { format!(" (commit {})", spec.commit) };
-    say!("back to release {} of {}{commit}; data stays as it is, and no migration runs", target.origin(), spec.project);
+    say!(
+        "back to release {} of {}{commit}; data stays as it is, and no migration runs",
+        target.origin(),
+        history.shown_name()
+    );
     for edited in history.live().iter().flat_map(|live| &live.status.changed) {
-        if is_written(answer, edited) {
+        if is_written(results, edited) {
             say!("manual changes to {edited} would be reverted");
         } else {
             say!("{edited} was changed manually, and would stay as it is");
@@ -203,7 +209,7 @@ async fn print_plan(client: &Client, history: &ReleaseHistory, target: &Release,
     if let Some(migrating) = history.migrating() {
         say!("release {} would be cancelled, and its migration stopped", migrating.spec.number);
     }
-    result_lines(answer, &other_kinds(client).await).iter().for_each(|line| say!("{line}"));
+    result_lines(results, &other_kinds(client).await).iter().for_each(|line| say!("{line}"));
 }
 
 async fn print_pods(pending: Option<PendingForecast>) {
@@ -215,9 +221,8 @@ async fn print_pods(pending: Option<PendingForecast>) {
 }
 
 /// Returns whether the rollback changes a workload such as `deployment/web`.
-fn is_written(answer: &Value, label: &str) -> bool {
-    let mut written = list(&answer["results"]).iter().filter(|result| result["change"] != "unchanged");
-    written.any(|result| label_of(result, &[]).replacen(&format!(".{}/", text(&result["group"])), "/", 1) == label)
+fn is_written(results: &[ApplyResult], label: &str) -> bool {
+    results.iter().any(|result| result.is_change() && targets::shortened(&label_at(&result.place, &[])) == label)
 }
 
 #[cfg(test)]

@@ -35,6 +35,7 @@ use self::{
 use super::exec::{self, StreamArgs};
 use crate::{
     client::Client,
+    deploy::gather,
     error::{CliError, CliResult, ErrorContext},
     flags::duration,
     os::stop_on_signal,
@@ -154,8 +155,8 @@ async fn released_job(client: &Client, namespace: &str, written: &str) -> CliRes
     let Some((live, index)) = live.find_map(|it| Some((it, it.spec.objects.iter().position(is_it)?))) else {
         return Ok(None);
     };
-    let content = releases::content(client, live).await?;
-    content.and_then(|content| content.manifests.into_iter().nth(index)).map(Some).ok_or_else(|| {
+    let job = gather::decide(client, |facts| Ok(facts.content(live)?.and_then(|it| it.manifests.get(index).cloned())));
+    job.await?.map(Some).ok_or_else(|| {
         CliError::new(format!("cannot read what {written} is in release {}, which is live", live.spec.number))
             .hint("that takes the permission to get Secrets")
     })

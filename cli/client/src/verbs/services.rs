@@ -7,12 +7,14 @@ use copepod_api::{
     json::{self, at, list_at, text_at},
     projects::ObjectOwner,
 };
+use copepod_project::identity::{ProjectBasis, ProjectUse};
 use serde_json::Value;
 
 use crate::{
     client::{Client, rest_mapper},
+    deploy,
     error::{CliError, CliResult},
-    projects, targets,
+    targets,
 };
 
 pub const WORKLOAD_KINDS: [&str; 5] = ["Deployment", "StatefulSet", "DaemonSet", "CronJob", "Job"];
@@ -22,7 +24,7 @@ pub struct ServiceSelection {
     /// Compose services, or workloads as NAME or TYPE/NAME [default: all services of the project]
     #[arg(value_name = "SERVICE")]
     pub names: Vec<String>,
-    /// Project name [default: the Compose project in the current directory]
+    /// Project, or one of its workloads [default: the project in the current directory]
     #[arg(long, short = 'p', value_name = "NAME")]
     project_name: Option<String>,
 }
@@ -30,10 +32,12 @@ pub struct ServiceSelection {
 impl ServiceSelection {
     /// Returns the project of the flag or of the working directory.
     pub async fn project(&self, client: &Client, namespace: &str) -> CliResult<Option<String>> {
-        if let Some(name) = &self.project_name {
-            return Ok(Some(copepod_compose::project_label(name)));
-        }
-        Ok(projects::current_checkout(client, namespace).await?.map(|here| here.label()))
+        let identity =
+            deploy::find_project(client, namespace, self.project_name.as_deref(), ProjectUse::Services).await?;
+
+        // Only a flag or a Compose file limits which workloads can be named.
+        let applies = |basis: &ProjectBasis| self.names.is_empty() || !matches!(basis, ProjectBasis::RecordedPath);
+        Ok(identity.filter(|identity| applies(&identity.basis)).map(|identity| identity.project))
     }
 
     pub async fn workloads(&self, client: &Client, namespace: &str) -> CliResult<Vec<ServiceWorkload>> {
@@ -144,8 +148,10 @@ pub fn start_order(workloads: &[ServiceWorkload]) -> Vec<Vec<&ServiceWorkload>> 
 
 async fn of_project(client: &Client, namespace: &str, project: Option<String>) -> CliResult<Vec<ServiceWorkload>> {
     let Some(project) = project else {
-        return Err(CliError::new("there is no Compose file here")
-            .hint("specify services, or pass --project-name; `copepod ps` lists both"));
+        return Err(CliError::new(
+            "there is no Compose file here, and no single project was applied from this directory",
+        )
+        .hint("specify services, or pass --project-name; `copepod ps` lists both"));
     };
 
     let mut workloads = ServiceWorkload::all(client, namespace).await?;

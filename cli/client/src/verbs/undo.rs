@@ -5,7 +5,7 @@ mod adoptions;
 use std::{io::IsTerminal, time::Instant};
 
 use clap::Args;
-use copepod_api::{Status, request::refusals::split_refusals, volume_state::ClaimMarks};
+use copepod_api::{Status, request::refusals::split_refusals, transactions::APPLY_PATH, volume_state::ClaimMarks};
 use k8s_openapi::api::authentication::v1::SelfSubjectReview;
 use serde_json::{Value, json};
 
@@ -13,12 +13,11 @@ use self::adoptions::{AwaitedAdoption, asks_for_files};
 use super::run::RUN_MANAGER;
 use crate::{
     client::{Client, rest_mapper::other_kinds},
-    error::{CliError, CliResult, refused, unanswered},
-    manifests::combine_errors,
+    error::{CliError, CliResult, combine_errors, refused, unanswered},
     output::{field_lines, list, printable, time},
     streams::terminal,
     targets::label_in,
-    transactions::{APPLY_PATH, MANAGER, forecast, print_warnings, results, volumes::DeletedVolumes},
+    transactions::{MANAGER, forecast, print_warnings, volumes::DeletedVolumes},
 };
 
 #[derive(Args)]
@@ -140,8 +139,8 @@ pub async fn run(undo: UndoArgs, client: &Client, namespace: &str) -> CliResult 
         adoptions.push(AwaitedAdoption::of(client, step).await);
     }
     txn["dryRun"] = false.into();
-    match client.post(APPLY_PATH, &txn).await? {
-        Ok(answer) => print_warnings(&results(answer), &kinds),
+    match client.transact_encoded(txn.to_string()).await? {
+        Ok(response) => print_warnings(&response.results, &kinds),
         Err(status) => not_undone(&status, &labels)?,
     }
     let (began, mut failures, mut has_all_files) = (Instant::now(), Vec::new(), true);

@@ -9,7 +9,6 @@ use crate::{
     client::Client,
     error::{CliError, CliResult},
     output::plain,
-    server_limits::ServerLimits,
 };
 
 /// Returns whether a question would be answered by a person. Only that answer or `--in-use` restarts a pod.
@@ -26,7 +25,7 @@ pub fn consequences(namespace: &str, plan: &StartedOperation) -> Vec<String> {
 
 /// Returns whether every possible leader restarts the pods of a restore, and restores a client's PVCs in groups.
 pub async fn is_upgraded(client: &Client) -> CliResult<bool> {
-    Ok(ServerLimits::of(client).await?.is_some_and(|limits| limits.level >= ClusterLevel::FIVE))
+    Ok(client.limits().await?.is_some_and(|limits| limits.level >= ClusterLevel::FIVE))
 }
 
 /// Warns before a restore with `--in-use` if the leader may be of a version that does not stop the pods.

@@ -8,7 +8,6 @@ use crate::{
     client::{Api, Client},
     error::{CliError, CliResult, ErrorContext},
     follow::{Wait, Wakeup, Watched},
-    server_limits::ServerLimits,
 };
 
 const DELETED_HINT: &str = "until an upgrade is finalized, a new leader deletes all operations; check \
@@ -65,7 +64,7 @@ impl OperationWatch {
 
 /// Returns whether the leader carries out stored operations. They came with the drain controller, in version 0.4.0.
 pub async fn is_supported(client: &Client) -> CliResult<bool> {
-    Ok(ServerLimits::of(client).await?.is_some_and(|limits| limits.drains_nodes))
+    Ok(client.limits().await?.is_some_and(|limits| limits.drains_nodes))
 }
 
 pub(super) fn operations<'a>(client: &'a Client, namespace: &str) -> Api<'a> {

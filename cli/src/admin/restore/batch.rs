@@ -64,8 +64,19 @@ struct RestoreGroup<'a> {
 /// The outcomes that have become known.
 type GroupOutcomes = Vec<(SavedVolume, io::Result<(TreeTotals, String)>)>;
 
+/// Joins the sets of labels that have a label in common.
+pub fn merge_overlapping(sets: Vec<Vec<String>>) -> Vec<Vec<String>> {
+    let mut merged: Vec<Vec<String>> = Vec::new();
+    for set in sets {
+        let overlapping = merged.extract_if(.., |other| other.iter().any(|label| set.contains(label)));
+        let labels: BTreeSet<String> = overlapping.flatten().chain(set.iter().cloned()).collect();
+        merged.push(Vec::from_iter(labels));
+    }
+    merged
+}
+
 impl<'a> RestoreBatch<'a> {
-    /// `mounted_together` are sets of labels of the PVCs that get the data. A PVC is in the first set that has it.
+    /// `mounted_together` are sets of labels of the PVCs that get the data.
     pub fn new(
         restore: &'a VolumeRestore,
         planned: Vec<(SavedVolume, VolumePlan)>,
@@ -295,4 +306,16 @@ fn leave(plan: VolumePlan, reader: &mut dyn BackupReader) -> io::Result<VolumeOu
 
 fn left_out(failed: &str) -> io::Error {
     io::Error::other(format!("not restored, because it is mounted together with {failed}, which has failed"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn groups_of_the_cluster_and_of_the_backup_are_one_if_they_share_a_volume() {
+        let sets = [["data", "uploads"], ["cache", "index"], ["data", "wal"]];
+        let merged = merge_overlapping(sets.iter().map(|set| set.map(str::to_owned).to_vec()).collect());
+        assert_eq!(merged, [vec!["cache", "index"], vec!["data", "uploads", "wal"]]);
+    }
 }

@@ -26,7 +26,7 @@ use copepod_client::{
 use serde_json::Value;
 
 use super::{
-    batch::{RestoreBatch, VolumePlan},
+    batch::{self, RestoreBatch, VolumePlan},
     choice::{BackupChoice, OpenedBackup, RestoreScope},
     deleted::{self, FormerClaim},
     images::{self, ImageRestore},
@@ -95,7 +95,7 @@ impl DataRestore {
         let images_first = backup.is_repository.then(|| self.restore_images(&mut backup, &wanted));
         let storage = self.storage(&selected)?;
         let planned = self.plan_volumes(&backup, &storage, &lost, &deleted);
-        let groups = [storage.copies.groups.clone(), saved_groups].concat();
+        let groups = batch::merge_overlapping([storage.copies.groups.clone(), saved_groups].concat());
         let mut batch = RestoreBatch::new(&self.volumes, planned, &groups, &|label| storage.claims.contains_key(label));
         batch.confirm(&backup, self.is_confirmed)?;
         let volumes = batch.run(&mut backup);

@@ -13,7 +13,7 @@ use std::{
 use copepod_api::{
     backups::ClaimSelector,
     decode::to_yaml,
-    json::set_field,
+    json::{set_field, text_at},
     projects::ObjectOwner,
     resource::{NAMESPACES, PERSISTENT_VOLUME_CLAIMS},
 };
@@ -152,7 +152,8 @@ impl DirectoryRestore {
             .filter(|_| is_file_name(namespace))
             .ok_or_else(|| CliError::new(format!("this backup does not have it; {EARLIER_BACKUP_HINT}")))?;
         for manifest in manifests.iter_mut().filter(|manifest| ObjectOwner::of_manifest(manifest).is_some()) {
-            set_field(manifest, ["metadata", "annotations", FROM_BACKUP_ANNOTATION], "true".into());
+            let place = format!("{namespace}/{}", text_at(manifest, "metadata.name"));
+            set_field(manifest, ["metadata", "annotations", FROM_BACKUP_ANNOTATION], place.into());
         }
 
         let path = self.directory.join(OBJECTS_DIRECTORY).join(format!("{namespace}.yaml"));

@@ -183,8 +183,7 @@ fn options(verb: &str, headers: &HeaderMap, query: &Query) -> StatusResult<Write
         field_manager: manager.map_or_else(|| agent(headers), str::to_owned),
         field_validation,
         force: query.flag("force"),
-        creation_refused: None,
-        purpose: None,
+        ..WriteOptions::default()
     })
 }
 

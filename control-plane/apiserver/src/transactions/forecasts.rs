@@ -8,7 +8,7 @@
 use std::convert::Infallible;
 
 use axum::{body::Body, extract::Request, response::Response};
-use copepod_api::{Key, Status, StatusResult, User};
+use copepod_api::{Key, Status, StatusResult, User, json::set_field};
 use copepod_base::task;
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
@@ -90,7 +90,10 @@ pub async fn answer(
         let _is_waiting = is_waiting;
         let mut answer = simulation.await.map_err(Status::internal)??;
         if let Some(warnings) = loss_warnings {
-            warnings.add_to(&mut answer).await;
+            let warnings = warnings.collect().await;
+            if !warnings.is_empty() {
+                set_field(&mut answer, ["lossWarnings"], warnings.into());
+            }
         }
         Ok::<Value, Status>(answer)
     };

@@ -13,6 +13,7 @@ use copepod_api::{
     rebalancing::REBALANCER,
     releases::is_record,
     resource::{DEPLOYMENTS, NAMESPACES, NODES, PODS, SECRETS},
+    transactions::ObjectPlace,
 };
 use copepod_history::{
     APPLY_SET, ChangeHistory, FieldChange, HistoryHorizon, ObjectState, PastChange, PastChangeKind, PastIncident,
@@ -27,7 +28,7 @@ use tokio::{sync::OwnedSemaphorePermit, time::timeout};
 
 use super::{
     TxnEndpoint, blocking, parse, relay,
-    request::{ObjectPlace, access_to, may_read},
+    request::{access_to, may_read},
     with_key,
 };
 use crate::{

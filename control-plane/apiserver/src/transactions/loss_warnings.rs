@@ -8,9 +8,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use copepod_api::{Request, User, json::set_field};
+use copepod_api::{Request, User};
 use copepod_base::task;
-use serde_json::Value;
 use tokio::{sync::Semaphore, time::timeout_at};
 
 use super::{
@@ -58,20 +57,17 @@ impl LossWarnings {
         Some(LossWarnings { source: source.clone(), authorizer: authorizer.clone(), user: user.clone(), requests })
     }
 
-    /// Rehearses the transaction, and adds the field `lossWarnings` to a response if there are any.
-    pub async fn add_to(self, answer: &mut Value) {
+    /// Rehearses the transaction, and returns the warnings.
+    pub async fn collect(self) -> Vec<String> {
         let deadline = Instant::now() + TIMEOUT;
         let outcome = timeout_at(deadline.into(), self.rehearse(deadline)).await;
 
-        let warnings = match outcome.unwrap_or(Err("the server is busy")) {
+        match outcome.unwrap_or(Err("the server is busy")) {
             Ok(warnings) => warnings,
             Err(why) => vec![format!(
                 "the check whether a node may still fail was skipped, because {why}; run `copepod plan --lose NODE` \
                  after the change"
             )],
-        };
-        if !warnings.is_empty() {
-            set_field(answer, ["lossWarnings"], warnings.into());
         }
     }
 

@@ -21,7 +21,8 @@ use serde_json::{Value, json};
 use super::apply_sets;
 
 /// Marks a manifest from a backup, which returns to the project that it states. Other manifests cannot choose their
-/// project, because people copy the output of `get` to create new objects. The annotation is not stored.
+/// project, because people copy the output of `get` to create new objects. For the same reason, the value is
+/// the `NAMESPACE/NAME` that the object had. The annotation is not stored.
 pub const FROM_BACKUP_ANNOTATION: &str = "copepod.io/from-backup";
 
 /// Describes the owner of an object that records no project.
@@ -168,8 +169,8 @@ pub fn restored_project<'a>(manifests: impl Iterator<Item = (Key, &'a Value)>) -
 }
 
 fn owner_in_backup(manifest: &Value) -> Option<ObjectOwner> {
-    at(manifest, "metadata.annotations").get(FROM_BACKUP_ANNOTATION)?;
-    ObjectOwner::of_manifest(manifest)
+    let place = format!("{}/{}", text_at(manifest, "metadata.namespace"), text_at(manifest, "metadata.name"));
+    ObjectOwner::of_manifest(manifest).filter(|_| at(manifest, "metadata.annotations")[FROM_BACKUP_ANNOTATION] == place)
 }
 
 /// Removes the folder of the checkout, with which a relative path begins.

@@ -2,11 +2,11 @@
 //! objects that this answer names.
 
 use axum::{body::Body, response::Response};
-use copepod_api::{Status, StatusResult};
+use copepod_api::{Status, StatusResult, transactions::ObjectPlace};
 use copepod_store::View;
 use serde::Deserialize;
 
-use super::{blocking, request::ObjectPlace};
+use super::blocking;
 use crate::audit::AuditNotes;
 
 /// More than a server answers.

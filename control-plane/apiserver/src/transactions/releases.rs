@@ -6,19 +6,17 @@ use copepod_access::AccessRequest;
 use copepod_api::{
     ClusterLevel, Key, Request, Status, StatusResult, Timestamp, User,
     config_copies::{ROLL_ON_CHANGE, label},
-    json::set_field,
     releases::{NOT_RECORDED, RELEASE_CONFLICT, RELEASES, ReleaseOrder},
     request::refusals::{TXN_TOO_LARGE, failed_request, split_refusals},
+    transactions::{AppliedChange, ApplyResult, StartedRelease},
 };
 use copepod_releases::{ConfigRestart, ReleaseDraft, ReleaseStart, RestartMethod};
 use copepod_store::View;
-use serde_json::{Value, json};
 
 use super::{
     blocking,
     ownership::ForeignWrite,
     request::{ClientTxnRequests, access_to, authorize_all},
-    with_key,
 };
 use crate::{auth::authorization::Authorizer, frontend::ApiFrontend, nodes::image_digests, objects::write};
 
@@ -68,21 +66,21 @@ pub async fn start(
     front: &ApiFrontend,
     draft: ReleaseDraft,
     authorizer: Authorizer,
-    (keys, results): (&[Key], &mut Vec<Value>),
+    (keys, results): (&[Key], &mut Vec<ApplyResult>),
     foreign: &mut Vec<(usize, ForeignWrite)>,
     is_dry_run: bool,
-) -> StatusResult<Value> {
+) -> StatusResult<Option<StartedRelease>> {
     let jobs = draft.jobs(authorizer.view());
     let mut changed = BTreeSet::new();
     for (key, result) in keys.iter().zip(results.iter_mut()) {
         if let Some(is_run) = jobs.get(key) {
-            set_field(result, ["change"], json!(if *is_run { "created" } else { "unchanged" }));
+            result.change = if *is_run { AppliedChange::Created } else { AppliedChange::Unchanged };
             if !is_run && authorizer.view().object(key).is_none() {
                 let why = format!("job/{} is not run: since a rollback, the data may be ahead of its code", key.name());
-                set_field(result, ["warnings"], json!([why]));
+                result.warnings = vec![why];
             }
         }
-        changed.extend((result["change"] != "unchanged").then(|| key.clone()));
+        changed.extend(result.is_change().then(|| key.clone()));
     }
     let project = draft.project().to_owned();
     let warnings = draft.warnings.clone();
@@ -98,31 +96,27 @@ pub async fn start(
         Ok(Some((start, removals)))
     };
     let Some((
-        ReleaseStart { writes, records, number, is_new, deferred, restarts, warnings: of_records },
+        ReleaseStart { writes, records, number, title, is_new, deferred, restarts, warnings: of_records },
         mut removals,
     )) = blocking(plan).await?
     else {
-        return Ok(Value::Null);
+        return Ok(None);
     };
     let Some(number) = number else {
         // Nothing is written, so no object moves to another project.
         foreign.clear();
-        return Ok(Value::Null);
+        return Ok(None);
     };
 
-    for (_, result) in keys.iter().zip(results.iter_mut()).filter(|(key, _)| deferred.contains(key)) {
-        set_field(result, ["deferred"], json!(true));
-    }
     for (key, result) in keys.iter().zip(results.iter_mut()) {
-        if let Some(Value::Array(printed)) = result.get_mut("warnings") {
-            printed.extend(removals.remove(key).map(Value::from));
-        }
+        result.deferred = deferred.contains(key);
+        result.warnings.extend(removals.remove(key));
     }
     report_restarts(keys, results, restarts);
 
     // Clients of every version print the warnings of results.
-    if let Some(Value::Array(printed)) = results.first_mut().and_then(|result| result.get_mut("warnings")) {
-        printed.extend(of_records.into_iter().map(Value::from));
+    if let Some(first) = results.first_mut() {
+        first.warnings.extend(of_records);
     }
 
     let n_writes = writes.len();
@@ -130,11 +124,11 @@ pub async fn start(
     if !is_dry_run && !requests.is_empty() {
         write::submit(&*front.store, requests).await.map_err(|refusal| explain(&refusal, n_writes))?;
     }
-    Ok(json!({"name": format!("{project}-{number}"), "number": number, "isNew": is_new, "warnings": warnings}))
+    Ok(Some(StartedRelease { name: format!("{project}-{number}"), number, title, is_new, warnings: Some(warnings) }))
 }
 
 /// Marks the workloads that restart as changed, and adds a result for each one that the client did not send.
-fn report_restarts(keys: &[Key], results: &mut Vec<Value>, restarts: BTreeMap<Key, ConfigRestart>) {
+fn report_restarts(keys: &[Key], results: &mut Vec<ApplyResult>, restarts: BTreeMap<Key, ConfigRestart>) {
     for (key, restart) in restarts {
         let obstacle = match &restart.method {
             RestartMethod::Patch | RestartMethod::Controller => None,
@@ -146,17 +140,17 @@ fn report_restarts(keys: &[Key], results: &mut Vec<Value>, restarts: BTreeMap<Ke
         };
         if let Some(obstacle) = obstacle {
             let why = format!("{} is not restarted, because {obstacle}", label(&key.resource, key.name()));
-            results.push(with_key(&key, json!({"change": "unchanged", "warnings": [why]})));
+            results.push(ApplyResult { warnings: vec![why], ..ApplyResult::new(&key, AppliedChange::Unchanged) });
             continue;
         }
 
         let index = keys.iter().position(|own| *own == key).unwrap_or(results.len());
         if index == results.len() {
-            results.push(with_key(&key, json!({"warnings": []})));
+            results.push(ApplyResult::new(&key, AppliedChange::Configured));
         }
 
-        set_field(&mut results[index], ["change"], json!("configured"));
-        set_field(&mut results[index], ["restartsFor"], json!(restart.causes));
+        results[index].change = AppliedChange::Configured;
+        results[index].restarts_for = Vec::from_iter(restart.causes);
     }
 }
 

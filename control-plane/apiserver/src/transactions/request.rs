@@ -4,14 +4,15 @@ use std::collections::BTreeSet;
 
 use copepod_access::{AccessRequest, RequestAttributes, permissions::ExtraPermission};
 use copepod_api::{
-    ClusterLevel, DeleteOptions, Key, Patch, Request, RequestAction, RequestTarget, Resource, Status, StatusResult,
-    User, WriteOptions,
+    ClusterLevel, DeleteOptions, Key, Patch, Request, RequestAction, RequestTarget, Status, StatusResult, User,
+    WriteOptions,
     releases::ReleaseOrder,
     request::{
         DeletionPropagation, FieldValidation, TxnPurpose,
         refusals::{REFUSALS_MAX, combine_refusals},
     },
     resource::NAMESPACES,
+    transactions::{ApplyCause, ApplyRequest, ObjectPlace, PruneRequest, TxnAction, TxnObject},
     validation::names,
 };
 use copepod_registry::Catalog;
@@ -31,85 +32,7 @@ use crate::{audit::AuditNotes, auth::authorization::Authorizer, extensions::aggr
 const NAME_BYTES_MAX: usize = 512;
 
 #[derive(Deserialize)]
-#[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct ClientTxn {
-    /// What is to be done, one after the other.
-    objects: Vec<TxnObject>,
-    manager: String,
-    #[serde(default)]
-    force: bool,
-    #[serde(default)]
-    dry_run: bool,
-    purpose: Option<TxnPurpose>,
-    /// The apply set that the applied objects become members of.
-    set: Option<String>,
-    /// The paths of the files, if the name of the set does not show them. They are recorded from cluster level 4 on.
-    set_source: Option<String>,
-    /// Deletes its other members.
-    prune: Option<Prune>,
-    /// Makes it a release.
-    pub(super) release: Option<ReleaseOrder>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct Prune {
-    /// Members that other transactions apply.
-    #[serde(default)]
-    keep: Vec<ObjectPlace>,
-    /// Also if no member would be left.
-    #[serde(default)]
-    all: bool,
-}
-
-#[derive(Clone, Deserialize)]
-pub struct ObjectPlace {
-    #[serde(default)]
-    group: String,
-    plural: String,
-    #[serde(default)]
-    namespace: String,
-    #[serde(default)]
-    name: String,
-}
-
-impl ObjectPlace {
-    pub fn key(self) -> Key {
-        Key::new(Resource::new(self.group, self.plural), self.namespace, self.name)
-    }
-}
-
-#[derive(Deserialize)]
-struct TxnObject {
-    #[serde(flatten)]
-    place: ObjectPlace,
-    version: String,
-    #[serde(flatten)]
-    action: TxnAction,
-}
-
-impl TxnObject {
-    fn manifest(&self) -> Option<(Key, &Value)> {
-        let TxnAction::Object(manifest) = &self.action else { return None };
-        Some((self.place.clone().key(), manifest))
-    }
-}
-
-/// The field that an object has besides its place.
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-enum TxnAction {
-    /// A manifest that is applied.
-    Object(Value),
-    Create(Value),
-    MergePatch(Value),
-    JsonPatch(Value),
-    Delete {
-        uid: Option<String>,
-        #[serde(rename = "gracePeriodSeconds")]
-        grace_period: Option<u32>,
-    },
-}
+pub struct ClientTxn(pub(super) ApplyRequest);
 
 pub struct ClientTxnRequests {
     /// One for each object, and then those that prune.
@@ -135,14 +58,14 @@ impl ClientTxnRequests {
 impl ClientTxn {
     /// What is pruned is known only where the transaction is carried out.
     pub(super) fn note_named_objects(&self, notes: &AuditNotes, view: &View) {
-        notes.objects(view, self.objects.iter().map(|object| object.place.clone().key()));
-        for TxnObject { place, action, .. } in &self.objects {
+        notes.objects(view, self.0.objects.iter().map(|object| object.place.clone().key()));
+        for TxnObject { place, action, .. } in &self.0.objects {
             if matches!(action, TxnAction::Delete { .. }) && place.group.is_empty() && place.plural == NAMESPACES.plural
             {
                 notes.deleted_namespace(&place.name);
             }
         }
-        notes.set_incomplete(self.prune.is_some() || self.release.is_some());
+        notes.set_incomplete(self.0.prune.is_some() || self.0.release.is_some());
     }
 
     pub(super) fn authorized_requests(
@@ -151,10 +74,11 @@ impl ClientTxn {
         view: &View,
         authorizer: &Authorizer,
     ) -> StatusResult<ClientTxnRequests> {
-        self.purpose.get_or_insert_with(|| TxnPurpose::Apply("".into()));
-        let mut order = self.release.take();
+        self.0.purpose.get_or_insert_with(|| TxnPurpose::Apply("".into()));
+        self.0.cause = Some(self.0.cause());
+        let mut order = self.0.release.take();
         if let Some(order) = order.as_mut().filter(|order| order.partial)
-            && let Some(project) = restored_project(self.objects.iter().filter_map(TxnObject::manifest))?
+            && let Some(project) = restored_project(self.0.objects.iter().filter_map(applied_manifest))?
         {
             order.project = project;
         }
@@ -178,13 +102,13 @@ impl ClientTxn {
 
     /// Marks the manifests with their project, and returns those that affect another one.
     fn mark_manifests(&mut self, view: &View, order: Option<&ReleaseOrder>) -> Vec<(usize, ForeignWrite)> {
-        let source = if let Some(TxnPurpose::Apply(source)) = &self.purpose { &**source } else { "" };
+        let source = &self.0.source().unwrap_or_default().to_owned();
         let project = order.filter(|_| view.level() >= ClusterLevel::FOUR).map(|order| order.project.as_str());
-        let set_source = self.set_source.as_deref().filter(|_| view.level() >= ClusterLevel::FOUR);
-        let origin = ApplyOrigin { set: self.set.as_deref(), set_source, project, source, force: self.force };
+        let set_source = self.0.set_source.as_deref().filter(|_| view.level() >= ClusterLevel::FOUR);
+        let origin = ApplyOrigin { set: self.0.set.as_deref(), set_source, project, source, force: self.0.force };
 
         let mut writes = Vec::new();
-        for (index, object) in self.objects.iter_mut().enumerate() {
+        for (index, object) in self.0.objects.iter_mut().enumerate() {
             let TxnAction::Object(manifest) = &mut object.action else { continue };
             let key = object.place.clone().key();
             let live = view.object(&key).map(|live| &**live);
@@ -206,9 +130,17 @@ impl ClientTxn {
     ) -> StatusResult<ClientTxnRequests> {
         self.check()?;
         let mut foreign = self.mark_manifests(view, order);
-        let ClientTxn { objects, manager: field_manager, force, dry_run, purpose, set, prune, .. } = self;
-        let field_validation = FieldValidation::Strict;
-        let options = WriteOptions { dry_run, field_manager, field_validation, force, creation_refused: None, purpose };
+        let changes_variables = self.0.cause() == ApplyCause::Variables;
+        let ApplyRequest { objects, manager: field_manager, force, dry_run, purpose, set, prune, .. } = self.0;
+        let options = WriteOptions {
+            dry_run,
+            field_manager,
+            field_validation: FieldValidation::Strict,
+            force,
+            creation_refused: None,
+            purpose,
+            changes_variables,
+        };
         let request = |key: Key, version: &str, action| {
             let (namespace, name) = (key.name.namespace, key.name.name);
             let target = RequestTarget {
@@ -241,7 +173,7 @@ impl ClientTxn {
             };
             requests.push(request(key, &version, action));
         }
-        let (Some(set), Some(Prune { keep, all })) = (set, prune) else {
+        let (Some(set), Some(PruneRequest { keep, all })) = (set, prune) else {
             return Ok(ClientTxnRequests { requests, kept: Vec::new(), release: None, is_dry_run: dry_run, foreign });
         };
         let named: BTreeSet<Key> =
@@ -261,22 +193,27 @@ impl ClientTxn {
 
     fn check(&self) -> StatusResult<()> {
         let refused = |field: &str, why: &str| Err(Status::bad_request(format!("{field}: {why}")));
-        if let Err(why) = names::field_manager(&self.manager) {
+        if let Err(why) = names::field_manager(&self.0.manager) {
             return refused("manager", &why);
         }
-        let source = if let Some(TxnPurpose::Apply(source)) = &self.purpose { Some(&**source) } else { None };
+        let source = self.0.source();
         for (field, name) in
-            [("set", self.set.as_deref()), ("setSource", self.set_source.as_deref()), ("purpose.apply", source)]
+            [("set", self.0.set.as_deref()), ("setSource", self.0.set_source.as_deref()), ("purpose.apply", source)]
         {
             if name.is_some_and(|name| name.len() > NAME_BYTES_MAX || name.contains(char::is_control)) {
                 return refused(field, &format!("must be at most {NAME_BYTES_MAX} bytes of printable characters"));
             }
         }
-        match self.prune.is_some() && self.set.as_ref().is_none_or(String::is_empty) {
+        match self.0.prune.is_some() && self.0.set.as_ref().is_none_or(String::is_empty) {
             true => refused("set", "is required for pruning"),
             false => Ok(()),
         }
     }
+}
+
+fn applied_manifest(object: &TxnObject) -> Option<(Key, &Value)> {
+    let TxnAction::Object(manifest) = &object.action else { return None };
+    Some((object.place.clone().key(), manifest))
 }
 
 pub fn is_deletion(request: &Request) -> bool {

@@ -3,7 +3,7 @@
 
 use copepod_api::{
     Patch, Request, RequestAction, patch,
-    request::{TxnPurpose, VARIABLES_SOURCE_PREFIX},
+    request::TxnPurpose,
     resource::{CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, STATEFUL_SETS},
     stops::{self, STOPPED},
 };
@@ -41,8 +41,8 @@ pub fn update(txn: &mut WriteTxn<'_>, entry: &KindEntry, request: &Request, new:
 
 fn applied_manifest(request: &Request) -> Option<&Value> {
     match (&request.options.purpose, &request.action) {
-        (Some(TxnPurpose::Apply(source)), RequestAction::Patch { patch: Patch::Apply(manifest) }) => {
-            (!source.starts_with(VARIABLES_SOURCE_PREFIX)).then_some(manifest)
+        (Some(TxnPurpose::Apply(_)), RequestAction::Patch { patch: Patch::Apply(manifest) }) => {
+            (!request.options.changes_variables).then_some(manifest)
         }
         _ => None,
     }

@@ -9,9 +9,13 @@ use super::fixture::{self, Fixture};
 
 const WEB: &str = "deployments/web";
 
+/// The source of the applies that only change variables.
+const VARIABLES: &str = "(env set A)";
+
 fn write(cluster: &mut Fixture, purpose: TxnPurpose, action: RequestAction) {
     let mut request = fixture::request(WEB, action);
     request.options.field_manager = "copepod".to_owned();
+    request.options.changes_variables = purpose == TxnPurpose::Apply(VARIABLES.into());
     request.options.purpose = Some(purpose);
     cluster.one(request).unwrap();
 }
@@ -50,7 +54,7 @@ fn an_unchanged_apply_starts_a_stopped_workload_but_a_change_of_variables_does_n
     let scaled = cluster.merge(WEB, json!({"spec": {"replicas": 3}})).unwrap();
     cluster.merge(WEB, stops::stop_patch(&scaled)).unwrap();
 
-    apply(&mut cluster, "(env set A)");
+    apply(&mut cluster, VARIABLES);
     assert!(stops::is_stopped(&cluster.get(WEB).unwrap()));
 
     apply(&mut cluster, "shop");

@@ -34,7 +34,8 @@ impl Cluster {
         self.view.get::<T>("default", name).map(|it| at(&it.object().to_value(), path).clone()).unwrap_or_default()
     }
 
-    fn set_variable(&mut self, requests: Vec<Request>) {
+    fn set_variable(&mut self, mut requests: Vec<Request>) {
+        requests.iter_mut().for_each(|request| request.options.changes_variables = true);
         let order = ReleaseOrder { note: "set A".into(), ..order() };
         assert!(self.begin(ReleaseDraft::of_apply(&self.view, order, requests).unwrap()).unwrap());
     }

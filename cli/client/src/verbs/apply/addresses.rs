@@ -5,11 +5,12 @@ use std::time::{Duration, Instant};
 use copepod_api::{
     FromJson,
     compose::SERVICE_LABEL,
-    earlier_releases,
+    earlier_releases, json,
     node::ports::NodePortConflict,
     port_claims::{NodeOffer, OfferOutcome, PORTS_HELD, PORTS_REQUESTED, PortClaim},
 };
 use copepod_problems::{Cause, Finding};
+use copepod_project::manifest::ObjectManifest;
 use k8s_openapi::api::core::v1::{Node, Service};
 use serde::Deserialize;
 use serde_json::Value;
@@ -18,7 +19,6 @@ use crate::{
     client::Client,
     error::{CliError, CliResult},
     follow::{Wait, Watched},
-    manifests::ObjectManifest,
     output::{list, printable, text},
     simulation, workloads,
 };
@@ -95,7 +95,7 @@ async fn obstacles(client: &Client, manifest: &ObjectManifest) -> Obstacles {
 async fn check_entry(client: &Client, manifest: &ObjectManifest, began: Instant) -> CliResult {
     let mut wait = Wait::new(client, manifest.label());
     let (has_address, found) = loop {
-        let object = wait.poll(async |server| Ok(manifest.api(server).get(&manifest.name).await??)).await?;
+        let object = wait.poll(async |server| Ok(server.api_for(manifest).get(&manifest.name).await??)).await?;
         let has_address =
             !object["status"]["loadBalancer"]["ingress"][0].is_null() || !object["status"]["addresses"][0].is_null();
         let found = obstacles(client, manifest).await;
@@ -150,9 +150,13 @@ pub async fn check(client: &Client, manifests: &[ObjectManifest], timeout: Durat
     let is_service = |it: &ObjectManifest| it.kind.plural == "services" && it.kind.group.is_empty();
     let is_public = |it: &&ObjectManifest| match &*it.kind.plural {
         "ingresses" => it.is_of_compose(),
-        _ => is_service(it) && it.json.contains("\"LoadBalancer\""),
+        _ => is_service(it) && it.value()["spec"]["type"] == "LoadBalancer",
     };
-    let has_node_ports = |it: &ObjectManifest| it.json.contains("\"nodePort\"") || it.json.contains("\"externalIPs\"");
+    let has_node_ports = |it: &ObjectManifest| {
+        let service = it.value();
+        json::has(&service, "spec.externalIPs")
+            || json::list_at(&service, "spec.ports").iter().any(|port| json::has(port, "nodePort"))
+    };
     for manifest in manifests.iter().filter(|it| is_service(it) && !is_public(it) && has_node_ports(it)) {
         // Nodes confirm no such port: they only object.
         objections.until_elapsed(OBJECTION_MAX).await;
@@ -160,7 +164,7 @@ pub async fn check(client: &Client, manifests: &[ObjectManifest], timeout: Durat
     }
     let mut wait = Wait::new(client, "the addresses").timeout(timeout.max(WAIT_MAX));
     for manifest in manifests.iter().filter(is_public) {
-        let mut watched = Watched::object(manifest.api(client), &manifest.name);
+        let mut watched = Watched::object(client.api_for(manifest), &manifest.name);
         let object = loop {
             wait.next([&mut watched]).await?;
             let object = watched.get()?;

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use copepod_api::json::{has, list_at, set_field, text_at};
 use copepod_compose::{ComposeSeed, SEEDING_ANNOTATION, SeedKind};
+use copepod_project::manifest::ObjectManifest;
 use k8s_openapi::api::core::v1::Pod;
 use kube_core::params::{DeleteParams, ListParams, Patch, PatchParams};
 use serde_json::{Value, json};
@@ -21,8 +22,8 @@ use serde_json::{Value, json};
 use self::{receiver::ReceiverPod, transfer::SeedTransfer};
 use crate::{
     client::Client,
-    error::{CliError, CliResult, ErrorContext},
-    manifests::ObjectManifest,
+    error::{CliError, CliResult},
+    manifests::refusal_of,
     output::{list, plain, with_progress},
     transactions::MANAGER,
 };
@@ -232,13 +233,13 @@ async fn record_empty_claim(client: &Client, claim: &ObjectManifest, transfer: &
         apply(client, claim, None).await?;
     }
 
-    let live = claim.api(client).get(&claim.name).await??;
+    let live = client.api_for(claim).get(&claim.name).await??;
     transfer.save_record(&live).await
 }
 
 async fn delete_unless_mounted(client: &Client, claim: &ObjectManifest) -> CliResult {
     if mounting_pods(client, claim).await?.is_empty() {
-        claim.api(client).delete(&claim.name, &DeleteParams::default()).await??;
+        client.api_for(claim).delete(&claim.name, &DeleteParams::default()).await??;
     }
     Ok(())
 }
@@ -254,7 +255,7 @@ async fn send_one(
         pod.start(transfer.seed).await?;
     }
 
-    let live = claim.api(client).get(&claim.name).await??;
+    let live = client.api_for(claim).get(&claim.name).await??;
     if transfer.seed.is_new && mark(&live).is_none() {
         // That apply relies on the other new PVCs too.
         unused.clear();
@@ -276,18 +277,18 @@ fn mark(claim: &Value) -> Option<&str> {
 }
 
 async fn get(client: &Client, manifest: &ObjectManifest) -> CliResult<Option<Value>> {
-    match manifest.api(client).get(&manifest.name).await? {
+    match client.api_for(manifest).get(&manifest.name).await? {
         Err(status) if status.code() == 404 => Ok(None),
         found => Ok(Some(found?)),
     }
 }
 
 async fn apply(client: &Client, manifest: &ObjectManifest, mark: Option<&str>) -> CliResult {
-    let mut object: Value = serde_json::from_str(&manifest.json).context(manifest.label())?;
+    let mut object = manifest.value();
     if let Some(mark) = mark {
         set_field(&mut object, ["metadata", "annotations", SEEDING_ANNOTATION], json!(mark));
     }
     let answer =
-        manifest.api(client).patch(&manifest.name, &PatchParams::apply(MANAGER), &Patch::Apply(object)).await?;
-    answer.map(drop).map_err(|status| manifest.refused(&status))
+        client.api_for(manifest).patch(&manifest.name, &PatchParams::apply(MANAGER), &Patch::Apply(object)).await?;
+    answer.map(drop).map_err(|status| refusal_of(manifest, &status))
 }

@@ -11,6 +11,7 @@ use copepod_api::{
     Status,
     acme::{CertificateProgress, SITE_PATH, SiteCertificate, SiteReport},
 };
+use copepod_project::manifest::ObjectManifest;
 use copepod_transport::tls::ServerTrust;
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
@@ -19,7 +20,6 @@ use crate::{
     client::Client,
     error::{CliError, CliResult, ErrorContext},
     follow::Wait,
-    manifests::ObjectManifest,
     output::plain,
 };
 

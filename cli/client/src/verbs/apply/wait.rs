@@ -2,14 +2,13 @@
 
 use std::time::Duration;
 
-use copepod_api::Key;
-use serde_json::{Value, json};
+use copepod_project::manifest::ObjectManifest;
+use serde_json::json;
 
 use crate::{
     client::Client,
     error::{CliError, CliResult},
     follow::Wait,
-    manifests::ObjectManifest,
     output::{list, text},
     releases::{follow::ReleaseFollower, rollout::Rollout},
 };
@@ -23,7 +22,7 @@ pub async fn until_ready(
 ) -> CliResult {
     check_claims(client, manifests).await?;
 
-    let keys = manifests.iter().map(|it| Key::new(it.kind.resource(), it.namespace.as_str(), it.name.as_str()));
+    let keys = manifests.iter().map(ObjectManifest::key);
     match Rollout::of_objects(client, keys.collect(), release).until_ready(timeout).await {
         Err(failure) if failure.hint.is_none() && is_unchanged => {
             Err(failure.hint("this apply has changed nothing; `copepod history` lists earlier changes"))
@@ -41,7 +40,7 @@ async fn check_claims(client: &Client, manifests: &[ObjectManifest]) -> CliResul
     let mut wait = Wait::new(client, "the rollout");
     for manifest in manifests.iter().filter(|it| it.kind.name == "PersistentVolumeClaim") {
         let ObjectManifest { namespace, name, .. } = manifest;
-        let claim = wait.request(async |server| manifest.api(server).get(name).await).await?;
+        let claim = wait.request(async |server| server.api_for(manifest).get(name).await).await?;
         if claim.is_ok_and(|claim| !claim["metadata"]["deletionTimestamp"].is_null()) {
             let why = format!("{} is being deleted, and goes with its last pod", manifest.label());
             return Err(CliError::new(why)
@@ -53,7 +52,7 @@ async fn check_claims(client: &Client, manifests: &[ObjectManifest]) -> CliResul
 
 /// The newest apply that changed one of these objects: this one, unless it found them as they are.
 async fn last_apply(client: &Client, manifests: &[ObjectManifest]) -> Option<u64> {
-    let objects: Vec<Value> = manifests.iter().map(ObjectManifest::place).collect();
+    let objects: Vec<_> = manifests.iter().map(ObjectManifest::place).collect();
     let answer = client.post("/copepod/v1/history", &json!({"objects": objects, "limit": 10})).await.ok()?.ok()?;
     list(&answer["transactions"]).iter().find(|txn| text(&txn["by"]).starts_with("apply"))?["transaction"].as_u64()
 }

@@ -19,9 +19,8 @@ use super::{Delete, Target, deletion};
 use crate::{
     client::Client,
     error::{CliResult, refused},
-    server_limits::{APPLY_PATH, ServerLimits},
     targets::label,
-    transactions::{MANAGER, print_warnings, results},
+    transactions::{MANAGER, print_warnings},
 };
 
 /// Deletes the targets, and prints the outcome of each.
@@ -71,7 +70,7 @@ async fn send_together(client: &Client, delete: &Delete, targets: &[Target]) -> 
     if delete.dry_run || targets.len() == 1 {
         return Ok(None);
     }
-    let Some(limits) = ServerLimits::of(client).await?.filter(|limits| limits.level >= ClusterLevel::FOUR) else {
+    let Some(limits) = client.limits().await?.filter(|limits| limits.level >= ClusterLevel::FOUR) else {
         return Ok(None);
     };
     if targets.len() > limits.objects_max {
@@ -93,9 +92,9 @@ async fn send_together(client: &Client, delete: &Delete, targets: &[Target]) -> 
         }
 
         let txn = json!({"manager": MANAGER, "purpose": purpose, "objects": objects});
-        let status = match client.post(APPLY_PATH, &txn).await? {
+        let status = match client.transact_encoded(txn.to_string()).await? {
             Ok(answer) => {
-                print_warnings(&results(answer), &[]);
+                print_warnings(&answer.results, &[]);
                 return Ok(Some(refusals));
             }
             Err(status) => status,

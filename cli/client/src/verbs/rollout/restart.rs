@@ -8,11 +8,12 @@ use copepod_api::{
     releases::ReleaseOrder,
     time::rfc3339,
 };
+use copepod_project::images::ImageDigests;
 use kube_core::params::{Patch, PatchParams};
 use serde_json::{Value, json};
 
 use super::Workload;
-use crate::{error::CliResult, manifests::image_digests::ImageDigests};
+use crate::{deploy::gather, error::CliResult, output::plain};
 
 impl Workload<'_> {
     pub(super) async fn restart(&self) -> CliResult {
@@ -30,7 +31,7 @@ impl Workload<'_> {
         if digests.choices.iter().any(|choice| choice.failure != Some(TagFailure::NoNode)) {
             set_field(&mut patch, ["metadata", "annotations", RESOLVED_AT], json!(now));
             move_pins(&mut patch, &workload, &digests);
-            digests.print();
+            digests.lines().for_each(|line| eprintln!("{}", plain(&line)));
         }
 
         self.api.patch(&self.name, &PatchParams::default(), &Patch::Strategic(&patch)).await??;
@@ -55,7 +56,10 @@ impl Workload<'_> {
 
         let project = self.project().await.unwrap_or_default();
         let order = ReleaseOrder { namespace: self.namespace.to_owned(), project, ..ReleaseOrder::default() };
-        ImageDigests::look_up(self.client, Some(&order), TagRefresh::ByPolicy, [manifest].into_iter()).await
+        let look_up = |facts: &_| {
+            ImageDigests::look_up(Some(&order), TagRefresh::ByPolicy, [manifest.clone()].into_iter(), facts)
+        };
+        gather::decide(self.client, look_up).await
     }
 }
 

@@ -9,20 +9,20 @@ use copepod_api::{
     CollectMap, Key,
     compose::pod_template,
     json::{self, at, map_at},
-    stored_value,
 };
+use copepod_project::{manifest::ObjectManifest, plan::plan};
 use serde_json::Value;
 
 use crate::{
     client::Client,
+    deploy::{ApplyOptions, gather},
     error::{CliError, CliResult},
     follow::Wait,
-    manifests::{ObjectManifest, ResolvedInput, sources::ManifestSources},
+    manifests::{self, sources::ManifestSources},
     output::with_progress,
-    projects,
     releases::lists::WorkloadLists,
     targets::names::service_label,
-    transactions::{ApplyOptions, Transactions},
+    transactions::Transactions,
     verbs::{
         apply::seed::SeedPlan,
         services::{self, ServiceWorkload, WORKLOAD_KINDS},
@@ -31,40 +31,46 @@ use crate::{
 
 /// Creates what a service needs, and returns the manifest of its workload. Returns `None` if no local file has it.
 pub async fn prepare(client: &Client, namespace: &str, service: &str, timeout: Duration) -> CliResult<Option<Value>> {
-    if projects::current_checkout(client, namespace).await?.is_none() {
+    if manifests::working_directory().compose.is_empty() {
         return Ok(None);
     }
 
-    let sources = ManifestSources::for_service(service);
-    let options = ApplyOptions::default();
-    let input = options.read(&sources, namespace).await?.resolve(client, Some(namespace)).await?;
-    let described = workloads_of(&input.manifests);
+    let checkout = manifests::read(&ManifestSources::for_service(service), client, Some(namespace)).await?;
+    let intent = ApplyOptions::default().intent(namespace);
+    let mut plan = gather::decide(client, |facts| plan(&intent, &checkout, facts)).await?;
+    let described = workloads_of(&plan.manifests);
     let Some(own) = described.iter().find(|it| it.service() == service_label(service)).cloned() else {
         return Ok(None);
     };
 
     eprintln!("{service} is not applied in namespace {namespace}, so it runs from the Compose file");
-    let ResolvedInput { manifests, steps, warnings, .. } = input;
-    warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
-    if !steps.conflicts.is_empty() {
-        return Err(CliError::new(steps.conflicts.join("\n")).hint("nothing was changed; delete the old service first"));
+    plan.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+    if !plan.steps.conflicts.is_empty() {
+        return Err(
+            CliError::new(plan.steps.conflicts.join("\n")).hint("nothing was changed; delete the old service first")
+        );
     }
 
     let live = ServiceWorkload::all(client, namespace).await?;
     let mut missing = described;
     missing.retain(|new| !live.iter().any(|it| it.service() == new.service() && it.project() == new.project()));
     let new = services::with_dependencies(vec![own.clone()], missing);
-    let manifests = needed_manifests(client, manifests, &new, &live).await?;
+
+    // A part of the project is no release, and deletes nothing.
+    plan.manifests = needed_manifests(client, plan.manifests, &new, &live).await?;
+    plan.request.release = None;
+    plan.request.objects.clear();
+    let manifests = &plan.manifests;
 
     if !manifests.is_empty() {
-        let transactions = Transactions::of(client, &manifests, &sources, &options, Some(namespace)).await?;
+        let transactions = Transactions::of(client, &plan).await?;
         let transactions = transactions.ok_or_else(|| CliError::new("this server does not support transactions"))?;
         transactions.send_whole(true).await?;
 
         // Standard output belongs to the command.
-        let mut files = SeedPlan::of(client, &manifests, &steps.seeds).await?;
+        let mut files = SeedPlan::of(client, manifests, &plan.steps.seeds).await?;
         files.report = |line| eprintln!("{line}");
-        files.send(client, &manifests, timeout).await?;
+        files.send(client, manifests, timeout).await?;
         transactions.send_whole(false).await?;
         files.record_empty_claims(client).await;
         manifests.iter().for_each(|manifest| eprintln!("{} applied", manifest.label()));
@@ -79,7 +85,7 @@ pub async fn prepare(client: &Client, namespace: &str, service: &str, timeout: D
 
 fn workloads_of(manifests: &[ObjectManifest]) -> Vec<ServiceWorkload> {
     let workloads = manifests.iter().filter(|manifest| WORKLOAD_KINDS.contains(&&*manifest.kind.name));
-    workloads.map(|it| ServiceWorkload { kind: it.kind, object: stored_value(it.json.as_bytes()) }).collect()
+    workloads.map(|it| ServiceWorkload { kind: it.kind, object: it.value() }).collect()
 }
 
 /// Selects the manifests to apply. The first of the `new` workloads is the service of the command.
@@ -92,7 +98,7 @@ async fn needed_manifests(
     let dependencies = &new[1..];
     let mut needed = Vec::new();
     for manifest in manifests {
-        let object = stored_value(manifest.json.as_bytes());
+        let object = manifest.value();
         let is_needed = match &*manifest.kind.name {
             "ConfigMap" | "Secret" | "PersistentVolumeClaim" => {
                 uses(new, &manifest.name) && !uses(live, &manifest.name)
@@ -115,7 +121,7 @@ async fn needs_policy(
     live: &[ServiceWorkload],
 ) -> CliResult<bool> {
     const SELECTOR: &str = "spec.podSelector.matchLabels";
-    let policy = stored_value(manifest.json.as_bytes());
+    let policy = manifest.value();
     if !selects(&policy, SELECTOR, new) {
         return Ok(false);
     }
@@ -123,7 +129,7 @@ async fn needs_policy(
         return Ok(true);
     }
 
-    match manifest.api(client).get(&manifest.name).await? {
+    match client.api_for(manifest).get(&manifest.name).await? {
         Ok(_) => Ok(false),
         Err(status) if status.code() == 404 => {
             Err(CliError::new(format!("the service needs {}, which also affects running services", manifest.label()))

@@ -17,13 +17,13 @@ use copepod_api::{
     request::{TxnPurpose, managers::CLI_MANAGER},
     resource,
 };
-use copepod_client::manifests::{
-    project_input::{ConversionSettings, ProjectInput},
+use copepod_history::changed_fields;
+use copepod_project::compose::{
+    ConversionSettings, ProjectInput,
     recording::ProjectRecording,
-    stored_project::StoredProject,
+    stored::StoredProject,
     variables::{edit::VariableEdit, stored::StoredVariables},
 };
-use copepod_history::changed_fields;
 use copepod_registry::{TxnEnv, transact};
 use copepod_releases::{ReleaseDraft, tags};
 use serde_json::{Value, json};
@@ -195,7 +195,8 @@ impl Product {
         let mut objects = input.stored.variables.to_secrets("shop");
         objects.extend(converted.objects.into_iter().map(|it| it.object));
 
-        let requests = objects.iter().map(apply).collect();
+        let mut requests: Vec<Request> = objects.iter().map(apply).collect();
+        requests.iter_mut().for_each(|request| request.options.changes_variables = !note.is_empty());
         let query = DigestQuery { namespace: "default".into(), project: "shop".into(), refresh, objects };
         let order = ReleaseOrder {
             digests: self.resolve_tags(&query),

@@ -1,0 +1,87 @@
+//! The steps of a deploy that need this machine or the cluster. `copepod-project` makes the decisions between them.
+
+pub mod changes;
+pub mod gather;
+mod git;
+
+use clap::Args;
+use copepod_project::{
+    identity::{ProjectClues, ProjectIdentity, ProjectUse, identify},
+    plan::{DeployIntent, DeployPlan},
+};
+
+use crate::{
+    client::Client,
+    error::{CliError, CliResult},
+    manifests,
+    output::plain,
+};
+
+#[derive(Args, Default)]
+pub struct ApplyOptions {
+    /// Take ownership of objects that belong to another project or deployment tool
+    #[arg(long, alias = "force-conflicts")]
+    pub force: bool,
+    /// Delete objects that belong to the apply set but are no longer in the manifests
+    #[arg(long)]
+    prune: bool,
+    /// Name of the apply set, the group of objects that are applied and pruned together [default: derived from the path
+    /// of the manifests]
+    #[arg(long, value_name = "NAME", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    set: Option<String>,
+}
+
+impl ApplyOptions {
+    pub fn intent(&self, namespace: &str) -> DeployIntent {
+        let ApplyOptions { force, prune, set } = self;
+        DeployIntent {
+            namespace: namespace.to_owned(),
+            force: *force,
+            prunes: *prune,
+            set: set.clone(),
+            ..Default::default()
+        }
+    }
+
+    pub fn check_without_transactions(&self) -> CliResult {
+        match self.prune || self.set.is_some() {
+            true => Err(CliError::new(
+                "--prune and --set require a transaction, which this server does not support for these objects",
+            )
+            .hint(
+                "Kubernetes, older versions of Copepod and aggregated APIs have no transactions; nothing was changed",
+            )),
+            false => Ok(()),
+        }
+    }
+}
+
+/// Prints a plan's warnings, and the names of the variables that it changes.
+pub fn warn(plan: &DeployPlan) {
+    plan.notices.iter().for_each(|notice| eprintln!("{}", plain(notice)));
+    plan.warnings.iter().chain(&plan.variables.warnings).for_each(|warning| eprintln!("warning: {warning}"));
+    plan.images.lines().for_each(|line| eprintln!("{}", plain(&line)));
+    plan.variables.changes.iter().for_each(|line| eprintln!("{line}"));
+}
+
+/// Returns the project of a command without `-f`: the one with this name, or else that of the working directory.
+pub async fn find_project(
+    client: &Client,
+    namespace: &str,
+    name: Option<&str>,
+    usage: ProjectUse,
+) -> CliResult<Option<ProjectIdentity>> {
+    let checkout = manifests::working_directory();
+    let clues = ProjectClues { name, ..ProjectClues::new(usage, namespace, &checkout) };
+    gather::decide(client, |facts| identify(&clues, facts)).await
+}
+
+/// Does the same for a command that cannot do without a project, and reports a choice that the user may not expect.
+pub async fn project(client: &Client, namespace: &str, name: Option<&str>, usage: ProjectUse) -> CliResult<String> {
+    let identity = find_project(client, namespace, name, usage).await?;
+    let identity = identity.ok_or_else(|| CliError::new("this directory has no project"))?;
+    if let Some(notice) = identity.notice() {
+        eprintln!("{}", plain(&notice));
+    }
+    Ok(identity.project)
+}

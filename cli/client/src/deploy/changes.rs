@@ -1,0 +1,178 @@
+//! Changes a Compose project without its directory: its variables, or its file as a text.
+
+use std::collections::BTreeMap;
+
+use copepod_api::transactions::ApplyResponse;
+use copepod_project::{
+    compose::variables::edit::VariableEdit,
+    identity::{ProjectClues, ProjectUse, identify},
+    plan::{
+        DeployPlan,
+        variables::{plan_pasted, plan_variables},
+    },
+};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::gather;
+use crate::{
+    client::Client,
+    error::{CliError, CliResult},
+    manifests,
+    output::plain,
+    secret_fields,
+    transactions::Transactions,
+};
+
+/// A change that the console asks for: variables, or a pasted Compose file.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct ProjectChange {
+    namespace: String,
+    project: String,
+    dry_run: bool,
+    compose: Option<String>,
+    /// A null value removes the variable.
+    variables: Option<BTreeMap<String, Option<String>>>,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+pub enum ChangeMode {
+    DryRun,
+    /// The change comes from a browser, so a question on this process's terminal would not reach its author.
+    Unattended,
+    /// The change comes from the command line, and may ask.
+    Attended,
+}
+
+/// What a change has started. Nobody has waited for its release yet.
+#[derive(Serialize)]
+pub struct ChangeOutcome {
+    #[serde(flatten)]
+    pub response: ApplyResponse,
+    pub warnings: Vec<String>,
+    /// A line for each service whose variables change.
+    pub variables: Vec<String>,
+    /// The running services that keep an old value.
+    pub unreached: Vec<String>,
+    /// For a dry run, the workloads that would be down, as a forecast lists them.
+    #[serde(skip_serializing_if = "Value::is_null")]
+    pub downtime: Value,
+}
+
+impl ProjectChange {
+    /// Makes the change. Servers also run this, so it must not read the files or the environment of this machine.
+    pub async fn carry_out(self, client: &Client) -> CliResult<Value> {
+        let ProjectChange { namespace, project, dry_run, compose, variables } = self;
+        let mode = if dry_run { ChangeMode::DryRun } else { ChangeMode::Unattended };
+        let outcome = match (compose, variables) {
+            (Some(text), None) => {
+                let plan = gather::decide(client, |facts| plan_pasted(&namespace, &project, &text, facts)).await?;
+                submit(client, plan, mode).await?
+            }
+            (None, Some(variables)) => {
+                let edit = VariableEdit { variables, ..VariableEdit::default() };
+                change_variables(client, &namespace, &project, &edit, mode).await?
+            }
+            _ => return Err(CliError::new("expected either compose or variables")),
+        };
+        Ok(json!(outcome))
+    }
+}
+
+/// Edits variables, as a release with the images of the live one.
+pub async fn change_variables(
+    client: &Client,
+    namespace: &str,
+    project: &str,
+    edit: &VariableEdit,
+    mode: ChangeMode,
+) -> CliResult<ChangeOutcome> {
+    // Only a checkout of the project knows the env files that no release has yet.
+    let checkout = if edit.files.is_empty() { Default::default() } else { manifests::working_directory() };
+    let plan = gather::decide(client, |facts| {
+        let mut own = checkout.compose.first();
+        if own.is_some() {
+            let here = identify(&ProjectClues::new(ProjectUse::Existing, namespace, &checkout), facts)?;
+            own.take_if(|_| here.is_none_or(|here| here.project != project));
+        }
+        plan_variables(namespace, project, edit, own, facts)
+    });
+    submit(client, plan.await?, mode).await
+}
+
+async fn submit(client: &Client, plan: DeployPlan, mode: ChangeMode) -> CliResult<ChangeOutcome> {
+    plan.images.lines().for_each(|line| eprintln!("{}", plain(&line)));
+    if !plan.steps.conflicts.is_empty() {
+        let error = CliError::new(plan.steps.conflicts.join("\n"));
+        return Err(error.hint("nothing was changed; delete the old service first"));
+    }
+    if let Some(seed) = plan.steps.seeds.iter().find(|seed| seed.is_required) {
+        return Err(CliError::new(format!("the PVC {} has to be filled from a directory", seed.claim))
+            .hint("nothing was changed; run `copepod apply` in the directory of the project"));
+    }
+
+    let transactions = Transactions::of(client, &plan).await?;
+    let transactions = transactions.ok_or_else(|| CliError::new("this server does not support transactions"))?;
+    if mode == ChangeMode::Attended {
+        transactions.confirm_remounts().await?;
+    }
+    let mut response = transactions.send_whole(mode == ChangeMode::DryRun).await?;
+    secret_fields::hide_in_results(&mut response.results, &plan.manifests);
+
+    let mut warnings = plan.warnings.clone();
+    let mut downtime = Value::Null;
+    if mode == ChangeMode::DryRun && plan.request.release.is_some() {
+        match transactions.forecast_whole().await? {
+            Ok(forecast) => downtime = forecast["downtime"].clone(),
+            Err(status) => warnings.push(format!("the downtime of services is not shown: {}", status.message())),
+        }
+    }
+
+    let report = plan.variables;
+    warnings.extend(report.warnings);
+    Ok(ChangeOutcome { response, warnings, variables: report.changes, unreached: report.unreached, downtime })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use copepod_compose::{MetadataByImage, with_slashes};
+
+    use copepod_project::compose::{ConversionSettings, ProjectInput, stored::StoredProject};
+
+    use super::*;
+
+    #[test]
+    fn a_pasted_file_reads_neither_files_nor_the_environment() {
+        let directory = tempfile::tempdir().unwrap();
+        let variables = with_slashes(&directory.path().join("other.env"));
+        let other = with_slashes(&directory.path().join("other.yaml"));
+        fs::write(&variables, "A=1").unwrap();
+        fs::write(&other, "services: {other: {image: other}}").unwrap();
+
+        assert!(converts(&json!({"services": {"web": {"image": "web"}}})));
+        for file in [
+            json!({"services": {"web": {"image": "web", "environment": {"A": "${PATH:?}"}}}}),
+            json!({"services": {"web": {"image": "web", "env_file": variables}}}),
+            json!({"services": {"web": {"image": "web"}}, "include": [other]}),
+            json!({"services": {"web": {"extends": {"file": other, "service": "other"}}}}),
+            json!({"services": {"web": {"image": "web", "secrets": ["key"]}}, "secrets": {"key": {"file": other}}}),
+        ] {
+            assert!(!converts(&file), "{file}");
+        }
+    }
+
+    fn converts(file: &Value) -> bool {
+        let settings = ConversionSettings {
+            builds: false,
+            pruned_set: None,
+            live: &[],
+            image_volumes: &MetadataByImage::default(),
+            salt: None,
+            is_lenient: false,
+        };
+        ProjectInput::pasted("shop", &format!("{file:#}"), StoredProject::default()).convert(&settings).is_ok()
+    }
+}

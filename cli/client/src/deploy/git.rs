@@ -1,0 +1,86 @@
+//! Asks Git about a checkout.
+
+use std::{
+    path::Path,
+    process::{Command, Stdio},
+};
+
+use crate::manifests;
+
+/// The commit that a directory is at, with `-dirty` if tracked files differ from it; empty outside a Git repository.
+pub fn commit(directory: &Path) -> String {
+    let Some(commit) = git(directory, &["rev-parse", "HEAD"]) else { return String::new() };
+    let is_clean =
+        git(directory, &["status", "--porcelain", "--untracked-files=no"]).is_some_and(|changes| changes.is_empty());
+    if is_clean { commit } else { format!("{commit}-dirty") }
+}
+
+/// Returns whether the repository at `directory` has the commit of a release. Returns `None` if Git cannot tell.
+pub fn has_commit(directory: &Path, commit: &str) -> Option<bool> {
+    let commit = commit.trim_end_matches("-dirty");
+    if !commit.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        return None;
+    }
+    if git(directory, &["cat-file", "-e", commit]).is_some() {
+        return Some(true);
+    }
+
+    let is_complete = git(directory, &["rev-parse", "--is-shallow-repository"])? == "false";
+    is_complete.then_some(false)
+}
+
+/// Returns whether the commit of a release is certainly not in the history of the checkout at `directory`.
+pub fn is_missing_commit(directory: &Path, commit: &str) -> bool {
+    let commit = commit.trim_end_matches("-dirty");
+    if commit.is_empty() || !commit.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        return false;
+    }
+
+    // A shallow clone, as in CI, does not know its ancestors.
+    git(directory, &["merge-base", "--is-ancestor", commit, "HEAD"]).is_none()
+        && git(directory, &["rev-parse", "--is-shallow-repository"]).is_some_and(|answer| answer == "false")
+}
+
+/// Returns the projects of the Compose files in a repository that Git does not ignore.
+pub fn compose_projects(top: &Path) -> Option<Vec<String>> {
+    let listed = git(top, &["ls-files", "-z", "--cached", "--others", "--exclude-standard", "*.yaml", "*.yml"])?;
+    Some(listed.split_terminator('\0').filter_map(|path| manifests::project_of_file(&top.join(path))).collect())
+}
+
+/// Returns the output of a Git command that succeeds.
+fn git(directory: &Path, words: &[&str]) -> Option<String> {
+    let mut command = Command::new("git");
+    command.args(["--no-optional-locks", "-c", "core.fsmonitor=false", "-C"]).arg(directory).args(words);
+    command.env("GIT_NO_LAZY_FETCH", "1").stdin(Stdio::null());
+
+    let output = command.output().ok().filter(|output| output.status.success())?;
+    Some(String::from_utf8_lossy(&output.stdout).trim().to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    #[ignore = "needs git"]
+    fn only_a_complete_checkout_is_known_to_miss_a_commit() {
+        let directory = tempfile::tempdir().unwrap();
+        let top = directory.path();
+        let run = |line: &str| git(top, &line.split(' ').collect::<Vec<_>>()).expect(line);
+        run("init");
+        let [old, new] = ["old", "new"].map(|message| {
+            run(&format!("-c user.name=test -c user.email=test@example.com commit --allow-empty -m {message}"));
+            commit(top)
+        });
+        for contained in [old.as_str(), &format!("{new}-dirty"), ""] {
+            assert!(!is_missing_commit(top, contained), "{contained}");
+        }
+
+        run("clone --no-local --depth 1 . shallow");
+        assert!(!is_missing_commit(&top.join("shallow"), &old));
+
+        run(&format!("checkout {old}"));
+        assert!(is_missing_commit(top, &new));
+        assert!(is_missing_commit(top, &"1".repeat(40)), "a commit that was never fetched");
+    }
+}

@@ -1,0 +1,251 @@
+//! One Compose project on its way to objects: its files, the machine that they may read, and what the cluster knows.
+
+mod host;
+pub mod recording;
+pub mod stored;
+pub mod variables;
+
+use std::{collections::BTreeSet, path::Path, rc::Rc};
+
+use copepod_api::{
+    ClusterLevel, CollectMap,
+    compose::{PROJECT_LABEL, pod_template},
+};
+use copepod_compose::{
+    ComposeHost, ComposeProject, ConvertedProject, MetadataByImage, VariablesByService, service_variables,
+};
+use serde_json::Value;
+
+use self::{
+    host::{HostPurpose, ProjectHost},
+    recording::ProjectRecording,
+    stored::StoredProject,
+    variables::{
+        containers::containers,
+        edit::{EditedProject, VariableEdit},
+        judgement::{RunningVariables, judge},
+        report::{EditedVariables, VariableReport},
+    },
+};
+use crate::{Decided, ProjectError, facts::ProjectFacts};
+
+#[derive(Clone, Default)]
+pub struct ProjectInput {
+    /// What the command line says of the project. Without a `machine`, it also has the files and the shell.
+    pub(crate) recording: ProjectRecording,
+    machine: Option<Rc<dyn ComposeHost>>,
+    is_downloaded: bool,
+    /// Whether its name is only that of its own folder.
+    pub(crate) has_default_name: bool,
+    /// This is `None` for an apply.
+    edited: Option<EditedVariables>,
+    pub stored: StoredProject,
+}
+
+/// Where the first Compose file of a project comes from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum ComposeOrigin {
+    File,
+    Pipe,
+    /// This applies if any of the files is downloaded.
+    Download,
+}
+
+/// What a conversion depends on besides its project.
+#[derive(Clone, Copy)]
+pub struct ConversionSettings<'a> {
+    pub builds: bool,
+    pub pruned_set: Option<&'a str>,
+    pub live: &'a [Value],
+    pub image_volumes: &'a MetadataByImage,
+    pub salt: Option<&'a str>,
+    /// Only the names of the objects are needed.
+    pub is_lenient: bool,
+}
+
+impl ProjectInput {
+    /// Returns the project that a command line describes, and that reads its other files from `machine`.
+    pub fn of_files(mut recording: ProjectRecording, machine: Rc<dyn ComposeHost>, origin: ComposeOrigin) -> Self {
+        let has_default_name = origin == ComposeOrigin::File
+            && copepod_compose::is_named_after_directory(&recording.described(), &*machine);
+
+        // If it has no name, the conversion says why.
+        if let Some(name) = copepod_compose::project_name(&recording.described(), &*machine) {
+            recording.name = name;
+        }
+        let is_downloaded = origin == ComposeOrigin::Download;
+        ProjectInput { recording, machine: Some(machine), is_downloaded, has_default_name, ..ProjectInput::default() }
+    }
+
+    pub fn of_recording(recording: ProjectRecording, stored: StoredProject) -> ProjectInput {
+        ProjectInput { recording, stored, ..ProjectInput::default() }
+    }
+
+    /// Returns a project that consists of one text. It has no other files, and only its stored variables.
+    pub fn pasted(project: &str, text: &str, stored: StoredProject) -> ProjectInput {
+        let recording = ProjectRecording {
+            name: project.to_owned(),
+            directory: format!("/{}", stored.name),
+            files: vec![("compose.yaml".to_owned(), text.to_owned())],
+            ..ProjectRecording::default()
+        };
+        ProjectInput::of_recording(recording, stored)
+    }
+
+    /// Returns the source of the live release with edited variables, and warnings. A `checkout` of the project may name
+    /// env files that no release has yet.
+    pub fn edited(
+        stored: StoredProject,
+        edit: &VariableEdit,
+        checkout: Option<&ProjectInput>,
+    ) -> Result<(ProjectInput, Vec<String>), ProjectError> {
+        let running = released_services(&stored, false);
+        let mut input = ProjectInput::of_recording(stored.recording.clone().unwrap_or_default(), stored);
+        let edited: EditedVariables =
+            edit.entries().map(|(name, value)| (name.into(), value.map(Into::into))).collect_map();
+
+        // A Compose file may be readable only with the variables that are being set.
+        let mut complete = input.stored.clone();
+        for (name, value) in &edited {
+            complete.variables.values.entry(name.clone()).or_insert(value.clone().unwrap_or_default());
+        }
+        let described = [&input].into_iter().chain(checkout).flat_map(|source| source.services(&complete)).collect();
+
+        let stored = &mut input.stored.variables;
+        let warnings =
+            EditedProject { stored, recording: &mut input.recording, running: &running, described }.apply(edit)?;
+        input.edited = Some(edited);
+        Ok((input, warnings))
+    }
+
+    /// The name of the project, as in labels.
+    pub fn label(&self) -> String {
+        copepod_compose::project_label(&self.recording.name)
+    }
+
+    pub fn has_name(&self) -> bool {
+        !self.recording.name.is_empty()
+    }
+
+    /// `None` unless its files are on this machine.
+    pub fn directory(&self) -> Option<&Path> {
+        (self.machine.is_some() && !self.is_downloaded).then(|| Path::new(&self.recording.directory))
+    }
+
+    /// Reads what the cluster knows of the project, unless that came with a recording.
+    pub(crate) fn read_stored(&mut self, namespace: &str, facts: &ProjectFacts) -> Decided<()> {
+        if self.machine.is_some() && self.has_name() {
+            self.stored = StoredProject::read(namespace, &self.label(), facts)?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn shares_services(&self, other: &StoredProject) -> bool {
+        let released = released_services(other, false);
+        self.services(other).keys().any(|service| released.contains_key(service))
+    }
+
+    fn machine(&self) -> &dyn ComposeHost {
+        self.machine.as_deref().unwrap_or(&self.recording)
+    }
+
+    /// Judges the project's variables and converts it. Also returns what the conversion has read.
+    pub fn convert(
+        &self,
+        settings: &ConversionSettings<'_>,
+    ) -> Result<(ConvertedProject, ProjectRecording, VariableReport), Vec<ProjectError>> {
+        let ConversionSettings { builds, pruned_set, live, image_volumes, salt, is_lenient } = *settings;
+        if builds && self.is_downloaded {
+            return Err(vec![ProjectError::new("--build does not take a Compose file from a URL; download it first")]);
+        }
+
+        let image_volumes = image_volumes.clone();
+        let level = self.stored.level;
+        let project =
+            ComposeProject { builds, level, pruned_set, live, image_volumes, salt, ..self.recording.described() };
+        let running = RunningVariables::new(released_services(&self.stored, builds), &self.stored.name, live);
+        let purpose = match self.edited {
+            _ if is_lenient => HostPurpose::Names,
+            Some(_) => HostPurpose::Replay(&self.stored.variables),
+            None => HostPurpose::Apply(&running),
+        };
+
+        let machine = self.machine();
+
+        // The judgement comes first, because a lost value can also make the conversion fail, and explains why.
+        let host = ProjectHost::new(machine, &self.stored, &self.recording, purpose);
+        let next = service_variables(&project, &host);
+        let warnings = host.warnings();
+        let report = match next {
+            Ok(next) if !is_lenient => self.report(&running, &next, machine, &host.into_recording()),
+            // The conversion reports this error with all the others.
+            _ => Ok(VariableReport::default()),
+        };
+        let mut report = report.map_err(|error| with_notes(vec![error], &warnings))?;
+
+        let host = ProjectHost::new(machine, &self.stored, &self.recording, purpose);
+        let converted = copepod_compose::convert(&project, &host).map_err(|errors| {
+            with_notes(errors.iter().map(|error| ProjectError::new(error.to_string())).collect(), &warnings)
+        })?;
+        report.warnings.extend(host.warnings());
+
+        let objects: Vec<Value> = converted.objects.iter().map(|it| it.object.clone()).collect();
+        let next = containers(&self.stored.name, &objects);
+        report.add_secret_changes(&self.stored.released_containers, &next);
+        if level < ClusterLevel::FOUR {
+            let running = containers(&self.stored.name, live);
+            report.add_manual_overrides(&self.stored, &running, &next, self.edited.as_ref());
+        }
+        Ok((converted, host.into_recording(), report))
+    }
+
+    /// Returns the Secrets that the project's workloads use now, or would use after an apply.
+    pub fn secret_names(&self, live: &[Value]) -> BTreeSet<String> {
+        let project = ComposeProject { live, level: self.stored.level, ..self.recording.described() };
+        let host = ProjectHost::new(self.machine(), &self.stored, &self.recording, HostPurpose::Names);
+        let converted = copepod_compose::convert(&project, &host);
+
+        // The conversion for the apply reports any errors.
+        let next = converted.iter().flat_map(|converted| &converted.objects).map(|it| &it.object);
+        let own = live.iter().chain(next).filter(|it| it["metadata"]["labels"][PROJECT_LABEL] == self.stored.name);
+        own.flat_map(|it| copepod_compose::secret_names(&pod_template(it)["spec"])).map(str::to_owned).collect()
+    }
+
+    fn report(
+        &self,
+        running: &RunningVariables,
+        next: &VariablesByService,
+        machine: &dyn ComposeHost,
+        read: &ProjectRecording,
+    ) -> Result<VariableReport, ProjectError> {
+        let judgement = judge(running, next, &self.stored.variables, &|name| machine.variable(name));
+        match &self.edited {
+            Some(edited) => VariableReport::of_edit(judgement, edited, running, &self.stored, read),
+            None => VariableReport::of_apply(judgement, &self.stored, read),
+        }
+    }
+
+    /// Returns the services of all profiles, or none if the Compose files cannot be read.
+    fn services(&self, stored: &StoredProject) -> VariablesByService {
+        let all_profiles = ["*".to_owned()];
+        let project = ComposeProject { profiles: &all_profiles, ..self.recording.described() };
+        let host = ProjectHost::new(self.machine(), stored, &self.recording, HostPurpose::Names);
+        service_variables(&project, &host).unwrap_or_default()
+    }
+}
+
+/// Returns the variables of the live release's services. If its source is missing or unreadable, there are none, and
+/// the services are judged by their Secrets.
+fn released_services(stored: &StoredProject, builds: bool) -> VariablesByService {
+    let Some(source) = &stored.recording else { return VariablesByService::new() };
+    let host = ProjectHost::new(source, stored, source, HostPurpose::Replay(&stored.released_variables));
+    service_variables(&ComposeProject { builds, ..source.described() }, &host).unwrap_or_default()
+}
+
+/// Adds the warnings about ignored values to the last error, because they may be its cause.
+fn with_notes(mut errors: Vec<ProjectError>, warnings: &[String]) -> Vec<ProjectError> {
+    if let Some(last) = errors.last_mut() {
+        last.message.extend(warnings.iter().map(|warning| format!("\nnote: {warning}")));
+    }
+    errors
+}

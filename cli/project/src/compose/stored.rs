@@ -1,0 +1,110 @@
+//! What the cluster knows of a Compose project: its variables, and what its live release was made from.
+
+use copepod_api::{
+    ClusterLevel,
+    releases::{Release, ReleaseHistory, content::ReleaseContent},
+    resource::SECRETS,
+};
+use serde::Deserialize;
+
+use super::{
+    recording::ProjectRecording,
+    variables::{
+        containers::{ContainersByService, containers},
+        stored::{StoredVariables, needs_access},
+    },
+};
+use crate::{
+    Decided, ProjectError,
+    error::reading,
+    facts::{ObjectAddress, ProjectFacts},
+};
+
+#[derive(Clone, Default)]
+pub struct StoredProject {
+    pub namespace: String,
+    /// As in labels.
+    pub name: String,
+    /// `None` if no release can be made.
+    pub history: Option<ReleaseHistory>,
+    pub variables: StoredVariables,
+    /// The variables that the live release was made with.
+    pub released_variables: StoredVariables,
+    pub released_containers: ContainersByService,
+    pub recording: Option<ProjectRecording>,
+    pub requires_secret_variables: bool,
+    pub level: ClusterLevel,
+}
+
+impl StoredProject {
+    pub fn read(namespace: &str, name: &str, facts: &ProjectFacts) -> Decided<StoredProject> {
+        let mut project =
+            StoredProject { namespace: namespace.to_owned(), name: name.to_owned(), ..Default::default() };
+        project.history = facts.history(namespace, name)?;
+        if let Some(limits) = facts.limits.as_ref().filter(|limits| limits.keeps_releases) {
+            project.requires_secret_variables = limits.requires_secret_variables;
+            project.level = limits.level;
+        }
+
+        let variables = read_variables(namespace, name, facts);
+        let live = project.live().cloned();
+        if let Some(live) = &live
+            && let Some(content) = facts.content(live)?
+        {
+            project.set_released(content)?;
+        }
+
+        let [values_name, files_name] = StoredVariables::secret_names(name);
+        let released: Vec<&String> = live.iter().flat_map(|live| &live.spec.objects).map(|it| &it.name).collect();
+        project.variables = match variables {
+            Err(error) if error.is_forbidden() && !released.contains(&&values_name) => StoredVariables::default(),
+            variables => variables?,
+        };
+        if project.variables.has_unknown_files() && released.contains(&&files_name) {
+            return Err(ProjectError::new(needs_access(&format!("project {name}"), &files_name)).into());
+        }
+        Ok(project)
+    }
+
+    /// Takes the source, variables and containers from the content of the live release.
+    pub fn set_released(&mut self, content: &ReleaseContent) -> Result<(), ProjectError> {
+        self.recording = Option::deserialize(&content.source).map_err(reading("the source of the live release"))?;
+        self.released_variables = StoredVariables::from_objects(&self.name, &content.manifests)?;
+        self.released_containers = containers(&self.name, &content.manifests);
+        Ok(())
+    }
+
+    pub fn live(&self) -> Option<&Release> {
+        self.history.as_ref()?.live()
+    }
+
+    /// Returns a `copepod env` command for this project, for a message.
+    pub fn command(&self, words: &str) -> String {
+        format!("`copepod env {words} --project-name {} -n {}`", self.name, self.namespace)
+    }
+}
+
+pub fn read_variables(namespace: &str, project: &str, facts: &ProjectFacts) -> Decided<StoredVariables> {
+    let names = StoredVariables::secret_names(project);
+    let responses = facts.objects.get_all(names.iter().map(|name| ObjectAddress::in_v1(&SECRETS, namespace, name)))?;
+
+    let mut secrets = Vec::new();
+    for (response, is_of_files) in responses.into_iter().zip([false, true]) {
+        match response {
+            Err(status) if status.code() == 404 => (),
+            Err(status) if status.code() == 403 && is_of_files => {
+                return Ok(StoredVariables::from_outline(project, &secrets)?);
+            }
+            secret => secrets.push(secret.as_ref()?.clone()),
+        }
+    }
+    Ok(StoredVariables::from_objects(project, &secrets)?)
+}
+
+/// Returns the variables that wait for the next apply, because the live release has other values or none.
+pub fn unreleased_variables(live: &Release, facts: &ProjectFacts) -> Decided<Vec<String>> {
+    let Some(content) = facts.content(live)? else { return Ok(Vec::new()) };
+    let released = StoredVariables::from_objects(&live.spec.project, &content.manifests)?;
+    let stored = read_variables(&live.metadata.namespace, &live.spec.project, facts)?;
+    Ok(stored.differing_from(&released).into_iter().collect())
+}

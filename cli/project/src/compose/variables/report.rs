@@ -1,0 +1,190 @@
+//! Turns a judgement into the errors and warnings of a command.
+//!
+//! No hint suggests storing a local value over one that runs, because its reader may have only development values.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde_json::{Value, json};
+
+use super::{
+    containers::ContainersByService,
+    judgement::{RunningVariables, VariableJudgement, compare},
+};
+use crate::{
+    ProjectError,
+    compose::{recording::ProjectRecording, stored::StoredProject},
+};
+
+/// The names that `copepod env` changes, each with its new value.
+pub type EditedVariables = BTreeMap<String, Option<String>>;
+
+#[derive(Default)]
+pub struct VariableReport {
+    /// A line for each service whose variables change.
+    pub changes: Vec<String>,
+    pub warnings: Vec<String>,
+    /// The running services that keep the old value of an edited variable. A warning explains each.
+    pub unreached: Vec<String>,
+    judgement: VariableJudgement,
+}
+
+impl VariableReport {
+    /// Reports on an apply. `read` is what its Compose files have looked up.
+    pub fn of_apply(
+        mut judgement: VariableJudgement,
+        project: &StoredProject,
+        read: &ProjectRecording,
+    ) -> Result<VariableReport, ProjectError> {
+        if !judgement.ignored_tags.is_empty() {
+            let names = join(&judgement.ignored_tags, ", ");
+            let unset = project.command(&format!("unset {}", join(&judgement.ignored_tags, " ")));
+            let message =
+                format!("{names} in this shell selects an image, but the cluster has another value, which wins");
+            return Err(ProjectError::new(message).hint(format!(
+                "nothing was changed; {unset} lets the shell choose from now on, and keeps the running image"
+            )));
+        }
+        refuse_losses(&judgement, project)?;
+
+        // These may be for a build, for another profile, or for another variable.
+        judgement.unused.retain(|name| !read.used.contains(name));
+        Ok(VariableReport::of(judgement))
+    }
+
+    /// Reports on `copepod env set` or `unset`.
+    pub fn of_edit(
+        mut judgement: VariableJudgement,
+        edited: &EditedVariables,
+        running: &RunningVariables,
+        project: &StoredProject,
+        read: &ProjectRecording,
+    ) -> Result<VariableReport, ProjectError> {
+        let intended: Vec<_> = judgement.lost.extract_if(.., |name, _| edited.contains_key(name)).collect();
+        if let Some((name, _)) = intended.iter().find(|(name, _)| read.unset.contains(name)) {
+            return Err(ProjectError::new(format!("the Compose file still needs {name}, and has no default for it"))
+                .hint(format!(
+                    "nothing was changed; remove it from the file or write ${{{name}:-}}, apply, and then unset it"
+                )));
+        }
+        refuse_losses(&judgement, project)?;
+
+        // A variable can reach a service as a part of another variable.
+        let has_effect = !judgement.changes.is_empty();
+        judgement.unused.retain(|name| edited.contains_key(name) && !(has_effect && read.used.contains(name)));
+
+        let mut report = VariableReport::of(judgement);
+        for (service, secret) in running.unrecorded.iter().filter(|(name, _)| running.long_running.contains(*name)) {
+            let mut values = edited.iter().filter_map(|(name, new)| Some((name, secret.get(name)?, new)));
+            let shared = &project.released_variables.values;
+            if values.any(|(name, old, new)| new.as_ref() != Some(old) && shared.get(name).is_none_or(|it| it == old)) {
+                report.unreached.push(service.clone());
+                report.warnings.push(format!(
+                    "service {service} keeps its old values, because it was not part of the last apply; run `copepod \
+                     apply` with its files and profile"
+                ));
+            }
+        }
+        Ok(report)
+    }
+
+    /// Adds the report of another project.
+    pub fn extend(&mut self, other: VariableReport) {
+        self.changes.extend(other.changes);
+        self.warnings.extend(other.warnings);
+        self.unreached.extend(other.unreached);
+        self.judgement.changes.extend(other.judgement.changes);
+    }
+
+    /// Returns the changes for scripts, such as `{"web": {"DEBUG": "removed"}}`.
+    pub fn to_json(&self) -> Value {
+        json!(self.judgement.changes)
+    }
+
+    /// Adds the changes that only the Secrets show. A client of 0.3.0 ignores stored env files, so its release differs
+    /// from what this client makes of the same source.
+    pub fn add_secret_changes(&mut self, released: &ContainersByService, next: &ContainersByService) {
+        for (service, new) in next {
+            let Some(old) = released.get(service) else { continue };
+
+            let names = old.secret.keys().chain(new.secret.keys());
+            for name in names.filter(|name| !old.env.contains_key(*name) && !new.env.contains_key(*name)) {
+                let change =
+                    compare(old.secret.get(name).map(String::as_str), new.secret.get(name).map(String::as_str));
+                if let Some(change) = change {
+                    self.judgement.changes.entry(service.clone()).or_default().insert(name.clone(), change);
+                }
+            }
+        }
+        self.changes = self.judgement.change_lines();
+    }
+
+    /// Reports the entries that a manual edit has added to `env`, and that hide a value of the service's Secret.
+    /// From cluster level 4 on, the server removes them instead.
+    pub fn add_manual_overrides(
+        &mut self,
+        project: &StoredProject,
+        live: &ContainersByService,
+        next: &ContainersByService,
+        edited: Option<&EditedVariables>,
+    ) {
+        for (service, running) in live {
+            let Some(workload) = &running.workload else { continue };
+            let Some((old, new)) = project.released_containers.get(service).zip(next.get(service)) else { continue };
+
+            for (name, value) in &running.env {
+                let is_manual = !old.env.contains_key(name) && !new.env.contains_key(name);
+                let is_in_secret = old.secret.contains_key(name) || new.secret.contains_key(name);
+                if !is_manual || !is_in_secret {
+                    continue;
+                }
+
+                self.warnings.push(format!(
+                    "a manual edit overrides {name} in service {service}; `kubectl set env {workload} {name}- -n {}` \
+                     removes that edit",
+                    project.namespace
+                ));
+
+                let wanted = new.secret.get(name);
+                let is_edited = edited.is_some_and(|it| it.contains_key(name) || old.secret.get(name) != wanted);
+                let has_wanted_value = wanted.is_some() && value.as_ref() == wanted;
+                if is_edited && !has_wanted_value && !self.unreached.contains(service) {
+                    self.unreached.push(service.clone());
+                }
+            }
+        }
+    }
+
+    fn of(judgement: VariableJudgement) -> VariableReport {
+        let mut report = VariableReport { changes: judgement.change_lines(), ..Default::default() };
+        if !judgement.unused.is_empty() {
+            report.warnings.push(format!(
+                "no service gets {} from the cluster's variables; the Compose file must refer to a variable as \
+                 ${{NAME}} or through `env_file`, and a value written in `environment` wins",
+                join(&judgement.unused, ", ")
+            ));
+        }
+        VariableReport { judgement, ..report }
+    }
+}
+
+fn refuse_losses(judgement: &VariableJudgement, project: &StoredProject) -> Result<(), ProjectError> {
+    if judgement.lost.is_empty() {
+        return Ok(());
+    }
+
+    let lost: Vec<String> = judgement.lost.iter().map(|(name, of)| format!("{name} ({})", join(of, ", "))).collect();
+    let message = format!("the running release has {}, which would be lost", lost.join(", "));
+
+    let removal = match project.recording {
+        Some(_) => format!("run {}", project.command("unset NAME")),
+        None => "apply once with an empty value (NAME=)".to_owned(),
+    };
+    Err(ProjectError::new(message).hint(format!(
+        "nothing was changed; supply production's values in the shell or the env file, or ask whoever has them to \
+         store them in the cluster. If you removed a variable on purpose, first {removal}"
+    )))
+}
+
+fn join(names: &BTreeSet<String>, separator: &str) -> String {
+    names.iter().map(String::as_str).collect::<Vec<_>>().join(separator)
+}

@@ -1,0 +1,191 @@
+//! The variables and env files that the cluster keeps for a project, and the two Secrets that hold them.
+//!
+//! A client of 0.3.0 gives every key of the first Secret to every service with an `env_file`. So the values of a
+//! service's own env file are in a second Secret, which that client does not read. A role that was written for
+//! 0.3.0 may not allow reading it either, so the first Secret has an outline of it: the names without their values.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use copepod_api::{
+    FromJson,
+    json::{set_field, text_at},
+    releases::VARIABLES_PREFIX,
+};
+use k8s_openapi::{ByteString, api::core::v1::Secret};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use crate::{ProjectError, error::reading};
+
+pub type VariableValues = BTreeMap<String, String>;
+
+pub const DOT_ENV: &str = ".env";
+
+/// The only key of the second Secret, which is the version of its format.
+const FILES_KEY: &str = "v1";
+
+const OUTLINE_ANNOTATION: &str = "compose.copepod.io/env-files";
+
+#[derive(Clone, Default)]
+pub struct StoredVariables {
+    /// The project's variables, which fill `${NAME}`.
+    pub values: VariableValues,
+    pub files: StoredEnvFiles,
+    /// The name of the second Secret, if the user may not read it. `files` is then only its outline.
+    pub forbidden_secret: Option<String>,
+    /// Whether each Secret exists. One that exists is applied even when it has become empty.
+    existing: [bool; 2],
+}
+
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct StoredEnvFiles {
+    /// The env files that a variable of the project is part of. A variable without an entry is part of all of them.
+    pub scopes: BTreeMap<String, BTreeSet<String>>,
+    /// The values that belong to one env file alone, by that file.
+    pub values: BTreeMap<String, VariableValues>,
+}
+
+impl StoredVariables {
+    pub fn secret_names(project: &str) -> [String; 2] {
+        [format!("{VARIABLES_PREFIX}{project}"), format!("{VARIABLES_PREFIX}{project}.files")]
+    }
+
+    /// Reads the project's Secrets among `objects`.
+    pub fn from_objects(project: &str, objects: &[Value]) -> Result<StoredVariables, ProjectError> {
+        let [values, files] = Self::secret_names(project).map(|name| find_secret(objects, &name));
+        let mut stored = StoredVariables { existing: [values.is_some(), files.is_some()], ..Default::default() };
+
+        if let Some(secret) = values {
+            stored.values = decode(secret)?;
+        }
+        if let Some(secret) = files {
+            let text = decode(secret)?.remove(FILES_KEY).unwrap_or_default();
+            stored.files =
+                serde_json::from_str(&text).map_err(reading(format_args!("the stored env files of {project}")))?;
+        }
+
+        stored.files.scopes.retain(|name, _| stored.values.contains_key(name));
+        Ok(stored)
+    }
+
+    /// Reads the first Secret among `objects`, for a user who may not read the second.
+    pub fn from_outline(project: &str, objects: &[Value]) -> Result<StoredVariables, ProjectError> {
+        let [values_name, files_name] = Self::secret_names(project);
+        let mut stored = Self::from_objects(project, objects)?;
+
+        if let Some(secret) = find_secret(objects, &values_name)
+            && let Some(outline) = secret["metadata"]["annotations"][OUTLINE_ANNOTATION].as_str()
+        {
+            stored.files =
+                serde_json::from_str(outline).map_err(reading(format_args!("the stored env files of {project}")))?;
+            stored.existing = [true, true];
+        }
+        stored.forbidden_secret = Some(files_name);
+        Ok(stored)
+    }
+
+    /// Returns whether neither the second Secret nor its outline is available. A client of 0.3.0 removes the outline.
+    pub fn has_unknown_files(&self) -> bool {
+        let [_, has_files] = self.existing;
+        self.forbidden_secret.is_some() && !has_files
+    }
+
+    /// Fails if an env file has stored values that the user may not read.
+    pub fn check_readable(&self, file: &str) -> Result<(), String> {
+        if let Some(secret) = &self.forbidden_secret
+            && self.files.values.get(file).is_some_and(|values| !values.is_empty())
+        {
+            return Err(needs_access(&format!("the stored env file {file}"), secret));
+        }
+        Ok(())
+    }
+
+    /// Returns the manifests of the Secrets. They are part of each release, so a rollback restores them.
+    pub fn to_secrets(&self, project: &str) -> Vec<Value> {
+        let [values_name, files_name] = Self::secret_names(project);
+        let [has_values, had_files] = self.existing;
+        let has_files = had_files || self.files != StoredEnvFiles::default();
+
+        let mut secrets = Vec::new();
+        if has_values || !self.is_empty() {
+            let mut secret = encode(&values_name, self.values.clone());
+            if has_files {
+                set_field(&mut secret, ["metadata", "annotations", OUTLINE_ANNOTATION], self.files.outline().into());
+            }
+            secrets.push(secret);
+        }
+        if self.forbidden_secret.is_none() && has_files {
+            secrets.push(encode(&files_name, [(FILES_KEY.to_owned(), json!(self.files).to_string())].into()));
+        }
+        secrets
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.names().is_empty()
+    }
+
+    pub fn names(&self) -> BTreeSet<&str> {
+        let in_files = self.files.values.values().flat_map(BTreeMap::keys);
+        self.values.keys().chain(in_files).map(String::as_str).collect()
+    }
+
+    /// Returns the variables for a service that names this env file.
+    pub fn of_file(&self, file: &str) -> VariableValues {
+        let mut values = self.files.values.get(file).cloned().unwrap_or_default();
+        for (name, value) in &self.values {
+            if self.files.scopes.get(name).is_none_or(|scope| scope.contains(file)) {
+                values.insert(name.clone(), value.clone());
+            }
+        }
+        values
+    }
+
+    /// Returns the names that `other` has with a different value, or not at all.
+    pub fn differing_from(&self, other: &StoredVariables) -> BTreeSet<String> {
+        let readable = self.files.values.iter().filter(|_| self.forbidden_secret.is_none());
+        let files = readable.map(|(file, own)| (own, other.files.values.get(file)));
+
+        let mut names = BTreeSet::new();
+        for (own, theirs) in files.chain([(&self.values, Some(&other.values))]) {
+            let differing = own.keys().filter(|name| theirs.and_then(|values| values.get(*name)) != own.get(*name));
+            names.extend(differing.cloned());
+        }
+        names
+    }
+}
+
+impl StoredEnvFiles {
+    fn outline(&self) -> String {
+        let mut outline = self.clone();
+        outline.values.values_mut().flat_map(BTreeMap::values_mut).for_each(String::clear);
+        json!(outline).to_string()
+    }
+}
+
+/// Returns the message for a user whose role does not include the second Secret.
+pub fn needs_access(what: &str, secret: &str) -> String {
+    format!("{what} needs the Secret {secret}, which you may not read; have get and patch on it added to your role")
+}
+
+pub fn find_secret<'a>(objects: &'a [Value], name: &str) -> Option<&'a Value> {
+    objects.iter().find(|object| object["kind"] == "Secret" && object["metadata"]["name"] == name)
+}
+
+/// Returns the keys and values of a Secret as text.
+pub fn decode(secret: &Value) -> Result<VariableValues, ProjectError> {
+    let name = text_at(secret, "metadata.name");
+    let secret = Secret::from_value(secret).map_err(reading(format_args!("failed to decode the Secret {name}")))?;
+
+    let mut values = BTreeMap::new();
+    for (name, value) in secret.data.unwrap_or_default() {
+        let value = String::from_utf8(value.0).map_err(reading(format_args!("the variable {name} in the cluster")))?;
+        values.insert(name, value);
+    }
+    Ok(values)
+}
+
+fn encode(name: &str, values: VariableValues) -> Value {
+    let data: Value = values.into_iter().map(|(key, value)| (key, json!(ByteString(value.into_bytes())))).collect();
+    json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}, "data": data})
+}

@@ -1,0 +1,417 @@
+//! Teams that deploy a project from different machines, without a cluster.
+
+use std::{collections::BTreeSet, path::Path};
+
+use copepod_compose::read_env_file;
+use serde_json::{Value, json};
+
+use super::{
+    containers::containers,
+    edit::VariableEdit,
+    stored::{StoredVariables, decode, find_secret},
+};
+use crate::compose::{ConversionSettings, ProjectInput, recording::ProjectRecording, stored::StoredProject};
+
+const DOT_ENV_WEB: &str = "web: {image: web, env_file: .env}";
+const TWO_FILES: &str = "web: {image: web, env_file: web.env}, db: {image: db, env_file: db.env}";
+
+/// The output of a command, or its error.
+type Printed = Result<String, String>;
+
+struct TeamProject {
+    stored: StoredProject,
+    objects: Vec<Value>,
+    /// The warnings about the Compose file in the last release.
+    file_warnings: Vec<String>,
+}
+
+impl TeamProject {
+    fn new() -> TeamProject {
+        let stored = StoredProject { name: "shop".into(), requires_secret_variables: true, ..Default::default() };
+        TeamProject { stored, objects: Vec::new(), file_warnings: Vec::new() }
+    }
+
+    /// Applies from a machine with these env files. The names `shell` and `--env-file` stand for what they say.
+    fn apply(&mut self, services: &str, sources: &[(&str, &str)]) -> Printed {
+        let files = vec![("compose.yaml".to_owned(), format!("services: {{{services}}}"))];
+        let mut machine = ProjectRecording { directory: "/shop".into(), files, ..Default::default() };
+        for &(source, text) in sources {
+            match source {
+                "shell" => machine.environment = read_env_file("", text, &|_| None).unwrap().0,
+                "--env-file" => machine.env_file_flags.push(text.into()),
+                file => drop(machine.env_files.insert(file.into(), text.into())),
+            }
+        }
+        self.release(&ProjectInput::of_recording(machine, self.stored.clone()))
+    }
+
+    /// Sets `NAME=VALUE`, or unsets `NAME`.
+    fn env(&mut self, word: &str) -> Printed {
+        let (name, value) = word.split_once('=').map_or((word, None), |(name, value)| (name, Some(value.into())));
+        self.edit(&VariableEdit { variables: [(name.into(), value)].into(), ..Default::default() })
+    }
+
+    fn store(&mut self, file: &str, text: &str) -> Printed {
+        // The client removes the byte order mark when it reads a file.
+        let text = text.trim_start_matches('\u{feff}');
+        let values = read_env_file(file, text, &|_| None).unwrap().0;
+        self.edit(&VariableEdit { files: vec![(Path::new("/clone").join(file), values)], ..Default::default() })
+    }
+
+    fn edit(&mut self, edit: &VariableEdit) -> Printed {
+        let (input, _) = ProjectInput::edited(self.stored.clone(), edit, None).map_err(|it| it.to_string())?;
+        if input.stored.recording.is_none() {
+            self.stored = input.stored;
+            return Ok(String::new());
+        }
+        self.release(&input)
+    }
+
+    fn release(&mut self, input: &ProjectInput) -> Printed {
+        let settings = ConversionSettings {
+            builds: false,
+            pruned_set: None,
+            live: &self.objects,
+            image_volumes: &Default::default(),
+            salt: None,
+            is_lenient: false,
+        };
+        let (converted, recording, report) = input.convert(&settings).map_err(|errors| errors[0].to_string())?;
+
+        self.file_warnings = converted.warnings.iter().map(ToString::to_string).collect();
+        self.objects = converted.objects.into_iter().map(|it| it.object).collect();
+        self.objects.extend(input.stored.variables.to_secrets("shop"));
+        self.stored.variables = StoredVariables::from_objects("shop", &self.objects).unwrap();
+        self.stored.released_variables = self.stored.variables.clone();
+        self.stored.released_containers = containers("shop", &self.objects);
+        self.stored.recording = Some(recording);
+        Ok([report.changes, report.warnings, report.unreached].concat().join("\n"))
+    }
+
+    fn secret_of(&self, service: &str) -> String {
+        let values = find_secret(&self.objects, &format!("shop-{service}-env")).map(|it| decode(it).unwrap());
+        values.iter().flatten().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(" ")
+    }
+
+    fn image(&self) -> &Value {
+        let deployment = self.objects.iter().find(|it| it["kind"] == "Deployment").unwrap();
+        &deployment["spec"]["template"]["spec"]["containers"][0]["image"]
+    }
+}
+
+#[track_caller]
+fn assert_has(text: String, part: &str) {
+    assert!(text.contains(part), "{text}");
+}
+
+#[test]
+fn changes_are_listed_by_service_without_values() {
+    let mut team = TeamProject::new();
+    let db = "db: {image: db, command: 'db $PASS'}, idle: {image: idle, environment: [SAME]}";
+    let file = |environment| format!("web: {{image: web, environment: [{environment}]}}, {db}");
+    team.apply(&file("URL=db:$PASS, OLD=1"), &[("shell", "PASS=a\nSAME=1")]).unwrap();
+
+    let printed = team.apply(&file("URL=db:$PASS, NEW=1"), &[(".env", "PASS=b\nSAME=1")]).unwrap();
+    assert_eq!(printed, "variables of db: changed PASS\nvariables of web: added NEW; changed URL; removed OLD");
+}
+
+#[test]
+fn a_supplied_value_is_not_lost_wherever_it_is_used() {
+    for keys in [
+        "image: 'web:${KEY}'",
+        "image: 'web:${KEY:-latest}'",
+        "image: web, environment: [KEY]",
+        "image: web, environment: {A: '${KEY}'}",
+        "image: web, environment: ['A=${KEY:-dev}']",
+        "image: web, command: 'web ${KEY:+--secure}'",
+        "image: web, env_file: web.env",
+        "image: web, configs: [a]}}\nconfigs: {a: {content: '${KEY:-dev}'",
+    ] {
+        let mut team = TeamProject::new();
+        let file = format!("web: {{{keys}}}");
+        team.apply(&file, &[("shell", "KEY=real"), ("web.env", "A=x$KEY")]).unwrap();
+
+        let error = team.apply(&file, &[("web.env", "A=x$KEY")]).expect_err(keys);
+        assert!(error.contains("the running release has KEY (web)") && !error.contains("env set"), "{keys}: {error}");
+    }
+}
+
+#[test]
+fn a_renamed_reference_needs_its_value_unless_the_result_is_the_same() {
+    let mut team = TeamProject::new();
+    let file = |value| format!("web: {{image: web, environment: {{A: '{value}'}}}}");
+    team.apply(&file("$OLD"), &[("shell", "OLD=2")]).unwrap();
+
+    assert_has(team.apply(&file("${NEW:-1}"), &[("shell", "OLD=2")]).unwrap_err(), "NEW (web)");
+    assert_eq!(team.apply(&file("${NEW:-2}"), &[]).unwrap(), "");
+}
+
+#[test]
+fn a_value_of_an_env_file_is_removed_only_on_purpose() {
+    let mut team = TeamProject::new();
+    let file = "web: {image: web, env_file: [base.env, {path: web.env, required: false}]}";
+    team.apply(file, &[("base.env", "A=0"), ("web.env", "A=1\nB=1\nC=1")]).unwrap();
+    assert_has(team.apply(file, &[("base.env", "A=0")]).unwrap_err(), "A (web), B (web), C (web)");
+
+    assert_eq!(team.env("B").unwrap(), "variables of web: removed B");
+    team.apply(file, &[("base.env", "A=0"), ("web.env", "A=1\nC=")]).unwrap();
+    team.apply(file, &[("base.env", "A=0"), ("web.env", "A=1")]).unwrap();
+    assert_eq!(team.apply("web: {image: web}", &[]).unwrap(), "variables of web: removed A");
+}
+
+#[test]
+fn without_a_release_the_running_secret_is_compared() {
+    let mut team = TeamProject::new();
+    let file = "web: {image: web, env_file: web.env, environment: {URL: '${B:-dev}', C: c}}";
+    team.apply(file, &[("web.env", "A=1"), ("shell", "B=1")]).unwrap();
+    team.stored.recording = None;
+
+    assert_has(team.apply(file, &[("web.env", "")]).unwrap_err(), "A (web), B (web)");
+    assert_eq!(team.apply(file, &[("web.env", "A=2"), ("shell", "B=1")]).unwrap(), "variables of web: changed A");
+}
+
+#[test]
+fn a_local_dot_env_adds_no_name_without_the_flag() {
+    let mut team = TeamProject::new();
+    team.env("KEY=real").unwrap();
+    team.apply(DOT_ENV_WEB, &[]).unwrap();
+
+    let laptop = (".env", "KEY=test\nMODE=debug");
+    let printed = team.apply(DOT_ENV_WEB, &[laptop]).unwrap();
+    assert_has(printed.clone(), "ignored MODE in .env");
+    assert_has(printed, "the cluster's value of KEY is used, not the one in .env");
+    assert_eq!(team.secret_of("web"), "KEY=real");
+    assert_eq!(team.apply(DOT_ENV_WEB, &[]).unwrap(), "");
+
+    team.apply(DOT_ENV_WEB, &[laptop, ("prod/.env", ""), ("--env-file", "/shop/prod/.env")]).unwrap();
+    assert_eq!(team.secret_of("web"), "KEY=real");
+
+    team.apply(DOT_ENV_WEB, &[laptop, ("--env-file", "/shop/.env")]).unwrap();
+    assert_eq!(team.secret_of("web"), "KEY=real MODE=debug");
+}
+
+#[test]
+fn the_tag_in_the_shell_is_deployed_or_the_apply_fails() {
+    let mut team = TeamProject::new();
+    let file = "web: {image: 'web:${TAG:-latest}'}";
+    team.env("TAG=v1").unwrap();
+    team.apply(file, &[("shell", "TAG=v1")]).unwrap();
+    assert_has(team.apply(file, &[("shell", "TAG=v2")]).unwrap_err(), "`copepod env unset TAG");
+
+    team.env("TAG").unwrap();
+    team.env("TAG").unwrap_err();
+    assert_eq!(team.image(), "web:v1");
+    team.apply(file, &[("shell", "TAG=v2")]).unwrap();
+    assert_eq!(team.image(), "web:v2");
+    team.env("TAG=v3").unwrap();
+    assert_eq!(team.image(), "web:v3");
+}
+
+#[test]
+fn a_variable_that_reaches_no_service_gets_a_warning() {
+    let mut team = TeamProject::new();
+    let file = "web: {image: web, env_file: .env, environment: {DEBUG: '1'}}";
+    team.apply(file, &[(".env", "")]).unwrap();
+
+    assert_has(team.env("DEBUG=0").unwrap(), "no service gets DEBUG");
+    assert_eq!(team.env("OTHER=0").unwrap(), "variables of web: added OTHER");
+    assert_has(team.apply(file, &[]).unwrap(), "no service gets DEBUG");
+}
+
+#[test]
+fn a_stored_env_file_reaches_only_the_services_that_name_it() {
+    for is_running in [true, false] {
+        let mut team = TeamProject::new();
+        if is_running {
+            team.apply(TWO_FILES, &[("web.env", "NAME=old"), ("db.env", "NAME=old")]).unwrap();
+        }
+        team.store("web.env", "NAME=web").unwrap();
+        team.store("db.env", "NAME=db\nROOT=1").unwrap();
+        team.store(".env", "CLOUD=1").unwrap();
+        team.apply(TWO_FILES, &[]).unwrap();
+
+        assert_eq!(team.env("ROOT=2").unwrap(), "variables of db: changed ROOT");
+        assert_eq!([team.secret_of("web"), team.secret_of("db")], ["NAME=web", "NAME=db ROOT=2"]);
+        assert_eq!(team.store("web.env", "NAME=new").unwrap(), "variables of web: changed NAME");
+    }
+}
+
+#[test]
+fn storing_a_file_leaves_a_shared_variable_to_the_other_services() {
+    let mut team = TeamProject::new();
+    team.env("NAME=both").unwrap();
+    team.apply(TWO_FILES, &[]).unwrap();
+
+    team.store("web.env", "NAME=web").unwrap();
+    assert_eq!([team.secret_of("web"), team.secret_of("db")], ["NAME=web", "NAME=both"]);
+}
+
+#[test]
+fn a_client_that_ignores_stored_files_finds_their_values_in_the_recording() {
+    let mut team = TeamProject::new();
+    team.apply(TWO_FILES, &[("web.env", ""), ("db.env", "")]).unwrap();
+    team.store("db.env", "A='$x \\n\"\n#'\nB=b").unwrap();
+
+    team.stored.variables = StoredVariables::default();
+    team.env("C=c").unwrap();
+    assert_eq!(team.secret_of("db"), "A=$x \\n\"\n# B=b C=c");
+}
+
+#[test]
+fn env_files_mean_the_same_however_they_are_saved() {
+    let mut team = TeamProject::new();
+    team.apply(DOT_ENV_WEB, &[(".env", "A=1\nB=x y\nC=3")]).unwrap();
+    team.env("D=4").unwrap();
+
+    let saved = "export A=\"1\"\r\n\r\n# note\r\nB='x y' # note\r\n C = 3\r\nD='4'";
+    assert_eq!(team.apply(DOT_ENV_WEB, &[(".env", saved)]).unwrap(), "");
+    assert_eq!(team.store("production.env", &format!("\u{feff}{saved}")).unwrap(), "");
+    assert_eq!(team.stored.variables.names(), BTreeSet::from(["A", "B", "C", "D"]));
+    assert_eq!(team.apply(DOT_ENV_WEB, &[]).unwrap(), "");
+}
+
+#[test]
+fn a_password_is_never_empty_by_accident_and_unused_values_stay_local() {
+    let mut team = TeamProject::new();
+    let file = "web: {image: web, environment: {URL: 'db://${DB_PASSWORD}'}}";
+    assert_has(team.apply(file, &[]).unwrap_err(), "DB_PASSWORD is not set, and it would be empty");
+
+    team.apply(file, &[(".env", "DB_PASSWORD=one\nCLOUD_TOKEN='a\nb'")]).unwrap();
+    assert!(!serde_json::to_string(&team.stored.recording).unwrap().contains("CLOUD_TOKEN"));
+    team.env("DB_PASSWORD=two").unwrap();
+    assert_eq!(team.secret_of("web"), "URL=db://two");
+    assert_has(team.env("DB_PASSWORD").unwrap_err(), "still needs DB_PASSWORD");
+}
+
+#[test]
+fn a_value_that_dot_env_refers_to_is_not_lost() {
+    let mut team = TeamProject::new();
+    let file = "web: {image: web, environment: [URL]}";
+    let dot_env = (".env", "LOGIN=app:$PASS\nURL=db://$LOGIN");
+    team.apply(file, &[dot_env, ("shell", "PASS=real")]).unwrap();
+
+    assert_has(team.apply(file, &[dot_env]).unwrap_err(), "the running release has PASS (web)");
+    team.apply(file, &[dot_env, ("shell", "URL=other")]).unwrap();
+}
+
+#[test]
+fn an_ignored_name_does_not_truncate_another_value() {
+    let mut team = TeamProject::new();
+    team.apply(DOT_ENV_WEB, &[(".env", "URL=db://real")]).unwrap();
+    team.env("OTHER=1").unwrap();
+
+    let error = team.apply(DOT_ENV_WEB, &[(".env", "HOST=real\nURL=db://$HOST")]).unwrap_err();
+    assert!(error.contains("URL in .env refers to") && error.contains("--env-file"), "{error}");
+}
+
+#[test]
+fn a_service_outside_the_release_is_unreached_unless_it_is_a_job() {
+    for (kind, is_unreached) in [("Deployment", true), ("Job", false)] {
+        let mut team = TeamProject::new();
+        team.env("KEY=old").unwrap();
+        team.apply("seed: {image: seed, env_file: .env}", &[]).unwrap();
+        let mut left = std::mem::take(&mut team.objects);
+        left.iter_mut().find(|it| it["kind"] == "Deployment").unwrap()["kind"] = kind.into();
+
+        team.apply(DOT_ENV_WEB, &[]).unwrap();
+        team.objects.extend(left);
+        assert_eq!(team.env("KEY=new").unwrap().contains("seed"), is_unreached, "{kind}");
+    }
+}
+
+#[test]
+fn a_manual_edit_that_hides_a_variable_is_reported() {
+    for (word, is_unreached) in [("KEY=new", true), ("KEY", true), ("KEY=hot", false), ("OTHER=1", false)] {
+        let mut team = TeamProject::new();
+        team.apply(DOT_ENV_WEB, &[(".env", "KEY=old")]).unwrap();
+        let deployment = team.objects.iter_mut().find(|it| it["kind"] == "Deployment").unwrap();
+        deployment["spec"]["template"]["spec"]["containers"][0]["env"] = json!([{"name": "KEY", "value": "hot"}]);
+
+        let printed = team.env(word).unwrap();
+        assert_eq!(printed.ends_with("\nweb"), is_unreached, "{word}: {printed}");
+        assert_has(printed, "a manual edit overrides KEY in service web");
+    }
+}
+
+#[test]
+fn changes_are_listed_after_an_apply_that_ignored_the_stored_files() {
+    let mut team = TeamProject::new();
+    let stale = [("web.env", ""), ("db.env", "PASS=old")];
+    team.apply(TWO_FILES, &stale).unwrap();
+    team.store("db.env", "PASS=new").unwrap();
+
+    let stored = std::mem::take(&mut team.stored.variables);
+    team.apply(TWO_FILES, &stale).unwrap();
+    team.stored.released_variables = stored.clone();
+    team.stored.variables = stored;
+
+    assert_has(team.env("G=1").unwrap(), "variables of db: added G; changed PASS");
+}
+
+#[test]
+fn a_stored_env_file_fills_references_unless_another_service_has_its_own_value() {
+    for (keys, shell, expected) in [
+        ("environment: {A: $P}", "", "A=2"),
+        ("environment: {A: $P}", "P=1", "A=2"),
+        ("environment: {A: $P}", "P=own", "A=own"),
+        ("environment: {A: '${P:-default}'}", "", ""),
+        ("environment: {A: '${P:-default}'}, env_file: db.env", "", "A=2 P=2"),
+        ("environment: {A: $P}, env_file: web.env", "", "A=2"),
+    ] {
+        let mut team = TeamProject::new();
+        let file = format!("web: {{image: web, {keys}}}, db: {{image: db, env_file: db.env}}");
+        team.apply(&file, &[("db.env", "P=1"), ("web.env", ""), ("shell", shell)]).unwrap();
+
+        team.store("db.env", "P=1").unwrap();
+        team.store("db.env", "P=2").unwrap();
+        assert_eq!([team.secret_of("web"), team.secret_of("db")], [expected, "P=2"], "{keys} {shell}");
+    }
+}
+
+#[test]
+fn a_file_that_was_stored_without_a_scope_still_fills_its_references() {
+    let mut team = TeamProject::new();
+    team.env("P=old").unwrap();
+    team.apply(&format!("{TWO_FILES}, job: {{image: job, environment: [P]}}"), &[]).unwrap();
+
+    team.store("db.env", "P=new").unwrap();
+    team.store("web.env", "P=web").unwrap();
+    assert_eq!(["db", "job", "web"].map(|service| team.secret_of(service)), ["P=new", "P=new", "P=web"]);
+}
+
+#[test]
+fn a_role_without_the_second_secret_is_refused_only_what_needs_its_values() {
+    let mut team = TeamProject::new();
+    let file = format!("{DOT_ENV_WEB}, db: {{image: db, env_file: db.env}}");
+    team.apply(&file, &[(".env", ""), ("db.env", "")]).unwrap();
+
+    for (stored_file, is_allowed) in [(".env", true), ("db.env", false)] {
+        team.store(stored_file, "KEY=hunter2").unwrap();
+        let first = &team.stored.variables.to_secrets("shop")[..1];
+        assert!(!first[0]["metadata"].to_string().contains("hunter2"));
+
+        let mut limited =
+            TeamProject { stored: team.stored.clone(), objects: team.objects.clone(), ..TeamProject::new() };
+        limited.stored.variables = StoredVariables::from_outline("shop", first).unwrap();
+        assert_eq!(limited.stored.variables.to_secrets("shop"), first);
+        assert_has(limited.store("db.env", "B=1").unwrap_err(), "copepod.variables.shop.files");
+
+        let printed = limited.apply(&file, &[("db.env", "")]);
+        if is_allowed {
+            assert_eq!(printed.unwrap(), "");
+        } else {
+            assert_has(printed.unwrap_err(), "the stored env file db.env needs the Secret");
+        }
+    }
+}
+
+#[test]
+fn a_key_for_an_outside_service_may_be_unset_but_not_lost() {
+    let mut team = TeamProject::new();
+    let file = "web: {image: web, environment: {MAPS: '${MAPS_API_KEY}'}}";
+    team.apply(file, &[]).unwrap();
+    assert_has(team.file_warnings.concat(), "MAPS_API_KEY is not set and defaults to an empty string; set it");
+
+    team.env("MAPS_API_KEY=one").unwrap();
+    assert_has(team.apply(&file.replace("MAPS_API", "GEO_API"), &[]).unwrap_err(), "GEO_API_KEY");
+}

@@ -1,0 +1,201 @@
+//! What is known about the cluster and this machine, and which questions are still open.
+
+use std::{
+    cell::RefCell,
+    collections::{BTreeMap, BTreeSet},
+    path::{Path, PathBuf},
+};
+
+use copepod_api::{
+    ClusterLevel, Kind, Resource, StatusResult,
+    compose::lifecycle::ImageMetadata,
+    projects::ObjectOwner,
+    pulled_images::ImageChoice,
+    releases::{Release, ReleaseHistory, content::ReleaseContent},
+    transactions::{ObjectPlace, ServerLimits},
+};
+use serde_json::Value;
+
+use crate::{Decided, Undecided};
+
+/// The releases of a namespace, by project.
+pub type ProjectHistories = BTreeMap<String, ReleaseHistory>;
+
+/// In the answers about the cluster, `None` means that the user may not read it.
+#[derive(Default)]
+pub struct ProjectFacts {
+    /// This is `None` if the server has no transactions.
+    pub limits: Option<ServerLimits>,
+    /// Random text for Secrets that have no salt yet.
+    pub salt: String,
+
+    /// By namespace, for one project or for all.
+    pub releases: Answers<(String, Option<String>), Option<ProjectHistories>>,
+    /// By namespace and the names of the Secrets that hold the content.
+    pub contents: Answers<(String, Vec<String>), Option<ReleaseContent>>,
+    /// By an address without a name, and a label that the objects have.
+    pub lists: Answers<(ObjectAddress, Option<&'static str>), Option<Vec<Value>>>,
+    pub objects: Answers<ObjectAddress, StatusResult<Value>>,
+    /// The response to an empty patch of an object, as a dry run.
+    pub patched_objects: Answers<ObjectAddress, StatusResult<Value>>,
+    /// Only the project is kept, because an apply may have thousands of objects.
+    pub owners: Answers<ObjectAddress, LiveOwner>,
+    /// The members of an apply set that pruning would delete if these objects stayed.
+    pub pruned_members: Answers<(String, Vec<ObjectPlace>), Option<Vec<ObjectPlace>>>,
+    /// By the JSON of a `DigestQuery`.
+    pub digests: Answers<String, StatusResult<Vec<ImageChoice>>>,
+    /// By namespace and image reference.
+    pub image_metadata: Answers<(String, String), Option<Result<ImageMetadata, String>>>,
+
+    pub paths: Answers<PathBuf, PathKind>,
+    /// Whether a path is a temporary one, into which a script has rendered templates.
+    pub scratch_paths: Answers<PathBuf, bool>,
+    /// The commit that a directory is at, as a release records it.
+    pub heads: Answers<PathBuf, String>,
+    /// Whether the repository of a directory has a commit, or `None` if Git cannot tell.
+    pub commits: Answers<(PathBuf, String), Option<bool>>,
+    /// Whether a commit is certainly no ancestor of the one that a directory is at.
+    pub missing_ancestors: Answers<(PathBuf, String), bool>,
+    /// The projects of all Compose files in a repository, or `None` if Git cannot list them.
+    pub compose_projects: Answers<PathBuf, Option<Vec<String>>>,
+}
+
+/// The answers to one kind of question. A lookup that finds no answer notes its question as open.
+pub struct Answers<Q, A> {
+    known: BTreeMap<Q, A>,
+    open: RefCell<BTreeSet<Q>>,
+}
+
+/// An object, or without a name, a collection.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ObjectAddress {
+    pub place: ObjectPlace,
+    pub version: String,
+}
+
+/// The project of the live object that a manifest describes.
+#[derive(Clone, PartialEq)]
+pub enum LiveOwner {
+    /// The object does not exist.
+    Absent,
+    /// The user may not read the object.
+    Hidden,
+    Nobody,
+    Project(ObjectOwner),
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum PathKind {
+    Missing,
+    File,
+    Other,
+}
+
+impl ProjectFacts {
+    pub fn level(&self) -> ClusterLevel {
+        self.limits.as_ref().map(|limits| limits.level).unwrap_or_default()
+    }
+
+    /// Returns `None` if the server or the user's roles allow no release.
+    pub fn histories(&self, namespace: &str) -> Decided<Option<&ProjectHistories>> {
+        self.releases_of(namespace, None)
+    }
+
+    /// Does the same for one project.
+    pub fn history(&self, namespace: &str, project: &str) -> Decided<Option<ReleaseHistory>> {
+        // Other facts may depend on an answer about this project, so a later list of all must not replace it.
+        let is_known = |project: Option<&str>| {
+            self.releases.known.contains_key(&(namespace.to_owned(), project.map(str::to_owned)))
+        };
+        let selected = Some(project).filter(|project| is_known(Some(project)) || !is_known(None));
+        let histories = self.releases_of(namespace, selected)?;
+        Ok(histories.map(|histories| histories.get(project).cloned().unwrap_or_default()))
+    }
+
+    /// Returns `None` if the user may not read the content, or if it was deleted.
+    pub fn content(&self, release: &Release) -> Decided<Option<&ReleaseContent>> {
+        Ok(self.contents.get((release.metadata.namespace.clone(), release.spec.content.clone()))?.as_ref())
+    }
+
+    /// Returns the objects of a resource that has the version `v1`.
+    pub fn list(&self, resource: &Resource, namespace: &str, label: Option<&'static str>) -> Decided<Option<&[Value]>> {
+        Ok(self.lists.get((ObjectAddress::in_v1(resource, namespace, ""), label))?.as_deref())
+    }
+
+    pub fn path(&self, path: &Path) -> Decided<PathKind> {
+        self.paths.get(path.to_owned()).copied()
+    }
+
+    fn releases_of(&self, namespace: &str, project: Option<&str>) -> Decided<Option<&ProjectHistories>> {
+        if !self.limits.as_ref().is_some_and(|limits| limits.keeps_releases) {
+            return Ok(None);
+        }
+        Ok(self.releases.get((namespace.to_owned(), project.map(str::to_owned)))?.as_ref())
+    }
+}
+
+impl<Q, A> Default for Answers<Q, A> {
+    fn default() -> Self {
+        Answers { known: BTreeMap::new(), open: RefCell::default() }
+    }
+}
+
+impl<Q: Ord, A> Answers<Q, A> {
+    pub fn get(&self, question: Q) -> Decided<&A> {
+        let Some(answer) = self.known.get(&question) else {
+            self.open.borrow_mut().insert(question);
+            return Err(Undecided::Needs);
+        };
+        Ok(answer)
+    }
+
+    pub fn get_all(&self, questions: impl IntoIterator<Item = Q>) -> Decided<Vec<&A>> {
+        together(questions.into_iter().map(|question| self.get(question)))
+    }
+
+    pub fn take_open(&mut self) -> BTreeSet<Q> {
+        self.open.take()
+    }
+
+    pub fn insert(&mut self, question: Q, answer: A) {
+        self.known.insert(question, answer);
+    }
+}
+
+impl ObjectAddress {
+    pub fn new(kind: &Kind, namespace: &str, name: &str) -> ObjectAddress {
+        ObjectAddress { place: ObjectPlace::new(kind, namespace, name), version: kind.version.to_string() }
+    }
+
+    pub fn in_v1(resource: &Resource, namespace: &str, name: &str) -> ObjectAddress {
+        let key = copepod_api::Key::new(resource.clone(), namespace, name);
+        ObjectAddress { place: ObjectPlace::of(&key), version: "v1".to_owned() }
+    }
+}
+
+impl LiveOwner {
+    /// Interprets the response to a GET of the object.
+    pub fn of(response: StatusResult<Value>) -> StatusResult<LiveOwner> {
+        match response {
+            Ok(object) => Ok(ObjectOwner::of_manifest(&object).map_or(LiveOwner::Nobody, LiveOwner::Project)),
+            Err(status) if status.code() == 403 => Ok(LiveOwner::Hidden),
+            // The write reports an invalid name or kind, with its position in the file.
+            Err(status) if [400, 404, 405].contains(&status.code()) => Ok(LiveOwner::Absent),
+            Err(status) => Err(status),
+        }
+    }
+
+    pub fn owner(&self) -> Option<&ObjectOwner> {
+        if let LiveOwner::Project(owner) = self { Some(owner) } else { None }
+    }
+
+    pub fn set(&self) -> Option<&str> {
+        if let LiveOwner::Project(ObjectOwner::Set(set)) = self { Some(set) } else { None }
+    }
+}
+
+/// Collects results without stopping at the first missing fact, so that all their questions are asked at once.
+pub(crate) fn together<T>(results: impl Iterator<Item = Decided<T>>) -> Decided<Vec<T>> {
+    let all: Vec<Decided<T>> = results.collect();
+    all.into_iter().collect()
+}

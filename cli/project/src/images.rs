@@ -1,0 +1,247 @@
+//! Decides which digests a release will run, and reports the images that change or stay unpinned.
+
+mod job_names;
+pub(crate) mod printed_pins;
+pub mod pushes;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use copepod_api::{
+    ClusterLevel, CollectMap,
+    compose::pod_template,
+    json::{at, copy_field, each, find_mut, list_at, set_field, text_at},
+    pod::CONTAINER_LISTS,
+    pulled_images::{self, DigestQuery, ImageChoice, TagFailure, TagRefresh},
+    pushed_images::{self, complete_name},
+    releases::ReleaseOrder,
+};
+use copepod_compose::MetadataByImage;
+pub(crate) use job_names::skip_renamed_jobs;
+use serde_json::{Value, json};
+
+use crate::{Decided, ProjectError, facts::ProjectFacts};
+
+/// How many digits of a digest are shown.
+const DIGITS: usize = 12;
+
+/// The cluster's choice for each tag of an apply.
+#[derive(Default)]
+pub struct ImageDigests {
+    pub choices: Vec<ImageChoice>,
+    pub refresh: TagRefresh,
+    /// A warning for each workload that `--pull` cannot update.
+    not_pulled: Vec<String>,
+}
+
+impl ImageDigests {
+    /// Returns no choices if the cluster pins no tags. With `--pull`, that and every unresolved tag is an error.
+    pub fn look_up(
+        order: Option<&ReleaseOrder>,
+        refresh: TagRefresh,
+        objects: impl Iterator<Item = Value>,
+        facts: &ProjectFacts,
+    ) -> Decided<ImageDigests> {
+        let mut digests = ImageDigests { refresh, ..ImageDigests::default() };
+        let objects = objects.inspect(|object| digests.not_pulled.extend(warning_if_not_pulled(object, refresh)));
+        let objects: Vec<Value> = objects.filter_map(|object| excerpt(&object)).collect();
+        let has_workloads = objects.iter().any(|object| !pod_template(object).is_null());
+        let pins_tags = has_workloads && facts.level() >= ClusterLevel::FOUR;
+
+        let Some(order) = order.filter(|_| pins_tags) else {
+            let problem = match order {
+                _ if refresh != TagRefresh::All => return Ok(digests),
+                _ if !has_workloads => "--pull needs a Deployment, StatefulSet, DaemonSet, Job or CronJob",
+                None if pins_tags => NEEDS_RELEASE,
+                _ => "--pull needs cluster level 4; upgrade the cluster first",
+            };
+            return Err(ProjectError::new(problem).into());
+        };
+
+        let query =
+            DigestQuery { namespace: order.namespace.clone(), project: order.project.clone(), refresh, objects };
+        digests.choices = match facts.digests.get(json!(query).to_string())? {
+            // The apply itself reports the missing permission, with the object's position.
+            Err(refusal) if refusal.code() == 403 && refresh != TagRefresh::All => Vec::new(),
+            choices => choices.as_ref()?.clone(),
+        };
+        digests.check()?;
+        Ok(digests)
+    }
+
+    /// Returns `ReleaseOrder::digests`.
+    pub fn resolved(&self) -> BTreeMap<String, String> {
+        self.choices.iter().filter_map(|choice| Some((choice.image.clone(), choice.resolved.clone()?))).collect_map()
+    }
+
+    /// Returns the reference that pods will get for an image, if it is pinned.
+    pub fn pinned(&self, image: &str) -> Option<String> {
+        pulled_images::pinned(image, digest(self.choice(image)?)?)
+    }
+
+    /// Returns the choice for a tag.
+    pub fn choice(&self, image: &str) -> Option<&ImageChoice> {
+        let name = complete_name(image).filter(|_| !image.contains('@'))?;
+        self.choices.iter().find(|choice| choice.image == name)
+    }
+
+    /// Returns a line for each image that changes, or that could not be resolved.
+    pub fn lines(&self) -> impl Iterator<Item = String> {
+        self.not_pulled.iter().cloned().chain(self.choices.iter().filter_map(|choice| self.describe(choice)))
+    }
+
+    /// Returns the volumes and health checks that images declare. Images are left out if the server cannot say.
+    pub(crate) fn metadata(
+        &self,
+        namespace: &str,
+        images: &BTreeSet<String>,
+        live: &[Value],
+        facts: &ProjectFacts,
+    ) -> Decided<MetadataByImage> {
+        let reference =
+            |image: &String| self.pinned(image).or_else(|| pushed_pin(image, live)).unwrap_or(image.clone());
+        let answers = facts.image_metadata.get_all(images.iter().map(|it| (namespace.to_owned(), reference(it))))?;
+        Ok(images
+            .iter()
+            .zip(answers)
+            .filter_map(|(image, answer)| Some((image.clone(), answer.clone()?)))
+            .collect_map())
+    }
+
+    /// Makes a moved tag look like another image to the Compose conversion, which then checks its `VOLUME`s again.
+    /// Returns whether that has changed a workload.
+    pub(crate) fn mark_replaced(&self, live: &mut [Value]) -> bool {
+        let mut has_changed = false;
+        let specs = live.iter_mut().filter_map(|workload| find_mut(workload, "spec.template.spec"));
+        for container in specs.flat_map(|spec| each(spec, "containers")) {
+            let choice = self.choice(pulled_images::without_pin(text_at(container, "image")));
+            if let Some(ImageChoice { image, current: Some(current), resolved: Some(resolved), .. }) = choice
+                && current != resolved
+            {
+                set_field(container, ["image"], format!("{image}@{current}").into());
+                has_changed = true;
+            }
+        }
+        has_changed
+    }
+
+    fn check(&self) -> Result<(), ProjectError> {
+        let failures: Vec<String> = self
+            .choices
+            .iter()
+            .filter_map(|it| Some(format!("{}: {}", short_name(it), reason(it.failure.as_ref()?))))
+            .collect();
+        if self.refresh != TagRefresh::All || failures.is_empty() {
+            return Ok(());
+        }
+        Err(ProjectError::new(format!("--pull failed to resolve {}", failures.join("\nand ")))
+            .hint("nothing was changed; without --pull, the project keeps its current images"))
+    }
+
+    fn describe(&self, choice: &ImageChoice) -> Option<String> {
+        let name = short_name(choice);
+        let Some(digest) = digest(choice) else {
+            let later = "it will be pinned to the digest that its pods run";
+            return Some(match &choice.failure {
+                Some(TagFailure::Failed(why)) => format!("warning: image {name} is not pinned yet; {later}: {why}"),
+                Some(failure) => format!("note: image {name} is not pinned yet, because {}", reason(failure)),
+                None if choice.imported_on.is_some() => {
+                    format!("note: image {name} is not pinned, because its imports have no common digest")
+                }
+                None => format!("note: image {name} is not pinned yet; {later}"),
+            });
+        };
+
+        let shown = short_digest(digest);
+        match (&choice.failure, &choice.current, &choice.imported_on) {
+            (Some(failure), ..) => Some(format!(
+                "warning: image {name} was not checked for updates, and runs as {shown}: {}",
+                reason(failure)
+            )),
+            (_, Some(current), _) if current != digest => {
+                Some(format!("image {name} has an update: {} -> {shown}", short_digest(current)))
+            }
+            _ if self.refresh != TagRefresh::All => None,
+            (_, _, Some(node)) => Some(format!("image {name} is not pulled, because it was imported on node {node}")),
+            (_, None, _) => Some(format!("image {name} is {shown}")),
+            _ if choice.resolved.is_none() => {
+                Some(format!("image {name} is not pulled, because its pull policy is Never"))
+            }
+            _ => Some(format!("image {name} is up to date")),
+        }
+    }
+}
+
+/// The error for `--pull` in an apply that is no release.
+pub const NEEDS_RELEASE: &str = "--pull needs a release: apply one project to one namespace, with the role edit";
+
+fn warning_if_not_pulled(object: &Value, refresh: TagRefresh) -> Option<String> {
+    let kind = text_at(object, "kind");
+    if refresh != TagRefresh::All || !["Pod", "ReplicaSet", "ReplicationController"].contains(&kind) {
+        return None;
+    }
+
+    let name = text_at(object, "metadata.name");
+    Some(format!("warning: --pull does not update the {kind} {name}, because that kind has no rollouts"))
+}
+
+/// Returns the pin of the push that the release will run, if it exists. After a rollback, that is not the newest push.
+fn pushed_pin(image: &str, live: &[Value]) -> Option<String> {
+    let find = |image: &str| {
+        let key = pushed_images::key_of("", image)?;
+        live.iter().find(|it| text_at(it, "kind") == "PushedImage" && text_at(it, "metadata.name") == key.name())
+    };
+    pushed_images::pinned(image, text_at(find(image)?, "spec.manifest")).filter(|pin| find(pin).is_some())
+}
+
+fn digest(choice: &ImageChoice) -> Option<&String> {
+    choice.resolved.as_ref().or(choice.current.as_ref())
+}
+
+fn short_digest(digest: &str) -> &str {
+    digest.get(.."sha256:".len() + DIGITS).unwrap_or(digest)
+}
+
+fn short_name(choice: &ImageChoice) -> &str {
+    choice.image.trim_start_matches("docker.io/").trim_start_matches("library/")
+}
+
+fn reason(failure: &TagFailure) -> &str {
+    match failure {
+        TagFailure::NoNode => "no Ready node for its pods can resolve tags",
+        TagFailure::Failed(why) => why,
+    }
+}
+
+/// Returns the fields of an object that affect a pull, or `None` if it has none.
+fn excerpt(object: &Value) -> Option<Value> {
+    let mut excerpt = select(object, &["apiVersion", "kind"]);
+    set_field(&mut excerpt, ["metadata"], select(at(object, "metadata"), &["name", "labels"]));
+
+    match (text_at(object, "apiVersion"), text_at(object, "kind")) {
+        ("v1", "ServiceAccount") => copy_field(&mut excerpt, "imagePullSecrets", object),
+        ("v1", "Secret") => {
+            for field in ["data", "stringData"] {
+                set_field(&mut excerpt, [field], select(at(object, field), &[".dockerconfigjson", ".dockercfg"]));
+            }
+        }
+        ("apps/v1", "Deployment" | "StatefulSet" | "DaemonSet") | ("batch/v1", "Job" | "CronJob") => {
+            let complete = at(pod_template(object), "spec");
+            let mut spec = select(
+                complete,
+                &["imagePullSecrets", "serviceAccountName", "serviceAccount", "nodeName", "nodeSelector"],
+            );
+            for field in CONTAINER_LISTS {
+                let containers =
+                    list_at(complete, field).iter().map(|it| select(it, &["name", "image", "imagePullPolicy"]));
+                set_field(&mut spec, [field], containers.collect());
+            }
+            set_field(&mut excerpt, ["spec", "template", "spec"], spec);
+        }
+        _ => return None,
+    }
+    Some(excerpt)
+}
+
+fn select(object: &Value, fields: &[&str]) -> Value {
+    fields.iter().filter_map(|field| Some((*field, object.get(field)?.clone()))).collect()
+}

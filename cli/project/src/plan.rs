@@ -1,0 +1,305 @@
+//! Turns a checkout into the objects to apply, and into what else that takes: builds, seeds, deletions and a release.
+
+pub(crate) mod conversion;
+mod external_volumes;
+mod salts;
+pub mod variables;
+
+use std::{collections::BTreeMap, path::Path};
+
+use copepod_api::{
+    ClusterLevel, Resource,
+    json::text_at,
+    projects::ApplySetName,
+    pulled_images::TagRefresh,
+    releases::ReleaseOrder,
+    request::TxnPurpose,
+    transactions::{ApplyCause, ApplyRequest, ObjectPlace, PruneRequest, TxnAction, TxnObject},
+};
+use copepod_compose::{ComposeBuild, ComposeSteps};
+use serde_json::{Value, json};
+
+pub use self::conversion::{ComposeConversion, convert_offline};
+use self::conversion::{ComposeConverter, built_in_kind};
+use crate::{
+    Decided, ProjectError,
+    checkout::ProjectCheckout,
+    compose::variables::report::VariableReport,
+    facts::ProjectFacts,
+    identity::{ProjectBasis, ProjectClues, ProjectUse, identify},
+    images::{ImageDigests, NEEDS_RELEASE, printed_pins, pushes},
+    manifest::{self, ObjectManifest},
+    paths::is_path,
+};
+
+pub(crate) const IS_ORPHAN: &str = "is of a service that has left the Compose file";
+
+const PUSHED_IMAGES: Resource = Resource::known("copepod.io", "pushedimages");
+
+/// What the command line asks for.
+#[derive(Clone, Default)]
+pub struct DeployIntent {
+    /// The namespace of Compose projects and of the apply set.
+    pub namespace: String,
+    pub force: bool,
+    pub prunes: bool,
+    /// The value of `--set`.
+    pub set: Option<String>,
+    /// Whether the images of Compose projects are built.
+    pub builds: bool,
+    /// By the complete name of a pushed image: the manifest to run, whatever its newest push is.
+    pub fixed_images: BTreeMap<String, String>,
+    pub refresh: TagRefresh,
+    /// The command applies nothing, so it misses no variable.
+    pub is_for_names_only: bool,
+}
+
+#[derive(Default)]
+pub struct DeployPlan {
+    /// In an order in which they can be created.
+    pub manifests: Vec<ObjectManifest>,
+    /// The request without the manifests. Its objects are the deletions that follow those.
+    pub request: ApplyRequest<ObjectManifest>,
+    pub steps: ComposeSteps,
+    pub notices: Vec<String>,
+    pub warnings: Vec<String>,
+    pub variables: VariableReport,
+    pub images: ImageDigests,
+}
+
+impl DeployPlan {
+    /// Returns the request that carries out the plan in one transaction.
+    pub fn whole_request(&self) -> ApplyRequest<ObjectManifest> {
+        let mut request = self.request.clone();
+        request.objects.splice(0..0, self.manifests.iter().map(ObjectManifest::to_apply));
+        request
+    }
+}
+
+pub fn plan(intent: &DeployIntent, checkout: &ProjectCheckout, facts: &ProjectFacts) -> Decided<DeployPlan> {
+    let mut plan = DeployPlan { manifests: checkout.manifests.clone(), ..DeployPlan::default() };
+    manifest::sort(&mut plan.manifests);
+    plan.request = base_request(intent, checkout, facts)?;
+
+    // Git is asked together with the registry, whose answers take longest.
+    let directory = checkout.compose.first().map_or(checkout.paths.directory.as_deref(), |it| it.directory());
+    let directory = directory.filter(|_| !intent.is_for_names_only);
+    let ask_git = |order: Option<&ReleaseOrder>| match order.zip(directory) {
+        Some((order, directory)) => commit_of(order, directory, facts),
+        None => Ok((String::new(), None)),
+    };
+
+    let mut order = if checkout.compose.is_empty() {
+        plan_manifests(intent, checkout, facts, &mut plan, &|order| drop(ask_git(order)))?
+    } else {
+        plan_compose(intent, checkout, facts, &mut plan, &|order| drop(ask_git(order)))?
+    };
+
+    let home = manifest::only_namespace(&plan.manifests);
+    if home.is_none() && intent.refresh == TagRefresh::All {
+        return Err(ProjectError::new(NEEDS_RELEASE).into());
+    }
+    if checkout.compose.len() > 1 || order.is_some() && home.is_none() {
+        let warning = "no release is recorded, because that requires one Compose project and one namespace";
+        plan.warnings.push(warning.to_owned());
+        order = None;
+    }
+
+    let (commit, warning) = ask_git(order.as_ref())?;
+    plan.warnings.extend(warning);
+    plan.request.release = order.map(|order| ReleaseOrder { commit, digests: plan.images.resolved(), ..order });
+    plan.request.objects = plan.steps.obsolete.iter().filter_map(deletion).collect();
+    Ok(plan)
+}
+
+/// Returns the images that the Compose files say how to build.
+pub fn builds(intent: &DeployIntent, checkout: &ProjectCheckout, facts: &ProjectFacts) -> Decided<Vec<ComposeBuild>> {
+    if checkout.compose.is_empty() {
+        let hint =
+            "put a compose.yaml beside the Dockerfile, such as `services: {web: {build: ., ports: [8080:8080]}}`";
+        return Err(ProjectError::new("--build requires a Compose file").hint(hint).into());
+    }
+    Ok(ComposeConverter::read(intent, checkout, facts)?.convert()?.steps.builds)
+}
+
+/// Says what to do about a live object that an apply leaves behind.
+pub fn deletion_advice(object: &Value, why: &str) -> String {
+    let label = format!("{}/{}", text_at(object, "kind").to_lowercase(), text_at(object, "metadata.name"));
+    format!("{label} {why}; `copepod delete {label} -n {}` deletes it", text_at(object, "metadata.namespace"))
+}
+
+fn clues<'a>(intent: &'a DeployIntent, checkout: &'a ProjectCheckout) -> ProjectClues<'a> {
+    let usage = ProjectUse::Apply { prunes: intent.prunes };
+    ProjectClues { set: intent.set.as_deref(), ..ProjectClues::new(usage, &intent.namespace, checkout) }
+}
+
+/// Returns the fields of the request that the command line gives.
+fn base_request(
+    intent: &DeployIntent,
+    checkout: &ProjectCheckout,
+    facts: &ProjectFacts,
+) -> Decided<ApplyRequest<ObjectManifest>> {
+    let set = clues(intent, checkout).stated_set();
+    if intent.prunes && set.is_none() {
+        let error = "--prune requires an apply set name, because the manifests are not one directory or file";
+        return Err(ProjectError::new(error).hint("pass --set NAME, with the same name each time").into());
+    }
+
+    // The set of a repository's top directory looks like a name from `--set`.
+    let is_name = intent.set.is_some() || set.as_deref().is_some_and(|set| !is_path(ApplySetName::parse(set)));
+    Ok(ApplyRequest {
+        force: intent.force,
+        purpose: Some(TxnPurpose::Apply(intent.set.clone().unwrap_or_else(|| checkout.paths.name()).into())),
+        cause: (facts.level() >= ClusterLevel::FIVE).then_some(ApplyCause::Files),
+        set,
+        set_source: (is_name && facts.level() >= ClusterLevel::FOUR).then(|| checkout.paths.name_with_depth()),
+        prune: intent.prunes.then(|| PruneRequest { keep: Vec::new(), all: intent.set.is_some() }),
+        ..ApplyRequest::default()
+    })
+}
+
+/// Completes the plan for manifests without a Compose file, and returns their release.
+fn plan_manifests(
+    intent: &DeployIntent,
+    checkout: &ProjectCheckout,
+    facts: &ProjectFacts,
+    plan: &mut DeployPlan,
+    ask_early: &dyn Fn(Option<&ReleaseOrder>),
+) -> Decided<Option<ReleaseOrder>> {
+    check_manifests(intent, facts, plan)?;
+    if intent.is_for_names_only {
+        return Ok(None);
+    }
+
+    let histories = manifest::histories(&plan.manifests, facts);
+    let identity = identify(&ProjectClues { manifests: &plan.manifests, ..clues(intent, checkout) }, facts)?;
+    plan.notices.extend(identity.as_ref().and_then(|identity| identity.notice()));
+    if let Some(ProjectBasis::Set(continued)) = identity.as_ref().map(|identity| &identity.basis) {
+        plan.warnings.extend(continued.pruning_warning().filter(|_| intent.prunes));
+        plan.request.set = Some(continued.set.clone());
+        plan.request.set_source = None;
+        plan.request.prune.take_if(|_| !continued.may_prune);
+    }
+
+    let mut order = None;
+    if let (Some(identity), Some(histories), Some(namespace)) =
+        (identity, histories?, manifest::only_namespace(&plan.manifests))
+    {
+        let history = histories.get(&identity.project).cloned().unwrap_or_default();
+        let mut pushed = Vec::new();
+        if !history.withdrawn_images().is_empty() {
+            let unlisted = || ProjectError::new(format!("failed to list the pushed images of namespace {namespace}"));
+            pushed = facts.list(&PUSHED_IMAGES, namespace, None)?.ok_or_else(unlisted)?.to_vec();
+        }
+
+        let (images, warnings) = pushes::choose_images(&history, &BTreeMap::new(), &mut pushed);
+        plan.warnings.extend(warnings);
+        order = Some(ReleaseOrder {
+            namespace: namespace.to_owned(),
+            project: identity.project,
+            images,
+            partial: plan.request.set.is_none(),
+            ..ReleaseOrder::default()
+        });
+    }
+
+    ask_early(order.as_ref());
+    let objects = plan.manifests.iter().map(ObjectManifest::value);
+    plan.images = ImageDigests::look_up(order.as_ref(), intent.refresh, objects, facts)?;
+    Ok(order)
+}
+
+/// Adds the objects of Compose projects to the plan, and returns their release.
+fn plan_compose(
+    intent: &DeployIntent,
+    checkout: &ProjectCheckout,
+    facts: &ProjectFacts,
+    plan: &mut DeployPlan,
+    ask_early: &dyn Fn(Option<&ReleaseOrder>),
+) -> Decided<Option<ReleaseOrder>> {
+    let mut converter = ComposeConverter::read(intent, checkout, facts)?;
+    converter.prepare(facts)?;
+    let (mut order, of_images) = converter.order().unzip();
+
+    ask_early(order.as_ref());
+    let (conversion, images) = converter.convert_with_images(order.as_ref(), &plan.manifests, facts)?;
+    let ComposeConversion { objects, warnings, mut steps, variables, mut recordings } = conversion;
+    let ComposeConverter { projects, live, hidden, notices, .. } = converter;
+    if let Some(order) = &mut order {
+        order.source = json!(recordings.pop());
+    }
+
+    plan.notices = notices;
+    plan.warnings = [warnings, of_images.unwrap_or_default()].concat();
+    // Without all workloads, nobody knows what the others still use.
+    if hidden.iter().any(|plural| ["deployments", "daemonsets", "jobs", "cronjobs"].contains(plural)) {
+        steps.obsolete.clear();
+    }
+    if !hidden.is_empty() {
+        let kinds = hidden.join(", ");
+        plan.warnings.push(format!("you may not list {kinds}, so objects that left the Compose file may stay"));
+    }
+    plan.warnings.extend(steps.orphans.iter().map(|orphan| deletion_advice(orphan, IS_ORPHAN)));
+
+    plan.manifests.extend(conversion::manifests(objects, &intent.namespace)?);
+    manifest::sort(&mut plan.manifests);
+    check_manifests(intent, facts, plan)?;
+
+    if let Some(history) = projects.first().and_then(|project| project.stored.history.as_ref()) {
+        steps.obsolete.extend(images.rename_jobs(&mut plan.manifests, history, &live)?);
+    }
+    steps.obsolete.retain(|old| {
+        !plan.manifests.iter().any(|it| old["kind"] == *it.kind.name && old["metadata"]["name"] == it.name)
+    });
+    if !intent.is_for_names_only && !hidden.contains(&"persistentvolumeclaims") {
+        plan.warnings.extend(external_volumes::warnings(&plan.manifests, &live));
+    }
+
+    plan.steps = steps;
+    plan.variables = variables;
+    plan.images = images;
+    Ok(order)
+}
+
+/// Refuses an empty input, and removes what `get` prints but an apply must not send.
+fn check_manifests(intent: &DeployIntent, facts: &ProjectFacts, plan: &mut DeployPlan) -> Decided<()> {
+    if plan.manifests.is_empty() {
+        let hint = "check that the directory contains .yaml, .yml or .json files";
+        return Err(ProjectError::new("the input contains no objects").hint(hint).into());
+    }
+    if intent.is_for_names_only {
+        return Ok(());
+    }
+
+    manifest::skip_release_records(&mut plan.manifests, &mut plan.warnings)?;
+    printed_pins::remove_unknown(&mut plan.manifests, intent.refresh, facts)
+}
+
+/// Returns the commit of a checkout, and a warning if the checkout does not contain that of the live release.
+fn commit_of(order: &ReleaseOrder, directory: &Path, facts: &ProjectFacts) -> Decided<(String, Option<String>)> {
+    let head = facts.heads.get(directory.to_owned());
+    let history = facts.history(&order.namespace, &order.project)?.unwrap_or_default();
+
+    let mut warning = None;
+    if let Some(live) = history.live()
+        && *facts.missing_ancestors.get((directory.to_owned(), live.spec.commit.clone()))?
+    {
+        warning = Some(format!(
+            "this checkout does not contain commit {:.8} of the live release {}, so applying it may revert newer changes",
+            live.spec.commit, live.spec.number
+        ));
+    }
+
+    let head = head?.clone();
+    Ok((head.clone(), warning.filter(|_| !head.is_empty())))
+}
+
+/// Returns the entry of a transaction that deletes a live object.
+fn deletion(object: &Value) -> Option<TxnObject<ObjectManifest>> {
+    let kind = built_in_kind(object)?;
+    Some(TxnObject {
+        place: ObjectPlace::new(kind, text_at(object, "metadata.namespace"), text_at(object, "metadata.name")),
+        version: kind.version.to_string(),
+        action: TxnAction::Delete { uid: object["metadata"]["uid"].as_str().map(str::to_owned), grace_period: None },
+    })
+}

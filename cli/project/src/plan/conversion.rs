@@ -1,0 +1,218 @@
+//! Converts the Compose projects of a checkout, with what the namespace already has.
+
+use copepod_api::{
+    Kind, Resource,
+    compose::{PROJECT_LABEL, SERVICE_LABEL, pod_template, stops_before_replacement},
+    json::{at, find_text, set_field, text_at},
+    kind::built_in_kinds,
+    releases::ReleaseOrder,
+    resource::PODS,
+};
+use copepod_compose::{ComposeObject, ComposeSteps, ConvertedProject, LIVE_KINDS, MetadataByImage};
+use serde_json::{Value, json};
+
+use super::{DeployIntent, clues, salts};
+use crate::{
+    Decided, ProjectError, Undecided,
+    checkout::ProjectCheckout,
+    compose::{ConversionSettings, ProjectInput, recording::ProjectRecording, variables::report::VariableReport},
+    facts::{ProjectFacts, together},
+    identity::{ProjectBasis, ProjectClues, identify},
+    images::{ImageDigests, pushes},
+    manifest::{ManifestPosition, ObjectManifest},
+};
+
+/// The result of converting all projects.
+#[derive(Default)]
+pub struct ComposeConversion {
+    pub objects: Vec<ComposeObject>,
+    pub warnings: Vec<String>,
+    pub steps: ComposeSteps,
+    pub variables: VariableReport,
+    /// What the conversion of each project has read.
+    pub recordings: Vec<ProjectRecording>,
+}
+
+/// Everything that a conversion depends on.
+#[derive(Default)]
+pub(super) struct ComposeConverter {
+    intent: DeployIntent,
+    pruned_set: Option<String>,
+    pub projects: Vec<ProjectInput>,
+    /// The objects of the namespace that matter to a conversion.
+    pub live: Vec<Value>,
+    /// The plurals that the user may not list.
+    pub hidden: Vec<&'static str>,
+    pub notices: Vec<String>,
+    image_volumes: MetadataByImage,
+    salt: Option<String>,
+}
+
+/// Converts projects as for an empty namespace.
+pub fn convert_offline(projects: Vec<ProjectInput>) -> Decided<ComposeConversion> {
+    ComposeConverter { projects, ..ComposeConverter::default() }.convert()
+}
+
+impl ComposeConverter {
+    pub fn read(intent: &DeployIntent, checkout: &ProjectCheckout, facts: &ProjectFacts) -> Decided<ComposeConverter> {
+        let clues = clues(intent, checkout);
+        let pruned_set = clues.stated_set().filter(|_| intent.prunes);
+        let mut converter = ComposeConverter { intent: intent.clone(), pruned_set, ..ComposeConverter::default() };
+
+        // Releases are read before objects: if one comes in between, the server refuses what is made of both.
+        for project in &checkout.compose {
+            let mut project = project.clone();
+            let identity = identify(&ProjectClues { compose: Some(&project), ..clues }, facts)?;
+            converter.notices.extend(identity.as_ref().and_then(|identity| identity.notice()));
+            if let Some(ProjectBasis::Clone(name)) = identity.map(|identity| identity.basis) {
+                project.recording.name = name;
+                project.recording.is_clone = true;
+            }
+
+            if project.has_name() {
+                facts.history(&intent.namespace, &project.label())?;
+            }
+            converter.projects.push(project);
+        }
+
+        let stored = together(converter.projects.iter_mut().map(|it| it.read_stored(&intent.namespace, facts)));
+        converter.read_live(facts)?;
+        stored?;
+        Ok(converter)
+    }
+
+    /// Reads what only objects that will be applied depend on: the salts, and the pods that keep their host names.
+    pub fn prepare(&mut self, facts: &ProjectFacts) -> Decided<()> {
+        self.salt = salts::prepare(&self.projects, &mut self.live, &self.hidden, facts)?;
+
+        let mut templates = self.live.iter().filter(|it| text_at(it, "kind") == "Deployment").map(pod_template);
+        if templates.any(|it| stops_before_replacement(it) && find_text(it, "spec.hostname").is_none()) {
+            let pods = facts.list(&PODS, &self.intent.namespace, Some(SERVICE_LABEL))?.unwrap_or_default();
+            let running = pods.iter().filter(|pod| text_at(pod, "status.phase") == "Running");
+            self.live.extend(running.map(|pod| json!({"kind": "Pod", "metadata": at(pod, "metadata")})));
+        }
+        Ok(())
+    }
+
+    /// Returns the release of the only project, and warnings. `live` gets the images that the release runs.
+    pub fn order(&mut self) -> Option<(ReleaseOrder, Vec<String>)> {
+        let [ProjectInput { stored, .. }] = self.projects.as_slice() else { return None };
+        let history = stored.history.as_ref()?;
+        let (images, warnings) = pushes::choose_images(history, &self.intent.fixed_images, &mut self.live);
+        let order = ReleaseOrder {
+            namespace: stored.namespace.clone(),
+            project: stored.name.clone(),
+            based_on: Some(history.live().map_or(0, |live| live.spec.number)),
+            images,
+            ..ReleaseOrder::default()
+        };
+        Some((order, warnings))
+    }
+
+    /// Converts the projects, and looks up their images and those of `others`. Only a conversion shows which images
+    /// those are, and the objects depend on the answers. So the conversion is repeated whenever its input has changed.
+    pub fn convert_with_images(
+        &mut self,
+        order: Option<&ReleaseOrder>,
+        others: &[ObjectManifest],
+        facts: &ProjectFacts,
+    ) -> Decided<(ComposeConversion, ImageDigests)> {
+        let mut conversion = self.convert()?;
+
+        let mut images = ImageDigests::default();
+        if !self.intent.is_for_names_only {
+            let converted = conversion.objects.iter().map(|it| it.object.clone());
+            let objects = others.iter().map(ObjectManifest::value).chain(converted);
+            images = ImageDigests::look_up(order, self.intent.refresh, objects, facts)?;
+        }
+        if images.mark_replaced(&mut self.live) {
+            conversion = self.convert()?;
+        }
+
+        let unknown = &conversion.steps.unknown_images;
+        self.image_volumes = images.metadata(&self.intent.namespace, unknown, &self.live, facts)?;
+        if !self.image_volumes.is_empty() {
+            conversion = self.convert()?;
+        }
+        Ok((conversion, images))
+    }
+
+    pub fn convert(&self) -> Decided<ComposeConversion> {
+        let settings = ConversionSettings {
+            builds: self.intent.builds,
+            pruned_set: self.pruned_set.as_deref(),
+            live: &self.live,
+            image_volumes: &self.image_volumes,
+            salt: self.salt.as_deref(),
+            is_lenient: self.intent.is_for_names_only,
+        };
+
+        let mut all = ComposeConversion::default();
+        let mut mistakes = Vec::new();
+        for project in &self.projects {
+            let (ConvertedProject { objects, warnings, steps }, recording, report) = match project.convert(&settings) {
+                Ok(converted) => converted,
+                Err(more) => {
+                    mistakes.extend(more);
+                    continue;
+                }
+            };
+            if project.stored.history.is_some() {
+                let secrets = project.stored.variables.to_secrets(&project.stored.name).into_iter();
+                all.objects.extend(secrets.map(|object| ComposeObject { object, file: "variables".into(), line: 1 }));
+            }
+
+            all.objects.extend(objects);
+            all.warnings.extend(warnings.iter().map(ToString::to_string));
+            all.variables.extend(report);
+            all.recordings.push(recording);
+            all.steps.binds.extend(steps.binds);
+            all.steps.builds.extend(steps.builds);
+            all.steps.seeds.extend(steps.seeds);
+            all.steps.unknown_images.extend(steps.unknown_images);
+            all.steps.obsolete.extend(steps.obsolete);
+            all.steps.orphans.extend(steps.orphans);
+            all.steps.conflicts.extend(steps.conflicts);
+        }
+        if mistakes.is_empty() { Ok(all) } else { Err(Undecided::Refused(mistakes)) }
+    }
+
+    fn read_live(&mut self, facts: &ProjectFacts) -> Decided<()> {
+        let lists = LIVE_KINDS.iter().map(|&(version, _, plural, of_projects)| {
+            let group = version.split_once('/').map_or("", |(group, _)| group);
+            facts.list(&Resource::named(group, plural), &self.intent.namespace, of_projects.then_some(PROJECT_LABEL))
+        });
+
+        for ((version, kind, plural, _), listed) in LIVE_KINDS.into_iter().zip(together(lists)?) {
+            // Only Copepod has pushed images.
+            if listed.is_none() && kind != "PushedImage" {
+                self.hidden.push(plural);
+            }
+            for mut object in listed.unwrap_or_default().iter().cloned() {
+                set_field(&mut object, ["apiVersion"], version.into());
+                set_field(&mut object, ["kind"], kind.into());
+                self.live.push(object);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the manifests of converted objects, or the mistakes in all of them.
+pub(crate) fn manifests(objects: Vec<ComposeObject>, namespace: &str) -> Decided<Vec<ObjectManifest>> {
+    let mut manifests = Vec::new();
+    let mut mistakes = Vec::new();
+    for ComposeObject { object, file, line } in objects {
+        let unknown = || ProjectError::new(format!("{file}:{line}: no kind {}", text_at(&object, "kind")));
+        let kind = built_in_kind(&object).ok_or_else(unknown)?;
+        match ObjectManifest::new(object, kind, ManifestPosition::in_compose(file, line), None, namespace) {
+            Ok(manifest) => manifests.push(manifest),
+            Err(mistake) => mistakes.push(mistake),
+        }
+    }
+    if mistakes.is_empty() { Ok(manifests) } else { Err(Undecided::Refused(mistakes)) }
+}
+
+pub(super) fn built_in_kind(object: &Value) -> Option<&'static Kind> {
+    built_in_kinds().iter().find(|kind| object["kind"] == *kind.name && object["apiVersion"] == *kind.api_version())
+}

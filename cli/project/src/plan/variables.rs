@@ -1,0 +1,127 @@
+//! Plans a change of a Compose project's variables, which needs none of the project's files.
+
+use std::collections::BTreeMap;
+
+use copepod_api::{
+    ClusterLevel, CollectMap,
+    projects::ObjectOwner,
+    pulled_images::TagRefresh,
+    request::TxnPurpose,
+    transactions::{ApplyCause, VARIABLES_SOURCE_PREFIX},
+    validation::names,
+};
+use copepod_compose::ComposeObject;
+
+use super::{DeployIntent, DeployPlan, conversion, plan};
+use crate::{
+    Decided, ProjectError,
+    checkout::ProjectCheckout,
+    compose::{ProjectInput, stored::StoredProject, variables::edit::VariableEdit},
+    facts::{LiveOwner, ProjectFacts},
+    images::pushes,
+    manifest::ObjectManifest,
+};
+
+/// So many names are in the note of a release.
+const NOTED_NAMES_MAX: usize = 3;
+
+/// The length of a variable's name, so that the note has room for them.
+const NAME_BYTES_MAX: usize = 128;
+
+/// Plans a release with edited variables and the images of the live release. A `checkout` of the project may name env
+/// files that no release has yet.
+pub fn plan_variables(
+    namespace: &str,
+    project: &str,
+    edit: &VariableEdit,
+    checkout: Option<&ProjectInput>,
+    facts: &ProjectFacts,
+) -> Decided<DeployPlan> {
+    for (name, value) in edit.entries() {
+        check_variable(name, value)?;
+    }
+
+    let stored = StoredProject::read(namespace, project, facts)?;
+    let (edited, mut warnings) = ProjectInput::edited(stored, edit, checkout)?;
+    let (Some(live), Some(_)) = (edited.stored.live().cloned(), &edited.stored.recording) else {
+        return only_store(&edited.stored, warnings);
+    };
+
+    let unreported_edits = if edited.stored.level < ClusterLevel::FOUR { &live.status.changed[..] } else { &[] };
+    let intent = DeployIntent {
+        namespace: namespace.to_owned(),
+        fixed_images: pushes::pins(live.spec.images()),
+        refresh: TagRefresh::Nothing,
+        ..DeployIntent::default()
+    };
+    let mut plan = plan(&intent, &ProjectCheckout::of_compose(edited), facts)?;
+    if let Some(order) = &mut plan.request.release {
+        order.commit = live.spec.commit;
+        order.note = note(&edit.entries().collect_map());
+        plan.request.purpose = Some(TxnPurpose::Apply(format!("{VARIABLES_SOURCE_PREFIX}{})", order.note).into()));
+        plan.request.cause = plan.request.cause.and(Some(ApplyCause::Variables));
+    }
+
+    // A server of 0.3.0 overwrites manual edits only by force, and does not report them. Force must not take an object
+    // from another project.
+    if !unreported_edits.is_empty() {
+        let owners = facts.owners.get_all(plan.manifests.iter().map(ObjectManifest::address))?;
+        let allowed =
+            [LiveOwner::Absent, LiveOwner::Nobody, LiveOwner::Project(ObjectOwner::Compose(project.to_owned()))];
+        plan.request.force = owners.into_iter().all(|owner| allowed.contains(owner));
+    }
+    for workload in unreported_edits {
+        warnings.push(format!(
+            "{workload} was changed outside a release; the Compose file of release {} overwrites the fields that it sets",
+            live.spec.number
+        ));
+    }
+
+    // The warnings about the Compose file are those of the last apply, which has shown them.
+    Ok(DeployPlan { warnings, ..plan })
+}
+
+/// Plans the release of a Compose file that consists of one text.
+pub fn plan_pasted(namespace: &str, project: &str, text: &str, facts: &ProjectFacts) -> Decided<DeployPlan> {
+    let stored = StoredProject::read(namespace, &copepod_compose::project_label(project), facts)?;
+    let intent =
+        DeployIntent { namespace: namespace.to_owned(), refresh: TagRefresh::Nothing, ..DeployIntent::default() };
+    plan(&intent, &ProjectCheckout::of_compose(ProjectInput::pasted(project, text, stored)), facts)
+}
+
+/// Stores the variables for the next apply. This is not an error, because scripts run `env set` before `apply`.
+fn only_store(stored: &StoredProject, mut warnings: Vec<String>) -> Decided<DeployPlan> {
+    let StoredProject { namespace, name, .. } = stored;
+    let secrets = stored.variables.to_secrets(name).into_iter();
+    let objects = secrets.map(|object| ComposeObject { object, file: "variables".into(), line: 1 }).collect();
+    warnings.push(format!(
+        "the variables take effect when you next apply the Compose file of {name} in namespace {namespace}"
+    ));
+
+    let mut plan = DeployPlan { manifests: conversion::manifests(objects, namespace)?, warnings, ..Default::default() };
+    plan.request.force = true;
+    Ok(plan)
+}
+
+fn check_variable(name: &str, value: Option<&str>) -> Result<(), ProjectError> {
+    let too_long = (name.len() > NAME_BYTES_MAX).then(|| format!("must be at most {NAME_BYTES_MAX} characters"));
+    if let Some(why) = too_long.or(names::config_key(name).err()) {
+        return Err(ProjectError::new(format!("invalid name of a variable: {why}")));
+    }
+    if value.is_some_and(|value| value.contains('\0')) {
+        return Err(ProjectError::new(format!("the value of {name} has a NUL byte")));
+    }
+    Ok(())
+}
+
+/// `set A, B and 2 more`.
+fn note(changes: &BTreeMap<&str, Option<&str>>) -> String {
+    let verb = match changes.values().filter(|value| value.is_some()).count() {
+        0 => "unset",
+        n if n == changes.len() => "set",
+        _ => "change",
+    };
+    let names: Vec<&str> = changes.keys().take(NOTED_NAMES_MAX).copied().collect();
+    let more = (changes.len() > names.len()).then(|| format!(" and {} more", changes.len() - names.len()));
+    format!("{verb} {}{}", names.join(", "), more.unwrap_or_default())
+}
