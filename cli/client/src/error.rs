@@ -87,6 +87,22 @@ impl<T, E: fmt::Display> ErrorContext<T> for Result<T, E> {
     }
 }
 
+/// Returns `None` if the server has answered 404.
+pub fn if_found<T>(response: Result<T, Status>) -> CliResult<Option<T>> {
+    match response {
+        Err(status) if status.code() == 404 => Ok(None),
+        response => Ok(Some(response?)),
+    }
+}
+
+/// Returns `None` if the server has answered 403.
+pub fn unless_forbidden<T>(result: CliResult<T>) -> CliResult<Option<T>> {
+    match result {
+        Err(error) if error.is_forbidden() => Ok(None),
+        result => result.map(Some),
+    }
+}
+
 /// The error of a command that the API refused.
 pub fn refused(status: &Status) -> CliError {
     let reason = status.reason();

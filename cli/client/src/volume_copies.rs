@@ -5,7 +5,7 @@ use serde_json::json;
 
 use crate::{
     client::Client,
-    error::{CliResult, ErrorContext},
+    error::{CliResult, ErrorContext, if_found},
     output::with_progress,
     volume_operations,
 };
@@ -13,9 +13,7 @@ use crate::{
 /// `None` if the leader's version knows no copies.
 pub async fn report(client: &Client, query: &CopyQuery) -> CliResult<Option<CopyReport>> {
     let asked = volume_operations::query(client, "/copepod/v1/volume-copies", json!(query));
-    match with_progress(|| "the nodes are listing their volumes".to_owned(), asked).await? {
-        Ok(report) => serde_json::from_value(report).context("the server's list of copies"),
-        Err(status) if status.code() == 404 => Ok(None),
-        Err(status) => Err(status.into()),
-    }
+    let response = with_progress(|| "the nodes are listing their volumes".to_owned(), asked).await?;
+    let Some(report) = if_found(response)? else { return Ok(None) };
+    serde_json::from_value(report).context("the server's list of copies")
 }

@@ -21,7 +21,7 @@ use self::interruption::Interruption;
 pub use self::watch::{OperationWatch, is_supported};
 use crate::{
     client::{Client, ObjectResult},
-    error::{CliError, CliResult, ErrorContext, FailureCause},
+    error::{CliError, CliResult, ErrorContext, FailureCause, unless_forbidden},
     follow::{ProgressLine, Wait},
     output::{plain, with_progress},
     quorum::server_status,
@@ -41,10 +41,7 @@ pub async fn check_supported(client: &Client, advice: &str) -> CliResult {
 /// Returns the client for requests about volumes. Servers up to 0.3.0 neither forward them nor accept forwarded ones.
 /// With such a server, it is a client for the leader, unless the user may not ask which server that is.
 pub async fn server(client: &Client) -> CliResult<Client> {
-    let status = match server_status(client).await {
-        Err(error) if error.is_forbidden() => return Ok(client.clone()),
-        status => status?,
-    };
+    let Some(status) = unless_forbidden(server_status(client).await)? else { return Ok(client.clone()) };
 
     if status["relays"] == true && (status["leading"] == true || is_supported(client).await?) {
         return Ok(client.clone());

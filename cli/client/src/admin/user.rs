@@ -14,8 +14,8 @@ use serde_json::{Value, json};
 use self::{access_end::AccessEnd, pod_security::PodSecurityArgs};
 use super::revoke;
 use crate::{
-    client::{Api, Client, KubeconfigUpdate, LOGIN_PATH, NewContext, ObjectResult, known_servers},
-    error::{CliError, CliResult, ErrorContext},
+    client::{Api, Client, KubeconfigUpdate, LOGIN_PATH, NewContext, known_servers},
+    error::{CliError, CliResult, ErrorContext, if_found},
     flags::duration,
     output::{list, printable, table, text, time},
 };
@@ -179,13 +179,6 @@ async fn check_not_revoked(client: &Client, name: &str) -> CliResult {
     )))
 }
 
-fn found(result: ObjectResult) -> CliResult<Option<Value>> {
-    match result {
-        Err(status) if status.code() == 404 => Ok(None),
-        result => Ok(Some(result?)),
-    }
-}
-
 /// An entry of a transaction.
 fn step(group: &str, plural: &str, namespace: &str, name: &str, action: &str, body: Value) -> Value {
     json!({"group": group, "version": "v1", "plural": plural, "namespace": namespace, "name": name, action: body})
@@ -284,7 +277,7 @@ async fn add(client: &Client, user: AddUser, namespace: Option<&str>) -> CliResu
         return Err(CliError::new("--role needs either --namespace or --all-namespaces"));
     }
     check_not_revoked(client, &name).await?;
-    let stored = found(users(client).get(&name).await?)?;
+    let stored = if_found(users(client).get(&name).await?)?;
     match until {
         Some(end) => end.check_support(&users(client), &name).await?,
         None => check_not_ended(&name, stored.as_ref().unwrap_or(&Value::Null))?,
@@ -326,9 +319,9 @@ async fn add(client: &Client, user: AddUser, namespace: Option<&str>) -> CliResu
 }
 
 async fn binding(client: &Client, user: &str, role: &str, namespace: Option<&str>) -> CliResult<Value> {
-    let kind = if found(client.api::<ClusterRole>(None).get(role).await?)?.is_some() {
+    let kind = if if_found(client.api::<ClusterRole>(None).get(role).await?)?.is_some() {
         "ClusterRole"
-    } else if namespace.is_some() && found(client.api::<Role>(namespace).get(role).await?)?.is_some() {
+    } else if namespace.is_some() && if_found(client.api::<Role>(namespace).get(role).await?)?.is_some() {
         "Role"
     } else {
         return Err(CliError::new(format!("role {role:?} not found")).hint("the usual roles are view, edit and admin"));
@@ -411,7 +404,7 @@ async fn list_users(client: &Client) -> CliResult {
 }
 
 async fn remove(client: &Client, name: &str) -> CliResult {
-    let user = found(users(client).get(name).await?)?.ok_or_else(|| {
+    let user = if_found(users(client).get(name).await?)?.ok_or_else(|| {
         CliError::new(format!("user {name:?} not found"))
             .hint("for users of OIDC and of certificates, use `copepod revoke --user NAME`")
     })?;

@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use serde_json::json;
 
 use super::Client;
-use crate::error::{CliResult, ErrorContext};
+use crate::error::{CliResult, ErrorContext, if_found};
 
 /// A token for machines that this command is about to start.
 pub async fn for_now(client: &Client, role: JoiningRole) -> CliResult<String> {
@@ -52,9 +52,6 @@ async fn current_authority(client: &Client) -> String {
 /// Has a server seal the token, which it does for administrators only. `None` from servers whose version needs no seal.
 async fn seal(client: &Client, minted: &MintedJoinToken) -> CliResult<Option<String>> {
     let unsealed = json!({"name": minted.secret_name, "data": minted.data});
-    match client.post("/copepod/v1/tokens/seal", &unsealed).await? {
-        Ok(answer) => Ok(answer["seal"].as_str().map(str::to_owned)),
-        Err(status) if status.code() == 404 => Ok(None),
-        Err(status) => Err(status.into()),
-    }
+    let answer = if_found(client.post("/copepod/v1/tokens/seal", &unsealed).await?)?;
+    Ok(answer.and_then(|answer| answer["seal"].as_str().map(str::to_owned)))
 }

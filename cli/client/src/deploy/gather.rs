@@ -31,7 +31,7 @@ use tokio::time::{Instant, timeout_at};
 use super::git;
 use crate::{
     client::{Api, Client},
-    error::{CliResult, ErrorContext},
+    error::{CliResult, ErrorContext, unless_forbidden},
     os, releases,
     workloads::typed,
 };
@@ -114,13 +114,6 @@ where
 fn api<'a>(client: &'a Client, address: &ObjectAddress) -> Api<'a> {
     let ObjectPlace { group, plural, namespace, .. } = &address.place;
     client.custom_api([group, &address.version, "", plural], Some(namespace.as_str()).filter(|it| !it.is_empty()))
-}
-
-fn unless_forbidden<T>(result: CliResult<T>) -> CliResult<Option<T>> {
-    match result {
-        Err(error) if error.is_forbidden() => Ok(None),
-        result => result.map(Some),
-    }
 }
 
 async fn list(client: &Client, address: &ObjectAddress, label: Option<&str>) -> CliResult<Option<Vec<Value>>> {

@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{
     client::Client,
-    error::{CliError, CliResult},
+    error::{CliError, CliResult, if_found},
     output::{list, plain},
     quorum,
     workloads::is_ready,
@@ -69,11 +69,10 @@ pub async fn check_names(
     if wanted.role != InstalledRole::Server && machine.node_ca.is_none() {
         let name = name_of(shell, wanted, program, "agent").await?;
 
-        match client.api::<Node>(None).get(&name).await? {
-            Ok(node) if is_ready(&node) => return Err(name_taken("node", &name)),
-            Ok(_) => eprintln!("warning: this machine replaces the node {}, which is not ready", plain(&name)),
-            Err(status) if status.code() == 404 => (),
-            Err(status) => return Err(status.into()),
+        match if_found(client.api::<Node>(None).get(&name).await?)? {
+            Some(node) if is_ready(&node) => return Err(name_taken("node", &name)),
+            Some(_) => eprintln!("warning: this machine replaces the node {}, which is not ready", plain(&name)),
+            None => (),
         }
     }
 

@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use super::owned_pods::{self, OwnedPods};
 use crate::{
     client::{Api, Client, rest_mapper::RestMapper},
-    error::{CliError, CliResult},
+    error::{CliError, CliResult, unless_forbidden},
     flags::seconds,
     follow::{Wait, Watched},
     manifests::sources::ManifestSources,
@@ -119,10 +119,7 @@ pub async fn run(delete: Delete, client: &Client, namespace: Option<&str>) -> Cl
 
 /// Returns the pods of the targets, if the user may see them.
 async fn pods_of(client: &Client, namespace: &str, targets: &[Target]) -> CliResult<Vec<Value>> {
-    let all = match OwnedPods::read(client, namespace).await {
-        Err(error) if error.is_forbidden() => return Ok(Vec::new()),
-        all => all?,
-    };
+    let Some(all) = unless_forbidden(OwnedPods::read(client, namespace).await)? else { return Ok(Vec::new()) };
     Ok(targets.iter().flat_map(|target| all.of(&target.kind.name, &target.name)).cloned().collect())
 }
 

@@ -36,7 +36,7 @@ use super::exec::{self, StreamArgs};
 use crate::{
     client::Client,
     deploy::gather,
-    error::{CliError, CliResult, ErrorContext},
+    error::{CliError, CliResult, ErrorContext, if_found},
     flags::duration,
     os::stop_on_signal,
     output::{list, text},
@@ -210,10 +210,7 @@ async fn run_one_off(
 ) -> CliResult<i32> {
     let host_paths = match one_off::host_paths_record(workload) {
         None => Value::Null,
-        Some(name) => match client.api::<ConfigMap>(namespace).get(&name).await? {
-            Err(status) if status.code() == 404 => Value::Null,
-            record => record?,
-        },
+        Some(name) => if_found(client.api::<ConfigMap>(namespace).get(&name).await?)?.unwrap_or_default(),
     };
     let services = client.api::<Service>(namespace).all().await?;
     let policies = client.api::<NetworkPolicy>(namespace).all().await?;
@@ -268,10 +265,7 @@ async fn remove(client: &Client, namespace: &str, one_off: &OneOff) -> CliResult
         deleted => return Ok(deleted.map(drop)?),
     }
     for policy in &one_off.policies {
-        match client.api::<NetworkPolicy>(namespace).delete(&name(policy), &DeleteParams::default()).await? {
-            Err(status) if status.code() != 404 => return Err(status.into()),
-            _ => (),
-        }
+        if_found(client.api::<NetworkPolicy>(namespace).delete(&name(policy), &DeleteParams::default()).await?)?;
     }
     Ok(())
 }

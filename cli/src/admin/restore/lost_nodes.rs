@@ -20,7 +20,7 @@ use copepod_api::{
 use copepod_archive::MoveRequest;
 use copepod_backup::SavedVolume;
 use copepod_client::{
-    error::{CliError, CliResult},
+    error::{CliError, CliResult, if_found},
     output::plain,
     promotions,
     streams::terminal,
@@ -370,10 +370,8 @@ fn may_still_connect(node: &Value, now: Timestamp) -> bool {
 
 /// Returns whether the node exists.
 fn check_not_ready(restore: &VolumeRestore, name: &str) -> CliResult<bool> {
-    let node = match restore.cluster.runtime.block_on(restore.cluster.client.api::<Node>(None).get(name))? {
-        Err(status) if status.code() == 404 => return Ok(false),
-        found => found?,
-    };
+    let response = restore.cluster.runtime.block_on(restore.cluster.client.api::<Node>(None).get(name))?;
+    let Some(node) = if_found(response)? else { return Ok(false) };
     if ready_condition(&node)["status"] == "True" {
         return Err(CliError::new(format!("node {name} is Ready, and its volumes are newer than any backup"))
             .hint(format!("to take them along, use `copepod drain {name} --move-volumes`")));

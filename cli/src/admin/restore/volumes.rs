@@ -17,7 +17,7 @@ use copepod_archive::{
 use copepod_backup::{BackupReader, SavedVolume};
 use copepod_client::{
     client::Api,
-    error::{CliError, CliResult, ErrorContext, refused},
+    error::{CliError, CliResult, ErrorContext, if_found},
     volume_operations,
 };
 use copepod_control_plane::VolumeRequest;
@@ -261,9 +261,6 @@ impl VolumeRestore {
         namespace: Option<&str>,
         name: &str,
     ) -> io::Result<Option<Value>> {
-        match self.cluster.wait(self.cluster.client.api::<K>(namespace).get(name))? {
-            Err(status) if status.code() == 404 => Ok(None),
-            found => found.map(Some).map_err(|status| io::Error::other(refused(&status).message)),
-        }
+        self.cluster.wait(async { if_found(self.cluster.client.api::<K>(namespace).get(name).await?) })
     }
 }

@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 
 use crate::{
     client::Client,
-    error::{CliError, CliResult, ErrorContext},
+    error::{CliError, CliResult, ErrorContext, if_found},
     limited_input,
     output::{list, text},
 };
@@ -169,10 +169,7 @@ async fn exposure_of(client: &Client, namespace: Option<&str>, role_ref: &Value)
         Some(namespace) if role_ref["kind"] == "Role" => client.api::<Role>(namespace),
         _ => client.api::<ClusterRole>(None),
     };
-    let role = match roles.get(text(&role_ref["name"])).await? {
-        Err(status) if status.code() == 404 => return Ok(None),
-        role => role?,
-    };
+    let Some(role) = if_found(roles.get(text(&role_ref["name"])).await?)? else { return Ok(None) };
     if !list(&role["rules"]).iter().any(allows_running_pods) {
         return Ok(None);
     }
@@ -181,10 +178,8 @@ async fn exposure_of(client: &Client, namespace: Option<&str>, role_ref: &Value)
     if namespace == "kube-system" {
         return Ok(Some(Exposure::SystemNamespace));
     }
-    match client.api::<Namespace>(None).get(namespace).await? {
-        Err(status) if status.code() == 404 => Ok(None),
-        stored => Ok(Level::of(&stored?).is_none().then(|| Exposure::NoLevel(namespace.to_owned()))),
-    }
+    let Some(stored) = if_found(client.api::<Namespace>(None).get(namespace).await?)? else { return Ok(None) };
+    Ok(Level::of(&stored).is_none().then(|| Exposure::NoLevel(namespace.to_owned())))
 }
 
 fn allows_running_pods(rule: &Value) -> bool {

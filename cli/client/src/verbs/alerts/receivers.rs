@@ -18,7 +18,7 @@ use serde_json::{Map, Value, json};
 use super::home;
 use crate::{
     client::Client,
-    error::{CliError, CliResult, ErrorContext},
+    error::{CliError, CliResult, ErrorContext, if_found},
     limited_input,
     output::{list, say, text},
 };
@@ -169,10 +169,8 @@ async fn check_in_namespace(client: &Client, home: &str, id: &str, receiver: &Al
 pub async fn remove(id: &str, client: &Client, namespace: Option<&str>) -> CliResult {
     let (namespace, name) = home::split(id, namespace);
     let home = home_of(client, namespace).await?;
-    match client.api::<Secret>(home).delete(&secret_name(name), &DeleteParams::default()).await? {
-        Err(status) if status.code() == 404 => return Err(no_receiver(home, name)),
-        deleted => deleted?,
-    };
+    let deleted = client.api::<Secret>(home).delete(&secret_name(name), &DeleteParams::default()).await?;
+    if_found(deleted)?.ok_or_else(|| no_receiver(home, name))?;
     say!("receiver {} removed", home::id(home, name));
     Ok(())
 }

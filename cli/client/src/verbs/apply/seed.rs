@@ -22,7 +22,7 @@ use serde_json::{Value, json};
 use self::{receiver::ReceiverPod, transfer::SeedTransfer};
 use crate::{
     client::Client,
-    error::{CliError, CliResult},
+    error::{CliError, CliResult, if_found, unless_forbidden},
     manifests::refusal_of,
     output::{list, plain, with_progress},
     transactions::MANAGER,
@@ -202,10 +202,7 @@ async fn check_first_copy(
     }
 
     // A pod that waits for a deleted PVC would start on half of the files, and the copy would delete what it writes.
-    let pods = match mounting_pods(client, claim).await {
-        Err(error) if error.is_forbidden() => Vec::new(),
-        pods => pods?,
-    };
+    let pods = unless_forbidden(mounting_pods(client, claim).await)?.unwrap_or_default();
     // The receiving pod of an interrupted apply has no owner.
     if let Some(pod) = pods.iter().find(|pod| has(pod, "metadata.ownerReferences")) {
         let pod = text_at(pod, "metadata.name");
@@ -277,10 +274,7 @@ fn mark(claim: &Value) -> Option<&str> {
 }
 
 async fn get(client: &Client, manifest: &ObjectManifest) -> CliResult<Option<Value>> {
-    match client.api_for(manifest).get(&manifest.name).await? {
-        Err(status) if status.code() == 404 => Ok(None),
-        found => Ok(Some(found?)),
-    }
+    if_found(client.api_for(manifest).get(&manifest.name).await?)
 }
 
 async fn apply(client: &Client, manifest: &ObjectManifest, mark: Option<&str>) -> CliResult {

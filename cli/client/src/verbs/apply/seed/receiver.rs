@@ -22,7 +22,7 @@ use tokio::sync::mpsc;
 use super::local::LocalEntry;
 use crate::{
     client::{Api, Client},
-    error::{CliError, CliResult, ErrorContext},
+    error::{CliError, CliResult, ErrorContext, if_found},
     follow::{Wait, Watched},
     os,
     output::text,
@@ -105,10 +105,9 @@ impl<'a> ReceiverPod<'a> {
     /// Deletes the pod, and waits until its resources are free for the service.
     pub async fn remove(&self) -> CliResult {
         let Some(name) = self.manifest["metadata"]["name"].as_str() else { return Ok(()) };
-        match self.pods.delete(name, &DeleteParams::default()).await? {
-            Err(status) if status.code() == 404 => return Ok(()),
-            deleted => deleted?,
-        };
+        if if_found(self.pods.delete(name, &DeleteParams::default()).await?)?.is_none() {
+            return Ok(());
+        }
 
         let mut wait = Wait::new(self.client, format!("pod {name}")).timeout(self.timeout);
         let mut pod = Watched::object(self.pods.clone(), name);
@@ -188,10 +187,7 @@ impl<'a> ReceiverPod<'a> {
     async fn placed(&self, seed: &ComposeSeed) -> CliResult<Value> {
         let mut pod = seed.pod.clone();
         let Some(name) = &seed.machine_record else { return Ok(pod) };
-        let record = match self.config_maps.get(name).await? {
-            Err(status) if status.code() == 404 => Value::Null,
-            found => found?,
-        };
+        let record = if_found(self.config_maps.get(name).await?)?.unwrap_or_default();
 
         let own = format!("{}.", text(&pod["spec"]["containers"][0]["name"]));
         let ties = map_at(&record, "data").filter(|(key, _)| !key.starts_with('_'));

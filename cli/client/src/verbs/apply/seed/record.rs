@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use crate::{
     client::Api,
-    error::{CliError, CliResult},
+    error::{CliError, CliResult, if_found},
     output::text,
     transactions::MANAGER,
 };
@@ -62,11 +62,8 @@ impl SentRecord {
         let mut record = SentRecord::default();
         while record.entries.len() == record.stored.len() * PART_ENTRIES {
             let name = secret_name(claim, record.stored.len());
-            let secret = match secrets.get(&name).await? {
-                // An incomplete record would make deleted files look new.
-                Err(status) if status.code() == 404 => return Ok(SentRecord::default()),
-                other => other?,
-            };
+            // An incomplete record would make deleted files look new.
+            let Some(secret) = if_found(secrets.get(&name).await?)? else { return Ok(SentRecord::default()) };
 
             let part = STANDARD.decode(text(&secret["data"]["record"])).unwrap_or_default();
             record.decode(part).ok_or_else(|| {
