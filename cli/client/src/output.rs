@@ -24,6 +24,16 @@ pub fn counted<N: Display + PartialEq + From<u8>>(n: N, noun: &str) -> String {
     if n == N::from(1) { format!("1 {noun}") } else { format!("{n} {noun}s") }
 }
 
+/// Joins the first items with commas, and counts the others: `web, db and 3 more`.
+pub fn abridged(items: impl IntoIterator<Item = impl Display>, shown_max: usize) -> String {
+    let mut items = items.into_iter();
+    let shown: Vec<String> = items.by_ref().take(shown_max).map(|item| item.to_string()).collect();
+    match items.count() {
+        0 => shown.join(", "),
+        n_more => format!("{} and {n_more} more", shown.join(", ")),
+    }
+}
+
 /// A string without its quotes; anything else as JSON.
 pub fn unquoted(value: &Value) -> String {
     value.as_str().map_or_else(|| value.to_string(), str::to_owned)

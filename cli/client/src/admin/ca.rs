@@ -17,7 +17,7 @@ use crate::{
     error::{CliError, CliResult, ErrorContext},
     follow::Wait,
     local_context,
-    output::text,
+    output::{abridged, text},
     paths,
 };
 
@@ -239,8 +239,5 @@ async fn show(client: &Client, status: &AuthorityStatus) -> CliResult {
 }
 
 fn some(names: &[String]) -> String {
-    match names.split_at_checked(NAMES_SHOWN_MAX).filter(|(_, more)| !more.is_empty()) {
-        Some((shown, more)) => format!("{} and {} more", shown.join(", "), more.len()),
-        None => names.join(", "),
-    }
+    abridged(names, NAMES_SHOWN_MAX)
 }

@@ -18,7 +18,7 @@ pub use copepod_compose::service_label;
 use crate::{
     client::{Client, rest_mapper::built_in_named},
     error::{CliError, CliResult, FailureCause},
-    output::{list, text},
+    output::{abridged, list, text},
 };
 
 pub(super) const WORKLOADS: [&str; 5] = ["deployments", "statefulsets", "daemonsets", "cronjobs", "jobs"];
@@ -190,7 +190,7 @@ fn choose(mut objects: Vec<NamedObject>, namespace: &str, name: &str, usage: Nam
         objects.retain(|job| projects.insert(job.label(PROJECT_LABEL).to_owned()));
     }
     if objects.len() > 1 {
-        let candidates = listed(objects.iter().map(NamedObject::reference).collect());
+        let candidates = abridged(BTreeSet::from_iter(objects.iter().map(NamedObject::reference)), LISTED_MAX);
         return Err(CliError::new(format!("{name} is ambiguous")).hint(format!("specify one of {candidates}")));
     }
 
@@ -214,21 +214,14 @@ fn choose(mut objects: Vec<NamedObject>, namespace: &str, name: &str, usage: Nam
 
 fn unknown(objects: &[NamedObject], namespace: &str, name: &str, usage: NameUse) -> CliError {
     let applications = objects.iter().filter(|object| object.is_application());
-    let known = listed(applications.map(|it| it.compose_service().unwrap_or(it.name()).to_owned()).collect());
+    let names: BTreeSet<&str> = applications.map(|it| it.compose_service().unwrap_or(it.name())).collect();
+    let known = abridged(names, LISTED_MAX);
     let hint = if known.is_empty() { "choose the namespace with -n".to_owned() } else { format!("it has {known}") };
 
     let kinds = if usage == NameUse::Workload { "service or workload" } else { "service, workload or pod" };
     CliError::new(format!("{kinds} {name:?} not found in namespace {namespace}"))
         .hint(hint)
         .caused_by(FailureCause::UnknownName)
-}
-
-fn listed(names: BTreeSet<String>) -> String {
-    let shown: Vec<&str> = names.iter().take(LISTED_MAX).map(String::as_str).collect();
-    match names.len() - shown.len() {
-        0 => shown.join(", "),
-        more => format!("{} and {more} more", shown.join(", ")),
-    }
 }
 
 #[cfg(test)]

@@ -13,6 +13,7 @@ use copepod_backup::{BackupCatalog, BackupDestination, BackupManifest};
 use copepod_client::{
     admin::backups::{RepositoryArgs, ScheduledBackupsArgs, confirm_deletion},
     error::{CliError, CliResult, ErrorContext},
+    output::abridged,
 };
 use tokio::runtime::Handle;
 
@@ -123,11 +124,8 @@ fn claims_by_mark(manifest: &BackupManifest, n_names: usize) -> String {
     for copy in manifest.copies() {
         groups.entry(copy.mark()).or_default().push(copy.volume().label());
     }
-    let groups = groups.into_iter().filter(|(_, names)| !names.is_empty()).map(|(mark, names)| {
-        let (shown, rest) = names.split_at(n_names.min(names.len()));
-        let more = if rest.is_empty() { String::new() } else { format!(" and {} more", rest.len()) };
-        format!("{}{more} ({mark})", shown.join(", "))
-    });
+    let groups = groups.into_iter().filter(|(_, names)| !names.is_empty());
+    let groups = groups.map(|(mark, names)| format!("{} ({mark})", abridged(names, n_names)));
     let remark = manifest.is_trimmed.then(|| "the rest has expired".to_owned());
     groups.chain(remark).collect::<Vec<_>>().join("; ")
 }

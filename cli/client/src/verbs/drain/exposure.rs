@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::preview::named;
 use crate::{
     client::Client,
-    output::{list, text},
+    output::{abridged, list, text},
     quorum::{self, VoterState},
 };
 
@@ -92,14 +92,8 @@ fn address_warning(node: &Value, sites: &[(String, Value)], advice: &str) -> Opt
     }
 
     let address = published?;
-    let n_others = names.len().saturating_sub(SITES_SHOWN_MAX);
-    names.truncate(SITES_SHOWN_MAX);
-    let others = if n_others > 0 { format!(" and {n_others} more") } else { String::new() };
-    Some(format!(
-        "the address {address} of {} is published for {}{others}; {advice}",
-        text(&node["metadata"]["name"]),
-        names.join(", "),
-    ))
+    let names = abridged(names, SITES_SHOWN_MAX);
+    Some(format!("the address {address} of {} is published for {names}; {advice}", text(&node["metadata"]["name"])))
 }
 
 fn addresses(node: &Value) -> impl Iterator<Item = &str> {

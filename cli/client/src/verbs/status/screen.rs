@@ -6,7 +6,7 @@ use copepod_problems::{
     StatusProblem, StatusVerdict,
 };
 
-use crate::output::{counted, plain, table};
+use crate::output::{abridged, counted, plain, table};
 
 /// The rows for two blank lines, an error message and the next prompt.
 const RESERVED_ROWS: usize = 4;
@@ -149,11 +149,7 @@ fn applications(all: &[ApplicationOverview], n_shown: usize) -> Vec<String> {
 
 fn row(application: &ApplicationOverview) -> [String; 6] {
     let pods = application.pods;
-    let url = match application.urls.as_slice() {
-        [] => "-".to_owned(),
-        [only] => only.clone(),
-        [first, others @ ..] => format!("{first} and {} more", others.len()),
-    };
+    let url = if application.urls.is_empty() { "-".to_owned() } else { abridged(&application.urls, 1) };
 
     [
         application.namespace.clone(),

@@ -21,7 +21,7 @@ use crate::{
     client::{Api, Client},
     error::{CliError, CliResult, ErrorContext},
     os,
-    output::{counted, plain, with_progress},
+    output::{abridged, counted, plain, with_progress},
 };
 
 /// The maximum number of files that a message lists.
@@ -362,11 +362,7 @@ impl<'a> SeedTransfer<'a> {
     }
 
     fn listed(&self, paths: &[PathBuf]) -> String {
-        let names: Vec<String> = paths.iter().take(LISTED_MAX).map(|path| plain(&self.name(path))).collect();
-        match paths.len() - names.len() {
-            0 => names.join(", "),
-            more => format!("{} and {more} more", names.join(", ")),
-        }
+        abridged(paths.iter().map(|path| plain(&self.name(path))), LISTED_MAX)
     }
 
     /// Returns a path relative to the mounted directory, or the name of a mounted file.
