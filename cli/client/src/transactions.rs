@@ -7,7 +7,6 @@ pub mod volumes;
 use std::{
     cell::{Cell, RefCell},
     collections::BTreeSet,
-    io::{IsTerminal, stderr, stdin},
     ops::Range,
 };
 
@@ -105,7 +104,7 @@ impl<'a> Transactions<'a> {
 
     /// On a terminal, asks before a mount is taken from the PVC that has its data. Scripts get a warning with the results.
     pub async fn confirm_remounts(&self) -> CliResult {
-        if !stdin().is_terminal() || !stderr().is_terminal() {
+        if !terminal::is_interactive() {
             return Ok(());
         }
 

@@ -81,7 +81,7 @@ pub async fn turn_on(client: &Client, setting: &AcmeSetting, yes: bool) -> CliRe
             plain(previous),
             setting.directory
         );
-        if !yes && questions::is_interactive() && !terminal::confirm(client.cluster().await, "replace them?")? {
+        if !yes && terminal::is_interactive() && !terminal::confirm(client.cluster().await, "replace them?")? {
             return Err(CliError::new("the directory was not changed"));
         }
     }

@@ -1,12 +1,13 @@
 //! The operator's terminal, while a remote command uses it.
 
-use std::pin::pin;
+use std::{io::IsTerminal, pin::pin};
 
 use futures::StreamExt;
 use tokio::sync::mpsc;
 
 pub use crate::os::RawMode;
 use crate::{
+    client::Client,
     error::{CliError, CliResult, ErrorContext},
     limited_input, os,
     streams::remote_command::StreamInput,
@@ -71,6 +72,20 @@ pub fn ask_password(question: &str) -> CliResult<Option<String>> {
         true => String::from_utf8(typed).map(Some).context("the password"),
         false => Err(CliError::new("interrupted")),
     }
+}
+
+/// Returns whether a person would see a question and answer it.
+pub fn is_interactive() -> bool {
+    std::io::stdin().is_terminal() && std::io::stderr().is_terminal()
+}
+
+/// Fails unless the user agrees on a terminal. A script has to pass `--yes`.
+pub async fn require_confirmation(client: &Client, question: &str) -> CliResult {
+    let declined = CliError::new("nothing was changed");
+    if !std::io::stdin().is_terminal() {
+        return Err(declined.hint("standard input is not a terminal; pass --yes to confirm"));
+    }
+    if confirm(client.cluster().await, question)? { Ok(()) } else { Err(declined) }
 }
 
 /// Asks a question about a cluster on standard error. Only `y` and `yes` agree.

@@ -2,7 +2,7 @@
 
 mod adoptions;
 
-use std::{io::IsTerminal, time::Instant};
+use std::time::Instant;
 
 use clap::Args;
 use copepod_api::{Status, request::refusals::split_refusals, transactions::APPLY_PATH, volume_state::ClaimMarks};
@@ -132,7 +132,7 @@ pub async fn run(undo: UndoArgs, client: &Client, namespace: &str) -> CliResult 
         return Ok(());
     }
     if !undo.yes {
-        confirm(client).await?;
+        terminal::require_confirmation(client, "undo it?").await?;
     }
     let mut adoptions = Vec::new();
     for step in objects.iter().filter(|step| asks_for_files(step)) {
@@ -196,14 +196,6 @@ fn not_undone(status: &Status, labels: &[String]) -> CliResult {
     };
     combine_errors(refusals.iter().map(failure).collect(), 0)?;
     Err(refused(status))
-}
-
-async fn confirm(client: &Client) -> CliResult {
-    let declined = CliError::new("nothing was changed");
-    if !std::io::stdin().is_terminal() {
-        return Err(declined.hint("standard input is not a terminal; pass --yes to confirm"));
-    }
-    if terminal::confirm(client.cluster().await, "undo it?")? { Ok(()) } else { Err(declined) }
 }
 
 #[cfg(test)]

@@ -1,19 +1,12 @@
 //! Obtains the user's consent to restart the pods of a restore.
 
-use std::io::{self, IsTerminal};
-
 use copepod_api::{ClusterLevel, volume_operations::StartedOperation};
 
-use crate::{
-    admin::backups::confirm_on_terminal,
-    client::Client,
-    error::{CliError, CliResult},
-    output::plain,
-};
+use crate::{admin::backups::require_on_terminal, client::Client, error::CliResult, output::plain, streams::terminal};
 
 /// Returns whether a question would be answered by a person. Only that answer or `--in-use` restarts a pod.
 pub fn can_ask(yes: bool) -> bool {
-    !yes && io::stdin().is_terminal() && io::stderr().is_terminal()
+    !yes && terminal::is_interactive()
 }
 
 /// Lists what the user agrees to besides the new files: the restarts and the warnings of a dry run.
@@ -36,9 +29,5 @@ pub async fn confirm_old_leader(client: &Client, yes: bool) -> CliResult {
 
     let heading = "warning: the cluster has not been upgraded to 0.5.0, or the upgrade is not finalized";
     let risk = "with --in-use, an older leader replaces the files under running pods, which corrupts a database";
-    if confirm_on_terminal(heading, &[risk.to_owned()], yes)? {
-        Ok(())
-    } else {
-        Err(CliError::new("nothing was changed"))
-    }
+    require_on_terminal(heading, &[risk.to_owned()], yes)
 }

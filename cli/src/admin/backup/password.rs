@@ -9,7 +9,7 @@ use copepod_api::{ClusterLevel, backups::RepositoryAccess, json::text_at, resour
 use copepod_backup::{BackupCatalog, BackupDestination, BackupRepository, ClusterLineage, ObjectSource};
 use copepod_client::{
     admin::backups::{
-        RepositoryArgs, check_may_change_schedule, cluster_level, confirm_on_terminal, set_schedule_password,
+        RepositoryArgs, check_may_change_schedule, cluster_level, require_on_terminal, set_schedule_password,
     },
     client::{Global, connect},
     error::{CliError, CliResult, ErrorContext},
@@ -75,9 +75,7 @@ fn change(wanted: &PasswordChangeArgs, cluster: Option<&RemoteCluster>, runtime:
     }
 
     let heading = "unless suspended, these schedules will take a backup now and delete their expired backups";
-    if !confirm_on_terminal(heading, &schedules, wanted.yes)? {
-        return Err(CliError::new("nothing was changed"));
-    }
+    require_on_terminal(heading, &schedules, wanted.yes)?;
 
     if !is_changed {
         repository = repository.change_password(password).context(place)?;

@@ -19,6 +19,7 @@ use copepod_api::{
 };
 use copepod_backup::{ClusterLineage, ObjectSource, SavedImage, SavedVolume};
 use copepod_client::{
+    admin::backups::require_on_terminal,
     error::{CliError, CliResult, ErrorContext},
     volume_copies,
     volume_operations::{self, restarts},
@@ -233,7 +234,7 @@ impl DataRestore {
 
         let name = cluster.runtime.block_on(cluster.client.cluster());
         let fate = if options.discards { "permanently deleted and replaced" } else { "overwritten" };
-        overwrites::confirm(
+        require_on_terminal(
             &format!("cluster {name}: the files of these PVCs will be {fate}"),
             &replaced,
             self.is_confirmed,

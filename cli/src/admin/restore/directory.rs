@@ -21,6 +21,7 @@ use copepod_archive::RestoreOptions;
 use copepod_backup::{BackupReader, SavedVolume};
 use copepod_base::Durability;
 use copepod_client::{
+    admin::backups::require_on_terminal,
     error::{CliError, CliResult, ErrorContext},
     output::counted,
 };
@@ -102,7 +103,7 @@ impl DirectoryRestore {
                 replaced.push(overwrites::describe(&root.display().to_string(), saved, backup));
             }
         }
-        overwrites::confirm("the files in these directories will be overwritten", &replaced, self.is_confirmed)
+        require_on_terminal("the files in these directories will be overwritten", &replaced, self.is_confirmed)
     }
 
     fn extract(&self, backup: &mut dyn BackupReader, volume: &SavedVolume) -> io::Result<VolumeOutcome> {

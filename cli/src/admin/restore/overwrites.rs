@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use copepod_api::{backups::ClaimSelector, time::rfc3339, volume_operations::StoredOperation};
 use copepod_backup::SavedVolume;
 use copepod_client::{
-    admin::backups::confirm_on_terminal,
     error::{CliError, CliResult},
     volume_operations::involves,
 };
@@ -55,11 +54,6 @@ pub(super) fn describe(target: &str, saved: &SavedVolume, backup: &OpenedBackup)
         (None, Some(taken)) => format!("{target}, from a backup taken {}", rfc3339(taken)),
         (None, None) => target.to_owned(),
     }
-}
-
-/// Lists what will be overwritten, and fails if the user declines.
-pub(super) fn confirm(heading: &str, replaced: &[String], yes: bool) -> CliResult {
-    if confirm_on_terminal(heading, replaced, yes)? { Ok(()) } else { Err(CliError::new("nothing was changed")) }
 }
 
 #[cfg(test)]

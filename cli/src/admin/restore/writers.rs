@@ -7,9 +7,10 @@
 use std::collections::BTreeSet;
 
 use copepod_backup::BackupCatalog;
-use copepod_client::error::{CliError, CliResult};
-
-use super::overwrites;
+use copepod_client::{
+    admin::backups::require_on_terminal,
+    error::{CliError, CliResult},
+};
 
 /// Fails unless all backups belong to the history of the cluster that wrote the newest.
 pub(super) fn check_single_history(catalog: &BackupCatalog) -> CliResult {
@@ -28,7 +29,7 @@ pub(super) fn check_single_history(catalog: &BackupCatalog) -> CliResult {
 /// original has taken no backup since.
 pub(super) fn confirm_successor(catalog: &BackupCatalog, restore: &str, yes: bool) -> CliResult {
     let heading = format!("note: the newest backup is of a restored cluster ({restore}); for its original's, use --id");
-    overwrites::confirm(&heading, &newest_backups(catalog), yes)
+    require_on_terminal(&heading, &newest_backups(catalog), yes)
 }
 
 /// Describes the newest backup of each cluster, for each selection of volumes.

@@ -1,10 +1,7 @@
 //! Asks before backups are deleted, volumes are overwritten, a schedule is resumed or a backup gets a doubtful name.
 //! Scripts are not asked, but get the same list or warning.
 
-use std::{
-    io::{self, IsTerminal},
-    path::Path,
-};
+use std::path::Path;
 
 use crate::{
     error::{CliError, CliResult},
@@ -26,6 +23,11 @@ pub fn confirm_on_terminal(heading: &str, items: &[String], yes: bool) -> CliRes
 
     eprintln!("{heading}:\n  {}", items.join("\n  "));
     ask("Continue?", yes)
+}
+
+/// Does the same, and fails if the user declines.
+pub fn require_on_terminal(heading: &str, items: &[String], yes: bool) -> CliResult {
+    if confirm_on_terminal(heading, items, yes)? { Ok(()) } else { Err(CliError::new("nothing was changed")) }
 }
 
 /// Fails if the destination of a backup file is a bare word, and the user does not confirm that it is meant as a file.
@@ -53,8 +55,7 @@ pub(super) fn confirm_resumption(name: &str, yes: bool) -> CliResult<bool> {
 }
 
 fn ask(question: &str, yes: bool) -> CliResult<bool> {
-    let is_interactive = io::stdin().is_terminal() && io::stderr().is_terminal();
-    Ok(yes || !is_interactive || terminal::ask_yes_or_no(question)?)
+    Ok(yes || !terminal::is_interactive() || terminal::ask_yes_or_no(question)?)
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! Asks on a terminal for an email address, and for consent to a CA's terms of service.
 
-use std::io::{self, IsTerminal};
+use std::io;
 
 use copepod_api::acme::{AcmeSetting, LETS_ENCRYPT_DIRECTORY};
 use tokio::sync::oneshot;
@@ -9,6 +9,7 @@ use super::read_setting;
 use crate::{
     error::{CliError, CliResult, ErrorContext},
     limited_input,
+    streams::terminal::is_interactive,
 };
 
 /// Returns the setting with the user's consent, which is either the flag `--agree-tos` or an answer.
@@ -45,10 +46,6 @@ pub async fn offer() -> CliResult<Option<AcmeSetting>> {
 
     eprintln!("to turn it on later, run `copepod letsencrypt on EMAIL`");
     Ok(None)
-}
-
-pub fn is_interactive() -> bool {
-    io::stdin().is_terminal() && io::stderr().is_terminal()
 }
 
 fn terms(setting: &AcmeSetting) -> String {

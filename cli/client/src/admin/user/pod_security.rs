@@ -2,10 +2,7 @@
 //!
 //! Without a level, a pod can be privileged or mount the node's files, so a role in one namespace gives root on the nodes.
 
-use std::{
-    collections::BTreeSet,
-    io::{self, IsTerminal},
-};
+use std::{collections::BTreeSet, io};
 
 use clap::{Args, ValueEnum};
 use k8s_openapi::api::{
@@ -20,6 +17,7 @@ use crate::{
     error::{CliError, CliResult, ErrorContext, if_found},
     limited_input,
     output::{list, text},
+    streams::terminal,
 };
 
 const ENFORCE_LABEL: &str = "pod-security.kubernetes.io/enforce";
@@ -52,7 +50,7 @@ impl PodSecurityArgs {
     pub async fn confine(&self, client: &Client, user: &str, namespace: Option<&str>, bindings: &[Value]) -> CliResult {
         self.apply(client, namespace).await?;
 
-        let is_interactive = io::stdin().is_terminal() && io::stderr().is_terminal();
+        let is_interactive = terminal::is_interactive();
         for exposure in exposures(client, bindings).await {
             if let Exposure::NoLevel(namespace) = &exposure
                 && is_interactive

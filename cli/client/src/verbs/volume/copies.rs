@@ -1,7 +1,5 @@
 //! `copepod volume list`, `adopt` and `delete`: the copies of local volumes on the nodes' disks.
 
-use std::io::IsTerminal;
-
 use clap::{Args, ValueEnum};
 use copepod_api::volume_moves::size_for_people;
 use copepod_api::{
@@ -14,7 +12,7 @@ use copepod_api::{
 use serde_json::json;
 
 use crate::{
-    admin::backups::confirm_on_terminal,
+    admin::backups::require_on_terminal,
     client::Client,
     error::{CliError, CliResult},
     output::{plain, table},
@@ -251,9 +249,7 @@ pub async fn adopt(args: VolumeAdoptArgs, client: &Client, namespace: Option<&st
         let plan = volume_operations::dry_run(client, namespace, &spec).await?.message;
         let mut lines = plan.lines().map(|line| line.trim().to_owned());
         let heading = format!("cluster {}: {subject} {}", client.cluster().await, lines.next().unwrap_or_default());
-        if !confirm_on_terminal(&heading, &Vec::from_iter(lines), false)? {
-            return Err(CliError::new("nothing was changed"));
-        }
+        require_on_terminal(&heading, &Vec::from_iter(lines), false)?;
     }
     volume_operations::run(client, namespace, &spec, &subject).await
 }
@@ -269,13 +265,7 @@ pub async fn delete(args: VolumeDeleteArgs, client: &Client) -> CliResult {
     copies.iter().filter_map(|copy| doubt(&report, copy)).for_each(|line| eprintln!("warning: {line}"));
     if !args.yes {
         copies.iter().for_each(|copy| eprintln!("{} would be deleted for good", describe(copy)));
-        let declined = CliError::new("nothing was changed");
-        if !std::io::stdin().is_terminal() {
-            return Err(declined.hint("standard input is not a terminal; pass --yes to confirm"));
-        }
-        if !terminal::confirm(client.cluster().await, "delete?")? {
-            return Err(declined);
-        }
+        terminal::require_confirmation(client, "delete?").await?;
     }
     for copy in copies {
         let label = describe(copy);

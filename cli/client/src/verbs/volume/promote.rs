@@ -1,7 +1,5 @@
 //! `copepod volume promote`: goes on with the standbys of volumes whose node is down.
 
-use std::io::IsTerminal;
-
 use clap::{ArgGroup, Args};
 use copepod_api::standby::{PlannedPromotion, PromotionRequest};
 use serde_json::json;
@@ -100,9 +98,5 @@ async fn confirm(client: &Client, node: &str) -> CliResult {
         "If {node} is only cut off, its pods keep accepting writes until it reaches a server again. Switch it off first \
          if clients may still reach it."
     );
-    let declined = CliError::new("nothing was changed");
-    if !std::io::stdin().is_terminal() {
-        return Err(declined.hint("standard input is not a terminal; pass --yes to confirm"));
-    }
-    if terminal::confirm(client.cluster().await, "give up these writes?")? { Ok(()) } else { Err(declined) }
+    terminal::require_confirmation(client, "give up these writes?").await
 }

@@ -11,7 +11,7 @@ use serde_json::json;
 
 use super::claim_name;
 use crate::{
-    admin::backups::confirm_on_terminal,
+    admin::backups::require_on_terminal,
     client::Client,
     error::{CliError, CliResult, ErrorContext},
     output::{say, with_progress},
@@ -142,8 +142,8 @@ async fn restore(args: VolumeRestoreArgs, client: &Client, copy: &ClaimBackup, c
     let fate = if args.discard_old_files { "permanently deleted" } else { "overwritten" };
     let heading = format!("the files of these PVCs will be {fate}");
     let needs_consent = args.overwrite && !is_refused || !consequences.is_empty();
-    if needs_consent && !confirm_on_terminal(&heading, &[targets, consequences].concat(), args.yes)? {
-        return Err(CliError::new("nothing was changed"));
+    if needs_consent {
+        require_on_terminal(&heading, &[targets, consequences].concat(), args.yes)?;
     }
 
     let started = submit(client, &query).await?;
