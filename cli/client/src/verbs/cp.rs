@@ -16,6 +16,7 @@ use crate::{
     error::{CliError, CliResult, ErrorContext, FailureCause},
     os,
     streams::{
+        ChunkReader,
         remote_command::RemoteCommand,
         tar_upload::{self, ScriptLineEnds, ended},
     },
@@ -128,7 +129,8 @@ async fn download(client: &Client, path: &str, name: &str, to: PathBuf) -> CliRe
     let (_said, to_say) = mpsc::channel(1);
     let (pieces, received) = std::sync::mpsc::sync_channel(PIECES_MAX);
     let name = name.to_owned();
-    let unpacking = std::thread::spawn(move || unpack(Receiver { pieces: received, held: Bytes::new() }, &name, &to));
+    let archive = ChunkReader::new(move || Ok(received.recv().ok()));
+    let unpacking = std::thread::spawn(move || unpack(archive, &name, &to));
     let mut errors = Vec::new();
     let code = remote.forward(to_say, Pieces(pieces), &mut errors).await;
     let unpacked = unpacking.join().map_err(|_| CliError::new("failed to extract the archive"))?;
@@ -178,22 +180,6 @@ impl Write for Pieces {
 
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
-    }
-}
-
-struct Receiver {
-    pieces: std::sync::mpsc::Receiver<Bytes>,
-    held: Bytes,
-}
-
-impl Read for Receiver {
-    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        if self.held.is_empty() {
-            self.held = self.pieces.recv().unwrap_or_default();
-        }
-        let n_bytes = self.held.len().min(out.len());
-        out[..n_bytes].copy_from_slice(&self.held.split_to(n_bytes));
-        Ok(n_bytes)
     }
 }
 

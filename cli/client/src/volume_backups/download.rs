@@ -8,7 +8,6 @@ use std::{
     path::{Component, Path, PathBuf},
 };
 
-use bytes::Bytes;
 use copepod_api::backups::{VolumeBackupQuery, VolumeBackupRoute};
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
@@ -19,6 +18,7 @@ use crate::{
     error::{CliError, CliResult, ErrorContext},
     os::{create_directory, stop_on_signal},
     output::{plain, with_progress},
+    streams::ChunkReader,
 };
 
 const CUT_OFF: &str = "the download was cut off: the connection broke, or the leader could not read the backup";
@@ -29,7 +29,7 @@ pub async fn download_to_stdout(client: &Client, query: &VolumeBackupQuery) -> C
         return Err(CliError::new("refusing to write a tar archive to a terminal").hint("redirect or pipe the output"));
     }
 
-    let mut archive = open(client, query).await?;
+    let mut archive = blocking_body(open(client, query).await?, CancellationToken::new());
     let copying = tokio::task::spawn_blocking(move || {
         let mut out = io::stdout().lock();
         io::copy(&mut archive, &mut out).and_then(|_| out.flush())
@@ -45,8 +45,7 @@ pub async fn download_to_directory(client: &Client, query: &VolumeBackupQuery, d
     check_is_free(&target)?;
 
     // Ctrl-C must not end the process before the incomplete files are removed.
-    let mut archive = open(client, query).await?;
-    archive.stop = stop_on_signal();
+    let archive = blocking_body(open(client, query).await?, stop_on_signal());
     fs::create_dir_all(directory).context(directory.display())?;
     let staging = tempfile::TempDir::with_prefix_in(".copepod-restore-", directory).context(directory.display())?;
 
@@ -61,10 +60,9 @@ pub async fn download_to_directory(client: &Client, query: &VolumeBackupQuery, d
     Ok(target)
 }
 
-async fn open(client: &Client, query: &VolumeBackupQuery) -> CliResult<ArchiveBody> {
+async fn open(client: &Client, query: &VolumeBackupQuery) -> CliResult<ResponseReader> {
     let response = client.stream(&query.url(VolumeBackupRoute::Archive), "*/*").await?;
-    let response = response.map_err(|status| refusal(&status))?;
-    Ok(ArchiveBody { response, runtime: Handle::current(), piece: Bytes::new(), stop: CancellationToken::new() })
+    response.map_err(|status| refusal(&status))
 }
 
 fn check_is_free(target: &Path) -> CliResult {
@@ -131,29 +129,16 @@ fn is_special_on_windows(name: &str) -> bool {
     is_device || name.contains(':') || name.ends_with(['.', ' '])
 }
 
-/// A response body for a thread that may block.
-struct ArchiveBody {
-    response: ResponseReader,
-    runtime: Handle,
-    piece: Bytes,
-    stop: CancellationToken,
-}
-
-impl Read for ArchiveBody {
-    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        while self.piece.is_empty() {
-            let next = self.runtime.block_on(self.stop.run_until_cancelled(self.response.chunk()));
-            match next.ok_or_else(|| io::Error::other("interrupted"))? {
-                Some(piece) => self.piece = piece,
-                None if self.response.is_broken => return Err(io::Error::other(CUT_OFF)),
-                None => return Ok(0),
-            }
+/// Returns a response body for a thread that may block.
+fn blocking_body(mut response: ResponseReader, stop: CancellationToken) -> impl Read {
+    let runtime = Handle::current();
+    ChunkReader::new(move || {
+        let next = runtime.block_on(stop.run_until_cancelled(response.chunk()));
+        match next.ok_or_else(|| io::Error::other("interrupted"))? {
+            None if response.is_broken => Err(io::Error::other(CUT_OFF)),
+            chunk => Ok(chunk),
         }
-
-        let n_bytes = self.piece.len().min(out.len());
-        out[..n_bytes].copy_from_slice(&self.piece.split_to(n_bytes));
-        Ok(n_bytes)
-    }
+    })
 }
 
 #[cfg(test)]

@@ -1,15 +1,15 @@
 //! A running cluster as backups and restores reach it, from a thread that may block.
 
-use std::io::{self, Read, Write};
+use std::io::{self, Write};
 
-use bytes::Bytes;
 use copepod_api::{Resource, percent_encoding::encode};
 use copepod_archive::{TreeTotals, VolumeLink, VolumeOperation, size_for_people};
 use copepod_backup::{BackupSource, ObjectSource, SavedImage, SavedVolume};
 use copepod_client::{
-    client::{Client, ResponseReader, liveness::while_running},
+    client::{Client, liveness::while_running},
     error::{CliError, CliResult, refused},
     image::push::ImageUpload,
+    streams::ChunkReader,
     volume_operations,
 };
 use copepod_control_plane::{BackupError, BackupSummary, VOLUME_PROTOCOL, VolumeRequest};
@@ -35,7 +35,7 @@ impl RemoteCluster {
 
     /// Writes the backup of the state as it arrives, and verifies it on the way.
     pub fn copy_state(&self, out: &mut dyn Write) -> io::Result<BackupSummary> {
-        let body = self.wait(async {
+        let mut body = self.wait(async {
             self.client
                 .stream("/copepod/v1/backup", "application/octet-stream")
                 .await?
@@ -43,7 +43,11 @@ impl RemoteCluster {
         })?;
         // Probes must go to the server that sends the stream.
         let sender = self.client.without_failover();
-        let mut arriving = CopyingReader { runtime: &self.runtime, client: &sender, body, rest: Bytes::new(), out };
+        let mut arriving = ChunkReader::new(|| {
+            let chunk = self.runtime.block_on(while_running(|| sender.is_reachable(), body.chunk()))?;
+            out.write_all(chunk.as_deref().unwrap_or_default())?;
+            Ok(chunk)
+        });
         copepod_control_plane::check_backup(&mut arriving).map_err(|error| match error {
             BackupError::Io(error) => error,
             error => io::Error::other(format!("the state was received incomplete or damaged: {error}")),
@@ -140,29 +144,6 @@ pub fn print_notes(totals: &TreeTotals) {
         if count > texts.len() as u64 {
             eprintln!("  and {} more", count - texts.len() as u64);
         }
-    }
-}
-
-/// Reads a response, and writes all that arrives.
-struct CopyingReader<'a> {
-    runtime: &'a Handle,
-    client: &'a Client,
-    body: ResponseReader,
-    rest: Bytes,
-    out: &'a mut dyn Write,
-}
-
-impl Read for CopyingReader<'_> {
-    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        while self.rest.is_empty() {
-            let next = while_running(|| self.client.is_reachable(), self.body.chunk());
-            let Some(piece) = self.runtime.block_on(next)? else { return Ok(0) };
-            self.out.write_all(&piece)?;
-            self.rest = piece;
-        }
-        let length = self.rest.len().min(into.len());
-        into[..length].copy_from_slice(&self.rest.split_to(length));
-        Ok(length)
     }
 }
 
