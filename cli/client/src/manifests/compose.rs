@@ -59,10 +59,7 @@ fn files_of(directory: &Path) -> Vec<PathBuf> {
 /// Returns the Compose project of a directory, if it has one whose name can be read.
 pub fn project_in(directory: &Path) -> Option<ProjectInput> {
     let options = ComposeOptions::default();
-    let read = |path: &PathBuf| {
-        let bytes = limited_input::read_file(path, limited_input::MANIFEST_BYTES_MAX).ok()?;
-        sources::text(&path.display().to_string(), bytes).ok()
-    };
+    let read = |path: &PathBuf| sources::read_file(path).ok();
 
     let texts: Vec<ManifestText> = options.files_of(directory).iter().map(read).collect::<Option<_>>()?;
     if texts.is_empty() {

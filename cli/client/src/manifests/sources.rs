@@ -91,13 +91,13 @@ impl ManifestSources {
 
     fn read_path(&self, path: &Path, texts: &mut Vec<ManifestText>) -> CliResult {
         if !path.is_dir() {
-            return read_file(path, texts);
+            return read_file(path).map(|text| texts.push(text));
         }
         // What else lies in a Compose project belongs to its programs.
         let project = self.compose.files_of(path);
         if !project.is_empty() {
             compose::warn_of_manifests(path);
-            return project.iter().try_for_each(|file| read_file(file, texts));
+            return project.iter().try_for_each(|file| read_file(file).map(|text| texts.push(text)));
         }
         let entries = fs::read_dir(path).context(path.display())?;
         let mut entries = entries.collect::<Result<Vec<_>, _>>().context(path.display())?;
@@ -128,10 +128,9 @@ pub fn find_compose_file(files: &[&str], recursive: bool) -> Option<String> {
     texts.into_iter().find(|file| copepod_compose::is_compose(&file.text)).map(|file| file.name)
 }
 
-fn read_file(path: &Path, texts: &mut Vec<ManifestText>) -> CliResult {
+pub fn read_file(path: &Path) -> CliResult<ManifestText> {
     let bytes = limited_input::read_file(path, limited_input::MANIFEST_BYTES_MAX).context(path.display())?;
-    texts.push(text(&path.display().to_string(), bytes)?);
-    Ok(())
+    text(&path.display().to_string(), bytes)
 }
 
 fn source_path(path: &Path) -> SourcePath {

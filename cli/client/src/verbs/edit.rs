@@ -21,7 +21,6 @@ use super::{object_changes::SelectedObject, patch::deleted_volumes};
 use crate::{
     client::Client,
     error::{CliError, CliResult, ErrorContext},
-    limited_input,
     manifests::sources,
     os, targets,
 };
@@ -173,8 +172,7 @@ fn create_file(text: &str) -> CliResult<PathBuf> {
 }
 
 fn read(path: &Path) -> CliResult<String> {
-    let bytes = limited_input::read_file(path, limited_input::MANIFEST_BYTES_MAX).context(path.display())?;
-    Ok(sources::text(&path.display().to_string(), bytes)?.text)
+    Ok(sources::read_file(path)?.text)
 }
 
 fn open_editor(path: &Path) -> CliResult {

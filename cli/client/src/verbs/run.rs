@@ -42,14 +42,12 @@ use crate::{
     output::{list, text},
     releases,
     targets::{self, names::service_label},
+    volume_operations::interruption::INTERRUPTED_STATUS,
 };
 
 /// How long the command outlives its client. The servers may be unreachable for nearly as long.
 const LEASE: Duration = Duration::from_secs(120);
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(15);
-
-/// The exit status after Ctrl-C, as in a shell.
-const INTERRUPTED: i32 = 130;
 
 #[derive(Args)]
 #[command(after_help = "Examples:
@@ -236,7 +234,7 @@ async fn run_one_off(
         keep_alive(client.clone(), namespace.to_owned(), options.name.clone())?;
         attach(client, namespace, &one_off, &options, args.timeout).await
     };
-    let outcome = stop_on_signal().run_until_cancelled(work).await.unwrap_or(Ok(INTERRUPTED));
+    let outcome = stop_on_signal().run_until_cancelled(work).await.unwrap_or(Ok(INTERRUPTED_STATUS));
     if let Err(error) = remove(client, namespace, &one_off).await {
         eprintln!("warning: cannot delete job/{}, which the cluster will do: {}", options.name, error.message);
     }

@@ -4,9 +4,8 @@
 //! workload or a release has the same tag with the same digest. Otherwise the release pins the tag again.
 
 use copepod_api::{
-    compose::pod_template,
-    json::{at, each, find_mut, list_at, set_field, text_at},
-    pod::CONTAINER_LISTS,
+    images::{change_images, images_of},
+    json::{find_mut, text_at},
     pulled_images::{TagRefresh, without_pin},
 };
 use serde_json::Value;
@@ -62,22 +61,14 @@ fn removable_pins(object: &Value) -> Vec<String> {
         return Vec::new();
     }
 
-    let spec = at(pod_template(object), "spec");
-    let containers = CONTAINER_LISTS.iter().flat_map(|field| list_at(spec, field));
-    let images = containers.map(|container| text_at(container, "image"));
-    images.filter(|image| without_pin(image) != *image).map(str::to_owned).collect()
+    images_of(object).filter(|image| without_pin(image) != *image).map(str::to_owned).collect()
 }
 
 fn remove_pins(workload: &mut Value, pins: &[String]) {
     for path in ["spec.template.spec", "spec.jobTemplate.spec.template.spec"] {
-        let Some(spec) = find_mut(workload, path) else { continue };
-        for field in CONTAINER_LISTS {
-            for container in each(spec, field) {
-                if let Some(pin) = pins.iter().find(|pin| pin.as_str() == text_at(container, "image")) {
-                    set_field(container, ["image"], Value::from(without_pin(pin)));
-                }
-            }
-        }
+        change_images(find_mut(workload, path), |_, image| {
+            pins.iter().any(|pin| pin == image).then(|| without_pin(image).to_owned())
+        });
     }
 }
 

@@ -375,7 +375,7 @@ impl DataRestore {
         let mut lost = match () {
             () if !self.lost_nodes.is_empty() => LostNodes::named(&self.volumes, &self.lost_nodes)?,
             () if self.is_whole_cluster() => LostNodes::found(&self.volumes)?,
-            () => LostNodes::none(),
+            () => LostNodes::default(),
         };
         if lost.is_empty() {
             return Ok((lost, Ok(())));

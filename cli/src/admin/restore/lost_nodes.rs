@@ -25,6 +25,7 @@ use copepod_client::{
     promotions,
     streams::terminal,
     volume_copies, volume_moves,
+    workloads::{condition, is_ready},
 };
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use kube_core::params::DeleteParams;
@@ -47,6 +48,7 @@ struct LostVolume {
     node: String,
 }
 
+#[derive(Default)]
 pub struct LostNodes {
     names: Vec<String>,
     /// Those that still have a Node.
@@ -92,17 +94,6 @@ impl LostNodes {
         LostNodes::of(restore, names.into_iter().collect(), volumes)
     }
 
-    pub fn none() -> LostNodes {
-        LostNodes {
-            names: Vec::new(),
-            existing: Vec::new(),
-            volumes: BTreeMap::new(),
-            promotions: Vec::new(),
-            settled: BTreeSet::new(),
-            n_left: 0,
-        }
-    }
-
     fn of(
         restore: &VolumeRestore,
         names: Vec<String>,
@@ -119,7 +110,7 @@ impl LostNodes {
         }
         // The target of an earlier attempt may be lost in turn.
         volumes.retain(|_, volume| names.contains(&volume.lost_node) || names.contains(&volume.node));
-        Ok(LostNodes { names, existing, volumes, ..LostNodes::none() })
+        Ok(LostNodes { names, existing, volumes, ..LostNodes::default() })
     }
 
     pub fn is_empty(&self) -> bool {
@@ -352,13 +343,8 @@ fn warn_of_newer_copies(label: &str, volume: &LostVolume, backup: Option<Timesta
     }
 }
 
-fn ready_condition(node: &Value) -> &Value {
-    let mut conditions = node["status"]["conditions"].as_array().into_iter().flatten();
-    conditions.find(|condition| condition["type"] == "Ready").unwrap_or(&Value::Null)
-}
-
 fn is_absent(node: &Value) -> bool {
-    ready_condition(node)["reason"] == NOT_CONNECTED_SINCE_RESTORE
+    condition(node, "Ready").is_some_and(|ready| ready["reason"] == NOT_CONNECTED_SINCE_RESTORE)
 }
 
 /// The restored server taints absent nodes when it starts.
@@ -372,7 +358,7 @@ fn may_still_connect(node: &Value, now: Timestamp) -> bool {
 fn check_not_ready(restore: &VolumeRestore, name: &str) -> CliResult<bool> {
     let response = restore.cluster.runtime.block_on(restore.cluster.client.api::<Node>(None).get(name))?;
     let Some(node) = if_found(response)? else { return Ok(false) };
-    if ready_condition(&node)["status"] == "True" {
+    if is_ready(&node) {
         return Err(CliError::new(format!("node {name} is Ready, and its volumes are newer than any backup"))
             .hint(format!("to take them along, use `copepod drain {name} --move-volumes`")));
     }

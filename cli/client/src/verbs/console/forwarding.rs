@@ -1,5 +1,6 @@
 //! Passes the console's requests on to the API server, with the credentials of the kubeconfig.
 
+use copepod_api::percent_encoding::decode;
 use copepod_transport::{
     http1,
     pool::{self, PooledClient},
@@ -127,7 +128,7 @@ impl ApiForwarder {
     async fn stream(&self, mut request: Request<Incoming>) -> ConsoleResponse {
         let query = request.uri().query().unwrap_or_default();
         let value = |name: &str| query.split('&').find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='));
-        let (path, accept) = (value("path").and_then(decoded), value("accept").and_then(decoded));
+        let (path, accept) = (value("path").and_then(decode), value("accept").and_then(decode));
         let path = path.filter(|path| path.starts_with('/') && path.parse::<Uri>().is_ok());
         let key = request.headers().get(SEC_WEBSOCKET_KEY).map(|key| derive_accept_key(key.as_bytes()));
         let (Some(path), Some(Ok(key))) = (path, key.map(HeaderValue::try_from)) else {
@@ -183,30 +184,15 @@ async fn send(upgrade: OnUpgrade, response: ConsoleResponse) {
     let _ = socket.close(None).await;
 }
 
-/// Percent-decoding.
-fn decoded(text: &str) -> Option<String> {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.bytes();
-    while let Some(byte) = rest.next() {
-        if byte != b'%' {
-            bytes.push(byte);
-            continue;
-        }
-        let digit = |byte: Option<u8>| char::from(byte?).to_digit(16);
-        bytes.push((digit(rest.next())? * 16 + digit(rest.next())?) as u8);
-    }
-    String::from_utf8(bytes).ok()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn paths_are_decoded() {
-        assert_eq!(decoded("%2Fapi%2fv1?x=a%26b").as_deref(), Some("/api/v1?x=a&b"));
+        assert_eq!(decode("%2Fapi%2fv1?x=a%26b").as_deref(), Some("/api/v1?x=a&b"));
         for wrong in ["%2", "%", "%zz", "%ff"] {
-            assert_eq!(decoded(wrong), None, "{wrong}");
+            assert_eq!(decode(wrong), None, "{wrong}");
         }
     }
 }
