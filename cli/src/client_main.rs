@@ -151,7 +151,8 @@ async fn run(ClientCli { global, command }: ClientCli) -> CliResult {
         PortableCommand::Backup(PortableBackupCommand::Schedule(command)) => backups::run(command, &global).await,
         PortableCommand::Image(PushCommand::Push(wanted)) => {
             let client = connect(&global).await?;
-            push::run(&client, global.namespace.as_deref().unwrap_or(client.namespace()), wanted, None).await
+            let namespace = global.namespace.as_deref().unwrap_or(client.namespace());
+            push::push_all(&client, namespace, wanted, None).await.map(drop)
         }
         PortableCommand::Config(command) => contexts::run(command, &global),
         PortableCommand::Report(args) => report::run(args, &global, async || Ok(None)).await,

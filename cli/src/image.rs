@@ -121,7 +121,7 @@ async fn run_verb(verb: ImageCommand, directory: PathBuf, global: &Global) -> Cl
         ImageCommand::Push(wanted) => {
             let client = connect(global).await?;
             let namespace = global.namespace.as_deref().unwrap_or(client.namespace());
-            push::run(&client, namespace, wanted, Some(local_images(directory.clone(), global))).await
+            push::push_all(&client, namespace, wanted, Some(local_images(directory.clone(), global))).await.map(drop)
         }
         ImageCommand::Build(build) => make(&open()?, build),
         ImageCommand::Import(import) => {

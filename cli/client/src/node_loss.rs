@@ -42,9 +42,3 @@ pub async fn rehearse(client: &Client, node: &str) -> CliResult<NodeLoss> {
 pub fn warnings(answer: &Value) -> Vec<String> {
     list_at(answer, "lossWarnings").iter().filter_map(Value::as_str).map(plain).collect()
 }
-
-pub fn print_warnings(answer: &Value) {
-    for warning in warnings(answer) {
-        eprintln!("warning: {warning}");
-    }
-}

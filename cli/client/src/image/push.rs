@@ -68,15 +68,6 @@ pub async fn node_architecture(client: &Client, namespace: &str, image: &str) ->
     Ok(node["architecture"].as_str().unwrap_or(std::env::consts::ARCH).to_owned())
 }
 
-pub async fn run(
-    client: &Client,
-    namespace: &str,
-    wanted: ImagePushArgs,
-    local_store: Option<LocalImages>,
-) -> CliResult {
-    push_all(client, namespace, wanted, local_store).await.map(drop)
-}
-
 /// Returns the complete name and the manifest of each image.
 pub async fn push_all(
     client: &Client,

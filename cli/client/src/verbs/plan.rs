@@ -137,7 +137,7 @@ fn print(
     } else {
         forecast::lines(&forecast, kinds).iter().for_each(|line| println!("{line}"));
         volumes.print();
-        node_loss::print_warnings(&forecast);
+        node_loss::warnings(&forecast).iter().for_each(|warning| eprintln!("warning: {warning}"));
     }
 }
 

@@ -1,6 +1,6 @@
 //! `copepod volume list`, `adopt` and `delete`: the copies of local volumes on the nodes' disks.
 
-use clap::{Args, ValueEnum};
+use clap::Args;
 use copepod_api::volume_moves::size_for_people;
 use copepod_api::{
     Timestamp,
@@ -27,13 +27,8 @@ pub struct VolumeListArgs {
     #[arg(long)]
     no_sizes: bool,
     /// Output format
-    #[arg(long, short, value_enum, value_name = "FORMAT")]
-    output: Option<CopyListFormat>,
-}
-
-#[derive(Clone, Copy, ValueEnum)]
-pub(super) enum CopyListFormat {
-    Json,
+    #[arg(long, short, value_parser = ["json"], value_name = "FORMAT")]
+    output: Option<String>,
 }
 
 #[derive(Args)]

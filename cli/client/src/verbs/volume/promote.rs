@@ -4,7 +4,7 @@ use clap::{ArgGroup, Args};
 use copepod_api::standby::{PlannedPromotion, PromotionRequest};
 use serde_json::json;
 
-use super::{claim_name, copies::CopyListFormat};
+use super::claim_name;
 use crate::{
     client::Client,
     error::{CliError, CliResult, FailureCause},
@@ -28,8 +28,8 @@ pub struct VolumePromoteArgs {
     #[arg(long)]
     dry_run: bool,
     /// Output format for --dry-run
-    #[arg(long, short, value_enum, value_name = "FORMAT", requires = "dry_run")]
-    output: Option<CopyListFormat>,
+    #[arg(long, short, value_parser = ["json"], value_name = "FORMAT", requires = "dry_run")]
+    output: Option<String>,
 }
 
 /// `namespace` is the one that the user has named, and `scope` the one that applies.
