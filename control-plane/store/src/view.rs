@@ -90,6 +90,11 @@ impl View {
         }
     }
 
+    /// The keys of all objects of a resource, in the order of `objects`.
+    pub fn keys(&self, resource: &Resource) -> Vec<Key> {
+        self.objects(resource, None).map(|object| object.key.clone()).collect()
+    }
+
     /// Like `objects`, starting after `after`: the next page of a list.
     pub fn objects_after<'a>(
         &'a self,

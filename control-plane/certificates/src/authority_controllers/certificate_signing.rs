@@ -17,7 +17,8 @@ use serde_json::{Value, json};
 
 use super::Controller;
 
-pub const CONTROLLER: Controller = Controller { name: "csrsigning-controller", wakes, all, reconcile };
+pub const CONTROLLER: Controller =
+    Controller { name: "csrsigning-controller", wakes, all: |view| view.keys(&REQUESTS), reconcile };
 
 const REQUESTS: Resource = Resource::known("certificates.k8s.io", "certificatesigningrequests");
 
@@ -39,10 +40,6 @@ const KEY_ENCIPHERMENT: &str = "key encipherment";
 fn wakes(_: &View, event: &WatchEvent) -> Vec<Key> {
     let is_news = event.kind != WatchEventKind::Deleted && event.object.key.resource == REQUESTS;
     is_news.then(|| event.object.key.clone()).into_iter().collect()
-}
-
-fn all(view: &View) -> Vec<Key> {
-    view.objects(&REQUESTS, None).map(|request| request.key.clone()).collect()
 }
 
 fn reconcile(authority: &CertificateAuthority, view: &View, key: &Key, now: Timestamp) -> Plan {

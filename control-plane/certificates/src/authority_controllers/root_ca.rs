@@ -12,7 +12,8 @@ use serde_json::{Value, json};
 
 use super::Controller;
 
-pub const CONTROLLER: Controller = Controller { name: "root-ca-certificate-publisher", wakes, all, reconcile };
+pub const CONTROLLER: Controller =
+    Controller { name: "root-ca-certificate-publisher", wakes, all: |view| view.keys(&NAMESPACES), reconcile };
 
 const NAME: &str = "kube-root-ca.crt";
 const FIELD: &str = "ca.crt";
@@ -24,10 +25,6 @@ fn wakes(_: &View, event: &WatchEvent) -> Vec<Key> {
         false if key.resource == NAMESPACES => vec![key.clone()],
         false => Vec::new(),
     }
-}
-
-fn all(view: &View) -> Vec<Key> {
-    view.objects(&NAMESPACES, None).map(|namespace| namespace.key.clone()).collect()
 }
 
 fn reconcile(authority: &CertificateAuthority, view: &View, key: &Key, _: Timestamp) -> Plan {

@@ -20,7 +20,7 @@ const CLEANUP: &str = "customresourcecleanup.apiextensions.k8s.io";
 const BURST: usize = 500;
 
 fn all(view: &View) -> Vec<Key> {
-    view.objects(&DEFINITIONS, None).map(|definition| definition.key.clone()).collect()
+    view.keys(&DEFINITIONS)
 }
 
 fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {

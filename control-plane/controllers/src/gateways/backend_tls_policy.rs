@@ -33,7 +33,7 @@ pub const CONTROLLER: Controller =
 const ANCESTORS_MAX: usize = 16;
 
 fn all(view: &View) -> Vec<Key> {
-    view.objects(&BACKEND_TLS_POLICIES, None).map(|policy| policy.key.clone()).collect()
+    view.keys(&BACKEND_TLS_POLICIES)
 }
 
 fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {

@@ -33,7 +33,7 @@ pub const CONTROLLER: Controller =
     Controller { name: "gateway-controller", wakes, all, reconcile, refused: crate::NO_REFUSAL_REPORT };
 
 fn all(view: &View) -> Vec<Key> {
-    view.objects(&GATEWAYS, None).map(|gateway| gateway.key.clone()).collect()
+    view.keys(&GATEWAYS)
 }
 
 fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {

@@ -71,7 +71,7 @@ const FEATURES: &[&str] = &[
 ];
 
 fn all(view: &View) -> Vec<Key> {
-    view.objects(&GATEWAY_CLASSES, None).map(|class| class.key.clone()).collect()
+    view.keys(&GATEWAY_CLASSES)
 }
 
 fn wakes(_: &View, event: &WatchEvent) -> Vec<Key> {

@@ -26,7 +26,7 @@ pub const CONTROLLER: Controller =
     Controller { name: "image-keeper-controller", wakes, all, reconcile, refused: crate::NO_REFUSAL_REPORT };
 
 fn all(view: &View) -> Vec<Key> {
-    view.objects(&PUSHED_IMAGES, None).map(|image| image.key.clone()).collect()
+    view.keys(&PUSHED_IMAGES)
 }
 
 fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {

@@ -58,7 +58,7 @@ pub fn is_tied_to_node(view: &View, pod: &Object) -> bool {
 }
 
 fn all(view: &View) -> Vec<Key> {
-    view.objects(&resource::NODES, None).map(|node| node.key.clone()).collect()
+    view.keys(&resource::NODES)
 }
 
 fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {

@@ -21,7 +21,7 @@ const USER: &str = "system:controller:node-well-known-controller";
 const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
 
 fn all(view: &View) -> Vec<Key> {
-    view.objects(&NODES, None).map(|node| node.key.clone()).collect()
+    view.keys(&NODES)
 }
 
 fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {

@@ -35,7 +35,7 @@ const GRANTED_SECONDS: i64 = 120;
 const ALLOWED: &str = "DisruptionAllowed";
 
 fn all(view: &View) -> Vec<Key> {
-    view.objects(&resource::POD_DISRUPTION_BUDGETS, None).map(|budget| budget.key.clone()).collect()
+    view.keys(&resource::POD_DISRUPTION_BUDGETS)
 }
 
 fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {

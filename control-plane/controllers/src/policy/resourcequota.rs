@@ -16,7 +16,7 @@ pub const CONTROLLER: Controller =
     Controller { name: "resourcequota-controller", wakes, all, reconcile, refused: crate::NO_REFUSAL_REPORT };
 
 fn all(view: &View) -> Vec<Key> {
-    view.objects(&ResourceQuota::resource(), None).map(|quota| quota.key.clone()).collect()
+    view.keys(&ResourceQuota::resource())
 }
 
 fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {

@@ -26,7 +26,7 @@ fn wakes(_: &View, event: &WatchEvent) -> Vec<Key> {
 }
 
 fn all(view: &View) -> Vec<Key> {
-    view.objects(&resource::NAMESPACES, None).map(|namespace| namespace.key.clone()).collect()
+    view.keys(&resource::NAMESPACES)
 }
 
 fn reconcile(view: &View, key: &Key, _: Timestamp) -> Plan {

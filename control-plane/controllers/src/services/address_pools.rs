@@ -44,7 +44,7 @@ const RESERVED: [(&str, &str); 7] = [
 ];
 
 fn all(view: &View) -> Vec<Key> {
-    view.objects(&ADDRESS_POOLS, None).map(|pool| pool.key.clone()).collect()
+    view.keys(&ADDRESS_POOLS)
 }
 
 fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {

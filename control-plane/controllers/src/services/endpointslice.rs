@@ -40,7 +40,7 @@ pub const HEADLESS: &str = "service.kubernetes.io/headless";
 const ZONE: &str = "topology.kubernetes.io/zone";
 
 fn all(view: &View) -> Vec<Key> {
-    view.objects(&resource::SERVICES, None).map(|service| service.key.clone()).collect()
+    view.keys(&resource::SERVICES)
 }
 
 fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {

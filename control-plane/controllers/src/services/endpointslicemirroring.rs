@@ -20,7 +20,7 @@ use crate::{Controller, controller_refs, hash, requests};
 pub const CONTROLLER: Controller = Controller {
     name: "endpointslicemirroring-controller",
     wakes,
-    all,
+    all: |view| view.keys(&Endpoints::resource()),
     reconcile,
     refused: |view, key, why, now| {
         crate::workloads::replica_failure::report_refusal(
@@ -51,10 +51,6 @@ const SLICE_BYTES: usize = 4096;
 fn subsets_max(endpoints: &Object) -> usize {
     let labels: usize = endpoints.meta.labels.iter().map(|(name, value)| name.len() + value.len()).sum();
     MIRRORED_BYTES_MAX / (SLICE_BYTES + 2 * labels)
-}
-
-fn all(view: &View) -> Vec<Key> {
-    view.objects(&Endpoints::resource(), None).map(|endpoints| endpoints.key.clone()).collect()
 }
 
 /// Endpoints have the name of their service, and slices carry it in a label.

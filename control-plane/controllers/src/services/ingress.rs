@@ -60,7 +60,7 @@ const OTHERS_GRACE_SECONDS: i64 = 120;
 const FIRST_ADDRESS_SECONDS: i64 = 2;
 
 fn all(view: &View) -> Vec<Key> {
-    view.objects(&resource::INGRESSES, None).map(|ingress| ingress.key.clone()).collect()
+    view.keys(&resource::INGRESSES)
 }
 
 fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {

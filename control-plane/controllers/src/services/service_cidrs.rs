@@ -20,7 +20,7 @@ pub const CONTROLLER: Controller =
 const NODES_AT_ONCE: usize = 500;
 
 fn all(view: &View) -> Vec<Key> {
-    view.objects(&SERVICE_CIDRS, None).map(|object| object.key.clone()).collect()
+    view.keys(&SERVICE_CIDRS)
 }
 
 fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {

@@ -39,7 +39,7 @@ const ACCESS_MODES: [&str; 2] = ["ReadWriteOnce", "ReadWriteOncePod"];
 const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
 
 fn all(view: &View) -> Vec<Key> {
-    view.objects(&PERSISTENT_VOLUME_CLAIMS, None).map(|claim| claim.key.clone()).collect()
+    view.keys(&PERSISTENT_VOLUME_CLAIMS)
 }
 
 fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {

@@ -23,7 +23,7 @@ use crate::{Controller, controller_refs, requests, time};
 pub const CONTROLLER: Controller = Controller {
     name: "cronjob-controller",
     wakes,
-    all,
+    all: |view| view.keys(&CronJob::resource()),
     reconcile,
     refused: |view, key, why, now| {
         crate::workloads::replica_failure::report_refusal(view, "system:controller:cronjob-controller", key, why, now)
@@ -36,10 +36,6 @@ const SCHEDULED: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
 /// Where the last time of a schedule is in the future, a time that has passed still counts for so many seconds. That is
 /// enough for an election, and too short to repeat a run from before the clock was wrong.
 const RESUME_SECONDS: i64 = 60;
-
-fn all(view: &View) -> Vec<Key> {
-    view.objects(&CronJob::resource(), None).map(|cron| cron.key.clone()).collect()
-}
 
 fn wakes(_: &View, event: &WatchEvent) -> Vec<Key> {
     let key = &event.object.key;

@@ -42,7 +42,7 @@ use crate::{
 pub const CONTROLLER: Controller = Controller { name: "daemonset-controller", wakes, all, reconcile, refused };
 
 fn all(view: &View) -> Vec<Key> {
-    view.objects(&DaemonSet::resource(), None).map(|set| set.key.clone()).collect()
+    view.keys(&DaemonSet::resource())
 }
 
 fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {

@@ -34,7 +34,7 @@ use crate::{
 pub const CONTROLLER: Controller = Controller {
     name: "deployment-controller",
     wakes,
-    all,
+    all: |view| view.keys(&resource::DEPLOYMENTS),
     reconcile,
     refused: |view, key, why, now| {
         crate::workloads::replica_failure::report_refusal(
@@ -46,10 +46,6 @@ pub const CONTROLLER: Controller = Controller {
         )
     },
 };
-
-fn all(view: &View) -> Vec<Key> {
-    view.objects(&resource::DEPLOYMENTS, None).map(|deployment| deployment.key.clone()).collect()
-}
 
 fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {
     let key = &event.object.key;

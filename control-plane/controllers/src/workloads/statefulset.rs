@@ -42,7 +42,7 @@ use crate::{
 pub const CONTROLLER: Controller = Controller { name: "statefulset-controller", wakes, all, reconcile, refused };
 
 fn all(view: &View) -> Vec<Key> {
-    view.objects(&StatefulSet::resource(), None).map(|set| set.key.clone()).collect()
+    view.keys(&StatefulSet::resource())
 }
 
 fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {

@@ -19,7 +19,7 @@ pub const CONTROLLER: Controller =
     Controller { name: "local-volume-controller", wakes, all, reconcile, refused: crate::NO_REFUSAL_REPORT };
 
 fn all(view: &View) -> Vec<Key> {
-    view.objects(&PERSISTENT_VOLUMES, None).map(|volume| volume.key.clone()).collect()
+    view.keys(&PERSISTENT_VOLUMES)
 }
 
 fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {

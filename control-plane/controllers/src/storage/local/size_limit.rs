@@ -56,7 +56,7 @@ fn has_storage_quota(view: &View, namespace: &str) -> bool {
 }
 
 fn all(view: &View) -> Vec<Key> {
-    view.objects(&PERSISTENT_VOLUME_CLAIMS, None).map(|claim| claim.key.clone()).collect()
+    view.keys(&PERSISTENT_VOLUME_CLAIMS)
 }
 
 fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {
