@@ -9,7 +9,7 @@ mod bodies;
 mod kubelet_api;
 mod objects;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use axum::{
     extract::{Request, State},
@@ -23,6 +23,7 @@ use copepod_api::{
     resource::{CONFIG_MAPS, SECRETS},
 };
 use copepod_audit::{AuditLog, AuditRule};
+use copepod_base::lock;
 use copepod_store::View;
 use http::{HeaderName, HeaderValue, Method};
 use serde_json::json;
@@ -59,7 +60,7 @@ pub fn audited(routes: ServerRoutes, log: Option<Arc<AuditLog>>) -> ServerRoutes
 /// Notes whose credentials the request has.
 pub fn note_user(user: &User) {
     let _ = RECORDING.try_with(|recording| {
-        let mut state = recording.state();
+        let mut state = lock(&recording.state);
         state.is_identified = true;
         state.event.user = user.into();
         recording.begin(&mut state);
@@ -68,7 +69,7 @@ pub fn note_user(user: &User) {
 
 pub fn note_impersonated(user: &User) {
     let _ = RECORDING.try_with(|recording| {
-        let mut state = recording.state();
+        let mut state = lock(&recording.state);
         state.event.impersonated_user = Some(user.into());
         // The decisions so far were about the impersonation.
         state.event.annotations.clear();
@@ -78,7 +79,7 @@ pub fn note_impersonated(user: &User) {
 /// Notes the first decision about the request, or a later refusal.
 pub fn note_decision(decision: &Decision) {
     let _ = RECORDING.try_with(|recording| {
-        let annotations = &mut recording.state().event.annotations;
+        let annotations = &mut lock(&recording.state).event.annotations;
         if !decision.is_allowed || !annotations.contains_key(DECISION) {
             annotations.insert(DECISION.to_owned(), if decision.is_allowed { "allow" } else { "forbid" }.to_owned());
             annotations.insert(REASON.to_owned(), decision.reason.clone());
@@ -90,13 +91,13 @@ pub fn note_decision(decision: &Decision) {
 pub fn note_stale_token(user: &str, seconds: i64) {
     let _ = RECORDING.try_with(|recording| {
         let note = format!("subject: {user}, seconds after warning threshold: {seconds}");
-        recording.state().event.annotations.insert("authentication.k8s.io/stale-token".to_owned(), note);
+        lock(&recording.state).event.annotations.insert("authentication.k8s.io/stale-token".to_owned(), note);
     });
 }
 
 /// Notes the name of the object that a request creates, which the server may have generated.
 pub fn note_created(name: &str) {
-    let _ = RECORDING.try_with(|recording| recording.state().created = Some(name.to_owned()));
+    let _ = RECORDING.try_with(|recording| lock(&recording.state).created = Some(name.to_owned()));
 }
 
 /// Notes the original, if the object that a request names is a copy of a Secret or ConfigMap.
@@ -124,13 +125,13 @@ impl AuditNotes {
 
     /// Call it before acting on the object: the client may leave at any moment.
     pub fn object(&self, key: &Key) {
-        self.0.iter().for_each(|it| it.state().reached.add(&key.into()));
+        self.0.iter().for_each(|it| lock(&it.state).reached.add(&key.into()));
     }
 
     /// The same for several, and for the originals of those that are copies.
     pub(crate) fn objects(&self, view: &View, keys: impl IntoIterator<Item = Key>) {
         let Some(recording) = &self.0 else { return };
-        let reached = &mut recording.state().reached;
+        let reached = &mut lock(&recording.state).reached;
         for key in keys {
             reached.add(&(&key).into());
             objects::original_of(view, &key).inspect(|original| reached.add(&original.into()));
@@ -139,12 +140,12 @@ impl AuditNotes {
 
     /// The request deletes this namespace, and so all that is in it.
     pub(crate) fn deleted_namespace(&self, name: &str) {
-        self.0.iter().for_each(|it| it.state().reached.add(&AuditObjectRef::everything_in(name)));
+        self.0.iter().for_each(|it| lock(&it.state).reached.add(&AuditObjectRef::everything_in(name)));
     }
 
     /// Whether another server is choosing further objects. If its answer never comes, they may have been any.
     pub(crate) fn set_incomplete(&self, is_incomplete: bool) {
-        self.0.iter().for_each(|it| it.state().reached.is_incomplete = is_incomplete);
+        self.0.iter().for_each(|it| lock(&it.state).reached.is_incomplete = is_incomplete);
     }
 
     pub(crate) fn is_recorded(&self) -> bool {
@@ -193,14 +194,14 @@ where
     });
     let recording = Arc::new(Recording { log, state });
     if has_body {
-        recording.state().request = Some(CopiedBody::of(request.headers()));
+        lock(&recording.state).request = Some(CopiedBody::of(request.headers()));
         let recording = recording.clone();
-        request = request.map(|body| bodies::copying(body, move |data| add(&mut recording.state().request, data)));
+        request = request.map(|body| bodies::copying(body, move |data| add(&mut lock(&recording.state).request, data)));
     }
 
     let mut response = RECORDING.scope(recording.clone(), handle(request)).await;
 
-    let (code, mut state) = (response.status().as_u16(), recording.state());
+    let (code, mut state) = (response.status().as_u16(), lock(&recording.state));
     state.event.response_status = json!({"metadata": {}, "code": code});
     if code == 401 && !state.is_identified {
         state.event.user = Default::default();
@@ -225,7 +226,7 @@ where
     // The body holds the recording in any case: the event is written when it is dropped.
     let copy = move |data: &bytes::Bytes| {
         if is_copied {
-            add(&mut recording.state().response, data);
+            add(&mut lock(&recording.state).response, data);
         }
     };
     response.map(|body| bodies::copying(body, copy))
@@ -238,10 +239,6 @@ fn add(copy: &mut Option<CopiedBody>, data: &bytes::Bytes) {
 }
 
 impl Recording {
-    fn state(&self) -> MutexGuard<'_, RecordingState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn begin(&self, state: &mut RecordingState) {
         if !std::mem::replace(&mut state.has_begun, true) && self.log.policy.has_stage(AuditStage::RequestReceived) {
             let status = state.event.response_status.take();

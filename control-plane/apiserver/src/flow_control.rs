@@ -18,13 +18,14 @@ mod tests;
 use std::{
     collections::BTreeMap,
     hash::{DefaultHasher, Hash, Hasher},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
 use axum::response::Response;
 use copepod_access::AccessRequest;
 use copepod_api::{Resource, Status, StatusResult, TypedResource, User};
+use copepod_base::lock;
 use copepod_store::{CollectionSnapshot, View, ViewIdentity};
 use http::HeaderName;
 use tokio::sync::oneshot;
@@ -105,7 +106,7 @@ impl FlowControl {
         let width = width(view, access);
         let caller = FlowRequest { flow: flow(&class), width };
         let (seat, turn) = {
-            let mut state = self.lock();
+            let mut state = lock(&self.state);
             match state.levels.arrive(&class.names.level, caller) {
                 ArrivalOutcome::Runs => return Ok(Seat { fairness: self.clone(), class, width }),
                 ArrivalOutcome::Refused => {
@@ -127,7 +128,7 @@ impl FlowControl {
 
     /// For each level, the seats in use and the number of waiting requests.
     pub fn usage(&self) -> Vec<(String, u32, usize)> {
-        self.lock().levels.usage().map(|(name, in_use, waiting)| (name.to_string(), in_use, waiting)).collect()
+        lock(&self.state).levels.usage().map(|(name, in_use, waiting)| (name.to_string(), in_use, waiting)).collect()
     }
 
     /// For each level, its share of the seats; 0 if it has no limit.
@@ -136,21 +137,17 @@ impl FlowControl {
             PriorityLevelLimits::Limited { seats, .. } => seats,
             PriorityLevelLimits::Exempt => 0,
         };
-        self.lock().plan.limits().into_iter().map(|(name, limits)| (name, seats(limits))).collect()
+        lock(&self.state).plan.limits().into_iter().map(|(name, limits)| (name, seats(limits))).collect()
     }
 
     /// The number of refused requests, by flow schema and priority level.
     pub fn refusals(&self) -> BTreeMap<(Arc<str>, Arc<str>), u64> {
-        self.lock().refusals.clone()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state).refusals.clone()
     }
 
     /// The configuration of a view, recomputed when one of its objects has changed.
     fn plan(&self, view: &View) -> Arc<FlowControlConfig> {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         if state.checked.is_of(view) {
             return state.plan.clone();
         }
@@ -238,7 +235,7 @@ impl Seat {
 
 impl Drop for Seat {
     fn drop(&mut self) {
-        let mut state = self.fairness.lock();
+        let mut state = lock(&self.fairness.state);
         let going_on = state.levels.leave(&self.class.names.level, self.width);
         state.wake(going_on);
     }
@@ -263,7 +260,7 @@ impl QueuedRequest {
 impl Drop for QueuedRequest {
     fn drop(&mut self) {
         let Some(class) = self.class.take() else { return };
-        let mut state = self.fairness.lock();
+        let mut state = lock(&self.fairness.state);
         state.waiting.remove(&self.ticket);
         if !state.levels.give_up(&class.names.level, self.ticket) {
             let going_on = state.levels.leave(&class.names.level, self.width);

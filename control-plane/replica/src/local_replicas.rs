@@ -3,11 +3,11 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     io::Read,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
 };
 
 use bytes::Bytes;
-use copepod_base::task;
+use copepod_base::{lock, task};
 
 use crate::{RaftMember, Replica, SnapshotDelivery, Transport};
 
@@ -22,10 +22,6 @@ struct Inner {
 }
 
 impl LocalReplicas {
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The transport of one of them.
     pub fn transport(self: &Arc<LocalReplicas>, from: u64) -> Arc<dyn Transport> {
         Arc::new(LocalTransport { from, local: self.clone() })
@@ -33,24 +29,24 @@ impl LocalReplicas {
 
     /// Connects a replica, under the id that it was opened with.
     pub fn add(&self, id: u64, replica: Replica) {
-        self.lock().replicas.insert(id, replica);
+        lock(&self.0).replicas.insert(id, replica);
     }
 
     pub fn remove(&self, id: u64) -> Option<Replica> {
-        self.lock().replicas.remove(&id)
+        lock(&self.0).replicas.remove(&id)
     }
 
     pub fn get(&self, id: u64) -> Option<Replica> {
-        self.lock().replicas.get(&id).cloned()
+        lock(&self.0).replicas.get(&id).cloned()
     }
 
     pub fn ids(&self) -> Vec<u64> {
-        self.lock().replicas.keys().copied().collect()
+        lock(&self.0).replicas.keys().copied().collect()
     }
 
     /// A leader that is not cut off, with its id.
     pub fn leader(&self) -> Option<(u64, Replica)> {
-        let inner = self.lock();
+        let inner = lock(&self.0);
         let mut replicas = inner.replicas.iter().filter(|(id, _)| !inner.cut.contains(id));
         let leader = replicas.find(|(_, replica)| replica.role().borrow().leading);
         leader.map(|(id, replica)| (*id, replica.clone()))
@@ -58,11 +54,11 @@ impl LocalReplicas {
 
     /// Drops all messages from and to a replica until `heal`.
     pub fn cut(&self, id: u64) {
-        self.lock().cut.insert(id);
+        lock(&self.0).cut.insert(id);
     }
 
     pub fn heal(&self, id: u64) {
-        self.lock().cut.remove(&id);
+        lock(&self.0).cut.remove(&id);
     }
 }
 
@@ -73,7 +69,7 @@ struct LocalTransport {
 
 impl LocalTransport {
     fn reach(&self, to: u64) -> Option<Replica> {
-        let inner = self.local.lock();
+        let inner = lock(&self.local.0);
         let is_cut = inner.cut.contains(&to) || inner.cut.contains(&self.from);
         inner.replicas.get(&to).filter(|_| !is_cut).cloned()
     }

@@ -18,7 +18,7 @@ use std::{
     fs, io,
     os::unix::fs::{FileTypeExt, PermissionsExt},
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -178,21 +178,13 @@ impl DeviceManager {
         }
     }
 
-    fn resources(&self) -> MutexGuard<'_, BTreeMap<String, DeviceResource>> {
-        lock(&self.resources)
-    }
-
-    fn shares(&self) -> MutexGuard<'_, PodDevices> {
-        lock(&self.shares)
-    }
-
     /// The counts of all resources that were ever registered. Without its plugin, a resource has no healthy devices.
     pub fn amounts(&self) -> BTreeMap<String, DeviceCounts> {
         let of = |resource: &DeviceResource| DeviceCounts {
             all: resource.devices.len(),
             healthy: resource.healthy().count(),
         };
-        self.resources().iter().map(|(name, resource)| (name.clone(), of(resource))).collect()
+        lock(&self.resources).iter().map(|(name, resource)| (name.clone(), of(resource))).collect()
     }
 
     /// Returns when the result of `amounts` may have changed since the last call.
@@ -203,7 +195,7 @@ impl DeviceManager {
     /// Allocates the devices of a container. A container that ran before keeps those that it has.
     pub async fn allocate(&self, wanted: ContainerDeviceRequest<'_>) -> Result<DeviceRunOptions, String> {
         let amounts: BTreeMap<String, usize> = {
-            let resources = self.resources();
+            let resources = lock(&self.resources);
             let is_device = |(name, amount): &(&String, &usize)| **amount > 0 && resources.contains_key(*name);
             wanted.amounts.iter().filter(is_device).map(|(name, amount)| (name.clone(), *amount)).collect()
         };
@@ -211,7 +203,8 @@ impl DeviceManager {
             return Ok(DeviceRunOptions::default());
         }
         let _turn = self.turn.lock().await;
-        let kept = self.shares().of(wanted.pod, wanted.container).filter(|share| share.amounts() == amounts).cloned();
+        let kept =
+            lock(&self.shares).of(wanted.pod, wanted.container).filter(|share| share.amounts() == amounts).cloned();
         let share = match kept {
             Some(share) => share,
             None => self.choose(wanted, amounts).await?,
@@ -228,7 +221,7 @@ impl DeviceManager {
     }
 
     fn plugin(&self, resource: &str) -> Option<PluginConnection> {
-        self.resources().get(resource)?.plugin.clone()
+        lock(&self.resources).get(resource)?.plugin.clone()
     }
 
     async fn choose(
@@ -241,8 +234,8 @@ impl DeviceManager {
             let plugin =
                 self.plugin(&resource).ok_or_else(|| format!("the device plugin for {resource} is not registered"))?;
             let healthy: BTreeSet<String> =
-                self.resources().get(&resource).into_iter().flat_map(DeviceResource::healthy).cloned().collect();
-            let choice = self.shares().choice(wanted.pod, wanted.container, &resource, &healthy);
+                lock(&self.resources).get(&resource).into_iter().flat_map(DeviceResource::healthy).cloned().collect();
+            let choice = lock(&self.shares).choice(wanted.pod, wanted.container, &resource, &healthy);
             let there = choice.held.len() + choice.free.len();
             if there < amount {
                 return Err(format!("{resource}: requested {amount}, but only {there} available"));
@@ -259,7 +252,7 @@ impl DeviceManager {
                 .add(given.map_err(|error| format!("{resource}: the device plugin rejected the allocation: {error}"))?);
             share.devices.insert(resource, devices);
         }
-        let mut shares = self.shares();
+        let mut shares = lock(&self.shares);
         let mut pod = shares.0.get(wanted.pod).cloned().unwrap_or_default();
         pod.insert(wanted.container.to_owned(), share.clone());
         let kept = serde_json::to_vec(&pod).map_err(io::Error::from);
@@ -271,7 +264,7 @@ impl DeviceManager {
 
     /// Frees the devices of a pod.
     pub fn free(&self, pod: &str) {
-        if self.shares().0.remove(pod).is_some()
+        if lock(&self.shares).0.remove(pod).is_some()
             && let Err(error) = self.memory.put(pod, None)
         {
             tracing::warn!(pod, %error, "failed to checkpoint the release of a pod's devices");
@@ -280,7 +273,7 @@ impl DeviceManager {
 
     /// Frees the devices of all pods that no longer exist.
     pub fn keep(&self, is_there: impl Fn(&str) -> bool) {
-        let pods: Vec<String> = self.shares().0.keys().filter(|pod| !is_there(pod)).cloned().collect();
+        let pods: Vec<String> = lock(&self.shares).0.keys().filter(|pod| !is_there(pod)).cloned().collect();
         pods.iter().for_each(|pod| self.free(pod));
     }
 
@@ -295,12 +288,12 @@ impl DeviceManager {
     /// Records a plugin, and returns the number of its registration.
     fn register(&self, name: &str, plugin: PluginConnection) -> io::Result<u64> {
         // The session reads the resources, so they are not locked while the disk is written.
-        let mut known: Vec<String> = self.resources().keys().cloned().collect();
+        let mut known: Vec<String> = lock(&self.resources).keys().cloned().collect();
         if !known.iter().any(|known| known == name) {
             known.push(name.to_owned());
             self.memory.put(RESOURCES, Some(&serde_json::to_vec(&known)?))?;
         }
-        let mut resources = self.resources();
+        let mut resources = lock(&self.resources);
         let resource = resources.entry(name.to_owned()).or_default();
         resource.plugin = Some(plugin);
         resource.registration += 1;
@@ -313,7 +306,7 @@ impl DeviceManager {
             let devices = told.message().await.ok().flatten();
             let is_gone = devices.is_none();
             {
-                let mut resources = self.resources();
+                let mut resources = lock(&self.resources);
                 let Some(resource) = resources.get_mut(name).filter(|now| now.registration == registration) else {
                     return;
                 };

@@ -5,6 +5,7 @@ pub(crate) mod proto;
 
 use std::{path::Path, sync::Arc};
 
+use copepod_base::lock;
 use tonic::{Request, Response, Status, transport::Server};
 
 use self::proto::{
@@ -42,7 +43,7 @@ struct Lister {
 
 impl Lister {
     fn resources_of(&self, pod: ActivePod) -> PodResources {
-        let shares = self.devices.shares();
+        let shares = lock(&self.devices.shares);
         let containers = pod.containers.into_iter().map(|name| {
             let held = shares.of(&pod.uid, &name).into_iter().flat_map(|share| &share.devices);
             ContainerResources { devices: held.flat_map(|(resource, ids)| entries(resource, ids)).collect(), name }
@@ -75,7 +76,7 @@ impl PodResourcesLister for Lister {
         &self,
         _: Request<AllocatableResourcesRequest>,
     ) -> Result<Response<AllocatableResourcesResponse>, Status> {
-        let resources = self.devices.resources();
+        let resources = lock(&self.devices.resources);
         let devices = resources.iter().flat_map(|(name, resource)| entries(name, resource.healthy())).collect();
         Ok(Response::new(AllocatableResourcesResponse { devices }))
     }

@@ -8,12 +8,12 @@ use std::{
     cell::RefCell,
     io::{self, IoSlice},
     pin::Pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     task::{Context, Poll, Waker, ready},
     time::Duration,
 };
 
-use copepod_base::task;
+use copepod_base::{lock, task};
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     net::TcpStream,
@@ -44,10 +44,6 @@ struct Outbox {
     /// The peer takes no more for now, and a task sends the rest. A socket wakes only one writer, so the owner waits for that task.
     is_blocked: bool,
     owner: Option<Waker>,
-}
-
-fn lock(outbox: &Mutex<Outbox>) -> MutexGuard<'_, Outbox> {
-    outbox.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Outbox {

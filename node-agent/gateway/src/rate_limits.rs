@@ -3,10 +3,11 @@
 use std::{
     collections::HashMap,
     net::IpAddr,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     time::{Duration, Instant},
 };
 
+use copepod_base::lock;
 use copepod_routes::ClientRateLimit;
 
 /// About 25 MiB. Beyond it, the clients without a request under way are forgotten.
@@ -29,13 +30,9 @@ struct ClientUsage {
 pub struct RateSeat(RateLimiter, RouteClient);
 
 impl RateLimiter {
-    fn lock(&self) -> MutexGuard<'_, HashMap<RouteClient, ClientUsage>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// `None` for a request too many, which does not count. As nginx's `limit_req` with `nodelay`.
     pub fn take(&self, route: &str, client: IpAddr, limit: &ClientRateLimit, now: Instant) -> Option<RateSeat> {
-        let (key, mut clients) = ((route.to_owned(), copepod_primitives::cidr::client_key(client)), self.lock());
+        let (key, mut clients) = ((route.to_owned(), copepod_primitives::cidr::client_key(client)), lock(&self.0));
         if clients.len() == clients.capacity() && !clients.contains_key(&key) {
             let has_room = clients.len() < CLIENTS_MAX;
             clients.retain(|_, usage| usage.n_active > 0 || has_room && usage.paid_until.iter().any(|at| *at > now));
@@ -63,7 +60,7 @@ impl RateLimiter {
 
 impl Drop for RateSeat {
     fn drop(&mut self) {
-        self.0.lock().get_mut(&self.1).into_iter().for_each(|usage| usage.n_active -= 1);
+        lock(&self.0.0).get_mut(&self.1).into_iter().for_each(|usage| usage.n_active -= 1);
     }
 }
 
@@ -90,6 +87,6 @@ mod tests {
         for number in 0..10_000_u32 {
             limiter.take("a", number.to_be_bytes().into(), &limit, start + Duration::from_secs(number.into())).unwrap();
         }
-        assert!(limiter.lock().len() < 10);
+        assert!(lock(&limiter.0).len() < 10);
     }
 }

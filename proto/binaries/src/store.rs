@@ -10,12 +10,12 @@ use std::{
     },
     path::{Path, PathBuf},
     process::{Command, Stdio},
-    sync::{Arc, Mutex, MutexGuard},
+    sync::{Arc, Mutex},
     time::{Duration, SystemTime},
 };
 
 use copepod_api::{Status, StatusResult, Timestamp};
-use copepod_base::{AtomicFile, Durability, create_directories, sync_parent, task};
+use copepod_base::{AtomicFile, Durability, create_directories, lock, sync_parent, task};
 use copepod_upgrades::{
     BINARY_BYTES_MAX, BinaryChunk, MachineOrder, MachineReport, ReleaseBinary, TrialFailure, decode_message,
 };
@@ -129,7 +129,7 @@ impl BinaryStore {
         match decode_message(&message)?.0 {
             MachineOrder::Report => (),
             MachineOrder::AwaitTrial => {
-                let is_on_trial = self.lock().selection.trial.is_some();
+                let is_on_trial = lock(&self.state).selection.trial.is_some();
                 if is_on_trial && !self.is_restarting() {
                     let _ = timeout(HEALTHY_MIN, self.confirmed.cancelled()).await;
                 }
@@ -177,7 +177,7 @@ impl BinaryStore {
             std::future::pending().await
         };
         let ended = tokio::select! { ended = daemon(own_stop.clone()) => ended, never = restart => never };
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         let Some(trial) = state.selection.trial.clone() else {
             if self.is_restarting() && !stop.is_cancelled() {
                 // The path keeps the process's name. It does not exist if a package has replaced the file.
@@ -203,12 +203,12 @@ impl BinaryStore {
 
     /// If this binary is on trial, selects it once the daemon has been healthy for long enough.
     pub async fn confirm_when_healthy<F: Future<Output = bool>>(&self, is_healthy: impl Fn() -> F) {
-        let Some(trial) = self.lock().selection.trial.clone().filter(|_| !self.is_restarting()) else { return };
+        let Some(trial) = lock(&self.state).selection.trial.clone().filter(|_| !self.is_restarting()) else { return };
         let mut healthy_since: Option<Instant> = None;
         loop {
             healthy_since = is_healthy().await.then(|| healthy_since.unwrap_or_else(Instant::now));
             if healthy_since.is_some_and(|since| since.elapsed() >= HEALTHY_MIN) {
-                let mut state = self.lock();
+                let mut state = lock(&self.state);
                 let (current, previous) = (Some(trial.binary.clone()), state.selection.current.clone());
                 let selection = BinarySelection { current, previous, trial: None, ..state.selection.clone() };
                 match self.select(&mut state, selection) {
@@ -221,10 +221,6 @@ impl BinaryStore {
             }
             sleep(HEALTH_INTERVAL).await;
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, StoreState> {
-        copepod_base::lock(&self.state)
     }
 
     fn select(&self, state: &mut StoreState, selection: BinarySelection) -> io::Result<()> {
@@ -245,18 +241,18 @@ impl BinaryStore {
 
     fn running(&self) -> StatusResult<ReleaseBinary> {
         let _alone = copepod_base::lock(&self.hashing);
-        if let Some(running) = self.lock().running.clone() {
+        if let Some(running) = lock(&self.state).running.clone() {
             return Ok(running);
         }
         let file = File::open(OWN_BINARY).map_err(Status::internal)?;
         let size = file.metadata().map_err(Status::internal)?.len();
         let sha256 = sha256(file).map_err(Status::internal)?;
         let running = ReleaseBinary { build: running_build().clone(), sha256, size, signature: None };
-        Ok(self.lock().running.insert(running).clone())
+        Ok(lock(&self.state).running.insert(running).clone())
     }
 
     fn report(&self) -> StatusResult<MachineReport> {
-        let (running, selection) = (self.running()?, self.lock().selection.clone());
+        let (running, selection) = (self.running()?, lock(&self.state).selection.clone());
         let is_stored = |sha256: &str| self.path(sha256).is_file();
         let disk = self.directory.0.ancestors().find_map(|directory| nix::sys::statvfs::statvfs(directory).ok());
         let free = disk.map_or(0, |disk| disk.blocks_available().saturating_mul(disk.fragment_size()));
@@ -324,7 +320,7 @@ impl BinaryStore {
 
     /// Deletes what is not selected and has not been sent for `unused_min`. Running processes keep a deleted binary.
     fn prune(&self, keep: &[String], unused_min: Duration) {
-        let selection = self.lock().selection.clone();
+        let selection = lock(&self.state).selection.clone();
         let used = [selection.current, selection.previous, selection.trial.map(|trial| trial.binary)];
         let is_used = |name: &String| keep.contains(name) || used.iter().flatten().any(|used| used.sha256 == *name);
         for name in self.names().filter(|name| !is_used(name)) {
@@ -376,7 +372,7 @@ impl BinaryStore {
         if build != binary.build || build.architecture != running_build().architecture {
             return Err(refusal(format!("the file is `{build}`, and cannot replace `{}`", running_build())));
         }
-        let has_run_here = self.lock().selection.previous.as_ref().is_some_and(|it| it.sha256 == binary.sha256);
+        let has_run_here = lock(&self.state).selection.previous.as_ref().is_some_and(|it| it.sha256 == binary.sha256);
         if self.policy.keys.is_empty() || has_run_here {
             return Ok(());
         }
@@ -397,7 +393,7 @@ impl BinaryStore {
         if !copy.is_file() {
             keep_running().map_err(self.failed())?;
         }
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         let before = state.selection.clone();
         if before.trial.is_some() || binary.sha256 == running.sha256 {
             return Ok(());

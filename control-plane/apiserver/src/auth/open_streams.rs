@@ -4,7 +4,7 @@
 //! snapshots on a timer costs the same however much is written, and bounds the work when roles change in bursts.
 
 use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak, atomic::Ordering},
+    sync::{Arc, Mutex, Weak, atomic::Ordering},
     time::Duration,
 };
 
@@ -15,7 +15,7 @@ use axum::{
 };
 use copepod_access::node_keys::NodeKeyStanding;
 use copepod_api::{Resource, StatusResult, User};
-use copepod_base::task;
+use copepod_base::{lock, task};
 use copepod_store::{ClusterStore, View};
 use tokio::time::Instant;
 
@@ -51,7 +51,7 @@ impl OpenStreams {
         stream: &Arc<CutOff>,
         check: impl Fn(&View) -> StatusResult<()> + Clone + Send + 'static,
     ) -> StatusResult<()> {
-        let mut open = self.lock();
+        let mut open = lock(&self.open);
         if open.len() == open.capacity() {
             open.retain(|(stream, _)| stream.strong_count() > 0);
             let n_open = open.len();
@@ -63,12 +63,8 @@ impl OpenStreams {
         check(&self.store.view())
     }
 
-    fn lock(&self) -> MutexGuard<'_, Vec<(Weak<CutOff>, Check)>> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn check_all(&self) {
-        let mut open = std::mem::take(&mut *self.lock());
+        let mut open = std::mem::take(&mut *lock(&self.open));
         let view = self.store.view();
         open.retain(|(stream, check)| {
             let Some(stream) = stream.upgrade() else { return false };
@@ -77,7 +73,7 @@ impl OpenStreams {
             stream.cut();
             false
         });
-        self.lock().append(&mut open);
+        lock(&self.open).append(&mut open);
     }
 }
 
@@ -95,7 +91,7 @@ async fn follow(streams: Weak<OpenStreams>, resources: Vec<Resource>) {
             *seen = snapshot;
         }
         drop(view);
-        if (is_due || checked_at.elapsed() >= CHECK_INTERVAL) && !streams.lock().is_empty() {
+        if (is_due || checked_at.elapsed() >= CHECK_INTERVAL) && !lock(&streams.open).is_empty() {
             checked_at = Instant::now();
             let _ = task::blocking("stream revocation check", move || streams.check_all()).await;
         } else {

@@ -7,12 +7,13 @@
 use std::{
     collections::BTreeMap,
     net::IpAddr,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
 use axum::{Router, extract::Request};
 use copepod_api::Status;
+use copepod_base::lock;
 use http::{HeaderValue, Version, header::CONNECTION};
 
 use crate::requests::{negotiation, response};
@@ -45,20 +46,16 @@ impl AddressLimiter {
 
     pub fn enter(self: &Arc<Self>, address: IpAddr) -> AddressSlot {
         let address = copepod_api::cidr::client_key(address);
-        let mut counts = self.lock();
+        let mut counts = lock(&self.by_address);
         let count = counts.entry(address).or_default();
         *count += 1;
         AddressSlot { crowd: self.clone(), address, is_over_limit: *count > self.most }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<IpAddr, usize>> {
-        self.by_address.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Drop for AddressSlot {
     fn drop(&mut self) {
-        let mut counts = self.crowd.lock();
+        let mut counts = lock(&self.crowd.by_address);
         if let Some(count) = counts.get_mut(&self.address) {
             *count -= 1;
             if *count == 0 {

@@ -9,13 +9,14 @@
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex,
         atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     task::{Context, Poll},
     time::Duration,
 };
 
+use copepod_base::lock;
 use futures::task::AtomicWaker;
 use tokio::{
     sync::Notify,
@@ -85,7 +86,7 @@ impl UnauthenticatedClients {
             n_under_way: AtomicUsize::new(0),
             reader: AtomicWaker::new(),
         });
-        let mut here = self.lock();
+        let mut here = lock(&self.here);
         while here.by_age.len() >= self.most
             && let Some(oldest) = here.by_age.first_entry()
             && oldest.get().since.elapsed() >= LIFETIME_MIN
@@ -96,10 +97,6 @@ impl UnauthenticatedClients {
         here.next += 1;
         here.by_age.insert(number, client.clone());
         UnauthenticatedConnection { strangers: self.clone(), number, client }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, ClientsByAge> {
-        self.here.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -160,7 +157,7 @@ impl UnauthenticatedConnection {
 
 impl Drop for UnauthenticatedConnection {
     fn drop(&mut self) {
-        self.strangers.lock().by_age.remove(&self.number);
+        lock(&self.strangers.here).by_age.remove(&self.number);
     }
 }
 
@@ -190,6 +187,6 @@ mod tests {
         assert!((&mut young.1).now_or_never().is_some(), "nobody stays for ever");
         assert!((&mut known).now_or_never().is_none());
         drop((young, newest));
-        assert!(strangers.lock().by_age.is_empty());
+        assert!(lock(&strangers.here).by_age.is_empty());
     }
 }

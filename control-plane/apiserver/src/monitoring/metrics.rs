@@ -7,13 +7,14 @@ use std::{
     borrow::Cow,
     collections::BTreeMap,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex,
         atomic::{AtomicI64, Ordering},
     },
     time::Instant,
 };
 
 use copepod_api::{AtomicHistogram, MetricsPage, resource::API_SERVICES};
+use copepod_base::lock;
 use copepod_store::View;
 
 use crate::{flow_control::FlowControl, requests::request_info::RequestInfo};
@@ -125,7 +126,7 @@ pub struct LongRunningRequest {
 
 impl Drop for LongRunningRequest {
     fn drop(&mut self) {
-        if let Some(series) = self.metrics.lock().get_mut(&self.labels) {
+        if let Some(series) = lock(&self.metrics.series).get_mut(&self.labels) {
             series.running -= 1;
         }
     }
@@ -153,16 +154,12 @@ impl Metrics {
     }
 
     fn with(&self, labels: &RequestLabels, change: impl FnOnce(&mut Series)) {
-        let mut all = self.lock();
+        let mut all = lock(&self.series);
         if let Some(series) = all.get_mut(labels) {
             change(series);
         } else if all.len() < SERIES_MAX {
             change(all.entry(labels.clone()).or_default());
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<RequestLabels, Series>> {
-        self.series.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub fn page(&self, view: &View, fairness: &FlowControl) -> MetricsPage {
@@ -187,7 +184,7 @@ impl Metrics {
     }
 
     fn write_requests(&self, page: &mut MetricsPage) {
-        let all = self.lock();
+        let all = lock(&self.series);
         let help = "Number of completed requests, by verb, resource and HTTP status code.";
         page.family("apiserver_request_total", "counter", help);
         for (labels, series) in &*all {

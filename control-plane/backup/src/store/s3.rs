@@ -10,7 +10,7 @@ use std::{
     io,
     ops::Range,
     sync::{
-        Mutex, MutexGuard, OnceLock, PoisonError,
+        Mutex, OnceLock,
         atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     time::Instant,
@@ -20,6 +20,7 @@ use base64::{Engine, engine::general_purpose::STANDARD as BASE64};
 use bytes::Bytes;
 use copepod_api::{Timestamp, backups::S3Settings, percent_encoding::encode, time::SignedDuration};
 use copepod_archive::{about, malformed};
+use copepod_base::lock;
 use copepod_transport::{pool::PooledClient, tls::ServerTrust};
 use http::{Request, Response, StatusCode};
 use ring::digest::{SHA256, digest};
@@ -110,7 +111,7 @@ impl S3Store {
         let mut n_failures = 0;
         let mut n_corrections = 0;
         loop {
-            let used = self.corrections().clone();
+            let used = lock(&self.corrections).clone();
             let request = self.request(call, &url, hash.as_ref(), &used)?;
             let response = self.runtime.block_on(exchange(&self.client, request, policy.idle_max(), &self.n_outages));
             let (remedy, error) = match response {
@@ -130,11 +131,11 @@ impl S3Store {
                     n_failures += 1;
                     self.back_off(policy, n_failures, *first_failure.get_or_insert_with(Instant::now), error)?;
                 }
-                S3Remedy::UseTime(time) => self.corrections().skew = time.duration_since(Timestamp::now()),
-                S3Remedy::UseRegion(region) => self.corrections().region = region,
+                S3Remedy::UseTime(time) => lock(&self.corrections).skew = time.duration_since(Timestamp::now()),
+                S3Remedy::UseRegion(region) => lock(&self.corrections).region = region,
                 S3Remedy::Follow(location) => url = url.redirected(&location).ok_or(error)?,
                 S3Remedy::OmitChecksum if used.sends_checksum && call.method == "PUT" => {
-                    self.corrections().sends_checksum = false;
+                    lock(&self.corrections).sends_checksum = false;
                 }
                 S3Remedy::OmitChecksum | S3Remedy::GiveUp => return Err(error),
             }
@@ -164,10 +165,6 @@ impl S3Store {
         };
         std::thread::sleep(delay);
         Ok(())
-    }
-
-    fn corrections(&self) -> MutexGuard<'_, S3Corrections> {
-        self.corrections.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn request(&self, call: &S3Call<'_>, url: &S3Url, hash: &[u8], used: &S3Corrections) -> io::Result<Request<Bytes>> {

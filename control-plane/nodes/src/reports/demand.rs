@@ -2,10 +2,11 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::Mutex,
 };
 
 use copepod_api::{RequestCounts, Timestamp};
+use copepod_base::lock;
 use copepod_gateways::autoscaled::GatewayMetric;
 use copepod_routes::{DemandReport, ROUTE_PREFIX, ServiceDemand};
 use tokio::sync::Notify;
@@ -59,16 +60,12 @@ impl ServiceRequests {
 }
 
 impl GatewayDemand {
-    fn state(&self) -> MutexGuard<'_, FollowedServices> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn add(&self, node: &str, report: &[u8], now: Timestamp) {
         let report: DemandReport = match serde_json::from_slice(report) {
             Ok(report) => report,
             Err(error) => return tracing::debug!(node, %error, "ignored an invalid report of a gateway's demand"),
         };
-        let (state, now) = (&mut *self.state(), now.as_second());
+        let (state, now) = (&mut *lock(&self.state), now.as_second());
         for (service, demand) in report {
             if let Some(route) = service.strip_prefix(ROUTE_PREFIX).filter(|route| route.len() <= ROUTE_BYTES_MAX) {
                 for traffic in state.traffic.iter_mut().filter(|it| it.len() < ROUTES_MAX || it.contains_key(route)) {
@@ -89,7 +86,7 @@ impl GatewayDemand {
     /// A metric of the service `NAMESPACE/NAME` in thousandths, which is followed from now on. It is zero only if no request was
     /// under way of late: neither a long one, which begins once, nor short ones between two reports.
     pub fn read(&self, service: &str, metric: GatewayMetric, now: Timestamp) -> u64 {
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         let requests = state.services.entry(service.to_owned()).or_default();
         requests.expire(now.as_second());
         let thousandths = match metric {
@@ -102,18 +99,18 @@ impl GatewayDemand {
     }
 
     pub(crate) fn take_traffic(&self, reader: TrafficReader) -> BTreeMap<String, RequestCounts> {
-        std::mem::take(&mut self.state().traffic[reader as usize])
+        std::mem::take(&mut lock(&self.state).traffic[reader as usize])
     }
 
     /// Follows only these services any more.
     pub fn retain(&self, is_followed: impl Fn(&str) -> bool) {
-        self.state().services.retain(|service, _| is_followed(service));
+        lock(&self.state).services.retain(|service, _| is_followed(service));
     }
 
     /// Waits for services that get requests after a time without.
     pub async fn risen(&self) -> BTreeSet<String> {
         self.has_risen.notified().await;
-        std::mem::take(&mut self.state().risen)
+        std::mem::take(&mut lock(&self.state).risen)
     }
 }
 
@@ -142,7 +139,7 @@ mod tests {
         for node in ["n1", "n2", "n1"] {
             demand.add(node, br#"{"d/web": {"n_begun": 10, "n_active": 2}, "d/unasked": {"n_begun": 1}}"#, at(1));
         }
-        assert_eq!(demand.state().risen, ["d/web".to_owned()].into());
+        assert_eq!(lock(&demand.state).risen, ["d/web".to_owned()].into());
         assert_eq!([read(2), read(5), read(11)], [[3000, 4000], [3000, 1], [0, 0]]);
         demand.add("n1", br#"{"d/web": {"n_active": 1}}"#, at(12));
         assert_eq!(read(12), [1, 1000], "a WebSocket keeps its pod");

@@ -3,12 +3,13 @@
 use std::{
     net::IpAddr,
     pin::Pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     task::{Context, Poll},
     time::Instant,
 };
 
 use bytes::Bytes;
+use copepod_base::lock;
 use http::{HeaderMap, HeaderName, Method, uri::PathAndQuery};
 use http_body::{Body, Frame, SizeHint};
 use tokio::sync::mpsc;
@@ -125,10 +126,6 @@ pub enum RequestBody {
         size: SizeHint,
         is_ended: bool,
     },
-}
-
-fn lock(source: &Mutex<BodySource>) -> MutexGuard<'_, BodySource> {
-    source.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl ClientBody {

@@ -5,13 +5,13 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard},
+    sync::{Arc, Mutex},
     time::SystemTime,
 };
 
 use bytes::Bytes;
 use copepod_api::{pod::obstacles::PullFailureKind, pulled_images::StoredTag};
-use copepod_base::task;
+use copepod_base::{lock, task};
 use copepod_oci::manifest::{DOCUMENT_BYTES_MAX, INDEX_DEPTH_MAX, ImageManifest, ManifestOrIndex};
 use futures::future::try_join_all;
 use tokio::sync::watch;
@@ -173,7 +173,7 @@ impl Fetcher {
                     },
                 };
                 if let RegistryError::Busy { reason, until } = &refusal {
-                    self.rate_limits().insert(rate_limit_key(endpoint, login), (*until, reason.clone()));
+                    lock(&self.rate_limits).insert(rate_limit_key(endpoint, login), (*until, reason.clone()));
                 }
                 let is_of_login = matches!(refusal, RegistryError::Login(_) | RegistryError::Busy { .. });
                 refusals.push(refusal);
@@ -258,15 +258,11 @@ impl Fetcher {
 
     /// The rate limit of an endpoint for this login, if it has not ended.
     fn rate_limit(&self, endpoint: &RegistryEndpoint, login: Login<'_>) -> Option<RegistryError> {
-        let mut rate_limits = self.rate_limits();
+        let mut rate_limits = lock(&self.rate_limits);
         let now = SystemTime::now();
         rate_limits.retain(|_, (until, _)| *until > now);
         let (until, reason) = rate_limits.get(&rate_limit_key(endpoint, login))?.clone();
         Some(RegistryError::Busy { reason, until })
-    }
-
-    fn rate_limits(&self) -> MutexGuard<'_, RateLimits> {
-        self.rate_limits.lock().unwrap_or_else(|lock| lock.into_inner())
     }
 
     async fn fetch_from(
