@@ -3,7 +3,7 @@
 use copepod_api::address_pools::ADDRESS_POOLS;
 use serde_json::{Value, json};
 
-use crate::crd_parts::{column, conditions};
+use crate::crd_parts::{column, conditions, crd};
 
 /// Bounds the work of the rule below, and is more than a network has gaps.
 const RANGES_MAX: usize = 64;
@@ -12,25 +12,19 @@ const RANGES_MAX: usize = 64;
 const RANGE_LENGTH_MAX: usize = 100;
 
 pub(super) fn definition(name: &str) -> Value {
-    json!({
-        "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition", "metadata": {"name": name},
-        "spec": {
-            "group": ADDRESS_POOLS.group, "scope": "Cluster",
-            "names": {"plural": ADDRESS_POOLS.plural, "singular": "addresspool", "kind": "AddressPool"},
-            "versions": [{
-                "name": "v1", "served": true, "storage": true, "subresources": {"status": {}},
-                "schema": {"openAPIV3Schema": schema()},
-                "additionalPrinterColumns": [
-                    column("Addresses", "string", ".spec.addresses", "IP address ranges"),
-                    column("Auto", "boolean", ".spec.autoAssign", "Whether Services get an address without naming the pool"),
-                    column("Used", "integer", ".status.used", "Allocated addresses"),
-                    column("Free", "integer", ".status.free", "Free addresses"),
-                    column("Ready", "string", ".status.conditions[?(@.type==\"Ready\")].status", "Whether the pool can allocate addresses"),
-                    column("Age", "date", ".metadata.creationTimestamp", "Time since creation"),
-                ],
-            }],
-        },
-    })
+    let version = json!({
+        "name": "v1", "served": true, "storage": true, "subresources": {"status": {}},
+        "schema": {"openAPIV3Schema": schema()},
+        "additionalPrinterColumns": [
+            column("Addresses", "string", ".spec.addresses", "IP address ranges"),
+            column("Auto", "boolean", ".spec.autoAssign", "Whether Services get an address without naming the pool"),
+            column("Used", "integer", ".status.used", "Allocated addresses"),
+            column("Free", "integer", ".status.free", "Free addresses"),
+            column("Ready", "string", ".status.conditions[?(@.type==\"Ready\")].status", "Whether the pool can allocate addresses"),
+            column("Age", "date", ".metadata.creationTimestamp", "Time since creation"),
+        ],
+    });
+    crd(name, &ADDRESS_POOLS, "AddressPool", "Cluster", version)
 }
 
 fn schema() -> Value {

@@ -3,31 +3,25 @@
 use copepod_api::{backups::OFF_MACHINE_CONDITION, resource::BACKUP_SCHEDULES};
 use serde_json::{Value, json};
 
-use crate::crd_parts::{column, conditions};
+use crate::crd_parts::{column, conditions, crd};
 
 pub(super) fn definition(name: &str) -> Value {
     let condition = |field: &str| format!(".status.conditions[?(@.type==\"BackedUp\")].{field}");
     let off_machine = format!(".status.conditions[?(@.type==\"{OFF_MACHINE_CONDITION}\")].status");
-    json!({
-        "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition", "metadata": {"name": name},
-        "spec": {
-            "group": BACKUP_SCHEDULES.group, "scope": "Cluster",
-            "names": {"plural": BACKUP_SCHEDULES.plural, "singular": "backupschedule", "kind": "BackupSchedule"},
-            "versions": [{
-                "name": "v1", "served": true, "storage": true, "subresources": {"status": {}},
-                "schema": {"openAPIV3Schema": schema()},
-                "additionalPrinterColumns": [
-                    column("Schedule", "string", ".spec.schedule", "The cron schedule"),
-                    column("Destination", "string", ".spec.destination", "The repository"),
-                    column("Volumes", "string", ".spec.volumes", "The PVCs whose data is saved"),
-                    column("Backed up", "string", &condition("status"), "Whether the last backup is complete"),
-                    column("Reason", "string", &condition("reason"), "The result of the last backup"),
-                    column("Last success", "date", ".status.lastSuccessfulTime", "When the last complete backup started"),
-                    column("Off machine", "string", &off_machine, "Whether the repository would survive the cluster's machines"),
-                ],
-            }],
-        },
-    })
+    let version = json!({
+        "name": "v1", "served": true, "storage": true, "subresources": {"status": {}},
+        "schema": {"openAPIV3Schema": schema()},
+        "additionalPrinterColumns": [
+            column("Schedule", "string", ".spec.schedule", "The cron schedule"),
+            column("Destination", "string", ".spec.destination", "The repository"),
+            column("Volumes", "string", ".spec.volumes", "The PVCs whose data is saved"),
+            column("Backed up", "string", &condition("status"), "Whether the last backup is complete"),
+            column("Reason", "string", &condition("reason"), "The result of the last backup"),
+            column("Last success", "date", ".status.lastSuccessfulTime", "When the last complete backup started"),
+            column("Off machine", "string", &off_machine, "Whether the repository would survive the cluster's machines"),
+        ],
+    });
+    crd(name, &BACKUP_SCHEDULES, "BackupSchedule", "Cluster", version)
 }
 
 fn schema() -> Value {

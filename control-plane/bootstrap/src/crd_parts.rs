@@ -1,6 +1,18 @@
 //! What the definitions of Copepod's own kinds share.
 
+use copepod_api::Resource;
 use serde_json::{Value, json};
+
+/// Returns a CustomResourceDefinition with one version. `scope` is `Cluster` or `Namespaced`.
+pub(super) fn crd(name: &str, resource: &Resource, kind: &str, scope: &str, version: Value) -> Value {
+    json!({
+        "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition", "metadata": {"name": name},
+        "spec": {
+            "group": resource.group, "scope": scope, "versions": [version],
+            "names": {"plural": resource.plural, "singular": kind.to_lowercase(), "kind": kind},
+        },
+    })
+}
 
 pub(super) fn column(name: &str, kind: &str, path: &str, description: &str) -> Value {
     json!({"name": name, "type": kind, "jsonPath": path, "description": description})

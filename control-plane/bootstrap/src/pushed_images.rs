@@ -3,26 +3,20 @@
 use copepod_api::pushed_images::{KEEPERS_MAX, PUSHED_IMAGES};
 use serde_json::{Value, json};
 
-use crate::crd_parts::column;
+use crate::crd_parts::{column, crd};
 
 pub(super) fn definition(name: &str) -> Value {
-    json!({
-        "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition", "metadata": {"name": name},
-        "spec": {
-            "group": PUSHED_IMAGES.group, "scope": "Namespaced",
-            "names": {"plural": PUSHED_IMAGES.plural, "singular": "pushedimage", "kind": "PushedImage"},
-            "versions": [{
-                "name": "v1", "served": true, "storage": true, "subresources": {"status": {}},
-                "schema": {"openAPIV3Schema": schema()},
-                "additionalPrinterColumns": [
-                    column("Image", "string", ".spec.image", "The image reference that pods use"),
-                    column("Bytes", "integer", ".spec.size", "The size of its layers"),
-                    column("Copies", "integer", ".status.copies", "Ready nodes that store the image"),
-                    column("Age", "date", ".metadata.creationTimestamp", "Time since the first push"),
-                ],
-            }],
-        },
-    })
+    let version = json!({
+        "name": "v1", "served": true, "storage": true, "subresources": {"status": {}},
+        "schema": {"openAPIV3Schema": schema()},
+        "additionalPrinterColumns": [
+            column("Image", "string", ".spec.image", "The image reference that pods use"),
+            column("Bytes", "integer", ".spec.size", "The size of its layers"),
+            column("Copies", "integer", ".status.copies", "Ready nodes that store the image"),
+            column("Age", "date", ".metadata.creationTimestamp", "Time since the first push"),
+        ],
+    });
+    crd(name, &PUSHED_IMAGES, "PushedImage", "Namespaced", version)
 }
 
 fn schema() -> Value {

@@ -3,30 +3,24 @@
 use copepod_api::releases::RELEASES;
 use serde_json::{Value, json};
 
-use crate::crd_parts::column;
+use crate::crd_parts::{column, crd};
 
 pub(super) fn definition(name: &str) -> Value {
-    json!({
-        "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition", "metadata": {"name": name},
-        "spec": {
-            "group": RELEASES.group, "scope": "Namespaced",
-            "names": {"plural": RELEASES.plural, "singular": "release", "kind": "Release"},
-            // Without the subresource, a Release is created with its status.
-            "versions": [{
-                "name": "v1", "served": true, "storage": true,
-                "schema": {"openAPIV3Schema": {
-                    "type": "object", "required": ["spec", "status"], "properties": {"spec": spec(), "status": status()},
-                    "description": "Release is one apply of a project. Only servers write it.",
-                }},
-                "additionalPrinterColumns": [
-                    column("Status", "string", ".status.phase", "How far it is, or how it ended"),
-                    column("Cause", "string", ".spec.cause", "What made it"),
-                    column("User", "string", ".spec.user", "Who made it"),
-                    column("Age", "date", ".metadata.creationTimestamp", "Time since it began"),
-                ],
-            }],
-        },
-    })
+    // Without the subresource, a Release is created with its status.
+    let version = json!({
+        "name": "v1", "served": true, "storage": true,
+        "schema": {"openAPIV3Schema": {
+            "type": "object", "required": ["spec", "status"], "properties": {"spec": spec(), "status": status()},
+            "description": "Release is one apply of a project. Only servers write it.",
+        }},
+        "additionalPrinterColumns": [
+            column("Status", "string", ".status.phase", "How far it is, or how it ended"),
+            column("Cause", "string", ".spec.cause", "What made it"),
+            column("User", "string", ".spec.user", "Who made it"),
+            column("Age", "date", ".metadata.creationTimestamp", "Time since it began"),
+        ],
+    });
+    crd(name, &RELEASES, "Release", "Namespaced", version)
 }
 
 fn field(kind: &str, description: &str) -> Value {

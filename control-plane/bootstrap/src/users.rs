@@ -1,26 +1,16 @@
 //! The definitions of Users and Revocations. Every cluster has them.
 
-use copepod_api::{Resource, json::set_field};
+use copepod_api::json::set_field;
 use copepod_apiserver::{REVOCATIONS, USERS};
 use serde_json::{Value, json};
 
-use crate::crd_parts::column;
+use crate::crd_parts::{column, crd};
 
 /// Devices and invitations of one user. Each request of the user looks at the whole object.
 const CREDENTIALS_MAX: usize = 100;
 
 fn text(description: &str) -> Value {
     json!({"type": "string", "maxLength": 1024, "description": description})
-}
-
-fn definition(name: &str, resource: &Resource, kind: &str, version: Value) -> Value {
-    json!({
-        "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition", "metadata": {"name": name},
-        "spec": {
-            "group": resource.group, "scope": "Cluster", "versions": [version],
-            "names": {"plural": resource.plural, "singular": kind.to_lowercase(), "kind": kind},
-        },
-    })
 }
 
 pub(super) fn user_definition(name: &str) -> Value {
@@ -52,7 +42,7 @@ pub(super) fn user_definition(name: &str) -> Value {
     let version = json!({
         "name": "v1", "served": true, "storage": true, "subresources": {"status": {}}, "schema": {"openAPIV3Schema": schema},
     });
-    definition(name, &USERS, "User", version)
+    crd(name, &USERS, "User", "Cluster", version)
 }
 
 pub(super) fn revocation_definition(name: &str) -> Value {
@@ -88,5 +78,5 @@ pub(super) fn revocation_definition(name: &str) -> Value {
             column("Age", "date", ".metadata.creationTimestamp", "Time since creation"),
         ],
     });
-    definition(name, &REVOCATIONS, "Revocation", version)
+    crd(name, &REVOCATIONS, "Revocation", "Cluster", version)
 }
