@@ -70,14 +70,7 @@ impl CertificateCall {
         let (parts, body) = request.into_parts();
         let body = front.bodies.read(user, &parts.headers, body).await?;
 
-        let for_leader = LeaderRequest {
-            user,
-            method: &parts.method,
-            uri: &parts.uri,
-            headers: &parts.headers,
-            body: &body.bytes,
-            is_forwarded,
-        };
+        let for_leader = LeaderRequest::new(user, &parts, &body.bytes, is_forwarded);
         let forwarder = front.config.forwarder.as_ref();
         let outcome = leader_forwarding::forward_buffered(&*front.store, forwarder, &for_leader).await?;
         if let ForwardOutcome::Done(response) = outcome {

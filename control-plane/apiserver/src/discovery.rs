@@ -115,14 +115,8 @@ pub async fn answer_at_leader(
     if registrations.remotes().next().is_none() {
         return Ok(None);
     }
-    let leader_request = LeaderRequest {
-        user,
-        method: &request.method,
-        uri: &request.uri,
-        headers: &request.headers,
-        body: &Bytes::new(),
-        is_forwarded,
-    };
+    let no_body = Bytes::new();
+    let leader_request = LeaderRequest::new(user, request, &no_body, is_forwarded);
     match leader_forwarding::forward_buffered(&*front.store, front.config.forwarder.as_ref(), &leader_request).await? {
         leader_forwarding::ForwardOutcome::Here => Ok(None),
         leader_forwarding::ForwardOutcome::Done(response) => Ok(Some(response)),

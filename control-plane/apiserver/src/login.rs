@@ -79,8 +79,7 @@ pub async fn answer(front: &ApiFrontend, request: Request, user: User, seat: imp
             invited
                 .iter()
                 .for_each(|user| AuditNotes::current().object(&Key::new(tokens::user::USERS, "", user.name.clone())));
-            let (method, uri, headers) = (&parts.method, &parts.uri, &parts.headers);
-            let for_leader = LeaderRequest { user: &user, method, uri, headers, body: &body, is_forwarded };
+            let for_leader = LeaderRequest::new(&user, &parts, &body, is_forwarded);
             let forwarder = front.config.forwarder.as_ref();
             if let ForwardOutcome::Done(response) =
                 leader_forwarding::forward_buffered(&*front.store, forwarder, &for_leader).await?

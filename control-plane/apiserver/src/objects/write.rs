@@ -58,14 +58,7 @@ pub async fn answer(
     let is_forwarded = users::is_forwarded(&request);
     let (parts, body) = request.into_parts();
     let body = front.bodies.read(&user, &parts.headers, body).await?;
-    let for_leader = LeaderRequest {
-        user: &user,
-        method: &parts.method,
-        uri: &parts.uri,
-        headers: &parts.headers,
-        body: &body.bytes,
-        is_forwarded,
-    };
+    let for_leader = LeaderRequest::new(&user, &parts, &body.bytes, is_forwarded);
     let forwarder = front.config.forwarder.as_ref();
     if let leader_forwarding::ForwardOutcome::Done(response) =
         leader_forwarding::forward_buffered(&*front.store, forwarder, &for_leader).await?

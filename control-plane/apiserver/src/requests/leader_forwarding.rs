@@ -25,6 +25,7 @@ use copepod_transport::http1;
 use http::{
     HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, Uri, Version,
     header::{ACCEPT, CONTENT_TYPE, UPGRADE, USER_AGENT},
+    request::Parts,
 };
 use http_body::Body as _;
 use http_body_util::Full;
@@ -116,6 +117,10 @@ pub struct LeaderRequest<'a> {
 }
 
 impl<'a> LeaderRequest<'a> {
+    pub fn new(user: &'a User, head: &'a Parts, body: &'a Bytes, is_forwarded: bool) -> LeaderRequest<'a> {
+        LeaderRequest { user, method: &head.method, uri: &head.uri, headers: &head.headers, body, is_forwarded }
+    }
+
     /// A request that only reads, and so has no body.
     pub fn without_body<B>(user: &'a User, request: &'a Request<B>, is_forwarded: bool) -> LeaderRequest<'a> {
         static NOTHING: Bytes = Bytes::new();
@@ -149,6 +154,13 @@ pub enum StreamForwardOutcome {
     Done(Response),
 }
 
+/// The response to a request that another server has forwarded to this one in vain.
+fn not_leader() -> Response {
+    let mut response = response::from_status(&Status::unavailable("this server is not the leader"), Encoding::Json);
+    response.headers_mut().insert(NOT_LEADER, HeaderValue::from_static("true"));
+    response
+}
+
 /// Finds the leader and forwards the request with its connection, unless this server leads.
 pub async fn forward_streaming(
     store: &Arc<dyn ClusterStore>,
@@ -161,12 +173,7 @@ pub async fn forward_streaming(
     loop {
         match (store.leader(), forwarder) {
             (LeaderLocation::Here, _) => return Ok(StreamForwardOutcome::Here(request)),
-            _ if is_forwarded => {
-                let mut response =
-                    response::from_status(&Status::unavailable("this server is not the leader"), Encoding::Json);
-                response.headers_mut().insert(NOT_LEADER, HeaderValue::from_static("true"));
-                return Ok(StreamForwardOutcome::Done(response));
-            }
+            _ if is_forwarded => return Ok(StreamForwardOutcome::Done(not_leader())),
             (LeaderLocation::At(leader), Some(forwarder)) => {
                 if let Some(response) = forwarder.try_forward_streaming(store, &leader, user, &mut request).await? {
                     return Ok(StreamForwardOutcome::Done(response));
@@ -196,12 +203,7 @@ pub async fn forward_buffered(
     loop {
         match (store.leader(), forwarder) {
             (LeaderLocation::Here, _) => return Ok(ForwardOutcome::Here),
-            _ if request.is_forwarded => {
-                let mut response =
-                    response::from_status(&Status::unavailable("this server is not the leader"), Encoding::Json);
-                response.headers_mut().insert(NOT_LEADER, HeaderValue::from_static("true"));
-                return Ok(ForwardOutcome::Done(response));
-            }
+            _ if request.is_forwarded => return Ok(ForwardOutcome::Done(not_leader())),
             (LeaderLocation::At(leader), Some(forwarder)) => {
                 if let Some(response) = Box::pin(forwarder.try_forward_buffered(store, &leader, request)).await? {
                     return Ok(ForwardOutcome::Done(response));
