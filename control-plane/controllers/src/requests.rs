@@ -18,9 +18,7 @@ use crate::hash;
 pub fn update_status<T: TypedResource>(user: &User, object: &TypedObject<T>, status: &impl Serialize) -> Request {
     let mut value = object.object().to_value();
     set_field(&mut value, ["status"], json!(status));
-    let mut request = request_for(user, object.object(), RequestAction::Update { object: value });
-    request.target.subresource = "status".into();
-    request
+    of_status(request_for(user, object.object(), RequestAction::Update { object: value }))
 }
 
 /// Sets fields of an object's status, and leaves others there as they are; `None` if nothing changes. Refused if the object has
@@ -35,9 +33,7 @@ pub fn set_status_fields(user: &User, object: &Object, fields: &impl Serialize) 
     if value["status"] == former {
         return None;
     }
-    let mut request = request_for(user, object, RequestAction::Update { object: value });
-    request.target.subresource = "status".into();
-    Some(request)
+    Some(of_status(request_for(user, object, RequestAction::Update { object: value })))
 }
 
 /// A merge patch on the object itself. Refused if the object has changed since it was read.
@@ -45,6 +41,17 @@ pub fn patch(user: &User, object: &Object, mut patch: Value) -> Request {
     set_field(&mut patch, ["metadata", "resourceVersion"], json!(object.revision.to_string()));
     set_field(&mut patch, ["metadata", "uid"], json!(object.meta.uid));
     request_for(user, object, RequestAction::Patch { patch: Patch::Merge(patch) })
+}
+
+/// The same through the subresource `status`.
+pub fn patch_status(user: &User, object: &Object, fields: Value) -> Request {
+    of_status(patch(user, object, fields))
+}
+
+/// Redirects a request to the subresource `status`.
+pub fn of_status(mut request: Request) -> Request {
+    request.target.subresource = "status".into();
+    request
 }
 
 /// Removes a finalizer. Refused if the object has changed since it was read.

@@ -256,9 +256,7 @@ impl<'a> NodePods<'a> {
         }
         if !patch.is_null() {
             // Also for the mark alone: webhooks for pods, which may have failed with this node, do not see a status.
-            let mut request = requests::patch(&user(), pod, patch);
-            request.target.subresource = "status".into();
-            self.plan.push(request);
+            self.plan.push(requests::patch_status(&user(), pod, patch));
         }
     }
 

@@ -260,9 +260,7 @@ fn user() -> User {
 
 /// Writes annotations through the status, so that a webhook that is down cannot keep a move from ending.
 fn annotate(pod: &Object, annotations: Value) -> Request {
-    let mut request = requests::patch(&user(), pod, json!({"metadata": {"annotations": annotations}}));
-    request.target.subresource = "status".into();
-    request
+    requests::patch_status(&user(), pod, json!({"metadata": {"annotations": annotations}}))
 }
 
 fn record_event(plan: &mut Plan, view: &View, pod: &Object, record: &RebalancingMove, now: Timestamp) {

@@ -87,9 +87,7 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
     if pool.status != status {
         let patch = json!({"metadata": {"resourceVersion": object.revision.to_string()}, "status": status});
         let action = RequestAction::Patch { patch: Patch::Merge(patch) };
-        let mut request = requests::request_for(&User::system(USER), object, action);
-        request.target.subresource = "status".into();
-        plan.push(request);
+        plan.push(requests::of_status(requests::request_for(&User::system(USER), object, action)));
     }
     plan
 }

@@ -72,9 +72,7 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
         let all = service.status.iter().flat_map(|status| status.conditions.iter().flatten());
         let conditions: Vec<&Condition> = all.filter(|it| it.type_ != PORT_CONFLICT).chain(&wanted).collect();
         let patch = json!({"status": {"conditions": (!conditions.is_empty()).then_some(conditions)}});
-        let mut request = requests::patch(&user, service.object(), patch);
-        request.target.subresource = "status".into();
-        plan.push(request);
+        plan.push(requests::patch_status(&user, service.object(), patch));
     }
     plan
 }

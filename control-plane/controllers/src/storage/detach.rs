@@ -100,9 +100,7 @@ fn reconcile(view: &View, key: &Key, _: Timestamp) -> Plan {
     // With deletions it is written in any case: the plan is refused if the node has begun to use a volume meanwhile.
     if let Some(node) = node.filter(|_| !is_listed || !plan.requests.is_empty()) {
         let patch = json!({"status": {"volumesAttached": (!attached.is_empty()).then_some(attached)}});
-        let mut request = requests::patch(&user, node, patch);
-        request.target.subresource = "status".into();
-        plan.push(request);
+        plan.push(requests::patch_status(&user, node, patch));
     }
     plan
 }

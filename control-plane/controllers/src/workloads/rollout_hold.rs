@@ -223,9 +223,7 @@ pub fn record(pod: &Object, next: Option<&NextImages>) -> Request {
     let user = User::system("system:controller:image-prefetcher");
 
     // Webhooks and policies for pods rarely cover their status, and a refusal would block the rollout.
-    let mut request = requests::patch(&user, pod, json!({"metadata": {"annotations": annotations}}));
-    request.target.subresource = "status".into();
-    request
+    requests::patch_status(&user, pod, json!({"metadata": {"annotations": annotations}}))
 }
 
 /// Returns what a node needs to get the images of a pod that it does not have yet. `resolve` replaces a reference by

@@ -19,11 +19,8 @@ pub fn user() -> User {
 /// Sets or removes the mark of a pod that is being moved.
 pub fn set_mark(pod: &Object, is_marked: bool) -> Request {
     let patch = json!({"metadata": {"annotations": {REPLACE_ANNOTATION: is_marked.then_some(MOVE_MARK)}}});
-    let mut request = requests::patch(&user(), pod, patch);
-
     // Webhooks for pods, which the drain may be moving too, do not see a write to the status.
-    request.target.subresource = "status".into();
-    request
+    requests::patch_status(&user(), pod, patch)
 }
 
 /// Ends the moves of a node's pods. A terminating pod keeps its mark, which delays its replacement until it has exited.

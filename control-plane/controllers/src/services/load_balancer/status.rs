@@ -52,10 +52,6 @@ impl BalancerStatus<'_> {
         if service.meta().annotations.get(ANNOUNCED_BY) != self.announcer {
             set_field(&mut patch, ["metadata", "annotations", ANNOUNCED_BY], json!(self.announcer));
         }
-        (patch != json!({})).then(|| {
-            let mut request = requests::patch(&User::system(USER), service.object(), patch);
-            request.target.subresource = "status".into();
-            request
-        })
+        (patch != json!({})).then(|| requests::patch_status(&User::system(USER), service.object(), patch))
     }
 }

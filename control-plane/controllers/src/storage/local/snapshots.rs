@@ -223,9 +223,7 @@ fn show_content(plan: &mut Plan, snapshot: &Object, content: &Object) {
 }
 
 pub(super) fn status_patch(object: &Object, status: Value) -> copepod_api::Request {
-    let mut request = requests::patch(&user(), object, json!({ "status": status }));
-    request.target.subresource = "status".into();
-    request
+    requests::patch_status(&user(), object, json!({ "status": status }))
 }
 
 fn of_content(plan: &mut Plan, view: &View, content: &Object) {
