@@ -73,7 +73,7 @@ pub use copepod_primitives::{
     AtomicHistogram, Backoff, MetricsPage, RequestCounts, SampleLabels, cidr, error_chain, oldest_over_fair_shares,
     surplus_over_fair_shares, with_causes,
 };
-pub use copepod_primitives::{CollectMap, RESPONSE_SECONDS, hex, shell_word};
+pub use copepod_primitives::{CollectMap, RESPONSE_SECONDS, hex, join_first, keep_first, shell_word};
 pub use json::stored_value;
 pub use k8s_openapi;
 pub use kind::{Kind, Scope, Subresource, SubresourceMode, group_version};

@@ -13,6 +13,7 @@ mod histogram;
 mod metrics_page;
 mod request_counts;
 mod shell_word;
+mod short_lists;
 
 pub use backoff::Backoff;
 pub use collect_map::CollectMap;
@@ -23,3 +24,4 @@ pub use histogram::AtomicHistogram;
 pub use metrics_page::{MetricsPage, SampleLabels};
 pub use request_counts::{RESPONSE_SECONDS, RequestCounts, ResponseBuckets};
 pub use shell_word::shell_word;
+pub use short_lists::{join_first, keep_first};

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use copepod_api::keep_first;
 use serde::{Deserialize, Serialize};
 
 use crate::build_info::BuildInfo;
@@ -96,11 +97,5 @@ impl UpgradeMachine {
 /// Joins the first few items, so that a message stays short in a cluster of any size.
 pub fn first_few(items: impl IntoIterator<Item = impl fmt::Display>, separator: &str) -> String {
     const SHOWN_MAX: usize = 10;
-    let mut items = items.into_iter();
-    let mut shown: Vec<String> = items.by_ref().take(SHOWN_MAX).map(|item| item.to_string()).collect();
-    match items.count() {
-        0 => (),
-        n_more => shown.push(format!("and {n_more} more")),
-    }
-    shown.join(separator)
+    keep_first(items, SHOWN_MAX).join(separator)
 }

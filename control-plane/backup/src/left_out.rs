@@ -2,7 +2,7 @@
 
 use std::io;
 
-use copepod_api::{compose, resource::PERSISTENT_VOLUME_CLAIMS};
+use copepod_api::{compose, join_first, resource::PERSISTENT_VOLUME_CLAIMS};
 use serde_json::Value;
 
 use crate::{BackupReport, BackupScope, ObjectSource, SavedVolume, images_in_use};
@@ -59,9 +59,7 @@ fn not_selected(
 }
 
 fn listed(what: &str, names: Vec<String>) -> Option<String> {
-    let (shown, rest) = names.split_at(names.len().min(NAMES_MAX));
-    let more = if rest.is_empty() { String::new() } else { format!(" and {} more", rest.len()) };
-    (!shown.is_empty()).then(|| format!("{what}: {}{more}", shown.join(", ")))
+    (!names.is_empty()).then(|| format!("{what}: {}", join_first(&names, NAMES_MAX)))
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use std::{cmp::Reverse, collections::BTreeMap};
 use copepod_api::{
     CollectMap, Key, NodeReadiness, Object, PodPhase, Timestamp,
     k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod},
-    persistent_volumes,
+    keep_first, persistent_volumes,
     pod::status,
     resource::{NODES, PERSISTENT_VOLUME_CLAIMS, PODS, STORAGE_CLASSES},
     volume_state::ClaimMarks,
@@ -135,8 +135,7 @@ fn explain_unscheduled(inquiry: &mut Inquiry<'_>, object: &Object, pod: &Pod) {
     let Some((summary, nodes)) = plan.reasons.split_first() else { return };
     let mut finding = Finding::new(Cause::Unschedulable, object, format!("not scheduled: {summary}"));
     if inquiry.may_list(&NODES, "") {
-        finding.details.extend(nodes.iter().take(NODES_MAX).cloned());
-        finding.details.extend((nodes.len() > NODES_MAX).then(|| format!("and {} more", nodes.len() - NODES_MAX)));
+        finding.details.extend(keep_first(nodes, NODES_MAX));
     } else {
         // The scheduler's summary, which is in the pod anyway.
         finding.details.extend(status::condition(pod, "PodScheduled").and_then(|it| it.message.clone()));

@@ -15,6 +15,7 @@ use copepod_api::{
     config_copies::PINS,
     group_version,
     json::set_field,
+    keep_first,
     releases::is_record,
     resource::{self, JOBS},
 };
@@ -221,13 +222,11 @@ impl UndoPlan {
     }
 
     fn into_steps(self, revision: Revision) -> StatusResult<Vec<UndoStep>> {
-        let UndoPlan { steps, marks, mut conflicts, has_later_changes } = self;
+        let UndoPlan { steps, marks, conflicts, has_later_changes } = self;
         if conflicts.is_empty() {
             return Ok(marks.into_iter().chain(steps).collect());
         }
-        let n_more = conflicts.len().saturating_sub(CONFLICTS_MAX);
-        conflicts.truncate(CONFLICTS_MAX);
-        conflicts.extend((n_more > 0).then(|| format!("and {n_more} more")));
+        let conflicts = keep_first(conflicts, CONFLICTS_MAX);
         let (reason, cause) =
             if has_later_changes { ("Conflict", ", because of later changes") } else { ("NotUndoable", "") };
         let why = format!("transaction {revision} cannot be undone{cause}:\n  {}", conflicts.join("\n  "));

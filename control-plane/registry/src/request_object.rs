@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use copepod_api::{
-    Kind, Patch, Request, RequestAction, Status, StatusResult,
+    Kind, Patch, Request, RequestAction, Status, StatusResult, keep_first,
     request::FieldValidation,
     schema::{Schema, SchemaFindings},
     validation::field::FieldErrors,
@@ -246,12 +246,7 @@ fn apply_field_validation(
         return Err(malformed(&entry.kind, request, &join_errors(findings.errors)));
     }
     if !findings.unknown.is_empty() {
-        let mut sentences = findings.unknown_sentences();
-        let hidden = sentences.len().saturating_sub(FINDINGS_SHOWN_MAX);
-        sentences.truncate(FINDINGS_SHOWN_MAX);
-        if hidden > 0 {
-            sentences.push(format!("and {hidden} more"));
-        }
+        let sentences = keep_first(findings.unknown_sentences(), FINDINGS_SHOWN_MAX);
         match request.options.field_validation {
             FieldValidation::Ignore => {}
             // A manager cannot own a field that does not exist, so a warning is not enough.

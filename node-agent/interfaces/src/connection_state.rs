@@ -1,5 +1,7 @@
 //! The state of a node's connection to its cluster, for its operator.
 
+use copepod_api::join_first;
+
 /// Covers the time from the first start until the node is deleted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum AgentConnectionState {
@@ -44,10 +46,7 @@ impl AgentConnectionState {
                  addresses, restart the agent with --server"
             ),
             AgentConnectionState::AwaitingServer { why, pods } => {
-                let mut named = pods[..pods.len().min(NAMED_PODS_MAX)].join(", ");
-                if pods.len() > NAMED_PODS_MAX {
-                    named += &format!(" and {} more", pods.len() - NAMED_PODS_MAX);
-                }
+                let named = join_first(pods, NAMED_PODS_MAX);
                 format!(
                     "node {node} is not connected to a server ({why}). These pods wait for a server, because they may \
                      be running on another node by now: {named}. Its other pods run. If all servers have new \

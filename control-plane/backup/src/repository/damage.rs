@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeMap, io};
 
-use copepod_api::Timestamp;
+use copepod_api::{Timestamp, join_first};
 use copepod_archive::{PackId, PackRange};
 
 use super::{BackupCatalog, BackupManifest, BackupRepository, DAMAGE, parse_pack};
@@ -128,8 +128,7 @@ fn describe(catalog: &BackupCatalog) -> Option<String> {
     let subject = match ids.len() {
         0 => return None,
         1 => format!("backup {} is", ids[0]),
-        2..=IDS_SHOWN_MAX => format!("backups {} are", ids.join(", ")),
-        n => format!("backups {} and {} more are", ids[..IDS_SHOWN_MAX].join(", "), n - IDS_SHOWN_MAX),
+        _ => format!("backups {} are", join_first(&ids, IDS_SHOWN_MAX)),
     };
 
     let pack = catalog.manifests.iter().find_map(|manifest| manifest.damaged_packs.first());

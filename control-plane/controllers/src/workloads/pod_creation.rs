@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use copepod_api::{Key, TypedObject, TypedResource, json::set_field, resource};
+use copepod_api::{Key, TypedObject, TypedResource, join_first, json::set_field, resource};
 use copepod_store::View;
 use serde_json::{Value, json};
 
@@ -69,7 +69,7 @@ pub fn event_message(what: &str, names: &[String]) -> String {
     match names {
         [name] => format!("{what} pod: {name}"),
         names if names.len() <= NAMES_IN_EVENT => format!("{what} pods: {}", names.join(", ")),
-        names => format!("{what} {} pods: {}", names.len(), first(names)),
+        names => format!("{what} {} pods: {}", names.len(), join_first(names, NAMES_IN_EVENT)),
     }
 }
 
@@ -78,12 +78,8 @@ pub fn pod_list(what: &str, names: &[String]) -> String {
     match names {
         [name] => format!("{what} {name}"),
         names if names.len() <= NAMES_IN_EVENT => format!("{what}s {}", names.join(", ")),
-        names => format!("{} {what}s {}", names.len(), first(names)),
+        names => format!("{} {what}s {}", names.len(), join_first(names, NAMES_IN_EVENT)),
     }
-}
-
-fn first(names: &[String]) -> String {
-    format!("{} and {} more", names[..NAMES_IN_EVENT].join(", "), names.len() - NAMES_IN_EVENT)
 }
 
 #[cfg(test)]

@@ -6,13 +6,16 @@
 
 use std::collections::BTreeMap;
 
-use copepod_api::json::{list_at, set_field};
 use copepod_api::{
     Object, Patch, Request, RequestAction, RequestTarget, Status, Timestamp, User, WriteOptions,
     backups::{OFF_MACHINE_CONDITION, REPOSITORY_DAMAGED_CONDITION},
     k8s_openapi::api::core::v1::Event,
     resource::BACKUP_SCHEDULES,
     time,
+};
+use copepod_api::{
+    json::{list_at, set_field},
+    keep_first,
 };
 use copepod_backup::{BackupReport, SavedVolume, size_for_people};
 use serde_json::{Value, json};
@@ -56,9 +59,7 @@ impl RepositoryFinding {
 }
 
 pub(super) fn abridged(items: &[String]) -> String {
-    let (first, rest) = items.split_at(items.len().min(PROBLEMS_MAX));
-    let more = if rest.is_empty() { String::new() } else { format!("; and {} more", rest.len()) };
-    first.join("; ") + &more
+    keep_first(items, PROBLEMS_MAX).join("; ")
 }
 
 /// `the state and 3 volumes (1 application-consistent, 2 crash-consistent), with 1.2 MiB of new data`.

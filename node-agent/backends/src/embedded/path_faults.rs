@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use copepod_api::join_first;
 use copepod_network::{PathMeasurement, PathProbeResult, PodPathKind, TUNNEL_PORT, wireguard};
 
 /// The nodes that a message names.
@@ -9,12 +10,7 @@ const NAMED_MAX: usize = 5;
 
 /// `n1, n2 and 7 more`; `None` without any.
 pub fn named(names: &[&str]) -> Option<String> {
-    let first = names[..names.len().min(NAMED_MAX)].join(", ");
-    match names.len() {
-        0 => None,
-        1..=NAMED_MAX => Some(first),
-        n_names => Some(format!("{first} and {} more", n_names - NAMED_MAX)),
-    }
+    (!names.is_empty()).then(|| join_first(names, NAMED_MAX))
 }
 
 /// The results by family, each with the path that it takes.

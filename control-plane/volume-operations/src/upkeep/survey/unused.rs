@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, mem, time::Duration};
 use copepod_api::{
     Request,
     k8s_openapi::api::core::v1::Node,
+    keep_first,
     volume_copies::{CopyState, StoredCopy, UNUSED_COPIES_ANNOTATION},
     volume_state::VolumeMarks,
 };
@@ -92,11 +93,7 @@ fn describe_unused(users: &CopyUsers, copies: &[StoredCopy]) -> Option<String> {
     }
 
     entries.sort();
-    if entries.len() > LISTED_MAX {
-        let n_more = entries.split_off(LISTED_MAX).len();
-        entries.push(format!("and {n_more} more"));
-    }
-    (!entries.is_empty()).then(|| entries.join(", "))
+    (!entries.is_empty()).then(|| keep_first(entries, LISTED_MAX).join(", "))
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use copepod_api::{
     DeleteOptions, NodeReadiness, Object, Request, RequestAction, Revision, Status, StatusResult, Timestamp,
-    TypedObject, WriteResponse,
+    TypedObject, WriteResponse, join_first,
     k8s_openapi::apimachinery::pkg::apis::meta::v1 as meta,
     request::{DeletionPropagation, Disruption},
     resource::{NODES, POD_DISRUPTION_BUDGETS, PODS},
@@ -212,10 +212,6 @@ fn blocking(txn: &WriteTxn<'_>, budget: &TypedObject<PodDisruptionBudget>) -> St
     match names.len() {
         0 => String::new(),
         1 => format!("; pod {} is not ready", names[0]),
-        count if count > BLOCKING_SHOWN_MAX => {
-            let rest = count - BLOCKING_SHOWN_MAX;
-            format!("; pods {} and {rest} more are not ready", names[..BLOCKING_SHOWN_MAX].join(", "))
-        }
-        _ => format!("; pods {} are not ready", names.join(", ")),
+        _ => format!("; pods {} are not ready", join_first(&names, BLOCKING_SHOWN_MAX)),
     }
 }
