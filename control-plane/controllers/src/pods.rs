@@ -1,16 +1,8 @@
 //! What several controllers need to know about a pod. They read its facts, so that nobody has to decode it.
 
-use copepod_api::{
-    Object, PodPhase, Timestamp,
-    k8s_openapi::api::core::v1::{Pod, PodCondition},
-    rollouts,
-};
+use copepod_api::{Object, PodPhase, Timestamp, rollouts};
 
 use crate::time;
-
-pub fn condition<'a>(pod: &'a Pod, type_: &str) -> Option<&'a PodCondition> {
-    pod.status.as_ref()?.conditions.as_ref()?.iter().find(|condition| condition.type_ == type_)
-}
 
 /// Its containers have ended and will not be started again.
 pub fn has_ended(pod: &Object) -> bool {

@@ -3,7 +3,10 @@
 use copepod_api::{
     NODE_LOST, Timestamp,
     compose::tasks::RESTART_LIMIT_REACHED,
-    pod::obstacles::{self, StartObstacle},
+    pod::{
+        obstacles::{self, StartObstacle},
+        status::terminated,
+    },
 };
 use k8s_openapi::{
     api::core::v1::{
@@ -218,10 +221,6 @@ fn phase(pod: &Pod, observed: &ObservedPod, init: &[ContainerStatus], containers
             || status.last_state.as_ref().is_some_and(|s| s.terminated.is_some())
     };
     if !containers.is_empty() && containers.iter().all(has_run) { "Running" } else { "Pending" }
-}
-
-fn terminated(status: &ContainerStatus) -> Option<&ContainerStateTerminated> {
-    status.state.as_ref()?.terminated.as_ref()
 }
 
 fn container_status(

@@ -7,6 +7,7 @@ use copepod_api::{
     drain::DrainedWorkload,
     k8s_openapi::api::core::v1::{Pod, PodCondition, PodTemplateSpec},
     persistent_volumes,
+    pod::status,
     resource::{DEPLOYMENTS, PODS, REPLICA_SETS},
     rollouts,
 };
@@ -150,7 +151,7 @@ pub fn obstacle(pod: &Object) -> Option<String> {
 
 fn scheduling_condition(pod: &Object) -> Option<PodCondition> {
     let pod = pod.decoded::<Pod>().ok()?;
-    pods::condition(&pod, "PodScheduled").filter(|condition| condition.status == "False").cloned()
+    status::condition(&pod, "PodScheduled").filter(|condition| condition.status == "False").cloned()
 }
 
 impl<'v> WorkloadPods<'v> {

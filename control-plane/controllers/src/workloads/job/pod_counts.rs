@@ -199,16 +199,8 @@ fn counted_restarts(pod: &Pod) -> i32 {
         status::is_running(container) || status::terminated(container).is_some_and(|end| end.exit_code == 0)
     });
 
-    total_restarts(pod).saturating_sub(i32::from(is_of_service && may_succeed)).max(0)
-}
-
-fn total_restarts(pod: &Pod) -> i32 {
-    let status = pod.status.as_ref();
-    let lists = [
-        status.and_then(|status| status.container_statuses.as_ref()),
-        status.and_then(|status| status.init_container_statuses.as_ref()),
-    ];
-    lists.into_iter().flatten().flatten().map(|container| container.restart_count).fold(0, i32::saturating_add)
+    let restarts = status::all_containers(pod).map(|it| it.restart_count).fold(0, i32::saturating_add);
+    restarts.saturating_sub(i32::from(is_of_service && may_succeed)).max(0)
 }
 
 /// When the last container ended. If that is unknown, when the pod was deleted or created.

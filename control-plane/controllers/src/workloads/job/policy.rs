@@ -1,12 +1,14 @@
 //! How a job judges the end of its pods: policies for failures (KEP-3329) and for success (KEP-3998).
 
-use copepod_api::k8s_openapi::api::{
-    batch::v1::{JobSpec, PodFailurePolicyRule},
-    core::v1::{ContainerStatus, Pod},
+use copepod_api::{
+    k8s_openapi::api::{
+        batch::v1::{JobSpec, PodFailurePolicyRule},
+        core::v1::Pod,
+    },
+    pod::status,
 };
 
 use super::indexes::CompletionIndexes;
-use crate::pods;
 
 /// What the failure of a pod means.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,7 +38,7 @@ pub fn failure_action(spec: &JobSpec, namespace: &str, name: &str, pod: &Pod) ->
 
 fn matched_rule(rule: &PodFailurePolicyRule, namespace: &str, name: &str, pod: &Pod) -> Option<String> {
     if let Some(codes) = &rule.on_exit_codes {
-        let found = containers(pod).find_map(|container| {
+        let found = status::containers(pod).iter().chain(status::init_containers(pod)).find_map(|container| {
             let code = container.state.as_ref()?.terminated.as_ref()?.exit_code;
             let is_meant = codes.container_name.as_ref().is_none_or(|wanted| *wanted == container.name);
             let is_listed = codes.values.contains(&code);
@@ -50,19 +52,10 @@ fn matched_rule(rule: &PodFailurePolicyRule, namespace: &str, name: &str, pod: &
     }
     let wanted = rule.on_pod_conditions.iter().flatten();
     let found = wanted.filter_map(|wanted| {
-        let own = pods::condition(pod, &wanted.type_)?;
+        let own = status::condition(pod, &wanted.type_)?;
         (own.status == wanted.status.clone().unwrap_or("True".to_owned())).then(|| wanted.type_.clone())
     });
     found.map(|type_| format!("Pod {namespace}/{name} has condition {type_}")).next()
-}
-
-fn containers(pod: &Pod) -> impl Iterator<Item = &ContainerStatus> {
-    let status = pod.status.as_ref();
-    let lists = [
-        status.and_then(|status| status.container_statuses.as_ref()),
-        status.and_then(|status| status.init_container_statuses.as_ref()),
-    ];
-    lists.into_iter().flatten().flatten()
 }
 
 /// Which rule of the success policy is met by the indexes that succeeded, if any is.

@@ -6,7 +6,10 @@ use copepod_api::{
     Object, Plan, Timestamp,
     compose::tasks,
     k8s_openapi::api::core::v1::{ContainerStateTerminated, ContainerStatus, Node, Pod},
-    pod::{obstacles::StartObstacle, status::waiting},
+    pod::{
+        obstacles::StartObstacle,
+        status::{self, waiting},
+    },
     resource::PODS,
 };
 use copepod_store::View;
@@ -73,7 +76,7 @@ impl PodInspection<'_> {
             let mut ready = conditions.filter(|condition| condition.type_ == "Ready");
             ready.any(|it| it.status != "True" || time::timestamp(&it.last_transition_time) > created)
         });
-        let sandbox = pods::condition(pod, "PodReadyToStartContainers");
+        let sandbox = status::condition(pod, "PodReadyToStartContainers");
         let containers = pod.status.iter().flat_map(|status| status.container_statuses.iter().flatten());
         // A run that began before the pod's present sandbox ended with the one before.
         let has_lost_sandbox =
@@ -82,7 +85,8 @@ impl PodInspection<'_> {
                     it.status != "True" || time::timestamp(&it.last_transition_time) > Some(time::after(started, 3))
                 })
             });
-        let is_shut_down = pods::condition(pod, "Ready").is_some_and(|it| it.reason.as_deref() == Some("NodeShutdown"));
+        let is_shut_down =
+            status::condition(pod, "Ready").is_some_and(|it| it.reason.as_deref() == Some("NodeShutdown"));
         has_node_changed || has_lost_sandbox || is_shut_down
     }
 
@@ -93,7 +97,7 @@ impl PodInspection<'_> {
             return Vec::new();
         }
         let created = object.meta.creation_timestamp.unwrap_or(self.now);
-        let changed = pods::condition(&pod, "Ready").and_then(|ready| time::timestamp(&ready.last_transition_time));
+        let changed = status::condition(&pod, "Ready").and_then(|ready| time::timestamp(&ready.last_transition_time));
         let fault = |container: &ContainerStatus, is_init: bool| {
             if tasks::has_finished(&pod, container) {
                 return None;
