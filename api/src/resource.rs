@@ -107,7 +107,6 @@ pub const ENDPOINTS: Resource = Resource::known("", "endpoints");
 pub const CUSTOM_RESOURCE_DEFINITIONS: Resource = Resource::known("apiextensions.k8s.io", "customresourcedefinitions");
 pub const API_SERVICES: Resource = Resource::known("apiregistration.k8s.io", "apiservices");
 pub const HORIZONTAL_POD_AUTOSCALERS: Resource = Resource::known("autoscaling", "horizontalpodautoscalers");
-pub const PRIORITY_CLASSES: Resource = Resource::known("scheduling.k8s.io", "priorityclasses");
 pub const RESOURCE_CLAIMS: Resource = Resource::known("resource.k8s.io", "resourceclaims");
 
 #[cfg(test)]
