@@ -88,6 +88,17 @@ pub struct RequestTarget {
 }
 
 impl RequestTarget {
+    /// The object itself, not a subresource.
+    pub fn of(key: Key, version: &str) -> RequestTarget {
+        RequestTarget {
+            resource: key.resource,
+            version: version.into(),
+            namespace: key.name.namespace,
+            name: key.name.name,
+            subresource: "".into(),
+        }
+    }
+
     pub fn key(&self) -> Key {
         Key::new(self.resource.clone(), self.namespace.clone(), self.name.clone())
     }
@@ -213,22 +224,24 @@ impl Request {
         subresource: &str,
         action: RequestAction,
     ) -> Request {
-        Request {
-            user: user.clone(),
-            target: RequestTarget {
-                resource: resource_of::<T>(),
-                version: T::VERSION.into(),
-                namespace: namespace.into(),
-                name: name.into(),
-                subresource: subresource.into(),
-            },
-            action,
-            options: WriteOptions {
-                field_manager: user.name.to_string(),
-                field_validation: FieldValidation::Ignore,
-                ..WriteOptions::default()
-            },
-        }
+        let target = RequestTarget {
+            resource: resource_of::<T>(),
+            version: T::VERSION.into(),
+            namespace: namespace.into(),
+            name: name.into(),
+            subresource: subresource.into(),
+        };
+        Request::to(user, target, action)
+    }
+
+    /// A request for any target, made by a component of the system.
+    pub fn to(user: &User, target: RequestTarget, action: RequestAction) -> Request {
+        let options = WriteOptions {
+            field_manager: user.name.to_string(),
+            field_validation: FieldValidation::Ignore,
+            ..WriteOptions::default()
+        };
+        Request { user: user.clone(), target, action, options }
     }
 
     /// A JSON merge patch. With `metadata.resourceVersion` in the patch, it is refused if the object has changed.

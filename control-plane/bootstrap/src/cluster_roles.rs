@@ -5,8 +5,7 @@ use copepod_access::{
     default_roles::{self, DefaultRbacObject, RbacRepair},
 };
 use copepod_api::{
-    DeleteOptions, Key, Patch, Request, RequestAction, RequestTarget, User, WriteOptions,
-    k8s_openapi::api::rbac::v1::ClusterRole, request::FieldValidation,
+    DeleteOptions, Key, Patch, Request, RequestAction, RequestTarget, User, k8s_openapi::api::rbac::v1::ClusterRole,
 };
 use copepod_store::View;
 
@@ -28,23 +27,11 @@ pub fn missing(view: &View, user: &User) -> Vec<Request> {
 }
 
 fn request(user: &User, wanted: DefaultRbacObject, mend: RbacRepair) -> Request {
-    let target = RequestTarget {
-        resource: wanted.key.resource.clone(),
-        version: "v1".into(),
-        namespace: wanted.key.name.namespace.clone(),
-        name: wanted.key.name.name.clone(),
-        subresource: "".into(),
-    };
     let action = match mend {
         RbacRepair::Create => RequestAction::Create { object: wanted.object },
         RbacRepair::Patch(patch) => RequestAction::Patch { patch: Patch::Merge(patch) },
     };
-    let options = WriteOptions {
-        field_manager: user.name.to_string(),
-        field_validation: FieldValidation::Ignore,
-        ..WriteOptions::default()
-    };
-    Request { user: user.clone(), target, action, options }
+    Request::to(user, RequestTarget::of(wanted.key, "v1"), action)
 }
 
 #[cfg(test)]

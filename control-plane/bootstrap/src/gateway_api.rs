@@ -193,13 +193,7 @@ fn definition(types: &Types<'_>, kind: &GatewayKind) -> Value {
 }
 
 fn request(user: &User, resource: Resource, name: &str, action: RequestAction) -> Request {
-    let target = RequestTarget {
-        resource,
-        version: "v1".into(),
-        namespace: "".into(),
-        name: name.into(),
-        subresource: "".into(),
-    };
+    let target = RequestTarget::of(Key::new(resource, "", name), "v1");
     let options = WriteOptions { field_manager: YIELDING_MANAGER.to_owned(), ..WriteOptions::default() };
     Request { user: user.clone(), target, action, options }
 }

@@ -2,10 +2,10 @@
 
 use copepod_api::{
     DeleteOptions, Key, Object, Patch, Plan, REFUSAL_ANNOTATION, RefusalCause, Request, RequestAction, RequestTarget,
-    Status, Timestamp, TypedObject, TypedResource, User, WriteOptions,
+    Status, Timestamp, TypedObject, TypedResource, User,
     json::set_field,
     k8s_openapi::api::core::v1::{Event, Namespace},
-    request, resource, time,
+    resource, time,
     validation::names,
 };
 use copepod_store::View;
@@ -75,22 +75,7 @@ pub fn delete_unchanged(user: &User, object: &Object) -> Request {
 pub fn request_for(user: &User, object: &Object, action: RequestAction) -> Request {
     let named = object.type_meta();
     let version = named.api_version.rsplit('/').next().unwrap_or_default();
-    Request {
-        user: user.clone(),
-        target: RequestTarget {
-            resource: object.key.resource.clone(),
-            version: version.into(),
-            namespace: object.key.name.namespace.clone(),
-            name: object.key.name.name.clone(),
-            subresource: "".into(),
-        },
-        action,
-        options: WriteOptions {
-            field_manager: user.name.to_string(),
-            field_validation: request::FieldValidation::Ignore,
-            ..WriteOptions::default()
-        },
-    }
+    Request::to(user, RequestTarget::of(object.key.clone(), version), action)
 }
 
 /// A terminating namespace takes no new objects, and a plan that tried to create one would be refused again and again.

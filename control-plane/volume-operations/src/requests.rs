@@ -84,12 +84,6 @@ pub fn delete_pod(pod: &Object) -> Request {
 }
 
 pub fn request(key: Key, action: RequestAction) -> Request {
-    let target = RequestTarget {
-        resource: key.resource,
-        version: "v1".into(),
-        namespace: key.name.namespace,
-        name: key.name.name,
-        subresource: "".into(),
-    };
+    let target = RequestTarget::of(key, "v1");
     Request { user: mover(), target, action, options: WriteOptions::default() }
 }

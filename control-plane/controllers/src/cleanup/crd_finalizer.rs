@@ -51,13 +51,7 @@ fn reconcile(view: &View, key: &Key, _: Timestamp) -> Plan {
     if left > 0 {
         let going = view.objects(&resource, None).filter(|object| !object.meta.is_terminating()).take(BURST);
         for object in going {
-            let target = RequestTarget {
-                resource: resource.clone(),
-                version: "".into(),
-                namespace: object.key.name.namespace.clone(),
-                name: object.key.name.name.clone(),
-                subresource: "".into(),
-            };
+            let target = RequestTarget::of(object.key.clone(), "");
             let action = RequestAction::Delete { options: DeleteOptions::default() };
             plan.push(Request { user: user.clone(), target, action, options: WriteOptions::default() });
         }
@@ -65,13 +59,7 @@ fn reconcile(view: &View, key: &Key, _: Timestamp) -> Plan {
         return plan;
     }
     let kept: Vec<&String> = held.iter().filter(|name| *name != CLEANUP).collect();
-    let target = RequestTarget {
-        resource: DEFINITIONS,
-        version: "v1".into(),
-        namespace: "".into(),
-        name: key.name.name.clone(),
-        subresource: "".into(),
-    };
+    let target = RequestTarget::of(Key::new(DEFINITIONS, "", key.name()), "v1");
     let patch = Patch::Merge(json!({"metadata": {"finalizers": kept, "uid": definition.meta.uid}}));
     plan.push(Request { user, target, action: RequestAction::Patch { patch }, options: WriteOptions::default() });
     plan

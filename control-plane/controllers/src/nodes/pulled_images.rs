@@ -147,13 +147,7 @@ fn create(key: &Key, reference: &str) -> Option<Request> {
         "metadata": {"name": key.name(), "annotations": {PIN_OF: pulled_images::without_pin(reference)}},
         "spec": {"image": format!("{repository}@{digest}"), "manifest": digest},
     });
-    let target = RequestTarget {
-        resource: PUSHED_IMAGES,
-        version: "v1".into(),
-        namespace: key.namespace().into(),
-        name: key.name().into(),
-        subresource: "".into(),
-    };
+    let target = RequestTarget::of(Key::new(PUSHED_IMAGES, key.namespace(), key.name()), "v1");
     let options = WriteOptions { field_manager: CONTROLLER.name.to_owned(), ..WriteOptions::default() };
     Some(Request { user: user(), target, action: RequestAction::Create { object }, options })
 }

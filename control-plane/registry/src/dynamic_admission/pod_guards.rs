@@ -24,13 +24,7 @@ const POLICY_KINDS: [(Resource, Resource); 2] = [
 /// Returns the webhook configurations and bound policies whose rules and selectors match the creation of this pod.
 pub fn pod_guards(view: &View, user: &User, pod: &Object, now: Timestamp) -> StatusResult<Vec<Key>> {
     let entry = crate::entry(&PODS, "v1").ok_or_else(Status::no_such_path)?;
-    let target = RequestTarget {
-        resource: PODS,
-        version: "v1".into(),
-        namespace: pod.key.namespace().into(),
-        name: pod.key.name().into(),
-        subresource: "".into(),
-    };
+    let target = RequestTarget::of(Key::new(PODS, pod.key.namespace(), pod.key.name()), "v1");
     let operation = AdmissionOperation::Create;
     let attributes = AdmissionAttributes { entry, user, target: &target, operation, old: None, asked: None };
 

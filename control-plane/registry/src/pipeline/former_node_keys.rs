@@ -3,7 +3,7 @@
 
 use copepod_access::node_keys::{self, NodeKey, REVOCATIONS};
 use copepod_api::{
-    ClusterLevel, Object, Request, RequestAction, RequestTarget, StatusResult, User, WriteOptions,
+    ClusterLevel, Key, Object, Request, RequestAction, RequestTarget, StatusResult, User, WriteOptions,
     node::restriction::{NODE_KEY_ANNOTATION, NODE_SERVICE_USER},
     resource::NODES,
 };
@@ -35,13 +35,7 @@ pub fn revoke(txn: &mut WriteTxn<'_>, live: &Object, new: Option<&Value>) -> Sta
     });
     let request = Request {
         user: User::system(NODE_SERVICE_USER),
-        target: RequestTarget {
-            resource: REVOCATIONS,
-            version: "v1".into(),
-            namespace: "".into(),
-            name: name.into(),
-            subresource: "".into(),
-        },
+        target: RequestTarget::of(Key::new(REVOCATIONS, "", name), "v1"),
         action: RequestAction::Create { object: object.clone() },
         options: WriteOptions { field_manager: NODE_SERVICE_USER.to_owned(), ..WriteOptions::default() },
     };

@@ -10,7 +10,6 @@ use copepod_api::{
     Object, Patch, Request, RequestAction, RequestTarget, Status, Timestamp, User, WriteOptions,
     backups::{OFF_MACHINE_CONDITION, REPOSITORY_DAMAGED_CONDITION},
     k8s_openapi::api::core::v1::Event,
-    resource::BACKUP_SCHEDULES,
     time,
 };
 use copepod_api::{
@@ -180,13 +179,7 @@ async fn record_event(backups: &ClusterBackups, namespace: &str, subject: Value,
 
 /// Merges fields into the status.
 pub(super) async fn update(backups: &ClusterBackups, schedule: &Object, status: Value) -> Result<(), Status> {
-    let target = RequestTarget {
-        resource: BACKUP_SCHEDULES,
-        version: "v1".into(),
-        namespace: "".into(),
-        name: schedule.key.name().into(),
-        subresource: "status".into(),
-    };
+    let target = RequestTarget { subresource: "status".into(), ..RequestTarget::of(schedule.key.clone(), "v1") };
     let patch = Patch::Merge(json!({"metadata": {"uid": schedule.meta.uid}, "status": status}));
     let options = WriteOptions { field_manager: USER.to_owned(), ..WriteOptions::default() };
     let request = Request { user: User::system(USER), target, action: RequestAction::Patch { patch }, options };
