@@ -16,13 +16,14 @@ use copepod_api::{
     cidr::{self, Ipv4Net},
     validation::endpoint_ip,
 };
+use copepod_base::remove_if_exists;
 use copepod_interfaces::{EndpointSliceData, EndpointSlices, PodCidrRoutes, SliceEndpoint};
 use copepod_proto::nodes::{self, Delta, Peer};
 use prost::Message;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    files::{is_safe, remove, write},
+    files::{is_safe, write},
     journal::Journal,
     mesh_nodes::MeshNodes,
 };
@@ -342,7 +343,7 @@ fn open_slices(dir: &Path) -> io::Result<Journal> {
         files => files?,
     };
     // The files are newer than any journal beside them.
-    remove(&dir.join(SLICES))?;
+    remove_if_exists(&dir.join(SLICES))?;
     let journal = Journal::open(&dir.join(SLICES))?;
     for file in files {
         let path = file?.path();

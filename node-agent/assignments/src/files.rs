@@ -1,6 +1,6 @@
 //! Small files in the directory of assignments.
 
-use std::{fs, io, path::Path};
+use std::{io, path::Path};
 
 use copepod_base::{Durability, replace_file};
 
@@ -12,11 +12,4 @@ pub(crate) fn is_safe(text: &str) -> bool {
 /// Replaces a file whose content the agent can get again after a power cut.
 pub(crate) fn write(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
     replace_file(&dir.join(name), bytes, Durability::Processes)
-}
-
-pub(crate) fn remove(path: &Path) -> io::Result<()> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
 }

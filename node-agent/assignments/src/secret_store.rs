@@ -16,10 +16,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use copepod_base::{AtomicFile, Durability};
+use copepod_base::{AtomicFile, Durability, entries_if_exists, remove_if_exists};
 use copepod_oci::Digest;
 
-use crate::{files::remove, left_out::AssignedObjectHeader, objects::AssignedObjectKey};
+use crate::{left_out::AssignedObjectHeader, objects::AssignedObjectKey};
 
 /// Certificates get one part in this many of the tmpfs.
 const CERTIFICATES_PART: u64 = 4;
@@ -87,7 +87,7 @@ impl SecretStore {
 
     pub fn remove(&mut self, place: &AssignedObjectKey) -> io::Result<()> {
         self.count(place, None);
-        remove(&self.dir.join(name(place)))
+        remove_if_exists(&self.dir.join(name(place)))
     }
 
     /// A Secret that does not grow always passes, so certificates are renewed in a namespace that is at its limit.
@@ -135,13 +135,10 @@ impl SecretStore {
 
     /// Removes the files that were not loaded, which may be left if an agent ended between two steps.
     pub fn remove_others(&self) -> io::Result<()> {
-        let entries = match fs::read_dir(&self.dir) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-            entries => entries?.collect::<io::Result<Vec<_>>>()?,
-        };
+        let entries = entries_if_exists(&self.dir)?.collect::<io::Result<Vec<_>>>()?;
         let names: BTreeSet<String> = self.files.keys().map(name).collect();
         let others = entries.iter().filter(|entry| entry.file_name().to_str().is_none_or(|name| !names.contains(name)));
-        others.map(fs::DirEntry::path).try_for_each(|path| remove(&path))
+        others.map(fs::DirEntry::path).try_for_each(|path| remove_if_exists(&path))
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::{io, path::Path, process::Stdio, time::Duration};
 
-use copepod_base::task;
+use copepod_base::{remove_if_exists, task};
 use copepod_linux::cgroup;
 use tokio::process::Command;
 
@@ -21,10 +21,7 @@ pub async fn start<T, F: Future<Output = io::Result<T>>>(
     cgroup: &str,
     connect: impl Fn() -> F,
 ) -> io::Result<T> {
-    match std::fs::remove_file(socket) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => (),
-    }
+    remove_if_exists(socket)?;
     command.stdin(Stdio::null()).process_group(0);
     // The agent's may have a token in it, which is not for a process that reads what anybody sends.
     let passed_on = [LOG_FILTER, task::INJECTION_VARIABLE].into_iter();

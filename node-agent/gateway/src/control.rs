@@ -13,7 +13,7 @@ use std::{
     time::Duration,
 };
 
-use copepod_base::{disk::DiskPolicy, task};
+use copepod_base::{disk::DiskPolicy, remove_if_exists, task};
 use copepod_daemons::succession::SETTLE_TIME;
 use copepod_routes::{GatewayState, GatewayUpdate};
 use tokio::{
@@ -33,10 +33,7 @@ const DISK: &str = "disk ";
 
 /// Makes the socket, in the place of one that a former gateway has left.
 pub fn bind(path: &Path) -> io::Result<StdUnixListener> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => (),
-    }
+    remove_if_exists(path)?;
     let listener = StdUnixListener::bind(path)?;
     fs::set_permissions(path, fs::Permissions::from_mode(0o600))?;
     listener.set_nonblocking(true)?;

@@ -4,7 +4,7 @@ use std::{fs, io, path::Path, sync::Arc};
 
 use copepod_api::Timestamp;
 use copepod_assignments::Journal;
-use copepod_base::task;
+use copepod_base::{entries_if_exists, task};
 use copepod_host::NodeInfo;
 use copepod_interfaces::{PodRef, SandboxState};
 use k8s_openapi::api::core::v1::PodStatus;
@@ -92,11 +92,7 @@ fn key(what: &str, uid: &str) -> String {
 
 /// Moves the files in which former versions stored this state to the journal.
 fn migrate_legacy_files(pods_dir: &Path, journal: &Journal) -> io::Result<()> {
-    let pods = match fs::read_dir(pods_dir) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        pods => pods?,
-    };
-    for pod in pods {
+    for pod in entries_if_exists(pods_dir)? {
         let pod = pod?;
         for what in [SANDBOX, STATUS] {
             let path = pod.path().join(format!("{what}.json"));

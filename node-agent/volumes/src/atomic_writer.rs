@@ -11,6 +11,8 @@ use std::{
     path::Path,
 };
 
+use copepod_base::entries_if_exists;
+
 use crate::payload::Payload;
 
 pub(crate) const DATA: &str = "..data";
@@ -157,12 +159,7 @@ fn is_same(shown: &Path, payload: &Payload) -> io::Result<bool> {
 
 /// Adds the paths of all files below a directory to `found`.
 pub(crate) fn collect(dir: &Path, prefix: &str, found: &mut BTreeSet<String>) -> io::Result<()> {
-    let entries = match fs::read_dir(dir) {
-        Ok(entries) => entries,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        Err(error) => return Err(error),
-    };
-    for entry in entries {
+    for entry in entries_if_exists(dir)? {
         let entry = entry?;
         let name = format!("{prefix}{}", entry.file_name().to_string_lossy());
         if entry.file_type()?.is_dir() {

@@ -6,6 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use copepod_base::entries_if_exists;
 use nix::{
     errno::Errno,
     mount::{MntFlags, MsFlags, mount, umount2},
@@ -140,11 +141,8 @@ const KEPT: [(FsFlags, MsFlags); 4] = [
 /// Removes the mount points of volumes whose files are elsewhere. If something is still mounted there unexpectedly,
 /// this fails and deletes nothing.
 pub(crate) fn remove_places(home: &Path, plugin: &str) -> io::Result<()> {
-    let places = match fs::read_dir(home.join("volumes").join(plugin)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        places => places?,
-    };
-    places.into_iter().try_for_each(|place| fs::remove_dir(place?.path()))
+    let mut places = entries_if_exists(&home.join("volumes").join(plugin))?;
+    places.try_for_each(|place| fs::remove_dir(place?.path()))
 }
 
 /// Unmounts everything at and below `root`, whose path may have links. If `root` itself is a link to a mount point,

@@ -1,5 +1,6 @@
 //! Small mechanisms that servers, agents and the command line share.
 
+mod absent_files;
 pub mod addresses;
 mod atomic_file;
 mod beat;
@@ -16,6 +17,7 @@ pub mod task;
 #[cfg(target_os = "linux")]
 pub mod tcp;
 
+pub use absent_files::{entries_if_exists, remove_if_exists};
 pub use atomic_file::{AtomicFile, Durability, create_directories, replace_file, sync_parent};
 pub use beat::next_beat;
 pub use clock_watch::ClockWatch;

@@ -8,7 +8,7 @@ use std::{
 };
 
 use copepod_archive::{DiskSpace, about, machine_disk};
-use copepod_base::{AtomicFile, Durability, create_directories, sync_parent};
+use copepod_base::{AtomicFile, Durability, create_directories, entries_if_exists, sync_parent};
 
 use super::{BackupStore, FILE_BYTES_MAX};
 
@@ -79,12 +79,8 @@ impl BackupStore for DirectoryStore {
 
     fn list(&self, folder: &str) -> io::Result<Vec<(String, u64)>> {
         let path = self.0.join(folder);
-        let entries = match fs::read_dir(&path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-            entries => entries.map_err(about(path.display()))?,
-        };
         let mut found = Vec::new();
-        for entry in entries {
+        for entry in entries_if_exists(&path).map_err(about(path.display()))? {
             let entry = entry?;
             match entry.metadata() {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => (),

@@ -9,7 +9,7 @@ use std::{
 };
 
 use copepod_api::{compose::lifecycle::ImageMetadata, pod::obstacles::PullFailureKind, pulled_images::StoredTag};
-use copepod_base::{Durability, lock, replace_file};
+use copepod_base::{Durability, entries_if_exists, lock, replace_file};
 use copepod_images::{
     Digest, ImageAccess, ImageAccessPolicy, Puller, Reference, Registries, Store, matching_credentials,
 };
@@ -206,10 +206,7 @@ impl CriImageBackend {
 
     /// The ids of the images that this agent pulled.
     fn own(&self) -> io::Result<BTreeSet<String>> {
-        let entries = match fs::read_dir(&self.fetched) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeSet::new()),
-            entries => entries?,
-        };
+        let entries = entries_if_exists(&self.fetched)?;
         let read = |entry: io::Result<fs::DirEntry>| {
             Ok(serde_json::from_slice::<FetchedImage>(&fs::read(entry?.path())?).ok())
         };

@@ -13,6 +13,7 @@ use std::{
 };
 
 use copepod_api::Timestamp;
+use copepod_base::entries_if_exists;
 use copepod_proto::nodes::LogRequest;
 
 /// How many lines of the log `FallbackToLogsOnError` copies to the pod's status.
@@ -226,13 +227,8 @@ pub(super) fn rotated(path: &Path) -> io::Result<Vec<PathBuf>> {
     let (Some(dir), Some(name)) = (path.parent(), path.file_name().and_then(|name| name.to_str())) else {
         return Ok(Vec::new());
     };
-    let entries = match fs::read_dir(dir) {
-        Ok(entries) => entries,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        Err(error) => return Err(error),
-    };
     let mut found = Vec::new();
-    for entry in entries {
+    for entry in entries_if_exists(dir)? {
         let other = entry?.file_name().to_string_lossy().into_owned();
         if other.strip_prefix(name).is_some_and(|rest| rest.starts_with('.') && !rest.ends_with(".gz")) {
             found.push(dir.join(other));

@@ -18,7 +18,7 @@ use std::{
 };
 
 use copepod_api::{Timestamp, oldest_over_fair_shares};
-use copepod_base::removal::remove_tree;
+use copepod_base::{entries_if_exists, removal::remove_tree};
 use copepod_interfaces::PodRef;
 use copepod_proto::nodes::LogRequest;
 use k8s_openapi::api::core::v1::Pod;
@@ -313,15 +313,9 @@ pub fn is_of_former_namespace(request: &LogRequest, created: Option<Timestamp>) 
 
 /// The entries of a directory; empty if it does not exist.
 fn entries(dir: &Path) -> io::Result<Vec<PathBuf>> {
-    match fs::read_dir(dir) {
-        Ok(entries) => {
-            let mut paths = entries.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
-            paths.sort();
-            Ok(paths)
-        }
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-        Err(error) => Err(error),
-    }
+    let mut paths = entries_if_exists(dir)?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
+    paths.sort();
+    Ok(paths)
 }
 
 fn name_of(path: &Path) -> &str {

@@ -5,6 +5,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use copepod_base::remove_if_exists;
+
 /// The extension of an empty file that marks a run whose rotated parts were removed.
 const CUT_EXTENSION: &str = "cut";
 
@@ -23,10 +25,7 @@ pub fn remove_all(logs_dir: &Path) -> io::Result<()> {
     for path in containers.flat_map(|container| children(&container)) {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         let Some((attempt, _)) = name.split_once(".log.") else { continue };
-        match fs::remove_file(&path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => {}
-        }
+        remove_if_exists(&path)?;
         // This fails if the pod has just been deleted, and must not stop the cleanup.
         let _ = fs::File::create(path.with_file_name(attempt).with_extension(CUT_EXTENSION));
     }

@@ -17,7 +17,7 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
-use copepod_base::Durability;
+use copepod_base::{Durability, remove_if_exists};
 use copepod_oci::manifest::ManifestOrIndex;
 
 use super::spare_leases;
@@ -397,8 +397,5 @@ pub(super) fn name(path: &Path) -> String {
 }
 
 pub(super) fn remove_file(path: &Path) -> Result<(), ImageError> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(ImageError::io(path.display().to_string())(error)),
-        _ => Ok(()),
-    }
+    remove_if_exists(path).map_err(|error| ImageError::io(path.display().to_string())(error))
 }

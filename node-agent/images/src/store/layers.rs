@@ -15,6 +15,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use copepod_base::remove_if_exists;
 use copepod_oci::{decompress, digest::HashingReader};
 use nix::unistd::syncfs;
 
@@ -133,10 +134,7 @@ impl Store {
         let what = || self.dir().display().to_string();
         syncfs(&File::open(self.dir()).map_err(ImageError::io(what()))?).map_err(ImageError::io(what()))?;
         for path in unsynced.iter().filter(|path| is_of_this_life(path)) {
-            match fs::remove_file(path) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(ImageError::io(what())(error)),
-                _ => (),
-            }
+            remove_if_exists(path).map_err(ImageError::io(what()))?;
         }
         Ok(())
     }

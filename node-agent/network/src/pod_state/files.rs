@@ -3,7 +3,7 @@
 
 use std::{fs, io, path::Path};
 
-use copepod_base::{Durability, replace_file};
+use copepod_base::{Durability, remove_if_exists, replace_file};
 
 /// The suffix of a file that is being written.
 const NEW: &str = ".new";
@@ -34,8 +34,5 @@ pub fn write(directory: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
 
 /// Removes a file. It is no error if it does not exist.
 pub fn remove(directory: &Path, name: &str) -> io::Result<()> {
-    match fs::remove_file(directory.join(name)) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
+    remove_if_exists(&directory.join(name))
 }

@@ -9,6 +9,7 @@ use std::{
 };
 
 use copepod_api::decode::{self, DecodeLimits};
+use copepod_base::entries_if_exists;
 use serde::Deserialize;
 use serde_json::json;
 
@@ -122,10 +123,7 @@ pub fn inject_devices(directories: &[&Path], spec: &ContainerSpec) -> Result<Opt
 }
 
 fn read(directory: &Path) -> io::Result<Vec<CdiSpec>> {
-    let entries = match fs::read_dir(directory) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        entries => entries?,
-    };
+    let entries = entries_if_exists(directory)?;
     let mut files: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).collect();
     files.sort();
     let mut descriptions = Vec::new();

@@ -12,7 +12,7 @@ use std::{
 
 use copepod_api::volume_copies::{CopyMarker, CopyRole};
 use copepod_archive::{ContentId, about};
-use copepod_base::{Durability, create_directories, replace_file};
+use copepod_base::{Durability, create_directories, entries_if_exists, remove_if_exists, replace_file};
 use serde::{Deserialize, Serialize};
 
 const MARKERS: &str = ".copies";
@@ -139,10 +139,7 @@ impl CopyPlace {
     }
 
     pub fn forget(&self, storage: &Path) -> io::Result<()> {
-        match fs::remove_file(self.marker_file(storage)) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            _ => Ok(()),
-        }
+        remove_if_exists(&self.marker_file(storage))
     }
 
     /// The directories of a storage that are copies or snapshots.
@@ -158,10 +155,7 @@ impl CopyPlace {
 }
 
 pub(super) fn directory_names(parent: &Path) -> io::Result<Vec<String>> {
-    let entries = match fs::read_dir(parent) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        entries => entries?.collect::<io::Result<Vec<_>>>()?,
-    };
+    let entries = entries_if_exists(parent)?.collect::<io::Result<Vec<_>>>()?;
     let directories = entries.into_iter().filter(|entry| entry.path().is_dir());
     let names = directories.filter_map(|entry| entry.file_name().into_string().ok());
     Ok(names.filter(|name| !name.starts_with('.') && name != "lost+found").collect())

@@ -10,6 +10,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use copepod_base::remove_if_exists;
 use nix::{errno::Errno, libc};
 
 /// From `linux/quota.h`, `linux/dqblk_xfs.h` and `linux/fs.h`.
@@ -129,8 +130,5 @@ pub fn set_limit(storage: &Path, name: &str, n_bytes: u64) -> io::Result<()> {
 /// Frees the project of a volume that is gone.
 pub fn release(storage: &Path, name: &str) -> io::Result<()> {
     set_limit(storage, name, 0)?;
-    match fs::remove_file(record(storage, name)) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
+    remove_if_exists(&record(storage, name))
 }

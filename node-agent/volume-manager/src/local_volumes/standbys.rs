@@ -24,7 +24,7 @@ use copepod_archive::{
     ArchiveRecord, DiskSpace, MirrorProgress, ProgressCheck, RoomClaim, ScratchDirectory, SpoolError, VolumeLink,
     about, apply_spool, malformed, receive_pass, remove_tree, spool_pass, tree_version,
 };
-use copepod_base::{Durability, create_directories, lock, replace_file, sync_parent};
+use copepod_base::{Durability, create_directories, entries_if_exists, lock, replace_file, sync_parent};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -86,10 +86,7 @@ impl LocalVolumes {
     }
 
     fn rounds(&self, prefix: &str) -> io::Result<Vec<PathBuf>> {
-        let entries = match fs::read_dir(self.dir.join(STANDBYS)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-            entries => entries?.collect::<io::Result<Vec<_>>>()?,
-        };
+        let entries = entries_if_exists(&self.dir.join(STANDBYS))?.collect::<io::Result<Vec<_>>>()?;
         let named = entries.into_iter().filter(|entry| entry.file_name().to_string_lossy().starts_with(prefix));
         Ok(named.map(|entry| entry.path()).collect())
     }
