@@ -134,6 +134,16 @@ pub fn record_refusal(
     record_counted(plan, view, user, object, (news, refusal.refusal_cause()), now);
 }
 
+/// Returns a plan that only records why something could not be created for an object, if the object still exists.
+pub fn report_refusal(view: &View, user: &User, key: &Key, (message, why): (String, &Status), now: Timestamp) -> Plan {
+    let mut plan = Plan::nothing();
+    if let Some(object) = view.object(key) {
+        let news = ControllerEvent { kind: "Warning", reason: "FailedCreate", message };
+        record_refusal(&mut plan, view, user, object, (news, why), now);
+    }
+    plan
+}
+
 fn record_counted(
     plan: &mut Plan,
     view: &View,

@@ -113,13 +113,8 @@ fn is_used(view: &View, pin: &Object) -> bool {
 }
 
 fn refused(view: &View, key: &Key, refusal: &Status, now: Timestamp) -> Plan {
-    let mut plan = Plan::nothing();
-    if let Some(workload) = view.object(key) {
-        let message = format!("Failed to keep the pushed image of this revision: {}", refusal.message());
-        let news = requests::ControllerEvent { kind: "Warning", reason: "FailedCreate", message };
-        requests::record_refusal(&mut plan, view, &user(), workload, (news, refusal), now);
-    }
-    plan
+    let message = format!("Failed to keep the pushed image of this revision: {}", refusal.message());
+    requests::report_refusal(view, &user(), key, (message, refusal), now)
 }
 
 #[cfg(test)]

@@ -15,23 +15,17 @@ use copepod_api::{
 use copepod_store::{SERVICE_NAME, View, WatchEvent};
 use serde_json::{Value, json};
 
-use crate::{Controller, controller_refs, hash, requests};
+use crate::{Controller, controller_refs, hash, requests, workloads::replica_failure};
 
 pub const CONTROLLER: Controller = Controller {
     name: "endpointslicemirroring-controller",
     wakes,
     all: |view| view.keys(&Endpoints::resource()),
     reconcile,
-    refused: |view, key, why, now| {
-        crate::workloads::replica_failure::report_refusal(
-            view,
-            "system:controller:endpointslicemirroring-controller",
-            key,
-            why,
-            now,
-        )
-    },
+    refused: |view, key, why, now| replica_failure::report_refusal(view, USER, key, why, now),
 };
+
+const USER: &str = "system:controller:endpointslicemirroring-controller";
 
 const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
 const MANAGER: &str = "endpointslicemirroring-controller.k8s.io";
@@ -76,7 +70,7 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
     if !requests::is_namespace_active(view, key.namespace()) {
         return plan;
     }
-    let user = User::system("system:controller:endpointslicemirroring-controller");
+    let user = User::system(USER);
     let wanted = wanted(view, key);
     if let Some(endpoints) = view.get::<Endpoints>(key.namespace(), key.name()).filter(|_| !wanted.is_empty()) {
         let (n, most) = (endpoints.subsets.as_ref().map_or(0, Vec::len), subsets_max(endpoints.object()));

@@ -355,11 +355,6 @@ fn tidy(copy: &Object, last_seen: &BTreeSet<Key>, pinned: &BTreeSet<(String, Str
 }
 
 fn refused(view: &View, key: &Key, refusal: &Status, now: Timestamp) -> Plan {
-    let mut plan = Plan::nothing();
-    if let Some(workload) = view.object(key) {
-        let message = format!("Failed to pin the configuration: {}", refusal.message());
-        let news = ControllerEvent { kind: "Warning", reason: "FailedCreate", message };
-        requests::record_refusal(&mut plan, view, &user(), workload, (news, refusal), now);
-    }
-    plan
+    let message = format!("Failed to pin the configuration: {}", refusal.message());
+    requests::report_refusal(view, &user(), key, (message, refusal), now)
 }

@@ -18,17 +18,17 @@ use copepod_api::{
 use copepod_store::{View, WatchEvent};
 use serde_json::{Value, json};
 
-use crate::{Controller, controller_refs, requests, time};
+use crate::{Controller, controller_refs, requests, time, workloads::replica_failure};
 
 pub const CONTROLLER: Controller = Controller {
     name: "cronjob-controller",
     wakes,
     all: |view| view.keys(&CronJob::resource()),
     reconcile,
-    refused: |view, key, why, now| {
-        crate::workloads::replica_failure::report_refusal(view, "system:controller:cronjob-controller", key, why, now)
-    },
+    refused: |view, key, why, now| replica_failure::report_refusal(view, USER, key, why, now),
 };
+
+const USER: &str = "system:controller:cronjob-controller";
 
 /// The annotation that says when a job was due (KEP-3850).
 const SCHEDULED: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
@@ -66,7 +66,7 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
     let cron = view.get::<CronJob>(key.namespace(), key.name()).filter(|cron| !cron.meta().is_terminating());
     let Some(cron) = cron.filter(|_| requests::is_namespace_active(view, key.namespace())) else { return plan };
     let spec = &cron.spec;
-    let user = User::system("system:controller:cronjob-controller");
+    let user = User::system(USER);
     let jobs =
         view.dependents_of::<Job>(cron.uid()).filter(|job| controller_refs::is_controlled_by(job.meta(), cron.uid()));
     let jobs: Vec<TypedObject<Job>> = jobs.collect();

@@ -28,7 +28,7 @@ use crate::{
     Controller,
     controller_refs::{self, ClaimedObjects},
     pods, requests, time,
-    workloads::rollout_hold::RolloutHold,
+    workloads::{replica_failure, rollout_hold::RolloutHold},
 };
 
 pub const CONTROLLER: Controller = Controller {
@@ -36,16 +36,10 @@ pub const CONTROLLER: Controller = Controller {
     wakes,
     all: |view| view.keys(&resource::DEPLOYMENTS),
     reconcile,
-    refused: |view, key, why, now| {
-        crate::workloads::replica_failure::report_refusal(
-            view,
-            "system:controller:deployment-controller",
-            key,
-            why,
-            now,
-        )
-    },
+    refused: |view, key, why, now| replica_failure::report_refusal(view, USER, key, why, now),
 };
+
+const USER: &str = "system:controller:deployment-controller";
 
 fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {
     let key = &event.object.key;
@@ -100,7 +94,7 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
             return plan;
         }
     };
-    let user = User::system("system:controller:deployment-controller");
+    let user = User::system(USER);
     let claims = ClaimedObjects::of::<ReplicaSet, Deployment>(view, &deployment, &selector);
     let mut rollout = DeploymentRollout::read(view, &deployment, &claims.own_as());
 

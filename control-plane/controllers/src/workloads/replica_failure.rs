@@ -82,18 +82,7 @@ pub fn record_failure(
 
 /// Reports a rejected plan as an event, for controllers whose objects have no condition for it.
 pub fn report_refusal(view: &View, user: &str, key: &Key, why: &Status, now: Timestamp) -> Plan {
-    let mut plan = Plan::nothing();
-    if let Some(owner) = view.object(key) {
-        record_failure(
-            &mut plan,
-            view,
-            &User::system(user),
-            owner,
-            (refusal_message(why), why),
-            time::whole_seconds(now),
-        );
-    }
-    plan
+    requests::report_refusal(view, &User::system(user), key, (refusal_message(why), why), time::whole_seconds(now))
 }
 
 /// Where plans that were refused may be allowed now.
