@@ -1,13 +1,11 @@
 //! `/copepod/v1/apply`: several objects in one transaction. It needs no right of its own: each object needs those of an
 //! ordinary request for it, and takes the same way through admission.
 
-mod apply_sets;
 pub(crate) mod diagnostics;
 mod forecasts;
 pub(crate) mod history;
 mod loss_warnings;
 mod manifests;
-pub(crate) mod ownership;
 pub(crate) mod past_objects;
 mod relay;
 mod releases;
@@ -35,11 +33,11 @@ use copepod_registry::{Catalog, REQUESTS_MAX};
 use copepod_releases::{
     remounts::WorkloadWrites,
     replacements::{running_sets, second_writer_warning},
+    transaction::ForeignWrite,
 };
 use copepod_store::View;
 use http::{HeaderMap, Method, header::CONTENT_LENGTH};
 use loss_warnings::LossWarnings;
-use ownership::ForeignWrite;
 use request::{ClientTxn, ClientTxnRequests};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};

@@ -1,9 +1,9 @@
 //! Decides what a release writes: its objects, step by step, and its record.
 //!
-//! The API server turns a client's transaction into a `ReleaseDraft`, tries all of it as a dry run, and commits its
-//! start. Without a migration to run, that is the whole release. Otherwise the release controller applies the further
-//! steps (`steps`), so nothing depends on the client any more. A rollback is a new release with earlier manifests. An
-//! automatic one writes only what the failed release changed (`changes`, `revert`).
+//! The API server turns a client's request into writes (`transaction`) and those into a `ReleaseDraft`, tries all of it
+//! as a dry run, and commits its start. Without a migration to run, that is the whole release. Otherwise the release
+//! controller applies the further steps (`steps`), so nothing depends on the client any more. A rollback is a new
+//! release with earlier manifests. An automatic one writes only what the failed release changed (`changes`, `revert`).
 //!
 //! Every object is written in the name of the user who applied it, after a check of that user's permissions at that
 //! moment. Only the record is written by the cluster itself, and nobody else may write one.
@@ -34,6 +34,7 @@ mod start;
 mod steps;
 pub mod tags;
 mod title;
+pub mod transaction;
 pub mod writes;
 
 use std::collections::BTreeMap;
@@ -49,7 +50,7 @@ use copepod_store::View;
 pub use draft::ReleaseDraft;
 pub use export::namespace_manifests;
 pub use images::has_template;
-pub use ownership::{has_ended, other_user_among};
+pub use ownership::has_ended;
 pub use restarts::{ConfigRestart, FollowedConfig, RestartMethod};
 pub use revert::{revert_rollout, revert_steps};
 pub use start::{ReleaseStart, STOPPED_MIGRATION, check_not_migrating};

@@ -67,7 +67,7 @@ impl StoredProject {
     }
 
     /// Takes the source, variables and containers from the content of the live release.
-    pub fn set_released(&mut self, content: &ReleaseContent) -> Result<(), ProjectError> {
+    fn set_released(&mut self, content: &ReleaseContent) -> Result<(), ProjectError> {
         self.recording = Option::deserialize(&content.source).map_err(reading("the source of the live release"))?;
         self.released_variables = StoredVariables::from_objects(&self.name, &content.manifests)?;
         self.released_containers = containers(&self.name, &content.manifests);

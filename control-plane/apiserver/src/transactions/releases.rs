@@ -10,12 +10,11 @@ use copepod_api::{
     request::refusals::{TXN_TOO_LARGE, failed_request, split_refusals},
     transactions::{AppliedChange, ApplyResult, StartedRelease},
 };
-use copepod_releases::{ConfigRestart, ReleaseDraft, ReleaseStart, RestartMethod};
+use copepod_releases::{ConfigRestart, ReleaseDraft, ReleaseStart, RestartMethod, transaction::ForeignWrite};
 use copepod_store::View;
 
 use super::{
     blocking,
-    ownership::ForeignWrite,
     request::{ClientTxnRequests, access_to, authorize_all},
 };
 use crate::{auth::authorization::Authorizer, frontend::ApiFrontend, nodes::image_digests, objects::write};

@@ -1,35 +1,22 @@
-//! A transaction as clients send it, and the requests that it stands for.
-
-use std::collections::BTreeSet;
+//! A transaction as clients send it, and the authorization of the requests that it stands for.
 
 use copepod_access::{AccessRequest, RequestAttributes, permissions::ExtraPermission};
 use copepod_api::{
-    ClusterLevel, DeleteOptions, Key, Patch, Request, RequestAction, RequestTarget, Status, StatusResult, User,
-    WriteOptions,
-    releases::ReleaseOrder,
-    request::{
-        DeletionPropagation, FieldValidation, TxnPurpose,
-        refusals::{REFUSALS_MAX, combine_refusals},
-    },
+    Key, Patch, Request, RequestAction, RequestTarget, Status, StatusResult, User,
+    request::refusals::{REFUSALS_MAX, combine_refusals},
     resource::NAMESPACES,
-    transactions::{ApplyCause, ApplyRequest, ObjectPlace, PruneRequest, TxnAction, TxnObject},
-    validation::names,
+    transactions::{ApplyRequest, TxnAction, TxnObject},
 };
 use copepod_registry::Catalog;
-use copepod_releases::ReleaseDraft;
+use copepod_releases::{
+    ReleaseDraft,
+    transaction::{ForeignWrite, TxnWrites, check_foreign_writes},
+};
 use copepod_store::View;
 use serde::Deserialize;
-use serde_json::Value;
 
-use super::{
-    apply_sets,
-    ownership::{ApplyOrigin, ForeignWrite, restored_project},
-    releases,
-};
+use super::releases;
 use crate::{audit::AuditNotes, auth::authorization::Authorizer, extensions::aggregation::ApiServiceRegistrations};
-
-/// The length of the name of a set or a source. A path fits.
-const NAME_BYTES_MAX: usize = 512;
 
 #[derive(Deserialize)]
 pub struct ClientTxn(pub(super) ApplyRequest);
@@ -69,22 +56,16 @@ impl ClientTxn {
     }
 
     pub(super) fn authorized_requests(
-        mut self,
+        self,
         user: &User,
         view: &View,
         authorizer: &Authorizer,
     ) -> StatusResult<ClientTxnRequests> {
-        self.0.purpose.get_or_insert_with(|| TxnPurpose::Apply("".into()));
-        self.0.cause = Some(self.0.cause());
-        let mut order = self.0.release.take();
-        if let Some(order) = order.as_mut().filter(|order| order.partial)
-            && let Some(project) = restored_project(self.0.objects.iter().filter_map(applied_manifest))?
-        {
-            order.project = project;
-        }
+        let is_dry_run = self.0.dry_run;
+        let TxnWrites { requests, kept, order, foreign } =
+            TxnWrites::of(self.0, user, view, &|key| may_read(authorizer, user, access_to(key, "get")))?;
 
-        let mut all =
-            self.requests(user, view, order.as_ref(), &|key| may_read(authorizer, user, access_to(key, "get")))?;
+        let mut all = ClientTxnRequests { requests, kept, release: None, is_dry_run, foreign };
         if let Some(order) = order {
             let draft = releases::draft(order, std::mem::take(&mut all.requests), user, authorizer)?;
             all.set_release(draft, view);
@@ -92,128 +73,9 @@ impl ClientTxn {
         authorize_all(&mut all.requests, authorizer)?;
 
         // Only a user who may write an object learns who owns it.
-        let refusals = all.foreign.iter().filter_map(|(index, write)| match write {
-            ForeignWrite::Refused(refusal) => Some((*index, refusal.clone())),
-            _ => None,
-        });
-        combine_refusals(refusals.collect())?;
+        check_foreign_writes(&all.foreign)?;
         Ok(all)
     }
-
-    /// Marks the manifests with their project, and returns those that affect another one.
-    fn mark_manifests(&mut self, view: &View, order: Option<&ReleaseOrder>) -> Vec<(usize, ForeignWrite)> {
-        let source = &self.0.source().unwrap_or_default().to_owned();
-        let project = order.filter(|_| view.level() >= ClusterLevel::FOUR).map(|order| order.project.as_str());
-        let set_source = self.0.set_source.as_deref().filter(|_| view.level() >= ClusterLevel::FOUR);
-        let origin = ApplyOrigin { set: self.0.set.as_deref(), set_source, project, source, force: self.0.force };
-
-        let mut writes = Vec::new();
-        for (index, object) in self.0.objects.iter_mut().enumerate() {
-            let TxnAction::Object(manifest) = &mut object.action else { continue };
-            let key = object.place.clone().key();
-            let live = view.object(&key).map(|live| &**live);
-
-            origin.mark(&key, manifest, live);
-            if let Some(write) = live.and_then(|live| origin.judge(live, manifest)) {
-                writes.push((index, write));
-            }
-        }
-        writes
-    }
-
-    fn requests(
-        mut self,
-        user: &User,
-        view: &View,
-        order: Option<&ReleaseOrder>,
-        may_read: &dyn Fn(&Key) -> bool,
-    ) -> StatusResult<ClientTxnRequests> {
-        self.check()?;
-        let mut foreign = self.mark_manifests(view, order);
-        let changes_variables = self.0.cause() == ApplyCause::Variables;
-        let ApplyRequest { objects, manager: field_manager, force, dry_run, purpose, set, prune, .. } = self.0;
-        let options = WriteOptions {
-            dry_run,
-            field_manager,
-            field_validation: FieldValidation::Strict,
-            force,
-            creation_refused: None,
-            purpose,
-            changes_variables,
-        };
-        let request = |key: Key, version: &str, action| {
-            let (namespace, name) = (key.name.namespace, key.name.name);
-            let target = RequestTarget {
-                resource: key.resource,
-                version: version.into(),
-                namespace,
-                name,
-                subresource: "".into(),
-            };
-            Request { user: user.clone(), target, action, options: options.clone() }
-        };
-        let deletion = |uid, grace_period: Option<u32>| {
-            let options = DeleteOptions {
-                uid,
-                grace_period_seconds: grace_period.map(i64::from),
-                propagation: Some(DeletionPropagation::Background),
-                ..DeleteOptions::default()
-            };
-            RequestAction::Delete { options }
-        };
-        let mut requests = Vec::with_capacity(objects.len());
-        for TxnObject { place, version, action } in objects {
-            let key = place.key();
-            let action = match action {
-                TxnAction::Object(object) => RequestAction::Patch { patch: Patch::Apply(object) },
-                TxnAction::Create(object) => RequestAction::Create { object },
-                TxnAction::MergePatch(patch) => RequestAction::Patch { patch: Patch::Merge(patch) },
-                TxnAction::JsonPatch(patch) => RequestAction::Patch { patch: Patch::Json(patch) },
-                TxnAction::Delete { uid, grace_period } => deletion(uid, grace_period),
-            };
-            requests.push(request(key, &version, action));
-        }
-        let (Some(set), Some(PruneRequest { keep, all })) = (set, prune) else {
-            return Ok(ClientTxnRequests { requests, kept: Vec::new(), release: None, is_dry_run: dry_run, foreign });
-        };
-        let named: BTreeSet<Key> =
-            requests.iter().map(|it| it.target.key()).chain(keep.into_iter().map(ObjectPlace::key)).collect();
-        let (kept, mut pruned): (Vec<_>, Vec<_>) = apply_sets::left_over(view, &set, &named, all, may_read)?
-            .into_iter()
-            .partition(|member| copepod_releases::holds_data(&member.key.resource));
-
-        // An object that stays has no result of its own, so the first one carries the warning.
-        let warnings = apply_sets::spare(view, &set, order, &mut pruned, &|key| !named.contains(key) && may_read(key));
-        foreign.extend(warnings.into_iter().map(|warning| (0, ForeignWrite::Reported(warning))));
-
-        requests.extend(pruned.iter().map(|it| request(it.key.clone(), "", deletion(Some(it.meta.uid.clone()), None))));
-        let kept = kept.iter().map(|member| member.key.clone()).collect();
-        Ok(ClientTxnRequests { requests, kept, release: None, is_dry_run: dry_run, foreign })
-    }
-
-    fn check(&self) -> StatusResult<()> {
-        let refused = |field: &str, why: &str| Err(Status::bad_request(format!("{field}: {why}")));
-        if let Err(why) = names::field_manager(&self.0.manager) {
-            return refused("manager", &why);
-        }
-        let source = self.0.source();
-        for (field, name) in
-            [("set", self.0.set.as_deref()), ("setSource", self.0.set_source.as_deref()), ("purpose.apply", source)]
-        {
-            if name.is_some_and(|name| name.len() > NAME_BYTES_MAX || name.contains(char::is_control)) {
-                return refused(field, &format!("must be at most {NAME_BYTES_MAX} bytes of printable characters"));
-            }
-        }
-        match self.0.prune.is_some() && self.0.set.as_ref().is_none_or(String::is_empty) {
-            true => refused("set", "is required for pruning"),
-            false => Ok(()),
-        }
-    }
-}
-
-fn applied_manifest(object: &TxnObject) -> Option<(Key, &Value)> {
-    let TxnAction::Object(manifest) = &object.action else { return None };
-    Some((object.place.clone().key(), manifest))
 }
 
 pub fn is_deletion(request: &Request) -> bool {

@@ -3,10 +3,14 @@
 //! A step runs complete rollouts in unoptimised code, so sequences are short unless `COPEPOD_LONG` is set.
 //! `COPEPOD_MODEL_SEED` replays one sequence.
 
+mod client;
+mod dice;
 mod generator;
+mod identity;
 mod node;
 mod product;
 mod rules;
+mod server;
 mod steps;
 
 use std::{

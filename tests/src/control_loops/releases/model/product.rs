@@ -1,36 +1,35 @@
 //! Takes steps with the product: the client's decisions, the Compose conversion, the registry and all controllers.
 //!
-//! This file replaces the requests between them, and plants bugs by changing what one part passes to the next.
+//! `client` and `server` replace the requests between them. This file plants bugs by changing what one part passes to
+//! the next.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{collections::BTreeMap, rc::Rc};
 
 use copepod_api::{
     ClusterLevel, Patch, Request, RequestAction,
-    compose::PROJECT_LABEL,
     json::text_at,
     k8s_openapi::api::{
         apps::v1::Deployment,
-        core::v1::{Pod, Secret, Service},
+        core::v1::{Pod, Secret},
     },
-    pulled_images::{DigestQuery, TagRefresh},
-    releases::{ReleaseOrder, ReleasePhase, VARIABLES_PREFIX},
-    request::{TxnPurpose, managers::CLI_MANAGER},
-    resource,
+    pulled_images::TagRefresh,
+    releases::ReleasePhase,
+    request::TxnPurpose,
+    transactions::{ApplyCause, ApplyRequest},
 };
-use copepod_history::changed_fields;
-use copepod_project::compose::{
-    ConversionSettings, ProjectInput,
-    recording::ProjectRecording,
-    stored::StoredProject,
-    variables::{edit::VariableEdit, stored::StoredVariables},
+use copepod_project::{
+    checkout::ProjectCheckout,
+    compose::{ComposeOrigin, ProjectInput, recording::ProjectRecording, variables::edit::VariableEdit},
+    paths::{SourcePath, SourcePaths},
+    plan::{DeployIntent, plan, variables::plan_variables},
 };
-use copepod_registry::{TxnEnv, transact};
-use copepod_releases::{ReleaseDraft, tags};
 use serde_json::{Value, json};
 
 use super::{
+    client::{SimulatedClient, SimulatedDisk},
     node::{self, FAULT, SimulatedNode},
     rules::Process,
+    server,
     steps::{Deployer, Edit, Fault, PRODUCTION, SERVICES, TeamCheckout, TeamStep},
 };
 use crate::control_loops::{
@@ -64,8 +63,7 @@ impl Product {
 
         let values = PRODUCTION.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
         let edit = VariableEdit { files: vec![("/Ada/.env".into(), values)], ..VariableEdit::default() };
-        let (input, _) = ProjectInput::edited(product.stored(), &edit, None).unwrap();
-        product.cluster.submit(&Vec::from_iter(input.stored.variables.to_secrets("shop").iter().map(apply)));
+        product.change_variables(&edit).unwrap();
         product
     }
 
@@ -99,20 +97,17 @@ impl Product {
     fn begin(&mut self, step: &TeamStep) -> Result<(), String> {
         match *step {
             TeamStep::Apply { by, checkout, pull, fault } => {
-                let input = ProjectInput::of_recording(machine(by, checkout, fault), self.stored());
-                self.release(&input, if pull { TagRefresh::All } else { TagRefresh::ByPolicy }, "")?;
+                let checkout = compose_file(by, checkout, fault);
+                let refresh = if pull { TagRefresh::All } else { TagRefresh::ByPolicy };
+                let intent = DeployIntent { namespace: "default".into(), refresh, ..DeployIntent::default() };
+                let plan = self.client().decide(|facts| plan(&intent, &checkout, facts))?;
+                self.send(server::received(&plan));
             }
             TeamStep::EnvSet { name, value, fault } => {
                 let mut edit = VariableEdit::default();
                 edit.variables.insert(name.into(), Some(value.to_string()));
                 edit.variables.extend(fault.map(|fault| (FAULT.into(), Some(format!("{fault:?}")))));
-                let (input, _) = ProjectInput::edited(self.stored(), &edit, None).map_err(|it| it.to_string())?;
-
-                match self.bug {
-                    Some(PlantedBug::EnvSetResolvesTags) => self.release(&input, TagRefresh::ByPolicy, "set")?,
-                    Some(PlantedBug::EnvSetResetsScale) => self.release(&input, TagRefresh::Nothing, "")?,
-                    _ => self.release(&input, TagRefresh::Nothing, "set")?,
-                }
+                self.change_variables(&edit)?;
             }
             TeamStep::Rollback { to_step, passes_to: true } => self.roll_back(self.past[to_step]),
             TeamStep::Rollback { passes_to: false, .. } => {
@@ -154,102 +149,41 @@ impl Product {
         }
     }
 
-    /// Returns what the client reads about the project.
-    fn stored(&self) -> StoredProject {
-        let view = &self.cluster.view;
-        let secrets = view.objects(&resource::SECRETS, None).filter(|it| it.key.name().starts_with(VARIABLES_PREFIX));
-        let secrets: Vec<Value> = secrets.map(|secret| secret.to_value()).collect();
-
-        let mut stored = StoredProject {
-            namespace: "default".into(),
-            name: "shop".into(),
-            history: Some(self.cluster.history()),
-            variables: StoredVariables::from_objects("shop", &secrets).unwrap(),
-            level: view.level(),
-            ..StoredProject::default()
-        };
-        if let Some(content) = stored.live().map(|live| copepod_releases::content(view, live).unwrap()) {
-            stored.set_released(&content).unwrap();
-        }
-        stored
+    fn client(&self) -> SimulatedClient<'_> {
+        static DISK: SimulatedDisk = SimulatedDisk { files: Vec::new(), repositories: Vec::new() };
+        SimulatedClient { view: &self.cluster.view, node: &self.node, disk: &DISK, refresh: None }
     }
 
-    fn release(&mut self, input: &ProjectInput, refresh: TagRefresh, note: &str) -> Result<(), String> {
-        let view = &self.cluster.view;
-        let mut live = Vec::new();
-        for resource in [resource::SECRETS, resource::SERVICES, resource::DEPLOYMENTS] {
-            let own = view.objects(&resource, None).filter(|it| it.meta.labels.contains_key(PROJECT_LABEL));
-            live.extend(own.map(|object| object.to_value()));
+    fn change_variables(&mut self, edit: &VariableEdit) -> Result<(), String> {
+        let refresh = (self.bug == Some(PlantedBug::EnvSetResolvesTags)).then_some(TagRefresh::ByPolicy);
+        let client = SimulatedClient { refresh, ..self.client() };
+        let plan = client.decide(|facts| plan_variables("default", "shop", edit, None, facts))?;
+
+        let mut request = server::received(&plan);
+        if self.bug == Some(PlantedBug::EnvSetResetsScale) {
+            request.cause = Some(ApplyCause::Files);
         }
-
-        let salt = format!("salt-{}", self.past.len());
-        let settings = ConversionSettings {
-            builds: false,
-            pruned_set: None,
-            live: &live,
-            image_volumes: &Default::default(),
-            salt: Some(&salt),
-            is_lenient: false,
-        };
-        let (converted, recording, _) = input.convert(&settings).map_err(|errors| errors[0].to_string())?;
-        let mut objects = input.stored.variables.to_secrets("shop");
-        objects.extend(converted.objects.into_iter().map(|it| it.object));
-
-        let mut requests: Vec<Request> = objects.iter().map(apply).collect();
-        requests.iter_mut().for_each(|request| request.options.changes_variables = !note.is_empty());
-        let query = DigestQuery { namespace: "default".into(), project: "shop".into(), refresh, objects };
-        let order = ReleaseOrder {
-            digests: self.resolve_tags(&query),
-            namespace: query.namespace,
-            project: query.project,
-            note: note.into(),
-            source: json!(recording),
-            ..ReleaseOrder::default()
-        };
-        self.commit(ReleaseDraft::of_apply(view, order, requests).unwrap());
+        self.send(request);
         Ok(())
     }
 
-    fn resolve_tags(&self, query: &DigestQuery) -> BTreeMap<String, String> {
-        let mut digests = BTreeMap::new();
-        for need in tags::needs(&self.cluster.view, query) {
-            let digest = self.node.digest(need.image.rsplit('/').next().unwrap());
-            let choice = need.choose(&[], need.asks_registry(&[]).then_some(Ok(digest)));
-            digests.extend(choice.resolved.map(|digest| (choice.image, digest)));
-        }
-        digests
-    }
-
     fn roll_back(&mut self, number: u64) {
-        self.commit(ReleaseDraft::of_rollback(&self.cluster.view, &self.cluster.history(), number, &ada()).unwrap());
+        self.send(server::rollback_request("shop", number));
     }
 
-    /// Tries a draft and starts it, as the API server does.
-    fn commit(&mut self, draft: ReleaseDraft) {
-        let Cluster { view, now, .. } = &self.cluster;
-        let trial = transact(view, &draft.trial(view), &mut TxnEnv { now: *now, dice: &mut || 7 }).unwrap();
-
-        let mut changed = BTreeSet::new();
-        for event in &trial.events {
-            let [before, after] =
-                [view, &trial.view].map(|view| view.object(&event.object.key).map(|it| it.to_value()));
-            if !changed_fields(before, after).is_empty() {
-                changed.insert(event.object.key.clone());
-            }
-        }
-
-        let mut start = draft.start(view, &changed, *now).unwrap();
+    fn send(&mut self, request: ApplyRequest) {
+        let mut start = server::prepare(&self.cluster, request).unwrap();
         if self.bug == Some(PlantedBug::RollbackMerges) {
             for write in &mut start.writes {
                 write.options.purpose = Some(TxnPurpose::Apply("shop".into()));
             }
         }
-        self.cluster.submit(&[start.writes, start.records].concat());
+        server::commit(&mut self.cluster, start);
     }
 }
 
-/// Returns the files and the shell of the machine that applies.
-fn machine(deployer: Deployer, checkout: TeamCheckout, fault: Option<Fault>) -> ProjectRecording {
+/// Returns what `apply -f compose.yaml` reads on a deployer's machine.
+fn compose_file(deployer: Deployer, checkout: TeamCheckout, fault: Option<Fault>) -> ProjectCheckout {
     let faults = BTreeMap::from_iter(fault.map(|fault| (FAULT, format!("{fault:?}"))));
     let file = json!({"services": {
         "web": {
@@ -267,29 +201,22 @@ fn machine(deployer: Deployer, checkout: TeamCheckout, fault: Option<Fault>) -> 
         Deployer::Ci => None,
     };
 
-    ProjectRecording {
+    let command = ProjectRecording {
         name: "shop".into(),
         directory: format!("/{deployer:?}"),
         files: vec![("compose.yaml".into(), file.to_string())],
+        ..ProjectRecording::default()
+    };
+    let machine = ProjectRecording {
         environment: BTreeMap::from_iter(checkout.tag.map(|tag| ("TAG".into(), tag.into()))),
         env_files: BTreeMap::from_iter(dot_env.map(|text| (".env".into(), text))),
-        ..ProjectRecording::default()
-    }
-}
-
-fn apply(manifest: &Value) -> Request {
-    let of = match text_at(manifest, "kind") {
-        "Secret" => Request::of::<Secret>,
-        "Service" => Request::of::<Service>,
-        "Deployment" => Request::of::<Deployment>,
-        kind => panic!("the project has an unexpected {kind}"),
+        ..command.clone()
     };
 
-    let action = RequestAction::Patch { patch: Patch::Apply(manifest.clone()) };
-    let mut request = of(&ada(), "default", text_at(manifest, "metadata.name"), "", action);
-    request.options.field_manager = CLI_MANAGER.to_owned();
-    request.options.purpose = Some(TxnPurpose::Apply("shop".into()));
-    request
+    let path = SourcePath::File(format!("{}/compose.yaml", command.directory));
+    let paths = SourcePaths { paths: vec![path], ..SourcePaths::default() };
+    let project = ProjectInput::of_files(command, Rc::new(machine), ComposeOrigin::File);
+    ProjectCheckout { paths, ..ProjectCheckout::of_compose(project) }
 }
 
 fn kubectl(service: &str, edit: Edit, value: usize) -> Request {

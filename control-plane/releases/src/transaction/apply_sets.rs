@@ -9,12 +9,12 @@ use copepod_api::{
     Key, Object, Status, StatusResult,
     json::text_at,
     projects::{ApplySetName, ObjectOwner},
-    releases::ReleaseOrder,
+    releases::{APPLY_SET, ReleaseOrder},
 };
-use copepod_history::APPLY_SET;
-use copepod_releases::holds_data;
 use copepod_store::View;
 use serde_json::Value;
+
+use crate::{holds_data, ownership::other_user_among};
 
 /// Controllers and people copy annotations to other objects. These were not applied, and are no members.
 pub fn set_of(object: &Object) -> Option<&str> {
@@ -64,8 +64,8 @@ pub fn spare(
     pruned.retain(|object| {
         let namespace = object.key.namespace();
         let histories =
-            histories.entry(namespace.to_owned()).or_insert_with(|| copepod_releases::histories(view, Some(namespace)));
-        let Some(other) = copepod_releases::other_user_among(view, histories, &project, &object.key) else {
+            histories.entry(namespace.to_owned()).or_insert_with(|| crate::histories(view, Some(namespace)));
+        let Some(other) = other_user_among(view, histories, &project, &object.key) else {
             return true;
         };
         warnings.push(not_pruned(object, &format!("the project {other} also has it")));

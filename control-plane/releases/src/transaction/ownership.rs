@@ -15,10 +15,10 @@ use copepod_api::{
     resource::{NAMESPACES, SERVICES},
     stops::STOP_ORDER_FINALIZER,
 };
-use copepod_releases::{has_template, holds_data};
 use serde_json::{Value, json};
 
 use super::apply_sets;
+use crate::{has_template, holds_data};
 
 /// Marks a manifest from a backup, which returns to the project that it states. Other manifests cannot choose their
 /// project, because people copy the output of `get` to create new objects. For the same reason, the value is

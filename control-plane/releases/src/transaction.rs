@@ -1,0 +1,170 @@
+//! Turns a client's transaction into writes: it records the project of each manifest, and adds what pruning deletes.
+
+mod apply_sets;
+mod ownership;
+
+use std::collections::BTreeSet;
+
+use copepod_api::{
+    ClusterLevel, DeleteOptions, Key, Patch, Request, RequestAction, RequestTarget, Status, StatusResult, User,
+    WriteOptions,
+    releases::ReleaseOrder,
+    request::{DeletionPropagation, FieldValidation, TxnPurpose, refusals::combine_refusals},
+    transactions::{ApplyCause, ApplyRequest, ObjectPlace, PruneRequest, TxnAction, TxnObject},
+    validation::names,
+};
+use copepod_store::View;
+use ownership::{ApplyOrigin, restored_project};
+pub use ownership::{FROM_BACKUP_ANNOTATION, ForeignWrite};
+use serde_json::Value;
+
+/// The length of the name of a set or a source. A path fits.
+const NAME_BYTES_MAX: usize = 512;
+
+/// The writes of a transaction, which are not authorized yet.
+pub struct TxnWrites {
+    /// One for each object, and then those that prune.
+    pub requests: Vec<Request>,
+    /// Members that are not pruned, because data would go with them.
+    pub kept: Vec<Key>,
+    /// The release that the writes are to become.
+    pub order: Option<ReleaseOrder>,
+    /// The writes to objects of other projects, with the index of each request.
+    pub foreign: Vec<(usize, ForeignWrite)>,
+}
+
+impl TxnWrites {
+    /// Only objects that the user `may_read` are pruned.
+    pub fn of(
+        mut txn: ApplyRequest,
+        user: &User,
+        view: &View,
+        may_read: &dyn Fn(&Key) -> bool,
+    ) -> StatusResult<TxnWrites> {
+        txn.purpose.get_or_insert_with(|| TxnPurpose::Apply("".into()));
+        let changes_variables = txn.cause() == ApplyCause::Variables;
+        let mut order = txn.release.take();
+        if let Some(order) = order.as_mut().filter(|order| order.partial)
+            && let Some(project) = restored_project(txn.objects.iter().filter_map(applied_manifest))?
+        {
+            order.project = project;
+        }
+
+        check(&txn)?;
+        let mut foreign = mark_manifests(&mut txn, view, order.as_ref());
+        let ApplyRequest { objects, manager: field_manager, force, dry_run, purpose, set, prune, .. } = txn;
+        let options = WriteOptions {
+            dry_run,
+            field_manager,
+            field_validation: FieldValidation::Strict,
+            force,
+            creation_refused: None,
+            purpose,
+            changes_variables,
+        };
+        let request = |key: Key, version: &str, action| {
+            let (namespace, name) = (key.name.namespace, key.name.name);
+            let target = RequestTarget {
+                resource: key.resource,
+                version: version.into(),
+                namespace,
+                name,
+                subresource: "".into(),
+            };
+            Request { user: user.clone(), target, action, options: options.clone() }
+        };
+        let deletion = |uid, grace_period: Option<u32>| {
+            let options = DeleteOptions {
+                uid,
+                grace_period_seconds: grace_period.map(i64::from),
+                propagation: Some(DeletionPropagation::Background),
+                ..DeleteOptions::default()
+            };
+            RequestAction::Delete { options }
+        };
+        let mut requests = Vec::with_capacity(objects.len());
+        for TxnObject { place, version, action } in objects {
+            let key = place.key();
+            let action = match action {
+                TxnAction::Object(object) => RequestAction::Patch { patch: Patch::Apply(object) },
+                TxnAction::Create(object) => RequestAction::Create { object },
+                TxnAction::MergePatch(patch) => RequestAction::Patch { patch: Patch::Merge(patch) },
+                TxnAction::JsonPatch(patch) => RequestAction::Patch { patch: Patch::Json(patch) },
+                TxnAction::Delete { uid, grace_period } => deletion(uid, grace_period),
+            };
+            requests.push(request(key, &version, action));
+        }
+
+        let (Some(set), Some(PruneRequest { keep, all })) = (set, prune) else {
+            return Ok(TxnWrites { requests, kept: Vec::new(), order, foreign });
+        };
+        let named: BTreeSet<Key> =
+            requests.iter().map(|it| it.target.key()).chain(keep.into_iter().map(ObjectPlace::key)).collect();
+        let (kept, mut pruned): (Vec<_>, Vec<_>) = apply_sets::left_over(view, &set, &named, all, may_read)?
+            .into_iter()
+            .partition(|member| crate::holds_data(&member.key.resource));
+
+        // An object that stays has no result of its own, so the first one carries the warning.
+        let warnings =
+            apply_sets::spare(view, &set, order.as_ref(), &mut pruned, &|key| !named.contains(key) && may_read(key));
+        foreign.extend(warnings.into_iter().map(|warning| (0, ForeignWrite::Reported(warning))));
+
+        requests.extend(pruned.iter().map(|it| request(it.key.clone(), "", deletion(Some(it.meta.uid.clone()), None))));
+        let kept = kept.iter().map(|member| member.key.clone()).collect();
+        Ok(TxnWrites { requests, kept, order, foreign })
+    }
+}
+
+/// Fails if a write collides with another project.
+pub fn check_foreign_writes(foreign: &[(usize, ForeignWrite)]) -> StatusResult<()> {
+    let refusals = foreign.iter().filter_map(|(index, write)| match write {
+        ForeignWrite::Refused(refusal) => Some((*index, refusal.clone())),
+        _ => None,
+    });
+    combine_refusals(refusals.collect())
+}
+
+/// Marks the manifests with their project, and returns those that affect another one.
+fn mark_manifests(txn: &mut ApplyRequest, view: &View, order: Option<&ReleaseOrder>) -> Vec<(usize, ForeignWrite)> {
+    let source = &txn.source().unwrap_or_default().to_owned();
+    let project = order.filter(|_| view.level() >= ClusterLevel::FOUR).map(|order| order.project.as_str());
+    let set_source = txn.set_source.as_deref().filter(|_| view.level() >= ClusterLevel::FOUR);
+    let origin = ApplyOrigin { set: txn.set.as_deref(), set_source, project, source, force: txn.force };
+
+    let mut writes = Vec::new();
+    for (index, object) in txn.objects.iter_mut().enumerate() {
+        let TxnAction::Object(manifest) = &mut object.action else { continue };
+        let key = object.place.clone().key();
+        let live = view.object(&key).map(|live| &**live);
+
+        origin.mark(&key, manifest, live);
+        if let Some(write) = live.and_then(|live| origin.judge(live, manifest)) {
+            writes.push((index, write));
+        }
+    }
+    writes
+}
+
+fn check(txn: &ApplyRequest) -> StatusResult<()> {
+    let refused = |field: &str, why: &str| Err(Status::bad_request(format!("{field}: {why}")));
+    if let Err(why) = names::field_manager(&txn.manager) {
+        return refused("manager", &why);
+    }
+    let source = txn.source();
+    for (field, name) in
+        [("set", txn.set.as_deref()), ("setSource", txn.set_source.as_deref()), ("purpose.apply", source)]
+    {
+        if name.is_some_and(|name| name.len() > NAME_BYTES_MAX || name.contains(char::is_control)) {
+            return refused(field, &format!("must be at most {NAME_BYTES_MAX} bytes of printable characters"));
+        }
+    }
+    match txn.prune.is_some() && txn.set.as_ref().is_none_or(String::is_empty) {
+        true => refused("set", "is required for pruning"),
+        false => Ok(()),
+    }
+}
+
+fn applied_manifest(object: &TxnObject) -> Option<(Key, &Value)> {
+    let TxnAction::Object(manifest) = &object.action else { return None };
+    Some((object.place.clone().key(), manifest))
+}
