@@ -17,7 +17,7 @@ use serde_json::Value;
 
 use crate::{
     client::{Api, Client},
-    error::{CliResult, ErrorContext},
+    error::{CliResult, ErrorContext, unless_forbidden},
 };
 
 pub fn api<'a>(client: &'a Client, namespace: &str) -> Api<'a> {
@@ -52,10 +52,8 @@ pub async fn list(
 
 /// `None` if the user may not list releases.
 pub async fn history(client: &Client, namespace: &str, project: &str) -> CliResult<Option<ReleaseHistory>> {
-    match list(client, namespace, Some(project)).await {
-        Err(error) if error.is_forbidden() => Ok(None),
-        all => Ok(Some(all?.remove(project).unwrap_or_default())),
-    }
+    let all = unless_forbidden(list(client, namespace, Some(project)).await)?;
+    Ok(all.map(|mut all| all.remove(project).unwrap_or_default()))
 }
 
 /// The releases of the project that has an object; `None` also if the server cannot tell.

@@ -12,7 +12,7 @@ use clap::Subcommand;
 use copepod_api::{Status, backups::ClaimSelector};
 
 pub use self::{
-    confirmation::{confirm_deletion, confirm_file_name, confirm_on_terminal, require_on_terminal},
+    confirmation::{confirm_deletion, confirm_file_name},
     contents::{ScheduledBackupsArgs, list_scheduled},
     options::{BackupOptionArgs, cluster_level},
     repository::RepositoryArgs,

@@ -79,6 +79,26 @@ pub fn is_interactive() -> bool {
     std::io::stdin().is_terminal() && std::io::stderr().is_terminal()
 }
 
+/// Prints a list under a heading, unless it is empty, and returns whether to continue.
+pub fn confirm_on_terminal(heading: &str, items: &[String], yes: bool) -> CliResult<bool> {
+    if items.is_empty() {
+        return Ok(true);
+    }
+
+    eprintln!("{heading}:\n  {}", items.join("\n  "));
+    ask_on_terminal("Continue?", yes)
+}
+
+/// Does the same, and fails if the user declines.
+pub fn require_on_terminal(heading: &str, items: &[String], yes: bool) -> CliResult {
+    if confirm_on_terminal(heading, items, yes)? { Ok(()) } else { Err(CliError::new("nothing was changed")) }
+}
+
+/// Returns whether to continue. A script is not asked.
+pub fn ask_on_terminal(question: &str, yes: bool) -> CliResult<bool> {
+    Ok(yes || !is_interactive() || ask_yes_or_no(question)?)
+}
+
 /// Fails unless the user agrees on a terminal. A script has to pass `--yes`.
 pub async fn require_confirmation(client: &Client, question: &str) -> CliResult {
     let declined = CliError::new("nothing was changed");

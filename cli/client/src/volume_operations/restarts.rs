@@ -2,7 +2,9 @@
 
 use copepod_api::{ClusterLevel, volume_operations::StartedOperation};
 
-use crate::{admin::backups::require_on_terminal, client::Client, error::CliResult, output::plain, streams::terminal};
+use crate::{
+    client::Client, error::CliResult, output::plain, streams::terminal, streams::terminal::require_on_terminal,
+};
 
 /// Returns whether a question would be answered by a person. Only that answer or `--in-use` restarts a pod.
 pub fn can_ask(yes: bool) -> bool {

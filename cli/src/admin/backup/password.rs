@@ -8,12 +8,11 @@ use clap::Args;
 use copepod_api::{ClusterLevel, backups::RepositoryAccess, json::text_at, resource::BACKUP_SCHEDULES};
 use copepod_backup::{BackupCatalog, BackupDestination, BackupRepository, ClusterLineage, ObjectSource};
 use copepod_client::{
-    admin::backups::{
-        RepositoryArgs, check_may_change_schedule, cluster_level, require_on_terminal, set_schedule_password,
-    },
+    admin::backups::{RepositoryArgs, check_may_change_schedule, cluster_level, set_schedule_password},
     client::{Global, connect},
     error::{CliError, CliResult, ErrorContext},
     limited_input,
+    streams::terminal::require_on_terminal,
 };
 use tokio::runtime::Handle;
 

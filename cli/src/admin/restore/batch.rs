@@ -13,9 +13,9 @@ use copepod_api::volume_operations::OperationSpec;
 use copepod_archive::TreeTotals;
 use copepod_backup::{BackupReader, SavedVolume};
 use copepod_client::{
-    admin::backups::confirm_on_terminal,
     error::{CliError, CliResult},
     output::plain,
+    streams::terminal::confirm_on_terminal,
     volume_operations::restarts,
 };
 

@@ -19,8 +19,8 @@ use copepod_api::{
 };
 use copepod_backup::{ClusterLineage, ObjectSource, SavedImage, SavedVolume};
 use copepod_client::{
-    admin::backups::require_on_terminal,
     error::{CliError, CliResult, ErrorContext},
+    streams::terminal::require_on_terminal,
     volume_copies,
     volume_operations::{self, restarts},
 };

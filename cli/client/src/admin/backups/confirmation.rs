@@ -6,28 +6,13 @@ use std::path::Path;
 use crate::{
     error::{CliError, CliResult},
     output::counted,
-    streams::terminal,
+    streams::terminal::{ask_on_terminal, confirm_on_terminal},
 };
 
 /// Lists the backups that are about to be deleted from `place`, and returns whether to continue.
 pub fn confirm_deletion(place: &str, ids: &[String], yes: bool) -> CliResult<bool> {
     let heading = format!("{} will be deleted from {place}", counted::<usize>(ids.len(), "backup"));
     confirm_on_terminal(&heading, ids, yes)
-}
-
-/// Prints a list under a heading, unless it is empty, and returns whether to continue.
-pub fn confirm_on_terminal(heading: &str, items: &[String], yes: bool) -> CliResult<bool> {
-    if items.is_empty() {
-        return Ok(true);
-    }
-
-    eprintln!("{heading}:\n  {}", items.join("\n  "));
-    ask("Continue?", yes)
-}
-
-/// Does the same, and fails if the user declines.
-pub fn require_on_terminal(heading: &str, items: &[String], yes: bool) -> CliResult {
-    if confirm_on_terminal(heading, items, yes)? { Ok(()) } else { Err(CliError::new("nothing was changed")) }
 }
 
 /// Fails if the destination of a backup file is a bare word, and the user does not confirm that it is meant as a file.
@@ -38,7 +23,7 @@ pub fn confirm_file_name(file: &Path, yes: bool) -> CliResult {
         "warning: `{word}` is taken as the file ./{word}, which will contain the cluster's CA key; \
          to run a schedule, use `copepod backup run SCHEDULE`"
     );
-    if ask(&format!("Write a backup to ./{word}?"), yes)? {
+    if ask_on_terminal(&format!("Write a backup to ./{word}?"), yes)? {
         return Ok(());
     }
     Err(CliError::new("no backup was written").hint("`copepod backup --help` lists the subcommands"))
@@ -51,11 +36,7 @@ fn bare_word(file: &Path) -> Option<&str> {
 
 /// Returns whether an update should also resume this suspended schedule.
 pub(super) fn confirm_resumption(name: &str, yes: bool) -> CliResult<bool> {
-    ask(&format!("backupschedule/{name} is suspended. Resume it?"), yes)
-}
-
-fn ask(question: &str, yes: bool) -> CliResult<bool> {
-    Ok(yes || !terminal::is_interactive() || terminal::ask_yes_or_no(question)?)
+    ask_on_terminal(&format!("backupschedule/{name} is suspended. Resume it?"), yes)
 }
 
 #[cfg(test)]

@@ -12,11 +12,11 @@ use copepod_api::{
 use serde_json::json;
 
 use crate::{
-    admin::backups::require_on_terminal,
     client::Client,
     error::{CliError, CliResult},
     output::{plain, table},
     streams::terminal,
+    streams::terminal::require_on_terminal,
     volume_copies, volume_moves,
     volume_operations::{self, restarts},
 };

@@ -11,10 +11,10 @@ use serde_json::json;
 
 use super::claim_name;
 use crate::{
-    admin::backups::require_on_terminal,
     client::Client,
     error::{CliError, CliResult, ErrorContext},
     output::{say, with_progress},
+    streams::terminal::require_on_terminal,
     volume_backups::{self, BackupSelectionArgs},
     volume_operations::{self, restarts},
 };
