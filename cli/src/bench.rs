@@ -21,7 +21,7 @@ use std::{
 
 use clap::{Args, ValueEnum};
 use copepod_client::{
-    client::Client,
+    connection::Client,
     error::{CliError, CliResult, ErrorContext},
 };
 use serde_json::json;
@@ -173,7 +173,7 @@ async fn failures(client: &Client, report: &BenchReport) -> CliResult {
         let pods = pods::pods(client, "first").await?;
         Ok(pods
             .iter()
-            .filter(|pod| copepod_client::workloads::is_ready(pod) && pod["spec"]["nodeName"] != "n3")
+            .filter(|pod| copepod_client::cluster::workloads::is_ready(pod) && pod["spec"]["nodeName"] != "n3")
             .count()
             == 3)
     })

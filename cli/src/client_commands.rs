@@ -2,10 +2,13 @@
 
 use clap::Subcommand;
 use copepod_client::{
-    admin::{audit, ca, encryption, keys, letsencrypt, log_level, revoke, token, user},
-    client::{Global, connect},
+    connection::{Global, connect},
     error::CliResult,
-    login, reboot, upgrade, verbs,
+    verbs::{
+        self,
+        admin::{audit, ca, encryption, keys, letsencrypt, log_level, revoke, token, user},
+        login, reboot, upgrade,
+    },
 };
 
 use crate::completion;

@@ -4,14 +4,18 @@ use std::{ffi::OsString, process::ExitCode};
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use copepod_client::{
-    admin::{backups, letsencrypt::LetsEncryptOffer, servers},
-    client::{Global, connect},
-    contexts,
+    connection::{Global, connect},
+    deploy::image::push,
     error::{CliError, CliResult},
-    image::push,
+    machines::{
+        remote_install::{InstalledRole, SshArgs},
+        remote_uninstall,
+    },
     os::prepare_process,
-    remote_install::{InstalledRole, SshArgs},
-    remote_uninstall, report,
+    verbs::{
+        admin::{backups, letsencrypt::LetsEncryptOffer, servers},
+        contexts, report,
+    },
 };
 
 use crate::{

@@ -4,7 +4,7 @@ use std::ffi::OsString;
 
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 use copepod_client::{
-    client::Global,
+    connection::Global,
     error::{CliError, CliResult},
 };
 
@@ -92,13 +92,13 @@ pub enum Command {
     ///
     /// Writes an archive of versions, check results, alerts, logs, routes and firewall rules from all reachable
     /// machines. If a machine is unreachable, run the command as root on that machine to include its diagnostics.
-    Report(copepod_client::report::ReportArgs),
+    Report(copepod_client::verbs::report::ReportArgs),
     /// Remove Copepod from this machine, or from another over SSH
     #[command(after_help = "Examples:
   copepod uninstall --ssh admin@203.0.113.11 --dry-run
   copepod uninstall
   copepod uninstall --keep-data")]
-    Uninstall(copepod_client::remote_uninstall::Uninstall),
+    Uninstall(copepod_client::machines::remote_uninstall::Uninstall),
     /// Manage contexts, or check this machine's configuration
     #[command(
         subcommand,
@@ -201,7 +201,7 @@ fn complete(root: clap::Command, role: DaemonRole, settings: &[Setting]) -> clap
 
 #[cfg(test)]
 mod tests {
-    use copepod_client::paths::SERVER_DIR;
+    use copepod_client::os::paths::SERVER_DIR;
 
     use super::*;
     use crate::settings::{NodeSettings, ServerRunArgs, explicit_settings};

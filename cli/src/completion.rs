@@ -6,7 +6,7 @@
 use std::{path::PathBuf, time::Duration};
 
 use clap::{Arg, ArgAction, Args, Command, ValueEnum};
-use copepod_client::client::{
+use copepod_client::connection::{
     Global, connect,
     rest_mapper::{RestMapper, built_in},
 };

@@ -4,9 +4,9 @@ use std::path::Path;
 
 use clap::{ArgMatches, Args, FromArgMatches, Subcommand, parser::ValueSource};
 use copepod_client::{
-    client::Global,
-    contexts::{self, ContextCommand},
+    connection::Global,
     error::{CliError, CliResult},
+    verbs::contexts::{self, ContextCommand},
 };
 
 use crate::settings::{

@@ -6,7 +6,7 @@ use clap::{
     ArgMatches, Command,
     error::{ContextKind, ContextValue},
 };
-use copepod_client::{error::ErrorContext, kubectl};
+use copepod_client::{error::ErrorContext, verbs::kubectl};
 
 /// The commands that may be suggested for an unknown word. A user who follows a wrong guess must not lose anything, so
 /// commands that delete, stop, revert or replace are not listed.

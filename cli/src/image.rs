@@ -7,10 +7,10 @@ use std::{
 
 use clap::{Args, Subcommand};
 use copepod_client::{
-    client::{Global, connect, find_kubeconfig},
+    connection::{Global, connect, find_kubeconfig},
+    deploy::image::{LocalImages, push},
     error::{CliError, CliResult, ErrorContext},
-    image::{LocalImages, push},
-    paths::{self, IMAGES_DIR},
+    os::paths::{self, IMAGES_DIR},
 };
 use copepod_images::{BuildContent, BuildSpec, ImageRunConfig, Store};
 use nix::unistd::{AccessFlags, access, geteuid};

@@ -17,11 +17,11 @@ use std::{
 
 use clap::{ArgMatches, Args, Subcommand};
 use copepod_client::{
-    admin::letsencrypt::{self, LetsEncryptOffer, OfferedCluster},
-    client::{Client, is_ready, join_token},
+    connection::{Client, is_ready, join_token},
     error::{CliError, CliResult},
-    paths::{AGENT_DIR, ETC, RUN_DIR, SERVER_DIR},
-    remote_install::SshArgs,
+    machines::remote_install::SshArgs,
+    os::paths::{AGENT_DIR, ETC, RUN_DIR, SERVER_DIR},
+    verbs::admin::letsencrypt::{self, LetsEncryptOffer, OfferedCluster},
 };
 use installed_files::InstalledFiles;
 use units::Unit;

@@ -26,10 +26,9 @@ use std::{
 
 use clap::{Args, Subcommand, ValueEnum};
 use copepod_client::{
+    connection::local_context,
     error::{CliError, CliResult, ErrorContext},
-    local_context,
-    os::{home_directory, is_foreign_to_root},
-    paths,
+    os::{home_directory, is_foreign_to_root, paths},
 };
 use nix::unistd::{Uid, User};
 use serde::{Deserialize, Serialize};

@@ -5,10 +5,10 @@ use std::{ffi::OsString, process::ExitCode};
 use clap::{ArgMatches, CommandFactory};
 use copepod_base::task;
 use copepod_client::{
-    client::Global,
+    connection::Global,
     error::CliResult,
+    machines::remote_uninstall,
     os::{fd_limit, prepare_process, stop_on_signal},
-    remote_uninstall,
 };
 
 use crate::{

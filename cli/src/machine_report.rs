@@ -7,9 +7,9 @@ use std::{fs, process::Stdio, time::Duration};
 use copepod_base::machine_report::{self, ReportFiles};
 use copepod_checks::{MachineCheck, MachineRoles};
 use copepod_client::{
-    client::Global,
+    connection::Global,
     error::CliResult,
-    report::{self, Redactor, ReportArgs},
+    verbs::report::{self, Redactor, ReportArgs},
 };
 use futures::{FutureExt, future::join_all};
 

@@ -3,10 +3,10 @@
 use std::{ffi::OsString, process::ExitCode};
 
 use copepod_client::{
-    client::Global,
+    connection::Global,
     error::{CliResult, ErrorContext},
+    machines::remote_install::{self, RemoteInstall},
     os::prepare_process,
-    remote_install::{self, RemoteInstall},
 };
 use tokio::runtime::Builder;
 

@@ -6,7 +6,7 @@
 use std::{ffi::OsString, fs, io, process::ExitCode};
 
 use copepod_client::{
-    client::Client,
+    connection::Client,
     deploy::changes::ProjectChange,
     error::{CliError, CliResult, ErrorContext},
 };

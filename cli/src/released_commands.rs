@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 
 use clap::{Command, CommandFactory};
-use copepod_client::{kubectl, remote_install::RemoteInstall};
+use copepod_client::{machines::remote_install::RemoteInstall, verbs::kubectl};
 
 use crate::command_line::Cli;
 

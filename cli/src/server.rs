@@ -11,9 +11,9 @@ use clap::{Args, Subcommand};
 use copepod_base::{addresses, task};
 use copepod_checks::MachineRoles;
 use copepod_client::{
-    admin::servers::{self, MemberCommand},
-    client::{Global, connect},
+    connection::{Global, connect},
     error::{CliError, CliResult},
+    verbs::admin::servers::{self, MemberCommand},
 };
 use futures::future::OptionFuture;
 use tokio_util::sync::CancellationToken;

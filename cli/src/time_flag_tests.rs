@@ -1,7 +1,7 @@
 //! Checks that every flag for a duration or a time uses the common parser.
 
 use clap::{Arg, Command, CommandFactory};
-use copepod_client::{flags, moments};
+use copepod_client::flags::{self, moments};
 
 use crate::command_line::Cli;
 

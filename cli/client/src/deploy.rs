@@ -3,6 +3,11 @@
 pub mod changes;
 pub mod gather;
 mod git;
+pub mod image;
+pub mod releases;
+pub(crate) mod secret_fields;
+pub(crate) mod seed;
+pub mod send;
 
 use clap::Args;
 use copepod_project::{
@@ -11,7 +16,7 @@ use copepod_project::{
 };
 
 use crate::{
-    client::Client,
+    connection::Client,
     error::{CliError, CliResult},
     manifests,
     output::plain,

@@ -1,11 +1,13 @@
 //! Errors as operators see them: what happened, to what, and what to do about it.
 
+pub(crate) mod foreign_messages;
+
 use std::fmt;
 
 use copepod_api::Status;
 use copepod_project::{ProjectError, Undecided};
 
-use crate::{foreign_messages, output::plain};
+use crate::output::plain;
 
 /// Reading ends at this many mistakes. Nobody reads more, and each costs a search for its line.
 pub const MISTAKES_MAX: usize = copepod_api::request::refusals::REFUSALS_MAX;

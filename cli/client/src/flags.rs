@@ -1,5 +1,7 @@
 //! Parsers of values that the flags of several commands take.
 
+pub mod moments;
+
 use std::net::Ipv6Addr;
 
 use clap::builder::TypedValueParser;

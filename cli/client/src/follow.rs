@@ -30,7 +30,7 @@ use serde_json::Value;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use crate::{
-    client::{Api, Client},
+    connection::{Api, Client},
     error::{CliError, CliResult, FailureCause},
     output::plain,
 };

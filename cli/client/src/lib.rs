@@ -2,54 +2,21 @@
 //!
 //! Each module imports only from the layers before its own:
 //!
-//! 1. `output`, `error`, `flags`, `file_lock`, `limited_input`, `os`, `paths`, `checkout`, `formats`
-//! 2. the API `client`, and `follow`, which waits for the cluster
-//! 3. what commands share: `streams`, `workloads`, `targets`, `manifests`, `transactions`, `volume_moves`, `volume_copies`, `image`,
-//!    `release_files`, `quorum`, `reservations`, `local_context`, `volume_backups`, `volume_operations`
-//! 4. the commands: `verbs`, `admin`, `login`, `contexts`, `kubectl`, `upgrade`, `remote_install`, `remote_uninstall`
+//! 1. `output`, `error`, `os` and `flags` know nothing of a cluster.
+//! 2. `connection` sends requests, and `follow` is the one way to wait.
+//! 3. `cluster`, `volumes`, `manifests` and `deploy` are what commands share. The rules for projects are in
+//!    `copepod-project`: `manifests` reads its input, and `deploy` answers its questions and sends its request.
+//! 4. `verbs` has the commands, and `machines` has those that work over SSH.
 
-pub mod admin;
-mod checkout;
-pub mod client;
-pub mod contexts;
+pub mod cluster;
+pub mod connection;
 pub mod deploy;
-mod disk_usage;
 pub mod error;
-pub mod file_lock;
 pub mod flags;
 pub mod follow;
-mod foreign_messages;
-pub mod formats;
-pub mod image;
-pub mod kubectl;
-pub mod limited_input;
-pub mod local_context;
-pub mod log_excerpt;
-pub mod login;
+pub mod machines;
 pub mod manifests;
-pub mod moments;
-mod node_loss;
 pub mod os;
 pub mod output;
-pub mod paths;
-pub mod promotions;
-pub mod quorum;
-pub mod reboot;
-mod release_files;
-pub mod releases;
-pub mod remote_install;
-pub mod remote_uninstall;
-pub mod report;
-mod reservations;
-mod secret_fields;
-pub mod simulation;
-pub mod streams;
-pub mod targets;
-pub mod transactions;
-pub mod upgrade;
 pub mod verbs;
-mod volume_backups;
-pub mod volume_copies;
-pub mod volume_moves;
-pub mod volume_operations;
-pub mod workloads;
+pub mod volumes;

@@ -26,9 +26,9 @@ use serde_json::Value;
 
 use self::sources::ManifestSources;
 use crate::{
-    client::{Client, rest_mapper::RestMapper},
-    error::{CliError, CliResult, FailureCause, MISTAKES_MAX, combine_errors},
-    foreign_messages, targets,
+    cluster::targets,
+    connection::{Client, rest_mapper::RestMapper},
+    error::{CliError, CliResult, FailureCause, MISTAKES_MAX, combine_errors, foreign_messages},
 };
 
 /// The contents of all sources, before a cluster has been asked about their kinds.

@@ -3,8 +3,12 @@
 //! `unix.rs` and `windows.rs` have the same functions. macOS shares the Unix ones, so that little is its own.
 
 pub mod browser;
+pub(crate) mod checkout;
 #[cfg(unix)]
 pub mod fd_limit;
+pub mod file_lock;
+pub mod limited_input;
+pub mod paths;
 #[cfg(unix)]
 mod sigpipe;
 #[cfg(target_os = "linux")]

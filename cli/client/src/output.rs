@@ -1,5 +1,7 @@
 //! What commands print: tables, changed fields, progress, and texts from JSON.
 
+pub mod formats;
+
 use std::{fmt::Display, pin::pin, time::Duration};
 
 pub use copepod_api::json::{list, text};

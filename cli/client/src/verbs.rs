@@ -1,8 +1,10 @@
 //! The operator's verbs, one file each. They are those of kubectl, with better messages.
 
+pub mod admin;
 mod alerts;
 mod apply;
 mod console;
+pub mod contexts;
 pub mod convert;
 mod cordon;
 mod cp;
@@ -15,8 +17,10 @@ mod env;
 mod exec;
 mod get;
 mod history;
+pub mod kubectl;
 mod label;
 mod lifecycle;
+pub mod login;
 mod logs;
 mod node_peers;
 mod object_changes;
@@ -25,7 +29,10 @@ mod patch;
 mod plan;
 mod port_forward;
 mod ps;
+pub mod reboot;
+pub(crate) mod release_files;
 mod releases;
+pub mod report;
 mod rollback;
 mod rollout;
 mod run;
@@ -35,12 +42,13 @@ mod status;
 mod taint;
 mod top;
 mod undo;
+pub mod upgrade;
 mod volume;
 mod why;
 
 use clap::Subcommand;
 
-use crate::{client::Client, error::CliResult};
+use crate::{connection::Client, error::CliResult};
 
 #[derive(Subcommand)]
 pub enum OperatorCommand {

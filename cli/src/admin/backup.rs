@@ -22,9 +22,9 @@ use copepod_archive::{CopyDisk, machine_disk};
 use copepod_backup::{BackupReport, BackupRepository, BackupRetention, BackupScope, ClusterLineage};
 use copepod_base::{AtomicFile, Durability};
 use copepod_client::{
-    admin::backups::{self, BackupOptionArgs, RepositoryArgs, ScheduleCommand, cluster_level, selector},
-    client::{Global, connect},
+    connection::{Global, connect},
     error::{CliError, CliResult, ErrorContext},
+    verbs::admin::backups::{self, BackupOptionArgs, RepositoryArgs, ScheduleCommand, cluster_level, selector},
 };
 use copepod_control_plane::BackupSummary;
 use k8s_openapi::api::core::v1::{Namespace, Pod};

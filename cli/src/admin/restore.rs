@@ -28,10 +28,10 @@ use clap::{ArgGroup, ArgMatches, Args};
 use copepod_api::backups::{ClaimSelector, REHEARSAL_ANNOTATION, RESTORES_NAMESPACE};
 use copepod_archive::RestoreOptions;
 use copepod_client::{
-    admin::backups::selector,
-    client::{Global, connect},
+    connection::{Global, connect},
     error::{CliError, CliResult, ErrorContext},
-    volume_operations,
+    verbs::admin::backups::selector,
+    volumes::volume_operations,
 };
 use copepod_control_plane::RestorePurpose;
 use k8s_openapi::api::core::v1::Namespace;

@@ -12,7 +12,7 @@ use std::{
 };
 
 use copepod_client::{
-    client::{Client, KeepAliveConnection, ResponseReader},
+    connection::{Client, KeepAliveConnection, ResponseReader},
     error::{CliError, CliResult, ErrorContext},
 };
 use http::Method;

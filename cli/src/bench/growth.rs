@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use copepod_client::{client::Client, error::CliResult};
+use copepod_client::{connection::Client, error::CliResult};
 
 use super::{
     Bench,

@@ -9,7 +9,7 @@ use std::{
 
 use copepod_api::json;
 use copepod_client::{
-    client::Client,
+    connection::Client,
     error::{CliError, CliResult, ErrorContext},
 };
 use http::Method;

@@ -3,10 +3,10 @@
 use std::time::{Duration, Instant};
 
 use copepod_client::{
-    client::Client,
+    cluster::workloads::is_ready,
+    connection::Client,
     error::{CliError, CliResult},
     output::text,
-    workloads::is_ready,
 };
 use k8s_openapi::api::{apps::v1::Deployment, core::v1::Pod};
 use kube_core::params::{DeleteParams, ListParams};

@@ -7,9 +7,9 @@ use std::{
 
 use copepod_api::{decode::to_yaml, json::set_field};
 use copepod_client::{
-    client::Client,
+    connection::Client,
     error::{CliResult, ErrorContext},
-    paths,
+    os::paths,
 };
 use http::Method;
 use serde_json::{Map, Value, json};

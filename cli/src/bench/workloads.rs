@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::ValueEnum;
-use copepod_client::{client::Client, error::CliResult};
+use copepod_client::{connection::Client, error::CliResult};
 
 use super::{
     api::{self, BenchRequest, CONFIG_MAPS, IN_FLIGHT, PODS_A_SET, Watchers},

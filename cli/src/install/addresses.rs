@@ -16,8 +16,8 @@ use copepod_base::addresses::{is_own, outbound, source_towards};
 use copepod_client::{
     error::{CliResult, ErrorContext},
     flags::{SERVER_PORT, host_and_port},
-    paths::AGENT_DIR,
-    remote_install::ReachedAddress,
+    machines::remote_install::ReachedAddress,
+    os::paths::AGENT_DIR,
 };
 use tokio::{net::lookup_host, time::timeout};
 

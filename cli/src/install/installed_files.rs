@@ -4,8 +4,7 @@ use std::{fs, io, path::Path};
 
 use copepod_client::{
     error::{CliError, CliResult, ErrorContext},
-    os::write_private,
-    paths::ETC,
+    os::{paths::ETC, write_private},
 };
 
 const LIST: &str = "/etc/copepod/installed";

@@ -5,7 +5,7 @@ use std::path::Path;
 use clap::ArgMatches;
 use copepod_client::{
     error::{CliError, CliResult, ErrorContext},
-    paths::RUN_DIR,
+    os::paths::RUN_DIR,
 };
 
 use super::{agent_data_dir, check_root, start_services, units};

@@ -12,12 +12,10 @@ use std::{
 };
 
 use copepod_client::{
-    client::Client,
+    connection::{Client, streams::terminal},
     error::{CliError, CliResult, ErrorContext},
-    os::host_name,
-    paths,
-    remote_uninstall::Uninstall,
-    streams::terminal,
+    machines::remote_uninstall::Uninstall,
+    os::{host_name, paths},
 };
 use copepod_linux::{cgroup_mount, overcommit};
 use nix::mount::{MntFlags, umount2};

@@ -9,10 +9,9 @@ use std::{
 
 use clap::Args;
 use copepod_client::{
-    client::Client,
+    connection::{Client, local_context, streams::terminal},
     error::{CliError, CliResult, ErrorContext},
-    local_context, paths,
-    streams::terminal,
+    os::paths,
 };
 use copepod_linux::cgroup_mount;
 use k8s_openapi::api::core::v1::PersistentVolume;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use copepod_client::{
-    client::Client,
+    connection::Client,
     error::{CliError, CliResult},
 };
 use k8s_openapi::api::core::v1::Node;
@@ -120,7 +120,7 @@ pub fn status(lab: &Lab) -> CliResult {
         println!("{:<6} {state:<8} {:<16} {pid:<8} {}", member.name, member.ip().to_string(), member.log.display());
     }
     if lab.is_simulated {
-        eprintln!("{}", copepod_client::simulation::NOTE);
+        eprintln!("{}", copepod_client::cluster::simulation::NOTE);
     }
     Ok(())
 }

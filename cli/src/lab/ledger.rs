@@ -4,8 +4,7 @@ use std::{collections::BTreeMap, fs, os::unix::fs::PermissionsExt, path::PathBuf
 
 use copepod_client::{
     error::{CliError, CliResult, ErrorContext},
-    os::write_private,
-    paths,
+    os::{paths, write_private},
 };
 use copepod_linux::cgroup_mount;
 use copepod_node_agent::firewall::FirewallChain;

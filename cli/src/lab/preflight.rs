@@ -8,7 +8,7 @@ use std::{
 use copepod_checks::{CheckOutcome, MachineCheck, NodeRole};
 use copepod_client::{
     error::{CliError, CliResult},
-    paths,
+    os::paths,
 };
 use nix::sys::signal::{SigHandler, Signal, signal};
 

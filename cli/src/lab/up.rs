@@ -8,12 +8,11 @@ use std::{
 };
 
 use copepod_client::{
-    client::{Client, is_ready, join_token},
+    cluster::{quorum, simulation, workloads},
+    connection::{Client, is_ready, join_token, local_context},
     error::{CliError, CliResult, ErrorContext},
-    local_context,
     os::write_private,
     output::{counted, list},
-    quorum, simulation, workloads,
 };
 use copepod_identity::JoiningRole;
 use k8s_openapi::api::{

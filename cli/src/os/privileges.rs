@@ -14,7 +14,7 @@ use std::{
 
 use copepod_client::{
     error::{CliError, CliResult, ErrorContext},
-    paths,
+    os::paths,
 };
 use nix::unistd::{Uid, User, geteuid};
 

@@ -124,7 +124,7 @@ impl AcmeArgs {
 
 fn read(flag: &str, path: Option<&Path>) -> Result<Option<String>, String> {
     path.map(|path| {
-        copepod_client::limited_input::read_text_file(path)
+        copepod_client::os::limited_input::read_text_file(path)
             .map_err(|error| format!("{flag}: {}: {error}", path.display()))
     })
     .transpose()

@@ -7,8 +7,10 @@ use copepod_checks::{CidrOrigin, ClusterCidrs, MachineRoles, NodeRole, ServersTo
 use copepod_client::{
     error::CliResult,
     flags::server_address,
-    os::host_name,
-    paths::{AGENT_DIR, DEVICE_PLUGINS, IMAGES_DIR, LOG_DIR, RUN_DIR},
+    os::{
+        host_name,
+        paths::{AGENT_DIR, DEVICE_PLUGINS, IMAGES_DIR, LOG_DIR, RUN_DIR},
+    },
 };
 use copepod_identity::JoinTokens;
 use copepod_node_agent::AgentConfig;

@@ -42,7 +42,8 @@ fn url(text: &str) -> Result<Uri, String> {
 }
 
 fn read(flag: &str, path: &Path) -> Result<String, String> {
-    copepod_client::limited_input::read_text_file(path).map_err(|error| format!("--{flag} {}: {error}", path.display()))
+    copepod_client::os::limited_input::read_text_file(path)
+        .map_err(|error| format!("--{flag} {}: {error}", path.display()))
 }
 
 impl AuditSettingsArgs {

@@ -10,8 +10,10 @@ use std::{
 use clap::{Args, Command};
 use copepod_client::{
     error::{CliResult, ErrorContext},
-    os::write_private,
-    paths::{ETC, SERVER_DIR},
+    os::{
+        paths::{ETC, SERVER_DIR},
+        write_private,
+    },
 };
 
 use super::{DaemonRole, FILE, as_environment};

@@ -30,8 +30,8 @@ pub struct Setting {
 pub fn read(path: &Path) -> CliResult<Vec<Setting>> {
     let mut said = MergedSettings::default();
     for file in files(path)? {
-        let bytes =
-            copepod_client::limited_input::read_file(&file, DecodeLimits::default().bytes).context(file.display())?;
+        let bytes = copepod_client::os::limited_input::read_file(&file, DecodeLimits::default().bytes)
+            .context(file.display())?;
         said.add_file(&file.display().to_string(), &bytes);
     }
     said.settings()

@@ -7,11 +7,10 @@ use copepod_api::{ClusterNetwork, Quantity, cidr::AddedRanges, cluster_network::
 use copepod_base::addresses;
 use copepod_checks::{CidrOrigin, ClusterCidrs, MachineRoles, ServerRole, ServersToReach};
 use copepod_client::{
-    client::cluster_name,
+    connection::cluster_name,
     error::{CliError, CliResult},
     flags::{SERVER_PORT, duration, host_and_port, server_address},
-    os::host_name,
-    paths::SERVER_DIR,
+    os::{host_name, paths::SERVER_DIR},
 };
 use copepod_control_plane::{
     DEFAULT_REBALANCING_DELAY, EncryptionKeySource, Founder, HistoryLimits, JoinTarget, MemberSettings, OidcIssuers,

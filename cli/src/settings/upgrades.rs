@@ -13,7 +13,7 @@ use copepod_api::decode::{DecodeLimits, yaml_documents};
 use copepod_binaries::{BinaryStore, CHECK_PASSED, UpgradePolicy, parse_key};
 use copepod_client::{
     error::{CliError, CliResult, ErrorContext},
-    paths,
+    os::paths,
 };
 
 use super::{FILE, files};

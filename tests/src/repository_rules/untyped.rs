@@ -16,7 +16,7 @@ use super::{
 /// The files that may search a message, and whose words they read.
 const READERS_OF_MESSAGES: &[(&str, &str)] = &[
     ("api/src/earlier_releases.rs", "servers and agents of earlier releases"),
-    ("cli/client/src/foreign_messages.rs", "Kubernetes and container runtimes"),
+    ("cli/client/src/error/foreign_messages.rs", "Kubernetes and container runtimes"),
     ("node-agent/backends/src/cri/pull_failure.rs", "containerd and CRI-O"),
     ("node-agent/backends/src/node_credentials.rs", "Docker's credential helpers"),
     ("api/src/rollouts/workloads.rs", "the scheduler's sentences, for which a pod's status has no other field"),

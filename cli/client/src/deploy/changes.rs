@@ -16,12 +16,11 @@ use serde_json::{Value, json};
 
 use super::gather;
 use crate::{
-    client::Client,
+    connection::Client,
+    deploy::{secret_fields, send::Transactions},
     error::{CliError, CliResult},
     manifests,
     output::plain,
-    secret_fields,
-    transactions::Transactions,
 };
 
 /// A change that the console asks for: variables, or a pasted Compose file.

@@ -30,10 +30,11 @@ use tokio::time::{Instant, timeout_at};
 
 use super::git;
 use crate::{
-    client::{Api, Client},
+    cluster::workloads::typed,
+    connection::{Api, Client},
+    deploy::releases,
     error::{CliResult, ErrorContext, unless_forbidden},
-    os, releases,
-    workloads::typed,
+    os,
 };
 
 /// How many questions of one kind are asked at once. A round trip for each would take seconds.

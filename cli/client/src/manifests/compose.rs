@@ -23,9 +23,8 @@ use super::{
     sources,
 };
 use crate::{
-    checkout::Checkout,
     error::{CliResult, ErrorContext},
-    limited_input, os,
+    os::{self, checkout::Checkout, limited_input},
 };
 
 /// The names that Compose looks for in a directory, in its order.

@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{
     error::{CliError, CliResult, ErrorContext},
-    limited_input,
+    os::limited_input,
 };
 
 /// Programs that build a kustomization, in the order in which they are tried.

@@ -10,7 +10,7 @@ use copepod_problems::{Alert, AlertReceiver};
 use serde_json::Value;
 
 use crate::{
-    client::Client,
+    connection::Client,
     error::{CliResult, ErrorContext},
     output::{counted, list, say, table, text, time},
 };

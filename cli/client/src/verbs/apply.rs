@@ -1,7 +1,6 @@
 //! `copepod apply`: server-side apply of whole directories, as one transaction where the server has them.
 
 mod addresses;
-pub(super) mod seed;
 mod sites;
 mod wait;
 
@@ -24,15 +23,18 @@ use copepod_project::{
 };
 
 use crate::{
-    client::Client,
-    deploy::{self, ApplyOptions, gather},
+    connection::Client,
+    deploy::{
+        self, ApplyOptions, gather,
+        image::builders::{self, ImageBuilder},
+        releases::{follow::ReleaseFollower, turns},
+        seed,
+        send::{AppliedManifests, Transactions, one_by_one},
+    },
     error::{CliError, CliResult},
     flags::duration,
-    image::builders::{self, ImageBuilder},
     manifests::{self, sources::ManifestSources},
     os::{print_on_interrupt, stop_on_signal},
-    releases::{follow::ReleaseFollower, turns},
-    transactions::{AppliedManifests, Transactions, one_by_one},
 };
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(600);

@@ -32,7 +32,7 @@ use session::Session;
 use tokio::net::TcpListener;
 
 use crate::{
-    client::Client,
+    connection::Client,
     error::{CliResult, ErrorContext},
 };
 

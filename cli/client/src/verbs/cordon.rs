@@ -4,7 +4,7 @@ use clap::Args;
 use k8s_openapi::api::core::v1::Node;
 use serde_json::json;
 
-use crate::{client::Client, error::CliResult};
+use crate::{connection::Client, error::CliResult};
 
 #[derive(Args)]
 pub struct CordonArgs {

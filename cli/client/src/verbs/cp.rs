@@ -12,15 +12,17 @@ use k8s_openapi::api::core::v1::Pod;
 use tokio::sync::mpsc;
 
 use crate::{
-    client::Client,
+    cluster::targets::pods,
+    connection::{
+        Client,
+        streams::{
+            ChunkReader,
+            remote_command::RemoteCommand,
+            tar_upload::{self, ScriptLineEnds, ended},
+        },
+    },
     error::{CliError, CliResult, ErrorContext, FailureCause},
     os,
-    streams::{
-        ChunkReader,
-        remote_command::RemoteCommand,
-        tar_upload::{self, ScriptLineEnds, ended},
-    },
-    targets::pods,
 };
 
 /// Pieces of an archive that may wait to be unpacked.

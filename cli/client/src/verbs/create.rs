@@ -18,13 +18,12 @@ use k8s_openapi::api::core::v1::{Namespace, ServiceAccount};
 use serde_json::{Map, Value, json};
 
 use crate::{
-    client::{Client, rest_mapper::RestMapper},
+    cluster::targets::label,
+    connection::{Client, rest_mapper::RestMapper},
     error::{CliError, CliResult, ErrorContext},
     flags::{DryRun, seconds},
-    formats::OutputFormat,
     manifests::sources,
-    output::text,
-    targets::label,
+    output::{formats::OutputFormat, text},
 };
 
 /// The API's limit for the data of a Secret or ConfigMap.

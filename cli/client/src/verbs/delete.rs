@@ -17,15 +17,14 @@ use serde_json::{Value, json};
 
 use super::owned_pods::{self, OwnedPods};
 use crate::{
-    client::{Api, Client, rest_mapper::RestMapper},
+    cluster::targets::{self, label},
+    connection::{Api, Client, rest_mapper::RestMapper},
+    deploy::{releases, send::volumes::DeletedVolumes},
     error::{CliError, CliResult, unless_forbidden},
     flags::seconds,
     follow::{Wait, Watched},
     manifests::sources::ManifestSources,
     output::with_progress,
-    releases,
-    targets::{self, label},
-    transactions::volumes::DeletedVolumes,
 };
 
 /// Objects of one forecast, which has the limits of a transaction.

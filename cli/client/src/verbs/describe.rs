@@ -11,11 +11,14 @@ use kube_core::params::ListParams;
 use serde_json::{Value, json};
 
 use crate::{
-    client::{Api, Client},
+    cluster::{
+        reservations, targets,
+        workloads::{event_time, events_of},
+    },
+    connection::{Api, Client},
     error::CliResult,
     output::{self, list, say, text, unquoted},
-    reservations, targets, volume_backups,
-    workloads::{event_time, events_of},
+    volumes::volume_backups,
 };
 
 /// The column in which values begin.
@@ -380,7 +383,7 @@ fn endpoints(slice: &Value) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client::rest_mapper::built_in_named;
+    use crate::connection::rest_mapper::built_in_named;
 
     /// With single spaces after labels.
     fn described(kind: &str, object: Value) -> Vec<String> {

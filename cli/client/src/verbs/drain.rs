@@ -26,13 +26,12 @@ use self::{
     running::RunningDrains,
 };
 use crate::{
-    client::Client,
+    connection::{Client, streams::terminal},
+    deploy::send::MANAGER,
     error::{CliError, CliResult},
     flags,
     output::text,
-    streams::terminal,
-    transactions::MANAGER,
-    volume_moves,
+    volumes::volume_moves,
 };
 
 #[derive(Args)]

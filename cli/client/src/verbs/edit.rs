@@ -19,10 +19,11 @@ use tokio_util::sync::CancellationToken;
 
 use super::{object_changes::SelectedObject, patch::deleted_volumes};
 use crate::{
-    client::Client,
+    cluster::targets,
+    connection::Client,
     error::{CliError, CliResult, ErrorContext},
     manifests::sources,
-    os, targets,
+    os,
 };
 
 /// Starts the lines that this command puts at the top of the file.

@@ -10,20 +10,20 @@ use copepod_project::{
 };
 
 use crate::{
-    client::Client,
+    cluster::targets::label_at,
+    connection::Client,
     deploy::{
         self,
         changes::{ChangeMode, ChangeOutcome, change_variables},
         gather,
+        releases::{follow::ReleaseFollower, rollout::Rollout, turns},
+        send::{forecast::downtime_lines, print_warnings, result_lines},
     },
     error::{CliError, CliResult, ErrorContext},
     flags::duration,
-    limited_input,
     manifests::sources,
+    os::limited_input,
     output::say,
-    releases::{follow::ReleaseFollower, rollout::Rollout, turns},
-    targets::label_at,
-    transactions::{forecast::downtime_lines, print_warnings, result_lines},
 };
 
 #[derive(Subcommand)]

@@ -10,15 +10,16 @@ use k8s_openapi::api::core::v1::Pod;
 use tokio::sync::mpsc;
 
 use crate::{
-    client::Client,
-    error::{CliError, CliResult},
-    foreign_messages,
-    os::stream_output,
-    streams::{
-        remote_command::{QUEUE, RemoteCommand},
-        terminal::{self, RawMode},
+    cluster::targets::pods,
+    connection::{
+        Client,
+        streams::{
+            remote_command::{QUEUE, RemoteCommand},
+            terminal::{self, RawMode},
+        },
     },
-    targets::pods,
+    error::{CliError, CliResult, foreign_messages},
+    os::stream_output,
 };
 
 #[derive(Args)]

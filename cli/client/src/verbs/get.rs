@@ -8,13 +8,14 @@ use kube_core::params::ListParams;
 use serde_json::{Value, json};
 
 use crate::{
-    client::{Api, Client},
-    disk_usage,
+    cluster::{disk_usage, simulation, targets, workloads::event_time},
+    connection::{Api, Client},
     error::{CliError, CliResult, ErrorContext, refused, unanswered},
-    formats::{OutputFormat, field_path},
-    output::{TableColumns, list, text, unquoted},
-    simulation, targets,
-    workloads::event_time,
+    output::{
+        TableColumns,
+        formats::{OutputFormat, field_path},
+        list, text, unquoted,
+    },
 };
 
 #[derive(Args, Default)]
@@ -45,7 +46,7 @@ pub struct Get {
     ignore_not_found: bool,
     /// Show objects as they were at this time. Accepts a relative duration (10m), a local time (03:00), an RFC 3339
     /// timestamp or a transaction number
-    #[arg(long, value_name = "MOMENT", value_parser = crate::moments::moment, conflicts_with = "watch")]
+    #[arg(long, value_name = "MOMENT", value_parser = crate::flags::moments::moment, conflicts_with = "watch")]
     at: Option<String>,
 }
 

@@ -9,13 +9,13 @@ use copepod_project::{
 use serde_json::{Value, json};
 
 use crate::{
-    client::{Client, rest_mapper::other_kinds},
+    cluster::targets::{self, label_in},
+    connection::{Client, rest_mapper::other_kinds},
     deploy::{self, gather},
     error::{CliError, CliResult, unanswered},
+    flags::moments::{self, IntervalArgs, local_time},
     manifests::{self, sources::ManifestSources},
-    moments::{self, IntervalArgs, local_time},
     output::{self, field_lines, list, printable, time},
-    targets::{self, label_in},
 };
 
 /// Changes of a transaction that are listed; `-o json` has all.

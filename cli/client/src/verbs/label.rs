@@ -5,7 +5,7 @@ use serde_json::{Map, Value, json};
 
 use super::object_changes::ObjectChangeFlags;
 use crate::{
-    client::Client,
+    connection::Client,
     error::{CliError, CliResult},
 };
 

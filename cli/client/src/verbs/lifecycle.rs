@@ -19,7 +19,7 @@ use super::{
     services::{self, ServiceSelection, ServiceWorkload},
 };
 use crate::{
-    client::Client,
+    connection::Client,
     error::{CliError, CliResult},
     flags::duration,
     follow::{Wait, Watched},
@@ -237,7 +237,8 @@ impl Lifecycle<'_> {
         let needed = services::with_dependencies(vec![workload.clone()], all.to_vec());
         for dependency in needed.iter().skip(1).filter(|dependency| dependency.keeps_running()) {
             if needed.iter().any(|dependent| dependent.condition_on(dependency) == Some(HEALTHY)) {
-                self.until(dependency, "healthy", |pod| crate::workloads::is_ready(pod) || has_succeeded(pod)).await?;
+                self.until(dependency, "healthy", |pod| crate::cluster::workloads::is_ready(pod) || has_succeeded(pod))
+                    .await?;
             } else {
                 self.until(dependency, "running", |pod| {
                     text_at(pod, "status.phase") == "Running" || has_succeeded(pod)

@@ -20,12 +20,14 @@ use kube_core::subresource::LogParams;
 use regex::bytes::Regex;
 
 use crate::{
-    client::{Client, ResponseReader},
+    cluster::targets::{self, pods::PodSelection},
+    connection::{Client, ResponseReader},
     deploy,
     error::{CliError, CliResult, FailureCause},
-    flags::seconds,
-    moments::{self, TypedTime},
-    targets::{self, pods::PodSelection},
+    flags::{
+        moments::{self, TypedTime},
+        seconds,
+    },
 };
 
 #[derive(Args)]

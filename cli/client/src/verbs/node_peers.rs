@@ -6,7 +6,7 @@ use copepod_api::percent_encoding::encode;
 use serde_json::{Value, json};
 
 use crate::{
-    client::Client,
+    connection::Client,
     output::{list, plain, say, table, text},
 };
 

@@ -10,11 +10,11 @@ use kube_core::params::ListParams;
 use serde_json::Value;
 
 use crate::{
-    client::Client,
+    cluster::targets,
+    connection::Client,
     error::{CliError, CliResult},
     flags,
     output::{counted, text},
-    targets,
 };
 
 /// How often a patch is computed while others keep changing the object.

@@ -11,11 +11,11 @@ use k8s_openapi::api::{apps::v1::ReplicaSet, batch::v1::Job, core::v1::Pod};
 use serde_json::Value;
 
 use crate::{
-    client::Client,
+    cluster::workloads::is_owned_by,
+    connection::Client,
     error::CliResult,
     follow::{Wait, Watched},
     output::with_progress,
-    workloads::is_owned_by,
 };
 
 /// The pods of a namespace, and the objects between them and their workloads.

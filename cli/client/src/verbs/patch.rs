@@ -10,12 +10,12 @@ use http::Method;
 use serde_json::{Value, json};
 
 use crate::{
-    client::Client,
+    cluster::targets::{self, label},
+    connection::Client,
+    deploy::send::volumes::{DATA_HOLDERS, DeletedVolumes},
     error::{CliError, CliResult},
     flags,
-    formats::OutputFormat,
-    targets::{self, label},
-    transactions::volumes::{DATA_HOLDERS, DeletedVolumes},
+    output::formats::OutputFormat,
 };
 
 /// A field that does not exist is refused: a misspelled one would otherwise be dropped, and the command succeed.

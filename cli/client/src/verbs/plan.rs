@@ -17,17 +17,19 @@ use serde_json::{Value, json};
 
 use super::drain::preview::{self, DrainForecast, DrainScope};
 use crate::{
-    client::{Client, ClusterIdentity},
-    deploy::{self, ApplyOptions, gather},
+    cluster::node_loss,
+    connection::{Client, ClusterIdentity},
+    deploy::{
+        self, ApplyOptions, gather, secret_fields, seed,
+        send::{
+            CheckedParts, MANAGER, Transactions, forecast, kinds_of, one_by_one, print_warnings,
+            volumes::DeletedVolumes,
+        },
+    },
     error::{CliResult, refused},
     manifests::{self, refusal_of, sources::ManifestSources},
-    node_loss,
     output::{list, plain, text},
-    secret_fields,
-    transactions::{
-        CheckedParts, MANAGER, Transactions, forecast, kinds_of, one_by_one, print_warnings, volumes::DeletedVolumes,
-    },
-    volume_moves,
+    volumes::volume_moves,
 };
 
 #[derive(Args)]
@@ -113,7 +115,7 @@ pub async fn run(plan: PlanArgs, client: &Client, namespace: Option<&str>) -> Cl
     set_field(&mut forecast, ["images"], json!(images.choices));
     set_field(&mut forecast, ["bindMounts"], steps.binds.iter().map(|bind| bind.to_json()).collect());
 
-    let files = super::apply::seed::SeedPlan::of(client, manifests, &steps.seeds).await?;
+    let files = seed::SeedPlan::of(client, manifests, &steps.seeds).await?;
     set_field(&mut forecast, ["sentFiles"], files.to_json());
     if plan.output.is_none() {
         steps.binds.iter().for_each(|bind| println!("{bind}"));

@@ -19,9 +19,9 @@ use tokio::{
 use tokio_tungstenite::tungstenite::Message;
 
 use crate::{
-    client::{ApiWebSocket, Client, rest_mapper},
+    cluster::targets::pods,
+    connection::{ApiWebSocket, Client, rest_mapper},
     error::{CliError, CliResult, ErrorContext, FailureCause},
-    targets::pods,
 };
 
 const PROTOCOL: &str = "v4.channel.k8s.io";

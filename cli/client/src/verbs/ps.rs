@@ -16,11 +16,14 @@ use super::{
     services::{ServiceSelection, ServiceWorkload},
 };
 use crate::{
-    client::Client,
+    cluster::{
+        targets,
+        workloads::{condition, is_ready},
+    },
+    connection::Client,
+    deploy::releases,
     error::CliResult,
     output::{table, unquoted},
-    releases, targets,
-    workloads::{condition, is_ready},
 };
 
 #[derive(Args)]

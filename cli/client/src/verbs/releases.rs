@@ -16,11 +16,10 @@ use kube_core::params::ListParams;
 use serde_json::json;
 
 use crate::{
-    client::Client,
-    deploy::{self, gather},
+    connection::Client,
+    deploy::{self, gather, releases},
     error::{CliError, CliResult},
     output::{plain, table},
-    releases,
 };
 
 /// How much of a commit or a digest is shown.

@@ -12,20 +12,21 @@ use copepod_project::{compose::stored::unreleased_variables, identity::ProjectUs
 use serde_json::json;
 
 use crate::{
-    client::{Client, rest_mapper::other_kinds},
-    deploy::{self, gather},
+    cluster::targets::{self, label_at},
+    connection::{Client, rest_mapper::other_kinds, streams::terminal},
+    deploy::{
+        self, gather,
+        releases::{self, follow::ReleaseFollower, rollout::Rollout, turns},
+        send::{
+            forecast::{self, PendingForecast},
+            print_warnings, refused_release, result_lines,
+            volumes::DeletedVolumes,
+        },
+    },
     error::{CliError, CliResult},
     flags::duration,
     os::print_on_interrupt,
     output::{plain, say},
-    releases::{self, follow::ReleaseFollower, rollout::Rollout, turns},
-    streams::terminal,
-    targets::{self, label_at},
-    transactions::{
-        forecast::{self, PendingForecast},
-        print_warnings, refused_release, result_lines,
-        volumes::DeletedVolumes,
-    },
 };
 
 /// Follows the notice on Ctrl-C, because repeating a rollback does not resume it, unlike repeating an apply.

@@ -16,13 +16,15 @@ use k8s_openapi::api::apps::v1::{ControllerRevision, ReplicaSet};
 use serde_json::{Value, json};
 
 use crate::{
-    client::{Api, Client},
+    cluster::{
+        targets::{self, label},
+        workloads::{REVISION, is_owned_by},
+    },
+    connection::{Api, Client},
+    deploy::releases::{self, rollout::Rollout},
     error::{CliError, CliResult},
     flags::duration,
     output::{self, text},
-    releases::{self, rollout::Rollout},
-    targets::{self, label},
-    workloads::{REVISION, is_owned_by},
 };
 
 const CHANGE_CAUSE: &str = "kubernetes.io/change-cause";

@@ -34,15 +34,14 @@ use self::{
 };
 use super::exec::{self, StreamArgs};
 use crate::{
-    client::Client,
-    deploy::gather,
+    cluster::targets::{self, names::service_label},
+    connection::Client,
+    deploy::{gather, releases},
     error::{CliError, CliResult, ErrorContext, if_found},
     flags::duration,
     os::stop_on_signal,
     output::{list, text},
-    releases,
-    targets::{self, names::service_label},
-    volume_operations::interruption::INTERRUPTED_STATUS,
+    volumes::volume_operations::interruption::INTERRUPTED_STATUS,
 };
 
 /// How long the command outlives its client. The servers may be unreachable for nearly as long.

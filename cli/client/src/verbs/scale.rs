@@ -8,10 +8,10 @@ use serde_json::json;
 
 use self::consequences::Resize;
 use crate::{
-    client::Client,
+    cluster::targets::{self, label},
+    connection::Client,
+    deploy::send::volumes::DeletedVolumes,
     error::{CliError, CliResult},
-    targets::{self, label},
-    transactions::volumes::DeletedVolumes,
 };
 
 /// The exit status of an invalid command line, which the parser uses too.

@@ -11,10 +11,10 @@ use copepod_project::identity::{ProjectBasis, ProjectUse};
 use serde_json::Value;
 
 use crate::{
-    client::{Client, rest_mapper},
+    cluster::targets,
+    connection::{Client, rest_mapper},
     deploy,
     error::{CliError, CliResult},
-    targets,
 };
 
 pub const WORKLOAD_KINDS: [&str; 5] = ["Deployment", "StatefulSet", "DaemonSet", "CronJob", "Job"];

@@ -13,7 +13,7 @@ use copepod_problems::{StatusOverview, StatusVerdict};
 use serde_json::json;
 
 use crate::{
-    client::Client,
+    connection::Client,
     error::{CliError, CliResult, ErrorContext},
     follow::Wait,
     os,

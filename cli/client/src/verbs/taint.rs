@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::object_changes::ObjectChangeFlags;
 use crate::{
-    client::Client,
+    connection::Client,
     error::{CliError, CliResult},
 };
 

@@ -15,13 +15,15 @@ use kube_core::params::ListParams;
 use serde_json::Value;
 
 use crate::{
-    client::Client,
-    disk_usage,
+    cluster::{
+        disk_usage, node_loss,
+        reservations::{self, percentage},
+        targets,
+    },
+    connection::Client,
     error::{CliError, CliResult},
-    moments::IntervalArgs,
-    node_loss, output,
-    reservations::{self, percentage},
-    targets,
+    flags::moments::IntervalArgs,
+    output,
 };
 
 /// The columns of `top nodes`. Scripts rely on their positions, so new ones go at the end.

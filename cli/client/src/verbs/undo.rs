@@ -12,12 +12,11 @@ use serde_json::{Value, json};
 use self::adoptions::{AwaitedAdoption, asks_for_files};
 use super::run::RUN_MANAGER;
 use crate::{
-    client::{Client, rest_mapper::other_kinds},
+    cluster::targets::label_in,
+    connection::{Client, rest_mapper::other_kinds, streams::terminal},
+    deploy::send::{MANAGER, forecast, print_warnings, volumes::DeletedVolumes},
     error::{CliError, CliResult, combine_errors, refused, unanswered},
     output::{field_lines, list, printable, time},
-    streams::terminal,
-    targets::label_in,
-    transactions::{MANAGER, forecast, print_warnings, volumes::DeletedVolumes},
 };
 
 #[derive(Args)]

@@ -13,7 +13,11 @@ use copepod_api::{
 use k8s_openapi::api::core::v1::Pod;
 
 use super::drain::AcceptedLosses;
-use crate::{client::Client, error::CliResult, volume_moves, volume_operations};
+use crate::{
+    connection::Client,
+    error::CliResult,
+    volumes::{volume_moves, volume_operations},
+};
 
 #[derive(Subcommand)]
 pub enum VolumeCommand {

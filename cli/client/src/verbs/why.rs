@@ -6,11 +6,13 @@ use copepod_problems::{ApplicationHealth, ApplicationOverview, Cause, ContainerL
 
 use super::{node_peers, status};
 use crate::{
-    client::Client,
+    cluster::{
+        log_excerpt,
+        targets::{self, label},
+    },
+    connection::Client,
     error::{CliError, CliResult, ErrorContext, FailureCause},
-    log_excerpt,
     output::{list, say, text},
-    targets::{self, label},
 };
 
 #[derive(Args)]

@@ -11,9 +11,9 @@ use copepod_api::{Timestamp, time::rfc3339};
 use copepod_archive::size_for_people;
 use copepod_backup::{BackupCatalog, BackupDestination, BackupManifest};
 use copepod_client::{
-    admin::backups::{RepositoryArgs, ScheduledBackupsArgs, confirm_deletion},
     error::{CliError, CliResult, ErrorContext},
     output::abridged,
+    verbs::admin::backups::{RepositoryArgs, ScheduledBackupsArgs, confirm_deletion},
 };
 use tokio::runtime::Handle;
 

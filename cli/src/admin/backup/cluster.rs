@@ -6,11 +6,10 @@ use copepod_api::{Resource, percent_encoding::encode};
 use copepod_archive::{TreeTotals, VolumeLink, VolumeOperation, size_for_people};
 use copepod_backup::{BackupSource, ObjectSource, SavedImage, SavedVolume};
 use copepod_client::{
-    client::{Client, liveness::while_running},
+    connection::{Client, liveness::while_running, streams::ChunkReader},
+    deploy::image::push::ImageUpload,
     error::{CliError, CliResult, refused},
-    image::push::ImageUpload,
-    streams::ChunkReader,
-    volume_operations,
+    volumes::volume_operations,
 };
 use copepod_control_plane::{BackupError, BackupSummary, VOLUME_PROTOCOL, VolumeRequest};
 use futures::{SinkExt, StreamExt, TryStreamExt, sink, stream};

@@ -10,9 +10,9 @@ use copepod_api::backups::S3_SCHEME;
 use copepod_backup::{BackupDestination, BackupRepository};
 use copepod_base::lock;
 use copepod_client::{
-    admin::backups::RepositoryArgs,
     error::{CliError, CliResult, ErrorContext},
     os,
+    verbs::admin::backups::RepositoryArgs,
 };
 use tokio::runtime::Handle;
 

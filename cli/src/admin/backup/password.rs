@@ -8,11 +8,10 @@ use clap::Args;
 use copepod_api::{ClusterLevel, backups::RepositoryAccess, json::text_at, resource::BACKUP_SCHEDULES};
 use copepod_backup::{BackupCatalog, BackupDestination, BackupRepository, ClusterLineage, ObjectSource};
 use copepod_client::{
-    admin::backups::{RepositoryArgs, check_may_change_schedule, cluster_level, set_schedule_password},
-    client::{Global, connect},
+    connection::{Global, connect, streams::terminal::require_on_terminal},
     error::{CliError, CliResult, ErrorContext},
-    limited_input,
-    streams::terminal::require_on_terminal,
+    os::limited_input,
+    verbs::admin::backups::{RepositoryArgs, check_may_change_schedule, cluster_level, set_schedule_password},
 };
 use tokio::runtime::Handle;
 

@@ -13,10 +13,10 @@ use copepod_api::volume_operations::OperationSpec;
 use copepod_archive::TreeTotals;
 use copepod_backup::{BackupReader, SavedVolume};
 use copepod_client::{
+    connection::streams::terminal::confirm_on_terminal,
     error::{CliError, CliResult},
     output::plain,
-    streams::terminal::confirm_on_terminal,
-    volume_operations::restarts,
+    volumes::volume_operations::restarts,
 };
 
 use super::{

@@ -15,8 +15,8 @@ use copepod_backup::{
     BackupCatalog, BackupManifest, BackupReader, BackupStreamReader, ClaimCopy, ClusterLineage, ENCRYPTED_BEGINNING,
     STREAM_BEGINNING, SavedImage, SavedVolume,
 };
-use copepod_client::admin::backups::RepositoryArgs;
 use copepod_client::error::{CliError, CliResult, ErrorContext};
+use copepod_client::verbs::admin::backups::RepositoryArgs;
 use copepod_control_plane::{BackupError, SavedState};
 use tokio::runtime::Handle;
 

@@ -19,10 +19,12 @@ use copepod_api::{
 };
 use copepod_backup::{ClusterLineage, ObjectSource, SavedImage, SavedVolume};
 use copepod_client::{
+    connection::streams::terminal::require_on_terminal,
     error::{CliError, CliResult, ErrorContext},
-    streams::terminal::require_on_terminal,
-    volume_copies,
-    volume_operations::{self, restarts},
+    volumes::{
+        volume_copies,
+        volume_operations::{self, restarts},
+    },
 };
 use serde_json::Value;
 

@@ -15,7 +15,7 @@ use copepod_api::{
 };
 use copepod_archive::{ArchiveRecord, NodeGreeting, RestoreOptions, TreeTotals, VolumeLink, VolumeOperation};
 use copepod_backup::{BackupReader, SavedVolume};
-use copepod_client::client::Api;
+use copepod_client::connection::Api;
 use copepod_control_plane::VolumeRequest;
 use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim};
 use serde_json::{Value, json};

@@ -21,9 +21,9 @@ use copepod_archive::RestoreOptions;
 use copepod_backup::{BackupReader, SavedVolume};
 use copepod_base::Durability;
 use copepod_client::{
+    connection::streams::terminal::require_on_terminal,
     error::{CliError, CliResult, ErrorContext},
     output::counted,
-    streams::terminal::require_on_terminal,
 };
 use copepod_control_plane::{FROM_BACKUP_ANNOTATION, SavedState};
 use tokio::runtime::Handle;

@@ -13,8 +13,8 @@ use copepod_api::{
 };
 use copepod_backup::{BackupReader, ObjectSource, SavedImage, size_for_people};
 use copepod_client::{
+    deploy::image::push::ImageUpload,
     error::{CliError, CliResult, ErrorContext},
-    image::push::ImageUpload,
 };
 use k8s_openapi::api::core::v1::Namespace;
 use serde::Deserialize;

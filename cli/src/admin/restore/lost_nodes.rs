@@ -20,12 +20,11 @@ use copepod_api::{
 use copepod_archive::MoveRequest;
 use copepod_backup::SavedVolume;
 use copepod_client::{
+    cluster::workloads::{condition, is_ready},
+    connection::streams::terminal,
     error::{CliError, CliResult, if_found},
     output::plain,
-    promotions,
-    streams::terminal,
-    volume_copies, volume_moves,
-    workloads::{condition, is_ready},
+    volumes::{promotions, volume_copies, volume_moves},
 };
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use kube_core::params::DeleteParams;

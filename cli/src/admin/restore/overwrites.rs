@@ -6,7 +6,7 @@ use copepod_api::{backups::ClaimSelector, time::rfc3339, volume_operations::Stor
 use copepod_backup::SavedVolume;
 use copepod_client::{
     error::{CliError, CliResult},
-    volume_operations::involves,
+    volumes::volume_operations::involves,
 };
 
 use super::choice::OpenedBackup;

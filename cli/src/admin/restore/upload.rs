@@ -10,7 +10,7 @@ use copepod_archive::{ArchiveRecord, RestoreGreeting, RestoreOptions, TreeTotals
 use copepod_backup::{BackupReader, SavedVolume};
 use copepod_client::{
     output::plain,
-    volume_operations::{
+    volumes::volume_operations::{
         self, OperationWatch,
         interruption::{INTERRUPTED_STATUS, Interruption},
     },

@@ -16,9 +16,9 @@ use copepod_archive::{
 };
 use copepod_backup::{BackupReader, SavedVolume};
 use copepod_client::{
-    client::Api,
+    connection::Api,
     error::{CliError, CliResult, ErrorContext, if_found},
-    volume_operations,
+    volumes::volume_operations,
 };
 use copepod_control_plane::VolumeRequest;
 use k8s_openapi::api::{

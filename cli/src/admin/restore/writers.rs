@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 
 use copepod_backup::BackupCatalog;
 use copepod_client::{
+    connection::streams::terminal::require_on_terminal,
     error::{CliError, CliResult},
-    streams::terminal::require_on_terminal,
 };
 
 /// Fails unless all backups belong to the history of the cluster that wrote the newest.

@@ -6,7 +6,7 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use serde_json::{Value, json};
 
 use crate::{
-    client::Client,
+    connection::Client,
     error::{CliError, CliResult},
 };
 

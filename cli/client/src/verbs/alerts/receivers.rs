@@ -17,9 +17,9 @@ use serde_json::{Map, Value, json};
 
 use super::home;
 use crate::{
-    client::Client,
+    connection::Client,
     error::{CliError, CliResult, ErrorContext, if_found},
-    limited_input,
+    os::limited_input,
     output::{list, say, text},
 };
 

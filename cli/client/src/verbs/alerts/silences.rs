@@ -10,11 +10,11 @@ use serde_json::{Map, Value, json};
 
 use super::home;
 use crate::{
-    client::Client,
+    cluster::targets,
+    connection::Client,
     error::{CliError, CliResult, ErrorContext},
     flags,
     output::{say, text},
-    targets,
 };
 
 /// The size limit for a comment.

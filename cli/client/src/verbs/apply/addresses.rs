@@ -16,11 +16,11 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use crate::{
-    client::Client,
+    cluster::{simulation, workloads},
+    connection::Client,
     error::{CliError, CliResult},
     follow::{Wait, Watched},
     output::{list, printable, text},
-    simulation, workloads,
 };
 
 /// How long addresses may take. The cluster gives them within two seconds, unless something else has the port.

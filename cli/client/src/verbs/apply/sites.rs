@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
 
 use crate::{
-    client::Client,
+    connection::Client,
     error::{CliError, CliResult, ErrorContext},
     follow::Wait,
     output::plain,

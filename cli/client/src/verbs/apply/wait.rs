@@ -6,11 +6,11 @@ use copepod_project::manifest::ObjectManifest;
 use serde_json::json;
 
 use crate::{
-    client::Client,
+    connection::Client,
+    deploy::releases::{follow::ReleaseFollower, rollout::Rollout},
     error::{CliError, CliResult},
     follow::Wait,
     output::{list, text},
-    releases::{follow::ReleaseFollower, rollout::Rollout},
 };
 
 pub async fn until_ready(

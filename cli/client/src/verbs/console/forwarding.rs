@@ -23,7 +23,7 @@ use tokio_tungstenite::{
 };
 
 use super::{ConsoleResponse, refusal};
-use crate::{client::Client, error::CliResult};
+use crate::{connection::Client, error::CliResult};
 
 /// Reads a response that does not end, as watches and logs have, over a WebSocket: `?path=…&accept=…`. A browser opens
 /// only six connections for requests to one port without TLS, and each watch would keep one.

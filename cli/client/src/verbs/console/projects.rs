@@ -9,7 +9,7 @@ use serde_json::Value;
 use tokio::sync::oneshot;
 
 use super::{ConsoleResponse, json_response, refusal};
-use crate::{client::Client, deploy::changes::ProjectChange, error::CliResult};
+use crate::{connection::Client, deploy::changes::ProjectChange, error::CliResult};
 
 pub const PATH: &str = "/console/projects";
 

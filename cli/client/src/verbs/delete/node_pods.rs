@@ -9,7 +9,7 @@ use kube_core::params::ListParams;
 use serde_json::Value;
 use tokio::time::timeout;
 
-use crate::{client::Client, workloads::is_ready};
+use crate::{cluster::workloads::is_ready, connection::Client};
 
 /// How long the command waits for the pods of a node.
 const LIST_TIMEOUT: Duration = Duration::from_secs(2);

@@ -13,7 +13,7 @@ use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Persis
 use serde_json::Value;
 use tokio::time::timeout;
 
-use crate::client::Client;
+use crate::connection::Client;
 
 /// How long the command waits for the lists of PVs and PVCs.
 const LIST_TIMEOUT: Duration = Duration::from_secs(2);

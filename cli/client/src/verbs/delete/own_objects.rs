@@ -10,12 +10,11 @@ use copepod_project::{
 
 use super::Delete;
 use crate::{
-    client::Client,
+    connection::{Client, streams::terminal},
     deploy::gather,
     error::{CliError, CliResult},
     manifests,
     output::plain,
-    streams::terminal,
 };
 
 /// Returns the manifests whose objects may be deleted, and the project whose releases are deleted with them.

@@ -17,10 +17,10 @@ use serde_json::json;
 
 use super::{Delete, Target, deletion};
 use crate::{
-    client::Client,
+    cluster::targets::label,
+    connection::Client,
+    deploy::send::{MANAGER, print_warnings},
     error::{CliResult, refused},
-    targets::label,
-    transactions::{MANAGER, print_warnings},
 };
 
 /// Deletes the targets, and prints the outcome of each.

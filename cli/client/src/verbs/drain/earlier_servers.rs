@@ -15,12 +15,12 @@ use super::{
     stranded::is_open,
 };
 use crate::{
-    client::Client,
+    connection::Client,
     error::{CliError, CliResult},
     follow::Wait,
     output::{list, plain, text},
     verbs::cordon,
-    volume_moves,
+    volumes::volume_moves,
 };
 
 pub async fn drain(client: &Client, drain: &Drain, scope: &DrainScope) -> CliResult {

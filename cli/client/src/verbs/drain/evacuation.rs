@@ -10,10 +10,10 @@ use super::{
     start,
 };
 use crate::{
-    client::Client,
+    connection::Client,
     error::{CliError, CliResult},
     output::counted,
-    volume_moves,
+    volumes::volume_moves,
 };
 
 pub struct NodeEvacuation {

@@ -6,9 +6,9 @@ use serde_json::Value;
 
 use super::preview::named;
 use crate::{
-    client::Client,
+    cluster::quorum::{self, VoterState},
+    connection::Client,
     output::{abridged, list, text},
-    quorum::{self, VoterState},
 };
 
 /// How many Ingresses and Services a warning lists.

@@ -17,11 +17,11 @@ use serde_json::Value;
 
 use super::has_drain_controller;
 use crate::{
-    client::Client,
+    connection::Client,
     error::{CliError, CliResult, ErrorContext},
     follow::{Wait, Wakeup, Watched},
     output::{plain, say},
-    volume_operations::interruption::{INTERRUPTED_STATUS, Interruption},
+    volumes::volume_operations::interruption::{INTERRUPTED_STATUS, Interruption},
 };
 
 /// How long a workload has to wait for one thing before that is printed. Most waits are over at once.

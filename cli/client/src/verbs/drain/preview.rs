@@ -17,11 +17,11 @@ use serde_json::{Value, json};
 
 use super::{exposure, stranded};
 use crate::{
-    client::Client,
+    connection::Client,
+    deploy::send::{MANAGER, forecast},
     error::{CliError, CliResult, ErrorContext},
     output::{self, list, plain, text},
-    transactions::{MANAGER, forecast},
-    volume_moves,
+    volumes::volume_moves,
 };
 
 /// The nodes of a drain, and what is on them.

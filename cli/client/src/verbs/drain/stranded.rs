@@ -10,7 +10,7 @@ use copepod_api::{
 use serde_json::Value;
 
 use super::preview::named;
-use crate::{client::Client, error::CliResult, output::text, workloads::is_ready};
+use crate::{cluster::workloads::is_ready, connection::Client, error::CliResult, output::text};
 
 /// The taints of a node that still takes pods that fit nowhere else.
 const PRESSURE_TAINTS: [&str; 3] =

@@ -12,7 +12,7 @@ use std::{
 
 use tokio::sync::mpsc;
 
-use crate::{os, streams::remote_command::StreamInput};
+use crate::{connection::streams::remote_command::StreamInput, os};
 
 const PART_BYTES: usize = 32 << 10;
 

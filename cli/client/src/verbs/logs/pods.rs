@@ -18,11 +18,11 @@ use super::{
     reader::{ContainerReader, ContainerRuns, LogSession},
 };
 use crate::{
-    client::{Api, Client},
+    cluster::targets::pods::PodSelection,
+    connection::{Api, Client},
     error::{CliError, CliResult, ErrorContext},
     follow::Wait,
     output::{counted, list, text},
-    targets::pods::PodSelection,
 };
 
 /// Each is a connection to the server, which accepts 4,000 from one address, and one from there to the node.

@@ -22,7 +22,7 @@ use super::{
     Logs,
     merge::{LogSource, parse_time, split_time},
 };
-use crate::{client::Client, error::CliError};
+use crate::{connection::Client, error::CliError};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 

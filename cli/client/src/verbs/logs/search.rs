@@ -12,11 +12,11 @@ use super::{
     pods::{containers, default_container},
 };
 use crate::{
-    client::{Client, ResponseReader},
+    cluster::targets::pods::PodSelection,
+    connection::{Client, ResponseReader},
     error::{CliError, CliResult, ErrorContext},
-    moments,
+    flags::moments,
     output::plain,
-    targets::pods::PodSelection,
 };
 
 /// Prints a search. The inner error says why this cluster or user cannot search. `unknown` is the error for a name that

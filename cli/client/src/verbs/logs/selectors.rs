@@ -9,10 +9,10 @@ use kube_core::params::ListParams;
 use serde_json::Value;
 
 use crate::{
-    client::Client,
+    cluster::targets::{self, names::service_label},
+    connection::Client,
     error::{CliError, CliResult},
     output::text,
-    targets::{self, names::service_label},
 };
 
 const TEMPLATE_HASH: &str = "pod-template-hash";

@@ -13,11 +13,11 @@ use copepod_api::{
 
 use super::{Workload, check_not_paused};
 use crate::{
+    cluster::workloads::log_of_failure,
+    deploy::releases::{follow::after_phase, lists::WorkloadLists},
     error::{CliError, CliResult},
     follow::Wait,
     output::{plain, say},
-    releases::{follow::after_phase, lists::WorkloadLists},
-    workloads::log_of_failure,
 };
 
 impl Workload<'_> {

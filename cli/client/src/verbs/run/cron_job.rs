@@ -8,11 +8,11 @@ use serde_json::{Value, json};
 
 use super::progress::{self, JobProgress};
 use crate::{
-    client::Client,
+    cluster::workloads::{condition, is_owned_by},
+    connection::Client,
     error::{CliError, CliResult},
     follow::{Wait, Watched},
     output::text,
-    workloads::{condition, is_owned_by},
 };
 
 fn is_complete(job: &Value) -> bool {

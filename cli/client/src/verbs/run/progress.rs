@@ -11,11 +11,11 @@ use kube_core::{params::ListParams, subresource::LogParams};
 use serde_json::Value;
 
 use crate::{
-    client::Client,
+    cluster::workloads::{self, typed},
+    connection::Client,
     error::{CliError, CliResult, ErrorContext},
     follow::{Wait, Watched},
     output::text,
-    workloads::{self, typed},
 };
 
 /// A start that takes longer than this says what it waits for.

@@ -14,19 +14,14 @@ use copepod_project::{manifest::ObjectManifest, plan::plan};
 use serde_json::Value;
 
 use crate::{
-    client::Client,
-    deploy::{ApplyOptions, gather},
+    cluster::targets::names::service_label,
+    connection::Client,
+    deploy::{ApplyOptions, gather, releases::lists::WorkloadLists, seed::SeedPlan, send::Transactions},
     error::{CliError, CliResult},
     follow::Wait,
     manifests::{self, sources::ManifestSources},
     output::with_progress,
-    releases::lists::WorkloadLists,
-    targets::names::service_label,
-    transactions::Transactions,
-    verbs::{
-        apply::seed::SeedPlan,
-        services::{self, ServiceWorkload, WORKLOAD_KINDS},
-    },
+    verbs::services::{self, ServiceWorkload, WORKLOAD_KINDS},
 };
 
 /// Creates what a service needs, and returns the manifest of its workload. Returns `None` if no local file has it.

@@ -14,11 +14,13 @@ use serde_json::{Value, json};
 use tokio::time::{error::Elapsed, timeout};
 
 use crate::{
-    client::Client,
-    node_loss,
+    cluster::{
+        node_loss,
+        targets::{self, label},
+    },
+    connection::Client,
+    deploy::send::{MANAGER, forecast::PendingForecast},
     output::counted,
-    targets::{self, label},
-    transactions::{MANAGER, forecast::PendingForecast},
 };
 
 /// How long the command waits for its warnings. This is longer than the server's limit for rehearsing node failures.
@@ -192,7 +194,7 @@ mod tests {
     use copepod_api::compose::SERVICE_LABEL;
 
     use super::*;
-    use crate::client::rest_mapper::built_in_named;
+    use crate::connection::rest_mapper::built_in_named;
 
     fn resize(kind: &str, from: u64, to: u64) -> Resize<'static> {
         Resize { kind: built_in_named(kind).unwrap(), namespace: "shop", name: "web", from, to }

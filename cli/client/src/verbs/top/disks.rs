@@ -2,7 +2,7 @@
 
 use copepod_problems::{MachineDisk, MachineDisks};
 
-use crate::{disk_usage::size_cell, output};
+use crate::{cluster::disk_usage::size_cell, output};
 
 const COLUMNS: [&str; 7] = ["MACHINE", "PATH", "SIZE", "FREE", "USED%", "GROWTH/DAY", "FULL-IN"];
 

@@ -3,9 +3,9 @@
 use k8s_openapi::api::core::v1::{Node, Pod};
 
 use crate::{
-    client::Client,
+    cluster::targets::pods::{self, PodSelection},
+    connection::Client,
     error::{CliError, CliResult},
-    targets::pods::{self, PodSelection},
 };
 
 /// Returns the name of a node, after checking that it exists.

@@ -6,11 +6,11 @@ use copepod_api::RESPONSE_SECONDS;
 use serde_json::Value;
 
 use crate::{
-    client::{Client, rest_mapper::other_kinds},
+    cluster::targets::label_of,
+    connection::{Client, rest_mapper::other_kinds},
     error::{CliResult, unanswered},
-    moments::local_time,
+    flags::moments::local_time,
     output::{self, list, printable},
-    targets::label_of,
 };
 
 /// The plurals of each kind of series.

@@ -8,7 +8,7 @@ use kube_core::params::ListParams;
 use serde_json::Value;
 
 use crate::{
-    client::Client,
+    connection::Client,
     error::CliResult,
     follow::Wait,
     output::{list, printable, text},

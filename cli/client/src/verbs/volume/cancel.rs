@@ -6,10 +6,10 @@ use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 
 use super::claim_name;
 use crate::{
-    client::Client,
+    connection::Client,
     error::{CliError, CliResult},
     output::plain,
-    volume_operations::{self, OperationWatch},
+    volumes::volume_operations::{self, OperationWatch},
 };
 
 #[derive(Args)]

@@ -12,13 +12,16 @@ use copepod_api::{
 use serde_json::json;
 
 use crate::{
-    client::Client,
+    connection::{
+        Client,
+        streams::terminal::{self, require_on_terminal},
+    },
     error::{CliError, CliResult},
     output::{plain, table},
-    streams::terminal,
-    streams::terminal::require_on_terminal,
-    volume_copies, volume_moves,
-    volume_operations::{self, restarts},
+    volumes::{
+        volume_copies, volume_moves,
+        volume_operations::{self, restarts},
+    },
 };
 
 #[derive(Args)]

@@ -6,10 +6,9 @@ use serde_json::json;
 
 use super::claim_name;
 use crate::{
-    client::Client,
+    connection::{Client, streams::terminal},
     error::{CliError, CliResult, FailureCause},
-    promotions,
-    streams::terminal,
+    volumes::promotions,
 };
 
 #[derive(Args)]

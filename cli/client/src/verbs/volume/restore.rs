@@ -11,12 +11,13 @@ use serde_json::json;
 
 use super::claim_name;
 use crate::{
-    client::Client,
+    connection::{Client, streams::terminal::require_on_terminal},
     error::{CliError, CliResult, ErrorContext},
     output::{say, with_progress},
-    streams::terminal::require_on_terminal,
-    volume_backups::{self, BackupSelectionArgs},
-    volume_operations::{self, restarts},
+    volumes::{
+        volume_backups::{self, BackupSelectionArgs},
+        volume_operations::{self, restarts},
+    },
 };
 
 #[derive(Args)]

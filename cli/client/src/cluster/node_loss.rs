@@ -1,0 +1,44 @@
+//! Asks the servers what the failure of a node would lead to.
+
+use std::time::Duration;
+
+use copepod_api::{json::list_at, percent_encoding::encode};
+use copepod_problems::{LossReport, NodeLoss};
+use serde_json::Value;
+
+use crate::{
+    connection::Client,
+    error::{CliError, CliResult, ErrorContext},
+    output::plain,
+};
+
+const PATH: &str = "/copepod/v1/node-loss";
+
+/// How long a listing waits for the last rehearsal, which the leader has in its memory.
+const LATEST_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Returns the last rehearsal of all nodes, or `None` if no leader answers in time or the servers do not rehearse.
+pub async fn latest(client: &Client) -> Option<LossReport> {
+    let answer = tokio::time::timeout(LATEST_TIMEOUT, client.get(PATH)).await.ok()?.ok()?.ok()?;
+    serde_json::from_value(answer).ok()
+}
+
+/// Rehearses the failure of one node now.
+pub async fn rehearse(client: &Client, node: &str) -> CliResult<NodeLoss> {
+    let answer = match client.get(&format!("{PATH}?name={}", encode(node))).await? {
+        // A server that does not know the path refuses it without details.
+        Err(status) if matches!(status.code(), 403 | 404) && status.details().is_none_or(|it| it.kind.is_none()) => {
+            return Err(CliError::new("the servers do not rehearse failures; this needs a version after 0.3.0"));
+        }
+        answer => answer?,
+    };
+
+    // The report leaves out a node on which the user may read nothing.
+    let mut report: LossReport = serde_json::from_value(answer).context("invalid report of the rehearsal")?;
+    Ok(report.nodes.pop().unwrap_or_else(|| NodeLoss { node: node.to_owned(), ..NodeLoss::default() }))
+}
+
+/// The risks that a transaction adds, from the response to an apply or a plan.
+pub fn warnings(answer: &Value) -> Vec<String> {
+    list_at(answer, "lossWarnings").iter().filter_map(Value::as_str).map(plain).collect()
+}

@@ -1,0 +1,120 @@
+//! The operator's terminal, while a remote command uses it.
+
+use std::{io::IsTerminal, pin::pin};
+
+use futures::StreamExt;
+use tokio::sync::mpsc;
+
+pub use crate::os::RawMode;
+use crate::{
+    connection::{Client, streams::remote_command::StreamInput},
+    error::{CliError, CliResult, ErrorContext},
+    os::{self, limited_input},
+};
+
+/// Maximum number of bytes in one read.
+const PART_BYTES: usize = 16 << 10;
+
+/// Sends standard input, from a thread of its own, as a blocking read cannot be cancelled.
+pub fn pass_stdin(said: mpsc::Sender<StreamInput>) {
+    std::thread::spawn(move || {
+        let mut part = vec![0; PART_BYTES];
+        while let Ok(n_bytes @ 1..) = os::read_input(&mut part) {
+            if said.blocking_send(StreamInput::Stdin(part[..n_bytes].to_vec().into())).is_err() {
+                return;
+            }
+        }
+        let _ = said.blocking_send(StreamInput::StdinEnds);
+    });
+}
+
+/// Sends the size of the terminal, now and whenever it changes.
+pub fn pass_size(said: mpsc::Sender<StreamInput>) {
+    tokio::spawn(async move {
+        let mut changes = pin!(os::window_changes());
+        let mut sent = None;
+        loop {
+            let size = os::terminal_size();
+            if let Some((columns, rows)) = size.filter(|_| size != sent)
+                && said.send(StreamInput::Resize { columns, rows }).await.is_err()
+            {
+                return;
+            }
+            sent = size;
+            if changes.next().await.is_none() {
+                return;
+            }
+        }
+    });
+}
+
+/// Asks on standard error, and does not show what is typed. `None` if standard input is no terminal.
+pub fn ask_password(question: &str) -> CliResult<Option<String>> {
+    let Some(raw) = RawMode::begin() else { return Ok(None) };
+    eprint!("{question}");
+    let mut typed = Vec::new();
+    let mut key = [0];
+    let is_entered = loop {
+        match (os::read_input(&mut key), key[0]) {
+            (Ok(1), b'\r' | b'\n') => break true,
+            // Backspace removes all bytes of a character.
+            (Ok(1), 0x08 | 0x7f) => while typed.pop().is_some_and(|byte: u8| byte & 0xc0 == 0x80) {},
+            // Ctrl-U.
+            (Ok(1), 0x15) => typed.clear(),
+            (Ok(1), byte @ (b'\t' | b' '..)) => typed.push(byte),
+            _ => break false,
+        }
+    };
+    drop(raw);
+    eprintln!();
+    match is_entered {
+        true => String::from_utf8(typed).map(Some).context("the password"),
+        false => Err(CliError::new("interrupted")),
+    }
+}
+
+/// Returns whether a person would see a question and answer it.
+pub fn is_interactive() -> bool {
+    std::io::stdin().is_terminal() && std::io::stderr().is_terminal()
+}
+
+/// Prints a list under a heading, unless it is empty, and returns whether to continue.
+pub fn confirm_on_terminal(heading: &str, items: &[String], yes: bool) -> CliResult<bool> {
+    if items.is_empty() {
+        return Ok(true);
+    }
+
+    eprintln!("{heading}:\n  {}", items.join("\n  "));
+    ask_on_terminal("Continue?", yes)
+}
+
+/// Does the same, and fails if the user declines.
+pub fn require_on_terminal(heading: &str, items: &[String], yes: bool) -> CliResult {
+    if confirm_on_terminal(heading, items, yes)? { Ok(()) } else { Err(CliError::new("nothing was changed")) }
+}
+
+/// Returns whether to continue. A script is not asked.
+pub fn ask_on_terminal(question: &str, yes: bool) -> CliResult<bool> {
+    Ok(yes || !is_interactive() || ask_yes_or_no(question)?)
+}
+
+/// Fails unless the user agrees on a terminal. A script has to pass `--yes`.
+pub async fn require_confirmation(client: &Client, question: &str) -> CliResult {
+    let declined = CliError::new("nothing was changed");
+    if !std::io::stdin().is_terminal() {
+        return Err(declined.hint("standard input is not a terminal; pass --yes to confirm"));
+    }
+    if confirm(client.cluster().await, question)? { Ok(()) } else { Err(declined) }
+}
+
+/// Asks a question about a cluster on standard error. Only `y` and `yes` agree.
+pub fn confirm(cluster: impl std::fmt::Display, question: &str) -> CliResult<bool> {
+    ask_yes_or_no(&format!("cluster {cluster}: {question}"))
+}
+
+/// Asks a question whose default answer is no.
+pub fn ask_yes_or_no(question: &str) -> CliResult<bool> {
+    eprint!("{question} [y/N] ");
+    let answer = limited_input::read_answer(std::io::stdin().lock()).context("standard input")?;
+    Ok(["y", "yes"].contains(&answer.trim().to_lowercase().as_str()))
+}

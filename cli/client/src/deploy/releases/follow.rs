@@ -1,0 +1,218 @@
+//! Follows a release that the cluster carries through, and says how it ends.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use copepod_api::{
+    Key,
+    releases::{Release, ReleaseCause, ReleaseHistory, ReleasePhase},
+    transactions::{ApplyResponse, StartedRelease},
+};
+
+use crate::{
+    cluster::workloads,
+    connection::Client,
+    error::{CliError, CliResult},
+    follow::{Wait, Watched},
+    output::plain,
+};
+
+/// How long a failed command stays to see an automatic rollback through.
+const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(90);
+
+pub struct ReleaseFollower<'a> {
+    client: &'a Client,
+    namespace: String,
+    project: String,
+    started: StartedRelease,
+    /// The workloads that restart for its configuration. They may belong to other projects.
+    pub restarted: BTreeSet<Key>,
+    /// Lines to print when it is rolled out.
+    pub deferred: Vec<String>,
+    /// Whether the release applies only some files of its project.
+    pub is_partial: bool,
+}
+
+impl<'a> ReleaseFollower<'a> {
+    /// Returns `None` if the transaction was no release.
+    pub fn of(client: &'a Client, namespace: &str, response: &ApplyResponse) -> Option<ReleaseFollower<'a>> {
+        let started = response.release.clone()?;
+        let restarted = response.results.iter().filter(|result| !result.restarts_for.is_empty());
+        Some(ReleaseFollower {
+            client,
+            namespace: namespace.to_owned(),
+            project: started.name.rsplit_once('-')?.0.to_owned(),
+            started,
+            restarted: restarted.map(|result| result.place.clone().key()).collect(),
+            deferred: Vec::new(),
+            is_partial: false,
+        })
+    }
+
+    /// Returns whether the command has made the release, instead of finding it unchanged.
+    pub fn is_new(&self) -> bool {
+        self.started.is_new
+    }
+
+    fn title(&self) -> String {
+        format!("release {} of {}", self.started.number, self.shown_name())
+    }
+
+    fn shown_name(&self) -> &str {
+        if self.started.title.is_empty() { &self.project } else { &self.started.title }
+    }
+
+    /// "Unchanged" is about the manifests, and must not be taken for "works". A command that `waits` reports a failure
+    /// as its error instead.
+    pub async fn announce(&self, waits: bool) {
+        eprintln!("{} {}", self.title(), if self.started.is_new { "has started" } else { "is unchanged" });
+        if self.started.is_new {
+            return;
+        }
+        let Ok(Ok(object)) = super::api(self.client, &self.namespace).get(&self.started.name).await else { return };
+        let Ok(Release { status, .. }) = super::parse(&object) else { return };
+        let (title, why) = (self.title(), format!("copepod why release/{} -n {}", self.started.name, self.namespace));
+        if status.phase == ReleasePhase::Failed && !waits {
+            eprintln!("warning: {title} has failed: {}; see `{why}`", plain(&status.message));
+        } else if !status.changed.is_empty() {
+            eprintln!("warning: {} changed since {title}, without a release; see `{why}`", status.changed.join(", "));
+        }
+    }
+
+    pub(super) fn watched(&self) -> Watched<'a> {
+        Watched::object(super::api(self.client, &self.namespace), &self.started.name)
+    }
+
+    /// Returns the release as it is now, and fails if it is over without being live. Returns `None` if a command that
+    /// `has_objects` continues without it.
+    pub(super) async fn check(&mut self, record: &Watched<'_>, has_objects: bool) -> CliResult<Option<Release>> {
+        let release = match record.find() {
+            Some(object) => super::parse(object)?,
+            // A release is gone once a Job that was its only object has deleted itself.
+            None if has_objects => return Ok(None),
+            None => return Err(CliError::new(format!("{} was deleted", self.title()))),
+        };
+
+        let is_applied = release.status.rolled_out_at.is_some();
+        if is_applied {
+            self.deferred.drain(..).for_each(|line| println!("{line}"));
+        }
+        match release.status.phase {
+            ReleasePhase::Failed if !is_applied => Err(self.failure(&release).await),
+            ReleasePhase::RolledBack => Err(self.failure(&release).await),
+            // The project's other files may be applied meanwhile.
+            ReleasePhase::Superseded if self.is_partial && is_applied => Ok(None),
+            ReleasePhase::Superseded | ReleasePhase::Cancelled => {
+                let why = format!("{} did not finish: {}", self.title(), release.status.message);
+                Err(CliError::new(why).hint(format!("see `copepod releases -n {}`", self.namespace)))
+            }
+            _ => Ok(Some(release)),
+        }
+    }
+
+    pub(super) fn timed_out(&self, release: &Release) -> CliError {
+        CliError::new(format!("{} did not finish in time: {}", self.title(), release.status.message))
+            .hint(self.goes_on())
+    }
+
+    /// Returns the hint for a command that stops following the release.
+    pub fn goes_on(&self) -> String {
+        format!(
+            "the release continues in the cluster; see `copepod why release/{} -n {}`",
+            self.started.name, self.namespace
+        )
+    }
+
+    pub(super) async fn way_back(&self, release: &Release) -> String {
+        let changed = &release.status.changed;
+        if !changed.is_empty() {
+            return format!(
+                "{} changed since {}, without a release; if that is the cause, run `copepod rollback {} -n {} --to {}`; \
+                 otherwise apply a fix",
+                changed.join(", "),
+                self.title(),
+                self.shown_name(),
+                self.namespace,
+                self.started.number
+            );
+        }
+
+        if release.status.phase == ReleasePhase::Succeeded && !self.started.is_new {
+            return format!(
+                "{} succeeded earlier and is unchanged; run `copepod why -n {}` to find the cause",
+                self.title(),
+                self.namespace
+            );
+        }
+
+        let history = self.history().await;
+        let state = if release.status.rolled_out_at.is_some() { "is applied" } else { "is still waiting" };
+        let way = history.rollback_target().map(|target| {
+            let (project, namespace) = (self.shown_name(), &self.namespace);
+            format!(", or return to release {} with `copepod rollback {project} -n {namespace}`", target.origin())
+        });
+        format!("{} {state}; apply a fix{}", self.title(), way.unwrap_or_default())
+    }
+
+    async fn history(&self) -> ReleaseHistory {
+        super::history(self.client, &self.namespace, &self.project).await.ok().flatten().unwrap_or_default()
+    }
+
+    pub(super) async fn failure(&self, release: &Release) -> CliError {
+        let log = match &release.status.failure {
+            Some(failure) => {
+                workloads::log_of_failure(self.client, &self.namespace, &failure.pod, &failure.container).await
+            }
+            None => String::new(),
+        };
+        let what = format!("{} failed: {}{log}", self.title(), release.status.message);
+        let again = if release.spec.cause == ReleaseCause::Apply { "apply a fix, or apply" } else { "run the command" };
+        let again = format!("{again} again to retry");
+        if release.status.phase == ReleasePhase::RolledBack {
+            let error = CliError::new(format!("{what}\n{}", self.outcome_of_rollback().await));
+            return error.hint(again);
+        }
+        if release.status.rolled_out_at.is_some() {
+            return CliError::new(what).hint(self.way_back(release).await);
+        }
+        let history = self.history().await;
+        let running = history.live().map(|live| match live.status.phase {
+            ReleasePhase::Failed => {
+                format!("\nRelease {} stays, and has failed too: {}", live.spec.number, live.status.message)
+            }
+            _ => format!("\nRelease {} still runs.", live.spec.number),
+        });
+        CliError::new(what + &running.unwrap_or_default()).hint(again)
+    }
+
+    async fn outcome_of_rollback(&self) -> String {
+        let name = format!("{}-{}", self.project, self.started.number + 1);
+        let mut wait = Wait::new(self.client, "the rollback").timeout(ROLLBACK_TIMEOUT);
+        let rollback = after_phase(&mut wait, &self.namespace, &name, ReleasePhase::Progressing).await;
+        let Ok(Some(rollback)) = rollback else { return "It is being rolled back.".to_owned() };
+
+        let (number, message) = (rollback.origin(), &rollback.status.message);
+        match rollback.status.phase {
+            ReleasePhase::Succeeded => format!("Rolled back to release {number}."),
+            ReleasePhase::Failed => format!("The rollback to release {number} has failed too: {message}"),
+            _ => format!("The rollback to release {number} has not finished: {message}"),
+        }
+    }
+}
+
+/// Returns a release once it has left a phase or the wait is late, or `None` if it does not exist.
+pub async fn after_phase(
+    wait: &mut Wait,
+    namespace: &str,
+    name: &str,
+    phase: ReleasePhase,
+) -> CliResult<Option<Release>> {
+    let client = wait.server().clone();
+    let mut record = Watched::object(super::api(&client, namespace), name);
+    loop {
+        wait.next([&mut record]).await?;
+        match record.find().map(super::parse).transpose()? {
+            Some(release) if release.status.phase == phase && !wait.is_late() => wait.report(&release.status.message),
+            release => return Ok(release),
+        }
+    }
+}

@@ -1,0 +1,259 @@
+//! The wait for a rollout, which all commands share, so that they give up at the same point.
+//!
+//! While the command's own release is under way, its status has the verdicts. Otherwise the client watches the workloads,
+//! and calls the function that the release controller uses. That happens without a release, with servers up to 0.4.0,
+//! and for what a release does not wait for, such as Jobs.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use copepod_api::{
+    Key,
+    config_copies::label,
+    releases::{Release, ReleasePhase, ReleasedObject, patience},
+    request::refusals::REFUSALS_MAX,
+    resource::{JOBS, PODS},
+    rollouts::workloads::{AutomaticRollback, WORKLOADS, WorkloadObjects, WorkloadVerdict},
+};
+
+use super::{
+    follow::ReleaseFollower,
+    lists::{WorkloadLists, kind_of},
+};
+use crate::{
+    cluster::{targets, workloads},
+    connection::Client,
+    error::{CliError, CliResult},
+    follow::Wait,
+    output::plain,
+};
+
+/// The longest time between two decisions that counts as stuck. An outage of the servers proves nothing.
+const COUNTED_GAP_MAX: Duration = Duration::from_millis(500);
+
+const SCALED_TO_ZERO: &str = "scaled to 0 and runs no pod; `copepod scale` starts it";
+
+pub struct Rollout<'a> {
+    client: &'a Client,
+    /// The objects that the command has named. If it has none, it only waits for its release to be live.
+    own: BTreeSet<Key>,
+    follower: Option<ReleaseFollower<'a>>,
+    lists: WorkloadLists<'a>,
+    announced: BTreeSet<Key>,
+}
+
+/// The workloads that are not ready, from worst to best.
+type Unready = Vec<(Key, WorkloadVerdict)>;
+
+impl<'a> Rollout<'a> {
+    pub fn of_objects(client: &'a Client, own: BTreeSet<Key>, follower: Option<ReleaseFollower<'a>>) -> Rollout<'a> {
+        Rollout { client, own, follower, lists: WorkloadLists::new(client), announced: BTreeSet::new() }
+    }
+
+    pub fn of_release(client: &'a Client, follower: ReleaseFollower<'a>) -> Rollout<'a> {
+        Rollout::of_objects(client, BTreeSet::new(), Some(follower))
+    }
+
+    /// Waits until the workloads are ready and the release is live. An error has a hint only if there is a release.
+    pub async fn until_ready(mut self, timeout: impl Into<Option<Duration>>) -> CliResult {
+        let timeout = timeout.into();
+        let mut wait = Wait::new(self.client, "the rollout").timeout(timeout);
+        let mut record = self.follower.as_ref().map(ReleaseFollower::watched);
+        if let Some((follower, record)) = self.follower.as_ref().zip(record.as_mut()) {
+            wait = wait.hint(follower.goes_on());
+            wait.next([record]).await?;
+        }
+
+        let mut was_applied = false;
+        let mut stuck_for = Duration::ZERO;
+        let mut decided_at = wait.elapsed();
+        loop {
+            let release = match self.follower.as_mut().zip(record.as_ref()) {
+                Some((follower, record)) => follower.check(record, !self.own.is_empty()).await?,
+                None => None,
+            };
+            let release = release.as_ref();
+
+            // Lists from before the rollout may not have received its changes yet.
+            let is_applied = release.is_none_or(|it| it.status.rolled_out_at.is_some());
+            if std::mem::replace(&mut was_applied, is_applied) != is_applied {
+                self.lists = WorkloadLists::new(self.client);
+            }
+
+            let awaited = self.awaited(release);
+            let unready = self.unready(&mut wait, release, &awaited).await?;
+            if let Some(unready) = unready.as_ref().filter(|_| is_applied) {
+                self.lists.include(&mut wait, &awaited).await?;
+                self.announce(&awaited, unready)?;
+                if self.is_finished(release, unready) {
+                    let time_left = timeout.map(|timeout| timeout.saturating_sub(wait.elapsed()));
+                    self.await_other_projects(release, time_left).await?;
+                    release.into_iter().for_each(report_outcome);
+                    return Ok(());
+                }
+            }
+
+            let unready = unready.unwrap_or_default();
+            let patience = patience(release, unready.iter().map(|(_, verdict)| verdict));
+            let gap = wait.elapsed().saturating_sub(decided_at);
+            decided_at += gap;
+            stuck_for = if patience.is_some() { stuck_for + gap.min(COUNTED_GAP_MAX) } else { Duration::ZERO };
+            if patience.is_some_and(|patience| stuck_for >= patience) {
+                return Err(self.failure(release, &unready, None).await);
+            }
+            if wait.is_late() {
+                return Err(self.failure(release, &unready, Some(wait.elapsed())).await);
+            }
+
+            wait.report(&match unready.as_slice() {
+                [] => release.map(|it| it.status.message.clone()).unwrap_or_default(),
+                [(_, only)] => only.to_string(),
+                [(_, worst), others @ ..] => format!("{worst} (and {} more)", others.len()),
+            });
+            self.lists.next(&mut wait, record.as_mut()).await?;
+        }
+    }
+
+    /// Waits for the workloads that the release has restarted, but does not judge because they are not its members.
+    async fn await_other_projects(&self, release: Option<&Release>, timeout: Option<Duration>) -> CliResult {
+        let Some((follower, release)) = self.follower.as_ref().zip(release) else { return Ok(()) };
+        let mut others = follower.restarted.clone();
+        others.retain(|key| release.spec.objects.iter().all(|member| member.key(key.namespace()) != *key));
+        if others.is_empty() {
+            return Ok(());
+        }
+
+        match Box::pin(Rollout::of_objects(self.client, others, None).until_ready(timeout)).await {
+            Err(failure) if failure.hint.is_none() => Err(failure.hint(follower.way_back(release).await)),
+            outcome => outcome,
+        }
+    }
+
+    /// Returns whether the command answers for all of a release. Single files wait only for their own workloads, even if
+    /// the project's other files are broken.
+    fn awaits_all_of(&self, release: &Release) -> bool {
+        let Some(follower) = self.follower.as_ref().filter(|follower| follower.is_partial) else { return true };
+
+        // A repeated apply restarts nothing, but has the same outcome as the one that did.
+        let Release { spec, metadata, .. } = release;
+        !follower.is_new()
+            && spec.partial
+            && spec.objects.iter().any(|it| it.reconfigured)
+            && spec.objects.iter().any(|it| it.step.is_some() && self.own.contains(&it.key(&metadata.namespace)))
+    }
+
+    /// Returns the workloads to wait for, without those that the release has yet to apply.
+    fn awaited(&self, release: Option<&Release>) -> Vec<Key> {
+        let Some(release) = release else {
+            return self.own.iter().filter(|key| WORKLOADS.contains(&key.resource)).cloned().collect();
+        };
+
+        let awaits_all = self.awaits_all_of(release);
+        let key = |member: &ReleasedObject| member.key(&release.metadata.namespace);
+        let is_awaited = |member: &&ReleasedObject| match self.own.contains(&key(member)) {
+            // The Job of a release that was returned to has run before.
+            true => member.is_written() || member.resource() != JOBS,
+            false => member.is_written() && awaits_all,
+        };
+        let members = release.spec.objects.iter().filter(|it| WORKLOADS.contains(&it.resource()));
+        members.filter(|it| !release.holds_back(it)).filter(is_awaited).map(key).collect()
+    }
+
+    /// Returns `None` if the release controller has yet to judge the release.
+    async fn unready(
+        &mut self,
+        wait: &mut Wait,
+        release: Option<&Release>,
+        awaited: &[Key],
+    ) -> CliResult<Option<Unready>> {
+        let mut unready = Vec::new();
+        let made = release.filter(|_| self.follower.as_ref().is_some_and(ReleaseFollower::is_new));
+        match made.filter(|it| it.is_under_way()).map(|it| (it, &it.status.workloads)) {
+            Some((release, None)) if release.status.message.is_empty() => return Ok(None),
+            Some((release, Some(verdicts))) => {
+                for verdict in verdicts {
+                    let member = release.spec.objects.iter().find(|it| it.label() == verdict.object);
+                    unready.extend(member.map(|it| (it.key(&release.metadata.namespace), verdict.clone())));
+                }
+                if !self.awaits_all_of(release) {
+                    unready.retain(|(key, _)| self.own.contains(key));
+                }
+            }
+            _ => {
+                self.lists.include(wait, awaited).await?;
+
+                // A release succeeds when all its workloads but Jobs and pods are ready.
+                let has_succeeded = made.is_some_and(|it| it.status.phase == ReleasePhase::Succeeded);
+                for key in awaited.iter().filter(|key| !has_succeeded || [JOBS, PODS].contains(&key.resource)) {
+                    unready.extend(self.lists.judge(wait, key).await?.map(|verdict| (key.clone(), verdict)));
+                }
+            }
+        }
+
+        unready.sort_by_key(|(_, verdict)| std::cmp::Reverse(verdict.outlook));
+        Ok(Some(unready))
+    }
+
+    /// Prints the workloads that have become ready. Without `replicas`, a release does not start one that was scaled down.
+    fn announce(&mut self, awaited: &[Key], unready: &Unready) -> CliResult {
+        for key in awaited.iter().filter(|key| unready.iter().all(|(other, _)| other != *key)) {
+            if !self.announced.insert(key.clone()) {
+                continue;
+            }
+
+            let is_scaled_down = self.lists.find(key).is_some_and(|it| it.value()["spec"]["replicas"] == 0);
+            if !self.own.is_empty() {
+                let ready = if key.resource == JOBS { "complete" } else { "ready" };
+                let label = targets::for_stdout(targets::label(kind_of(&key.resource)?, key.name()));
+                println!("{label} is {}", if is_scaled_down { SCALED_TO_ZERO } else { ready });
+            } else if is_scaled_down {
+                eprintln!("warning: {} is {SCALED_TO_ZERO}", label(&key.resource, key.name()));
+            }
+        }
+        Ok(())
+    }
+
+    fn is_finished(&self, release: Option<&Release>, unready: &Unready) -> bool {
+        let is_live = release.is_none_or(|it| it.status.phase == ReleasePhase::Succeeded || !self.awaits_all_of(it));
+        is_live && (unready.is_empty() || self.own.is_empty())
+    }
+
+    /// Returns the error for a rollout that is stuck or has failed, or that is late after this time.
+    async fn failure(&self, release: Option<&Release>, unready: &Unready, late: Option<Duration>) -> CliError {
+        let followed = self.follower.as_ref().zip(release);
+        let worst = unready.first().map(|(_, verdict)| verdict);
+        let what = match (followed, worst, late) {
+            (Some((follower, release)), None, Some(_)) => return follower.timed_out(release),
+            (Some((follower, release)), None, None) => return follower.failure(release).await,
+            (_, _, Some(elapsed)) => format!("is not ready after {} s", elapsed.as_secs()),
+            (_, Some(worst), None) if worst.has_failed() => "cannot become ready".to_owned(),
+            _ => "is stuck".to_owned(),
+        };
+
+        let mut lines = Vec::new();
+        let is_listed = |it: &WorkloadVerdict| late.is_some() || worst.is_some_and(|worst| it.outlook == worst.outlook);
+        for (key, verdict) in unready.iter().filter(|(_, verdict)| is_listed(verdict)).take(REFUSALS_MAX) {
+            let log = workloads::log_of_failure(self.client, key.namespace(), &verdict.pod, &verdict.container).await;
+            lines.push(format!("{} {what}: {}{log}", verdict.object, verdict.reason));
+        }
+        if let Some((follower, release)) = followed {
+            return CliError::new(lines.join("\n")).hint(follower.way_back(release).await);
+        }
+
+        if unready.iter().any(|(_, verdict)| verdict.rollback == Some(AutomaticRollback::Done)) {
+            let note =
+                "Only its pods and their configuration were rolled back, not changed ports, Services and Ingresses.";
+            lines.push(note.to_owned());
+        }
+        CliError::new(lines.join("\n"))
+    }
+}
+
+/// Reports a release whose awaited workloads are ready. After single files, others may not be.
+fn report_outcome(release: &Release) {
+    let (title, message) = (release.title(), plain(&release.status.message));
+    match release.status.phase {
+        ReleasePhase::Succeeded => eprintln!("{title} is live"),
+        ReleasePhase::Failed => eprintln!("warning: {title} has failed: {message}"),
+        _ => eprintln!("warning: {title} is not live yet: {message}"),
+    }
+}

@@ -1,0 +1,288 @@
+//! Sends the local files of a Compose project to its PVCs, before any service is applied.
+//!
+//! A new PVC is marked until its first copy is complete, and an interrupted copy continues at the next apply. After
+//! that, containers write to the volume too, and only local changes that conflict with none of theirs are sent.
+
+mod decision;
+mod hazards;
+mod local;
+mod receiver;
+mod record;
+mod transfer;
+
+use std::time::Duration;
+
+use copepod_api::json::{has, list_at, set_field, text_at};
+use copepod_compose::{ComposeSeed, SEEDING_ANNOTATION, SeedKind};
+use copepod_project::manifest::ObjectManifest;
+use k8s_openapi::api::core::v1::Pod;
+use kube_core::params::{DeleteParams, ListParams, Patch, PatchParams};
+use serde_json::{Value, json};
+
+use self::{receiver::ReceiverPod, transfer::SeedTransfer};
+use crate::{
+    connection::Client,
+    deploy::send::MANAGER,
+    error::{CliError, CliResult, if_found, unless_forbidden},
+    manifests::refusal_of,
+    output::{list, plain, with_progress},
+};
+
+/// The values of the mark on a new PVC.
+const AWAITS_FILES: &str = "true";
+const STAYS_EMPTY: &str = "empty";
+
+/// The transfers of an apply, each with the manifest of its PVC.
+pub struct SeedPlan<'a> {
+    transfers: Vec<(&'a ObjectManifest, SeedTransfer<'a>)>,
+    /// The new PVCs that need no pod. They are created with the services, and get their records afterwards.
+    empty: Vec<(&'a ObjectManifest, SeedTransfer<'a>)>,
+    /// The PVCs that were created for the transfers, and have not been sent any files.
+    unused: Vec<&'a ObjectManifest>,
+    /// The PVCs and the Namespace that `send` has created ahead of the other objects.
+    pub created: Vec<&'a ObjectManifest>,
+    /// Prints what was sent, by default to standard output.
+    pub report: fn(&str),
+}
+
+impl<'a> SeedPlan<'a> {
+    /// Reads the local files, and changes nothing.
+    pub async fn of(client: &'a Client, manifests: &'a [ObjectManifest], seeds: &'a [ComposeSeed]) -> CliResult<Self> {
+        let mut plan = SeedPlan {
+            transfers: Vec::new(),
+            empty: Vec::new(),
+            unused: Vec::new(),
+            created: Vec::new(),
+            report: |line| println!("{line}"),
+        };
+        for seed in seeds {
+            let Some(claim) = claims(manifests).find(|claim| claim.name == seed.claim) else { continue };
+            let Some(transfer) = SeedTransfer::prepare(client, &claim.namespace, seed).await? else { continue };
+            if !seed.is_new {
+                plan.transfers.push((claim, transfer));
+                continue;
+            }
+
+            let live = get(client, claim).await?;
+            check_first_copy(client, claim, live.as_ref(), &transfer).await?;
+            match live {
+                None if !transfer.needs_pod() => plan.empty.push((claim, transfer)),
+                Some(live) if mark(&live).is_none() && !transfer.has_files() => (),
+                _ => plan.transfers.push((claim, transfer)),
+            }
+        }
+        Ok(plan)
+    }
+
+    pub fn has_changes(&self) -> bool {
+        self.transfers.iter().any(|(_, transfer)| transfer.seed.is_new || transfer.needs_pod())
+    }
+
+    pub fn print(&self) {
+        self.transfers.iter().for_each(|(_, transfer)| transfer.print_plan());
+    }
+
+    pub fn to_json(&self) -> Value {
+        self.transfers.iter().map(|(_, transfer)| transfer.to_json()).collect()
+    }
+
+    /// Sends the files. After a failure, a new PVC remains only if its copy has begun, and the next apply continues that.
+    pub async fn send(&mut self, client: &Client, manifests: &'a [ObjectManifest], timeout: Duration) -> CliResult {
+        let Some(&(first, _)) = self.transfers.first() else { return Ok(()) };
+        let mut pod = ReceiverPod::new(client, &first.namespace, timeout);
+
+        let mut sent = self.create_claims(client, manifests, &first.namespace).await;
+        if sent.is_ok() {
+            sent = self.send_all(client, &mut pod).await;
+        }
+        // The next apply removes the pod if this fails.
+        if let Err(error) = sent.and(pod.remove().await) {
+            for claim in &self.unused {
+                if let Err(error) = delete_unless_mounted(client, claim).await {
+                    eprintln!("warning: failed to delete the new PVC {}: {}", claim.name, plain(&error.message));
+                }
+            }
+            return Err(error);
+        }
+
+        // The marks are removed last. Otherwise a failed apply would settle on a database that is still in use locally.
+        for (claim, _) in self.transfers.iter().filter(|(_, transfer)| transfer.seed.is_new) {
+            apply(client, claim, None).await?;
+        }
+        Ok(())
+    }
+
+    /// Records that nothing was sent to the PVCs that were created with the services, so that later files count as new.
+    pub async fn record_empty_claims(self, client: &Client) {
+        for (claim, mut transfer) in self.empty {
+            if let Err(error) = record_empty_claim(client, claim, &mut transfer).await {
+                eprintln!("warning: failed to record that the PVC {} is empty: {}", claim.name, plain(&error.message));
+            }
+        }
+    }
+
+    async fn send_all(&mut self, client: &Client, pod: &mut ReceiverPod<'_>) -> CliResult {
+        for (claim, transfer) in &mut self.transfers {
+            let doing = format!("copying {} into the PVC {}", transfer.seed.directory.display(), claim.name);
+            let sending = send_one(client, pod, claim, transfer, &mut self.unused);
+            if let Err(error) = with_progress(|| doing.clone(), sending).await {
+                if error.is_forbidden() && transfer.is_optional() {
+                    eprintln!("warning: skipped {doing}: {}", plain(&error.message));
+                    continue;
+                }
+
+                let message = format!("{doing} failed, and no service was changed: {}", error.message);
+                return Err(CliError { message, ..error });
+            }
+            transfer.print_outcome(&claim.label(), self.report);
+        }
+        Ok(())
+    }
+
+    /// Creates the PVCs that get files, and those that the receiving pods mount beside them.
+    async fn create_claims(&mut self, client: &Client, manifests: &'a [ObjectManifest], namespace: &str) -> CliResult {
+        if !self.has_changes() {
+            return Ok(());
+        }
+
+        for manifest in manifests.iter().filter(|it| it.kind.name == "Namespace" && it.name == namespace) {
+            if get(client, manifest).await?.is_none() {
+                apply(client, manifest, None).await?;
+                self.created.push(manifest);
+            }
+        }
+
+        for claim in claims(manifests).filter(|claim| claim.namespace == namespace) {
+            let transfers = self.transfers.iter().map(|(_, transfer)| transfer);
+            let own = transfers.clone().find(|transfer| transfer.seed.claim == claim.name);
+            let mut mounted =
+                transfers.filter(|it| it.needs_pod()).flat_map(|it| list(&it.seed.pod["spec"]["volumes"]));
+            if own.is_none() && !mounted.any(|volume| volume["name"] == claim.name) {
+                continue;
+            }
+
+            // A PVC that is still marked is applied again, because its size may have been raised.
+            let live = get(client, claim).await?;
+            if live.as_ref().is_none_or(|live| own.is_some() && mark(live).is_some()) {
+                let mark = own.map(|transfer| if transfer.has_files() { AWAITS_FILES } else { STAYS_EMPTY });
+                apply(client, claim, mark).await?;
+            }
+            if live.is_none() {
+                self.unused.push(claim);
+                self.created.push(claim);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Checks that a new PVC can be made equal to the local files.
+async fn check_first_copy(
+    client: &Client,
+    claim: &ObjectManifest,
+    live: Option<&Value>,
+    transfer: &SeedTransfer<'_>,
+) -> CliResult {
+    let name = &claim.name;
+    let shown = transfer.seed.directory.display();
+    if !transfer.has_files() {
+        if live.and_then(mark) == Some(AWAITS_FILES) {
+            return Err(CliError::new(format!("the PVC {name} is not filled yet, and {shown} has no files"))
+                .hint("nothing was changed; apply from the directory that has the files, or delete the PVC"));
+        }
+        return Ok(());
+    }
+
+    if live.is_some_and(|live| has(live, "metadata.deletionTimestamp")) {
+        return Err(CliError::new(format!("the PVC {name} is being deleted"))
+            .hint("nothing was changed; stop the services that use it, and apply again when it is gone"));
+    }
+    if transfer.seed.kind == SeedKind::Mirror {
+        return Ok(());
+    }
+
+    // A pod that waits for a deleted PVC would start on half of the files, and the copy would delete what it writes.
+    let pods = unless_forbidden(mounting_pods(client, claim).await)?.unwrap_or_default();
+    // The receiving pod of an interrupted apply has no owner.
+    if let Some(pod) = pods.iter().find(|pod| has(pod, "metadata.ownerReferences")) {
+        let pod = text_at(pod, "metadata.name");
+        return Err(CliError::new(format!("pod {pod} would use the PVC {name} while {shown} is copied into it"))
+            .hint("nothing was changed; delete the pod's workload, and apply again"));
+    }
+    Ok(())
+}
+
+/// Returns the pods that use a PVC or wait for it.
+async fn mounting_pods(client: &Client, claim: &ObjectManifest) -> CliResult<Vec<Value>> {
+    let mut pods = client.api::<Pod>(&*claim.namespace).list(ListParams::default()).await?;
+    pods.retain(|pod| {
+        !["Succeeded", "Failed"].contains(&text_at(pod, "status.phase"))
+            && list_at(pod, "spec.volumes")
+                .iter()
+                .any(|it| text_at(it, "persistentVolumeClaim.claimName") == claim.name)
+    });
+    Ok(pods)
+}
+
+async fn record_empty_claim(client: &Client, claim: &ObjectManifest, transfer: &mut SeedTransfer<'_>) -> CliResult {
+    // A release may hold the PVC back until after a migration, but the record needs its owner now.
+    if get(client, claim).await?.is_none() {
+        apply(client, claim, None).await?;
+    }
+
+    let live = client.api_for(claim).get(&claim.name).await??;
+    transfer.save_record(&live).await
+}
+
+async fn delete_unless_mounted(client: &Client, claim: &ObjectManifest) -> CliResult {
+    if mounting_pods(client, claim).await?.is_empty() {
+        client.api_for(claim).delete(&claim.name, &DeleteParams::default()).await??;
+    }
+    Ok(())
+}
+
+async fn send_one(
+    client: &Client,
+    pod: &mut ReceiverPod<'_>,
+    claim: &ObjectManifest,
+    transfer: &mut SeedTransfer<'_>,
+    unused: &mut Vec<&ObjectManifest>,
+) -> CliResult {
+    if transfer.needs_pod() {
+        pod.start(transfer.seed).await?;
+    }
+
+    let live = client.api_for(claim).get(&claim.name).await??;
+    if transfer.seed.is_new && mark(&live).is_none() {
+        // That apply relies on the other new PVCs too.
+        unused.clear();
+        return Err(CliError::new("another apply has filled it meanwhile").hint("apply again"));
+    }
+
+    if transfer.has_files() {
+        unused.retain(|other| other.name != claim.name);
+    }
+    transfer.send(pod, &live).await
+}
+
+fn claims(manifests: &[ObjectManifest]) -> impl Iterator<Item = &ObjectManifest> {
+    manifests.iter().filter(|manifest| manifest.kind.name == "PersistentVolumeClaim")
+}
+
+fn mark(claim: &Value) -> Option<&str> {
+    claim["metadata"]["annotations"][SEEDING_ANNOTATION].as_str()
+}
+
+async fn get(client: &Client, manifest: &ObjectManifest) -> CliResult<Option<Value>> {
+    if_found(client.api_for(manifest).get(&manifest.name).await?)
+}
+
+async fn apply(client: &Client, manifest: &ObjectManifest, mark: Option<&str>) -> CliResult {
+    let mut object = manifest.value();
+    if let Some(mark) = mark {
+        set_field(&mut object, ["metadata", "annotations", SEEDING_ANNOTATION], json!(mark));
+    }
+    let answer =
+        client.api_for(manifest).patch(&manifest.name, &PatchParams::apply(MANAGER), &Patch::Apply(object)).await?;
+    answer.map(drop).map_err(|status| refusal_of(manifest, &status))
+}

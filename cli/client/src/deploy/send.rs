@@ -1,0 +1,455 @@
+//! Sends manifests as one transaction, or as several if they are too many for one.
+
+pub mod forecast;
+pub mod one_by_one;
+pub mod volumes;
+
+use std::{
+    cell::{Cell, RefCell},
+    collections::BTreeSet,
+    ops::Range,
+};
+
+use copepod_api::{
+    Kind, Status, StatusResult,
+    compose::pod_template,
+    json::{at, list_at},
+    pulled_images::TagRefresh,
+    releases::{NOT_RECORDED, RELEASE_CONFLICT, ReleaseOrder},
+    request::refusals::{TXN_TOO_LARGE, split_refusals},
+    transactions::{AppliedChange, ApplyRequest, ApplyResponse, ApplyResult, ObjectPlace, ServerLimits},
+};
+use copepod_base::task;
+use copepod_project::{manifest::ObjectManifest, plan::DeployPlan};
+use serde_json::Value;
+
+use self::{one_by_one::needs, volumes::DeletedVolumes};
+use crate::{
+    cluster::targets::{self, label_at},
+    connection::{Client, ObjectResult, rest_mapper::RestMapper, streams::terminal, transactions::encode},
+    error::{CliError, CliResult, ErrorContext, FailureCause, combine_errors, refused},
+    manifests::refusal_of,
+    output::{field_lines, plain, with_progress},
+};
+
+/// The field manager of everything that Copepod applies.
+pub const MANAGER: &str = copepod_api::request::managers::CLI_MANAGER;
+
+pub struct Transactions<'a> {
+    client: &'a Client,
+    manifests: &'a [ObjectManifest],
+    /// The planned request, without the manifests.
+    request: &'a ApplyRequest<ObjectManifest>,
+    limits: ServerLimits,
+    /// The places of the objects that this command has created before the transaction.
+    created: Vec<ObjectPlace>,
+    /// Given up if the server cannot record it.
+    release: RefCell<Option<ReleaseOrder>>,
+    /// Whether that is an error instead, because only a release can carry out `--pull`.
+    requires_release: bool,
+    /// The warning about what was given up. It is printed once the server has accepted the manifests.
+    loss: RefCell<Option<String>>,
+    has_confirmed_remounts: Cell<bool>,
+}
+
+/// What an apply has begun.
+#[derive(Default)]
+pub struct AppliedManifests {
+    /// This is empty unless it was one transaction.
+    pub response: ApplyResponse,
+    /// For the objects that come after a migration: each with what will become of it.
+    pub deferred: Vec<(String, String)>,
+    /// It was one transaction, and no object has changed.
+    pub is_unchanged: bool,
+}
+
+/// What a dry run has found.
+pub struct CheckedParts {
+    /// The manifests of each transaction. An empty one only prunes.
+    parts: Vec<Range<usize>>,
+    pub results: Vec<ApplyResult>,
+}
+
+impl<'a> Transactions<'a> {
+    /// `None` if the server has no transactions.
+    pub async fn of(client: &'a Client, plan: &'a DeployPlan) -> CliResult<Option<Transactions<'a>>> {
+        let Some(limits) = client.limits().await? else { return Ok(None) };
+        Ok(Some(Transactions {
+            client,
+            manifests: &plan.manifests,
+            request: &plan.request,
+            limits,
+            created: Vec::new(),
+            release: plan.request.release.clone().into(),
+            requires_release: plan.images.refresh == TagRefresh::All,
+            loss: RefCell::default(),
+            has_confirmed_remounts: Cell::default(),
+        }))
+    }
+
+    /// Whether the leader pins pushed images and knows automatic rollback.
+    pub fn guards_releases(&self) -> bool {
+        self.limits.guards_releases
+    }
+
+    fn prunes(&self) -> bool {
+        self.request.prune.is_some()
+    }
+
+    /// Reports these objects as created, although the transaction finds that they exist.
+    pub fn having_created(self, manifests: &[&ObjectManifest]) -> Transactions<'a> {
+        Transactions { created: manifests.iter().map(|manifest| manifest.place()).collect(), ..self }
+    }
+
+    /// On a terminal, asks before a mount is taken from the PVC that has its data. Scripts get a warning with the results.
+    pub async fn confirm_remounts(&self) -> CliResult {
+        if !terminal::is_interactive() {
+            return Ok(());
+        }
+
+        let Some(checked) = self.check().await? else { return Ok(()) };
+        let remounts: Vec<&String> = checked.results.iter().flat_map(|result| &result.remounts).collect();
+        if remounts.is_empty() {
+            return Ok(());
+        }
+
+        remounts.iter().for_each(|remount| eprintln!("warning: {}", plain(remount)));
+        let cluster = self.client.cluster().await.to_string();
+        let question = task::blocking("question", move || terminal::confirm(cluster, "continue without that data?"));
+        if !question.await.context("failed to read the answer")?? {
+            return Err(CliError::new("nothing was changed"));
+        }
+        self.has_confirmed_remounts.set(true);
+        Ok(())
+    }
+
+    /// Sends all manifests as one transaction, and returns the answer.
+    pub async fn send_whole(&self, dry_run: bool) -> CliResult<ApplyResponse> {
+        let all: Vec<&ObjectManifest> = self.manifests.iter().collect();
+        match self.send(&all, &(0..all.len()), dry_run).await? {
+            Ok(answer) => Ok(answer),
+            Err(status) => combine_errors(mistakes(&status, &all), 0).map(|()| ApplyResponse::default()),
+        }
+    }
+
+    /// Returns `None`, with nothing changed, if some kind takes no part in transactions.
+    pub async fn apply(&self) -> CliResult<Option<AppliedManifests>> {
+        self.deleted_volumes().await.warn();
+        let whole = 0..self.manifests.len();
+        let all: Vec<&ObjectManifest> = self.manifests.iter().collect();
+        match self.send(&all, &whole, false).await? {
+            Ok(response) => {
+                let is_unchanged = !response.results.iter().any(ApplyResult::is_change);
+                let deferred = self.print(&response.results, false).await;
+                response.loss_warnings.iter().for_each(|warning| eprintln!("warning: {}", plain(warning)));
+                return Ok(Some(AppliedManifests { response, deferred, is_unchanged }));
+            }
+            Err(status) if [TXN_TOO_LARGE, "NotTransactional"].contains(&status.reason()) => (),
+            Err(status) => return combine_errors(mistakes(&status, &all), 0).map(|()| None),
+        }
+        let Some(CheckedParts { parts, .. }) = self.check().await? else { return Ok(None) };
+        eprintln!(
+            "warning: the manifests exceed one transaction; they were validated, and are applied in {} parts",
+            parts.len()
+        );
+        for part in parts {
+            match self.send(&all[part.clone()], &part, false).await? {
+                Ok(answer) => drop(self.print(&answer.results, false).await),
+                Err(status) => combine_errors(mistakes(&status, &all[part.clone()]), part.start)?,
+            }
+        }
+        Ok(Some(AppliedManifests::default()))
+    }
+
+    pub async fn dry_run(&self) -> CliResult<bool> {
+        let Some(checked) = self.check().await? else { return Ok(false) };
+        self.print(&checked.results, true).await;
+        self.deleted_volumes().await.print();
+        Ok(true)
+    }
+
+    /// Sends only the manifests that can lead to the deletion of files, so that it takes one request at any size.
+    pub async fn deleted_volumes(&self) -> DeletedVolumes {
+        let sent: Vec<&ObjectManifest> = self.manifests.iter().filter(|it| can_delete_files(it)).collect();
+        if sent.is_empty() && !self.prunes() {
+            return DeletedVolumes::none();
+        }
+        let n_all = self.manifests.len();
+        let is_likely = self.prunes() || sent.iter().any(|it| has_delete_policy(&it.value()));
+        DeletedVolumes::of(self.client, &self.part_request(&sent, &(n_all..n_all), false), is_likely).await
+    }
+
+    /// Has the server try everything, in as few transactions as it takes. `None` as `apply` returns false.
+    pub async fn check(&self) -> CliResult<Option<CheckedParts>> {
+        let n_all = self.manifests.len();
+        let mut checked = CheckedParts { parts: Vec::new(), results: Vec::new() };
+        let (mut left, mut failures) = (Vec::from_iter(Some(0..n_all)), Vec::new());
+        while let Some(part) = left.pop() {
+            let mut sent = self.needed_by(&part);
+            let n_needed = sent.len();
+            sent.extend(&self.manifests[part.clone()]);
+            match self.send(&sent, &part, true).await? {
+                Ok(answer) => checked.results.extend(answer.results.into_iter().skip(n_needed)),
+                Err(status) if status.reason() == "NotTransactional" => return Ok(None),
+                Err(status) if status.reason() == TXN_TOO_LARGE && part.len() > 1 => {
+                    let middle = part.start + part.len() / 2;
+                    left.extend((part.len() == n_all && self.prunes()).then_some(n_all..n_all));
+                    left.extend([middle..part.end, part.start..middle]);
+                    continue;
+                }
+                Err(status) => failures.extend(mistakes(&status, &sent)),
+            }
+            checked.parts.push(part);
+        }
+        // What several parts need is refused in each.
+        let mut told = BTreeSet::new();
+        failures.retain(|failure| told.insert(failure.message.clone()));
+        combine_errors(failures, 0)?;
+
+        self.warn_of_loss();
+        Ok(Some(checked))
+    }
+
+    /// What comes before a part, and what its dry run cannot do without.
+    fn needed_by(&self, part: &Range<usize>) -> Vec<&'a ObjectManifest> {
+        let own = &self.manifests[part.clone()];
+        let namespaces: BTreeSet<&str> = own.iter().map(|it| &*it.namespace).collect();
+        let definitions: BTreeSet<String> = own.iter().map(|it| it.kind.resource().to_string()).collect();
+        let refers = own.iter().any(|it| ["Pod", "RoleBinding", "ClusterRoleBinding"].contains(&&*it.kind.name));
+        let is_needed = |other: &&ObjectManifest| match &*other.kind.name {
+            "Namespace" => namespaces.contains(&*other.name),
+            "CustomResourceDefinition" => definitions.contains(&other.name),
+            _ => refers && (other.namespace.is_empty() || namespaces.contains(&*other.namespace)),
+        };
+        self.manifests[..part.start].iter().take_while(|it| it.is_referred_to()).filter(is_needed).collect()
+    }
+
+    /// Sends a transaction. If the server cannot record all of its release, a warning says what will not work. That is
+    /// no error, because these manifests could be applied before there were releases.
+    async fn send(
+        &self,
+        sent: &[&ObjectManifest],
+        part: &Range<usize>,
+        dry_run: bool,
+    ) -> CliResult<StatusResult<ApplyResponse>> {
+        loop {
+            let mut answer = self.send_once(sent, part, dry_run).await?;
+            if let Some(answer) = answer.as_mut().ok().filter(|_| self.has_confirmed_remounts.get()) {
+                answer.results.iter_mut().for_each(|result| result.remounts.clear());
+            }
+            let refusal = answer.as_ref().err().filter(|it| [TXN_TOO_LARGE, NOT_RECORDED].contains(&it.reason()));
+
+            let mut release = self.release.borrow_mut();
+            let (Some(refusal), Some(order)) = (refusal, release.as_mut()) else {
+                // The dry run of one part does not show that the other parts are accepted.
+                if answer.is_ok() && (!dry_run || part.len() == self.manifests.len()) {
+                    self.warn_of_loss();
+                }
+                return Ok(answer);
+            };
+
+            let why = refusal.message();
+            if refusal.reason() == TXN_TOO_LARGE && !order.source.is_null() {
+                *self.loss.borrow_mut() = Some(format!(
+                    "the release does not keep the project's files, so `copepod env set` takes effect only with the \
+                     next apply: {why}; move large \
+                     files into an image"
+                ));
+                order.source = Value::Null;
+            } else if self.requires_release {
+                return Err(CliError::new(format!("--pull needs a release, which cannot be recorded: {why}")));
+            } else {
+                *self.loss.borrow_mut() = Some(format!(
+                    "this is applied without a release, so it cannot be rolled back, pins no images from registries, and \
+                     may leave pods with old configuration: {why}"
+                ));
+                *release = None;
+            }
+        }
+    }
+
+    fn warn_of_loss(&self) {
+        if let Some(loss) = self.loss.take() {
+            eprintln!("warning: {loss}");
+        }
+    }
+
+    async fn send_once(
+        &self,
+        sent: &[&ObjectManifest],
+        part: &Range<usize>,
+        dry_run: bool,
+    ) -> CliResult<StatusResult<ApplyResponse>> {
+        let objects_max = self.limits.objects_max;
+        let release_bytes_max = self.limits.release_bytes_max.filter(|_| self.release.borrow().is_some());
+        let bytes_max = release_bytes_max.unwrap_or(self.limits.bytes_max);
+        let too_large = || {
+            let why = format!("a transaction is limited to {objects_max} objects and {} MiB", bytes_max >> 20);
+            Ok(Err(Status::new(413, TXN_TOO_LARGE, why)))
+        };
+
+        if sent.len() > objects_max || sent.iter().map(|it| it.size()).sum::<usize>() > bytes_max {
+            return too_large();
+        }
+        let body = encode(&self.part_request(sent, part, dry_run))?;
+        if body.len() > bytes_max {
+            return too_large();
+        }
+
+        let (doing, n_all) = (if dry_run { "checking" } else { "applying" }, self.manifests.len());
+        let doing = || format!("{doing} objects {} to {} of {n_all}", n_all.min(part.start + 1), part.end);
+        with_progress(doing, self.client.transact_encoded(body)).await
+    }
+
+    /// Returns the request for one part. An empty part only prunes, and the deletions go with the last manifests.
+    fn part_request(
+        &self,
+        sent: &[&ObjectManifest],
+        part: &Range<usize>,
+        dry_run: bool,
+    ) -> ApplyRequest<ObjectManifest> {
+        let is_whole = part.len() == self.manifests.len();
+        let mut request = ApplyRequest { dry_run, ..self.request.clone() };
+        request.release = self.release.borrow().clone().filter(|_| is_whole);
+
+        request.prune.take_if(|_| !is_whole && !part.is_empty());
+        if let Some(prune) = &mut request.prune {
+            prune.keep = self.manifests[..part.start].iter().map(ObjectManifest::place).collect();
+        }
+
+        if part.is_empty() || part.end < self.manifests.len() {
+            request.objects.clear();
+        }
+        request.objects.splice(0..0, sent.iter().map(|manifest| manifest.to_apply()));
+        request
+    }
+
+    /// What the server's controllers would make of it, if it is one transaction and the server tells this user.
+    pub async fn forecast(&self, checked: &CheckedParts) -> CliResult<ObjectResult> {
+        if checked.parts.len() != 1 {
+            return Ok(Err(Status::too_large(format!("it takes {} transactions", checked.parts.len()))));
+        }
+        self.forecast_whole().await
+    }
+
+    /// Asks what all manifests would lead to as one transaction.
+    pub async fn forecast_whole(&self) -> CliResult<ObjectResult> {
+        let all: Vec<&ObjectManifest> = self.manifests.iter().collect();
+        forecast::ask(self.client, encode(&self.part_request(&all, &(0..all.len()), false))?).await
+    }
+
+    /// The kinds that results may be of, besides the built-in ones.
+    pub async fn kinds(&self) -> Vec<&'static Kind> {
+        let mut kinds = kinds_of(self.manifests);
+        if self.prunes() {
+            kinds.extend(RestMapper::new(self.client).served().await.unwrap_or_default());
+        }
+        kinds
+    }
+
+    /// Returns what comes after a migration, instead of printing it.
+    async fn print(&self, results: &[ApplyResult], dry_run: bool) -> Vec<(String, String)> {
+        let kinds = self.kinds().await;
+        print_warnings(results, &kinds);
+
+        let mut deferred = Vec::new();
+        for result in results {
+            let label = targets::for_stdout(label_at(&result.place, &kinds));
+            match result.change {
+                AppliedChange::Kept => (),
+                _ if self.created.contains(&result.place) => println!("{label} created"),
+                AppliedChange::Deleted if dry_run => println!("{label} would be deleted"),
+                _ if dry_run => println!("{label} can be applied"),
+                change if result.deferred && result.is_change() => deferred.push((label, change.to_string())),
+                change => println!("{label} {change}"),
+            }
+        }
+        deferred
+    }
+}
+
+/// Returns whether applying a manifest can lead to the deletion of a volume's files.
+fn can_delete_files(manifest: &ObjectManifest) -> bool {
+    if ["StatefulSet", "PersistentVolume"].contains(&&*manifest.kind.name) {
+        return true;
+    }
+
+    let object = manifest.value();
+    let mut volumes = [&object, pod_template(&object)].into_iter().flat_map(|pod| list_at(pod, "spec.volumes"));
+    volumes.any(|volume| volume.get("ephemeral").is_some())
+}
+
+fn has_delete_policy(object: &Value) -> bool {
+    let policies = [
+        "spec.persistentVolumeReclaimPolicy",
+        "spec.persistentVolumeClaimRetentionPolicy.whenDeleted",
+        "spec.persistentVolumeClaimRetentionPolicy.whenScaled",
+    ];
+    policies.into_iter().any(|path| at(object, path) == "Delete")
+}
+
+/// What a dry run would change, for people.
+pub fn result_lines(results: &[ApplyResult], kinds: &[&'static Kind]) -> Vec<String> {
+    let lines = |result: &ApplyResult| {
+        let change = if result.change == AppliedChange::Configured { "changed" } else { &result.change.to_string() };
+        [format!("{} would be {change}", label_at(&result.place, kinds))].into_iter().chain(field_lines(&result.fields))
+    };
+    let lines: Vec<String> = results.iter().filter(|result| result.is_change()).flat_map(lines).collect();
+    if lines.is_empty() { vec!["no object would change".to_owned()] } else { lines }
+}
+
+/// The error for a refusal that is not about a manifest of the client.
+pub fn refused_release(status: &Status) -> CliError {
+    match status.reason() == RELEASE_CONFLICT {
+        true => CliError::new(status.message()).hint("nothing was changed").caused_by(FailureCause::ReleaseConflict),
+        false => refused(status),
+    }
+}
+
+/// Each kind once.
+pub fn kinds_of(manifests: &[ObjectManifest]) -> Vec<&'static Kind> {
+    let mut seen = BTreeSet::new();
+    manifests.iter().map(|manifest| manifest.kind).filter(|kind| seen.insert((&kind.group, &kind.plural))).collect()
+}
+
+/// The server's warnings, each once, what it restarts, and what it does not prune.
+pub fn print_warnings(results: &[ApplyResult], kinds: &[&'static Kind]) {
+    let mut seen = BTreeSet::new();
+    for result in results {
+        for warning in result.warnings.iter().chain(&result.remounts).filter(|warning| seen.insert(*warning)) {
+            eprintln!("warning: {warning}");
+        }
+
+        let label = || targets::for_stdout(label_at(&result.place, kinds));
+        if !result.restarts_for.is_empty() {
+            eprintln!("the change of {} restarts {}", result.restarts_for.join(", "), label());
+        }
+        if result.change == AppliedChange::Kept {
+            let namespace = &result.place.namespace;
+            let scope = if namespace.is_empty() { String::new() } else { format!(" -n {namespace}") };
+            eprintln!("{0} is kept; `copepod delete {0}{scope}` deletes it with its data", label());
+        }
+    }
+}
+
+/// The errors that a refusal stands for, without those that follow from others. There is at least one.
+fn mistakes(status: &Status, sent: &[&ObjectManifest]) -> Vec<CliError> {
+    let refusals = split_refusals(status);
+    if status.reason() == RELEASE_CONFLICT {
+        return vec![refused_release(status)];
+    }
+    if refusals.is_empty() {
+        let is_all = status.reason() == "NoMemberLeft";
+        let hint = is_all
+            .then(|| "nothing was changed; to prune them anyway, pass the name after the colon as --set".to_owned());
+        return vec![CliError { hint, ..refused(status) }];
+    }
+    let mistake = |(place, (index, refusal)): (usize, &(usize, Status))| {
+        let Some(manifest) = sent.get(*index) else {
+            return Some(CliError::new(format!("an object cannot be pruned: {}", refusal.message())));
+        };
+        let follows = refusals[..place].iter().any(|(other, _)| needs(manifest, refusal, sent[*other]));
+        (!follows).then(|| refusal_of(manifest, refusal))
+    };
+    refusals.iter().enumerate().filter_map(mistake).collect()
+}

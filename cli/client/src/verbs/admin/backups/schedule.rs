@@ -1,0 +1,330 @@
+//! `copepod backup schedule`: makes or changes a BackupSchedule, with the seal that only administrators get.
+
+use clap::Args;
+use copepod_api::backups::{
+    BackupCoverage, BackupScheduleOptions, BackupScheduleSpec, CheckedSchedule, INVALID_SEAL_REASON, RepositoryAccess,
+    RepositoryAccessChanges, S3_SCHEME, SCHEDULE_CHECK_PATH, ScheduleProposal,
+};
+use kube_core::params::{Patch, PatchParams};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::{
+    confirmation::{confirm_deletion, confirm_resumption},
+    options::cluster_level,
+    repository::{RepositoryArgs, process_environment},
+    schedule_spec::{ScheduleSpecArgs, tiers},
+};
+use crate::{
+    connection::{Api, Client, Global, connect},
+    error::{CliError, CliResult, ErrorContext, refused},
+};
+
+/// How often a write is tried. A running backup updates the status, which causes harmless conflicts.
+const WRITE_ATTEMPTS: usize = 5;
+
+#[derive(Args)]
+pub struct ScheduleArgs {
+    /// Name of the backup schedule
+    name: String,
+    #[command(flatten)]
+    spec: ScheduleSpecArgs,
+    #[command(flatten)]
+    repository: RepositoryArgs,
+}
+
+/// How a server answers a proposal that it does not refuse for its content.
+enum ProposalAnswer {
+    Checked(CheckedSchedule),
+    /// The stored schedule was edited directly, or the CA was replaced.
+    InvalidSeal,
+    /// The server is of version 0.3.0 or earlier.
+    Unsupported,
+}
+
+pub async fn run(wanted: ScheduleArgs, global: &Global) -> CliResult {
+    let ScheduleArgs { name, spec: flags, repository } = wanted;
+    let namespace = global.namespace.as_deref();
+    let client = connect(global).await?;
+    let level = cluster_level(&client).await?;
+
+    let stored = stored_spec(&client, &name).await?;
+    let spec = match &stored {
+        Some(stored) => flags.update(stored, namespace, level)?,
+        None => flags.create(namespace, level)?,
+    };
+    let has_destination = flags.destination.is_some();
+    let access = access_changes(&repository, &spec.destination, has_destination)?;
+    let mut proposal = ScheduleProposal { name, spec, base: stored.clone(), access };
+
+    let mut answer = propose(&client, &proposal).await?;
+    if has_destination
+        && matches!(answer, ProposalAnswer::InvalidSeal)
+        && let Some(untrusted) = proposal.base.take()
+    {
+        eprintln!("warning: the stored schedule's seal is invalid, so omitted flags get their defaults");
+        proposal.spec = flags.replace(&untrusted, namespace, level)?;
+        answer = propose(&client, &proposal).await?;
+    }
+    let checked = match answer {
+        ProposalAnswer::Unsupported if has_destination => seal_unchecked(&client, &proposal).await?,
+        answer => answer.checked()?,
+    };
+
+    checked.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+    if !confirm_deletion(&proposal.spec.destination, &checked.expiring, flags.options.yes)? {
+        return Err(CliError::new("nothing was changed"));
+    }
+
+    // Up to 0.3.0, the command always had a destination and always resumed the schedule, and scripts may rely on that.
+    // The seal does not cover `suspend`, so it stays valid.
+    let resumes = proposal.spec.suspend && has_destination && confirm_resumption(&proposal.name, flags.options.yes)?;
+    if resumes {
+        proposal.spec.suspend = false;
+    }
+    store(&client, &proposal, checked.sealed, stored.as_ref()).await?;
+
+    if resumes {
+        eprintln!("note: backupschedule/{} was suspended, and has been resumed", proposal.name);
+    }
+    if stored.as_ref().is_some_and(|stored| stored.volumes != proposal.spec.volumes) {
+        eprintln!("note: backups with the previous --volumes no longer expire; see `copepod backup delete`");
+    }
+    if level < BackupScheduleOptions::LEVEL {
+        eprintln!(
+            "warning: at cluster level {level}, a schedule has no images, retention tiers or hook timeout; run this \
+             command again after `copepod upgrade finalize`"
+        );
+    }
+    print_summary(&proposal, stored.is_some());
+    if stored.is_none() {
+        let coverage = BackupCoverage { encrypted: proposal.access.password.is_some(), ..BackupCoverage::default() };
+        coverage.lines().iter().for_each(|line| eprintln!("{line}"));
+    }
+    Ok(())
+}
+
+pub async fn resume(name: &str, global: &Global) -> CliResult {
+    let client = connect(global).await?;
+    let resumed = schedules(&client).merge(name, &json!({"spec": {"suspend": false}})).await?;
+    resumed.map_err(|status| CliError::new(status.message()))?;
+    println!("backupschedule/{name} resumed");
+    Ok(())
+}
+
+/// Changes only the password of a schedule. Its repository must already have that password.
+pub async fn set_schedule_password(client: &Client, name: &str, password: &str) -> CliResult {
+    let stored = stored_spec(client, name).await?;
+    let spec = stored.clone().ok_or_else(|| CliError::new(format!("backupschedule/{name} does not exist")))?;
+    let access = RepositoryAccessChanges { password: Some(password.to_owned()), ..Default::default() };
+    let proposal = ScheduleProposal { name: name.to_owned(), spec, base: stored, access };
+
+    let checked = propose(client, &proposal).await?.checked()?;
+    // This only lists the backups. Declining now would leave the schedule with a password that no longer works.
+    confirm_deletion(&proposal.spec.destination, &checked.expiring, true)?;
+    store(client, &proposal, checked.sealed, proposal.base.as_ref()).await
+}
+
+/// Fails if this user may not change the schedule. Its other problems do not count, because a new password may fix them.
+pub async fn check_may_change_schedule(client: &Client, name: &str) -> CliResult {
+    let Some(spec) = stored_spec(client, name).await? else { return Ok(()) };
+    let access = RepositoryAccessChanges::default();
+    let proposal = ScheduleProposal { name: name.to_owned(), base: Some(spec.clone()), spec, access };
+
+    match client.post(SCHEDULE_CHECK_PATH, &json!(proposal)).await? {
+        Err(status) if matches!(status.code(), 401 | 403) => Err(refused(&status)),
+        _ => Ok(()),
+    }
+}
+
+impl ProposalAnswer {
+    fn checked(self) -> CliResult<CheckedSchedule> {
+        let why = match self {
+            ProposalAnswer::Checked(checked) => return Ok(checked),
+            ProposalAnswer::InvalidSeal => {
+                "the schedule was edited directly, or is older than `ca rotate --compromised`"
+            }
+            ProposalAnswer::Unsupported => "the server is too old to reuse the schedule's password and S3 settings",
+        };
+        Err(CliError::new(why).hint("run `copepod backup schedule` with the destination and all flags"))
+    }
+}
+
+pub(super) fn schedules(client: &Client) -> Api<'_> {
+    client.custom_api(["copepod.io", "v1", "BackupSchedule", "backupschedules"], None)
+}
+
+pub(super) async fn stored_schedule(client: &Client, name: &str) -> CliResult<Option<Value>> {
+    match schedules(client).get(name).await? {
+        Err(status) if status.code() == 404 => Ok(None),
+        Err(status) if status.code() == 403 => Err(super::for_administrators(status)),
+        stored => Ok(Some(stored?)),
+    }
+}
+
+async fn stored_spec(client: &Client, name: &str) -> CliResult<Option<BackupScheduleSpec>> {
+    spec_of(name, stored_schedule(client, name).await?.as_ref())
+}
+
+fn spec_of(name: &str, stored: Option<&Value>) -> CliResult<Option<BackupScheduleSpec>> {
+    let spec = stored.map(|stored| BackupScheduleSpec::deserialize(&stored["spec"]));
+    spec.transpose().context(format!("backupschedule/{name} is invalid; delete it, which keeps its backups"))
+}
+
+/// The variables count only together with a destination. A shell often has somebody's personal credentials, which a change
+/// of the retention must not put into the schedule.
+fn access_changes(flags: &RepositoryArgs, place: &str, has_destination: bool) -> CliResult<RepositoryAccessChanges> {
+    if has_destination {
+        return flags.changes(place, &process_environment);
+    }
+
+    if place.starts_with(S3_SCHEME) && process_environment("AWS_ACCESS_KEY_ID").is_some() {
+        eprintln!("note: the schedule keeps its S3 credentials; to replace them with the exported ones, add {place}");
+    }
+    flags.changes(place, &|_| None)
+}
+
+/// Asks the leader, which takes the backups. If it cannot be reached, any server answers.
+async fn propose(client: &Client, proposal: &ScheduleProposal) -> CliResult<ProposalAnswer> {
+    let server = match client.leader().await {
+        Ok(leader) if leader.connect().await.is_ok() => leader,
+        _ => client.clone(),
+    };
+
+    match server.post(SCHEDULE_CHECK_PATH, &json!(proposal)).await? {
+        Ok(checked) => serde_json::from_value(checked).map(ProposalAnswer::Checked).context("the server's response"),
+        Err(status) if status.reason() == INVALID_SEAL_REASON => Ok(ProposalAnswer::InvalidSeal),
+        Err(status) if matches!(status.code(), 404 | 405) => Ok(ProposalAnswer::Unsupported),
+        Err(status) if status.code() == 400 => Err(CliError::new(status.message()).hint("no schedule was changed")),
+        Err(status) => Err(refused(&status)),
+    }
+}
+
+/// Gets the seal from a server that cannot open the repository first.
+async fn seal_unchecked(client: &Client, proposal: &ScheduleProposal) -> CliResult<CheckedSchedule> {
+    let ScheduleProposal { name, spec, access, base } = proposal;
+    let access = access.clone().apply_to(RepositoryAccess::default(), &spec.destination).context(&spec.destination)?;
+    let unsealed = json!({"name": name, "spec": spec, "access": access});
+    let seal =
+        client.post("/copepod/v1/backup-schedules/seal", &unsealed).await?.map_err(|status| match status.code() {
+            404 => CliError::new("the server does not support backup schedules; upgrade it"),
+            _ => refused(&status),
+        })?;
+
+    let mut checked: CheckedSchedule = serde_json::from_value(seal).context("the server's response")?;
+    checked
+        .warnings
+        .push("the server is too old to check the repository, or to list the backups that expire".to_owned());
+    if base.is_some() {
+        checked.warnings.push("the schedule gets only the password and S3 settings of this command".to_owned());
+    }
+    Ok(checked)
+}
+
+/// Writes the schedule, unless its spec is no longer `expected`.
+async fn store(
+    client: &Client,
+    proposal: &ScheduleProposal,
+    sealed: String,
+    expected: Option<&BackupScheduleSpec>,
+) -> CliResult {
+    let name = &proposal.name;
+    let spec = BackupScheduleSpec { sealed, ..proposal.spec.clone() };
+    let params = PatchParams::apply("copepod-backup").force();
+
+    for _ in 0..WRITE_ATTEMPTS {
+        let stored = stored_schedule(client, name).await?;
+        let schedule = conditional_patch(name, &spec, stored.as_ref(), expected)?;
+        match schedules(client).patch(name, &params, &Patch::Apply(&schedule)).await? {
+            Ok(_) => return Ok(()),
+            Err(status) if status.code() == 409 => (),
+            Err(status) => return Err(refused(&status)),
+        }
+    }
+    Err(changed_meanwhile(name))
+}
+
+/// Returns a patch that the server refuses if `stored` has changed since it was read.
+fn conditional_patch(
+    name: &str,
+    spec: &BackupScheduleSpec,
+    stored: Option<&Value>,
+    expected: Option<&BackupScheduleSpec>,
+) -> CliResult<Value> {
+    if spec_of(name, stored)?.as_ref() != expected {
+        return Err(changed_meanwhile(name));
+    }
+
+    let metadata = match stored.map(|stored| &stored["metadata"]) {
+        Some(read) => json!({"name": name, "uid": read["uid"], "resourceVersion": read["resourceVersion"]}),
+        None => json!({"name": name}),
+    };
+    Ok(json!({"apiVersion": "copepod.io/v1", "kind": "BackupSchedule", "metadata": metadata, "spec": spec}))
+}
+
+fn changed_meanwhile(name: &str) -> CliError {
+    CliError::new(format!("backupschedule/{name} has changed meanwhile")).hint("run the command again")
+}
+
+fn print_summary(proposal: &ScheduleProposal, is_update: bool) {
+    let ScheduleProposal { name, spec, access, .. } = proposal;
+    if access.credentials.as_ref().is_some_and(|credentials| credentials.session_token.is_some()) {
+        eprintln!(
+            "warning: AWS_SESSION_TOKEN expires, usually within hours, and the schedule cannot renew it; its backups \
+             will then fail. Run this command again with long-term credentials."
+        );
+    }
+
+    if spec.suspend {
+        eprintln!("warning: backupschedule/{name} takes no backups until you run `copepod backup resume {name}`");
+        println!("backupschedule/{name} was updated, and stays suspended");
+    } else {
+        let state = if is_update { "was updated, and is taking a backup" } else { "is taking its first backup" };
+        println!("backupschedule/{name} {state}; see `copepod get backupschedules` for the result");
+    }
+    println!("  it saves {}", contents(spec));
+    println!("  it runs at {} ({}), and keeps {}", spec.schedule, spec.time_zone, retention(spec));
+}
+
+fn contents(spec: &BackupScheduleSpec) -> String {
+    let volumes = match spec.volumes.as_str() {
+        "" => return "the state, and no volume".to_owned(),
+        "all" => "all volumes".to_owned(),
+        selector => format!("the volumes that match {selector}"),
+    };
+    match spec.options.images {
+        true => format!("the state, {volumes}, and the pushed images in use"),
+        false => format!("the state and {volumes}"),
+    }
+}
+
+fn retention(spec: &BackupScheduleSpec) -> String {
+    if spec.keep == 0 {
+        return "all backups".to_owned();
+    }
+
+    let tiers = tiers(spec).into_iter().zip(["hourly", "daily", "weekly"]).filter(|(count, _)| *count > 0);
+    let tiers: String = tiers.map(|(count, name)| format!(", {count} {name}")).collect();
+    format!("the newest {}{tiers}", spec.keep)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_update_applies_only_to_the_version_that_was_compared() {
+        let old = BackupScheduleSpec { keep: 7, ..Default::default() };
+        let new = BackupScheduleSpec { keep: 9, ..Default::default() };
+        let stored = json!({"metadata": {"uid": "u", "resourceVersion": "42"}, "spec": old});
+
+        let patch = conditional_patch("b", &new, Some(&stored), Some(&old)).unwrap();
+        assert_eq!(patch["metadata"], json!({"name": "b", "uid": "u", "resourceVersion": "42"}));
+        assert_eq!(patch["spec"]["keep"], 9);
+
+        // Somebody else has changed, created or deleted the schedule.
+        for (stored, expected) in [(Some(&stored), Some(&new)), (Some(&stored), None), (None, Some(&old))] {
+            assert!(conditional_patch("b", &new, stored, expected).unwrap_err().message.contains("changed meanwhile"));
+        }
+    }
+}

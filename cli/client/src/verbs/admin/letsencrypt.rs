@@ -1,0 +1,147 @@
+//! `copepod letsencrypt`: shows and changes where the cluster orders certificates.
+
+mod offer;
+mod questions;
+
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use clap::Subcommand;
+use copepod_api::acme::{ACME_PATH, AcmeSetting, AcmeStatus, LETS_ENCRYPT_DIRECTORY};
+use copepod_transport::tls::ServerTrust;
+use http::Method;
+use serde_json::json;
+
+pub use self::offer::{LetsEncryptOffer, OfferedCluster};
+use crate::{
+    connection::{Client, streams::terminal},
+    error::{CliError, CliResult, ErrorContext, refused_by_machine},
+    os::limited_input,
+    output::{plain, say},
+};
+
+#[derive(Subcommand)]
+pub enum LetsEncryptCommand {
+    /// Enable trusted certificates for all new and existing sites
+    #[command(after_help = "Examples:\n  copepod letsencrypt on admin@example.org --agree-tos")]
+    On {
+        /// Contact email address for the ACME account
+        email: String,
+        /// Accept the CA's terms of service without prompting
+        #[arg(long)]
+        agree_tos: bool,
+        /// ACME directory URL of the CA [default: Let's Encrypt]
+        #[arg(long, value_name = "URL")]
+        directory: Option<String>,
+        /// CA certificate (PEM) for verifying the ACME server, if the cluster's servers do not already trust it
+        #[arg(long, value_name = "FILE", requires = "directory")]
+        ca_file: Option<PathBuf>,
+        /// Do not ask for confirmation when changing the ACME directory, which replaces all certificates ordered so far
+        #[arg(long, short)]
+        yes: bool,
+    },
+    /// Show the configuration and pending certificate orders
+    #[command(after_help = "Examples:\n  copepod letsencrypt status")]
+    Status,
+    /// Stop ordering and renewing certificates
+    #[command(after_help = "Examples:\n  copepod letsencrypt off")]
+    Off,
+}
+
+pub async fn run(client: &Client, command: LetsEncryptCommand) -> CliResult {
+    match command {
+        LetsEncryptCommand::On { email, agree_tos, directory, ca_file, yes } => {
+            let setting = read_setting(&email, directory.as_deref(), ca_file.as_deref())?;
+            turn_on(client, &questions::require_consent(setting, agree_tos).await?, yes).await
+        }
+        LetsEncryptCommand::Status => {
+            let status = call(client, Method::GET, Bytes::new()).await?;
+            say!("{}", summary(&status));
+            for order in &status.orders {
+                say!("  {order}");
+            }
+            Ok(())
+        }
+        LetsEncryptCommand::Off => {
+            say!("{}", summary(&call(client, Method::DELETE, Bytes::new()).await?));
+            eprintln!("sites keep their certificates until shortly before they expire");
+            Ok(())
+        }
+    }
+}
+
+/// Stores the setting in the cluster, and prints the result. Without `yes`, it asks on a terminal before changing the CA.
+pub async fn turn_on(client: &Client, setting: &AcmeSetting, yes: bool) -> CliResult {
+    let current = call(client, Method::GET, Bytes::new()).await?;
+    if let Some(previous) = replaced_directory(&current, &setting.directory) {
+        eprintln!(
+            "warning: this replaces all certificates from {} now; browsers will reject your sites unless they trust \
+             the CA at {}",
+            plain(previous),
+            setting.directory
+        );
+        if !yes && terminal::is_interactive() && !terminal::confirm(client.cluster().await, "replace them?")? {
+            return Err(CliError::new("the directory was not changed"));
+        }
+    }
+
+    let status = call(client, Method::POST, json!(setting).to_string().into()).await?;
+    say!("{}", summary(&status));
+    Ok(())
+}
+
+/// Returns the directory whose certificates would be replaced. A leader with its own flags refuses the change.
+fn replaced_directory<'a>(current: &'a AcmeStatus, wanted: &str) -> Option<&'a str> {
+    current.directory.as_deref().filter(|directory| *directory != wanted && !current.is_from_flags)
+}
+
+async fn call(client: &Client, method: Method, body: Bytes) -> CliResult<AcmeStatus> {
+    let answer = client.send(method, ACME_PATH, "application/json", body).await?;
+    let answer = answer.map_err(|status| refused_by_machine("the server", &status))?;
+    serde_json::from_value(answer).context("the response")
+}
+
+/// Builds a valid setting from a command line. The user has yet to agree to the terms.
+fn read_setting(email: &str, directory: Option<&str>, ca_file: Option<&Path>) -> CliResult<AcmeSetting> {
+    let setting = AcmeSetting {
+        directory: directory.unwrap_or(LETS_ENCRYPT_DIRECTORY).to_owned(),
+        email: email.to_owned(),
+        terms_agreed: false,
+        ca_pem: ca_file.map(read_ca_file).transpose()?,
+    };
+    setting.check().map_err(CliError::new)?;
+    Ok(setting)
+}
+
+fn read_ca_file(path: &Path) -> CliResult<String> {
+    let pem = limited_input::read_text_file(path).context(path.display())?;
+    ServerTrust::bundle(pem.as_bytes()).map_err(|why| CliError::new(format!("{} {why}", path.display())))?;
+    Ok(pem)
+}
+
+fn summary(status: &AcmeStatus) -> String {
+    if status.is_rehearsal {
+        return "Let's Encrypt is off, because this cluster is a rehearsal".to_owned();
+    }
+    let Some(directory) = &status.directory else {
+        return "Let's Encrypt is off: the cluster's own CA signs new certificates".to_owned();
+    };
+
+    let contact = status.email.as_ref().map(|email| format!(" for {email}")).unwrap_or_default();
+    let source = if status.is_from_flags { ", as set by the leader's --acme-directory" } else { "" };
+    format!("Let's Encrypt is on: certificates are ordered from {directory}{contact}{source}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_change_of_the_directory_needs_confirmation() {
+        let on = AcmeStatus { directory: Some("https://a.test".to_owned()), ..AcmeStatus::default() };
+
+        assert_eq!(replaced_directory(&on, "https://b.test"), Some("https://a.test"));
+        assert_eq!(replaced_directory(&on, "https://a.test"), None);
+        assert_eq!(replaced_directory(&AcmeStatus::default(), "https://b.test"), None);
+    }
+}

@@ -1,0 +1,91 @@
+//! `copepod revoke`: creates Revocations.
+
+use std::path::{Path, PathBuf};
+
+use clap::{ArgGroup, Args};
+use copepod_api::ClusterLevel;
+use copepod_identity::{CERTIFICATE_PUBLIC_KEY, user_of_certificate};
+use k8s_openapi::api::core::v1::ConfigMap;
+use kube_core::params::ListParams;
+use rustls::pki_types::{CertificateDer, pem::PemObject};
+use serde_json::{Value, json};
+
+use crate::{
+    connection::{Api, Client, certificate_of_kubeconfig},
+    error::{CliError, CliResult, ErrorContext},
+    os::{limited_input, paths},
+    output::{list, text},
+};
+
+#[derive(Args)]
+#[command(group(ArgGroup::new("what").required(true)), after_help = "Examples:
+  copepod revoke --admin
+  copepod revoke --certificate lost.kubeconfig
+  copepod revoke --user oidc:developer@example.org")]
+pub struct RevokeArgs {
+    /// Revoke all existing admin.kubeconfig files. Each server then writes a new one
+    #[arg(long, group = "what")]
+    admin: bool,
+    /// Revoke the key of this client certificate (PEM or kubeconfig)
+    #[arg(long, group = "what", value_name = "FILE")]
+    certificate: Option<PathBuf>,
+    /// Deny all requests from this user, with any credential, until the Revocation object is deleted
+    #[arg(long, group = "what", value_name = "NAME")]
+    user: Option<String>,
+}
+
+pub async fn run(client: &Client, args: RevokeArgs) -> CliResult {
+    let (prefix, spec) = match (&args.certificate, &args.user) {
+        (Some(file), _) => ("certificate-", json!({"publicKey": public_key(file)?})),
+        (_, Some(user)) => ("user-", json!({ "user": user })),
+        _ => ("admin-", json!({"adminKubeconfigs": true})),
+    };
+    // Servers check this too, but a leader of an older version does not.
+    let level = match client.api::<ConfigMap>(ClusterLevel::NAMESPACE).get(ClusterLevel::CONFIG_MAP).await? {
+        Err(status) if status.code() == 404 => 1,
+        stored => text(&stored?["data"][ClusterLevel::KEY]).parse().unwrap_or(1),
+    };
+    ClusterLevel(level).require(ClusterLevel::TWO, "`copepod revoke`").map_err(CliError::new)?;
+    // One Revocation for each, so that deleting it lifts the denial. That of admin.kubeconfig goes by its time.
+    if let Some(known) = existing(client).await?.iter().find(|it| it["spec"] == spec && !args.admin) {
+        println!("revocation/{} exists already", text(&known["metadata"]["name"]));
+        return Ok(());
+    }
+    let revocation = json!({"apiVersion": "copepod.io/v1", "kind": "Revocation", "metadata": {"generateName": prefix}, "spec": spec});
+    let created = revocations(client).create(&revocation, false).await??;
+    println!("revocation/{} created", text(&created["metadata"]["name"]));
+    if args.admin {
+        println!("each server replaces the admin.kubeconfig in its data directory within a few seconds");
+        if Client::of(&paths::lab_kubeconfig()).is_ok_and(|lab| lab.authority_pem() == client.authority_pem()) {
+            println!("then `copepod kubeconfig` renews the kubeconfig of the local cluster");
+        }
+    }
+    if args.user.is_some() {
+        println!("it denies exactly this name; that of an OIDC user includes the prefix");
+    }
+    Ok(())
+}
+
+fn revocations(client: &Client) -> Api<'_> {
+    client.custom_api(["copepod.io", "v1", "Revocation", "revocations"], None)
+}
+
+/// The Revocations, if this user may list them.
+pub async fn existing(client: &Client) -> CliResult<Vec<Value>> {
+    match revocations(client).page(&ListParams::default()).await? {
+        Err(status) if status.code() == 403 => Ok(Vec::new()),
+        page => Ok(list(&page?["items"]).to_vec()),
+    }
+}
+
+fn public_key(file: &Path) -> CliResult<String> {
+    let content = limited_input::read_text_file(file).context(file.display())?;
+    let pem = if content.contains("-----BEGIN ") { Some(content) } else { certificate_of_kubeconfig(file)? };
+    let der = pem.and_then(|pem| CertificateDer::from_pem_slice(pem.trim_start_matches('\u{feff}').as_bytes()).ok());
+    let user = der.as_ref().and_then(user_of_certificate).ok_or_else(|| {
+        CliError::new(format!("{} has no client certificate", file.display()))
+            .hint("for a token, use `copepod user remove`, or delete its ServiceAccount")
+    })?;
+    println!("the certificate is of the user {:?}", user.name);
+    Ok(user.extra[CERTIFICATE_PUBLIC_KEY][0].to_string())
+}
