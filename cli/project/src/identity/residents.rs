@@ -121,7 +121,10 @@ pub(super) fn of_working_directory(clues: &ProjectClues<'_>, facts: &ProjectFact
             (Some(Nearness::Around), true) if clues.usage != ProjectUse::Services => 3,
             (Some(Nearness::Doubtful), true) if clues.usage != ProjectUse::Services => 4,
             _ => {
-                unlocated.extend((resident.paths.is_empty() && evidence == PathEvidence::Unknown).then_some(project));
+                let live = resident.history.and_then(ReleaseHistory::live);
+                let is_in_git = live.is_some_and(|live| !live.spec.commit.is_empty());
+                let is_elsewhere = evidence != PathEvidence::Unknown || is_in_git && repository.is_none();
+                unlocated.extend((resident.paths.is_empty() && !is_elsewhere).then_some(project));
                 continue;
             }
         };

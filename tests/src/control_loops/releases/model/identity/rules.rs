@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use super::applications::{APPLICATIONS, Application, CheckoutCommand, CheckoutStep, Deployed, Form, is_in_git};
+use super::applications::{APPLICATIONS, Application, CheckoutCommand, CheckoutStep, Deployed, Form, Place, is_in_git};
 
 #[derive(Clone, Default)]
 pub(super) struct IdentityModel {
@@ -75,9 +75,9 @@ impl IdentityModel {
             return true;
         }
 
-        // Only deployed objects record a path, and a pipe has none. Outside Git, nothing relates two directories.
+        // Only deployed objects record a path, and a pipe has none. Outside Git, nothing relates two siblings.
         let has_path = self.live(application).is_some() && application.form != Form::PipedSecret;
-        has_path && (is_in_git(top) || step.is_in_folder())
+        has_path && (is_in_git(top) || step.place != Place::Elsewhere)
     }
 
     /// The exception to the rule: a command in a directory that matches nothing means the namespace's only project,
