@@ -34,7 +34,8 @@ const liveOf = (releases) => published(releases, "liveRelease");
 export const rollbackTarget = (releases) => published(releases, "rollbackTarget");
 
 // Returns the releases that a rollback can return to. The live one is among them only if that would repair something.
-export const targetsOf = (releases) => releases.filter((own) => (own === liveOf(releases) ? own === rollbackTarget(releases) : own.status?.phase === "Succeeded"));
+// There are none if the server does not say which release is live.
+export const targetsOf = (releases) => releases.filter((own) => liveOf(releases) && (own === liveOf(releases) ? own === rollbackTarget(releases) : own.status?.phase === "Succeeded"));
 
 function describe({ spec }) {
   const back = `to ${spec.restores}`;

@@ -107,14 +107,14 @@ pub(super) async fn restart_workload(client: &Client, namespace: &str, what: Str
     Workload::named(&RolloutTarget { what: vec![what] }, client, namespace).await?.restart().await
 }
 
-/// Waits for the workload `TYPE/NAME`, as `apply --wait` does.
+/// Waits for the workload `TYPE/NAME` after it was started or restarted.
 pub(super) async fn until_rolled_out(client: &Client, namespace: &str, what: String, timeout: Duration) -> CliResult {
     let workload = Workload::named(&RolloutTarget { what: vec![what] }, client, namespace).await?;
     workload.check_has_rollouts(&workload.read().await?)?;
 
     // A start or restart makes no release, so a rollback would revert an unrelated change.
     let hint = format!("`copepod why {} -n {namespace}` shows the cause", workload.label);
-    let rollout = Rollout::of_objects(client, [workload.key].into(), None);
+    let rollout = Rollout::of_start(client, workload.key);
     rollout.until_ready(Some(timeout).filter(|it| !it.is_zero())).await.map_err(|error| error.hint(hint))
 }
 

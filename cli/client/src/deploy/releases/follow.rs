@@ -30,6 +30,10 @@ pub struct ReleaseFollower<'a> {
     pub deferred: Vec<String>,
     /// Whether the release applies only some files of its project.
     pub is_partial: bool,
+    /// Whether the release was last seen with objects that it had yet to apply.
+    holds_back: bool,
+    /// Whether another apply has superseded it, and has left its workloads as they are.
+    is_continued: bool,
 }
 
 impl<'a> ReleaseFollower<'a> {
@@ -45,6 +49,8 @@ impl<'a> ReleaseFollower<'a> {
             restarted: restarted.map(|result| result.place.clone().key()).collect(),
             deferred: Vec::new(),
             is_partial: false,
+            holds_back: false,
+            is_continued: false,
         })
     }
 
@@ -88,19 +94,27 @@ impl<'a> ReleaseFollower<'a> {
         let release = match record.find() {
             Some(object) => super::parse(object)?,
             // A release is gone once a Job that was its only object has deleted itself.
-            None if has_objects => return Ok(None),
+            None if has_objects && !self.holds_back => return Ok(None),
             None => return Err(CliError::new(format!("{} was deleted", self.title()))),
         };
 
         let is_applied = release.status.rolled_out_at.is_some();
+        self.holds_back = !is_applied;
         if is_applied {
             self.deferred.drain(..).for_each(|line| println!("{line}"));
         }
+
+        // The project's other files may be applied meanwhile, but a rollback or an undo replaces this command's pods.
+        if release.status.phase == ReleasePhase::Superseded && self.is_partial && is_applied && !self.is_continued {
+            let history = self.history().await;
+            let mut later = history.all().iter().take_while(|it| it.spec.number > release.spec.number);
+            self.is_continued = !release.is_undone() && later.all(|it| it.spec.restores.is_none());
+        }
+
         match release.status.phase {
             ReleasePhase::Failed if !is_applied => Err(self.failure(&release).await),
             ReleasePhase::RolledBack => Err(self.failure(&release).await),
-            // The project's other files may be applied meanwhile.
-            ReleasePhase::Superseded if self.is_partial && is_applied => Ok(None),
+            ReleasePhase::Superseded if self.is_continued => Ok(None),
             ReleasePhase::Superseded | ReleasePhase::Cancelled => {
                 let why = format!("{} did not finish: {}", self.title(), release.status.message);
                 Err(CliError::new(why).hint(format!("see `copepod releases -n {}`", self.namespace)))

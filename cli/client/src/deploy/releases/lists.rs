@@ -5,9 +5,14 @@ use std::{collections::BTreeMap, sync::Arc};
 use copepod_api::{
     EncodedObject, Key, Kind, Object, Resource, Revision, Timestamp,
     json::text_at,
+    persistent_volumes::claims,
     resource::{CONTROLLER_REVISIONS, DAEMON_SETS, DEPLOYMENTS, PERSISTENT_VOLUME_CLAIMS, PODS, REPLICA_SETS},
-    rollouts::workloads::{WorkloadObjects, WorkloadVerdict, judge},
+    rollouts::{
+        verdict::{PodDelay, RolloutOutlook},
+        workloads::{WorkloadObjects, WorkloadVerdict, judge},
+    },
 };
+use k8s_openapi::api::core::v1::Pod;
 use kube_core::params::ListParams;
 
 use crate::{
@@ -45,7 +50,8 @@ impl<'a> WorkloadLists<'a> {
 
     /// Returns why an included workload is not ready. Its pods are watched only from then on.
     pub async fn judge(&mut self, wait: &mut Wait, workload: &Key) -> CliResult<Option<WorkloadVerdict>> {
-        let Some(verdict) = judge(self, workload, Timestamp::now()) else { return Ok(None) };
+        let verdict = judge(self, workload, Timestamp::now());
+        let Some(verdict) = verdict.filter(|_| !self.is_hidden(workload)) else { return Ok(None) };
 
         let mut related = vec![PODS];
         related.extend((workload.resource == DEPLOYMENTS).then_some(REPLICA_SETS));
@@ -58,7 +64,31 @@ impl<'a> WorkloadLists<'a> {
                 outcome => outcome?,
             }
         }
-        Ok(judge(self, workload, Timestamp::now()))
+
+        // A pod may be waiting for its volume, which only its PVC would show.
+        let mut verdict = judge(self, workload, Timestamp::now());
+        if let Some(verdict) = &mut verdict
+            && self.is_hidden(&Key::new(PERSISTENT_VOLUME_CLAIMS, workload.namespace(), ""))
+        {
+            self.excuse(workload, verdict, |pod| {
+                matches!(PodDelay::of(pod), Some(PodDelay::Unschedulable { .. })) && claims(pod).next().is_some()
+            });
+        }
+        Ok(verdict)
+    }
+
+    /// Changes a verdict from stuck to waiting if its pod passes a test.
+    pub fn excuse(&self, workload: &Key, verdict: &mut WorkloadVerdict, may_wait: impl Fn(&Pod) -> bool) {
+        let pod = self.find(&Key::new(PODS, workload.namespace(), verdict.pod.as_str()));
+        if verdict.is_stuck() && pod.is_some_and(|pod| pod.typed().is_ok_and(may_wait)) {
+            verdict.outlook = RolloutOutlook::Waits;
+        }
+    }
+
+    /// Returns whether the user may not read an object.
+    fn is_hidden(&self, key: &Key) -> bool {
+        let all = Key::new(key.resource.clone(), key.namespace(), "");
+        [key, &all].into_iter().any(|list| matches!(self.lists.get(list), Some(None)))
     }
 
     /// Returns when one of the objects or `other` has changed, or after a tick.

@@ -12,7 +12,10 @@ use copepod_api::{
     releases::{Release, ReleasePhase, ReleasedObject, patience},
     request::refusals::REFUSALS_MAX,
     resource::{JOBS, PODS},
-    rollouts::workloads::{AutomaticRollback, WORKLOADS, WorkloadObjects, WorkloadVerdict},
+    rollouts::{
+        verdict::{PodDelay, RolloutOutlook},
+        workloads::{AutomaticRollback, WORKLOADS, WorkloadObjects, WorkloadVerdict},
+    },
 };
 
 use super::{
@@ -39,6 +42,8 @@ pub struct Rollout<'a> {
     follower: Option<ReleaseFollower<'a>>,
     lists: WorkloadLists<'a>,
     announced: BTreeSet<Key>,
+    /// The command has started or restarted a workload, whose pods may wait for room or for other services.
+    is_start: bool,
 }
 
 /// The workloads that are not ready, from worst to best.
@@ -46,7 +51,18 @@ type Unready = Vec<(Key, WorkloadVerdict)>;
 
 impl<'a> Rollout<'a> {
     pub fn of_objects(client: &'a Client, own: BTreeSet<Key>, follower: Option<ReleaseFollower<'a>>) -> Rollout<'a> {
-        Rollout { client, own, follower, lists: WorkloadLists::new(client), announced: BTreeSet::new() }
+        Rollout {
+            client,
+            own,
+            follower,
+            lists: WorkloadLists::new(client),
+            announced: BTreeSet::new(),
+            is_start: false,
+        }
+    }
+
+    pub fn of_start(client: &'a Client, workload: Key) -> Rollout<'a> {
+        Rollout { is_start: true, ..Rollout::of_objects(client, [workload].into(), None) }
     }
 
     pub fn of_release(client: &'a Client, follower: ReleaseFollower<'a>) -> Rollout<'a> {
@@ -82,7 +98,7 @@ impl<'a> Rollout<'a> {
             let awaited = self.awaited(release);
             let unready = self.unready(&mut wait, release, &awaited).await?;
             if let Some(unready) = unready.as_ref().filter(|_| is_applied) {
-                self.lists.include(&mut wait, &awaited).await?;
+                self.include(&mut wait, &awaited).await?;
                 self.announce(&awaited, unready)?;
                 if self.is_finished(release, unready) {
                     let time_left = timeout.map(|timeout| timeout.saturating_sub(wait.elapsed()));
@@ -158,6 +174,17 @@ impl<'a> Rollout<'a> {
         members.filter(|it| !release.holds_back(it)).filter(is_awaited).map(key).collect()
     }
 
+    /// Starts to watch workloads. A command without objects of its own can do without them, because it has the release.
+    async fn include(&mut self, wait: &mut Wait, workloads: &[Key]) -> CliResult {
+        loop {
+            match self.lists.include(wait, workloads).await {
+                // That list is not tried again.
+                Err(error) if error.is_forbidden() && self.own.is_empty() => (),
+                outcome => return outcome,
+            }
+        }
+    }
+
     /// Returns `None` if the release controller has yet to judge the release.
     async fn unready(
         &mut self,
@@ -179,7 +206,7 @@ impl<'a> Rollout<'a> {
                 }
             }
             _ => {
-                self.lists.include(wait, awaited).await?;
+                self.include(wait, awaited).await?;
 
                 // A release succeeds when all its workloads but Jobs and pods are ready.
                 let has_succeeded = made.is_some_and(|it| it.status.phase == ReleasePhase::Succeeded);
@@ -187,6 +214,14 @@ impl<'a> Rollout<'a> {
                     unready.extend(self.lists.judge(wait, key).await?.map(|verdict| (key.clone(), verdict)));
                 }
             }
+        }
+
+        // A release becomes live without its Jobs and pods, so only a command that has named them fails with them.
+        if self.own.is_empty() && release.is_some_and(|it| it.status.rolled_out_at.is_some()) {
+            unready.retain(|(key, it)| it.outlook == RolloutOutlook::Waits || ![JOBS, PODS].contains(&key.resource));
+        }
+        for (key, verdict) in unready.iter_mut().filter(|_| self.is_start) {
+            self.lists.excuse(key, verdict, |pod| PodDelay::of(pod).is_some_and(|delay| !delay.needs_a_change()));
         }
 
         unready.sort_by_key(|(_, verdict)| std::cmp::Reverse(verdict.outlook));
@@ -202,9 +237,14 @@ impl<'a> Rollout<'a> {
 
             let is_scaled_down = self.lists.find(key).is_some_and(|it| it.value()["spec"]["replicas"] == 0);
             if !self.own.is_empty() {
-                let ready = if key.resource == JOBS { "complete" } else { "ready" };
+                let state = match key.resource == JOBS {
+                    _ if self.is_start => "rolled out",
+                    _ if is_scaled_down => SCALED_TO_ZERO,
+                    true => "complete",
+                    false => "ready",
+                };
                 let label = targets::for_stdout(targets::label(kind_of(&key.resource)?, key.name()));
-                println!("{label} is {}", if is_scaled_down { SCALED_TO_ZERO } else { ready });
+                println!("{label} is {state}");
             } else if is_scaled_down {
                 eprintln!("warning: {} is {SCALED_TO_ZERO}", label(&key.resource, key.name()));
             }
