@@ -75,14 +75,14 @@ pub struct ProjectIdentity {
     /// The name under which the project's releases are stored.
     pub project: String,
     pub basis: ProjectBasis,
+    /// Reports another project that the user may have meant.
+    doubt: Option<String>,
 }
 
 /// Why a project was chosen.
 pub enum ProjectBasis {
     /// A name, a Compose file or a path gives its name. It may not exist yet.
     Stated,
-    /// It is stated and new, but this other project has a workload of the same name.
-    Namesake(String),
     /// It was applied from another checkout of the repository, under this Compose name.
     Clone(String),
     /// Its objects record these files.
@@ -91,7 +91,7 @@ pub enum ProjectBasis {
     Objects(ObjectOwner),
     /// The names of the objects and the shape of the path suggest this apply set.
     Set(ContinuedSet),
-    /// Nothing matches, and the namespace has no other project.
+    /// Nothing matches, and it is the only project of its kind in the namespace.
     Only,
 }
 
@@ -120,19 +120,15 @@ impl<'a> ProjectClues<'a> {
 
 impl ProjectIdentity {
     fn new(project: String, basis: ProjectBasis) -> ProjectIdentity {
-        ProjectIdentity { project, basis }
+        ProjectIdentity { project, basis, doubt: None }
     }
 
     /// Returns the line that reports a choice which the user may not expect.
     pub fn notice(&self) -> Option<String> {
         let project = &self.project;
         let owner = match &self.basis {
-            ProjectBasis::Stated | ProjectBasis::RecordedPath | ProjectBasis::Only => return None,
-            ProjectBasis::Namesake(other) => {
-                return Some(format!(
-                    "warning: {project} is a new project here; for the existing workload of that name, pass \
-                     --project-name {other}"
-                ));
+            ProjectBasis::Stated | ProjectBasis::RecordedPath | ProjectBasis::Only => {
+                return self.doubt.as_ref().map(|doubt| format!("warning: {doubt}"));
             }
             ProjectBasis::Clone(_) => {
                 return Some(format!(

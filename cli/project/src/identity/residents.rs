@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
+    CollectMap,
     compose::SERVICE_LABEL,
     json::{at, list_at, text, text_at},
     projects::{APPLIED_BY, ApplySetName, ObjectOwner},
@@ -23,6 +24,8 @@ use crate::{
     facts::{ObjectAddress, ProjectFacts, together},
     paths::{SourcePath, in_repository, includes, is_path, is_pipe, split_source},
 };
+
+const NAME_HINT: &str = "specify the project, or one of its workloads";
 
 /// A project, as its releases and its live objects show it.
 #[derive(Default)]
@@ -90,7 +93,9 @@ pub(super) fn of_name(clues: &ProjectClues<'_>, facts: &ProjectFacts) -> Decided
     match (clues.usage, &meant[..]) {
         (ProjectUse::SetVariables | ProjectUse::Existing, _) if has_variables => stated,
         (ProjectUse::SetVariables, _) => {
-            Ok(Some(ProjectIdentity::new(label, ProjectBasis::Namesake(meant[0].clone()))))
+            let other = meant[0];
+            let doubt = format!("{label} is a new project; for the workload of that name, pass --project-name {other}");
+            Ok(Some(ProjectIdentity { project: label, basis: ProjectBasis::Stated, doubt: Some(doubt) }))
         }
         (_, [only]) => Ok(Some(ProjectIdentity::new((*only).clone(), ProjectBasis::Stated))),
         _ => {
@@ -107,43 +112,61 @@ pub(super) fn of_working_directory(clues: &ProjectClues<'_>, facts: &ProjectFact
 
     let repository = clues.paths.directory.as_deref().filter(|_| in_repository(here).is_some());
     let evidence = together(residents.values().map(|it| repository_evidence(repository, it.history, facts)))?;
+    let evidence: BTreeMap<&String, PathEvidence> = residents.keys().zip(evidence).collect_map();
+    let nearness = |project: &String| residents[project].nearness(project, here, evidence[project]);
 
     // Only Compose projects have variables, and a common label for their logs.
     let needs_compose = matches!(clues.usage, ProjectUse::SetVariables | ProjectUse::Existing);
-    let mut ranks: BTreeMap<(bool, u8), Vec<&String>> = BTreeMap::new();
-    let mut unlocated = Vec::new();
-    for ((project, resident), evidence) in residents.iter().zip(evidence) {
+    let mut ranks: BTreeMap<(bool, bool, u8), Vec<&String>> = BTreeMap::new();
+    for (project, resident) in &residents {
         // A Secret or a Job that was applied beside an application does not take its place.
-        let rank = match (resident.nearness(project, here, evidence), resident.keeps_running) {
+        let rank = match (nearness(project), resident.keeps_running) {
             (Some(Nearness::Here), true) => 0,
             (Some(Nearness::Below), true) => 1,
             (Some(Nearness::Here), false) if clues.usage == ProjectUse::Releases => 2,
-            (Some(Nearness::Around), true) if clues.usage != ProjectUse::Services => 3,
-            (Some(Nearness::Doubtful), true) if clues.usage != ProjectUse::Services => 4,
-            _ => {
-                let live = resident.history.and_then(ReleaseHistory::live);
-                let is_in_git = live.is_some_and(|live| !live.spec.commit.is_empty());
-                let is_elsewhere = evidence != PathEvidence::Unknown || is_in_git && repository.is_none();
-                unlocated.extend((resident.paths.is_empty() && !is_elsewhere).then_some(project));
-                continue;
-            }
+            (Some(Nearness::Around | Nearness::Doubtful), true) if clues.usage != ProjectUse::Services => 3,
+            _ => continue,
         };
-        ranks.entry((needs_compose && !resident.is_compose, rank)).or_default().push(project);
+        let is_doubtful = evidence[project] == PathEvidence::OtherRepository;
+        ranks.entry((is_doubtful, needs_compose && !resident.is_compose, rank)).or_default().push(project);
     }
 
-    let Some(((is_unsuitable, _), nearest)) = ranks.pop_first() else { return Ok(None) };
+    let fallback = preferred(&released(&residents), &residents).filter(|_| clues.usage != ProjectUse::Services);
+    let Some(((_, is_unsuitable, _), nearest)) = ranks.pop_first() else {
+        // A restored project has no release, and so no commit by which its clone could be recognised.
+        let has_unreleased = residents.values().any(|it| it.keeps_running && it.history.is_none());
+        if has_unreleased && fallback.is_some_and(|project| evidence[project] == PathEvidence::OtherRepository) {
+            let place = format!("namespace {}", clues.namespace);
+            return Err(ambiguity(&place, &Vec::from_iter(residents.keys()), &residents).hint(NAME_HINT).into());
+        }
+        return Ok(None);
+    };
 
     // A Compose file that was named with -f records no path, so it may be in this directory too.
-    let fallback = preferred(&released(&residents), &residents);
-    if is_unsuitable && fallback.is_some_and(|project| residents[project].is_compose && unlocated.contains(&project)) {
-        return Ok(None);
+    if let Some(project) = fallback.filter(|project| is_unsuitable && evidence[project] == PathEvidence::Unknown) {
+        let Resident { is_compose, paths, history, .. } = &residents[project];
+        let is_in_git = history.and_then(ReleaseHistory::live).is_some_and(|live| !live.spec.commit.is_empty());
+        if *is_compose && paths.is_empty() && (repository.is_some() || !is_in_git) {
+            return Ok(None);
+        }
     }
 
-    match preferred(&nearest, &residents) {
-        Some(project) => Ok(Some(ProjectIdentity::new(project.clone(), ProjectBasis::RecordedPath))),
-        None if clues.usage == ProjectUse::Services => Ok(None),
-        None => Err(ambiguity("this checkout", &nearest, &residents).hint("specify the project, or a workload").into()),
-    }
+    let Some(project) = preferred(&nearest, &residents) else {
+        let error = ambiguity("this checkout", &nearest, &residents).hint(NAME_HINT);
+        return if clues.usage == ProjectUse::Services { Ok(None) } else { Err(error.into()) };
+    };
+
+    // Files that are applied one by one are separate projects, and the last change may have been in another one.
+    let changed_at = |project: &String| residents[project].history?.newest()?.metadata.creation_timestamp;
+    let mut others = residents.iter().filter(|(other, _)| changed_at(other) > changed_at(project));
+    let newer = others.find_map(|(other, it)| {
+        it.history?
+            .rollback_target()
+            .filter(|_| clues.usage == ProjectUse::Releases && nearness(other) == Some(Nearness::Here))
+    });
+    let doubt =
+        newer.map(|it| format!("{0} has a newer release; `copepod rollback {0}` reverts that", it.spec.shown_name()));
+    Ok(Some(ProjectIdentity { project: project.clone(), basis: ProjectBasis::RecordedPath, doubt }))
 }
 
 pub(super) fn of_namespace(clues: &ProjectClues<'_>, facts: &ProjectFacts) -> Decided<Option<ProjectIdentity>> {
@@ -155,7 +178,10 @@ pub(super) fn of_namespace(clues: &ProjectClues<'_>, facts: &ProjectFacts) -> De
     let residents = residents(namespace, facts)?;
     let released = released(&residents);
     if let Some(project) = preferred(&released, &residents) {
-        return Ok(Some(ProjectIdentity::new(project.clone(), ProjectBasis::Only)));
+        let has_others = residents.iter().any(|(other, resident)| other != project && resident.keeps_running);
+        let name = shown_name(project, &residents);
+        let doubt = has_others.then(|| format!("this directory matches none of several projects, so {name} is used"));
+        return Ok(Some(ProjectIdentity { project: project.clone(), basis: ProjectBasis::Only, doubt }));
     }
 
     let error = if facts.limits.as_ref().is_some_and(|it| it.keeps_releases) && facts.histories(namespace)?.is_none() {
@@ -288,8 +314,10 @@ fn preferred<'a>(candidates: &[&'a String], residents: &Residents<'_>) -> Option
 }
 
 fn ambiguity(place: &str, candidates: &[&String], residents: &Residents<'_>) -> ProjectError {
-    let shown =
-        |project: &&String| residents[*project].history.map_or(project.as_str(), |it| it.shown_name()).to_owned();
-    let names: Vec<String> = candidates.iter().map(shown).collect();
+    let names: Vec<&str> = candidates.iter().map(|project| shown_name(project, residents)).collect();
     ProjectError::new(format!("{place} has several projects: {}", names.join(", ")))
+}
+
+fn shown_name<'a>(project: &'a str, residents: &Residents<'a>) -> &'a str {
+    residents[project].history.map_or(project, ReleaseHistory::shown_name)
 }

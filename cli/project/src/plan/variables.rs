@@ -94,9 +94,12 @@ fn only_store(stored: &StoredProject, mut warnings: Vec<String>) -> Decided<Depl
     let StoredProject { namespace, name, .. } = stored;
     let secrets = stored.variables.to_secrets(name).into_iter();
     let objects = secrets.map(|object| ComposeObject { object, file: "variables".into(), line: 1 }).collect();
-    warnings.push(format!(
-        "the variables take effect when you next apply the Compose file of {name} in namespace {namespace}"
-    ));
+    warnings.push(match stored.live().filter(|live| live.spec.objects.iter().all(|it| it.service.is_empty())) {
+        Some(live) => format!("{} has no Compose file, so its variables have no effect", live.spec.shown_name()),
+        None => {
+            format!("the variables take effect when you next apply the Compose file of {name} in namespace {namespace}")
+        }
+    });
 
     let mut plan = DeployPlan { manifests: conversion::manifests(objects, namespace)?, warnings, ..Default::default() };
     plan.request.force = true;

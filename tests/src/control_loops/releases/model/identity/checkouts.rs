@@ -19,7 +19,7 @@ use super::{
     applications::{APPLICATIONS, Application, CheckoutStep, Form, Place, STRANGER, is_in_git},
 };
 
-/// The variable that every Compose service gets as its argument.
+/// The variable that every Compose service has in its working directory.
 pub(super) const VARIABLE: &str = "GREETING";
 
 pub(super) fn disk() -> SimulatedDisk {
@@ -89,7 +89,7 @@ pub(super) fn working_directory(step: &CheckoutStep) -> ProjectCheckout {
 /// Returns a workload without replicas, because pods take time and do not affect which project is meant.
 pub(super) fn workload(kind: &str, name: &str, version: usize) -> ObjectManifest {
     let labels = json!({"app": name, "kind": kind});
-    let pod = json!({"containers": [{"name": "app", "image": format!("app:{version}"), "args": ["0"]}]});
+    let pod = json!({"containers": [{"name": "app", "image": format!("app:{version}"), "workingDir": "/0"}]});
     manifest(json!({
         "apiVersion": "apps/v1", "kind": kind, "metadata": {"name": name},
         "spec": {
@@ -101,7 +101,7 @@ pub(super) fn workload(kind: &str, name: &str, version: usize) -> ObjectManifest
 
 fn compose(application: &Application, top: &str, version: usize, has_worker: bool) -> ProjectInput {
     let service = json!({
-        "image": format!("app:{version}"), "command": [format!("${{{VARIABLE}:-0}}")], "deploy": {"replicas": 0},
+        "image": format!("app:{version}"), "working_dir": format!("/${{{VARIABLE}:-0}}"), "deploy": {"replicas": 0},
     });
     let services: Map<_, _> = workloads(application, has_worker).map(|name| (name, service.clone())).collect();
     let file = match application.form {

@@ -129,7 +129,7 @@ impl IdentityProduct {
             let deployment = view.get::<Deployment>("default", &name)?;
             let container = &deployment.spec.as_ref().unwrap().template.spec.as_ref().unwrap().containers[0];
             let (_, version) = without_pin(container.image.as_ref().unwrap()).rsplit_once(':').unwrap();
-            let variable = &container.args.as_ref().unwrap()[0];
+            let variable = container.working_dir.as_ref().unwrap().trim_start_matches('/');
             Some(Deployed { version: version.parse().unwrap(), variable: variable.parse().unwrap() })
         })
     }
