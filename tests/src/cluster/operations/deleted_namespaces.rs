@@ -21,7 +21,7 @@ fn volumes_stay_together_without_their_workload() {
 
     let restore = format!("restore {repository} -n shop --volumes all");
     let skipped = run(&restore);
-    assert!(skipped.status.success() && text(&skipped).contains("no volume was restored"), "{}", text(&skipped));
+    assert!(skipped.status.success() && text(&skipped).contains("no volume was changed"), "{}", text(&skipped));
     assert!(text(&skipped).contains(&format!("copepod {restore} --overwrite --in-use")), "{}", text(&skipped));
 
     let refusal = text(&run(&format!("{restore} --overwrite")));
