@@ -86,6 +86,25 @@ impl WorkloadVerdict {
     pub fn has_failed(&self) -> bool {
         self.outlook == RolloutOutlook::Hopeless
     }
+
+    /// Counts an unschedulable pod with PVCs as waiting, for a reader who cannot see whether those are being bound.
+    pub fn allow_for_volumes(&mut self, objects: &dyn WorkloadObjects, namespace: &str) {
+        self.wait_if(objects, namespace, |pod, delay| {
+            matches!(delay, PodDelay::Unschedulable { .. }) && persistent_volumes::claims(pod).next().is_some()
+        });
+    }
+
+    /// Counts a pod as waiting unless its workload has to change, because room or another service may become available.
+    pub fn allow_for_cluster(&mut self, objects: &dyn WorkloadObjects, namespace: &str) {
+        self.wait_if(objects, namespace, |_, delay| !delay.needs_a_change());
+    }
+
+    fn wait_if(&mut self, objects: &dyn WorkloadObjects, namespace: &str, may_wait: fn(&Pod, &PodDelay<'_>) -> bool) {
+        let pod = objects.find(&Key::new(PODS, namespace, self.pod.as_str())).and_then(|pod| pod.typed::<Pod>().ok());
+        if self.is_stuck() && pod.is_some_and(|pod| PodDelay::of(pod).is_some_and(|delay| may_wait(pod, &delay))) {
+            self.outlook = RolloutOutlook::Waits;
+        }
+    }
 }
 
 impl fmt::Display for WorkloadVerdict {

@@ -19,7 +19,7 @@ use crate::{
     checkout::ProjectCheckout,
     facts::{LiveOwner, ProjectFacts, ProjectHistories, together},
     identity::{
-        evidence::{PathEvidence, covers, identifying, repository_evidence},
+        evidence::{PathEvidence, RepositoryEvidence, covers, identifying},
         sets::SetOverlap,
     },
     images::skip_renamed_jobs,
@@ -67,7 +67,7 @@ pub fn plan_deletion(
     let histories = manifest::histories(&manifests, facts)?.cloned().unwrap_or_default();
     let owners = owners?;
 
-    let mut project = DeletedProject::new(&checkout.paths, set, &manifests, histories, facts);
+    let mut project = DeletedProject::new(&checkout.paths, set, &manifests, histories, facts)?;
     project.names.extend(deletion.release.as_ref().map(|order| order.project.clone()));
     if set.is_none() {
         project.recognise_named_sets(&manifests, &owners)?;
@@ -130,6 +130,7 @@ fn has_settings(live: &Value, written: &Value) -> bool {
 struct DeletedProject<'a> {
     sources: &'a SourcePaths,
     facts: &'a ProjectFacts,
+    evidence: RepositoryEvidence,
     /// The files, directories and URLs, named as apply sets are.
     paths: Vec<String>,
     /// The project that the path gives.
@@ -149,7 +150,8 @@ impl<'a> DeletedProject<'a> {
         manifests: &[ObjectManifest],
         histories: ProjectHistories,
         facts: &'a ProjectFacts,
-    ) -> DeletedProject<'a> {
+    ) -> Decided<DeletedProject<'a>> {
+        let evidence = RepositoryEvidence::read(sources.directory.as_deref(), Some(&histories), facts)?;
         let source = sources.name();
         let paths = sources.paths.iter().filter_map(|path| sources.set_of(path)).chain(split_source(&source)).collect();
         let stated = project_of_source(&source);
@@ -158,7 +160,8 @@ impl<'a> DeletedProject<'a> {
         names.insert(stated.clone());
 
         let compose_projects = manifests.iter().filter_map(|manifest| manifest.compose_project.clone()).collect();
-        DeletedProject { sources, facts, paths, stated, names, compose_projects, present: BTreeSet::new(), histories }
+        let present = BTreeSet::new();
+        Ok(DeletedProject { sources, facts, evidence, paths, stated, names, compose_projects, present, histories })
     }
 
     /// Adds the manifests whose objects may be deleted to the plan, and a warning for each of the others.
@@ -209,14 +212,10 @@ impl<'a> DeletedProject<'a> {
         Ok(())
     }
 
-    fn evidence(&self, project: &str) -> Decided<PathEvidence> {
-        repository_evidence(self.sources.directory.as_deref(), self.histories.get(project), self.facts)
-    }
-
     fn is_matching_copy(&self, manifests: &[ObjectManifest], owner: &ObjectOwner) -> Decided<bool> {
         let live = self.histories.get(&owner.project()).and_then(ReleaseHistory::live);
         let is_part = live.is_some_and(|live| !covers(manifests, live));
-        if is_part || self.evidence(&owner.project())? == PathEvidence::OtherRepository {
+        if is_part || self.evidence.of(&owner.project()) == PathEvidence::OtherRepository {
             return Ok(false);
         }
 
@@ -264,7 +263,7 @@ impl<'a> DeletedProject<'a> {
         for set in sets {
             let name = ApplySetName::parse(set);
             let project = name.project();
-            let evidence = self.evidence(&project)?;
+            let evidence = self.evidence.of(&project);
             let sources = self.recorded_sources(manifests, owners, set)?;
 
             // Version 0.3.0 recorded no source.
@@ -316,7 +315,7 @@ impl<'a> DeletedProject<'a> {
                 ObjectOwner::Files { source, .. } if self.is_temporary(source)? => {
                     all_exist && history.and_then(ReleaseHistory::live).is_some_and(|live| covers(manifests, live))
                 }
-                _ => self.has_same_place(owner) && self.evidence(&owner.project())? == PathEvidence::SameRepository,
+                _ => self.has_same_place(owner) && self.evidence.of(&owner.project()) == PathEvidence::SameRepository,
             };
 
             // A project that owns only a shared ConfigMap does not become this one.

@@ -191,6 +191,7 @@ fn shared_mechanisms_have_one_home() {
         ("load_native_certs", &["proto/transport/src/tls.rs"]),
         ("impl ServerCertVerifier", &["proto/transport/src/tls.rs", "proto/identity/src/tls.rs"]),
         ("Matcher::from_env", &["proto/transport/src/pool.rs"]),
+        ("facts.commits.get", &["cli/project/src/identity/evidence.rs"]),
         ("# HELP", &["api/primitives/src/metrics_page.rs"]),
     ];
     let mut faults = Vec::new();

@@ -8,12 +8,12 @@ use copepod_compose::{ComposeProject, is_named_after_directory, project_label};
 
 use super::{
     ProjectBasis, ProjectClues, ProjectIdentity,
-    evidence::{PathEvidence, repository_evidence},
+    evidence::{PathEvidence, RepositoryEvidence},
 };
 use crate::{
     Decided,
     compose::{recording::ProjectRecording, stored::StoredProject},
-    facts::{PathKind, ProjectFacts, together},
+    facts::{PathKind, ProjectFacts},
 };
 
 /// Returns the only project that was applied from this Compose file in another checkout, and named after its folder.
@@ -28,14 +28,12 @@ pub(super) fn of_clone(clues: &ProjectClues<'_>, facts: &ProjectFacts) -> Decide
         return Ok(None);
     };
 
-    let with_services = histories.iter().filter(|(_, history)| {
-        history.live().is_some_and(|live| live.spec.objects.iter().any(|it| !it.service.is_empty()))
-    });
-    let evidence = with_services.clone().map(|(_, history)| repository_evidence(Some(top), Some(history), facts));
+    let evidence = RepositoryEvidence::read(Some(top), Some(histories), facts)?;
 
     let mut originals = Vec::new();
-    for ((name, _), evidence) in with_services.zip(together(evidence)?) {
-        if evidence != PathEvidence::SameRepository {
+    for (name, history) in histories {
+        let has_services = history.live().is_some_and(|live| live.spec.objects.iter().any(|it| !it.service.is_empty()));
+        if !has_services || evidence.of(name) != PathEvidence::SameRepository {
             continue;
         }
 

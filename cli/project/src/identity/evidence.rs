@@ -1,10 +1,14 @@
 //! The evidence that the rules of identity share: Git's history, and the objects that identify a project.
 
-use std::path::Path;
+use std::{collections::BTreeMap, path::Path};
 
-use copepod_api::releases::{Release, ReleaseHistory};
+use copepod_api::{CollectMap, releases::Release};
 
-use crate::{Decided, facts::ProjectFacts, manifest::ObjectManifest};
+use crate::{
+    Decided,
+    facts::{ProjectFacts, ProjectHistories},
+    manifest::ObjectManifest,
+};
 
 pub const WORKLOADS: [&str; 4] = ["deployments", "statefulsets", "daemonsets", "cronjobs"];
 
@@ -20,21 +24,34 @@ pub enum PathEvidence {
     Unknown,
 }
 
-/// Looks for a project's commit in the checkout at `directory`. It takes the oldest one, because a newer release may
-/// come from another repository that was mistaken for a clone.
-pub fn repository_evidence(
-    directory: Option<&Path>,
-    history: Option<&ReleaseHistory>,
-    facts: &ProjectFacts,
-) -> Decided<PathEvidence> {
-    let oldest = history.and_then(|history| history.all().iter().rfind(|release| !release.spec.commit.is_empty()));
-    let Some((directory, oldest)) = directory.zip(oldest) else { return Ok(PathEvidence::Unknown) };
+/// What Git says about each project of a namespace, for one checkout.
+pub struct RepositoryEvidence(BTreeMap<String, PathEvidence>);
 
-    Ok(match facts.commits.get((directory.to_owned(), oldest.spec.commit.clone()))? {
-        Some(true) => PathEvidence::SameRepository,
-        Some(false) => PathEvidence::OtherRepository,
-        None => PathEvidence::Unknown,
-    })
+impl RepositoryEvidence {
+    /// Looks for each project's commit in the checkout at `directory`. It takes the oldest one, because a newer release
+    /// may come from another repository that was mistaken for a clone.
+    pub fn read(directory: Option<&Path>, histories: Option<&ProjectHistories>, facts: &ProjectFacts) -> Decided<Self> {
+        let mut projects = Vec::new();
+        let mut questions = Vec::new();
+        for (project, history) in histories.into_iter().flatten() {
+            let oldest = history.all().iter().rfind(|release| !release.spec.commit.is_empty());
+            if let Some((directory, oldest)) = directory.zip(oldest) {
+                projects.push(project.clone());
+                questions.push((directory.to_owned(), oldest.spec.commit.clone()));
+            }
+        }
+
+        let evidence = facts.commits.get_all(questions)?.into_iter().map(|has_commit| match has_commit {
+            Some(true) => PathEvidence::SameRepository,
+            Some(false) => PathEvidence::OtherRepository,
+            None => PathEvidence::Unknown,
+        });
+        Ok(RepositoryEvidence(projects.into_iter().zip(evidence).collect_map()))
+    }
+
+    pub fn of(&self, project: &str) -> PathEvidence {
+        self.0.get(project).copied().unwrap_or(PathEvidence::Unknown)
+    }
 }
 
 /// Returns the items that identify a project: its workloads, or without any, everything but Namespaces.

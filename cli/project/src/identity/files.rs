@@ -14,11 +14,11 @@ use copepod_api::{
 
 use super::{
     ProjectBasis, ProjectClues, ProjectIdentity,
-    evidence::{PathEvidence, covers, identifying, repository_evidence},
+    evidence::{PathEvidence, RepositoryEvidence, covers, identifying},
 };
 use crate::{
     Decided,
-    facts::{LiveOwner, ProjectFacts, ProjectHistories, together},
+    facts::{LiveOwner, ProjectFacts, ProjectHistories},
     manifest,
     paths::{applied_paths, in_repository, includes, is_pipe, project_of_source, split_source},
 };
@@ -105,10 +105,9 @@ fn of_directory(
     let ancestors = Path::new(&first).ancestors().skip(1).filter_map(Path::to_str);
     let by_path: Vec<String> = ancestors.map(|ancestor| ApplySetName(ancestor).project()).collect();
 
-    let complete = histories.iter().filter(|(_, history)| !history.is_of_single_files());
-    let evidence = together(complete.clone().map(|(_, history)| repository_evidence(directory, Some(history), facts)))?;
-    for ((project, history), evidence) in complete.zip(evidence) {
-        let is_clone = evidence == PathEvidence::SameRepository;
+    let evidence = RepositoryEvidence::read(directory, Some(histories), facts)?;
+    for (project, history) in histories.iter().filter(|(_, history)| !history.is_of_single_files()) {
+        let is_clone = evidence.of(project) == PathEvidence::SameRepository;
         let Some(live) = history.live().filter(|_| is_clone || by_path.contains(project)) else { continue };
 
         // Only the manifests show the directory, and whether it was applied with -R.

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
-    CollectMap,
     compose::SERVICE_LABEL,
     json::{at, list_at, text, text_at},
     projects::{APPLIED_BY, ApplySetName, ObjectOwner},
@@ -16,7 +15,7 @@ use serde_json::Value;
 
 use super::{
     ProjectBasis, ProjectClues, ProjectIdentity, ProjectUse,
-    evidence::{PathEvidence, identifying, repository_evidence},
+    evidence::{PathEvidence, RepositoryEvidence, identifying},
 };
 use crate::{
     Decided, ProjectError,
@@ -111,9 +110,8 @@ pub(super) fn of_working_directory(clues: &ProjectClues<'_>, facts: &ProjectFact
     let residents = residents(clues.namespace, facts)?;
 
     let repository = clues.paths.directory.as_deref().filter(|_| in_repository(here).is_some());
-    let evidence = together(residents.values().map(|it| repository_evidence(repository, it.history, facts)))?;
-    let evidence: BTreeMap<&String, PathEvidence> = residents.keys().zip(evidence).collect_map();
-    let nearness = |project: &String| residents[project].nearness(project, here, evidence[project]);
+    let evidence = RepositoryEvidence::read(repository, facts.histories(clues.namespace)?, facts)?;
+    let nearness = |project: &String| residents[project].nearness(project, here, evidence.of(project));
 
     // Only Compose projects have variables, and a common label for their logs.
     let needs_compose = matches!(clues.usage, ProjectUse::SetVariables | ProjectUse::Existing);
@@ -127,7 +125,7 @@ pub(super) fn of_working_directory(clues: &ProjectClues<'_>, facts: &ProjectFact
             (Some(Nearness::Around | Nearness::Doubtful), true) if clues.usage != ProjectUse::Services => 3,
             _ => continue,
         };
-        let is_doubtful = evidence[project] == PathEvidence::OtherRepository;
+        let is_doubtful = evidence.of(project) == PathEvidence::OtherRepository;
         ranks.entry((is_doubtful, needs_compose && !resident.is_compose, rank)).or_default().push(project);
     }
 
@@ -135,7 +133,7 @@ pub(super) fn of_working_directory(clues: &ProjectClues<'_>, facts: &ProjectFact
     let Some(((_, is_unsuitable, _), nearest)) = ranks.pop_first() else {
         // A restored project has no release, and so no commit by which its clone could be recognised.
         let has_unreleased = residents.values().any(|it| it.keeps_running && it.history.is_none());
-        if has_unreleased && fallback.is_some_and(|project| evidence[project] == PathEvidence::OtherRepository) {
+        if has_unreleased && fallback.is_some_and(|project| evidence.of(project) == PathEvidence::OtherRepository) {
             let place = format!("namespace {}", clues.namespace);
             return Err(ambiguity(&place, &Vec::from_iter(residents.keys()), &residents).hint(NAME_HINT).into());
         }
@@ -143,7 +141,7 @@ pub(super) fn of_working_directory(clues: &ProjectClues<'_>, facts: &ProjectFact
     };
 
     // A Compose file that was named with -f records no path, so it may be in this directory too.
-    if let Some(project) = fallback.filter(|project| is_unsuitable && evidence[project] == PathEvidence::Unknown) {
+    if let Some(project) = fallback.filter(|project| is_unsuitable && evidence.of(project) == PathEvidence::Unknown) {
         let Resident { is_compose, paths, history, .. } = &residents[project];
         let is_in_git = history.and_then(ReleaseHistory::live).is_some_and(|live| !live.spec.commit.is_empty());
         if *is_compose && paths.is_empty() && (repository.is_some() || !is_in_git) {

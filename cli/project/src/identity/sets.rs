@@ -10,7 +10,7 @@ use copepod_api::projects::ApplySetName;
 
 use super::{
     ProjectClues,
-    evidence::{PathEvidence, WORKLOADS, repository_evidence},
+    evidence::{PathEvidence, RepositoryEvidence, WORKLOADS},
 };
 use crate::{
     Decided,
@@ -75,8 +75,9 @@ impl ContinuedSet {
         let Some(overlap) = SetOverlap::of(clues.manifests, &owners, set, facts)? else { return Ok(None) };
 
         let owner = ApplySetName::parse(set);
-        let history = manifest::histories(clues.manifests, facts)?.and_then(|all| all.get(&owner.project()));
-        let mut evidence = repository_evidence(clues.paths.directory.as_deref(), history, facts)?;
+        let histories = manifest::histories(clues.manifests, facts)?;
+        let mut evidence =
+            RepositoryEvidence::read(clues.paths.directory.as_deref(), histories, facts)?.of(&owner.project());
         if owner.path().is_absolute() && facts.path(owner.path())? == PathKind::Missing {
             evidence = PathEvidence::Gone;
         }

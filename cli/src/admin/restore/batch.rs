@@ -157,7 +157,7 @@ impl<'a> RestoreBatch<'a> {
         if confirm_on_terminal(&heading, &consequences, yes || options.check)? {
             return Ok(());
         }
-        Err(CliError::new("no volume was changed from the backup"))
+        Err(CliError::new("no volume was restored from the backup"))
     }
 
     /// A copy that is not good is restored too, because it may be all there is, and fails the command.

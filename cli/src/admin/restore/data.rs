@@ -482,7 +482,7 @@ impl DataRestore {
             format!("{} -n {namespace} --volumes {}{target}", self.choice.command(), shell_word(selector))
         };
 
-        eprintln!("note: no volume {} restored", if self.volumes.options.check { "would be" } else { "was" });
+        eprintln!("note: no volume {} changed", if self.volumes.options.check { "would be" } else { "was" });
         for (namespace, id) in missing {
             let id = id.map(|id| format!(" --id {id}")).unwrap_or_default();
             eprintln!("  to bring back the deleted PVCs: {}{id}", command(&namespace));

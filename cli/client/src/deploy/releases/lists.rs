@@ -5,14 +5,9 @@ use std::{collections::BTreeMap, sync::Arc};
 use copepod_api::{
     EncodedObject, Key, Kind, Object, Resource, Revision, Timestamp,
     json::text_at,
-    persistent_volumes::claims,
     resource::{CONTROLLER_REVISIONS, DAEMON_SETS, DEPLOYMENTS, PERSISTENT_VOLUME_CLAIMS, PODS, REPLICA_SETS},
-    rollouts::{
-        verdict::{PodDelay, RolloutOutlook},
-        workloads::{WorkloadObjects, WorkloadVerdict, judge},
-    },
+    rollouts::workloads::{WorkloadObjects, WorkloadVerdict, judge},
 };
-use k8s_openapi::api::core::v1::Pod;
 use kube_core::params::ListParams;
 
 use crate::{
@@ -70,19 +65,9 @@ impl<'a> WorkloadLists<'a> {
         if let Some(verdict) = &mut verdict
             && self.is_hidden(&Key::new(PERSISTENT_VOLUME_CLAIMS, workload.namespace(), ""))
         {
-            self.excuse(workload, verdict, |pod| {
-                matches!(PodDelay::of(pod), Some(PodDelay::Unschedulable { .. })) && claims(pod).next().is_some()
-            });
+            verdict.allow_for_volumes(self, workload.namespace());
         }
         Ok(verdict)
-    }
-
-    /// Changes a verdict from stuck to waiting if its pod passes a test.
-    pub fn excuse(&self, workload: &Key, verdict: &mut WorkloadVerdict, may_wait: impl Fn(&Pod) -> bool) {
-        let pod = self.find(&Key::new(PODS, workload.namespace(), verdict.pod.as_str()));
-        if verdict.is_stuck() && pod.is_some_and(|pod| pod.typed().is_ok_and(may_wait)) {
-            verdict.outlook = RolloutOutlook::Waits;
-        }
     }
 
     /// Returns whether the user may not read an object.

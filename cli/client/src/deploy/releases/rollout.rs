@@ -12,10 +12,7 @@ use copepod_api::{
     releases::{Release, ReleasePhase, ReleasedObject, patience},
     request::refusals::REFUSALS_MAX,
     resource::{JOBS, PODS},
-    rollouts::{
-        verdict::{PodDelay, RolloutOutlook},
-        workloads::{AutomaticRollback, WORKLOADS, WorkloadObjects, WorkloadVerdict},
-    },
+    rollouts::workloads::{AutomaticRollback, WORKLOADS, WorkloadObjects, WorkloadVerdict},
 };
 
 use super::{
@@ -218,10 +215,10 @@ impl<'a> Rollout<'a> {
 
         // A release becomes live without its Jobs and pods, so only a command that has named them fails with them.
         if self.own.is_empty() && release.is_some_and(|it| it.status.rolled_out_at.is_some()) {
-            unready.retain(|(key, it)| it.outlook == RolloutOutlook::Waits || ![JOBS, PODS].contains(&key.resource));
+            unready.retain(|(key, it)| !it.is_stuck() && !it.has_failed() || ![JOBS, PODS].contains(&key.resource));
         }
         for (key, verdict) in unready.iter_mut().filter(|_| self.is_start) {
-            self.lists.excuse(key, verdict, |pod| PodDelay::of(pod).is_some_and(|delay| !delay.needs_a_change()));
+            verdict.allow_for_cluster(&self.lists, key.namespace());
         }
 
         unready.sort_by_key(|(_, verdict)| std::cmp::Reverse(verdict.outlook));
