@@ -176,9 +176,9 @@ pub enum OperatorCommand {
     /// A service or workload name, such as web, merges the logs of all its pods. TYPE/NAME, such as deployment/web,
     /// selects one pod, as in kubectl, unless you add --all-pods.
     ///
-    /// The flags --since, --until and --grep search all pods of the workload, including deleted pods and previous
-    /// container runs. When combined with --follow, --previous or --tail, the flags --since and --grep may miss earlier
-    /// pods and runs.
+    /// The flags --until, --grep and --gone search all pods of the workload, including deleted pods and previous
+    /// container runs. So does --since with a service or workload name. With a pod, TYPE/NAME or -l, it reads only the
+    /// current logs, as in kubectl. With --follow, --previous or --tail, a search may miss earlier pods and runs.
     #[command(after_help = "Examples:
   copepod logs web --follow
   copepod logs web --since 02:45 --until 03:15

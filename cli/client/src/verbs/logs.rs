@@ -78,6 +78,9 @@ pub struct Logs {
     /// Prefix each line with its pod and container [default: true for merged logs on a terminal, and with -l, --all-pods, --all-containers or --gone]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     prefix: Option<bool>,
+    /// Whether services are selected by their bare names or by their project, which kubectl cannot do.
+    #[arg(skip)]
+    is_of_services: bool,
 }
 
 impl Logs {
@@ -96,9 +99,14 @@ impl Logs {
         self.prefix.unwrap_or_else(|| self.asks_for_all() || self.pod().is_none() && std::io::stdout().is_terminal())
     }
 
+    /// Returns whether deleted pods and previous runs are wanted. In a command line that kubectl accepts, `--since`
+    /// only shortens the current logs.
+    fn looks_back(&self) -> bool {
+        self.gone || self.until.is_some() || self.grep.is_some() || self.since.is_some() && self.is_of_services
+    }
+
     fn is_search(&self) -> bool {
-        let looks_back = self.gone || self.since.is_some() || self.until.is_some() || self.grep.is_some();
-        looks_back && !self.follow && !self.previous && self.params().tail_lines.is_none()
+        self.looks_back() && !self.follow && !self.previous && self.params().tail_lines.is_none()
     }
 
     /// Returns whether the argument, as typed, stands for one pod of a workload. Scripts rely on that, as with kubectl.
@@ -145,6 +153,7 @@ pub async fn run(mut logs: Logs, client: &Client, namespace: &str) -> CliResult 
         return Err(CliError::new("--since must be at least 1s"));
     }
 
+    logs.is_of_services = logs.labels.is_none() && !logs.what.as_ref().is_some_and(|what| what.contains('/'));
     resolve_others(&mut logs, client, namespace).await?;
     if logs.what.is_none() && logs.labels.is_none() {
         logs.labels = Some(project_selector(client, namespace).await?);
@@ -245,6 +254,7 @@ async fn resolve_name(logs: &mut Logs, client: &Client, namespace: &str) -> CliR
     let Some(what) = logs.what.clone() else { return Ok(None) };
     match targets::pods::source(&what, client, namespace).await {
         Ok(source) => {
+            logs.is_of_services &= source.what != format!("pod/{what}");
             logs.what = Some(source.what);
             if logs.container.is_none() && !logs.all_containers {
                 logs.container = source.container;
@@ -312,12 +322,29 @@ mod tests {
 
     #[test]
     fn a_name_with_a_type_is_one_pod_except_in_a_search() {
-        for line in ["deploy/x", "deploy/x --tail 1", "deploy/x -f --since 1m", "deploy/x --all-containers"] {
+        for line in [
+            "deploy/x",
+            "deploy/x --tail 1",
+            "deploy/x --since 5m",
+            "deploy/x -f --since 1m",
+            "deploy/x --all-containers",
+        ] {
             assert!(parse(line).asks_for_any_pod(), "{line}");
         }
-        for line in ["x --tail 1", "deploy/x --all-pods", "deploy/x --gone --tail 1", "deploy/x --since 7d", "-l a/b"] {
+        for line in ["x --tail 1", "deploy/x --all-pods", "deploy/x --gone --tail 1", "deploy/x --grep a", "-l a/b"] {
             assert!(!parse(line).asks_for_any_pod(), "{line}");
         }
+    }
+
+    #[test]
+    fn a_command_line_of_kubectl_is_no_search() {
+        for line in ["deploy/x --since 5m", "deploy/x --all-pods --since 5m", "pod/x --since 5m", "-l a=b --since 5m"] {
+            assert!(!parse(line).looks_back(), "{line}");
+        }
+        for line in ["deploy/x --since 5m --gone", "deploy/x --since 5m --grep a", "-l a=b --since 5m --until 1m"] {
+            assert!(parse(line).is_search(), "{line}");
+        }
+        assert!(Logs { is_of_services: true, ..parse("x --since 5m") }.is_search());
     }
 
     #[test]

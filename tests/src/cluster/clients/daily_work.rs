@@ -157,10 +157,19 @@ fn logs_are_merged(ada: &Member) {
     let of_pod = |all: &str, pod: &str| -> Vec<usize> {
         all.lines().filter_map(|line| line.strip_prefix(&format!("[pod/{pod}/c] "))?.parse().ok()).collect()
     };
-    for all in [fs::read_to_string(&followed).unwrap(), ada.ok("logs statefulset/talk --all-pods --since 1h")] {
+    for all in [fs::read_to_string(&followed).unwrap(), ada.ok("logs talk --since 1h --prefix")] {
         assert!(of_pod(&all, "talk-0").into_iter().eq(1..=LINES));
         assert!(of_pod(&all, "talk-1").into_iter().eq((1..=LINES).chain(1..=LINES)));
     }
+
+    // As in kubectl, these read only the current pods.
+    for (what, n_pods) in
+        [("statefulset/talk", 1), ("talk-1", 1), ("statefulset/talk --all-pods", 2), ("-l app=talk", 2)]
+    {
+        let printed = ada.run(&format!("logs {what} --since 1h")).stdout;
+        assert_eq!(String::from_utf8_lossy(&printed).lines().count(), n_pods * LINES, "{what}");
+    }
+
     assert_eq!(ada.ok("logs -l app=talk --grep ^77$ --prefix=false"), "77\n77\n77\n");
     assert_eq!(ada.ok("logs talk --since 7d --until 0s --grep ^77$"), "77\n77\n77\n");
     assert!(!ada.ok("logs talk --until 1d").contains("77"));

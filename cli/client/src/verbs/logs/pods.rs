@@ -112,7 +112,8 @@ impl Readers<'_> {
         pods.iter().try_for_each(|pod| self.see(pod, Found::AtStart))?;
         // Transaction 0 is before everything.
         let since = logs.since.clone().or(logs.gone.then(|| "0".to_owned()));
-        if let Some(since) = since.filter(|_| logs.gone || logs.all_pods || logs.pod().is_none()) {
+        if let Some(since) = since.filter(|_| logs.looks_back() && (logs.gone || logs.all_pods || logs.pod().is_none()))
+        {
             let mut gone = match api.clone().past("deleted-since", &since).list(params).await {
                 Ok(gone) => gone,
                 Err(failure) if logs.gone => return Err(failure.hint("--gone requires a server with a history")),

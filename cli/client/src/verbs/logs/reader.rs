@@ -100,8 +100,8 @@ impl ContainerReader {
         let session = self.session.clone();
         let (logs, first) = (&session.logs, *runs.borrow_and_update());
         let follows = logs.follow && !logs.previous && !self.is_gone;
-        let wants_earlier_run =
-            self.is_new || logs.since.is_some() && logs.params().tail_lines.is_none() && !logs.previous;
+        let wants_earlier_run = self.is_new
+            || logs.looks_back() && logs.since.is_some() && logs.params().tail_lines.is_none() && !logs.previous;
         let mut has_unread_run = wants_earlier_run && (first.n_restarts > 0 || self.is_gone);
         let (mut seen, mut failing, mut has_warned) = (first, None::<Instant>, false);
         self.warn_of_skipped(if self.is_new { first.n_restarts.saturating_sub(1) } else { 0 });
