@@ -51,7 +51,7 @@ pub async fn down(args: DownArgs) -> CliResult {
 
 /// Runs as the user who typed the command, after the cluster was removed, and prints the final message.
 fn finish_as_caller(lab: &Lab, did_exist: bool) -> CliResult {
-    if let Err(error) = local_context::remove(&lab.name) {
+    if let Err(error) = local_context::remove(&lab.name, !is_interactive()) {
         eprintln!("warning: the cluster's context is still in your kubeconfig: {}", error.message);
     }
 
@@ -64,14 +64,17 @@ fn finish_as_caller(lab: &Lab, did_exist: bool) -> CliResult {
     Ok(())
 }
 
+/// A script that was started at a terminal still has its input, but usually not its output.
+fn is_interactive() -> bool {
+    io::stdin().is_terminal() && io::stdout().is_terminal() && io::stderr().is_terminal()
+}
+
 /// Removes the lab, and returns whether it existed.
 async fn remove(lab: &Lab, args: DownArgs) -> CliResult<bool> {
     let Some(ledger) = Ledger::read(lab)? else { return Ok(false) };
     let volumes = volumes(lab, &ledger).await;
     volumes.iter().for_each(|volume| eprintln!("warning: the files of {volume} will be deleted"));
-    // A script that was started at a terminal still has its input, but usually not its output.
-    let is_interactive = io::stdin().is_terminal() && io::stdout().is_terminal() && io::stderr().is_terminal();
-    if is_interactive
+    if is_interactive()
         && !args.yes
         && !volumes.is_empty()
         && !terminal::confirm(&lab.name, "delete the cluster and its volumes?")?

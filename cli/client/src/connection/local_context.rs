@@ -15,7 +15,7 @@ use serde_json::json;
 use crate::{
     connection::{
         Client, ClusterIdentity, EXPORTS_DIRECTORY, EntryOrigin, Global, KubeconfigDocuments, KubeconfigFiles,
-        KubeconfigList::{Clusters, Users},
+        KubeconfigList::{Clusters, Contexts, Users},
         NewContext, choose_lab_server, connect, context_marker, is_of_local_cluster, listed_kubeconfigs,
     },
     error::{CliError, CliResult, ErrorContext},
@@ -47,7 +47,10 @@ pub async fn add(cluster_name: &str, admin_kubeconfig: &[u8]) -> CliResult<Optio
         };
         let Some(files) = files else { return Ok(None) };
 
-        let added = files.update(|config| context.add_to(config))?;
+        let added = files.update(|config| {
+            let replaced_context = context_to_restore(config, cluster_name);
+            context.with_origin(EntryOrigin { replaced_context, ..context.origin.clone() }).add_to(config)
+        })?;
         Ok(Some(LocalContext { name: added.name, kubeconfig: files.primary(), previous: added.previous }))
     })?;
 
@@ -72,10 +75,22 @@ pub fn report(added: &CliResult<Option<LocalContext>>) {
     }
 }
 
-/// Removes the contexts of a local cluster from the caller's kubeconfig. No other context becomes the current one.
-pub fn remove(cluster_name: &str) -> CliResult {
+/// Removes the contexts of a local cluster from the caller's kubeconfig.
+///
+/// A script gets back the context that `add` has replaced, because its next command expects that cluster. A person may
+/// have forgotten which one that was, so on a terminal no other context becomes the current one.
+pub fn remove(cluster_name: &str, is_script: bool) -> CliResult {
     as_caller(|home| {
-        update_where_present(cluster_name, home.as_deref(), |config| remove_from(config, cluster_name))?;
+        let mut restored = Vec::new();
+        update_where_present(cluster_name, home.as_deref(), |config| {
+            if is_script {
+                restored.extend(restore_context(config, cluster_name));
+            }
+            remove_from(config, cluster_name);
+        })?;
+        for name in restored {
+            println!("{} is the current context again", plain(&name));
+        }
 
         let Some(directory) = home.map(|home| home.join(EXPORTS_DIRECTORY).join(cluster_name)) else { return Ok(()) };
         match fs::remove_dir_all(&directory) {
@@ -173,7 +188,11 @@ fn candidate_files(home: Option<&Path>) -> impl Iterator<Item = KubeconfigFiles>
 }
 
 /// Applies `edit` to each of the caller's kubeconfigs that has an entry for the cluster. The others are not even locked.
-fn update_where_present(cluster_name: &str, home: Option<&Path>, edit: impl Fn(&mut KubeconfigDocuments)) -> CliResult {
+fn update_where_present(
+    cluster_name: &str,
+    home: Option<&Path>,
+    mut edit: impl FnMut(&mut KubeconfigDocuments),
+) -> CliResult {
     for files in candidate_files(home) {
         if files.read().is_ok_and(|config| config.local_entry(cluster_name).is_some()) {
             files.update(|config| {
@@ -185,11 +204,37 @@ fn update_where_present(cluster_name: &str, home: Option<&Path>, edit: impl Fn(&
     Ok(())
 }
 
+/// Returns the context that should be current after a local cluster is removed: the current one, or if that belongs to
+/// the cluster, the one that `up` has replaced.
+fn context_to_restore(config: &KubeconfigDocuments, cluster_name: &str) -> Option<String> {
+    let mut rest = config.clone();
+    remove_from(&mut rest, cluster_name);
+
+    let current = config.current_context()?.to_owned();
+    let replaced = replaced_context(config, cluster_name);
+    [Some(current), replaced].into_iter().flatten().find(|name| rest.get(Contexts, name).is_some())
+}
+
+fn replaced_context(config: &KubeconfigDocuments, cluster_name: &str) -> Option<String> {
+    let (_, cluster) = config.local_entry(cluster_name)?;
+    EntryOrigin::of_cluster(cluster)?.replaced_context
+}
+
+/// Selects the context that `up` has replaced, unless the user has left the local cluster since. Returns its name.
+fn restore_context(config: &mut KubeconfigDocuments, cluster_name: &str) -> Option<String> {
+    let name =
+        context_to_restore(config, cluster_name).filter(|name| config.current_context() != Some(name.as_str()))?;
+    config.set_current_context(&name);
+    Some(name)
+}
+
 /// Removes the entries that `up` has written for a local cluster, those of logins to it, and all contexts that use them.
 fn remove_from(config: &mut KubeconfigDocuments, cluster_name: &str) {
     const AUTHORITY: &str = "certificate-authority-data";
     let Some((local_entry, local)) = config.local_entry(cluster_name) else { return };
     let servers = EntryOrigin::of_cluster(local).map(|origin| origin.local_servers).unwrap_or_default();
+
+    let replaced = replaced_context(config, cluster_name);
 
     let mut entries = vec![local_entry.to_owned()];
     for (name, cluster) in config.entries(Clusters) {
@@ -202,9 +247,28 @@ fn remove_from(config: &mut KubeconfigDocuments, cluster_name: &str) {
 
     for entry in entries {
         let contexts: Vec<String> = config.contexts_of(&entry).into_iter().map(str::to_owned).collect();
-        contexts.iter().for_each(|context| config.remove_context(context));
+        for context in &contexts {
+            config.remove_context(context);
+            pass_on_replaced_context(config, context, replaced.as_deref());
+        }
         config.remove(Clusters, &entry);
         config.remove(Users, &entry);
+    }
+}
+
+/// Makes the local clusters that have replaced a removed context return to its predecessor instead.
+fn pass_on_replaced_context(config: &mut KubeconfigDocuments, removed: &str, predecessor: Option<&str>) {
+    let clusters = config.entries(Clusters).into_iter();
+    let clusters: Vec<_> = clusters.map(|(name, cluster)| (name.to_owned(), cluster.clone())).collect();
+
+    for (name, mut cluster) in clusters {
+        if let Some(mut origin) = EntryOrigin::of_cluster(&cluster)
+            && origin.replaced_context.as_deref() == Some(removed)
+        {
+            origin.replaced_context = predecessor.map(str::to_owned);
+            origin.write_to(&mut cluster);
+            config.put(Clusters, &name, cluster);
+        }
     }
 }
 
@@ -224,7 +288,45 @@ fn standalone_copy(config: &KubeconfigDocuments, cluster_name: &str) -> Option<S
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::connection::KubeconfigList::Contexts;
+
+    /// The local cluster `a` has replaced the context `prod`, and `b` has replaced `a`.
+    fn with_two_local_clusters(current: &str) -> KubeconfigDocuments {
+        let cluster = |name: &str, replaced: &str| {
+            let origin = json!({"cluster": name, "localServers": [name], "replacedContext": replaced});
+            json!({"name": name, "cluster": {"extensions": [{"name": "copepod.io/origin", "extension": origin}]}})
+        };
+        let contexts = ["a", "b", "prod", "staging"].map(|name| json!({"name": name, "context": {"cluster": name}}));
+        let clusters = [cluster("a", "prod"), cluster("b", "a")];
+        let config = json!({"current-context": current, "clusters": clusters, "contexts": contexts});
+
+        KubeconfigDocuments::of_texts(&[config.to_string().as_str()])
+    }
+
+    #[test]
+    fn the_replaced_context_returns_unless_another_was_chosen() {
+        for (current, removed, expected) in [
+            ("a", "a", "prod"),
+            ("b", "b", "a"),
+            ("b", "b a", "prod"),
+            ("b", "a b", "prod"),
+            ("staging", "a b", "staging"),
+        ] {
+            let mut config = with_two_local_clusters(current);
+            for name in removed.split(' ') {
+                restore_context(&mut config, name);
+                remove_from(&mut config, name);
+            }
+            assert_eq!(config.current_context(), Some(expected), "{current}, without {removed}");
+        }
+    }
+
+    #[test]
+    fn a_deleted_context_does_not_return() {
+        let mut config = with_two_local_clusters("a");
+        config.remove_context("prod");
+
+        assert_eq!(restore_context(&mut config, "a"), None);
+    }
 
     #[test]
     fn only_the_entries_of_the_local_cluster_are_removed() {

@@ -106,10 +106,9 @@ fn a_local_cluster_is_a_context_of_the_user_who_ran_sudo() {
     );
 
     home.ok(&format!("config use-context admin@{LAB}"));
-    home.sudo("down");
+    assert!(home.sudo("down").contains("remote is the current context again"));
     assert_eq!(home.ok("config get-contexts -o name"), "remote\n");
-    let refusal = text(&home.try_run("get namespaces"));
-    assert!(refusal.contains("no current context") && refusal.contains("use-context"), "{refusal}");
+    assert_eq!(home.ok("config current-context"), "remote\n");
 }
 
 #[test]

@@ -21,6 +21,9 @@ pub struct EntryOrigin {
     /// The addresses of all servers, if `copepod up` wrote the entry.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub local_servers: Vec<String>,
+    /// The context that was current before `copepod up` selected that of this entry.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub replaced_context: Option<String>,
     /// The `host:port` of each server to fail over to. The key is the server's name if known, and otherwise the address.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub servers: BTreeMap<String, String>,
