@@ -178,6 +178,8 @@ pub struct ConvertedProject {
 pub struct ComposeSteps {
     pub binds: Vec<ComposeBind>,
     pub builds: Vec<ComposeBuild>,
+    /// Images that have a `build`, but are neither built now nor pushed to the namespace.
+    pub unpushed_images: BTreeSet<String>,
     pub seeds: Vec<ComposeSeed>,
     /// Images whose metadata would be used if the project were converted again with their `image_volumes`.
     pub unknown_images: BTreeSet<String>,

@@ -31,6 +31,8 @@ pub struct ImageDigests {
     pub refresh: TagRefresh,
     /// A warning for each workload that `--pull` cannot update.
     not_pulled: Vec<String>,
+    /// The images that a Compose file builds, and that neither the cluster nor a registry is known to have.
+    unbuilt: Vec<String>,
 }
 
 impl ImageDigests {
@@ -84,9 +86,23 @@ impl ImageDigests {
         self.choices.iter().find(|choice| choice.image == name)
     }
 
-    /// Returns a line for each image that changes, or that could not be resolved.
+    /// Returns a line for each image that changes, or that could not be resolved although it should exist.
     pub fn lines(&self) -> impl Iterator<Item = String> {
-        self.not_pulled.iter().cloned().chain(self.choices.iter().filter_map(|choice| self.describe(choice)))
+        let existing =
+            self.choices.iter().filter(|choice| self.unbuilt.iter().all(|image| self.choice(image) != Some(*choice)));
+        self.not_pulled.iter().cloned().chain(existing.filter_map(|choice| self.describe(choice)))
+    }
+
+    /// Returns the warnings of an apply without `--build`. A plan has none, because the apply after it may build.
+    pub fn build_warnings(&self) -> Vec<String> {
+        let warning = |image: &String| format!("{image} is not built; `copepod apply --build` builds and pushes it");
+        self.unbuilt.iter().map(warning).collect()
+    }
+
+    /// Records which of the Compose file's unpushed images were not found in a registry or on a node either.
+    pub(crate) fn note_unbuilt(&mut self, unpushed: &BTreeSet<String>) {
+        let exists = |choice: &ImageChoice| digest(choice).is_some() || choice.imported_on.is_some();
+        self.unbuilt = unpushed.iter().filter(|image| !self.choice(image).is_some_and(exists)).cloned().collect();
     }
 
     /// Returns the volumes and health checks that images declare. Images are left out if the server cannot say.
@@ -244,4 +260,25 @@ fn excerpt(object: &Value) -> Option<Value> {
 
 fn select(object: &Value, fields: &[&str]) -> Value {
     fields.iter().filter_map(|field| Some((*field, object.get(field)?.clone()))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_missing_image_needs_a_build_and_it_needs_no_pin() {
+        let choice = |name: &str| ImageChoice { image: complete_name(name).unwrap(), ..ImageChoice::default() };
+        let choices = vec![
+            ImageChoice { failure: Some(TagFailure::Failed("not found".into())), ..choice("new") },
+            ImageChoice { resolved: Some("sha256:11".into()), ..choice("published") },
+        ];
+        let mut images = ImageDigests { choices, refresh: TagRefresh::ByPolicy, ..ImageDigests::default() };
+        assert_eq!(images.lines().count(), 1);
+
+        images.note_unbuilt(&["new".to_owned(), "published".to_owned()].into());
+
+        assert_eq!(images.lines().count(), 0);
+        assert_eq!(images.build_warnings(), ["new is not built; `copepod apply --build` builds and pushes it"]);
+    }
 }

@@ -176,6 +176,13 @@ impl ReleaseDraft {
         tried.map(|(_, (object, manifest))| writer.apply(object, manifest)).chain(writer.deletions()).collect()
     }
 
+    /// Returns whether a Job is skipped because other code has migrated the data since it ran.
+    pub fn is_behind_data(&self, view: &View, job: &Key) -> bool {
+        let skipped = self.spec.objects.iter().find(|it| it.step.is_none() && it.key(&self.namespace) == *job);
+        view.object(job).is_none()
+            && skipped.is_some_and(|skipped| !has_run_last(view, &self.namespace, &self.spec.project, skipped))
+    }
+
     /// The Jobs about which the `trial` says nothing, and whether each is run.
     pub fn jobs(&self, view: &View) -> BTreeMap<Key, bool> {
         let is_run = |job: &ReleasedObject| {

@@ -71,15 +71,19 @@ fn deployment(service: &str, image: &str, awaited: &str) -> Request {
     apply::<Deployment>(service, object)
 }
 
+fn migration_job(name: &str, image: &str) -> Request {
+    let mut migration = workload("migrate", image, &format!("db={STARTED}"));
+    migration["spec"]["backoffLimit"] = json!(0);
+    migration["spec"]["template"]["spec"]["restartPolicy"] = json!("Never");
+    apply::<Job>(name, migration)
+}
+
 /// As a Compose file with a database, a migration, a web server and a worker is converted.
 fn project(version: u32, database: u32) -> Vec<Request> {
     let image = format!("shop:{version}");
-    let mut migration = workload("migrate", &image, &format!("db={STARTED}"));
-    migration["spec"]["backoffLimit"] = json!(0);
-    migration["spec"]["template"]["spec"]["restartPolicy"] = json!("Never");
     vec![
         apply::<ConfigMap>("settings", json!({"data": {"v": version.to_string()}})),
-        apply::<Job>(&format!("migrate-{version}"), migration),
+        migration_job(&format!("migrate-{version}"), &image),
         deployment("db", &format!("db:{database}"), ""),
         deployment("web", &image, &format!("migrate={COMPLETED}")),
         deployment("worker", &image, ""),
@@ -283,6 +287,22 @@ fn a_rollback_takes_all_back_but_data_and_runs_no_migration() {
     assert_eq!(cluster.view.count(&PERSISTENT_VOLUME_CLAIMS), 1);
     assert!(cluster.view.object(&Key::new(JOBS, "default", "migrate-1")).is_none());
     assert!(!cluster.release(project(1, 1)).unwrap(), "the files of release 1 are what runs");
+}
+
+#[test]
+fn the_data_is_ahead_only_after_the_rollback_of_other_code() {
+    for (image, is_ahead) in [("shop:1", false), ("shop:2", true)] {
+        let mut cluster = running();
+        let mut second = project(2, 1);
+        second[1] = migration_job("migrate-2", image);
+        cluster.release(second).unwrap();
+        cluster.migration_exits(0);
+        cluster.roll_back();
+
+        let order = ReleaseOrder { namespace: "default".into(), project: "shop".into(), ..ReleaseOrder::default() };
+        let draft = ReleaseDraft::of_apply(&cluster.view, order, project(1, 1)).unwrap();
+        assert_eq!(draft.is_behind_data(&cluster.view, &Key::new(JOBS, "default", "migrate-1")), is_ahead, "{image}");
+    }
 }
 
 #[test]

@@ -124,6 +124,7 @@ async fn send_and_wait(
         }
         if !std::mem::replace(&mut has_warned, true) {
             deploy::warn(&plan);
+            plan.images.build_warnings().iter().for_each(|warning| eprintln!("warning: {warning}"));
         }
         let home = plan.request.release.as_ref().map(|order| order.namespace.clone()).unwrap_or_default();
         let applied = send(apply, &plan, client).await?;

@@ -2,6 +2,8 @@
 
 use std::path::Path;
 
+use copepod_api::pushed_images;
+
 use super::{Project, placement};
 use crate::{Checked, ComposeBuild, tree::YamlNode};
 
@@ -9,7 +11,10 @@ pub(super) fn add(project: &mut Project, service: &YamlNode, image: &str) -> Che
     let Some(build) = service.get("build") else { return Ok(()) };
     if !project.options.builds {
         build.dismiss();
-        project.warn(build, format!("{image} is not built; `copepod apply --build` builds and pushes it"));
+        let pushed = pushed_images::key_of("", image).and_then(|key| project.live("PushedImage", key.name()));
+        if pushed.is_none() {
+            project.steps.unpushed_images.insert(image.to_owned());
+        }
         return Ok(());
     }
     let host = project.host;

@@ -1,6 +1,10 @@
 //! Reports what variables and env files do to each service, so that a client can compare two versions of a project.
 
-use std::{cell::RefCell, collections::BTreeMap, path::Path};
+use std::{
+    cell::RefCell,
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+};
 
 use serde_json::json;
 
@@ -22,6 +26,8 @@ pub struct ServiceVariables {
     pub settings: BTreeMap<SettingPlace, ResolvedSetting>,
     /// The [`env_file_key`] of each env file of the service, in order.
     pub env_files: Vec<String>,
+    /// The variables that the service's `build` uses, whether or not images are built now.
+    pub build_variables: BTreeSet<String>,
 }
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -58,6 +64,7 @@ pub fn service_variables(
         let mut variables = ServiceVariables::default();
         variables.add_env_files(service, &project.directory, host)?;
         variables.add_definitions(service, &model.root, host);
+        variables.build_variables = service.peek("build").map_or_else(BTreeSet::new, build_variables);
 
         for setting in service.children() {
             match &*setting.key {
@@ -117,6 +124,17 @@ fn indirect_references(
         }
     }
     Ok(indirect)
+}
+
+/// Returns the variables that a `build` refers to, and those that it passes on as arguments without a value.
+fn build_variables(build: &YamlNode) -> BTreeSet<String> {
+    let mut variables = ServiceVariables::default();
+    variables.add_references("build", build);
+    let referenced = variables.settings.into_values().flat_map(|setting| setting.references.into_keys());
+
+    let arguments = build.peek("args").into_iter().flat_map(YamlNode::children);
+    let passed_on = arguments.filter(|argument| argument.is_null()).map(|argument| argument.key.to_string());
+    referenced.chain(passed_on).collect()
 }
 
 fn add_indirect(

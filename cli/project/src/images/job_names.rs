@@ -88,7 +88,7 @@ mod tests {
         let template = json!({"spec": {"containers": [{"image": "app"}]}});
         let job = json!({"metadata": {"name": "migrate-01234567"}, "spec": {"template": template}});
 
-        ImageDigests { choices: vec![choice], refresh: TagRefresh::ByPolicy, not_pulled: Vec::new() }
+        ImageDigests { choices: vec![choice], refresh: TagRefresh::ByPolicy, ..ImageDigests::default() }
             .job_name(&job, has_run)
     }
 

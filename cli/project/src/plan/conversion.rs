@@ -124,6 +124,7 @@ impl ComposeConverter {
             let converted = conversion.objects.iter().map(|it| it.object.clone());
             let objects = others.iter().map(ObjectManifest::value).chain(converted);
             images = ImageDigests::look_up(order, self.intent.refresh, objects, facts)?;
+            images.note_unbuilt(&conversion.steps.unpushed_images);
         }
         if images.mark_replaced(&mut self.live) {
             conversion = self.convert()?;
@@ -168,6 +169,7 @@ impl ComposeConverter {
             all.recordings.push(recording);
             all.steps.binds.extend(steps.binds);
             all.steps.builds.extend(steps.builds);
+            all.steps.unpushed_images.extend(steps.unpushed_images);
             all.steps.seeds.extend(steps.seeds);
             all.steps.unknown_images.extend(steps.unknown_images);
             all.steps.obsolete.extend(steps.obsolete);

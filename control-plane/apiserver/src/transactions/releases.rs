@@ -74,7 +74,7 @@ pub async fn start(
     for (key, result) in keys.iter().zip(results.iter_mut()) {
         if let Some(is_run) = jobs.get(key) {
             result.change = if *is_run { AppliedChange::Created } else { AppliedChange::Unchanged };
-            if !is_run && authorizer.view().object(key).is_none() {
+            if draft.is_behind_data(authorizer.view(), key) {
                 let why = format!("job/{} is not run: since a rollback, the data may be ahead of its code", key.name());
                 result.warnings = vec![why];
             }

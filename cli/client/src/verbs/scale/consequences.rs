@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use copepod_api::{
     Kind, compose,
-    json::{list_at, set_field, text_at},
+    json::{at, list_at, set_field, text_at},
     persistent_volumes::WrittenVolume,
 };
 use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
@@ -108,7 +108,7 @@ impl Resize<'_> {
     }
 
     fn second_writer(&self, workload: &Value) -> Option<String> {
-        if self.from > 1 || self.to <= 1 {
+        if self.from > 1 || self.to <= 1 || starts_first(workload) {
             return None;
         }
 
@@ -189,6 +189,15 @@ impl Resize<'_> {
     }
 }
 
+/// Returns whether a Compose service overlaps its pods in a release. With a writable volume, it does so only if its file
+/// says `start-first`, which allows several writers. For other Deployments, that strategy is only the default.
+fn starts_first(workload: &Value) -> bool {
+    let is_service = at(compose::pod_template(workload), "metadata.labels").get(compose::SERVICE_LABEL).is_some();
+    let surge = at(workload, "spec.strategy.rollingUpdate.maxSurge");
+
+    is_service && !surge.is_null() && surge.as_u64() != Some(0)
+}
+
 #[cfg(test)]
 mod tests {
     use copepod_api::compose::SERVICE_LABEL;
@@ -227,6 +236,16 @@ mod tests {
             (workload("app", "persistentVolumeClaim", json!({"claimName": "data", "readOnly": true})), false),
             (workload("app", "emptyDir", json!({})), false),
         ] {
+            assert_eq!(resize("deployment", 1, 2).second_writer(&workload).is_some(), warns, "{workload}");
+        }
+    }
+
+    #[test]
+    fn a_service_with_start_first_may_have_several_writers() {
+        for (label, surge, warns) in [(SERVICE_LABEL, 1, false), (SERVICE_LABEL, 0, true), ("app", 1, true)] {
+            let mut workload = workload(label, "persistentVolumeClaim", json!({"claimName": "data"}));
+            set_field(&mut workload, ["spec", "strategy"], json!({"rollingUpdate": {"maxSurge": surge}}));
+
             assert_eq!(resize("deployment", 1, 2).second_writer(&workload).is_some(), warns, "{workload}");
         }
     }

@@ -34,6 +34,8 @@ pub struct VariableJudgement {
     pub ignored_tags: BTreeSet<String>,
     /// The stored variables that reach no service.
     pub unused: BTreeSet<String>,
+    /// The variables that builds use.
+    pub of_builds: BTreeSet<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
@@ -77,7 +79,8 @@ pub fn judge(
     }
 
     let unused = stored.names().into_iter().filter(|name| !next.values().any(|it| reaches(stored, name, it)));
-    judgement.unused = unused.map(str::to_owned).collect();
+    judgement.of_builds = next.values().flat_map(|service| service.build_variables.iter().cloned()).collect();
+    judgement.unused = unused.filter(|name| !judgement.of_builds.contains(*name)).map(str::to_owned).collect();
     judgement
 }
 

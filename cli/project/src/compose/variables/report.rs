@@ -73,6 +73,11 @@ impl VariableReport {
         judgement.unused.retain(|name| edited.contains_key(name) && !(has_effect && read.used.contains(name)));
 
         let mut report = VariableReport::of(judgement);
+        for name in edited.keys().filter(|name| report.judgement.of_builds.contains(*name)) {
+            report
+                .warnings
+                .push(format!("a build uses {name}, so its image changes only with `copepod apply --build`"));
+        }
         for (service, secret) in running.unrecorded.iter().filter(|(name, _)| running.long_running.contains(*name)) {
             let mut values = edited.iter().filter_map(|(name, new)| Some((name, secret.get(name)?, new)));
             let shared = &project.released_variables.values;

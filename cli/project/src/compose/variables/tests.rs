@@ -219,6 +219,19 @@ fn a_variable_that_reaches_no_service_gets_a_warning() {
 }
 
 #[test]
+fn a_changed_build_argument_needs_a_build() {
+    for arguments in ["{URL: '${API_URL}'}", "[API_URL]"] {
+        let mut team = TeamProject::new();
+        let file = format!("web: {{build: {{context: ., args: {arguments}}}}}");
+        team.env("API_URL=one").unwrap();
+        assert_eq!(team.apply(&file, &[]).unwrap(), "", "{arguments}");
+
+        let printed = team.env("API_URL=two").unwrap();
+        assert_eq!(printed, "a build uses API_URL, so its image changes only with `copepod apply --build`");
+    }
+}
+
+#[test]
 fn a_stored_env_file_reaches_only_the_services_that_name_it() {
     for is_running in [true, false] {
         let mut team = TeamProject::new();
