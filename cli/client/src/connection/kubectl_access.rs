@@ -53,7 +53,7 @@ impl KubectlAccess {
     /// Returns the access for a plugin. It may not accept kubectl's flags, so it gets only `KUBECONFIG`.
     pub fn of_plugin(global: &Global) -> CliResult<KubectlAccess> {
         let paths = match select(global) {
-            Ok(selection) if selection.context == global.context => selection.paths,
+            Ok(selection) if global.context.is_some() || selection.context.is_none() => selection.paths,
             Ok(_) => vec![find_kubeconfig(global)?],
             Err(error) => {
                 eprintln!("warning: continuing without a cluster: {}", error.message);

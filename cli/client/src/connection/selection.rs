@@ -21,6 +21,19 @@ pub struct KubeconfigSelection {
 }
 
 pub fn select(global: &Global) -> CliResult<KubeconfigSelection> {
+    let mut selection = select_files(global)?;
+
+    // An invalid file is reported when a command uses it.
+    if let Some(name) = global.context.as_deref().filter(|name| name.contains('@'))
+        && let Some(Ok(config)) = KubeconfigFiles::of_list(selection.paths.clone()).map(|files| files.read())
+        && let Some(renamed) = config.renamed_context(name)
+    {
+        selection.context = Some(renamed.to_owned());
+    }
+    Ok(selection)
+}
+
+fn select_files(global: &Global) -> CliResult<KubeconfigSelection> {
     let context = global.context.clone();
     if let Some(path) = &global.kubeconfig {
         return Ok(KubeconfigSelection { paths: vec![path.clone()], context });
@@ -46,7 +59,7 @@ pub fn select(global: &Global) -> CliResult<KubeconfigSelection> {
 /// Returns a kubeconfig with which the same flags reach the same cluster, even without `COPEPOD_LAB`.
 pub fn find_kubeconfig(global: &Global) -> CliResult<PathBuf> {
     let mut selection = select(global)?;
-    if selection.context != global.context {
+    if global.context.is_none() && selection.context.is_some() {
         // `COPEPOD_LAB` has chosen a context that is not the current one of its file.
         return Ok(paths::lab_kubeconfig());
     }
