@@ -98,9 +98,10 @@ pub trait ComposeHost {
         false
     }
 
-    /// Called for a variable that has neither a value nor a default. The error says why it must not be empty.
-    fn allow_unset(&self, _name: &str) -> Result<(), String> {
-        Ok(())
+    /// Called for a variable that has neither a value nor a default. Returns whether it needs a warning, which it does
+    /// not if the project already runs without it.
+    fn is_newly_unset(&self, _name: &str) -> bool {
+        true
     }
 }
 

@@ -7,7 +7,7 @@ mod yaml;
 
 use std::{
     cell::RefCell,
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     path::{Path, PathBuf},
     rc::Rc,
 };
@@ -117,6 +117,15 @@ pub fn load(project: &ComposeProject, host: &dyn ComposeHost) -> Checked<Compose
         merge::merge(&mut root, loader.resolved(text, &file_of(project, name, &variables), 0)?);
     }
     merge::remove_reset(&mut root);
+
+    if !loader.newly_unset.is_empty() {
+        let names: Vec<&str> = loader.newly_unset.iter().map(String::as_str).collect();
+        loader.warnings.push(ComposeMessage {
+            file: first.to_owned(),
+            line: 1,
+            text: variables::unset_warning(&names),
+        });
+    }
     Ok(ComposeModel { name, directory: project.directory.clone(), root, profiles, warnings: loader.warnings })
 }
 
@@ -138,13 +147,22 @@ struct Loader<'a> {
     host: &'a dyn ComposeHost,
     top: &'a Path,
     warnings: Vec<ComposeMessage>,
+    /// The variables without a value or a default, which get one warning together.
+    newly_unset: BTreeSet<String>,
     n_reads: usize,
     budget: ExpansionBudget,
 }
 
 impl<'a> Loader<'a> {
     fn new(host: &'a dyn ComposeHost, top: &'a Path) -> Self {
-        Loader { host, top, warnings: Vec::new(), n_reads: 0, budget: ExpansionBudget::default() }
+        Loader {
+            host,
+            top,
+            warnings: Vec::new(),
+            newly_unset: BTreeSet::new(),
+            n_reads: 0,
+            budget: ExpansionBudget::default(),
+        }
     }
 
     fn shown(&self, path: &Path) -> String {
@@ -203,8 +221,8 @@ impl<'a> Loader<'a> {
 
             let result = result.map_err(|why| setting.message(why))?;
             self.budget.charge(result.text.len().saturating_sub(text.len())).map_err(|why| setting.message(why))?;
-            result.unset.iter().try_for_each(|name| self.host.allow_unset(name)).map_err(|why| setting.message(why))?;
-            self.warnings.extend(result.unset.iter().map(|name| setting.message(variables::unset_warning(name))));
+            let host = self.host;
+            self.newly_unset.extend(result.unset.into_iter().filter(|name| host.is_newly_unset(name)));
             setting.value = YamlValue::Text(result.text.into());
             setting.is_interpolated = !result.substitutions.is_empty();
             setting.substitutions = result.substitutions;

@@ -99,11 +99,18 @@ fn closing_brace(text: &str) -> Option<usize> {
     })
 }
 
-pub fn unset_warning(name: &str) -> String {
-    format!(
-        "variable {name} is not set and defaults to an empty string; set it, write ${{{name}:-}} if it may be empty, \
-         or write $$ for a literal dollar sign"
-    )
+pub fn unset_warning(names: &[&str]) -> String {
+    match names {
+        [name] => format!(
+            "variable {name} is not set and defaults to an empty string; set it, write ${{{name}:-}} if it may be \
+             empty, or write $$ for a literal dollar sign"
+        ),
+        _ => format!(
+            "variables {} are not set and default to empty strings; set them, write ${{NAME:-}} for one that may be \
+             empty, or write $$ for a literal dollar sign",
+            names.join(", ")
+        ),
+    }
 }
 
 /// A file of lines `NAME=value`.
@@ -135,7 +142,7 @@ impl DotEnv<'_> {
                     let lookup = |name: &str| lookup(name).or_else(|| all.get(name).cloned());
                     let value = template.and_then(|template| interpolate(&template, &lookup));
                     let value = value.map_err(|why| message(format!("{name}: {why}")))?;
-                    warnings.extend(value.unset.iter().map(|name| message(unset_warning(name))));
+                    warnings.extend(value.unset.iter().map(|name| message(unset_warning(&[name.as_str()]))));
                     Some(value.text)
                 }
             };

@@ -20,13 +20,6 @@ use super::{
     },
 };
 
-/// A variable with one of these words in its name is never meant to be empty by accident.
-const SECRET_WORDS: [&str; 5] = ["SECRET", "PASSWORD", "PASS", "TOKEN", "KEY"];
-
-/// Parts of the names of credentials for outside services. Published files leave those unset to turn a feature off.
-const OUTSIDE_CREDENTIALS: [&str; 7] =
-    ["_API_KEY", "_API_TOKEN", "_ACCESS_KEY", "_CLIENT_SECRET", "LICENSE_KEY", "SMTP_", "MAIL_"];
-
 #[derive(Clone, Copy)]
 pub enum HostPurpose<'a> {
     /// Somebody applies their files to a project that runs with these variables.
@@ -269,30 +262,9 @@ impl ComposeHost for ProjectHost<'_> {
         self.data_directories.borrow_mut().insert(self.recording.borrow().key(directory));
     }
 
-    /// Refuses a new reference to a password that is not set. Other references are judged by their result.
-    fn allow_unset(&self, name: &str) -> Result<(), String> {
+    fn is_newly_unset(&self, name: &str) -> bool {
         self.recording.borrow_mut().unset.insert(name.to_owned());
-        let HostPurpose::Apply(running) = self.purpose else { return Ok(()) };
-
-        let is_new = match &self.project.recording {
-            Some(earlier) => !earlier.unset.contains(name) && !running.supplied_references().contains(name),
-            None => running.is_empty(),
-        };
-        let is_secret = name.split('_').any(|word| SECRET_WORDS.contains(&word.to_ascii_uppercase().as_str()));
-        let is_optional = OUTSIDE_CREDENTIALS.iter().any(|part| name.to_ascii_uppercase().contains(part));
-        if is_optional || !(is_new && is_secret && self.project.requires_secret_variables) {
-            return Ok(());
-        }
-
-        // A running service may have this password under another name, or from an env file.
-        let fix = if running.is_empty() {
-            format!("run {}", self.project.command(&format!("set {name}=VALUE")))
-        } else {
-            "have production's value stored in the cluster".to_owned()
-        };
-        Err(format!(
-            "variable {name} is not set, and it would be empty; {fix}, or write ${{{name}:-}} if it may be empty"
-        ))
+        self.project.recording.as_ref().is_none_or(|released| !released.unset.contains(name))
     }
 
     fn env_file(&self, path: &Path, usage: EnvFileUse) -> Result<Option<String>, String> {

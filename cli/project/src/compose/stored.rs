@@ -32,7 +32,6 @@ pub struct StoredProject {
     pub released_variables: StoredVariables,
     pub released_containers: ContainersByService,
     pub recording: Option<ProjectRecording>,
-    pub requires_secret_variables: bool,
     pub level: ClusterLevel,
 }
 
@@ -42,7 +41,6 @@ impl StoredProject {
             StoredProject { namespace: namespace.to_owned(), name: name.to_owned(), ..Default::default() };
         project.history = facts.history(namespace, name)?;
         if let Some(limits) = facts.limits.as_ref().filter(|limits| limits.keeps_releases) {
-            project.requires_secret_variables = limits.requires_secret_variables;
             project.level = limits.level;
         }
 

@@ -22,7 +22,7 @@ def variables(project: Project) -> None:
 
 def unset_password(project: Project) -> None:
     project.define("services: {app: {image: BOX, environment: ['DB_PASSWORD=${UNSET_PASSWORD}']}}")
-    project.observe("status of up", status_of(project.up), Intentional("0", "1", "refuses an unset password"))
+    project.observe("status of up", status_of(project.up), "0")
 
     project.write(".env", "UNSET_PASSWORD=given")
     project.up()

@@ -27,7 +27,7 @@ struct TeamProject {
 
 impl TeamProject {
     fn new() -> TeamProject {
-        let stored = StoredProject { name: "shop".into(), requires_secret_variables: true, ..Default::default() };
+        let stored = StoredProject { name: "shop".into(), ..Default::default() };
         TeamProject { stored, objects: Vec::new(), file_warnings: Vec::new() }
     }
 
@@ -284,11 +284,9 @@ fn env_files_mean_the_same_however_they_are_saved() {
 }
 
 #[test]
-fn a_password_is_never_empty_by_accident_and_unused_values_stay_local() {
+fn a_password_is_not_unset_while_it_is_needed_and_unused_values_stay_local() {
     let mut team = TeamProject::new();
     let file = "web: {image: web, environment: {URL: 'db://${DB_PASSWORD}'}}";
-    assert_has(team.apply(file, &[]).unwrap_err(), "DB_PASSWORD is not set, and it would be empty");
-
     team.apply(file, &[(".env", "DB_PASSWORD=one\nCLOUD_TOKEN='a\nb'")]).unwrap();
     assert!(!serde_json::to_string(&team.stored.recording).unwrap().contains("CLOUD_TOKEN"));
     team.env("DB_PASSWORD=two").unwrap();
@@ -419,7 +417,7 @@ fn a_role_without_the_second_secret_is_refused_only_what_needs_its_values() {
 }
 
 #[test]
-fn a_key_for_an_outside_service_may_be_unset_but_not_lost() {
+fn a_variable_may_be_unset_but_not_lost() {
     let mut team = TeamProject::new();
     let file = "web: {image: web, environment: {MAPS: '${MAPS_API_KEY}'}}";
     team.apply(file, &[]).unwrap();
@@ -427,4 +425,30 @@ fn a_key_for_an_outside_service_may_be_unset_but_not_lost() {
 
     team.env("MAPS_API_KEY=one").unwrap();
     assert_has(team.apply(&file.replace("MAPS_API", "GEO_API"), &[]).unwrap_err(), "GEO_API_KEY");
+}
+
+#[test]
+fn unset_variables_get_one_warning_when_they_are_new() {
+    let mut team = TeamProject::new();
+    let file = |more: &str| format!("web: {{image: web, environment: [A=$DB_PASSWORD, B=$PORT, C=$PORT, {more}]}}");
+    let warnings = |team: &TeamProject| -> Vec<String> {
+        team.file_warnings.iter().filter(|warning| warning.contains("not set")).cloned().collect()
+    };
+
+    team.apply(&file("D=1"), &[]).unwrap();
+    assert_eq!(warnings(&team).len(), 1);
+    assert_has(warnings(&team).concat(), "variables DB_PASSWORD, PORT are not set");
+
+    team.env("OTHER=1").unwrap();
+    team.apply(&file("D=2"), &[]).unwrap();
+    assert_eq!(warnings(&team).concat(), "");
+
+    team.apply(&file("D=$SECRET_KEY"), &[]).unwrap();
+    assert_has(warnings(&team).concat(), "variable SECRET_KEY is not set");
+}
+
+#[test]
+fn a_variable_that_the_file_requires_must_be_set() {
+    let file = "web: {image: web, environment: {A: '${PORT:?choose one}'}}";
+    assert_has(TeamProject::new().apply(file, &[]).unwrap_err(), "variable PORT is required: choose one");
 }
