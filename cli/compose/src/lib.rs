@@ -62,6 +62,11 @@ pub trait ComposeHost {
         false
     }
 
+    /// Returns whether every checkout has a file at this path. An untracked symlink to a tracked file does not count.
+    fn is_shared_file(&self, path: &Path) -> bool {
+        self.is_tracked(path)
+    }
+
     /// Returns whether a file or directory is too large for a copy in Secrets.
     fn is_too_large(&self, _path: &Path) -> bool {
         false

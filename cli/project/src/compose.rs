@@ -25,6 +25,7 @@ use self::{
         edit::{EditedProject, VariableEdit},
         judgement::{RunningVariables, judge},
         report::{EditedVariables, VariableReport},
+        tracked::TrackedSources,
     },
 };
 use crate::{Decided, ProjectError, facts::ProjectFacts};
@@ -218,7 +219,13 @@ impl ProjectInput {
         machine: &dyn ComposeHost,
         read: &ProjectRecording,
     ) -> Result<VariableReport, ProjectError> {
-        let judgement = judge(running, next, &self.stored.variables, &|name| machine.variable(name));
+        // An edit reads no checkout, so no commit can have removed a value.
+        let tracked = match &self.edited {
+            Some(_) => TrackedSources::default(),
+            None => TrackedSources::new(read, self.stored.recording.as_ref(), &running.released),
+        };
+
+        let judgement = judge(running, next, &self.stored.variables, &tracked, &|name| machine.variable(name));
         match &self.edited {
             Some(edited) => VariableReport::of_edit(judgement, edited, running, &self.stored, read),
             None => VariableReport::of_apply(judgement, &self.stored, read),

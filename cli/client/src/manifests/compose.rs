@@ -30,6 +30,11 @@ use crate::{
 /// The names that Compose looks for in a directory, in its order.
 const MAIN_FILES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
 
+thread_local! {
+    /// A conversion asks many times what Git tracks, and each index is read once.
+    static CHECKOUT: Checkout = Checkout::default();
+}
+
 #[derive(Args, Default)]
 pub struct ComposeOptions {
     /// Enable the Compose services with this profile; can be repeated
@@ -193,11 +198,15 @@ impl ComposeHost for Machine {
     }
 
     fn is_tracked(&self, path: &Path) -> bool {
-        thread_local! {
-            /// A conversion asks many times, and each index is read once.
-            static CHECKOUT: Checkout = Checkout::default();
-        }
         self.only.is_none() && CHECKOUT.with(|checkout| checkout.tracks_all(path).unwrap_or(false))
+    }
+
+    fn is_shared_file(&self, path: &Path) -> bool {
+        let path = Path::new(".").join(path);
+        let (Some(directory), Some(name)) = (path.parent(), path.file_name()) else { return false };
+        let Ok(directory) = os::canonical(directory) else { return false };
+
+        self.is_tracked(&path) && CHECKOUT.with(|checkout| checkout.has_entry(&directory.join(name)))
     }
 
     fn is_same_file(&self, one: &Path, other: &Path) -> bool {

@@ -1,6 +1,7 @@
 //! A machine with the project's stored variables in front of it. It records what a conversion reads.
 //!
-//! The stored variables win over the shell and over files, so every member of a team deploys the same.
+//! The stored variables win over the shell and over files, so every member of a team deploys the same. A file
+//! that Git tracks is the same for everybody too, so only untracked files are kept from adding names.
 
 use std::{
     cell::RefCell,
@@ -90,8 +91,8 @@ impl<'a> ProjectHost<'a> {
                     format!("the cluster's value of {names} is used, not the one in {source}")
                 }
                 IgnoredBecause::NewName => format!(
-                    "ignored {names} in {source}: this project keeps its variables in the cluster, so a local file \
-                     adds names only with --env-file"
+                    "ignored {names} in {source}: this project keeps its variables in the cluster, so an untracked \
+                     file adds names only with --env-file"
                 ),
             });
         }
@@ -151,13 +152,15 @@ impl<'a> ProjectHost<'a> {
         self.ignored.borrow_mut().entry((source.to_owned(), reason)).or_default().insert(name.to_owned());
     }
 
-    /// Returns whether a local file may add names. It may not if the cluster's variables have taken its place.
+    /// Returns whether a local file may add names. An untracked one may not if the cluster's variables have taken its
+    /// place.
     fn may_add_names(&self, path: &Path) -> bool {
         let is_replaced = path.ends_with(DOT_ENV) || self.variables.files.values.contains_key(&self.stored_name(path));
         let flags = &self.recording.borrow().env_file_flags;
 
         !is_replaced
             || self.variables.is_empty()
+            || self.machine.is_shared_file(path)
             || flags.iter().any(|it| self.machine.is_same_file(Path::new(it), path))
     }
 
@@ -284,6 +287,9 @@ impl ComposeHost for ProjectHost<'_> {
 
         if usage == EnvFileUse::Service {
             self.whole_files.borrow_mut().insert(key.clone());
+        }
+        if self.machine.is_shared_file(path) {
+            self.recording.borrow_mut().tracked.insert(key.clone());
         }
         self.recording.borrow_mut().env_files.insert(key, text.clone());
         Ok(Some(text))

@@ -41,7 +41,7 @@ def changed_env_file(project: Project) -> None:
     project.sees("app", "echo $A ${B-unset}", "two one")
 
     project.write("app.env", "A=two")
-    guard = "a variable that has disappeared from an env file"
+    guard = "a variable that has disappeared from an untracked env file"
     project.observe("status of up", status_of(project.up), Intentional("0", "1", guard))
     project.sees("app", "echo ${B-unset}", Intentional("unset", "one", guard))
 

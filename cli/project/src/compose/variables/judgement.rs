@@ -10,6 +10,7 @@ use serde_json::Value;
 use super::{
     containers::containers,
     stored::{StoredVariables, VariableValues},
+    tracked::TrackedSources,
 };
 
 /// The variables that a project runs with.
@@ -51,6 +52,7 @@ pub fn judge(
     running: &RunningVariables,
     next: &VariablesByService,
     stored: &StoredVariables,
+    tracked: &TrackedSources,
     shell: &dyn Fn(&str) -> Option<String>,
 ) -> VariableJudgement {
     let mut judgement = VariableJudgement::default();
@@ -59,7 +61,7 @@ pub fn judge(
     for (service, new) in next {
         let old = match (running.released.get(service), running.unrecorded.get(service)) {
             (Some(released), _) => released.clone(),
-            (None, Some(secret)) => estimate(secret, new),
+            (None, Some(secret)) => estimate(secret, new, tracked),
             (None, None) => ServiceVariables::default(),
         };
 
@@ -67,7 +69,11 @@ pub fn judge(
         if !changes.is_empty() && !running.is_empty() {
             judgement.changes.insert(service.clone(), changes);
         }
-        for name in lost_references(&old, new, &supplied).into_iter().chain(lost_from_files(&old, new)) {
+
+        let guarded = without_tracked_sources(old, stored, tracked);
+        let mut lost = lost_references(&guarded, new, &supplied);
+        lost.retain(|name| !tracked.references.contains(name));
+        for name in lost.into_iter().chain(lost_from_files(&guarded, new)) {
             judgement.lost.entry(name).or_default().insert(service.clone());
         }
     }
@@ -128,7 +134,7 @@ impl RunningVariables {
     }
 
     /// Returns the variables that the live release refers to, and that are not empty.
-    pub fn supplied_references(&self) -> BTreeSet<&str> {
+    fn supplied_references(&self) -> BTreeSet<&str> {
         let all = self.released.values().flat_map(references);
         all.filter(|(_, value)| !value.is_empty()).map(|(name, _)| name).collect()
     }
@@ -142,7 +148,10 @@ impl RunningVariables {
 }
 
 /// Reconstructs a service from its Secret. Whatever a Secret cannot show counts as unchanged.
-fn estimate(secret: &VariableValues, new: &ServiceVariables) -> ServiceVariables {
+fn estimate(secret: &VariableValues, new: &ServiceVariables, tracked: &TrackedSources) -> ServiceVariables {
+    // Any value may have come from an untracked file, if the service has one.
+    let env_file = new.env_files.iter().find(|file| !tracked.files.contains(*file)).or(new.env_files.first());
+
     let mut old = new.clone();
     old.settings.retain(|place, setting| !matches!(place, SettingPlace::Environment(_)) || !is_supplied(setting));
 
@@ -151,12 +160,31 @@ fn estimate(secret: &VariableValues, new: &ServiceVariables) -> ServiceVariables
         let setting = ResolvedSetting {
             value: Some(value.clone()),
             references,
-            env_file: new.env_files.first().cloned(),
+            env_file: env_file.cloned(),
             ..Default::default()
         };
         old.settings.insert(SettingPlace::Environment(name.clone()), setting);
     }
     old
+}
+
+/// Returns a service as if its values from tracked files were written in the Compose file, where they cannot be lost.
+fn without_tracked_sources(
+    mut service: ServiceVariables,
+    stored: &StoredVariables,
+    tracked: &TrackedSources,
+) -> ServiceVariables {
+    for (place, setting) in &mut service.settings {
+        setting.references.retain(|name, _| !tracked.references.contains(name));
+
+        if let (SettingPlace::Environment(name), Some(file)) = (place, &setting.env_file)
+            && tracked.files.contains(file)
+            && !stored.of_file(file).contains_key(name)
+        {
+            setting.env_file = None;
+        }
+    }
+    service
 }
 
 fn changes(old: &ServiceVariables, new: &ServiceVariables) -> BTreeMap<String, VariableChange> {

@@ -31,7 +31,8 @@ impl TeamProject {
         TeamProject { stored, objects: Vec::new(), file_warnings: Vec::new() }
     }
 
-    /// Applies from a machine with these env files. The names `shell` and `--env-file` stand for what they say.
+    /// Applies from a machine with these env files. The names `shell` and `--env-file` stand for what they say, and
+    /// `git` for a file that Git tracks.
     fn apply(&mut self, services: &str, sources: &[(&str, &str)]) -> Printed {
         let files = vec![("compose.yaml".to_owned(), format!("services: {{{services}}}"))];
         let mut machine = ProjectRecording { directory: "/shop".into(), files, ..Default::default() };
@@ -39,6 +40,7 @@ impl TeamProject {
             match source {
                 "shell" => machine.environment = read_env_file("", text, &|_| None).unwrap().0,
                 "--env-file" => machine.env_file_flags.push(text.into()),
+                "git" => drop(machine.tracked.insert(text.into())),
                 file => drop(machine.env_files.insert(file.into(), text.into())),
             }
         }
@@ -451,4 +453,71 @@ fn unset_variables_get_one_warning_when_they_are_new() {
 fn a_variable_that_the_file_requires_must_be_set() {
     let file = "web: {image: web, environment: {A: '${PORT:?choose one}'}}";
     assert_has(TeamProject::new().apply(file, &[]).unwrap_err(), "variable PORT is required: choose one");
+}
+
+#[test]
+fn removing_a_line_from_a_tracked_env_file_removes_the_variable() {
+    for has_source in [true, false] {
+        let mut team = TeamProject::new();
+        let file = "web: {image: web, env_file: app.env}";
+        team.apply(file, &[("app.env", "MODE=a\nDEBUG=1")]).unwrap();
+        if !has_source {
+            team.stored.recording = None;
+        }
+
+        assert_has(team.apply(file, &[("app.env", "MODE=a")]).unwrap_err(), "DEBUG (web)");
+        let printed = team.apply(file, &[("app.env", "MODE=a"), ("git", "app.env")]).unwrap();
+        assert_eq!(printed, "variables of web: removed DEBUG");
+    }
+}
+
+#[test]
+fn a_tracked_dot_env_adds_names_and_stored_values_win() {
+    let mut team = TeamProject::new();
+    team.env("KEY=real").unwrap();
+
+    let printed = team.apply(DOT_ENV_WEB, &[(".env", "KEY=test\nMODE=a"), ("git", ".env")]).unwrap();
+    assert_eq!(printed, "the cluster's value of KEY is used, not the one in .env");
+    assert_eq!(team.secret_of("web"), "KEY=real MODE=a");
+
+    team.apply(DOT_ENV_WEB, &[(".env", ""), ("git", ".env")]).unwrap();
+    assert_eq!(team.secret_of("web"), "KEY=real");
+}
+
+#[test]
+fn a_reference_falls_back_only_if_a_tracked_file_had_filled_it() {
+    let mut team = TeamProject::new();
+    let file = "web: {image: web, environment: {A: '${A:-default}', B: '${B:-default}'}}";
+    let shell = ("shell", "B=real");
+    team.apply(file, &[(".env", "A=1\nB=1"), ("git", ".env"), shell]).unwrap();
+
+    assert_has(team.apply(file, &[(".env", ""), ("git", ".env")]).unwrap_err(), "has B (web), which");
+    assert_eq!(team.apply(file, &[(".env", ""), ("git", ".env"), shell]).unwrap(), "variables of web: changed A");
+}
+
+#[test]
+fn a_tracked_file_does_not_excuse_the_loss_of_other_values() {
+    let mut team = TeamProject::new();
+    let file = "web: {image: web, env_file: [app.env, local.env], environment: {URL: '${HOST:-dev}'}}";
+    let [app, git] = [("app.env", "HOST=app"), ("git", "app.env")];
+    let [local, dot_env] = [("local.env", "KEY=real"), (".env", "HOST=real")];
+    team.apply(file, &[app, git, local, dot_env]).unwrap();
+
+    assert_has(team.apply(file, &[app, git, dot_env]).unwrap_err(), "has KEY (web), which");
+    assert_has(team.apply(file, &[app, git, local]).unwrap_err(), "has HOST (web), which");
+    assert_has(team.apply(file, &[local, dot_env]).unwrap_err(), "has HOST (web), which");
+}
+
+#[test]
+fn a_tracked_env_file_can_be_replaced_by_a_shorter_one() {
+    let mut team = TeamProject::new();
+    team.apply("web: {image: web, env_file: old.env}", &[("old.env", "A=1\nB=1\nC=1"), ("git", "old.env")]).unwrap();
+    team.env("B=stored").unwrap();
+
+    let renamed = [("new.env", "A=1"), ("git", "new.env")];
+    assert_has(team.apply("web: {image: web, env_file: new.env}", &renamed).unwrap_err(), "has B (web), which");
+
+    team.env("B").unwrap();
+    team.apply("web: {image: web, env_file: new.env}", &renamed).unwrap();
+    assert_eq!(team.secret_of("web"), "A=1");
 }
