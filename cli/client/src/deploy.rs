@@ -10,14 +10,16 @@ pub(crate) mod seed;
 pub mod send;
 
 use clap::Args;
+use copepod_base::task;
 use copepod_project::{
+    compose::variables::report::VariableReport,
     identity::{ProjectClues, ProjectIdentity, ProjectUse, identify},
     plan::{DeployIntent, DeployPlan},
 };
 
 use crate::{
-    connection::Client,
-    error::{CliError, CliResult},
+    connection::{Client, streams::terminal},
+    error::{CliError, CliResult, ErrorContext},
     manifests,
     output::plain,
 };
@@ -67,6 +69,26 @@ pub fn warn(plan: &DeployPlan) {
     plan.warnings.iter().chain(&plan.variables.warnings).for_each(|warning| eprintln!("warning: {warning}"));
     plan.images.lines().for_each(|line| eprintln!("{}", plain(&line)));
     plan.variables.changes.iter().for_each(|line| eprintln!("{line}"));
+}
+
+/// Prints what a deploy would take from this machine alone.
+pub fn warn_of_local_inputs(report: &VariableReport) {
+    report.local_inputs.iter().for_each(|warning| eprintln!("warning: {}", plain(warning)));
+}
+
+/// Does the same, and fails if the user declines it on a terminal. A script is not asked.
+pub async fn confirm_local_inputs(client: &Client, report: &VariableReport) -> CliResult {
+    warn_of_local_inputs(report);
+    if report.local_inputs.is_empty() || !terminal::is_interactive() {
+        return Ok(());
+    }
+
+    let cluster = client.cluster().await.to_string();
+    let question = task::blocking("question", move || terminal::confirm(cluster, "deploy these local settings?"));
+    if !question.await.context("failed to read the answer")?? {
+        return Err(CliError::new("nothing was changed"));
+    }
+    Ok(())
 }
 
 /// Returns the project of a command without `-f`: the one with this name, or else that of the working directory.

@@ -149,7 +149,7 @@ async fn parse(sources: &ManifestSources) -> CliResult<ParsedSources> {
     }
 
     let (files, texts): (Vec<_>, Vec<_>) = sources.read().await?.into_iter().partition(|it| is_compose(&it.text));
-    let compose = compose::projects(&files).map(|files| sources.compose.project_of(files)).collect::<CliResult<_>>()?;
+    let compose = compose::projects(&files).map(|files| sources.project_of(files)).collect::<CliResult<_>>()?;
 
     let mut parsed = ParsedSources { compose, objects: Vec::new(), definitions: Vec::new(), mistakes: Vec::new() };
     for text in texts {

@@ -24,6 +24,7 @@ use self::{
         containers::containers,
         edit::{EditedProject, VariableEdit},
         judgement::{RunningVariables, judge},
+        local_inputs,
         report::{EditedVariables, VariableReport},
         tracked::TrackedSources,
     },
@@ -38,6 +39,8 @@ pub struct ProjectInput {
     is_downloaded: bool,
     /// Whether its name is only that of its own folder.
     pub(crate) has_default_name: bool,
+    /// The Compose files after the first that were found in a directory, and that no `-f` specifies.
+    pub implicit_overrides: Vec<String>,
     /// This is `None` for an apply.
     edited: Option<EditedVariables>,
     pub stored: StoredProject,
@@ -226,10 +229,16 @@ impl ProjectInput {
         };
 
         let judgement = judge(running, next, &self.stored.variables, &tracked, &|name| machine.variable(name));
-        match &self.edited {
-            Some(edited) => VariableReport::of_edit(judgement, edited, running, &self.stored, read),
-            None => VariableReport::of_apply(judgement, &self.stored, read),
+        if let Some(edited) = &self.edited {
+            return VariableReport::of_edit(judgement, edited, running, &self.stored, read);
         }
+
+        let mut report = VariableReport::of_apply(judgement, &self.stored, read)?;
+        if !self.stored.variables.is_empty() {
+            report.local_inputs = local_inputs::override_warnings(&self.implicit_overrides, &self.stored, machine);
+            report.local_inputs.extend(local_inputs::shell_warning(read, &self.stored, running, next));
+        }
+        Ok(report)
     }
 
     /// Returns the services of all profiles, or none if the Compose files cannot be read.

@@ -112,14 +112,20 @@ pub fn plan(intent: &DeployIntent, checkout: &ProjectCheckout, facts: &ProjectFa
     Ok(plan)
 }
 
-/// Returns the images that the Compose files say how to build.
-pub fn builds(intent: &DeployIntent, checkout: &ProjectCheckout, facts: &ProjectFacts) -> Decided<Vec<ComposeBuild>> {
+/// Returns the images that the Compose files say how to build, and the report on the variables.
+pub fn builds(
+    intent: &DeployIntent,
+    checkout: &ProjectCheckout,
+    facts: &ProjectFacts,
+) -> Decided<(Vec<ComposeBuild>, VariableReport)> {
     if checkout.compose.is_empty() {
         let hint =
             "put a compose.yaml beside the Dockerfile, such as `services: {web: {build: ., ports: [8080:8080]}}`";
         return Err(ProjectError::new("--build requires a Compose file").hint(hint).into());
     }
-    Ok(ComposeConverter::read(intent, checkout, facts)?.convert()?.steps.builds)
+
+    let conversion = ComposeConverter::read(intent, checkout, facts)?.convert()?;
+    Ok((conversion.steps.builds, conversion.variables))
 }
 
 /// Says what to do about a live object that an apply leaves behind.

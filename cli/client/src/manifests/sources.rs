@@ -9,6 +9,7 @@ use std::{
 
 use clap::Args;
 use copepod_project::{
+    compose::ProjectInput,
     manifest::{ManifestText, short},
     paths::{SourcePath, SourcePaths, is_manifest},
 };
@@ -87,6 +88,16 @@ impl ManifestSources {
             texts.push(build(directory)?);
         }
         Ok(texts)
+    }
+
+    /// Returns the project of these Compose files, which `read` has returned.
+    pub(super) fn project_of(&self, texts: &[ManifestText]) -> CliResult<ProjectInput> {
+        let specified: Vec<&str> = self.files.iter().flat_map(|file| parts(file)).collect();
+        let overrides = texts.iter().skip(1).map(|text| text.name.clone());
+
+        let mut project = self.compose.project_of(texts)?;
+        project.implicit_overrides = overrides.filter(|name| !specified.contains(&name.as_str())).collect();
+        Ok(project)
     }
 
     fn read_path(&self, path: &Path, texts: &mut Vec<ManifestText>) -> CliResult {

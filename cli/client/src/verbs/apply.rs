@@ -94,7 +94,8 @@ pub async fn run(apply: Apply, client: &Client, namespace: Option<&str>) -> CliR
     intent.builds = true;
     let hint = OnceLock::new();
     let work = async {
-        let builds = gather::decide(client, |facts| plan::builds(&intent, &checkout, facts)).await?;
+        let (builds, variables) = gather::decide(client, |facts| plan::builds(&intent, &checkout, facts)).await?;
+        deploy::confirm_local_inputs(client, &variables).await?;
         intent.fixed_images = builders::build_and_push(client, scope, &builds, apply.builder).await?;
         send_and_wait(&apply, &intent, &checkout, client, |notice| drop(hint.set(notice))).await
     };
@@ -125,6 +126,13 @@ async fn send_and_wait(
         if !std::mem::replace(&mut has_warned, true) {
             deploy::warn(&plan);
             plan.images.build_warnings().iter().for_each(|warning| eprintln!("warning: {warning}"));
+
+            // With --build, the user was asked before the push.
+            if apply.dry_run {
+                deploy::warn_of_local_inputs(&plan.variables);
+            } else if !apply.build {
+                deploy::confirm_local_inputs(client, &plan.variables).await?;
+            }
         }
         let home = plan.request.release.as_ref().map(|order| order.namespace.clone()).unwrap_or_default();
         let applied = send(apply, &plan, client).await?;

@@ -77,6 +77,7 @@ pub async fn run(plan: PlanArgs, client: &Client, namespace: Option<&str>) -> Cl
     }
     let planned = gather::decide(client, |facts| copepod_project::plan::plan(&intent, &checkout, facts)).await?;
     deploy::warn(&planned);
+    deploy::warn_of_local_inputs(&planned.variables);
 
     let DeployPlan { manifests, steps, variables, images, .. } = &planned;
     steps.conflicts.iter().for_each(|conflict| eprintln!("warning: apply would fail: {conflict}"));

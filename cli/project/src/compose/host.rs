@@ -81,6 +81,9 @@ impl<'a> ProjectHost<'a> {
         for ((source, reason), names) in self.ignored.borrow().iter() {
             let is_whole = self.whole_files.borrow().contains(source);
             let names = names.iter().filter(|name| is_whole || recording.used.contains(*name));
+            // A shell that exports the file supplies these names anyway, and they are announced as its own.
+            let names =
+                names.filter(|name| *reason != IgnoredBecause::NewName || !recording.environment.contains_key(*name));
             let names = names.map(String::as_str).collect::<Vec<_>>().join(", ");
             if names.is_empty() {
                 continue;

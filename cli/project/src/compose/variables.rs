@@ -3,11 +3,13 @@
 //! A value can come from the cluster, the shell, `.env`, an env file or a default, and each member of a team has other
 //! sources. A check for each source misses their combinations. So `judgement` ignores how a value was fetched, and
 //! compares what each service has with what it would get. `stored` is what the cluster keeps, and `edit` changes that.
-//! `tracked` finds the values that came from Git, which a commit may remove.
+//! `tracked` finds the values that came from Git, which a commit may remove, and `local_inputs` those that only this
+//! machine has.
 
 pub mod containers;
 pub mod edit;
 pub mod judgement;
+pub mod local_inputs;
 pub mod report;
 pub mod stored;
 #[cfg(test)]

@@ -25,6 +25,8 @@ pub struct VariableReport {
     pub warnings: Vec<String>,
     /// The running services that keep the old value of an edited variable. A warning explains each.
     pub unreached: Vec<String>,
+    /// Warnings about what only this machine has. An apply on a terminal asks before it deploys that.
+    pub local_inputs: Vec<String>,
     judgement: VariableJudgement,
 }
 
@@ -97,6 +99,7 @@ impl VariableReport {
         self.changes.extend(other.changes);
         self.warnings.extend(other.warnings);
         self.unreached.extend(other.unreached);
+        self.local_inputs.extend(other.local_inputs);
         self.judgement.changes.extend(other.judgement.changes);
     }
 

@@ -23,28 +23,38 @@ struct TeamProject {
     objects: Vec<Value>,
     /// The warnings about the Compose file in the last release.
     file_warnings: Vec<String>,
+    /// What the last release has announced as coming from its machine alone.
+    local_inputs: String,
 }
 
 impl TeamProject {
     fn new() -> TeamProject {
         let stored = StoredProject { name: "shop".into(), ..Default::default() };
-        TeamProject { stored, objects: Vec::new(), file_warnings: Vec::new() }
+        TeamProject { stored, objects: Vec::new(), file_warnings: Vec::new(), local_inputs: String::new() }
     }
 
     /// Applies from a machine with these env files. The names `shell` and `--env-file` stand for what they say, and
-    /// `git` for a file that Git tracks.
+    /// `git` for a file that Git tracks. `override` is an implicit override file, and `-f` a specified one.
     fn apply(&mut self, services: &str, sources: &[(&str, &str)]) -> Printed {
         let files = vec![("compose.yaml".to_owned(), format!("services: {{{services}}}"))];
         let mut machine = ProjectRecording { directory: "/shop".into(), files, ..Default::default() };
+        let mut implicit_overrides = Vec::new();
         for &(source, text) in sources {
             match source {
+                "override" | "-f" => {
+                    machine.files.push((text.into(), "services: {web: {command: debug}}".into()));
+                    implicit_overrides.extend((source == "override").then(|| text.to_owned()));
+                }
                 "shell" => machine.environment = read_env_file("", text, &|_| None).unwrap().0,
                 "--env-file" => machine.env_file_flags.push(text.into()),
                 "git" => drop(machine.tracked.insert(text.into())),
                 file => drop(machine.env_files.insert(file.into(), text.into())),
             }
         }
-        self.release(&ProjectInput::of_recording(machine, self.stored.clone()))
+
+        let mut input = ProjectInput::of_recording(machine, self.stored.clone());
+        input.implicit_overrides = implicit_overrides;
+        self.release(&input)
     }
 
     /// Sets `NAME=VALUE`, or unsets `NAME`.
@@ -81,6 +91,7 @@ impl TeamProject {
         let (converted, recording, report) = input.convert(&settings).map_err(|errors| errors[0].to_string())?;
 
         self.file_warnings = converted.warnings.iter().map(ToString::to_string).collect();
+        self.local_inputs = report.local_inputs.join("\n");
         self.objects = converted.objects.into_iter().map(|it| it.object).collect();
         self.objects.extend(input.stored.variables.to_secrets("shop"));
         self.stored.variables = StoredVariables::from_objects("shop", &self.objects).unwrap();
@@ -520,4 +531,61 @@ fn a_tracked_env_file_can_be_replaced_by_a_shorter_one() {
     team.env("B").unwrap();
     team.apply("web: {image: web, env_file: new.env}", &renamed).unwrap();
     assert_eq!(team.secret_of("web"), "A=1");
+}
+
+#[test]
+fn an_untracked_override_is_announced_until_it_is_live() {
+    let name = "compose.override.yaml";
+    let file = "web: {image: web, environment: [KEY]}";
+    for (has_variables, sources, is_announced) in [
+        (true, vec![("override", name)], true),
+        (true, vec![("override", name), ("git", name)], false),
+        (true, vec![("-f", name)], false),
+        (false, vec![("override", name)], false),
+    ] {
+        let mut team = TeamProject::new();
+        if has_variables {
+            team.env("KEY=real").unwrap();
+        }
+        team.apply(file, &[]).unwrap();
+
+        team.apply(file, &sources).unwrap();
+        assert_eq!(team.local_inputs.contains(name), is_announced, "{has_variables} {sources:?}");
+
+        team.apply(file, &[("override", "shop/compose.override.yaml")]).unwrap();
+        assert_eq!(team.local_inputs, "");
+    }
+}
+
+#[test]
+fn a_variable_of_the_shell_is_announced_until_it_is_live() {
+    let mut team = TeamProject::new();
+    let file = "web: {image: web, environment: [KEY, 'MODE=${MODE:-production}', DIRECTORY=$PWD]}";
+    team.env("KEY=real").unwrap();
+    team.apply(file, &[("shell", "PWD=/shop\nKEY=test\nUNUSED=1")]).unwrap();
+    assert_eq!(team.local_inputs, "");
+
+    // The shell has exported the development `.env`.
+    let printed = team.apply(file, &[(".env", "MODE=debug"), ("shell", "PWD=/shop\nMODE=debug")]).unwrap();
+    assert_eq!(printed, "variables of web: changed MODE");
+    assert_has(team.local_inputs.clone(), "takes MODE from this shell");
+
+    team.env("KEY=new").unwrap();
+    assert_eq!(team.local_inputs, "");
+    team.apply(file, &[("shell", "PWD=/shop\nMODE=other")]).unwrap();
+    assert_eq!(team.local_inputs, "");
+}
+
+#[test]
+fn the_shell_is_announced_if_it_replaces_a_value_of_a_tracked_file() {
+    for (shell, is_announced) in [("MODE=production", false), ("MODE=debug", true)] {
+        let mut team = TeamProject::new();
+        let file = "web: {image: web, environment: [KEY, MODE]}";
+        let [dot_env, git] = [(".env", "MODE=production"), ("git", ".env")];
+        team.env("KEY=real").unwrap();
+        team.apply(file, &[dot_env, git]).unwrap();
+
+        team.apply(file, &[dot_env, git, ("shell", shell)]).unwrap();
+        assert_eq!(team.local_inputs.contains("MODE"), is_announced, "{shell}");
+    }
 }
