@@ -7,7 +7,7 @@ pub mod content;
 mod history;
 mod patience;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 pub use history::ReleaseHistory;
 pub use patience::patience;
@@ -71,6 +71,9 @@ pub struct ReleaseSpec {
     /// For a rollback: the release that first had these manifests.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub restores: Option<u64>,
+    /// For a rollback with other variables than those of `restores`: the release that was live when they were kept.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub variables_of: Option<u64>,
     pub user: String,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub commit: String,
@@ -216,7 +219,8 @@ pub struct ReleaseOrder {
     /// The objects may be only a part of the project. It requires cluster level 4.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub partial: bool,
-    /// Instead of objects.
+    /// The release to restore. From cluster level 5 on, the transaction may have objects, which are that release's
+    /// source converted with the current variables.
     pub rollback_to: Option<u64>,
 }
 
@@ -246,6 +250,18 @@ impl Release {
     /// The release that first had its manifests.
     pub fn origin(&self) -> u64 {
         self.spec.restores.unwrap_or(self.spec.number)
+    }
+
+    /// Describes where its manifests come from, such as "7" or "7 with the variables of 9".
+    pub fn shown_origin(&self) -> String {
+        match self.spec.variables_of {
+            Some(number) => format!("{} with the variables of {number}", self.origin()),
+            None => self.origin().to_string(),
+        }
+    }
+
+    pub fn has_same_images(&self, other: &Release) -> bool {
+        self.spec.images().collect::<BTreeSet<_>>() == other.spec.images().collect::<BTreeSet<_>>()
     }
 
     /// Whether the cluster has yet to apply this object of it.

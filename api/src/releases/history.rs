@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 
 use super::{Release, ReleaseCause, ReleasePhase};
 
-/// So many of the newest releases are kept, and so many of those that succeeded: failures push no way back out.
+/// So many of the newest releases are kept, so many of those that succeeded, and so many of those that changed the code.
+/// Neither failures nor changes of variables can then push the previous code out.
 const KEPT: usize = 10;
 
 /// The newest first.
@@ -79,7 +80,11 @@ impl ReleaseHistory {
 
     /// The newest release that succeeded before the live one's manifests came. So two rollbacks go two releases back.
     pub fn previous(&self) -> Option<&Release> {
-        let origin = self.live()?.origin();
+        self.before(self.live()?)
+    }
+
+    fn before(&self, release: &Release) -> Option<&Release> {
+        let origin = release.origin();
         self.0.iter().find(|it| it.status.phase == ReleasePhase::Succeeded && !it.is_undone() && it.origin() < origin)
     }
 
@@ -96,6 +101,21 @@ impl ReleaseHistory {
         if unwanted.is_some_and(|it| it.spec.number != live.spec.number) { Some(live) } else { self.previous() }
     }
 
+    /// The default target of a rollback that keeps the variables. It skips the changes of variables, because reverting
+    /// only those would change nothing.
+    pub fn code_rollback_target(&self) -> Option<&Release> {
+        let mut left = self.live()?;
+        let mut target = self.rollback_target()?;
+        while target.spec.number != left.spec.number
+            && target.has_same_images(left)
+            && self.get(left.origin()).is_some_and(|origin| origin.spec.cause == ReleaseCause::Variables)
+        {
+            left = target;
+            target = self.before(left)?;
+        }
+        Some(target)
+    }
+
     /// The images that people have rolled back from, or whose release they have undone.
     pub fn withdrawn_images(&self) -> BTreeSet<&str> {
         let Some(live) = self.live() else { return BTreeSet::new() };
@@ -108,7 +128,13 @@ impl ReleaseHistory {
     /// Those that are no longer kept.
     pub fn expired(&self) -> impl Iterator<Item = &Release> {
         let good = self.0.iter().filter(|it| it.status.phase == ReleasePhase::Succeeded && !it.is_undone());
-        let kept = self.0.iter().take(KEPT).chain(good.take(KEPT)).chain(self.live());
+        let older = good.clone().skip(1).map(Some).chain([None]);
+        let with_new_code = good.clone().zip(older).filter_map(|(release, older)| {
+            let has_new_images = older.is_none_or(|older| !older.has_same_images(release));
+            (release.spec.cause == ReleaseCause::Apply || has_new_images).then_some(release)
+        });
+
+        let kept = self.0.iter().take(KEPT).chain(good.take(KEPT)).chain(with_new_code.take(KEPT)).chain(self.live());
         let kept: BTreeSet<u64> = kept.map(|release| release.spec.number).collect();
         self.0.iter().filter(move |release| !kept.contains(&release.spec.number))
     }
@@ -119,14 +145,19 @@ mod tests {
     use super::*;
     use crate::Timestamp;
 
-    /// A word for each release, the oldest first: `ok`, `unmigrated`, `migrating`, `crashed`, `back:N` and `auto:N`.
+    /// A word for each release, the oldest first: `ok`, `unmigrated`, `migrating`, `crashed`, `env`, `back:N` and `auto:N`.
     fn history(words: &str) -> ReleaseHistory {
         let release = |(word, number): (&str, u64)| {
             let mut release = Release::default();
             let (word, restored) = word.split_once(':').unwrap_or((word, ""));
             release.spec.number = number;
             release.spec.restores = restored.parse().ok();
-            release.spec.cause = if word == "auto" { ReleaseCause::AutomaticRollback } else { ReleaseCause::Apply };
+            release.spec.cause = match word {
+                "auto" => ReleaseCause::AutomaticRollback,
+                "back" => ReleaseCause::Rollback,
+                "env" => ReleaseCause::Variables,
+                _ => ReleaseCause::Apply,
+            };
             release.status.rolled_out_at = (!word.contains("migrat")).then_some(Timestamp::UNIX_EPOCH);
             release.status.phase = match word {
                 "unmigrated" => ReleasePhase::Failed,
@@ -156,6 +187,25 @@ mod tests {
             let number = |release: Option<&Release>| release.map(|it| it.spec.number);
             assert_eq!((number(history.rollback_target()), number(history.problem())), (target, problem), "{words}");
         }
+    }
+
+    #[test]
+    fn a_rollback_that_keeps_the_variables_skips_their_changes() {
+        for (words, target) in [
+            ("ok ok", Some(1)),
+            ("ok env", None),
+            ("ok env ok env env", Some(2)),
+            ("ok ok env env back:3", Some(1)),
+            ("ok ok env unmigrated", Some(3)),
+        ] {
+            assert_eq!(history(words).code_rollback_target().map(|it| it.spec.number), target, "{words}");
+        }
+    }
+
+    #[test]
+    fn changes_of_variables_do_not_push_out_the_previous_code() {
+        let history = history(&("ok ok ".to_owned() + &"env ".repeat(12)));
+        assert_eq!(history.expired().map(|it| it.spec.number).collect::<Vec<_>>(), [4, 3]);
     }
 
     #[test]

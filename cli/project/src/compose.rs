@@ -122,6 +122,11 @@ impl ProjectInput {
         Ok((input, warnings))
     }
 
+    /// Returns the recorded source of a project, which is converted again with the stored variables.
+    pub(crate) fn replayed(recording: ProjectRecording, stored: StoredProject) -> ProjectInput {
+        ProjectInput { edited: Some(EditedVariables::new()), ..ProjectInput::of_recording(recording, stored) }
+    }
+
     /// The name of the project, as in labels.
     pub fn label(&self) -> String {
         copepod_compose::project_label(&self.recording.name)
@@ -252,7 +257,7 @@ impl ProjectInput {
 
 /// Returns the variables of the live release's services. If its source is missing or unreadable, there are none, and
 /// the services are judged by their Secrets.
-fn released_services(stored: &StoredProject, builds: bool) -> VariablesByService {
+pub(crate) fn released_services(stored: &StoredProject, builds: bool) -> VariablesByService {
     let Some(source) = &stored.recording else { return VariablesByService::new() };
     let host = ProjectHost::new(source, stored, source, HostPurpose::Replay(&stored.released_variables));
     service_variables(&ComposeProject { builds, ..source.described() }, &host).unwrap_or_default()

@@ -2,6 +2,7 @@
 
 pub(crate) mod conversion;
 mod external_volumes;
+pub mod rollback;
 mod salts;
 pub mod variables;
 
@@ -49,6 +50,8 @@ pub struct DeployIntent {
     pub builds: bool,
     /// By the complete name of a pushed image: the manifest to run, whatever its newest push is.
     pub fixed_images: BTreeMap<String, String>,
+    /// By the complete name of a pulled image: the digest to run, whatever runs now.
+    pub fixed_digests: BTreeMap<String, String>,
     pub refresh: TagRefresh,
     /// The command applies nothing, so it misses no variable.
     pub is_for_names_only: bool,

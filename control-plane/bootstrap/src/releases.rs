@@ -63,6 +63,7 @@ fn spec() -> Value {
         "number": field("integer", "Counts the releases of the project."),
         "cause": text("Apply, Variables, Rollback, AutomaticRollback, or Adopted for what ran without a release."),
         "restores": field("integer", "For a rollback: the release that first had these manifests."),
+        "variablesOf": field("integer", "For a rollback that kept the variables: the release that had them."),
         "user": text("Who made it. Its objects are written with this user's permissions."),
         "commit": text("The Git commit of the files, with -dirty if they differed from it."),
         "note": text("Which variables it sets or unsets."),

@@ -38,7 +38,7 @@ export const rollbackTarget = (releases) => published(releases, "rollbackTarget"
 export const targetsOf = (releases) => releases.filter((own) => liveOf(releases) && (own === liveOf(releases) ? own === rollbackTarget(releases) : own.status?.phase === "Succeeded"));
 
 function describe({ spec }) {
-  const back = `to ${spec.restores}`;
+  const back = `to ${spec.restores}${spec.variablesOf ? ` with the variables of ${spec.variablesOf}` : ""}`;
   const cause = { Apply: "apply", Variables: "variables", Rollback: `rollback ${back}`, AutomaticRollback: `automatic rollback ${back}`, Adopted: "what ran before" }[spec.cause];
   return [cause ?? spec.cause, spec.note].filter(Boolean).join(": ");
 }

@@ -35,7 +35,7 @@ pub struct ReleaseDraft {
     /// The digests of a rollback that have to be looked up in their registries.
     pub unlisted: Vec<crate::pins::UnlistedDigest>,
     /// So many of the objects are those that the client sent, in its order.
-    n_sent: usize,
+    pub(crate) n_sent: usize,
 }
 
 impl ReleaseDraft {
@@ -198,7 +198,7 @@ impl ReleaseDraft {
 
 /// Adds what stays without being applied again, such as the objects of the project's other files, or a service of
 /// another profile. So every release describes the complete project.
-fn carry_over(view: &View, history: &ReleaseHistory, spec: &mut ReleaseSpec, content: &mut ReleaseContent) {
+pub(crate) fn carry_over(view: &View, history: &ReleaseHistory, spec: &mut ReleaseSpec, content: &mut ReleaseContent) {
     let Some(live) = history.live() else { return };
 
     // Lost content must not keep the next release out.

@@ -1,14 +1,21 @@
 //! A rollback: a release that applies the manifests of an earlier one in one transaction, and deletes what came since.
 //!
 //! It runs no Job, and neither changes nor deletes what holds data or belongs to another project.
+//!
+//! Only a client can convert a Compose file. To keep the current variables, it converts the earlier release's source
+//! again, and sends the objects, which replace the recorded ones.
 
 use std::collections::BTreeSet;
 
 use copepod_api::{
-    Key, Object, Status, StatusResult, User, WriteOptions,
+    ClusterLevel, Key, Object, Request, Status, StatusResult, User, WriteOptions,
+    compose::PROJECT_LABEL,
     json::{self, find_mut, text_at},
     pushed_images,
-    releases::{Release, ReleaseCause, ReleaseHistory, ReleaseSpec, ReleasedObject, content::ReleaseContent},
+    releases::{
+        Release, ReleaseCause, ReleaseHistory, ReleaseOrder, ReleaseSpec, ReleasedObject, VARIABLES_PREFIX,
+        content::ReleaseContent,
+    },
     request::TxnPurpose,
     resource::{CRON_JOBS, JOBS, PERSISTENT_VOLUME_CLAIMS, SERVICES},
 };
@@ -17,7 +24,7 @@ use serde_json::Value;
 
 use crate::{
     ReleaseDraft,
-    draft::members_of,
+    draft::{carry_over, members_of},
     holds_data, images, is_restorable,
     ownership::{ProjectMarks, other_user_among},
     pins::{self, UnlistedDigest},
@@ -28,14 +35,31 @@ use crate::{
 impl ReleaseDraft {
     /// Drafts the rollback that a user has requested.
     pub fn of_rollback(view: &View, history: &ReleaseHistory, number: u64, user: &User) -> StatusResult<ReleaseDraft> {
-        ReleaseDraft::rolling_back(view, history, number, user, &[])
+        ReleaseDraft::rolling_back(view, history, number, user, &[], None)
+    }
+
+    /// Drafts a rollback that keeps the current variables. `requests` apply the source of release `number` with them.
+    pub fn keeping_variables(
+        view: &View,
+        order: ReleaseOrder,
+        number: u64,
+        requests: Vec<Request>,
+    ) -> StatusResult<ReleaseDraft> {
+        view.level().require(ClusterLevel::FIVE, "a rollback that keeps the variables").map_err(Status::bad_request)?;
+        let sent = ReleaseDraft::of_apply(view, order, requests)?;
+
+        let mut draft = ReleaseDraft::rolling_back(view, &sent.history, number, &sent.content.user, &[], Some(&sent))?;
+        draft.spec.variables_of = sent.history.live().map(|live| live.spec.number);
+        draft.content.source = sent.content.source;
+        carry_over(view, &sent.history, &mut draft.spec, &mut draft.content);
+        Ok(draft)
     }
 
     /// Drafts this rollback again, with the current images instead of those of `unlisted` that are `gone`.
     pub fn without_digests(self, view: &View, gone: &[UnlistedDigest]) -> StatusResult<ReleaseDraft> {
         let Some(first) = gone.first() else { return Ok(self) };
 
-        let mut draft = ReleaseDraft::rolling_back(view, &self.history, first.release, &self.content.user, gone)?;
+        let mut draft = ReleaseDraft::rolling_back(view, &self.history, first.release, &self.content.user, gone, None)?;
         for UnlistedDigest { release, image, digest, .. } in gone {
             draft.warnings.push(format!(
                 "image {image} is not rolled back: release {release} ran {digest}, which no node has or can pull, \
@@ -51,6 +75,7 @@ impl ReleaseDraft {
         number: u64,
         user: &User,
         gone: &[UnlistedDigest],
+        sent: Option<&ReleaseDraft>,
     ) -> StatusResult<ReleaseDraft> {
         let target = history.get(number).ok_or_else(|| {
             Status::new(404, "NotFound", format!("there is no release {number}; `copepod releases` lists those kept"))
@@ -71,9 +96,20 @@ impl ReleaseDraft {
         let mut added: BTreeSet<Key> = applied.filter(|it| !it.predates).map(|it| it.key(namespace)).collect();
         added.retain(|key| !marks.is_taken(view, key));
 
-        let mut members = Vec::new();
+        let manifests = std::mem::take(&mut content.manifests);
+        let mut restored: Vec<Member> = target.spec.objects.iter().cloned().zip(manifests).collect();
         let mut warnings = Vec::new();
-        for (object, manifest) in target.spec.objects.iter().zip(std::mem::take(&mut content.manifests)) {
+        if let Some(sent) = sent {
+            // What the target has is not deleted, even if it is not restored.
+            for object in &target.spec.objects {
+                added.remove(&object.key(namespace));
+            }
+            added.retain(|key| !key.name().starts_with(VARIABLES_PREFIX));
+            warnings = replace_converted(&mut restored, sent);
+        }
+
+        let mut members = Vec::new();
+        for (object, manifest) in restored {
             let key = object.key(namespace);
             added.remove(&key);
             if marks.is_taken(view, &key) {
@@ -82,7 +118,7 @@ impl ReleaseDraft {
             }
 
             let is_applied = is_restorable(&key.resource) || holds_data(&key.resource) && view.object(&key).is_none();
-            members.push((ReleasedObject { step: is_applied.then_some(0), ..object.clone() }, manifest));
+            members.push((ReleasedObject { step: is_applied.then_some(0), ..object }, manifest));
         }
 
         for (object, manifest) in live.iter().filter(|(object, _)| object.predates) {
@@ -92,7 +128,10 @@ impl ReleaseDraft {
                     .push(format!("{} is not rolled back, because release {number} does not have it", label(manifest)));
             }
         }
-        let unlisted = pins::restore(view, history, target, gone, &mut members);
+
+        // The objects that a client sends are pinned already.
+        let unlisted =
+            if sent.is_none() { pins::restore(view, history, target, gone, &mut members) } else { Vec::new() };
 
         let cause = ReleaseCause::Rollback;
         let mut draft = ReleaseDraft::restoring(view, history.clone(), target, cause, content, members, &added)?;
@@ -129,6 +168,7 @@ impl ReleaseDraft {
             project: target.spec.project.clone(),
             cause,
             restores: Some(target.origin()),
+            variables_of: target.spec.variables_of,
             commit: target.spec.commit.clone(),
             withdrawn_images: withdrawn_images(&history, target, cause),
             ..ReleaseSpec::default()
@@ -156,6 +196,31 @@ pub fn remove_precondition(manifest: &mut Value) {
     if let Some(metadata) = find_mut(manifest, "metadata") {
         json::remove(metadata, "resourceVersion");
     }
+}
+
+/// Replaces the members that may contain old variables with those that the client has sent. Returns a warning for each
+/// workload without a replacement, such as a service of another profile.
+fn replace_converted(members: &mut Vec<Member>, sent: &ReleaseDraft) -> Vec<String> {
+    let namespace = &sent.namespace;
+    let replacements = sent.spec.objects.iter().cloned().zip(sent.content.manifests.iter().cloned());
+    let replacements: Vec<Member> = replacements.take(sent.n_sent).collect();
+    let replaced: BTreeSet<Key> = replacements.iter().map(|(object, _)| object.key(namespace)).collect();
+
+    let mut warnings = Vec::new();
+    for (object, manifest) in std::mem::replace(members, replacements) {
+        if replaced.contains(&object.key(namespace)) {
+            continue;
+        }
+
+        let is_of_compose = !manifest["metadata"]["labels"][PROJECT_LABEL].is_null();
+        if !is_of_compose && !object.name.starts_with(VARIABLES_PREFIX) {
+            members.push((object, manifest));
+        } else if !object.service.is_empty() && is_restorable(&object.resource()) {
+            let label = label(&manifest);
+            warnings.push(format!("{label} is not rolled back, because that release did not apply its service"));
+        }
+    }
+    warnings
 }
 
 /// The live release, and those after it, which may have applied their first steps.

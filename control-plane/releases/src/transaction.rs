@@ -52,6 +52,11 @@ impl TxnWrites {
 
         check(&txn)?;
         let mut foreign = mark_manifests(&mut txn, view, order.as_ref());
+        if order.as_ref().is_some_and(|order| order.rollback_to.is_some()) {
+            // A rollback skips the objects of other projects, and has its own warnings.
+            foreign.clear();
+        }
+
         let ApplyRequest { objects, manager: field_manager, force, dry_run, purpose, set, prune, .. } = txn;
         let options = WriteOptions {
             dry_run,

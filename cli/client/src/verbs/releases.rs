@@ -138,8 +138,8 @@ fn change(release: &Release) -> String {
         ReleaseCause::Apply => format!("apply{images}"),
         ReleaseCause::Adopted => format!("ran without a release{images}"),
         ReleaseCause::Variables => spec.note.clone(),
-        ReleaseCause::Rollback => format!("rollback to {}", release.origin()),
-        ReleaseCause::AutomaticRollback => format!("automatic rollback to {}", release.origin()),
+        ReleaseCause::Rollback => format!("rollback to {}", release.shown_origin()),
+        ReleaseCause::AutomaticRollback => format!("automatic rollback to {}", release.shown_origin()),
     }
 }
 

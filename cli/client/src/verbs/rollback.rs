@@ -6,9 +6,14 @@ use clap::Args;
 use copepod_api::{
     json::set_field,
     releases::{Release, ReleaseCause, ReleaseHistory, ReleaseOrder, ReleasePhase, VARIABLES_PREFIX},
-    transactions::{ApplyRequest, ApplyResult},
+    transactions::{ApplyRequest, ApplyResponse, ApplyResult},
 };
-use copepod_project::{compose::stored::unreleased_variables, identity::ProjectUse};
+use copepod_project::{
+    compose::stored::unreleased_variables,
+    identity::ProjectUse,
+    manifest::ObjectManifest,
+    plan::rollback::{keeping_variables, reverted_variables},
+};
 use serde_json::json;
 
 use crate::{
@@ -41,6 +46,9 @@ pub struct RollbackArgs {
     /// Release to roll back to [default: the last successful release before the latest apply or manual edit]
     #[arg(long, value_name = "NUMBER")]
     to: Option<u64>,
+    /// Restore the files and images of a Compose project, but keep its current variables
+    #[arg(long)]
+    keep_variables: bool,
     /// Do not ask for confirmation
     #[arg(long, short)]
     yes: bool,
@@ -74,33 +82,29 @@ pub async fn run(args: RollbackArgs, client: &Client, namespace: &str) -> CliRes
         CliError::new(format!("project {project} has no releases in namespace {namespace}")).hint(hint)
     })?;
     let wanted = args.to.or(number);
-    let target = target(&history, wanted)?;
-    let order = ReleaseOrder {
-        namespace: namespace.to_owned(),
-        project,
-        rollback_to: Some(target.spec.number),
-        ..ReleaseOrder::default()
-    };
-    let txn =
-        |dry_run| -> ApplyRequest { ApplyRequest { dry_run, release: Some(order.clone()), ..Default::default() } };
-    let send = async |dry_run| client.transact(&txn(dry_run)).await?.map_err(|status| refused_release(&status));
-    let mut answer = send(true).await?;
+    let target = target(&history, wanted, args.keep_variables)?;
+    let trial = request(client, target, args.keep_variables).await?;
+    let trial = ApplyRequest { dry_run: true, ..trial };
+    let mut answer = send(client, &trial).await?;
 
     let asks = !args.yes && std::io::stdin().is_terminal();
     let mut pending = None;
     if args.output.is_none() {
-        print_plan(client, &history, target, &answer.results).await;
-        let volumes = DeletedVolumes::of(client, &txn(true), false).await;
+        print_plan(client, &history, target, args.keep_variables, &answer.results).await;
+        let volumes = DeletedVolumes::of(client, &trial, false).await;
 
         // The rollback waits for the forecast only if the user decides by it.
-        pending = PendingForecast::start(client, &json!(txn(true))).await;
+        pending = PendingForecast::start(client, &json!(trial)).await;
         if asks || args.dry_run {
             print_pods(pending.take()).await;
         }
         volumes.print();
     }
 
-    warn_of_losses(client, &history, &answer.results).await?;
+    if !args.keep_variables {
+        warn_of_reverted_variables(client, target).await;
+        warn_of_losses(client, &history, &answer.results).await?;
+    }
     print_warnings(&answer.results, &[]);
     match answer.release.as_ref().map(|release| &release.warnings) {
         Some(Some(warnings)) => warnings.iter().for_each(|warning| eprintln!("warning: {}", plain(warning))),
@@ -120,7 +124,10 @@ pub async fn run(args: RollbackArgs, client: &Client, namespace: &str) -> CliRes
         if asks && !terminal::confirm(client.cluster().await, "roll back?")? {
             return Err(CliError::new("nothing was changed"));
         }
-        let started = turns::retrying(client, namespace, args.timeout, async || send(false).await).await?;
+
+        // Each attempt is planned again, because another release may have changed the variables.
+        let attempt = async || send(client, &request(client, target, args.keep_variables).await?).await;
+        let started = turns::retrying(client, namespace, args.timeout, attempt).await?;
         answer.release = started.release;
         follower = ReleaseFollower::of(client, namespace, &answer);
         if let Some(release) = &follower {
@@ -147,7 +154,7 @@ fn release_number(operand: Option<&str>, to: Option<u64>, projects: &BTreeMap<St
     operand.filter(|word| to.is_none() && !projects.contains_key(&copepod_compose::project_label(word)))?.parse().ok()
 }
 
-fn target(history: &ReleaseHistory, wanted: Option<u64>) -> CliResult<&Release> {
+fn target(history: &ReleaseHistory, wanted: Option<u64>, keeps_variables: bool) -> CliResult<&Release> {
     let project = history.shown_name();
     let choose = "`copepod releases` lists those that are kept; choose one with --to";
     if let Some(number) = wanted {
@@ -155,13 +162,36 @@ fn target(history: &ReleaseHistory, wanted: Option<u64>) -> CliResult<&Release> 
             .get(number)
             .ok_or_else(|| CliError::new(format!("{project} has no release {number}")).hint(choose));
     }
-    history.rollback_target().ok_or_else(|| match history.live() {
+
+    let target = if keeps_variables { history.code_rollback_target() } else { history.rollback_target() };
+    target.ok_or_else(|| match history.live() {
+        Some(_) if keeps_variables => {
+            CliError::new(format!("no earlier release of {project} with other code has succeeded")).hint(choose)
+        }
         Some(live) => {
             CliError::new(format!("no release of {project} has succeeded before {}", live.origin())).hint(choose)
         }
         None => CliError::new(format!("no release of {project} has run yet"))
             .hint("apply a fix, or use `copepod delete -f`"),
     })
+}
+
+async fn request(client: &Client, target: &Release, keeps_variables: bool) -> CliResult<ApplyRequest<ObjectManifest>> {
+    if keeps_variables {
+        return Ok(gather::decide(client, |facts| keeping_variables(target, facts)).await?.whole_request());
+    }
+
+    let order = ReleaseOrder {
+        namespace: target.metadata.namespace.clone(),
+        project: target.spec.project.clone(),
+        rollback_to: Some(target.spec.number),
+        ..ReleaseOrder::default()
+    };
+    Ok(ApplyRequest { release: Some(order), ..ApplyRequest::default() })
+}
+
+async fn send(client: &Client, request: &ApplyRequest<ObjectManifest>) -> CliResult<ApplyResponse> {
+    client.transact(request).await?.map_err(|status| refused_release(&status))
 }
 
 /// Returns a warning if the target is older than that of a rollback in progress. This is not an error, because a script
@@ -181,6 +211,19 @@ fn unfinished_rollback_warning(history: &ReleaseHistory, target: &Release) -> Op
     ))
 }
 
+/// A rollback does not need to read the variables, so a failure to compare them does not stop it.
+async fn warn_of_reverted_variables(client: &Client, target: &Release) {
+    if let Ok(names) = gather::decide(client, |facts| reverted_variables(target, facts)).await
+        && !names.is_empty()
+    {
+        eprintln!(
+            "warning: this rollback changes both the code and the variables {}; to keep their current values, pass \
+             --keep-variables",
+            plain(&names.join(", "))
+        );
+    }
+}
+
 async fn warn_of_losses(client: &Client, history: &ReleaseHistory, results: &[ApplyResult]) -> CliResult {
     let changes_variables = |it: &ApplyResult| it.place.name.starts_with(VARIABLES_PREFIX) && it.is_change();
     let Some(live) = history.live().filter(|_| results.iter().any(changes_variables)) else { return Ok(()) };
@@ -191,12 +234,23 @@ async fn warn_of_losses(client: &Client, history: &ReleaseHistory, results: &[Ap
     Ok(())
 }
 
-async fn print_plan(client: &Client, history: &ReleaseHistory, target: &Release, results: &[ApplyResult]) {
+async fn print_plan(
+    client: &Client,
+    history: &ReleaseHistory,
+    target: &Release,
+    keeps_variables: bool,
+    results: &[ApplyResult],
+) {
     client.cluster().await.print_plan_heading();
     let spec = &target.spec;
     let commit = if spec.commit.is_empty() { String::new() } else { format!(" (commit {})", spec.commit) };
+    let variables = match spec.variables_of {
+        _ if keeps_variables => " with the current variables".to_owned(),
+        Some(number) => format!(" with the variables of release {number}"),
+        None => String::new(),
+    };
     say!(
-        "back to release {} of {}{commit}; data stays as it is, and no migration runs",
+        "back to release {} of {}{commit}{variables}; data stays as it is, and no migration runs",
         target.origin(),
         history.shown_name()
     );

@@ -93,6 +93,35 @@ impl ProjectRecording {
         }
     }
 
+    /// Compares the Compose files and the files that they read. Names and line endings differ between checkouts.
+    pub fn has_same_files(&self, other: &ProjectRecording) -> bool {
+        let [own, theirs] = [self, other].map(|recording| {
+            let texts = recording.files.iter().map(|(_, text)| text).chain(recording.texts.values());
+            let lines: Vec<&str> = texts.flat_map(|text| text.lines()).collect();
+            let copied = recording.trees.values().flatten().flatten().map(|file| &file.content.0);
+            (lines, copied.collect::<Vec<_>>())
+        });
+        own == theirs
+    }
+
+    /// Takes the values in the shell and the env files from a `newer` recording, except those for which `stays` is true.
+    /// A value also stays if only the Compose files of this recording refer to it.
+    pub fn take_variables(&mut self, newer: &ProjectRecording, stays: &dyn Fn(&str) -> bool) {
+        let used = &self.used;
+        let is_kept = |name: &str| stays(name) || used.contains(name) && !newer.used.contains(name);
+
+        self.environment.retain(|name, _| is_kept(name));
+        self.environment.extend(newer.environment.clone().into_iter().filter(|(name, _)| !stays(name)));
+
+        for (path, newer_text) in &newer.env_files {
+            let text = self.env_files.entry(path.clone()).or_default();
+            let kept = env_file_entries(text).into_iter().filter(|(name, _)| is_kept(name));
+            let taken = env_file_entries(newer_text).into_iter().filter(|(name, _)| !stays(name));
+            let lines = kept.chain(taken).map(|(_, lines)| if lines.ends_with('\n') { lines } else { lines + "\n" });
+            *text = lines.collect();
+        }
+    }
+
     /// Removes a variable from the recorded shell and env files. Returns whether any of them had it.
     pub fn forget(&mut self, name: &str) -> bool {
         let mut was_found = self.environment.remove(name).is_some();

@@ -64,9 +64,9 @@ impl StoredProject {
         Ok(project)
     }
 
-    /// Takes the source, variables and containers from the content of the live release.
-    fn set_released(&mut self, content: &ReleaseContent) -> Result<(), ProjectError> {
-        self.recording = Option::deserialize(&content.source).map_err(reading("the source of the live release"))?;
+    /// Takes the source, variables and containers from the content of a release.
+    pub(crate) fn set_released(&mut self, content: &ReleaseContent) -> Result<(), ProjectError> {
+        self.recording = Option::deserialize(&content.source).map_err(reading("the source of a release"))?;
         self.released_variables = StoredVariables::from_objects(&self.name, &content.manifests)?;
         self.released_containers = containers(&self.name, &content.manifests);
         Ok(())

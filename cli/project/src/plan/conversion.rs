@@ -126,6 +126,11 @@ impl ComposeConverter {
             images = ImageDigests::look_up(order, self.intent.refresh, objects, facts)?;
             images.note_unbuilt(&conversion.steps.unpushed_images);
         }
+        for choice in &mut images.choices {
+            if let Some(digest) = self.intent.fixed_digests.get(&choice.image) {
+                choice.resolved = Some(digest.clone());
+            }
+        }
         if images.mark_replaced(&mut self.live) {
             conversion = self.convert()?;
         }

@@ -34,7 +34,7 @@ pub fn draft(
     refusal.map_or(Ok(()), |why| Err(not_recorded(why)))?;
     match order.rollback_to {
         None => ReleaseDraft::of_apply(view, order, requests),
-        Some(_) if !requests.is_empty() => Err(Status::bad_request("objects: must be empty for a rollback")),
+        Some(number) if !requests.is_empty() => ReleaseDraft::keeping_variables(view, order, number, requests),
         Some(number) => {
             let history = copepod_releases::history(view, &order.namespace, &order.project);
             ReleaseDraft::of_rollback(view, &history, number, user)

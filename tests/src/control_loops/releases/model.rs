@@ -7,6 +7,7 @@ mod client;
 mod dice;
 mod generator;
 mod identity;
+mod kept_variables;
 mod node;
 mod product;
 mod rules;

@@ -62,7 +62,10 @@ impl StepGenerator {
             }
             9..11 => {
                 let to_step = index - 1 - self.dice.below(index.min(ROLLBACK_STEPS_MAX));
-                self.is_target[to_step].then_some(TeamStep::Rollback { to_step, passes_to: true })?
+                let step = self
+                    .dice
+                    .pick(&[TeamStep::Rollback { to_step, passes_to: true }, TeamStep::RollbackCode { to_step }]);
+                self.is_target[to_step].then_some(step)?
             }
             11..14 => {
                 let of_file = if service == WEB { Edit::Secret("GREETING") } else { Edit::Variable("LOG") };
@@ -96,7 +99,7 @@ impl StepGenerator {
                 is_target = true;
                 self.default_target = self.model.has_just_released().then_some(index - 1);
             }
-            TeamStep::Rollback { .. } => {
+            TeamStep::Rollback { .. } | TeamStep::RollbackCode { .. } => {
                 is_target = true;
                 self.default_target = None;
             }

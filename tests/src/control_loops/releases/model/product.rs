@@ -21,7 +21,7 @@ use copepod_project::{
     checkout::ProjectCheckout,
     compose::{ComposeOrigin, ProjectInput, recording::ProjectRecording, variables::edit::VariableEdit},
     paths::{SourcePath, SourcePaths},
-    plan::{DeployIntent, plan, variables::plan_variables},
+    plan::{DeployIntent, plan, rollback::keeping_variables, variables::plan_variables},
 };
 use serde_json::{Value, json};
 
@@ -112,6 +112,12 @@ impl Product {
             TeamStep::Rollback { to_step, passes_to: true } => self.roll_back(self.past[to_step]),
             TeamStep::Rollback { passes_to: false, .. } => {
                 self.roll_back(self.cluster.history().rollback_target().ok_or("there is no target")?.spec.number);
+            }
+            TeamStep::RollbackCode { to_step } => {
+                let history = self.cluster.history();
+                let target = history.get(self.past[to_step]).unwrap();
+                let plan = self.client().decide(|facts| keeping_variables(target, facts))?;
+                self.send(server::received(&plan));
             }
             TeamStep::Kubectl { service, edit, value } => {
                 self.cluster.submit(&[kubectl(SERVICES[service], edit, value)])

@@ -93,6 +93,10 @@ impl Model {
                 self.live = self.past[to_step].clone();
                 self.running = self.live.processes();
             }
+            TeamStep::RollbackCode { to_step } => {
+                self.live = Released { stored: next.stored, ..self.past[to_step].clone() };
+                self.running = self.live.processes();
+            }
             TeamStep::Kubectl { service, edit: Edit::Image, value } => {
                 self.running[service].image = self.tags.resolve(&format!("fix:{value}"));
             }

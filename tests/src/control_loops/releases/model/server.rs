@@ -38,6 +38,7 @@ pub(super) fn prepare(cluster: &Cluster, request: ApplyRequest) -> StatusResult<
     let Some(order) = order else { return Ok(ReleaseStart { writes: requests, ..ReleaseStart::default() }) };
     let draft = match order.rollback_to {
         None => ReleaseDraft::of_apply(view, order, requests)?,
+        Some(number) if !requests.is_empty() => ReleaseDraft::keeping_variables(view, order, number, requests)?,
         Some(number) => {
             let history = copepod_releases::history(view, &order.namespace, &order.project);
             ReleaseDraft::of_rollback(view, &history, number, &ada())?

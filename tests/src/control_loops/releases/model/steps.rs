@@ -29,6 +29,10 @@ pub(super) enum TeamStep {
         to_step: usize,
         passes_to: bool,
     },
+    /// Returns to the files and images that were live after an earlier step, with `--keep-variables`.
+    RollbackCode {
+        to_step: usize,
+    },
     Kubectl {
         service: usize,
         edit: Edit,

@@ -1,0 +1,154 @@
+//! Compares an earlier release with the current variables, and plans a rollback that keeps them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use copepod_api::{
+    ClusterLevel,
+    pulled_images::{self, TagRefresh},
+    pushed_images::complete_name,
+    releases::Release,
+};
+use copepod_compose::VariablesByService;
+use serde::Deserialize;
+
+use super::{DeployIntent, DeployPlan, plan};
+use crate::{
+    Decided, ProjectError,
+    checkout::ProjectCheckout,
+    compose::{
+        ProjectInput,
+        recording::ProjectRecording,
+        released_services,
+        stored::StoredProject,
+        variables::{
+            judgement::{RunningVariables, image_variables, judge},
+            tracked::TrackedSources,
+        },
+    },
+    error::reading,
+    facts::ProjectFacts,
+    images::pushes,
+};
+
+/// Plans a rollback to the files and images of `target`, with the current variables.
+pub fn keeping_variables(target: &Release, facts: &ProjectFacts) -> Decided<DeployPlan> {
+    let refusal = |why: String| ProjectError::new(format!("cannot keep the variables, because {why}"));
+    if facts.level() < ClusterLevel::FIVE {
+        let hint = "upgrade the cluster to 0.5.0 and finalize the upgrade, or roll back and set the variables again";
+        return Err(refusal("that requires cluster level 5".to_owned()).hint(hint).into());
+    }
+
+    let title = target.title();
+    let Some(replay) = ReleaseReplay::read(target, facts)? else {
+        let why = format!("{title} or the live release has no recorded Compose file that you may read");
+        return Err(refusal(why).hint("roll back without --keep-variables, or apply the earlier files").into());
+    };
+
+    let [before, after] = [&replay.before, &replay.after].map(image_variables);
+    if let Some(name) = before.keys().chain(after.keys()).find(|name| before.get(*name) != after.get(*name)) {
+        let hint = format!("to change only the image, run {}", replay.kept.command(&format!("set {name}=VALUE")));
+        return Err(refusal(format!("{name} selects another image than in {title}")).hint(hint).into());
+    }
+
+    let intent = DeployIntent {
+        namespace: target.metadata.namespace.clone(),
+        fixed_images: pushes::pins(target.spec.images()),
+        fixed_digests: digests(target),
+        refresh: TagRefresh::Nothing,
+        ..DeployIntent::default()
+    };
+    let input = ProjectInput::replayed(replay.source.clone(), replay.kept.clone());
+    let mut plan = plan(&intent, &ProjectCheckout::of_compose(input), facts)?;
+
+    // The server decides what a rollback deletes.
+    plan.request.objects.clear();
+    let order = plan.request.release.as_mut().ok_or_else(|| refusal("no release can be recorded".to_owned()))?;
+    order.rollback_to = Some(target.spec.number);
+    order.digests = intent.fixed_digests;
+
+    let read = ProjectRecording::deserialize(&order.source).map_err(reading("the source of the rollback"))?;
+    if let Some(name) = read.unset.difference(&replay.source.unset).next() {
+        let hint = format!("first run {}", replay.kept.command(&format!("set {name}=VALUE")));
+        return Err(refusal(format!("{title} needs {name}, which has no value now")).hint(hint).into());
+    }
+    Ok(plan)
+}
+
+/// Returns the names of the variables that a plain rollback to `target` changes, if it also changes the code.
+pub fn reverted_variables(target: &Release, facts: &ProjectFacts) -> Decided<Vec<String>> {
+    let Some(replay) = ReleaseReplay::read(target, facts)?.filter(|it| it.changes_code) else { return Ok(Vec::new()) };
+    let current = &replay.kept.variables;
+    let restored = &replay.restored.released_variables;
+
+    let mut names = current.differing_from(restored);
+    if current.forbidden_secret.is_none() {
+        names.extend(restored.differing_from(current));
+    }
+
+    // Only the services show the values that came from a shell or a local file.
+    let running = RunningVariables { released: replay.before, ..RunningVariables::default() };
+    let changes = judge(&running, &replay.after, current, &TrackedSources::default(), &|_| None).changes;
+    names.extend(changes.into_values().flat_map(BTreeMap::into_keys));
+
+    Ok(names.difference(&replay.selectors).cloned().collect())
+}
+
+/// The source of an earlier release, with its own variables and with the current ones.
+struct ReleaseReplay {
+    /// The project as that release had it, and its services.
+    restored: StoredProject,
+    before: VariablesByService,
+    /// The project with that release's files and the current variables, and its services.
+    kept: StoredProject,
+    after: VariablesByService,
+    /// The recording of `kept`.
+    source: ProjectRecording,
+    /// The variables that select images, and so belong to the code.
+    selectors: BTreeSet<String>,
+    /// Whether the live release has other images or files.
+    changes_code: bool,
+}
+
+impl ReleaseReplay {
+    /// Returns `None` unless both `target` and the live release have a source.
+    fn read(target: &Release, facts: &ProjectFacts) -> Decided<Option<ReleaseReplay>> {
+        let current = StoredProject::read(&target.metadata.namespace, &target.spec.project, facts)?;
+        let Some(content) = facts.content(target)? else { return Ok(None) };
+        let mut restored = current.clone();
+        restored.set_released(content)?;
+
+        let (Some(live), Some(newer), Some(older)) = (current.live(), &current.recording, &restored.recording) else {
+            return Ok(None);
+        };
+        let changes_code = !live.has_same_images(target) || !newer.has_same_files(older);
+
+        let before = released_services(&restored, false);
+        let running = released_services(&current, false);
+        let selectors = [&before, &running].into_iter().flat_map(|services| image_variables(services).into_keys());
+        let selectors: BTreeSet<String> = selectors.map(str::to_owned).collect();
+
+        let mut source = older.clone();
+        source.take_variables(newer, &|name| selectors.contains(name) || name.starts_with("COMPOSE_"));
+
+        // The result counts as released, because the variables that only newer code uses are not lost by mistake.
+        let mut kept = restored.clone();
+        kept.recording = Some(source.clone());
+        kept.released_variables = kept.variables.clone();
+        let after = released_services(&kept, false);
+
+        Ok(Some(ReleaseReplay { restored, before, kept, after, source, selectors, changes_code }))
+    }
+}
+
+/// Returns the digests of a release's pulled images, by complete name.
+fn digests(release: &Release) -> BTreeMap<String, String> {
+    let observed = release.status.digests.iter().map(|(image, digest)| (image.as_str(), digest.as_str()));
+
+    let mut digests = BTreeMap::new();
+    for (image, digest) in release.spec.images().filter_map(pulled_images::unpinned).chain(observed) {
+        if let Some(name) = complete_name(image) {
+            digests.entry(name).or_insert_with(|| digest.to_owned());
+        }
+    }
+    digests
+}

@@ -1,0 +1,220 @@
+//! The cases of `rollback --keep-variables` that the model does not have: migrations, local values and refusals.
+
+use std::rc::Rc;
+
+use copepod_api::{ClusterLevel, releases::ReleasePhase, resource::JOBS, transactions::ApplyRequest};
+use copepod_project::{
+    checkout::ProjectCheckout,
+    compose::{ComposeOrigin, ProjectInput, recording::ProjectRecording, variables::edit::VariableEdit},
+    paths::{SourcePath, SourcePaths},
+    plan::{
+        DeployIntent, plan,
+        rollback::{keeping_variables, reverted_variables},
+        variables::plan_variables,
+    },
+};
+use serde_json::{Value, json};
+
+use super::{
+    client::{SimulatedClient, SimulatedDisk},
+    node::SimulatedNode,
+    server,
+};
+use crate::control_loops::{
+    Cluster,
+    releases::{cluster_at, project},
+};
+
+struct Shop {
+    cluster: Cluster,
+    node: SimulatedNode,
+    disk: SimulatedDisk,
+}
+
+impl Shop {
+    fn at(level: ClusterLevel) -> Shop {
+        Shop { cluster: cluster_at(level), node: SimulatedNode::default(), disk: SimulatedDisk::default() }
+    }
+
+    /// Has releases 1 and 2 with the key `revoked`, and release 3 with the key `current`.
+    fn after_rotation(level: ClusterLevel) -> Shop {
+        let mut shop = Shop::at(level);
+        shop.set("KEY", Some("revoked"));
+        shop.apply(&web("web:1"), "");
+        shop.apply(&web("web:2"), "");
+        shop.set("KEY", Some("current"));
+        shop
+    }
+
+    fn client(&self) -> SimulatedClient<'_> {
+        SimulatedClient { view: &self.cluster.view, node: &self.node, disk: &self.disk, refresh: None }
+    }
+
+    fn send(&mut self, request: ApplyRequest) {
+        let start = server::prepare(&self.cluster, request).unwrap();
+        server::commit(&mut self.cluster, start);
+        self.settle();
+    }
+
+    fn settle(&mut self) {
+        for seconds in [0, 3] {
+            self.cluster.advance_clock(seconds);
+            self.cluster.settle_with(&mut |cluster| self.node.play(cluster));
+        }
+    }
+
+    fn apply(&mut self, services: &Value, dot_env: &str) {
+        let command = ProjectRecording {
+            name: "shop".into(),
+            directory: "/shop".into(),
+            files: vec![("compose.yaml".into(), json!({"services": services}).to_string())],
+            ..ProjectRecording::default()
+        };
+        let env_files = [(".env".to_owned(), dot_env.to_owned())].into();
+        let machine = ProjectRecording { env_files, ..command.clone() };
+        let input = ProjectInput::of_files(command, Rc::new(machine), ComposeOrigin::File);
+        let paths = SourcePaths { paths: vec![SourcePath::File("/shop/compose.yaml".into())], ..Default::default() };
+        let checkout = ProjectCheckout { paths, ..ProjectCheckout::of_compose(input) };
+
+        let intent = DeployIntent { namespace: "default".into(), ..DeployIntent::default() };
+        let plan = self.client().decide(|facts| plan(&intent, &checkout, facts)).unwrap();
+        self.send(server::received(&plan));
+    }
+
+    fn set(&mut self, name: &str, value: Option<&str>) {
+        let mut edit = VariableEdit::default();
+        edit.variables.insert(name.to_owned(), value.map(str::to_owned));
+        let plan = self.client().decide(|facts| plan_variables("default", "shop", &edit, None, facts)).unwrap();
+        self.send(server::received(&plan));
+    }
+
+    fn restore_code(&mut self, number: u64) -> Result<(), String> {
+        let history = self.cluster.history();
+        let plan = self.client().decide(|facts| keeping_variables(history.get(number).unwrap(), facts))?;
+        self.send(server::received(&plan));
+        Ok(())
+    }
+
+    fn warned_names(&self, number: u64) -> Vec<String> {
+        let history = self.cluster.history();
+        self.client().decide(|facts| reverted_variables(history.get(number).unwrap(), facts)).unwrap()
+    }
+
+    /// Returns the image and the key of the pod of `web`.
+    fn served(&self) -> String {
+        let (_, process) = self.node.pods(&self.cluster.view, "web").pop_first().unwrap();
+        format!("{} {}", process.image.trim_end_matches(" build 0"), process.variables["KEY"])
+    }
+
+    fn jobs(&self) -> Vec<String> {
+        self.cluster.view.objects(&JOBS, None).map(|job| job.key.name().to_owned()).collect()
+    }
+}
+
+fn web(image: &str) -> Value {
+    json!({"web": {"image": image, "environment": {"KEY": "${KEY}"}}})
+}
+
+#[test]
+fn only_a_rollback_of_both_code_and_variables_warns() {
+    let mut shop = Shop::after_rotation(ClusterLevel::NEWEST);
+    assert_eq!(shop.warned_names(1), ["KEY"]);
+    assert!(shop.warned_names(2).is_empty());
+
+    shop.apply(&web("web:3"), "");
+    assert!(shop.warned_names(3).is_empty());
+}
+
+#[test]
+fn later_releases_continue_from_the_old_code_with_the_current_variables() {
+    let mut shop = Shop::after_rotation(ClusterLevel::NEWEST);
+    assert_eq!(shop.cluster.history().code_rollback_target().unwrap().spec.number, 1);
+    shop.restore_code(1).unwrap();
+    assert_eq!(shop.served(), "web:1 current");
+    assert!(shop.cluster.history().rollback_target().is_none(), "a second rollback must not go forward");
+
+    shop.set("KEY", Some("next"));
+    assert_eq!(shop.served(), "web:1 next");
+
+    let target = shop.cluster.history().rollback_target().unwrap().spec.number;
+    shop.send(server::rollback_request("shop", target));
+    assert_eq!(shop.served(), "web:1 current");
+    assert_eq!(shop.cluster.history().live().unwrap().shown_origin(), "1 with the variables of 3");
+}
+
+#[test]
+fn the_previous_code_outlasts_many_changes_of_variables() {
+    let mut shop = Shop::after_rotation(ClusterLevel::NEWEST);
+    for value in 1..=11 {
+        shop.set("KEY", Some(&value.to_string()));
+    }
+    assert!(shop.cluster.history().get(3).is_none());
+
+    shop.restore_code(1).unwrap();
+    assert_eq!(shop.served(), "web:1 11");
+}
+
+#[test]
+fn a_value_from_a_local_file_is_kept_unless_it_selects_the_image() {
+    let mut shop = Shop::at(ClusterLevel::NEWEST);
+    shop.apply(&web("web:${TAG}"), "TAG=1\nKEY=revoked");
+    shop.apply(&web("web:${TAG}"), "TAG=2\nKEY=current");
+    assert_eq!(shop.warned_names(1), ["KEY"]);
+
+    shop.restore_code(1).unwrap();
+    assert_eq!(shop.served(), "web:1 current");
+}
+
+#[test]
+fn no_migration_runs_when_the_variables_are_kept() {
+    let services = |image: &str| {
+        let mut services = web(image);
+        services["migrate"] = services["web"].clone();
+        services["web"]["depends_on"] = json!({"migrate": {"condition": "service_completed_successfully"}});
+        services
+    };
+    let mut shop = Shop::at(ClusterLevel::NEWEST);
+    for (image, dot_env) in [("web:1", "KEY=revoked"), ("web:2", "KEY=current")] {
+        shop.apply(&services(image), dot_env);
+        shop.cluster.migration_exits(0);
+        shop.settle();
+    }
+    let jobs = shop.jobs();
+
+    shop.restore_code(1).unwrap();
+    assert_eq!(shop.served(), "web:1 current");
+    assert_eq!(shop.cluster.history().newest().unwrap().status.phase, ReleasePhase::Succeeded);
+    assert_eq!(shop.jobs(), jobs);
+
+    shop.apply(&services("web:1"), "KEY=current");
+    assert_eq!(shop.jobs(), jobs, "an apply of the restored code skips its migration too");
+}
+
+#[test]
+fn keeping_the_variables_is_refused_without_a_source_or_before_level_5() {
+    let refusal = Shop::after_rotation(ClusterLevel::FOUR).restore_code(1).unwrap_err();
+    assert!(refusal.contains("requires cluster level 5"), "{refusal}");
+
+    let mut shop = Shop::at(ClusterLevel::NEWEST);
+    shop.cluster.release(project(1, 1)).unwrap();
+    shop.cluster.migration_exits(0);
+    let refusal = shop.restore_code(1).unwrap_err();
+    assert!(refusal.contains("no recorded Compose file"), "{refusal}");
+}
+
+#[test]
+fn keeping_the_variables_is_refused_if_they_do_not_fit_the_old_code() {
+    let mut shop = Shop::at(ClusterLevel::NEWEST);
+    shop.set("KEY", Some("old"));
+    shop.set("TAG", Some("1"));
+    shop.apply(&web("web:${TAG}"), "");
+    shop.set("TAG", Some("2"));
+    let refusal = shop.restore_code(1).unwrap_err();
+    assert!(refusal.contains("TAG selects another image"), "{refusal}");
+
+    shop.set("TAG", Some("1"));
+    shop.apply(&json!({"web": {"image": "web:${TAG}"}}), "");
+    shop.set("KEY", None);
+    let refusal = shop.restore_code(1).unwrap_err();
+    assert!(refusal.contains("needs KEY, which has no value now"), "{refusal}");
+}
