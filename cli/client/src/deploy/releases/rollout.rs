@@ -30,6 +30,9 @@ use crate::{
 /// The longest time between two decisions that counts as stuck. An outage of the servers proves nothing.
 const COUNTED_GAP_MAX: Duration = Duration::from_millis(500);
 
+/// How long the release controller gets to draw its conclusion from what the client has seen already.
+const VERDICT_WAIT: Duration = Duration::from_secs(3);
+
 const SCALED_TO_ZERO: &str = "scaled to 0 and runs no pod; `copepod scale` starts it";
 
 pub struct Rollout<'a> {
@@ -79,6 +82,7 @@ impl<'a> Rollout<'a> {
         let mut was_applied = false;
         let mut stuck_for = Duration::ZERO;
         let mut decided_at = wait.elapsed();
+        let mut finished_at = None;
         loop {
             let release = match self.follower.as_mut().zip(record.as_ref()) {
                 Some((follower, record)) => follower.check(record, !self.own.is_empty()).await?,
@@ -98,6 +102,13 @@ impl<'a> Rollout<'a> {
                 self.include(&mut wait, &awaited).await?;
                 self.announce(&awaited, unready)?;
                 if self.is_finished(release, unready) {
+                    let finished_for = wait.elapsed().saturating_sub(*finished_at.get_or_insert(wait.elapsed()));
+                    let is_live = release.is_none_or(|it| it.status.phase == ReleasePhase::Succeeded);
+                    if !is_live && finished_for < VERDICT_WAIT {
+                        self.lists.next(&mut wait, record.as_mut()).await?;
+                        continue;
+                    }
+
                     let time_left = timeout.map(|timeout| timeout.saturating_sub(wait.elapsed()));
                     self.await_other_projects(release, time_left).await?;
                     release.into_iter().for_each(report_outcome);
