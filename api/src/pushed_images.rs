@@ -26,6 +26,9 @@ pub const KEEPS_IMAGES: &str = "copepod.io/keeps-images";
 /// The annotation of a PushedImage that keeps one manifest of another for the revisions that run it: that one's name.
 pub const PIN_OF: &str = "copepod.io/pin-of";
 
+/// The annotation of a pin that `apply --build` has pushed: the time of its last push.
+pub const BUILT_AT: &str = "copepod.io/built-at";
+
 /// How many digits of the digest the tag of a pin ends in, and how long a tag may be.
 const PIN_DIGITS: usize = 12;
 pub(crate) const TAG_MAX: usize = 128;

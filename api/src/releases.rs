@@ -77,13 +77,19 @@ pub struct ReleaseSpec {
     pub user: String,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub commit: String,
+    /// The commit that its pushed images came from, if that is not `commit`. It is empty if they came without one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub image_commit: Option<String>,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub note: String,
     /// It applies only some files of the project. The other objects are listed without a step.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub partial: bool,
     pub objects: Vec<ReleasedObject>,
-    /// Pinned images that somebody has rolled back from. Their tags may still mean them.
+    /// By the complete name of an image that was built for it: the manifest that the tag had when it began, or nothing.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub builds: BTreeMap<String, String>,
+    /// Pinned images that somebody has rolled back from. Only servers up to 0.4.0 write this.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub withdrawn_images: Vec<String>,
     /// The names of the Secrets with the content, in their order.
@@ -211,6 +217,10 @@ pub struct ReleaseOrder {
     pub based_on: Option<u64>,
     /// By the complete name of a pushed image: its manifest, whatever is pushed meanwhile.
     pub images: BTreeMap<String, String>,
+    /// The names of the `images` that were pushed only as pins. The rollout moves their tags. It requires
+    /// cluster level 5.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub built: BTreeSet<String>,
     /// By complete name: the digests that the client has had resolved. Other tags keep their pins.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub digests: BTreeMap<String, String>,
@@ -278,6 +288,11 @@ impl ReleaseSpec {
     /// Returns the name of the project as people see it.
     pub fn shown_name(&self) -> &str {
         if self.title.is_empty() { &self.project } else { &self.title }
+    }
+
+    /// Returns the commit of the code that it runs.
+    pub fn code_commit(&self) -> &str {
+        self.image_commit.as_deref().unwrap_or(&self.commit)
     }
 
     pub fn images(&self) -> impl Iterator<Item = &str> {

@@ -116,7 +116,8 @@ impl ReleaseHistory {
         Some(target)
     }
 
-    /// The images that people have rolled back from, or whose release they have undone.
+    /// The images that were reverted without moving their tags back: by an undo, or by a rollback on a server up to
+    /// 0.4.0. An apply avoids them, and the next rollout moves their tags.
     pub fn withdrawn_images(&self) -> BTreeSet<&str> {
         let Some(live) = self.live() else { return BTreeSet::new() };
         let undone = self.after_live().filter(|release| release.is_undone()).flat_map(|it| it.spec.images());

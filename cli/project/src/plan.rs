@@ -13,6 +13,7 @@ use copepod_api::{
     json::text_at,
     projects::ApplySetName,
     pulled_images::TagRefresh,
+    pushed_images,
     releases::ReleaseOrder,
     request::TxnPurpose,
     transactions::{ApplyCause, ApplyRequest, ObjectPlace, PruneRequest, TxnAction, TxnObject},
@@ -50,6 +51,8 @@ pub struct DeployIntent {
     pub builds: bool,
     /// By the complete name of a pushed image: the manifest to run, whatever its newest push is.
     pub fixed_images: BTreeMap<String, String>,
+    /// By complete name: the pinned references of the `fixed_images` that were built without moving their tags.
+    pub built_pins: BTreeMap<String, String>,
     /// By the complete name of a pulled image: the digest to run, whatever runs now.
     pub fixed_digests: BTreeMap<String, String>,
     pub refresh: TagRefresh,
@@ -68,6 +71,18 @@ pub struct DeployPlan {
     pub warnings: Vec<String>,
     pub variables: VariableReport,
     pub images: ImageDigests,
+}
+
+impl DeployIntent {
+    /// Records that a build among the `fixed_images` was pushed as a pin. `image` is its name in the Compose file.
+    pub fn note_built_pin(&mut self, image: &str) {
+        if let Some(name) = pushed_images::complete_name(image)
+            && let Some(manifest) = self.fixed_images.get(&name)
+            && let Some(pin) = pushed_images::pinned(image, manifest)
+        {
+            self.built_pins.insert(name, pin);
+        }
+    }
 }
 
 impl DeployPlan {
@@ -262,6 +277,10 @@ fn plan_compose(
     });
     if !intent.is_for_names_only && !hidden.contains(&"persistentvolumeclaims") {
         plan.warnings.extend(external_volumes::warnings(&plan.manifests, &live));
+    }
+
+    for seed in &mut steps.seeds {
+        pushes::use_builds(&intent.built_pins, &mut seed.pod);
     }
 
     plan.steps = steps;

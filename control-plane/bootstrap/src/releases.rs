@@ -66,10 +66,12 @@ fn spec() -> Value {
         "variablesOf": field("integer", "For a rollback that kept the variables: the release that had them."),
         "user": text("Who made it. Its objects are written with this user's permissions."),
         "commit": text("The Git commit of the files, with -dirty if they differed from it."),
+        "imageCommit": text("The Git commit that its pushed images came from, if that is another one."),
         "note": text("Which variables it sets or unsets."),
         "partial": field("boolean", "Whether it applies only some files of the project."),
         "objects": {"type": "array", "items": object, "description": "The objects that belong to it."},
-        "withdrawnImages": texts("Pushed images that were rolled back from. An apply without a build avoids them."),
+        "builds": texts_by_name("By image that was built for it: the manifest that the tag had when it began."),
+        "withdrawnImages": texts("Pushed images that were rolled back from. Only servers up to 0.4.0 write this."),
         "content": texts("The Secrets that hold its manifests and variables."),
     }})
 }

@@ -49,7 +49,7 @@ const shortCommit = (commit = "") => commit.replace(/^([0-9a-f]{7})[0-9a-f]+/, "
 export function rollBack(releases, chosen = null) {
   const targets = targetsOf(releases);
   const first = chosen ?? rollbackTarget(releases) ?? targets[0];
-  const label = (own) => [own.spec.number, moment(own.metadata.creationTimestamp, false), shortCommit(own.spec.commit), describe(own)].filter(Boolean).join(" · ");
+  const label = (own) => [own.spec.number, moment(own.metadata.creationTimestamp, false), shortCommit(own.spec.imageCommit ?? own.spec.commit), describe(own)].filter(Boolean).join(" · ");
   const choice = h("select", { name: "release" }, ...targets.map((own) => h("option", { value: own.spec.number, selected: own.spec.number === first.spec.number }, label(own))));
   const { project } = first.spec;
   const prepare = async () => ({ manager: "copepod", objects: [], release: { namespace: first.metadata.namespace, project, rollbackTo: Number(choice.value) } });
@@ -79,7 +79,7 @@ export function releaseTable(releases, mayChange) {
     h("a", { href: hrefOf(RELEASES, own.metadata) }, String(own.spec.number)),
     stateOf(own, own === live),
     describe(own),
-    h("code", shortCommit(own.spec.commit)),
+    h("code", shortCommit(own.spec.imageCommit ?? own.spec.commit)),
     own.spec.user,
     moment(own.metadata.creationTimestamp, false),
     mayChange && targets.includes(own) && h("button", { onclick: () => rollBack(releases, own), "aria-label": `Roll back to release ${own.spec.number}` }, "Roll back"),

@@ -75,7 +75,12 @@ fn finding(object: &Object, release: &Release, history: &ReleaseHistory) -> Opti
         ReleasePhase::Progressing => (Cause::Waiting, "is being rolled out", "if it is stuck, apply a fix".to_owned()),
         ReleasePhase::RolledBack => (Cause::RolledBack, "was rolled back", "apply a fix".to_owned()),
         ReleasePhase::Failed if status.rolled_out_at.is_none() => {
-            (Cause::JobFailed, "has failed before its rollout", "apply a fix, or apply again to try again".to_owned())
+            let flag = if spec.builds.is_empty() { "" } else { " with --build" };
+            (
+                Cause::JobFailed,
+                "has failed before its rollout",
+                format!("apply a fix, or apply again{flag} to try again"),
+            )
         }
         ReleasePhase::Failed if !status.changed.is_empty() => {
             (Cause::RolloutStuck, "has failed, and was edited since", "apply again to make a new release".to_owned())

@@ -113,7 +113,8 @@ pub fn undo(
         txn.is_partial || txn.changes.iter().any(|it| it.key.resource == DEFINITIONS || share_of(&it.key) == namespace)
     };
     past.check_has_all(before, concerns)?;
-    if !txn.changes.iter().all(|change| is_record(&change.key) || may_read(change)) {
+    let stays = |change: &PastChange| is_record(&change.key) || releases::is_moved_tag(change, &txn);
+    if !txn.changes.iter().all(|change| stays(change) || may_read(change)) {
         let why = format!(
             "transaction {revision} also changed objects that you have no permission to read, so you cannot undo it"
         );
@@ -130,7 +131,7 @@ pub fn undo(
     let mut plan = UndoPlan::default();
     // Deletions follow the creations that they needed, so what is made anew comes in the right order as well.
     for change in txn.changes.iter().rev() {
-        if is_record(&change.key) || releases::is_migration(change)? {
+        if stays(change) || releases::is_migration(change)? {
             let mark = releases::mark(past, change, &txn)?.filter(|_| may_read(change));
             plan.marks.extend(mark.map(|patch| UndoStep {
                 key: change.key.clone(),

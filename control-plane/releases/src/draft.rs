@@ -43,12 +43,16 @@ impl ReleaseDraft {
     pub fn of_apply(view: &View, order: ReleaseOrder, requests: Vec<Request>) -> StatusResult<ReleaseDraft> {
         check(&order)?;
         let partial = order.partial;
-        let ReleaseOrder { namespace, project, commit, note, based_on, images: chosen, digests, source, .. } = order;
+        let ReleaseOrder { namespace, project, commit, note, based_on, images: chosen, built, digests, source, .. } =
+            order;
         let history = crate::history(view, &namespace, &project);
         if partial {
             view.level()
                 .require(ClusterLevel::FOUR, "a release of single files")
                 .map_err(|why| Status::new(403, NOT_RECORDED, why))?;
+        }
+        if !built.is_empty() {
+            view.level().require(ClusterLevel::FIVE, "a build that is pushed as a pin").map_err(Status::bad_request)?;
         }
         if based_on.is_some_and(|number| number != history.live().map_or(0, |live| live.spec.number)) {
             return Err(Status::new(409, RELEASE_CONFLICT, format!("another release of {project} came in between")));
@@ -82,7 +86,8 @@ impl ReleaseDraft {
             steps::start_independent_services(&mut members);
         }
         let cause = if content.options.changes_variables { ReleaseCause::Variables } else { ReleaseCause::Apply };
-        let spec = ReleaseSpec { project, cause, commit, note, partial, ..ReleaseSpec::default() };
+        let builds = crate::pushed_tags::before_builds(view, &namespace, &built);
+        let spec = ReleaseSpec { project, cause, commit, note, partial, builds, ..ReleaseSpec::default() };
         let mut draft = ReleaseDraft { n_sent, ..ReleaseDraft::new(namespace, history, spec, content, members) };
         draft.follow_earlier_releases(view);
         match draft.lost_image(view).filter(|lost| chosen.values().any(|manifest| lost.ends_with(manifest))) {
@@ -137,10 +142,6 @@ impl ReleaseDraft {
         content.deletions.retain(|(target, _)| !own.contains(&target.key()) && !is_last_run(&target.key()));
 
         carry_over(view, history, spec, content);
-
-        let is_kept_out =
-            |image: &&str| images::is_newest_push(view, namespace, image) && spec.images().all(|it| it != *image);
-        spec.withdrawn_images = history.withdrawn_images().into_iter().filter(is_kept_out).map(str::to_owned).collect();
     }
 
     /// Returns the objects that the draft applies, each with its manifest, and those that it deletes, with null. Objects

@@ -1,13 +1,17 @@
 //! The images of a release. Pushed ones are pinned when it begins, so that all its steps run the same code.
 //! `pins` does the same for the others.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use copepod_api::{
-    Key, Resource,
+    Key, Object, Resource,
     images::{change_images, images_of},
     json::find_mut,
-    pushed_images::{self, PushedImage},
+    pushed_images::{self, PIN_OF, PUSHED_IMAGES, PushedImage},
+    releases::{ReleaseHistory, ReleaseSpec},
     resource::{CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, STATEFUL_SETS},
 };
 use copepod_store::View;
@@ -48,16 +52,31 @@ fn pushed(view: &View, key: &Key) -> Option<PushedImage> {
     view.object(key).map(|object| PushedImage::of(object))
 }
 
-/// Whether the tag that a reference was pinned from still means it.
-pub fn is_newest_push(view: &View, namespace: &str, reference: &str) -> bool {
-    pushed_images::unpinned(reference).is_some_and(|(image, manifest)| {
-        let source = pushed_images::key_of(namespace, image).and_then(|key| pushed(view, &key));
-        source.is_some_and(|source| source.spec.manifest == manifest)
-    })
+/// Returns a PushedImage with the content of a pinned reference: its tag, or a pin of that tag. The pin of a build may
+/// have another name than the reference, because `web` and `web:latest` are pinned differently.
+pub fn pushed_source(view: &View, namespace: &str, reference: &str) -> Option<Arc<Object>> {
+    let (image, manifest) = pushed_images::unpinned(reference)?;
+    let tag = pushed_images::key_of(namespace, image)?;
+
+    let is_of_tag = |object: &Object| object.key == tag || object.meta.annotations.get(PIN_OF) == Some(tag.name());
+    let has_content = |object: &Object| PushedImage::of(object).spec.manifest == manifest;
+    view.objects(&PUSHED_IMAGES, Some(namespace)).find(|it| is_of_tag(it) && has_content(it)).cloned()
+}
+
+/// Returns `ReleaseSpec::image_commit`. A release without a build inherits it from the last one that had its images.
+pub fn inherited_commit(history: &ReleaseHistory, spec: &ReleaseSpec) -> Option<String> {
+    let pins: Vec<&str> = spec.images().filter(|image| pushed_images::unpinned(image).is_some()).collect();
+    if pins.is_empty() || !spec.builds.is_empty() {
+        return None;
+    }
+
+    let has_all = |earlier: &ReleaseSpec| pins.iter().all(|pin| earlier.images().any(|image| image == *pin));
+    let commit = history.all().iter().find(|release| has_all(&release.spec))?.spec.code_commit();
+    (commit != spec.commit).then(|| commit.to_owned())
 }
 
 /// Whether this is a pinned reference for which no node keeps an image.
 pub fn is_lost(view: &View, namespace: &str, reference: &str) -> bool {
     let has_pin = pushed_images::key_of(namespace, reference).is_some_and(|key| view.object(&key).is_some());
-    pushed_images::unpinned(reference).is_some() && !has_pin && !is_newest_push(view, namespace, reference)
+    pushed_images::unpinned(reference).is_some() && !has_pin && pushed_source(view, namespace, reference).is_none()
 }

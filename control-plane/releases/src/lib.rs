@@ -6,7 +6,7 @@
 //! release with earlier manifests. An automatic one writes only what the failed release changed (`changes`, `revert`).
 //!
 //! Every object is written in the name of the user who applied it, after a check of that user's permissions at that
-//! moment. Only the record is written by the cluster itself, and nobody else may write one.
+//! moment. The cluster itself writes only the record, which nobody else may write, and the tags of pushed images.
 
 mod adoption;
 mod changes;
@@ -21,6 +21,7 @@ mod observed;
 mod ownership;
 pub mod pins;
 pub mod pod_template;
+mod pushed_tags;
 pub mod records;
 pub mod remounts;
 mod removed_fields;
@@ -49,8 +50,9 @@ use copepod_api::{
 use copepod_store::View;
 pub use draft::ReleaseDraft;
 pub use export::namespace_manifests;
-pub use images::has_template;
+pub use images::{has_template, pushed_source};
 pub use ownership::has_ended;
+pub use pushed_tags::move_tags;
 pub use restarts::{ConfigRestart, FollowedConfig, RestartMethod};
 pub use revert::{revert_rollout, revert_steps};
 pub use start::{ReleaseStart, STOPPED_MIGRATION, check_not_migrating};

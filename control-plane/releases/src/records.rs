@@ -34,7 +34,7 @@ pub fn user() -> User {
     User::system("system:controller:release-controller")
 }
 
-fn request(key: Key, action: RequestAction) -> Request {
+pub(crate) fn request(key: Key, action: RequestAction) -> Request {
     let user = user();
     let options = WriteOptions {
         field_manager: user.name.to_string(),

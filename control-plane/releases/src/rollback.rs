@@ -11,7 +11,6 @@ use copepod_api::{
     ClusterLevel, Key, Object, Request, Status, StatusResult, User, WriteOptions,
     compose::PROJECT_LABEL,
     json::{self, find_mut, text_at},
-    pushed_images,
     releases::{
         Release, ReleaseCause, ReleaseHistory, ReleaseOrder, ReleaseSpec, ReleasedObject, VARIABLES_PREFIX,
         content::ReleaseContent,
@@ -170,7 +169,6 @@ impl ReleaseDraft {
             restores: Some(target.origin()),
             variables_of: target.spec.variables_of,
             commit: target.spec.commit.clone(),
-            withdrawn_images: withdrawn_images(&history, target, cause),
             ..ReleaseSpec::default()
         };
         let mut draft = ReleaseDraft::new(namespace.clone(), history, spec, content, members);
@@ -226,18 +224,6 @@ fn replace_converted(members: &mut Vec<Member>, sent: &ReleaseDraft) -> Vec<Stri
 /// The live release, and those after it, which may have applied their first steps.
 fn left_releases(history: &ReleaseHistory) -> impl Iterator<Item = &Release> {
     history.after_live().chain(history.live())
-}
-
-/// After an automatic rollback, the next apply tries the same images again.
-fn withdrawn_images(history: &ReleaseHistory, target: &Release, cause: ReleaseCause) -> Vec<String> {
-    let mut withdrawn = history.withdrawn_images();
-    if cause == ReleaseCause::Rollback {
-        let left = history.all().iter().take_while(|release| release.spec.number > target.origin());
-        withdrawn.extend(left.flat_map(|release| release.spec.images()));
-    }
-    target.spec.images().for_each(|image| _ = withdrawn.remove(image));
-    let pinned = withdrawn.into_iter().filter(|image| pushed_images::unpinned(image).is_some());
-    pinned.map(str::to_owned).collect()
 }
 
 /// Returns the objects to delete. A Job is deleted only while it runs, also one that a CronJob started with other code.

@@ -13,7 +13,7 @@ use copepod_api::{
 use copepod_store::View;
 use serde_json::Value;
 
-use crate::{ConfigRestart, ReleaseDraft, adoption, changes, drift, images, observed, records, writes};
+use crate::{ConfigRestart, ReleaseDraft, adoption, changes, drift, images, move_tags, observed, records, writes};
 
 /// For so long a release keeps the next one out although none of its migrations runs. After that it may be stuck, and
 /// the next one its cure.
@@ -62,6 +62,7 @@ impl ReleaseDraft {
         }
         self.spec.number = self.history.next_number();
         self.spec.title = crate::title::choose(view, &self);
+        self.spec.image_commit = images::inherited_commit(&self.history, &self.spec);
         let mut recorder = records::Recorder::new(view, &self.namespace, &self.history);
         if !changed.is_empty()
             && self.history.newest().is_none()
@@ -97,6 +98,9 @@ impl ReleaseDraft {
         recorder.add(self.spec.clone(), &status, &self.content)?;
         let (created, warnings) = recorder.finish(self.is_rollback())?;
         records.extend(created);
+        if step.is_none() {
+            records.extend(move_tags(view, &self.namespace, &self.history, &self.spec));
+        }
         Ok(ReleaseStart { writes, records, number, title: self.spec.title, is_new: true, restarts, warnings, deferred })
     }
 
@@ -151,8 +155,16 @@ impl ReleaseDraft {
         // The verdict of the live release may be old. A new one looks at the pods that run now.
         let needs_new_verdict = self.is_rollback() && !self.works_as_released(view, live, now);
         let is_same = changed.is_empty() && !ends_problem && !needs_new_verdict && self.repeats(view, live);
-        // The objects may still join another apply set.
-        is_same.then(|| start(live, self.all_steps(view)))
+        if !is_same {
+            return None;
+        }
+
+        // The objects may still join another apply set, and a build of the live image replaces an unreleased push.
+        let mut repeated = start(live, self.all_steps(view));
+        if !self.spec.builds.is_empty() {
+            repeated.records = move_tags(view, &self.namespace, &self.history, &self.spec);
+        }
+        Some(repeated)
     }
 
     /// Returns whether a partial apply has nothing to change or to record, however its manifests are written. A release

@@ -92,6 +92,11 @@ impl<'a> Transactions<'a> {
         self.limits.guards_releases
     }
 
+    /// Returns whether a release will be recorded, as far as the requests so far have shown.
+    pub fn has_release(&self) -> bool {
+        self.release.borrow().is_some()
+    }
+
     fn prunes(&self) -> bool {
         self.request.prune.is_some()
     }
@@ -258,6 +263,10 @@ impl<'a> Transactions<'a> {
                 order.source = Value::Null;
             } else if self.requires_release {
                 return Err(CliError::new(format!("--pull needs a release, which cannot be recorded: {why}")));
+            } else if !dry_run && !order.built.is_empty() {
+                // Without the release, the workloads would get the previous images.
+                return Err(CliError::new(format!("the release of the built images cannot be recorded: {why}"))
+                    .hint("run the command again"));
             } else {
                 *self.loss.borrow_mut() = Some(format!(
                     "this is applied without a release, so it cannot be rolled back, pins no images from registries, and \

@@ -12,6 +12,7 @@ use std::{
 
 use clap::{ArgGroup, Args};
 use copepod_api::{
+    ClusterLevel,
     json::{at, find_number},
     pulled_images::TagRefresh,
     rollouts::AUTO_ROLLBACK,
@@ -26,7 +27,10 @@ use crate::{
     connection::Client,
     deploy::{
         self, ApplyOptions, gather,
-        image::builders::{self, ImageBuilder},
+        image::{
+            builders::{self, ImageBuilder},
+            push,
+        },
         releases::{follow::ReleaseFollower, turns},
         seed,
         send::{AppliedManifests, Transactions, one_by_one},
@@ -96,7 +100,13 @@ pub async fn run(apply: Apply, client: &Client, namespace: Option<&str>) -> CliR
     let work = async {
         let (builds, variables) = gather::decide(client, |facts| plan::builds(&intent, &checkout, facts)).await?;
         deploy::confirm_local_inputs(client, &variables).await?;
-        intent.fixed_images = builders::build_and_push(client, scope, &builds, apply.builder).await?;
+
+        // Earlier servers do not move a tag with its release.
+        let as_pins = client.limits().await?.is_some_and(|limits| limits.level >= ClusterLevel::FIVE);
+        intent.fixed_images = builders::build_and_push(client, scope, &builds, apply.builder, as_pins).await?;
+        if as_pins {
+            builds.iter().for_each(|build| intent.note_built_pin(&build.image));
+        }
         send_and_wait(&apply, &intent, &checkout, client, |notice| drop(hint.set(notice))).await
     };
     // A push handles signals, which from then on end nothing by themselves.
@@ -135,7 +145,7 @@ async fn send_and_wait(
             }
         }
         let home = plan.request.release.as_ref().map(|order| order.namespace.clone()).unwrap_or_default();
-        let applied = send(apply, &plan, client).await?;
+        let applied = send(apply, intent, &plan, client).await?;
 
         let mut follower = ReleaseFollower::of(client, &home, &applied.response);
         if let Some(follower) = &mut follower {
@@ -187,7 +197,7 @@ fn default_timeout(manifests: &[ObjectManifest]) -> Duration {
     deadlines.map(|seconds| Duration::from_secs(seconds.unsigned_abs())).fold(DEFAULT_TIMEOUT, Duration::max)
 }
 
-async fn send(apply: &Apply, plan: &DeployPlan, client: &Client) -> CliResult<AppliedManifests> {
+async fn send(apply: &Apply, intent: &DeployIntent, plan: &DeployPlan, client: &Client) -> CliResult<AppliedManifests> {
     let DeployPlan { manifests, steps, .. } = plan;
     if !steps.conflicts.is_empty() {
         return Err(CliError::new(steps.conflicts.join("\n"))
@@ -209,7 +219,8 @@ async fn send(apply: &Apply, plan: &DeployPlan, client: &Client) -> CliResult<Ap
         if let Some(transactions) = &transactions {
             transactions.confirm_remounts().await?;
         }
-        if files.has_changes() {
+        let mut is_release = true;
+        if files.has_changes() || !intent.built_pins.is_empty() {
             let checked = match &transactions {
                 Some(transactions) => transactions.check().await?,
                 None => None,
@@ -217,8 +228,16 @@ async fn send(apply: &Apply, plan: &DeployPlan, client: &Client) -> CliResult<Ap
             if checked.is_none() {
                 check_without_transactions(apply)?;
             }
+            is_release = checked.is_some() && transactions.as_ref().is_some_and(Transactions::has_release);
         }
         files.send(client, manifests, apply.timeout.unwrap_or(DEFAULT_TIMEOUT)).await?;
+
+        // Without a release, workloads get the images that their tags mean.
+        if !is_release {
+            for pin in intent.built_pins.values() {
+                push::move_tag(client, &intent.namespace, pin).await?;
+            }
+        }
     }
     let applied = match transactions {
         Some(transactions) if apply.dry_run => transactions.dry_run().await?.then(AppliedManifests::default),

@@ -105,8 +105,6 @@ fn row(history: &ReleaseHistory, release: &Release, has_moved: bool) -> Vec<Stri
         phase @ ReleasePhase::Failed if is_live => format!("{phase:?},Live"),
         phase => format!("{phase:?}"),
     };
-    let dirty = if spec.commit.ends_with("-dirty") { "-dirty" } else { "" };
-    let commit = spec.commit.get(..DIGITS).map_or("-".to_owned(), |digits| format!("{digits}{dirty}"));
     let user = if spec.user.is_empty() || spec.cause == ReleaseCause::AutomaticRollback { "-" } else { &spec.user };
     let age = format_age(metadata.creation_timestamp, Timestamp::now());
     vec![
@@ -116,9 +114,14 @@ fn row(history: &ReleaseHistory, release: &Release, has_moved: bool) -> Vec<Stri
         state,
         age,
         user.to_owned(),
-        commit,
+        short_commit(spec.code_commit()),
         change(release),
     ]
+}
+
+fn short_commit(commit: &str) -> String {
+    let dirty = if commit.ends_with("-dirty") { "-dirty" } else { "" };
+    commit.get(..DIGITS).map_or("-".to_owned(), |digits| format!("{digits}{dirty}"))
 }
 
 fn change(release: &Release) -> String {
@@ -135,6 +138,9 @@ fn change(release: &Release) -> String {
     pins.extend(pulled.map(|(image, digest)| (image.to_owned(), digest.to_owned())));
     let images: String = pins.into_iter().map(short).collect();
     match spec.cause {
+        ReleaseCause::Apply if spec.image_commit.is_some() && !spec.commit.is_empty() => {
+            format!("apply{images} with the files of {}", short_commit(&spec.commit))
+        }
         ReleaseCause::Apply => format!("apply{images}"),
         ReleaseCause::Adopted => format!("ran without a release{images}"),
         ReleaseCause::Variables => spec.note.clone(),

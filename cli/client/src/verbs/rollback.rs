@@ -243,7 +243,8 @@ async fn print_plan(
 ) {
     client.cluster().await.print_plan_heading();
     let spec = &target.spec;
-    let commit = if spec.commit.is_empty() { String::new() } else { format!(" (commit {})", spec.commit) };
+    let commit = spec.code_commit();
+    let commit = if commit.is_empty() { String::new() } else { format!(" (commit {commit})") };
     let variables = match spec.variables_of {
         _ if keeps_variables => " with the current variables".to_owned(),
         Some(number) => format!(" with the variables of release {number}"),

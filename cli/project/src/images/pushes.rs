@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
     CollectMap,
-    json::{set_field, text},
+    images::change_images,
+    json::{find_mut, set_field, text},
     pushed_images::{self, PIN_OF},
     releases::ReleaseHistory,
 };
@@ -15,8 +16,17 @@ use serde_json::{Value, json};
 pub(crate) fn choose_images(
     history: &ReleaseHistory,
     fixed: &BTreeMap<String, String>,
-    live: &mut [Value],
+    live: &mut Vec<Value>,
 ) -> (BTreeMap<String, String>, Vec<String>) {
+    // The first build of an image has no tag until its rollout.
+    for (image, manifest) in fixed {
+        let Some(key) = pushed_images::key_of("", image) else { continue };
+        if !live.iter().any(|it| it["kind"] == "PushedImage" && text(&it["metadata"]["name"]) == key.name()) {
+            let spec = json!({"image": image, "manifest": manifest});
+            live.push(json!({"kind": "PushedImage", "metadata": {"name": key.name()}, "spec": spec}));
+        }
+    }
+
     let is_tag = |it: &&mut Value| it["kind"] == "PushedImage" && it["metadata"]["annotations"][PIN_OF].is_null();
     let mut tags: Vec<&mut Value> = live.iter_mut().filter(is_tag).collect();
     let pushed =
@@ -49,6 +59,17 @@ pub fn pins<'a>(references: impl Iterator<Item = &'a str>) -> BTreeMap<String, S
         pins.entry(name).or_insert(manifest);
     }
     pins
+}
+
+/// Replaces the tags of built images in a pod or a workload, for uses before the rollout has moved these tags.
+/// `built` is `DeployIntent::built_pins`.
+pub(crate) fn use_builds(built: &BTreeMap<String, String>, object: &mut Value) {
+    for path in ["spec", "spec.template.spec", "spec.jobTemplate.spec.template.spec"] {
+        change_images(find_mut(object, path), |_, image| {
+            let name = pushed_images::complete_name(image).filter(|_| !image.contains('@'))?;
+            built.get(&name).cloned()
+        });
+    }
 }
 
 /// Where the newest push of an image was rolled back from, chooses what the live release runs. Returns those names.

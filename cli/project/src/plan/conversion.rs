@@ -5,7 +5,7 @@ use copepod_api::{
     compose::{PROJECT_LABEL, SERVICE_LABEL, pod_template, stops_before_replacement},
     json::{at, find_text, set_field, text_at},
     kind::built_in_kinds,
-    releases::ReleaseOrder,
+    releases::{ReleaseHistory, ReleaseOrder},
     resource::PODS,
 };
 use copepod_compose::{ComposeObject, ComposeSteps, ConvertedProject, LIVE_KINDS, MetadataByImage};
@@ -96,14 +96,20 @@ impl ComposeConverter {
 
     /// Returns the release of the only project, and warnings. `live` gets the images that the release runs.
     pub fn order(&mut self) -> Option<(ReleaseOrder, Vec<String>)> {
-        let [ProjectInput { stored, .. }] = self.projects.as_slice() else { return None };
-        let history = stored.history.as_ref()?;
+        let only = self.projects.first().filter(|_| self.projects.len() == 1).map(|project| &project.stored);
+        let Some((stored, history)) = only.and_then(|stored| Some((stored, stored.history.as_ref()?))) else {
+            // Without a release, the names of Jobs still follow the images that were built.
+            pushes::choose_images(&ReleaseHistory::default(), &self.intent.fixed_images, &mut self.live);
+            return None;
+        };
+
         let (images, warnings) = pushes::choose_images(history, &self.intent.fixed_images, &mut self.live);
         let order = ReleaseOrder {
             namespace: stored.namespace.clone(),
             project: stored.name.clone(),
             based_on: Some(history.live().map_or(0, |live| live.spec.number)),
             images,
+            built: self.intent.built_pins.keys().cloned().collect(),
             ..ReleaseOrder::default()
         };
         Some((order, warnings))
@@ -122,7 +128,10 @@ impl ComposeConverter {
         let mut images = ImageDigests::default();
         if !self.intent.is_for_names_only {
             let converted = conversion.objects.iter().map(|it| it.object.clone());
-            let objects = others.iter().map(ObjectManifest::value).chain(converted);
+            let objects = others.iter().map(ObjectManifest::value).chain(converted).map(|mut object| {
+                pushes::use_builds(&self.intent.built_pins, &mut object);
+                object
+            });
             images = ImageDigests::look_up(order, self.intent.refresh, objects, facts)?;
             images.note_unbuilt(&conversion.steps.unpushed_images);
         }

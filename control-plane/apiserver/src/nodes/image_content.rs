@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `POST` with a list of blobs | names the node that takes the push, and where each blob goes on |
 //! | `PUT ?digest&size&offset` | a chunk |
-//! | `POST ?image&manifest` | has the node verify the image, and then writes the object |
+//! | `POST ?image&manifest` | has the node verify the image, and then writes the object of the tag or the pin |
 //! | `GET ?manifest&digest&offset` | a chunk, from any node that has it |
 //! | `GET ?offer` | for a pulled image: a node that has it |
 //! | `GET ?node&digest&offset` | a chunk, from that node |
@@ -19,7 +19,7 @@ use axum::{extract::Request, response::Response};
 use bytes::Bytes;
 use copepod_access::{AccessRequest, RequestAttributes, node_authorizer};
 use copepod_api::{
-    Key, Object, Patch, RequestAction, RequestTarget, Status, StatusResult, User, WriteOptions,
+    Key, Object, Patch, RequestAction, RequestTarget, Status, StatusResult, Timestamp, User, WriteOptions,
     pushed_images::{
         self, CONTENT, COPIES, ImageContentOperation, ImageKeeper, KEEPERS_MAX, PUSHED_IMAGES, PushedBlob, PushedImage,
         PushedImageSpec,
@@ -141,6 +141,14 @@ impl Call<'_> {
 
     async fn commit(&self) -> StatusResult<Value> {
         let (image, manifest) = (self.text("image")?, self.text("manifest")?);
+        let mut annotations = serde_json::Map::new();
+        if let Some((tag, _)) = pushed_images::unpinned(&image).filter(|(_, pinned)| *pinned == manifest)
+            && let Some(tag) = pushed_images::key_of(self.key.namespace(), tag)
+        {
+            annotations.insert(pushed_images::PIN_OF.to_owned(), json!(tag.name()));
+            annotations.insert(pushed_images::BUILT_AT.to_owned(), json!(Timestamp::now().to_string()));
+        }
+
         let is_named = pushed_images::key_of(self.key.namespace(), &image).is_some_and(|key| key == self.key);
         let Some(image) = pushed_images::complete_name(&image).filter(|_| is_named) else {
             return Err(Status::bad_request(format!("image: {image:?} is not the image of {}", self.key.name())));
@@ -154,7 +162,7 @@ impl Call<'_> {
         self.submit(|stored| {
             let write = match stored {
                 Some(stored) if existed => {
-                    let metadata = json!({"resourceVersion": stored.revision.to_string()});
+                    let metadata = json!({"resourceVersion": stored.revision.to_string(), "annotations": annotations});
                     RequestAction::Patch { patch: Patch::Merge(json!({"metadata": metadata, "spec": spec})) }
                 }
                 None if existed => return Err(Status::changed_meanwhile(&PUSHED_IMAGES, self.key.name())),
@@ -162,7 +170,10 @@ impl Call<'_> {
                 _ => RequestAction::Create {
                     object: json!({
                         "apiVersion": self.info.entry.kind.api_version(), "kind": self.info.entry.kind.name,
-                        "metadata": {"name": self.key.name(), "namespace": self.key.namespace()}, "spec": spec,
+                        "metadata": {
+                            "name": self.key.name(), "namespace": self.key.namespace(), "annotations": annotations,
+                        },
+                        "spec": spec,
                     }),
                 },
             };

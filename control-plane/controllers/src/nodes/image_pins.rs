@@ -1,12 +1,13 @@
 //! Keeps the pushed image that a revision or a release is pinned to, after a newer push has taken its name.
 //!
 //! A pinned reference has a tag of its own (`pushed_images::pinned`). This controller creates the PushedImage for that
-//! tag, on the nodes that have the content already, and deletes it when nothing refers to it.
+//! tag, on the nodes that have the content already, and deletes it when nothing refers to it. `apply --build` pushes
+//! its pins itself, before their release exists.
 
 use copepod_api::{
     Key, Object, Patch, Plan, RequestAction, Resource, Status, Timestamp, User,
     images::images_of,
-    pushed_images::{self, PIN_OF, PUSHED_IMAGES, PushedImage, PushedImageSpec},
+    pushed_images::{self, BUILT_AT, PIN_OF, PUSHED_IMAGES, PushedImage, PushedImageSpec},
     releases::{RELEASES, Release},
     resource::{CONTROLLER_REVISIONS, CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, PODS, REPLICA_SETS, STATEFUL_SETS},
 };
@@ -23,6 +24,9 @@ const OTHER_USERS: [Resource; 5] = [REPLICA_SETS, CONTROLLER_REVISIONS, CRON_JOB
 
 /// How often a pin is checked for users, and the least time that it stays.
 const CHECK_SECONDS: i64 = 3600;
+
+/// How long a build stays without a release. Its command may still push other images, or wait for a migration.
+const BUILD_SECONDS: i64 = 6 * 3600;
 
 fn user() -> User {
     User::system("system:controller:image-pin-controller")
@@ -70,7 +74,9 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
         }
     } else if object.meta.annotations.contains_key(PIN_OF) && !PushedImage::of(object).is_pulled() {
         let is_old = object.meta.creation_timestamp.is_some_and(|at| time::end_of_wait(at, CHECK_SECONDS, now) <= now);
-        match is_old && !is_used(view, object) {
+        let built_at = object.meta.annotations.get(BUILT_AT).and_then(|at| at.parse::<Timestamp>().ok());
+        let awaits_release = built_at.is_some_and(|at| time::end_of_wait(at, BUILD_SECONDS, now) > now);
+        match is_old && !awaits_release && !is_used(view, object) {
             true => plan.push(requests::delete_unchanged(&user(), object)),
             false => plan.requeue_at(time::after(now, CHECK_SECONDS)),
         }
@@ -79,25 +85,27 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
 }
 
 fn create_pin(plan: &mut Plan, view: &View, namespace: &str, reference: &str) -> Option<()> {
-    let (image, manifest) = pushed_images::unpinned(reference)?;
+    let (image, _) = pushed_images::unpinned(reference)?;
     let key = pushed_images::key_of(namespace, reference)?;
     if view.object(&key).is_some() || plan.requests.iter().any(|request| request.target.key() == key) {
         return None;
     }
-    let source = view.object(&pushed_images::key_of(namespace, image)?)?;
-    let PushedImage { spec, status } = PushedImage::of(source);
-    if spec.manifest != manifest {
-        plan.because(format!("{image} was pushed again before its pin was created; apply the manifests again"));
+    let tag = pushed_images::key_of(namespace, image)?;
+    let Some(source) = copepod_releases::pushed_source(view, namespace, reference) else {
+        if view.object(&tag).is_some() {
+            plan.because(format!("{image} was pushed again before its pin was created; apply the manifests again"));
+        }
         return None;
-    }
+    };
+    let PushedImage { spec, status } = PushedImage::of(&source);
     let object = json!({
         "apiVersion": "copepod.io/v1", "kind": "PushedImage",
-        "metadata": {"name": key.name(), "namespace": namespace, "annotations": {PIN_OF: source.key.name()}},
+        "metadata": {"name": key.name(), "namespace": namespace, "annotations": {PIN_OF: tag.name()}},
         "spec": PushedImageSpec { image: pushed_images::complete_name(reference)?, ..spec },
     });
     let keepers = RequestAction::Patch { patch: Patch::Merge(json!({"status": status})) };
     for (subresource, action) in [("", RequestAction::Create { object }), ("status", keepers)] {
-        let mut request = requests::request_for(&user(), source, action);
+        let mut request = requests::request_for(&user(), &source, action);
         (request.target.name, request.target.subresource) = (key.name.name.clone(), subresource.into());
         plan.push(request);
     }

@@ -207,6 +207,9 @@ impl Project<'_> {
             status.step = Some(step);
         }
         requests.extend(self.report(release, &status));
+        if status.rolled_out_at.is_some() {
+            requests.extend(copepod_releases::move_tags(view, &release.metadata.namespace, self.history, spec));
+        }
         Ok(requests)
     }
 

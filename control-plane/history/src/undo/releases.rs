@@ -2,6 +2,7 @@
 
 use copepod_api::{
     StatusResult,
+    pushed_images::PUSHED_IMAGES,
     releases::{MIGRATION, RELEASES, Release, ReleasePhase, UNDONE_PREFIX},
     resource::JOBS,
 };
@@ -16,6 +17,14 @@ pub fn is_migration(change: &PastChange) -> StatusResult<bool> {
     }
     let states = [change.before.read()?, change.after.read()?];
     Ok(states.iter().flatten().any(|job| job["metadata"]["annotations"][MIGRATION].is_string()))
+}
+
+/// Returns whether a release has moved the tag of a pushed image. Its user may have no permission to move it back, and
+/// an apply avoids the images of an undone release anyway.
+pub fn is_moved_tag(change: &PastChange, txn: &PastTxn) -> bool {
+    change.key.resource == PUSHED_IMAGES
+        && change.kind != PastChangeKind::Deleted
+        && txn.changes.iter().any(|other| other.key.resource == RELEASES)
 }
 
 /// The JSON patch for a Release that a transaction has begun or rolled out, or whose marks it has changed.

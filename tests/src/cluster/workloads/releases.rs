@@ -135,8 +135,13 @@ fn a_folder_is_built_and_served_and_a_bad_release_goes_back() {
 
     write(".env", "");
     write("compose.yaml", "services: {web: {image: shop-web, pull_policy: never}}");
+    let image = || {
+        let web = cluster.get(&["deployment", "web", "-n", "shop"]);
+        web["spec"]["template"]["spec"]["containers"][0]["image"].as_str().expect("an image").to_owned()
+    };
+    let restored = image();
     let (_, said) = as_user(&["apply", "-f", &format!("{project}/compose.yaml")]);
-    assert!(said.contains("was rolled back, so the running image stays"), "{said}");
+    assert_eq!(image(), restored, "the rollback has moved the tag back: {said}");
     assert!(said.contains("service/web-published deleted") && said.contains("secret/shop-web-env deleted"), "{said}");
     cluster.until("the port is closed", || !serves(""));
 }

@@ -3,6 +3,7 @@
 //! A step runs complete rollouts in unoptimised code, so sequences are short unless `COPEPOD_LONG` is set.
 //! `COPEPOD_MODEL_SEED` replays one sequence.
 
+mod builds;
 mod client;
 mod dice;
 mod generator;

@@ -155,12 +155,13 @@ fn warn_of_line_ends(build: &ComposeBuild) {
 }
 
 /// Pushes nothing unless all were built, so that a later apply does not roll out half of a release. Returns the
-/// manifest of each image by its complete name.
+/// manifest of each image by its complete name. With `as_pins`, no tag moves.
 pub async fn build_and_push(
     client: &Client,
     namespace: &str,
     builds: &[ComposeBuild],
     chosen: Option<ImageBuilder>,
+    as_pins: bool,
 ) -> CliResult<BTreeMap<String, String>> {
     let Some(first) = builds.first() else { return Ok(BTreeMap::new()) };
     let of_nodes = push::node_architecture(client, namespace, &first.image).await?;
@@ -172,8 +173,13 @@ pub async fn build_and_push(
     }
     let mut manifests = BTreeMap::new();
     for (build, image) in builds.iter().zip(&images) {
-        let wanted =
-            ImagePushArgs::built(image.reference().to_owned(), &build.image, builder.program().1, architecture(build));
+        let wanted = ImagePushArgs::built(
+            image.reference().to_owned(),
+            &build.image,
+            builder.program().1,
+            architecture(build),
+            as_pins,
+        );
         manifests.extend(push::push_all(client, namespace, wanted, None).await?);
     }
     Ok(manifests)

@@ -53,11 +53,14 @@ pub struct ImagePushArgs {
     /// CPU architecture to push: amd64 or arm64 [default: the receiving node's architecture]
     #[arg(long)]
     arch: Option<String>,
+    /// Whether only the pin of `name` is pushed, so that the tag does not move.
+    #[arg(skip)]
+    as_pin: bool,
 }
 
 impl ImagePushArgs {
-    pub fn built(id: String, name: &str, from: ImageSource, architecture: String) -> ImagePushArgs {
-        ImagePushArgs { image: id, name: Some(name.to_owned()), from: Some(from), arch: Some(architecture) }
+    pub fn built(id: String, name: &str, from: ImageSource, architecture: String, as_pin: bool) -> ImagePushArgs {
+        ImagePushArgs { image: id, name: Some(name.to_owned()), from: Some(from), arch: Some(architecture), as_pin }
     }
 }
 
@@ -65,6 +68,12 @@ impl ImagePushArgs {
 pub async fn node_architecture(client: &Client, namespace: &str, image: &str) -> CliResult<String> {
     let node = ImageUpload::of(client, namespace, image)?.begin(&[]).await?;
     Ok(node["architecture"].as_str().unwrap_or(std::env::consts::ARCH).to_owned())
+}
+
+/// Moves a tag to the image that was pushed as this pin.
+pub async fn move_tag(client: &Client, namespace: &str, pin: &str) -> CliResult {
+    let Some((image, manifest)) = pushed_images::unpinned(pin) else { return Ok(()) };
+    ImageUpload::of(client, namespace, image)?.commit(image, manifest).await.map(drop)
 }
 
 /// Returns the complete name and the manifest of each image.
@@ -84,6 +93,7 @@ pub async fn push_all(
         };
         let staging =
             BlobStore::open(&directory.store()).context(directory.0.display())?.for_architecture(&architecture);
+        let pinned_name = wanted.name.clone().filter(|_| wanted.as_pin);
         let lookup = ImageLookup { image: wanted.image, from: wanted.from, name: wanted.name, local_store, staging };
         // On a thread that nobody waits for, so that an interruption ends the command even while it reads a pipe.
         let (found, wait) = tokio::sync::oneshot::channel();
@@ -91,7 +101,9 @@ pub async fn push_all(
         let (store, images) = wait.await.context("failed to read the image")??;
         let store = store.for_architecture(&architecture);
         for (name, image) in &images {
-            push(client, namespace, &store, name, image).await?;
+            let pin = pinned_name.as_deref().and_then(|name| pushed_images::pinned(name, &image.manifest.to_string()));
+            let target = pin.unwrap_or_else(|| name.to_string());
+            push(client, namespace, &store, name, &target, image).await?;
         }
         let pushed = |(name, image): &(Reference, StoredImage)| {
             Some((pushed_images::complete_name(&name.to_string())?, image.manifest.to_string()))
@@ -104,8 +116,16 @@ pub async fn push_all(
     }
 }
 
-async fn push(client: &Client, namespace: &str, store: &BlobStore, name: &Reference, image: &StoredImage) -> CliResult {
-    let upload = ImageUpload::of(client, namespace, &name.to_string())?;
+/// `target` is `name`, or its pinned reference.
+async fn push(
+    client: &Client,
+    namespace: &str,
+    store: &BlobStore,
+    name: &Reference,
+    target: &str,
+    image: &StoredImage,
+) -> CliResult {
+    let upload = ImageUpload::of(client, namespace, target)?;
     let files = store.files_of(image).context(name)?;
     let blobs: Vec<PushedBlob> =
         files.keys().map(|(digest, size)| PushedBlob { digest: digest.to_string(), size: *size }).collect();
@@ -119,7 +139,7 @@ async fn push(client: &Client, namespace: &str, store: &BlobStore, name: &Refere
         .collect();
     let sent = futures::stream::iter(&missing).map(|(blob, path, offset)| upload.send_blob(blob, path, *offset));
     let sent: Vec<u64> = sent.buffer_unordered(BLOBS_AT_ONCE).try_collect().await?;
-    let committed = upload.commit(&name.to_string(), &image.manifest.to_string()).await?;
+    let committed = upload.commit(target, &image.manifest.to_string()).await?;
     let is_missing = |digest: String| missing.iter().any(|(blob, ..)| blob.digest == digest);
     let n_sent = image.layers.iter().filter(|layer| is_missing(layer.blob.to_string())).count();
     let nodes = upload.keepers(image, &committed).await;

@@ -1,0 +1,318 @@
+//! A build moves the shared tag only with its release, and a rollback moves it back.
+
+use std::rc::Rc;
+
+use copepod_api::{
+    ClusterLevel, Key, Patch, Request, RequestAction, RequestTarget, User,
+    images::images_of,
+    pushed_images::{self, BUILT_AT, PIN_OF, PushedImage},
+    releases::ReleaseCause,
+    resource::DEPLOYMENTS,
+    transactions::ApplyRequest,
+};
+use copepod_project::{
+    checkout::ProjectCheckout,
+    compose::{ComposeOrigin, ProjectInput, recording::ProjectRecording},
+    paths::{SourcePath, SourcePaths},
+    plan::{DeployIntent, plan},
+};
+use copepod_releases::records;
+use serde_json::{Value, json};
+
+use super::{
+    client::{SimulatedClient, SimulatedDisk},
+    node::{FAULT, SimulatedNode},
+    server,
+};
+use crate::control_loops::{Cluster, releases::cluster_at};
+
+const IMAGE: &str = "shop";
+const HOUR: i64 = 3600;
+
+struct Shop {
+    cluster: Cluster,
+    node: SimulatedNode,
+}
+
+impl Shop {
+    fn at(level: ClusterLevel) -> Shop {
+        Shop { cluster: cluster_at(level), node: SimulatedNode::default() }
+    }
+
+    /// Has a build of `v1` as release 1.
+    fn running() -> Shop {
+        let mut shop = Shop::at(ClusterLevel::NEWEST);
+        shop.build_and_apply("v1", &web("first"));
+        shop
+    }
+
+    fn manifest(&self, version: &str) -> String {
+        self.node.digest(version)
+    }
+
+    fn pin(&self, version: &str) -> String {
+        pushed_images::pinned(IMAGE, &self.manifest(version)).unwrap()
+    }
+
+    fn write(&mut self, user: &User, key: Key, action: RequestAction) {
+        self.cluster.submit(&[Request::to(user, RequestTarget::of(key, "v1"), action)]);
+        self.settle();
+    }
+
+    /// Writes the PushedImage of a reference, as the API server does at the end of a push.
+    fn store(&mut self, reference: &str, version: &str, annotations: &Value) {
+        let key = key_of(reference);
+        let object = json!({
+            "apiVersion": "copepod.io/v1", "kind": "PushedImage",
+            "metadata": {"name": key.name(), "annotations": annotations},
+            "spec": {"image": pushed_images::complete_name(reference), "manifest": self.manifest(version)},
+        });
+        let action = if self.cluster.view.object(&key).is_some() {
+            RequestAction::Patch { patch: Patch::Merge(object) }
+        } else {
+            RequestAction::Create { object }
+        };
+        self.write(&Cluster::admin(), key, action);
+    }
+
+    fn push(&mut self, version: &str) {
+        self.store(IMAGE, version, &json!({}));
+    }
+
+    /// Does what `apply --build` does before it plans.
+    fn build(&mut self, version: &str) -> DeployIntent {
+        let tag = key_of(IMAGE);
+        let pin = self.pin(version);
+        self.store(&pin, version, &json!({PIN_OF: tag.name(), BUILT_AT: self.cluster.now.to_string()}));
+
+        let mut intent = plain();
+        intent.fixed_images.insert(pushed_images::complete_name(IMAGE).unwrap(), self.manifest(version));
+        intent.note_built_pin(IMAGE);
+        intent
+    }
+
+    fn request(&self, intent: &DeployIntent, services: &Value) -> ApplyRequest {
+        let files = ProjectRecording {
+            name: "shop".into(),
+            directory: "/shop".into(),
+            files: vec![("compose.yaml".into(), json!({"services": services}).to_string())],
+            ..ProjectRecording::default()
+        };
+        let input = ProjectInput::of_files(files.clone(), Rc::new(files), ComposeOrigin::File);
+        let paths = SourcePaths { paths: vec![SourcePath::File("/shop/compose.yaml".into())], ..Default::default() };
+        let checkout = ProjectCheckout { paths, ..ProjectCheckout::of_compose(input) };
+
+        let disk = SimulatedDisk::default();
+        let client = SimulatedClient { view: &self.cluster.view, node: &self.node, disk: &disk, refresh: None };
+        server::received(&client.decide(|facts| plan(intent, &checkout, facts)).unwrap())
+    }
+
+    fn send(&mut self, request: ApplyRequest) {
+        let start = server::prepare(&self.cluster, request).unwrap();
+        server::commit(&mut self.cluster, start);
+        self.settle();
+    }
+
+    fn apply(&mut self, services: &Value) {
+        self.send(self.request(&plain(), services));
+    }
+
+    fn build_and_apply(&mut self, version: &str, services: &Value) {
+        let intent = self.build(version);
+        self.send(self.request(&intent, services));
+    }
+
+    fn migration_exits(&mut self, code: i32) {
+        self.cluster.migration_exits(code);
+        self.settle();
+    }
+
+    fn settle(&mut self) {
+        for seconds in [0, 3] {
+            self.cluster.advance_clock(seconds);
+            self.cluster.settle_with(&mut |cluster| self.node.play(cluster));
+        }
+    }
+
+    fn stored_manifest(&self, reference: &str) -> Option<String> {
+        self.cluster.view.object(&key_of(reference)).map(|image| PushedImage::of(image).spec.manifest)
+    }
+
+    #[track_caller]
+    fn assert_versions(&self, running: &str, tagged: &str) {
+        let web = self.cluster.view.object(&Key::new(DEPLOYMENTS, "default", "web")).unwrap();
+        assert_eq!(images_of(web.value()).collect::<Vec<_>>(), [self.pin(running)], "web should run {running}");
+        assert_eq!(self.stored_manifest(IMAGE), Some(self.manifest(tagged)), "the tag should mean {tagged}");
+    }
+}
+
+fn key_of(reference: &str) -> Key {
+    pushed_images::key_of("default", reference).unwrap()
+}
+
+fn plain() -> DeployIntent {
+    DeployIntent { namespace: "default".into(), ..DeployIntent::default() }
+}
+
+fn web(setting: &str) -> Value {
+    let deploy = json!({"update_config": {"failure_action": "rollback"}});
+    json!({"web": {"image": IMAGE, "environment": {"SETTING": setting}, "deploy": deploy}})
+}
+
+fn crashing() -> Value {
+    let mut services = web("first");
+    services["web"]["environment"][FAULT] = json!("AtStart");
+    services
+}
+
+fn with_migration(setting: &str) -> Value {
+    let mut services = web(setting);
+    services["migrate"] = json!({"image": IMAGE});
+    services["web"]["depends_on"] = json!({"migrate": {"condition": "service_completed_successfully"}});
+    services
+}
+
+#[test]
+fn a_refused_build_is_not_released_by_the_next_apply() {
+    let mut shop = Shop::running();
+    let intent = shop.build("v2");
+    let overtaken = shop.request(&intent, &web("first"));
+
+    shop.apply(&web("second"));
+    assert!(server::prepare(&shop.cluster, overtaken).is_err());
+
+    shop.apply(&web("third"));
+    shop.assert_versions("v1", "v1");
+}
+
+#[test]
+fn a_build_without_a_release_is_kept_for_some_hours_after_its_last_push() {
+    let mut shop = Shop::running();
+    for _ in 0..2 {
+        shop.build("v2");
+        shop.cluster.wait(5 * HOUR);
+        assert!(shop.stored_manifest(&shop.pin("v2")).is_some());
+    }
+
+    shop.cluster.wait(2 * HOUR);
+    assert_eq!(shop.stored_manifest(&shop.pin("v2")), None);
+    assert!(shop.stored_manifest(&shop.pin("v1")).is_some());
+}
+
+#[test]
+fn the_tag_moves_only_after_the_migration_and_not_over_a_newer_push() {
+    let mut shop = Shop::at(ClusterLevel::NEWEST);
+    shop.build_and_apply("v1", &with_migration("first"));
+    assert_eq!(shop.stored_manifest(IMAGE), None);
+    shop.migration_exits(0);
+    shop.assert_versions("v1", "v1");
+
+    shop.apply(&with_migration("first"));
+    assert!(shop.cluster.history().migrating().is_none(), "the Job has the same name without a build");
+
+    shop.build_and_apply("v2", &with_migration("first"));
+    shop.push("v3");
+    shop.migration_exits(0);
+    shop.assert_versions("v2", "v3");
+}
+
+#[test]
+fn a_build_whose_migration_fails_is_not_tried_again() {
+    let mut shop = Shop::running();
+    shop.build_and_apply("v2", &with_migration("first"));
+    shop.migration_exits(1);
+
+    shop.apply(&web("second"));
+    shop.assert_versions("v1", "v1");
+}
+
+#[test]
+fn an_automatic_rollback_moves_back_the_tag_of_a_build_but_not_of_a_push() {
+    let mut shop = Shop::running();
+    shop.build_and_apply("v2", &crashing());
+    assert_eq!(shop.cluster.history().live().unwrap().spec.cause, ReleaseCause::AutomaticRollback);
+    shop.apply(&web("second"));
+    shop.assert_versions("v1", "v1");
+
+    shop.push("v3");
+    shop.apply(&crashing());
+    shop.assert_versions("v1", "v3");
+    shop.apply(&web("second"));
+    shop.assert_versions("v3", "v3");
+}
+
+#[test]
+fn a_rollback_moves_the_tag_back_until_the_next_push() {
+    for level in [ClusterLevel::FOUR, ClusterLevel::NEWEST] {
+        let mut shop = Shop::at(level);
+        for version in ["v1", "v2"] {
+            shop.push(version);
+            shop.apply(&web("first"));
+        }
+
+        shop.send(server::rollback_request("shop", 1));
+        shop.apply(&web("second"));
+        shop.assert_versions("v1", "v1");
+
+        shop.push("v2");
+        shop.apply(&web("second"));
+        shop.assert_versions("v2", "v2");
+
+        shop.push("v3");
+        shop.send(server::rollback_request("shop", 1));
+        shop.assert_versions("v1", "v3");
+    }
+}
+
+#[test]
+fn a_build_replaces_an_unreleased_push() {
+    for version in ["v1", "v3"] {
+        let mut shop = Shop::running();
+        shop.push("v2");
+        shop.build_and_apply(version, &web("first"));
+        shop.assert_versions(version, version);
+    }
+}
+
+#[test]
+fn a_push_that_was_rolled_back_before_the_upgrade_is_not_released() {
+    let mut shop = Shop::running();
+    shop.push("v2");
+    let live = shop.cluster.history().live().unwrap().key();
+    let patch = Patch::Merge(json!({"spec": {"withdrawnImages": [shop.pin("v2")]}}));
+    shop.write(&records::user(), live, RequestAction::Patch { patch });
+
+    for setting in ["second", "third"] {
+        shop.apply(&web(setting));
+        shop.assert_versions("v1", "v1");
+    }
+}
+
+#[test]
+fn another_spelling_of_a_built_image_gets_its_own_pin() {
+    let mut shop = Shop::running();
+    let mut services = with_migration("first");
+    services["migrate"]["image"] = json!("shop:latest");
+    shop.build_and_apply("v2", &services);
+
+    let pin = pushed_images::pinned("shop:latest", &shop.manifest("v2")).unwrap();
+    assert_eq!(shop.stored_manifest(&pin), Some(shop.manifest("v2")));
+    shop.assert_versions("v1", "v1");
+}
+
+#[test]
+fn a_release_has_the_commit_that_its_images_were_built_from() {
+    let mut shop = Shop::at(ClusterLevel::NEWEST);
+    for (commit, build, expected) in
+        [("a", Some("v1"), "a"), ("b", None, "a"), ("c", None, "a"), ("d", Some("v2"), "d")]
+    {
+        let intent = build.map_or_else(plain, |version| shop.build(version));
+        let mut request = shop.request(&intent, &web(commit));
+        request.release.as_mut().unwrap().commit = commit.to_owned();
+        shop.send(request);
+
+        let history = shop.cluster.history();
+        let spec = &history.live().unwrap().spec;
+        assert_eq!((spec.commit.as_str(), spec.code_commit()), (commit, expected));
+    }
+}
