@@ -27,7 +27,7 @@ pub struct ServerLimits {
     /// Whether the leader pins pushed images and knows automatic rollback.
     pub guards_releases: bool,
     pub keeps_releases: bool,
-    /// Whether a new project is refused if a variable that looks like a secret is not set.
+    /// Whether clients up to 0.4.0 refuse a new project if a variable that looks like a secret is not set.
     pub requires_secret_variables: bool,
     /// Whether the leader has a drain controller.
     pub drains_nodes: bool,
