@@ -1,11 +1,14 @@
 //! The one walk over the containers of a workload, and over their images. Ephemeral containers are not included.
 
+use std::borrow::Cow;
+
 use serde_json::Value;
 
 use crate::{
     compose::pod_template,
-    json::{each, list_at, set_field, text_at},
+    json::{each, find_mut, list_at, set_field, text_at},
     pod::CONTAINER_LISTS,
+    template_pins::running_image,
 };
 
 /// Returns the init containers and the containers of a workload.
@@ -13,9 +16,21 @@ pub fn containers(workload: &Value) -> impl Iterator<Item = &Value> {
     CONTAINER_LISTS.iter().flat_map(|field| list_at(&pod_template(workload)["spec"], field))
 }
 
-/// Returns the image of each container of a workload that has one.
-pub fn images_of(workload: &Value) -> impl Iterator<Item = &str> {
-    containers(workload).filter_map(|container| container["image"].as_str())
+/// Returns the reference that each container of a workload runs, if it has an image.
+pub fn images_of(workload: &Value) -> impl Iterator<Item = Cow<'_, str>> {
+    let with_image = containers(workload).filter(|container| container["image"].is_string());
+    with_image.map(|container| running_image(pod_template(workload), container))
+}
+
+/// Returns the pod template of a workload.
+pub fn template_mut(workload: &mut Value) -> Option<&mut Value> {
+    let is_cron_job = !workload["spec"]["jobTemplate"].is_null();
+    find_mut(workload, if is_cron_job { "spec.jobTemplate.spec.template" } else { "spec.template" })
+}
+
+/// Returns the pod spec of a workload.
+pub fn spec_mut(workload: &mut Value) -> Option<&mut Value> {
+    template_mut(workload)?.get_mut("spec")
 }
 
 /// Passes the name and the image of each container of a pod spec to `change`, which may return another image.

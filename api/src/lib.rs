@@ -57,6 +57,7 @@ pub mod service_cidrs;
 pub mod sign_in;
 pub mod standby;
 pub mod stops;
+pub mod template_pins;
 pub mod time;
 pub mod transactions;
 pub mod user_extras;

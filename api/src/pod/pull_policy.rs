@@ -1,6 +1,16 @@
 //! The pull policy of a container or an image volume that specifies none.
 
-use crate::pulled_images;
+use serde_json::Value;
+
+use crate::{
+    json::{find_text, text_at},
+    pulled_images,
+};
+
+/// Returns the policy that a container specifies, or else its default.
+pub fn pull_policy(container: &Value) -> &str {
+    find_text(container, "imagePullPolicy").unwrap_or_else(|| default_pull_policy(text_at(container, "image")))
+}
 
 /// Returns `Always` for an image with the tag `latest` or without a tag, and `IfNotPresent` for any other.
 pub fn default_pull_policy(image: &str) -> &'static str {

@@ -1,7 +1,6 @@
 //! Decides which digests a release will run, and reports the images that change or stay unpinned.
 
 mod job_names;
-pub(crate) mod printed_pins;
 pub mod pushes;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,20 +8,25 @@ use std::collections::{BTreeMap, BTreeSet};
 use copepod_api::{
     ClusterLevel, CollectMap,
     compose::pod_template,
+    images::{change_images, template_mut},
     json::{at, copy_field, each, find_mut, list_at, set_field, text_at},
     pod::CONTAINER_LISTS,
     pulled_images::{self, DigestQuery, ImageChoice, TagFailure, TagRefresh},
     pushed_images::{self, complete_name},
     releases::ReleaseOrder,
+    template_pins::{self, inlined},
 };
 use copepod_compose::MetadataByImage;
 pub(crate) use job_names::skip_renamed_jobs;
 use serde_json::{Value, json};
 
-use crate::{Decided, ProjectError, facts::ProjectFacts};
+use crate::{Decided, ProjectError, facts::ProjectFacts, manifest::ObjectManifest};
 
 /// How many digits of a digest are shown.
 const DIGITS: usize = 12;
+
+/// The kinds that a release pins. A ReplicaSet that lost its pins would no longer match its Deployment.
+const PINNED_KINDS: [&str; 5] = ["Deployment", "StatefulSet", "DaemonSet", "Job", "CronJob"];
 
 /// The cluster's choice for each tag of an apply.
 #[derive(Default)]
@@ -190,6 +194,19 @@ impl ImageDigests {
 /// The error for `--pull` in an apply that is no release.
 pub const NEEDS_RELEASE: &str = "--pull needs a release: apply one project to one namespace, with the role edit";
 
+/// Removes the pins of workloads that were exported from a cluster, so that `--pull` resolves their tags.
+pub(crate) fn remove_pins(manifests: &mut [ObjectManifest]) -> Result<(), ProjectError> {
+    for manifest in manifests.iter_mut().filter(|manifest| PINNED_KINDS.contains(&&*manifest.kind.name)) {
+        let mut workload = manifest.value();
+        if let Some(template) = template_mut(&mut workload) {
+            template_pins::inline(template);
+            change_images(template.get_mut("spec"), |_, image| Some(pulled_images::without_pin(image).to_owned()));
+            manifest.set_value(&workload)?;
+        }
+    }
+    Ok(())
+}
+
 fn warning_if_not_pulled(object: &Value, refresh: TagRefresh) -> Option<String> {
     let kind = text_at(object, "kind");
     if refresh != TagRefresh::All || !["Pod", "ReplicaSet", "ReplicationController"].contains(&kind) {
@@ -241,7 +258,8 @@ fn excerpt(object: &Value) -> Option<Value> {
             }
         }
         ("apps/v1", "Deployment" | "StatefulSet" | "DaemonSet") | ("batch/v1", "Job" | "CronJob") => {
-            let complete = at(pod_template(object), "spec");
+            let template = inlined(pod_template(object));
+            let complete = at(&template, "spec");
             let mut spec = select(
                 complete,
                 &["imagePullSecrets", "serviceAccountName", "serviceAccount", "nodeName", "nodeSelector"],

@@ -53,8 +53,6 @@ pub struct ObjectManifest {
     /// The Compose project that its labels state, as those in the output of `convert` and `get` do.
     pub compose_project: Option<String>,
     pub source: ManifestPosition,
-    /// Whether it comes from the output of `get`.
-    pub(crate) is_printed: bool,
 }
 
 /// The text of a source, with its name for messages.
@@ -86,7 +84,6 @@ impl ObjectManifest {
         usual: &str,
     ) -> Result<ObjectManifest, ProjectError> {
         let mistake = |field: &str, what: &str| Err(ProjectError::new(format!("{}: {what}", source.place(field))));
-        let is_printed = printed::is_printed(&object);
         printed::remove_server_fields(&mut object);
 
         let name = text_at(&object, "metadata.name").to_owned();
@@ -120,7 +117,7 @@ impl ObjectManifest {
             Some(ObjectOwner::Compose(project)) => Some(project),
             _ => None,
         };
-        Ok(ObjectManifest { json, kind, namespace: chosen, name, compose_project, source, is_printed })
+        Ok(ObjectManifest { json, kind, namespace: chosen, name, compose_project, source })
     }
 
     /// Decodes the object.

@@ -29,7 +29,7 @@ use crate::{
     compose::variables::report::VariableReport,
     facts::ProjectFacts,
     identity::{ProjectBasis, ProjectClues, ProjectUse, identify},
-    images::{ImageDigests, NEEDS_RELEASE, printed_pins, pushes},
+    images::{ImageDigests, NEEDS_RELEASE, pushes, remove_pins},
     manifest::{self, ObjectManifest},
     paths::is_path,
 };
@@ -190,7 +190,7 @@ fn plan_manifests(
     plan: &mut DeployPlan,
     ask_early: &dyn Fn(Option<&ReleaseOrder>),
 ) -> Decided<Option<ReleaseOrder>> {
-    check_manifests(intent, facts, plan)?;
+    check_manifests(intent, plan)?;
     if intent.is_for_names_only {
         return Ok(None);
     }
@@ -267,7 +267,7 @@ fn plan_compose(
 
     plan.manifests.extend(conversion::manifests(objects, &intent.namespace)?);
     manifest::sort(&mut plan.manifests);
-    check_manifests(intent, facts, plan)?;
+    check_manifests(intent, plan)?;
 
     if let Some(history) = projects.first().and_then(|project| project.stored.history.as_ref()) {
         steps.obsolete.extend(images.rename_jobs(&mut plan.manifests, history, &live)?);
@@ -290,7 +290,7 @@ fn plan_compose(
 }
 
 /// Refuses an empty input, and removes what `get` prints but an apply must not send.
-fn check_manifests(intent: &DeployIntent, facts: &ProjectFacts, plan: &mut DeployPlan) -> Decided<()> {
+fn check_manifests(intent: &DeployIntent, plan: &mut DeployPlan) -> Decided<()> {
     if plan.manifests.is_empty() {
         let hint = "check that the directory contains .yaml, .yml or .json files";
         return Err(ProjectError::new("the input contains no objects").hint(hint).into());
@@ -300,7 +300,10 @@ fn check_manifests(intent: &DeployIntent, facts: &ProjectFacts, plan: &mut Deplo
     }
 
     manifest::skip_release_records(&mut plan.manifests, &mut plan.warnings)?;
-    printed_pins::remove_unknown(&mut plan.manifests, intent.refresh, facts)
+    if intent.refresh == TagRefresh::All {
+        remove_pins(&mut plan.manifests)?;
+    }
+    Ok(())
 }
 
 /// Returns the commit of a checkout, and a warning if the checkout does not contain that of the live release.

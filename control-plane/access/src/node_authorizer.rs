@@ -17,6 +17,7 @@ use copepod_api::{
     persistent_volumes, pulled_images,
     pushed_images::{PUSHED_IMAGES, PushedImage},
     resource::{DAEMON_SETS, DEPLOYMENTS, PODS, REPLICA_SETS, STATEFUL_SETS},
+    template_pins::inlined,
     volume_state::VolumeMarks,
 };
 use copepod_store::View;
@@ -189,7 +190,7 @@ fn is_next_image(view: &View, pod: &Object, image: &Key) -> bool {
 
     let Some(owner) = owner_of(pod) else { return false };
     let workload = owner_of(owner).unwrap_or(owner);
-    let Ok(template) = PodTemplateSpec::from_value(pod_template(workload.value())) else { return false };
+    let Ok(template) = PodTemplateSpec::from_value(&inlined(pod_template(workload.value()))) else { return false };
     template.spec.is_some_and(|spec| pulled_images::is_in_spec(namespace, &spec, image))
 }
 

@@ -11,6 +11,7 @@ use copepod_api::{
     pushed_images::{self, CHUNK_BYTES, PIN_OF, PUSHED_IMAGES, PushedBlob, PushedImage},
     releases::RELEASES,
     resource::{DEPLOYMENTS, PODS},
+    template_pins::inlined,
 };
 use copepod_archive::malformed;
 use ring::digest::{Context, SHA256};
@@ -19,14 +20,14 @@ use serde_json::Value;
 
 use crate::{ObjectSource, hex};
 
-/// The kinds that can use an image, each with the place of its pods' spec.
+/// The kinds that can use an image, each with the place of its pod template.
 const USERS: [(Resource, &str); 6] = [
-    (PODS, "/spec"),
-    (DEPLOYMENTS, "/spec/template/spec"),
-    (Resource::known("apps", "statefulsets"), "/spec/template/spec"),
-    (Resource::known("apps", "daemonsets"), "/spec/template/spec"),
-    (Resource::known("batch", "jobs"), "/spec/template/spec"),
-    (Resource::known("batch", "cronjobs"), "/spec/jobTemplate/spec/template/spec"),
+    (PODS, ""),
+    (DEPLOYMENTS, "/spec/template"),
+    (Resource::known("apps", "statefulsets"), "/spec/template"),
+    (Resource::known("apps", "daemonsets"), "/spec/template"),
+    (Resource::known("batch", "jobs"), "/spec/template"),
+    (Resource::known("batch", "cronjobs"), "/spec/jobTemplate/spec/template"),
 ];
 
 /// Nodes take no larger manifest.
@@ -109,7 +110,9 @@ fn references_in(source: &dyn ObjectSource, namespace: &str) -> io::Result<BTree
     let mut references = BTreeSet::new();
     for (resource, place) in &USERS {
         let users = source.objects(resource, Some(namespace))?;
-        for spec in users.iter().filter(|user| !has_ended(user)).filter_map(|user| user.pointer(place)) {
+        for template in users.iter().filter(|user| !has_ended(user)).filter_map(|user| user.pointer(place)) {
+            let template = inlined(template);
+            let spec = &template["spec"];
             let containers = ["initContainers", "containers"].into_iter().flat_map(|field| list(&spec[field]));
             let mounted = list(&spec["volumes"]).iter().map(|volume| &volume["image"]["reference"]);
             let named = containers.map(|container| &container["image"]).chain(mounted);

@@ -13,6 +13,7 @@ use copepod_api::{
     pulled_images::RESTARTED_AT,
     releases::{Release, ReleaseSpec, ReleasedObject},
     resource::{CONFIG_MAPS, JOBS, SECRETS, SERVICES},
+    template_pins::{inline, inlined},
 };
 use copepod_store::View;
 use serde_json::Value;
@@ -20,9 +21,9 @@ use sha2::{Digest, Sha256};
 
 use crate::{config_data, host_name, images, is_restorable, judged, ownership::ProjectMarks};
 
-/// The pod template of a workload, without what controllers and restarts write into it.
+/// The pod template of a workload with inline pins, and without what controllers and restarts write into it.
 pub fn own_template(workload: &Value) -> Value {
-    let mut template = pod_template(workload).clone();
+    let mut template = inlined(pod_template(workload)).into_owned();
     if let Some(metadata) = find_mut(&mut template, "metadata") {
         let mut annotations = json::take(metadata, "annotations");
         json::remove(metadata, "annotations");
@@ -84,13 +85,17 @@ pub(crate) fn is_any_edited(view: &View, release: &Release, keys: &BTreeSet<Key>
             return false;
         }
         edited_workloads.contains(&member.label())
-            || view.object(&key).is_none_or(|it| !matches_manifest(&key.resource, &it.to_value(), manifest))
+            || view.object(&key).is_none_or(|it| !matches_manifest(&key.resource, it.to_value(), manifest))
     })
 }
 
-fn matches_manifest(resource: &Resource, live: &Value, mut manifest: Value) -> bool {
+fn matches_manifest(resource: &Resource, mut live: Value, mut manifest: Value) -> bool {
+    if let Some(template) = images::template_mut(&mut live) {
+        inline(template);
+    }
+
     if [CONFIG_MAPS, SECRETS].contains(resource) {
-        if config_data::entries(resource, live) != config_data::entries(resource, &manifest) {
+        if config_data::entries(resource, &live) != config_data::entries(resource, &manifest) {
             return false;
         }
         json::remove(&mut manifest, "data");
@@ -110,7 +115,7 @@ fn matches_manifest(resource: &Resource, live: &Value, mut manifest: Value) -> b
             json::remove(annotations, name);
         }
     }
-    has_values(live, &manifest, false)
+    has_values(&live, &manifest, false)
 }
 
 /// Returns whether `live` has every value of `wanted`. The server adds defaults, omits empty values, and normalises the
@@ -175,7 +180,7 @@ mod tests {
 
     #[test]
     fn an_allocated_cluster_ip_is_not_an_edit() {
-        assert!(matches_manifest(&SERVICES, &service("10.96.0.9", 80), service("None", 80)));
-        assert!(!matches_manifest(&SERVICES, &service("10.96.0.9", 81), service("None", 80)));
+        assert!(matches_manifest(&SERVICES, service("10.96.0.9", 80), service("None", 80)));
+        assert!(!matches_manifest(&SERVICES, service("10.96.0.9", 81), service("None", 80)));
     }
 }

@@ -7,7 +7,9 @@
 
 use copepod_api::{
     Key, Object, Resource,
+    compose::pod_template,
     compose::{ALL_PORTS_ANNOTATION, ONE_OFF_LABEL, SERVICE_LABEL},
+    images::{change_images, containers},
     json::{self, at, find_mut, list_at, set_field, text_at},
     persistent_volumes::PROVISIONED_BY_ANNOTATION,
     projects::OWNER_ANNOTATIONS,
@@ -17,6 +19,7 @@ use copepod_api::{
         CONFIG_MAPS, EVENTS, JOBS, LEASES, NAMESPACES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS, SECRETS,
         SERVICE_ACCOUNTS, SERVICES,
     },
+    template_pins,
     volume_operations::VOLUME_OPERATIONS,
 };
 use copepod_store::View;
@@ -119,7 +122,13 @@ fn manifest(view: &View, object: &Object, stored: &Value) -> Value {
         unbind(view, &mut manifest);
     }
     if images::has_template(resource) {
-        let own = drift::own_template(&manifest);
+        // No client owns the annotations of pins.
+        let mut own = drift::own_template(&manifest);
+        change_images(own.get_mut("spec"), |name, _| {
+            let container = containers(stored).find(|container| text_at(container, "name") == name)?;
+            Some(template_pins::running_image(pod_template(stored), container).into_owned())
+        });
+        template_pins::annotate(&mut own);
         if let Some(template) = images::template_mut(&mut manifest) {
             *template = own;
         }

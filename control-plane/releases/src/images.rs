@@ -6,13 +6,15 @@ use std::{
     sync::Arc,
 };
 
+pub use copepod_api::images::{spec_mut, template_mut};
 use copepod_api::{
     Key, Object, Resource,
     images::{change_images, images_of},
-    json::find_mut,
+    pulled_images,
     pushed_images::{self, PIN_OF, PUSHED_IMAGES, PushedImage},
     releases::{ReleaseHistory, ReleaseSpec},
     resource::{CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, STATEFUL_SETS},
+    template_pins,
 };
 use copepod_store::View;
 use serde_json::Value;
@@ -21,19 +23,30 @@ pub fn has_template(resource: &Resource) -> bool {
     [DEPLOYMENTS, STATEFUL_SETS, DAEMON_SETS, JOBS, CRON_JOBS].contains(resource)
 }
 
-pub fn template_mut(workload: &mut Value) -> Option<&mut Value> {
-    let is_cron_job = !workload["spec"]["jobTemplate"].is_null();
-    find_mut(workload, if is_cron_job { "spec.jobTemplate.spec.template" } else { "spec.template" })
-}
-
-pub fn spec_mut(workload: &mut Value) -> Option<&mut Value> {
-    template_mut(workload)?.get_mut("spec")
-}
-
 /// Each once.
 pub fn of(workload: &Value) -> Vec<String> {
-    let images: BTreeSet<&str> = images_of(workload).collect();
-    images.into_iter().map(str::to_owned).collect()
+    let images: BTreeSet<String> = images_of(workload).map(String::from).collect();
+    images.into_iter().collect()
+}
+
+/// Inlines the pins of a manifest that was exported from a cluster. An image falls back to its tag if the user has edited
+/// the tag, or if it was pushed and the namespace does not have it. Returns warnings about the latter.
+pub fn accept_stated_pins(view: &View, key: &Key, manifest: &mut Value) -> Vec<String> {
+    let mut warnings = Vec::new();
+    let Some(template) = template_mut(manifest).filter(|_| has_template(&key.resource)) else { return warnings };
+    template_pins::inline(template);
+
+    let stored = view.object(key);
+    change_images(template.get_mut("spec"), |_, image| {
+        if !is_lost(view, key.namespace(), image) {
+            return pulled_images::edited_tag(stored?.value(), image);
+        }
+
+        let tag = pulled_images::without_pin(image);
+        warnings.push(format!("{} runs the current image of {tag}, because the namespace has no {image}", key.name()));
+        Some(tag.to_owned())
+    });
+    warnings
 }
 
 /// `chosen` is `ReleaseOrder::images`; other pushed images get their newest push.

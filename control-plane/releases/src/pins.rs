@@ -2,21 +2,24 @@
 //!
 //! A workload that already runs the right digest under its bare tag keeps its template, and has a late pin instead.
 
+mod claims;
 mod late;
 mod restored;
 
 use std::collections::BTreeMap;
 
+pub use claims::outdated_claims;
 use copepod_api::{
     ClusterLevel, Key, Object,
-    compose::SERVICE_LABEL,
+    compose::{SERVICE_LABEL, pod_template},
     images::{change_images, containers},
-    json::{at, find_text, set_field, text_at},
-    pod::pull_policy::default_pull_policy,
+    json::{at, set_field, text_at},
+    pod::pull_policy::pull_policy,
     pulled_images::{self, SHARES_IMAGES},
     pushed_images::{self, complete_name},
     releases::{Release, ReleaseHistory},
     resource::{JOBS, NODES},
+    template_pins::running_image,
 };
 use copepod_store::View;
 pub use late::{LatePin, late_digests, late_pins, present_pods};
@@ -56,6 +59,7 @@ struct StoredPin {
 pub(crate) fn pin_members(
     view: &View,
     namespace: &str,
+    project: &str,
     history: &ReleaseHistory,
     resolved: &BTreeMap<String, String>,
     members: &mut [Member],
@@ -74,7 +78,8 @@ pub(crate) fn pin_members(
             // A new workload runs the same code as the others with its tag.
             let siblings = all.iter().flatten().filter(|other| other.complete_name == container.complete_name);
             let mut kept = [container].into_iter().chain(siblings).filter_map(|it| it.kept_digest(view, history));
-            if let Some(digest) = resolved.get(&container.complete_name).cloned().or_else(|| kept.next()) {
+            let digest = resolved.get(&container.complete_name).cloned().or_else(|| kept.next());
+            if let Some(digest) = digest.or_else(|| container.digest_on_claims(view, project)) {
                 container.pin(view, &digest, member);
             }
         }
@@ -107,14 +112,14 @@ pub(crate) fn tagged_containers(view: &View, key: &Key, manifest: &Value) -> Vec
     let service = at(manifest, "metadata.labels").get(SERVICE_LABEL).and_then(Value::as_str).unwrap_or_default();
 
     let mut tagged = Vec::new();
-    for container in containers(manifest) {
+    for container in containers(manifest).filter(|it| !pulled_images::follows_tag(&key.resource, it)) {
         let name = text_at(container, "name");
         let image = text_at(container, "image");
         let Some(complete_name) = complete_name(image).filter(|_| is_pulled_tag(view, key.namespace(), image)) else {
             continue;
         };
 
-        let policy = match find_text(container, "imagePullPolicy").unwrap_or_else(|| default_pull_policy(image)) {
+        let policy = match pull_policy(container) {
             "Never" => TagPolicy::Never,
             "Always" => TagPolicy::Always,
             _ => TagPolicy::IfNotPresent,
@@ -212,12 +217,12 @@ fn is_pulled_tag(view: &View, namespace: &str, image: &str) -> bool {
 
 fn stored_pin(view: &View, workload: &Object, container: &str, image: &str) -> Option<StoredPin> {
     let stored = containers(workload.value()).find(|stored| text_at(stored, "name") == container)?;
-    let stored = text_at(stored, "image");
+    let stored = running_image(pod_template(workload.value()), stored);
     if stored == image {
         return Some(StoredPin { digest: late::digest(view, workload, container, image)?, is_late: true });
     }
 
-    let (_, digest) = pulled_images::unpinned(stored).filter(|(origin, _)| *origin == image)?;
+    let (_, digest) = pulled_images::unpinned(&stored).filter(|(origin, _)| *origin == image)?;
     Some(StoredPin { digest: digest.to_owned(), is_late: false })
 }
 

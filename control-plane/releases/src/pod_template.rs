@@ -4,6 +4,7 @@
 //! does not want all pods replaced. Where the two have different meanings (`labelSelector: {}`,
 //! `automountServiceAccountToken: false`), the templates differ.
 
+use copepod_api::template_pins::inlined;
 use serde_json::Value;
 
 /// Maps that mean the same empty or missing. Elsewhere `{}` is a choice without options, which is not the same as none.
@@ -27,17 +28,21 @@ const PLAIN: &[&str] = &[
 ];
 
 pub fn is_equivalent(left: &Value, right: &Value) -> bool {
+    has_same_meaning(&inlined(left), &inlined(right))
+}
+
+fn has_same_meaning(left: &Value, right: &Value) -> bool {
     match (left, right) {
         (Value::Object(left), Value::Object(right)) => {
             let fits = |(field, value): (&String, &Value)| match right.get(field) {
-                Some(other) => is_equivalent(value, other),
+                Some(other) => has_same_meaning(value, other),
                 None => is_default(field, value),
             };
             left.iter().all(fits)
                 && right.iter().all(|(field, value)| left.contains_key(field) || is_default(field, value))
         }
         (Value::Array(left), Value::Array(right)) => {
-            left.len() == right.len() && left.iter().zip(right).all(|(left, right)| is_equivalent(left, right))
+            left.len() == right.len() && left.iter().zip(right).all(|(left, right)| has_same_meaning(left, right))
         }
         _ => left == right,
     }

@@ -4,13 +4,13 @@
 //! as nobody edits it. Copepod also changes templates, to restart pods for new configuration and to pin images. The
 //! user has not chosen a strategy for those changes, so they must not give a volume a second writer.
 
-use std::sync::Arc;
+use std::{borrow::Cow, sync::Arc};
 
 use copepod_api::{
     Object,
     compose::{self, SERVICE_LABEL, pod_template},
     config_copies::{PINS, RECONFIGURED},
-    images::containers,
+    images::images_of,
     json::{self, at, each, find_mut, find_text, list_at, set_field, text_at},
     persistent_volumes::WrittenVolume,
     pod::CONTAINER_LISTS,
@@ -82,10 +82,9 @@ pub fn second_writer_warning(old: &Value, new: &Value) -> Option<String> {
 }
 
 /// Returns the fields of a template that Copepod changes without being asked.
-fn additions(workload: &Value) -> Vec<&Value> {
+fn additions(workload: &Value) -> (Vec<Cow<'_, str>>, [&Value; 2]) {
     let annotations = at(pod_template(workload), "metadata.annotations");
-    let images = containers(workload).map(|container| &container["image"]);
-    images.chain([&annotations[PINS], &annotations[RECONFIGURED]]).collect()
+    (images_of(workload).collect(), [&annotations[PINS], &annotations[RECONFIGURED]])
 }
 
 /// Returns a template as its user wrote it. The default pull policy depends on the pin, so the policy is left out.

@@ -125,8 +125,13 @@ pub fn find(
 
     for workload in workloads_of_other_projects(view, namespace, spec) {
         let Some(mut restart) = restart_of(workload, None, &changes) else { continue };
-        if restart.method == RestartMethod::Patch && !may_patch(view, &content.user, &workload.key) {
-            restart.method = RestartMethod::Forbidden;
+
+        // No release judges this workload. Unless the transaction changes its template, a command that waits for it would
+        // accept the old pods.
+        match (&restart.method, may_patch(view, &content.user, &workload.key)) {
+            (RestartMethod::Patch, false) => restart.method = RestartMethod::Forbidden,
+            (RestartMethod::Controller, true) => restart.method = RestartMethod::Patch,
+            _ => (),
         }
         restarts.insert(workload.key.clone(), restart);
     }

@@ -82,7 +82,8 @@ pub fn needs<'a>(view: &View, query: &'a DigestQuery) -> Vec<TagNeed<'a>> {
             });
             need.pod_specs.push(at(pod_template(manifest), "spec"));
             need.policy = need.policy.max(container.policy);
-            need.current.extend(container.kept_digest(view, &history));
+            let kept = container.kept_digest(view, &history);
+            need.current.extend(kept.or_else(|| container.digest_on_claims(view, &query.project)));
         }
     }
 

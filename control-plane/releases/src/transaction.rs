@@ -129,7 +129,7 @@ pub fn check_foreign_writes(foreign: &[(usize, ForeignWrite)]) -> StatusResult<(
     combine_refusals(refusals.collect())
 }
 
-/// Marks the manifests with their project, and returns those that affect another one.
+/// Marks the manifests with their project, and checks their pins. Returns the writes that need a warning or a refusal.
 fn mark_manifests(txn: &mut ApplyRequest, view: &View, order: Option<&ReleaseOrder>) -> Vec<(usize, ForeignWrite)> {
     let source = &txn.source().unwrap_or_default().to_owned();
     let project = order.filter(|_| view.level() >= ClusterLevel::FOUR).map(|order| order.project.as_str());
@@ -141,6 +141,9 @@ fn mark_manifests(txn: &mut ApplyRequest, view: &View, order: Option<&ReleaseOrd
         let TxnAction::Object(manifest) = &mut object.action else { continue };
         let key = object.place.clone().key();
         let live = view.object(&key).map(|live| &**live);
+
+        let warnings = crate::images::accept_stated_pins(view, &key, manifest);
+        writes.extend(warnings.into_iter().map(|warning| (index, ForeignWrite::Reported(warning))));
 
         origin.mark(&key, manifest, live);
         if let Some(write) = live.and_then(|live| origin.judge(live, manifest)) {

@@ -11,6 +11,7 @@ mod restarts;
 mod rollbacks;
 mod single_files;
 mod stored_content;
+mod template_pins;
 
 use std::{collections::BTreeSet, sync::Arc};
 

@@ -9,8 +9,10 @@ use clap::{Args, Subcommand};
 use copepod_api::{
     Key,
     config_copies::{COMPOSE_HASH, PINS},
+    json::list,
     releases::{Release, ReleaseHistory},
     rollouts::FAILURE,
+    template_pins::running_image,
 };
 use k8s_openapi::api::apps::v1::{ControllerRevision, ReplicaSet};
 use serde_json::{Value, json};
@@ -234,9 +236,9 @@ impl<'a> Workload<'a> {
         let current = current_revision(&workload, &revisions);
         let mut rows = vec![["REVISION", "IMAGES", "CHANGE-CAUSE"].map(str::to_owned)];
         for (revision, set) in revisions {
-            let containers = template_of(&set)["spec"]["containers"].as_array();
-            let images: Vec<&str> =
-                containers.into_iter().flatten().filter_map(|container| container["image"].as_str()).collect();
+            let template = template_of(&set);
+            let images: Vec<_> =
+                list(&template["spec"]["containers"]).iter().map(|it| running_image(template, it)).collect();
             let annotations = &set["metadata"]["annotations"];
             let mut cause = annotations[CHANGE_CAUSE].as_str().unwrap_or("<none>").to_owned();
             cause.extend(annotations[FAILURE].as_str().map(|why| format!(" (rolled back: {})", output::plain(why))));

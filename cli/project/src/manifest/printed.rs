@@ -24,7 +24,7 @@ const SERVER_METADATA: [&str; 8] = [
 ];
 
 /// Returns whether an object has the metadata that only the cluster sets.
-pub fn is_printed(object: &Value) -> bool {
+fn is_printed(object: &Value) -> bool {
     let metadata = &object["metadata"];
     let has_identity = metadata["uid"].is_string() && metadata["creationTimestamp"].is_string();
     has_identity || !list(&metadata["managedFields"]).is_empty()

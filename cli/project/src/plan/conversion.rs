@@ -3,10 +3,12 @@
 use copepod_api::{
     Kind, Resource,
     compose::{PROJECT_LABEL, SERVICE_LABEL, pod_template, stops_before_replacement},
+    images::template_mut,
     json::{at, find_text, set_field, text_at},
     kind::built_in_kinds,
     releases::{ReleaseHistory, ReleaseOrder},
     resource::PODS,
+    template_pins,
 };
 use copepod_compose::{ComposeObject, ComposeSteps, ConvertedProject, LIVE_KINDS, MetadataByImage};
 use serde_json::{Value, json};
@@ -207,6 +209,9 @@ impl ComposeConverter {
             for mut object in listed.unwrap_or_default().iter().cloned() {
                 set_field(&mut object, ["apiVersion"], version.into());
                 set_field(&mut object, ["kind"], kind.into());
+                if let Some(template) = template_mut(&mut object) {
+                    template_pins::inline(template);
+                }
                 self.live.push(object);
             }
         }

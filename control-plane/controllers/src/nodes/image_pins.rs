@@ -70,7 +70,7 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
         }
     } else if key.resource != PUSHED_IMAGES {
         for reference in images_of(&object.to_value()) {
-            create_pin(&mut plan, view, key.namespace(), reference);
+            create_pin(&mut plan, view, key.namespace(), &reference);
         }
     } else if object.meta.annotations.contains_key(PIN_OF) && !PushedImage::of(object).is_pulled() {
         let is_old = object.meta.creation_timestamp.is_some_and(|at| time::end_of_wait(at, CHECK_SECONDS, now) <= now);
@@ -113,8 +113,8 @@ fn create_pin(plan: &mut Plan, view: &View, namespace: &str, reference: &str) ->
 }
 
 fn is_used(view: &View, pin: &Object) -> bool {
-    let PushedImageSpec { image, manifest, .. } = PushedImage::of(pin).spec;
-    let end = format!(":{}@{manifest}", image.rsplit(':').next().unwrap_or_default());
+    // Both an inline pin and its annotation end with this.
+    let end = format!("@{}", PushedImage::of(pin).spec.manifest);
     let names_it = |object: &Object| std::str::from_utf8(&object.bytes()).is_ok_and(|json| json.contains(&end));
     let mut resources = WORKLOADS.into_iter().chain(OTHER_USERS);
     resources.any(|resource| view.objects(&resource, Some(pin.key.namespace())).any(|object| names_it(object)))

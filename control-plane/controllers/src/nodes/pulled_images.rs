@@ -1,5 +1,5 @@
-//! Looks after the pulled images of running releases. It writes late pins, and keeps a PushedImage for each digest, so
-//! that nodes may copy the image from each other.
+//! Looks after the pulled images of running releases. It writes late pins, records all pins on the project's PVCs, and
+//! keeps a PushedImage for each digest, so that nodes may copy the image from each other.
 //!
 //! Older releases get no such object, because its copies cannot be removed from a full disk. A rollback gets one, and
 //! finds the image in any node's cache. A key stands for a namespace.
@@ -71,8 +71,9 @@ fn reconcile(view: &View, key: &Key, _: Timestamp) -> Plan {
     let histories = copepod_releases::histories(view, Some(namespace));
     let mut references = BTreeSet::new();
     let mut annotations: BTreeMap<&Key, (&Object, BTreeMap<String, String>)> = BTreeMap::new();
+    let mut claims = Vec::new();
     for release in histories.iter().flat_map(|history| history.live().into_iter().chain(history.migrating())) {
-        references.extend(images_of(view, release).map(str::to_owned));
+        let mut running = running_images(view, release);
 
         for late in pins::late_pins(view, namespace, &release.spec) {
             let Some(pin) = pulled_images::pinned(late.image, &late.digest) else { continue };
@@ -85,8 +86,14 @@ fn reconcile(view: &View, key: &Key, _: Timestamp) -> Plan {
                 let (_, missing) = annotations.entry(&holder.key).or_insert((holder, BTreeMap::new()));
                 missing.insert(annotation.clone(), pin.clone());
             }
-            references.insert(pin);
+            running.insert(pin);
         }
+
+        if release.status.rolled_out_at.is_some() {
+            claims.extend(pins::outdated_claims(view, release, &running));
+        }
+        let pending = release.spec.objects.iter().filter(|member| release.holds_back(member));
+        references.extend(pending.flat_map(|member| member.images.clone()).chain(running));
     }
 
     // These are committed first and alone, because a webhook may refuse the annotations.
@@ -96,20 +103,23 @@ fn reconcile(view: &View, key: &Key, _: Timestamp) -> Plan {
             plan.push(requests::patch(&user(), object, json!({"metadata": {"annotations": missing}})));
         }
     }
+    if plan.requests.is_empty() {
+        for (claim, record) in claims {
+            plan.push(requests::patch(&user(), claim, json!({"metadata": {"annotations": record}})));
+        }
+    }
     plan
 }
 
-/// Returns the images that a release has yet to apply, and those that its workloads still have. These include the pins
-/// from `rollout restart`.
-fn images_of<'a>(view: &'a View, release: &'a Release) -> impl Iterator<Item = &'a str> {
+/// Returns the images of a release that its workloads still have, and the pins from `rollout restart`.
+fn running_images(view: &View, release: &Release) -> BTreeSet<String> {
     let members = release.spec.objects.iter().filter(|member| !member.images.is_empty());
-    let pending = members.clone().filter(|member| release.holds_back(member)).flat_map(|member| &member.images);
-
     let workloads = members.filter_map(|member| view.object(&member.key(&release.metadata.namespace)));
-    let stored = workloads.flat_map(|workload| images::images_of(workload.value()));
-    stored
+    workloads
+        .flat_map(|workload| images::images_of(workload.value()))
         .filter(|image| pulled_images::unpinned(image).is_some() || release.spec.images().any(|own| own == *image))
-        .chain(pending.map(String::as_str))
+        .map(String::from)
+        .collect()
 }
 
 fn update_objects(view: &View, namespace: &str, references: &BTreeSet<String>) -> Vec<Request> {

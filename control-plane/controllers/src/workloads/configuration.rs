@@ -23,6 +23,7 @@ use copepod_api::{
     k8s_openapi::api::core::v1::{ConfigMap, PodTemplateSpec, Secret},
     resource::{CONFIG_MAPS, DAEMON_SETS, DEPLOYMENTS, REPLICA_SETS, SECRETS, STATEFUL_SETS},
     rollouts::AUTO_ROLLBACK,
+    template_pins::inlined,
 };
 use copepod_releases::FollowedConfig;
 use copepod_store::{View, WatchEvent, WatchEventKind};
@@ -161,7 +162,7 @@ fn template_hash(template: &Value) -> String {
             fields.map(|(name, value)| (name.clone(), pruned(value))).filter(|(_, value)| !empty.contains(value));
         Value::Object(fields.collect_map::<BTreeMap<_, _>>().into_iter().collect_map())
     }
-    hash::encode(hash::fnv1a(&[pruned(template).to_string().as_bytes()]), 10)
+    hash::encode(hash::fnv1a(&[pruned(&inlined(template)).to_string().as_bytes()]), 10)
 }
 
 fn copies<'a>(view: &'a View, workload: &'a Object) -> impl Iterator<Item = &'a Arc<Object>> {

@@ -22,6 +22,7 @@ use copepod_api::{
         HELD_CONDITION,
         next_images::{NEXT_IMAGES, NextImages, PrefetchState},
     },
+    template_pins::inlined,
     time::rfc3339,
     volume_copies::{PrefetchedImage, VolumeRecord},
 };
@@ -203,7 +204,7 @@ pub fn held_condition(workload: &Object) -> Option<&Value> {
 
 /// Returns the spec of a workload's pod template, if it has a valid one.
 pub fn template_spec(workload: &Object) -> Option<PodSpec> {
-    PodTemplateSpec::from_value(pod_template(workload.value())).ok()?.spec
+    PodTemplateSpec::from_value(&inlined(pod_template(workload.value()))).ok()?.spec
 }
 
 /// Returns the images of a template that a pod does not have.

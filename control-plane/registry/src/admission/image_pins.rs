@@ -2,15 +2,18 @@
 //! template, and an earlier revision or a restart runs the code that it ran. A release comes with its pins.
 //!
 //! Field managers do not see pins: an apply is merged as if the stored workload had the images as they are written.
+//! Admission plugins, policies and webhooks get an apply's pins inline, and `store` then moves them to annotations.
 
 use copepod_api::{
-    Patch, Request, RequestAction, StatusResult,
+    ClusterLevel, Patch, Request, RequestAction, StatusResult,
     compose::pod_template,
     images,
+    json::text_at,
     pulled_images::without_pin,
     pushed_images::{self, PushedImage},
     request::TxnPurpose,
     resource::{CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, STATEFUL_SETS},
+    template_pins,
 };
 use copepod_store::View;
 use serde_json::Value;
@@ -22,7 +25,8 @@ pub(super) const PLUGIN: AdmissionPlugin = AdmissionPlugin { mutate, ..NONE };
 
 fn mutate(txn: &mut WriteTxn<'_>, write: &ObjectWrite<'_>, workload: &mut Value) -> StatusResult<()> {
     // Jobs and CronJobs are pinned only by releases, as the controllers of 0.2.0 would not keep their images.
-    if applied_workload(write.entry, write.request).is_some() && write.entry.kind.group == "apps" {
+    let is_apply = matches!(write.request.options.purpose, Some(TxnPurpose::Apply(_)));
+    if is_apply && applied_workload(write.entry, write.request).is_some() && write.entry.kind.group == "apps" {
         change_images(write.entry, workload, |image| pin(&txn.view, write.namespace(), image));
     } else if let Some(old) = write.old.filter(|_| write.is_of(&JOBS)) {
         // The template of a Job cannot change, whether or not it was pinned, and whatever was pushed since.
@@ -32,27 +36,52 @@ fn mutate(txn: &mut WriteTxn<'_>, write: &ObjectWrite<'_>, workload: &mut Value)
     Ok(())
 }
 
+/// Moves the pins of a workload into annotations if Copepod writes it, or if somebody changes an image. Other writes leave
+/// an inline pin of 0.4.0 alone, because their field manager would become the owner of its `image`.
+pub(crate) fn store(view: &View, write: &ObjectWrite<'_>, workload: &mut Value) {
+    let is_immutable = write.old.is_some() && write.is_of(&JOBS);
+    if !is_workload(write.entry) || is_immutable || view.level() < ClusterLevel::FIVE {
+        return;
+    }
+
+    let changes_image = write.old.is_some_and(|old| written_images(old).ne(written_images(workload)));
+    if (write.request.options.purpose.is_some() || changes_image)
+        && let Some(template) = images::template_mut(workload)
+    {
+        template_pins::annotate(template);
+    }
+}
+
 /// The stored workload as an apply is merged with it, if that differs.
 pub(crate) fn before_apply(entry: &KindEntry, request: &Request, stored: Option<&Value>) -> Option<Value> {
     let stated = applied_workload(entry, request)?;
     let mut workload = stored?.clone();
+    if entry.kind.resource() != JOBS {
+        template_pins::inline(images::template_mut(&mut workload)?);
+    }
     change_images(entry, &mut workload, |image| as_written_in(stated, image).or(Some(without_pin(image).to_owned())));
     Some(workload)
 }
 
 /// The reference by which a workload names this image, with whatever pin.
 fn as_written_in(workload: &Value, image: &str) -> Option<String> {
-    let images = images::images_of(workload);
-    images.filter(|own| without_pin(own) == without_pin(image)).min_by_key(|own| *own != image).map(str::to_owned)
+    let same = written_images(workload).filter(|own| without_pin(own) == without_pin(image));
+    same.min_by_key(|own| *own != image).map(str::to_owned)
 }
 
-/// The manifest, if `copepod apply` applies a workload with its pod template.
+fn written_images(workload: &Value) -> impl Iterator<Item = &str> {
+    images::containers(workload).map(|container| text_at(container, "image"))
+}
+
+/// The manifest, if an apply or a rollback of Copepod applies a workload with its pod template.
 fn applied_workload<'a>(entry: &KindEntry, request: &'a Request) -> Option<&'a Value> {
     let RequestAction::Patch { patch: Patch::Apply(stated) } = &request.action else { return None };
-    let is_applied = matches!(request.options.purpose, Some(TxnPurpose::Apply(_)))
-        && [DEPLOYMENTS, STATEFUL_SETS, DAEMON_SETS, JOBS, CRON_JOBS].contains(&entry.kind.resource())
-        && !pod_template(stated).is_null();
+    let is_applied = request.options.purpose.is_some() && is_workload(entry) && !pod_template(stated).is_null();
     is_applied.then_some(stated)
+}
+
+fn is_workload(entry: &KindEntry) -> bool {
+    [DEPLOYMENTS, STATEFUL_SETS, DAEMON_SETS, JOBS, CRON_JOBS].contains(&entry.kind.resource())
 }
 
 fn pin(view: &View, namespace: &str, image: &str) -> Option<String> {

@@ -1,4 +1,7 @@
-//! Gives new pods the late pins of their workloads, and removes pins where kubectl's user expects a tag to be pulled.
+//! Gives new pods the pins of their templates and workloads, and removes pins where kubectl's user expects a tag to be
+//! pulled.
+
+use std::borrow::Cow;
 
 use copepod_api::{
     Key, Object, StatusResult,
@@ -6,8 +9,9 @@ use copepod_api::{
     images,
     json::{at, each, find_mut, list_at, remove, set_field, text_at},
     pod::CONTAINER_LISTS,
-    pulled_images::{self, LATE_PIN_PREFIX, RESOLVED_AT, RESTARTED_AT},
+    pulled_images::{self, LATE_PIN_PREFIX, RESOLVED_AT, RESTARTED_AT, edited_tag},
     resource::{CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, PODS, REPLICA_SETS, STATEFUL_SETS},
+    template_pins::{self, inlined, running_image},
 };
 use copepod_store::View;
 use serde_json::Value;
@@ -19,6 +23,7 @@ pub(super) const PLUGIN: AdmissionPlugin = AdmissionPlugin { mutate, ..NONE };
 
 fn mutate(txn: &mut WriteTxn<'_>, write: &ObjectWrite<'_>, object: &mut Value) -> StatusResult<()> {
     if write.is_new(&PODS) {
+        template_pins::inline(object);
         inherit(&txn.view, write.namespace(), object);
     } else if let Some(old) = write.old
         && [DEPLOYMENTS, STATEFUL_SETS, DAEMON_SETS, CRON_JOBS].iter().any(|resource| write.is_of(resource))
@@ -41,11 +46,19 @@ fn inherit(view: &View, namespace: &str, pod: &mut Value) -> Option<()> {
     let owner = workload(view, namespace, text_at(reference, "kind"), text_at(reference, "name"))?;
     let above = owner.meta.controller().and_then(|above| workload(view, namespace, &above.kind, &above.name));
 
-    let annotations = [owner].into_iter().chain(above).flat_map(|workload| workload.meta.annotations.iter());
-    for (name, pin) in annotations.filter_map(|(key, pin)| Some((key.strip_prefix(LATE_PIN_PREFIX)?, pin))) {
-        images::change_images(pod.get_mut("spec"), |container, image| {
-            (container == name && pulled_images::is_pin_of(pin, image)).then(|| pin.to_owned())
-        });
+    for workload in [owner].into_iter().chain(above) {
+        let annotations = workload.meta.annotations.iter();
+        for (name, pin) in annotations.filter_map(|(key, pin)| Some((key.strip_prefix(LATE_PIN_PREFIX)?, pin))) {
+            // Version 0.4.0 gave every CronJob a late pin.
+            let mut own = images::containers(workload.value()).filter(|container| text_at(container, "name") == name);
+            if own.any(|container| pulled_images::follows_tag(&workload.key.resource, container)) {
+                continue;
+            }
+
+            images::change_images(pod.get_mut("spec"), |container, image| {
+                (container == name && pulled_images::is_pin_of(pin, image)).then(|| pin.to_owned())
+            });
+        }
     }
     Some(())
 }
@@ -70,18 +83,11 @@ fn is_unresolved_restart(old: &Value, new: &Value) -> bool {
 
     restarted_at > annotated_time(pod_template(old), RESTARTED_AT)
         && restarted_at > annotated_time(new, RESOLVED_AT)
-        && pod_template(old).get("spec") == pod_template(new).get("spec")
+        && inlined(pod_template(old)).get("spec") == inlined(pod_template(new)).get("spec")
 }
 
 fn annotated_time(object: &Value, annotation: &str) -> Option<copepod_api::Timestamp> {
     at(object, "metadata.annotations").get(annotation)?.as_str()?.parse().ok()
-}
-
-/// Returns the tag of a pin in which a user has changed the tag but not the digest. It would still run the old image.
-fn edited_tag(old: &Value, image: &str) -> Option<String> {
-    let (tag, digest) = pulled_images::unpinned(image)?;
-    let had_digest = images(old).any(|(_, before)| before.ends_with(digest));
-    (had_digest && images(old).all(|(_, before)| before != image)).then(|| tag.to_owned())
 }
 
 /// A late pin outlives its tag, for automatic rollbacks. It must not apply if a user sets that tag again by hand.
@@ -96,14 +102,17 @@ fn remove_stale_pins(old: &Value, new: &mut Value) {
     }
 }
 
-/// Returns the name and the image of each container.
-fn images(workload: &Value) -> impl Iterator<Item = (&str, &str)> {
-    images::containers(workload).map(|container| (text_at(container, "name"), text_at(container, "image")))
+/// Returns the name of each container, and the reference that it runs.
+fn images(workload: &Value) -> impl Iterator<Item = (&str, Cow<'_, str>)> {
+    images::containers(workload).map(|it| (text_at(it, "name"), running_image(pod_template(workload), it)))
 }
 
 /// The new pods pull the tags whose policy is Always. The workload then gets late pins for what they run.
 fn unpin_for_restart(workload: &mut Value) -> Option<()> {
-    let spec = find_mut(workload, "spec.template.spec")?;
+    let template = images::template_mut(workload)?;
+    template_pins::inline(template);
+
+    let spec = template.get_mut("spec")?;
     let mut late_pins = Vec::new();
     for field in CONTAINER_LISTS {
         for container in each(spec, field).filter(|container| text_at(container, "imagePullPolicy") == "Always") {

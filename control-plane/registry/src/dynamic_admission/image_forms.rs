@@ -1,15 +1,16 @@
 //! The two forms in which policies and webhooks see a pinned image.
 //!
-//! A rule against `:latest` does not recognize a pin, and a rule that verifies a tag says nothing about the digest of a
-//! late pin. So an object has to pass with its tags, and with the references that will run. A list of exact
+//! A rule against `:latest` does not recognize a pin, and a rule that verifies a tag says nothing about the digest in an
+//! annotation. So an object has to pass with its tags, and with the references that will run. A list of exact
 //! tags passes only the first check. Its images run without pins, because nothing proves that a digest is the tag's.
 
 use copepod_api::{
     Resource,
-    images::change_images,
+    images::{change_images, template_mut},
     json::{at, each, find_mut, list_at, remove, set_field, text_at},
     pod::CONTAINER_LISTS,
     pulled_images::{self, LATE_PIN_PREFIX},
+    template_pins,
 };
 use serde_json::Value;
 
@@ -34,6 +35,9 @@ impl ImageForm {
     pub fn of(self, resource: &Resource, object: &Value) -> Option<Value> {
         let path = pod_spec_path(resource)?;
         let mut changed = object.clone();
+        if let (ImageForm::Pin, Some(template)) = (self, template_mut(&mut changed)) {
+            template_pins::inline(template);
+        }
         change_images(find_mut(&mut changed, path), |name, image| self.image(object, name, image).map(str::to_owned));
         (changed != *object).then_some(changed)
     }
@@ -53,6 +57,9 @@ impl ImageForm {
 /// Returns the object without its pins and late pins, if it has any.
 pub(super) fn without_pins(resource: &Resource, object: &Value) -> Option<Value> {
     let mut changed = ImageForm::Tag.of(resource, object).unwrap_or_else(|| object.clone());
+    if let Some(template) = template_mut(&mut changed) {
+        template_pins::remove_pulled(template);
+    }
 
     if let Some(Value::Object(annotations)) = find_mut(&mut changed, "metadata.annotations") {
         annotations.retain(|key, _| !key.starts_with(LATE_PIN_PREFIX));

@@ -7,8 +7,12 @@
 use std::collections::BTreeSet;
 
 use copepod_api::{
-    Timestamp,
+    Request, Timestamp,
     apply::{self, ApplyError, FieldManager},
+    images::{change_images, spec_mut},
+    projects::OWNER_ANNOTATIONS,
+    pulled_images::{LATE_PIN_PREFIX, without_pin},
+    request::TxnPurpose,
     schema::Schema,
 };
 use serde_json::Value;
@@ -53,6 +57,26 @@ pub fn apply(
         update_annotation(&mut merged, stated);
     }
     Ok(merged)
+}
+
+/// Keeps the annotation through an apply by Copepod, so that the next `kubectl apply` still removes what its file omits.
+/// The record has only what the user wrote, because kubectl would remove the rest.
+pub fn keep_annotation(request: &Request, live: &Value, stated: &Value, merged: &mut Value) {
+    let Some(recorded) = annotation(live) else { return };
+
+    // The manifests of a rollback and of a change of variables are not the user's files.
+    let options = &request.options;
+    if matches!(options.purpose, Some(TxnPurpose::Rollback(_))) || options.changes_variables {
+        set_field(merged, ["metadata", "annotations", ANNOTATION], recorded.into());
+        return;
+    }
+
+    let mut written = stated.clone();
+    change_images(spec_mut(&mut written), |_, image| Some(without_pin(image).to_owned()));
+    if let Some(Value::Object(annotations)) = json::find_mut(&mut written, "metadata.annotations") {
+        annotations.retain(|name, _| !OWNER_ANNOTATIONS.contains(&name.as_str()) && !name.starts_with(LATE_PIN_PREFIX));
+    }
+    update_annotation(merged, &written);
 }
 
 /// Returns whether an entry of `managedFields` is that of a client-side apply.

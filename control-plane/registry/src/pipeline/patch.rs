@@ -209,6 +209,7 @@ fn merge_own_manifest(
     if let Some(size) = &autoscaled {
         size.restore(&mut merged);
     }
+    last_applied::keep_annotation(request, live, stated, &mut merged);
 
     if !overwritten.is_empty() {
         txn.warn(format!("{label}: the manifest overwrites edits of {}", overwritten.join(", ")));

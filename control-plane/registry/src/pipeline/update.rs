@@ -133,6 +133,9 @@ pub fn replace(
         dynamic_admission::mutate(txn, &attributes, &mut new)?;
     }
     restrict_to_subresource(entry, request, &mut new, old);
+    if request.target.subresource.is_empty() && live.partial().is_none() {
+        admission::image_pins::store(&txn.view, &write, &mut new);
+    }
     super::stopped_workloads::update(txn, entry, request, &mut new);
     let is_of_status =
         &*request.target.subresource == "status" || entry.status_field(&request.target.subresource).is_some();

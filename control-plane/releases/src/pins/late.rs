@@ -9,6 +9,7 @@ use std::{
 
 use copepod_api::{
     CollectMap, Object,
+    compose::pod_template,
     images::containers,
     json::{list_at, text_at},
     k8s_openapi::api::core::v1::Pod,
@@ -18,6 +19,7 @@ use copepod_api::{
     releases::ReleaseSpec,
     resource::{CRON_JOBS, JOBS, NODES, PODS},
     rollouts::workloads::pods_of_present_template,
+    template_pins::running_image,
 };
 use copepod_store::View;
 
@@ -47,7 +49,9 @@ pub fn late_pins<'a>(view: &'a View, namespace: &str, spec: &ReleaseSpec) -> Vec
         for stored in containers(workload.value()) {
             let container = text_at(stored, "name");
             let image = text_at(stored, "image");
-            if member.images.iter().any(|released| pulled_images::without_pin(released) == image)
+            if running_image(pod_template(workload.value()), stored) == image
+                && !pulled_images::follows_tag(&workload.key.resource, stored)
+                && member.images.iter().any(|released| pulled_images::without_pin(released) == image)
                 && is_pulled_tag(view, namespace, image)
                 && let Some(digest) = digest(view, workload, container, image)
             {

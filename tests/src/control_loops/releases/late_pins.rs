@@ -12,24 +12,24 @@ use copepod_api::{
 
 use super::*;
 
-fn digest(version: char) -> String {
+pub(super) fn digest(version: char) -> String {
     format!("sha256:{}", version.to_string().repeat(64))
 }
 
-fn pin(version: char) -> String {
+pub(super) fn pin(version: char) -> String {
     pulled_images::pinned("shop", &digest(version)).unwrap()
 }
 
-fn only_pod(cluster: &Cluster) -> Arc<Object> {
+pub(super) fn only_pod(cluster: &Cluster) -> Arc<Object> {
     assert_eq!(cluster.view.count(&PODS), 1);
     cluster.view.objects(&PODS, None).next().unwrap().clone()
 }
 
-fn image(cluster: &Cluster) -> Value {
+pub(super) fn image(cluster: &Cluster) -> Value {
     only_pod(cluster).value()["spec"]["containers"][0]["image"].clone()
 }
 
-fn report_digest(cluster: &mut Cluster, version: char) {
+pub(super) fn report_digest(cluster: &mut Cluster, version: char) {
     let container = json!({
         "name": "c", "image": "shop", "imageID": format!("docker.io/library/shop@{}", digest(version)), "ready": true,
         "restartCount": 0, "state": {"running": {"startedAt": cluster.now}},
@@ -44,7 +44,7 @@ fn release(cluster: &mut Cluster, resolved: Option<char>) -> bool {
     cluster.begin(ReleaseDraft::of_apply(&cluster.view, order, vec![deployment("db", "shop", "")]).unwrap()).unwrap()
 }
 
-fn edit_template(cluster: &mut Cluster, template: &Value) {
+pub(super) fn edit_template(cluster: &mut Cluster, template: &Value) {
     let patch = json!({"spec": {"template": template}});
     cluster.submit(&[Request::merge::<Deployment>(&Cluster::admin(), "default", "db", patch)]);
     cluster.wait(2);
@@ -53,7 +53,7 @@ fn edit_template(cluster: &mut Cluster, template: &Value) {
 
 #[test]
 fn a_bare_tag_is_pinned_to_what_runs_and_a_rollback_returns_to_that() {
-    let mut cluster = cluster_at(ClusterLevel::FOUR);
+    let mut cluster = cluster_at(ClusterLevel::FIVE);
     release(&mut cluster, None);
     let first = only_pod(&cluster).key.clone();
     report_digest(&mut cluster, '1');
@@ -87,7 +87,7 @@ fn store_images(cluster: &mut Cluster, versions: &str) {
 #[test]
 fn a_rollback_uses_the_current_image_only_if_the_observed_one_is_gone() {
     for (stored, is_in_registry, expected) in [("12", false, '1'), ("2", true, '1'), ("2", false, '2')] {
-        let mut cluster = cluster_at(ClusterLevel::FOUR);
+        let mut cluster = cluster_at(ClusterLevel::FIVE);
         release(&mut cluster, None);
         report_digest(&mut cluster, '1');
         release(&mut cluster, Some('2'));
@@ -106,7 +106,7 @@ fn a_rollback_uses_the_current_image_only_if_the_observed_one_is_gone() {
 #[test]
 fn a_container_that_has_ended_pins_no_image_that_was_replaced() {
     for (stored, expected) in [("12", pin('1')), ("2", "shop".to_owned())] {
-        let mut cluster = cluster_at(ClusterLevel::FOUR);
+        let mut cluster = cluster_at(ClusterLevel::FIVE);
         release(&mut cluster, None);
         store_images(&mut cluster, stored);
 
@@ -123,7 +123,7 @@ fn a_container_that_has_ended_pins_no_image_that_was_replaced() {
 
 #[test]
 fn kubectl_restarts_with_the_tag_and_sets_images_without_pins() {
-    let mut cluster = cluster_at(ClusterLevel::FOUR);
+    let mut cluster = cluster_at(ClusterLevel::FIVE);
     release(&mut cluster, Some('1'));
 
     for (version, time) in [('2', "2030-01-01T00:00:00Z"), ('3', "2030-01-02T00:00:00+02:00")] {
@@ -158,7 +158,7 @@ fn constraints(resource: &str, operations: &[&str]) -> Value {
 }
 
 fn cluster_that_requires(constraints: &Value, expression: &str) -> Cluster {
-    let mut cluster = cluster_at(ClusterLevel::FOUR);
+    let mut cluster = cluster_at(ClusterLevel::FIVE);
     let validation = json!({"expression": expression, "message": "bad image"});
     let policy = json!({"matchConstraints": constraints, "validations": [validation]});
     let binding = json!({"policyName": "images", "validationActions": ["Deny"]});
@@ -197,7 +197,7 @@ fn a_mutating_policy_sees_the_tag_and_a_mirror_keeps_the_pin() {
     let mirrored = ("'mirror.test/' + object.spec.containers[0].image", format!("mirror.test/{}", pin('1')));
 
     for (value, expected) in [replaced, mirrored] {
-        let mut cluster = cluster_at(ClusterLevel::FOUR);
+        let mut cluster = cluster_at(ClusterLevel::FIVE);
         let expression = format!("[JSONPatch{{op: 'replace', path: '/spec/containers/0/image', value: {value}}}]");
         let policy = json!({
             "matchConstraints": constraints("pods", &["CREATE"]), "reinvocationPolicy": "Never",
@@ -223,7 +223,10 @@ fn a_policy_sees_the_tag_of_a_pin_and_the_digest_of_a_late_pin() {
 
     release(&mut cluster, None);
     let late_pin = json!({"metadata": {"annotations": {"image.copepod.io/c": pin('6')}}});
-    for patch in [json!({"spec": {"template": late_pin}}), late_pin] {
+    let mut annotated = json!({"spec": {"containers": [{"name": "c", "image": pin('6')}]}});
+    copepod_api::template_pins::annotate(&mut annotated);
+    let in_template = json!({"spec": {"template": {"metadata": annotated["metadata"]}}});
+    for patch in [in_template, json!({"spec": {"template": late_pin}}), late_pin] {
         assert!(cluster.refusal(Request::merge::<Deployment>(&ada(), "default", "db", patch)).contains("bad image"));
     }
 }

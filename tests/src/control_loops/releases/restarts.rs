@@ -211,6 +211,22 @@ fn configuration_from_its_own_file_restarts_the_workloads_of_other_projects() {
 }
 
 #[test]
+fn a_workload_of_another_project_that_follows_its_configuration_changes_in_the_transaction_and_only_once() {
+    let mut cluster = cluster_at(ClusterLevel::FOUR);
+    apply_as_project(&mut cluster, "settings", config_map(&json!({"a": "1"})));
+    applying(&mut cluster, vec![reader::<Deployment>("follows", Some("true"), env_from())]);
+    let changed = config_map(&json!({"a": "2"}));
+
+    let order =
+        ReleaseOrder { namespace: "default".into(), project: "settings".into(), partial: true, ..Default::default() };
+    let writes = ReleaseDraft::of_apply(&cluster.view, order, vec![changed.clone()]).unwrap().all_steps(&cluster.view);
+    assert!(writes.iter().any(|write| write.target.resource == DEPLOYMENTS));
+
+    assert_eq!(restarted(&mut cluster, |it| apply_as_project(it, "settings", changed)), "follows");
+    assert_eq!(cluster.view.count(&copepod_api::resource::REPLICA_SETS), 2);
+}
+
+#[test]
 fn a_user_who_may_not_patch_another_project_still_applies_the_configuration() {
     let mut cluster = applied_file_by_file();
     let rule = json!({"apiGroups": ["", "copepod.io"], "resources": ["*"], "verbs": ["*"]});

@@ -2,10 +2,12 @@
 
 use copepod_api::{
     Timestamp,
+    images::template_mut,
     json::{at, list_at, set_field, text_at},
     pod::CONTAINER_LISTS,
     pulled_images::{self, RESOLVED_AT, RESTARTED_AT, TagFailure, TagRefresh},
     releases::ReleaseOrder,
+    template_pins,
     time::rfc3339,
 };
 use copepod_project::images::ImageDigests;
@@ -21,10 +23,13 @@ impl Workload<'_> {
         let mut patch = json!({"spec": {"template": {"metadata": {"annotations": {RESTARTED_AT: now}}}}});
 
         // A user may be allowed to patch a workload without being allowed to read it.
-        let workload = match self.read().await {
+        let mut workload = match self.read().await {
             Err(error) if error.is_forbidden() => Value::Null,
             workload => workload?,
         };
+        if let Some(template) = template_mut(&mut workload) {
+            template_pins::inline(template);
+        }
 
         // Without this annotation, the cluster removes the pins, and the new pods pull their tags.
         let digests = self.resolve_tags(&workload).await?;
@@ -63,7 +68,7 @@ impl Workload<'_> {
     }
 }
 
-/// Adds the containers whose tags have moved to a strategic merge patch.
+/// Adds the containers whose tags have moved to a strategic merge patch. The server chooses the form of their pins.
 fn move_pins(patch: &mut Value, workload: &Value, digests: &ImageDigests) {
     for field in CONTAINER_LISTS {
         let mut moved = Vec::new();

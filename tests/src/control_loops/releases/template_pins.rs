@@ -1,0 +1,246 @@
+//! A workload keeps the image that its user wrote, and its pods run the digest that a release has chosen.
+
+use copepod_api::{
+    compose::pod_template,
+    config_copies::ROLL_ON_CHANGE,
+    pulled_images, pushed_images,
+    resource::{CRON_JOBS, REPLICA_SETS},
+    transactions::ApplyRequest,
+};
+use copepod_releases::transaction::TxnWrites;
+
+use super::{
+    late_pins::{digest, edit_template, image, only_pod, pin},
+    *,
+};
+
+const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
+
+fn template() -> Value {
+    json!({"metadata": {"labels": {"app": "db"}}, "spec": {"containers": [{"name": "c", "image": "shop"}]}})
+}
+
+fn long_running() -> Value {
+    json!({
+        "metadata": {"annotations": {ROLL_ON_CHANGE: "true"}},
+        "spec": {"selector": {"matchLabels": {"app": "db"}}, "template": template()},
+    })
+}
+
+fn of_each_kind() -> [Request; 3] {
+    [
+        apply::<Deployment>("db", long_running()),
+        apply::<StatefulSet>("db", long_running()),
+        apply::<DaemonSet>("db", long_running()),
+    ]
+}
+
+fn manifest_of(request: &Request) -> Value {
+    let RequestAction::Patch { patch: Patch::Apply(manifest) } = &request.action else { panic!("not an apply") };
+    manifest.clone()
+}
+
+/// Releases objects while `shop` resolves to this version, or to nothing.
+fn release(cluster: &mut Cluster, resolved: Option<char>, requests: Vec<Request>) {
+    let digests = resolved.iter().map(|it| ("docker.io/library/shop:latest".to_owned(), digest(*it))).collect();
+    let order = ReleaseOrder { namespace: "default".into(), project: "shop".into(), digests, ..Default::default() };
+    cluster.begin(ReleaseDraft::of_apply(&cluster.view, order, requests).unwrap()).unwrap();
+}
+
+fn stored(cluster: &Cluster, request: &Request) -> Value {
+    cluster.view.object(&request.target.key()).unwrap().to_value()
+}
+
+fn written_image(cluster: &Cluster, request: &Request) -> Value {
+    pod_template(&stored(cluster, request))["spec"]["containers"][0]["image"].clone()
+}
+
+fn by_kubectl(mut request: Request) -> Request {
+    request.options.field_manager = "kubectl".to_owned();
+    request.options.purpose = None;
+    request
+}
+
+fn raise_level(cluster: &mut Cluster) {
+    let patch = json!({"data": {ClusterLevel::KEY: ClusterLevel::FIVE.to_string()}});
+    let writer = User::system(ClusterLevel::WRITER);
+    cluster.submit(&[Request::merge::<ConfigMap>(&writer, ClusterLevel::NAMESPACE, ClusterLevel::CONFIG_MAP, patch)]);
+}
+
+fn delete(cluster: &mut Cluster, keys: impl IntoIterator<Item = Key>) {
+    for key in keys {
+        let mut request =
+            Request::of::<Pod>(&Cluster::admin(), "", "", "", RequestAction::Delete { options: Default::default() });
+        request.target = copepod_api::RequestTarget {
+            resource: key.resource,
+            version: "v1".into(),
+            namespace: key.name.namespace,
+            name: key.name.name,
+            subresource: "".into(),
+        };
+        cluster.submit(&[request]);
+    }
+    cluster.wait(2);
+    cluster.wait(2);
+}
+
+#[test]
+fn kubectl_changes_nothing_by_applying_the_same_manifest() {
+    for workload in of_each_kind() {
+        let mut cluster = cluster_at(ClusterLevel::FIVE);
+        for version in ['1', '2'] {
+            release(&mut cluster, Some(version), vec![workload.clone()]);
+            assert_eq!((written_image(&cluster, &workload), image(&cluster)), (json!("shop"), json!(pin(version))));
+
+            let before = stored(&cluster, &workload);
+            cluster.submit(&[by_kubectl(workload.clone())]);
+            assert_eq!(stored(&cluster, &workload)["spec"], before["spec"]);
+        }
+
+        cluster.roll_back();
+        assert_eq!((written_image(&cluster, &workload), image(&cluster)), (json!("shop"), json!(pin('1'))));
+    }
+}
+
+#[test]
+fn the_pins_of_the_previous_version_are_converted_without_a_restart() {
+    for workload in of_each_kind() {
+        let mut cluster = cluster_at(ClusterLevel::FOUR);
+        release(&mut cluster, Some('1'), vec![workload.clone()]);
+        assert_eq!(written_image(&cluster, &workload), pin('1'));
+        let pod = only_pod(&cluster).meta.uid.clone();
+
+        raise_level(&mut cluster);
+        release(&mut cluster, None, vec![workload.clone()]);
+
+        assert_eq!(written_image(&cluster, &workload), "shop");
+        assert_eq!(only_pod(&cluster).meta.uid, pod);
+        assert!(cluster.view.count(&REPLICA_SETS) <= 1);
+        assert_eq!(cluster.history().live().unwrap().status.changed, [""; 0]);
+
+        cluster.delete_pods();
+        assert_eq!(image(&cluster), pin('1'));
+    }
+}
+
+#[test]
+fn a_tag_that_is_set_again_by_hand_has_no_pin() {
+    let mut cluster = cluster_at(ClusterLevel::FIVE);
+    release(&mut cluster, Some('1'), vec![apply::<Deployment>("db", long_running())]);
+
+    for tag in ["shop:fix", "shop"] {
+        edit_template(&mut cluster, &json!({"spec": {"containers": [{"name": "c", "image": tag}]}}));
+        assert_eq!(image(&cluster), tag);
+    }
+}
+
+#[test]
+fn a_pin_that_a_restart_moves_is_stored_as_an_annotation() {
+    let mut cluster = cluster_at(ClusterLevel::FIVE);
+    let workload = apply::<Deployment>("db", long_running());
+    release(&mut cluster, Some('1'), vec![workload.clone()]);
+
+    edit_template(&mut cluster, &json!({"spec": {"containers": [{"name": "c", "image": pin('2')}]}}));
+    release(&mut cluster, None, vec![workload.clone()]);
+
+    assert_eq!((written_image(&cluster, &workload), image(&cluster)), (json!("shop"), json!(pin('2'))));
+}
+
+#[test]
+fn an_exported_manifest_keeps_its_pin_unless_that_cannot_be_meant() {
+    let retagged = pulled_images::pinned("shop:next", &digest('1')).unwrap();
+    let lost = pushed_images::pinned("shop:built", &digest('3')).unwrap();
+
+    for (exported, is_annotated, expected, n_warnings) in
+        [(pin('2'), true, &*pin('2'), 0), (retagged, false, "shop:next", 0), (lost, true, "shop:built", 1)]
+    {
+        let mut cluster = cluster_at(ClusterLevel::FIVE);
+        let workload = apply::<Deployment>("db", long_running());
+        release(&mut cluster, Some('1'), vec![workload.clone()]);
+
+        let mut manifest = manifest_of(&workload);
+        manifest["spec"]["template"]["spec"]["containers"][0]["image"] = json!(exported);
+        if is_annotated {
+            copepod_api::template_pins::annotate(&mut manifest["spec"]["template"]);
+        }
+        let object = json!({
+            "group": "apps", "version": "v1", "plural": "deployments", "namespace": "default", "name": "db",
+            "object": manifest,
+        });
+        let txn: ApplyRequest = serde_json::from_value(json!({"manager": "copepod", "objects": [object]})).unwrap();
+        let writes = TxnWrites::of(txn, &ada(), &cluster.view, &|_| true).unwrap();
+        assert_eq!(writes.foreign.len(), n_warnings, "{exported}");
+
+        release(&mut cluster, None, writes.requests);
+        assert_eq!(image(&cluster), expected);
+    }
+}
+
+#[test]
+fn an_apply_records_only_the_users_manifest_for_kubectl() {
+    let mut cluster = cluster_at(ClusterLevel::FIVE);
+    let workload = apply::<Deployment>("db", long_running());
+    let mut created = manifest_of(&workload);
+    created["metadata"]["annotations"][LAST_APPLIED] = json!("{}");
+    let mut creation =
+        Request::of::<Deployment>(&ada(), "default", "db", "", RequestAction::Create { object: created });
+    creation.options.field_manager = "kubectl-client-side-apply".to_owned();
+    cluster.submit(&[creation]);
+
+    let mut marked = long_running();
+    marked["metadata"]["annotations"][copepod_api::releases::APPLY_SET] = json!("default/shop");
+    release(&mut cluster, Some('1'), vec![apply::<Deployment>("db", marked)]);
+
+    let record = &stored(&cluster, &workload)["metadata"]["annotations"][LAST_APPLIED];
+    let mut written = manifest_of(&workload);
+    written["metadata"]["namespace"] = json!("default");
+    assert_eq!(serde_json::from_str::<Value>(record.as_str().unwrap()).unwrap(), written);
+}
+
+#[test]
+fn a_cron_job_is_pinned_unless_it_always_pulls() {
+    for (policy, expected) in [("Always", "shop".to_owned()), ("IfNotPresent", pin('1'))] {
+        let mut template = template();
+        template["spec"]["restartPolicy"] = json!("Never");
+        template["spec"]["containers"][0]["imagePullPolicy"] = json!(policy);
+        let spec = json!({"schedule": "* * * * *", "jobTemplate": {"spec": {"template": template}}});
+
+        // Version 0.4.0 may have left a late pin.
+        let mut cluster = cluster_at(ClusterLevel::FIVE);
+        let late_pin = json!({"annotations": {pulled_images::late_pin_key("c"): pin('9')}});
+        let cron_job = apply::<CronJob>("report", json!({"metadata": late_pin, "spec": spec}));
+        release(&mut cluster, Some('1'), vec![cron_job.clone()]);
+        cluster.wait(60);
+        cluster.wait(2);
+
+        assert_eq!(cluster.view.count(&CRON_JOBS), 1);
+        assert_eq!((written_image(&cluster, &cron_job), image(&cluster)), (json!("shop"), json!(expected)));
+    }
+}
+
+#[test]
+fn the_pins_of_a_deleted_project_last_as_long_as_its_claims() {
+    let storage = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
+    let claim = apply::<PersistentVolumeClaim>("data", json!({"spec": storage}));
+    let mut database = long_running();
+    database["spec"]["template"]["spec"]["volumes"] =
+        json!([{"name": "d", "persistentVolumeClaim": {"claimName": "data"}}]);
+    database["spec"]["strategy"] = json!({"type": "Recreate"});
+    let database = apply::<Deployment>("db", database);
+
+    for (keeps_data, expected) in [(true, pin('2')), (false, "shop".to_owned())] {
+        let mut cluster = cluster_at(ClusterLevel::FIVE);
+        for version in ['1', '2'] {
+            release(&mut cluster, Some(version), vec![claim.clone(), database.clone()]);
+        }
+
+        let mut deleted: Vec<Key> = cluster.view.objects(&RELEASES, None).map(|it| it.key.clone()).collect();
+        deleted.push(database.target.key());
+        deleted.extend((!keeps_data).then(|| claim.target.key()));
+        delete(&mut cluster, deleted);
+        assert_eq!(cluster.view.count(&PODS), 0);
+
+        release(&mut cluster, None, vec![claim.clone(), database.clone()]);
+        assert_eq!(image(&cluster), expected);
+    }
+}
