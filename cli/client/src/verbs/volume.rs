@@ -63,8 +63,8 @@ pub enum VolumeCommand {
     Promote(promote::VolumePromoteArgs),
     /// Restore PVCs or individual files from a scheduled backup
     ///
-    /// The cluster reads the schedule's repository, so you do not need its password. Pass --in-use to restore a PVC
-    /// that pods use. To download files without changing the volume, use --to-directory or --tar.
+    /// The cluster reads the schedule's repository, so you do not need its password. To download files without
+    /// changing the volume, use --to-directory or --tar.
     #[command(after_help = "Examples:
   copepod volume restore data-db-0 --at 02:45 --overwrite --in-use
   copepod volume restore data-db-0 --at 3d --to-claim data-restored

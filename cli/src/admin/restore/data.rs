@@ -227,8 +227,11 @@ impl DataRestore {
         let mut replaced = Vec::new();
         for saved in self.selected(backup) {
             let target = self.volumes.target(&saved).label();
-            let Some(claim) = claims.get(&target).filter(|claim| claim["status"]["phase"] == "Bound") else { continue };
-            let is_refused = !may_restart && self.volumes.check_accepts(&saved, claim).is_err();
+            if claims.get(&target).is_none_or(|claim| claim["status"]["phase"] != "Bound") {
+                continue;
+            }
+
+            let is_refused = !may_restart && self.volumes.needs_restart(&saved);
             if !is_refused && saved.failure.is_none() && !deleted.contains_key(&saved.label()) {
                 replaced.push(overwrites::describe(&target, &saved, backup));
             }
@@ -463,35 +466,39 @@ impl DataRestore {
     /// Prints the commands that restore the skipped volumes. This is no failure, because scripts repeat a restore.
     fn print_all_skipped(&self, backup: &OpenedBackup, storage: &ClusterStorage, deleted: &BTreeMap<String, &str>) {
         let mut existing = BTreeSet::new();
-        // For each namespace, the last backup from before the deletion.
-        let mut missing = BTreeMap::new();
+        // For each namespace, the deleted PVCs and the last backups from before their deletion.
+        let mut missing = BTreeMap::<String, (Vec<String>, BTreeSet<&str>)>::new();
         for saved in self.selected(backup) {
             let label = saved.label();
             if !deleted.contains_key(&label) {
                 existing.insert(saved.namespace);
             } else if !storage.claims.contains_key(&self.volumes.target(&saved).label()) {
-                let id = backup.sources.get(&label).map(|source| &source.id).filter(|_| self.choice.id.is_none());
-                let newest = missing.entry(saved.namespace).or_insert(id);
-                *newest = id.max(*newest);
+                let (names, ids) = missing.entry(saved.namespace).or_default();
+                names.push(saved.name);
+                ids.extend(backup.sources.get(&label).filter(|_| self.choice.id.is_none()).map(|it| it.id.as_str()));
             }
         }
 
         let selector = if self.selector.takes_whole_namespaces() { "all" } else { self.selector.as_str() };
         let target = self.volumes.namespace.as_ref().map(|name| format!(" --to-namespace {name}")).unwrap_or_default();
-        let command = |namespace: &str| {
+        let command = |namespace: &str, selector: &str| {
             format!("{} -n {namespace} --volumes {}{target}", self.choice.command(), shell_word(selector))
         };
 
         eprintln!("note: no volume {} changed", if self.volumes.options.check { "would be" } else { "was" });
-        for (namespace, id) in missing {
-            let id = id.map(|id| format!(" --id {id}")).unwrap_or_default();
-            eprintln!("  to bring back the deleted PVCs: {}{id}", command(&namespace));
+        for (namespace, (names, ids)) in missing {
+            // One backup also has the namespace's images. If none has all PVCs, each is read from its own by name.
+            let command = match Vec::from_iter(ids)[..] {
+                [] => command(&namespace, selector),
+                [id] => format!("{} --id {id}", command(&namespace, selector)),
+                _ => command(&namespace, &format!("metadata.name in ({})", names.join(","))),
+            };
+            eprintln!("  to bring back the deleted PVCs: {command}");
         }
+
+        // Whether `--in-use` is safe depends on the volume, so the refusal of that command has to suggest it.
         for namespace in existing {
-            eprintln!(
-                "  to replace the current files and restart their pods: {} --overwrite --in-use",
-                command(&namespace)
-            );
+            eprintln!("  to replace the current files: {} --overwrite", command(&namespace, selector));
         }
     }
 

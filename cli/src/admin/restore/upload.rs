@@ -26,6 +26,8 @@ pub(super) struct RestoreUpload<'a> {
     /// By the names of the claims.
     links: BTreeMap<String, VolumeLink>,
     has_sent: bool,
+    /// How many of the operation's notes were printed before the transfer.
+    n_printed_notes: usize,
 }
 
 impl<'a> RestoreUpload<'a> {
@@ -39,7 +41,8 @@ impl<'a> RestoreUpload<'a> {
 
         status.notes.iter().for_each(|warning| eprintln!("{}", plain(warning)));
 
-        let mut upload = RestoreUpload { cluster, watch, links: BTreeMap::new(), has_sent: false };
+        let n_printed_notes = status.notes.len();
+        let mut upload = RestoreUpload { cluster, watch, links: BTreeMap::new(), has_sent: false, n_printed_notes };
         for claim in &spec.claims {
             // The leader takes the node and the options from the operation.
             let target = SavedVolume { namespace: namespace.to_owned(), name: claim.clone(), ..SavedVolume::default() };
@@ -67,7 +70,8 @@ impl<'a> RestoreUpload<'a> {
         Ok(totals)
     }
 
-    /// Waits for the end of an operation that has all its data, and fails unless it has succeeded.
+    /// Waits for the end of an operation that has all its data, and fails unless it has succeeded. The status has only
+    /// the notes that are yet to be printed.
     ///
     /// The operation no longer needs this command, so Ctrl-C has to cancel it before the process exits.
     pub fn finish(mut self) -> io::Result<OperationStatus> {
@@ -92,7 +96,8 @@ impl<'a> RestoreUpload<'a> {
             std::process::exit(INTERRUPTED_STATUS)
         };
 
-        let status = ended.map_err(|error| io::Error::other(error.message))?.status;
+        let mut status = ended.map_err(|error| io::Error::other(error.message))?.status;
+        status.notes = status.notes.into_iter().skip(self.n_printed_notes).collect();
         if status.phase == OperationPhase::Done { Ok(status) } else { Err(io::Error::other(plain(&status.message))) }
     }
 

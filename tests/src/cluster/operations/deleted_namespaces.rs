@@ -22,12 +22,17 @@ fn volumes_stay_together_without_their_workload() {
     let restore = format!("restore {repository} -n shop --volumes all");
     let skipped = run(&restore);
     assert!(skipped.status.success() && text(&skipped).contains("no volume was changed"), "{}", text(&skipped));
-    assert!(text(&skipped).contains(&format!("copepod {restore} --overwrite --in-use")), "{}", text(&skipped));
+    assert!(text(&skipped).contains(&format!("copepod {restore} --overwrite\n")), "{}", text(&skipped));
 
     let refusal = text(&run(&format!("{restore} --overwrite")));
     assert!(refusal.contains("--in-use") && !refusal.contains("will be overwritten"), "{refusal}");
     let refusal = text(&run(&format!("restore {repository} -n shop --volumes app=db")));
     assert!(refusal.contains("--in-use") && refusal.contains("--overwrite"), "{refusal}");
+
+    let partial =
+        text(&run(&format!("restore {repository} -n shop --volumes metadata.name=wal-db-0 --overwrite --in-use")));
+    assert_eq!(partial.matches("keeps its current files").count(), 1, "{partial}");
+    assert_eq!(partial.matches("its previous files are kept").count(), 1, "{partial}");
 
     // The second PVC exists and has files, so the first one must not be created.
     let copy = format!("restore {repository} -n shop --to-namespace copy --volumes");
@@ -46,6 +51,36 @@ fn volumes_stay_together_without_their_workload() {
     let (_, advice) = skipped.split_once("to bring back the deleted PVCs: copepod ").expect(&skipped);
     assert!(run(advice.lines().next().unwrap()).status.success());
     assert_eq!(claims("shop"), 2);
+}
+
+#[test]
+#[ignore = "needs root, cluster, kubectl"]
+fn the_advice_brings_back_pvcs_that_were_deleted_at_different_times() {
+    let cluster = LabCluster::up(1, 1);
+    let repository = cluster.directory().join("backups/").display().to_string();
+    let back_up = || cluster.ok(&["backup", &repository, "--volumes", "all"]);
+    cluster.kubectl("create namespace shop");
+    cluster.apply(&database());
+    cluster.kubectl("-n shop rollout status statefulset/db --timeout=120s");
+    cluster.ok(&["exec", "-n", "shop", "db-0", "--", "touch", "/data/rows", "/wal/log"]);
+    cluster.kubectl("-n shop delete statefulset db --cascade=foreground");
+
+    back_up();
+    for claim in ["data-db-0", "wal-db-0"] {
+        cluster.kubectl(&format!("-n shop delete pvc {claim}"));
+        back_up();
+    }
+
+    let skipped = text(&cluster.try_run(&["restore", &repository, "-n", "shop", "--volumes", "all"]));
+    let selector = "metadata.name in (data-db-0,wal-db-0)";
+    assert!(skipped.contains(&format!("copepod restore {repository} -n shop --volumes '{selector}'\n")), "{skipped}");
+    cluster.ok(&["restore", &repository, "-n", "shop", "--volumes", selector]);
+    assert_eq!(cluster.items(&["pvc", "-n", "shop"]).len(), 2);
+
+    // An error of the node is no refusal, because the node may be back for the restore itself.
+    cluster.ok(&["lab", "stop", "n1"]);
+    let failure = cluster.fails(&["restore", &repository, "-n", "shop", "--volumes", selector, "--overwrite"]);
+    assert!(failure.contains("will be overwritten:\n  shop/data-db-0"), "{failure}");
 }
 
 #[test]

@@ -9,7 +9,7 @@ use super::{
     driver::{DRIVER, TestDriver},
     pod,
 };
-use crate::cluster::harness::{LabCluster, string};
+use crate::cluster::harness::{LabCluster, string, text};
 
 fn csi_driver(name: &str, spec: Value) -> String {
     format!(
@@ -118,6 +118,36 @@ fn grow(cluster: &LabCluster, driver: &TestDriver) {
     });
     let asked = driver.disks.lock().expansions.first().and_then(|it| it.capacity_range);
     assert_eq!(asked.map(|range| range.required_bytes), Some(2 << 30));
+}
+
+#[test]
+#[ignore = "needs root, cluster, kubectl"]
+fn no_advice_promises_a_restart_if_a_volume_is_written_through_its_pod() {
+    let cluster = LabCluster::up(1, 1);
+    let driver = TestDriver::start(&cluster, &["n1"]);
+    let local = json!({
+        "apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "cache"},
+        "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}},
+    });
+    let mut app = pod("app", "n1", "db");
+    app["spec"]["nodeName"].take();
+    let volume = json!({"name": "cache", "persistentVolumeClaim": {"claimName": "cache"}});
+    app["spec"]["volumes"].as_array_mut().unwrap().push(volume);
+    let mount = json!({"name": "cache", "mountPath": "/cache"});
+    app["spec"]["containers"][0]["volumeMounts"].as_array_mut().unwrap().push(mount);
+    cluster.apply(&format!("{}{local}\n---\n{app}", claim("db", |_| ())));
+    cluster.until_pod_runs("app");
+    cluster.until("the pod has written", || driver.disk("db").join("log").exists());
+    cluster.ok(&["exec", "app", "--", "touch", "/cache/entry"]);
+    let repository = cluster.directory().join("backups/").display().to_string();
+    cluster.ok(&["backup", "schedule", "nightly", &repository, "--volumes", "all"]);
+    cluster.ok(&["backup", "run", "nightly"]);
+
+    let refusal = cluster.fails(&["volume", "restore", "cache", "db", "--overwrite"]);
+    assert!(refusal.contains("if it does not touch the files") && !refusal.contains("restart"), "{refusal}");
+
+    let skipped = text(&cluster.try_run(&["restore", &repository, "--volumes", "all"]));
+    assert!(skipped.contains("--volumes all --overwrite\n") && !skipped.contains("--in-use"), "{skipped}");
 }
 
 #[test]

@@ -46,9 +46,14 @@ fn plan(step: &mut OperationStep<'_, '_>) -> TaskResult<()> {
     let claims = Vec::from_iter(members.iter().map(|member| member.claim.clone()));
     let can_stage = step.view.level() >= ClusterLevel::FIVE;
 
+    // The first refusal is the only one reported. That of a volume on a node suggests `--in-use`, with which the other
+    // volumes would be written under their running pods, so those are checked first.
+    let mut in_order = Vec::from_iter(&mut members);
+    in_order.sort_by_key(|it| step.view.bound_volume(step.namespace, &it.claim).is_none_or(|it| is_on_node(&it)));
+
     let mut nodes = BTreeSet::new();
     let mut local = Vec::new();
-    for member in &mut members {
+    for member in in_order {
         let claim = step.claim(&member.claim);
         let hold = claim.as_ref().and_then(|claim| ClaimMarks::of(claim).restore);
         member.was_held = hold == Some(RestoreHold::UntilDone);
