@@ -302,3 +302,54 @@ fn an_interrupted_wait_says_that_the_release_continues() {
         assert_eq!(rest.contains("the release continues in the cluster"), signal == Signal::SIGINT, "{rest}");
     }
 }
+
+#[test]
+#[ignore = "needs root, cluster"]
+fn the_wait_for_one_file_survives_another_file_but_not_a_rollback() {
+    let cluster = LabCluster::up(1, 1);
+    let directory = cluster.directory().join("shop");
+    fs::create_dir_all(directory.join(".git")).unwrap();
+    let write = |name: &str, manifest: Value| {
+        fs::write(directory.join(name), manifest.to_string()).unwrap();
+        directory.join(name).display().to_string()
+    };
+    let write_web = |probe: &str| {
+        let probe = json!({"exec": {"command": ["sh", "-c", probe]}, "periodSeconds": 1});
+        let container = json!({"name": "web", "image": BUSYBOX, "command": ["sleep", "3600"], "readinessProbe": probe});
+        let pod = json!({"terminationGracePeriodSeconds": 0, "containers": [container]});
+        let labels = json!({"app": "web"});
+        let spec =
+            json!({"selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": pod}});
+        write(
+            "web.yaml",
+            json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "web"}, "spec": spec}),
+        )
+    };
+    let phase = |number: u32| cluster.get(&["releases", &format!("shop-{number}")])["status"]["phase"].clone();
+    let supersede = |number: u32, probe: &str| {
+        let mut apply = cluster.command(&["apply", "--wait", "--timeout", "90s", "-f", &write_web(probe)]);
+        let apply = apply.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        cluster.until("the release has started", || phase(number) == "Progressing");
+
+        let other = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": format!("other-{number}")}});
+        cluster.ok(&["apply", "-f", &write("other.yaml", other)]);
+        cluster.until("the release is superseded", || phase(number) == "Superseded");
+        apply
+    };
+    write_web("true");
+    cluster.ok(&["apply", "--wait", "-f", directory.to_str().unwrap()]);
+
+    let apply = supersede(2, "false");
+    cluster.ok(&["rollback", "shop", "--to", "1", "--yes"]);
+    let output = apply.wait_with_output().unwrap();
+    assert!(!output.status.success() && text(&output).contains("release 4 rolled"), "{}", text(&output));
+
+    let apply = supersede(5, "test -e /ready");
+    cluster.until("the new pod is made ready", || {
+        let pods = cluster.pods("web");
+        let mut names = pods.iter().filter_map(|pod| pod["metadata"]["name"].as_str());
+        names.all(|name| cluster.try_run(&["exec", name, "--", "touch", "/ready"]).status.success())
+    });
+    let output = apply.wait_with_output().unwrap();
+    assert!(output.status.success(), "{}", text(&output));
+}

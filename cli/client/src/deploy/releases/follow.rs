@@ -32,8 +32,6 @@ pub struct ReleaseFollower<'a> {
     pub is_partial: bool,
     /// Whether the release was last seen with objects that it had yet to apply.
     holds_back: bool,
-    /// Whether another apply has superseded it, and has left its workloads as they are.
-    is_continued: bool,
 }
 
 impl<'a> ReleaseFollower<'a> {
@@ -50,7 +48,6 @@ impl<'a> ReleaseFollower<'a> {
             deferred: Vec::new(),
             is_partial: false,
             holds_back: false,
-            is_continued: false,
         })
     }
 
@@ -104,23 +101,40 @@ impl<'a> ReleaseFollower<'a> {
             self.deferred.drain(..).for_each(|line| println!("{line}"));
         }
 
-        // The project's other files may be applied meanwhile, but a rollback or an undo replaces this command's pods.
-        if release.status.phase == ReleasePhase::Superseded && self.is_partial && is_applied && !self.is_continued {
-            let history = self.history().await;
-            let mut later = history.all().iter().take_while(|it| it.spec.number > release.spec.number);
-            self.is_continued = !release.is_undone() && later.all(|it| it.spec.restores.is_none());
-        }
-
         match release.status.phase {
             ReleasePhase::Failed if !is_applied => Err(self.failure(&release).await),
             ReleasePhase::RolledBack => Err(self.failure(&release).await),
-            ReleasePhase::Superseded if self.is_continued => Ok(None),
-            ReleasePhase::Superseded | ReleasePhase::Cancelled => {
-                let why = format!("{} did not finish: {}", self.title(), release.status.message);
-                Err(CliError::new(why).hint(format!("see `copepod releases -n {}`", self.namespace)))
-            }
+            // The project's other files may be applied meanwhile.
+            ReleasePhase::Superseded if self.is_partial && is_applied && !release.is_undone() => Ok(None),
+            ReleasePhase::Superseded | ReleasePhase::Cancelled => Err(self.unfinished(&release.status.message)),
             _ => Ok(Some(release)),
         }
+    }
+
+    /// Fails if the release was superseded and then reverted, because the pods that are ready are then those of an
+    /// earlier release. A rollback does not change a superseded release, so only the history shows it.
+    pub(super) async fn check_not_reverted(&self, wait: &mut Wait, record: &Watched<'_>) -> CliResult {
+        let release = record.find().map(super::parse).transpose()?;
+        if release.is_none_or(|it| it.status.phase != ReleasePhase::Superseded) {
+            return Ok(());
+        }
+
+        let histories = wait.request(async |server| super::list(server, &self.namespace, Some(&self.project)).await);
+        for release in histories.await?.values().flat_map(ReleaseHistory::all) {
+            let number = release.spec.number;
+            if number > self.started.number && release.spec.restores.is_some() {
+                return Err(self.unfinished(&format!("release {number} rolled the project back")));
+            }
+            if number == self.started.number && release.is_undone() {
+                return Err(self.unfinished("it was undone"));
+            }
+        }
+        Ok(())
+    }
+
+    fn unfinished(&self, why: &str) -> CliError {
+        CliError::new(format!("{} did not finish: {why}", self.title()))
+            .hint(format!("see `copepod releases -n {}`", self.namespace))
     }
 
     pub(super) fn timed_out(&self, release: &Release) -> CliError {
@@ -158,7 +172,7 @@ impl<'a> ReleaseFollower<'a> {
             );
         }
 
-        let history = self.history().await;
+        let history = self.history_for_hint().await;
         let state = if release.status.rolled_out_at.is_some() { "is applied" } else { "is still waiting" };
         let way = history.rollback_target().map(|target| {
             let (project, namespace) = (self.shown_name(), &self.namespace);
@@ -167,7 +181,8 @@ impl<'a> ReleaseFollower<'a> {
         format!("{} {state}; apply a fix{}", self.title(), way.unwrap_or_default())
     }
 
-    async fn history(&self) -> ReleaseHistory {
+    /// Returns an empty history if it cannot be read, so no outcome may depend on it.
+    async fn history_for_hint(&self) -> ReleaseHistory {
         super::history(self.client, &self.namespace, &self.project).await.ok().flatten().unwrap_or_default()
     }
 
@@ -189,7 +204,7 @@ impl<'a> ReleaseFollower<'a> {
         if release.status.rolled_out_at.is_some() {
             return CliError::new(what).hint(self.way_back(release).await);
         }
-        let history = self.history().await;
+        let history = self.history_for_hint().await;
         let running = history.live().map(|live| match live.status.phase {
             ReleasePhase::Failed => {
                 format!("\nRelease {} stays, and has failed too: {}", live.spec.number, live.status.message)

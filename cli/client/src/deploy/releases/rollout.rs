@@ -30,7 +30,8 @@ use crate::{
 /// The longest time between two decisions that counts as stuck. An outage of the servers proves nothing.
 const COUNTED_GAP_MAX: Duration = Duration::from_millis(500);
 
-/// How long the release controller gets to draw its conclusion from what the client has seen already.
+/// How long a command whose workloads are ready waits for its release to be marked as live. The client can see them ready
+/// before the release controller does, and would otherwise warn that the release is not live yet.
 const VERDICT_WAIT: Duration = Duration::from_secs(3);
 
 const SCALED_TO_ZERO: &str = "scaled to 0 and runs no pod; `copepod scale` starts it";
@@ -100,11 +101,16 @@ impl<'a> Rollout<'a> {
             let unready = self.unready(&mut wait, release, &awaited).await?;
             if let Some(unready) = unready.as_ref().filter(|_| is_applied) {
                 self.include(&mut wait, &awaited).await?;
+                let is_finished = self.is_finished(release, unready);
+                if is_finished && let Some((follower, record)) = self.follower.as_ref().zip(record.as_ref()) {
+                    follower.check_not_reverted(&mut wait, record).await?;
+                }
+
                 self.announce(&awaited, unready)?;
-                if self.is_finished(release, unready) {
+                if is_finished {
                     let finished_for = wait.elapsed().saturating_sub(*finished_at.get_or_insert(wait.elapsed()));
-                    let is_live = release.is_none_or(|it| it.status.phase == ReleasePhase::Succeeded);
-                    if !is_live && finished_for < VERDICT_WAIT {
+                    let may_succeed = release.is_some_and(|it| may_succeed_with(it, &awaited));
+                    if may_succeed && finished_for < VERDICT_WAIT && !wait.is_late() {
                         self.lists.next(&mut wait, record.as_mut()).await?;
                         continue;
                     }
@@ -182,11 +188,12 @@ impl<'a> Rollout<'a> {
         members.filter(|it| !release.holds_back(it)).filter(is_awaited).map(key).collect()
     }
 
-    /// Starts to watch workloads. A command without objects of its own can do without them, because it has the release.
+    /// Starts to watch workloads. `rollback` and `env set`, which name no objects, skip those that the user may not read,
+    /// because the release's status decides their outcome.
     async fn include(&mut self, wait: &mut Wait, workloads: &[Key]) -> CliResult {
         loop {
             match self.lists.include(wait, workloads).await {
-                // That list is not tried again.
+                // The forbidden list is remembered, so the next attempt continues with the others.
                 Err(error) if error.is_forbidden() && self.own.is_empty() => (),
                 outcome => return outcome,
             }
@@ -296,6 +303,13 @@ impl<'a> Rollout<'a> {
     }
 }
 
+/// Returns whether a release is under way, and is not known to wait for other workloads than the `ready` ones.
+fn may_succeed_with(release: &Release, ready: &[Key]) -> bool {
+    let is_ready =
+        |verdict: &WorkloadVerdict| ready.iter().any(|key| label(&key.resource, key.name()) == verdict.object);
+    release.is_under_way() && release.status.workloads.iter().flatten().all(is_ready)
+}
+
 /// Reports a release whose awaited workloads are ready. After single files, others may not be.
 fn report_outcome(release: &Release) {
     let (title, message) = (release.title(), plain(&release.status.message));
@@ -303,5 +317,30 @@ fn report_outcome(release: &Release) {
         ReleasePhase::Succeeded => eprintln!("{title} is live"),
         ReleasePhase::Failed => eprintln!("warning: {title} has failed: {message}"),
         _ => eprintln!("warning: {title} is not live yet: {message}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use copepod_api::resource::DEPLOYMENTS;
+
+    use super::*;
+
+    #[test]
+    fn only_a_release_that_can_be_live_at_once_is_given_time() {
+        let ready = [Key::new(DEPLOYMENTS, "shop", "web")];
+        for (phase, unready, expected) in [
+            (ReleasePhase::Progressing, None, true),
+            (ReleasePhase::Progressing, Some("deployment/web"), true),
+            (ReleasePhase::Progressing, Some("deployment/worker"), false),
+            (ReleasePhase::Failed, None, false),
+            (ReleasePhase::Succeeded, None, false),
+        ] {
+            let mut release = Release::default();
+            release.status.phase = phase;
+            release.status.workloads =
+                unready.map(|object| vec![WorkloadVerdict { object: object.to_owned(), ..Default::default() }]);
+            assert_eq!(may_succeed_with(&release, &ready), expected, "{phase:?} {unready:?}");
+        }
     }
 }
