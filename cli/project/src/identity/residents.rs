@@ -145,7 +145,7 @@ pub(super) fn of_working_directory(clues: &ProjectClues<'_>, facts: &ProjectFact
         let Resident { is_compose, paths, history, .. } = &residents[project];
         let is_in_git = history.and_then(ReleaseHistory::live).is_some_and(|live| !live.spec.commit.is_empty());
         if *is_compose && paths.is_empty() && (repository.is_some() || !is_in_git) {
-            return Ok(None);
+            return Ok(Some(ProjectIdentity::new(project.clone(), ProjectBasis::Only)));
         }
     }
 

@@ -21,6 +21,7 @@ fn every_apply_is_a_release_of_one_project() {
     a_clone_continues_a_compose_project_without_a_name(&cluster);
     an_older_checkout_gets_a_warning(&cluster);
     unchanged_objects_stay_in_their_projects(&cluster);
+    a_compose_file_beside_a_manifest_is_chosen_without_a_warning(&cluster);
 }
 
 fn a_pipe_is_rolled_back_and_its_project_ends_with_its_objects(cluster: &LabCluster) {
@@ -45,6 +46,18 @@ fn unchanged_objects_stay_in_their_projects(cluster: &LabCluster) {
     assert!(output.contains("configmap/left unchanged"), "{output}");
     assert!(!output.contains("moves from") && !output.contains("has started"), "{output}");
     assert_eq!(cluster.ok(&get), printed);
+}
+
+fn a_compose_file_beside_a_manifest_is_chosen_without_a_warning(cluster: &LabCluster) {
+    let compose = "name: stack\nservices: {web: {image: 'copepod.local/busybox:1'}}\n";
+    cluster.kubectl("create namespace mixed");
+    for (file, content) in [("mixed/stack.yaml", compose), ("mixed/worker.yaml", &deployment("worker", 0))] {
+        cluster.ok(&["apply", "-n", "mixed", "-f", &write(cluster, file, content)]);
+    }
+
+    let mut list = cluster.command(&["env", "list", "-n", "mixed"]);
+    let output = list.current_dir(path(cluster, "mixed")).stdin(Stdio::null()).output().unwrap();
+    assert!(output.status.success() && !text(&output).contains("matches none"), "{}", text(&output));
 }
 
 fn one_file_changes_only_its_objects(cluster: &LabCluster) {
