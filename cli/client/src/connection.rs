@@ -59,14 +59,14 @@ pub use self::{
     cluster_name::ClusterIdentity,
     connect::{Global, choose_lab_server, connect, is_ready},
     kubeconfig::certificate_of_kubeconfig,
-    selection::find_kubeconfig,
+    selection::{context_marker, find_kubeconfig},
 };
 pub(crate) use self::{
     kubeconfig::origin::EntryOrigin,
     kubeconfig_documents::{KubeconfigDocuments, KubeconfigList},
     kubeconfig_files::{EXPORTS_DIRECTORY, KubeconfigFiles, is_of_local_cluster, listed_kubeconfigs},
     kubeconfig_update::{KubeconfigUpdate, NewContext},
-    selection::{context_marker, warn_if_not_preferred},
+    selection::warn_if_not_preferred,
 };
 use crate::{
     connection::{idle_connections::IdleConnections, kubeconfig::RestConfig, relay::ServerLink},

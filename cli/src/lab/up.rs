@@ -9,7 +9,7 @@ use std::{
 
 use copepod_client::{
     cluster::{quorum, simulation, workloads},
-    connection::{Client, is_ready, join_token, local_context},
+    connection::{Client, context_marker, is_ready, join_token, local_context},
     error::{CliError, CliResult, ErrorContext},
     os::write_private,
     output::{counted, list},
@@ -232,7 +232,13 @@ fn copy_kubeconfig(lab: &Lab) -> CliResult {
 
     write_private(&copy, &fs::read(&original).context(original.display())?)?;
     let Some(owner) = owner.filter(|owner| *owner != 0 && !lab.is_simulated) else { return Ok(()) };
-    chown(&copy, Some(owner), None).context(copy.display())?;
+
+    // The user records in the marker whether the context was added, but cannot create files in this directory.
+    let marker = context_marker();
+    fs::File::options().create(true).append(true).open(&marker).context(marker.display())?;
+    for path in [copy, marker] {
+        chown(&path, Some(owner), None).context(path.display())?;
+    }
 
     // The image store of an earlier version may have created these directories for root alone.
     for directory in lab.directory().ancestors().take(2) {

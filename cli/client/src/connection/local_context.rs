@@ -33,14 +33,25 @@ pub struct LocalContext {
 
 /// Adds a context for a running local cluster to the caller's kubeconfig, and makes it the current one.
 ///
-/// Returns `None` if `KUBECONFIG` lists only `/dev/null` or files that belong to local clusters.
+/// Returns `None` if `KUBECONFIG` lists only `/dev/null` or files that belong to local clusters. After a failure,
+/// the cluster takes precedence over `~/.kube/config`, whose current context may be production.
 pub async fn add(cluster_name: &str, admin_kubeconfig: &[u8]) -> CliResult<Option<LocalContext>> {
+    let added = write_context(cluster_name, admin_kubeconfig).await;
+
+    let marker = context_marker();
+    if let Err(error) = fs::write(&marker, if added.is_ok() { "" } else { "no" }) {
+        eprintln!("warning: {}: {error}; commands may reach another cluster", marker.display());
+    }
+    added
+}
+
+async fn write_context(cluster_name: &str, admin_kubeconfig: &[u8]) -> CliResult<Option<LocalContext>> {
     let client = admin_client(admin_kubeconfig)?;
     let status = client.get("/copepod/v1/server").await??;
     let servers = list(&status["members"]).iter().map(|member| text(&member["address"]).to_owned()).collect();
     let context = new_context(cluster_name, &client, servers)?;
 
-    let added = as_caller(|home| {
+    as_caller(|home| {
         let files = match listed_kubeconfigs().is_empty() {
             true => Some(default_file(&home.ok_or_else(no_home)?)),
             false => listed_files(),
@@ -52,17 +63,14 @@ pub async fn add(cluster_name: &str, admin_kubeconfig: &[u8]) -> CliResult<Optio
             context.with_origin(EntryOrigin { replaced_context, ..context.origin.clone() }).add_to(config)
         })?;
         Ok(Some(LocalContext { name: added.name, kubeconfig: files.primary(), previous: added.previous }))
-    })?;
-
-    // Only root needs this file, so it does not matter if another caller cannot create it.
-    let _ = fs::File::create_new(context_marker());
-    Ok(added)
+    })
 }
 
 /// Tells the user where commands go after `add`. A failure is only a warning, because the cluster is running.
 pub fn report(added: &CliResult<Option<LocalContext>>) {
     if let Err(error) = added {
-        eprintln!("warning: no context was added, so commands may go to another cluster: {}", error.message);
+        eprintln!("warning: no context was added: {}", error.message);
+        eprintln!("copepod uses the local cluster unless KUBECONFIG is set, but kubectl may reach another one");
     }
     let Ok(Some(context)) = added else {
         println!("  export KUBECONFIG=$(copepod kubeconfig)   # to use this cluster");

@@ -2,7 +2,7 @@
 //! server, `~/.kube/config`. The last two change places while the current context is that of a local cluster.
 
 use std::{
-    fs::File,
+    fs::{self, File},
     path::{Path, PathBuf},
 };
 
@@ -84,7 +84,7 @@ pub fn warn_if_not_preferred(global: &Global, path: &Path) {
     }
 }
 
-/// The file whose existence shows that `copepod up` has offered the local cluster as a context.
+/// The file that is empty if `copepod up` has offered the local cluster as a context, and says "no" if that has failed.
 pub fn context_marker() -> PathBuf {
     paths::lab_dir().join("has-context")
 }
@@ -121,7 +121,7 @@ fn default_selection(global: &Global, own: Option<&Path>) -> CliResult<Kubeconfi
 
     let lab_of_caller = selected_before_sudo();
     let is_selected_before_sudo = lab_of_caller == Some(paths::lab_name());
-    if RUNS_CLUSTERS && File::open(&lab_file).is_ok() && (is_started_by_earlier_release() || is_selected_before_sudo) {
+    if RUNS_CLUSTERS && File::open(&lab_file).is_ok() && (is_without_context() || is_selected_before_sudo) {
         return Ok(whole_file(&lab_file));
     }
     if let Some(own) = own.filter(|_| current_lab.is_some() && !is_lab_named) {
@@ -189,11 +189,14 @@ fn context_of_named_lab(config: &KubeconfigDocuments) -> Option<Option<String>> 
     Some((config.current_context() != Some(context)).then(|| context.to_owned()))
 }
 
-/// Whether the local cluster is from version 0.3.0 or earlier, and so has no context. It stays the default until the next
-/// `copepod up`, because an upgrade of the client must not redirect commands to a remote cluster.
-fn is_started_by_earlier_release() -> bool {
-    // Those versions had only clusters of root.
-    os::is_owned_by_root(&paths::lab_kubeconfig()) && !context_marker().exists()
+/// Whether `copepod up` has failed to add a context for the local cluster, or was of version 0.3.0 or earlier, which added
+/// none. Such a cluster stays the default until the next `copepod up`, so that its commands do not reach a remote cluster.
+fn is_without_context() -> bool {
+    match fs::metadata(context_marker()) {
+        Ok(marker) => marker.len() > 0,
+        // Those versions had only clusters of root, and 0.4.0 left no marker for other users.
+        Err(_) => os::is_owned_by_root(&paths::lab_kubeconfig()),
+    }
 }
 
 /// Returns the local cluster that is the current context of the user who ran sudo. `sudo copepod up` adds the context to

@@ -2,11 +2,12 @@
 
 use std::{
     fs,
+    net::TcpListener,
     os::unix::{fs::PermissionsExt, process::CommandExt},
     process::{Command, Output, Stdio},
 };
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::cluster::harness::{PATIENCE, has_ended, program, text, within};
@@ -59,10 +60,12 @@ spec:
 /// A user whose home has the binary, and whose PATH has nothing else. The user's cluster is removed on drop.
 struct OrdinaryUser {
     home: TempDir,
+    /// The value of `COPEPOD_LAB`.
+    lab: &'static str,
 }
 
 impl OrdinaryUser {
-    fn new() -> OrdinaryUser {
+    fn new(lab: &'static str) -> OrdinaryUser {
         let home = tempfile::tempdir().unwrap();
         fs::set_permissions(home.path(), fs::Permissions::from_mode(0o777)).unwrap();
         let binary = home.path().join("copepod");
@@ -70,14 +73,14 @@ impl OrdinaryUser {
         fs::hard_link(&original, &binary).or_else(|_| fs::copy(&original, &binary).map(drop)).unwrap();
         fs::write(home.path().join("application.yaml"), APPLICATION).unwrap();
 
-        OrdinaryUser { home }
+        OrdinaryUser { home, lab }
     }
 
     fn run(&self, words: &str) -> Output {
         let home = self.home.path();
         let mut command = Command::new(home.join("copepod"));
         command.args(words.split(' ')).current_dir(home).stdin(Stdio::null());
-        command.env_clear().env("HOME", home).env("PATH", home).env("COPEPOD_LAB", "nobody");
+        command.env_clear().env("HOME", home).env("PATH", home).env("COPEPOD_LAB", self.lab);
         if nix::unistd::geteuid().is_root() {
             command.uid(NOBODY).gid(NOBODY);
         }
@@ -124,7 +127,7 @@ impl Drop for OrdinaryUser {
 #[test]
 #[ignore = "needs copepod"]
 fn a_user_without_privileges_has_a_cluster() {
-    let user = OrdinaryUser::new();
+    let user = OrdinaryUser::new("nobody");
     user.fails("up", "copepod up --simulated");
 
     assert!(user.ok("up --simulated --nodes 2").contains("no container runs"));
@@ -158,4 +161,32 @@ fn a_user_without_privileges_has_a_cluster() {
     user.ok("down");
     assert!(within(PATIENCE, || pids.iter().all(|pid| has_ended(*pid))));
     assert!(!user.home.path().join(".local/state/copepod").exists());
+}
+
+#[test]
+#[ignore = "needs copepod"]
+fn a_cluster_whose_context_cannot_be_written_is_the_default() {
+    let user = OrdinaryUser::new("");
+    let production = TcpListener::bind("127.0.0.1:0").unwrap();
+    let config = json!({
+        "kind": "Config", "current-context": "prod",
+        "clusters": [{"name": "prod", "cluster": {"server": format!("https://{}", production.local_addr().unwrap())}}],
+        "users": [{"name": "prod", "user": {"token": "secret"}}],
+        "contexts": [{"name": "prod", "context": {"cluster": "prod", "user": "prod"}}],
+    });
+    let directory = user.home.path().join(".kube");
+    let set_mode = |mode| fs::set_permissions(&directory, fs::Permissions::from_mode(mode)).unwrap();
+    fs::create_dir(&directory).unwrap();
+    fs::write(directory.join("config"), config.to_string()).unwrap();
+
+    set_mode(0o555);
+    let up = user.run("up --simulated --servers 1 --nodes 1");
+    set_mode(0o777);
+    assert!(up.status.success() && text(&up).contains("no context was added"), "{}", text(&up));
+    assert_eq!(user.ok("get nodes -o name"), "node/n1\n");
+
+    // Once the cluster has a context, the user can leave it.
+    user.ok("up");
+    let switched = user.run("config use-context prod");
+    assert!(switched.status.success() && !text(&switched).contains("prefers"), "{}", text(&switched));
 }
