@@ -359,7 +359,7 @@ impl ComposeHost for ProjectHost<'_> {
 }
 
 /// Writes a variable as a line of an env file, with quotes only if it needs them.
-fn env_file_line(name: &str, value: &str) -> String {
+pub(super) fn env_file_line(name: &str, value: &str) -> String {
     if !value.contains(|letter: char| letter.is_whitespace() || "\"'$".contains(letter)) {
         return format!("{name}={value}\n");
     }

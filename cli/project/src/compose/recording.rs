@@ -7,7 +7,9 @@ use std::{
 };
 
 use copepod_api::compose::copies::CopyLayout;
-use copepod_compose::{ComposeHost, ComposeProject, EnvFileUse, ProjectFile, env_file_entries, with_slashes};
+use copepod_compose::{
+    ComposeHost, ComposeProject, EnvFileUse, ProjectFile, env_file_entries, env_file_key, with_slashes,
+};
 use k8s_openapi::ByteString;
 use serde::{Deserialize, Serialize};
 
@@ -61,6 +63,12 @@ impl ProjectRecording {
         with_slashes(path.strip_prefix(&self.directory).unwrap_or(path))
     }
 
+    /// Returns the [`env_file_key`] of a recorded path.
+    pub fn file_key(&self, path: &str) -> String {
+        let directory = Path::new(&self.directory);
+        env_file_key(directory, &directory.join(path))
+    }
+
     /// Removes the files at and below a path from a recorded directory.
     pub fn omit(&mut self, directory: &str, below: &str) {
         if let Some(Ok(files)) = self.trees.get_mut(directory) {
@@ -102,24 +110,6 @@ impl ProjectRecording {
             (lines, copied.collect::<Vec<_>>())
         });
         own == theirs
-    }
-
-    /// Takes the values in the shell and the env files from a `newer` recording, except those for which `stays` is true.
-    /// A value also stays if only the Compose files of this recording refer to it.
-    pub fn take_variables(&mut self, newer: &ProjectRecording, stays: &dyn Fn(&str) -> bool) {
-        let used = &self.used;
-        let is_kept = |name: &str| stays(name) || used.contains(name) && !newer.used.contains(name);
-
-        self.environment.retain(|name, _| is_kept(name));
-        self.environment.extend(newer.environment.clone().into_iter().filter(|(name, _)| !stays(name)));
-
-        for (path, newer_text) in &newer.env_files {
-            let text = self.env_files.entry(path.clone()).or_default();
-            let kept = env_file_entries(text).into_iter().filter(|(name, _)| is_kept(name));
-            let taken = env_file_entries(newer_text).into_iter().filter(|(name, _)| !stays(name));
-            let lines = kept.chain(taken).map(|(_, lines)| if lines.ends_with('\n') { lines } else { lines + "\n" });
-            *text = lines.collect();
-        }
     }
 
     /// Removes a variable from the recorded shell and env files. Returns whether any of them had it.

@@ -22,6 +22,7 @@ use crate::{
         stored::StoredProject,
         variables::{
             judgement::{RunningVariables, image_variables, judge},
+            kept::{ReleaseSource, VariableMerge},
             tracked::TrackedSources,
         },
     },
@@ -48,6 +49,11 @@ pub fn keeping_variables(target: &Release, facts: &ProjectFacts) -> Decided<Depl
     if let Some(name) = before.keys().chain(after.keys()).find(|name| before.get(*name) != after.get(*name)) {
         let hint = format!("to change only the image, run {}", replay.kept.command(&format!("set {name}=VALUE")));
         return Err(refusal(format!("{name} selects another image than in {title}")).hint(hint).into());
+    }
+
+    if let Some(name) = replay.ambiguous.first() {
+        let why = format!("services now have different values of {name}, but shared one in {title}");
+        return Err(refusal(why).hint("apply the earlier files with the values that they need").into());
     }
 
     let intent = DeployIntent {
@@ -103,6 +109,8 @@ struct ReleaseReplay {
     after: VariablesByService,
     /// The recording of `kept`.
     source: ProjectRecording,
+    /// The variables that services shared in that release, and that now differ between them.
+    ambiguous: BTreeSet<String>,
     /// The variables that select images, and so belong to the code.
     selectors: BTreeSet<String>,
     /// Whether the live release has other images or files.
@@ -127,8 +135,9 @@ impl ReleaseReplay {
         let selectors = [&before, &running].into_iter().flat_map(|services| image_variables(services).into_keys());
         let selectors: BTreeSet<String> = selectors.map(str::to_owned).collect();
 
-        let mut source = older.clone();
-        source.take_variables(newer, &|name| selectors.contains(name) || name.starts_with("COMPOSE_"));
+        let older = ReleaseSource { recording: older, stored: &restored.released_variables, services: &before };
+        let newer = ReleaseSource { recording: newer, stored: &current.released_variables, services: &running };
+        let (source, ambiguous) = VariableMerge { older, newer, selectors: &selectors }.run();
 
         // The result counts as released, because the variables that only newer code uses are not lost by mistake.
         let mut kept = restored.clone();
@@ -136,7 +145,7 @@ impl ReleaseReplay {
         kept.released_variables = kept.variables.clone();
         let after = released_services(&kept, false);
 
-        Ok(Some(ReleaseReplay { restored, before, kept, after, source, selectors, changes_code }))
+        Ok(Some(ReleaseReplay { restored, before, kept, after, source, ambiguous, selectors, changes_code }))
     }
 }
 

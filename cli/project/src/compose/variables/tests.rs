@@ -8,9 +8,12 @@ use serde_json::{Value, json};
 use super::{
     containers::containers,
     edit::VariableEdit,
+    kept::{ReleaseSource, VariableMerge},
     stored::{StoredVariables, decode, find_secret},
 };
-use crate::compose::{ConversionSettings, ProjectInput, recording::ProjectRecording, stored::StoredProject};
+use crate::compose::{
+    ConversionSettings, ProjectInput, recording::ProjectRecording, released_services, stored::StoredProject,
+};
 
 const DOT_ENV_WEB: &str = "web: {image: web, env_file: .env}";
 const TWO_FILES: &str = "web: {image: web, env_file: web.env}, db: {image: db, env_file: db.env}";
@@ -77,6 +80,19 @@ impl TeamProject {
             return Ok(String::new());
         }
         self.release(&input)
+    }
+
+    /// Returns to the files of `target` with the current variables, and returns the ambiguous names.
+    fn restore_code(&mut self, target: &StoredProject) -> BTreeSet<String> {
+        let services = [target, &self.stored].map(|project| released_services(project, false));
+        let [older, newer] = [(target, &services[0]), (&self.stored, &services[1])].map(|(project, services)| {
+            ReleaseSource { recording: project.recording.as_ref().unwrap(), stored: &project.variables, services }
+        });
+        let (source, ambiguous) = VariableMerge { older, newer, selectors: &["TAG".to_owned()].into() }.run();
+
+        self.stored.recording = Some(source.clone());
+        self.release(&ProjectInput::replayed(source, self.stored.clone())).unwrap();
+        ambiguous
     }
 
     fn release(&mut self, input: &ProjectInput) -> Printed {
@@ -588,4 +604,117 @@ fn the_shell_is_announced_if_it_replaces_a_value_of_a_tracked_file() {
         team.apply(file, &[dot_env, git, ("shell", shell)]).unwrap();
         assert_eq!(team.local_inputs.contains("MODE"), is_announced, "{shell}");
     }
+}
+
+/// The services of an apply, and its sources.
+type TeamApply<'a> = (&'a str, &'a [(&'a str, &'a str)]);
+
+/// Makes two releases, and returns to the code of the first one.
+fn with_kept_variables(first: TeamApply<'_>, second: TeamApply<'_>) -> TeamProject {
+    let mut project = TeamProject::new();
+    project.apply(first.0, first.1).unwrap();
+    let target = project.stored.clone();
+    project.apply(second.0, second.1).unwrap();
+
+    assert!(project.restore_code(&target).is_empty());
+    project
+}
+
+#[test]
+fn a_kept_reference_has_its_current_value_wherever_each_release_read_it() {
+    let sources = |place: &'static str, text: &'static str| match place {
+        "shell" | ".env" => vec![(place, text)],
+        file => vec![("--env-file", file), (file, text)],
+    };
+    let places = ["shell", ".env", "prod.env", "/tmp/a", "/tmp/b"];
+
+    for reference in ["${KEY}", "${KEY:-default}"] {
+        let web = format!("web: {{image: 'web:${{TAG}}', environment: {{KEY: '{reference}'}}}}");
+        for (old, new) in places.into_iter().flat_map(|old| places.map(|new| (old, new))) {
+            let first = sources(old, "TAG=1\nKEY=revoked");
+            let second = sources(new, "TAG=2\nKEY=current");
+            let project = with_kept_variables((&web, &first), (&web, &second));
+
+            assert_eq!(project.secret_of("web"), "KEY=current", "{reference} from {old}, then from {new}");
+            assert_eq!(project.image(), "web:1");
+        }
+    }
+}
+
+#[test]
+fn a_line_that_only_the_old_code_needs_follows_the_current_variables() {
+    let old = "web: {image: web, environment: {URL: '${URL}'}}";
+    let new = "web: {image: web, environment: {KEY: '${KEY}'}}";
+    for file in [".env", "prod.env"] {
+        let first = [(".env", "KEY=revoked\nURL=db/${KEY}")];
+        let mut project = with_kept_variables((old, &first), (new, &[("--env-file", file), (file, "KEY=current")]));
+        assert_eq!(project.secret_of("web"), "URL=db/current");
+
+        project.env("KEY=next").unwrap();
+        assert_eq!(project.secret_of("web"), "URL=db/next");
+    }
+}
+
+#[test]
+fn an_env_file_that_now_only_fills_references_keeps_its_other_lines() {
+    let new = "web: {image: web, environment: {KEY: '${KEY}'}}";
+    let first = [(".env", "KEY=revoked\nMODE=a")];
+    let project = with_kept_variables((DOT_ENV_WEB, &first), (new, &[(".env", "KEY=current\nMODE=a")]));
+    assert_eq!(project.secret_of("web"), "KEY=current MODE=a");
+}
+
+#[test]
+fn a_kept_variable_follows_its_service_to_another_env_file() {
+    let app = "web: {image: web, env_file: app.env}";
+    let prod = "web: {image: web, env_file: prod.env}";
+    let both = "web: {image: web, env_file: [app.env, prod.env]}";
+    let reference = "web: {image: web, environment: {KEY: '${KEY}'}}";
+    let revoked = ("app.env", "KEY=revoked");
+    let current = ("prod.env", "KEY=current");
+    let git = ("git", "app.env");
+
+    let cases: [(TeamApply<'_>, TeamApply<'_>); 5] = [
+        ((app, &[revoked]), (prod, &[current])),
+        ((app, &[revoked]), (reference, &[("shell", "KEY=current")])),
+        ((reference, &[("shell", "KEY=revoked")]), (prod, &[current])),
+        ((app, &[revoked, git]), (both, &[("app.env", ""), git, current])),
+        ((app, &[revoked, git]), (app, &[("app.env", "KEY=current")])),
+    ];
+    for (first, second) in cases {
+        assert_eq!(with_kept_variables(first, second).secret_of("web"), "KEY=current", "{first:?} {second:?}");
+    }
+}
+
+#[test]
+fn a_shared_variable_that_now_differs_between_services_cannot_be_kept() {
+    let mut project = TeamProject::new();
+    project.apply("web: {image: web, env_file: .env}, db: {image: db, env_file: .env}", &[(".env", "KEY=a")]).unwrap();
+    let target = project.stored.clone();
+    project.apply(TWO_FILES, &[("web.env", "KEY=b"), ("db.env", "KEY=c")]).unwrap();
+
+    assert_eq!(project.restore_code(&target), ["KEY".to_owned()].into());
+}
+
+#[test]
+fn a_tracked_env_file_returns_with_its_code_but_without_the_values_that_were_stored() {
+    let web = "web: {image: web, env_file: app.env}";
+    let mut project = TeamProject::new();
+    project.apply(web, &[("app.env", "DB_URL=db\nMODE=old\nSIZE=1"), ("git", "app.env")]).unwrap();
+    project.store("app.env", "KEY=revoked").unwrap();
+    let target = project.stored.clone();
+
+    project.apply(web, &[("app.env", "DATABASE_URL=db\nMODE=new\nSIZE=1"), ("git", "app.env")]).unwrap();
+    project.env("KEY").unwrap();
+    project.env("SIZE=2").unwrap();
+
+    project.restore_code(&target);
+    assert_eq!(project.secret_of("web"), "DB_URL=db MODE=old SIZE=2");
+}
+
+#[test]
+fn a_release_that_does_not_record_tracked_files_keeps_the_lines_that_a_commit_removed() {
+    let web = "web: {image: web, env_file: app.env}";
+    let second = [("app.env", "KEY=current"), ("git", "app.env")];
+    let project = with_kept_variables((web, &[("app.env", "DB_URL=db\nKEY=revoked")]), (web, &second));
+    assert_eq!(project.secret_of("web"), "DB_URL=db KEY=current");
 }

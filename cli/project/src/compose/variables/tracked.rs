@@ -5,14 +5,14 @@
 
 use std::{collections::BTreeSet, path::Path};
 
-use copepod_compose::{VariablesByService, env_file_entries, env_file_key};
+use copepod_compose::{VariablesByService, env_file_entries};
 
 use super::stored::DOT_ENV;
 use crate::compose::recording::ProjectRecording;
 
 #[derive(Default)]
 pub struct TrackedSources {
-    /// The tracked env files, by their [`env_file_key`].
+    /// The tracked env files, by their [`ProjectRecording::file_key`].
     pub files: BTreeSet<String>,
     /// The names whose `${NAME}` such a file has filled in the live release.
     pub references: BTreeSet<String>,
@@ -23,13 +23,13 @@ impl TrackedSources {
     pub fn new(read: &ProjectRecording, released: Option<&ProjectRecording>, services: &VariablesByService) -> Self {
         let mut sources = TrackedSources::default();
         for path in read.env_files.keys().filter(|path| read.tracked.contains(*path)) {
-            sources.files.insert(file_key(read, path));
+            sources.files.insert(read.file_key(path));
         }
         let Some(released) = released else { return sources };
 
         let mut local_names: BTreeSet<String> = released.environment.keys().cloned().collect();
         for (path, text) in &released.env_files {
-            let file = file_key(released, path);
+            let file = released.file_key(path);
             let is_of_service = services.values().any(|service| service.env_files.contains(&file));
             let is_flag = released.env_file_flags.iter().any(|flag| released.key(Path::new(flag)) == *path);
 
@@ -47,9 +47,4 @@ impl TrackedSources {
         sources.references.retain(|name| !local_names.contains(name));
         sources
     }
-}
-
-fn file_key(recording: &ProjectRecording, path: &str) -> String {
-    let directory = Path::new(&recording.directory);
-    env_file_key(directory, &directory.join(path))
 }
