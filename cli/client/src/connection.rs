@@ -112,6 +112,8 @@ pub struct Client {
     active: Arc<AtomicUsize>,
     /// The name of the server that must answer. Without it, any server may.
     member: Option<String>,
+    /// Whether this is one of `Client::fallbacks`. Its address may be outdated, and belong to another cluster by now.
+    is_fallback: bool,
 }
 
 /// A response of the API: an object, or the `Status` of a refusal.
@@ -164,6 +166,7 @@ impl Client {
             known_limits: Arc::default(),
             active: Arc::default(),
             member: None,
+            is_fallback: false,
         }
     }
 
@@ -411,7 +414,7 @@ impl Client {
         let hint = "check that the server is running, or put another server's address into the kubeconfig; for a local \
                     cluster, `copepod kubeconfig` selects a reachable one. If all servers are lost, recover with \
                     `copepod restore BACKUP --install` on a remaining machine";
-        connection_error(format!("cannot connect to the server {}: {error}", self.peer()), refusal, Some(hint))
+        self.connection_error(format!("cannot connect to the server {}: {error}", self.peer()), refusal, Some(hint))
     }
 
     fn broken(&self, error: &(dyn std::error::Error + 'static)) -> CliError {
@@ -420,23 +423,24 @@ impl Client {
         let is_closed = causes
             .any(|cause| cause.downcast_ref::<io::Error>().is_some_and(|it| it.kind() == io::ErrorKind::UnexpectedEof));
         let why = if is_closed { "the server has closed it".to_owned() } else { error_chain(error) };
-        connection_error(format!("lost the connection to {}: {why}", self.peer()), CaMismatch::of(error), None)
+        self.connection_error(format!("lost the connection to {}: {why}", self.peer()), CaMismatch::of(error), None)
     }
-}
 
-/// The hint explains a TLS error about an unknown CA on either side. Other errors get the hint `otherwise`.
-fn connection_error(message: String, refusal: Option<CaMismatch>, otherwise: Option<&str>) -> CliError {
-    let hint = match &refusal {
-        Some(CaMismatch::OtherCluster) => Some("if the cluster's CA was replaced, ask for a new invitation"),
-        Some(CaMismatch::UnknownServerCa | CaMismatch::UnknownClientCa) => Some(
-            "the kubeconfig is of another cluster, or older than a CA rotation; copy admin.kubeconfig from a server \
+    /// The hint explains a TLS error about an unknown CA on either side. Other errors get the hint `otherwise`.
+    fn connection_error(&self, message: String, refusal: Option<CaMismatch>, otherwise: Option<&str>) -> CliError {
+        let refusal = refusal.filter(|_| !self.is_fallback);
+        let hint = match &refusal {
+            Some(CaMismatch::OtherCluster) => Some("if the cluster's CA was replaced, ask for a new invitation"),
+            Some(CaMismatch::UnknownServerCa | CaMismatch::UnknownClientCa) => Some(
+                "the kubeconfig is of another cluster, or older than a CA rotation; copy admin.kubeconfig from a server \
              again, or ask an administrator for the output of `copepod ca bundle`",
-        ),
-        None => otherwise,
-    };
-    // Another attempt would meet the same certificates.
-    let cause = refusal.is_none().then_some(FailureCause::Unavailable);
-    CliError { message, hint: hint.map(str::to_owned), cause }
+            ),
+            None => otherwise,
+        };
+        // Another attempt would meet the same certificates.
+        let cause = refusal.is_none().then_some(FailureCause::Unavailable);
+        CliError { message, hint: hint.map(str::to_owned), cause }
+    }
 }
 
 /// A keep-alive connection to the API.

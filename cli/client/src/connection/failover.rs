@@ -38,7 +38,9 @@ impl Client {
 
     /// Returns a client without failover for each known address other than the one in use.
     pub fn fallbacks(&self) -> Vec<Client> {
-        self.indexes_except(self.active_index()).map(|index| self.only_at(index)).collect()
+        self.indexes_except(self.active_index())
+            .map(|index| Client { is_fallback: true, ..self.only_at(index) })
+            .collect()
     }
 
     /// Adds addresses to fail over to. Without the cluster's CA, they could not be verified and are not used.
@@ -147,7 +149,37 @@ where
 
 #[cfg(test)]
 mod tests {
+    use copepod_api::Status;
+    use copepod_identity::CaMismatch;
+
     use super::*;
+    use crate::{connection::RestConfig, follow::Wait};
+
+    #[tokio::test]
+    async fn another_ca_ends_a_wait_only_at_the_original_server() {
+        let fallbacks = vec!["retired:6443".to_owned()];
+        let access = RestConfig {
+            address: "original:6443".to_owned(),
+            fallbacks,
+            skips_verification: true,
+            ..RestConfig::default()
+        };
+        let client = Client::new(access).unwrap();
+
+        for (foreign, expected) in [("retired:6443", (true, 3)), ("original:6443", (false, 1))] {
+            let mut n_requests = 0;
+            let send = async |server: &Client| {
+                n_requests += 1;
+                if server.address() == foreign {
+                    return Err(server.away(&"unknown issuer", Some(CaMismatch::UnknownServerCa)));
+                }
+                if n_requests == 1 { Err(Status::new(503, "ServiceUnavailable", "no leader").into()) } else { Ok(()) }
+            };
+
+            let outcome = Wait::new(&client, "the release").request(send).await;
+            assert_eq!((outcome.is_ok(), n_requests), expected, "{foreign}");
+        }
+    }
 
     async fn attempt(server: &'static str) -> Result<&'static str, &'static str> {
         match server {
