@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use clap::Args;
 use copepod_api::{
-    Timestamp, pulled_images, pushed_images,
+    Timestamp,
+    json::text_at,
+    pulled_images, pushed_images,
     releases::{RELEASE_OF, RELEASES, Release, ReleaseCause, ReleaseHistory, ReleasePhase},
     time::format_age,
 };
@@ -13,7 +15,7 @@ use copepod_project::{
     images::pushes,
 };
 use kube_core::params::ListParams;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::{
     connection::Client,
@@ -51,14 +53,17 @@ pub async fn run(args: ReleasesArgs, client: &Client, namespace: &str) -> CliRes
     let client = &client.keeping_connections();
     require_support(client).await?;
     let project = match args.project.as_deref() {
-        Some(name) if args.all_namespaces => Some(copepod_compose::project_label(name)),
+        Some(name) if args.all_namespaces => Some(name.to_owned()),
         Some(name) => Some(deploy::project(client, namespace, Some(name), ProjectUse::Releases).await?),
         None => None,
     };
     let scope = (!args.all_namespaces).then_some(namespace);
     let api = client.custom_api([&RELEASES.group, "v1", "Release", &RELEASES.plural], scope);
-    let label_selector = project.as_ref().map(|project| format!("{RELEASE_OF}={project}"));
+    let label_selector = scope.and(project.as_ref()).map(|project| format!("{RELEASE_OF}={project}"));
     let mut items = api.list(ListParams { label_selector, ..Default::default() }).await?;
+    if let (None, Some(name)) = (scope, &project) {
+        retain_named(&mut items, name)?;
+    }
 
     if args.output.is_some() {
         items.sort_by_key(|it| (it["spec"]["project"].to_string(), std::cmp::Reverse(it["spec"]["number"].as_u64())));
@@ -89,6 +94,22 @@ pub async fn run(args: ReleasesArgs, client: &Client, namespace: &str) -> CliRes
     let first_column = usize::from(!args.all_namespaces);
     print!("{}", plain(&table(&rows.iter().map(|row| &row[first_column..]).collect::<Vec<_>>())));
     histories.iter().flat_map(|(history, _)| remarks(history)).for_each(|remark| eprintln!("{}", plain(&remark)));
+    Ok(())
+}
+
+/// Keeps the releases of the projects that have this stored name or title. Earlier releases may have another title.
+fn retain_named(items: &mut Vec<Value>, name: &str) -> CliResult {
+    let label = copepod_compose::project_label(name);
+    let project_of = |item: &Value| ["metadata.namespace", "spec.project"].map(|path| text_at(item, path).to_owned());
+
+    let mut named = BTreeSet::new();
+    for item in &*items {
+        let spec = releases::parse(item)?.spec;
+        if spec.project == label || spec.shown_name() == name {
+            named.insert(project_of(item));
+        }
+    }
+    items.retain(|item| named.contains(&project_of(item)));
     Ok(())
 }
 
@@ -155,4 +176,24 @@ fn remarks(history: &ReleaseHistory) -> Vec<String> {
     let changed = changed
         .map(|live| format!("changed without a release since {}: {}", live.title(), live.status.changed.join(", ")));
     told.map(|release| format!("{}: {}", release.title(), release.status.message)).into_iter().chain(changed).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_title_or_a_stored_name_selects_projects_in_all_namespaces() {
+        let all =
+            [("a", "helloyaml-ba777e", ""), ("a", "helloyaml-ba777e", "hello"), ("a", "shop", ""), ("b", "hello", "")];
+        let all = all.map(|(namespace, project, title)| {
+            json!({"metadata": {"namespace": namespace}, "spec": {"project": project, "title": title}, "status": {}})
+        });
+
+        for (name, expected) in [("hello", &[0_usize, 1, 3][..]), ("helloyaml-ba777e", &[0, 1]), ("other", &[])] {
+            let mut items = all.to_vec();
+            retain_named(&mut items, name).unwrap();
+            assert_eq!(items, expected.iter().map(|index| all[*index].clone()).collect::<Vec<_>>(), "{name}");
+        }
+    }
 }
