@@ -12,7 +12,7 @@ mod readiness;
 mod server;
 
 pub use config::ServerConfig;
-pub use copepod_apiserver::{FROM_BACKUP_ANNOTATION, OidcIssuers, PROJECT_CHANGE_COMMAND};
+pub use copepod_apiserver::{OidcIssuers, PROJECT_CHANGE_COMMAND};
 pub use copepod_certificates::acme::{AcmeSettings, DnsProvider, DnsSolver, ExternalAccount};
 pub use copepod_controllers::services::certificates::AcmeDirectory;
 pub use copepod_history::HistoryLimits;

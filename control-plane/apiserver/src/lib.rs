@@ -60,7 +60,6 @@ pub use auth::tokens::{AccountKeysCache, user::USERS};
 pub use connections::client_issuers::ClientIssuers;
 pub use connections::routes::ServerRoutes;
 pub use connections::serve::{ClientAddress, listen, serve};
-pub use copepod_releases::transaction::FROM_BACKUP_ANNOTATION;
 pub use extensions::aggregation::{API_SERVICES, availability, front_proxy};
 pub use extensions::own_requests;
 pub use extensions::own_write_reviews::{OwnWrite, OwnWriteReview, WebhookVerdict};

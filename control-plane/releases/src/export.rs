@@ -12,7 +12,7 @@ use copepod_api::{
     images::{change_images, containers},
     json::{self, at, find_mut, list_at, set_field, text_at},
     persistent_volumes::PROVISIONED_BY_ANNOTATION,
-    projects::OWNER_ANNOTATIONS,
+    projects::{OWNER_ANNOTATIONS, ObjectOwner},
     pushed_images::PUSHED_IMAGES,
     releases::is_record,
     resource::{
@@ -25,7 +25,7 @@ use copepod_api::{
 use copepod_store::View;
 use serde_json::{Value, json};
 
-use crate::{drift, images, ownership::is_own_apply, snapshot};
+use crate::{drift, images, ownership::is_own_apply, snapshot, transaction::FROM_BACKUP_ANNOTATION};
 
 /// The names of the cluster's own field managers begin with this.
 const SYSTEM_MANAGER_PREFIX: &str = "system:";
@@ -136,6 +136,10 @@ fn manifest(view: &View, object: &Object, stored: &Value) -> Value {
 
     let metadata = metadata(object, at(&manifest, "metadata"), client_entries(stored).any(is_own_apply));
     set_field(&mut manifest, ["metadata"], metadata);
+    if ObjectOwner::of_manifest(&manifest).is_some() {
+        let place = format!("{}/{}", object.key.namespace(), object.key.name());
+        set_field(&mut manifest, ["metadata", "annotations", FROM_BACKUP_ANNOTATION], place.into());
+    }
     manifest
 }
 

@@ -13,8 +13,6 @@ use std::{
 use copepod_api::{
     backups::ClaimSelector,
     decode::to_yaml,
-    json::{set_field, text_at},
-    projects::ObjectOwner,
     resource::{NAMESPACES, PERSISTENT_VOLUME_CLAIMS},
 };
 use copepod_archive::RestoreOptions;
@@ -25,7 +23,7 @@ use copepod_client::{
     error::{CliError, CliResult, ErrorContext},
     output::counted,
 };
-use copepod_control_plane::{FROM_BACKUP_ANNOTATION, SavedState};
+use copepod_control_plane::SavedState;
 use tokio::runtime::Handle;
 
 use super::{
@@ -149,13 +147,9 @@ impl DirectoryRestore {
 
     fn write_namespace(&self, state: &SavedState, namespace: &str) -> CliResult<String> {
         let manifests = copepod_releases::namespace_manifests(&state.objects.0, namespace);
-        let mut manifests = manifests
+        let manifests = manifests
             .filter(|_| is_file_name(namespace))
             .ok_or_else(|| CliError::new(format!("this backup does not have it; {EARLIER_BACKUP_HINT}")))?;
-        for manifest in manifests.iter_mut().filter(|manifest| ObjectOwner::of_manifest(manifest).is_some()) {
-            let place = format!("{namespace}/{}", text_at(manifest, "metadata.name"));
-            set_field(manifest, ["metadata", "annotations", FROM_BACKUP_ANNOTATION], place.into());
-        }
 
         let path = self.directory.join(OBJECTS_DIRECTORY).join(format!("{namespace}.yaml"));
         let documents: Vec<String> = manifests.iter().map(to_yaml).collect();

@@ -1,7 +1,13 @@
 //! The manifests of a saved namespace create it again, and the project's own files still apply afterwards.
 
-use copepod_api::{k8s_openapi::api::core::v1::Secret, persistent_volumes::SELECTED_NODE_ANNOTATION};
-use copepod_releases::namespace_manifests;
+use copepod_api::{
+    k8s_openapi::api::core::v1::Secret,
+    persistent_volumes::SELECTED_NODE_ANNOTATION,
+    releases::APPLY_SET,
+    request::managers::CLI_MANAGER,
+    transactions::{ApplyRequest, ObjectPlace, TxnAction, TxnObject},
+};
+use copepod_releases::{namespace_manifests, transaction::TxnWrites};
 
 use super::*;
 
@@ -41,6 +47,7 @@ fn an_export_has_nothing_that_the_cluster_has_written() {
     let RequestAction::Patch { patch: Patch::Apply(mut written) } = project(1, 1).remove(3).action else { panic!() };
     copepod_api::json::drop_nulls(&mut written);
     written["metadata"]["namespace"] = json!("default");
+    written["metadata"]["annotations"]["copepod.io/from-backup"] = json!("default/web");
     assert_eq!(web, written);
 }
 
@@ -115,4 +122,22 @@ fn a_job_is_exported_only_until_it_has_finished() {
     cluster.wait(2);
     cluster.wait(2);
     assert_eq!(names(&exported(&cluster, "Job")), [""; 0]);
+}
+
+#[test]
+fn a_namespace_returns_to_its_apply_set() {
+    let applied = |manifest: Value, set: Option<&str>| {
+        let place = ObjectPlace { plural: "namespaces".into(), name: "shop".into(), ..ObjectPlace::default() };
+        let objects = vec![TxnObject { place, version: "v1".into(), action: TxnAction::Object(manifest) }];
+        let request =
+            ApplyRequest { objects, manager: CLI_MANAGER.into(), set: set.map(Into::into), ..ApplyRequest::default() };
+
+        let mut cluster = cluster();
+        let writes = TxnWrites::of(request, &ada(), &cluster.view, &|_| true).unwrap();
+        cluster.submit(&writes.requests);
+        namespace_manifests(&cluster.view, "shop").unwrap().remove(0)
+    };
+
+    let saved = applied(json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "shop"}}), Some("shop"));
+    assert_eq!(applied(saved, None)["metadata"]["annotations"][APPLY_SET], "shop");
 }
