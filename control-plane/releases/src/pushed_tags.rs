@@ -20,9 +20,13 @@ use crate::{images, records};
 pub fn move_tags(view: &View, namespace: &str, history: &ReleaseHistory, spec: &ReleaseSpec) -> Vec<Request> {
     let reverted = reverted_pushes(history, spec);
 
+    // An automatic rollback also restores an image that a manual edit had set. The tag then returns to the released one.
+    let origin = spec.restores.and_then(|number| history.get(number));
+    let released = origin.into_iter().flat_map(|release| release.spec.images());
+
     let mut seen = BTreeSet::new();
     let mut requests = Vec::new();
-    for reference in spec.images() {
+    for reference in spec.images().chain(released) {
         let Some((name, manifest)) = push_of(reference) else { continue };
         let Some(key) = pushed_images::key_of(namespace, &name) else { continue };
 
