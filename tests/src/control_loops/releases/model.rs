@@ -11,6 +11,7 @@ mod identity;
 mod kept_variables;
 mod node;
 mod product;
+mod pushes;
 mod rules;
 mod server;
 mod steps;
@@ -22,7 +23,7 @@ use std::{
 
 use product::{PlantedBug, Product};
 use rules::Model;
-use steps::TeamStep;
+use steps::{Deployer, Fault, OVERRIDE, TeamStep};
 
 const SEQUENCES: u64 = 500;
 
@@ -37,6 +38,9 @@ struct Pair {
     product: Product,
 }
 
+/// The pairs after the first apply of an even and an odd seed.
+struct Starts([Pair; 2]);
+
 struct Mismatch {
     seed: u64,
     /// The last of these steps has shown it.
@@ -44,18 +48,19 @@ struct Mismatch {
     difference: String,
 }
 
-impl Pair {
-    fn after_first_apply(bug: Option<PlantedBug>) -> Pair {
-        let mut pair = Pair { model: Model::new(), product: Product::new(bug) };
-        pair.compare(&generator::FIRST_APPLY).unwrap();
-        pair
+impl Starts {
+    fn new(bug: Option<PlantedBug>) -> Starts {
+        Starts([0, 1].map(|seed| {
+            let mut pair = Pair { model: Model::new(), product: Product::new(bug) };
+            pair.compare(&generator::first_apply(seed)).unwrap();
+            pair
+        }))
     }
 
-    /// Runs a sequence on a copy of this pair.
     fn first_mismatch(&self, seed: u64) -> Option<Mismatch> {
-        let steps = generator::sequence(seed, if env::var_os("COPEPOD_LONG").is_some() { LONG_STEPS } else { STEPS });
+        let steps = sequence(seed);
 
-        let mut pair = self.clone();
+        let mut pair = self.0[seed as usize % 2].clone();
         for (index, step) in steps.iter().enumerate().skip(1) {
             let compared = catch_unwind(AssertUnwindSafe(|| pair.compare(step)));
             if let Err(difference) = compared.unwrap_or_else(|_| Err("the step panicked".to_owned())) {
@@ -64,11 +69,18 @@ impl Pair {
         }
         None
     }
+}
 
+impl Pair {
     fn compare(&mut self, step: &TeamStep) -> Result<(), String> {
         let result = self.product.take(step);
         if result.is_err() != self.model.refuses(step) {
             return Err(format!("the command unexpectedly returned {result:?}"));
+        }
+
+        let expected = self.model.announces(step);
+        if result.is_ok() && self.product.announced != expected {
+            return Err(format!("the command announced {:?} instead of {expected:?}", self.product.announced));
         }
 
         self.model.take(step);
@@ -77,17 +89,28 @@ impl Pair {
                 return Err(format!("model:   {expected:?}\nproduct: {found:?}"));
             }
         }
+
+        // The next apply without a build would release this image.
+        let tagged = self.product.pushed_tag();
+        if tagged.as_deref() != self.model.pushed_tag() {
+            return Err(format!("the pushed tag means {tagged:?} instead of {:?}", self.model.pushed_tag()));
+        }
         Ok(())
     }
 }
 
-/// Asserts that a bug shows at a step of the expected kind, in a sequence that passes without the bug.
-fn assert_found(bug: PlantedBug, is_expected: fn(&TeamStep) -> bool) {
-    let planted = Pair::after_first_apply(Some(bug));
-    let mut mismatches = (0..SEQUENCES).filter_map(|seed| planted.first_mismatch(seed));
-    let found = mismatches.find(|found| found.steps.last().is_some_and(is_expected)).expect("the bug is found");
+fn sequence(seed: u64) -> Vec<TeamStep> {
+    generator::sequence(seed, if env::var_os("COPEPOD_LONG").is_some() { LONG_STEPS } else { STEPS })
+}
 
-    let without_bug = Pair::after_first_apply(None).first_mismatch(found.seed);
+/// Asserts that a bug shows at a step of the expected kind, in a sequence that passes without the bug.
+fn assert_found(bug: PlantedBug, is_expected: impl Fn(&TeamStep) -> bool) {
+    let planted = Starts::new(Some(bug));
+    let seeds = (0..SEQUENCES).filter(|seed| sequence(*seed).iter().skip(1).any(&is_expected));
+    let mut mismatches = seeds.filter_map(|seed| planted.first_mismatch(seed));
+    let found = mismatches.find(|found| found.steps.last().is_some_and(&is_expected)).expect("the bug is found");
+
+    let without_bug = Starts::new(None).first_mismatch(found.seed);
     assert!(without_bug.is_none(), "seed {} also fails without the bug", found.seed);
     println!("seed {} finds {bug:?}:\n{}", found.seed, found.difference);
 }
@@ -95,7 +118,7 @@ fn assert_found(bug: PlantedBug, is_expected: fn(&TeamStep) -> bool) {
 #[test]
 fn the_product_runs_what_the_model_says() {
     let replayed = env::var("COPEPOD_MODEL_SEED").ok().map(|seed| seed.parse::<u64>().expect("the seed is a number"));
-    let start = Pair::after_first_apply(None);
+    let start = Starts::new(None);
 
     let mut failed = Vec::new();
     for seed in replayed.map_or(0..SEQUENCES, |seed| seed..seed + 1) {
@@ -132,4 +155,38 @@ fn the_model_finds_an_automatic_rollback_that_reverts_too_much() {
     assert_found(PlantedBug::AutomaticRollbackRestoresEverything, |step| {
         matches!(step, TeamStep::Apply { fault: Some(_), .. } | TeamStep::EnvSet { fault: Some(_), .. })
     });
+}
+
+#[test]
+fn the_model_finds_a_tag_that_stays_with_a_refused_failed_or_reverted_build() {
+    for expected in [Fault::Overtaken, Fault::Migration, Fault::AtStart] {
+        assert_found(
+            PlantedBug::BuildMovesTag,
+            |step| matches!(step, TeamStep::Apply { build: Some(_), fault: Some(fault), .. } if *fault == expected),
+        );
+    }
+    assert_found(PlantedBug::RollbackKeepsTag, |step| matches!(step, TeamStep::Rollback { .. }));
+}
+
+#[test]
+fn the_model_finds_files_that_are_mistaken_for_tracked_or_untracked() {
+    assert_found(
+        PlantedBug::NothingIsTracked,
+        |step| matches!(step, TeamStep::Apply { checkout, .. } if checkout.tracked.is_none()),
+    );
+    assert_found(
+        PlantedBug::Tracks("untracked.env"),
+        |step| matches!(step, TeamStep::Apply { checkout, .. } if checkout.untracked.is_none()),
+    );
+    assert_found(PlantedBug::Tracks(".env"), |step| matches!(step, TeamStep::Apply { by: Deployer::Bob, .. }));
+    assert_found(
+        PlantedBug::Tracks(OVERRIDE),
+        |step| matches!(step, TeamStep::Apply { checkout, .. } if checkout.has_override),
+    );
+}
+
+#[test]
+fn the_model_finds_a_shell_variable_that_the_next_release_loses() {
+    assert_found(PlantedBug::ShellIsForgotten, |step| matches!(step, TeamStep::EnvSet { .. }));
+    assert_found(PlantedBug::ShellIsForgotten, |step| matches!(step, TeamStep::Apply { .. }));
 }

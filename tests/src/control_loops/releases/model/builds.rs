@@ -1,14 +1,9 @@
-//! A build moves the shared tag only with its release, and a rollback moves it back.
+//! The cases of pushed images that the model does not have: `image push`, successful migrations, expiry and commits.
 
 use std::rc::Rc;
 
 use copepod_api::{
-    ClusterLevel, Key, Patch, Request, RequestAction, RequestTarget, User,
-    images::images_of,
-    pushed_images::{self, BUILT_AT, PIN_OF, PushedImage},
-    releases::ReleaseCause,
-    resource::DEPLOYMENTS,
-    transactions::ApplyRequest,
+    ClusterLevel, Patch, Request, RequestAction, RequestTarget, pushed_images, transactions::ApplyRequest,
 };
 use copepod_project::{
     checkout::ProjectCheckout,
@@ -22,7 +17,7 @@ use serde_json::{Value, json};
 use super::{
     client::{SimulatedClient, SimulatedDisk},
     node::{FAULT, SimulatedNode},
-    server,
+    pushes, server,
 };
 use crate::control_loops::{Cluster, releases::cluster_at};
 
@@ -54,40 +49,15 @@ impl Shop {
         pushed_images::pinned(IMAGE, &self.manifest(version)).unwrap()
     }
 
-    fn write(&mut self, user: &User, key: Key, action: RequestAction) {
-        self.cluster.submit(&[Request::to(user, RequestTarget::of(key, "v1"), action)]);
+    fn push(&mut self, version: &str) {
+        pushes::push(&mut self.cluster, IMAGE, &self.node.digest(version));
         self.settle();
     }
 
-    /// Writes the PushedImage of a reference, as the API server does at the end of a push.
-    fn store(&mut self, reference: &str, version: &str, annotations: &Value) {
-        let key = key_of(reference);
-        let object = json!({
-            "apiVersion": "copepod.io/v1", "kind": "PushedImage",
-            "metadata": {"name": key.name(), "annotations": annotations},
-            "spec": {"image": pushed_images::complete_name(reference), "manifest": self.manifest(version)},
-        });
-        let action = if self.cluster.view.object(&key).is_some() {
-            RequestAction::Patch { patch: Patch::Merge(object) }
-        } else {
-            RequestAction::Create { object }
-        };
-        self.write(&Cluster::admin(), key, action);
-    }
-
-    fn push(&mut self, version: &str) {
-        self.store(IMAGE, version, &json!({}));
-    }
-
-    /// Does what `apply --build` does before it plans.
     fn build(&mut self, version: &str) -> DeployIntent {
-        let tag = key_of(IMAGE);
-        let pin = self.pin(version);
-        self.store(&pin, version, &json!({PIN_OF: tag.name(), BUILT_AT: self.cluster.now.to_string()}));
-
         let mut intent = plain();
-        intent.fixed_images.insert(pushed_images::complete_name(IMAGE).unwrap(), self.manifest(version));
-        intent.note_built_pin(IMAGE);
+        pushes::build(&mut self.cluster, IMAGE, &self.node.digest(version), &mut intent);
+        self.settle();
         intent
     }
 
@@ -135,19 +105,15 @@ impl Shop {
     }
 
     fn stored_manifest(&self, reference: &str) -> Option<String> {
-        self.cluster.view.object(&key_of(reference)).map(|image| PushedImage::of(image).spec.manifest)
+        pushes::stored_manifest(&self.cluster, reference)
     }
 
     #[track_caller]
     fn assert_versions(&self, running: &str, tagged: &str) {
-        let web = self.cluster.view.object(&Key::new(DEPLOYMENTS, "default", "web")).unwrap();
-        assert_eq!(images_of(web.value()).collect::<Vec<_>>(), [self.pin(running)], "web should run {running}");
+        let images: Vec<String> = self.node.pods(&self.cluster.view, "web").into_values().map(|it| it.image).collect();
+        assert_eq!(images, [self.node.tags.resolve(running)]);
         assert_eq!(self.stored_manifest(IMAGE), Some(self.manifest(tagged)), "the tag should mean {tagged}");
     }
-}
-
-fn key_of(reference: &str) -> Key {
-    pushed_images::key_of("default", reference).unwrap()
 }
 
 fn plain() -> DeployIntent {
@@ -170,19 +136,6 @@ fn with_migration(setting: &str) -> Value {
     services["migrate"] = json!({"image": IMAGE});
     services["web"]["depends_on"] = json!({"migrate": {"condition": "service_completed_successfully"}});
     services
-}
-
-#[test]
-fn a_refused_build_is_not_released_by_the_next_apply() {
-    let mut shop = Shop::running();
-    let intent = shop.build("v2");
-    let overtaken = shop.request(&intent, &web("first"));
-
-    shop.apply(&web("second"));
-    assert!(server::prepare(&shop.cluster, overtaken).is_err());
-
-    shop.apply(&web("third"));
-    shop.assert_versions("v1", "v1");
 }
 
 #[test]
@@ -217,23 +170,8 @@ fn the_tag_moves_only_after_the_migration_and_not_over_a_newer_push() {
 }
 
 #[test]
-fn a_build_whose_migration_fails_is_not_tried_again() {
+fn an_automatic_rollback_leaves_the_tag_of_a_push() {
     let mut shop = Shop::running();
-    shop.build_and_apply("v2", &with_migration("first"));
-    shop.migration_exits(1);
-
-    shop.apply(&web("second"));
-    shop.assert_versions("v1", "v1");
-}
-
-#[test]
-fn an_automatic_rollback_moves_back_the_tag_of_a_build_but_not_of_a_push() {
-    let mut shop = Shop::running();
-    shop.build_and_apply("v2", &crashing());
-    assert_eq!(shop.cluster.history().live().unwrap().spec.cause, ReleaseCause::AutomaticRollback);
-    shop.apply(&web("second"));
-    shop.assert_versions("v1", "v1");
-
     shop.push("v3");
     shop.apply(&crashing());
     shop.assert_versions("v1", "v3");
@@ -280,7 +218,12 @@ fn a_push_that_was_rolled_back_before_the_upgrade_is_not_released() {
     shop.push("v2");
     let live = shop.cluster.history().live().unwrap().key();
     let patch = Patch::Merge(json!({"spec": {"withdrawnImages": [shop.pin("v2")]}}));
-    shop.write(&records::user(), live, RequestAction::Patch { patch });
+    shop.cluster.submit(&[Request::to(
+        &records::user(),
+        RequestTarget::of(live, "v1"),
+        RequestAction::Patch { patch },
+    )]);
+    shop.settle();
 
     for setting in ["second", "third"] {
         shop.apply(&web(setting));

@@ -9,17 +9,20 @@ use super::{
 /// A rollback goes back at most this many steps, so that its release is still kept.
 const ROLLBACK_STEPS_MAX: usize = 8;
 
-pub(super) const FIRST_APPLY: TeamStep =
-    TeamStep::Apply { by: Deployer::Ada, checkout: TeamCheckout { tag: None, log: "info" }, pull: false, fault: None };
+/// Sequences with an odd seed build the image of `web`, and the others pull it.
+pub(super) fn first_apply(seed: u64) -> TeamStep {
+    let checkout = TeamCheckout { log: "info", tracked: Some("a"), ..TeamCheckout::default() };
+    TeamStep::Apply { by: Deployer::Ada, checkout, pull: false, build: (seed % 2 == 1).then_some(0), fault: None }
+}
 
-/// Returns `FIRST_APPLY`, followed by random steps.
+/// Returns the first apply, followed by random steps.
 pub(super) fn sequence(seed: u64, n_steps: usize) -> Vec<TeamStep> {
+    let first = first_apply(seed);
     let mut model = Model::new();
-    model.take(&FIRST_APPLY);
+    model.take(&first);
 
     let dice = SeededDice::new(seed);
-    let mut generator =
-        StepGenerator { steps: vec![FIRST_APPLY], dice, model, is_target: vec![true], default_target: None };
+    let mut generator = StepGenerator { steps: vec![first], dice, model, is_target: vec![true], default_target: None };
     while generator.steps.len() <= n_steps {
         if let Some(step) = generator.draw() {
             generator.push(step);
@@ -45,15 +48,10 @@ impl StepGenerator {
         let service = self.dice.below(2);
         let fault = [Fault::AtStart, Fault::OnceLive].get(self.dice.below(8)).copied();
 
-        Some(match self.dice.below(22) {
-            0..4 => {
-                let by = self.dice.pick(&[Deployer::Ada, Deployer::Bob, Deployer::Ci]);
-                let tag = self.dice.pick(&[None, None, Some("1"), Some("1"), Some("1"), Some("2")]);
-                let checkout = TeamCheckout { tag, log: self.dice.pick(&["info", "info", "debug"]) };
-                TeamStep::Apply { by, checkout, pull: self.dice.below(4) == 0, fault }
-            }
+        Some(match self.dice.below(26) {
+            0..4 | 22.. => self.draw_apply()?,
             4..7 => TeamStep::EnvSet {
-                name: self.dice.pick(&["GREETING", "QUEUE", "WORKERS", "NEW"]),
+                name: self.dice.pick(&["GREETING", "QUEUE", "WORKERS", "NEW", "MODE", "TOKEN", "REGION"]),
                 value: self.dice.below(3),
                 fault,
             },
@@ -83,6 +81,26 @@ impl StepGenerator {
         })
     }
 
+    fn draw_apply(&mut self) -> Option<TeamStep> {
+        let dice = &mut self.dice;
+        let by = dice.pick(&[Deployer::Ada, Deployer::Bob, Deployer::Ci]);
+        let checkout = TeamCheckout {
+            tag: dice.pick(&[None, None, Some("1"), Some("1"), Some("1"), Some("2")]),
+            log: dice.pick(&["info", "info", "debug"]),
+            has_override: dice.below(4) == 0,
+            tracked: dice.pick(&[None, Some("a"), Some("a"), Some("b")]),
+            untracked: dice.pick(&[None, None, Some("a"), Some("b")]),
+            shell: dice.pick(&[None, None, Some("a"), Some("b")]),
+        };
+        let build = (self.model.pushed_tag().is_some() && dice.below(3) > 0).then_some(self.steps.len());
+        let faults = [Fault::AtStart, Fault::OnceLive, Fault::Migration, Fault::Overtaken];
+        let fault = faults.get(dice.below(12)).copied();
+        let step = TeamStep::Apply { by, checkout, pull: dice.below(4) == 0, build, fault };
+
+        // Otherwise, most later applies would be refused for a lost value.
+        (!self.model.refuses(&step) || dice.below(2) == 0).then_some(step)
+    }
+
     fn push(&mut self, step: TeamStep) {
         let index = self.steps.len();
         let is_refused = self.model.refuses(&step);
@@ -91,6 +109,7 @@ impl StepGenerator {
         let mut is_target = self.is_target[index - 1];
         match step {
             _ if is_refused => (),
+            TeamStep::Apply { fault: Some(Fault::Migration), .. } => self.default_target = None,
             TeamStep::Apply { fault: Some(_), .. } | TeamStep::EnvSet { fault: Some(_), .. } => {
                 is_target = !self.model.is_edited();
                 self.default_target = Some(index);

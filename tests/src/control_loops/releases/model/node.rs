@@ -55,7 +55,7 @@ impl SimulatedNode {
             }
 
             let container = &pod.spec.as_ref().unwrap().containers[0];
-            let image = self.pull(container.image.as_ref().unwrap());
+            let image = self.pull(&running_image(&pod));
             let process = Process { image, variables: environment(&view, &pod, container) };
             if has_fault(&process, Fault::AtStart) {
                 cluster.submit(&[restart(pod.key().name(), 1, 1, false)]);
@@ -68,11 +68,18 @@ impl SimulatedNode {
 
     fn pull(&self, reference: &str) -> String {
         let reference = if self.ignores_pins { pulled_images::without_pin(reference) } else { reference };
-        let Some((_, digits)) = reference.split_once("@sha256:") else { return self.tags.resolve(reference) };
-
-        let bytes = (0..digits.len()).step_by(2).map(|at| u8::from_str_radix(&digits[at..at + 2], 16).unwrap());
-        String::from_utf8(bytes.collect()).unwrap().trim_end().to_owned()
+        match reference.split_once('@') {
+            Some((_, digest)) => build_name(digest),
+            None => self.tags.resolve(reference),
+        }
     }
+}
+
+/// Returns the name of the build that `SimulatedNode::digest` has encoded.
+pub(super) fn build_name(digest: &str) -> String {
+    let digits = digest.strip_prefix("sha256:").unwrap();
+    let bytes = (0..digits.len()).step_by(2).map(|at| u8::from_str_radix(&digits[at..at + 2], 16).unwrap());
+    String::from_utf8(bytes.collect()).unwrap().trim_end().to_owned()
 }
 
 pub(super) fn has_fault(process: &Process, fault: Fault) -> bool {
@@ -90,6 +97,11 @@ pub(super) fn restart(pod: &str, n_restarts: i32, code: i32, is_ready: bool) -> 
 
     let patch = Patch::Strategic(json!({"status": status}));
     Request::of::<Pod>(&Cluster::admin(), "default", pod, "status", RequestAction::Patch { patch })
+}
+
+/// Returns the reference that a node runs for a pod. No other code of the model reads the image of a workload.
+fn running_image(pod: &Pod) -> String {
+    pod.spec.as_ref().unwrap().containers[0].image.clone().unwrap()
 }
 
 fn environment(view: &View, pod: &Pod, container: &Container) -> ModelVariables {

@@ -3,7 +3,10 @@
 //! `client` and `server` replace the requests between them. This file plants bugs by changing what one part passes to
 //! the next.
 
-use std::{collections::BTreeMap, rc::Rc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    rc::Rc,
+};
 
 use copepod_api::{
     ClusterLevel, Patch, Request, RequestAction,
@@ -13,6 +16,7 @@ use copepod_api::{
         core::v1::{Pod, Secret},
     },
     pulled_images::TagRefresh,
+    pushed_images::PUSHED_IMAGES,
     releases::ReleasePhase,
     request::TxnPurpose,
     transactions::{ApplyCause, ApplyRequest},
@@ -28,14 +32,17 @@ use serde_json::{Value, json};
 use super::{
     client::{SimulatedClient, SimulatedDisk},
     node::{self, FAULT, SimulatedNode},
+    pushes,
     rules::Process,
     server,
-    steps::{Deployer, Edit, Fault, PRODUCTION, SERVICES, TeamCheckout, TeamStep},
+    steps::{Deployer, Edit, Fault, OVERRIDE, PRODUCTION, SERVICES, TeamCheckout, TeamStep},
 };
 use crate::control_loops::{
     Cluster,
     releases::{ada, cluster_at},
 };
+
+const WEB_IMAGE: &str = "web:latest";
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum PlantedBug {
@@ -44,6 +51,14 @@ pub(super) enum PlantedBug {
     EnvSetResetsScale,
     RollbackMerges,
     AutomaticRollbackRestoresEverything,
+    /// A build moves the tag when it is pushed, as in 0.4.0.
+    BuildMovesTag,
+    RollbackKeepsTag,
+    NothingIsTracked,
+    /// This file counts as tracked, although it is not.
+    Tracks(&'static str),
+    /// A release does not record the value that it took from the shell.
+    ShellIsForgotten,
 }
 
 #[derive(Clone)]
@@ -51,6 +66,9 @@ pub(super) struct Product {
     cluster: Cluster,
     node: SimulatedNode,
     bug: Option<PlantedBug>,
+    is_built: bool,
+    /// What the last step has announced as local to its machine.
+    pub announced: BTreeSet<&'static str>,
     /// The number of the release that was live after each step.
     past: Vec<u64>,
 }
@@ -59,7 +77,8 @@ impl Product {
     pub fn new(bug: Option<PlantedBug>) -> Product {
         let mut node = SimulatedNode::default();
         node.ignores_pins = bug == Some(PlantedBug::NodePullsTag);
-        let mut product = Product { cluster: cluster_at(ClusterLevel::NEWEST), node, bug, past: Vec::new() };
+        let cluster = cluster_at(ClusterLevel::NEWEST);
+        let mut product = Product { cluster, node, bug, is_built: false, announced: BTreeSet::new(), past: Vec::new() };
 
         let values = PRODUCTION.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
         let edit = VariableEdit { files: vec![("/Ada/.env".into(), values)], ..VariableEdit::default() };
@@ -71,10 +90,21 @@ impl Product {
         SERVICES.map(|service| self.node.pods(&self.cluster.view, service).into_values().collect())
     }
 
-    /// Takes a step, and waits for all its effects. Returns the error of the client, if it refuses.
+    /// Returns the build that the pushed tag of `web` means.
+    pub fn pushed_tag(&self) -> Option<String> {
+        pushes::stored_manifest(&self.cluster, WEB_IMAGE).as_deref().map(node::build_name)
+    }
+
+    /// Takes a step, and waits for all its effects. Returns the error, if the client or the server refuses.
     pub fn take(&mut self, step: &TeamStep) -> Result<(), String> {
+        self.announced.clear();
         let result = self.begin(step);
         self.settle();
+
+        if self.cluster.history().migrating().is_some() {
+            self.cluster.migration_exits(1);
+            self.settle();
+        }
 
         let pod = self.node.pods(&self.cluster.view, "web").pop_first();
         if pod.is_some_and(|(_, process)| node::has_fault(&process, Fault::OnceLive)) {
@@ -83,7 +113,7 @@ impl Product {
         if self.bug == Some(PlantedBug::AutomaticRollbackRestoresEverything)
             && self.cluster.history().problem().is_some()
         {
-            self.roll_back(*self.past.last().unwrap());
+            self.roll_back(*self.past.last().unwrap())?;
             self.settle();
         }
 
@@ -96,12 +126,13 @@ impl Product {
 
     fn begin(&mut self, step: &TeamStep) -> Result<(), String> {
         match *step {
-            TeamStep::Apply { by, checkout, pull, fault } => {
-                let checkout = compose_file(by, checkout, fault);
+            TeamStep::Apply { by, checkout, pull, build, fault } => {
                 let refresh = if pull { TagRefresh::All } else { TagRefresh::ByPolicy };
-                let intent = DeployIntent { namespace: "default".into(), refresh, ..DeployIntent::default() };
-                let plan = self.client().decide(|facts| plan(&intent, &checkout, facts))?;
-                self.send(server::received(&plan));
+                let mut intent = DeployIntent { namespace: "default".into(), refresh, ..DeployIntent::default() };
+                if let Some(version) = build {
+                    self.build(version, &mut intent);
+                }
+                self.apply(&intent, &self.read_folder(by, checkout, fault), fault)?;
             }
             TeamStep::EnvSet { name, value, fault } => {
                 let mut edit = VariableEdit::default();
@@ -109,15 +140,15 @@ impl Product {
                 edit.variables.extend(fault.map(|fault| (FAULT.into(), Some(format!("{fault:?}")))));
                 self.change_variables(&edit)?;
             }
-            TeamStep::Rollback { to_step, passes_to: true } => self.roll_back(self.past[to_step]),
+            TeamStep::Rollback { to_step, passes_to: true } => self.roll_back(self.past[to_step])?,
             TeamStep::Rollback { passes_to: false, .. } => {
-                self.roll_back(self.cluster.history().rollback_target().ok_or("there is no target")?.spec.number);
+                self.roll_back(self.cluster.history().rollback_target().ok_or("there is no target")?.spec.number)?;
             }
             TeamStep::RollbackCode { to_step } => {
                 let history = self.cluster.history();
                 let target = history.get(self.past[to_step]).unwrap();
                 let plan = self.client().decide(|facts| keeping_variables(target, facts))?;
-                self.send(server::received(&plan));
+                self.send(server::received(&plan))?;
             }
             TeamStep::Kubectl { service, edit, value } => {
                 self.cluster.submit(&[kubectl(SERVICES[service], edit, value)])
@@ -137,6 +168,70 @@ impl Product {
             TeamStep::ExitsAndOneCrash => self.web_exits([0, 0, 1], true),
         }
         Ok(())
+    }
+
+    fn build(&mut self, version: usize, intent: &mut DeployIntent) {
+        self.is_built = true;
+        intent.builds = true;
+        // No registry has the tag of a build, so `NodePullsTag` does not apply.
+        self.node.ignores_pins = false;
+
+        let manifest = self.node.digest(&format!("v{version}"));
+        if self.bug == Some(PlantedBug::BuildMovesTag) {
+            pushes::push(&mut self.cluster, WEB_IMAGE, &manifest);
+        } else {
+            pushes::build(&mut self.cluster, WEB_IMAGE, &manifest, intent);
+        }
+    }
+
+    fn apply(&mut self, intent: &DeployIntent, checkout: &ProjectCheckout, fault: Option<Fault>) -> Result<(), String> {
+        let plan = self.client().decide(|facts| plan(intent, checkout, facts))?;
+        let warnings = plan.variables.local_inputs.join("\n");
+        self.announced = ["TAG", "REGION", "TOKEN", "MODE", OVERRIDE].into();
+        self.announced.retain(|name| warnings.contains(name));
+
+        let mut request = server::received(&plan);
+        let order = request.release.as_mut().unwrap();
+        if fault == Some(Fault::Overtaken) {
+            order.based_on = order.based_on.map(|live| live - 1);
+        }
+        if self.bug == Some(PlantedBug::ShellIsForgotten) {
+            order.source["environment"].as_object_mut().unwrap().remove("REGION");
+        }
+        self.send(request)
+    }
+
+    /// Returns what `apply -f .` reads on a deployer's machine.
+    fn read_folder(&self, deployer: Deployer, checkout: TeamCheckout, fault: Option<Fault>) -> ProjectCheckout {
+        let mut command = ProjectRecording {
+            name: "shop".into(),
+            directory: format!("/{deployer:?}"),
+            files: vec![("compose.yaml".into(), compose_file(checkout.log, self.is_built, fault).to_string())],
+            ..ProjectRecording::default()
+        };
+        if checkout.has_override {
+            let file = json!({"services": {"worker": {"environment": {"TRACE": "1"}}}});
+            command.files.push((OVERRIDE.into(), file.to_string()));
+        }
+
+        let tracked = match self.bug {
+            Some(PlantedBug::NothingIsTracked) => vec![],
+            Some(PlantedBug::Tracks(file)) => vec!["tracked.env", file],
+            _ => vec!["tracked.env"],
+        };
+        let shell = [("TAG", checkout.tag), ("REGION", checkout.shell)];
+        let machine = ProjectRecording {
+            environment: shell.into_iter().filter_map(|(name, value)| Some((name.into(), value?.into()))).collect(),
+            env_files: env_files(deployer, checkout),
+            tracked: tracked.into_iter().map(str::to_owned).collect(),
+            ..command.clone()
+        };
+
+        let path = SourcePath::File(format!("{}/compose.yaml", command.directory));
+        let paths = SourcePaths { paths: vec![path], ..SourcePaths::default() };
+        let mut project = ProjectInput::of_files(command, Rc::new(machine), ComposeOrigin::File);
+        project.implicit_overrides.extend(checkout.has_override.then(|| OVERRIDE.to_owned()));
+        ProjectCheckout { paths, ..ProjectCheckout::of_compose(project) }
     }
 
     /// The second round is for controllers that wait briefly.
@@ -169,60 +264,73 @@ impl Product {
         if self.bug == Some(PlantedBug::EnvSetResetsScale) {
             request.cause = Some(ApplyCause::Files);
         }
-        self.send(request);
-        Ok(())
+        self.send(request)
     }
 
-    fn roll_back(&mut self, number: u64) {
-        self.send(server::rollback_request("shop", number));
+    fn roll_back(&mut self, number: u64) -> Result<(), String> {
+        self.send(server::rollback_request("shop", number))
     }
 
-    fn send(&mut self, request: ApplyRequest) {
-        let mut start = server::prepare(&self.cluster, request).unwrap();
+    fn send(&mut self, request: ApplyRequest) -> Result<(), String> {
+        let is_rollback = request.release.as_ref().is_some_and(|order| order.rollback_to.is_some());
+        let mut start = server::prepare(&self.cluster, request).map_err(|status| status.to_string())?;
+        if self.bug == Some(PlantedBug::RollbackKeepsTag) && is_rollback {
+            for requests in [&mut start.writes, &mut start.records] {
+                requests.retain(|request| request.target.key().resource != PUSHED_IMAGES);
+            }
+        }
         if self.bug == Some(PlantedBug::RollbackMerges) {
             for write in &mut start.writes {
                 write.options.purpose = Some(TxnPurpose::Apply("shop".into()));
             }
         }
         server::commit(&mut self.cluster, start);
+        Ok(())
     }
 }
 
-/// Returns what `apply -f compose.yaml` reads on a deployer's machine.
-fn compose_file(deployer: Deployer, checkout: TeamCheckout, fault: Option<Fault>) -> ProjectCheckout {
-    let faults = BTreeMap::from_iter(fault.map(|fault| (FAULT, format!("{fault:?}"))));
-    let file = json!({"services": {
-        "web": {
-            "image": "web:latest", "pull_policy": "always", "env_file": ".env", "environment": faults,
-            "deploy": {"update_config": {"failure_action": "rollback"}},
-        },
-        "worker": {
-            "image": "worker:${TAG:-latest}", "environment": {"QUEUE": "${QUEUE}", "LOG": checkout.log},
-            "deploy": {"replicas": "${WORKERS}"},
-        },
-    }});
+fn compose_file(log: &str, is_built: bool, fault: Option<Fault>) -> Value {
+    let mut web = json!({
+        "image": WEB_IMAGE, "env_file": ["tracked.env", "untracked.env", ".env"],
+        "deploy": {"update_config": {"failure_action": "rollback"}},
+    });
+    if is_built {
+        web["build"] = json!(".");
+    } else {
+        web["pull_policy"] = json!("always");
+    }
+    let worker = json!({
+        "image": "worker:${TAG:-latest}", "deploy": {"replicas": "${WORKERS}"},
+        "environment": {"QUEUE": "${QUEUE}", "LOG": log, "REGION": "${REGION:-default}"},
+    });
+
+    let mut services = json!({"web": web, "worker": worker});
+    match fault {
+        Some(crash @ (Fault::AtStart | Fault::OnceLive)) => {
+            services["web"]["environment"] = json!({FAULT: format!("{crash:?}")});
+        }
+        Some(Fault::Migration) => {
+            services["migrate"] = json!({"image": WEB_IMAGE});
+            services["web"]["depends_on"] = json!({"migrate": {"condition": "service_completed_successfully"}});
+        }
+        Some(Fault::Overtaken) | None => (),
+    }
+    json!({"services": services})
+}
+
+fn env_files(deployer: Deployer, checkout: TeamCheckout) -> BTreeMap<String, String> {
+    let line = |name: &str, value: Option<&str>| value.map(|value| format!("{name}={value}\n"));
     let dot_env = match deployer {
         Deployer::Ada => Some(PRODUCTION.map(|(name, value)| format!("{name}={value}\n")).concat()),
-        Deployer::Bob => Some("QUEUE=test\nWORKERS=3\nDEBUG=1\nNEW=local\n".to_owned()),
+        Deployer::Bob => Some("QUEUE=test\nWORKERS=3\nDEBUG=1\nNEW=local\nMODE=local\nREGION=local\n".to_owned()),
         Deployer::Ci => None,
     };
 
-    let command = ProjectRecording {
-        name: "shop".into(),
-        directory: format!("/{deployer:?}"),
-        files: vec![("compose.yaml".into(), file.to_string())],
-        ..ProjectRecording::default()
-    };
-    let machine = ProjectRecording {
-        environment: BTreeMap::from_iter(checkout.tag.map(|tag| ("TAG".into(), tag.into()))),
-        env_files: BTreeMap::from_iter(dot_env.map(|text| (".env".into(), text))),
-        ..command.clone()
-    };
-
-    let path = SourcePath::File(format!("{}/compose.yaml", command.directory));
-    let paths = SourcePaths { paths: vec![path], ..SourcePaths::default() };
-    let project = ProjectInput::of_files(command, Rc::new(machine), ComposeOrigin::File);
-    ProjectCheckout { paths, ..ProjectCheckout::of_compose(project) }
+    // CI has an untracked file only if it needs a value in it.
+    let untracked = line("TOKEN", checkout.untracked).or((deployer != Deployer::Ci).then(String::new));
+    let tracked = line("MODE", checkout.tracked).unwrap_or_default();
+    let files = [(".env", dot_env), ("untracked.env", untracked), ("tracked.env", Some(tracked))];
+    files.into_iter().filter_map(|(name, text)| Some((name.to_owned(), text?))).collect()
 }
 
 fn kubectl(service: &str, edit: Edit, value: usize) -> Request {

@@ -9,6 +9,9 @@ pub(super) const WORKER: usize = 1;
 /// Production's `.env`, which is stored in the cluster before the first apply.
 pub(super) const PRODUCTION: [(&str, &str); 3] = [("GREETING", "hello"), ("QUEUE", "orders"), ("WORKERS", "1")];
 
+/// The untracked override file. Like the names of shell variables, its name can appear in an announcement.
+pub(super) const OVERRIDE: &str = "compose.override.yaml";
+
 pub(super) type ModelVariables = BTreeMap<String, String>;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -17,6 +20,8 @@ pub(super) enum TeamStep {
         by: Deployer,
         checkout: TeamCheckout,
         pull: bool,
+        /// The version of `web` that `--build` builds.
+        build: Option<usize>,
         fault: Option<Fault>,
     },
     EnvSet {
@@ -62,13 +67,27 @@ pub(super) struct TeamCheckout {
     pub tag: Option<&'static str>,
     /// A value that is written in the Compose file.
     pub log: &'static str,
+    /// Whether the folder has `OVERRIDE`, which gives `worker` the variable `TRACE`.
+    pub has_override: bool,
+    /// `MODE` in an env file of `web` that Git tracks.
+    pub tracked: Option<&'static str>,
+    /// `TOKEN` in an untracked env file of `web`. Unlike `.env`, that file is not stored in the cluster.
+    pub untracked: Option<&'static str>,
+    /// The variable `REGION` of the shell, which `worker` refers to with a default.
+    pub shell: Option<&'static str>,
 }
 
-/// When the new pods of `web` crash.
+/// Why a release does not stay live. `env set` has only the first two.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Fault {
+    /// The new pods of `web` crash immediately.
     AtStart,
+    /// They crash after the rollout.
     OnceLive,
+    /// The Compose file has a migration, which fails.
+    Migration,
+    /// The server refuses the request, because it is not based on the live release.
+    Overtaken,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
