@@ -2,6 +2,7 @@
 
 mod lab_name;
 mod panic_injection;
+mod terminal;
 mod user_machine;
 
 use std::{
@@ -24,6 +25,7 @@ use serde_json::Value;
 pub use self::{
     lab_name::LAB,
     panic_injection::PanicInjection,
+    terminal::answer_on_terminal,
     user_machine::{MachineSize, UserMachine},
 };
 

@@ -2,20 +2,18 @@
 
 use std::{
     fs,
-    io::Write,
     os::unix::fs::{FileExt, MetadataExt, chown},
     path::PathBuf,
     process::{Child, Stdio},
 };
 
 use nix::{
-    pty::openpty,
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
 use serde_json::json;
 
-use crate::cluster::harness::{BUSYBOX, LabCluster, run, string};
+use crate::cluster::harness::{BUSYBOX, LabCluster, answer_on_terminal, run, string};
 
 /// Appends to a log on the claim `data`. After SIGTERM it goes on while the file `linger` is there.
 const WRITER: &str = "write() { echo $HOSTNAME $RANDOM >> /data/log; sleep 0.05; }
@@ -228,12 +226,8 @@ fn an_adoption_takes_the_sibling_copy_and_asks_on_a_terminal_if_there_is_none() 
     let id = copy_of("default/data", to);
     let adopt = ["volume", "adopt", &id];
 
-    let terminal = openpty(None, None).expect("a terminal");
-    let mut keyboard = fs::File::from(terminal.master);
-    keyboard.write_all(b"n\n").expect("typed");
-    let screen = terminal.slave.try_clone().expect("duplicated");
-    let declined = cluster.command(&adopt).stdin(terminal.slave).stderr(screen).status().expect("it runs");
-    assert_eq!(declined.code(), Some(1));
+    let (declined, screen) = answer_on_terminal(cluster.command(&adopt), "n");
+    assert_eq!(declined.code(), Some(1), "{screen}");
     assert_eq!(lab.nodes(), [from, to]);
 
     let scripted = cluster.try_run(&adopt);

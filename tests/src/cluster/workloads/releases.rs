@@ -14,7 +14,7 @@ use nix::{
 };
 use serde_json::{Value, json};
 
-use crate::cluster::harness::{BUSYBOX, HttpLoad, LabCluster, busybox_root, fetch, run, text};
+use crate::cluster::harness::{BUSYBOX, HttpLoad, LabCluster, answer_on_terminal, busybox_root, fetch, run, text};
 
 const DOCKERFILE: &str = r#"
 FROM scratch
@@ -352,4 +352,53 @@ fn the_wait_for_one_file_survives_another_file_but_not_a_rollback() {
     });
     let output = apply.wait_with_output().unwrap();
     assert!(output.status.success(), "{}", text(&output));
+}
+
+#[test]
+#[ignore = "needs root, cluster"]
+fn a_terminal_is_asked_before_local_settings_are_deployed_and_a_script_is_warned() {
+    let cluster = LabCluster::up(1, 1);
+    let directory = cluster.directory().join("shop");
+    let service = json!({
+        "image": BUSYBOX, "pull_policy": "never", "command": ["-c", "sleep 3600"], "stop_grace_period": "0s",
+        "environment": ["KEY", "SHOP_MODE"],
+    });
+    fs::create_dir(&directory).expect("made");
+    fs::write(directory.join("compose.yaml"), json!({"services": {"web": service}}).to_string()).expect("written");
+
+    let apply = ["apply", "-f", directory.to_str().expect("a plain path"), "--wait"];
+    cluster.ok(&["env", "set", "KEY=real", "--project-name", "shop"]);
+    cluster.ok(&apply);
+
+    let n_releases = || cluster.items(&["releases.copepod.io"]).len();
+    let versions = || {
+        let secret = cluster.get(&["secret", "shop-web-env"]);
+        (secret["data"].clone(), cluster.get(&["deployment", "web"])["spec"].clone())
+    };
+    let before = versions();
+    let from_shell = || {
+        let mut command = cluster.command(&apply);
+        command.env("SHOP_MODE", "debug");
+        command
+    };
+
+    let (status, screen) = answer_on_terminal(from_shell(), "no");
+    assert!(screen.contains("takes SHOP_MODE from this shell") && screen.contains("[y/N]"), "{screen}");
+    assert_eq!(status.code(), Some(1), "{screen}");
+    assert_eq!((n_releases(), versions()), (1, before));
+
+    let has_variable = |name: &str, value: &str| {
+        let output = cluster.try_run(&["exec", "deployment/web", "--", "sh", "-c", &format!("echo ${name}")]);
+        text(&output).trim() == value
+    };
+    let (status, screen) = answer_on_terminal(from_shell(), "yes");
+    assert!(status.success() && screen.contains("[y/N]"), "{screen}");
+    cluster.until("the shell's variable is deployed", || has_variable("SHOP_MODE", "debug"));
+
+    let file = "services: {web: {environment: [TRACE=on]}}";
+    fs::write(directory.join("compose.override.yaml"), file).expect("written");
+    let scripted = from_shell().stdin(Stdio::null()).output().expect("runs");
+    let warnings = String::from_utf8_lossy(&scripted.stderr);
+    assert!(scripted.status.success() && warnings.contains("neither Git nor the live release has"), "{warnings}");
+    cluster.until("the override file is deployed", || has_variable("TRACE", "on"));
 }
