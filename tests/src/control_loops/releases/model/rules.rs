@@ -149,10 +149,9 @@ impl Model {
                 self.running = self.live.processes();
             }
             TeamStep::RollbackCode { to_step } => {
-                let Released { checkout: TeamCheckout { tag, log, has_override, .. }, images, .. } =
-                    self.past[to_step].clone();
-                let checkout = TeamCheckout { tag, log, has_override, ..next.checkout };
-                self.live = Released { checkout, images, ..next };
+                let Released { checkout: old, images, .. } = self.past[to_step].clone();
+                let checkout = TeamCheckout { untracked: next.checkout.untracked, shell: next.checkout.shell, ..old };
+                self.live = Released { images, ..next }.with_checkout(checkout);
                 self.running = self.live.processes();
             }
             TeamStep::Kubectl { service, edit: Edit::Image, value } => {
