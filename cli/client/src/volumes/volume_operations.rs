@@ -30,6 +30,10 @@ use crate::{
 /// How long a failed query is repeated. It covers an election and the start of the leader's tasks.
 const QUERY_PATIENCE: Duration = Duration::from_secs(10);
 
+/// What an interrupted command says if it does not know the outcome.
+const MAY_CONTINUE: &str =
+    "the operation may continue; check `copepod get volumeoperations`, or cancel it with `copepod volume cancel PVC`";
+
 /// Fails if the leader is of a version without stored operations. `advice` says what to do instead.
 pub async fn check_supported(client: &Client, advice: &str) -> CliResult {
     if is_supported(client).await? {
@@ -139,12 +143,13 @@ async fn follow_until(interruption: &Interruption, mut watch: OperationWatch, la
 
 /// Cancels an operation after Ctrl-C, and returns the error that says what has become of it.
 pub async fn cancel_interrupted(watch: &mut OperationWatch, label: &str) -> CliError {
-    eprintln!("{label}: cancelling; press Ctrl-C again to exit without waiting");
+    eprintln!("{label}: cancelling; press Ctrl-C again to stop waiting");
     let error = match watch.cancel().await {
         Ok(operation) if operation.status.phase.has_ended() => {
             report_outcome(&operation, label).err().unwrap_or_else(|| CliError::new("interrupted"))
         }
         Ok(operation) => too_late_to_cancel(&operation, label),
+        Err(error) if error.hint.is_none() => error.hint(MAY_CONTINUE),
         Err(error) => error,
     };
     error.caused_by(FailureCause::Interrupted)

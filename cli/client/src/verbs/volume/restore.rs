@@ -16,7 +16,7 @@ use crate::{
     output::{say, with_progress},
     volumes::{
         volume_backups::{self, BackupSelectionArgs},
-        volume_operations::{self, restarts},
+        volume_operations::{self, interruption::Interruption, restarts},
     },
 };
 
@@ -147,6 +147,8 @@ async fn restore(args: VolumeRestoreArgs, client: &Client, copy: &ClaimBackup, c
         require_on_terminal(&heading, &[targets, consequences].concat(), args.yes)?;
     }
 
+    // Ctrl-C must not end the process while the leader creates the operation.
+    let _interruption = Interruption::catch();
     let started = submit(client, &query).await?;
     volume_operations::follow(client, &namespace, &started.name, &label).await
 }
