@@ -72,6 +72,9 @@ pub struct OperationSpec {
     /// A move and an adoption add the other claims of their group. A client sends the data of the first claim first.
     pub claims: Vec<String>,
     pub source: OperationSource,
+    /// For an adoption by several claims: the ID of a copy for each claim after the first.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub other_copies: Vec<String>,
     /// The target. Without it, a move chooses a node, and a restore uses that of the volume, its group or the backup.
     pub node: Option<String>,
     pub consent: OperationConsent,

@@ -1,7 +1,7 @@
 //! What request handlers can do with volumes: create, cancel and watch operations, and reach the leader's driver.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -172,7 +172,12 @@ fn check_request(request: &OperationRequest, level: ClusterLevel) -> StatusResul
         return Err(Status::bad_request("a namespace and at least one PVC are required"));
     }
     if matches!(spec.source, OperationSource::Copy { .. }) && spec.claims.len() > 1 {
-        return Err(Status::bad_request("this adoption takes exactly one PVC"));
+        level.require(ClusterLevel::FIVE, "adopting several copies").map_err(Status::bad_request)?;
+        if BTreeSet::from_iter(&spec.claims).len() != spec.claims.len()
+            || spec.other_copies.len() + 1 != spec.claims.len()
+        {
+            return Err(Status::bad_request("an adoption takes exactly one copy for each PVC"));
+        }
     }
     if spec.source == OperationSource::Client && spec.claims.len() > 1 {
         level.require(ClusterLevel::FIVE, "restoring several PVCs from a client").map_err(Status::bad_request)?;

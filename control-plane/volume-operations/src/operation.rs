@@ -97,7 +97,7 @@ pub fn dry_run(turn: &mut Turn<'_>, namespace: &str, spec: &OperationSpec) -> Ta
     let condition = if spec.consent.in_use { "" } else { ", which requires --in-use or a confirmation" };
     let restarts = pods.iter().map(|pod| format!("pod {pod} would be restarted{condition}")).collect();
     let siblings = status.members.iter().filter_map(|member| {
-        Some(format!("PVC {} would adopt copy {} from the same moment", member.claim, member.sibling.as_ref()?.id))
+        Some(format!("PVC {} would adopt copy {} together with it", member.claim, member.sibling.as_ref()?.id))
     });
     let message = [vec![outcome], siblings.collect(), restarts, status.notes.clone()].concat().join("\n  ");
     Ok(StartedOperation { name: String::new(), message, pods, warnings: status.notes })

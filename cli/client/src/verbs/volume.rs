@@ -32,6 +32,7 @@ pub enum VolumeCommand {
     /// another copy.
     #[command(after_help = "Examples:
   copepod volume adopt 3f9c01ab7e
+  copepod volume adopt 3f9c01ab7e 0b95dab892
   copepod volume adopt 3f9c01ab7e --claim data-recovered -n shop")]
     Adopt(copies::VolumeAdoptArgs),
     /// Permanently delete unused volume copies

@@ -1,5 +1,5 @@
 //! Gives a copy to a claim, which is created if it is missing. The claims that are mounted with it get their copies
-//! from the same moment.
+//! from the same moment. If the spec has several claims, they get its `other_copies` instead.
 //!
 //! Each claim has its adoption mark from the first step to the last, which holds its pods.
 
@@ -33,7 +33,7 @@ use crate::{
 const REPLACES: [VolumeActivity; 3] = [VolumeActivity::Adopting, VolumeActivity::Restoring, VolumeActivity::Promoting];
 
 pub fn advance(step: &mut OperationStep<'_, '_>, id: &str) -> TaskResult<()> {
-    let [name] = step.spec.claims.as_slice() else { return refuse("only one PVC can adopt a copy") };
+    let Some(name) = step.spec.claims.first() else { return refuse("an adoption needs a PVC") };
     match step.status.phase {
         OperationPhase::Pending => begin(step, name, id),
         OperationPhase::Hold => hold(step, id),
@@ -117,7 +117,10 @@ fn begin(step: &mut OperationStep<'_, '_>, name: &str, id: &str) -> TaskResult<(
     check_claim(step, name, &copy)?;
     check_copy(step, name, &copy)?;
 
-    if let Some((claim, volume)) = in_use_by(step, name, &copy) {
+    let named = named_siblings(step, &copy.node)?;
+    if let Some((claim, volume)) = in_use_by(step, name, &copy)
+        && named.iter().all(|(claim, copy)| in_use_by(step, claim, copy).is_some())
+    {
         step.edit_claim(&claim, ClaimEdit::new().adopts(None));
         // The empty edit fails if a promotion has taken the volume elsewhere meanwhile.
         step.edit_volume(&volume, VolumeEdit::new());
@@ -125,8 +128,9 @@ fn begin(step: &mut OperationStep<'_, '_>, name: &str, id: &str) -> TaskResult<(
         return Ok(());
     }
 
+    let siblings = if named.is_empty() { find_siblings(step, name, &copy)? } else { named };
     let (in_use, siblings): (Vec<_>, Vec<_>) =
-        find_siblings(step, name, &copy)?.into_iter().partition(|(claim, copy)| in_use_by(step, claim, copy).is_some());
+        siblings.into_iter().partition(|(claim, copy)| in_use_by(step, claim, copy).is_some());
     for (claim, sibling) in &siblings {
         check_free(step.view, step.namespace, claim, &REPLACES)?;
         check_claim(step, claim, sibling)?;
@@ -141,23 +145,26 @@ fn begin(step: &mut OperationStep<'_, '_>, name: &str, id: &str) -> TaskResult<(
     step.status.members = vec![acquire(step, name, &copy)];
     for (claim, copy) in siblings {
         let member = acquire(step, &claim, &copy);
-        step.report(format!(
-            "PVC {claim} is mounted together with it, and adopts copy {} from the same moment",
-            copy.id
-        ));
+        step.report(format!("PVC {claim} adopts copy {} together with it", copy.id));
         step.status
             .members
             .push(OperationMember { sibling: Some(SiblingCopy { id: copy.id, handle: copy.handle }), ..member });
     }
 
     let covered = [step.member_claims(), in_use.into_iter().map(|(claim, _)| claim).collect()].concat();
-    let advice = "`copepod volume list` shows its other copies";
+    let advice = "choose its copy in `copepod volume list`, and adopt both with `copepod volume adopt ID ID`";
     groups::warn_of_rest(step, &[(name.to_owned(), copy.node.clone())], &covered, advice);
 
     step.status.to = copy.node;
     step.status.adopted_from = copy.handle;
     step.enter(OperationPhase::Hold);
     Ok(())
+}
+
+/// Lists the further claims of the spec, each with the copy that the user has chosen for it on `node`.
+fn named_siblings(step: &mut OperationStep<'_, '_>, node: &str) -> TaskResult<Vec<(String, StoredCopy)>> {
+    let named = step.spec.claims.iter().skip(1).zip(&step.spec.other_copies);
+    named.map(|(claim, id)| Ok((claim.clone(), copy_on(step, "search", node, id)?))).collect()
 }
 
 /// Lists the claims that are mounted with `name` and have a copy to adopt on the node of `chosen`, each with that copy.

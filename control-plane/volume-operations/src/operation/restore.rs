@@ -378,7 +378,15 @@ fn arrive(step: &mut OperationStep<'_, '_>) -> TaskResult<()> {
     });
     match group.map(|group| arrival::judge(step.turn, &group, step.status.n_expected_pods)) {
         Some(PodArrival::Waiting(what)) => step.report(what),
-        Some(PodArrival::Broken(why)) => return refuse(format!("the files were {done}, but {why}")),
+        Some(PodArrival::Broken(mut why)) => {
+            if step.spec.consent.overwrite && !step.spec.consent.discard_old_files {
+                why.push_str(
+                    "; to get the previous files back within a day, a cluster administrator finds the Replaced copy of \
+                     each PVC with `copepod volume list`, and runs `copepod volume adopt ID...`",
+                );
+            }
+            return refuse(format!("the files were {done}, but {why}"));
+        }
         Some(PodArrival::Unknown(why)) => {
             step.status.notes.push(format!("warning: {why}"));
             step.end(OperationPhase::Done, done);

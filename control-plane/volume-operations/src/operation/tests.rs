@@ -42,6 +42,8 @@ struct Scene {
     uptime: Duration,
     generation_on_n1: u64,
     is_absent_on_n1: bool,
+    /// What the nodes list besides their copy of `data`.
+    other_copies: Vec<StoredCopy>,
     /// The orders that change copies.
     log: Vec<String>,
 }
@@ -162,7 +164,9 @@ impl Scene {
                 return self.table.update_order(id, |given| given.result = Some(Err(failure)));
             }
             VolumeOrder::Measure { .. } | VolumeOrder::Room { .. } => OrderAnswer::Space(DiskSpace::default()),
-            VolumeOrder::List { node, .. } => OrderAnswer::Copies(vec![self.copy_on(node)]),
+            VolumeOrder::List { node, .. } => {
+                OrderAnswer::Copies([vec![self.copy_on(node)], self.other_copies.clone()].concat())
+            }
             VolumeOrder::Copy { node, order } => match order {
                 CopyOrder::Standbys { .. } => OrderAnswer::Standbys(vec![Some(self.copy_on(node))]),
                 CopyOrder::Stamp { generation, .. }
@@ -659,19 +663,63 @@ fn new_volumes_follow_an_original_that_has_left_an_unusable_node() {
     }
 }
 
+/// Adds the claim `up` on n1, and a pod that mounts it with `data`.
+fn add_companion(scene: &mut Scene) {
+    let volume = json!({"spec": {
+        "csi": {"driver": "local.copepod.io", "volumeHandle": "pv-up"},
+        "nodeAffinity": persistent_volumes::affinity_to("n1"),
+        "claimRef": {"namespace": "shop", "name": "up", "uid": "up"},
+    }});
+    scene.add(PERSISTENT_VOLUMES, "", "pv-up", volume);
+    let claim = json!({"spec": {"volumeName": "pv-up"}, "status": {"phase": "Bound"}});
+    scene.add(PERSISTENT_VOLUME_CLAIMS, "shop", "up", claim);
+    add_pod_with(scene, ["data", "up"]);
+}
+
+#[test]
+fn the_copies_that_the_user_chooses_replace_the_siblings() {
+    // Two restores have replaced `data`, and only the second one `up`. The copy `on-n1` is in use.
+    let replaced =
+        [("first-data", "pv", 5), ("second-data", "pv", 9), ("first-up", "pv-up", 9), ("old-up", "pv-up", 2)];
+    for ids in [["first-data", "first-up"], ["second-data", "old-up"], ["on-n1", "first-up"]] {
+        let mut scene = scene_at_level("adoption", "5");
+        add_companion(&mut scene);
+        for (id, handle, generation) in replaced {
+            let marker =
+                CopyMarker { role: CopyRole::Replaced, replaced_by: Some(generation), ..CopyMarker::default() };
+            let copy =
+                StoredCopy { id: id.to_owned(), handle: handle.to_owned(), marker, ..scene.copy_on("n1".to_owned()) };
+            scene.other_copies.push(copy);
+        }
+        let source = json!({"type": "Copy", "id": ids[0]});
+        let spec = json!({"claims": ["data", "up"], "node": "n1", "source": source, "otherCopies": [ids[1]]});
+        scene.add(VOLUME_OPERATIONS, "shop", "op", json!({"spec": spec}));
+
+        scene.assert_end(Done, "n1", None, "adopt n1, adopt n1");
+        assert_eq!(Vec::from_iter(scene.operation().adoptions()), [("data", ids[0]), ("up", ids[1])]);
+    }
+}
+
+#[test]
+fn a_restore_whose_pod_crashes_says_how_to_get_the_previous_files() {
+    let mut scene = scene_at_level("restore", "5");
+    let pod = add_running_pod(&mut scene);
+    scene.objects.get_mut(&pod).unwrap()["status"]["containerStatuses"][0]["restartCount"] = json!(9);
+    let operation = scene.objects.get_mut(&Key::new(VOLUME_OPERATIONS, "shop", "op")).unwrap();
+    operation["spec"]["consent"] = json!({"overwrite": true});
+    operation["status"] =
+        json!({"phase": "Arrive", "nExpectedPods": 1, "members": [{"claim": "data", "volume": "pv"}]});
+
+    scene.run_until(Done);
+    let message = scene.operation().status.message;
+    assert!(message.contains("keeps crashing") && message.contains("`copepod volume adopt ID...`"), "{message}");
+}
+
 #[test]
 fn an_operation_on_a_part_of_a_group_names_the_rest() {
     for (kind, is_split) in [("adoption", true), ("restore", false)] {
         let mut scene = Scene::new(kind);
-        let volume = json!({"spec": {
-            "csi": {"driver": "local.copepod.io", "volumeHandle": "pv-up"},
-            "nodeAffinity": persistent_volumes::affinity_to("n1"),
-            "claimRef": {"namespace": "shop", "name": "up", "uid": "up"},
-        }});
-        scene.add(PERSISTENT_VOLUMES, "", "pv-up", volume);
-        let claim = json!({"spec": {"volumeName": "pv-up"}, "status": {"phase": "Bound"}});
-        scene.add(PERSISTENT_VOLUME_CLAIMS, "shop", "up", claim);
-        add_pod_with(&mut scene, ["data", "up"]);
+        add_companion(&mut scene);
 
         scene.run_until(Done);
         let status = scene.operation().status;

@@ -55,6 +55,39 @@ fn volumes_stay_together_without_their_workload() {
 
 #[test]
 #[ignore = "needs root, cluster, kubectl"]
+fn copies_that_two_restores_have_replaced_are_adopted_together() {
+    let cluster = LabCluster::up(1, 1);
+    let run = |line: &str| cluster.ok(&Vec::from_iter(line.split(' ')));
+    let repository = cluster.directory().join("backups/").display().to_string();
+    cluster.kubectl("create namespace shop");
+    cluster.apply(&database());
+    cluster.kubectl("-n shop rollout status statefulset/db --timeout=120s");
+    run("exec -n shop db-0 -- touch /data/rows /wal/log");
+    run(&format!("backup {repository} --volumes all"));
+    run("exec -n shop db-0 -- touch /data/original /wal/original");
+    for selector in ["metadata.name=data-db-0", "all"] {
+        run(&format!("restore {repository} -n shop --volumes {selector} --overwrite --in-use"));
+    }
+
+    let oldest = |claim: &str, state: &str| {
+        let report: serde_json::Value = serde_json::from_str(&run("volume list -o json")).expect("JSON");
+        let copies = report["copies"].as_array().into_iter().flatten();
+        let copies = copies.filter(|copy| copy["claim"] == claim && copy["state"] == state);
+        string(&copies.min_by_key(|copy| copy["generation"].as_u64()).expect("it has a copy")["id"])
+    };
+    let list = ["exec", "-n", "shop", "db-0", "--", "sh", "-c", "echo /data/orig* /wal/orig*"];
+    let originals = || text(&cluster.try_run(&list));
+    let data = oldest("shop/data-db-0", "Replaced");
+    assert!(cluster.fails(&["volume", "adopt", &data, &data]).contains("exactly one copy for each PVC"));
+    run(&format!("volume adopt {data} {}", oldest("shop/wal-db-0", "Replaced")));
+    cluster.until("the pod has both originals", || originals().trim() == "/data/original /wal/original");
+
+    run(&format!("volume adopt {} {}", oldest("shop/data-db-0", "InUse"), oldest("shop/wal-db-0", "Replaced")));
+    cluster.until("the copy that was in use is kept", || originals().trim() == "/data/original /wal/orig*");
+}
+
+#[test]
+#[ignore = "needs root, cluster, kubectl"]
 fn the_advice_brings_back_pvcs_that_were_deleted_at_different_times() {
     let cluster = LabCluster::up(1, 1);
     let repository = cluster.directory().join("backups/").display().to_string();

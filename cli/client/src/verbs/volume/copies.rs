@@ -38,6 +38,10 @@ pub struct VolumeListArgs {
 pub struct VolumeAdoptArgs {
     /// Copy ID from `copepod volume list`, or a PV name to select its latest copy
     copy: String,
+    /// IDs of copies that other PVCs adopt together with it, on the same node [default: the copies from the same moment
+    /// of the PVCs that are mounted with it]
+    #[arg(value_name = "OTHER_COPY", conflicts_with = "claim")]
+    others: Vec<String>,
     /// PVC to attach the copy to, created if it does not exist [default: the copy's original PVC]
     #[arg(long, value_name = "NAME")]
     claim: Option<String>,
@@ -195,38 +199,36 @@ fn named_copy<'a>(report: &'a CopyReport, name: &str, now: Timestamp) -> CliResu
     Ok(copy)
 }
 
+/// Returns the copy `id` with the name of its claim, if it can be adopted together with `first`.
+fn other_copy<'a>(report: &'a CopyReport, id: &str, first: &ListedCopy) -> CliResult<(&'a str, &'a ListedCopy)> {
+    let copy = report.copies.iter().find(|it| it.id == id && !id.is_empty()).ok_or_else(|| unknown(id))?;
+    if let Some(((namespace, claim), (first_namespace, _))) = claim_of(copy).zip(claim_of(first))
+        && (namespace, &copy.node) == (first_namespace, &first.node)
+    {
+        return Ok((claim, copy));
+    }
+    Err(CliError::new(format!("{} cannot be adopted together with {}", describe(copy), describe(first)))
+        .hint("the copies must be on one node, and belong to PVCs of one namespace"))
+}
+
 /// `namespace` is the one that the user has named, and `scope` the default.
 pub async fn adopt(args: VolumeAdoptArgs, client: &Client, namespace: Option<&str>, scope: &str) -> CliResult {
     let report = report(client, false).await?;
     let copy = named_copy(&report, &args.copy, Timestamp::now())?;
+    let others = args.others.iter().map(|id| other_copy(&report, id, copy)).collect::<CliResult<Vec<_>>>()?;
     let namespace = namespace.or(claim_of(copy).map(|(own, _)| own)).unwrap_or(scope);
     let claim = args.claim.as_deref().or(claim_of(copy).map(|(_, own)| own));
     let claim = claim.ok_or_else(|| {
         CliError::new(format!("{} does not know its claim", describe(copy))).hint("create a PVC, and pass --claim NAME")
     })?;
-    let (label, verb) = (format!("{namespace}/{claim}"), if args.dry_run { "would" } else { "will" });
-    let is_displaced = |other: &&ListedCopy| {
-        other.state == CopyState::InUse
-            && other.claim.as_ref() == Some(&label)
-            && other.id != copy.id
-            && !other.is_empty
-    };
-    for other in report.copies.iter().filter(is_displaced) {
-        let kept =
-            if other.handle == copy.handle && other.node != copy.node { "until you delete them" } else { "for a day" };
-        eprintln!(
-            "warning: the pods of PVC {label} {verb} restart without its present files, which {} keeps {kept}",
-            plain(&other.node)
-        );
-    }
-    if let Some(newest) = newer_survivor(&report, copy) {
-        eprintln!("warning: {} is newer than copy {}", describe(newest), plain(&copy.id));
+    for (claim, copy) in [(claim, copy)].iter().chain(&others) {
+        warn_of_losses(&report, copy, &format!("{namespace}/{claim}"), args.dry_run);
     }
 
     // A standby or a copy that a move has left is `Unused` once its PV is gone, and only the leader can tell.
     let is_doubtful = copy.id != args.copy && matches!(copy.state, CopyState::Unused | CopyState::Arriving);
-    let subject = format!("PVC {label}");
-    if !volume_operations::is_supported(client).await? {
+    let subject = format!("PVC {namespace}/{claim}");
+    if others.is_empty() && !volume_operations::is_supported(client).await? {
         // A leader of 0.3.0 adopts the copy within this request.
         let adoption = CopyAdoption { id: copy.id.clone(), namespace: namespace.to_owned(), claim: claim.to_owned() };
         let mut request = json!(adoption);
@@ -238,6 +240,11 @@ pub async fn adopt(args: VolumeAdoptArgs, client: &Client, namespace: Option<&st
     let mut spec = OperationSpec::of_adoption(claim, &copy.id);
     spec.node = Some(copy.node.clone());
     spec.consent.only_last_files = is_doubtful;
+    if !others.is_empty() {
+        volume_operations::check_supported(client, "adopt the copies one at a time").await?;
+        spec.claims.extend(others.iter().map(|(claim, _)| (*claim).to_owned()));
+        spec.other_copies = args.others;
+    }
     if args.dry_run {
         println!("{subject} {}", volume_operations::dry_run(client, namespace, &spec).await?.message);
         return Ok(());
@@ -250,6 +257,28 @@ pub async fn adopt(args: VolumeAdoptArgs, client: &Client, namespace: Option<&st
         require_on_terminal(&heading, &Vec::from_iter(lines), false)?;
     }
     volume_operations::run(client, namespace, &spec, &subject).await
+}
+
+/// Warns of the files that the PVC `label` gives up by adopting `copy`.
+fn warn_of_losses(report: &CopyReport, copy: &ListedCopy, label: &str, dry_run: bool) {
+    let verb = if dry_run { "would" } else { "will" };
+    let is_displaced = |other: &&ListedCopy| {
+        other.state == CopyState::InUse
+            && other.claim.as_deref() == Some(label)
+            && other.id != copy.id
+            && !other.is_empty
+    };
+    for other in report.copies.iter().filter(is_displaced) {
+        let kept =
+            if other.handle == copy.handle && other.node != copy.node { "until you delete them" } else { "for a day" };
+        eprintln!(
+            "warning: the pods of PVC {label} {verb} restart without its present files, which {} keeps {kept}",
+            plain(&other.node)
+        );
+    }
+    if let Some(newest) = newer_survivor(report, copy) {
+        eprintln!("warning: {} is newer than copy {}", describe(newest), plain(&copy.id));
+    }
 }
 
 pub async fn delete(args: VolumeDeleteArgs, client: &Client) -> CliResult {
@@ -303,6 +332,22 @@ mod tests {
     fn taken(name: &str, copies: Vec<ListedCopy>) -> Option<String> {
         let report = CopyReport { copies, ..CopyReport::default() };
         named_copy(&report, name, Timestamp::UNIX_EPOCH).ok().map(|copy| copy.id.clone())
+    }
+
+    #[test]
+    fn copies_are_adopted_together_only_within_one_node_and_namespace() {
+        let first = copy("first", 0, CopyState::Replaced);
+        for (node, claim, expected) in
+            [("n1", "shop/wal", Some("wal")), ("n2", "shop/wal", None), ("n1", "blog/wal", None)]
+        {
+            let other = ListedCopy {
+                node: node.to_owned(),
+                claim: Some(claim.to_owned()),
+                ..copy("other", 0, CopyState::Replaced)
+            };
+            let report = CopyReport { copies: vec![other], ..CopyReport::default() };
+            assert_eq!(other_copy(&report, "other", &first).ok().map(|(claim, _)| claim), expected);
+        }
     }
 
     #[test]
