@@ -218,7 +218,10 @@ impl LocalVolumes {
             let way_out = if marks.is_restoring() && self.is_lost(volume) {
                 "the volume has no files, and a restore has begun but not finished".to_owned()
             } else {
-                format!("to go on without, remove its annotation {}", RestoreHold::annotation_name())
+                format!(
+                    "run the restore unless one is in progress, or remove the annotation {} to continue without it",
+                    RestoreHold::annotation_name()
+                )
             };
             let what = format!("persistentvolumeclaim {name:?} waits for its data from a backup; {way_out}");
             return Err(VolumeFailure { kind: VolumeFailureKind::AwaitsRestore, what });

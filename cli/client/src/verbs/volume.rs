@@ -97,7 +97,11 @@ pub struct VolumeMoveArgs {
 
 /// `namespace` is the one that the user has named, and `scope` the one that applies.
 pub async fn run(command: VolumeCommand, client: &Client, namespace: Option<&str>, scope: &str) -> CliResult {
-    let needs_cluster_admin = !matches!(command, VolumeCommand::Cancel(_) | VolumeCommand::Restore(_));
+    let role = match command {
+        VolumeCommand::Cancel(_) => None,
+        VolumeCommand::Restore(_) => Some("admin"),
+        _ => Some("cluster-admin"),
+    };
     let outcome = match command {
         VolumeCommand::List(args) => copies::list(args, client, namespace).await,
         VolumeCommand::Adopt(args) => copies::adopt(args, client, namespace, scope).await,
@@ -108,12 +112,12 @@ pub async fn run(command: VolumeCommand, client: &Client, namespace: Option<&str
         VolumeCommand::Promote(args) => promote::run(args, client, namespace, scope).await,
     };
 
-    match outcome {
-        Err(mut error) if needs_cluster_admin && error.is_forbidden() => {
-            error.message = format!("this command requires the role cluster-admin: {}", error.message);
+    match (outcome, role) {
+        (Err(mut error), Some(role)) if error.is_forbidden() => {
+            error.message = format!("this command requires the role {role}: {}", error.message);
             Err(error.hint("ask an administrator; `copepod get pvc` shows the volumes of your namespace"))
         }
-        outcome => outcome,
+        (outcome, _) => outcome,
     }
 }
 

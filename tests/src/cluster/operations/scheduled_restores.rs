@@ -71,7 +71,8 @@ fn a_team_restores_its_own_backups_by_time_and_by_path() {
     let viewer = Member::add(&cluster, "viewer", "view");
     assert!(viewer.ok("backup list").contains(&id));
     viewer.is_refused("backup files data-db-0", "Forbidden");
-    viewer.is_refused("volume restore data-db-0 --to-claim copy", "Forbidden");
+    let refusal = cluster.fails(&viewer.arguments("volume restore data-db-0 --overwrite --in-use"));
+    assert!(refusal.contains("requires the role admin") && !refusal.contains("will be overwritten"), "{refusal}");
 
     let out = cluster.directory().join("out");
     let download = format!("volume restore data-db-0 --at {before} --path orders --to-directory {}", out.display());

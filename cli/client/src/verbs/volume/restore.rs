@@ -135,9 +135,12 @@ async fn restore(args: VolumeRestoreArgs, client: &Client, copy: &ClaimBackup, c
         let plan = dry_run(client, &query).await?;
         query.restore.in_use |= !plan.pods.is_empty();
         consequences = restarts::consequences(&namespace, &plan);
-    } else if args.overwrite && !args.in_use {
+    } else if args.overwrite {
         // The restore itself reports the refusal.
-        is_refused = dry_run(client, &query).await.is_ok_and(|plan| !plan.pods.is_empty());
+        is_refused = match dry_run(client, &query).await {
+            Ok(plan) => !args.in_use && !plan.pods.is_empty(),
+            Err(error) => error.is_forbidden(),
+        };
     }
 
     let fate = if args.discard_old_files { "permanently deleted" } else { "overwritten" };
