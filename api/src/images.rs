@@ -1,25 +1,16 @@
 //! The one walk over the containers of a workload, and over their images. Ephemeral containers are not included.
 
-use std::borrow::Cow;
-
 use serde_json::Value;
 
 use crate::{
     compose::pod_template,
     json::{each, find_mut, list_at, set_field, text_at},
     pod::CONTAINER_LISTS,
-    template_pins::running_image,
 };
 
 /// Returns the init containers and the containers of a workload.
 pub fn containers(workload: &Value) -> impl Iterator<Item = &Value> {
     CONTAINER_LISTS.iter().flat_map(|field| list_at(&pod_template(workload)["spec"], field))
-}
-
-/// Returns the reference that each container of a workload runs, if it has an image.
-pub fn images_of(workload: &Value) -> impl Iterator<Item = Cow<'_, str>> {
-    let with_image = containers(workload).filter(|container| container["image"].is_string());
-    with_image.map(|container| running_image(pod_template(workload), container))
 }
 
 /// Returns the pod template of a workload.

@@ -12,9 +12,7 @@ use k8s_openapi::api::core::v1::{Pod, PodSpec};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::{
-    Key, Object, Resource, images::images_of, pod::pull_policy::pull_policy, pushed_images, resource::CRON_JOBS,
-};
+use crate::{Key, Object, pushed_images};
 
 /// Followed by a container's name: the annotation of a workload or pod with that container's late pin.
 pub const LATE_PIN_PREFIX: &str = "image.copepod.io/";
@@ -69,19 +67,6 @@ pub fn late_pin_key(container: &str) -> String {
 /// Returns whether `pin` was made from `image`. A late pin has no effect once its container has another image.
 pub fn is_pin_of(pin: &str, image: &str) -> bool {
     unpinned(pin).is_some_and(|(origin, _)| origin == image)
-}
-
-/// Returns the tag of an inline pin in which a user has changed the tag but not the digest. It would still run the image
-/// of the `stored` workload.
-pub fn edited_tag(stored: &Value, image: &str) -> Option<String> {
-    let (tag, digest) = unpinned(image)?;
-    let had_digest = images_of(stored).any(|before| before.ends_with(digest));
-    (had_digest && images_of(stored).all(|before| before != image)).then(|| tag.to_owned())
-}
-
-/// Returns whether a container pulls its tag for each run, as in Kubernetes, and therefore gets no pin.
-pub fn follows_tag(workload: &Resource, container: &Value) -> bool {
-    *workload == CRON_JOBS && pull_policy(container) == "Always"
 }
 
 /// Returns the complete name without a tag or digest: `docker.io/library/web`.

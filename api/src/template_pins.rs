@@ -14,8 +14,9 @@ use serde_json::Value;
 use sha2::{Digest, Sha256};
 
 use crate::{
+    compose::pod_template,
     hex,
-    images::change_images,
+    images::{change_images, containers},
     json::{self, at, find_mut, map_at, set_field, text_at},
     pulled_images, pushed_images,
 };
@@ -33,9 +34,20 @@ pub fn running_image<'a>(template: &Value, container: &'a Value) -> Cow<'a, str>
     annotated_pin(annotations, text_at(container, "name"), image).map_or(Cow::Borrowed(image), Cow::Owned)
 }
 
+/// Returns the reference that each container of a workload runs, if it has an image.
+pub fn running_images(workload: &Value) -> impl Iterator<Item = Cow<'_, str>> {
+    let with_image = containers(workload).filter(|container| container["image"].is_string());
+    with_image.map(|container| running_image(pod_template(workload), container))
+}
+
+/// Returns whether a template has a pin in an annotation.
+pub fn is_annotated(template: &Value) -> bool {
+    map_at(template, "metadata.annotations").any(|(name, _)| name.starts_with(PREFIX))
+}
+
 /// Returns a template in the inline form.
 pub fn inlined(template: &Value) -> Cow<'_, Value> {
-    if !map_at(template, "metadata.annotations").any(|(name, _)| name.starts_with(PREFIX)) {
+    if !is_annotated(template) {
         return Cow::Borrowed(template);
     }
 
@@ -68,16 +80,6 @@ pub fn annotate(template: &mut Value) {
 
     for (name, value) in annotations {
         set_field(template, ["metadata", "annotations", &name], value.into());
-    }
-}
-
-/// Removes the annotations that pin pulled images.
-pub fn remove_pulled(template: &mut Value) {
-    let annotations = take_annotations(template);
-    for (name, value) in annotations.as_object().into_iter().flatten() {
-        if !json::text(value).starts_with(PULLED) {
-            set_field(template, ["metadata", "annotations", name], value.clone());
-        }
     }
 }
 

@@ -1,11 +1,18 @@
-//! The pull policy of a container or an image volume that specifies none.
+//! The pull policy of a container or an image volume, and its default.
 
 use serde_json::Value;
 
 use crate::{
+    Resource,
     json::{find_text, text_at},
     pulled_images,
+    resource::CRON_JOBS,
 };
+
+/// Returns whether a container pulls its tag for each run, as in Kubernetes, and therefore gets no pin.
+pub fn follows_tag(workload: &Resource, container: &Value) -> bool {
+    *workload == CRON_JOBS && pull_policy(container) == "Always"
+}
 
 /// Returns the policy that a container specifies, or else its default.
 pub fn pull_policy(container: &Value) -> &str {

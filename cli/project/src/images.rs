@@ -245,7 +245,7 @@ fn reason(failure: &TagFailure) -> &str {
     }
 }
 
-/// Returns the fields of an object that affect a pull, or `None` if it has none.
+/// Returns the fields of an object that affect the choice of a digest, or `None` if it has none.
 fn excerpt(object: &Value) -> Option<Value> {
     let mut excerpt = select(object, &["apiVersion", "kind"]);
     set_field(&mut excerpt, ["metadata"], select(at(object, "metadata"), &["name", "labels"]));
@@ -269,6 +269,11 @@ fn excerpt(object: &Value) -> Option<Value> {
                     list_at(complete, field).iter().map(|it| select(it, &["name", "image", "imagePullPolicy"]));
                 set_field(&mut spec, [field], containers.collect());
             }
+
+            // PVCs record the pins of a project that was deleted.
+            let volumes = list_at(complete, "volumes").iter().map(|it| select(it, &["persistentVolumeClaim"]));
+            set_field(&mut spec, ["volumes"], volumes.collect());
+            set_field(&mut excerpt, ["spec"], select(at(object, "spec"), &["volumeClaimTemplates"]));
             set_field(&mut excerpt, ["spec", "template", "spec"], spec);
         }
         _ => return None,

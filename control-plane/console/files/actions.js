@@ -6,7 +6,7 @@
 import { ApiError, get, jsonPatch, mergePatch, parsePath, pathOf, pause, post, remove } from "./api.js";
 import { withCode } from "./commands.js";
 import { h } from "./dom.js";
-import { plural, shortDigests, singular, yaml } from "./format.js";
+import { pinnedImages, plural, shortDigests, singular, yaml } from "./format.js";
 import { labelOf, place } from "./place.js";
 
 const REVISION = "deployment.kubernetes.io/revision";
@@ -245,7 +245,7 @@ export function undo(path, object, { revision, set }) {
   ];
   dialog({
     title: `Roll back ${object.metadata.name} to revision ${revision}`,
-    text: shortDigests(template.spec.containers.map((container) => container.image).join(", ")),
+    text: pinnedImages(template),
     plans: () => [{ path, jsonPatch: patch }],
     run: () => jsonPatch(path, patch, "copepod-rollback"),
     verb: () => `Roll back to ${revision}`,

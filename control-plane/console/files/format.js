@@ -55,6 +55,12 @@ export const plainText = (line) => line.replace(/\x1b\[[0-9;:?]*[ -/]*[@-~]|\x1b
 // Twelve digits of a digest tell images apart, as in Docker's lists.
 export const shortDigests = (text) => text.replace(/(sha256:[0-9a-f]{12})[0-9a-f]{52}/g, "$1");
 
+// Lists the images of a pod template with their pins, because two revisions may differ in nothing else.
+export function pinnedImages({ metadata, spec }) {
+  const pin = (name) => metadata?.annotations?.[`digest.copepod.io/${name}`]?.replace(/^[^@]*/, "") ?? "";
+  return shortDigests(spec.containers.map(({ name, image }) => image + pin(name)).join(", "));
+}
+
 export const duration = (seconds) => (seconds < 1 ? `${Number((seconds * 1000).toPrecision(2))} ms` : `${Number(seconds.toPrecision(2))} s`);
 
 const GOOD = new Set(["Running", "Completed", "Succeeded", "Ready", "Active", "Bound", "Available", "Complete", "True"]);

@@ -6,7 +6,7 @@ import { usageCharts } from "./charts.js";
 import { eachFrame, h, setText } from "./dom.js";
 import { drafts, edit } from "./editor.js";
 import { describe, stateOf, table } from "./facts.js";
-import { age, yaml } from "./format.js";
+import { age, pinnedImages, yaml } from "./format.js";
 import { historyPanel } from "./history.js";
 import { collection, owner } from "./informer.js";
 import { eventsPanel, explain, listPanel, podsPanel } from "./lists.js";
@@ -17,7 +17,7 @@ import { can, hrefOf } from "./place.js";
 import { shell } from "./shell.js";
 import * as usage from "./usage.js";
 import { why } from "./why.js";
-import { images as imagesOf, isPodOf, KINDS, logSearchOf, selectorOf } from "./workloads.js";
+import { isPodOf, KINDS, logSearchOf, selectorOf } from "./workloads.js";
 
 const TABS = { "": "Overview", logs: "Logs", shell: "Shell", events: "Events", history: "History", yaml: "YAML" };
 
@@ -168,7 +168,7 @@ function revisions({ path, resource, informer, onEnd }) {
     known = current;
     const found = await actions.revisions(object);
     const rows = found.map((own) => {
-      const images = imagesOf(own.set);
+      const images = pinnedImages(own.set.spec.template);
       const back = permitted("patch", resource, h("button", { onclick: async () => actions.undo(path, await get(path), own) }, "Roll back"));
       const cause = own.set.metadata.annotations?.["kubernetes.io/change-cause"] ?? "";
       return [String(own.revision), images, cause, age(own.set.metadata.creationTimestamp), own.revision === current ? "current" : back];

@@ -111,13 +111,20 @@ pub(crate) fn validate(
         return Ok(());
     }
 
-    if has_image_forms(&txn.view, attributes) {
-        let resource = &attributes.target.resource;
-        for form in [ImageForm::Tag, ImageForm::Pin] {
-            let Some(object) = form.of(resource, object) else { continue };
-            let old = attributes.old.and_then(|old| form.of(resource, old));
-            validate_form(txn, &AdmissionAttributes { old: old.as_ref().or(attributes.old), ..*attributes }, &object)?;
-        }
+    if !has_image_forms(&txn.view, attributes) {
+        return validate_form(txn, attributes, object);
+    }
+
+    let resource = &attributes.target.resource;
+    let inlined = image_forms::inlined(resource, object);
+    let inlined_old = attributes.old.and_then(|old| image_forms::inlined(resource, old));
+    let object = inlined.as_ref().unwrap_or(object);
+    let attributes = &AdmissionAttributes { old: inlined_old.as_ref().or(attributes.old), ..*attributes };
+
+    for form in [ImageForm::Tag, ImageForm::Pin] {
+        let Some(object) = form.of(resource, object) else { continue };
+        let old = attributes.old.and_then(|old| form.of(resource, old));
+        validate_form(txn, &AdmissionAttributes { old: old.as_ref().or(attributes.old), ..*attributes }, &object)?;
     }
     validate_form(txn, attributes, object)
 }

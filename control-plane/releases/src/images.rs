@@ -9,10 +9,12 @@ use std::{
 pub use copepod_api::images::{spec_mut, template_mut};
 use copepod_api::{
     Key, Object, Resource,
-    images::{change_images, images_of},
+    images::change_images,
+    json::{list_at, text_at},
+    pod::CONTAINER_LISTS,
     pulled_images,
     pushed_images::{self, PIN_OF, PUSHED_IMAGES, PushedImage},
-    releases::{ReleaseHistory, ReleaseSpec},
+    releases::{RELEASES, Release, ReleaseHistory, ReleaseSpec},
     resource::{CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, STATEFUL_SETS},
     template_pins,
 };
@@ -25,28 +27,58 @@ pub fn has_template(resource: &Resource) -> bool {
 
 /// Each once.
 pub fn of(workload: &Value) -> Vec<String> {
-    let images: BTreeSet<String> = images_of(workload).map(String::from).collect();
+    let images: BTreeSet<String> = template_pins::running_images(workload).map(String::from).collect();
     images.into_iter().collect()
 }
 
-/// Inlines the pins of a manifest that was exported from a cluster. An image falls back to its tag if the user has edited
-/// the tag, or if it was pushed and the namespace does not have it. Returns warnings about the latter.
-pub fn accept_stated_pins(view: &View, key: &Key, manifest: &mut Value) -> Vec<String> {
+/// Inlines the pins of a manifest that was exported from a cluster, and replaces those that cannot be meant with their
+/// tags. `resolved` is `ReleaseOrder::digests`. Returns warnings.
+pub fn accept_stated_pins(
+    view: &View,
+    key: &Key,
+    resolved: &BTreeMap<String, String>,
+    manifest: &mut Value,
+) -> Vec<String> {
     let mut warnings = Vec::new();
     let Some(template) = template_mut(manifest).filter(|_| has_template(&key.resource)) else { return warnings };
-    template_pins::inline(template);
+    let mut use_tag = |pin: &str| {
+        let tag = pulled_images::without_pin(pin);
+        warnings.push(format!("{} runs the current image of {tag}, because the namespace has no {pin}", key.name()));
+        tag.to_owned()
+    };
 
-    let stored = view.object(key);
+    // An inline pin has no checksum. If the namespace does not know it, the user has most likely edited its tag.
+    change_images(template.get_mut("spec"), |_, image| is_unknown_pin(view, key, image).then(|| use_tag(image)));
+
+    let inline_pins = of_template(template);
+    template_pins::inline(template);
     change_images(template.get_mut("spec"), |_, image| {
-        if !is_lost(view, key.namespace(), image) {
-            return pulled_images::edited_tag(stored?.value(), image);
+        // For `--pull`, a client of 0.4.0 resolves the tag, and does not know the annotation.
+        if let Some((tag, _)) = pulled_images::unpinned(image).filter(|_| !inline_pins.contains(image)) {
+            return resolved.contains_key(&pushed_images::complete_name(tag)?).then(|| tag.to_owned());
         }
 
-        let tag = pulled_images::without_pin(image);
-        warnings.push(format!("{} runs the current image of {tag}, because the namespace has no {image}", key.name()));
-        Some(tag.to_owned())
+        // Without a push, the tag would mean a registry's image, and a restore may still bring the pinned one.
+        let tag = pushed_images::key_of(key.namespace(), pushed_images::unpinned(image)?.0)?;
+        (view.object(&tag).is_some() && is_lost(view, key.namespace(), image)).then(|| use_tag(image))
     });
     warnings
+}
+
+fn of_template(template: &Value) -> BTreeSet<String> {
+    let containers = CONTAINER_LISTS.iter().flat_map(|field| list_at(&template["spec"], field));
+    containers.map(|container| text_at(container, "image").to_owned()).collect()
+}
+
+fn is_unknown_pin(view: &View, workload: &Key, image: &str) -> bool {
+    if pulled_images::unpinned(image).is_none() {
+        return is_lost(view, workload.namespace(), image);
+    }
+
+    let is_stored =
+        view.object(workload).is_some_and(|it| template_pins::running_images(it.value()).any(|it| it == image));
+    let mut releases = view.objects(&RELEASES, Some(workload.namespace())).filter_map(|object| Release::of(object));
+    !is_stored && !releases.any(|release| release.spec.images().any(|released| released == image))
 }
 
 /// `chosen` is `ReleaseOrder::images`; other pushed images get their newest push.

@@ -8,13 +8,14 @@ mod restored;
 
 use std::collections::BTreeMap;
 
+pub(crate) use claims::RecordedPins;
 pub use claims::outdated_claims;
 use copepod_api::{
     ClusterLevel, Key, Object,
     compose::{SERVICE_LABEL, pod_template},
     images::{change_images, containers},
     json::{at, set_field, text_at},
-    pod::pull_policy::pull_policy,
+    pod::pull_policy::{follows_tag, pull_policy},
     pulled_images::{self, SHARES_IMAGES},
     pushed_images::{self, complete_name},
     releases::{Release, ReleaseHistory},
@@ -65,6 +66,7 @@ pub(crate) fn pin_members(
     members: &mut [Member],
 ) {
     let all = tagged_members(view, namespace, members);
+    let recorded = RecordedPins::of(view, namespace, project, members.iter().map(|(_, manifest)| manifest));
 
     for (member, containers) in members.iter_mut().zip(&all) {
         for container in containers {
@@ -79,7 +81,7 @@ pub(crate) fn pin_members(
             let siblings = all.iter().flatten().filter(|other| other.complete_name == container.complete_name);
             let mut kept = [container].into_iter().chain(siblings).filter_map(|it| it.kept_digest(view, history));
             let digest = resolved.get(&container.complete_name).cloned().or_else(|| kept.next());
-            if let Some(digest) = digest.or_else(|| container.digest_on_claims(view, project)) {
+            if let Some(digest) = digest.or_else(|| recorded.digest_of(view, container)) {
                 container.pin(view, &digest, member);
             }
         }
@@ -112,9 +114,16 @@ pub(crate) fn tagged_containers(view: &View, key: &Key, manifest: &Value) -> Vec
     let service = at(manifest, "metadata.labels").get(SERVICE_LABEL).and_then(Value::as_str).unwrap_or_default();
 
     let mut tagged = Vec::new();
-    for container in containers(manifest).filter(|it| !pulled_images::follows_tag(&key.resource, it)) {
+    for container in containers(manifest) {
         let name = text_at(container, "name");
         let image = text_at(container, "image");
+
+        // A stored container keeps the pull policy that was once its default.
+        let stored = view.object(key).and_then(|workload| stored_container(workload, name));
+        if follows_tag(&key.resource, stored.filter(|_| container["imagePullPolicy"].is_null()).unwrap_or(container)) {
+            continue;
+        }
+
         let Some(complete_name) = complete_name(image).filter(|_| is_pulled_tag(view, key.namespace(), image)) else {
             continue;
         };
@@ -215,9 +224,12 @@ fn is_pulled_tag(view: &View, namespace: &str, image: &str) -> bool {
         && pushed_images::key_of(namespace, image).is_some_and(|key| view.object(&key).is_none())
 }
 
+fn stored_container<'a>(workload: &'a Object, name: &str) -> Option<&'a Value> {
+    containers(workload.value()).find(|stored| text_at(stored, "name") == name)
+}
+
 fn stored_pin(view: &View, workload: &Object, container: &str, image: &str) -> Option<StoredPin> {
-    let stored = containers(workload.value()).find(|stored| text_at(stored, "name") == container)?;
-    let stored = running_image(pod_template(workload.value()), stored);
+    let stored = running_image(pod_template(workload.value()), stored_container(workload, container)?);
     if stored == image {
         return Some(StoredPin { digest: late::digest(view, workload, container, image)?, is_late: true });
     }

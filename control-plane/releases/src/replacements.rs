@@ -10,12 +10,12 @@ use copepod_api::{
     Object,
     compose::{self, SERVICE_LABEL, pod_template},
     config_copies::{PINS, RECONFIGURED},
-    images::images_of,
     json::{self, at, each, find_mut, find_text, list_at, set_field, text_at},
     persistent_volumes::WrittenVolume,
     pod::CONTAINER_LISTS,
     pulled_images::without_pin,
     resource::{PODS, REPLICA_SETS},
+    template_pins::running_images,
 };
 use copepod_store::View;
 use serde_json::Value;
@@ -84,7 +84,7 @@ pub fn second_writer_warning(old: &Value, new: &Value) -> Option<String> {
 /// Returns the fields of a template that Copepod changes without being asked.
 fn additions(workload: &Value) -> (Vec<Cow<'_, str>>, [&Value; 2]) {
     let annotations = at(pod_template(workload), "metadata.annotations");
-    (images_of(workload).collect(), [&annotations[PINS], &annotations[RECONFIGURED]])
+    (running_images(workload).collect(), [&annotations[PINS], &annotations[RECONFIGURED]])
 }
 
 /// Returns a template as its user wrote it. The default pull policy depends on the pin, so the policy is left out.

@@ -12,7 +12,7 @@ use copepod_api::{
 use copepod_store::View;
 use serde_json::Value;
 
-use crate::pins::{self, TagPolicy};
+use crate::pins::{self, RecordedPins, TagPolicy};
 
 /// How far a node's clock may be behind the leader's.
 const CLOCK_SKEW_MILLIS: u64 = 60_000;
@@ -64,6 +64,7 @@ pub fn needs<'a>(view: &View, query: &'a DigestQuery) -> Vec<TagNeed<'a>> {
     let mut workloads: Vec<(Key, &Value)> = workloads.collect();
     workloads.sort_by_key(|(key, _)| key.resource != JOBS);
 
+    let recorded = RecordedPins::of(view, &query.namespace, &query.project, &query.objects);
     let mut needs = BTreeMap::new();
     for (key, manifest) in workloads {
         for container in pins::tagged_containers(view, &key, manifest) {
@@ -83,7 +84,7 @@ pub fn needs<'a>(view: &View, query: &'a DigestQuery) -> Vec<TagNeed<'a>> {
             need.pod_specs.push(at(pod_template(manifest), "spec"));
             need.policy = need.policy.max(container.policy);
             let kept = container.kept_digest(view, &history);
-            need.current.extend(kept.or_else(|| container.digest_on_claims(view, &query.project)));
+            need.current.extend(kept.or_else(|| recorded.digest_of(view, &container)));
         }
     }
 

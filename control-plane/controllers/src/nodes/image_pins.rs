@@ -6,10 +6,10 @@
 
 use copepod_api::{
     Key, Object, Patch, Plan, RequestAction, Resource, Status, Timestamp, User,
-    images::images_of,
     pushed_images::{self, BUILT_AT, PIN_OF, PUSHED_IMAGES, PushedImage, PushedImageSpec},
     releases::{RELEASES, Release},
     resource::{CONTROLLER_REVISIONS, CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, PODS, REPLICA_SETS, STATEFUL_SETS},
+    template_pins::running_images,
 };
 use copepod_store::{View, WatchEvent, WatchEventKind};
 use serde_json::json;
@@ -69,7 +69,7 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
             create_pin(&mut plan, view, key.namespace(), reference);
         }
     } else if key.resource != PUSHED_IMAGES {
-        for reference in images_of(&object.to_value()) {
+        for reference in running_images(&object.to_value()) {
             create_pin(&mut plan, view, key.namespace(), &reference);
         }
     } else if object.meta.annotations.contains_key(PIN_OF) && !PushedImage::of(object).is_pulled() {

@@ -8,10 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
     ClusterLevel, CollectMap, Key, Object, Plan, Request, RequestAction, RequestTarget, Timestamp, User, WriteOptions,
-    images, pulled_images,
+    pulled_images,
     pushed_images::{PIN_OF, PUSHED_IMAGES, PushedImage},
     releases::{RELEASES, Release},
     resource::{CONFIG_MAPS, CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, NAMESPACES, PODS, STATEFUL_SETS},
+    template_pins,
 };
 use copepod_releases::pins;
 use copepod_store::{View, WatchEvent, WatchEventKind};
@@ -116,7 +117,7 @@ fn running_images(view: &View, release: &Release) -> BTreeSet<String> {
     let members = release.spec.objects.iter().filter(|member| !member.images.is_empty());
     let workloads = members.filter_map(|member| view.object(&member.key(&release.metadata.namespace)));
     workloads
-        .flat_map(|workload| images::images_of(workload.value()))
+        .flat_map(|workload| template_pins::running_images(workload.value()))
         .filter(|image| pulled_images::unpinned(image).is_some() || release.spec.images().any(|own| own == *image))
         .map(String::from)
         .collect()

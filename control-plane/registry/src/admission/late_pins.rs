@@ -8,8 +8,8 @@ use copepod_api::{
     compose::pod_template,
     images,
     json::{at, each, find_mut, list_at, remove, set_field, text_at},
-    pod::CONTAINER_LISTS,
-    pulled_images::{self, LATE_PIN_PREFIX, RESOLVED_AT, RESTARTED_AT, edited_tag},
+    pod::{CONTAINER_LISTS, pull_policy::follows_tag},
+    pulled_images::{self, LATE_PIN_PREFIX, RESOLVED_AT, RESTARTED_AT},
     resource::{CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, PODS, REPLICA_SETS, STATEFUL_SETS},
     template_pins::{self, inlined, running_image},
 };
@@ -49,9 +49,9 @@ fn inherit(view: &View, namespace: &str, pod: &mut Value) -> Option<()> {
     for workload in [owner].into_iter().chain(above) {
         let annotations = workload.meta.annotations.iter();
         for (name, pin) in annotations.filter_map(|(key, pin)| Some((key.strip_prefix(LATE_PIN_PREFIX)?, pin))) {
-            // Version 0.4.0 gave every CronJob a late pin.
+            // Version 0.4.0 may have given such a CronJob a late pin.
             let mut own = images::containers(workload.value()).filter(|container| text_at(container, "name") == name);
-            if own.any(|container| pulled_images::follows_tag(&workload.key.resource, container)) {
+            if own.any(|container| follows_tag(&workload.key.resource, container)) {
                 continue;
             }
 
@@ -88,6 +88,14 @@ fn is_unresolved_restart(old: &Value, new: &Value) -> bool {
 
 fn annotated_time(object: &Value, annotation: &str) -> Option<copepod_api::Timestamp> {
     at(object, "metadata.annotations").get(annotation)?.as_str()?.parse().ok()
+}
+
+/// Returns the tag of an inline pin in which a user has changed the tag but not the digest. It would still run the old
+/// image.
+fn edited_tag(old: &Value, image: &str) -> Option<String> {
+    let (tag, digest) = pulled_images::unpinned(image)?;
+    let had_digest = images(old).any(|(_, before)| before.ends_with(digest));
+    (had_digest && images(old).all(|(_, before)| before != image)).then(|| tag.to_owned())
 }
 
 /// A late pin outlives its tag, for automatic rollbacks. It must not apply if a user sets that tag again by hand.

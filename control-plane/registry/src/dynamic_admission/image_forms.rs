@@ -1,11 +1,12 @@
 //! The two forms in which policies and webhooks see a pinned image.
 //!
-//! A rule against `:latest` does not recognize a pin, and a rule that verifies a tag says nothing about the digest in an
-//! annotation. So an object has to pass with its tags, and with the references that will run. A list of exact
+//! A rule against `:latest` does not recognize a pin, and a rule that verifies a tag says nothing about the digest of a
+//! late pin. So an object has to pass with its tags, and with the references that will run. A list of exact
 //! tags passes only the first check. Its images run without pins, because nothing proves that a digest is the tag's.
 
 use copepod_api::{
     Resource,
+    compose::pod_template,
     images::{change_images, template_mut},
     json::{at, each, find_mut, list_at, remove, set_field, text_at},
     pod::CONTAINER_LISTS,
@@ -35,9 +36,6 @@ impl ImageForm {
     pub fn of(self, resource: &Resource, object: &Value) -> Option<Value> {
         let path = pod_spec_path(resource)?;
         let mut changed = object.clone();
-        if let (ImageForm::Pin, Some(template)) = (self, template_mut(&mut changed)) {
-            template_pins::inline(template);
-        }
         change_images(find_mut(&mut changed, path), |name, image| self.image(object, name, image).map(str::to_owned));
         (changed != *object).then_some(changed)
     }
@@ -54,11 +52,24 @@ impl ImageForm {
     }
 }
 
-/// Returns the object without its pins and late pins, if it has any.
+/// Returns a workload with its pins inline, if it has them in annotations.
+pub(super) fn inlined(resource: &Resource, object: &Value) -> Option<Value> {
+    if pod_spec_path(resource).is_none() || !template_pins::is_annotated(pod_template(object)) {
+        return None;
+    }
+
+    let mut changed = object.clone();
+    template_pins::inline(template_mut(&mut changed)?);
+    Some(changed)
+}
+
+/// Returns the object without the pins and late pins of pulled images, if it has any.
 pub(super) fn without_pins(resource: &Resource, object: &Value) -> Option<Value> {
-    let mut changed = ImageForm::Tag.of(resource, object).unwrap_or_else(|| object.clone());
-    if let Some(template) = template_mut(&mut changed) {
-        template_pins::remove_pulled(template);
+    let inlined = inlined(resource, object);
+    let pinned = inlined.as_ref().unwrap_or(object);
+    let mut changed = ImageForm::Tag.of(resource, pinned).unwrap_or_else(|| pinned.clone());
+    if inlined.is_some() {
+        template_pins::annotate(template_mut(&mut changed)?);
     }
 
     if let Some(Value::Object(annotations)) = find_mut(&mut changed, "metadata.annotations") {

@@ -72,7 +72,7 @@ pub fn keep_annotation(request: &Request, live: &Value, stated: &Value, merged: 
     }
 
     let mut written = stated.clone();
-    change_images(spec_mut(&mut written), |_, image| Some(without_pin(image).to_owned()));
+    remove_pins(&mut written);
     if let Some(Value::Object(annotations)) = json::find_mut(&mut written, "metadata.annotations") {
         annotations.retain(|name, _| !OWNER_ANNOTATIONS.contains(&name.as_str()) && !name.starts_with(LATE_PIN_PREFIX));
     }
@@ -98,10 +98,16 @@ pub fn changed_fields(
     let Some(mut record) = record(schema, live, manager, now) else { return BTreeSet::new() };
 
     let mut merged = merged.clone();
+    remove_pins(&mut merged);
+    remove_pins(&mut record);
     set_field(&mut merged, ["metadata", "managedFields"], json::take(&mut record, "metadata.managedFields"));
     json::drop_nulls(&mut record);
     json::remove(&mut record, "status");
     conflicts_with_record(schema, &merged, &record, manager, now)
+}
+
+fn remove_pins(workload: &mut Value) {
+    change_images(spec_mut(workload), |_, image| Some(without_pin(image).to_owned()));
 }
 
 fn annotation(object: &Value) -> Option<&str> {

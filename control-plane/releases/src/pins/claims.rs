@@ -1,4 +1,4 @@
-//! Records a project's pins on its PVCs, which outlive its releases.
+//! Records a project's pins on the PVCs that its workloads mount, because those outlive its releases.
 //!
 //! `copepod delete` removes the releases and keeps the data. Without this record, the next apply would resolve each tag
 //! again, and start a newer database on the old files.
@@ -6,9 +6,9 @@
 use std::collections::BTreeSet;
 
 use copepod_api::{
-    Object,
-    k8s_openapi::api::core::v1::Pod,
-    persistent_volumes,
+    Key, Object,
+    compose::pod_template,
+    json::{find_text, list_at, text_at},
     pulled_images::{self, repository},
     releases::Release,
     resource::PERSISTENT_VOLUME_CLAIMS,
@@ -16,68 +16,86 @@ use copepod_api::{
 use copepod_store::View;
 use serde_json::{Value, json};
 
-use super::{TaggedContainer, present_pods};
+use super::{TaggedContainer, stored_container};
 
 /// Followed by the name of a project: the annotation of a PVC with that project's pins, separated by spaces.
 const PREFIX: &str = "pins.copepod.io/";
 
-/// Returns the PVCs of a live release that do not record its `running` images, each with the annotation that it needs.
-pub fn outdated_claims<'a>(view: &'a View, live: &'a Release, running: &BTreeSet<String>) -> Vec<(&'a Object, Value)> {
-    let namespace = &live.metadata.namespace;
-    let running: BTreeSet<&str> = running.iter().map(String::as_str).filter(|it| is_pulled_pin(it)).collect();
-    if running.is_empty() || view.count_in(&PERSISTENT_VOLUME_CLAIMS, Some(namespace)) == 0 {
-        return Vec::new();
+/// The pins that last ran with the data of some workloads.
+pub(crate) struct RecordedPins<'a>(Vec<&'a str>);
+
+impl<'a> RecordedPins<'a> {
+    /// The records of other projects count last. A directory outside Git becomes another project if it is moved.
+    pub fn of<'m>(
+        view: &'a View,
+        namespace: &str,
+        project: &str,
+        workloads: impl IntoIterator<Item = &'m Value>,
+    ) -> RecordedPins<'a> {
+        let mut records = Vec::new();
+        for claim in mounted_claims(view, namespace, workloads) {
+            records.extend(
+                claim.meta.annotations.iter().filter_map(|(name, pins)| Some((name.strip_prefix(PREFIX)?, pins))),
+            );
+        }
+
+        records.sort_by_key(|(owner, _)| *owner != project);
+        RecordedPins(records.into_iter().flat_map(|(_, pins)| pins.split_whitespace()).collect())
     }
 
-    // The pin of a removed service stays until its repository is used again.
-    let repositories: BTreeSet<_> = running.iter().map(|pin| repository(pin)).collect();
-    let earlier = recorded(view, namespace, &live.spec.project).filter(|pin| !repositories.contains(&repository(pin)));
-    let pins: BTreeSet<&str> = earlier.chain(running).collect();
-    let pins = Vec::from_iter(pins).join(" ");
-
-    // PVCs that are no longer mounted are updated too, so that all records agree.
-    let mounted = mounted_claims(view, live);
-    let annotation = format!("{PREFIX}{}", live.spec.project);
-    let is_outdated = |claim: &&Object| match claim.meta.annotations.get(&annotation) {
-        Some(recorded) => recorded != pins,
-        None => mounted.contains(claim.key.name()),
-    };
-    claims(view, namespace).filter(is_outdated).map(|claim| (claim, json!({&annotation: pins}))).collect()
-}
-
-impl TaggedContainer {
-    /// Returns the digest that a project last ran for this tag, if the container has no other.
-    pub(crate) fn digest_on_claims(&self, view: &View, project: &str) -> Option<String> {
-        // A workload that exists without a pin may already run a newer image.
-        if view.object(&self.workload).is_some() {
+    pub fn digest_of(&self, view: &View, container: &TaggedContainer) -> Option<String> {
+        // A container that has this tag without a pin may already run a newer image.
+        let stored = view.object(&container.workload).and_then(|workload| stored_container(workload, &container.name));
+        if stored.is_some_and(|stored| text_at(stored, "image") == container.image) {
             return None;
         }
-        self.digest_among(recorded(view, self.workload.namespace(), project)).map(str::to_owned)
+        container.digest_among(self.0.iter().copied()).map(str::to_owned)
     }
 }
 
-fn claims<'a>(view: &'a View, namespace: &'a str) -> impl Iterator<Item = &'a Object> {
-    view.objects(&PERSISTENT_VOLUME_CLAIMS, Some(namespace)).map(|it| &**it).filter(|it| !it.meta.is_terminating())
-}
+/// Returns the PVCs of a live release that do not record its `running` images, each with the annotation that it needs.
+pub fn outdated_claims<'a>(view: &'a View, live: &Release, running: &BTreeSet<String>) -> Vec<(&'a Object, Value)> {
+    let namespace = &live.metadata.namespace;
+    let running = running.iter().map(String::as_str).filter(|image| pulled_images::unpinned(image).is_some());
+    let repositories: BTreeSet<_> = running.clone().map(repository).collect();
 
-fn recorded<'a>(view: &'a View, namespace: &'a str, project: &str) -> impl Iterator<Item = &'a str> {
-    let annotation = format!("{PREFIX}{project}");
-    let record = claims(view, namespace).find_map(|claim| claim.meta.annotations.get(&annotation));
-    record.into_iter().flat_map(str::split_whitespace).filter(|pin| is_pulled_pin(pin))
-}
-
-fn is_pulled_pin(reference: &str) -> bool {
-    pulled_images::unpinned(reference).is_some()
-}
-
-fn mounted_claims(view: &View, live: &Release) -> BTreeSet<String> {
     let members = live.spec.objects.iter().filter(|member| !member.images.is_empty());
-    let workloads = members.filter_map(|member| view.object(&member.key(&live.metadata.namespace)));
+    let workloads = members.filter_map(|member| Some(view.object(&member.key(namespace))?.value()));
+    let annotation = format!("{PREFIX}{}", live.spec.project);
 
-    // The pods of one workload have the same images, so one pod's PVCs are enough to keep its pins.
-    let mut mounted = BTreeSet::new();
-    for pod in workloads.filter_map(|workload| present_pods(view, workload).first()?.decoded::<Pod>().ok()) {
-        mounted.extend(persistent_volumes::claims(&pod).map(|(_, claim, _)| claim));
+    let mut outdated = Vec::new();
+    for claim in mounted_claims(view, namespace, workloads) {
+        // The pin of a removed service stays until its repository is used again.
+        let record = claim.meta.annotations.get(&annotation).unwrap_or_default();
+        let earlier = record.split_whitespace().filter(|pin| !repositories.contains(&repository(pin)));
+        let pins: BTreeSet<&str> = earlier.chain(running.clone()).collect();
+
+        let pins = Vec::from_iter(pins).join(" ");
+        if pins != record {
+            outdated.push((claim, json!({&annotation: pins})));
+        }
     }
-    mounted
+    outdated
+}
+
+/// Returns each PVC that the workloads mount once. Of a StatefulSet's own PVCs, those of its first pod are enough.
+fn mounted_claims<'a, 'm>(
+    view: &'a View,
+    namespace: &str,
+    workloads: impl IntoIterator<Item = &'m Value>,
+) -> Vec<&'a Object> {
+    let mut names = BTreeSet::new();
+    for workload in workloads {
+        let volumes = list_at(pod_template(workload), "spec.volumes");
+        names.extend(
+            volumes.iter().filter_map(|it| find_text(it, "persistentVolumeClaim.claimName")).map(str::to_owned),
+        );
+
+        for template in list_at(workload, "spec.volumeClaimTemplates") {
+            names.insert(format!("{}-{}-0", text_at(template, "metadata.name"), text_at(workload, "metadata.name")));
+        }
+    }
+
+    let claims = names.into_iter().filter_map(|name| view.object(&Key::new(PERSISTENT_VOLUME_CLAIMS, namespace, name)));
+    claims.map(|claim| &**claim).filter(|claim| !claim.meta.is_terminating()).collect()
 }

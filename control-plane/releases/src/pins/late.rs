@@ -13,7 +13,7 @@ use copepod_api::{
     images::containers,
     json::{list_at, text_at},
     k8s_openapi::api::core::v1::Pod,
-    pod::status,
+    pod::{pull_policy::follows_tag, status},
     pulled_images::{self, repository},
     pushed_images::complete_name,
     releases::ReleaseSpec,
@@ -50,7 +50,7 @@ pub fn late_pins<'a>(view: &'a View, namespace: &str, spec: &ReleaseSpec) -> Vec
             let container = text_at(stored, "name");
             let image = text_at(stored, "image");
             if running_image(pod_template(workload.value()), stored) == image
-                && !pulled_images::follows_tag(&workload.key.resource, stored)
+                && !follows_tag(&workload.key.resource, stored)
                 && member.images.iter().any(|released| pulled_images::without_pin(released) == image)
                 && is_pulled_tag(view, namespace, image)
                 && let Some(digest) = digest(view, workload, container, image)

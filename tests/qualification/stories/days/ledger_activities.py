@@ -40,8 +40,8 @@ def move_tag(team: Team, dice: Random) -> None:
 
 
 def remove_pin(team: Team, dice: Random) -> None:
-    """Writes the image's name from the manifest over the pinned one, as `kubectl apply` of the unchanged file does."""
-    patch = {"spec": {"template": {"spec": {"containers": [{"name": LEDGER, "image": LEDGER_IMAGE}]}}}}
+    """Removes the pin from the pod template, as `kubectl replace` with the unchanged file does."""
+    patch = {"spec": {"template": {"metadata": {"annotations": {f"digest.copepod.io/{LEDGER}": None}}}}}
 
     # `patch` has no plan that could announce the downtime.
     with team.changing(None, {LEDGER}, {}):

@@ -200,7 +200,9 @@ fn own_commands_do_not_fail_an_apply(ada: &Member) {
         assert!(plan.contains("  - spec.replicas: 0\n  + spec.replicas: 1\n") && plan.contains("sleep 991"), "{plan}");
         ada.apply(release(3));
         let annotations = ada.ok(&format!("get {kind}/web -o jsonpath={{.spec.template.metadata.annotations}}"));
-        assert_eq!(annotations, r#"{"copepod.io/min-uptime-seconds":"0","release-3":"x"}"#);
+        let annotations: std::collections::BTreeMap<String, String> = serde_json::from_str(&annotations).expect("JSON");
+        let names = Vec::from_iter(annotations.keys());
+        assert_eq!(names, ["copepod.io/min-uptime-seconds", "digest.copepod.io/c", "release-3"]);
 
         let printed = ada.ok(&format!("get {kind}/web -o yaml"));
         assert!(ada.apply(&printed).ends_with("/web unchanged\n"));

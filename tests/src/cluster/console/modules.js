@@ -77,6 +77,9 @@ const [{ faultAmong }, { isCompose }] = await Promise.all(["why.js", "operations
 const fault = (...causes) => faultAmong(causes.map((cause) => ({ cause })))?.cause ?? "none";
 is("faults", [fault("Remark"), fault("Remark", "Waiting"), fault("Waiting", "Suspended"), fault("Suspended", "NotServed")], ["none", "Waiting", "none", "NotServed"]);
 is("Compose files", ["name: a\nservices:\n  web: {}", "kind: ConfigMap\ndata:\n  a: |\n    services: 1"].map(isCompose), [true, false]);
+const pinned = { "digest.copepod.io/web": `pushed-1a2b3c4d@sha256:${"0123456789abcdef".repeat(4)}` };
+const containers = [{ name: "web", image: "web:1" }, { name: "db", image: "db:1" }];
+is("pins", format.pinnedImages({ metadata: { annotations: pinned }, spec: { containers } }), "web:1@sha256:0123456789ab, db:1");
 is("digests", format.shortDigests(`web@sha256:${"0123456789abcdef".repeat(4)}, db:1`), "web@sha256:0123456789ab, db:1");
 is("no certificate", [certificateOf(btoa("text")), expiry(null).text], [null, "no certificate"]);
 const { rollbackTarget, targetsOf } = await load("releases.js");

@@ -137,7 +137,7 @@ fn a_folder_is_built_and_served_and_a_bad_release_goes_back() {
     write("compose.yaml", "services: {web: {image: shop-web, pull_policy: never}}");
     let image = || {
         let web = cluster.get(&["deployment", "web", "-n", "shop"]);
-        web["spec"]["template"]["spec"]["containers"][0]["image"].as_str().expect("an image").to_owned()
+        copepod_api::template_pins::running_images(&web).collect::<String>()
     };
     let restored = image();
     let (_, said) = as_user(&["apply", "-f", &format!("{project}/compose.yaml")]);

@@ -232,6 +232,15 @@ fn a_policy_sees_the_tag_of_a_pin_and_the_digest_of_a_late_pin() {
 }
 
 #[test]
+fn a_policy_sees_only_the_pin_of_a_pushed_image() {
+    let expression = "object.spec.template.spec.containers.all(c, c.image.contains('@'))";
+    let cluster = cluster_that_requires(&constraints("deployments", &["CREATE"]), expression);
+
+    let pushed = copepod_api::pushed_images::pinned("shop", &digest('1')).unwrap();
+    assert_eq!(cluster.refusal(deployment("db", &pushed, "")), "");
+}
+
+#[test]
 fn nothing_is_pinned_below_level_4() {
     let mut cluster = cluster_at(ClusterLevel::THREE);
     release(&mut cluster, Some('1'));

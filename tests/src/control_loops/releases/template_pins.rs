@@ -5,6 +5,7 @@ use copepod_api::{
     config_copies::ROLL_ON_CHANGE,
     pulled_images, pushed_images,
     resource::{CRON_JOBS, REPLICA_SETS},
+    template_pins,
     transactions::ApplyRequest,
 };
 use copepod_releases::transaction::TxnWrites;
@@ -146,33 +147,47 @@ fn a_pin_that_a_restart_moves_is_stored_as_an_annotation() {
     assert_eq!((written_image(&cluster, &workload), image(&cluster)), (json!("shop"), json!(pin('2'))));
 }
 
+/// Returns the image that runs after an exported manifest is applied, and the number of warnings.
+fn apply_export(cluster: &mut Cluster, name: &str, pin: &str, is_annotated: bool) -> (Value, usize) {
+    let mut manifest = manifest_of(&apply::<Deployment>(name, long_running()));
+    manifest["spec"]["template"]["spec"]["containers"][0]["image"] = json!(pin);
+    if is_annotated {
+        template_pins::annotate(&mut manifest["spec"]["template"]);
+    }
+
+    let object = json!({
+        "group": "apps", "version": "v1", "plural": "deployments", "namespace": "default", "name": name,
+        "object": manifest,
+    });
+    let txn: ApplyRequest = serde_json::from_value(json!({"manager": "copepod", "objects": [object]})).unwrap();
+    let writes = TxnWrites::of(txn, &ada(), &cluster.view, &|_| true).unwrap();
+    let key = writes.requests[0].target.key();
+
+    release(cluster, None, writes.requests);
+    let running: String = template_pins::running_images(cluster.view.object(&key).unwrap().value()).collect();
+    (json!(running), writes.foreign.len())
+}
+
 #[test]
-fn an_exported_manifest_keeps_its_pin_unless_that_cannot_be_meant() {
+fn an_exported_manifest_keeps_its_pin_unless_its_tag_may_have_been_edited() {
     let retagged = pulled_images::pinned("shop:next", &digest('1')).unwrap();
-    let lost = pushed_images::pinned("shop:built", &digest('3')).unwrap();
+    let unpushed = pushed_images::pinned("shop:built", &digest('3')).unwrap();
 
-    for (exported, is_annotated, expected, n_warnings) in
-        [(pin('2'), true, &*pin('2'), 0), (retagged, false, "shop:next", 0), (lost, true, "shop:built", 1)]
-    {
-        let mut cluster = cluster_at(ClusterLevel::FIVE);
-        let workload = apply::<Deployment>("db", long_running());
-        release(&mut cluster, Some('1'), vec![workload.clone()]);
+    for name in ["db", "renamed"] {
+        for (exported, is_annotated, expected, n_warnings) in [
+            (&pin('1'), false, &*pin('1'), 0),
+            (&pin('2'), true, &*pin('2'), 0),
+            (&retagged, true, &*retagged, 0),
+            (&retagged, false, "shop:next", 1),
+            (&unpushed, true, &*unpushed, 0),
+            (&unpushed, false, "shop:built", 1),
+        ] {
+            let mut cluster = cluster_at(ClusterLevel::FIVE);
+            release(&mut cluster, Some('1'), vec![apply::<Deployment>("db", long_running())]);
 
-        let mut manifest = manifest_of(&workload);
-        manifest["spec"]["template"]["spec"]["containers"][0]["image"] = json!(exported);
-        if is_annotated {
-            copepod_api::template_pins::annotate(&mut manifest["spec"]["template"]);
+            let outcome = apply_export(&mut cluster, name, exported, is_annotated);
+            assert_eq!(outcome, (json!(expected), n_warnings), "{name} {exported} {is_annotated}");
         }
-        let object = json!({
-            "group": "apps", "version": "v1", "plural": "deployments", "namespace": "default", "name": "db",
-            "object": manifest,
-        });
-        let txn: ApplyRequest = serde_json::from_value(json!({"manager": "copepod", "objects": [object]})).unwrap();
-        let writes = TxnWrites::of(txn, &ada(), &cluster.view, &|_| true).unwrap();
-        assert_eq!(writes.foreign.len(), n_warnings, "{exported}");
-
-        release(&mut cluster, None, writes.requests);
-        assert_eq!(image(&cluster), expected);
     }
 }
 
@@ -181,11 +196,18 @@ fn an_apply_records_only_the_users_manifest_for_kubectl() {
     let mut cluster = cluster_at(ClusterLevel::FIVE);
     let workload = apply::<Deployment>("db", long_running());
     let mut created = manifest_of(&workload);
-    created["metadata"]["annotations"][LAST_APPLIED] = json!("{}");
+    created["metadata"]["annotations"][LAST_APPLIED] = json!(manifest_of(&workload).to_string());
     let mut creation =
         Request::of::<Deployment>(&ada(), "default", "db", "", RequestAction::Create { object: created });
     creation.options.field_manager = "kubectl-client-side-apply".to_owned();
     cluster.submit(&[creation]);
+
+    // The pin is no edit of the image that kubectl has applied.
+    let mut pinned = long_running();
+    pinned["spec"]["template"]["spec"]["containers"][0]["image"] = json!(pin('1'));
+    let mut environment = TxnEnv { now: cluster.now, dice: &mut || 7 };
+    let trial = transact(&cluster.view, &[apply::<Deployment>("db", pinned)], &mut environment).unwrap();
+    assert_eq!(trial.replies[0].warnings, [""; 0]);
 
     let mut marked = long_running();
     marked["metadata"]["annotations"][copepod_api::releases::APPLY_SET] = json!("default/shop");
@@ -240,7 +262,21 @@ fn the_pins_of_a_deleted_project_last_as_long_as_its_claims() {
         delete(&mut cluster, deleted);
         assert_eq!(cluster.view.count(&PODS), 0);
 
-        release(&mut cluster, None, vec![claim.clone(), database.clone()]);
+        // The files have moved, and so are another project.
+        let order = ReleaseOrder { namespace: "default".into(), project: "moved".into(), ..Default::default() };
+        let draft = ReleaseDraft::of_apply(&cluster.view, order, vec![claim.clone(), database.clone()]);
+        cluster.begin(draft.unwrap()).unwrap();
         assert_eq!(image(&cluster), expected);
     }
+}
+
+#[test]
+fn a_claim_that_no_workload_mounts_chooses_no_digest() {
+    let mut cluster = cluster_at(ClusterLevel::FIVE);
+    let storage = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
+    let metadata = json!({"annotations": {"pins.copepod.io/shop": pin('6')}});
+    cluster.submit(&[apply::<PersistentVolumeClaim>("other", json!({"metadata": metadata, "spec": storage}))]);
+
+    release(&mut cluster, None, vec![apply::<Deployment>("db", long_running())]);
+    assert_eq!(image(&cluster), "shop");
 }

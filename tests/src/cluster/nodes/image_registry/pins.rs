@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use copepod_api::template_pins::running_images;
 use serde_json::{Value, json};
 
 use super::{NAME, PASSWORD, Registry};
@@ -77,7 +78,7 @@ fn a_pinned_private_image_moves_only_when_asked_and_fails_over_without_its_regis
     let sets = cluster.items(&["replicasets"]);
     assert_eq!(sets.len(), 1);
     for workload in [&cluster.get(&["deployment", "web"]), &sets[0]] {
-        let image = string(&workload["spec"]["template"]["spec"]["containers"][0]["image"]);
+        let image: String = running_images(workload).collect();
         assert!(image.ends_with(&first), "{image}");
     }
 
