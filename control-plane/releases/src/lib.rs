@@ -53,7 +53,7 @@ pub use export::namespace_manifests;
 pub use images::{has_template, pushed_source};
 pub use ownership::has_ended;
 pub use pushed_tags::move_tags;
-pub use restarts::{ConfigRestart, FollowedConfig, RestartMethod};
+pub use restarts::{ConfigRestart, FollowedConfig, RestartMethod, incomplete_config};
 pub use revert::{revert_rollout, revert_steps};
 pub use start::{ReleaseStart, STOPPED_MIGRATION, check_not_migrating};
 pub use steps::needed_by_first_migrations;

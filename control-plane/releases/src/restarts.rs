@@ -38,7 +38,7 @@ pub enum RestartMethod {
     Patch,
     /// The workload has an annotation for which the configuration controller restarts it.
     Controller,
-    /// New pods could not start without the keys that this object loses. The workload's own file may be applied next.
+    /// New pods could not start without a key that this object is missing. The workload's own file may be applied next.
     Withheld(String),
     /// The workload belongs to another project, and the release's user may not change it.
     Forbidden,
@@ -135,7 +135,56 @@ pub fn find(
         }
         restarts.insert(workload.key.clone(), restart);
     }
+
+    for (key, restart) in &mut restarts {
+        let Some(workload) = view.object(key) else { continue };
+        if let Some(source) = start_obstacle(view, spec, workload, written.get(key).copied(), &changes) {
+            restart.method = RestartMethod::Withheld(source);
+        }
+    }
     restarts
+}
+
+/// Returns a ConfigMap or Secret that is missing a key without which new pods of a workload cannot start.
+pub fn incomplete_config(view: &View, workload: &Object) -> Option<String> {
+    incomplete_after(view, workload.key.namespace(), workload.value(), &BTreeMap::new())
+}
+
+/// Returns the `incomplete_config` of a workload after a transaction that makes these changes and applies `manifest`.
+fn start_obstacle(
+    view: &View,
+    spec: &ReleaseSpec,
+    workload: &Object,
+    manifest: Option<&Value>,
+    changes: &BTreeMap<Key, ChangedKeys>,
+) -> Option<String> {
+    let incomplete = |value: &Value| incomplete_after(view, workload.key.namespace(), value, changes);
+    let live = workload.value();
+    let Some(manifest) = manifest.filter(|it| has(it, "spec.selector")) else { return incomplete(live) };
+
+    // Unlike a rollback, an apply keeps the references that others have added.
+    let applied = snapshot::select(live, snapshot::applied_fields(live).unwrap_or(&Value::Null));
+    let kept = incomplete(live).filter(|_| spec.restores.is_none() && incomplete(&applied).is_none());
+    incomplete(manifest).or(kept)
+}
+
+fn incomplete_after(
+    view: &View,
+    namespace: &str,
+    workload: &Value,
+    changes: &BTreeMap<Key, ChangedKeys>,
+) -> Option<String> {
+    for used in uses::of_pod(at(workload, "spec.template.spec")) {
+        let key = Key::new(used.resource.clone(), namespace, used.name);
+        let exists = |name: &str| match changes.get(&key) {
+            Some(changed) => changed.remaining.contains(name),
+            None => view.object(&key).is_some_and(|it| entries(&key.resource, &it.to_value()).contains_key(name)),
+        };
+        if !used.required_keys().all(exists) {
+            return Some(config_copies::label(&used.resource, used.name));
+        }
+    }
+    None
 }
 
 /// Returns the workloads outside a release that follow its configuration. Files that are applied one by one become
@@ -225,7 +274,7 @@ fn restart_of(
     // The configuration controller reports an invalid value, which was most likely meant to prevent restarts.
     let followed = requested.map(FollowedConfig::parse).transpose().ok()?;
 
-    let mut method = if followed.is_some() { RestartMethod::Controller } else { RestartMethod::Patch };
+    let method = if followed.is_some() { RestartMethod::Controller } else { RestartMethod::Patch };
     let mut causes = BTreeSet::new();
     for used in uses::of_pod(at(&live, "spec.template.spec")) {
         let Some(changed) = changes.get(&Key::new(used.resource.clone(), workload.key.namespace(), used.name)) else {
@@ -239,9 +288,6 @@ fn restart_of(
             None if changed.is_deletion && !used.is_optional => false,
             None => changed.keys.iter().any(|key| used.is_read_once(key)),
         };
-        if followed.is_none() && manifest.is_none() && changed.removed.iter().any(|key| used.requires(key)) {
-            method = RestartMethod::Withheld(label.clone());
-        }
         if restarts {
             causes.insert(label);
         }

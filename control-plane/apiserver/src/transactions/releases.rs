@@ -132,20 +132,21 @@ fn report_restarts(keys: &[Key], results: &mut Vec<ApplyResult>, restarts: BTree
         let obstacle = match &restart.method {
             RestartMethod::Patch | RestartMethod::Controller => None,
             RestartMethod::Withheld(source) => Some(format!(
-                "its new pods cannot start without a key that {source} no longer has; apply the workload's file too, \
-                 or restore the key"
+                "its new pods cannot start without a key that {source} no longer has; restore the key, or update the \
+                 workload's file and apply it"
             )),
             RestartMethod::Forbidden => Some("you may not patch it; its pods keep the old configuration".to_owned()),
         };
-        if let Some(obstacle) = obstacle {
-            let why = format!("{} is not restarted, because {obstacle}", label(&key.resource, key.name()));
-            results.push(ApplyResult { warnings: vec![why], ..ApplyResult::new(&key, AppliedChange::Unchanged) });
-            continue;
-        }
 
         let index = keys.iter().position(|own| *own == key).unwrap_or(results.len());
         if index == results.len() {
-            results.push(ApplyResult::new(&key, AppliedChange::Configured));
+            results.push(ApplyResult::new(&key, AppliedChange::Unchanged));
+        }
+
+        if let Some(obstacle) = obstacle {
+            let why = format!("{} is not restarted, because {obstacle}", label(&key.resource, key.name()));
+            results[index].warnings.push(why);
+            continue;
         }
 
         results[index].change = AppliedChange::Configured;

@@ -25,7 +25,7 @@ use copepod_api::{
     rollouts::AUTO_ROLLBACK,
     template_pins::inlined,
 };
-use copepod_releases::FollowedConfig;
+use copepod_releases::{FollowedConfig, incomplete_config};
 use copepod_store::{View, WatchEvent, WatchEventKind};
 use serde_json::{Value, json};
 
@@ -125,7 +125,7 @@ pub fn has_pending_change(view: &View, workload: &Object) -> bool {
     let Some(Ok(followed)) = asked_by(workload).map(FollowedConfig::parse) else { return false };
     let originals = originals(&followed, workload.key.namespace(), &workload.value()["spec"]["template"]);
     let own: Vec<&Arc<Object>> = copies(view, workload).collect();
-    !Comparison::of(view, workload, &originals, &own).changed.is_empty()
+    !Comparison::of(view, workload, &originals, &own).changed.is_empty() && incomplete_config(view, workload).is_none()
 }
 
 /// The plan of a workload's own controller while its template is new and not pinned yet: a revision that was made now would
@@ -310,6 +310,13 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
     if let Some(at) = settled_at.filter(|at| fits && now < *at && *at <= time::after(now, SETTLE_SECONDS)) {
         plan.because(format!("{} changed; waiting briefly for further changes", changed.join(", ")));
         plan.requeue_at(at);
+        return plan;
+    }
+    if fits
+        && !changed.is_empty()
+        && let Some(source) = incomplete_config(view, workload)
+    {
+        plan.because(format!("it is not restarted, because its new pods require a key that {source} is missing"));
         return plan;
     }
     let wanted = match followed {

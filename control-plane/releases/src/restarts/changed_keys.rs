@@ -11,7 +11,8 @@ use crate::{config_data::entries, snapshot};
 pub struct ChangedKeys {
     /// The keys that are added, removed or given another value.
     pub keys: BTreeSet<String>,
-    pub removed: BTreeSet<String>,
+    /// The keys that the object has after the request.
+    pub remaining: BTreeSet<String>,
     /// The complete object is deleted.
     pub is_deletion: bool,
 }
@@ -36,13 +37,14 @@ impl ChangedKeys {
         // A rollback replaces the data, and an apply leaves the keys that others have added.
         let is_rollback = matches!(request.options.purpose, Some(TxnPurpose::Rollback(_)));
         let is_replaced = is_deletion || is_rollback && !stated.is_empty();
-        let mut removed = BTreeSet::new();
+        let mut remaining: BTreeSet<String> = stated.keys().map(|key| (*key).to_owned()).collect();
         for key in before.keys().filter(|key| !stated.contains_key(*key)) {
             if is_replaced
                 || ["f:data", "f:binaryData"].iter().any(|it| snapshot::is_removed_if_omitted(&live, it, key))
             {
                 keys.insert((*key).to_owned());
-                removed.insert((*key).to_owned());
+            } else {
+                remaining.insert((*key).to_owned());
             }
         }
 
@@ -51,6 +53,6 @@ impl ChangedKeys {
             let differing = released.keys().chain(stated.keys()).filter(|key| released.get(*key) != stated.get(*key));
             keys.extend(differing.map(|key| (*key).to_owned()));
         }
-        (!keys.is_empty()).then_some(ChangedKeys { keys, removed, is_deletion })
+        (!keys.is_empty()).then_some(ChangedKeys { keys, remaining, is_deletion })
     }
 }

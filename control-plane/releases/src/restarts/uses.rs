@@ -33,10 +33,10 @@ impl<'a> ConfigUse<'a> {
         }
     }
 
-    /// Returns whether a pod cannot start without this key.
-    pub fn requires(&self, key: &str) -> bool {
-        let mut selectors = list_at(self.reference, "items").iter().chain([self.reference]);
-        !self.is_optional && selectors.any(|selector| text_at(selector, "key") == key)
+    /// Returns the keys without which a pod cannot start.
+    pub fn required_keys(&self) -> impl Iterator<Item = &str> {
+        let selectors = list_at(self.reference, "items").iter().chain([self.reference]);
+        selectors.filter(|_| !self.is_optional).filter_map(|selector| find_text(selector, "key"))
     }
 
     /// Returns whether a running container keeps the old value of this key.

@@ -140,6 +140,44 @@ fn pods_that_require_a_removed_key_wait_for_their_own_file() {
     assert_eq!(applying(&mut cluster, vec![config_map(&json!({"a": "1", "renamed": "1"}))]), "all");
 }
 
+fn variables(keys: &[&str]) -> Value {
+    let variable = |key: &&str| json!({"name": key, "valueFrom": {"configMapKeyRef": {"name": "app", "key": key}}});
+    json!({"env": Vec::from_iter(keys.iter().map(variable))})
+}
+
+#[test]
+fn no_pod_restarts_while_its_template_requires_a_missing_key() {
+    for annotation in [None, Some("true")] {
+        let mut cluster = cluster_at(ClusterLevel::FOUR);
+        for (data, keys, expected) in [
+            (json!({"a": "1", "b": "1"}), ["a", "b"], "web"),
+            (json!({"renamed": "1", "b": "1"}), ["a", "b"], ""),
+            (json!({"renamed": "1", "b": "2"}), ["a", "b"], ""),
+            (json!({"renamed": "1", "b": "2"}), ["renamed", "b"], "web"),
+        ] {
+            let requests = vec![config_map(&data), reader::<Deployment>("web", annotation, variables(&keys))];
+            assert_eq!(applying(&mut cluster, requests), expected, "{annotation:?} {data}");
+        }
+    }
+}
+
+#[test]
+fn a_manually_added_variable_also_requires_its_key() {
+    let version = |data: Value| vec![config_map(&data), reader::<Deployment>("web", None, variables(&["a"]))];
+    let mut cluster = cluster_at(ClusterLevel::FOUR);
+    applying(&mut cluster, version(json!({"a": "1", "b": "1"})));
+
+    let patch = Patch::Json(json!([
+        {"op": "add", "path": "/spec/template/spec/containers/0/env/-", "value": variables(&["b"])["env"][0]},
+    ]));
+    let mut edit = Request::of::<Deployment>(&ada(), "default", "web", "", RequestAction::Patch { patch });
+    edit.options.field_manager = "kubectl-set".to_owned();
+    cluster.submit(&[edit]);
+    cluster.wait(30);
+
+    assert_eq!(applying(&mut cluster, version(json!({"a": "1"}))), "");
+}
+
 #[test]
 fn the_annotation_counts_as_the_same_apply_leaves_it() {
     let mut cluster = cluster_at(ClusterLevel::FOUR);
