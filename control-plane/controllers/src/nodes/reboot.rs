@@ -390,10 +390,7 @@ impl Turn<'_> {
         for workload in workloads {
             let pods = WorkloadPods::observe(self.view, &workload, Vec::new(), self.now);
             if matches!(pods.replacer, Replacer::Set | Replacer::Operator) {
-                // A pod in a crash loop is ready for moments, but will never be available.
-                let ready = pods.placed.iter().filter(|pod| pod.facts().is_ready);
-                let working = ready.filter(|pod| pod.facts().restarts == 0 || pods.is_available(pod));
-                counts.push((workload, working.count()));
+                counts.push((workload, pods.placed.iter().filter(|pod| pods.is_serving(pod)).count()));
             }
         }
         counts

@@ -64,7 +64,7 @@ pub fn first_entry(workload: DrainedWorkload, pods: &WorkloadPods<'_>, now: Time
         since: now,
         progressed: now,
         placed_before: before.clone().count(),
-        ready_before: before.filter(|pod| pods::is_ready(pod)).count(),
+        ready_before: before.filter(|pod| pods.is_serving(pod)).count(),
         remaining: 0,
         stranded: 0,
         refusal: None,
@@ -89,7 +89,7 @@ impl<'v> ActiveMove<'v> {
         }
 
         // A pod that was still starting when the drain began needs an available replacement once it serves.
-        let serving = pods.placed.iter().filter(|pod| pods::is_ready(pod) && !is_replacement(&entry, pod));
+        let serving = pods.placed.iter().filter(|pod| pods.is_serving(pod) && !is_replacement(&entry, pod));
         entry.ready_before = entry.ready_before.max(serving.count());
 
         // A gated pod that is older than the move, as of a release that waits for `depends_on`, replaces nothing.

@@ -223,6 +223,11 @@ impl<'v> WorkloadPods<'v> {
         self.unavailable.iter().all(|other| other.key != pod.key)
     }
 
+    /// Whether a pod is ready and not in a crash loop, in which it is ready for moments but never available.
+    pub fn is_serving(&self, pod: &Object) -> bool {
+        pods::is_ready(pod) && (pod.facts().restarts == 0 || self.is_available(pod))
+    }
+
     /// Whether the workload's template sets `nodeName`, so that a replacement would start on the same node.
     pub fn is_pinned(&self) -> bool {
         let node = self.object.and_then(|object| object.value()["spec"]["template"]["spec"]["nodeName"].as_str());

@@ -112,6 +112,22 @@ impl Cluster {
         self.submit(&pods);
     }
 
+    /// Reports that the crashed container of each pod of a workload has just started again, or has exited again.
+    pub fn report_crash_loop(&mut self, name: &str, is_running: bool) {
+        let state = if is_running { json!({"startedAt": time::rfc3339(self.now)}) } else { Value::Null };
+        let container = json!({
+            "name": "app", "image": "", "imageID": "", "ready": is_running, "restartCount": 3, "state": {"running": state},
+        });
+        let ready = json!({"type": "Ready", "status": if is_running { "True" } else { "False" }});
+        let status = json!({"status": {"phase": "Running", "conditions": [ready], "containerStatuses": [container]}});
+
+        let report = |pod: &Object| {
+            let action = RequestAction::Patch { patch: Patch::Merge(status.clone()) };
+            Request::of::<Pod>(&User::system("admin"), name, pod.key.name(), "status", action)
+        };
+        self.submit(&self.pods(name).map(report).collect::<Vec<_>>());
+    }
+
     /// The forecast of a drain.
     pub fn plan(&self, nodes: &str, request: &DrainRequest) -> Forecast {
         let mut seed = 1;

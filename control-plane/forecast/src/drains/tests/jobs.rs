@@ -106,3 +106,18 @@ fn the_plan_knows_what_follows_if_a_job_does_not_finish() {
     cluster.start_drain("n1", &announced(&plan));
     assert_eq!(sentences(&cluster.finish_drain()), sentences(&plan.drains));
 }
+
+#[test]
+fn a_crash_loop_that_is_ready_for_a_moment_during_the_wait_is_not_awaited() {
+    let mut cluster = on_n1("deployment broken 1 | job mail 1");
+    cluster.broken_nodes.extend(["n1".to_owned(), "n2".to_owned()]);
+    cluster.report_crash_loop("broken", false);
+    cluster.start_drain("n1", &DrainRequest::default());
+    for is_running in [true, false] {
+        cluster.wait(1);
+        cluster.report_crash_loop("broken", is_running);
+    }
+
+    cluster.finish_job("mail");
+    assert_eq!(verdicts(&cluster.finish_drain()), ["n1 Drained", "broken Restarted", "mail Moved"]);
+}
