@@ -1,21 +1,23 @@
-//! Records what a release changes, and reads that record when the release has to be reverted.
+//! Records what a release changes, so that it can be reverted.
 //!
 //! The manifests of the previous release do not tell: a password may have been replaced since, or an image patched.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
-    CollectMap, Key, Object, RequestTarget, Status, StatusResult,
+    Key, Object, RequestTarget,
     json::{self, at},
-    releases::{
-        Release,
-        content::{PreviousState, ReleaseContent},
-    },
+    releases::content::PreviousState,
 };
 use copepod_store::View;
 use serde_json::Value;
 
-use crate::{ReleaseDraft, draft::members_of, is_restorable, snapshot, writes::target};
+use crate::{
+    ReleaseDraft, is_restorable,
+    previous_states::{applied_keys, manifests_by_key},
+    snapshot,
+    writes::target,
+};
 
 /// Returns `ReleaseContent::changes` for a draft that is about to start.
 pub fn record(view: &View, draft: &ReleaseDraft, changed: &BTreeSet<Key>) -> Vec<(RequestTarget, PreviousState)> {
@@ -51,62 +53,6 @@ pub fn record(view: &View, draft: &ReleaseDraft, changed: &BTreeSet<Key>) -> Vec
     changes.into_iter().map(|(key, state)| (target(key, ""), state)).collect()
 }
 
-/// Returns the objects that a release changes, each with the manifest that restores it, or `None` if it is new.
-pub fn read(
-    view: &View,
-    release: &Release,
-    content: &ReleaseContent,
-    previous: &Release,
-) -> StatusResult<BTreeMap<Key, Option<Value>>> {
-    let mut released = manifests_by_key(view, previous);
-    let Some(recorded) = &content.changes else {
-        // Without its manifests, every object would appear to be new.
-        crate::content(view, previous)?;
-        return Ok(compare_manifests(release, content, released));
-    };
-
-    let mut changes = BTreeMap::new();
-    for (target, state) in recorded {
-        let key = target.key();
-        let manifest = match state {
-            PreviousState::Absent => None,
-            PreviousState::Manifest(manifest) => Some(manifest.clone()),
-            PreviousState::Released(number) => match released.remove(&key) {
-                Some(manifest) if *number == previous.spec.number => Some(manifest),
-                _ => return Err(Status::new(410, "Gone", format!("release {number} was deleted or undone"))),
-            },
-        };
-        changes.insert(key, manifest);
-    }
-    Ok(changes)
-}
-
-/// Returns the objects of the steps that a release has applied so far.
-pub fn applied_keys(release: &Release) -> BTreeSet<Key> {
-    let applied = release.spec.objects.iter().filter(|it| it.step.is_some() && !release.holds_back(it));
-    applied.map(|object| object.key(&release.metadata.namespace)).collect()
-}
-
-/// Derives the changes of a release that a server of 0.3.0 started, which has no record of them.
-fn compare_manifests(
-    release: &Release,
-    content: &ReleaseContent,
-    mut released: BTreeMap<Key, Value>,
-) -> BTreeMap<Key, Option<Value>> {
-    let mut changes = BTreeMap::new();
-    for (object, manifest) in release.spec.objects.iter().zip(&content.manifests) {
-        let key = object.key(&release.metadata.namespace);
-        let before = released.remove(&key);
-        if before.as_ref().map_or(!object.predates, |before| before != manifest) {
-            changes.insert(key, before);
-        }
-    }
-
-    let deleted = content.deletions.iter().filter_map(|(target, _)| released.remove_entry(&target.key()));
-    changes.extend(deleted.map(|(key, manifest)| (key, Some(manifest))));
-    changes
-}
-
 /// Adds an object's field managers to its snapshot. Without them, the edits that a reversal restores would become
 /// fields of the file, and the next apply would overwrite them without a warning.
 fn with_managers(mut snapshot: Value, object: &Object) -> Value {
@@ -115,11 +61,6 @@ fn with_managers(mut snapshot: Value, object: &Object) -> Value {
     let of_spec = entries.filter(|entry| json::text_at(entry, "subresource") != "status");
     json::set_field(&mut snapshot, ["metadata", "managedFields"], of_spec.cloned().collect());
     snapshot
-}
-
-fn manifests_by_key(view: &View, release: &Release) -> BTreeMap<Key, Value> {
-    let members = members_of(view, release).into_iter();
-    members.map(|(object, manifest)| (object.key(&release.metadata.namespace), manifest)).collect_map()
 }
 
 fn is_equal(manifest: &Value, snapshot: &Value) -> bool {

@@ -21,6 +21,7 @@ mod observed;
 mod ownership;
 pub mod pins;
 pub mod pod_template;
+mod previous_states;
 mod pushed_tags;
 pub mod records;
 pub mod remounts;

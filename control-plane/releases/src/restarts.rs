@@ -5,6 +5,7 @@
 //! in the same way for an apply of some files, for a step after a migration, and for a rollback.
 
 mod changed_keys;
+mod reverted;
 mod uses;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,7 +23,7 @@ use copepod_api::{
 use copepod_store::View;
 use serde_json::Value;
 
-use self::changed_keys::ChangedKeys;
+use self::{changed_keys::ChangedKeys, reverted::RevertedReleases};
 use crate::{config_data::entries, snapshot};
 
 /// Why a workload restarts.
@@ -42,6 +43,8 @@ pub enum RestartMethod {
     Withheld(String),
     /// The workload belongs to another project, and the release's user may not change it.
     Forbidden,
+    /// The pods already have the configuration that a rollback restores. The template returns to their `RECONFIGURED`.
+    Cancelled(Value),
 }
 
 /// Which of its ConfigMaps and Secrets a workload follows, according to `ROLL_ON_CHANGE`.
@@ -102,8 +105,9 @@ pub fn find(
         let key = request.target.key();
         let may_change = edited.contains_key(&key) || confirmed.as_ref().is_none_or(|it| it.contains(&key));
         if [CONFIG_MAPS, SECRETS].contains(&key.resource) && may_change {
-            changes.extend(ChangedKeys::of(view, request, edited.get(&key)).map(|changed| (key, changed)));
-        } else if let RequestAction::Patch { patch: Patch::Apply(manifest) } = &request.action {
+            changes.extend(ChangedKeys::of(view, request, edited.get(&key)).map(|changed| (key.clone(), changed)));
+        }
+        if let RequestAction::Patch { patch: Patch::Apply(manifest) } = &request.action {
             written.insert(key, manifest);
         }
     }
@@ -136,10 +140,15 @@ pub fn find(
         restarts.insert(workload.key.clone(), restart);
     }
 
+    let reverted = RevertedReleases::of(view, namespace, spec);
     for (key, restart) in &mut restarts {
         let Some(workload) = view.object(key) else { continue };
         if let Some(source) = start_obstacle(view, spec, workload, written.get(key).copied(), &changes) {
             restart.method = RestartMethod::Withheld(source);
+        } else if let Some(reverted) = reverted.as_ref().filter(|_| restart.method == RestartMethod::Patch)
+            && let Some(annotation) = reverted.unaffected_annotation(view, workload, &written, &changes)
+        {
+            restart.method = RestartMethod::Cancelled(annotation);
         }
     }
     restarts

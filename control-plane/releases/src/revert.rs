@@ -13,11 +13,11 @@ use copepod_store::View;
 use serde_json::Value;
 
 use crate::{
-    ReleaseDraft, ReleaseStart, changes,
+    ReleaseDraft, ReleaseStart,
     draft::member,
     is_restorable,
     ownership::ProjectMarks,
-    rollback, snapshot,
+    previous_states, rollback, snapshot,
     steps::Member,
     writes::{ReleaseWriter, target},
 };
@@ -27,8 +27,9 @@ pub fn revert_steps(view: &View, failed: &Release, live: &Release) -> StatusResu
     let mut content = crate::content(view, failed)?;
     content.options = rollback::options(content.options, live);
 
-    let applied = changes::applied_keys(failed);
-    let mut restored = Reversal::of(view, failed, &content, changes::read(view, failed, &content, live)?).restored;
+    let applied = previous_states::applied_keys(failed);
+    let mut restored =
+        Reversal::of(view, failed, &content, previous_states::read(view, failed, &content, live)?).restored;
     restored.retain(|key, _| applied.contains(key) && view.object(key).is_some());
 
     let spec = ReleaseSpec { cause: ReleaseCause::AutomaticRollback, ..failed.spec.clone() };
@@ -53,14 +54,10 @@ pub fn revert_rollout(
     let namespace = &failed.metadata.namespace;
     let content = crate::content(view, failed)?;
 
-    // The releases are ordered from newest to oldest, so the oldest state of each object wins.
     let numbers = previous.spec.number..=failed.spec.number;
     let chain = history.all().iter().filter(|it| numbers.contains(&it.spec.number));
     let chain = chain.filter(|it| it.status.rolled_out_at.is_some() && !it.is_undone());
-    let mut changes = BTreeMap::new();
-    for (release, before) in chain.clone().zip(chain.skip(1)) {
-        changes.extend(changes::read(view, release, &crate::content(view, release)?, before)?);
-    }
+    let changes = previous_states::read_chain(view, &Vec::from_iter(chain))?;
 
     let Reversal { restored, created } = Reversal::of(view, failed, &content, changes);
     if restored.is_empty() && created.is_empty() {

@@ -50,12 +50,14 @@ impl ReleaseWriter<'_> {
     /// Adds the patches that restart pods for the configuration that these requests change. The annotation is not an
     /// applied field, so the next apply leaves it alone.
     pub fn with_restarts(&self, mut requests: Vec<Request>) -> Vec<Request> {
-        let annotations = json!({RECONFIGURED: self.view.revision().to_string()});
         for (key, restart) in self.restarts(&requests) {
-            if restart.method == RestartMethod::Patch {
-                let patch = Patch::Merge(json!({"spec": {"template": {"metadata": {"annotations": annotations}}}}));
-                requests.push(self.request(target(key, "v1"), RequestAction::Patch { patch }));
-            }
+            let annotations = match restart.method {
+                RestartMethod::Patch => json!({RECONFIGURED: self.view.revision().to_string()}),
+                RestartMethod::Cancelled(previous) => json!({RECONFIGURED: previous}),
+                _ => continue,
+            };
+            let patch = Patch::Merge(json!({"spec": {"template": {"metadata": {"annotations": annotations}}}}));
+            requests.push(self.request(target(key, "v1"), RequestAction::Patch { patch }));
         }
         requests
     }

@@ -131,6 +131,7 @@ fn report_restarts(keys: &[Key], results: &mut Vec<ApplyResult>, restarts: BTree
     for (key, restart) in restarts {
         let obstacle = match &restart.method {
             RestartMethod::Patch | RestartMethod::Controller => None,
+            RestartMethod::Cancelled(_) => continue,
             RestartMethod::Withheld(source) => Some(format!(
                 "its new pods cannot start without a key that {source} no longer has; restore the key, or update the \
                  workload's file and apply it"

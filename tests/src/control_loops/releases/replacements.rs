@@ -85,6 +85,18 @@ impl Cluster {
         }
     }
 
+    /// Reports that the container of the only pod has just started.
+    fn container_starts(&mut self) {
+        let state = json!({"running": {"startedAt": copepod_api::time::rfc3339(self.now)}});
+        let status = json!({"name": "c", "image": "", "imageID": "", "ready": true, "restartCount": 0, "state": state});
+        let patch = Patch::Merge(json!({"status": {"containerStatuses": [status]}}));
+
+        let name = self.view.objects(&PODS, None).next().unwrap().key.name().to_owned();
+        let action = RequestAction::Patch { patch };
+        self.submit(&[Request::of::<Pod>(&Cluster::admin(), "default", &name, "status", action)]);
+        self.wait(30);
+    }
+
     fn pod_uids(&self) -> Vec<String> {
         self.view.objects(&PODS, None).map(|pod| pod.meta.uid.clone()).collect()
     }
@@ -232,6 +244,52 @@ fn a_missing_image_is_rolled_back_without_a_restart() {
     cluster.downloads_are(&not_found());
     assert_eq!(cluster.phases(), [ReleasePhase::Succeeded, ReleasePhase::RolledBack, ReleasePhase::Succeeded]);
     assert_eq!(cluster.pod_uids(), first);
+}
+
+#[test]
+fn a_rollback_restarts_only_a_pod_that_has_started_with_other_configuration() {
+    fn check<T: TypedResource>(image: &str, key: &str, interference: &str) {
+        let version = |image: &str, key: &str, level: &str| {
+            let mut workload = database(image);
+            let template = &mut workload["spec"]["template"];
+            let source = json!({"configMapKeyRef": {"name": "settings", "key": "LOG"}});
+            template["spec"]["containers"][0]["env"] = json!([{"name": "LOG", "valueFrom": source}]);
+            template["metadata"] = json!({"labels": {"app": "db"}});
+            if T::KIND == "Deployment" {
+                workload["spec"]["strategy"] = json!({"type": "Recreate"});
+            }
+
+            let mut requests = files::<T>(workload, level);
+            requests[0] = apply::<ConfigMap>("settings", json!({"data": {key: level}}));
+            requests
+        };
+        let mut cluster = prepared();
+        cluster.release(version("db:1", "LOG", "info")).unwrap();
+        if interference == "earlier edit" {
+            cluster.patch::<ConfigMap>("settings", json!({"data": {"LOG": "debug"}}));
+        }
+        cluster.container_starts();
+        let first = cluster.pod_uids();
+
+        cluster.release(version(image, key, "debug")).unwrap();
+        cluster.downloads_are(&not_found());
+        if interference == "crash" {
+            cluster.container_starts();
+        }
+        assert_eq!(cluster.pod_uids(), first);
+
+        cluster.roll_back();
+        cluster.wait(30);
+        assert_eq!(cluster.pod_uids() == first, interference.is_empty(), "{} {image} {interference}", T::KIND);
+        assert_eq!(cluster.newest_phase(), ReleasePhase::Succeeded);
+    }
+
+    check::<Deployment>("db:typo", "LOG", "");
+    check::<StatefulSet>("db:typo", "LOG", "");
+    check::<DaemonSet>("db:typo", "LOG", "");
+    check::<Deployment>("db:1", "RENAMED", "");
+    check::<Deployment>("db:typo", "LOG", "crash");
+    check::<Deployment>("db:typo", "LOG", "earlier edit");
 }
 
 #[test]
