@@ -209,9 +209,10 @@ async fn submit(
 ) -> StatusResult<Vec<ApplyResult>> {
     let targets: Vec<(RequestTarget, bool)> =
         requests.iter().map(|it| (it.target.clone(), request::is_deletion(it))).collect();
+    let is_rollback = requests.iter().any(|it| matches!(it.options.purpose, Some(TxnPurpose::Rollback(_))));
     let replies = if requests.is_empty() { Vec::new() } else { write::submit(&*front.store, requests).await? };
     let mut results = Vec::with_capacity(targets.len());
-    let mut workloads = WorkloadWrites::default();
+    let mut workloads = WorkloadWrites { is_rollback, ..WorkloadWrites::default() };
     for ((target, is_deletion), reply) in targets.iter().zip(replies) {
         let (change, fields) =
             if *is_deletion { (AppliedChange::Deleted, Vec::new()) } else { change(front, view, target, &reply).await };

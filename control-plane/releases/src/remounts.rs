@@ -25,6 +25,8 @@ pub struct WorkloadWrites {
     /// Each as it is after the transaction.
     pub applied: BTreeMap<Key, Value>,
     pub deleted: BTreeSet<Key>,
+    /// A rollback returns to earlier data on purpose, so it gets no advice on how to avoid that.
+    pub is_rollback: bool,
 }
 
 /// A container's mount of a PVC.
@@ -48,6 +50,9 @@ impl WorkloadWrites {
         for old in own.iter().filter(|old| !old.is_among(&mounts) && has_data(old.claim)) {
             let ClaimMount { path, claim, .. } = *old;
             let change = match mounts.iter().find(|new| new.path == path && !new.is_among(&own)) {
+                Some(new) if self.is_rollback => {
+                    format!("returns to the PVC {} at {path}; what it wrote since stays in the PVC {claim}", new.claim)
+                }
                 Some(new) => {
                     format!("mounts the PVC {} at {path}, but its data so far is in the PVC {claim}", new.claim)
                 }
@@ -69,6 +74,7 @@ impl WorkloadWrites {
         }
 
         let describe = |((claim, path), change): ((&str, &str), String)| match label(workload, SERVICE_LABEL) {
+            Some(service) if self.is_rollback => format!("service {service} {change}"),
             Some(service) => format!(
                 "service {service} {change}; to use that data, list `{claim}:{path}` in the service's `volumes`, and \
                  add `{claim}: {{external: true}}` to the top-level `volumes`"

@@ -398,6 +398,23 @@ fn a_mount_that_leaves_the_pvc_with_its_data_is_reported() {
 }
 
 #[test]
+fn a_rollback_to_the_previous_pvc_does_not_advise_against_it() {
+    let mut cluster = prepared();
+    cluster.release(files::<Deployment>(database("db:1"), "info")).unwrap();
+
+    let mut workload = database("db:1");
+    workload["metadata"]["labels"] = json!({SERVICE_LABEL: "db"});
+    workload["spec"]["template"]["spec"]["volumes"][0]["persistentVolumeClaim"]["claimName"] = json!("previous");
+
+    let key = Key::new(DEPLOYMENTS, "default", "db");
+    let writes = WorkloadWrites { applied: [(key.clone(), workload)].into(), is_rollback: true, ..Default::default() };
+    assert_eq!(
+        writes.remounts(&cluster.view, &key),
+        ["service db returns to the PVC previous at /data; what it wrote since stays in the PVC data"]
+    );
+}
+
+#[test]
 fn the_apply_after_a_failed_release_is_compared_with_the_pod_that_still_runs() {
     let version = |image: &str, claim: &str| {
         let mut workload = database(image);
