@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use copepod_api::{
     Object, Timestamp,
-    compose::tasks,
+    compose::{AWAITS_VOLUMES, UNINSPECTED_ANNOTATION_PREFIX, tasks},
     events,
     k8s_openapi::api::core::v1::{Container, ContainerStateTerminated, ContainerStatus, Event, Pod},
     persistent_volumes,
@@ -95,11 +95,14 @@ impl PodEvidence<'_> {
             let cure = cure.unwrap_or_else(|| "the pod continues automatically once this is fixed".to_owned());
             Finding::new(Cause::ContainerWaiting, self.object, message).cure(cure)
         };
+        let uninspected =
+            self.object.meta.annotations.get(&format!("{UNINSPECTED_ANNOTATION_PREFIX}{}", container.name));
         Some(match StartObstacle::of(self.pod, container) {
             Some(StartObstacle::Image(kind)) => {
                 let message = format!("failed to pull the image {}: {}", container.image, without_pull_prefix(message));
                 Finding::new(Cause::ImagePullFailed, self.object, message).cure(self.pull_cure(kind, &container.image))
             }
+            Some(StartObstacle::Config) if uninspected == Some(AWAITS_VOLUMES) => waits(None),
             Some(StartObstacle::Config) => Finding::new(Cause::ContainerConfig, self.object, message)
                 .cure("create the missing object or key, or mark the reference as `optional: true`"),
             Some(StartObstacle::Volume { volume, kind: VolumeFailureKind::Lost }) => {

@@ -661,3 +661,14 @@ fn an_image_without_a_registry_has_to_be_pushed() {
         assert!(findings.iter().flat_map(|it| &it.cures).any(|cure| cure.contains(hint)), "{findings:?}");
     }
 }
+
+#[test]
+fn a_container_that_awaits_the_volumes_of_its_image_gets_no_advice_about_references() {
+    for (mark, has_advice) in [("awaits-volumes", false), ("true", true)] {
+        let mut waiting = pod(json!({"state": {"waiting": {"reason": "CreateContainerConfigError"}}})).to_value();
+        waiting["metadata"]["annotations"] = json!({"uninspected.compose.copepod.io/main": mark});
+
+        let findings = found_by(&|_| true, vec![object("pods", "Pod", "web", waiting)]);
+        assert_eq!(findings[0].cures.concat().contains("optional"), has_advice, "{findings:?}");
+    }
+}
