@@ -99,6 +99,7 @@ fn candidates(namespace: &str, checkout: &ProjectCheckout, facts: &ProjectFacts)
     let obsolete = steps.obsolete.into_iter().map(|object| ComposeObject { object, file: String::new(), line: 0 });
     manifests.extend(conversion::manifests(obsolete.collect(), namespace)?);
 
+    let n_manifests = manifests.len();
     for kept in manifests.extract_if(.., |it| it.is_of_compose() && it.kind.name == "PersistentVolumeClaim") {
         notices.push(format!(
             "{0} is kept; `copepod delete {0} -n {1}` deletes its data",
@@ -109,6 +110,18 @@ fn candidates(namespace: &str, checkout: &ProjectCheckout, facts: &ProjectFacts)
     for kept in manifests.extract_if(.., |it| it.is_of_compose() && it.name.starts_with(VARIABLES_PREFIX)) {
         let command = format!("copepod delete {} -n {}", kept.label(), kept.namespace);
         notices.push(format!("the variables are kept; `{command}` deletes them"));
+    }
+
+    // A clone finds its project by the releases, which are deleted too.
+    if let ([here], Some(ReleaseOrder { project, .. })) = (&checkout.compose[..], &request.release)
+        && here.label() != *project
+        && manifests.len() < n_manifests
+    {
+        notices.push(format!(
+            "warning: the next apply from this folder starts the new project {}; to use what is kept, add \
+             `name: {project}` to the Compose file",
+            here.label()
+        ));
     }
     Ok(DeletionPlan { manifests, release: request.release, notices, ..DeletionPlan::default() })
 }

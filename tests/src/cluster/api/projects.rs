@@ -168,11 +168,14 @@ fn a_clone_continues_a_compose_project_without_a_name(cluster: &LabCluster) {
 
     // The later commands find a live release that was applied from the clone.
     write(cluster, "copy/compose.yaml", &compose.replace("one", "two"));
-    for words in ["plan -f .", "apply -f . --wait", "env set TILL_MODE=three", "rollback 2 --yes", "delete -f ."] {
+    for words in
+        ["plan -f .", "apply -f . --wait", "env set TILL_MODE=three", "rollback 2 --yes", "env set A=1", "delete -f ."]
+    {
         let words: Vec<&str> = words.split(' ').collect();
         let output = cluster.command(&words).current_dir(path(cluster, "copy")).stdin(Stdio::null()).output().unwrap();
         assert!(output.status.success(), "{words:?}: {output:?}");
         assert!(text(&output).contains("continuing the Compose project store"), "{words:?}: {output:?}");
+        assert_eq!(text(&output).contains("add `name: store`"), words[0] == "delete", "{words:?}: {output:?}");
     }
     cluster
         .until("the service is gone", || cluster.kubectl("get deployment till --ignore-not-found -o name").is_empty());
