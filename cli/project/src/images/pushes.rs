@@ -7,7 +7,7 @@ use copepod_api::{
     images::change_images,
     json::{find_mut, set_field, text},
     pushed_images::{self, PIN_OF},
-    releases::ReleaseHistory,
+    releases::{ReleaseHistory, ReleasePhase},
 };
 use serde_json::{Value, json};
 
@@ -44,7 +44,29 @@ pub(crate) fn choose_images(
              or `copepod rollback --to NUMBER`"
         )
     };
-    (chosen, avoided.iter().filter(|image| !fixed.contains_key(*image)).map(warning).collect())
+    let mut warnings: Vec<String> = avoided.iter().filter(|image| !fixed.contains_key(*image)).map(warning).collect();
+    warnings.extend(failed_pushes(history, &chosen).into_iter().filter(|image| !fixed.contains_key(image)).map(
+        |image| {
+            format!(
+                "{image} stays at the build of the live release, which has failed; to replace it, use --build, or run \
+             `copepod rollback` first"
+            )
+        },
+    ));
+    (chosen, warnings)
+}
+
+/// Returns the chosen images that differ from the last successful release, and that a failed release has left live.
+fn failed_pushes(history: &ReleaseHistory, chosen: &BTreeMap<String, String>) -> Vec<String> {
+    let failed = history.live().filter(|live| live.status.phase == ReleasePhase::Failed);
+    let Some((failed, previous)) = failed.zip(history.previous()) else { return Vec::new() };
+
+    let worked = pins(previous.spec.images());
+    let mut new = pins(failed.spec.images());
+    new.retain(|name, manifest| {
+        chosen.get(name) == Some(manifest) && worked.get(name).is_some_and(|it| it != manifest)
+    });
+    new.into_keys().collect()
 }
 
 /// By the complete name of a pushed image: the manifest that the first of these references is pinned to. A release lists
@@ -96,6 +118,36 @@ mod tests {
         let manifests = ["2", "1"].map(|digit| format!("sha256:{}", digit.repeat(64)));
         let references = manifests.each_ref().map(|manifest| pushed_images::pinned("web", manifest).unwrap());
         assert_eq!(pins(references.iter().map(String::as_str)).into_values().collect::<Vec<_>>(), manifests[..1]);
+    }
+
+    #[test]
+    fn an_apply_that_keeps_the_build_of_a_failed_release_says_so() {
+        let manifest = |digit: &str| format!("sha256:{}", digit.repeat(64));
+        let release = |number, digit, phase| {
+            let images = vec![pushed_images::pinned("web", &manifest(digit)).unwrap()];
+            let mut release = Release::default();
+            release.spec.number = number;
+            release.spec.objects = vec![ReleasedObject { images, ..ReleasedObject::default() }];
+            release.status.phase = phase;
+            release.status.rolled_out_at = Some(Timestamp::UNIX_EPOCH);
+            release
+        };
+        let name = pushed_images::complete_name("web").unwrap();
+
+        for (live, phase, tagged, is_built, n_warnings) in [
+            ("2", ReleasePhase::Failed, "2", false, 1),
+            ("2", ReleasePhase::Failed, "2", true, 0),
+            ("2", ReleasePhase::Failed, "3", false, 0),
+            ("1", ReleasePhase::Failed, "1", false, 0),
+            ("2", ReleasePhase::Succeeded, "2", false, 0),
+        ] {
+            let history = ReleaseHistory::new(vec![release(1, "1", ReleasePhase::Succeeded), release(2, live, phase)]);
+            let fixed = BTreeMap::from_iter(is_built.then(|| (name.clone(), manifest(tagged))));
+            let tag = json!({"kind": "PushedImage", "spec": {"image": name, "manifest": manifest(tagged)}});
+
+            let (_, warnings) = choose_images(&history, &fixed, &mut vec![tag]);
+            assert_eq!(warnings.len(), n_warnings, "{live} {phase:?} {tagged} {is_built}");
+        }
     }
 
     #[test]
