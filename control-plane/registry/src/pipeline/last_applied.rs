@@ -9,11 +9,12 @@ use std::collections::BTreeSet;
 use copepod_api::{
     Request, Timestamp,
     apply::{self, ApplyError, FieldManager},
-    images::{change_images, spec_mut},
+    images::{change_images, spec_mut, template_mut},
     projects::OWNER_ANNOTATIONS,
     pulled_images::{LATE_PIN_PREFIX, without_pin},
     request::TxnPurpose,
     schema::Schema,
+    template_pins,
 };
 use serde_json::Value;
 
@@ -107,6 +108,9 @@ pub fn changed_fields(
 }
 
 fn remove_pins(workload: &mut Value) {
+    if let Some(template) = template_mut(workload) {
+        template_pins::inline(template);
+    }
     change_images(spec_mut(workload), |_, image| Some(without_pin(image).to_owned()));
 }
 

@@ -163,7 +163,7 @@ impl<'a> Rollout<'a> {
     fn awaits_all_of(&self, release: &Release) -> bool {
         let Some(follower) = self.follower.as_ref().filter(|follower| follower.is_partial) else { return true };
 
-        // A repeated apply restarts nothing, but has the same outcome as the one that did.
+        // A repeated apply restarts nothing, but waits for the same workloads of its project as the one that did.
         let Release { spec, metadata, .. } = release;
         !follower.is_new()
             && spec.partial
