@@ -80,7 +80,7 @@ impl ReleaseDraft {
             }
         }
         let n_sent = members.len();
-        crate::pins::pin_members(view, &namespace, &project, &history, &digests, &mut members);
+        crate::pins::pin_members(view, &namespace, &history, &digests, &mut members);
         steps::assign(view, &namespace, &mut members)?;
         if steps::is_first_release(view, &namespace, &history, &members) {
             steps::start_independent_services(&mut members);

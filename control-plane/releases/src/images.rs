@@ -10,8 +10,6 @@ pub use copepod_api::images::{spec_mut, template_mut};
 use copepod_api::{
     Key, Object, Resource,
     images::change_images,
-    json::{list_at, text_at},
-    pod::CONTAINER_LISTS,
     pulled_images,
     pushed_images::{self, PIN_OF, PUSHED_IMAGES, PushedImage},
     releases::{RELEASES, Release, ReleaseHistory, ReleaseSpec},
@@ -32,42 +30,26 @@ pub fn of(workload: &Value) -> Vec<String> {
 }
 
 /// Inlines the pins of a manifest that was exported from a cluster, and replaces those that cannot be meant with their
-/// tags. `resolved` is `ReleaseOrder::digests`. Returns warnings.
-pub fn accept_stated_pins(
-    view: &View,
-    key: &Key,
-    resolved: &BTreeMap<String, String>,
-    manifest: &mut Value,
-) -> Vec<String> {
+/// tags. Returns a warning for each of those.
+pub fn accept_stated_pins(view: &View, key: &Key, manifest: &mut Value) -> Vec<String> {
     let mut warnings = Vec::new();
     let Some(template) = template_mut(manifest).filter(|_| has_template(&key.resource)) else { return warnings };
     let mut use_tag = |pin: &str| {
         let tag = pulled_images::without_pin(pin);
-        warnings.push(format!("{} runs the current image of {tag}, because the namespace has no {pin}", key.name()));
+        warnings.push(format!("{} uses the tag {tag}, because the namespace has no {pin}", key.name()));
         tag.to_owned()
     };
 
     // An inline pin has no checksum. If the namespace does not know it, the user has most likely edited its tag.
     change_images(template.get_mut("spec"), |_, image| is_unknown_pin(view, key, image).then(|| use_tag(image)));
 
-    let inline_pins = of_template(template);
     template_pins::inline(template);
     change_images(template.get_mut("spec"), |_, image| {
-        // For `--pull`, a client of 0.4.0 resolves the tag, and does not know the annotation.
-        if let Some((tag, _)) = pulled_images::unpinned(image).filter(|_| !inline_pins.contains(image)) {
-            return resolved.contains_key(&pushed_images::complete_name(tag)?).then(|| tag.to_owned());
-        }
-
         // Without a push, the tag would mean a registry's image, and a restore may still bring the pinned one.
         let tag = pushed_images::key_of(key.namespace(), pushed_images::unpinned(image)?.0)?;
         (view.object(&tag).is_some() && is_lost(view, key.namespace(), image)).then(|| use_tag(image))
     });
     warnings
-}
-
-fn of_template(template: &Value) -> BTreeSet<String> {
-    let containers = CONTAINER_LISTS.iter().flat_map(|field| list_at(&template["spec"], field));
-    containers.map(|container| text_at(container, "image").to_owned()).collect()
 }
 
 fn is_unknown_pin(view: &View, workload: &Key, image: &str) -> bool {

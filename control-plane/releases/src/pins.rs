@@ -6,7 +6,7 @@ mod claims;
 mod late;
 mod restored;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 pub(crate) use claims::RecordedPins;
 pub use claims::outdated_claims;
@@ -19,7 +19,7 @@ use copepod_api::{
     pulled_images::{self, SHARES_IMAGES},
     pushed_images::{self, complete_name},
     releases::{Release, ReleaseHistory},
-    resource::{JOBS, NODES},
+    resource::{CRON_JOBS, JOBS, NODES},
     template_pins::running_image,
 };
 use copepod_store::View;
@@ -39,6 +39,8 @@ pub(crate) struct TaggedContainer {
     pub image: String,
     pub complete_name: String,
     pub policy: TagPolicy,
+    /// The names of the PVCs that its workload mounts.
+    claims: BTreeSet<String>,
     /// The pin that the stored workload has for this tag.
     stored: Option<StoredPin>,
 }
@@ -60,13 +62,12 @@ struct StoredPin {
 pub(crate) fn pin_members(
     view: &View,
     namespace: &str,
-    project: &str,
     history: &ReleaseHistory,
     resolved: &BTreeMap<String, String>,
     members: &mut [Member],
 ) {
     let all = tagged_members(view, namespace, members);
-    let recorded = RecordedPins::of(view, namespace, project, members.iter().map(|(_, manifest)| manifest));
+    let recorded = RecordedPins::of(view, namespace, members.iter().map(|(_, manifest)| manifest));
 
     for (member, containers) in members.iter_mut().zip(&all) {
         for container in containers {
@@ -118,9 +119,7 @@ pub(crate) fn tagged_containers(view: &View, key: &Key, manifest: &Value) -> Vec
         let name = text_at(container, "name");
         let image = text_at(container, "image");
 
-        // A stored container keeps the pull policy that was once its default.
-        let stored = view.object(key).and_then(|workload| stored_container(workload, name));
-        if follows_tag(&key.resource, stored.filter(|_| container["imagePullPolicy"].is_null()).unwrap_or(container)) {
+        if follows_tag(&key.resource, with_kept_default(view, key, container).unwrap_or(container)) {
             continue;
         }
 
@@ -140,6 +139,7 @@ pub(crate) fn tagged_containers(view: &View, key: &Key, manifest: &Value) -> Vec
             image: image.to_owned(),
             complete_name,
             policy,
+            claims: claims::names(manifest),
             stored: view.object(key).and_then(|workload| stored_pin(view, workload, name, image)),
         });
     }
@@ -222,6 +222,16 @@ fn is_pulled_tag(view: &View, namespace: &str, image: &str) -> bool {
     !image.is_empty()
         && !image.contains('@')
         && pushed_images::key_of(namespace, image).is_some_and(|key| view.object(&key).is_none())
+}
+
+/// Returns the stored container of a CronJob if it keeps its pull policy because that was once the default.
+fn with_kept_default<'a>(view: &'a View, key: &Key, container: &Value) -> Option<&'a Value> {
+    let workload = view.object(key).filter(|_| key.resource == CRON_JOBS)?;
+    let name = text_at(container, "name");
+
+    let applied = snapshot::select(workload.value(), snapshot::applied_fields(workload.value())?);
+    let mut stated = containers(&applied).filter(|it| text_at(it, "name") == name).chain([container]);
+    stored_container(workload, name).filter(|_| stated.all(|it| it["imagePullPolicy"].is_null()))
 }
 
 fn stored_container<'a>(workload: &'a Object, name: &str) -> Option<&'a Value> {

@@ -64,7 +64,7 @@ pub fn needs<'a>(view: &View, query: &'a DigestQuery) -> Vec<TagNeed<'a>> {
     let mut workloads: Vec<(Key, &Value)> = workloads.collect();
     workloads.sort_by_key(|(key, _)| key.resource != JOBS);
 
-    let recorded = RecordedPins::of(view, &query.namespace, &query.project, &query.objects);
+    let recorded = RecordedPins::of(view, &query.namespace, &query.objects);
     let mut needs = BTreeMap::new();
     for (key, manifest) in workloads {
         for container in pins::tagged_containers(view, &key, manifest) {

@@ -136,15 +136,13 @@ fn mark_manifests(txn: &mut ApplyRequest, view: &View, order: Option<&ReleaseOrd
     let set_source = txn.set_source.as_deref().filter(|_| view.level() >= ClusterLevel::FOUR);
     let origin = ApplyOrigin { set: txn.set.as_deref(), set_source, project, source, force: txn.force };
 
-    let resolved = order.map(|order| order.digests.clone()).unwrap_or_default();
-
     let mut writes = Vec::new();
     for (index, object) in txn.objects.iter_mut().enumerate() {
         let TxnAction::Object(manifest) = &mut object.action else { continue };
         let key = object.place.clone().key();
         let live = view.object(&key).map(|live| &**live);
 
-        let warnings = crate::images::accept_stated_pins(view, &key, &resolved, manifest);
+        let warnings = crate::images::accept_stated_pins(view, &key, manifest);
         writes.extend(warnings.into_iter().map(|warning| (index, ForeignWrite::Reported(warning))));
 
         origin.mark(&key, manifest, live);

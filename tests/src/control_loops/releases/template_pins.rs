@@ -280,3 +280,60 @@ fn a_claim_that_no_workload_mounts_chooses_no_digest() {
     release(&mut cluster, None, vec![apply::<Deployment>("db", long_running())]);
     assert_eq!(image(&cluster), "shop");
 }
+
+#[test]
+fn the_newest_record_on_a_databases_own_claim_chooses_its_digest() {
+    let storage = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
+    let with_claim = |name: &str, image: &str| {
+        let mut workload = long_running();
+        let template = &mut workload["spec"]["template"];
+        template["metadata"]["labels"]["app"] = json!(name);
+        template["spec"]["containers"][0]["image"] = json!(image);
+        template["spec"]["volumes"] = json!([{"name": "d", "persistentVolumeClaim": {"claimName": name}}]);
+        workload["spec"]["selector"]["matchLabels"]["app"] = json!(name);
+        vec![apply::<PersistentVolumeClaim>(name, json!({"spec": storage})), apply::<Deployment>(name, workload)]
+    };
+    let database = with_claim("db", "shop");
+    let both = [with_claim("admin", "admin:1"), database.clone()].concat();
+
+    // The update happens under another project's name, and while the other PVC is not mounted.
+    let mut cluster = cluster_at(ClusterLevel::FIVE);
+    for (project, version, requests) in [("a", '1', both.clone()), ("moved", '2', database.clone())] {
+        let digests = [("docker.io/library/shop:latest".to_owned(), digest(version))].into();
+        let order =
+            ReleaseOrder { namespace: "default".into(), project: project.into(), digests, ..Default::default() };
+        cluster.begin(ReleaseDraft::of_apply(&cluster.view, order, requests).unwrap()).unwrap();
+
+        let deleted = cluster.view.objects(&RELEASES, None).chain(cluster.view.objects(&DEPLOYMENTS, None));
+        let deleted: Vec<Key> = deleted.map(|it| it.key.clone()).collect();
+        delete(&mut cluster, deleted);
+    }
+
+    release(&mut cluster, None, both);
+    assert_eq!(template_pins::running_images(&stored(&cluster, &database[1])).collect::<String>(), pin('2'));
+}
+
+#[test]
+fn a_cron_job_is_pinned_according_to_the_pull_policy_that_it_ends_up_with() {
+    let cron_job = |image: &str, policy: Option<&str>| {
+        let mut template = template();
+        template["spec"]["restartPolicy"] = json!("Never");
+        template["spec"]["containers"][0] = json!({"name": "c", "image": image, "imagePullPolicy": policy});
+        let mut object = json!({"spec": {"schedule": "0 3 1 1 *", "jobTemplate": {"spec": {"template": template}}}});
+        copepod_api::json::drop_nulls(&mut object);
+        apply::<CronJob>("report", object)
+    };
+
+    for (first, policy, expected) in [
+        (cron_job("shop", Some("IfNotPresent")), "Always", "shop".to_owned()),
+        (cron_job("shop:1", None), "IfNotPresent", pin('1')),
+    ] {
+        let mut cluster = cluster_at(ClusterLevel::FIVE);
+        release(&mut cluster, Some('1'), vec![first.clone()]);
+        release(&mut cluster, Some('1'), vec![cron_job("shop", None)]);
+
+        let stored = stored(&cluster, &first);
+        assert_eq!(pod_template(&stored)["spec"]["containers"][0]["imagePullPolicy"], policy);
+        assert_eq!(template_pins::running_images(&stored).collect::<String>(), expected);
+    }
+}
