@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 pub use copepod_api::releases::APPLY_SET;
-use copepod_api::{CollectMap, compose::STARTED_TEMPLATE, projects::APPLIED_BY};
+use copepod_api::{CollectMap, compose::STARTED_TEMPLATE, images::template_mut, projects::APPLIED_BY, template_pins};
 use serde_json::{Map, Value};
 
 /// Annotations in which controllers record how far a workload's rollout is.
@@ -24,7 +24,15 @@ pub struct FieldChange {
 
 /// What differs in the desired state of an object, as people would tell it.
 pub fn changed_fields(before: Option<Value>, after: Option<Value>) -> Vec<FieldChange> {
-    let told = |object: Option<Value>| without_annotation(desired_state(object.unwrap_or_default()), APPLY_SET);
+    let told = |object: Option<Value>| {
+        let mut object = without_annotation(desired_state(object.unwrap_or_default()), APPLY_SET);
+
+        // A new digest is a change of the image, and a new form of the same pin is no change.
+        if let Some(template) = template_mut(&mut object) {
+            template_pins::inline(template);
+        }
+        object
+    };
     differences(&told(before), &told(after))
 }
 
@@ -177,5 +185,21 @@ mod tests {
             changed_fields(Some(before), Some(after)),
             [FieldChange { path, pointer, before: Some(json!(1)), after: None }]
         );
+    }
+
+    #[test]
+    fn a_pin_counts_as_part_of_its_image_in_either_form() {
+        let workload = |digit: &str, is_annotated: bool| {
+            let pin = copepod_api::pulled_images::pinned("web:1", &format!("sha256:{}", digit.repeat(64)));
+            let mut template = json!({"spec": {"containers": [{"name": "web", "image": pin}]}});
+            if is_annotated {
+                template_pins::annotate(&mut template);
+            }
+            Some(json!({"spec": {"template": template}}))
+        };
+
+        assert_eq!(changed_fields(workload("1", false), workload("1", true)), []);
+        let changes = changed_fields(workload("1", true), workload("2", true));
+        assert_eq!(Vec::from_iter(changes.iter().map(|it| &it.path)), ["spec.template.spec.containers[0].image"]);
     }
 }
