@@ -78,11 +78,12 @@ pub(crate) fn pin_members(
                 continue;
             }
 
-            // A new workload runs the same code as the others with its tag.
+            // A new workload runs the same code as the others with its tag, unless its own data last ran with other code.
             let siblings = all.iter().flatten().filter(|other| other.complete_name == container.complete_name);
-            let mut kept = [container].into_iter().chain(siblings).filter_map(|it| it.kept_digest(view, history));
-            let digest = resolved.get(&container.complete_name).cloned().or_else(|| kept.next());
-            if let Some(digest) = digest.or_else(|| recorded.digest_of(view, container)) {
+            let mut candidates = [container].into_iter().chain(siblings);
+            let kept =
+                || candidates.find_map(|it| it.kept_digest(view, history).or_else(|| recorded.digest_of(view, it)));
+            if let Some(digest) = resolved.get(&container.complete_name).cloned().or_else(kept) {
                 container.pin(view, &digest, member);
             }
         }

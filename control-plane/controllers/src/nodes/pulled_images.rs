@@ -10,7 +10,7 @@ use copepod_api::{
     ClusterLevel, CollectMap, Key, Object, Plan, Request, RequestAction, RequestTarget, Timestamp, User, WriteOptions,
     pulled_images,
     pushed_images::{PIN_OF, PUSHED_IMAGES, PushedImage},
-    releases::{RELEASES, Release},
+    releases::{RELEASES, Release, ReleaseHistory},
     resource::{CONFIG_MAPS, CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, NAMESPACES, PODS, STATEFUL_SETS},
     template_pins,
 };
@@ -72,9 +72,9 @@ fn reconcile(view: &View, key: &Key, _: Timestamp) -> Plan {
     let histories = copepod_releases::histories(view, Some(namespace));
     let mut references = BTreeSet::new();
     let mut annotations: BTreeMap<&Key, (&Object, BTreeMap<String, String>)> = BTreeMap::new();
-    let mut claims = Vec::new();
     for release in histories.iter().flat_map(|history| history.live().into_iter().chain(history.migrating())) {
-        let mut running = running_images(view, release);
+        let pending = release.spec.objects.iter().filter(|member| release.holds_back(member));
+        references.extend(pending.flat_map(|member| member.images.clone()).chain(running_images(view, release)));
 
         for late in pins::late_pins(view, namespace, &release.spec) {
             let Some(pin) = pulled_images::pinned(late.image, &late.digest) else { continue };
@@ -87,14 +87,8 @@ fn reconcile(view: &View, key: &Key, _: Timestamp) -> Plan {
                 let (_, missing) = annotations.entry(&holder.key).or_insert((holder, BTreeMap::new()));
                 missing.insert(annotation.clone(), pin.clone());
             }
-            running.insert(pin);
+            references.insert(pin);
         }
-
-        if release.status.rolled_out_at.is_some() {
-            claims.extend(pins::outdated_claims(view, release, &running));
-        }
-        let pending = release.spec.objects.iter().filter(|member| release.holds_back(member));
-        references.extend(pending.flat_map(|member| member.images.clone()).chain(running));
     }
 
     // These are committed first and alone, because a webhook may refuse the annotations.
@@ -105,7 +99,8 @@ fn reconcile(view: &View, key: &Key, _: Timestamp) -> Plan {
         }
     }
     if plan.requests.is_empty() {
-        for (claim, record) in claims {
+        let live = Vec::from_iter(histories.iter().filter_map(ReleaseHistory::live));
+        for (claim, record) in pins::outdated_claims(view, &live) {
             plan.push(requests::patch(&user(), claim, json!({"metadata": {"annotations": record}})));
         }
     }

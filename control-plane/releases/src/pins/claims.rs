@@ -1,25 +1,36 @@
-//! Records a project's pins on the PVCs that its workloads mount, because those outlive its releases.
+//! Records the pins of a project's workloads on the PVCs that the project mounts, because those outlive its releases.
 //!
 //! `copepod delete` removes the releases and keeps the data. Without this record, the next apply would resolve each tag
 //! again, and start a newer database on the old files.
+//!
+//! An entry belongs to a workload and not to a project. Projects may share a PVC, and a directory outside Git becomes
+//! another project if it is moved.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
     Key, Object,
-    compose::pod_template,
+    compose::{SERVICE_LABEL, pod_template},
+    images::containers,
     json::{find_text, list_at, text_at},
-    pulled_images::{self, repository},
+    pulled_images::{self, is_pin_of, late_pin_key},
     releases::Release,
-    resource::PERSISTENT_VOLUME_CLAIMS,
+    resource::{JOBS, PERSISTENT_VOLUME_CLAIMS},
+    template_pins::running_image,
 };
 use copepod_store::View;
-use serde_json::{Map, Value};
+use serde_json::{Value, json};
 
 use super::{TaggedContainer, stored_container};
 
-/// Followed by the name of a project: the annotation of a PVC with that project's pins, separated by spaces.
-const PREFIX: &str = "pins.copepod.io/";
+/// The annotation of a PVC with entries of the form `WORKLOAD=PIN`, separated by spaces.
+const RECORD: &str = "copepod.io/image-pins";
+
+/// How many entries a PVC keeps of workloads that no longer run with a pin in its projects.
+const EARLIER_ENTRIES_MAX: usize = 200;
+
+/// The name of a workload, and one of its pins.
+type Entry<'a> = (&'a str, String);
 
 /// The records on the PVCs that some workloads mount.
 pub(crate) struct RecordedPins<'a> {
@@ -31,8 +42,8 @@ impl<'a> RecordedPins<'a> {
         RecordedPins { claims: mounted_claims(view, namespace, workloads) }
     }
 
-    /// Returns the digest that last ran with a container's own data, or else with that of the other workloads. The record
-    /// of any project counts, because a directory outside Git becomes another project if it is moved.
+    /// Returns the digest that a container's workload last ran for its tag or, if it has no entry, the first digest that
+    /// its own PVCs record for that tag.
     pub fn digest_of(&self, view: &View, container: &TaggedContainer) -> Option<String> {
         // A container that has this tag without a pin may already run a newer image.
         let stored = view.object(&container.workload).and_then(|workload| stored_container(workload, &container.name));
@@ -40,45 +51,46 @@ impl<'a> RecordedPins<'a> {
             return None;
         }
 
+        // The workload's own PVCs come first, because the others may not have been mounted during its last update.
         let own = self.claims.iter().filter(|claim| container.claims.contains(claim.key.name()));
-        let records = own.chain(&self.claims).flat_map(|claim| records(claim));
-        container.digest_among(records.flat_map(|(_, pins)| pins.split_whitespace())).map(str::to_owned)
+        let name = entry_name(&container.workload, &container.service);
+        let all = own.clone().chain(&self.claims).flat_map(|claim| entries(claim));
+        let named = all.filter(|(workload, _)| Some(*workload) == name);
+
+        // A workload that was renamed has no entry, but may mount the same PVCs.
+        let candidates = named.chain(own.flat_map(|claim| entries(claim)));
+        container.digest_among(candidates.map(|(_, pin)| pin)).map(str::to_owned)
     }
 }
 
-/// Returns the PVCs of a live release that do not record its `running` images, each with a patch of its annotations.
-pub fn outdated_claims<'a>(view: &'a View, live: &Release, running: &BTreeSet<String>) -> Vec<(&'a Object, Value)> {
-    let namespace = &live.metadata.namespace;
-    let running = running.iter().map(String::as_str).filter(|image| pulled_images::unpinned(image).is_some());
-    let repositories: BTreeSet<_> = running.clone().map(repository).collect();
+/// Returns the PVCs whose records differ from what these releases run, each with the annotation that it needs.
+pub fn outdated_claims<'a>(view: &'a View, live: &[&Release]) -> Vec<(&'a Object, Value)> {
+    let mut wanted: BTreeMap<&Key, (&Object, BTreeSet<Entry<'_>>)> = BTreeMap::new();
+    for Release { metadata, spec, .. } in live {
+        let members = spec.objects.iter().filter(|member| !member.images.is_empty());
+        let workloads: Vec<_> = members.filter_map(|member| view.object(&member.key(&metadata.namespace))).collect();
 
-    let members = live.spec.objects.iter().filter(|member| !member.images.is_empty());
-    let workloads = members.filter_map(|member| Some(view.object(&member.key(namespace))?.value()));
+        for claim in mounted_claims(view, &metadata.namespace, workloads.iter().map(|workload| workload.value())) {
+            let (_, running) = wanted.entry(&claim.key).or_insert((claim, BTreeSet::new()));
+            running.extend(workloads.iter().flat_map(|workload| running_entries(workload)));
+        }
+    }
 
     let mut outdated = Vec::new();
-    for claim in mounted_claims(view, namespace, workloads) {
-        // The record of a deleted project is merged into this one, because it would become outdated.
-        let is_replaced =
-            |project: &str| project == live.spec.project || crate::history(view, namespace, project).newest().is_none();
-        let replaced: Vec<(&str, &str)> = records(claim).filter(|(project, _)| is_replaced(project)).collect();
+    for (claim, mut record) in wanted.into_values() {
+        let running: BTreeSet<&str> = record.iter().map(|(name, _)| *name).collect();
+        let earlier = entries(claim).filter(|(name, _)| !running.contains(name)).take(EARLIER_ENTRIES_MAX);
+        record.extend(earlier.map(|(name, pin)| (name, pin.to_owned())));
 
-        // The pin of a removed service stays until its repository is used again.
-        let earlier = replaced.iter().flat_map(|(_, pins)| pins.split_whitespace());
-        let earlier = earlier.filter(|pin| !repositories.contains(&repository(pin)));
-        let pins = Vec::from_iter(earlier.chain(running.clone()).collect::<BTreeSet<&str>>()).join(" ");
-        if pins.is_empty() || replaced == [(live.spec.project.as_str(), pins.as_str())] {
-            continue;
+        let record = Vec::from_iter(record.iter().map(|(name, pin)| format!("{name}={pin}"))).join(" ");
+        if claim.meta.annotations.get(RECORD).unwrap_or_default() != record {
+            outdated.push((claim, json!({RECORD: record})));
         }
-
-        let mut patch: Map<String, Value> =
-            replaced.iter().map(|(project, _)| (format!("{PREFIX}{project}"), Value::Null)).collect();
-        patch.insert(format!("{PREFIX}{}", live.spec.project), pins.into());
-        outdated.push((claim, patch.into()));
     }
     outdated
 }
 
-/// Returns the names of the PVCs that a workload mounts. Of a StatefulSet's own PVCs, those of its first pod are enough.
+/// Returns the names of the PVCs that a workload mounts. Of a StatefulSet, those of its first pod are enough.
 pub(super) fn names(workload: &Value) -> BTreeSet<String> {
     let volumes = list_at(pod_template(workload), "spec.volumes");
     let mounted = volumes.iter().filter_map(|volume| find_text(volume, "persistentVolumeClaim.claimName"));
@@ -89,9 +101,33 @@ pub(super) fn names(workload: &Value) -> BTreeSet<String> {
     mounted.map(str::to_owned).chain(own).collect()
 }
 
-/// Returns each project that has a record on a PVC, with that record.
-fn records(claim: &Object) -> impl Iterator<Item = (&str, &str)> {
-    claim.meta.annotations.iter().filter_map(|(name, pins)| Some((name.strip_prefix(PREFIX)?, pins)))
+fn entries(claim: &Object) -> impl Iterator<Item = (&str, &str)> {
+    let record = claim.meta.annotations.get(RECORD).unwrap_or_default();
+    record.split_whitespace().filter_map(|entry| entry.split_once('='))
+}
+
+/// Returns an entry for each pin and late pin of a workload's pulled images.
+fn running_entries(workload: &Object) -> Vec<Entry<'_>> {
+    let service = workload.meta.labels.get(SERVICE_LABEL).unwrap_or_default();
+    let Some(name) = entry_name(&workload.key, service) else { return Vec::new() };
+
+    let mut entries = Vec::new();
+    for container in containers(workload.value()) {
+        let image = running_image(pod_template(workload.value()), container);
+        let late = workload.meta.annotations.get(&late_pin_key(text_at(container, "name")));
+        let pin = late.filter(|pin| is_pin_of(pin, &image)).unwrap_or(&image);
+        entries.extend(pulled_images::unpinned(pin).map(|_| (name, pin.to_owned())));
+    }
+    entries
+}
+
+/// Returns the name under which a workload is recorded. A service's Job uses the service's name, because its own
+/// changes with each run. Other Jobs are not recorded.
+fn entry_name<'a>(workload: &'a Key, service: &'a str) -> Option<&'a str> {
+    if workload.resource != JOBS {
+        return Some(workload.name());
+    }
+    (!service.is_empty()).then_some(service)
 }
 
 fn mounted_claims<'a, 'm>(

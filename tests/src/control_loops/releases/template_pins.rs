@@ -274,43 +274,73 @@ fn the_pins_of_a_deleted_project_last_as_long_as_its_claims() {
 fn a_claim_that_no_workload_mounts_chooses_no_digest() {
     let mut cluster = cluster_at(ClusterLevel::FIVE);
     let storage = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
-    let metadata = json!({"annotations": {"pins.copepod.io/shop": pin('6')}});
+    let metadata = json!({"annotations": {"copepod.io/image-pins": format!("db={}", pin('6'))}});
     cluster.submit(&[apply::<PersistentVolumeClaim>("other", json!({"metadata": metadata, "spec": storage}))]);
 
     release(&mut cluster, None, vec![apply::<Deployment>("db", long_running())]);
     assert_eq!(image(&cluster), "shop");
 }
 
-#[test]
-fn the_newest_record_on_a_databases_own_claim_chooses_its_digest() {
+/// Returns a PVC, and a Deployment that mounts it.
+fn with_claim(name: &str, image: &str, claim: &str) -> Vec<Request> {
     let storage = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
-    let with_claim = |name: &str, image: &str| {
-        let mut workload = long_running();
-        let template = &mut workload["spec"]["template"];
-        template["metadata"]["labels"]["app"] = json!(name);
-        template["spec"]["containers"][0]["image"] = json!(image);
-        template["spec"]["volumes"] = json!([{"name": "d", "persistentVolumeClaim": {"claimName": name}}]);
-        workload["spec"]["selector"]["matchLabels"]["app"] = json!(name);
-        vec![apply::<PersistentVolumeClaim>(name, json!({"spec": storage})), apply::<Deployment>(name, workload)]
-    };
-    let database = with_claim("db", "shop");
-    let both = [with_claim("admin", "admin:1"), database.clone()].concat();
+    let mut workload = long_running();
+    let template = &mut workload["spec"]["template"];
+    template["metadata"]["labels"]["app"] = json!(name);
+    template["spec"]["containers"][0]["image"] = json!(image);
+    template["spec"]["volumes"] = json!([{"name": "d", "persistentVolumeClaim": {"claimName": claim}}]);
+    workload["spec"]["selector"]["matchLabels"]["app"] = json!(name);
+    vec![apply::<PersistentVolumeClaim>(claim, json!({"spec": storage})), apply::<Deployment>(name, workload)]
+}
+
+fn release_as(cluster: &mut Cluster, project: &str, version: char, requests: Vec<Request>) {
+    let digests = [("docker.io/library/shop:latest".to_owned(), digest(version))].into();
+    let order = ReleaseOrder { namespace: "default".into(), project: project.into(), digests, ..Default::default() };
+    cluster.begin(ReleaseDraft::of_apply(&cluster.view, order, requests).unwrap()).unwrap();
+}
+
+fn delete_project(cluster: &mut Cluster, project: &str) {
+    let history = copepod_releases::history(&cluster.view, "default", project);
+    let workloads = history.live().unwrap().spec.objects.iter().filter(|member| !member.images.is_empty());
+    delete(cluster, history.all().iter().map(|release| release.key()).chain(workloads.map(|it| it.key("default"))));
+}
+
+fn running_image(cluster: &Cluster, name: &str) -> String {
+    template_pins::running_images(cluster.view.object(&Key::new(DEPLOYMENTS, "default", name)).unwrap().value())
+        .collect()
+}
+
+#[test]
+fn the_record_on_a_databases_own_claim_chooses_its_digest() {
+    let database = with_claim("db", "shop", "db");
+    let both = [with_claim("admin", "admin:1", "admin"), database.clone()].concat();
 
     // The update happens under another project's name, and while the other PVC is not mounted.
     let mut cluster = cluster_at(ClusterLevel::FIVE);
-    for (project, version, requests) in [("a", '1', both.clone()), ("moved", '2', database.clone())] {
-        let digests = [("docker.io/library/shop:latest".to_owned(), digest(version))].into();
-        let order =
-            ReleaseOrder { namespace: "default".into(), project: project.into(), digests, ..Default::default() };
-        cluster.begin(ReleaseDraft::of_apply(&cluster.view, order, requests).unwrap()).unwrap();
-
-        let deleted = cluster.view.objects(&RELEASES, None).chain(cluster.view.objects(&DEPLOYMENTS, None));
-        let deleted: Vec<Key> = deleted.map(|it| it.key.clone()).collect();
-        delete(&mut cluster, deleted);
+    for (project, version, requests) in [("a", '1', both.clone()), ("moved", '2', database)] {
+        release_as(&mut cluster, project, version, requests);
+        delete_project(&mut cluster, project);
     }
 
-    release(&mut cluster, None, both);
-    assert_eq!(template_pins::running_images(&stored(&cluster, &database[1])).collect::<String>(), pin('2'));
+    // A new workload with the same tag follows the database.
+    release(&mut cluster, None, [with_claim("dump", "shop", "dumps"), both].concat());
+    assert_eq!([running_image(&cluster, "db"), running_image(&cluster, "dump")], [pin('2'), pin('2')]);
+
+    delete_project(&mut cluster, "shop");
+    release(&mut cluster, None, with_claim("renamed", "shop", "db"));
+    assert_eq!(running_image(&cluster, "renamed"), pin('2'));
+}
+
+#[test]
+fn projects_that_share_a_claim_keep_their_own_digests() {
+    let mut cluster = cluster_at(ClusterLevel::FIVE);
+    release_as(&mut cluster, "backup", '1', with_claim("backup", "shop", "data"));
+    release_as(&mut cluster, "shop", '2', with_claim("db", "shop", "data"));
+    delete_project(&mut cluster, "shop");
+    release_as(&mut cluster, "backup", '3', with_claim("backup", "shop", "data"));
+
+    release(&mut cluster, None, with_claim("db", "shop", "data"));
+    assert_eq!([running_image(&cluster, "backup"), running_image(&cluster, "db")], [pin('3'), pin('2')]);
 }
 
 #[test]
