@@ -78,7 +78,8 @@ pub(crate) fn pin_members(
                 continue;
             }
 
-            // A new workload runs the same code as the others with its tag, unless its own data last ran with other code.
+            // A new workload runs the same code as the others with its tag. The records on PVCs apply only if the live
+            // release supplies no digest, as after `copepod delete`.
             let siblings = all.iter().flatten().filter(|other| other.complete_name == container.complete_name);
             let mut candidates = [container].into_iter().chain(siblings);
             let kept =

@@ -42,8 +42,8 @@ impl<'a> RecordedPins<'a> {
         RecordedPins { claims: mounted_claims(view, namespace, workloads) }
     }
 
-    /// Returns the digest that a container's workload last ran for its tag or, if it has no entry, the first digest that
-    /// its own PVCs record for that tag.
+    /// Returns the digest that a container's workload last ran for its tag or, if it has no entry for that tag, the
+    /// first digest that its own PVCs record for it.
     pub fn digest_of(&self, view: &View, container: &TaggedContainer) -> Option<String> {
         // A container that has this tag without a pin may already run a newer image.
         let stored = view.object(&container.workload).and_then(|workload| stored_container(workload, &container.name));
