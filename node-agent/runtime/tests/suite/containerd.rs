@@ -402,7 +402,8 @@ async fn users_are_looked_up_in_the_image() {
 async fn somebody_may_hold_the_streams_of_commands_and_containers() {
     let world = RuntimeFixture::<ContainerdSubject>::with_sandbox().await;
     let reading = |spec: ContainerSpec| ContainerSpec { stdin: true, stdin_once: true, ..spec };
-    let main = "while read line; do echo heard $line; done; echo over >&2";
+    let main = "while :; do printf . >&2; sleep 0.05; done & read line; kill $!; wait; \
+                echo heard $line; while read line; do echo heard $line; done; echo over >&2";
     world.runtime.start(&reading(world.container("main", main))).await.unwrap();
     // The runtime serves streams at the loopback of its own namespace, not at that of the tests.
     let netns = fs::File::open(format!("/proc/{}/ns/net", world.runtime.daemon.process.id())).unwrap();
@@ -438,8 +439,13 @@ async fn somebody_may_hold_the_streams_of_commands_and_containers() {
             let command = words("while ! stty size | grep '5 77'; do sleep 0.05; done");
             let shown = said(cri.run("main", &command, with(false, true)).await.unwrap(), "").await;
             assert!(shown.1.contains("5 77"), "{shown:?}");
-            let attached = said(cri.attach("main", with(true, false)).await.unwrap(), "one\ntwo\n").await;
-            assert_eq!(attached, (0, "heard one\nheard two\n".into(), "over\n".into()));
+
+            // containerd forwards the input before it connects standard output and, last of all, standard error.
+            let mut attached = cri.attach("main", with(true, false)).await.unwrap();
+            attached.stderr.as_mut().unwrap().read_u8().await.unwrap();
+            let (code, out, err) = said(attached, "one\ntwo\n").await;
+            assert_eq!((code, out.as_str()), (0, "heard one\nheard two\n"));
+            assert!(err.ends_with("over\n"), "{err}");
             assert!(cri.run("none", &words("true"), with(false, false)).await.is_err());
         });
     });
