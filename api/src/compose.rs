@@ -6,6 +6,7 @@ pub mod lifecycle;
 pub mod machine;
 pub mod networks;
 pub mod tasks;
+pub mod tracked_files;
 
 use std::collections::BTreeSet;
 

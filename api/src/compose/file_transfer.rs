@@ -6,6 +6,7 @@
 
 use std::io::{self, Read};
 
+use k8s_openapi::api::core::v1::{Container, PodSpec};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
@@ -70,6 +71,8 @@ pub enum FileRequest {
     Keep(Vec<u8>, SentKind),
     /// Deletes everything that was not protected.
     Prune,
+    /// Asks for the paths of everything but directories, up to this number. Nodes answer it from cluster level 5 on.
+    List(usize),
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -102,6 +105,18 @@ pub enum FileReply {
     },
     /// The volume has something unexpected at the path or in place of its directory. Nothing was written.
     Conflict,
+    Listed(Vec<Vec<u8>>),
     /// The transfer has ended with this error.
     Failed(String),
+}
+
+/// Checks that the node may write to a PVC for a container, because the pod's creator could also reach its files. For a
+/// local volume, `fsGroup` allows that at every level of Pod Security. Others require a pod that may run as root.
+pub fn check_writer(pod: &PodSpec, container: &Container, is_local: bool) -> Result<(), &'static str> {
+    let of_pod = pod.security_context.as_ref().and_then(|context| context.run_as_non_root);
+    let non_root = container.security_context.as_ref().and_then(|context| context.run_as_non_root).or(of_pod);
+    if !is_local && (non_root == Some(true) || pod.host_users == Some(false)) {
+        return Err("a pod that must not run as root can receive files only in a PVC of the StorageClass \"local\"");
+    }
+    Ok(())
 }

@@ -26,7 +26,8 @@ use crate::{
 
 #[derive(Args, Default)]
 pub struct ApplyOptions {
-    /// Take ownership of objects that belong to another project or deployment tool
+    /// Take ownership of objects that belong to another project or deployment tool, and replace tracked files that a
+    /// container has changed
     #[arg(long, alias = "force-conflicts")]
     pub force: bool,
     /// Delete objects that belong to the apply set but are no longer in the manifests
@@ -67,6 +68,7 @@ impl ApplyOptions {
 pub fn warn(plan: &DeployPlan) {
     plan.notices.iter().for_each(|notice| eprintln!("{}", plain(notice)));
     plan.warnings.iter().chain(&plan.variables.warnings).for_each(|warning| eprintln!("warning: {warning}"));
+    copepod_compose::bind_notes(&plan.steps.binds).iter().for_each(|note| eprintln!("note: {}", plain(note)));
     plan.images.lines().for_each(|line| eprintln!("{}", plain(&line)));
     plan.variables.changes.iter().for_each(|line| eprintln!("{line}"));
 }

@@ -5,6 +5,7 @@ mod compose;
 pub mod download;
 mod mounted_tree;
 pub mod sources;
+mod tracked_tree;
 
 use std::{path::Path, rc::Rc};
 

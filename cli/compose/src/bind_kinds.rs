@@ -1,6 +1,6 @@
 //! The kinds of relative bind mounts, as `plan` reports them.
 
-use std::fmt;
+use std::{collections::BTreeSet, fmt};
 
 use serde_json::{Value, json};
 
@@ -17,9 +17,11 @@ pub struct ComposeBind {
     pub kind: BindKind,
     /// The PVC with its files, unless they are in Secrets.
     pub claim: Option<String>,
+    /// Whether it is a new directory of only tracked files, for which the file specifies neither `:ro` nor `:rw`.
+    pub is_undecided: bool,
 }
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub enum BindKind {
     Copy,
     Writable,
@@ -48,6 +50,28 @@ impl fmt::Display for ComposeBind {
         write!(f, "{}: {} at {} is {kind}", self.service, self.source, self.target)?;
         self.claim.iter().try_for_each(|claim| write!(f, " in the PVC {claim}"))
     }
+}
+
+/// Returns what the user should know about new mounts that could be of either kind.
+pub fn bind_notes(binds: &[ComposeBind]) -> Vec<String> {
+    let sources = |kind: BindKind| {
+        let undecided = binds.iter().filter(|bind| bind.is_undecided && bind.kind == kind);
+        let sources: BTreeSet<&str> = undecided.map(|bind| bind.source.as_str()).collect();
+        (!sources.is_empty()).then(|| Vec::from_iter(sources).join(", "))
+    };
+
+    let mut notes = Vec::new();
+    if let Some(sources) = sources(BindKind::Writable) {
+        notes.push(format!(
+            "Git tracks all files in {sources}; if the service only reads them, :ro would allow updates without downtime"
+        ));
+    }
+    if let Some(sources) = sources(BindKind::Copy) {
+        notes.push(format!(
+            "a service with several replicas gets a read-only copy of {sources}; add :rw if it has to write there"
+        ));
+    }
+    notes
 }
 
 /// Returns whether a file does not count as content of its directory. The path has slashes.

@@ -87,6 +87,8 @@ struct Project<'a> {
     options: &'a ComposeProject<'a>,
     /// The binds of all services within the project's directory.
     binds: Vec<binds::ProjectBind<'a>>,
+    /// By PVC: the files in it that belong to the release.
+    tracked: BTreeMap<String, binds::tracked::TrackedClaim>,
     /// By Service: names as they were written, which no Service can have.
     written_names: BTreeMap<String, BTreeSet<String>>,
     /// By Service: the networks in which other namespaces find it.
@@ -141,6 +143,7 @@ fn convert_once(
         warnings,
         options,
         binds,
+        tracked: BTreeMap::new(),
         written_names,
         memberships: BTreeMap::new(),
         exposed,
@@ -232,6 +235,7 @@ impl<'a> Project<'a> {
             networks::add_names(self, &mut pod, member)?;
             push(&mut pod.spec["containers"], pod.container.take());
         }
+        binds::tracked::attach(self, &mut pod);
         let mut open = ports::add(self, &mut pod)?;
         ingress::add(self, &mut pod, &mut open)?;
         networks::add(self, &mut pod, &open)?;

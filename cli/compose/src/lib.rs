@@ -20,10 +20,13 @@ use std::{
 };
 
 use copepod_api::compose::lifecycle::ImageMetadata;
-use copepod_api::{ClusterLevel, compose::copies::CopyLayout};
+use copepod_api::{
+    ClusterLevel,
+    compose::{copies::CopyLayout, tracked_files::TrackedFiles},
+};
 use serde_json::Value;
 
-pub use bind_kinds::{BindKind, ComposeBind, is_placeholder};
+pub use bind_kinds::{BindKind, ComposeBind, bind_notes, is_placeholder};
 pub use convert::configuration_hash::{pending_salt, salt_of, secret_names};
 pub use convert::service_variables::{
     ResolvedSetting, ServiceVariables, SettingPlace, VariablesByService, env_file_key, service_variables,
@@ -60,6 +63,12 @@ pub trait ComposeHost {
     /// Returns whether Git tracks a file, or all files of a directory that has more than placeholders.
     fn is_tracked(&self, _path: &Path) -> bool {
         false
+    }
+
+    /// Returns the files that Git tracks at or below a path, or `None` outside a repository. The smallest files have
+    /// their content, as far as it fits into `room` bytes.
+    fn tracked_files(&self, _path: &Path, _room: usize) -> Result<Option<TrackedFiles>, String> {
+        Ok(None)
     }
 
     /// Returns whether every checkout has a file at this path. An untracked symlink to a tracked file does not count.
@@ -223,6 +232,12 @@ pub struct ComposeSeed {
     pub is_required: bool,
     /// The nodes cannot receive files, so the image's `tar` has to.
     pub uses_tar: bool,
+    /// The nodes can list the volume, which shows whether a container has written to it.
+    pub can_be_listed: bool,
+    /// The files that belong to the release, if the path is in a repository.
+    pub tracked: Option<TrackedSeed>,
+    /// The volume as an argument of `copepod cp`, such as `web:/data`.
+    pub copy_target: String,
     /// The service specifies a user, who has to own even an empty volume.
     pub has_user: bool,
     /// The service's host name, if it is stable.
@@ -237,6 +252,18 @@ pub struct ComposeSeed {
     pub image: Option<String>,
     /// A pod that waits, with the PVC at `/seed/CLAIM`.
     pub pod: Value,
+}
+
+/// The files that Git tracks in the directory of a seed.
+#[derive(Clone, Default)]
+pub struct TrackedSeed {
+    pub files: TrackedFiles,
+    /// Those of the live release, if it has recorded any.
+    pub released: Option<TrackedFiles>,
+    /// The node writes them when the new pods start. Pods of earlier versions do not ask for that.
+    pub is_delivered: bool,
+    /// The running pods ask for it too, so a rollback to them reverts the files.
+    pub is_revertible: bool,
 }
 
 /// What applies do after a PVC was filled.

@@ -2,6 +2,7 @@
 //! that begin with the image's content. And that the service's name is an address of the container.
 
 pub mod copies;
+pub mod tracked_files;
 
 use std::path::Path;
 

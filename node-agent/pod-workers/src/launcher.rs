@@ -104,6 +104,8 @@ impl ContainerLauncher {
                 .map_err(|why| ContainerLaunchError::Runtime(StartError::Create(why)))?;
         }
         compose_start::renew_tmpfs(pod, wanted, volumes).await.map_err(ContainerLaunchError::Config)?;
+        let sources = PodConfiguration { view: &self.view.current(), pod, volumes };
+        compose::tracked_files::update(&self.node, &sources, wanted).await.map_err(ContainerLaunchError::Config)?;
         let users = self.runtime.users(sandbox_id);
         let first_id = users.as_ref().map_or(0, |users| users.first);
         let rootfs = self.images.rootfs(&image, id, users).await;

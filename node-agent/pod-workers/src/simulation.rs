@@ -6,6 +6,7 @@
 
 use copepod_api::compose::{
     GROUPS_ANNOTATION_PREFIX, POPULATE_ANNOTATION, USER_ANNOTATION_PREFIX, copies::COPY_ANNOTATION_PREFIX,
+    tracked_files::TRACKED_ANNOTATION_PREFIX,
 };
 use copepod_pods::spec;
 use k8s_openapi::api::core::v1::{Container, EmptyDirVolumeSource, ExecAction, LifecycleHandler, Pod, Probe, Volume};
@@ -18,8 +19,13 @@ const KEEPS_RUNNING: &str = "pause";
 pub fn stand_in(pod: &Pod) -> Pod {
     let mut pod = pod.clone();
     if let Some(annotations) = &mut pod.metadata.annotations {
-        let need_image_files =
-            [COPY_ANNOTATION_PREFIX, USER_ANNOTATION_PREFIX, GROUPS_ANNOTATION_PREFIX, POPULATE_ANNOTATION];
+        let need_image_files = [
+            COPY_ANNOTATION_PREFIX,
+            USER_ANNOTATION_PREFIX,
+            GROUPS_ANNOTATION_PREFIX,
+            POPULATE_ANNOTATION,
+            TRACKED_ANNOTATION_PREFIX,
+        ];
         annotations.retain(|key, _| !need_image_files.iter().any(|prefix| key.starts_with(prefix)));
     }
 

@@ -6,6 +6,7 @@
 
 #[cfg(test)]
 mod tests;
+pub mod tracked;
 
 use std::{
     collections::BTreeSet,
@@ -29,6 +30,7 @@ use nix::{
     sys::statvfs::fstatvfs,
 };
 use tempfile::TempPath;
+use xattr::FileExt;
 
 use crate::populate::path_of;
 
@@ -45,7 +47,8 @@ pub fn receive_files(
     output: &mut dyn Write,
     is_cancelled: &dyn Fn() -> bool,
 ) -> io::Result<()> {
-    let mut receiver = Receiver { root: File::open(volume)?, kept: BTreeSet::new(), is_cancelled };
+    let incoming = INCOMING.to_owned();
+    let mut receiver = Receiver { root: File::open(volume)?, incoming, kept: BTreeSet::new(), is_cancelled };
     // An agent that was killed may have left it behind.
     let _ = fs::remove_file(path_of(&receiver.root).join(INCOMING));
 
@@ -58,6 +61,8 @@ pub fn receive_files(
 
 struct Receiver<'a> {
     root: File,
+    /// The temporary name of each file, which begins with `INCOMING`.
+    incoming: String,
     /// The digests of the kinds and paths that pruning keeps.
     kept: BTreeSet<SentDigest>,
     is_cancelled: &'a dyn Fn() -> bool,
@@ -86,6 +91,7 @@ impl Place<'_> {
 impl Receiver<'_> {
     fn serve(&mut self, input: &mut dyn BufRead, output: &mut dyn Write) -> io::Result<()> {
         let mut needs_sync = false;
+        let mut has_written = false;
         loop {
             self.check_cancelled()?;
             let mut line = Vec::new();
@@ -97,6 +103,10 @@ impl Receiver<'_> {
                 FileRequest::Inspect(path) => self.inspect(&path).map_err(|error| about(&path, &error))?,
                 FileRequest::Write(write) => {
                     needs_sync |= !write.is_live;
+                    if !std::mem::replace(&mut has_written, true) {
+                        // The upload may replace a tracked file, so the next container has to compare them again.
+                        let _ = self.root.remove_xattr(tracked::UPDATED_TO);
+                    }
                     let mut content = Read::take(&mut *input, write.size);
                     let reply = self.write(&write, &mut content).map_err(|error| about(&write.path, &error))?;
                     io::copy(&mut content, &mut io::sink())?;
@@ -112,6 +122,11 @@ impl Receiver<'_> {
                 FileRequest::Prune => {
                     self.prune(&self.root, Path::new(""))?;
                     FileReply::Done
+                }
+                FileRequest::List(n_max) => {
+                    let mut paths = Vec::new();
+                    self.list(&self.root, Path::new(""), n_max.min(TRANSFER_ENTRIES_MAX), &mut paths)?;
+                    FileReply::Listed(paths)
                 }
             };
             send(output, &reply)?;
@@ -132,7 +147,9 @@ impl Receiver<'_> {
         if path.is_empty() {
             return Ok(Some(Place { directory: self.root.try_clone()?, name: OsStr::new(".") }));
         }
-        if path == INCOMING.as_bytes() || path.split(|it| *it == b'/').any(|it| matches!(it, b"" | b"." | b"..")) {
+        if path.starts_with(INCOMING.as_bytes())
+            || path.split(|it| *it == b'/').any(|it| matches!(it, b"" | b"." | b".."))
+        {
             return Err(io::Error::other("the path is not allowed in a volume"));
         }
 
@@ -219,7 +236,7 @@ impl Receiver<'_> {
     ) -> io::Result<Option<(TempPath, Option<File>)>> {
         self.check_room(write.size.max(1))?;
         let mut builder = tempfile::Builder::new();
-        builder.prefix(INCOMING).rand_bytes(0);
+        builder.prefix(&self.incoming).rand_bytes(0);
 
         match write.kind {
             SentKind::Directory => Ok(None),
@@ -247,6 +264,26 @@ impl Receiver<'_> {
         let disk = fstatvfs(&self.root)?;
         if u128::from(n_bytes) > u128::from(disk.blocks_available()) * u128::from(disk.fragment_size()) {
             return Err(io::Error::other("the volume is full; raise its `size`, or free space on the node"));
+        }
+        Ok(())
+    }
+
+    /// Adds the paths below a directory. A directory that is nested too deeply is listed like a file.
+    fn list(&self, directory: &File, path: &Path, n_max: usize, paths: &mut Vec<Vec<u8>>) -> io::Result<()> {
+        for entry in fs::read_dir(path_of(directory))? {
+            self.check_cancelled()?;
+            if paths.len() >= n_max {
+                break;
+            }
+
+            let name = entry?.file_name();
+            let below = path.join(&name);
+            match open_below(directory, &name, OFlag::O_DIRECTORY) {
+                Ok(inner) if below.components().count() <= TRANSFER_DEPTH_MAX => {
+                    self.list(&inner, &below, n_max, paths)?;
+                }
+                _ => paths.push(below.as_os_str().as_bytes().to_vec()),
+            }
         }
         Ok(())
     }

@@ -9,6 +9,7 @@ mod compose_lifecycle;
 mod compose_machine;
 mod compose_sharing;
 mod compose_tasks;
+mod compose_tracked_files;
 mod compose_writable_binds;
 pub(crate) mod configuration;
 mod consequences;

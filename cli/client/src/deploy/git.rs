@@ -1,9 +1,13 @@
 //! Asks Git about a checkout.
 
 use std::{
-    path::Path,
+    collections::BTreeSet,
+    io::{Seek, Write},
+    path::{Path, PathBuf},
     process::{Command, Stdio},
 };
+
+use copepod_compose::with_slashes;
 
 use crate::manifests;
 
@@ -47,11 +51,37 @@ pub fn compose_projects(top: &Path) -> Option<Vec<String>> {
     Some(listed.split_terminator('\0').filter_map(|path| manifests::project_of_file(&top.join(path))).collect())
 }
 
+/// Returns the untracked files at and below a path that Git does not ignore.
+pub fn unignored_files(path: &Path) -> Option<BTreeSet<PathBuf>> {
+    let (directory, name) = if path.is_dir() { (path, ".") } else { (path.parent()?, path.file_name()?.to_str()?) };
+    let listed =
+        git(directory, &["--literal-pathspecs", "ls-files", "-z", "--others", "--exclude-standard", "--", name])?;
+    Some(listed.split_terminator('\0').map(|name| directory.join(name)).collect())
+}
+
+/// Returns those of the paths below `top` that Git ignores, or would ignore if they existed.
+pub fn ignored(top: &Path, paths: &[&str]) -> Option<BTreeSet<String>> {
+    let directory = top.ancestors().find(|directory| directory.is_dir())?;
+    let prefix = with_slashes(&top.strip_prefix(directory).ok()?.join(""));
+    let prefix = if prefix.is_empty() { "./".to_owned() } else { format!("./{}/", prefix.trim_end_matches('/')) };
+
+    let mut input = tempfile::tempfile().ok()?;
+    input.write_all(paths.iter().flat_map(|path| [&prefix, *path, "\0"]).collect::<String>().as_bytes()).ok()?;
+    input.rewind().ok()?;
+
+    let listed = git_with_input(directory, &["check-ignore", "-z", "--stdin", "--no-index"], input.into())?;
+    Some(listed.split_terminator('\0').filter_map(|path| path.strip_prefix(&prefix)).map(str::to_owned).collect())
+}
+
 /// Returns the output of a Git command that succeeds.
 fn git(directory: &Path, words: &[&str]) -> Option<String> {
+    git_with_input(directory, words, Stdio::null())
+}
+
+fn git_with_input(directory: &Path, words: &[&str], input: Stdio) -> Option<String> {
     let mut command = Command::new("git");
     command.args(["--no-optional-locks", "-c", "core.fsmonitor=false", "-C"]).arg(directory).args(words);
-    command.env("GIT_NO_LAZY_FETCH", "1").stdin(Stdio::null());
+    command.env("GIT_NO_LAZY_FETCH", "1").stdin(input);
 
     let output = command.output().ok().filter(|output| output.status.success())?;
     Some(String::from_utf8_lossy(&output.stdout).trim().to_owned())
@@ -60,6 +90,20 @@ fn git(directory: &Path, words: &[&str]) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    #[ignore = "needs git"]
+    fn missing_files_can_be_ignored() {
+        let directory = tempfile::tempdir().unwrap();
+        let top = directory.path();
+        git(top, &["init"]).unwrap();
+        std::fs::write(top.join(".gitignore"), "/clone/\n*.json").unwrap();
+
+        for (mount, expected) in [("", "a/b.json"), ("data", "a/b.json"), ("clone", ":c a/b.json")] {
+            let found = ignored(&top.join(mount), &["a/b.json", ":c"]).unwrap();
+            assert_eq!(Vec::from_iter(found).join(" "), expected, "{mount}");
+        }
+    }
 
     #[test]
     #[ignore = "needs git"]

@@ -1,21 +1,25 @@
 //! Sends the local files of a Compose project to its PVCs, before any service is applied.
 //!
 //! A new PVC is marked until its first copy is complete, and an interrupted copy continues at the next apply. After
-//! that, containers write to the volume too, and only local changes that conflict with none of theirs are sent.
+//! that, containers write to the volume too, and only local changes that conflict with none of theirs are sent. Files
+//! that Git tracks travel with the release instead.
 
 mod decision;
 mod hazards;
 mod local;
 mod receiver;
 mod record;
+mod report;
+mod tracked;
 mod transfer;
+mod written;
 
 use std::time::Duration;
 
 use copepod_api::json::{has, list_at, set_field, text_at};
 use copepod_compose::{ComposeSeed, SEEDING_ANNOTATION, SeedKind};
 use copepod_project::manifest::ObjectManifest;
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Pod, Secret};
 use kube_core::params::{DeleteParams, ListParams, Patch, PatchParams};
 use serde_json::{Value, json};
 
@@ -43,6 +47,8 @@ pub struct SeedPlan<'a> {
     pub created: Vec<&'a ObjectManifest>,
     /// Prints what was sent, by default to standard output.
     pub report: fn(&str),
+    /// Whether tracked files replace those that a container has changed.
+    pub is_forced: bool,
 }
 
 impl<'a> SeedPlan<'a> {
@@ -54,6 +60,7 @@ impl<'a> SeedPlan<'a> {
             unused: Vec::new(),
             created: Vec::new(),
             report: |line| println!("{line}"),
+            is_forced: false,
         };
         for seed in seeds {
             let Some(claim) = claims(manifests).find(|claim| claim.name == seed.claim) else { continue };
@@ -75,7 +82,13 @@ impl<'a> SeedPlan<'a> {
     }
 
     pub fn has_changes(&self) -> bool {
-        self.transfers.iter().any(|(_, transfer)| transfer.seed.is_new || transfer.needs_pod())
+        self.transfers
+            .iter()
+            .any(|(_, transfer)| transfer.seed.is_new || transfer.needs_pod() || transfer.needs_check())
+    }
+
+    pub fn would_change(&self) -> bool {
+        self.transfers.iter().any(|(_, transfer)| transfer.would_change())
     }
 
     pub fn print(&self) {
@@ -122,6 +135,16 @@ impl<'a> SeedPlan<'a> {
     }
 
     async fn send_all(&mut self, client: &Client, pod: &mut ReceiverPod<'_>) -> CliResult {
+        self.check_all(pod).await?;
+
+        // The versions come first, because a retry does not look at the files that a record calls sent.
+        for (claim, transfer) in &self.transfers {
+            if let Some(versions) = transfer.next_versions()? {
+                let live = client.api_for(claim).get(&claim.name).await??;
+                record::save_versions(&client.api::<Secret>(&*claim.namespace), &live, &versions).await?;
+            }
+        }
+
         for (claim, transfer) in &mut self.transfers {
             let doing = format!("copying {} into the PVC {}", transfer.seed.directory.display(), claim.name);
             let sending = send_one(client, pod, claim, transfer, &mut self.unused);
@@ -135,6 +158,25 @@ impl<'a> SeedPlan<'a> {
                 return Err(CliError { message, ..error });
             }
             transfer.print_outcome(&claim.label(), self.report);
+        }
+        Ok(())
+    }
+
+    /// Compares the tracked files that the release changes with all volumes, before anything is sent.
+    async fn check_all(&mut self, pod: &mut ReceiverPod<'_>) -> CliResult {
+        for (claim, transfer) in self.transfers.iter_mut().filter(|(_, transfer)| transfer.needs_check()) {
+            let doing = format!("comparing {} with the PVC {}", transfer.seed.directory.display(), claim.name);
+            match with_progress(|| doing.clone(), pod.start(transfer.seed)).await {
+                Ok(()) => with_progress(|| doing.clone(), transfer.check(pod, self.is_forced)).await?,
+                Err(error) if error.is_forbidden() => {
+                    let why = plain(&error.message);
+                    eprintln!("warning: skipped {doing}, so files that a container has changed are not updated: {why}");
+                }
+                Err(error) => {
+                    let message = format!("{doing} failed, and no service was changed: {}", error.message);
+                    return Err(CliError { message, ..error });
+                }
+            }
         }
         Ok(())
     }
@@ -155,8 +197,8 @@ impl<'a> SeedPlan<'a> {
         for claim in claims(manifests).filter(|claim| claim.namespace == namespace) {
             let transfers = self.transfers.iter().map(|(_, transfer)| transfer);
             let own = transfers.clone().find(|transfer| transfer.seed.claim == claim.name);
-            let mut mounted =
-                transfers.filter(|it| it.needs_pod()).flat_map(|it| list(&it.seed.pod["spec"]["volumes"]));
+            let with_pods = transfers.filter(|it| it.needs_pod() || it.needs_check());
+            let mut mounted = with_pods.flat_map(|it| list(&it.seed.pod["spec"]["volumes"]));
             if own.is_none() && !mounted.any(|volume| volume["name"] == claim.name) {
                 continue;
             }

@@ -1,7 +1,8 @@
 //! Compose files among the manifests: which belong together, and what they may read of this machine.
 
 use std::{
-    collections::BTreeSet,
+    cell::RefCell,
+    collections::{BTreeMap, BTreeSet},
     fs,
     io::{ErrorKind, Read},
     path::{Path, PathBuf},
@@ -10,7 +11,7 @@ use std::{
 };
 
 use clap::Args;
-use copepod_api::compose::copies::CopyLayout;
+use copepod_api::compose::{copies::CopyLayout, tracked_files::TrackedFiles};
 use copepod_compose::{ComposeHost, ComposeProject, MOUNT_BYTES_MAX, MOUNT_FILES_MAX, ProjectFile, with_slashes};
 use copepod_project::{
     compose::{ComposeOrigin, ProjectInput, recording::ProjectRecording},
@@ -20,7 +21,7 @@ use copepod_project::{
 use super::{
     download,
     mounted_tree::{MountedTree, MountedTreeFile},
-    sources,
+    sources, tracked_tree,
 };
 use crate::{
     error::{CliResult, ErrorContext},
@@ -33,6 +34,9 @@ const MAIN_FILES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.ym
 thread_local! {
     /// A conversion asks many times what Git tracks, and each index is read once.
     static CHECKOUT: Checkout = Checkout::default();
+
+    /// The tracked files of each mount are hashed only once, too.
+    static TRACKED: RefCell<BTreeMap<PathBuf, Result<Option<TrackedFiles>, String>>> = RefCell::default();
 }
 
 #[derive(Args, Default)]
@@ -199,6 +203,14 @@ impl ComposeHost for Machine {
 
     fn is_tracked(&self, path: &Path) -> bool {
         self.only.is_none() && CHECKOUT.with(|checkout| checkout.tracks_all(path).unwrap_or(false))
+    }
+
+    fn tracked_files(&self, path: &Path, room: usize) -> Result<Option<TrackedFiles>, String> {
+        if self.only.is_some() {
+            return Ok(None);
+        }
+        let read = || CHECKOUT.with(|checkout| tracked_tree::read(checkout, path, room));
+        TRACKED.with_borrow_mut(|known| known.entry(path.to_owned()).or_insert_with(read).clone())
     }
 
     fn is_shared_file(&self, path: &Path) -> bool {

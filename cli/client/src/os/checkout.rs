@@ -76,6 +76,37 @@ impl Checkout {
         Ok(has_content)
     }
 
+    /// Returns what Git tracks at and below a canonical path, also in submodules, or `None` outside a repository. Fails
+    /// if the checkout is sparse there, or is missing a submodule.
+    pub fn tracked_below(&self, path: &Path) -> Result<Option<Vec<PathBuf>>, String> {
+        // An index that is empty or cannot be read does not show that files were removed.
+        let Some((top, index)) = self.index_for(path).filter(|(_, index)| index.paths().next().is_some()) else {
+            return Ok(None);
+        };
+
+        let mut found = Vec::new();
+        for (name, tracked) in index.entries() {
+            let entry = top.join(name);
+            if !entry.starts_with(path) && !path.starts_with(&entry) {
+                continue;
+            }
+
+            if tracked.is_submodule() && entry.join(".git").exists() {
+                found.extend(self.tracked_below(&entry)?.unwrap_or_default());
+            } else if tracked.is_submodule() || tracked.is_skipped && entry.symlink_metadata().is_err() {
+                return Err(format!("{} is not checked out", entry.display()));
+            } else if entry.starts_with(path) {
+                found.push(entry);
+            }
+        }
+        Ok(Some(found))
+    }
+
+    /// Returns whether a path is in a repository.
+    pub fn contains(&self, path: &Path) -> bool {
+        self.index_for(path).is_some()
+    }
+
     /// Returns whether Git tracks a file or a link. Its directory must be canonical.
     pub fn has_entry(&self, path: &Path) -> bool {
         self.entry(path).is_some()

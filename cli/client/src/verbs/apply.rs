@@ -213,6 +213,7 @@ async fn send(apply: &Apply, intent: &DeployIntent, plan: &DeployPlan, client: &
         );
     }
     let mut files = seed::SeedPlan::of(client, manifests, &steps.seeds).await?;
+    files.is_forced = apply.options.force;
     if apply.dry_run {
         files.print();
     } else {

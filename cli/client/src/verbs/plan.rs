@@ -122,7 +122,7 @@ pub async fn run(plan: PlanArgs, client: &Client, namespace: Option<&str>) -> Cl
         steps.binds.iter().for_each(|bind| println!("{bind}"));
         files.print();
     }
-    print(&plan, &cluster, forecast, &volumes, &kinds);
+    print(&plan, &cluster, forecast, &volumes, &kinds, files.would_change());
     Ok(())
 }
 
@@ -132,13 +132,18 @@ fn print(
     mut forecast: Value,
     volumes: &DeletedVolumes,
     kinds: &[&'static Kind],
+    changes_files: bool,
 ) {
     if plan.output.is_some() {
         set_field(&mut forecast, ["deletedVolumes"], volumes.to_json());
         set_field(&mut forecast, ["cluster"], cluster.name_or_address().into());
         println!("{forecast:#}");
     } else {
-        forecast::lines(&forecast, kinds).iter().for_each(|line| println!("{line}"));
+        let lines = forecast::lines(&forecast, kinds);
+        lines.iter().for_each(|line| println!("{line}"));
+        if lines.is_empty() && !changes_files {
+            println!("nothing would change");
+        }
         volumes.print();
         node_loss::warnings(&forecast).iter().for_each(|warning| eprintln!("warning: {warning}"));
     }
@@ -207,7 +212,7 @@ async fn plan_drain(plan: &PlanArgs, client: &Client, cluster: &ClusterIdentity)
             println!("pod {}/{} would be evicted", text(&pod["namespace"]), text(&pod["name"]));
         }
     }
-    print(plan, cluster, forecast, &DeletedVolumes::of_objects(client, &objects).await, &[]);
+    print(plan, cluster, forecast, &DeletedVolumes::of_objects(client, &objects).await, &[], false);
 
     scope.warn(client).await;
     for loss in EvictionLoss::ALL {

@@ -1,6 +1,7 @@
 //! Bind mounts. The project's directory is not on the nodes, so a path in it becomes a read-only copy or a PVC.
 
 mod rule;
+pub(super) mod tracked;
 
 use std::{collections::BTreeSet, path::Path};
 
@@ -19,7 +20,7 @@ use super::{
     dns_label,
     files::{self, CopiedFiles},
     mounts::{self, ServiceMount},
-    replacement,
+    replacement, workload,
 };
 use crate::{BindKind, Checked, ComposeBind, is_placeholder, tree::YamlNode, with_slashes};
 
@@ -32,12 +33,16 @@ pub(super) fn all<'a>(project: &Project<'a>) -> Vec<ProjectBind<'a>> {
         for mount in mounts.filter(|mount| mount.kind == "bind") {
             let Ok(Some(mut bind)) = of_project(project, &mount) else { continue };
             bind.mounts.push((dns_label(&service.key), text_at(&mount.fields, "mountPath").to_owned()));
+            bind.has_only_replicas = workload::has_replicas(project, service);
+            bind.has_replicated_writer = bind.has_only_replicas && mount.is_writable();
 
             match binds.iter_mut().find(|known| known.key == bind.key) {
                 Some(known) => {
                     known.mounts.extend(bind.mounts);
                     known.is_marked_read_only &= bind.is_marked_read_only;
                     known.is_marked_writable |= bind.is_marked_writable;
+                    known.has_only_replicas &= bind.has_only_replicas;
+                    known.has_replicated_writer |= bind.has_replicated_writer;
                     known.extension = bind.extension.or(known.extension);
                 }
                 None => binds.push(bind),
@@ -84,6 +89,7 @@ pub(super) fn add(project: &mut Project, pod: &mut Pod, mount: ServiceMount) -> 
         target: text_at(&mount.fields, "mountPath").to_owned(),
         kind,
         claim,
+        is_undecided: mount.is_writable() && bind.is_undecided(project, &storage),
     });
     Ok(())
 }
@@ -135,10 +141,10 @@ fn of_project<'a>(project: &Project, mount: &ServiceMount<'a>) -> Checked<Option
     Ok(Some(ProjectBind {
         key: with_slashes(Path::new(below.unwrap_or(mount.source))),
         path,
-        mounts: Vec::new(),
         is_marked_read_only: !mount.is_writable(),
         is_marked_writable: mount.is_marked_writable(),
         extension: mount.extension,
+        ..ProjectBind::default()
     }))
 }
 

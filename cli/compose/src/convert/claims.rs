@@ -14,7 +14,7 @@ use copepod_api::{
 };
 use serde_json::{Value, json};
 
-use super::{Project, files, replacement, resources};
+use super::{Project, binds, files, replacement, resources};
 use crate::{Checked, ComposeSeed, SEEDING_ANNOTATION, SeedKind, is_placeholder, tree::YamlNode};
 
 const KIND: &str = "PersistentVolumeClaim";
@@ -118,6 +118,7 @@ pub(super) fn add(
 pub(super) fn add_bind(project: &mut Project, at: &YamlNode, bind: BindClaim) -> Checked<Value> {
     let volume = add(project, at, bind.name, bind.extension, None)?;
     let is_new = !exists(project, bind.name);
+    binds::tracked::add(project, at, &bind)?;
 
     let has_files = has_files(project, bind.path);
     if has_files {
@@ -134,6 +135,7 @@ pub(super) fn add_bind(project: &mut Project, at: &YamlNode, bind: BindClaim) ->
             image: seed_image(bind.extension)?,
             is_new,
             is_required,
+            can_be_listed: project.options.level >= ClusterLevel::FIVE,
             ..ComposeSeed::default()
         };
         add_seed(project, seed);

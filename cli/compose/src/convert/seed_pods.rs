@@ -71,6 +71,8 @@ pub(super) fn complete(project: &mut Project, claim_groups: &[BTreeSet<String>])
         let tied_project = tied.and_then(|template| template["metadata"]["labels"][PROJECT_LABEL].as_str());
         seed.machine_record = tied_project.map(|name| format!("{name}{HOST_PATHS_SUFFIX}"));
         seed.has_user = main.has_user();
+        seed.copy_target = format!("{}:{}", text_at(main.container, "name"), text_at(main.mount, "mountPath"));
+        seed.tracked = project.tracked.remove(&seed.claim).filter(|it| it.is_local).map(|it| it.seed);
         let spec = &main.template["spec"];
         seed.host_name = spec["hostnameOverride"].as_str().or(spec["hostname"].as_str()).map(str::to_owned);
         seed.sub_paths = users.iter().filter_map(|it| it.mount["subPath"].as_str()).map(str::to_owned).collect();

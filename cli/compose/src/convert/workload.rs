@@ -121,6 +121,12 @@ pub(super) fn has_one_writer<'a>(project: &Project<'a>, service: &'a YamlNode) -
         && replicas(service)?.is_none_or(|n| n <= 1))
 }
 
+/// Returns whether a service's pod is meant to run several times.
+pub(super) fn has_replicas<'a>(project: &Project<'a>, service: &'a YamlNode) -> bool {
+    let first = project.pod_of(service).unwrap_or(service);
+    first.text_at("deploy.mode") == Ok(Some("global")) || replicas(first).is_ok_and(|n| n > Some(1))
+}
+
 /// The manifests of the pushed images that a pod runs. A Job runs again when one of them changes.
 fn pushed_digests(project: &Project, pod: &Value) -> String {
     let keys = list(&pod["containers"]).iter().filter_map(|it| pushed_images::key_of("", it["image"].as_str()?));

@@ -1,8 +1,13 @@
 //! The rule for relative bind mounts, and the form of read-only copies.
 
+use copepod_api::compose::{
+    file_transfer::{SentDigest, SentKind},
+    tracked_files::{TrackedFile, TrackedFiles},
+};
+
 use super::*;
 
-/// A checkout with these files. Git tracks those whose text is `tracked`, and those with `private` have mode 0600.
+/// A checkout with these files. Git tracks those whose text begins with `tracked`, and those with `private` have mode 0600.
 /// The text of the file `owner` is the UID that owns `key`. People have UIDs from 500 on.
 struct Checkout<'a>(Files<'a>);
 
@@ -36,7 +41,19 @@ impl ComposeHost for Checkout<'_> {
     }
 
     fn is_tracked(&self, path: &Path) -> bool {
-        self.files(path).unwrap().is_some_and(|files| files.iter().all(|file| file.content == b"tracked"))
+        self.files(path).unwrap().is_some_and(|files| files.iter().all(|file| file.content.starts_with(b"tracked")))
+    }
+
+    fn tracked_files(&self, path: &Path, _room: usize) -> Result<Option<TrackedFiles>, String> {
+        let tracked = self.files(path)?.into_iter().flatten().filter(|file| file.content.starts_with(b"tracked"));
+        let files = tracked.map(|file| TrackedFile {
+            path: file.path,
+            kind: SentKind::File,
+            mode: file.mode,
+            version: SentDigest::of(SentKind::File, &file.content).into(),
+            content: None,
+        });
+        Ok(Some(TrackedFiles(files.collect())).filter(|_| !self.is_file(Path::new("/shop/no-git"))))
     }
 
     fn is_too_large(&self, path: &Path) -> bool {
@@ -60,7 +77,7 @@ fn try_apply(
 }
 
 fn apply(live: &[Value], volumes: &str, files: &str) -> ConvertedProject {
-    try_apply(ClusterLevel::FOUR, live, &format!("volumes: [{volumes}]"), files).unwrap()
+    try_apply(ClusterLevel::FIVE, live, &format!("volumes: [{volumes}]"), files).unwrap()
 }
 
 fn objects(project: &ConvertedProject) -> Vec<Value> {
@@ -88,7 +105,10 @@ fn the_options_and_git_decide_the_kind() {
         ("./conf:/conf", "", "writable"),
         ("./conf:/conf:ro", "conf/a=new", "copy"),
         ("./conf:/conf:ro", "conf/a=large", "mirror"),
-        ("./data:/var/lib/data", "data/app.db=tracked", "copy"),
+        ("./conf:/conf", "conf/a=tracked", "writable"),
+        ("./a.conf:/a.conf", "a.conf=tracked", "copy"),
+        ("./a.conf:/a.conf:rw", "a.conf=tracked", "writable"),
+        ("./app/static:/static:ro, ./app:/app", "app/static/a=tracked", "view writable"),
         ("./data:/data:rw", "data/a=tracked", "writable"),
         ("{type: bind, source: ./data, target: /data, read_only: false}", "data/a=tracked", "writable"),
         ("./app.db:/app.db", "app.db=new", "writable"),
@@ -97,6 +117,64 @@ fn the_options_and_git_decide_the_kind() {
     ] {
         let project = apply(&[], volumes, files);
         assert_eq!((kinds(&project).as_str(), &project.warnings), (expected, &Vec::new()), "{volumes}");
+    }
+}
+
+#[test]
+fn a_tracked_directory_of_several_replicas_is_a_copy() {
+    for (keys, expected) in [
+        ("scale: 2, volumes: [./a:/a]", "copy"),
+        ("deploy: {mode: global}, volumes: [./a:/a]", "copy"),
+        ("scale: 1, volumes: [./a:/a]", "writable"),
+        ("scale: 2, volumes: [./a:/a:rw]", "writable"),
+    ] {
+        assert_eq!(kinds(&try_apply(ClusterLevel::FIVE, &[], keys, "a/b=tracked").unwrap()), expected, "{keys}");
+    }
+}
+
+#[test]
+fn only_a_new_directory_of_tracked_files_gets_a_note() {
+    let first = apply(&[], "./a:/a", "a/b=tracked");
+    assert!(bind_notes(&first.steps.binds)[0].contains(":ro would allow updates without downtime"));
+
+    for (live, volumes, files) in [
+        (objects(&first), "./a:/a", "a/b=tracked"),
+        (Vec::new(), "./a:/a:rw", "a/b=tracked"),
+        (Vec::new(), "./a:/a:ro", "a/b=tracked"),
+        (Vec::new(), "./a:/a", "a/b=tracked a/c=new"),
+        (Vec::new(), "./a:/a", "a=tracked"),
+    ] {
+        assert_eq!(bind_notes(&apply(&live, volumes, files).steps.binds), [""; 0], "{volumes} with {files}");
+    }
+}
+
+#[test]
+fn only_a_change_of_tracked_files_replaces_the_pod() {
+    for (volumes, first, second, is_replaced) in [
+        ("./a:/a", "a/b=tracked", "a/b=tracked2", true),
+        ("./a:/a", "a/b=tracked a/c=tracked", "a/b=tracked", true),
+        ("./a:/a", "", "a/b=tracked", true),
+        ("./a:/a:rw", "a=tracked", "a=tracked2", true),
+        ("./a:/a:ro", "a/b=tracked a/c=large", "a/b=tracked2 a/c=large", true),
+        ("./a:/a", "a/b=tracked a/c=new", "a/b=tracked a/c=newer", false),
+        ("./a:/a", "a/b=tracked", "a/b=tracked2 no-git=", false),
+    ] {
+        let before = apply(&[], volumes, first);
+        let after = apply(&objects(&before), volumes, second);
+        assert_eq!(template(&after) != template(&before), is_replaced, "{first} to {second}");
+    }
+}
+
+#[test]
+fn a_service_of_an_earlier_version_keeps_running_until_its_files_change() {
+    for (volumes, kind) in [("./a:/a", "copy"), ("./a:/a:rw", "writable")] {
+        let old = try_apply(ClusterLevel::FOUR, &[], &format!("volumes: [{volumes}]"), "a/b=tracked").unwrap();
+        let unchanged = apply(&objects(&old), volumes, "a/b=tracked");
+        assert_eq!((kinds(&unchanged).as_str(), template(&unchanged)), (kind, template(&old)));
+
+        let changed = apply(&objects(&unchanged), volumes, "a/b=tracked2");
+        assert_ne!(template(&changed), template(&old));
+        assert_eq!(template(&apply(&objects(&changed), volumes, "a/b=tracked2")), template(&changed));
     }
 }
 
@@ -118,7 +196,8 @@ fn another_checkout_keeps_the_mounts() {
 #[test]
 fn only_a_changed_option_changes_the_kind() {
     for (before, after, files, expected) in [
-        ("./a:/a", "./a:/a:rw", "a/b=tracked", "writable"),
+        ("./a:/a", "./a:/a:rw", "a=tracked", "writable"),
+        ("./a:/a:ro", "./a:/a", "a/b=tracked", "writable"),
         ("./a:/a:ro", "./a:/a", "a/b=new", "writable"),
         ("./a:/a", "./a:/a:ro", "a/b=new", "copy"),
         ("./a:/a, ./a:/b:ro", "./a:/b:ro", "a/b=new", "view"),

@@ -9,7 +9,7 @@ use std::{
     path::Path,
 };
 
-use copepod_api::compose::copies::CopyLayout;
+use copepod_api::compose::{copies::CopyLayout, tracked_files::TrackedFiles};
 use copepod_compose::{ComposeHost, EnvFileUse, ProjectFile, env_file_entries, env_file_key, read_env_file};
 
 use super::{
@@ -320,6 +320,14 @@ impl ComposeHost for ProjectHost<'_> {
         let key = recording.key(path);
         recording.tracked.extend(is_tracked.then_some(key));
         is_tracked
+    }
+
+    fn tracked_files(&self, path: &Path, room: usize) -> Result<Option<TrackedFiles>, String> {
+        let files = self.machine.tracked_files(path, room)?;
+        let mut recording = self.recording.borrow_mut();
+        let key = recording.key(path);
+        recording.tracked_files.extend(files.clone().map(|files| (key, files)));
+        Ok(files)
     }
 
     fn is_too_large(&self, path: &Path) -> bool {

@@ -6,7 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use copepod_api::compose::copies::CopyLayout;
+use copepod_api::compose::{copies::CopyLayout, tracked_files::TrackedFiles};
 use copepod_compose::{
     ComposeHost, ComposeProject, EnvFileUse, ProjectFile, env_file_entries, env_file_key, with_slashes,
 };
@@ -42,6 +42,8 @@ pub struct ProjectRecording {
     pub too_large: BTreeSet<String>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub layouts: BTreeMap<String, CopyLayout>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub tracked_files: BTreeMap<String, TrackedFiles>,
     pub trees: BTreeMap<String, Result<Vec<RecordedFile>, String>>,
 }
 
@@ -107,7 +109,8 @@ impl ProjectRecording {
             let texts = recording.files.iter().map(|(_, text)| text).chain(recording.texts.values());
             let lines: Vec<&str> = texts.flat_map(|text| text.lines()).collect();
             let copied = recording.trees.values().flatten().flatten().map(|file| &file.content.0);
-            (lines, copied.collect::<Vec<_>>())
+            let tracked = recording.tracked_files.values().flat_map(|files| &files.0).map(|file| file.version);
+            (lines, copied.collect::<Vec<_>>(), tracked.collect::<Vec<_>>())
         });
         own == theirs
     }
@@ -143,6 +146,10 @@ impl ComposeHost for ProjectRecording {
 
     fn is_tracked(&self, path: &Path) -> bool {
         self.tracked.contains(&self.key(path))
+    }
+
+    fn tracked_files(&self, path: &Path, _room: usize) -> Result<Option<TrackedFiles>, String> {
+        Ok(self.tracked_files.get(&self.key(path)).cloned())
     }
 
     fn is_too_large(&self, path: &Path) -> bool {

@@ -18,6 +18,7 @@ use std::{
 
 use copepod_api::{
     CollectMap, FromJson, Key, Object, Plan, Request, RequestAction, Resource, Status, Timestamp, User,
+    compose::tracked_files::FileVersions,
     config_copies::{self, COPY_OF, ConfigPins, PINS, ROLL_ON_CHANGE},
     json::set_field,
     k8s_openapi::api::core::v1::{ConfigMap, PodTemplateSpec, Secret},
@@ -113,6 +114,8 @@ fn originals(followed: &FollowedConfig<'_>, namespace: &str, template: &Value) -
     };
     let containers = spec.init_containers.iter().flatten().chain(&spec.containers);
     let in_volumes = spec.volumes.iter().flatten().flat_map(config_copies::in_volume);
+    // The pods of a revision that is rolled back to must know the versions of tracked files that came after it.
+    let in_volumes = in_volumes.filter(|(_, name)| !FileVersions::is_secret_name(name));
     let used = containers.flat_map(config_copies::in_environment).chain(in_volumes);
     let used =
         used.map(|(resource, name)| (config_copies::label(&resource, name), Key::new(resource, namespace, name)));

@@ -8,7 +8,10 @@ use std::{
     sync::Mutex,
 };
 
-use copepod_api::{Status, compose::file_transfer::RECEIVER_ANNOTATION};
+use copepod_api::{
+    Status,
+    compose::file_transfer::{RECEIVER_ANNOTATION, check_writer},
+};
 use copepod_base::{lock, task};
 use copepod_host::NodeInfo;
 use copepod_interfaces::{AttachedProcess, RuntimeError};
@@ -62,8 +65,7 @@ pub(super) fn start(node: &NodeInfo, pod: &WorkerHandle, volume: &str) -> Result
     })
 }
 
-/// Checks that the pod's creator could also reach the volume's files with a container. For a local volume, `fsGroup`
-/// allows that at every level of Pod Security. Other volumes require a pod that was admitted to run as root.
+/// Checks that the pod exists to receive files, and that its container could write them itself.
 fn check_access(pod: &Pod, volume: &str, is_local: bool) -> Result<(), &'static str> {
     let is_receiver = pod.metadata.annotations.as_ref().is_some_and(|all| all.contains_key(RECEIVER_ANNOTATION));
     let spec = pod.spec.as_ref().filter(|_| is_receiver).ok_or("the pod does not receive files")?;
@@ -80,12 +82,7 @@ fn check_access(pod: &Pod, volume: &str, is_local: bool) -> Result<(), &'static 
         return Err("files can be sent only to a PVC that the container mounts completely and for writing");
     }
 
-    let of_pod = spec.security_context.as_ref().and_then(|context| context.run_as_non_root);
-    let non_root = container.security_context.as_ref().and_then(|context| context.run_as_non_root).or(of_pod);
-    if !is_local && (non_root == Some(true) || spec.host_users == Some(false)) {
-        return Err("a pod that must not run as root can receive files only in a PVC of the StorageClass \"local\"");
-    }
-    Ok(())
+    check_writer(spec, container, is_local)
 }
 
 fn socket_pair() -> io::Result<(tokio::net::UnixStream, UnixStream)> {

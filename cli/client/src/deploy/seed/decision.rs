@@ -1,7 +1,8 @@
 //! Decides what happens to each local file of a volume that containers write to.
 //!
 //! Three versions are compared: the local one, the one that was last sent, and the one in the volume. A file is
-//! replaced only if the volume still has the version that was sent, and the local version descends from it.
+//! replaced only if the volume still has the version that was sent, and the local version descends from it. A file that
+//! Git ignores is sent only while no container has written to the volume.
 
 use std::collections::BTreeSet;
 
@@ -31,6 +32,7 @@ pub enum FileConflict {
     Database,
     BesideChangedData,
     MaybeDeleted,
+    Ignored,
 }
 
 impl FileConflict {
@@ -46,6 +48,7 @@ impl FileConflict {
             FileConflict::MaybeDeleted => {
                 "missing in the volume, and possibly deleted in the container; `touch` a file and apply again to send it"
             }
+            FileConflict::Ignored => "Git does not track them, and the volume has the service's own data",
         }
     }
 }
@@ -100,7 +103,12 @@ impl FileHistory<'_> {
     }
 
     fn verdict(&self, entry: &LocalEntry, found: &FileReply) -> FileVerdict {
-        let sent = self.record.get(entry.key).filter(|sent| !sent.is_withheld);
+        if entry.is_ignored && self.record.was_written() {
+            let is_same = matches!(found, FileReply::Found { digest, .. } if *digest == entry.facts.digest);
+            return if is_same { FileVerdict::Same } else { FileVerdict::Conflict(FileConflict::Ignored) };
+        }
+
+        let sent = self.record.get(entry.key).filter(|sent| !sent.is_withheld && *sent != SentEntry::default());
         let (digest, current_mode) = match found {
             FileReply::Found { digest, mode } => (*digest, *mode),
             FileReply::Absent if sent.is_some() => return FileVerdict::Conflict(FileConflict::Deleted),
@@ -117,7 +125,7 @@ impl FileHistory<'_> {
             return FileVerdict::Conflict(FileConflict::Changed);
         };
 
-        if entry.is_tracked || sent.sender == self.sender || entry.facts.shared == Some(digest) {
+        if entry.is_tracked || entry.is_ignored || sent.sender == self.sender || entry.facts.shared == Some(digest) {
             FileVerdict::Send { replaces: Some(digest), mode: if takes_mode { entry.mode } else { current_mode } }
         } else {
             FileVerdict::Conflict(FileConflict::OtherSender)
@@ -166,6 +174,10 @@ mod tests {
             entry.facts.is_binary = words.contains(&"binary");
             entry.facts.shared = words.contains(&"had-v1").then(|| digest("v1"));
             entry.is_tracked = words.contains(&"tracked");
+            entry.is_ignored = words.contains(&"ignored");
+            if words.contains(&"written") {
+                record.set_written();
+            }
 
             let mode = entry.mode;
             if words[2] != "-" {
@@ -206,6 +218,11 @@ mod tests {
             ("a v2 v1 v1 teammate had-v1", "Send"),
             ("a v1 v2 v2 teammate had-v1", "Unchanged"),
             ("a v3 v2 v2 teammate had-v1", "OtherSender"),
+            ("a v2 v1 v1 teammate ignored", "Send"),
+            ("a v2 v1 v1 ignored written", "Ignored"),
+            ("a v1 - - ignored written", "Ignored"),
+            ("a v2 v1 v2 ignored written", "Same"),
+            ("a v2 v1 v1 written", "Send"),
         ] {
             assert_eq!(outcomes(RecordKind::Complete, &[file]), [expected], "{file}");
         }

@@ -4,19 +4,23 @@
 //! file this directory last had in common with the cluster, which distinguishes an edit from an unrelated copy.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fs::{self, File, Metadata},
     io,
     path::{Path, PathBuf},
     time::{Duration, UNIX_EPOCH},
 };
 
-use copepod_api::compose::file_transfer::{SentDigest, SentKind, TRANSFER_DEPTH_MAX, TRANSFER_ENTRIES_MAX};
+use copepod_api::compose::{
+    file_transfer::{SentDigest, SentKind, TRANSFER_DEPTH_MAX, TRANSFER_ENTRIES_MAX},
+    tracked_files::TrackedFiles,
+};
 use copepod_compose::{ComposeSeed, SeedKind, is_placeholder, with_slashes};
 use serde::{Deserialize, Serialize};
 
 use super::record::{SentRecord, path_key};
 use crate::{
+    deploy::git,
     error::{CliError, CliResult, ErrorContext},
     os::{
         self,
@@ -59,6 +63,8 @@ pub struct LocalEntry {
     pub modified: Duration,
     pub facts: IndexedFile,
     pub is_tracked: bool,
+    /// Git ignores it, or all that is in it.
+    pub is_ignored: bool,
     pub is_database: bool,
     /// The entry, or one below it, was touched since the last apply from this directory.
     pub is_touched: bool,
@@ -91,6 +97,7 @@ impl LocalEntry {
             modified: Duration::ZERO,
             facts: IndexedFile { digest: SentDigest::of(SentKind::Directory, b""), ..IndexedFile::default() },
             is_tracked: false,
+            is_ignored: false,
             is_database: false,
             is_touched: false,
         }
@@ -108,6 +115,8 @@ pub struct LocalTree {
     index: Option<BTreeMap<u64, IndexedFile>>,
     index_path: Option<PathBuf>,
     includes_git: bool,
+    /// The untracked files that Git does not ignore, if ignored ones are treated differently.
+    unignored: Option<BTreeSet<PathBuf>>,
 }
 
 impl LocalTree {
@@ -130,7 +139,15 @@ impl LocalTree {
             tree.unreadable.push(format!("{}: it changed between a file and a directory", top.display()));
             return Ok(tree);
         }
-        tree.visit(&Checkout::default(), &top, seed.file_name.unwrap_or_default().as_bytes(), false)?;
+        let checkout = Checkout::default();
+        // Without a working `git` command, all untracked files count as ignored, which sends the fewest.
+        if seed.can_be_listed && !seed.is_new && seed.kind == SeedKind::Writable && checkout.contains(&top) {
+            tree.unignored = Some(git::unignored_files(&top).unwrap_or_default());
+        }
+        tree.visit(&checkout, &top, seed.file_name.unwrap_or_default().as_bytes(), false)?;
+        if let Some(tracked) = &seed.tracked {
+            tree.take_released_content(&tracked.files);
+        }
         if seed.file_name.is_some() {
             return Ok(tree);
         }
@@ -168,6 +185,20 @@ impl LocalTree {
 
         os::create_directory(&path.with_file_name(""), 0o700).context(path.display())?;
         os::write_private(path, &serde_json::to_vec(&index).context(path.display())?)
+    }
+
+    /// Gives tracked files the content that the release has. On Windows, their line endings differ from it.
+    fn take_released_content(&mut self, files: &TrackedFiles) {
+        for entry in &mut self.entries {
+            if let Some(file) = files.get(&String::from_utf8_lossy(&entry.path))
+                && let Some(content) = &file.content
+                && file.kind == entry.kind
+            {
+                entry.facts.digest = SentDigest::of(file.kind, &content.0);
+                entry.size = content.0.len() as u64;
+                entry.content = Some(content.0.clone());
+            }
+        }
     }
 
     /// Returns whether the directory has only placeholders. Databases initialize only a directory that is completely
@@ -217,6 +248,7 @@ impl LocalTree {
         }
         self.entries[position].is_touched = self.entries[position..].iter().any(|entry| entry.is_touched);
         self.entries[position].is_tracked = self.entries[position..].iter().any(|entry| entry.is_tracked);
+        self.entries[position].is_ignored = self.entries[position..].iter().all(|entry| entry.is_ignored);
         Ok(())
     }
 
@@ -258,6 +290,7 @@ impl LocalTree {
         entry.facts.shared = indexed.and_then(|indexed| indexed.shared);
         entry.is_touched = indexed.is_some_and(|indexed| indexed.stamp != stamp);
         entry.is_tracked = !metadata.is_dir() && checkout.has_entry(source);
+        entry.is_ignored = !entry.is_tracked && self.unignored.as_ref().is_some_and(|others| !others.contains(source));
         Ok(Some(entry))
     }
 }

@@ -6,7 +6,10 @@
 use std::collections::HashMap;
 
 use base64::{Engine, engine::general_purpose::STANDARD};
-use copepod_api::compose::file_transfer::{SentDigest, SentKind};
+use copepod_api::compose::{
+    file_transfer::{SentDigest, SentKind},
+    tracked_files::{FileVersions, TRACKED_KEY},
+};
 use kube_core::params::{Patch, PatchParams};
 use serde_json::{Value, json};
 
@@ -21,6 +24,10 @@ use crate::{
 pub const RECORD_ENTRIES_MAX: usize = 200_000;
 
 const SECRET_TYPE: &str = "compose.copepod.io/sent-files";
+
+/// The entry that marks a volume to which a container has written. No file has this path.
+const WRITTEN_MARK: &[u8] = b"\0";
+
 const VERSION: u8 = 1;
 const PART_ENTRIES: usize = 10_000;
 const ENTRY_BYTES: usize = 33;
@@ -33,7 +40,8 @@ pub enum RecordKind {
     Complete = 1,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The default stands for a file that a release has removed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SentEntry {
     pub digest: SentDigest,
     pub mode: u32,
@@ -76,22 +84,13 @@ impl SentRecord {
 
     /// Writes the parts that have changed. `claim` is the live PVC.
     pub async fn save(&mut self, secrets: &Api<'_>, claim: &Value) -> CliResult {
-        let metadata = &claim["metadata"];
-        let owner = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "name": metadata["name"], "uid": metadata["uid"]});
-
         // The last part comes first, so that a full part always has a successor.
         let parts = self.encode();
         for (index, part) in parts.iter().enumerate().rev() {
             if self.stored.get(index) == Some(part) {
                 continue;
             }
-            let name = secret_name(text(&metadata["name"]), index);
-            let secret = json!({
-                "apiVersion": "v1", "kind": "Secret", "type": SECRET_TYPE,
-                "metadata": {"name": name, "ownerReferences": [owner]},
-                "data": {"record": STANDARD.encode(part)},
-            });
-            secrets.patch(&name, &PatchParams::apply(MANAGER).force(), &Patch::Apply(secret)).await??;
+            save_secret(secrets, claim, &secret_name(text(&claim["metadata"]["name"]), index), "record", part).await?;
         }
         self.stored = parts;
         Ok(())
@@ -116,6 +115,20 @@ impl SentRecord {
             self.positions.insert(key, self.entries.len());
             self.entries.push((key, entry));
         }
+    }
+
+    /// Returns the keys of the files and links that the volume should have.
+    pub fn files(&self) -> impl Iterator<Item = u64> {
+        let others = [SentDigest::default(), SentDigest::of(SentKind::Directory, b"")];
+        self.entries.iter().filter(move |(_, entry)| !others.contains(&entry.digest)).map(|(key, _)| *key)
+    }
+
+    pub fn was_written(&self) -> bool {
+        self.get(path_key(WRITTEN_MARK)).is_some()
+    }
+
+    pub fn set_written(&mut self) {
+        self.set(path_key(WRITTEN_MARK), SentEntry::default());
     }
 
     pub fn clear(&mut self) {
@@ -156,6 +169,36 @@ impl SentRecord {
         self.stored.push(part);
         Some(())
     }
+}
+
+pub async fn read_versions(secrets: &Api<'_>, claim: &str) -> CliResult<FileVersions> {
+    let name = FileVersions::secret_name(claim);
+    let Some(secret) = if_found(secrets.get(&name).await?)? else { return Ok(FileVersions::default()) };
+
+    let bytes = STANDARD.decode(text(&secret["data"][TRACKED_KEY])).unwrap_or_default();
+    serde_json::from_slice(&bytes).map_err(|_| {
+        CliError::new(format!("the versions of tracked files in the Secret {name} have an unknown format"))
+            .hint("upgrade this client, or delete the Secret to start a new record")
+    })
+}
+
+/// `claim` is the live PVC.
+pub async fn save_versions(secrets: &Api<'_>, claim: &Value, versions: &FileVersions) -> CliResult {
+    let name = FileVersions::secret_name(text(&claim["metadata"]["name"]));
+    save_secret(secrets, claim, &name, TRACKED_KEY, json!(versions).to_string().as_bytes()).await
+}
+
+async fn save_secret(secrets: &Api<'_>, claim: &Value, name: &str, key: &str, bytes: &[u8]) -> CliResult {
+    let metadata = &claim["metadata"];
+    let owner =
+        json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "name": metadata["name"], "uid": metadata["uid"]});
+    let secret = json!({
+        "apiVersion": "v1", "kind": "Secret", "type": SECRET_TYPE,
+        "metadata": {"name": name, "ownerReferences": [owner]},
+        "data": {key: STANDARD.encode(bytes)},
+    });
+    secrets.patch(name, &PatchParams::apply(MANAGER).force(), &Patch::Apply(secret)).await??;
+    Ok(())
 }
 
 fn secret_name(claim: &str, index: usize) -> String {

@@ -1,42 +1,49 @@
-//! The transfer of one local directory or file to its PVC: what has changed, sending it, and the report.
+//! The transfer of one local directory or file to its PVC: what has changed, and sending it.
 
-use std::{collections::BTreeMap, path::PathBuf};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
+};
 
-use copepod_api::{
-    compose::file_transfer::{FileReply, FileRequest, FileWrite, SentDigest, SentKind},
-    volume_moves::size_for_people,
+use copepod_api::compose::{
+    file_transfer::{FileReply, FileRequest, FileWrite, SentDigest, SentKind},
+    tracked_files::FileVersions,
 };
 use copepod_compose::{ComposeSeed, SeedKind};
 use k8s_openapi::api::core::v1::Secret;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::{
     decision::{self, FileConflict, FileHistory, FileVerdict},
     hazards,
     local::{LocalEntry, LocalTree},
     receiver::{OutgoingRequest, ReceiverPod},
-    record::{RECORD_ENTRIES_MAX, RecordKind, SentEntry, SentRecord},
+    record::{self, RECORD_ENTRIES_MAX, RecordKind, SentEntry, SentRecord, path_key},
+    report::LISTED_MAX,
+    tracked::{self, TrackedConflict, TrackedUpdate},
+    written,
 };
 use crate::{
     connection::{Api, Client},
+    deploy::git,
     error::{CliError, CliResult, ErrorContext},
     os,
     output::{abridged, counted, plain, with_progress},
 };
 
-/// The maximum number of files that a message lists.
-const LISTED_MAX: usize = 20;
-
 pub struct SeedTransfer<'a> {
     pub seed: &'a ComposeSeed,
+    pub namespace: String,
     secrets: Api<'a>,
-    tree: LocalTree,
-    record: SentRecord,
-    /// The entries that differ from the record. After the transfer, the entries that were written.
-    changed: Vec<LocalEntry>,
+    pub tree: LocalTree,
+    pub record: SentRecord,
+    /// The changes that belong to the release.
+    pub tracked: TrackedUpdate,
+    /// The other entries that differ from the record. After the transfer, the entries that were written.
+    pub changed: Vec<LocalEntry>,
     /// How many entries of a mirror no longer exist locally.
-    n_removed: usize,
-    conflicts: BTreeMap<FileConflict, Vec<PathBuf>>,
+    pub n_removed: usize,
+    pub conflicts: BTreeMap<FileConflict, Vec<PathBuf>>,
 }
 
 impl<'a> SeedTransfer<'a> {
@@ -64,8 +71,18 @@ impl<'a> SeedTransfer<'a> {
             };
         }
 
-        let mut transfer =
-            SeedTransfer { seed, secrets, tree, record, changed: Vec::new(), n_removed: 0, conflicts: BTreeMap::new() };
+        let mut transfer = SeedTransfer {
+            seed,
+            namespace: namespace.to_owned(),
+            secrets,
+            tree,
+            record,
+            tracked: TrackedUpdate::default(),
+            changed: Vec::new(),
+            n_removed: 0,
+            conflicts: BTreeMap::new(),
+        };
+        let released = transfer.compare_tracked().await?;
         transfer.check_readable()?;
         if seed.is_new {
             for warning in hazards::warnings(&transfer.tree.entries, seed.host_name.as_deref()) {
@@ -78,7 +95,7 @@ impl<'a> SeedTransfer<'a> {
                 "warning: changes in {shown} are not sent, because it exceeds {RECORD_ENTRIES_MAX} files; use `copepod cp`"
             );
         } else {
-            transfer.compare();
+            transfer.compare(&released);
         }
         Ok(Some(transfer))
     }
@@ -96,7 +113,65 @@ impl<'a> SeedTransfer<'a> {
 
     pub fn needs_pod(&self) -> bool {
         let needs_owner = self.seed.is_new && self.seed.has_user && !self.seed.uses_tar;
-        needs_owner || !self.changed.is_empty() || self.n_removed > 0
+        let has_uploads = self.needs_check() && self.tracked.changes.iter().any(|change| change.is_uploaded);
+        needs_owner || has_uploads || !self.changed.is_empty() || self.n_removed > 0
+    }
+
+    /// Returns whether the release changes files that a container may have changed too.
+    pub fn needs_check(&self) -> bool {
+        !self.is_exact() && !self.tracked.changes.is_empty()
+    }
+
+    /// Fails if the release would replace or remove what a container has written.
+    pub async fn check(&mut self, pod: &ReceiverPod<'_>, is_forced: bool) -> CliResult {
+        let paths = self.tracked.inspected();
+        let found = self.inspect(pod, paths.iter().map(String::as_bytes)).await?;
+        let conflicts = self.tracked.compare(&paths.into_iter().zip(found).collect());
+
+        // The running container may still change a file, for example when it is stopped.
+        self.tracked.forced = self.seed.tracked.as_ref().filter(|_| is_forced).map(|seed| seed.files.digest_below(""));
+        if conflicts.is_empty() {
+            return Ok(());
+        }
+
+        let target = &self.seed.copy_target;
+        if let Some((path, _)) = conflicts.iter().find(|(_, conflict)| *conflict == TrackedConflict::NotReplaceable) {
+            let why = "it is a directory or a special file, is being written to, or is below a symlink";
+            return Err(CliError::new(format!("{} in {target} cannot be replaced, because {why}", plain(path)))
+                .hint("nothing was changed; stop the service, or remove what is in the way with `copepod exec`"));
+        }
+
+        let mut what = target.clone();
+        if self.seed.file_name.is_none() {
+            what = format!("{} in {target}", abridged(conflicts.iter().map(|(path, _)| plain(path)), LISTED_MAX));
+        }
+        if !is_forced {
+            return Err(CliError::new(format!("this release would overwrite what a container has changed: {what}")).hint(
+                "nothing was changed; revert your change, or save the container's version with `copepod cp` and pass --force",
+            ));
+        }
+
+        eprintln!("warning: --force overwrites what a container has changed: {what}");
+        self.record.set_written();
+        Ok(())
+    }
+
+    /// Returns the versions of tracked files that the release may replace, unless the stored ones stay as they are.
+    pub fn next_versions(&self) -> CliResult<Option<FileVersions>> {
+        if self.seed.tracked.is_none() {
+            return Ok(None);
+        }
+
+        let next = self.tracked.versions().ok_or_else(|| {
+            CliError::new(format!("one release cannot change so many files in {}", self.seed.directory.display()))
+                .hint("apply the change in several steps, or add the files to the image")
+        })?;
+        Ok(Some(next).filter(|next| *next != self.tracked.known))
+    }
+
+    /// Returns whether a changed file is known to stay on this machine.
+    pub fn withholds(&self, entry: &LocalEntry) -> bool {
+        entry.is_ignored && self.record.was_written()
     }
 
     /// Sends the changes if there are any, and saves the record. `claim` is the live PVC.
@@ -108,6 +183,9 @@ impl<'a> SeedTransfer<'a> {
         } else {
             self.merge(pod).await
         };
+        if sent.is_ok() && !self.is_exact() {
+            self.record_tracked();
+        }
 
         // A first record must be complete, or files that a container deleted would look new.
         if sent.is_err() && !self.record.is_stored() {
@@ -131,42 +209,8 @@ impl<'a> SeedTransfer<'a> {
         Ok(())
     }
 
-    /// Prints what was sent.
-    pub fn print_outcome(&self, label: &str, report: fn(&str)) {
-        let shown = self.seed.directory.display();
-        if self.seed.is_new && self.has_files() {
-            report(&format!("{label} seeded from {shown}"));
-        } else if let Some(summary) = self.summary() {
-            report(&format!("{label} updated from {shown}: {summary}"));
-        }
-        self.print_conflicts();
-    }
-
-    /// Prints what would be sent.
-    pub fn print_plan(&self) {
-        let shown = self.seed.directory.display();
-        let claim = &self.seed.claim;
-        match self.summary() {
-            Some(summary) if self.is_exact() => println!("PVC {claim} would get from {shown}: {summary}"),
-            Some(_) if !self.record.is_stored() => {
-                println!("PVC {claim} has no record of sent files, and would only be compared with {shown}");
-            }
-            Some(summary) => println!("PVC {claim} would get from {shown}, unless changed in the cluster: {summary}"),
-            None => (),
-        }
-        self.print_conflicts();
-    }
-
-    pub fn to_json(&self) -> Value {
-        let files: Vec<String> = self.changed_files().map(|entry| self.name(&entry.source)).collect();
-        json!({
-            "claim": self.seed.claim, "source": self.seed.directory.to_string_lossy(),
-            "changed": files, "removed": self.n_removed,
-        })
-    }
-
     /// Returns whether the volume is made equal to the local files, because no container has written to it.
-    fn is_exact(&self) -> bool {
+    pub fn is_exact(&self) -> bool {
         self.seed.is_new || self.seed.kind == SeedKind::Mirror
     }
 
@@ -189,7 +233,35 @@ impl<'a> SeedTransfer<'a> {
         Ok(())
     }
 
-    fn compare(&mut self) {
+    /// Finds the changes of tracked files. Returns the keys of the files and directories that the release takes care of.
+    async fn compare_tracked(&mut self) -> CliResult<BTreeSet<u64>> {
+        let Some(seed) = &self.seed.tracked else { return Ok(BTreeSet::new()) };
+        // Without any record, a file that differs may have changed on either side.
+        if self.seed.is_new || seed.released.is_none() && !self.record.is_stored() {
+            self.tracked = TrackedUpdate::first(seed);
+            return Ok(BTreeSet::new());
+        }
+
+        let known = record::read_versions(&self.secrets, &self.seed.claim).await?;
+        self.tracked = TrackedUpdate::of(seed, &self.tree.entries, &self.record, known);
+
+        let removed: Vec<&str> = self.tracked.removed().collect();
+        if !removed.is_empty() && self.seed.file_name.is_none() {
+            self.tracked.keep(git::ignored(&self.seed.directory, &removed).unwrap_or_default());
+        }
+
+        let paths = seed.files.0.iter().flat_map(|file| tracked::parents(&file.path).chain([&*file.path]));
+        Ok(paths.map(|path| path_key(path.as_bytes())).collect())
+    }
+
+    fn record_tracked(&mut self) {
+        for change in &self.tracked.changes {
+            let sent = change.entry.as_ref().map(|entry| recorded(entry, self.tree.sender));
+            self.record.set(path_key(change.path.as_bytes()), sent.unwrap_or_default());
+        }
+    }
+
+    fn compare(&mut self, released: &BTreeSet<u64>) {
         if self.is_exact() {
             let mut n_known = 0;
             for entry in &self.tree.entries {
@@ -207,10 +279,14 @@ impl<'a> SeedTransfer<'a> {
         }
 
         let history = self.history();
-        let changed: Vec<_> = self.tree.entries.iter().filter(|entry| history.has_changed(entry)).cloned().collect();
+        let others = self.tree.entries.iter().filter(|entry| !released.contains(&entry.key));
+        let changed: Vec<_> = others.filter(|entry| history.has_changed(entry)).cloned().collect();
         for entry in changed {
             if entry.is_database {
-                self.note_conflict(&entry, FileConflict::Database);
+                self.note_conflict(
+                    &entry,
+                    if entry.is_ignored { FileConflict::Ignored } else { FileConflict::Database },
+                );
             } else {
                 self.changed.push(entry);
             }
@@ -259,7 +335,8 @@ impl<'a> SeedTransfer<'a> {
 
         let mut writes = Vec::new();
         writes.extend(self.tree.root.iter().map(|root| self.write(pod, root, Some(root.facts.digest), root.mode)));
-        for (entry, found) in self.changed.iter().zip(self.inspect(pod).await?) {
+        let found = self.inspect(pod, self.changed.iter().map(|entry| &entry.path[..])).await?;
+        for (entry, found) in self.changed.iter().zip(found) {
             let replaces = match found {
                 FileReply::Found { digest, mode } if digest == entry.facts.digest && mode == entry.mode => continue,
                 FileReply::Found { digest, .. } => Some(digest),
@@ -276,7 +353,14 @@ impl<'a> SeedTransfer<'a> {
     }
 
     async fn merge(&mut self, pod: &ReceiverPod<'_>) -> CliResult {
-        let found = self.inspect(pod).await?;
+        if !self.record.was_written()
+            && self.changed.iter().any(|entry| entry.is_ignored)
+            && written::was_written(pod, self.seed, &self.record, &self.tracked.known).await?
+        {
+            self.record.set_written();
+        }
+
+        let found = self.inspect(pod, self.changed.iter().map(|entry| &entry.path[..])).await?;
         let verdicts = self.history().verdicts(&self.changed, &found);
 
         let mut writes = Vec::new();
@@ -292,6 +376,8 @@ impl<'a> SeedTransfer<'a> {
             }
         }
 
+        self.upload_tracked(pod, &pending).await?;
+
         let mut replies = Vec::new();
         let outcome = pod.exchange(&self.seed.claim, writes, &mut replies).await;
         for (entry, reply) in pending.into_iter().zip(replies) {
@@ -305,8 +391,33 @@ impl<'a> SeedTransfer<'a> {
         outcome
     }
 
-    async fn inspect(&self, pod: &ReceiverPod<'_>) -> CliResult<Vec<FileReply>> {
-        let requests = self.changed.iter().map(|entry| (FileRequest::Inspect(entry.path.clone()), None)).collect();
+    /// Sends the tracked files that the release does not carry, and the tracked directories that they and `others` need.
+    async fn upload_tracked(&self, pod: &ReceiverPod<'_>, others: &[LocalEntry]) -> CliResult {
+        let uploaded = self.tracked.changes.iter().filter(|change| change.is_uploaded);
+        let uploaded: Vec<_> = uploaded.filter_map(|change| Some((change.entry.as_ref()?, change.found))).collect();
+
+        let entries = uploaded.iter().map(|(entry, _)| *entry).chain(others);
+        let parents: BTreeSet<_> = entries.flat_map(|entry| entry.source.ancestors().skip(1)).collect();
+        let mut directories: Vec<&LocalEntry> = self.tree.entries.iter().collect();
+        directories.retain(|entry| entry.is_tracked && parents.contains(entry.source.as_path()));
+        directories.retain(|entry| others.iter().all(|other| other.key != entry.key));
+
+        // The reply for a directory that exists is a conflict.
+        let mut replies = Vec::new();
+        let writes = directories.into_iter().map(|entry| self.write(pod, entry, None, entry.mode)).collect();
+        pod.exchange(&self.seed.claim, writes, &mut replies).await?;
+
+        let writes = uploaded.iter().map(|(entry, found)| self.write(pod, entry, *found, entry.mode));
+        let mut replies = Vec::new();
+        pod.exchange(&self.seed.claim, writes.collect(), &mut replies).await?;
+        match uploaded.iter().zip(&replies).find(|(_, reply)| **reply == FileReply::Conflict) {
+            Some(((entry, _), _)) => Err(CliError::new(format!("a container has changed {}", entry.source.display()))),
+            None => Ok(()),
+        }
+    }
+
+    async fn inspect(&self, pod: &ReceiverPod<'_>, paths: impl Iterator<Item = &[u8]>) -> CliResult<Vec<FileReply>> {
+        let requests = paths.map(|path| (FileRequest::Inspect(path.to_vec()), None)).collect();
         let mut found = Vec::new();
         pod.exchange(&self.seed.claim, requests, &mut found).await?;
         Ok(found)
@@ -330,45 +441,14 @@ impl<'a> SeedTransfer<'a> {
 
     /// Notes a file that is not sent. If its past is unknown, later changes are measured from its present version.
     fn note_conflict(&mut self, entry: &LocalEntry, conflict: FileConflict) {
+        if conflict == FileConflict::Ignored && entry.kind == SentKind::Directory {
+            return;
+        }
         if self.history().is_unknown(entry) {
             let is_withheld = conflict == FileConflict::MaybeDeleted;
             self.record.set(entry.key, SentEntry { is_withheld, ..recorded(entry, self.tree.sender) });
         }
         self.conflicts.entry(conflict).or_default().push(entry.source.clone());
-    }
-
-    fn changed_files(&self) -> impl Iterator<Item = &LocalEntry> {
-        self.changed.iter().filter(|entry| entry.kind != SentKind::Directory)
-    }
-
-    fn summary(&self) -> Option<String> {
-        let files: Vec<PathBuf> = self.changed_files().map(|entry| entry.source.clone()).collect();
-        let mut parts = Vec::new();
-        if !files.is_empty() {
-            let size = size_for_people(self.changed.iter().map(|entry| entry.size).sum());
-            parts.push(format!("{} of {size} ({})", counted(files.len(), "file"), self.listed(&files)));
-        }
-        if self.n_removed > 0 {
-            parts.push(counted(self.n_removed, "deletion"));
-        }
-        (!parts.is_empty()).then(|| parts.join(" and "))
-    }
-
-    fn print_conflicts(&self) {
-        for (conflict, paths) in &self.conflicts {
-            let shown = self.seed.directory.display();
-            eprintln!("warning: conflict in {shown}, not sent: {} ({})", self.listed(paths), conflict.reason());
-        }
-    }
-
-    fn listed(&self, paths: &[PathBuf]) -> String {
-        abridged(paths.iter().map(|path| plain(&self.name(path))), LISTED_MAX)
-    }
-
-    /// Returns a path relative to the mounted directory, or the name of a mounted file.
-    fn name(&self, path: &std::path::Path) -> String {
-        let top = self.tree.root.as_ref().map(|root| root.source.as_path()).or(path.parent());
-        top.and_then(|top| path.strip_prefix(top).ok()).unwrap_or(path).display().to_string()
     }
 }
 

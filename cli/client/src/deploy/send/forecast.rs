@@ -53,8 +53,7 @@ pub fn lines(forecast: &Value, kinds: &[&'static Kind]) -> Vec<String> {
         let what = change["outcome"].as_str().unwrap_or(text(&change["change"]));
         [format!("{} would be {what}", label_of(change, kinds))].into_iter().chain(field_lines(&change["fields"]))
     };
-    let lines: Vec<String> = named.flat_map(line).chain(pod_lines(forecast)).collect();
-    if lines.is_empty() { vec!["nothing would change".to_owned()] } else { lines }
+    named.flat_map(line).chain(pod_lines(forecast)).collect()
 }
 
 pub fn pod_lines(forecast: &Value) -> Vec<String> {
@@ -116,6 +115,6 @@ mod tests {
             "statefulset shop/db is down while its pods are replaced",
         ];
         assert_eq!(lines(&forecast, &[]), told);
-        assert_eq!(lines(&json!({"settled": true, "changes": []}), &[]), ["nothing would change"]);
+        assert!(lines(&json!({"settled": true, "changes": []}), &[]).is_empty());
     }
 }

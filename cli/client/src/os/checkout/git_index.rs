@@ -10,10 +10,15 @@ const BYTES_AFTER_MODE: usize = 12;
 
 const HAS_EXTENDED_FLAGS: u16 = 0x4000;
 
+/// One of the extended flags.
+const SKIP_WORKTREE: u16 = 0x4000;
+
 #[derive(Clone)]
 pub struct TrackedFile {
     mode: u32,
     blob: [u8; SHA1_OUTPUT_LEN],
+    /// A sparse checkout leaves it out.
+    pub is_skipped: bool,
 }
 
 impl TrackedFile {
@@ -23,6 +28,10 @@ impl TrackedFile {
 
     pub fn is_link(&self) -> bool {
         self.mode == 0o120000
+    }
+
+    pub fn is_submodule(&self) -> bool {
+        self.mode == 0o160000
     }
 
     pub fn has_content(&self, content: &[u8]) -> bool {
@@ -58,6 +67,10 @@ impl GitIndex {
         self.0.keys().map(String::as_str)
     }
 
+    pub fn entries(&self) -> impl Iterator<Item = (&String, &TrackedFile)> {
+        self.0.iter()
+    }
+
     fn parse(bytes: &[u8]) -> Option<GitIndex> {
         let mut rest = bytes.strip_prefix(b"DIRC")?;
         let version = Some(u32::from_be_bytes(take(&mut rest)?)).filter(|version| (2..=4).contains(version))?;
@@ -70,9 +83,8 @@ impl GitIndex {
             take::<BYTES_AFTER_MODE>(&mut rest)?;
             let blob = take(&mut rest)?;
             let flags = u16::from_be_bytes(take(&mut rest)?);
-            if flags & HAS_EXTENDED_FLAGS != 0 {
-                take::<2>(&mut rest)?;
-            }
+            let is_skipped =
+                flags & HAS_EXTENDED_FLAGS != 0 && u16::from_be_bytes(take(&mut rest)?) & SKIP_WORKTREE != 0;
             // Version 4 says how much of the path before this one to remove. The others have whole paths, and padding.
             path.truncate(if version == 4 { path.len().checked_sub(take_number(&mut rest)?)? } else { 0 });
             path.extend(rest.split_off(..rest.iter().position(|byte| *byte == 0)?)?);
@@ -81,7 +93,7 @@ impl GitIndex {
             if path.is_empty() || usize::from(flags & 0xfff) != path.len().min(0xfff) {
                 return None;
             }
-            index.0.insert(String::from_utf8_lossy(&path).into_owned(), TrackedFile { mode, blob });
+            index.0.insert(String::from_utf8_lossy(&path).into_owned(), TrackedFile { mode, blob, is_skipped });
         }
         // A split index has its other entries in another file.
         (!rest.starts_with(b"link")).then_some(index)

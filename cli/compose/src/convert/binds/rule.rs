@@ -1,12 +1,13 @@
 //! Decides where the cluster keeps a path of the project.
 //!
-//! A path that is mounted only with `:ro`, or is entirely tracked by Git, is a read-only copy. Any other is a writable
-//! volume. Checkouts differ in what they contain and track, so a running mount changes its kind only if the Compose
-//! file does.
+//! As in Docker, a path is a writable volume unless it is mounted only with `:ro`. A tracked single file and a tracked
+//! directory of a service with several replicas are read-only copies too. Checkouts differ in what they contain and
+//! track, so a running mount changes its kind only if the Compose file does.
 
 use std::path::{Path, PathBuf};
 
 use copepod_api::{
+    ClusterLevel,
     compose::pod_template,
     json::{find_text, list_at, text_at},
 };
@@ -33,6 +34,9 @@ pub(in crate::convert) struct ProjectBind<'a> {
     pub is_marked_read_only: bool,
     /// Whether any mount has `:rw`.
     pub is_marked_writable: bool,
+    /// Whether all services that mount it have several replicas, and whether one of those mounts it without `:ro`.
+    pub has_only_replicas: bool,
+    pub has_replicated_writer: bool,
     pub extension: Option<&'a YamlNode>,
 }
 
@@ -54,7 +58,7 @@ impl<'a> ProjectBind<'a> {
         if let Some(outer) = self.live_enclosing(project) {
             return BindStorage::Within(outer);
         }
-        if !self.is_marked_writable && (self.keeps_copy(project) || project.host.is_tracked(&self.path)) {
+        if !self.is_marked_writable && (self.keeps_copy(project) || self.is_copy_by_default(project)) {
             return BindStorage::Copy;
         }
 
@@ -64,6 +68,20 @@ impl<'a> ProjectBind<'a> {
             None if self.is_marked_read_only => BindStorage::Copy,
             None => BindStorage::Volume,
         }
+    }
+
+    /// Returns whether it is a new directory of tracked files whose kind the Compose file does not specify.
+    pub(super) fn is_undecided(&self, project: &Project<'a>, storage: &BindStorage) -> bool {
+        let is_new = match storage {
+            BindStorage::Copy => !self.has_live_copy(project),
+            BindStorage::Volume => !claims::exists(project, &self.claim_name(project)) && self.extension.is_none(),
+            BindStorage::Within(_) => false,
+        };
+        is_new
+            && project.options.level >= ClusterLevel::FIVE
+            && !self.is_marked_writable
+            && !self.is_file(project)
+            && project.host.is_tracked(&self.path)
     }
 
     /// Returns the name of the first Secret of its copy.
@@ -110,6 +128,15 @@ impl<'a> ProjectBind<'a> {
 
     pub(super) fn has_live_mirror(&self, project: &Project) -> bool {
         !live_mounts(project, &self.mirror_name(project)).is_empty()
+    }
+
+    /// Below cluster level 5, a release cannot update the tracked files in a PVC, so all tracked paths are copies.
+    fn is_copy_by_default(&self, project: &Project) -> bool {
+        let needs_copy = project.options.level < ClusterLevel::FIVE
+            || project.host.is_file(&self.path)
+            || self.has_only_replicas
+            || self.has_replicated_writer;
+        needs_copy && project.host.is_tracked(&self.path)
     }
 
     fn name_with(&self, project: &Project, suffix: &str) -> String {

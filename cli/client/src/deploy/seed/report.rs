@@ -1,0 +1,159 @@
+//! What `apply` and `plan` print about the transfer to one PVC.
+
+use std::path::Path;
+
+use copepod_api::{compose::file_transfer::SentKind, shell_word, volume_moves::size_for_people};
+use serde_json::{Value, json};
+
+use super::{decision::FileConflict, local::LocalEntry, transfer::SeedTransfer};
+use crate::output::{abridged, counted, plain};
+
+/// The maximum number of files that a message lists.
+pub const LISTED_MAX: usize = 20;
+
+impl SeedTransfer<'_> {
+    /// Prints what was sent.
+    pub fn print_outcome(&self, label: &str, report: fn(&str)) {
+        let shown = self.seed.directory.display();
+        if self.seed.is_new && self.has_files() {
+            report(&format!("{label} seeded from {shown}"));
+        } else if let Some(summary) = self.summary(&self.changed_files()) {
+            report(&format!("{label} updated from {shown}: {summary}"));
+        }
+        self.print_warnings();
+    }
+
+    /// Prints what would be sent.
+    pub fn print_plan(&self) {
+        let shown = self.seed.directory.display();
+        let claim = &self.seed.claim;
+        let (withheld, sent): (Vec<_>, Vec<_>) = self.changed_files().into_iter().partition(|it| self.withholds(it));
+
+        match self.summary(&sent) {
+            Some(summary) if self.is_exact() => println!("PVC {claim} would get from {shown}: {summary}"),
+            Some(_) if !self.record.is_stored() => {
+                println!("PVC {claim} has no record of sent files, and would only be compared with {shown}");
+            }
+            Some(summary) => println!("PVC {claim} would get from {shown}, unless changed in the cluster: {summary}"),
+            None => (),
+        }
+        self.print_ignored(&withheld.iter().map(|entry| entry.source.as_path()).collect::<Vec<_>>());
+        self.print_warnings();
+    }
+
+    pub fn to_json(&self) -> Value {
+        let sent = self.changed_files().into_iter().filter(|entry| !self.withholds(entry));
+        let files: Vec<String> = sent.map(|entry| self.name(&entry.source)).collect();
+        json!({
+            "claim": self.seed.claim, "source": self.seed.directory.to_string_lossy(),
+            "changed": files, "removed": self.n_removed + self.removed_files().len(),
+        })
+    }
+
+    /// Returns whether a file would be added, changed or removed.
+    pub fn would_change(&self) -> bool {
+        self.n_removed > 0
+            || !self.removed_files().is_empty()
+            || self.changed_files().iter().any(|entry| !self.withholds(entry))
+    }
+
+    /// Returns the command that copies a local file over the one in the volume.
+    pub fn copy_command(&self, source: &Path) -> String {
+        let mut target = self.seed.copy_target.clone();
+        if self.seed.file_name.is_none() {
+            target = format!("{target}/{}", copepod_compose::with_slashes(Path::new(&self.name(source))));
+        }
+
+        let here = std::env::current_dir().unwrap_or_default();
+        let source = source.strip_prefix(here).unwrap_or(source).display().to_string();
+        plain(&format!("copepod cp {} {} -n {}", shell_word(&source), shell_word(&target), self.namespace))
+    }
+
+    fn changed_files(&self) -> Vec<&LocalEntry> {
+        let tracked = self.tracked.changes.iter().filter(|it| !self.is_exact() && (!it.is_repeated || it.is_uploaded));
+        let tracked = tracked.flat_map(|change| &change.entry);
+        let mut files: Vec<&LocalEntry> = self.changed.iter().chain(tracked).collect();
+        files.retain(|entry| entry.kind != SentKind::Directory);
+        files.sort_by_key(|entry| &entry.path);
+        files
+    }
+
+    fn removed_files(&self) -> Vec<String> {
+        self.tracked.removed().filter(|_| !self.is_exact()).map(plain).collect()
+    }
+
+    fn summary(&self, files: &[&LocalEntry]) -> Option<String> {
+        let mut parts = Vec::new();
+        if !files.is_empty() {
+            let size = size_for_people(files.iter().map(|entry| entry.size).sum());
+            let names = self.listed(files.iter().map(|entry| entry.source.as_path()));
+            parts.push(format!("{} of {size} ({names})", counted(files.len(), "file")));
+        }
+
+        let removed = self.removed_files();
+        if !removed.is_empty() {
+            parts.push(format!("{} ({})", counted(removed.len(), "deletion"), abridged(removed, LISTED_MAX)));
+        } else if self.n_removed > 0 {
+            parts.push(counted(self.n_removed, "deletion"));
+        }
+        (!parts.is_empty()).then(|| parts.join(" and "))
+    }
+
+    fn print_warnings(&self) {
+        let shown = self.seed.directory.display();
+        for (conflict, paths) in &self.conflicts {
+            let paths: Vec<&Path> = paths.iter().map(|path| path.as_path()).collect();
+            if *conflict == FileConflict::Ignored {
+                self.print_ignored(&paths);
+            } else {
+                eprintln!("warning: conflict in {shown}, not sent: {} ({})", self.listed(paths), conflict.reason());
+            }
+        }
+
+        if !self.tracked.untracked.is_empty() {
+            let paths = abridged(self.tracked.untracked.iter().map(|path| plain(path)), LISTED_MAX);
+            eprintln!("note: Git no longer tracks these files of {shown}, and the volume keeps them: {paths}");
+        }
+
+        let changes: Vec<_> = self.tracked.changes.iter().filter(|change| !change.is_repeated).collect();
+        let Some(seed) = self.seed.tracked.as_ref().filter(|_| !changes.is_empty()) else { return };
+        let large = changes.iter().filter(|change| {
+            seed.released
+                .as_ref()
+                .and_then(|released| released.get(&change.path))
+                .is_some_and(|it| it.content.is_none())
+        });
+        let large = abridged(large.map(|change| plain(&change.path)), LISTED_MAX);
+
+        if !seed.is_delivered {
+            eprintln!(
+                "warning: the running pods are from before {shown} was part of releases, so they are not restarted"
+            );
+        } else if seed.released.is_some() && !seed.is_revertible {
+            eprintln!("warning: a rollback to the running pods will not revert the changed files in {shown}");
+        } else if !large.is_empty() {
+            eprintln!("warning: {shown} is too large for a release, so a rollback will not revert {large}");
+        }
+    }
+
+    fn print_ignored(&self, paths: &[&Path]) {
+        let Some(first) = paths.first() else { return };
+        eprintln!(
+            "note: not sent from {}: {} ({}); to send one: {}",
+            self.seed.directory.display(),
+            self.listed(paths.iter().copied()),
+            FileConflict::Ignored.reason(),
+            self.copy_command(first)
+        );
+    }
+
+    fn listed<'p>(&self, paths: impl IntoIterator<Item = &'p Path>) -> String {
+        abridged(paths.into_iter().map(|path| plain(&self.name(path))), LISTED_MAX)
+    }
+
+    /// Returns a path relative to the mounted directory, or the name of a mounted file.
+    fn name(&self, path: &Path) -> String {
+        let top = self.tree.root.as_ref().map(|root| root.source.as_path()).or(path.parent());
+        top.and_then(|top| path.strip_prefix(top).ok()).unwrap_or(path).display().to_string()
+    }
+}
