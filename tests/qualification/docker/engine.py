@@ -16,7 +16,12 @@ from pathlib import Path
 
 from qualification.lab import Failure, wait_for
 from qualification.part import NotRun
-from qualification.speed.processes import running
+from qualification.speed.processes import running, version_of
+
+# Where `tests/programs run docker` provides the Docker of Debian unstable.
+NEWEST = Path("/usr/lib/newest-docker")
+# The scenarios and benchmarks describe current Docker, which differs from the 20.10 of Debian 12.
+MIN_MAJOR_VERSION = 28
 
 PROGRAMS = ("docker", "dockerd", "docker-init", "containerd", "runc", "iptables", "ip")
 CGROUPS = Path("/sys/fs/cgroup")
@@ -51,13 +56,17 @@ class Engine:
         return f"unix://{self.directory}/docker.sock"
 
     @property
+    def command(self) -> tuple[str, ...]:
+        return ("docker", "--host", self.host)
+
+    @property
     def environment(self) -> dict[str, str]:
         """Points `docker` and Compose to this engine, and hides the user's contexts and logins from them."""
         return {"PATH": os.environ["PATH"], "DOCKER_HOST": self.host, "DOCKER_CONFIG": str(self.directory / "client")}
 
     def run(self, *arguments: str | Path) -> str:
         """Returns the output of a command of `docker`, which must succeed."""
-        command = ["docker", "--host", self.host, *arguments]
+        command = [*self.command, *arguments]
         done = subprocess.run(command, input="", env=self.environment, capture_output=True, text=True, timeout=600)
         if done.returncode != 0:
             raise Failure(f"docker {' '.join(map(str, arguments))}: {done.stderr.strip()}")
@@ -67,18 +76,18 @@ class Engine:
         return self.run("version", "--format", "{{.Server.Version}}").strip().partition("+")[0]
 
 
-def find_compose(suites: Path | None) -> Path:
-    if suites and (suites / "compose/docker-compose").exists():
-        return suites / "compose/docker-compose"
-    if found := shutil.which("docker-compose"):
-        return Path(found).absolute()
-    raise NotRun("it needs docker-compose, in PATH or in compose/ of --suites")
-
-
 def require_programs(*others: str) -> None:
+    """Puts the newest Docker in PATH, and checks that a current engine and these other programs can be found."""
+    if str(NEWEST) not in os.get_exec_path():
+        os.environ["PATH"] = f"{NEWEST}:{os.environ['PATH']}"
+
+    advice = "run `tests/programs unpack docker`, and put `tests/programs run docker` before this command"
     if missing := [program for program in (*PROGRAMS, *others) if not shutil.which(program)]:
-        advice = "run `tests/programs unpack docker`, and put `tests/programs run docker` before this command"
         raise NotRun(f"it needs {', '.join(missing)}; {advice}")
+
+    version = version_of("dockerd", "--version")
+    if int(version.partition(".")[0]) < MIN_MAJOR_VERSION:
+        raise NotRun(f"it needs Docker Engine {MIN_MAJOR_VERSION} or later, but found {version}; {advice}")
 
 
 @contextmanager
@@ -110,7 +119,6 @@ def write_configuration(directory: Path, http_registries: tuple[str, ...]) -> No
         "data-root": f"{directory}/data",
         "exec-root": f"{directory}/exec",
         "pidfile": f"{directory}/docker.pid",
-        "deprecated-key-path": f"{directory}/key.json",
         "containerd": f"{directory}/containerd.sock",
         "cgroup-parent": f"/{directory.name}",
         "exec-opts": ["native.cgroupdriver=cgroupfs"],
@@ -120,6 +128,9 @@ def write_configuration(directory: Path, http_registries: tuple[str, ...]) -> No
     }
     (directory / "daemon.json").write_text(json.dumps(daemon))
     (directory / "containerd.toml").write_text(CONTAINERD_CONFIG.format(directory=directory))
+
+    (directory / "client").mkdir()
+    (directory / "client/config.json").write_text(json.dumps({"cliPluginsExtraDirs": [f"{NEWEST}/cli-plugins"]}))
 
 
 def remove_cgroups(name: str) -> bool:

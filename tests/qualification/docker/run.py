@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from qualification.docker.comparison import Intentional, Transcript, judge
-from qualification.docker.engine import engine, find_compose, require_programs
+from qualification.docker.engine import engine, require_programs
 from qualification.docker.images import REGISTRY, registry
 from qualification.docker.project import Machine, Project, Scenario
 from qualification.docker.scenarios import binds, containers, health, lifecycle, machine, networks, tasks, updates
@@ -47,10 +47,9 @@ class Verdict:
 
 def docker(context: Context) -> Result:
     require_programs("busybox", "curl", "git")
-    compose = find_compose(context.suites)
     scenarios = selected(context.effort)
 
-    with both_sides(context, compose) as sides:
+    with both_sides(context) as sides:
         pool = ThreadPoolExecutor(PARALLEL_SCENARIOS)
         try:
             verdicts = list(pool.map(lambda scenario: compare(context, sides, scenario), scenarios))
@@ -80,14 +79,14 @@ def selected(effort: Effort) -> list[Scenario]:
 
 
 @contextmanager
-def both_sides(context: Context, compose: Path) -> Iterator[Sides]:
+def both_sides(context: Context) -> Iterator[Sides]:
     with ExitStack() as stack:
         projects = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="projects-", dir="/var/tmp")))
 
         daemon = stack.enter_context(engine(context.work / "dockerd.log", REGISTRY))
         with network(daemon.network):
             images = stack.enter_context(registry())
-        theirs = Machine((compose, "--host", daemon.host), daemon.environment, daemon.network, images)
+        theirs = Machine(daemon.command, daemon.environment, daemon.network, images)
 
         # Like the engine, the cluster gets no route to the outside.
         stack.enter_context(network())

@@ -10,7 +10,7 @@ SERVICE_LABEL = "compose.copepod.io/service"
 
 class DockerProject(Project):
     def cli(self, *arguments: str) -> str:
-        return self.call(*self.machine.command, *arguments)
+        return self.call(*self.machine.command, "compose", *arguments)
 
     def prepare(self) -> None:
         """Does nothing, because Compose separates projects by the names of their directories."""
@@ -49,10 +49,10 @@ class DockerProject(Project):
         return " ".join(sorted(self.cli("ps", "--status=running", "--format={{.Service}}").split()))
 
     def create_volume(self, name: str) -> None:
-        self.call("docker", "--host", self.machine.environment["DOCKER_HOST"], "volume", "create", name)
+        self.call(*self.machine.command, "volume", "create", name)
 
     def create_network(self, name: str) -> None:
-        self.call("docker", "--host", self.machine.environment["DOCKER_HOST"], "network", "create", name)
+        self.call(*self.machine.command, "network", "create", name)
 
     def own_value(self, difference: Intentional) -> str:
         return difference.docker

@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 
-from qualification.docker.engine import engine, find_compose, require_programs
+from qualification.docker.engine import engine, require_programs
 from qualification.docker.images import ADDRESS, REGISTRY, registry
 from qualification.effort import Effort
 from qualification.lab import Failure, cluster, wait_for
@@ -35,11 +35,11 @@ Side = Copepod | Compose | Swarm
 def waits(context: Context) -> Result:
     context.effort.selected(*ROWS)
     require_programs("busybox")
-    compose = find_compose(context.suites) if context.effort.has_peers else None
     layer = projects.compile_layer(context.work)
 
+    has_peers = context.effort.has_peers
     own, peer = in_turn(
-        context, lambda: of_copepod(context, layer), lambda: of_docker(context, layer, compose) if compose else {}
+        context, lambda: of_copepod(context, layer), lambda: of_docker(context, layer) if has_peers else {}
     )
     return report(context.effort, own, peer)
 
@@ -57,13 +57,13 @@ def of_copepod(context: Context, layer: bytes) -> Figures:
         return first_deploys(side, context.effort) | changes(side, context.effort)
 
 
-def of_docker(context: Context, layer: bytes, compose: Path) -> Figures:
+def of_docker(context: Context, layer: bytes) -> Figures:
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="projects-", dir="/var/tmp")))
         daemon = stack.enter_context(engine(context.work / "dockerd.log", REGISTRY))
         stack.enter_context(network(daemon.network))
         projects.push_images(stack.enter_context(registry()), layer)
-        figures = first_deploys(Compose(daemon, directory, compose), context.effort)
+        figures = first_deploys(Compose(daemon, directory), context.effort)
 
         # This address exists only in the engine's network namespace.
         daemon.run("swarm", "init", "--advertise-addr", ADDRESS, "--listen-addr", ADDRESS)

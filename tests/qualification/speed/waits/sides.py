@@ -77,10 +77,7 @@ class Docker:
         return (event["Actor"]["ID"] for event in map(json.loads, response) if event["Action"] == action)
 
 
-@dataclass(frozen=True)
 class Compose(Docker):
-    program: Path
-
     def deploy(self, project: Project) -> None:
         self.run(project, "up", "--wait")
 
@@ -88,7 +85,7 @@ class Compose(Docker):
         self.run(project, "down")
 
     def run(self, project: Project, *arguments: str) -> None:
-        command = [str(self.program), "--host", self.engine.host, "-f", str(project.write(self.directory)), *arguments]
+        command = [*self.engine.command, "compose", "-f", str(project.write(self.directory)), *arguments]
         done = subprocess.run(
             command, input="", env=self.engine.environment, capture_output=True, text=True, timeout=TIMEOUT_SECONDS
         )
@@ -108,7 +105,7 @@ class Swarm(Docker):
             services[name] = {**service, "deploy": deploy}
 
         file = Project(project.name, services).write(self.directory, version="3.8")
-        self.engine.run("stack", "deploy", "--compose-file", file, project.name)
+        self.engine.run("stack", "deploy", "--detach", "--compose-file", file, project.name)
 
         replicas = sum(service["deploy"]["replicas"] for service in services.values())
         states = ["stack", "ps", "--format={{.CurrentState}}", project.name]
