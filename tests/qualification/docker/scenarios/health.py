@@ -29,11 +29,21 @@ def failing_image_check(project: Project) -> None:
 
 def disabled_image_check(project: Project) -> None:
     project.push(Healthcheck=FAILING)
-    project.deploy("""
+    project.define("""
         services:
           disabled: {image: OWN, healthcheck: {disable: true}}
           none: {image: OWN, healthcheck: {test: [NONE]}}
+          control: {image: OWN}
     """)
+    # In Compose 2.40, `up --wait` fails for a service whose check is disabled.
+    project.up(wait=None)
+    for service in ("disabled", "none"):
+        project.run_id(service)
+
+    # Two more checks of the control prove that the other services have run for a complete interval.
+    for _ in range(2):
+        project.do("control", "rm -f /tmp/by-image")
+        project.sees_soon("control", "can cat /tmp/by-image", "yes")
     project.sees("disabled", "can cat /tmp/by-image", "no")
     project.sees("none", "can cat /tmp/by-image", "no")
 
