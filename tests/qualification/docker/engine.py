@@ -22,6 +22,7 @@ from qualification.speed.processes import running, version_of
 NEWEST = Path("/usr/lib/newest-docker")
 # The scenarios and benchmarks describe current Docker, which differs from the 20.10 of Debian 12.
 MIN_MAJOR_VERSION = 28
+ADVICE = "run `tests/programs unpack docker`, and put `tests/programs run docker` before this command"
 
 PROGRAMS = ("docker", "dockerd", "docker-init", "containerd", "runc", "iptables", "ip")
 CGROUPS = Path("/sys/fs/cgroup")
@@ -81,13 +82,12 @@ def require_programs(*others: str) -> None:
     if str(NEWEST) not in os.get_exec_path():
         os.environ["PATH"] = f"{NEWEST}:{os.environ['PATH']}"
 
-    advice = "run `tests/programs unpack docker`, and put `tests/programs run docker` before this command"
     if missing := [program for program in (*PROGRAMS, *others) if not shutil.which(program)]:
-        raise NotRun(f"it needs {', '.join(missing)}; {advice}")
+        raise NotRun(f"it needs {', '.join(missing)}; {ADVICE}")
 
     version = version_of("dockerd", "--version")
     if int(version.partition(".")[0]) < MIN_MAJOR_VERSION:
-        raise NotRun(f"it needs Docker Engine {MIN_MAJOR_VERSION} or later, but found {version}; {advice}")
+        raise NotRun(f"it needs Docker Engine {MIN_MAJOR_VERSION} or later, but found {version}; {ADVICE}")
 
 
 @contextmanager

@@ -1,5 +1,6 @@
 """Images made from this machine's static busybox, and a registry whose tags a scenario can move."""
 
+import base64
 import gzip
 import hashlib
 import http.server
@@ -19,6 +20,11 @@ from pathlib import Path
 ADDRESS = "198.19.0.1"
 PORT = 5000
 REGISTRY = f"{ADDRESS}:{PORT}"
+
+# This port serves the same images, but requires a login.
+PRIVATE_PORT = 5001
+PRIVATE_REGISTRY = f"{ADDRESS}:{PRIVATE_PORT}"
+USER = "deployer"
 
 MANIFEST_TYPE = "application/vnd.docker.distribution.manifest.v2+json"
 
@@ -48,6 +54,12 @@ class Registry:
     def __init__(self) -> None:
         self.blobs: dict[str, bytes] = {}
         self.tags: dict[str, str] = {}
+        # The password of `USER` at `PRIVATE_REGISTRY`.
+        self.password = "first-password"
+
+    def accepts(self, authorization: str | None) -> bool:
+        login = base64.b64encode(f"{USER}:{self.password}".encode()).decode()
+        return authorization == f"Basic {login}"
 
     def push(self, name: str, settings: Mapping[str, object], *archives: bytes) -> None:
         """Points `NAME:latest` to busybox with these fields in its image configuration, and a layer per archive."""
@@ -76,7 +88,7 @@ class Registry:
 
 @contextmanager
 def registry() -> Iterator[Registry]:
-    """Serves the image `box` at `REGISTRY`. The calling thread must be in a disposable network namespace."""
+    """Serves the image `box` at both registries. The calling thread must be in a disposable network namespace."""
     images = Registry()
     images.push("box", {})
 
@@ -101,11 +113,30 @@ def registry() -> Iterator[Registry]:
         def log_message(self, format: str, *arguments: object) -> None:
             pass
 
+    class PrivateHandler(Handler):
+        def do_GET(self) -> None:
+            if images.accepts(self.headers["Authorization"]):
+                super().do_GET()
+                return
+
+            self.send_response(401)
+            self.send_header("WWW-Authenticate", 'Basic realm="private"')
+            self.send_header("Content-Length", "0")
+            self.end_headers()
+
+        do_HEAD = do_GET
+
     subprocess.run(["ip", "address", "add", f"{ADDRESS}/32", "dev", "lo"], check=True)
-    with http.server.ThreadingHTTPServer((ADDRESS, PORT), Handler) as server:
+    with serving(PORT, Handler), serving(PRIVATE_PORT, PrivateHandler):
+        yield images
+
+
+@contextmanager
+def serving(port: int, handler: type[http.server.BaseHTTPRequestHandler]) -> Iterator[None]:
+    with http.server.ThreadingHTTPServer((ADDRESS, port), handler) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         try:
-            yield images
+            yield
         finally:
             server.shutdown()
 

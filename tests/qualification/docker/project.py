@@ -12,12 +12,14 @@ from pathlib import Path
 from typing import Self
 
 from qualification.docker.comparison import Expected, Intentional, Observation, Transcript
-from qualification.docker.images import REGISTRY, Registry
+from qualification.docker.images import PRIVATE_REGISTRY, REGISTRY, Registry
 from qualification.lab import Failure
 
 # How long to wait for a release or an expected value. Only a scenario that fails waits this long.
 TIMEOUT_SECONDS = 90
 MAX_POLL_SECONDS = 5
+
+GIT_SETTINGS = ("-c", "user.name=Developer", "-c", "user.email=developer@example.org", "-c", "commit.gpgSign=false")
 
 
 class CommandFailed(Failure):
@@ -59,6 +61,22 @@ class Project(ABC):
         """Creates or updates the project. `flags` are those that both sides share, such as `--profile`."""
 
     @abstractmethod
+    def force_up(self) -> None:
+        """Updates the project, even if that replaces a file that a container changed."""
+
+    @abstractmethod
+    def up_without_a_path(self) -> None:
+        """Creates or updates the project with a command that has to find the Compose file."""
+
+    @abstractmethod
+    def preview_without_a_path(self) -> None:
+        """Prints what `up_without_a_path` would do."""
+
+    @abstractmethod
+    def roll_back(self) -> None:
+        """Returns to the previous deploy, which must be that of the previous commit."""
+
+    @abstractmethod
     def down(self, volumes: bool = False) -> None: ...
 
     @abstractmethod
@@ -84,6 +102,18 @@ class Project(ABC):
         """Returns the service of each running container, sorted and separated by spaces."""
 
     @abstractmethod
+    def listed(self) -> str:
+        """Returns the services that `ps` shows, sorted and separated by spaces."""
+
+    @abstractmethod
+    def log_in(self, password: str) -> None:
+        """Stores a login for `PRIVATE_REGISTRY`."""
+
+    @abstractmethod
+    def gpu_request(self) -> str:
+        """Returns the key and value with which a service gets all GPUs."""
+
+    @abstractmethod
     def create_volume(self, name: str) -> None: ...
 
     @abstractmethod
@@ -105,7 +135,11 @@ class Project(ABC):
         return other
 
     def define(self, text: str) -> None:
-        """Writes the Compose file. The image `BOX` is plain busybox, and `OWN` is the one from `push`."""
+        """Writes the Compose file.
+
+        The image `BOX` is plain busybox, `OWN` is the one from `push`, and `PRIVATE` is `OWN` behind a login.
+        """
+        text = text.replace("image: PRIVATE", f'image: "{PRIVATE_REGISTRY}/{self.name}"')
         text = text.replace("image: BOX", f'image: "{REGISTRY}/box"')
         text = text.replace("image: OWN", f'image: "{REGISTRY}/{self.name}"')
         self.write("compose.yaml", textwrap.dedent(text))
@@ -127,19 +161,21 @@ class Project(ABC):
         file.chmod(mode)
 
     def track(self, *paths: str) -> None:
+        """Commits the current state of these paths."""
         self.call("git", "init", "--quiet")
         self.call("git", "add", *paths)
+        self.call("git", *GIT_SETTINGS, "commit", "--quiet", "--message=Change the project")
 
     def push(self, **settings: object) -> None:
         self.machine.registry.push(self.name, settings)
 
-    def call(self, *command: str | Path) -> str:
+    def call(self, *command: str | Path, stdin: str = "") -> str:
         """Runs a command in the project's directory, logs it, and returns its output."""
         done = subprocess.run(
             command,
             cwd=self.directory,
             env=self.machine.environment,
-            input="",
+            input=stdin,
             capture_output=True,
             text=True,
             timeout=3 * TIMEOUT_SECONDS,

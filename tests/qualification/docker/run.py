@@ -11,9 +11,21 @@ from pathlib import Path
 
 from qualification.docker.comparison import Intentional, Transcript, judge
 from qualification.docker.engine import engine, require_programs
-from qualification.docker.images import REGISTRY, registry
+from qualification.docker.gpu import mock_gpu
+from qualification.docker.images import PRIVATE_REGISTRY, REGISTRY, registry
 from qualification.docker.project import Machine, Project, Scenario
-from qualification.docker.scenarios import binds, containers, health, lifecycle, machine, networks, tasks, updates
+from qualification.docker.scenarios import (
+    binds,
+    checkouts,
+    commands,
+    containers,
+    health,
+    lifecycle,
+    machine,
+    networks,
+    tasks,
+    updates,
+)
 from qualification.docker.sides import CopepodProject, DockerProject
 from qualification.effort import Effort
 from qualification.lab import ROOT, Failure, cluster
@@ -21,7 +33,7 @@ from qualification.part import Context, Result, table
 from qualification.speed.processes import network
 
 # Each public function of these modules is a scenario.
-GROUPS = (health, tasks, containers, lifecycle, updates, binds, machine, networks)
+GROUPS = (health, tasks, containers, lifecycle, updates, binds, checkouts, machine, networks, commands)
 
 MANUAL = ROOT / "docs/reference/compose.md"
 
@@ -82,8 +94,9 @@ def selected(effort: Effort) -> list[Scenario]:
 def both_sides(context: Context) -> Iterator[Sides]:
     with ExitStack() as stack:
         projects = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="projects-", dir="/var/tmp")))
+        stack.enter_context(mock_gpu())
 
-        daemon = stack.enter_context(engine(context.work / "dockerd.log", REGISTRY))
+        daemon = stack.enter_context(engine(context.work / "dockerd.log", REGISTRY, PRIVATE_REGISTRY))
         with network(daemon.network):
             images = stack.enter_context(registry())
         theirs = Machine(daemon.command, daemon.environment, daemon.network, images)
@@ -91,7 +104,8 @@ def both_sides(context: Context) -> Iterator[Sides]:
         # Like the engine, the cluster gets no route to the outside.
         stack.enter_context(network())
         images = stack.enter_context(registry())
-        flags = ["--servers=1", "--nodes=1", "--separate-images", f"--mirror={REGISTRY}=http://{REGISTRY}"]
+        mirrors = [f"--mirror={address}=http://{address}" for address in (REGISTRY, PRIVATE_REGISTRY)]
+        flags = ["--servers=1", "--nodes=1", "--separate-images", *mirrors]
         lab = stack.enter_context(cluster(context.copepod, context.effort.lab("docker"), *flags))
         ours = Machine((context.copepod,), lab.environment, lab.network_of("n1"), images)
 

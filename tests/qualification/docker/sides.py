@@ -3,6 +3,7 @@
 import json
 
 from qualification.docker.comparison import Intentional
+from qualification.docker.images import PRIVATE_REGISTRY, USER
 from qualification.docker.project import TIMEOUT_SECONDS, Project
 
 SERVICE_LABEL = "compose.copepod.io/service"
@@ -23,6 +24,19 @@ class DockerProject(Project):
         if prune:
             options.append("--remove-orphans")
         self.cli(*flags, "up", "--detach", *options)
+
+    def force_up(self) -> None:
+        self.up()
+
+    def up_without_a_path(self) -> None:
+        self.up()
+
+    def preview_without_a_path(self) -> None:
+        self.cli("--dry-run", "up", "--no-start")
+
+    def roll_back(self) -> None:
+        self.call("git", "checkout", "--quiet", "HEAD~")
+        self.up()
 
     def down(self, volumes: bool = False) -> None:
         self.cli("--profile=*", "down", *(["--volumes"] if volumes else []))
@@ -48,6 +62,17 @@ class DockerProject(Project):
     def running(self) -> str:
         return " ".join(sorted(self.cli("ps", "--status=running", "--format={{.Service}}").split()))
 
+    def listed(self) -> str:
+        return " ".join(sorted(self.cli("ps", "--format={{.Service}}").split()))
+
+    def log_in(self, password: str) -> None:
+        arguments = ["login", PRIVATE_REGISTRY, f"--username={USER}", "--password-stdin"]
+        self.call(*self.machine.command, *arguments, stdin=password)
+
+    def gpu_request(self) -> str:
+        """Specifies the CDI device, because Docker 28 passes `gpus` to NVIDIA's own hook, which needs a real card."""
+        return "devices: [nvidia.com/gpu=all]"
+
     def create_volume(self, name: str) -> None:
         self.call(*self.machine.command, "volume", "create", name)
 
@@ -72,6 +97,18 @@ class CopepodProject(Project):
         if prune:
             options.append("--prune")
         self.cli("apply", "-f", ".", *flags, *options)
+
+    def force_up(self) -> None:
+        self.up("--force")
+
+    def up_without_a_path(self) -> None:
+        self.cli("apply", "--wait", f"--timeout={TIMEOUT_SECONDS}s")
+
+    def preview_without_a_path(self) -> None:
+        self.cli("plan")
+
+    def roll_back(self) -> None:
+        self.cli("rollback", f"--timeout={TIMEOUT_SECONDS}s")
 
     def down(self, volumes: bool = False) -> None:
         self.cli("delete", "-f", ".", "--ignore-not-found")
@@ -100,6 +137,19 @@ class CopepodProject(Project):
         pods = json.loads(self.cli("get", "pods", "-l", SERVICE_LABEL, "-o", "json"))["items"]
         containers = [container for pod in pods for container in pod["status"].get("containerStatuses", [])]
         return " ".join(sorted(container["name"] for container in containers if "running" in container["state"]))
+
+    def listed(self) -> str:
+        rows = self.cli("ps").splitlines()[1:]
+        return " ".join(sorted(row.split()[0] for row in rows))
+
+    def log_in(self, password: str) -> None:
+        login = [f"--docker-server={PRIVATE_REGISTRY}", f"--docker-username={USER}", f"--docker-password={password}"]
+        self.cli("delete", "secret", "pull", "--ignore-not-found")
+        self.cli("create", "secret", "docker-registry", "pull", *login)
+        self.cli("patch", "serviceaccount", "default", "-p", '{"imagePullSecrets":[{"name":"pull"}]}')
+
+    def gpu_request(self) -> str:
+        return "gpus: all"
 
     def create_volume(self, name: str) -> None:
         self.cli("create", "volume", name)

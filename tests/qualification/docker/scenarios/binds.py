@@ -64,8 +64,7 @@ def tracked_by_git(project: Project) -> None:
           app: {image: BOX, volumes: ["./tracked:/a", "./marked:/b:rw", "./mixed:/c", "./placeholder:/d"]}
     """)
     project.sees("app", "cat /a/file /b/file /c/untracked", "text text text")
-    project.sees("app", "can touch /a/new", Intentional("yes", "no", "that Git tracks entirely is read-only"))
-    project.sees("app", "can touch /b/new; can touch /c/new; can touch /d/new", "yes yes yes")
+    project.sees("app", "for it in a b c d; do can touch /$it/new; done", "yes yes yes yes")
 
 
 def local_changes_arrive(project: Project) -> None:

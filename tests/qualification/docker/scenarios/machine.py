@@ -55,6 +55,20 @@ def devices(project: Project) -> None:
     project.sees("app", "can tunctl -t tap0", "yes")
 
 
+def shared_gpu(project: Project) -> None:
+    project.deploy(f"""
+        services:
+          chat: {{image: BOX, {project.gpu_request()}}}
+          photos: {{image: BOX, user: app, {project.gpu_request()}}}
+          plain: {{image: BOX}}
+    """)
+    # Docker sets the variables of a CDI file only in the main process.
+    script = "can grep GPU_DRIVER=mock /proc/1/environ; can head -c 1 /dev/nvidia0"
+    project.sees("chat", script, "yes yes")
+    project.sees("photos", script, "yes yes")
+    project.sees("plain", script, "no no")
+
+
 def network_sysctls(project: Project) -> None:
     project.deploy("""
         services:
