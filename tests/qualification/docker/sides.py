@@ -143,10 +143,8 @@ class CopepodProject(Project):
         return " ".join(sorted(row.split()[0] for row in rows))
 
     def log_in(self, password: str) -> None:
-        login = [f"--docker-server={PRIVATE_REGISTRY}", f"--docker-username={USER}", f"--docker-password={password}"]
-        self.cli("delete", "secret", "pull", "--ignore-not-found")
-        self.cli("create", "secret", "docker-registry", "pull", *login)
-        self.cli("patch", "serviceaccount", "default", "-p", '{"imagePullSecrets":[{"name":"pull"}]}')
+        arguments = ["image", "login", PRIVATE_REGISTRY, f"--username={USER}", "--password-stdin"]
+        self.call(*self.machine.command, "--namespace", self.name, *arguments, stdin=password)
 
     def gpu_request(self) -> str:
         return "gpus: all"

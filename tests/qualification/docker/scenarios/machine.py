@@ -60,12 +60,19 @@ def shared_gpu(project: Project) -> None:
         services:
           chat: {{image: BOX, {project.gpu_request()}}}
           photos: {{image: BOX, user: app, {project.gpu_request()}}}
+          video: {{image: BOX, devices: [nvidia.com/gpu=0]}}
+          speech:
+            image: BOX
+            deploy:
+              resources:
+                reservations:
+                  devices: [{{driver: cdi, device_ids: [nvidia.com/gpu=all], capabilities: [gpu]}}]
           plain: {{image: BOX}}
     """)
     # Docker sets the variables of a CDI file only in the main process.
     script = "can grep GPU_DRIVER=mock /proc/1/environ; can head -c 1 /dev/nvidia0"
-    project.sees("chat", script, "yes yes")
-    project.sees("photos", script, "yes yes")
+    for service in ("chat", "photos", "video", "speech"):
+        project.sees(service, script, "yes yes")
     project.sees("plain", script, "no no")
 
 
