@@ -28,6 +28,7 @@ use copepod_api::{
     volume_copies::VolumeRecord,
 };
 use copepod_base::task;
+use copepod_gateways::access_changes::{self, StoredWrite};
 use copepod_history::{FieldChange, changed_fields};
 use copepod_registry::{Catalog, REQUESTS_MAX};
 use copepod_releases::{
@@ -213,6 +214,8 @@ async fn submit(
     let replies = if requests.is_empty() { Vec::new() } else { write::submit(&*front.store, requests).await? };
     let mut results = Vec::with_capacity(targets.len());
     let mut workloads = WorkloadWrites { is_rollback, ..WorkloadWrites::default() };
+    let has_routes = targets.iter().any(|(target, _)| access_changes::is_route(&target.key()));
+    let mut route_writes = Vec::new();
     for ((target, is_deletion), reply) in targets.iter().zip(replies) {
         let (change, fields) =
             if *is_deletion { (AppliedChange::Deleted, Vec::new()) } else { change(front, view, target, &reply).await };
@@ -220,6 +223,10 @@ async fn submit(
         let key = reply.object.as_ref().filter(|_| target.name.is_empty()).map_or(target.key(), |it| it.key.clone());
         if target.name.is_empty() {
             AuditNotes::current().object(&key);
+        }
+        let is_needed = access_changes::is_route(&key) || change != AppliedChange::Unchanged;
+        if has_routes && is_needed && access_changes::is_relevant(&key) {
+            route_writes.push((key.clone(), (!*is_deletion).then(|| stored_value(&reply.body))));
         }
         let mut warnings = reply.warnings.clone();
         warnings.extend(deletion_warning(view, &key).filter(|_| !*is_deletion));
@@ -246,7 +253,21 @@ async fn submit(
         result.remounts = workloads.remounts(view, &target.key());
         tokio::task::consume_budget().await;
     }
+    if has_routes {
+        warn_of_access_changes(view.clone(), route_writes, &mut results).await;
+    }
     Ok(results)
+}
+
+/// Adds the warnings about hosts that lose an access rule. The transaction may be committed, so this cannot fail it.
+async fn warn_of_access_changes(view: View, writes: Vec<StoredWrite>, results: &mut [ApplyResult]) {
+    let warnings = blocking(move || Ok(access_changes::warnings(&view, &writes, Timestamp::now()))).await;
+    for (key, warning) in warnings.unwrap_or_default() {
+        let place = ApplyResult::new(&key, AppliedChange::Unchanged).place;
+        if let Some(result) = results.iter_mut().find(|result| result.place == place) {
+            result.warnings.push(warning);
+        }
+    }
 }
 
 /// For a write to an object that is being deleted, which the write does not stop.

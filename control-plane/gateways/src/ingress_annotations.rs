@@ -19,12 +19,12 @@ pub use routing::Canary;
 use crate::access_rules::{self, PREFIX};
 
 /// Turns gzip on or off for one Ingress. ingress-nginx has only the setting `use-gzip`.
-const COMPRESS: &str = "copepod.io/compress";
+pub(crate) const COMPRESS: &str = "copepod.io/compress";
 
 /// `proxy-request-buffering` under a name that HTTPRoutes can have too.
-const REQUEST_BUFFERING: &str = "copepod.io/request-buffering";
+pub(crate) const REQUEST_BUFFERING: &str = "copepod.io/request-buffering";
 
-const ALLOW_HTTP: &str = "kubernetes.io/ingress.allow-http";
+pub(crate) const ALLOW_HTTP: &str = "kubernetes.io/ingress.allow-http";
 const TRAEFIK_ENTRY_POINTS: &str = "traefik.ingress.kubernetes.io/router.entrypoints";
 const TRAEFIK_TLS: &str = "traefik.ingress.kubernetes.io/router.tls";
 
@@ -83,9 +83,12 @@ impl IngressOptions {
     }
 
     pub fn with_defaults(object: &Object, defaults: &BTreeMap<String, String>) -> IngressOptions {
-        let (all, namespace) = (&object.meta.annotations, object.key.namespace());
+        IngressOptions::read(&object.meta.annotations, object.key.namespace(), object.key.name(), defaults)
+    }
+
+    pub fn read(all: &StringMap, namespace: &str, name: &str, defaults: &BTreeMap<String, String>) -> IngressOptions {
         let (mut reader, mut options) = (AnnotationReader::new(all, defaults), IngressOptions::default());
-        options.action.route = format!("ingress/{namespace}/{}", object.key.name());
+        options.action.route = format!("ingress/{namespace}/{name}");
         options.read_routing(&mut reader);
         options.read_proxying(&mut reader, namespace);
         options.read_access(&mut reader, namespace);
@@ -155,8 +158,7 @@ impl IngressOptions {
         let hosts: Vec<&String> = rules.filter_map(|rule| rule.host.as_ref()).filter(|it| !it.is_empty()).collect();
         let mut names = hosts.iter().copied().filter(|host| !host.starts_with('*'));
         for host in names.clone().filter(|_| self.redirects_www) {
-            let other = host.strip_prefix("www.").map_or_else(|| format!("www.{host}"), str::to_owned);
-            further.insert(other, (host.clone(), true));
+            further.insert(www_counterpart(host), (host.clone(), true));
         }
         if let Some(first) = names.next() {
             further.extend(self.aliases.iter().map(|alias| (alias.clone(), (first.clone(), false))));
@@ -170,6 +172,11 @@ impl IngressOptions {
 /// Whether the annotations of an Ingress or an HTTPRoute turn request buffering on or off.
 pub(crate) fn request_buffering(all: &StringMap) -> Option<Result<bool, String>> {
     Some(on_or_off(all.get(REQUEST_BUFFERING)?.trim()).map_err(|why| format!("{REQUEST_BUFFERING} is ignored: {why}")))
+}
+
+/// Returns the name that `from-to-www-redirect` redirects to a host.
+pub fn www_counterpart(host: &str) -> String {
+    host.strip_prefix("www.").map_or_else(|| format!("www.{host}"), str::to_owned)
 }
 
 fn aliases(text: &str) -> Result<Vec<String>, String> {

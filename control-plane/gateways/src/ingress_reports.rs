@@ -18,7 +18,7 @@ use crate::{
     claim_order::CLAIM_ORDER,
     claims::refusals,
     index,
-    ingress_annotations::IngressOptions,
+    ingress_annotations::{IngressOptions, www_counterpart},
     ingress_outline::{ADOPT, IngressOutline, host_pattern, is_served_class, paths, written_paths},
     ingress_paths::IngressPaths,
     ingress_references::ResolvedIngress,
@@ -103,6 +103,15 @@ fn of_options(object: &Object, options: &IngressOptions) -> Vec<IngressWarning> 
             ANNOTATION,
             "server-alias has no effect: it needs a rule for another host, without a wildcard".to_owned(),
         ));
+    }
+    let has_both_names = |host: &&String| paths.contains_key(&www_counterpart(host));
+    if let Some(host) = paths.keys().filter(|_| options.redirects_www).find(has_both_names) {
+        let message = format!(
+            "from-to-www-redirect has no effect, because {host} and {} both have rules; keep one of them only in tls, \
+             or for a Compose service, set the annotation as a label and apply again",
+            www_counterpart(host)
+        );
+        warnings.push((ANNOTATION, message));
     }
     warnings
 }

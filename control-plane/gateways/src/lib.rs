@@ -2,8 +2,10 @@
 //!
 //! `table.rs` has what all gateways serve, for the nodes. Controllers use the rest, to say in statuses what comes of an object.
 
+pub mod access_changes;
 mod access_rules;
 pub mod addresses;
+pub mod annotation_checks;
 pub mod attachments;
 pub mod autoscaled;
 pub mod backends;
@@ -38,4 +40,5 @@ mod table;
 #[cfg(test)]
 mod tests;
 
+pub use ingress_annotations::www_counterpart;
 pub use table::{EntryChanges, RouteTable, is_same, named_secrets, secrets_named_by};

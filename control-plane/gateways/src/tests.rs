@@ -1,5 +1,6 @@
 //! A cluster with Gateways and routes, and what its nodes are told.
 
+mod access_changes;
 mod costs;
 mod holders;
 

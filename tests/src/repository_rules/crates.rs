@@ -60,6 +60,7 @@ pub const CRATES: &[CrateRule] = &[
             "store",
             "access",
             "cel",
+            "gateways",
             "registry",
             "releases",
             "protobuf",
