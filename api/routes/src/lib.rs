@@ -9,6 +9,7 @@ mod access;
 mod demand;
 mod http;
 mod pattern;
+mod probe;
 mod state;
 mod stream;
 mod template;
@@ -20,6 +21,7 @@ pub use http::{
     RetryPolicy, Rewrite, RouteAction, RouteMatch, SessionPersistence, TextMatch, VirtualHost, WeightedBackend,
 };
 pub use pattern::{PATTERN_BYTES_MAX, compile_pattern, needs_unicode};
+pub use probe::SiteProbe;
 pub use state::{
     ALL_ENTRIES, AddressKey, Backend, BackendProtocol, BackendTarget, BackendTls, ExternalHost, GatewayState,
     GatewayUpdate, HostKey, PortKey, ROUTE_ENTRIES, RouteEntry, RouteEntryKey, TlsCertificate, entry_key, entry_name,

@@ -52,6 +52,9 @@ pub struct LogEntry {
     pub route: String,
     pub backend: String,
     pub pod: String,
+    /// Why the gateway refused or failed the request.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
     #[serde(skip)]
     pub to: AccessLog,
 }

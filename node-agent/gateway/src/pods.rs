@@ -50,8 +50,6 @@ pub struct PodBackend {
 pub struct PodError {
     pub kind: PodErrorKind,
     pub reason: String,
-    /// The reason is a matter of configuration and names no address, so the client may read it.
-    pub is_public: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,20 +64,11 @@ pub enum PodErrorKind {
 
 impl PodError {
     pub fn unreached(reason: impl fmt::Display) -> PodError {
-        PodError { kind: PodErrorKind::Unreached, reason: reason.to_string(), is_public: false }
-    }
-
-    pub fn misconfigured(reason: impl fmt::Display) -> PodError {
-        PodError { is_public: true, ..PodError::unreached(reason) }
-    }
-
-    /// The pod has responded, and the client may know what is wrong with that.
-    pub fn invalid(reason: impl fmt::Display) -> PodError {
-        PodError { is_public: true, ..PodError::broken(reason) }
+        PodError { kind: PodErrorKind::Unreached, reason: reason.to_string() }
     }
 
     pub fn broken(reason: impl fmt::Display) -> PodError {
-        PodError { kind: PodErrorKind::Broken, reason: reason.to_string(), is_public: false }
+        PodError { kind: PodErrorKind::Broken, reason: reason.to_string() }
     }
 }
 
@@ -140,7 +129,7 @@ impl PodBackend {
         match &self.tls {
             None => Ok(None),
             Some(Ok(tls)) => Ok(Some(tls)),
-            Some(Err(reason)) => Err(PodError::misconfigured(reason)),
+            Some(Err(reason)) => Err(PodError::unreached(reason)),
         }
     }
 }

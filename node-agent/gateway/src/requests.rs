@@ -28,7 +28,7 @@ use std::{
 };
 
 use copepod_base::task;
-use copepod_routes::RouteAction;
+use copepod_routes::{RouteAction, SiteProbe};
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header, uri::PathAndQuery};
 
 use access::{AccessCheck, AccessDenial};
@@ -49,7 +49,7 @@ use crate::{
     holding::HeldRequest,
     pods::{BodyFailure, ClientBody, Endpoint, IncomingBody, PodBackend, PodRequest},
     proxy::Proxy,
-    refusal::{Refusal, refuse},
+    refusal::{Refusal, refuse, unavailable},
     spool::Spool,
     table::{CompiledAction, CompiledBackend, RoutingTable},
 };
@@ -93,6 +93,10 @@ impl Proxy {
             Ok(Destination::Health) => return Response::new(AnswerBody::empty()),
             Ok(Destination::Challenge(answer)) => {
                 return Response::new(AnswerBody::text(bytes::Bytes::copy_from_slice(answer.as_bytes())));
+            }
+            Ok(Destination::Probe) => return Response::new(AnswerBody::text(SiteProbe::CONFIRMATION.into())),
+            Ok(Destination::PlainProbe(url)) => {
+                return redirects::to(&url, 307).unwrap_or_else(|refusal| refusal.answer(is_grpc));
             }
             Err(refusal) => {
                 let mut response = refusal.answer(is_grpc);
@@ -144,6 +148,9 @@ impl Proxy {
             };
             self.forward(&action.source, &mut forwarding, connection, &mut record, started).await
         };
+        if let (Err(refusal), Some(log)) = (&answered, &mut record.log) {
+            log.error = Some(refusal.reason.clone());
+        }
         let mut response = answered.unwrap_or_else(|refusal| refusal.answer(is_grpc));
         if let Some(finish) = finish {
             finish.apply(&mut response);
@@ -315,7 +322,10 @@ impl Proxy {
                 upgrades::connect(head, (stream, first), upgrade, counted, connection.clone())
             }
             (PodAnswer::Switched(..), None) => {
-                return Err(refuse(StatusCode::BAD_GATEWAY, "the pod switched protocols without an upgrade request"));
+                return Err(unavailable(
+                    StatusCode::BAD_GATEWAY,
+                    "the pod switched protocols without an upgrade request",
+                ));
             }
             (PodAnswer::Response(mut head, body), _) => {
                 headers::remove_hop_by_hop(&mut head.headers);
@@ -377,6 +387,7 @@ impl Proxy {
             route: routed.action.source.route.clone(),
             backend: String::new(),
             pod: String::new(),
+            error: None,
             to: self.log()?.clone(),
         }))
     }
@@ -418,8 +429,8 @@ fn choose_backend<'a>(
         }
     }
     let nowhere = || match source.is_invalid || !source.backends.is_empty() {
-        true => refuse(StatusCode::INTERNAL_SERVER_ERROR, format!("{} has no valid backend", source.route)),
-        false => refuse(StatusCode::NOT_FOUND, format!("{} has no backend", source.route)),
+        true => unavailable(StatusCode::INTERNAL_SERVER_ERROR, format!("{} has no valid backend", source.route)),
+        false => unavailable(StatusCode::NOT_FOUND, format!("{} has no backend", source.route)),
     };
     let route = action.choose_backend().ok_or_else(nowhere)?;
     let pods = table.backend(&route.name).ok_or_else(nowhere)?.clone();

@@ -311,6 +311,12 @@ impl RoutingTable {
         self.streams.get(listener)?.matching(name).next()
     }
 
+    /// Returns the host's own certificate in DER.
+    pub fn leaf_certificate(&self, routes: &HostRoutes) -> Option<&[u8]> {
+        let key = self.certificates.get(routes.certificate.as_deref()?)?;
+        key.cert.first().map(AsRef::as_ref)
+    }
+
     /// The certificates that a listener could show for a name, the host's own before the listener's.
     pub fn certificates(&self, listener: &ServedListener, name: &str) -> Vec<&Arc<CertifiedKey>> {
         let hosts = self.hosts.get(&listener.name);

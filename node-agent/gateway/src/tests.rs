@@ -50,6 +50,9 @@ fn reserved_port() -> u16 {
     Box::leak(Box::new(socket)).local_addr().unwrap().port()
 }
 
+/// The end of every response for a site that is not available.
+const PLAIN_PAGE: &str = ": this site is not available right now; please try again later\n";
+
 fn log_path(directory: &Path) -> PathBuf {
     directory.join("gateway.log")
 }

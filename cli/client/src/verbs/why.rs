@@ -4,7 +4,7 @@ use clap::Args;
 use copepod_api::{Kind, json, percent_encoding::encode, time::rfc3339};
 use copepod_problems::{ApplicationHealth, ApplicationOverview, Cause, ContainerLogChoice, Finding};
 
-use super::{node_peers, status};
+use super::{apply::sites, node_peers, status};
 use crate::{
     cluster::{
         log_excerpt,
@@ -119,7 +119,11 @@ async fn explain_object(why: &Why, client: &Client, namespace: &str, kind: &Kind
     let is_node = kind.group.is_empty() && &*kind.plural == "nodes";
     let peers =
         if is_node { node_peers::fetch(client, &name).await.unwrap_or_default() } else { serde_json::Value::Null };
-    let is_healthy = present.iter().all(|finding| finding.cause == Cause::Remark) && peers["problem"].is_null();
+    // The objects of a Compose service have the name of its Ingress.
+    let may_be_site = ["ingresses", "services", "deployments", "daemonsets"].contains(&&*kind.plural);
+    let loops = if may_be_site { sites::redirect_loops(client, namespace, &name).await } else { Vec::new() };
+    let is_healthy =
+        present.iter().all(|finding| finding.cause == Cause::Remark) && peers["problem"].is_null() && loops.is_empty();
     match &overview {
         Some(overview) if is_healthy || !overview.problems.is_empty() => status::print_problems(overview),
         None if is_namespace => say!("this server does not check the contents of a namespace; see `copepod alerts`"),
@@ -141,6 +145,10 @@ async fn explain_object(why: &Why, client: &Client, namespace: &str, kind: &Kind
         print_log(client, finding).await;
         finding.cures.iter().for_each(|cure| say!("  hint: {cure}"));
     }
+    if !loops.is_empty() && heading != format!("ingress {name}") {
+        say!("ingress {name}:");
+    }
+    loops.iter().for_each(|problem| say!("  {problem}"));
     node_peers::print(&peers);
     Ok(())
 }

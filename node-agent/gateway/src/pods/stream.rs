@@ -48,7 +48,7 @@ impl PodStream {
         let stream = match &backend.source.external {
             Some(server) => {
                 let connected = timeout(limit(EXTERNAL_CONNECT_MAX), connect_outside(backend, server)).await;
-                connected.unwrap_or_else(|_| Err(PodError::misconfigured("the connection timed out")))?
+                connected.unwrap_or_else(|_| Err(PodError::unreached("the connection timed out")))?
             }
             None => {
                 let connected = timeout(limit(CONNECT_MAX), TcpStream::connect(endpoint.address)).await;
@@ -68,7 +68,7 @@ impl PodStream {
             Ok(secured) => secured,
             Err(_) => Err(io::ErrorKind::TimedOut.into()),
         };
-        let secured = secured.map_err(|error| PodError::misconfigured(format!("the TLS handshake failed: {error}")))?;
+        let secured = secured.map_err(|error| PodError::unreached(format!("the TLS handshake failed: {error}")))?;
         Ok(PodStream::Tls(Box::new(secured)))
     }
 
@@ -102,11 +102,11 @@ async fn connect_outside(backend: &PodBackend, server: &ExternalHost) -> Result<
             && ([80, 443].contains(&server.port) || !is_this_node())
             && !server.excluded.iter().any(excludes)
     };
-    let allowed: Vec<SocketAddr> = found.map_err(PodError::misconfigured)?.filter(is_allowed).collect();
+    let allowed: Vec<SocketAddr> = found.map_err(PodError::unreached)?.filter(is_allowed).collect();
     if allowed.is_empty() {
-        return Err(PodError::misconfigured("the name has no IPv4 address outside the cluster"));
+        return Err(PodError::unreached("the name has no IPv4 address outside the cluster"));
     }
-    TcpStream::connect(&allowed[..]).await.map_err(PodError::misconfigured)
+    TcpStream::connect(&allowed[..]).await.map_err(PodError::unreached)
 }
 
 impl AsyncRead for PodStream {

@@ -13,7 +13,7 @@ use crate::{
     connection_facts::ConnectionFacts,
     header_changes::CompiledChanges,
     header_names::is_same_name,
-    refusal::{Refusal, refuse},
+    refusal::{Refusal, refuse, unavailable},
     table::RoutingTable,
 };
 
@@ -96,7 +96,7 @@ impl AccessCheck<'_> {
     }
 
     fn closed(self, why: impl std::fmt::Display) -> AccessDenial {
-        refuse(StatusCode::INTERNAL_SERVER_ERROR, format!("{} is closed: {why}", self.routed.action.source.route))
+        unavailable(StatusCode::INTERNAL_SERVER_ERROR, format!("{} is closed: {why}", self.routed.action.source.route))
             .into()
     }
 

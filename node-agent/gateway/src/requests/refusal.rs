@@ -16,13 +16,13 @@ pub fn is_grpc(headers: &HeaderMap) -> bool {
 
 impl Refusal {
     pub fn answer(self, is_grpc: bool) -> Response<AnswerBody> {
-        let Refusal { status, reason } = self;
+        let (status, reason) = (self.status, self.public_reason());
         if is_grpc {
             let mut response = Response::new(AnswerBody::empty());
             let headers = response.headers_mut();
             headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
             headers.insert("grpc-status", HeaderValue::from(grpc_status(status)));
-            if let Ok(message) = HeaderValue::try_from(grpc_message(&reason)) {
+            if let Ok(message) = HeaderValue::try_from(grpc_message(reason)) {
                 headers.insert("grpc-message", message);
             }
             return response;

@@ -18,7 +18,7 @@ use crate::{
         self, BodyProgress, ClientBody, Endpoint, Http1Answer, PodBackend, PodError, PodErrorKind, PodRequest,
         PodStream, RequestBody, RequestGuard,
     },
-    refusal::{Refusal, refuse},
+    refusal::{Refusal, unavailable},
 };
 
 /// So many pods are tried for one request, whatever the route says.
@@ -58,8 +58,10 @@ pub async fn send(
     loop {
         // An only pod may have closed a connection that it had kept, and be well.
         let drawn = || backend.choose(&tried).or_else(|| backend.choose(&[])).cloned();
-        let endpoint =
-            pinned.take().or_else(drawn).ok_or_else(|| refuse(StatusCode::SERVICE_UNAVAILABLE, backend.why_empty()))?;
+        let endpoint = pinned
+            .take()
+            .or_else(drawn)
+            .ok_or_else(|| unavailable(StatusCode::SERVICE_UNAVAILABLE, backend.why_empty()))?;
         let guard = endpoint.begin();
         let own = super::after(Instant::now, action.backend_timeout_milliseconds);
         let try_deadline = [own, deadline].into_iter().flatten().min();
@@ -67,7 +69,7 @@ pub async fn send(
             && Box::pin(within(try_deadline, endpoint.gate.wait())).await != Some(true)
         {
             let reason = format!("the Service {} is overloaded", backend.name);
-            return Err(refuse(StatusCode::SERVICE_UNAVAILABLE, reason).into());
+            return Err(unavailable(StatusCode::SERVICE_UNAVAILABLE, reason).into());
         }
 
         let asked = {
@@ -90,29 +92,26 @@ pub async fn send(
                 if !(is_bad && has_retries) {
                     return Ok((answer, guard, try_deadline));
                 }
-                (refuse(StatusCode::BAD_GATEWAY, String::new()), Repeat::AsTheRouteSays)
+                (unavailable(StatusCode::BAD_GATEWAY, String::new()), Repeat::AsTheRouteSays)
             }
             Some(Err(error)) => {
                 tracing::debug!(reason = error.reason, service = backend.name, pod = %endpoint.address, "a request to a pod failed");
-                let reason = match error.is_public {
-                    true => format!("{}: {}", backend.name, error.reason),
-                    false => format!("a pod of the service {} did not respond", backend.name),
-                };
+                let reason = format!("{}: {}", backend.name, error.reason);
                 // With HTTP/2 the pod's end of the stream hears of it first.
                 match body.failure().map_or(error.kind, PodErrorKind::Body) {
                     PodErrorKind::Body(failure) => return Err(Refusal::from(failure).into()),
-                    PodErrorKind::Unreached => (refuse(StatusCode::BAD_GATEWAY, reason), Repeat::Always),
+                    PodErrorKind::Unreached => (unavailable(StatusCode::BAD_GATEWAY, reason), Repeat::Always),
                     PodErrorKind::Broken if request.method.is_idempotent() => {
-                        (refuse(StatusCode::BAD_GATEWAY, reason), Repeat::Always)
+                        (unavailable(StatusCode::BAD_GATEWAY, reason), Repeat::Always)
                     }
-                    PodErrorKind::Broken => (refuse(StatusCode::BAD_GATEWAY, reason), Repeat::AsTheRouteSays),
+                    PodErrorKind::Broken => (unavailable(StatusCode::BAD_GATEWAY, reason), Repeat::AsTheRouteSays),
                 }
             }
             None => {
                 let reason = format!("the request to the Service {} timed out", backend.name);
                 let is_over = deadline.is_some_and(|deadline| deadline <= Instant::now());
                 let repeats = if is_over { Repeat::Never } else { Repeat::AsTheRouteSays };
-                (refuse(StatusCode::GATEWAY_TIMEOUT, reason), repeats)
+                (unavailable(StatusCode::GATEWAY_TIMEOUT, reason), repeats)
             }
         };
         drop(guard);
@@ -123,7 +122,7 @@ pub async fn send(
                 let pause = Duration::from_millis(retry.map_or(0, |retry| retry.backoff_milliseconds));
                 let waited = Box::pin(within(deadline, tokio::time::sleep(pause))).await;
                 if waited.is_none() {
-                    return Err(refuse(StatusCode::GATEWAY_TIMEOUT, refusal.reason).into());
+                    return Err(unavailable(StatusCode::GATEWAY_TIMEOUT, refusal.reason).into());
                 }
             }
             _ => {

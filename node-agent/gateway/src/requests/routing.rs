@@ -2,7 +2,7 @@
 
 use std::{borrow::Cow, net::IpAddr, sync::Arc};
 
-use copepod_routes::Redirect;
+use copepod_routes::{Redirect, SiteProbe};
 use http::{
     HeaderValue, Method, Request, StatusCode, Uri, Version, header,
     uri::{Authority, PathAndQuery},
@@ -78,6 +78,10 @@ pub enum Destination<'a> {
     Challenge(Arc<str>),
     /// A health check that no route serves, for a host without rules of its own.
     Health,
+    /// A probe that is confirmed.
+    Probe,
+    /// A probe over plain HTTP for a host that redirects to HTTPS, with the URL to redirect it to.
+    PlainProbe(String),
 }
 
 /// Reads whom and what a request is for, and puts its path in order.
@@ -95,8 +99,8 @@ pub fn find<'a>(
     if let Some(path) = &normalized {
         set_path(request, path)?;
     }
+    // A CA follows the redirect of a CDN to HTTPS, so a challenge may also arrive over TLS.
     if let Some(token) = request.uri().path().strip_prefix(CHALLENGES)
-        && !connection.is_tls()
         && let Some(answer) = table.challenge(token)
     {
         return Ok(Destination::Challenge(answer.clone()));
@@ -127,6 +131,13 @@ pub fn find<'a>(
         FoundHost::Nothing => return Err(nothing(request)),
     };
     let caller = RequestCaller::of(connection, port, request.headers());
+    if let Some(probe) = SiteProbe::from_path(request.uri().path()) {
+        if !caller.is_https && routes.redirects_to_https() {
+            return Ok(Destination::PlainProbe(format!("https://{name}{}", request.uri().path())));
+        }
+        let is_confirmed = table.leaf_certificate(routes).is_some_and(|certificate| probe.expects(certificate));
+        return if is_confirmed { Ok(Destination::Probe) } else { Err(nothing(request)) };
+    }
     let (matched, action) = match choose(routes, request, caller.address)? {
         Some(chosen) => chosen,
         None if is_health_check && routes.name.is_empty() => return Ok(Destination::Health),

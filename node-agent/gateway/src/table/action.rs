@@ -9,7 +9,7 @@ use http::StatusCode;
 use crate::{
     header_changes::CompiledChanges,
     metrics::{GatewayMetrics, RouteMetrics},
-    refusal::{Refusal, refuse},
+    refusal::{Refusal, refuse, unavailable},
 };
 
 #[derive(Debug)]
@@ -67,7 +67,7 @@ impl CompiledAction {
     /// Applies the access rules that go by the address alone.
     pub fn admit(&self, client: IpAddr) -> Result<(), Refusal> {
         if let Some(reason) = &self.source.closed {
-            return Err(refuse(
+            return Err(unavailable(
                 StatusCode::INTERNAL_SERVER_ERROR,
                 format!("{} is closed: {reason}", self.source.route),
             ));

@@ -106,6 +106,11 @@ impl CompiledPath {
 }
 
 impl HostRoutes {
+    /// Returns whether some route redirects plain requests to HTTPS.
+    pub fn redirects_to_https(&self) -> bool {
+        self.actions.iter().filter_map(|action| action.source.redirect.as_ref()).any(|it| it.is_for_plain_requests)
+    }
+
     pub fn compile(key: &str, host: VirtualHost, metrics: &GatewayMetrics, regexes: &RegexCache) -> HostRoutes {
         let mut routes = HostRoutes {
             certificate: host.certificate,

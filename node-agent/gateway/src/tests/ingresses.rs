@@ -19,7 +19,7 @@ use copepod_store::View;
 use serde_json::{Value, json};
 
 use super::{
-    Gateway, certificate,
+    Gateway, PLAIN_PAGE, certificate,
     clients::{ask_on, connect_tls, line, request, status},
     pods::pod,
     reserved_port,
@@ -186,6 +186,23 @@ impl Site {
 
     async fn get(&self, url: &str) -> String {
         outcome(&self.ask(url, &[]).await)
+    }
+
+    /// Returns what the access log says of a request whose visitor gets only the plain page.
+    async fn hidden_error(&mut self, headers: &[&str]) -> String {
+        self.settings(json!({"enable-access-log": "true"})).await;
+        let path = format!("/?{}", rand::random::<u64>());
+        let answer = self.ask(&format!("a.test{path}"), headers).await;
+        assert!(answer.ends_with(PLAIN_PAGE), "{answer}");
+
+        loop {
+            let log = std::fs::read_to_string(super::log_path(self.gateway.directory.path())).unwrap();
+            let mut entries = log.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
+            if let Some(entry) = entries.find(|entry| entry["path"] == path) {
+                return entry["error"].as_str().unwrap().to_owned();
+            }
+            tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+        }
     }
 
     fn tls_address(&self) -> SocketAddr {

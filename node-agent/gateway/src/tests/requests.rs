@@ -39,7 +39,7 @@ async fn requests_reach_the_pods_of_their_host_and_path() {
     assert!(gateway.ask(&get("shop.test", "/x/%2e%2e/api")).await.contains("api\nGET /api HTTP"));
     assert_eq!(status(&gateway.ask(&get("other.test", "/")).await), "404");
     let unserved = gateway.ask(&get("shop.test", "/none")).await;
-    assert!(status(&unserved) == "503" && unserved.contains("no pod of the service none is ready"), "{unserved}");
+    assert!(status(&unserved) == "503" && unserved.ends_with(super::PLAIN_PAGE), "{unserved}");
 }
 
 #[tokio::test]

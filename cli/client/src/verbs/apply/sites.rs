@@ -4,12 +4,14 @@
 //! here fails the command, and all output goes to standard error.
 
 mod dns;
+mod probe;
 
 use std::time::Duration;
 
 use copepod_api::{
     Status,
     acme::{CertificateProgress, SITE_PATH, SiteCertificate, SiteReport},
+    percent_encoding::encode,
 };
 use copepod_project::manifest::ObjectManifest;
 use copepod_transport::tls::ServerTrust;
@@ -60,6 +62,14 @@ pub async fn report(client: &Client, manifests: &[ObjectManifest], wait: Duratio
         }
     }
     dns::report(&sites).await;
+}
+
+/// Describes each host of an Ingress whose visitors are in a redirect loop. Without the Ingress, there are none.
+pub async fn redirect_loops(client: &Client, namespace: &str, name: &str) -> Vec<String> {
+    let path = format!("{SITE_PATH}?namespace={}&name={}", encode(namespace), encode(name));
+    let Ok(Some(answer)) = call(client.get(&path)).await else { return Vec::new() };
+    let Ok(site) = serde_json::from_value::<SiteReport>(answer) else { return Vec::new() };
+    dns::redirect_loops(&[site]).await
 }
 
 fn is_ingress(manifest: &ObjectManifest) -> bool {

@@ -56,7 +56,7 @@ pub fn poll_head(
                 }
                 Some(head) => return Poll::Ready(Ok(head)),
                 None if connection.read.len() > HEAD_BYTES_MAX => {
-                    return Poll::Ready(Err(PodError::invalid("the response headers are too large")));
+                    return Poll::Ready(Err(PodError::broken("the response headers are too large")));
                 }
                 None => (),
             }
@@ -84,10 +84,10 @@ pub fn parse_head(read: &mut BytesMut, method: &Method) -> Result<Option<AnswerH
     let length = match outcome {
         Ok(httparse::Status::Complete(length)) => length,
         Ok(httparse::Status::Partial) => return Ok(None),
-        Err(error) => return Err(PodError::invalid(format!("the pod sent an invalid HTTP response: {error}"))),
+        Err(error) => return Err(PodError::broken(format!("the pod sent an invalid HTTP response: {error}"))),
     };
     let status = parsed.code.and_then(|code| StatusCode::from_u16(code).ok());
-    let status = status.ok_or_else(|| PodError::invalid("the response has no status"))?;
+    let status = status.ok_or_else(|| PodError::broken("the response has no status"))?;
     let is_http11 = parsed.version == Some(1);
     // Values are parts of one copy of the head.
     let head = Bytes::copy_from_slice(&read[..length]);
@@ -168,9 +168,9 @@ impl Framing {
                 parts.headers.remove(header::CONTENT_LENGTH);
                 Ok(BodyLength::Chunk(ChunkPart::Size))
             }
-            (Some(_), _) => Err(PodError::invalid("the response has an unsupported transfer coding")),
+            (Some(_), _) => Err(PodError::broken("the response has an unsupported transfer coding")),
             (None, Some(Some(length))) => Ok(BodyLength::Bytes(length)),
-            (None, Some(None)) => Err(PodError::invalid("the response has an invalid Content-Length")),
+            (None, Some(None)) => Err(PodError::broken("the response has an invalid Content-Length")),
             (None, None) => Ok(BodyLength::UntilClosed),
         }
     }

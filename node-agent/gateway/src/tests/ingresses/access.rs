@@ -82,7 +82,8 @@ async fn basic_auth_follows_its_secret() {
         ingress("a.test /admin web", &["auth-type=basic", "auth-secret=users", "auth-realm=Staff only"]),
     )
     .await;
-    assert!(site.ask("a.test/admin", &[&right]).await.contains("is closed: there is no Secret users"));
+    assert!(site.ask("a.test/admin", &[&right]).await.ends_with(PLAIN_PAGE));
+    assert!(site.warnings("main").contains("there is no Secret users"));
     site.secret("users", &[("auth", &format!("ann:{HASH}\r\n"))]);
     site.serve().await;
     assert_eq!(line(&site.ask("a.test/admin", &[]).await, "www-authenticate"), Some("Basic realm=\"Staff only\""));
@@ -125,9 +126,7 @@ async fn forward_auth_works_as_oauth2_proxy_and_authelia_use_it() {
     let annotations =
         ["auth-url=https://$host/oauth2/auth", "auth-signin=https://$host/oauth2/start?rd=$escaped_request_uri"];
     site.main(ingress("a.test / web", &annotations)).await;
-    assert!(
-        site.ask("a.test/", &["cookie: login=200"]).await.contains("needs an Ingress on this host without a login")
-    );
+    assert!(site.hidden_error(&["cookie: login=200"]).await.contains("needs an Ingress on this host without a login"));
     site.apply("oauth2", ingress("a.test /oauth2 login", &[])).await;
     assert_eq!(site.get("a.test/a?b=c").await, "302 https://a.test/oauth2/start?rd=%2Fa%3Fb%3Dc");
     assert!(told.recv().await.unwrap().starts_with("GET /oauth2/auth HTTP"));
@@ -199,7 +198,7 @@ async fn an_auth_url_reaches_only_what_the_pods_of_its_namespace_may() {
     assert!(site.warnings("main").contains("30080 is a node port"));
     // Another spelling of the loopback, which only a resolver understands.
     site.main(ingress("a.test / web", &[&format!("auth-url=http://127.1:{}/", address.port())])).await;
-    assert!(site.ask("a.test/", &["cookie: login=200"]).await.contains("no IPv4 address outside the cluster"));
+    assert!(site.hidden_error(&["cookie: login=200"]).await.contains("no IPv4 address outside the cluster"));
     assert!(told.try_recv().is_err());
     site.allow_loopback().await;
     assert_eq!(outcome(&site.ask("a.test/", &["cookie: login=200"]).await), "web /");

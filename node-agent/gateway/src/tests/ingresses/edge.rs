@@ -91,8 +91,7 @@ async fn an_external_name_is_served_behind_a_switch() {
     site.store(SERVICES, "far", service("127.1", outside.port()));
     site.apply("main", ingress("a.test / far", &[])).await;
     assert!(
-        site.ask("a.test/", &[]).await.contains("allow-external-name")
-            && site.warnings("main").contains("allow-external-name")
+        site.ask("a.test/", &[]).await.ends_with(PLAIN_PAGE) && site.warnings("main").contains("allow-external-name")
     );
     site.settings(json!({"allow-external-name": "true"})).await;
     assert_eq!(site.get("a.test/").await, "502");
@@ -141,4 +140,38 @@ async fn keep_alive_sets_when_an_idle_connection_is_closed() {
         closed.await.expect(header).unwrap();
         assert_eq!(status(&answer), "200");
     }
+}
+
+#[tokio::test]
+async fn a_challenge_is_answered_after_the_redirect_of_a_cdn() {
+    let mut site = Site::start().await;
+    site.main(with_tls(ingress("a.test / web", &["whitelist-source-range=192.0.2.1"]))).await;
+    site.gateway.state.challenges.insert("token".to_owned(), Arc::new("token.thumbprint".to_owned()));
+    site.gateway.serve().await;
+
+    let answer = site.ask_tls("a.test/.well-known/acme-challenge/token", &[], None).await;
+    assert!(status(&answer) == "200" && answer.ends_with("\r\n\r\ntoken.thumbprint"), "{answer}");
+    assert_eq!(status(&site.ask_tls("a.test/.well-known/acme-challenge/other", &[], None).await), "403");
+}
+
+#[tokio::test]
+async fn a_probe_is_confirmed_only_for_the_certificate_of_its_host() {
+    let url_for = |certificate: &TlsCertificate| {
+        let mut probe = copepod_routes::SiteProbe::default();
+        probe.add(b"the certificate of another Ingress");
+        probe.add(&copepod_transport::tls::certificates(certificate.chain.as_bytes()).unwrap()[0]);
+        format!("a.test{}", probe.path())
+    };
+    let is_confirmed = |answer: String| answer.ends_with(copepod_routes::SiteProbe::CONFIRMATION);
+    let mut site = Site::start().await;
+    let (own, foreign) = (url_for(&site.certificates["default/own"]), url_for(&certificate(&["a.test"])));
+
+    site.main(with_tls(ingress("a.test /admin web", &["whitelist-source-range=192.0.2.1"]))).await;
+    assert!(is_confirmed(site.ask_tls(&own, &[], None).await));
+    assert_eq!(status(&site.ask_tls(&foreign, &[], None).await), "404");
+
+    // A CDN that connects over plain HTTP gets the redirect that its visitors get.
+    assert_eq!(site.get(&own).await, format!("307 https://{own}"));
+    site.main(with_tls(ingress("a.test / web", &["ssl-redirect=false"]))).await;
+    assert!(is_confirmed(site.ask(&own, &[]).await));
 }

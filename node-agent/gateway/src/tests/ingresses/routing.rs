@@ -109,3 +109,17 @@ async fn a_canary_gets_its_share_with_the_main_rules() {
     site.apply("new", ingress("a.test /else other", &["canary=true"])).await;
     assert!(site.warnings("new").contains("no other Ingress in the namespace has its paths"));
 }
+
+#[tokio::test]
+async fn a_www_redirect_between_two_rules_is_reported() {
+    let mut site = Site::start().await;
+    let mut both = ingress("www.a.test / web", &["from-to-www-redirect=true"]);
+    site.main(both.clone()).await;
+    assert_eq!(site.get("a.test/x").await, "308 http://www.a.test/x");
+
+    let rule = ingress("a.test / web", &[])["spec"]["rules"][0].clone();
+    both["spec"]["rules"].as_array_mut().unwrap().push(rule);
+    site.apply("main", both).await;
+    assert_eq!(site.get("a.test/x").await, "web /x");
+    assert!(site.warnings("main").contains("from-to-www-redirect has no effect, because a.test and www.a.test"));
+}

@@ -36,7 +36,7 @@ async fn pods_are_spoken_to_with_tls() {
         site.main(ingress("a.test / strict", &annotations)).await;
         assert_eq!(site.get("a.test/").await, answer);
     }
-    assert!(site.ask("a.test/", &[]).await.contains("the TLS handshake failed"));
+    assert!(site.hidden_error(&[]).await.contains("the TLS handshake failed"));
 
     let mut of_traefik = ingress("a.test / secure", &[]);
     of_traefik["spec"]["ingressClassName"] = json!("traefik");
@@ -93,7 +93,7 @@ async fn a_missing_service_or_port_is_not_blamed_on_pods() {
         [(wrong_port, "the Service web has no port 81"), (ingress("a.test / gone", &[]), "there is no Service gone")]
     {
         site.main(ingress).await;
-        assert!(site.ask("a.test/", &[]).await.ends_with(&format!("503 Service Unavailable: {reason}\n")));
+        assert_eq!([site.get("a.test/").await, site.hidden_error(&[]).await], ["503", reason]);
     }
 }
 
