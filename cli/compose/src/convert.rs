@@ -25,6 +25,7 @@ mod secret_values;
 mod security;
 mod seed_pods;
 pub mod service_variables;
+mod site_labels;
 mod tmpfs;
 mod ulimits;
 mod words;
@@ -160,6 +161,7 @@ fn convert_once(
     }
     let claim_groups = placement::keep_volumes_together(&project, &mut pods);
     errors.extend(dependencies::refuse_circles(&project).err());
+    errors.extend(ingress::refuse_served_redirects(&project).err());
     errors.extend(pods.into_iter().filter_map(|pod| workload::add(&mut project, pod).err()));
     if !errors.is_empty() {
         errors.sort();
@@ -238,6 +240,7 @@ impl<'a> Project<'a> {
         binds::tracked::attach(self, &mut pod);
         let mut open = ports::add(self, &mut pod)?;
         ingress::add(self, &mut pod, &mut open)?;
+        site_labels::remove_from_pod(self, &mut pod);
         networks::add(self, &mut pod, &open)?;
         dependencies::add(self, &mut pod)?;
         placement::add(self, &mut pod)?;

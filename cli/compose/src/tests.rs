@@ -6,6 +6,7 @@ mod lifecycle;
 mod machine;
 mod secrecy;
 mod sharing;
+mod sites;
 mod tasks;
 
 use std::collections::BTreeMap;

@@ -8,6 +8,7 @@ mod compose_copies;
 mod compose_lifecycle;
 mod compose_machine;
 mod compose_sharing;
+mod compose_sites;
 mod compose_tasks;
 mod compose_tracked_files;
 mod compose_writable_binds;

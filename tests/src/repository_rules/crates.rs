@@ -323,12 +323,13 @@ pub const CRATES: &[CrateRule] = &[
         ],
     ),
     // Binary and tests.
-    pure("compose", &["api"]),
+    pure("compose", &["api", "gateways"]),
     pure("project", &["api", "compose"]),
     impure(
         "client",
         &[
             "api",
+            "routes",
             "problems",
             "upgrades",
             "base",

@@ -136,7 +136,7 @@ fn copied_mode(local: u32, is_plain: bool) -> u32 {
     }
 }
 
-fn content(project: &Project, definition: &YamlNode) -> Checked<CopiedFiles> {
+pub(super) fn content(project: &Project, definition: &YamlNode) -> Checked<CopiedFiles> {
     let text = if let Some(file) = definition.get("file") {
         let path = file.resolve(file.text()?, project.host)?;
         let found = CopiedFiles::read(project, &path).map_err(|why| file.message(why))?;

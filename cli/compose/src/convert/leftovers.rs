@@ -7,11 +7,12 @@ use std::collections::BTreeSet;
 
 use copepod_api::{
     compose::{PROJECT_LABEL, SERVICE_LABEL},
+    json::text_at,
     persistent_volumes::WrittenVolume,
 };
 use serde_json::Value;
 
-use super::{KINDS, Project, dns_label, list, pod_template};
+use super::{KINDS, Project, dns_label, list, pod_template, site_labels};
 
 fn service_of(object: &Value) -> String {
     object["metadata"]["labels"][SERVICE_LABEL].as_str().unwrap_or_default().to_owned()
@@ -39,15 +40,24 @@ fn conflicts(project: &Project, orphans: &[Value]) -> Vec<String> {
         }
     }
     let made = project.objects.values().map(|made| &made.object).filter(|it| it["kind"] == "Ingress");
-    let hosts: Vec<&Value> = made.flat_map(|it| list(&it["spec"]["rules"])).map(|rule| &rule["host"]).collect();
+    let hosts: Vec<String> = made.flat_map(addresses).collect();
     for old in orphans.iter().map(service_of) {
-        let rules = project.live("Ingress", &old).map(|it| list(&it["spec"]["rules"])).unwrap_or_default();
-        let taken = rules.iter().map(|rule| &rule["host"]).filter(|host| hosts.contains(host));
+        let taken = project.live("Ingress", &old).into_iter().flat_map(addresses).filter(|host| hosts.contains(host));
         conflicts.extend(
-            taken.map(|host| format!("the host {host} leads to {old}, which has left the Compose file and still runs")),
+            taken.map(|host| {
+                format!("the host {host:?} leads to {old}, which has left the Compose file and still runs")
+            }),
         );
     }
     conflicts
+}
+
+/// Returns each host of an Ingress with each of its paths.
+fn addresses(ingress: &Value) -> impl Iterator<Item = String> {
+    list(&ingress["spec"]["rules"]).iter().flat_map(|rule| {
+        let paths = list(&rule["http"]["paths"]).iter().map(|path| text_at(path, "path").trim_end_matches('/'));
+        paths.map(move |path| format!("{}{path}", text_at(rule, "host")))
+    })
 }
 
 pub(super) fn find(project: &mut Project) {
@@ -63,6 +73,11 @@ pub(super) fn find(project: &mut Project) {
             |labels: &Value| selector.as_object().is_some_and(|all| all.iter().all(|(key, it)| labels[key] == *it));
         idle.iter().any(|workload| selects(&pod_template(workload)["metadata"]["labels"]))
     };
+    let leads_to_idle = |ingress: &Value| {
+        let backend = &ingress["spec"]["rules"][0]["http"]["paths"][0]["backend"]["service"]["name"];
+        idle.iter().any(|workload| *backend == service_of(workload))
+    };
+    let idle_sites: Vec<&Value> = project.options.live.iter().filter(|it| leads_to_idle(it)).collect();
     let is_obsolete = |object: &&Value| {
         let (kind, metadata, spec) =
             (object["kind"].as_str().unwrap_or_default(), &object["metadata"], &object["spec"]);
@@ -79,13 +94,11 @@ pub(super) fn find(project: &mut Project) {
         }
         match kind {
             "PersistentVolumeClaim" => false,
+            "Secret" if idle_sites.iter().any(|ingress| site_labels::uses_secret(ingress, name)) => false,
             "ConfigMap" | "Secret" => !specs.iter().any(|spec| spec.contains(&format!("\"{name}\""))),
             "Service" => !selects_idle(&spec["selector"]),
             "NetworkPolicy" => !selects_idle(&spec["podSelector"]["matchLabels"]),
-            "Ingress" => {
-                let backend = &spec["rules"][0]["http"]["paths"][0]["backend"]["service"]["name"];
-                !idle.iter().any(|workload| *backend == service_of(workload))
-            }
+            "Ingress" => !leads_to_idle(object),
             // This includes the former Job of a service. The cluster would delete it too, but no undo would bring it back.
             _ => !idle.contains(object),
         }

@@ -73,6 +73,22 @@ pub(super) fn add<'a>(project: &mut Project<'a>, pod: &mut Pod<'a>) -> Checked<V
     Ok(open)
 }
 
+/// Refuses the settings with which clients reach a guarded port without passing the gateway.
+pub(super) fn refuse_direct_access(service: &YamlNode, port: u16) -> Checked {
+    let why = format!("clients could reach port {port} directly, without the access rules in the labels");
+    if service.text_at("network_mode")? == Some("host") {
+        return Err(service.require("network_mode")?.message(format!("{why}; remove this key")));
+    }
+
+    for item in service.items("ports")? {
+        let Mapping { address, targets, protocol, .. } = parse(item)?;
+        if protocol == "TCP" && targets.contains(&port) && !address.is_some_and(|address| address.is_loopback()) {
+            return Err(item.message(format!("{why}; use `expose` instead, or publish the port at 127.0.0.1")));
+        }
+    }
+    Ok(())
+}
+
 /// Lists `expose` and the inner side of `ports` in the pod's Service, so that Ingresses and routes can name them.
 fn expose<'a>(project: &mut Project<'a>, pod: &Pod<'a>) -> Checked {
     let (mut ports, mut items) = (Value::Null, Vec::new());

@@ -193,15 +193,23 @@ impl ServiceVariables {
             for item in used.children() {
                 let source = item.peek("source").unwrap_or(item).text().unwrap_or_default();
                 let name = if used.is_map() { &*item.key } else { source.split(':').next().unwrap_or_default() };
-                let Some(definition) = defined.peek(name) else { continue };
-
-                let path = format!("{section}:{name}");
-                self.add_references(&path, definition);
-                if let Some(Ok(variable)) = definition.peek("environment").map(YamlNode::text) {
-                    let setting = ResolvedSetting::of_variable(variable, definition, host);
-                    self.settings.insert(SettingPlace::Other(path), setting);
+                if let Some(definition) = defined.peek(name) {
+                    self.add_definition(section, definition, host);
                 }
             }
+        }
+
+        for definition in super::site_labels::secret_sources(service).filter_map(|it| root.peek("secrets")?.peek(it)) {
+            self.add_definition("secrets", definition, host);
+        }
+    }
+
+    fn add_definition(&mut self, section: &str, definition: &YamlNode, host: &dyn ComposeHost) {
+        let path = format!("{section}:{}", definition.key);
+        self.add_references(&path, definition);
+        if let Some(Ok(variable)) = definition.peek("environment").map(YamlNode::text) {
+            let setting = ResolvedSetting::of_variable(variable, definition, host);
+            self.settings.insert(SettingPlace::Other(path), setting);
         }
     }
 

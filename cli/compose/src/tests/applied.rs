@@ -3,7 +3,7 @@
 use super::*;
 
 /// The objects of a project, as the cluster has them after an apply.
-fn applied(all: &Value) -> Vec<Value> {
+pub(super) fn applied(all: &Value) -> Vec<Value> {
     let mut objects: Vec<Value> =
         all.as_object().unwrap().values().filter(|it| it["kind"].is_string()).cloned().collect();
     for object in &mut objects {
