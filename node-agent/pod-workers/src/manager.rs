@@ -18,7 +18,7 @@ use crate::{
     checkpoints,
     container_metrics::ContainerRunMetrics,
     probe_metrics::ProbeMetrics,
-    unconfirmed,
+    security_context, unconfirmed,
     worker::{self, PodView, WorkerHandle, WorkerMessage, WorkerParts},
 };
 
@@ -133,6 +133,11 @@ impl PodWorkers {
 
     pub fn counters(&self) -> (&ProbeMetrics, &ContainerRunMetrics) {
         (&self.parts.probes, &self.parts.runs)
+    }
+
+    /// Returns whether a pod's namespace enforces the Pod Security level `restricted`.
+    pub fn is_restricted(&self, pod: &Pod) -> bool {
+        security_context::enforced_level(&self.view.current(), pod) == "restricted"
     }
 
     pub fn get(&self, uid: &str) -> Option<WorkerHandle> {

@@ -7,7 +7,7 @@ use std::{
 };
 
 use copepod_api::{
-    compose::{ONE_OFF_LABEL, SERVICE_LABEL, machine},
+    compose::{ONE_OFF_LABEL, SERVICE_LABEL, machine, networks::ENFORCED_LEVEL_LABEL},
     pod::sysctl::{self, SysctlAllowlist},
 };
 use copepod_assignments::NodeView;
@@ -194,6 +194,14 @@ fn has_own_users(pod: &Pod, missing: impl FnOnce() -> Option<String>) -> Result<
     let is_asked = pod.spec.as_ref().and_then(|spec| spec.host_users) == Some(false);
     let missing = if is_asked { missing() } else { None };
     missing.map_or(Ok(()), |why| Err(format!("can't set `spec.hostUsers: false`, {why}")))
+}
+
+/// Returns the Pod Security level of a pod's namespace. A namespace that the node does not know has the strictest.
+pub fn enforced_level<'a>(view: &'a NodeView, pod: &Pod) -> &'a str {
+    let namespace = pod.metadata.namespace.as_ref().and_then(|name| view.network().namespaces.get(name));
+    let Some(namespace) = namespace else { return "restricted" };
+    let level = namespace.metadata.labels.as_ref().and_then(|labels| labels.get(ENFORCED_LEVEL_LABEL));
+    level.map_or("privileged", String::as_str)
 }
 
 #[cfg(test)]

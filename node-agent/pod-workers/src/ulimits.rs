@@ -4,14 +4,13 @@
 
 use std::fs;
 
-use copepod_api::compose::{
-    lifecycle::{ULIMITS_ANNOTATION_PREFIX, Ulimit, Ulimits},
-    networks::ENFORCED_LEVEL_LABEL,
-};
+use copepod_api::compose::lifecycle::{ULIMITS_ANNOTATION_PREFIX, Ulimit, Ulimits};
 use copepod_assignments::NodeView;
 use copepod_interfaces::ContainerImageConfig;
 use k8s_openapi::api::core::v1::Pod;
 use nix::sys::resource::{Resource, getrlimit};
+
+use crate::security_context::enforced_level;
 
 const CAP_SYS_RESOURCE: u64 = 1 << 24;
 
@@ -44,7 +43,8 @@ pub fn grant(
         return Ok(granted);
     }
 
-    let policy = UlimitPolicy { is_confined: is_confined(view, pod), can_raise: can_raise(), files_max: files_max() };
+    let is_confined = enforced_level(view, pod) != "privileged";
+    let policy = UlimitPolicy { is_confined, can_raise: can_raise(), files_max: files_max() };
     for (name, limit) in requested {
         let resource = resource(&name).ok_or_else(|| format!("annotation {key}: unknown limit {name:?}"))?;
         let (_, inherited) = getrlimit(resource).map_err(|error| format!("reading the {name} limit: {error}"))?;
@@ -82,14 +82,6 @@ impl UlimitPolicy {
         }
         ceiling
     }
-}
-
-/// Returns whether Pod Security is enforced for a pod. A namespace that the node does not know counts as confined.
-fn is_confined(view: &NodeView, pod: &Pod) -> bool {
-    let namespace = pod.metadata.namespace.as_ref().and_then(|name| view.network().namespaces.get(name));
-    let Some(namespace) = namespace else { return true };
-    let level = namespace.metadata.labels.as_ref().and_then(|labels| labels.get(ENFORCED_LEVEL_LABEL));
-    level.is_some_and(|level| level != "privileged")
 }
 
 /// Returns whether the agent can raise hard limits. The capability counts only in the machine's own user namespace.

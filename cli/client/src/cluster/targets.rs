@@ -125,6 +125,20 @@ pub async fn workload(client: &Client, namespace: &str, word: &str) -> CliResult
     Ok((kind, object))
 }
 
+/// Reads a workload as `workload` does, also for a Compose service that shares it with others. Then it also returns the
+/// service's container.
+pub async fn service(
+    client: &Client,
+    namespace: &str,
+    word: &str,
+) -> CliResult<(&'static Kind, Value, Option<String>)> {
+    if word.contains('/') {
+        return workload(client, namespace, word).await.map(|(kind, object)| (kind, object, None));
+    }
+    let found = names::find(client, namespace, word, NameUse::Service).await?;
+    Ok((found.kind, found.object, found.container))
+}
+
 async fn only(
     client: &Client,
     namespace: &str,

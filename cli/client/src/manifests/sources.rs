@@ -54,6 +54,20 @@ impl ManifestSources {
         ManifestSources { compose, ..ManifestSources::working_directory() }
     }
 
+    /// Selects the working directory if there is no source, and it has a Compose file.
+    pub fn default_to_compose_file(&mut self) -> CliResult {
+        if !self.is_empty() {
+            return Ok(());
+        }
+        if self.compose.files_of(Path::new(".")).is_empty() {
+            return Err(CliError::new("there is no Compose file in the working directory")
+                .hint("specify manifests with -f FILE or -k DIRECTORY"));
+        }
+
+        self.files.push(".".to_owned());
+        Ok(())
+    }
+
     pub fn is_empty(&self) -> bool {
         self.files.is_empty() && self.kustomize.is_empty()
     }

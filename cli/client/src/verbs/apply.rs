@@ -45,7 +45,7 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(600);
 
 #[derive(Args)]
 #[command(
-    after_help = "Examples:\n  copepod apply -f app/ --prune --wait\n  copepod apply -f compose.yaml\n  copepod apply -f . --build"
+    after_help = "Examples:\n  copepod apply -f app/ --prune --wait\n  copepod apply -f compose.yaml\n  copepod apply --build    # the Compose file in this directory"
 )]
 #[command(group(ArgGroup::new("waits").args(["wait", "build"]).multiple(true)))]
 pub struct Apply {
@@ -77,7 +77,8 @@ pub struct Apply {
     timeout: Option<Duration>,
 }
 
-pub async fn run(apply: Apply, client: &Client, namespace: Option<&str>) -> CliResult {
+pub async fn run(mut apply: Apply, client: &Client, namespace: Option<&str>) -> CliResult {
+    apply.sources.default_to_compose_file()?;
     let client = &client.keeping_connections();
     let scope = namespace.unwrap_or(client.namespace());
     let checkout = manifests::read(&apply.sources, client, namespace).await?;

@@ -10,7 +10,10 @@ mod search;
 mod selectors;
 mod spool;
 
-use std::io::{IsTerminal, Write};
+use std::{
+    collections::BTreeSet,
+    io::{IsTerminal, Write},
+};
 
 use clap::Args;
 use copepod_api::{compose::PROJECT_LABEL, log_search::compile_pattern};
@@ -81,6 +84,9 @@ pub struct Logs {
     /// Whether services are selected by their bare names or by their project, which kubectl cannot do.
     #[arg(skip)]
     is_of_services: bool,
+    /// The containers of services that were not asked for, but share their pods with those that were.
+    #[arg(skip)]
+    omitted: BTreeSet<String>,
 }
 
 impl Logs {
@@ -243,7 +249,11 @@ async fn resolve_others(logs: &mut Logs, client: &Client, namespace: &str) -> Cl
     }
 
     names.insert(0, first);
-    logs.labels = Some(selectors::of_services(&names, client, namespace).await?);
+    let (selector, omitted) = selectors::of_services(&names, client, namespace).await?;
+    logs.labels = Some(selector);
+    if logs.container.is_none() && !logs.all_containers {
+        logs.omitted = omitted;
+    }
     logs.what = None;
     Ok(())
 }

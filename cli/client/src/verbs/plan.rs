@@ -34,7 +34,7 @@ use crate::{
 
 #[derive(Args)]
 #[command(
-    after_help = "Examples:\n  copepod plan -f app/ --prune\n  copepod plan --drain n1 --move-volumes\n  copepod plan --lose n1"
+    after_help = "Examples:\n  copepod plan    # the Compose file in this directory\n  copepod plan -f app/ --prune\n  copepod plan --drain n1 --move-volumes\n  copepod plan --lose n1"
 )]
 pub struct PlanArgs {
     #[command(flatten)]
@@ -59,7 +59,7 @@ pub struct PlanArgs {
     output: Option<String>,
 }
 
-pub async fn run(plan: PlanArgs, client: &Client, namespace: Option<&str>) -> CliResult {
+pub async fn run(mut plan: PlanArgs, client: &Client, namespace: Option<&str>) -> CliResult {
     let cluster = client.cluster().await;
     if plan.output.is_none() {
         cluster.print_plan_heading();
@@ -70,6 +70,7 @@ pub async fn run(plan: PlanArgs, client: &Client, namespace: Option<&str>) -> Cl
     if !plan.drain.is_empty() {
         return plan_drain(&plan, client, &cluster).await;
     }
+    plan.sources.default_to_compose_file()?;
     let checkout = manifests::read(&plan.sources, client, namespace).await?;
     let mut intent = plan.options.intent(namespace.unwrap_or(client.namespace()));
     if plan.pull {

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use clap::Args;
 use copepod_api::{
     compose::pod_template,
-    json::{at, find_number, find_text, has, list_at, map_at, text_at},
+    json::{at, find_number, find_text, has, list_at, map_at, set, text_at},
     pulled_images, stops,
 };
 use k8s_openapi::api::core::v1::Service;
@@ -38,17 +38,18 @@ pub struct PsArgs {
     output: Option<String>,
 }
 
+/// The service of one line.
+struct ListedService {
+    workload: ServiceWorkload,
+    /// Its container, if it shares the workload with other Compose services.
+    container: Option<String>,
+}
+
 pub async fn run(args: PsArgs, client: &Client, namespace: &str) -> CliResult {
     let PsArgs { selection, output, .. } = args;
     let client = &client.keeping_connections();
-    let workloads = if selection.names.is_empty() {
-        let project = selection.project(client, namespace).await?;
-        let all = ServiceWorkload::all(client, namespace).await?.into_iter();
-        all.filter(|workload| project.is_none() || workload.project() == project).collect()
-    } else {
-        selection.workloads(client, namespace).await?
-    };
-    if workloads.is_empty() && output.is_none() {
+    let listed = select(&selection, client, namespace).await?;
+    if listed.is_empty() && output.is_none() {
         eprintln!("no services found in namespace {namespace}");
         return Ok(());
     }
@@ -62,24 +63,30 @@ pub async fn run(args: PsArgs, client: &Client, namespace: &str) -> CliResult {
 
     let mut rows = vec![["SERVICE", "PROJECT", "STATE", "READY", "RESTARTS", "IMAGE", "PORTS"].map(str::to_owned)];
     let mut items = Vec::new();
-    for workload in &workloads {
+    for service in &listed {
+        let workload = &service.workload;
         let pods = all_pods.of(&workload.kind.name, workload.name());
+        let pods: Vec<Value> = pods.into_iter().map(|pod| with_only(pod, service.container.as_deref())).collect();
+        let pods = Vec::from_iter(&pods);
         let template = pod_template(&workload.object);
         let restarts: i64 = containers(&pods).iter().filter_map(|status| find_number(status, "restartCount")).sum();
-        let images =
-            list_at(template, "spec.containers").iter().map(|it| pulled_images::without_pin(text_at(it, "image")));
-        let images = Vec::from_iter(images);
-        let ports = published_ports(template, &services);
+        let own =
+            list_at(template, "spec.containers").iter().filter(|it| is_selected(it, service.container.as_deref()));
+        let images: Vec<&str> = own.map(|it| pulled_images::without_pin(text_at(it, "image"))).collect();
+
+        // As in Docker, the ports belong to the service whose network the others have joined.
+        let ports =
+            if service.name() == workload.service() { published_ports(template, &services) } else { Vec::new() };
 
         items.push(json!({
-            "service": workload.service(), "workload": workload.label(), "project": workload.project(),
+            "service": service.name(), "workload": workload.label(), "project": workload.project(),
             "state": state(&workload.object, &pods), "ready": ready(&pods), "desired": desired(&workload.object),
             "restarts": restarts, "images": images, "ports": ports,
         }));
 
-        let is_ambiguous = workloads.iter().filter(|other| other.service() == workload.service()).count() > 1;
+        let is_ambiguous = listed.iter().filter(|other| other.name() == service.name()).count() > 1;
         let cells = [
-            if is_ambiguous { targets::shortened(&workload.label()) } else { workload.service().to_owned() },
+            if is_ambiguous { targets::shortened(&workload.label()) } else { service.name().to_owned() },
             workload.project().map(shown_name).unwrap_or_default(),
             state(&workload.object, &pods).to_owned(),
             desired(&workload.object).map(|desired| format!("{}/{desired}", ready(&pods))).unwrap_or_default(),
@@ -96,6 +103,72 @@ pub async fn run(args: PsArgs, client: &Client, namespace: &str) -> CliResult {
         print!("{}", table(&rows));
     }
     Ok(())
+}
+
+impl ListedService {
+    fn all_of(workload: ServiceWorkload) -> Vec<ListedService> {
+        let shared = targets::names::shared_services(&workload.object);
+        if shared.is_empty() {
+            return vec![ListedService { workload, container: None }];
+        }
+        shared
+            .iter()
+            .map(|name| ListedService { workload: workload.clone(), container: Some((*name).to_owned()) })
+            .collect()
+    }
+
+    fn name(&self) -> &str {
+        self.container.as_deref().unwrap_or(self.workload.service())
+    }
+}
+
+async fn select(selection: &ServiceSelection, client: &Client, namespace: &str) -> CliResult<Vec<ListedService>> {
+    let project = selection.project(client, namespace).await?;
+    if selection.names.is_empty() {
+        let mut all = ServiceWorkload::all(client, namespace).await?;
+        all.retain(|workload| project.is_none() || workload.project() == project);
+        return Ok(all.into_iter().flat_map(ListedService::all_of).collect());
+    }
+
+    let mut selected: Vec<ListedService> = Vec::new();
+    for name in &selection.names {
+        let (kind, object, container) = targets::service(client, namespace, name).await?;
+        let workload = ServiceWorkload { kind, object };
+        workload.check_project(name, project.as_deref(), namespace)?;
+
+        for service in ListedService::all_of(workload) {
+            let is_same = |other: &ListedService| {
+                other.workload.label() == service.workload.label() && other.name() == service.name()
+            };
+            if (container.is_none() || service.container == container) && !selected.iter().any(is_same) {
+                selected.push(service);
+            }
+        }
+    }
+    Ok(selected)
+}
+
+fn is_selected(container: &Value, selected: Option<&str>) -> bool {
+    selected.is_none_or(|name| text_at(container, "name") == name)
+}
+
+/// Returns a pod as it would be if it had only this container.
+fn with_only(pod: &Value, container: Option<&str>) -> Value {
+    let mut reduced = pod.clone();
+    let mut statuses = list_at(pod, "status.containerStatuses").iter();
+    let Some(own) = statuses.find(|status| container.is_some() && is_selected(status, container)) else {
+        return reduced;
+    };
+
+    let phase = match find_number(own, "state.terminated.exitCode") {
+        Some(0) => "Succeeded",
+        Some(_) => "Failed",
+        None if has(own, "state.running") => "Running",
+        None => text_at(pod, "status.phase"),
+    };
+    let ready = json!({"type": "Ready", "status": if *at(own, "ready") == true { "True" } else { "False" }});
+    set(&mut reduced, "status", json!({"phase": phase, "conditions": [ready], "containerStatuses": [own]}));
+    reduced
 }
 
 fn desired(workload: &Value) -> Option<i64> {
@@ -185,6 +258,18 @@ mod tests {
             (json!({"schedule": "@daily", "suspend": true}), &done, "Stopped"),
         ] {
             assert_eq!(state(&json!({"spec": spec}), &[pod]), expected);
+        }
+    }
+
+    #[test]
+    fn services_that_share_a_pod_have_their_own_states() {
+        let pod = json!({"status": {"phase": "Pending", "containerStatuses": [
+            {"name": "vpn", "ready": true, "state": {"running": {"startedAt": "2030-01-01T00:00:00Z"}}},
+            {"name": "web", "ready": false, "state": {"waiting": {"reason": "ErrImagePull"}}},
+            {"name": "setup", "ready": false, "state": {"terminated": {"exitCode": 0}}},
+        ]}});
+        for (service, expected) in [("vpn", "Running"), ("web", "ErrImagePull"), ("setup", "Completed")] {
+            assert_eq!(state(&json!({"spec": {"replicas": 1}}), &[&with_only(&pod, Some(service))]), expected);
         }
     }
 }

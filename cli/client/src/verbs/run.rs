@@ -1,7 +1,7 @@
 //! `copepod run`: a one-off command with the image and the variables of a service, or a run of a cron job.
 //!
 //! The command runs in a Job whose deadline this process keeps extending. So the cluster stops and deletes it when the
-//! client is gone.
+//! client is gone. A detached command has no deadline.
 
 mod cron_job;
 mod one_off;
@@ -52,11 +52,15 @@ const RENEWAL_INTERVAL: Duration = Duration::from_secs(15);
 #[command(after_help = "Examples:
   copepod run web -- python manage.py createsuperuser
   copepod run db -- pg_dump -h db -U shop shop > shop.sql
+  copepod run --detach web -- python manage.py backfill
   copepod run -e DEBUG=1 web -- python manage.py check
   copepod run cleanup    # trigger a cron job")]
 pub struct RunArgs {
     /// Compose service, or the name of a Deployment, DaemonSet, CronJob or Job
     service: String,
+    /// Return once the command has started, and print the name of its Job. The command continues without this client
+    #[arg(long, short)]
+    detach: bool,
     /// Override the container's entrypoint
     #[arg(long, value_name = "PROGRAM")]
     entrypoint: Option<String>,
@@ -70,7 +74,7 @@ pub struct RunArgs {
     /// Do not allocate a TTY. By default, a TTY is allocated if standard input and output are terminals
     #[arg(long, short = 'T')]
     no_tty: bool,
-    /// Accepted for compatibility with Docker Compose. The pod of a one-off command is always removed
+    /// Accepted for compatibility with Docker Compose. The pod of a one-off command is always removed, with --detach after a day
     #[arg(long = "rm")]
     _remove: bool,
     /// Accepted for compatibility with Docker Compose. Standard input is always attached
@@ -109,7 +113,7 @@ pub async fn run(mut args: RunArgs, client: &Client, namespace: &str) -> CliResu
                 && args.entrypoint.is_none()
                 && args.env.is_empty() =>
         {
-            cron_job::run_now(client, namespace, workload, args.timeout).await?
+            cron_job::run_now(client, namespace, workload, args.timeout, args.detach).await?
         }
         Ok(workload) => run_one_off(&args, client, namespace, workload, &workloads).await?,
         Err(unknown) => {
@@ -216,9 +220,9 @@ async fn run_one_off(
         command: &args.command,
         variables: &args.env,
         entrypoint: args.entrypoint.as_deref(),
-        has_tty: !args.no_tty && std::io::stdin().is_terminal() && std::io::stdout().is_terminal(),
+        has_tty: !args.no_tty && !args.detach && std::io::stdin().is_terminal() && std::io::stdout().is_terminal(),
         writes_volumes: args.write_volumes,
-        deadline: LEASE,
+        lease: (!args.detach).then_some(LEASE),
     };
     let surroundings = Surroundings { workloads, services: &services, policies: &policies, host_paths: &host_paths };
     let one_off = OneOff::of(workload, &options, &surroundings)?;
@@ -230,12 +234,21 @@ async fn run_one_off(
     }
     let work = async {
         create(client, namespace, &one_off).await?;
+        if args.detach {
+            let progress = JobProgress { client, namespace, job: &options.name, container: &one_off.container };
+            return progress.detach(args.timeout).await;
+        }
         keep_alive(client.clone(), namespace.to_owned(), options.name.clone())?;
         attach(client, namespace, &one_off, &options, args.timeout).await
     };
     let outcome = stop_on_signal().run_until_cancelled(work).await.unwrap_or(Ok(INTERRUPTED_STATUS));
+    if args.detach && matches!(outcome, Ok(0)) {
+        return outcome;
+    }
+
     if let Err(error) = remove(client, namespace, &one_off).await {
-        eprintln!("warning: cannot delete job/{}, which the cluster will do: {}", options.name, error.message);
+        let consequence = if args.detach { "which may still start" } else { "which the cluster will do" };
+        eprintln!("warning: cannot delete job/{}, {consequence}: {}", options.name, error.message);
     }
     outcome
 }

@@ -51,14 +51,7 @@ impl ServiceSelection {
             let (kind, object) = targets::workload(client, namespace, name).await?;
             let workload = ServiceWorkload { kind, object };
 
-            // Many projects have a `db`, and a forgotten -n must not select another one's.
-            if let Some(project) = &project
-                && !name.contains('/')
-                && workload.project().as_ref() != Some(project)
-            {
-                return Err(CliError::new(format!("{name} in namespace {namespace} is not part of project {project}"))
-                    .hint(format!("pass -n for another namespace, or specify it as {}", workload.label())));
-            }
+            workload.check_project(name, project.as_deref(), namespace)?;
             if !selected.iter().any(|other| other.label() == workload.label()) {
                 selected.push(workload);
             }
@@ -105,6 +98,18 @@ impl ServiceWorkload {
 
     pub fn project(&self) -> Option<String> {
         ObjectOwner::of_manifest(&self.object).map(|owner| owner.project())
+    }
+
+    /// Refuses a workload that `name` has found in another project. Many projects have a `db`, and a forgotten -n must
+    /// not select another one's.
+    pub fn check_project(&self, name: &str, project: Option<&str>, namespace: &str) -> CliResult {
+        match project {
+            Some(project) if !name.contains('/') && self.project().as_deref() != Some(project) => {
+                Err(CliError::new(format!("{name} in namespace {namespace} is not part of project {project}"))
+                    .hint(format!("pass -n for another namespace, or specify it as {}", self.label())))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Returns whether it is meant to have pods all the time, unlike a Job or a CronJob.

@@ -105,7 +105,9 @@ impl PodStreams {
         let root = self.runtime.root_directory(id).map_err(|RuntimeError(why)| Status::bad_request(why))?;
         let container = request.container.clone();
         let requested = requested.clone();
-        let lookup = task::blocking("user lookup", move || command_user(&root, &pod, &container, &requested));
+        let is_restricted = self.workers.is_restricted(&pod);
+        let lookup =
+            task::blocking("user lookup", move || command_user(&root, &pod, &container, &requested, is_restricted));
         let user = lookup.await.map_err(Status::internal)?.map_err(Status::bad_request)?;
 
         let process = self.runtime.run_as(id, command, wanted, user).await;

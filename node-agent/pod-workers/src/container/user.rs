@@ -2,7 +2,7 @@
 
 use std::{io::Read, os::fd::AsRawFd, path::Path};
 
-use copepod_api::compose::GROUPS_ANNOTATION_PREFIX;
+use copepod_api::compose::{GROUPS_ANNOTATION_PREFIX, SERVICE_LABEL};
 use copepod_interfaces::{CommandUser, ContainerImageConfig, UserAsked, UserIds};
 use k8s_openapi::api::core::v1::{Pod, PodSecurityContext, SecurityContext};
 use nix::{
@@ -14,8 +14,15 @@ use nix::{
 const USERS_MAX_BYTES: u64 = 1 << 20;
 
 /// Resolves the `USER[:GROUP]` of `exec --user` in the root directory of a running container, and enforces
-/// `runAsNonRoot`.
-pub fn command_user(root: &Path, pod: &Pod, container: &str, requested: &str) -> Result<CommandUser, String> {
+/// `runAsNonRoot`. A Compose service has that field only to satisfy the Pod Security level `restricted`, so it applies
+/// only if the namespace `is_restricted`.
+pub fn command_user(
+    root: &Path,
+    pod: &Pod,
+    container: &str,
+    requested: &str,
+    is_restricted: bool,
+) -> Result<CommandUser, String> {
     let spec = pod.spec.as_ref().ok_or("the pod has no spec")?;
     let found = spec.containers.iter().chain(spec.init_containers.iter().flatten()).find(|it| it.name == container);
     let found = found.ok_or("commands in an ephemeral container cannot run as another user")?;
@@ -39,7 +46,12 @@ pub fn command_user(root: &Path, pod: &Pod, container: &str, requested: &str) ->
     let (ids, home) = user(root, &image, &SecurityContext::default(), &only_groups)?;
 
     if ids.uid == 0 && non_root == Some(true) {
-        return Err("the container has runAsNonRoot, so commands cannot run as root".into());
+        if !pod.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(SERVICE_LABEL)) {
+            return Err("the container has runAsNonRoot, so commands cannot run as root".into());
+        }
+        if is_restricted {
+            return Err("the namespace has the Pod Security level restricted, so commands cannot run as root".into());
+        }
     }
     // For the kernel, the largest number means that the ID does not change, which would leave the command root.
     let id_max = if spec.host_users == Some(false) { u32::from(u16::MAX) } else { i32::MAX.unsigned_abs() };
@@ -201,7 +213,7 @@ mod tests {
         let pod = json!({"spec": {"securityContext": security, "containers": [{"name": "app"}]}});
         let pod: Pod = serde_json::from_value(pod).unwrap();
 
-        let web = command_user(root.path(), &pod, "app", "web").unwrap();
+        let web = command_user(root.path(), &pod, "app", "web", false).unwrap();
         assert_eq!(web.ids, UserIds { uid: 33, gid: 34, groups: vec![7, 34] });
         assert_eq!(web.home.as_deref(), Some("/var/web"));
 
@@ -212,8 +224,16 @@ mod tests {
             ("", "/etc/passwd"),
             ("web:staff", "/etc/group"),
         ] {
-            assert!(command_user(root.path(), &pod, "app", requested).unwrap_err().contains(reason), "{requested}");
+            assert!(
+                command_user(root.path(), &pod, "app", requested, false).unwrap_err().contains(reason),
+                "{requested}"
+            );
         }
+
+        let mut of_service = pod;
+        of_service.metadata.labels = Some([(SERVICE_LABEL.to_owned(), "app".to_owned())].into());
+        assert_eq!(command_user(root.path(), &of_service, "app", "admin", false).unwrap().ids.uid, 0);
+        assert!(command_user(root.path(), &of_service, "app", "admin", true).unwrap_err().contains("restricted"));
     }
 
     fn who(image_user: &str, security: serde_json::Value, pod: serde_json::Value) -> Result<String, String> {

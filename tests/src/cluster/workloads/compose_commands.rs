@@ -74,6 +74,46 @@ fn a_project_is_stopped_started_and_deleted_in_order() {
     assert_eq!(run("exec web cat /data/last"), "rows\n");
 }
 
+const SHARED_NETWORK: &str = r#"
+name: shop
+x-usual: &usual {image: IMAGE, entrypoint: [], stop_grace_period: 0s}
+services:
+  vpn: {<<: *usual, user: "1000:1000", command: [sh, -c, "echo of-vpn; sleep 9999"]}
+  client: {<<: *usual, network_mode: "service:vpn", command: [sh, -c, "echo of-client; sleep 9999"]}
+  web: {<<: *usual, command: [sh, -c, "echo of-web; sleep 9999"]}
+"#;
+
+#[test]
+#[ignore = "needs root, cluster"]
+fn the_habits_of_a_docker_user_work() {
+    let cluster = LabCluster::up(1, 1);
+    let directory = cluster.directory().join("shop");
+    fs::create_dir(&directory).unwrap();
+    fs::write(directory.join("compose.yaml"), SHARED_NETWORK.replace("IMAGE", BUSYBOX)).unwrap();
+    let run = |line: &str| run_with(&cluster, line, Stdio::null());
+
+    assert!(run("plan").contains("vpn"));
+    run("apply --wait");
+    assert_eq!(run("exec vpn busybox id -u"), "1000\n");
+    assert_eq!(run("exec -u 0 vpn busybox id -u"), "0\n");
+
+    let services =
+        |line: &str| Vec::from_iter(run(line).lines().skip(1).filter_map(|row| row.split(' ').next())).join(" ");
+    assert_eq!(["ps", "ps client", "ps vpn web"].map(services), ["vpn client web", "client", "vpn web"]);
+
+    assert_eq!(run("logs vpn"), "of-vpn\n");
+    for line in ["logs client web", "logs client web --grep of-"] {
+        let logs = run(line);
+        assert!(logs.contains("of-client") && logs.contains("of-web") && !logs.contains("of-vpn"), "{line}: {logs}");
+    }
+
+    // The command runs without a client, and no deadline ends it.
+    let job = cluster.ok(&["run", "--detach", "web", "--", "sh", "-c", "echo started; sleep 9999"]);
+    let job = job.trim();
+    cluster.until("the command has started", || cluster.ok(&["logs", job]) == "started\n");
+    assert!(cluster.get(&[job])["spec"]["activeDeadlineSeconds"].is_null());
+}
+
 fn one_off_commands_are_in_the_logs(cluster: &LabCluster) {
     run_with(cluster, "run --rm web busybox echo MARK", Stdio::null());
     for line in ["logs --grep MARK", "logs web --grep MARK", "logs db web --grep MARK"] {

@@ -31,6 +31,8 @@ const LISTED_MAX: usize = 12;
 pub(super) enum NameUse {
     Object,
     Workload,
+    /// A workload, or a Compose service that shares one.
+    Service,
     /// The command uses the object's pods. The caller has already looked for a pod of that name.
     Pods,
     Deletion,
@@ -40,7 +42,7 @@ pub(super) enum NameUse {
 pub(super) struct NamedObject {
     pub kind: &'static Kind,
     pub object: Value,
-    /// The container of a Compose service that runs in this workload's pods.
+    /// The container of a Compose service, if this workload's pods have several.
     pub container: Option<String>,
 }
 
@@ -61,7 +63,7 @@ pub(super) async fn find(client: &Client, namespace: &str, name: &str, usage: Na
     }
 
     let others: &[&str] = match usage {
-        NameUse::Workload => &[],
+        NameUse::Workload | NameUse::Service => &[],
         NameUse::Pods => &["services"],
         NameUse::Object => &["services", "pods", "nodes"],
         NameUse::Deletion => &["services", "pods", "nodes", "namespaces", "pvc", "configmaps", "ingresses"],
@@ -88,6 +90,16 @@ pub(super) async fn find(client: &Client, namespace: &str, name: &str, usage: Na
         }
         (chosen, _) => chosen,
     }
+}
+
+/// Returns the Compose services that share the network, and therefore the pods, of a workload. Each is a container of its
+/// name. The list is empty if the workload has only one.
+pub fn shared_services(workload: &Value) -> Vec<&str> {
+    let containers = list(at(pod_template(workload), "spec.containers"));
+    if containers.len() < 2 || at(workload, "metadata.labels").get(SERVICE_LABEL).is_none() {
+        return Vec::new();
+    }
+    containers.iter().map(|container| text_at(container, "name")).collect()
 }
 
 pub(super) fn is_workload(kind: &Kind) -> bool {
@@ -144,9 +156,12 @@ impl NamedObject {
             return Some(Match::Direct);
         }
 
-        let containers = list(at(pod_template(&self.object), "spec.containers"));
-        let has_container = containers.iter().any(|container| text_at(container, "name") == service);
-        (has_container && self.compose_service().is_some()).then_some(Match::Container)
+        self.shares_pod_with(&service).then_some(Match::Container)
+    }
+
+    /// Returns whether this workload runs several Compose services, and this is one of them.
+    fn shares_pod_with(&self, service: &str) -> bool {
+        self.compose_service().is_some() && shared_services(&self.object).contains(&service)
     }
 }
 
@@ -196,13 +211,11 @@ fn choose(mut objects: Vec<NamedObject>, namespace: &str, name: &str, usage: Nam
 
     let mut chosen = objects.remove(0);
     let reference = chosen.reference();
-    if best == Match::Container {
-        if usage != NameUse::Pods {
-            return Err(CliError::new(format!("{name} is a container of {reference}, and has no pod of its own"))
-                .hint(format!("specify {reference}, or use `copepod exec -it {name} -n {namespace} -- sh`")));
-        }
-        chosen.container = Some(service_label(name));
+    if best == Match::Container && !matches!(usage, NameUse::Pods | NameUse::Service) {
+        return Err(CliError::new(format!("{name} is a container of {reference}, and has no pod of its own"))
+            .hint(format!("specify {reference}, or use `copepod exec -it {name} -n {namespace} -- sh`")));
     }
+    chosen.container = Some(service_label(name)).filter(|service| chosen.shares_pod_with(service));
 
     let is_deletable = is_workload(chosen.kind) || chosen.kind.plural == "pods";
     if is_deletion && !is_deletable {
@@ -218,7 +231,11 @@ fn unknown(objects: &[NamedObject], namespace: &str, name: &str, usage: NameUse)
     let known = abridged(names, LISTED_MAX);
     let hint = if known.is_empty() { "choose the namespace with -n".to_owned() } else { format!("it has {known}") };
 
-    let kinds = if usage == NameUse::Workload { "service or workload" } else { "service, workload or pod" };
+    let kinds = if matches!(usage, NameUse::Workload | NameUse::Service) {
+        "service or workload"
+    } else {
+        "service, workload or pod"
+    };
     CliError::new(format!("{kinds} {name:?} not found in namespace {namespace}"))
         .hint(hint)
         .caused_by(FailureCause::UnknownName)
@@ -232,12 +249,13 @@ mod tests {
 
     /// Parses `TYPE/NAME[=SERVICE[+CONTAINER]]`. Later objects are newer.
     fn object((index, word): (usize, &str)) -> NamedObject {
-        let (word, container) = word.split_once('+').unwrap_or((word, "main"));
+        let (word, joined) = word.split_once('+').map_or((word, None), |(word, joined)| (word, Some(joined)));
         let (word, service) = word.split_once('=').unwrap_or((word, ""));
         let (kind, name) = word.split_once('/').unwrap();
+        let containers: Value = [name].into_iter().chain(joined).map(|name| json!({"name": name})).collect();
         let object = json!({
             "metadata": {"name": name, "labels": {SERVICE_LABEL: service}, "creationTimestamp": index.to_string()},
-            "spec": {"template": {"spec": {"containers": [{"name": container}]}}},
+            "spec": {"template": {"spec": {"containers": containers}}},
         });
         NamedObject::new(built_in_named(kind).unwrap(), object)
     }
@@ -278,7 +296,9 @@ mod tests {
 
     #[test]
     fn a_service_in_a_shared_pod_selects_its_container() {
-        let chosen = resolved("deploy/vpn=vpn+web svc/web", "web", NameUse::Pods).unwrap();
-        assert_eq!((chosen.name(), chosen.container.as_deref()), ("vpn", Some("web")));
+        for service in ["vpn", "web"] {
+            let chosen = resolved("deploy/vpn=vpn+web svc/web", service, NameUse::Pods).unwrap();
+            assert_eq!((chosen.name(), chosen.container.as_deref()), ("vpn", Some(service)));
+        }
     }
 }

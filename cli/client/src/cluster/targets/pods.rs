@@ -75,7 +75,7 @@ impl PodSelection {
 pub struct PodSource {
     /// The object, as `TYPE/NAME`.
     pub what: String,
-    /// The default container, if the argument is a Compose service that runs in another service's pods.
+    /// The default container, if the argument is a Compose service that shares its pods with others.
     pub container: Option<String>,
 }
 

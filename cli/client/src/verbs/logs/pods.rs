@@ -182,6 +182,7 @@ impl Readers<'_> {
         }
         let (known, mut merge) = (self.known.entry(uid.to_owned()).or_default(), self.merge.borrow_mut());
         let names = containers(pod).map(|container| text(&container["name"]));
+        let names = names.filter(|name| !session.logs.omitted.contains(*name));
         let wanted =
             session.logs.container.as_deref().or(default_container(pod).filter(|_| !session.logs.asks_for_all()));
         for container in names.filter(|name| wanted.is_none_or(|it| it == *name)) {

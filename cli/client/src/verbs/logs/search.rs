@@ -103,6 +103,7 @@ async fn print_lines(logs: &Logs, mut stream: ResponseReader) -> CliResult<bool>
             has_failed |= failure.is_some();
             match failure.or_else(|| line.strip_prefix(GONE_PREFIX.as_bytes())) {
                 Some(message) => notices.push(String::from_utf8_lossy(message).into_owned()),
+                None if container_of(line).is_some_and(|name| logs.omitted.contains(name)) => (),
                 None => format.append(line, &mut batch),
             }
         }
@@ -125,6 +126,12 @@ async fn print_lines(logs: &Logs, mut stream: ResponseReader) -> CliResult<bool>
         return Err(CliError::new("some logs could not be read, so the result is incomplete"));
     }
     Ok(has_lines)
+}
+
+/// Returns the container in a line of the form `TIME POD/CONTAINER TEXT`.
+fn container_of(line: &[u8]) -> Option<&str> {
+    let source = line.split(|byte| *byte == b' ').nth(1)?;
+    Some(std::str::from_utf8(source).ok()?.rsplit_once('/')?.1)
 }
 
 struct LineFormat {

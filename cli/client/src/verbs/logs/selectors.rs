@@ -1,5 +1,7 @@
 //! Makes label selectors for the pods of several services, and for those of a workload that was deleted.
 
+use std::collections::BTreeSet;
+
 use copepod_api::{
     compose::SERVICE_LABEL,
     json::{at, list_at, map_at, text_at},
@@ -9,7 +11,10 @@ use kube_core::params::ListParams;
 use serde_json::Value;
 
 use crate::{
-    cluster::targets::{self, names::service_label},
+    cluster::targets::{
+        self,
+        names::{service_label, shared_services},
+    },
     connection::Client,
     error::{CliError, CliResult},
     output::text,
@@ -27,17 +32,24 @@ const VARYING_LABELS: [&str; 6] = [
     "batch.kubernetes.io/job-completion-index",
 ];
 
-pub async fn of_services(names: &[String], client: &Client, namespace: &str) -> CliResult<String> {
+/// Returns the selector for the pods of services, and the other services in those pods, which are not wanted.
+pub async fn of_services(names: &[String], client: &Client, namespace: &str) -> CliResult<(String, BTreeSet<String>)> {
     let mut services = Vec::new();
+    let mut omitted = BTreeSet::new();
     for name in names {
-        let (_, workload) = targets::workload(client, namespace, name).await?;
+        let (_, workload, container) = targets::service(client, namespace, name).await?;
+        if container.is_some() {
+            omitted.extend(shared_services(&workload).into_iter().map(str::to_owned));
+        }
         let Some(service) = at(&workload, "metadata.labels")[SERVICE_LABEL].as_str() else {
             return Err(CliError::new(format!("{name} is not a Compose service, so it must be the only name"))
                 .hint("select several workloads with -l, as in -l 'app in (web,db)', or a container with -c"));
         };
         services.push(service.to_owned());
     }
-    Ok(format!("{SERVICE_LABEL} in ({})", services.join(",")))
+
+    omitted.retain(|other| names.iter().all(|name| service_label(name) != *other));
+    Ok((format!("{SERVICE_LABEL} in ({})", services.join(",")), omitted))
 }
 
 /// Returns `None` if the history has no pod of such a workload, or has a pod of that name.

@@ -19,8 +19,14 @@ fn is_complete(job: &Value) -> bool {
     condition(job, "Complete").is_some_and(|it| it["status"] == "True")
 }
 
-/// Prints the log of the run, and returns its exit status.
-pub async fn run_now(client: &Client, namespace: &str, cron_job: &Value, timeout: Duration) -> CliResult<i32> {
+/// Prints the log of the run, and returns its exit status, unless this `detaches` from it.
+pub async fn run_now(
+    client: &Client,
+    namespace: &str,
+    cron_job: &Value,
+    timeout: Duration,
+    detaches: bool,
+) -> CliResult<i32> {
     let jobs = client.api::<Job>(namespace);
     let is_active = |job: &Value| is_owned_by(job, cron_job) && !is_complete(job) && progress::failure(job).is_none();
     if cron_job["spec"]["concurrencyPolicy"] != "Allow"
@@ -37,6 +43,9 @@ pub async fn run_now(client: &Client, namespace: &str, cron_job: &Value, timeout
     eprintln!("job/{name} created");
     let container = text(&pod_template(cron_job)["spec"]["containers"][0]["name"]);
     let progress = JobProgress { client, namespace, job: &name, container };
+    if detaches {
+        return progress.detach(timeout).await;
+    }
     let pod = progress.until_started(timeout).await?.pod;
     progress.print_log(&pod).await?;
 

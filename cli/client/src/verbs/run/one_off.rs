@@ -26,6 +26,9 @@ use crate::{
 /// How long a Job stays after its end, if no client deletes it. A client reads the exit status from its pod.
 const KEPT_SECONDS: u32 = 60;
 
+/// The same for a detached command, whose user may look at the result the next morning.
+const DETACHED_KEPT_SECONDS: u32 = 24 * 3600;
+
 /// The label that the pod has from its Job, and the other ones of Jobs.
 const JOB_NAME: &str = "batch.kubernetes.io/job-name";
 const JOB_LABELS: [&str; 4] = [JOB_NAME, "batch.kubernetes.io/controller-uid", "controller-uid", "job-name"];
@@ -40,7 +43,8 @@ pub struct OneOffOptions<'a> {
     pub entrypoint: Option<&'a str>,
     pub has_tty: bool,
     pub writes_volumes: bool,
-    pub deadline: Duration,
+    /// How long the command runs unless its client extends that. A detached command has no client, and no limit.
+    pub lease: Option<Duration>,
 }
 
 /// What the namespace has.
@@ -98,7 +102,9 @@ impl OneOff {
         let mut annotations = labels_at(template, "metadata.annotations");
         annotations.remove(DEPENDS_ON);
         annotations.remove(RESTART_ANNOTATION);
-        annotations.insert(AWAIT_ATTACH_ANNOTATION.to_owned(), name.clone());
+        if options.lease.is_some() {
+            annotations.insert(AWAIT_ATTACH_ANNOTATION.to_owned(), name.clone());
+        }
 
         // With these annotations, a search of the service's logs includes this pod.
         let pairs: Vec<String> = before.iter().map(|(key, value)| format!("{key}={value}")).collect();
@@ -111,8 +117,8 @@ impl OneOff {
             "apiVersion": "batch/v1", "kind": "Job",
             "metadata": {"name": options.name, "labels": {ONE_OFF_LABEL: own_label}},
             "spec": {
-                "backoffLimit": 0, "activeDeadlineSeconds": options.deadline.as_secs(),
-                "ttlSecondsAfterFinished": KEPT_SECONDS,
+                "backoffLimit": 0, "activeDeadlineSeconds": options.lease.map(|lease| lease.as_secs()),
+                "ttlSecondsAfterFinished": if options.lease.is_some() { KEPT_SECONDS } else { DETACHED_KEPT_SECONDS },
                 "template": {"metadata": {"labels": labels, "annotations": annotations}, "spec": spec},
             },
         });
@@ -151,7 +157,8 @@ fn container(workload: &Value, options: &OneOffOptions) -> Value {
     for (name, value) in options.variables {
         set_variable(&mut container, json!({"name": name, "value": escaped(value)}));
     }
-    for (field, value) in [("stdin", true), ("stdinOnce", true), ("tty", options.has_tty)] {
+    let is_attached = options.lease.is_some();
+    for (field, value) in [("stdin", is_attached), ("stdinOnce", is_attached), ("tty", options.has_tty)] {
         json::set(&mut container, field, value);
     }
     container
@@ -269,7 +276,7 @@ mod tests {
             entrypoint: None,
             has_tty: false,
             writes_volumes: false,
-            deadline: Duration::from_secs(1),
+            lease: Some(Duration::from_secs(1)),
         };
         let around = Surroundings { workloads, services, policies, host_paths: &Value::Null };
         OneOff::of(&workloads[0], &options, &around).unwrap()

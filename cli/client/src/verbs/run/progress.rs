@@ -69,6 +69,16 @@ impl JobProgress<'_> {
         }
     }
 
+    /// Waits until the command has started, and prints its Job. Returns this client's exit status.
+    pub async fn detach(&self, timeout: Duration) -> CliResult<i32> {
+        self.until_started(timeout).await?;
+
+        let JobProgress { job, namespace, .. } = self;
+        println!("job/{job}");
+        eprintln!("follow it with `copepod logs -f job/{job} -n {namespace}`; deleting the Job stops it");
+        Ok(0)
+    }
+
     /// The inner error says what the pod waits for.
     fn start_of(&self, pod: &Pod) -> CliResult<Result<StartedPod, String>> {
         let name = pod.metadata.name.clone().unwrap_or_default();
