@@ -2,6 +2,7 @@
 
 pub mod copies;
 pub mod file_transfer;
+pub mod gpus;
 pub mod lifecycle;
 pub mod machine;
 pub mod networks;

@@ -45,6 +45,7 @@ pub mod pushed_images;
 pub mod quantity;
 pub mod rebalancing;
 pub mod reboots;
+pub mod registry_logins;
 pub mod releases;
 pub mod request;
 pub mod reserved_ports;

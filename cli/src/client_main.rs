@@ -5,7 +5,7 @@ use std::{ffi::OsString, process::ExitCode};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use copepod_client::{
     connection::{Global, connect},
-    deploy::image::push,
+    deploy::image::{login, push},
     error::{CliError, CliResult},
     machines::{
         remote_install::{InstalledRole, SshArgs},
@@ -101,7 +101,7 @@ Other flags are passed to `copepod install` on the remote machine.")]
     Config(contexts::ContextCommand),
     /// Push container images
     #[command(subcommand, after_help = "Examples:\n  copepod image push web:1")]
-    Image(PushCommand),
+    Image(PortableImageCommand),
     /// Collect diagnostics for a bug report, excluding Secrets
     Report(report::ReportArgs),
     #[command(flatten)]
@@ -118,10 +118,12 @@ enum PortableBackupCommand {
 }
 
 #[derive(Subcommand)]
-enum PushCommand {
+enum PortableImageCommand {
     /// Push an image to a cluster namespace without using a registry
     #[command(after_help = "Examples:\n  docker build -t web:1 .\n  copepod image push web:1")]
     Push(push::ImagePushArgs),
+    /// Store or replace a namespace's login for a private registry
+    Login(login::ImageLoginArgs),
 }
 
 #[cfg_attr(target_os = "linux", expect(dead_code, reason = "Linux compiles this module for its tests"))]
@@ -153,7 +155,10 @@ async fn run(ClientCli { global, command }: ClientCli) -> CliResult {
         PortableCommand::Server(command) => servers::run(&connect(&global).await?, command).await,
         PortableCommand::Backup(PortableBackupCommand::List(args)) => backups::list_scheduled(args, &global).await,
         PortableCommand::Backup(PortableBackupCommand::Schedule(command)) => backups::run(command, &global).await,
-        PortableCommand::Image(PushCommand::Push(wanted)) => {
+        PortableCommand::Image(PortableImageCommand::Login(args)) => {
+            login::run(args, &connect(&global).await?, global.namespace.as_deref()).await
+        }
+        PortableCommand::Image(PortableImageCommand::Push(wanted)) => {
             let client = connect(&global).await?;
             let namespace = global.namespace.as_deref().unwrap_or(client.namespace());
             push::push_all(&client, namespace, wanted, None).await.map(drop)

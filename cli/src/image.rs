@@ -8,7 +8,7 @@ use std::{
 use clap::{Args, Subcommand};
 use copepod_client::{
     connection::{Global, connect, find_kubeconfig},
-    deploy::image::{LocalImages, push},
+    deploy::image::{LocalImages, login, push},
     error::{CliError, CliResult, ErrorContext},
     os::paths::{self, IMAGES_DIR},
 };
@@ -40,6 +40,8 @@ enum ImageCommand {
   copepod image push web:1
   copepod image push web.tar --name web:1 -n shop")]
     Push(push::ImagePushArgs),
+    /// Store or replace a namespace's login for a private registry
+    Login(login::ImageLoginArgs),
     /// List the images in this machine's store
     #[command(after_help = "Examples:\n  copepod image list")]
     List,
@@ -101,7 +103,7 @@ pub async fn run(images: ImageArgs, global: &Global) -> CliResult {
 
     match images.verb {
         ImageCommand::List if matches!(directory.try_exists(), Ok(false)) => Ok(()),
-        verb if belongs_to_root && !matches!(verb, ImageCommand::Push(_)) => {
+        verb if belongs_to_root && !matches!(verb, ImageCommand::Push(_) | ImageCommand::Login(_)) => {
             let purpose = format!("use the image store {}", directory.display());
             let work = async {
                 // The store would create its parents for root alone, but the user of a local cluster has files there.
@@ -123,6 +125,7 @@ async fn run_verb(verb: ImageCommand, directory: PathBuf, global: &Global) -> Cl
             let namespace = global.namespace.as_deref().unwrap_or(client.namespace());
             push::push_all(&client, namespace, wanted, Some(local_images(directory.clone(), global))).await.map(drop)
         }
+        ImageCommand::Login(args) => login::run(args, &connect(global).await?, global.namespace.as_deref()).await,
         ImageCommand::Build(build) => make(&open()?, build),
         ImageCommand::Import(import) => {
             let references = open()?.import(&import.path, import.name.as_deref()).context(import.path.display())?;

@@ -36,7 +36,7 @@ use crate::{
     node_object::node_object,
     pending_updates,
     session::{self, ControlPlaneSession, NodeReports, UpdateApplier, UsageSampler},
-    shutdown,
+    shared_gpus, shutdown,
 };
 
 /// How an agent reaches its servers.
@@ -116,6 +116,7 @@ pub async fn run_agent(
         task::exit_on_end("CSI drivers", csi.serve(|| workers.refresh_driver_volumes(), pod_of)).boxed(),
         task::exit_on_end("kubelet API", optional(listener.map(|listener| listener.serve(kubelet_api)))).boxed(),
         task::exit_on_end("device plugins", optional(plugins.map(|directory| devices.serve(directory)))).boxed(),
+        task::exit_on_end("shared GPUs", optional(plugins.map(|_| shared_gpus::keep_offered(devices)))).boxed(),
         task::exit_on_end("pod resources", optional(pod_resources)).boxed(),
         task::exit_on_end("machine watch", optional(machine.map(MachineWatch::keep))).boxed(),
         task::exit_on_end("pending updates", pending_updates::keep_reported(config, api)).boxed(),

@@ -23,6 +23,7 @@ mod machine_watch;
 mod node_object;
 mod pending_updates;
 mod session;
+mod shared_gpus;
 mod shutdown;
 mod startup;
 #[cfg(test)]

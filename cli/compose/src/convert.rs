@@ -9,6 +9,7 @@ mod cron;
 mod dependencies;
 mod environment;
 mod files;
+mod gpus;
 mod health;
 mod host_name;
 mod image_volumes;
@@ -228,6 +229,7 @@ impl<'a> Project<'a> {
             environment::add(self, &mut pod, member)?;
             secret_values::add(self, &mut pod, member)?;
             resources::add(&mut pod, member)?;
+            gpus::add(self, &mut pod, member)?;
             security::add(self, &mut pod, member)?;
             mounts::add(self, &mut pod, member)?;
             image_volumes::add(self, &mut pod, member)?;

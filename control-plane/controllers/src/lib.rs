@@ -101,6 +101,7 @@ pub const ALL: &[Controller] = &[
     workloads::cronjob::CONTROLLER,
     workloads::compose::CONTROLLER,
     workloads::compose::host_paths::CONTROLLER,
+    workloads::compose::stale_pods::CONTROLLER,
     workloads::configuration::CONTROLLER,
     workloads::releases::CONTROLLER,
     services::compose_networks::CONTROLLER,

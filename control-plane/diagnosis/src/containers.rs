@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use copepod_api::{
     Object, Timestamp,
-    compose::{AWAITS_VOLUMES, UNINSPECTED_ANNOTATION_PREFIX, tasks},
+    compose::{AWAITS_VOLUMES, SERVICE_LABEL, UNINSPECTED_ANNOTATION_PREFIX, tasks},
     events,
     k8s_openapi::api::core::v1::{Container, ContainerStateTerminated, ContainerStatus, Event, Pod},
     persistent_volumes,
@@ -13,6 +13,7 @@ use copepod_api::{
         status,
     },
     pushed_images::PLACEHOLDER_REGISTRY,
+    registry_logins::login_command,
     time::{SignedDuration, rfc3339},
 };
 use copepod_problems::{Cause, ContainerLogChoice, Finding};
@@ -119,6 +120,10 @@ impl PodEvidence<'_> {
     fn pull_cure(&self, kind: PullFailureKind, image: &str) -> String {
         let node = self.node();
         let push = format!("run `copepod image push {image} -n {}`", self.object.key.namespace());
+        let mut login = format!("run `{}`", login_command(image, self.object.key.namespace()));
+        if !self.object.meta.labels.contains_key(SERVICE_LABEL) {
+            login.push_str(" and replace the pod, or correct its imagePullSecrets");
+        }
         let has_no_registry = image.split_once('/').is_some_and(|(host, _)| host == PLACEHOLDER_REGISTRY);
 
         match kind {
@@ -126,17 +131,13 @@ impl PodEvidence<'_> {
             PullFailureKind::InvalidName => "use an image name of the form registry/name:tag".to_owned(),
             PullFailureKind::NeverPull => format!("{push}, or set imagePullPolicy to IfNotPresent"),
             PullFailureKind::NotFound => "check the image name and tag, or push the image to its registry".to_owned(),
-            PullFailureKind::AccessDenied => {
-                "check the image name; a private registry requires imagePullSecrets with valid credentials".to_owned()
-            }
+            PullFailureKind::AccessDenied => format!("check the image name; if the image is private, {login}"),
             PullFailureKind::RegistryUnreachable => {
                 format!(
                     "check that the registry is up and that {node} can reach it, also through its DNS and proxy; the node keeps trying"
                 )
             }
-            PullFailureKind::RateLimited => {
-                "wait, log in with imagePullSecrets for a higher limit, or use a mirror".to_owned()
-            }
+            PullFailureKind::RateLimited => format!("wait, or use a mirror; for a higher limit, {login}"),
             PullFailureKind::CertificateRefused => format!("configure {node} to trust the registry's CA"),
             PullFailureKind::PlainHttpRegistry => {
                 format!("serve the registry over TLS, or allow plain HTTP for it on {node}")
@@ -146,9 +147,9 @@ impl PodEvidence<'_> {
             }
             PullFailureKind::DiskFull => format!("free disk space on {node}"),
             PullFailureKind::DamagedImage => "build and push the image again".to_owned(),
-            PullFailureKind::Other => format!(
-                "check the image name and that {node} can reach the registry; a private registry requires imagePullSecrets"
-            ),
+            PullFailureKind::Other => {
+                format!("check the image name and that {node} can reach the registry; if the image is private, {login}")
+            }
         }
     }
 

@@ -11,6 +11,7 @@ use std::{
 
 use copepod_api::{
     Backoff, Key, Object, Request, RequestAction, Status, User,
+    compose::SERVICE_LABEL,
     compose::pod_template,
     json::{self, each, set_field},
     k8s_openapi::api::core::v1::{Pod, PodSpec},
@@ -140,7 +141,8 @@ fn need_of(view: &View, pod: &Object) -> PrefetchNeed {
 /// Returns what the node of a pod has to download for a replacement with this spec.
 fn images_for(view: &View, pod: &Object, replacement: &PodSpec) -> Vec<PrefetchedImage> {
     let namespace = pod.key.namespace();
-    let secrets = PullSecretLookup { view, namespace, applied: &[] }.of_pods(&[&json!(replacement)]);
+    let is_of_compose = pod.meta.labels.contains_key(SERVICE_LABEL);
+    let secrets = PullSecretLookup { view, namespace, applied: &[], is_of_compose }.of_pods(&[&json!(replacement)]);
     let missing = missing_images(replacement, pod);
 
     let mut images = prefetched_images(view, namespace, replacement, &secrets, |reference| reference);

@@ -9,6 +9,7 @@ mod autoscaler_limits;
 mod claim_resize;
 mod cluster_level;
 mod compose_networks;
+mod compose_pods;
 mod confinement;
 mod default_class;
 mod default_toleration_seconds;
@@ -84,6 +85,7 @@ const PLUGINS: &[(&str, AdmissionPlugin)] = named![
     disabled_fields,
     limit_ranger,
     service_account,
+    compose_pods,
     mirror_pods,
     priority,
     runtime_class,

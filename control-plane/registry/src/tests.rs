@@ -4,6 +4,7 @@ mod accounts;
 mod admission;
 mod certificates;
 mod changes;
+mod compose_pods;
 mod decoding;
 mod deferred_work;
 mod definitions;

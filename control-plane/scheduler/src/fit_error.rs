@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use copepod_api::{node::cloud_provider::UNINITIALIZED_TAINT, quantity::Quantity};
+use copepod_api::{compose::gpus::SHARED_GPU, node::cloud_provider::UNINITIALIZED_TAINT, quantity::Quantity};
 
 use crate::{
     nodes::table::NodeTable,
@@ -71,6 +71,10 @@ impl FilterReason<'_> {
             FilterReason::Taint { key, value, .. } => {
                 return format!("node(s) had untolerated taint {{{key}: {value}}}");
             }
+            FilterReason::Insufficient(SHARED_GPU) => {
+                "node(s) had no GPU (install NVIDIA's driver and Container Toolkit on a node, and check that \
+                 `nvidia-ctk cdi list` shows nvidia.com/gpu=all)"
+            }
             FilterReason::Insufficient(name) => return format!("Insufficient {name}"),
             FilterReason::Claim(obstacle) => obstacle,
             FilterReason::Volume => "node(s) didn't match PersistentVolume's node affinity",
@@ -135,6 +139,7 @@ impl FilterReason<'_> {
             FilterReason::Cordoned => "it is cordoned".to_owned(),
             FilterReason::Taint { key, effect, .. } => format!("it has the taint {key}:{effect}"),
             FilterReason::TooManyPods => format!("it has {} of {} pods", used.pods, capacity.pods),
+            FilterReason::Insufficient(SHARED_GPU) => "it has no CDI file for a GPU".to_owned(),
             FilterReason::Insufficient(name) => {
                 let write = |amount| quantity(name, amount);
                 let (ask, used, capacity) = (requests.of(name), used.of(name), capacity.of(name));
@@ -173,6 +178,9 @@ impl FilterReason<'_> {
             FilterReason::TooManyPods | FilterReason::VolumeLimit => "add a node",
             FilterReason::Insufficient(name) if name.starts_with(HUGE_PAGES) => {
                 "reserve huge pages of that size on a node (in /sys/kernel/mm/hugepages) and restart its agent, or request fewer"
+            }
+            FilterReason::Insufficient(SHARED_GPU) => {
+                "set up a node as in \"GPUs and other devices\" in the manual, or remove the GPU from the service"
             }
             FilterReason::Insufficient(_) => "lower the pod's resource requests, or add a node",
             FilterReason::Port(_) => "only one pod per node can use a given hostPort; consider a Service instead",

@@ -4,3 +4,5 @@ pub mod cri;
 pub mod embedded;
 pub mod hollow;
 mod node_credentials;
+
+pub use copepod_runtime::has_cdi_device;

@@ -19,7 +19,7 @@ use std::{
     os::unix::fs::{FileTypeExt, PermissionsExt},
     path::{Path, PathBuf},
     sync::{Arc, Mutex},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use copepod_base::{lock, task};
@@ -129,9 +129,15 @@ pub trait DeviceCheckpointStore: Send + Sync {
 /// The key of the registered resources. All other keys are uids of pods.
 const RESOURCES: &str = "resources";
 
+/// How long a plugin may take to register again after a restart of the agent, before it counts as uninstalled.
+const REGISTRATION_GRACE: Duration = Duration::from_secs(300);
+
 pub struct DeviceManager {
     memory: Box<dyn DeviceCheckpointStore>,
     resources: Mutex<BTreeMap<String, DeviceResource>>,
+    /// The amounts of the resources that the agent offers itself. They need no allocation.
+    own_resources: Mutex<BTreeMap<String, usize>>,
+    started: Instant,
     changed: Notify,
     shares: Mutex<PodDevices>,
     /// Held during an allocation, so that there is one at a time.
@@ -172,6 +178,8 @@ impl DeviceManager {
         DeviceManager {
             memory,
             resources: Mutex::new(known.into_iter().map(|name| (name, DeviceResource::default())).collect()),
+            own_resources: Mutex::default(),
+            started: Instant::now(),
             changed: Notify::new(),
             shares: Mutex::new(shares),
             turn: tokio::sync::Mutex::default(),
@@ -184,7 +192,28 @@ impl DeviceManager {
             all: resource.devices.len(),
             healthy: resource.healthy().count(),
         };
-        lock(&self.resources).iter().map(|(name, resource)| (name.clone(), of(resource))).collect()
+        let mut amounts: BTreeMap<String, DeviceCounts> =
+            lock(&self.resources).iter().map(|(name, resource)| (name.clone(), of(resource))).collect();
+
+        for (name, &all) in lock(&self.own_resources).iter() {
+            amounts.insert(name.clone(), DeviceCounts { all, healthy: all });
+        }
+        amounts
+    }
+
+    /// Returns whether a plugin allocates the devices of a resource, or is expected to register again.
+    pub fn has_plugin(&self, name: &str) -> bool {
+        let is_expected = self.started.elapsed() < REGISTRATION_GRACE;
+        lock(&self.resources).get(name).is_some_and(|resource| is_expected || !resource.devices.is_empty())
+    }
+
+    /// Sets the amount of a resource that has no plugin. The resource is listed once it has had an amount.
+    pub fn offer_without_plugin(&self, name: &str, amount: usize) {
+        let mut own = lock(&self.own_resources);
+        if own.get(name).copied().unwrap_or(0) != amount {
+            own.insert(name.to_owned(), amount);
+            self.changed.notify_one();
+        }
     }
 
     /// Returns when the result of `amounts` may have changed since the last call.

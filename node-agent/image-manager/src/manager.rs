@@ -11,7 +11,10 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use copepod_api::{compose::lifecycle::ImageMetadata, config_copies::ConfigPins, pod::obstacles::PullFailureKind};
+use copepod_api::{
+    compose::lifecycle::ImageMetadata, config_copies::ConfigPins, pod::obstacles::PullFailureKind,
+    registry_logins::login_command,
+};
 use copepod_assignments::NodeViewReader;
 use copepod_cluster_client::EventRecorder;
 use copepod_host::pod_ref;
@@ -49,9 +52,17 @@ impl ImageManager {
     }
 
     /// Reads the metadata of the image that a pod with these pull Secrets would get from this node or a registry.
-    pub async fn metadata(&self, reference: &str, secrets: &[Secret]) -> Result<ImageMetadata, PullError> {
+    pub async fn metadata(
+        &self,
+        namespace: &str,
+        reference: &str,
+        secrets: &[Secret],
+    ) -> Result<ImageMetadata, PullError> {
         let credentials: Vec<_> = secrets.iter().flat_map(pull_credentials::parse).collect();
-        self.backend.metadata(reference, &credentials).await
+        self.backend
+            .metadata(reference, &credentials)
+            .await
+            .map_err(|error| with_login_advice(error, namespace, reference))
     }
 
     /// Resolves an image, and pulls it if it is missing. With `ask`, the registry is asked even if there is a local image
@@ -123,8 +134,19 @@ impl ImageManager {
         let secrets = names
             .filter_map(|reference| self.view.current().secret(namespace, &reference.name, &ConfigPins::default()));
         let credentials: Vec<_> = secrets.flat_map(|secret| pull_credentials::parse(&secret)).collect();
-        self.pull(namespace, reference, policy, &credentials, tell).await
+        let pulled = self.pull(namespace, reference, policy, &credentials, tell).await;
+        pulled.map_err(|error| with_login_advice(error, namespace, reference))
     }
+}
+
+/// Adds the command that stores a login, if one may help.
+fn with_login_advice(error: PullError, namespace: &str, reference: &str) -> PullError {
+    let purpose = match error.kind {
+        PullFailureKind::AccessDenied => "if the image is private",
+        PullFailureKind::RateLimited => "for a higher limit",
+        _ => return error,
+    };
+    PullError { message: format!("{error}; {purpose}, run `{}`", login_command(reference, namespace)), ..error }
 }
 
 /// The event for the progress of a pull, worded as by kubelets.

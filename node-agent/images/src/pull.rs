@@ -145,7 +145,7 @@ impl Puller {
             Err(error) => error,
         };
         let message = match self.shared.local(&reference, credentials, false).await {
-            Ok(Some((_, false))) => format!("{error}; the image {NOT_YOURS}: add imagePullSecrets to the pod"),
+            Ok(Some((_, false))) => format!("{error}; the image {NOT_YOURS}"),
             Ok(Some((_, true))) if policy == RegistryPullPolicy::Always => {
                 format!("{error}; the image is already on this node, and imagePullPolicy: IfNotPresent would use it")
             }

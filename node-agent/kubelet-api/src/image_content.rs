@@ -47,10 +47,14 @@ pub async fn answer(
     let answer = match &request.operation {
         ImageContentOperation::Volumes { image, manifest: None, metadata } => {
             let secrets = pull_secrets(&body)?;
-            let lookup = async { images.metadata(image, &secrets).await.map(|found| describe(&found, *metadata)) };
+            let lookup = async {
+                images.metadata(&request.namespace, image, &secrets).await.map(|found| describe(&found, *metadata))
+            };
             look_up(node, lookup).await?
         }
-        ImageContentOperation::Resolve { image } => look_up(node, images.resolve(image, &pull_secrets(&body)?)).await?,
+        ImageContentOperation::Resolve { image } => {
+            look_up(node, images.resolve(&request.namespace, image, &pull_secrets(&body)?)).await?
+        }
         ImageContentOperation::Find { image, secrets } => {
             look_up(node, images.find(&request.namespace, image, secrets)).await?
         }

@@ -2,7 +2,7 @@
 
 use std::{fs, sync::Arc, time::Duration};
 
-use copepod_api::Timestamp;
+use copepod_api::{Timestamp, compose::gpus::VISIBLE_DEVICES};
 use copepod_assignments::{NodeViewReader, references};
 use copepod_base::task;
 use copepod_devices::DeviceManager;
@@ -83,13 +83,14 @@ impl ContainerLauncher {
         ips: &[String],
     ) -> Result<(Timestamp, RunSetup), ContainerLaunchError> {
         self.check_startable(pod, wanted, &image).map_err(ContainerLaunchError::Config)?;
-        let devices =
+        let mut devices =
             device_plugins::allocate(&self.devices, pod, wanted).await.map_err(ContainerLaunchError::Config)?;
         let env = {
             let sources = PodConfiguration { view: &self.view.current(), pod, volumes };
             container::env(&self.node, &sources, wanted, &image, &devices, ips)
         };
         let env = env.map_err(ContainerLaunchError::Config)?;
+        devices.described.extend(device_plugins::shared_gpus(pod, wanted, env.get(VISIBLE_DEVICES)));
         saved_values::save(&self.node, &pod_ref(pod), wanted, &env).map_err(|error| {
             ContainerLaunchError::Runtime(StartError::Create(format!("saving the values of commands: {error}")))
         })?;

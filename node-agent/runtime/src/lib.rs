@@ -16,3 +16,4 @@ pub use copepod_interfaces::runtime::*;
 use copepod_linux::{cgroup, user_namespace};
 pub use cri::{CriAuthConfig, CriClient, CriImage, ImageConfig};
 pub use embedded::EmbeddedRuntime;
+pub use oci::cdi::has_cdi_device;

@@ -41,3 +41,17 @@ async fn a_container_waits_for_its_devices_and_has_them_over_a_restart_of_the_ag
     let journal = Journal::open(&world.path("journal")).unwrap();
     assert_eq!(journal.keys("devices/"), ["resources", "u1"], "no pod that is not there has any");
 }
+
+#[tokio::test]
+async fn a_container_cannot_share_the_gpus_of_a_plugin() {
+    let mut world = AgentTestWorld::empty().await;
+    remember(&world, "devices/resources", &json!(["nvidia.com/gpu"]));
+    world.start_agent().await;
+    let mut cluster = world.session().await;
+
+    let container = json!({"name": "a", "image": "x:1", "resources": {"limits": {"copepod.io/shared-gpu": "1"}}});
+    cluster.tell(7, true, &[world.pod("web", "u1", json!({"containers": [container]}))]).await;
+    let waiting = |status: &Value| status["containerStatuses"][0]["state"]["waiting"].clone();
+    let status = cluster.until("u1", |status: &Value| waiting(status)["reason"] == "CreateContainerConfigError").await;
+    assert!(waiting(&status)["message"].to_string().contains("cannot be shared"), "{status}");
+}

@@ -5,6 +5,7 @@ pub(crate) mod autoscaling;
 pub(crate) mod compose;
 mod compose_commands;
 mod compose_copies;
+mod compose_gpus;
 mod compose_lifecycle;
 mod compose_machine;
 mod compose_sharing;

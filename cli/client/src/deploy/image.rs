@@ -1,6 +1,7 @@
-//! Builds images with the engines of this machine, and pushes them to a cluster.
+//! Builds images with the engines of this machine, pushes them to a cluster, and stores logins for registries.
 
 pub mod builders;
+pub mod login;
 pub mod push;
 mod source;
 

@@ -7,7 +7,7 @@ use copepod_api::{
 };
 use serde_json::json;
 
-use super::{Pod, Project, list, push, replacement};
+use super::{Pod, Project, gpus, list, push, replacement};
 use crate::{Checked, tree::YamlNode};
 
 const ALL_PERMISSIONS: &str = "rwm";
@@ -22,10 +22,13 @@ struct DeviceMapping<'a> {
 /// Adds the `devices` of a service to its container, which must already have its mounts.
 pub(super) fn add_devices(project: &mut Project, pod: &mut Pod, service: &YamlNode) -> Checked {
     for item in service.items("devices")? {
-        let Some(DeviceMapping { source, target, permissions }) = parse_device(item)? else {
-            project.warn(item, "a CDI device is ignored; use a path, or `gpus: all` with NVIDIA's device plugin");
+        let DeviceMapping { source, target, permissions } = parse_device(item)?;
+        if is_cdi_name(source) {
+            if gpus::id_of(source).is_none() {
+                project.warn(item, "a CDI device other than nvidia.com/gpu is ignored; use its path");
+            }
             continue;
-        };
+        }
         if !takes_effect(project, pod, item, "this device") {
             continue;
         }
@@ -109,8 +112,12 @@ fn takes_effect(project: &mut Project, pod: &Pod, at: &YamlNode, what: &str) -> 
     true
 }
 
-/// Returns `None` for the name of a CDI device, such as `nvidia.com/gpu=all`.
-fn parse_device(item: &YamlNode) -> Checked<Option<DeviceMapping<'_>>> {
+/// Returns whether a source is a name such as `nvidia.com/gpu=all`.
+fn is_cdi_name(source: &str) -> bool {
+    !source.starts_with('/') && source.contains('=')
+}
+
+fn parse_device(item: &YamlNode) -> Checked<DeviceMapping<'_>> {
     let (source, target, permissions) = if item.is_map() {
         let source = item.require("source")?.text()?;
         (source, item.text_at("target")?.unwrap_or(source), item.text_at("permissions")?.unwrap_or(ALL_PERMISSIONS))
@@ -124,8 +131,8 @@ fn parse_device(item: &YamlNode) -> Checked<Option<DeviceMapping<'_>>> {
             _ => return Err(item.expected("SOURCE[:TARGET][:PERMISSIONS]")),
         }
     };
-    if !source.starts_with('/') && source.contains('=') {
-        return Ok(None);
+    if is_cdi_name(source) {
+        return Ok(DeviceMapping { source, target, permissions });
     }
 
     let source = source.trim_end_matches('/');
@@ -136,5 +143,5 @@ fn parse_device(item: &YamlNode) -> Checked<Option<DeviceMapping<'_>>> {
     if !are_device_permissions(permissions) {
         return Err(item.expected("permissions that combine r, w and m"));
     }
-    Ok(Some(DeviceMapping { source, target, permissions }))
+    Ok(DeviceMapping { source, target, permissions })
 }

@@ -5,9 +5,6 @@ use serde_json::json;
 use super::Pod;
 use crate::{Checked, tree::YamlNode};
 
-/// The resource of NVIDIA's device plugin.
-const GPU: &str = "nvidia.com/gpu";
-
 pub(super) fn add(pod: &mut Pod, service: &YamlNode) -> Checked {
     let amount = |keys: &[&str], parse: fn(&YamlNode) -> Checked<u64>| {
         let amounts = keys.iter().filter_map(|key| service.get(key)).map(parse).collect::<Checked<Vec<_>>>()?;
@@ -31,17 +28,6 @@ pub(super) fn add(pod: &mut Pod, service: &YamlNode) -> Checked {
         if let Some(limit) = limit {
             pod.container["resources"]["limits"][name] = json!(limit);
         }
-    }
-    let mut n_gpus = 0;
-    for device in service.items("deploy.resources.reservations.devices")?.iter().chain(service.items("gpus")?) {
-        device.choice("driver", &["nvidia"])?;
-        device.texts("capabilities")?;
-        n_gpus += match device.text_at("count")? {
-            None | Some("all" | "-1") => 1,
-            Some(_) => u64::from(device.require("count")?.number()?),
-        };
-        pod.container["resources"]["limits"][GPU] = json!(n_gpus.to_string());
-        pod.is_exclusive = true;
     }
     Ok(())
 }

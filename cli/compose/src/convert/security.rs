@@ -1,6 +1,13 @@
 //! Who a container runs as, what it may do, and what it shares with its node.
 
-use copepod_api::compose::{GROUPS_ANNOTATION_PREFIX, USER_ANNOTATION_PREFIX};
+use copepod_api::{
+    ClusterLevel,
+    compose::{
+        GROUPS_ANNOTATION_PREFIX, USER_ANNOTATION_PREFIX,
+        gpus::{NVIDIA_GPU, NVIDIA_RUNTIME},
+    },
+    json::at,
+};
 use serde_json::json;
 
 use super::{Pod, Project, dns_label, push};
@@ -42,10 +49,15 @@ pub(super) fn add(project: &mut Project, pod: &mut Pod, service: &YamlNode) -> C
     }
     if let Some(runtime) = service.text_at("runtime")?.filter(|runtime| *runtime != "runc") {
         pod.spec["runtimeClassName"] = json!(runtime);
-        project.warn(
-            service.require("runtime")?,
-            format!("pods are created only if the cluster has the RuntimeClass {runtime}"),
-        );
+        let needs_class = runtime != NVIDIA_RUNTIME
+            || project.options.level < ClusterLevel::FIVE
+            || at(&pod.container, "resources.limits").get(NVIDIA_GPU).is_none();
+        if needs_class {
+            project.warn(
+                service.require("runtime")?,
+                format!("pods are created only if the cluster has the RuntimeClass {runtime}"),
+            );
+        }
     }
     Ok(())
 }

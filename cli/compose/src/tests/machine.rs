@@ -1,4 +1,4 @@
-//! Devices, `host-gateway` and sysctls.
+//! Devices, GPUs, `host-gateway` and sysctls.
 
 use copepod_api::compose::machine::MachineTie;
 
@@ -80,4 +80,50 @@ fn an_upgrade_alone_restarts_no_service_but_a_change_brings_its_devices() {
     let new = [deployment(ClusterLevel::FOUR, &[], "").0];
     let (added, _) = deployment(ClusterLevel::FOUR, &new, keys);
     assert_eq!(MachineTie::of(&added["spec"]["template"]).len(), 2);
+}
+
+/// Returns the number of a Deployment's GPUs for a device plugin, and their selection for CDI.
+fn gpus(deployment: &Value) -> Value {
+    let template = &deployment["spec"]["template"];
+    let count = &template["spec"]["containers"][0]["resources"]["limits"]["nvidia.com/gpu"];
+    json!([count, template["metadata"]["annotations"]["gpus.compose.copepod.io/web"]])
+}
+
+#[test]
+fn each_way_to_ask_for_gpus_selects_them() {
+    let reserved = |device: &str| format!("deploy: {{resources: {{reservations: {{devices: [{{{device}}}]}}}}}}");
+    for (keys, expected) in [
+        ("gpus: all".to_owned(), ["1", "all"]),
+        ("gpus: all, runtime: nvidia".to_owned(), ["1", "all"]),
+        ("runtime: nvidia".to_owned(), ["1", "NVIDIA_VISIBLE_DEVICES"]),
+        ("devices: [nvidia.com/gpu=1]".to_owned(), ["1", "1"]),
+        (reserved("driver: nvidia, count: 2, capabilities: [gpu]"), ["2", "0,1"]),
+        (reserved("device_ids: ['0', GPU-3a]"), ["2", "0,GPU-3a"]),
+        (reserved("driver: cdi, device_ids: [nvidia.com/gpu=all]"), ["1", "all"]),
+    ] {
+        let (made, messages) = deployment(ClusterLevel::FIVE, &[], &keys);
+        assert_eq!((gpus(&made), messages.as_str()), (json!(expected), ""), "{keys}");
+    }
+
+    for (device, expected) in [
+        ("driver: cdi", "requires `device_ids`"),
+        ("driver: cdi, device_ids: [amd.com/gpu=all]", "an NVIDIA GPU"),
+        ("device_ids: ['']", "the index or the UUID"),
+        ("count: 1000000", "the number of GPUs"),
+    ] {
+        let (made, messages) = deployment(ClusterLevel::FIVE, &[], &reserved(device));
+        assert!(made.is_null() && messages.contains(expected), "{device}: {messages}");
+    }
+}
+
+#[test]
+fn an_upgrade_alone_restarts_no_service_with_a_gpu() {
+    for keys in ["gpus: all", "gpus: [{device_ids: ['0', '1']}]", "runtime: nvidia"] {
+        let old = [deployment(ClusterLevel::FOUR, &[], keys).0];
+        assert_eq!(deployment(ClusterLevel::FIVE, &old, keys).0["spec"], old[0]["spec"], "{keys}");
+
+        let changed = [deployment(ClusterLevel::FIVE, &old, &format!("{keys}, environment: [A=1]")).0];
+        assert!(gpus(&changed[0])[1].is_string(), "{keys}");
+        assert_eq!(gpus(&deployment(ClusterLevel::FIVE, &changed, "gpus: [{device_ids: ['3']}]").0), json!(["1", "3"]));
+    }
 }

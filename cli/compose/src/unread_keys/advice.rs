@@ -30,7 +30,6 @@ const ALTERNATIVES: &[(&str, &str)] = &[
     ("blkio_config", "disk bandwidth is not limited; keep the data on a disk of its own"),
     ("storage_opt", "keep the data in a volume with `x-copepod: {size: SIZE}`"),
     ("device_cgroup_rules generic_resources", "list the devices in `devices`, or use `privileged: true`"),
-    ("device_ids", "the device plugin chooses the GPUs; use `count`"),
     ("security_opt", "use `seccomp=builtin`, `seccomp=unconfined`, an AppArmor profile or `privileged: true`"),
     ("pid", "use `pid: host`, or run both programs in one container"),
     ("ipc", "services share IPC if one has `network_mode: service:NAME`"),

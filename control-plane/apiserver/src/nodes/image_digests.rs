@@ -10,7 +10,8 @@ use bytes::Bytes;
 use copepod_access::{AccessRequest, RequestAttributes};
 use copepod_api::{
     ClusterLevel, Key, Object, Status, StatusResult, User,
-    json::{find_text, map_at},
+    compose::SERVICE_LABEL,
+    json::{at, find_text, map_at},
     pod::obstacles::PullFailureKind,
     pulled_images::{self, DigestQuery, ImageChoice, StoredTag, TagFailure},
     pushed_images::ImageContentOperation,
@@ -75,6 +76,7 @@ pub async fn answer(front: &ApiFrontend, request: Request, user: &User) -> Statu
         view: &view,
         query: &query,
         secret_uids: pull_secret_uids(&view, &query.namespace),
+        is_of_compose: query.objects.iter().any(|object| at(object, "metadata.labels")[SERVICE_LABEL].is_string()),
         deadline: Instant::now() + QUERY_TIMEOUT,
     };
     let mut choices = Vec::new();
@@ -101,6 +103,8 @@ pub async fn gone(
             view,
             query: &query,
             secret_uids: BTreeSet::new(),
+            // An image is gone only if no login of the namespace can get it.
+            is_of_compose: true,
             deadline: Instant::now() + QUERY_TIMEOUT,
         };
         let answers = join_all(digests.iter().map(|digest| lookup.is_gone(digest))).await;
@@ -135,6 +139,7 @@ struct TagLookup<'a> {
     view: &'a View,
     query: &'a DigestQuery,
     secret_uids: BTreeSet<String>,
+    is_of_compose: bool,
     deadline: Instant,
 }
 
@@ -189,8 +194,12 @@ impl TagLookup<'_> {
 
     /// Returns the digest or the first node's refusal, and `None` if there is no node to ask.
     async fn resolve(&self, nodes: &[&Object], image: &str, pod_specs: &[&Value]) -> Option<StatusResult<String>> {
-        let lookup =
-            PullSecretLookup { view: self.view, namespace: &self.query.namespace, applied: &self.query.objects };
+        let lookup = PullSecretLookup {
+            view: self.view,
+            namespace: &self.query.namespace,
+            applied: &self.query.objects,
+            is_of_compose: self.is_of_compose,
+        };
         let secrets = lookup.of_pods(pod_specs);
         let body = Bytes::from(json!(secrets).to_string());
 

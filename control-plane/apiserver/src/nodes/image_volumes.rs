@@ -68,8 +68,7 @@ pub async fn answer(front: &ApiFrontend, request: Request, user: &User) -> Statu
     let pushed = pushed_images::key_of(namespace, image).and_then(|key| view.object(&key));
     let pushed = pushed.map(|object| PushedImage::of(object)).filter(|pushed| pushed.is_meant_by(image));
 
-    // A pod that specifies nothing gets the pull Secrets of the default ServiceAccount.
-    let lookup = PullSecretLookup { view: &view, namespace, applied: &[] };
+    let lookup = PullSecretLookup { view: &view, namespace, applied: &[], is_of_compose: true };
     let secrets = if pushed.is_some() { Vec::new() } else { lookup.of_pods(&[&json!({})]) };
     let manifest = pushed.as_ref().map(|pushed| pushed.spec.manifest.clone());
     let operation = ImageContentOperation::Volumes { image: image.to_owned(), manifest, metadata: true };

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use copepod_api::{
     Key, Object, Resource,
     json::{find_text, list_at, text_at},
+    registry_logins::is_registry_login,
     resource::{SECRETS, SERVICE_ACCOUNTS},
 };
 use copepod_store::View;
@@ -18,10 +19,12 @@ pub struct PullSecretLookup<'a> {
     pub namespace: &'a str,
     /// The manifests that are about to be applied.
     pub applied: &'a [Value],
+    /// Whether the pods are those of Compose services, which get all logins of the namespace.
+    pub is_of_compose: bool,
 }
 
 impl PullSecretLookup<'_> {
-    /// Returns the logins of the pods' own pull Secrets, or else of their ServiceAccount's.
+    /// Returns the logins of the pods' own pull Secrets, or else of their ServiceAccount's, as admission will set them.
     pub fn of_pods(&self, pod_specs: &[&Value]) -> Vec<Value> {
         let mut names = BTreeSet::new();
         for spec in pod_specs {
@@ -31,6 +34,14 @@ impl PullSecretLookup<'_> {
             let mut lists = [*spec].into_iter().chain(accounts).map(|holder| list_at(holder, "imagePullSecrets"));
             let references = lists.find(|references| !references.is_empty()).unwrap_or_default();
             names.extend(references.iter().map(|reference| text_at(reference, "name")));
+        }
+
+        if self.is_of_compose {
+            let stored = self.view.objects(&SECRETS, Some(self.namespace)).filter(|secret| is_registry_login(secret));
+            names.extend(stored.map(|secret| secret.key.name()));
+
+            let applied = self.applied.iter().filter(|object| text_at(object, "kind") == "Secret");
+            names.extend(applied.map(|secret| text_at(secret, "metadata.name")));
         }
         names.into_iter().filter_map(|name| self.secret(name)).collect()
     }

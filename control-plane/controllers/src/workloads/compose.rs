@@ -4,6 +4,7 @@
 mod dependencies;
 mod former_writer;
 pub mod host_paths;
+pub mod stale_pods;
 
 use std::sync::Arc;
 

@@ -12,7 +12,7 @@ use copepod_interfaces::{
 };
 use k8s_openapi::api::core::v1::{Pod, Secret};
 
-use super::ImageManager;
+use super::{ImageManager, with_login_advice};
 
 /// Returns the late pin of a container that was created with a bare tag.
 pub(super) fn late_pin<'a>(pod: &'a Pod, container: &str, image: &str) -> Option<&'a str> {
@@ -22,9 +22,12 @@ pub(super) fn late_pin<'a>(pod: &'a Pod, container: &str, image: &str) -> Option
 
 impl ImageManager {
     /// Asks the registry for the digest of a tag.
-    pub async fn resolve(&self, reference: &str, secrets: &[Secret]) -> Result<String, PullError> {
+    pub async fn resolve(&self, namespace: &str, reference: &str, secrets: &[Secret]) -> Result<String, PullError> {
         let credentials: Vec<_> = secrets.iter().flat_map(pull_credentials::parse).collect();
-        self.backend.resolve(reference, &credentials).await
+        self.backend
+            .resolve(reference, &credentials)
+            .await
+            .map_err(|error| with_login_advice(error, namespace, reference))
     }
 
     /// Returns what is stored under a tag, if a namespace with these pull Secrets may use it.

@@ -11,7 +11,7 @@ use copepod_interfaces::{ContainerPullPolicy, PullError, PullProgressCallback, p
 use k8s_openapi::api::core::v1::Secret;
 use serde::Deserialize;
 
-use super::ImageManager;
+use super::{ImageManager, with_login_advice};
 
 impl ImageManager {
     pub async fn prefetch(
@@ -24,7 +24,7 @@ impl ImageManager {
         if fetched.as_ref().is_err_and(|error| error.kind == PullFailureKind::DiskFull) {
             self.make_room().await;
         }
-        fetched
+        fetched.map_err(|error| with_login_advice(error, namespace, &image.reference))
     }
 
     async fn fetch(

@@ -42,21 +42,19 @@ pub(crate) fn of_refusals(refusals: &[RegistryError]) -> PullError {
     }
 }
 
-/// `settings` is the node's directory for the image's registry.
+/// `settings` is the node's directory for the image's registry. The caller knows the namespace, and adds how to log in.
 pub(crate) fn with_cure(error: PullError, reference: &Reference, settings: &Path) -> PullError {
     let registry = reference.registry();
     let settings = settings.display();
     let cure = match error.kind {
         PullFailureKind::NotFound => "check the name and the tag".to_owned(),
-        PullFailureKind::AccessDenied => format!("check the name, or add imagePullSecrets with a login for {registry}"),
+        PullFailureKind::AccessDenied => "check the name".to_owned(),
         PullFailureKind::RegistryUnreachable if registry == PLACEHOLDER_REGISTRY => {
             format!("{registry} is not a registry, so run `copepod image push {reference}` in the pod's namespace")
         }
         PullFailureKind::RegistryUnreachable => "check the registry, and the node's DNS and HTTPS_PROXY".to_owned(),
         PullFailureKind::RateLimited => {
-            format!(
-                "wait, add imagePullSecrets for a higher limit, or name a mirror in {settings}/hosts.toml on the node"
-            )
+            format!("wait, or name a mirror in {settings}/hosts.toml on the node")
         }
         PullFailureKind::CertificateRefused => {
             format!("the node reads ca.crt, client.cert and client.key for this registry from {settings}/")

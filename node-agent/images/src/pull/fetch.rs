@@ -82,10 +82,12 @@ struct Login<'a> {
     credential: Option<&'a RegistryAuthConfig>,
     /// The login is the node's own: all of its pods may use images that it has pulled.
     is_of_node: bool,
+    /// This is the anonymous attempt after all logins have failed. Their refusals are reported instead of its own.
+    is_fallback: bool,
 }
 
 impl Login<'_> {
-    const NONE: Login<'static> = Login { credential: None, is_of_node: false };
+    const NONE: Login<'static> = Login { credential: None, is_of_node: false, is_fallback: false };
 }
 
 /// A registry, and what need not come from it.
@@ -176,7 +178,9 @@ impl Fetcher {
                     lock(&self.rate_limits).insert(rate_limit_key(endpoint, login), (*until, reason.clone()));
                 }
                 let is_of_login = matches!(refusal, RegistryError::Login(_) | RegistryError::Busy { .. });
-                refusals.push(refusal);
+                if !login.is_fallback {
+                    refusals.push(refusal);
+                }
                 if !is_of_login {
                     break;
                 }
@@ -217,6 +221,7 @@ impl Fetcher {
             for login in logins.for_endpoint(endpoint, reference) {
                 match self.resolve_with(endpoint, reference, login).await {
                     Ok(digest) => return Ok(digest),
+                    Err(_) if login.is_fallback => (),
                     Err(refusal) => refusals.push(refusal),
                 }
             }
@@ -410,7 +415,8 @@ fn of_platform(error: ImageError) -> FetchError {
 
 impl Logins<'_> {
     /// The logins to try for an endpoint: the pod's own before the node's, and the most specific first. A mirror only
-    /// gets logins that are meant for it, never the registry's.
+    /// gets logins that are meant for it, never the registry's. The last attempt is anonymous, because a Compose service
+    /// gets all logins of its namespace, and an expired one must not block a public image.
     fn for_endpoint(&self, endpoint: &RegistryEndpoint, reference: &Reference) -> Vec<Login<'_>> {
         let name = if endpoint.is_mirror {
             let place = endpoint.api.split_once("/v2/").map(|(_, place)| format!("{place}/")).unwrap_or_default();
@@ -421,11 +427,12 @@ impl Logins<'_> {
         let Some(name) = name else { return vec![Login::NONE] };
         let own = matching_credentials(self.of_pod, &name).into_iter();
         let of_node = matching_credentials(&self.of_node, &name).into_iter();
-        let logins: Vec<Login<'_>> = own
-            .map(|credential| Login { credential: Some(credential), is_of_node: false })
-            .chain(of_node.map(|credential| Login { credential: Some(credential), is_of_node: true }))
+        let mut logins: Vec<Login<'_>> = own
+            .map(|credential| Login { credential: Some(credential), ..Login::NONE })
+            .chain(of_node.map(|credential| Login { credential: Some(credential), is_of_node: true, ..Login::NONE }))
             .collect();
-        if logins.is_empty() { vec![Login::NONE] } else { logins }
+        logins.push(Login { is_fallback: !logins.is_empty(), ..Login::NONE });
+        logins
     }
 }
 

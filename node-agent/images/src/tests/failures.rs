@@ -36,7 +36,7 @@ async fn each_failure_has_its_kind_and_its_cure() {
     let by_tls = [(registry.address.clone(), format!("https://{}", registry.address))];
     for (mirrors, repository, kind, cure) in [
         (&[][..], "absent", PullFailureKind::NotFound, "check the name and the tag"),
-        (&[], "private", PullFailureKind::AccessDenied, "imagePullSecrets"),
+        (&[], "private", PullFailureKind::AccessDenied, "check the name"),
         (&[], "limited", PullFailureKind::RateLimited, "name a mirror"),
         (&[], "down", PullFailureKind::RegistryUnreachable, "HTTPS_PROXY"),
         (&[], "garbled", PullFailureKind::DamagedImage, "push the image again"),
@@ -152,4 +152,36 @@ async fn an_identity_token_is_exchanged_by_a_post_and_sent_nowhere_else() {
         assert_eq!(pull(repository).await.unwrap_err().kind, PullFailureKind::AccessDenied);
     }
     assert!(registry.asked().iter().all(|asked| !asked.contains("refresh") && !asked.contains("Basic")));
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn an_expired_login_does_not_block_a_public_image() {
+    let world = ImageFixture::new();
+    let content = ScriptedImage::image(&archive("file a 1"));
+    let registry = ScriptedRegistry::start(move |request| {
+        let host = request.headers()[header::HOST].to_str().unwrap();
+        match (request.uri().path(), request.headers().get(header::AUTHORIZATION)) {
+            ("/token", None) => refuse(StatusCode::OK, r#"{"token": "anonymous"}"#),
+            ("/token", Some(_)) => refuse(StatusCode::UNAUTHORIZED, ""),
+            (_, Some(token)) if token == "Bearer anonymous" => content.answer(request),
+            _ => {
+                let mut response = refuse(StatusCode::UNAUTHORIZED, "");
+                let challenge = format!("Bearer realm=\"http://{host}/token\"");
+                response.headers_mut().insert(header::WWW_AUTHENTICATE, challenge.parse().unwrap());
+                response
+            }
+        }
+    })
+    .await;
+    let logins = [RegistryAuthConfig {
+        registry: registry.address.clone(),
+        username: "ci".into(),
+        password: "expired".into(),
+        secret: String::new(),
+    }];
+
+    let name = format!("{}/public:1", registry.address);
+    let image = puller(&world, &[]).ensure(&name, Always, &logins).await.unwrap();
+    assert_eq!(image.layers.len(), 1);
 }

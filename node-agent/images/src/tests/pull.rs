@@ -129,7 +129,7 @@ async fn what_one_login_has_fetched_is_not_for_those_without() {
     let image = puller.ensure(&name, IfNotPresent, &own).await.unwrap();
 
     let reason = failure(puller.ensure(&name, IfNotPresent, &[]).await);
-    assert!(reason.contains("requires credentials") && reason.contains("imagePullSecrets"), "{reason}");
+    assert!(reason.contains("requires credentials") && reason.contains("check the name"), "{reason}");
     let wrong = [login(&registry.address, "wrong")];
     for name in [&name, &format!("{}/app@{}", registry.address, image.manifest)] {
         let refused = puller.ensure(name, Never, &wrong).await;

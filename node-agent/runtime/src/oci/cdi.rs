@@ -78,6 +78,20 @@ struct Hook {
     timeout: Option<i64>,
 }
 
+impl CdiSpec {
+    /// Finds a device by its qualified name.
+    fn position(&self, name: &str) -> Option<usize> {
+        let own = name.strip_prefix(&self.kind)?.strip_prefix('=')?;
+        self.devices.iter().position(|device| device.name == own)
+    }
+}
+
+/// Returns whether a valid file of this machine describes the device with this qualified name.
+pub fn has_cdi_device(name: &str) -> bool {
+    let files = SPEC_DIRECTORIES.iter().flat_map(|directory| read(Path::new(directory)).unwrap_or_default());
+    files.flatten().any(|description| description.position(name).is_some())
+}
+
 /// The names of the container's CDI devices.
 fn names(spec: &ContainerSpec) -> Vec<&str> {
     let annotated = spec.annotations.iter().filter(|(key, _)| key.starts_with(ANNOTATION_PREFIX));
@@ -96,16 +110,18 @@ pub fn inject_devices(directories: &[&Path], spec: &ContainerSpec) -> Result<Opt
     }
     let mut descriptions = Vec::new();
     for directory in directories.iter().rev() {
-        descriptions.extend(read(directory).map_err(|error| format!("{}: {error}", directory.display()))?);
+        for description in read(directory).map_err(|error| format!("{}: {error}", directory.display()))? {
+            match description {
+                Ok(description) => descriptions.push(description),
+                // The file may be for a device that no container uses.
+                Err(error) => tracing::warn!(error, "skipping an invalid CDI spec"),
+            }
+        }
     }
     let mut spec = spec.clone();
     let mut used = Vec::new();
     for name in names {
-        let has = |(place, description): (usize, &CdiSpec)| {
-            let own = name.strip_prefix(&description.kind)?.strip_prefix('=')?;
-            let device = description.devices.iter().position(|device| device.name == own)?;
-            Some((place, device))
-        };
+        let has = |(place, description): (usize, &CdiSpec)| Some((place, description.position(name)?));
         let Some((place, device)) = descriptions.iter().enumerate().find_map(has) else {
             let places: Vec<String> = directories.iter().map(|path| path.display().to_string()).collect();
             return Err(format!("no CDI spec for the device {name} in {}", places.join(" or ")));
@@ -122,7 +138,8 @@ pub fn inject_devices(directories: &[&Path], spec: &ContainerSpec) -> Result<Opt
     Ok(Some(spec))
 }
 
-fn read(directory: &Path) -> io::Result<Vec<CdiSpec>> {
+/// Returns the content of each file, or why it is invalid.
+fn read(directory: &Path) -> io::Result<Vec<Result<CdiSpec, String>>> {
     let entries = entries_if_exists(directory)?;
     let mut files: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).collect();
     files.sort();
@@ -136,11 +153,7 @@ fn read(directory: &Path) -> io::Result<Vec<CdiSpec>> {
             }
             _ => continue,
         };
-        match read {
-            Ok(description) => descriptions.push(description),
-            // The file may be for a device that no container uses.
-            Err(error) => tracing::warn!(file = %file.display(), error, "skipping an invalid CDI spec"),
-        }
+        descriptions.push(read.map_err(|error| format!("{}: {error}", file.display())));
     }
     Ok(descriptions)
 }
