@@ -170,6 +170,7 @@ fn convert_once(
         return Err(errors);
     }
     project.complete_services();
+    ingress::share_certificates(&mut project);
     health::extend_deadlines(&mut project).map_err(|error| vec![error])?;
     seed_pods::complete(&mut project, &claim_groups);
     leftovers::find(&mut project);

@@ -1,8 +1,9 @@
 //! `x-copepod.host`: host names with TLS for a service, each with an optional path.
 
-use std::collections::BTreeMap;
+use std::{cmp::Reverse, collections::BTreeMap};
 
 use copepod_api::{
+    json::text_at,
     rollouts::{MIN_UPTIME, MIN_UPTIME_SECONDS},
     validation::names,
 };
@@ -26,7 +27,7 @@ pub(super) fn add<'a>(project: &mut Project<'a>, pod: &mut Pod<'a>, open: &mut V
             labels.check_without_host(project)?;
             continue;
         };
-        let check = labels.check_with_host(project)?;
+        let check = labels.check_with_host()?;
 
         let items = extension.items("host")?.iter();
         let addresses = items.map(|item| address(item, check.uses_regex)).collect::<Checked<Vec<_>>>()?;
@@ -85,6 +86,33 @@ pub(super) fn refuse_served_redirects(project: &Project) -> Checked {
         }
     }
     Ok(())
+}
+
+/// Lets the services of one host share its certificate. Let's Encrypt issues only five identical ones in a week.
+pub(super) fn share_certificates(project: &mut Project) {
+    // The oldest Ingress with the most names keeps its Secret.
+    let mut order = Vec::new();
+    for (key, made) in project.objects.iter().filter(|(_, made)| made.object["kind"] == "Ingress") {
+        let created = project.live("Ingress", &key.1).map(|live| text_at(live, "metadata.creationTimestamp"));
+        let n_hosts = list(&made.object["spec"]["tls"][0]["hosts"]).len();
+        order.push((Reverse(n_hosts), created.is_none(), created, key.clone()));
+    }
+    order.sort();
+
+    let mut certificates: Vec<(Vec<Value>, String)> = Vec::new();
+    for (.., key) in order {
+        let entries = project.objects.get_mut(&key).and_then(|made| made.object["spec"]["tls"].as_array_mut());
+        for tls in entries.into_iter().flatten() {
+            let hosts = list(&tls["hosts"]).to_vec();
+            if let Some((_, secret)) = certificates.iter().find(|(known, _)| hosts.iter().all(|it| known.contains(it)))
+            {
+                tls["secretName"] = json!(secret);
+            } else {
+                let secret = tls["secretName"].as_str().map_or_else(|| format!("{}-tls", key.1), str::to_owned);
+                certificates.push((hosts, secret));
+            }
+        }
+    }
 }
 
 fn address(item: &YamlNode, uses_regex: bool) -> Checked<SiteAddress> {

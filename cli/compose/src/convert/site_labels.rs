@@ -32,9 +32,23 @@ const ACCESS_NAMES: [&str; 7] = [
     "whitelist-source-range",
 ];
 
-/// The access rules in the Docker labels of Traefik and Caddy.
-const PROXY_RULES: [&str; 7] =
-    ["basic_auth", "basicauth", "digestauth", "forward_auth", "forwardauth", "ipallowlist", "ipwhitelist"];
+/// The words in Docker labels of Traefik and Caddy that set up an access rule or a rate limit, or import one.
+const PROXY_RULES: [&str; 14] = [
+    "auth",
+    "basic_auth",
+    "basicauth",
+    "digestauth",
+    "forward_auth",
+    "forwardauth",
+    "import",
+    "inflightreq",
+    "ipallowlist",
+    "ipwhitelist",
+    "options",
+    "rate_limit",
+    "ratelimit",
+    "whitelist",
+];
 
 pub(super) struct SiteLabels<'a> {
     service: &'a YamlNode,
@@ -77,10 +91,10 @@ impl<'a> SiteLabels<'a> {
     }
 
     /// Refuses the labels that the gateway would not follow.
-    pub fn check_with_host(&self, project: &mut Project) -> Checked<AnnotationCheck> {
+    pub fn check_with_host(&self) -> Checked<AnnotationCheck> {
         for (name, (value, at)) in &self.all {
             if !self.annotations.contains_key(name) {
-                check_foreign(project, name, at)?;
+                self.check_foreign(name, value, at)?;
             } else if value.trim().is_empty() {
                 return Err(at.message("this label for the gateway is empty; give it a value, or remove it"));
             }
@@ -124,6 +138,43 @@ impl<'a> SiteLabels<'a> {
         }
         Ok(self.annotations)
     }
+
+    /// Refuses a label that asks for an access rule, but is not addressed to the gateway.
+    fn check_foreign(&self, name: &str, value: &str, at: &YamlNode) -> Checked {
+        let name = name.to_ascii_lowercase();
+        let last = name.rsplit(['/', '.']).next().unwrap_or_default();
+        if ACCESS_NAMES.contains(&last) {
+            return Err(at.message(format!("the gateway would not enforce this label; did you mean {PREFIX}{last}?")));
+        }
+
+        let mut words: Vec<&str> = name.split('.').collect();
+        if !words.contains(&"traefik") && !name.starts_with("caddy") {
+            return Ok(());
+        }
+        // In `traefik.http.routers.NAME.rule`, the user has chosen the fourth word.
+        if let ["traefik", "http" | "tcp" | "udp", _, _, ..] = words[..] {
+            words.remove(3);
+        }
+
+        let advice = format!("use the gateway's labels, such as {PREFIX}auth-type, and remove this one");
+        if words.iter().any(|word| PROXY_RULES.contains(word)) {
+            return Err(at.message(format!("the gateway cannot enforce another proxy's access rule; {advice}")));
+        }
+
+        // The labels that define a middleware are checked themselves.
+        let is_defined = |middleware: &&str| {
+            let word = format!(".middlewares.{}.", middleware.trim_end_matches("@docker"));
+            self.all.keys().any(|other| other.contains(&word))
+        };
+        let mut used =
+            value.split(',').map(str::trim).filter(|middleware| last == "middlewares" && !middleware.is_empty());
+        match used.find(|middleware| !is_defined(middleware)) {
+            Some(middleware) => {
+                Err(at.message(format!("the gateway cannot run {middleware}, which may restrict access; {advice}")))
+            }
+            None => Ok(()),
+        }
+    }
 }
 
 /// Returns the names in a service's labels that may be entries of `secrets`.
@@ -151,26 +202,6 @@ pub(super) fn remove_from_pod(project: &Project, pod: &mut Pod) {
 
 fn is_secret_name(annotation: &str) -> bool {
     SECRET_KEYS.iter().any(|(name, _)| annotation.strip_prefix(PREFIX) == Some(name))
-}
-
-/// Refuses a label that asks for an access rule, but is not addressed to the gateway.
-fn check_foreign(project: &mut Project, name: &str, at: &YamlNode) -> Checked {
-    let name = name.to_ascii_lowercase();
-    let last = name.rsplit(['/', '.']).next().unwrap_or_default();
-    if ACCESS_NAMES.contains(&last) {
-        return Err(at.message(format!("the gateway would not enforce this label; did you mean {PREFIX}{last}?")));
-    }
-
-    if name.starts_with("traefik.") || name.starts_with("caddy") {
-        let advice = format!("use the gateway's labels, such as {PREFIX}auth-type");
-        if name.split('.').any(|part| PROXY_RULES.contains(&part)) {
-            return Err(at.message(format!("the gateway cannot enforce another proxy's access rule; {advice}")));
-        }
-        if last == "middlewares" {
-            project.warn(at, format!("the gateway runs no middlewares; if one of them restricts access, {advice}"));
-        }
-    }
-    Ok(())
 }
 
 fn add_secret(project: &mut Project, definition: &YamlNode, name: &str, key: &str) -> Checked {

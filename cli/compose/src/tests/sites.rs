@@ -127,6 +127,11 @@ fn a_guard_that_would_not_be_enforced_is_refused() {
         ("SITE, labels: {nginx.ingres.kubernetes.io/auth-type: basic}", "", "did you mean"),
         ("SITE, labels: {traefik.http.middlewares.a.basicAuth.users: x}", "", "another proxy's access rule"),
         ("SITE, label_file: more", "== more\ncaddy.basic_auth.ann=x", "another proxy's access rule"),
+        ("SITE, labels: {traefik.frontend.auth.basic.users: x}", "", "another proxy's access rule"),
+        ("SITE, labels: {traefik.http.routers.r.tls.options: mtls@file}", "", "another proxy's access rule"),
+        ("SITE, labels: {caddy.import: login}", "", "another proxy's access rule"),
+        ("SITE, labels: {traefik.http.routers.r.middlewares: sso@docker}", "", "cannot run sso@docker"),
+        ("SITE, labels: {coolify.traefik.middlewares: sso@file}", "", "cannot run sso@file"),
         ("ports: ['80:80'], ALLOW", "", "without a host"),
         ("labels: {N/alowlist-source-range: 192.0.2.0/24}", "", "without a host"),
         ("SITE, ports: ['8080:80'], ALLOW", "", "reach port 80 directly"),
@@ -154,6 +159,22 @@ fn other_labels_without_effect_get_a_warning() {
     let all = site("labels: {N/proxy-body-size: 8m}", "");
     assert!(all["warnings"][0].as_str().unwrap().contains("ignored, because web has no host"), "{all}");
 
-    let all = site(&format!("{SITE}, labels: {{traefik.http.routers.web.middlewares: sso@file}}"), "");
-    assert!(all["warnings"][0].as_str().unwrap().contains("runs no middlewares"), "{all}");
+    let labels = "traefik.http.routers.auth.middlewares: gzip, traefik.http.middlewares.gzip.compress: true";
+    let all = site(&format!("{SITE}, labels: {{{labels}}}"), "");
+    assert!(all["errors"].is_null() && all["Ingress/web"].is_object(), "{all}");
+}
+
+#[test]
+fn the_services_of_one_host_share_its_certificate() {
+    let api = "  api: {image: api, x-copepod: {host: a.test/api, port: 80}}";
+    let secrets =
+        |all: &Value| ["Ingress/api", "Ingress/web"].map(|it| all[it]["spec"]["tls"][0]["secretName"].clone());
+    assert_eq!(secrets(&site(SITE, api)), [Value::Null, json!("api-tls")]);
+
+    let mut live = applied(&site(SITE, ""));
+    live.iter_mut().for_each(|object| object["metadata"]["creationTimestamp"] = json!("2030-01-01T00:00:00Z"));
+    assert_eq!(secrets(&site_in(&live, SITE, api)), [json!("web-tls"), Value::Null]);
+
+    let other = "  api: {image: api, x-copepod: {host: b.test, port: 80}}";
+    assert_eq!(secrets(&site(SITE, other)), [Value::Null, Value::Null]);
 }

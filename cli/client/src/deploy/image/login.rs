@@ -68,6 +68,7 @@ pub async fn run(args: ImageLoginArgs, client: &Client, namespace: Option<&str>)
         created => created.map(|_| "stored")?,
     };
     println!("{change} the login for {registry} in secret/{name} of namespace {namespace}");
+    eprintln!("the login has not been tried yet; if an apply has failed without it, repeat that apply");
 
     if let Err(error) = attach_to_default_account(client, namespace, &name).await {
         eprintln!("warning: pods from manifests must list the Secret in imagePullSecrets: {}", error.message);

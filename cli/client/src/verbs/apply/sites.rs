@@ -6,7 +6,7 @@
 mod dns;
 mod probe;
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use copepod_api::{
     Status,
@@ -56,9 +56,14 @@ pub async fn report(client: &Client, manifests: &[ObjectManifest], wait: Duratio
         }
     }
 
+    // Several Ingresses may share a host and its certificate.
+    let mut printed = BTreeSet::new();
     for certificate in sites.iter().flat_map(|site| &site.certificates) {
         for host in &certificate.hosts {
-            eprintln!("{}", plain(&verdict(host, certificate, verify(host, certificate))));
+            let line = plain(&verdict(host, certificate, verify(host, certificate)));
+            if printed.insert(line.clone()) {
+                eprintln!("{line}");
+            }
         }
     }
     dns::report(&sites).await;
