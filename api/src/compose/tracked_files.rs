@@ -57,8 +57,10 @@ pub struct FileVersions {
     pub changed: Vec<(String, Vec<FileVersion>)>,
     /// The paths of the last apply. They outlast `copepod delete`, which deletes the `TrackedFiles`.
     pub applied: BTreeSet<String>,
-    /// If that apply had `--force`, the digest of its files, and the paths that it changes whatever they contain.
-    pub forced: Option<(SentDigest, BTreeSet<String>)>,
+    /// The digest of that apply's files, and the paths that it changes. It has compared those with the volume.
+    pub checked: Option<(SentDigest, BTreeSet<String>)>,
+    /// The files that a rollback must not remove, because they are older than their release or too large for it.
+    pub kept: BTreeSet<String>,
 }
 
 impl From<SentDigest> for FileVersion {

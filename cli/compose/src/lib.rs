@@ -65,6 +65,11 @@ pub trait ComposeHost {
         false
     }
 
+    /// Returns whether `is_tracked` was true for the live release.
+    fn was_tracked(&self, _path: &Path) -> bool {
+        false
+    }
+
     /// Returns the files that Git tracks at or below a path, or `None` outside a repository. The smallest files have
     /// their content, as far as it fits into `room` bytes.
     fn tracked_files(&self, _path: &Path, _room: usize) -> Result<Option<TrackedFiles>, String> {

@@ -7,7 +7,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use copepod_api::compose::machine::HOST_GATEWAY_ANNOTATION;
+use copepod_api::compose::{SERVICE_LABEL, machine::HOST_GATEWAY_ANNOTATION};
 use copepod_host::{NodeInfo, pod_ref};
 use copepod_interfaces::PodRef;
 use copepod_pods::spec;
@@ -71,6 +71,7 @@ pub fn write(node: &NodeInfo, pod: &Pod, ips: &[String], resolv_conf: &str) -> i
 
 /// Adds further names of the pod's addresses to its `/etc/hosts`, unless that has them.
 pub fn add_own_names(node: &NodeInfo, pod: &Pod, ips: &[String], names: &[String]) -> io::Result<()> {
+    let names: Vec<&str> = names.iter().map(String::as_str).filter(|name| !has_extra_host(pod, name)).collect();
     if names.is_empty() || spec::is_host_network(pod) {
         return Ok(());
     }
@@ -106,7 +107,7 @@ fn hosts(pod: &Pod, ips: &[String], hostname: &str, zone: &str) -> String {
             "fe00::2\tip6-allrouters\n",
         ));
         let short = hostname.split('.').next().unwrap_or(hostname);
-        for ip in ips {
+        for ip in ips.iter().filter(|_| !has_extra_host(pod, hostname)) {
             match domain(pod, zone) {
                 Some(domain) => text.push_str(&format!("{ip}\t{short}.{domain}\t{short}\n")),
                 None => text.push_str(&format!("{ip}\t{hostname}\n")),
@@ -121,6 +122,13 @@ fn hosts(pod: &Pod, ips: &[String], hostname: &str, zone: &str) -> String {
         text.push_str(&format!("{}\t{}\n", alias.ip, alias.hostnames.as_deref().unwrap_or_default().join("\t")));
     }
     text
+}
+
+/// Returns whether a Compose service has a name in `extra_hosts`, which Docker prefers to the container's own names.
+fn has_extra_host(pod: &Pod, name: &str) -> bool {
+    let is_of_service = pod.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(SERVICE_LABEL));
+    let aliases = pod.spec.iter().flat_map(|spec| spec.host_aliases.iter().flatten());
+    is_of_service && aliases.flat_map(|alias| alias.hostnames.iter().flatten()).any(|alias| alias == name)
 }
 
 /// Returns the entry of `/etc/hosts` for the names that a Compose service gives its node.

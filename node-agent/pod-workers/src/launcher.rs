@@ -17,8 +17,13 @@ use copepod_volumes::PreparedVolumes;
 use k8s_openapi::api::core::v1::{Container, Pod};
 
 use crate::{
-    compose, compose_start, configuration::PodConfiguration, container, declared_volumes, device_plugins, etc_files,
-    saved_values, security_context, ulimits,
+    compose::{
+        self,
+        tracked_files::{self, TrackedRelease},
+    },
+    compose_start,
+    configuration::PodConfiguration,
+    container, declared_volumes, device_plugins, etc_files, saved_values, security_context, ulimits,
 };
 
 /// The pause before the runtime is asked again how a container ended.
@@ -106,7 +111,9 @@ impl ContainerLauncher {
         }
         compose_start::renew_tmpfs(pod, wanted, volumes).await.map_err(ContainerLaunchError::Config)?;
         let sources = PodConfiguration { view: &self.view.current(), pod, volumes };
-        compose::tracked_files::update(&self.node, &sources, wanted).await.map_err(ContainerLaunchError::Config)?;
+        tracked_files::update(&self.node, &sources, wanted, TrackedRelease::OfPod)
+            .await
+            .map_err(ContainerLaunchError::Config)?;
         let users = self.runtime.users(sandbox_id);
         let first_id = users.as_ref().map_or(0, |users| users.first);
         let rootfs = self.images.rootfs(&image, id, users).await;
@@ -159,6 +166,14 @@ impl ContainerLauncher {
                     ContainerLaunchError::Sandbox
                 })
             }
+        }
+    }
+
+    /// Gives the running services their tracked files back after a migration that shares their volume has failed.
+    pub async fn revert_tracked_files(&self, pod: &Pod, container: &Container, volumes: &PreparedVolumes) {
+        let sources = PodConfiguration { view: &self.view.current(), pod, volumes };
+        if let Err(error) = tracked_files::update(&self.node, &sources, container, TrackedRelease::Live).await {
+            tracing::warn!(error, "the volume keeps the files of a failed migration");
         }
     }
 

@@ -105,7 +105,9 @@ impl Receiver<'_> {
                     needs_sync |= !write.is_live;
                     if !std::mem::replace(&mut has_written, true) {
                         // The upload may replace a tracked file, so the next container has to compare them again.
-                        let _ = self.root.remove_xattr(tracked::UPDATED_TO);
+                        if self.root.get_xattr(tracked::UPDATED_TO).is_ok_and(|digest| digest.is_some()) {
+                            self.root.set_xattr(tracked::UPDATED_TO, b"uploaded")?;
+                        }
                     }
                     let mut content = Read::take(&mut *input, write.size);
                     let reply = self.write(&write, &mut content).map_err(|error| about(&write.path, &error))?;

@@ -12,7 +12,7 @@ use copepod_project::{
     compose::stored::unreleased_variables,
     identity::ProjectUse,
     manifest::ObjectManifest,
-    plan::rollback::{keeping_variables, reverted_variables},
+    plan::rollback::{keeping_variables, reverted_variables, unreverted_files},
 };
 use serde_json::json;
 
@@ -31,7 +31,7 @@ use crate::{
     error::{CliError, CliResult},
     flags::duration,
     os::print_on_interrupt,
-    output::{plain, say},
+    output::{abridged, plain, say},
 };
 
 /// Follows the notice on Ctrl-C, because repeating a rollback does not resume it, unlike repeating an apply.
@@ -105,6 +105,7 @@ pub async fn run(args: RollbackArgs, client: &Client, namespace: &str) -> CliRes
         warn_of_reverted_variables(client, target).await;
         warn_of_losses(client, &history, &answer.results).await?;
     }
+    warn_of_unreverted_files(client, target).await;
     print_warnings(&answer.results, &[]);
     match answer.release.as_ref().map(|release| &release.warnings) {
         Some(Some(warnings)) => warnings.iter().for_each(|warning| eprintln!("warning: {}", plain(warning))),
@@ -221,6 +222,15 @@ async fn warn_of_reverted_variables(client: &Client, target: &Release) {
              --keep-variables",
             plain(&names.join(", "))
         );
+    }
+}
+
+async fn warn_of_unreverted_files(client: &Client, target: &Release) {
+    if let Ok(paths) = gather::decide(client, |facts| unreverted_files(target, facts)).await
+        && !paths.is_empty()
+    {
+        let paths = plain(&abridged(paths, 10));
+        eprintln!("warning: this rollback cannot revert {paths}; to revert them, apply the earlier commit instead");
     }
 }
 

@@ -236,7 +236,8 @@ fn warn_of_copy(project: &mut Project, mount: &ServiceMount, bind: &ProjectBind)
 fn warn_of_removed_files(project: &mut Project, mount: &ServiceMount, bind: &ProjectBind, copy: &CopiedFiles) {
     let local: BTreeSet<&str> = copy.files.iter().map(|file| file.path.as_str()).collect();
     let is_single_file = local.contains("");
-    if is_single_file || project.host.allows_missing_files() {
+    let is_from_git = project.host.is_tracked(&bind.path) && project.host.was_tracked(&bind.path);
+    if is_single_file || is_from_git || project.host.allows_missing_files() {
         return;
     }
 

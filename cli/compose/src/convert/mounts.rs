@@ -21,6 +21,8 @@ pub(super) struct ServiceMount<'a> {
     /// A `volumeMount` without its name.
     pub fields: Value,
     is_populated: bool,
+    /// Docker ignores such an option.
+    unknown_option: Option<String>,
 }
 
 pub(super) fn add<'a>(project: &mut Project<'a>, pod: &mut Pod, service: &'a YamlNode) -> Checked {
@@ -29,7 +31,7 @@ pub(super) fn add<'a>(project: &mut Project<'a>, pod: &mut Pod, service: &'a Yam
         let other = project.service(name, from)?;
         for item in other.items("volumes")? {
             let mut mount = resolve(project, item)?;
-            mount.option(access)?;
+            mount.option(access);
             add_volume(project, pod, other, mount)?;
         }
     }
@@ -66,11 +68,18 @@ fn parse(at: &YamlNode) -> Checked<ServiceMount<'_>> {
         if extension.is_some() && kind != "bind" {
             return Err(at.message("x-copepod is for binds; for a named volume, set it in the top-level `volumes`"));
         }
-        let mut mount =
-            ServiceMount { at, kind, source, extension, fields, is_populated: !at.flag("volume.nocopy", false)? };
-        mount.option(if at.flag("read_only", false)? { "ro" } else { "rw" })?;
+        let mut mount = ServiceMount {
+            at,
+            kind,
+            source,
+            extension,
+            fields,
+            is_populated: !at.flag("volume.nocopy", false)?,
+            unknown_option: None,
+        };
+        mount.option(if at.flag("read_only", false)? { "ro" } else { "rw" });
         for key in ["bind.propagation", "bind.selinux", "consistency"] {
-            mount.option(at.text_at(key)?.unwrap_or("rw"))?;
+            mount.option(at.text_at(key)?.unwrap_or("rw"));
         }
         if let Some(path) = at.text_at("volume.subpath")?.or(at.text_at("image.subpath")?) {
             mount.fields["subPath"] = json!(path);
@@ -84,26 +93,29 @@ fn parse(at: &YamlNode) -> Checked<ServiceMount<'_>> {
         _ => return Err(at.expected("SOURCE:TARGET or SOURCE:TARGET:OPTIONS")),
     };
     let kind = if windows_paths::is_path(source) { "bind" } else { "volume" };
-    let mut mount = ServiceMount { at, kind, source, extension: None, fields: target(at, path)?, is_populated: true };
-    options.split(',').try_for_each(|option| mount.option(option))?;
+    let mut mount = ServiceMount {
+        at,
+        kind,
+        source,
+        extension: None,
+        fields: target(at, path)?,
+        is_populated: true,
+        unknown_option: None,
+    };
+    options.split(',').for_each(|option| mount.option(option));
     Ok(mount)
 }
 
 impl ServiceMount<'_> {
-    fn option(&mut self, option: &str) -> Checked {
+    fn option(&mut self, option: &str) {
         match option {
             "ro" => self.fields["readOnly"] = json!(true),
             "nocopy" => self.is_populated = false,
             "slave" | "rslave" => self.fields["mountPropagation"] = json!("HostToContainer"),
             "shared" | "rshared" => self.fields["mountPropagation"] = json!("Bidirectional"),
             _ if NEUTRAL_OPTIONS.contains(&option) => (),
-            _ => {
-                return Err(self
-                    .at
-                    .message(format!("invalid mount option {option:?}; expected an option such as ro or rw")));
-            }
+            _ => self.unknown_option = Some(option.to_owned()),
         }
-        Ok(())
     }
 
     /// Returns whether the file explicitly asks for write access, with `:rw` or `read_only: false`.
@@ -127,6 +139,12 @@ fn target(at: &YamlNode, path: &str) -> Checked<Value> {
 /// `owner` is the service that lists the mount.
 fn add_volume(project: &mut Project, pod: &mut Pod, owner: &YamlNode, mount: ServiceMount) -> Checked {
     let at = mount.at;
+    if let Some(option) = &mount.unknown_option {
+        let access = if mount.is_writable() { "writable" } else { "read-only" };
+        project
+            .warn(at, format!("the unknown mount option {option:?} is ignored, as in Docker; the mount is {access}"));
+    }
+
     let source = match mount.kind {
         "bind" => return binds::add(project, pod, mount),
         "tmpfs" => tmpfs::source(at, &tmpfs::long_options(at)?)?,
@@ -153,7 +171,15 @@ fn add_volume(project: &mut Project, pod: &mut Pod, owner: &YamlNode, mount: Ser
 /// As if the service listed the path alone in `volumes`.
 pub(super) fn add_anonymous(project: &mut Project, pod: &mut Pod, service: &YamlNode, path: &str) -> Checked {
     let fields = target(service, path)?;
-    let mount = ServiceMount { at: service, kind: "volume", source: "", extension: None, fields, is_populated: true };
+    let mount = ServiceMount {
+        at: service,
+        kind: "volume",
+        source: "",
+        extension: None,
+        fields,
+        is_populated: true,
+        unknown_option: None,
+    };
     add_volume(project, pod, service, mount)
 }
 

@@ -71,7 +71,7 @@ pub(super) fn complete(project: &mut Project, claim_groups: &[BTreeSet<String>])
         let tied_project = tied.and_then(|template| template["metadata"]["labels"][PROJECT_LABEL].as_str());
         seed.machine_record = tied_project.map(|name| format!("{name}{HOST_PATHS_SUFFIX}"));
         seed.has_user = main.has_user();
-        seed.copy_target = format!("{}:{}", text_at(main.container, "name"), text_at(main.mount, "mountPath"));
+        seed.copy_target = copy_target(&users, main);
         seed.tracked = project.tracked.remove(&seed.claim).filter(|it| it.is_local).map(|it| it.seed);
         let spec = &main.template["spec"];
         seed.host_name = spec["hostnameOverride"].as_str().or(spec["hostname"].as_str()).map(str::to_owned);
@@ -80,6 +80,14 @@ pub(super) fn complete(project: &mut Project, claim_groups: &[BTreeSet<String>])
         seed.pod = pod(seed, main, &neighbours);
         true
     });
+}
+
+/// Prefers a service that keeps running, because the container of a Job may have ended.
+fn copy_target(users: &[ClaimUser], main: &ClaimUser) -> String {
+    let running = users.iter().filter(|user| user.template["spec"]["restartPolicy"].is_null());
+    let similar = running.filter(|user| user.mount["subPath"] == main.mount["subPath"]);
+    let user = similar.min_by_key(|user| user.mount["readOnly"] == true).unwrap_or(main);
+    format!("{}:{}", text_at(user.container, "name"), text_at(user.mount, "mountPath"))
 }
 
 fn users_of<'a>(templates: &[&'a Value], claim: &str) -> Vec<ClaimUser<'a>> {

@@ -322,6 +322,11 @@ impl ComposeHost for ProjectHost<'_> {
         is_tracked
     }
 
+    fn was_tracked(&self, path: &Path) -> bool {
+        let key = self.recording.borrow().key(path);
+        self.project.recording.as_ref().is_some_and(|released| released.tracked.contains(&key))
+    }
+
     fn tracked_files(&self, path: &Path, room: usize) -> Result<Option<TrackedFiles>, String> {
         let files = self.machine.tracked_files(path, room)?;
         let mut recording = self.recording.borrow_mut();

@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
     ClusterLevel,
+    compose::{pod_template, tracked_files::TRACKED_ANNOTATION_PREFIX},
+    json::map_at,
     pulled_images::{self, TagRefresh},
     pushed_images::complete_name,
     releases::Release,
@@ -97,6 +99,28 @@ pub fn reverted_variables(target: &Release, facts: &ProjectFacts) -> Decided<Vec
     names.extend(changes.into_values().flat_map(BTreeMap::into_keys));
 
     Ok(names.difference(&replay.selectors).cloned().collect())
+}
+
+/// Returns the tracked files that differ between the live release and `target`, but that a rollback leaves as they are.
+pub fn unreverted_files(target: &Release, facts: &ProjectFacts) -> Decided<Vec<String>> {
+    let current = StoredProject::read(&target.metadata.namespace, &target.spec.project, facts)?;
+    let Some(content) = facts.content(target)? else { return Ok(Vec::new()) };
+    let mut annotations = content.manifests.iter().flat_map(|it| map_at(pod_template(it), "metadata.annotations"));
+    let is_delivered = annotations.any(|(name, _)| name.starts_with(TRACKED_ANNOTATION_PREFIX));
+
+    let mut restored = current.clone();
+    restored.set_released(content)?;
+    let (Some(newer), Some(older)) = (current.recording, restored.recording) else { return Ok(Vec::new()) };
+
+    let mut paths = Vec::new();
+    for (mount, old) in &older.tracked_files {
+        let Some(new) = newer.tracked_files.get(mount) else { continue };
+        let changed = old.0.iter().filter(|file| new.get(&file.path).is_none_or(|it| it.version != file.version));
+        let added = new.0.iter().filter(|file| !is_delivered && old.get(&file.path).is_none());
+        let left = changed.filter(|file| !is_delivered || file.content.is_none()).chain(added);
+        paths.extend(left.map(|file| format!("{mount}/{}", file.path).trim_matches('/').to_owned()));
+    }
+    Ok(paths)
 }
 
 /// The source of an earlier release, with its own variables and with the current ones.

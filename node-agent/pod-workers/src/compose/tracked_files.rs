@@ -14,7 +14,21 @@ use k8s_openapi::api::core::v1::Container;
 
 use crate::configuration::PodConfiguration;
 
-pub async fn update(node: &NodeInfo, sources: &PodConfiguration<'_>, container: &Container) -> Result<(), String> {
+/// Which files a volume gets.
+#[derive(Clone, Copy)]
+pub enum TrackedRelease {
+    /// Those that the pod refers to.
+    OfPod,
+    /// Those of the running services. A migration has copies of the next release's Secrets instead.
+    Live,
+}
+
+pub async fn update(
+    node: &NodeInfo,
+    sources: &PodConfiguration<'_>,
+    container: &Container,
+    release: TrackedRelease,
+) -> Result<(), String> {
     let pod = sources.pod;
     let (Some(annotations), Some(spec)) = (&pod.metadata.annotations, &pod.spec) else { return Ok(()) };
 
@@ -26,8 +40,17 @@ pub async fn update(node: &NodeInfo, sources: &PodConfiguration<'_>, container: 
             continue;
         }
 
-        let secrets = spec.volumes.iter().flatten().filter(|volume| volume.name == *carrier).flat_map(in_volume);
-        let secrets: Vec<&str> = secrets.map(|(_, secret)| secret).collect();
+        let secrets: Vec<String> = match release {
+            TrackedRelease::OfPod => {
+                let listed = spec.volumes.iter().flatten().filter(|volume| volume.name == *carrier).flat_map(in_volume);
+                listed.map(|(_, secret)| secret.to_owned()).collect()
+            }
+            TrackedRelease::Live => {
+                let parts = (0..TRACKED_PARTS_MAX).map(|part| TrackedFiles::secret_name(name, part));
+                let parts = parts.take_while(|part| sources.secret(part).is_some());
+                parts.chain([FileVersions::secret_name(name)]).collect()
+            }
+        };
         // After a reboot without a server, the node has no Secrets. The volume then already has its files.
         let Some((files, known)) = read(sources, &secrets) else { continue };
         if !known.changed.is_empty() {
@@ -44,8 +67,8 @@ pub async fn update(node: &NodeInfo, sources: &PodConfiguration<'_>, container: 
 }
 
 /// Returns `None` if a Secret is missing, or if the pod is of an earlier release that had another number of parts.
-fn read(sources: &PodConfiguration<'_>, secrets: &[&str]) -> Option<(TrackedFiles, FileVersions)> {
-    let data = |name: &&str| Some(sources.secret(name)?.data?.remove(TRACKED_KEY)?.0);
+fn read(sources: &PodConfiguration<'_>, secrets: &[String]) -> Option<(TrackedFiles, FileVersions)> {
+    let data = |name: &String| Some(sources.secret(name)?.data?.remove(TRACKED_KEY)?.0);
     let (versions, parts) = secrets.split_last().filter(|(_, parts)| parts.len() <= TRACKED_PARTS_MAX)?;
 
     let known = serde_json::from_slice(&data(versions)?).ok()?;

@@ -312,9 +312,15 @@ impl PodWorker {
         let (name, id, sandbox) = (name.to_owned(), id.to_owned(), self.current_sandbox());
         let attempt =
             self.observed.containers.get(&name).and_then(|seen| seen.run.as_ref()).map_or(0, |run| run.attempt);
+        let volumes = self.volumes.clone();
         let task = self.start_task(async move {
             let exit = parts.containers.wait(&id).await;
             let wanted = spec::container(&pod, &name);
+            let is_job = pod.metadata.owner_references.iter().flatten().any(|owner| owner.kind == "Job");
+            if let Some(wanted) = wanted.as_deref().filter(|_| is_job && exit.code != 0) {
+                Box::pin(parts.containers.revert_tracked_files(&pod, wanted, &volumes)).await;
+            }
+
             let message = launcher::exit_message(&parts.node, &pod_ref, wanted.as_deref(), &name, attempt, &exit);
             let is_usable = parts.containers.is_sandbox_usable(&sandbox).await;
             let _ = messages.send(WorkerMessage::Exited(Box::new(ContainerExitReport {

@@ -1,6 +1,6 @@
 //! Gives a volume the tracked files of a release (`copepod_api::compose::tracked_files`).
 //!
-//! Only a version that some release has brought is replaced or removed, unless the user has passed `--force`.
+//! Only a version that `apply` has brought or seen is replaced or removed, so nothing that a container wrote is lost.
 //! Several pods may do this at once, and an interrupted update continues at the next start.
 
 use std::{
@@ -13,7 +13,7 @@ use std::{
 
 use copepod_api::compose::{
     file_transfer::{FileReply, FileWrite, SentDigest, SentKind, TRANSFER_DEPTH_MAX},
-    tracked_files::{FileVersions, TrackedFile, TrackedFiles},
+    tracked_files::{FileVersion, FileVersions, TrackedFile, TrackedFiles},
 };
 use xattr::FileExt;
 
@@ -34,23 +34,23 @@ pub fn update_tracked_files(volume: &Path, files: &TrackedFiles, known: &FileVer
     let incoming = format!("{INCOMING}-{pod}");
     let receiver = Receiver { root: File::open(volume)?, incoming, kept: BTreeSet::new(), is_cancelled };
 
-    // Some network file systems have no attributes. Each start then compares the files, so none may be forced.
+    // Without the attribute, as on some network file systems, nothing shows whether this release has been here before.
     let wanted = files.digest_below("");
-    let forced = match receiver.root.get_xattr(UPDATED_TO) {
+    let checked = match receiver.root.get_xattr(UPDATED_TO) {
         Ok(Some(current)) if current == wanted.0 => return Ok(()),
-        Ok(_) => known.forced.as_ref().filter(|(digest, _)| *digest == wanted).map(|(_, paths)| paths),
-        Err(_) => None,
+        Ok(Some(_)) => known.checked.as_ref().filter(|(digest, _)| *digest == wanted).map(|(_, paths)| paths),
+        Ok(None) | Err(_) => None,
     };
     let _ = fs::remove_file(path_of(&receiver.root).join(&receiver.incoming));
 
     // Removals come first, because a file may take the place of a directory.
     let (removed, written): (Vec<_>, Vec<_>) = known.changed.iter().partition(|(path, _)| files.get(path).is_none());
     for (path, versions) in removed.into_iter().chain(written) {
-        let is_forced = forced.is_some_and(|paths| paths.contains(path));
-        let may_replace = |digest: SentDigest| is_forced || versions.contains(&digest.into());
+        let is_checked = checked.is_some_and(|paths| paths.contains(path));
         let updated = match files.get(path) {
-            Some(file) => receiver.write_released(file, &may_replace),
-            None => receiver.remove_released(path, &may_replace),
+            Some(file) => receiver.write_released(file, versions, is_checked),
+            None if known.kept.contains(path) => Ok(()),
+            None => receiver.remove_released(path, versions),
         };
         updated.and(receiver.check_cancelled()).map_err(|error| about(path.as_bytes(), &error))?;
     }
@@ -61,10 +61,9 @@ pub fn update_tracked_files(volume: &Path, files: &TrackedFiles, known: &FileVer
 
 impl Receiver<'_> {
     /// Removes a file and, as Git does, the directories that become empty.
-    fn remove_released(&self, path: &str, may_replace: &dyn Fn(SentDigest) -> bool) -> io::Result<()> {
+    fn remove_released(&self, path: &str, versions: &[FileVersion]) -> io::Result<()> {
         let FileReply::Found { digest, .. } = self.inspect(path.as_bytes())? else { return Ok(()) };
-        let is_file = digest != SentDigest::of(SentKind::Directory, b"");
-        let Some(place) = self.locate(path.as_bytes())?.filter(|_| is_file && may_replace(digest)) else {
+        let Some(place) = self.locate(path.as_bytes())?.filter(|_| versions.contains(&digest.into())) else {
             return Ok(());
         };
         match fs::remove_file(place.path()) {
@@ -80,17 +79,26 @@ impl Receiver<'_> {
         Ok(())
     }
 
-    fn write_released(&self, file: &TrackedFile, may_replace: &dyn Fn(SentDigest) -> bool) -> io::Result<()> {
+    /// `is_checked` says that `apply` has just reported to the user that this file changes.
+    fn write_released(&self, file: &TrackedFile, versions: &[FileVersion], is_checked: bool) -> io::Result<()> {
         let Some(content) = &file.content else { return Ok(()) };
         let (replaces, mode) = match self.inspect(file.path.as_bytes())? {
             FileReply::Absent => (None, file.mode),
-            FileReply::Found { digest, mode } if may_replace(digest) => {
+            FileReply::Found { digest, mode } if versions.contains(&digest.into()) => {
                 // An entrypoint may have restricted the mode, and Git records only whether a file is executable.
                 let has_new_mode = file.kind == SentKind::File && (mode ^ file.mode) & 0o100 != 0;
                 if !has_new_mode && file.version == digest.into() {
                     return Ok(());
                 }
                 (Some(digest), if has_new_mode || mode == 0o777 { file.mode } else { mode })
+            }
+            // The previous container has written here since, for example when it was stopped.
+            _ if is_checked => {
+                let Some(place) = self.locate(file.path.as_bytes())? else { return Ok(()) };
+                let mut aside = place.path().into_os_string();
+                aside.push(format!(".replaced-{}", now().as_secs()));
+                fs::rename(place.path(), aside)?;
+                (None, file.mode)
             }
             _ => return Ok(()),
         };
@@ -115,17 +123,20 @@ fn live_write(path: &str, kind: SentKind, content: &[u8], mode: u32) -> FileWrit
         replaces: None,
         mode,
         owner: (0, 0),
-        modified: SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO),
+        modified: now(),
         in_place: false,
         is_live: true,
     }
+}
+
+fn now() -> Duration {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO)
 }
 
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
 
-    use copepod_api::compose::tracked_files::FileVersion;
     use k8s_openapi::ByteString;
 
     use super::*;

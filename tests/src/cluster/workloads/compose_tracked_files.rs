@@ -60,7 +60,7 @@ impl Shop {
     }
 
     fn files(&self) -> String {
-        self.run("app", "cd /site; busybox grep -r . . | busybox sort | busybox cut -c3-")
+        self.run("app", "cd /site; busybox grep -r '[a-z]' . | busybox sort | busybox cut -c3-")
     }
 }
 
@@ -68,7 +68,7 @@ impl Shop {
 #[ignore = "needs root, cluster, git"]
 fn a_release_changes_tracked_files_and_a_rollback_reverts_them() {
     let shop = Shop::new();
-    shop.edit("mkdir old; echo v1 | tee edited kept old/removed");
+    shop.edit("mkdir old; echo v1 | tee edited kept old/removed; head -c 2000000 /dev/zero >medium");
     assert!(shop.apply().contains(":ro would allow updates without downtime"));
     shop.run("app", "cd /site; echo own >rendered; echo own >kept");
     shop.run("db", "busybox touch /dev/shm/same-container");
@@ -125,4 +125,35 @@ fn ignored_files_are_sent_until_the_service_writes() {
     );
     assert_eq!(shop.files(), "a.built:v1 b.built:v3 db/orders:order index:v2");
     assert!(shop.deploy(&["plan"]).1.contains("nothing would change"));
+}
+
+#[test]
+#[ignore = "needs root, cluster, git"]
+fn a_failed_migration_and_a_late_write_lose_nothing() {
+    let shop = Shop::new();
+    let project = format!(
+        r#"
+name: shop
+x-usual: &usual {{image: {BUSYBOX}, entrypoint: [sh, -c], volumes: ["./site:/site"]}}
+services:
+  migrate: {{<<: *usual, command: ["test ! -e /site/broken"]}}
+  app:
+    <<: *usual
+    command: ["trap 'echo saved >/site/code; exit' TERM; sleep 3600 & wait"]
+    depends_on: {{migrate: {{condition: service_completed_successfully}}}}
+"#
+    );
+    fs::write(shop.directory.join("compose.yaml"), project).expect("written");
+    shop.edit("echo v1 >code");
+    shop.apply();
+
+    shop.edit("echo v2 | tee code broken");
+    assert!(!shop.deploy(&["apply", "--wait"]).0);
+    assert_eq!(shop.files(), "code:v1");
+
+    // A migration would get the new file before the old container overwrites it, so this release has none.
+    shop.edit("rm broken; echo v3 >code; sed -i '/migrate/d' ../compose.yaml");
+    let (has_succeeded, printed) = shop.deploy(&["apply", "--wait", "--prune"]);
+    assert!(has_succeeded, "{printed}");
+    assert_eq!(shop.run("app", "cd /site; cat code code.replaced-*"), "v3 saved");
 }

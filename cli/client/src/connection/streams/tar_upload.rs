@@ -117,6 +117,8 @@ pub struct StdinWriter(pub mpsc::Sender<StreamInput>);
 
 impl Write for StdinWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        // A server closes the connection after a larger message than it accepts.
+        let bytes = &bytes[..bytes.len().min(PART_BYTES)];
         self.0.blocking_send(StreamInput::Stdin(Bytes::copy_from_slice(bytes))).map_err(io::Error::other)?;
         Ok(bytes.len())
     }

@@ -125,7 +125,12 @@ impl FileHistory<'_> {
             return FileVerdict::Conflict(FileConflict::Changed);
         };
 
-        if entry.is_tracked || entry.is_ignored || sent.sender == self.sender || entry.facts.shared == Some(digest) {
+        // Any checkout can build assets, but an ignored file among tracked ones, such as `.env`, is one person's own.
+        if entry.is_tracked
+            || entry.is_in_ignored_directory
+            || sent.sender == self.sender
+            || entry.facts.shared == Some(digest)
+        {
             FileVerdict::Send { replaces: Some(digest), mode: if takes_mode { entry.mode } else { current_mode } }
         } else {
             FileVerdict::Conflict(FileConflict::OtherSender)
@@ -175,6 +180,7 @@ mod tests {
             entry.facts.shared = words.contains(&"had-v1").then(|| digest("v1"));
             entry.is_tracked = words.contains(&"tracked");
             entry.is_ignored = words.contains(&"ignored");
+            entry.is_in_ignored_directory = words.contains(&"built");
             if words.contains(&"written") {
                 record.set_written();
             }
@@ -218,7 +224,8 @@ mod tests {
             ("a v2 v1 v1 teammate had-v1", "Send"),
             ("a v1 v2 v2 teammate had-v1", "Unchanged"),
             ("a v3 v2 v2 teammate had-v1", "OtherSender"),
-            ("a v2 v1 v1 teammate ignored", "Send"),
+            ("a v2 v1 v1 teammate ignored", "OtherSender"),
+            ("a v2 v1 v1 teammate ignored built", "Send"),
             ("a v2 v1 v1 ignored written", "Ignored"),
             ("a v1 - - ignored written", "Ignored"),
             ("a v2 v1 v2 ignored written", "Same"),

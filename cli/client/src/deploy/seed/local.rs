@@ -65,6 +65,8 @@ pub struct LocalEntry {
     pub is_tracked: bool,
     /// Git ignores it, or all that is in it.
     pub is_ignored: bool,
+    /// It is in a directory that Git ignores completely, as it does with the output of a build.
+    pub is_in_ignored_directory: bool,
     pub is_database: bool,
     /// The entry, or one below it, was touched since the last apply from this directory.
     pub is_touched: bool,
@@ -98,6 +100,7 @@ impl LocalEntry {
             facts: IndexedFile { digest: SentDigest::of(SentKind::Directory, b""), ..IndexedFile::default() },
             is_tracked: false,
             is_ignored: false,
+            is_in_ignored_directory: false,
             is_database: false,
             is_touched: false,
         }
@@ -249,6 +252,9 @@ impl LocalTree {
         self.entries[position].is_touched = self.entries[position..].iter().any(|entry| entry.is_touched);
         self.entries[position].is_tracked = self.entries[position..].iter().any(|entry| entry.is_tracked);
         self.entries[position].is_ignored = self.entries[position..].iter().all(|entry| entry.is_ignored);
+        if self.entries[position].is_ignored {
+            self.entries[position + 1..].iter_mut().for_each(|entry| entry.is_in_ignored_directory = true);
+        }
         Ok(())
     }
 

@@ -1,6 +1,6 @@
 //! What `apply` and `plan` print about the transfer to one PVC.
 
-use std::path::Path;
+use std::{collections::BTreeSet, path::Path};
 
 use copepod_api::{compose::file_transfer::SentKind, shell_word, volume_moves::size_for_people};
 use serde_json::{Value, json};
@@ -21,13 +21,21 @@ impl SeedTransfer<'_> {
             report(&format!("{label} updated from {shown}: {summary}"));
         }
         self.print_warnings();
+
+        let changes = &self.tracked.changes;
+        if !self.is_exact() && changes.iter().all(|it| it.is_repeated) && changes.iter().any(|it| it.is_uploaded) {
+            eprintln!(
+                "warning: the live release already has these files, so no service restarts; run `copepod restart`"
+            );
+        }
     }
 
     /// Prints what would be sent.
     pub fn print_plan(&self) {
         let shown = self.seed.directory.display();
         let claim = &self.seed.claim;
-        let (withheld, sent): (Vec<_>, Vec<_>) = self.changed_files().into_iter().partition(|it| self.withholds(it));
+        let mut sent = self.changed_files();
+        sent.retain(|entry| !self.withholds(entry));
 
         match self.summary(&sent) {
             Some(summary) if self.is_exact() => println!("PVC {claim} would get from {shown}: {summary}"),
@@ -37,7 +45,6 @@ impl SeedTransfer<'_> {
             Some(summary) => println!("PVC {claim} would get from {shown}, unless changed in the cluster: {summary}"),
             None => (),
         }
-        self.print_ignored(&withheld.iter().map(|entry| entry.source.as_path()).collect::<Vec<_>>());
         self.print_warnings();
     }
 
@@ -58,7 +65,7 @@ impl SeedTransfer<'_> {
     }
 
     /// Returns the command that copies a local file over the one in the volume.
-    pub fn copy_command(&self, source: &Path) -> String {
+    fn copy_command(&self, source: &Path) -> String {
         let mut target = self.seed.copy_target.clone();
         if self.seed.file_name.is_none() {
             target = format!("{target}/{}", copepod_compose::with_slashes(Path::new(&self.name(source))));
@@ -102,13 +109,12 @@ impl SeedTransfer<'_> {
     fn print_warnings(&self) {
         let shown = self.seed.directory.display();
         for (conflict, paths) in &self.conflicts {
-            let paths: Vec<&Path> = paths.iter().map(|path| path.as_path()).collect();
-            if *conflict == FileConflict::Ignored {
-                self.print_ignored(&paths);
-            } else {
-                eprintln!("warning: conflict in {shown}, not sent: {} ({})", self.listed(paths), conflict.reason());
+            if *conflict != FileConflict::Ignored {
+                let paths = self.listed(paths.iter().map(|path| path.as_path()));
+                eprintln!("warning: conflict in {shown}, not sent: {paths} ({})", conflict.reason());
             }
         }
+        self.print_ignored();
 
         if !self.tracked.untracked.is_empty() {
             let paths = abridged(self.tracked.untracked.iter().map(|path| plain(path)), LISTED_MAX);
@@ -136,14 +142,30 @@ impl SeedTransfer<'_> {
         }
     }
 
-    fn print_ignored(&self, paths: &[&Path]) {
-        let Some(first) = paths.first() else { return };
+    fn print_ignored(&self) {
+        let planned = self.changed.iter().filter(|entry| self.withholds(entry)).map(|entry| &entry.source);
+        let paths: BTreeSet<_> =
+            self.conflicts.get(&FileConflict::Ignored).into_iter().flatten().chain(planned).collect();
+        let withheld: Vec<&LocalEntry> =
+            self.tree.entries.iter().filter(|entry| paths.contains(&entry.source)).collect();
+
+        let files: Vec<&LocalEntry> = withheld.iter().copied().filter(|it| it.kind != SentKind::Directory).collect();
+        if files.is_empty() {
+            return;
+        }
+
+        // A new directory precedes its files, which cannot be copied without it. No database is suggested.
+        let databases = withheld.iter().filter(|entry| entry.is_database);
+        let with_databases: BTreeSet<&Path> = databases.flat_map(|entry| entry.source.ancestors()).collect();
+        let example = withheld.iter().find(|entry| !with_databases.contains(entry.source.as_path()));
+        let advice = example.map(|entry| format!("; to send one: {}", self.copy_command(&entry.source)));
+
         eprintln!(
-            "note: not sent from {}: {} ({}); to send one: {}",
+            "note: not sent from {}: {} ({}){}",
             self.seed.directory.display(),
-            self.listed(paths.iter().copied()),
+            self.listed(files.iter().map(|entry| entry.source.as_path())),
             FileConflict::Ignored.reason(),
-            self.copy_command(first)
+            advice.unwrap_or_default()
         );
     }
 

@@ -25,6 +25,8 @@ pub struct TrackedChange {
     /// The live release has this version too, but another one was sent last. After a rollback or a failed release, the
     /// volume may have either.
     pub is_repeated: bool,
+    /// No earlier release has had this path.
+    is_added: bool,
     /// What the volume has, once that is known.
     pub found: Option<SentDigest>,
     /// The versions that applies have brought.
@@ -46,11 +48,9 @@ pub struct TrackedUpdate {
     pub known: FileVersions,
     /// The files that stay in the volume although Git no longer tracks them.
     pub untracked: BTreeSet<String>,
-    /// The files that the node must never remove, because no release could bring them back.
-    irreplaceable: BTreeSet<String>,
     applied: BTreeSet<String>,
-    /// The digest of the release's files, if they replace whatever the volume has.
-    pub forced: Option<SentDigest>,
+    /// The digest of the release's files, once the changes have been compared with the volume.
+    pub checked: Option<SentDigest>,
 }
 
 impl TrackedUpdate {
@@ -70,6 +70,7 @@ impl TrackedUpdate {
             let recent = old.into_iter().chain(seed.files.get(path)).map(|file| file.version);
             let released = FileVersions::merged(earlier.get(path).unwrap_or(&&[][..]), sent.into_iter().chain(recent));
             TrackedChange {
+                is_added: seed.released.is_some() && old.is_none() && !earlier.contains_key(path),
                 path: path.to_owned(),
                 entry: entry.cloned(),
                 is_uploaded,
@@ -78,6 +79,10 @@ impl TrackedUpdate {
                 released,
             }
         };
+
+        // An apply that did not become the live release may have left some of its files behind.
+        let live = seed.released.as_ref().map(|released| released.digest_below(""));
+        let abandoned = known.checked.as_ref().filter(|(digest, _)| Some(*digest) != live).map(|(_, paths)| paths);
 
         let mut update = TrackedUpdate::first(seed);
         for file in &seed.files.0 {
@@ -89,13 +94,9 @@ impl TrackedUpdate {
 
             let old = seed.released.as_ref().and_then(|released| released.get(&file.path));
             let is_repeated = old.is_some_and(|old| old.identity() == file.identity());
-            if was_sent && (is_repeated || seed.released.is_none()) {
-                continue;
-            }
-
-            update.changes.push(TrackedChange { is_repeated, ..change(&file.path, Some(entry), is_uploaded) });
-            if file.content.is_none() && old.is_none_or(|old| old.content.is_none()) {
-                update.irreplaceable.insert(file.path.clone());
+            let is_settled = is_repeated && abandoned.is_none_or(|paths| !paths.contains(&file.path));
+            if !(was_sent && (is_settled || seed.released.is_none())) {
+                update.changes.push(TrackedChange { is_repeated, ..change(&file.path, Some(entry), is_uploaded) });
             }
         }
 
@@ -177,16 +178,23 @@ impl TrackedUpdate {
     /// Returns what the node needs to know for this release, or `None` if one Secret cannot hold it.
     pub fn versions(&self) -> Option<FileVersions> {
         let paths: BTreeSet<&String> = self.changes.iter().map(|change| &change.path).chain(&self.untracked).collect();
-        let forced = self.changes.iter().filter(|change| !change.is_repeated).map(|change| change.path.clone());
+        let checked = self.changes.iter().filter(|change| !change.is_repeated).map(|change| change.path.clone());
         let mut next = FileVersions {
             changed: self.known.changed.clone(),
             applied: self.applied.clone(),
-            forced: self.forced.map(|digest| (digest, forced.collect())),
+            checked: self.checked.map(|digest| (digest, checked.collect())),
+            kept: self.known.kept.clone(),
         };
         next.changed.retain(|(path, _)| !paths.contains(path));
 
         let mut n_earlier = next.changed.len();
-        for change in self.changes.iter().filter(|change| !self.irreplaceable.contains(&change.path)) {
+        for change in &self.changes {
+            if change.entry.is_none() {
+                next.kept.remove(&change.path);
+            } else if change.is_added && (change.found.is_some() || change.is_uploaded) {
+                next.kept.insert(change.path.clone());
+            }
+
             let found = change.found.map(FileVersion::from);
             next.changed.push((change.path.clone(), FileVersions::merged(&change.released, found)));
         }
@@ -328,6 +336,13 @@ mod tests {
             assert_eq!(update.changes[0].is_uploaded, is_uploaded, "{found}");
             assert!(!update.versions().unwrap().changed[0].1.contains(&digest("own").into()));
         }
+    }
+
+    #[test]
+    fn a_rollback_removes_only_files_that_a_release_has_created_and_can_bring_back() {
+        let mut update = update("adopted=v1 large=v1 new=v1", "", "");
+        assert_eq!(update.compare(&volume("adopted=v1")), []);
+        assert_eq!(Vec::from_iter(update.versions().unwrap().kept), ["adopted", "large"]);
     }
 
     #[test]

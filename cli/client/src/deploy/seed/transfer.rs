@@ -112,7 +112,10 @@ impl<'a> SeedTransfer<'a> {
     }
 
     pub fn needs_pod(&self) -> bool {
-        let needs_owner = self.seed.is_new && self.seed.has_user && !self.seed.uses_tar;
+        // An empty directory that belongs to somebody else was prepared for the user of an image.
+        let owner = self.tree.root.as_ref().and_then(|root| root.owner).map(|(user, _)| user);
+        let has_user = self.seed.has_user || owner.is_some_and(|user| user != 0 && Some(user) != os::user_id());
+        let needs_owner = self.seed.is_new && has_user && !self.seed.uses_tar;
         let has_uploads = self.needs_check() && self.tracked.changes.iter().any(|change| change.is_uploaded);
         needs_owner || has_uploads || !self.changed.is_empty() || self.n_removed > 0
     }
@@ -127,9 +130,7 @@ impl<'a> SeedTransfer<'a> {
         let paths = self.tracked.inspected();
         let found = self.inspect(pod, paths.iter().map(String::as_bytes)).await?;
         let conflicts = self.tracked.compare(&paths.into_iter().zip(found).collect());
-
-        // The running container may still change a file, for example when it is stopped.
-        self.tracked.forced = self.seed.tracked.as_ref().filter(|_| is_forced).map(|seed| seed.files.digest_below(""));
+        self.tracked.checked = self.seed.tracked.as_ref().map(|seed| seed.files.digest_below(""));
         if conflicts.is_empty() {
             return Ok(());
         }
@@ -441,9 +442,6 @@ impl<'a> SeedTransfer<'a> {
 
     /// Notes a file that is not sent. If its past is unknown, later changes are measured from its present version.
     fn note_conflict(&mut self, entry: &LocalEntry, conflict: FileConflict) {
-        if conflict == FileConflict::Ignored && entry.kind == SentKind::Directory {
-            return;
-        }
         if self.history().is_unknown(entry) {
             let is_withheld = conflict == FileConflict::MaybeDeleted;
             self.record.set(entry.key, SentEntry { is_withheld, ..recorded(entry, self.tree.sender) });

@@ -80,6 +80,7 @@ impl<'a> ProjectBind<'a> {
         is_new
             && project.options.level >= ClusterLevel::FIVE
             && !self.is_marked_writable
+            && project.binds.iter().all(|inner| inner.below(self).is_none() || inner.is_marked_read_only)
             && !self.is_file(project)
             && project.host.is_tracked(&self.path)
     }
