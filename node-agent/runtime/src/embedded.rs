@@ -1,6 +1,7 @@
 //! The agent's side of the embedded runtime: starts shims, sends them requests, and reads the state that they write to
 //! disk.
 
+mod mount_targets;
 mod records;
 mod resize;
 mod rootfs;
@@ -318,7 +319,8 @@ impl RuntimeBackend for EmbeddedRuntime {
             .map_err(|error| create(error.0))?
             .ok_or_else(|| create(format!("sandbox {} does not exist", spec.sandbox_id)))?;
         let described = cdi::inject_devices(&cdi::SPEC_DIRECTORIES.map(Path::new), spec).map_err(create)?;
-        let spec = described.as_ref().unwrap_or(spec);
+        let spec = &mount_targets::resolve(described.as_ref().unwrap_or(spec))
+            .map_err(|error| create(format!("resolving paths in the image: {error}")))?;
         let users = self.users(&spec.sandbox_id);
         if sandbox.first_user.is_some() && users.is_none() {
             return Err(create(format!("the user namespace of sandbox {} cannot be opened", spec.sandbox_id)));

@@ -13,6 +13,7 @@ use nix::{
     unistd::{Gid, Uid, fchownat},
 };
 
+use super::mount_targets::KERNEL_DIRECTORIES;
 use crate::ContainerSpec;
 
 /// Creates the targets of mounts: a file for a file, and a directory for a directory. Symbolic links of the image are
@@ -42,8 +43,7 @@ pub fn create_mount_targets(spec: &ContainerSpec) -> io::Result<()> {
 /// uid of the container's root, if that is not 0.
 pub fn create_working_dir(spec: &ContainerSpec, root: Option<u32>) -> io::Result<()> {
     let path = Path::new(&spec.working_dir);
-    let ours = ["/dev", "/proc", "/sys"];
-    if path == Path::new("/") || ours.iter().any(|ours| path.starts_with(ours)) {
+    if path == Path::new("/") || KERNEL_DIRECTORIES.iter().any(|directory| path.starts_with(directory)) {
         return Ok(());
     }
     let mounted = spec.mounts.iter().filter(|mount| path.starts_with(&mount.target) && mount.source.is_dir());

@@ -215,6 +215,31 @@ async fn what_cannot_be_kept_is_refused_by_the_name_of_its_field() {
 
 #[tokio::test]
 #[ignore = "needs root, busybox"]
+async fn a_file_and_a_volume_are_mounted_at_dangling_links() {
+    let world = RuntimeFixture::<EmbeddedSubject>::with_sandbox().await;
+    let place = world.directory.path();
+    fs::create_dir_all(place.join("volume")).unwrap();
+    fs::write(place.join("volume/zone"), "UTC\n").unwrap();
+    std::os::unix::fs::symlink("usr/share/zoneinfo/UTC", place.join("rootfs/localtime")).unwrap();
+    std::os::unix::fs::symlink("/config/data", place.join("rootfs/state")).unwrap();
+    let mount =
+        |source: &str, target: &str| Mount { source: place.join(source), target: target.into(), ..Mount::default() };
+
+    let outcome = world
+        .run(|spec| {
+            spec.mounts = vec![mount("volume/zone", "/localtime"), mount("volume", "/state")];
+            spec.working_dir = "/state/work".into();
+            spec.args = crate::world::words("cat /localtime /config/data/zone; : > written");
+        })
+        .await;
+
+    assert_eq!(outcome, (0, "UTC\nUTC".to_owned()));
+    assert!(place.join("volume/work/written").exists());
+    world.end().await;
+}
+
+#[tokio::test]
+#[ignore = "needs root, busybox"]
 async fn a_mount_can_be_read_only_with_all_that_is_below_it() {
     let world = RuntimeFixture::<EmbeddedSubject>::with_sandbox().await;
     let (source, below) = (world.directory.path().join("data"), world.directory.path().join("data/below"));
