@@ -17,6 +17,7 @@ use std::{
 use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use copepod_api::{error_chain, percent_encoding::encode, pod::obstacles::PullFailureKind};
+use copepod_base::lock;
 use copepod_oci::manifest::DOCUMENT_BYTES_MAX;
 use copepod_transport::{
     pool::PooledClient,
@@ -42,6 +43,9 @@ const RETRY_AFTER_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// The upper bound for `Retry-After`: no known rate limit counts for longer than a day.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// A request may be challenged by the registry, and then by the one to which that redirects.
+const CHALLENGES_MAX: usize = 2;
 
 /// How often a request is sent when the registry answers with a short `Retry-After`.
 const ATTEMPTS_MAX: usize = 3;
@@ -114,8 +118,21 @@ pub(crate) struct RegistryClient<'a> {
     reference: &'a Reference,
     login: Option<&'a RegistryAuthConfig>,
     client: PooledClient,
-    /// Learned from the first `401`, and then sent with every request.
-    authorization: Mutex<Option<HeaderValue>>,
+    /// Each is learned from a host's first `401`, and then sent with every request to that host.
+    authorizations: Mutex<Vec<HostAuthorization>>,
+}
+
+/// An `Authorization` header, which is sent only to the scheme, host and port of `origin`.
+#[derive(Clone)]
+struct HostAuthorization {
+    origin: Uri,
+    value: HeaderValue,
+}
+
+impl HostAuthorization {
+    fn is_for(&self, uri: &Uri) -> bool {
+        redirect::is_same_origin(&self.origin, uri)
+    }
 }
 
 impl<'a> RegistryClient<'a> {
@@ -125,12 +142,12 @@ impl<'a> RegistryClient<'a> {
         login: Option<&'a RegistryAuthConfig>,
     ) -> Result<RegistryClient<'a>, ImageError> {
         let client = PooledClient::external(tls::client_config(&endpoint.trust)?, endpoint.connect_timeout);
-        Ok(RegistryClient { endpoint, reference, login, client, authorization: Mutex::new(None) })
+        Ok(RegistryClient { endpoint, reference, login, client, authorizations: Mutex::default() })
     }
 
     /// The login, if the registry has asked for one so far.
     pub fn used_login(&self) -> Option<&'a RegistryAuthConfig> {
-        let was_asked = self.authorization.lock().unwrap_or_else(|lock| lock.into_inner()).is_some();
+        let was_asked = lock(&self.authorizations).iter().any(|known| self.is_endpoint(&known.origin));
         self.login.filter(|_| was_asked)
     }
 
@@ -200,34 +217,66 @@ impl<'a> RegistryClient<'a> {
         let namespace =
             if self.endpoint.is_mirror { format!("?ns={}", self.reference.registry()) } else { String::new() };
         let url = format!("{}/{}/{path}{namespace}", self.endpoint.api, self.reference.repository());
-        let authorization = self.authorization.lock().unwrap_or_else(|lock| lock.into_inner()).clone();
-        let response = self.follow_redirects(method, &url, from, authorization.as_ref()).await?;
-        if response.status() != StatusCode::UNAUTHORIZED {
-            return self.check_status(response).await;
+        let uri = parse_url(&url)?;
+
+        let mut n_challenges = 0;
+        loop {
+            let sent = lock(&self.authorizations).clone();
+            let (origin, response) = self.follow_redirects(method, &uri, from, &sent).await?;
+            if response.status() != StatusCode::UNAUTHORIZED {
+                return self.check_status(response).await;
+            }
+
+            // This is either the host's first challenge, or the token has expired: tokens live for minutes, which may be
+            // shorter than the download of all layers.
+            let challenges: Vec<HeaderValue> =
+                response.headers().get_all(header::WWW_AUTHENTICATE).iter().cloned().collect();
+            let is_redirected = !self.is_endpoint(&origin);
+            // The login is for this registry alone, so another one gets an anonymous token.
+            let login = self.login.filter(|_| !is_redirected);
+            let may_answer = n_challenges < if is_redirected { CHALLENGES_MAX } else { 1 };
+            let answer = if may_answer { self.authorize(&challenges, login).await } else { Ok(None) };
+            let is_new = |value: &HeaderValue| !sent.iter().any(|known| known.is_for(&origin) && known.value == *value);
+
+            match answer {
+                Ok(Some(value)) if is_new(&value) => {
+                    let mut known = lock(&self.authorizations);
+                    known.retain(|known| !known.is_for(&origin));
+                    known.push(HostAuthorization { origin, value });
+                }
+                Ok(_) | Err(RegistryError::Login(_)) if is_redirected => {
+                    return Err(RegistryError::Login(format!(
+                        "{} redirects to {}, which requires credentials or does not have the image; a login is not \
+                         passed on, so name a private image by that registry",
+                        self.base(),
+                        host(&origin)
+                    )));
+                }
+                Ok(_) => return self.check_status(response).await,
+                Err(error) => return Err(error),
+            }
+            n_challenges += 1;
         }
-        // This is either the first challenge, or the token has expired: tokens live for minutes, which may be shorter
-        // than the download of all layers.
-        let challenges: Vec<HeaderValue> =
-            response.headers().get_all(header::WWW_AUTHENTICATE).iter().cloned().collect();
-        let refused = response;
-        let again = self.authorize(&challenges).await?.filter(|again| authorization.as_ref() != Some(again));
-        let Some(authorization) = again else {
-            return self.check_status(refused).await;
-        };
-        *self.authorization.lock().unwrap_or_else(|lock| lock.into_inner()) = Some(authorization.clone());
-        self.check_status(self.follow_redirects(method, &url, from, Some(&authorization)).await?).await
     }
 
-    async fn authorize(&self, challenges: &[HeaderValue]) -> Result<Option<HeaderValue>, RegistryError> {
+    fn is_endpoint(&self, uri: &Uri) -> bool {
+        self.endpoint.base.parse::<Uri>().is_ok_and(|endpoint| redirect::is_same_origin(uri, &endpoint))
+    }
+
+    async fn authorize(
+        &self,
+        challenges: &[HeaderValue],
+        login: Option<&RegistryAuthConfig>,
+    ) -> Result<Option<HeaderValue>, RegistryError> {
         let challenges: Vec<Challenge> =
             challenges.iter().filter_map(|value| Challenge::parse(value.to_str().ok()?)).collect();
         if let Some(Challenge::Bearer { realm, service, scope }) =
             challenges.iter().find(|challenge| matches!(challenge, Challenge::Bearer { .. }))
         {
-            return self.token(realm, service.as_deref(), scope.as_deref()).await.map(Some);
+            return self.token(realm, service.as_deref(), scope.as_deref(), login).await.map(Some);
         }
         let basic = challenges.iter().any(|challenge| matches!(challenge, Challenge::Basic));
-        Ok(self.login.filter(|login| basic && login.identity_token().is_none()).map(basic_authorization))
+        Ok(login.filter(|login| basic && login.identity_token().is_none()).map(basic_authorization))
     }
 
     /// Fetches a bearer token from the server that the registry names.
@@ -236,6 +285,7 @@ impl<'a> RegistryClient<'a> {
         realm: &str,
         service: Option<&str>,
         scope: Option<&str>,
+        login: Option<&RegistryAuthConfig>,
     ) -> Result<HeaderValue, RegistryError> {
         #[derive(Deserialize)]
         struct Token {
@@ -246,7 +296,7 @@ impl<'a> RegistryClient<'a> {
             RegistryError::Protocol(format!("{} specifies an invalid token URL {realm:?}", self.base()))
         })?;
         // A password is never sent unencrypted because an encrypted registry asks for it.
-        if self.login.is_some() && self.base().starts_with("https:") && uri.scheme_str() != Some("https") {
+        if login.is_some() && self.base().starts_with("https:") && uri.scheme_str() != Some("https") {
             return Err(RegistryError::Login(format!(
                 "{} requires sending the password unencrypted to {realm}",
                 self.base()
@@ -257,12 +307,13 @@ impl<'a> RegistryClient<'a> {
         let scope = scope.filter(|scope| scope.starts_with("repository:")).unwrap_or(&usual);
         let service = service.map(|service| format!("service={}&", encode(service))).unwrap_or_default();
         let wanted = format!("{service}scope={}", encode(scope));
-        let identity_token = self.login.and_then(RegistryAuthConfig::identity_token);
+        let identity_token = login.and_then(RegistryAuthConfig::identity_token);
         let response = match identity_token {
             Some(token) => self.exchange(&uri, token, &wanted).await?,
             None => {
                 let url = format!("{realm}{}{wanted}", if realm.contains('?') { '&' } else { '?' });
-                self.follow_redirects(&Method::GET, &url, None, self.login.map(basic_authorization).as_ref()).await?
+                let basic = login.map(|login| HostAuthorization { origin: uri, value: basic_authorization(login) });
+                self.follow_redirects(&Method::GET, &parse_url(&url)?, None, basic.as_slice()).await?.1
             }
         };
         let refused = || RegistryError::Login(format!("{realm} {}", self.refuses_login()));
@@ -304,7 +355,7 @@ impl<'a> RegistryClient<'a> {
         *request.uri_mut() = uri.clone();
         let headers = request.headers_mut();
         // The headers that an administrator configured for the registry are not sent to the target of a redirect.
-        if self.endpoint.base.parse::<Uri>().is_ok_and(|endpoint| redirect::is_same_origin(uri, &endpoint)) {
+        if self.is_endpoint(uri) {
             headers.extend(self.endpoint.headers.iter().cloned());
         }
         headers.insert(header::USER_AGENT, HeaderValue::from_static(concat!("copepod/", env!("CARGO_PKG_VERSION"))));
@@ -321,17 +372,15 @@ impl<'a> RegistryClient<'a> {
         })
     }
 
-    /// Sends a request and follows redirects.
+    /// Sends a request and follows redirects. Returns the last URL with its response.
     async fn follow_redirects(
         &self,
         method: &Method,
-        url: &str,
+        first: &Uri,
         from: Option<u64>,
-        authorization: Option<&HeaderValue>,
-    ) -> Result<Response<Incoming>, RegistryError> {
-        let mut uri: Uri =
-            url.parse().map_err(|error| RegistryError::Protocol(format!("invalid URL {url:?}: {error}")))?;
-        let first = uri.clone();
+        authorizations: &[HostAuthorization],
+    ) -> Result<(Uri, Response<Incoming>), RegistryError> {
+        let mut uri = first.clone();
         for _ in 0..=REDIRECTS_MAX {
             let mut request = self.request(method, &uri, Bytes::new());
             let headers = request.headers_mut();
@@ -339,21 +388,19 @@ impl<'a> RegistryClient<'a> {
             if let Some(from) = from {
                 insert(headers, header::RANGE, format!("bytes={from}-"));
             }
-            // Only to the same host with the same scheme: a content delivery network gets a URL that needs no login.
-            if let Some(authorization) = authorization
-                && redirect::is_same_origin(&uri, &first)
-            {
-                headers.insert(header::AUTHORIZATION, authorization.clone());
+            // A content delivery network gets none, because its URL needs no login.
+            if let Some(authorization) = authorizations.iter().find(|known| known.is_for(&uri)) {
+                headers.insert(header::AUTHORIZATION, authorization.value.clone());
             }
             let response = self.execute(request).await?;
             if !response.status().is_redirection() {
-                return Ok(response);
+                return Ok((uri, response));
             }
             uri = redirect::target(&uri, response.headers()).map_err(|why| {
                 RegistryError::Protocol(format!("{} returned an invalid redirect: {why}", host(&uri)))
             })?;
         }
-        Err(RegistryError::Protocol(format!("{}: too many redirects", host(&first))))
+        Err(RegistryError::Protocol(format!("{}: too many redirects", host(first))))
     }
 
     /// Turns an error status into an error, with the reason that the registry gives.
@@ -515,6 +562,10 @@ fn reason(status: StatusCode, body: &[u8]) -> String {
     };
     let said: String = said.chars().filter(|character| !character.is_control()).take(REASON_CHARS_MAX).collect();
     if said.is_empty() { status.to_string() } else { format!("{said} ({status})") }
+}
+
+fn parse_url(url: &str) -> Result<Uri, RegistryError> {
+    url.parse().map_err(|error| RegistryError::Protocol(format!("invalid URL {url:?}: {error}")))
 }
 
 fn host(uri: &Uri) -> String {

@@ -253,6 +253,51 @@ async fn tokens_are_fetched_and_not_sent_to_strangers() {
 
 #[tokio::test]
 #[ignore = "needs root"]
+async fn a_registry_that_is_redirected_to_gets_an_anonymous_token() {
+    let world = ImageFixture::new();
+    let content = ScriptedImage::image(&archive("file a 1"));
+    let tokens = ScriptedRegistry::start(|request| match request.uri().query().unwrap().contains("private") {
+        true => refuse(StatusCode::UNAUTHORIZED, ""),
+        false => Response::new(Full::from(r#"{"token":"t0ken"}"#)),
+    })
+    .await;
+    let challenge = |value: &str| {
+        let mut refusal = refuse(StatusCode::UNAUTHORIZED, "");
+        refusal.headers_mut().insert(header::WWW_AUTHENTICATE, value.parse().unwrap());
+        refusal
+    };
+    let bearer = format!(r#"Bearer realm="http://{}/token""#, tokens.address);
+    let target = ScriptedRegistry::start(move |request| match request.headers().get(header::AUTHORIZATION) {
+        Some(value) if value == "Bearer t0ken" => content.answer(request),
+        _ => challenge(&bearer),
+    })
+    .await;
+    let target_address = target.address.clone();
+    let front = ScriptedRegistry::start(move |request| {
+        if !request.headers().contains_key(header::AUTHORIZATION) {
+            return challenge("Basic");
+        }
+        let mut redirect = refuse(StatusCode::TEMPORARY_REDIRECT, "");
+        let location = format!("http://{target_address}{}", request.uri().path());
+        redirect.headers_mut().insert(header::LOCATION, location.parse().unwrap());
+        redirect
+    })
+    .await;
+    let logins = [login(&front.address, "pw")];
+
+    let image = world.puller(&[]).ensure(&format!("{}/app:1", front.address), Always, &logins).await.unwrap();
+
+    assert_eq!(world.seen(&image, "c"), "a 1");
+    assert_eq!(tokens.asked(), ["/token?scope=repository%3Aapp%3Apull"]);
+    assert!(target.asked().iter().all(|line| !line.contains("Basic")), "{:?}", target.asked());
+    assert!(front.asked().iter().all(|line| !line.contains("Bearer")), "{:?}", front.asked());
+
+    let reason = failure(world.puller(&[]).ensure(&format!("{}/private:1", front.address), Always, &logins).await);
+    assert!(reason.contains(&format!("redirects to http://{}", target.address)), "{reason}");
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
 async fn content_that_is_not_what_was_asked_for_is_refused() {
     let world = ImageFixture::new();
     let good = ScriptedImage::image(&archive("file a 1"));
