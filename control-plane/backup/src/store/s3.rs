@@ -100,7 +100,16 @@ impl S3Store {
     fn call(&self, call: &S3Call<'_>) -> io::Result<Response<Bytes>> {
         let BucketAddress { bucket, prefix, .. } = &self.address;
         let (name, endpoint) = (call.name.unwrap_or_default(), &self.settings.endpoint);
-        self.call_until_done(call).map_err(about(format!("{} s3://{bucket}/{prefix}{name} at {endpoint}", call.method)))
+        let response = self.call_until_done(call).map_err(|error| {
+            // A request for the bucket names no object, so the store has taken the bucket's name for a key.
+            if call.name.is_none() && error.kind() == io::ErrorKind::NotFound {
+                let advice = "if --s3-endpoint contains the bucket's name, remove the name from it";
+                return io::Error::new(error.kind(), format!("{error}; {advice}"));
+            }
+            error
+        });
+
+        response.map_err(about(format!("{} s3://{bucket}/{prefix}{name} at {endpoint}", call.method)))
     }
 
     fn call_until_done(&self, call: &S3Call<'_>) -> io::Result<Response<Bytes>> {

@@ -40,6 +40,19 @@ fn a_bucket_holds_nothing_readable_and_opens_with_the_password_only() {
 }
 
 #[test]
+fn a_listing_that_is_taken_for_an_object_blames_the_endpoint() {
+    let server = S3Server::start();
+    let store = server.store("bucket", "key");
+    server.fail("GET", "", 1, 404, "NoSuchKey", "");
+
+    let error = store.list("").unwrap_err().to_string();
+    assert!(error.contains("--s3-endpoint contains the bucket's name"), "{error}");
+
+    let error = store.get("missing", None).unwrap_err().to_string();
+    assert!(!error.contains("--s3-endpoint"), "{error}");
+}
+
+#[test]
 fn transient_errors_are_retried_a_limited_number_of_times() {
     let server = S3Server::start();
     let store = server.store("bucket", "key");
