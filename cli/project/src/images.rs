@@ -162,6 +162,9 @@ impl ImageDigests {
         let Some(digest) = digest(choice) else {
             let later = "it will be pinned to the digest that its pods run";
             return Some(match &choice.failure {
+                Some(TagFailure::Failed(why)) if !can_be_pinned(&choice.image) => {
+                    format!("warning: image {name} is not pinned: {why}")
+                }
                 Some(TagFailure::Failed(why)) => format!("warning: image {name} is not pinned yet; {later}: {why}"),
                 Some(failure) => format!("note: image {name} is not pinned yet, because {}", reason(failure)),
                 None if choice.imported_on.is_some() => {
@@ -281,6 +284,12 @@ fn excerpt(object: &Value) -> Option<Value> {
     Some(excerpt)
 }
 
+/// Returns false if the tag leaves no room for the mark of a pin.
+fn can_be_pinned(image: &str) -> bool {
+    let any_digest = format!("sha256:{}", "0".repeat(64));
+    pulled_images::pinned(image, &any_digest).is_some()
+}
+
 fn select(object: &Value, fields: &[&str]) -> Value {
     fields.iter().filter_map(|field| Some((*field, object.get(field)?.clone()))).collect()
 }
@@ -288,6 +297,18 @@ fn select(object: &Value, fields: &[&str]) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn no_pin_is_promised_for_a_tag_that_is_too_long() {
+        for (length, is_promised) in [(1, true), (125, false)] {
+            let image = complete_name(&format!("app:{}", "t".repeat(length))).unwrap();
+            let choice =
+                ImageChoice { image, failure: Some(TagFailure::Failed("why".into())), ..ImageChoice::default() };
+
+            let line = ImageDigests::default().describe(&choice).unwrap();
+            assert_eq!(line.contains("will be pinned"), is_promised, "{line}");
+        }
+    }
 
     #[test]
     fn only_a_missing_image_needs_a_build_and_it_needs_no_pin() {
