@@ -16,7 +16,7 @@ use copepod_api::{
 };
 use copepod_checks::{TrialPlace, overlap, try_pod};
 use copepod_host::{MemoryOverflow, node_conditions::NodeConditions};
-use copepod_interfaces::{NetworkLayout, RuntimeBackend, State};
+use copepod_interfaces::{AppArmor, NetworkLayout, RuntimeBackend, State};
 
 use crate::config::AgentConfig;
 
@@ -48,7 +48,7 @@ impl MachineWatch {
         let cgroup = format!("copepod/{}/trial", config.cgroup);
         let mut place = TrialPlace::new(&id, cgroup, [&config.data_dir, &config.images_dir, &config.run_dir]);
         if config.settings.default_app_armor_profile == Some(true) {
-            place = place.with_app_armor();
+            place = place.with_app_armor(AppArmor::RuntimeDefault);
         }
         let mut watch = MachineWatch {
             place,
@@ -90,7 +90,11 @@ impl MachineWatch {
         }
 
         let problem = match try_pod(&place).await {
-            Ok(()) => None,
+            Ok(None) => None,
+            Ok(Some(warning)) => {
+                tracing::warn!("{}", warning.message());
+                None
+            }
             Err(failure) if self.runs_containers().await => Some((TRIAL_FAILED_BESIDE_PODS, failure.message())),
             Err(failure) => Some((TRIAL_FAILED, failure.message())),
         };

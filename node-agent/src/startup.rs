@@ -97,6 +97,12 @@ async fn default_app_armor_profile(config: &AgentConfig, is_new_cluster: bool) -
     }
     let is_wanted = setting.unwrap_or(is_new_cluster);
     let loading = task::blocking("AppArmor profile", move || {
+        match app_armor::replace_outdated() {
+            Ok(true) => tracing::info!("replaced the AppArmor profile of an earlier version"),
+            Ok(false) => (),
+            Err(error) => tracing::warn!(%error, "cannot update the default AppArmor profile; the loaded one stays"),
+        }
+
         // Pods that ask for RuntimeDefault keep the profile that they have had.
         let has_default = lsm::app_armor_profiles().is_ok_and(|loaded| lsm::default_profile(&loaded).is_ok());
         if has_default && !is_wanted { Ok(true) } else { app_armor::load() }

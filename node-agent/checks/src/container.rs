@@ -7,7 +7,7 @@ use copepod_interfaces::{
 };
 use copepod_runtime::{CriClient, EmbeddedRuntime};
 
-use crate::{MachineCheck, cgroups, root_file_system::PROGRAM};
+use crate::{MachineCheck, cgroups, program::SIGNAL_DENIED, root_file_system::PROGRAM};
 
 pub const NAME: &str = "containers";
 
@@ -22,6 +22,14 @@ const CRI_ANSWER_MAX: Duration = Duration::from_secs(3);
 const CPU_SHARES: u64 = 1024;
 const MEMORY_LIMIT_BYTES: i64 = 128 << 20;
 
+/// What a container that has run has found out.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum TrialOutcome {
+    Passed,
+    /// Its process was not allowed to signal its own child.
+    SignalDenied,
+}
+
 pub struct TrialContainer<'a> {
     pub run_dir: &'a Path,
     pub cgroup: &'a str,
@@ -29,7 +37,7 @@ pub struct TrialContainer<'a> {
 }
 
 impl TrialContainer<'_> {
-    pub async fn run(&self, seccomp: Seccomp, app_armor: AppArmor) -> Result<(), RuntimeError> {
+    pub async fn run(&self, seccomp: Seccomp, app_armor: AppArmor) -> Result<TrialOutcome, RuntimeError> {
         let runtime = open(self.run_dir)?;
         runtime.remove_sandbox(ID).await?;
         // Without the controller, pods that have no memory limit still run.
@@ -48,7 +56,7 @@ impl TrialContainer<'_> {
         runtime.create_sandbox(&sandbox).await?;
         if !self.rootfs.join(PROGRAM).exists() {
             // There is no program for this architecture.
-            return Ok(());
+            return Ok(TrialOutcome::Passed);
         }
         let container = ContainerSpec {
             id: ID.into(),
@@ -68,7 +76,11 @@ impl TrialContainer<'_> {
         };
         runtime.start(&container).await.map_err(|error| error.to_string())?;
         let exit = tokio::time::timeout(EXIT_MAX, runtime.wait(ID)).await.map_err(|_| "its program did not exit")??;
-        if exit.code == 0 { Ok(()) } else { Err(format!("its program exited with code {}", exit.code).into()) }
+        match exit.code {
+            0 => Ok(TrialOutcome::Passed),
+            SIGNAL_DENIED => Ok(TrialOutcome::SignalDenied),
+            code => Err(format!("its program exited with code {code}").into()),
+        }
     }
 
     pub async fn remove(run_dir: &Path) {

@@ -32,7 +32,7 @@ pub use cidrs::overlap;
 pub use servers::ServersToReach;
 pub use trial::{TrialPlace, try_pod};
 
-use crate::{distribution::Distribution, threads::in_thread};
+use crate::{distribution::Distribution, security_modules::TrialProfile, threads::in_thread};
 
 /// What a machine is, or is meant to become.
 #[derive(Clone, Debug, Default)]
@@ -81,7 +81,10 @@ const NETWORK_FEATURES: [NetworkFeature; 3] =
 pub async fn examine(roles: &MachineRoles) -> Vec<MachineCheck> {
     let pods = async {
         match &roles.node {
-            Some(node) => examine_node(node, "check", &NETWORK_FEATURES).await,
+            Some(node) => {
+                let profile = TrialProfile::prepare(&node.settings, Distribution::of_this_machine());
+                examine_node(node, "check", &NETWORK_FEATURES, &profile).await
+            }
             None => Vec::new(),
         }
     };
@@ -91,7 +94,7 @@ pub async fn examine(roles: &MachineRoles) -> Vec<MachineCheck> {
         let mut checks = disks::check(&owned);
         checks.extend(ports::check(&owned));
         checks.extend(firewalls::check(&owned, distribution));
-        checks.extend(owned.node.iter().flat_map(|node| security_modules::check(&node.settings, distribution)));
+        checks.extend(owned.node.iter().filter_map(|node| security_modules::check_selinux(&node.settings)));
         checks
     });
     // The CNI plugins of a CRI runtime have routes to pods, which cannot be told from those of the machine.
@@ -113,7 +116,7 @@ pub async fn examine(roles: &MachineRoles) -> Vec<MachineCheck> {
 /// Runs the checks that apply to the nodes of a local cluster. They have network namespaces of their own on one bridge,
 /// so the machine's ports, routes and tunnels do not matter. It must not be cancelled either.
 pub async fn examine_for_local_cluster(node: NodeRole) -> Vec<MachineCheck> {
-    let mut checks = examine_node(&node, "up", &[NetworkFeature::Nftables]).await;
+    let mut checks = examine_node(&node, "up", &[NetworkFeature::Nftables], &TrialProfile::Unconfined).await;
     checks.extend(disks::check(&MachineRoles { node: Some(node), ..MachineRoles::default() }));
 
     // The usual fixes are flags of an agent.
@@ -130,7 +133,12 @@ pub async fn examine_for_local_cluster(node: NodeRole) -> Vec<MachineCheck> {
 
 /// Checks that a node can run pods and set up their network. `command` becomes part of the names of the trial's
 /// directories and cgroup.
-async fn examine_node(node: &NodeRole, command: &str, features: &[NetworkFeature]) -> Vec<MachineCheck> {
+async fn examine_node(
+    node: &NodeRole,
+    command: &str,
+    features: &[NetworkFeature],
+    profile: &TrialProfile,
+) -> Vec<MachineCheck> {
     let distribution = Distribution::of_this_machine();
     let id = format!("copepod-{command}-{:08x}", rand::random::<u32>());
     let pods = async {
@@ -140,11 +148,12 @@ async fn examine_node(node: &NodeRole, command: &str, features: &[NetworkFeature
         // A cgroup root of its own, so that nothing of a node's is created or removed.
         let place = TrialPlace::new(&id, id.clone(), [&node.data_dir, &node.images_dir, &node.run_dir]);
         let mut checks = vec![cgroups::check_controllers(distribution)];
-        match try_pod(&place).await {
-            Ok(()) => checks.push(MachineCheck::passed(
-                container::NAME,
-                "ran a container with overlayfs, cgroups, namespaces and seccomp",
-            )),
+        match try_pod(&place.with_app_armor(profile.for_container())).await {
+            Ok(warning) => {
+                let found = "ran a container with overlayfs, cgroups, namespaces and seccomp";
+                checks.push(MachineCheck::passed(container::NAME, found));
+                checks.extend(warning.or_else(|| profile.passed()));
+            }
             Err(failure) => {
                 checks.retain(|check| check.name != failure.name);
                 checks.push(failure);

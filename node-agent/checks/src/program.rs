@@ -1,6 +1,9 @@
-//! The program of the trial container: a static executable that exits with 0.
+//! The program of the trial container: a static executable that starts a child and kills it.
 //!
 //! It is written out here, because a machine has no image yet, and its own programs need libraries.
+
+/// The exit code if the signal was denied: the low byte of `-EACCES`. Otherwise, the program exits with 0.
+pub const SIGNAL_DENIED: i32 = 256 - nix::libc::EACCES;
 
 /// Where the file is mapped. It is a multiple of every page size.
 const BASE: u64 = 0x40_0000;
@@ -8,13 +11,46 @@ const BASE: u64 = 0x40_0000;
 const ELF_HEADER_BYTES: u16 = 64;
 const PROGRAM_HEADER_BYTES: u16 = 56;
 
+/// The exit code is the result of the last system call. If `clone` fails, no signal is sent.
+const X86_64: &[&[u8]] = &[
+    &[0xb8, 56, 0, 0, 0],  // mov eax, 56 (clone)
+    &[0xbf, 17, 0, 0, 0],  // mov edi, 17 (SIGCHLD)
+    &[0x31, 0xf6],         // xor esi, esi
+    &[0x0f, 0x05],         // syscall
+    &[0x85, 0xc0],         // test eax, eax
+    &[0x74, 25],           // jz child
+    &[0x78, 14],           // js exit
+    &[0x89, 0xc7],         // mov edi, eax
+    &[0xbe, 9, 0, 0, 0],   // mov esi, 9 (SIGKILL)
+    &[0xb8, 62, 0, 0, 0],  // mov eax, 62 (kill)
+    &[0x0f, 0x05],         // syscall
+    &[0x89, 0xc7],         // exit: mov edi, eax
+    &[0xb8, 231, 0, 0, 0], // mov eax, 231 (exit_group)
+    &[0x0f, 0x05],         // syscall
+    &[0xeb, 0xfe],         // child: jmp child, until it is killed or the container ends
+];
+
+/// The same program as `X86_64`.
+const AARCH64: [u32; 12] = [
+    0xd280_0220, // mov x0, #17 (SIGCHLD)
+    0xd280_0001, // mov x1, #0
+    0xd280_1b88, // mov x8, #220 (clone)
+    0xd400_0001, // svc #0
+    0xb400_00e0, // cbz x0, child
+    0xb7f8_0080, // tbnz x0, #63, exit
+    0xd280_0121, // mov x1, #9 (SIGKILL)
+    0xd280_1028, // mov x8, #129 (kill)
+    0xd400_0001, // svc #0
+    0xd280_0bc8, // exit: mov x8, #94 (exit_group)
+    0xd400_0001, // svc #0
+    0x1400_0000, // child: b child
+];
+
 /// `None` on an architecture for which there is no release.
 pub fn executable() -> Option<Vec<u8>> {
     let (machine, code): (u16, Vec<u8>) = match std::env::consts::ARCH {
-        // mov eax, 231 (exit_group); xor edi, edi; syscall
-        "x86_64" => (62, vec![0xb8, 0xe7, 0, 0, 0, 0x31, 0xff, 0x0f, 0x05]),
-        // mov x0, #0; mov x8, #94 (exit_group); svc #0
-        "aarch64" => (183, [0xd280_0000_u32, 0xd280_0bc8, 0xd400_0001].map(u32::to_le_bytes).concat()),
+        "x86_64" => (62, X86_64.concat()),
+        "aarch64" => (183, AARCH64.map(u32::to_le_bytes).concat()),
         _ => return None,
     };
     let headers = u64::from(ELF_HEADER_BYTES + PROGRAM_HEADER_BYTES);

@@ -10,11 +10,11 @@ use copepod_network::trial::NetworkFeature;
 
 use crate::{
     MachineCheck, cgroups,
-    container::{NAME, TrialContainer},
+    container::{NAME, TrialContainer, TrialOutcome},
     distribution::Distribution,
     kernel,
     root_file_system::{self, RootPlace},
-    scratch,
+    scratch, security_modules,
     threads::in_thread,
 };
 
@@ -44,13 +44,14 @@ impl TrialPlace {
     }
 
     /// For a node whose containers get a profile by default.
-    pub fn with_app_armor(self) -> TrialPlace {
-        TrialPlace { app_armor: AppArmor::RuntimeDefault, ..self }
+    pub fn with_app_armor(self, app_armor: AppArmor) -> TrialPlace {
+        TrialPlace { app_armor, ..self }
     }
 }
 
-/// Runs a container and creates a pod's network link. The error is the first cause that was found.
-pub async fn try_pod(place: &TrialPlace) -> Result<(), MachineCheck> {
+/// Runs a container and creates a pod's network link. Returns a warning if pods run with a defect. The error is the first
+/// cause that was found.
+pub async fn try_pod(place: &TrialPlace) -> Result<Option<MachineCheck>, MachineCheck> {
     let distribution = Distribution::of_this_machine();
     let container = async {
         // A process that was killed during its trial has left that behind.
@@ -61,10 +62,11 @@ pub async fn try_pod(place: &TrialPlace) -> Result<(), MachineCheck> {
     };
     let link = kernel::try_network(NetworkFeature::Veth, PathBuf::new(), distribution);
     let (container, link) = tokio::join!(container, link);
-    container.and(link)
+    let warning = container?;
+    link.map(|()| warning)
 }
 
-async fn try_container(place: &TrialPlace, distribution: Distribution) -> Result<(), MachineCheck> {
+async fn try_container(place: &TrialPlace, distribution: Distribution) -> Result<Option<MachineCheck>, MachineCheck> {
     let root = place.root.clone();
     let mounted = blocking(move || {
         kernel::try_basics(distribution)?;
@@ -72,7 +74,11 @@ async fn try_container(place: &TrialPlace, distribution: Distribution) -> Result
     });
     let rootfs = mounted.await?;
     let container = TrialContainer { run_dir: &place.run_dir, cgroup: &place.cgroup, rootfs: &rootfs };
-    let Err(error) = container.run(Seccomp::RuntimeDefault, place.app_armor.clone()).await else { return Ok(()) };
+    let error = match container.run(Seccomp::RuntimeDefault, place.app_armor.clone()).await {
+        Ok(TrialOutcome::Passed) => return Ok(None),
+        Ok(TrialOutcome::SignalDenied) => return Ok(Some(security_modules::signal_denied())),
+        Err(error) => error,
+    };
 
     let cgroup = place.cgroup.clone();
     let run_dir = place.run_dir.clone();
@@ -86,7 +92,7 @@ async fn try_container(place: &TrialPlace, distribution: Distribution) -> Result
     if place.app_armor != AppArmor::Unsaid && container.run(Seccomp::RuntimeDefault, AppArmor::Unsaid).await.is_ok() {
         let found = format!("containers do not start with the default AppArmor profile: {error}");
         let fix = "read the denials in `dmesg`, or start the agent with --default-app-armor-profile false";
-        return Err(MachineCheck::failed("apparmor", found, fix));
+        return Err(MachineCheck::failed(security_modules::APP_ARMOR, found, fix));
     }
     if container.run(Seccomp::Unconfined, AppArmor::Unsaid).await.is_ok() {
         let found = format!("containers start only without a seccomp filter: {error}");
