@@ -166,7 +166,13 @@ impl AddressFacts {
             return None;
         }
 
-        let of_other_interface = self.reached.filter(|address| {
+        // If SSH came through a VPN or a private network, the default route may still have a public address. An existing
+        // node keeps its address, because a new one would open its published ports there.
+        let of_interface = match (self.reached, self.default_route) {
+            (Some(reached), Some(IpAddr::V4(outbound))) if is_internal(reached) => Some(outbound),
+            (reached, _) => reached,
+        };
+        let of_other_interface = of_interface.filter(|address| {
             self.is_new_node && !is_internal(*address) && self.cluster_address() != Some(IpAddr::V4(*address))
         });
         self.translated.or(of_other_interface)
@@ -202,9 +208,9 @@ fn own_ip(text: &str) -> Option<IpAddr> {
     ip_of(text).filter(|address| is_own(*address))
 }
 
-/// Whether the address is private, or in the shared range 100.64.0.0/10 that VPNs use.
+/// Whether the address is private, link-local, or in the shared range 100.64.0.0/10 that VPNs use.
 fn is_internal(address: Ipv4Addr) -> bool {
-    address.is_private() || matches!(address.octets(), [100, 64..=127, _, _])
+    address.is_private() || address.is_link_local() || matches!(address.octets(), [100, 64..=127, _, _])
 }
 
 #[cfg(test)]
@@ -235,6 +241,18 @@ mod tests {
         ] {
             assert_eq!((facts.address_to_save(), facts.public_address()), (saved.map(IpAddr::V4), public), "{case}");
         }
+    }
+
+    #[test]
+    fn only_a_new_node_that_is_installed_through_a_vpn_publishes_the_address_of_its_default_route() {
+        let reached = Some(Ipv4Addr::new(100, 64, 0, 10));
+        let old = AddressFacts { reached, default_route: Some(PUBLIC.into()), ..AddressFacts::default() };
+        let new = AddressFacts { is_new_node: true, ..old };
+
+        assert_eq!(new.public_address(), Some(PUBLIC));
+        assert_eq!(old.public_address(), None);
+        assert_eq!(AddressFacts { default_route: Some(DEFAULT.into()), ..new }.public_address(), None);
+        assert_eq!(AddressFacts { reached: None, chosen: Some(SECOND.into()), ..new }.public_address(), None);
     }
 
     #[test]
