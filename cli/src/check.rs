@@ -8,6 +8,7 @@ use copepod_client::{
     error::{CliError, CliResult},
     os::stop_on_signal,
 };
+use copepod_node_agent::firewall::{FirewallPort, HostFirewall};
 
 use crate::settings::{
     AgentRunArgs, BothRunArgs, DaemonRole, EnvironmentFile, ServerRunArgs, explicit_settings, innermost,
@@ -21,6 +22,9 @@ use crate::settings::{
 pub struct CheckArgs {
     #[command(subcommand)]
     role: Option<CheckedRole>,
+    /// Only print the command that opens these ports in this machine's firewall, if it has one. For `install --ssh`.
+    #[arg(long, hide = true, value_delimiter = ',', value_name = "PORTS")]
+    command_to_open: Vec<FirewallPort>,
 }
 
 impl CheckArgs {
@@ -104,6 +108,13 @@ pub async fn run(args: CheckArgs, matches: &ArgMatches) -> CliResult {
             CliError::new("the checks start a container, which requires root").hint(crate::os::privileges::sudo_hint())
         );
     }
+    if !args.command_to_open.is_empty() {
+        if let Some(firewall) = HostFirewall::of_this_machine() {
+            println!("{}", firewall.command_to_open(&args.command_to_open));
+        }
+        return Ok(());
+    }
+
     let matches = innermost(matches);
     let given = match args.role {
         None => GivenSettings::installed()?,
@@ -120,27 +131,29 @@ pub async fn run(args: CheckArgs, matches: &ArgMatches) -> CliResult {
     }
 }
 
-/// What an installation does if the server to join does not answer.
+/// Where `copepod install` was started.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum UnreachableServer {
-    /// Install anyway, because unattended machines may boot before their server.
-    KeepTrying,
-    Refuse,
+pub enum InstallOrigin {
+    /// It may run unattended, before the server to join has booted.
+    ThisMachine,
+    /// The client has reached that server, and tries this machine's ports afterwards.
+    Ssh,
 }
 
 /// Runs the checks, and prints only what is wrong.
-pub async fn before_install(given: &GivenSettings, unreachable: UnreachableServer) -> CliResult {
+pub async fn before_install(given: &GivenSettings, origin: InstallOrigin) -> CliResult {
     let mut roles = given.roles()?;
     if given.server.is_some() && given.agent.is_some() {
         // The agent's server is the one that is about to start.
         roles.servers = GivenSettings { server: given.server.clone(), agent: None }.roles()?.servers;
     }
     let checks = examine(&roles).await?;
-    checks.iter().filter(|check| check.outcome != CheckOutcome::Passed).for_each(|check| eprintln!("{check}"));
+    let least_shown = if origin == InstallOrigin::Ssh { CheckOutcome::Warning } else { CheckOutcome::Note };
+    checks.iter().filter(|check| check.outcome >= least_shown).for_each(|check| eprintln!("{check}"));
 
     let has_failed = checks.iter().any(|check| check.outcome == CheckOutcome::Failed);
     let is_unreachable = checks.iter().any(|check| check.outcome == CheckOutcome::Unreachable);
-    if has_failed || (is_unreachable && unreachable == UnreachableServer::Refuse) {
+    if has_failed || (is_unreachable && origin == InstallOrigin::Ssh) {
         return Err(CliError::new("this machine failed its checks; nothing was installed")
             .hint("apply the fixes above and run it again, or pass --skip-checks"));
     }

@@ -28,7 +28,7 @@ use units::Unit;
 
 use crate::{
     agent::AgentRecord,
-    check::{self, GivenSettings, UnreachableServer},
+    check::{self, GivenSettings, InstallOrigin},
     settings::{AgentRunArgs, BothRunArgs, DaemonRole, EnvironmentFile, ServerRunArgs, innermost},
 };
 
@@ -100,8 +100,8 @@ pub async fn install(args: InstallArgs, matches: &ArgMatches) -> CliResult {
     addresses::complete(&mut given, reached.as_ref()).await?;
 
     if !args.skip_checks {
-        let unreachable = if reached.is_some() { UnreachableServer::Refuse } else { UnreachableServer::KeepTrying };
-        check::before_install(&given, unreachable).await?;
+        let origin = if reached.is_some() { InstallOrigin::Ssh } else { InstallOrigin::ThisMachine };
+        check::before_install(&given, origin).await?;
     }
 
     let acme = args.offer.decide(offered_cluster(&given)?).await?;

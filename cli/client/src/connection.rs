@@ -20,6 +20,7 @@ mod kubeconfig_update;
 pub(crate) mod kubectl_access;
 pub mod liveness;
 pub mod local_context;
+pub(crate) mod ports;
 mod relay;
 pub mod rest_mapper;
 mod selection;

@@ -11,7 +11,7 @@ use copepod_client::{
 use super::{agent_data_dir, check_root, start_services, units};
 use crate::{
     agent::AgentRecord,
-    check::{self, GivenSettings, UnreachableServer},
+    check::{self, GivenSettings, InstallOrigin},
     settings::{DaemonRole, EnvironmentFile, ServerIdentityArgs, explicit_settings, innermost},
 };
 
@@ -49,7 +49,7 @@ impl RecoveryInstall {
         const NEXT_STEP: &str = "the state is restored; fix this, and continue with `copepod install both` and the \
                                  same server flags";
 
-        check::before_install(&self.given, UnreachableServer::KeepTrying)
+        check::before_install(&self.given, InstallOrigin::ThisMachine)
             .await
             .map_err(|error| error.hint(NEXT_STEP))?;
         start_services(self.given).await.inspect_err(|_| eprintln!("note: {NEXT_STEP}"))

@@ -5,6 +5,8 @@ use std::fmt;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum CheckOutcome {
     Passed,
+    /// Something may be wrong that cannot be tried on this machine.
+    Note,
     /// Pods can run, but some feature cannot work.
     Warning,
     /// It fails now, and may pass without a change to this machine: a server that is not up yet.
@@ -45,6 +47,7 @@ impl fmt::Display for MachineCheck {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let outcome = match self.outcome {
             CheckOutcome::Passed => "ok",
+            CheckOutcome::Note => "note",
             CheckOutcome::Warning => "warning",
             CheckOutcome::Unreachable | CheckOutcome::Failed => "FAILED",
         };

@@ -1,16 +1,15 @@
 //! Firewalls and network managers of the machine, which may drop traffic or take over our interfaces.
 
-use std::{fs, path::Path, process::Command};
+use std::{fs, path::Path};
 
-use copepod_api::cidr::IpFamily;
 use copepod_network::{
     TUNNEL_PORT,
-    firewall::{AcceptRule, AcceptRules, FirewallChain, FirewallHook},
+    firewall::{FirewallChain, FirewallHook, FirewallPort, HostFirewall, dropping_chains},
     trial::PROBE_PORT,
     wireguard,
 };
 
-use crate::{MachineCheck, MachineRoles, distribution::Distribution};
+use crate::{CheckOutcome, MachineCheck, MachineRoles, distribution::Distribution};
 
 const NAME: &str = "firewall";
 
@@ -25,67 +24,31 @@ pub fn check(roles: &MachineRoles, distribution: Distribution) -> Vec<MachineChe
     checks
 }
 
-/// The chains of other programs that may drop packets.
-fn dropping_chains(hook: FirewallHook) -> Vec<FirewallChain> {
-    // No chain has this rule, so none counts as opened.
-    let rules = vec![AcceptRule { iptables: "-m comment --comment copepod-check".into(), nft: String::new() }];
-    AcceptRules { family: IpFamily::V4, hook, comment: "copepod-check".into(), rules }.closed()
-}
-
+/// Whether a port is open shows only from another machine, so `install --ssh` and `apply` try that. This check only
+/// says how to open the ports.
 fn check_firewall(roles: &MachineRoles, distribution: Distribution) -> MachineCheck {
-    let input = dropping_chains(FirewallHook::Input);
-    let forward = if roles.node.is_some() { dropping_chains(FirewallHook::Forward) } else { Vec::new() };
-    let Some(first) = input.first().or(forward.first()) else {
-        return MachineCheck::passed(NAME, "no chain of another program drops packets");
-    };
-    let listings = [("nft", &["list", "ruleset"][..]), ("iptables-save", &[]), ("iptables-legacy-save", &[])];
-    let rules: String = listings.iter().filter_map(|(program, arguments)| output(program, arguments)).collect();
-    if rules.is_empty() {
-        let found = format!("{first} may drop the traffic of pods, and rules cannot be added to it without nft");
+    let mut chains = [FirewallHook::Input, FirewallHook::Forward].into_iter().flat_map(dropping_chains);
+    if roles.node.is_some()
+        && let Some(chain) = chains.find(FirewallChain::is_missing_nft)
+    {
+        let found = format!("{chain} may drop the traffic of pods, and rules cannot be added to it without nft");
         return MachineCheck::warning(NAME, found, distribution.install("nftables"));
     }
-    let of_server = roles.server.iter().map(|server| ("tcp", server.listen.port()));
-    let of_node = roles.node.iter().flat_map(|_| [PROBE_PORT, TUNNEL_PORT, wireguard::PORT]).map(|port| ("udp", port));
-    let closed: Vec<(&str, u16)> = of_server.chain(of_node).filter(|(_, port)| !accepts(&rules, *port)).collect();
-    match input.first().filter(|_| !closed.is_empty()) {
-        Some(chain) => {
-            let ports: Vec<String> = closed.iter().map(|(protocol, port)| format!("{port}/{protocol}")).collect();
-            let found = format!("{chain} drops packets, and no rule accepts {} from other machines", ports.join(", "));
-            MachineCheck::warning(NAME, found, opening(&rules, &ports))
-        }
-        None => MachineCheck::passed(NAME, "has rules for the needed ports; the agent adds those for pods"),
-    }
-}
-
-fn output(program: &str, arguments: &[&str]) -> Option<String> {
-    let output = Command::new(program).args(arguments).output().ok().filter(|output| output.status.success())?;
-    Some(String::from_utf8_lossy(&output.stdout).into_owned())
-}
-
-/// Whether an accepting rule of nft or iptables names the port, alone or in a range. The agent's own rules, which are
-/// for packets of pods, do not count.
-fn accepts(rules: &str, port: u16) -> bool {
-    let names_port = |word: &str| {
-        let (first, last) = word.split_once(['-', ':']).unwrap_or((word, word));
-        first.parse().is_ok_and(|first: u16| first <= port) && last.parse().is_ok_and(|last: u16| port <= last)
+    let Some(firewall) = HostFirewall::of_this_machine() else {
+        return MachineCheck::passed(NAME, "no chain of another program drops incoming connections");
     };
-    let accepting = rules.lines().filter(|rule| rule.to_lowercase().contains("accept") && !rule.contains("copepod"));
-    let ports = accepting.filter_map(|rule| Some(rule.split_once("dport")?.1));
-    ports.flat_map(|ports| ports.split([' ', ','])).any(names_port)
-}
 
-/// `ports` are written as `6443/tcp`.
-fn opening(rules: &str, ports: &[String]) -> String {
-    let each =
-        |form: &dyn Fn(&String) -> String, between: &str| ports.iter().map(form).collect::<Vec<_>>().join(between);
-    if rules.contains("table inet firewalld") {
-        let added = each(&|port| format!("--add-port={port}"), " ");
-        format!("run `firewall-cmd --permanent {added} && firewall-cmd --reload`")
-    } else if rules.contains("ufw-user-input") {
-        format!("run `{}`", each(&|port| format!("ufw allow {port}"), " && "))
-    } else {
-        "accept these ports in that chain, unless this is the cluster's only machine".to_owned()
+    let of_server = roles.server.iter().map(|server| FirewallPort::tcp(server.listen.port()));
+    let ports: Vec<FirewallPort> =
+        of_server.chain(roles.node.iter().flat_map(|_| FirewallPort::OF_INGRESSES)).collect();
+    let mut fix = format!("if the ports are closed, run `{}`", firewall.command_to_open(&ports));
+    if roles.node.is_some() {
+        let between_nodes = [PROBE_PORT, TUNNEL_PORT, wireguard::PORT].map(FirewallPort::udp);
+        fix += &format!("; with several nodes, also `{}`", firewall.command_to_open(&between_nodes));
     }
+
+    let found = format!("{firewall} filters incoming connections, which only another machine can test");
+    MachineCheck { name: NAME, outcome: CheckOutcome::Note, found, fix }
 }
 
 fn network_managers() -> Vec<MachineCheck> {
@@ -105,30 +68,4 @@ fn network_managers() -> Vec<MachineCheck> {
         checks.push(MachineCheck::warning("network manager", found, fix));
     }
     checks
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_port_is_open_if_an_accepting_rule_of_the_owner_names_it() {
-        for rule in [
-            "tcp dport 8472 accept",
-            "udp dport { 53, 8471-8473 } accept",
-            "-A ufw-user-input -p udp -m multiport --dports 22,8471:8473 -j ACCEPT",
-        ] {
-            assert!(accepts(rule, 8472), "{rule}");
-        }
-        for rule in ["udp dport 8472 drop", "tcp dport 18472 accept", "udp dport 8472 accept comment \"copepod\""] {
-            assert!(!accepts(rule, 8472), "{rule}");
-        }
-    }
-
-    #[test]
-    fn ports_are_opened_with_the_program_that_owns_the_rules() {
-        let ports = ["6443/tcp".to_owned(), "8473/udp".to_owned()];
-        assert_eq!(opening("chain ufw-user-input {", &ports), "run `ufw allow 6443/tcp && ufw allow 8473/udp`");
-        assert!(opening("table inet firewalld {", &ports).contains("--add-port=6443/tcp --add-port=8473/udp &&"));
-    }
 }

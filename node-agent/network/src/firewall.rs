@@ -4,6 +4,8 @@
 //! since a packet has to pass every chain. So our rules are inserted at the front of every chain that may drop it.
 //! Agents do so for pods, and `copepod up` for its bridge.
 
+mod commands;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt, fs,
@@ -15,6 +17,7 @@ use copepod_primitives::cidr::IpFamily;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+pub use self::commands::{FirewallPort, HostFirewall, command_to_trust, dropping_chains};
 use crate::netfilter::{
     nfnetlink::{NFTABLES, NetfilterSocket, find, generation_on, nfproto},
     uapi::*,

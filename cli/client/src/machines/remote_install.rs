@@ -8,6 +8,7 @@
 mod binary;
 pub(crate) mod command_line;
 mod context;
+mod firewall;
 mod letsencrypt;
 pub(crate) mod machine;
 mod preflight;
@@ -122,6 +123,10 @@ async fn install(wanted: &RemoteInstall, global: &Global, progress: &mut Install
     }
     run_installer(&mut shell, &command, token.as_deref(), &route.reached(), progress).await?;
 
+    if wanted.role != InstalledRole::Server {
+        firewall::check_ingress_ports(&mut shell, &program, &route).await?;
+    }
+
     let what = wanted.role.running();
     match cluster {
         Some(cluster) => {
@@ -136,6 +141,10 @@ async fn install(wanted: &RemoteInstall, global: &Global, progress: &mut Install
             }
             if wanted.role != InstalledRole::Server {
                 println!("open UDP 8471 to 8473 between the nodes for pod traffic (8473 is WireGuard)");
+                let ports = "8471/udp,8472/udp,8473/udp";
+                if let Some(command) = firewall::command_to_open(&mut shell, &program, ports).await? {
+                    println!("  on {}: {command}", shell.destination);
+                }
             }
             Ok(())
         }

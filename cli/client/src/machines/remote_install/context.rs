@@ -3,7 +3,7 @@
 use copepod_api::shell_word;
 use copepod_identity::fingerprints;
 
-use super::{command_line::RemoteInstall, machine, route::SshRoute, shell::RootShell};
+use super::{command_line::RemoteInstall, firewall, machine, route::SshRoute, shell::RootShell};
 use crate::{
     cluster::quorum::server_status,
     connection::{Client, Global, NewContext, cluster_name::ClusterIdentity, known_servers},
@@ -25,6 +25,8 @@ pub struct InstalledServer {
     /// The addresses to try, of which there is at least one. That of SSH is first, because the other may be private.
     addresses: Vec<String>,
     is_direct: bool,
+    /// How to open the API's port.
+    firewall_advice: String,
 }
 
 impl InstalledServer {
@@ -46,6 +48,7 @@ impl InstalledServer {
             admin,
             addresses,
             is_direct: route.is_direct(),
+            firewall_advice: firewall::advice(shell, program, &[format!("{port}/tcp")]).await?,
         })
     }
 
@@ -58,7 +61,7 @@ impl InstalledServer {
         if self.is_direct {
             let addresses = self.addresses.join(" or at ");
             return Err(CliError::new(format!("the API cannot be reached at {addresses}, so no context was added"))
-                .hint("open that TCP port for this machine, and run the same command again"));
+                .hint(format!("open that TCP port: {}; then run the same command again", self.firewall_advice)));
         }
 
         let proxy = format!("127.0.0.1:{}", tunnel_port(self.admin.authority_pem()));
@@ -75,6 +78,9 @@ impl InstalledServer {
 
         let address = if self.is_direct { self.addresses[0].as_str() } else { self.admin.address() };
         eprintln!("warning: {address} cannot be reached from here; until it can, commands cannot fail over to it");
+        if self.is_direct {
+            eprintln!("hint: {}", self.firewall_advice);
+        }
         known_servers::add(global, &self.name, address)
     }
 

@@ -1,6 +1,6 @@
 //! What a machine already has of Copepod, as a root shell on it finds out. Its version may be an earlier one.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, net::Ipv4Addr};
 
 use copepod_api::shell_word;
 use serde_json::Value;
@@ -86,6 +86,12 @@ pub async fn default_name(
         Some(name) => Ok(name),
         None => Ok(shell.output("uname -n").await?.to_lowercase()),
     }
+}
+
+/// Returns the public address that the installer has saved for the node, if that differs from its cluster address.
+pub async fn external_address(shell: &mut RootShell) -> CliResult<Option<Ipv4Addr>> {
+    let saved = setting(shell, None, "agent", None, "COPEPOD_EXTERNAL_ADDRESS", "externalAddress").await?;
+    Ok(saved.and_then(|address| address.parse().ok()))
 }
 
 pub async fn admin_kubeconfig_path(shell: &mut RootShell, program: Option<&str>) -> CliResult<String> {

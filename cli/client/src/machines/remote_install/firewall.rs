@@ -1,0 +1,51 @@
+//! Tries from here whether visitors can reach an installed node, and says how to open its firewall.
+
+use std::net::SocketAddr;
+
+use copepod_api::shell_word;
+use futures::future::join_all;
+
+use super::{machine, route::SshRoute, shell::RootShell};
+use crate::{
+    connection::ports::{PortAnswer, firewall_advice},
+    error::CliResult,
+    output::plain,
+};
+
+const INGRESS_PORTS: [u16; 2] = [80, 443];
+
+/// Warns if the ports of Ingresses are blocked at the node's public address. Nothing listens there before the first
+/// Ingress, so a refused connection counts as open.
+pub async fn check_ingress_ports(shell: &mut RootShell, program: &str, route: &SshRoute) -> CliResult {
+    // Behind a jump host or a forwarded port, this machine may have no route to the node.
+    if !route.is_direct() {
+        return Ok(());
+    }
+    let Some(address) = machine::external_address(shell).await?.or(route.reached().address) else { return Ok(()) };
+
+    let answers = join_all(INGRESS_PORTS.map(|port| PortAnswer::of(SocketAddr::from((address, port))))).await;
+    let blocked = INGRESS_PORTS.into_iter().zip(answers).filter(|(_, answer)| answer.is_blocked());
+    let ports: Vec<String> = blocked.map(|(port, _)| format!("{port}/tcp")).collect();
+    if ports.is_empty() {
+        return Ok(());
+    }
+
+    let advice = advice(shell, program, &ports).await?;
+    eprintln!("warning: {address} cannot be reached from here on {}, which sites need", ports.join(" and "));
+    eprintln!("hint: {advice}");
+    Ok(())
+}
+
+/// Says how to open ports, which are written as `80/tcp`.
+pub async fn advice(shell: &mut RootShell, program: &str, ports: &[String]) -> CliResult<String> {
+    let command = command_to_open(shell, program, &ports.join(",")).await?;
+    let host = shell.destination.rsplit('@').next().unwrap_or_default();
+
+    Ok(firewall_advice(host, command.as_deref()))
+}
+
+/// Returns `None` if the machine has no firewall, or if its binary is older than 0.5.0.
+pub async fn command_to_open(shell: &mut RootShell, program: &str, ports: &str) -> CliResult<Option<String>> {
+    let command = shell.run(&format!("{} check --command-to-open {ports} 2>/dev/null", shell_word(program))).await?;
+    Ok(command.filter(|command| !command.is_empty()).map(|command| plain(&command)))
+}
