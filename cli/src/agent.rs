@@ -80,7 +80,9 @@ pub async fn run(agent: AgentRunArgs, stop: CancellationToken) -> CliResult {
     let (on_trial, state) = (binaries.clone(), told.clone());
     let is_connected = move || std::future::ready(matches!(*state.borrow(), AgentConnectionState::Connected { .. }));
     task::essential_until_done("agent trial", async move { on_trial.confirm_when_healthy(is_connected).await });
-    task::essential_until_done("agent record", AgentRecord::begin(&config)?.follow(config.run_dir.clone(), told));
+    let recording =
+        AgentRecord::begin(&config)?.follow(config.run_dir.clone(), told, config.network_verdict.subscribe());
+    task::essential_until_done("agent record", recording);
     // At shutdown the pods end before the agent does, and systemd has to wait for them.
     let patience = config.settings.shutdown_grace_period + STOP_MAX;
     sd_notify::notify_when_stopping(&stop, &format!("EXTEND_TIMEOUT_USEC={}", patience.as_micros()));

@@ -23,6 +23,7 @@ use copepod_client::{
     os::paths::{AGENT_DIR, ETC, RUN_DIR, SERVER_DIR},
     verbs::admin::letsencrypt::{self, LetsEncryptOffer, OfferedCluster},
 };
+use copepod_node_agent::NetworkVerdict;
 use installed_files::InstalledFiles;
 use units::Unit;
 
@@ -37,6 +38,8 @@ pub use uninstall::uninstall;
 
 /// How long to wait for a service to become ready. After that, the service itself goes on trying.
 const READY_MAX: Duration = Duration::from_secs(60);
+/// How long to wait for a connected agent's first check of its network. Agents before 0.5.0 report none.
+const NETWORK_VERDICT_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Subcommand)]
@@ -231,7 +234,23 @@ async fn start_agent(given: &[(String, String)], mut made: InstalledFiles) -> Cl
     println!("the agent is running and starts at boot");
     println!("  copepod agent status                      # show its connection to the cluster");
     println!("with several nodes, open UDP 8471 to 8473 between them for pod traffic (8473 is WireGuard)");
+
+    if let NetworkVerdict::Unavailable(why) = network_verdict(Path::new(&run_dir)).await {
+        eprintln!("warning: this node receives no pods until its network is fixed: {why}");
+    }
     Ok(())
+}
+
+/// Waits until the running agent has checked whether pods have a network.
+async fn network_verdict(run_dir: &Path) -> NetworkVerdict {
+    let deadline = Instant::now() + NETWORK_VERDICT_TIMEOUT;
+    loop {
+        let verdict = AgentRecord::read(run_dir).ok().flatten().map(|record| record.network).unwrap_or_default();
+        if verdict != NetworkVerdict::Pending || Instant::now() >= deadline {
+            return verdict;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
 }
 
 fn write_settings(settings: &EnvironmentFile, made: &mut InstalledFiles) -> CliResult {

@@ -104,7 +104,7 @@ pub async fn run_agent(
         task::exit_on_end("usage", usage.keep_sampling()).boxed(),
         task::exit_on_end("images after a reboot", images.verify_after_reboot().then(|()| pending())).boxed(),
         task::exit_on_end("data path", data_path.keep_applied()).boxed(),
-        task::exit_on_end("network monitor", data_path.keep_checked(address, Arc::new(api.clone()))).boxed(),
+        task::exit_on_end("network monitor", data_path.keep_checked(address, api, &config.network_verdict)).boxed(),
         task::exit_on_end("token renewal", lower.tokens.keep_renewed(|uid| workers.refresh_volumes(uid))).boxed(),
         task::exit_on_end("journal", assignments.keep_written()).boxed(),
         task::exit_on_end("left-out objects", dispatcher.keep_left_out()).boxed(),

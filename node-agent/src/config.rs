@@ -14,6 +14,9 @@ use copepod_host::signals::process_ids;
 use copepod_interfaces::NetworkLayout;
 use copepod_settings::{ImageRetention, NodeDiskPolicies, NodeSettings};
 use serde_json::{Value, json};
+use tokio::sync::watch;
+
+use crate::data_path::NetworkVerdict;
 
 #[derive(Clone, Debug, Default)]
 pub struct AgentConfig {
@@ -48,6 +51,8 @@ pub struct AgentConfig {
     pub binaries: Option<Arc<BinaryStore>>,
     /// Whether this is a hollow node of `copepod up --simulated`, which must accept any pod without privileges.
     pub is_simulated: bool,
+    /// Receives the result of each check of the node's network.
+    pub network_verdict: watch::Sender<NetworkVerdict>,
 }
 
 impl AgentConfig {

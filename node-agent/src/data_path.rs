@@ -4,9 +4,10 @@ use std::{net::IpAddr, pin::pin, sync::Arc, time::Duration};
 
 use copepod_api::Timestamp;
 use copepod_assignments::{NodeView, NodeViewReader};
-use copepod_cluster_client::EventRecorder;
+use copepod_cluster_client::{ApiClient, EventRecorder};
 use copepod_host::{node_conditions::NodeConditions, stalls::AgentWork};
-use copepod_interfaces::{BackendError, NetworkBackend, NetworkCondition, PeerRegistry};
+use copepod_interfaces::{BackendError, NetworkBackend, NetworkCondition};
+use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 /// The data path is applied again after this time even without a change. Restarted firewalls remove rules of others,
@@ -18,6 +19,28 @@ const APPLY_AGAIN: Duration = Duration::from_secs(1);
 
 /// An attempt that takes longer counts as failing until it ends.
 const APPLY_SLOW: Duration = Duration::from_secs(5);
+
+/// Whether pods on this node have a network, as far as the node itself can tell.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum NetworkVerdict {
+    #[default]
+    Pending,
+    Available,
+    /// The node receives no pods. The message has the cause and the fix.
+    Unavailable(String),
+}
+
+impl NetworkVerdict {
+    fn of(condition: &NetworkCondition) -> NetworkVerdict {
+        if *condition == NetworkCondition::default() {
+            NetworkVerdict::Pending
+        } else if condition.is_available {
+            NetworkVerdict::Available
+        } else {
+            NetworkVerdict::Unavailable(condition.message.clone())
+        }
+    }
+}
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct DataPathTarget {
@@ -63,10 +86,18 @@ impl DataPathLoop {
 
     /// Runs the network's own checks, and reports its condition on the node with this address. Runs for as long as the
     /// agent does.
-    pub async fn keep_checked(&self, address: IpAddr, leader: Arc<dyn PeerRegistry>) {
+    pub async fn keep_checked(&self, address: IpAddr, api: &ApiClient, verdict: &watch::Sender<NetworkVerdict>) {
         let network = &self.network;
+        let report = |condition: NetworkCondition| {
+            verdict.send_replace(NetworkVerdict::of(&condition));
+            self.conditions.put_network(condition, Timestamp::now());
+        };
         let told = async {
-            let Some(mut condition) = network.condition() else { return };
+            let Some(mut condition) = network.condition() else {
+                // A CNI plugin connects the pods.
+                verdict.send_replace(NetworkVerdict::Available);
+                return;
+            };
             if address.is_ipv6() && !self.is_api_on_ipv6().await {
                 let message = format!(
                     "the node's address {address} is IPv6, and pods reach the API of this cluster over IPv4; give the \
@@ -74,17 +105,17 @@ impl DataPathLoop {
                 );
                 tracing::warn!("{message}");
                 let unavailable = NetworkCondition { is_available: false, reason: "NoIPv4Address", message };
-                return self.conditions.put_network(unavailable, Timestamp::now());
+                return report(unavailable);
             }
             loop {
                 let now = condition.borrow_and_update().clone();
-                self.conditions.put_network(now, Timestamp::now());
+                report(now);
                 if condition.changed().await.is_err() {
                     return;
                 }
             }
         };
-        tokio::join!(network.keep(leader), told);
+        tokio::join!(network.keep(Arc::new(api.clone())), told);
     }
 
     /// Whether the cluster was created on servers with IPv6 addresses.

@@ -12,7 +12,7 @@ use copepod_client::{
     os::write_private,
 };
 use copepod_linux::{cgroup_mount, overcommit, tmpfs};
-use copepod_node_agent::{AgentConfig, AgentConnectionState};
+use copepod_node_agent::{AgentConfig, AgentConnectionState, NetworkVerdict};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
@@ -39,6 +39,8 @@ pub struct AgentRecord {
     /// Whether the agent is connected to a server.
     pub is_led: bool,
     pub since: Timestamp,
+    #[serde(default)]
+    pub network: NetworkVerdict,
     /// `net.ipv4.ip_forward` before the first agent since boot.
     pub ip_forward_before: Option<String>,
     /// Whether cgroup2 was mounted with `favordynmods` before the first agent since boot.
@@ -108,6 +110,7 @@ impl AgentRecord {
             standing: AgentConnectionState::default().told(&config.name),
             is_led: false,
             since: Timestamp::now(),
+            network: NetworkVerdict::Pending,
             ip_forward_before,
             quick_moves_before,
             overcommit_before,
@@ -117,19 +120,42 @@ impl AgentRecord {
         Ok(record)
     }
 
-    /// Records each change of the connection state and reports it to systemd, until the agent ends.
-    pub async fn follow(mut self, run_dir: PathBuf, mut told: watch::Receiver<AgentConnectionState>) {
+    /// Records each change of the connection state and of the network, and reports the state to systemd, until the agent
+    /// ends.
+    pub async fn follow(
+        mut self,
+        run_dir: PathBuf,
+        mut told: watch::Receiver<AgentConnectionState>,
+        mut network: watch::Receiver<NetworkVerdict>,
+    ) {
         sd_notify::notify(&format!("STATUS={}", self.standing));
-        while told.changed().await.is_ok() {
+        loop {
+            tokio::select! {
+                changed = told.changed() => {
+                    if changed.is_err() {
+                        return;
+                    }
+                }
+                Ok(()) = network.changed() => {
+                    self.network = network.borrow_and_update().clone();
+                    self.write_or_warn(&run_dir);
+                    continue;
+                }
+            }
+
             let standing = told.borrow_and_update().clone();
             (self.standing, self.since) = (standing.told(&self.name), Timestamp::now());
             self.is_led = matches!(standing, AgentConnectionState::Connected { .. });
-            if let Err(failure) = self.write(&run_dir) {
-                tracing::warn!("{}", failure.message);
-            }
+            self.write_or_warn(&run_dir);
             let is_starting = matches!(standing, AgentConnectionState::Starting | AgentConnectionState::Joining(_));
             let ready = if is_starting { "" } else { "READY=1\n" };
             sd_notify::notify(&format!("{ready}STATUS={}", self.standing));
+        }
+    }
+
+    fn write_or_warn(&self, run_dir: &Path) {
+        if let Err(failure) = self.write(run_dir) {
+            tracing::warn!("{}", failure.message);
         }
     }
 

@@ -125,6 +125,7 @@ impl AgentRunArgs {
             layout: Default::default(),
             binaries: None,
             is_simulated: false,
+            network_verdict: Default::default(),
         })
     }
 }

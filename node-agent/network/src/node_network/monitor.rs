@@ -113,8 +113,11 @@ impl NodeNetwork {
     async fn keep_kernel(&self) {
         let mut seen = MonitorState::default();
         loop {
+            let had_range = self.range().is_some();
             self.look(&mut seen).await;
             let pause = match seen.n_silent_probes {
+                // What a closed chain does can be tried as soon as the node has addresses for pods.
+                _ if !had_range && self.connects_pods && !seen.closed_chains.is_empty() => PROBE_INTERVAL,
                 0 => CHECK_INTERVAL,
                 silences => {
                     Backoff::new(PROBE_INTERVAL, CHECK_INTERVAL).delay((silences + 1).saturating_sub(SILENT_PROBES_MAX))
@@ -266,11 +269,13 @@ impl NodeNetwork {
         let closed_chains: Vec<String> =
             seen.closed_chains.iter().map(|(chain, why)| format!("{chain}: {why}")).collect();
         let pods: Vec<String> = self.layout.families().flat_map(|it| it.pods).map(|it| it.to_string()).collect();
+        let fix = if seen.closed_chains.iter().any(|(chain, _)| chain.is_of_firewalld()) {
+            format!("run `{}` on the node", firewall::command_to_trust(&pods))
+        } else {
+            format!("allow {} in it ({})", pods.join(" and "), closed_chains.join("; "))
+        };
         let message = format!(
-            "pods of this node cannot reach {missing}: a firewall drops their traffic and rejects added rules; allow {} \
-             in it ({})",
-            pods.join(" and "),
-            closed_chains.join("; "),
+            "pods of this node cannot reach {missing}: a firewall drops their traffic and rejects added rules; {fix}"
         );
         NetworkCondition { is_available: false, reason: "FirewallDropsPods", message }
     }

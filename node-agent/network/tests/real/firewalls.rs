@@ -118,6 +118,26 @@ fn a_firewall_that_takes_no_rules_is_named_until_it_lets_pods_pass() {
 
 #[test]
 #[ignore = "needs root, ip, nft"]
+fn firewalld_gets_the_command_that_lets_pods_pass() {
+    let mut wire = NetnsLan::new();
+    let scene = Scene::new(&mut wire);
+    let table = "add table inet firewalld { flags owner; }; \
+        add chain inet firewalld filter_FORWARD { type filter hook forward priority 10; policy drop; }";
+    let mut owner = scene.node.space.told("nft", &["-i"], table);
+    while !scene.node.space.sh("nft list ruleset").contains("chain filter_FORWARD") {
+        std::thread::yield_now();
+    }
+
+    let condition = scene.node.check_now();
+
+    let command = "`firewall-cmd --permanent --zone=trusted --add-source=10.244.0.0/16";
+    assert!(!condition.is_available && condition.message.contains(command), "{condition:?}");
+    drop(owner.stdin.take());
+    owner.wait().unwrap();
+}
+
+#[test]
+#[ignore = "needs root, ip, nft"]
 fn the_kernel_remembers_connections_as_with_kube_proxy() {
     let mut wire = NetnsLan::new();
     let scene = Scene::new(&mut wire);
