@@ -31,7 +31,7 @@ use crate::{
     disk_keeper::DiskKeeper,
     dispatcher::Dispatcher,
     eviction_manager::EvictionManager,
-    handover,
+    firewall_report, handover,
     machine_watch::MachineWatch,
     node_object::node_object,
     pending_updates,
@@ -119,6 +119,7 @@ pub async fn run_agent(
         task::exit_on_end("shared GPUs", optional(plugins.map(|_| shared_gpus::keep_offered(devices)))).boxed(),
         task::exit_on_end("pod resources", optional(pod_resources)).boxed(),
         task::exit_on_end("machine watch", optional(machine.map(MachineWatch::keep))).boxed(),
+        task::exit_on_end("firewall report", firewall_report::keep_published(config, api)).boxed(),
         task::exit_on_end("pending updates", pending_updates::keep_reported(config, api)).boxed(),
         task::exit_on_end("panic report", conditions.follow_panics()).boxed(),
         // The final statuses of pods that end with their machine must still reach the control plane.

@@ -18,6 +18,7 @@ mod data_path;
 mod disk_keeper;
 mod dispatcher;
 mod eviction_manager;
+mod firewall_report;
 mod handover;
 mod machine_watch;
 mod node_object;

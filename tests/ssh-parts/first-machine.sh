@@ -68,7 +68,8 @@ echo served > shop/site/index.html
 succeeds copepod image --images-dir images build web:1 --file /busybox=/bin/busybox --entrypoint /busybox
 succeeds copepod image --images-dir images push web:1 --from store
 succeeds copepod apply -f shop --wait
-has_said "https://$site" "$site has a trusted certificate"
+has_said "https://$site" "$site has a trusted certificate" "web is at $public.11:8080"
+! grep -F "cannot be reached" said || fail "apply warned about an open port"
 ! grep -F -e "$private." -e "DNS record" said || fail "apply printed a private address, or advice about a correct DNS record"
 wait_until "the site has Pebble's certificate" prints '^served$' curl -fsS -m 5 --cacert pebble-root.pem "https://$site/"
 grep -qF "http://$site:80/.well-known/acme-challenge/" pebble.log || fail "Pebble made no HTTP-01 request"
@@ -76,10 +77,17 @@ succeeds copepod get ingress
 has_said "$public.11"
 wait_until "the application answers" on_laptop sh -c "curl -fsS -m 2 http://$public.11:8080/ | grep served"
 
+# Ports that the provider blocks are reported, and fail no command.
+ip netns exec "$router" nft add element ip cloud closed '{ 443, 8080 }'
+succeeds copepod apply -f shop --wait
+has_said "$public.11:443, where the sites are served, cannot be reached" "$public.11:8080 cannot be reached"
+
 # A second run is harmless.
 cp home/.kube/config first-config
 container=$(inside m1 pgrep -f '^/busybox httpd')
 succeeds copepod install both --ssh root@m1
+has_said "$public.11 cannot be reached from here on 443/tcp,"
+ip netns exec "$router" nft flush set ip cloud closed
 [ "$(inside m1 pgrep -f '^/busybox httpd')" = "$container" ] || fail "a second run ended a container"
 inside m1 grep -q disk=ssd /etc/copepod/agent.env || fail "a second run lost a setting"
 [ "$(grep -v -e -data: first-config)" = "$(grep -v -e -data: home/.kube/config)" ] || fail "a second run changed the contexts"

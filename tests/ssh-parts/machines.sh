@@ -22,6 +22,7 @@ ip netns exec "$router" sysctl -qw net.ipv4.ip_forward=1
 ip netns exec "$router" nft -f - <<END
 table ip cloud {
     set hidden { type ipv4_addr; }
+    set closed { type inet_service; }
     chain inbound {
         type nat hook prerouting priority dstnat
         iifname internet dnat to ip daddr map { $public.11 : $private.11, $public.12 : $private.12, $public.13 : "$private.13" }
@@ -33,6 +34,7 @@ table ip cloud {
     chain firewall {
         type filter hook forward priority filter
         iifname internet ct direction original ip daddr @hidden drop
+        iifname internet ct direction original tcp dport @closed drop
     }
 }
 END

@@ -219,6 +219,11 @@ impl Client {
         Ok(())
     }
 
+    /// Whether the server is reached through the kubeconfig's `proxy-url`.
+    pub fn has_proxy(&self) -> bool {
+        self.access.proxy_url.is_some()
+    }
+
     /// Opens TCP connections to the server, through the kubeconfig's proxy if it names one.
     pub fn connector(&self) -> CliResult<TcpConnector> {
         // This limit is for connection pools. `dial_address` has a shorter one.

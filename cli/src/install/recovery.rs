@@ -49,9 +49,7 @@ impl RecoveryInstall {
         const NEXT_STEP: &str = "the state is restored; fix this, and continue with `copepod install both` and the \
                                  same server flags";
 
-        check::before_install(&self.given, InstallOrigin::ThisMachine)
-            .await
-            .map_err(|error| error.hint(NEXT_STEP))?;
+        check::before_install(&self.given, InstallOrigin::ThisMachine).await.map_err(|error| error.hint(NEXT_STEP))?;
         start_services(self.given).await.inspect_err(|_| eprintln!("note: {NEXT_STEP}"))
     }
 }

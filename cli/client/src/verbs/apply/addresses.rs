@@ -1,6 +1,9 @@
 //! Checks that applied Services and host names have what they ask for, and prints where a Compose project is reached.
 
-use std::time::{Duration, Instant};
+use std::{
+    net::SocketAddr,
+    time::{Duration, Instant},
+};
 
 use copepod_api::{
     FromJson,
@@ -11,14 +14,15 @@ use copepod_api::{
 };
 use copepod_problems::{Cause, Finding};
 use copepod_project::manifest::ObjectManifest;
-use k8s_openapi::api::core::v1::{Node, Service};
+use k8s_openapi::api::core::v1::{Node, Service, ServicePort};
 use serde::Deserialize;
 use serde_json::Value;
 
+use super::reachability::PrintedAddresses;
 use crate::{
     cluster::{simulation, workloads},
     connection::Client,
-    error::{CliError, CliResult},
+    error::{CliError, CliResult, ErrorContext},
     follow::{Wait, Watched},
     output::{list, printable, text},
 };
@@ -27,6 +31,8 @@ use crate::{
 const WAIT_MAX: Duration = Duration::from_secs(5);
 /// How long nodes get to report a taken node port.
 const OBJECTION_MAX: Duration = Duration::from_secs(1);
+/// How many published ports of one service are printed and tried. A range may have many more.
+const PORTS_SHOWN_MAX: usize = 10;
 
 fn address(object: &Value) -> Option<&str> {
     object["status"]["loadBalancer"]["ingress"][0]["ip"].as_str()
@@ -162,6 +168,7 @@ pub async fn check(client: &Client, manifests: &[ObjectManifest], timeout: Durat
         objections.until_elapsed(OBJECTION_MAX).await;
         check_node_ports(client, manifest, &Value::Null).await?;
     }
+    let mut printed = PrintedAddresses::default();
     let mut wait = Wait::new(client, "the addresses").timeout(timeout.max(WAIT_MAX));
     for manifest in manifests.iter().filter(is_public) {
         let mut watched = Watched::object(client.api_for(manifest), &manifest.name);
@@ -198,15 +205,37 @@ pub async fn check(client: &Client, manifests: &[ObjectManifest], timeout: Durat
             Some(address) if address.starts_with("127.") && is_simulated(client).await => {
                 eprintln!("{label} is not reachable, because the cluster is simulated and runs no containers");
             }
-            Some(address) if manifest.kind.name == "Service" => {
-                println!("{} is at {address}:{}", text(&spec["selector"][SERVICE_LABEL]), spec["ports"][0]["port"]);
-            }
-            Some(_) => {
-                list(&spec["rules"])
-                    .iter()
-                    .for_each(|rule| println!("{} is at https://{}", manifest.name, text(&rule["host"])));
+            Some(address) if manifest.kind.name == "Service" => print_ports(address, spec, &mut printed)?,
+            Some(address) => {
+                for host in list(&spec["rules"]).iter().map(|rule| text(&rule["host"])) {
+                    println!("{} is at https://{host}", manifest.name);
+                    printed.sites.extend(address.parse().ok().map(|address| (address, host.to_owned())));
+                }
             }
         }
+    }
+
+    printed.check(client).await;
+    Ok(())
+}
+
+/// Prints where the published ports of a Compose service answer.
+fn print_ports(address: &str, spec: &Value, printed: &mut PrintedAddresses) -> CliResult {
+    let service = text(&spec["selector"][SERVICE_LABEL]);
+    let ports = Vec::<ServicePort>::deserialize(&spec["ports"]).context(format_args!("the ports of {service}"))?;
+
+    for ServicePort { port, protocol, .. } in ports.iter().take(PORTS_SHOWN_MAX) {
+        match protocol.as_deref() {
+            None | Some("TCP") => {
+                println!("{service} is at {address}:{port}");
+                let socket = address.parse().ok().zip(u16::try_from(*port).ok());
+                printed.ports.extend(socket.map(|(address, port)| SocketAddr::new(address, port)));
+            }
+            Some(protocol) => println!("{service} is at {address}:{port} ({protocol})"),
+        }
+    }
+    if ports.len() > PORTS_SHOWN_MAX {
+        println!("{service} has {} published ports at {address}", ports.len());
     }
     Ok(())
 }

@@ -3,7 +3,7 @@
 //! The cluster sends each certificate, and this machine's CAs decide, so a staging CA is never called trusted. Nothing
 //! here fails the command, and all output goes to standard error.
 
-mod dns;
+pub mod dns;
 mod probe;
 
 use std::{collections::BTreeSet, time::Duration};

@@ -123,7 +123,7 @@ pub fn concrete_name(host: &str) -> String {
 }
 
 /// Resolves a host on a separate thread. The runtime would wait for one of its own threads before the command exits.
-fn start_lookup(host: &str) -> oneshot::Receiver<Vec<IpAddr>> {
+pub fn start_lookup(host: &str) -> oneshot::Receiver<Vec<IpAddr>> {
     let name = concrete_name(host);
     let (sender, receiver) = oneshot::channel();
     std::thread::spawn(move || {
